@@ -7,7 +7,7 @@
 use std::hint::black_box;
 
 use atoll::model::change::{ConflictPolicy, Content};
-use atoll::model::digest::{Digest, RowExchange, RowHasher};
+use atoll::model::digest::{Digest, DigestUpdate, RowHasher};
 use atoll::model::hlc::{Hlc, HybridClock, WallTime};
 use atoll::model::ids::{Incarnation, Key, Namespace, PartitionCount, PartitionId, ReplicaId};
 use atoll::model::partition::PartitionState;
@@ -70,7 +70,7 @@ fn state() -> PartitionState {
     let mut state = PartitionState::new(PARTITION);
     state.vector = vector(&["ap-south", "eu-west", "us-east"]);
     for dot in state.vector.iter() {
-        state.stamps.insert(dot.replica.region, Hlc(1000));
+        state.timestamps.insert(dot.replica.region, Hlc(1000));
     }
     state
 }
@@ -109,48 +109,48 @@ fn prepare_apply_and_seal(bencher: Bencher<'_, '_>, writes: u64) {
 }
 
 #[divan::bench]
-fn encode_a_commit(bencher: Bencher<'_, '_>) {
-    let made = made();
-    bencher.bench_local(|| encode_commit(black_box(&made)));
+fn commit_encoding(bencher: Bencher<'_, '_>) {
+    let commit = sample_commit();
+    bencher.bench_local(|| encode_commit(black_box(&commit)));
 }
 
 #[divan::bench]
-fn decode_a_commit(bencher: Bencher<'_, '_>) {
-    let bytes = encode_commit(&made());
+fn commit_decoding(bencher: Bencher<'_, '_>) {
+    let bytes = encode_commit(&sample_commit());
     bencher.bench_local(|| decode_commit(black_box(&bytes)));
 }
 
-fn made() -> atoll::model::change::Commit {
+fn sample_commit() -> atoll::model::change::Commit {
     let (store, hasher, mut digest) = (MemoryStore::new(), RowHasher::default(), Digest::default());
     let mut built = build(&store, &mut digest, &hasher, &[put(1)]);
-    let made = built.entry.commits.pop();
-    made.expect("a write produces a commit").commit
+    let commit = built.entry.commits.pop();
+    commit.expect("a write produces a commit").commit
 }
 
 #[divan::bench]
-fn exchange_a_row_in_the_digest(bencher: Bencher<'_, '_>) {
+fn update_row_digest(bencher: Bencher<'_, '_>) {
     let (hasher, mut digest) = (RowHasher::default(), Digest::default());
     let (before, after) = ([1; 320], [2; 320]);
-    let row = RowExchange {
+    let row = DigestUpdate {
         key: b"0123456789012345678901234567890123456789",
         before: Some(&before),
         after: Some(&after),
     };
-    bencher.bench_local(|| digest.exchange(&hasher, black_box(&row)));
+    bencher.bench_local(|| digest.update(&hasher, black_box(&row)));
 }
 
 #[divan::bench]
-fn place_a_key(bencher: Bencher<'_, '_>) {
+fn map_key_to_partition(bencher: Bencher<'_, '_>) {
     let (namespace, key) = (namespace(), key(1));
     let count = PartitionCount::new(64).expect("a power of two");
     bencher.bench_local(|| partition_of(black_box(&namespace), black_box(&key), count));
 }
 
 #[divan::bench]
-fn take_a_stamp(bencher: Bencher<'_, '_>) {
+fn issue_timestamp(bencher: Bencher<'_, '_>) {
     let clock = HybridClock::default();
     let now = WallTime::from_micros(1_800_000_000_000_000);
-    bencher.bench_local(|| clock.stamp(black_box(now), 1));
+    bencher.bench_local(|| clock.reserve(black_box(now), 1));
 }
 
 #[divan::bench]

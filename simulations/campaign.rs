@@ -18,10 +18,10 @@ use crate::world::recorder::Events;
 /// Number of trailing trace events printed for a failed seed.
 const EVENTS_SHOWN: usize = 60;
 /// A campaign with at least this many seeds must reach every situation in [`REQUIRED`].
-const SEEDS_THAT_REACH_ALL: u64 = 1000;
+const FULL_COVERAGE_SEEDS: u64 = 1000;
 /// A multi-node campaign with at least this many seeds must reach every situation in
-/// [`REQUIRED_OF_GROUPS`]. Those situations are common, so few seeds suffice.
-const SEEDS_THAT_REACH_ALL_OF_GROUPS: u64 = 40;
+/// [`REQUIRED_MULTI_NODE`]. Those situations are common, so few seeds suffice.
+const FULL_COVERAGE_SEEDS_MULTI_NODE: u64 = 40;
 
 /// Situations that a campaign with single-node regions must reach for a pass to be meaningful.
 const REQUIRED: [&str; 64] = [
@@ -36,46 +36,46 @@ const REQUIRED: [&str; 64] = [
     "concurrent counter resets",
     "siblings shown",
     "siblings written back with a context",
-    "ledger entry",
+    "conflict log entry",
     // Requests.
     "write of unknown outcome was done",
     "write of unknown outcome was not done",
-    "write refused, nothing done",
+    "write rejected without effect",
     "precondition met",
-    "precondition refused",
+    "precondition failed",
     "preconditions raced",
     "precondition on a member or counter met",
-    "precondition on a member or counter refused",
+    "precondition on a member or counter failed",
     "write found nothing to change",
     "outcome unknown to the client",
-    "batch made",
-    "batch refused for one of its operations",
+    "batch committed",
+    "batch rejected for one of its operations",
     "pair of a batch listed",
-    "repeat told the first outcome",
+    "retry returned the first outcome",
     "write of unknown outcome repeated until it was decided",
     // Replication.
     "commit of several changes",
     "commit of several records",
-    "commits logged in another order than elsewhere",
-    "dependency came later than what depends on it was made",
-    "commit held until its dependencies came",
+    "commits logged in different orders",
+    "dependency arrived after its dependent was committed",
+    "commit held until its dependencies arrived",
     "batch delivered twice",
-    "gap asked of its origin",
-    "gap asked of a relay",
-    "rewind asked for: disk",
+    "gap requested from its origin",
+    "gap requested from a relay",
+    "rewind requested: disk",
     // Faults.
     "commit of a second incarnation",
     "new incarnation after a torn write",
-    "crash with no write under way",
-    "crash lost the write under way",
-    "crash tore the write under way",
-    "crash kept the write under way, unanswered",
+    "crash with no write in flight",
+    "crash lost an in-flight write",
+    "crash tore an in-flight write",
+    "crash kept an unacknowledged write",
     "write of unknown outcome was lost",
     "write of unknown outcome was made",
     "disk full",
     "disk stalled",
     "process frozen",
-    "partition started again",
+    "partition restarted",
     "clock jumped",
     "record expired everywhere at once",
     "link cut in both directions",
@@ -84,13 +84,13 @@ const REQUIRED: [&str; 64] = [
     "link paused",
     // Object data.
     "uploaded objects read in all regions",
-    "chunks removed that nobody needed",
-    "no chunk left that nobody needs",
+    "unreferenced chunks removed",
+    "no unreferenced chunk left",
     // Home regions.
     "home handed over",
     "home handed over by the next incarnation of the old one",
-    "strong operation answered by a new home",
-    "operation refused while a new home takes over",
+    "strong operation served by a new home",
+    "operation rejected during a home takeover",
     // Health.
     "region degraded",
     "region unhealthy",
@@ -100,10 +100,10 @@ const REQUIRED: [&str; 64] = [
 
 /// Situations that a campaign with multi-node regions must reach. Omits most of those already
 /// covered by single-node campaigns.
-const REQUIRED_OF_GROUPS: [&str; 21] = [
-    "partition led anew",
-    "partition led by two nodes, as one of them believes",
-    "commits refused by a node that does not lead",
+const REQUIRED_MULTI_NODE: [&str; 21] = [
+    "partition leader elected",
+    "partition with a stale leader",
+    "commits rejected by a follower",
     "chunk of a snapshot stored",
     "region cut into two halves",
     // Membership changes.
@@ -111,19 +111,19 @@ const REQUIRED_OF_GROUPS: [&str; 21] = [
     "node drained",
     "node removed",
     "node replaced by another",
-    "node with an emptied disk taken in again",
-    "region of one node became one of three",
+    "wiped node readmitted",
+    "region grew from one node to three",
     "region shrunk to one node",
     "nodes of a region changed under faults",
-    "voters of two sets agree for a time",
-    "change of a node refused",
-    "configuration read again",
-    "removed node answered nothing",
-    "copy of a partition given up",
-    "partition held by others of its region only",
+    "joint consensus",
+    "membership change rejected",
+    "configuration reloaded",
+    "removed node served no requests",
+    "replica dropped",
+    "partition without a local replica",
     // Home regions.
     "home handed over",
-    "strong operation answered by a new home",
+    "strong operation served by a new home",
 ];
 
 /// The kind of run that a campaign draws from each seed.
@@ -139,7 +139,7 @@ impl Campaign {
     /// Returns the run for a seed.
     pub fn mix(self, seed: u64) -> Mix {
         match self {
-            Self::Faults { nodes } => drawn(seed, nodes),
+            Self::Faults { nodes } => fault_mix(seed, nodes),
             Self::Rollbacks => rollback::mix(seed),
         }
     }
@@ -147,15 +147,15 @@ impl Campaign {
     /// Returns the situations that the campaign must reach, and after how many seeds.
     fn required(self) -> (&'static [&'static str], u64) {
         match self {
-            Self::Faults { nodes: 1 } => (&REQUIRED, SEEDS_THAT_REACH_ALL),
-            Self::Faults { .. } => (&REQUIRED_OF_GROUPS, SEEDS_THAT_REACH_ALL_OF_GROUPS),
+            Self::Faults { nodes: 1 } => (&REQUIRED, FULL_COVERAGE_SEEDS),
+            Self::Faults { .. } => (&REQUIRED_MULTI_NODE, FULL_COVERAGE_SEEDS_MULTI_NODE),
             Self::Rollbacks => (&rollback::REQUIRED, rollback::SEEDS_THAT_REACH_ALL),
         }
     }
 }
 
 /// Generates the fault campaign's run configuration for `seed`.
-pub fn drawn(seed: u64, nodes: u64) -> Mix {
+pub fn fault_mix(seed: u64, nodes: u64) -> Mix {
     let mix = Mix {
         expiring: true,
         ..Mix::draw_with_nodes(seed, nodes)
@@ -164,25 +164,30 @@ pub fn drawn(seed: u64, nodes: u64) -> Mix {
 }
 
 /// Runs `mix`. If it fails, reruns it with tracing enabled so that the report includes the events.
-pub fn judge(mix: &Mix) -> Report {
+pub fn run_and_trace_failure(mix: &Mix) -> Report {
     let report = run(mix, None, Events::Dropped);
     if report.violations.is_empty() {
         return report;
     }
-    let mut again = run(mix, None, Events::Kept);
-    if again.violations.is_empty() {
+    let mut rerun = run(mix, None, Events::Traced);
+    if rerun.violations.is_empty() {
         let detail = "rerunning the seed found no violations; the first run reported:".to_owned();
-        again.violations.push(Violation {
+        rerun.violations.push(Violation {
             checker: "determinism",
             detail,
         });
-        again.violations.extend(report.violations);
+        rerun.violations.extend(report.violations);
     }
-    again
+    rerun
 }
 
 /// Runs one seed and prints the full report. Returns `true` if there were no violations.
-pub fn repeat(mix: &Mix, bug: Option<Mutation>, logs: Option<tracing::Level>, trace: Option<&Path>) -> bool {
+pub fn replay_seed(
+    mix: &Mix,
+    bug: Option<Mutation>,
+    logs: Option<tracing::Level>,
+    trace: Option<&Path>,
+) -> bool {
     let seed = mix.seed;
     println!("{mix:#?}");
     if let Some(logs) = logs {
@@ -191,7 +196,7 @@ pub fn repeat(mix: &Mix, bug: Option<Mutation>, logs: Option<tracing::Level>, tr
             .without_time()
             .init();
     }
-    let report = run(mix, bug, Events::Kept);
+    let report = run(mix, bug, Events::Traced);
     show_failure(&report);
     if let Some(path) = trace
         && let Err(error) = std::fs::write(path, report.trace.join("\n"))
@@ -211,27 +216,27 @@ pub fn repeat(mix: &Mix, bug: Option<Mutation>, logs: Option<tracing::Level>, tr
 }
 
 /// Runs each seed twice. Returns `true` if the histories always match and there are no violations.
-pub fn twice(first: u64, campaign: Campaign, count: u64) -> bool {
-    let mut is_well = true;
+pub fn check_determinism(first: u64, campaign: Campaign, count: u64) -> bool {
+    let mut passed = true;
     for seed in first..first + count {
         let mix = campaign.mix(seed);
-        let (once, again) = (run(&mix, None, Events::Kept), run(&mix, None, Events::Kept));
-        if once.hash != again.hash {
+        let (first_run, rerun) = (run(&mix, None, Events::Traced), run(&mix, None, Events::Traced));
+        if first_run.hash != rerun.hash {
             println!(
                 "seed {seed} produced different histories: {} and {}",
-                once.hash, again.hash
+                first_run.hash, rerun.hash
             );
-            let mut events = once.trace.iter().zip(&again.trace);
+            let mut events = first_run.trace.iter().zip(&rerun.trace);
             if let Some((one, other)) = events.find(|(one, other)| one != other) {
                 println!("    {one}\n    {other}");
             }
         }
-        show_failure(&once);
-        is_well &= once.hash == again.hash && once.violations.is_empty();
+        show_failure(&first_run);
+        passed &= first_run.hash == rerun.hash && first_run.violations.is_empty();
     }
-    let outcome = if is_well { "all histories match" } else { "FAILED" };
+    let outcome = if passed { "all histories match" } else { "FAILED" };
     println!("{count} seeds run twice: {outcome}");
-    is_well
+    passed
 }
 
 /// Runs fresh seeds for the given number of minutes.
@@ -263,28 +268,28 @@ pub fn on_all_cores<T>(items: impl Iterator<Item = T> + Send, work: impl Fn(T) -
 /// Runs `seeds`, starting no new run after `time` has elapsed. Returns `true` if there were no
 /// violations and the coverage requirement was met.
 pub fn seeds(seeds: Range<u64>, campaign: Campaign, time: Duration) -> bool {
-    let begun = Instant::now();
+    let started = Instant::now();
     let tally = Mutex::new(Tally::default());
-    on_all_cores(seeds.take_while(|_| begun.elapsed() < time), |seed| {
-        let report = judge(&campaign.mix(seed));
+    on_all_cores(seeds.take_while(|_| started.elapsed() < time), |seed| {
+        let report = run_and_trace_failure(&campaign.mix(seed));
         let mut tally = tally.lock();
         tally.add(&report);
         if tally.runs.is_multiple_of(50) {
             let (runs, failed) = (tally.runs, tally.failed.len());
-            println!("{runs} seeds, {} s, {failed} failed", begun.elapsed().as_secs());
+            println!("{runs} seeds, {} s, {failed} failed", started.elapsed().as_secs());
         }
         report.violations.is_empty()
     });
     let tally = tally.into_inner();
-    tally.show(begun.elapsed());
-    let (required, enough) = campaign.required();
+    tally.show(started.elapsed());
+    let (required, coverage_seeds) = campaign.required();
     let mut missing = required.to_vec();
     missing.retain(|name| tally.situations.get(name).is_none_or(|count| *count == 0));
     for name in &missing {
         println!("never reached: {name}");
     }
     // Short campaigns are not required to reach rare situations.
-    tally.failed.is_empty() && (missing.is_empty() || tally.runs < enough)
+    tally.failed.is_empty() && (missing.is_empty() || tally.runs < coverage_seeds)
 }
 
 #[derive(Default)]
@@ -314,12 +319,12 @@ impl Tally {
         }
     }
 
-    fn show(&self, took: Duration) {
+    fn show(&self, elapsed: Duration) {
         show_situations(&self.situations);
         println!(
             "{} seeds in {} s: {} operations, {} commits, {:.1} h simulated",
             self.runs,
-            took.as_secs(),
+            elapsed.as_secs(),
             self.operations,
             self.commits,
             self.simulated.as_secs_f64() / 3600.0

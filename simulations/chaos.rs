@@ -12,7 +12,7 @@ use crate::dice::Dice;
 use crate::evidence::Moment;
 use crate::mix::{Faults, Isolation, Mix};
 use crate::world::World;
-use crate::world::breakdown::DELIBERATE;
+use crate::world::breakdown::INJECTED_PANIC;
 use crate::world::network::{Path, Paths};
 use crate::world::site::Site;
 
@@ -23,7 +23,7 @@ const INTERVALS: u64 = 100;
 /// Maximum number of scheduler steps into a tick at which a crash can occur.
 pub const CRASH_STEPS_MAX: u64 = 60;
 /// Percentage of crashes that also take down other nodes in the region.
-const MORE_NODES_PERCENT: u64 = 25;
+const MULTI_NODE_CRASH_PERCENT: u64 = 25;
 /// Maximum clock offset injected by a clock jump (five minutes).
 pub const CLOCK_JUMP_MS_MAX: u64 = 300_000;
 
@@ -32,7 +32,7 @@ pub const CLOCK_JUMP_MS_MAX: u64 = 300_000;
 enum Remedy {
     Boot(Site),
     Heal(Site, Site),
-    Empty(Site),
+    FreeDisk(Site),
     Resume(Site, RegionId),
     Path(Site, Site, Path),
 }
@@ -90,7 +90,7 @@ impl Chaos {
         }
         self.next = now + INTERVAL;
         for site in world.sites() {
-            self.strike(world, site);
+            self.inject_faults(world, site);
         }
     }
 
@@ -104,7 +104,7 @@ impl Chaos {
         for site in world.sites_of(region) {
             for peer in world.sites().into_iter().filter(|peer| peer.region != region) {
                 for (from, to) in [(site, peer), (peer, site)] {
-                    world.fabric().set_cut(from, to, true);
+                    world.fabric().set_blocked(from, to, true);
                     let heals = Moment::after(isolation.until);
                     self.remedies.push((heals, Remedy::Heal(from, to)));
                 }
@@ -112,43 +112,43 @@ impl Chaos {
         }
     }
 
-    fn is_drawn(&self, rate: u64) -> bool {
+    fn should_inject(&self, rate: u64) -> bool {
         rate > 0 && self.dice.below(INTERVALS * self.nodes) < rate
     }
 
-    fn later(&mut self, world: &World, longest: Duration, remedy: Remedy) {
+    fn schedule_remedy(&mut self, world: &World, longest: Duration, remedy: Remedy) {
         let at = world.now() + self.dice.around(longest / 3);
         self.remedies.push((at, remedy));
     }
 
     fn cut(&mut self, world: &World, directions: Vec<(Site, Site)>, longest: Duration) {
         for (from, to) in directions {
-            world.fabric().set_cut(from, to, true);
-            self.later(world, longest, Remedy::Heal(from, to));
+            world.fabric().set_blocked(from, to, true);
+            self.schedule_remedy(world, longest, Remedy::Heal(from, to));
         }
     }
 
-    fn strike(&mut self, world: &mut World, site: Site) {
+    fn inject_faults(&mut self, world: &mut World, site: Site) {
         let faults = self.faults;
-        if self.is_drawn(faults.crash) && world.is_up(site) {
-            for site in self.some_with(world, site) {
+        if self.should_inject(faults.crash) && world.is_up(site) {
+            for site in self.crash_targets(world, site) {
                 world.crash(site, self.dice.below(CRASH_STEPS_MAX));
-                self.later(world, Duration::from_secs(6), Remedy::Boot(site));
+                self.schedule_remedy(world, Duration::from_secs(6), Remedy::Boot(site));
             }
         }
-        if self.is_drawn(faults.restart) && world.is_up(site) {
+        if self.should_inject(faults.restart) && world.is_up(site) {
             world.stop(site);
-            self.later(world, Duration::from_secs(6), Remedy::Boot(site));
+            self.schedule_remedy(world, Duration::from_secs(6), Remedy::Boot(site));
         }
-        if self.is_drawn(faults.freeze) {
+        if self.should_inject(faults.freeze) {
             world.freeze(site, world.now() + self.dice.around(Duration::from_secs(3)));
             world.recorder().reached("process frozen");
         }
-        if self.is_drawn(faults.breakdown) {
-            world.break_down(site, self.dice.below(u64::MAX));
+        if self.should_inject(faults.actor_panic) {
+            world.inject_partition_panic(site, self.dice.below(u64::MAX));
         }
-        self.strike_disk(world, site, &faults);
-        if self.is_drawn(faults.clock) {
+        self.inject_disk_faults(world, site, &faults);
+        if self.should_inject(faults.clock) {
             let offset = self.dice.error(CLOCK_JUMP_MS_MAX);
             let drift = self.dice.error(self.drift_ppm);
             world
@@ -161,41 +161,41 @@ impl Chaos {
         peers.retain(|peer| *peer != site);
         if !peers.is_empty() {
             let peer = *self.dice.pick(&peers);
-            self.strike_network(world, site, peer, &faults);
+            self.inject_network_faults(world, site, peer, &faults);
         }
     }
 
     /// Picks the nodes to crash: `site`, and occasionally other running nodes in its region.
-    fn some_with(&self, world: &World, site: Site) -> Vec<Site> {
-        let mut struck = vec![site];
-        if self.nodes > 1 && self.dice.percent(MORE_NODES_PERCENT) {
+    fn crash_targets(&self, world: &World, site: Site) -> Vec<Site> {
+        let mut targets = vec![site];
+        if self.nodes > 1 && self.dice.percent(MULTI_NODE_CRASH_PERCENT) {
             let others = world.sites_of(site.region).into_iter();
             let others = others.filter(|other| *other != site && world.is_up(*other));
             let more = usize::try_from(self.dice.between(1, self.nodes - 1)).unwrap_or(1);
-            struck.extend(others.take(more));
+            targets.extend(others.take(more));
         }
-        struck
+        targets
     }
 
     /// Picks the directed links to cut. Single-node regions always cut `site` from `peer`.
     /// Multi-node regions may instead isolate `site` from its region, `site` from all nodes, or its
     /// region from the peer's region.
-    fn cut_with(&self, world: &World, site: Site, peer: Site) -> Vec<(Site, Site)> {
+    fn links_to_cut(&self, world: &World, site: Site, peer: Site) -> Vec<(Site, Site)> {
         let kind = if self.nodes == 1 { 0 } else { self.dice.below(4) };
-        let (ours, theirs) = match kind {
+        let (sources, targets) = match kind {
             0 => (vec![site], vec![peer]),
             1 => (vec![site], world.sites_of(site.region)),
             2 => (vec![site], world.sites()),
             _ => (world.sites_of(site.region), world.sites_of(peer.region)),
         };
-        let mut cut = pairs(&ours, &theirs);
+        let mut cut = pairs(&sources, &targets);
         cut.retain(|(one, other)| one != other);
         cut
     }
 
     /// Splits the region of `site` into two random groups and returns the directed links between
     /// them.
-    fn halves(&self, world: &World, site: Site) -> Vec<(Site, Site)> {
+    fn split_links(&self, world: &World, site: Site) -> Vec<(Site, Site)> {
         let mut others = world.sites_of(site.region);
         others.retain(|other| *other != site);
         let (mut near, far): (Vec<Site>, Vec<Site>) = others.into_iter().partition(|_| self.dice.percent(50));
@@ -203,51 +203,55 @@ impl Chaos {
         both_ways(pairs(&near, &far))
     }
 
-    fn strike_disk(&mut self, world: &World, site: Site, faults: &Faults) {
+    fn inject_disk_faults(&mut self, world: &World, site: Site, faults: &Faults) {
         let (disk, recorder) = (&world.machine(site).disk, world.recorder());
-        if self.is_drawn(faults.stall) {
+        if self.should_inject(faults.stall) {
             let time = self.dice.around(Duration::from_millis(700));
             let millis = time.as_millis();
             recorder.event(format_args!("disk on {site} stalls for {millis} ms"));
             recorder.reached("disk stalled");
             disk.stall_until(world.now() + time);
         }
-        if self.is_drawn(faults.full) {
+        if self.should_inject(faults.disk_full) {
             recorder.event(format_args!("disk on {site} is full"));
             disk.set_full(true);
-            self.later(world, Duration::from_secs(5), Remedy::Empty(site));
+            self.schedule_remedy(world, Duration::from_secs(5), Remedy::FreeDisk(site));
         }
-        if self.is_drawn(faults.failed_write) {
+        if self.should_inject(faults.failed_write) {
             let outcome = *self.dice.pick(&[FailedWrite::Lost, FailedWrite::Landed]);
             disk.fail_next_write(outcome);
         }
     }
 
-    fn strike_network(&mut self, world: &World, site: Site, peer: Site, faults: &Faults) {
+    fn inject_network_faults(&mut self, world: &World, site: Site, peer: Site, faults: &Faults) {
         let (fabric, recorder) = (world.fabric(), world.recorder());
-        if self.is_drawn(faults.cut) {
+        if self.should_inject(faults.cut) {
             recorder.reached("link cut in both directions");
-            let directions = both_ways(self.cut_with(world, site, peer));
+            let directions = both_ways(self.links_to_cut(world, site, peer));
             self.cut(world, directions, Duration::from_secs(20));
         }
-        if self.is_drawn(faults.one_way_cut) {
+        if self.should_inject(faults.one_way_cut) {
             recorder.reached("link cut in one direction");
-            self.cut(world, self.cut_with(world, site, peer), Duration::from_secs(20));
+            self.cut(
+                world,
+                self.links_to_cut(world, site, peer),
+                Duration::from_secs(20),
+            );
         }
-        if self.is_drawn(faults.split) {
+        if self.should_inject(faults.split) {
             recorder.reached("region cut into two halves");
-            self.cut(world, self.halves(world, site), Duration::from_secs(9));
+            self.cut(world, self.split_links(world, site), Duration::from_secs(9));
         }
-        if self.is_drawn(faults.reset) {
+        if self.should_inject(faults.reset) {
             recorder.reached("connections broken");
             fabric.reset(site, peer);
         }
-        if self.is_drawn(faults.pause) && site.region != peer.region {
+        if self.should_inject(faults.pause) && site.region != peer.region {
             recorder.reached("link paused");
             command(world, site, peer.region, "pause");
-            self.later(world, Duration::from_secs(15), Remedy::Resume(site, peer.region));
+            self.schedule_remedy(world, Duration::from_secs(15), Remedy::Resume(site, peer.region));
         }
-        if self.is_drawn(faults.slow) {
+        if self.should_inject(faults.slow) {
             recorder.reached("link slow");
             let normal = self.normal[&(site, peer)];
             let slow = Path {
@@ -257,7 +261,7 @@ impl Chaos {
                 ..normal
             };
             fabric.set_path(site, peer, slow);
-            self.later(world, Duration::from_secs(15), Remedy::Path(site, peer, normal));
+            self.schedule_remedy(world, Duration::from_secs(15), Remedy::Path(site, peer, normal));
         }
     }
 
@@ -265,7 +269,7 @@ impl Chaos {
         match remedy {
             // Wait for shutdown to finish before booting the node.
             Remedy::Boot(site) if world.is_stopping(site) => {
-                self.later(world, Duration::from_secs(1), Remedy::Boot(site));
+                self.schedule_remedy(world, Duration::from_secs(1), Remedy::Boot(site));
             }
             Remedy::Boot(site) => {
                 let percent = self.faults.stray_row_percent;
@@ -277,8 +281,8 @@ impl Chaos {
                 }
                 world.boot(site);
             }
-            Remedy::Heal(from, to) => world.fabric().set_cut(from, to, false),
-            Remedy::Empty(site) => {
+            Remedy::Heal(from, to) => world.fabric().set_blocked(from, to, false),
+            Remedy::FreeDisk(site) => {
                 world
                     .recorder()
                     .event(format_args!("disk on {site} has free space again"));
@@ -294,7 +298,7 @@ impl Chaos {
         world.recorder().event("all faults healed");
         self.remedies.clear();
         for ((from, to), normal) in &self.normal {
-            world.fabric().set_cut(*from, *to, false);
+            world.fabric().set_blocked(*from, *to, false);
             let good = Path {
                 loss_permille: 0,
                 duplicate_permille: 0,
@@ -307,11 +311,11 @@ impl Chaos {
             machine.disk.set_full(false);
             machine.clock.set(offset.clamp(-100, 100), 0);
         }
-        self.tend(world);
+        self.recover_nodes(world);
     }
 
     /// Acts as an operator during recovery: boots stopped nodes and resumes paused links.
-    pub fn tend(&self, world: &mut World) {
+    pub fn recover_nodes(&self, world: &mut World) {
         for site in world.sites() {
             if !world.is_up(site) {
                 world.boot(site);
@@ -321,15 +325,15 @@ impl Chaos {
             let Some(context) = context else { continue };
             check_repairs(world, site, &context);
             if context.failures.restarts() > 0 {
-                world.recorder().reached("partition started again");
+                world.recorder().reached("partition restarted");
             }
             // A partition that failed too often is not restarted automatically, so restart the
             // node.
             let partitions = &context.partitions;
-            let has_given_up = |partition| partitions.read(partition, |view| view.stopped.clone());
-            let given_up = partitions.ids().find_map(has_given_up);
-            if given_up.is_some_and(|why| why.contains(DELIBERATE)) {
-                world.recorder().reached("partition given up");
+            let stop_reason = |partition| partitions.read(partition, |view| view.stopped.clone());
+            let stopped = partitions.ids().find_map(stop_reason);
+            if stopped.is_some_and(|reason| reason.contains(INJECTED_PANIC)) {
+                world.recorder().reached("partition stopped permanently");
                 world.stop(site);
                 continue;
             }
@@ -340,10 +344,10 @@ impl Chaos {
     }
 }
 
-fn pairs(ours: &[Site], theirs: &[Site]) -> Vec<(Site, Site)> {
+fn pairs(sources: &[Site], targets: &[Site]) -> Vec<(Site, Site)> {
     let mut pairs = Vec::new();
-    for one in ours {
-        pairs.extend(theirs.iter().map(|other| (*one, *other)));
+    for one in sources {
+        pairs.extend(targets.iter().map(|other| (*one, *other)));
     }
     pairs
 }
@@ -383,7 +387,7 @@ pub fn check_repairs(world: &World, site: Site, context: &NodeContext) {
     );
     if repaired > removed {
         let detail = format!("{site} reports {repaired} repairs, but only {removed} stray rows were removed");
-        world.recorder().violated("repairs", detail);
+        world.recorder().report_violation("repairs", detail);
     } else if repaired > 0 {
         world.recorder().reached("stray row removed");
     }

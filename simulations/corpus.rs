@@ -6,11 +6,11 @@ use std::time::{Duration, Instant};
 
 use atoll::model::mutation::Mutation;
 
-use crate::campaign::{judge, on_all_cores, show_failure};
-use crate::mix::{COPIES, Coming, Comings, Faults, Mix};
+use crate::campaign::{on_all_cores, run_and_trace_failure, show_failure};
+use crate::mix::{Churn, ChurnKind, DEFAULT_REPLICAS, Faults, Mix};
 use crate::rollback;
 use crate::run::run;
-use crate::scenarios::{longer_than_the_log, rows_that_nobody_has_written};
+use crate::scenarios::{outage_beyond_retention, with_stray_rows};
 use crate::workload::Workload;
 use crate::world::disk::DiskSpeed;
 use crate::world::recorder::Events;
@@ -20,104 +20,108 @@ use crate::world::recorder::Events;
 const SEEDS_MAX: u64 = 400;
 
 /// Looks up a mutation by name.
-pub fn named(name: &str) -> Option<Mutation> {
+pub fn mutation_by_name(name: &str) -> Option<Mutation> {
     Mutation::ALL.into_iter().find(|bug| format!("{bug:?}") == name)
 }
 
 /// Mutations that only affect the Raft groups of multi-node regions.
-const OF_GROUPS: [Mutation; 13] = [
+const MULTI_NODE_MUTATIONS: [Mutation; 13] = [
     Mutation::ForgetVote,
     Mutation::AppendBeforeSync,
     Mutation::SnapshotWithoutVector,
     Mutation::ReadWithoutLease,
     Mutation::SkipBarrier,
-    Mutation::ForgetToldFloor,
-    Mutation::VoteUnlearned,
-    Mutation::OneIncarnationOfAllDisks,
-    Mutation::PromiseByNewVoters,
+    Mutation::IgnoreVoterFloors,
+    Mutation::PromoteBeforeCatchUp,
+    Mutation::ReuseNodeIncarnation,
+    Mutation::IgnoreOldVoters,
     Mutation::ServeRemoved,
-    Mutation::LookAtOwnRows,
-    Mutation::DropUnasked,
+    Mutation::CheckHomeLocally,
+    Mutation::DropReplicaUnconfirmed,
     Mutation::VoteAfterDropping,
 ];
 
 /// Bugs that show only when disks are restored from snapshots.
-const OF_ROLLBACKS: [Mutation; 3] = [
+const ROLLBACK_MUTATIONS: [Mutation; 3] = [
     Mutation::SkipRecovery,
     Mutation::IgnoreDivergence,
     Mutation::TrustDiskWithoutPeers,
 ];
 
 /// Mutations tested in both single-node and multi-node regions, which use different code paths.
-const OF_BOTH: [Mutation; 1] = [Mutation::HandOverAtOnce];
+const ANY_TOPOLOGY_MUTATIONS: [Mutation; 1] = [Mutation::HandOverWithoutDrain];
 
 /// Mutations tested only on request (docs/testing.md). Detection takes impractically long: a leader
 /// with a slow clock must be elected within milliseconds of the publication of a closed timestamp
 /// that it has not applied.
-const ELUSIVE: [Mutation; 2] = [Mutation::ForgetToldFloor, Mutation::PromiseByNewVoters];
+const ELUSIVE: [Mutation; 2] = [Mutation::IgnoreVoterFloors, Mutation::IgnoreOldVoters];
 
 /// Returns the seed's run configuration, biased toward the conditions that expose `bug`. Raft
 /// mutations override `nodes` to get multi-node regions.
 pub fn mix(seed: u64, nodes: u64, bug: Mutation) -> Mix {
-    if OF_ROLLBACKS.contains(&bug) {
+    if ROLLBACK_MUTATIONS.contains(&bug) {
         return rollback::mix(seed);
     }
-    let nodes = if OF_GROUPS.contains(&bug) { 3 } else { nodes };
+    let nodes = if MULTI_NODE_MUTATIONS.contains(&bug) {
+        3
+    } else {
+        nodes
+    };
     let mut mix = Mix {
-        comings: None,
-        copies: COPIES,
-        expiring: bug == Mutation::TrustOwnClock,
+        churn: None,
+        replicas: DEFAULT_REPLICAS,
+        expiring: bug == Mutation::TrustLocalClock,
         ..Mix::draw_with_nodes(seed, nodes)
     };
     match bug {
-        Mutation::LookAtOwnRows | Mutation::HandOverAtOnce => move_homes(&mut mix),
+        Mutation::CheckHomeLocally | Mutation::HandOverWithoutDrain => move_homes(&mut mix),
         Mutation::TokenFromTable => read_and_roam(&mut mix),
         // Rows are only merged by a resync, which requires truncated logs.
         Mutation::JoinRemoved | Mutation::JoinUnseen | Mutation::VectorBeforeRows => {
-            mix = longer_than_the_log(seed);
+            mix = outage_beyond_retention(seed);
             // Produce additions and removals while the other region is unreachable.
             mix.workload.sets = 20;
             mix.workload.deletes_percent = 30;
         }
-        Mutation::RepairUnread => mix = rows_that_nobody_has_written(seed),
-        Mutation::CompareWithoutMask => compare_while_written(&mut mix),
+        Mutation::SkipRepairVerification => mix = with_stray_rows(seed),
+        Mutation::CompareWithoutMask => scrub_during_writes(&mut mix),
         // Force lagging nodes to catch up from snapshots.
-        Mutation::SnapshotWithoutVector => mix.raft_entries_kept = 8,
+        Mutation::SnapshotWithoutVector => mix.raft_entries_retained = 8,
         Mutation::ReadWithoutLease => read_at_old_leaders(&mut mix),
-        Mutation::ForgetToldFloor => differ_in_time(&mut mix),
-        Mutation::VoteUnlearned => change_nodes(&mut mix, Coming::Replace),
-        Mutation::OneIncarnationOfAllDisks => change_nodes(&mut mix, Coming::Empty),
-        Mutation::ServeRemoved => change_nodes(&mut mix, Coming::Remove),
+        Mutation::IgnoreVoterFloors => skew_leader_clocks(&mut mix),
+        Mutation::PromoteBeforeCatchUp => change_nodes(&mut mix, ChurnKind::Replace),
+        Mutation::ReuseNodeIncarnation => change_nodes(&mut mix, ChurnKind::WipeDisk),
+        Mutation::ServeRemoved => change_nodes(&mut mix, ChurnKind::Remove),
         // Replicas are only dropped if the node count exceeds the replication factor.
-        Mutation::DropUnasked | Mutation::VoteAfterDropping => {
-            change_nodes(&mut mix, Coming::Replace);
+        Mutation::DropReplicaUnconfirmed | Mutation::VoteAfterDropping => {
+            change_nodes(&mut mix, ChurnKind::Replace);
             mix.nodes = 4;
         }
-        Mutation::PromiseByNewVoters => {
+        Mutation::IgnoreOldVoters => {
             read_at_old_leaders(&mut mix);
-            mix.comings = only(Coming::Replace);
+            mix.churn = only(ChurnKind::Replace);
         }
-        Mutation::ForgetReferences | Mutation::AnswerBeforeChunk | Mutation::ForgetPins => {
-            upload_much(&mut mix);
+        Mutation::ForgetReferences | Mutation::RespondBeforeChunkSync | Mutation::ForgetPins => {
+            upload_continuously(&mut mix);
         }
         _ => {}
     }
     mix
 }
 
-fn only(coming: Coming) -> Option<Comings> {
-    Some(Comings {
+fn only(change: ChurnKind) -> Option<Churn> {
+    Some(Churn {
         rate: 100,
-        grown: 0,
-        only: Some(coming),
+        growing_regions: 0,
+        only: Some(change),
     })
 }
 
 /// Configures frequent membership changes combined with crashes.
-fn change_nodes(mix: &mut Mix, coming: Coming) {
+fn change_nodes(mix: &mut Mix, change: ChurnKind) {
     mix.regions = 1;
     mix.partitions = 4;
-    mix.comings = only(coming);
+    mix.churn = only(change);
     mix.faults = Faults {
         crash: 4,
         cut: 2,
@@ -136,8 +140,8 @@ fn registers_only(workload: &Workload) -> Workload {
         siblings: 0,
         strong: 0,
         batches: 0,
-        hand_overs: 0,
-        impatient_percent: 0,
+        handovers: 0,
+        disconnect_percent: 0,
         ..workload.clone()
     }
 }
@@ -154,7 +158,7 @@ fn read_at_old_leaders(mix: &mut Mix) {
     mix.workload = Workload {
         clients: 16,
         keys: 2,
-        think: Duration::from_millis(60),
+        think_time: Duration::from_millis(60),
         reads_percent: 93,
         deletes_percent: 0,
         ..registers_only(&mix.workload)
@@ -169,7 +173,7 @@ fn read_and_roam(mix: &mut Mix) {
     mix.workload = Workload {
         clients: 16,
         keys: 2,
-        think: Duration::from_millis(5),
+        think_time: Duration::from_millis(5),
         tokens: true,
         roaming_percent: 50,
         reads_percent: 60,
@@ -191,7 +195,7 @@ fn move_homes(mix: &mut Mix) {
     mix.workload = Workload {
         clients: 12,
         keys: 4,
-        think: Duration::from_millis(20),
+        think_time: Duration::from_millis(20),
         registers: 1,
         counters: 0,
         sets: 0,
@@ -199,9 +203,9 @@ fn move_homes(mix: &mut Mix) {
         siblings: 0,
         batches: 0,
         strong: 20,
-        hand_overs: 100,
+        handovers: 100,
         home_crash_percent: 0,
-        impatient_percent: 0,
+        disconnect_percent: 0,
         reads_percent: 60,
         ..mix.workload.clone()
     };
@@ -209,7 +213,7 @@ fn move_homes(mix: &mut Mix) {
 
 /// Configures frequent leader changes under large clock skew. A returning node has not persisted
 /// its voters' timestamp floor, and writes are too rare to have advanced its clock.
-fn differ_in_time(mix: &mut Mix) {
+fn skew_leader_clocks(mix: &mut Mix) {
     mix.regions = 2;
     mix.partitions = 4;
     mix.clock_error_ms = 3_000;
@@ -221,7 +225,7 @@ fn differ_in_time(mix: &mut Mix) {
     mix.workload = Workload {
         clients: 2,
         keys: 5,
-        think: Duration::from_millis(400),
+        think_time: Duration::from_millis(400),
         reads_percent: 10,
         tokens: false,
         ..registers_only(&mix.workload)
@@ -229,7 +233,7 @@ fn differ_in_time(mix: &mut Mix) {
 }
 
 /// Runs frequent scrubs under slow replication, so that the other regions agree on a stale row.
-fn compare_while_written(mix: &mut Mix) {
+fn scrub_during_writes(mix: &mut Mix) {
     mix.regions = 3;
     mix.partitions = 1;
     mix.scrub_interval = Duration::from_secs(1);
@@ -241,7 +245,7 @@ fn compare_while_written(mix: &mut Mix) {
     };
     mix.workload = Workload {
         keys: 4,
-        think: Duration::from_millis(100),
+        think_time: Duration::from_millis(100),
         reads_percent: 10,
         ..registers_only(&mix.workload)
     };
@@ -249,7 +253,7 @@ fn compare_while_written(mix: &mut Mix) {
 
 /// Configures continuous uploads in a single region, so that no peer can restore lost chunks. The
 /// garbage collection grace period is shorter than a row write, so only pins protect reused chunks.
-fn upload_much(mix: &mut Mix) {
+fn upload_continuously(mix: &mut Mix) {
     mix.regions = 1;
     mix.uploaders = 6;
     mix.garbage_grace = Some(Duration::from_millis(30));
@@ -264,32 +268,32 @@ fn upload_much(mix: &mut Mix) {
 fn found_by(mix: &Mix, bug: Option<Mutation>) -> String {
     let report = match bug {
         Some(_) => run(mix, bug, Events::Dropped),
-        None => judge(mix),
+        None => run_and_trace_failure(mix),
     };
     if bug.is_none() {
         show_failure(&report);
     }
     let checkers = report.violations.iter().map(|violation| violation.checker);
-    let by: BTreeSet<&str> = checkers.collect();
-    by.into_iter().collect::<Vec<_>>().join(", ")
+    let detected_by: BTreeSet<&str> = checkers.collect();
+    detected_by.into_iter().collect::<Vec<_>>().join(", ")
 }
 
 /// Runs seeds until `bug` is detected and prints the result. Returns `true` if a seed fails with
 /// the bug and passes without it.
-fn hunt(bug: Mutation, nodes: u64) -> bool {
+fn detect(bug: Mutation, nodes: u64) -> bool {
     let name = match nodes {
         1 => format!("{bug:?}"),
         nodes => format!("{bug:?} ({nodes} nodes)"),
     };
     for seeds in 1..=SEEDS_MAX {
         let mix = mix(seeds, nodes, bug);
-        let by = found_by(&mix, Some(bug));
-        if by.is_empty() {
+        let detected_by = found_by(&mix, Some(bug));
+        if detected_by.is_empty() {
             continue;
         }
         let without = found_by(&mix, None);
         if without.is_empty() {
-            println!("{name:<26} found within {seeds:>3} seeds by {by}");
+            println!("{name:<26} found within {seeds:>3} seeds by {detected_by}");
         } else {
             println!("{name:<26} seed {seeds} also FAILS without the mutation: {without}");
         }
@@ -306,13 +310,13 @@ pub fn check(only: Option<Mutation>, nodes: u64) -> bool {
         Some(bug) => vec![(bug, nodes)],
         None => {
             let all = Mutation::ALL.into_iter().filter(|bug| !ELUSIVE.contains(bug));
-            let of_both = OF_BOTH.into_iter().map(|bug| (bug, 3));
-            all.map(|bug| (bug, 1)).chain(of_both).collect()
+            let multi_node = ANY_TOPOLOGY_MUTATIONS.into_iter().map(|bug| (bug, 3));
+            all.map(|bug| (bug, 1)).chain(multi_node).collect()
         }
     };
-    let (begun, all) = (Instant::now(), bugs.len());
-    let found = on_all_cores(bugs.into_iter(), |(bug, nodes)| hunt(bug, nodes));
-    let seconds = begun.elapsed().as_secs();
+    let (started, all) = (Instant::now(), bugs.len());
+    let found = on_all_cores(bugs.into_iter(), |(bug, nodes)| detect(bug, nodes));
+    let seconds = started.elapsed().as_secs();
     println!("{found} of {all} known bugs were found ({seconds} s)");
     found == all
 }

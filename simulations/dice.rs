@@ -13,8 +13,8 @@ impl Dice {
     /// Creates the stream for `seed` and `purpose`.
     pub fn new(seed: u64, purpose: &str) -> Self {
         let hash = blake3::hash(purpose.as_bytes());
-        let front = hash.as_bytes().first_chunk().expect("a hash has 32 bytes");
-        let numbers = SeededEntropy::new(seed ^ u64::from_le_bytes(*front));
+        let prefix = hash.as_bytes().first_chunk().expect("a hash has 32 bytes");
+        let numbers = SeededEntropy::new(seed ^ u64::from_le_bytes(*prefix));
         numbers.next_u64();
         Self(numbers)
     }
@@ -90,7 +90,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_same_seed_gives_the_same_numbers_and_purposes_differ() {
+    fn streams_are_determined_by_seed_and_purpose() {
         let numbers = |seed, purpose| {
             let dice = Dice::new(seed, purpose);
             [dice.below(1 << 60), dice.below(10), dice.between(5, 6)]

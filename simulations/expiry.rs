@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use atoll::model::health::middle_ms;
+use atoll::model::health::median_ms;
 use atoll::model::ids::RegionId;
 use axum::body::Body;
 use axum::http::Request;
@@ -12,23 +12,23 @@ use crate::chaos::CLOCK_JUMP_MS_MAX;
 use crate::dice::Dice;
 use crate::evidence::{EXPIRING, Moment};
 use crate::mix::Mix;
-use crate::run::{ANSWER_TIME, ask};
-use crate::world::{Called, Gateway, World, time};
+use crate::run::{RESPONSE_TIMEOUT, run_client_task};
+use crate::world::{CallResult, Gateway, World, time};
 
 /// Percentage of runs that end with the expiry check. It takes 12 seconds, as long as a short run.
 const RUNS_PERCENT: u64 = 25;
 /// Mean interval between writes of expiring records.
-const PAUSE: Duration = Duration::from_millis(500);
+const WRITE_INTERVAL: Duration = Duration::from_millis(500);
 /// Time for every node to detect its clock offset: one heartbeat window plus one check.
-const NOTICED_AFTER: Duration = Duration::from_secs(5);
+const SKEW_DETECTION_TIME: Duration = Duration::from_secs(5);
 /// TTL of the record written by the final check.
-const SPAN: Duration = Duration::from_secs(5);
+const PROBE_TTL: Duration = Duration::from_secs(5);
 /// Allowed error in the expiry time: `max_clock_drift_ms` plus the offset hidden by asymmetric
 /// latency.
 const TOLERANCE: Duration = Duration::from_secs(1);
 
-fn put(key: &str, span: Duration) -> Request<Body> {
-    let seconds = span.as_secs();
+fn put(key: &str, ttl: Duration) -> Request<Body> {
+    let seconds = ttl.as_secs();
     let path = format!("/v1/data/{EXPIRING}/registers/{key}?ttl_seconds={seconds}");
     Request::put(path)
         .body(Body::from("gone soon"))
@@ -38,22 +38,22 @@ fn put(key: &str, span: Duration) -> Request<Body> {
 /// Writes expiring records to random regions during fault injection.
 pub async fn write(gateway: Gateway, regions: Vec<RegionId>, dice: Dice, tick: Duration, until: Moment) {
     while time::now() < until {
-        tokio::time::sleep(dice.around(PAUSE)).await;
+        tokio::time::sleep(dice.around(WRITE_INTERVAL)).await;
         let key = format!("x{}", dice.below(20));
-        let span = Duration::from_secs(dice.between(1, 90));
+        let ttl = Duration::from_secs(dice.between(1, 90));
         let region = *dice.pick(&regions);
         // The outcome is irrelevant as long as the regions agree.
-        let _ = gateway.call(region, put(&key, span), tick, ANSWER_TIME).await;
+        let _ = gateway.call(region, put(&key, ttl), tick, RESPONSE_TIMEOUT).await;
     }
 }
 
 /// Lists the expiring records in a region.
-async fn listed(gateway: &Gateway, region: RegionId, tick: Duration) -> Result<String, String> {
+async fn list_expiring(gateway: &Gateway, region: RegionId, tick: Duration) -> Result<String, String> {
     let request = Request::get(format!("/v1/data/{EXPIRING}/registers"))
         .body(Body::empty())
         .expect("the namespace is a valid path segment");
-    match gateway.call(region, request, tick, ANSWER_TIME).await {
-        Called::Answered(response) if response.status().is_success() => {
+    match gateway.call(region, request, tick, RESPONSE_TIMEOUT).await {
+        CallResult::Responded(response) if response.status().is_success() => {
             Ok(String::from_utf8_lossy(response.body()).into_owned())
         }
         other => Err(format!("failed to list expiring records in {region}: {other:?}")),
@@ -67,10 +67,10 @@ async fn listed(gateway: &Gateway, region: RegionId, tick: Duration) -> Result<S
 fn set_clocks(world: &World, region: RegionId, dice: &Dice) {
     let members = world.members_of(region);
     let offsets: Vec<i64> = members.iter().map(|_| dice.error(CLOCK_JUMP_MS_MAX)).collect();
-    let middle = middle_ms(offsets.iter().copied()).unwrap_or_default();
+    let median = median_ms(offsets.iter().copied()).unwrap_or_default();
     for site in world.sites_of(region) {
-        let place = members.iter().position(|member| *member == site);
-        let offset = place.map_or(middle, |place| offsets[place]);
+        let index = members.iter().position(|member| *member == site);
+        let offset = index.map_or(median, |index| offsets[index]);
         world
             .recorder()
             .event(format_args!("clock offset on {site} set to {offset} ms"));
@@ -89,62 +89,68 @@ pub fn check(mix: &Mix, world: &mut World) {
     }
     let (regions, tick) = (world.regions(), mix.tick);
     let writer = *dice.pick(&regions);
-    let found = ask(world, ANSWER_TIME * 4, move |gateway| async move {
-        look(&gateway, &regions, writer, tick).await
+    let result = run_client_task(world, RESPONSE_TIMEOUT * 4, move |gateway| async move {
+        verify_expiry(&gateway, &regions, writer, tick).await
     });
-    match found.unwrap_or_else(|| Err("the expiry check timed out under clock skew".to_owned())) {
+    match result.unwrap_or_else(|| Err("the expiry check timed out under clock skew".to_owned())) {
         Ok(()) => world.recorder().reached("record expired everywhere at once"),
-        Err(detail) => world.recorder().violated("expiry", detail),
+        Err(detail) => world.recorder().report_violation("expiry", detail),
     }
 }
 
-async fn look(
+async fn verify_expiry(
     gateway: &Gateway,
     regions: &[RegionId],
     writer: RegionId,
     tick: Duration,
 ) -> Result<(), String> {
-    tokio::time::sleep(NOTICED_AFTER).await;
-    let begun = time::now();
-    let written = gateway.call(writer, put("last", SPAN), tick, ANSWER_TIME).await;
-    if !matches!(&written, Called::Answered(response) if response.status().is_success()) {
+    tokio::time::sleep(SKEW_DETECTION_TIME).await;
+    let started = time::now();
+    let written = gateway
+        .call(writer, put("last", PROBE_TTL), tick, RESPONSE_TIMEOUT)
+        .await;
+    if !matches!(&written, CallResult::Responded(response) if response.status().is_success()) {
         return Err(format!(
             "failed to write an expiring record to {writer}: {written:?}"
         ));
     }
     let ended = time::now();
-    for (at, is_there) in [
-        (begun + (SPAN - TOLERANCE), true),
-        (ended + (SPAN + TOLERANCE), false),
+    for (at, should_exist) in [
+        (started + (PROBE_TTL - TOLERANCE), true),
+        (ended + (PROBE_TTL + TOLERANCE), false),
     ] {
         time::sleep_until(at).await;
         for region in regions {
-            if listed(gateway, *region, tick).await?.contains("\"last\"") != is_there {
+            if list_expiring(gateway, *region, tick).await?.contains("\"last\"") != should_exist {
                 return Err(format!(
-                    "a record written to {writer} with TTL {SPAN:?} is {} in {region} {:?} after \
-                     the request",
-                    if is_there { "missing" } else { "still present" },
-                    time::now() - begun
+                    "a record written to {writer} with TTL {PROBE_TTL:?} is {} in {region} {:?} \
+                     after the request",
+                    if should_exist { "missing" } else { "still present" },
+                    time::now() - started
                 ));
             }
         }
     }
-    agree(gateway, regions, tick).await
+    await_matching_listings(gateway, regions, tick).await
 }
 
 /// Waits for all regions to return the same listing. Listings may differ briefly if a record
 /// expires between requests.
-async fn agree(gateway: &Gateway, regions: &[RegionId], tick: Duration) -> Result<(), String> {
-    let begun = time::now();
+async fn await_matching_listings(
+    gateway: &Gateway,
+    regions: &[RegionId],
+    tick: Duration,
+) -> Result<(), String> {
+    let started = time::now();
     loop {
         let mut lists = Vec::new();
         for region in regions {
-            lists.push(listed(gateway, *region, tick).await?);
+            lists.push(list_expiring(gateway, *region, tick).await?);
         }
         if lists.windows(2).all(|pair| pair[0] == pair[1]) {
             return Ok(());
         }
-        if time::now() > begun + TOLERANCE * 2 {
+        if time::now() > started + TOLERANCE * 2 {
             return Err(format!(
                 "regions disagree on which records have expired: {lists:?}"
             ));

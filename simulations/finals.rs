@@ -7,10 +7,10 @@ use atoll::model::ids::RegionId;
 use atoll::model::record::RecordId;
 
 use crate::evidence::FinalRegion;
-use crate::local_copies;
-use crate::run::{ANSWER_TIME, ask, call};
+use crate::local_replicas;
+use crate::run::{RESPONSE_TIMEOUT, call, run_client_task};
 use crate::workload::{History, read_all, read_at_home, read_from_node};
-use crate::world::{Called, Membership, World};
+use crate::world::{CallResult, Membership, World};
 
 /// Collects every region's final state. Failure to inspect a region is a violation.
 pub fn gather(world: &mut World, history: &History) -> BTreeMap<RegionId, FinalRegion> {
@@ -18,20 +18,20 @@ pub fn gather(world: &mut World, history: &History) -> BTreeMap<RegionId, FinalR
     let mut finals = BTreeMap::new();
     // Reads are sequential, and each takes a few ticks.
     let count = u32::try_from(records.len()).unwrap_or(u32::MAX);
-    let timeout = ANSWER_TIME * 2 + delay * 8 * count;
+    let timeout = RESPONSE_TIMEOUT * 2 + delay * 8 * count;
     for region in world.regions() {
         let wanted = records.clone();
-        let reads = ask(world, timeout, move |gateway| {
+        let reads = run_client_task(world, timeout, move |gateway| {
             read_all(gateway, region, wanted, delay)
         });
         let reads = reads.unwrap_or_else(|| Err(format!("final reads in {region} timed out")));
         let reads = reads.unwrap_or_else(|detail| {
-            tell_progress(world, region);
-            world.recorder().violated("finals", detail);
+            trace_progress(world, region);
+            world.recorder().report_violation("finals", detail);
             BTreeMap::new()
         });
         check_home(world, region);
-        if let Some(found) = local_copies::of_region(world, region, reads) {
+        if let Some(found) = local_replicas::collect_region(world, region, reads) {
             finals.insert(region, found);
         }
         check_removed(world, region);
@@ -40,7 +40,7 @@ pub fn gather(world: &mut World, history: &History) -> BTreeMap<RegionId, FinalR
 }
 
 /// Adds each node's Raft progress to the trace, for debugging.
-fn tell_progress(world: &World, region: RegionId) {
+fn trace_progress(world: &World, region: RegionId) {
     for site in world.sites_of(region) {
         let Some(context) = world.context(site) else {
             continue;
@@ -60,27 +60,30 @@ fn tell_progress(world: &World, region: RegionId) {
 fn check_removed(world: &mut World, region: RegionId) {
     let delay = world.tick;
     let mut removed = world.sites_of(region);
-    removed.retain(|site| world.membership(*site) == Membership::Removed && world.serves(*site));
+    removed.retain(|site| world.membership(*site) == Membership::Removed && world.is_serving(*site));
     for site in removed {
-        let answered = ask(world, ANSWER_TIME, move |gateway| async move {
+        let result = run_client_task(world, RESPONSE_TIMEOUT, move |gateway| async move {
             let request = read_from_node();
-            gateway.call_one_of(&[site], request, delay, ANSWER_TIME).await
+            gateway
+                .call_one_of(&[site], request, delay, RESPONSE_TIMEOUT)
+                .await
         });
-        if matches!(&answered, Some(Called::Answered(response)) if response.status().as_u16() == 503) {
-            world.recorder().reached("removed node answered nothing");
+        if matches!(&result, Some(CallResult::Responded(response)) if response.status().as_u16() == 503) {
+            world.recorder().reached("removed node served no requests");
         } else {
-            let detail = format!("{site} was removed from its region but did not return 503: {answered:?}");
-            world.recorder().violated("members", detail);
+            let detail = format!("{site} was removed from its region but did not return 503: {result:?}");
+            world.recorder().report_violation("members", detail);
         }
     }
 }
 
 /// Checks that a strong read sent to `region` succeeds, wherever the home region is.
 fn check_home(world: &mut World, region: RegionId) {
-    let answered = call(world, region, read_at_home());
-    if !matches!(&answered, Called::Answered(response) if matches!(response.status().as_u16(), 200 | 404)) {
-        tell_progress(world, region);
-        let detail = format!("final strong read in {region} was not served by a home region: {answered:?}");
-        world.recorder().violated("homes", detail);
+    let result = call(world, region, read_at_home());
+    if !matches!(&result, CallResult::Responded(response) if matches!(response.status().as_u16(), 200 | 404))
+    {
+        trace_progress(world, region);
+        let detail = format!("final strong read in {region} was not served by a home region: {result:?}");
+        world.recorder().report_violation("homes", detail);
     }
 }

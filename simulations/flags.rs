@@ -17,17 +17,17 @@ use axum::http::Request;
 
 use crate::dice::Dice;
 use crate::evidence::{Evidence, Moment, Settled, Violation};
-use crate::run::ANSWER_TIME;
+use crate::run::RESPONSE_TIMEOUT;
 use crate::world::{Gateway, time};
 
 /// Mean interval between writes.
-const PAUSE: Duration = Duration::from_millis(300);
+const WRITE_INTERVAL: Duration = Duration::from_millis(300);
 const DELETES_PERCENT: u64 = 10;
 
 /// Sets and deletes flags in random regions.
 pub async fn write(gateway: Gateway, regions: Vec<RegionId>, dice: Dice, tick: Duration, until: Moment) {
     while time::now() < until {
-        tokio::time::sleep(dice.around(PAUSE)).await;
+        tokio::time::sleep(dice.around(WRITE_INTERVAL)).await;
         let path = format!("/v1/data/switches/flags/f{}", dice.below(5));
         let request = if dice.percent(DELETES_PERCENT) {
             Request::delete(path).body(Body::empty())
@@ -38,7 +38,7 @@ pub async fn write(gateway: Gateway, regions: Vec<RegionId>, dice: Dice, tick: D
         let request = request.expect("the request path is valid");
         let region = *dice.pick(&regions);
         // Ignore the outcome: the checker uses the logs.
-        let _ = gateway.call(region, request, tick, ANSWER_TIME).await;
+        let _ = gateway.call(region, request, tick, RESPONSE_TIMEOUT).await;
     }
 }
 
@@ -67,9 +67,9 @@ pub fn check(evidence: &Evidence) -> Vec<Violation> {
     }
     let mut violations = Vec::new();
     let finals = evidence.finals.iter();
-    for (region, last) in finals.filter(|_| matches!(evidence.settled, Settled::After(_))) {
+    for (region, final_region) in finals.filter(|_| matches!(evidence.settled, Settled::After(_))) {
         for (key, (record, writes)) in &flags {
-            let row = last.rows.get(key.as_slice());
+            let row = final_region.rows.get(key.as_slice());
             let row = row.map(|bytes| decode_row(RecordType::Flag, bytes));
             let is_on = matches!(&row, Some(Ok(Row::Flag(row))) if row.is_enabled());
             if is_on != must_be_on(writes) {

@@ -14,7 +14,7 @@ use crate::world::World;
 pub fn first_unhealthy(world: &World) -> Option<String> {
     let members = world.members_serving().unwrap_or_default();
     members.iter().find_map(|(site, context)| {
-        let report = context.health.look(context);
+        let report = context.health.check(context);
         let (state, reasons) = (report.state.name(), report.reasons);
         (report.state != RegionState::Healthy)
             .then(|| format!("{site} is still {state} long after all faults were healed: {reasons:?}"))
@@ -22,7 +22,7 @@ pub fn first_unhealthy(world: &World) -> Option<String> {
 }
 
 /// Records new health transitions.
-pub fn note_changes(world: &World) {
+pub fn record_transitions(world: &World) {
     let recorder = world.recorder();
     for site in world.sites() {
         let (Some(context), Some(boot_id)) = (world.context(site), world.boot_id(site)) else {
@@ -45,11 +45,11 @@ pub fn note_changes(world: &World) {
                 RegionState::Recovering => "region recovering",
             });
         }
-        recorder.note_health(HealthHistory {
+        recorder.record_health(HealthHistory {
             region: site.region,
             boot_id,
-            lasted: Duration::from_millis(context.clock.tick().millis_since(Tick::default())),
-            calm_ms: context.health.calm_ms(),
+            duration: Duration::from_millis(context.clock.tick().millis_since(Tick::default())),
+            stabilization_ms: context.health.stabilization_ms(),
             transitions,
         });
     }

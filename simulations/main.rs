@@ -21,7 +21,7 @@ mod expiry;
 mod finals;
 mod flags;
 mod health;
-mod local_copies;
+mod local_replicas;
 mod members;
 mod mix;
 mod nodes;
@@ -91,7 +91,7 @@ struct Arguments {
 
 fn main() -> ExitCode {
     let arguments = Arguments::parse();
-    let bug = match arguments.bug.as_deref().map(corpus::named) {
+    let bug = match arguments.bug.as_deref().map(corpus::mutation_by_name) {
         Some(None) => {
             eprintln!("unknown mutation; run `simulate --mutations` to list the names");
             return ExitCode::FAILURE;
@@ -104,12 +104,12 @@ fn main() -> ExitCode {
         true => Campaign::Rollbacks,
         false => Campaign::Faults { nodes },
     };
-    let is_well = match arguments.seed {
+    let passed = match arguments.seed {
         Some(seed) => {
             let mix = bug.map_or_else(|| campaign.mix(seed), |bug| corpus::mix(seed, nodes, bug));
-            campaign::repeat(&mix, bug, arguments.logs, arguments.trace.as_deref())
+            campaign::replay_seed(&mix, bug, arguments.logs, arguments.trace.as_deref())
         }
-        None if arguments.twice => campaign::twice(arguments.first, campaign, arguments.seeds),
+        None if arguments.twice => campaign::check_determinism(arguments.first, campaign, arguments.seeds),
         None if arguments.mutations || bug.is_some() => corpus::check(bug, nodes),
         None if arguments.scenarios => scenarios::run_all(),
         None => match arguments.minutes {
@@ -120,7 +120,7 @@ fn main() -> ExitCode {
             }
         },
     };
-    if is_well {
+    if passed {
         ExitCode::SUCCESS
     } else {
         ExitCode::FAILURE

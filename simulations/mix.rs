@@ -39,7 +39,7 @@ pub struct Faults {
     pub one_way_cut: u64,
     pub reset: u64,
     pub stall: u64,
-    pub full: u64,
+    pub disk_full: u64,
     pub failed_write: u64,
     pub clock: u64,
     pub pause: u64,
@@ -47,7 +47,7 @@ pub struct Faults {
     /// Network partitions that split a region's nodes into two halves.
     pub split: u64,
     /// Panics in partition actors.
-    pub breakdown: u64,
+    pub actor_panic: u64,
     /// Percentage of restarts after a crash in which a stray row is injected into the disk.
     pub stray_row_percent: u64,
 }
@@ -63,18 +63,18 @@ pub struct Isolation {
 
 /// Parameters for membership changes within regions.
 #[derive(Debug, Clone, Copy)]
-pub struct Comings {
+pub struct Churn {
     /// Membership changes started per region per ten seconds.
     pub rate: u64,
     /// Number of regions, counted from the first, that start with one node and then grow.
-    pub grown: u64,
+    pub growing_regions: u64,
     /// Restricts the run to one kind of change.
-    pub only: Option<Coming>,
+    pub only: Option<ChurnKind>,
 }
 
 /// A kind of membership change.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Coming {
+pub enum ChurnKind {
     /// Adds a node.
     Add,
     /// Drains a node, or reactivates a drained node.
@@ -84,7 +84,7 @@ pub enum Coming {
     /// Adds a node and then removes another.
     Replace,
     /// Wipes a node's disk, removes the node and adds it again.
-    Empty,
+    WipeDisk,
     /// Removes all nodes except one.
     Shrink,
 }
@@ -100,7 +100,7 @@ pub struct Mix {
     /// Nodes per region.
     pub nodes: u64,
     /// Replicas per partition, capped at the number of nodes in the region.
-    pub copies: usize,
+    pub replicas: usize,
     pub partitions: u64,
     pub lanes: u64,
     pub batch_changes: u64,
@@ -108,7 +108,7 @@ pub struct Mix {
     pub retention_bytes: u64,
     /// Number of applied entries that each Raft log retains. Small values force lagging nodes to
     /// catch up from snapshots.
-    pub raft_entries_kept: u64,
+    pub raft_entries_retained: u64,
     pub delay_ms: (u64, u64),
     pub jitter_ms: u64,
     pub loss_permille: u64,
@@ -129,7 +129,7 @@ pub struct Mix {
     /// Time in which a node scrubs all of its rows once.
     pub scrub_interval: Duration,
     /// Membership changes, or `None` if membership is fixed.
-    pub comings: Option<Comings>,
+    pub churn: Option<Churn>,
     /// Scheduled isolation of a region. Only named scenarios set this.
     pub isolation: Option<Isolation>,
     /// Replaces the usual workload and checkers with those of [`crate::rollback`].
@@ -141,10 +141,10 @@ pub struct Mix {
 }
 
 /// The default replication factor.
-pub const COPIES: usize = 3;
+pub const DEFAULT_REPLICAS: usize = 3;
 
 /// Maximum number of regions in runs with multi-node regions.
-const REGIONS_OF_SEVERAL_MAX: u64 = 3;
+const MULTI_NODE_REGIONS_MAX: u64 = 3;
 
 const REGION_NAMES: [&str; 5] = ["ap", "eu", "sa", "us", "za"];
 
@@ -153,21 +153,21 @@ impl Mix {
     pub fn draw(seed: u64) -> Self {
         let dice = Dice::new(seed, "mix");
         let regions = *dice.pick(&[1, 2, 2, 3, 3, 3, 3, 4, 5]);
-        let near = dice.between(5, 60);
+        let min_delay_ms = dice.between(5, 60);
         Self {
             seed,
             tick: TICK,
             heartbeat_ms: 200,
             regions,
             nodes: 1,
-            copies: COPIES,
+            replicas: DEFAULT_REPLICAS,
             partitions: *dice.pick(&[1, 1, 2, 4, 8]),
             lanes: dice.between(1, 4),
             batch_changes: *dice.pick(&[1, 10, 100]),
             batch_delay_ms: *dice.pick(&[1, 10, 50]),
             retention_bytes: 64 << 20,
-            raft_entries_kept: limits::RAFT_ENTRIES_KEPT,
-            delay_ms: (near, near + dice.between(0, 120)),
+            raft_entries_retained: limits::RAFT_ENTRIES_RETAINED,
+            delay_ms: (min_delay_ms, min_delay_ms + dice.between(0, 120)),
             jitter_ms: *dice.pick(&[0, 2, 30]),
             loss_permille: *dice.pick(&[0, 0, 10, 100]),
             duplicate_permille: *dice.pick(&[0, 50, 300]),
@@ -183,7 +183,7 @@ impl Mix {
             uploaders: 0,
             garbage_grace: None,
             scrub_interval: StorageOptions::default().scrub_interval,
-            comings: None,
+            churn: None,
             isolation: None,
             rollback: None,
             duration: Duration::from_secs(dice.between(8, 25)),
@@ -199,22 +199,22 @@ impl Mix {
             return mix;
         }
         mix.nodes = nodes;
-        mix.regions = mix.regions.min(REGIONS_OF_SEVERAL_MAX);
-        mix.workload.is_alone = false;
-        mix.raft_entries_kept =
-            *Dice::new(seed, "raft entries kept").pick(&[8, 64, limits::RAFT_ENTRIES_KEPT]);
+        mix.regions = mix.regions.min(MULTI_NODE_REGIONS_MAX);
+        mix.workload.is_single_node = false;
+        mix.raft_entries_retained =
+            *Dice::new(seed, "raft entries kept").pick(&[8, 64, limits::RAFT_ENTRIES_RETAINED]);
         let faults = &mut mix.faults;
-        if mix.regions == 1 && faults.is_any() {
+        if mix.regions == 1 && faults.any_enabled() {
             // Single-region runs have no network faults by default, so add them between the nodes.
             let dice = Dice::new(seed, "faults inside a region");
             [faults.cut, faults.one_way_cut, faults.reset, faults.slow] =
                 [(); 4].map(|()| dice.sometimes(50, 3));
         }
         if nodes > 2 {
-            if faults.is_any() {
+            if faults.any_enabled() {
                 faults.split = Dice::new(seed, "splits").sometimes(30, 3);
             }
-            mix.comings = Comings::draw(&Dice::new(seed, "comings"), mix.regions);
+            mix.churn = Churn::draw(&Dice::new(seed, "comings"), mix.regions);
         }
         mix
     }
@@ -225,7 +225,7 @@ impl Mix {
     /// its chunks, and the simulated operator does not wait for that.
     pub fn with_uploads(mut self) -> Self {
         let dice = Dice::new(self.seed, "uploads");
-        if dice.percent(UPLOADS_PERCENT) && self.comings.is_none() {
+        if dice.percent(UPLOADS_PERCENT) && self.churn.is_none() {
             self.uploaders = dice.between(1, 2);
             // The grace period must exceed any process freeze, clock skew or Raft commit delay.
             let is_steady = self.nodes == 1 && self.faults.freeze == 0 && self.faults.clock == 0;
@@ -235,19 +235,19 @@ impl Mix {
     }
 
     /// Returns the initial node numbers of each region.
-    pub fn first_nodes(&self) -> Vec<BTreeSet<u64>> {
-        let of_region = |number| match self.comings {
-            Some(comings) if number < comings.grown => [1].into(),
+    pub fn initial_nodes(&self) -> Vec<BTreeSet<u64>> {
+        let region_nodes = |number| match self.churn {
+            Some(churn) if number < churn.growing_regions => [1].into(),
             _ => (1..=self.nodes).collect(),
         };
-        (0..self.regions).map(of_region).collect()
+        (0..self.regions).map(region_nodes).collect()
     }
 
     /// Returns a configuration that lists every machine, including spares.
     pub fn machines(&self) -> ClusterConfig {
-        let spare = u64::from(self.comings.is_some());
-        let of_region: BTreeSet<u64> = (1..=self.nodes + spare).collect();
-        self.cluster(&vec![of_region; usize::try_from(self.regions).unwrap_or(0)])
+        let spare = u64::from(self.churn.is_some());
+        let region_nodes: BTreeSet<u64> = (1..=self.nodes + spare).collect();
+        self.cluster(&vec![region_nodes; usize::try_from(self.regions).unwrap_or(0)])
     }
 
     /// Generates and parses a configuration file with the given node numbers in each region.
@@ -264,8 +264,8 @@ impl Mix {
         );
         for (number, (name, nodes)) in REGION_NAMES.iter().zip(nodes).enumerate() {
             let _ = write!(text, "\n[[region]]\nid = \"{name}\"\n");
-            if self.copies != COPIES {
-                let _ = writeln!(text, "replication_factor = {}", self.copies);
+            if self.replicas != DEFAULT_REPLICAS {
+                let _ = writeln!(text, "replication_factor = {}", self.replicas);
             }
             for node in nodes {
                 let port = 100 * node + number as u64;
@@ -292,25 +292,26 @@ pub fn node_name(region: &str, number: u64) -> String {
     format!("{region}-{number}")
 }
 
-impl Comings {
+impl Churn {
     fn draw(dice: &Dice, regions: u64) -> Option<Self> {
         if dice.percent(25) {
             return None; // Also cover fixed membership.
         }
         Some(Self {
             rate: dice.between(5, 20),
-            grown: dice.sometimes(40, regions),
+            growing_regions: dice.sometimes(40, regions),
             only: None,
         })
     }
 }
 
 impl Faults {
-    fn is_any(&self) -> bool {
-        self.crash + self.restart + self.freeze + self.stall + self.full + self.failed_write + self.clock > 0
+    fn any_enabled(&self) -> bool {
+        self.crash + self.restart + self.freeze + self.stall + self.disk_full + self.failed_write + self.clock
+            > 0
     }
 
-    fn draw(dice: &Dice, later: &Dice, regions: u64) -> Self {
+    fn draw(dice: &Dice, extra_dice: &Dice, regions: u64) -> Self {
         if dice.percent(8) {
             return Self::default(); // Some bugs only appear without faults.
         }
@@ -322,14 +323,14 @@ impl Faults {
             one_way_cut: dice.sometimes(30, 3),
             reset: dice.sometimes(30, 6),
             stall: dice.sometimes(30, 3),
-            full: dice.sometimes(25, 2),
+            disk_full: dice.sometimes(25, 2),
             failed_write: dice.sometimes(30, 4),
             clock: dice.sometimes(30, 3),
             pause: dice.sometimes(25, 2),
             slow: dice.sometimes(25, 2),
             split: 0,
             // Use a separate random stream so that existing seeds keep their parameters.
-            breakdown: later.sometimes(25, 3),
+            actor_panic: extra_dice.sometimes(25, 3),
             stray_row_percent: 0,
         };
         if regions > 1 {

@@ -9,9 +9,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use atoll::context::errors::RegionError;
-use atoll::context::views::{Answer, ObjectEntry};
+use atoll::context::views::{ObjectEntry, QueryResult};
 use atoll::model::access::Principal;
-use atoll::model::bucket::{Listed, ObjectListing, ObjectQuery};
+use atoll::model::bucket::{ObjectListing, ObjectListingKind, ObjectQuery};
 use atoll::model::ids::{Key, Namespace, RegionId, SubKey};
 use atoll::model::object::{ObjectBytes, ObjectVersion, null_version, upload_part, version_id};
 use atoll::model::record::Version;
@@ -22,8 +22,8 @@ use axum::http::Request;
 use crate::dice::Dice;
 use crate::evidence::Moment;
 use crate::mix::Mix;
-use crate::run::{ANSWER_TIME, ask};
-use crate::world::{Called, Gateway, World, time};
+use crate::run::{RESPONSE_TIMEOUT, run_client_task};
+use crate::world::{CallResult, Gateway, World, time};
 
 /// Approximate interval between writes.
 const PAUSE: Duration = Duration::from_millis(200);
@@ -39,14 +39,14 @@ const SHORT_PAGE: usize = 4;
 
 /// HTTP extension that carries a request directly to the region.
 #[derive(Clone)]
-pub struct Asked(pub Arc<request::Request>);
+pub struct DirectRequest(pub Arc<request::Request>);
 
 /// HTTP extension that carries the region's result back to the client.
 #[derive(Clone)]
-pub struct Told(pub Arc<Result<Answer, RegionError>>);
+pub struct DirectResponse(pub Arc<Result<QueryResult, RegionError>>);
 
 /// An object version that the client has written.
-struct Known {
+struct KnownVersion {
     bucket: usize,
     key: Key,
     id: SubKey,
@@ -63,16 +63,16 @@ async fn call(
     bucket: Namespace,
     action: Action,
     tick: Duration,
-) -> Option<Told> {
-    let asked = request::Request {
-        principal: Principal::Stranger,
+) -> Option<DirectResponse> {
+    let direct = request::Request {
+        principal: Principal::Anonymous,
         ..request::Request::new(bucket, action)
     };
     let mut carrier = Request::new(Body::empty());
-    carrier.extensions_mut().insert(Asked(Arc::new(asked)));
-    match gateway.call(region, carrier, tick, ANSWER_TIME).await {
-        Called::Answered(response) => response.extensions().get::<Told>().cloned(),
-        Called::NotTaken | Called::Lost => None,
+    carrier.extensions_mut().insert(DirectRequest(Arc::new(direct)));
+    match gateway.call(region, carrier, tick, RESPONSE_TIMEOUT).await {
+        CallResult::Responded(response) => response.extensions().get::<DirectResponse>().cloned(),
+        CallResult::NotDelivered | CallResult::Lost => None,
     }
 }
 
@@ -88,7 +88,7 @@ fn object(dice: &Dice, is_delete_marker: bool) -> Arc<ObjectVersion> {
     })
 }
 
-fn draw(dice: &Dice, bucket: usize, known: Option<&Known>) -> Operation {
+fn draw(dice: &Dice, bucket: usize, known: Option<&KnownVersion>) -> Operation {
     let put = |is_delete_marker| Operation::PutObject {
         version: object(dice, is_delete_marker),
         keeps_versions: bucket == 0 && dice.percent(80),
@@ -100,7 +100,7 @@ fn draw(dice: &Dice, bucket: usize, known: Option<&Known>) -> Operation {
         (1..=2, Some(known)) => Operation::RemoveObjectVersion { id: known.id.clone() },
         (3, Some(known)) => Operation::TagObject {
             id: known.id.clone(),
-            of: known.written,
+            timestamp: known.written,
             tags: vec![("tag".to_owned(), dice.below(9).to_string())],
         },
         (4, _) => Operation::UpdateUpload {
@@ -117,14 +117,14 @@ fn draw(dice: &Dice, bucket: usize, known: Option<&Known>) -> Operation {
 
 /// Sends random object writes to random regions until `until`.
 pub async fn write(gateway: Gateway, regions: Vec<RegionId>, dice: Dice, tick: Duration, until: Moment) {
-    let mut known: Vec<Known> = Vec::new();
+    let mut known: Vec<KnownVersion> = Vec::new();
     for _ in 0..WRITES_MAX {
         if time::now() >= until {
             return;
         }
         tokio::time::sleep(dice.around(PAUSE)).await;
-        let place = dice.index(known.len() + 1);
-        let chosen = known.get(place);
+        let index = dice.index(known.len() + 1);
+        let chosen = known.get(index);
         let (number, key) = match chosen {
             Some(known) => (known.bucket, known.key.clone()),
             None => {
@@ -144,9 +144,9 @@ pub async fn write(gateway: Gateway, regions: Vec<RegionId>, dice: Dice, tick: D
         let action = Action::Write(Transaction::single(write));
         let region = *dice.pick(&regions);
         // Failures can be ignored, because the checkers read the applied writes from the logs.
-        let told = call(&gateway, region, bucket(number), action, tick).await;
-        let written = match told.as_ref().map(|Told(told)| &**told) {
-            Some(Ok(Answer::Written(written))) => written.version(),
+        let result = call(&gateway, region, bucket(number), action, tick).await;
+        let written = match result.as_ref().map(|DirectResponse(result)| &**result) {
+            Some(Ok(QueryResult::Written(written))) => written.version(),
             _ => None,
         };
         if let (Some(written), Some(keeps_versions)) = (written, keeps_versions) {
@@ -154,7 +154,7 @@ pub async fn write(gateway: Gateway, regions: Vec<RegionId>, dice: Dice, tick: D
                 true => version_id(written),
                 false => null_version(),
             };
-            known.push(Known {
+            known.push(KnownVersion {
                 bucket: number,
                 key,
                 id,
@@ -170,29 +170,29 @@ pub async fn write(gateway: Gateway, regions: Vec<RegionId>, dice: Dice, tick: D
 /// Checks that all regions return the same listings.
 pub fn check(mix: &Mix, world: &mut World) {
     let (regions, tick) = (world.regions(), mix.tick);
-    let looked = ask(world, ANSWER_TIME * 4, move |gateway| async move {
-        look(&gateway, &regions, tick).await
+    let result = run_client_task(world, RESPONSE_TIMEOUT * 4, move |gateway| async move {
+        compare_listings(&gateway, &regions, tick).await
     });
-    match looked.unwrap_or_else(|| Err("the final object listings timed out".to_owned())) {
+    match result.unwrap_or_else(|| Err("the final object listings timed out".to_owned())) {
         Ok(0) => {}
-        Ok(_) => world.recorder().reached("objects listed alike in all regions"),
-        Err(detail) => world.recorder().violated("objects", detail),
+        Ok(_) => world.recorder().reached("object listings equal in all regions"),
+        Err(detail) => world.recorder().report_violation("objects", detail),
     }
 }
 
 /// Compares the listings of all regions and returns the total number of entries.
-async fn look(gateway: &Gateway, regions: &[RegionId], tick: Duration) -> Result<usize, String> {
+async fn compare_listings(gateway: &Gateway, regions: &[RegionId], tick: Duration) -> Result<usize, String> {
     let mut entries = 0;
     for (number, name) in BUCKETS.iter().enumerate() {
-        for (what, delimiter) in [
-            (Listed::Objects, ""),
-            (Listed::Objects, "/"),
-            (Listed::Versions, ""),
-            (Listed::Uploads, ""),
+        for (kind, delimiter) in [
+            (ObjectListingKind::Objects, ""),
+            (ObjectListingKind::Objects, "/"),
+            (ObjectListingKind::Versions, ""),
+            (ObjectListingKind::Uploads, ""),
         ] {
             let listing = |limit| ObjectListing {
                 bucket: bucket(number),
-                what,
+                kind,
                 prefix: String::new(),
                 delimiter: delimiter.to_owned(),
                 after: None,
@@ -204,7 +204,7 @@ async fn look(gateway: &Gateway, regions: &[RegionId], tick: Duration) -> Result
                 let other = list(gateway, *region, listing(1000), tick).await?;
                 if other != first {
                     return Err(format!(
-                        "{what:?} listing of {name} with delimiter {delimiter:?} differs: {} \
+                        "{kind:?} listing of {name} with delimiter {delimiter:?} differs: {} \
                          returned {first:?} in short pages, but {region} returned {other:?}",
                         regions[0]
                     ));
@@ -225,9 +225,9 @@ async fn list(
     let mut entries = Vec::new();
     loop {
         let query = Query::Objects(ObjectQuery::Listing(listing.clone()));
-        let told = call(gateway, region, listing.bucket.clone(), Action::Read(query), tick).await;
-        let page = match told.as_ref().map(|Told(told)| &**told) {
-            Some(Ok(Answer::Objects(page))) => page,
+        let result = call(gateway, region, listing.bucket.clone(), Action::Read(query), tick).await;
+        let page = match result.as_ref().map(|DirectResponse(result)| &**result) {
+            Some(Ok(QueryResult::Objects(page))) => page,
             other => return Err(format!("failed to list objects in {region}: {other:?}")),
         };
         entries.extend(page.entries.iter().cloned());

@@ -12,20 +12,20 @@ use crate::chaos::CRASH_STEPS_MAX;
 use crate::dice::Dice;
 use crate::evidence::Moment;
 use crate::mix::Mix;
-use crate::workload::{HOMED, configure};
+use crate::workload::{HOME_NAMESPACE, configure};
 use crate::world::site::Site;
-use crate::world::{Called, World};
+use crate::world::{CallResult, World};
 
 /// Interval between decisions on whether to move the home region.
 const INTERVAL: Duration = Duration::from_millis(100);
 /// Number of intervals in ten seconds, the period in which rates are expressed.
 const INTERVALS: u64 = 100;
 /// Percentage of crashes in a multi-node home region that affect only some of its nodes.
-const SOME_NODES_PERCENT: u64 = 70;
+const PARTIAL_CRASH_PERCENT: u64 = 70;
 /// Maximum time to wait for a handover that is to be interrupted by a crash.
 const CRASH_TIMEOUT: Duration = Duration::from_secs(3);
 /// Approximate downtime of a crashed node.
-const DOWN: Duration = Duration::from_secs(1);
+const DOWNTIME: Duration = Duration::from_secs(1);
 /// Timeout for a move request.
 const TIMEOUT: Duration = Duration::from_secs(8);
 
@@ -38,7 +38,7 @@ pub struct Operator {
     mode: Option<&'static str>,
     next: Moment,
     /// The region to crash during its handover, and the deadline for that handover to start.
-    doomed: Option<(RegionId, Moment)>,
+    pending_crash: Option<(RegionId, Moment)>,
     boots: Vec<(Moment, Site)>,
 }
 
@@ -47,12 +47,12 @@ impl Operator {
         let moves = mix.workload.strong > 0 && mix.regions > 1;
         Self {
             dice: Dice::new(mix.seed, "operator"),
-            rate: if moves { mix.workload.hand_overs } else { 0 },
+            rate: if moves { mix.workload.handovers } else { 0 },
             crash_percent: mix.workload.home_crash_percent,
-            homed: HOMED.parse().expect("a valid name"),
+            homed: HOME_NAMESPACE.parse().expect("a valid name"),
             mode: mix.workload.home_writes.then_some(HOME_WRITES),
             next: Moment::default(),
-            doomed: None,
+            pending_crash: None,
             boots: Vec::new(),
         }
     }
@@ -63,10 +63,10 @@ impl Operator {
         for (_, site) in self.boots.extract_if(.., |(at, _)| *at <= now) {
             world.boot(site);
         }
-        if let Some((home, until)) = self.doomed
-            && (self.has_crashed(world, home) || until < now)
+        if let Some((home, until)) = self.pending_crash
+            && (self.crash_during_handover(world, home) || until < now)
         {
-            self.doomed = None;
+            self.pending_crash = None;
         }
         if now < self.next || self.rate == 0 {
             return;
@@ -78,14 +78,14 @@ impl Operator {
     }
 
     /// Crashes nodes in `home` if a handover is in progress there. Returns whether any crashed.
-    fn has_crashed(&mut self, world: &mut World, home: RegionId) -> bool {
+    fn crash_during_handover(&mut self, world: &mut World, home: RegionId) -> bool {
         let mut sites = world.sites_of(home);
         sites.retain(|site| world.is_up(*site));
         if !world.recorder().is_handing_over(home) || sites.is_empty() {
             return false;
         }
-        world.recorder().reached("home crashed while it handed over");
-        if sites.len() > 1 && self.dice.percent(SOME_NODES_PERCENT) {
+        world.recorder().reached("home crashed during a handover");
+        if sites.len() > 1 && self.dice.percent(PARTIAL_CRASH_PERCENT) {
             // The surviving nodes continue the handover.
             let first = self.dice.index(sites.len());
             sites.rotate_left(first);
@@ -93,43 +93,43 @@ impl Operator {
         }
         for site in sites {
             world.crash(site, self.dice.below(CRASH_STEPS_MAX));
-            self.boots.push((world.now() + self.dice.around(DOWN), site));
+            self.boots.push((world.now() + self.dice.around(DOWNTIME), site));
         }
         true
     }
 
     fn move_home(&mut self, world: &World) {
         let regions = world.regions();
-        let mut asked = *self.dice.pick(&regions);
+        let mut endpoint = *self.dice.pick(&regions);
         // The chosen region's view of the home region may be stale.
         let context = world
-            .sites_of(asked)
+            .sites_of(endpoint)
             .into_iter()
             .find_map(|site| world.context(site));
         let home = context.and_then(|context| context.namespaces.get(&self.homed).home_region);
         let Some(home) = home else { return };
         if self.dice.percent(60) {
-            asked = home;
+            endpoint = home;
         }
         let others: Vec<RegionId> = regions.into_iter().filter(|region| *region != home).collect();
         let target = *self.dice.pick(&others);
         if self.dice.percent(self.crash_percent) {
-            self.doomed = Some((home, world.now() + CRASH_TIMEOUT));
+            self.pending_crash = Some((home, world.now() + CRASH_TIMEOUT));
         }
         let request = configure(&self.homed, "lww", Some(target), self.mode);
         let (gateway, recorder) = (world.gateway(), world.recorder().clone());
         recorder.event(format_args!(
-            "command to {asked}: move the home region from {home} to {target}"
+            "command to {endpoint}: move the home region from {home} to {target}"
         ));
         world.spawn_client(async move {
             let delay = Duration::from_millis(5);
-            let called = gateway.call(asked, request, delay, TIMEOUT).await;
-            let answer = match &called {
-                Called::Answered(response) => response.status().to_string(),
-                Called::NotTaken | Called::Lost => "no response".to_owned(),
+            let result = gateway.call(endpoint, request, delay, TIMEOUT).await;
+            let summary = match &result {
+                CallResult::Responded(response) => response.status().to_string(),
+                CallResult::NotDelivered | CallResult::Lost => "no response".to_owned(),
             };
             recorder.event(format_args!(
-                "response from {asked} for the move to {target}: {answer}"
+                "response from {endpoint} for the move to {target}: {summary}"
             ));
         });
     }

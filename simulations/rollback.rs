@@ -18,9 +18,9 @@ use parking_lot::Mutex;
 use crate::chaos::{CRASH_STEPS_MAX, Chaos};
 use crate::dice::Dice;
 use crate::evidence::{Evidence, Moment, Settled, Violation};
-use crate::mix::{COPIES, Faults, Mix};
+use crate::mix::{DEFAULT_REPLICAS, Faults, Mix};
 use crate::world::site::Site;
-use crate::world::{Called, Gateway, World, time};
+use crate::world::{CallResult, Gateway, World, time};
 
 const NAMESPACE: &str = "rollback";
 const CLIENTS: u64 = 6;
@@ -43,7 +43,7 @@ pub const REQUIRED: [&str; 5] = [
     "write acknowledged after a rollback, peers unreachable",
     "rolled-back write recovered from another region",
     "rolled-back write recovered from an intact node",
-    "copy of a partition given up",
+    "replica dropped",
 ];
 
 /// Five seeds for each shape, with peers reachable and unreachable.
@@ -79,9 +79,13 @@ pub fn mix(seed: u64) -> Mix {
         3 => *dice.pick(&[1, 2, 2, 2, 3]),
         _ => *dice.pick(&[1, 2, 2, 2]),
     };
-    mix.copies = if nodes == 5 && dice.percent(70) { 5 } else { COPIES };
+    mix.replicas = if nodes == 5 && dice.percent(70) {
+        5
+    } else {
+        DEFAULT_REPLICAS
+    };
     mix.partitions = mix.partitions.min(4);
-    mix.comings = None;
+    mix.churn = None;
     mix.workload.home_writes = false;
     mix.faults = Faults {
         crash: dice.sometimes(30, 3),
@@ -147,8 +151,8 @@ async fn write_registers(
             .header("atoll-timeout-ms", "1500")
             .body(Body::from("value"))
             .expect("the key needs no escaping");
-        let called = gateway.call(region, request, Duration::from_millis(5), CLIENT_TIMEOUT);
-        if matches!(called.await, Called::Answered(response) if response.status().is_success()) {
+        let call = gateway.call(region, request, Duration::from_millis(5), CLIENT_TIMEOUT);
+        if matches!(call.await, CallResult::Responded(response) if response.status().is_success()) {
             let acknowledged_at = time::now();
             log.lock().writes.push(Write {
                 key,
@@ -201,7 +205,7 @@ impl Rollback {
 
         let images = self.take_snapshots(world, &dice, &restored);
         let mut outcome = Outcome {
-            is_minority: count * 2 < mix.copies.min(count + intact.len()),
+            is_minority: count * 2 < mix.replicas.min(count + intact.len()),
             ..Outcome::new(regions[0], *self)
         };
         for _ in 0..self.restores {
@@ -261,8 +265,8 @@ impl Rollback {
         let peers = world.sites().into_iter().filter(|site| site.region != region);
         for peer in peers.filter(|_| self.are_peers_unreachable) {
             for site in world.sites_of(region) {
-                world.fabric().set_cut(site, peer, true);
-                world.fabric().set_cut(peer, site, true);
+                world.fabric().set_blocked(site, peer, true);
+                world.fabric().set_blocked(peer, site, true);
             }
         }
         for (site, image) in images {

@@ -29,28 +29,28 @@ use crate::nodes::NodeOperator;
 use crate::objects;
 use crate::operator::Operator;
 use crate::uploads::Uploads;
-use crate::workload::{Client, HOMED, History, KEPT, configure};
-use crate::world::breakdown::DELIBERATE;
+use crate::workload::{Client, HOME_NAMESPACE, History, SIBLINGS_NAMESPACE, configure};
+use crate::world::breakdown::INJECTED_PANIC;
 use crate::world::network::{Path, Paths};
 use crate::world::recorder::Events;
 use crate::world::site::{Site, sites_of};
-use crate::world::{Called, Gateway, World, time};
+use crate::world::{CallResult, Gateway, World, time};
 
 /// Allowance above the log retention limit. Logs are truncated once per second, and a peer can send
 /// a full unacknowledged window in between.
 const LOG_SLACK_BYTES: u64 = limits::UNACKED_BYTES_MAX as u64;
 /// Timeout for a request to an otherwise idle region.
-pub const ANSWER_TIME: Duration = Duration::from_secs(30);
+pub const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 /// Latency between nodes in the same region: one tick, the minimum possible.
-const NEAR_MS: u64 = 5;
+const INTRA_REGION_DELAY_MS: u64 = 5;
 /// Maximum attempts to configure a namespace. Each region can cause one conflict.
 const CONFIGURE_ATTEMPTS: usize = 5;
 /// Interval between samples of bounded resources. Sizes and health states change over seconds.
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(50);
 /// Interval between convergence checks.
-const LOOK_INTERVAL: Duration = Duration::from_millis(250);
+const CONVERGENCE_POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// Minimum length of the liveness phase, so that requests abandoned by their clients can finish.
-const CALM_TIME: Duration = Duration::from_secs(12);
+const STABILIZATION_PERIOD: Duration = Duration::from_secs(12);
 
 /// The result of a run.
 pub struct Report {
@@ -73,16 +73,16 @@ thread_local! {
 }
 
 /// Installs a hook that records task panics, which the runtime and actors would otherwise swallow.
-fn listen_for_panics() {
+fn install_panic_hook() {
     static ONCE: Once = Once::new();
     ONCE.call_once(|| {
-        let shown = std::panic::take_hook();
+        let previous_hook = std::panic::take_hook();
         std::panic::set_hook(Box::new(move |panic| {
             if !time::is_inside() {
-                shown(panic); // A bug in the simulator itself.
+                previous_hook(panic); // A bug in the simulator itself.
             }
             let text = panic.to_string();
-            if !text.contains(DELIBERATE) {
+            if !text.contains(INJECTED_PANIC) {
                 PANICS.with_borrow_mut(|panics| panics.push(text));
             }
         }));
@@ -92,9 +92,9 @@ fn listen_for_panics() {
 
 /// Runs a simulation, optionally with a deliberate bug enabled.
 pub fn run(mix: &Mix, bug: Option<Mutation>, events: Events) -> Report {
-    listen_for_panics();
-    mutation::switch(bug);
-    let paths = paths_of(mix);
+    install_panic_hook();
+    mutation::set_active(bug);
+    let paths = network_paths(mix);
     let mut world = World::new(mix, &paths, events);
     let history = History::new(world.recorder().clone());
     let mut chaos = Chaos::new(mix, paths);
@@ -102,7 +102,7 @@ pub fn run(mix: &Mix, bug: Option<Mutation>, events: Events) -> Report {
     for site in world.sites() {
         world.boot(site);
     }
-    begin(mix, &mut world);
+    bootstrap(mix, &mut world);
     let mut nodes = NodeOperator::new(mix, &world);
     let mut expected = None;
     let settled = match &mix.rollback {
@@ -117,7 +117,7 @@ pub fn run(mix: &Mix, bug: Option<Mutation>, events: Events) -> Report {
     let outcome = expected.map(|expected| expected.observe(&world));
     drop(world);
     for panic in PANICS.take() {
-        recorder.violated("panics", panic);
+        recorder.report_violation("panics", panic);
     }
     let record = recorder.finish();
     let evidence = Evidence {
@@ -156,7 +156,7 @@ fn run_workload(
     (chaos, nodes): (&mut Chaos, &mut NodeOperator),
     history: &History,
 ) -> Settled {
-    let uploads = Uploads::begin(mix, world);
+    let uploads = Uploads::start(mix, world);
     safety_phase(mix, world, (chaos, nodes), history);
     let settled = liveness_phase(mix, world, (chaos, nodes), history);
     if matches!(settled, Settled::After(_)) {
@@ -170,22 +170,30 @@ fn run_workload(
 }
 
 /// Generates the network paths between all machines.
-fn paths_of(mix: &Mix) -> Paths {
+fn network_paths(mix: &Mix) -> Paths {
     let dice = Dice::new(mix.seed, "paths");
     let sites = sites_of(&mix.machines());
     let mut paths = Paths::new();
     for from in &sites {
         for to in sites.iter().filter(|to| *to != from) {
-            let is_near = from.region == to.region;
-            let (low, high) = if is_near { (NEAR_MS, NEAR_MS) } else { mix.delay_ms };
-            let jitter_ms = mix.jitter_ms.min(if is_near { NEAR_MS } else { u64::MAX });
+            let is_same_region = from.region == to.region;
+            let (low, high) = if is_same_region {
+                (INTRA_REGION_DELAY_MS, INTRA_REGION_DELAY_MS)
+            } else {
+                mix.delay_ms
+            };
+            let jitter_ms = mix.jitter_ms.min(if is_same_region {
+                INTRA_REGION_DELAY_MS
+            } else {
+                u64::MAX
+            });
             let path = Path {
                 delay: Duration::from_millis(dice.between(low, high)),
                 jitter: Duration::from_millis(jitter_ms),
                 loss_permille: mix.loss_permille,
                 duplicate_permille: mix.duplicate_permille,
                 bytes_per_second: None,
-                is_cut: false,
+                is_blocked: false,
             };
             paths.insert((*from, *to), path);
         }
@@ -193,35 +201,35 @@ fn paths_of(mix: &Mix) -> Paths {
     paths
 }
 
-/// Steps the simulation until the condition holds or `ANSWER_TIME` elapses.
-pub fn wait_until(world: &mut World, holds: impl Fn(&World) -> bool) {
-    let deadline = world.now() + ANSWER_TIME;
-    while !holds(world) && world.now() < deadline {
+/// Steps the simulation until the condition holds or `RESPONSE_TIMEOUT` elapses.
+pub fn wait_until(world: &mut World, condition: impl Fn(&World) -> bool) {
+    let deadline = world.now() + RESPONSE_TIMEOUT;
+    while !condition(world) && world.now() < deadline {
         world.step();
     }
 }
 
 /// Waits until multi-node regions are bootstrapped and every partition has a leader, then
 /// configures the namespaces.
-fn begin(mix: &Mix, world: &mut World) {
+fn bootstrap(mix: &Mix, world: &mut World) {
     wait_until(world, |world| check_leaders(world).is_ok());
     if let Err(detail) = check_leaders(world) {
-        world.recorder().violated("start", detail);
+        world.recorder().report_violation("start", detail);
     }
     // A region forwards requests to its peers until it has confirmed that it needs no resync.
     wait_until(world, |world| {
         let holds_all = |context: &NodeContext| {
             let mut partitions = context.partitions.ids();
-            !context.groups.is_alone() || partitions.all(|partition| context.groups.holds(partition))
+            !context.groups.is_single_node() || partitions.all(|partition| context.groups.holds(partition))
         };
         let members = world.members_serving();
         members.is_ok_and(|members| members.iter().all(|(_, context)| holds_all(context)))
     });
-    let kept: Namespace = KEPT.parse().expect("a valid name");
-    let homed: Namespace = HOMED.parse().expect("a valid name");
+    let siblings: Namespace = SIBLINGS_NAMESPACE.parse().expect("a valid name");
+    let homed: Namespace = HOME_NAMESPACE.parse().expect("a valid name");
     let first = world.regions()[0];
     for region in world.regions() {
-        configure_in(world, region, || configure(&kept, "siblings", None, None));
+        configure_in(world, region, || configure(&siblings, "siblings", None, None));
     }
     let mode = mix.workload.home_writes.then_some(HOME_WRITES);
     configure_in(world, first, || configure(&homed, "lww", Some(first), mode));
@@ -243,11 +251,11 @@ fn begin(mix: &Mix, world: &mut World) {
 pub fn configure_in(world: &mut World, region: RegionId, request: impl Fn() -> Request<Body>) {
     for attempts_left in (0..CONFIGURE_ATTEMPTS).rev() {
         match call(world, region, request()) {
-            Called::Answered(response) if response.status().is_success() => return,
-            Called::Answered(response) if response.status().as_u16() == 409 && attempts_left > 0 => {}
+            CallResult::Responded(response) if response.status().is_success() => return,
+            CallResult::Responded(response) if response.status().as_u16() == 409 && attempts_left > 0 => {}
             other => {
                 let detail = format!("failed to configure a namespace in {region}: {other:?}");
-                return world.recorder().violated("start", detail);
+                return world.recorder().report_violation("start", detail);
             }
         }
     }
@@ -257,7 +265,11 @@ pub fn configure_in(world: &mut World, region: RegionId, request: impl Fn() -> R
 fn check_leaders(world: &World) -> Result<(), String> {
     let mut leaders: BTreeMap<(RegionId, PartitionId), Vec<Site>> = BTreeMap::new();
     for (site, context) in world.members_serving()? {
-        for partition in context.partitions.ids().filter(|_| !context.groups.is_alone()) {
+        for partition in context
+            .partitions
+            .ids()
+            .filter(|_| !context.groups.is_single_node())
+        {
             let leaders = leaders.entry((site.region, partition)).or_default();
             leaders.extend(context.groups.leads(partition).then_some(site));
         }
@@ -304,7 +316,7 @@ fn safety_phase(
         operator.act(world);
         nodes.act(world);
         world.step();
-        voters.look(world);
+        voters.check(world);
         if world.now() - sampled_at >= SAMPLE_INTERVAL {
             sampled_at = world.now();
             sample(mix, world);
@@ -320,34 +332,34 @@ fn liveness_phase(
     history: &History,
 ) -> Settled {
     chaos.heal(world);
-    nodes.begin_nothing_more();
-    let begun = world.now();
-    let mut looked_at = begun;
+    nodes.stop_new_changes();
+    let started = world.now();
+    let mut checked_at = started;
     loop {
         nodes.act(world);
         world.step();
-        let waited = world.now() - begun;
-        if world.now() - looked_at < LOOK_INTERVAL {
+        let waited = world.now() - started;
+        if world.now() - checked_at < CONVERGENCE_POLL_INTERVAL {
             continue;
         }
-        looked_at = world.now();
-        health::note_changes(world);
-        let is_late = waited > mix.settle_time;
-        match nodes.unfinished(world).or_else(|| difference(world).err()) {
-            Some(detail) if is_late => {
+        checked_at = world.now();
+        health::record_transitions(world);
+        let timed_out = waited > mix.settle_time;
+        match nodes.unfinished(world).or_else(|| check_converged(world).err()) {
+            Some(detail) if timed_out => {
                 world.recorder().event(format_args!("not settled: {detail}"));
                 let bound = mix.settle_time;
                 return Settled::Never { bound, detail };
             }
             Some(_) => {}
             None => match health::first_unhealthy(world) {
-                Some(detail) if is_late => {
-                    world.recorder().violated("health", detail);
+                Some(detail) if timed_out => {
+                    world.recorder().report_violation("health", detail);
                     return Settled::After(waited);
                 }
                 // Wait for the clients, or a retried write could land between the final reads of
                 // two regions.
-                None if waited > CALM_TIME && (is_late || history.have_all_ended()) => {
+                None if waited > STABILIZATION_PERIOD && (timed_out || history.all_finished()) => {
                     let waited_ms = waited.as_millis();
                     world
                         .recorder()
@@ -358,19 +370,19 @@ fn liveness_phase(
             },
         }
         if waited.as_secs() % 2 == 1 {
-            chaos.tend(world);
+            chaos.recover_nodes(world);
         }
     }
 }
 
 /// Checks that all nodes are quiescent and have converged. The error describes the first problem.
-fn difference(world: &World) -> Result<(), String> {
+fn check_converged(world: &World) -> Result<(), String> {
     check_leaders(world)?;
     let mut first: BTreeMap<PartitionId, (Site, _)> = BTreeMap::new();
     for (site, context) in world.members_serving()? {
         for partition in context.partitions.ids() {
             let view = context.partitions.view(partition);
-            if view.held_commits > 0 || view.stopped.is_some() || view.write_trouble.is_some() {
+            if view.held_commits > 0 || view.stopped.is_some() || view.write_failure.is_some() {
                 return Err(format!(
                     "partition {partition} on {site} is not quiescent: {view:?}"
                 ));
@@ -398,16 +410,16 @@ fn sample(mix: &Mix, world: &World) {
     // at least one pair, because the last node may still have bytes in flight to a retired node.
     let pairs = (sites.len() * (sites.len() - 1)).max(1);
     let limit = pairs * (limits::UNACKED_BYTES_MAX + limits::FRAME_BYTES_MAX);
-    let bytes = world.fabric().bytes_under_way();
+    let bytes = world.fabric().bytes_in_flight();
     recorder.gauge(sites[0].region, "bytes between all regions", bytes, limit as u64);
-    health::note_changes(world);
+    health::record_transitions(world);
     for site in sites {
         let Some(context) = world.context(site) else {
             continue;
         };
         check_repairs(world, site, &context);
         for (partition, term) in context.groups.led() {
-            recorder.led(site, partition, term);
+            recorder.record_leader(site, partition, term);
         }
         let (mut held, mut held_max, mut logged) = (0, 0, 0);
         for partition in context.partitions.ids() {
@@ -421,44 +433,48 @@ fn sample(mix: &Mix, world: &World) {
         let logged_max = mix.retention_bytes + LOG_SLACK_BYTES;
         recorder.gauge(site.region, "bytes of logs", logged, logged_max);
         if held > 0 {
-            recorder.reached("commit held until its dependencies came");
+            recorder.reached("commit held until its dependencies arrived");
         }
         if context.peers.iter().any(|peer| peer.needs_resync()) {
             recorder.reached("peer needs a resync");
         }
         let failures = context.failures.all();
         if !failures.is_empty() {
-            recorder.violated("actors", format!("in {site}: {failures:?}"));
+            recorder.report_violation("actors", format!("in {site}: {failures:?}"));
         }
     }
 }
 
 /// Runs a client task and steps the simulation until it completes. Returns `None` on timeout.
-pub fn ask<T, F>(world: &mut World, timeout: Duration, question: impl FnOnce(Gateway) -> F) -> Option<T>
+pub fn run_client_task<T, F>(
+    world: &mut World,
+    timeout: Duration,
+    task: impl FnOnce(Gateway) -> F,
+) -> Option<T>
 where
     T: Send + 'static,
     F: Future<Output = T> + Send + 'static,
 {
-    let (reply, mut answers) = oneshot::channel();
-    let question = question(world.gateway());
+    let (reply, mut receiver) = oneshot::channel();
+    let task = task(world.gateway());
     world.spawn_client(async move {
-        let _ = reply.send(question.await);
+        let _ = reply.send(task.await);
     });
     let deadline = world.now() + timeout;
     loop {
         world.step();
-        let answer = answers.try_recv().ok();
-        if answer.is_some() || world.now() > deadline {
-            return answer;
+        let output = receiver.try_recv().ok();
+        if output.is_some() || world.now() > deadline {
+            return output;
         }
     }
 }
 
 /// Sends a request to a region and steps the simulation until the request completes.
-pub fn call(world: &mut World, region: RegionId, request: Request<Body>) -> Called {
+pub fn call(world: &mut World, region: RegionId, request: Request<Body>) -> CallResult {
     let delay = world.tick;
-    let called = ask(world, ANSWER_TIME * 2, move |gateway| async move {
-        gateway.call(region, request, delay, ANSWER_TIME).await
+    let result = run_client_task(world, RESPONSE_TIMEOUT * 2, move |gateway| async move {
+        gateway.call(region, request, delay, RESPONSE_TIMEOUT).await
     });
-    called.unwrap_or(Called::Lost)
+    result.unwrap_or(CallResult::Lost)
 }

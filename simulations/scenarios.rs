@@ -8,15 +8,15 @@ use std::time::{Duration, Instant};
 
 use atoll::model::limits;
 
-use crate::campaign::{drawn, judge, on_all_cores, show_failure};
-use crate::mix::{COPIES, Faults, Isolation, Mix};
+use crate::campaign::{fault_mix, on_all_cores, run_and_trace_failure, show_failure};
+use crate::mix::{DEFAULT_REPLICAS, Faults, Isolation, Mix};
 use crate::workload::Workload;
 
 /// A named run.
 struct Scenario {
     name: &'static str,
     /// The behavior or regression that the scenario covers.
-    about: &'static str,
+    description: &'static str,
     mix: fn() -> Mix,
     /// Situations that the run must reach for the result to be meaningful.
     must_reach: &'static [&'static str],
@@ -24,180 +24,180 @@ struct Scenario {
 
 const SCENARIOS: [Scenario; 26] = [
     Scenario {
-        name: "a-day-apart",
-        about: "a region is partitioned for 24 hours under load: queues and memory stay bounded, \
+        name: "day-long-partition",
+        description: "a region is partitioned for 24 hours under load: queues and memory stay bounded, \
              then all regions converge",
-        mix: a_day_apart,
+        mix: day_long_partition,
         must_reach: &["link cut off by its scenario"],
     },
     Scenario {
-        name: "a-token-behind-its-read",
-        about: "seed 229: a read returns an entry that is not in the partition table yet, and the \
+        name: "token-behind-read",
+        description: "seed 229: a read returns an entry that is not in the partition table yet, and the \
              session token must cover it",
         mix: || Mix::draw(229),
         must_reach: &["commit of several changes"],
     },
     Scenario {
-        name: "a-home-behind-a-failed-write",
-        about: "seed 12: a handover is persisted by a write that was reported as failed, and the \
+        name: "home-after-failed-write",
+        description: "seed 12: a handover is persisted by a write that was reported as failed, and the \
              region must detect it",
         mix: || Mix::draw(12),
         must_reach: &["home handed over"],
     },
     Scenario {
-        name: "lacking-behind-a-failed-write",
-        about: "seed 155: missing changes are persisted by a write that was reported as failed, and \
+        name: "gap-after-failed-write",
+        description: "seed 155: missing changes are persisted by a write that was reported as failed, and \
              the region becomes healthy again",
         mix: || Mix::draw(155),
         must_reach: &["write of unknown outcome was made"],
     },
     Scenario {
-        name: "fetches-in-vain",
-        about: "seed 10109: fetches triggered by heartbeats return nothing, and must not starve held commits",
+        name: "unproductive-fetches",
+        description: "seed 10109: fetches triggered by heartbeats return nothing, and must not starve held commits",
         mix: || Mix::draw(10109),
-        must_reach: &["partition started again"],
+        must_reach: &["partition restarted"],
     },
     Scenario {
-        name: "a-hand-over-in-vain",
-        about: "seed 150, three nodes: a leadership transfer fails after the leader released its \
+        name: "failed-handover",
+        description: "seed 150, three nodes: a leadership transfer fails after the leader released its \
              leases, and the leader reacquires them",
-        mix: || of_three_nodes(150),
-        must_reach: &["partition led anew"],
+        mix: || with_default_raft_retention(150),
+        must_reach: &["partition leader elected"],
     },
     Scenario {
-        name: "a-leader-behind-its-followers",
-        about: "seed 71, three nodes: the leader cannot persist changes that are visible on \
+        name: "leader-behind-followers",
+        description: "seed 71, three nodes: the leader cannot persist changes that are visible on \
              followers, so reads on the leader wait",
-        mix: || of_three_nodes(71),
+        mix: || with_default_raft_retention(71),
         must_reach: &["write of unknown outcome was lost"],
     },
     Scenario {
-        name: "a-leader-with-a-full-disk",
-        about: "seed 206, three nodes: changes that other regions have but the leader has not \
+        name: "leader-disk-full",
+        description: "seed 206, three nodes: changes that other regions have but the leader has not \
              applied yet are not lost",
-        mix: || of_three_nodes(206),
+        mix: || with_default_raft_retention(206),
         must_reach: &["disk full"],
     },
     Scenario {
-        name: "a-snapshot-that-comes-late",
-        about: "seed 79, three nodes: a snapshot is discarded because log entries have already \
+        name: "late-snapshot",
+        description: "seed 79, three nodes: a snapshot is discarded because log entries have already \
              advanced past it",
-        mix: || with_the_same_nodes(79),
+        mix: || with_fixed_membership(79),
         must_reach: &["chunk of a snapshot stored"],
     },
     Scenario {
-        name: "who-has-just-come",
-        about: "seed 28, three nodes: a new node is queried for the region's membership before it \
+        name: "newly-added-node",
+        description: "seed 28, three nodes: a new node is queried for the region's membership before it \
              has received it",
-        mix: || of_three_copies(28),
-        must_reach: &["region of one node became one of three"],
+        mix: || with_three_replicas(28),
+        must_reach: &["region grew from one node to three"],
     },
     Scenario {
-        name: "the-last-node-of-a-region",
-        about: "seed 25, three nodes: the last remaining node becomes leader and announces this to \
+        name: "last-node-in-region",
+        description: "seed 25, three nodes: the last remaining node becomes leader and announces this to \
              other regions",
-        mix: || of_three_copies(25),
+        mix: || with_three_replicas(25),
         must_reach: &["region shrunk to one node"],
     },
     Scenario {
-        name: "removed-by-strangers",
-        about: "seed 29, three nodes: a node that was removed while offline has no record of the \
+        name: "removed-while-offline",
+        description: "seed 29, three nodes: a node that was removed while offline has no record of the \
              current members",
-        mix: || of_three_copies(29),
-        must_reach: &["removed node answered nothing"],
+        mix: || with_three_replicas(29),
+        must_reach: &["removed node served no requests"],
     },
     Scenario {
-        name: "a-home-that-was-forgotten",
-        about: "seed 277, three nodes: all nodes lose power before applying the setting that routes \
+        name: "unapplied-home-setting",
+        description: "seed 277, three nodes: all nodes lose power before applying the setting that routes \
              writes to the home region",
-        mix: || drawn(277, 3),
-        must_reach: &["partition led anew"],
+        mix: || fault_mix(277, 3),
+        must_reach: &["partition leader elected"],
     },
     Scenario {
-        name: "a-write-of-an-earlier-incarnation",
-        about: "seed 6667: a global_quorum write is retried after a crash, before the new \
+        name: "write-from-earlier-incarnation",
+        description: "seed 6667: a global_quorum write is retried after a crash, before the new \
              incarnation has written anything",
-        mix: || drawn(6667, 1),
+        mix: || fault_mix(6667, 1),
         must_reach: &[],
     },
     Scenario {
-        name: "a-former-leader-that-goes-on",
-        about: "seed 2248, three nodes: a leader is deposed while sending entries to a follower \
+        name: "deposed-leader-continues",
+        description: "seed 2248, three nodes: a leader is deposed while sending entries to a follower \
              whose vote it later needs",
-        mix: || drawn(2248, 3),
-        must_reach: &["partition led anew"],
+        mix: || fault_mix(2248, 3),
+        must_reach: &["partition leader elected"],
     },
     Scenario {
-        name: "a-copy-that-comes-back",
-        about: "seed 4149, three nodes: a node regains a replica that it had dropped, and receives \
+        name: "returning-replica",
+        description: "seed 4149, three nodes: a node regains a replica that it had dropped, and receives \
              reads during log replay",
-        mix: || drawn(4149, 3),
-        must_reach: &["copy of a partition given up"],
+        mix: || fault_mix(4149, 3),
+        must_reach: &["replica dropped"],
     },
     Scenario {
-        name: "a-later-vote-that-nobody-hears",
-        about: "seed 988, three nodes: after a node is removed, the lease depends on a follower \
+        name: "undelivered-higher-vote",
+        description: "seed 988, three nodes: after a node is removed, the lease depends on a follower \
              that was a candidate in a later term",
-        mix: || drawn(988, 3),
+        mix: || fault_mix(988, 3),
         must_reach: &["node removed"],
     },
     Scenario {
-        name: "a-leader-that-has-missed-its-members",
-        about: "seed 610, three nodes: a former leader cannot reach any known member, and a new \
+        name: "leader-with-stale-membership",
+        description: "seed 610, three nodes: a former leader cannot reach any known member, and a new \
              node needs its vote",
-        mix: || drawn(610, 3),
-        must_reach: &["node with an emptied disk taken in again"],
+        mix: || fault_mix(610, 3),
+        must_reach: &["wiped node readmitted"],
     },
     Scenario {
-        name: "a-home-that-is-passed-on-too-early",
-        about: "seed 4564, three nodes: a request to move the home region again reaches a node with \
+        name: "premature-home-transfer",
+        description: "seed 4564, three nodes: a request to move the home region again reaches a node with \
              no replica of the lagging partition",
-        mix: || drawn(4564, 3),
+        mix: || fault_mix(4564, 3),
         must_reach: &["home handed over"],
     },
     Scenario {
-        name: "a-promise-after-a-full-disk",
-        about: "seed 1566, three nodes: a full disk prevents the leader from applying a committed \
+        name: "closed-timestamp-after-full-disk",
+        description: "seed 1566, three nodes: a full disk prevents the leader from applying a committed \
              entry, then space is freed",
-        mix: || drawn(1566, 3),
+        mix: || fault_mix(1566, 3),
         must_reach: &["region unhealthy"],
     },
     Scenario {
-        name: "a-follower-that-forgets",
-        about: "seed 139, three nodes: a restarted follower requests the commit index",
-        mix: || of_three_copies(139),
-        must_reach: &["partition led anew"],
+        name: "follower-loses-entries",
+        description: "seed 139, three nodes: a restarted follower requests the commit index",
+        mix: || with_three_replicas(139),
+        must_reach: &["partition leader elected"],
     },
     Scenario {
         name: "snapshot-over-a-diverged-replica",
-        about: "rollback seed 20: an intact node has the only copy of a write, and the new leader sends it a snapshot",
+        description: "rollback seed 20: an intact node has the only copy of a write, and the new leader sends it a snapshot",
         mix: || crate::rollback::mix(20),
-        must_reach: &["chunk of a snapshot stored", "copy of a partition given up"],
+        must_reach: &["chunk of a snapshot stored", "replica dropped"],
     },
     Scenario {
-        name: "longer-than-the-log",
-        about: "a region is partitioned until the logs fill up: the logs stay bounded, writes \
+        name: "outage-beyond-retention",
+        description: "a region is partitioned until the logs fill up: the logs stay bounded, writes \
              continue, and a resync recovers the truncated changes",
-        mix: || longer_than_the_log(2),
+        mix: || outage_beyond_retention(2),
         must_reach: &["peer needs a resync", "rows of another region joined"],
     },
     Scenario {
-        name: "longer-than-the-log-of-three",
-        about: "a three-node region is partitioned until the logs fill up: resynced rows are \
+        name: "outage-beyond-retention-three-nodes",
+        description: "a three-node region is partitioned until the logs fill up: resynced rows are \
              replicated through the Raft logs",
-        mix: longer_than_the_log_of_three,
+        mix: three_node_outage_beyond_retention,
         must_reach: &["peer needs a resync", "rows of another region joined"],
     },
     Scenario {
-        name: "rows-that-nobody-has-written",
-        about: "nodes restart with stray rows, which are removed whether or not the digest includes them",
-        mix: || rows_that_nobody_has_written(3),
+        name: "stray-rows",
+        description: "nodes restart with stray rows, which are removed whether or not the digest includes them",
+        mix: || with_stray_rows(3),
         must_reach: &["stray row", "stray row removed", "removal of a stray row lost"],
     },
     Scenario {
-        name: "rows-that-nobody-has-written-in-one-region",
-        about: "nodes restart with stray rows in a single-region cluster: the three nodes repair each other",
-        mix: || rows_that_nobody_has_written_in_one_region(3),
+        name: "stray-rows-in-one-region",
+        description: "nodes restart with stray rows in a single-region cluster: the three nodes repair each other",
+        mix: || single_region_with_stray_rows(3),
         must_reach: &["stray row", "stray row removed", "removal of a stray row lost"],
     },
 ];
@@ -205,7 +205,7 @@ const SCENARIOS: [Scenario; 26] = [
 const HOUR: Duration = Duration::from_secs(3600);
 
 /// Returns parameters with a long tick, so that a simulated day takes seconds.
-fn long_mix(seed: u64, think: Duration) -> Mix {
+fn long_mix(seed: u64, think_time: Duration) -> Mix {
     Mix {
         tick: Duration::from_millis(250),
         heartbeat_ms: 5000,
@@ -224,7 +224,7 @@ fn long_mix(seed: u64, think: Duration) -> Mix {
         workload: Workload {
             clients: 6,
             keys: 20,
-            think,
+            think_time,
             registers: 3,
             conditions: 1,
             counters: 2,
@@ -232,7 +232,7 @@ fn long_mix(seed: u64, think: Duration) -> Mix {
             maps: 2,
             siblings: 1,
             strong: 1,
-            is_alone: true,
+            is_single_node: true,
             equal_values: true,
             batches: 1,
             keyed_percent: 20,
@@ -248,33 +248,33 @@ fn long_mix(seed: u64, think: Duration) -> Mix {
 }
 
 /// Returns a fixed three-node run with the production Raft log retention.
-fn of_three_nodes(seed: u64) -> Mix {
+fn with_default_raft_retention(seed: u64) -> Mix {
     Mix {
-        raft_entries_kept: limits::RAFT_ENTRIES_KEPT,
-        ..with_the_same_nodes(seed)
+        raft_entries_retained: limits::RAFT_ENTRIES_RETAINED,
+        ..with_fixed_membership(seed)
     }
 }
 
 /// Returns a run with three nodes per region and no membership changes.
-fn with_the_same_nodes(seed: u64) -> Mix {
+fn with_fixed_membership(seed: u64) -> Mix {
     Mix {
-        comings: None,
-        ..of_three_copies(seed)
+        churn: None,
+        ..with_three_replicas(seed)
     }
 }
 
 /// Returns a run with three nodes per region and three replicas per partition. Splits within a
 /// region are disabled, because the regression seeds predate that fault.
-fn of_three_copies(seed: u64) -> Mix {
+fn with_three_replicas(seed: u64) -> Mix {
     let mut mix = Mix {
-        copies: COPIES,
+        replicas: DEFAULT_REPLICAS,
         ..Mix::draw_with_nodes(seed, 3)
     };
     mix.faults.split = 0;
     mix
 }
 
-fn a_day_apart() -> Mix {
+fn day_long_partition() -> Mix {
     Mix {
         isolation: Some(Isolation {
             region: 1,
@@ -286,7 +286,7 @@ fn a_day_apart() -> Mix {
     }
 }
 
-pub fn longer_than_the_log(seed: u64) -> Mix {
+pub fn outage_beyond_retention(seed: u64) -> Mix {
     let mut mix = Mix {
         isolation: Some(Isolation {
             region: 1,
@@ -304,28 +304,28 @@ pub fn longer_than_the_log(seed: u64) -> Mix {
 
 /// Uses larger values to fill the logs in under a minute. Simulating nine nodes for an hour would
 /// be too slow for every build.
-fn longer_than_the_log_of_three() -> Mix {
+fn three_node_outage_beyond_retention() -> Mix {
     let mut mix = Mix {
         nodes: 3,
         tick: Duration::from_millis(50),
         heartbeat_ms: 200,
-        raft_entries_kept: 8,
+        raft_entries_retained: 8,
         isolation: Some(Isolation {
             region: 1,
             from: Duration::from_secs(5),
             until: Duration::from_secs(60),
         }),
         duration: Duration::from_secs(60),
-        ..longer_than_the_log(2)
+        ..outage_beyond_retention(2)
     };
     mix.workload.value_bytes = 900_000;
-    mix.workload.think = Duration::from_millis(400);
+    mix.workload.think_time = Duration::from_millis(400);
     mix
 }
 
 /// Returns a run that injects stray rows. Clients write continuously, so the regions rarely have
 /// equal version vectors.
-pub fn rows_that_nobody_has_written(seed: u64) -> Mix {
+pub fn with_stray_rows(seed: u64) -> Mix {
     let mut mix = Mix {
         regions: 3,
         partitions: 4,
@@ -342,24 +342,24 @@ pub fn rows_that_nobody_has_written(seed: u64) -> Mix {
     mix
 }
 
-fn rows_that_nobody_has_written_in_one_region(seed: u64) -> Mix {
+fn single_region_with_stray_rows(seed: u64) -> Mix {
     let mut mix = Mix {
         regions: 1,
         nodes: 3,
-        ..rows_that_nobody_has_written(seed)
+        ..with_stray_rows(seed)
     };
-    mix.workload.is_alone = false;
+    mix.workload.is_single_node = false;
     mix
 }
 
 /// Runs all scenarios and returns `true` if they all pass.
 pub fn run_all() -> bool {
-    on_all_cores(SCENARIOS.iter(), goes_well) == SCENARIOS.len()
+    on_all_cores(SCENARIOS.iter(), run_scenario) == SCENARIOS.len()
 }
 
-fn goes_well(scenario: &Scenario) -> bool {
-    let begun = Instant::now();
-    let report = judge(&(scenario.mix)());
+fn run_scenario(scenario: &Scenario) -> bool {
+    let started = Instant::now();
+    let report = run_and_trace_failure(&(scenario.mix)());
     show_failure(&report);
     let mut problems: Vec<String> = report.violations.iter().map(ToString::to_string).collect();
     for situation in scenario.must_reach {
@@ -368,8 +368,12 @@ fn goes_well(scenario: &Scenario) -> bool {
         }
     }
     let outcome = if problems.is_empty() { "ok" } else { "FAILED" };
-    let (name, about, seconds) = (scenario.name, scenario.about, begun.elapsed().as_secs_f64());
-    println!("{outcome:<6} {name}: {about} ({seconds:.1} s)");
+    let (name, description, seconds) = (
+        scenario.name,
+        scenario.description,
+        started.elapsed().as_secs_f64(),
+    );
+    println!("{outcome:<6} {name}: {description} ({seconds:.1} s)");
     for problem in &problems {
         println!("       {problem}");
     }

@@ -9,7 +9,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use atoll::api::s3::OverS3;
+use atoll::api::s3::S3Port;
 use atoll::context::NodeContext;
 use atoll::model::ids::RegionId;
 use atoll::model::limits::OBJECT_INLINE_BYTES_MAX;
@@ -22,9 +22,9 @@ use parking_lot::Mutex;
 use crate::dice::Dice;
 use crate::evidence::Moment;
 use crate::mix::Mix;
-use crate::run::{ANSWER_TIME, ask, configure_in, wait_until};
+use crate::run::{RESPONSE_TIMEOUT, configure_in, run_client_task, wait_until};
 use crate::world::recorder::Recorder;
-use crate::world::{Called, Gateway, World, time};
+use crate::world::{CallResult, Gateway, World, time};
 
 const BUCKET: &str = "uploads";
 /// Approximate interval between one client's writes.
@@ -39,7 +39,7 @@ const SHARED_CONTENTS: u64 = 8;
 const SHARED_PERCENT: u64 = 60;
 const DELETES_PERCENT: u64 = 25;
 /// Time limit for a region to fetch an object's data during the final check.
-const PATIENCE: Duration = Duration::from_secs(20);
+const FETCH_TIMEOUT: Duration = Duration::from_secs(20);
 /// Maximum time by which writes may delay garbage collection.
 const REMOVAL_TIME: Duration = Duration::from_secs(10);
 
@@ -50,7 +50,7 @@ const QUOTA_PERCENT: u64 = 50;
 
 /// The expected state of an object.
 #[derive(Debug, Clone)]
-struct Uploaded {
+struct ExpectedObject {
     /// The region that receives all writes to the object.
     region: RegionId,
     path: String,
@@ -68,15 +68,15 @@ fn content(number: u64) -> Bytes {
 }
 
 /// Returns the content number of `bytes`, or `None` unless they match a complete content.
-fn number_of(bytes: &[u8]) -> Option<u64> {
-    let front = std::str::from_utf8(bytes.get(..8)?).ok()?;
-    let number: u64 = front.parse().ok()?;
+fn content_number(bytes: &[u8]) -> Option<u64> {
+    let prefix = std::str::from_utf8(bytes.get(..8)?).ok()?;
+    let number: u64 = prefix.parse().ok()?;
     (content(number) == bytes).then_some(number)
 }
 
 /// Builds an S3 request.
 fn request(method: Method, path: &str, body: Bytes) -> Request<Body> {
-    let mut request = Request::builder().method(method).uri(path).extension(OverS3);
+    let mut request = Request::builder().method(method).uri(path).extension(S3Port);
     request = request.header(header::HOST, "atoll");
     if !body.is_empty() {
         request = request.header(header::CONTENT_LENGTH, body.len());
@@ -85,8 +85,8 @@ fn request(method: Method, path: &str, body: Bytes) -> Request<Body> {
 }
 
 /// Returns whether an error body reports that the object's data is unavailable.
-fn is_without_bytes(answer: &[u8]) -> bool {
-    String::from_utf8_lossy(answer).contains("the object data has not arrived")
+fn is_data_unavailable(body: &[u8]) -> bool {
+    String::from_utf8_lossy(body).contains("the object data has not arrived")
 }
 
 struct Uploader {
@@ -98,19 +98,19 @@ struct Uploader {
     recorder: Recorder,
     /// Whether each region has a single node, which must then have the data of every upload it
     /// accepted.
-    is_alone: bool,
+    is_single_node: bool,
     /// Number of IDs allocated for objects and contents.
-    names: u64,
+    ids_allocated: u64,
 }
 
 impl Uploader {
     async fn run(mut self, until: Moment, uploads: Uploads) {
-        let mut objects: Vec<Uploaded> = Vec::new();
+        let mut objects: Vec<ExpectedObject> = Vec::new();
         while time::now() < until {
             tokio::time::sleep(self.dice.around(PAUSE)).await;
-            let place = self.dice.index(OBJECTS);
-            let mut object = match place < objects.len() {
-                true => objects.swap_remove(place),
+            let index = self.dice.index(OBJECTS);
+            let mut object = match index < objects.len() {
+                true => objects.swap_remove(index),
                 false => self.new_object(),
             };
             self.write(&mut object).await;
@@ -127,76 +127,76 @@ impl Uploader {
     }
 
     /// Allocates an ID that is unique across clients.
-    fn name(&mut self) -> u64 {
-        self.names += 1;
-        self.number * 100_000 + self.names
+    fn next_id(&mut self) -> u64 {
+        self.ids_allocated += 1;
+        self.number * 100_000 + self.ids_allocated
     }
 
-    fn new_object(&mut self) -> Uploaded {
-        Uploaded {
+    fn new_object(&mut self) -> ExpectedObject {
+        ExpectedObject {
             region: *self.dice.pick(&self.regions),
-            path: format!("/{BUCKET}/o{}", self.name()),
+            path: format!("/{BUCKET}/o{}", self.next_id()),
             content: None,
             is_uncertain: false,
         }
     }
 
-    async fn call(&self, region: RegionId, request: Request<Body>) -> Called {
+    async fn call(&self, region: RegionId, request: Request<Body>) -> CallResult {
         self.gateway.call(region, request, self.tick, TIMEOUT).await
     }
 
-    async fn write(&mut self, object: &mut Uploaded) {
+    async fn write(&mut self, object: &mut ExpectedObject) {
         let number = if self.dice.percent(DELETES_PERCENT) {
             None
         } else if self.dice.percent(SHARED_PERCENT) {
             Some(self.dice.below(SHARED_CONTENTS))
         } else {
-            Some(self.name())
+            Some(self.next_id())
         };
         let request = match number {
             Some(number) => request(Method::PUT, &object.path, content(number)),
             None => request(Method::DELETE, &object.path, Bytes::new()),
         };
         match self.call(object.region, request).await {
-            Called::Answered(response) if response.status().is_success() => object.content = number,
+            CallResult::Responded(response) if response.status().is_success() => object.content = number,
             // The quota is used up.
-            Called::Answered(response) if response.status() == StatusCode::FORBIDDEN => {}
-            Called::NotTaken => {}
-            Called::Answered(_) | Called::Lost => object.is_uncertain = true,
+            CallResult::Responded(response) if response.status() == StatusCode::FORBIDDEN => {}
+            CallResult::NotDelivered => {}
+            CallResult::Responded(_) | CallResult::Lost => object.is_uncertain = true,
         }
     }
 
     /// Reads an object back from the writing region or from another region, which may return an
     /// older version.
-    async fn read(&self, object: &Uploaded) {
+    async fn read(&self, object: &ExpectedObject) {
         let region = match self.dice.percent(50) {
             true => object.region,
             false => *self.dice.pick(&self.regions),
         };
-        let asked = request(Method::GET, &object.path, Bytes::new());
-        let Called::Answered(response) = self.call(region, asked).await else {
+        let get = request(Method::GET, &object.path, Bytes::new());
+        let CallResult::Responded(response) = self.call(region, get).await else {
             return;
         };
         let (path, body) = (&object.path, response.body());
         if response.status().is_success() {
-            if number_of(body).is_none() {
+            if content_number(body).is_none() {
                 let detail = format!("{region} returned data for {path} that was never written");
-                self.recorder.violated("uploads", detail);
+                self.recorder.report_violation("uploads", detail);
             }
-        } else if self.is_alone && region == object.region && is_without_bytes(body) {
+        } else if self.is_single_node && region == object.region && is_data_unavailable(body) {
             let detail = format!("{region} accepted {path} but does not have its data");
-            self.recorder.violated("uploads", detail);
+            self.recorder.report_violation("uploads", detail);
         }
     }
 }
 
 /// The expected objects of a run. Complete once the clients have finished.
 #[derive(Clone, Default)]
-pub struct Uploads(Arc<Mutex<Vec<Uploaded>>>);
+pub struct Uploads(Arc<Mutex<Vec<ExpectedObject>>>);
 
 impl Uploads {
     /// Starts the uploading clients, which run until the end of the safety phase.
-    pub fn begin(mix: &Mix, world: &mut World) -> Self {
+    pub fn start(mix: &Mix, world: &mut World) -> Self {
         let uploads = Self::default();
         if mix.uploaders == 0 {
             return uploads;
@@ -215,9 +215,9 @@ impl Uploads {
             configure_in(world, regions[0], set_quota);
         }
         wait_until(world, |world| {
-            let knows_it = |context: &NodeContext| context.namespaces.bucket_named(BUCKET).is_some();
+            let has_bucket = |context: &NodeContext| context.namespaces.bucket_named(BUCKET).is_some();
             let members = world.members_serving();
-            members.is_ok_and(|members| members.iter().all(|(_, context)| knows_it(context)))
+            members.is_ok_and(|members| members.iter().all(|(_, context)| has_bucket(context)))
         });
         let until = world.now() + mix.duration;
         for number in 1..=mix.uploaders {
@@ -228,8 +228,8 @@ impl Uploads {
                 tick: mix.tick,
                 dice: Dice::new(mix.seed, &format!("uploader {number}")),
                 recorder: world.recorder().clone(),
-                is_alone: mix.nodes == 1,
-                names: 0,
+                is_single_node: mix.nodes == 1,
+                ids_allocated: 0,
             };
             world.spawn_client(uploader.run(until, uploads.clone()));
         }
@@ -243,17 +243,17 @@ impl Uploads {
             return;
         }
         let (regions, tick) = (world.regions(), mix.tick);
-        let read = ask(world, ANSWER_TIME * 4, move |gateway| async move {
+        let read = run_client_task(world, RESPONSE_TIMEOUT * 4, move |gateway| async move {
             read_all(&gateway, &regions, &objects, tick).await
         });
         match read.unwrap_or_else(|| Err("the final object reads timed out".to_owned())) {
-            Ok(needed) => {
+            Ok(referenced) => {
                 world.recorder().reached("uploaded objects read in all regions");
                 if let Some(grace) = mix.garbage_grace {
-                    check_garbage(world, &needed, grace);
+                    check_garbage(world, &referenced, grace);
                 }
             }
-            Err(detail) => world.recorder().violated("uploads", detail),
+            Err(detail) => world.recorder().report_violation("uploads", detail),
         }
     }
 }
@@ -262,41 +262,43 @@ impl Uploads {
 async fn read_all(
     gateway: &Gateway,
     regions: &[RegionId],
-    objects: &[Uploaded],
+    objects: &[ExpectedObject],
     tick: Duration,
 ) -> Result<BTreeSet<ChunkId>, String> {
-    let mut needed = BTreeSet::new();
+    let mut referenced = BTreeSet::new();
     for region in regions {
         for object in objects {
-            let number = read_last(gateway, *region, object, tick).await?;
-            needed.extend(number.map(|number| ChunkId::of(&content(number))));
+            let number = read_final(gateway, *region, object, tick).await?;
+            referenced.extend(number.map(|number| ChunkId::in_default_scope(&content(number))));
         }
     }
-    Ok(needed)
+    Ok(referenced)
 }
 
 /// Polls an object until it has the expected state. Returns its content number, or `None` if it has
 /// no content.
-async fn read_last(
+async fn read_final(
     gateway: &Gateway,
     region: RegionId,
-    object: &Uploaded,
+    object: &ExpectedObject,
     tick: Duration,
 ) -> Result<Option<u64>, String> {
-    let begun = time::now();
+    let started = time::now();
     loop {
-        let asked = request(Method::GET, &object.path, Bytes::new());
-        let called = gateway.call(region, asked, tick, ANSWER_TIME).await;
-        let status = match &called {
-            Called::Answered(response) => Some(response.status()),
-            Called::NotTaken | Called::Lost => None,
+        let get = request(Method::GET, &object.path, Bytes::new());
+        let result = gateway.call(region, get, tick, RESPONSE_TIMEOUT).await;
+        let status = match &result {
+            CallResult::Responded(response) => Some(response.status()),
+            CallResult::NotDelivered | CallResult::Lost => None,
         };
-        let found = match &called {
-            Called::Answered(response) if status == Some(StatusCode::OK) => {
-                number_of(response.body()).map(Some)
+        let found = match &result {
+            CallResult::Responded(response) if status == Some(StatusCode::OK) => {
+                content_number(response.body()).map(Some)
             }
-            Called::Answered(_) if status == Some(StatusCode::NOT_FOUND) => Some(None),
-            Called::Answered(response) if object.is_uncertain && is_without_bytes(response.body()) => {
+            CallResult::Responded(_) if status == Some(StatusCode::NOT_FOUND) => Some(None),
+            CallResult::Responded(response)
+                if object.is_uncertain && is_data_unavailable(response.body()) =>
+            {
                 Some(None)
             }
             _ => None,
@@ -306,7 +308,7 @@ async fn read_last(
         {
             return Ok(number);
         }
-        if time::now() > begun + PATIENCE {
+        if time::now() > started + FETCH_TIMEOUT {
             return Err(format!(
                 "the final read in {region} returned {status:?} with content {found:?} for {object:?}"
             ));
@@ -316,22 +318,22 @@ async fn read_last(
 }
 
 /// Waits until all unreferenced chunks have been collected.
-fn check_garbage(world: &mut World, needed: &BTreeSet<ChunkId>, grace: Duration) {
+fn check_garbage(world: &mut World, referenced: &BTreeSet<ChunkId>, grace: Duration) {
     // Allow for the collector's delay in detecting both the unreferenced chunk and the end of its
     // grace period.
     let deadline = world.now() + grace * 3 / 2 + REMOVAL_TIME;
     loop {
-        let left = world.sites().into_iter().find_map(|site| {
+        let leftover = world.sites().into_iter().find_map(|site| {
             let mut chunks = world.machine(site).disk.chunks().ids().into_iter();
-            let unneeded = chunks.find(|chunk| !needed.contains(chunk))?;
-            Some((site, unneeded))
+            let unreferenced = chunks.find(|chunk| !referenced.contains(chunk))?;
+            Some((site, unreferenced))
         });
-        let Some((site, chunk)) = left else {
-            return world.recorder().reached("no chunk left that nobody needs");
+        let Some((site, chunk)) = leftover else {
+            return world.recorder().reached("no unreferenced chunk left");
         };
         if world.now() > deadline {
             let detail = format!("{site} still has unreferenced chunk {chunk}");
-            return world.recorder().violated("uploads", detail);
+            return world.recorder().report_violation("uploads", detail);
         }
         world.step();
     }

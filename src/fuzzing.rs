@@ -35,7 +35,7 @@ pub fn percent_decoded(text: &str) -> Option<String> {
 /// Returns the route template that matches a raw path, and the raw path parameters.
 #[must_use]
 pub fn route(path: &str) -> Option<(&'static str, [&str; 3])> {
-    endpoints::find(None, path).map(|found| (found.endpoint.path, found.names))
+    endpoints::find(None, path).map(|found| (found.endpoint.path, found.params))
 }
 
 /// A path segment parsed as each kind of path parameter.
@@ -52,7 +52,7 @@ pub struct Segment {
 #[must_use]
 pub fn segment(raw: &str) -> Segment {
     Segment {
-        namespace: path::namespace(&Grant::of(Role::Reader), raw).ok(),
+        namespace: path::namespace(&Grant::for_role(Role::Reader), raw).ok(),
         key: path::key(raw).ok(),
         sub_key: path::sub_key("member", raw).ok(),
         region: path::region(raw).ok(),
@@ -83,12 +83,12 @@ pub fn context_versions(text: &str) -> Option<Vec<Version>> {
 /// Formats versions as an `Atoll-Context` header.
 #[must_use]
 pub fn context_text(versions: &[Version]) -> String {
-    api::text_of(versions.iter().copied())
+    api::encode_context(versions.iter().copied())
 }
 
 /// Decodes a conflict log cursor into the key at which the listing resumes.
 #[must_use]
-pub fn ledger_start(cursor: &str) -> Option<Vec<u8>> {
+pub fn conflict_log_start(cursor: &str) -> Option<Vec<u8>> {
     reading::start_after(cursor).ok()
 }
 
@@ -122,31 +122,31 @@ pub fn identity_bytes(identity: &Identity) -> Vec<u8> {
 
 /// The result of inspecting a database's write-ahead logs before RocksDB opens them.
 #[derive(Debug)]
-pub struct LogReading {
+pub struct WalInspection {
     /// Set if the newest log ends in the middle of a record.
     pub truncated: Option<TruncatedTail>,
     /// File and offset of corruption near the end of the newest log.
-    pub damaged_tail: Option<(PathBuf, u64)>,
+    pub corrupt_tail: Option<(PathBuf, u64)>,
     /// File and offset of the first corruption in any log.
-    pub first_damage: Option<(PathBuf, u64)>,
+    pub first_corruption: Option<(PathBuf, u64)>,
 }
 
 /// Inspects the write-ahead logs in a database directory.
 ///
 /// # Errors
 /// Fails if the files cannot be read.
-pub fn read_logs(database: &Path) -> io::Result<LogReading> {
-    use storage::wal_tail::{Damage, WalTail, find_damage, inspect};
-    let place = |damage: Damage| (damage.file, damage.offset);
-    let (truncated, damaged_tail) = match inspect(database)? {
-        WalTail::Whole => (None, None),
+pub fn read_logs(database: &Path) -> io::Result<WalInspection> {
+    use storage::wal_tail::{WalCorruption, WalTail, find_corruption, inspect};
+    let location = |corruption: WalCorruption| (corruption.file, corruption.offset);
+    let (truncated, corrupt_tail) = match inspect(database)? {
+        WalTail::Complete => (None, None),
         WalTail::Truncated(tail) => (Some(tail), None),
-        WalTail::Damaged(damage) => (None, Some(place(damage))),
+        WalTail::Corrupt(corruption) => (None, Some(location(corruption))),
     };
-    Ok(LogReading {
+    Ok(WalInspection {
         truncated,
-        damaged_tail,
-        first_damage: find_damage(database).map(place),
+        corrupt_tail,
+        first_corruption: find_corruption(database).map(location),
     })
 }
 
@@ -159,8 +159,8 @@ pub fn log_checksum(covered: &[u8]) -> u32 {
 
 /// Reads the torn log tail marker from a data directory.
 #[must_use]
-pub fn torn_tail_mark(folder: &Path) -> Option<TruncatedTail> {
-    storage::torn_tail::marked(folder).ok().flatten()
+pub fn torn_tail_mark(dir: &Path) -> Option<TruncatedTail> {
+    storage::torn_tail::read_marker(dir).ok().flatten()
 }
 
 /// A record parsed by `atoll load`: key, value and content type.
@@ -170,10 +170,10 @@ pub type LoadedRecord = (Key, Bytes, &'static str);
 #[must_use]
 pub fn load_lines(input: &[u8]) -> Vec<Option<LoadedRecord>> {
     let mut reader = LineReader::new(input);
-    let mut reading = RecordReader::new(None);
+    let mut parser = RecordReader::new(None);
     let mut records = Vec::new();
     while let Ok(Some(line)) = reader.next().now_or_never().expect("in-memory reads never block") {
-        if let Some(read) = reading.read(line.bytes) {
+        if let Some(read) = parser.read(line.bytes) {
             let record = read.ok();
             records.push(record.map(|record| (record.key, record.value, record.content_type)));
         }
@@ -183,12 +183,12 @@ pub fn load_lines(input: &[u8]) -> Vec<Option<LoadedRecord>> {
 
 /// Sanitizes text received from a peer for display.
 #[must_use]
-pub fn peer_words(bytes: &[u8]) -> String {
-    transport::reasons::peer_words(bytes)
+pub fn sanitize_peer_text(bytes: &[u8]) -> String {
+    transport::reasons::sanitize_peer_text(bytes)
 }
 
 /// Rewrites a certificate validity error with a human-readable time.
 #[must_use]
-pub fn validity_words(words: &str) -> Option<String> {
-    transport::reasons::validity_words(words)
+pub fn describe_validity_error(words: &str) -> Option<String> {
+    transport::reasons::describe_validity(words)
 }

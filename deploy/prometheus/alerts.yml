@@ -29,12 +29,12 @@ groups:
           summary: "{{ $labels.region }} is not healthy for five minutes"
           runbook_url: docs/operations/alerts.md#atollregionnothealthy
 
-      - alert: AtollRegionFlaps
+      - alert: AtollRegionFlapping
         expr: increase(atoll_region_state_changes_total[10m]) > 10
         labels: {severity: ticket}
         annotations:
           summary: "{{ $labels.region }} has changed its state {{ $value | humanize }} times in ten minutes"
-          runbook_url: docs/operations/alerts.md#atollregionflaps
+          runbook_url: docs/operations/alerts.md#atollregionflapping
 
       - alert: AtollLinkDown
         expr: atoll_link_up == 0
@@ -44,22 +44,22 @@ groups:
           summary: "no changes flow between {{ $labels.region }} and {{ $labels.peer }} for two minutes"
           runbook_url: docs/operations/alerts.md#atolllinkdown
 
-      - alert: AtollKeysSoonRefused
+      - alert: AtollAccessKeysStale
         # A quarter of [auth] max_iam_age_ms.
-        expr: atoll_keys_refused_after_seconds < 6 * 3600
+        expr: atoll_iam_validity_remaining_seconds < 6 * 3600
         for: 1m
         labels: {severity: page}
         annotations:
           summary: "{{ $labels.node }} gets nothing from other regions, and refuses all keys of clients in {{ $value | humanizeDuration }}"
-          runbook_url: docs/operations/alerts.md#atollkeyssoonrefused
+          runbook_url: docs/operations/alerts.md#atollaccesskeysstale
 
-      - alert: AtollBreaches
+      - alert: AtollProtocolViolations
         # An honest node never tries, so one attempt is enough.
-        expr: increase(atoll_breaches_total[1h]) > 0
+        expr: increase(atoll_protocol_violations_total[1h]) > 0
         labels: {severity: page}
         annotations:
           summary: "{{ $labels.node }} has refused what no node may do ({{ $labels.kind }}); its log names who has tried"
-          runbook_url: docs/operations/alerts.md#atollbreaches
+          runbook_url: docs/operations/alerts.md#atollprotocolviolations
 
       - alert: AtollLagging
         # A peer that is away has a lag that grows; AtollLinkDown is for that.
@@ -70,14 +70,14 @@ groups:
           summary: "{{ $labels.region }} is {{ $value | humanizeDuration }} behind {{ $labels.peer }}"
           runbook_url: docs/operations/alerts.md#atolllagging
 
-      - alert: AtollLogsFillUp
+      - alert: AtollLogNearlyFull
         # Half of [replication] log_retention_bytes.
         expr: atoll_log_bytes > 4294967296
         for: 1m
         labels: {severity: page}
         annotations:
           summary: "{{ $labels.node }} keeps {{ $value | humanize1024 }}B of log for a region that is away; over 8 GiB it must be cut"
-          runbook_url: docs/operations/alerts.md#atolllogsfillup
+          runbook_url: docs/operations/alerts.md#atolllognearlyfull
 
       - alert: AtollHeldCommits
         expr: min_over_time(atoll_held_commits[2m]) > 0
@@ -111,22 +111,22 @@ groups:
           summary: "group commits of {{ $labels.node }} take {{ $value | humanizeDuration }}"
           runbook_url: docs/operations/alerts.md#atolldiskslow
 
-      - alert: AtollStorageHoldsWritesBack
+      - alert: AtollWriteStalls
         expr: atoll_storage_write_stopped == 1
         for: 30s
         labels: {severity: ticket}
         annotations:
           summary: "RocksDB of {{ $labels.node }} holds writes back: the disk does not keep up with compaction"
-          runbook_url: docs/operations/alerts.md#atollstorageholdswritesback
+          runbook_url: docs/operations/alerts.md#atollwritestalls
 
-      - alert: AtollClockWrong
+      - alert: AtollClockSkew
         # Of max_clock_drift_ms = 500.
         expr: atoll_clock_error_seconds > 0.25 or atoll_clock_error_seconds < -0.25
         for: 1m
         labels: {severity: ticket}
         annotations:
           summary: "the clock of {{ $labels.node }} is {{ $value | humanizeDuration }} off: its writes win or lose ties that they should not"
-          runbook_url: docs/operations/alerts.md#atollclockwrong
+          runbook_url: docs/operations/alerts.md#atollclockskew
 
       - alert: AtollPartitionsRestart
         expr: increase(atoll_partition_restarts_total[10m]) > 0 or increase(atoll_group_restarts_total[10m]) > 0
@@ -169,13 +169,13 @@ groups:
           summary: "{{ $value }} partitions of {{ $labels.region }} and {{ $labels.peer }} hold different data though both have the same changes"
           runbook_url: docs/operations/alerts.md#atolldatadiverged
 
-      - alert: AtollRowsDamaged
-        expr: atoll_partitions_damaged > 0
+      - alert: AtollRowsCorrupt
+        expr: atoll_partitions_corrupt > 0
         for: 1m
         labels: {severity: page}
         annotations:
           summary: "{{ $labels.node }} has rows in {{ $value }} partitions that have changed on the disk, and no region could repair them"
-          runbook_url: docs/operations/alerts.md#atollrowsdamaged
+          runbook_url: docs/operations/alerts.md#atollrowscorrupt
 
       - alert: AtollRowsRepaired
         expr: increase(atoll_repaired_leaves_total[1d]) > 0
@@ -193,14 +193,14 @@ groups:
           summary: "{{ $labels.node }} lacks bytes of objects for {{ $value | humanizeDuration }}, which no node that it reaches has"
           runbook_url: docs/operations/alerts.md#atollchunksmissing
 
-      - alert: AtollRefusesRequests
+      - alert: AtollRequestsRejected
         # `stopping` and `expelled` are of nodes that an operator takes away.
-        expr: sum by (region, node, reason) (rate(atoll_admission_refusals_total{reason=~"requests|bytes"}[1m])) > 1
+        expr: sum by (region, node, reason) (rate(atoll_admission_rejections_total{reason=~"requests|bytes"}[1m])) > 1
         for: 2m
         labels: {severity: page}
         annotations:
           summary: "{{ $labels.node }} refuses {{ $value | humanize }} requests a second: too many are under way ({{ $labels.reason }})"
-          runbook_url: docs/operations/alerts.md#atollrefusesrequests
+          runbook_url: docs/operations/alerts.md#atollrequestsrejected
 
       - alert: AtollCertificateExpires
         expr: atoll_certificate_expiry_timestamp_seconds - time() < 30 * 86400
@@ -239,12 +239,12 @@ groups:
           summary: "{{ $labels.node }} cannot use the new certificate for its clients, and shows the old one"
           runbook_url: docs/operations/alerts.md#atollhttpscertificateoutdated
 
-      - alert: AtollAuthorityExpires
-        expr: min by (authority) (atoll_authority_expiry_timestamp_seconds) - time() < 90 * 86400
+      - alert: AtollCaExpires
+        expr: min by (authority) (atoll_ca_expiry_timestamp_seconds) - time() < 90 * 86400
         labels: {severity: ticket}
         annotations:
           summary: "the authority {{ $labels.authority }} ends in {{ $value | humanizeDuration }}, and all certificates of it"
-          runbook_url: docs/operations/alerts.md#atollauthorityexpires
+          runbook_url: docs/operations/alerts.md#atollcaexpires
 
       - alert: AtollAuditFails
         expr: increase(atoll_audit_failures_total[10m]) > 0
@@ -253,12 +253,12 @@ groups:
           summary: "{{ $labels.node }} cannot write its audit log, and lets admins change nothing, or has lost lines of it"
           runbook_url: docs/operations/alerts.md#atollauditfails
 
-      - alert: AtollAuditLacksLines
+      - alert: AtollAuditLinesDropped
         expr: increase(atoll_audit_dropped_lines_total[10m]) > 0
         labels: {severity: ticket}
         annotations:
           summary: "{{ $labels.node }} has left lines out of its audit log"
-          runbook_url: docs/operations/alerts.md#atollauditlackslines
+          runbook_url: docs/operations/alerts.md#atollauditlinesdropped
 
       - alert: AtollVersionsDiffer
         expr: count(count by (version) (atoll_build_info)) > 1
@@ -270,13 +270,13 @@ groups:
 
   - name: balancers
     rules:
-      - alert: AtollBalancerDown
+      - alert: AtollLoadBalancerDown
         expr: up{job="balancers"} == 0
         for: 30s
         labels: {severity: page}
         annotations:
           summary: "{{ $labels.instance }} does not answer"
-          runbook_url: docs/operations/alerts.md#atollbalancerdown
+          runbook_url: docs/operations/alerts.md#atollloadbalancerdown
 
       - alert: AtollRegionOutOfRotation
         expr: haproxy_server_status{proxy="regions",state="UP"} == 0

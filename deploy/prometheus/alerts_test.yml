@@ -52,30 +52,30 @@ tests:
       - series: atoll_https_certificate_expiry_timestamp_seconds{region="ap-south", node="ap-south-1"}
         values: "NaN"
       # Trusted by two nodes: one alert. Another lives for long.
-      - series: atoll_authority_expiry_timestamp_seconds{region="us-east", node="us-east-1", authority="3f2a"}
+      - series: atoll_ca_expiry_timestamp_seconds{region="us-east", node="us-east-1", authority="3f2a"}
         values: "864000x30"
-      - series: atoll_authority_expiry_timestamp_seconds{region="eu-west", node="eu-west-1", authority="3f2a"}
+      - series: atoll_ca_expiry_timestamp_seconds{region="eu-west", node="eu-west-1", authority="3f2a"}
         values: "864000x30"
-      - series: atoll_authority_expiry_timestamp_seconds{region="eu-west", node="eu-west-1", authority="99b0"}
+      - series: atoll_ca_expiry_timestamp_seconds{region="eu-west", node="eu-west-1", authority="99b0"}
         values: "315360000x30"
       - series: atoll_link_digest_mismatches{region="us-east", node="us-east-1", peer="eu-west"}
         values: "0x10 3x20"
-      - series: atoll_partitions_damaged{region="us-east", node="us-east-1"}
+      - series: atoll_partitions_corrupt{region="us-east", node="us-east-1"}
         values: "0x10 2x20"
       - series: atoll_chunks_missing_seconds{region="us-east", node="us-east-1"}
         values: "1800x30"
       - series: atoll_chunks_missing_seconds{region="eu-west", node="eu-west-1"}
         values: "2x30"
       # Cut off for 20 hours, and for one; and where nobody has a key.
-      - series: atoll_keys_refused_after_seconds{region="us-east", node="us-east-1"}
+      - series: atoll_iam_validity_remaining_seconds{region="us-east", node="us-east-1"}
         values: "14400x30"
-      - series: atoll_keys_refused_after_seconds{region="eu-west", node="eu-west-1"}
+      - series: atoll_iam_validity_remaining_seconds{region="eu-west", node="eu-west-1"}
         values: "82800x30"
-      - series: atoll_keys_refused_after_seconds{region="ap-south", node="ap-south-1"}
+      - series: atoll_iam_validity_remaining_seconds{region="ap-south", node="ap-south-1"}
         values: "NaN"
-      - series: atoll_breaches_total{region="us-east", node="us-east-1", kind="far_future"}
+      - series: atoll_protocol_violations_total{region="us-east", node="us-east-1", kind="far_future"}
         values: "0x30"
-      - series: atoll_breaches_total{region="us-east", node="us-east-1", kind="other_name"}
+      - series: atoll_protocol_violations_total{region="us-east", node="us-east-1", kind="impersonation"}
         values: "0x10 1x20"
       # Two nodes say the same: one alert.
       - series: atoll_quota_used_ratio{region="us-east", node="us-east-1"}
@@ -85,9 +85,9 @@ tests:
       - series: atoll_quota_used_ratio{region="eu-west", node="eu-west-1"}
         values: "0.9x30"
       # A node that stops refuses everything, which nobody needs to know.
-      - series: atoll_admission_refusals_total{region="us-east", node="us-east-1", reason="stopping"}
+      - series: atoll_admission_rejections_total{region="us-east", node="us-east-1", reason="stopping"}
         values: "0+100x30"
-      - series: atoll_admission_refusals_total{region="us-east", node="us-east-1", reason="requests"}
+      - series: atoll_admission_rejections_total{region="us-east", node="us-east-1", reason="requests"}
         values: "0+50x30"
     alert_rule_test:
       - eval_time: 2m
@@ -106,12 +106,12 @@ tests:
               summary: 3 partitions of us-east and eu-west hold different data though both have the same changes
               runbook_url: docs/operations/alerts.md#atolldatadiverged
       - eval_time: 4m
-        alertname: AtollRowsDamaged
+        alertname: AtollRowsCorrupt
         exp_alerts:
           - exp_labels: {severity: page, region: us-east, node: us-east-1}
             exp_annotations:
               summary: us-east-1 has rows in 2 partitions that have changed on the disk, and no region could repair them
-              runbook_url: docs/operations/alerts.md#atollrowsdamaged
+              runbook_url: docs/operations/alerts.md#atollrowscorrupt
       - eval_time: 2m
         alertname: AtollChunksMissing
         exp_alerts:
@@ -120,12 +120,12 @@ tests:
               summary: us-east-1 lacks bytes of objects for 30m 0s, which no node that it reaches has
               runbook_url: docs/operations/alerts.md#atollchunksmissing
       - eval_time: 4m
-        alertname: AtollRefusesRequests
+        alertname: AtollRequestsRejected
         exp_alerts:
           - exp_labels: {severity: page, region: us-east, node: us-east-1, reason: requests}
             exp_annotations:
               summary: "us-east-1 refuses 5 requests a second: too many are under way (requests)"
-              runbook_url: docs/operations/alerts.md#atollrefusesrequests
+              runbook_url: docs/operations/alerts.md#atollrequestsrejected
       - eval_time: 0s
         alertname: AtollCertificateExpires
         exp_alerts:
@@ -157,34 +157,34 @@ tests:
               summary: the certificate that clients of eu-west-1 see ends in 5d 0h 0m 0s
               runbook_url: docs/operations/alerts.md#atollhttpscertificateexpires
       - eval_time: 0s
-        alertname: AtollAuthorityExpires
+        alertname: AtollCaExpires
         exp_alerts:
           - exp_labels: {severity: ticket, authority: 3f2a}
             exp_annotations:
               summary: the authority 3f2a ends in 10d 0h 0m 0s, and all certificates of it
-              runbook_url: docs/operations/alerts.md#atollauthorityexpires
-      - {eval_time: 1m, alertname: AtollBreaches, exp_alerts: []}
+              runbook_url: docs/operations/alerts.md#atollcaexpires
+      - {eval_time: 1m, alertname: AtollProtocolViolations, exp_alerts: []}
       - eval_time: 4m
-        alertname: AtollBreaches
+        alertname: AtollProtocolViolations
         exp_alerts:
           - exp_labels: {severity: page, region: us-east, node: us-east-1, kind: other_name}
             exp_annotations:
               summary: us-east-1 has refused what no node may do (other_name); its log names who has tried
-              runbook_url: docs/operations/alerts.md#atollbreaches
+              runbook_url: docs/operations/alerts.md#atollprotocolviolations
       - eval_time: 2m
-        alertname: AtollKeysSoonRefused
+        alertname: AtollAccessKeysStale
         exp_alerts:
           - exp_labels: {severity: page, region: us-east, node: us-east-1}
             exp_annotations:
               summary: us-east-1 gets nothing from other regions, and refuses all keys of clients in 4h 0m 0s
-              runbook_url: docs/operations/alerts.md#atollkeyssoonrefused
+              runbook_url: docs/operations/alerts.md#atollaccesskeysstale
       - eval_time: 2m
-        alertname: AtollClockWrong
+        alertname: AtollClockSkew
         exp_alerts:
           - exp_labels: {severity: ticket, region: us-east, node: us-east-1}
             exp_annotations:
               summary: "the clock of us-east-1 is -300ms off: its writes win or lose ties that they should not"
-              runbook_url: docs/operations/alerts.md#atollclockwrong
+              runbook_url: docs/operations/alerts.md#atollclockskew
       - {eval_time: 4m, alertname: AtollLagging, exp_alerts: []}
       - eval_time: 4m
         alertname: AtollLinkDown

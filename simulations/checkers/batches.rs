@@ -11,7 +11,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use atoll::model::record::RecordId;
 
-use crate::evidence::{Action, BatchId, Condition, Evidence, Operation, Settled, Shown};
+use crate::evidence::{Action, BatchId, Condition, Evidence, Observed, Operation, Settled};
 
 use super::report::{OperationName, RecordName, Report, change_name};
 use super::study::expectation::{content, field_value};
@@ -30,7 +30,7 @@ struct Part<'a> {
     operation: &'a Operation,
     change: Option<ChangeNumber>,
     /// Whether the operation must appear in the logs if applied. A removal may be a no-op.
-    is_telling: bool,
+    must_be_logged: bool,
 }
 
 fn check_commits(study: &Study<'_>, report: &mut Report) {
@@ -61,7 +61,7 @@ fn check_commits(study: &Study<'_>, report: &mut Report) {
                 Effect::Change(change) => Some(change),
                 _ => by_value,
             },
-            is_telling: value.is_some(),
+            must_be_logged: value.is_some(),
         });
     }
     for parts in batches.values() {
@@ -75,7 +75,10 @@ fn check_batch(study: &Study<'_>, parts: &[Part<'_>], report: &mut Report) {
     let (Some(first), Some(last)) = (found.iter().min(), found.iter().max()) else {
         return;
     };
-    if let Some(lost) = parts.iter().find(|part| part.is_telling && part.change.is_none()) {
+    if let Some(lost) = parts
+        .iter()
+        .find(|part| part.must_be_logged && part.change.is_none())
+    {
         report.add(format!(
             "{} is missing from all logs, but another operation in its batch was logged: {}",
             OperationName(lost.operation),
@@ -99,10 +102,10 @@ fn check_batch(study: &Study<'_>, parts: &[Part<'_>], report: &mut Report) {
     }
     let records: BTreeSet<&RecordId> = parts.iter().map(|part| &part.operation.record).collect();
     let mut changes = (first.0..=last.0).map(ChangeNumber);
-    if let Some(stranger) = changes.find(|change| !records.contains(journal.record_of(*change).id)) {
+    if let Some(unrelated) = changes.find(|change| !records.contains(journal.record_of(*change).id)) {
         report.add(format!(
             "{} is interleaved with the batch containing {name}",
-            change_name(journal, stranger)
+            change_name(journal, unrelated)
         ));
     }
 }
@@ -125,7 +128,7 @@ fn check_pairs(evidence: &Evidence, report: &mut Report) {
     for (one, other) in pairs(evidence) {
         for (region, last) in &evidence.finals {
             let batch_of = |record: &RecordId| match last.reads.get(record) {
-                Some(Shown::Value(value)) => batches.get(&(record, value.as_ref())).copied(),
+                Some(Observed::Value(value)) => batches.get(&(record, value.as_ref())).copied(),
                 _ => None,
             };
             if batch_of(one) != batch_of(other) {

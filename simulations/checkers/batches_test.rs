@@ -2,7 +2,9 @@
 
 use crate::evidence::{Action, Evidence};
 
-use super::test_cluster::{Cluster, add, assert_accepted, assert_found, from_outside, put, show, value};
+use super::test_cluster::{
+    Cluster, add, assert_accepted, assert_found, put, set_final_read, value, without_logs,
+};
 
 const CHECKER: &str = "batches";
 
@@ -22,45 +24,45 @@ fn concurrent() -> Evidence {
     for name in ["a", "b"] {
         cluster.deliver_all();
         let ids = cluster.start_batch(1, 0, &parts(name));
-        cluster.answer_all(&ids);
+        cluster.complete_all(&ids);
     }
     let unknown = cluster.start_batch(2, 1, &parts("c"));
     cluster.execute(&unknown);
     for id in unknown {
-        cluster.forget(id);
+        cluster.lose_response(id);
     }
     cluster.finish()
 }
 
 #[test]
-fn batches_that_meet_and_batches_of_unknown_outcome_are_accepted() {
+fn accepts_concurrent_and_indeterminate_batches() {
     assert_accepted(concurrent());
 }
 
 #[test]
-fn half_a_batch_of_unknown_outcome_is_found() {
+fn detects_partially_applied_batch() {
     let mut cluster = Cluster::new(&["eu", "us"]);
     let ids = cluster.start_batch(1, 0, &parts("a"));
     cluster.execute(&ids[1..]);
     for id in ids {
-        cluster.forget(id);
+        cluster.lose_response(id);
     }
     assert_found(&cluster.finish(), CHECKER, "is missing from all logs");
 }
 
 #[test]
-fn what_stands_between_the_changes_of_a_batch_is_found() {
+fn detects_interleaved_change() {
     let mut cluster = Cluster::new(&["eu", "us"]);
     let ids = cluster.start_batch(1, 0, &parts("a"));
-    let stranger = cluster.start(2, 0, "register/{p}x", put("x"));
-    cluster.answer_all(&[ids[0], stranger, ids[1], ids[2]]);
+    let unrelated = cluster.start(2, 0, "register/{p}x", put("x"));
+    cluster.complete_all(&[ids[0], unrelated, ids[1], ids[2]]);
     assert_found(&cluster.finish(), CHECKER, "is interleaved with");
 }
 
 #[test]
-fn a_pair_of_two_batches_is_found_also_from_outside() {
+fn detects_mixed_pair_with_and_without_logs() {
     let mut evidence = concurrent();
-    show(&mut evidence, LEFT, &value("a-left"));
+    set_final_read(&mut evidence, LEFT, &value("a-left"));
     assert_found(&evidence, CHECKER, "only written together");
-    assert_found(&from_outside(evidence), CHECKER, "only written together");
+    assert_found(&without_logs(evidence), CHECKER, "only written together");
 }

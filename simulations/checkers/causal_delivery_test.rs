@@ -11,7 +11,7 @@ use super::test_cluster::{Cluster, assert_found, edit_commits, entries, entry, p
 type Edit = fn(&mut Evidence, usize);
 
 #[test]
-fn logs_that_no_region_can_have_are_found() {
+fn detects_invalid_logs() {
     let edits: [(&str, Edit); 7] = [
         ("overlaps changes logged up to seq 1", |evidence, id| {
             edit_commits(evidence, id, |commit| {

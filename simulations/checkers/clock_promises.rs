@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use atoll::model::ids::{PartitionId, RegionId};
 
-use crate::evidence::ClockPromise;
+use crate::evidence::ClosedTimestampEvent;
 
 use super::report::Report;
 use super::study::Study;
@@ -14,29 +14,29 @@ use super::study::Study;
 pub(crate) fn check(study: &Study<'_>, report: &mut Report) {
     let logged = &study.evidence.logged;
     let partitions: BTreeSet<PartitionId> = logged.iter().map(|logged| logged.partition).collect();
-    let mut highest: BTreeMap<(RegionId, PartitionId), &ClockPromise> = BTreeMap::new();
-    let mut promises = study.evidence.promised.iter().peekable();
-    let own = logged.iter();
-    for logged in own.filter(|logged| logged.commit.origin.region == logged.region) {
-        while let Some(promise) = promises.next_if(|promise| promise.order < logged.order) {
-            let is_promised = |partition: &PartitionId| {
-                promise.leads.contains(*partition) && !promise.except.contains(partition)
+    let mut highest: BTreeMap<(RegionId, PartitionId), &ClosedTimestampEvent> = BTreeMap::new();
+    let mut closed_timestamps = study.evidence.closed_timestamps.iter().peekable();
+    let entries = logged.iter();
+    for logged in entries.filter(|logged| logged.commit.origin.region == logged.region) {
+        while let Some(closed) = closed_timestamps.next_if(|closed| closed.order < logged.order) {
+            let is_covered = |partition: &PartitionId| {
+                closed.leads.contains(*partition) && !closed.except.contains(partition)
             };
-            for partition in partitions.iter().copied().filter(is_promised) {
-                let known = highest.entry((promise.region, partition)).or_insert(promise);
-                if known.through < promise.through {
-                    *known = promise;
+            for partition in partitions.iter().copied().filter(is_covered) {
+                let known = highest.entry((closed.region, partition)).or_insert(closed);
+                if known.through < closed.through {
+                    *known = closed;
                 }
             }
         }
         // The closed timestamp is inclusive.
-        if let Some(promise) = highest.get(&(logged.region, logged.partition))
-            && logged.commit.hlc <= promise.through
+        if let Some(closed) = highest.get(&(logged.region, logged.partition))
+            && logged.commit.hlc <= closed.through
         {
             report.add(format!(
                 "{} committed {} in partition {} at {}, violating the closed timestamp published \
                  at {}: {}",
-                logged.region, logged.commit.hlc, logged.partition, logged.at, promise.at, promise.through
+                logged.region, logged.commit.hlc, logged.partition, logged.at, closed.at, closed.through
             ));
         }
     }

@@ -19,7 +19,7 @@ use super::study::Study;
 pub(crate) fn check(study: &Study<'_>, report: &mut Report) {
     match &study.evidence.settled {
         // The run did not wait for convergence, so regions may differ.
-        Settled::NotAsked => return,
+        Settled::NotAwaited => return,
         Settled::Never { bound, detail } => report.add(format!(
             "the regions did not converge within {} s: {detail}",
             bound.as_secs_f64()
@@ -27,30 +27,33 @@ pub(crate) fn check(study: &Study<'_>, report: &mut Report) {
         Settled::After(_) => {}
     }
     let mut regions = study.evidence.finals.iter();
-    let Some((first, ours)) = regions.next() else {
+    let Some((first, left)) = regions.next() else {
         return;
     };
-    for (second, theirs) in regions {
+    for (second, right) in regions {
         let mut pair = Pair {
             first: *first,
             second: *second,
             report,
         };
-        pair.compare_bytes("rows", &ours.rows, &theirs.rows, row_name);
-        pair.compare_bytes("listing indexes", &ours.names, &theirs.names, listing_name);
-        pair.compare("vectors", &vectors(ours), &vectors(theirs));
-        pair.compare("digest roots", &ours.digest_root, &theirs.digest_root);
-        pair.compare("digests", &ours.digests, &theirs.digests);
-        for (record, shown) in &ours.reads {
-            let what = format!("reads of {record:?}");
-            pair.compare(&what, &Some(shown), &theirs.reads.get(record));
+        pair.compare_bytes("rows", &left.rows, &right.rows, row_name);
+        pair.compare_bytes("listing indexes", &left.names, &right.names, listing_name);
+        pair.compare("vectors", &vectors(left), &vectors(right));
+        pair.compare("digest roots", &left.digest_root, &right.digest_root);
+        pair.compare("digests", &left.digests, &right.digests);
+        for (record, observed) in &left.reads {
+            let label = format!("reads of {record:?}");
+            pair.compare(&label, &Some(observed), &right.reads.get(record));
         }
     }
 }
 
 /// Returns the non-empty version vectors. An empty vector is equivalent to a missing one.
-fn vectors(last: &FinalRegion) -> BTreeMap<PartitionId, &VersionVector> {
-    let vectors = last.vectors.iter().filter(|(_, vector)| !vector.is_empty());
+fn vectors(final_region: &FinalRegion) -> BTreeMap<PartitionId, &VersionVector> {
+    let vectors = final_region
+        .vectors
+        .iter()
+        .filter(|(_, vector)| !vector.is_empty());
     vectors.map(|(partition, vector)| (*partition, vector)).collect()
 }
 
@@ -61,19 +64,19 @@ struct Pair<'a> {
 }
 
 impl Pair<'_> {
-    fn compare<T: PartialEq + Debug>(&mut self, what: &str, ours: &T, theirs: &T) {
-        if ours != theirs {
+    fn compare<T: PartialEq + Debug>(&mut self, label: &str, left: &T, right: &T) {
+        if left != right {
             let Self { first, second, .. } = self;
-            let detail = format!("the {what} differ: {first} has {ours:?}, {second} has {theirs:?}");
+            let detail = format!("the {label} differ: {first} has {left:?}, {second} has {right:?}");
             self.report.add(detail);
         }
     }
 
     fn compare_bytes(
         &mut self,
-        what: &str,
-        ours: &BTreeMap<Bytes, Bytes>,
-        theirs: &BTreeMap<Bytes, Bytes>,
+        label: &str,
+        left: &BTreeMap<Bytes, Bytes>,
+        right: &BTreeMap<Bytes, Bytes>,
         name: impl Fn(&[u8]) -> String,
     ) {
         let Self {
@@ -81,18 +84,18 @@ impl Pair<'_> {
             second,
             report,
         } = self;
-        for (key, value) in ours {
-            let difference = match theirs.get(key) {
+        for (key, value) in left {
+            let difference = match right.get(key) {
                 Some(other) if other == value => continue,
                 Some(_) => format!("{first} and {second} have different bytes for {}", name(key)),
                 None => format!("{first} has {}, but {second} does not", name(key)),
             };
-            report.add(format!("the {what} differ: {difference}"));
+            report.add(format!("the {label} differ: {difference}"));
         }
-        for key in theirs.keys().filter(|key| !ours.contains_key(*key)) {
+        for key in right.keys().filter(|key| !left.contains_key(*key)) {
             let key = name(key);
             report.add(format!(
-                "the {what} differ: {second} has {key}, but {first} does not"
+                "the {label} differ: {second} has {key}, but {first} does not"
             ));
         }
     }

@@ -12,7 +12,7 @@ use atoll::model::change::Delta;
 use atoll::model::ids::RegionId;
 use atoll::model::record::{RecordId, RecordType};
 
-use crate::evidence::{Action, Evidence, Moment, Operation, Outcome, Settled, Shown};
+use crate::evidence::{Action, Evidence, Moment, Observed, Operation, Outcome, Settled};
 
 use super::outside::{by_record, is_before, may_have_seen};
 use super::report::{OperationName, RecordName, Report, change_name};
@@ -26,7 +26,7 @@ pub(crate) fn check(study: &Study<'_>, report: &mut Report) {
     if study.has_logs() {
         check_sums(study, &acknowledged(study, report), report);
     } else {
-        check_from_outside(study.evidence, report);
+        check_without_logs(study.evidence, report);
     }
 }
 
@@ -57,9 +57,9 @@ fn acknowledged(study: &Study<'_>, report: &mut Report) -> HashMap<ChangeNumber,
             ));
         }
     }
-    for moments in unknown.values_mut() {
+    for start_times in unknown.values_mut() {
         // Sort in descending order so that the earliest request is popped first.
-        moments.sort_unstable_by(|one, other| other.cmp(one));
+        start_times.sort_unstable_by(|one, other| other.cmp(one));
     }
     for change in journal.changes() {
         if !is_addition(study, change) || acknowledged.contains_key(&change) {
@@ -68,9 +68,12 @@ fn acknowledged(study: &Study<'_>, report: &mut Report) -> HashMap<ChangeNumber,
         let facts = journal.change(change);
         let region = facts.version.region;
         let logged_at = journal.logged_at(region, change);
-        let asked_for = unknown.get_mut(&(journal.record_of(change).id, region, facts.amount));
-        let is_in_time = |asked: &mut Moment| logged_at.is_some_and(|at| *asked <= at);
-        if asked_for.and_then(|moments| moments.pop_if(is_in_time)).is_none() {
+        let requests = unknown.get_mut(&(journal.record_of(change).id, region, facts.amount));
+        let is_in_time = |requested: &mut Moment| logged_at.is_some_and(|at| *requested <= at);
+        if requests
+            .and_then(|start_times| start_times.pop_if(is_in_time))
+            .is_none()
+        {
             report.add(format!(
                 "{} adds {}, which is unrequested or a duplicate",
                 change_name(journal, change),
@@ -81,12 +84,12 @@ fn acknowledged(study: &Study<'_>, report: &mut Report) -> HashMap<ChangeNumber,
     acknowledged
 }
 
-fn check_sums(study: &Study<'_>, asked: &HashMap<ChangeNumber, i64>, report: &mut Report) {
+fn check_sums(study: &Study<'_>, requested: &HashMap<ChangeNumber, i64>, report: &mut Report) {
     let journal = &study.journal;
     let is_reset = |delta: &Delta| matches!(delta, Delta::CounterFloors { .. });
     let amount = |change: ChangeNumber| {
-        let asked = asked.get(&change).map(|amount| i128::from(*amount));
-        asked.unwrap_or(journal.change(change).amount)
+        let requested = requested.get(&change).map(|amount| i128::from(*amount));
+        requested.unwrap_or(journal.change(change).amount)
     };
     for number in journal.records() {
         let record = journal.record(number);
@@ -95,12 +98,13 @@ fn check_sums(study: &Study<'_>, asked: &HashMap<ChangeNumber, i64>, report: &mu
             .first()
             .filter(|_| record.id.record_type == RecordType::Counter);
         let Some(row) = row else { continue };
-        let resets = Frontier::of(journal, *row, is_reset);
+        let resets = Frontier::for_row(journal, *row, is_reset);
         let changes = journal.row(*row).changes.iter().copied();
-        let left = changes.filter(|change| is_addition(study, *change) && !resets.covers(journal, *change));
-        let sum: i128 = left.map(amount).sum();
-        for (region, last) in study.settled_regions() {
-            if let Some(Shown::Total(total)) = last.reads.get(record.id)
+        let remaining =
+            changes.filter(|change| is_addition(study, *change) && !resets.covers(journal, *change));
+        let sum: i128 = remaining.map(amount).sum();
+        for (region, final_region) in study.settled_regions() {
+            if let Some(Observed::Total(total)) = final_region.reads.get(record.id)
                 && i128::from(*total) != sum
             {
                 report.add(format!(
@@ -115,7 +119,7 @@ fn check_sums(study: &Study<'_>, asked: &HashMap<ChangeNumber, i64>, report: &mu
 
 // --- without logs
 
-fn check_from_outside(evidence: &Evidence, report: &mut Report) {
+fn check_without_logs(evidence: &Evidence, report: &mut Report) {
     let is_settled = matches!(evidence.settled, Settled::After(_));
     for (record, operations) in by_record(evidence) {
         if record.record_type != RecordType::Counter {
@@ -126,10 +130,10 @@ fn check_from_outside(evidence: &Evidence, report: &mut Report) {
             .filter(|other| matches!(other.action, Action::Reset))
             .collect();
         if is_settled {
-            let sums = Sums::in_the_end(&operations, &resets);
-            for (region, last) in &evidence.finals {
-                if let Some(Shown::Total(total)) = last.reads.get(record)
-                    && !sums.have(i128::from(*total))
+            let sums = Sums::for_final_state(&operations, &resets);
+            for (region, final_region) in &evidence.finals {
+                if let Some(Observed::Total(total)) = final_region.reads.get(record)
+                    && !sums.contains(i128::from(*total))
                 {
                     report.add(format!(
                         "final read in {region} returned {total} for {}; expected {} plus any \
@@ -146,7 +150,7 @@ fn check_from_outside(evidence: &Evidence, report: &mut Report) {
             continue;
         }
         for read in &operations {
-            let Some(Shown::Total(total)) = read.answer().map(|answer| &answer.shown) else {
+            let Some(Observed::Total(total)) = read.response().map(|response| &response.observed) else {
                 continue;
             };
             let (lowest, highest) = Sums::at(&operations, read).range();
@@ -161,10 +165,10 @@ fn check_from_outside(evidence: &Evidence, report: &mut Report) {
 }
 
 /// Whether an addition is included in a counter's value.
-enum Counts {
-    Surely,
-    Maybe,
-    Not,
+enum Inclusion {
+    Included,
+    Uncertain,
+    Excluded,
 }
 
 /// The sum of the additions that are definitely included, and the amounts that may be.
@@ -174,33 +178,33 @@ struct Sums {
 }
 
 impl Sums {
-    fn new(operations: &[&Operation], counts: impl Fn(&Operation) -> Counts) -> Self {
+    fn new(operations: &[&Operation], classify: impl Fn(&Operation) -> Inclusion) -> Self {
         let (mut certain, mut possible) = (0, Vec::new());
         for add in operations.iter().filter(|add| add.may_have_happened()) {
             if let Action::Add { delta, .. } = add.action {
-                match counts(add) {
-                    Counts::Surely => certain += i128::from(delta),
-                    Counts::Maybe => possible.push(i128::from(delta)),
-                    Counts::Not => {}
+                match classify(add) {
+                    Inclusion::Included => certain += i128::from(delta),
+                    Inclusion::Uncertain => possible.push(i128::from(delta)),
+                    Inclusion::Excluded => {}
                 }
             }
         }
         Self { certain, possible }
     }
 
-    fn in_the_end(operations: &[&Operation], resets: &[&Operation]) -> Self {
+    fn for_final_state(operations: &[&Operation], resets: &[&Operation]) -> Self {
         Self::new(operations, |add| {
             let has_seen = |reset: &&Operation| {
-                reset.answer().is_some() && reset.region == add.region && is_before(add, reset)
+                reset.response().is_some() && reset.region == add.region && is_before(add, reset)
             };
-            if add.answer().is_none() {
-                Counts::Maybe
+            if add.response().is_none() {
+                Inclusion::Uncertain
             } else if !resets.iter().any(|reset| may_have_seen(reset, add)) {
-                Counts::Surely
+                Inclusion::Included
             } else if resets.iter().any(has_seen) {
-                Counts::Not
+                Inclusion::Excluded
             } else {
-                Counts::Maybe
+                Inclusion::Uncertain
             }
         })
     }
@@ -209,11 +213,11 @@ impl Sums {
     /// reset.
     fn at(operations: &[&Operation], read: &Operation) -> Self {
         Self::new(operations, |add| {
-            let is_known = add.answer().is_some() && add.region == read.region && is_before(add, read);
+            let is_known = add.response().is_some() && add.region == read.region && is_before(add, read);
             match is_known || add.id == read.id {
-                true => Counts::Surely,
-                false if is_before(read, add) => Counts::Not,
-                false => Counts::Maybe,
+                true => Inclusion::Included,
+                false if is_before(read, add) => Inclusion::Excluded,
+                false => Inclusion::Uncertain,
             }
         })
     }
@@ -226,7 +230,7 @@ impl Sums {
 
     /// Returns whether `value` is a possible sum. Falls back to a range check if there are too many
     /// sums.
-    fn have(&self, value: i128) -> bool {
+    fn contains(&self, value: i128) -> bool {
         let mut reached = BTreeSet::from([self.certain]);
         for delta in &self.possible {
             let further: Vec<i128> = reached.iter().map(|sum| sum + delta).collect();

@@ -2,16 +2,16 @@
 
 use atoll::model::change::Delta;
 
-use crate::evidence::{Action, OperationId, Shown};
+use crate::evidence::{Action, Observed, OperationId};
 
 use super::test_cluster::{
-    Cluster, add, assert_found, assert_silent, edit_commits, from_outside, set_shown, show,
+    Cluster, add, assert_found, assert_passes, edit_commits, set_final_read, set_observed, without_logs,
 };
 
 const CHECKER: &str = "counters";
 
 #[test]
-fn totals_that_do_not_add_what_was_asked_are_found() {
+fn detects_lost_increment() {
     // Simulate two additions in one group commit that both start from the same total.
     let mut cluster = Cluster::new(&["eu"]);
     cluster.act(1, 0, "counter/a", add(3));
@@ -23,13 +23,13 @@ fn totals_that_do_not_add_what_was_asked_are_found() {
             decrements: 0,
         };
     });
-    show(&mut evidence, "counter/a", &Shown::Total(4));
+    set_final_read(&mut evidence, "counter/a", &Observed::Total(4));
     assert_found(&evidence, CHECKER, "sum to 7");
     assert_found(&evidence, "durability", "does not match the request");
 }
 
 #[test]
-fn two_additions_acknowledged_with_one_change_are_found() {
+fn detects_two_additions_sharing_one_change() {
     let mut cluster = Cluster::new(&["eu"]);
     cluster.act(1, 0, "counter/a", add(5));
     let mut evidence = cluster.finish();
@@ -43,32 +43,32 @@ fn two_additions_acknowledged_with_one_change_are_found() {
 fn assert_possible(script: impl Fn(&mut Cluster), possible: &[i64], impossible: &[i64]) {
     let mut cluster = Cluster::new(&["eu", "us"]);
     script(&mut cluster);
-    let mut evidence = from_outside(cluster.finish());
+    let mut evidence = without_logs(cluster.finish());
     for total in possible {
-        show(&mut evidence, "counter/a", &Shown::Total(*total));
-        assert_silent(&evidence, CHECKER);
+        set_final_read(&mut evidence, "counter/a", &Observed::Total(*total));
+        assert_passes(&evidence, CHECKER);
     }
     for total in impossible {
-        show(&mut evidence, "counter/a", &Shown::Total(*total));
+        set_final_read(&mut evidence, "counter/a", &Observed::Total(*total));
         assert_found(&evidence, CHECKER, "plus any subset of");
     }
 }
 
 #[test]
-fn from_outside_the_end_is_one_of_the_possible_sums() {
+fn final_value_must_be_possible_sum_without_logs() {
     let known = |cluster: &mut Cluster| {
         cluster.act(1, 0, "counter/a", add(3));
         cluster.act(2, 1, "counter/a", add(-1));
     };
-    let forget = |cluster: &mut Cluster, delta| {
+    let add_unknown = |cluster: &mut Cluster, delta| {
         let unknown = cluster.start(2, 1, "counter/a", add(delta));
-        cluster.forget(unknown);
+        cluster.lose_response(unknown);
     };
     assert_possible(known, &[2], &[1, 3]);
     let unknown = |cluster: &mut Cluster| {
         cluster.act(1, 0, "counter/a", add(3));
-        forget(cluster, 10);
-        forget(cluster, 20);
+        add_unknown(cluster, 10);
+        add_unknown(cluster, 20);
     };
     assert_possible(unknown, &[3, 13, 23, 33], &[8, 43, 0]);
     // The reset definitely observed the addition in `eu`, and possibly the one in `us`.
@@ -79,17 +79,17 @@ fn from_outside_the_end_is_one_of_the_possible_sums() {
     };
     assert_possible(reset, &[3, 4], &[7, 6, 0, -1]);
     // There are too many sums to enumerate, but the range is still checked.
-    let many = |cluster: &mut Cluster| (0..20).for_each(|exponent| forget(cluster, 1 << exponent));
+    let many = |cluster: &mut Cluster| (0..20).for_each(|exponent| add_unknown(cluster, 1 << exponent));
     assert_possible(many, &[1234], &[-1, 1 << 20]);
 }
 
 #[test]
-fn from_outside_reads_show_what_was_acknowledged_before_and_nothing_twice() {
+fn reads_count_acknowledged_additions_once_without_logs() {
     let mut cluster = Cluster::new(&["eu", "us"]);
     let first = cluster.act(1, 0, "counter/a", add(3));
     cluster.act(2, 1, "counter/a", add(10));
     let read = cluster.act(1, 0, "counter/a", Action::Count);
-    let evidence = from_outside(cluster.finish());
+    let evidence = without_logs(cluster.finish());
     for (id, total, is_possible) in [
         (read, 3, true),
         (read, 13, true),
@@ -99,9 +99,9 @@ fn from_outside_reads_show_what_was_acknowledged_before_and_nothing_twice() {
         (first, 13, false),
     ] {
         let mut evidence = evidence.clone();
-        set_shown(&mut evidence, id, &Shown::Total(total));
+        set_observed(&mut evidence, id, &Observed::Total(total));
         if is_possible {
-            assert_silent(&evidence, CHECKER);
+            assert_passes(&evidence, CHECKER);
         } else {
             assert_found(&evidence, CHECKER, "outside the possible range");
         }

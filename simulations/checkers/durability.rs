@@ -20,34 +20,34 @@ use bytes::Bytes;
 
 use crate::evidence::{Action, FinalRegion, Operation};
 
-use super::durability_from_outside;
+use super::durability_without_logs;
 use super::report::{OperationName, Report, change_name};
 use super::study::expectation::{content, field_value, is_equal, is_same_json, object_value};
-use super::study::reference::{Frontier, final_state, leaves_something, takes_away};
+use super::study::reference::{Frontier, final_state, stores_value, supersedes_observed};
 use super::study::{ChangeNumber, Effect, Journal, Study};
 
 pub(crate) fn check(study: &Study<'_>, report: &mut Report) {
     if !study.has_logs() {
-        return durability_from_outside::check(study.evidence, report);
+        return durability_without_logs::check(study.evidence, report);
     }
     for (operation, effect, _) in study.operations() {
         let name = OperationName(operation);
         match effect {
-            Effect::NotSaid => {}
+            Effect::Unreported => {}
             Effect::Missing => report.add(format!(
                 "{name} was acknowledged, but its version is missing from all logs"
             )),
-            Effect::Nothing if always_changes(&operation.action) => report.add(format!(
+            Effect::NoOp if always_changes(&operation.action) => report.add(format!(
                 "{name} was acknowledged without a version, but cannot be a no-op"
             )),
-            Effect::Nothing => {}
+            Effect::NoOp => {}
             Effect::Change(change) => {
                 check_change(&study.journal, operation, change, report);
-                check_spread(study, operation, change, report);
+                check_replicated(study, operation, change, report);
             }
         }
     }
-    check_ledgers(study, report);
+    check_conflict_logs(study, report);
 }
 
 /// Returns whether the action produces a change regardless of the current state.
@@ -70,7 +70,7 @@ fn check_change(journal: &Journal<'_>, operation: &Operation, change: ChangeNumb
             "{name} was acknowledged by a region other than the origin of {change}"
         ));
     }
-    if !is_what_was_asked(journal, &operation.action, change) {
+    if !matches_request(journal, &operation.action, change) {
         let change = change_name(journal, change);
         report.add(format!(
             "{name} was acknowledged, but {change} does not match the request: {:?}",
@@ -90,7 +90,7 @@ fn check_change(journal: &Journal<'_>, operation: &Operation, change: ChangeNumb
 }
 
 /// Returns whether the changes ending at `last` match the client's request.
-fn is_what_was_asked(journal: &Journal<'_>, action: &Action, last: ChangeNumber) -> bool {
+fn matches_request(journal: &Journal<'_>, action: &Action, last: ChangeNumber) -> bool {
     let delta = journal.change(last).delta;
     let part = |change: ChangeNumber| journal.row(journal.change(change).row).sub_key;
     match (action, delta) {
@@ -127,7 +127,7 @@ fn ends_with<T>(
     journal: &Journal<'_>,
     last: ChangeNumber,
     additions: &[T],
-    is: impl Fn(ChangeNumber, &T) -> bool,
+    is_match: impl Fn(ChangeNumber, &T) -> bool,
 ) -> bool {
     let commit = journal.commit(journal.change(last).commit);
     let record = journal.record_of(last).id;
@@ -137,20 +137,21 @@ fn ends_with<T>(
     };
     let mut changes = (first..=last.0).map(ChangeNumber).zip(additions);
     !additions.is_empty()
-        && changes.all(|(change, addition)| journal.record_of(change).id == record && is(change, addition))
+        && changes
+            .all(|(change, addition)| journal.record_of(change).id == record && is_match(change, addition))
 }
 
 /// Checks that the change reached every region.
-fn check_spread(study: &Study<'_>, operation: &Operation, change: ChangeNumber, report: &mut Report) {
+fn check_replicated(study: &Study<'_>, operation: &Operation, change: ChangeNumber, report: &mut Report) {
     let facts = study.journal.change(change);
-    for (region, last) in study.settled_regions() {
-        let vector = last.vectors.get(&facts.partition);
-        let is_here = if last.vectors.is_empty() {
-            study.journal.place(*region, change).is_some()
+    for (region, final_region) in study.settled_regions() {
+        let vector = final_region.vectors.get(&facts.partition);
+        let is_present = if final_region.vectors.is_empty() {
+            study.journal.log_position(*region, change).is_some()
         } else {
             vector.is_some_and(|vector| vector.covers(&facts.dot))
         };
-        if !is_here {
+        if !is_present {
             report.add(format!(
                 "{} was acknowledged but never reached {region}: version vector {vector:?} is missing {}",
                 OperationName(operation),
@@ -161,52 +162,52 @@ fn check_spread(study: &Study<'_>, operation: &Operation, change: ChangeNumber, 
 }
 
 /// Identifies a losing version by record, field and version.
-type LoserName<'a> = (&'a RecordId, Option<&'a str>, Version);
+type LosingVersionKey<'a> = (&'a RecordId, Option<&'a str>, Version);
 
-fn check_ledgers(study: &Study<'_>, report: &mut Report) {
-    let (journal, beaten) = (&study.journal, beaten_everywhere(&study.journal));
+fn check_conflict_logs(study: &Study<'_>, report: &mut Report) {
+    let (journal, lost) = (&study.journal, lost_everywhere(&study.journal));
     // For resynced partitions, the source region resolved the conflicts and recorded them in its
     // own conflict log.
     let logged = study.evidence.logged.iter();
-    let joined = logged.filter(|logged| logged.index == LogIndex(0));
-    let joined: HashSet<(RegionId, PartitionId)> =
-        joined.map(|logged| (logged.region, logged.partition)).collect();
-    for (region, last) in study.settled_regions() {
-        let mut ledger: HashMap<LoserName<'_>, Option<&Bytes>> = HashMap::new();
-        for entry in &last.losers {
+    let resynced = logged.filter(|logged| logged.index == LogIndex(0));
+    let resynced: HashSet<(RegionId, PartitionId)> =
+        resynced.map(|logged| (logged.region, logged.partition)).collect();
+    for (region, final_region) in study.settled_regions() {
+        let mut conflict_log: HashMap<LosingVersionKey<'_>, Option<&Bytes>> = HashMap::new();
+        for entry in &final_region.conflict_log {
             let field = entry.field.as_ref().map(|field| field.as_str());
-            ledger.insert((&entry.record, field, entry.loser), entry.value.as_ref());
+            conflict_log.insert((&entry.record, field, entry.losing_version), entry.value.as_ref());
         }
-        let here = study.replays.get(region);
-        let beaten_here = here.map_or(&[][..], |replay| &replay.losers);
-        for loser in beaten.iter().chain(beaten_here).copied() {
-            let facts = journal.change(loser);
+        let local_replay = study.replays.get(region);
+        let lost_locally = local_replay.map_or(&[][..], |replay| &replay.losing_versions);
+        for losing_version in lost.iter().chain(lost_locally).copied() {
+            let facts = journal.change(losing_version);
             let name = (
-                journal.record_of(loser).id,
+                journal.record_of(losing_version).id,
                 journal.row(facts.row).sub_key,
                 facts.version,
             );
-            match ledger.get(&name) {
-                None if joined.contains(&(*region, facts.partition)) => {}
+            match conflict_log.get(&name) {
+                None if resynced.contains(&(*region, facts.partition)) => {}
                 None => report.add(format!(
                     "{} lost to a concurrent change but is missing from the conflict log in {region}",
-                    change_name(journal, loser)
+                    change_name(journal, losing_version)
                 )),
-                Some(value) if value.cloned() != bytes_of(journal, loser) => report.add(format!(
+                Some(value) if value.cloned() != bytes_of(journal, losing_version) => report.add(format!(
                     "{} has the wrong value in the conflict log in {region}: {value:?}",
-                    change_name(journal, loser)
+                    change_name(journal, losing_version)
                 )),
                 Some(_) => {}
             }
         }
-        check_made_up(journal, *region, last, report);
+        check_phantom_conflicts(journal, *region, final_region, report);
     }
 }
 
 /// Returns the changes that are neither superseded nor visible, excluding those that lost to an
 /// identical value.
-fn beaten_everywhere(journal: &Journal<'_>) -> Vec<ChangeNumber> {
-    let mut beaten = Vec::new();
+fn lost_everywhere(journal: &Journal<'_>) -> Vec<ChangeNumber> {
+    let mut lost = Vec::new();
     for row in journal.rows() {
         let changes = &journal.row(row).changes;
         let can_lose = |change: &ChangeNumber| {
@@ -221,7 +222,7 @@ fn beaten_everywhere(journal: &Journal<'_>) -> Vec<ChangeNumber> {
         if !changes.iter().any(can_lose) {
             continue;
         }
-        let frontier = Frontier::of(journal, row, takes_away);
+        let frontier = Frontier::for_row(journal, row, supersedes_observed);
         let state = final_state(journal, row);
         // A register exposes all live siblings, but a field exposes only its highest version.
         let shown_max = if journal.row(row).sub_key.is_some() {
@@ -238,28 +239,37 @@ fn beaten_everywhere(journal: &Journal<'_>) -> Vec<ChangeNumber> {
                     && is_equal(journal, *other, change)
             })
         };
-        let is_beaten = |change: &ChangeNumber| {
-            leaves_something(journal.change(*change).delta)
+        let has_lost = |change: &ChangeNumber| {
+            stores_value(journal.change(*change).delta)
                 && !frontier.covers(journal, *change)
-                && !state.live().iter().take(shown_max).any(|shown| shown == change)
+                && !state
+                    .live()
+                    .iter()
+                    .take(shown_max)
+                    .any(|observed| observed == change)
                 && !has_equal(*change)
         };
-        beaten.extend(changes.iter().copied().filter(is_beaten));
+        lost.extend(changes.iter().copied().filter(has_lost));
     }
-    beaten
+    lost
 }
 
 /// Returns the value that the conflict log must hold for a losing change.
 fn bytes_of(journal: &Journal<'_>, change: ChangeNumber) -> Option<Bytes> {
     let bytes = content(journal, change).or_else(|| field_value(journal, change));
-    let of_object = || Some(encode_lost_object(&object_value(journal, change)?).into());
-    bytes.cloned().or_else(of_object)
+    let object_bytes = || Some(encode_lost_object(&object_value(journal, change)?).into());
+    bytes.cloned().or_else(object_bytes)
 }
 
 /// Checks that every conflict log entry corresponds to a logged write.
-fn check_made_up(journal: &Journal<'_>, region: RegionId, last: &FinalRegion, report: &mut Report) {
-    for entry in &last.losers {
-        let change = journal.change_of(&entry.record, entry.loser);
+fn check_phantom_conflicts(
+    journal: &Journal<'_>,
+    region: RegionId,
+    final_region: &FinalRegion,
+    report: &mut Report,
+) {
+    for entry in &final_region.conflict_log {
+        let change = journal.change_of(&entry.record, entry.losing_version);
         let is_real = change.is_some_and(|change| {
             let row = journal.row(journal.change(change).row);
             row.sub_key == entry.field.as_ref().map(|field| field.as_str())

@@ -6,9 +6,11 @@ use atoll::model::health::{RegionState, Transition};
 use atoll::model::tick::Tick;
 use bytes::Bytes;
 
-use crate::evidence::{Evidence, Gauge, HealthHistory, Moment, Settled, Shown};
+use crate::evidence::{Evidence, Gauge, HealthHistory, Moment, Observed, Settled};
 
-use super::test_cluster::{Cluster, assert_found, assert_silent, from_outside, last, put, record, region};
+use super::test_cluster::{
+    Cluster, assert_found, assert_passes, final_region_mut, put, record, region, without_logs,
+};
 
 type Edit = fn(&mut Evidence);
 
@@ -21,7 +23,7 @@ fn healthy() -> Evidence {
 
 /// Asserts that `checker` detects each edit to an otherwise valid run.
 fn assert_each_found(checker: &str, edits: &[(&str, Edit)]) {
-    assert_silent(&healthy(), checker);
+    assert_passes(&healthy(), checker);
     for (part, edit) in edits {
         let mut evidence = healthy();
         edit(&mut evidence);
@@ -30,28 +32,30 @@ fn assert_each_found(checker: &str, edits: &[(&str, Edit)]) {
 }
 
 #[test]
-fn each_difference_between_regions_is_found() {
+fn detects_each_kind_of_divergence() {
     let edits: [(&str, Edit); 8] = [
         ("rows differ: ap has", |evidence| {
-            last(evidence, "us").rows.pop_first();
+            final_region_mut(evidence, "us").rows.pop_first();
         }),
         ("different bytes for", |evidence| {
-            let mut values = last(evidence, "us").rows.values_mut();
+            let mut values = final_region_mut(evidence, "us").rows.values_mut();
             *values.next().unwrap() = Bytes::from_static(b"other");
         }),
         ("listing indexes differ: us has", |evidence| {
-            last(evidence, "ap").names.pop_first();
+            final_region_mut(evidence, "ap").names.pop_first();
         }),
-        ("vectors differ", |evidence| last(evidence, "us").vectors.clear()),
+        ("vectors differ", |evidence| {
+            final_region_mut(evidence, "us").vectors.clear()
+        }),
         ("digest roots differ", |evidence| {
-            last(evidence, "us").digest_root = "other".to_owned();
+            final_region_mut(evidence, "us").digest_root = "other".to_owned();
         }),
         ("digests differ", |evidence| {
-            last(evidence, "us").digests.pop();
+            final_region_mut(evidence, "us").digests.pop();
         }),
         ("reads of", |evidence| {
-            let reads = &mut last(evidence, "us").reads;
-            reads.insert(record("register/a"), Shown::Absent);
+            let reads = &mut final_region_mut(evidence, "us").reads;
+            reads.insert(record("register/a"), Observed::Absent);
         }),
         ("within 30 s: us is missing a commit", |evidence| {
             evidence.settled = Settled::Never {
@@ -64,27 +68,27 @@ fn each_difference_between_regions_is_found() {
 }
 
 #[test]
-fn digests_that_are_not_those_of_the_rows_are_found() {
+fn detects_incorrect_digests() {
     let edits: [(&str, Edit); 3] = [
         ("a scan of its rows gives", |evidence| {
-            last(evidence, "eu").scanned_digests.swap(0, 1);
+            final_region_mut(evidence, "eu").scanned_digests.swap(0, 1);
         }),
         ("its partition digests combine to", |evidence| {
-            last(evidence, "eu").digest_root = "00".repeat(32);
+            final_region_mut(evidence, "eu").digest_root = "00".repeat(32);
         }),
         ("not valid hexadecimal", |evidence| {
-            last(evidence, "eu").digests[0] = "nothing".to_owned();
+            final_region_mut(evidence, "eu").digests[0] = "nothing".to_owned();
         }),
     ];
     assert_each_found("digests", &edits);
     // Black-box runs have no scanned digests.
-    let mut evidence = from_outside(healthy());
-    last(&mut evidence, "eu").digests.clear();
-    assert_silent(&evidence, "digests");
+    let mut evidence = without_logs(healthy());
+    final_region_mut(&mut evidence, "eu").digests.clear();
+    assert_passes(&evidence, "digests");
 }
 
 #[test]
-fn a_size_over_its_limit_is_found_and_one_at_it_is_not() {
+fn gauge_limit_is_inclusive() {
     let mut evidence = healthy();
     evidence.gauges.push(Gauge {
         at: Moment::default(),
@@ -93,13 +97,13 @@ fn a_size_over_its_limit_is_found_and_one_at_it_is_not() {
         value: 10,
         limit: 10,
     });
-    assert_silent(&evidence, "bounds");
+    assert_passes(&evidence, "bounds");
     evidence.gauges[0].value = 11;
     assert_found(&evidence, "bounds", "held commits of eu was 11");
 }
 
 #[test]
-fn a_region_gets_better_after_a_calm_and_by_recovering() {
+fn health_improves_only_after_stabilization_and_recovery() {
     use RegionState::{Degraded, Healthy, Recovering, Unhealthy};
     let history = |states: &[(u64, RegionState, RegionState)]| {
         let transition = |(ms, from, to): &(u64, RegionState, RegionState)| Transition {
@@ -112,19 +116,19 @@ fn a_region_gets_better_after_a_calm_and_by_recovering() {
         evidence.health.push(HealthHistory {
             region: region("eu"),
             boot_id: 1,
-            lasted: Duration::from_secs(10),
-            calm_ms: 3000,
+            duration: Duration::from_secs(10),
+            stabilization_ms: 3000,
             transitions: states.iter().map(transition).collect(),
         });
         evidence
     };
-    let well = [
+    let valid = [
         (0, Recovering, Healthy),
         (500, Healthy, Unhealthy),
         (3500, Unhealthy, Recovering),
         (3500, Recovering, Healthy),
     ];
-    assert_silent(&history(&well), "health");
+    assert_passes(&history(&valid), "health");
     let too_soon = [(0, Healthy, Degraded), (2999, Degraded, Healthy)];
     assert_found(
         &history(&too_soon),
@@ -133,6 +137,6 @@ fn a_region_gets_better_after_a_calm_and_by_recovering() {
     );
     let not_recovered = [(0, Healthy, Unhealthy), (4000, Unhealthy, Healthy)];
     assert_found(&history(&not_recovered), "health", "skipped the recovering state");
-    let often: Vec<_> = (0..19).map(|ms| (ms, Recovering, Recovering)).collect();
-    assert_found(&history(&often), "health", "more than");
+    let flapping: Vec<_> = (0..19).map(|ms| (ms, Recovering, Recovering)).collect();
+    assert_found(&history(&flapping), "health", "more than");
 }

@@ -22,7 +22,7 @@ use crate::evidence::FinalRegion;
 use super::report::{RecordName, Report};
 use super::study::expectation::{Expectation, content};
 use super::study::reference::final_state;
-use super::study::{Journal, RecordNumber, RowNumber, Shows, Study};
+use super::study::{Journal, RecordNumber, RowNumber, RowState, Study};
 
 pub(crate) fn check(study: &Study<'_>, report: &mut Report) {
     if !study.has_logs() {
@@ -33,16 +33,16 @@ pub(crate) fn check(study: &Study<'_>, report: &mut Report) {
         journal,
         states: journal.rows().map(|row| final_state(journal, row)).collect(),
     };
-    for (region, last) in study.settled_regions() {
-        expected.check_rows(*region, last, report);
-        expected.check_names(*region, last, report);
-        expected.check_reads(*region, last, report);
+    for (region, final_region) in study.settled_regions() {
+        expected.check_rows(*region, final_region, report);
+        expected.check_index(*region, final_region, report);
+        expected.check_reads(*region, final_region, report);
     }
 }
 
 /// A row's logical content, independent of its encoding.
 #[derive(Debug, PartialEq, Eq)]
-enum Holds<'a> {
+enum RowContent<'a> {
     /// Versions of a register, highest first.
     Versions(Vec<(Dot, Version, Option<&'a Content>)>),
     /// Dots of a set member's adds, or of any other row type that is compared by dots alone.
@@ -57,14 +57,14 @@ enum Holds<'a> {
 struct Expected<'a> {
     journal: &'a Journal<'a>,
     /// Indexed by row number.
-    states: Vec<Shows>,
+    states: Vec<RowState>,
 }
 
 impl<'a> Expected<'a> {
-    fn check_rows(&self, region: RegionId, last: &FinalRegion, report: &mut Report) {
+    fn check_rows(&self, region: RegionId, final_region: &FinalRegion, report: &mut Report) {
         let stored = self.journal.rows().filter(|row| self.is_stored(*row));
         let mut unseen: BTreeMap<RowId, RowNumber> = stored.map(|row| (self.row_id(row), row)).collect();
-        for (key, value) in &last.rows {
+        for (key, value) in &final_region.rows {
             let decoded = RowKey::decode(key)
                 .and_then(|key| Ok((decode_row(key.row.record.record_type, value)?, key.row)));
             let (row, id) = match decoded {
@@ -82,7 +82,7 @@ impl<'a> Expected<'a> {
                 ));
                 continue;
             };
-            let (held, wanted) = (holds(&row), self.holds(number));
+            let (held, wanted) = (row_content(&row), self.row_content(number));
             if held != wanted {
                 report.add(format!(
                     "final state in {region} has the wrong content for {id:?}: {held:?}; \
@@ -91,14 +91,14 @@ impl<'a> Expected<'a> {
             }
         }
         for (id, number) in unseen {
-            let wanted = self.holds(number);
+            let wanted = self.row_content(number);
             report.add(format!(
                 "final state in {region} has no row for {id:?}; expected {wanted:?}"
             ));
         }
     }
 
-    fn check_names(&self, region: RegionId, last: &FinalRegion, report: &mut Report) {
+    fn check_index(&self, region: RegionId, final_region: &FinalRegion, report: &mut Report) {
         let mut listed = 0;
         for number in self.journal.records() {
             let id = self.journal.record(number).id;
@@ -106,7 +106,9 @@ impl<'a> Expected<'a> {
                 continue;
             };
             listed += 1;
-            let held = last.names.get(NameKey::encode_for(id, &wanted).as_slice());
+            let held = final_region
+                .names
+                .get(NameKey::encode_for(id, &wanted).as_slice());
             let held = held.map(|bytes| decode_summary(bytes));
             if held != Some(Ok(wanted.clone())) {
                 report.add(format!(
@@ -115,7 +117,7 @@ impl<'a> Expected<'a> {
                 ));
             }
         }
-        let names = last.names.len();
+        let names = final_region.names.len();
         if names != listed {
             report.add(format!(
                 "final index in {region} lists {names} records; expected {listed}"
@@ -123,14 +125,14 @@ impl<'a> Expected<'a> {
         }
     }
 
-    fn check_reads(&self, region: RegionId, last: &FinalRegion, report: &mut Report) {
+    fn check_reads(&self, region: RegionId, final_region: &FinalRegion, report: &mut Report) {
         let journal = self.journal;
-        for (id, shown) in &last.reads {
-            let (name, expectation) = (RecordName(id), Expectation::of_shown(shown));
+        for (id, observed) in &final_region.reads {
+            let (name, expectation) = (RecordName(id), Expectation::from_observed(observed));
             let Some(number) = journal.record_number(id) else {
-                if !expectation.is_nothing() {
+                if !expectation.is_empty() {
                     report.add(format!(
-                        "final read in {region} returned {shown:?} for {name}, which was never written"
+                        "final read in {region} returned {observed:?} for {name}, which was never written"
                     ));
                 }
                 continue;
@@ -143,10 +145,11 @@ impl<'a> Expected<'a> {
             }
             for row in &journal.record(number).rows {
                 let facts = journal.row(*row);
-                if !expectation.fits(journal, facts, Some(&self.states[row.0])) {
-                    let (part, wanted) = (facts.sub_key.unwrap_or_default(), self.holds(*row));
+                if !expectation.matches_row(journal, facts, Some(&self.states[row.0])) {
+                    let (part, wanted) = (facts.sub_key.unwrap_or_default(), self.row_content(*row));
                     report.add(format!(
-                        "final read in {region} returned {shown:?} for {name} {part}; expected {wanted:?}"
+                        "final read in {region} returned {observed:?} for {name} {part}; \
+                         expected {wanted:?}"
                     ));
                 }
             }
@@ -168,11 +171,11 @@ impl<'a> Expected<'a> {
         }
     }
 
-    fn holds(&self, number: RowNumber) -> Holds<'a> {
+    fn row_content(&self, number: RowNumber) -> RowContent<'a> {
         let journal = self.journal;
         let live = match &self.states[number.0] {
-            Shows::Total(total) => return Holds::Total(*total),
-            Shows::Live(live) => live.iter().map(|change| journal.change(*change)),
+            RowState::Total(total) => return RowContent::Total(*total),
+            RowState::Live(live) => live.iter().map(|change| journal.change(*change)),
         };
         let record = journal.record(journal.row(number).record).id;
         match record.record_type {
@@ -181,20 +184,20 @@ impl<'a> Expected<'a> {
                     Delta::FieldPut { value, .. } => Some((change.dot, change.version, value)),
                     _ => None,
                 });
-                Holds::Values(values.collect())
+                RowContent::Values(values.collect())
             }
-            RecordType::Counter => Holds::Total(0),
+            RecordType::Counter => RowContent::Total(0),
             RecordType::Register => {
                 let versions = live.filter_map(|change| match change.delta {
                     Delta::Register { content, .. } => Some((change.dot, change.version, content.as_ref())),
                     _ => None,
                 });
-                Holds::Versions(versions.collect())
+                RowContent::Versions(versions.collect())
             }
             _ => {
                 let mut dots: Vec<Dot> = live.map(|change| change.dot).collect();
                 dots.sort_unstable();
-                Holds::Adds(dots)
+                RowContent::Adds(dots)
             }
         }
     }
@@ -202,17 +205,17 @@ impl<'a> Expected<'a> {
     /// Returns the expected summary of an object row, or `None` for tag rows and rows with no live
     /// version.
     fn version(&self, number: RowNumber) -> Option<ObjectSummary> {
-        let shown = self.journal.change(*self.states[number.0].live().first()?);
+        let observed = self.journal.change(*self.states[number.0].live().first()?);
         let Delta::ObjectPut {
             part,
             value: ObjectValue::Version(version),
-        } = shown.delta
+        } = observed.delta
         else {
             return None;
         };
         Some(ObjectSummary {
             id: part.clone(),
-            version: shown.version,
+            version: observed.version,
             is_delete_marker: version.is_delete_marker,
             size: version.size,
             etag: version.etag.clone(),
@@ -225,14 +228,14 @@ impl<'a> Expected<'a> {
         let record = journal.record(number);
         let first = &self.states[record.rows.first()?.0];
         match record.id.record_type {
-            RecordType::Counter => matches!(first, Shows::Total(_)).then_some(Summary::Parts { count: 0 }),
+            RecordType::Counter => matches!(first, RowState::Total(_)).then_some(Summary::Parts { count: 0 }),
             RecordType::Register => {
                 let mut live = first.live().iter().copied();
-                let shown = live.find(|change| content(journal, *change).is_some())?;
+                let observed = live.find(|change| content(journal, *change).is_some())?;
                 let Delta::Register {
                     content: Some(content),
                     ..
-                } = journal.change(shown).delta
+                } = journal.change(observed).delta
                 else {
                     return None;
                 };
@@ -240,7 +243,7 @@ impl<'a> Expected<'a> {
                 Some(Summary::Register(vec![ListedVersion {
                     size_bytes: content.payload.len() as u64,
                     content_type: content.content_type.clone(),
-                    version: journal.change(shown).version,
+                    version: journal.change(observed).version,
                     expires_at: content.expires_at,
                 }]))
             }
@@ -260,23 +263,23 @@ impl<'a> Expected<'a> {
     }
 }
 
-fn holds(row: &Row) -> Holds<'_> {
+fn row_content(row: &Row) -> RowContent<'_> {
     match row {
         Row::Register(row) => {
             let versions = row.versions().iter().rev();
             let versions = versions.map(|version| (version.dot, version.version(), version.content.as_ref()));
-            Holds::Versions(versions.collect())
+            RowContent::Versions(versions.collect())
         }
-        Row::Counter(row) => Holds::Total(row.value()),
+        Row::Counter(row) => RowContent::Total(row.value()),
         Row::Field(row) => {
             let versions = row.versions().iter().rev();
             let values = versions.map(|version| (version.dot, version.version(), &version.value));
-            Holds::Values(values.collect())
+            RowContent::Values(values.collect())
         }
         row => {
             let mut dots = row.dots();
             dots.sort_unstable();
-            Holds::Adds(dots)
+            RowContent::Adds(dots)
         }
     }
 }

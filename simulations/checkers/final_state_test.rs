@@ -2,15 +2,16 @@
 
 use bytes::Bytes;
 
-use crate::evidence::{Evidence, FinalRegion, Shown};
+use crate::evidence::{Evidence, FinalRegion, Observed};
 
 use super::test_cluster::{
-    Cluster, add, all_fields, all_members, assert_found, assert_silent, fields, members, put, show, value,
+    Cluster, add, all_fields, all_members, assert_found, assert_passes, fields, members, put, set_final_read,
+    value,
 };
 
 const CHECKER: &str = "final_state";
 
-fn everything() -> Evidence {
+fn all_record_types() -> Evidence {
     let mut cluster = Cluster::new(&["eu", "us"]);
     for name in ["register/a", "siblings/a"] {
         cluster.act(1, 0, name, put("eu"));
@@ -24,50 +25,53 @@ fn everything() -> Evidence {
 }
 
 #[test]
-fn rows_and_listings_that_do_not_fit_the_logs_are_found() {
+fn detects_rows_and_listings_inconsistent_with_logs() {
     type Edit = fn(&mut FinalRegion);
     let edits: [(&str, Edit); 5] = [
-        ("does not decode", |last| {
-            let first = last.rows.values_mut().next().unwrap();
+        ("does not decode", |final_region| {
+            let first = final_region.rows.values_mut().next().unwrap();
             *first = Bytes::from_static(b"\xff\xff");
         }),
-        ("has no row for", |last| {
-            last.rows.pop_first();
+        ("has no row for", |final_region| {
+            final_region.rows.pop_first();
         }),
-        ("as None", |last| {
-            last.names.pop_first();
+        ("as None", |final_region| {
+            final_region.names.pop_first();
         }),
-        ("expected the summary", |last| {
-            let first = last.names.values().next().unwrap().clone();
-            last.names.values_mut().for_each(|value| value.clone_from(&first));
+        ("expected the summary", |final_region| {
+            let first = final_region.names.values().next().unwrap().clone();
+            final_region
+                .names
+                .values_mut()
+                .for_each(|value| value.clone_from(&first));
         }),
-        ("records; expected", |last| {
+        ("records; expected", |final_region| {
             let name = Bytes::from_static(b"\x04shop\x01other");
-            last.names.insert(name, Bytes::from_static(b"x"));
+            final_region.names.insert(name, Bytes::from_static(b"x"));
         }),
     ];
-    assert_silent(&everything(), CHECKER);
+    assert_passes(&all_record_types(), CHECKER);
     for (part, edit) in edits {
-        let mut evidence = everything();
+        let mut evidence = all_record_types();
         evidence.finals.values_mut().for_each(edit);
         assert_found(&evidence, CHECKER, part);
     }
 }
 
 #[test]
-fn reads_that_do_not_fit_the_logs_are_found() {
-    for (name, shown) in [
-        ("register/a", Shown::Absent),
+fn detects_reads_inconsistent_with_logs() {
+    for (name, observed) in [
+        ("register/a", Observed::Absent),
         ("register/a", value("eu")),
         ("siblings/a", value("us")),
-        ("counter/a", Shown::Total(3)),
+        ("counter/a", Observed::Total(3)),
         ("set/a", all_members(&["m"])),
         ("set/a", all_members(&["m", "n", "o"])),
         ("map/a", all_fields(&[("f", "1")])),
         ("register/new", value("eu")),
     ] {
-        let mut evidence = everything();
-        show(&mut evidence, name, &shown);
+        let mut evidence = all_record_types();
+        set_final_read(&mut evidence, name, &observed);
         assert_found(&evidence, CHECKER, "returned");
     }
 }

@@ -8,7 +8,7 @@
 use std::collections::HashMap;
 use std::time::Duration;
 
-use crate::evidence::{Moment, Operation, Promise};
+use crate::evidence::{Guarantee, Moment, Operation};
 
 use super::report::{OperationName, Report, change_name};
 use super::study::{ChangeNumber, Effect, RecordNumber, Study, Window};
@@ -20,15 +20,15 @@ pub(crate) fn check(study: &Study<'_>, report: &mut Report) {
     let mut written: HashMap<RecordNumber, Vec<Written<'_>>> = HashMap::new();
     for (operation, effect, window) in study.operations() {
         if let (Effect::Change(change), Some(window), Some(ended)) = (effect, window, operation.ended) {
-            let of_record = written.entry(window.record).or_default();
-            of_record.push((operation, ended, change));
+            let record_writes = written.entry(window.record).or_default();
+            record_writes.push((operation, ended, change));
         }
     }
     for (operation, _, window) in study.operations() {
         if let Some(window) = window.filter(|_| !operation.action.is_write())
-            && let Some(of_record) = written.get(&window.record)
+            && let Some(record_writes) = written.get(&window.record)
         {
-            check_read(study, operation, window, of_record, report);
+            check_read(study, operation, window, record_writes, report);
         }
     }
 }
@@ -42,20 +42,20 @@ fn check_read(
 ) {
     let journal = &study.journal;
     // The linearizability checker reports reads that match no log position.
-    let (Some(explained), Some(answer)) = (window.explained, read.answer()) else {
+    let (Some(matching), Some(response)) = (window.matching, read.response()) else {
         return;
     };
-    let staleness = answer.staleness_ms.map(Duration::from_millis);
-    let known_by = staleness.and_then(|staleness| read.started.elapsed().checked_sub(staleness));
+    let staleness = response.staleness_ms.map(Duration::from_millis);
+    let fresh_as_of = staleness.and_then(|staleness| read.started.elapsed().checked_sub(staleness));
     let logs = journal.logs.get(&read.region);
-    let is_shown = |change| {
-        let place = logs.and_then(|logs| logs.place(journal.change(change).commit));
-        place.is_some_and(|place| place <= explained.last)
+    let is_visible = |change| {
+        let log_position = logs.and_then(|logs| logs.log_position(journal.change(change).commit));
+        log_position.is_some_and(|log_position| log_position <= matching.last)
     };
     // If the times are equal, the read may have started before the acknowledgment.
     let before = written.iter().filter(|(_, ended, _)| *ended < read.started);
-    for (write, ended, change) in before.filter(|(.., change)| !is_shown(*change)) {
-        if (read.promise, write.promise) == (Promise::Majority, Promise::Majority) {
+    for (write, ended, change) in before.filter(|(.., change)| !is_visible(*change)) {
+        if (read.guarantee, write.guarantee) == (Guarantee::Majority, Guarantee::Majority) {
             report.add(format!(
                 "{} at global_quorum returned a state without {}, previously acknowledged at \
                  global_quorum",
@@ -65,8 +65,8 @@ fn check_read(
         }
         // For node-local reads, the bound excludes same-region writes because the node may lag
         // behind its peers.
-        let is_bound = read.promise != Promise::Node || write.region != read.region;
-        if is_bound && known_by.is_some_and(|known_by| ended.elapsed() < known_by) {
+        let is_bound = read.guarantee != Guarantee::Node || write.region != read.region;
+        if is_bound && fresh_as_of.is_some_and(|fresh_as_of| ended.elapsed() < fresh_as_of) {
             report.add(format!(
                 "{} reported a staleness of at most {staleness:?} but returned a state without \
                  {}, acknowledged at {ended}",

@@ -13,10 +13,10 @@ use super::study::Study;
 
 /// Maximum transitions per stabilization period: one each to recovering, healthy, degraded and
 /// unhealthy.
-const CHANGES_PER_CALM: u128 = 4;
+const TRANSITIONS_PER_PERIOD: u128 = 4;
 /// Extra transitions allowed for a region that starts empty. It may discover once that it is
 /// missing data, enter recovery, and leave it without a stabilization period.
-const CHANGES_OF_JOINING: u128 = 2;
+const JOIN_TRANSITIONS: u128 = 2;
 
 pub(crate) fn check(study: &Study<'_>, report: &mut Report) {
     for history in &study.evidence.health {
@@ -25,15 +25,16 @@ pub(crate) fn check(study: &Study<'_>, report: &mut Report) {
 }
 
 fn check_history(history: &HealthHistory, report: &mut Report) {
-    let (region, calm_ms) = (history.region, history.calm_ms);
-    let calm = Duration::from_millis(calm_ms).as_micros().max(1);
-    let bound = CHANGES_OF_JOINING + CHANGES_PER_CALM * (history.lasted.as_micros() / calm + 1);
+    let (region, stabilization_ms) = (history.region, history.stabilization_ms);
+    let period_micros = Duration::from_millis(stabilization_ms).as_micros().max(1);
+    let bound =
+        JOIN_TRANSITIONS + TRANSITIONS_PER_PERIOD * (history.duration.as_micros() / period_micros + 1);
     // The bound is inclusive.
     if history.transitions.len() as u128 > bound {
         report.add(format!(
             "{region} changed state {} times within {:?}, more than {bound}: {:?}",
             history.transitions.len(),
-            history.lasted,
+            history.duration,
             history.transitions
         ));
     }
@@ -50,11 +51,11 @@ fn check_history(history: &HealthHistory, report: &mut Report) {
             }
             _ => false,
         };
-        if is_better && stayed_ms < calm_ms {
+        if is_better && stayed_ms < stabilization_ms {
             let state = left.from.name();
             report.add(format!(
                 "{region} was {state} for only {stayed_ms} ms, less than its stabilization \
-                 period of {calm_ms} ms: {pair:?}"
+                 period of {stabilization_ms} ms: {pair:?}"
             ));
         }
         if left.from == RegionState::Unhealthy && left.to != RegionState::Recovering {

@@ -2,28 +2,28 @@
 //! Mutations cover log-based detection, so these tests focus on checking without logs and on valid
 //! histories.
 
-use crate::evidence::{Action, Condition, Evidence, Outcome, Promise};
+use crate::evidence::{Action, Condition, Evidence, Guarantee, Outcome};
 
 use super::test_cluster::{
-    Cluster, assert_accepted, assert_found, assert_silent, from_outside, put, put_if, region,
+    Cluster, assert_accepted, assert_found, assert_passes, put, put_if, region, without_logs,
 };
 
 /// Runs `script` and marks every operation as served by a home region.
 fn at_homes(script: impl Fn(&mut Cluster)) -> Evidence {
     let mut cluster = Cluster::new(&["eu", "us"]);
     script(&mut cluster);
-    promising(cluster.finish(), Promise::Home)
+    with_guarantee(cluster.finish(), Guarantee::Home)
 }
 
-fn promising(mut evidence: Evidence, promise: Promise) -> Evidence {
+fn with_guarantee(mut evidence: Evidence, guarantee: Guarantee) -> Evidence {
     for operation in &mut evidence.operations {
-        operation.promise = promise;
+        operation.guarantee = guarantee;
     }
     evidence
 }
 
 #[test]
-fn a_new_home_shows_what_the_old_one_has_answered() {
+fn new_home_reflects_writes_acknowledged_by_old_home() {
     let moved = |is_ready: bool| {
         at_homes(|cluster| {
             cluster.act(1, 0, "register/a", put("one"));
@@ -36,26 +36,26 @@ fn a_new_home_shows_what_the_old_one_has_answered() {
     };
     assert_accepted(moved(true));
     assert_found(&moved(false), "linearizability", "returned Absent");
-    assert_found(&from_outside(moved(false)), "linearizability", "no linearization");
+    assert_found(&without_logs(moved(false)), "linearizability", "no linearization");
     // Region-local operations may observe different states in different regions.
-    let apart = promising(moved(false), Promise::Region);
-    assert_silent(&apart, "linearizability");
+    let region_local = with_guarantee(moved(false), Guarantee::Region);
+    assert_passes(&region_local, "linearizability");
 }
 
 #[test]
-fn operations_at_two_homes_at_the_same_time_may_be_in_either_order() {
+fn concurrent_operations_at_two_homes_allow_either_order() {
     let evidence = at_homes(|cluster| {
         let read = cluster.start(2, 1, "register/a", Action::Get);
         cluster.execute(&[read]);
         cluster.act(1, 0, "register/a", put("one"));
-        cluster.end(read);
+        cluster.respond(read);
     });
-    assert_silent(&evidence, "linearizability");
+    assert_passes(&evidence, "linearizability");
 }
 
 #[test]
-fn what_nobody_has_answered_may_have_been_done_at_any_home_but_not_twice() {
-    let unanswered = |times| {
+fn indeterminate_write_applies_at_most_once_at_any_home() {
+    let indeterminate = |times| {
         let mut evidence = at_homes(|cluster| {
             for _ in 0..times {
                 cluster.act(1, 1, "register/a", put("one"));
@@ -66,8 +66,8 @@ fn what_nobody_has_answered_may_have_been_done_at_any_home_but_not_twice() {
         evidence.operations[0].outcome = Outcome::Unknown { status: None };
         evidence
     };
-    assert_silent(&unanswered(1), "phantom_writes");
-    assert_found(&unanswered(2), "phantom_writes", "or a duplicate");
-    let of_a_region = promising(unanswered(1), Promise::Region);
-    assert_found(&of_a_region, "phantom_writes", "is unrequested");
+    assert_passes(&indeterminate(1), "phantom_writes");
+    assert_found(&indeterminate(2), "phantom_writes", "or a duplicate");
+    let region_local = with_guarantee(indeterminate(1), Guarantee::Region);
+    assert_found(&region_local, "phantom_writes", "is unrequested");
 }

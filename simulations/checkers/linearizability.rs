@@ -17,41 +17,41 @@
 
 use atoll::model::record::RecordType;
 
-use crate::evidence::{Action, Condition, Operation, Outcome, Shown};
+use crate::evidence::{Action, Condition, Observed, Operation, Outcome};
 
-use super::preconditions::{Held, ShownTags};
+use super::preconditions::{ObservedTags, PreconditionState};
 use super::register_histories;
 use super::report::{OperationName, Report, change_name};
 use super::study::expectation::Expectation;
-use super::study::{ChangeNumber, Effect, Replay, RowNumber, Shows, Study, Window};
+use super::study::{ChangeNumber, Effect, Replay, RowNumber, RowState, Study, Window};
 
 pub(crate) fn check(study: &Study<'_>, report: &mut Report) {
     if !study.has_logs() {
         return register_histories::check(study.evidence, report);
     }
-    let shown_tags = ShownTags::of(study.evidence, report);
+    let observed_tags = ObservedTags::from_evidence(study.evidence, report);
     for (operation, effect, window) in study.operations() {
-        let scene = Scene {
+        let checker = OperationCheck {
             study,
-            shown_tags: &shown_tags,
+            observed_tags: &observed_tags,
             operation,
             window,
             replay: study.replays.get(&operation.region),
         };
-        let wrong = match effect {
-            _ if !operation.action.is_write() => scene.check_read(),
-            Effect::Change(change) => scene
-                .check_place(change)
-                .or_else(|| scene.check_precondition(change))
-                .or_else(|| scene.check_answer(change))
-                .or_else(|| scene.check_removals(change)),
-            Effect::Nothing => scene.check_demand_of_nothing().or_else(|| scene.check_nothing()),
-            Effect::NotSaid => scene.check_refusal(),
+        let violation = match effect {
+            _ if !operation.action.is_write() => checker.check_read(),
+            Effect::Change(change) => checker
+                .check_position(change)
+                .or_else(|| checker.check_precondition(change))
+                .or_else(|| checker.check_response(change))
+                .or_else(|| checker.check_removals(change)),
+            Effect::NoOp => checker.check_noop_precondition().or_else(|| checker.check_noop()),
+            Effect::Unreported => checker.check_rejection(),
             // The durability checker reports writes that are missing from all logs.
             Effect::Missing => None,
         };
-        if let Some(wrong) = wrong {
-            report.add(format!("{} {wrong}", OperationName(operation)));
+        if let Some(violation) = violation {
+            report.add(format!("{} {violation}", OperationName(operation)));
         }
     }
 }
@@ -68,21 +68,21 @@ pub(crate) fn holds(condition: &Condition, tag: Option<&str>) -> bool {
 
 /// Checks one operation against its region's log. Each check returns a description of the
 /// violation, if any.
-struct Scene<'a> {
+struct OperationCheck<'a> {
     study: &'a Study<'a>,
-    shown_tags: &'a ShownTags<'a>,
+    observed_tags: &'a ObservedTags<'a>,
     operation: &'a Operation,
     window: Option<&'a Window>,
     replay: Option<&'a Replay>,
 }
 
-impl Scene<'_> {
+impl OperationCheck<'_> {
     fn check_read(&self) -> Option<String> {
-        let answer = self.operation.answer()?;
+        let response = self.operation.response()?;
         let is_explained = match (self.window, self.replay) {
-            (Some(window), Some(_)) => window.explained.is_some(),
+            (Some(window), Some(_)) => window.matching.is_some(),
             // The record was never written, or this region's log is empty.
-            _ => Expectation::of_answer(&self.operation.action, answer).is_nothing(),
+            _ => Expectation::from_response(&self.operation.action, response).is_empty(),
         };
         if is_explained {
             return None;
@@ -96,23 +96,24 @@ impl Scene<'_> {
             .unwrap_or_default();
         Some(format!(
             "returned {:?} ({:?}, {:?}), which matches no log position in its window{window}",
-            answer.shown, answer.version, answer.tag
+            response.observed, response.version, response.tag
         ))
     }
 
-    fn check_place(&self, change: ChangeNumber) -> Option<String> {
+    fn check_position(&self, change: ChangeNumber) -> Option<String> {
         let journal = &self.study.journal;
         let region = self.operation.region;
-        let (place, window) = (journal.place(region, change)?, self.window?);
+        let (log_position, window) = (journal.log_position(region, change)?, self.window?);
         let durable_at = journal.logged_at(region, change)?;
         // A write may become durable at the same instant it is sent.
         if durable_at < self.operation.started {
             return Some(format!("was durable at {durable_at}, before it was sent"));
         }
         // The write must come strictly after everything visible when it started.
-        (place <= window.lower).then(|| {
+        (log_position <= window.lower).then(|| {
             format!(
-                "is at log position {place}, but {} commits were known to be visible before it started",
+                "is at log position {log_position}, but {} commits were known to be visible \
+                 before it started",
                 window.lower
             )
         })
@@ -120,7 +121,7 @@ impl Scene<'_> {
 
     fn check_precondition(&self, change: ChangeNumber) -> Option<String> {
         let before = self.replay?.before(&self.study.journal, change)?;
-        let held = self.held(before);
+        let held = self.precondition_state(before);
         (self.meets(&held) == Some(false)).then(|| {
             format!(
                 "was applied although its precondition did not hold: immediately before {} the \
@@ -130,18 +131,18 @@ impl Scene<'_> {
         })
     }
 
-    fn held(&self, shows: Option<&Shows>) -> Held {
-        Held::of(&self.study.journal, self.operation.record.record_type, shows)
+    fn precondition_state(&self, state: Option<&RowState>) -> PreconditionState {
+        PreconditionState::from_row(&self.study.journal, self.operation.record.record_type, state)
     }
 
-    /// Evaluates the operation's precondition against `held`. Returns `None` if the result cannot
-    /// be determined.
-    fn meets(&self, held: &Held) -> Option<bool> {
-        held.meets(self.operation, self.shown_tags)
+    /// Evaluates the operation's precondition against `precondition_state`. Returns `None` if the
+    /// result cannot be determined.
+    fn meets(&self, held: &PreconditionState) -> Option<bool> {
+        held.meets(self.operation, self.observed_tags)
     }
 
     /// Returns the row that the precondition targets, or `None` if it has no logged changes.
-    fn demanded_row(&self, window: &Window) -> Option<RowNumber> {
+    fn precondition_row(&self, window: &Window) -> Option<RowNumber> {
         let journal = &self.study.journal;
         match self.operation.action.only_member() {
             Some(member) => journal.part(window.record, member),
@@ -150,23 +151,23 @@ impl Scene<'_> {
     }
 
     /// Checks that a write's response reflects the state immediately after the write.
-    fn check_answer(&self, change: ChangeNumber) -> Option<String> {
-        let answer = self.operation.answer()?;
+    fn check_response(&self, change: ChangeNumber) -> Option<String> {
+        let response = self.operation.response()?;
         let after = self.replay?.after(&self.study.journal, change)?;
-        match (&answer.shown, after) {
-            (Shown::Total(shown), Shows::Total(total)) if i128::from(*shown) != *total => {
+        match (&response.observed, after) {
+            (Observed::Total(observed), RowState::Total(total)) if i128::from(*observed) != *total => {
                 return Some(format!(
-                    "returned {shown}, but the counter was {total} after the write"
+                    "returned {observed}, but the counter was {total} after the write"
                 ));
             }
             _ => {}
         }
-        let tag = answer.tag.as_deref().map(|tag| tag.trim_matches('"'))?;
+        let tag = response.tag.as_deref().map(|tag| tag.trim_matches('"'))?;
         let expected = match self.operation.record.record_type {
-            // Counter tags are opaque hashes, checked by `ShownTags`.
+            // Counter tags are opaque hashes, checked by `ObservedTags`.
             RecordType::Counter => return None,
-            RecordType::Set => match self.held(Some(after)) {
-                Held::Tagged(tag) => tag,
+            RecordType::Set => match self.precondition_state(Some(after)) {
+                PreconditionState::Tagged(tag) => tag,
                 held => {
                     return Some(format!(
                         "returned tag {tag:?}, but the row held {held} after the write"
@@ -181,7 +182,7 @@ impl Scene<'_> {
     /// Checks that a request's removals took effect before its additions.
     fn check_removals(&self, last: ChangeNumber) -> Option<String> {
         let (journal, window) = (&self.study.journal, self.window?);
-        let place = journal.place(self.operation.region, last)?;
+        let log_position = journal.log_position(self.operation.region, last)?;
         let additions = match &self.operation.action {
             Action::ChangeMembers { add, .. } => add.len(),
             Action::ChangeFields { set, .. } => set.len(),
@@ -190,7 +191,7 @@ impl Scene<'_> {
         let first_addition = ChangeNumber((last.0 + 1).checked_sub(additions)?);
         self.removed_parts().iter().find_map(|part| {
             let row = journal.part(window.record, part)?;
-            let held = self.replay?.beside(row, place, first_addition)?;
+            let held = self.replay?.row_before(row, log_position, first_addition)?;
             (!held.live().is_empty()).then(|| format!("failed to remove {part:?}"))
         })
     }
@@ -203,27 +204,29 @@ impl Scene<'_> {
     }
 
     /// Returns every state of the precondition's target row during the operation's window.
-    fn held_meanwhile(&self) -> Vec<Held> {
+    fn states_in_window(&self) -> Vec<PreconditionState> {
         let (Some(window), Some(replay)) = (self.window, self.replay) else {
-            return vec![Held::Nothing];
+            return vec![PreconditionState::Absent];
         };
-        let row = self.demanded_row(window);
-        let at_first = row.and_then(|row| replay.at(row, window.lower));
+        let row = self.precondition_row(window);
+        let initial = row.and_then(|row| replay.at(row, window.lower));
         let steps = row.map_or(&[][..], |row| replay.steps(row)).iter();
-        let later = steps.filter(|step| is_within(step.place, window));
-        let later = later.map(|step| self.held(Some(&step.shows)));
-        std::iter::once(self.held(at_first)).chain(later).collect()
+        let later = steps.filter(|step| is_within(step.log_position, window));
+        let later = later.map(|step| self.precondition_state(Some(&step.state)));
+        std::iter::once(self.precondition_state(initial))
+            .chain(later)
+            .collect()
     }
 
     /// Checks the precondition of a no-op write. A no-op implies that the target was absent, so a
     /// precondition requiring it to exist should have failed. Counters are the exception: a write
     /// to an existing counter can also be a no-op.
-    fn check_demand_of_nothing(&self) -> Option<String> {
+    fn check_noop_precondition(&self) -> Option<String> {
         let is_counter = self.operation.record.record_type == RecordType::Counter;
         let held = if is_counter {
-            self.held_meanwhile()
+            self.states_in_window()
         } else {
-            vec![Held::Nothing]
+            vec![PreconditionState::Absent]
         };
         held.iter()
             .all(|held| self.meets(held) == Some(false))
@@ -231,61 +234,64 @@ impl Scene<'_> {
     }
 
     /// Checks that a write acknowledged as a no-op would have been one at some point in its window.
-    fn check_nothing(&self) -> Option<String> {
-        let total = |held: &Held| match held {
-            Held::Nothing => Some(0),
-            Held::Total(total) => Some(*total),
-            Held::Tagged(_) => None,
+    fn check_noop(&self) -> Option<String> {
+        let total = |held: &PreconditionState| match held {
+            PreconditionState::Absent => Some(0),
+            PreconditionState::Total(total) => Some(*total),
+            PreconditionState::Tagged(_) => None,
         };
-        let mut held = self.held_meanwhile().into_iter();
-        let (is_explained, what) = match &self.operation.action {
-            Action::Delete { .. } => (held.any(|held| matches!(held, Held::Nothing)), "delete"),
+        let mut held = self.states_in_window().into_iter();
+        let (is_explained, verb) = match &self.operation.action {
+            Action::Delete { .. } => (
+                held.any(|held| matches!(held, PreconditionState::Absent)),
+                "delete",
+            ),
             Action::Reset => (held.any(|held| total(&held) == Some(0)), "reset"),
             Action::Add { .. } => {
-                let shown = self.operation.answer().map(|answer| &answer.shown);
-                let is_shown = |held| matches!(shown, Some(Shown::Total(shown)) if total(&held) == Some(i128::from(*shown)));
-                (held.any(is_shown), "add")
+                let observed = self.operation.response().map(|response| &response.observed);
+                let is_visible = |held| matches!(observed, Some(Observed::Total(observed)) if total(&held) == Some(i128::from(*observed)));
+                (held.any(is_visible), "add")
             }
-            _ => return self.check_nothing_removed(),
+            _ => return self.check_noop_removal(),
         };
         (!is_explained)
-            .then(|| format!("was a no-op {what}, which matches no state of the record in its window"))
+            .then(|| format!("was a no-op {verb}, which matches no state of the record in its window"))
     }
 
-    fn check_nothing_removed(&self) -> Option<String> {
+    fn check_noop_removal(&self) -> Option<String> {
         let (window, replay) = (self.window?, self.replay?);
-        let was_always_there = |part: &&String| {
+        let always_present = |part: &&String| {
             let Some(row) = self.study.journal.part(window.record, part) else {
                 return false;
             };
-            let at_first = replay.at(row, window.lower).map_or(&[][..], Shows::live);
+            let initial = replay.at(row, window.lower).map_or(&[][..], RowState::live);
             let mut later = replay
                 .steps(row)
                 .iter()
-                .filter(|step| is_within(step.place, window));
-            !at_first.is_empty() && later.all(|step| !step.shows.live().is_empty())
+                .filter(|step| is_within(step.log_position, window));
+            !initial.is_empty() && later.all(|step| !step.state.live().is_empty())
         };
-        let part = self.removed_parts().iter().find(was_always_there)?;
+        let part = self.removed_parts().iter().find(always_present)?;
         Some(format!(
             "found nothing to remove, but {part:?} was present throughout"
         ))
     }
 
     /// Checks that a rejected precondition was false at some point in the window.
-    fn check_refusal(&self) -> Option<String> {
-        let is_refused = matches!(self.operation.outcome, Outcome::Refused { status: 412, .. });
-        if !is_refused {
+    fn check_rejection(&self) -> Option<String> {
+        let is_rejected = matches!(self.operation.outcome, Outcome::Rejected { status: 412, .. });
+        if !is_rejected {
             return None;
         }
         // A group commit evaluates writes sequentially, so the rejection may follow any individual
         // change in a commit.
-        let held = self.held_meanwhile();
+        let held = self.states_in_window();
         let always_held = held.iter().all(|held| self.meets(held) == Some(true));
         always_held.then(|| "was rejected although its precondition held throughout".to_owned())
     }
 }
 
-fn is_within(place: usize, window: &Window) -> bool {
+fn is_within(log_position: usize, window: &Window) -> bool {
     // The commit at the lower bound was already visible when the operation started.
-    window.lower < place && place <= window.upper
+    window.lower < log_position && log_position <= window.upper
 }

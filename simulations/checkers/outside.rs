@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, HashMap};
 use atoll::model::ids::RegionId;
 use atoll::model::record::RecordId;
 
-use crate::evidence::{Action, Evidence, Moment, Operation, Outcome, Shown};
+use crate::evidence::{Action, Evidence, Moment, Observed, Operation, Outcome};
 
 /// Groups operations by record.
 pub(crate) fn by_record(evidence: &Evidence) -> BTreeMap<&RecordId, Vec<&Operation>> {
@@ -24,11 +24,14 @@ pub(crate) fn by_record(evidence: &Evidence) -> BTreeMap<&RecordId, Vec<&Operati
 /// unknown outcome may take effect at any time after it starts.
 pub(crate) fn is_before(earlier: &Operation, later: &Operation) -> bool {
     let has_ended = !matches!(earlier.outcome, Outcome::Unknown { .. });
-    has_ended && earlier.ended.is_some_and(|ended| is_over(earlier, ended, later))
+    has_ended
+        && earlier
+            .ended
+            .is_some_and(|ended| ended_before(earlier, ended, later))
 }
 
 /// Returns whether `ended`, the end time of `earlier`, precedes the start of `later`.
-fn is_over(earlier: &Operation, ended: Moment, later: &Operation) -> bool {
+fn ended_before(earlier: &Operation, ended: Moment, later: &Operation) -> bool {
     // A client runs operations sequentially, so they are ordered even if the times are equal.
     let is_same_client = earlier.client == later.client && earlier.id < later.id;
     ended < later.started || (is_same_client && ended <= later.started)
@@ -41,54 +44,54 @@ pub(crate) fn may_have_seen(later: &Operation, earlier: &Operation) -> bool {
 
 /// The earliest operations that prove each value was visible in each region.
 #[derive(Debug, Default)]
-pub(crate) struct Sightings<'a> {
+pub(crate) struct Observations<'a> {
     seen: HashMap<(&'a [u8], RegionId), Vec<&'a Operation>>,
 }
 
-impl<'a> Sightings<'a> {
+impl<'a> Observations<'a> {
     /// Collects observations from the operations on one record. Values are unique, so map fields
     /// need not be tracked separately.
     pub(crate) fn new(operations: &[&'a Operation]) -> Self {
-        let mut sightings = Self::default();
+        let mut observations = Self::default();
         for operation in operations {
-            let Some(answer) = operation.answer() else {
+            let Some(response) = operation.response() else {
                 continue;
             };
             match &operation.action {
-                Action::Put { value, .. } => sightings.note(value, operation),
+                Action::Put { value, .. } => observations.record(value, operation),
                 Action::ChangeFields { set, .. } => {
                     for (_, value) in set {
-                        sightings.note(value.as_bytes(), operation);
+                        observations.record(value.as_bytes(), operation);
                     }
                 }
                 _ => {}
             }
-            match &answer.shown {
-                Shown::Value(value) => sightings.note(value, operation),
-                Shown::Siblings(siblings) => {
+            match &response.observed {
+                Observed::Value(value) => observations.record(value, operation),
+                Observed::Siblings(siblings) => {
                     for (_, value) in siblings {
-                        sightings.note(value, operation);
+                        observations.record(value, operation);
                     }
                 }
-                Shown::Fields(fields) => {
+                Observed::Fields(fields) => {
                     for value in fields.values() {
-                        sightings.note(value.as_bytes(), operation);
+                        observations.record(value.as_bytes(), operation);
                     }
                 }
                 _ => {}
             }
         }
-        sightings
+        observations
     }
 
     /// Returns whether `value` was known to be visible in the write's region before the write
     /// started.
-    pub(crate) fn has_surely_seen(&self, write: &Operation, value: &[u8]) -> bool {
+    pub(crate) fn definitely_observed(&self, write: &Operation, value: &[u8]) -> bool {
         let seen = self.seen.get(&(value, write.region));
         seen.is_some_and(|seen| seen.iter().any(|operation| is_before(operation, write)))
     }
 
-    fn note(&mut self, value: &'a [u8], operation: &'a Operation) {
+    fn record(&mut self, value: &'a [u8], operation: &'a Operation) {
         let seen = self.seen.entry((value, operation.region)).or_default();
         // Skip observations already implied by the same client or by an operation that finished no
         // later.

@@ -10,7 +10,7 @@ use atoll::model::change::Delta;
 use atoll::model::ids::RegionId;
 use atoll::model::record::RecordId;
 
-use crate::evidence::{Action, EXPIRING, Evidence, Moment, Operation, Promise, Shown};
+use crate::evidence::{Action, EXPIRING, Evidence, Guarantee, Moment, Observed, Operation};
 
 use super::outside::{by_record, is_before};
 use super::report::{OperationName, RecordName, Report, change_name, text};
@@ -19,12 +19,12 @@ use super::study::{ChangeNumber, Journal, Study};
 
 pub(crate) fn check(study: &Study<'_>, report: &mut Report) {
     check_logs(study, report);
-    check_shown(study.evidence, report);
+    check_reads(study.evidence, report);
 }
 
 /// The parts of a change needed to match it to a request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-enum Deed<'a> {
+enum ChangeSignature<'a> {
     Put(&'a [u8]),
     Delete,
     Reset,
@@ -34,8 +34,8 @@ enum Deed<'a> {
     RemoveField(&'a str),
 }
 
-impl<'a> Deed<'a> {
-    fn of_change(journal: &Journal<'a>, change: ChangeNumber) -> Option<Self> {
+impl<'a> ChangeSignature<'a> {
+    fn from_change(journal: &Journal<'a>, change: ChangeNumber) -> Option<Self> {
         let facts = journal.change(change);
         let part = journal.row(facts.row).sub_key.unwrap_or_default();
         Some(match facts.delta {
@@ -50,7 +50,7 @@ impl<'a> Deed<'a> {
     }
 
     /// Returns all changes that the operation requests.
-    fn of_operation(operation: &'a Operation) -> Vec<Self> {
+    fn from_operation(operation: &'a Operation) -> Vec<Self> {
         match &operation.action {
             Action::Put { value, .. } => vec![Self::Put(value)],
             Action::Delete { .. } => vec![Self::Delete],
@@ -74,9 +74,9 @@ impl<'a> Deed<'a> {
 
 /// The record and region that a request targets. The region is `None` for records served by a home
 /// region, because a request with no response may have been applied by any home region.
-type Place<'a> = (&'a RecordId, Option<RegionId>);
+type WriteTarget<'a> = (&'a RecordId, Option<RegionId>);
 
-fn place<'a>(homed: &HashSet<&RecordId>, record: &'a RecordId, region: RegionId) -> Place<'a> {
+fn write_target<'a>(homed: &HashSet<&RecordId>, record: &'a RecordId, region: RegionId) -> WriteTarget<'a> {
     (record, (!homed.contains(record)).then_some(region))
 }
 
@@ -84,23 +84,26 @@ fn check_logs(study: &Study<'_>, report: &mut Report) {
     let (journal, operations) = (&study.journal, &study.evidence.operations);
     let homed = operations
         .iter()
-        .filter(|operation| operation.promise == Promise::Home);
+        .filter(|operation| operation.guarantee == Guarantee::Home);
     let homed: HashSet<&RecordId> = homed.map(|operation| &operation.record).collect();
     // Start times of the requests for each change, earliest first.
-    let mut asked: HashMap<(Place<'_>, Deed<'_>), Vec<Moment>> = HashMap::new();
+    let mut requested: HashMap<(WriteTarget<'_>, ChangeSignature<'_>), Vec<Moment>> = HashMap::new();
     for operation in operations
         .iter()
         .filter(|operation| operation.may_have_happened())
     {
-        for deed in Deed::of_operation(operation) {
-            let moments = asked.entry((place(&homed, &operation.record, operation.region), deed));
-            moments.or_default().push(operation.started);
+        for signature in ChangeSignature::from_operation(operation) {
+            let start_times = requested.entry((
+                write_target(&homed, &operation.record, operation.region),
+                signature,
+            ));
+            start_times.or_default().push(operation.started);
         }
     }
-    for moments in asked.values_mut() {
-        moments.sort_unstable();
+    for start_times in requested.values_mut() {
+        start_times.sort_unstable();
     }
-    let mut done: HashMap<(Place<'_>, Deed<'_>), usize> = HashMap::new();
+    let mut applied: HashMap<(WriteTarget<'_>, ChangeSignature<'_>), usize> = HashMap::new();
     // Changes are numbered in the order in which they were first logged.
     for change in journal.changes() {
         let record = journal.record_of(change).id;
@@ -108,17 +111,17 @@ fn check_logs(study: &Study<'_>, report: &mut Report) {
         if record.namespace.is_system() || record.namespace.as_str() == EXPIRING {
             continue;
         }
-        let Some(deed) = Deed::of_change(journal, change) else {
+        let Some(signature) = ChangeSignature::from_change(journal, change) else {
             continue;
         };
         let region = journal.change(change).version.region;
-        let name = (place(&homed, record, region), deed);
-        let count = done.entry(name).or_insert(0);
+        let name = (write_target(&homed, record, region), signature);
+        let count = applied.entry(name).or_insert(0);
         *count += 1;
         let at = journal.logged_at(region, change);
-        let moments = asked.get(&name).map_or(&[][..], Vec::as_slice);
+        let start_times = requested.get(&name).map_or(&[][..], Vec::as_slice);
         // A write may become durable at the same instant it is sent.
-        if moments.partition_point(|moment| at.is_none_or(|at| *moment <= at)) < *count {
+        if start_times.partition_point(|moment| at.is_none_or(|at| *moment <= at)) < *count {
             report.add(format!(
                 "{} is unrequested in {region} at that time, or a duplicate: {:?}",
                 change_name(journal, change),
@@ -128,27 +131,32 @@ fn check_logs(study: &Study<'_>, report: &mut Report) {
     }
 }
 
-fn check_shown(evidence: &Evidence, report: &mut Report) {
+fn check_reads(evidence: &Evidence, report: &mut Report) {
     for (record, operations) in by_record(evidence) {
         let written = Written::new(&operations);
         for read in operations.iter().filter(|operation| !operation.action.is_write()) {
-            let Some(answer) = read.answer() else { continue };
-            let shown = match (&read.action, &answer.shown) {
-                (Action::Contains { member }, Shown::Member(true)) => &Shown::Members(vec![member.clone()]),
-                (_, shown) => shown,
+            let Some(response) = read.response() else { continue };
+            let observed = match (&read.action, &response.observed) {
+                (Action::Contains { member }, Observed::Member(true)) => {
+                    &Observed::Members(vec![member.clone()])
+                }
+                (_, observed) => observed,
             };
-            for what in written.made_up(shown, Some(read)) {
+            for phantom in written.phantoms(observed, Some(read)) {
                 report.add(format!(
-                    "{} returned {what}, which had not been written yet",
+                    "{} returned {phantom}, which had not been written yet",
                     OperationName(read)
                 ));
             }
         }
-        for (region, last) in &evidence.finals {
-            let shown = last.reads.get(record);
-            for what in shown.into_iter().flat_map(|shown| written.made_up(shown, None)) {
+        for (region, final_region) in &evidence.finals {
+            let observed = final_region.reads.get(record);
+            for phantom in observed
+                .into_iter()
+                .flat_map(|observed| written.phantoms(observed, None))
+            {
                 report.add(format!(
-                    "final read in {region} returned {what} for {}, which was never written",
+                    "final read in {region} returned {phantom} for {}, which was never written",
                     RecordName(record)
                 ));
             }
@@ -191,17 +199,17 @@ impl<'a> Written<'a> {
         written
     }
 
-    fn made_up(&self, shown: &Shown, read: Option<&Operation>) -> Vec<String> {
+    fn phantoms(&self, observed: &Observed, read: Option<&Operation>) -> Vec<String> {
         // A read cannot observe a write that started after the read finished.
         let is_in_time = |write: &&Operation| read.is_none_or(|read| !is_before(read, write));
         let is_written = |value: &[u8]| self.values.get(value).is_some_and(is_in_time);
-        match shown {
-            Shown::Value(value) if !is_written(value) => vec![text(value)],
-            Shown::Siblings(siblings) => {
-                let made_up = siblings.iter().filter(|(_, value)| !is_written(value));
-                made_up.map(|(_, value)| text(value)).collect()
+        match observed {
+            Observed::Value(value) if !is_written(value) => vec![text(value)],
+            Observed::Siblings(siblings) => {
+                let phantom = siblings.iter().filter(|(_, value)| !is_written(value));
+                phantom.map(|(_, value)| text(value)).collect()
             }
-            Shown::Members(members) => {
+            Observed::Members(members) => {
                 let is_added = |member: &str| self.members.get(member).is_some_and(is_in_time);
                 members
                     .iter()
@@ -209,12 +217,12 @@ impl<'a> Written<'a> {
                     .cloned()
                     .collect()
             }
-            Shown::Fields(fields) => {
-                let made_up = fields.iter().filter(|(field, value)| {
+            Observed::Fields(fields) => {
+                let phantom = fields.iter().filter(|(field, value)| {
                     let write = self.write_of(field, value);
                     !write.is_some_and(|write| is_in_time(&write))
                 });
-                made_up
+                phantom
                     .map(|(field, value)| format!("{field} = {value}"))
                     .collect()
             }

@@ -3,8 +3,8 @@
 use crate::evidence::{Action, Evidence, Outcome};
 
 use super::test_cluster::{
-    Cluster, add, all_fields, all_members, assert_accepted, assert_found, assert_silent, contains, delete,
-    fields, from_outside, members, moment, put, refused, region, set_shown, show, value,
+    Cluster, add, all_fields, all_members, assert_accepted, assert_found, assert_passes, contains, delete,
+    fields, members, moment, put, region, rejected_with, set_final_read, set_observed, value, without_logs,
 };
 
 const CHECKER: &str = "phantom_writes";
@@ -29,19 +29,19 @@ fn all_kinds() -> (Evidence, [usize; 7]) {
 }
 
 #[test]
-fn what_was_refused_and_is_in_a_log_is_found() {
+fn detects_rejected_write_in_log() {
     let (evidence, writes) = all_kinds();
     for id in writes {
         let mut evidence = evidence.clone();
         evidence.operations[id].outcome = Outcome::Unknown { status: None };
-        assert_silent(&evidence, CHECKER);
-        evidence.operations[id].outcome = refused(503);
+        assert_passes(&evidence, CHECKER);
+        evidence.operations[id].outcome = rejected_with(503);
         assert_found(&evidence, CHECKER, "is unrequested in eu");
     }
 }
 
 #[test]
-fn what_was_done_earlier_or_elsewhere_than_it_was_asked_for_is_found() {
+fn detects_write_applied_early_or_in_wrong_region() {
     let (evidence, [id, ..]) = all_kinds();
     let mut early = evidence.clone();
     early.operations[id].started = moment(50);
@@ -52,47 +52,47 @@ fn what_was_done_earlier_or_elsewhere_than_it_was_asked_for_is_found() {
 }
 
 #[test]
-fn what_was_shown_and_never_written_is_found() {
+fn detects_read_of_unwritten_value() {
     let (evidence, _) = all_kinds();
-    for (name, shown) in [
+    for (name, observed) in [
         ("register/a", value("other")),
         ("set/a", all_members(&["other"])),
         ("map/a", all_fields(&[("f", "3")])),
         ("map/a", all_fields(&[("other", "1")])),
     ] {
         let mut evidence = evidence.clone();
-        show(&mut evidence, name, &shown);
+        set_final_read(&mut evidence, name, &observed);
         assert_found(&evidence, CHECKER, "which was never written");
     }
 }
 
 #[test]
-fn a_value_written_in_another_way_is_the_same_json() {
+fn accepts_reserialized_json() {
     let mut cluster = Cluster::new(&["eu"]);
     cluster.act(1, 0, "map/a", fields(&[("f", "{\"a\": [1, 2]}")], &[]));
     let read = cluster.act(1, 0, "map/a", Action::Fields);
     let mut evidence = cluster.finish();
     let fields = all_fields(&[("f", "{\"a\":[1,2]}")]);
-    set_shown(&mut evidence, read, &fields);
-    show(&mut evidence, "map/a", &fields);
+    set_observed(&mut evidence, read, &fields);
+    set_final_read(&mut evidence, "map/a", &fields);
     assert_accepted(evidence);
 }
 
 #[test]
-fn a_read_that_shows_what_was_written_after_it_or_refused_is_found() {
+fn detects_read_of_future_or_rejected_write() {
     let mut cluster = Cluster::new(&["eu"]);
     cluster.act(1, 0, "register/a", put("value"));
     cluster.act(1, 0, "set/a", members(&["m"], &[]));
     cluster.act(2, 0, "register/a", Action::Get);
     cluster.act(2, 0, "set/a", contains("m"));
-    let evidence = from_outside(cluster.finish());
+    let evidence = without_logs(cluster.finish());
     for write in [0, 1] {
         let mut late = evidence.clone();
         late.operations[write].started = moment(90);
         late.operations[write].ended = Some(moment(91));
         assert_found(&late, CHECKER, "which had not been written yet");
-        let mut refusal = evidence.clone();
-        refusal.operations[write].outcome = refused(503);
-        assert_found(&refusal, CHECKER, "which had not been written yet");
+        let mut rejection = evidence.clone();
+        rejection.operations[write].outcome = rejected_with(503);
+        assert_found(&rejection, CHECKER, "which had not been written yet");
     }
 }

@@ -31,7 +31,7 @@ impl Choices {
 
 /// A client's in-flight operation.
 #[derive(Debug, Clone, Copy)]
-struct UnderWay {
+struct InFlight {
     id: usize,
     region: usize,
     is_executed: bool,
@@ -39,7 +39,7 @@ struct UnderWay {
 
 struct Script {
     cluster: Cluster,
-    under_way: BTreeMap<u16, UnderWay>,
+    in_flight: BTreeMap<u16, InFlight>,
     values: u64,
 }
 
@@ -60,7 +60,7 @@ impl Script {
             }
             _ => {
                 let region = choices.index(REGIONS);
-                self.cluster.set_ahead(region, choices.below(1000));
+                self.cluster.advance_clock(region, choices.below(1000));
                 self.cluster.advertise(region);
             }
         }
@@ -68,7 +68,7 @@ impl Script {
 
     fn start(&mut self, choices: &mut Choices) {
         let client = choices.below(CLIENTS) as u16;
-        if self.under_way.contains_key(&client) {
+        if self.in_flight.contains_key(&client) {
             return;
         }
         let region = choices.index(REGIONS);
@@ -84,12 +84,12 @@ impl Script {
         let name = names[choices.index(names.len())];
         let action = self.action(choices, name, region);
         let id = self.cluster.start(client, region, name, action);
-        let under_way = UnderWay {
+        let in_flight = InFlight {
             id,
             region,
             is_executed: false,
         };
-        self.under_way.insert(client, under_way);
+        self.in_flight.insert(client, in_flight);
     }
 
     fn action(&mut self, choices: &mut Choices, name: &str, region: usize) -> Action {
@@ -136,10 +136,10 @@ impl Script {
     fn execute(&mut self, choices: &mut Choices) {
         let region = choices.index(REGIONS);
         let mut ids = Vec::new();
-        for under_way in self.under_way.values_mut() {
-            if under_way.region == region && !under_way.is_executed {
-                under_way.is_executed = true;
-                ids.push(under_way.id);
+        for in_flight in self.in_flight.values_mut() {
+            if in_flight.region == region && !in_flight.is_executed {
+                in_flight.is_executed = true;
+                ids.push(in_flight.id);
             }
         }
         self.cluster.execute(&ids);
@@ -148,21 +148,21 @@ impl Script {
     fn end(&mut self, choices: &mut Choices) {
         let client = choices.below(CLIENTS) as u16;
         let fate = choices.below(8);
-        let Some(under_way) = self.under_way.remove(&client) else {
+        let Some(in_flight) = self.in_flight.remove(&client) else {
             return;
         };
-        match (under_way.is_executed, fate) {
-            (false, 0) => self.cluster.refuse(under_way.id),
-            (false, 1) | (true, 0) => self.cluster.forget(under_way.id),
+        match (in_flight.is_executed, fate) {
+            (false, 0) => self.cluster.reject(in_flight.id),
+            (false, 1) | (true, 0) => self.cluster.lose_response(in_flight.id),
             // The client gives up, and the operation is applied afterward.
             (false, 2) => {
-                self.cluster.forget(under_way.id);
-                self.cluster.execute(&[under_way.id]);
+                self.cluster.lose_response(in_flight.id);
+                self.cluster.execute(&[in_flight.id]);
             }
             (false, _) => {
-                self.under_way.insert(client, under_way);
+                self.in_flight.insert(client, in_flight);
             }
-            (true, _) => self.cluster.end(under_way.id),
+            (true, _) => self.cluster.respond(in_flight.id),
         }
     }
 }
@@ -170,7 +170,7 @@ impl Script {
 fn history(steps: impl IntoIterator<Item = u64>) -> Evidence {
     let mut script = Script {
         cluster: Cluster::new(&["ap", "eu", "us"]),
-        under_way: BTreeMap::new(),
+        in_flight: BTreeMap::new(),
         values: 0,
     };
     for step in steps {
@@ -189,13 +189,13 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 150, ..ProptestConfig::default() })]
 
     #[test]
-    fn histories_of_the_model_are_accepted_from_inside_and_outside(steps in prop::collection::vec(any::<u64>(), 0..250)) {
+    fn accepts_model_histories_with_and_without_logs(steps in prop::collection::vec(any::<u64>(), 0..250)) {
         assert_accepted(history(steps));
     }
 }
 
 #[test]
-fn random_histories_come_into_every_situation_that_they_can() {
+fn random_histories_cover_all_reachable_situations() {
     let mut sum: BTreeMap<&str, u64> = BTreeMap::new();
     for seed in 0..150 {
         let evidence = history(numbers(seed).take(600));
@@ -203,34 +203,34 @@ fn random_histories_come_into_every_situation_that_they_can() {
             *sum.entry(name).or_insert(0) += count;
         }
     }
-    let never: Vec<&str> = sum
+    let unreached: Vec<&str> = sum
         .into_iter()
         .filter(|(_, count)| *count == 0)
         .map(|(name, _)| name)
         .collect();
     // The test cluster does not model new incarnations or home regions.
     assert_eq!(
-        never,
+        unreached,
         [
             "commit of a second incarnation",
-            "strong operation answered by a new home"
+            "strong operation served by a new home"
         ]
     );
 }
 
 #[test]
-fn a_long_history_is_checked_in_a_short_time() {
+fn long_history_is_checked_quickly() {
     let evidence = history(numbers(1).take(26_000));
     let operations = evidence.operations.len();
     assert!(operations > 2500, "{operations}");
-    let begun = std::time::Instant::now();
+    let started = std::time::Instant::now();
     assert_eq!(check_all(&Study::new(&evidence)), []);
-    let took = begun.elapsed();
+    let elapsed = started.elapsed();
     println!(
-        "{operations} operations, {} log entries: {took:?}",
+        "{operations} operations, {} log entries: {elapsed:?}",
         evidence.logged.len()
     );
     // This normally takes about 20 ms. The limit allows for a loaded machine but still catches
     // quadratic checkers.
-    assert!(took.as_secs() < 5, "{took:?}");
+    assert!(elapsed.as_secs() < 5, "{elapsed:?}");
 }

@@ -8,11 +8,11 @@ use std::collections::{BTreeSet, HashMap};
 use atoll::model::ids::RegionId;
 use atoll::model::record::RecordType;
 
-use crate::evidence::{Action, ClientId, Condition, Evidence, Operation, Outcome, Promise, Shown};
+use crate::evidence::{Action, ClientId, Condition, Evidence, Guarantee, Observed, Operation, Outcome};
 
 use super::outside::by_record;
 use super::report::{OperationName, RecordName, Report};
-use super::wing_gong::{Attempt, Demand, Step, Value, Verdict, search};
+use super::wing_gong::{Attempt, Requirement, Step, Value, Verdict, search};
 
 /// Search budget per register. It takes at most a second and is about 100 times what a history with
 /// few unknown outcomes needs.
@@ -23,11 +23,11 @@ pub(crate) fn check(evidence: &Evidence, report: &mut Report) {
         if record.record_type != RecordType::Register {
             continue;
         }
-        let Some((region, operations)) = of_one_region(operations) else {
+        let Some((region, operations)) = single_region_history(operations) else {
             continue;
         };
         let (operations, attempts) = attempts(operations);
-        if let Verdict::Not { placed, stuck } = search(&attempts, STEPS_MAX) {
+        if let Verdict::NotLinearizable { placed, stuck } = search(&attempts, STEPS_MAX) {
             report.add(format!(
                 "no linearization of the {} operations on {} in {region} exists; after ordering \
                  {placed} of them, the search could not place {}",
@@ -41,10 +41,10 @@ pub(crate) fn check(evidence: &Evidence, report: &mut Report) {
 
 /// Returns the register's only writing region and its operations, sorted by start time, or `None`
 /// if the register cannot be checked.
-fn of_one_region(mut operations: Vec<&Operation>) -> Option<(RegionId, Vec<&Operation>)> {
+fn single_region_history(mut operations: Vec<&Operation>) -> Option<(RegionId, Vec<&Operation>)> {
     let has_siblings = operations.iter().any(|operation| {
-        let answer = operation.answer();
-        answer.is_some_and(|answer| matches!(answer.shown, Shown::Siblings(_)))
+        let response = operation.response();
+        response.is_some_and(|response| matches!(response.observed, Observed::Siblings(_)))
             || matches!(operation.action, Action::Put { context: Some(_), .. })
     });
     let writes = operations
@@ -55,7 +55,7 @@ fn of_one_region(mut operations: Vec<&Operation>) -> Option<(RegionId, Vec<&Oper
     // Operations served by a home region form a single history, even if the home region moves.
     let is_homed = operations
         .iter()
-        .all(|operation| operation.promise == Promise::Home);
+        .all(|operation| operation.guarantee == Guarantee::Home);
     if has_siblings || (!is_homed && regions.len() > 1) {
         return None;
     }
@@ -66,9 +66,9 @@ fn of_one_region(mut operations: Vec<&Operation>) -> Option<(RegionId, Vec<&Oper
 
 /// Returns the operations that constrain the search, and their search representation.
 fn attempts(operations: Vec<&Operation>) -> (Vec<&Operation>, Vec<Attempt>) {
-    let values = Values::of(&operations);
-    let (mut telling, mut attempts) = (Vec::new(), Vec::new());
-    let mut last_of_client: HashMap<ClientId, usize> = HashMap::new();
+    let values = Values::from_operations(&operations);
+    let (mut relevant, mut attempts) = (Vec::new(), Vec::new());
+    let mut last_by_client: HashMap<ClientId, usize> = HashMap::new();
     for operation in operations {
         let Some(step) = values.step(operation) else {
             continue;
@@ -77,16 +77,16 @@ fn attempts(operations: Vec<&Operation>) -> (Vec<&Operation>, Vec<Attempt>) {
         attempts.push(Attempt {
             started: operation.started,
             ended: operation.ended.filter(|_| is_certain),
-            after: last_of_client.get(&operation.client).copied(),
+            after: last_by_client.get(&operation.client).copied(),
             rank: values.rank(operation),
             step,
         });
         if is_certain {
-            last_of_client.insert(operation.client, telling.len());
+            last_by_client.insert(operation.client, relevant.len());
         }
-        telling.push(operation);
+        relevant.push(operation);
     }
-    (telling, attempts)
+    (relevant, attempts)
 }
 
 /// The values of one register, with their observed entity tags and timestamps.
@@ -94,25 +94,25 @@ fn attempts(operations: Vec<&Operation>) -> (Vec<&Operation>, Vec<Attempt>) {
 struct Values<'a> {
     numbers: HashMap<&'a [u8], Value>,
     tags: HashMap<&'a str, Value>,
-    stamps: HashMap<Value, u64>,
+    timestamps: HashMap<Value, u64>,
 }
 
 impl<'a> Values<'a> {
-    fn of(operations: &[&'a Operation]) -> Self {
+    fn from_operations(operations: &[&'a Operation]) -> Self {
         let mut values = Self::default();
         for operation in operations {
-            let answer = operation.answer();
-            let value = match (&operation.action, answer.map(|answer| &answer.shown)) {
-                (Action::Put { value, .. }, _) | (_, Some(Shown::Value(value))) => value,
+            let response = operation.response();
+            let value = match (&operation.action, response.map(|response| &response.observed)) {
+                (Action::Put { value, .. }, _) | (_, Some(Observed::Value(value))) => value,
                 _ => continue,
             };
             let next = Value::try_from(values.numbers.len()).unwrap_or(Value::MAX);
             let number = *values.numbers.entry(value).or_insert(next);
-            if let Some(tag) = answer.and_then(|answer| answer.tag.as_ref()) {
+            if let Some(tag) = response.and_then(|response| response.tag.as_ref()) {
                 values.tags.insert(tag.trim_matches('"'), number);
             }
-            if let Some(version) = answer.and_then(|answer| answer.version) {
-                values.stamps.insert(number, version.hlc.0);
+            if let Some(version) = response.and_then(|response| response.version) {
+                values.timestamps.insert(number, version.hlc.0);
             }
         }
         values
@@ -124,36 +124,36 @@ impl<'a> Values<'a> {
 
     /// Converts an operation to a search step, or returns `None` if it imposes no constraint.
     fn step(&self, operation: &Operation) -> Option<Step> {
-        let demand = self.demand(operation.action.condition());
+        let requirement = self.requirement(operation.action.condition());
         let write = |value| Step::Write {
             value,
-            demand: demand.unwrap_or(Demand::Present),
+            requirement: requirement.unwrap_or(Requirement::Present),
         };
         match (&operation.action, &operation.outcome) {
-            (Action::Get, Outcome::Done(answer)) => match &answer.shown {
-                Shown::Absent => Some(Step::Read(None)),
-                Shown::Value(value) => Some(Step::Read(self.number(value))),
+            (Action::Get, Outcome::Done(response)) => match &response.observed {
+                Observed::Absent => Some(Step::Read(None)),
+                Observed::Value(value) => Some(Step::Read(self.number(value))),
                 _ => None,
             },
             // A rejected tag imposes no constraint if its value is unknown.
-            (Action::Put { .. } | Action::Delete { .. }, Outcome::Refused { status: 412, .. }) => {
-                demand.map(Step::Refusal)
+            (Action::Put { .. } | Action::Delete { .. }, Outcome::Rejected { status: 412, .. }) => {
+                requirement.map(Step::Rejection)
             }
-            (_, Outcome::Refused { .. }) => None,
+            (_, Outcome::Rejected { .. }) => None,
             (Action::Put { value, .. }, _) => Some(write(self.number(value))),
             (Action::Delete { .. }, _) => Some(write(None)),
             _ => None,
         }
     }
 
-    fn demand(&self, condition: &Condition) -> Option<Demand> {
+    fn requirement(&self, condition: &Condition) -> Option<Requirement> {
         match condition {
-            Condition::None => Some(Demand::Any),
-            Condition::Absent => Some(Demand::Absent),
-            Condition::Present => Some(Demand::Present),
+            Condition::None => Some(Requirement::Any),
+            Condition::Absent => Some(Requirement::Absent),
+            Condition::Present => Some(Requirement::Present),
             Condition::Tag(tag) => {
                 let value = self.tags.get(tag.trim_matches('"'));
-                value.map(|value| Demand::Exactly(*value))
+                value.map(|value| Requirement::Exactly(*value))
             }
         }
     }
@@ -161,8 +161,8 @@ impl<'a> Values<'a> {
     /// Returns the write's timestamp, if known. Timestamps within a region increase in write order.
     fn rank(&self, operation: &Operation) -> Option<u64> {
         match &operation.action {
-            Action::Put { value, .. } => self.stamps.get(&self.number(value)?).copied(),
-            Action::Delete { .. } => Some(operation.answer()?.version?.hlc.0),
+            Action::Put { value, .. } => self.timestamps.get(&self.number(value)?).copied(),
+            Action::Delete { .. } => Some(operation.response()?.version?.hlc.0),
             _ => None,
         }
     }

@@ -16,7 +16,7 @@ const DETAILS_MAX: usize = 20;
 #[derive(Debug, Default)]
 pub(crate) struct Report {
     details: Vec<String>,
-    further: usize,
+    omitted: usize,
 }
 
 impl Report {
@@ -25,14 +25,14 @@ impl Report {
         if self.details.len() < DETAILS_MAX {
             self.details.push(detail);
         } else {
-            self.further += 1;
+            self.omitted += 1;
         }
     }
 
     /// Converts the report into violations attributed to `checker`.
     pub(crate) fn into_violations(mut self, checker: &'static str) -> Vec<Violation> {
-        if self.further > 0 {
-            let more = format!("and {} more violations", self.further);
+        if self.omitted > 0 {
+            let more = format!("and {} more violations", self.omitted);
             self.details.push(more);
         }
         let violation = |detail| Violation { checker, detail };
@@ -82,11 +82,11 @@ impl fmt::Display for OperationName<'_> {
             None => f.write_str("no response"),
         }?;
         match &self.0.outcome {
-            Outcome::Done(answer) => match answer.version {
+            Outcome::Done(response) => match response.version {
                 Some(version) => write!(f, ", done, version {version})"),
                 None => f.write_str(", done)"),
             },
-            Outcome::Refused { status, code } => write!(f, ", rejected with {status} {code})"),
+            Outcome::Rejected { status, code } => write!(f, ", rejected with {status} {code})"),
             Outcome::Unknown { .. } => f.write_str(", outcome unknown)"),
         }
     }

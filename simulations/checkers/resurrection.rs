@@ -11,30 +11,32 @@ use atoll::model::vector::Dot;
 use atoll::wire::keys::row::RowKey;
 use atoll::wire::values::decode_row;
 
-use crate::evidence::{Action, Operation, Shown};
+use crate::evidence::{Action, Observed, Operation};
 
 use super::report::{OperationName, RecordName, Report, change_name, text};
-use super::resurrection_from_outside;
+use super::resurrection_without_logs;
 use super::study::expectation::{content, field_value, is_same_json};
-use super::study::reference::{Frontier, leaves_something, takes_away};
+use super::study::reference::{Frontier, stores_value, supersedes_observed};
 use super::study::replay::replaces;
 use super::study::{ChangeNumber, Journal, RowNumber, Study, Window};
 
 pub(crate) fn check(study: &Study<'_>, report: &mut Report) {
     if !study.has_logs() {
-        return resurrection_from_outside::check(study.evidence, report);
+        return resurrection_without_logs::check(study.evidence, report);
     }
     let journal = &study.journal;
     // For each row, the changes observed by its removals and writes.
-    let frontiers = journal.rows().map(|row| Frontier::of(journal, row, takes_away));
+    let frontiers = journal
+        .rows()
+        .map(|row| Frontier::for_row(journal, row, supersedes_observed));
     let frontiers: Vec<Frontier> = frontiers.collect();
-    let is_gone = |change: ChangeNumber| frontiers[journal.change(change).row.0].covers(journal, change);
-    check_rows(study, &is_gone, report);
-    for (region, last) in study.settled_regions() {
-        for (record, shown) in &last.reads {
-            for what in brought_back(journal, record, shown, &is_gone, &|_| true) {
+    let is_removed = |change: ChangeNumber| frontiers[journal.change(change).row.0].covers(journal, change);
+    check_rows(study, &is_removed, report);
+    for (region, final_region) in study.settled_regions() {
+        for (record, observed) in &final_region.reads {
+            for value in resurrected_values(journal, record, observed, &is_removed, &|_| true) {
                 report.add(format!(
-                    "final read in {region} returned {what} for {}, which was removed or \
+                    "final read in {region} returned {value} for {}, which was removed or \
                      replaced by a change that observed it",
                     RecordName(record)
                 ));
@@ -43,26 +45,26 @@ pub(crate) fn check(study: &Study<'_>, report: &mut Report) {
     }
     for (read, _, window) in study.operations() {
         // A read that matches a log position in its window cannot contain resurrected data.
-        if let Some(window) = window.filter(|window| !read.action.is_write() && window.explained.is_none()) {
+        if let Some(window) = window.filter(|window| !read.action.is_write() && window.matching.is_none()) {
             check_read(journal, read, window, report);
         }
     }
 }
 
 /// Checks every dot in the final stored rows.
-fn check_rows(study: &Study<'_>, is_gone: &dyn Fn(ChangeNumber) -> bool, report: &mut Report) {
+fn check_rows(study: &Study<'_>, is_removed: &dyn Fn(ChangeNumber) -> bool, report: &mut Report) {
     let journal = &study.journal;
     let mut by_dot: HashMap<(PartitionId, Dot), ChangeNumber> = HashMap::new();
     for number in journal.changes() {
         let change = journal.change(number);
         by_dot.insert((change.partition, change.dot), number);
     }
-    for (region, last) in study.settled_regions() {
-        for (key, value) in &last.rows {
+    for (region, final_region) in study.settled_regions() {
+        for (key, value) in &final_region.rows {
             let Ok(key) = RowKey::decode(key) else { continue };
             for dot in dots(key.row.record.record_type, value) {
                 let change = by_dot.get(&(key.partition, dot)).copied();
-                if let Some(change) = change.filter(|change| is_gone(*change)) {
+                if let Some(change) = change.filter(|change| is_removed(*change)) {
                     report.add(format!(
                         "final state in {region} contains {}, which was removed or replaced by a \
                          change that observed it",
@@ -80,13 +82,13 @@ fn dots(record_type: RecordType, value: &[u8]) -> Vec<Dot> {
 }
 
 /// Returns the observed values whose source changes have all been removed. Only changes selected by
-/// `is_here` are considered.
-fn brought_back(
+/// `is_present` are considered.
+fn resurrected_values(
     journal: &Journal<'_>,
     record: &RecordId,
-    shown: &Shown,
-    is_gone: &dyn Fn(ChangeNumber) -> bool,
-    is_here: &dyn Fn(ChangeNumber) -> bool,
+    observed: &Observed,
+    is_removed: &dyn Fn(ChangeNumber) -> bool,
+    is_present: &dyn Fn(ChangeNumber) -> bool,
 ) -> Vec<String> {
     let Some(number) = journal.record_number(record) else {
         return Vec::new();
@@ -95,9 +97,9 @@ fn brought_back(
     let all_gone = |row: RowNumber, wrote: &dyn Fn(ChangeNumber) -> bool| {
         let changes = journal.row(row).changes.iter().copied();
         let mut changes = changes
-            .filter(|change| is_here(*change) && wrote(*change))
+            .filter(|change| is_present(*change) && wrote(*change))
             .peekable();
-        changes.peek().is_some() && changes.all(is_gone)
+        changes.peek().is_some() && changes.all(is_removed)
     };
     let part_gone = |part: &str, wrote: &dyn Fn(ChangeNumber) -> bool| {
         journal.part(number, part).is_some_and(|row| all_gone(row, wrote))
@@ -107,57 +109,57 @@ fn brought_back(
         let mut rows = journal.record(number).rows.iter();
         rows.any(|row| all_gone(*row, &wrote))
     };
-    let mut back = Vec::new();
-    match shown {
-        Shown::Value(value) if value_gone(value) => back.push(text(value)),
-        Shown::Siblings(siblings) => {
+    let mut resurrected = Vec::new();
+    match observed {
+        Observed::Value(value) if value_gone(value) => resurrected.push(text(value)),
+        Observed::Siblings(siblings) => {
             let gone = siblings.iter().filter(|(_, value)| value_gone(value));
-            back.extend(gone.map(|(_, value)| text(value)));
+            resurrected.extend(gone.map(|(_, value)| text(value)));
         }
-        Shown::Members(members) => {
-            let is_add = |change: ChangeNumber| leaves_something(journal.change(change).delta);
+        Observed::Members(members) => {
+            let is_add = |change: ChangeNumber| stores_value(journal.change(change).delta);
             let gone = members.iter().filter(|member| part_gone(member, &is_add));
-            back.extend(gone.cloned());
+            resurrected.extend(gone.cloned());
         }
-        Shown::Fields(fields) => {
+        Observed::Fields(fields) => {
             for (field, value) in fields {
                 let wrote = |change: ChangeNumber| {
                     field_value(journal, change).is_some_and(|held| is_same_json(value, held))
                 };
                 if part_gone(field, &wrote) {
-                    back.push(format!("{field} = {value}"));
+                    resurrected.push(format!("{field} = {value}"));
                 }
             }
         }
         _ => {}
     }
-    back
+    resurrected
 }
 
 /// Checks a read that matches no log position for values that were definitely removed before it
 /// started.
 fn check_read(journal: &Journal<'_>, read: &Operation, window: &Window, report: &mut Report) {
-    let Some(answer) = read.answer() else { return };
-    let shown = match (&read.action, &answer.shown) {
-        (Action::Contains { member }, Shown::Member(true)) => Shown::Members(vec![member.clone()]),
-        (_, shown) => shown.clone(),
+    let Some(response) = read.response() else { return };
+    let observed = match (&read.action, &response.observed) {
+        (Action::Contains { member }, Observed::Member(true)) => Observed::Members(vec![member.clone()]),
+        (_, observed) => observed.clone(),
     };
-    let is_by = |change: ChangeNumber, latest: usize| {
-        let place = journal.place(read.region, change);
-        place.is_some_and(|place| place <= latest)
+    let is_logged_by = |change: ChangeNumber, latest: usize| {
+        let log_position = journal.log_position(read.region, change);
+        log_position.is_some_and(|log_position| log_position <= latest)
     };
-    let is_gone = |change: ChangeNumber| {
+    let is_removed = |change: ChangeNumber| {
         let mut later = journal.row(journal.change(change).row).changes.iter();
         later.any(|later| {
-            is_by(*later, window.lower)
+            is_logged_by(*later, window.lower)
                 && !matches!(journal.change(*later).delta, Delta::CounterTotals { .. })
                 && replaces(journal, *later, change)
         })
     };
-    let is_here = |change: ChangeNumber| is_by(change, window.upper);
-    for what in brought_back(journal, &read.record, &shown, &is_gone, &is_here) {
+    let is_present = |change: ChangeNumber| is_logged_by(change, window.upper);
+    for value in resurrected_values(journal, &read.record, &observed, &is_removed, &is_present) {
         report.add(format!(
-            "{} returned {what}, which its region had removed or replaced before the read started",
+            "{} returned {value}, which its region had removed or replaced before the read started",
             OperationName(read)
         ));
     }

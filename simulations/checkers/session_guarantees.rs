@@ -12,17 +12,17 @@ use std::collections::{BTreeMap, HashMap};
 
 use atoll::model::ids::{PartitionId, ReplicaId};
 
-use crate::evidence::{Operation, SessionId, Shown};
+use crate::evidence::{Observed, Operation, SessionId};
 
 use super::outside::is_before;
 use super::report::{OperationName, Report, change_name};
-use super::sessions_from_outside;
+use super::sessions_without_logs;
 use super::study::expectation::{Expectation, field_value, visible};
-use super::study::{ChangeNumber, Effect, Journal, Shows, Study, Window};
+use super::study::{ChangeNumber, Effect, Journal, RowState, Study, Window};
 
 pub(crate) fn check(study: &Study<'_>, report: &mut Report) {
     if !study.has_logs() {
-        return sessions_from_outside::check(study.evidence, report);
+        return sessions_without_logs::check(study.evidence, report);
     }
     let journal = &study.journal;
     let mut sessions: BTreeMap<SessionId, Session<'_>> = BTreeMap::new();
@@ -31,7 +31,7 @@ pub(crate) fn check(study: &Study<'_>, report: &mut Report) {
         session.catch_up(journal, operation);
         let Some(window) = window else { continue };
         let partition = journal.record(window.record).partition;
-        let known = match (effect, window.explained) {
+        let known = match (effect, window.matching) {
             (Effect::Change(change), _) => {
                 let is_unseen = |known: &ChangeNumber| *known != change && !journal.has_seen(change, *known);
                 if let Some(unseen) = session.find(partition, is_unseen) {
@@ -45,10 +45,10 @@ pub(crate) fn check(study: &Study<'_>, report: &mut Report) {
                 vec![change]
             }
             // The linearizability checker reports reads that match no log position.
-            (_, Some(explained)) => {
+            (_, Some(matching)) => {
                 let is_missing = |known: &ChangeNumber| {
-                    let place = journal.place(operation.region, *known);
-                    place.is_none_or(|place| place > explained.last)
+                    let log_position = journal.log_position(operation.region, *known);
+                    log_position.is_none_or(|log_position| log_position > matching.last)
                 };
                 if let Some(unseen) = session.find(partition, is_missing) {
                     report.add(format!(
@@ -58,7 +58,7 @@ pub(crate) fn check(study: &Study<'_>, report: &mut Report) {
                         change_name(journal, unseen)
                     ));
                 }
-                shown_changes(study, operation, window)
+                observed_changes(study, operation, window)
             }
             _ => Vec::new(),
         };
@@ -93,45 +93,52 @@ impl Session<'_> {
         }
     }
 
-    fn find(&self, partition: PartitionId, is_it: impl Fn(&ChangeNumber) -> bool) -> Option<ChangeNumber> {
-        let known = self.known.iter().filter(|((of, _), _)| *of == partition);
-        known.map(|(_, change)| *change).find(is_it)
+    fn find(
+        &self,
+        partition: PartitionId,
+        predicate: impl Fn(&ChangeNumber) -> bool,
+    ) -> Option<ChangeNumber> {
+        let known = self
+            .known
+            .iter()
+            .filter(|((candidate, _), _)| *candidate == partition);
+        known.map(|(_, change)| *change).find(predicate)
     }
 }
 
 /// Returns the changes that produced a read's result.
-fn shown_changes(study: &Study<'_>, operation: &Operation, window: &Window) -> Vec<ChangeNumber> {
+fn observed_changes(study: &Study<'_>, operation: &Operation, window: &Window) -> Vec<ChangeNumber> {
     let journal = &study.journal;
-    let (Some(answer), Some(explained)) = (operation.answer(), window.explained) else {
+    let (Some(response), Some(matching)) = (operation.response(), window.matching) else {
         return Vec::new();
     };
     let Some(replay) = study.replays.get(&operation.region) else {
         return Vec::new();
     };
-    if let Shown::Total(_) = answer.shown {
+    if let Observed::Total(_) = response.observed {
         let steps = replay.steps_of(window.record).map(|(_, step)| step);
         // The commit at the read's first matching position is included.
-        let steps = steps.take_while(|step| explained.is_one_state && step.place <= explained.first);
+        let steps = steps.take_while(|step| matching.is_one_state && step.log_position <= matching.first);
         return steps.map(|step| step.change).collect();
     }
-    let expectation = Expectation::of_answer(&operation.action, answer);
-    let mut shown = Vec::new();
+    let expectation = Expectation::from_response(&operation.action, response);
+    let mut observed = Vec::new();
     for row in &journal.record(window.record).rows {
-        let live = replay.at(*row, explained.first).map_or(&[][..], Shows::live);
-        match &answer.shown {
-            Shown::Value(_) | Shown::Siblings(_) => {
-                shown.extend(visible(journal, live).into_iter().map(|(change, _)| change));
+        let live = replay.at(*row, matching.first).map_or(&[][..], RowState::live);
+        match &response.observed {
+            Observed::Value(_) | Observed::Siblings(_) => {
+                observed.extend(visible(journal, live).into_iter().map(|(change, _)| change));
             }
-            Shown::Fields(_) => {
+            Observed::Fields(_) => {
                 let top = live.first().copied();
-                shown.extend(top.filter(|change| field_value(journal, *change).is_some()));
+                observed.extend(top.filter(|change| field_value(journal, *change).is_some()));
             }
             // If several adds are live, any one of them could have made the member visible.
-            _ if expectation.concerns(journal.row(*row)) && explained.is_one_state && live.len() == 1 => {
-                shown.extend(live);
+            _ if expectation.concerns(journal.row(*row)) && matching.is_one_state && live.len() == 1 => {
+                observed.extend(live);
             }
             _ => {}
         }
     }
-    shown
+    observed
 }

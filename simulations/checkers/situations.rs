@@ -8,7 +8,7 @@ use atoll::model::change::{ConflictPolicy, Delta};
 use atoll::model::ids::{Incarnation, RegionId, ReplicaId};
 use atoll::model::record::RecordType;
 
-use crate::evidence::{Action, Condition, Evidence, Operation, Outcome, Promise, Shown};
+use crate::evidence::{Action, Condition, Evidence, Guarantee, Observed, Operation, Outcome};
 
 use super::study::expectation::content;
 use super::study::journal::{CommitFacts, LogEntry};
@@ -19,12 +19,12 @@ const NAMES: [&str; 27] = [
     "write of unknown outcome was done",
     "write of unknown outcome was not done",
     "write of unknown outcome",
-    "write refused, nothing done",
+    "write rejected without effect",
     "precondition met",
-    "precondition refused",
+    "precondition failed",
     "preconditions raced",
     "precondition on a member or counter met",
-    "precondition on a member or counter refused",
+    "precondition on a member or counter failed",
     "write found nothing to change",
     "siblings shown",
     "siblings written back with a context",
@@ -38,16 +38,16 @@ const NAMES: [&str; 27] = [
     "concurrent counter resets",
     "commit of several changes",
     "commit of several records",
-    "dependency came later than what depends on it was made",
-    "commits logged in another order than elsewhere",
+    "dependency arrived after its dependent was committed",
+    "commits logged in different orders",
     "commit of a second incarnation",
-    "ledger entry",
-    "strong operation answered by a new home",
+    "conflict log entry",
+    "strong operation served by a new home",
 ];
 
 /// Number of preceding changes in the row that each change is compared with. This is enough to find
 /// every kind of conflict.
-const NEIGHBOURS_MAX: usize = 16;
+const NEIGHBORS_MAX: usize = 16;
 
 /// Counts the occurrences of each situation.
 pub(crate) fn count(study: &Study<'_>) -> BTreeMap<&'static str, u64> {
@@ -66,7 +66,7 @@ impl Counts {
         *self.0.entry(name).or_insert(0) += count;
     }
 
-    fn note(&mut self, name: &'static str, is_met: bool) {
+    fn add_if(&mut self, name: &'static str, is_met: bool) {
         self.add(name, u64::from(is_met));
     }
 }
@@ -77,49 +77,54 @@ fn count_outcomes(study: &Study<'_>, counts: &mut Counts) {
     let written: HashSet<&[u8]> = written.map(AsRef::as_ref).collect();
     for (operation, effect, window) in study.operations() {
         let is_conditional = *operation.action.condition() != Condition::None;
-        let is_other = is_conditional && operation.record.record_type != RecordType::Register;
+        let is_non_register = is_conditional && operation.record.record_type != RecordType::Register;
         match &operation.outcome {
             Outcome::Unknown { .. } if operation.action.is_write() => {
                 counts.add("write of unknown outcome", 1);
                 if let Action::Put { value, .. } = &operation.action {
                     let is_done = written.contains(value.as_ref());
-                    counts.note("write of unknown outcome was done", is_done);
-                    counts.note("write of unknown outcome was not done", !is_done);
+                    counts.add_if("write of unknown outcome was done", is_done);
+                    counts.add_if("write of unknown outcome was not done", !is_done);
                 }
             }
-            Outcome::Refused { status: 412, .. } if is_conditional => {
-                counts.add("precondition refused", 1);
-                counts.note("precondition on a member or counter refused", is_other);
+            Outcome::Rejected { status: 412, .. } if is_conditional => {
+                counts.add("precondition failed", 1);
+                counts.add_if("precondition on a member or counter failed", is_non_register);
                 // The record changed while the write was in flight, so the outcome depended on
                 // timing.
-                counts.note("preconditions raced", has_changed(study, window));
+                counts.add_if("preconditions raced", has_changed(study, window));
             }
-            Outcome::Refused { .. } if operation.action.is_write() => {
-                counts.add("write refused, nothing done", 1);
+            Outcome::Rejected { .. } if operation.action.is_write() => {
+                counts.add("write rejected without effect", 1);
             }
-            Outcome::Done(answer) => {
-                counts.note("precondition met", is_conditional);
-                counts.note("precondition on a member or counter met", is_other);
-                counts.note("write found nothing to change", effect == Effect::Nothing);
-                let is_shown = matches!(answer.shown, Shown::Siblings(_));
-                counts.note("siblings shown", is_shown);
+            Outcome::Done(response) => {
+                counts.add_if("precondition met", is_conditional);
+                counts.add_if("precondition on a member or counter met", is_non_register);
+                counts.add_if("write found nothing to change", effect == Effect::NoOp);
+                let is_visible = matches!(response.observed, Observed::Siblings(_));
+                counts.add_if("siblings shown", is_visible);
                 let is_resolution = matches!(operation.action, Action::Put { context: Some(_), .. });
-                counts.note("siblings written back with a context", is_resolution);
+                counts.add_if("siblings written back with a context", is_resolution);
             }
             _ => {}
         }
     }
     let finals = study.evidence.finals.values();
-    counts.add("ledger entry", finals.map(|last| last.losers.len() as u64).sum());
+    counts.add(
+        "conflict log entry",
+        finals
+            .map(|final_region| final_region.conflict_log.len() as u64)
+            .sum(),
+    );
 }
 
 fn count_homes(evidence: &Evidence, counts: &mut Counts) {
-    let is_answer =
-        |operation: &&Operation| operation.promise == Promise::Home && operation.answer().is_some();
-    let mut homes = evidence.operations.iter().filter(is_answer);
+    let is_home_response =
+        |operation: &&Operation| operation.guarantee == Guarantee::Home && operation.response().is_some();
+    let mut homes = evidence.operations.iter().filter(is_home_response);
     if let Some(first) = homes.next() {
         let others = homes.filter(|operation| operation.region != first.region);
-        counts.add("strong operation answered by a new home", others.count() as u64);
+        counts.add("strong operation served by a new home", others.count() as u64);
     }
 }
 
@@ -127,7 +132,9 @@ fn has_changed(study: &Study<'_>, window: Option<&Window>) -> bool {
     let Some(window) = window else { return false };
     study.replays.values().any(|replay| {
         let mut later = replay.steps_after(window.record, window.lower);
-        later.next().is_some_and(|(_, step)| step.place <= window.upper)
+        later
+            .next()
+            .is_some_and(|(_, step)| step.log_position <= window.upper)
     })
 }
 
@@ -136,7 +143,7 @@ fn count_conflicts(journal: &Journal<'_>, counts: &mut Counts) {
     for row in journal.rows() {
         let changes = &journal.row(row).changes;
         for (position, later) in changes.iter().enumerate() {
-            for earlier in changes[..position].iter().rev().take(NEIGHBOURS_MAX) {
+            for earlier in changes[..position].iter().rev().take(NEIGHBORS_MAX) {
                 if journal.are_concurrent(*earlier, *later) {
                     let (one, other) = (journal.change(*earlier).delta, journal.change(*later).delta);
                     if let Some(name) = conflict(one, other).or_else(|| conflict(other, one)) {
@@ -188,25 +195,25 @@ fn count_orders(journal: &Journal<'_>, counts: &mut Counts) {
     };
     for facts in &journal.commits {
         let changes = &facts.commit.changes;
-        counts.note("commit of several changes", changes.len() > 1);
-        let is_of_several = changes.iter().any(|change| change.record != changes[0].record);
-        counts.note("commit of several records", is_of_several);
-        counts.note("commit of a second incarnation", has_earlier(facts.commit.origin));
+        counts.add_if("commit of several changes", changes.len() > 1);
+        let spans_records = changes.iter().any(|change| change.record != changes[0].record);
+        counts.add_if("commit of several records", spans_records);
+        counts.add_if("commit of a second incarnation", has_earlier(facts.commit.origin));
     }
     for (region, logs) in &journal.logs {
         for pair in logs.partitions.values().flat_map(|log| log.windows(2)) {
-            let is_other = is_other_order(journal, pair[0].commit, pair[1].commit);
-            counts.note("commits logged in another order than elsewhere", is_other);
+            let is_reordered = is_reordered_elsewhere(journal, pair[0].commit, pair[1].commit);
+            counts.add_if("commits logged in different orders", is_reordered);
             let is_late = is_late_dependency(journal, *region, pair);
-            counts.note("dependency came later than what depends on it was made", is_late);
+            counts.add_if("dependency arrived after its dependent was committed", is_late);
         }
     }
 }
 
-fn is_other_order(journal: &Journal<'_>, before: CommitNumber, after: CommitNumber) -> bool {
+fn is_reordered_elsewhere(journal: &Journal<'_>, before: CommitNumber, after: CommitNumber) -> bool {
     journal.logs.values().any(|other| {
-        let places = other.place(before).zip(other.place(after));
-        places.is_some_and(|(before, after)| after < before)
+        let positions = other.log_position(before).zip(other.log_position(after));
+        positions.is_some_and(|(before, after)| after < before)
     })
 }
 
@@ -215,13 +222,13 @@ fn is_other_order(journal: &Journal<'_>, before: CommitNumber, after: CommitNumb
 /// been held back.
 fn is_late_dependency(journal: &Journal<'_>, region: RegionId, pair: &[LogEntry]) -> bool {
     let (cause, dependent) = (journal.commit(pair[0].commit), journal.commit(pair[1].commit));
-    let (cause_of, dependent_of) = (cause.commit.origin, dependent.commit.origin);
+    let (cause_origin, dependent_origin) = (cause.commit.origin, dependent.commit.origin);
     let is_remote = |facts: &CommitFacts<'_>| facts.commit.origin.region != region;
     is_remote(cause)
         && is_remote(dependent)
-        && cause_of != dependent_of
-        && dependent.commit.deps.get(&cause_of) >= cause.commit.last_seq()
+        && cause_origin != dependent_origin
+        && dependent.commit.deps.get(&cause_origin) >= cause.commit.last_seq()
         && journal
-            .logged_at(dependent_of.region, dependent.first_change)
-            .is_some_and(|made_at| pair[0].at > made_at)
+            .logged_at(dependent_origin.region, dependent.first_change)
+            .is_some_and(|created_at| pair[0].at > created_at)
 }

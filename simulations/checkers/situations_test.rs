@@ -13,7 +13,7 @@ fn counts(script: impl Fn(&mut Cluster)) -> Vec<(&'static str, u64)> {
     script(&mut cluster);
     let mut counts = count(&Study::new(&cluster.finish()));
     // Ignore reordering, which accompanies every conflict and many other situations.
-    counts.retain(|name, count| *count > 0 && *name != "commits logged in another order than elsewhere");
+    counts.retain(|name, count| *count > 0 && *name != "commits logged in different orders");
     counts.into_iter().collect()
 }
 
@@ -27,14 +27,14 @@ fn conflicts_are_counted_by_kind() {
             cluster.act(2, 1, name, other.clone());
         })
     };
-    let ledger = ("ledger entry", 3);
+    let conflict_log = ("conflict log entry", 3);
     assert_eq!(
         concurrent("register/a", put("before"), put("one"), put("two")),
-        [("concurrent register writes under lww", 1), ledger]
+        [("concurrent register writes under lww", 1), conflict_log]
     );
     assert_eq!(
         concurrent("register/a", put("before"), put("one"), delete()),
-        [("delete against concurrent put", 1), ledger]
+        [("delete against concurrent put", 1), conflict_log]
     );
     assert_eq!(
         concurrent("siblings/a", put("before"), put("one"), put("two")),
@@ -51,7 +51,7 @@ fn conflicts_are_counted_by_kind() {
     let set = |value| fields(&[("f", value)], &[]);
     assert_eq!(
         concurrent("map/a", set("0"), set("1"), set("2")),
-        [("concurrent values of a field", 1), ledger]
+        [("concurrent values of a field", 1), conflict_log]
     );
     let (added, removed) = (members(&["m"], &[]), members(&[], &["m"]));
     assert_eq!(
@@ -69,13 +69,13 @@ fn groups_preconditions_and_unknown_outcomes_are_counted() {
             cluster.start(3, 0, "register/a", put("three")),
         ];
         cluster.execute(&group);
-        cluster.end(group[0]);
-        cluster.end(group[1]);
-        cluster.forget(group[2]);
+        cluster.respond(group[0]);
+        cluster.respond(group[1]);
+        cluster.lose_response(group[2]);
         let never = cluster.start(3, 0, "register/a", put("never"));
-        cluster.forget(never);
-        let refused = cluster.start(3, 0, "register/a", put("refused"));
-        cluster.refuse(refused);
+        cluster.lose_response(never);
+        let rejected = cluster.start(3, 0, "register/a", put("refused"));
+        cluster.reject(rejected);
         cluster.act(1, 0, "set/a", members(&[], &["m"]));
     });
     assert_eq!(
@@ -83,19 +83,19 @@ fn groups_preconditions_and_unknown_outcomes_are_counted() {
         [
             ("commit of several changes", 1),
             ("precondition met", 1),
-            ("precondition refused", 1),
+            ("precondition failed", 1),
             ("preconditions raced", 1),
             ("write found nothing to change", 1),
             ("write of unknown outcome", 2),
             ("write of unknown outcome was done", 1),
             ("write of unknown outcome was not done", 1),
-            ("write refused, nothing done", 1),
+            ("write rejected without effect", 1),
         ]
     );
 }
 
 #[test]
-fn a_dependency_that_comes_late_is_counted() {
+fn late_dependency_is_counted() {
     let found = counts(|cluster| {
         cluster.act(1, 0, "register/a", put("cause"));
         cluster.deliver(0, 1, usize::MAX);
@@ -105,6 +105,6 @@ fn a_dependency_that_comes_late_is_counted() {
     });
     assert_eq!(
         found,
-        [("dependency came later than what depends on it was made", 1)]
+        [("dependency arrived after its dependent was committed", 1)]
     );
 }

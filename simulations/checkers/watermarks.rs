@@ -12,8 +12,8 @@ pub(crate) fn check(study: &Study<'_>, report: &mut Report) {
     // Highest contiguous durable sequence number per region, partition and replica.
     let mut durable: HashMap<(RegionId, PartitionId, ReplicaId), Seq> = HashMap::new();
     let mut logged = study.evidence.logged.iter().peekable();
-    for told in &study.evidence.advertised {
-        while let Some(next) = logged.next_if(|next| next.order < told.order) {
+    for advertised in &study.evidence.advertised {
+        while let Some(next) = logged.next_if(|next| next.order < advertised.order) {
             let name = (next.region, next.partition, next.commit.origin);
             let last = durable.entry(name).or_insert(0);
             // Ignore commits that follow a gap.
@@ -21,15 +21,15 @@ pub(crate) fn check(study: &Study<'_>, report: &mut Report) {
                 *last = next.commit.last_seq().max(*last);
             }
         }
-        for dot in told.vector.iter() {
-            let name = (told.region, told.partition, dot.replica);
+        for dot in advertised.vector.iter() {
+            let name = (advertised.region, advertised.partition, dot.replica);
             let known = durable.get(&name).copied().unwrap_or(0);
             // The last durable change may itself be advertised.
             if dot.seq > known {
                 report.add(format!(
                     "{} advertised at {} that {dot:?} in partition {} was durable, but had only \
                      {known} contiguous changes from that replica",
-                    told.region, told.at, told.partition
+                    advertised.region, advertised.at, advertised.partition
                 ));
             }
         }

@@ -15,23 +15,26 @@ pub(crate) type Value = u32;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Step {
     /// Sets the value, or deletes it if `None`. The requirement must hold.
-    Write { value: Option<Value>, demand: Demand },
+    Write {
+        value: Option<Value>,
+        requirement: Requirement,
+    },
     /// Observes the given value.
     Read(Option<Value>),
     /// Observes that the requirement does not hold.
-    Refusal(Demand),
+    Rejection(Requirement),
 }
 
 /// A precondition on the register's state.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Demand {
+pub(crate) enum Requirement {
     Any,
     Absent,
     Present,
     Exactly(Value),
 }
 
-impl Demand {
+impl Requirement {
     fn holds(self, state: Option<Value>) -> bool {
         match self {
             Self::Any => true,
@@ -59,7 +62,7 @@ pub(crate) enum Verdict {
     Linearizable,
     /// No linearization exists. The longest valid prefix had `placed` attempts, and `stuck` is the
     /// first completed attempt that could not follow it.
-    Not {
+    NotLinearizable {
         placed: usize,
         stuck: usize,
     },
@@ -73,7 +76,7 @@ pub(crate) fn search(attempts: &[Attempt], steps_max: usize) -> Verdict {
         attempts,
         placed: vec![0; attempts.len().div_ceil(64)],
         choices: Vec::new(),
-        certain_left: attempts.iter().filter(|attempt| attempt.ended.is_some()).count(),
+        completed_remaining: attempts.iter().filter(|attempt| attempt.ended.is_some()).count(),
         state: None,
         rank: 0,
         tried: HashSet::new(),
@@ -98,7 +101,7 @@ struct Search<'a> {
     placed: Vec<u64>,
     choices: Vec<Choice>,
     /// Number of completed attempts not yet placed.
-    certain_left: usize,
+    completed_remaining: usize,
     state: Option<Value>,
     rank: u64,
     tried: HashSet<(Vec<u64>, Option<Value>)>,
@@ -109,19 +112,19 @@ impl Search<'_> {
     fn run(mut self, steps_max: usize) -> Verdict {
         let mut from = 0;
         for _ in 0..steps_max {
-            if self.certain_left == 0 {
+            if self.completed_remaining == 0 {
                 return Verdict::Linearizable;
             }
-            let read = self.first_fitting_read();
+            let read = self.first_matching_read();
             if let Some(attempt) = read.or_else(|| self.next_write(from)) {
                 self.place(attempt, read.is_some());
                 from = 0;
                 continue;
             }
-            self.note_stuck();
-            let Some(attempt) = self.take_back() else {
+            self.record_dead_end();
+            let Some(attempt) = self.backtrack() else {
                 let (placed, stuck) = self.furthest;
-                return Verdict::Not { placed, stuck };
+                return Verdict::NotLinearizable { placed, stuck };
             };
             from = attempt + 1;
         }
@@ -132,7 +135,7 @@ impl Search<'_> {
         self.placed[attempt / 64] >> (attempt % 64) & 1 == 1
     }
 
-    fn left(&self) -> impl Iterator<Item = usize> + '_ {
+    fn remaining(&self) -> impl Iterator<Item = usize> + '_ {
         (0..self.attempts.len()).filter(|attempt| !self.is_placed(*attempt))
     }
 
@@ -140,24 +143,24 @@ impl Search<'_> {
     /// finished.
     fn candidates(&self) -> impl Iterator<Item = usize> + '_ {
         let first_end = self
-            .left()
+            .remaining()
             .filter_map(|attempt| self.attempts[attempt].ended)
             .min();
-        self.left().filter(move |attempt| {
+        self.remaining().filter(move |attempt| {
             let attempt = &self.attempts[*attempt];
             // Events at equal times are unordered, unless they belong to the same client.
-            let is_begun = first_end.is_none_or(|end| attempt.started <= end);
-            is_begun && attempt.after.is_none_or(|before| self.is_placed(before))
+            let has_started = first_end.is_none_or(|end| attempt.started <= end);
+            has_started && attempt.after.is_none_or(|before| self.is_placed(before))
         })
     }
 
     /// Returns a read-only candidate that matches the current state. Placing it immediately never
     /// rules out a solution.
-    fn first_fitting_read(&self) -> Option<usize> {
+    fn first_matching_read(&self) -> Option<usize> {
         self.candidates()
             .find(|attempt| match &self.attempts[*attempt].step {
                 Step::Read(value) => *value == self.state,
-                Step::Refusal(demand) => !demand.holds(self.state),
+                Step::Rejection(requirement) => !requirement.holds(self.state),
                 Step::Write { .. } => false,
             })
     }
@@ -171,7 +174,7 @@ impl Search<'_> {
             .filter(|attempt| {
                 let attempt = &self.attempts[*attempt];
                 let is_in_order = attempt.rank.is_none_or(|rank| rank > self.rank);
-                is_in_order && matches!(attempt.step, Step::Write { demand, .. } if demand.holds(self.state))
+                is_in_order && matches!(attempt.step, Step::Write { requirement, .. } if requirement.holds(self.state))
             })
             .collect();
         writes.into_iter().find(|attempt| {
@@ -193,7 +196,7 @@ impl Search<'_> {
         });
         self.placed[attempt / 64] |= 1 << (attempt % 64);
         let facts = &self.attempts[attempt];
-        self.certain_left -= usize::from(facts.ended.is_some());
+        self.completed_remaining -= usize::from(facts.ended.is_some());
         if let Step::Write { value, .. } = facts.step {
             self.state = value;
             self.rank = self.rank.max(facts.rank.unwrap_or(0));
@@ -201,10 +204,10 @@ impl Search<'_> {
     }
 
     /// Undoes decisions through the most recent unforced one and returns its attempt.
-    fn take_back(&mut self) -> Option<usize> {
+    fn backtrack(&mut self) -> Option<usize> {
         while let Some(choice) = self.choices.pop() {
             self.placed[choice.attempt / 64] &= !(1 << (choice.attempt % 64));
-            self.certain_left += usize::from(self.attempts[choice.attempt].ended.is_some());
+            self.completed_remaining += usize::from(self.attempts[choice.attempt].ended.is_some());
             self.state = choice.state_before;
             self.rank = choice.rank_before;
             if !choice.is_forced {
@@ -214,9 +217,9 @@ impl Search<'_> {
         None
     }
 
-    fn note_stuck(&mut self) {
+    fn record_dead_end(&mut self) {
         let stuck = self
-            .left()
+            .remaining()
             .find(|attempt| self.attempts[*attempt].ended.is_some());
         // Keep the first dead end found at the greatest depth.
         if let Some(stuck) = stuck

@@ -3,7 +3,7 @@
 use proptest::prelude::*;
 
 use super::test_cluster::moment;
-use super::wing_gong::{Attempt, Demand, Step, Value, Verdict, search};
+use super::wing_gong::{Attempt, Requirement, Step, Value, Verdict, search};
 
 const STEPS_MAX: usize = 100_000;
 
@@ -25,31 +25,31 @@ fn unknown(started: u64, step: Step) -> Attempt {
 }
 
 fn write(value: Value) -> Step {
-    write_if(value, Demand::Any)
+    write_if(value, Requirement::Any)
 }
 
-fn write_if(value: Value, demand: Demand) -> Step {
+fn write_if(value: Value, requirement: Requirement) -> Step {
     Step::Write {
         value: Some(value),
-        demand,
+        requirement,
     }
 }
 
 const DELETE: Step = Step::Write {
     value: None,
-    demand: Demand::Any,
+    requirement: Requirement::Any,
 };
 
 fn verdict(attempts: &[Attempt]) -> Verdict {
     search(attempts, STEPS_MAX)
 }
 
-fn is_not(attempts: &[Attempt]) -> bool {
-    matches!(verdict(attempts), Verdict::Not { .. })
+fn is_not_linearizable(attempts: &[Attempt]) -> bool {
+    matches!(verdict(attempts), Verdict::NotLinearizable { .. })
 }
 
 #[test]
-fn a_read_finds_the_last_write_before_it_or_one_beside_it() {
+fn read_returns_latest_or_concurrent_write() {
     let read = |started, ended, value| {
         [
             attempt(0, 1, write(1)),
@@ -59,26 +59,29 @@ fn a_read_finds_the_last_write_before_it_or_one_beside_it() {
     };
     assert_eq!(verdict(&read(3, 4, Some(1))), Verdict::Linearizable);
     assert_eq!(verdict(&read(3, 4, Some(2))), Verdict::Linearizable);
-    assert!(is_not(&read(3, 4, None)));
-    assert!(is_not(&read(6, 7, Some(1))));
+    assert!(is_not_linearizable(&read(3, 4, None)));
+    assert!(is_not_linearizable(&read(6, 7, Some(1))));
     // Events at equal times are unordered.
     assert_eq!(verdict(&read(5, 7, Some(1))), Verdict::Linearizable);
 }
 
 #[test]
-fn a_value_once_read_does_not_go_back() {
+fn reads_are_monotonic() {
     let attempts = [
         attempt(0, 1, write(1)),
         attempt(2, 9, write(2)),
         attempt(3, 4, Step::Read(Some(2))),
         attempt(5, 6, Step::Read(Some(1))),
     ];
-    assert_eq!(verdict(&attempts), Verdict::Not { placed: 3, stuck: 3 });
+    assert_eq!(
+        verdict(&attempts),
+        Verdict::NotLinearizable { placed: 3, stuck: 3 }
+    );
 }
 
 #[test]
-fn of_three_that_demand_absence_one_gets_it() {
-    let absent = |value| write_if(value, Demand::Absent);
+fn exactly_one_concurrent_create_succeeds() {
+    let absent = |value| write_if(value, Requirement::Absent);
     let race = |second: Step, third: Step| {
         [
             attempt(0, 9, absent(1)),
@@ -86,52 +89,64 @@ fn of_three_that_demand_absence_one_gets_it() {
             attempt(0, 9, third),
         ]
     };
-    let refusal = Step::Refusal(Demand::Absent);
+    let rejection = Step::Rejection(Requirement::Absent);
     assert_eq!(
-        verdict(&race(refusal.clone(), refusal.clone())),
+        verdict(&race(rejection.clone(), rejection.clone())),
         Verdict::Linearizable
     );
-    assert!(is_not(&race(absent(2), refusal)));
-    assert!(is_not(&[attempt(0, 9, Step::Refusal(Demand::Absent))]));
+    assert!(is_not_linearizable(&race(absent(2), rejection)));
+    assert!(is_not_linearizable(&[attempt(
+        0,
+        9,
+        Step::Rejection(Requirement::Absent)
+    )]));
 }
 
 #[test]
-fn a_demand_for_a_value_holds_only_right_after_it() {
+fn compare_and_set_requires_current_value() {
     let after = |middle: Step| {
         [
             attempt(0, 1, write(1)),
             attempt(2, 3, middle),
-            attempt(4, 5, write_if(3, Demand::Exactly(1))),
+            attempt(4, 5, write_if(3, Requirement::Exactly(1))),
         ]
     };
     assert_eq!(verdict(&after(Step::Read(Some(1)))), Verdict::Linearizable);
-    assert!(is_not(&after(write(2))));
-    assert!(is_not(&after(DELETE)));
-    let refusal = |demand| [attempt(0, 1, write(1)), attempt(2, 3, Step::Refusal(demand))];
-    assert!(is_not(&refusal(Demand::Exactly(1))));
-    assert!(is_not(&refusal(Demand::Present)));
-    assert_eq!(verdict(&refusal(Demand::Exactly(2))), Verdict::Linearizable);
+    assert!(is_not_linearizable(&after(write(2))));
+    assert!(is_not_linearizable(&after(DELETE)));
+    let rejection = |requirement| {
+        [
+            attempt(0, 1, write(1)),
+            attempt(2, 3, Step::Rejection(requirement)),
+        ]
+    };
+    assert!(is_not_linearizable(&rejection(Requirement::Exactly(1))));
+    assert!(is_not_linearizable(&rejection(Requirement::Present)));
+    assert_eq!(
+        verdict(&rejection(Requirement::Exactly(2))),
+        Verdict::Linearizable
+    );
 }
 
 #[test]
-fn what_nobody_knows_may_happen_late_or_never_but_not_early() {
+fn indeterminate_write_may_apply_late_or_never_but_not_early() {
     let with = |read: Step, started| [unknown(2, write(1)), attempt(started, started + 1, read)];
     assert_eq!(verdict(&with(Step::Read(Some(1)), 50)), Verdict::Linearizable);
     assert_eq!(verdict(&with(Step::Read(None), 50)), Verdict::Linearizable);
     let early = [attempt(0, 1, Step::Read(Some(1))), unknown(2, write(1))];
-    assert!(is_not(&early));
+    assert!(is_not_linearizable(&early));
 }
 
 #[test]
-fn operations_of_one_client_keep_their_order_at_equal_moments() {
+fn client_order_holds_at_equal_times() {
     let mut attempts = [attempt(0, 5, write(1)), attempt(5, 6, Step::Read(None))];
     assert_eq!(verdict(&attempts), Verdict::Linearizable);
     attempts[1].after = Some(0);
-    assert!(is_not(&attempts));
+    assert!(is_not_linearizable(&attempts));
 }
 
 #[test]
-fn writes_take_place_in_the_order_of_their_ranks() {
+fn writes_apply_in_rank_order() {
     let mut attempts = [
         attempt(0, 9, write(1)),
         attempt(0, 9, write(2)),
@@ -139,11 +154,11 @@ fn writes_take_place_in_the_order_of_their_ranks() {
     ];
     assert_eq!(verdict(&attempts), Verdict::Linearizable);
     (attempts[0].rank, attempts[1].rank) = (Some(1), Some(2));
-    assert!(is_not(&attempts));
+    assert!(is_not_linearizable(&attempts));
 }
 
 #[test]
-fn the_search_gives_up_when_it_takes_too_long() {
+fn search_stops_at_step_limit() {
     let mut attempts: Vec<Attempt> = (0..30).map(|value| attempt(0, 99, write(value))).collect();
     attempts.push(attempt(100, 101, Step::Read(None)));
     assert_eq!(search(&attempts, 1000), Verdict::GaveUp);
@@ -151,7 +166,7 @@ fn the_search_gives_up_when_it_takes_too_long() {
 
 proptest! {
     #[test]
-    fn what_happened_in_some_order_is_linearizable(
+    fn sequential_execution_is_linearizable(
         steps in prop::collection::vec((0_u8..5, 0_u64..20, 0_u64..20), 0..40)
     ) {
         let mut state = None;
@@ -161,11 +176,11 @@ proptest! {
             let step = match kind {
                 0 => write(value),
                 1 => DELETE,
-                2 if state.is_none() => write_if(value, Demand::Absent),
-                2 => Step::Refusal(Demand::Absent),
+                2 if state.is_none() => write_if(value, Requirement::Absent),
+                2 => Step::Rejection(Requirement::Absent),
                 3 => match state {
-                    Some(known) => write_if(value, Demand::Exactly(known)),
-                    None => Step::Refusal(Demand::Present),
+                    Some(known) => write_if(value, Requirement::Exactly(known)),
+                    None => Step::Rejection(Requirement::Present),
                 },
                 _ => Step::Read(state),
             };

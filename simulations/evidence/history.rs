@@ -39,7 +39,7 @@ pub enum Condition {
 
 /// The guarantee provided by the requested consistency level.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Promise {
+pub enum Guarantee {
     /// `eventual` in a multi-node region: reads the receiving node's possibly stale state.
     Node,
     /// Linearizable within one region.
@@ -130,7 +130,7 @@ impl Action {
 
 /// The data returned in a response.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Shown {
+pub enum Observed {
     /// A write response with no data.
     Nothing,
     /// The register does not exist.
@@ -151,23 +151,23 @@ pub enum Shown {
 
 /// A successful response: any 2xx status, or 404 for a read.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Answer {
+pub struct SuccessResponse {
     /// `Atoll-Staleness-Ms`.
     pub staleness_ms: Option<u64>,
     /// `Atoll-Version` of the value written or read.
     pub version: Option<Version>,
     /// `ETag`, with its quotes.
     pub tag: Option<String>,
-    pub shown: Shown,
+    pub observed: Observed,
 }
 
 /// An operation's outcome as seen by its client.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Outcome {
-    Done(Answer),
+    Done(SuccessResponse),
     /// The response guarantees that nothing was changed: a 4xx, or a 503 or 504 with a known
     /// outcome.
-    Refused {
+    Rejected {
         status: u16,
         code: String,
     },
@@ -191,7 +191,7 @@ pub struct Operation {
     /// response. If a request for the home region got no response, the client's last known home
     /// region.
     pub region: RegionId,
-    pub promise: Promise,
+    pub guarantee: Guarantee,
     pub record: RecordId,
     pub action: Action,
     /// Time at which the request was sent.
@@ -203,15 +203,15 @@ pub struct Operation {
 
 impl Operation {
     /// Returns the response if the operation succeeded.
-    pub fn answer(&self) -> Option<&Answer> {
+    pub fn response(&self) -> Option<&SuccessResponse> {
         match &self.outcome {
-            Outcome::Done(answer) => Some(answer),
-            Outcome::Refused { .. } | Outcome::Unknown { .. } => None,
+            Outcome::Done(response) => Some(response),
+            Outcome::Rejected { .. } | Outcome::Unknown { .. } => None,
         }
     }
 
     /// Returns whether the operation may have taken effect.
     pub fn may_have_happened(&self) -> bool {
-        !matches!(self.outcome, Outcome::Refused { .. })
+        !matches!(self.outcome, Outcome::Rejected { .. })
     }
 }

@@ -17,13 +17,14 @@ use atoll::model::health::Transition;
 use atoll::model::hlc::Hlc;
 use atoll::model::ids::{LogIndex, PartitionId, RegionId};
 use atoll::model::record::RecordId;
-use atoll::model::replication::leadership::Leads;
+use atoll::model::replication::leadership::LeadershipClaim;
 use atoll::model::vector::VersionVector;
-use atoll::wire::values::LedgerEntry;
+use atoll::wire::values::ConflictLogEntry;
 use bytes::Bytes;
 
 pub use history::{
-    Action, Answer, BatchId, ClientId, Condition, Operation, OperationId, Outcome, Promise, SessionId, Shown,
+    Action, BatchId, ClientId, Condition, Guarantee, Observed, Operation, OperationId, Outcome, SessionId,
+    SuccessResponse,
 };
 
 /// Namespace for expiring records. These are excluded from the history and checked separately.
@@ -79,7 +80,7 @@ pub struct Evidence {
     /// Version vectors advertised by all regions, in the order sent.
     pub advertised: Vec<Advertised>,
     /// Closed timestamps published by all nodes, in the order sent.
-    pub promised: Vec<ClockPromise>,
+    pub closed_timestamps: Vec<ClosedTimestampEvent>,
     /// Samples of bounded resources.
     pub gauges: Vec<Gauge>,
     /// Health transitions, grouped by node boot.
@@ -119,13 +120,13 @@ pub struct Advertised {
 /// A closed timestamp observed in a heartbeat. The region's later commits must have timestamps
 /// greater than `through` in every partition that the node leads, other than those in `except`.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct ClockPromise {
+pub struct ClosedTimestampEvent {
     pub at: Moment,
     /// Global event sequence number, which breaks ties between equal times.
     pub order: u64,
     pub region: RegionId,
     pub through: Hlc,
-    pub leads: Leads,
+    pub leads: LeadershipClaim,
     pub except: Vec<PartitionId>,
 }
 
@@ -145,7 +146,7 @@ pub struct Gauge {
 pub enum Settled {
     /// The run did not wait for convergence.
     #[default]
-    NotAsked,
+    NotAwaited,
     /// All regions reached equal version vectors and digests after this duration.
     After(Duration),
     /// The regions did not converge within `bound`. `detail` describes the remaining difference.
@@ -168,9 +169,9 @@ pub struct FinalRegion {
     pub digests: Vec<String>,
     /// Partition digests recomputed from a full scan.
     pub scanned_digests: Vec<String>,
-    pub losers: Vec<LedgerEntry>,
+    pub conflict_log: Vec<ConflictLogEntry>,
     /// Result of reading each register, counter, set and map in the history.
-    pub reads: BTreeMap<RecordId, Shown>,
+    pub reads: BTreeMap<RecordId, Observed>,
 }
 
 /// Health history for one boot of a node.
@@ -180,9 +181,9 @@ pub struct HealthHistory {
     /// Boot number, unique across all regions.
     pub boot_id: u64,
     /// Length of the observation period.
-    pub lasted: Duration,
+    pub duration: Duration,
     /// Configured stabilization period, in milliseconds.
-    pub calm_ms: u64,
+    pub stabilization_ms: u64,
     /// State transitions, oldest first. The oldest are dropped if there are too many.
     pub transitions: Vec<Transition>,
 }

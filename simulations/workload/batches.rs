@@ -7,16 +7,16 @@ use atoll::model::ids::RegionId;
 use atoll::model::record::{RecordId, RecordType, Version};
 use serde_json::Value;
 
-use super::client::{Client, Memory, PLAIN, TIMEOUT};
-use super::draws::{record, tag};
+use super::client::{Client, ClientState, PLAIN_NAMESPACE, TIMEOUT};
+use super::generator::{record, tag};
 use super::requests;
 use crate::evidence::{Action, Condition};
-use crate::world::Called;
+use crate::world::CallResult;
 
 impl Client {
     /// Returns the two writes to a register pair.
-    pub(super) fn pair(&self, tag: &str, memory: &mut Memory) -> [(RecordId, Action); 2] {
-        let value = self.unique(memory);
+    pub(super) fn pair(&self, tag: &str, state: &mut ClientState) -> [(RecordId, Action); 2] {
+        let value = self.unique_value(state);
         ["left", "right"].map(|side| {
             let action = Action::Put {
                 value: format!("{value}-{side}").into(),
@@ -24,16 +24,16 @@ impl Client {
                 context: None,
             };
             let key = format!("{tag}pair-{side}");
-            (record(PLAIN, RecordType::Register, &key), action)
+            (record(PLAIN_NAMESPACE, RecordType::Register, &key), action)
         })
     }
 
     /// Lists a register pair and checks that both registers are absent or come from the same batch.
-    pub(super) async fn look_at_pair(&self, region: RegionId) {
+    pub(super) async fn check_pair(&self, region: RegionId) {
         let prefix = format!("{}pair-", tag(self.dice.below(self.workload.keys)));
-        let request = requests::list(PLAIN, &prefix);
-        let called = self.gateway.call(region, request, self.tick, TIMEOUT).await;
-        let Called::Answered(response) = called else {
+        let request = requests::list(PLAIN_NAMESPACE, &prefix);
+        let result = self.gateway.call(region, request, self.tick, TIMEOUT).await;
+        let CallResult::Responded(response) = result else {
             return;
         };
         if response.status().as_u16() != 200 {
@@ -47,9 +47,9 @@ impl Client {
             }
             Some(versions) => {
                 let detail = format!("{region} listed a partial batch: {prefix} has versions {versions:?}");
-                recorder.violated("batches", detail);
+                recorder.report_violation("batches", detail);
             }
-            None => recorder.violated("contract", format!("{region} returned a malformed listing")),
+            None => recorder.report_violation("contract", format!("{region} returned a malformed listing")),
         }
     }
 }

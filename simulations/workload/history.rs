@@ -7,7 +7,7 @@ use atoll::model::ids::RegionId;
 use atoll::model::record::RecordId;
 use parking_lot::Mutex;
 
-use crate::evidence::{BatchId, Moment, Operation, OperationId, Outcome, Promise, SessionId};
+use crate::evidence::{BatchId, Guarantee, Moment, Operation, OperationId, Outcome, SessionId};
 use crate::world::recorder::Recorder;
 
 #[derive(Default)]
@@ -44,7 +44,7 @@ impl History {
     }
 
     /// Records the start of an operation and assigns its ID.
-    pub fn begin(&self, mut operation: Operation) -> OperationId {
+    pub fn start(&self, mut operation: Operation) -> OperationId {
         let mut state = self.state.lock();
         let id = u32::try_from(state.operations.len()).expect("the operation count fits in a u32");
         operation.id = OperationId(id);
@@ -63,7 +63,7 @@ impl History {
 
     /// Records an operation's outcome. Home-region operations are attributed to the region that
     /// served them.
-    pub fn end(&self, id: OperationId, now: Moment, outcome: Outcome, answered_by: Option<RegionId>) {
+    pub fn finish(&self, id: OperationId, now: Moment, outcome: Outcome, served_by: Option<RegionId>) {
         self.recorder
             .event(format_args!("#{} finished: {outcome:?}", id.0));
         if matches!(outcome, Outcome::Unknown { .. }) {
@@ -73,15 +73,15 @@ impl History {
         let operation = &mut state.operations[id.0 as usize];
         operation.ended = Some(now);
         operation.outcome = outcome;
-        if let Some(region) = answered_by.filter(|_| operation.promise == Promise::Home) {
+        if let Some(region) = served_by.filter(|_| operation.guarantee == Guarantee::Home) {
             operation.region = region;
         }
     }
 
     /// Reports that an operation's response violates the API contract.
-    pub fn violated(&self, id: OperationId, detail: &str) {
+    pub fn report_violation(&self, id: OperationId, detail: &str) {
         let detail = format!("#{}: {detail}", id.0);
-        self.recorder.violated("contract", detail);
+        self.recorder.report_violation("contract", detail);
     }
 
     /// Returns the currently recorded outcome of an operation.
@@ -90,7 +90,7 @@ impl History {
     }
 
     /// Returns whether no operation is in flight.
-    pub fn have_all_ended(&self) -> bool {
+    pub fn all_finished(&self) -> bool {
         let state = self.state.lock();
         state.operations.iter().all(|operation| operation.ended.is_some())
     }

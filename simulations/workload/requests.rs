@@ -8,12 +8,12 @@ use axum::http::{Method, Request};
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde_json::{Map, Value, json};
 
-use super::{HOMED, KEPT};
+use super::{HOME_NAMESPACE, SIBLINGS_NAMESPACE};
 use crate::evidence::{Action, Condition};
 
 /// Optional request headers.
 #[derive(Debug, Clone, Copy, Default)]
-pub struct Wishes<'a> {
+pub struct HeaderOptions<'a> {
     /// Value of the `Atoll-Consistency` header.
     pub level: Option<&'a str>,
     /// Value of the `Atoll-Session` header.
@@ -21,8 +21,8 @@ pub struct Wishes<'a> {
 }
 
 /// Builds the request for a single action.
-pub fn request(record: &RecordId, action: &Action, wishes: Wishes<'_>) -> Request<Body> {
-    let path = path_of(record);
+pub fn request(record: &RecordId, action: &Action, options: HeaderOptions<'_>) -> Request<Body> {
+    let path = record_path(record);
     let part = |name: &str| format!("{path}/{}", encoded(name));
     let (method, path, body) = match action {
         Action::Put { value, .. } => (Method::PUT, path, Body::from(value.clone())),
@@ -49,7 +49,7 @@ pub fn request(record: &RecordId, action: &Action, wishes: Wishes<'_>) -> Reques
             }
         },
     };
-    let mut request = wished(Request::builder().method(method).uri(path), wishes);
+    let mut request = with_headers(Request::builder().method(method).uri(path), options);
     request = match action.condition() {
         Condition::None => request,
         Condition::Absent => request.header("If-None-Match", "*"),
@@ -67,12 +67,12 @@ pub fn request(record: &RecordId, action: &Action, wishes: Wishes<'_>) -> Reques
 }
 
 /// Builds a batch request.
-pub fn batch(parts: &[(RecordId, Action)], wishes: Wishes<'_>) -> Request<Body> {
+pub fn batch(parts: &[(RecordId, Action)], options: HeaderOptions<'_>) -> Request<Body> {
     let operations = parts.iter().map(|(record, action)| operation(record, action));
     let operations: Vec<Value> = operations.collect();
     let path = format!("/v1/data/{}/batch", parts[0].0.namespace);
     let body = json_body(&json!({ "operations": operations }));
-    let request = wished(Request::post(path), wishes);
+    let request = with_headers(Request::post(path), options);
     request
         .body(body)
         .expect("namespace names are valid in a URI path")
@@ -105,7 +105,7 @@ pub fn list(namespace: &str, prefix: &str) -> Request<Body> {
     let prefix = encoded(prefix);
     get(
         format!("/v1/data/{namespace}/registers?prefix={prefix}"),
-        Wishes::default(),
+        HeaderOptions::default(),
     )
 }
 
@@ -113,8 +113,8 @@ pub fn list(namespace: &str, prefix: &str) -> Request<Body> {
 pub fn read_at_home() -> Request<Body> {
     let level = Some("strong");
     get(
-        format!("/v1/data/{HOMED}/registers/h0"),
-        Wishes { level, token: None },
+        format!("/v1/data/{HOME_NAMESPACE}/registers/h0"),
+        HeaderOptions { level, token: None },
     )
 }
 
@@ -122,8 +122,8 @@ pub fn read_at_home() -> Request<Body> {
 pub fn read_from_node() -> Request<Body> {
     let level = Some("eventual");
     get(
-        format!("/v1/data/{KEPT}/registers/r0"),
-        Wishes { level, token: None },
+        format!("/v1/data/{SIBLINGS_NAMESPACE}/registers/r0"),
+        HeaderOptions { level, token: None },
     )
 }
 
@@ -145,17 +145,17 @@ pub fn configure(
         .expect("namespace names are valid in a URI path")
 }
 
-fn get(path: String, wishes: Wishes<'_>) -> Request<Body> {
-    let request = wished(Request::get(path), wishes);
+fn get(path: String, options: HeaderOptions<'_>) -> Request<Body> {
+    let request = with_headers(Request::get(path), options);
     request
         .body(Body::empty())
         .expect("all request parts are encoded")
 }
 
-fn wished(mut request: Builder, wishes: Wishes<'_>) -> Builder {
+fn with_headers(mut request: Builder, options: HeaderOptions<'_>) -> Builder {
     for (name, value) in [
-        ("Atoll-Consistency", wishes.level),
-        ("Atoll-Session", wishes.token),
+        ("Atoll-Consistency", options.level),
+        ("Atoll-Session", options.token),
     ] {
         if let Some(value) = value {
             request = request.header(name, value);
@@ -164,7 +164,7 @@ fn wished(mut request: Builder, wishes: Wishes<'_>) -> Builder {
     request
 }
 
-fn path_of(record: &RecordId) -> String {
+fn record_path(record: &RecordId) -> String {
     let (namespace, family) = (&record.namespace, record.record_type.name());
     format!("/v1/data/{namespace}/{family}s/{}", encoded(record.key.as_str()))
 }

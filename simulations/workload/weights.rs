@@ -14,7 +14,7 @@ pub struct Workload {
     /// Minimum size of register values.
     pub value_bytes: usize,
     /// Approximate delay between one client's operations.
-    pub think: Duration,
+    pub think_time: Duration,
     pub registers: u64,
     pub conditions: u64,
     pub counters: u64,
@@ -26,9 +26,9 @@ pub struct Workload {
     /// Whether the home region executes all writes to its namespace, at any consistency level.
     pub home_writes: bool,
     /// Whether each region has a single node, so that node and region views are identical.
-    pub is_alone: bool,
+    pub is_single_node: bool,
     /// Home region moves per ten seconds. Zero disables them.
-    pub hand_overs: u64,
+    pub handovers: u64,
     /// Percentage of handovers during which the old home region crashes, provided that they start
     /// in time.
     pub home_crash_percent: u64,
@@ -45,7 +45,7 @@ pub struct Workload {
     /// Percentage of writes that are deletes.
     pub deletes_percent: u64,
     /// Percentage of requests whose client disconnects early.
-    pub impatient_percent: u64,
+    pub disconnect_percent: u64,
     /// Percentage of operations that use `global_quorum`.
     pub majority_percent: u64,
     /// Whether clients send session tokens, including across regions.
@@ -60,7 +60,7 @@ pub struct Workload {
 impl Workload {
     /// Generates a workload. Newer parameters use a separate random stream so that existing seeds
     /// keep their values.
-    pub fn draw(dice: &Dice, later: &Dice) -> Self {
+    pub fn draw(dice: &Dice, extra_dice: &Dice) -> Self {
         let mut workload = Self {
             registers: dice.sometimes(70, 4),
             conditions: dice.sometimes(40, 4),
@@ -69,7 +69,7 @@ impl Workload {
             maps: dice.sometimes(50, 4),
             siblings: dice.sometimes(40, 4),
             strong: dice.sometimes(40, 4),
-            is_alone: true,
+            is_single_node: true,
             home_crash_percent: 40,
             equal_values: true,
             ..Self::default()
@@ -79,24 +79,24 @@ impl Workload {
         }
         workload.clients = u16::try_from(dice.between(1, 16)).unwrap_or(1);
         workload.keys = *dice.pick(&[1, 2, 5, 20]);
-        workload.think = Duration::from_millis(*dice.pick(&[5, 50, 200]));
+        workload.think_time = Duration::from_millis(*dice.pick(&[5, 50, 200]));
         workload.reads_percent = *dice.pick(&[10, 40]);
         workload.deletes_percent = *dice.pick(&[0, 5, 30]);
-        workload.impatient_percent = *dice.pick(&[0, 0, 5]);
+        workload.disconnect_percent = *dice.pick(&[0, 0, 5]);
         workload.majority_percent = *dice.pick(&[0, 0, 10, 50]);
         workload.tokens = dice.percent(50);
         workload.roaming_percent = *dice.pick(&[0, 5, 50]);
-        workload.batches = later.sometimes(50, 4);
-        workload.keyed_percent = *later.pick(&[0, 20, 80]);
-        workload.conditional_percent = *later.pick(&[0, 0, 20, 60]);
-        workload.home_writes = later.percent(30);
-        workload.hand_overs = *later.pick(&[0, 2, 5, 20]);
-        if workload.strong > 0 && workload.hand_overs > 0 && later.percent(50) {
+        workload.batches = extra_dice.sometimes(50, 4);
+        workload.keyed_percent = *extra_dice.pick(&[0, 20, 80]);
+        workload.conditional_percent = *extra_dice.pick(&[0, 0, 20, 60]);
+        workload.home_writes = extra_dice.percent(30);
+        workload.handovers = *extra_dice.pick(&[0, 2, 5, 20]);
+        if workload.strong > 0 && workload.handovers > 0 && extra_dice.percent(50) {
             // Handovers rarely overlap with a request. To make that more likely, favor home-region
             // operations from roaming clients, since requests that wait for a session token stay in
             // flight the longest.
             workload.strong = 4 * workload.total();
-            workload.hand_overs = 20;
+            workload.handovers = 20;
             workload.tokens = true;
             workload.roaming_percent = 50;
         }

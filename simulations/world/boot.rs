@@ -8,15 +8,15 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::{Duration, SystemTime};
 
-use atoll::api::{IgnoreRequests, Surface};
+use atoll::api::{ApiService, IgnoreRequests};
 use atoll::config::ClusterConfig;
 use atoll::context::access::AccessRules;
 use atoll::context::configuration::FixedConfiguration;
 use atoll::context::tracer::TraceOptions;
 use atoll::coordinator::LocalRegion;
 use atoll::maintenance::watch::IgnoreLag;
-use atoll::model::agreement::REGION_GROUP;
-use atoll::node::{Assembly, Fence, NodePorts, NodeSurface, ReloadableServer};
+use atoll::model::consensus::REGION_GROUP;
+use atoll::node::{Assembly, Fence, NodeHooks, NodePorts, ReloadableServer};
 use atoll::ports::blocking::BlockingWork;
 use atoll::ports::clock::Clock as _;
 use atoll::ports::entropy::Entropy;
@@ -35,16 +35,16 @@ use super::chunks::SimChunks;
 use super::disk::{SimCommitter, SimDisk};
 use super::gateway::{Incoming, Reply};
 use super::membership::stored_members;
-use super::process::{Ended, Machine, Shown};
+use super::process::{ExitReason, Machine, ProcessStatus};
 use super::time::{self, ProcessClock};
 use crate::evidence::Moment;
-use crate::objects::{Asked, Told};
+use crate::objects::{DirectRequest, DirectResponse};
 
 /// Reply channels of in-flight requests, in arrival order.
 ///
 /// They are stored outside the runtime because it drops tasks in a nondeterministic order. Clients
 /// must observe a crash in the same order in every run.
-pub type Owed = Arc<Mutex<BTreeMap<u64, oneshot::Sender<Reply>>>>;
+pub type PendingReplies = Arc<Mutex<BTreeMap<u64, oneshot::Sender<Reply>>>>;
 
 /// The initial state of a process.
 pub struct Boot {
@@ -52,18 +52,18 @@ pub struct Boot {
     pub machine: Machine,
     pub booted: Moment,
     pub entropy: Arc<dyn Entropy>,
-    pub shown: Arc<Mutex<Shown>>,
+    pub status: Arc<Mutex<ProcessStatus>>,
 }
 
 /// The client-facing service. Passes direct requests to the region and all others to the HTTP API.
 #[derive(Clone)]
-struct Front {
-    surface: Surface,
+struct Frontend {
+    surface: ApiService,
     region: Arc<LocalRegion>,
 }
 
-impl Front {
-    fn of(assembly: &Assembly) -> Self {
+impl Frontend {
+    fn new(assembly: &Assembly) -> Self {
         Self {
             surface: assembly.surface(),
             region: Arc::clone(assembly.region()),
@@ -71,7 +71,7 @@ impl Front {
     }
 }
 
-impl Service<Request<Body>> for Front {
+impl Service<Request<Body>> for Frontend {
     type Response = Response<Body>;
     type Error = Infallible;
     type Future = BoxFuture<'static, Result<Response<Body>, Infallible>>;
@@ -81,21 +81,21 @@ impl Service<Request<Body>> for Front {
     }
 
     fn call(&mut self, mut request: Request<Body>) -> Self::Future {
-        let Some(Asked(asked)) = request.extensions_mut().remove::<Asked>() else {
+        let Some(DirectRequest(direct)) = request.extensions_mut().remove::<DirectRequest>() else {
             return self.surface.call(request);
         };
         let region = Arc::clone(&self.region);
         Box::pin(async move {
-            let told = Told(Arc::new(region.ask(&asked).await));
+            let result = DirectResponse(Arc::new(region.execute_direct(&direct).await));
             let mut response = Response::new(Body::empty());
-            response.extensions_mut().insert(told);
+            response.extensions_mut().insert(result);
             Ok(response)
         })
     }
 }
 
 /// A node's components, and the fence that blocks their disk writes once they are replaced.
-struct Parts {
+struct Components {
     assembly: Assembly,
     fence: Arc<Fence>,
 }
@@ -104,24 +104,24 @@ impl Boot {
     pub async fn run(
         self,
         incoming: mpsc::UnboundedReceiver<Incoming>,
-        owed: Owed,
+        pending_replies: PendingReplies,
         mut stopping: oneshot::Receiver<()>,
-        mut wanted: mpsc::UnboundedReceiver<Arc<ClusterConfig>>,
+        mut reloads: mpsc::UnboundedReceiver<Arc<ClusterConfig>>,
     ) {
         let committer = Arc::new(SimCommitter::new(Arc::clone(&self.machine.disk)));
-        let begun = tokio::select! {
+        let started = tokio::select! {
             biased;
             // Allow a node to be stopped while it waits to join its region.
-            _ = &mut stopping, if self.machine.may_change => return self.end(Ended::Stopped).await,
-            begun = self.begin(&committer) => begun,
+            _ = &mut stopping, if self.machine.is_reconfigurable => return self.exit(ExitReason::Stopped).await,
+            started = self.start(&committer) => started,
         };
-        let mut parts = match begun {
-            Ok(parts) => parts,
+        let mut components = match started {
+            Ok(components) => components,
             Err(detail) => return self.fail(&detail).await,
         };
-        self.show(&parts.assembly);
-        let server = ReloadableServer::new(Front::of(&parts.assembly));
-        let serving = tokio::spawn(serve(Arc::clone(&server), incoming, owed));
+        self.publish(&components.assembly);
+        let server = ReloadableServer::new(Frontend::new(&components.assembly));
+        let serving = tokio::spawn(serve(Arc::clone(&server), incoming, pending_replies));
         loop {
             tokio::select! {
                 biased;
@@ -131,92 +131,96 @@ impl Boot {
                     }
                     break;
                 }
-                Some(cluster) = wanted.recv() => {
+                Some(cluster) = reloads.recv() => {
                     // The same configuration may be delivered twice.
-                    if Arc::ptr_eq(&cluster, &self.cluster()) || !self.may_go_over_to(&cluster) {
+                    if Arc::ptr_eq(&cluster, &self.cluster()) || !self.can_reload(&cluster) {
                         continue;
                     }
                     server.close(Instant::now() + Duration::from_secs(2)).await;
-                    parts = match self.go_over_to(cluster, parts, &committer).await {
-                        Ok(parts) => parts,
+                    components = match self.reload(cluster, components, &committer).await {
+                        Ok(components) => components,
                         Err(detail) => return self.fail(&detail).await,
                     };
-                    self.show(&parts.assembly);
-                    server.open(Front::of(&parts.assembly));
+                    self.publish(&components.assembly);
+                    server.open(Frontend::new(&components.assembly));
                 }
             }
         }
-        stop_in_order(parts.assembly).await;
+        stop_gracefully(components.assembly).await;
         serving.abort();
-        self.tell("stopped");
-        self.end(Ended::Stopped).await;
+        self.log_event("stopped");
+        self.exit(ExitReason::Stopped).await;
     }
 
-    fn tell(&self, what: &str) {
+    fn log_event(&self, message: &str) {
         let Machine { site, fabric, .. } = &self.machine;
-        fabric.recorder.event(format_args!("{site} {what}"));
+        fabric.recorder.event(format_args!("{site} {message}"));
     }
 
-    async fn end(&self, how: Ended) {
-        self.shown.lock().ended = Some(how);
+    async fn exit(&self, reason: ExitReason) {
+        self.status.lock().exit = Some(reason);
         std::future::pending::<()>().await;
     }
 
     async fn fail(&self, detail: &str) {
-        self.tell(&format!("failed to start: {detail}"));
+        self.log_event(&format!("failed to start: {detail}"));
         self.machine.fabric.recorder.reached("process could not start");
-        self.end(Ended::NotStarted).await;
+        self.exit(ExitReason::StartupFailed).await;
     }
 
-    fn show(&self, assembly: &Assembly) {
+    fn publish(&self, assembly: &Assembly) {
         let partitions = Arc::clone(assembly.partitions());
-        self.shown.lock().parts = Some((Arc::clone(assembly.context()), partitions));
-        self.tell("is serving");
+        self.status.lock().components = Some((Arc::clone(assembly.context()), partitions));
+        self.log_event("is serving");
     }
 
     fn cluster(&self) -> Arc<ClusterConfig> {
-        Arc::clone(&self.shown.lock().cluster)
+        Arc::clone(&self.status.lock().cluster)
     }
 
     /// Validates a new configuration in the same way as a real reload.
-    fn may_go_over_to(&self, cluster: &ClusterConfig) -> bool {
+    fn can_reload(&self, cluster: &ClusterConfig) -> bool {
         let members = stored_members(self.machine.disk.contents(), REGION_GROUP);
         let members = members.map(|stored| stored.nodes).unwrap_or_default();
         let members = members.keys().filter_map(|member| member.node());
         let members: Vec<String> = members.map(|node| node.to_string()).collect();
         let site = self.machine.site;
-        let may = self
+        let result = self
             .cluster()
-            .may_become(cluster, site.region, site.node, &members);
-        if let Err(error) = &may {
-            self.tell(&format!("rejected the new configuration: {error}"));
-            self.machine.fabric.recorder.reached("configuration refused");
+            .validate_reload(cluster, site.region, site.node, &members);
+        if let Err(error) = &result {
+            self.log_event(&format!("rejected the new configuration: {error}"));
+            self.machine.fabric.recorder.reached("configuration rejected");
         }
-        may.is_ok()
+        result.is_ok()
     }
 
     /// Rebuilds the components, as [`atoll::node::Node::reload`] does.
-    async fn go_over_to(
+    async fn reload(
         &self,
         cluster: Arc<ClusterConfig>,
-        parts: Parts,
+        components: Components,
         committer: &Arc<SimCommitter>,
-    ) -> Result<Parts, String> {
-        self.tell("is reloading its configuration");
-        self.shown.lock().parts = None;
-        stop_in_order(parts.assembly).await;
-        parts.fence.close().await.map_err(|error| error.to_string())?;
+    ) -> Result<Components, String> {
+        self.log_event("is reloading its configuration");
+        self.status.lock().components = None;
+        stop_gracefully(components.assembly).await;
+        components
+            .fence
+            .close()
+            .await
+            .map_err(|error| error.to_string())?;
         {
-            let mut shown = self.shown.lock();
-            shown.cluster = cluster;
-            shown.reloads += 1;
+            let mut status = self.status.lock();
+            status.cluster = cluster;
+            status.reloads += 1;
         }
-        let parts = self.assemble(committer).await?;
-        self.machine.fabric.recorder.reached("configuration read again");
-        Ok(parts)
+        let components = self.assemble(committer).await?;
+        self.machine.fabric.recorder.reached("configuration reloaded");
+        Ok(components)
     }
 
-    async fn begin(&self, committer: &Arc<SimCommitter>) -> Result<Parts, String> {
+    async fn start(&self, committer: &Arc<SimCommitter>) -> Result<Components, String> {
         if self.machine.has_torn_tail {
             self.identity()?;
             let (disk, now) = (self.machine.disk.as_ref(), self.clock().now());
@@ -246,7 +250,7 @@ impl Boot {
         identity.map_err(|error| error.to_string())
     }
 
-    async fn assemble(&self, committer: &Arc<SimCommitter>) -> Result<Parts, String> {
+    async fn assemble(&self, committer: &Arc<SimCommitter>) -> Result<Components, String> {
         let (identity, cluster) = (self.identity()?, self.cluster());
         let committer: Arc<dyn Committer> = Arc::<SimCommitter>::clone(committer);
         let fence = Fence::new(committer);
@@ -257,18 +261,18 @@ impl Boot {
             committer: Arc::<Fence>::clone(&fence),
             chunks: Arc::new(SimChunks::open(&self.machine, Arc::new(self.clock()))),
             network: Arc::new(self.machine.fabric.open(self.machine.site)),
-            blocking: BlockingWork::AtOnce,
-            raft_entries_kept: self.machine.raft_entries_kept,
-            begin_empty: false,
-            is_named: false,
+            blocking: BlockingWork::Inline,
+            raft_entries_kept: self.machine.raft_entries_retained,
+            start_empty: false,
+            is_replica_id_confirmed: false,
             new_incarnation: false,
             tracing: TraceOptions::default(),
             access: AccessRules::default(),
             audit: None,
         };
-        let for_ever = SystemTime::UNIX_EPOCH + Duration::from_secs(4_000_000_000);
-        let surface = NodeSurface {
-            credentials: Arc::new(move || Credentials::until(for_ever)),
+        let far_future = SystemTime::UNIX_EPOCH + Duration::from_secs(4_000_000_000);
+        let surface = NodeHooks {
+            credentials: Arc::new(move || Credentials::expiring_at(far_future)),
             render_metrics: Box::new(|_| String::new()),
             requests: Arc::new(IgnoreRequests),
             lag: Arc::new(IgnoreLag),
@@ -279,23 +283,23 @@ impl Boot {
         };
         let assembly = Assembly::start(&cluster, &identity, ports, surface).await;
         let assembly = assembly.map_err(|error| error.to_string())?;
-        Ok(Parts { assembly, fence })
+        Ok(Components { assembly, fence })
     }
 }
 
-async fn stop_in_order(assembly: Assembly) {
+async fn stop_gracefully(assembly: Assembly) {
     assembly.stop_admitting();
     let deadline = Instant::now() + Duration::from_secs(2);
-    while assembly.requests_under_way() > 0 && Instant::now() < deadline {
+    while assembly.requests_in_flight() > 0 && Instant::now() < deadline {
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
     assembly.stop(deadline).await;
 }
 
 async fn serve(
-    server: Arc<ReloadableServer<Front>>,
+    server: Arc<ReloadableServer<Frontend>>,
     mut incoming: mpsc::UnboundedReceiver<Incoming>,
-    owed: Owed,
+    pending_replies: PendingReplies,
 ) {
     for number in 0.. {
         let Some(arriving) = incoming.recv().await else {
@@ -304,27 +308,27 @@ async fn serve(
         let Incoming {
             due,
             request,
-            back,
+            response_delay,
             reply,
-            hung_up,
+            disconnected,
         } = arriving;
-        owed.lock().insert(number, reply);
-        let (server, owed) = (Arc::clone(&server), Arc::clone(&owed));
+        pending_replies.lock().insert(number, reply);
+        let (server, pending_replies) = (Arc::clone(&server), Arc::clone(&pending_replies));
         tokio::spawn(async move {
             time::sleep_until(due).await;
-            let answered = async {
-                let (parts, body) = server.pass(request).await.into_parts();
+            let handler = async {
+                let (parts, body) = server.forward(request).await.into_parts();
                 let body = axum::body::to_bytes(body, usize::MAX).await.unwrap_or_default();
                 Response::from_parts(parts, body)
             };
             tokio::select! {
                 biased;
                 // The client disconnected, so cancel the handler.
-                _ = hung_up => drop(owed.lock().remove(&number)),
-                response = answered => {
-                    let reply = owed.lock().remove(&number);
+                _ = disconnected => drop(pending_replies.lock().remove(&number)),
+                response = handler => {
+                    let reply = pending_replies.lock().remove(&number);
                     if let Some(reply) = reply {
-                        let _ = reply.send((time::now() + back, response));
+                        let _ = reply.send((time::now() + response_delay, response));
                     }
                 }
             }

@@ -15,14 +15,14 @@ use atoll::wire::messages::RewindReason;
 pub type Partitions = Arc<[PartitionHandle]>;
 
 /// Message of an injected panic. Any other panic is a real bug.
-pub const DELIBERATE: &str = "deliberate: injected partition panic";
+pub const INJECTED_PANIC: &str = "deliberate: injected partition panic";
 
 /// A receipt handler that panics on every call.
-struct Fatal;
+struct PanickingReceipts;
 
-impl Receipts for Fatal {
+impl Receipts for PanickingReceipts {
     fn applied(&self, _partition: PartitionId, _vector: VersionVector) {
-        panic!("{DELIBERATE}");
+        panic!("{INJECTED_PANIC}");
     }
 
     fn rewind(
@@ -32,13 +32,13 @@ impl Receipts for Fatal {
         _reason: RewindReason,
         _detail: String,
     ) {
-        panic!("{DELIBERATE}");
+        panic!("{INJECTED_PANIC}");
     }
 }
 
 /// Makes a partition actor panic by offering it an invalid commit. The panic occurs when the actor
 /// reports the rejection.
-pub fn break_down(handle: &PartitionHandle, region: RegionId) {
+pub fn inject_panic(handle: &PartitionHandle, region: RegionId) {
     let namespace: Namespace = "nowhere".parse().expect("a valid name");
     let key = Key::new("k").expect("a valid key");
     let record = RecordId::new(namespace, RecordType::Set, key);
@@ -60,7 +60,7 @@ pub fn break_down(handle: &PartitionHandle, region: RegionId) {
     };
     let origin = Origin {
         region,
-        receipts: Some(Arc::new(Fatal)),
+        receipts: Some(Arc::new(PanickingReceipts)),
     };
     handle.send(PartitionMessage::Offer {
         origin,

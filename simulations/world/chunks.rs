@@ -68,7 +68,7 @@ impl ChunkStore for SimChunks {
     async fn remove(&self, ids: &[ChunkId], idle: Duration, is_used: IsUsed) -> Result<u64, ChunkError> {
         let removed = self.memory.remove(ids, idle, is_used).await?;
         if removed > 0 {
-            self.recorder.reached("chunks removed that nobody needed");
+            self.recorder.reached("unreferenced chunks removed");
             if idle.is_zero() {
                 self.recorder.reached("chunks swept because of a quota");
             }

@@ -72,15 +72,15 @@ pub struct SimDisk {
 
 /// The effect of a crash on the in-flight write.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Leftover {
+pub enum CrashedWrite {
     /// No write was in flight.
     None,
     /// The write was lost.
-    Nothing,
+    Lost,
     /// The write was partial. It fails its checksum and is discarded when the store is opened.
     Torn,
     /// The write was persisted but not acknowledged.
-    All,
+    Persisted,
 }
 
 impl SimDisk {
@@ -150,8 +150,8 @@ impl SimDisk {
             let key = RowKey::decode(key).ok().filter(is_register)?;
             Some((key, row))
         });
-        let Some((like, row)) = found else { return };
-        let (partition, mut id) = (like.partition, like.row);
+        let Some((template, row)) = found else { return };
+        let (partition, mut id) = (template.partition, template.row);
         // Reuse the hash tag to stay in the same partition. Make the key unique to this node, so
         // that a majority never has the same stray row.
         let tag = hashed_part(id.record.key.as_str());
@@ -190,12 +190,12 @@ impl SimDisk {
 
     /// Counts deletions of stray rows and returns the write without the deletions of stuck rows.
     /// Returns `None` if the write deletes no stray row.
-    fn removing_stray_rows(&self, sets: &[WriteSet]) -> Option<WriteSet> {
+    fn filter_stray_deletes(&self, sets: &[WriteSet]) -> Option<WriteSet> {
         let is_stray = |family: Family, key: &[u8]| {
             family == Family::Rows && key.windows(STRAY.len()).any(|part| part == STRAY.as_bytes())
         };
         let all = || sets.iter().flat_map(WriteSet::iter);
-        all().find(|(family, done)| matches!(done, Update::Delete { key } if is_stray(*family, key)))?;
+        all().find(|(family, op)| matches!(op, Update::Delete { key } if is_stray(*family, key)))?;
         let (mut state, mut set) = (self.state.lock(), WriteSet::new());
         for (family, update) in all() {
             match update {
@@ -228,7 +228,7 @@ impl SimDisk {
 
     /// Simulates a power loss. The in-flight write is persisted, torn or lost, and a random prefix
     /// of the deferred writes survives.
-    pub fn crash(&self) -> Leftover {
+    pub fn crash(&self) -> CrashedWrite {
         let (unsynced, landed, deferred) = {
             let mut state = self.state.lock();
             (state.failure, state.stray_rows_removed) = (None, 0);
@@ -238,55 +238,55 @@ impl SimDisk {
         let draw = unsynced.as_ref().map(|_| self.dice.below(3));
         // The write-ahead log is ordered, so a write survives only if all earlier writes do.
         let keeps_all = landed.is_some() || draw.is_some_and(|draw| draw > 1);
-        let kept = if keeps_all || deferred.is_empty() {
+        let surviving = if keeps_all || deferred.is_empty() {
             deferred.len()
         } else {
             self.dice.index(deferred.len() + 1)
         };
         // Log replay recovers a failed write that reached the disk. The memory store counts that
         // write as deferred.
-        self.memory.crash(kept + usize::from(landed.is_some()));
+        self.memory.crash(surviving + usize::from(landed.is_some()));
         self.state.lock().generation_seen = self.memory.generation();
-        for sets in deferred[..kept].iter().chain(&landed) {
-            self.recorder.durable(self.site, sets);
+        for sets in deferred[..surviving].iter().chain(&landed) {
+            self.recorder.record_durable(self.site, sets);
         }
         let (Some(sets), Some(draw)) = (unsynced, draw) else {
-            return Leftover::None;
+            return CrashedWrite::None;
         };
         match draw {
-            0 => Leftover::Nothing,
-            1 => Leftover::Torn,
+            0 => CrashedWrite::Lost,
+            1 => CrashedWrite::Torn,
             // The write only survives if the disk had space for it.
             _ if self.memory.write(&sets, Durability::Synced).is_ok() => {
-                self.recorder.durable(self.site, &sets);
-                Leftover::All
+                self.recorder.record_durable(self.site, &sets);
+                CrashedWrite::Persisted
             }
-            _ => Leftover::Nothing,
+            _ => CrashedWrite::Lost,
         }
     }
 
     /// If the store was reopened, reports deferred writes and any persisted failed write as
     /// durable.
-    fn note_reopened(&self) {
+    fn record_reopen(&self) {
         let generation = self.memory.generation();
-        let safe = {
+        let durable = {
             let mut state = self.state.lock();
             if generation == state.generation_seen {
                 return;
             }
             state.generation_seen = generation;
-            let mut safe = std::mem::take(&mut state.deferred);
-            safe.extend(state.landed.take());
-            safe
+            let mut durable = std::mem::take(&mut state.deferred);
+            durable.extend(state.landed.take());
+            durable
         };
-        for sets in &safe {
-            self.recorder.durable(self.site, sets);
+        for sets in &durable {
+            self.recorder.record_durable(self.site, sets);
         }
     }
 
     /// Tracks a successful write. A synced write also makes all earlier deferred writes durable.
-    fn note_written(&self, sets: &[WriteSet], durability: Durability) {
-        if durability == Durability::Deferred && self.site.is_alone {
+    fn record_write(&self, sets: &[WriteSet], durability: Durability) {
+        if durability == Durability::Deferred && self.site.is_single_node {
             self.state.lock().deferred.push(sets.to_vec());
             return;
         }
@@ -296,10 +296,10 @@ impl SimDisk {
         } else {
             let deferred = std::mem::take(&mut self.state.lock().deferred);
             for sets in &deferred {
-                self.recorder.durable(self.site, sets);
+                self.recorder.record_durable(self.site, sets);
             }
         }
-        self.recorder.durable(self.site, sets);
+        self.recorder.record_durable(self.site, sets);
     }
 
     async fn wait_while_stalled(&self) {
@@ -316,7 +316,7 @@ impl SimDisk {
         tokio::time::sleep(time).await;
     }
 
-    async fn write_slowly(&self, sets: &[WriteSet], durability: Durability) {
+    async fn simulate_write_latency(&self, sets: &[WriteSet], durability: Durability) {
         self.wait_while_stalled().await;
         let (write, sync) = (
             self.dice.up_to(self.speed.write),
@@ -349,13 +349,13 @@ impl Store for SimDisk {
     }
 
     fn write(&self, sets: &[WriteSet], durability: Durability) -> Result<(), StoreError> {
-        let changed = self.removing_stray_rows(sets);
+        let changed = self.filter_stray_deletes(sets);
         let written = changed.as_ref().map_or(sets, std::slice::from_ref);
         let result = self.memory.write(written, durability);
         // A write may have reopened the store first.
-        self.note_reopened();
+        self.record_reopen();
         match &result {
-            Ok(()) => self.note_written(sets, durability),
+            Ok(()) => self.record_write(sets, durability),
             Err(StoreError::OutcomeUnknown { .. }) => {
                 let failure = self.state.lock().failure.take();
                 let outcome = failure.expect("only injected faults make writes fail");
@@ -386,7 +386,7 @@ impl Store for SimDisk {
 
     fn recover(&self) -> Result<u64, StoreError> {
         let result = self.memory.recover();
-        self.note_reopened();
+        self.record_reopen();
         result
     }
 }
@@ -417,7 +417,8 @@ impl SimCommitter {
                 self.arrived.notified().await;
                 continue;
             };
-            disk.write_slowly(batch.sets(), batch.durability()).await;
+            disk.simulate_write_latency(batch.sets(), batch.durability())
+                .await;
             let result = batch.write(disk);
             // Leave a window for a crash between the write and its acknowledgment.
             if disk.dice.percent(10) {
@@ -434,8 +435,8 @@ impl Committer for SimCommitter {
         self.arrived.notify_one();
     }
 
-    fn batch_under_way(&self) -> Option<u64> {
-        self.queue.batch_under_way()
+    fn batch_in_flight(&self) -> Option<u64> {
+        self.queue.batch_in_flight()
     }
 }
 
@@ -469,7 +470,7 @@ mod tests {
     }
 
     #[test]
-    fn a_crash_leaves_the_front_of_what_was_deferred_and_all_that_was_synced() {
+    fn crash_keeps_synced_writes_and_prefix_of_deferred_writes() {
         let mut lengths = std::collections::BTreeSet::new();
         for seed in 0..32 {
             let disk = disk(seed);
@@ -479,12 +480,12 @@ mod tests {
             put(&disk, "d", Durability::Deferred);
             assert_eq!(keys(&disk).len(), 4);
             disk.crash();
-            let left = keys(&disk);
+            let remaining = keys(&disk);
             assert!(
-                ["a", "b", "c", "d"].map(Bytes::from).starts_with(&left),
-                "{left:?}"
+                ["a", "b", "c", "d"].map(Bytes::from).starts_with(&remaining),
+                "{remaining:?}"
             );
-            lengths.insert(left.len());
+            lengths.insert(remaining.len());
         }
         assert_eq!(lengths.into_iter().collect::<Vec<_>>(), [2, 3, 4]);
     }

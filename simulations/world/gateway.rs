@@ -18,7 +18,7 @@ use crate::dice::Dice;
 use crate::evidence::Moment;
 
 /// Percentage of requests for which the client switches to another node in the region.
-const ELSEWHERE_PERCENT: u64 = 5;
+const SWITCH_NODE_PERCENT: u64 = 5;
 
 /// A response and its arrival time at the client.
 pub type Reply = (Moment, Response<Bytes>);
@@ -29,15 +29,15 @@ pub struct Incoming {
     pub due: Moment,
     pub request: Request<Body>,
     /// Network latency of the response.
-    pub back: Duration,
+    pub response_delay: Duration,
     pub reply: oneshot::Sender<Reply>,
     /// Resolves when the client disconnects.
-    pub hung_up: oneshot::Receiver<()>,
+    pub disconnected: oneshot::Receiver<()>,
 }
 
 /// The endpoints available to clients.
 #[derive(Default)]
-pub struct Doors {
+pub struct Endpoints {
     /// Request channels of the running processes.
     pub open: BTreeMap<Site, mpsc::UnboundedSender<Incoming>>,
     /// The nodes in the clients' endpoint list.
@@ -47,24 +47,24 @@ pub struct Doors {
 /// A client's handle for sending requests. Clones share the same node affinity.
 #[derive(Clone)]
 pub struct Gateway {
-    doors: Arc<Mutex<Doors>>,
-    habits: Arc<Mutex<Habits>>,
+    endpoints: Arc<Mutex<Endpoints>>,
+    affinity: Arc<Mutex<NodeAffinity>>,
 }
 
 /// A client's preferred nodes.
-struct Habits {
+struct NodeAffinity {
     dice: Dice,
     /// The nodes of each region, in order of preference.
     nodes: BTreeMap<RegionId, Vec<Site>>,
 }
 
-impl Habits {
+impl NodeAffinity {
     /// Returns the listed nodes of `region` in order of preference.
     fn order(&mut self, region: RegionId, listed: &BTreeSet<Site>) -> Vec<Site> {
         let Some(nodes) = self.nodes.get_mut(&region) else {
             return Vec::new();
         };
-        if nodes.len() > 1 && self.dice.percent(ELSEWHERE_PERCENT) {
+        if nodes.len() > 1 && self.dice.percent(SWITCH_NODE_PERCENT) {
             nodes.rotate_left(1);
         }
         let known = nodes.iter().filter(|site| listed.contains(*site));
@@ -72,7 +72,7 @@ impl Habits {
     }
 
     /// Demotes an unresponsive node so that the next request tries another node first.
-    fn leave(&mut self, site: Site, listed: &BTreeSet<Site>) {
+    fn demote(&mut self, site: Site, listed: &BTreeSet<Site>) {
         if let Some(nodes) = self.nodes.get_mut(&site.region)
             && let Some(first) = nodes.iter().position(|node| listed.contains(node))
             && nodes[first] == site
@@ -84,16 +84,16 @@ impl Habits {
 
 /// The result of sending a request.
 #[derive(Debug)]
-pub enum Called {
-    Answered(Response<Bytes>),
+pub enum CallResult {
+    Responded(Response<Bytes>),
     /// No node was listening, so the request was not delivered.
-    NotTaken,
+    NotDelivered,
     /// The request timed out or the connection broke.
     Lost,
 }
 
 impl Gateway {
-    pub fn new(doors: Arc<Mutex<Doors>>, dice: Dice, sites: impl Iterator<Item = Site>) -> Self {
+    pub fn new(endpoints: Arc<Mutex<Endpoints>>, dice: Dice, sites: impl Iterator<Item = Site>) -> Self {
         let mut nodes: BTreeMap<RegionId, Vec<Site>> = BTreeMap::new();
         for site in sites {
             nodes.entry(site.region).or_default().push(site);
@@ -102,8 +102,8 @@ impl Gateway {
             let first = dice.index(nodes.len());
             nodes.rotate_left(first);
         }
-        let habits = Arc::new(Mutex::new(Habits { dice, nodes }));
-        Self { doors, habits }
+        let affinity = Arc::new(Mutex::new(NodeAffinity { dice, nodes }));
+        Self { endpoints, affinity }
     }
 
     /// Sends a request to `region` and waits up to `timeout` for the response. Must be called from
@@ -114,8 +114,8 @@ impl Gateway {
         request: Request<Body>,
         delay: Duration,
         timeout: Duration,
-    ) -> Called {
-        let order = self.habits.lock().order(region, &self.doors.lock().listed);
+    ) -> CallResult {
+        let order = self.affinity.lock().order(region, &self.endpoints.lock().listed);
         self.call_one_of(&order, request, delay, timeout).await
     }
 
@@ -126,38 +126,40 @@ impl Gateway {
         request: Request<Body>,
         delay: Duration,
         timeout: Duration,
-    ) -> Called {
-        let (reply, answer) = oneshot::channel();
-        let (_patient, hung_up) = oneshot::channel();
+    ) -> CallResult {
+        let (reply, receiver) = oneshot::channel();
+        let (_connection, disconnected) = oneshot::channel();
         let incoming = Incoming {
             due: time::now() + delay,
             request,
-            back: delay,
+            response_delay: delay,
             reply,
-            hung_up,
+            disconnected,
         };
-        let Some(taken_by) = self.knock(order, incoming) else {
+        let Some(accepted_by) = self.deliver(order, incoming) else {
             tokio::time::sleep(delay * 2).await;
-            return Called::NotTaken;
+            return CallResult::NotDelivered;
         };
         let waited = tokio::time::timeout(timeout, async {
-            let (due, response) = answer.await.ok()?;
+            let (due, response) = receiver.await.ok()?;
             time::sleep_until(due).await;
             Some(response)
         });
         if let Ok(Some(response)) = waited.await {
-            return Called::Answered(response);
+            return CallResult::Responded(response);
         }
-        self.habits.lock().leave(taken_by, &self.doors.lock().listed);
-        Called::Lost
+        self.affinity
+            .lock()
+            .demote(accepted_by, &self.endpoints.lock().listed);
+        CallResult::Lost
     }
 
     /// Delivers a request to the first listening node and returns that node.
-    fn knock(&self, order: &[Site], mut incoming: Incoming) -> Option<Site> {
-        let doors = self.doors.lock();
+    fn deliver(&self, order: &[Site], mut incoming: Incoming) -> Option<Site> {
+        let endpoints = self.endpoints.lock();
         for site in order {
-            if let Some(door) = doors.open.get(site) {
-                match door.send(incoming) {
+            if let Some(endpoint) = endpoints.open.get(site) {
+                match endpoint.send(incoming) {
                     Ok(()) => return Some(*site),
                     Err(returned) => incoming = returned.0,
                 }

@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use atoll::config::ClusterConfig;
-use atoll::model::agreement::MemberId;
+use atoll::model::consensus::MemberId;
 use atoll::model::ids::{PartitionCount, PartitionId, RegionId};
 use atoll::ports::store::{Durability, Family, Store, WriteSet};
 use atoll::storage::{IDENTITY_KEY, Identity};
@@ -36,10 +36,10 @@ impl World {
         regions
     }
 
-    fn sites_where(&self, is_wanted: impl Fn(&Site, Membership) -> bool) -> Vec<Site> {
+    fn sites_where(&self, predicate: impl Fn(&Site, Membership) -> bool) -> Vec<Site> {
         let nodes = self.nodes.iter();
-        let wanted = nodes.filter(|(site, node)| is_wanted(site, node.membership));
-        wanted.map(|(site, _)| *site).collect()
+        let matching = nodes.filter(|(site, node)| predicate(site, node.membership));
+        matching.map(|(site, _)| *site).collect()
     }
 
     /// Returns all nodes except spares.
@@ -71,17 +71,17 @@ impl World {
     }
 
     /// Adds a node to the clients' endpoint list, or removes it.
-    pub fn list(&self, site: Site, is_listed: bool) {
-        let mut doors = self.doors.lock();
+    pub fn set_listed(&self, site: Site, is_listed: bool) {
+        let mut endpoints = self.endpoints.lock();
         if is_listed {
-            doors.listed.insert(site);
+            endpoints.listed.insert(site);
         } else {
-            doors.listed.remove(&site);
+            endpoints.listed.remove(&site);
         }
     }
 
     /// Counts a fault on a node in `region`.
-    pub fn note_fault(&mut self, region: RegionId) {
+    pub fn record_fault(&mut self, region: RegionId) {
         *self.faults.entry(region).or_default() += 1;
     }
 
@@ -92,17 +92,17 @@ impl World {
 
     /// Installs a configuration on a machine, and triggers a reload if its process is serving.
     pub fn configure(&mut self, site: Site, cluster: &Arc<ClusterConfig>) {
-        let is_told = self.serves(site) && !self.is_stopping(site);
+        let should_reload = self.is_serving(site) && !self.is_stopping(site);
         let node = self.node_mut(site);
         node.machine.cluster = Arc::clone(cluster);
-        if let Some(process) = node.process.as_ref().filter(|_| is_told) {
+        if let Some(process) = node.process.as_ref().filter(|_| should_reload) {
             process.reload(Arc::clone(cluster));
         }
     }
 
     /// Returns the configuration that a node is running with, or `None` if the node is down.
     pub fn configuration(&self, site: Site) -> Option<Arc<ClusterConfig>> {
-        self.seen(site, |shown| Arc::clone(&shown.cluster))
+        self.with_status(site, |status| Arc::clone(&status.cluster))
     }
 
     /// Replaces a machine's disk with an empty disk.
@@ -142,9 +142,9 @@ impl World {
 
     /// Returns the incarnations of a machine's current and previous disks.
     pub fn incarnations(&self, site: Site) -> Vec<u64> {
-        let present = self.member(site).map(|member| u64::from(member.incarnation.0));
+        let current = self.member(site).map(|member| u64::from(member.incarnation.0));
         let lost = self.node(site).lost_incarnations.iter().copied();
-        lost.chain(present).collect()
+        lost.chain(current).collect()
     }
 
     /// Returns the cluster's partition count.

@@ -29,13 +29,13 @@ use atoll::model::ids::RegionId;
 use parking_lot::Mutex;
 use tokio::runtime::Runtime;
 
-pub use self::gateway::{Called, Gateway};
+pub use self::gateway::{CallResult, Gateway};
 pub use self::membership::Membership;
 
-use self::disk::{DiskSpeed, Leftover, SimDisk};
-use self::gateway::Doors;
+use self::disk::{CrashedWrite, DiskSpeed, SimDisk};
+use self::gateway::Endpoints;
 use self::network::{Fabric, Paths};
-use self::process::{Ended, Machine, Process, Shown};
+use self::process::{ExitReason, Machine, Process, ProcessStatus};
 use self::recorder::{Events, Recorder};
 use self::site::{Site, sites_of};
 use self::time::Anchor;
@@ -52,7 +52,7 @@ struct Node {
     membership: Membership,
     process: Option<Process>,
     frozen_until: Option<Moment>,
-    has_refused_to_start: bool,
+    failed_to_start: bool,
     /// Cluster-wide sequence number of the node's latest boot.
     boot: Option<u64>,
     /// Incarnations (creation times in seconds) of the node's previous disks.
@@ -61,10 +61,10 @@ struct Node {
 
 impl Node {
     /// Drops the process and simulates a power loss, which may discard its latest writes.
-    fn bury(&mut self, doors: &Mutex<Doors>) -> Leftover {
+    fn kill(&mut self, endpoints: &Mutex<Endpoints>) -> CrashedWrite {
         let Machine { site, fabric, .. } = &self.machine;
         self.frozen_until = None;
-        doors.lock().open.remove(site);
+        endpoints.lock().open.remove(site);
         // Disconnect first, so that dropping the runtime does not close connections gracefully.
         fabric.crash(*site);
         self.process = None;
@@ -79,7 +79,7 @@ pub struct World {
     nodes: BTreeMap<Site, Node>,
     clients: Runtime,
     clients_anchor: Anchor,
-    doors: Arc<Mutex<Doors>>,
+    endpoints: Arc<Mutex<Endpoints>>,
     /// Number of gateways created.
     gateways: Cell<u64>,
     fabric: Fabric,
@@ -96,15 +96,15 @@ impl World {
     pub fn new(mix: &Mix, paths: &Paths, events: Events) -> Self {
         time::set_outside(Moment::default());
         let (recorder, seed) = (Recorder::new(events), mix.seed);
-        let cluster = Arc::new(mix.cluster(&mix.first_nodes()));
+        let cluster = Arc::new(mix.cluster(&mix.initial_nodes()));
         let dice = Dice::new(seed, "network");
         let fabric = Fabric::new(cluster.cluster, paths, dice, recorder.clone());
         let sites = sites_of(&mix.machines());
         let is_used = |site: &Site| cluster.node(&site.node).is_ok();
-        let may_change = !sites.iter().all(is_used);
-        let doors = Doors {
+        let is_reconfigurable = !sites.iter().all(is_used);
+        let endpoints = Endpoints {
             listed: sites.iter().copied().filter(is_used).collect(),
-            ..Doors::default()
+            ..Endpoints::default()
         };
         let node = |site: Site| {
             let dice = Dice::new(seed, &format!("disk of {site}"));
@@ -115,8 +115,8 @@ impl World {
                 clock: Arc::default(),
                 fabric: fabric.clone(),
                 has_torn_tail: false,
-                raft_entries_kept: mix.raft_entries_kept,
-                may_change,
+                raft_entries_retained: mix.raft_entries_retained,
+                is_reconfigurable,
             };
             let node = Node {
                 machine,
@@ -127,7 +127,7 @@ impl World {
                 },
                 process: None,
                 frozen_until: None,
-                has_refused_to_start: false,
+                failed_to_start: false,
                 boot: None,
                 lost_incarnations: Vec::new(),
             };
@@ -142,7 +142,7 @@ impl World {
             nodes,
             clients,
             clients_anchor,
-            doors: Arc::new(Mutex::new(doors)),
+            endpoints: Arc::new(Mutex::new(endpoints)),
             gateways: Cell::new(0),
             fabric,
             seed,
@@ -179,19 +179,19 @@ impl World {
     }
 
     /// Applies a function to a node's process status. Returns `None` if the node is down.
-    fn seen<T>(&self, site: Site, look: impl FnOnce(&Shown) -> T) -> Option<T> {
+    fn with_status<T>(&self, site: Site, inspect: impl FnOnce(&ProcessStatus) -> T) -> Option<T> {
         let process = self.node(site).process.as_ref()?;
-        Some(look(&process.shown()))
+        Some(inspect(&process.status()))
     }
 
     /// Returns a node's shared context, or `None` if the node is not serving.
     pub fn context(&self, site: Site) -> Option<Arc<NodeContext>> {
-        let context = |shown: &Shown| Some(Arc::clone(&shown.parts.as_ref()?.0));
-        self.seen(site, context).flatten()
+        let context = |status: &ProcessStatus| Some(Arc::clone(&status.components.as_ref()?.0));
+        self.with_status(site, context).flatten()
     }
 
-    pub fn serves(&self, site: Site) -> bool {
-        self.seen(site, |shown| shown.parts.is_some()) == Some(true)
+    pub fn is_serving(&self, site: Site) -> bool {
+        self.with_status(site, |status| status.components.is_some()) == Some(true)
     }
 
     /// Returns the context of every member. The error identifies the first member that is not
@@ -207,20 +207,20 @@ impl World {
     }
 
     /// Makes one of a node's partition actors panic, if the node is serving.
-    pub fn break_down(&self, site: Site, partition: u64) {
-        let partitions = |shown: &Shown| Some(Arc::clone(&shown.parts.as_ref()?.1));
-        if let Some(partitions) = self.seen(site, partitions).flatten() {
-            let place = usize::try_from(partition).unwrap_or_default() % partitions.len();
+    pub fn inject_partition_panic(&self, site: Site, partition: u64) {
+        let partitions = |status: &ProcessStatus| Some(Arc::clone(&status.components.as_ref()?.1));
+        if let Some(partitions) = self.with_status(site, partitions).flatten() {
+            let index = usize::try_from(partition).unwrap_or_default() % partitions.len();
             self.recorder()
-                .event(format_args!("injecting a panic into partition {place} on {site}"));
-            breakdown::break_down(&partitions[place], site.region);
+                .event(format_args!("injecting a panic into partition {index} on {site}"));
+            breakdown::inject_panic(&partitions[index], site.region);
         }
     }
 
     /// Returns a cluster-wide ID for a node's current components. The ID changes with every boot
     /// and configuration reload.
     pub fn boot_id(&self, site: Site) -> Option<u64> {
-        let reloads = self.seen(site, |shown| shown.reloads).unwrap_or(0);
+        let reloads = self.with_status(site, |status| status.reloads).unwrap_or(0);
         Some(self.node(site).boot? * RELOADS_MAX + reloads.min(RELOADS_MAX - 1))
     }
 
@@ -228,7 +228,7 @@ impl World {
     pub fn gateway(&self) -> Gateway {
         let number = self.gateways.replace(self.gateways.get() + 1);
         let dice = Dice::new(self.seed, &format!("gateway {number}"));
-        Gateway::new(Arc::clone(&self.doors), dice, self.nodes.keys().copied())
+        Gateway::new(Arc::clone(&self.endpoints), dice, self.nodes.keys().copied())
     }
 
     /// Spawns a task on the client runtime, outside all regions.
@@ -242,8 +242,8 @@ impl World {
     }
 
     /// Returns whether the node's last exit, not counting crashes, was a startup failure.
-    pub fn has_refused_to_start(&self, site: Site) -> bool {
-        self.node(site).has_refused_to_start
+    pub fn failed_to_start(&self, site: Site) -> bool {
+        self.node(site).failed_to_start
     }
 
     /// Boots a node, unless it is already up or is a spare.
@@ -253,7 +253,7 @@ impl World {
         }
         self.boots += 1;
         let boot = self.boots;
-        self.recorder().booted(site);
+        self.recorder().record_boot(site);
         if self.machine(site).has_torn_tail {
             self.recorder().reached("new incarnation after a torn write");
         }
@@ -262,7 +262,7 @@ impl World {
         let process = Process::boot(&mut node.machine, dice);
         let requests = process.requests.clone();
         (node.process, node.boot) = (Some(process), Some(boot));
-        self.doors.lock().open.insert(site, requests);
+        self.endpoints.lock().open.insert(site, requests);
     }
 
     /// Simulates `kill -9` and a power loss, after running the process for `steps` more scheduler
@@ -280,16 +280,16 @@ impl World {
             }
             process.run_steps(steps);
         }
-        self.note_fault(site.region);
+        self.record_fault(site.region);
         let node = self.nodes.get_mut(&site).expect("the node exists");
-        let leftover = node.bury(&self.doors);
+        let crashed_write = node.kill(&self.endpoints);
         self.recorder()
-            .event(format_args!("{site} crashed; in-flight write: {leftover:?}"));
-        self.recorder().reached(match leftover {
-            Leftover::None => "crash with no write under way",
-            Leftover::Nothing => "crash lost the write under way",
-            Leftover::Torn => "crash tore the write under way",
-            Leftover::All => "crash kept the write under way, unanswered",
+            .event(format_args!("{site} crashed; in-flight write: {crashed_write:?}"));
+        self.recorder().reached(match crashed_write {
+            CrashedWrite::None => "crash with no write in flight",
+            CrashedWrite::Lost => "crash lost an in-flight write",
+            CrashedWrite::Torn => "crash tore an in-flight write",
+            CrashedWrite::Persisted => "crash kept an unacknowledged write",
         });
     }
 
@@ -299,7 +299,7 @@ impl World {
             self.recorder()
                 .event(format_args!("{site} received a shutdown request"));
             let process = self.node_mut(site).process.as_mut();
-            process.expect("it is up").ask_to_stop();
+            process.expect("it is up").request_stop();
         }
     }
 
@@ -312,7 +312,7 @@ impl World {
     /// Suspends a process until `until`, like `SIGSTOP`.
     pub fn freeze(&mut self, site: Site, until: Moment) {
         if self.is_up(site) {
-            self.note_fault(site.region);
+            self.record_fault(site.region);
             self.recorder()
                 .event(format_args!("{site} freezes until {until}"));
             self.node_mut(site).frozen_until = Some(until);
@@ -332,15 +332,15 @@ impl World {
                 process.jump_to(self.now);
             }
             process.run_until(until);
-            let ended = process.shown().ended;
-            if let Some(ended) = ended {
+            let exit = process.status().exit;
+            if let Some(exit) = exit {
                 // A process that failed to start may not have handled the torn write, so the next
                 // boot must see it again.
-                node.machine.has_torn_tail |= ended == Ended::NotStarted && process.begins_anew;
-                node.has_refused_to_start = ended == Ended::NotStarted;
+                node.machine.has_torn_tail |= exit == ExitReason::StartupFailed && process.had_torn_tail;
+                node.failed_to_start = exit == ExitReason::StartupFailed;
                 // The next process reopens the store, which resolves any write with an unknown
                 // outcome.
-                node.bury(&self.doors);
+                node.kill(&self.endpoints);
             }
         }
         process::run_until(&self.clients, self.clients_anchor, until);

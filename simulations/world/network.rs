@@ -25,7 +25,7 @@ use crate::evidence::Moment;
 /// Minimum retransmission delay, regardless of path latency.
 const RETRANSMIT_MIN: Duration = Duration::from_millis(30);
 /// Maximum consecutive losses of one packet, which guarantees progress.
-const LOSSES_IN_A_ROW_MAX: u32 = 6;
+const CONSECUTIVE_LOSSES_MAX: u32 = 6;
 /// Idle timeout for connections, matching the QUIC transport.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Interval between idle checks. A timeout can fire this much late.
@@ -46,15 +46,15 @@ pub struct Path {
     pub duplicate_permille: u64,
     pub bytes_per_second: Option<u64>,
     /// Whether all traffic is blocked.
-    pub is_cut: bool,
+    pub is_blocked: bool,
 }
 
 impl Path {
     /// Samples the transit time for a message of `bytes` bytes.
-    fn travel(&self, bytes: usize, dice: &Dice) -> Duration {
+    fn transit_time(&self, bytes: usize, dice: &Dice) -> Duration {
         let mut time = self.delay + dice.up_to(self.jitter);
         let mut losses = 0;
-        while losses < LOSSES_IN_A_ROW_MAX && self.loss_permille > 0 && dice.permille(self.loss_permille) {
+        while losses < CONSECUTIVE_LOSSES_MAX && self.loss_permille > 0 && dice.permille(self.loss_permille) {
             time += (self.delay * 2).max(RETRANSMIT_MIN);
             losses += 1;
         }
@@ -84,7 +84,7 @@ struct State {
     listeners: BTreeMap<Site, Arc<Listener>>,
     wires: Vec<Weak<Wire>>,
     /// Time of the last idle check.
-    looked_at: Moment,
+    idle_checked_at: Moment,
 }
 
 /// The simulated network. Clones share the same state.
@@ -121,23 +121,23 @@ impl Fabric {
 
     /// Sets the conditions in one direction, without blocking or unblocking it.
     pub fn set_path(&self, from: Site, to: Site, path: Path) {
-        let mut known = self.direction(from, to).lock();
-        let is_cut = known.is_cut;
-        *known = Path { is_cut, ..path };
+        let mut current = self.direction(from, to).lock();
+        let is_blocked = current.is_blocked;
+        *current = Path { is_blocked, ..path };
     }
 
     /// Blocks or unblocks one direction.
-    pub fn set_cut(&self, from: Site, to: Site, is_cut: bool) {
+    pub fn set_blocked(&self, from: Site, to: Site, is_blocked: bool) {
         let direction = self.direction(from, to);
-        let was_cut = std::mem::replace(&mut direction.lock().is_cut, is_cut);
-        if was_cut == is_cut {
+        let was_blocked = std::mem::replace(&mut direction.lock().is_blocked, is_blocked);
+        if was_blocked == is_blocked {
             return;
         }
-        let what = if is_cut { "is blocked" } else { "is healed" };
-        self.recorder.event(format_args!("{from} -> {to} {what}"));
+        let change = if is_blocked { "is blocked" } else { "is healed" };
+        self.recorder.event(format_args!("{from} -> {to} {change}"));
         for wire in self.live_wires() {
-            if !is_cut {
-                wire.healed(direction);
+            if !is_blocked {
+                wire.on_healed(direction);
             }
             wire.wake_all();
         }
@@ -145,11 +145,11 @@ impl Fabric {
 
     /// Samples a message's transit time, ignoring any partition, and whether the message is
     /// duplicated.
-    pub fn travel(&self, direction: &Direction, bytes: usize) -> (Duration, bool) {
+    pub fn sample_transit(&self, direction: &Direction, bytes: usize) -> (Duration, bool) {
         let path = *direction.lock();
-        let time = path.travel(bytes, &self.dice);
-        let twice = path.duplicate_permille > 0 && self.dice.permille(path.duplicate_permille);
-        (time, twice)
+        let time = path.transit_time(bytes, &self.dice);
+        let is_duplicated = path.duplicate_permille > 0 && self.dice.permille(path.duplicate_permille);
+        (time, is_duplicated)
     }
 
     /// Creates the network endpoint for a new process.
@@ -185,10 +185,10 @@ impl Fabric {
         let now = time::now();
         {
             let mut state = self.lock();
-            if now - state.looked_at < EXPIRY_INTERVAL {
+            if now - state.idle_checked_at < EXPIRY_INTERVAL {
                 return;
             }
-            state.looked_at = now;
+            state.idle_checked_at = now;
         }
         for wire in self.live_wires() {
             wire.expire(IDLE_TIMEOUT);
@@ -205,9 +205,9 @@ impl Fabric {
     }
 
     /// Returns the total number of bytes in flight.
-    pub fn bytes_under_way(&self) -> u64 {
+    pub fn bytes_in_flight(&self) -> u64 {
         let wires = self.live_wires();
-        wires.iter().map(|wire| wire.bytes_under_way()).sum()
+        wires.iter().map(|wire| wire.bytes_in_flight()).sum()
     }
 
     fn live_wires(&self) -> Vec<Arc<Wire>> {
@@ -227,26 +227,27 @@ pub struct SimNetwork {
 #[async_trait]
 impl Network for SimNetwork {
     async fn dial(&self, target: &DialTarget) -> Result<Arc<dyn Connection>, LinkError> {
-        let (fabric, own) = (&self.fabric, self.site);
-        let mut peers = fabric.directions.keys().filter(|(from, _)| *from == own);
+        let (fabric, local) = (&self.fabric, self.site);
+        let mut peers = fabric.directions.keys().filter(|(from, _)| *from == local);
         let (_, peer) = *peers
             .find(|(_, to)| (to.region, to.node) == (target.region, target.node))
             .ok_or(LinkError::TimedOut)?;
-        let ways = [fabric.direction(own, peer), fabric.direction(peer, own)];
-        let [(there, _), (back, _)] = ways.map(|direction| fabric.travel(direction, 1200));
-        tokio::time::sleep(there).await;
+        let directions = [fabric.direction(local, peer), fabric.direction(peer, local)];
+        let [(outbound_delay, _), (return_delay, _)] =
+            directions.map(|direction| fabric.sample_transit(direction, 1200));
+        tokio::time::sleep(outbound_delay).await;
         let listener = fabric.lock().listeners.get(&peer).cloned();
-        let is_cut = ways.iter().any(|direction| direction.lock().is_cut);
-        let Some(listener) = listener.filter(|_| !is_cut) else {
+        let is_blocked = directions.iter().any(|direction| direction.lock().is_blocked);
+        let Some(listener) = listener.filter(|_| !is_blocked) else {
             tokio::time::sleep(DIAL_TIMEOUT).await;
             return Err(LinkError::TimedOut);
         };
-        let (wire, [mine, accepted]) = Wire::connect(fabric, [own, peer]);
+        let (wire, [dialed, accepted]) = Wire::connect(fabric, [local, peer]);
         fabric.lock().wires.push(Arc::downgrade(&wire));
         listener.incoming.lock().push_back((time::now(), accepted));
         listener.arrived.notify_one();
-        tokio::time::sleep(back).await;
-        Ok(mine)
+        tokio::time::sleep(return_delay).await;
+        Ok(dialed)
     }
 
     async fn accept(&self) -> Option<Arc<dyn Connection>> {
@@ -268,7 +269,7 @@ impl Network for SimNetwork {
         self.listener.arrived.notify_one();
         self.fabric.lock().listeners.remove(&self.site);
         for wire in self.fabric.live_wires() {
-            wire.close_of(self.site, CloseCode::Done, "the node is shutting down");
+            wire.close_from(self.site, CloseCode::Done, "the node is shutting down");
         }
     }
 }

@@ -10,9 +10,9 @@ use tokio::runtime::Runtime;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
 
-use super::boot::{Boot, Owed};
+use super::boot::{Boot, PendingReplies};
 use super::breakdown::Partitions;
-use super::disk::{Leftover, SimDisk};
+use super::disk::{CrashedWrite, SimDisk};
 use super::gateway::Incoming;
 use super::network::Fabric;
 use super::site::Site;
@@ -34,54 +34,54 @@ pub struct Machine {
     /// Whether the last crash tore a write. A real store detects this when it is opened.
     pub has_torn_tail: bool,
     /// Number of applied entries that each Raft log retains.
-    pub raft_entries_kept: u64,
+    pub raft_entries_retained: u64,
     /// Whether the configuration can change during the run.
-    pub may_change: bool,
+    pub is_reconfigurable: bool,
 }
 
 impl Machine {
     /// Simulates a power loss and returns its effect on the in-flight write.
-    pub fn lose_power(&mut self) -> Leftover {
-        let leftover = self.disk.crash();
+    pub fn lose_power(&mut self) -> CrashedWrite {
+        let crashed_write = self.disk.crash();
         // In a multi-node region, a torn write is equivalent to a lost write: it was never
         // acknowledged, and the other replicas have all committed entries.
-        self.has_torn_tail |= leftover == Leftover::Torn && self.site.is_alone;
-        leftover
+        self.has_torn_tail |= crashed_write == CrashedWrite::Torn && self.site.is_single_node;
+        crashed_write
     }
 }
 
 /// The reason that a process exited without crashing.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Ended {
-    NotStarted,
+pub enum ExitReason {
+    StartupFailed,
     /// The process shut down on request.
     Stopped,
 }
 
 /// The process state that is visible to the driver.
-pub struct Shown {
+pub struct ProcessStatus {
     /// The node's context and partitions, or `None` if it is not serving.
-    pub parts: Option<(Arc<NodeContext>, Partitions)>,
+    pub components: Option<(Arc<NodeContext>, Partitions)>,
     /// The active configuration.
     pub cluster: Arc<ClusterConfig>,
     /// Number of configuration reloads.
     pub reloads: u64,
-    pub ended: Option<Ended>,
+    pub exit: Option<ExitReason>,
 }
 
 /// A running process.
 pub struct Process {
     runtime: Runtime,
     /// Must be dropped after the runtime.
-    _owed: Owed,
+    _pending_replies: PendingReplies,
     anchor: Anchor,
     /// Channel for client requests.
     pub requests: mpsc::UnboundedSender<Incoming>,
-    shown: Arc<Mutex<Shown>>,
+    status: Arc<Mutex<ProcessStatus>>,
     stop: Option<oneshot::Sender<()>>,
     reload: mpsc::UnboundedSender<Arc<ClusterConfig>>,
     /// Whether the process booted after a torn write.
-    pub begins_anew: bool,
+    pub had_torn_tail: bool,
 }
 
 impl Process {
@@ -91,30 +91,33 @@ impl Process {
         let anchor = anchor_of(&runtime);
         let (requests, incoming) = mpsc::unbounded_channel();
         let (stop, stopping) = oneshot::channel();
-        let (reload, wanted) = mpsc::unbounded_channel();
-        let shown = Arc::new(Mutex::new(Shown {
-            parts: None,
+        let (reload, reloads) = mpsc::unbounded_channel();
+        let status = Arc::new(Mutex::new(ProcessStatus {
+            components: None,
             cluster: Arc::clone(&machine.cluster),
             reloads: 0,
-            ended: None,
+            exit: None,
         }));
         let boot = Boot {
             machine: machine.clone(),
             booted: anchor.booted,
             entropy: Arc::new(dice.into_entropy()),
-            shown: Arc::clone(&shown),
+            status: Arc::clone(&status),
         };
-        let (owed, begins_anew) = (Owed::default(), std::mem::take(&mut machine.has_torn_tail));
-        runtime.spawn(boot.run(incoming, Arc::clone(&owed), stopping, wanted));
+        let (pending_replies, had_torn_tail) = (
+            PendingReplies::default(),
+            std::mem::take(&mut machine.has_torn_tail),
+        );
+        runtime.spawn(boot.run(incoming, Arc::clone(&pending_replies), stopping, reloads));
         Self {
             runtime,
-            _owed: owed,
+            _pending_replies: pending_replies,
             anchor,
             requests,
-            shown,
+            status,
             stop: Some(stop),
             reload,
-            begins_anew,
+            had_torn_tail,
         }
     }
 
@@ -139,8 +142,8 @@ impl Process {
         time::within(self.anchor, || self.runtime.block_on(steps));
     }
 
-    pub fn shown(&self) -> MutexGuard<'_, Shown> {
-        self.shown.lock()
+    pub fn status(&self) -> MutexGuard<'_, ProcessStatus> {
+        self.status.lock()
     }
 
     /// Requests a configuration reload, which the process may reject.
@@ -150,7 +153,7 @@ impl Process {
     }
 
     /// Requests a graceful shutdown.
-    pub fn ask_to_stop(&mut self) {
+    pub fn request_stop(&mut self) {
         if let Some(stop) = self.stop.take() {
             let _ = stop.send(());
         }

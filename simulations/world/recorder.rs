@@ -13,7 +13,7 @@ use atoll::model::hlc::Hlc;
 use atoll::model::ids::{LogIndex, Namespace, PartitionId, RegionId};
 use atoll::model::partition::PartitionState;
 use atoll::model::raft::Term;
-use atoll::model::replication::leadership::Leads;
+use atoll::model::replication::leadership::LeadershipClaim;
 use atoll::model::vector::VersionVector;
 use atoll::ports::store::{Family, Update, WriteSet};
 use atoll::wire::codec::DecodeError;
@@ -26,7 +26,7 @@ use parking_lot::Mutex;
 
 use super::site::Site;
 use super::time;
-use crate::evidence::{Advertised, ClockPromise, Evidence, Gauge, HealthHistory, Logged, Violation};
+use crate::evidence::{Advertised, ClosedTimestampEvent, Evidence, Gauge, HealthHistory, Logged, Violation};
 
 /// Maximum length of one trace line.
 const EVENT_BYTES_MAX: usize = 2000;
@@ -38,9 +38,9 @@ struct Line(String);
 
 impl fmt::Write for Line {
     fn write_str(&mut self, text: &str) -> fmt::Result {
-        let room = EVENT_BYTES_MAX - self.0.len();
-        self.0.push_str(&text[..text.floor_char_boundary(room)]);
-        if text.len() > room {
+        let remaining = EVENT_BYTES_MAX - self.0.len();
+        self.0.push_str(&text[..text.floor_char_boundary(remaining)]);
+        if text.len() > remaining {
             Err(fmt::Error)
         } else {
             Ok(())
@@ -56,8 +56,8 @@ struct State {
     evidence: Evidence,
     last_advertised: BTreeMap<(Site, PartitionId), VersionVector>,
     /// The last closed timestamp announced by each node.
-    last_promised: BTreeMap<Site, ClockPromise>,
-    told_leads: BTreeMap<(Site, Site), Leads>,
+    last_closed_timestamps: BTreeMap<Site, ClosedTimestampEvent>,
+    announced_leads: BTreeMap<(Site, Site), LeadershipClaim>,
     gauges: BTreeMap<(RegionId, &'static str), Gauge>,
     health: BTreeMap<u64, HealthHistory>,
     situations: BTreeMap<&'static str, u64>,
@@ -66,12 +66,12 @@ struct State {
     boots: BTreeMap<RegionId, u64>,
     /// Handovers that await their second write, with the old home region and its boot count at the
     /// start.
-    hand_overs: BTreeMap<Namespace, (RegionId, u64)>,
+    handovers: BTreeMap<Namespace, (RegionId, u64)>,
     /// Decoded commits by content hash. A commit has the same bytes in every log, so it is decoded
     /// once.
     commits: HashMap<blake3::Hash, Arc<Commit>>,
     /// The first writer and the commit at each log position, for multi-node regions.
-    by_place: BTreeMap<(RegionId, PartitionId, LogIndex), (Site, Arc<Commit>)>,
+    by_position: BTreeMap<(RegionId, PartitionId, LogIndex), (Site, Arc<Commit>)>,
     /// The latest term in which each partition had a leader, for multi-node regions.
     terms: BTreeMap<(RegionId, PartitionId), Term>,
     trace: VecDeque<String>,
@@ -95,7 +95,7 @@ impl State {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Events {
     /// Events are added to the trace and the hash.
-    Kept,
+    Traced,
     /// Events are discarded. Formatting them costs more than all other recording.
     Dropped,
 }
@@ -143,7 +143,7 @@ impl Recorder {
     }
 
     /// Hashes an event that is too frequent to include in the trace.
-    fn quiet_event(&self, parts: &[&[u8]]) {
+    fn hash_event(&self, parts: &[&[u8]]) {
         if self.events == Events::Dropped {
             return;
         }
@@ -162,7 +162,7 @@ impl Recorder {
     }
 
     /// Records a violation, ignoring duplicates.
-    pub fn violated(&self, checker: &'static str, detail: String) {
+    pub fn report_violation(&self, checker: &'static str, detail: String) {
         self.event(format_args!("VIOLATION {checker}: {detail}"));
         let mut state = self.state.lock();
         if state.violations.iter().all(|known| known.detail != detail) {
@@ -190,7 +190,7 @@ impl Recorder {
     }
 
     /// Stores the health transitions of one boot, replacing any earlier history for that boot.
-    pub fn note_health(&self, history: HealthHistory) {
+    pub fn record_health(&self, history: HealthHistory) {
         self.state.lock().health.insert(history.boot_id, history);
     }
 
@@ -204,25 +204,25 @@ impl Recorder {
     }
 
     /// Records a node boot.
-    pub fn booted(&self, site: Site) {
+    pub fn record_boot(&self, site: Site) {
         self.event(format_args!("{site} boots"));
         *self.state.lock().boots.entry(site.region).or_default() += 1;
     }
 
     /// Records that `site` leads `partition` in `term`.
-    pub fn led(&self, site: Site, partition: PartitionId, term: Term) {
-        let place = (site.region, partition);
-        let known = self.state.lock().terms.get(&place).copied();
+    pub fn record_leader(&self, site: Site, partition: PartitionId, term: Term) {
+        let key = (site.region, partition);
+        let known = self.state.lock().terms.get(&key).copied();
         match known {
             Some(known) if known == term => return,
             // A deposed leader reports its old term until it detects the new term.
             Some(known) if known > term => {
-                return self.reached("partition led by two nodes, as one of them believes");
+                return self.reached("partition with a stale leader");
             }
-            Some(_) => self.reached("partition led anew"),
+            Some(_) => self.reached("partition leader elected"),
             None => {}
         }
-        self.state.lock().terms.insert(place, term);
+        self.state.lock().terms.insert(key, term);
         self.event(format_args!(
             "{site} leads partition {partition} in term {}",
             term.0
@@ -232,11 +232,11 @@ impl Recorder {
     /// Returns whether `region` has an outgoing home region handover in progress.
     pub fn is_handing_over(&self, region: RegionId) -> bool {
         let state = self.state.lock();
-        state.hand_overs.values().any(|(from, _)| *from == region)
+        state.handovers.values().any(|(from, _)| *from == region)
     }
 
     /// Detects the two writes of a handover among a region's durable local commits.
-    fn note_hand_over(&self, region: RegionId, commit: &Commit) {
+    fn record_handover(&self, region: RegionId, commit: &Commit) {
         for change in commit.changes.iter().filter(|_| commit.origin.region == region) {
             let Delta::Register {
                 content: Some(content),
@@ -256,14 +256,14 @@ impl Recorder {
             let mut state = self.state.lock();
             let boots = state.boots.get(&region).copied().unwrap_or(0);
             if takeover.needs.is_none() {
-                state.hand_overs.insert(homed, (region, boots));
+                state.handovers.insert(homed, (region, boots));
                 continue;
             }
-            let begun = state.hand_overs.remove(&homed);
+            let started = state.handovers.remove(&homed);
             drop(state);
-            if let Some((_, boots_then)) = begun {
+            if let Some((_, boots_at_start)) = started {
                 self.reached("home handed over");
-                if boots_then != boots {
+                if boots_at_start != boots {
                     self.reached("home handed over by the next incarnation of the old one");
                 }
             }
@@ -275,9 +275,9 @@ impl Recorder {
     /// In a multi-node region, this is called as soon as they are applied, because they are already
     /// committed in the Raft log. The first node's write is recorded, and the other replicas must
     /// match it.
-    pub fn durable(&self, site: Site, sets: &[WriteSet]) {
+    pub fn record_durable(&self, site: Site, sets: &[WriteSet]) {
         for set in sets {
-            self.note_joined(site, set);
+            self.record_resync(site, set);
         }
         for (family, update) in sets.iter().flat_map(WriteSet::iter) {
             let Update::Put { key, value } = update else {
@@ -285,22 +285,22 @@ impl Recorder {
             };
             match family {
                 Family::Staging => self.reached("chunk of a snapshot stored"),
-                Family::Raft if is_dropped(key) => self.reached("copy of a partition given up"),
-                Family::Log => self.note_logged(site, key, value),
+                Family::Raft if is_dropped(key) => self.reached("replica dropped"),
+                Family::Log => self.record_log_entry(site, key, value),
                 _ => {}
             }
         }
     }
 
-    fn note_logged(&self, site: Site, key: &[u8], value: &[u8]) {
-        let (key, commit) = match (LogKey::decode(key), self.commit_of(value)) {
+    fn record_log_entry(&self, site: Site, key: &[u8], value: &[u8]) {
+        let (key, commit) = match (LogKey::decode(key), self.decode_cached(value)) {
             (Ok(key), Ok(commit)) => (key, commit),
             (Err(error), _) | (_, Err(error)) => {
                 let detail = format!("{site} wrote an undecodable log entry: {error}");
-                return self.violated("log", detail);
+                return self.report_violation("log", detail);
             }
         };
-        if !site.is_alone && !self.is_first(site, key, &commit) {
+        if !site.is_single_node && !self.is_first(site, key, &commit) {
             return;
         }
         self.event(format_args!(
@@ -313,30 +313,30 @@ impl Recorder {
             commit.hlc,
             commit.deps
         ));
-        self.note_hand_over(site.region, &commit);
+        self.record_handover(site.region, &commit);
         self.state
             .lock()
             .log(site.region, key.partition, key.index, commit);
     }
 
-    fn commit_of(&self, bytes: &[u8]) -> Result<Arc<Commit>, DecodeError> {
-        let name = blake3::hash(bytes);
+    fn decode_cached(&self, bytes: &[u8]) -> Result<Arc<Commit>, DecodeError> {
+        let hash = blake3::hash(bytes);
         let mut state = self.state.lock();
-        if let Some(known) = state.commits.get(&name) {
+        if let Some(known) = state.commits.get(&hash) {
             return Ok(Arc::clone(known));
         }
         let commit = Arc::new(decode_commit(bytes)?);
-        state.commits.insert(name, Arc::clone(&commit));
+        state.commits.insert(hash, Arc::clone(&commit));
         Ok(commit)
     }
 
     /// Returns whether this is the region's first write to the log position. Reports a violation if
     /// an earlier write differs.
     fn is_first(&self, site: Site, key: LogKey, commit: &Arc<Commit>) -> bool {
-        let place = (site.region, key.partition, key.index);
-        let (first, known) = match self.state.lock().by_place.entry(place) {
-            Entry::Vacant(place) => {
-                place.insert((site, Arc::clone(commit)));
+        let position = (site.region, key.partition, key.index);
+        let (first, known) = match self.state.lock().by_position.entry(position) {
+            Entry::Vacant(position) => {
+                position.insert((site, Arc::clone(commit)));
                 return true;
             }
             Entry::Occupied(known) => known.get().clone(),
@@ -347,7 +347,7 @@ impl Recorder {
                 "{site} logged {partition}/{index}: {commit:?}, but {first} has {known:?} at \
                  that position"
             );
-            self.violated("replicas", detail);
+            self.report_violation("replicas", detail);
         }
         false
     }
@@ -355,54 +355,54 @@ impl Recorder {
     /// Detects a completed resync, which writes the partition state together with the completion
     /// marker. All commits that the state covers then count as logged in that region, in their
     /// original order.
-    fn note_joined(&self, site: Site, set: &WriteSet) {
+    fn record_resync(&self, site: Site, set: &WriteSet) {
         let puts = || {
             set.iter().filter_map(|(family, update)| match update {
                 Update::Put { key, value } if family == Family::Meta => Some((key, value)),
                 _ => None,
             })
         };
-        if !puts().any(|(key, _)| meta::is_filled_key(key)) {
+        if !puts().any(|(key, _)| meta::is_synced_key(key)) {
             return;
         }
         let states = puts().filter_map(|(_, value)| decode_partition_state(value).ok());
-        let joined = states.filter(|state| {
-            let is_there = |wanted: [u8; 3]| puts().any(|(key, _)| key == wanted);
-            is_there(meta::partition_state(state.partition)) && is_there(meta::filled(state.partition))
+        let resynced = states.filter(|state| {
+            let is_written = |expected: [u8; 3]| puts().any(|(key, _)| key == expected);
+            is_written(meta::partition_state(state.partition)) && is_written(meta::synced(state.partition))
         });
         for PartitionState {
             partition, vector, ..
-        } in joined
+        } in resynced
         {
             self.reached("rows of another region joined");
             self.event(format_args!(
                 "{site} resynced partition {partition} up to {vector:?}"
             ));
             let mut state = self.state.lock();
-            let name = |logged: &Logged| (logged.commit.origin, logged.commit.first_seq);
+            let commit_id = |logged: &Logged| (logged.commit.origin, logged.commit.first_seq);
             let all = state.evidence.logged.iter();
             let all = all.filter(|logged| logged.partition == partition);
-            let here = all.clone().filter(|logged| logged.region == site.region);
-            let mut known: BTreeSet<_> = here.map(name).collect();
+            let local = all.clone().filter(|logged| logged.region == site.region);
+            let mut known: BTreeSet<_> = local.map(commit_id).collect();
             let covered = all.filter(|logged| logged.commit.last_seq() <= vector.get(&logged.commit.origin));
-            let brought: Vec<Arc<Commit>> = covered
-                .filter(|logged| known.insert(name(logged)))
+            let received: Vec<Arc<Commit>> = covered
+                .filter(|logged| known.insert(commit_id(logged)))
                 .map(|logged| Arc::clone(&logged.commit))
                 .collect();
-            for commit in brought {
+            for commit in received {
                 state.log(site.region, partition, LogIndex(0), commit);
             }
         }
     }
 
     /// Records a frame sent between two nodes. Returns whether it opens a lane between regions.
-    pub fn sent(&self, from: Site, to: Site, frame: &[u8]) -> bool {
-        self.quiet_event(&[from.as_str().as_bytes(), to.as_str().as_bytes(), frame]);
+    pub fn record_frame(&self, from: Site, to: Site, frame: &[u8]) -> bool {
+        self.hash_event(&[from.as_str().as_bytes(), to.as_str().as_bytes(), frame]);
         if from.region == to.region {
             return false; // Intra-region traffic is not inspected.
         }
         let Ok(message) = Message::decode(frame) else {
-            self.violated("wire", format!("{from} sent an undecodable frame to {to}"));
+            self.report_violation("wire", format!("{from} sent an undecodable frame to {to}"));
             return false;
         };
         match message {
@@ -415,7 +415,7 @@ impl Recorder {
                 ..
             }) => {
                 self.advertise(from, vectors);
-                self.promise((from, to), through, busy, leads);
+                self.record_closed_timestamp((from, to), through, busy, leads);
             }
             Message::Acknowledge(vectors) => self.advertise(from, vectors),
             Message::Rewind(Rewind {
@@ -428,20 +428,20 @@ impl Recorder {
                     "{from} requested a rewind of {partition} from {to}: {reason:?}"
                 ));
                 self.reached(match reason {
-                    RewindReason::Full => "rewind asked for: queue full",
-                    RewindReason::Clock => "remote stamp refused",
-                    RewindReason::Storage => "rewind asked for: disk",
+                    RewindReason::Full => "rewind requested: queue full",
+                    RewindReason::Clock => "remote timestamp rejected",
+                    RewindReason::Storage => "rewind requested: disk",
                     RewindReason::Poison => "lane stopped by an entry that cannot be applied",
-                    RewindReason::NotLeader => "commits refused by a node that does not lead",
+                    RewindReason::NotLeader => "commits rejected by a follower",
                 });
                 self.advertise(from, vec![(partition, vector)]);
             }
             Message::Fetch { replica, .. } => self.reached(if replica.region == to.region {
-                "gap asked of its origin"
+                "gap requested from its origin"
             } else {
-                "gap asked of a relay"
+                "gap requested from a relay"
             }),
-            Message::FetchEnd { complete: false } => self.reached("gap that the asked region could not fill"),
+            Message::FetchEnd { complete: false } => self.reached("gap fetch incomplete"),
             _ => {}
         }
         false
@@ -468,26 +468,26 @@ impl Recorder {
     }
 
     /// Records the closed timestamp in a heartbeat. `leads` is only sent when it changes.
-    fn promise(
+    fn record_closed_timestamp(
         &self,
         connection: (Site, Site),
         through: Hlc,
         except: Vec<PartitionId>,
-        leads: Option<Leads>,
+        leads: Option<LeadershipClaim>,
     ) {
         let (site, mut state) = (connection.0, self.state.lock());
         if let Some(leads) = leads {
-            state.told_leads.insert(connection, leads);
+            state.announced_leads.insert(connection, leads);
         }
-        let Some(leads) = state.told_leads.get(&connection).cloned() else {
+        let Some(leads) = state.announced_leads.get(&connection).cloned() else {
             return;
         };
-        let last = state.last_promised.get(&site);
+        let last = state.last_closed_timestamps.get(&site);
         if last.is_some_and(|last| (last.through, &last.leads, &last.except) == (through, &leads, &except)) {
             return;
         }
         state.order += 1;
-        let promised = ClockPromise {
+        let closed = ClosedTimestampEvent {
             at: time::now(),
             order: state.order,
             region: site.region,
@@ -495,8 +495,8 @@ impl Recorder {
             leads,
             except,
         };
-        state.last_promised.insert(site, promised.clone());
-        state.evidence.promised.push(promised);
+        state.last_closed_timestamps.insert(site, closed.clone());
+        state.evidence.closed_timestamps.push(closed);
     }
 
     /// Returns the recorded data and resets the recorder.

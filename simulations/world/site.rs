@@ -11,13 +11,13 @@ pub struct Site {
     pub region: RegionId,
     pub node: NodeId,
     /// Whether this is the only node in its region.
-    pub is_alone: bool,
+    pub is_single_node: bool,
 }
 
 impl Site {
     /// Returns the name used in events, random stream labels and the run hash.
     pub fn as_str(&self) -> &str {
-        if self.is_alone {
+        if self.is_single_node {
             self.region.as_str()
         } else {
             self.node.as_str()
@@ -33,12 +33,12 @@ impl fmt::Display for Site {
 
 /// Returns all nodes of a cluster in sorted order.
 pub fn sites_of(cluster: &ClusterConfig) -> Vec<Site> {
-    let of_regions = cluster.nodes().map(|(region, node)| Site {
+    let unsorted = cluster.nodes().map(|(region, node)| Site {
         region: region.id,
         node: node.id,
-        is_alone: region.nodes().len() == 1,
+        is_single_node: region.nodes().len() == 1,
     });
-    let mut sites: Vec<Site> = of_regions.collect();
+    let mut sites: Vec<Site> = unsorted.collect();
     sites.sort_unstable();
     sites
 }

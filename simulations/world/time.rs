@@ -69,7 +69,7 @@ pub async fn sleep_until(moment: Moment) {
 
 /// A clock's deviation from the true time.
 #[derive(Debug, Default, Clone, Copy)]
-struct Error {
+struct Skew {
     offset_micros: i64,
     /// Drift in parts per million, accumulated from `since`. Positive values run fast.
     drift_ppm: i64,
@@ -78,25 +78,25 @@ struct Error {
 
 /// A machine's wall clock, with adjustable offset and drift. It persists across restarts.
 #[derive(Debug, Default)]
-pub struct SimClock(Mutex<Error>);
+pub struct SimClock(Mutex<Skew>);
 
 impl SimClock {
-    fn show(&self) -> WallTime {
-        let (now, error) = (now().elapsed(), *self.0.lock());
+    fn read(&self) -> WallTime {
+        let (now, skew) = (now().elapsed(), *self.0.lock());
         let micros = |time: Duration| i64::try_from(time.as_micros()).unwrap_or(i64::MAX);
-        let drift = micros(now.saturating_sub(error.since)).saturating_mul(error.drift_ppm) / 1_000_000;
-        let right = EPOCH_SECONDS * 1_000_000 + micros(now).cast_unsigned();
-        WallTime::from_micros(right.saturating_add_signed(error.offset_micros + drift))
+        let drift = micros(now.saturating_sub(skew.since)).saturating_mul(skew.drift_ppm) / 1_000_000;
+        let true_micros = EPOCH_SECONDS * 1_000_000 + micros(now).cast_unsigned();
+        WallTime::from_micros(true_micros.saturating_add_signed(skew.offset_micros + drift))
     }
 
     /// Returns the clock's reading in seconds since the Unix epoch.
     pub fn seconds(&self) -> u64 {
-        self.show().as_millis() / 1000
+        self.read().as_millis() / 1000
     }
 
     /// Sets the clock's offset and drift.
     pub fn set(&self, offset_ms: i64, drift_ppm: i64) {
-        *self.0.lock() = Error {
+        *self.0.lock() = Skew {
             offset_micros: offset_ms * 1000,
             drift_ppm,
             since: now().elapsed(),
@@ -114,7 +114,7 @@ pub struct ProcessClock {
 
 impl Clock for ProcessClock {
     fn now(&self) -> WallTime {
-        self.clock.show()
+        self.clock.read()
     }
 
     fn tick(&self) -> Tick {

@@ -40,11 +40,11 @@ struct Pipe {
 #[derive(Default)]
 struct End {
     /// The time at which this side observes the close, and the resulting error.
-    ended: Option<(Moment, LinkError)>,
+    closed: Option<(Moment, LinkError)>,
     /// Whether this side's process has crashed.
-    is_gone: bool,
+    has_crashed: bool,
     /// The time at which the peer became unreachable.
-    deaf_since: Option<Moment>,
+    idle_since: Option<Moment>,
     /// Incoming streams that have not been accepted yet.
     unaccepted: VecDeque<u64>,
 }
@@ -62,10 +62,10 @@ struct State {
 
 impl State {
     /// Removes a stream once both sides have released it.
-    fn forget_if_over(&mut self, id: u64) {
-        let is_over = |pipe: &Pipe| pipe.is_stopped && (pipe.is_finished || pipe.frames.is_empty());
+    fn remove_if_released(&mut self, id: u64) {
+        let is_closed = |pipe: &Pipe| pipe.is_stopped && (pipe.is_finished || pipe.frames.is_empty());
         if let Some(pipes) = self.streams.get(&id)
-            && pipes.iter().all(is_over)
+            && pipes.iter().all(is_closed)
         {
             self.bytes -= pipes.iter().map(|pipe| pipe.bytes).sum::<usize>();
             self.streams.remove(&id);
@@ -87,10 +87,10 @@ pub struct Wire {
 impl Wire {
     /// Opens a connection and returns it with a handle for each side. The first side is the dialer.
     pub fn connect(fabric: &Fabric, sites: [Site; 2]) -> (Arc<Self>, [Arc<dyn Connection>; 2]) {
-        let [dialler, acceptor] = sites;
+        let [dialer, acceptor] = sites;
         let towards = [
-            fabric.direction(acceptor, dialler),
-            fabric.direction(dialler, acceptor),
+            fabric.direction(acceptor, dialer),
+            fabric.direction(dialer, acceptor),
         ];
         let wire = Arc::new(Self {
             fabric: fabric.clone(),
@@ -113,8 +113,8 @@ impl Wire {
     }
 
     /// Returns whether traffic to `side` is blocked.
-    fn is_cut_towards(&self, side: usize) -> bool {
-        self.towards[side].lock().is_cut
+    fn is_blocked_towards(&self, side: usize) -> bool {
+        self.towards[side].lock().is_blocked
     }
 
     /// Wakes all tasks that are waiting on the connection.
@@ -128,7 +128,7 @@ impl Wire {
     }
 
     /// Reschedules the frames that were held while `direction` was blocked.
-    pub fn healed(&self, direction: &Direction) {
+    pub fn on_healed(&self, direction: &Direction) {
         let Some(side) = self
             .towards
             .iter()
@@ -148,8 +148,8 @@ impl Wire {
 
     /// Marks the side that belongs to `site` as crashed.
     pub fn crash(&self, site: Site) {
-        if let Some(side) = self.sites.iter().position(|own| *own == site) {
-            self.lock().ends[side].is_gone = true;
+        if let Some(side) = self.sites.iter().position(|candidate| *candidate == site) {
+            self.lock().ends[side].has_crashed = true;
         }
         self.wake_all();
     }
@@ -157,25 +157,25 @@ impl Wire {
     /// Times out each side whose peer has been unreachable for `idle`.
     pub fn expire(&self, idle: Duration) {
         let now = time::now();
-        let mut has_ended = false;
+        let mut timed_out = false;
         let mut state = self.lock();
         for side in [0, 1] {
             let other = &state.ends[1 - side];
             // A peer that has closed stops sending, even if this side was never notified.
-            let is_heard = !self.is_cut_towards(side) && !other.is_gone && other.ended.is_none();
-            let own = &mut state.ends[side];
-            if is_heard {
-                own.deaf_since = None;
-            } else if own.ended.is_none() && !own.is_gone {
-                let since = *own.deaf_since.get_or_insert(now);
+            let is_reachable = !self.is_blocked_towards(side) && !other.has_crashed && other.closed.is_none();
+            let local = &mut state.ends[side];
+            if is_reachable {
+                local.idle_since = None;
+            } else if local.closed.is_none() && !local.has_crashed {
+                let since = *local.idle_since.get_or_insert(now);
                 if now - since >= idle {
-                    own.ended = Some((now, LinkError::TimedOut));
-                    has_ended = true;
+                    local.closed = Some((now, LinkError::TimedOut));
+                    timed_out = true;
                 }
             }
         }
         drop(state);
-        if has_ended {
+        if timed_out {
             self.wake_all();
         }
     }
@@ -187,20 +187,20 @@ impl Wire {
         }
         for end in &mut self.lock().ends {
             let error = LinkError::Failed("connection reset".to_owned());
-            end.ended.get_or_insert((time::now(), error));
+            end.closed.get_or_insert((time::now(), error));
         }
         self.wake_all();
     }
 
-    pub fn bytes_under_way(&self) -> u64 {
+    pub fn bytes_in_flight(&self) -> u64 {
         let state = self.lock();
-        let is_over = state.ends.iter().any(|end| end.ended.is_some());
-        if is_over { 0 } else { state.bytes as u64 }
+        let is_closed = state.ends.iter().any(|end| end.closed.is_some());
+        if is_closed { 0 } else { state.bytes as u64 }
     }
 
     /// Closes the side that belongs to `site`, if any.
-    pub fn close_of(&self, site: Site, code: CloseCode, reason: &str) {
-        if let Some(side) = self.sites.iter().position(|own| *own == site) {
+    pub fn close_from(&self, site: Site, code: CloseCode, reason: &str) {
+        if let Some(side) = self.sites.iter().position(|candidate| *candidate == site) {
             self.close(side, code, reason);
         }
     }
@@ -208,26 +208,26 @@ impl Wire {
     fn close(&self, side: usize, code: CloseCode, reason: &str) {
         // Return before drawing random numbers. A crashed process drops its connections in an order
         // that depends on previously run seeds.
-        if self.lock().ends[side].is_gone {
+        if self.lock().ends[side].has_crashed {
             return;
         }
         let (now, other) = (time::now(), 1 - side);
-        let (travel, _) = self.fabric.travel(&self.towards[other], 100);
-        let is_cut = self.is_cut_towards(other);
+        let (transit_time, _) = self.fabric.sample_transit(&self.towards[other], 100);
+        let is_blocked = self.is_blocked_towards(other);
         {
             let mut state = self.lock();
-            let own = &mut state.ends[side];
-            if own.ended.is_some() {
+            let local = &mut state.ends[side];
+            if local.closed.is_some() {
                 return;
             }
             let reason = reason.to_owned();
             let error = LinkError::ClosedLocally {
                 reason: reason.clone(),
             };
-            own.ended = Some((now, error));
-            let theirs = &mut state.ends[other];
-            if !is_cut && !theirs.is_gone && theirs.ended.is_none() {
-                theirs.ended = Some((now + travel, LinkError::ClosedByPeer { code, reason }));
+            local.closed = Some((now, error));
+            let remote = &mut state.ends[other];
+            if !is_blocked && !remote.has_crashed && remote.closed.is_none() {
+                remote.closed = Some((now + transit_time, LinkError::ClosedByPeer { code, reason }));
             }
         }
         self.wake_all();
@@ -257,7 +257,7 @@ impl Side {
 
     /// Fails if this side has observed that the connection is closed.
     fn check(&self) -> Result<(), LinkError> {
-        match &self.wire.lock().ends[self.side].ended {
+        match &self.wire.lock().ends[self.side].closed {
             Some((due, error)) if *due <= time::now() => Err(error.clone()),
             _ => Ok(()),
         }
@@ -266,7 +266,7 @@ impl Side {
     /// Waits until `changed` is notified, the close is observed, or `due` is reached.
     async fn wait(&self, changed: &Notify, due: Option<Moment>) {
         let end = self.wire.lock().ends[self.side]
-            .ended
+            .closed
             .as_ref()
             .map(|(due, _)| *due);
         match due.into_iter().chain(end).min() {
@@ -283,16 +283,16 @@ impl Side {
 
     /// Releases one direction of a stream. Does nothing after a crash, which must not finish
     /// streams cleanly.
-    fn let_go(&self, id: u64, towards: usize, note: impl FnOnce(&mut Pipe)) {
+    fn release(&self, id: u64, towards: usize, update: impl FnOnce(&mut Pipe)) {
         let mut state = self.wire.lock();
-        if state.ends[self.side].is_gone {
+        if state.ends[self.side].has_crashed {
             return;
         }
         if let Some(pipes) = state.streams.get_mut(&id) {
-            note(&mut pipes[towards]);
+            update(&mut pipes[towards]);
             pipes[towards].changed.notify_waiters();
         }
-        state.forget_if_over(id);
+        state.remove_if_released(id);
     }
 }
 
@@ -327,18 +327,18 @@ impl Connection for Handle {
         loop {
             self.0.check()?;
             let mut due = None;
-            if !wire.is_cut_towards(side) {
+            if !wire.is_blocked_towards(side) {
                 let mut state = wire.lock();
                 // Streams can overtake each other, so accept the stream whose first frame arrives
                 // earliest.
                 let waiting = state.ends[side].unaccepted.iter().enumerate();
-                let arrivals = waiting.filter_map(|(place, id)| {
+                let arrivals = waiting.filter_map(|(index, id)| {
                     let (arrival, _) = state.streams.get(id)?[side].frames.front()?;
-                    Some((*arrival, place, *id))
+                    Some((*arrival, index, *id))
                 });
                 match arrivals.min() {
-                    Some((arrival, place, id)) if arrival <= time::now() => {
-                        state.ends[side].unaccepted.remove(place);
+                    Some((arrival, index, id)) if arrival <= time::now() => {
+                        state.ends[side].unaccepted.remove(index);
                         return Ok(Side::stream(&self.0, id));
                     }
                     first => due = first.map(|(arrival, ..)| arrival),
@@ -375,7 +375,7 @@ struct Sender {
 
 impl Sender {
     /// Waits until the stream's flow control window has capacity for `bytes`.
-    async fn wait_for_room(&self, bytes: usize) -> Result<(), LinkError> {
+    async fn wait_for_capacity(&self, bytes: usize) -> Result<(), LinkError> {
         let (wire, side) = (&self.handle.wire, self.handle.side);
         loop {
             self.handle.check()?;
@@ -403,21 +403,21 @@ impl Sender {
 #[async_trait]
 impl FrameSender for Sender {
     async fn send(&mut self, frame: Bytes) -> Result<(), LinkError> {
-        self.wait_for_room(frame.len()).await?;
+        self.wait_for_capacity(frame.len()).await?;
         let is_first = !std::mem::replace(&mut self.is_announced, true);
         let (wire, side) = (&self.handle.wire, self.handle.side);
         let other = 1 - side;
         let opens_lane = wire
             .fabric
             .recorder
-            .sent(wire.sites[side], wire.sites[other], &frame);
-        let (travel, twice) = wire.fabric.travel(&wire.towards[other], frame.len());
+            .record_frame(wire.sites[side], wire.sites[other], &frame);
+        let (transit_time, is_duplicated) = wire.fabric.sample_transit(&wire.towards[other], frame.len());
         let mut state = wire.lock();
         let pipes = state.streams.get_mut(&self.id);
         let pipe = &mut pipes.expect("the stream was just checked")[other];
         pipe.is_lane |= is_first && opens_lane;
-        pipe.last_due = pipe.last_due.max(time::now() + travel);
-        let copies = if twice && pipe.is_lane && !is_first {
+        pipe.last_due = pipe.last_due.max(time::now() + transit_time);
+        let copies = if is_duplicated && pipe.is_lane && !is_first {
             wire.fabric.recorder.reached("batch delivered twice");
             2
         } else {
@@ -447,7 +447,7 @@ impl Drop for Sender {
     fn drop(&mut self) {
         let towards = 1 - self.handle.side;
         self.handle
-            .let_go(self.id, towards, |pipe| pipe.is_finished = true);
+            .release(self.id, towards, |pipe| pipe.is_finished = true);
     }
 }
 
@@ -462,14 +462,14 @@ impl FrameReceiver for Receiver {
         let (wire, side) = (&self.handle.wire, self.handle.side);
         loop {
             self.handle.check()?;
-            let is_cut = wire.is_cut_towards(side);
+            let is_blocked = wire.is_blocked_towards(side);
             let (changed, due) = {
                 let mut state = wire.lock();
                 let Some(pipes) = state.streams.get_mut(&self.id) else {
                     return Ok(None);
                 };
                 let pipe = &mut pipes[side];
-                let first = pipe.frames.front().filter(|_| !is_cut);
+                let first = pipe.frames.front().filter(|_| !is_blocked);
                 let due = first.map(|(arrival, _)| *arrival);
                 if due.is_some_and(|due| due <= time::now())
                     && let Some((_, frame)) = pipe.frames.pop_front()
@@ -479,7 +479,7 @@ impl FrameReceiver for Receiver {
                     state.bytes -= frame.len();
                     return Ok(Some(frame));
                 }
-                if pipe.is_finished && pipe.frames.is_empty() && !is_cut {
+                if pipe.is_finished && pipe.frames.is_empty() && !is_blocked {
                     return Ok(None);
                 }
                 (Arc::clone(&pipe.changed), due)
@@ -492,6 +492,6 @@ impl FrameReceiver for Receiver {
 impl Drop for Receiver {
     fn drop(&mut self) {
         self.handle
-            .let_go(self.id, self.handle.side, |pipe| pipe.is_stopped = true);
+            .release(self.id, self.handle.side, |pipe| pipe.is_stopped = true);
     }
 }

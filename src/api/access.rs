@@ -14,7 +14,7 @@ use std::time::Duration;
 use axum::http::{Extensions, HeaderMap, HeaderName, HeaderValue, header};
 use tokio::time::{Instant, timeout_at};
 
-use crate::api::endpoints::{Endpoint, Found, Handler};
+use crate::api::endpoints::{Endpoint, Handler, RouteMatch};
 use crate::api::problem::{Code, Problem};
 use crate::api::server::Owner;
 use crate::api::v1::data::errors;
@@ -26,7 +26,7 @@ use crate::context::policies::PolicyBudget;
 use crate::model::access::{AccessKeyId, Grant, Principal, Resource, Role};
 use crate::model::ids::Namespace;
 use crate::model::limits;
-use crate::model::policy::{Asked, ConditionKey, Permission, RequestContext};
+use crate::model::policy::{AccessRequest, ConditionKey, Permission, RequestContext};
 use crate::ports::clock::Clock as _;
 
 /// The identity and permissions of the client that sent a request.
@@ -50,8 +50,8 @@ pub(crate) fn connection_owner(principal: Principal, usage: Option<&Arc<KeyUsage
 /// Authenticates the caller, resolves the namespace in the path, if any, and checks the caller's
 /// role.
 ///
-/// `asker` starts out anonymous and is set as soon as the caller is identified, even if the request
-/// is then rejected.
+/// `principal` starts out anonymous and is set as soon as the caller is identified, even if the
+/// request is then rejected.
 ///
 /// # Errors
 /// - 400 if the namespace name is invalid.
@@ -61,55 +61,57 @@ pub(crate) fn connection_owner(principal: Principal, usage: Option<&Arc<KeyUsage
 /// - 503 while the node cannot determine whether keys have been revoked.
 pub(crate) async fn check(
     api: &Api,
-    found: &Found<'_>,
+    route: &RouteMatch<'_>,
     headers: &HeaderMap,
-    asker: &mut Principal,
+    principal: &mut Principal,
 ) -> Result<(Caller, Option<Namespace>), Problem> {
-    let Some((needed, resource)) = found.endpoint.needs() else {
-        let anybody = Caller {
-            principal: Principal::Stranger,
-            grant: Grant::of(Role::Reader),
+    let Some((required, resource)) = route.endpoint.required_role() else {
+        let anonymous = Caller {
+            principal: Principal::Anonymous,
+            grant: Grant::for_role(Role::Reader),
             usage: None,
         };
-        return Ok((anybody, None));
+        return Ok((anonymous, None));
     };
     let access = &api.region.context().access;
-    let shown = headers::single(headers, &header::AUTHORIZATION)?;
-    let caller = match (shown, &access.rules.auth_key) {
-        (Some(shown), Some(auth_key)) => authenticate(api, auth_key, shown, asker).await?,
+    let authorization = headers::single(headers, &header::AUTHORIZATION)?;
+    let caller = match (authorization, &access.rules.auth_key) {
+        (Some(authorization), Some(auth_key)) => {
+            authenticate(api, auth_key, authorization, principal).await?
+        }
         // Without `auth.key` the node cannot verify credentials, so they grant no extra access.
-        _ => stranger(api, headers)?,
+        _ => admit_anonymous(api, headers)?,
     };
-    let namespace = match found.endpoint.handler {
-        _ if !found.endpoint.is_in_namespace() => None,
-        Handler::Namespaces(..) => Some(path::configurable(&caller.grant, found.names[0])?),
-        _ => Some(path::namespace(&caller.grant, found.names[0])?),
+    let namespace = match route.endpoint.handler {
+        _ if !route.endpoint.is_in_namespace() => None,
+        Handler::Namespaces(..) => Some(path::configurable(&caller.grant, route.params[0])?),
+        _ => Some(path::namespace(&caller.grant, route.params[0])?),
     };
     let resource = namespace.as_ref().map_or(resource, Resource::Namespace);
-    if caller.grant.allows(needed, resource) {
+    if caller.grant.allows(required, resource) {
         return Ok((caller, namespace));
     }
-    let (needed, own) = (needed.name(), caller.grant.role.name());
+    let (required, actual) = (required.name(), caller.grant.role.name());
     let Principal::Key(id) = caller.principal else {
-        let way_out = match shown {
+        let hint = match authorization {
             Some(_) => {
                 "this node cannot verify access keys because it has no auth.key; copy that file \
                  from another node"
             }
-            None => HOW_TO_SHOW,
+            None => CREDENTIALS_HINT,
         };
         return Err(Problem::unauthenticated(format!(
-            "this request requires the {needed} role, but anonymous clients have the {own} role: \
-             {way_out}"
+            "this request requires the {required} role, but anonymous clients have the {actual} \
+             role: {hint}"
         )));
     };
-    let place = match resource {
+    let scope = match resource {
         Resource::Cluster => " for the whole cluster",
         Resource::Tenant => "",
         Resource::Namespace(_) => " for this namespace",
     };
     let detail = format!(
-        "this request requires the {needed} role{place}, which access key {id} does not have: \
+        "this request requires the {required} role{scope}, which access key {id} does not have: \
          request another key from an admin (`atoll key create`)"
     );
     Err(Problem::new(Code::Forbidden, detail))
@@ -175,14 +177,14 @@ pub(crate) fn check_policies(
             return Err(Problem::new(Code::Forbidden, detail));
         }
     };
-    let asked = Asked {
+    let access_request = AccessRequest {
         permission,
         resource: Resource::Cluster,
         key: None,
     };
-    let (node, who) = (api.region.context(), (caller.principal, Some(&caller.grant)));
-    let allowed = node.evaluate(&PolicyBudget::default(), who, &context, |asker| {
-        node.may(asker, &asked)
+    let (node, identity) = (api.region.context(), (caller.principal, Some(&caller.grant)));
+    let allowed = node.evaluate(&PolicyBudget::default(), identity, &context, |requester| {
+        node.is_allowed(requester, &access_request)
     });
     if allowed.map_err(errors::problem)? {
         return Ok(Some(context));
@@ -192,8 +194,8 @@ pub(crate) fn check_policies(
     Err(Problem::new(Code::Forbidden, detail))
 }
 
-const HOW_TO_SHOW: &str = "send `Authorization: Bearer ID.SECRET`, or use `atoll login`";
-const AUTH_KEY_LOST: &str = "this cluster uses access keys, but this node has no auth.key to verify them: copy auth.key \
+const CREDENTIALS_HINT: &str = "send `Authorization: Bearer ID.SECRET`, or use `atoll login`";
+const AUTH_KEY_MISSING: &str = "this cluster uses access keys, but this node has no auth.key to verify them: copy auth.key \
      from another node into this node's certificate directory and restart, or set \
      `auth.anonymous` in regions.toml to allow anonymous access (docs/security.md)";
 
@@ -208,37 +210,37 @@ pub(super) fn bearer(value: &HeaderValue) -> Option<(&str, &str)> {
 async fn authenticate(
     api: &Api,
     auth_key: &AuthKey,
-    shown: &HeaderValue,
-    asker: &mut Principal,
+    authorization: &HeaderValue,
+    principal: &mut Principal,
 ) -> Result<Caller, Problem> {
     let context = api.region.context();
-    let (name, secret) = bearer(shown).ok_or_else(|| {
+    let (name, secret) = bearer(authorization).ok_or_else(|| {
         Problem::unauthenticated(format!(
-            "the Authorization header does not contain an access key: {HOW_TO_SHOW}"
+            "the Authorization header does not contain an access key: {CREDENTIALS_HINT}"
         ))
     })?;
     let now = context.clock.now();
     let Some(id) = AccessKeyId::parse(name) else {
         let checked = auth_key.check_login(name, secret, now);
         checked.map_err(|error| Problem::unauthenticated(error.to_string()))?;
-        *asker = Principal::Operator;
+        *principal = Principal::Operator;
         return Ok(Caller {
-            principal: *asker,
-            grant: Grant::of(Role::Admin),
+            principal: *principal,
+            grant: Grant::for_role(Role::Admin),
             usage: None,
         });
     };
-    if !context.knows_keys() {
+    if !context.can_validate_keys() {
         return Err(Problem::unavailable(
             "this node cannot verify the access key because it is still syncing from other \
              regions, or has received nothing from them for longer than [auth] max_iam_age_ms: \
              try another region, or log in with auth.key",
         ));
     }
-    let holder = match context.access.grant(id, secret, now) {
+    let holder = match context.access.authenticate(id, secret, now) {
         None => {
-            let look = || context.access.grant(id, secret, context.clock.now());
-            Box::pin(wait_for_key(context, id, look)).await
+            let lookup = || context.access.authenticate(id, secret, context.clock.now());
+            Box::pin(wait_for_key(context, id, lookup)).await
         }
         holder => holder,
     };
@@ -249,36 +251,36 @@ async fn authenticate(
              request another from an admin",
         )
     })?;
-    *asker = Principal::Key(id);
-    count_request(context, holder.limit, &holder.usage).map_err(too_many)?;
+    *principal = Principal::Key(id);
+    count_request(context, holder.limit, &holder.usage).map_err(too_many_requests)?;
     Ok(Caller {
-        principal: *asker,
+        principal: *principal,
         grant: holder.grant,
         usage: Some(holder.usage),
     })
 }
 
-pub(super) fn too_many(refused: TooManyRequests) -> Problem {
-    let seconds = HeaderValue::from(refused.retry_after_seconds);
-    Problem::new(Code::TooManyRequests, refused.detail).with_header(header::RETRY_AFTER, seconds)
+pub(super) fn too_many_requests(rejection: TooManyRequests) -> Problem {
+    let seconds = HeaderValue::from(rejection.retry_after_seconds);
+    Problem::new(Code::TooManyRequests, rejection.detail).with_header(header::RETRY_AFTER, seconds)
 }
 
-/// Waits briefly for a key that was just created or changed on another node, retrying `look` after
-/// every key change. This lets a client use a new key immediately, whichever node a load balancer
-/// picks.
+/// Waits briefly for a key that was just created or changed on another node, retrying `lookup`
+/// after every key change. This lets a client use a new key immediately, whichever node a load
+/// balancer picks.
 pub(super) async fn wait_for_key<T>(
     context: &NodeContext,
     id: AccessKeyId,
-    look: impl Fn() -> Option<T>,
+    lookup: impl Fn() -> Option<T>,
 ) -> Option<T> {
     let access = &context.access;
-    let deadline = Instant::now() + Duration::from_millis(limits::NEW_KEY_MS_MAX);
+    let deadline = Instant::now() + Duration::from_millis(limits::UNKNOWN_KEY_WAIT_MS_MAX);
     // Revocation is permanent, so there is no point in waiting for a revoked key.
     while !access.is_revoked(id) {
         let mut changed = pin!(access.changed.notified());
         // Register before the lookup so that no later change is missed.
         changed.as_mut().enable();
-        if let Some(found) = look() {
+        if let Some(found) = lookup() {
             return Some(found);
         }
         timeout_at(deadline, changed).await.ok()?;
@@ -287,7 +289,7 @@ pub(super) async fn wait_for_key<T>(
 }
 
 /// Headers that indicate a proxy. Detection is best effort, because proxies do not always add them.
-static PASSED_ON: [HeaderName; 6] = [
+static PROXY_HEADERS: [HeaderName; 6] = [
     header::FORWARDED,
     header::VIA,
     HeaderName::from_static("x-forwarded-for"),
@@ -297,34 +299,34 @@ static PASSED_ON: [HeaderName; 6] = [
 ];
 
 /// Admits a request from an anonymous client.
-pub(super) fn stranger(api: &Api, headers: &HeaderMap) -> Result<Caller, Problem> {
+pub(super) fn admit_anonymous(api: &Api, headers: &HeaderMap) -> Result<Caller, Problem> {
     let context = api.region.context();
     let access = &context.access;
     let rules = &access.rules;
-    let role = access.strangers().ok_or_else(|| {
-        Problem::unauthenticated(match access.lacks_auth_key() {
-            true => AUTH_KEY_LOST.to_owned(),
-            false => format!("this request requires an access key: {HOW_TO_SHOW}"),
+    let role = access.anonymous_role().ok_or_else(|| {
+        Problem::unauthenticated(match access.is_missing_auth_key() {
+            true => AUTH_KEY_MISSING.to_owned(),
+            false => format!("this request requires an access key: {CREDENTIALS_HINT}"),
         })
     })?;
-    check_proxy(rules.names.is_some(), headers)?;
-    check_page(rules.names.as_deref(), headers)?;
-    count_request(context, rules.strangers_limit, &access.strangers_usage).map_err(too_many)?;
+    check_proxy(rules.allowed_hosts.is_some(), headers)?;
+    check_cross_site(rules.allowed_hosts.as_deref(), headers)?;
+    count_request(context, rules.anonymous_limit, &access.anonymous_usage).map_err(too_many_requests)?;
     Ok(Caller {
-        principal: Principal::Stranger,
-        grant: Grant::of(role),
-        usage: Some(Arc::clone(&access.strangers_usage)),
+        principal: Principal::Anonymous,
+        grant: Grant::for_role(role),
+        usage: Some(Arc::clone(&access.anonymous_usage)),
     })
 }
 
 /// Rejects proxied requests if the node is meant for local clients only, because a proxy can
 /// forward requests from anyone.
 fn check_proxy(is_private: bool, headers: &HeaderMap) -> Result<(), Problem> {
-    let is_there = |name: &&HeaderName| is_private && headers.contains_key(*name);
-    let Some(name) = PASSED_ON.iter().find(is_there) else {
+    let is_present = |name: &&HeaderName| is_private && headers.contains_key(*name);
+    let Some(name) = PROXY_HEADERS.iter().find(is_present) else {
         return Ok(());
     };
-    let name = headers::shown_name(name);
+    let name = headers::display_name(name);
     let detail = format!(
         "the {name} header indicates a proxy, which could expose this unauthenticated node to \
          anyone: connect without the proxy, or configure [auth] in regions.toml \
@@ -338,26 +340,26 @@ fn check_proxy(is_private: bool, headers: &HeaderMap) -> Result<(), Problem> {
 /// If `names` is set, `Host` must also be one of those names, `localhost` or a loopback address.
 /// This prevents DNS rebinding: a page can point its domain at this machine, but cannot forge
 /// `Host`.
-fn check_page(names: Option<&[String]>, headers: &HeaderMap) -> Result<(), Problem> {
+fn check_cross_site(names: Option<&[String]>, headers: &HeaderMap) -> Result<(), Problem> {
     let host = headers.get(header::HOST).map(HeaderValue::as_bytes).map(host_of);
-    let is_own = |host: &[u8]| names.is_some_and(|names| is_among(names, host));
+    let is_local = |host: &[u8]| names.is_some_and(|names| is_local_host(names, host));
     if names.is_some()
-        && let Some(host) = host.filter(|host| !is_own(host))
+        && let Some(host) = host.filter(|host| !is_local(host))
     {
-        return Err(foreign("Host", host));
+        return Err(cross_site_error("Host", host));
     }
     for origin in headers.get_all(header::ORIGIN) {
         let origin = origin.as_bytes();
-        let place = origin.windows(3).position(|window| window == b"://");
-        let from = place.map(|place| host_of(&origin[place + 3..]));
-        if !from.is_some_and(|from| is_own(from) || host == Some(from)) {
-            return Err(foreign("Origin", origin));
+        let index = origin.windows(3).position(|window| window == b"://");
+        let origin_host = index.map(|index| host_of(&origin[index + 3..]));
+        if !origin_host.is_some_and(|origin_host| is_local(origin_host) || host == Some(origin_host)) {
+            return Err(cross_site_error("Origin", origin));
         }
     }
     Ok(())
 }
 
-fn foreign(name: &str, value: &[u8]) -> Problem {
+fn cross_site_error(name: &str, value: &[u8]) -> Problem {
     let value = String::from_utf8_lossy(value);
     let detail = format!(
         "the {name} header is {value:?}, which suggests a cross-site request from a web page: \
@@ -376,15 +378,15 @@ fn host_of(authority: &[u8]) -> &[u8] {
     &authority[..end.unwrap_or(authority.len())]
 }
 
-fn is_among(names: &[String], host: &[u8]) -> bool {
+fn is_local_host(names: &[String], host: &[u8]) -> bool {
     let Ok(host) = std::str::from_utf8(host) else {
         return false;
     };
-    let is_of_machine = match host.parse::<IpAddr>() {
+    let is_loopback = match host.parse::<IpAddr>() {
         Ok(address) => address.to_canonical().is_loopback(),
         Err(_) => host.eq_ignore_ascii_case("localhost"),
     };
-    is_of_machine || names.iter().any(|name| name.eq_ignore_ascii_case(host))
+    is_loopback || names.iter().any(|name| name.eq_ignore_ascii_case(host))
 }
 
 #[cfg(test)]
@@ -392,9 +394,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_page_cannot_speak_in_the_name_of_its_reader() {
+    fn cross_site_requests_are_rejected() {
         let names = ["atoll-1".to_owned()];
-        for (host, origin, is_local, is_taken) in [
+        for (host, origin, is_local, is_accepted) in [
             (None, None, true, true),
             (Some("127.0.0.1:8101"), None, true, true),
             (Some("LOCALHOST"), None, true, true),
@@ -430,8 +432,8 @@ mod tests {
                     headers.insert(name, value.parse().unwrap());
                 }
             }
-            let checked = check_page(is_local.then_some(&names[..]), &headers);
-            assert_eq!(checked.is_ok(), is_taken, "{host:?} {origin:?}");
+            let checked = check_cross_site(is_local.then_some(&names[..]), &headers);
+            assert_eq!(checked.is_ok(), is_accepted, "{host:?} {origin:?}");
         }
     }
 }

@@ -9,7 +9,7 @@ use std::time::{Duration, UNIX_EPOCH};
 use bytes::Bytes;
 use serde_json::json;
 
-use crate::api::test_client::{Answer, Headers, REGIONS, TestServer};
+use crate::api::test_client::{Headers, REGIONS, TestResponse, TestServer};
 use crate::auth::{self, AuthKey};
 use crate::context::access::AccessRules;
 use crate::context::errors::RegionError;
@@ -23,44 +23,44 @@ use crate::model::rows::Row;
 use crate::model::workspace::RowSource as _;
 use crate::node::NodePorts;
 use crate::node::kit::{ports_on, surface};
-use crate::peers::question;
+use crate::peers::query;
 use crate::ports::store::{Durability, Family, Store as _, WriteSet};
 use crate::storage::MemoryStore;
 use crate::storage::partition::StoredRows;
 use crate::wire::access_key;
-use crate::wire::requests::{PeerRequest, decode_answer};
+use crate::wire::requests::{PeerRequest, decode_response};
 
 /// Initial time of the node's clock, in seconds since the Unix epoch.
-const BEGIN: u64 = 1_750_000_000;
+const START_SECONDS: u64 = 1_750_000_000;
 
 /// Longer than any wait in the tests, but shorter than the lifetime of a login token.
 pub(super) const MAX_IAM_AGE: Duration = Duration::from_secs(6 * 3600);
 
 /// A node with authentication enabled, and an operator login derived from its `auth.key`.
-pub(super) struct Guarded {
+pub(super) struct AuthServer {
     pub(super) server: TestServer,
     pub(super) login: String,
 }
 
-impl Guarded {
-    pub(super) async fn start(strangers: Option<Role>) -> Self {
-        Self::start_on(strangers, ports_on(&Arc::default())).await
+impl AuthServer {
+    pub(super) async fn start(anonymous_role: Option<Role>) -> Self {
+        Self::start_on(anonymous_role, ports_on(&Arc::default())).await
     }
 
     /// Starts a node with custom ports.
-    pub(super) async fn start_on(strangers: Option<Role>, ports: NodePorts) -> Self {
-        Self::start_in(REGIONS, strangers, ports).await
+    pub(super) async fn start_on(anonymous_role: Option<Role>, ports: NodePorts) -> Self {
+        Self::start_in(REGIONS, anonymous_role, ports).await
     }
 
     /// Starts a node with a custom cluster configuration.
-    pub(super) async fn start_in(regions: &str, strangers: Option<Role>, ports: NodePorts) -> Self {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join(auth::FILE_NAME);
+    pub(super) async fn start_in(regions: &str, anonymous_role: Option<Role>, ports: NodePorts) -> Self {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join(auth::FILE_NAME);
         AuthKey::create(&path).unwrap();
         let auth_key = AuthKey::load(&path).unwrap().unwrap();
-        let login = auth_key.log_in(UNIX_EPOCH + Duration::from_secs(BEGIN));
+        let login = auth_key.log_in(UNIX_EPOCH + Duration::from_secs(START_SECONDS));
         let access = AccessRules {
-            strangers,
+            anonymous_role,
             auth_key: Some(Arc::new(auth_key)),
             max_iam_age: MAX_IAM_AGE,
             ..AccessRules::default()
@@ -94,7 +94,7 @@ impl Guarded {
     }
 
     /// Sends a request with an access key, or anonymously if `key` is empty.
-    pub(super) async fn send(&self, key: &str, target: &str) -> Answer {
+    pub(super) async fn send(&self, key: &str, target: &str) -> TestResponse {
         self.send_body(key, target, &[], "{}").await
     }
 
@@ -105,34 +105,34 @@ impl Guarded {
         target: &str,
         headers: Headers<'_>,
         body: &str,
-    ) -> Answer {
-        let shown = format!("Bearer {key}");
+    ) -> TestResponse {
+        let credential = format!("Bearer {key}");
         let mut headers = headers.to_vec();
         if !key.is_empty() {
-            headers.push(("Authorization", shown.as_str()));
+            headers.push(("Authorization", credential.as_str()));
         }
         self.server.send(target, &headers, body.to_owned()).await
     }
 
     /// Executes a request as if another region had forwarded it.
-    pub(super) async fn pass_on(&self, request: Request) -> Result<(), RegionError> {
+    pub(super) async fn forward(&self, request: Request) -> Result<(), RegionError> {
         let from = PeerNode {
             region: "eu-west".parse().unwrap(),
             node: "eu-west-1".parse().unwrap(),
         };
         let request = PeerRequest::Execute(Box::new(request)).encode();
-        let answer = question::execute(self.server.node.context(), from, &request).await;
-        let response: Response = decode_answer(&answer.unwrap()).unwrap();
+        let encoded = query::execute(self.server.node.context(), from, &request).await;
+        let response: Response = decode_response(&encoded.unwrap()).unwrap();
         response.result.map(|_| ())
     }
 
     /// Sends a request that issues a secret and returns the bearer token, `ID.SECRET`.
     pub(super) async fn secret(&self, target: &str, status: u16) -> String {
-        let made = self.send(&self.login, target).await.expect(status).json();
+        let created = self.send(&self.login, target).await.expect(status).json();
         format!(
             "{}.{}",
-            made["id"].as_str().unwrap(),
-            made["secret"].as_str().unwrap()
+            created["id"].as_str().unwrap(),
+            created["secret"].as_str().unwrap()
         )
     }
 
@@ -158,7 +158,7 @@ impl Guarded {
     }
 
     /// Replaces or deletes an access key's record through a write from another region.
-    pub(super) async fn write_elsewhere(&self, id: AccessKeyId, record: Option<Bytes>) {
+    pub(super) async fn write_remote(&self, id: AccessKeyId, record: Option<Bytes>) {
         let content = record.map(|payload| Content {
             content_type: "application/octet-stream".to_owned(),
             payload,
@@ -170,7 +170,7 @@ impl Guarded {
             content,
         };
         let record = access_key::record_of(id);
-        self.server.remote_change_of("eu-west", record, delta, true).await;
+        self.server.remote_change_to("eu-west", record, delta, true).await;
     }
 }
 
@@ -190,7 +190,7 @@ pub(super) fn id_of(key: &str) -> AccessKeyId {
 
 /// Returns each route's documented role (`None` for public routes) and whether tenant admins may
 /// call it.
-fn documented() -> BTreeMap<String, (Option<Role>, bool)> {
+fn documented_roles() -> BTreeMap<String, (Option<Role>, bool)> {
     let text = include_str!("../../docs/security.md");
     let (_, table) = text.split_once("| request | role | tenant's admin |\n").unwrap();
     let rows = table.lines().skip(1);
@@ -198,20 +198,20 @@ fn documented() -> BTreeMap<String, (Option<Role>, bool)> {
     let rows = rows.map(|(route, needed)| {
         let (role, is_for_tenants) = needed.split_once(" | ").unwrap();
         let is_role = role == "everybody" || Role::parse(role).is_some();
-        let is_answer = ["yes", "no"].contains(&is_for_tenants);
-        assert!(is_role && is_answer, "{route}: {needed}");
+        let is_yes_or_no = ["yes", "no"].contains(&is_for_tenants);
+        assert!(is_role && is_yes_or_no, "{route}: {needed}");
         (route.to_owned(), (Role::parse(role), is_for_tenants == "yes"))
     });
     rows.collect()
 }
 
 #[tokio::test(start_paused = true)]
-async fn every_route_takes_the_role_that_the_documentation_says() {
-    let node = Guarded::start(None).await;
+async fn every_route_requires_its_documented_role() {
+    let node = AuthServer::start(None).await;
     let acme = node.key("role=admin&tenant=acme").await;
     // Include the tenant's name in its resources, so that leaks can be detected.
-    let made = "POST /v1/cluster/keys?name=of-acme&role=reader";
-    let made = node.send(&acme, made).await.expect(201).json();
+    let created = "POST /v1/cluster/keys?name=of-acme&role=reader";
+    let created = node.send(&acme, created).await.expect(201).json();
     for namespace in ["shop", "of-acme"] {
         let target = format!("PUT /v1/data/{namespace}/registers/of-acme");
         node.send(&acme, &target).await.expect(204);
@@ -226,7 +226,7 @@ async fn every_route_takes_the_role_that_the_documentation_says() {
         (Some(Role::Admin), false, node.key("role=admin").await),
         (Some(Role::Admin), false, node.login.clone()),
     ];
-    let (documented, mut asked) = (documented(), BTreeSet::new());
+    let (documented, mut tested) = (documented_roles(), BTreeSet::new());
     let document = node.send("", "GET /openapi.json").await.expect(200).json();
     for (path, operations) in document["paths"].as_object().unwrap() {
         for verb in operations.as_object().unwrap().keys() {
@@ -236,54 +236,54 @@ async fn every_route_takes_the_role_that_the_documentation_says() {
             let (needed, is_for_tenants) = *documented
                 .get(&row)
                 .unwrap_or_else(|| panic!("docs/security.md does not list the role for {route}"));
-            asked.insert(row);
+            tested.insert(row);
             let target = [
                 ("{namespace}", "shop"),
                 ("{node}", "us-east-1"),
                 ("{region}", "eu-west"),
-                ("{id}", made["id"].as_str().unwrap()),
+                ("{id}", created["id"].as_str().unwrap()),
             ];
             let target = target
                 .iter()
                 .fold(route.clone(), |route, (name, value)| route.replace(name, value));
             let target = target.replace(['{', '}'], "");
-            for (role, is_of_tenant, key) in &callers {
-                let answer = node.send(key, &target).await;
+            for (role, has_tenant, key) in &callers {
+                let response = node.send(key, &target).await;
                 let expected = match role {
-                    Some(_) if *is_of_tenant && !is_for_tenants => Some(403),
+                    Some(_) if *has_tenant && !is_for_tenants => Some(403),
                     _ if *role >= needed => None,
                     None => Some(401),
                     Some(_) => Some(403),
                 };
-                let refused = Some(answer.status.as_u16()).filter(|status| [401, 403].contains(status));
-                assert_eq!(refused, expected, "{route} as {role:?}: {answer:?}");
+                let rejected = Some(response.status.as_u16()).filter(|status| [401, 403].contains(status));
+                assert_eq!(rejected, expected, "{route} as {role:?}: {response:?}");
                 // Public routes are exempt, because the API documentation uses this name in an
                 // example.
-                let told = format!("{answer:?}");
+                let rendered = format!("{response:?}");
                 assert!(
-                    *key != other || needed.is_none() || !told.contains("acme"),
-                    "{told}"
+                    *key != other || needed.is_none() || !rendered.contains("acme"),
+                    "{rendered}"
                 );
             }
         }
     }
     assert!(
-        asked.iter().eq(documented.keys()),
-        "some documented routes do not exist; found only {asked:?}"
+        tested.iter().eq(documented.keys()),
+        "some documented routes do not exist; found only {tested:?}"
     );
 }
 
 #[tokio::test(start_paused = true)]
-async fn who_has_no_key_is_told_how_to_show_one_and_may_do_what_the_configuration_says() {
-    let closed = Guarded::start(None).await;
+async fn anonymous_clients_get_configured_role_or_bearer_challenge() {
+    let closed = AuthServer::start(None).await;
     let get = "GET /v1/data/shop/registers/k";
-    let answer = closed.send("", get).await;
-    answer.problem_saying(401, "unauthenticated", "Authorization: Bearer");
-    assert!(answer.header("www-authenticate").starts_with("Bearer"));
+    let response = closed.send("", get).await;
+    response.problem_containing(401, "unauthenticated", "Authorization: Bearer");
+    assert!(response.header("www-authenticate").starts_with("Bearer"));
     let id = "00000000000000000000";
-    for shown in ["x", "x.y", &format!("{id}.x"), &closed.login[1..]] {
-        let answer = closed.send(shown, get).await;
-        let problem = answer.problem(401, "unauthenticated").to_string();
+    for credential in ["x", "x.y", &format!("{id}.x"), &closed.login[1..]] {
+        let response = closed.send(credential, get).await;
+        let problem = response.problem(401, "unauthenticated").to_string();
         assert!(!problem.contains(&closed.login[1..]), "{problem}");
     }
     let basic = [("Authorization", "Basic eDp5")];
@@ -293,7 +293,7 @@ async fn who_has_no_key_is_told_how_to_show_one_and_may_do_what_the_configuratio
         .await
         .problem(401, "unauthenticated");
 
-    let open = Guarded::start(Some(Role::Reader)).await;
+    let open = AuthServer::start(Some(Role::Reader)).await;
     open.send("", get).await.expect(404);
     open.send("", "PUT /v1/data/shop/registers/k")
         .await
@@ -303,9 +303,9 @@ async fn who_has_no_key_is_told_how_to_show_one_and_may_do_what_the_configuratio
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_node_that_asks_nobody_for_a_key_refuses_what_pages_and_proxies_send() {
+async fn node_without_auth_rejects_browser_and_proxy_requests() {
     let access = AccessRules {
-        names: Some(Vec::new()),
+        allowed_hosts: Some(Vec::new()),
         ..AccessRules::default()
     };
     let server = start_with(REGIONS, access).await;
@@ -316,35 +316,35 @@ async fn a_node_that_asks_nobody_for_a_key_refuses_what_pages_and_proxies_send()
         ("X-Forwarded-For", "10.0.0.1"),
         ("Via", "1.1 proxy"),
     ] {
-        let answer = server.send("GET /v1/data", &[header], "").await;
-        answer.problem_saying(403, "forbidden", header.0);
+        let response = server.send("GET /v1/data", &[header], "").await;
+        response.problem_containing(403, "forbidden", header.0);
         server.send("GET /health/live", &[header], "").await.expect(200);
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_node_that_has_lost_its_auth_key_is_not_open_to_all() {
+async fn node_with_missing_auth_key_fails_closed() {
     let access = AccessRules {
-        names: Some(Vec::new()),
+        allowed_hosts: Some(Vec::new()),
         ..AccessRules::default()
     };
-    let node = Guarded {
+    let node = AuthServer {
         server: start_with(REGIONS, access).await,
         login: String::new(),
     };
     node.send("", "GET /v1/data").await.expect(200);
-    node.write_elsewhere(auth::new_key_id(), Some(Bytes::from("of a cluster with keys")))
+    node.write_remote(auth::new_key_id(), Some(Bytes::from("of a cluster with keys")))
         .await;
     for key in ["", "x.y"] {
-        let answer = node.send(key, "GET /v1/data").await;
-        answer.problem_saying(401, "unauthenticated", "auth.key");
+        let response = node.send(key, "GET /v1/data").await;
+        response.problem_containing(401, "unauthenticated", "auth.key");
     }
     node.send("", "GET /health/live").await.expect(200);
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_key_shows_only_the_namespaces_that_it_is_for() {
-    let node = Guarded::start(None).await;
+async fn scoped_key_accesses_only_its_namespaces() {
+    let node = AuthServer::start(None).await;
     for namespace in ["shop", "bank", "blog"] {
         let target = format!("PUT /v1/data/{namespace}/registers/k");
         node.send(&node.login, &target).await.expect(204);
@@ -369,11 +369,11 @@ async fn a_key_shows_only_the_namespaces_that_it_is_for() {
     ] {
         assert_eq!(node.send(&key, target).await.status, status, "{target}");
     }
-    let own = node.send(&node.login, "GET /v1/data/_iam/registers").await;
-    own.problem(400, "invalid_request");
+    let system = node.send(&node.login, "GET /v1/data/_iam/registers").await;
+    system.problem(400, "invalid_request");
     let nameless = "POST /v1/cluster/keys?name=%20&role=reader";
-    let refused = node.send(&node.login, nameless).await;
-    refused.problem(400, "invalid_request");
+    let rejected = node.send(&node.login, nameless).await;
+    rejected.problem(400, "invalid_request");
     for query in [
         "role=root",
         "role=admin&namespaces=shop",
@@ -388,30 +388,30 @@ async fn a_key_shows_only_the_namespaces_that_it_is_for() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn another_region_is_believed_only_what_this_one_cannot_know_better() {
-    let node = Guarded::start(None).await;
+async fn forwarded_requests_are_checked_against_local_keys() {
+    let node = AuthServer::start(None).await;
     let [writer, revoked] = ["role=writer&namespaces=blog", "role=admin"].map(|query| node.key(query));
     let [writer, revoked] = [id_of(&writer.await), id_of(&revoked.await)];
     let revoke = format!("POST /v1/cluster/keys/{revoked}/revoke");
     node.send(&node.login, &revoke).await.expect(200);
-    for (principal, is_answered) in [
+    for (principal, is_allowed) in [
         (Principal::Operator, true),
         // An unknown key may have just been created in the forwarding region.
         (Principal::Key(auth::new_key_id()), true),
         (Principal::Key(writer), false),
         (Principal::Key(revoked), false),
-        (Principal::Stranger, false),
+        (Principal::Anonymous, false),
         (Principal::Store, false),
     ] {
         let shop = "shop".parse().unwrap();
-        let passed_on = Request {
+        let forwarded = Request {
             principal,
             ..Request::new(shop, Action::Read(Query::Configuration("shop".parse().unwrap())))
         };
-        let answered = node.pass_on(passed_on).await;
-        assert_eq!(answered.is_ok(), is_answered, "{principal:?}");
+        let result = node.forward(forwarded).await;
+        assert_eq!(result.is_ok(), is_allowed, "{principal:?}");
         // Only anonymous clients get an error that requests a key.
-        let needs_key = matches!(answered, Err(RegionError::KeyNeeded(_)));
-        assert_eq!(needs_key, principal == Principal::Stranger, "{answered:?}");
+        let needs_key = matches!(result, Err(RegionError::KeyRequired(_)));
+        assert_eq!(needs_key, principal == Principal::Anonymous, "{result:?}");
     }
 }

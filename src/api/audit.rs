@@ -10,7 +10,7 @@ use std::sync::Arc;
 use axum::http::request::Parts;
 use axum::http::{HeaderMap, StatusCode, header};
 
-use crate::api::endpoints::Found;
+use crate::api::endpoints::RouteMatch;
 use crate::api::problem::Problem;
 use crate::api::query::Query;
 use crate::api::{Api, access, path, traces};
@@ -25,35 +25,35 @@ use crate::ports::clock::Clock as _;
 const DISCONNECTED: u16 = 499;
 
 /// A request that is recorded in the audit log.
-pub(crate) struct Audited {
+pub(crate) struct AuditedRequest {
     log: Arc<AuditLog>,
     call: Call,
     client: Client,
-    takes_admin: bool,
+    requires_admin: bool,
     /// Whether this is a write that requires the admin role.
     is_change: bool,
     /// Usage of the caller's tenant. Set only for requests that require the admin role.
     tenant: Option<Arc<TenantUsage>>,
     /// Whether the request was authorized and admitted to the log. If so, an administrative change
     /// already has its `requested` line.
-    is_begun: bool,
+    is_admitted: bool,
 }
 
-impl Audited {
+impl AuditedRequest {
     /// Starts auditing a request, or returns `None` if requests that require this role are not
     /// logged. `describe` supplies the action and resource.
     pub(crate) fn new(
         api: &Api,
         (headers, address): (&HeaderMap, Option<IpAddr>),
-        asker: Principal,
-        (needed, writes): (Role, bool),
+        principal: Principal,
+        (required, writes): (Role, bool),
         describe: impl FnOnce() -> Call,
     ) -> Option<Box<Self>> {
         let log = api.region.context().audit.as_ref()?;
-        if needed != Role::Admin && !log.logs_data() {
+        if required != Role::Admin && !log.logs_data() {
             return None;
         }
-        Self::security_event(api, (headers, address), asker, (needed, writes), describe)
+        Self::security_event(api, (headers, address), principal, (required, writes), describe)
     }
 
     /// Like [`Self::new`], but also records data requests when `audit.data` is off. Those lines are
@@ -61,30 +61,30 @@ impl Audited {
     pub(crate) fn security_event(
         api: &Api,
         (headers, address): (&HeaderMap, Option<IpAddr>),
-        asker: Principal,
-        (needed, writes): (Role, bool),
+        principal: Principal,
+        (required, writes): (Role, bool),
         describe: impl FnOnce() -> Call,
     ) -> Option<Box<Self>> {
         let context = api.region.context();
         let log = context.audit.as_ref()?;
-        let takes_admin = needed == Role::Admin;
-        let (who, known) = match asker {
+        let requires_admin = required == Role::Admin;
+        let (caller, key_info) = match principal {
             Principal::Key(id) => (id.to_string(), context.access.name_of(id)),
             Principal::Operator => ("operator".to_owned(), None),
-            Principal::Stranger | Principal::Store => ("stranger".to_owned(), None),
+            Principal::Anonymous | Principal::Store => ("anonymous".to_owned(), None),
         };
-        let (name, tenant) = known.unzip();
-        let usage = takes_admin.then(|| context.access.usage(asker)).flatten();
-        let client = match asker {
+        let (name, tenant) = key_info.unzip();
+        let usage = requires_admin.then(|| context.access.usage(principal)).flatten();
+        let client = match principal {
             Principal::Key(id) => Client::Authenticated(Some(id), tenant.flatten()),
             Principal::Operator => Client::Authenticated(None, None),
-            Principal::Stranger | Principal::Store => Client::Anonymous(address),
+            Principal::Anonymous | Principal::Store => Client::Anonymous(address),
         };
         let forwarded_for = headers.get_all("x-forwarded-for").iter();
         let forwarded_for = forwarded_for.map(|line| String::from_utf8_lossy(line.as_bytes()));
         let forwarded_for = forwarded_for.collect::<Vec<_>>().join(", ");
         let call = Call {
-            who,
+            who: caller,
             name,
             tenant: tenant.flatten(),
             address,
@@ -95,10 +95,10 @@ impl Audited {
             log: Arc::clone(log),
             call,
             client,
-            takes_admin,
-            is_change: takes_admin && writes,
+            requires_admin,
+            is_change: requires_admin && writes,
             tenant: usage.and_then(|usage| usage.tenant().cloned()),
-            is_begun: false,
+            is_admitted: false,
         }))
     }
 
@@ -114,10 +114,10 @@ impl Audited {
         self.call.parameters = parameters.collect();
         let context = api.region.context();
         if let Some(tenant) = &self.tenant
-            && let Err(refused) = tenant.count_audited(context, self.is_change)
+            && let Err(rejection) = tenant.count_audited(context, self.is_change)
         {
             return match self.is_change {
-                true => Err(access::too_many(refused)),
+                true => Err(access::too_many_requests(rejection)),
                 // Reads still execute, but their log lines are throttled like rejections.
                 false => Ok(()),
             };
@@ -125,7 +125,7 @@ impl Audited {
         if self.is_change {
             let now = context.clock.now();
             // The cause is already in the process log.
-            self.log.requested(now, &self.call).await.map_err(|_| {
+            self.log.record_intent(now, &self.call).await.map_err(|_| {
                 Problem::unavailable(
                     "this node cannot write to its audit log, which is required for \
                      administrative changes: nothing was changed; check the node's log for the \
@@ -133,15 +133,15 @@ impl Audited {
                 )
             })?;
         }
-        self.is_begun = self.takes_admin || self.log.logs_data();
+        self.is_admitted = self.requires_admin || self.log.logs_data();
         Ok(())
     }
 
     /// Records the access key ID of a request that failed authentication.
     pub(crate) fn set_claimed_key(&mut self, api: &Api, id: &str) {
-        let looks_like_id = (1..=limits::AUDIT_CLAIMED_KEY_BYTES_MAX).contains(&id.len())
+        let is_plausible_id = (1..=limits::AUDIT_CLAIMED_KEY_BYTES_MAX).contains(&id.len())
             && id.bytes().all(|byte| byte.is_ascii_alphanumeric());
-        self.call.claimed_key = looks_like_id.then(|| id.to_owned());
+        self.call.claimed_key = is_plausible_id.then(|| id.to_owned());
         if let Some(id) = AccessKeyId::parse(id)
             && let Some((_, tenant)) = api.region.context().access.name_of(id)
         {
@@ -163,7 +163,7 @@ impl Audited {
         parameters: BTreeMap<String, String>,
         status: StatusCode,
     ) {
-        if self.is_begun {
+        if self.is_admitted {
             let call = Call {
                 action: action.to_owned(),
                 resource,
@@ -171,18 +171,19 @@ impl Audited {
                 ..self.call.clone()
             };
             self.log
-                .note(api.region.context().clock.now(), call, status.as_u16());
+                .record_optional(api.region.context().clock.now(), call, status.as_u16());
         }
     }
 
     /// Records that the client disconnected before the response. The request may still take effect.
     pub(crate) fn disconnected(self, api: &Api) {
-        match (self.is_begun, self.is_change) {
+        match (self.is_admitted, self.is_change) {
             // The log already has the `requested` line.
             (true, true) => {}
-            (true, false) => self
-                .log
-                .note(api.region.context().clock.now(), self.call, DISCONNECTED),
+            (true, false) => {
+                self.log
+                    .record_optional(api.region.context().clock.now(), self.call, DISCONNECTED)
+            }
             (false, _) => self.log_throttled(api, DISCONNECTED),
         }
     }
@@ -190,22 +191,27 @@ impl Audited {
     fn log_throttled(self, api: &Api, status: u16) {
         let source = Source {
             client: self.client,
-            is_administrative: self.takes_admin,
+            is_administrative: self.requires_admin,
             status,
         };
         self.log
-            .refused(api.region.context().clock.now(), self.call, source);
+            .record_rejection(api.region.context().clock.now(), self.call, source);
     }
 
-    /// Logs the outcome. `made` is the ID of the access key that the request created, if any.
-    pub(crate) async fn end(mut self: Box<Self>, api: &Api, status: StatusCode, made: Option<AccessKeyId>) {
-        if let Some(id) = made {
+    /// Logs the outcome. `created` is the ID of the access key that the request created, if any.
+    pub(crate) async fn end(
+        mut self: Box<Self>,
+        api: &Api,
+        status: StatusCode,
+        created: Option<AccessKeyId>,
+    ) {
+        if let Some(id) = created {
             self.call.resource = id.to_string();
         }
         let (now, status) = (api.region.context().clock.now(), status.as_u16());
-        match (self.is_begun, self.is_change) {
-            (true, true) => self.log.answered(now, self.call, status).await,
-            (true, false) => self.log.note(now, self.call, status),
+        match (self.is_admitted, self.is_change) {
+            (true, true) => self.log.record_outcome(now, self.call, status).await,
+            (true, false) => self.log.record_optional(now, self.call, status),
             (false, _) => self.log_throttled(api, status),
         }
     }
@@ -215,30 +221,30 @@ impl Audited {
 ///
 /// A client could hide a write or a guessed secret by disconnecting before the response. Dropping
 /// an unfinished trail therefore logs the request.
-pub(crate) struct Trail<'a> {
+pub(crate) struct AuditTrail<'a> {
     api: &'a Api,
-    found: Option<Found<'a>>,
+    route: Option<RouteMatch<'a>>,
     parts: &'a Parts,
     trace: Option<&'a TraceContext>,
     is_authenticating: bool,
     principal: Principal,
-    audited: Option<Box<Audited>>,
+    audited: Option<Box<AuditedRequest>>,
 }
 
-impl<'a> Trail<'a> {
+impl<'a> AuditTrail<'a> {
     pub(crate) fn new(
         api: &'a Api,
-        found: Option<Found<'a>>,
+        route: Option<RouteMatch<'a>>,
         parts: &'a Parts,
         trace: Option<&'a TraceContext>,
     ) -> Self {
         Self {
             api,
-            found,
+            route,
             parts,
             trace,
             is_authenticating: true,
-            principal: Principal::Stranger,
+            principal: Principal::Anonymous,
             audited: None,
         }
     }
@@ -249,7 +255,7 @@ impl<'a> Trail<'a> {
         self.audited = self.describe(false);
     }
 
-    /// Logs an administrative change before it is executed. Fails like [`Audited::begin`].
+    /// Logs an administrative change before it is executed. Fails like [`AuditedRequest::begin`].
     pub(crate) async fn begin(&mut self, query: &Query) -> Result<(), Problem> {
         match &mut self.audited {
             Some(audited) => Box::pin(audited.begin(self.api, &query.sorted())).await,
@@ -270,16 +276,16 @@ impl<'a> Trail<'a> {
         }
     }
 
-    fn describe(&self, is_security_event: bool) -> Option<Box<Audited>> {
-        let (api, found, parts) = (self.api, self.found.as_ref()?, self.parts);
-        let needed = (found.endpoint.needs()?.0, found.endpoint.verb.writes());
+    fn describe(&self, is_security_event: bool) -> Option<Box<AuditedRequest>> {
+        let (api, route, parts) = (self.api, self.route.as_ref()?, self.parts);
+        let required = (route.endpoint.required_role()?.0, route.endpoint.verb.writes());
         let from = (&parts.headers, parts.extensions.get::<IpAddr>().copied());
-        let call = || call_of(api, found, parts, self.trace);
+        let call = || describe_call(api, route, parts, self.trace);
         let mut audited = match is_security_event {
-            true => Audited::security_event(api, from, self.principal, needed, call),
-            false => Audited::new(api, from, self.principal, needed, call),
+            true => AuditedRequest::security_event(api, from, self.principal, required, call),
+            false => AuditedRequest::new(api, from, self.principal, required, call),
         }?;
-        if self.principal == Principal::Stranger
+        if self.principal == Principal::Anonymous
             && let Some((id, _)) = parts.headers.get(header::AUTHORIZATION).and_then(access::bearer)
         {
             audited.set_claimed_key(api, id);
@@ -288,7 +294,7 @@ impl<'a> Trail<'a> {
     }
 }
 
-impl Drop for Trail<'_> {
+impl Drop for AuditTrail<'_> {
     fn drop(&mut self) {
         let audited = match self.is_authenticating {
             true => self.describe(true),
@@ -300,15 +306,15 @@ impl Drop for Trail<'_> {
     }
 }
 
-fn call_of(api: &Api, found: &Found<'_>, parts: &Parts, trace: Option<&TraceContext>) -> Call {
-    let trace = trace.copied().or_else(|| traces::given(&parts.headers));
+fn describe_call(api: &Api, route: &RouteMatch<'_>, parts: &Parts, trace: Option<&TraceContext>) -> Call {
+    let trace = trace.copied().or_else(|| traces::from_headers(&parts.headers));
     let random = || {
         let entropy = &api.region.context().entropy;
         TraceId(u128::from(entropy.next_u64()) << 64 | u128::from(entropy.next_u64()))
     };
     Call {
-        action: found.endpoint.action(),
-        resource: resource(found),
+        action: route.endpoint.action(),
+        resource: resource(route),
         request: trace.map_or_else(random, |trace| trace.trace).to_string(),
         ..Call::default()
     }
@@ -316,11 +322,11 @@ fn call_of(api: &Api, found: &Found<'_>, parts: &Parts, trace: Option<&TraceCont
 
 /// Joins the path parameters with slashes, in canonical encoding. An invalid access key ID is
 /// redacted because it may be a secret pasted by mistake.
-fn resource(found: &Found<'_>) -> String {
-    let is_of_keys = found.endpoint.path.starts_with("/v1/cluster/keys/");
-    let names = found.names.iter().take(found.endpoint.names).copied();
+fn resource(route: &RouteMatch<'_>) -> String {
+    let is_key_path = route.endpoint.path.starts_with("/v1/cluster/keys/");
+    let names = route.params.iter().take(route.endpoint.param_count).copied();
     let names = names.map(|name| match path::decode(name) {
-        Ok(id) if is_of_keys && AccessKeyId::parse(&id).is_none() => "?".to_owned(),
+        Ok(id) if is_key_path && AccessKeyId::parse(&id).is_none() => "?".to_owned(),
         Ok(name) => name.replace('%', "%25").replace('/', "%2F"),
         Err(_) => "?".to_owned(),
     });

@@ -8,7 +8,7 @@ use axum::body::Body;
 use bytes::Bytes;
 use serde_json::Value;
 
-use crate::api::access_test::{Guarded, id_of};
+use crate::api::access_test::{AuthServer, id_of};
 use crate::api::test_client::{REGIONS, TestServer};
 use crate::auth::audit::{AuditLog, read_files};
 use crate::config::options::AuditOptions;
@@ -45,19 +45,19 @@ fn field(line: &Value, name: &str) -> String {
 }
 
 /// Formats a line's action, resource and outcome.
-fn told(line: &Value) -> String {
+fn summarize(line: &Value) -> String {
     ["action", "resource", "outcome"]
         .map(|name| field(line, name))
         .join(" ")
 }
 
 #[tokio::test]
-async fn what_an_admin_changes_is_not_done_where_it_cannot_be_logged() {
+async fn admin_change_is_rejected_when_audit_log_is_unwritable() {
     let data = tempfile::tempdir().unwrap();
     std::fs::write(data.path().join("audit"), "a file instead of the directory").unwrap();
     let (server, _log) = start(data.path()).await;
-    let refused = server.call("POST /v1/cluster/links/eu-west/pause").await;
-    refused.problem_saying(503, "unavailable", "audit log");
+    let rejected = server.call("POST /v1/cluster/links/eu-west/pause").await;
+    rejected.problem_containing(503, "unavailable", "audit log");
     let status = server.call("GET /v1/cluster/status").await.expect(200).json();
     assert_eq!(status["peers"][0]["link"], "down", "the link must not be paused");
     server
@@ -67,7 +67,7 @@ async fn what_an_admin_changes_is_not_done_where_it_cannot_be_logged() {
 }
 
 #[tokio::test]
-async fn requests_of_admins_are_logged_by_name_and_those_for_data_where_that_is_wanted() {
+async fn admin_requests_are_always_logged_and_data_requests_when_enabled() {
     let data = tempfile::tempdir().unwrap();
     let (server, log) = start(data.path()).await;
     let trace = "4bf92f3577b34da6a3ce929d0e0e4736";
@@ -94,8 +94,8 @@ async fn requests_of_admins_are_logged_by_name_and_those_for_data_where_that_is_
     assert!(!text.contains("secret"), "{text}");
     let lines = text.lines().map(|line| serde_json::from_str(line).unwrap());
     let lines: Vec<Value> = lines.collect();
-    assert!(lines.iter().all(|line| line["who"] == "stranger"), "{text}");
-    let told: Vec<String> = lines.iter().map(told).collect();
+    assert!(lines.iter().all(|line| line["who"] == "anonymous"), "{text}");
+    let summaries: Vec<String> = lines.iter().map(summarize).collect();
     let expected = [
         "link.pause eu-west requested",
         "link.pause eu-west 204",
@@ -106,7 +106,7 @@ async fn requests_of_admins_are_logged_by_name_and_those_for_data_where_that_is_
         "node.list  200",
         "set.put shop/a%2Fb/m 204",
     ];
-    assert_eq!(told, expected);
+    assert_eq!(summaries, expected);
     for line in &lines[..2] {
         assert_eq!(
             (field(line, "request"), field(line, "forwarded_for")),
@@ -117,10 +117,10 @@ async fn requests_of_admins_are_logged_by_name_and_those_for_data_where_that_is_
 }
 
 #[tokio::test]
-async fn what_the_admin_of_a_tenant_does_is_logged_with_the_tenant_also_when_it_is_too_much() {
+async fn tenant_is_logged_for_admin_requests_even_when_throttled() {
     let data = tempfile::tempdir().unwrap();
     let (ports, log) = ports(data.path());
-    let node = Guarded::start_on(None, ports).await;
+    let node = AuthServer::start_on(None, ports).await;
     let ada = node.key("role=admin&tenant=acme").await;
     let id = id_of(&ada).to_string();
     node.send(&ada, "PUT /v1/data/shop").await.expect(200);
@@ -132,22 +132,22 @@ async fn what_the_admin_of_a_tenant_does_is_logged_with_the_tenant_also_when_it_
     let lines = text.lines().map(|line| serde_json::from_str(line).unwrap());
     let lines: Vec<Value> = lines.filter(|line: &Value| line["who"] == id).collect();
     assert!(lines.iter().all(|line| line["tenant"] == "acme"), "{text}");
-    let told: Vec<String> = lines.iter().map(told).collect();
+    let summaries: Vec<String> = lines.iter().map(summarize).collect();
     let expected = [
         "namespace.configure shop requested".to_owned(),
         "namespace.configure shop 200".to_owned(),
         format!("key.limit {id} requested"),
         format!("key.limit {id} 200"),
     ];
-    assert_eq!(told[..4], expected);
-    assert_eq!(told.last().unwrap(), "key.list  429");
+    assert_eq!(summaries[..4], expected);
+    assert_eq!(summaries.last().unwrap(), "key.list  429");
 }
 
 #[tokio::test]
-async fn the_admins_of_a_tenant_do_not_fill_the_disk_with_lines() {
+async fn tenant_admins_cannot_flood_audit_log() {
     let data = tempfile::tempdir().unwrap();
     let (ports, log) = ports(data.path());
-    let node = Guarded::start_on(None, ports).await;
+    let node = AuthServer::start_on(None, ports).await;
     let ada = node.key("role=admin&tenant=acme").await;
     let (id, context) = (id_of(&ada), node.server.node.context());
     let usage = context.access.usage(Principal::Key(id)).unwrap();
@@ -157,11 +157,11 @@ async fn the_admins_of_a_tenant_do_not_fill_the_disk_with_lines() {
         assert_eq!(counted.count() as u64, limits::TENANT_CHANGES_MAX);
     }
     let change = "PUT /v1/data/shop";
-    let refused = node.send(&ada, change).await;
-    refused.problem_saying(429, "too_many_requests", "your tenant's admins");
+    let rejected = node.send(&ada, change).await;
+    rejected.problem_containing(429, "too_many_requests", "your tenant's admins");
     node.send(&node.login, change).await.expect(200);
     // Reads still succeed after the limit is reached.
-    for _ in 0..2 * limits::AUDIT_REFUSALS_PER_MINUTE {
+    for _ in 0..2 * limits::AUDIT_REJECTIONS_PER_MINUTE {
         node.send(&ada, "GET /v1/cluster/keys").await.expect(200);
     }
     let (text, id) = (text(data.path(), &log).await, format!("\"who\":\"{id}\""));
@@ -169,14 +169,14 @@ async fn the_admins_of_a_tenant_do_not_fill_the_disk_with_lines() {
         .lines()
         .filter(|line| line.contains(&id) && line.contains("key.list"))
         .count();
-    assert_eq!(lines, limits::AUDIT_REFUSALS_PER_MINUTE as usize);
+    assert_eq!(lines, limits::AUDIT_REJECTIONS_PER_MINUTE as usize);
 }
 
 #[tokio::test]
-async fn of_refused_requests_only_a_few_are_logged_whatever_is_wrong_with_them() {
+async fn logging_of_rejected_requests_is_rate_limited() {
     let data = tempfile::tempdir().unwrap();
     let (server, log) = start(data.path()).await;
-    for _ in 0..=limits::AUDIT_REFUSALS_PER_MINUTE {
+    for _ in 0..=limits::AUDIT_REJECTIONS_PER_MINUTE {
         server.call("PUT /v1/data/-").await.expect(400);
     }
     let lines = text(data.path(), &log)
@@ -185,7 +185,7 @@ async fn of_refused_requests_only_a_few_are_logged_whatever_is_wrong_with_them()
         .count();
     assert_eq!(
         (lines, log.dropped()),
-        (limits::AUDIT_REFUSALS_PER_MINUTE as usize, 0)
+        (limits::AUDIT_REJECTIONS_PER_MINUTE as usize, 0)
     );
 }
 
@@ -201,7 +201,7 @@ pub(super) async fn lines(data: &Path, log: &AuditLog) -> Vec<Value> {
 async fn denied_data_requests_are_logged_despite_a_flood_of_other_failures() {
     let data = tempfile::tempdir().unwrap();
     let (ports, log) = ports(data.path());
-    let node = Guarded::start_on(None, ports).await;
+    let node = AuthServer::start_on(None, ports).await;
     let (reader, revoked) = (node.key("role=reader").await, node.key("role=writer").await);
     let limited = super::disclosure_test::key_allowing(&node, "writer", &["atoll:GetRecord"]).await;
     let revoke = format!("POST /v1/cluster/keys/{}/revoke", id_of(&revoked));
@@ -225,7 +225,7 @@ async fn denied_data_requests_are_logged_despite_a_flood_of_other_failures() {
         ("who", &limited, "register.put shop/k 403"),
         ("who", &reader, "link.pause eu-west 403"),
     ] {
-        let is_expected = |line: &Value| line[field] == id_of(key).to_string() && told(line) == expected;
+        let is_expected = |line: &Value| line[field] == id_of(key).to_string() && summarize(line) == expected;
         assert!(lines.iter().any(is_expected), "{expected}: {lines:#?}");
     }
     assert!(lines.len() < 100, "{}", lines.len());
@@ -236,7 +236,7 @@ async fn denied_data_requests_are_logged_despite_a_flood_of_other_failures() {
 async fn a_client_cannot_hide_a_wrong_secret_by_disconnecting() {
     let data = tempfile::tempdir().unwrap();
     let (ports, log) = ports(data.path());
-    let node = Guarded::start_on(None, ports).await;
+    let node = AuthServer::start_on(None, ports).await;
     let id = id_of(&node.key("role=reader").await).to_string();
     let guess = format!("{id}.guess");
     let mut request = Box::pin(node.send(&guess, "GET /v1/data"));
@@ -287,5 +287,5 @@ async fn a_write_is_audited_when_its_client_disconnects() {
     log.configure(&options, None);
     disconnect_during_body(|body| server.body("PUT /v1/data/shop/registers/k", body)).await;
     let logged = lines(data.path(), &log).await;
-    assert_eq!(told(logged.last().unwrap()), "register.put shop/k 499");
+    assert_eq!(summarize(logged.last().unwrap()), "register.put shop/k 499");
 }

@@ -20,18 +20,18 @@ use crate::model::limits;
 
 /// Maximum buffer reservation as a multiple of the bytes received so far. Prevents a client from
 /// reserving memory just by declaring a large body.
-const GROWTH: usize = 8;
+const BUFFER_GROWTH_FACTOR: usize = 8;
 
 pub(crate) struct RequestBody {
     stream: Body,
-    announced_bytes: Option<u64>,
+    declared_bytes: Option<u64>,
     /// How much longer the client may keep the server waiting. Received bytes add to it.
     credit: Duration,
     /// Total time spent waiting for the client.
     waited: Duration,
-    arrived_bytes: u64,
+    received_bytes: u64,
     /// Whether a read has timed out. Draining a stalled body would only wait again.
-    stalls: bool,
+    stalled: bool,
     /// Whether the stream has ended or failed.
     finished: bool,
 }
@@ -41,10 +41,10 @@ impl RequestBody {
     /// sustaining [`limits::CLIENT_BYTES_PER_SECOND_MIN`].
     pub(crate) fn new(stream: Body, timeout: Duration) -> Self {
         Self {
-            announced_bytes: stream.size_hint().exact(),
+            declared_bytes: stream.size_hint().exact(),
             waited: Duration::ZERO,
-            arrived_bytes: 0,
-            stalls: false,
+            received_bytes: 0,
+            stalled: false,
             finished: stream.is_end_stream(),
             stream,
             credit: timeout,
@@ -61,34 +61,36 @@ impl RequestBody {
     pub(crate) async fn read(
         &mut self,
         admission: &Admission,
-        what: &str,
+        label: &str,
         bytes_max: usize,
     ) -> Result<Bytes, Problem> {
-        let too_large = || Problem::too_large(what, bytes_max);
-        let announced = usize::try_from(self.announced_bytes.unwrap_or(0)).map_err(|_| too_large())?;
+        let too_large = || Problem::too_large(label, bytes_max);
+        let declared = usize::try_from(self.declared_bytes.unwrap_or(0)).map_err(|_| too_large())?;
         // The limit is inclusive.
-        if announced > bytes_max {
+        if declared > bytes_max {
             return Err(too_large());
         }
         let mut collected = BytesMut::new();
         let mut first = Bytes::new();
         loop {
-            let here = collected.len() + first.len();
-            let Some(data) = self.piece(what).await? else {
+            let buffered = collected.len() + first.len();
+            let Some(data) = self.next_frame(label).await? else {
                 break;
             };
-            if here + data.len() > bytes_max {
+            if buffered + data.len() > bytes_max {
                 return Err(too_large());
             }
             admission.count_body(data.len()).map_err(errors::problem)?;
-            if here == 0 {
+            if buffered == 0 {
                 // Avoid copying a body that arrives in a single frame.
                 first = data;
                 continue;
             }
-            if collected.capacity() < here + data.len() {
-                let wanted = announced.min(here * GROWTH).max(here + data.len());
-                collected.reserve(wanted - collected.len());
+            if collected.capacity() < buffered + data.len() {
+                let capacity = declared
+                    .min(buffered * BUFFER_GROWTH_FACTOR)
+                    .max(buffered + data.len());
+                collected.reserve(capacity - collected.len());
             }
             collected.extend_from_slice(&std::mem::take(&mut first));
             collected.extend_from_slice(&data);
@@ -108,21 +110,21 @@ impl RequestBody {
     ///
     /// # Errors
     /// 408 if the body arrives too slowly, or 400 if it is truncated.
-    pub(crate) async fn piece(&mut self, what: &str) -> Result<Option<Bytes>, Problem> {
+    pub(crate) async fn next_frame(&mut self, label: &str) -> Result<Option<Bytes>, Problem> {
         if self.finished {
             return Ok(None);
         }
-        let begun = Instant::now();
-        let data = timeout_at(begun + self.credit, self.next_data(what)).await;
-        let waited = begun.elapsed();
+        let started = Instant::now();
+        let data = timeout_at(started + self.credit, self.next_data(label)).await;
+        let waited = started.elapsed();
         self.waited += waited;
         let Ok(data) = data else {
-            self.stalls = true;
-            return Err(too_slow(what, self.arrived_bytes, self.waited));
+            self.stalled = true;
+            return Err(too_slow(label, self.received_bytes, self.waited));
         };
         let data = data?;
         let bytes = data.as_ref().map_or(0, Bytes::len) as u64;
-        self.arrived_bytes += bytes;
+        self.received_bytes += bytes;
         // The cap keeps a fast start from paying for a long stall.
         let earned = Duration::from_micros(bytes * 1_000_000 / limits::CLIENT_BYTES_PER_SECOND_MIN);
         let credit = self.credit.saturating_sub(waited) + earned;
@@ -131,7 +133,7 @@ impl RequestBody {
     }
 
     /// Returns the next data frame, without a timeout.
-    async fn next_data(&mut self, what: &str) -> Result<Option<Bytes>, Problem> {
+    async fn next_data(&mut self, label: &str) -> Result<Option<Bytes>, Problem> {
         while !self.finished {
             match self.stream.frame().await {
                 None => self.finished = true,
@@ -145,7 +147,7 @@ impl RequestBody {
                 Some(Err(_)) => {
                     self.finished = true;
                     return Err(Problem::invalid(format!(
-                        "{what} ended before it was fully received: nothing was changed"
+                        "{label} ended before it was fully received: nothing was changed"
                     )));
                 }
             }
@@ -163,7 +165,7 @@ impl RequestBody {
     /// Drains the rest of the body, up to a size and time limit.
     pub(crate) async fn discard(&mut self, headers: &HeaderMap) {
         // With `Expect: 100-continue`, the client withholds the body until the server requests it.
-        if self.stalls || headers.contains_key(header::EXPECT) {
+        if self.stalled || headers.contains_key(header::EXPECT) {
             return;
         }
         let limit = Duration::from_millis(limits::DISCARDED_BODY_MS_MAX);
@@ -181,9 +183,9 @@ impl RequestBody {
     }
 }
 
-fn too_slow(what: &str, bytes: u64, waited: Duration) -> Problem {
+fn too_slow(label: &str, bytes: u64, waited: Duration) -> Problem {
     let detail = format!(
-        "timed out reading {what}: received {bytes} bytes in {} ms; nothing was changed, retry \
+        "timed out reading {label}: received {bytes} bytes in {} ms; nothing was changed, retry \
          the request",
         waited.as_millis()
     );
@@ -217,7 +219,7 @@ pub(crate) fn parse_object<'a, T: Deserialize<'a>>(body: &'a [u8]) -> Result<T, 
 
 /// Deserializes `null` as `Some(None)` to distinguish it from a missing field. The field must be
 /// marked `#[serde(default)]`.
-pub(crate) fn given<'de, T: Deserialize<'de>, D: Deserializer<'de>>(
+pub(crate) fn double_option<'de, T: Deserialize<'de>, D: Deserializer<'de>>(
     deserializer: D,
 ) -> Result<Option<Option<T>>, D::Error> {
     Option::deserialize(deserializer).map(Some)
@@ -244,17 +246,17 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn chunks_are_put_together_up_to_the_limit() {
+    async fn chunks_are_concatenated_up_to_limit() {
         assert_eq!(read(&mut chunked(&[]), 5).await.unwrap(), "");
         assert_eq!(read(&mut chunked(&["ab"]), 5).await.unwrap(), "ab");
-        let pieces = &["", "ab", "", "c", "de"];
-        assert_eq!(read(&mut chunked(pieces), 5).await.unwrap(), "abcde");
+        let frames = &["", "ab", "", "c", "de"];
+        assert_eq!(read(&mut chunked(frames), 5).await.unwrap(), "abcde");
         let problem = read(&mut chunked(&["ab", "cd", "ef"]), 5).await.unwrap_err();
         assert_eq!(problem.detail(), "it is larger than the limit of 5 bytes");
     }
 
     #[tokio::test]
-    async fn a_body_that_stalls_is_given_up() {
+    async fn stalled_body_times_out() {
         let stalled = Body::from_stream(futures_util::stream::pending::<Result<Bytes, std::io::Error>>());
         let mut body = RequestBody::new(stalled, Duration::from_millis(10));
         let problem = read(&mut body, 5).await.unwrap_err();
@@ -273,17 +275,20 @@ mod tests {
 
     #[tokio::test]
     async fn a_large_body_may_take_longer() {
-        const PIECE: usize = limits::CLIENT_BYTES_PER_SECOND_MIN as usize;
-        let pieces = futures_util::stream::unfold(0, |sent| async move {
+        const FRAME_BYTES: usize = limits::CLIENT_BYTES_PER_SECOND_MIN as usize;
+        let frames = futures_util::stream::unfold(0, |sent| async move {
             if sent > 0 {
                 tokio::time::sleep(Duration::from_millis(200)).await;
             }
-            (sent < 2).then_some((Ok::<_, std::io::Error>(Bytes::from(vec![b'x'; PIECE])), sent + 1))
+            (sent < 2).then_some((
+                Ok::<_, std::io::Error>(Bytes::from(vec![b'x'; FRAME_BYTES])),
+                sent + 1,
+            ))
         });
         // The first frame earns the client another second.
-        let pieces = Body::from_stream(pieces);
-        let mut body = RequestBody::new(pieces, Duration::from_millis(100));
-        assert_eq!(read(&mut body, 1 << 20).await.unwrap().len(), 2 * PIECE);
+        let frames = Body::from_stream(frames);
+        let mut body = RequestBody::new(frames, Duration::from_millis(100));
+        assert_eq!(read(&mut body, 1 << 20).await.unwrap().len(), 2 * FRAME_BYTES);
     }
 
     #[tokio::test(start_paused = true)]
@@ -291,28 +296,28 @@ mod tests {
         use futures_util::{StreamExt as _, stream};
         let start = stream::iter([Ok::<_, std::io::Error>(Bytes::from(vec![b'x'; 4 << 20]))]);
         let mut body = body(Body::from_stream(start.chain(stream::pending())));
-        let begun = Instant::now();
+        let started = Instant::now();
         assert!(read(&mut body, 8 << 20).await.is_err());
-        assert_eq!(begun.elapsed(), Duration::from_millis(limits::BODY_READ_MS_MAX));
+        assert_eq!(started.elapsed(), Duration::from_millis(limits::BODY_READ_MS_MAX));
     }
 
     #[tokio::test]
-    async fn a_body_that_breaks_off_is_refused() {
-        let pieces = [Ok(Bytes::from_static(b"ab")), Err(std::io::Error::other("reset"))];
-        let mut body = body(Body::from_stream(futures_util::stream::iter(pieces)));
+    async fn truncated_body_is_rejected() {
+        let frames = [Ok(Bytes::from_static(b"ab")), Err(std::io::Error::other("reset"))];
+        let mut body = body(Body::from_stream(futures_util::stream::iter(frames)));
         let problem = read(&mut body, 5).await.unwrap_err();
         assert!(problem.detail().contains("ended before"), "{}", problem.detail());
     }
 
     #[tokio::test]
-    async fn an_announced_length_over_the_limit_is_refused_unread() {
+    async fn oversized_declared_length_is_rejected_without_reading() {
         let mut body = body(Body::from("abcdef"));
         assert!(read(&mut body, 5).await.is_err());
         assert_eq!(read(&mut body, 6).await.unwrap(), "abcdef");
     }
 
     #[tokio::test]
-    async fn what_is_left_is_thrown_away() {
+    async fn discard_drains_remaining_body() {
         let mut body = chunked(&["ab", "cd", "ef"]);
         assert!(read(&mut body, 1).await.is_err());
         assert!(body.is_unread());
@@ -321,7 +326,7 @@ mod tests {
     }
 
     #[test]
-    fn an_array_is_no_object() {
+    fn parse_object_rejects_arrays() {
         #[derive(Debug, serde::Deserialize)]
         struct Fields {
             field: u8,
@@ -332,7 +337,7 @@ mod tests {
     }
 
     #[test]
-    fn json_mistakes_have_a_place() {
+    fn json_errors_include_position() {
         let problem = parse_json::<u8>(b"{\n 1").unwrap_err();
         assert!(problem.detail().contains("line 1"), "{}", problem.detail());
     }

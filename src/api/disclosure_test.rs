@@ -4,14 +4,14 @@ use std::sync::Arc;
 
 use serde_json::json;
 
-use crate::api::access_test::Guarded;
-use crate::api::test_client::{Answer, Headers, REGIONS, TestServer};
+use crate::api::access_test::AuthServer;
+use crate::api::test_client::{Headers, REGIONS, TestResponse, TestServer};
 use crate::node::kit::{ports_on, surface};
 use crate::ports::store::StoreError;
 use crate::storage::MemoryStore;
 
 /// Creates an access key whose policy allows only `actions`.
-pub(super) async fn key_allowing(node: &Guarded, role: &str, actions: &[&str]) -> String {
+pub(super) async fn key_allowing(node: &AuthServer, role: &str, actions: &[&str]) -> String {
     let statement = json!({"Effect": "Allow", "Action": actions, "Resource": "*"});
     let body = json!({"policy": {"Statement": statement}}).to_string();
     let target = format!("POST /v1/cluster/keys?name=test&role={role}");
@@ -22,8 +22,8 @@ pub(super) async fn key_allowing(node: &Guarded, role: &str, actions: &[&str]) -
 }
 
 /// Starts a node where the key `full` of each record type has data, and returns a write-only key.
-async fn start() -> (Guarded, String) {
-    let node = Guarded::start(None).await;
+async fn start() -> (AuthServer, String) {
+    let node = AuthServer::start(None).await;
     for (target, body) in [
         ("PUT /v1/data/shop/registers/full", "secret"),
         ("POST /v1/data/shop/counters/full", r#"{"add": 4711}"#),
@@ -39,13 +39,13 @@ async fn start() -> (Guarded, String) {
 }
 
 /// Returns the parts of a response that could depend on stored data.
-fn observable(answer: &Answer) -> String {
-    let names: Vec<_> = answer.headers.keys().collect();
+fn observable(response: &TestResponse) -> String {
+    let names: Vec<_> = response.headers.keys().collect();
     format!(
         "{} {names:?} {:?} {}",
-        answer.status,
-        answer.body,
-        answer.header("etag")
+        response.status,
+        response.body,
+        response.header("etag")
     )
 }
 
@@ -79,14 +79,14 @@ async fn write_only_responses_do_not_depend_on_stored_data() {
         for name in ["full", "empty"] {
             let target = target.replace(' ', " /v1/data/shop/").replace("KEY", name);
             let body = body.replace("KEY", name);
-            let answer = node.send_body(&key, &target, headers, &body).await;
+            let response = node.send_body(&key, &target, headers, &body).await;
             // A session token advances only if the removal found something to remove.
             let removes = target.starts_with("DELETE") || body.contains("remove");
             assert!(
-                !removes || answer.header("atoll-session").is_empty(),
-                "{answer:?}"
+                !removes || response.header("atoll-session").is_empty(),
+                "{response:?}"
             );
-            seen.push(observable(&answer.expect(status)));
+            seen.push(observable(&response.expect(status)));
         }
         assert_eq!(seen[0], seen[1], "{target} {body}");
     }
@@ -127,7 +127,7 @@ async fn a_write_only_key_cannot_confirm_a_guess_by_replaying_a_request() {
 
 #[tokio::test(start_paused = true)]
 async fn configuring_a_namespace_does_not_grant_reading_its_settings() {
-    let node = Guarded::start(None).await;
+    let node = AuthServer::start(None).await;
     let key = key_allowing(&node, "admin", &["atoll:ConfigureNamespace"]).await;
     let configured = node.send(&key, "PUT /v1/data/shop").await.expect(200);
     assert_eq!(configured.json(), json!({}));
@@ -143,8 +143,8 @@ async fn errors_and_probes_do_not_contain_internal_paths() {
     }));
     let put = "PUT /v1/data/shop/registers/k";
     for target in [put, put, "GET /health/region", "GET /health/ready"] {
-        let answer = server.call(target).await;
-        assert!(!observable(&answer).contains("/srv"), "{answer:?}");
+        let response = server.call(target).await;
+        assert!(!observable(&response).contains("/srv"), "{response:?}");
     }
     let status = server.call("GET /v1/cluster/status").await;
     assert!(observable(&status).contains("/srv/atoll/db"), "{status:?}");

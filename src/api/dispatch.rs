@@ -20,15 +20,15 @@ use bytes::Bytes;
 use futures_util::FutureExt as _;
 use tracing::Instrument as _;
 
-use crate::api::audit::Trail;
+use crate::api::audit::AuditTrail;
 use crate::api::body::RequestBody;
-use crate::api::endpoints::{self, Found, Handler, Verb};
+use crate::api::endpoints::{self, Handler, RouteMatch, Verb};
 use crate::api::headers::ATOLL_REGION;
 use crate::api::http_request::{self, HttpRequest};
 use crate::api::problem::{Code, Problem};
 use crate::api::query::Query;
 use crate::api::v1::data::{self, errors};
-use crate::api::{Api, ObservedRequest, RequestKind, access, answer, server, traces};
+use crate::api::{Api, ObservedRequest, RequestKind, access, responses, server, traces};
 use crate::context::admissions::{Admission, Admissions};
 use crate::model::access::{AccessKeyId, Principal};
 use crate::model::session::Consistency;
@@ -40,28 +40,28 @@ pub(crate) async fn dispatch(api: Arc<Api>, request: Request) -> Result<Response
     let started = Instant::now();
     let (parts, stream) = request.into_parts();
     let mut body = RequestBody::new(stream, api.settings.body_timeout);
-    let (verb, level) = (Verb::of(&parts.method), OnceLock::new());
-    let found = endpoints::find(verb, parts.uri.path());
-    let trace = traces::begin(api, &parts.headers);
+    let (verb, level) = (Verb::from_method(&parts.method), OnceLock::new());
+    let route = endpoints::find(verb, parts.uri.path());
+    let trace = traces::start(api, &parts.headers);
     let routed = Routed {
-        found,
+        route,
         verb,
         level: &level,
         trace: trace.as_ref().map(|trace| &trace.context),
     };
-    let mut trail = Trail::new(api, found, &parts, routed.trace);
-    let answered = {
+    let mut trail = AuditTrail::new(api, route, &parts, routed.trace);
+    let result = {
         // The future is large, so pin it in place to avoid copying it.
         let running = pin!(run(api, &parts, routed, &mut body, &mut trail));
         let running = running.instrument(traces::log_span(trace.as_ref()));
         // Unwind safety: all state shared between handlers is protected by the region's guards.
         AssertUnwindSafe(running).catch_unwind().await
     };
-    let mut response = response_of(answered, parts.uri.path());
+    let mut response = to_response(result, parts.uri.path());
     let created = response.extensions().get::<AccessKeyId>().copied();
     trail.end(response.status(), created).await;
     if response.status().is_client_error() || response.status().is_server_error() {
-        response = traces::name_in_problem(response, &parts.headers, trace.as_ref()).await;
+        response = traces::add_to_problem(response, &parts.headers, trace.as_ref()).await;
     }
     if body.is_unread() {
         body.discard(&parts.headers).await;
@@ -79,11 +79,11 @@ pub(crate) async fn dispatch(api: Arc<Api>, request: Request) -> Result<Response
         .headers_mut()
         .entry(&ATOLL_REGION)
         .or_insert_with(|| api.region_header.clone());
-    let kind = RequestKind::new(found.map(|found| found.place), verb, level.get().copied());
+    let kind = RequestKind::new(route.map(|route| route.index), verb, level.get().copied());
     if let Some(trace) = &trace {
         traces::end(api, trace, kind, response.status());
     }
-    api.settings.observer.observed(&ObservedRequest {
+    api.settings.observer.observe(&ObservedRequest {
         kind,
         status: response.status(),
         duration: started.elapsed(),
@@ -105,8 +105,8 @@ fn sandbox(headers: &mut HeaderMap) {
 }
 
 /// Converts a handler's result or panic into a response.
-fn response_of(answered: thread::Result<Result<Response<Body>, Problem>>, path: &str) -> Response<Body> {
-    match answered {
+fn to_response(result: thread::Result<Result<Response<Body>, Problem>>, path: &str) -> Response<Body> {
+    match result {
         Ok(Ok(response)) => response,
         Ok(Err(problem)) => problem.into_response(),
         Err(panic) => {
@@ -118,7 +118,7 @@ fn response_of(answered: thread::Result<Result<Response<Body>, Problem>>, path: 
 
 /// Request state that is available before the handler runs.
 struct Routed<'a> {
-    found: Option<Found<'a>>,
+    route: Option<RouteMatch<'a>>,
     verb: Option<Verb>,
     /// Slot in which the handler records the consistency level.
     level: &'a OnceLock<Consistency>,
@@ -130,37 +130,44 @@ async fn run(
     parts: &Parts,
     routed: Routed<'_>,
     body: &mut RequestBody,
-    trail: &mut Trail<'_>,
+    trail: &mut AuditTrail<'_>,
 ) -> Result<Response<Body>, Problem> {
     let target = parts.uri.path_and_query().map_or("/", |target| target.as_str());
     // Proxies reject or rewrite such paths inconsistently, so clients must not rely on them.
     if !target.is_ascii() {
-        let place = target.bytes().take_while(u8::is_ascii).count();
+        let offset = target.bytes().take_while(u8::is_ascii).count();
         return Err(Problem::invalid(format!(
-            "the path or query has a non-ASCII byte at offset {place}: it must be \
+            "the path or query has a non-ASCII byte at offset {offset}: it must be \
              percent-encoded, for example 'é' as '%C3%A9'"
         )));
     }
-    let Some(found @ Found { endpoint, names, .. }) = routed.found else {
+    let Some(
+        route @ RouteMatch {
+            endpoint,
+            params: names,
+            ..
+        },
+    ) = routed.route
+    else {
         return Err(Problem::not_found(format!(
             "no endpoint matches {:?}: see /openapi.json for the available endpoints, and encode \
              '/' in a key as '%2F'",
             parts.uri.path()
         )));
     };
-    let Some(verb) = routed.verb.filter(|verb| endpoint.has(*verb)) else {
+    let Some(verb) = routed.verb.filter(|verb| endpoint.accepts(*verb)) else {
         return Err(method_not_allowed(&parts.method, endpoint.path));
     };
-    let mut asker = Principal::Stranger;
-    let checked = access::check(api, &found, &parts.headers, &mut asker).await;
-    trail.identify(asker);
+    let mut principal = Principal::Anonymous;
+    let checked = access::check(api, &route, &parts.headers, &mut principal).await;
+    trail.identify(principal);
     let (caller, namespace) = checked?;
     if !matches!(endpoint.handler, Handler::Probe(_)) {
         let owner = access::connection_owner(caller.principal, caller.usage.as_ref());
         server::claim_connection(&parts.extensions, owner)?;
     }
-    let came = (&parts.headers, &parts.extensions);
-    let context = access::check_policies(api, endpoint, &caller, came)?;
+    let request_parts = (&parts.headers, &parts.extensions);
+    let context = access::check_policies(api, endpoint, &caller, request_parts)?;
     // Probes accept any query string.
     let query = match endpoint.handler {
         Handler::Probe(_) => Query::default(),
@@ -173,7 +180,7 @@ async fn run(
         target,
         path: parts.uri.path(),
         query: &query,
-        names,
+        params: names,
         namespace: namespace.as_ref(),
         headers: &parts.headers,
         level: routed.level,
@@ -185,9 +192,9 @@ async fn run(
     };
     match endpoint.handler {
         Handler::Probe(handle) | Handler::Operators(_, handle) | Handler::Admins(_, handle) => {
-            let (read, _admission) = read_short(api, &http, body).await?;
-            let http = HttpRequest { body: &read, ..http };
-            handle(api, &http).await.map(answer::uncached)
+            let (bytes, _admission) = read_admin_body(api, &http, body).await?;
+            let http = HttpRequest { body: &bytes, ..http };
+            handle(api, &http).await.map(responses::uncached)
         }
         _ => data::handle(api, &http, body).await,
     }
@@ -195,7 +202,7 @@ async fn run(
 
 /// Reads the body of an administrative request, if it has one. Only tenants need an admission for
 /// it, so that administrators of the cluster are served under any load.
-async fn read_short(
+async fn read_admin_body(
     api: &Api,
     http: &HttpRequest<'_>,
     body: &mut RequestBody,
@@ -208,16 +215,16 @@ async fn read_short(
         None => Admissions::default().admit(0, None),
     };
     let admission = admission.map_err(errors::problem)?;
-    let read = body.read(&admission, payload.what, payload.bytes_max).await?;
-    Ok((read, Some(admission)))
+    let bytes = body.read(&admission, payload.label, payload.bytes_max).await?;
+    Ok((bytes, Some(admission)))
 }
 
 fn method_not_allowed(method: &Method, path: &str) -> Problem {
-    let there: Vec<_> = endpoints::all()
+    let matching: Vec<_> = endpoints::all()
         .filter(|endpoint| endpoint.path == path)
         .collect();
     let verbs = Verb::ALL.into_iter();
-    let verbs = verbs.filter(|verb| there.iter().any(|endpoint| endpoint.has(*verb)));
+    let verbs = verbs.filter(|verb| matching.iter().any(|endpoint| endpoint.accepts(*verb)));
     let verbs: Vec<_> = verbs.map(Verb::name).collect();
     let allow = HeaderValue::try_from(verbs.join(", ")).expect("method names are valid header values");
     let detail = format!("{method} is not allowed for {path}: use a method from the Allow header");

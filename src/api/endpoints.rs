@@ -12,10 +12,10 @@ use futures_util::future::BoxFuture;
 use utoipa::ToSchema;
 
 use crate::api::http_request::HttpRequest;
-use crate::api::openapi::{self, SchemaOf};
+use crate::api::openapi::{self, SchemaFn};
 use crate::api::problem::Problem;
 use crate::api::v1::cluster;
-use crate::api::v1::data::{self, Make, Show};
+use crate::api::v1::data::{self, BuildOperation, RenderRead};
 use crate::api::{Api, health};
 use crate::model::access::{Resource, Role};
 use crate::model::record::RecordType;
@@ -35,7 +35,7 @@ impl Verb {
     pub(crate) const ALL: [Self; 5] = [Self::Get, Self::Head, Self::Put, Self::Post, Self::Delete];
 
     /// Converts an HTTP method, or returns `None` if no endpoint supports it.
-    pub(crate) fn of(method: &Method) -> Option<Self> {
+    pub(crate) fn from_method(method: &Method) -> Option<Self> {
         match *method {
             Method::GET => Some(Self::Get),
             Method::HEAD => Some(Self::Head),
@@ -63,7 +63,7 @@ impl Verb {
 }
 
 /// An asynchronous request handler.
-pub(crate) type Run =
+pub(crate) type HandlerFn =
     for<'a> fn(&'a Api, &'a HttpRequest<'a>) -> BoxFuture<'a, Result<Response<Body>, Problem>>;
 
 /// The kind of handler behind an endpoint.
@@ -71,29 +71,29 @@ pub(crate) type Run =
 pub(crate) enum Handler {
     /// A read of one record type. The coordinator executes the read and the function renders the
     /// result.
-    Read(RecordType, Show),
+    Read(RecordType, RenderRead),
     /// A write. The function builds an operation, which the coordinator executes. The string is the
     /// operation's name in batches, or empty if it has no such name.
-    Write(RecordType, &'static str, Make),
+    Write(RecordType, &'static str, BuildOperation),
     /// A batch of writes.
     Batch,
     /// A namespace request, with its audit action name. Like record requests, it is rejected under
     /// overload, low-priority requests first (`Atoll-Priority`).
-    Namespaces(&'static str, Run),
+    Namespaces(&'static str, HandlerFn),
     /// A cluster administration request, with its audit action name. Served under any load and
     /// never cached.
-    Operators(&'static str, Run),
+    Operators(&'static str, HandlerFn),
     /// Like `Operators`, but for per-tenant resources. Tenant admins see only their tenant.
-    Admins(&'static str, Run),
+    Admins(&'static str, HandlerFn),
     /// A probe that accepts any caller and query. Served under any load and never cached.
-    Probe(Run),
+    Probe(HandlerFn),
 }
 
 /// The content type of a request or response body.
 #[derive(Clone, Copy)]
 pub(crate) enum Content {
-    Nothing,
-    Json(SchemaOf),
+    Empty,
+    Json(SchemaFn),
     /// Arbitrary content of the given media type.
     Other(&'static str),
 }
@@ -105,7 +105,7 @@ pub(crate) const fn json<T: ToSchema>() -> Content {
 /// Describes a request body: its label in error messages, size limit and content type.
 #[derive(Clone, Copy)]
 pub(crate) struct Payload {
-    pub(crate) what: &'static str,
+    pub(crate) label: &'static str,
     pub(crate) bytes_max: usize,
     pub(crate) content: Content,
 }
@@ -153,46 +153,51 @@ pub(crate) struct Endpoint {
     /// Path template, with parameters in braces.
     pub(crate) path: &'static str,
     /// Number of path parameters. `literals` holds the text around them.
-    pub(crate) names: usize,
+    pub(crate) param_count: usize,
     pub(crate) literals: [&'static str; 4],
     pub(crate) handler: Handler,
     /// OpenAPI description. The first line is the summary.
-    pub(crate) about: &'static str,
+    pub(crate) description: &'static str,
     pub(crate) query: &'static [Parameter],
     /// Request headers specific to this endpoint.
     pub(crate) headers: &'static [Parameter],
     pub(crate) payload: Option<Payload>,
     /// Success responses and endpoint-specific errors, as status, description and body.
-    pub(crate) answers: [Option<(u16, &'static str, Content)>; 3],
+    pub(crate) responses: [Option<(u16, &'static str, Content)>; 3],
 }
 
 impl Endpoint {
-    pub(crate) const fn new(verb: Verb, path: &'static str, about: &'static str, handler: Handler) -> Self {
-        let (mut names, mut literals, mut rest, mut place) = (0, [""; 4], path, 0);
-        while place < rest.len() {
-            if rest.as_bytes()[place] == b'{' && place > 0 {
-                (literals[names], rest) = rest.split_at(place);
-                place = 0;
-            } else if rest.as_bytes()[place] == b'}' {
-                names += 1;
-                rest = rest.split_at(place + 1).1;
-                place = 0;
+    pub(crate) const fn new(
+        verb: Verb,
+        path: &'static str,
+        description: &'static str,
+        handler: Handler,
+    ) -> Self {
+        let (mut param_count, mut literals, mut rest, mut index) = (0, [""; 4], path, 0);
+        while index < rest.len() {
+            if rest.as_bytes()[index] == b'{' && index > 0 {
+                (literals[param_count], rest) = rest.split_at(index);
+                index = 0;
+            } else if rest.as_bytes()[index] == b'}' {
+                param_count += 1;
+                rest = rest.split_at(index + 1).1;
+                index = 0;
             } else {
-                place += 1;
+                index += 1;
             }
         }
-        literals[names] = rest;
+        literals[param_count] = rest;
         Self {
             verb,
             path,
-            names,
+            param_count,
             literals,
             handler,
-            about,
+            description,
             query: &[],
             headers: &[],
             payload: None,
-            answers: [None; 3],
+            responses: [None; 3],
         }
     }
 
@@ -206,7 +211,7 @@ impl Endpoint {
             handler,
         )
         .query(KEYS)
-        .answers(200, "A page of keys", json::<data::Keys>())
+        .responses(200, "A page of keys", json::<data::Keys>())
     }
 
     pub(crate) const fn query(mut self, query: &'static [Parameter]) -> Self {
@@ -219,26 +224,36 @@ impl Endpoint {
         self
     }
 
-    pub(crate) const fn takes(mut self, what: &'static str, bytes_max: usize, content: Content) -> Self {
+    pub(crate) const fn request_body(
+        mut self,
+        label: &'static str,
+        bytes_max: usize,
+        content: Content,
+    ) -> Self {
         self.payload = Some(Payload {
-            what,
+            label,
             bytes_max,
             content,
         });
         self
     }
 
-    pub(crate) const fn answers(mut self, status: u16, about: &'static str, content: Content) -> Self {
-        let mut place = 0;
-        while self.answers[place].is_some() {
-            place += 1;
+    pub(crate) const fn responses(
+        mut self,
+        status: u16,
+        description: &'static str,
+        content: Content,
+    ) -> Self {
+        let mut index = 0;
+        while self.responses[index].is_some() {
+            index += 1;
         }
-        self.answers[place] = Some((status, about, content));
+        self.responses[index] = Some((status, description, content));
         self
     }
 
     /// Returns whether the endpoint serves `verb`. GET endpoints also serve HEAD.
-    pub(crate) fn has(&self, verb: Verb) -> bool {
+    pub(crate) fn accepts(&self, verb: Verb) -> bool {
         self.verb == verb || (self.verb, verb) == (Verb::Get, Verb::Head)
     }
 
@@ -246,7 +261,7 @@ impl Endpoint {
     ///
     /// The match is exhaustive so that every new handler kind must declare a role. A test compares
     /// the result with the route table in docs/security.md.
-    pub(crate) fn needs(&self) -> Option<(Role, Resource<'static>)> {
+    pub(crate) fn required_role(&self) -> Option<(Role, Resource<'static>)> {
         match self.handler {
             Handler::Read(..) => Some((Role::Reader, Resource::Tenant)),
             Handler::Write(..) | Handler::Batch => Some((Role::Writer, Resource::Tenant)),
@@ -267,7 +282,7 @@ impl Endpoint {
     /// path changes.
     pub(crate) fn action(&self) -> String {
         let (record_type, name) = match self.handler {
-            Handler::Read(record_type, _) if self.names == 1 => (record_type, "list"),
+            Handler::Read(record_type, _) if self.param_count == 1 => (record_type, "list"),
             Handler::Read(record_type, _) => (record_type, "get"),
             // Writes to a single member or field have no batch operation name.
             Handler::Write(record_type, "", _) if self.verb == Verb::Delete => (record_type, "delete"),
@@ -287,7 +302,7 @@ impl Endpoint {
     pub(crate) fn has_entity_tag(&self) -> bool {
         match self.handler {
             Handler::Read(record_type, _) | Handler::Write(record_type, ..) => {
-                self.names == if record_type.has_parts() { 3 } else { 2 }
+                self.param_count == if record_type.has_parts() { 3 } else { 2 }
             }
             _ => false,
         }
@@ -296,51 +311,51 @@ impl Endpoint {
     /// Returns whether the endpoint addresses a single register, the only resource that can have
     /// siblings.
     pub(crate) fn is_register(&self) -> bool {
-        let is_of_registers = matches!(
+        let is_register_handler = matches!(
             self.handler,
             Handler::Read(RecordType::Register, _) | Handler::Write(RecordType::Register, ..)
         );
-        is_of_registers && self.has_entity_tag()
+        is_register_handler && self.has_entity_tag()
     }
 
     /// Returns the raw path parameters, or `None` if `path` does not match the template.
-    fn names_in<'a>(&self, path: &'a str) -> Option<[&'a str; 3]> {
-        let mut names = [""; 3];
+    fn match_path<'a>(&self, path: &'a str) -> Option<[&'a str; 3]> {
+        let mut params = [""; 3];
         let mut rest = path.strip_prefix(self.literals[0])?;
-        for (name, literal) in names.iter_mut().zip(&self.literals[1..]).take(self.names) {
+        for (name, literal) in params.iter_mut().zip(&self.literals[1..]).take(self.param_count) {
             let end = rest.find('/').unwrap_or(rest.len());
             (*name, rest) = rest.split_at(end);
             rest = rest.strip_prefix(*literal)?;
         }
-        rest.is_empty().then_some(names)
+        rest.is_empty().then_some(params)
     }
 }
 
 /// Returns the sections of the endpoint table. Record endpoints come first because they are
 /// requested most often.
-fn parts() -> impl Iterator<Item = &'static [Endpoint]> {
+fn sections() -> impl Iterator<Item = &'static [Endpoint]> {
     let others = [cluster::ENDPOINTS, health::ENDPOINTS];
     data::ENDPOINTS.iter().copied().chain(others)
 }
 
 /// Iterates over all endpoints.
 pub(crate) fn all() -> impl Iterator<Item = &'static Endpoint> {
-    parts().flatten()
+    sections().flatten()
 }
 
 /// The result of routing a request.
 #[derive(Clone, Copy)]
-pub(crate) struct Found<'a> {
+pub(crate) struct RouteMatch<'a> {
     pub(crate) endpoint: &'static Endpoint,
     /// Index in the endpoint table.
-    pub(crate) place: usize,
+    pub(crate) index: usize,
     /// Raw path parameters, in order. Unused slots are empty.
-    pub(crate) names: [&'a str; 3],
+    pub(crate) params: [&'a str; 3],
 }
 
 /// Finds the endpoint for a method and raw path. If the path does not support the method, returns
 /// another endpoint with that path.
-pub(crate) fn find(verb: Option<Verb>, path: &str) -> Option<Found<'_>> {
+pub(crate) fn find(verb: Option<Verb>, path: &str) -> Option<RouteMatch<'_>> {
     let verb = match verb {
         Some(Verb::Head) => Some(Verb::Get),
         other => other,
@@ -348,20 +363,20 @@ pub(crate) fn find(verb: Option<Verb>, path: &str) -> Option<Found<'_>> {
     search(path, |endpoint| Some(endpoint.verb) == verb).or_else(|| search(path, |_| true))
 }
 
-fn search(path: &str, is_wanted: impl Fn(&Endpoint) -> bool) -> Option<Found<'_>> {
-    let mut place = 0;
-    for part in parts() {
-        for endpoint in part {
-            if is_wanted(endpoint)
-                && let Some(names) = endpoint.names_in(path)
+fn search(path: &str, predicate: impl Fn(&Endpoint) -> bool) -> Option<RouteMatch<'_>> {
+    let mut index = 0;
+    for section in sections() {
+        for endpoint in section {
+            if predicate(endpoint)
+                && let Some(params) = endpoint.match_path(path)
             {
-                return Some(Found {
+                return Some(RouteMatch {
                     endpoint,
-                    place,
-                    names,
+                    index,
+                    params,
                 });
             }
-            place += 1;
+            index += 1;
         }
     }
     None
@@ -372,17 +387,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_path_leads_to_its_endpoint() {
+    fn every_path_routes_to_its_endpoint() {
         for endpoint in all() {
             let found = find(Some(endpoint.verb), endpoint.path).unwrap();
-            let wanted = (endpoint.verb, endpoint.path);
-            assert_eq!((found.endpoint.verb, found.endpoint.path), wanted);
-            let names = endpoint
+            let expected = (endpoint.verb, endpoint.path);
+            assert_eq!((found.endpoint.verb, found.endpoint.path), expected);
+            let params = endpoint
                 .path
                 .split('/')
                 .filter(|segment| segment.starts_with('{'));
-            let found = found.names.into_iter().filter(|name| !name.is_empty());
-            assert!(names.eq(found), "{}", endpoint.path);
+            let found = found.params.into_iter().filter(|name| !name.is_empty());
+            assert!(params.eq(found), "{}", endpoint.path);
         }
     }
 }

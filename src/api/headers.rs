@@ -52,7 +52,7 @@ pub(crate) struct DataHeaders {
     pub(crate) idempotency_key: Option<IdempotencyKey>,
     pub(crate) session: SessionToken,
     /// Whether the request may be forwarded to a region that has caught up with the session.
-    pub(crate) may_answer_elsewhere: bool,
+    pub(crate) may_forward: bool,
     pub(crate) conditions: ReadConditions,
     /// The versions of a register that the client has read.
     pub(crate) context: Option<Vec<Version>>,
@@ -66,7 +66,7 @@ impl DataHeaders {
     /// # Errors
     /// 400 for an invalid header. The message describes the valid values.
     pub(crate) fn parse(api: &Api, http: &HttpRequest<'_>) -> Result<Self, Problem> {
-        let mut asked = Self::default();
+        let mut parsed = Self::default();
         for (name, value) in http.headers {
             match name.as_str() {
                 // An idempotency key can contain commas, so it is never split.
@@ -75,21 +75,21 @@ impl DataHeaders {
                     let key = key.map_err(|error| {
                         Problem::invalid(format!("invalid Idempotency-Key header: {error}"))
                     })?;
-                    once(&mut asked.idempotency_key, key, name)?;
+                    set_once(&mut parsed.idempotency_key, key, name)?;
                 }
-                "if-match" | "if-none-match" => asked.conditions = preconditions::of_request(http)?,
+                "if-match" | "if-none-match" => parsed.conditions = preconditions::from_request(http)?,
                 "content-encoding" | "content-range" if http.endpoint.payload.is_some() => {
-                    elements(name, value)?.try_for_each(|given| refuse_encoding(name, given))?;
+                    elements(name, value)?.try_for_each(|raw| reject_encoding(name, raw))?;
                 }
                 other if other.starts_with("atoll-") => {
-                    for given in elements(name, value)? {
-                        asked.parse_element(api, http, name, given)?;
+                    for raw in elements(name, value)? {
+                        parsed.parse_element(api, http, name, raw)?;
                     }
                 }
                 _ => {}
             }
         }
-        Ok(asked)
+        Ok(parsed)
     }
 
     /// Parses one element of an `Atoll-*` header.
@@ -98,26 +98,26 @@ impl DataHeaders {
         api: &Api,
         http: &HttpRequest<'_>,
         name: &HeaderName,
-        given: &str,
+        raw: &str,
     ) -> Result<(), Problem> {
         match name.as_str() {
-            "atoll-consistency" => once(&mut self.level, level(name, given)?, name)?,
+            "atoll-consistency" => set_once(&mut self.level, level(name, raw)?, name)?,
             "atoll-timeout-ms" => {
-                let timeout = milliseconds(name, given, limits::REQUEST_TIMEOUT_MS_MAX)?;
-                once(&mut self.timeout, timeout, name)?;
+                let timeout = milliseconds(name, raw, limits::REQUEST_TIMEOUT_MS_MAX)?;
+                set_once(&mut self.timeout, timeout, name)?;
             }
             "atoll-max-staleness-ms" => {
-                let staleness = milliseconds(name, given, limits::STALENESS_MS_MAX)?;
-                once(&mut self.staleness_max, staleness, name)?;
+                let staleness = milliseconds(name, raw, limits::STALENESS_MS_MAX)?;
+                set_once(&mut self.staleness_max, staleness, name)?;
             }
-            "atoll-session" => self.session.merge(&session(api, given)?),
+            "atoll-session" => self.session.merge(&session(api, raw)?),
             "atoll-session-fallback" => {
-                one_of(name, given, &["forward"])?;
-                self.may_answer_elsewhere = true;
+                one_of(name, raw, &["forward"])?;
+                self.may_forward = true;
             }
             "atoll-priority" => {
-                let is_low = one_of(name, given, &["low", "normal"])? == "low";
-                once(&mut self.is_low_priority, is_low, name)?;
+                let is_low = one_of(name, raw, &["low", "normal"])? == "low";
+                set_once(&mut self.is_low_priority, is_low, name)?;
             }
             "atoll-context" if !http.endpoint.is_register() => {
                 return Err(Problem::invalid(
@@ -126,13 +126,13 @@ impl DataHeaders {
                 ));
             }
             "atoll-context" => {
-                let context = siblings::parse_context(given).ok_or_else(|| {
+                let context = siblings::parse_context(raw).ok_or_else(|| {
                     Problem::invalid(
                         "the header Atoll-Context is invalid: send the value exactly as a read \
                          returned it",
                     )
                 })?;
-                once(&mut self.context, context, name)?;
+                set_once(&mut self.context, context, name)?;
             }
             _ => {}
         }
@@ -182,47 +182,47 @@ pub(crate) fn sessions(api: &Api, headers: &HeaderMap) -> Result<SessionToken, P
 
 /// Stores a single-valued header and rejects conflicting values. A proxy may have added one of
 /// them, and picking either could weaken the requested guarantee.
-fn once<T: PartialEq>(slot: &mut Option<T>, value: T, name: &HeaderName) -> Result<(), Problem> {
-    if slot.as_ref().is_some_and(|before| *before != value) {
-        return Err(given_twice(name));
+fn set_once<T: PartialEq>(slot: &mut Option<T>, value: T, name: &HeaderName) -> Result<(), Problem> {
+    if slot.as_ref().is_some_and(|previous| *previous != value) {
+        return Err(conflicting_values(name));
     }
     *slot = Some(value);
     Ok(())
 }
 
-fn given_twice(name: &HeaderName) -> Problem {
+fn conflicting_values(name: &HeaderName) -> Problem {
     Problem::invalid(format!(
         "the header {} appears twice with different values: send it only once",
-        shown_name(name)
+        display_name(name)
     ))
 }
 
-fn level(name: &HeaderName, given: &str) -> Result<Consistency, Problem> {
-    Consistency::parse(given).ok_or_else(|| not_among(name, given, &Consistency::names()))
+fn level(name: &HeaderName, raw: &str) -> Result<Consistency, Problem> {
+    Consistency::parse(raw).ok_or_else(|| invalid_choice(name, raw, &Consistency::names()))
 }
 
-fn one_of<'a>(name: &HeaderName, given: &'a str, known: &[&str]) -> Result<&'a str, Problem> {
-    if known.contains(&given) {
-        return Ok(given);
+fn one_of<'a>(name: &HeaderName, raw: &'a str, allowed: &[&str]) -> Result<&'a str, Problem> {
+    if allowed.contains(&raw) {
+        return Ok(raw);
     }
-    Err(not_among(name, given, &known.join(", ")))
+    Err(invalid_choice(name, raw, &allowed.join(", ")))
 }
 
-fn not_among(name: &HeaderName, given: &str, known: &str) -> Problem {
+fn invalid_choice(name: &HeaderName, raw: &str, allowed: &str) -> Problem {
     Problem::invalid(format!(
-        "the header {} is {given:?}: use one of {known}, or omit the header",
-        shown_name(name)
+        "the header {} is {raw:?}: use one of {allowed}, or omit the header",
+        display_name(name)
     ))
 }
 
-fn milliseconds(name: &HeaderName, given: &str, ms_max: u64) -> Result<Duration, Problem> {
+fn milliseconds(name: &HeaderName, raw: &str, ms_max: u64) -> Result<Duration, Problem> {
     // `parse` alone would accept a leading `+`.
-    let has_digits_only = given.bytes().all(|byte| byte.is_ascii_digit());
-    match given.parse::<u64>() {
+    let has_digits_only = raw.bytes().all(|byte| byte.is_ascii_digit());
+    match raw.parse::<u64>() {
         Ok(ms) if has_digits_only && (1..=ms_max).contains(&ms) => Ok(Duration::from_millis(ms)),
         _ => Err(Problem::invalid(format!(
-            "the header {} is {given:?}: use an integer from 1 to {ms_max}",
-            shown_name(name)
+            "the header {} is {raw:?}: use an integer from 1 to {ms_max}",
+            display_name(name)
         ))),
     }
 }
@@ -231,10 +231,10 @@ fn milliseconds(name: &HeaderName, given: &str, ms_max: u64) -> Result<Duration,
 ///
 /// # Errors
 /// 400 if the token is not valid for this cluster, or is too far in the future to wait for.
-fn session(api: &Api, given: &str) -> Result<SessionToken, Problem> {
-    let token = api.region.read_session(given);
+fn session(api: &Api, raw: &str) -> Result<SessionToken, Problem> {
+    let token = api.region.decode_session(raw);
     let token = token.map_err(|error| Problem::invalid(format!("the header Atoll-Session {error}")))?;
-    if !api.region.is_believable(&token) {
+    if !api.region.is_plausible(&token) {
         return Err(Problem::invalid(
             "the header Atoll-Session contains a timestamp years ahead of this region's clock: \
              omit the header, or check the clocks in all regions",
@@ -244,13 +244,13 @@ fn session(api: &Api, given: &str) -> Result<SessionToken, Problem> {
 }
 
 /// Rejects encoded and partial bodies, which the API neither decompresses nor reassembles.
-fn refuse_encoding(name: &HeaderName, given: &str) -> Result<(), Problem> {
-    if given.eq_ignore_ascii_case("identity") {
+fn reject_encoding(name: &HeaderName, raw: &str) -> Result<(), Problem> {
+    if raw.eq_ignore_ascii_case("identity") {
         return Ok(());
     }
     Err(Problem::invalid(format!(
         "the header {} is not supported: send the complete, unencoded body and omit the header",
-        shown_name(name)
+        display_name(name)
     )))
 }
 
@@ -265,7 +265,7 @@ pub(crate) fn single<'a>(
     let mut values = headers.get_all(name).iter();
     let first = values.next();
     if values.any(|other| Some(other) != first) {
-        return Err(given_twice(name));
+        return Err(conflicting_values(name));
     }
     Ok(first)
 }
@@ -278,18 +278,18 @@ pub(crate) fn text<'a>(name: &HeaderName, value: &'a HeaderValue) -> Result<&'a 
     value.to_str().map_err(|_| {
         Problem::invalid(format!(
             "the header {} must contain only visible ASCII characters",
-            shown_name(name)
+            display_name(name)
         ))
     })
 }
 
 /// Returns a header name in its documented capitalization, such as `Atoll-Timeout-Ms`.
-pub(crate) fn shown_name(name: &HeaderName) -> String {
-    let capitalised = |word: &str| {
+pub(crate) fn display_name(name: &HeaderName) -> String {
+    let capitalize = |word: &str| {
         let (first, rest) = word.split_at(word.len().min(1));
         first.to_ascii_uppercase() + rest
     };
-    let words: Vec<_> = name.as_str().split('-').map(capitalised).collect();
+    let words: Vec<_> = name.as_str().split('-').map(capitalize).collect();
     words.join("-")
 }
 
@@ -300,8 +300,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_are_shown_as_the_contract_writes_them() {
-        assert_eq!(shown_name(&ATOLL_STALENESS_MS), "Atoll-Staleness-Ms");
-        assert_eq!(shown_name(&header::IF_NONE_MATCH), "If-None-Match");
+    fn display_name_capitalizes_each_word() {
+        assert_eq!(display_name(&ATOLL_STALENESS_MS), "Atoll-Staleness-Ms");
+        assert_eq!(display_name(&header::IF_NONE_MATCH), "If-None-Match");
     }
 }

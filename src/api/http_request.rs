@@ -31,7 +31,7 @@ pub(crate) struct HttpRequest<'a> {
     pub(crate) path: &'a str,
     pub(crate) query: &'a Query,
     /// Raw path parameters, in order.
-    pub(crate) names: [&'a str; 3],
+    pub(crate) params: [&'a str; 3],
     /// The namespace in the path, if any, resolved for the caller's tenant.
     pub(crate) namespace: Option<&'a Namespace>,
     pub(crate) headers: &'a HeaderMap,

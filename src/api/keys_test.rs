@@ -6,30 +6,30 @@ use futures_util::future::join_all;
 use serde_json::{Value, json};
 use tokio::time::Instant;
 
-use crate::api::access_test::{Guarded, MAX_IAM_AGE, id_of, start_with};
+use crate::api::access_test::{AuthServer, MAX_IAM_AGE, id_of, start_with};
 use crate::api::test_client::{REGIONS, TestServer, token};
 use crate::auth;
 use crate::context::access::AccessRules;
-use crate::context::breaches::Breach;
+use crate::context::violations::Violation;
 use crate::model::access::{Grant, KeySecret, Role};
 use crate::model::limits;
 use crate::model::samples_test::access_key;
 use crate::wire::access_key::{self, SignedKey};
 
 #[tokio::test(start_paused = true)]
-async fn a_key_has_two_secrets_for_a_while_and_none_when_it_is_revoked() {
-    let node = Guarded::start(None).await;
+async fn rotation_overlaps_secrets_and_revocation_invalidates_them() {
+    let node = AuthServer::start(None).await;
     let first = node.key("role=reader").await;
     let id = first.split('.').next().unwrap();
-    let is_known = async |key: &str| node.send(key, "GET /v1/data").await.status == 200;
-    assert!(is_known(&first).await);
+    let is_accepted = async |key: &str| node.send(key, "GET /v1/data").await.status == 200;
+    assert!(is_accepted(&first).await);
     let rotate = format!("POST /v1/cluster/keys/{id}/rotate?overlap_seconds=60");
     let second = node.secret(&rotate, 200).await;
-    assert!(is_known(&first).await && is_known(&second).await);
+    assert!(is_accepted(&first).await && is_accepted(&second).await);
     tokio::time::advance(Duration::from_secs(60)).await;
-    assert!(!is_known(&first).await && is_known(&second).await);
+    assert!(!is_accepted(&first).await && is_accepted(&second).await);
     let third = node.secret(&rotate.replace("=60", "=0"), 200).await;
-    assert!(!is_known(&second).await && is_known(&third).await);
+    assert!(!is_accepted(&second).await && is_accepted(&third).await);
 
     let listed = node
         .send(&node.login, "GET /v1/cluster/keys")
@@ -47,7 +47,7 @@ async fn a_key_has_two_secrets_for_a_while_and_none_when_it_is_revoked() {
         let revoked = node.send(&node.login, &revoke).await.expect(200).json();
         assert_eq!(revoked, json!({"id": id, "revision": 3}));
     }
-    assert!(!is_known(&third).await);
+    assert!(!is_accepted(&third).await);
     node.send(&node.login, &rotate).await.problem(409, "conflict");
     let listed = node
         .send(&node.login, "GET /v1/cluster/keys")
@@ -60,17 +60,17 @@ async fn a_key_has_two_secrets_for_a_while_and_none_when_it_is_revoked() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn who_writes_records_without_auth_key_neither_raises_a_key_nor_brings_one_back() {
-    let node = Guarded::start(None).await;
+async fn forged_records_cannot_escalate_or_restore_a_key() {
+    let node = AuthServer::start(None).await;
     let key = node.key("role=reader").await;
     let id = id_of(&key);
     let first = node.record(id);
-    let mut raised = SignedKey::decode(&first).unwrap();
-    let mut admin = access_key::decode(&raised.key).unwrap();
+    let mut escalated = SignedKey::decode(&first).unwrap();
+    let mut admin = access_key::decode(&escalated.key).unwrap();
     admin.grant.role = Role::Admin;
-    raised.key = access_key::encode(&admin).into();
-    for record in [Some(raised.encode().into()), None] {
-        node.write_elsewhere(id, record).await;
+    escalated.key = access_key::encode(&admin).into();
+    for record in [Some(escalated.encode().into()), None] {
+        node.write_remote(id, record).await;
         node.send(&key, "GET /v1/data").await.expect(200);
         node.send(&key, "GET /v1/cluster/keys")
             .await
@@ -79,7 +79,7 @@ async fn who_writes_records_without_auth_key_neither_raises_a_key_nor_brings_one
 
     let revoke = format!("POST /v1/cluster/keys/{id}/revoke");
     node.send(&node.login, &revoke).await.expect(200);
-    node.write_elsewhere(id, Some(first.clone())).await;
+    node.write_remote(id, Some(first.clone())).await;
     node.send(&key, "GET /v1/data")
         .await
         .problem(401, "unauthenticated");
@@ -88,20 +88,20 @@ async fn who_writes_records_without_auth_key_neither_raises_a_key_nor_brings_one
     tokio::time::sleep(Duration::from_secs(2)).await;
     let context = node.server.node.context();
     let written = node.auth_key().verify(id, &node.record(id)).unwrap();
-    assert!(written.is_revoked && context.access.spoilt().is_empty());
-    let mut breaches = context.breaches.all();
-    assert!(breaches.any(|counted| counted == (Breach::ForgedKey, 3)));
+    assert!(written.is_revoked && context.access.keys_to_rewrite().is_empty());
+    let mut violations = context.violations.all();
+    assert!(violations.any(|counted| counted == (Violation::ForgedKey, 3)));
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_revoked_key_does_not_come_back_though_all_nodes_are_restarted() {
-    let node = Guarded::start(None).await;
+async fn revocation_survives_replay_and_restart() {
+    let node = AuthServer::start(None).await;
     let key = node.key("role=admin").await;
     let id = id_of(&key);
     let first = node.record(id);
     let revoke = format!("POST /v1/cluster/keys/{id}/revoke");
     node.send(&node.login, &revoke).await.expect(200);
-    node.write_elsewhere(id, Some(first.clone())).await;
+    node.write_remote(id, Some(first.clone())).await;
     // Restart before the revocation is written back.
     assert_eq!(node.record(id), first);
     let node = node.restarted().await;
@@ -114,34 +114,37 @@ async fn a_revoked_key_does_not_come_back_though_all_nodes_are_restarted() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_key_that_was_made_elsewhere_a_moment_ago_is_waited_for() {
-    let node = Guarded::start(None).await;
+async fn authentication_waits_for_a_new_key_to_replicate() {
+    let node = AuthServer::start(None).await;
     let (id, secret) = (auth::new_key_id(), auth::new_secret());
     let sealed = node.auth_key().seal(id, &secret);
-    let made = access_key(Grant::of(Role::Reader), vec![KeySecret { until: None, sealed }]);
-    let record = node.auth_key().sign(id, &made);
+    let created = access_key(
+        Grant::for_role(Role::Reader),
+        vec![KeySecret { until: None, sealed }],
+    );
+    let record = node.auth_key().sign(id, &created);
     let arriving = async {
         tokio::time::sleep(Duration::from_millis(300)).await;
-        node.write_elsewhere(id, Some(record.into())).await;
+        node.write_remote(id, Some(record.into())).await;
     };
-    let shown = format!("{id}.{secret}");
-    let (answer, ()) = tokio::join!(node.send(&shown, "GET /v1/data"), arriving);
-    answer.expect(200);
-    let begun = Instant::now();
+    let credentials = format!("{id}.{secret}");
+    let (response, ()) = tokio::join!(node.send(&credentials, "GET /v1/data"), arriving);
+    response.expect(200);
+    let started = Instant::now();
     let wrong = format!("{id}.{}", auth::new_secret());
     node.send(&wrong, "GET /v1/data")
         .await
         .problem(401, "unauthenticated");
-    assert!(begun.elapsed() >= Duration::from_millis(limits::NEW_KEY_MS_MAX));
+    assert!(started.elapsed() >= Duration::from_millis(limits::UNKNOWN_KEY_WAIT_MS_MAX));
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_region_that_lacks_a_change_of_a_key_says_so() {
-    let node = Guarded::start(None).await;
-    let make = "POST /v1/cluster/keys?name=test&role=reader";
-    let made = node.send(&node.login, make).await.expect(201);
-    node.server.hear(1000);
-    let is_lacking = async |session: &str| {
+async fn region_missing_a_key_change_is_listed_as_unconfirmed() {
+    let node = AuthServer::start(None).await;
+    let create = "POST /v1/cluster/keys?name=test&role=reader";
+    let created = node.send(&node.login, create).await.expect(201);
+    node.server.advance_peer_watermark(1000);
+    let is_unconfirmed = async |session: &str| {
         let headers = [("Atoll-Session", session)];
         let list = "GET /v1/cluster/keys";
         let listed = node.send_body(&node.login, list, &headers, "").await;
@@ -149,57 +152,57 @@ async fn a_region_that_lacks_a_change_of_a_key_says_so() {
         let regions = listed["keys"][0]["unconfirmed"].as_array().unwrap();
         regions.iter().any(|region| region["region"] == "us-east")
     };
-    assert!(!is_lacking(made.header("atoll-session")).await);
-    for (stamp, expected) in [(1000, false), (1001, true)] {
-        let of_other_region = token("test", "eu-west", stamp);
-        assert_eq!(is_lacking(&of_other_region).await, expected, "{stamp}");
+    assert!(!is_unconfirmed(created.header("atoll-session")).await);
+    for (timestamp, expected) in [(1000, false), (1001, true)] {
+        let remote_session = token("test", "eu-west", timestamp);
+        assert_eq!(is_unconfirmed(&remote_session).await, expected, "{timestamp}");
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_region_that_hears_no_other_one_for_long_goes_by_no_key() {
-    let node = Guarded::start(None).await;
+async fn isolated_region_rejects_keys_after_max_iam_age() {
+    let node = AuthServer::start(None).await;
     let key = node.key("role=reader").await;
     node.send(&key, "GET /v1/data").await.expect(200);
-    let keys_good_for = || node.server.node.context().keys_good_for().unwrap();
+    let keys_good_for = || node.server.node.context().keys_valid_for().unwrap();
     tokio::time::advance(MAX_IAM_AGE / 2).await;
     assert!((MAX_IAM_AGE / 3..=MAX_IAM_AGE / 2).contains(&keys_good_for()));
     tokio::time::advance(MAX_IAM_AGE / 2 + Duration::from_secs(1)).await;
     assert_eq!(keys_good_for(), Duration::ZERO);
-    let answer = node.send(&key, "GET /v1/data").await;
-    answer.problem_saying(503, "unavailable", "max_iam_age_ms");
+    let response = node.send(&key, "GET /v1/data").await;
+    response.problem_containing(503, "unavailable", "max_iam_age_ms");
     // Operators can still log in with auth.key.
     node.send(&node.login, "GET /v1/data").await.expect(200);
-    node.server.hear(1);
+    node.server.advance_peer_watermark(1);
     node.send(&key, "GET /v1/data").await.expect(200);
 }
 
 #[tokio::test(start_paused = true)]
-async fn where_no_other_region_is_configured_keys_count_for_ever() {
-    let (alone, _) = REGIONS.rsplit_once("[[region]]").unwrap();
+async fn single_region_ignores_max_iam_age() {
+    let (single_region, _) = REGIONS.rsplit_once("[[region]]").unwrap();
     let access = AccessRules {
         max_iam_age: MAX_IAM_AGE,
         ..AccessRules::default()
     };
-    let server = start_with(alone, access).await;
+    let server = start_with(single_region, access).await;
     tokio::time::advance(MAX_IAM_AGE * 2).await;
-    assert!(server.node.context().knows_keys());
+    assert!(server.node.context().can_validate_keys());
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_node_without_an_auth_key_makes_no_keys_and_looks_at_none() {
+async fn node_without_auth_key_neither_creates_nor_checks_keys() {
     let server = TestServer::start().await;
-    let shown = [("Authorization", "Bearer of.elsewhere")];
-    server.send("GET /v1/data", &shown, "").await.expect(200);
-    let answer = server.call("POST /v1/cluster/keys?name=x&role=reader").await;
-    answer.problem_saying(409, "conflict", "atoll key init");
+    let credentials = [("Authorization", "Bearer of.elsewhere")];
+    server.send("GET /v1/data", &credentials, "").await.expect(200);
+    let response = server.call("POST /v1/cluster/keys?name=x&role=reader").await;
+    response.problem_containing(409, "conflict", "atoll key init");
     let listed: Value = server.json("GET /v1/cluster/keys", "").await;
     assert_eq!(listed, json!({"keys": []}));
 }
 
 #[tokio::test(start_paused = true)]
 async fn concurrent_key_creations_stop_at_the_tenant_limit() {
-    let node = Guarded::start(None).await;
+    let node = AuthServer::start(None).await;
     let admin = node.key("role=admin&tenant=acme").await;
     let create = |_| node.send(&admin, "POST /v1/cluster/keys?name=app&role=reader");
     let responses = join_all((0..limits::TENANT_KEYS_MAX + 50).map(create)).await;

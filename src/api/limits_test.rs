@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 
-use crate::api::access_test::{Guarded, id_of};
+use crate::api::access_test::{AuthServer, id_of};
 use crate::api::test_client::{REGIONS, TestServer};
 use crate::context::access::AccessRules;
 use crate::context::admissions::NotAdmitted;
@@ -22,18 +22,18 @@ use crate::node::kit::{ports_on, surface};
 const PUT: &str = "PUT /v1/data/shop/registers/k";
 
 /// Simulates another region forwarding a request that was authenticated with `key`.
-async fn pass_on(node: &Guarded, key: &str) -> Result<(), RegionError> {
+async fn forward(node: &AuthServer, key: &str) -> Result<(), RegionError> {
     let shop: Namespace = "shop".parse().unwrap();
     let request = Request {
         principal: Principal::Key(id_of(key)),
         ..Request::new(shop.clone(), Action::Read(Query::Configuration(shop)))
     };
-    node.pass_on(request).await
+    node.forward(request).await
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_key_may_be_used_as_often_as_its_limit_says() {
-    let node = Guarded::start(None).await;
+async fn key_rate_limit_is_enforced() {
+    let node = AuthServer::start(None).await;
     let key = node.key("role=writer&rate=1&burst=3").await;
     let other = node.key("role=reader").await;
     for _ in 0..3 {
@@ -41,14 +41,14 @@ async fn a_key_may_be_used_as_often_as_its_limit_says() {
     }
     // The limit also applies to forbidden requests.
     for target in [PUT, "GET /v1/data", "GET /v1/cluster/keys"] {
-        let answer = node.send(&key, target).await;
-        answer.problem_saying(429, "too_many_requests", "atoll key limit");
-        assert_eq!(answer.header("retry-after"), "1");
+        let response = node.send(&key, target).await;
+        response.problem_containing(429, "too_many_requests", "atoll key limit");
+        assert_eq!(response.header("retry-after"), "1");
     }
     let admissions = &node.server.node.context().admissions;
-    assert_eq!(admissions.refused(NotAdmitted::Rate), 3);
+    assert_eq!(admissions.rejected(NotAdmitted::Rate), 3);
     // Forwarded requests were already counted in the region that received them.
-    assert_eq!(pass_on(&node, &key).await, Ok(()));
+    assert_eq!(forward(&node, &key).await, Ok(()));
     node.send(&key, "GET /health/live").await.expect(200);
     for key in [&other, &node.login] {
         node.send(key, "GET /v1/data").await.expect(200);
@@ -59,28 +59,28 @@ async fn a_key_may_be_used_as_often_as_its_limit_says() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_limit_of_a_key_is_changed_and_shown() {
-    let node = Guarded::start(None).await;
+async fn key_rate_limit_can_be_changed_and_listed() {
+    let node = AuthServer::start(None).await;
     let key = node.key("role=writer&rate=1").await;
     let limit = format!("POST /v1/cluster/keys/{}/limit", id_of(&key));
-    let shown = async || -> Value {
+    let listed_limit = async || -> Value {
         let listed = node.send(&node.login, "GET /v1/cluster/keys").await;
         let listed = listed.expect(200).json();
         json!([listed["keys"][0]["rate"], listed["keys"][0]["burst"]])
     };
-    assert_eq!(shown().await, json!([1, 1]));
+    assert_eq!(listed_limit().await, json!([1, 1]));
     node.send(&key, PUT).await.expect(204);
     node.send(&key, PUT).await.problem(429, "too_many_requests");
     let changed = node.send(&node.login, &limit).await.expect(200).json();
     assert_eq!(changed, json!({"id": id_of(&key).to_string(), "revision": 1}));
-    assert_eq!(shown().await, json!([null, null]));
+    assert_eq!(listed_limit().await, json!([null, null]));
     node.send(&key, PUT).await.expect(204);
     let raised = format!("{limit}?rate=500&burst=1000");
     node.send(&node.login, &raised).await.expect(200);
-    assert_eq!(shown().await, json!([500, 1000]));
+    assert_eq!(listed_limit().await, json!([500, 1000]));
     for query in ["rate=0", "rate=1000001", "burst=5", "rate=5&burst=x"] {
-        let answer = node.send(&node.login, &format!("{limit}?{query}")).await;
-        answer.problem(400, "invalid_request");
+        let response = node.send(&node.login, &format!("{limit}?{query}")).await;
+        response.problem(400, "invalid_request");
     }
     let revoke = limit.replace("/limit", "/revoke");
     node.send(&node.login, &revoke).await.expect(200);
@@ -88,8 +88,8 @@ async fn the_limit_of_a_key_is_changed_and_shown() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn all_keys_of_a_tenant_share_the_limit_that_the_cluster_sets_for_it() {
-    let node = Guarded::start(None).await;
+async fn tenant_keys_share_the_tenant_rate_limit() {
+    let node = AuthServer::start(None).await;
     let ada = node.key("role=admin&tenant=acme").await;
     let web = node.key("role=writer&tenant=acme").await;
     let other = node.key("role=writer&tenant=other").await;
@@ -105,9 +105,9 @@ async fn all_keys_of_a_tenant_share_the_limit_that_the_cluster_sets_for_it() {
         node.send(key, "GET /v1/data").await.expect(200);
     }
     for key in [&ada, &web] {
-        let answer = node.send(key, "GET /v1/data").await;
-        answer.problem_saying(429, "too_many_requests", "all keys of your tenant together");
-        assert!(!format!("{answer:?}").contains("acme"), "{answer:?}");
+        let response = node.send(key, "GET /v1/data").await;
+        response.problem_containing(429, "too_many_requests", "all keys of your tenant together");
+        assert!(!format!("{response:?}").contains("acme"), "{response:?}");
     }
     for key in [&other, &node.login] {
         node.send(key, "GET /v1/data").await.expect(200);
@@ -116,8 +116,8 @@ async fn all_keys_of_a_tenant_share_the_limit_that_the_cluster_sets_for_it() {
     let lifted = configure(&ada, "%2F", r#"{"rate": null}"#).await;
     lifted.problem(403, "forbidden");
     for (namespace, body) in [("shop", limit), ("acme%2F", r#"{"rate": 0}"#)] {
-        let refused = configure(&node.login, namespace, body).await;
-        refused.problem(400, "invalid_request");
+        let rejected = configure(&node.login, namespace, body).await;
+        rejected.problem(400, "invalid_request");
     }
     let lifted = configure(&node.login, "acme%2F", r#"{"rate": null}"#).await;
     lifted.expect(200);
@@ -127,10 +127,10 @@ async fn all_keys_of_a_tenant_share_the_limit_that_the_cluster_sets_for_it() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn who_shows_no_key_shares_a_limit_with_all_others_who_show_none() {
+async fn anonymous_clients_share_one_rate_limit() {
     let access = AccessRules {
-        strangers: Some(Role::Reader),
-        strangers_limit: RateLimit::new(1, 2),
+        anonymous_role: Some(Role::Reader),
+        anonymous_limit: RateLimit::new(1, 2),
         ..AccessRules::default()
     };
     let ports = NodePorts {
@@ -141,51 +141,51 @@ async fn who_shows_no_key_shares_a_limit_with_all_others_who_show_none() {
     for _ in 0..2 {
         server.call("GET /v1/data").await.expect(200);
     }
-    let answer = server.call("GET /v1/data").await;
-    answer.problem_saying(429, "too_many_requests", "use an access key");
+    let response = server.call("GET /v1/data").await;
+    response.problem_containing(429, "too_many_requests", "use an access key");
     server.call("GET /metrics").await.expect(200);
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_client_that_hangs_leaves_most_of_the_node_to_the_others() {
-    let node = Guarded::start(None).await;
+async fn stalled_client_cannot_exhaust_admission_permits() {
+    let node = AuthServer::start(None).await;
     let (key, other) = (node.key("role=writer").await, node.key("role=writer").await);
     // A completed request releases its permit.
     let get = "GET /v1/data/shop/registers/k";
     node.send(&key, get).await.expect(404);
     let context = node.server.node.context();
     let usage = context.access.usage(Principal::Key(id_of(&key))).unwrap();
-    let hanging: Vec<_> =
+    let stalled: Vec<_> =
         std::iter::from_fn(|| node.server.node.region().admit(0, Some(&usage)).ok()).collect();
-    assert_eq!(hanging.len(), limits::ADMITTED_REQUESTS_MAX / 4);
-    let answer = node.send(&key, PUT).await;
-    answer.problem_saying(503, "overloaded", "made with this key");
-    assert_eq!(answer.header("retry-after"), "1");
-    let refused = pass_on(&node, &key).await.unwrap_err();
-    assert!(matches!(refused, RegionError::Overloaded(_)), "{refused}");
-    assert_eq!(context.admissions.refused(NotAdmitted::Key), 3);
+    assert_eq!(stalled.len(), limits::ADMITTED_REQUESTS_MAX / 4);
+    let response = node.send(&key, PUT).await;
+    response.problem_containing(503, "overloaded", "made with this key");
+    assert_eq!(response.header("retry-after"), "1");
+    let rejected = forward(&node, &key).await.unwrap_err();
+    assert!(matches!(rejected, RegionError::Overloaded(_)), "{rejected}");
+    assert_eq!(context.admissions.rejected(NotAdmitted::Key), 3);
     for key in [&other, &node.login] {
         node.send(key, PUT).await.expect(204);
     }
-    drop(hanging);
+    drop(stalled);
     node.send(&key, PUT).await.expect(204);
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_the_cluster_has_limited_the_admin_of_a_tenant_does_not_change() {
-    let node = Guarded::start(None).await;
+async fn tenant_admin_cannot_change_a_limit_set_by_a_cluster_admin() {
+    let node = AuthServer::start(None).await;
     let ada = node.key("role=admin&tenant=acme&rate=100").await;
     let limit = format!("POST /v1/cluster/keys/{}/limit", id_of(&ada));
-    let refused = node.send(&ada, &limit).await;
-    refused.problem_saying(403, "forbidden", "a cluster admin set this key's rate limit");
+    let rejected = node.send(&ada, &limit).await;
+    rejected.problem_containing(403, "forbidden", "a cluster admin set this key's rate limit");
     node.send(&node.login, &limit).await.expect(200);
-    let own = format!("{limit}?rate=5");
-    node.send(&ada, &own).await.expect(200);
+    let self_limit = format!("{limit}?rate=5");
+    node.send(&ada, &self_limit).await.expect(200);
 }
 
 #[tokio::test(start_paused = true)]
-async fn all_keys_of_a_tenant_together_hold_no_more_of_a_node_than_one() {
-    let node = Guarded::start(None).await;
+async fn tenant_keys_share_one_concurrency_limit() {
+    let node = AuthServer::start(None).await;
     let keys = [
         node.key("role=admin&tenant=acme").await,
         node.key("role=writer&tenant=acme").await,
@@ -194,25 +194,25 @@ async fn all_keys_of_a_tenant_together_hold_no_more_of_a_node_than_one() {
     let context = node.server.node.context();
     let usages = keys.iter().map(|key| Principal::Key(id_of(key)));
     let usages: Vec<_> = usages.map(|key| context.access.usage(key).unwrap()).collect();
-    let places = usages
+    let permits = usages
         .iter()
         .cycle()
         .map(|usage| node.server.node.region().admit(0, Some(usage)));
-    let hanging: Vec<_> = places.map_while(Result::ok).collect();
-    assert_eq!(hanging.len(), limits::ADMITTED_REQUESTS_MAX / 4);
-    let answer = node.send(&keys[1], PUT).await;
-    answer.problem_saying(503, "overloaded", "made with keys of your tenant");
+    let stalled: Vec<_> = permits.map_while(Result::ok).collect();
+    assert_eq!(stalled.len(), limits::ADMITTED_REQUESTS_MAX / 4);
+    let response = node.send(&keys[1], PUT).await;
+    response.problem_containing(503, "overloaded", "made with keys of your tenant");
     let list = "GET /v1/cluster/keys";
     node.send(&keys[0], list).await.problem(503, "overloaded");
     node.send(&node.login, list).await.expect(200);
     node.send(&other, PUT).await.expect(204);
-    drop(hanging);
+    drop(stalled);
     node.send(&keys[0], PUT).await.expect(204);
 }
 
 #[tokio::test(start_paused = true)]
-async fn slow_clients_of_a_tenant_leave_most_of_the_memory_to_the_others() {
-    let node = Guarded::start(None).await;
+async fn slow_tenant_cannot_exhaust_buffer_memory() {
+    let node = AuthServer::start(None).await;
     let (acme, other) = (
         node.key("role=writer&tenant=acme").await,
         node.key("role=writer&tenant=other").await,
@@ -224,11 +224,11 @@ async fn slow_clients_of_a_tenant_leave_most_of_the_memory_to_the_others() {
     };
     let (sending, large) = (admit(&acme), limits::ADMITTED_BYTES_MAX / 16 * 3);
     sending.count_body(large).unwrap();
-    let response = admit(&acme).count_answer(vec![0; large].into()).unwrap();
+    let response = admit(&acme).count_response(vec![0; large].into()).unwrap();
     let more = limits::BATCH_BODY_BYTES_MAX;
-    let refused = admit(&acme).count_body(more).unwrap_err();
-    assert!(matches!(refused, RegionError::Overloaded(_)), "{refused}");
-    assert!(admit(&acme).count_answer(vec![0; more].into()).is_err());
+    let rejected = admit(&acme).count_body(more).unwrap_err();
+    assert!(matches!(rejected, RegionError::Overloaded(_)), "{rejected}");
+    assert!(admit(&acme).count_response(vec![0; more].into()).is_err());
     admit(&acme).count_body(1).unwrap();
     admit(&other).count_body(large).unwrap();
     drop((sending, response));
@@ -236,8 +236,8 @@ async fn slow_clients_of_a_tenant_leave_most_of_the_memory_to_the_others() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn lists_of_a_tenant_do_not_put_themselves_in_front_of_those_of_others() {
-    let node = Guarded::start(None).await;
+async fn tenant_scans_do_not_block_other_tenants() {
+    let node = AuthServer::start(None).await;
     let (acme, other) = (
         node.key("role=reader&tenant=acme").await,
         node.key("role=reader&tenant=other").await,
@@ -245,21 +245,21 @@ async fn lists_of_a_tenant_do_not_put_themselves_in_front_of_those_of_others() {
     let region = node.server.node.region();
     let usage = region.context().access.usage(Principal::Key(id_of(&acme)));
     let admission = region.admit(0, usage.as_ref()).unwrap();
-    let mut turns = Vec::new();
+    let mut permits = Vec::new();
     for _ in 0..ShareKind::Tenant.of(limits::SCANS_MAX) {
-        turns.push(admission.acquire(Queue::Scans).await);
+        permits.push(admission.acquire(Queue::Scans).await);
     }
     let list = "GET /v1/data/shop/registers";
     let headers = [("Atoll-Timeout-Ms", "20")];
     let waiting = node.send_body(&acme, list, &headers, "").await;
     waiting.problem(504, "timeout");
     node.send(&other, list).await.expect(200);
-    drop(turns);
+    drop(permits);
     node.send(&acme, list).await.expect(200);
 }
 
 /// Creates a key in the tenant `acme` whose policy has `count` patterns that match slowly.
-async fn key_with_expensive_policy(node: &Guarded, prefix: &str, count: usize) -> String {
+async fn key_with_expensive_policy(node: &AuthServer, prefix: &str, count: usize) -> String {
     let patterns = vec![format!("arn:atoll:::{prefix}b"); count];
     let statements = json!([
         {"Effect": "Allow", "Action": "*", "Resource": "*"},
@@ -278,7 +278,7 @@ async fn key_with_expensive_policy(node: &Guarded, prefix: &str, count: usize) -
 
 #[tokio::test(start_paused = true)]
 async fn expensive_policies_use_a_bounded_share_of_cpu_time() {
-    let node = Guarded::start(None).await;
+    let node = AuthServer::start(None).await;
     let key = key_with_expensive_policy(&node, &format!("shop/*{}", "a".repeat(500)), 4).await;
     let other = node.key("role=writer&tenant=other").await;
     let expensive = format!("PUT /v1/data/shop/registers/{}", "a".repeat(1000));
@@ -288,7 +288,7 @@ async fn expensive_policies_use_a_bounded_share_of_cpu_time() {
         assert!(served < 40, "policy evaluation is not limited");
     }
     let rejected = node.send(&key, &expensive).await;
-    rejected.problem_saying(503, "overloaded", "CPU time");
+    rejected.problem_containing(503, "overloaded", "CPU time");
     node.send(&key, PUT).await.expect(204);
     node.send(&other, &expensive).await.expect(204);
     tokio::time::advance(Duration::from_secs(1)).await;
@@ -297,7 +297,7 @@ async fn expensive_policies_use_a_bounded_share_of_cpu_time() {
 
 #[tokio::test(start_paused = true)]
 async fn a_listing_of_namespaces_has_one_policy_budget() {
-    let node = Guarded::start(None).await;
+    let node = AuthServer::start(None).await;
     let key = key_with_expensive_policy(&node, &format!("*{}", "a".repeat(25)), 400).await;
     for number in 0..40 {
         let target = format!("PUT /v1/data/acme%2F{}{number:02}/registers/k", "a".repeat(60));

@@ -19,7 +19,6 @@
 mod access;
 #[cfg(test)]
 mod access_test;
-mod answer;
 mod audit;
 #[cfg(test)]
 mod audit_test;
@@ -45,6 +44,7 @@ mod policies_test;
 pub(crate) mod problem;
 pub(crate) mod query;
 mod redact;
+mod responses;
 pub mod s3;
 pub mod server;
 #[cfg(test)]
@@ -78,7 +78,7 @@ use crate::ports::clock::Clock;
 
 // The parsers of the data API that the fuzzer calls.
 pub(crate) use v1::data::maps::parse_update;
-pub(crate) use v1::data::siblings::{parse_context, text_of};
+pub(crate) use v1::data::siblings::{encode_context, parse_context};
 
 pub use observer::{IgnoreRequests, ObservedRequest, RequestKind, RequestObserver};
 
@@ -146,17 +146,17 @@ pub(crate) struct Api {
 /// The complete HTTP service of one region. It handles every path, so no other routes can be merged
 /// into it.
 #[derive(Clone)]
-pub struct Surface(Arc<Api>);
+pub struct ApiService(Arc<Api>);
 
-impl std::fmt::Debug for Surface {
+impl std::fmt::Debug for ApiService {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "ApiService({})", self.0.region.region())
     }
 }
 
-impl Surface {
+impl ApiService {
     pub(crate) fn new(region: Arc<LocalRegion>, objects: Objects, settings: ApiSettings) -> Self {
-        let region_header = answer::region_header(region.region());
+        let region_header = responses::region_header(region.region());
         Self(Arc::new(Api {
             region,
             objects,
@@ -170,7 +170,7 @@ impl Surface {
 /// Uses no external router, which would add a lookup to every request. Paths are matched before
 /// decoding, because `%2F` in a key is not a separator and malformed percent-encoding must be
 /// distinguished from an unknown path.
-impl Service<Request> for Surface {
+impl Service<Request> for ApiService {
     type Response = Response<Body>;
     type Error = Infallible;
     type Future = BoxFuture<'static, Result<Response<Body>, Infallible>>;
@@ -181,9 +181,9 @@ impl Service<Request> for Surface {
 
     fn call(&mut self, request: Request) -> Self::Future {
         let api = Arc::clone(&self.0);
-        let is_over_s3 = request.extensions().get::<s3::OverS3>().is_some();
-        match is_over_s3 {
-            true => Box::pin(s3::answer(api, request)),
+        let is_s3 = request.extensions().get::<s3::S3Port>().is_some();
+        match is_s3 {
+            true => Box::pin(s3::handle(api, request)),
             false => Box::pin(dispatch::dispatch(api, request)),
         }
     }

@@ -31,7 +31,7 @@ impl RequestKind {
     }
 
     /// Returns the kind of an S3 request. S3 operations are not in the endpoint table.
-    pub(crate) fn over_s3(verb: Option<Verb>) -> Self {
+    pub(crate) fn for_s3(verb: Option<Verb>) -> Self {
         Self::new(Some(endpoints::all().count()), verb, None)
     }
 
@@ -44,30 +44,30 @@ impl RequestKind {
 
     /// Returns the kind with the given index, which must be less than [`Self::count`].
     #[must_use]
-    pub fn at(place: usize) -> Self {
+    pub fn from_index(index: usize) -> Self {
         Self {
-            endpoint: (place / LEVELS / VERBS).checked_sub(1),
-            verb: Verb::ALL.get(place / LEVELS % VERBS).copied(),
-            level: Consistency::ALL.get(place % LEVELS).copied(),
+            endpoint: (index / LEVELS / VERBS).checked_sub(1),
+            verb: Verb::ALL.get(index / LEVELS % VERBS).copied(),
+            level: Consistency::ALL.get(index % LEVELS).copied(),
         }
     }
 
     /// Returns the dense index of this kind.
     #[must_use]
-    pub fn place(self) -> usize {
+    pub fn index(self) -> usize {
         let endpoint = self.endpoint.map_or(0, |endpoint| endpoint + 1);
-        (endpoint * VERBS + place_of(&Verb::ALL, self.verb)) * LEVELS
-            + place_of(&Consistency::ALL, self.level)
+        (endpoint * VERBS + index_of(&Verb::ALL, self.verb)) * LEVELS
+            + index_of(&Consistency::ALL, self.level)
     }
 
     /// Returns the path template, such as `/v1/data/{namespace}/registers/{key}`. Returns `s3` for
     /// all S3 requests and `unmatched` for unknown paths.
     #[must_use]
     pub fn route(self) -> &'static str {
-        let Some(place) = self.endpoint else {
+        let Some(index) = self.endpoint else {
             return "unmatched";
         };
-        let endpoint = endpoints::all().nth(place);
+        let endpoint = endpoints::all().nth(index);
         endpoint.map_or("s3", |endpoint| endpoint.path)
     }
 
@@ -85,10 +85,10 @@ impl RequestKind {
     }
 }
 
-/// Returns the index of `wanted` in `all`, or the length of `all` if it is absent.
-fn place_of<T: PartialEq>(all: &[T], wanted: Option<T>) -> usize {
-    let place = wanted.and_then(|wanted| all.iter().position(|other| *other == wanted));
-    place.unwrap_or(all.len())
+/// Returns the index of `target` in `all`, or the length of `all` if it is absent.
+fn index_of<T: PartialEq>(all: &[T], target: Option<T>) -> usize {
+    let index = target.and_then(|target| all.iter().position(|other| *other == target));
+    index.unwrap_or(all.len())
 }
 
 /// A completed request. Requests whose client disconnected before the response are not reported.
@@ -105,7 +105,7 @@ pub struct ObservedRequest {
 /// Receives every completed request. Runs on the request's thread, so implementations must be fast.
 pub trait RequestObserver: Send + Sync + 'static {
     /// Records a completed request.
-    fn observed(&self, request: &ObservedRequest);
+    fn observe(&self, request: &ObservedRequest);
 }
 
 /// An observer that does nothing.
@@ -113,7 +113,7 @@ pub trait RequestObserver: Send + Sync + 'static {
 pub struct IgnoreRequests;
 
 impl RequestObserver for IgnoreRequests {
-    fn observed(&self, _: &ObservedRequest) {}
+    fn observe(&self, _: &ObservedRequest) {}
 }
 
 #[cfg(test)]
@@ -121,9 +121,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_kind_has_a_place_of_its_own() {
-        for place in 0..RequestKind::count() {
-            assert_eq!(RequestKind::at(place).place(), place);
+    fn each_kind_has_unique_index() {
+        for index in 0..RequestKind::count() {
+            assert_eq!(RequestKind::from_index(index).index(), index);
         }
     }
 }

@@ -18,7 +18,7 @@ use crate::model::record::RecordType;
 pub(crate) type Schemas = Vec<(String, RefOr<Schema>)>;
 
 /// A function that registers a type's schema and its dependencies, and returns a `$ref` to it.
-pub(crate) type SchemaOf = fn(&mut Schemas) -> Value;
+pub(crate) type SchemaFn = fn(&mut Schemas) -> Value;
 
 /// Registers the schema of `T` and its dependencies, and returns a `$ref` to it.
 pub(crate) fn reference<T: ToSchema>(schemas: &mut Schemas) -> Value {
@@ -36,10 +36,10 @@ fn document() -> Value {
         let operations = paths.entry(endpoint.path).or_insert_with(|| json!({}));
         operations[endpoint.verb.name().to_lowercase()] = operation(endpoint, &mut schemas);
         if endpoint.verb == Verb::Get && endpoint.has_entity_tag() {
-            let without_body = |(status, about, _)| (status, about, Content::Nothing);
+            let without_body = |(status, description, _)| (status, description, Content::Empty);
             let head = Endpoint {
                 verb: Verb::Head,
-                answers: endpoint.answers.map(|answer| answer.map(without_body)),
+                responses: endpoint.responses.map(|response| response.map(without_body)),
                 ..*endpoint
             };
             operations["head"] = operation(&head, &mut schemas);
@@ -79,50 +79,52 @@ fn document() -> Value {
 }
 
 fn operation(endpoint: &Endpoint, schemas: &mut Schemas) -> Value {
-    let surface = endpoint.path.split('/').nth(2).unwrap_or_default();
-    let tag = if ["data", "cluster"].contains(&surface) {
-        surface
+    let section = endpoint.path.split('/').nth(2).unwrap_or_default();
+    let tag = if ["data", "cluster"].contains(&section) {
+        section
     } else {
         "health"
     };
     let is_conditional_read = endpoint.has_entity_tag() && !endpoint.verb.writes();
-    let unchanged = is_conditional_read.then_some((304, "Not modified", Content::Nothing));
+    let unchanged = is_conditional_read.then_some((304, "Not modified", Content::Empty));
     let mut responses = Map::new();
-    for (status, about, content) in endpoint.answers.iter().flatten().chain(&unchanged) {
-        let mut response = json!({"description": about, "headers": answer_headers(endpoint)});
+    for (status, description, content) in endpoint.responses.iter().flatten().chain(&unchanged) {
+        let mut response = json!({"description": description, "headers": response_headers(endpoint)});
         if let Some(content) = content_of(*content, schemas) {
             response["content"] = content;
         }
         responses.insert(status.to_string(), response);
     }
-    let refusals = REFUSALS.into_iter().filter(|_| endpoint.needs().is_some());
-    for (code, about) in errors(endpoint).into_iter().chain(refusals) {
+    let access_errors = ACCESS_ERRORS
+        .into_iter()
+        .filter(|_| endpoint.required_role().is_some());
+    for (code, description) in errors(endpoint).into_iter().chain(access_errors) {
         let status = code.status().as_str().to_owned();
         let response = responses.entry(status).or_insert_with(|| problem(code));
         let before = response["description"].as_str().unwrap_or_default();
         let separator = if before.is_empty() { "" } else { "; " };
-        response["description"] = format!("{before}{separator}{about}").into();
+        response["description"] = format!("{before}{separator}{description}").into();
     }
     let mut operation = json!({
         "operationId": operation_id(endpoint.verb, endpoint.path),
         "tags": [tag],
-        "summary": endpoint.about.lines().next(),
-        "description": endpoint.about,
+        "summary": endpoint.description.lines().next(),
+        "description": endpoint.description,
         "parameters": parameters(endpoint),
         "responses": responses,
     });
-    if let Some((role, resource)) = endpoint.needs() {
+    if let Some((role, resource)) = endpoint.required_role() {
         let mut needed = vec![role.name()];
         needed.extend((resource == Resource::Cluster).then_some("cluster"));
         operation["security"] = json!([{"key": needed}]);
     }
     if let Some(payload) = endpoint.payload {
-        let most = match payload.bytes_max >> 20 {
+        let limit = match payload.bytes_max >> 20 {
             0 => format!("At most {} KiB", payload.bytes_max >> 10),
-            most => format!("At most {most} MiB"),
+            limit => format!("At most {limit} MiB"),
         };
         let content = content_of(payload.content, schemas);
-        operation["requestBody"] = json!({"description": most, "required": true, "content": content});
+        operation["requestBody"] = json!({"description": limit, "required": true, "content": content});
     }
     operation
 }
@@ -136,13 +138,13 @@ fn operation_id(verb: Verb, path: &str) -> String {
 
 fn content_of(content: Content, schemas: &mut Schemas) -> Option<Value> {
     match content {
-        Content::Nothing => None,
+        Content::Empty => None,
         Content::Json(schema) => Some(json!({"application/json": {"schema": schema(schemas)}})),
         Content::Other(media_type) => Some(json!({media_type: {}})),
     }
 }
 
-const CONDITIONS_OF_WRITES: &[Parameter] = &[
+const WRITE_PRECONDITIONS: &[Parameter] = &[
     Text(
         "If-Match",
         "Writes only if the resource has one of these entity tags or, with `*`, if it exists. \
@@ -155,7 +157,7 @@ const CONDITIONS_OF_WRITES: &[Parameter] = &[
     ),
 ];
 
-const CONDITIONS_OF_READS: &[Parameter] = &[
+const READ_PRECONDITIONS: &[Parameter] = &[
     Text(
         "If-Match",
         "Returns 412 unless the resource has one of these entity tags",
@@ -167,7 +169,7 @@ const CONDITIONS_OF_READS: &[Parameter] = &[
 ];
 
 /// Headers accepted by all data requests.
-const SHARED: &[Parameter] = &[
+const DATA_HEADERS: &[Parameter] = &[
     Choice(
         "Atoll-Consistency",
         "The requested consistency level. Defaults to the namespace's level. `strong` requires a \
@@ -215,31 +217,33 @@ const IDEMPOTENCY: &[Parameter] = &[Text(
 fn parameters(endpoint: &Endpoint) -> Vec<Value> {
     let names = endpoint.path.split(['{', '}']).skip(1).step_by(2);
     let names = names.map(|name| {
-        let about = format!("The {name}, percent-encoded");
-        json!({"name": name, "in": "path", "required": true, "description": about, "schema": {"type": "string"}})
+        let description = format!("The {name}, percent-encoded");
+        json!({"name": name, "in": "path", "required": true, "description": description, "schema": {"type": "string"}})
     });
     let (is_admitted, writes) = (is_admitted(endpoint), endpoint.verb.writes());
     let conditions = if writes {
-        CONDITIONS_OF_WRITES
+        WRITE_PRECONDITIONS
     } else {
-        CONDITIONS_OF_READS
+        READ_PRECONDITIONS
     };
     let others = [
         (true, "query", endpoint.query),
         (true, "header", endpoint.headers),
         (endpoint.has_entity_tag(), "header", conditions),
-        (is_admitted, "header", SHARED),
+        (is_admitted, "header", DATA_HEADERS),
         (is_admitted && writes, "header", IDEMPOTENCY),
     ];
-    let others = others.into_iter().filter(|(is_there, ..)| *is_there);
-    let others = others.flat_map(|(_, place, parameters)| {
+    let others = others.into_iter().filter(|(applies, ..)| *applies);
+    let others = others.flat_map(|(_, location, parameters)| {
         parameters.iter().map(move |parameter| {
-            let (name, about, schema) = match parameter {
-                Text(name, about) => (name, about, json!({"type": "string"})),
-                Number(name, about) => (name, about, json!({"type": "integer", "minimum": 1})),
-                Choice(name, about, known) => (name, about, json!({"type": "string", "enum": known})),
+            let (name, description, schema) = match parameter {
+                Text(name, description) => (name, description, json!({"type": "string"})),
+                Number(name, description) => (name, description, json!({"type": "integer", "minimum": 1})),
+                Choice(name, description, choices) => {
+                    (name, description, json!({"type": "string", "enum": choices}))
+                }
             };
-            json!({"name": name, "in": place, "description": about, "schema": schema})
+            json!({"name": name, "in": location, "description": description, "schema": schema})
         })
     });
     names.chain(others).collect()
@@ -252,13 +256,13 @@ fn is_admitted(endpoint: &Endpoint) -> bool {
     )
 }
 
-fn answer_headers(endpoint: &Endpoint) -> Value {
+fn response_headers(endpoint: &Endpoint) -> Value {
     let mut headers = Map::new();
-    let mut add = |is_there: bool, name: &str, about: &str| {
-        if is_there {
+    let mut add = |applies: bool, name: &str, description: &str| {
+        if applies {
             headers.insert(
                 name.to_owned(),
-                json!({"description": about, "schema": {"type": "string"}}),
+                json!({"description": description, "schema": {"type": "string"}}),
             );
         }
     };
@@ -268,8 +272,8 @@ fn answer_headers(endpoint: &Endpoint) -> Value {
         endpoint.has_entity_tag(),
     );
     // Sessions do not cover namespace configuration.
-    let is_of_records = is_admitted && !matches!(endpoint.handler, Handler::Namespaces(..));
-    let is_change_of_key = writes && matches!(endpoint.handler, Handler::Admins(..));
+    let is_record_request = is_admitted && !matches!(endpoint.handler, Handler::Namespaces(..));
+    let is_key_change = writes && matches!(endpoint.handler, Handler::Admins(..));
     add(true, "Atoll-Region", "The region that served the request");
     add(
         is_admitted,
@@ -277,18 +281,18 @@ fn answer_headers(endpoint: &Endpoint) -> Value {
         "The consistency level that was met",
     );
     add(
-        is_of_records || is_change_of_key,
+        is_record_request || is_key_change,
         "Atoll-Session",
         "Session token that covers the data read or written by this request",
     );
     add(
-        is_of_records,
+        is_record_request,
         "Atoll-Leader",
         "The node that leads the record's partition in the responding region. Sending requests \
          to that node saves a network hop. Absent from listings and in single-node regions",
     );
     add(
-        is_of_records && !writes,
+        is_record_request && !writes,
         "Atoll-Staleness-Ms",
         "Upper bound on the staleness of the data, in milliseconds. Absent until every region \
          has been reachable since startup",
@@ -300,7 +304,7 @@ fn answer_headers(endpoint: &Endpoint) -> Value {
          or has siblings that the client has not read",
     );
     add(
-        is_of_records && (writes || has_tag),
+        is_record_request && (writes || has_tag),
         "Atoll-Version",
         "The version of the last write, if any, or of the returned value. Opaque, and sortable as text",
     );
@@ -322,7 +326,7 @@ fn problem(code: Code) -> Value {
         "headers": {"Atoll-Region": {"description": "The region that served the request", "schema": {"type": "string"}}},
         "content": {PROBLEM_MEDIA_TYPE: {"schema": {"$ref": "#/components/schemas/Problem"}}},
     });
-    let (name, about) = match code {
+    let (name, description) = match code {
         Code::Unauthenticated => ("WWW-Authenticate", "The authentication scheme"),
         Code::Overloaded => (
             "Retry-After",
@@ -332,12 +336,12 @@ fn problem(code: Code) -> Value {
         Code::PreconditionFailed => ("ETag", "The current entity tag"),
         _ => return response,
     };
-    response["headers"][name] = json!({"description": about, "schema": {"type": "string"}});
+    response["headers"][name] = json!({"description": description, "schema": {"type": "string"}});
     response
 }
 
 /// Authentication, authorization and rate limit errors.
-const REFUSALS: [(Code, &str); 3] = [
+const ACCESS_ERRORS: [(Code, &str); 3] = [
     (
         Code::Unauthenticated,
         "`unauthenticated`: the request requires a valid access key",
@@ -353,7 +357,7 @@ const REFUSALS: [(Code, &str); 3] = [
     ),
 ];
 
-/// Returns the errors that an endpoint can produce in addition to `REFUSALS`.
+/// Returns the errors that an endpoint can produce in addition to `ACCESS_ERRORS`.
 #[expect(clippy::too_many_lines, reason = "a table with an entry for each error")]
 fn errors(endpoint: &Endpoint) -> Vec<(Code, &'static str)> {
     let (is_admitted, writes, has_tag) = (
@@ -365,7 +369,7 @@ fn errors(endpoint: &Endpoint) -> Vec<(Code, &'static str)> {
     let is_batch = matches!(endpoint.handler, Handler::Batch);
     // A counter that was never written reads as 0.
     let can_be_absent = !matches!(endpoint.handler, Handler::Read(RecordType::Counter, _));
-    let is_of_one_peer = endpoint.path.starts_with("/v1/cluster/") && endpoint.names > 0;
+    let targets_cluster_item = endpoint.path.starts_with("/v1/cluster/") && endpoint.param_count > 0;
     let errors = [
         (
             true,
@@ -384,7 +388,7 @@ fn errors(endpoint: &Endpoint) -> Vec<(Code, &'static str)> {
              cannot be met, see `detail`",
         ),
         (
-            (has_tag && !writes && can_be_absent) || is_of_one_peer,
+            (has_tag && !writes && can_be_absent) || targets_cluster_item,
             Code::NotFound,
             "`not_found`: the resource does not exist",
         ),
@@ -422,5 +426,5 @@ fn errors(endpoint: &Endpoint) -> Vec<(Code, &'static str)> {
         ),
     ];
     let errors = errors.into_iter().filter(|(is_possible, ..)| *is_possible);
-    errors.map(|(_, code, about)| (code, about)).collect()
+    errors.map(|(_, code, description)| (code, description)).collect()
 }

@@ -60,8 +60,8 @@ pub(crate) fn decode(text: &str) -> Result<Cow<'_, str>, DecodeError> {
 /// # Errors
 /// 400 if the segment is invalid.
 pub(crate) fn namespace(grant: &Grant, segment: &str) -> Result<Namespace, Problem> {
-    let text = decoded("namespace", segment)?;
-    grant.namespace(&text).map_err(in_path)
+    let text = decode_segment("namespace", segment)?;
+    grant.namespace(&text).map_err(invalid_path)
 }
 
 /// Resolves a path segment to the target of a settings request: a namespace or a whole tenant.
@@ -69,8 +69,8 @@ pub(crate) fn namespace(grant: &Grant, segment: &str) -> Result<Namespace, Probl
 /// # Errors
 /// 400 if the segment is invalid.
 pub(crate) fn configurable(grant: &Grant, segment: &str) -> Result<Namespace, Problem> {
-    let text = decoded("namespace", segment)?;
-    grant.configurable(&text).map_err(in_path)
+    let text = decode_segment("namespace", segment)?;
+    grant.configurable(&text).map_err(invalid_path)
 }
 
 /// Parses a path segment as a record key.
@@ -78,15 +78,15 @@ pub(crate) fn configurable(grant: &Grant, segment: &str) -> Result<Namespace, Pr
 /// # Errors
 /// 400 if the segment is invalid.
 pub(crate) fn key(segment: &str) -> Result<Key, Problem> {
-    Key::new(&decoded("key", segment)?).map_err(in_path)
+    Key::new(&decode_segment("key", segment)?).map_err(invalid_path)
 }
 
-/// Parses a path segment as a set member or map field. `what` names it in errors.
+/// Parses a path segment as a set member or map field. `label` names it in errors.
 ///
 /// # Errors
 /// 400 if the segment is invalid.
-pub(crate) fn sub_key(what: &'static str, segment: &str) -> Result<SubKey, Problem> {
-    SubKey::new(&decoded(what, segment)?).map_err(in_path)
+pub(crate) fn sub_key(label: &'static str, segment: &str) -> Result<SubKey, Problem> {
+    SubKey::new(&decode_segment(label, segment)?).map_err(invalid_path)
 }
 
 /// Parses a path segment as a region ID.
@@ -94,7 +94,7 @@ pub(crate) fn sub_key(what: &'static str, segment: &str) -> Result<SubKey, Probl
 /// # Errors
 /// 400 if the segment is invalid.
 pub(crate) fn region(segment: &str) -> Result<RegionId, Problem> {
-    decoded("region", segment)?.parse().map_err(in_path)
+    decode_segment("region", segment)?.parse().map_err(invalid_path)
 }
 
 /// Parses a path segment as a node ID.
@@ -102,18 +102,18 @@ pub(crate) fn region(segment: &str) -> Result<RegionId, Problem> {
 /// # Errors
 /// 400 if the segment is invalid.
 pub(crate) fn node(segment: &str) -> Result<NodeId, Problem> {
-    decoded("node", segment)?.parse().map_err(in_path)
+    decode_segment("node", segment)?.parse().map_err(invalid_path)
 }
 
-/// Percent-decodes a path segment. `what` names it in errors.
+/// Percent-decodes a path segment. `label` names it in errors.
 ///
 /// # Errors
 /// 400 if the encoding is invalid.
-pub(crate) fn decoded<'a>(what: &str, segment: &'a str) -> Result<Cow<'a, str>, Problem> {
-    decode(segment).map_err(|error| Problem::invalid(format!("the {what} in the path {error}")))
+pub(crate) fn decode_segment<'a>(label: &str, segment: &'a str) -> Result<Cow<'a, str>, Problem> {
+    decode(segment).map_err(|error| Problem::invalid(format!("the {label} in the path {error}")))
 }
 
-fn in_path(error: impl std::fmt::Display) -> Problem {
+fn invalid_path(error: impl std::fmt::Display) -> Problem {
     Problem::invalid(format!("invalid path: {error}"))
 }
 
@@ -123,7 +123,7 @@ mod tests {
     use crate::model::access::Role;
 
     #[test]
-    fn well_formed_texts_are_decoded() {
+    fn decodes_well_formed_input() {
         for (encoded, text) in [
             ("plain", "plain"),
             ("a%2Fb", "a/b"),
@@ -141,7 +141,7 @@ mod tests {
     }
 
     #[test]
-    fn malformed_texts_are_refused_with_their_place() {
+    fn malformed_escape_reports_position() {
         for (encoded, position, found) in [
             ("%", 0, "%"),
             ("a%", 1, "%"),
@@ -159,7 +159,7 @@ mod tests {
     }
 
     #[test]
-    fn bytes_that_are_no_utf8_are_refused_with_their_place() {
+    fn invalid_utf8_reports_position() {
         for (encoded, position) in [("%ff", 0), ("ab%C3", 2), ("%ED%A0%80", 0), ("%41%80", 1)] {
             assert_eq!(
                 decode(encoded),
@@ -170,7 +170,7 @@ mod tests {
     }
 
     #[test]
-    fn problems_name_what_is_wrong() {
+    fn errors_name_invalid_parameter() {
         assert!(key("%zz").unwrap_err().detail().contains("the key in the path"));
         assert!(
             sub_key("member", "%ff")
@@ -179,13 +179,8 @@ mod tests {
                 .contains("the member in the path")
         );
         assert!(key("").unwrap_err().detail().contains("key"));
-        let anybody = Grant::of(Role::Reader);
-        assert!(
-            namespace(&anybody, "A")
-                .unwrap_err()
-                .detail()
-                .contains("namespace")
-        );
+        let grant = Grant::for_role(Role::Reader);
+        assert!(namespace(&grant, "A").unwrap_err().detail().contains("namespace"));
         assert!(region("").unwrap_err().detail().contains("region"));
     }
 }

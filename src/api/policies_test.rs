@@ -2,7 +2,7 @@
 
 use serde_json::{Value, json};
 
-use crate::api::access_test::{Guarded, id_of};
+use crate::api::access_test::{AuthServer, id_of};
 use crate::model::access::Principal;
 use crate::model::ids::{Key, Namespace};
 use crate::model::policy::{ConditionKey, RequestContext};
@@ -18,18 +18,18 @@ fn body(statement: &str) -> String {
 }
 
 /// Creates an access key with the given role and policy statement.
-async fn key(node: &Guarded, role: &str, statement: &str) -> String {
+async fn key(node: &AuthServer, role: &str, statement: &str) -> String {
     let target = format!("POST /v1/cluster/keys?name=test&role={role}");
     let policy = body(statement);
-    let made = node.send_body(&node.login, &target, &[], &policy).await;
-    let made = made.expect(201).json();
-    let [id, secret] = ["id", "secret"].map(|name| made[name].as_str().unwrap());
+    let created = node.send_body(&node.login, &target, &[], &policy).await;
+    let created = created.expect(201).json();
+    let [id, secret] = ["id", "secret"].map(|name| created[name].as_str().unwrap());
     format!("{id}.{secret}")
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_key_does_only_what_its_policy_allows_of_each_record() {
-    let node = Guarded::start(None).await;
+async fn key_policy_is_enforced_per_record() {
+    let node = AuthServer::start(None).await;
     node.send(&node.login, PUT).await.expect(204);
     let key = key(&node, "writer", PUBLIC).await;
     for (target, status) in [
@@ -72,11 +72,11 @@ async fn a_key_does_only_what_its_policy_allows_of_each_record() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_admin_with_a_policy_cannot_give_himself_more() {
-    let node = Guarded::start(None).await;
+async fn admin_with_a_policy_cannot_escalate_privileges() {
+    let node = AuthServer::start(None).await;
     let admin = key(&node, "admin", EVERYTHING).await;
-    let watching = r#"{"Effect": "Allow", "Action": "atoll:GetCluster", "Resource": "*"}"#;
-    let watching = key(&node, "admin", watching).await;
+    let monitor = r#"{"Effect": "Allow", "Action": "atoll:GetCluster", "Resource": "*"}"#;
+    let monitor = key(&node, "admin", monitor).await;
     let own_policy = format!("POST /v1/cluster/keys/{}/policy", id_of(&admin));
     for (key, target, status) in [
         (&admin, "GET /v1/cluster/status", 200),
@@ -84,23 +84,23 @@ async fn an_admin_with_a_policy_cannot_give_himself_more() {
         (&admin, "POST /v1/cluster/keys?name=more&role=admin", 403),
         (&admin, own_policy.as_str(), 403),
         (&admin, "GET /v1/cluster/conflicts", 403),
-        (&watching, "GET /v1/cluster/status", 200),
-        (&watching, "POST /v1/cluster/scrub", 403),
-        (&watching, "PUT /v1/data/shop", 403),
-        (&watching, "GET /v1/data/shop/registers/a", 403),
+        (&monitor, "GET /v1/cluster/status", 200),
+        (&monitor, "POST /v1/cluster/scrub", 403),
+        (&monitor, "PUT /v1/data/shop", 403),
+        (&monitor, "GET /v1/data/shop/registers/a", 403),
     ] {
         assert_eq!(node.send(key, target).await.status, status, "{target}");
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_policy_of_a_key_is_changed_shown_and_taken_away() {
-    let node = Guarded::start(None).await;
+async fn key_policy_can_be_changed_listed_and_removed() {
+    let node = AuthServer::start(None).await;
     let key = node.key("role=writer").await;
     let id = id_of(&key).to_string();
     let target = format!("POST /v1/cluster/keys/{id}/policy");
     let change = async |body: &str| node.send_body(&node.login, &target, &[], body).await;
-    let shown = async || {
+    let listed_policies = async || {
         let listed = node.send(&node.login, "GET /v1/cluster/keys").await;
         listed.expect(200).json()["keys"][0]["policies"].clone()
     };
@@ -109,28 +109,28 @@ async fn the_policy_of_a_key_is_changed_shown_and_taken_away() {
     assert_eq!(changed, json!({"id": id, "revision": 1}));
     let statement: Value = serde_json::from_str(PUBLIC).unwrap();
     let policy = json!({"Version": "2012-10-17", "Statement": statement});
-    assert_eq!(shown().await, json!([policy]));
+    assert_eq!(listed_policies().await, json!([policy]));
     for (bad, expected) in [
         ("{}", "no \"policy\""),
         (r#"{"policy": {}}"#, "missing field `Statement`"),
         (&body(&PUBLIC.replace("atoll:*", "atoll:Read")), "unknown action"),
     ] {
-        let refused = change(bad).await;
-        refused.problem_saying(400, "invalid_request", expected);
+        let rejected = change(bad).await;
+        rejected.problem_containing(400, "invalid_request", expected);
     }
-    let refused = node.send(&key, PUT).await;
-    refused.problem_saying(403, "forbidden", "atoll:PutRecord");
+    let rejected = node.send(&key, PUT).await;
+    rejected.problem_containing(403, "forbidden", "atoll:PutRecord");
     change(r#"{"policy": null}"#).await.expect(200);
     node.send(&key, PUT).await.expect(204);
-    assert_eq!(shown().await, Value::Null);
+    assert_eq!(listed_policies().await, Value::Null);
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_another_region_passes_on_is_held_against_the_policy_here() {
-    let node = Guarded::start(None).await;
-    let inside = r#", "Condition": {"IpAddress": {"aws:SourceIp": "10.0.0.0/8"}}}"#;
-    let key = key(&node, "reader", &PUBLIC.replace('}', inside)).await;
-    for (name, address, is_answered) in [
+async fn forwarded_requests_are_checked_against_the_policy() {
+    let node = AuthServer::start(None).await;
+    let ip_condition = r#", "Condition": {"IpAddress": {"aws:SourceIp": "10.0.0.0/8"}}}"#;
+    let key = key(&node, "reader", &PUBLIC.replace('}', ip_condition)).await;
+    for (name, address, is_allowed) in [
         ("public/a", Some("10.0.0.7"), true),
         ("public/a", Some("203.0.113.5"), false),
         ("public/a", None, false),
@@ -142,12 +142,12 @@ async fn what_another_region_passes_on_is_held_against_the_policy_here() {
             permission: None,
             values: vec![(ConditionKey::SourceIp, address.to_owned())],
         });
-        let passed_on = Request {
+        let forwarded = Request {
             principal: Principal::Key(id_of(&key)),
             context: context.map(Box::new),
             ..Request::new(shop, Action::Get(record.row()))
         };
-        let answered = node.pass_on(passed_on).await;
-        assert_eq!(answered.is_ok(), is_answered, "{name} {address:?}: {answered:?}");
+        let result = node.forward(forwarded).await;
+        assert_eq!(result.is_ok(), is_allowed, "{name} {address:?}: {result:?}");
     }
 }

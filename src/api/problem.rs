@@ -139,10 +139,10 @@ impl Code {
 
 /// An error response. Boxed to keep `Result` types small.
 #[derive(Debug)]
-pub(crate) struct Problem(Box<Content>);
+pub(crate) struct Problem(Box<ProblemInner>);
 
 #[derive(Debug)]
-struct Content {
+struct ProblemInner {
     code: Code,
     detail: String,
     fields: Vec<(&'static str, Value)>,
@@ -153,7 +153,7 @@ impl Problem {
     /// Creates a problem. `detail` should state what failed, on which resource, and what to do
     /// next.
     pub(crate) fn new(code: Code, detail: impl Into<String>) -> Self {
-        Self(Box::new(Content {
+        Self(Box::new(ProblemInner {
             code,
             detail: detail.into(),
             fields: Vec::new(),
@@ -168,8 +168,8 @@ impl Problem {
 
     /// Creates a 401 problem with a `WWW-Authenticate` challenge.
     pub(crate) fn unauthenticated(detail: impl Into<String>) -> Self {
-        let wanted = HeaderValue::from_static("Bearer realm=\"atoll\"");
-        Self::new(Code::Unauthenticated, detail).with_header(header::WWW_AUTHENTICATE, wanted)
+        let challenge = HeaderValue::from_static("Bearer realm=\"atoll\"");
+        Self::new(Code::Unauthenticated, detail).with_header(header::WWW_AUTHENTICATE, challenge)
     }
 
     /// Creates a 404 problem.
@@ -178,10 +178,10 @@ impl Problem {
     }
 
     /// Creates a 413 problem that includes the limit.
-    pub(crate) fn too_large(what: &str, bytes_max: usize) -> Self {
+    pub(crate) fn too_large(label: &str, bytes_max: usize) -> Self {
         Self::new(
             Code::TooLarge,
-            format!("{what} is larger than the limit of {bytes_max} bytes"),
+            format!("{label} is larger than the limit of {bytes_max} bytes"),
         )
         .with("limit_bytes", bytes_max.into())
     }
@@ -216,20 +216,20 @@ impl Problem {
     }
 
     /// Appends `more` to the detail message.
-    pub(crate) fn and(mut self, more: &str) -> Self {
+    pub(crate) fn append_detail(mut self, more: &str) -> Self {
         self.0.detail = format!("{}; {more}", self.0.detail);
         self
     }
 
     /// Attributes the problem to the batch operation at `position`.
-    pub(crate) fn of_operation(mut self, position: usize) -> Self {
+    pub(crate) fn for_operation(mut self, position: usize) -> Self {
         self.0.detail = format!("operations[{position}]: {}", self.0.detail);
         self.with("operation", position.into())
     }
 
     /// Adds `Idempotent-Replayed: true` if the problem is the outcome of an earlier attempt.
-    pub(crate) fn replayed(self, is_repeat: bool) -> Self {
-        if !is_repeat {
+    pub(crate) fn replayed(self, is_replay: bool) -> Self {
+        if !is_replay {
             return self;
         }
         self.with_header(IDEMPOTENT_REPLAYED.clone(), HeaderValue::from_static("true"))
@@ -261,10 +261,10 @@ impl IntoResponse for Problem {
         let (status, text, headers) = self.into_parts();
         let mut response = Response::new(Body::from(text));
         *response.status_mut() = status;
-        let answer = response.headers_mut();
-        answer.insert(header::CONTENT_TYPE, HeaderValue::from_static(PROBLEM_MEDIA_TYPE));
-        answer.insert(header::CACHE_CONTROL, HeaderValue::from_static("no-store"));
-        answer.extend(headers);
+        let response_headers = response.headers_mut();
+        response_headers.insert(header::CONTENT_TYPE, HeaderValue::from_static(PROBLEM_MEDIA_TYPE));
+        response_headers.insert(header::CACHE_CONTROL, HeaderValue::from_static("no-store"));
+        response_headers.extend(headers);
         response
     }
 }

@@ -49,14 +49,14 @@ impl Query {
     pub(crate) fn text(&self, name: &str) -> Option<&str> {
         self.parameters
             .iter()
-            .find_map(|(given, value)| (*given == name).then_some(value.as_str()))
+            .find_map(|(key, value)| (*key == name).then_some(value.as_str()))
     }
 
     /// Parses a boolean parameter, which defaults to `false`.
     ///
     /// # Errors
     /// 400 unless the value is `true` or `false`.
-    pub(crate) fn is_wanted(&self, name: &str) -> Result<bool, Problem> {
+    pub(crate) fn flag(&self, name: &str) -> Result<bool, Problem> {
         match self.text(name) {
             None | Some("false") => Ok(false),
             Some("true") => Ok(true),
@@ -126,14 +126,14 @@ fn pairs(raw: Option<&str>) -> impl Iterator<Item = Result<(String, String), Pro
     let pairs = raw.unwrap_or_default().split('&').filter(|pair| !pair.is_empty());
     pairs.map(|pair| {
         let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
-        let name = decoded("a name", name)?;
-        let value = decoded(&format!("the value of {name:?}"), value)?;
+        let name = decode_component("a name", name)?;
+        let value = decode_component(&format!("the value of {name:?}"), value)?;
         Ok((name, value))
     })
 }
 
 /// Decodes form encoding, in which `+` is a space.
-fn decoded(what: &str, text: &str) -> Result<String, Problem> {
+fn decode_component(label: &str, text: &str) -> Result<String, Problem> {
     let spaced = if text.contains('+') {
         Cow::Owned(text.replace('+', " "))
     } else {
@@ -141,7 +141,7 @@ fn decoded(what: &str, text: &str) -> Result<String, Problem> {
     };
     match path::decode(&spaced) {
         Ok(text) => Ok(text.into_owned()),
-        Err(error) => Err(Problem::invalid(format!("{what} in the query {error}"))),
+        Err(error) => Err(Problem::invalid(format!("{label} in the query {error}"))),
     }
 }
 
@@ -162,7 +162,7 @@ mod tests {
     use crate::api::endpoints::KEYS as KNOWN;
 
     #[test]
-    fn parameters_are_decoded_as_forms_are() {
+    fn parameters_use_form_decoding() {
         let query = Query::parse(Some("prefix=a+b%2B%2Fc&&limit=7&after="), KNOWN).unwrap();
         assert_eq!(query.text("prefix"), Some("a b+/c"));
         assert_eq!(query.limit(1, 10).unwrap(), 7);
@@ -171,7 +171,7 @@ mod tests {
     }
 
     #[test]
-    fn limits_default_and_are_cut() {
+    fn limit_has_default_and_cap() {
         let limit = |raw| Query::parse(raw, KNOWN).unwrap().limit(5, 10);
         assert_eq!(limit(None).unwrap(), 5);
         assert_eq!(limit(Some("limit=10")).unwrap(), 10);
@@ -192,7 +192,7 @@ mod tests {
     }
 
     #[test]
-    fn unknown_double_and_malformed_parameters_are_refused() {
+    fn rejects_unknown_duplicate_and_malformed_parameters() {
         for (raw, expected) in [
             ("limits=1", "\"limits\" is unknown: use prefix, after, limit"),
             ("limit=1&limit=2", "\"limit\" appears twice"),
@@ -208,7 +208,7 @@ mod tests {
     }
 
     #[test]
-    fn cursors_have_the_length_of_keys() {
+    fn cursor_is_limited_to_key_length() {
         let raw = format!("after={}", "k".repeat(limits::KEY_BYTES_MAX));
         assert!(Query::parse(Some(&raw), KNOWN).unwrap().page().is_ok());
         let raw = format!("{raw}k");

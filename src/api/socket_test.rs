@@ -16,57 +16,57 @@ async fn over_a_socket(request: &[&[u8]]) -> String {
     let surface = TestServer::start().await.node.surface();
     let limits = ConnectionLimits::for_test(10);
     let _server = Server::start(listener, limits, None, move |request| {
-        let answering = surface.clone().oneshot(request);
-        async move { answering.await.unwrap_or_else(|never| match never {}) }
+        let responding = surface.clone().oneshot(request);
+        async move { responding.await.unwrap_or_else(|never| match never {}) }
     });
     let mut connection = tokio::net::TcpStream::connect(address).await.unwrap();
     for part in request {
         connection.write_all(part).await.unwrap();
     }
-    let mut answer = String::new();
-    connection.read_to_string(&mut answer).await.unwrap();
-    answer
+    let mut response = String::new();
+    connection.read_to_string(&mut response).await.unwrap();
+    response
 }
 
 #[tokio::test]
-async fn a_client_that_sent_too_much_gets_to_read_why() {
+async fn client_with_an_oversized_body_receives_413() {
     let body = vec![b'x'; 3 * MIB];
-    let announced = format!(
+    let head = format!(
         "PUT /v1/data/shop/registers/k HTTP/1.1\r\nHost: a\r\nConnection: close\r\nContent-Length: {}\r\n\r\n",
         body.len()
     );
-    let answer = over_a_socket(&[announced.as_bytes(), &body]).await;
-    assert!(answer.starts_with("HTTP/1.1 413 "), "{answer}");
-    assert!(answer.contains("\"too_large\""), "{answer}");
+    let response = over_a_socket(&[head.as_bytes(), &body]).await;
+    assert!(response.starts_with("HTTP/1.1 413 "), "{response}");
+    assert!(response.contains("\"too_large\""), "{response}");
 
     let chunked = "PUT /v1/data/shop/registers/k HTTP/1.1\r\nHost: a\r\nConnection: close\r\nTransfer-Encoding: chunked\r\n\r\n";
     let chunk_head = format!("{:x}\r\n", body.len());
-    let answer = over_a_socket(&[chunked.as_bytes(), chunk_head.as_bytes(), &body, b"\r\n0\r\n\r\n"]).await;
-    assert!(answer.starts_with("HTTP/1.1 413 "), "{answer}");
+    let response = over_a_socket(&[chunked.as_bytes(), chunk_head.as_bytes(), &body, b"\r\n0\r\n\r\n"]).await;
+    assert!(response.starts_with("HTTP/1.1 413 "), "{response}");
 }
 
 #[tokio::test]
-async fn who_waits_for_continue_is_refused_before_sending() {
-    let announced = format!(
+async fn oversized_expect_continue_is_rejected_before_the_body() {
+    let head = format!(
         "PUT /v1/data/shop/registers/k HTTP/1.1\r\nHost: a\r\nExpect: 100-continue\r\nContent-Length: {}\r\n\r\n",
         2 * MIB
     );
-    let answer = over_a_socket(&[announced.as_bytes()]).await;
-    assert!(answer.starts_with("HTTP/1.1 413 "), "{answer}");
+    let response = over_a_socket(&[head.as_bytes()]).await;
+    assert!(response.starts_with("HTTP/1.1 413 "), "{response}");
 }
 
 #[tokio::test]
-async fn an_answer_to_a_body_that_was_not_read_is_the_last() {
+async fn unread_body_closes_the_connection() {
     let first = "GET /health/live HTTP/1.1\r\nHost: a\r\nExpect: 100-continue\r\nContent-Length: 1\r\n\r\nx";
     let second = "GET /health/live HTTP/1.1\r\nHost: a\r\nConnection: close\r\n\r\n";
-    let answer = over_a_socket(&[format!("{first}{second}").as_bytes()]).await;
-    assert!(answer.starts_with("HTTP/1.1 200 "), "{answer}");
-    assert!(answer.contains("connection: close\r\n"), "{answer}");
-    assert_eq!(answer.matches("HTTP/1.1 ").count(), 1, "{answer}");
+    let response = over_a_socket(&[format!("{first}{second}").as_bytes()]).await;
+    assert!(response.starts_with("HTTP/1.1 200 "), "{response}");
+    assert!(response.contains("connection: close\r\n"), "{response}");
+    assert_eq!(response.matches("HTTP/1.1 ").count(), 1, "{response}");
 }
 
 #[tokio::test]
-async fn odd_paths_come_through_the_socket_as_they_were_sent() {
+async fn unusual_paths_are_not_normalized() {
     for (path, status) in [
         ("/v1/data/shop/registers/%zz", "400"),
         ("/v1/data/shop/registers/%ff", "400"),
@@ -77,11 +77,14 @@ async fn odd_paths_come_through_the_socket_as_they_were_sent() {
         ("//v1/data", "404"),
     ] {
         let request = format!("GET {path} HTTP/1.1\r\nHost: a\r\nConnection: close\r\n\r\n");
-        let answer = over_a_socket(&[request.as_bytes()]).await;
+        let response = over_a_socket(&[request.as_bytes()]).await;
         assert!(
-            answer.starts_with(&format!("HTTP/1.1 {status} ")),
-            "{path}: {answer}"
+            response.starts_with(&format!("HTTP/1.1 {status} ")),
+            "{path}: {response}"
         );
-        assert!(answer.contains("application/problem+json"), "{path}: {answer}");
+        assert!(
+            response.contains("application/problem+json"),
+            "{path}: {response}"
+        );
     }
 }

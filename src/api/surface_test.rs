@@ -13,7 +13,7 @@ use tower::ServiceExt as _;
 use crate::api::test_client::{REGIONS, TestServer};
 use crate::model::change::ConflictPolicy;
 use crate::model::limits;
-use crate::node::NodeSurface;
+use crate::node::NodeHooks;
 use crate::node::kit::{ports_on, surface};
 use crate::ports::store::{Durability, Family, Store as _, WriteSet};
 use crate::storage::{FailedWrite, MemoryStore};
@@ -23,7 +23,7 @@ const PUT: &str = "PUT /v1/data/shop/registers/k";
 const GET: &str = "GET /v1/data/shop/registers/k";
 
 #[tokio::test(start_paused = true)]
-async fn paths_that_do_not_exist_are_problems() {
+async fn unknown_paths_return_404() {
     let server = TestServer::start().await;
     for path in [
         "/",
@@ -39,14 +39,14 @@ async fn paths_that_do_not_exist_are_problems() {
         "/health",
         "/metrics/",
     ] {
-        let answer = server.call(&format!("GET {path}")).await;
-        answer.problem_saying(404, "not_found", "openapi.json");
+        let response = server.call(&format!("GET {path}")).await;
+        response.problem_containing(404, "not_found", "openapi.json");
     }
     assert_eq!(server.observed()[0].kind.route(), "unmatched");
 }
 
 #[tokio::test(start_paused = true)]
-async fn odd_names_in_paths_are_refused_with_what_and_where() {
+async fn invalid_path_segments_are_rejected_with_details() {
     let server = TestServer::start().await;
     let long = "k".repeat(1025);
     for (path, expected) in [
@@ -74,13 +74,13 @@ async fn odd_names_in_paths_are_refused_with_what_and_where() {
         (&format!("/v1/data/shop/registers/{long}"), "1025 bytes"),
         (&format!("/v1/data/shop/maps/k/{long}"), "1025 bytes"),
     ] {
-        let answer = server.call(&format!("GET {path}")).await;
-        answer.problem_saying(400, "invalid_request", expected);
+        let response = server.call(&format!("GET {path}")).await;
+        response.problem_containing(400, "invalid_request", expected);
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn methods_that_do_not_apply_are_told_those_that_do() {
+async fn unsupported_method_returns_the_allow_header() {
     let server = TestServer::start().await;
     for (target, allow) in [
         ("POST /v1/data", "GET, HEAD"),
@@ -95,15 +95,15 @@ async fn methods_that_do_not_apply_are_told_those_that_do() {
         ("OPTIONS /health/live", "GET, HEAD"),
         ("BREW /metrics", "GET, HEAD"),
     ] {
-        let answer = server.call(target).await;
-        answer.problem(405, "method_not_allowed");
-        assert_eq!(answer.header("allow"), allow, "{target}");
+        let response = server.call(target).await;
+        response.problem(405, "method_not_allowed");
+        assert_eq!(response.header("allow"), allow, "{target}");
     }
     assert_eq!(server.observed().last().unwrap().kind.method(), "OTHER");
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_no_route_asks_for_in_the_query_is_refused_by_name() {
+async fn unknown_query_parameters_are_rejected() {
     let server = TestServer::start().await;
     for target in [
         "GET /v1/data?x=1",
@@ -120,20 +120,20 @@ async fn what_no_route_asks_for_in_the_query_is_refused_by_name() {
         "GET /v1/cluster/status?x=1",
         "GET /v1/cluster/conflicts?x=1",
     ] {
-        let answer = server.call(target).await;
-        answer.problem_saying(400, "invalid_request", "\"x\" is unknown");
+        let response = server.call(target).await;
+        response.problem_containing(400, "invalid_request", "\"x\" is unknown");
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_level_that_was_met_is_told() {
+async fn response_reports_the_consistency_level() {
     let server = TestServer::start().await;
-    for (asked, met) in [
+    for (requested, achieved) in [
         (None, "local_quorum"),
         (Some("local_quorum"), "local_quorum"),
         (Some("eventual"), "eventual"),
     ] {
-        let headers: Vec<_> = asked
+        let headers: Vec<_> = requested
             .map(|level| ("Atoll-Consistency", level))
             .into_iter()
             .collect();
@@ -146,15 +146,15 @@ async fn the_level_that_was_met_is_told() {
             "GET /v1/data/shop",
             "GET /v1/data",
         ] {
-            let answer = server.send(target, &headers, Body::empty()).await;
-            assert!(answer.status.is_success(), "{answer:?}");
-            assert_eq!(answer.header("atoll-consistency"), met, "{target}");
+            let response = server.send(target, &headers, Body::empty()).await;
+            assert!(response.status.is_success(), "{response:?}");
+            assert_eq!(response.header("atoll-consistency"), achieved, "{target}");
         }
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn headers_that_cannot_be_honoured_are_refused_by_name() {
+async fn invalid_headers_are_rejected_by_name() {
     let server = TestServer::start().await;
     for (name, values) in [
         ("Atoll-Consistency", &["most", "EVENTUAL", ""][..]),
@@ -170,8 +170,8 @@ async fn headers_that_cannot_be_honoured_are_refused_by_name() {
         ("Content-Range", &["bytes 0-1/2"]),
     ] {
         for value in values {
-            let answer = server.send(PUT, &[(name, *value)], "x").await;
-            answer.problem_saying(400, "invalid_request", name);
+            let response = server.send(PUT, &[(name, *value)], "x").await;
+            response.problem_containing(400, "invalid_request", name);
         }
     }
     for (target, name) in [
@@ -183,12 +183,12 @@ async fn headers_that_cannot_be_honoured_are_refused_by_name() {
         ("PUT /v1/data/shop/sets/k/m", "Atoll-Context"),
         ("POST /v1/data/shop/batch", "Atoll-Context"),
     ] {
-        let answer = server.send(target, &[(name, "-")], "{}").await;
-        answer.problem_saying(400, "invalid_request", name);
+        let response = server.send(target, &[(name, "-")], "{}").await;
+        response.problem_containing(400, "invalid_request", name);
     }
     let both = [("If-Match", "*"), ("If-None-Match", "\"x\"")];
-    let answer = server.send(PUT, &both, "x").await;
-    answer.problem_saying(400, "invalid_request", "both");
+    let response = server.send(PUT, &both, "x").await;
+    response.problem_containing(400, "invalid_request", "both");
     server.call(GET).await.expect(404);
     for (name, one, other) in [
         ("Atoll-Consistency", "eventual", "strong"),
@@ -197,22 +197,22 @@ async fn headers_that_cannot_be_honoured_are_refused_by_name() {
         ("Idempotency-Key", "a", "b"),
         ("Content-Type", "a/b", "c/d"),
     ] {
-        let answer = server.send(PUT, &[(name, one), (name, other)], "x").await;
-        answer.problem_saying(400, "invalid_request", &format!("{name} appears twice"));
+        let response = server.send(PUT, &[(name, one), (name, other)], "x").await;
+        response.problem_containing(400, "invalid_request", &format!("{name} appears twice"));
         let headers = [(name, one), (name, one)];
         server.send(PUT, &headers, "x").await.expect(204);
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_the_disk_does_not_take_is_refused_and_reads_go_on() {
+async fn disk_failure_rejects_writes_but_not_reads() {
     let store = Arc::new(MemoryStore::new());
     let server = TestServer::start_on(REGIONS, ports_on(&store), surface()).await;
-    let refused = async |target: &str, committed: Value| {
-        let answer = server.body(target, "new").await;
-        let problem = answer.problem(503, "unavailable");
+    let assert_unavailable = async |target: &str, committed: Value| {
+        let response = server.body(target, "new").await;
+        let problem = response.problem(503, "unavailable");
         assert_eq!(problem["committed_locally"], committed, "{target}");
-        assert_eq!(answer.header("retry-after"), "1", "{target}");
+        assert_eq!(response.header("retry-after"), "1", "{target}");
     };
     server.body(PUT, "old").await.expect(204);
     store.set_full(true);
@@ -221,17 +221,17 @@ async fn what_the_disk_does_not_take_is_refused_and_reads_go_on() {
         "DELETE /v1/data/shop/registers/k",
         "PUT /v1/data/shop/sets/k/m",
     ] {
-        refused(target, json!(false)).await;
+        assert_unavailable(target, json!(false)).await;
     }
-    let answer = server.call("POST /v1/cluster/links/eu-west/pause").await;
-    answer.problem(503, "unavailable");
+    let response = server.call("POST /v1/cluster/links/eu-west/pause").await;
+    response.problem(503, "unavailable");
     assert_eq!(server.call(GET).await.expect(200).body, "old");
     store.set_full(false);
     server.body(PUT, "old").await.expect(204);
 
     store.fail_next_writes(1, FailedWrite::Lost);
-    refused(PUT, json!("unknown")).await;
-    refused(PUT, json!(false)).await;
+    assert_unavailable(PUT, json!("unknown")).await;
+    assert_unavailable(PUT, json!(false)).await;
     assert_eq!(server.call(GET).await.expect(200).body, "old");
     // Wait for the store to be reopened.
     tokio::time::sleep(Duration::from_millis(2 * limits::STORE_REOPEN_INTERVAL_MS)).await;
@@ -239,7 +239,7 @@ async fn what_the_disk_does_not_take_is_refused_and_reads_go_on() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_has_changed_on_the_disk_is_an_error_without_its_text() {
+async fn corruption_returns_500_without_leaking_data() {
     let store = Arc::new(MemoryStore::new());
     let server = TestServer::start_on(REGIONS, ports_on(&store), surface()).await;
     server.body(PUT, "x").await.expect(204);
@@ -248,15 +248,15 @@ async fn what_has_changed_on_the_disk_is_an_error_without_its_text() {
     server.call("PUT /v1/data/shop/registers/other").await.expect(204);
     server.call("PUT /v1/data/shop/sets/k/m").await.expect(204);
     server.body("PUT /v1/data/shop/maps/k/f", "1").await.expect(204);
-    let mut damage = WriteSet::new();
-    for family in [Family::Rows, Family::Names, Family::Losers] {
+    let mut corruption = WriteSet::new();
+    for family in [Family::Rows, Family::Names, Family::ConflictLog] {
         let visit = &mut |key: &[u8], _: &[u8]| {
-            damage.put(family, key, b"secret");
+            corruption.put(family, key, b"secret");
             ControlFlow::Continue(())
         };
         store.scan(family, b"", &[u8::MAX], visit).unwrap();
     }
-    store.write(&[damage], Durability::Synced).unwrap();
+    store.write(&[corruption], Durability::Synced).unwrap();
     for target in [
         GET,
         "GET /v1/data/shop/registers",
@@ -266,19 +266,19 @@ async fn what_has_changed_on_the_disk_is_an_error_without_its_text() {
         "GET /v1/cluster/conflicts",
         PUT,
     ] {
-        let answer = server.call(target).await;
-        let problem = answer.problem(500, "internal");
+        let response = server.call(target).await;
+        let problem = response.problem(500, "internal");
         assert!(!problem.to_string().contains("secret"), "{problem}");
-        assert_eq!(answer.header("retry-after"), "", "{target}");
+        assert_eq!(response.header("retry-after"), "", "{target}");
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_is_not_admitted_is_told_to_come_back() {
+async fn overload_returns_retry_after() {
     let server = TestServer::start().await;
     let admissions = &server.node.context().admissions;
-    let places: Vec<_> = std::iter::from_fn(|| admissions.admit(0, None).ok()).collect();
-    assert_eq!(places.len(), limits::ADMITTED_REQUESTS_MAX);
+    let permits: Vec<_> = std::iter::from_fn(|| admissions.admit(0, None).ok()).collect();
+    assert_eq!(permits.len(), limits::ADMITTED_REQUESTS_MAX);
     for target in [
         PUT,
         GET,
@@ -293,30 +293,30 @@ async fn what_is_not_admitted_is_told_to_come_back() {
         "PUT /v1/data/shop",
         "GET /v1/cluster/conflicts",
     ] {
-        let answer = server.call(target).await;
-        answer.problem(503, "overloaded");
-        assert_eq!(answer.header("retry-after"), "1", "{target}");
+        let response = server.call(target).await;
+        response.problem(503, "overloaded");
+        assert_eq!(response.header("retry-after"), "1", "{target}");
     }
     server.call("GET /health/live").await.expect(200);
     server.call("GET /metrics").await.expect(200);
     server.call("GET /v1/cluster/status").await.expect(200);
     server.call("GET /v1/cluster/digest").await.expect(200);
-    drop(places);
+    drop(permits);
     server.body(PUT, "x").await.expect(204);
 }
 
 #[tokio::test(start_paused = true)]
-async fn clients_that_announce_bodies_and_send_none_stop_nobody() {
+async fn stalled_request_bodies_do_not_block_other_clients() {
     let server = TestServer::start().await;
-    let silent = (0..100).map(|number| {
+    let stalled = (0..100).map(|number| {
         let target = ["PUT /v1/data/shop/registers/a", "POST /v1/data/shop/batch"][number % 2];
-        let nothing = futures_util::stream::pending::<Result<Bytes, std::io::Error>>();
-        server.body(target, Body::from_stream(nothing))
+        let pending_body = futures_util::stream::pending::<Result<Bytes, std::io::Error>>();
+        server.body(target, Body::from_stream(pending_body))
     });
-    let silent = futures_util::future::join_all(silent);
-    tokio::pin!(silent);
-    assert!(futures_util::poll!(&mut silent).is_pending());
-    assert_eq!(server.node.requests_under_way(), 100);
+    let stalled = futures_util::future::join_all(stalled);
+    tokio::pin!(stalled);
+    assert!(futures_util::poll!(&mut stalled).is_pending());
+    assert_eq!(server.node.requests_in_flight(), 100);
     let large = vec![b'x'; MIB];
     server
         .body("PUT /v1/data/shop/registers/k", large)
@@ -325,12 +325,12 @@ async fn clients_that_announce_bodies_and_send_none_stop_nobody() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn answers_count_until_their_clients_have_read_them() {
+async fn response_memory_is_counted_until_read() {
     let server = TestServer::start().await;
     server.body(PUT, vec![b'x'; MIB]).await.expect(204);
     let admission = server.node.context().admissions.admit(0, None).unwrap();
     let value = Bytes::from(vec![b'x'; MIB]);
-    let mut unread: Vec<_> = std::iter::from_fn(|| admission.count_answer(value.clone()).ok()).collect();
+    let mut unread: Vec<_> = std::iter::from_fn(|| admission.count_response(value.clone()).ok()).collect();
     drop(admission);
     server.call(GET).await.problem(503, "overloaded");
     // Free capacity for one response, which holds it until the client reads the body.
@@ -338,8 +338,8 @@ async fn answers_count_until_their_clients_have_read_them() {
     let request = Request::get("/v1/data/shop/registers/k")
         .body(Body::empty())
         .unwrap();
-    let answer = server.node.surface().oneshot(request).await.unwrap();
-    assert_eq!(answer.status(), 200);
+    let response = server.node.surface().oneshot(request).await.unwrap();
+    assert_eq!(response.status(), 200);
     server.call(GET).await.problem(503, "overloaded");
     // Small responses and writes are unaffected.
     server.call("GET /v1/data/shop/registers").await.expect(200);
@@ -348,46 +348,46 @@ async fn answers_count_until_their_clients_have_read_them() {
         .await
         .expect(204);
     server.call("GET /v1/data/shop/registers/other").await.expect(200);
-    drop(answer);
+    drop(response);
     server.call(GET).await.expect(200);
-    assert_eq!(server.node.requests_under_way(), 0);
+    assert_eq!(server.node.requests_in_flight(), 0);
 }
 
 #[tokio::test(start_paused = true)]
-async fn bytes_outside_ascii_are_refused_with_their_place() {
+async fn non_ascii_target_is_rejected() {
     let server = TestServer::start().await;
     for target in [
         "GET /v1/data/shop/registers/é",
         "GET /v1/data/shop/registers?after=é",
     ] {
-        let answer = server.call(target).await;
-        answer.problem_saying(400, "invalid_request", "percent-encoded");
+        let response = server.call(target).await;
+        response.problem_containing(400, "invalid_request", "percent-encoded");
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_panic_is_a_problem_without_its_text() {
-    let surface = NodeSurface {
+async fn panic_returns_500_without_leaking_its_message() {
+    let surface = NodeHooks {
         render_metrics: Box::new(|_| -> String { panic!("secret of the node") }),
         ..surface()
     };
     let server = TestServer::start_on(REGIONS, ports_on(&Arc::default()), surface).await;
-    let answer = server.call("GET /metrics").await;
-    let problem = answer.problem(500, "internal");
+    let response = server.call("GET /metrics").await;
+    let problem = response.problem(500, "internal");
     assert!(!problem.to_string().contains("secret"), "{problem}");
     assert_eq!(server.observed()[0].status, 500);
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_observer_is_told_of_every_request() {
+async fn observer_records_every_request() {
     let server = TestServer::start().await;
     server
         .call("GET /v1/data/shop/registers/some%2Fkey")
         .await
         .expect(404);
     let eventual = [("Atoll-Consistency", "eventual")];
-    let answer = server.send("PUT /v1/data/shop/registers/k", &eventual, "x").await;
-    answer.expect(204);
+    let response = server.send("PUT /v1/data/shop/registers/k", &eventual, "x").await;
+    response.expect(204);
     server.call("GET /health/live").await.expect(200);
     let observed = server.observed();
     let observed = observed.iter().map(|request| {
@@ -406,12 +406,14 @@ async fn the_observer_is_told_of_every_request() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_document_covers_headers_and_errors() {
+async fn openapi_document_covers_headers_and_errors() {
     let server = TestServer::start().await;
     let document = server.json("GET /openapi.json", "").await;
     let put = &document["paths"]["/v1/data/{namespace}/registers/{key}"]["put"];
     let parameters = put["parameters"].as_array().unwrap().iter();
-    let parameters: Vec<_> = parameters.map(|given| given["name"].as_str().unwrap()).collect();
+    let parameters: Vec<_> = parameters
+        .map(|parameter| parameter["name"].as_str().unwrap())
+        .collect();
     for name in [
         "namespace",
         "key",
@@ -426,10 +428,14 @@ async fn the_document_covers_headers_and_errors() {
         let headers = &put["responses"][status]["headers"];
         assert!(headers["Atoll-Region"].is_object(), "{status}");
     }
-    let answers = |path: &str, status: &str| document["paths"][path]["get"]["responses"][status].is_object();
-    assert!(answers("/v1/data/{namespace}/flags/{key}", "404"));
-    assert!(!answers("/v1/data/{namespace}/counters/{key}", "404"), "it is 0");
-    assert!(answers("/health/ready", "404"), "with `leaving=404`");
+    let documents_status =
+        |path: &str, status: &str| document["paths"][path]["get"]["responses"][status].is_object();
+    assert!(documents_status("/v1/data/{namespace}/flags/{key}", "404"));
+    assert!(
+        !documents_status("/v1/data/{namespace}/counters/{key}", "404"),
+        "it is 0"
+    );
+    assert!(documents_status("/health/ready", "404"), "with `leaving=404`");
     // Every schema reference resolves.
     let text = document.to_string();
     for reference in text.split("#/components/schemas/").skip(1) {

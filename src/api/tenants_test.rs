@@ -5,7 +5,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use serde_json::{Value, json};
 
-use crate::api::access_test::{Guarded, id_of};
+use crate::api::access_test::{AuthServer, id_of};
 use crate::model::access::Principal;
 use crate::model::change::{ConflictPolicy, Content, Delta, Replaces};
 use crate::model::ids::{Key, Namespace, PartitionId};
@@ -19,15 +19,15 @@ const GET: &str = "GET /v1/data/shop/registers/k";
 const PUT: &str = "PUT /v1/data/shop/registers/k";
 
 /// Starts a node and returns it with admin keys for the tenants `acme` and `other`.
-async fn two_tenants() -> (Guarded, [String; 2]) {
-    let node = Guarded::start(None).await;
+async fn two_tenants() -> (AuthServer, [String; 2]) {
+    let node = AuthServer::start(None).await;
     let acme = node.key("role=admin&tenant=acme").await;
     let other = node.key("role=admin&tenant=other").await;
     (node, [acme, other])
 }
 
 #[tokio::test(start_paused = true)]
-async fn one_name_means_something_else_to_each_tenant() {
+async fn namespace_names_are_scoped_to_the_tenant() {
     let (node, [acme, other]) = two_tenants().await;
     for (key, text) in [(&acme, "one"), (&other, "two"), (&node.login, "three")] {
         node.send_body(key, PUT, &[], text).await.expect(204);
@@ -71,7 +71,7 @@ async fn one_name_means_something_else_to_each_tenant() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_another_tenant_has_looks_like_what_nobody_has() {
+async fn other_tenants_data_is_indistinguishable_from_missing_data() {
     let (node, [acme, other]) = two_tenants().await;
     let written = node.send(&acme, PUT).await.expect(204);
     let tag = written.header("etag");
@@ -90,18 +90,18 @@ async fn what_another_tenant_has_looks_like_what_nobody_has() {
         ("DELETE", "/registers/k", &[]),
         ("PUT", "/registers/k", &[("If-None-Match", "*")]),
     ] {
-        let ask = async |namespace: &str| {
+        let request = async |namespace: &str| {
             let target = format!("{method} /v1/data/{namespace}{path}");
-            let answer = node.send_body(&other, &target, headers, "").await;
-            (answer.status, answer.body)
+            let response = node.send_body(&other, &target, headers, "").await;
+            (response.status, response.body)
         };
-        assert_eq!(ask("shop").await, ask("never").await, "{method} {path}");
+        assert_eq!(request("shop").await, request("never").await, "{method} {path}");
     }
     assert_eq!(node.send(&acme, GET).await.expect(200).header("etag"), tag);
 }
 
 #[tokio::test(start_paused = true)]
-async fn equal_idempotency_keys_of_two_tenants_are_two() {
+async fn idempotency_keys_are_scoped_to_the_tenant() {
     let (node, keys) = two_tenants().await;
     let batch = json!({"operations": [{"op": "add", "type": "counter", "key": "n", "add": 1}]}).to_string();
     for key in &keys {
@@ -111,9 +111,9 @@ async fn equal_idempotency_keys_of_two_tenants_are_two() {
             ("PUT /v1/data/shop", r#"{"default_consistency": "eventual"}"#),
         ] {
             let headers = [("Idempotency-Key", target)];
-            let answer = node.send_body(key, target, &headers, body).await;
-            assert!(answer.status.is_success(), "{answer:?}");
-            assert_eq!(answer.header("idempotent-replayed"), "", "{target}");
+            let response = node.send_body(key, target, &headers, body).await;
+            assert!(response.status.is_success(), "{response:?}");
+            assert_eq!(response.header("idempotent-replayed"), "", "{target}");
         }
         // A replay would return the same response without applying the settings.
         let settings = node.send(key, "GET /v1/data/shop").await.json();
@@ -122,17 +122,20 @@ async fn equal_idempotency_keys_of_two_tenants_are_two() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_admin_of_a_tenant_looks_after_its_keys_alone() {
+async fn tenant_admin_manages_only_the_tenants_keys() {
     let (node, [acme, other]) = two_tenants().await;
-    let make = "POST /v1/cluster/keys?name=web&role=writer&namespaces=shop";
-    let made = node.send(&acme, make).await.expect(201).json();
-    let (id, secret) = (made["id"].as_str().unwrap(), made["secret"].as_str().unwrap());
+    let create = "POST /v1/cluster/keys?name=web&role=writer&namespaces=shop";
+    let created = node.send(&acme, create).await.expect(201).json();
+    let (id, secret) = (
+        created["id"].as_str().unwrap(),
+        created["secret"].as_str().unwrap(),
+    );
     let web = format!("{id}.{secret}");
     node.send(&web, PUT).await.expect(204);
     node.send(&web, "GET /v1/data/bank")
         .await
         .problem(403, "forbidden");
-    for (key, count, shown) in [
+    for (key, count, expected) in [
         (&acme, 2, Some(json!([null, ["shop"]]))),
         (&other, 1, None),
         (&node.login, 3, Some(json!(["acme", ["acme/shop"]]))),
@@ -142,15 +145,15 @@ async fn the_admin_of_a_tenant_looks_after_its_keys_alone() {
         assert_eq!(listed.len(), count, "{listed:?}");
         let found = listed.iter().find(|listed| listed["id"] == id);
         let found = found.map(|found| json!([found["tenant"], found["namespaces"]]));
-        assert_eq!(found, shown);
+        assert_eq!(found, expected);
     }
     for action in ["limit", "rotate", "revoke"] {
-        let refused = async |id: &str| {
+        let rejection = async |id: &str| {
             let target = format!("POST /v1/cluster/keys/{id}/{action}");
             let problem = node.send(&other, &target).await.problem(404, "not_found");
             problem.to_string().replace(id, "")
         };
-        assert_eq!(refused(id).await, refused("00000000000000000000").await);
+        assert_eq!(rejection(id).await, rejection("00000000000000000000").await);
     }
     for action in ["limit", "revoke"] {
         let target = format!("POST /v1/cluster/keys/{id}/{action}");
@@ -160,7 +163,7 @@ async fn the_admin_of_a_tenant_looks_after_its_keys_alone() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_admin_of_a_tenant_reads_its_conflicts_alone() {
+async fn tenant_admin_reads_only_the_tenants_conflicts() {
     let (node, [acme, other]) = two_tenants().await;
     for (key, namespace) in [(&acme, "acme/shop"), (&other, "other/shop")] {
         node.send(key, PUT).await.expect(204);
@@ -180,7 +183,7 @@ async fn the_admin_of_a_tenant_reads_its_conflicts_alone() {
             content: Some(content),
         };
         node.server
-            .remote_change_of("eu-west", record, delta, false)
+            .remote_change_to("eu-west", record, delta, false)
             .await;
         // The conflict log is ordered by time.
         tokio::time::advance(Duration::from_secs(1)).await;
@@ -204,25 +207,25 @@ async fn the_admin_of_a_tenant_reads_its_conflicts_alone() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_tenant_has_a_quota_that_its_admin_sees_and_does_not_change() {
+async fn tenant_quota_is_read_only_for_the_tenant_admin() {
     let (node, [acme, other]) = two_tenants().await;
-    let (quota, more) = (r#"{"quota_records": 2}"#, r#"{"quota_records": 100}"#);
+    let (quota, larger_quota) = (r#"{"quota_records": 2}"#, r#"{"quota_records": 100}"#);
     let put = async |key: &str, target: &str, body: &str| {
         let target = format!("PUT /v1/data/{target}");
         node.send_body(key, &target, &[], body).await
     };
     put(&node.login, "acme%2F", quota).await.expect(200);
     for namespace in ["shop", "bank"] {
-        put(&acme, namespace, more).await.expect(200);
+        put(&acme, namespace, larger_quota).await.expect(200);
         let record = format!("{namespace}/registers/k");
         put(&acme, &record, "12").await.expect(204);
     }
-    let refused = put(&acme, "blog/registers/k", "12").await;
-    refused.problem_saying(507, "quota_exceeded", "the tenant has used up its quota");
-    assert!(!format!("{refused:?}").contains("acme"), "{refused:?}");
+    let rejection = put(&acme, "blog/registers/k", "12").await;
+    rejection.problem_containing(507, "quota_exceeded", "the tenant has used up its quota");
+    assert!(!format!("{rejection:?}").contains("acme"), "{rejection:?}");
     put(&acme, "shop/registers/k", "34").await.expect(204);
     put(&other, "shop/registers/k", "12").await.expect(204);
-    put(&acme, "%2F", more).await.problem(403, "forbidden");
+    put(&acme, "%2F", larger_quota).await.problem(403, "forbidden");
     for (key, path, name) in [(&acme, "%2F", "/"), (&node.login, "acme%2F", "acme/")] {
         let read = node.send(key, &format!("GET /v1/data/{path}")).await;
         let read = read.expect(200).json();
@@ -239,13 +242,13 @@ async fn a_tenant_has_a_quota_that_its_admin_sees_and_does_not_change() {
         ("acme%2F/registers/k", "12"),
         ("acme%2F", r#"{"conflict_policy": "siblings"}"#),
     ] {
-        let answer = put(&node.login, target, body).await;
-        answer.problem(400, "invalid_request");
+        let response = put(&node.login, target, body).await;
+        response.problem(400, "invalid_request");
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_tenant_has_data_in_so_many_namespaces_and_no_more() {
+async fn tenant_namespace_count_is_limited() {
     let (node, [acme, other]) = two_tenants().await;
     let put = async |key: &str, namespace: &str| {
         let target = format!("PUT /v1/data/{namespace}/registers/k");
@@ -263,8 +266,8 @@ async fn a_tenant_has_data_in_so_many_namespaces_and_no_more() {
     });
     let usage = &node.server.node.context().usage;
     usage.update(PartitionId(0), written.collect());
-    let refused = put(&acme, "new").await;
-    refused.problem_saying(507, "quota_exceeded", "the tenant has reached the limit of");
+    let rejection = put(&acme, "new").await;
+    rejection.problem_containing(507, "quota_exceeded", "the tenant has reached the limit of");
     for (key, namespace) in [(&acme, "shop"), (&other, "new"), (&node.login, "new")] {
         put(key, namespace).await.expect(204);
     }
@@ -295,30 +298,34 @@ async fn errors_do_not_name_the_tenant() {
         ("PUT /v1/data/shop", &[], r#"{"home_region": "eu-west"}"#, 503),
         ("GET /v1/cluster/status", &[], "", 403),
     ] {
-        let answer = node.send_body(&acme, target, headers, body).await;
-        assert_eq!(answer.status, status, "{answer:?}");
-        assert!(!format!("{answer:?}").contains("acme"), "{answer:?}");
+        let response = node.send_body(&acme, target, headers, body).await;
+        assert_eq!(response.status, status, "{response:?}");
+        assert!(!format!("{response:?}").contains("acme"), "{response:?}");
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_another_region_passes_on_for_a_tenant_reaches_only_what_is_its_own() {
+async fn forwarded_requests_are_confined_to_the_tenant() {
     let (node, [acme, _]) = two_tenants().await;
     let principal = Principal::Key(id_of(&acme));
-    let is_answered = async |namespace: &Namespace, action: Action| {
-        let passed_on = Request {
+    let is_allowed = async |namespace: &Namespace, action: Action| {
+        let forwarded = Request {
             principal,
             ..Request::new(namespace.clone(), action)
         };
-        node.pass_on(passed_on).await.is_ok()
+        node.forward(forwarded).await.is_ok()
     };
-    for (name, is_own) in [("acme/shop", true), ("other/shop", false), ("shop", false)] {
+    for (name, belongs_to_tenant) in [("acme/shop", true), ("other/shop", false), ("shop", false)] {
         let namespace: Namespace = name.parse().unwrap();
         let read = Action::Read(Query::Configuration(namespace.clone()));
-        assert_eq!(is_answered(&namespace, read).await, is_own, "{name}");
+        assert_eq!(is_allowed(&namespace, read).await, belongs_to_tenant, "{name}");
         let configure = Action::Configure(NamespaceChange::default(), None);
-        assert_eq!(is_answered(&namespace, configure).await, is_own, "{name}");
+        assert_eq!(
+            is_allowed(&namespace, configure).await,
+            belongs_to_tenant,
+            "{name}"
+        );
         let digests = Action::Read(Query::Digests);
-        assert!(!is_answered(&namespace, digests).await, "{name}");
+        assert!(!is_allowed(&namespace, digests).await, "{name}");
     }
 }

@@ -15,7 +15,7 @@ use tower::ServiceExt as _;
 use crate::api::{ObservedRequest, RequestObserver};
 use crate::config::ClusterConfig;
 use crate::model::change::{Change, Commit, ConflictPolicy, Content, Delta, Replaces};
-use crate::model::coverage::Said;
+use crate::model::coverage::CoverageReport;
 use crate::model::hlc::Hlc;
 use crate::model::ids::{Incarnation, Key, RegionId, ReplicaId};
 use crate::model::placement::partition_of;
@@ -23,7 +23,7 @@ use crate::model::record::RecordId;
 use crate::model::session::SessionToken;
 use crate::model::vector::VersionVector;
 use crate::node::kit::{self, ports_on, surface};
-use crate::node::{Assembly, NodePorts, NodeSurface};
+use crate::node::{Assembly, NodeHooks, NodePorts};
 use crate::partition::{Origin, PartitionMessage};
 use crate::ports::clock::Clock as _;
 use crate::wire::session::TokenCodec;
@@ -42,10 +42,10 @@ node = [{ id = 'eu-west-1', http = 'b:1', quic = 'b:2' }]
 
 /// Request observer that records every request.
 #[derive(Debug, Default)]
-pub(crate) struct Observed(Mutex<Vec<ObservedRequest>>);
+pub(crate) struct RecordingObserver(Mutex<Vec<ObservedRequest>>);
 
-impl RequestObserver for Observed {
-    fn observed(&self, request: &ObservedRequest) {
+impl RequestObserver for RecordingObserver {
+    fn observe(&self, request: &ObservedRequest) {
         self.0.lock().unwrap().push(*request);
     }
 }
@@ -53,7 +53,7 @@ impl RequestObserver for Observed {
 /// The node of `us-east`. No node runs in `eu-west`; tests inject that region's messages.
 pub(crate) struct TestServer {
     pub(crate) node: Assembly,
-    observed: Arc<Observed>,
+    observed: Arc<RecordingObserver>,
 }
 
 /// Request headers as name-value pairs.
@@ -66,16 +66,16 @@ impl TestServer {
     }
 
     /// Starts a node with the given cluster configuration and dependencies.
-    pub(crate) async fn start_on(regions: &str, ports: NodePorts, surface: NodeSurface) -> Self {
-        let observed = Arc::new(Observed::default());
-        let surface = NodeSurface {
-            requests: Arc::<Observed>::clone(&observed),
+    pub(crate) async fn start_on(regions: &str, ports: NodePorts, surface: NodeHooks) -> Self {
+        let observed = Arc::new(RecordingObserver::default());
+        let surface = NodeHooks {
+            requests: Arc::<RecordingObserver>::clone(&observed),
             ..surface
         };
         let cluster = ClusterConfig::parse("regions.toml", regions).unwrap();
         let node = kit::start(&cluster, "us-east-1", ports, surface).await;
         // A newly started region is not healthy until its first health check.
-        node.context().health.look(node.context());
+        node.context().health.check(node.context());
         Self { node, observed }
     }
 
@@ -84,14 +84,14 @@ impl TestServer {
     pub(crate) async fn remote_change(&self, region: &str, key: &str, delta: Delta) {
         let key = Key::new(key).unwrap();
         let record = RecordId::new("shop".parse().unwrap(), delta.record_type(), key);
-        self.remote_change_of(region, record, delta, false).await;
+        self.remote_change_to(region, record, delta, false).await;
     }
 
     /// Applies a change from `region` to a record.
     ///
     /// If `has_seen_all` is set, the change causally follows everything applied on this node.
     /// Otherwise it follows only the earlier changes from `region`.
-    pub(crate) async fn remote_change_of(
+    pub(crate) async fn remote_change_to(
         &self,
         region: &str,
         record: RecordId,
@@ -110,7 +110,7 @@ impl TestServer {
         let commit = Commit {
             origin,
             first_seq: seq,
-            hlc: context.hybrid_clock.stamp(context.clock.now(), 1),
+            hlc: context.hybrid_clock.reserve(context.clock.now(), 1),
             deps: match has_seen_all {
                 true => applied.without(&origin),
                 false => VersionVector::new(),
@@ -152,34 +152,40 @@ impl TestServer {
 
     /// Simulates a report from `eu-west` that this node has all its changes up to the timestamp
     /// `through`.
-    pub(crate) fn hear(&self, through: u64) {
+    pub(crate) fn advance_peer_watermark(&self, through: u64) {
         let context = self.node.context();
         for partition in context.partitions.ids() {
             context.partitions.update(partition, |view| {
-                let said = Said {
+                let report = CoverageReport {
                     vector: VersionVector::new(),
                     through: Some(Hlc(through)),
                     after: Some(context.clock.tick()),
                 };
-                view.coverage.hear("eu-west".parse().unwrap(), said, &view.vector);
+                view.coverage
+                    .on_report("eu-west".parse().unwrap(), report, &view.vector);
             });
         }
     }
 
     /// Sends a request; `target` is the method and the path.
-    pub(crate) async fn send(&self, target: &str, headers: Headers<'_>, body: impl Into<Body>) -> Answer {
-        let answer = send(&self.node, target, headers, body).await;
-        assert_eq!(answer.header("atoll-region"), "us-east");
-        answer
+    pub(crate) async fn send(
+        &self,
+        target: &str,
+        headers: Headers<'_>,
+        body: impl Into<Body>,
+    ) -> TestResponse {
+        let response = send(&self.node, target, headers, body).await;
+        assert_eq!(response.header("atoll-region"), "us-east");
+        response
     }
 
     /// Sends a request without headers or body.
-    pub(crate) async fn call(&self, target: &str) -> Answer {
+    pub(crate) async fn call(&self, target: &str) -> TestResponse {
         self.send(target, &[], Body::empty()).await
     }
 
     /// Sends a request with a body.
-    pub(crate) async fn body(&self, target: &str, body: impl Into<Body>) -> Answer {
+    pub(crate) async fn body(&self, target: &str, body: impl Into<Body>) -> TestResponse {
         self.send(target, &[], body).await
     }
 
@@ -200,7 +206,7 @@ pub(crate) async fn send(
     target: &str,
     headers: Headers<'_>,
     body: impl Into<Body>,
-) -> Answer {
+) -> TestResponse {
     let (method, path) = target.split_once(' ').unwrap();
     let mut request = Request::builder().method(method).uri(path);
     for (name, value) in headers {
@@ -210,10 +216,10 @@ pub(crate) async fn send(
 }
 
 /// Sends a prepared request to a node and collects the response.
-pub(crate) async fn exchange(node: &Assembly, target: &str, request: Request<Body>) -> Answer {
+pub(crate) async fn exchange(node: &Assembly, target: &str, request: Request<Body>) -> TestResponse {
     let response = node.surface().oneshot(request).await.unwrap();
     let (parts, body) = response.into_parts();
-    Answer {
+    TestResponse {
         target: target.to_owned(),
         status: parts.status,
         headers: parts.headers,
@@ -223,14 +229,14 @@ pub(crate) async fn exchange(node: &Assembly, target: &str, request: Request<Bod
 
 /// A fully buffered HTTP response.
 #[derive(Debug)]
-pub(crate) struct Answer {
+pub(crate) struct TestResponse {
     target: String,
     pub(crate) status: StatusCode,
     pub(crate) headers: HeaderMap,
     pub(crate) body: Bytes,
 }
 
-impl Answer {
+impl TestResponse {
     /// Returns a header value, or an empty string if the header is absent.
     pub(crate) fn header(&self, name: &str) -> &str {
         self.headers.get(name).map_or("", |value| value.to_str().unwrap())
@@ -269,15 +275,15 @@ impl Answer {
 
     /// Asserts a problem response whose detail contains `text`.
     #[track_caller]
-    pub(crate) fn problem_saying(&self, status: u16, code: &str, text: &str) {
+    pub(crate) fn problem_containing(&self, status: u16, code: &str, text: &str) {
         let problem = self.problem(status, code);
         let detail = problem["detail"].as_str().unwrap();
         assert!(detail.contains(text), "{}: {detail}", self.target);
     }
 }
 
-/// Returns a session token that covers the changes from `region` up to `stamp`.
-pub(crate) fn token(cluster: &str, region: &str, stamp: u64) -> String {
-    let token = SessionToken::from_iter([(region.parse().unwrap(), Hlc(stamp))]);
+/// Returns a session token that covers the changes from `region` up to `timestamp`.
+pub(crate) fn token(cluster: &str, region: &str, timestamp: u64) -> String {
+    let token = SessionToken::from_iter([(region.parse().unwrap(), Hlc(timestamp))]);
     URL_SAFE_NO_PAD.encode(TokenCodec::new(cluster.parse().unwrap(), []).encode(&token))
 }

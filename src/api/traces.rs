@@ -13,15 +13,15 @@ use crate::model::trace::{TraceContext, TraceId};
 
 /// Parses `traceparent`. As W3C Trace Context requires, an invalid or repeated header is ignored
 /// and never fails the request.
-pub(crate) fn given(headers: &HeaderMap) -> Option<TraceContext> {
+pub(crate) fn from_headers(headers: &HeaderMap) -> Option<TraceContext> {
     let mut values = headers.get_all(&TRACEPARENT).iter();
     let only = values.next().filter(|_| values.next().is_none())?;
     only.to_str().ok()?.parse().ok()
 }
 
 /// Starts tracing a request if it is sampled.
-pub(crate) fn begin(api: &Api, headers: &HeaderMap) -> Option<RequestTrace> {
-    api.settings.tracer.as_ref()?.begin(given(headers))
+pub(crate) fn start(api: &Api, headers: &HeaderMap) -> Option<RequestTrace> {
+    api.settings.tracer.as_ref()?.start(from_headers(headers))
 }
 
 /// Returns a span that adds the trace ID to log lines, or a disabled span if the request is not
@@ -56,24 +56,24 @@ pub(crate) fn end(api: &Api, trace: &RequestTrace, kind: RequestKind, status: St
 
 /// Adds `trace_id` to a problem response so that the client can search for it. Applies to traced
 /// requests and to any request with a valid `traceparent`.
-pub(crate) async fn name_in_problem(
+pub(crate) async fn add_to_problem(
     response: Response<Body>,
     headers: &HeaderMap,
     trace: Option<&RequestTrace>,
 ) -> Response<Body> {
-    let trace = trace.map(|trace| trace.context).or_else(|| given(headers));
+    let trace = trace.map(|trace| trace.context).or_else(|| from_headers(headers));
     let content_type = response.headers().get(header::CONTENT_TYPE);
     let is_problem = content_type.is_some_and(|value| value.as_bytes() == PROBLEM_MEDIA_TYPE.as_bytes());
     match trace {
-        Some(context) if is_problem => named(response, context.trace).await,
+        Some(context) if is_problem => with_trace_id(response, context.trace).await,
         _ => response,
     }
 }
 
-async fn named(response: Response<Body>, trace: TraceId) -> Response<Body> {
+async fn with_trace_id(response: Response<Body>, trace: TraceId) -> Response<Body> {
     let (mut parts, body) = response.into_parts();
     // Problem bodies are small and already in memory.
-    let bytes = axum::body::to_bytes(body, limits::FORWARDED_ANSWER_BYTES_MAX).await;
+    let bytes = axum::body::to_bytes(body, limits::FORWARDED_RESPONSE_BYTES_MAX).await;
     let bytes = bytes.unwrap_or_default();
     let Ok(mut members) = serde_json::from_slice::<Map<String, Value>>(&bytes) else {
         return Response::from_parts(parts, Body::from(bytes));
@@ -90,12 +90,12 @@ mod tests {
     const TRACE: &str = "4bf92f3577b34da6a3ce929d0e0e4736";
 
     #[tokio::test(start_paused = true)]
-    async fn an_error_names_the_trace_of_its_request() {
+    async fn problem_includes_trace_id() {
         let server = TestServer::start().await;
         let parent = format!("00-{TRACE}-00f067aa0ba902b7-00");
         let get = "GET /v1/data/shop/registers/k";
-        let answer = server.send(get, &[("traceparent", parent.as_str())], "").await;
-        assert_eq!(answer.problem(404, "not_found")["trace_id"], TRACE);
+        let response = server.send(get, &[("traceparent", parent.as_str())], "").await;
+        assert_eq!(response.problem(404, "not_found")["trace_id"], TRACE);
         for others in [vec![], vec!["nonsense"], vec![parent.as_str(); 2]] {
             let headers: Vec<_> = others.into_iter().map(|value| ("traceparent", value)).collect();
             let problem = server.send(get, &headers, "").await.problem(404, "not_found");

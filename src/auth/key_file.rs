@@ -10,7 +10,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 
 use crate::auth::{SECRET_BYTES, new_secret};
-use crate::transport::certificates::{Overwrite, write_whole};
+use crate::transport::certificates::{Overwrite, write_atomic};
 
 /// Name of the key file in a node's certificate directory.
 pub const FILE_NAME: &str = "auth.key";
@@ -18,7 +18,7 @@ pub const FILE_NAME: &str = "auth.key";
 /// Maximum file size. Allows a few hundred versions, and prevents an endless read if the path is a
 /// device.
 const FILE_BYTES_MAX: u64 = 16 * 1024;
-pub(super) const ABOUT: &str =
+pub(super) const FILE_HEADER: &str =
     "# Cluster secret. Grants admin access and must be identical on all nodes in all regions.\n";
 
 /// An error reading or writing `auth.key`.
@@ -47,11 +47,11 @@ pub enum AuthKeyError {
     Empty { path: PathBuf },
 }
 
-pub(super) fn new_line(number: u32) -> String {
+pub(super) fn generate_line(number: u32) -> String {
     format!("{number} {}\n", new_secret())
 }
 
-pub(super) fn version_of(line: &str) -> Option<(u32, Vec<u8>)> {
+pub(super) fn parse_line(line: &str) -> Option<(u32, Vec<u8>)> {
     let (number, secret) = line.split_once(char::is_whitespace)?;
     let secret = URL_SAFE_NO_PAD.decode(secret.trim()).ok()?;
     let number = number.parse().ok()?;
@@ -59,24 +59,24 @@ pub(super) fn version_of(line: &str) -> Option<(u32, Vec<u8>)> {
 }
 
 pub(super) fn read(path: &Path) -> Result<Option<String>, AuthKeyError> {
-    let failed = |source| AuthKeyError::Read {
+    let read_error = |source| AuthKeyError::Read {
         path: path.to_owned(),
         source,
     };
     let file = match fs::File::open(path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-        opened => opened.map_err(failed)?,
+        opened => opened.map_err(read_error)?,
     };
     let mut text = String::new();
     // Read one extra byte to detect an oversized file. Truncating it would lose the newest
     // versions.
     let bytes = file.take(FILE_BYTES_MAX + 1).read_to_string(&mut text);
-    if bytes.map_err(failed)? as u64 > FILE_BYTES_MAX {
-        let why = format!(
+    if bytes.map_err(read_error)? as u64 > FILE_BYTES_MAX {
+        let reason = format!(
             "the file is larger than {FILE_BYTES_MAX} bytes: remove versions that are no \
                  longer needed"
         );
-        return Err(failed(io::Error::other(why)));
+        return Err(read_error(io::Error::other(reason)));
     }
     Ok(Some(text))
 }
@@ -88,8 +88,8 @@ pub(super) fn write(path: &Path, text: &str, overwrite: Overwrite) -> Result<(),
             .mode(0o700)
             .create(directory)
     };
-    let folder = path.parent().map_or(Ok(()), create);
-    let written = folder.and_then(|()| write_whole(path, text, 0o600, overwrite));
+    let created = path.parent().map_or(Ok(()), create);
+    let written = created.and_then(|()| write_atomic(path, text, 0o600, overwrite));
     written.map_err(|source| match source.kind() {
         io::ErrorKind::AlreadyExists => AuthKeyError::Exists {
             path: path.to_owned(),

@@ -21,7 +21,7 @@ use ring::aead::{AES_256_GCM, Aad, LessSafeKey, Nonce, UnboundKey};
 use ring::hmac;
 use ring::rand::{SecureRandom as _, SystemRandom};
 
-use crate::auth::key_file::{ABOUT, new_line, read, version_of, write};
+use crate::auth::key_file::{FILE_HEADER, generate_line, parse_line, read, write};
 use crate::model::access::{AccessKey, AccessKeyId, SealedSecret};
 use crate::model::hlc::WallTime;
 use crate::model::limits;
@@ -33,13 +33,13 @@ pub use key_file::{AuthKeyError, FILE_NAME};
 
 const SECRET_BYTES: usize = 32;
 /// Prefix that distinguishes a login name from an access key ID.
-const LOGIN: &str = "admin-";
+const LOGIN_PREFIX: &str = "admin-";
 
 /// Access key ID for anonymous S3 clients, which insist on signing requests even if the node has no
 /// access keys.
-pub const STRANGER_ID: &str = "anonymous";
-/// The publicly known secret for [`STRANGER_ID`].
-pub const STRANGER_SECRET: &str = "anonymous";
+pub const ANONYMOUS_ID: &str = "anonymous";
+/// The publicly known secret for [`ANONYMOUS_ID`].
+pub const ANONYMOUS_SECRET: &str = "anonymous";
 
 /// The reason an admin login was rejected.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
@@ -53,7 +53,7 @@ pub enum LoginError {
         "this login has expired: log in again; if it is new, check the clock of the machine that \
          created it"
     )]
-    Ended,
+    Expired,
     #[error("this login exceeds the maximum lifetime: check the clock of the machine that created it")]
     TooLong,
 }
@@ -66,7 +66,7 @@ pub enum RecordError {
         "the record was signed with version {0} of auth.key, which this node does not have: copy \
          the same file to all nodes"
     )]
-    OtherVersion(u32),
+    UnknownKeyVersion(u32),
     /// The signature is invalid, so the record must be ignored.
     #[error("the record was not signed with this node's auth.key")]
     Forged,
@@ -78,13 +78,13 @@ pub enum RecordError {
 /// One version of the cluster secret, with a separate derived key for each purpose.
 struct Version {
     number: u32,
-    sealing: LessSafeKey,
-    recording: hmac::Key,
-    signing: hmac::Key,
-    comparing: hmac::Key,
-    auditing: hmac::Key,
-    issuing: hmac::Key,
-    deriving: hmac::Key,
+    encryption_key: LessSafeKey,
+    record_key: hmac::Key,
+    login_key: hmac::Key,
+    fingerprint_key: hmac::Key,
+    audit_key: hmac::Key,
+    token_key: hmac::Key,
+    temporary_secret_key: hmac::Key,
 }
 
 impl Version {
@@ -95,13 +95,15 @@ impl Version {
         let sealing = UnboundKey::new(&AES_256_GCM, derive("atoll seals secrets of keys").as_ref());
         Self {
             number,
-            sealing: LessSafeKey::new(sealing.expect("an HMAC-SHA256 tag has the length of an AES-256 key")),
-            recording: signing("atoll signs records of keys"),
-            signing: signing("atoll signs logins"),
-            comparing: signing("atoll compares secrets of keys"),
-            auditing: signing("atoll proves lines of audit logs"),
-            issuing: signing("atoll signs tokens of temporary keys"),
-            deriving: signing("atoll derives secrets of temporary keys"),
+            encryption_key: LessSafeKey::new(
+                sealing.expect("an HMAC-SHA256 tag has the length of an AES-256 key"),
+            ),
+            record_key: signing("atoll signs records of keys"),
+            login_key: signing("atoll signs logins"),
+            fingerprint_key: signing("atoll compares secrets of keys"),
+            audit_key: signing("atoll proves lines of audit logs"),
+            token_key: signing("atoll signs tokens of temporary keys"),
+            temporary_secret_key: signing("atoll derives secrets of temporary keys"),
         }
     }
 }
@@ -121,7 +123,7 @@ impl std::fmt::Debug for AuthKey {
 
 /// A keyed hash that identifies a secret without revealing it.
 #[derive(Clone, Copy)]
-pub struct SecretMark(hmac::Tag);
+pub struct SecretFingerprint(hmac::Tag);
 
 impl AuthKey {
     /// Loads the key file. Returns `None` if it does not exist.
@@ -132,16 +134,16 @@ impl AuthKey {
     fn parse(path: &Path, text: &str) -> Result<Self, AuthKeyError> {
         let mut versions: Vec<Version> = Vec::new();
         // Some editors prepend a byte order mark.
-        for (place, line) in text.trim_start_matches('\u{feff}').lines().enumerate() {
+        for (index, line) in text.trim_start_matches('\u{feff}').lines().enumerate() {
             let line = line.trim();
             if line.is_empty() || line.starts_with('#') {
                 continue;
             }
-            let least = versions.last().map_or(1, |last| last.number + 1);
-            let version = version_of(line).filter(|(number, _)| (least..u32::MAX).contains(number));
+            let min_number = versions.last().map_or(1, |last| last.number + 1);
+            let version = parse_line(line).filter(|(number, _)| (min_number..u32::MAX).contains(number));
             let (number, secret) = version.ok_or_else(|| AuthKeyError::Malformed {
                 path: path.to_owned(),
-                line: place + 1,
+                line: index + 1,
             })?;
             versions.push(Version::new(number, &secret));
         }
@@ -156,7 +158,11 @@ impl AuthKey {
 
     /// Creates a key file with a new secret. Fails if the file already exists.
     pub fn create(path: &Path) -> Result<(), AuthKeyError> {
-        write(path, &format!("{ABOUT}{}", new_line(1)), Overwrite::Keep)
+        write(
+            path,
+            &format!("{FILE_HEADER}{}", generate_line(1)),
+            Overwrite::Keep,
+        )
     }
 
     /// Appends a new version to the key file and returns its number.
@@ -165,7 +171,7 @@ impl AuthKey {
             path: path.to_owned(),
         })?;
         let number = Self::parse(path, &text)?.newest.number + 1;
-        let text = format!("{}\n{}", text.trim_end(), new_line(number));
+        let text = format!("{}\n{}", text.trim_end(), generate_line(number));
         write(path, &text, Overwrite::Replace)?;
         Ok(number)
     }
@@ -176,19 +182,19 @@ impl AuthKey {
 
     /// Returns a non-secret fingerprint of each version, starting with the newest. Version numbers
     /// alone are ambiguous, because a recreated file also starts at 1.
-    pub fn marks(&self) -> Vec<[u8; 32]> {
-        let mark = |version: &Version| -> [u8; 32] {
-            let tag = hmac::sign(&version.comparing, b"atoll recognises auth.key");
+    pub fn fingerprints(&self) -> Vec<[u8; 32]> {
+        let fingerprint = |version: &Version| -> [u8; 32] {
+            let tag = hmac::sign(&version.fingerprint_key, b"atoll recognises auth.key");
             tag.as_ref().try_into().expect("SHA-256 has 32 bytes")
         };
-        self.versions().map(mark).collect()
+        self.versions().map(fingerprint).collect()
     }
 
     /// Returns the fingerprint of the newest version. Any node with that version can read data
     /// protected by it.
-    pub fn mark(&self) -> [u8; 32] {
+    pub fn fingerprint(&self) -> [u8; 32] {
         // The newest version comes first.
-        self.marks()[0]
+        self.fingerprints()[0]
     }
 
     fn version(&self, number: u32) -> Option<&Version> {
@@ -203,8 +209,8 @@ impl AuthKey {
     pub fn seal(&self, id: AccessKeyId, secret: &str) -> SealedSecret {
         let nonce = random();
         let mut bytes = secret.as_bytes().to_vec();
-        let (key, place) = (&self.newest.sealing, Aad::from(id.to_string()));
-        key.seal_in_place_append_tag(Nonce::assume_unique_for_key(nonce), place, &mut bytes)
+        let (key, aad) = (&self.newest.encryption_key, Aad::from(id.to_string()));
+        key.seal_in_place_append_tag(Nonce::assume_unique_for_key(nonce), aad, &mut bytes)
             .expect("a secret is far below the AES-GCM size limit");
         SealedSecret {
             version: self.newest.number,
@@ -215,9 +221,10 @@ impl AuthKey {
 
     /// Decrypts an access key secret and returns its fingerprint. Returns `None` if authentication
     /// fails or the key version is unknown.
-    pub fn open(&self, id: AccessKeyId, sealed: &SealedSecret) -> Option<SecretMark> {
-        let mark = |secret: &str| SecretMark(hmac::sign(&self.newest.comparing, secret.as_bytes()));
-        self.reveal(id, sealed, mark)
+    pub fn open(&self, id: AccessKeyId, sealed: &SealedSecret) -> Option<SecretFingerprint> {
+        let fingerprint =
+            |secret: &str| SecretFingerprint(hmac::sign(&self.newest.fingerprint_key, secret.as_bytes()));
+        self.reveal(id, sealed, fingerprint)
     }
 
     /// Decrypts an access key secret, passes it to `read`, and then zeroes the plaintext.
@@ -228,26 +235,34 @@ impl AuthKey {
         read: impl FnOnce(&str) -> T,
     ) -> Option<T> {
         let mut bytes = sealed.bytes.clone();
-        let (key, place) = (&self.version(sealed.version)?.sealing, Aad::from(id.to_string()));
+        let (key, aad) = (
+            &self.version(sealed.version)?.encryption_key,
+            Aad::from(id.to_string()),
+        );
         let nonce = Nonce::assume_unique_for_key(sealed.nonce);
-        let opened = key.open_in_place(nonce, place, &mut bytes).ok();
-        let told = opened.and_then(|secret| Some(read(std::str::from_utf8(secret).ok()?)));
+        let opened = key.open_in_place(nonce, aad, &mut bytes).ok();
+        let result = opened.and_then(|secret| Some(read(std::str::from_utf8(secret).ok()?)));
         bytes.fill(0);
         // Prevent the compiler from eliminating the zeroing as a dead store.
         std::hint::black_box(&bytes);
-        told
+        result
     }
 
     /// Checks `secret` against a fingerprint in constant time.
-    pub fn is_marked(&self, secret: &str, mark: &SecretMark) -> bool {
-        hmac::verify(&self.newest.comparing, secret.as_bytes(), mark.0.as_ref()).is_ok()
+    pub fn matches_fingerprint(&self, secret: &str, fingerprint: &SecretFingerprint) -> bool {
+        hmac::verify(
+            &self.newest.fingerprint_key,
+            secret.as_bytes(),
+            fingerprint.0.as_ref(),
+        )
+        .is_ok()
     }
 
     /// Encodes and signs an access key record. The signature covers `id`, so the record cannot be
     /// reused for another key.
     pub fn sign(&self, id: AccessKeyId, key: &AccessKey) -> Vec<u8> {
         let key = access_key::encode(key);
-        let proof = hmac::sign(&self.newest.recording, &signed_text(id, &key));
+        let proof = hmac::sign(&self.newest.record_key, &signed_text(id, &key));
         SignedKey {
             version: self.newest.number,
             proof: proof.as_ref().try_into().expect("SHA-256 has 32 bytes"),
@@ -260,25 +275,25 @@ impl AuthKey {
     pub fn verify(&self, id: AccessKeyId, record: &[u8]) -> Result<AccessKey, RecordError> {
         let signed = SignedKey::decode(record).map_err(|_| RecordError::Forged)?;
         let version = self.version(signed.version);
-        let version = version.ok_or(RecordError::OtherVersion(signed.version))?;
+        let version = version.ok_or(RecordError::UnknownKeyVersion(signed.version))?;
         let text = signed_text(id, &signed.key);
-        hmac::verify(&version.recording, &text, &signed.proof).map_err(|_| RecordError::Forged)?;
+        hmac::verify(&version.record_key, &text, &signed.proof).map_err(|_| RecordError::Forged)?;
         Ok(access_key::decode(&signed.key)?)
     }
 
     /// Returns the proof for an audit log line: the key version and an HMAC of the line.
-    pub fn prove(&self, line: &str) -> String {
-        let proof = hmac::sign(&self.newest.auditing, line.as_bytes());
+    pub fn sign_audit_line(&self, line: &str) -> String {
+        let proof = hmac::sign(&self.newest.audit_key, line.as_bytes());
         format!("{}:{}", self.newest.number, URL_SAFE_NO_PAD.encode(proof))
     }
 
     /// Verifies the proof of an audit log line. Returns `None` if it does not name a known key
     /// version.
-    pub fn has_proven(&self, line: &str, proof: &str) -> Option<bool> {
+    pub fn verify_audit_line(&self, line: &str, proof: &str) -> Option<bool> {
         let (number, proof) = proof.split_once(':')?;
         let version = self.version(number.parse().ok()?)?;
         let proof = URL_SAFE_NO_PAD.decode(proof).unwrap_or_default();
-        Some(hmac::verify(&version.auditing, line.as_bytes(), &proof).is_ok())
+        Some(hmac::verify(&version.audit_key, line.as_bytes(), &proof).is_ok())
     }
 
     /// Creates an admin login of the form `name.proof`, valid for [`limits::LOGIN_SECONDS`].
@@ -288,28 +303,31 @@ impl AuthKey {
     pub fn log_in(&self, now: SystemTime) -> String {
         let version = self.oldest();
         let now = now.duration_since(UNIX_EPOCH).unwrap_or_default();
-        let end = now.as_secs() + limits::LOGIN_SECONDS;
-        let name = format!("{LOGIN}{}-{end}", version.number);
-        let proof = hmac::sign(&version.signing, name.as_bytes());
+        let expiry = now.as_secs() + limits::LOGIN_SECONDS;
+        let name = format!("{LOGIN_PREFIX}{}-{expiry}", version.number);
+        let proof = hmac::sign(&version.login_key, name.as_bytes());
         format!("{name}.{}", URL_SAFE_NO_PAD.encode(proof))
     }
 
     /// Verifies the signature and expiry of an admin login.
     pub fn check_login(&self, name: &str, proof: &str, now: WallTime) -> Result<(), LoginError> {
-        let parts = name.strip_prefix(LOGIN).and_then(|rest| rest.split_once('-'));
-        let parts = parts.and_then(|(number, end)| Some((number.parse().ok()?, end.parse::<u64>().ok()?)));
-        let (number, end) = parts.ok_or(LoginError::Unknown)?;
+        let parts = name
+            .strip_prefix(LOGIN_PREFIX)
+            .and_then(|rest| rest.split_once('-'));
+        let parts =
+            parts.and_then(|(number, expiry)| Some((number.parse().ok()?, expiry.parse::<u64>().ok()?)));
+        let (number, expiry) = parts.ok_or(LoginError::Unknown)?;
         let version = self.version(number).ok_or(LoginError::Unknown)?;
         let proof = URL_SAFE_NO_PAD.decode(proof).map_err(|_| LoginError::Unknown)?;
-        hmac::verify(&version.signing, name.as_bytes(), &proof).map_err(|_| LoginError::Unknown)?;
+        hmac::verify(&version.login_key, name.as_bytes(), &proof).map_err(|_| LoginError::Unknown)?;
         let now = now.as_millis() / 1000;
         // The expiry time is exclusive.
-        if end <= now {
-            return Err(LoginError::Ended);
+        if expiry <= now {
+            return Err(LoginError::Expired);
         }
         // Allow twice the lifetime for clock skew. Without a cap, a login could be valid
         // indefinitely.
-        if end - now > 2 * limits::LOGIN_SECONDS {
+        if expiry - now > 2 * limits::LOGIN_SECONDS {
             return Err(LoginError::TooLong);
         }
         Ok(())
@@ -333,8 +351,8 @@ pub fn new_secret() -> String {
 
 fn random<const N: usize>() -> [u8; N] {
     let mut bytes = [0; N];
-    let filled = SystemRandom::new().fill(&mut bytes);
-    filled.expect("the system random number generator is always available after boot");
+    let result = SystemRandom::new().fill(&mut bytes);
+    result.expect("the system random number generator is always available after boot");
     bytes
 }
 
@@ -357,9 +375,9 @@ mod tests {
     }
 
     #[test]
-    fn what_was_sealed_is_read_by_later_versions_of_the_file() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("certs").join(FILE_NAME);
+    fn sealed_secrets_survive_key_rotation() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("certs").join(FILE_NAME);
         assert!(AuthKey::load(&path).unwrap().is_none());
         AuthKey::create(&path).unwrap();
         assert_eq!(fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o600);
@@ -370,9 +388,9 @@ mod tests {
         assert_eq!(AuthKey::add_version(&path).unwrap(), 2);
         let after = AuthKey::load(&path).unwrap().unwrap();
         for (auth_key, other) in [(&before, &after), (&after, &before)] {
-            let mark = auth_key.open(id, &sealed).unwrap();
-            assert!(auth_key.is_marked(&secret, &mark));
-            assert!(!auth_key.is_marked(&new_secret(), &mark));
+            let fingerprint = auth_key.open(id, &sealed).unwrap();
+            assert!(auth_key.matches_fingerprint(&secret, &fingerprint));
+            assert!(!auth_key.matches_fingerprint(&new_secret(), &fingerprint));
             assert_eq!(
                 auth_key.reveal(id, &sealed, str::to_owned).as_ref(),
                 Some(&secret)
@@ -386,48 +404,48 @@ mod tests {
             assert_eq!(auth_key.check_login(name, proof, wall(1)), Ok(()));
         }
         assert!(before.open(id, &after.seal(id, &secret)).is_none());
-        let mut damaged = sealed;
-        damaged.bytes[0] ^= 1;
-        assert!(after.open(id, &damaged).is_none());
+        let mut corrupt = sealed;
+        corrupt.bytes[0] ^= 1;
+        assert!(after.open(id, &corrupt).is_none());
         assert!(!format!("{after:?}").contains(&secret));
     }
 
     #[test]
-    fn a_record_counts_for_its_key_alone_and_only_as_it_was_written() {
-        let auth_key = parsed(&new_line(2)).unwrap();
-        let mut key = access_key(Grant::of(Role::Reader), Vec::new());
+    fn record_signature_covers_id_and_contents() {
+        let auth_key = parsed(&generate_line(2)).unwrap();
+        let mut key = access_key(Grant::for_role(Role::Reader), Vec::new());
         let id = new_key_id();
         let record = auth_key.sign(id, &key);
         assert_eq!(auth_key.verify(id, &record), Ok(key.clone()));
         let forged = Err(RecordError::Forged);
         assert_eq!(auth_key.verify(new_key_id(), &record), forged);
-        for place in 0..record.len() {
+        for index in 0..record.len() {
             let mut changed = record.clone();
-            changed[place] ^= 1;
-            assert!(auth_key.verify(id, &changed).is_err(), "{place}");
+            changed[index] ^= 1;
+            assert!(auth_key.verify(id, &changed).is_err(), "{index}");
         }
         key.grant.role = Role::Admin;
-        let mut raised = SignedKey::decode(&record).unwrap();
-        raised.key = access_key::encode(&key).into();
-        assert_eq!(auth_key.verify(id, &raised.encode()), forged);
+        let mut escalated = SignedKey::decode(&record).unwrap();
+        escalated.key = access_key::encode(&key).into();
+        assert_eq!(auth_key.verify(id, &escalated.encode()), forged);
         assert_eq!(auth_key.verify(id, b""), forged);
-        for (number, error) in [(2, RecordError::Forged), (1, RecordError::OtherVersion(2))] {
-            let other = parsed(&new_line(number)).unwrap();
+        for (number, error) in [(2, RecordError::Forged), (1, RecordError::UnknownKeyVersion(2))] {
+            let other = parsed(&generate_line(number)).unwrap();
             assert_eq!(other.verify(id, &record), Err(error));
         }
     }
 
     #[test]
-    fn a_login_ends_and_cannot_be_made_longer() {
-        let auth_key = parsed(&new_line(1)).unwrap();
+    fn login_expires_and_cannot_be_extended() {
+        let auth_key = parsed(&generate_line(1)).unwrap();
         let now = 1_800_000_000;
         let login = auth_key.log_in(UNIX_EPOCH + Duration::from_secs(now));
         let (name, proof) = login.split_once('.').unwrap();
-        let end = now + limits::LOGIN_SECONDS;
+        let expiry = now + limits::LOGIN_SECONDS;
         for (name, seconds, expected) in [
             (name, now, Ok(())),
-            (name, end - 1, Ok(())),
-            (name, end, Err(LoginError::Ended)),
+            (name, expiry - 1, Ok(())),
+            (name, expiry, Err(LoginError::Expired)),
             (name, now - 2 * limits::LOGIN_SECONDS, Err(LoginError::TooLong)),
             (&name.replace('8', "9"), now, Err(LoginError::Unknown)),
             (&name.replace("-1-", "-2-"), now, Err(LoginError::Unknown)),
@@ -446,11 +464,11 @@ mod tests {
     }
 
     #[test]
-    fn a_file_that_is_none_is_refused_with_its_line_and_without_its_text() {
-        let (one, two) = (new_line(1), new_line(2));
-        let good = format!("{ABOUT}\n{one}{two}");
-        let marked = format!("\u{feff}{good}");
-        for text in [good.replace("1 ", "1\t").replace('\n', "\r\n"), marked, good] {
+    fn malformed_file_reports_line_without_leaking_contents() {
+        let (one, two) = (generate_line(1), generate_line(2));
+        let good = format!("{FILE_HEADER}\n{one}{two}");
+        let with_bom = format!("\u{feff}{good}");
+        for text in [good.replace("1 ", "1\t").replace('\n', "\r\n"), with_bom, good] {
             assert_eq!(parsed(&text).unwrap().newest.number, 2);
         }
         let secret = one.trim_start_matches("1 ").trim_end();
@@ -459,7 +477,7 @@ mod tests {
             (format!("{one}{one}"), 2),
             (secret.to_owned(), 1),
             (format!("0 {secret}"), 1),
-            (format!("{ABOUT}1 {}", &secret[1..]), 2),
+            (format!("{FILE_HEADER}1 {}", &secret[1..]), 2),
         ] {
             let error = parsed(&text).unwrap_err();
             assert!(
@@ -468,10 +486,10 @@ mod tests {
             );
             assert!(!error.to_string().contains(&secret[1..]), "{error}");
         }
-        assert!(matches!(parsed(ABOUT), Err(AuthKeyError::Empty { .. })));
+        assert!(matches!(parsed(FILE_HEADER), Err(AuthKeyError::Empty { .. })));
         // A recreated file must have new fingerprints, or a stolen key would stay in use.
-        let marks = |line: &str| parsed(line).unwrap().marks();
-        assert_eq!(marks(&one), marks(&format!("{ABOUT}{one}")));
-        assert_ne!(marks(&one), marks(&new_line(1)));
+        let fingerprints = |line: &str| parsed(line).unwrap().fingerprints();
+        assert_eq!(fingerprints(&one), fingerprints(&format!("{FILE_HEADER}{one}")));
+        assert_ne!(fingerprints(&one), fingerprints(&generate_line(1)));
     }
 }

@@ -11,7 +11,7 @@ use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use ring::hmac;
 use serde::{Deserialize, Serialize};
 
-use crate::auth::{AuthKey, STRANGER_SECRET, Version};
+use crate::auth::{ANONYMOUS_SECRET, AuthKey, Version};
 use crate::model::access::AccessKeyId;
 use crate::model::hlc::WallTime;
 use crate::model::limits;
@@ -25,7 +25,7 @@ const FORMAT: u8 = 1;
 
 /// Publicly known substitute for `auth.key` on nodes that have none. Tokens signed with it grant
 /// only anonymous access. Key files never contain version 0.
-static OF_STRANGERS: LazyLock<Version> = LazyLock::new(|| Version::new(0, STRANGER_SECRET.as_bytes()));
+static ANONYMOUS_VERSION: LazyLock<Version> = LazyLock::new(|| Version::new(0, ANONYMOUS_SECRET.as_bytes()));
 
 /// The contents of a session token. The token grants no permissions of its own: each request is
 /// checked against the parent key's current permissions.
@@ -82,17 +82,17 @@ impl TemporaryKey {
     /// Issues credentials. Signs with the oldest version of `auth.key`, so that nodes that have not
     /// loaded newer versions yet accept them.
     pub fn issue(&self, auth_key: Option<&AuthKey>) -> Credentials {
-        let version = auth_key.map_or(&*OF_STRANGERS, AuthKey::oldest);
+        let version = auth_key.map_or(&*ANONYMOUS_VERSION, AuthKey::oldest);
         let key = codec::encode_versioned(FORMAT, self);
-        let proof = hmac::sign(&version.issuing, &key);
+        let proof = hmac::sign(&version.token_key, &key);
         let signed = SignedKey {
             version: version.number,
             proof: proof.as_ref().try_into().expect("SHA-256 has 32 bytes"),
             key: key.into(),
         };
         Credentials {
-            id: id_of(&signed),
-            secret: secret_of(version, &signed),
+            id: derive_id(&signed),
+            secret: derive_secret(version, &signed),
             token: URL_SAFE_NO_PAD.encode(signed.encode()),
         }
     }
@@ -106,10 +106,10 @@ impl TemporaryKey {
     ) -> Result<(Self, String), TokenError> {
         let bytes = URL_SAFE_NO_PAD.decode(token).map_err(|_| TokenError::Unknown)?;
         let signed = SignedKey::decode(&bytes).map_err(|_| TokenError::Unknown)?;
-        let version = auth_key.map_or(Some(&*OF_STRANGERS), |key| key.version(signed.version));
-        let version = version.filter(|_| id == id_of(&signed));
+        let version = auth_key.map_or(Some(&*ANONYMOUS_VERSION), |key| key.version(signed.version));
+        let version = version.filter(|_| id == derive_id(&signed));
         let version = version.ok_or(TokenError::Unknown)?;
-        hmac::verify(&version.issuing, &signed.key, &signed.proof).map_err(|_| TokenError::Unknown)?;
+        hmac::verify(&version.token_key, &signed.key, &signed.proof).map_err(|_| TokenError::Unknown)?;
         let key: Self =
             codec::decode_versioned("a token", FORMAT, &signed.key).map_err(|_| TokenError::Unknown)?;
         // The expiry time is exclusive.
@@ -118,10 +118,10 @@ impl TemporaryKey {
         }
         // Allow twice the maximum lifetime for clock skew. A node whose clock is a year ahead must
         // not issue credentials that last a year.
-        if key.until.millis_since(now) > 2 * 1000 * limits::TEMPORARY_KEY_SECONDS_MAX {
+        if key.until.millis_since(now) > 2 * 1000 * limits::TEMPORARY_CREDENTIALS_SECONDS_MAX {
             return Err(TokenError::TooLong);
         }
-        Ok((key, secret_of(version, &signed)))
+        Ok((key, derive_secret(version, &signed)))
     }
 }
 
@@ -135,12 +135,12 @@ impl Parent {
 }
 
 /// Derives the access key ID, which has the same length as a permanent ID.
-fn id_of(signed: &SignedKey) -> String {
+fn derive_id(signed: &SignedKey) -> String {
     format!("{ID_PREFIX}{}", hex::encode(&signed.proof[..8]))
 }
 
-fn secret_of(version: &Version, signed: &SignedKey) -> String {
-    URL_SAFE_NO_PAD.encode(hmac::sign(&version.deriving, &signed.key))
+fn derive_secret(version: &Version, signed: &SignedKey) -> String {
+    URL_SAFE_NO_PAD.encode(hmac::sign(&version.temporary_secret_key, &signed.key))
 }
 
 #[cfg(test)]
@@ -148,7 +148,7 @@ mod tests {
     use std::path::Path;
 
     use super::*;
-    use crate::auth::key_file::new_line;
+    use crate::auth::key_file::generate_line;
     use crate::auth::new_key_id;
 
     const END_MS: u64 = 1_800_000_000_000;
@@ -166,17 +166,25 @@ mod tests {
         }
     }
 
-    fn read(auth_key: Option<&AuthKey>, made: &Credentials, now_ms: u64) -> Result<String, TokenError> {
-        let read = TemporaryKey::read(auth_key, (&made.id, &made.token), WallTime::from_millis(now_ms));
+    fn read(
+        auth_key: Option<&AuthKey>,
+        credentials: &Credentials,
+        now_ms: u64,
+    ) -> Result<String, TokenError> {
+        let read = TemporaryKey::read(
+            auth_key,
+            (&credentials.id, &credentials.token),
+            WallTime::from_millis(now_ms),
+        );
         read.map(|(_, secret)| secret)
     }
 
     #[test]
-    fn a_token_counts_until_its_end_where_its_version_of_the_file_is_known() {
-        let (one, two) = (new_line(1), new_line(2));
+    fn token_is_valid_until_expiry_if_key_version_is_known() {
+        let (one, two) = (generate_line(1), generate_line(2));
         let [old, both, new, other] =
-            [&one, &format!("{one}{two}"), &two, &new_line(1)].map(|text| auth_key(text));
-        let made = temporary().issue(Some(&both));
+            [&one, &format!("{one}{two}"), &two, &generate_line(1)].map(|text| auth_key(text));
+        let credentials = temporary().issue(Some(&both));
         for (auth_key, now_ms, expected) in [
             (Some(&both), END_MS - 1, Ok(())),
             (Some(&old), END_MS - 1, Ok(())),
@@ -187,32 +195,32 @@ mod tests {
             (None, END_MS - 1, Err(TokenError::Unknown)),
         ] {
             assert_eq!(
-                read(auth_key, &made, now_ms),
-                expected.map(|()| made.secret.clone())
+                read(auth_key, &credentials, now_ms),
+                expected.map(|()| credentials.secret.clone())
             );
         }
     }
 
     #[test]
-    fn nobody_changes_or_makes_a_token_without_the_file() {
-        let auth_key = auth_key(&new_line(1));
-        let mut made = temporary().issue(Some(&auth_key));
-        let bytes = URL_SAFE_NO_PAD.decode(&made.token).unwrap();
-        let secret = URL_SAFE_NO_PAD.decode(&made.secret).unwrap();
+    fn token_cannot_be_forged_or_modified() {
+        let auth_key = auth_key(&generate_line(1));
+        let mut credentials = temporary().issue(Some(&auth_key));
+        let bytes = URL_SAFE_NO_PAD.decode(&credentials.token).unwrap();
+        let secret = URL_SAFE_NO_PAD.decode(&credentials.secret).unwrap();
         assert!(!bytes.windows(secret.len()).any(|window| window == secret));
-        for place in 0..bytes.len() {
+        for index in 0..bytes.len() {
             let mut changed = bytes.clone();
-            changed[place] ^= 1;
-            made.token = URL_SAFE_NO_PAD.encode(changed);
+            changed[index] ^= 1;
+            credentials.token = URL_SAFE_NO_PAD.encode(changed);
             assert_eq!(
-                read(Some(&auth_key), &made, END_MS - 1),
+                read(Some(&auth_key), &credentials, END_MS - 1),
                 Err(TokenError::Unknown),
-                "{place}"
+                "{index}"
             );
         }
-        let of_stranger = temporary().issue(None);
+        let anonymous = temporary().issue(None);
         assert_eq!(
-            read(Some(&auth_key), &of_stranger, END_MS - 1),
+            read(Some(&auth_key), &anonymous, END_MS - 1),
             Err(TokenError::Unknown)
         );
     }

@@ -76,7 +76,7 @@ impl ValueSource {
     pub(crate) fn read_text(self, bytes_max: usize) -> Result<Bytes, CliError> {
         let name = self.name();
         let bytes = self.read_up_to(bytes_max)?;
-        let text = encoding::without_mark(&bytes)
+        let text = encoding::strip_bom(&bytes)
             .map_err(|error| CliError::Input(format!("cannot use {name}: {error}")))?;
         Ok(bytes.slice_ref(text))
     }
@@ -90,26 +90,26 @@ impl ValueSource {
     }
 
     fn read_up_to(self, bytes_max: usize) -> Result<Bytes, CliError> {
-        let what = self.name();
+        let label = self.name();
         match self {
             Self::Literal(bytes) => Ok(bytes),
             Self::Stdin => {
-                note_terminal();
-                read_limited(io::stdin().lock(), &what, bytes_max)
+                hint_if_terminal();
+                read_limited(io::stdin().lock(), &label, bytes_max)
             }
             Self::File(name) => {
                 let file = File::open(&name).map_err(|source| CliError::Io {
-                    action: format!("open {what}"),
+                    action: format!("open {label}"),
                     source,
                 })?;
-                read_limited(file, &what, bytes_max)
+                read_limited(file, &label, bytes_max)
             }
         }
     }
 }
 
 /// Prints a hint if stdin is a terminal, so that the command does not appear to hang.
-pub(crate) fn note_terminal() {
+pub(crate) fn hint_if_terminal() {
     if io::stdin().is_terminal() {
         note("reading from the terminal; press Ctrl-D to finish");
     }
@@ -137,9 +137,9 @@ impl IdempotencyArgs {
 
 /// Converts a client error. If the write's outcome is unknown, attaches the idempotency key needed
 /// to retry safely.
-pub(crate) fn repeatable(error: ClientError, key: &str) -> CliError {
+pub(crate) fn with_retry_hint(error: ClientError, key: &str) -> CliError {
     if error.may_have_run() {
-        CliError::Unsure {
+        CliError::OutcomeUnknown {
             message: error.to_string(),
             key: key.to_owned(),
         }
@@ -161,19 +161,19 @@ fn file_name(argument: &OsString) -> OsString {
     argument.to_string_lossy()[1..].into()
 }
 
-fn read_limited(source: impl Read, what: &str, limit: usize) -> Result<Bytes, CliError> {
+fn read_limited(source: impl Read, label: &str, limit: usize) -> Result<Bytes, CliError> {
     let mut bytes = Vec::new();
     // Read one extra byte to detect input that exceeds the limit.
     source
         .take(limit as u64 + 1)
         .read_to_end(&mut bytes)
         .map_err(|source| CliError::Io {
-            action: format!("read {what}"),
+            action: format!("read {label}"),
             source,
         })?;
     if bytes.len() > limit {
         return Err(CliError::Input(format!(
-            "{what} is larger than {limit} bytes, the limit for one request"
+            "{label} is larger than {limit} bytes, the limit for one request"
         )));
     }
     Ok(bytes.into())
@@ -188,7 +188,7 @@ mod tests {
     }
 
     #[test]
-    fn values_come_from_the_line_a_file_or_stdin() {
+    fn parses_literal_file_and_stdin_sources() {
         assert_eq!(parse("9.1"), ValueSource::Literal(Bytes::from_static(b"9.1")));
         assert_eq!(parse(""), ValueSource::Literal(Bytes::new()));
         assert_eq!(parse("-"), ValueSource::Stdin);
@@ -196,7 +196,7 @@ mod tests {
     }
 
     #[test]
-    fn text_is_read_without_its_mark_and_values_with_it() {
+    fn bom_is_stripped_from_text_but_not_values() {
         let file = tempfile::NamedTempFile::new().unwrap();
         let source = || ValueSource::File(file.path().as_os_str().to_owned());
         std::fs::write(file.path(), b"\xef\xbb\xbf{}").unwrap();
@@ -208,7 +208,7 @@ mod tests {
     }
 
     #[test]
-    fn keys_that_nobody_gave_are_new_each_time() {
+    fn default_idempotency_keys_are_unique() {
         let key = |given: Option<&str>| {
             IdempotencyArgs {
                 idempotency_key: given.map(str::to_owned),
@@ -220,7 +220,7 @@ mod tests {
     }
 
     #[test]
-    fn a_value_over_the_limit_is_refused_before_it_is_sent() {
+    fn oversized_value_is_rejected_locally() {
         assert_eq!(read_limited(&[0; 10][..], "x", 10).unwrap().len(), 10);
         assert!(
             read_limited(&[0; 11][..], "logo.png", 10)

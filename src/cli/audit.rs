@@ -11,7 +11,7 @@ use crate::cli::client_command::Context;
 use crate::cli::credentials;
 use crate::cli::error::{CliError, Outcome, note};
 use crate::cli::text;
-use crate::ports::clock::time_text;
+use crate::ports::clock::format_time;
 use crate::ports::error_chain;
 
 /// Subcommands of `audit`.
@@ -31,7 +31,7 @@ See docs/security.md for all fields.")]
         #[arg(long, value_name = "TIME", value_parser = parse_since)]
         since: Option<SystemTime>,
         /// Only show requests from this principal: an access key ID or name, a tenant, `operator`,
-        /// or `stranger` (anonymous clients)
+        /// or `anonymous` (anonymous clients)
         #[arg(long, value_name = "WHO")]
         who: Option<String>,
     },
@@ -59,9 +59,16 @@ pub(crate) struct LogArgs {
 /// Runs `audit`.
 pub(crate) async fn run(command: AuditCommand, context: &mut Context) -> Result<Outcome, CliError> {
     match command {
-        AuditCommand::Show { log, since, who } => {
-            show(&log, since.map(time_text).as_deref(), who.as_deref(), context)
-        }
+        AuditCommand::Show {
+            log,
+            since,
+            who: principal,
+        } => show(
+            &log,
+            since.map(format_time).as_deref(),
+            principal.as_deref(),
+            context,
+        ),
         AuditCommand::Verify { log } => check(&log, context).await,
     }
 }
@@ -69,24 +76,26 @@ pub(crate) async fn run(command: AuditCommand, context: &mut Context) -> Result<
 fn show(
     log: &LogArgs,
     since: Option<&str>,
-    who: Option<&str>,
+    principal: Option<&str>,
     context: &mut Context,
 ) -> Result<Outcome, CliError> {
-    for bytes in read_files(&log.data).map_err(|error| unusable(&error))? {
-        let bytes = bytes.map_err(|error| unusable(&error))?;
+    for bytes in read_files(&log.data).map_err(|error| input_error(&error))? {
+        let bytes = bytes.map_err(|error| input_error(&error))?;
         for text in String::from_utf8_lossy(&bytes).lines() {
             let Ok(line) = serde_json::from_str::<Line>(text) else {
                 note("skipped a malformed line: run `atoll audit verify` to locate it");
                 continue;
             };
             let call = &line.call;
-            let is_meant = |who: &str| {
-                let is_of_tenant = call.tenant.is_some_and(|tenant| tenant.as_str() == who);
+            let matches_principal = |principal: &str| {
+                let matches_tenant = call.tenant.is_some_and(|tenant| tenant.as_str() == principal);
                 let mut names = call.name.iter().chain(&call.claimed_key);
-                call.who == who || names.any(|name| name == who) || is_of_tenant
+                call.who == principal || names.any(|name| name == principal) || matches_tenant
             };
             // RFC 3339 timestamps in UTC sort lexicographically.
-            if since.is_some_and(|since| line.time.as_str() < since) || !who.is_none_or(is_meant) {
+            if since.is_some_and(|since| line.time.as_str() < since)
+                || !principal.is_none_or(matches_principal)
+            {
                 continue;
             }
             if context.connection.json {
@@ -102,21 +111,21 @@ fn show(
 /// Formats an event as a single line, escaping untrusted input.
 fn describe(line: &Line) -> String {
     let call = &line.call;
-    let who = match (&call.name, call.tenant) {
+    let principal = match (&call.name, call.tenant) {
         (Some(name), Some(tenant)) => format!("{name} of {tenant} ({})", call.who),
         (Some(name), None) => format!("{name} ({})", call.who),
         (None, _) => call.who.clone(),
     };
     let session = call.session.as_ref().map(|session| format!(" as {session}"));
     let claim = call.claimed_key.as_ref().map(|id| format!(" claiming {id}"));
-    let who = who + &claim.unwrap_or_default() + &session.unwrap_or_default();
+    let principal = principal + &claim.unwrap_or_default() + &session.unwrap_or_default();
     let address = call.address.map_or("-".to_owned(), |address| address.to_string());
     let resource = Some(call.resource.clone()).filter(|resource| !resource.is_empty());
     let parameters = call.parameters.iter();
     let parameters = parameters.map(|(name, value)| format!("{name}={value}"));
-    let what = [call.action.clone()].into_iter().chain(resource);
-    let what = what.chain(parameters).collect::<Vec<_>>().join(" ");
-    let parts = [&line.time, &who, &address, &what, &line.outcome]
+    let action = [call.action.clone()].into_iter().chain(resource);
+    let action = action.chain(parameters).collect::<Vec<_>>().join(" ");
+    let parts = [&line.time, &principal, &address, &action, &line.outcome]
         .into_iter()
         .chain(&call.error);
     parts
@@ -150,14 +159,14 @@ async fn check(log: &LogArgs, context: &mut Context) -> Result<Outcome, CliError
              specify the file with --auth-key",
         );
     }
-    let report = verify(&log.data, auth_key.as_ref(), &heads).map_err(|error| unusable(&error))?;
-    let is_fine = report.findings.is_empty();
+    let report = verify(&log.data, auth_key.as_ref(), &heads).map_err(|error| input_error(&error))?;
+    let is_intact = report.findings.is_empty();
     let json = json!({
-        "node": report.node, "lines": report.lines, "ok": is_fine,
+        "node": report.node, "lines": report.lines, "ok": is_intact,
         "findings": report.findings, "notes": report.notes,
     });
     context.show(&json, &summary(&report))?;
-    Ok(Outcome::from(is_fine))
+    Ok(Outcome::from(is_intact))
 }
 
 fn summary(report: &AuditReport) -> String {
@@ -174,7 +183,7 @@ fn summary(report: &AuditReport) -> String {
     lines.join("\n")
 }
 
-fn unusable(error: &AuditError) -> CliError {
+fn input_error(error: &AuditError) -> CliError {
     CliError::Input(error_chain(error))
 }
 
@@ -194,7 +203,7 @@ mod tests {
     use crate::auth::audit::Call;
 
     #[test]
-    fn a_line_is_one_line_whatever_strangers_have_put_into_it() {
+    fn untrusted_input_is_escaped_to_one_line() {
         let line = Line {
             sequence: 1,
             time: "2026-11-21T10:08:01.000Z".to_owned(),
@@ -221,8 +230,8 @@ mod tests {
     }
 
     #[test]
-    fn times_are_given_as_people_write_them() {
-        let time = |text: &str| parse_since(text).map(time_text);
+    fn parses_absolute_and_relative_times() {
+        let time = |text: &str| parse_since(text).map(format_time);
         for text in ["2026-11-21", "2026-11-21T00:00:00Z", "2026-11-21 00:00:00"] {
             assert_eq!(time(text).unwrap(), "2026-11-21T00:00:00.000Z", "{text}");
         }

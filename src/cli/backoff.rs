@@ -11,17 +11,17 @@ use crate::ports::entropy::{Entropy as _, SystemEntropy};
 /// `Retry-After`, capped at `RETRY_AFTER_MAX`, is a lower bound. `jitter`, in `0..1`, keeps
 /// connections that failed together from retrying together: it shortens the backoff and extends
 /// `Retry-After`, each by up to half.
-pub(crate) fn delay(retry: u32, asked: Option<Duration>, jitter: f64) -> Duration {
+pub(crate) fn delay(retry: u32, retry_after: Option<Duration>, jitter: f64) -> Duration {
     debug_assert!((0.0..1.0).contains(&jitter));
-    let own = limits::RETRY_DELAY_MIN
+    let backoff = limits::RETRY_DELAY_MIN
         .saturating_mul(1 << retry.min(20))
         .min(limits::RETRY_DELAY_MAX);
-    let own = own.mul_f64(1.0 - jitter / 2.0);
-    let asked = asked
+    let backoff = backoff.mul_f64(1.0 - jitter / 2.0);
+    let retry_after = retry_after
         .unwrap_or_default()
         .min(limits::RETRY_AFTER_MAX)
         .mul_f64(1.0 + jitter / 2.0);
-    own.max(asked)
+    backoff.max(retry_after)
 }
 
 /// Returns a random number in `0..1`.
@@ -52,7 +52,7 @@ mod tests {
     }
 
     #[test]
-    fn the_node_is_never_asked_earlier_than_it_wants_nor_left_for_ever() {
+    fn retry_after_is_honored_and_capped() {
         let second = Duration::from_secs(1);
         assert_eq!(delay(0, Some(second), 0.0), second);
         assert!(delay(0, Some(second), 0.9) > second);

@@ -67,8 +67,8 @@ pub(crate) async fn run(args: BucketArgs, context: &mut Context) -> Result<Outco
         }
         BucketCommand::Versioning { name, change: None } => {
             let status = s3.versioning(&name).await?;
-            let shown = status.as_deref().unwrap_or("never").to_lowercase();
-            context.show(&json!({ "versioning": shown }), &shown)?;
+            let label = status.as_deref().unwrap_or("never").to_lowercase();
+            context.show(&json!({ "versioning": label }), &label)?;
         }
         BucketCommand::Versioning {
             name,

@@ -7,7 +7,7 @@ use clap::{Args, Subcommand};
 
 use crate::model::ids::{ClusterName, NodeId, RegionId};
 use crate::transport::certificates::{
-    Authority, CertificateError, CertificateFolder, Overwrite, Validity, create_authority,
+    CertificateAuthority, CertificateDir, CertificateError, Overwrite, Validity, create_ca,
 };
 
 /// Manage the certificates that nodes use to authenticate each other.
@@ -119,111 +119,114 @@ impl CertsCommand {
 }
 
 fn init(args: &InitArgs, now: SystemTime) -> Result<String, CertificateError> {
-    let folder = CertificateFolder::new(&args.dir);
-    let pair = create_authority(args.cluster, Validity::days(now, args.days)?)?;
+    let cert_dir = CertificateDir::new(&args.dir);
+    let pair = create_ca(args.cluster, Validity::days(now, args.days)?)?;
     if args.add {
-        folder.check_cluster(args.cluster)?;
-        folder.add_authority(&pair)?;
+        cert_dir.check_cluster(args.cluster)?;
+        cert_dir.add_ca(&pair)?;
         return Ok(format!(
             "added a new CA for cluster {cluster} to {certificate}, valid until {expires}, and \
              wrote its key to {key}\nnext: copy {certificate} to all nodes; then reissue all node \
              certificates with --force and copy them; then run atoll certs retire --dir \
-             {folder}\n",
-            certificate = folder.authority_certificate().display(),
-            key = folder.authority_key().display(),
-            folder = folder.path().display(),
+             {cert_dir}\n",
+            certificate = cert_dir.ca_certificate().display(),
+            key = cert_dir.ca_key().display(),
+            cert_dir = cert_dir.path().display(),
             cluster = args.cluster,
             expires = date(pair.expires),
         ));
     }
-    folder.write_authority(&pair, overwrite(args.force))?;
+    cert_dir.write_ca(&pair, overwrite(args.force))?;
     Ok(format!(
         "wrote {certificate}: the CA certificate of cluster {cluster}, valid until {expires}; \
          every node needs it\nwrote {key}: the CA private key; anyone with this key can join the \
          cluster, so keep it off the nodes\nnext, for each node: atoll certs issue --region \
-         REGION --node NODE --dir {folder}\n",
-        certificate = folder.authority_certificate().display(),
-        key = folder.authority_key().display(),
-        folder = folder.path().display(),
+         REGION --node NODE --dir {cert_dir}\n",
+        certificate = cert_dir.ca_certificate().display(),
+        key = cert_dir.ca_key().display(),
+        cert_dir = cert_dir.path().display(),
         cluster = args.cluster,
         expires = date(pair.expires),
     ))
 }
 
 fn issue(args: &IssueArgs, now: SystemTime) -> Result<String, CertificateError> {
-    let folder = CertificateFolder::new(&args.dir);
+    let cert_dir = CertificateDir::new(&args.dir);
     let validity = Validity::days(now, args.days)?;
-    let authority = authority_of(&folder, now)?;
-    let pair = authority.issue(args.region, args.node, validity)?;
-    folder.write_node(args.node, &pair, overwrite(args.force))?;
-    let files = folder.node(args.node);
+    let ca = load_valid_ca(&cert_dir, now)?;
+    let pair = ca.issue(args.region, args.node, validity)?;
+    cert_dir.write_node(args.node, &pair, overwrite(args.force))?;
+    let files = cert_dir.node(args.node);
     Ok(format!(
         "wrote {certificate}: the certificate of node {node} in region {region} of cluster {cluster}, valid until {expires}\n\
          wrote {key}: its private key; only this node may have it\n\
-         next: copy {authority}, {certificate} and {key} to the node, then start it there: atoll serve --config regions.toml --region {region} --node {node} --data DIR\n",
-        authority = files.authority.display(),
+         next: copy {ca}, {certificate} and {key} to the node, then start it there: atoll serve --config regions.toml --region {region} --node {node} --data DIR\n",
+        ca = files.ca.display(),
         certificate = files.certificate.display(),
         key = files.key.display(),
         node = args.node,
         region = args.region,
-        cluster = authority.cluster(),
+        cluster = ca.cluster(),
         expires = date(pair.expires),
     ))
 }
 
 fn https(args: &HttpsArgs, now: SystemTime) -> Result<String, CertificateError> {
-    let folder = CertificateFolder::new(&args.dir);
+    let cert_dir = CertificateDir::new(&args.dir);
     let validity = Validity::days(now, args.days)?;
-    let pair = authority_of(&folder, now)?.issue_https(&args.hosts, validity)?;
-    folder.write_https(&pair, overwrite(args.force))?;
-    let (certificate, key) = folder.https();
+    let pair = load_valid_ca(&cert_dir, now)?.issue_https(&args.hosts, validity)?;
+    cert_dir.write_https(&pair, overwrite(args.force))?;
+    let (certificate, key) = cert_dir.https();
     Ok(format!(
         "wrote {certificate}: the HTTPS certificate for {hosts}, valid until {expires}\nwrote \
          {key}: its private key; share it only with nodes and their load balancers\nnext: copy \
          both to each node's certificate directory and add [https] to regions.toml; clients trust \
-         it with --ca {authority}\n",
+         it with --ca {ca}\n",
         certificate = certificate.display(),
         key = key.display(),
         hosts = args.hosts.join(", "),
-        authority = folder.authority_certificate().display(),
+        ca = cert_dir.ca_certificate().display(),
         expires = date(pair.expires),
     ))
 }
 
 /// Loads the CA from the certificate directory, failing if it has expired.
-fn authority_of(folder: &CertificateFolder, now: SystemTime) -> Result<Authority, CertificateError> {
-    let authority = folder.load_authority()?;
-    if authority.expires() < now {
-        return Err(CertificateError::AuthorityExpired {
-            path: folder.authority_certificate(),
-            expired: date(authority.expires()),
-            command: format!("{} --force", folder.init_command(Some(authority.cluster()))),
+fn load_valid_ca(
+    cert_dir: &CertificateDir,
+    now: SystemTime,
+) -> Result<CertificateAuthority, CertificateError> {
+    let ca = cert_dir.load_ca()?;
+    if ca.expires() < now {
+        return Err(CertificateError::CaExpired {
+            path: cert_dir.ca_certificate(),
+            expired: date(ca.expires()),
+            command: format!("{} --force", cert_dir.init_command(Some(ca.cluster()))),
         });
     }
-    Ok(authority)
+    Ok(ca)
 }
 
 fn retire(args: &RetireArgs, now: SystemTime) -> Result<String, CertificateError> {
-    let folder = CertificateFolder::new(&args.dir);
-    let retired = folder.retire_authorities(now)?;
+    let cert_dir = CertificateDir::new(&args.dir);
+    let retired = cert_dir.retire_cas(now)?;
     Ok(format!(
         "removed {retired} CA certificates from {certificate}; kept the one that matches \
          {key}\nnext: copy {certificate} to all nodes\n",
-        certificate = folder.authority_certificate().display(),
-        key = folder.authority_key().display(),
+        certificate = cert_dir.ca_certificate().display(),
+        key = cert_dir.ca_key().display(),
     ))
 }
 
 fn revoke(args: &RevokeArgs, now: SystemTime) -> Result<String, CertificateError> {
-    let folder = CertificateFolder::new(&args.dir);
-    folder.revoke(&args.name, now)?;
+    let cert_dir = CertificateDir::new(&args.dir);
+    cert_dir.revoke(&args.name, now)?;
     Ok(format!(
         "recorded in {certificate} that {name} is revoked\nnext: copy {certificate} to all \
          nodes, which reject the certificate and close its connections within 10 s; then issue \
          the node a new certificate: {command} --force\n",
-        certificate = folder.authority_certificate().display(),
+        certificate = cert_dir.ca_certificate().display(),
         name = args.name,
-        command = folder.issue_command(None),
+        command = cert_dir.issue_command(None),
     ))
 }
 
@@ -252,9 +255,9 @@ mod tests {
     }
 
     #[test]
-    fn each_step_says_what_was_written_and_what_comes_next() {
-        let folder = tempfile::tempdir().unwrap();
-        let dir = folder.path().join("certs").display().to_string();
+    fn each_command_reports_files_and_next_step() {
+        let temp_dir = tempfile::tempdir().unwrap();
+        let dir = temp_dir.path().join("certs").display().to_string();
         let run = |arguments: &str| {
             let arguments = arguments.split(' ').chain(["--dir", &dir]);
             Cli::parse_from(["certs"].into_iter().chain(arguments))
@@ -262,18 +265,18 @@ mod tests {
                 .run()
         };
         let issue = "issue --region us-east --node us-east-1";
-        let says = |arguments: &str, words: [&str; 2]| {
-            let said = run(arguments).unwrap_or_else(|error| error.to_string());
-            assert!(words.iter().all(|words| said.contains(words)), "{said}");
+        let assert_output = |arguments: &str, words: [&str; 2]| {
+            let output = run(arguments).unwrap_or_else(|error| error.to_string());
+            assert!(words.iter().all(|words| output.contains(words)), "{output}");
         };
-        says(issue, ["ca.pem does not exist", "atoll certs init"]);
-        says("init --cluster dev --days 30", ["ca.key", "atoll certs issue"]);
-        says("init --cluster dev", ["already exists", "--force"]);
-        says(issue, ["us-east-1.pem", "atoll serve"]);
-        says("https --host *.example.org,10.0.0.1", ["https.key", "[https]"]);
-        says("https --host a/b --force", ["a/b", "must be a valid host name"]);
-        says("revoke us-east-1", ["us-east-1 is revoked", "copy"]);
-        says("revoke US-East", ["neither a node name", "fingerprint"]);
+        assert_output(issue, ["ca.pem does not exist", "atoll certs init"]);
+        assert_output("init --cluster dev --days 30", ["ca.key", "atoll certs issue"]);
+        assert_output("init --cluster dev", ["already exists", "--force"]);
+        assert_output(issue, ["us-east-1.pem", "atoll serve"]);
+        assert_output("https --host *.example.org,10.0.0.1", ["https.key", "[https]"]);
+        assert_output("https --host a/b --force", ["a/b", "must be a valid host name"]);
+        assert_output("revoke us-east-1", ["us-east-1 is revoked", "copy"]);
+        assert_output("revoke US-East", ["neither a node name", "fingerprint"]);
 
         let args = IssueArgs {
             region: "us-east".parse().unwrap(),
@@ -284,9 +287,6 @@ mod tests {
         };
         let later = SystemTime::now() + std::time::Duration::from_secs(31 * 24 * 60 * 60);
         let error = super::issue(&args, later).unwrap_err();
-        assert!(
-            matches!(error, CertificateError::AuthorityExpired { .. }),
-            "{error}"
-        );
+        assert!(matches!(error, CertificateError::CaExpired { .. }), "{error}");
     }
 }

@@ -9,7 +9,7 @@ use crate::cli::client_command::Context;
 use crate::cli::error::{CliError, Outcome};
 
 /// Interval between checks for whether a reload has taken effect.
-const LOOK_INTERVAL: Duration = Duration::from_millis(200);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// Maximum time to wait for a reload, which normally takes a second or two.
 const TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -30,18 +30,18 @@ data are rejected. Reload one node at a time:
 /// Runs `config`.
 pub(crate) async fn run(command: ConfigCommand, context: &mut Context) -> Result<Outcome, CliError> {
     let client = context.connection.client()?;
-    let (mut raw, mut now) = match command {
+    let (mut raw, mut current) = match command {
         ConfigCommand::Show => client.configuration().await?,
         ConfigCommand::Reload => client.reload_configuration().await?,
     };
-    let begun = Instant::now();
-    while now.next.is_some() && matches!(command, ConfigCommand::Reload) && begun.elapsed() < TIMEOUT {
-        tokio::time::sleep(LOOK_INTERVAL).await;
-        (raw, now) = client.configuration().await?;
+    let started = Instant::now();
+    while current.next.is_some() && matches!(command, ConfigCommand::Reload) && started.elapsed() < TIMEOUT {
+        tokio::time::sleep(POLL_INTERVAL).await;
+        (raw, current) = client.configuration().await?;
     }
-    context.show(&raw, &text(&now))?;
-    let is_shown = matches!(command, ConfigCommand::Show) || now.next.is_none();
-    Ok(Outcome::from(is_shown && now.error.is_none()))
+    context.show(&raw, &text(&current))?;
+    let is_complete = matches!(command, ConfigCommand::Show) || current.next.is_none();
+    Ok(Outcome::from(is_complete && current.error.is_none()))
 }
 
 fn text(configuration: &NodeConfiguration) -> String {

@@ -65,12 +65,12 @@ fn describe(entry: &Value) -> String {
         Some(Ok(bytes)) => text::preview(&bytes, VALUE_CHARS_SHOWN),
         _ => "(no value)".to_owned(),
     };
-    let of_map = match &entry["field"] {
+    let field_suffix = match &entry["field"] {
         Value::String(name) => format!(" field \"{}\"", text::escape(name)),
         _ => String::new(),
     };
     format!(
-        "{}  {} {} \"{}\"{of_map}  {} lost to {}  {}  {value}",
+        "{}  {} {} \"{}\"{field_suffix}  {} lost to {}  {}  {value}",
         field("lost_at"),
         field("namespace"),
         field("type"),
@@ -86,7 +86,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_entry_is_one_line_whatever_its_key_holds() {
+    fn entry_is_escaped_to_one_line() {
         let entry = serde_json::json!({
             "namespace": "packages", "type": "register", "key": "a\nb", "winner": "2@eu-west", "loser": "1@us-east",
             "lost_at": "2025-01-01T00:00:00Z", "reason": "lww", "value_base64": STANDARD.encode("9.1\n"),
@@ -98,7 +98,7 @@ mod tests {
     }
 
     #[test]
-    fn a_field_of_a_map_is_named_and_its_json_has_one_pair_of_quotes() {
+    fn map_entry_shows_field_name_without_requoting_json() {
         let entry = serde_json::json!({
             "namespace": "shop", "type": "map", "key": "user", "field": "name", "winner": "2@eu", "loser": "1@us",
             "lost_at": "now", "reason": "concurrent_field", "value_base64": STANDARD.encode("\"Ada\""),

@@ -7,7 +7,7 @@ use clap::builder::OsStringValueParser;
 use clap::{Args, ValueEnum};
 
 use crate::cli::client::{Client, ClientError};
-use crate::cli::credentials::ShownKey;
+use crate::cli::credentials::BearerKey;
 use crate::cli::endpoints::BaseUrl;
 use crate::model::limits::REQUEST_TIMEOUT_MS_MAX;
 
@@ -56,7 +56,7 @@ pub(crate) struct RequestOptions {
 
     /// A key that takes precedence over all other credential sources.
     #[arg(skip)]
-    pub(crate) key: Option<ShownKey>,
+    pub(crate) key: Option<BearerKey>,
 
     /// Server-side timeout for each request, in milliseconds
     #[arg(
@@ -85,7 +85,7 @@ pub(crate) struct RequestOptions {
 impl RequestOptions {
     /// Returns the CA file, if set. An empty value, as from a blank environment variable, counts as
     /// unset.
-    pub(crate) fn authorities(&self) -> Option<&Path> {
+    pub(crate) fn ca_file(&self) -> Option<&Path> {
         self.ca.as_deref().filter(|path| !path.is_empty()).map(Path::new)
     }
 }

@@ -12,23 +12,23 @@ use std::time::SystemTime;
 
 use parking_lot::Mutex;
 
-use crate::auth::{AuthKey, AuthKeyError, STRANGER_ID, STRANGER_SECRET};
+use crate::auth::{ANONYMOUS_ID, ANONYMOUS_SECRET, AuthKey, AuthKeyError};
 use crate::cli::client::ClientError;
 use crate::cli::connection::RequestOptions;
 use crate::cli::endpoints::BaseUrl;
 use crate::cli::error::{CliError, note};
 use crate::ports::error_chain;
-use crate::transport::certificates::{Overwrite, write_whole};
+use crate::transport::certificates::{Overwrite, write_atomic};
 use crate::transport::https::ClientTls;
 
 /// A credential of the form `ID.SECRET`. Redacted in debug output.
 #[derive(Clone, PartialEq, Eq)]
-pub(crate) struct ShownKey(String);
+pub(crate) struct BearerKey(String);
 
-impl ShownKey {
+impl BearerKey {
     /// Returns the well-known credential for anonymous S3 requests.
-    pub(crate) fn stranger() -> Self {
-        Self(format!("{STRANGER_ID}.{STRANGER_SECRET}"))
+    pub(crate) fn anonymous() -> Self {
+        Self(format!("{ANONYMOUS_ID}.{ANONYMOUS_SECRET}"))
     }
 
     /// Returns the ID and the secret.
@@ -44,15 +44,15 @@ impl ShownKey {
     /// Extracts a key from `text`, ignoring quotes, byte order marks and words such as `Bearer`
     /// that are often pasted with it. Returns `None` unless there is exactly one key.
     pub(crate) fn parse(text: &str) -> Option<Self> {
-        let is_of_key = |letter: char| letter.is_ascii_alphanumeric() || "-_.".contains(letter);
-        let words = text.split(|letter: char| !is_of_key(letter));
+        let is_key_char = |letter: char| letter.is_ascii_alphanumeric() || "-_.".contains(letter);
+        let words = text.split(|letter: char| !is_key_char(letter));
         let mut keys = words.filter(|word| word.contains('.'));
         let key = keys.next()?;
         keys.next().is_none().then(|| Self(key.to_owned()))
     }
 }
 
-impl fmt::Debug for ShownKey {
+impl fmt::Debug for BearerKey {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("BearerKey")
     }
@@ -68,7 +68,7 @@ const AUTH_KEY_VARIABLE: &str = "ATOLL_AUTH_KEY";
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct SavedLogin {
     url: String,
-    key: ShownKey,
+    key: BearerKey,
     /// Name of the saved copy of the CA file, in the same directory as the logins.
     ca: Option<String>,
 }
@@ -77,7 +77,7 @@ struct SavedLogin {
 pub(crate) fn key_to_send(
     urls: &[BaseUrl],
     options: &RequestOptions,
-) -> Result<Option<ShownKey>, ClientError> {
+) -> Result<Option<BearerKey>, ClientError> {
     let key = key_for(urls, options)?;
     if key.is_some() {
         urls.iter().for_each(warn_if_plaintext);
@@ -102,9 +102,9 @@ pub(crate) fn warn_if_plaintext(url: &BaseUrl) {
 pub(crate) fn ca_for(url: &BaseUrl, options: &RequestOptions) -> Option<PathBuf> {
     let saved = || {
         let login = saved_login(&url.advertised()).ok()??;
-        Some(kept_file()?.with_file_name(login.ca?))
+        Some(login_file()?.with_file_name(login.ca?))
     };
-    options.authorities().map(Path::to_owned).or_else(saved)
+    options.ca_file().map(Path::to_owned).or_else(saved)
 }
 
 /// Returns the TLS settings for `url`, or `None` for plain HTTP.
@@ -114,7 +114,7 @@ pub(crate) fn tls_for(url: &BaseUrl, options: &RequestOptions) -> Result<Option<
 }
 
 fn saved_login(url: &BaseUrl) -> Result<Option<SavedLogin>, ClientError> {
-    let Some(file) = kept_file() else {
+    let Some(file) = login_file() else {
         return Ok(None);
     };
     let logins = read(&file).map_err(|error| {
@@ -127,7 +127,7 @@ fn saved_login(url: &BaseUrl) -> Result<Option<SavedLogin>, ClientError> {
 }
 
 /// Returns the key that is valid for all of `urls`, or `None` for anonymous access.
-pub(crate) fn key_for(urls: &[BaseUrl], options: &RequestOptions) -> Result<Option<ShownKey>, ClientError> {
+pub(crate) fn key_for(urls: &[BaseUrl], options: &RequestOptions) -> Result<Option<BearerKey>, ClientError> {
     if let Some(key) = &options.key {
         return Ok(Some(key.clone()));
     }
@@ -136,8 +136,9 @@ pub(crate) fn key_for(urls: &[BaseUrl], options: &RequestOptions) -> Result<Opti
     }
     let variable = |name| std::env::var(name).ok().filter(|value| !value.is_empty());
     if let Some(key) = variable(KEY_VARIABLE) {
-        let wrong = || ClientError::Setup(format!("{KEY_VARIABLE} is not a valid key: set it to ID.SECRET"));
-        return ShownKey::parse(&key).ok_or_else(wrong).map(Some);
+        let invalid =
+            || ClientError::Setup(format!("{KEY_VARIABLE} is not a valid key: set it to ID.SECRET"));
+        return BearerKey::parse(&key).ok_or_else(invalid).map(Some);
     }
     let saved = urls
         .iter()
@@ -158,8 +159,8 @@ pub(crate) fn key_for(urls: &[BaseUrl], options: &RequestOptions) -> Result<Opti
 /// Returns the path of `auth.key` from `--auth-key`, or from the environment if that file exists.
 pub(crate) fn auth_key_file(options: &RequestOptions) -> Option<PathBuf> {
     let variable = || std::env::var_os(AUTH_KEY_VARIABLE).filter(|value| !value.is_empty());
-    let usual = || variable().map(PathBuf::from).filter(|path| path.exists());
-    options.auth_key.clone().or_else(usual)
+    let from_env = || variable().map(PathBuf::from).filter(|path| path.exists());
+    options.auth_key.clone().or_else(from_env)
 }
 
 pub(crate) fn load_auth_key(path: &Path) -> Result<AuthKey, ClientError> {
@@ -171,28 +172,28 @@ pub(crate) fn load_auth_key(path: &Path) -> Result<AuthKey, ClientError> {
 }
 
 /// Creates an admin login from the `auth.key` file at `path`.
-pub(crate) fn log_in(path: &Path) -> Result<ShownKey, ClientError> {
-    Ok(ShownKey(load_auth_key(path)?.log_in(SystemTime::now())))
+pub(crate) fn log_in(path: &Path) -> Result<BearerKey, ClientError> {
+    Ok(BearerKey(load_auth_key(path)?.log_in(SystemTime::now())))
 }
 
 /// Saves a key and a copy of the CA file for each node, and returns the path of the login file.
-pub(crate) fn keep(nodes: &[(BaseUrl, Option<PathBuf>)], key: &ShownKey) -> Result<PathBuf, CliError> {
-    let file = kept_file().ok_or_else(|| {
+pub(crate) fn save_login(nodes: &[(BaseUrl, Option<PathBuf>)], key: &BearerKey) -> Result<PathBuf, CliError> {
+    let file = login_file().ok_or_else(|| {
         CliError::Usage(format!(
             "there is no directory to save the key in: set HOME or XDG_CONFIG_HOME, or pass the \
              key in {KEY_VARIABLE}"
         ))
     })?;
-    keep_in(&file, nodes, key).map_err(|source| CliError::Io {
+    save_login_to(&file, nodes, key).map_err(|source| CliError::Io {
         action: format!("save the key in {}", file.display()),
         source,
     })?;
     Ok(file)
 }
 
-fn keep_in(file: &Path, nodes: &[(BaseUrl, Option<PathBuf>)], key: &ShownKey) -> io::Result<()> {
-    if let Some(folder) = file.parent() {
-        fs::DirBuilder::new().recursive(true).mode(0o700).create(folder)?;
+fn save_login_to(file: &Path, nodes: &[(BaseUrl, Option<PathBuf>)], key: &BearerKey) -> io::Result<()> {
+    if let Some(dir) = file.parent() {
+        fs::DirBuilder::new().recursive(true).mode(0o700).create(dir)?;
     }
     let mut logins = read(file)?;
     for (node, ca) in nodes {
@@ -206,7 +207,7 @@ fn keep_in(file: &Path, nodes: &[(BaseUrl, Option<PathBuf>)], key: &ShownKey) ->
         Some(ca) => format!("{url} {} {ca}\n", key.0),
         None => format!("{url} {}\n", key.0),
     });
-    write_whole(file, &lines.collect::<String>(), 0o600, Overwrite::Replace)
+    write_atomic(file, &lines.collect::<String>(), 0o600, Overwrite::Replace)
 }
 
 /// Copies a CA file next to the login file and returns the name of the copy. Unlike a saved path, a
@@ -215,18 +216,18 @@ fn save_ca(file: &Path, ca: &Path) -> io::Result<String> {
     let bytes = fs::read(ca)?;
     let name = format!("ca-{}.pem", &blake3::hash(&bytes).to_hex()[..32]);
     let text = String::from_utf8_lossy(&bytes);
-    write_whole(&file.with_file_name(&name), &text, 0o600, Overwrite::Replace)?;
+    write_atomic(&file.with_file_name(&name), &text, 0o600, Overwrite::Replace)?;
     Ok(name)
 }
 
 /// Returns the path of `atoll/keys` in the user's configuration directory.
-fn kept_file() -> Option<PathBuf> {
-    let folder = |name| {
+fn login_file() -> Option<PathBuf> {
+    let dir = |name| {
         std::env::var_os(name)
             .filter(|value| !value.is_empty())
             .map(PathBuf::from)
     };
-    let config = folder("XDG_CONFIG_HOME").or_else(|| Some(folder("HOME")?.join(".config")));
+    let config = dir("XDG_CONFIG_HOME").or_else(|| Some(dir("HOME")?.join(".config")));
     Some(config?.join("atoll").join("keys"))
 }
 
@@ -242,7 +243,7 @@ fn read(file: &Path) -> io::Result<Vec<SavedLogin>> {
         let mut fields = line.split(' ');
         Some(SavedLogin {
             url: fields.next()?.to_owned(),
-            key: ShownKey::parse(fields.next()?)?,
+            key: BearerKey::parse(fields.next()?)?,
             ca: fields.next().map(str::to_owned),
         })
     });
@@ -256,21 +257,23 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_key_is_kept_for_its_nodes_and_for_its_owner_alone() {
-        let folder = tempfile::tempdir().unwrap();
-        let file = folder.path().join("atoll").join("keys");
+    fn logins_are_saved_per_endpoint_with_private_permissions() {
+        let dir = tempfile::tempdir().unwrap();
+        let file = dir.path().join("atoll").join("keys");
         let [one, other] = ["a:1", "b:1"].map(|url| (url.parse::<BaseUrl>().unwrap(), None));
-        let key = |text| ShownKey::parse(text).unwrap();
-        keep_in(&file, &[one.clone(), other], &key("id.first")).unwrap();
-        keep_in(&file, &[one], &key("id.second")).unwrap();
-        let kept = read(&file).unwrap().into_iter();
-        let kept: Vec<_> = kept.map(|login| (login.url, login.key.authorization())).collect();
+        let key = |text| BearerKey::parse(text).unwrap();
+        save_login_to(&file, &[one.clone(), other], &key("id.first")).unwrap();
+        save_login_to(&file, &[one], &key("id.second")).unwrap();
+        let saved = read(&file).unwrap().into_iter();
+        let saved: Vec<_> = saved
+            .map(|login| (login.url, login.key.authorization()))
+            .collect();
         let expected = [
             ("http://b:1", "Bearer id.first"),
             ("http://a:1", "Bearer id.second"),
         ];
         assert_eq!(
-            kept,
+            saved,
             expected.map(|(node, key)| (node.to_owned(), key.to_owned()))
         );
         let mode = |path: &Path| fs::metadata(path).unwrap().permissions().mode() & 0o777;
@@ -280,7 +283,7 @@ mod tests {
     }
 
     #[test]
-    fn a_key_is_found_in_what_people_paste() {
+    fn key_is_extracted_from_pasted_text() {
         for text in [
             "id.se-cr_et",
             " id.se-cr_et\r\n",
@@ -290,11 +293,11 @@ mod tests {
             "key     id.se-cr_et",
             "ATOLL_KEY='id.se-cr_et'",
         ] {
-            let key = ShownKey::parse(text).expect(text);
+            let key = BearerKey::parse(text).expect(text);
             assert_eq!(key.authorization(), "Bearer id.se-cr_et");
         }
         for text in ["", "id", "id secret", "id.secret other.secret"] {
-            assert!(ShownKey::parse(text).is_none(), "{text}");
+            assert!(BearerKey::parse(text).is_none(), "{text}");
         }
     }
 }

@@ -21,7 +21,7 @@ pub(crate) enum NotText {
 
 /// Strips a UTF-8 byte order mark, and rejects UTF-16 and compressed input. `start` may be a prefix
 /// of the input.
-pub(crate) fn without_mark(start: &[u8]) -> Result<&[u8], NotText> {
+pub(crate) fn strip_bom(start: &[u8]) -> Result<&[u8], NotText> {
     match start {
         [0xef, 0xbb, 0xbf, text @ ..] => Ok(text),
         // Without a byte order mark, detect UTF-16 by the zero bytes in Latin text. Require two,
@@ -40,7 +40,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn marks_are_no_part_of_a_text_and_other_encodings_are_named() {
+    fn strips_bom_and_detects_other_encodings() {
         for (bytes, expected) in [
             (b"\xef\xbb\xbfkey\tvalue".as_slice(), Ok(b"key\tvalue".as_slice())),
             (b"\xef\xbb\xbf", Ok(b"")),
@@ -54,7 +54,7 @@ mod tests {
             (b"\x1f\x8b\x08\0", Err(NotText::Compressed)),
             (b"PK\x03\x04", Err(NotText::Archive)),
         ] {
-            assert_eq!(without_mark(bytes), expected, "{bytes:?}");
+            assert_eq!(strip_bom(bytes), expected, "{bytes:?}");
         }
     }
 }

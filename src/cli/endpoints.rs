@@ -29,7 +29,7 @@ pub(crate) struct BaseUrl {
     /// Path prefix for all requests, if the node is behind a gateway.
     path: String,
     /// The name in the node's certificate, if it differs from the host.
-    name: Option<String>,
+    server_name: Option<String>,
 }
 
 /// Error for a malformed endpoint.
@@ -45,10 +45,10 @@ impl BaseUrl {
 
     /// Returns the URL of a configured node at `address`. TLS always verifies the node's advertised
     /// host name, regardless of the address.
-    pub(crate) fn of_node(config: &ClusterConfig, node: &NodeConfig, address: HostPort) -> Self {
+    pub(crate) fn for_node(config: &ClusterConfig, node: &NodeConfig, address: HostPort) -> Self {
         Self {
             is_https: config.https.is_some(),
-            name: Some(node.http.host().to_owned()).filter(|name| name != address.host()),
+            server_name: Some(node.http.host().to_owned()).filter(|name| name != address.host()),
             address,
             path: String::new(),
         }
@@ -57,7 +57,7 @@ impl BaseUrl {
     /// Returns the URL under which clients know the node, if this URL uses its listen address.
     pub(crate) fn advertised(&self) -> Self {
         let named = self
-            .name
+            .server_name
             .as_ref()
             .map(|name| format!("{name}:{}", self.address.port()));
         let address = named.and_then(|address| address.parse().ok());
@@ -77,19 +77,17 @@ impl BaseUrl {
 
     /// Returns the URL's host and port, omitting the scheme's default port.
     pub(crate) fn authority(&self) -> String {
-        let usual = if self.is_https { HTTPS_PORT } else { HTTP_PORT };
+        let default_port = if self.is_https { HTTPS_PORT } else { HTTP_PORT };
         let address = self.address.to_string();
-        let short = address.strip_suffix(&format!(":{usual}"));
+        let short = address.strip_suffix(&format!(":{default_port}"));
         short.unwrap_or(&address).to_owned()
     }
 
-    /// Returns the TLS settings for verifying the node, or `None` for plain HTTP. `authorities` is
-    /// a file of trusted CA certificates.
-    pub(crate) fn tls(&self, authorities: Option<&Path>) -> Result<Option<ClientTls>, TrustError> {
-        let name = self.name.as_deref().unwrap_or(self.address.host());
-        self.is_https
-            .then(|| ClientTls::new(name, authorities))
-            .transpose()
+    /// Returns the TLS settings for verifying the node, or `None` for plain HTTP. `ca_file` is a
+    /// file of trusted CA certificates.
+    pub(crate) fn tls(&self, ca_file: Option<&Path>) -> Result<Option<ClientTls>, TrustError> {
+        let name = self.server_name.as_deref().unwrap_or(self.address.host());
+        self.is_https.then(|| ClientTls::new(name, ca_file)).transpose()
     }
 }
 
@@ -115,7 +113,7 @@ impl FromStr for BaseUrl {
             is_https,
             address: address.map_err(|_| invalid())?,
             path: path.strip_suffix("/v1").unwrap_or(path).to_owned(),
-            name: None,
+            server_name: None,
         };
         // Only the path remains to be validated.
         match url.to_string().parse::<Uri>() {
@@ -170,7 +168,7 @@ impl SurveyArgs {
             let config = ClusterConfig::load(path)?;
             endpoints.extend(config.nodes().map(|(region, node)| Endpoint {
                 region: Some(region.id.to_string()),
-                url: BaseUrl::of_node(&config, node, node.http.clone()),
+                url: BaseUrl::for_node(&config, node, node.http.clone()),
             }));
         }
         endpoints.extend(given.iter().map(|url| Endpoint {
@@ -198,7 +196,7 @@ mod tests {
     }
 
     #[test]
-    fn endpoints_are_normalised() {
+    fn endpoints_are_normalized() {
         for text in [
             "http://127.0.0.1:8101/",
             "127.0.0.1:8101",
@@ -215,7 +213,7 @@ mod tests {
     }
 
     #[test]
-    fn wrong_endpoints_say_what_is_right() {
+    fn invalid_endpoint_error_shows_expected_format() {
         for bad in [
             "",
             "http://",
@@ -233,19 +231,19 @@ mod tests {
     }
 
     #[test]
-    fn configured_and_given_nodes_are_asked_once_each() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("regions.toml");
+    fn configured_and_explicit_endpoints_are_deduplicated() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("regions.toml");
         let text =
             "cluster = 'c'\nregion = [{ id = 'us', node = [{ id = 'us-1', http = 'a:80', quic = 'a:1' }] }]";
         std::fs::write(&path, text).unwrap();
-        let asked = |config: PathBuf| {
+        let resolve = |config: PathBuf| {
             let args = SurveyArgs { config: Some(config) };
             args.endpoints(&[url("http://a/"), url("127.0.0.1:8102")])
         };
-        let names: Vec<String> = asked(path).unwrap().iter().map(Endpoint::name).collect();
+        let names: Vec<String> = resolve(path).unwrap().iter().map(Endpoint::name).collect();
         assert_eq!(names, ["us", "http://127.0.0.1:8102"]);
-        let missing = asked(folder.path().join("none.toml")).unwrap_err();
+        let missing = resolve(dir.path().join("none.toml")).unwrap_err();
         assert!(missing.to_string().contains("none.toml"), "{missing}");
     }
 }

@@ -42,7 +42,7 @@ pub(crate) enum CliError {
     Client(#[from] ClientError),
     /// A non-idempotent write failed but may have been applied.
     #[error("{message}")]
-    Unsure { message: String, key: String },
+    OutcomeUnknown { message: String, key: String },
     #[error(transparent)]
     Config(#[from] ConfigError),
     /// Invalid arguments. The message explains the correct usage.
@@ -88,7 +88,7 @@ impl CliError {
         let mut message = text::escape_lines(&message).into_owned();
         let hint = match self {
             Self::Client(error) => error.hint(),
-            Self::Unsure { key, .. } => Some(format!(
+            Self::OutcomeUnknown { key, .. } => Some(format!(
                 "the write may have been applied; retry with --idempotency-key {key} to apply it \
                  exactly once"
             )),

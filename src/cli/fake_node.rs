@@ -27,11 +27,11 @@ pub(crate) async fn start_https(router: Router, certificate: &TestCertificate) -
         .parse()
         .unwrap();
     let limits = ConnectionLimits::for_test(100);
-    let tls = Some(certificate.served().server_config());
+    let tls = Some(certificate.server_certificate().server_config());
     // The server keeps running after its handle is dropped.
     Server::start(listener, limits, tls, move |request: Request<Body>| {
-        let answering = router.clone().oneshot(request);
-        async move { answering.await.unwrap() }
+        let responding = router.clone().oneshot(request);
+        async move { responding.await.unwrap() }
     });
     url
 }

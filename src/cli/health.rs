@@ -74,14 +74,14 @@ pub(crate) async fn run(args: HealthArgs, context: &mut Context) -> Result<Outco
 }
 
 fn line(probe: Probe, passes: bool, health: &Health) -> String {
-    let answer = match (probe, passes) {
+    let verdict = match (probe, passes) {
         (Probe::Live, _) => return "live".to_owned(),
         (Probe::Ready, true) => "ready",
         (Probe::Ready, false) => "not ready",
         (Probe::Region, true) => "the region is serving",
         (Probe::Region, false) => "the region should not receive traffic",
     };
-    let mut line = format!("{answer}: {}", health.state);
+    let mut line = format!("{verdict}: {}", health.state);
     if !health.reasons.is_empty() {
         line.push_str(&format!(" ({})", health.reasons.join("; ")));
     }
@@ -93,13 +93,13 @@ fn line(probe: Probe, passes: bool, health: &Health) -> String {
 fn local_url(config: &ClusterConfig, node: &NodeId) -> Result<BaseUrl, ConfigError> {
     let (_, node) = config.node(node)?;
     let listen = &node.http_listen;
-    let own: IpAddr = match listen.ip() {
+    let loopback: IpAddr = match listen.ip() {
         Some(IpAddr::V4(ip)) if ip.is_unspecified() => Ipv4Addr::LOCALHOST.into(),
         Some(IpAddr::V6(ip)) if ip.is_unspecified() => Ipv6Addr::LOCALHOST.into(),
-        _ => return Ok(BaseUrl::of_node(config, node, listen.clone())),
+        _ => return Ok(BaseUrl::for_node(config, node, listen.clone())),
     };
-    let own = HostPort::from(SocketAddr::new(own, listen.port()));
-    Ok(BaseUrl::of_node(config, node, own))
+    let loopback = HostPort::from(SocketAddr::new(loopback, listen.port()));
+    Ok(BaseUrl::for_node(config, node, loopback))
 }
 
 #[cfg(test)]
@@ -107,7 +107,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_node_is_asked_where_it_listens() {
+    fn probe_uses_listen_address() {
         let text = "cluster = 'c'\nregion = [{ id = 'us', node = [\
             { id = 'us-1', http = 'a:80', quic = 'a:1', http_listen = '0.0.0.0:8101' },\
             { id = 'us-2', http = 'b:80', quic = 'b:1', http_listen = '[::]:8102' },\

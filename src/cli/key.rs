@@ -19,7 +19,7 @@ use crate::model::limits;
 use crate::ports::error_chain;
 
 /// Interval between checks for which regions have applied a change.
-const LOOK_INTERVAL: Duration = Duration::from_millis(200);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Subcommands of `key`.
 #[derive(Debug, Subcommand)]
@@ -164,10 +164,10 @@ pub(crate) async fn run(command: KeyCommand, context: &mut Context) -> Result<Ou
             let (client, limit) = (client?, KeyLimit { rate, burst });
             let policy = policy.as_deref().map(read_policy).transpose()?;
             let policy = policy.as_deref();
-            let making = client.create_access_key(&name, &role, tenant, &namespace, limit, policy);
-            let (raw, made) = making.await?;
-            context.show(&raw, &secret_text(&made))?;
-            (client, made, wait)
+            let request = client.create_access_key(&name, &role, tenant, &namespace, limit, policy);
+            let (raw, created) = request.await?;
+            context.show(&raw, &secret_text(&created))?;
+            (client, created, wait)
         }
         KeyCommand::Limit {
             id,
@@ -212,17 +212,17 @@ pub(crate) async fn run(command: KeyCommand, context: &mut Context) -> Result<Ou
 }
 
 fn init(path: &Path, add: bool, context: &mut Context) -> Result<Outcome, CliError> {
-    let shown = path.display();
+    let display_path = path.display();
     let written = if add {
-        AuthKey::add_version(path).map(|number| format!("added version {number} to {shown}"))
+        AuthKey::add_version(path).map(|number| format!("added version {number} to {display_path}"))
     } else {
-        AuthKey::create(path).map(|()| format!("wrote {shown}"))
+        AuthKey::create(path).map(|()| format!("wrote {display_path}"))
     };
     let written = written.map_err(|error| CliError::Input(error_chain(&error)))?;
     context.output.line(&format!(
         "{written}: anyone with this file is an admin of the cluster\nnext: copy it to the \
          certificate directory of every node in every region, and start each node or run `atoll \
-         config reload` on it; then run atoll login --auth-key {shown}"
+         config reload` on it; then run atoll login --auth-key {display_path}"
     ))?;
     Ok(Outcome::Success)
 }
@@ -244,7 +244,7 @@ fn secret_text(changed: &ChangedKey) -> String {
 
 /// Waits until all reachable regions have applied a key change, and reports the remaining regions.
 async fn wait_for_regions(client: &Client, changed: &ChangedKey) -> Result<(), CliError> {
-    let mut told = Vec::new();
+    let mut reported = Vec::new();
     loop {
         // A load balancer may route to a region that has not received the change. The session token
         // makes that region report itself as unconfirmed.
@@ -252,37 +252,37 @@ async fn wait_for_regions(client: &Client, changed: &ChangedKey) -> Result<(), C
         let key = keys.keys.into_iter().find(|key| key.id == changed.id);
         let is_known = key.is_some();
         let missing = key.map(|key| key.unconfirmed).unwrap_or_default();
-        let names = |is_meant: fn(&UnconfirmedRegion) -> bool| {
-            let regions = missing.iter().filter(|region| is_meant(region));
+        let names = |predicate: fn(&UnconfirmedRegion) -> bool| {
+            let regions = missing.iter().filter(|region| predicate(region));
             regions.map(|region| region.region.clone()).collect::<Vec<_>>()
         };
         let mut waiting = names(|region| region.reached && !region.other_auth_key);
-        let silent = names(|region| !region.reached && !region.other_auth_key);
-        let foreign = names(|region| region.other_auth_key);
+        let unreachable = names(|region| !region.reached && !region.other_auth_key);
+        let mismatched = names(|region| region.other_auth_key);
         if !is_known {
             waiting.push("the responding region".to_owned());
         }
         if waiting.is_empty() {
-            if !silent.is_empty() {
-                let silent = silent.join(", ");
+            if !unreachable.is_empty() {
+                let unreachable = unreachable.join(", ");
                 note(&format!(
-                    "{silent} cannot be reached, and will apply the change after reconnecting"
+                    "{unreachable} cannot be reached, and will apply the change after reconnecting"
                 ));
             }
-            if !foreign.is_empty() {
-                let foreign = foreign.join(", ");
+            if !mismatched.is_empty() {
+                let mismatched = mismatched.join(", ");
                 note(&format!(
-                    "{foreign} has a different auth.key and may never accept the key: copy the \
-                     same file to all nodes and run `atoll config reload` on each"
+                    "{mismatched} has a different auth.key and may never accept the key: copy \
+                     the same file to all nodes and run `atoll config reload` on each"
                 ));
             }
             return Ok(());
         }
-        if told != waiting {
+        if reported != waiting {
             note(&format!("waiting for {}", waiting.join(", ")));
-            told = waiting;
+            reported = waiting;
         }
-        tokio::time::sleep(LOOK_INTERVAL).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
@@ -336,15 +336,15 @@ mod tests {
     use crate::cli::fake_node;
 
     #[tokio::test]
-    async fn an_answer_of_a_region_that_has_not_heard_of_the_change_does_not_end_the_waiting() {
-        let asked = Arc::new(AtomicU64::new(0));
-        let counted = Arc::clone(&asked);
+    async fn wait_continues_after_response_from_stale_region() {
+        let requests = Arc::new(AtomicU64::new(0));
+        let counter = Arc::clone(&requests);
         // Simulate a load balancer: the first response comes from a region with a stale key.
         let list = move |headers: HeaderMap| {
-            let is_first = counted.fetch_add(1, Ordering::Relaxed) == 0;
-            let lacks_it = is_first || headers["atoll-session"] != "seen";
-            let own = json!({"region": "eu", "reached": true, "other_auth_key": false});
-            let unconfirmed: Vec<Value> = lacks_it.then_some(own).into_iter().collect();
+            let is_first = counter.fetch_add(1, Ordering::Relaxed) == 0;
+            let is_stale = is_first || headers["atoll-session"] != "seen";
+            let local = json!({"region": "eu", "reached": true, "other_auth_key": false});
+            let unconfirmed: Vec<Value> = is_stale.then_some(local).into_iter().collect();
             let key = json!({
                 "id": "00", "name": "web", "role": "reader", "revoked": false, "unconfirmed": unconfirmed,
             });
@@ -358,11 +358,11 @@ mod tests {
             session: Some("seen".to_owned()),
         };
         wait_for_regions(&client, &changed).await.unwrap();
-        assert_eq!(asked.load(Ordering::Relaxed), 2);
+        assert_eq!(requests.load(Ordering::Relaxed), 2);
     }
 
     #[test]
-    fn the_table_shows_whose_key_may_do_what() {
+    fn table_shows_key_owner_and_permissions() {
         let key = |name: &str, namespaces: Option<&[&str]>, rate, revoked| AccessKey {
             id: "00".to_owned(),
             name: name.to_owned(),
@@ -376,14 +376,14 @@ mod tests {
             rotated_until: None,
             unconfirmed: Vec::new(),
         };
-        let of_tenant = AccessKey {
+        let tenant_key = AccessKey {
             tenant: Some("acme".to_owned()),
             ..key("ada", None, None, false)
         };
         let text = table(&[
             key("web", Some(&["bank", "shop"]), None, false),
             key("old", None, Some(5), true),
-            of_tenant,
+            tenant_key,
         ]);
         let lines: Vec<Vec<&str>> = text
             .lines()

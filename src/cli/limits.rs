@@ -24,7 +24,7 @@ pub(crate) const SURVEY_NODE_TIMEOUT_MS: u64 = 2_500;
 pub(crate) const HEALTH_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Maximum response size: a full listing page ([`limits::LISTING_BYTES_MAX`]) with JSON escapes.
-pub(crate) const ANSWER_BYTES_MAX: usize = 8 * limits::LISTING_BYTES_MAX;
+pub(crate) const RESPONSE_BYTES_MAX: usize = 8 * limits::LISTING_BYTES_MAX;
 
 /// Maximum total size of the members in one `set add` or `set remove` request. JSON escaping can
 /// expand text sixfold, and the body must fit in [`limits::REQUEST_BODY_BYTES_MAX`].

@@ -10,7 +10,7 @@ use std::io;
 
 use tokio::io::{AsyncBufRead, AsyncBufReadExt as _};
 
-use crate::cli::encoding::{NotText, without_mark};
+use crate::cli::encoding::{NotText, strip_bom};
 use crate::cli::limits;
 
 /// One line of input.
@@ -56,8 +56,8 @@ impl<R: AsyncBufRead + Unpin> LineReader<R> {
         let mut bytes = Vec::new();
         let mut too_long = false;
         let mut is_empty = true;
-        let mut is_ended = false;
-        while !is_ended {
+        let mut is_terminated = false;
+        while !is_terminated {
             let available = self.input.fill_buf().await?;
             if available.is_empty() {
                 if is_empty {
@@ -74,10 +74,10 @@ impl<R: AsyncBufRead + Unpin> LineReader<R> {
             } else {
                 bytes.extend_from_slice(part);
             }
-            let taken = part.len() + usize::from(end.is_some());
-            self.input.consume(taken);
-            self.bytes_read += taken as u64;
-            is_ended = end.is_some();
+            let consumed = part.len() + usize::from(end.is_some());
+            self.input.consume(consumed);
+            self.bytes_read += consumed as u64;
+            is_terminated = end.is_some();
         }
         self.lines_read += 1;
         if bytes.last() == Some(&b'\r') {
@@ -85,8 +85,8 @@ impl<R: AsyncBufRead + Unpin> LineReader<R> {
         }
         if self.lines_read == 1 {
             let invalid = |error| io::Error::new(io::ErrorKind::InvalidData, error);
-            let text = without_mark(&bytes).map_err(invalid)?;
-            if !is_ended && text.contains(&b'\r') {
+            let text = strip_bom(&bytes).map_err(invalid)?;
+            if !is_terminated && text.contains(&b'\r') {
                 return Err(invalid(NotText::CarriageReturns));
             }
             if text.len() < bytes.len() {
@@ -119,7 +119,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn lines_are_numbered_and_the_same_whoever_wrote_them() {
+    async fn lines_are_numbered_and_normalized() {
         let expected = [
             (1, Some(b"fi\rrst".to_vec())),
             (2, Some(Vec::new())),
@@ -137,7 +137,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_is_no_text_is_refused_as_a_whole() {
+    async fn unsupported_text_format_fails_entire_input() {
         for (input, expected) in [
             (b"\xff\xfek\0\t\0v\0\r\0\n\0".as_slice(), "UTF-16"),
             (b"a\tb\rc\td\r", "carriage returns"),
@@ -148,7 +148,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_line_over_the_limit_is_skipped_and_the_next_keeps_its_number() {
+    async fn oversized_line_is_skipped_and_numbering_preserved() {
         let expected = [(1, Some(b"12345".to_vec())), (2, None), (3, Some(b"ok".to_vec()))];
         assert_eq!(lines(b"12345\n123456789\nok\n", 5).await, expected);
     }

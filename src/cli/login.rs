@@ -7,7 +7,7 @@ use rustix::termios::{LocalModes, OptionalActions, tcgetattr, tcsetattr};
 
 use crate::cli::client::Client;
 use crate::cli::client_command::Context;
-use crate::cli::credentials::{self, ShownKey};
+use crate::cli::credentials::{self, BearerKey};
 use crate::cli::endpoints::{BaseUrl, SurveyArgs};
 use crate::cli::error::{CliError, Outcome, note};
 
@@ -51,44 +51,44 @@ pub(crate) async fn run(args: LoginArgs, context: &mut Context) -> Result<Outcom
     let with_ca = nodes
         .iter()
         .map(|node| (node.clone(), credentials::ca_for(node, options)));
-    let file = credentials::keep(&with_ca.collect::<Vec<_>>(), &key)?;
+    let file = credentials::save_login(&with_ca.collect::<Vec<_>>(), &key)?;
     let nodes: Vec<String> = nodes.iter().map(ToString::to_string).collect();
     note(&format!("saved in {} for {}", file.display(), nodes.join(", ")));
-    let asked = context.connection.nodes().swap_remove(0).to_string();
-    if !nodes.contains(&asked) {
+    let default_endpoint = context.connection.nodes().swap_remove(0).to_string();
+    if !nodes.contains(&default_endpoint) {
         let first = &nodes[0];
         note(&format!(
             "next: export ATOLL_ENDPOINT={first} or pass --endpoint; otherwise commands connect \
-             to {asked}"
+             to {default_endpoint}"
         ));
     }
     Ok(Outcome::Success)
 }
 
-fn read_key() -> Result<ShownKey, CliError> {
+fn read_key() -> Result<BearerKey, CliError> {
     let stdin = io::stdin();
     let mut line = String::new();
-    let shown = stdin
+    let original = stdin
         .is_terminal()
         .then(|| tcgetattr(&stdin))
         .and_then(Result::ok);
-    if let Some(shown) = &shown {
+    if let Some(original) = &original {
         note("access key (ID.SECRET, input is hidden):");
-        let mut hidden = shown.clone();
+        let mut hidden = original.clone();
         hidden.local_modes.remove(LocalModes::ECHO);
         // If echo cannot be disabled, the key is visible but login still works.
         let _ = tcsetattr(&stdin, OptionalActions::Now, &hidden);
     }
     let read = stdin.lock().take(KEY_BYTES_MAX).read_line(&mut line);
-    if let Some(shown) = &shown {
-        let _ = tcsetattr(&stdin, OptionalActions::Now, shown);
+    if let Some(original) = &original {
+        let _ = tcsetattr(&stdin, OptionalActions::Now, original);
     }
     read.map_err(|source| CliError::Io {
         action: "read the key".to_owned(),
         source,
     })?;
-    ShownKey::parse(&line).ok_or_else(|| {
-        let wrong = "invalid access key: expected ID.SECRET, as printed by `atoll key create`";
-        CliError::Input(wrong.to_owned())
+    BearerKey::parse(&line).ok_or_else(|| {
+        let message = "invalid access key: expected ID.SECRET, as printed by `atoll key create`";
+        CliError::Input(message.to_owned())
     })
 }

@@ -124,9 +124,8 @@ fn run(cli: Cli) -> ExitCode {
         Command::Dev(args) => args.run(),
         Command::Serve(args) => args.run(),
         Command::Certs(command) => match command.run() {
-            Ok(text) => {
-                output::tell(text.trim_end()).map_or_else(|error| error.report(), |()| ExitCode::SUCCESS)
-            }
+            Ok(text) => output::print_line(text.trim_end())
+                .map_or_else(|error| error.report(), |()| ExitCode::SUCCESS),
             Err(error) => node::fail(&error),
         },
         Command::Verify(args) => args.run(cli.connection.json),
@@ -145,12 +144,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_command_line_is_consistent() {
+    fn cli_definition_is_valid() {
         Cli::command().debug_assert();
     }
 
     #[test]
-    fn options_of_the_connection_may_stand_behind_the_command() {
+    fn connection_options_may_follow_subcommand() {
         let cli = Cli::try_parse_from([
             "atoll",
             "get",
@@ -166,7 +165,7 @@ mod tests {
     }
 
     #[test]
-    fn numbers_below_zero_are_keys_members_and_values() {
+    fn negative_numbers_parse_as_positional_arguments() {
         for arguments in [
             ["atoll", "put", "shop", "-1", "-2.5"].as_slice(),
             &["atoll", "set", "add", "shop", "s", "-1", "-2"],
@@ -178,7 +177,7 @@ mod tests {
     }
 
     #[test]
-    fn every_command_explains_itself() {
+    fn every_command_has_help_text() {
         for command in Cli::command().get_subcommands() {
             assert!(command.get_about().is_some(), "{}", command.get_name());
         }

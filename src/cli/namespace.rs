@@ -86,7 +86,7 @@ impl NamespacePutArgs {
     fn change(&self) -> Map<String, Value> {
         let home = self.home_region.map(|region| region.to_string());
         let level = self.default_consistency.map(Consistency::as_str);
-        let given = [
+        let settings = [
             ("conflict_policy", self.conflict_policy.clone().map(Value::from)),
             (
                 "home_region",
@@ -106,8 +106,8 @@ impl NamespacePutArgs {
             ("burst", self.burst.clone()),
             ("force", self.force.then_some(Value::Bool(true))),
         ];
-        let given = given.into_iter();
-        given
+        let settings = settings.into_iter();
+        settings
             .filter_map(|(name, value)| Some((name.to_owned(), value?)))
             .collect()
     }
@@ -139,8 +139,9 @@ fn parse_limit(text: &str) -> Result<Value, String> {
         .parse::<u64>()
         .ok()
         .and_then(|number| number.checked_mul(unit));
-    let wrong = || "use a whole number, optionally followed by KiB, MiB, GiB or TiB, or use none".to_owned();
-    number.map(Value::from).ok_or_else(wrong)
+    let invalid =
+        || "use a whole number, optionally followed by KiB, MiB, GiB or TiB, or use none".to_owned();
+    number.map(Value::from).ok_or_else(invalid)
 }
 
 /// Runs `namespace`.
@@ -167,7 +168,7 @@ pub(crate) async fn run(command: NamespaceCommand, context: &mut Context) -> Res
 fn table(namespaces: &[NamespaceUse]) -> String {
     let mut table = text::table(&["namespace", "records", "bytes", "overhead", "quota"], 1..4);
     for namespace in namespaces {
-        let limit = |limit: Option<u64>, what: &str| Some(format!("{} {what}", text::count(limit?)));
+        let limit = |limit: Option<u64>, unit: &str| Some(format!("{} {unit}", text::count(limit?)));
         let limits = [
             limit(namespace.quota_records, "records"),
             limit(namespace.quota_bytes, "bytes"),
@@ -213,7 +214,7 @@ mod tests {
     }
 
     #[test]
-    fn only_what_is_given_is_sent() {
+    fn only_specified_settings_are_sent() {
         for (arguments, expected) in [
             (vec![], json!({})),
             (
@@ -252,7 +253,7 @@ mod tests {
     }
 
     #[test]
-    fn the_table_shows_what_is_taken_and_what_may_be() {
+    fn table_shows_usage_and_quotas() {
         let namespace = |name: &str, quota_bytes: Option<u64>| NamespaceUse {
             namespace: name.to_owned(),
             used_records: 1234,

@@ -13,7 +13,7 @@ use crate::cli::text;
 use crate::model::ids::NodeId;
 
 /// Interval between progress checks during a membership change.
-const LOOK_INTERVAL: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Subcommands of `node`.
 #[derive(Debug, Subcommand)]
@@ -40,7 +40,7 @@ Example: add a second node to a single-node region
         change: ChangeArgs,
         /// Remove the node even if this leaves partitions under-replicated
         #[arg(long)]
-        fewer_copies: bool,
+        fewer_replicas: bool,
     },
 }
 
@@ -69,10 +69,13 @@ pub(crate) async fn run(command: NodeCommand, context: &mut Context) -> Result<O
             let is_drained = |node: &RegionNode| node.state == "drained" && node.leads == 0;
             wait(&client, &change, |node| node.is_some_and(is_drained)).await?;
         }
-        NodeCommand::Remove { change, fewer_copies } => {
-            client.change_node(change.node, "remove", fewer_copies).await?;
-            let is_out = |node: &RegionNode| node.state == "not_added" && node.copies == 0;
-            wait(&client, &change, |node| node.is_none_or(is_out)).await?;
+        NodeCommand::Remove {
+            change,
+            fewer_replicas,
+        } => {
+            client.change_node(change.node, "remove", fewer_replicas).await?;
+            let is_removed = |node: &RegionNode| node.state == "not_added" && node.copies == 0;
+            wait(&client, &change, |node| node.is_none_or(is_removed)).await?;
         }
     }
     let (raw, nodes) = client.nodes().await?;
@@ -89,7 +92,7 @@ async fn wait(
     if change.no_wait {
         return Ok(());
     }
-    let (name, mut told) = (change.node.as_str(), None);
+    let (name, mut last_reported) = (change.node.as_str(), None);
     loop {
         let (_, nodes) = client.nodes().await?;
         let found = nodes.nodes.iter().find(|found| found.node == name);
@@ -97,13 +100,13 @@ async fn wait(
             return Ok(());
         }
         let leads = found.map_or(0, |found| found.leads);
-        if told.replace((nodes.settled, leads)) != Some((nodes.settled, leads)) {
+        if last_reported.replace((nodes.settled, leads)) != Some((nodes.settled, leads)) {
             note(&format!(
                 "{name}: {} of {} partitions are settled; this node leads {leads}",
                 nodes.settled, nodes.partitions
             ));
         }
-        tokio::time::sleep(LOOK_INTERVAL).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
@@ -140,7 +143,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_table_shows_what_each_node_has() {
+    fn table_shows_node_state_and_placement() {
         let node = |name: &str, state: &str, leads| RegionNode {
             node: name.to_owned(),
             state: state.to_owned(),

@@ -79,7 +79,7 @@ impl Output {
 }
 
 /// Prints a line to stdout, for commands that do not connect to a node.
-pub(crate) fn tell(text: &str) -> Result<(), CliError> {
+pub(crate) fn print_line(text: &str) -> Result<(), CliError> {
     let mut output = Output::stdout();
     output.line(text)?;
     output.flush()
@@ -87,7 +87,7 @@ pub(crate) fn tell(text: &str) -> Result<(), CliError> {
 
 /// Returns the options for writing a temporary file that will replace `path`. The new file is no
 /// more accessible than the existing file.
-pub(crate) fn replacing(path: &Path) -> OpenOptions {
+pub(crate) fn replacement_options(path: &Path) -> OpenOptions {
     let mode = path
         .metadata()
         .map_or(0o666, |existing| existing.mode() & 0o777 | 0o600);
@@ -126,7 +126,7 @@ mod tests {
     }
 
     #[test]
-    fn values_are_shown_to_people_and_given_to_programs() {
+    fn values_are_escaped_only_on_terminals() {
         for (value, terminal, expected) in [
             (b"a\x1b[2J\r\n".as_slice(), false, b"a\x1b[2J\r\n".as_slice()),
             (b"a\x1b[2J\tb\n", true, b"a\\u{1b}[2J\tb\n"),

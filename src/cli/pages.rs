@@ -67,7 +67,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_listing_ends_with_the_last_page_or_at_the_limit() {
+    fn listing_ends_at_last_page_or_limit() {
         let mut pages = Pages::new(None, None);
         pages.advance(1000, Some("k".to_owned())).unwrap();
         assert_eq!(pages.query().unwrap().after, Some("k"));
@@ -83,7 +83,7 @@ mod tests {
     }
 
     #[test]
-    fn a_cursor_that_stands_still_is_an_error() {
+    fn stalled_cursor_is_an_error() {
         let mut pages = Pages::new(Some("k".to_owned()), None);
         assert!(pages.advance(1, Some("k".to_owned())).is_err());
     }

@@ -7,12 +7,12 @@ use std::time::Duration;
 use clap::Args;
 use serde_json::Value;
 
-use crate::cli::client::cluster::{DamagedPartition, NodeScrub};
-use crate::cli::client::{Client, ClientError, Said};
+use crate::cli::client::cluster::{CorruptPartition, NodeScrub};
+use crate::cli::client::{Client, ClientError, WithRawJson};
 use crate::cli::client_command::Context;
 use crate::cli::endpoints::SurveyArgs;
 use crate::cli::error::{CliError, Outcome};
-use crate::cli::survey::{self, Answered, Surveyed};
+use crate::cli::survey::{self, SurveyResult, SurveyTarget};
 use crate::cli::text;
 
 /// Interval between progress checks with `--now`.
@@ -52,14 +52,14 @@ pub(crate) struct RepairArgs {
     from: String,
 }
 
-type Report = Answered<Said<NodeScrub>>;
+type Report = SurveyResult<WithRawJson<NodeScrub>>;
 
 /// Runs `scrub`.
 pub(crate) async fn run(args: ScrubArgs, context: &mut Context) -> Result<Outcome, CliError> {
     let nodes = survey::prepare(&args.survey, context)?;
     let reports = match args.now {
         true => scrub_now(&nodes, None).await,
-        false => ask(&nodes).await,
+        false => fetch_reports(&nodes).await,
     };
     show(&reports, args.now, context)
 }
@@ -71,55 +71,55 @@ pub(crate) async fn repair(args: RepairArgs, context: &mut Context) -> Result<Ou
 }
 
 /// Starts a scrub on all nodes and waits for it to finish.
-async fn scrub_now(nodes: &[Surveyed], trusted: Option<&str>) -> Vec<Report> {
-    let begin = async |client: &Client, _: Option<&str>| client.begin_scrub(trusted).await;
-    let mut reports = survey::ask_all(nodes, begin).await;
+async fn scrub_now(nodes: &[SurveyTarget], trusted: Option<&str>) -> Vec<Report> {
+    let start = async |client: &Client, _: Option<&str>| client.start_scrub(trusted).await;
+    let mut reports = survey::query_all(nodes, start).await;
     // Keep the error of a node that failed to start. Polling it would return an earlier scrub's
     // result and hide the failure.
-    let have_begun: Vec<bool> = reports.iter().map(|report| report.result.is_ok()).collect();
+    let started: Vec<bool> = reports.iter().map(|report| report.result.is_ok()).collect();
     let is_busy = |report: &Report| matches!(&report.result, Ok((_, scrub)) if scrub.is_hurried);
     while reports.iter().any(is_busy) {
         tokio::time::sleep(POLL_INTERVAL).await;
-        for (at, report) in ask(nodes).await.into_iter().enumerate() {
-            if have_begun[at] {
-                reports[at] = report;
+        for (index, report) in fetch_reports(nodes).await.into_iter().enumerate() {
+            if started[index] {
+                reports[index] = report;
             }
         }
     }
     reports
 }
 
-/// Prints the reports. If `was_read` is set, each node must report a completed scrub, which is not
-/// the case if it restarted in the meantime.
-fn show(reports: &[Report], was_read: bool, context: &mut Context) -> Result<Outcome, CliError> {
+/// Prints the reports. If `require_completed` is set, each node must report a completed scrub,
+/// which is not the case if it restarted in the meantime.
+fn show(reports: &[Report], require_completed: bool, context: &mut Context) -> Result<Outcome, CliError> {
     let json: Vec<Value> = reports.iter().map(|report| report.to_json("scrub")).collect();
-    let lines: Vec<String> = reports.iter().map(line).collect();
+    let lines: Vec<String> = reports.iter().map(format_report).collect();
     context.show(&json, &lines.join("\n"))?;
-    let is_well = |scrub: &NodeScrub| {
+    let is_healthy = |scrub: &NodeScrub| {
         let differs = !scrub.undecided.is_empty() || !scrub.differing_from_leader.is_empty();
-        scrub.damaged.is_empty()
+        scrub.corrupt.is_empty()
             && scrub.unread.is_empty()
             && !differs
-            && (scrub.ended.is_some() || !was_read)
+            && (scrub.ended.is_some() || !require_completed)
     };
-    let is_well = |report: &Report| report.result.as_ref().is_ok_and(|(_, scrub)| is_well(scrub));
-    Ok(Outcome::from(reports.iter().all(is_well)))
+    let is_healthy = |report: &Report| report.result.as_ref().is_ok_and(|(_, scrub)| is_healthy(scrub));
+    Ok(Outcome::from(reports.iter().all(is_healthy)))
 }
 
-async fn ask(nodes: &[Surveyed]) -> Vec<Report> {
-    survey::ask_all(nodes, async |client, _| client.scrub().await).await
+async fn fetch_reports(nodes: &[SurveyTarget]) -> Vec<Report> {
+    survey::query_all(nodes, async |client, _| client.scrub().await).await
 }
 
-fn line(report: &Report) -> String {
+fn format_report(report: &Report) -> String {
     let (_, scrub) = match &report.result {
-        Ok(answer) => answer,
+        Ok(response) => response,
         Err(error) => {
-            let what = match error {
-                ClientError::Refused { .. } => "rejected",
+            let status = match error {
+                ClientError::Rejected { .. } => "rejected",
                 _ => "unreachable",
             };
             return format!(
-                "{}  {what}: {}",
+                "{}  {status}: {}",
                 text::escape(&report.endpoint.name()),
                 text::escape(&error.reason())
             );
@@ -136,15 +136,17 @@ fn line(report: &Report) -> String {
         (None, Some(ended)) => format!("all rows read at {}", text::escape(ended)),
         (None, None) => "no scrub completed since the node started".to_owned(),
     };
-    let partitions = |of: &[DamagedPartition]| -> Vec<usize> { of.iter().map(|of| of.partition).collect() };
-    let (damaged, undecided) = (partitions(&scrub.damaged), partitions(&scrub.undecided));
-    let found = match (scrub.repaired, damaged.is_empty()) {
+    let partitions = |entries: &[CorruptPartition]| -> Vec<usize> {
+        entries.iter().map(|entries| entries.partition).collect()
+    };
+    let (corrupt, undecided) = (partitions(&scrub.corrupt), partitions(&scrub.undecided));
+    let found = match (scrub.repaired, corrupt.is_empty()) {
         (0, true) => "no corruption found".to_owned(),
         (repaired, true) => format!("{repaired} corrupt ranges repaired"),
         (repaired, false) => format!(
             "{repaired} corrupt ranges repaired; rows of partition {} are corrupt, and no \
              reachable node can repair them",
-            text::ranges(&damaged)
+            text::ranges(&corrupt)
         ),
     };
     let differs = match undecided.is_empty() {
@@ -155,7 +157,7 @@ fn line(report: &Report) -> String {
             text::ranges(&undecided)
         ),
     };
-    let inside = match scrub.differing_from_leader.as_slice() {
+    let leader_mismatch = match scrub.differing_from_leader.as_slice() {
         [] => String::new(),
         partitions => format!(
             "; rows of partition {} differ from the leader's: resolving this requires a majority \
@@ -165,19 +167,19 @@ fn line(report: &Report) -> String {
     };
     let nodes = not_compared("node", &scrub.nodes_not_compared);
     let regions = not_compared("region", &scrub.regions_not_compared);
-    format!("{node}  {ended}; {found}{differs}{inside}{nodes}{regions}")
+    format!("{node}  {ended}; {found}{differs}{leader_mismatch}{nodes}{regions}")
 }
 
 /// Lists the replicas that were not compared, so that "no corruption found" is not mistaken for
 /// "all replicas are equal".
-fn not_compared(kind: &str, copies: &BTreeMap<String, Vec<usize>>) -> String {
-    let mut said = String::new();
-    for (name, partitions) in copies {
+fn not_compared(kind: &str, replicas: &BTreeMap<String, Vec<usize>>) -> String {
+    let mut message = String::new();
+    for (name, partitions) in replicas {
         let (name, partitions) = (text::escape(name), text::ranges(partitions));
-        said += &format!(
+        message += &format!(
             "; partition {partitions} not compared with {kind} {name}, which was unreachable or \
              not in sync"
         );
     }
-    said
+    message
 }

@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use futures_util::future::join_all;
 use serde_json::{Value, json};
 
-use crate::cli::client::{Client, ClientError, Said};
+use crate::cli::client::{Client, ClientError, WithRawJson};
 use crate::cli::client_command::Context;
 use crate::cli::connection::RequestOptions;
 use crate::cli::endpoints::{Endpoint, SurveyArgs};
@@ -17,21 +17,21 @@ use crate::cli::error::CliError;
 use crate::cli::{credentials, limits};
 
 /// A node to query, with a client that is reused across rounds.
-pub(crate) struct Surveyed {
+pub(crate) struct SurveyTarget {
     endpoint: Endpoint,
     client: Client,
 }
 
 /// Response or error from one node.
-pub(crate) struct Answered<T> {
+pub(crate) struct SurveyResult<T> {
     pub(crate) endpoint: Endpoint,
     /// Whether the node was only used to forward the query to `endpoint.region`.
-    pub(crate) is_passed_on: bool,
+    pub(crate) is_forwarded: bool,
     pub(crate) result: Result<T, ClientError>,
 }
 
 /// A response that identifies the regions of the cluster.
-pub(crate) trait KnowsRegions {
+pub(crate) trait RegionInfo {
     /// Returns the region that responded.
     fn region(&self) -> Option<&str>;
 
@@ -39,16 +39,16 @@ pub(crate) trait KnowsRegions {
     fn regions(&self) -> impl Iterator<Item = &str>;
 }
 
-impl<T> Answered<Said<T>>
+impl<T> SurveyResult<WithRawJson<T>>
 where
-    Said<T>: KnowsRegions,
+    WithRawJson<T>: RegionInfo,
 {
-    /// Returns the result as JSON: either the response under the key `question`, or the error.
-    pub(crate) fn to_json(&self, question: &str) -> Value {
+    /// Returns the result as JSON: either the response under the key `field`, or the error.
+    pub(crate) fn to_json(&self, field: &str) -> Value {
         let endpoint = self.endpoint.url.to_string();
         match &self.result {
-            Ok(said) => {
-                json!({ "endpoint": endpoint, "region": said.region(), "reachable": true, question: said.0 })
+            Ok(response) => {
+                json!({ "endpoint": endpoint, "region": response.region(), "reachable": true, field: response.0 })
             }
             Err(error) => json!({
                 "endpoint": endpoint,
@@ -61,7 +61,7 @@ where
 }
 
 /// Creates a client for each endpoint.
-pub(crate) fn prepare(args: &SurveyArgs, context: &Context) -> Result<Vec<Surveyed>, CliError> {
+pub(crate) fn prepare(args: &SurveyArgs, context: &Context) -> Result<Vec<SurveyTarget>, CliError> {
     let options = &context.connection.options;
     let options = RequestOptions {
         timeout_ms: options.timeout_ms.min(limits::SURVEY_NODE_TIMEOUT_MS),
@@ -79,50 +79,50 @@ pub(crate) fn prepare(args: &SurveyArgs, context: &Context) -> Result<Vec<Survey
             ..options.clone()
         };
         let client = Client::with_timeout(endpoint.url.clone(), &options, limits::SURVEY_TIMEOUT)?;
-        Ok(Surveyed { endpoint, client })
+        Ok(SurveyTarget { endpoint, client })
     };
     endpoints.into_iter().map(prepare).collect()
 }
 
 /// Queries all nodes concurrently, then queries the remaining regions through them.
 ///
-/// `ask` receives the target region, or `None` for the node's local region. Results are in node
+/// `query` receives the target region, or `None` for the node's local region. Results are in node
 /// order, followed by the forwarded results in region order. The configuration bounds the number of
 /// both.
-pub(crate) async fn ask_all<T: KnowsRegions>(
-    nodes: &[Surveyed],
-    ask: impl AsyncFn(&Client, Option<&str>) -> Result<T, ClientError>,
-) -> Vec<Answered<T>> {
-    let results = join_all(nodes.iter().map(|node| ask(&node.client, None))).await;
-    let mut asked: BTreeSet<&str> = BTreeSet::new();
-    let mut known: BTreeMap<&str, &Surveyed> = BTreeMap::new();
+pub(crate) async fn query_all<T: RegionInfo>(
+    nodes: &[SurveyTarget],
+    query: impl AsyncFn(&Client, Option<&str>) -> Result<T, ClientError>,
+) -> Vec<SurveyResult<T>> {
+    let results = join_all(nodes.iter().map(|node| query(&node.client, None))).await;
+    let mut queried: BTreeSet<&str> = BTreeSet::new();
+    let mut known: BTreeMap<&str, &SurveyTarget> = BTreeMap::new();
     for (node, result) in nodes.iter().zip(&results) {
-        asked.extend(node.endpoint.region.as_deref());
-        if let Ok(answer) = result {
-            asked.extend(answer.region());
-            for region in answer.regions() {
+        queried.extend(node.endpoint.region.as_deref());
+        if let Ok(response) = result {
+            queried.extend(response.region());
+            for region in response.regions() {
                 known.entry(region).or_insert(node);
             }
         }
     }
-    known.retain(|region, _| !asked.contains(region));
-    let asking = known
+    known.retain(|region, _| !queried.contains(region));
+    let queries = known
         .iter()
-        .map(|(region, node)| ask(&node.client, Some(*region)));
-    let passed_on = known.iter().zip(join_all(asking).await);
-    let passed_on = passed_on.map(|((region, node), result)| Answered {
+        .map(|(region, node)| query(&node.client, Some(*region)));
+    let forwarded = known.iter().zip(join_all(queries).await);
+    let forwarded = forwarded.map(|((region, node), result)| SurveyResult {
         endpoint: Endpoint {
             region: Some((*region).to_owned()),
             url: node.endpoint.url.clone(),
         },
-        is_passed_on: true,
+        is_forwarded: true,
         result,
     });
-    let passed_on: Vec<_> = passed_on.collect();
-    let own = nodes.iter().zip(results).map(|(node, result)| Answered {
+    let forwarded: Vec<_> = forwarded.collect();
+    let direct = nodes.iter().zip(results).map(|(node, result)| SurveyResult {
         endpoint: node.endpoint.clone(),
-        is_passed_on: false,
+        is_forwarded: false,
         result,
     });
-    own.chain(passed_on).collect()
+    direct.chain(forwarded).collect()
 }

@@ -12,15 +12,15 @@ use comfy_table::{CellAlignment, Table, TableComponent, presets};
 /// Escapes control characters (`\n`, `\t`, `\u{1b}`, …) and the backslash, so that the result is
 /// one line and can be turned back into the original.
 pub(crate) fn escape(text: &str) -> Cow<'_, str> {
-    let is_escaped = |c: char| c == '\\' || must_hide(c);
-    replaced(text, is_escaped, |c, shown| shown.extend(c.escape_default()))
+    let is_escaped = |c: char| c == '\\' || needs_escape(c);
+    replace_chars(text, is_escaped, |c, output| output.extend(c.escape_default()))
 }
 
 /// Like [`escape`], but preserves line feeds, tabs and backslashes. Used for messages and
 /// tab-separated lines.
 pub(crate) fn escape_lines(text: &str) -> Cow<'_, str> {
-    let is_hidden = |c: char| must_hide(c) && !matches!(c, '\n' | '\t');
-    replaced(text, is_hidden, |c, shown| shown.extend(c.escape_default()))
+    let is_escaped = |c: char| needs_escape(c) && !matches!(c, '\n' | '\t');
+    replace_chars(text, is_escaped, |c, output| output.extend(c.escape_default()))
 }
 
 /// Rewrites JSON as an equivalent single line that is safe to print to a terminal.
@@ -28,16 +28,16 @@ pub(crate) fn escape_lines(text: &str) -> Cow<'_, str> {
 /// Control characters below U+0020 occur only between tokens and become spaces. Other unsafe
 /// characters occur only in strings and become `\u` escapes.
 pub(crate) fn json_line(json: &str) -> Cow<'_, str> {
-    replaced(json, must_hide, |c, shown| {
+    replace_chars(json, needs_escape, |c, output| {
         if c < ' ' {
-            shown.push(' ');
+            output.push(' ');
         } else {
-            let _ = write!(shown, "\\u{:04x}", u32::from(c));
+            let _ = write!(output, "\\u{:04x}", u32::from(c));
         }
     })
 }
 
-fn replaced(
+fn replace_chars(
     text: &str,
     is_replaced: impl Fn(char) -> bool,
     replace: impl Fn(char, &mut String),
@@ -45,37 +45,37 @@ fn replaced(
     if !text.chars().any(&is_replaced) {
         return Cow::Borrowed(text);
     }
-    let mut shown = String::with_capacity(text.len() + 8);
+    let mut output = String::with_capacity(text.len() + 8);
     for c in text.chars() {
         if is_replaced(c) {
-            replace(c, &mut shown);
+            replace(c, &mut output);
         } else {
-            shown.push(c);
+            output.push(c);
         }
     }
-    Cow::Owned(shown)
+    Cow::Owned(output)
 }
 
 /// Returns whether `c` is a control character, a line separator or a bidirectional formatting
 /// character.
-fn must_hide(c: char) -> bool {
+fn needs_escape(c: char) -> bool {
     c.is_control() || matches!(c, '\u{2028}' | '\u{2029}' | '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
 }
 
 /// Returns up to `chars_max` characters of `bytes`, quoted and escaped, or just the size if the
 /// bytes are not UTF-8.
 pub(crate) fn preview(bytes: &[u8], chars_max: usize) -> String {
-    beginning(bytes, chars_max, |text| {
+    truncated(bytes, chars_max, |text| {
         format!("\"{}\"", escape(text).replace('"', "\\\""))
     })
 }
 
 /// Like [`preview`], but for JSON, which needs no additional quotes.
 pub(crate) fn preview_json(bytes: &[u8], chars_max: usize) -> String {
-    beginning(bytes, chars_max, |text| json_line(text).into_owned())
+    truncated(bytes, chars_max, |text| json_line(text).into_owned())
 }
 
-fn beginning(bytes: &[u8], chars_max: usize, show: impl Fn(&str) -> String) -> String {
+fn truncated(bytes: &[u8], chars_max: usize, show: impl Fn(&str) -> String) -> String {
     let Ok(text) = std::str::from_utf8(bytes) else {
         return format!("({} bytes that are not text)", bytes.len());
     };
@@ -133,8 +133,8 @@ pub(crate) fn plural(number: u64, noun: &str) -> String {
     }
 }
 
-/// Creates a table with a header separator. The columns in `quantities` are right-aligned.
-pub(crate) fn table(header: &[&str], quantities: Range<usize>) -> Table {
+/// Creates a table with a header separator. The columns in `numeric_columns` are right-aligned.
+pub(crate) fn table(header: &[&str], numeric_columns: Range<usize>) -> Table {
     let mut table = Table::new();
     table
         .load_preset(presets::NOTHING)
@@ -143,7 +143,7 @@ pub(crate) fn table(header: &[&str], quantities: Range<usize>) -> Table {
         .set_header(header);
     for (index, column) in table.column_iter_mut().enumerate() {
         column.set_padding((0, 2));
-        if quantities.contains(&index) {
+        if numeric_columns.contains(&index) {
             column.set_cell_alignment(CellAlignment::Right);
         }
     }
@@ -152,7 +152,7 @@ pub(crate) fn table(header: &[&str], quantities: Range<usize>) -> Table {
 
 /// Formats sorted numbers as ranges: `3, 7, 12-15`.
 pub(crate) fn ranges(numbers: &[usize]) -> String {
-    let mut shown = String::new();
+    let mut output = String::new();
     let mut index = 0;
     while index < numbers.len() {
         let first = numbers[index];
@@ -162,16 +162,16 @@ pub(crate) fn ranges(numbers: &[usize]) -> String {
             last = numbers[index];
         }
         index += 1;
-        if !shown.is_empty() {
-            shown.push_str(", ");
+        if !output.is_empty() {
+            output.push_str(", ");
         }
         let _ = if first == last {
-            write!(shown, "{first}")
+            write!(output, "{first}")
         } else {
-            write!(shown, "{first}-{last}")
+            write!(output, "{first}-{last}")
         };
     }
-    shown
+    output
 }
 
 #[cfg(test)]
@@ -179,26 +179,26 @@ mod tests {
     use super::*;
 
     #[test]
-    fn control_characters_cannot_fake_a_line_or_reach_the_terminal() {
+    fn control_characters_are_escaped() {
         assert_eq!(escape("vim\nemacs\t\u{1b}[2J\\"), "vim\\nemacs\\t\\u{1b}[2J\\\\");
         assert!(matches!(escape("plain é 漢"), Cow::Borrowed(_)));
         assert_eq!(escape_lines("a\nb\t\u{7}\\"), "a\nb\t\\u{7}\\");
     }
 
     #[test]
-    fn json_on_a_terminal_means_the_same() {
+    fn escaped_json_parses_to_same_value() {
         let json = "{\n\t\"a\u{7f}\u{9b}2J\": \"x\\ny\u{202e}\"\r\n}";
-        let shown = json_line(json);
-        assert_eq!(shown, r#"{  "a\u007f\u009b2J": "x\ny\u202e"  }"#);
+        let output = json_line(json);
+        assert_eq!(output, r#"{  "a\u007f\u009b2J": "x\ny\u202e"  }"#);
         let parsed = |text: &str| serde_json::from_str::<serde_json::Value>(text).unwrap();
-        assert_eq!(parsed(&shown), parsed(json));
+        assert_eq!(parsed(&output), parsed(json));
     }
 
     #[test]
-    fn spans_have_fitting_units() {
-        let shown = [0.0, 0.42, 87.3, 3200.0, 245_000.0, 12_000_000.0, f64::NAN].map(milliseconds);
+    fn durations_use_suitable_units() {
+        let output = [0.0, 0.42, 87.3, 3200.0, 245_000.0, 12_000_000.0, f64::NAN].map(milliseconds);
         assert_eq!(
-            shown,
+            output,
             [
                 "0 ms",
                 "0.4 ms",
@@ -220,7 +220,7 @@ mod tests {
     }
 
     #[test]
-    fn neighbours_become_ranges() {
+    fn consecutive_numbers_become_ranges() {
         assert_eq!(ranges(&[]), "");
         assert_eq!(ranges(&[3, 7, 12, 13, 14, 15]), "3, 7, 12-15");
     }

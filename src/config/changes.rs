@@ -11,7 +11,7 @@ pub enum ChangeError {
         "{0} cannot change: the cluster's data directories, certificates and links depend on it; \
          revert the change"
     )]
-    Fixed(&'static str),
+    Immutable(&'static str),
     /// A setting that is read only at startup differs.
     #[error(
         "{0} of this node has changed, but is read only at startup: revert the change or restart \
@@ -22,24 +22,24 @@ pub enum ChangeError {
         "region {0} was added or removed, which requires a rolling restart: restart the nodes \
          one at a time, or revert the change"
     )]
-    Region(RegionId),
+    RegionsChanged(RegionId),
     /// The local node is no longer listed in its region.
     #[error(
         "{node} is no longer listed in region {region} but is still running: remove it first \
          (`atoll node remove {node}`) and stop it"
     )]
-    Itself { node: NodeId, region: RegionId },
+    LocalNodeRemoved { node: NodeId, region: RegionId },
     #[error(
         "the file omits current members of region {region} ({}): remove them with `atoll node \
          remove` first", .nodes.join(", ")
     )]
-    Members { region: RegionId, nodes: Vec<String> },
+    MembersRemoved { region: RegionId, nodes: Vec<String> },
 }
 
 impl ClusterConfig {
     /// Checks whether a node running with this configuration can switch to `next`. `members` lists
     /// the current members of its region.
-    pub fn may_become(
+    pub fn validate_reload(
         &self,
         next: &Self,
         region: RegionId,
@@ -47,25 +47,25 @@ impl ClusterConfig {
         members: &[String],
     ) -> Result<(), ChangeError> {
         if self.cluster != next.cluster {
-            return Err(ChangeError::Fixed("the name of the cluster"));
+            return Err(ChangeError::Immutable("the name of the cluster"));
         }
         if self.partitions != next.partitions {
-            return Err(ChangeError::Fixed("the number of partitions"));
+            return Err(ChangeError::Immutable("the number of partitions"));
         }
         for (one, other) in [(self, next), (next, self)] {
-            for named in one.regions() {
-                if other.regions().iter().all(|other| other.id != named.id) {
-                    return Err(ChangeError::Region(named.id));
+            for listed in one.regions() {
+                if other.regions().iter().all(|other| other.id != listed.id) {
+                    return Err(ChangeError::RegionsChanged(listed.id));
                 }
             }
         }
         let (Ok((_, before)), Ok((found, after))) = (self.node(&node), next.node(&node)) else {
-            return Err(ChangeError::Itself { node, region });
+            return Err(ChangeError::LocalNodeRemoved { node, region });
         };
         if found.id != region {
-            return Err(ChangeError::Itself { node, region });
+            return Err(ChangeError::LocalNodeRemoved { node, region });
         }
-        for (what, is_changed) in [
+        for (setting, is_changed) in [
             ("the HTTP address", before.http_listen != after.http_listen),
             ("the QUIC address", before.quic_listen != after.quic_listen),
             ("the S3 address", before.s3_listen != after.s3_listen),
@@ -73,20 +73,20 @@ impl ClusterConfig {
             ("[storage]", self.storage != next.storage),
         ] {
             if is_changed {
-                return Err(ChangeError::NeedsRestart(what));
+                return Err(ChangeError::NeedsRestart(setting));
             }
         }
-        let is_gone = |member: &&String| {
+        let is_removed = |member: &&String| {
             found
                 .nodes()
                 .iter()
                 .all(|node| node.id.as_str() != member.as_str())
         };
-        let nodes: Vec<String> = members.iter().filter(is_gone).cloned().collect();
+        let nodes: Vec<String> = members.iter().filter(is_removed).cloned().collect();
         if nodes.is_empty() {
             Ok(())
         } else {
-            Err(ChangeError::Members { region, nodes })
+            Err(ChangeError::MembersRemoved { region, nodes })
         }
     }
 }
@@ -111,7 +111,7 @@ node = [{ id = 'u1', http = 'u:1', quic = 'u:2' }]
         let parse = |text: &str| ClusterConfig::parse("regions.toml", text).unwrap();
         let next = parse(&TEXT.replace(from, to));
         let members = ["n1".to_owned(), "n2".to_owned()];
-        parse(TEXT).may_become(&next, "eu".parse().unwrap(), "n1".parse().unwrap(), &members)
+        parse(TEXT).validate_reload(&next, "eu".parse().unwrap(), "n1".parse().unwrap(), &members)
     }
 
     #[test]
@@ -128,9 +128,9 @@ node = [{ id = 'u1', http = 'u:1', quic = 'u:2' }]
     }
 
     #[test]
-    fn what_data_and_other_nodes_rest_on_may_not() {
-        let refused = |from, to| change(from, to).unwrap_err().to_string();
-        for (from, to, words) in [
+    fn unsafe_changes_are_rejected() {
+        let rejection = |from, to| change(from, to).unwrap_err().to_string();
+        for (from, to, expected) in [
             ("'dev'", "'prod'", "the name of the cluster cannot change"),
             (
                 "partitions = 8",
@@ -161,8 +161,8 @@ node = [{ id = 'u1', http = 'u:1', quic = 'u:2' }]
                 "[https] of this node has changed",
             ),
         ] {
-            let error = refused(from, to);
-            assert!(error.contains(words), "{error}");
+            let error = rejection(from, to);
+            assert!(error.contains(expected), "{error}");
         }
     }
 }

@@ -6,7 +6,7 @@ use std::io;
 use std::path::PathBuf;
 
 use super::host_port::{HostPort, HostPortError};
-use crate::model::agreement::factor::FactorError;
+use crate::model::consensus::factor::FactorError;
 use crate::model::ids::{NameError, NodeId, RegionId};
 use crate::model::limits;
 
@@ -17,13 +17,13 @@ pub enum ConfigError {
     Read { path: PathBuf, source: io::Error },
     #[error("{} is larger than {} bytes, so it is not an Atoll configuration", path.display(), limits::CONFIG_BYTES_MAX)]
     TooLarge { path: PathBuf },
-    #[error("{file}:{line}: {field}: {mistake}")]
+    #[error("{file}:{line}: {field}: {reason}")]
     Invalid {
         file: String,
         line: usize,
         /// Full path of the offending field, such as `replication.lanes`.
         field: String,
-        mistake: Mistake,
+        reason: FieldError,
     },
     #[error("there is no region {region} in the configuration: use one of {known}, or add it")]
     UnknownRegion { region: RegionId, known: String },
@@ -35,30 +35,30 @@ pub enum ConfigError {
     )]
     SeveralNodes { region: RegionId, count: usize },
     #[error(
-        "region {region} has {nodes} nodes in the configuration, more than --nodes {wanted}: \
+        "region {region} has {nodes} nodes in the configuration, more than --nodes {requested}: \
          increase or omit --nodes"
     )]
-    MoreNodes {
+    NodeCountTooLow {
         region: RegionId,
         nodes: usize,
-        wanted: usize,
+        requested: usize,
     },
     #[error(
         "cannot derive node {number} of region {region} from node {first}: {reason}; add a \
          [[region.node]] for it to the configuration"
     )]
-    Underived {
+    DeriveNode {
         region: RegionId,
         first: NodeId,
         number: usize,
-        reason: Box<Underived>,
+        reason: Box<DeriveNodeError>,
     },
     #[error("region {0} does not dial itself: pass another region, or a node in another region, to --peer")]
-    OwnRegion(RegionId),
+    LocalRegion(RegionId),
     #[error(
         "node {node} cannot share a machine with node {other}: {field} {address} is taken; give each its own port"
     )]
-    SharedListen {
+    ListenConflict {
         /// `http_listen`, `quic_listen` or `s3_listen`.
         field: &'static str,
         node: NodeId,
@@ -69,7 +69,7 @@ pub enum ConfigError {
 
 /// Reason why an additional node cannot be derived from a region's first node.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum Underived {
+pub enum DeriveNodeError {
     #[error(transparent)]
     Name(#[from] NameError),
     #[error("the name {0} is already used by another node")]
@@ -91,16 +91,16 @@ pub enum Underived {
 
 /// Validation error for one field of the file.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum Mistake {
+pub enum FieldError {
     /// The file is not UTF-8. Some editors and shells default to other encodings.
     #[error("the file is not UTF-8, which TOML requires: save it as UTF-8")]
     NotUtf8,
-    #[error("{message}, in `{shown}`: the file must be valid TOML")]
-    Syntax { message: String, shown: String },
+    #[error("{message}, in `{excerpt}`: the file must be valid TOML")]
+    Syntax { message: String, excerpt: String },
     /// An unknown or missing field, or a value of the wrong type. The message usually comes from
     /// the TOML parser and names the expected fields or type.
     #[error("{0}")]
-    Shape(String),
+    Schema(String),
     #[error(transparent)]
     Name(#[from] NameError),
     #[error(transparent)]
@@ -118,11 +118,11 @@ pub enum Mistake {
         "specify two regions: between = [\"A\", \"B\"] for both directions, or from = \"A\" and \
          to = \"B\" for one"
     )]
-    LinkEnds,
+    LinkEndpoints,
     #[error("there is no region {region}: use one of {known}, or add its [[region]]")]
     NoSuchRegion { region: RegionId, known: String },
     #[error("{0} cannot be linked with itself: a link joins two regions")]
-    LinkedWithItself(RegionId),
+    SelfLink(RegionId),
     #[error(
         "{address} cannot be dialed: specify an address that clients and peers can reach, and \
          move {address} to {listen_field}"
@@ -132,14 +132,14 @@ pub enum Mistake {
         listen_field: &'static str,
     },
     #[error("the node already listens on {0} for HTTP: use a separate port for S3")]
-    ListensForHttp(HostPort),
+    HttpPortConflict(HostPort),
     #[error("{0:?} is not a valid domain: use a DNS name without a port, such as s3.example.org")]
     Domain(String),
-    #[error("{what} {value} is already used on line {first_line}: each must be unique in the cluster")]
+    #[error("{kind} {value} is already used on line {first_line}: each must be unique in the cluster")]
     Duplicate {
         /// `region`, `node`, `HTTP address (TCP)`, `QUIC address (UDP)`, `S3 address (TCP)` or
         /// `link`.
-        what: &'static str,
+        kind: &'static str,
         value: String,
         first_line: usize,
     },

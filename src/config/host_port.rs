@@ -186,7 +186,7 @@ mod tests {
     }
 
     #[test]
-    fn equal_addresses_have_one_form() {
+    fn addresses_are_canonicalized() {
         assert_eq!(parse("LocalHost:80"), parse("localhost:80"));
         assert_eq!(parse("[0:0:0:0:0:0:0:1]:80"), parse("[::1]:80"));
         assert_eq!(
@@ -196,7 +196,7 @@ mod tests {
     }
 
     #[test]
-    fn ip_addresses_need_no_resolution_and_names_do() {
+    fn only_ip_literals_convert_to_socket_addr() {
         assert_eq!(
             parse("127.0.0.1:80").as_socket_addr(),
             Some(SocketAddr::from(([127, 0, 0, 1], 80)))
@@ -209,7 +209,7 @@ mod tests {
     }
 
     #[test]
-    fn a_missing_port_is_said_to_be_missing() {
+    fn missing_port_is_reported() {
         for bad in ["", "localhost", "127.0.0.1", "localhost:"] {
             assert_eq!(
                 bad.parse::<HostPort>().unwrap_err(),
@@ -219,7 +219,7 @@ mod tests {
     }
 
     #[test]
-    fn bad_ports_are_refused() {
+    fn invalid_ports_are_rejected() {
         for bad in ["a:0", "a:65536", "a:+80", "a:-1", "a:80 ", "a:http"] {
             assert_eq!(
                 bad.parse::<HostPort>().unwrap_err(),
@@ -229,7 +229,7 @@ mod tests {
     }
 
     #[test]
-    fn bad_hosts_are_refused() {
+    fn invalid_hosts_are_rejected() {
         let long_label = format!("{}:80", "x".repeat(64));
         let long_name = format!("{}:80", ["x".repeat(63).as_str(); 4].join("."));
         for bad in [
@@ -257,7 +257,7 @@ mod tests {
     }
 
     #[test]
-    fn listeners_overlap_on_one_port_where_the_hosts_meet() {
+    fn listeners_overlap_on_same_port_and_host_or_wildcard() {
         assert!(parse("127.0.0.1:80").overlaps(&parse("0.0.0.0:80")));
         assert!(parse("a:80").overlaps(&parse("a:80")));
         assert!(!parse("a:80").overlaps(&parse("b:80")));

@@ -150,10 +150,10 @@ impl Milliseconds {
 
 impl Percent {
     /// Returns whether a uniformly distributed `u64` sample falls within this percentage.
-    pub fn holds(self, drawn: u64) -> bool {
+    pub fn includes(self, sample: u64) -> bool {
         // The high bits of the product are the number scaled down to 0..100 000. `<`: 0 % never,
         // 100 % always.
-        let scaled = (u128::from(drawn) * 100_000) >> 64;
+        let scaled = (u128::from(sample) * 100_000) >> 64;
         scaled < u128::from(self.0)
     }
 }

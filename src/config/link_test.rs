@@ -4,19 +4,19 @@ use std::time::Duration;
 
 use super::link::{Bandwidth, Percent, Quantity};
 use super::parse_test::MINIMAL;
-use super::refusal_test::{SECOND, refused};
+use super::validation_test::{SECOND, assert_rejected};
 use super::*;
 
 /// Returns a two-region configuration with `lines` appended, starting at line 14.
-fn with(lines: &str) -> String {
+fn config_with(lines: &str) -> String {
     format!("{MINIMAL}{SECOND}{lines}")
 }
 
 fn parse(lines: &str) -> ClusterConfig {
-    ClusterConfig::parse("regions.toml", &with(lines)).unwrap()
+    ClusterConfig::parse("regions.toml", &config_with(lines)).unwrap()
 }
 
-fn of<const MAX: u32>(number: f64) -> Quantity<MAX> {
+fn quantity<const MAX: u32>(number: f64) -> Quantity<MAX> {
     number.try_into().unwrap()
 }
 
@@ -28,17 +28,17 @@ fn direction(from: &str, to: &str) -> Direction {
 }
 
 #[test]
-fn a_link_between_two_regions_holds_in_both_directions() {
+fn between_applies_to_both_directions() {
     let config = parse(
         "[[link]]\nbetween = [\"us-east\", \"eu-west\"]\nround_trip_ms = 80\njitter_ms = 1.5\nloss_percent = 0.1\n\
          reorder_percent = 2\nbandwidth_mbit = 100\n",
     );
     let shape = LinkShape {
-        round_trip_ms: of(80.0),
-        jitter_ms: of(1.5),
-        loss_percent: of(0.1),
-        reorder_percent: of(2.0),
-        bandwidth_mbit: of(100.0),
+        round_trip_ms: quantity(80.0),
+        jitter_ms: quantity(1.5),
+        loss_percent: quantity(0.1),
+        reorder_percent: quantity(2.0),
+        bandwidth_mbit: quantity(100.0),
         cut: false,
     };
     assert_eq!(config.link(direction("us-east", "eu-west")), shape);
@@ -47,28 +47,28 @@ fn a_link_between_two_regions_holds_in_both_directions() {
 }
 
 #[test]
-fn one_direction_overrides_what_it_names_wherever_it_stands() {
+fn directional_entry_overrides_its_fields_in_any_order() {
     let config = parse(
         "[[link]]\nfrom = \"eu-west\"\nto = \"us-east\"\nloss_percent = 5\ncut = true\n\
          [[link]]\nbetween = [\"us-east\", \"eu-west\"]\nround_trip_ms = 80\nloss_percent = 1\n",
     );
     let back = config.link(direction("eu-west", "us-east"));
-    assert_eq!((back.round_trip_ms, back.cut), (of(80.0), true));
-    assert_eq!(back.loss_percent, of(5.0));
+    assert_eq!((back.round_trip_ms, back.cut), (quantity(80.0), true));
+    assert_eq!(back.loss_percent, quantity(5.0));
     let forth = config.link(direction("us-east", "eu-west"));
-    assert_eq!((forth.loss_percent, forth.cut), (of(1.0), false));
+    assert_eq!((forth.loss_percent, forth.cut), (quantity(1.0), false));
 }
 
 #[test]
-fn what_no_link_names_passes_at_once() {
+fn unconfigured_link_has_no_impairments() {
     let shape = parse("").link(direction("us-east", "eu-west"));
     assert_eq!(shape, LinkShape::default());
     assert_eq!(shape.bandwidth_mbit.transmission_time(1_000_000), Duration::ZERO);
-    assert!(!shape.loss_percent.holds(0));
+    assert!(!shape.loss_percent.includes(0));
 }
 
 #[test]
-fn what_is_commented_out_in_the_shipped_file_is_accepted() {
+fn commented_examples_in_the_shipped_file_are_valid() {
     let shipped = include_str!("../../regions.toml");
     let text: String = shipped
         .lines()
@@ -79,12 +79,12 @@ fn what_is_commented_out_in_the_shipped_file_is_accepted() {
         .collect();
     let config = ClusterConfig::parse("regions.toml", &text).unwrap();
     for direction in config.directions() {
-        assert_ne!(config.link(direction).round_trip_ms, of(0.0), "{direction}");
+        assert_ne!(config.link(direction).round_trip_ms, quantity(0.0), "{direction}");
     }
 }
 
 #[test]
-fn links_name_two_regions_that_there_are() {
+fn links_require_two_known_regions() {
     let missing = "specify two regions";
     for (lines, line, field, words) in [
         ("[[link]]\nround_trip_ms = 1\n", 14, "link", vec![missing]),
@@ -132,24 +132,24 @@ fn links_name_two_regions_that_there_are() {
             vec!["expected a number"],
         ),
     ] {
-        refused(&with(lines), line, field, &words);
+        assert_rejected(&config_with(lines), line, field, &words);
     }
 }
 
 #[test]
-fn a_pair_is_described_once_in_each_way() {
+fn duplicate_links_are_rejected() {
     let twice =
         "[[link]]\nbetween = [\"us-east\", \"eu-west\"]\n[[link]]\nbetween = [\"eu-west\", \"us-east\"]\n";
-    refused(
-        &with(twice),
+    assert_rejected(
+        &config_with(twice),
         16,
         "link.between",
         &["between eu-west and us-east", "line 14"],
     );
     let twice =
         "[[link]]\nfrom = \"us-east\"\nto = \"eu-west\"\n[[link]]\nfrom = \"us-east\"\nto = \"eu-west\"\n";
-    refused(
-        &with(twice),
+    assert_rejected(
+        &config_with(twice),
         17,
         "link.from",
         &["from us-east to eu-west", "line 14"],
@@ -161,7 +161,7 @@ fn a_pair_is_described_once_in_each_way() {
 }
 
 #[test]
-fn numbers_of_links_are_refused_just_outside_their_range_and_taken_at_its_ends() {
+fn link_option_ranges_are_inclusive() {
     for (name, maximum) in [
         ("round_trip_ms", 10_000),
         ("jitter_ms", 10_000),
@@ -182,8 +182,8 @@ fn numbers_of_links_are_refused_just_outside_their_range_and_taken_at_its_ends()
         }
         for bad in ["-1", "-0.001", "0.0001", "nan", "inf", &format!("{maximum}.001")] {
             let range = format!("use 0 to {maximum}");
-            refused(
-                &with(&lines(bad)),
+            assert_rejected(
+                &config_with(&lines(bad)),
                 16,
                 &format!("link.{name}"),
                 &[&range, "(default 0)"],
@@ -193,17 +193,17 @@ fn numbers_of_links_are_refused_just_outside_their_range_and_taken_at_its_ends()
 }
 
 #[test]
-fn shares_hold_for_as_many_of_the_drawn_numbers() {
-    let half: Percent = of(50.0);
-    assert!(half.holds(u64::MAX / 2) && !half.holds(u64::MAX / 2 + 2));
-    let all: Percent = of(100.0);
-    assert!(all.holds(u64::MAX));
-    assert!(!Percent::default().holds(0));
+fn percentage_matches_its_fraction_of_random_draws() {
+    let half: Percent = quantity(50.0);
+    assert!(half.includes(u64::MAX / 2) && !half.includes(u64::MAX / 2 + 2));
+    let all: Percent = quantity(100.0);
+    assert!(all.includes(u64::MAX));
+    assert!(!Percent::default().includes(0));
 }
 
 #[test]
-fn bandwidth_is_time_for_bytes_and_bytes_for_time() {
-    let ten_mbit: Bandwidth = of(10.0);
+fn bandwidth_converts_between_bytes_and_time() {
+    let ten_mbit: Bandwidth = quantity(10.0);
     assert_eq!(ten_mbit.transmission_time(1250), Duration::from_millis(1));
     assert_eq!(ten_mbit.bytes_in(Duration::from_millis(1)), Some(1250));
     assert_eq!(Bandwidth::default().bytes_in(Duration::from_secs(1)), None);

@@ -32,9 +32,9 @@ mod link_test;
 #[cfg(test)]
 mod parse_test;
 #[cfg(test)]
-mod refusal_test;
+mod validation_test;
 
-pub use error::{ConfigError, Mistake};
+pub use error::{ConfigError, FieldError};
 pub use host_port::HostPort;
 pub use link::{Direction, LinkShape};
 pub use options::{

@@ -4,10 +4,10 @@
 //! `us-east` are followed by `us-east-2`. Ports increase by 100 per node. Nodes in the file are
 //! unchanged.
 
-use super::error::{ConfigError, Underived};
+use super::error::{ConfigError, DeriveNodeError};
 use super::host_port::HostPort;
 use super::types::{ClusterConfig, NodeConfig};
-use crate::model::agreement::factor::ReplicationFactor;
+use crate::model::consensus::factor::ReplicationFactor;
 use crate::model::ids::NodeId;
 
 /// Port offset between consecutive nodes of a region. Leaves room for 100 regions with consecutive
@@ -17,43 +17,44 @@ const PORT_STEP: u16 = 100;
 impl ClusterConfig {
     /// Returns this configuration expanded to `count` nodes per region.
     pub fn with_nodes(&self, count: usize) -> Result<Self, ConfigError> {
-        let mut filled = self.clone();
-        for index in 0..filled.regions.len() {
-            let region = &filled.regions[index];
-            let (id, named) = (region.id, region.nodes.len());
-            if named > count {
-                return Err(ConfigError::MoreNodes {
+        let mut expanded = self.clone();
+        for index in 0..expanded.regions.len() {
+            let region = &expanded.regions[index];
+            let (id, configured) = (region.id, region.nodes.len());
+            if configured > count {
+                return Err(ConfigError::NodeCountTooLow {
                     region: id,
-                    nodes: named,
-                    wanted: count,
+                    nodes: configured,
+                    requested: count,
                 });
             }
-            if named == count {
+            if configured == count {
                 continue;
             }
             let first = region.nodes[0].clone();
-            for number in named + 1..=count {
-                let node = filled
-                    .derived(&first, number)
-                    .map_err(|reason| ConfigError::Underived {
-                        region: id,
-                        first: first.id,
-                        number,
-                        reason: Box::new(reason),
-                    })?;
-                filled.regions[index].nodes.push(node);
+            for number in configured + 1..=count {
+                let node =
+                    expanded
+                        .derive_node(&first, number)
+                        .map_err(|reason| ConfigError::DeriveNode {
+                            region: id,
+                            first: first.id,
+                            number,
+                            reason: Box::new(reason),
+                        })?;
+                expanded.regions[index].nodes.push(node);
             }
             // Make every node a voter if the node count is a valid replication factor.
-            filled.regions[index].replication_factor =
-                ReplicationFactor::of_region(i64::try_from(count).ok(), count)
-                    .or_else(|_| ReplicationFactor::of_region(None, count))
+            expanded.regions[index].replication_factor =
+                ReplicationFactor::for_region(i64::try_from(count).ok(), count)
+                    .or_else(|_| ReplicationFactor::for_region(None, count))
                     .expect("every node count has a default replication factor");
         }
-        Ok(filled)
+        Ok(expanded)
     }
 
     /// Derives the node with the one-based position `number` from the first node of its region.
-    fn derived(&self, first: &NodeConfig, number: usize) -> Result<NodeConfig, Underived> {
+    fn derive_node(&self, first: &NodeConfig, number: usize) -> Result<NodeConfig, DeriveNodeError> {
         let id = derived_name(first.id, number)?;
         let derive = |field, address: &Option<HostPort>| {
             let address = address.as_ref();
@@ -74,7 +75,7 @@ impl ClusterConfig {
         };
         for (_, other) in self.nodes() {
             if other.id == node.id {
-                return Err(Underived::NameTaken(node.id));
+                return Err(DeriveNodeError::NameTaken(node.id));
             }
             let tcp = [Some(&other.http), other.s3.as_ref()];
             for (field, address, taken) in [
@@ -85,7 +86,7 @@ impl ClusterConfig {
                 if let Some(address) = address
                     && taken.contains(&Some(address))
                 {
-                    return Err(Underived::AddressTaken {
+                    return Err(DeriveNodeError::AddressTaken {
                         field,
                         address: address.clone(),
                         other: other.id,
@@ -97,7 +98,7 @@ impl ClusterConfig {
     }
 }
 
-fn derived_name(first: NodeId, number: usize) -> Result<NodeId, Underived> {
+fn derived_name(first: NodeId, number: usize) -> Result<NodeId, DeriveNodeError> {
     let text = first.as_str();
     let numbered = text
         .rsplit_once('-')
@@ -108,11 +109,15 @@ fn derived_name(first: NodeId, number: usize) -> Result<NodeId, Underived> {
     Ok(format!("{stem}-{number}").parse()?)
 }
 
-fn derived_address(field: &'static str, first: &HostPort, number: usize) -> Result<HostPort, Underived> {
+fn derived_address(
+    field: &'static str,
+    first: &HostPort,
+    number: usize,
+) -> Result<HostPort, DeriveNodeError> {
     let port = usize::from(first.port()) + usize::from(PORT_STEP) * (number - 1);
     match u16::try_from(port) {
         Ok(port) => Ok(first.with_port(port)),
-        Err(_) => Err(Underived::Port { field, port }),
+        Err(_) => Err(DeriveNodeError::Port { field, port }),
     }
 }
 
@@ -127,8 +132,8 @@ mod tests {
     }
 
     fn nodes(config: &ClusterConfig) -> Vec<String> {
-        let shown = |node: &NodeConfig| format!("{} {} {}", node.id, node.http.port(), node.quic.port());
-        config.nodes().map(|(_, node)| shown(node)).collect()
+        let describe = |node: &NodeConfig| format!("{} {} {}", node.id, node.http.port(), node.quic.port());
+        config.nodes().map(|(_, node)| describe(node)).collect()
     }
 
     fn error(text: &str, count: usize) -> String {
@@ -137,7 +142,7 @@ mod tests {
     }
 
     #[test]
-    fn the_shipped_regions_get_nodes_beside_the_one_they_have() {
+    fn shipped_config_expands_to_three_nodes() {
         let three = shipped().with_nodes(3).unwrap();
         let expected = [
             "us-east-1 8101 7101",
@@ -155,7 +160,7 @@ mod tests {
     }
 
     #[test]
-    fn the_shipped_regions_run_with_every_number_of_nodes() {
+    fn shipped_config_supports_every_node_count() {
         assert_eq!(shipped().with_nodes(1).unwrap(), shipped());
         for count in [1, 2, 3, 5, 7] {
             let config = shipped().with_nodes(count).unwrap();
@@ -171,7 +176,7 @@ mod tests {
     }
 
     #[test]
-    fn nodes_of_the_file_stay_as_they_are() {
+    fn configured_nodes_are_unchanged() {
         let second = "http = \"127.0.0.1:8102\"\nquic = \"127.0.0.1:7102\"\n[[region.node]]\nid = \"other\"\nhttp = \"h:1\"\nquic = \"h:1\"\n";
         let text = SHIPPED.replace("http = \"127.0.0.1:8102\"\nquic = \"127.0.0.1:7102\"\n", second);
         let config = ClusterConfig::parse("regions.toml", &text).unwrap();
@@ -188,7 +193,7 @@ mod tests {
     }
 
     #[test]
-    fn names_go_on_counting() {
+    fn derived_names_increment_suffix() {
         let derived = |first: &str, number| {
             let first = first.parse().unwrap();
             derived_name(first, number).map(|name| name.to_string())
@@ -204,16 +209,19 @@ mod tests {
         ] {
             assert_eq!(derived(first, 2).as_deref(), Ok(second), "{first}");
         }
-        assert!(matches!(derived(&"x".repeat(24), 2), Err(Underived::Name(_))));
+        assert!(matches!(
+            derived(&"x".repeat(24), 2),
+            Err(DeriveNodeError::Name(_))
+        ));
     }
 
     #[test]
-    fn what_cannot_be_derived_is_refused_with_its_reason() {
+    fn derivation_errors_report_reason() {
         let with = |old: &str, new: &str| {
             assert!(SHIPPED.contains(old));
             SHIPPED.replace(old, new)
         };
-        for (text, words) in [
+        for (text, expected) in [
             (
                 with("eu-west-1", "us-east-2"),
                 "the name us-east-2 is already used by another node",
@@ -236,7 +244,7 @@ mod tests {
             ),
         ] {
             let message = error(&text, 2);
-            assert!(message.contains(words), "{message}");
+            assert!(message.contains(expected), "{message}");
             assert!(message.contains("node 2 of region us-east"), "{message}");
         }
     }

@@ -169,8 +169,8 @@ impl HttpOptions {
             // Probes, metrics and the CLI alone need several connections.
             max_connections: table.number("max_connections", 16..=1_000_000, connections)?,
             max_connections_per_address: {
-                let most = connections / 4 * 3;
-                table.number("max_connections_per_address", 1..=1_000_000, most)?
+                let default_limit = connections / 4 * 3;
+                table.number("max_connections_per_address", 1..=1_000_000, default_limit)?
             },
             idle_timeout: table.milliseconds("idle_timeout_ms", 1000..=3_600_000, 75_000)?,
         })
@@ -241,7 +241,7 @@ pub struct AuditOptions {
     pub data: bool,
     /// `keep_days`, default 365, 1 to 3650: minimum retention of audit entries. Most compliance
     /// rules require one year.
-    pub keep: Duration,
+    pub retention: Duration,
 }
 
 pub(super) const AUDIT_DAYS: u64 = 365;
@@ -250,7 +250,7 @@ impl Default for AuditOptions {
     fn default() -> Self {
         Self {
             data: false,
-            keep: Duration::from_millis(AUDIT_DAYS * DAY_MS),
+            retention: Duration::from_millis(AUDIT_DAYS * DAY_MS),
         }
     }
 }
@@ -298,8 +298,8 @@ pub(super) fn read_health(table: &mut Table<'_>) -> Result<HealthThresholds, Con
         lag_degraded_ms,
         log_degraded_percent,
         clock_error_ms,
-        patience_ms,
-        calm_ms,
+        grace_period_ms,
+        stabilization_ms,
         recovering_lag_ms,
         recovering_silence_ms,
         recovering_stalled_ms,
@@ -313,8 +313,8 @@ pub(super) fn read_health(table: &mut Table<'_>) -> Result<HealthThresholds, Con
         lag_degraded_ms: table.number("lag_degraded_ms", 100..=3_600_000, lag_degraded_ms)?,
         log_degraded_percent: table.number("log_degraded_percent", 1..=100, log_degraded_percent)?,
         clock_error_ms: table.number("clock_error_ms", 1..=60_000, clock_error_ms)?,
-        patience_ms: table.number("patience_ms", 0..=60_000, patience_ms)?,
-        calm_ms: table.number("calm_ms", 1000..=600_000, calm_ms)?,
+        grace_period_ms: table.number("grace_period_ms", 0..=60_000, grace_period_ms)?,
+        stabilization_ms: table.number("stabilization_ms", 1000..=600_000, stabilization_ms)?,
         recovering_lag_ms: table.number("recovering_lag_ms", 0..=600_000, recovering_lag_ms)?,
         recovering_silence_ms: table.number("recovering_silence_ms", 0..=600_000, recovering_silence_ms)?,
         recovering_stalled_ms: table.number(

@@ -12,7 +12,7 @@ use std::time::Duration;
 use serde::Deserialize as _;
 use toml::Spanned;
 
-use super::error::{ConfigError, Mistake};
+use super::error::{ConfigError, FieldError};
 use super::host_port::HostPort;
 use super::options::{
     AUDIT_DAYS, AuditOptions, AuthOptions, ClockOptions, DAY_MS, HttpOptions, ObjectsOptions,
@@ -22,7 +22,7 @@ use super::raw::{RawAudit, RawAuth, RawCluster, RawNode, RawObjects, RawRegion};
 use super::source::Source;
 use super::types::{ClusterConfig, NodeConfig, RegionConfig};
 use crate::model::access::Role;
-use crate::model::agreement::factor::ReplicationFactor;
+use crate::model::consensus::factor::ReplicationFactor;
 use crate::model::ids::PartitionCount;
 use crate::model::limits;
 use crate::model::rate_limit::RateLimit;
@@ -54,7 +54,7 @@ impl ClusterConfig {
             let end = error.valid_up_to();
             let text = std::str::from_utf8(&bytes[..end]).unwrap_or_default();
             let file_name = &file_name;
-            Source { file_name, text }.refuse("encoding", end..end, Mistake::NotUtf8)
+            Source { file_name, text }.field_error("encoding", end..end, FieldError::NotUtf8)
         })?;
         Self::parse(&file_name, text)
     }
@@ -62,15 +62,15 @@ impl ClusterConfig {
     /// Parses the contents of a configuration file. `file_name` is used only in error messages.
     pub fn parse(file_name: &str, text: &str) -> Result<Self, ConfigError> {
         let source = Source { file_name, text };
-        let toml = toml::Deserializer::parse(text).map_err(|error| source.refuse_syntax(&error))?;
-        let raw = RawCluster::deserialize(toml).map_err(|error| source.refuse_shape(error))?;
+        let toml = toml::Deserializer::parse(text).map_err(|error| source.syntax_error(&error))?;
+        let raw = RawCluster::deserialize(toml).map_err(|error| source.schema_error(error))?;
         source.cluster(&raw)
     }
 }
 
 /// Line number of the first use of each value that must be unique.
 #[derive(Default)]
-struct Seen {
+struct FirstUses {
     regions: BTreeMap<String, usize>,
     nodes: BTreeMap<String, usize>,
     /// HTTP and S3 addresses.
@@ -105,8 +105,8 @@ impl Source<'_> {
         let anonymous = raw.anonymous.as_ref().map(|raw| match raw.get_ref().as_str() {
             "none" => Ok(None),
             name => Role::parse(name).map(Some).ok_or_else(|| {
-                let mistake = Mistake::Anonymous(name.to_owned());
-                self.refuse("auth.anonymous", raw.span(), mistake)
+                let reason = FieldError::Anonymous(name.to_owned());
+                self.field_error("auth.anonymous", raw.span(), reason)
             }),
         });
         let max_iam_age_ms = match &raw.max_iam_age_ms {
@@ -129,8 +129,8 @@ impl Source<'_> {
         let rate = number("auth.anonymous_rate", raw.anonymous_rate.as_ref())?;
         let burst = number("auth.anonymous_burst", raw.anonymous_burst.as_ref())?;
         if let Some(raw) = raw.anonymous_burst.as_ref().filter(|_| rate == 0 && burst > 0) {
-            let mistake = "a burst has no effect without a rate: add anonymous_rate".to_owned();
-            return Err(self.refuse("auth.anonymous_burst", raw.span(), Mistake::Shape(mistake)));
+            let reason = "a burst has no effect without a rate: add anonymous_rate".to_owned();
+            return Err(self.field_error("auth.anonymous_burst", raw.span(), FieldError::Schema(reason)));
         }
         Ok(RateLimit::new(rate, burst))
     }
@@ -142,7 +142,7 @@ impl Source<'_> {
         };
         Ok(AuditOptions {
             data: raw.data,
-            keep: Duration::from_millis(keep_days * DAY_MS),
+            retention: Duration::from_millis(keep_days * DAY_MS),
         })
     }
 
@@ -152,8 +152,8 @@ impl Source<'_> {
             let address = format!("{}:1", raw.get_ref()).parse::<HostPort>();
             let domain = address.ok().filter(|address| address.ip().is_none());
             let domain = domain.map(|address| address.host().to_owned());
-            let wrong = || Mistake::Domain(raw.get_ref().clone());
-            domain.ok_or_else(|| self.refuse("objects.domain", raw.span(), wrong()))
+            let invalid = || FieldError::Domain(raw.get_ref().clone());
+            domain.ok_or_else(|| self.field_error("objects.domain", raw.span(), invalid()))
         });
         let garbage_grace_ms = match &raw.garbage_grace_ms {
             Some(raw) => self.number("objects.garbage_grace_ms", raw, 600_000..=30 * DAY_MS, DAY_MS)?,
@@ -176,43 +176,43 @@ impl Source<'_> {
         let range = 1..=u64::from(limits::PARTITIONS_MAX);
         let count = self.number("partitions", raw, range, u64::from(PARTITIONS_DEFAULT))?;
         let count = u32::try_from(count).expect("checked against a u16 limit");
-        PartitionCount::new(count).map_err(|error| self.refuse("partitions", raw.span(), error.into()))
+        PartitionCount::new(count).map_err(|error| self.field_error("partitions", raw.span(), error.into()))
     }
 
     fn regions(&self, raw: &[Spanned<RawRegion>]) -> Result<Vec<RegionConfig>, ConfigError> {
         if raw.is_empty() {
             // There is no span to report, so point at the end of the file, where the regions would
             // go.
-            return Err(self.refuse("region", self.text.len()..self.text.len(), Mistake::NoRegions));
+            return Err(self.field_error("region", self.text.len()..self.text.len(), FieldError::NoRegions));
         }
-        if let Some(first_too_many) = raw.get(limits::REGIONS_MAX) {
-            return Err(self.refuse(
+        if let Some(first_excess) = raw.get(limits::REGIONS_MAX) {
+            return Err(self.field_error(
                 "region",
-                first_too_many.span(),
-                Mistake::TooManyRegions(raw.len()),
+                first_excess.span(),
+                FieldError::TooManyRegions(raw.len()),
             ));
         }
-        let mut seen = Seen::default();
+        let mut seen = FirstUses::default();
         raw.iter().map(|region| self.region(region, &mut seen)).collect()
     }
 
-    fn region(&self, raw: &Spanned<RawRegion>, seen: &mut Seen) -> Result<RegionConfig, ConfigError> {
+    fn region(&self, raw: &Spanned<RawRegion>, seen: &mut FirstUses) -> Result<RegionConfig, ConfigError> {
         let RawRegion {
             id: raw_id,
             replication_factor: raw_factor,
             node: raw_nodes,
         } = raw.get_ref();
         let id = self.text_field("region.id", raw_id)?;
-        self.unique("region.id", "region", raw_id, &mut seen.regions)?;
+        self.check_unique("region.id", "region", raw_id, &mut seen.regions)?;
         if raw_nodes.is_empty() {
-            return Err(self.refuse("region.node", raw.span(), Mistake::NoNodes(id)));
+            return Err(self.field_error("region.node", raw.span(), FieldError::NoNodes(id)));
         }
-        if let Some(first_too_many) = raw_nodes.get(limits::NODES_PER_REGION_MAX) {
-            let mistake = Mistake::TooManyNodes {
+        if let Some(first_excess) = raw_nodes.get(limits::NODES_PER_REGION_MAX) {
+            let reason = FieldError::TooManyNodes {
                 region: id,
                 count: raw_nodes.len(),
             };
-            return Err(self.refuse("region.node", first_too_many.span(), mistake));
+            return Err(self.field_error("region.node", first_excess.span(), reason));
         }
         seen.quic_inside.clear();
         let nodes = raw_nodes
@@ -232,41 +232,44 @@ impl Source<'_> {
         nodes: usize,
     ) -> Result<ReplicationFactor, ConfigError> {
         // An absent option cannot be invalid, so the placeholder span is never reported.
-        let place = raw.map_or(0..0, Spanned::span);
-        ReplicationFactor::of_region(raw.map(|raw| *raw.get_ref()), nodes)
-            .map_err(|error| self.refuse("region.replication_factor", place, error.into()))
+        let span = raw.map_or(0..0, Spanned::span);
+        ReplicationFactor::for_region(raw.map(|raw| *raw.get_ref()), nodes)
+            .map_err(|error| self.field_error("region.replication_factor", span, error.into()))
     }
 
-    fn node(&self, raw: &RawNode, seen: &mut Seen) -> Result<NodeConfig, ConfigError> {
+    fn node(&self, raw: &RawNode, seen: &mut FirstUses) -> Result<NodeConfig, ConfigError> {
         let id = self.text_field("region.node.id", &raw.id)?;
-        self.unique("region.node.id", "node", &raw.id, &mut seen.nodes)?;
-        let http = self.dialled("region.node.http", "http_listen", &raw.http)?;
-        let quic = self.dialled("region.node.quic", "quic_listen", &raw.quic)?;
+        self.check_unique("region.node.id", "node", &raw.id, &mut seen.nodes)?;
+        let http = self.advertised_address("region.node.http", "http_listen", &raw.http)?;
+        let quic = self.advertised_address("region.node.quic", "quic_listen", &raw.quic)?;
         // HTTP uses TCP and QUIC uses UDP, so they may share a port. Addresses are compared in
         // canonical form.
-        let http_place = Spanned::new(raw.http.span(), http.to_string());
-        self.unique(
+        let spanned_http = Spanned::new(raw.http.span(), http.to_string());
+        self.check_unique(
             "region.node.http",
             "HTTP address (TCP)",
-            &http_place,
+            &spanned_http,
             &mut seen.tcp,
         )?;
-        let quic_place = Spanned::new(raw.quic.span(), quic.to_string());
-        self.unique(
+        let spanned_quic = Spanned::new(raw.quic.span(), quic.to_string());
+        self.check_unique(
             "region.node.quic",
             "QUIC address (UDP)",
-            &quic_place,
+            &spanned_quic,
             &mut seen.quic,
         )?;
         let (raw_inside, inside) = match &raw.quic_inside {
-            Some(raw) => (raw, self.dialled("region.node.quic_inside", "quic_listen", raw)?),
+            Some(raw) => (
+                raw,
+                self.advertised_address("region.node.quic_inside", "quic_listen", raw)?,
+            ),
             None => (&raw.quic, quic.clone()),
         };
-        let inside_place = Spanned::new(raw_inside.span(), inside.to_string());
-        self.unique(
+        let spanned_inside = Spanned::new(raw_inside.span(), inside.to_string());
+        self.check_unique(
             "region.node.quic_inside",
             "QUIC address inside the region (UDP)",
-            &inside_place,
+            &spanned_inside,
             &mut seen.quic_inside,
         )?;
         let http_listen = self
@@ -293,7 +296,7 @@ impl Source<'_> {
         &self,
         raw: &RawNode,
         http_listen: &HostPort,
-        seen: &mut Seen,
+        seen: &mut FirstUses,
     ) -> Result<Option<(HostPort, HostPort)>, ConfigError> {
         let listen_field = "region.node.s3_listen";
         let listen: Option<HostPort> = self.optional(listen_field, raw.s3_listen.as_ref())?;
@@ -301,26 +304,25 @@ impl Source<'_> {
             let Some(raw) = &raw.s3_listen else {
                 return Ok(None);
             };
-            let mistake =
-                "there is no advertised S3 address: add s3, the address that clients use".to_owned();
-            return Err(self.refuse(listen_field, raw.span(), Mistake::Shape(mistake)));
+            let reason = "there is no advertised S3 address: add s3, the address that clients use".to_owned();
+            return Err(self.field_error(listen_field, raw.span(), FieldError::Schema(reason)));
         };
-        let dialled = self.dialled("region.node.s3", "s3_listen", raw_s3)?;
-        let place = Spanned::new(raw_s3.span(), dialled.to_string());
-        self.unique("region.node.s3", "S3 address (TCP)", &place, &mut seen.tcp)?;
-        let listen = listen.unwrap_or_else(|| dialled.clone());
+        let advertised = self.advertised_address("region.node.s3", "s3_listen", raw_s3)?;
+        let spanned = Spanned::new(raw_s3.span(), advertised.to_string());
+        self.check_unique("region.node.s3", "S3 address (TCP)", &spanned, &mut seen.tcp)?;
+        let listen = listen.unwrap_or_else(|| advertised.clone());
         if listen.overlaps(http_listen) {
             let (field, raw) = match &raw.s3_listen {
                 Some(raw) => (listen_field, raw),
                 None => ("region.node.s3", raw_s3),
             };
-            return Err(self.refuse(field, raw.span(), Mistake::ListensForHttp(listen)));
+            return Err(self.field_error(field, raw.span(), FieldError::HttpPortConflict(listen)));
         }
-        Ok(Some((dialled, listen)))
+        Ok(Some((advertised, listen)))
     }
 
     /// Parses an address that clients or peers dial. Rejects wildcard addresses.
-    fn dialled(
+    fn advertised_address(
         &self,
         field: &str,
         listen_field: &'static str,
@@ -328,10 +330,10 @@ impl Source<'_> {
     ) -> Result<HostPort, ConfigError> {
         let address: HostPort = self.text_field(field, raw)?;
         if address.is_unspecified() {
-            return Err(self.refuse(
+            return Err(self.field_error(
                 field,
                 raw.span(),
-                Mistake::Unreachable {
+                FieldError::Unreachable {
                     address,
                     listen_field,
                 },

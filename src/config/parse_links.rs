@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 
 use toml::Spanned;
 
-use super::error::{ConfigError, Mistake};
+use super::error::{ConfigError, FieldError};
 use super::link::{Direction, LinkChange, LinkShape};
 use super::raw::RawLink;
 use super::source::Source;
@@ -15,7 +15,7 @@ use super::types::{RegionConfig, list};
 use crate::model::ids::RegionId;
 
 /// The directions to which an entry applies.
-enum Ends {
+enum LinkScope {
     Both(Direction),
     One(Direction),
 }
@@ -26,21 +26,21 @@ impl Source<'_> {
         entries: &[Spanned<RawLink>],
         regions: &[RegionConfig],
     ) -> Result<BTreeMap<Direction, LinkShape>, ConfigError> {
-        let (mut both, mut one) = (Vec::new(), Vec::new());
+        let (mut two_way, mut one_way) = (Vec::new(), Vec::new());
         // The number of region pairs is bounded, so rejecting duplicates also bounds the number of
         // entries.
         let mut seen = BTreeMap::new();
         for entry in entries {
-            let ends = self.ends(entry, regions)?;
-            let (field, name) = match &ends {
-                Ends::Both(direction) => {
+            let scope = self.link_scope(entry, regions)?;
+            let (field, name) = match &scope {
+                LinkScope::Both(direction) => {
                     let (first, second) =
                         (direction.from.min(direction.to), direction.from.max(direction.to));
                     ("link.between", format!("between {first} and {second}"))
                 }
-                Ends::One(direction) => ("link.from", format!("from {direction}")),
+                LinkScope::One(direction) => ("link.from", format!("from {direction}")),
             };
-            self.unique(field, "link", &Spanned::new(entry.span(), name), &mut seen)?;
+            self.check_unique(field, "link", &Spanned::new(entry.span(), name), &mut seen)?;
             let raw = entry.get_ref();
             let change = LinkChange {
                 round_trip_ms: raw.round_trip_ms,
@@ -50,33 +50,39 @@ impl Source<'_> {
                 bandwidth_mbit: raw.bandwidth_mbit,
                 cut: raw.cut,
             };
-            match ends {
-                Ends::Both(direction) => both.extend([(direction, change), (direction.reversed(), change)]),
-                Ends::One(direction) => one.push((direction, change)),
+            match scope {
+                LinkScope::Both(direction) => {
+                    two_way.extend([(direction, change), (direction.reversed(), change)])
+                }
+                LinkScope::One(direction) => one_way.push((direction, change)),
             }
         }
         let mut links: BTreeMap<Direction, LinkShape> = BTreeMap::new();
-        for (direction, change) in both.into_iter().chain(one) {
+        for (direction, change) in two_way.into_iter().chain(one_way) {
             let shape = links.entry(direction).or_default();
             *shape = change.applied_to(*shape);
         }
         Ok(links)
     }
 
-    fn ends(&self, entry: &Spanned<RawLink>, regions: &[RegionConfig]) -> Result<Ends, ConfigError> {
+    fn link_scope(
+        &self,
+        entry: &Spanned<RawLink>,
+        regions: &[RegionConfig],
+    ) -> Result<LinkScope, ConfigError> {
         let raw = entry.get_ref();
         match (&raw.between, &raw.from, &raw.to) {
             (Some(between), None, None) => {
                 let [from, to] = between.get_ref().as_slice() else {
-                    return Err(self.refuse("link.between", between.span(), Mistake::LinkEnds));
+                    return Err(self.field_error("link.between", between.span(), FieldError::LinkEndpoints));
                 };
                 self.direction(["link.between", "link.between"], from, to, regions)
-                    .map(Ends::Both)
+                    .map(LinkScope::Both)
             }
             (None, Some(from), Some(to)) => self
                 .direction(["link.from", "link.to"], from, to, regions)
-                .map(Ends::One),
-            _ => Err(self.refuse("link", entry.span(), Mistake::LinkEnds)),
+                .map(LinkScope::One),
+            _ => Err(self.field_error("link", entry.span(), FieldError::LinkEndpoints)),
         }
     }
 
@@ -92,7 +98,7 @@ impl Source<'_> {
             to: self.known_region(fields[1], to, regions)?,
         };
         if direction.from == direction.to {
-            return Err(self.refuse(fields[1], to.span(), Mistake::LinkedWithItself(direction.to)));
+            return Err(self.field_error(fields[1], to.span(), FieldError::SelfLink(direction.to)));
         }
         Ok(direction)
     }
@@ -108,6 +114,6 @@ impl Source<'_> {
             return Ok(region);
         }
         let known = list(regions.iter().map(|known| known.id));
-        Err(self.refuse(field, raw.span(), Mistake::NoSuchRegion { region, known }))
+        Err(self.field_error(field, raw.span(), FieldError::NoSuchRegion { region, known }))
     }
 }

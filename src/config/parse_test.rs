@@ -68,7 +68,7 @@ fn the_options_commented_out_in_the_shipped_file_are_the_defaults() {
 }
 
 #[test]
-fn a_node_listens_where_it_is_dialled_unless_the_file_says_otherwise() {
+fn listen_addresses_default_to_advertised_addresses() {
     let config = ClusterConfig::parse("regions.toml", MINIMAL).unwrap();
     assert_eq!(config.partitions.get(), 64);
     let node = &config.regions()[0].nodes()[0];
@@ -172,7 +172,7 @@ fn every_option_is_read() {
     assert_eq!(config.auth.anonymous_limit, RateLimit::new(5, 9));
     assert_eq!(config.auth.max_iam_age, Duration::ZERO);
     assert!(config.audit.data);
-    assert_eq!(config.audit.keep, Duration::from_secs(30 * 24 * 3600));
+    assert_eq!(config.audit.retention, Duration::from_secs(30 * 24 * 3600));
     let objects = ObjectsOptions {
         domain: Some("s3.example.org".to_owned()),
         global_names: true,
@@ -193,14 +193,14 @@ fn every_option_is_read() {
 }
 
 #[test]
-fn http_and_quic_may_have_the_same_port_since_one_is_tcp_and_the_other_udp() {
+fn http_and_quic_can_share_a_port_number() {
     ClusterConfig::parse("regions.toml", &minimal_with("7101", "8101")).unwrap();
 }
 
 #[test]
-fn files_that_cannot_be_read_are_named() {
-    let folder = tempfile::tempdir().unwrap();
-    let path = folder.path().join("regions.toml");
+fn unreadable_files_are_reported() {
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().join("regions.toml");
     let message = ClusterConfig::load(&path).unwrap_err().to_string();
     assert!(
         message.contains("regions.toml") && message.contains("--config"),
@@ -230,9 +230,9 @@ fn files_that_cannot_be_read_are_named() {
 }
 
 #[test]
-fn a_loaded_file_names_its_path_in_mistakes() {
-    let folder = tempfile::tempdir().unwrap();
-    let path = folder.path().join("regions.toml");
+fn errors_include_the_file_path() {
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().join("regions.toml");
     std::fs::write(&path, minimal_with("quic = ", "qiuc = ")).unwrap();
     let message = ClusterConfig::load(&path).unwrap_err().to_string();
     assert!(

@@ -9,12 +9,12 @@ use std::time::Duration;
 
 use toml::Spanned;
 
-use super::error::{ConfigError, Mistake};
+use super::error::{ConfigError, FieldError};
 use super::raw::RawTable;
 
 /// Maximum length of the source excerpt in a syntax error. Long enough to identify the line, but
 /// short in case the file is binary.
-const SHOWN_CHARACTERS_MAX: usize = 60;
+const EXCERPT_CHARS_MAX: usize = 60;
 
 /// The text of a configuration file, and its name for error messages.
 pub(super) struct Source<'a> {
@@ -48,7 +48,7 @@ impl Source<'_> {
             unknown.get_ref(),
             known.join("`, `")
         );
-        Err(self.refuse(name, unknown.span(), Mistake::Shape(message)))
+        Err(self.field_error(name, unknown.span(), FieldError::Schema(message)))
     }
 
     /// Checks that a number is within `range`.
@@ -66,13 +66,13 @@ impl Source<'_> {
             return Ok(number);
         }
         let (minimum, maximum) = range.into_inner();
-        let mistake = Mistake::OutOfRange {
+        let reason = FieldError::OutOfRange {
             given,
             minimum,
             maximum,
             default,
         };
-        Err(self.refuse(field, raw.span(), mistake))
+        Err(self.field_error(field, raw.span(), reason))
     }
 
     /// Parses an optional string field as `T`.
@@ -83,7 +83,7 @@ impl Source<'_> {
     ) -> Result<Option<T>, ConfigError>
     where
         T: FromStr,
-        Mistake: From<T::Err>,
+        FieldError: From<T::Err>,
     {
         raw.map(|raw| self.text_field(field, raw)).transpose()
     }
@@ -92,69 +92,69 @@ impl Source<'_> {
     pub(super) fn text_field<T>(&self, field: &str, raw: &Spanned<String>) -> Result<T, ConfigError>
     where
         T: FromStr,
-        Mistake: From<T::Err>,
+        FieldError: From<T::Err>,
     {
         raw.get_ref()
             .parse()
-            .map_err(|error: T::Err| self.refuse(field, raw.span(), error.into()))
+            .map_err(|error: T::Err| self.field_error(field, raw.span(), error.into()))
     }
 
     /// Rejects a duplicate value, reporting the line of its first use.
-    pub(super) fn unique(
+    pub(super) fn check_unique(
         &self,
         field: &str,
-        what: &'static str,
+        kind: &'static str,
         raw: &Spanned<String>,
         seen: &mut BTreeMap<String, usize>,
     ) -> Result<(), ConfigError> {
         match seen.insert(raw.get_ref().clone(), self.line(raw.span().start)) {
             None => Ok(()),
             Some(first_line) => {
-                let mistake = Mistake::Duplicate {
-                    what,
+                let reason = FieldError::Duplicate {
+                    kind,
                     value: raw.get_ref().clone(),
                     first_line,
                 };
-                Err(self.refuse(field, raw.span(), mistake))
+                Err(self.field_error(field, raw.span(), reason))
             }
         }
     }
 
     /// Builds the error for an invalid field at the given span.
-    pub(super) fn refuse(&self, field: &str, place: Range<usize>, mistake: Mistake) -> ConfigError {
+    pub(super) fn field_error(&self, field: &str, span: Range<usize>, reason: FieldError) -> ConfigError {
         ConfigError::Invalid {
             file: self.file_name.to_owned(),
-            line: self.line(place.start),
+            line: self.line(span.start),
             field: field.to_owned(),
-            mistake,
+            reason,
         }
     }
 
     /// Builds the error for invalid TOML syntax.
-    pub(super) fn refuse_syntax(&self, error: &toml::de::Error) -> ConfigError {
-        let place = error.span().unwrap_or_default();
-        let shown: String = self
-            .line_text(place.start)
+    pub(super) fn syntax_error(&self, error: &toml::de::Error) -> ConfigError {
+        let span = error.span().unwrap_or_default();
+        let excerpt: String = self
+            .line_text(span.start)
             .chars()
-            .take(SHOWN_CHARACTERS_MAX)
+            .take(EXCERPT_CHARS_MAX)
             .collect();
-        self.refuse(
+        self.field_error(
             "syntax",
-            place,
-            Mistake::Syntax {
+            span,
+            FieldError::Syntax {
                 message: error.message().to_owned(),
-                shown,
+                excerpt,
             },
         )
     }
 
     /// Builds the error for valid TOML that does not match the schema.
-    pub(super) fn refuse_shape(&self, mut error: toml::de::Error) -> ConfigError {
-        let place = error.span().unwrap_or_default();
+    pub(super) fn schema_error(&self, mut error: toml::de::Error) -> ConfigError {
+        let span = error.span().unwrap_or_default();
         // Without its input, the error displays the field path instead of a source snippet.
         error.set_input(None);
-        let shown = error.to_string();
-        let path = shown
+        let rendered = error.to_string();
+        let path = rendered
             .trim_end()
             .rsplit_once("\nin `")
             .and_then(|(_, path)| path.strip_suffix('`'));
@@ -163,13 +163,13 @@ impl Source<'_> {
             .message()
             .replace("expected i64", "expected a whole number")
             .replace("expected f64", "expected a number");
-        self.refuse(path.unwrap_or("top level"), place, Mistake::Shape(message))
+        self.field_error(path.unwrap_or("top level"), span, FieldError::Schema(message))
     }
 
     /// Returns the one-based line number of a byte offset. Offsets at the end of the file map to
     /// the last non-blank line.
     fn line(&self, byte: usize) -> usize {
-        1 + self.before(byte).matches('\n').count()
+        1 + self.text_before(byte).matches('\n').count()
     }
 
     /// Returns the trimmed line that contains a byte offset.
@@ -181,7 +181,7 @@ impl Source<'_> {
             .trim()
     }
 
-    fn before(&self, byte: usize) -> &str {
+    fn text_before(&self, byte: usize) -> &str {
         let written_len = self.text.trim_end().len();
         self.text.get(..byte.min(written_len)).unwrap_or_default()
     }

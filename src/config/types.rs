@@ -14,7 +14,7 @@ use super::options::{
     AuditOptions, AuthOptions, ClockOptions, HttpOptions, HttpsOptions, ObjectsOptions, ProxyOptions,
     ReplicationOptions, StorageOptions,
 };
-use crate::model::agreement::factor::ReplicationFactor;
+use crate::model::consensus::factor::ReplicationFactor;
 use crate::model::health::HealthThresholds;
 use crate::model::ids::{ClusterName, NodeId, PartitionCount, RegionId, Zone};
 
@@ -148,17 +148,17 @@ impl ClusterConfig {
     /// Returns every ordered pair of distinct regions, in file order.
     pub fn directions(&self) -> impl Iterator<Item = Direction> {
         self.region_ids().flat_map(move |from| {
-            let others = self.region_ids().filter(move |to| *to != from);
-            others.map(move |to| Direction { from, to })
+            let peers = self.region_ids().filter(move |to| *to != from);
+            peers.map(move |to| Direction { from, to })
         })
     }
 
-    /// Overrides the address at which `own` dials another region or one of its nodes, for example
-    /// to use a relay. The peer is still authenticated by its certificate, which contains no
-    /// address.
-    pub fn dial_at(
+    /// Overrides the address at which `local_region` dials another region or one of its nodes, for
+    /// example to use a relay. The peer is still authenticated by its certificate, which contains
+    /// no address.
+    pub fn override_peer_address(
         &mut self,
-        own: &RegionId,
+        local_region: &RegionId,
         name: &RegionId,
         address: &HostPort,
     ) -> Result<(), ConfigError> {
@@ -170,24 +170,24 @@ impl ClusterConfig {
         match self.single_node(name) {
             Ok(only) => {
                 let only = only.id;
-                self.dial_node_at(own, &only, address)
+                self.override_node_address(local_region, &only, address)
             }
             // A multi-node region may share its name with one of its nodes.
-            Err(_) if self.node(&node).is_ok() => self.dial_node_at(own, &node, address),
-            Err(_) if name == own && is_region => Err(ConfigError::OwnRegion(*own)),
+            Err(_) if self.node(&node).is_ok() => self.override_node_address(local_region, &node, address),
+            Err(_) if name == local_region && is_region => Err(ConfigError::LocalRegion(*local_region)),
             Err(error) => Err(error),
         }
     }
 
-    /// Overrides the address at which `own` dials a node in another region.
-    pub fn dial_node_at(
+    /// Overrides the address at which `local_region` dials a node in another region.
+    pub fn override_node_address(
         &mut self,
-        own: &RegionId,
+        local_region: &RegionId,
         node: &NodeId,
         address: &HostPort,
     ) -> Result<(), ConfigError> {
-        if self.node(node)?.0.id == *own {
-            return Err(ConfigError::OwnRegion(*own));
+        if self.node(node)?.0.id == *local_region {
+            return Err(ConfigError::LocalRegion(*local_region));
         }
         let mut nodes = self.regions.iter_mut().flat_map(|region| &mut region.nodes);
         let found = nodes.find(|other| other.id == *node);
@@ -216,7 +216,7 @@ impl ClusterConfig {
                 for (field, address) in node.listeners() {
                     let mut taken = earlier.listeners();
                     if taken.any(|(other, taken)| is_udp(field) == is_udp(other) && address.overlaps(taken)) {
-                        return Err(ConfigError::SharedListen {
+                        return Err(ConfigError::ListenConflict {
                             field,
                             node: node.id,
                             address: address.clone(),
@@ -234,11 +234,11 @@ impl NodeConfig {
     /// Returns the listen addresses with their field names.
     fn listeners(&self) -> impl Iterator<Item = (&'static str, &HostPort)> {
         let s3 = self.s3_listen.iter().map(|address| ("s3_listen", address));
-        let others = [
+        let required = [
             ("http_listen", &self.http_listen),
             (QUIC_LISTEN, &self.quic_listen),
         ];
-        others.into_iter().chain(s3)
+        required.into_iter().chain(s3)
     }
 }
 
@@ -300,49 +300,56 @@ mod tests {
     }
 
     #[test]
-    fn regions_nodes_and_links_are_found_in_the_order_of_the_file() {
+    fn lookups_preserve_file_order() {
         let config = two_regions();
         assert_eq!(list(config.region_ids()), "west, east");
         assert_eq!(list(config.peers_of(&region("west")).map(|peer| peer.id)), "east");
         assert_eq!(list(config.directions()), "west to east, east to west");
-        let (of, node) = config.node(&"east-2".parse().unwrap()).unwrap();
-        assert_eq!((of.id, node.http.port()), (region("east"), 3));
+        let (node_region, node) = config.node(&"east-2".parse().unwrap()).unwrap();
+        assert_eq!((node_region.id, node.http.port()), (region("east"), 3));
     }
 
     #[test]
-    fn another_region_is_dialled_elsewhere_and_listens_where_it_did() {
+    fn peer_override_keeps_listen_address() {
         let mut config = two_regions();
         let (west, relay): (_, HostPort) = (region("west"), "127.0.0.1:9".parse().unwrap());
-        config.dial_at(&region("east"), &west, &relay).unwrap();
+        config
+            .override_peer_address(&region("east"), &west, &relay)
+            .unwrap();
         let node = config.single_node(&west).unwrap();
         assert_eq!((&node.quic, node.quic_listen.port()), (&relay, 1));
-        for (own, peer, words) in [
+        for (local_region, peer, expected) in [
             ("west", "west", "does not dial itself"),
             ("east", "east", "does not dial itself"),
             ("east", "east-2", "does not dial itself"),
             ("west", "mars", "no region mars"),
             ("west", "east", "NODE=HOST:PORT"),
         ] {
-            let refused = config.dial_at(&region(own), &region(peer), &relay).unwrap_err();
-            assert!(refused.to_string().contains(words), "{own} {peer}: {refused}");
+            let error = config
+                .override_peer_address(&region(local_region), &region(peer), &relay)
+                .unwrap_err();
+            assert!(
+                error.to_string().contains(expected),
+                "{local_region} {peer}: {error}"
+            );
         }
     }
 
     #[test]
-    fn nodes_of_a_region_are_dialled_elsewhere_one_by_one() {
+    fn peer_override_applies_to_single_node() {
         let mut config = two_regions();
         let relay: HostPort = "127.0.0.1:9".parse().unwrap();
         config
-            .dial_at(&region("west"), &region("east-2"), &relay)
+            .override_peer_address(&region("west"), &region("east-2"), &relay)
             .unwrap();
         let ports: Vec<_> = config.nodes().map(|(_, node)| node.quic.port()).collect();
         assert_eq!(ports, [1, 2, 9]);
-        let unknown = config.dial_node_at(&region("west"), &"mars-1".parse().unwrap(), &relay);
+        let unknown = config.override_node_address(&region("west"), &"mars-1".parse().unwrap(), &relay);
         assert!(matches!(unknown, Err(ConfigError::UnknownNode { .. })));
     }
 
     #[test]
-    fn unknown_names_are_refused_with_those_there_are() {
+    fn unknown_name_errors_list_known_names() {
         let config = two_regions();
         let message = config.region(&region("mars")).unwrap_err().to_string();
         assert!(
@@ -357,7 +364,7 @@ mod tests {
     }
 
     #[test]
-    fn containers_may_listen_alike_but_not_on_one_machine() {
+    fn shared_listen_addresses_conflict_only_on_one_machine() {
         let config = two_regions();
         config.validate_one_machine().unwrap();
         let text = TWO_REGIONS

@@ -10,10 +10,10 @@ use std::time::Duration;
 use parking_lot::{Mutex, RwLock};
 use tokio::sync::Notify;
 
-use crate::auth::{AuthKey, RecordError, SecretMark};
-use crate::context::breaches::{Breach, Breaches};
+use crate::auth::{AuthKey, RecordError, SecretFingerprint};
 use crate::context::key_usage::{KeyUsage, TenantUsage};
-use crate::context::own_records::{Catalog, read_all};
+use crate::context::system_records::{Catalog, read_all};
+use crate::context::violations::{Violation, Violations};
 use crate::model::access::{AccessKey, AccessKeyId, Grant, Principal, Role};
 use crate::model::hlc::WallTime;
 use crate::model::ids::{Namespace, Tenant};
@@ -32,12 +32,12 @@ use crate::wire::keys::meta;
 #[derive(Debug, Clone)]
 pub struct AccessRules {
     /// Role of anonymous clients, or `None` to deny anonymous access.
-    pub strangers: Option<Role>,
+    pub anonymous_role: Option<Role>,
     /// Combined rate limit for all anonymous clients.
-    pub strangers_limit: Option<RateLimit>,
+    pub anonymous_limit: Option<RateLimit>,
     /// Host names accepted in addition to the loopback names, to prevent DNS rebinding. Set only if
     /// the node skips authentication because it is reachable only from its own machine.
-    pub names: Option<Vec<String>>,
+    pub allowed_hosts: Option<Vec<String>>,
     /// Cluster key that decrypts the secrets of access keys. Without it, the node neither loads nor
     /// checks access keys.
     pub auth_key: Option<Arc<AuthKey>>,
@@ -50,9 +50,9 @@ impl Default for AccessRules {
     /// Grants full access to all clients.
     fn default() -> Self {
         Self {
-            strangers: Some(Role::Admin),
-            strangers_limit: None,
-            names: None,
+            anonymous_role: Some(Role::Admin),
+            anonymous_limit: None,
+            allowed_hosts: None,
             auth_key: None,
             max_iam_age: Duration::ZERO,
         }
@@ -61,8 +61,8 @@ impl Default for AccessRules {
 
 impl AccessRules {
     /// Returns the fingerprint of `auth.key` that is sent to other nodes.
-    pub fn auth_key_mark(&self) -> Option<[u8; 32]> {
-        self.auth_key.as_ref().map(|auth_key| auth_key.mark())
+    pub fn auth_key_fingerprint(&self) -> Option<[u8; 32]> {
+        self.auth_key.as_ref().map(|auth_key| auth_key.fingerprint())
     }
 }
 
@@ -74,9 +74,9 @@ pub struct KnownKey {
     /// the key.
     pub changes: Vec<Dot>,
     /// Whether the record was modified without `auth.key` and must be rewritten.
-    is_spoilt: bool,
+    needs_rewrite: bool,
     /// Fingerprint and optional expiry time of each secret.
-    secrets: Vec<(SecretMark, Option<WallTime>)>,
+    secrets: Vec<(SecretFingerprint, Option<WallTime>)>,
     /// Resource accounting for the key on this node. `None` before its record is read and after
     /// revocation.
     usage: Option<Arc<KeyUsage>>,
@@ -85,8 +85,8 @@ pub struct KnownKey {
 impl KnownKey {
     /// Returns the key's permissions and limits, or `None` if its record has not been read or it is
     /// revoked.
-    fn holder(&self) -> Option<Holder> {
-        Some(Holder {
+    fn holder(&self) -> Option<KeyHolder> {
+        Some(KeyHolder {
             grant: self.key.grant.clone(),
             limit: self.key.limit,
             usage: Arc::clone(self.usage.as_ref()?),
@@ -96,7 +96,7 @@ impl KnownKey {
 
 /// A client that presented an access key.
 #[derive(Debug)]
-pub struct Holder {
+pub struct KeyHolder {
     /// Permissions of the key.
     pub grant: Grant,
     /// Request rate limit of the key.
@@ -107,7 +107,7 @@ pub struct Holder {
 
 /// Results of reading key records that have yet to be persisted or logged.
 #[derive(Default)]
-struct Findings {
+struct PendingKeyUpdates {
     /// New or changed keys whose accepted state is not yet on this node's disk.
     accepted: BTreeSet<AccessKeyId>,
     /// Keys that are fully or partly rejected because this node cannot read the record or some of
@@ -120,18 +120,18 @@ pub struct AccessCatalog {
     /// Rules that the catalog was loaded with.
     pub rules: AccessRules,
     /// Time at which the catalog was loaded.
-    pub(super) begun: Tick,
+    pub(super) started_at: Tick,
     /// Notified when a key is created or changed.
     pub changed: Notify,
     /// Combined resource accounting for all anonymous clients.
-    pub strangers_usage: Arc<KeyUsage>,
-    breaches: Arc<Breaches>,
+    pub anonymous_usage: Arc<KeyUsage>,
+    violations: Arc<Violations>,
     keys: RwLock<BTreeMap<AccessKeyId, KnownKey>>,
     /// Resource accounting for every tenant that has ever had a key.
     tenants: Mutex<BTreeMap<Tenant, Arc<TenantUsage>>>,
-    findings: Arc<Mutex<Findings>>,
+    pending: Arc<Mutex<PendingKeyUpdates>>,
     /// Set if the node would skip authentication although its cluster has access keys.
-    lacks_auth_key: AtomicBool,
+    is_missing_auth_key: AtomicBool,
 }
 
 impl AccessCatalog {
@@ -139,28 +139,28 @@ impl AccessCatalog {
     pub fn load(
         store: &dyn Store,
         rules: AccessRules,
-        begun: Tick,
-        breaches: Arc<Breaches>,
+        started_at: Tick,
+        violations: Arc<Violations>,
     ) -> Result<Self, ReadError> {
         let catalog = Self {
-            strangers_usage: Arc::new(KeyUsage::of_anonymous(rules.auth_key.is_some())),
+            anonymous_usage: Arc::new(KeyUsage::for_anonymous(rules.auth_key.is_some())),
             rules,
-            begun,
+            started_at,
             changed: Notify::new(),
-            breaches,
+            violations,
             keys: RwLock::default(),
             tenants: Mutex::default(),
-            findings: Arc::default(),
-            lacks_auth_key: AtomicBool::new(false),
+            pending: Arc::default(),
+            is_missing_auth_key: AtomicBool::new(false),
         };
-        catalog.recall(store)?;
+        catalog.load_accepted_keys(store)?;
         read_all(&catalog, store)?;
         Ok(catalog)
     }
 
     /// Loads the last state of each key that this node accepted. The key's record may since have
     /// been rolled back, and the other nodes that had the newer state may also have restarted.
-    fn recall(&self, store: &dyn Store) -> Result<(), ReadError> {
+    fn load_accepted_keys(&self, store: &dyn Store) -> Result<(), ReadError> {
         let Some(auth_key) = &self.rules.auth_key else {
             return Ok(());
         };
@@ -168,16 +168,16 @@ impl AccessCatalog {
             let id = meta::decode_accepted_key(name)?;
             // An entry signed with a removed version of `auth.key` can no longer be verified.
             if let Ok(key) = auth_key.verify(id, record) {
-                let recalled = KnownKey {
+                let restored = KnownKey {
                     key,
                     changes: Vec::new(),
                     // The record may have been deleted, so assume that it needs a rewrite until it
                     // is read.
-                    is_spoilt: true,
+                    needs_rewrite: true,
                     secrets: Vec::new(),
                     usage: None,
                 };
-                self.keys.write().insert(id, recalled);
+                self.keys.write().insert(id, restored);
             }
             Ok(ControlFlow::Continue(()))
         })
@@ -185,8 +185,8 @@ impl AccessCatalog {
 
     /// Persists newly accepted keys and logs unreadable keys. The accepted state reaches the disk
     /// before any later write.
-    pub(super) fn settle(&self, committer: &dyn Committer) {
-        let Findings { accepted, unreadable } = std::mem::take(&mut *self.findings.lock());
+    pub(super) fn flush_pending(&self, committer: &dyn Committer) {
+        let PendingKeyUpdates { accepted, unreadable } = std::mem::take(&mut *self.pending.lock());
         if let Some(auth_key) = self.rules.auth_key.as_ref().filter(|_| !accepted.is_empty()) {
             let (mut set, keys) = (WriteSet::new(), self.keys.read());
             for (id, known) in accepted.iter().filter_map(|id| keys.get_key_value(id)) {
@@ -194,11 +194,11 @@ impl AccessCatalog {
                 set.put(Family::Meta, &name, &record);
             }
             drop(keys);
-            let findings = Arc::clone(&self.findings);
+            let pending = Arc::clone(&self.pending);
             let written = move |written: Result<(), StoreError>| {
                 // Retry with the next system record. One is written every minute.
                 if written.is_err() {
-                    findings.lock().accepted.extend(accepted);
+                    pending.lock().accepted.extend(accepted);
                 }
             };
             committer.submit(set, Durability::Deferred, Box::new(written));
@@ -213,14 +213,14 @@ impl AccessCatalog {
     ///
     /// A node that is open only by default denies anonymous access once its cluster has access
     /// keys, because this means that the node's `auth.key` was lost.
-    pub fn strangers(&self) -> Option<Role> {
-        self.rules.strangers.filter(|_| !self.lacks_auth_key())
+    pub fn anonymous_role(&self) -> Option<Role> {
+        self.rules.anonymous_role.filter(|_| !self.is_missing_auth_key())
     }
 
     /// Returns whether the node denies access because its cluster has access keys but it has no
     /// `auth.key`.
-    pub fn lacks_auth_key(&self) -> bool {
-        self.lacks_auth_key.load(Ordering::Relaxed)
+    pub fn is_missing_auth_key(&self) -> bool {
+        self.is_missing_auth_key.load(Ordering::Relaxed)
     }
 
     /// Returns the state of a key according to its record, and whether the record must be
@@ -236,21 +236,21 @@ impl AccessCatalog {
         let Some(auth_key) = &self.rules.auth_key else {
             return Ok((None, false));
         };
-        let (mut told, mut is_spoilt) = (Vec::new(), false);
+        let (mut recorded, mut needs_rewrite) = (Vec::new(), false);
         for version in row.versions() {
             let content = version.content.as_ref();
             match content.map(|content| auth_key.verify(id, &content.payload)) {
-                Some(Ok(key)) => told.push(key),
+                Some(Ok(key)) => recorded.push(key),
                 // Keys are never legitimately deleted.
-                Some(Err(RecordError::Forged)) | None => is_spoilt = true,
+                Some(Err(RecordError::Forged)) | None => needs_rewrite = true,
                 Some(Err(error)) => return Err(error),
             }
         }
         let known = self.keys.read().get(&id).map(|known| known.key.clone());
-        Ok(match (AccessKey::agreed(told), known) {
-            (Some(told), Some(known)) if !told.may_follow(&known) => (Some(known), true),
+        Ok(match (AccessKey::merge_versions(recorded), known) {
+            (Some(recorded), Some(known)) if !recorded.may_replace(&known) => (Some(known), true),
             (None, known) => (known, true),
-            (told, _) => (told, is_spoilt),
+            (recorded, _) => (recorded, needs_rewrite),
         })
     }
 
@@ -260,14 +260,14 @@ impl AccessCatalog {
         auth_key: &AuthKey,
         id: AccessKeyId,
         key: &AccessKey,
-    ) -> Vec<(SecretMark, Option<WallTime>)> {
+    ) -> Vec<(SecretFingerprint, Option<WallTime>)> {
         let mut secrets = Vec::new();
         for secret in &key.secrets {
             match auth_key.open(id, &secret.sealed) {
-                Some(mark) => secrets.push((mark, secret.until)),
+                Some(fingerprint) => secrets.push((fingerprint, secret.until)),
                 None => {
-                    let error = RecordError::OtherVersion(secret.sealed.version);
-                    self.findings.lock().unreadable.insert(id, error);
+                    let error = RecordError::UnknownKeyVersion(secret.sealed.version);
+                    self.pending.lock().unreadable.insert(id, error);
                 }
             }
         }
@@ -275,23 +275,23 @@ impl AccessCatalog {
     }
 
     /// Returns the keys whose records must be rewritten.
-    pub fn spoilt(&self) -> Vec<AccessKeyId> {
+    pub fn keys_to_rewrite(&self) -> Vec<AccessKeyId> {
         let keys = self.keys.read();
-        let spoilt = keys.iter().filter(|(_, known)| known.is_spoilt);
-        spoilt.map(|(id, _)| *id).collect()
+        let invalid = keys.iter().filter(|(_, known)| known.needs_rewrite);
+        invalid.map(|(id, _)| *id).collect()
     }
 
     /// Authenticates a client by key ID and secret. Returns `None` if the credentials are invalid.
-    pub fn grant(&self, id: AccessKeyId, secret: &str, now: WallTime) -> Option<Holder> {
+    pub fn authenticate(&self, id: AccessKeyId, secret: &str, now: WallTime) -> Option<KeyHolder> {
         let auth_key = self.rules.auth_key.as_ref()?;
         let keys = self.keys.read();
         let known = keys.get(&id)?;
-        let is_shown = |(mark, until): &(SecretMark, Option<WallTime>)| {
+        let matches_secret = |(fingerprint, until): &(SecretFingerprint, Option<WallTime>)| {
             // `<`: a secret is invalid from its expiry time onward.
-            until.is_none_or(|until| now < until) && auth_key.is_marked(secret, mark)
+            until.is_none_or(|until| now < until) && auth_key.matches_fingerprint(secret, fingerprint)
         };
-        let is_holder = known.secrets.iter().any(is_shown);
-        known.holder().filter(|_| is_holder)
+        let is_authenticated = known.secrets.iter().any(matches_secret);
+        known.holder().filter(|_| is_authenticated)
     }
 
     /// Returns the claimed signer of a request and the result of `read` for each of the key's valid
@@ -301,7 +301,7 @@ impl AccessCatalog {
         id: AccessKeyId,
         now: WallTime,
         read: impl Fn(&str) -> T,
-    ) -> Option<(Holder, Vec<T>)> {
+    ) -> Option<(KeyHolder, Vec<T>)> {
         let auth_key = self.rules.auth_key.as_ref()?;
         let keys = self.keys.read();
         // `secrets` is empty if this node can no longer read the key's record.
@@ -320,23 +320,23 @@ impl AccessCatalog {
     /// Returns the accounting for a principal, or `None` for operators and the store itself. A key
     /// that this node does not know yet counts as anonymous.
     pub fn usage(&self, principal: Principal) -> Option<Arc<KeyUsage>> {
-        let of_key = match principal {
+        let key_usage = match principal {
             Principal::Store | Principal::Operator => return None,
-            Principal::Stranger => None,
+            Principal::Anonymous => None,
             Principal::Key(id) => self.keys.read().get(&id).and_then(|known| known.usage.clone()),
         };
-        of_key.or_else(|| Some(Arc::clone(&self.strangers_usage)))
+        key_usage.or_else(|| Some(Arc::clone(&self.anonymous_usage)))
     }
 
     /// Throttles expensive work for a client that has not been authenticated.
     pub async fn throttle_anonymous(&self) {
-        if let Some(share) = self.strangers_usage.share() {
+        if let Some(share) = self.anonymous_usage.share() {
             share.throttle().await;
         }
     }
 
     /// Returns the accounting shared by all keys of a tenant, creating it if needed.
-    fn usage_of(&self, tenant: Tenant) -> Arc<TenantUsage> {
+    fn tenant_usage(&self, tenant: Tenant) -> Arc<TenantUsage> {
         let mut tenants = self.tenants.lock();
         let usage = tenants.entry(tenant);
         Arc::clone(usage.or_insert_with(|| Arc::new(TenantUsage::new(tenant))))
@@ -365,16 +365,16 @@ impl AccessCatalog {
     /// Returns the keys that `admin` may manage, including revoked keys.
     pub fn keys(&self, admin: &Grant) -> Vec<(AccessKeyId, KnownKey)> {
         let keys = self.keys.read();
-        let governed = keys.iter().filter(|(_, known)| admin.governs(&known.key.grant));
+        let governed = keys.iter().filter(|(_, known)| admin.manages(&known.key.grant));
         governed.map(|(id, known)| (*id, known.clone())).collect()
     }
 
     /// Returns the number of keys that `admin` may manage and the total number of unrevoked keys.
     pub fn count_keys(&self, admin: &Grant) -> (usize, usize) {
         let keys = self.keys.read();
-        let governed = keys.values().filter(|known| admin.governs(&known.key.grant));
-        let living = keys.values().filter(|known| !known.key.is_revoked);
-        (governed.count(), living.count())
+        let governed = keys.values().filter(|known| admin.manages(&known.key.grant));
+        let active = keys.values().filter(|known| !known.key.is_revoked);
+        (governed.count(), active.count())
     }
 }
 
@@ -385,12 +385,12 @@ impl Catalog for AccessCatalog {
 
     /// Applies a key record. An unreadable record grants no access but is not an error: a newer
     /// version may have written it, and the node must keep serving other keys.
-    fn take(&self, record: &RecordId, row: &RegisterRow) -> Result<(), DecodeError> {
+    fn apply_record(&self, record: &RecordId, row: &RegisterRow) -> Result<(), DecodeError> {
         let Some(id) = access_key::id_of(record) else {
             return Ok(());
         };
         let Some(auth_key) = &self.rules.auth_key else {
-            if self.rules.names.is_some() && !self.lacks_auth_key.swap(true, Ordering::Relaxed) {
+            if self.rules.allowed_hosts.is_some() && !self.is_missing_auth_key.swap(true, Ordering::Relaxed) {
                 tracing::error!(
                     "this cluster has access keys, but this node has no auth.key and rejects all \
                      clients: copy auth.key from another node"
@@ -398,45 +398,45 @@ impl Catalog for AccessCatalog {
             }
             return Ok(());
         };
-        let (key, is_spoilt) = match self.read(id, row) {
+        let (key, needs_rewrite) = match self.read(id, row) {
             Ok(read) => read,
             Err(error) => {
-                self.findings.lock().unreadable.insert(id, error);
+                self.pending.lock().unreadable.insert(id, error);
                 // Keep the last known state to prevent a rollback, but disable its secrets because
                 // the state may be outdated.
                 if let Some(known) = self.keys.write().get_mut(&id) {
                     known.secrets.clear();
-                    known.is_spoilt = false;
+                    known.needs_rewrite = false;
                 }
                 return Ok(());
             }
         };
-        if let Some(last) = row.versions().last().filter(|_| is_spoilt) {
-            let by = last.dot.replica;
+        if let Some(last) = row.versions().last().filter(|_| needs_rewrite) {
+            let writer = last.dot.replica;
             let detail = format!(
                 "invalid record for access key {id}; the writer may also be using a \
                      different auth.key"
             );
-            self.breaches.note(Breach::ForgedKey, &by, &detail);
+            self.violations.record(Violation::ForgedKey, &writer, &detail);
         }
         let Some(key) = key else { return Ok(()) };
         let secrets = self.open_secrets(auth_key, id, &key);
         let mut keys = self.keys.write();
         let known = keys.get(&id);
         if known.is_none_or(|known| known.key != key) {
-            self.findings.lock().accepted.insert(id);
+            self.pending.lock().accepted.insert(id);
         }
         // Reuse the accounting so that in-flight requests still count after the key changes.
         let usage = known.and_then(|known| known.usage.clone());
         let usage = usage.unwrap_or_else(|| {
-            let tenant = key.grant.tenant.map(|tenant| self.usage_of(tenant));
-            Arc::new(KeyUsage::of_key(id, &key.name, tenant))
+            let tenant = key.grant.tenant.map(|tenant| self.tenant_usage(tenant));
+            Arc::new(KeyUsage::for_key(id, &key.name, tenant))
         });
         let known = KnownKey {
             usage: (!key.is_revoked).then_some(usage),
             key,
             changes: row.versions().iter().map(|version| version.dot).collect(),
-            is_spoilt,
+            needs_rewrite,
             secrets,
         };
         keys.insert(id, known);
@@ -454,40 +454,40 @@ mod tests {
     use crate::ports::store::Completion;
     use crate::storage::MemoryStore;
 
-    struct MayBeFull(MemoryStore);
+    struct DirectCommitter(MemoryStore);
 
-    impl Committer for MayBeFull {
+    impl Committer for DirectCommitter {
         fn submit(&self, set: WriteSet, durability: Durability, done: Completion) {
             done(self.0.write(&[set], durability));
         }
     }
 
     #[test]
-    fn what_a_key_is_comes_to_the_disk_also_when_that_was_full() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join(auth::FILE_NAME);
+    fn accepted_key_is_persisted_after_full_disk_recovers() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join(auth::FILE_NAME);
         AuthKey::create(&path).unwrap();
         let rules = || AccessRules {
             auth_key: AuthKey::load(&path).unwrap().map(Arc::new),
             ..AccessRules::default()
         };
-        let disk = MayBeFull(MemoryStore::new());
+        let disk = DirectCommitter(MemoryStore::new());
         let load = || AccessCatalog::load(&disk.0, rules(), Tick::from_millis(0), Arc::default()).unwrap();
         let (catalog, id) = (load(), auth::new_key_id());
-        let mut key = access_key(Grant::of(Role::Reader), Vec::new());
+        let mut key = access_key(Grant::for_role(Role::Reader), Vec::new());
         key.revoke();
         let known = KnownKey {
             key,
             changes: Vec::new(),
-            is_spoilt: false,
+            needs_rewrite: false,
             secrets: Vec::new(),
             usage: None,
         };
         catalog.keys.write().insert(id, known);
-        catalog.findings.lock().accepted.insert(id);
+        catalog.pending.lock().accepted.insert(id);
         for is_full in [true, false] {
             disk.0.set_full(is_full);
-            catalog.settle(&disk);
+            catalog.flush_pending(&disk);
             assert_eq!(load().is_revoked(id), !is_full);
         }
     }

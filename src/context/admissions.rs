@@ -21,7 +21,7 @@ pub enum NotAdmitted {
     /// The budget for buffered request bodies is exhausted.
     Bytes,
     /// The budget for responses that clients have not yet read is exhausted.
-    Answers,
+    Responses,
     Stopping,
     /// The node was removed from its region.
     Expelled,
@@ -35,7 +35,7 @@ impl NotAdmitted {
     pub const ALL: [Self; 7] = [
         Self::Requests,
         Self::Bytes,
-        Self::Answers,
+        Self::Responses,
         Self::Stopping,
         Self::Expelled,
         Self::Rate,
@@ -47,7 +47,7 @@ impl NotAdmitted {
         match self {
             Self::Requests => "requests",
             Self::Bytes => "bytes",
-            Self::Answers => "answers",
+            Self::Responses => "responses",
             Self::Stopping => "stopping",
             Self::Expelled => "expelled",
             Self::Rate => "rate",
@@ -59,37 +59,37 @@ impl NotAdmitted {
 /// Admission controller of a node.
 #[derive(Debug, Default)]
 pub struct Admissions {
-    under_way: Arc<UnderWay>,
-    is_leaving: AtomicBool,
+    in_flight: Arc<AdmissionState>,
+    is_draining: AtomicBool,
     is_stopping: AtomicBool,
 }
 
 /// Node-wide resource usage, and rejection counts since startup.
 #[derive(Debug, Default)]
-struct UnderWay {
+struct AdmissionState {
     node: Share,
-    refused: [Counter; NotAdmitted::ALL.len()],
+    rejected: [Counter; NotAdmitted::ALL.len()],
 }
 
-impl UnderWay {
-    fn unavailable(&self, why: NotAdmitted, reason: String) -> RegionError {
-        self.refused[why as usize].note();
+impl AdmissionState {
+    fn unavailable(&self, kind: NotAdmitted, reason: String) -> RegionError {
+        self.rejected[kind as usize].increment();
         RegionError::unavailable(reason)
     }
 
-    /// Takes from a budget, first from the client's share and then from the node. `own` is the
+    /// Takes from a budget, first from the client's share and then from the node. `held` is the
     /// amount that the request already holds.
     fn take(
         &self,
         client: Option<&Share>,
         budget: Budget,
         amount: usize,
-        own: usize,
+        held: usize,
     ) -> Result<(), RegionError> {
-        if let Some(client) = client.filter(|client| !client.take(budget, amount, own)) {
+        if let Some(client) = client.filter(|client| !client.take(budget, amount, held)) {
             return Err(self.exhausted(budget, client.kind()));
         }
-        if self.node.take(budget, amount, own) {
+        if self.node.take(budget, amount, held) {
             return Ok(());
         }
         client.inspect(|client| client.release(budget, amount));
@@ -102,21 +102,21 @@ impl UnderWay {
     }
 
     fn exhausted(&self, budget: Budget, kind: ShareKind) -> RegionError {
-        let (reason, what) = match budget {
+        let (reason, resource) = match budget {
             Budget::Requests if kind == ShareKind::Node => (NotAdmitted::Requests, "requests in flight"),
             Budget::Requests => (NotAdmitted::Key, "requests in flight"),
             Budget::BodyBytes => (NotAdmitted::Bytes, "buffered bodies of requests"),
-            Budget::ResponseBytes => (NotAdmitted::Answers, "unread responses to requests"),
+            Budget::ResponseBytes => (NotAdmitted::Responses, "unread responses to requests"),
         };
-        self.refused[reason as usize].note();
-        let whose = match kind {
+        self.rejected[reason as usize].increment();
+        let scope = match kind {
             ShareKind::Node => "",
             ShareKind::Tenant => " made with keys of your tenant",
             ShareKind::Key => " made with this key",
             ShareKind::Anonymous => " made without a key",
         };
         RegionError::Overloaded(format!(
-            "this node has reached its limit of {what}{whose}; retry in a second"
+            "this node has reached its limit of {resource}{scope}; retry in a second"
         ))
     }
 }
@@ -125,24 +125,24 @@ impl UnderWay {
 /// is released when the last clone is dropped.
 #[derive(Debug, Clone)]
 pub struct Admission {
-    place: Arc<Place>,
+    slot: Arc<RequestSlot>,
     /// Trace of the write, if it is traced. Stored here so that it travels with the write.
     pub(crate) trace: Option<Box<WriteTrace>>,
 }
 
 #[derive(Debug)]
-struct Place {
-    among: Arc<UnderWay>,
+struct RequestSlot {
+    state: Arc<AdmissionState>,
     body_bytes: AtomicUsize,
     /// `None` for the node's own work and for operators, which only the node's limits apply to.
     share: Option<Arc<Share>>,
 }
 
-impl Drop for Place {
+impl Drop for RequestSlot {
     fn drop(&mut self) {
         let (share, body_bytes) = (self.share.as_deref(), *self.body_bytes.get_mut());
-        self.among.release(share, Budget::BodyBytes, body_bytes);
-        self.among.release(share, Budget::Requests, 1);
+        self.state.release(share, Budget::BodyBytes, body_bytes);
+        self.state.release(share, Budget::Requests, 1);
     }
 }
 
@@ -152,18 +152,17 @@ impl Admission {
     /// # Errors
     /// [`RegionError::Overloaded`] if the client's share or the node's budget is exhausted.
     pub fn count_body(&self, bytes: usize) -> Result<(), RegionError> {
-        let place = &*self.place;
-        let own = place.body_bytes.load(Ordering::Relaxed);
-        place
-            .among
-            .take(place.share.as_deref(), Budget::BodyBytes, bytes, own)?;
-        place.body_bytes.fetch_add(bytes, Ordering::Relaxed);
+        let slot = &*self.slot;
+        let held = slot.body_bytes.load(Ordering::Relaxed);
+        slot.state
+            .take(slot.share.as_deref(), Budget::BodyBytes, bytes, held)?;
+        slot.body_bytes.fetch_add(bytes, Ordering::Relaxed);
         Ok(())
     }
 
     /// Whether the request was made with the key of a tenant.
-    pub fn is_of_tenant(&self) -> bool {
-        let share = self.place.share.as_ref();
+    pub fn is_tenant_request(&self) -> bool {
+        let share = self.slot.share.as_ref();
         share.is_some_and(|share| share.kind() == ShareKind::Tenant)
     }
 
@@ -174,25 +173,25 @@ impl Admission {
 
     /// Waits for `count` permits of a queue. The caller sets the timeout.
     pub async fn acquire_many(&self, queue: Queue, count: usize) -> Permit {
-        let client = match &self.place.share {
+        let client = match &self.slot.share {
             Some(share) => Some(share.acquire(queue, count).await),
             None => None,
         };
         Permit {
             _client: client,
-            _node: self.place.among.node.acquire(queue, count).await,
+            _node: self.slot.state.node.acquire(queue, count).await,
         }
     }
 
     /// Returns a permit of a queue if one is available now.
     pub fn try_acquire(&self, queue: Queue) -> Option<Permit> {
-        let client = match &self.place.share {
+        let client = match &self.slot.share {
             Some(share) => Some(share.try_acquire(queue)?),
             None => None,
         };
         Some(Permit {
             _client: client,
-            _node: self.place.among.node.try_acquire(queue)?,
+            _node: self.slot.state.node.try_acquire(queue)?,
         })
     }
 
@@ -200,17 +199,17 @@ impl Admission {
     pub fn try_acquire_spare(&self, queue: Queue) -> Option<Permit> {
         let permit = self.try_acquire(queue)?;
         let mut shares = self
-            .place
+            .slot
             .share
             .as_deref()
             .into_iter()
-            .chain([&self.place.among.node]);
+            .chain([&self.slot.state.node]);
         shares.all(|share| share.is_half_free(queue)).then_some(permit)
     }
 
     /// Calls [`Share::throttle`] if the client has a share.
     pub async fn throttle(&self) {
-        if let Some(share) = &self.place.share {
+        if let Some(share) = &self.slot.share {
             // Boxed to keep the futures of ordinary requests small.
             Box::pin(share.throttle()).await;
         }
@@ -221,7 +220,7 @@ impl Admission {
     /// # Errors
     /// [`RegionError::Overloaded`] if its recent writes have read too much stored data.
     pub fn check_read_credit(&self, now: Tick) -> Result<(), RegionError> {
-        match &self.place.share {
+        match &self.slot.share {
             Some(share) if !share.has_read_credit(now) => Err(RegionError::Overloaded(
                 "your writes have replaced or checked too much stored data in the last second; \
                  retry in a second"
@@ -233,7 +232,7 @@ impl Admission {
 
     /// Charges the client for stored bytes that one of its writes has read.
     pub fn charge_read_bytes(&self, bytes: usize, now: Tick) {
-        if let Some(share) = &self.place.share {
+        if let Some(share) = &self.slot.share {
             share.charge_read_bytes(bytes, now);
         }
     }
@@ -242,12 +241,12 @@ impl Admission {
     ///
     /// # Errors
     /// [`RegionError::Overloaded`] if the client's share or the node's budget is exhausted.
-    pub fn count_answer(&self, bytes: Bytes) -> Result<Bytes, RegionError> {
-        let Place { among, share, .. } = &*self.place;
-        among.take(share.as_deref(), Budget::ResponseBytes, bytes.len(), 0)?;
-        Ok(Bytes::from_owner(CountedAnswer {
+    pub fn count_response(&self, bytes: Bytes) -> Result<Bytes, RegionError> {
+        let RequestSlot { state, share, .. } = &*self.slot;
+        state.take(share.as_deref(), Budget::ResponseBytes, bytes.len(), 0)?;
+        Ok(Bytes::from_owner(CountedResponse {
             bytes,
-            among: Arc::clone(among),
+            state: Arc::clone(state),
             share: share.clone(),
         }))
     }
@@ -255,22 +254,22 @@ impl Admission {
 
 /// A buffered response that counts against the response budget. Its request no longer counts as in
 /// flight, so shutdown does not wait for slow readers.
-struct CountedAnswer {
+struct CountedResponse {
     bytes: Bytes,
-    among: Arc<UnderWay>,
+    state: Arc<AdmissionState>,
     share: Option<Arc<Share>>,
 }
 
-impl AsRef<[u8]> for CountedAnswer {
+impl AsRef<[u8]> for CountedResponse {
     fn as_ref(&self) -> &[u8] {
         &self.bytes
     }
 }
 
-impl Drop for CountedAnswer {
+impl Drop for CountedResponse {
     fn drop(&mut self) {
         let (share, bytes) = (self.share.as_deref(), self.bytes.len());
-        self.among.release(share, Budget::ResponseBytes, bytes);
+        self.state.release(share, Budget::ResponseBytes, bytes);
     }
 }
 
@@ -288,22 +287,22 @@ impl Admissions {
         body_bytes: usize,
         expelled: Option<String>,
     ) -> Result<Admission, RegionError> {
-        let among = &self.under_way;
+        let state = &self.in_flight;
         if self.is_stopping() {
             let reason = "this node is shutting down; use another".to_owned();
-            return Err(among.unavailable(NotAdmitted::Stopping, reason));
+            return Err(state.unavailable(NotAdmitted::Stopping, reason));
         }
         if let Some(reason) = expelled {
-            return Err(among.unavailable(NotAdmitted::Expelled, reason));
+            return Err(state.unavailable(NotAdmitted::Expelled, reason));
         }
-        among.take(share.map(Arc::as_ref), Budget::Requests, 1, 0)?;
-        let place = Place {
-            among: Arc::clone(among),
+        state.take(share.map(Arc::as_ref), Budget::Requests, 1, 0)?;
+        let slot = RequestSlot {
+            state: Arc::clone(state),
             body_bytes: AtomicUsize::new(0),
             share: share.cloned(),
         };
         let admission = Admission {
-            place: Arc::new(place),
+            slot: Arc::new(slot),
             trace: None,
         };
         if body_bytes > 0 {
@@ -314,12 +313,12 @@ impl Admissions {
 
     /// Marks the node as draining before shutdown. Readiness probes fail from now on, but requests
     /// are still admitted.
-    pub fn leave(&self) {
-        self.is_leaving.store(true, Ordering::Release);
+    pub fn start_draining(&self) {
+        self.is_draining.store(true, Ordering::Release);
     }
 
-    pub fn is_leaving(&self) -> bool {
-        self.is_leaving.load(Ordering::Acquire)
+    pub fn is_draining(&self) -> bool {
+        self.is_draining.load(Ordering::Acquire)
     }
 
     /// Stops admitting requests. Requests that were already admitted run to completion.
@@ -335,22 +334,22 @@ impl Admissions {
     /// timeout.
     pub async fn wait_until_quiet(&self, quiet: Duration) {
         loop {
-            let before = self.refused(NotAdmitted::Stopping);
+            let before = self.rejected(NotAdmitted::Stopping);
             tokio::time::sleep(quiet).await;
-            if self.refused(NotAdmitted::Stopping) == before {
+            if self.rejected(NotAdmitted::Stopping) == before {
                 return;
             }
         }
     }
 
     /// Returns the number of admitted requests that have not finished.
-    pub fn under_way(&self) -> usize {
-        self.under_way.node.used(Budget::Requests)
+    pub fn in_flight(&self) -> usize {
+        self.in_flight.node.used(Budget::Requests)
     }
 
     /// Returns the name of each pool and the fraction of it that is in use.
     pub fn pool_usage(&self) -> impl Iterator<Item = (&'static str, f64)> {
-        let node = &self.under_way.node;
+        let node = &self.in_flight.node;
         let budgets = Budget::ALL.map(|budget| (budget.definition(), node.used(budget)));
         let queues = Queue::ALL.map(|queue| (queue.definition(), node.permits_used(queue)));
         let pools = budgets.into_iter().chain(queues);
@@ -358,13 +357,13 @@ impl Admissions {
     }
 
     /// Counts a request that was rejected before reaching admission.
-    pub(super) fn note_refusal(&self, why: NotAdmitted) {
-        self.under_way.refused[why as usize].note();
+    pub(super) fn record_rejection(&self, reason: NotAdmitted) {
+        self.in_flight.rejected[reason as usize].increment();
     }
 
     /// Returns the number of rejections for a reason.
-    pub fn refused(&self, why: NotAdmitted) -> u64 {
-        self.under_way.refused[why as usize].get()
+    pub fn rejected(&self, reason: NotAdmitted) -> u64 {
+        self.in_flight.rejected[reason as usize].get()
     }
 }
 
@@ -374,45 +373,45 @@ mod tests {
     use crate::model::limits;
 
     #[test]
-    fn places_come_back_and_refusals_are_counted_by_their_reason() {
+    fn slots_are_released_and_rejections_counted_by_reason() {
         let admissions = Admissions::default();
-        let places = (0..limits::ADMITTED_REQUESTS_MAX).map(|_| admissions.admit(0, None).unwrap());
-        let places: Vec<_> = places.collect();
-        assert_eq!(admissions.under_way(), limits::ADMITTED_REQUESTS_MAX);
+        let slots = (0..limits::ADMITTED_REQUESTS_MAX).map(|_| admissions.admit(0, None).unwrap());
+        let slots: Vec<_> = slots.collect();
+        assert_eq!(admissions.in_flight(), limits::ADMITTED_REQUESTS_MAX);
         assert!(admissions.admit(0, None).is_err());
-        let kept = places[0].clone();
-        drop(places);
-        assert_eq!(admissions.under_way(), 1, "a remaining clone holds the slot");
-        drop(kept);
-        assert_eq!(admissions.under_way(), 0);
+        let retained = slots[0].clone();
+        drop(slots);
+        assert_eq!(admissions.in_flight(), 1, "a remaining clone holds the slot");
+        drop(retained);
+        assert_eq!(admissions.in_flight(), 0);
         assert!(admissions.admit(0, Some("removed".to_owned())).is_err());
-        admissions.leave();
-        assert!(admissions.is_leaving() && admissions.admit(0, None).is_ok());
+        admissions.start_draining();
+        assert!(admissions.is_draining() && admissions.admit(0, None).is_ok());
         admissions.stop();
-        let refused = admissions.admit(0, None).unwrap_err();
-        assert!(matches!(refused, RegionError::Unavailable { .. }));
-        for (why, times) in [
+        let error = admissions.admit(0, None).unwrap_err();
+        assert!(matches!(error, RegionError::Unavailable { .. }));
+        for (reason, times) in [
             (NotAdmitted::Requests, 1),
             (NotAdmitted::Expelled, 1),
             (NotAdmitted::Stopping, 1),
             (NotAdmitted::Bytes, 0),
         ] {
-            assert_eq!(admissions.refused(why), times, "{}", why.name());
+            assert_eq!(admissions.rejected(reason), times, "{}", reason.name());
         }
     }
 
     #[tokio::test(start_paused = true)]
-    async fn it_is_not_quiet_while_requests_are_refused() {
-        let (admissions, begun) = (Admissions::default(), tokio::time::Instant::now());
+    async fn rejected_requests_extend_quiet_wait() {
+        let (admissions, started) = (Admissions::default(), tokio::time::Instant::now());
         admissions.stop();
-        let asking = async {
+        let requests = async {
             for _ in 0..5 {
                 tokio::time::sleep(Duration::from_millis(70)).await;
                 admissions.admit(0, None).unwrap_err();
             }
         };
-        tokio::join!(asking, admissions.wait_until_quiet(Duration::from_millis(100)));
-        assert_eq!(begun.elapsed(), Duration::from_millis(500));
+        tokio::join!(requests, admissions.wait_until_quiet(Duration::from_millis(100)));
+        assert_eq!(started.elapsed(), Duration::from_millis(500));
     }
 
     #[test]
@@ -428,36 +427,36 @@ mod tests {
             "the body is no longer small"
         );
         drop((bodies, small));
-        assert_eq!(admissions.under_way.node.used(Budget::BodyBytes), 0);
-        assert_eq!(admissions.under_way(), 0);
+        assert_eq!(admissions.in_flight.node.used(Budget::BodyBytes), 0);
+        assert_eq!(admissions.in_flight(), 0);
     }
 
     #[test]
-    fn an_answer_counts_until_its_last_byte_is_gone() {
+    fn response_counts_until_last_slice_is_dropped() {
         let admissions = Admissions::default();
         let admission = admissions.admit(0, None).unwrap();
         // Two pages use three quarters of the budget.
-        let page = Bytes::from(vec![b'x'; limits::ANSWER_BYTES_MAX / 8 * 3]);
-        let first = admission.count_answer(page.clone()).unwrap();
-        let second = admission.count_answer(page.clone()).unwrap();
+        let page = Bytes::from(vec![b'x'; limits::RESPONSE_BYTES_MAX / 8 * 3]);
+        let first = admission.count_response(page.clone()).unwrap();
+        let second = admission.count_response(page.clone()).unwrap();
         drop(admission);
         assert_eq!(
-            admissions.under_way(),
+            admissions.in_flight(),
             0,
             "an unread response is not an in-flight request"
         );
         let rest = first.slice(first.len() - 1..);
         drop(first);
         let other = admissions.admit(0, None).unwrap();
-        let large = page.slice(..=limits::VALUE_ANSWER_BYTES_MAX);
-        let refused = other.count_answer(large).unwrap_err();
-        assert!(matches!(refused, RegionError::Overloaded(_)));
-        assert_eq!(admissions.refused(NotAdmitted::Answers), 1);
-        let value = page.slice(..limits::VALUE_ANSWER_BYTES_MAX);
-        assert!(other.count_answer(value).is_ok(), "single values still pass");
+        let large = page.slice(..=limits::VALUE_RESPONSE_BYTES_MAX);
+        let error = other.count_response(large).unwrap_err();
+        assert!(matches!(error, RegionError::Overloaded(_)));
+        assert_eq!(admissions.rejected(NotAdmitted::Responses), 1);
+        let value = page.slice(..limits::VALUE_RESPONSE_BYTES_MAX);
+        assert!(other.count_response(value).is_ok(), "single values still pass");
         drop(rest);
-        assert_eq!(other.count_answer(page.clone()).unwrap(), page);
+        assert_eq!(other.count_response(page.clone()).unwrap(), page);
         drop(second);
-        assert_eq!(admissions.under_way.node.used(Budget::ResponseBytes), 0);
+        assert_eq!(admissions.in_flight.node.used(Budget::ResponseBytes), 0);
     }
 }

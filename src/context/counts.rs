@@ -3,14 +3,14 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use crate::model::rows::Resolved;
+use crate::model::rows::ConflictOutcome;
 
 /// A monotonically increasing counter.
 #[derive(Debug, Default)]
 pub struct Counter(AtomicU64);
 
 impl Counter {
-    pub fn note(&self) {
+    pub fn increment(&self) {
         self.add(1);
     }
 
@@ -40,20 +40,22 @@ pub struct GroupCounts {
 
 /// Conflict counters by type of resolution.
 #[derive(Debug, Default)]
-pub struct ConflictCounts([Counter; Resolved::ALL.len()]);
+pub struct ConflictCounts([Counter; ConflictOutcome::ALL.len()]);
 
 impl ConflictCounts {
     /// Counts the conflicts that an entry resolved.
-    pub fn note(&self, resolved: &[Resolved]) {
-        for way in resolved {
-            let place = Resolved::ALL.iter().position(|other| other == way);
-            self.0[place.expect("every resolution type is listed")].note();
+    pub fn record(&self, resolved: &[ConflictOutcome]) {
+        for resolution in resolved {
+            let index = ConflictOutcome::ALL.iter().position(|other| other == resolution);
+            self.0[index.expect("every resolution type is listed")].increment();
         }
     }
 
     /// Returns the count for each type of resolution.
-    pub fn all(&self) -> impl Iterator<Item = (Resolved, u64)> + '_ {
-        Resolved::ALL.into_iter().zip(self.0.iter().map(Counter::get))
+    pub fn all(&self) -> impl Iterator<Item = (ConflictOutcome, u64)> + '_ {
+        ConflictOutcome::ALL
+            .into_iter()
+            .zip(self.0.iter().map(Counter::get))
     }
 }
 
@@ -61,44 +63,44 @@ impl ConflictCounts {
 #[derive(Debug)]
 pub struct Histogram {
     /// Inclusive upper bounds in ascending order. Larger values go into an overflow bucket.
-    ends: &'static [u64],
+    bounds: &'static [u64],
     counts: Box<[Counter]>,
     sum: Counter,
 }
 
 /// Returns `N` bucket bounds that start at `first` and grow by `factor`.
-pub const fn powers<const N: usize>(first: u64, factor: u64) -> [u64; N] {
-    let mut ends = [first; N];
-    let mut place = 1;
-    while place < N {
-        ends[place] = ends[place - 1] * factor;
-        place += 1;
+pub const fn exponential_bounds<const N: usize>(first: u64, factor: u64) -> [u64; N] {
+    let mut bounds = [first; N];
+    let mut index = 1;
+    while index < N {
+        bounds[index] = bounds[index - 1] * factor;
+        index += 1;
     }
-    ends
+    bounds
 }
 
 impl Histogram {
-    pub fn new(ends: &'static [u64]) -> Self {
-        debug_assert!(ends.is_sorted(), "bucket bounds must be sorted");
+    pub fn new(bounds: &'static [u64]) -> Self {
+        debug_assert!(bounds.is_sorted(), "bucket bounds must be sorted");
         Self {
-            ends,
-            counts: (0..=ends.len()).map(|_| Counter::default()).collect(),
+            bounds,
+            counts: (0..=bounds.len()).map(|_| Counter::default()).collect(),
             sum: Counter::default(),
         }
     }
 
-    pub fn note(&self, value: u64) {
+    pub fn observe(&self, value: u64) {
         // `<`: upper bounds are inclusive, as in Prometheus.
-        let place = self.ends.partition_point(|end| *end < value);
-        self.counts[place].note();
+        let index = self.bounds.partition_point(|bound| *bound < value);
+        self.counts[index].increment();
         self.sum.add(value);
     }
 
     /// Returns the upper bound and non-cumulative count of each bucket. The bound of the overflow
     /// bucket is `None`.
-    pub fn ranges(&self) -> impl Iterator<Item = (Option<u64>, u64)> + '_ {
-        let ends = self.ends.iter().copied().map(Some).chain([None]);
-        ends.zip(self.counts.iter().map(Counter::get))
+    pub fn buckets(&self) -> impl Iterator<Item = (Option<u64>, u64)> + '_ {
+        let bounds = self.bounds.iter().copied().map(Some).chain([None]);
+        bounds.zip(self.counts.iter().map(Counter::get))
     }
 
     /// Returns the sum of all recorded values.
@@ -112,14 +114,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_value_falls_into_the_first_range_that_reaches_it() {
-        const ENDS: [u64; 2] = powers(10, 10);
-        let histogram = Histogram::new(&ENDS);
+    fn bucket_upper_bounds_are_inclusive() {
+        const BOUNDS: [u64; 2] = exponential_bounds(10, 10);
+        let histogram = Histogram::new(&BOUNDS);
         for value in [0, 10, 11, 100, 101, 5000] {
-            histogram.note(value);
+            histogram.observe(value);
         }
-        let ranges: Vec<_> = histogram.ranges().collect();
-        assert_eq!(ranges, [(Some(10), 2), (Some(100), 2), (None, 2)]);
+        let buckets: Vec<_> = histogram.buckets().collect();
+        assert_eq!(buckets, [(Some(10), 2), (Some(100), 2), (None, 2)]);
         assert_eq!(histogram.sum(), 5222);
     }
 }

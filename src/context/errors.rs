@@ -63,7 +63,7 @@ pub enum RegionError {
     #[error(
         "no reachable node holds partition {}: start the nodes that do (`atoll node list` shows \
          which are unreachable), or use another region",
-        listed(.0)
+        format_partitions(.0)
     )]
     NotHeld(Box<PartitionSet>),
     /// The partition leader found that this region is not the namespace's home region. Nothing was
@@ -80,10 +80,10 @@ pub enum RegionError {
     /// The write would grow a namespace or tenant that has exhausted its quota. Nothing was
     /// changed.
     #[error("{0}")]
-    QuotaUsedUp(String),
+    QuotaExceeded(String),
     /// Like [`Self::NotAllowed`], but for an anonymous client. Nothing was changed.
     #[error("{0}: nothing was changed; provide an access key")]
-    KeyNeeded(String),
+    KeyRequired(String),
     /// The write is based on bucket settings that have changed since. Nothing was written.
     #[error("the bucket's settings changed during the write and nothing was written: try again")]
     BucketChanged,
@@ -101,7 +101,7 @@ pub enum Committed {
     /// The write may or may not have been committed.
     Unknown,
     /// The write is durable in the region.
-    Here {
+    Locally {
         /// Version of the write's last change, if known.
         version: Option<Version>,
         /// Encoded session token that covers the write.
@@ -133,7 +133,7 @@ impl RegionError {
     }
 }
 
-fn listed(partitions: &PartitionSet) -> String {
-    let named: Vec<String> = partitions.iter().map(|partition| partition.to_string()).collect();
-    named.join(", ")
+fn format_partitions(partitions: &PartitionSet) -> String {
+    let ids: Vec<String> = partitions.iter().map(|partition| partition.to_string()).collect();
+    ids.join(", ")
 }

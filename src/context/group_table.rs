@@ -11,7 +11,7 @@ use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 
 use crate::context::counts::GroupCounts;
-use crate::context::overview::{GroupJudge, Silence};
+use crate::context::overview::{GroupLiveness, SuspectedFailures};
 use crate::model::hlc::Hlc;
 use crate::model::ids::{NodeId, PartitionCount, PartitionId};
 use crate::model::partition_set::PartitionSet;
@@ -27,7 +27,7 @@ pub struct GroupView {
     pub is_serving: bool,
     /// Closed timestamp of a partition that this node leads. No later leader assigns a timestamp at
     /// or below it.
-    pub promised: Hlc,
+    pub closed_timestamp: Hlc,
     /// Whether the partition's actor has restarted and must be notified again if this node is the
     /// leader.
     pub has_restarted: bool,
@@ -35,7 +35,7 @@ pub struct GroupView {
 
 /// The closed timestamp that this node may announce to other regions for the partitions it leads.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct Promised {
+pub struct ClosedTimestampScope {
     /// All timestamps assigned from now on are greater than this value.
     pub through: Hlc,
     /// Partitions to which `through` does not apply.
@@ -45,86 +45,86 @@ pub struct Promised {
 /// State of a local replica. The replica is held if it is complete, resynced, assigned to this node
 /// and not being dropped.
 #[derive(Debug, Clone, Copy)]
-struct Copy {
-    is_there: bool,
+struct ReplicaStatus {
+    is_present: bool,
     /// Whether the region has the data that other regions had when it started. Until then, even a
     /// complete replica must not be read.
-    is_filled: bool,
-    is_going: bool,
-    is_spare: bool,
+    is_resynced: bool,
+    is_dropping: bool,
+    is_unassigned: bool,
 }
 
 /// Leadership and replica state of all partitions on a node.
 pub struct GroupTable {
-    own: NodeId,
+    local_node: NodeId,
     /// `None` in a single-node region.
     groups: Option<Mutex<Vec<GroupView>>>,
     /// Per-partition generation, incremented whenever the replica starts or stops being held. An
     /// even value means held.
-    holding: Vec<AtomicU64>,
-    /// Per-partition replica state. The lock also serializes updates to `holding`.
-    copies: Mutex<Vec<Copy>>,
+    replica_generations: Vec<AtomicU64>,
+    /// Per-partition replica state. The lock also serializes updates to `replica_generations`.
+    replicas: Mutex<Vec<ReplicaStatus>>,
     changed: Notify,
     /// Partitions in which this node has merged another region's rows from the Raft log.
-    joined: Mutex<PartitionSet>,
+    merged: Mutex<PartitionSet>,
     /// Whether this node has been removed from its region.
     is_expelled: AtomicBool,
-    /// See [`Self::knows_configurations`].
-    knows_configurations: AtomicBool,
+    /// See [`Self::has_current_configurations`].
+    has_current_configurations: AtomicBool,
     /// Source of lease and reachability information from the Raft groups. If unset, the table alone
     /// determines leadership.
-    judge: OnceLock<Box<dyn GroupJudge>>,
+    oracle: OnceLock<Box<dyn GroupLiveness>>,
     /// Event counters for the groups.
     pub counts: GroupCounts,
 }
 
 impl GroupTable {
     /// Creates the table for a single-node region.
-    pub fn alone(own: NodeId, count: PartitionCount) -> Self {
+    pub fn single_node(local_node: NodeId, count: PartitionCount) -> Self {
         Self {
             groups: None,
-            ..Self::new(own, count)
+            ..Self::new(local_node, count)
         }
     }
 
     /// Creates the table for a node in a multi-node region, with no known leaders.
-    pub fn new(own: NodeId, count: PartitionCount) -> Self {
+    pub fn new(local_node: NodeId, count: PartitionCount) -> Self {
         let groups = count.ids().map(|_| GroupView::default()).collect();
-        let there = Copy {
-            is_there: true,
-            is_filled: true,
-            is_going: false,
-            is_spare: false,
+        let present = ReplicaStatus {
+            is_present: true,
+            is_resynced: true,
+            is_dropping: false,
+            is_unassigned: false,
         };
         Self {
-            own,
+            local_node,
             groups: Some(Mutex::new(groups)),
-            holding: count.ids().map(|_| AtomicU64::new(0)).collect(),
-            copies: Mutex::new(count.ids().map(|_| there).collect()),
+            replica_generations: count.ids().map(|_| AtomicU64::new(0)).collect(),
+            replicas: Mutex::new(count.ids().map(|_| present).collect()),
             changed: Notify::new(),
-            joined: Mutex::default(),
+            merged: Mutex::default(),
             is_expelled: AtomicBool::new(false),
-            knows_configurations: AtomicBool::new(false),
-            judge: OnceLock::new(),
+            has_current_configurations: AtomicBool::new(false),
+            oracle: OnceLock::new(),
             counts: GroupCounts::default(),
         }
     }
 
     /// Returns whether this node is the only node in its region.
-    pub fn is_alone(&self) -> bool {
+    pub fn is_single_node(&self) -> bool {
         self.groups.is_none()
     }
 
     /// Returns whether this node has caught up with the region's Raft group since startup. Until
     /// then, its namespace configurations may be stale because it was offline or lost unsynced
     /// changes in a crash.
-    pub fn knows_configurations(&self) -> bool {
-        self.is_alone() || self.knows_configurations.load(Ordering::Acquire)
+    pub fn has_current_configurations(&self) -> bool {
+        self.is_single_node() || self.has_current_configurations.load(Ordering::Acquire)
     }
 
     /// Records that this node has caught up with the region's Raft group.
-    pub fn note_configurations_known(&self) {
-        self.knows_configurations.store(true, Ordering::Release);
+    pub fn mark_configurations_current(&self) {
+        self.has_current_configurations.store(true, Ordering::Release);
     }
 
     fn lock(&self) -> Option<MutexGuard<'_, Vec<GroupView>>> {
@@ -133,71 +133,74 @@ impl GroupTable {
 
     /// Returns whether this node has a replica of the partition that can serve reads.
     pub fn holds(&self, partition: PartitionId) -> bool {
-        self.holding_since(partition).is_some()
+        self.replica_generation(partition).is_some()
     }
 
     /// Returns the generation of the replica, or `None` if it is not held.
     ///
     /// The generation changes when the replica is dropped, even if it is later restored. A read is
     /// valid only if the generation is the same before and after it.
-    pub fn holding_since(&self, partition: PartitionId) -> Option<u64> {
-        let since = match self.holding.get(usize::from(partition.0)) {
-            Some(since) => since.load(Ordering::Acquire),
+    pub fn replica_generation(&self, partition: PartitionId) -> Option<u64> {
+        let generation = match self.replica_generations.get(usize::from(partition.0)) {
+            Some(generation) => generation.load(Ordering::Acquire),
             None => 0,
         };
-        since.is_multiple_of(2).then_some(since)
+        generation.is_multiple_of(2).then_some(generation)
     }
 
     /// Sets whether the replica's data is complete. Clear the flag before removing any data, and
     /// set it only after all data has arrived.
     pub fn set_held(&self, partition: PartitionId, is_held: bool) {
-        self.change_copy(partition, |copy| copy.is_there = is_held);
+        self.update_replica(partition, |replica| replica.is_present = is_held);
     }
 
     /// Sets whether the region has resynced the partition, meaning that it has the data that other
     /// regions had when it started.
-    pub fn set_filled(&self, partition: PartitionId, is_filled: bool) {
-        self.change_copy(partition, |copy| copy.is_filled = is_filled);
+    pub fn set_resynced(&self, partition: PartitionId, is_resynced: bool) {
+        self.update_replica(partition, |replica| replica.is_resynced = is_resynced);
     }
 
-    /// Returns the flag set by [`Self::set_filled`], or `true` if this node has no replica and
+    /// Returns the flag set by [`Self::set_resynced`], or `true` if this node has no replica and
     /// cannot determine it.
-    pub fn is_filled(&self, partition: PartitionId) -> bool {
-        self.copy(partition).is_none_or(|copy| copy.is_filled)
+    pub fn is_resynced(&self, partition: PartitionId) -> bool {
+        self.replica(partition).is_none_or(|replica| replica.is_resynced)
     }
 
     /// Sets whether the replica is about to be dropped. While set, the replica is not held
     /// regardless of the other flags.
-    pub(crate) fn set_going(&self, partition: PartitionId, is_going: bool) {
-        self.change_copy(partition, |copy| copy.is_going = is_going);
+    pub(crate) fn set_dropping(&self, partition: PartitionId, is_dropping: bool) {
+        self.update_replica(partition, |replica| replica.is_dropping = is_dropping);
     }
 
     /// Sets whether the partition is unassigned from this node, regardless of whether a replica is
     /// still present.
-    pub(crate) fn set_spare(&self, partition: PartitionId, is_spare: bool) {
-        self.change_copy(partition, |copy| copy.is_spare = is_spare);
+    pub(crate) fn set_unassigned(&self, partition: PartitionId, is_unassigned: bool) {
+        self.update_replica(partition, |replica| replica.is_unassigned = is_unassigned);
     }
 
     /// Returns whether the replica's data is complete, even if the replica is not held.
-    pub(crate) fn has_copy(&self, partition: PartitionId) -> bool {
-        self.copy(partition).is_none_or(|copy| copy.is_there)
+    pub(crate) fn has_replica(&self, partition: PartitionId) -> bool {
+        self.replica(partition).is_none_or(|replica| replica.is_present)
     }
 
-    fn copy(&self, partition: PartitionId) -> Option<Copy> {
-        let copies = self.copies.lock();
-        copies.get(usize::from(partition.0)).copied()
+    fn replica(&self, partition: PartitionId) -> Option<ReplicaStatus> {
+        let replicas = self.replicas.lock();
+        replicas.get(usize::from(partition.0)).copied()
     }
 
-    fn change_copy(&self, partition: PartitionId, change: impl FnOnce(&mut Copy)) {
-        let place = usize::from(partition.0);
-        let mut copies = self.copies.lock();
-        let (Some(copy), Some(since)) = (copies.get_mut(place), self.holding.get(place)) else {
+    fn update_replica(&self, partition: PartitionId, change: impl FnOnce(&mut ReplicaStatus)) {
+        let index = usize::from(partition.0);
+        let mut replicas = self.replicas.lock();
+        let (Some(replica), Some(generation)) =
+            (replicas.get_mut(index), self.replica_generations.get(index))
+        else {
             return;
         };
-        change(copy);
-        let is_held = copy.is_there && copy.is_filled && !copy.is_going && !copy.is_spare;
-        if since.load(Ordering::Acquire).is_multiple_of(2) != is_held {
-            since.fetch_add(1, Ordering::AcqRel);
+        change(replica);
+        let is_held =
+            replica.is_present && replica.is_resynced && !replica.is_dropping && !replica.is_unassigned;
+        if generation.load(Ordering::Acquire).is_multiple_of(2) != is_held {
+            generation.fetch_add(1, Ordering::AcqRel);
         }
     }
 
@@ -213,7 +216,7 @@ impl GroupTable {
             format!(
                 "{} was removed from its region: use another node. Stop the removed node, and \
                  empty its data directory before adding it again",
-                self.own
+                self.local_node
             )
         })
     }
@@ -224,36 +227,36 @@ impl GroupTable {
     }
 
     /// Records that this node has merged another region's rows after the Raft group committed them.
-    pub fn note_joined(&self, partition: PartitionId) {
-        self.joined.lock().insert(partition);
+    pub fn mark_merged(&self, partition: PartitionId) {
+        self.merged.lock().insert(partition);
     }
 
     /// Returns and clears the set of partitions in which rows were merged.
-    pub(crate) fn take_joined(&self) -> PartitionSet {
-        std::mem::take(&mut *self.joined.lock())
+    pub(crate) fn take_merged(&self) -> PartitionSet {
+        std::mem::take(&mut *self.merged.lock())
     }
 
     /// Returns this node's view of a partition's group.
     pub fn view(&self, partition: PartitionId) -> GroupView {
-        let alone = GroupView {
-            leader: Some((self.own, Term(0))),
+        let single_node = GroupView {
+            leader: Some((self.local_node, Term(0))),
             // A single node cannot serve a partition that it does not hold yet.
             is_serving: self.holds(partition),
             ..GroupView::default()
         };
         self.lock()
-            .map_or(alone, |groups| groups[usize::from(partition.0)])
+            .map_or(single_node, |groups| groups[usize::from(partition.0)])
     }
 
     /// Returns whether this node leads a partition and accepts its writes.
     pub fn leads(&self, partition: PartitionId) -> bool {
-        self.view(partition).is_serving && self.is_filled(partition)
+        self.view(partition).is_serving && self.is_resynced(partition)
     }
 
     /// Returns whether this node leads a partition's group, even if the partition still needs a
     /// resync.
-    pub fn decides(&self, partition: PartitionId) -> bool {
-        self.is_alone() || self.view(partition).is_serving
+    pub fn leads_group(&self, partition: PartitionId) -> bool {
+        self.is_single_node() || self.view(partition).is_serving
     }
 
     /// Returns whether this node leads a partition under a valid lease. If so, no other node can
@@ -263,24 +266,29 @@ impl GroupTable {
         self.leads(partition) && self.holds_lease(partition)
     }
 
-    /// Like [`Self::decides`], but also requires a valid lease.
-    pub fn decides_by_lease(&self, partition: PartitionId) -> bool {
-        self.decides(partition) && self.holds_lease(partition)
+    /// Like [`Self::leads_group`], but also requires a valid lease.
+    pub fn leads_group_by_lease(&self, partition: PartitionId) -> bool {
+        self.leads_group(partition) && self.holds_lease(partition)
     }
 
     fn holds_lease(&self, partition: PartitionId) -> bool {
-        self.judge.get().is_none_or(|judge| judge.holds_lease(partition))
+        self.oracle
+            .get()
+            .is_none_or(|oracle| oracle.holds_lease(partition))
     }
 
     /// Installs the source of lease and reachability information. Later calls are ignored.
-    pub(crate) fn set_judge(&self, judge: Box<dyn GroupJudge>) {
-        let _ = self.judge.set(judge);
+    pub(crate) fn set_oracle(&self, oracle: Box<dyn GroupLiveness>) {
+        let _ = self.oracle.set(oracle);
     }
 
     /// Returns the unreachable nodes of the region. The result is empty if no Raft groups are
     /// running.
-    pub fn silence(&self) -> Silence {
-        self.judge.get().map(|judge| judge.silence()).unwrap_or_default()
+    pub fn unreachable_nodes(&self) -> SuspectedFailures {
+        self.oracle
+            .get()
+            .map(|oracle| oracle.suspected_failures())
+            .unwrap_or_default()
     }
 
     /// Returns the last known leader of a partition.
@@ -295,29 +303,29 @@ impl GroupTable {
             return BTreeMap::new();
         };
         let led = (0..).map(PartitionId).zip(groups.iter());
-        led.filter(|(partition, group)| group.is_serving && self.is_filled(*partition))
+        led.filter(|(partition, group)| group.is_serving && self.is_resynced(*partition))
             .filter_map(|(partition, group)| Some((partition, group.leader?.1)))
             .collect()
     }
 
-    /// Returns the closed timestamp to announce to other regions. `wanted` is the timestamp that
+    /// Returns the closed timestamp to announce to other regions. `target` is the timestamp that
     /// this node has closed locally, which bounds the result.
-    pub fn promise(&self, wanted: Hlc) -> Promised {
+    pub fn closed_timestamp(&self, target: Hlc) -> ClosedTimestampScope {
         let Some(groups) = self.lock() else {
-            return Promised {
-                through: wanted,
+            return ClosedTimestampScope {
+                through: target,
                 except: BTreeSet::new(),
             };
         };
         let led = (0..).map(PartitionId).zip(groups.iter());
         let led: Vec<(PartitionId, Hlc)> = led
-            .filter(|(partition, group)| group.is_serving && self.is_filled(*partition))
-            .map(|(partition, group)| (partition, group.promised.min(wanted)))
+            .filter(|(partition, group)| group.is_serving && self.is_resynced(*partition))
+            .map(|(partition, group)| (partition, group.closed_timestamp.min(target)))
             .collect();
-        let through = led.iter().map(|(_, promised)| *promised).max();
+        let through = led.iter().map(|(_, closed)| *closed).max();
         let through = through.unwrap_or_default();
-        let except = led.iter().filter(|(_, promised)| *promised < through);
-        Promised {
+        let except = led.iter().filter(|(_, closed)| *closed < through);
+        ClosedTimestampScope {
             through,
             except: except.map(|(partition, _)| *partition).collect(),
         }
@@ -325,8 +333,8 @@ impl GroupTable {
 
     /// Records that a partition's actor failed and lost its leadership state. The actor is notified
     /// again once `has_restarted` is set. Does nothing in a single-node region.
-    pub fn note_failure(&self, partition: PartitionId, has_restarted: bool) {
-        if !self.is_alone() {
+    pub fn on_actor_failure(&self, partition: PartitionId, has_restarted: bool) {
+        if !self.is_single_node() {
             self.update(partition, |group| {
                 group.is_serving = false;
                 group.has_restarted = has_restarted;
@@ -372,74 +380,81 @@ mod tests {
         GroupTable::new("n1".parse().unwrap(), PartitionCount::new(4).unwrap())
     }
 
-    fn lead(table: &GroupTable, partition: u16, promised: u64) {
+    fn lead(table: &GroupTable, partition: u16, closed_timestamp: u64) {
         table.update(PartitionId(partition), |group| {
             *group = GroupView {
                 leader: Some(("n1".parse().unwrap(), Term(2))),
                 is_serving: true,
-                promised: Hlc(promised),
+                closed_timestamp: Hlc(closed_timestamp),
                 ..GroupView::default()
             };
         });
     }
 
     #[test]
-    fn the_only_node_of_a_region_leads_everything_and_promises_what_it_wants() {
-        let table = GroupTable::alone("n1".parse().unwrap(), PartitionCount::new(4).unwrap());
-        assert!(table.leads(PartitionId(2)) && table.is_alone());
-        let promised = table.promise(Hlc(7));
-        assert_eq!((promised.through, promised.except.len()), (Hlc(7), 0));
+    fn single_node_leads_all_partitions_and_closes_any_timestamp() {
+        let table = GroupTable::single_node("n1".parse().unwrap(), PartitionCount::new(4).unwrap());
+        assert!(table.leads(PartitionId(2)) && table.is_single_node());
+        let closed = table.closed_timestamp(Hlc(7));
+        assert_eq!((closed.through, closed.except.len()), (Hlc(7), 0));
     }
 
     #[test]
-    fn a_copy_that_was_given_up_in_between_is_not_the_same() {
-        let alone = GroupTable::alone("n1".parse().unwrap(), PartitionCount::new(4).unwrap());
-        alone.set_held(PartitionId(1), false);
-        assert!(!alone.holds(PartitionId(1)) && !alone.leads(PartitionId(1)) && alone.leads(PartitionId(2)));
+    fn reacquired_replica_has_new_generation() {
+        let single_node = GroupTable::single_node("n1".parse().unwrap(), PartitionCount::new(4).unwrap());
+        single_node.set_held(PartitionId(1), false);
+        assert!(
+            !single_node.holds(PartitionId(1))
+                && !single_node.leads(PartitionId(1))
+                && single_node.leads(PartitionId(2))
+        );
         let table = table();
-        let before = table.holding_since(PartitionId(1));
+        let before = table.replica_generation(PartitionId(1));
         table.set_held(PartitionId(1), true);
-        assert!(before.is_some() && table.holding_since(PartitionId(1)) == before);
+        assert!(before.is_some() && table.replica_generation(PartitionId(1)) == before);
         table.set_held(PartitionId(1), false);
         table.set_held(PartitionId(1), false);
         assert!(!table.holds(PartitionId(1)) && table.holds(PartitionId(0)));
         assert_eq!(table.held((0..4).map(PartitionId)).len(), 3);
         table.set_held(PartitionId(1), true);
-        assert!(table.holds(PartitionId(1)) && table.holding_since(PartitionId(1)) != before);
+        assert!(table.holds(PartitionId(1)) && table.replica_generation(PartitionId(1)) != before);
     }
 
     #[test]
-    fn a_copy_that_is_going_is_not_held_whatever_is_said_of_it() {
+    fn dropping_or_unassigned_replica_is_not_held() {
         let table = table();
-        table.set_spare(PartitionId(1), true);
-        assert!(!table.holds(PartitionId(1)) && table.has_copy(PartitionId(1)));
-        table.set_spare(PartitionId(1), false);
+        table.set_unassigned(PartitionId(1), true);
+        assert!(!table.holds(PartitionId(1)) && table.has_replica(PartitionId(1)));
+        table.set_unassigned(PartitionId(1), false);
         assert!(table.holds(PartitionId(1)));
-        table.set_going(PartitionId(1), true);
+        table.set_dropping(PartitionId(1), true);
         table.set_held(PartitionId(1), true);
         assert!(!table.holds(PartitionId(1)));
         table.set_held(PartitionId(1), false);
-        table.set_going(PartitionId(1), false);
+        table.set_dropping(PartitionId(1), false);
         assert!(!table.holds(PartitionId(1)));
         table.set_held(PartitionId(1), true);
         assert!(table.holds(PartitionId(1)));
     }
 
     #[test]
-    fn a_promise_covers_what_is_led_as_far_as_its_majority_has_stored_it() {
+    fn closed_timestamp_is_limited_to_majority_stored_value() {
         let table = table();
-        assert_eq!(table.promise(Hlc(9)), Promised::default());
+        assert_eq!(table.closed_timestamp(Hlc(9)), ClosedTimestampScope::default());
         lead(&table, 0, 5);
         lead(&table, 2, 8);
         let except = BTreeSet::from([PartitionId(0)]);
         let through = Hlc(8);
-        assert_eq!(table.promise(Hlc(9)), Promised { through, except });
+        assert_eq!(
+            table.closed_timestamp(Hlc(9)),
+            ClosedTimestampScope { through, except }
+        );
         // The result is capped at the target, which both groups have stored.
-        let wanted = Hlc(4);
-        let all = Promised {
-            through: wanted,
+        let target = Hlc(4);
+        let all = ClosedTimestampScope {
+            through: target,
             except: BTreeSet::new(),
         };
-        assert_eq!(table.promise(wanted), all);
+        assert_eq!(table.closed_timestamp(target), all);
     }
 }

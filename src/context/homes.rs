@@ -8,7 +8,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 
 use crate::context::node::NodeContext;
-use crate::model::agreement::{Epoch, HomeWrite, HomeWrites};
+use crate::model::consensus::{Epoch, HomeWrite, HomeWrites};
 use crate::model::ids::{Namespace, PartitionId, RegionId};
 use crate::model::mutation::{self, Mutation};
 use crate::model::partition_set::PartitionScope;
@@ -36,7 +36,7 @@ pub enum NotHome {
 }
 
 impl NotHome {
-    pub(crate) fn lacks_writes(home: RegionId, last_home: RegionId) -> Self {
+    pub(crate) fn missing_writes(home: RegionId, last_home: RegionId) -> Self {
         let waits_for = format!("is waiting for writes from {last_home}");
         Self::TakingOver { home, waits_for }
     }
@@ -67,16 +67,16 @@ impl Homes {
             .is_none_or(|guard| Arc::strong_count(guard) == 1)
     }
 
-    /// Registers an in-flight write until the returned guard is dropped. See [`HomeWrites::begin`].
-    pub(crate) fn begin_write(&self, partition: PartitionId, epoch: Epoch) -> WriteUnderWay<'_> {
-        let write = self.writes.lock().begin(partition, epoch);
-        WriteUnderWay { homes: self, write }
+    /// Registers an in-flight write until the returned guard is dropped. See [`HomeWrites::start`].
+    pub(crate) fn start_write(&self, partition: PartitionId, epoch: Epoch) -> HomeWriteGuard<'_> {
+        let write = self.writes.lock().start(partition, epoch);
+        HomeWriteGuard { homes: self, write }
     }
 
     /// Waits for all writes in the partition and epoch that started before this call.
     pub(crate) async fn wait_for_writes(&self, partition: PartitionId, epoch: Epoch) {
         let mark = self.writes.lock().mark();
-        while self.writes.lock().is_under_way(partition, epoch, mark) {
+        while self.writes.lock().is_in_flight(partition, epoch, mark) {
             tokio::time::sleep(DRAIN_POLL).await;
         }
     }
@@ -87,14 +87,14 @@ pub(crate) const DRAIN_POLL: Duration = Duration::from_millis(5);
 
 /// Guard that marks a write as in flight.
 #[derive(Debug)]
-pub(crate) struct WriteUnderWay<'a> {
+pub(crate) struct HomeWriteGuard<'a> {
     pub(crate) homes: &'a Homes,
     write: HomeWrite,
 }
 
-impl Drop for WriteUnderWay<'_> {
+impl Drop for HomeWriteGuard<'_> {
     fn drop(&mut self) {
-        self.homes.writes.lock().end(&self.write);
+        self.homes.writes.lock().finish(&self.write);
     }
 }
 
@@ -115,7 +115,7 @@ pub(crate) fn check_home(
     let mut partitions = scope
         .partitions(context.identity.partitions)
         .chain([SYSTEM_PARTITION]);
-    if partitions.any(|partition| context.is_missing_own_changes(partition)) {
+    if partitions.any(|partition| context.is_missing_local_changes(partition)) {
         return Err(NotHome::Recovering(home));
     }
     let Some(takeover) = configuration.takeover else {
@@ -144,5 +144,5 @@ pub(crate) fn check_home(
     if has_all {
         return Ok(());
     }
-    Err(NotHome::lacks_writes(home, takeover.from))
+    Err(NotHome::missing_writes(home, takeover.from))
 }

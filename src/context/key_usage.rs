@@ -31,34 +31,34 @@ pub struct KeyUsage {
     /// The pool share that requests count against. All keys of a tenant have the same one.
     share: Option<Arc<Share>>,
     /// Further rejections are not logged until this time.
-    silent_until_ms: AtomicU64,
+    log_suppressed_until_ms: AtomicU64,
 }
 
 /// Admission control state shared by all access keys of a tenant.
 #[derive(Debug)]
 pub struct TenantUsage {
     /// The tenant-wide namespace, whose configuration holds the tenant's rate limit.
-    all: Namespace,
+    namespace: Namespace,
     usage: KeyUsage,
     /// Token buckets for audited admin requests, as the times at which they are full again. Index 0
     /// is for reads, index 1 for changes.
-    audited: [AtomicU64; 2],
+    audit_full_at: [AtomicU64; 2],
     /// Held from the check of [`limits::TENANT_KEYS_MAX`] until the new key is stored.
     pub(crate) key_creation: Mutex<()>,
 }
 
 impl TenantUsage {
     pub fn new(tenant: Tenant) -> Self {
-        let all = Namespace::all_of(tenant);
+        let namespace = Namespace::for_tenant(tenant);
         let usage = KeyUsage {
-            key: Some(all.to_string()),
+            key: Some(namespace.to_string()),
             share: Some(Arc::new(Share::new(ShareKind::Tenant))),
             ..KeyUsage::default()
         };
         Self {
-            all,
+            namespace,
             usage,
-            audited: Default::default(),
+            audit_full_at: Default::default(),
             key_creation: Mutex::new(()),
         }
     }
@@ -71,13 +71,13 @@ impl TenantUsage {
     pub fn count_audited(&self, context: &NodeContext, is_change: bool) -> Result<(), TooManyRequests> {
         let now = context.clock.tick();
         let interval = limits::TENANT_CHANGE_INTERVAL_MS * 1_000_000;
-        let whole = interval * limits::TENANT_CHANGES_MAX;
-        let take = |full_at| take_token(full_at, now, interval, whole);
-        let Some(wait) = count(&self.audited[usize::from(is_change)], take) else {
+        let burst_window = interval * limits::TENANT_CHANGES_MAX;
+        let take = |full_at| take_token(full_at, now, interval, burst_window);
+        let Some(wait) = count(&self.audit_full_at[usize::from(is_change)], take) else {
             return Ok(());
         };
         if is_change {
-            self.usage.refused(context, NotAdmitted::Rate, now);
+            self.usage.record_rejection(context, NotAdmitted::Rate, now);
         }
         Err(TooManyRequests {
             detail: format!(
@@ -87,7 +87,7 @@ impl TenantUsage {
                 limits::TENANT_CHANGES_MAX,
                 limits::TENANT_CHANGE_INTERVAL_MS / 1000
             ),
-            retry_after_seconds: rounded_up(wait),
+            retry_after_seconds: ceil_seconds(wait),
         })
     }
 }
@@ -96,17 +96,17 @@ impl TenantUsage {
 /// empty.
 fn count(full_at: &AtomicU64, take: impl Fn(u64) -> (u64, Option<Duration>)) -> Option<Duration> {
     let mut wait = None;
-    let counted = |before| {
-        let (next, refused) = take(before);
-        wait = refused;
+    let update = |before| {
+        let (next, retry_after) = take(before);
+        wait = retry_after;
         Some(next)
     };
-    let _ = full_at.fetch_update(Ordering::Relaxed, Ordering::Relaxed, counted);
+    let _ = full_at.fetch_update(Ordering::Relaxed, Ordering::Relaxed, update);
     wait
 }
 
 /// Rounds a wait up to whole seconds, because an earlier retry would be rejected again.
-fn rounded_up(wait: Duration) -> u64 {
+fn ceil_seconds(wait: Duration) -> u64 {
     wait.as_secs() + u64::from(wait.subsec_nanos() > 0)
 }
 
@@ -122,7 +122,7 @@ pub struct TooManyRequests {
 
 impl KeyUsage {
     /// Creates the accounting for an access key.
-    pub fn of_key(id: AccessKeyId, name: &str, tenant: Option<Arc<TenantUsage>>) -> Self {
+    pub fn for_key(id: AccessKeyId, name: &str, tenant: Option<Arc<TenantUsage>>) -> Self {
         let share = match &tenant {
             Some(tenant) => tenant.usage.share.clone(),
             None => Some(Arc::new(Share::new(ShareKind::Key))),
@@ -137,7 +137,7 @@ impl KeyUsage {
 
     /// Returns the accounting for anonymous clients. On a node without access keys they are the
     /// only clients, so they are not confined to a share.
-    pub fn of_anonymous(node_has_keys: bool) -> Self {
+    pub fn for_anonymous(node_has_keys: bool) -> Self {
         Self {
             share: node_has_keys.then(|| Arc::new(Share::new(ShareKind::Anonymous))),
             ..Self::default()
@@ -156,10 +156,10 @@ impl KeyUsage {
 
     /// Returns whether to log a rejection now, and if so starts a new suppression interval.
     /// Rejections are logged because metrics do not identify the key.
-    fn is_news(&self, now: Tick) -> bool {
+    fn should_log(&self, now: Tick) -> bool {
         let now_ms = now.as_micros() / 1000;
-        let next = |until_ms| (now_ms >= until_ms).then_some(now_ms + limits::REFUSED_KEY_LOG_INTERVAL_MS);
-        self.silent_until_ms
+        let next = |until_ms| (now_ms >= until_ms).then_some(now_ms + limits::REJECTED_KEY_LOG_INTERVAL_MS);
+        self.log_suppressed_until_ms
             .fetch_update(Ordering::Relaxed, Ordering::Relaxed, next)
             .is_ok()
     }
@@ -170,33 +170,33 @@ impl KeyUsage {
         &self,
         context: &NodeContext,
         limit: Option<RateLimit>,
-        (who, way_out): (&str, &str),
+        (subject, advice): (&str, &str),
     ) -> Result<(), TooManyRequests> {
         let Some(limit) = limit else { return Ok(()) };
         let (now, nodes) = (context.clock.tick(), context.nodes.alive());
         let Some(wait) = count(&self.full_at, |full_at| limit.take(full_at, now, nodes)) else {
             return Ok(());
         };
-        self.refused(context, NotAdmitted::Rate, now);
+        self.record_rejection(context, NotAdmitted::Rate, now);
         let (rate, burst) = (limit.rate(), limit.burst());
         Err(TooManyRequests {
             detail: format!(
-                "{who} may make {rate} requests per second in this region, with a burst of \
-                 {burst}: nothing was changed; retry after the Retry-After interval, or {way_out}"
+                "{subject} may make {rate} requests per second in this region, with a burst of \
+                 {burst}: nothing was changed; retry after the Retry-After interval, or {advice}"
             ),
-            retry_after_seconds: rounded_up(wait),
+            retry_after_seconds: ceil_seconds(wait),
         })
     }
 
-    fn refused(&self, context: &NodeContext, why: NotAdmitted, now: Tick) {
-        context.admissions.note_refusal(why);
-        self.log_rejection(why, now);
+    fn record_rejection(&self, context: &NodeContext, cause: NotAdmitted, now: Tick) {
+        context.admissions.record_rejection(cause);
+        self.log_rejection(cause, now);
     }
 
     /// Logs which key has reached a limit, at most once a minute.
-    pub fn log_rejection(&self, why: NotAdmitted, now: Tick) {
-        if self.is_news(now) {
-            let (key, reason) = (self.key.as_deref().unwrap_or("none"), why.name());
+    pub fn log_rejection(&self, cause: NotAdmitted, now: Tick) {
+        if self.should_log(now) {
+            let (key, reason) = (self.key.as_deref().unwrap_or("none"), cause.name());
             tracing::warn!(
                 key,
                 reason,
@@ -216,22 +216,22 @@ pub fn count_request(
     limit: Option<RateLimit>,
     usage: &KeyUsage,
 ) -> Result<(), TooManyRequests> {
-    let whose = match usage.key {
+    let message_parts = match usage.key {
         Some(_) => ("this key", "have an admin raise the limit (`atoll key limit`)"),
         None => ("all anonymous clients together", "use an access key"),
     };
-    usage.count(context, limit, whose)?;
+    usage.count(context, limit, message_parts)?;
     // The tenant limit comes second, so that requests rejected by the key limit do not consume
     // tokens shared with other keys.
     let Some(tenant) = &usage.tenant else {
         return Ok(());
     };
-    let limit = context.namespaces.read(&tenant.all, |known| known.limit);
-    let whose = (
+    let limit = context.namespaces.read(&tenant.namespace, |config| config.limit);
+    let message_parts = (
         "all keys of your tenant together",
         "have a cluster admin raise the limit",
     );
-    tenant.usage.count(context, limit, whose)
+    tenant.usage.count(context, limit, message_parts)
 }
 
 #[cfg(test)]
@@ -239,9 +239,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_log_hears_of_a_key_once_a_minute() {
+    fn rejections_are_logged_once_per_minute() {
         let usage = KeyUsage::default();
-        let heard = [0, 1, 59_999, 60_000, 60_001, 500_000].map(|ms| usage.is_news(Tick::from_millis(ms)));
-        assert_eq!(heard, [true, false, false, true, false, true]);
+        let logged =
+            [0, 1, 59_999, 60_000, 60_001, 500_000].map(|ms| usage.should_log(Tick::from_millis(ms)));
+        assert_eq!(logged, [true, false, false, true, false, true]);
     }
 }

@@ -10,12 +10,12 @@ use std::time::{Duration, SystemTime};
 
 use parking_lot::Mutex;
 
-use crate::context::counts::{Counter, Histogram, powers};
+use crate::context::counts::{Counter, Histogram, exponential_bounds};
 use crate::context::peer_node::PeerNode;
-use crate::model::health::{ClockOffsets, Suspicion};
+use crate::model::health::{ClockOffsets, FailureDetector};
 use crate::model::hlc::WallTime;
 use crate::model::ids::{Incarnation, PartitionCount, PartitionId};
-use crate::model::replication::leadership::Leads;
+use crate::model::replication::leadership::LeadershipClaim;
 use crate::model::tick::Tick;
 use crate::model::vector::VersionVector;
 use crate::ports::link::{CloseCode, Connection, DialTarget, Traffic};
@@ -25,49 +25,49 @@ use crate::wire::messages::Ping;
 /// second.
 pub(crate) const QUARANTINE: Duration = Duration::from_secs(3);
 
-const OTHER_AUTH_KEY: &str = "the peer's auth.key differs from this node's, so access keys created on one node may not \
+const AUTH_KEY_MISMATCH: &str = "the peer's auth.key differs from this node's, so access keys created on one node may not \
      work on the other: copy the same file to all nodes and run `atoll config reload`";
 
 /// Histogram bounds for changes per batch. By default a batch is full at 100 changes, which its
 /// last commit may exceed.
-const CHANGES: [u64; 11] = powers(1, 2);
+const BATCH_CHANGES_BOUNDS: [u64; 11] = exponential_bounds(1, 2);
 /// Histogram bounds for bytes per batch, up to the frame size.
-const BYTES: [u64; 10] = powers(256, 4);
+const BATCH_BYTES_BOUNDS: [u64; 10] = exponential_bounds(256, 4);
 
 /// State shared by the links to all nodes of a remote region.
 #[derive(Default)]
 pub struct RegionLink {
     /// Whether an operator has paused the links from the local side.
     pub(super) is_paused: AtomicBool,
-    pub(super) shipped: Shipped,
+    pub(super) shipped: ShippingStats,
 }
 
 /// Statistics on the batches shipped to a region.
-pub struct Shipped {
+pub struct ShippingStats {
     /// Changes per batch.
     pub changes: Histogram,
     /// Bytes per batch on the wire.
     pub bytes: Histogram,
     /// Total bytes before compression.
-    pub plain_bytes: Counter,
+    pub uncompressed_bytes: Counter,
 }
 
-impl Default for Shipped {
+impl Default for ShippingStats {
     fn default() -> Self {
         Self {
-            changes: Histogram::new(&CHANGES),
-            bytes: Histogram::new(&BYTES),
-            plain_bytes: Counter::default(),
+            changes: Histogram::new(&BATCH_CHANGES_BOUNDS),
+            bytes: Histogram::new(&BATCH_BYTES_BOUNDS),
+            uncompressed_bytes: Counter::default(),
         }
     }
 }
 
-impl Shipped {
+impl ShippingStats {
     /// Records a shipped batch.
-    pub(crate) fn note(&self, changes: u64, plain_bytes: u64, bytes: u64) {
-        self.changes.note(changes);
-        self.bytes.note(bytes);
-        self.plain_bytes.add(plain_bytes);
+    pub(crate) fn record(&self, changes: u64, uncompressed_bytes: u64, bytes: u64) {
+        self.changes.observe(changes);
+        self.bytes.observe(bytes);
+        self.uncompressed_bytes.add(uncompressed_bytes);
     }
 }
 
@@ -88,16 +88,16 @@ struct Inner {
     needs_resync: bool,
     watermarks: Vec<VersionVector>,
     /// The partitions that the peer last reported leading in its region.
-    leads: Arc<Leads>,
+    leads: Arc<LeadershipClaim>,
     /// The incarnation under which the peer's region writes, as last reported.
-    name: Option<Incarnation>,
+    incarnation: Option<Incarnation>,
     /// Whether the peer's `auth.key` differs from the local one.
-    has_other_auth_key: bool,
+    has_auth_key_mismatch: bool,
     /// The last ping received from the peer.
-    heard_ping: Option<Ping>,
+    last_ping: Option<Ping>,
     /// Arrival time of the peer's last message.
-    heard_at: Option<Tick>,
-    suspicion: Suspicion,
+    last_seen_at: Option<Tick>,
+    suspicion: FailureDetector,
     clock: ClockOffsets,
     certificate_expires: Option<SystemTime>,
     /// Total traffic of closed connections.
@@ -129,21 +129,21 @@ pub struct Link {
     target: DialTarget,
     region: Arc<RegionLink>,
     /// The partitions that the peer is assumed to lead until it reports otherwise.
-    leads_untold: Arc<Leads>,
+    default_leads: Arc<LeadershipClaim>,
     inner: Mutex<Inner>,
 }
 
 impl Link {
     /// Creates a disconnected link. The peer is expected to send a heartbeat every `heartbeat_ms`,
-    /// and is assumed to lead `leads_untold` until it reports otherwise.
+    /// and is assumed to lead `default_leads` until it reports otherwise.
     pub fn new(
         target: DialTarget,
         partitions: PartitionCount,
         region: Arc<RegionLink>,
         heartbeat_ms: u64,
-        leads_untold: Leads,
+        default_leads: LeadershipClaim,
     ) -> Self {
-        let leads_untold = Arc::new(leads_untold);
+        let default_leads = Arc::new(default_leads);
         let inner = Inner {
             is_paused_by_peer: false,
             outbound: None,
@@ -153,12 +153,12 @@ impl Link {
             quarantine: None,
             needs_resync: false,
             watermarks: vec![VersionVector::new(); usize::from(partitions.get())],
-            leads: Arc::clone(&leads_untold),
-            name: None,
-            has_other_auth_key: false,
-            heard_ping: None,
-            heard_at: None,
-            suspicion: Suspicion::new(heartbeat_ms),
+            leads: Arc::clone(&default_leads),
+            incarnation: None,
+            has_auth_key_mismatch: false,
+            last_ping: None,
+            last_seen_at: None,
+            suspicion: FailureDetector::new(heartbeat_ms),
             clock: ClockOffsets::default(),
             certificate_expires: None,
             past_traffic: Traffic::default(),
@@ -167,7 +167,7 @@ impl Link {
         Self {
             target,
             region,
-            leads_untold,
+            default_leads,
             inner: Mutex::new(inner),
         }
     }
@@ -213,7 +213,7 @@ impl Link {
     }
 
     /// Records the latest error, and whether the peer has paused the link.
-    pub fn note_error(&self, error: String, is_paused_by_peer: bool) {
+    pub fn record_error(&self, error: String, is_paused_by_peer: bool) {
         let mut inner = self.inner.lock();
         inner.last_error = Some(error);
         inner.is_paused_by_peer = is_paused_by_peer;
@@ -227,8 +227,8 @@ impl Link {
             inner.last_error = None;
             inner.is_paused_by_peer = false;
         }
-        if let Some(past) = std::mem::replace(&mut inner.outbound, connection) {
-            inner.past_traffic += past.traffic();
+        if let Some(closed) = std::mem::replace(&mut inner.outbound, connection) {
+            inner.past_traffic += closed.traffic();
         }
     }
 
@@ -257,44 +257,44 @@ impl Link {
     /// returns would remain the leader forever if its region were rebuilt with lower terms.
     pub fn remove_inbound(&self, id: u64) -> bool {
         let mut inner = self.inner.lock();
-        if let Some(place) = inner.inbound.iter().position(|(other, _)| *other == id) {
-            let (_, past) = inner.inbound.remove(place);
-            inner.past_traffic += past.traffic();
+        if let Some(index) = inner.inbound.iter().position(|(other, _)| *other == id) {
+            let (_, closed) = inner.inbound.remove(index);
+            inner.past_traffic += closed.traffic();
         }
         if !inner.inbound.is_empty() {
             return false;
         }
-        inner.name = None;
-        inner.set_leads(Arc::clone(&self.leads_untold))
+        inner.incarnation = None;
+        inner.set_leads(Arc::clone(&self.default_leads))
     }
 
     /// Records the partitions that the peer leads. Returns whether they changed.
-    pub fn set_leads(&self, leads: Arc<Leads>) -> bool {
+    pub fn set_leads(&self, leads: Arc<LeadershipClaim>) -> bool {
         self.inner.lock().set_leads(leads)
     }
 
     /// Records the incarnation under which the peer's region writes. `None` means unconfirmed.
-    pub fn set_name(&self, name: Option<Incarnation>) {
-        self.inner.lock().name = name;
+    pub fn set_incarnation(&self, incarnation: Option<Incarnation>) {
+        self.inner.lock().incarnation = incarnation;
     }
 
     /// Returns the incarnation under which the peer's region writes, as last reported.
-    pub fn name(&self) -> Option<Incarnation> {
-        self.inner.lock().name
+    pub fn incarnation(&self) -> Option<Incarnation> {
+        self.inner.lock().incarnation
     }
 
     /// Records whether the peer's `auth.key` differs from the local one.
-    pub fn set_has_other_auth_key(&self, has_other: bool) {
-        self.inner.lock().has_other_auth_key = has_other;
+    pub fn set_auth_key_mismatch(&self, is_mismatch: bool) {
+        self.inner.lock().has_auth_key_mismatch = is_mismatch;
     }
 
     /// Returns whether the peer's `auth.key` differs from the local one, as last reported.
-    pub fn has_other_auth_key(&self) -> bool {
-        self.inner.lock().has_other_auth_key
+    pub fn has_auth_key_mismatch(&self) -> bool {
+        self.inner.lock().has_auth_key_mismatch
     }
 
     /// Returns the partitions that the peer leads in its region, as last reported.
-    pub fn leads(&self) -> Arc<Leads> {
+    pub fn leads(&self) -> Arc<LeadershipClaim> {
         Arc::clone(&self.inner.lock().leads)
     }
 
@@ -330,30 +330,30 @@ impl Link {
     }
 
     /// Records the peer's latest ping. Pass `None` when a new connection starts.
-    pub fn set_heard_ping(&self, ping: Option<Ping>) {
-        self.inner.lock().heard_ping = ping;
+    pub fn set_last_ping(&self, ping: Option<Ping>) {
+        self.inner.lock().last_ping = ping;
     }
 
     /// Returns the last ping received from the peer.
-    pub fn heard_ping(&self) -> Option<Ping> {
-        self.inner.lock().heard_ping
+    pub fn last_ping(&self) -> Option<Ping> {
+        self.inner.lock().last_ping
     }
 
     /// Records the arrival of a message for failure detection.
-    pub(crate) fn heard(&self, now: Tick) {
+    pub(crate) fn on_message(&self, now: Tick) {
         let mut inner = self.inner.lock();
-        inner.heard_at = Some(now);
-        inner.suspicion.heard(now);
+        inner.last_seen_at = Some(now);
+        inner.suspicion.on_heartbeat(now);
     }
 
     /// Records a clock offset sample from a heartbeat sent at `sent_at` on the peer's clock.
-    pub fn heard_time(&self, sent_at: WallTime, now: Tick) {
+    pub fn record_clock_sample(&self, sent_at: WallTime, now: Tick) {
         let mut inner = self.inner.lock();
         let round_trip = inner.outbound.as_ref().map(|connection| connection.round_trip());
         let round_trip_ms = round_trip.unwrap_or_default().as_millis();
         inner
             .clock
-            .heard(sent_at, now, u64::try_from(round_trip_ms).unwrap_or(u64::MAX));
+            .on_heartbeat(sent_at, now, u64::try_from(round_trip_ms).unwrap_or(u64::MAX));
     }
 
     /// Returns how far the peer's clock is ahead of the local monotonic clock, estimated from
@@ -364,21 +364,21 @@ impl Link {
 
     /// Excludes a pause of the local process from failure detection, so that it does not count
     /// against the peer.
-    pub fn forgive(&self, pause_ms: u64, now: Tick) {
-        self.inner.lock().suspicion.forgive(pause_ms, now);
+    pub fn discount_pause(&self, pause_ms: u64, now: Tick) {
+        self.inner.lock().suspicion.discount_pause(pause_ms, now);
     }
 
-    /// Returns whether a message from the peer arrived within the last `silence_ms`.
-    pub fn is_heard(&self, now: Tick, silence_ms: u64) -> bool {
+    /// Returns whether a message from the peer arrived within the last `timeout_ms`.
+    pub fn is_reachable(&self, now: Tick, timeout_ms: u64) -> bool {
         // The limit is inclusive.
         self.inner
             .lock()
-            .heard_at
-            .is_some_and(|at| now.millis_since(at) <= silence_ms)
+            .last_seen_at
+            .is_some_and(|at| now.millis_since(at) <= timeout_ms)
     }
 
     /// Returns statistics on the batches shipped to the peer's region.
-    pub fn shipped(&self) -> &Shipped {
+    pub fn shipped(&self) -> &ShippingStats {
         &self.region.shipped
     }
 
@@ -395,7 +395,7 @@ impl Link {
 
     /// Records the result of comparing a partition's digest with the peer's at equal version
     /// vectors. Returns whether the result changed.
-    pub fn compared(&self, partition: PartitionId, is_equal: bool) -> bool {
+    pub fn record_comparison(&self, partition: PartitionId, is_equal: bool) -> bool {
         let mut inner = self.inner.lock();
         if is_equal {
             inner.differing.remove(&partition)
@@ -428,7 +428,7 @@ impl Inner {
         self.outbound.is_some() && !self.inbound.is_empty()
     }
 
-    fn set_leads(&mut self, leads: Arc<Leads>) -> bool {
+    fn set_leads(&mut self, leads: Arc<LeadershipClaim>) -> bool {
         let is_new = self.leads != leads;
         self.leads = leads;
         is_new
@@ -448,7 +448,7 @@ impl Inner {
         quarantine
             .map(|quarantine| quarantine.reason.as_str())
             .or(self.last_error.as_deref())
-            .or(self.has_other_auth_key.then_some(OTHER_AUTH_KEY))
+            .or(self.has_auth_key_mismatch.then_some(AUTH_KEY_MISMATCH))
     }
 }
 

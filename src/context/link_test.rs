@@ -6,10 +6,10 @@ use super::*;
 use crate::ports::link::{LinkError, PeerIdentity, Stream};
 
 /// A stub connection whose stream operations time out.
-struct Quiet(PeerIdentity);
+struct StubConnection(PeerIdentity);
 
 #[async_trait]
-impl Connection for Quiet {
+impl Connection for StubConnection {
     fn peer(&self) -> &PeerIdentity {
         &self.0
     }
@@ -34,7 +34,7 @@ impl Connection for Quiet {
 }
 
 fn connection() -> Arc<dyn Connection> {
-    Arc::new(Quiet(PeerIdentity {
+    Arc::new(StubConnection(PeerIdentity {
         cluster: "test".parse().unwrap(),
         region: "eu-west".parse().unwrap(),
         node: "eu-west-1".parse().unwrap(),
@@ -43,7 +43,7 @@ fn connection() -> Arc<dyn Connection> {
 }
 
 #[test]
-fn a_quarantined_link_shows_why_also_when_a_connection_was_made_or_lost_since() {
+fn quarantine_reason_survives_connection_changes() {
     let target = DialTarget {
         region: "eu-west".parse().unwrap(),
         node: "eu-west-1".parse().unwrap(),
@@ -54,20 +54,20 @@ fn a_quarantined_link_shows_why_also_when_a_connection_was_made_or_lost_since() 
         PartitionCount::new(1).unwrap(),
         Arc::default(),
         200,
-        Leads::nothing(),
+        LeadershipClaim::empty(),
     );
-    let shown = |millis| {
+    let status = |millis| {
         let view = link.view(Tick::from_millis(millis));
         (view.quarantined_until.is_some(), view.last_error)
     };
     let (ahead, closed) = (Some("ahead".to_owned()), Some("closed".to_owned()));
     link.quarantine(Tick::from_millis(100), "ahead".to_owned());
     link.set_outbound(Some(connection()));
-    assert_eq!(shown(99), (true, ahead.clone()));
+    assert_eq!(status(99), (true, ahead.clone()));
     link.set_outbound(None);
-    link.note_error("closed".to_owned(), false);
-    assert_eq!(shown(99), (true, ahead));
-    assert_eq!(shown(100), (false, closed));
+    link.record_error("closed".to_owned(), false);
+    assert_eq!(status(99), (true, ahead));
+    assert_eq!(status(100), (false, closed));
     link.set_outbound(Some(connection()));
-    assert_eq!(shown(100), (false, None));
+    assert_eq!(status(100), (false, None));
 }

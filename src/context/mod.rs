@@ -3,12 +3,11 @@
 //! types.
 //!
 //! This module spawns no tasks and sends no messages. It calls higher layers through small traits
-//! such as [`AnswerPeers`](peer_node::AnswerPeers). Locks are held briefly and never across an
-//! await.
+//! such as [`PeerRequestHandler`](peer_node::PeerRequestHandler). Locks are held briefly and never
+//! across an await.
 
 pub mod access;
 pub mod admissions;
-pub mod breaches;
 pub mod chunk_sweeps;
 pub mod configuration;
 pub mod counts;
@@ -19,14 +18,13 @@ pub mod health;
 pub mod homes;
 pub mod key_usage;
 pub mod link;
+pub mod local_replica;
 pub mod namespace_usage;
 pub mod namespaces;
 pub mod new_references;
 pub mod node;
 pub mod node_table;
 pub mod overview;
-pub mod own_name;
-mod own_records;
 pub mod partition_queue;
 pub mod partition_table;
 pub mod pauses;
@@ -36,7 +34,9 @@ pub mod policies;
 pub mod pools;
 pub mod salvage;
 pub(crate) mod status;
+mod system_records;
 pub mod tracer;
 pub mod views;
+pub mod violations;
 
 pub use node::{NodeContext, NodeIdentity};

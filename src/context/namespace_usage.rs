@@ -57,7 +57,7 @@ impl Totals {
 #[derive(Default)]
 struct RegionUsage {
     /// Totals over the partitions on this node.
-    here: Totals,
+    local: Totals,
     /// Region-wide totals gathered from other nodes. `None` if this node holds all partitions.
     gathered: Option<Totals>,
 }
@@ -82,8 +82,8 @@ impl UsageTable {
 
     /// Returns the total footprint of all namespaces in a partition, in bytes.
     pub fn footprint(&self, partition: PartitionId) -> u64 {
-        let known = self.partition(partition);
-        let namespaces = known.iter().filter(|(name, _)| !name.is_whole_tenant());
+        let by_namespace = self.partition(partition);
+        let namespaces = by_namespace.iter().filter(|(name, _)| !name.is_whole_tenant());
         let total = namespaces.fold(0, |total, (_, usage)| usage.footprint.saturating_add(total));
         u64::try_from(total).unwrap_or(u64::MAX)
     }
@@ -94,43 +94,46 @@ impl UsageTable {
         if changed.is_empty() {
             return;
         }
-        let mut known = self.partition(partition);
+        let mut by_namespace = self.partition(partition);
         let mut region = self.region.write();
         for (namespace, after) in changed {
-            let before = known.get(&namespace).copied().unwrap_or_default();
-            let sum = region.here.get(&namespace);
+            let before = by_namespace.get(&namespace).copied().unwrap_or_default();
+            let sum = region.local.get(&namespace);
             let sum = sum.after(after.growth_since(before));
-            region.here.set(namespace.clone(), sum);
-            put(&mut known, namespace, after);
+            region.local.set(namespace.clone(), sum);
+            put(&mut by_namespace, namespace, after);
         }
     }
 
     /// Replaces a partition's usage with values loaded from the store.
     pub fn replace(&self, partition: PartitionId, loaded: NamespaceUsage) {
-        let known = self.partition(partition).keys().cloned().collect::<Vec<_>>();
-        let mut all: NamespaceUsage = known.into_iter().map(|gone| (gone, Usage::default())).collect();
+        let previous = self.partition(partition).keys().cloned().collect::<Vec<_>>();
+        let mut all: NamespaceUsage = previous
+            .into_iter()
+            .map(|namespace| (namespace, Usage::default()))
+            .collect();
         all.extend(loaded);
         self.update(partition, all);
     }
 
-    /// Returns the usage over all local partitions. Unlike [`Self::within`], this reads precomputed
-    /// totals.
-    pub fn here(&self) -> NamespaceUsage {
-        self.region.read().here.usage.clone()
+    /// Returns the usage over all local partitions. Unlike [`Self::sum_over`], this reads
+    /// precomputed totals.
+    pub fn local_totals(&self) -> NamespaceUsage {
+        self.region.read().local.usage.clone()
     }
 
     /// Sums the usage over the given local partitions, restricted to the namespace `only` if set.
-    pub fn within(
+    pub fn sum_over(
         &self,
         partitions: impl Iterator<Item = PartitionId>,
         only: Option<&Namespace>,
     ) -> NamespaceUsage {
         let mut sums = NamespaceUsage::new();
         for partition in partitions {
-            let known = self.partition(partition);
+            let by_namespace = self.partition(partition);
             let found = match only {
-                Some(only) => known.range::<Namespace, _>(only..=only),
-                None => known.range::<Namespace, _>(..),
+                Some(only) => by_namespace.range::<Namespace, _>(only..=only),
+                None => by_namespace.range::<Namespace, _>(..),
             };
             for (namespace, usage) in found {
                 *sums.entry(namespace.clone()).or_default() += *usage;
@@ -143,15 +146,15 @@ impl UsageTable {
     /// node does not hold all partitions.
     pub fn in_region(&self, namespace: &Namespace) -> Usage {
         let region = self.region.read();
-        let sums = region.gathered.as_ref().unwrap_or(&region.here);
+        let sums = region.gathered.as_ref().unwrap_or(&region.local);
         sums.get(namespace)
     }
 
     /// Returns whether the namespace is empty and its tenant has already reached a namespace count
     /// limit.
-    pub fn is_one_too_many(&self, namespace: &Namespace, tenant: &Namespace) -> bool {
+    pub fn exceeds_namespace_limit(&self, namespace: &Namespace, tenant: &Namespace) -> bool {
         let region = self.region.read();
-        let sums = region.gathered.as_ref().unwrap_or(&region.here);
+        let sums = region.gathered.as_ref().unwrap_or(&region.local);
         let usage = sums.get(namespace);
         let counts = sums.tenants.get(tenant).copied().unwrap_or_default();
         (!usage.has_data() && counts.with_data >= limits::TENANT_NAMESPACES_MAX)
@@ -167,11 +170,11 @@ impl UsageTable {
 }
 
 /// Sets a namespace's usage, removing the entry if the usage is zero.
-fn put(known: &mut NamespaceUsage, namespace: Namespace, usage: Usage) {
+fn put(by_namespace: &mut NamespaceUsage, namespace: Namespace, usage: Usage) {
     if usage == Usage::default() {
-        known.remove(&namespace);
+        by_namespace.remove(&namespace);
     } else {
-        known.insert(namespace, usage);
+        by_namespace.insert(namespace, usage);
     }
 }
 
@@ -182,19 +185,20 @@ mod tests {
     const P: PartitionId = PartitionId(0);
     const Q: PartitionId = PartitionId(1);
 
-    fn usage(of: &[(&str, u128)]) -> NamespaceUsage {
+    fn usage(entries: &[(&str, u128)]) -> NamespaceUsage {
         let usage = |bytes| Usage {
             records: 1,
             bytes,
             footprint: bytes,
         };
-        of.iter()
+        entries
+            .iter()
             .map(|(name, bytes)| (name.parse().unwrap(), usage(*bytes)))
             .collect()
     }
 
     #[test]
-    fn sums_follow_what_partitions_write_and_read_again() {
+    fn totals_track_updates_and_reloads() {
         let table = UsageTable::new(PartitionCount::new(2).unwrap());
         table.update(P, usage(&[("shop", 5), ("bank", 7)]));
         table.update(Q, usage(&[("shop", 1)]));
@@ -206,17 +210,17 @@ mod tests {
         table.replace(P, usage(&[("shop", 2)]));
         assert_eq!((in_region("shop"), in_region("bank")), (3, 0));
         let all = || [P, Q].into_iter();
-        assert_eq!(table.within(all(), None).len(), 1);
-        assert_eq!(table.within(all(), None), table.here());
-        assert_eq!(table.within([Q].into_iter(), None), usage(&[("shop", 1)]));
-        assert!(table.within(all(), Some(&"bank".parse().unwrap())).is_empty());
+        assert_eq!(table.sum_over(all(), None).len(), 1);
+        assert_eq!(table.sum_over(all(), None), table.local_totals());
+        assert_eq!(table.sum_over([Q].into_iter(), None), usage(&[("shop", 1)]));
+        assert!(table.sum_over(all(), Some(&"bank".parse().unwrap())).is_empty());
         table.set_gathered(Some(usage(&[("shop", 100)])));
         assert_eq!(in_region("shop"), 100);
         table.set_gathered(None);
         assert_eq!(in_region("shop"), 3);
         table.replace(P, NamespaceUsage::new());
         table.replace(Q, NamespaceUsage::new());
-        assert!(table.region.read().here.usage.is_empty() && table.within(all(), None).is_empty());
+        assert!(table.region.read().local.usage.is_empty() && table.sum_over(all(), None).is_empty());
     }
 
     #[test]
@@ -232,13 +236,13 @@ mod tests {
         table.update(P, names.map(|name| (name, tombstone)).collect());
         // With a scan per check, this loop takes minutes.
         for number in 0..limit {
-            assert!(!table.is_one_too_many(&name(number), &tenant));
+            assert!(!table.exceeds_namespace_limit(&name(number), &tenant));
         }
-        assert!(table.is_one_too_many(&name(limit), &tenant));
-        let full = table.here();
+        assert!(table.exceeds_namespace_limit(&name(limit), &tenant));
+        let full = table.local_totals();
         table.update(P, [(name(0), Usage::default())].into());
-        assert!(!table.is_one_too_many(&name(limit), &tenant));
+        assert!(!table.exceeds_namespace_limit(&name(limit), &tenant));
         table.set_gathered(Some(full));
-        assert!(table.is_one_too_many(&name(limit), &tenant));
+        assert!(table.exceeds_namespace_limit(&name(limit), &tenant));
     }
 }

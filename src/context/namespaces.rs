@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use parking_lot::RwLock;
 
-use crate::context::own_records::{Catalog, read_all};
+use crate::context::system_records::{Catalog, read_all};
 use crate::model::bucket::{self, Bucket};
 use crate::model::change::ConflictPolicy;
 use crate::model::chunk::ChunkOwner;
@@ -31,7 +31,7 @@ use crate::wire::namespace::{self, StoredDot, StoredHome, StoredSetting, StoredT
 pub struct NamespaceCatalog {
     /// Configuration used for namespaces that were never configured.
     defaults: NamespaceConfiguration,
-    configured: RwLock<BTreeMap<Namespace, Configured>>,
+    configured: RwLock<BTreeMap<Namespace, CatalogEntry>>,
     /// Buckets and their creation times, indexed by name without the tenant prefix.
     buckets: RwLock<BTreeMap<Box<str>, BTreeMap<Namespace, WallTime>>>,
     /// Reverse lookup for the tenants and namespaces that have a byte quota, or once had one.
@@ -41,7 +41,7 @@ pub struct NamespaceCatalog {
 }
 
 #[derive(Debug, Default)]
-struct Configured {
+struct CatalogEntry {
     /// Version of the home region setting, or `None` if it was never written.
     home_version: Option<Version>,
     configuration: NamespaceConfiguration,
@@ -54,7 +54,7 @@ impl NamespaceCatalog {
     pub fn load(store: &dyn Store) -> Result<Self, ReadError> {
         // Concurrent changes to an access key are kept as siblings, so a revocation in either
         // region takes effect.
-        let of_keys = Configured {
+        let iam_entry = CatalogEntry {
             home_version: None,
             configuration: NamespaceConfiguration {
                 conflict_policy: ConflictPolicy::Siblings,
@@ -64,7 +64,7 @@ impl NamespaceCatalog {
         };
         let catalog = Self {
             defaults: NamespaceConfiguration::default(),
-            configured: RwLock::new(BTreeMap::from([(Namespace::iam(), of_keys)])),
+            configured: RwLock::new(BTreeMap::from([(Namespace::iam(), iam_entry)])),
             buckets: RwLock::default(),
             chunk_owners: RwLock::default(),
             deleted_buckets: RwLock::default(),
@@ -81,14 +81,14 @@ impl NamespaceCatalog {
     /// Calls `read` with a namespace's configuration, under the read lock.
     pub fn read<T>(&self, namespace: &Namespace, read: impl FnOnce(&NamespaceConfiguration) -> T) -> T {
         let configured = self.configured.read();
-        let known = configured.get(namespace);
-        read(known.map_or(&self.defaults, |known| &known.configuration))
+        let entry = configured.get(namespace);
+        read(entry.map_or(&self.defaults, |entry| &entry.configuration))
     }
 
     /// Returns the version of a namespace's home region setting, or `None` if it was never written.
     pub fn home_version(&self, namespace: &Namespace) -> Option<Version> {
         let configured = self.configured.read();
-        configured.get(namespace).and_then(|known| known.home_version)
+        configured.get(namespace).and_then(|entry| entry.home_version)
     }
 
     /// Returns whether a transaction is based on bucket settings that have changed since.
@@ -96,8 +96,8 @@ impl NamespaceCatalog {
         let (Some(revision), Some(write)) = (transaction.bucket, transaction.writes.first()) else {
             return false;
         };
-        self.read(&write.namespace, |known| {
-            revision.is_superseded_by(known.bucket.as_deref())
+        self.read(&write.namespace, |config| {
+            revision.is_superseded_by(config.bucket.as_deref())
         })
     }
 
@@ -116,9 +116,9 @@ impl NamespaceCatalog {
     }
 
     /// Updates the name index for a bucket. `None` means that the bucket was deleted.
-    fn note(&self, namespace: &Namespace, bucket: Option<&Bucket>) {
+    fn index_bucket(&self, namespace: &Namespace, bucket: Option<&Bucket>) {
         let mut buckets = self.buckets.write();
-        let named = buckets.entry(namespace.plain_name().into()).or_default();
+        let named = buckets.entry(namespace.unqualified_name().into()).or_default();
         let previous = match bucket {
             Some(bucket) => named.insert(namespace.clone(), bucket.created),
             None => named.remove(namespace),
@@ -138,7 +138,7 @@ impl NamespaceCatalog {
         let configured = self.configured.read();
         let quotas = configured
             .iter()
-            .map(|(namespace, known)| (namespace.clone(), known.configuration.quota));
+            .map(|(namespace, entry)| (namespace.clone(), entry.configuration.quota));
         quotas.filter(|(_, quota)| *quota != Quota::default()).collect()
     }
 
@@ -146,7 +146,7 @@ impl NamespaceCatalog {
     pub fn byte_quotas(&self, namespace: &Namespace) -> Vec<(Namespace, u64)> {
         let tenant = namespace.whole_tenant().filter(|tenant| tenant != namespace);
         let with_quota =
-            |holder: Namespace| Some((holder.clone(), self.read(&holder, |known| known.quota.bytes)?));
+            |holder: Namespace| Some((holder.clone(), self.read(&holder, |config| config.quota.bytes)?));
         std::iter::once(namespace.clone())
             .chain(tenant)
             .filter_map(with_quota)
@@ -158,13 +158,13 @@ impl NamespaceCatalog {
     pub fn chunk_owner(&self, bucket: &Namespace) -> ChunkOwner {
         let widest = self.byte_quotas(bucket).pop().map(|(holder, _)| holder);
         let holder = widest.or_else(|| bucket.whole_tenant());
-        holder.as_ref().map(ChunkOwner::of).unwrap_or_default()
+        holder.as_ref().map(ChunkOwner::for_namespace).unwrap_or_default()
     }
 
     /// Returns the name and byte quota of a chunk owner, or `None` if the owner has no byte quota.
     pub fn quota_of_owner(&self, owner: ChunkOwner) -> Option<(Namespace, u64)> {
         let holder = self.chunk_owners.read().get(&owner)?.clone();
-        let quota_bytes = self.read(&holder, |known| known.quota.bytes)?;
+        let quota_bytes = self.read(&holder, |config| config.quota.bytes)?;
         Some((holder, quota_bytes))
     }
 
@@ -173,21 +173,21 @@ impl NamespaceCatalog {
         self.configured.read().contains_key(namespace)
     }
 
-    /// Returns whether the configuration `wanted` fits within the tenant's size limit for settings.
-    /// The limit exists because every node keeps all settings in memory.
-    pub fn has_room(&self, namespace: &Namespace, wanted: &NamespaceConfiguration) -> bool {
+    /// Returns whether the configuration `proposed` fits within the tenant's size limit for
+    /// settings. The limit exists because every node keeps all settings in memory.
+    pub fn fits_settings_limit(&self, namespace: &Namespace, proposed: &NamespaceConfiguration) -> bool {
         let Some(tenant) = namespace.whole_tenant() else {
             return true;
         };
         let configured = self.configured.read();
-        let size = |known: &Configured| known.configuration.size_bytes();
+        let size = |entry: &CatalogEntry| entry.configuration.size_bytes();
         let before = configured.get(namespace).map_or(0, size);
-        let theirs = configured.range::<Namespace, _>(&tenant..);
-        let theirs = theirs.take_while(|(name, _)| tenant.covers(name));
-        let all: usize = theirs.map(|(_, known)| size(known)).sum();
-        let after = wanted.size_bytes();
+        let tenant_entries = configured.range::<Namespace, _>(&tenant..);
+        let tenant_entries = tenant_entries.take_while(|(name, _)| tenant.covers(name));
+        let total: usize = tenant_entries.map(|(_, entry)| size(entry)).sum();
+        let after = proposed.size_bytes();
         // A change that does not increase the size is always allowed. The limit is inclusive.
-        after <= before || all - before + after <= limits::TENANT_SETTINGS_BYTES_MAX
+        after <= before || total - before + after <= limits::TENANT_SETTINGS_BYTES_MAX
     }
 
     /// Returns all configured namespaces.
@@ -198,8 +198,8 @@ impl NamespaceCatalog {
     /// Returns all namespaces that are buckets.
     pub fn buckets(&self) -> Vec<(Namespace, Arc<Bucket>)> {
         let configured = self.configured.read();
-        let buckets = configured.iter().filter_map(|(name, known)| {
-            let bucket = known.configuration.bucket.as_ref()?;
+        let buckets = configured.iter().filter_map(|(name, entry)| {
+            let bucket = entry.configuration.bucket.as_ref()?;
             Some((name.clone(), Arc::clone(bucket)))
         });
         buckets.collect()
@@ -211,7 +211,7 @@ impl Catalog for NamespaceCatalog {
         Namespace::system()
     }
 
-    fn take(&self, record: &RecordId, row: &RegisterRow) -> Result<(), DecodeError> {
+    fn apply_record(&self, record: &RecordId, row: &RegisterRow) -> Result<(), DecodeError> {
         let Some(namespace) = namespace::namespace_of(record) else {
             return Ok(());
         };
@@ -221,43 +221,43 @@ impl Catalog for NamespaceCatalog {
         };
         let stored = namespace::decode(&content.payload)?;
         let policy = match &stored {
-            StoredSetting::Bucket { bucket: Some(bucket) } => policy_in(&namespace, bucket),
+            StoredSetting::Bucket { bucket: Some(bucket) } => parse_bucket_policy(&namespace, bucket),
             _ => None,
         };
         if let StoredSetting::Bucket { bucket } = &stored {
-            self.note(&namespace, bucket.as_deref());
+            self.index_bucket(&namespace, bucket.as_deref());
         }
         if let StoredSetting::QuotaBytes { quota_bytes: Some(_) } = &stored {
             self.chunk_owners
                 .write()
-                .insert(ChunkOwner::of(&namespace), namespace.clone());
+                .insert(ChunkOwner::for_namespace(&namespace), namespace.clone());
         }
         let mut configured = self.configured.write();
-        let known = configured.entry(namespace).or_default();
+        let entry = configured.entry(namespace).or_default();
         match stored {
             StoredSetting::ConflictPolicy { conflict_policy } => {
-                known.configuration.conflict_policy =
-                    namespace::policy_of(&conflict_policy).ok_or_else(|| {
+                entry.configuration.conflict_policy =
+                    namespace::parse_policy(&conflict_policy).ok_or_else(|| {
                         DecodeError::new("a namespace's configuration", "unknown conflict policy")
                     })?;
             }
             StoredSetting::DefaultConsistency { default_consistency } => {
-                known.configuration.default_consistency = default_consistency;
+                entry.configuration.default_consistency = default_consistency;
             }
             StoredSetting::QuotaRecords { quota_records } => {
-                known.configuration.quota.records = quota_records;
+                entry.configuration.quota.records = quota_records;
             }
-            StoredSetting::QuotaBytes { quota_bytes } => known.configuration.quota.bytes = quota_bytes,
+            StoredSetting::QuotaBytes { quota_bytes } => entry.configuration.quota.bytes = quota_bytes,
             StoredSetting::Bucket { bucket } => {
-                known.configuration.bucket = bucket;
-                known.policy = policy;
+                entry.configuration.bucket = bucket;
+                entry.policy = policy;
             }
-            StoredSetting::Limit { limit } => known.configuration.limit = limit,
+            StoredSetting::Limit { limit } => entry.configuration.limit = limit,
             StoredSetting::Home(home) => {
-                known.home_version = Some(version.version());
-                known.configuration.home_region = home.home_region;
-                known.configuration.writes_at_home = home.mode.as_deref() == Some(namespace::HOME_WRITES);
-                known.configuration.takeover = home.takeover.as_ref().map(takeover_of);
+                entry.home_version = Some(version.version());
+                entry.configuration.home_region = home.home_region;
+                entry.configuration.writes_at_home = home.mode.as_deref() == Some(namespace::HOME_WRITES);
+                entry.configuration.takeover = home.takeover.as_ref().map(from_stored_takeover);
             }
         }
         Ok(())
@@ -266,18 +266,18 @@ impl Catalog for NamespaceCatalog {
 
 /// Parses a bucket's policy. An unparsable policy, such as one accepted by a newer version, could
 /// contain any denial and therefore denies all access.
-fn policy_in(namespace: &Namespace, bucket: &Bucket) -> Option<Policy> {
+fn parse_bucket_policy(namespace: &Namespace, bucket: &Bucket) -> Option<Policy> {
     let text = bucket.documents.get(bucket::POLICY)?;
-    let policy = Policy::of_bucket(text, namespace);
+    let policy = Policy::for_bucket(text, namespace);
     Some(policy.unwrap_or_else(|error| {
         tracing::error!(%namespace, %error, "failed to parse bucket policy: all access to the bucket is denied until the policy \
              is replaced");
-        Policy::closed()
+        Policy::deny_all()
     }))
 }
 
-fn takeover_of(stored: &StoredTakeover) -> Takeover {
-    let vector_of = |(partition, dots): &(PartitionId, Vec<StoredDot>)| {
+fn from_stored_takeover(stored: &StoredTakeover) -> Takeover {
+    let to_vector = |(partition, dots): &(PartitionId, Vec<StoredDot>)| {
         let dots = dots.iter().map(|dot| Dot {
             replica: ReplicaId {
                 region: dot.region,
@@ -292,7 +292,7 @@ fn takeover_of(stored: &StoredTakeover) -> Takeover {
         needs: stored
             .needs
             .as_ref()
-            .map(|needs| needs.iter().map(vector_of).collect()),
+            .map(|needs| needs.iter().map(to_vector).collect()),
     }
 }
 
@@ -308,7 +308,7 @@ pub fn stored_home(configuration: &NamespaceConfiguration) -> StoredHome {
 }
 
 fn to_stored_takeover(takeover: &Takeover) -> StoredTakeover {
-    let dots_of = |(partition, vector): &(PartitionId, VersionVector)| {
+    let to_dots = |(partition, vector): &(PartitionId, VersionVector)| {
         let dots = vector.iter().map(|dot| StoredDot {
             region: dot.replica.region,
             incarnation: dot.replica.incarnation.0,
@@ -321,7 +321,7 @@ fn to_stored_takeover(takeover: &Takeover) -> StoredTakeover {
         needs: takeover
             .needs
             .as_ref()
-            .map(|needs| needs.iter().map(dots_of).collect()),
+            .map(|needs| needs.iter().map(to_dots).collect()),
     }
 }
 
@@ -330,7 +330,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_tenant_configures_only_so_much_and_takes_nothing_from_others() {
+    fn settings_size_is_limited_per_tenant() {
         let name = |name: &str| Namespace::from_stored(name).unwrap();
         let documents = "x".repeat(limits::TENANT_SETTINGS_BYTES_MAX / 2);
         let half = || NamespaceConfiguration {
@@ -340,26 +340,26 @@ mod tests {
             })),
             ..NamespaceConfiguration::default()
         };
-        let known = Configured {
+        let entry = CatalogEntry {
             configuration: half(),
-            ..Configured::default()
+            ..CatalogEntry::default()
         };
         let catalog = NamespaceCatalog {
             defaults: NamespaceConfiguration::default(),
-            configured: RwLock::new([(name("acme/shop"), known)].into()),
+            configured: RwLock::new([(name("acme/shop"), entry)].into()),
             buckets: RwLock::default(),
             chunk_owners: RwLock::default(),
             deleted_buckets: RwLock::default(),
         };
-        assert!(!catalog.has_room(&name("acme/bank"), &half()));
-        assert!(catalog.has_room(&name("acme/bank"), &NamespaceConfiguration::default()));
+        assert!(!catalog.fits_settings_limit(&name("acme/bank"), &half()));
+        assert!(catalog.fits_settings_limit(&name("acme/bank"), &NamespaceConfiguration::default()));
         for other in ["acme/shop", "acme2/bank", "bank"] {
-            assert!(catalog.has_room(&name(other), &half()), "{other}");
+            assert!(catalog.fits_settings_limit(&name(other), &half()), "{other}");
         }
     }
 
     #[test]
-    fn a_name_in_the_whole_cluster_is_that_of_the_first_bucket() {
+    fn global_name_resolves_to_oldest_bucket() {
         let name = |name: &str| Namespace::from_stored(name).unwrap();
         let catalog = NamespaceCatalog {
             defaults: NamespaceConfiguration::default(),
@@ -368,19 +368,19 @@ mod tests {
             chunk_owners: RwLock::default(),
             deleted_buckets: RwLock::default(),
         };
-        let made = |millis| Bucket {
+        let created_at = |millis| Bucket {
             created: WallTime::from_millis(millis),
             ..Bucket::default()
         };
         for (namespace, bucket, first) in [
-            ("acme/photos", Some(made(7)), Some("acme/photos")),
-            ("photos", Some(made(8)), Some("acme/photos")),
-            ("other/photos", Some(made(5)), Some("other/photos")),
+            ("acme/photos", Some(created_at(7)), Some("acme/photos")),
+            ("photos", Some(created_at(8)), Some("acme/photos")),
+            ("other/photos", Some(created_at(5)), Some("other/photos")),
             ("other/photos", None, Some("acme/photos")),
             ("acme/photos", None, Some("photos")),
             ("photos", None, None),
         ] {
-            catalog.note(&name(namespace), bucket.as_ref());
+            catalog.index_bucket(&name(namespace), bucket.as_ref());
             assert_eq!(catalog.bucket_named("photos"), first.map(name), "{namespace}");
         }
     }

@@ -11,7 +11,7 @@ use crate::model::object::ChunkId;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum NewReferences {
     /// These chunks have gained a reference.
-    To(Vec<ChunkId>),
+    Chunks(Vec<ChunkId>),
     /// The additions are unknown, so the consumer must scan the whole index. Returned on the first
     /// poll, after an overflow, and after rows changed outside the log.
     Unknown,
@@ -21,34 +21,34 @@ pub enum NewReferences {
 #[derive(Debug, Default)]
 pub struct ReferenceQueue {
     /// `None` until the consumer first polls.
-    waiting: Mutex<Option<NewReferences>>,
+    pending: Mutex<Option<NewReferences>>,
     changed: Notify,
 }
 
 impl ReferenceQueue {
     /// Queues newly referenced chunks. Call this once the referencing rows are durable.
-    pub fn note(&self, chunks: Vec<ChunkId>) {
+    pub fn push(&self, chunks: Vec<ChunkId>) {
         if chunks.is_empty() {
             return;
         }
-        let mut waiting = self.waiting.lock();
-        let Some(NewReferences::To(known)) = &mut *waiting else {
+        let mut pending = self.pending.lock();
+        let Some(NewReferences::Chunks(queued)) = &mut *pending else {
             return;
         };
         // The limit is inclusive.
-        if known.len() + chunks.len() <= limits::NEW_REFERENCES_MAX {
-            known.extend(chunks);
+        if queued.len() + chunks.len() <= limits::NEW_REFERENCES_MAX {
+            queued.extend(chunks);
         } else {
-            *waiting = Some(NewReferences::Unknown);
+            *pending = Some(NewReferences::Unknown);
         }
         self.changed.notify_one();
     }
 
     /// Requests a full index scan because rows may have changed outside the log.
-    pub fn note_unknown(&self) {
-        let mut waiting = self.waiting.lock();
-        if waiting.is_some() {
-            *waiting = Some(NewReferences::Unknown);
+    pub fn request_rescan(&self) {
+        let mut pending = self.pending.lock();
+        if pending.is_some() {
+            *pending = Some(NewReferences::Unknown);
             self.changed.notify_one();
         }
     }
@@ -56,9 +56,9 @@ impl ReferenceQueue {
     /// Waits for references added since the previous call.
     pub async fn next(&self) -> NewReferences {
         loop {
-            let next = self.waiting.lock().replace(NewReferences::To(Vec::new()));
+            let next = self.pending.lock().replace(NewReferences::Chunks(Vec::new()));
             match next.unwrap_or(NewReferences::Unknown) {
-                NewReferences::To(chunks) if chunks.is_empty() => self.changed.notified().await,
+                NewReferences::Chunks(chunks) if chunks.is_empty() => self.changed.notified().await,
                 next => return next,
             }
         }
@@ -72,26 +72,26 @@ mod tests {
     use super::*;
 
     #[test]
-    fn who_asks_hears_of_everything_that_is_new_or_that_it_is_not_known() {
+    fn consumer_receives_all_new_references_or_unknown() {
         let queue = ReferenceQueue::default();
         let next = || queue.next().now_or_never();
-        let chunk = ChunkId::of(b"x");
-        queue.note(vec![chunk]);
+        let chunk = ChunkId::in_default_scope(b"x");
+        queue.push(vec![chunk]);
         assert_eq!(
             next(),
             Some(NewReferences::Unknown),
             "the first poll requires a full scan"
         );
         assert_eq!(next(), None);
-        queue.note(vec![chunk]);
-        queue.note(vec![chunk, chunk]);
-        assert_eq!(next(), Some(NewReferences::To(vec![chunk; 3])));
+        queue.push(vec![chunk]);
+        queue.push(vec![chunk, chunk]);
+        assert_eq!(next(), Some(NewReferences::Chunks(vec![chunk; 3])));
         assert_eq!(next(), None);
-        queue.note(vec![chunk; limits::NEW_REFERENCES_MAX]);
-        queue.note(vec![chunk]);
+        queue.push(vec![chunk; limits::NEW_REFERENCES_MAX]);
+        queue.push(vec![chunk]);
         assert_eq!(next(), Some(NewReferences::Unknown));
-        queue.note(vec![chunk]);
-        queue.note_unknown();
+        queue.push(vec![chunk]);
+        queue.request_rescan();
         assert_eq!(next(), Some(NewReferences::Unknown));
         assert_eq!(next(), None);
     }

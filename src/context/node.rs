@@ -10,7 +10,6 @@ use crate::auth::audit::AuditLog;
 use crate::config::ReplicationOptions;
 use crate::context::access::AccessCatalog;
 use crate::context::admissions::Admissions;
-use crate::context::breaches::Breaches;
 use crate::context::chunk_sweeps::ChunkSweeps;
 use crate::context::counts::{ConflictCounts, Counter};
 use crate::context::failures::Failures;
@@ -18,31 +17,32 @@ use crate::context::group_table::GroupTable;
 use crate::context::health::HealthMonitor;
 use crate::context::homes::Homes;
 use crate::context::link::Link;
+use crate::context::local_replica::LocalReplicaId;
 use crate::context::namespace_usage::UsageTable;
 use crate::context::namespaces::NamespaceCatalog;
 use crate::context::new_references::ReferenceQueue;
 use crate::context::node_table::NodeTable;
-use crate::context::own_name::OwnName;
-use crate::context::own_records::{Catalog, read, read_all};
 use crate::context::partition_table::PartitionTable;
 use crate::context::pauses::PauseTable;
-use crate::context::peer_node::{AnswerPeers, PeerNode};
+use crate::context::peer_node::{PeerNode, PeerRequestHandler};
 use crate::context::peer_region::PeerRegion;
 use crate::context::salvage::SalvageRequests;
+use crate::context::system_records::{Catalog, read, read_all};
 use crate::context::tracer::Tracer;
-use crate::model::agreement::OwnMembership;
+use crate::context::violations::Violations;
 use crate::model::chunk::ChunkOwner;
+use crate::model::consensus::LocalMembership;
 use crate::model::hlc::HybridClock;
 use crate::model::ids::{
     ClusterName, Incarnation, Namespace, NodeId, PartitionCount, PartitionId, RegionId, ReplicaId, Seq,
 };
-use crate::model::lifecycle::Ended;
+use crate::model::lifecycle::ExpiredKind;
 use crate::model::missing_chunks::MissingChunks;
 use crate::model::placement::{SYSTEM_PARTITION, partition_of};
 use crate::model::record::RecordId;
 use crate::model::repair::ScrubProgress;
-use crate::model::replication::filling::FillingProgress;
-use crate::model::usage::{ChunkBudget, Quota, UsedUp};
+use crate::model::replication::resync::ResyncProgress;
+use crate::model::usage::{ChunkBudget, Quota, QuotaExceeded};
 use crate::ports::blocking::BlockingWork;
 use crate::ports::clock::{Clock as _, ClusterClock};
 use crate::ports::entropy::Entropy;
@@ -53,7 +53,7 @@ use crate::storage::partition::ReadError;
 use crate::wire::namespace::{Setting, record_of};
 
 /// Number of missed heartbeats after which a peer is considered unreachable.
-const SILENCE_INTERVALS: u32 = 5;
+const MISSED_HEARTBEATS_MAX: u32 = 5;
 
 /// Identifies a node within its cluster.
 #[derive(Debug, Clone)]
@@ -64,7 +64,7 @@ pub struct NodeIdentity {
     /// Number of partitions in the cluster.
     pub partitions: PartitionCount,
     /// The region's incarnation as stored in the data directory at startup, sent in handshakes.
-    /// Writes use [`NodeContext::name`] instead.
+    /// Writes use [`NodeContext::local_replica`] instead.
     pub incarnation: Incarnation,
 }
 
@@ -72,7 +72,7 @@ pub struct NodeIdentity {
 pub struct NodeContext {
     pub identity: NodeIdentity,
     /// The replica ID in this region's dots.
-    pub name: OwnName,
+    pub local_replica: LocalReplicaId,
     pub clock: Arc<ClusterClock>,
     /// Source of randomness for jitter.
     pub entropy: Arc<dyn Entropy>,
@@ -112,22 +112,22 @@ pub struct NodeContext {
     /// Number of reads that were sent to another replica because a replica failed.
     pub read_failovers: Counter,
     /// Protocol violations by other nodes.
-    pub breaches: Arc<Breaches>,
+    pub violations: Arc<Violations>,
     /// Records request traces.
     pub tracer: Arc<Tracer>,
     /// Handler for client requests forwarded by other nodes, set once the node is serving. The
     /// reference is weak because the handler owns the node, which owns this context.
-    pub answering: OnceLock<Weak<dyn AnswerPeers>>,
+    pub peer_handler: OnceLock<Weak<dyn PeerRequestHandler>>,
     /// In-flight operations that depend on this region being the home region.
     pub homes: Homes,
     /// Limits concurrent fetches of missing changes.
-    pub fetches: Semaphore,
-    pub filling: Mutex<FillingProgress>,
+    pub fetch_permits: Semaphore,
+    pub resync_progress: Mutex<ResyncProgress>,
     /// Diverged replicas whose rows this node has to merge.
     pub salvage: SalvageRequests,
     pub scrub: Mutex<ScrubProgress>,
     /// Notified to start a scrub immediately.
-    pub scrub_wanted: Notify,
+    pub scrub_requested: Notify,
     /// Notified when a peer sends an acknowledgment.
     pub acknowledged: Notify,
     /// Newly referenced chunks.
@@ -136,8 +136,8 @@ pub struct NodeContext {
     pub sweeps: ChunkSweeps,
     /// Referenced chunks that are missing on this node.
     pub missing_chunks: Mutex<MissingChunks>,
-    /// Counts of items expired by bucket lifecycle rules, in the order of [`Ended::ALL`].
-    pub ended: [Counter; Ended::ALL.len()],
+    /// Counts of items expired by bucket lifecycle rules, in the order of [`ExpiredKind::ALL`].
+    pub lifecycle_expirations: [Counter; ExpiredKind::ALL.len()],
     /// Random ID chosen at startup, used to ignore values that peers echo from an earlier run of
     /// this node.
     pub boot_id: u64,
@@ -145,11 +145,11 @@ pub struct NodeContext {
     pub nodes: Arc<NodeTable>,
     /// This node's identity in the region's Raft groups. `None` in a single-node region, which has
     /// no groups.
-    pub membership: Option<OwnMembership>,
+    pub membership: Option<LocalMembership>,
     /// The leader of each partition in this region.
     pub groups: Arc<GroupTable>,
     /// Number of applied entries that each Raft log retains.
-    pub raft_entries_kept: u64,
+    pub raft_entries_retained: u64,
 }
 
 impl std::fmt::Debug for NodeContext {
@@ -163,14 +163,14 @@ impl std::fmt::Debug for NodeContext {
 impl NodeContext {
     /// Returns the time without a heartbeat after which a peer is considered unreachable. It spans
     /// several intervals to tolerate a late packet.
-    pub fn silence_ms(&self) -> u64 {
-        let silence = self.replication.heartbeat_interval * SILENCE_INTERVALS;
-        u64::try_from(silence.as_millis()).unwrap_or(u64::MAX)
+    pub fn peer_timeout_ms(&self) -> u64 {
+        let timeout = self.replication.heartbeat_interval * MISSED_HEARTBEATS_MAX;
+        u64::try_from(timeout.as_millis()).unwrap_or(u64::MAX)
     }
 
     /// Locks the resync progress. Hold the guard only briefly.
-    pub fn filling(&self) -> MutexGuard<'_, FillingProgress> {
-        self.filling.lock()
+    pub fn resync_progress(&self) -> MutexGuard<'_, ResyncProgress> {
+        self.resync_progress.lock()
     }
 
     /// Locks the scrub progress. Hold the guard only briefly.
@@ -198,22 +198,22 @@ impl NodeContext {
     ///
     /// Returns `None` if that region has no current report, and for earlier incarnations, because
     /// the region may have lost some of their changes.
-    pub fn made_by(&self, replica: &ReplicaId, partition: PartitionId) -> Option<Seq> {
+    pub fn origin_seq(&self, replica: &ReplicaId, partition: PartitionId) -> Option<Seq> {
         if replica.region != self.identity.region {
-            let (now, silence_ms) = (self.clock.tick(), self.silence_ms());
+            let (now, timeout_ms) = (self.clock.tick(), self.peer_timeout_ms());
             let region = self.peer(&replica.region)?;
-            return region.made_by(replica, partition, now, silence_ms);
+            return region.origin_seq(replica, partition, now, timeout_ms);
         }
-        let made = || self.partitions.read(partition, |view| view.vector.get(replica));
-        (*replica == self.replica(partition)).then(made)
+        let local_seq = || self.partitions.read(partition, |view| view.vector.get(replica));
+        (*replica == self.replica(partition)).then(local_seq)
     }
 
     /// Returns the replica ID under which this region writes to a partition. In a multi-node region
     /// it depends on the term of the last leader known to this node.
     pub fn replica(&self, partition: PartitionId) -> ReplicaId {
-        let replica = self.name.replica();
+        let replica = self.local_replica.replica();
         match self.groups.view(partition).leader {
-            Some((_, term)) if !self.groups.is_alone() => ReplicaId {
+            Some((_, term)) if !self.groups.is_single_node() => ReplicaId {
                 incarnation: term.incarnation(),
                 ..replica
             },
@@ -223,16 +223,16 @@ impl NodeContext {
 
     /// Returns whether this node is missing changes that its region lost in a rollback and that a
     /// peer still has. Also true at startup, until the peers have responded or timed out.
-    pub fn is_missing_own_changes(&self, partition: PartitionId) -> bool {
-        if !self.name.is_confirmed() {
+    pub fn is_missing_local_changes(&self, partition: PartitionId) -> bool {
+        if !self.local_replica.is_confirmed() {
             return true;
         }
-        let own = self.replica(partition);
+        let local = self.replica(partition);
         let is_missing = |peer: &Arc<PeerRegion>| {
             let watermark = peer.watermark(partition);
             let mut earlier = watermark
                 .iter()
-                .filter(|dot| dot.replica.region == own.region && dot.replica != own);
+                .filter(|dot| dot.replica.region == local.region && dot.replica != local);
             earlier.any(|dot| self.partitions.read(partition, |view| !view.vector.covers(&dot)))
         };
         self.groups.holds(partition) && self.peers.iter().any(is_missing)
@@ -243,13 +243,13 @@ impl NodeContext {
     pub fn delays_writes(&self, partition: PartitionId) -> bool {
         /// Limits the outage if recovery is slow or its source fails.
         const RECOVERY_WAIT_MAX: Duration = Duration::from_secs(15);
-        self.clock.tick().after(self.access.begun) < RECOVERY_WAIT_MAX
-            && self.is_missing_own_changes(partition)
+        self.clock.tick().duration_since(self.access.started_at) < RECOVERY_WAIT_MAX
+            && self.is_missing_local_changes(partition)
     }
 
     /// Publishes in the partition table whether this node holds a partition, and wakes waiters.
     /// Call this whenever the node gains or loses the partition.
-    pub fn show_holding(&self, partition: PartitionId) {
+    pub fn publish_residency(&self, partition: PartitionId) {
         // Read under the view's lock, so that the later of two concurrent changes wins.
         self.partitions.update(partition, |view| {
             view.is_elsewhere = !self.groups.holds(partition);
@@ -265,20 +265,22 @@ impl NodeContext {
     /// Returns the exhausted limits that keep a namespace from growing in this region, based on
     /// this node's usage data: the namespace quota, the tenant quota and the tenant's namespace
     /// count.
-    pub fn used_up(&self, namespace: &Namespace) -> Vec<UsedUp> {
+    pub fn exhausted_quotas(&self, namespace: &Namespace) -> Vec<QuotaExceeded> {
         let tenant = namespace.whole_tenant();
         let holders = std::iter::once(namespace).chain(&tenant);
-        let used_up = holders.filter_map(|holder| {
-            let quota = self.namespaces.read(holder, |known| known.quota);
+        let exhausted = holders.filter_map(|holder| {
+            let quota = self.namespaces.read(holder, |config| config.quota);
             // Fast path: most namespaces have no quota.
             if quota == Quota::default() {
                 return None;
             }
-            UsedUp::new(holder, self.usage.in_region(holder), quota)
+            QuotaExceeded::new(holder, self.usage.in_region(holder), quota)
         });
-        let is_one_too_many = |tenant: &Namespace| self.usage.is_one_too_many(namespace, tenant);
-        let one_too_many = tenant.as_ref().filter(|tenant| is_one_too_many(tenant));
-        used_up.chain(one_too_many.map(|_| UsedUp::Namespaces)).collect()
+        let exceeds_limit = |tenant: &Namespace| self.usage.exceeds_namespace_limit(namespace, tenant);
+        let over_limit = tenant.as_ref().filter(|tenant| exceeds_limit(tenant));
+        exhausted
+            .chain(over_limit.map(|_| QuotaExceeded::Namespaces))
+            .collect()
     }
 
     /// Returns the limits for an owner's chunks on this node, or `None` without a byte quota.
@@ -302,7 +304,7 @@ impl NodeContext {
             }
         }
         if !records.is_empty() {
-            self.access.settle(self.committer.as_ref());
+            self.access.flush_pending(self.committer.as_ref());
         }
     }
 
@@ -313,37 +315,38 @@ impl NodeContext {
             for catalog in self.catalogs() {
                 read_all(catalog, self.store.as_ref())?;
             }
-            self.access.settle(self.committer.as_ref());
+            self.access.flush_pending(self.committer.as_ref());
         }
         Ok(())
     }
 
     /// Returns whether this node can validate access keys. It must hold all keys and have recently
     /// caught up with another region, which may have revoked some.
-    pub fn knows_keys(&self) -> bool {
-        self.groups.holds(SYSTEM_PARTITION) && self.keys_good_for() != Some(Duration::ZERO)
+    pub fn can_validate_keys(&self) -> bool {
+        self.groups.holds(SYSTEM_PARTITION) && self.keys_valid_for() != Some(Duration::ZERO)
     }
 
     /// Returns how long access keys remain usable without further updates from other regions, or
     /// `None` if there is no limit. A link that is up but delivers nothing does not extend this
     /// time.
-    pub fn keys_good_for(&self) -> Option<Duration> {
+    pub fn keys_valid_for(&self) -> Option<Duration> {
         let max_age = self.access.rules.max_iam_age;
         if max_age.is_zero() || self.peers.is_empty() {
             return None;
         }
-        let heard = self.partitions.read(SYSTEM_PARTITION, |view| {
+        let synced_at = self.partitions.read(SYSTEM_PARTITION, |view| {
             let peers = self.peers.iter();
-            let heard = peers.filter_map(|peer| view.coverage.as_of(peer.region()));
+            let synced_at = peers.filter_map(|peer| view.coverage.as_of(peer.region()));
             // Count from startup if no peer has reported yet.
-            heard.fold(self.access.begun, Ord::max)
+            synced_at.fold(self.access.started_at, Ord::max)
         });
-        Some(heard.plus(max_age).after(self.clock.tick()))
+        Some(synced_at.plus(max_age).duration_since(self.clock.tick()))
     }
 
     /// Returns the connections for sending requests to another region, best first.
     pub fn connections(&self, region: &RegionId) -> Vec<Arc<dyn Connection>> {
-        let of_peer = |peer: &Arc<PeerRegion>| peer.connections(self.clock.tick(), self.silence_ms());
-        self.peer(region).map(of_peer).unwrap_or_default()
+        let peer_connections =
+            |peer: &Arc<PeerRegion>| peer.connections(self.clock.tick(), self.peer_timeout_ms());
+        self.peer(region).map(peer_connections).unwrap_or_default()
     }
 }

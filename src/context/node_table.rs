@@ -11,9 +11,9 @@ use std::time::Duration;
 
 use parking_lot::{Mutex, MutexGuard};
 
-use crate::model::agreement::MemberId;
-use crate::model::agreement::liveness::HEARTBEAT_INTERVAL_MS;
-use crate::model::health::{ClockOffsets, Suspicion};
+use crate::model::consensus::MemberId;
+use crate::model::consensus::liveness::HEARTBEAT_INTERVAL_MS;
+use crate::model::health::{ClockOffsets, FailureDetector};
 use crate::model::ids::{Incarnation, NodeId, PartitionId};
 use crate::model::limits;
 use crate::model::raft::Term;
@@ -25,7 +25,7 @@ use crate::wire::messages::Introduction;
 
 /// A local heartbeat that another node has acknowledged.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Acknowledged {
+pub struct AcknowledgedHeartbeat {
     /// Local time just before the heartbeat was sent, and thus a lower bound for the start of the
     /// lease that the peer granted.
     pub sent_at: Tick,
@@ -34,7 +34,7 @@ pub struct Acknowledged {
     pub acknowledgement: Acknowledgement,
 }
 
-impl Acknowledged {
+impl AcknowledgedHeartbeat {
     /// Returns whether the lease grant covers this node's leadership of `partition` in `term`.
     pub fn covers(&self, partition: PartitionId, term: Term) -> bool {
         self.heartbeat.leads.get(&partition) == Some(&term)
@@ -47,62 +47,62 @@ impl Acknowledged {
 pub struct NodeView {
     pub node: NodeId,
     /// The reason why there is no outbound connection, or `None` while connected.
-    pub down: Option<Arc<str>>,
+    pub down_reason: Option<Arc<str>>,
     /// Round-trip time of the outbound connection.
     pub round_trip: Option<Duration>,
     /// Whether there is an inbound connection from the node.
-    pub is_accepted: bool,
+    pub has_inbound: bool,
     /// Last reported incarnation of the node's data directory. `None` before the first handshake.
     pub incarnation: Option<Incarnation>,
     /// Arrival time of the node's last heartbeat.
-    pub heard_at: Option<Tick>,
+    pub last_seen_at: Option<Tick>,
     /// Phi accrual suspicion level: a heartbeat gap at least this long has probability 10^-phi.
     /// `None` before the first heartbeat.
     pub phi: Option<f64>,
-    pub said: Option<Arc<NodeHeartbeat>>,
+    pub last_heartbeat: Option<Arc<NodeHeartbeat>>,
     /// How far the node's clock is ahead of the local monotonic clock, estimated from recent
     /// heartbeats.
     pub clock_offset_ms: Option<i64>,
     /// The latest local heartbeat that the node has acknowledged.
-    pub acknowledged: Option<Arc<Acknowledged>>,
+    pub acknowledged: Option<Arc<AcknowledgedHeartbeat>>,
 }
 
-struct Accepted {
+struct InboundConnection {
     number: u64,
     connection: Arc<dyn Connection>,
 }
 
 struct Inner {
-    down: Option<Arc<str>>,
-    dialled: Option<Arc<dyn Connection>>,
-    dialled_count: u64,
-    accepted: Option<Accepted>,
-    accepted_count: u64,
+    down_reason: Option<Arc<str>>,
+    outbound: Option<Arc<dyn Connection>>,
+    outbound_count: u64,
+    inbound: Option<InboundConnection>,
+    inbound_count: u64,
     incarnation: Option<Incarnation>,
-    heard_at: Option<Tick>,
-    suspicion: Suspicion,
-    said: Option<Arc<NodeHeartbeat>>,
+    last_seen_at: Option<Tick>,
+    suspicion: FailureDetector,
+    last_heartbeat: Option<Arc<NodeHeartbeat>>,
     clock: ClockOffsets,
     /// Number of the last heartbeat sent on the current connection.
     sent: HeartbeatNumber,
     /// Unacknowledged heartbeats on the current connection, oldest first. Holds at most
     /// [`limits::HEARTBEATS_UNACKNOWLEDGED_MAX`].
     unacknowledged: VecDeque<(Tick, Arc<NodeHeartbeat>)>,
-    acknowledged: Option<Arc<Acknowledged>>,
+    acknowledged: Option<Arc<AcknowledgedHeartbeat>>,
 }
 
 impl Inner {
     fn new() -> Self {
         Self {
-            down: Some(Arc::from("not connected yet")),
-            dialled: None,
-            dialled_count: 0,
-            accepted: None,
-            accepted_count: 0,
+            down_reason: Some(Arc::from("not connected yet")),
+            outbound: None,
+            outbound_count: 0,
+            inbound: None,
+            inbound_count: 0,
             incarnation: None,
-            heard_at: None,
-            suspicion: Suspicion::new(HEARTBEAT_INTERVAL_MS),
-            said: None,
+            last_seen_at: None,
+            suspicion: FailureDetector::new(HEARTBEAT_INTERVAL_MS),
+            last_heartbeat: None,
             clock: ClockOffsets::default(),
             sent: HeartbeatNumber::default(),
             unacknowledged: VecDeque::new(),
@@ -110,8 +110,8 @@ impl Inner {
         }
     }
 
-    fn meet(&mut self, theirs: &Introduction) {
-        let incarnation = Some(theirs.incarnation);
+    fn on_handshake(&mut self, peer: &Introduction) {
+        let incarnation = Some(peer.incarnation);
         if self.incarnation != incarnation {
             // A node with a new data directory is not bound by earlier lease grants.
             self.acknowledged = None;
@@ -122,13 +122,13 @@ impl Inner {
     fn view(&self, node: NodeId, now: Tick) -> NodeView {
         NodeView {
             node,
-            down: self.down.clone(),
-            round_trip: self.dialled.as_ref().map(|dialled| dialled.round_trip()),
-            is_accepted: self.accepted.is_some(),
+            down_reason: self.down_reason.clone(),
+            round_trip: self.outbound.as_ref().map(|outbound| outbound.round_trip()),
+            has_inbound: self.inbound.is_some(),
             incarnation: self.incarnation,
-            heard_at: self.heard_at,
+            last_seen_at: self.last_seen_at,
             phi: self.suspicion.phi(now),
-            said: self.said.clone(),
+            last_heartbeat: self.last_heartbeat.clone(),
             clock_offset_ms: self.clock.offset_ms(),
             acknowledged: self.acknowledged.clone(),
         }
@@ -162,7 +162,7 @@ impl NodeTable {
     }
 
     /// Updates the live node count from the number of other reachable nodes.
-    pub(super) fn note_heard(&self, others: usize) {
+    pub(super) fn set_reachable_count(&self, others: usize) {
         self.alive.store(others as u64 + 1, Ordering::Relaxed);
     }
 
@@ -185,7 +185,7 @@ impl NodeTable {
 
     /// Returns the latest local heartbeat that `member` has acknowledged. Lease checks use this
     /// because it is cheaper than a full view.
-    pub fn acknowledged_by(&self, member: &MemberId) -> Option<Arc<Acknowledged>> {
+    pub fn acknowledged_by(&self, member: &MemberId) -> Option<Arc<AcknowledgedHeartbeat>> {
         let inner = self.lock(&member.node)?;
         let is_member = inner.incarnation == Some(member.incarnation);
         inner.acknowledged.clone().filter(|_| is_member)
@@ -199,9 +199,9 @@ impl NodeTable {
 
     /// Excludes a pause of the local process that ended at `now` from failure detection, so that it
     /// does not count against other nodes.
-    pub fn forgive(&self, pause_ms: u64, now: Tick) {
+    pub fn discount_pause(&self, pause_ms: u64, now: Tick) {
         for node in self.nodes.keys() {
-            self.update(node, |inner| inner.suspicion.forgive(pause_ms, now));
+            self.update(node, |inner| inner.suspicion.discount_pause(pause_ms, now));
         }
     }
 
@@ -210,29 +210,29 @@ impl NodeTable {
     /// Heartbeat numbering restarts, and heartbeats from the previous connection can no longer be
     /// acknowledged. Existing acknowledgments remain valid because leases are tied to time, not to
     /// a connection.
-    pub(crate) fn dialled(&self, theirs: &Introduction, connection: Arc<dyn Connection>) {
-        self.update(&theirs.node, |inner| {
-            inner.down = None;
-            inner.dialled_count += 1;
-            inner.meet(theirs);
+    pub(crate) fn set_outbound(&self, peer: &Introduction, connection: Arc<dyn Connection>) {
+        self.update(&peer.node, |inner| {
+            inner.down_reason = None;
+            inner.outbound_count += 1;
+            inner.on_handshake(peer);
             inner.sent = HeartbeatNumber::default();
             inner.unacknowledged.clear();
-            inner.dialled = Some(connection);
+            inner.outbound = Some(connection);
         });
     }
 
     /// Returns the sequence number of the current outbound connection to a node, counted since
     /// startup, or `None` while disconnected.
-    pub fn dialled_number(&self, node: &NodeId) -> Option<u64> {
+    pub fn outbound_number(&self, node: &NodeId) -> Option<u64> {
         let inner = self.lock(node)?;
-        inner.dialled.as_ref().map(|_| inner.dialled_count)
+        inner.outbound.as_ref().map(|_| inner.outbound_count)
     }
 
     /// Records that the outbound connection to a node is down.
-    pub(crate) fn not_dialled(&self, node: &NodeId, why: &str) {
+    pub(crate) fn clear_outbound(&self, node: &NodeId, reason: &str) {
         self.update(node, |inner| {
-            inner.down = Some(Arc::from(why));
-            inner.dialled = None;
+            inner.down_reason = Some(Arc::from(reason));
+            inner.outbound = None;
         });
     }
 
@@ -240,31 +240,31 @@ impl NodeTable {
     ///
     /// Closes any previous inbound connection from that node. A peer needs only one, so the old
     /// connection is abandoned or dead.
-    pub(crate) fn accepted(&self, theirs: &Introduction, connection: Arc<dyn Connection>) -> u64 {
+    pub(crate) fn set_inbound(&self, peer: &Introduction, connection: Arc<dyn Connection>) -> u64 {
         let (mut replaced, mut number) = (None, 0);
-        self.update(&theirs.node, |inner| {
-            number = inner.accepted_count;
-            inner.accepted_count += 1;
-            inner.meet(theirs);
-            replaced = inner.accepted.replace(Accepted { number, connection });
+        self.update(&peer.node, |inner| {
+            number = inner.inbound_count;
+            inner.inbound_count += 1;
+            inner.on_handshake(peer);
+            replaced = inner.inbound.replace(InboundConnection { number, connection });
         });
-        if let Some(before) = replaced {
+        if let Some(previous) = replaced {
             let reason = "replaced by a newer connection";
-            before.connection.close(CloseCode::Done, reason);
+            previous.connection.close(CloseCode::Done, reason);
         }
         number
     }
 
     /// Unregisters a closed inbound connection.
-    pub(crate) fn not_accepted(&self, node: &NodeId, number: u64) {
+    pub(crate) fn clear_inbound(&self, node: &NodeId, number: u64) {
         self.update(node, |inner| {
             // A newer connection may already have replaced this one.
             if inner
-                .accepted
+                .inbound
                 .as_ref()
-                .is_some_and(|accepted| accepted.number == number)
+                .is_some_and(|inbound| inbound.number == number)
             {
-                inner.accepted = None;
+                inner.inbound = None;
             }
         });
     }
@@ -277,7 +277,7 @@ impl NodeTable {
 
     /// Records an outgoing heartbeat. Call this before sending, so that a delay can only shorten
     /// the resulting lease.
-    pub(crate) fn sending(&self, node: &NodeId, sent_at: Tick, heartbeat: Arc<NodeHeartbeat>) {
+    pub(crate) fn record_send(&self, node: &NodeId, sent_at: Tick, heartbeat: Arc<NodeHeartbeat>) {
         if let Some(mut inner) = self.lock(node) {
             inner.sent = heartbeat.number;
             if inner.unacknowledged.len() == limits::HEARTBEATS_UNACKNOWLEDGED_MAX {
@@ -310,7 +310,7 @@ impl NodeTable {
                 .pop_front_if(|(_, heartbeat)| heartbeat.number <= number)
             {
                 if heartbeat.number == number {
-                    inner.acknowledged = Some(Arc::new(Acknowledged {
+                    inner.acknowledged = Some(Arc::new(AcknowledgedHeartbeat {
                         sent_at,
                         heartbeat,
                         acknowledgement: acknowledgement.clone(),
@@ -326,16 +326,16 @@ impl NodeTable {
     }
 
     /// Records a heartbeat received from a node.
-    pub(crate) fn heard(&self, node: &NodeId, now: Tick, heartbeat: Arc<NodeHeartbeat>) {
+    pub(crate) fn on_heartbeat(&self, node: &NodeId, now: Tick, heartbeat: Arc<NodeHeartbeat>) {
         self.update(node, |inner| {
-            let accepted = inner.accepted.as_ref();
-            let round_trip = accepted.map(|accepted| accepted.connection.round_trip());
+            let inbound = inner.inbound.as_ref();
+            let round_trip = inbound.map(|inbound| inbound.connection.round_trip());
             let round_trip_ms = round_trip.unwrap_or_default().as_millis();
             let round_trip_ms = u64::try_from(round_trip_ms).unwrap_or(u64::MAX);
-            inner.clock.heard(heartbeat.clock, now, round_trip_ms);
-            inner.heard_at = Some(now);
-            inner.suspicion.heard(now);
-            inner.said = Some(heartbeat);
+            inner.clock.on_heartbeat(heartbeat.clock, now, round_trip_ms);
+            inner.last_seen_at = Some(now);
+            inner.suspicion.on_heartbeat(now);
+            inner.last_heartbeat = Some(heartbeat);
         });
     }
 

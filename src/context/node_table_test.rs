@@ -17,13 +17,13 @@ fn member() -> MemberId {
 }
 
 /// A stub connection that records its close reason.
-struct Silent {
+struct StubConnection {
     peer: PeerIdentity,
     closed: Mutex<Option<String>>,
 }
 
 #[async_trait::async_trait]
-impl Connection for Silent {
+impl Connection for StubConnection {
     fn peer(&self) -> &PeerIdentity {
         &self.peer
     }
@@ -49,9 +49,9 @@ impl Connection for Silent {
     }
 }
 
-fn silent() -> Arc<Silent> {
+fn stub_connection() -> Arc<StubConnection> {
     let introduced = introduction("n2");
-    Arc::new(Silent {
+    Arc::new(StubConnection {
         peer: PeerIdentity {
             cluster: introduced.cluster,
             region: introduced.region,
@@ -64,7 +64,7 @@ fn silent() -> Arc<Silent> {
 
 fn table() -> NodeTable {
     let table = NodeTable::new([node()]);
-    table.dialled(&introduction("n2"), silent());
+    table.set_outbound(&introduction("n2"), stub_connection());
     table
 }
 
@@ -105,7 +105,7 @@ fn an_acknowledgement_counts_from_when_its_heartbeat_was_sent() {
     let table = table();
     for number in 1..=3 {
         assert_eq!(table.next_number(&node()), HeartbeatNumber(number));
-        table.sending(&node(), at(number * 100), heartbeat(number, &[(3, 1), (5, 1)]));
+        table.record_send(&node(), at(number * 100), heartbeat(number, &[(3, 1), (5, 1)]));
     }
     assert_eq!(acknowledged_at(&table), None);
     table.acknowledge(&node(), &acknowledgement(2)).unwrap();
@@ -118,9 +118,9 @@ fn an_acknowledgement_counts_from_when_its_heartbeat_was_sent() {
 }
 
 #[test]
-fn a_promise_covers_what_the_heartbeat_named_and_was_not_excepted() {
+fn lease_covers_listed_partitions_unless_excluded() {
     let table = table();
-    table.sending(&node(), at(1), heartbeat(1, &[(3, 9), (5, 9)]));
+    table.record_send(&node(), at(1), heartbeat(1, &[(3, 9), (5, 9)]));
     table.acknowledge(&node(), &acknowledgement(1)).unwrap();
     let acknowledged = table.acknowledged_by(&member()).unwrap();
     let covers = |partition, term| acknowledged.covers(PartitionId(partition), Term(term));
@@ -133,7 +133,7 @@ fn a_promise_covers_what_the_heartbeat_named_and_was_not_excepted() {
     assert!(table.acknowledged_by(&other_disk).is_none());
     let mut emptied = introduction("n2");
     emptied.incarnation = other_disk.incarnation;
-    table.dialled(&emptied, silent());
+    table.set_outbound(&emptied, stub_connection());
     assert!(
         table.acknowledged_by(&other_disk).is_none(),
         "the acknowledgement came from the previous incarnation"
@@ -141,25 +141,25 @@ fn a_promise_covers_what_the_heartbeat_named_and_was_not_excepted() {
 }
 
 #[test]
-fn an_acknowledgement_of_what_was_never_sent_is_refused() {
+fn acknowledgement_of_an_unsent_heartbeat_is_rejected() {
     let table = table();
-    table.sending(&node(), at(1), heartbeat(1, &[]));
+    table.record_send(&node(), at(1), heartbeat(1, &[]));
     assert!(table.acknowledge(&node(), &acknowledgement(2)).is_err());
     assert!(table.acknowledge(&node(), &acknowledgement(0)).is_err());
     assert_eq!(acknowledged_at(&table), None);
     table.acknowledge(&node(), &acknowledgement(1)).unwrap();
     // Numbering restarts at 1 on a new connection. Earlier acknowledgements remain valid.
-    table.dialled(&introduction("n2"), silent());
+    table.set_outbound(&introduction("n2"), stub_connection());
     assert!(table.acknowledge(&node(), &acknowledgement(1)).is_err());
     assert_eq!(acknowledged_at(&table), Some(at(1)));
 }
 
 #[test]
-fn only_so_many_heartbeats_wait_for_their_acknowledgement() {
+fn unacknowledged_heartbeats_are_bounded() {
     let table = table();
     let count = limits::HEARTBEATS_UNACKNOWLEDGED_MAX as u64 + 1;
     for number in 1..=count {
-        table.sending(&node(), at(number), heartbeat(number, &[]));
+        table.record_send(&node(), at(number), heartbeat(number, &[]));
     }
     table.acknowledge(&node(), &acknowledgement(1)).unwrap();
     assert_eq!(acknowledged_at(&table), None, "the oldest heartbeat was evicted");
@@ -168,36 +168,36 @@ fn only_so_many_heartbeats_wait_for_their_acknowledgement() {
 }
 
 #[test]
-fn a_node_is_suspected_by_its_silence_and_no_longer_when_it_is_heard() {
+fn suspicion_rises_without_heartbeats_and_resets_on_receipt() {
     let table = table();
     let phi = |now: u64| table.view(&node(), at(now)).unwrap().phi;
     assert_eq!(phi(100_000), None, "no heartbeat received yet");
     for number in 1..=50 {
-        table.heard(&node(), at(number * 100), heartbeat(number, &[(1, 1)]));
+        table.on_heartbeat(&node(), at(number * 100), heartbeat(number, &[(1, 1)]));
     }
     assert!(phi(5000).unwrap() < 0.5 && phi(6000).unwrap() > 8.0);
-    table.forgive(1000, at(6000));
+    table.discount_pause(1000, at(6000));
     assert!(
         phi(6000).unwrap() < 0.5,
         "a local pause must not count against the peer"
     );
-    table.heard(&node(), at(7000), heartbeat(51, &[]));
+    table.on_heartbeat(&node(), at(7000), heartbeat(51, &[]));
     let view = table.view(&node(), at(7000)).unwrap();
     assert!(view.phi.unwrap() < 0.5);
     assert_eq!(
-        (view.heard_at, view.said),
+        (view.last_seen_at, view.last_heartbeat),
         (Some(at(7000)), Some(heartbeat(51, &[])))
     );
     assert_eq!(view.clock_offset_ms, Some(1000 - 3600));
 }
 
 #[test]
-fn a_node_that_is_away_shows_why_and_an_unknown_one_nothing() {
+fn view_reports_the_down_reason_and_omits_unknown_nodes() {
     let table = table();
-    table.not_dialled(&node(), "unreachable");
+    table.clear_outbound(&node(), "unreachable");
     let view = table.view(&node(), at(0)).unwrap();
     assert_eq!(
-        (view.down.as_deref(), view.incarnation),
+        (view.down_reason.as_deref(), view.incarnation),
         (Some("unreachable"), Some(Incarnation(7)))
     );
     assert_eq!(table.view(&"n9".parse().unwrap(), at(0)), None);
@@ -205,16 +205,16 @@ fn a_node_that_is_away_shows_why_and_an_unknown_one_nothing() {
 }
 
 #[test]
-fn a_connection_gives_way_to_a_newer_one() {
+fn newer_connection_replaces_the_previous_one() {
     let table = NodeTable::new([node()]);
-    let [first, second] = [(); 2].map(|()| silent());
-    let reason = |connection: &Silent| connection.closed.lock().clone();
-    let is_accepted = || table.view(&node(), at(0)).unwrap().is_accepted;
-    let first_number = table.accepted(&introduction("n2"), Arc::<Silent>::clone(&first));
-    let number = table.accepted(&introduction("n2"), Arc::<Silent>::clone(&second));
+    let [first, second] = [(); 2].map(|()| stub_connection());
+    let reason = |connection: &StubConnection| connection.closed.lock().clone();
+    let is_accepted = || table.view(&node(), at(0)).unwrap().has_inbound;
+    let first_number = table.set_inbound(&introduction("n2"), Arc::<StubConnection>::clone(&first));
+    let number = table.set_inbound(&introduction("n2"), Arc::<StubConnection>::clone(&second));
     assert_eq!(reason(&first).unwrap(), "replaced by a newer connection");
-    table.not_accepted(&node(), first_number);
+    table.clear_inbound(&node(), first_number);
     assert!(is_accepted(), "the newer connection is still open");
-    table.not_accepted(&node(), number);
+    table.clear_inbound(&node(), number);
     assert!(!is_accepted() && reason(&second).is_none());
 }

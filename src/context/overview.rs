@@ -10,27 +10,27 @@ use crate::model::ids::{NodeId, PartitionId};
 use crate::ports::clock::Clock as _;
 
 /// Exposes lease and failure detector state from the component that runs the Raft groups.
-pub trait GroupJudge: Send + Sync {
+pub trait GroupLiveness: Send + Sync {
     /// Returns whether this node holds a partition's lease, which proves that it has been the
     /// leader without interruption.
     fn holds_lease(&self, partition: PartitionId) -> bool;
 
     /// Returns the nodes that are unreachable from this node, and the affected partitions.
-    fn silence(&self) -> Silence;
+    fn suspected_failures(&self) -> SuspectedFailures;
 }
 
 /// Unreachable nodes and the partitions that have lost quorum as a result.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct Silence {
+pub struct SuspectedFailures {
     /// Nodes suspected to have failed.
     pub suspected: BTreeSet<NodeId>,
     /// Partitions with too few reachable voters for a quorum.
-    pub without_majority: BTreeSet<PartitionId>,
+    pub without_quorum: BTreeSet<PartitionId>,
 }
 
 /// Reachability of a node from the observing node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub enum NodeReach {
+pub enum NodeReachability {
     /// The node is reachable, or is the observing node.
     Up,
     /// The node has been unreachable long enough for its partitions to fail over.
@@ -39,7 +39,7 @@ pub enum NodeReach {
     Unknown,
 }
 
-impl NodeReach {
+impl NodeReachability {
     /// Returns the name used in API responses.
     pub fn name(self) -> &'static str {
         match self {
@@ -54,7 +54,7 @@ impl NodeReach {
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct RegionNodeStatus {
     pub node: NodeId,
-    pub reach: NodeReach,
+    pub reach: NodeReachability,
     /// Time since the last heartbeat. 0 for the observing node, `None` if no heartbeat has arrived.
     pub silent_ms: Option<u64>,
     /// Number of partitions that the node is known to lead.
@@ -81,41 +81,45 @@ pub struct RegionOverview {
     /// Partitions without a leader. Empty in a healthy region.
     pub leaderless: Vec<Leaderless>,
     /// Unreachable nodes and the partitions that have no quorum without them.
-    pub silence: Silence,
+    pub failures: SuspectedFailures,
 }
 
 /// Builds an overview of the local region.
 pub fn overview(context: &NodeContext) -> RegionOverview {
-    let silence = context.groups.silence();
+    let failures = context.groups.unreachable_nodes();
     let mut led: BTreeMap<NodeId, usize> = BTreeMap::new();
     let mut leaderless: BTreeMap<String, Vec<PartitionId>> = BTreeMap::new();
     for partition in context.partitions.ids() {
         let leader = context.groups.leader(partition);
-        match why_leaderless(&silence, partition, leader) {
+        match leaderless_reason(&failures, partition, leader) {
             Some(reason) => leaderless.entry(reason).or_default().push(partition),
             None => *led.entry(leader.unwrap_or(context.identity.node)).or_default() += 1,
         }
     }
     RegionOverview {
-        nodes: nodes(context, &silence, &led),
+        nodes: nodes(context, &failures, &led),
         leaderless: leaderless
             .into_iter()
             .map(|(reason, partitions)| Leaderless { reason, partitions })
             .collect(),
-        silence,
+        failures,
     }
 }
 
-fn why_leaderless(silence: &Silence, partition: PartitionId, leader: Option<NodeId>) -> Option<String> {
-    if silence.without_majority.contains(&partition) {
+fn leaderless_reason(
+    failures: &SuspectedFailures,
+    partition: PartitionId,
+    leader: Option<NodeId>,
+) -> Option<String> {
+    if failures.without_quorum.contains(&partition) {
         return Some(format!(
             "too few reachable nodes for a quorum: cannot reach {}",
-            names(&silence.suspected)
+            join_node_names(&failures.suspected)
         ));
     }
     match leader {
         None => Some("no known leader: an election is in progress".to_owned()),
-        Some(leader) if silence.suspected.contains(&leader) => Some(format!(
+        Some(leader) if failures.suspected.contains(&leader) => Some(format!(
             "previous leader {leader} is unreachable: an election is in progress"
         )),
         Some(_) => None,
@@ -123,33 +127,37 @@ fn why_leaderless(silence: &Silence, partition: PartitionId, leader: Option<Node
 }
 
 /// Joins node names for display.
-pub fn names(nodes: &BTreeSet<NodeId>) -> String {
+pub fn join_node_names(nodes: &BTreeSet<NodeId>) -> String {
     let names: Vec<String> = nodes.iter().map(ToString::to_string).collect();
     names.join(" and ")
 }
 
-fn nodes(context: &NodeContext, silence: &Silence, led: &BTreeMap<NodeId, usize>) -> Vec<RegionNodeStatus> {
+fn nodes(
+    context: &NodeContext,
+    failures: &SuspectedFailures,
+    led: &BTreeMap<NodeId, usize>,
+) -> Vec<RegionNodeStatus> {
     let now = context.clock.tick();
     let partitions_led = |node: NodeId| led.get(&node).copied().unwrap_or_default();
     let others = context.nodes.views(now).into_iter().map(|view| RegionNodeStatus {
         node: view.node,
-        reach: match view.heard_at {
-            _ if silence.suspected.contains(&view.node) => NodeReach::Suspected,
-            None => NodeReach::Unknown,
-            Some(_) => NodeReach::Up,
+        reach: match view.last_seen_at {
+            _ if failures.suspected.contains(&view.node) => NodeReachability::Suspected,
+            None => NodeReachability::Unknown,
+            Some(_) => NodeReachability::Up,
         },
-        silent_ms: view.heard_at.map(|heard| now.millis_since(heard)),
+        silent_ms: view.last_seen_at.map(|seen_at| now.millis_since(seen_at)),
         partitions_led: partitions_led(view.node),
         rtt_ms: view.round_trip.map(|rtt| rtt.as_secs_f64() * 1000.0),
-        last_error: view.down.map(|why| why.to_string()),
+        last_error: view.down_reason.map(|reason| reason.to_string()),
     });
-    let own = context.identity.node;
+    let local = context.identity.node;
     let mut nodes: Vec<RegionNodeStatus> = others.collect();
     nodes.push(RegionNodeStatus {
-        node: own,
-        reach: NodeReach::Up,
+        node: local,
+        reach: NodeReachability::Up,
         silent_ms: Some(0),
-        partitions_led: partitions_led(own),
+        partitions_led: partitions_led(local),
         rtt_ms: None,
         last_error: None,
     });
@@ -166,18 +174,18 @@ mod tests {
     }
 
     #[test]
-    fn a_partition_without_a_leader_says_why_and_names_who_is_missing() {
-        let silence = Silence {
+    fn leaderless_reason_names_unreachable_nodes() {
+        let failures = SuspectedFailures {
             suspected: [node("n2"), node("n3")].into(),
-            without_majority: [PartitionId(7)].into(),
+            without_quorum: [PartitionId(7)].into(),
         };
-        let why = |partition, leader: Option<&str>| {
-            why_leaderless(&silence, PartitionId(partition), leader.map(node))
+        let reason = |partition, leader: Option<&str>| {
+            leaderless_reason(&failures, PartitionId(partition), leader.map(node))
         };
         // Without a quorum no node can lead, not even the local node.
-        assert!(why(7, Some("n1")).unwrap().contains("n2 and n3"));
-        assert!(why(1, Some("n3")).unwrap().starts_with("previous leader n3"));
-        assert!(why(1, None).unwrap().contains("no known leader"));
-        assert_eq!(why(1, Some("n1")), None);
+        assert!(reason(7, Some("n1")).unwrap().contains("n2 and n3"));
+        assert!(reason(1, Some("n3")).unwrap().starts_with("previous leader n3"));
+        assert!(reason(1, None).unwrap().contains("no known leader"));
+        assert_eq!(reason(1, Some("n1")), None);
     }
 }

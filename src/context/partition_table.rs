@@ -17,7 +17,7 @@ use crate::model::hlc::Hlc;
 use crate::model::ids::{LogIndex, PartitionCount, PartitionId, RegionId};
 use crate::model::partition::PartitionState;
 use crate::model::raft::RaftIndex;
-use crate::model::replication::inbox::Missing;
+use crate::model::replication::inbox::MissingRange;
 use crate::model::session::SessionToken;
 use crate::model::vector::VersionVector;
 
@@ -26,13 +26,13 @@ use crate::model::vector::VersionVector;
 pub struct PartitionView {
     pub vector: VersionVector,
     /// The highest applied timestamp from each region.
-    pub stamps: BTreeMap<RegionId, Hlc>,
+    pub timestamps: BTreeMap<RegionId, Hlc>,
     /// Freshness of this replica, derived from the reports of other regions.
     pub coverage: Coverage,
     /// Whether there may be local commits whose timestamps are not yet published: either a commit
     /// is being written, or committed Raft entries are waiting to be applied. No closed timestamp
     /// is sent to other regions while this is set.
-    pub has_unknown_stamps: bool,
+    pub has_pending_timestamps: bool,
     /// Whether an entry is being written. Reads may observe its changes before this view does.
     pub is_writing: bool,
     pub digest_root: DigestSum,
@@ -41,15 +41,15 @@ pub struct PartitionView {
     pub first_index: LogIndex,
     pub log_bytes: u64,
     /// Total number of entries ever written to the conflict log.
-    pub losers_written: u64,
+    pub losing_versions_written: u64,
     /// Number of remote commits waiting for their dependencies.
     pub held_commits: usize,
     /// Missing changes that could not be fetched from any other region.
-    pub missing: Option<Missing>,
+    pub missing: Option<MissingRange>,
     /// The reason why the partition has stopped, if it has.
     pub stopped: Option<String>,
     /// The reason why the partition is temporarily rejecting writes, if it is.
-    pub write_trouble: Option<String>,
+    pub write_failure: Option<String>,
     /// Index of the last Raft entry applied to the rows. Zero in a single-node region.
     pub raft_applied: RaftIndex,
     /// Whether this replica's rows differed from the leader's at the last applied entry.
@@ -71,30 +71,30 @@ impl PartitionView {
             self.coverage = Coverage::default();
         }
         self.vector.clone_from(&state.vector);
-        self.stamps.clone_from(&state.stamps);
+        self.timestamps.clone_from(&state.timestamps);
         self.coverage.advance(&self.vector);
-        self.has_unknown_stamps = false;
+        self.has_pending_timestamps = false;
         self.is_writing = false;
         self.digest_root = digest_root;
         self.applied_index = state.applied_index;
         self.first_index = state.first_index;
         self.log_bytes = state.log_bytes;
-        self.losers_written = state.losers_written;
+        self.losing_versions_written = state.losing_versions_written;
     }
 
     /// Returns the timestamp up to which all changes from `region` have been applied. Not needed
     /// for the local region, whose changes are always applied.
-    pub fn through(&self, region: RegionId) -> Hlc {
-        let applied = self.stamps.get(&region).copied().unwrap_or_default();
+    pub fn applied_through(&self, region: RegionId) -> Hlc {
+        let applied = self.timestamps.get(&region).copied().unwrap_or_default();
         applied.max(self.coverage.through(region))
     }
 
     /// Returns whether all changes covered by a client's session token have been applied.
-    pub fn covers(&self, token: &SessionToken, own: RegionId) -> bool {
+    pub fn covers(&self, token: &SessionToken, local_region: RegionId) -> bool {
         // The bound is inclusive.
         token
             .iter()
-            .all(|(region, stamp)| region == own || stamp <= self.through(region))
+            .all(|(region, timestamp)| region == local_region || timestamp <= self.applied_through(region))
     }
 }
 
@@ -108,9 +108,9 @@ pub struct PartitionTable {
     /// Per-partition queue depths.
     queues: Vec<Arc<PartitionQueue>>,
     /// The highest timestamp of any durable local commit.
-    own_through: AtomicU64,
-    /// Notified when `own_through` advances.
-    own_stamped: Notify,
+    max_local_timestamp: AtomicU64,
+    /// Notified when `max_local_timestamp` advances.
+    local_timestamp_advanced: Notify,
     subscribers: RwLock<Vec<Subscriber>>,
 }
 
@@ -126,8 +126,8 @@ impl PartitionTable {
             views,
             changed,
             queues,
-            own_through: AtomicU64::new(0),
-            own_stamped: Notify::new(),
+            max_local_timestamp: AtomicU64::new(0),
+            local_timestamp_advanced: Notify::new(),
             subscribers: RwLock::new(Vec::new()),
         }
     }
@@ -163,13 +163,17 @@ impl PartitionTable {
         self.ids().filter(differs).collect()
     }
 
-    /// Waits until a partition's view satisfies `holds`. The caller must apply a timeout.
-    pub async fn wait_until(&self, partition: PartitionId, mut holds: impl FnMut(&PartitionView) -> bool) {
+    /// Waits until a partition's view satisfies `predicate`. The caller must apply a timeout.
+    pub async fn wait_until(
+        &self,
+        partition: PartitionId,
+        mut predicate: impl FnMut(&PartitionView) -> bool,
+    ) {
         loop {
             let mut changed = std::pin::pin!(self.changed[usize::from(partition.0)].notified());
             // Register before checking, so that no update is missed.
             changed.as_mut().enable();
-            if self.read(partition, &mut holds) {
+            if self.read(partition, &mut predicate) {
                 return;
             }
             changed.await;
@@ -178,35 +182,35 @@ impl PartitionTable {
 
     /// Marks that a local commit is about to be assigned timestamps. This must be called first,
     /// because the closed timestamps sent to other regions depend on it.
-    pub fn begin_stamping(&self, partition: PartitionId) {
-        self.lock(partition).has_unknown_stamps = true;
+    pub fn mark_timestamps_pending(&self, partition: PartitionId) {
+        self.lock(partition).has_pending_timestamps = true;
     }
 
     /// Marks that a partition is about to write to the store. This must be called before the write.
     /// The next state update clears the mark.
-    pub fn begin_writing(&self, partition: PartitionId) {
+    pub fn mark_writing(&self, partition: PartitionId) {
         self.lock(partition).is_writing = true;
     }
 
     /// Records the timestamp of a durable local commit.
-    pub fn note_own_stamp(&self, stamp: Hlc) {
-        let before = self.own_through.fetch_max(stamp.0, Ordering::AcqRel);
-        if before < stamp.0 {
-            self.own_stamped.notify_waiters();
+    pub fn record_local_timestamp(&self, timestamp: Hlc) {
+        let before = self.max_local_timestamp.fetch_max(timestamp.0, Ordering::AcqRel);
+        if before < timestamp.0 {
+            self.local_timestamp_advanced.notify_waiters();
         }
     }
 
-    /// Waits until a local commit with a timestamp of at least `stamp` is durable. The caller must
-    /// apply a timeout.
-    pub async fn wait_for_own_stamp(&self, stamp: Hlc) {
+    /// Waits until a local commit with a timestamp of at least `timestamp` is durable. The caller
+    /// must apply a timeout.
+    pub async fn wait_for_local_timestamp(&self, timestamp: Hlc) {
         loop {
-            let mut grown = std::pin::pin!(self.own_stamped.notified());
+            let mut advanced = std::pin::pin!(self.local_timestamp_advanced.notified());
             // Register before checking, so that no update is missed.
-            grown.as_mut().enable();
-            if stamp <= self.own_through() {
+            advanced.as_mut().enable();
+            if timestamp <= self.max_local_timestamp() {
                 return;
             }
-            grown.await;
+            advanced.await;
         }
     }
 
@@ -214,12 +218,12 @@ impl PartitionTable {
     ///
     /// All timestamps issued from now on are greater, even after a restart. Commits already in
     /// flight may have lower ones.
-    pub fn own_through(&self) -> Hlc {
-        Hlc(self.own_through.load(Ordering::Acquire))
+    pub fn max_local_timestamp(&self) -> Hlc {
+        Hlc(self.max_local_timestamp.load(Ordering::Acquire))
     }
 
     /// Notifies subscribers that a partition has appended to its log.
-    pub fn announce(&self, partition: PartitionId) {
+    pub fn notify_subscribers(&self, partition: PartitionId) {
         for subscriber in self.subscribers.read().iter() {
             subscriber(partition);
         }
@@ -261,13 +265,13 @@ impl PartitionTable {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::model::coverage::Said;
+    use crate::model::coverage::CoverageReport;
     use crate::model::ids::{Incarnation, ReplicaId};
     use crate::model::tick::Tick;
     use crate::model::vector::Dot;
 
     #[test]
-    fn a_copy_that_is_built_anew_is_not_as_fresh_as_the_old_one() {
+    fn rebuilding_replica_resets_freshness() {
         let region: RegionId = "eu".parse().unwrap();
         let replica = ReplicaId {
             region,
@@ -279,15 +283,15 @@ mod tests {
         };
         let mut view = PartitionView::default();
         view.update(&state_at(5), view.digest_root);
-        let said = Said {
+        let report = CoverageReport {
             vector: view.vector.clone(),
             through: Some(Hlc(7)),
             after: Some(Tick::from_millis(9)),
         };
-        view.coverage.hear(region, said, &view.vector);
+        view.coverage.on_report(region, report, &view.vector);
         let mut freshness_at = |seq| {
             view.update(&state_at(seq), view.digest_root);
-            (view.through(region), view.coverage.as_of(region))
+            (view.applied_through(region), view.coverage.as_of(region))
         };
         assert_eq!(freshness_at(6), (Hlc(7), Some(Tick::from_millis(9))));
         assert_eq!(freshness_at(2), (Hlc::ZERO, None));

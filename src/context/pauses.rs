@@ -4,8 +4,8 @@
 use parking_lot::Mutex;
 use tokio::sync::{oneshot, watch};
 
-use crate::context::breaches::Breach;
 use crate::context::node::NodeContext;
+use crate::context::violations::Violation;
 use crate::model::hlc::check_time;
 use crate::model::ids::RegionId;
 use crate::model::pauses::{LinkPause, LinkPauses};
@@ -16,22 +16,22 @@ use crate::wire::pauses::encode_pause;
 
 /// The pause and resume decisions known to this node.
 pub struct PauseTable {
-    known: Mutex<LinkPauses>,
+    decisions: Mutex<LinkPauses>,
     changed: watch::Sender<u64>,
 }
 
 impl PauseTable {
     /// Creates the table from the stored decisions, with which the links were already initialized.
-    pub fn new(known: LinkPauses) -> Self {
+    pub fn new(decisions: LinkPauses) -> Self {
         Self {
-            known: Mutex::new(known),
+            decisions: Mutex::new(decisions),
             changed: watch::Sender::new(0),
         }
     }
 
     /// Returns all known decisions, for propagation to other nodes.
     pub fn all(&self) -> Vec<(RegionId, LinkPause)> {
-        self.known.lock().all()
+        self.decisions.lock().all()
     }
 
     /// Returns a receiver for a counter that is incremented on every change.
@@ -48,46 +48,46 @@ impl PauseTable {
         is_paused: bool,
     ) -> oneshot::Receiver<Result<(), StoreError>> {
         // The lock ensures that decisions have the same order in memory and on disk.
-        let mut known = self.known.lock();
-        let pause = known.decide(region, is_paused, context.clock.now(), context.identity.node);
-        self.put_in_force(context, region, pause)
+        let mut decisions = self.decisions.lock();
+        let pause = decisions.decide(region, is_paused, context.clock.now(), context.identity.node);
+        self.apply(context, region, pause)
     }
 
     /// Merges decisions from another node of the region. New decisions take effect immediately.
     /// There is no wait for durability, because a lost decision would be received again.
-    pub fn merge(&self, context: &NodeContext, told: Vec<(RegionId, LinkPause)>) {
-        let mut known = self.known.lock();
-        for (region, pause) in told {
+    pub fn merge(&self, context: &NodeContext, received: Vec<(RegionId, LinkPause)>) {
+        let mut decisions = self.decisions.lock();
+        for (region, pause) in received {
             // No operator could override a decision with a far-future timestamp.
-            if let Err(drift) = check_time(context.clock.now(), pause.stamp.at) {
+            if let Err(drift) = check_time(context.clock.now(), pause.timestamp.at) {
                 context
-                    .breaches
-                    .note(Breach::FarFuture, &pause.stamp.node, &drift);
+                    .violations
+                    .record(Violation::FarFuture, &pause.timestamp.node, &drift);
                 continue;
             }
             // The sender's configuration may contain regions that are unknown here.
-            if context.peer(&region).is_some() && known.take(region, pause) {
-                drop(self.put_in_force(context, region, pause));
+            if context.peer(&region).is_some() && decisions.merge(region, pause) {
+                drop(self.apply(context, region, pause));
             }
         }
     }
 
-    fn put_in_force(
+    fn apply(
         &self,
         context: &NodeContext,
         region: RegionId,
         pause: LinkPause,
     ) -> oneshot::Receiver<Result<(), StoreError>> {
-        let LinkPause { is_paused, stamp } = pause;
+        let LinkPause { is_paused, timestamp } = pause;
         tracing::info!(
-            region = %context.identity.region, peer = %region, is_paused, asked = %stamp.node,
+            region = %context.identity.region, peer = %region, is_paused, requested_by = %timestamp.node,
             "link paused or resumed by an operator"
         );
         let mut set = WriteSet::new();
         set.put(Family::Meta, &meta::paused_link(&region), &encode_pause(&pause));
         let (done, written) = oneshot::channel();
-        let told = Box::new(move |result| drop(done.send(result)));
-        context.committer.submit(set, Durability::Synced, told);
+        let on_written = Box::new(move |result| drop(done.send(result)));
+        context.committer.submit(set, Durability::Synced, on_written);
         if let Some(peer) = context.peer(&region) {
             peer.set_paused(is_paused, context.identity.region);
         }

@@ -43,8 +43,8 @@ impl From<&PeerIdentity> for PeerNode {
 
 /// Handles requests from nodes of any region in the same way as client requests.
 #[async_trait]
-pub trait AnswerPeers: Send + Sync + 'static {
+pub trait PeerRequestHandler: Send + Sync + 'static {
     /// Executes an encoded [`PeerRequest`](crate::wire::requests::PeerRequest) within its timeout
     /// and returns the encoded response. Dropping the future does not undo its writes.
-    async fn answer(&self, from: PeerNode, request: &[u8]) -> Result<Bytes, DecodeError>;
+    async fn handle_peer_request(&self, from: PeerNode, request: &[u8]) -> Result<Bytes, DecodeError>;
 }

@@ -18,15 +18,15 @@ use std::sync::atomic::Ordering;
 
 use parking_lot::Mutex;
 
-use crate::context::link::{Link, LinkView, RegionLink, Shipped};
+use crate::context::link::{Link, LinkView, RegionLink, ShippingStats};
 use crate::context::partition_table::PartitionTable;
 use crate::context::peer_node::PeerNode;
 use crate::context::views::{LinkState, PeerView};
-use crate::model::health::{PeerInput, RegionState, middle_ms};
+use crate::model::health::{PeerInput, RegionState, median_ms};
 use crate::model::ids::{NodeId, PartitionCount, PartitionId, RegionId, ReplicaId, Seq};
 use crate::model::replication::catch_up::CatchUpRate;
 use crate::model::replication::lag::{Lag, LagTracker};
-use crate::model::replication::leadership::{self, Leads};
+use crate::model::replication::leadership::{self, LeadershipClaim};
 use crate::model::tick::Tick;
 use crate::model::vector::{Dot, VersionVector};
 use crate::ports::link::{Connection, DialTarget, Traffic};
@@ -45,7 +45,7 @@ pub struct LinkSettings {
 struct Inner {
     /// Whether the log was truncated past entries that the region has not acknowledged, shipped or
     /// not.
-    log_lacks: bool,
+    has_log_gap: bool,
     lag: LagTracker,
     catch_up: CatchUpRate,
 }
@@ -70,9 +70,9 @@ impl PeerRegion {
         );
         let shared = Arc::new(RegionLink::default());
         shared.is_paused.store(settings.is_paused, Ordering::Release);
-        let leads_untold = match nodes.len() {
-            1 => Leads::All,
-            _ => Leads::nothing(),
+        let default_leads = match nodes.len() {
+            1 => LeadershipClaim::All,
+            _ => LeadershipClaim::empty(),
         };
         let link = |target| {
             Arc::new(Link::new(
@@ -80,7 +80,7 @@ impl PeerRegion {
                 settings.partitions,
                 Arc::clone(&shared),
                 settings.heartbeat_ms,
-                leads_untold.clone(),
+                default_leads.clone(),
             ))
         };
         Self {
@@ -88,7 +88,7 @@ impl PeerRegion {
             links: nodes.into_iter().map(link).collect(),
             shared,
             inner: Mutex::new(Inner {
-                log_lacks: false,
+                has_log_gap: false,
                 lag: LagTracker::new(region, now),
                 catch_up: CatchUpRate::default(),
             }),
@@ -114,9 +114,9 @@ impl PeerRegion {
     /// Filters `partitions` down to the ones led by the peer of `link`, according to the reports of
     /// the region's nodes.
     pub fn led_by(&self, link: &Link, partitions: impl Iterator<Item = PartitionId>) -> Vec<PartitionId> {
-        let told: Vec<Arc<Leads>> = self.links.iter().map(|link| link.leads()).collect();
+        let reported: Vec<Arc<LeadershipClaim>> = self.links.iter().map(|link| link.leads()).collect();
         let is_led = |partition: &PartitionId| {
-            let leader = leadership::leader(told.iter().map(Arc::as_ref), *partition);
+            let leader = leadership::leader(reported.iter().map(Arc::as_ref), *partition);
             leader.is_some_and(|leader| std::ptr::eq(self.links[leader].as_ref(), link))
         };
         partitions.filter(is_led).collect()
@@ -140,13 +140,13 @@ impl PeerRegion {
 
     /// Returns whether the region needs entries that are no longer in the log.
     pub fn needs_resync(&self) -> bool {
-        self.inner.lock().log_lacks || self.links.iter().any(|link| link.needs_resync())
+        self.inner.lock().has_log_gap || self.links.iter().any(|link| link.needs_resync())
     }
 
     /// Returns whether any of the region's nodes has a different `auth.key`. Access keys created
     /// locally may then not work in that region.
-    pub fn has_other_auth_key(&self) -> bool {
-        self.links.iter().any(|link| link.has_other_auth_key())
+    pub fn has_auth_key_mismatch(&self) -> bool {
+        self.links.iter().any(|link| link.has_auth_key_mismatch())
     }
 
     /// Returns the version vector that the region has durably applied, merged from its nodes'
@@ -163,26 +163,26 @@ impl PeerRegion {
     /// Returns `None` if the partition's leader is unreachable or the region now writes under a
     /// different incarnation. The count uses the merged watermark, because followers may be ahead
     /// of a leader with a slow disk.
-    pub fn made_by(
+    pub fn origin_seq(
         &self,
         replica: &ReplicaId,
         partition: PartitionId,
         now: Tick,
-        silence_ms: u64,
+        timeout_ms: u64,
     ) -> Option<Seq> {
-        let told: Vec<Arc<Leads>> = self.links.iter().map(|link| link.leads()).collect();
-        let leader = leadership::leader(told.iter().map(Arc::as_ref), partition)?;
+        let reported: Vec<Arc<LeadershipClaim>> = self.links.iter().map(|link| link.leads()).collect();
+        let leader = leadership::leader(reported.iter().map(Arc::as_ref), partition)?;
         let leader = &self.links[leader];
         let term = leader.leads().term(partition)?;
-        let incarnation = leader.name().unwrap_or(term.incarnation());
-        let is_sure = incarnation == replica.incarnation && leader.is_heard(now, silence_ms);
-        is_sure.then(|| self.watermark(partition).get(replica))
+        let incarnation = leader.incarnation().unwrap_or(term.incarnation());
+        let is_authoritative = incarnation == replica.incarnation && leader.is_reachable(now, timeout_ms);
+        is_authoritative.then(|| self.watermark(partition).get(replica))
     }
 
     /// Returns whether a message from any of the region's nodes arrived within the last
-    /// `silence_ms`.
-    pub fn is_heard(&self, now: Tick, silence_ms: u64) -> bool {
-        self.links.iter().any(|link| link.is_heard(now, silence_ms))
+    /// `timeout_ms`.
+    pub fn is_reachable(&self, now: Tick, timeout_ms: u64) -> bool {
+        self.links.iter().any(|link| link.is_reachable(now, timeout_ms))
     }
 
     /// Returns how far the region's clocks are ahead of the local monotonic clock.
@@ -190,10 +190,13 @@ impl PeerRegion {
     /// This is the median over the reachable nodes, so that each region has one vote regardless of
     /// size. If no node is reachable, the last known offsets are used. Otherwise a wrong clock
     /// would win whenever a correct one was partitioned away.
-    pub fn clock_offset_ms(&self, now: Tick, silence_ms: u64) -> Option<i64> {
-        let heard = self.links.iter().filter(|link| link.is_heard(now, silence_ms));
-        middle_ms(heard.filter_map(|link| link.clock_offset_ms()))
-            .or_else(|| middle_ms(self.links.iter().filter_map(|link| link.clock_offset_ms())))
+    pub fn clock_offset_ms(&self, now: Tick, timeout_ms: u64) -> Option<i64> {
+        let reachable = self
+            .links
+            .iter()
+            .filter(|link| link.is_reachable(now, timeout_ms));
+        median_ms(reachable.filter_map(|link| link.clock_offset_ms()))
+            .or_else(|| median_ms(self.links.iter().filter_map(|link| link.clock_offset_ms())))
     }
 
     /// Returns the connections to the region's nodes, best first, preferring nodes that have
@@ -201,18 +204,18 @@ impl PeerRegion {
     pub fn connections_with(
         &self,
         now: Tick,
-        silence_ms: u64,
+        timeout_ms: u64,
         partition: PartitionId,
         wanted: &Dot,
     ) -> Vec<Arc<dyn Connection>> {
-        self.ranked(now, silence_ms, |link| link.watermark(partition).covers(wanted))
+        self.ranked(now, timeout_ms, |link| link.watermark(partition).covers(wanted))
     }
 
     /// Returns the connections to the region's nodes, best first, for requests that any node can
     /// serve or forward to the leader. Nodes that lead no partition rank lower, because they may
     /// have been removed.
-    pub fn connections(&self, now: Tick, silence_ms: u64) -> Vec<Arc<dyn Connection>> {
-        self.ranked(now, silence_ms, |link| *link.leads() != Leads::nothing())
+    pub fn connections(&self, now: Tick, timeout_ms: u64) -> Vec<Arc<dyn Connection>> {
+        self.ranked(now, timeout_ms, |link| *link.leads() != LeadershipClaim::empty())
     }
 
     /// Ranks the outbound connections. Reachable nodes come first, because a connection can stay
@@ -220,15 +223,21 @@ impl PeerRegion {
     fn ranked(
         &self,
         now: Tick,
-        silence_ms: u64,
-        is_better: impl Fn(&Link) -> bool,
+        timeout_ms: u64,
+        is_preferred: impl Fn(&Link) -> bool,
     ) -> Vec<Arc<dyn Connection>> {
-        let worth = |link: &Link| (link.is_heard(now, silence_ms), is_better(link), link.is_up());
+        let rank = |link: &Link| {
+            (
+                link.is_reachable(now, timeout_ms),
+                is_preferred(link),
+                link.is_up(),
+            )
+        };
         let usable = self.links.iter();
-        let usable = usable.filter_map(|link| Some((worth(link), link.outbound()?)));
+        let usable = usable.filter_map(|link| Some((rank(link), link.outbound()?)));
         let mut usable: Vec<_> = usable.collect();
         // The sort is stable, so ties keep their configuration order.
-        usable.sort_by_key(|(worth, _)| std::cmp::Reverse(*worth));
+        usable.sort_by_key(|(rank, _)| std::cmp::Reverse(*rank));
         usable.into_iter().map(|(_, connection)| connection).collect()
     }
 
@@ -239,10 +248,10 @@ impl PeerRegion {
     // --- events
 
     /// Pauses or resumes the links to all nodes; pausing closes their connections.
-    pub fn set_paused(&self, is_paused: bool, own_region: RegionId) {
+    pub fn set_paused(&self, is_paused: bool, local_region: RegionId) {
         self.shared.is_paused.store(is_paused, Ordering::Release);
         if is_paused {
-            let reason = format!("the link is paused by {own_region}");
+            let reason = format!("the link is paused by {local_region}");
             for link in &self.links {
                 link.close(&reason);
             }
@@ -251,32 +260,32 @@ impl PeerRegion {
 
     /// Records an error on all links. Used when a node claims to belong to the region but is not
     /// configured, and so has no link of its own.
-    pub fn note_error(&self, error: &str) {
+    pub fn record_error(&self, error: &str) {
         for link in &self.links {
-            link.note_error(error.to_owned(), false);
+            link.record_error(error.to_owned(), false);
         }
     }
 
     /// Records whether the log was truncated past entries that the region has not acknowledged.
-    pub fn set_log_lacks(&self, log_lacks: bool) {
-        self.inner.lock().log_lacks = log_lacks;
+    pub fn set_log_gap(&self, has_log_gap: bool) {
+        self.inner.lock().has_log_gap = has_log_gap;
     }
 
     /// Records the version vectors that a node reported on `link`. Lag is also measured beforehand,
     /// to capture the progress made up to this point.
-    pub fn heard<'a>(
+    pub fn on_vectors<'a>(
         &self,
         link: &Link,
         now: Tick,
-        silence_ms: u64,
+        timeout_ms: u64,
         partitions: &PartitionTable,
         vectors: impl Iterator<Item = (PartitionId, &'a VersionVector)>,
     ) {
         let mut inner = self.inner.lock();
-        inner.measure(now, silence_ms, partitions);
-        inner.lag.heard(now, vectors);
-        inner.measure(now, silence_ms, partitions);
-        link.heard(now);
+        inner.measure(now, timeout_ms, partitions);
+        inner.lag.on_report(now, vectors);
+        inner.measure(now, timeout_ms, partitions);
+        link.on_message(now);
     }
 
     /// Records the complete version vectors reported by partition leaders. See
@@ -288,9 +297,9 @@ impl PeerRegion {
 
     /// Excludes a pause of the local process from failure detection, so that it does not count
     /// against the region.
-    pub fn forgive(&self, pause_ms: u64, now: Tick) {
+    pub fn discount_pause(&self, pause_ms: u64, now: Tick) {
         for link in &self.links {
-            link.forgive(pause_ms, now);
+            link.discount_pause(pause_ms, now);
         }
     }
 
@@ -304,7 +313,7 @@ impl PeerRegion {
     }
 
     /// Returns statistics on the batches shipped to the region.
-    pub fn shipped(&self) -> &Shipped {
+    pub fn shipped(&self) -> &ShippingStats {
         &self.shared.shipped
     }
 
@@ -317,17 +326,17 @@ impl PeerRegion {
 
     /// Samples this peer's inputs to the local health check. `quarantine_ms` is how long a
     /// quarantine lasts after its cause.
-    pub fn look(
+    pub fn health_input(
         &self,
         partitions: &PartitionTable,
         now: Tick,
-        silence_ms: u64,
+        timeout_ms: u64,
         quarantine_ms: u64,
     ) -> PeerInput {
         let views = self.views(now);
         let needs_resync = self.needs_resync();
         let mut inner = self.inner.lock();
-        let lag = inner.measure(now, silence_ms, partitions);
+        let lag = inner.measure(now, timeout_ms, partitions);
         inner.catch_up.observe(now, lag.changes);
         // The latest end time corresponds to the most recent cause.
         let quarantined_until = views.iter().filter_map(|view| view.quarantined_until).max();
@@ -337,7 +346,7 @@ impl PeerRegion {
             quarantined_for_ms: quarantined_until
                 .map(|until| quarantine_ms.saturating_sub(until.millis_since(now))),
             needs_resync,
-            phi: least_phi(&views),
+            phi: min_phi(&views),
             has_caught_up: lag.has_caught_up,
             lag_ms: lag.lag_ms,
             behind_changes: lag.changes,
@@ -349,20 +358,26 @@ impl PeerRegion {
     /// The link state is `up` if any link is up, but `paused`, `quarantined` or `resync` on any
     /// link takes precedence. The view contains the shortest round-trip time and the earliest
     /// certificate expiry among the nodes.
-    pub fn view(&self, own: RegionId, partitions: &PartitionTable, now: Tick, silence_ms: u64) -> PeerView {
+    pub fn view(
+        &self,
+        local_region: RegionId,
+        partitions: &PartitionTable,
+        now: Tick,
+        timeout_ms: u64,
+    ) -> PeerView {
         let backlog_changes = partitions
             .ids()
             .map(|partition| {
                 let vector = partitions.read(partition, |view| view.vector.clone());
-                let own_changes = vector.iter().filter(|dot| dot.replica.region == own);
-                let own_changes: VersionVector = own_changes.collect();
-                own_changes.changes_beyond(&self.watermark(partition))
+                let local_changes = vector.iter().filter(|dot| dot.replica.region == local_region);
+                let local_changes: VersionVector = local_changes.collect();
+                local_changes.changes_beyond(&self.watermark(partition))
             })
             .sum();
         let views = self.views(now);
         let link = self.state(&views);
         let mut inner = self.inner.lock();
-        let lag = inner.measure(now, silence_ms, partitions);
+        let lag = inner.measure(now, timeout_ms, partitions);
         let round_trip = views.iter().filter_map(|view| view.round_trip).min();
         PeerView {
             region: self.region,
@@ -373,7 +388,7 @@ impl PeerRegion {
             behind_changes: lag.changes,
             catch_up_ms: inner.catch_up.remaining_ms(lag.changes),
             backlog_changes,
-            phi: least_phi(&views),
+            phi: min_phi(&views),
             certificate_expires: views.iter().filter_map(|view| view.certificate_expires).min(),
             last_error: self.last_error(&views),
         }
@@ -409,9 +424,9 @@ impl PeerRegion {
 }
 
 impl Inner {
-    fn measure(&mut self, now: Tick, silence_ms: u64, partitions: &PartitionTable) -> Lag {
-        self.lag.measure(now, silence_ms, |partition, told| {
-            partitions.missing(partition, told)
+    fn measure(&mut self, now: Tick, timeout_ms: u64, partitions: &PartitionTable) -> Lag {
+        self.lag.measure(now, timeout_ms, |partition, reported| {
+            partitions.missing(partition, reported)
         })
     }
 }
@@ -424,13 +439,13 @@ pub fn majority(peers: &[Arc<PeerRegion>]) -> usize {
 
 /// Counts the regions that have durably applied a change. All nodes of a region count as one
 /// replica.
-pub fn count_with<'a>(
+pub fn count_regions_with<'a>(
     peers: impl IntoIterator<Item = &'a Arc<PeerRegion>>,
     partition: PartitionId,
     change: &Dot,
 ) -> usize {
-    let has = |peer: &&Arc<PeerRegion>| peer.watermark(partition).covers(change);
-    peers.into_iter().filter(has).count()
+    let has_change = |peer: &&Arc<PeerRegion>| peer.watermark(partition).covers(change);
+    peers.into_iter().filter(has_change).count()
 }
 
 /// Returns all nodes of the given regions.
@@ -442,7 +457,7 @@ pub fn nodes(peers: &[Arc<PeerRegion>]) -> impl Iterator<Item = PeerNode> + Clon
 
 /// Returns a region's suspicion level, which is the lowest among its nodes. Nodes that have never
 /// sent a message are ignored.
-fn least_phi(views: &[LinkView]) -> Option<f64> {
+fn min_phi(views: &[LinkView]) -> Option<f64> {
     views.iter().filter_map(|view| view.phi).reduce(f64::min)
 }
 

@@ -8,7 +8,7 @@ use crate::context::errors::RegionError;
 use crate::context::node::NodeContext;
 use crate::model::access::{Grant, Principal, Resource};
 use crate::model::limits;
-use crate::model::policy::{Asked, Asker, RequestContext};
+use crate::model::policy::{AccessRequest, RequestContext, Requester};
 use crate::model::request::Request;
 use crate::ports::clock::Clock as _;
 
@@ -31,22 +31,22 @@ impl NodeContext {
         budget: &PolicyBudget,
         (principal, grant): (Principal, Option<&Grant>),
         context: &RequestContext,
-        check: impl Fn(&Asker<'_>) -> T,
+        check: impl Fn(&Requester<'_>) -> T,
     ) -> Result<T, RegionError> {
         let used = budget.0.load(Ordering::Relaxed);
         let run = |limit: u32| {
             let allowed = limit.saturating_sub(used);
-            let asker = Asker {
+            let requester = Requester {
                 principal,
                 grant,
                 context,
                 now: self.clock.now(),
                 steps: Cell::new(allowed),
             };
-            let result = check(&asker);
+            let result = check(&requester);
             budget
                 .0
-                .store(used + allowed - asker.steps.get(), Ordering::Relaxed);
+                .store(used + allowed - requester.steps.get(), Ordering::Relaxed);
             result
         };
         let total = || budget.0.load(Ordering::Relaxed);
@@ -73,14 +73,14 @@ impl NodeContext {
     }
 
     /// Returns whether the role, the policies and the access control lists allow an action.
-    pub fn may(&self, asker: &Asker<'_>, asked: &Asked<'_>) -> bool {
-        let bucket = match asked.resource {
-            Resource::Namespace(bucket) if asked.permission.is_of_s3() => bucket,
-            _ => return asker.may(asked, None),
+    pub fn is_allowed(&self, requester: &Requester<'_>, access: &AccessRequest<'_>) -> bool {
+        let bucket = match access.resource {
+            Resource::Namespace(bucket) if access.permission.is_s3() => bucket,
+            _ => return requester.is_allowed(access, None),
         };
-        let settings = self.namespaces.read(bucket, |known| known.bucket.clone());
+        let settings = self.namespaces.read(bucket, |config| config.bucket.clone());
         let policy = self.namespaces.policy(bucket);
-        asker.may_use(asked, &settings.unwrap_or_default(), policy.as_ref())
+        requester.is_allowed_on_bucket(access, &settings.unwrap_or_default(), policy.as_ref())
     }
 
     /// Checks that the principal of a local or forwarded request is allowed to make it.
@@ -89,13 +89,13 @@ impl NodeContext {
     /// received the request from the client must therefore have authenticated it.
     ///
     /// # Errors
-    /// [`RegionError::NotAllowed`] or [`RegionError::KeyNeeded`] if the request is denied, and the
+    /// [`RegionError::NotAllowed`] or [`RegionError::KeyRequired`] if the request is denied, and the
     /// errors of [`Self::evaluate`].
     pub fn authorize(&self, request: &Request, budget: &PolicyBudget) -> Result<(), RegionError> {
         let principal = request.principal;
         let grant = match principal {
             Principal::Store | Principal::Operator => return Ok(()),
-            Principal::Stranger => self.access.strangers().map(Grant::of),
+            Principal::Anonymous => self.access.anonymous_role().map(Grant::for_role),
             Principal::Key(id) if self.access.is_revoked(id) => {
                 return Err(RegionError::NotAllowed(format!(
                     "access key {id} was revoked: use another key"
@@ -106,12 +106,14 @@ impl NodeContext {
                 grant => grant,
             },
         };
-        let nothing = RequestContext::default();
-        let context = request.context.as_deref().unwrap_or(&nothing);
-        let denied = self.evaluate(budget, (principal, grant.as_ref()), context, |asker| {
-            request.needs().find(|asked| !self.may(asker, asked))
+        let empty_context = RequestContext::default();
+        let context = request.context.as_deref().unwrap_or(&empty_context);
+        let denied = self.evaluate(budget, (principal, grant.as_ref()), context, |requester| {
+            request
+                .required_permissions()
+                .find(|access| !self.is_allowed(requester, access))
         })?;
-        let Some(Asked { permission, .. }) = denied else {
+        let Some(AccessRequest { permission, .. }) = denied else {
             return Ok(());
         };
         let role = permission.role().name();
@@ -120,7 +122,7 @@ impl NodeContext {
                 "access key {id} does not allow {permission} on this resource: it requires the \
                  role {role} and, if the key has a policy, a statement that allows it"
             )),
-            _ => RegionError::KeyNeeded(format!(
+            _ => RegionError::KeyRequired(format!(
                 "this request requires the role {role}, which anonymous clients do not have"
             )),
         })

@@ -29,7 +29,7 @@ impl Budget {
         match self {
             Self::Requests => ("requests", limits::ADMITTED_REQUESTS_MAX),
             Self::BodyBytes => ("body_bytes", limits::ADMITTED_BYTES_MAX),
-            Self::ResponseBytes => ("response_bytes", limits::ANSWER_BYTES_MAX),
+            Self::ResponseBytes => ("response_bytes", limits::RESPONSE_BYTES_MAX),
         }
     }
 }
@@ -176,20 +176,20 @@ impl Share {
         self.kind
     }
 
-    /// Takes `amount` for a request that already holds `own`. Returns false if it does not fit.
+    /// Takes `amount` for a request that already holds `held`. Returns false if it does not fit.
     ///
     /// Large allocations leave the last quarter to small ones. A request that is alone in a
     /// client's share may exceed it, so that every valid request can succeed.
-    pub(super) fn take(&self, budget: Budget, amount: usize, own: usize) -> bool {
+    pub(super) fn take(&self, budget: Budget, amount: usize, held: usize) -> bool {
         let size = self.kind.of(budget.definition().1);
         let is_large = match budget {
             Budget::Requests => false,
-            Budget::BodyBytes => own + amount > limits::SMALL_BODY_BYTES_MAX,
-            Budget::ResponseBytes => amount > limits::VALUE_ANSWER_BYTES_MAX,
+            Budget::BodyBytes => held + amount > limits::SMALL_BODY_BYTES_MAX,
+            Budget::ResponseBytes => amount > limits::VALUE_RESPONSE_BYTES_MAX,
         };
         let limit = if is_large { size - size / 4 } else { size };
         let before = self.budgets[budget as usize].fetch_add(amount, Ordering::Relaxed);
-        let fits = before + amount <= limit || (before == own && self.kind != ShareKind::Node);
+        let fits = before + amount <= limit || (before == held && self.kind != ShareKind::Node);
         if !fits {
             self.release(budget, amount);
         }

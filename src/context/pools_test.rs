@@ -63,7 +63,7 @@ fn every_pool_has_the_documented_shares() {
             Budget::BodyBytes => exhaust(unit, |node, share| node.admit_to_share(share, unit, None).ok()),
             Budget::ResponseBytes => exhaust(unit, |node, share| {
                 let admission = node.admit_to_share(share, 0, None).ok()?;
-                admission.count_answer(response.clone()).ok()
+                admission.count_response(response.clone()).ok()
             }),
         };
         found.insert(budget.definition().0, sizes);
@@ -79,7 +79,7 @@ fn every_pool_has_the_documented_shares() {
 }
 
 #[test]
-fn a_request_that_is_alone_may_exceed_its_share() {
+fn sole_request_may_exceed_its_share() {
     let (node, share) = (Admissions::default(), Arc::new(Share::new(ShareKind::Anonymous)));
     let first = node.admit_to_share(Some(&share), 20 * MIB, None).unwrap();
     first.count_body(20 * MIB).unwrap();

@@ -14,10 +14,10 @@ use crate::ports::link::Credentials;
 
 /// Returns the status of this node and its links.
 pub(crate) fn status(context: &NodeContext, credentials: Credentials) -> StatusView {
-    let report = context.health.look(context);
+    let report = context.health.check(context);
     let region = overview(context);
-    let health = context.health.of_region(&report, context.clock.tick());
-    let missing_chunks = context.missing_chunks().expected();
+    let health = context.health.region_health(&report, context.clock.tick());
+    let missing_chunks = context.missing_chunks().estimated_count();
     let stored = context.chunks.stored().usage();
     // Assume that missing chunks have the same average size as stored ones.
     let chunk_bytes = stored.bytes.checked_div(stored.chunks);
@@ -45,12 +45,12 @@ pub(crate) fn status(context: &NodeContext, credentials: Credentials) -> StatusV
 /// Returns the state of the other regions as observed by this node.
 pub(crate) fn peers(context: &NodeContext) -> Vec<PeerView> {
     let now = context.clock.tick();
-    let silence_ms = context.silence_ms();
-    let own = context.identity.region;
-    let view = |(place, peer): (usize, &Arc<PeerRegion>)| {
-        let mut view = peer.view(own, &context.partitions, now, silence_ms);
+    let timeout_ms = context.peer_timeout_ms();
+    let local_region = context.identity.region;
+    let view = |(index, peer): (usize, &Arc<PeerRegion>)| {
+        let mut view = peer.view(local_region, &context.partitions, now, timeout_ms);
         // A connection can stay open for a while after its peer has failed.
-        if view.link == LinkState::Up && context.health.is_silent(place) {
+        if view.link == LinkState::Up && context.health.is_unresponsive(index) {
             view.state = RegionState::Unhealthy;
         }
         view
@@ -61,9 +61,9 @@ pub(crate) fn peers(context: &NodeContext) -> Vec<PeerView> {
 /// Returns the health report for probes. A degraded region should still receive traffic. A
 /// recovering region should not, but serves any requests that arrive.
 pub(crate) fn health(context: &NodeContext) -> HealthView {
-    let report = context.health.look(context);
-    let (is_leaving, is_stopping) = (context.admissions.is_leaving(), context.admissions.is_stopping());
-    let region = context.health.of_region(&report, context.clock.tick());
+    let report = context.health.check(context);
+    let (is_leaving, is_stopping) = (context.admissions.is_draining(), context.admissions.is_stopping());
+    let region = context.health.region_health(&report, context.clock.tick());
     let mut reasons = region.reasons;
     if is_stopping {
         reasons.push("this node is shutting down".to_owned());
@@ -71,11 +71,11 @@ pub(crate) fn health(context: &NodeContext) -> HealthView {
         reasons.push("this node is about to shut down: stop sending requests to it".to_owned());
     }
     let expelled = context.groups.expelled();
-    let is_in_use = !is_leaving && !is_stopping && expelled.is_none();
+    let is_serving = !is_leaving && !is_stopping && expelled.is_none();
     reasons.extend(expelled);
     HealthView {
-        ready: is_in_use,
-        region_serves: is_in_use && region.state.takes_traffic(),
+        ready: is_serving,
+        region_serves: is_serving && region.state.accepts_traffic(),
         is_leaving: is_leaving || is_stopping,
         state: region.state,
         reasons,

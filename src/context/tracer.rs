@@ -38,16 +38,16 @@ pub struct RequestTrace {
     /// The request's span, which is the parent of all work that the request causes.
     pub context: TraceContext,
     parent: Option<SpanId>,
-    begun: WallTime,
+    started_at: WallTime,
 }
 
 /// Trace state of a sampled write as it passes through a partition.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct WriteTrace {
     request: TraceContext,
-    asked: WallTime,
+    submitted_at: WallTime,
     /// Time at which the write's entry was built. `None` while the write is queued.
-    begun: Option<WallTime>,
+    started_at: Option<WallTime>,
 }
 
 impl WriteTrace {
@@ -55,8 +55,8 @@ impl WriteTrace {
     pub fn new(request: TraceContext, now: WallTime) -> Self {
         Self {
             request,
-            asked: now,
-            begun: None,
+            submitted_at: now,
+            started_at: None,
         }
     }
 
@@ -65,14 +65,14 @@ impl WriteTrace {
         self.request
     }
 
-    pub fn begin(&mut self, now: WallTime) {
-        self.begun = Some(now);
+    pub fn start(&mut self, now: WallTime) {
+        self.started_at = Some(now);
     }
 }
 
 /// Trace contexts of recent commits made by sampled requests, oldest first.
 #[derive(Default)]
-struct Committed {
+struct CommitTraces {
     traces: BTreeMap<(PartitionId, Dot), Vec<TraceContext>>,
     order: VecDeque<(PartitionId, Dot)>,
 }
@@ -88,7 +88,7 @@ pub struct Tracer {
     untraced: AtomicU64,
     /// Number of entries in `committed`, so that readers can skip the lock when it is empty.
     committed_count: AtomicUsize,
-    committed: Mutex<Committed>,
+    committed: Mutex<CommitTraces>,
 }
 
 impl Tracer {
@@ -112,9 +112,9 @@ impl Tracer {
 
     /// Starts a request span, continuing the incoming trace if there is one. Returns `None` if the
     /// request is not sampled.
-    pub fn begin(&self, given: Option<TraceContext>) -> Option<RequestTrace> {
-        let (trace, parent) = match given {
-            Some(given) if given.is_sampled => (given.trace, Some(given.span)),
+    pub fn start(&self, incoming: Option<TraceContext>) -> Option<RequestTrace> {
+        let (trace, parent) = match incoming {
+            Some(incoming) if incoming.is_sampled => (incoming.trace, Some(incoming.span)),
             // Respect the caller's decision not to sample.
             Some(_) => return None,
             None if self.is_next_sampled() => {
@@ -124,12 +124,12 @@ impl Tracer {
             }
             None => return None,
         };
-        let context = self.context_in(trace);
-        let begun = self.clock.now();
+        let context = self.new_span_context(trace);
+        let started_at = self.clock.now();
         Some(RequestTrace {
             context,
             parent,
-            begun,
+            started_at,
         })
     }
 
@@ -144,7 +144,7 @@ impl Tracer {
         (number + 1) * per_million / MILLION > number * per_million / MILLION
     }
 
-    fn context_in(&self, trace: TraceId) -> TraceContext {
+    fn new_span_context(&self, trace: TraceId) -> TraceContext {
         TraceContext {
             trace,
             span: SpanId(self.entropy.next_u64().max(1)),
@@ -152,12 +152,12 @@ impl Tracer {
         }
     }
 
-    fn take(&self, mut span: FinishedSpan) {
+    fn emit(&self, mut span: FinishedSpan) {
         if let Some(sink) = &self.options.sink {
             span.attributes
                 .push(("atoll.region", self.region.to_string().into()));
             span.attributes.push(("atoll.node", self.node.to_string().into()));
-            sink.take(span);
+            sink.record(span);
         }
     }
 
@@ -168,12 +168,12 @@ impl Tracer {
         is_failed: bool,
         attributes: Vec<(&'static str, SpanValue)>,
     ) {
-        self.take(FinishedSpan {
+        self.emit(FinishedSpan {
             context: request.context,
             parent: request.parent,
             kind: SpanKind::Server,
             name,
-            begun: request.begun,
+            started: request.started_at,
             ended: self.clock.now(),
             is_failed,
             attributes,
@@ -181,13 +181,19 @@ impl Tracer {
     }
 
     /// Emits the span for a forwarded write after the partition leader has responded.
-    pub fn passed_on(&self, write: &WriteTrace, call: TraceContext, leader: NodeId, partition: PartitionId) {
-        self.take(FinishedSpan {
+    pub fn on_forwarded(
+        &self,
+        write: &WriteTrace,
+        call: TraceContext,
+        leader: NodeId,
+        partition: PartitionId,
+    ) {
+        self.emit(FinishedSpan {
             context: call,
             parent: Some(write.request.span),
             kind: SpanKind::Client,
             name: "forward to the partition leader".to_owned(),
-            begun: write.asked,
+            started: write.submitted_at,
             ended: self.clock.now(),
             is_failed: false,
             attributes: vec![
@@ -198,29 +204,34 @@ impl Tracer {
     }
 
     /// Creates the span context for a call to another node within a write's trace.
-    pub fn call_of(&self, write: &WriteTrace) -> TraceContext {
-        self.context_in(write.request.trace)
+    pub fn call_context(&self, write: &WriteTrace) -> TraceContext {
+        self.new_span_context(write.request.trace)
     }
 
     /// Emits the wait and commit spans for a durable write. `last` is the last dot of its commit,
     /// or `None` if the write changed nothing.
     pub fn committed(&self, partition: PartitionId, last: Option<Dot>, write: &WriteTrace) {
         let now = self.clock.now();
-        let begun = write.begun.unwrap_or(now);
-        let commit = self.context_in(write.request.trace);
-        let part = |context, name: &str, begun, ended| FinishedSpan {
+        let started_at = write.started_at.unwrap_or(now);
+        let commit = self.new_span_context(write.request.trace);
+        let child_span = |context, name: &str, started_at, ended_at| FinishedSpan {
             context,
             parent: Some(write.request.span),
             kind: SpanKind::Internal,
             name: name.to_owned(),
-            begun,
-            ended,
+            started: started_at,
+            ended: ended_at,
             is_failed: false,
             attributes: vec![("atoll.partition", partition.0.into())],
         };
-        let waited = self.context_in(write.request.trace);
-        self.take(part(waited, "wait for the partition", write.asked, begun));
-        self.take(part(commit, "commit", begun, now));
+        let waited = self.new_span_context(write.request.trace);
+        self.emit(child_span(
+            waited,
+            "wait for the partition",
+            write.submitted_at,
+            started_at,
+        ));
+        self.emit(child_span(commit, "commit", started_at, now));
         if let Some(last) = last {
             self.remember((partition, last), commit);
         }
@@ -229,7 +240,7 @@ impl Tracer {
     fn remember(&self, commit: (PartitionId, Dot), trace: TraceContext) {
         let mut committed = self.committed.lock();
         let traces = committed.traces.entry(commit).or_default();
-        if traces.len() < limits::TRACES_OF_COMMIT_MAX {
+        if traces.len() < limits::TRACES_PER_COMMIT_MAX {
             traces.push(trace);
         }
         if traces.len() == 1 {
@@ -246,7 +257,7 @@ impl Tracer {
     }
 
     /// Returns the trace contexts to ship along with a commit.
-    pub fn of_commit(&self, partition: PartitionId, last: Dot) -> Option<Vec<TraceContext>> {
+    pub fn traces_for_commit(&self, partition: PartitionId, last: Dot) -> Option<Vec<TraceContext>> {
         if self.committed_count.load(Ordering::Acquire) == 0 {
             return None;
         }
@@ -254,13 +265,13 @@ impl Tracer {
     }
 
     /// Emits the apply span for a remote commit that arrived at `received` and is now durable.
-    pub fn applied(&self, partition: PartitionId, last: Dot, commit: TraceContext, received: WallTime) {
-        self.take(FinishedSpan {
-            context: self.context_in(commit.trace),
+    pub fn on_applied(&self, partition: PartitionId, last: Dot, commit: TraceContext, received: WallTime) {
+        self.emit(FinishedSpan {
+            context: self.new_span_context(commit.trace),
             parent: Some(commit.span),
             kind: SpanKind::Consumer,
             name: "apply in another region".to_owned(),
-            begun: received,
+            started: received,
             ended: self.clock.now(),
             is_failed: false,
             attributes: vec![

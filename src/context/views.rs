@@ -7,7 +7,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use crate::context::overview::{Leaderless, RegionNodeStatus};
-use crate::model::bucket::ObjectPlace;
+use crate::model::bucket::ObjectPosition;
 use crate::model::digest::DigestSum;
 pub use crate::model::health::RegionState;
 use crate::model::hlc::WallTime;
@@ -23,7 +23,7 @@ use crate::ports::link::Credentials;
 
 /// The protocol-independent result of a request.
 #[derive(Debug, Serialize, Deserialize)]
-pub enum Answer {
+pub enum QueryResult {
     /// The outcome of the request's writes.
     Written(WriteResult),
     /// A register, counter, set member or map field.
@@ -43,7 +43,7 @@ pub enum Answer {
         /// Keys and values in their stored encoding.
         entries: Vec<(Bytes, Bytes)>,
         /// Whether more entries follow.
-        is_cut: bool,
+        is_truncated: bool,
     },
     /// The digest and version vector of each partition.
     Digests(Vec<(PartitionId, DigestSum, VersionVector)>),
@@ -77,7 +77,7 @@ pub struct ObjectView {
 pub struct UploadView {
     /// The write that started the upload, and the metadata of the future object. `None` if the
     /// upload does not exist or has ended, even if parts remain.
-    pub begun: Option<(Version, Arc<ObjectVersion>)>,
+    pub initiated: Option<(Version, Arc<ObjectVersion>)>,
     /// Parts sorted by number.
     pub parts: Vec<UploadPartView>,
     /// Part number after which the next page starts. `None` on the last page.
@@ -100,15 +100,15 @@ pub struct ObjectPage {
     /// Entries sorted by name, with the versions of each key newest first.
     pub entries: Vec<ObjectEntry>,
     /// Cursor for the next page. `None` on the last page.
-    pub next: Option<ObjectPlace>,
+    pub next: Option<ObjectPosition>,
 }
 
 /// An entry in a bucket listing.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ObjectEntry {
     /// Position in the listing, which includes the key or common prefix.
-    pub place: ObjectPlace,
-    pub shown: ListedObject,
+    pub position: ObjectPosition,
+    pub item: ListedObject,
 }
 
 /// The content of a bucket listing entry.
@@ -126,7 +126,7 @@ pub enum ListedObject {
     Upload {
         /// Timestamp and origin of the upload's start. `None` for an ended upload that is listed so
         /// that its leftover parts can be cleaned up.
-        begun: Option<Version>,
+        initiated: Option<Version>,
     },
 }
 
@@ -178,7 +178,7 @@ pub struct ConflictView {
     /// The version that won the conflict.
     pub winner: Version,
     /// The version that was superseded.
-    pub loser: Version,
+    pub losing_version: Version,
     /// Time at which this region resolved the conflict.
     pub lost_at: WallTime,
     pub reason: LossReason,
@@ -351,9 +351,9 @@ pub struct RegionNodeView {
     /// Incarnation of the member's data directory, or `None` if the node is not a member.
     pub incarnation: Option<Incarnation>,
     /// Whether the node is reachable from the responding node.
-    pub is_reached: bool,
+    pub is_reachable: bool,
     /// Number of partitions that the node holds or is receiving.
-    pub copies: u16,
+    pub replicas: u16,
     /// Number of partitions in which the node is a voter.
     pub votes: u16,
     /// Number of partitions that the node leads, according to the responding node.

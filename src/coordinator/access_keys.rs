@@ -11,9 +11,9 @@ use tokio::time::timeout;
 use crate::auth::{AuthKey, new_key_id, new_secret};
 use crate::context::admissions::{Admission, Admissions};
 use crate::context::errors::RegionError;
-use crate::context::views::Answer;
+use crate::context::views::QueryResult;
 use crate::coordinator::LocalRegion;
-use crate::model::access::{AccessKey, AccessKeyId, Grant, KeySecret, LimitKept, Role};
+use crate::model::access::{AccessKey, AccessKeyId, Grant, KeySecret, LimitLocked, Role};
 use crate::model::change::Content;
 use crate::model::ids::{Namespace, RegionId};
 use crate::model::limits;
@@ -22,7 +22,7 @@ use crate::model::placement::SYSTEM_PARTITION;
 use crate::model::rate_limit::RateLimit;
 use crate::model::record::RecordId;
 use crate::model::request::{
-    Action, Operation, Precondition, Request, Transaction, WriteRefusal, WriteRequest,
+    Action, Operation, Precondition, Request, Transaction, WriteRejection, WriteRequest,
 };
 use crate::model::rows::{RegisterRow, RegisterVersion, Row};
 use crate::model::session::{Consistency, SessionToken};
@@ -30,7 +30,7 @@ use crate::ports::clock::Clock as _;
 use crate::wire::access_key;
 
 /// Interval between checks for key records that must be restored.
-const LOOK_INTERVAL: Duration = Duration::from_secs(1);
+const RESTORE_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum wait for the changes covered by the caller's session token.
 const SESSION_TIMEOUT: Duration = Duration::from_millis(200);
 
@@ -47,9 +47,9 @@ pub(crate) struct AccessKeyView {
 #[derive(Debug)]
 pub(crate) struct UnconfirmedRegion {
     pub(crate) region: RegionId,
-    pub(crate) is_heard: bool,
+    pub(crate) is_reachable: bool,
     /// Whether the region has a different `auth.key`, in which case it may never accept the key.
-    pub(crate) has_other_auth_key: bool,
+    pub(crate) has_auth_key_mismatch: bool,
 }
 
 /// The result of creating or updating an access key.
@@ -65,8 +65,13 @@ pub(crate) struct ChangedAccessKey {
 
 impl LocalRegion {
     /// Builds the result for a key that was just written.
-    fn changed(&self, id: AccessKeyId, key: &AccessKey, secret: Option<String>) -> ChangedAccessKey {
-        let session = self.seen(PartitionScope::Partition(SYSTEM_PARTITION), true);
+    fn key_change_result(
+        &self,
+        id: AccessKeyId,
+        key: &AccessKey,
+        secret: Option<String>,
+    ) -> ChangedAccessKey {
+        let session = self.current_session(PartitionScope::Partition(SYSTEM_PARTITION), true);
         ChangedAccessKey {
             id,
             revision: key.revision,
@@ -81,46 +86,46 @@ impl LocalRegion {
     pub(crate) async fn access_keys(
         &self,
         admin: &Grant,
-        seen: &SessionToken,
+        session: &SessionToken,
         admission: Option<&Admission>,
     ) -> Vec<AccessKeyView> {
         let (context, scope) = (self.context(), PartitionScope::Partition(SYSTEM_PARTITION));
         // Another node of this region may have changed keys. On failure, fall back to the local
         // state.
         let _ = self.catch_up_with_region(scope).await;
-        let has_seen = seen.is_empty()
-            || timeout(SESSION_TIMEOUT, self.wait_for_session(scope, seen, None))
+        let is_caught_up = session.is_empty()
+            || timeout(SESSION_TIMEOUT, self.wait_for_session(scope, session, None))
                 .await
                 .is_ok();
         // Throttles after the waits above, which can release many requests at once.
         if let Some(admission) = admission {
             admission.throttle().await;
         }
-        let (now, silence_ms) = (context.clock.tick(), context.silence_ms());
+        let (now, timeout_ms) = (context.clock.tick(), context.peer_timeout_ms());
         let peers = context.peers.iter();
         let peers: Vec<_> = peers
             .map(|peer| (peer, peer.watermark(SYSTEM_PARTITION)))
             .collect();
         let keys = context.access.keys(admin).into_iter();
-        keys.map(|(id, known)| {
+        keys.map(|(id, cached)| {
             let unconfirmed = peers.iter().map(|(peer, watermark)| {
                 let region = UnconfirmedRegion {
                     region: peer.region(),
-                    is_heard: peer.is_heard(now, silence_ms),
-                    has_other_auth_key: peer.has_other_auth_key(),
+                    is_reachable: peer.is_reachable(now, timeout_ms),
+                    has_auth_key_mismatch: peer.has_auth_key_mismatch(),
                 };
-                let has_all = known.changes.iter().all(|change| watermark.covers(change));
-                (!has_all || region.has_other_auth_key).then_some(region)
+                let has_all = cached.changes.iter().all(|change| watermark.covers(change));
+                (!has_all || region.has_auth_key_mismatch).then_some(region)
             });
-            let own = (!has_seen).then(|| UnconfirmedRegion {
+            let local = (!is_caught_up).then(|| UnconfirmedRegion {
                 region: self.region(),
-                is_heard: true,
-                has_other_auth_key: false,
+                is_reachable: true,
+                has_auth_key_mismatch: false,
             });
             AccessKeyView {
                 id,
-                unconfirmed: unconfirmed.flatten().chain(own).collect(),
-                key: known.key,
+                unconfirmed: unconfirmed.flatten().chain(local).collect(),
+                key: cached.key,
             }
         })
         .collect()
@@ -128,7 +133,7 @@ impl LocalRegion {
 
     /// Creates an access key. The caller must have checked that `admin` may manage keys with this
     /// grant.
-    pub(crate) async fn make_access_key(
+    pub(crate) async fn create_access_key(
         &self,
         admin: &Grant,
         name: String,
@@ -136,8 +141,8 @@ impl LocalRegion {
         limit: Option<RateLimit>,
     ) -> Result<ChangedAccessKey, RegionError> {
         let auth_key = self.auth_key()?;
-        let (governed, living) = self.context().access.count_keys(admin);
-        check_count(admin, governed, living)?;
+        let (managed, active) = self.context().access.count_keys(admin);
+        check_key_limits(admin, managed, active)?;
         let (id, secret) = (new_key_id(), new_secret());
         let first = KeySecret {
             until: None,
@@ -147,13 +152,13 @@ impl LocalRegion {
             name,
             grant,
             limit,
-            is_limit_kept: admin.tenant.is_none() && limit.is_some(),
+            is_limit_locked: admin.tenant.is_none() && limit.is_some(),
             is_revoked: false,
             revision: 0,
             secrets: vec![first],
         };
         self.write_access_key(id, &key, &RegisterRow::default()).await?;
-        Ok(self.changed(id, &key, Some(secret)))
+        Ok(self.key_change_result(id, &key, Some(secret)))
     }
 
     /// Gives a key a new secret. The previous secret remains valid for `overlap`.
@@ -164,25 +169,25 @@ impl LocalRegion {
         overlap: Duration,
     ) -> Result<ChangedAccessKey, RegionError> {
         let auth_key = self.auth_key()?;
-        let (mut key, row) = self.living_access_key(admin, id).await?;
+        let (mut key, row) = self.active_access_key(admin, id).await?;
         let secret = new_secret();
         let until = self.context().clock.now().plus(overlap);
         key.rotate(auth_key.seal(id, &secret), until);
         self.write_access_key(id, &key, &row).await?;
-        Ok(self.changed(id, &key, Some(secret)))
+        Ok(self.key_change_result(id, &key, Some(secret)))
     }
 
     /// Updates a key's permissions or rate limit.
-    pub(crate) async fn change_access_key(
+    pub(crate) async fn update_access_key(
         &self,
         admin: &Grant,
         id: AccessKeyId,
-        change: impl FnOnce(&mut AccessKey) -> Result<(), LimitKept>,
+        change: impl FnOnce(&mut AccessKey) -> Result<(), LimitLocked>,
     ) -> Result<ChangedAccessKey, RegionError> {
-        let (mut key, row) = self.living_access_key(admin, id).await?;
-        change(&mut key).map_err(|kept| RegionError::NotAllowed(kept.to_string()))?;
+        let (mut key, row) = self.active_access_key(admin, id).await?;
+        change(&mut key).map_err(|error| RegionError::NotAllowed(error.to_string()))?;
         self.write_access_key(id, &key, &row).await?;
-        Ok(self.changed(id, &key, None))
+        Ok(self.key_change_result(id, &key, None))
     }
 
     /// Revokes a key permanently. Idempotent.
@@ -196,26 +201,26 @@ impl LocalRegion {
             key.revoke();
             self.write_access_key(id, &key, &row).await?;
         }
-        Ok(self.changed(id, &key, None))
+        Ok(self.key_change_result(id, &key, None))
     }
 
     /// Background loop that restores key records modified without `auth.key`.
     ///
     /// Running nodes still have the valid keys in memory, but nodes that start later would not.
     /// Only the leader of the system partition restores records.
-    pub(super) async fn tend_access_keys(&self) {
+    pub(super) async fn run_access_key_repair(&self) {
         let context = self.context();
         if context.access.rules.auth_key.is_none() {
             return;
         }
         loop {
-            tokio::time::sleep(LOOK_INTERVAL).await;
+            tokio::time::sleep(RESTORE_POLL_INTERVAL).await;
             if !context.groups.leads(SYSTEM_PARTITION) {
                 continue;
             }
-            for id in context.access.spoilt() {
+            for id in context.access.keys_to_rewrite() {
                 let restoring = async {
-                    let (key, row) = self.stored_access_key(&Grant::of(Role::Admin), id).await?;
+                    let (key, row) = self.stored_access_key(&Grant::for_role(Role::Admin), id).await?;
                     self.write_access_key(id, &key, &row).await
                 };
                 if let Err(error) = restoring.await {
@@ -243,12 +248,15 @@ impl LocalRegion {
         id: AccessKeyId,
     ) -> Result<(AccessKey, RegisterRow), RegionError> {
         self.auth_key()?;
-        let row = match self.ask_iam(Action::Get(access_key::record_of(id).row())).await? {
-            Answer::Row(Row::Register(row)) => row,
+        let row = match self
+            .execute_iam(Action::Get(access_key::record_of(id).row()))
+            .await?
+        {
+            QueryResult::Row(Row::Register(row)) => row,
             _ => return Err(RegionError::unexpected()),
         };
         let key = match self.context().access.read(id, &row) {
-            Ok((key, _)) => key.filter(|key| admin.governs(&key.grant)),
+            Ok((key, _)) => key.filter(|key| admin.manages(&key.grant)),
             // The owner of an unreadable record is unknown, so hide the record from tenants.
             Err(_) if admin.tenant.is_some() => None,
             Err(error) => {
@@ -266,7 +274,7 @@ impl LocalRegion {
     }
 
     /// Reads a key and its stored row for an update. Fails if the key was revoked.
-    async fn living_access_key(
+    async fn active_access_key(
         &self,
         admin: &Grant,
         id: AccessKeyId,
@@ -279,23 +287,23 @@ impl LocalRegion {
         Ok((key, row))
     }
 
-    /// Signs and writes a key, provided that its row still matches `read`.
+    /// Signs and writes a key, provided that its row still matches `expected`.
     async fn write_access_key(
         &self,
         id: AccessKeyId,
         key: &AccessKey,
-        read: &RegisterRow,
+        expected: &RegisterRow,
     ) -> Result<(), RegionError> {
         let payload = self.auth_key()?.sign(id, key).into();
-        self.write_iam(access_key::record_of(id), payload, read).await
+        self.write_iam(access_key::record_of(id), payload, expected).await
     }
 
-    /// Writes an `_iam` record, provided that its row still matches `read`.
+    /// Writes an `_iam` record, provided that its row still matches `expected`.
     pub(super) async fn write_iam(
         &self,
         record: RecordId,
         payload: Bytes,
-        read: &RegisterRow,
+        expected: &RegisterRow,
     ) -> Result<(), RegionError> {
         let content = Content {
             content_type: "application/octet-stream".to_owned(),
@@ -303,44 +311,47 @@ impl LocalRegion {
             expires_at: None,
         };
         // A concurrent write in another region is kept as a sibling and also takes effect.
-        let context = Some(read.versions().iter().map(RegisterVersion::version).collect());
-        let precondition = match read.entity_tag(self.context().clock.now()) {
+        let context = Some(expected.versions().iter().map(RegisterVersion::version).collect());
+        let precondition = match expected.entity_tag(self.context().clock.now()) {
             Some(tag) => Precondition::Matches(vec![tag]),
             None => Precondition::Absent,
         };
         let name = record.key.clone();
         let operation = Operation::PutRegister { content, context };
         let write = WriteRequest::new(record.namespace, record.key, precondition, operation);
-        let Answer::Written(written) = self.ask_iam(Action::Write(Transaction::single(write))).await? else {
+        let QueryResult::Written(written) = self
+            .execute_iam(Action::Write(Transaction::single(write)))
+            .await?
+        else {
             return Err(RegionError::unexpected());
         };
-        match written.outcome.map_err(|refused| refused.refusal) {
+        match written.outcome.map_err(|rejected| rejected.rejection) {
             Ok(_) => Ok(()),
-            Err(WriteRefusal::PreconditionFailed { .. }) => Err(RegionError::Conflict(format!(
+            Err(WriteRejection::PreconditionFailed { .. }) => Err(RegionError::Conflict(format!(
                 "key {name} was modified concurrently: nothing was changed; try again"
             ))),
-            Err(refusal) => Err(RegionError::Internal(refusal.to_string())),
+            Err(rejection) => Err(RegionError::Internal(rejection.to_string())),
         }
     }
 
     /// Executes an action on `_iam`, bypassing admission limits. Keys must remain manageable under
     /// overload, which a stolen key may be causing.
-    pub(super) async fn ask_iam(&self, action: Action) -> Result<Answer, RegionError> {
+    pub(super) async fn execute_iam(&self, action: Action) -> Result<QueryResult, RegionError> {
         let admission = Admissions::default().admit(0, self.context().groups.expelled())?;
         let request = Request {
             consistency: Some(Consistency::LocalQuorum),
             ..Request::new(Namespace::iam(), action)
         };
-        self.ask_itself(request, &admission).await
+        self.execute_internal(request, &admission).await
     }
 }
 
-/// Checks that `admin` may create another key. `governed` counts the keys that the admin manages,
-/// and `living` counts all unrevoked keys in the cluster.
-fn check_count(admin: &Grant, governed: usize, living: usize) -> Result<(), RegionError> {
-    let is_of_tenant = admin.tenant.is_some();
+/// Checks that `admin` may create another key. `managed` counts the keys that the admin manages,
+/// and `active` counts all unrevoked keys in the cluster.
+fn check_key_limits(admin: &Grant, managed: usize, active: usize) -> Result<(), RegionError> {
+    let is_tenant_admin = admin.tenant.is_some();
     // Both checks use `>=` because the counts exclude the new key.
-    if is_of_tenant && governed >= limits::TENANT_KEYS_MAX {
+    if is_tenant_admin && managed >= limits::TENANT_KEYS_MAX {
         return Err(RegionError::Conflict(format!(
             "your tenant has reached its limit of {} access keys, including revoked ones: \
              contact a cluster admin to create more",
@@ -349,13 +360,13 @@ fn check_count(admin: &Grant, governed: usize, living: usize) -> Result<(), Regi
     }
     // The last quarter is reserved, so that a few tenants cannot prevent cluster admins from
     // creating keys.
-    let most = match is_of_tenant {
+    let max_keys = match is_tenant_admin {
         true => limits::ACCESS_KEYS_MAX / 4 * 3,
         false => limits::ACCESS_KEYS_MAX,
     };
-    if living >= most {
+    if active >= max_keys {
         return Err(RegionError::Conflict(format!(
-            "the limit on access keys has been reached ({living} active): revoke some keys first"
+            "the limit on access keys has been reached ({active} active): revoke some keys first"
         )));
     }
     Ok(())
@@ -366,21 +377,21 @@ mod tests {
     use super::*;
 
     #[test]
-    fn tenants_leave_keys_to_the_cluster() {
-        let cluster = Grant::of(Role::Admin);
+    fn tenants_cannot_exhaust_cluster_key_limit() {
+        let cluster = Grant::for_role(Role::Admin);
         let acme = Grant {
             tenant: Some("acme".parse().unwrap()),
-            ..Grant::of(Role::Admin)
+            ..Grant::for_role(Role::Admin)
         };
-        for (admin, governed, living, may_make) in [
+        for (admin, managed, active, may_create) in [
             (&acme, 999, 7499, true),
             (&acme, 1000, 1000, false),
             (&acme, 1, 7500, false),
             (&cluster, 20_000, 9999, true),
             (&cluster, 20_000, 10_000, false),
         ] {
-            let checked = check_count(admin, governed, living);
-            assert_eq!(checked.is_ok(), may_make, "{admin:?} {governed} {living}");
+            let checked = check_key_limits(admin, managed, active);
+            assert_eq!(checked.is_ok(), may_create, "{admin:?} {managed} {active}");
         }
     }
 }

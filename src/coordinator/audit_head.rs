@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use crate::auth::audit::AuditLog;
 use crate::context::errors::RegionError;
-use crate::context::views::Answer;
+use crate::context::views::QueryResult;
 use crate::coordinator::LocalRegion;
 use crate::model::ids::{Key, Namespace};
 use crate::model::limits;
@@ -22,7 +22,7 @@ use crate::storage::partition::StoredRows;
 use crate::wire::audit_head::{PREFIX, record_of};
 use crate::wire::keys::names::Listing;
 
-const INTERVAL: Duration = Duration::from_millis(limits::AUDIT_HEAD_INTERVAL_MS);
+const PUBLISH_INTERVAL: Duration = Duration::from_millis(limits::AUDIT_HEAD_INTERVAL_MS);
 
 impl LocalRegion {
     /// Returns the last published audit log line of every node, as replicated to this node.
@@ -53,21 +53,21 @@ impl LocalRegion {
     }
 
     /// Background loop that publishes the last audit log line once a minute if it has changed.
-    pub(super) async fn tend_audit_head(&self) {
+    pub(super) async fn run_audit_head_publisher(&self) {
         let Some(log) = &self.context().audit else {
             return;
         };
-        let mut told = None;
+        let mut published = None;
         loop {
-            tokio::time::sleep(INTERVAL).await;
+            tokio::time::sleep(PUBLISH_INTERVAL).await;
             let head = log.head().await;
-            if head == told {
+            if head == published {
                 continue;
             }
             let Some(line) = &head else { continue };
-            let telling = self.tell_audit_head(log, line, told.is_none()).await;
-            match telling {
-                Ok(()) => told = head,
+            let result = self.publish_audit_head(log, line, published.is_none()).await;
+            match result {
+                Ok(()) => published = head,
                 Err(error) => {
                     tracing::warn!(%error, "failed to publish the audit log head to other nodes; retrying in one minute");
                 }
@@ -79,7 +79,7 @@ impl LocalRegion {
     ///
     /// On the first call after startup (`is_first`), also checks that the log still contains the
     /// previously published head, because the files may have changed while the node was down.
-    async fn tell_audit_head(
+    async fn publish_audit_head(
         &self,
         log: &Arc<AuditLog>,
         line: &str,
@@ -87,22 +87,27 @@ impl LocalRegion {
     ) -> Result<(), RegionError> {
         let context = self.context();
         let record = record_of(context.identity.node);
-        let Answer::Row(Row::Register(row)) = self.ask_iam(Action::Get(record.clone().row())).await? else {
+        let QueryResult::Row(Row::Register(row)) =
+            self.execute_iam(Action::Get(record.clone().row())).await?
+        else {
             return Err(RegionError::unexpected());
         };
-        let known = if is_first { lines_in(&row) } else { Vec::new() };
-        for known in known {
+        let published = if is_first { lines_in(&row) } else { Vec::new() };
+        for published in published {
             let reader = Arc::clone(log);
-            let looked = context.blocking.run(move || reader.lacks(&known)).await;
-            let looked = looked.map_err(|error| RegionError::Internal(error.to_string()))?;
-            let lacking = looked.map_err(|error| RegionError::Internal(error.to_string()))?;
-            if let Some(sequence) = lacking {
+            let result = context
+                .blocking
+                .run(move || reader.find_missing_head(&published))
+                .await;
+            let result = result.map_err(|error| RegionError::Internal(error.to_string()))?;
+            let missing = result.map_err(|error| RegionError::Internal(error.to_string()))?;
+            if let Some(sequence) = missing {
                 tracing::error!(
                     sequence,
                     "the audit log is missing lines that were published to other nodes: the disk \
                      was replaced or rolled back, or the log was truncated"
                 );
-                log.note_lost(context.clock.now(), sequence).await;
+                log.record_lost(context.clock.now(), sequence).await;
             }
         }
         self.write_iam(record, line.as_bytes().to_vec().into(), &row)

@@ -8,7 +8,7 @@ use futures_util::future::{BoxFuture, try_join_all};
 use crate::context::admissions::Admission;
 use crate::context::errors::RegionError;
 use crate::context::pools::Queue;
-use crate::coordinator::{LocalRegion, Way};
+use crate::coordinator::{LocalRegion, RegionRoute};
 use crate::model::access::Principal;
 use crate::model::ids::{Key, Namespace};
 use crate::model::request::{Action, Query, Request};
@@ -56,13 +56,14 @@ impl LocalRegion {
         let catching_up = async {
             let (request, permit) = (&request, admission.acquire(Queue::ForwardedRequests).await);
             let querying = self.context().peers.iter().map(|peer| async move {
-                let way = Way::new(
+                let route = RegionRoute::new(
                     peer.region(),
                     "which may have objects or records in the namespace",
                 );
-                let way = way.or("this operation needs every region; try again when all are reachable");
-                let response = self.execute_in(&way, request, timeout).await?;
-                Ok::<_, RegionError>((peer.region(), response.result?.session.stamp(peer.region())))
+                let route =
+                    route.with_advice("this operation needs every region; try again when all are reachable");
+                let response = self.execute_in(&route, request, timeout).await?;
+                Ok::<_, RegionError>((peer.region(), response.result?.session.timestamp(peer.region())))
             });
             let local = Request {
                 session: try_join_all(querying).await?.into_iter().collect(),
@@ -71,11 +72,13 @@ impl LocalRegion {
             drop(permit);
             self.pass_barrier(local, admission).await.map(drop)
         };
-        let late = |_| {
+        let timed_out = |_| {
             RegionError::unavailable(
                 "the latest writes of the other regions did not arrive in time and nothing was changed: try again",
             )
         };
-        tokio::time::timeout(timeout, catching_up).await.map_err(late)?
+        tokio::time::timeout(timeout, catching_up)
+            .await
+            .map_err(timed_out)?
     }
 }

@@ -12,9 +12,9 @@ use tokio::time::Instant;
 
 use crate::context::admissions::Admission;
 use crate::context::errors::RegionError;
-use crate::context::views::Answer;
+use crate::context::views::QueryResult;
 use crate::coordinator::LocalRegion;
-use crate::model::bucket::{Bucket, BucketRefusal, Listed, ObjectListing, ObjectQuery};
+use crate::model::bucket::{Bucket, BucketRejection, ObjectListing, ObjectListingKind, ObjectQuery};
 use crate::model::ids::{Namespace, RegionId};
 use crate::model::limits;
 use crate::model::namespace::NamespaceConfiguration;
@@ -25,15 +25,15 @@ use crate::wire::namespace::StoredSetting;
 
 /// Timeout for checking that a bucket is empty in all regions. One client request runs the check
 /// twice.
-const LOOK_TIMEOUT: Duration = Duration::from_millis(limits::REQUEST_TIMEOUT_MS_DEFAULT / 3);
+const EMPTY_CHECK_TIMEOUT: Duration = Duration::from_millis(limits::REQUEST_TIMEOUT_MS_DEFAULT / 3);
 
 /// Converts a rejected bucket configuration change into a region error.
-pub(super) fn refused(refusal: BucketRefusal) -> RegionError {
-    let why = refusal.to_string();
-    match refusal {
-        BucketRefusal::Exists => RegionError::Conflict(why),
-        BucketRefusal::Absent => RegionError::NotFound(why),
-        BucketRefusal::TooLarge(_) => RegionError::Invalid(why),
+pub(super) fn bucket_error(rejection: BucketRejection) -> RegionError {
+    let reason = rejection.to_string();
+    match rejection {
+        BucketRejection::Exists => RegionError::Conflict(reason),
+        BucketRejection::NotFound => RegionError::NotFound(reason),
+        BucketRejection::TooLarge(_) => RegionError::Invalid(reason),
     }
 }
 
@@ -55,17 +55,17 @@ impl LocalRegion {
         &self,
         namespace: &Namespace,
         current: &NamespaceConfiguration,
-        wanted: &NamespaceConfiguration,
+        proposed: &NamespaceConfiguration,
         admission: &Admission,
     ) -> Result<(), RegionError> {
-        match (&current.bucket, &wanted.bucket) {
-            (_, Some(_)) if wanted.home_region.is_none() => Err(RegionError::Invalid(
+        match (&current.bucket, &proposed.bucket) {
+            (_, Some(_)) if proposed.home_region.is_none() => Err(RegionError::Invalid(
                 "a bucket needs a home_region to evaluate conditional writes; specify a region \
                  from regions.toml"
                     .to_owned(),
             )),
             (Some(_), None) => {
-                self.check_empty(namespace, Instant::now() + LOOK_TIMEOUT, admission)
+                self.check_empty(namespace, Instant::now() + EMPTY_CHECK_TIMEOUT, admission)
                     .await
             }
             _ => Ok(()),
@@ -80,27 +80,27 @@ impl LocalRegion {
         deleted: Arc<Bucket>,
         admission: &Admission,
     ) -> Result<(), RegionError> {
-        let deadline = Instant::now() + LOOK_TIMEOUT;
+        let deadline = Instant::now() + EMPTY_CHECK_TIMEOUT;
         // A region that has confirmed the deletion accepts no more writes.
-        let looked = match self.confirm_settings(deadline, admission).await {
+        let result = match self.confirm_settings(deadline, admission).await {
             Ok(()) => self.check_empty(namespace, deadline, admission).await,
             Err(regions) => Err(RegionError::unavailable(format!(
                 "{regions} did not confirm the deletion in time, so the bucket was not deleted: try again"
             ))),
         };
-        if looked.is_err() {
+        if result.is_err() {
             let tags = self.configuration_tags(namespace).await?;
             let namespaces = &self.context().namespaces;
-            if namespaces.read(namespace, |known| known.bucket.is_some()) {
+            if namespaces.read(namespace, |config| config.bucket.is_some()) {
                 // The bucket was re-created. Its contents belong to the new owner, and the old
                 // owner and policy must not be restored.
                 return Ok(());
             }
             let bucket = Some(deleted);
-            let back = Self::setting_write(namespace, &StoredSetting::Bucket { bucket }, &tags, None);
-            self.store_settings(vec![back], None, admission).await?;
+            let restore = Self::setting_write(namespace, &StoredSetting::Bucket { bucket }, &tags, None);
+            self.store_settings(vec![restore], None, admission).await?;
         }
-        looked
+        result
     }
 
     /// Rejects a bucket in which any region has acknowledged an object.
@@ -112,7 +112,7 @@ impl LocalRegion {
     ) -> Result<(), RegionError> {
         let listing = ObjectListing {
             bucket: bucket.clone(),
-            what: Listed::Versions,
+            kind: ObjectListingKind::Versions,
             prefix: String::new(),
             delimiter: String::new(),
             after: None,
@@ -127,9 +127,9 @@ impl LocalRegion {
             timeout: remaining(),
             ..Request::new(bucket.clone(), Action::Read(query))
         };
-        match self.ask_itself(request, admission).await? {
-            Answer::Objects(page) if page.entries.is_empty() => Ok(()),
-            Answer::Objects(_) => Err(RegionError::Conflict(
+        match self.execute_internal(request, admission).await? {
+            QueryResult::Objects(page) if page.entries.is_empty() => Ok(()),
+            QueryResult::Objects(_) => Err(RegionError::Conflict(
                 "the bucket is not empty: delete its objects first, with all their versions".to_owned(),
             )),
             _ => Err(RegionError::unexpected()),
@@ -138,10 +138,10 @@ impl LocalRegion {
 
     /// Admits and executes a request without a protocol layer, for simulated clients and tests.
     #[cfg(any(test, feature = "simulation"))]
-    pub async fn ask(&self, request: &Request) -> Result<Answer, RegionError> {
+    pub async fn execute_direct(&self, request: &Request) -> Result<QueryResult, RegionError> {
         let admission = self.admit(0, None)?;
         let response = self.execute(request, &admission).await;
-        response.result.map(|answered| answered.answer)
+        response.result.map(|success| success.value)
     }
 }
 
@@ -162,7 +162,7 @@ mod tests {
     region = [{ id = 'us', node = [{ id = 'us-1', http = '127.0.0.1:1', quic = '127.0.0.1:2' }] }]
     ";
 
-    fn owned(owner: &str) -> Bucket {
+    fn bucket_owned_by(owner: &str) -> Bucket {
         Bucket {
             owner: owner.to_owned(),
             ..Bucket::default()
@@ -170,13 +170,13 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_bucket_that_was_made_anew_stays_when_the_old_one_was_not_empty() {
+    async fn delete_rollback_preserves_recreated_bucket() {
         let cluster = ClusterConfig::parse("regions.toml", REGIONS).unwrap();
         let node = start(&cluster, "us-1", ports_on(&Arc::default()), surface()).await;
         let (region, photos) = (node.region(), Namespace::bucket(None, "photos").unwrap());
         let create = NamespaceChange {
             home_region: Some(Some(region.region())),
-            bucket: Some(Box::new(BucketChange::Create(owned("new")))),
+            bucket: Some(Box::new(BucketChange::Create(bucket_owned_by("new")))),
             ..NamespaceChange::default()
         };
         let put = Operation::PutObject {
@@ -189,11 +189,14 @@ mod tests {
             Action::Configure(create, None),
             Action::Write(Transaction::single(put)),
         ] {
-            region.ask(&Request::new(photos.clone(), action)).await.unwrap();
+            region
+                .execute_direct(&Request::new(photos.clone(), action))
+                .await
+                .unwrap();
         }
         let admission = region.admit(0, None).unwrap();
-        let looking = region.check_deleted(&photos, Arc::new(owned("old")), &admission);
-        Box::pin(looking).await.unwrap();
+        let check = region.check_deleted(&photos, Arc::new(bucket_owned_by("old")), &admission);
+        Box::pin(check).await.unwrap();
         assert_eq!(region.buckets()[0].1.owner, "new");
     }
 }

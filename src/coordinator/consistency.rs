@@ -8,110 +8,113 @@ use tokio::time::{Instant, sleep, timeout_at};
 use crate::context::errors::{Committed, RegionError};
 use crate::context::homes::NotHome;
 use crate::context::pools::Queue;
-use crate::context::views::Answer;
-use crate::coordinator::forward::{Target, Way};
-use crate::coordinator::local_guarantees::{AtHome, Unfilled};
-use crate::coordinator::{Answered, Execution, POLL};
+use crate::context::views::QueryResult;
+use crate::coordinator::forward::{RegionRoute, Target};
+use crate::coordinator::local_guarantees::{HomeClaim, ResyncPending};
+use crate::coordinator::{Execution, POLL_INTERVAL, QueryOutput};
 use crate::model::ids::RegionId;
 use crate::model::partition_set::PartitionScope;
 use crate::model::request::{Action, Query};
 use crate::model::session::Consistency;
-use crate::region::Reliance;
+use crate::region::WriteRequirement;
 
 /// Maximum wait for a session's changes before falling back to another region, if the request
 /// allows that.
 const FALLBACK_TIMEOUT: Duration = Duration::from_millis(250);
 /// Maximum wait for the region's latest namespace configuration before a request is forwarded to
 /// the cached home region.
-const NEWS_TIMEOUT: Duration = Duration::from_millis(250);
+const CONFIG_REFRESH_TIMEOUT: Duration = Duration::from_millis(250);
 /// Interval between checks while staleness exceeds its bound.
 const STALENESS_POLL: Duration = Duration::from_millis(5);
 
 /// The routing decision for a request.
-pub(super) enum Entered<'a> {
+pub(super) enum RoutingDecision<'a> {
     /// Execute on this node.
-    Here(Guard<'a>),
+    Local(Guard<'a>),
     /// Forward to another node or region.
     Forward(Target),
 }
 
 /// The location of a namespace's home region.
 enum Home {
-    Here(AtHome),
-    At(RegionId),
+    Local(HomeClaim),
+    Remote(RegionId),
 }
 
 /// Held while a request runs on this node.
 pub(super) struct Guard<'a> {
     execution: &'a Execution<'a>,
     /// Permission to act as the namespace's home region, if the request needs it.
-    home: Option<AtHome>,
-    /// Value of [`holding`](crate::coordinator::LocalRegion::holding) on entry, used to detect that
-    /// the local replica was dropped.
-    held: u64,
+    home: Option<HomeClaim>,
+    /// Value of [`holding`](crate::coordinator::LocalRegion::replica_generation) on entry, used to
+    /// detect that the local replica was dropped.
+    replica_generation: u64,
     /// Upper bound on the staleness of the read, and the time at which it was measured.
     staleness: Option<(Duration, Instant)>,
 }
 
 impl<'a> Guard<'a> {
     /// Routes a request. If it runs on this node, waits until its consistency requirements are met.
-    pub(super) async fn enter(execution: &'a Execution<'a>) -> Result<Entered<'a>, RegionError> {
+    pub(super) async fn enter(execution: &'a Execution<'a>) -> Result<RoutingDecision<'a>, RegionError> {
         let (region, request, scope) = (execution.region, execution.request, execution.scope);
         let namespaces = &region.context().namespaces;
-        let elsewhere = |way| Ok(Entered::Forward(Target::Region(way)));
-        let authority = |way| Ok(Entered::Forward(Target::Authority(way)));
+        let to_region = |route| Ok(RoutingDecision::Forward(Target::Region(route)));
+        let to_authority = |route| Ok(RoutingDecision::Forward(Target::Authority(route)));
         let other = request.region.filter(|other| *other != region.region());
         loop {
             // Check for a resync first, because the namespace configuration itself may still be
             // missing.
-            if let Some(filled) = execution.wait_until_filled().await? {
-                return elsewhere(Way::new(
-                    other.unwrap_or(filled),
+            if let Some(fallback) = execution.wait_for_resync().await? {
+                return to_region(RegionRoute::new(
+                    other.unwrap_or(fallback),
                     "the fallback region during this region's resync",
                 ));
             }
-            if let Some(way) = region.decided_elsewhere(request) {
-                return elsewhere(way);
+            if let Some(route) = region.configuration_route(request) {
+                return to_region(route);
             }
             // Strong requests go to the home region, as do writes to namespaces in home-write mode.
             // Data that belongs to one region is read where it is written.
             let follows_writes = request.is_write() || request.region.is_some();
             let is_for_home = execution.level == Some(Consistency::Strong)
-                || (follows_writes && namespaces.read(&request.namespace, |known| known.writes_at_home));
+                || (follows_writes && namespaces.read(&request.namespace, |config| config.writes_at_home));
             let mut home = None;
             if is_for_home {
                 match Box::pin(execution.enter_home()).await? {
-                    Home::Here(at_home) => home = Some(at_home),
-                    Home::At(region) => {
-                        return authority(Way::new(region, "the home region of the namespace"));
+                    Home::Local(at_home) => home = Some(at_home),
+                    Home::Remote(region) => {
+                        return to_authority(RegionRoute::new(region, "the home region of the namespace"));
                     }
                 }
             } else if let Some(other) = other {
-                let way = Way::new(other, "which owns the multipart upload");
-                return authority(way.or("try again, or restart the upload in another region"));
+                let route = RegionRoute::new(other, "which owns the multipart upload");
+                return to_authority(route.with_advice("try again, or restart the upload in another region"));
             }
-            let Some(held) = region.holding(scope) else {
-                if region.unfilled(scope).is_some() {
+            let Some(replica_generation) = region.replica_generation(scope) else {
+                if region.pending_resync(scope).is_some() {
                     continue;
                 }
                 return match request.origin.node {
                     Some(_) => Err(RegionError::NotHeld(Box::new(region.not_held(scope)))),
-                    None => Ok(Entered::Forward(Target::Nodes)),
+                    None => Ok(RoutingDecision::Forward(Target::Nodes)),
                 };
             };
             let mut guard = Self {
                 execution,
                 home,
-                held,
+                replica_generation,
                 staleness: None,
             };
             match guard.wait().await {
-                Ok(None) if !request.is_write() => return Ok(Entered::Here(guard)),
-                Ok(None) => return guard.at_leader(),
+                Ok(None) if !request.is_write() => return Ok(RoutingDecision::Local(guard)),
+                Ok(None) => return guard.route_to_leader(),
                 Ok(Some(region)) => {
-                    return elsewhere(Way::new(region, "a region that has the session's changes"));
+                    return to_region(RegionRoute::new(
+                        region,
+                        "a region that has the session's changes",
+                    ));
                 }
-                Err(_) if guard.has_lost_copy()? => sleep(POLL).await,
+                Err(_) if guard.has_lost_replica()? => sleep(POLL_INTERVAL).await,
                 Err(error) => return Err(error),
             }
         }
@@ -119,24 +122,24 @@ impl<'a> Guard<'a> {
 
     /// Routes a write to its partition leader. All waits are complete, so the leader can execute it
     /// immediately.
-    fn at_leader(self) -> Result<Entered<'a>, RegionError> {
+    fn route_to_leader(self) -> Result<RoutingDecision<'a>, RegionError> {
         let context = self.execution.region.context();
-        let leader = context.groups.leader(self.execution.scope.only());
+        let leader = context.groups.leader(self.execution.scope.single_partition());
         if leader == Some(context.identity.node) {
-            Ok(Entered::Here(self))
+            Ok(RoutingDecision::Local(self))
         } else if self.execution.request.origin.node.is_some() {
             Err(RegionError::NotLeader { leader })
         } else {
-            Ok(Entered::Forward(Target::Leader))
+            Ok(RoutingDecision::Forward(Target::Leader))
         }
     }
 
     /// Returns whether the request's writes depend on this region being the home region or only on
     /// the partition.
-    pub(super) fn reliance(&self) -> Reliance {
+    pub(super) fn reliance(&self) -> WriteRequirement {
         match self.home {
-            Some(_) => Reliance::Home,
-            None => Reliance::Partition,
+            Some(_) => WriteRequirement::Home,
+            None => WriteRequirement::Partition,
         }
     }
 
@@ -145,20 +148,20 @@ impl<'a> Guard<'a> {
     async fn wait(&mut self) -> Result<Option<RegionId>, RegionError> {
         let (execution, request) = (self.execution, self.execution.request);
         let (region, scope, deadline) = (execution.region, execution.scope, execution.deadline);
-        if !request.is_of_records() {
+        if !request.accesses_records() {
             return Ok(None);
         }
         if !request.session.is_empty() {
             // Rarely needed waits are boxed to keep this future small.
-            if let Some(elsewhere) = Box::pin(self.wait_or_fall_back()).await? {
-                return Ok(Some(elsewhere));
+            if let Some(fallback) = Box::pin(self.wait_or_fall_back()).await? {
+                return Ok(Some(fallback));
             }
             if request.is_write() {
                 region.observe(&request.session);
             }
         }
         if let Action::Write(transaction) = &request.action {
-            if region.context().delays_writes(scope.only()) {
+            if region.context().delays_writes(scope.single_partition()) {
                 Box::pin(self.wait_for_recovery()).await?;
             }
             // The condition must see every write that was acknowledged at `global_quorum`.
@@ -167,11 +170,12 @@ impl<'a> Guard<'a> {
             }
             return Ok(None);
         }
-        if execution.level != Some(Consistency::Eventual) && !region.context().groups.is_alone() {
+        if execution.level != Some(Consistency::Eventual) && !region.context().groups.is_single_node() {
             let catching_up = Box::pin(region.catch_up_for_client(scope, Some(execution.admission)));
             let caught_up = timeout_at(deadline, catching_up).await;
-            let late = |_| execution.late("this node did not catch up with the rest of its region");
-            caught_up.map_err(late)??;
+            let timed_out =
+                |_| execution.timeout_error("this node did not catch up with the rest of its region");
+            caught_up.map_err(timed_out)??;
         }
         if execution.level == Some(Consistency::GlobalQuorum) {
             self.catch_up_with_majority().await?;
@@ -184,13 +188,17 @@ impl<'a> Guard<'a> {
     async fn wait_for_recovery(&self) -> Result<(), RegionError> {
         let execution = self.execution;
         let recovered = async {
-            while execution.region.context().delays_writes(execution.scope.only()) {
-                sleep(POLL).await;
+            while execution
+                .region
+                .context()
+                .delays_writes(execution.scope.single_partition())
+            {
+                sleep(POLL_INTERVAL).await;
             }
         };
-        let why = "this node has just started and did not catch up with other regions";
+        let reason = "this node has just started and did not catch up with other regions";
         let recovered = timeout_at(execution.deadline, recovered).await;
-        recovered.map_err(|_| execution.late(why))
+        recovered.map_err(|_| execution.timeout_error(reason))
     }
 
     async fn catch_up_with_majority(&self) -> Result<(), RegionError> {
@@ -198,9 +206,9 @@ impl<'a> Guard<'a> {
         // The request occupies a stream to each node of the other regions.
         let _permit = Box::pin(execution.acquire(Queue::ForwardedRequests, 1)).await?;
         let catching_up = Box::pin(execution.region.catch_up_with_majority(execution.scope));
-        let why = "this region did not catch up with a majority of regions";
+        let reason = "this region did not catch up with a majority of regions";
         let caught_up = timeout_at(execution.deadline, catching_up).await;
-        caught_up.map_err(|_| execution.late(why))
+        caught_up.map_err(|_| execution.timeout_error(reason))
     }
 
     /// Waits until the session's changes are applied locally, or returns a region that can serve
@@ -209,9 +217,10 @@ impl<'a> Guard<'a> {
         let (execution, request) = (self.execution, self.execution.request);
         let (region, scope, deadline) = (execution.region, execution.scope, execution.deadline);
         // A request that requires the home region cannot fall back.
-        let may_go = request.may_answer_elsewhere && request.origin.region.is_none() && self.home.is_none();
-        let mut until = if may_go {
-            deadline.min(execution.begun + FALLBACK_TIMEOUT)
+        let may_fall_back =
+            request.may_serve_remotely && request.origin.region.is_none() && self.home.is_none();
+        let mut until = if may_fall_back {
+            deadline.min(execution.started_at + FALLBACK_TIMEOUT)
         } else {
             deadline
         };
@@ -221,26 +230,26 @@ impl<'a> Guard<'a> {
             if timeout_at(until, waiting.as_mut()).await.is_ok() {
                 // The wait also ends if the replica is dropped. Reads are revalidated afterward,
                 // but a write would run without its causal dependencies.
-                if request.is_write() && region.holding(scope) != Some(self.held) {
+                if request.is_write() && region.replica_generation(scope) != Some(self.replica_generation) {
                     return Err(RegionError::unavailable(
                         "this node dropped its replica while waiting for the session's changes: try again",
                     ));
                 }
                 return Ok(None);
             }
-            let missing = region.missing_of_session(scope, &request.session);
+            let missing = region.missing_session_regions(scope, &request.session);
             if until == deadline {
                 break missing;
             }
-            let elsewhere = missing.iter().find(|other| **other != region.region());
-            if elsewhere.is_some() {
-                return Ok(elsewhere.copied());
+            let fallback = missing.iter().find(|other| **other != region.region());
+            if fallback.is_some() {
+                return Ok(fallback.copied());
             }
             // Only local changes are missing, and no other region would have them sooner.
             until = deadline;
         };
         let names: Vec<String> = missing.iter().map(ToString::to_string).collect();
-        Err(execution.late(&format!(
+        Err(execution.timeout_error(&format!(
             "the session's changes from {} were not confirmed on this node",
             names.join(", ")
         )))
@@ -254,7 +263,7 @@ impl<'a> Guard<'a> {
             let staleness = execution.region.staleness(execution.scope);
             // Re-read the bound on each iteration, because the region may become degraded during
             // the wait.
-            let Some((bound, whose)) = self.staleness_bound() else {
+            let Some((bound, setting)) = self.staleness_bound() else {
                 return Ok(staleness);
             };
             // The comparison is strict because the response rounds staleness up to whole
@@ -264,12 +273,12 @@ impl<'a> Guard<'a> {
             }
             let remaining = execution.remaining();
             if remaining.is_zero() {
-                let known = staleness.map_or("unknown since this node started".to_owned(), |staleness| {
+                let current = staleness.map_or("unknown since this node started".to_owned(), |staleness| {
                     format!("up to {} ms", staleness.as_millis())
                 });
                 return Err(RegionError::unavailable(format!(
-                    "data in this region may be staler than the {} ms allowed by {whose}: \
-                     staleness is {known}; try another region, or allow more with \
+                    "data in this region may be staler than the {} ms allowed by {setting}: \
+                     staleness is {current}; try another region, or allow more with \
                      Atoll-Max-Staleness-Ms",
                     bound.as_millis()
                 )));
@@ -303,19 +312,20 @@ impl<'a> Guard<'a> {
     /// # Errors
     /// Fails if this node cannot retry: another node forwarded the request, or the deadline has
     /// passed.
-    fn has_lost_copy(&self) -> Result<bool, RegionError> {
+    fn has_lost_replica(&self) -> Result<bool, RegionError> {
         let execution = self.execution;
         let (region, scope) = (execution.region, execution.scope);
         // Writes need no check, because they succeed only on the leader.
-        if !execution.request.is_read() || region.holding(scope) == Some(self.held) {
+        if !execution.request.is_read() || region.replica_generation(scope) == Some(self.replica_generation) {
             return Ok(false);
         }
         if execution.request.origin.node.is_some() {
             return Err(RegionError::NotHeld(Box::new(region.not_held(scope))));
         }
         if execution.remaining().is_zero() {
-            return Err(execution
-                .late("this node dropped its replica during the read and could not retry on another node"));
+            return Err(execution.timeout_error(
+                "this node dropped its replica during the read and could not retry on another node",
+            ));
         }
         Ok(true)
     }
@@ -326,30 +336,33 @@ impl<'a> Guard<'a> {
     /// dropped or the leader changed. Nothing was written in that case.
     pub(super) async fn finish(
         self,
-        answer: Result<Answer, RegionError>,
-    ) -> Result<Option<Answered>, RegionError> {
-        let finished = self.confirm(answer).await;
-        if self.has_lost_copy()? {
+        result: Result<QueryResult, RegionError>,
+    ) -> Result<Option<QueryOutput>, RegionError> {
+        let finished = self.confirm(result).await;
+        if self.has_lost_replica()? {
             return Ok(None);
         }
         finished
     }
 
-    async fn confirm(&self, answer: Result<Answer, RegionError>) -> Result<Option<Answered>, RegionError> {
+    async fn confirm(
+        &self,
+        result: Result<QueryResult, RegionError>,
+    ) -> Result<Option<QueryOutput>, RegionError> {
         let execution = self.execution;
         let (region, request, scope) = (execution.region, execution.request, execution.scope);
         let has_time = !execution.remaining().is_zero();
-        let answer = match answer {
+        let result = match result {
             Err(RegionError::NotHome(_)) if has_time => return Ok(None),
             // For a forwarded request, the forwarding node finds the new leader.
             Err(RegionError::NotLeader { .. }) if has_time && request.origin.node.is_none() => {
                 return Ok(None);
             }
-            answer => answer?,
+            result => result?,
         };
-        let mut session = region.seen(scope, request.is_write())?;
+        let mut session = region.current_session(scope, request.is_write())?;
         session.merge(&request.session);
-        if let Answer::Written(written) = &answer {
+        if let QueryResult::Written(written) = &result {
             if written.outcome.is_ok() && region.needs_majority(request, execution.level) {
                 let replicating = Box::pin(region.wait_for_majority(scope));
                 if timeout_at(execution.deadline, replicating).await.is_err() {
@@ -359,18 +372,19 @@ impl<'a> Guard<'a> {
                              others, but a majority has not confirmed it within {} ms",
                             request.timeout.as_millis()
                         ),
-                        committed: Committed::Here {
+                        committed: Committed::Locally {
                             version: written.version(),
-                            session: region.session_text(&session),
+                            session: region.encode_session(&session),
                         },
                     });
                 }
             }
-        } else if let Some(home @ AtHome::By(_)) = &self.home {
+        } else if let Some(home @ HomeClaim::Versioned(_)) = &self.home {
             let confirming = Box::pin(region.is_still_home(&request.namespace, home));
             let confirmed = timeout_at(execution.deadline, confirming).await;
-            let late = |_| execution.late("this region could not confirm that it is still the home region");
-            if !confirmed.map_err(late)?? {
+            let timed_out =
+                |_| execution.timeout_error("this region could not confirm that it is still the home region");
+            if !confirmed.map_err(timed_out)?? {
                 if !execution.remaining().is_zero() {
                     return Ok(None);
                 }
@@ -386,8 +400,8 @@ impl<'a> Guard<'a> {
                 .unwrap_or(u64::MAX)
                 .saturating_add(1)
         });
-        Ok(Some(Answered {
-            answer,
+        Ok(Some(QueryOutput {
+            value: result,
             session,
             staleness_ms,
             policy: execution.policy(),
@@ -400,25 +414,25 @@ impl Execution<'_> {
     /// request instead.
     ///
     /// An empty region must not report that a record is absent or accept a write as the first one.
-    async fn wait_until_filled(&self) -> Result<Option<RegionId>, RegionError> {
+    async fn wait_for_resync(&self) -> Result<Option<RegionId>, RegionError> {
         let scope = match self.request.action {
             // Moving the home region involves the data in all partitions.
             Action::Configure(..) => PartitionScope::All,
             _ => self.scope,
         };
-        while let Some(Unfilled { elsewhere, reason }) = self.region.unfilled(scope) {
+        while let Some(ResyncPending { fallback, reason }) = self.region.pending_resync(scope) {
             let remaining = self.remaining();
-            if remaining.is_zero() || (self.request.origin.region.is_some() && elsewhere.is_some()) {
+            if remaining.is_zero() || (self.request.origin.region.is_some() && fallback.is_some()) {
                 let region = self.region.region();
                 return Err(RegionError::unavailable(format!(
                     "{region} cannot serve requests yet and nothing was changed: {reason}; try \
                      another region"
                 )));
             }
-            if elsewhere.is_some() {
-                return Ok(elsewhere);
+            if fallback.is_some() {
+                return Ok(fallback);
             }
-            sleep(POLL.min(remaining)).await;
+            sleep(POLL_INTERVAL.min(remaining)).await;
         }
         Ok(None)
     }
@@ -428,10 +442,10 @@ impl Execution<'_> {
     async fn enter_home(&self) -> Result<Home, RegionError> {
         let (region, request) = (self.region, self.request);
         let moved = |error: &NotHome| RegionError::NotHome(error.to_string());
-        let mut is_news = true;
+        let mut may_refresh = true;
         loop {
-            let error = match region.at_home(&request.namespace, self.scope) {
-                Ok(at_home) => return Ok(Home::Here(at_home)),
+            let error = match region.claim_home(&request.namespace, self.scope) {
+                Ok(at_home) => return Ok(Home::Local(at_home)),
                 Err(error) => error,
             };
             match &error {
@@ -444,31 +458,32 @@ impl Execution<'_> {
                 // region, so refresh the configuration. If that fails, the cached home may still be
                 // reachable.
                 NotHome::Elsewhere(home) => {
-                    if !(is_news && self.hears_of_configuration().await) {
+                    if !(may_refresh && self.try_refresh_configuration().await) {
                         // Part of a listing cannot be forwarded on its own. Neither can a write
                         // from another node, which withheld the session token that the home must
                         // wait for.
-                        let is_bare = request.is_write() && request.origin.node.is_some();
-                        if is_bare || request.origin.part.is_some() {
+                        let is_forwarded_write = request.is_write() && request.origin.node.is_some();
+                        if is_forwarded_write || request.origin.partitions.is_some() {
                             return Err(moved(&error));
                         }
-                        return Ok(Home::At(*home));
+                        return Ok(Home::Remote(*home));
                     }
-                    is_news = false;
+                    may_refresh = false;
                 }
                 NotHome::TakingOver { .. } | NotHome::Recovering(_) if !self.remaining().is_zero() => {
-                    sleep(POLL).await;
+                    sleep(POLL_INTERVAL).await;
                 }
                 NotHome::TakingOver { .. } | NotHome::Recovering(_) => {
                     return Err(RegionError::unavailable(error.to_string()));
                 }
                 // Another node in this region may already have the home region setting.
-                NotHome::None if is_news => {
-                    is_news = false;
+                NotHome::None if may_refresh => {
+                    may_refresh = false;
                     let catching_up = region.catch_up_with_configuration(&request.namespace);
                     let caught_up = timeout_at(self.deadline, catching_up).await;
-                    let late = |_| self.late("this node did not receive the namespace configuration");
-                    caught_up.map_err(late)??;
+                    let timed_out =
+                        |_| self.timeout_error("this node did not receive the namespace configuration");
+                    caught_up.map_err(timed_out)??;
                 }
                 NotHome::None => return Err(RegionError::Invalid(error.to_string())),
             }
@@ -477,9 +492,9 @@ impl Execution<'_> {
 
     /// Tries briefly to catch up with the region's latest namespace configuration. Returns whether
     /// that succeeded.
-    async fn hears_of_configuration(&self) -> bool {
+    async fn try_refresh_configuration(&self) -> bool {
         let catching_up = self.region.catch_up_with_configuration(&self.request.namespace);
-        let until = self.deadline.min(Instant::now() + NEWS_TIMEOUT);
+        let until = self.deadline.min(Instant::now() + CONFIG_REFRESH_TIMEOUT);
         matches!(timeout_at(until, catching_up).await, Ok(Ok(())))
     }
 }

@@ -10,14 +10,14 @@ use tokio::time::{sleep, timeout_at};
 
 use crate::context::errors::RegionError;
 use crate::context::pools::Queue;
-use crate::coordinator::consistency::{Entered, Guard};
-use crate::coordinator::forward::Way;
-use crate::coordinator::peers::is_of_clients;
+use crate::coordinator::consistency::{Guard, RoutingDecision};
+use crate::coordinator::forward::RegionRoute;
+use crate::coordinator::peers::is_client_request;
 use crate::coordinator::{Execution, Response};
 use crate::model::partition_set::{PartitionScope, PartitionSet};
 use crate::model::request::Request;
 use crate::model::session::Consistency;
-use crate::region::asking::{Asked, AskedInVain};
+use crate::region::peer_calls::{CallKind, FailedAttempts};
 
 /// Interval at which a waiting read checks whether the local replica has stopped.
 const STOPPED_POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -25,9 +25,9 @@ const STOPPED_POLL_INTERVAL: Duration = Duration::from_millis(100);
 impl<'a> Execution<'a> {
     /// Like [`Guard::enter`], but a read does not wait for a replica that has stopped. It fails
     /// with [`RegionError::NotHeld`] instead, so that another node is used.
-    pub(super) async fn enter(&'a self) -> Result<Entered<'a>, RegionError> {
+    pub(super) async fn enter(&'a self) -> Result<RoutingDecision<'a>, RegionError> {
         let stopped = async {
-            if !self.request.is_read() || self.region.context().groups.is_alone() {
+            if !self.request.is_read() || self.region.context().groups.is_single_node() {
                 return std::future::pending().await;
             }
             Box::pin(self.wait_for_stopped_replicas()).await
@@ -62,9 +62,9 @@ impl<'a> Execution<'a> {
     /// Whether a read should try other nodes first. A stopped replica falls further and further
     /// behind, so even `eventual` reads use it only as a last resort.
     pub(super) fn prefers_other_nodes(&self) -> bool {
-        !self.region.context().groups.is_alone()
+        !self.region.context().groups.is_single_node()
             && self.request.is_read()
-            && self.request.is_of_records()
+            && self.request.accesses_records()
             && self.request.origin.node.is_none()
             && !self.stopped_replicas().is_empty()
     }
@@ -106,7 +106,7 @@ impl<'a> Execution<'a> {
     }
 
     fn count_failover(&self) {
-        self.region.context().read_failovers.note();
+        self.region.context().read_failovers.increment();
     }
 
     async fn query_nodes(&self) -> Option<Response> {
@@ -116,10 +116,13 @@ impl<'a> Execution<'a> {
             return gathered.filter(|response| !is_replica_failure(response));
         };
         let _permit = self.acquire(Queue::ForwardedRequests, 1).await.ok()?;
-        let mut tried = AskedInVain::new();
+        let mut tried = FailedAttempts::new();
         while !self.remaining().is_zero() {
-            let node = *groups.left_to_ask(partition, &tried).first()?;
-            let response = self.ask_node(groups, node, Asked::AsHolder, None).await.ok();
+            let node = *groups.remaining_candidates(partition, &tried).first()?;
+            let response = self
+                .forward_to_node(groups, node, CallKind::AnyReplica, None)
+                .await
+                .ok();
             let is_usable = |response: &Response| {
                 !is_replica_failure(response)
                     && !matches!(response.result, Err(RegionError::NotLeader { .. }))
@@ -136,13 +139,13 @@ impl<'a> Execution<'a> {
         let request = self.request;
         // Multipart uploads belong to one region, and requests cross between regions only once.
         let is_pinned = request.region.is_some() || request.origin.region.is_some();
-        if is_pinned || !request.is_of_records() || !is_of_clients(request) {
+        if is_pinned || !request.accesses_records() || !is_client_request(request) {
             return None;
         }
         let mut remote = Request {
             consistency: Some(Consistency::Eventual),
-            may_answer_elsewhere: false,
-            ..self.onward()
+            may_serve_remotely: false,
+            ..self.forwarded_request()
         };
         if self.level == Some(Consistency::Eventual) {
             return self.query_regions(remote).await;
@@ -150,17 +153,19 @@ impl<'a> Execution<'a> {
         // The other region must have all of this region's changes when the read starts, and this
         // region must have everything in the result before it responds. The result is then no older
         // than an earlier local read, and no newer than a later one.
-        let Entered::Here(guard) = self.enter().await.ok()? else {
+        let RoutingDecision::Local(guard) = self.enter().await.ok()? else {
             return None;
         };
-        remote.session.merge(&self.region.seen(self.scope, false).ok()?);
-        let answered = self.query_regions(remote).await?.result.ok()?;
+        remote
+            .session
+            .merge(&self.region.current_session(self.scope, false).ok()?);
+        let success = self.query_regions(remote).await?.result.ok()?;
         let caught_up = self
             .region
-            .wait_for_session(self.scope, &answered.session, Some(self.admission));
+            .wait_for_session(self.scope, &success.session, Some(self.admission));
         timeout_at(self.deadline, caught_up).await.ok()?;
-        let answered = guard.finish(Ok(answered.answer)).await.ok()??;
-        Some(self.response(Ok(answered)))
+        let success = guard.finish(Ok(success.value)).await.ok()??;
+        Some(self.response(Ok(success)))
     }
 
     /// Sends `request` to the reachable regions, nearest first, until one of them serves it.
@@ -176,8 +181,8 @@ impl<'a> Execution<'a> {
         for (tried, (_, region)) in regions.iter().enumerate() {
             // A lagging region must not use up the time of the remaining regions.
             request.timeout = self.remaining() / u32::try_from(regions.len() - tried).ok()?;
-            let way = Way::new(*region, "a region with another replica");
-            let response = self.region.execute_in(&way, &request, request.timeout).await;
+            let route = RegionRoute::new(*region, "a region with another replica");
+            let response = self.region.execute_in(&route, &request, request.timeout).await;
             if let Some(response) = response.ok().filter(|response| response.result.is_ok()) {
                 return Some(response);
             }

@@ -13,22 +13,22 @@ use tokio::time::{Instant, sleep, timeout_at};
 use crate::context::errors::{Committed, RegionError};
 use crate::context::pools::{Permit, Queue};
 use crate::context::tracer::WriteTrace;
-use crate::context::views::Answer;
+use crate::context::views::QueryResult;
 use crate::coordinator::barrier::barrier;
-use crate::coordinator::{Answered, Execution, LocalRegion, POLL, Response};
+use crate::coordinator::{Execution, LocalRegion, POLL_INTERVAL, QueryOutput, Response};
 use crate::model::ids::{NodeId, PartitionId, RegionId};
 use crate::model::limits;
 use crate::model::partition_set::{PartitionScope, PartitionSet};
 use crate::model::request::{Action, Request};
 use crate::model::session::{Consistency, SessionToken};
-use crate::peers::{CallError, question};
+use crate::peers::{CallError, query};
 use crate::ports::link::Connection;
 use crate::region::MultiRaft;
-use crate::region::asking::{Asked, AskedInVain};
-use crate::wire::requests::{PeerRequest, decode_answer};
+use crate::region::peer_calls::{CallKind, FailedAttempts};
+use crate::wire::requests::{PeerRequest, decode_response};
 
 /// Part of the client's timeout that is reserved for the forwarding round trip.
-const WAY: Duration = Duration::from_millis(5);
+const ROUND_TRIP_MARGIN: Duration = Duration::from_millis(5);
 
 /// Longest optional wait for a forwarded write to be replicated back: well above the batch delay.
 const WRITE_BACK_TIMEOUT: Duration = Duration::from_secs(1);
@@ -36,9 +36,9 @@ const WRITE_BACK_TIMEOUT: Duration = Duration::from_secs(1);
 /// The destination of a forwarded request.
 pub(super) enum Target {
     /// Another region.
-    Region(Way),
+    Region(RegionRoute),
     /// The region that alone decides: the namespace's home, or the region of a multipart upload.
-    Authority(Way),
+    Authority(RegionRoute),
     /// The leader of the written partition in this region. The forwarding node has already waited
     /// for the session's changes.
     Leader,
@@ -48,46 +48,50 @@ pub(super) enum Target {
 
 /// A destination region, with context for error messages.
 #[derive(Debug)]
-pub(crate) struct Way {
+pub(crate) struct RegionRoute {
     region: RegionId,
     /// Description of the region's role, which follows its name in error messages.
-    why: String,
+    description: String,
     /// Advice for the client if the region is unreachable.
-    way_out: &'static str,
+    advice: &'static str,
 }
 
-impl Way {
-    /// Creates a route to `region`. `why` describes the region's role in error messages.
-    pub(crate) fn new(region: RegionId, why: impl Into<String>) -> Self {
+impl RegionRoute {
+    /// Creates a route to `region`. `description` describes the region's role in error messages.
+    pub(crate) fn new(region: RegionId, description: impl Into<String>) -> Self {
         Self {
             region,
-            why: why.into(),
-            way_out: "try again, or use another region",
+            description: description.into(),
+            advice: "try again, or use another region",
         }
     }
 
     /// Replaces the advice given when the region is unreachable.
-    pub(crate) fn or(self, way_out: &'static str) -> Self {
-        Self { way_out, ..self }
+    pub(crate) fn with_advice(self, advice: &'static str) -> Self {
+        Self { advice, ..self }
     }
 
     fn unreachable(&self) -> RegionError {
-        let Self { region, why, way_out } = self;
+        let Self {
+            region,
+            description,
+            advice,
+        } = self;
         RegionError::unavailable(format!(
-            "{region}, {why}, cannot be reached from here: nothing was changed; {way_out}"
+            "{region}, {description}, cannot be reached from here: nothing was changed; {advice}"
         ))
     }
 
     /// Sends a request to one node of the region and waits up to `timeout` for the response.
-    async fn ask<T: DeserializeOwned>(
+    async fn call<T: DeserializeOwned>(
         &self,
         connection: &dyn Connection,
         request: &PeerRequest,
         timeout: Duration,
     ) -> Result<T, RegionError> {
-        let answered = question::ask(connection, request.encode(), timeout).await;
-        let error = match answered.and_then(|answer| decoded(&answer)) {
-            Ok(answer) => return Ok(answer),
+        let result = query::send_request(connection, request.encode(), timeout).await;
+        let error = match result.and_then(|response| decode_call_response(&response)) {
+            Ok(response) => return Ok(response),
             Err(error) => error,
         };
         let is_change = matches!(request, PeerRequest::Execute(request) if !request.is_read());
@@ -97,15 +101,17 @@ impl Way {
         } else {
             "try again, or use another region"
         };
-        let Self { region, why, .. } = self;
-        let reason = format!("{region}, {why}, did not respond ({error}): {outcome}");
-        Err(unanswered(reason, error.is_late, outcome_unknown))
+        let Self {
+            region, description, ..
+        } = self;
+        let reason = format!("{region}, {description}, did not respond ({error}): {outcome}");
+        Err(no_response_error(reason, error.is_timeout, outcome_unknown))
     }
 }
 
 /// Builds the error for a call that timed out or failed without a response.
-fn unanswered(reason: String, is_late: bool, outcome_unknown: bool) -> RegionError {
-    if !is_late {
+fn no_response_error(reason: String, is_timeout: bool, outcome_unknown: bool) -> RegionError {
+    if !is_timeout {
         return RegionError::Unavailable {
             reason,
             outcome_unknown,
@@ -119,22 +125,22 @@ fn unanswered(reason: String, is_late: bool, outcome_unknown: bool) -> RegionErr
     RegionError::TimedOut { reason, committed }
 }
 
-fn decoded<T: DeserializeOwned>(answer: &[u8]) -> Result<T, CallError> {
-    decode_answer(answer).map_err(|error| CallError::new(error.to_string(), true))
+fn decode_call_response<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, CallError> {
+    decode_response(bytes).map_err(|error| CallError::new(error.to_string(), true))
 }
 
 impl LocalRegion {
     /// Sends a request over the best connection to another region and waits up to `timeout` for the
     /// response.
-    pub(crate) async fn ask_region<T: DeserializeOwned>(
+    pub(crate) async fn call_region<T: DeserializeOwned>(
         &self,
-        way: &Way,
+        route: &RegionRoute,
         request: &PeerRequest,
         timeout: Duration,
     ) -> Result<T, RegionError> {
-        let connections = self.context().connections(&way.region);
-        let best = connections.first().ok_or_else(|| way.unreachable())?;
-        way.ask(best.as_ref(), request, timeout).await
+        let connections = self.context().connections(&route.region);
+        let best = connections.first().ok_or_else(|| route.unreachable())?;
+        route.call(best.as_ref(), request, timeout).await
     }
 
     /// Executes a request in another region within `timeout`.
@@ -143,16 +149,16 @@ impl LocalRegion {
     /// write may already have been applied.
     pub(crate) async fn execute_in(
         &self,
-        way: &Way,
+        route: &RegionRoute,
         request: &Request,
         timeout: Duration,
     ) -> Result<Response, RegionError> {
-        let (begun, mut failed) = (Instant::now(), None);
-        for connection in self.context().connections(&way.region) {
-            let waited = begun.elapsed();
-            let asked = PeerRequest::Execute(Box::new(request.after(waited)));
-            match way
-                .ask(connection.as_ref(), &asked, timeout.saturating_sub(waited))
+        let (started_at, mut last_error) = (Instant::now(), None);
+        for connection in self.context().connections(&route.region) {
+            let waited = started_at.elapsed();
+            let peer_request = PeerRequest::Execute(Box::new(request.after(waited)));
+            match route
+                .call(connection.as_ref(), &peer_request, timeout.saturating_sub(waited))
                 .await
             {
                 // A serving node returns `NotLeader` only after the timeout, and then the error is
@@ -160,17 +166,17 @@ impl LocalRegion {
                 Ok(Response {
                     result: Err(RegionError::NotLeader { .. }),
                     ..
-                }) if begun.elapsed() < request.timeout => {}
+                }) if started_at.elapsed() < request.timeout => {}
                 Err(
                     error @ RegionError::Unavailable {
                         outcome_unknown: false,
                         ..
                     },
-                ) => failed = Some(error),
-                answered => return answered,
+                ) => last_error = Some(error),
+                result => return result,
             }
         }
-        Err(failed.unwrap_or_else(|| way.unreachable()))
+        Err(last_error.unwrap_or_else(|| route.unreachable()))
     }
 }
 
@@ -181,20 +187,22 @@ impl Execution<'_> {
         Box::pin(async move {
             // A fallback for a resyncing region would return `NotHome` every time, so that error is
             // not retried.
-            let is_stand_in = self.region.unfilled(self.scope).is_some();
+            let is_fallback = self.region.pending_resync(self.scope).is_some();
             let is_ready = matches!(target, Target::Leader);
-            let answered = match (target, self.scope) {
-                (Target::Authority(way), _) if self.request.is_of_records() => {
-                    self.forward_to_authority(&way).await.map(Some)
+            let result = match (target, self.scope) {
+                (Target::Authority(route), _) if self.request.accesses_records() => {
+                    self.forward_to_authority(&route).await.map(Some)
                 }
-                (Target::Region(way) | Target::Authority(way), _) => {
-                    self.ask_elsewhere(&way, is_stand_in).await.map(Some)
+                (Target::Region(route) | Target::Authority(route), _) => {
+                    self.forward_to_region(&route, is_fallback).await.map(Some)
                 }
-                (_, PartitionScope::Partition(partition)) => self.ask_holder(partition, is_ready).await,
-                (_, PartitionScope::All | PartitionScope::These(_)) => self.gather().await.map(Some),
+                (_, PartitionScope::Partition(partition)) => {
+                    self.forward_to_replica(partition, is_ready).await
+                }
+                (_, PartitionScope::All | PartitionScope::Subset(_)) => self.gather().await.map(Some),
             };
-            if let Ok(Some(response)) = &answered
-                && !is_answer_to(self.request, response)
+            if let Ok(Some(response)) = &result
+                && !matches_request(self.request, response)
             {
                 return Err(RegionError::Unavailable {
                     reason: format!(
@@ -205,37 +213,47 @@ impl Execution<'_> {
                     outcome_unknown: true,
                 });
             }
-            let error = match &answered {
+            let error = match &result {
                 Ok(Some(response)) => response.result.as_ref().err(),
                 Ok(None) => None,
                 Err(error) => Some(error),
             };
-            let has_moved = matches!(error, Some(RegionError::NotHome(_))) && !is_stand_in;
+            let has_moved = matches!(error, Some(RegionError::NotHome(_))) && !is_fallback;
             if has_moved && !self.remaining().is_zero() {
                 return Ok(None);
             }
-            answered
+            result
         })
     }
 
     /// Returns the request to forward, with its timeout shortened so that the response arrives
     /// before the client's deadline.
-    pub(super) fn onward(&self) -> Request {
-        let mut request = self.request.after(self.begun.elapsed());
-        request.timeout = request.timeout.saturating_sub(WAY).max(Duration::from_millis(1));
+    pub(super) fn forwarded_request(&self) -> Request {
+        let mut request = self.request.after(self.started_at.elapsed());
+        request.timeout = request
+            .timeout
+            .saturating_sub(ROUND_TRIP_MARGIN)
+            .max(Duration::from_millis(1));
         request
     }
 
-    async fn ask_elsewhere(&self, way: &Way, is_stand_in: bool) -> Result<Response, RegionError> {
+    async fn forward_to_region(
+        &self,
+        route: &RegionRoute,
+        is_fallback: bool,
+    ) -> Result<Response, RegionError> {
         let permit = self.acquire(Queue::ForwardedRequests, 1).await?;
-        let onward = self.onward();
-        let response = self.region.execute_in(way, &onward, self.remaining()).await?;
+        let forwarded = self.forwarded_request();
+        let response = self
+            .region
+            .execute_in(route, &forwarded, self.remaining())
+            .await?;
         drop(permit);
-        if let (Action::Configure(..), Ok(answered)) = (&self.request.action, &response.result)
-            && !is_stand_in
+        if let (Action::Configure(..), Ok(success)) = (&self.request.action, &response.result)
+            && !is_fallback
         {
             let (region, request, deadline) = (self.region, self.request, self.deadline);
-            let waiting = region.wait_until_known(request, way.region, &answered.session, deadline);
+            let waiting = region.wait_for_configuration(request, route.region, &success.session, deadline);
             waiting.await?;
         }
         if self.is_object_write() {
@@ -246,19 +264,22 @@ impl Execution<'_> {
 
     /// Forwards a request so that it is ordered with the other requests in this region. The
     /// authority first waits for everything that this region has acknowledged (decision 0053).
-    async fn forward_to_authority(&self, way: &Way) -> Result<Response, RegionError> {
+    async fn forward_to_authority(&self, route: &RegionRoute) -> Result<Response, RegionError> {
         let key = self.request.partition_key().map(|(_, key)| key);
         let local = barrier(&self.request.namespace, key, self.remaining());
         let acknowledged = self.region.pass_barrier(local, self.admission).await?;
         // Across partitions, a timestamp is covered only by heartbeats of its region. A listing
         // therefore waits for this region alone, and does not depend on a third region being up.
-        let is_needed = |region| region != way.region && (key.is_some() || region == self.region.region());
+        let is_needed = |region| region != route.region && (key.is_some() || region == self.region.region());
         let permit = self.acquire(Queue::ForwardedRequests, 1).await?;
-        let mut onward = self.onward();
-        for (region, stamp) in acknowledged.iter().filter(|(region, _)| is_needed(*region)) {
-            onward.session.note(region, stamp);
+        let mut forwarded = self.forwarded_request();
+        for (region, timestamp) in acknowledged.iter().filter(|(region, _)| is_needed(*region)) {
+            forwarded.session.observe(region, timestamp);
         }
-        let response = self.region.execute_in(way, &onward, self.remaining()).await?;
+        let response = self
+            .region
+            .execute_in(route, &forwarded, self.remaining())
+            .await?;
         drop(permit);
         self.wait_for_write_back(&response).await?;
         Ok(response)
@@ -274,8 +295,8 @@ impl Execution<'_> {
     /// Only for a successful object write, because its chunks are kept only if the row arrives.
     /// In all other cases the response is valid without the wait.
     async fn wait_for_write_back(&self, response: &Response) -> Result<(), RegionError> {
-        let Ok(Answered {
-            answer: Answer::Written(written),
+        let Ok(QueryOutput {
+            value: QueryResult::Written(written),
             session,
             ..
         }) = &response.result
@@ -289,7 +310,7 @@ impl Execution<'_> {
         };
         let key = self.request.partition_key().map(|(_, key)| key);
         let local = Request {
-            session: [(response.region, session.stamp(response.region))]
+            session: [(response.region, session.timestamp(response.region))]
                 .into_iter()
                 .collect(),
             ..barrier(&self.request.namespace, key, timeout)
@@ -301,9 +322,9 @@ impl Execution<'_> {
                      ({error}): read the object to check whether it has arrived",
                     response.region
                 ),
-                committed: Committed::Here {
+                committed: Committed::Locally {
                     version: written.version(),
-                    session: self.region.session_text(session),
+                    session: self.region.encode_session(session),
                 },
             }),
             _ => Ok(()),
@@ -318,11 +339,11 @@ impl Execution<'_> {
     }
 
     /// Waits for a stream or for call slots to another node of the region.
-    async fn acquire_forwarding_permit(&self, asked: Asked) -> Result<Permit, RegionError> {
-        let (queue, count) = match (asked, &self.request.action) {
-            (Asked::ToWrite(_), Action::Write(transaction)) => (
+    async fn acquire_forwarding_permit(&self, call_kind: CallKind) -> Result<Permit, RegionError> {
+        let (queue, count) = match (call_kind, &self.request.action) {
+            (CallKind::Write(_), Action::Write(transaction)) => (
                 Queue::ForwardedWrites,
-                1 + transaction.size_bytes() / limits::CALL_PLACE_BYTES,
+                1 + transaction.size_bytes() / limits::CALL_SLOT_BYTES,
             ),
             _ => (Queue::ForwardedRequests, 1),
         };
@@ -331,42 +352,42 @@ impl Execution<'_> {
 
     /// Forwards the request to another node in the region. For a listing, `part` selects the
     /// partitions.
-    pub(super) async fn ask_node(
+    pub(super) async fn forward_to_node(
         &self,
         groups: &MultiRaft,
         node: NodeId,
-        asked: Asked,
+        hop: CallKind,
         part: Option<PartitionSet>,
     ) -> Result<Response, CallError> {
-        let mut request = self.onward();
-        request.origin.part = part;
+        let mut request = self.forwarded_request();
+        request.origin.partitions = part;
         // The receiver may not have the latest namespace configuration yet.
         request.consistency = self.level;
         if let Action::Write(transaction) = &mut request.action {
             transaction.set_policy(self.policy());
         }
-        if let Asked::ToWrite(_) = asked {
+        if let CallKind::Write(_) = hop {
             // This node has already waited for the session's changes.
             request.session = SessionToken::default();
         }
         let tracer = &self.region.context().tracer;
         // The call gets its own span, which is the parent of the leader's spans.
-        let call = match asked {
-            Asked::ToWrite(partition) | Asked::AsLeader(partition) => request.trace.map(|trace| {
-                let asked = WriteTrace::new(trace, tracer.now());
-                (asked, tracer.call_of(&asked), partition)
+        let call = match hop {
+            CallKind::Write(partition) | CallKind::Leader(partition) => request.trace.map(|trace| {
+                let hop = WriteTrace::new(trace, tracer.now());
+                (hop, tracer.call_context(&hop), partition)
             }),
-            Asked::AsHolder => None,
+            CallKind::AnyReplica => None,
         };
         request.trace = call.map(|(_, call, _)| call).or(request.trace);
         let request = PeerRequest::Execute(Box::new(request)).encode();
-        let answered = groups.call(node, asked, request, self.remaining()).await;
-        if let Some((asked, call, partition)) = call {
-            tracer.passed_on(&asked, call, node, partition);
+        let result = groups.call(node, hop, request, self.remaining()).await;
+        if let Some((hop, call, partition)) = call {
+            tracer.on_forwarded(&hop, call, node, partition);
         }
-        let mut response: Response = decoded(&answered?)?;
-        if let Ok(answered) = &mut response.result {
-            answered.session.merge(&self.request.session);
+        let mut response: Response = decode_call_response(&result?)?;
+        if let Ok(result) = &mut response.result {
+            result.session.merge(&self.request.session);
         }
         Ok(response)
     }
@@ -376,81 +397,81 @@ impl Execution<'_> {
     ///
     /// `is_ready` means that this node has already waited for the session, as for
     /// [`Target::Leader`].
-    async fn ask_holder(
+    async fn forward_to_replica(
         &self,
         partition: PartitionId,
         is_ready: bool,
     ) -> Result<Option<Response>, RegionError> {
         let (region, groups, is_write) = (self.region, self.groups()?, self.request.is_write());
-        let asked = if !is_write && self.level == Some(Consistency::Eventual) {
-            Asked::AsHolder
+        let call_kind = if !is_write && self.level == Some(Consistency::Eventual) {
+            CallKind::AnyReplica
         } else if is_ready && !region.needs_majority(self.request, self.level) {
-            Asked::ToWrite(partition)
+            CallKind::Write(partition)
         } else {
             // The leader may have to wait for the session or for other regions.
-            Asked::AsLeader(partition)
+            CallKind::Leader(partition)
         };
-        let mut in_vain = AskedInVain::new();
+        let mut tried = FailedAttempts::new();
         loop {
-            let node = if asked == Asked::AsHolder {
+            let node = if call_kind == CallKind::AnyReplica {
                 // All nodes prefer the same replica, which varies by partition.
-                let node = groups.left_to_ask(partition, &in_vain).first().copied();
-                if node.is_none() && in_vain.is_empty() {
+                let node = groups.remaining_candidates(partition, &tried).first().copied();
+                if node.is_none() && tried.is_empty() {
                     return Err(RegionError::NotHeld(Box::new([partition].into_iter().collect())));
                 }
                 node
             } else {
                 let leading = timeout_at(self.deadline, groups.leader_of(partition)).await;
-                let late = |_| self.late(&format!("partition {partition} had no leader"));
-                Some(leading.map_err(late)??)
+                let timed_out = |_| self.timeout_error(&format!("partition {partition} had no leader"));
+                Some(leading.map_err(timed_out)??)
             };
-            let is_own = node == Some(region.context().identity.node);
-            if is_own && !self.remaining().is_zero() {
+            let is_local = node == Some(region.context().identity.node);
+            if is_local && !self.remaining().is_zero() {
                 return Ok(None);
             }
-            if let Some(node) = node.filter(|_| !is_own) {
-                let permit = self.acquire_forwarding_permit(asked).await?;
-                let told = self.ask_node(groups, node, asked, None).await;
+            if let Some(node) = node.filter(|_| !is_local) {
+                let permit = self.acquire_forwarding_permit(call_kind).await?;
+                let call_result = self.forward_to_node(groups, node, call_kind, None).await;
                 drop(permit);
-                if let Some(response) = answer_in(told, node, !self.request.is_read())? {
+                if let Some(response) = interpret_response(call_result, node, !self.request.is_read())? {
                     if is_write && response.region == region.region() {
                         // Wait for the local replica, to provide read-your-writes on this node. The
                         // write has succeeded even if the wait times out.
-                        let shown = groups.wait_applied(partition, response.applied);
+                        let applied = groups.wait_applied(partition, response.applied);
                         tokio::select! {
                             biased;
-                            _ = timeout_at(self.deadline, shown) => {}
+                            _ = timeout_at(self.deadline, applied) => {}
                             _ = self.wait_for_stopped_replicas() => {}
                         }
                     }
                     return Ok(Some(response));
                 }
-                in_vain.insert((node, partition));
+                tried.insert((node, partition));
             } else {
                 // All nodes were tried, so start over.
-                in_vain.clear();
+                tried.clear();
             }
             if self.remaining().is_zero() {
-                return Err(self.late(&format!(
+                return Err(self.timeout_error(&format!(
                     "this node does not hold or lead partition {partition}, and no node that \
                      does responded"
                 )));
             }
-            sleep(POLL.min(self.remaining())).await;
+            sleep(POLL_INTERVAL.min(self.remaining())).await;
         }
     }
 }
 
 /// Returns whether a response is consistent with the number of writes in the request.
-fn is_answer_to(request: &Request, response: &Response) -> bool {
-    let (Action::Write(transaction), Ok(answered)) = (&request.action, &response.result) else {
+fn matches_request(request: &Request, response: &Response) -> bool {
+    let (Action::Write(transaction), Ok(success)) = (&request.action, &response.result) else {
         return true;
     };
     let count = transaction.writes.len();
-    match &answered.answer {
-        Answer::Written(written) => match &written.outcome {
-            Ok(answers) => answers.len() == count,
-            Err(refused) => refused.position < count,
+    match &success.value {
+        QueryResult::Written(written) => match &written.outcome {
+            Ok(results) => results.len() == count,
+            Err(rejection) => rejection.position < count,
         },
         _ => false,
     }
@@ -458,12 +479,12 @@ fn is_answer_to(request: &Request, response: &Response) -> bool {
 
 /// Interprets the result of a forwarded call. Returns `None` if another node should be tried. A
 /// write that may have been applied is never retried.
-fn answer_in(
-    told: Result<Response, CallError>,
+fn interpret_response(
+    call_result: Result<Response, CallError>,
     node: NodeId,
     is_write: bool,
 ) -> Result<Option<Response>, RegionError> {
-    match told {
+    match call_result {
         // The node does not currently hold or lead the partition, so nothing was executed.
         Ok(Response {
             result: Err(RegionError::NotHeld(_) | RegionError::NotLeader { .. }),
@@ -475,7 +496,7 @@ fn answer_in(
                 "partition leader {node} did not respond ({error}): the write may have been \
                  applied there; read the data to check"
             );
-            Err(unanswered(reason, error.is_late, true))
+            Err(no_response_error(reason, error.is_timeout, true))
         }
         Err(error) => {
             tracing::debug!(%node, %error, "node did not respond to a forwarded request");
@@ -495,12 +516,13 @@ mod tests {
     use crate::model::raft::RaftIndex;
     use crate::model::record::Version;
     use crate::model::request::{
-        Applied, BatchRefusal, Operation, Precondition, Transaction, WriteEffect, WriteRefusal, WriteRequest,
+        Applied, BatchRejection, Operation, Precondition, Transaction, WriteEffect, WriteRejection,
+        WriteRequest,
     };
     use crate::model::vector::Dot;
-    use crate::wire::requests::encode_answer;
+    use crate::wire::requests::encode_response;
 
-    fn response(result: Result<Answered, RegionError>) -> Response {
+    fn response(result: Result<QueryOutput, RegionError>) -> Response {
         Response {
             region: "eu".parse().unwrap(),
             leader: Some("eu-1".parse().unwrap()),
@@ -510,14 +532,14 @@ mod tests {
         }
     }
 
-    fn refused(error: RegionError) -> Result<Response, CallError> {
+    fn rejected(error: RegionError) -> Result<Response, CallError> {
         Ok(response(Err(error)))
     }
 
     fn written(outcome: Outcome, session: SessionToken) -> Response {
         let is_repeat = false;
-        response(Ok(Answered {
-            answer: Answer::Written(WriteResult { outcome, is_repeat }),
+        response(Ok(QueryOutput {
+            value: QueryResult::Written(WriteResult { outcome, is_repeat }),
             session,
             staleness_ms: None,
             policy: ConflictPolicy::Lww,
@@ -525,7 +547,7 @@ mod tests {
     }
 
     /// Returns the largest possible write result: a counter update with maximum-length fields.
-    fn largest_answer(region: RegionId) -> Applied {
+    fn largest_result(region: RegionId) -> Applied {
         let replica = ReplicaId {
             region,
             incarnation: Incarnation(u32::MAX),
@@ -545,65 +567,66 @@ mod tests {
     }
 
     fn failed(position: usize, current: Option<String>) -> Outcome {
-        let refusal = WriteRefusal::PreconditionFailed { current };
-        Err(BatchRefusal { position, refusal })
+        let rejection = WriteRejection::PreconditionFailed { current };
+        Err(BatchRejection { position, rejection })
     }
 
     #[test]
-    fn an_answer_about_another_number_of_writes_is_none() {
+    fn response_with_wrong_write_count_is_rejected() {
         let (shop, key) = ("shop".parse().unwrap(), Key::new("k").unwrap());
         let write = WriteRequest::new(shop, key, Precondition::None, Operation::ResetCounter);
         let action = Action::Write(Transaction::single(write));
         let request = Request::new("shop".parse().unwrap(), action);
-        let answer = || largest_answer("eu".parse().unwrap());
-        for (outcome, is_answer) in [
-            (Ok(vec![answer()]), true),
+        let applied = || largest_result("eu".parse().unwrap());
+        for (outcome, is_match) in [
+            (Ok(vec![applied()]), true),
             (Ok(Vec::new()), false),
-            (Ok(vec![answer(), answer()]), false),
+            (Ok(vec![applied(), applied()]), false),
             (failed(0, None), true),
             (failed(1, None), false),
         ] {
             let response = written(outcome, SessionToken::default());
-            assert_eq!(is_answer_to(&request, &response), is_answer, "{response:?}");
+            assert_eq!(matches_request(&request, &response), is_match, "{response:?}");
         }
     }
 
     #[test]
-    fn what_became_of_the_largest_writes_fits_into_an_answer_between_nodes() {
+    fn largest_write_result_fits_in_call_response() {
         let region = |number: usize| -> RegionId {
             let name = "r".repeat(limits::LABEL_BYTES_MAX - 2);
             format!("{name}{number}").parse().unwrap()
         };
-        let answer = largest_answer(region(10));
-        let version = answer.version.unwrap().to_string();
+        let applied = largest_result(region(10));
+        let version = applied.version.unwrap().to_string();
         let siblings = vec![version; limits::CONTEXT_VERSIONS_MAX].join("+");
-        let answers = vec![answer; limits::OPERATIONS_PER_REQUEST_MAX];
-        for outcome in [Ok(answers), failed(0, Some(siblings))] {
+        let results = vec![applied; limits::OPERATIONS_PER_REQUEST_MAX];
+        for outcome in [Ok(results), failed(0, Some(siblings))] {
             let regions = (10..10 + limits::REGIONS_MAX).map(region);
             let session = regions.map(|region| (region, Hlc(u64::MAX))).collect();
-            let len = encode_answer(&written(outcome, session)).len();
+            let len = encode_response(&written(outcome, session)).len();
             // Leave a few bytes for the envelope.
-            let room = limits::CALL_ANSWER_BYTES_MAX - 64;
-            assert!((room / 2..=room).contains(&len), "{len} bytes");
+            let capacity = limits::CALL_RESPONSE_BYTES_MAX - 64;
+            assert!((capacity / 2..=capacity).contains(&len), "{len} bytes");
         }
     }
 
     #[test]
-    fn a_write_is_sent_again_only_if_it_was_not_done() {
-        let answer_in = |told, is_write| answer_in(told, "n2".parse().unwrap(), is_write);
-        let not_held = || refused(RegionError::NotHeld(Box::default()));
-        let not_leader = || refused(RegionError::NotLeader { leader: None });
+    fn write_is_retried_only_if_not_executed() {
+        let interpret_response =
+            |call_result, is_write| interpret_response(call_result, "n2".parse().unwrap(), is_write);
+        let not_held = || rejected(RegionError::NotHeld(Box::default()));
+        let not_leader = || rejected(RegionError::NotLeader { leader: None });
         let lost = || Err(CallError::new("connection lost".to_owned(), true));
-        for (told, is_write) in [
+        for (call_result, is_write) in [
             (Err(CallError::new("not connected".to_owned(), false)), true),
             (not_leader(), true),
             (not_held(), true),
             (not_held(), false),
             (lost(), false),
         ] {
-            assert!(answer_in(told, is_write).unwrap().is_none());
+            assert!(interpret_response(call_result, is_write).unwrap().is_none());
         }
-        let error = answer_in(lost(), true).unwrap_err();
+        let error = interpret_response(lost(), true).unwrap_err();
         assert!(
             error.to_string().contains("may have been applied there"),
             "{error}"
@@ -616,7 +639,7 @@ mod tests {
             }
         ));
         // Other errors from the node are returned to the client.
-        let full = refused(RegionError::Overloaded("queue is full".to_owned()));
-        assert!(answer_in(full, true).unwrap().is_some());
+        let full = rejected(RegionError::Overloaded("queue is full".to_owned()));
+        assert!(interpret_response(full, true).unwrap().is_some());
     }
 }

@@ -12,8 +12,8 @@ use tokio::time::sleep;
 use crate::context::admissions::{Admission, Admissions};
 use crate::context::errors::RegionError;
 use crate::context::pools::Queue;
-use crate::context::views::{Answer, ConflictPage, DigestView, ListingPage};
-use crate::coordinator::{Answered, Execution, LocalRegion, POLL, Response};
+use crate::context::views::{ConflictPage, DigestView, ListingPage, QueryResult};
+use crate::coordinator::{Execution, LocalRegion, POLL_INTERVAL, QueryOutput, Response};
 use crate::model::bucket::ObjectQuery;
 use crate::model::digest::combined_root;
 use crate::model::ids::{Namespace, NodeId};
@@ -22,7 +22,7 @@ use crate::model::request::{Action, Query, Request};
 use crate::partition::{objects, reading};
 use crate::peers::CallError;
 use crate::region::MultiRaft;
-use crate::region::asking::{Asked, AskedInVain};
+use crate::region::peer_calls::{CallKind, FailedAttempts};
 
 impl Execution<'_> {
     /// Queries all partitions and merges the results. Each node enforces the consistency
@@ -31,27 +31,27 @@ impl Execution<'_> {
         let (region, groups) = (self.region, self.groups()?);
         let _permit = self.acquire(Queue::Gathers, 1).await?;
         let mut missing = PartitionSet::all(region.context().identity.partitions);
-        let mut asked = self.local_part(missing);
-        let mut in_vain = AskedInVain::new();
-        let mut whole: Option<Answered> = None;
+        let mut assignments = self.local_part(missing);
+        let mut tried = FailedAttempts::new();
+        let mut merged: Option<QueryOutput> = None;
         let mut unreadable = None;
         loop {
-            let asking = asked
+            let queries = assignments
                 .into_iter()
-                .map(|(node, part)| async move { (node, part, self.ask_part(groups, node, part).await) });
-            for (node, part, told) in join_all(asking).await {
-                let not_here = match told {
+                .map(|(node, part)| async move { (node, part, self.query_part(groups, node, part).await) });
+            for (node, part, call_result) in join_all(queries).await {
+                let unserved = match call_result {
                     Ok(response) => match response.result {
-                        Err(RegionError::NotHeld(not_held)) => not_held.and(&part),
+                        Err(RegionError::NotHeld(not_held)) => not_held.intersection(&part),
                         // The node is shutting down.
                         Err(RegionError::NotLeader { .. }) => part,
                         Err(error @ RegionError::Unreadable(_)) => {
                             unreadable = Some(error);
                             part
                         }
-                        Ok(more) if response.region == region.region() => {
-                            missing = missing.without(&part);
-                            whole = Some(self.joined(whole, more)?);
+                        Ok(partial) if response.region == region.region() => {
+                            missing = missing.difference(&part);
+                            merged = Some(self.merge_results(merged, partial)?);
                             continue;
                         }
                         // Any other error is final, and another region responds for all partitions.
@@ -62,23 +62,23 @@ impl Execution<'_> {
                         part
                     }
                 };
-                in_vain.extend(not_here.iter().map(|partition| (node, partition)));
+                tried.extend(unserved.iter().map(|partition| (node, partition)));
             }
             if missing.is_empty()
-                && let Some(whole) = whole.take()
+                && let Some(merged) = merged.take()
             {
-                return Ok(self.response(Ok(whole)));
+                return Ok(self.response(Ok(merged)));
             }
             if self.remaining().is_zero() {
                 return Err(RegionError::NotHeld(Box::new(missing)));
             }
-            asked = match groups.cover(missing, &in_vain) {
-                Ok(asked) => asked,
-                Err(missing) if in_vain.is_empty() => return Err(RegionError::NotHeld(missing)),
+            assignments = match groups.cover(missing, &tried) {
+                Ok(assignments) => assignments,
+                Err(missing) if tried.is_empty() => return Err(RegionError::NotHeld(missing)),
                 Err(_) => {
                     unreadable.take().map_or(Ok(()), Err)?;
-                    in_vain.clear();
-                    sleep(POLL.min(self.remaining())).await;
+                    tried.clear();
+                    sleep(POLL_INTERVAL.min(self.remaining())).await;
                     BTreeMap::new()
                 }
             };
@@ -87,36 +87,42 @@ impl Execution<'_> {
 
     /// Assigns to this node the partitions among `wanted` that it can serve, if there are any.
     fn local_part(&self, wanted: PartitionSet) -> BTreeMap<NodeId, PartitionSet> {
-        let held = wanted.without(&self.region.not_held(self.scope));
-        let usable = held.without(&self.stopped_replicas());
+        let held = wanted.difference(&self.region.not_held(self.scope));
+        let usable = held.difference(&self.stopped_replicas());
         let node = self.region.context().identity.node;
         BTreeMap::from_iter((!usable.is_empty()).then_some((node, usable)))
     }
 
     /// Runs the query for the partitions in `part` on `node`, which may be this node.
-    async fn ask_part(
+    async fn query_part(
         &self,
         groups: &MultiRaft,
         node: NodeId,
         part: PartitionSet,
     ) -> Result<Response, CallError> {
         if node != self.region.context().identity.node {
-            return self.ask_node(groups, node, Asked::AsHolder, Some(part)).await;
+            return self
+                .forward_to_node(groups, node, CallKind::AnyReplica, Some(part))
+                .await;
         }
         let mut request = self.request.clone();
-        (request.origin.node, request.origin.part) = (Some(node), Some(part));
-        let here = Execution {
+        (request.origin.node, request.origin.partitions) = (Some(node), Some(part));
+        let local = Execution {
             request: &request,
-            scope: PartitionScope::These(part),
+            scope: PartitionScope::Subset(part),
             ..*self
         };
-        Ok(here.respond().await)
+        Ok(local.respond().await)
     }
 
     /// Merges a partial result into the accumulated result, which is as stale as its stalest part.
-    fn joined(&self, whole: Option<Answered>, more: Answered) -> Result<Answered, RegionError> {
-        let Some(mut whole) = whole else {
-            return Ok(more);
+    fn merge_results(
+        &self,
+        merged: Option<QueryOutput>,
+        partial: QueryOutput,
+    ) -> Result<QueryOutput, RegionError> {
+        let Some(mut merged) = merged else {
+            return Ok(partial);
         };
         let limit = match &self.request.action {
             Action::Read(Query::Keys { page, .. }) => page.limit,
@@ -124,58 +130,66 @@ impl Execution<'_> {
             Action::Read(Query::Objects(ObjectQuery::Listing(listing))) => listing.limit,
             _ => usize::MAX,
         };
-        let Some(answer) = join(whole.answer, more.answer, limit) else {
+        let Some(result) = join(merged.value, partial.value, limit) else {
             return Err(RegionError::unavailable(
                 "another node in this region returned a response that does not match the \
                  request: try again",
             ));
         };
-        whole.session.merge(&more.session);
-        Ok(Answered {
-            answer,
-            staleness_ms: oldest(whole.staleness_ms, more.staleness_ms),
-            ..whole
+        merged.session.merge(&partial.session);
+        Ok(QueryOutput {
+            value: result,
+            staleness_ms: max_staleness(merged.staleness_ms, partial.staleness_ms),
+            ..merged
         })
     }
 }
 
 /// Returns the greater staleness, or `None` if either is unknown.
-fn oldest(one_ms: Option<u64>, other_ms: Option<u64>) -> Option<u64> {
-    Some(one_ms?.max(other_ms?))
+fn max_staleness(left_ms: Option<u64>, right_ms: Option<u64>) -> Option<u64> {
+    Some(left_ms?.max(right_ms?))
 }
 
 /// Merges results for disjoint sets of partitions. Returns `None` if they are of different kinds.
-fn join(one: Answer, other: Answer, limit: usize) -> Option<Answer> {
-    Some(match (one, other) {
-        (Answer::Keys(one), Answer::Keys(other)) => {
-            let pages = [one, other].map(|page| (page.keys, page.next.is_some()));
-            let (keys, is_cut) = merge(pages, limit, |listed| &listed.key);
-            let next = keys.last().filter(|_| is_cut).map(|last| last.key.clone());
-            Answer::Keys(ListingPage { keys, next })
+fn join(left: QueryResult, right: QueryResult, limit: usize) -> Option<QueryResult> {
+    Some(match (left, right) {
+        (QueryResult::Keys(left), QueryResult::Keys(right)) => {
+            let pages = [left, right].map(|page| (page.keys, page.next.is_some()));
+            let (keys, is_truncated) = merge(pages, limit, |listed| &listed.key);
+            let next = keys.last().filter(|_| is_truncated).map(|last| last.key.clone());
+            QueryResult::Keys(ListingPage { keys, next })
         }
         (
-            Answer::Conflicts { entries, is_cut },
-            Answer::Conflicts {
+            QueryResult::Conflicts {
+                entries,
+                is_truncated,
+            },
+            QueryResult::Conflicts {
                 entries: others,
-                is_cut: is_other_cut,
+                is_truncated: is_other_truncated,
             },
         ) => {
-            let pages = [(entries, is_cut), (others, is_other_cut)];
-            let (entries, is_cut) = merge(pages, limit, |(key, _)| key);
-            Answer::Conflicts { entries, is_cut }
-        }
-        (Answer::Objects(one), Answer::Objects(other)) => Answer::Objects(objects::join(one, other, limit)),
-        (Answer::Namespaces(mut one), Answer::Namespaces(other)) => {
-            for (namespace, usage) in other {
-                *one.entry(namespace).or_default() += usage;
+            let pages = [(entries, is_truncated), (others, is_other_truncated)];
+            let (entries, is_truncated) = merge(pages, limit, |(key, _)| key);
+            QueryResult::Conflicts {
+                entries,
+                is_truncated,
             }
-            Answer::Namespaces(one)
         }
-        (Answer::Digests(mut one), Answer::Digests(other)) => {
-            one.extend(other);
-            Answer::Digests(one)
+        (QueryResult::Objects(left), QueryResult::Objects(right)) => {
+            QueryResult::Objects(objects::merge_pages(left, right, limit))
         }
-        (Answer::Barrier, Answer::Barrier) => Answer::Barrier,
+        (QueryResult::Namespaces(mut left), QueryResult::Namespaces(right)) => {
+            for (namespace, usage) in right {
+                *left.entry(namespace).or_default() += usage;
+            }
+            QueryResult::Namespaces(left)
+        }
+        (QueryResult::Digests(mut left), QueryResult::Digests(right)) => {
+            left.extend(right);
+            QueryResult::Digests(left)
+        }
+        (QueryResult::Barrier, QueryResult::Barrier) => QueryResult::Barrier,
         _ => return None,
     })
 }
@@ -189,44 +203,48 @@ fn merge<T, K: Ord + Clone>(
     limit: usize,
     key: impl Fn(&T) -> &K,
 ) -> (Vec<T>, bool) {
-    let cut = pages.iter().filter(|(_, is_cut)| *is_cut);
-    let end = cut
+    let truncated = pages.iter().filter(|(_, is_truncated)| *is_truncated);
+    let end = truncated
         .filter_map(|(entries, _)| entries.last())
         .map(&key)
         .min()
         .cloned();
-    let mut is_cut = pages.iter().any(|(_, is_cut)| *is_cut);
+    let mut is_truncated = pages.iter().any(|(_, is_truncated)| *is_truncated);
     let mut merged: Vec<T> = pages.into_iter().flat_map(|(entries, _)| entries).collect();
-    merged.sort_by(|one, other| key(one).cmp(key(other)));
+    merged.sort_by(|left, right| key(left).cmp(key(right)));
     if let Some(end) = end {
         merged.retain(|entry| *key(entry) <= end);
     }
     // The limit is inclusive.
     if merged.len() > limit {
         merged.truncate(limit);
-        is_cut = true;
+        is_truncated = true;
     }
-    (merged, is_cut)
+    (merged, is_truncated)
 }
 
 impl LocalRegion {
     /// Executes an internal request, such as a step of a client request, without ever forwarding it
     /// to another region.
-    pub(super) fn ask_itself<'a>(
+    pub(super) fn execute_internal<'a>(
         &'a self,
         mut request: Request,
         admission: &'a Admission,
-    ) -> BoxFuture<'a, Result<Answer, RegionError>> {
+    ) -> BoxFuture<'a, Result<QueryResult, RegionError>> {
         request.origin.region = Some(self.region());
         Box::pin(async move {
             let response = self.execute(&request, admission).await;
-            response.result.map(|answered| answered.answer)
+            response.result.map(|success| success.value)
         })
     }
 
-    pub(super) async fn survey(&self, query: Query, admission: &Admission) -> Result<Answer, RegionError> {
+    pub(super) async fn query_system(
+        &self,
+        query: Query,
+        admission: &Admission,
+    ) -> Result<QueryResult, RegionError> {
         let request = Request::new(Namespace::system(), Action::Read(query));
-        self.ask_itself(request, admission).await
+        self.execute_internal(request, admission).await
     }
 
     /// Returns a page of the region's conflict log, oldest first, optionally filtered by namespace.
@@ -243,8 +261,15 @@ impl LocalRegion {
             from: from.into(),
             limit,
         };
-        match self.survey(query, admission).await? {
-            Answer::Conflicts { entries, is_cut } => reading::Ledger { entries, is_cut }.into_page(),
+        match self.query_system(query, admission).await? {
+            QueryResult::Conflicts {
+                entries,
+                is_truncated,
+            } => reading::RawConflictPage {
+                entries,
+                is_truncated,
+            }
+            .into_page(),
             _ => Err(RegionError::unexpected()),
         }
     }
@@ -253,12 +278,13 @@ impl LocalRegion {
     /// limits so that operators can use it under overload.
     pub async fn digest(&self) -> Result<DigestView, RegionError> {
         let admission = Admissions::default().admit(0, self.context().groups.expelled())?;
-        let Answer::Digests(mut partitions) = self.survey(Query::Digests, &admission).await? else {
+        let QueryResult::Digests(mut partitions) = self.query_system(Query::Digests, &admission).await?
+        else {
             return Err(RegionError::unexpected());
         };
         partitions.sort_by_key(|(partition, ..)| *partition);
-        let told = partitions.iter().map(|(partition, ..)| *partition);
-        if !told.eq(self.context().identity.partitions.ids()) {
+        let reported = partitions.iter().map(|(partition, ..)| *partition);
+        if !reported.eq(self.context().identity.partitions.ids()) {
             return Err(RegionError::unexpected());
         }
         let partitions = partitions.into_iter();
@@ -276,21 +302,21 @@ mod tests {
     use super::*;
     use crate::context::views::ListedKey;
 
-    fn joined(one: (&str, bool), other: (&str, bool), limit: usize) -> (String, Option<String>) {
+    fn merge_results(left: (&str, bool), right: (&str, bool), limit: usize) -> (String, Option<String>) {
         let listed = |key: char| ListedKey {
             key: key.to_string(),
             size: 0,
             content_type: None,
             version: None,
         };
-        let [one, other] = [one, other].map(|(keys, is_cut)| {
-            let next = keys.chars().next_back().filter(|_| is_cut);
-            Answer::Keys(ListingPage {
+        let [left, right] = [left, right].map(|(keys, is_truncated)| {
+            let next = keys.chars().next_back().filter(|_| is_truncated);
+            QueryResult::Keys(ListingPage {
                 keys: keys.chars().map(listed).collect(),
                 next: next.map(|key| key.to_string()),
             })
         });
-        let Some(Answer::Keys(page)) = join(one, other, limit) else {
+        let Some(QueryResult::Keys(page)) = join(left, right, limit) else {
             panic!("both are listings");
         };
         (
@@ -300,19 +326,31 @@ mod tests {
     }
 
     #[test]
-    fn pages_of_several_nodes_make_one_that_leaves_nothing_out() {
+    fn merging_pages_skips_no_keys() {
         let page = |keys: &str, next: Option<&str>| (keys.to_owned(), next.map(str::to_owned));
-        assert_eq!(joined(("ad", false), ("bc", false), 4), page("abcd", None));
+        assert_eq!(merge_results(("ad", false), ("bc", false), 4), page("abcd", None));
         // The first page may have more keys before `d`.
-        assert_eq!(joined(("ab", true), ("cd", true), 2), page("ab", Some("b")));
-        assert_eq!(joined(("ac", true), ("bd", false), 9), page("abc", Some("c")));
-        assert_eq!(joined(("ac", false), ("b", false), 2), page("ab", Some("b")));
-        assert_eq!(joined(("", false), ("", false), 2), page("", None));
+        assert_eq!(
+            merge_results(("ab", true), ("cd", true), 2),
+            page("ab", Some("b"))
+        );
+        assert_eq!(
+            merge_results(("ac", true), ("bd", false), 9),
+            page("abc", Some("c"))
+        );
+        assert_eq!(
+            merge_results(("ac", false), ("b", false), 2),
+            page("ab", Some("b"))
+        );
+        assert_eq!(merge_results(("", false), ("", false), 2), page("", None));
     }
 
     #[test]
-    fn what_is_put_together_is_as_old_as_its_oldest_part() {
-        assert_eq!(oldest(Some(7), Some(40)), Some(40));
-        assert_eq!((oldest(Some(7), None), oldest(None, Some(7))), (None, None));
+    fn merged_result_is_as_stale_as_stalest_part() {
+        assert_eq!(max_staleness(Some(7), Some(40)), Some(40));
+        assert_eq!(
+            (max_staleness(Some(7), None), max_staleness(None, Some(7))),
+            (None, None)
+        );
     }
 }

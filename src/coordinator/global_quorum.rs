@@ -15,10 +15,10 @@ use crate::coordinator::local_guarantees::SHIPMENT_TIMEOUT;
 use crate::model::ids::{PartitionId, RegionId};
 use crate::model::mutation::{self, Mutation};
 use crate::model::partition_set::PartitionScope;
-use crate::model::replication::leadership::RegionAnswers;
+use crate::model::replication::leadership::RegionResponses;
 use crate::model::vector::{Dot, VersionVector};
 use crate::partition::PartitionMessage;
-use crate::peers::question::ask_vectors;
+use crate::peers::query::fetch_vectors;
 
 impl LocalRegion {
     /// Waits until a majority of regions has durably applied every change that this region
@@ -28,14 +28,14 @@ impl LocalRegion {
         for shipper in self.parts.shippers.iter() {
             shipper.ship_now();
         }
-        if mutation::is_on(Mutation::AnswerBeforeMajority) {
+        if mutation::is_on(Mutation::RespondBeforeMajority) {
             return;
         }
         for partition in self.partitions_of(scope) {
             // Include all incarnations, because an earlier one may have committed a retried write.
             let last: Vec<Dot> = context.partitions.read(partition, |view| {
-                let made_here = |change: &Dot| change.replica.region == context.identity.region;
-                view.vector.iter().filter(made_here).collect()
+                let is_local = |change: &Dot| change.replica.region == context.identity.region;
+                view.vector.iter().filter(is_local).collect()
             });
             loop {
                 let mut acknowledged = std::pin::pin!(context.acknowledged.notified());
@@ -50,7 +50,7 @@ impl LocalRegion {
                         .iter()
                         .filter(|peer| !forked.contains(&peer.region()))
                 };
-                let count = |change| 1 + peer_region::count_with(peers(), partition, change);
+                let count = |change| 1 + peer_region::count_regions_with(peers(), partition, change);
                 let majority = peer_region::majority(&context.peers);
                 if last.iter().all(|change| count(change) >= majority) {
                     break;
@@ -63,14 +63,14 @@ impl LocalRegion {
     /// Waits until this node has applied every change that a majority of regions acknowledged
     /// before the call.
     pub async fn catch_up_with_majority(&self, scope: PartitionScope) {
-        if mutation::is_on(Mutation::ReadAlone) {
+        if mutation::is_on(Mutation::SkipReadQuorum) {
             return;
         }
         let mut holders: BTreeMap<PartitionId, BTreeMap<RegionId, VersionVector>> = BTreeMap::new();
-        for (peer, vectors) in self.ask_others(scope).await {
+        for (peer, vectors) in self.query_majority(scope).await {
             for (partition, vector) in vectors {
                 // Ignore partitions that were not requested, which may not even exist.
-                if self.partitions_of(scope).any(|asked| asked == partition) {
+                if self.partitions_of(scope).any(|requested| requested == partition) {
                     holders.entry(partition).or_default().insert(peer, vector);
                 }
             }
@@ -81,34 +81,39 @@ impl LocalRegion {
     }
 
     /// Collects version vectors from enough peers to form a majority together with this region.
-    async fn ask_others(
+    async fn query_majority(
         &self,
         scope: PartitionScope,
     ) -> Vec<(RegionId, BTreeMap<PartitionId, VersionVector>)> {
-        let asked = match scope {
+        let requested = match scope {
             PartitionScope::Partition(partition) => vec![partition],
             PartitionScope::All => Vec::new(),
-            PartitionScope::These(part) => part.iter().collect(),
+            PartitionScope::Subset(part) => part.iter().collect(),
         };
         let wanted = peer_region::majority(&self.parts.context.peers) - 1;
         let context = &self.parts.context;
-        let mut asking: FuturesUnordered<_> = context
+        let mut queries: FuturesUnordered<_> = context
             .peers
             .iter()
             .map(|peer| {
-                let asked = asked.clone();
-                let reached: Vec<_> = self.partitions_of(scope).collect();
-                async move { (peer.region(), ask_region(peer, asked, reached).await) }
+                let requested = requested.clone();
+                let required: Vec<_> = self.partitions_of(scope).collect();
+                async move {
+                    (
+                        peer.region(),
+                        query_region_vectors(peer, requested, required).await,
+                    )
+                }
             })
             .collect();
-        let mut answers = Vec::new();
-        while answers.len() < wanted {
-            match asking.next().await {
-                Some(answer) => answers.push(answer),
+        let mut responses = Vec::new();
+        while responses.len() < wanted {
+            match queries.next().await {
+                Some(response) => responses.push(response),
                 None => break, // No peers left to query.
             }
         }
-        answers
+        responses
     }
 
     /// Waits until a partition covers the version vectors in `holders`, fetching any changes that
@@ -147,38 +152,40 @@ impl LocalRegion {
 ///
 /// An unresponsive node causes no delay if other nodes cover the partitions. The caller must apply
 /// a timeout.
-async fn ask_region(
+async fn query_region_vectors(
     region: &PeerRegion,
-    asked: Vec<PartitionId>,
-    reached: Vec<PartitionId>,
+    requested: Vec<PartitionId>,
+    required: Vec<PartitionId>,
 ) -> BTreeMap<PartitionId, VersionVector> {
-    let ask = |link: Arc<Link>, pause: Duration| {
-        let asked = asked.clone();
+    let query = |link: Arc<Link>, delay: Duration| {
+        let requested = requested.clone();
         async move {
-            if !pause.is_zero() {
-                tokio::time::sleep(pause).await;
+            if !delay.is_zero() {
+                tokio::time::sleep(delay).await;
             }
-            let answer = match link.outbound() {
-                Some(connection) => ask_vectors(connection.as_ref(), asked).await.ok(),
+            let response = match link.outbound() {
+                Some(connection) => fetch_vectors(connection.as_ref(), requested).await.ok(),
                 None => None,
             };
-            (link, answer)
+            (link, response)
         }
     };
-    let mut answers = RegionAnswers::new(reached);
+    let mut responses = RegionResponses::new(required);
     let links = region.links().iter();
-    let mut asking: FuturesUnordered<_> = links.map(|link| ask(Arc::clone(link), Duration::ZERO)).collect();
-    while let Some((link, answer)) = asking.next().await {
-        if let Some(told) = answer {
-            answers.take(&told.leads, told.vectors);
-            if answers.is_complete() {
+    let mut queries: FuturesUnordered<_> = links
+        .map(|link| query(Arc::clone(link), Duration::ZERO))
+        .collect();
+    while let Some((link, response)) = queries.next().await {
+        if let Some(report) = response {
+            responses.record(&report.leads, report.vectors);
+            if responses.is_complete() {
                 break;
             }
         }
         // Retry, because the link may recover or the node may become leader while the client waits.
-        asking.push(ask(link, SHIPMENT_TIMEOUT));
+        queries.push(query(link, SHIPMENT_TIMEOUT));
     }
-    answers.into_vectors()
+    responses.into_vectors()
 }
 
 #[cfg(test)]

@@ -20,12 +20,12 @@ use crate::context::admissions::Admission;
 use crate::context::errors::{Committed, RegionError};
 use crate::context::homes::{DRAIN_POLL, NotHome, check_home};
 use crate::context::namespaces;
-use crate::context::views::Answer;
-use crate::coordinator::buckets::refused;
-use crate::coordinator::forward::Way;
+use crate::context::views::QueryResult;
+use crate::coordinator::buckets::bucket_error;
+use crate::coordinator::forward::RegionRoute;
 use crate::coordinator::local::LocalRegion;
 use crate::model::change::{ConflictPolicy, Content};
-use crate::model::decider::{Decider, WAY_OUT};
+use crate::model::decider::{Decider, UNAVAILABLE_HINT};
 use crate::model::idempotency::Idempotency;
 use crate::model::ids::{Namespace, PartitionId, RegionId};
 use crate::model::limits;
@@ -35,7 +35,7 @@ use crate::model::partition_set::PartitionScope;
 use crate::model::placement::SYSTEM_PARTITION;
 use crate::model::record::{RecordId, Version};
 use crate::model::request::{
-    Action, Operation, Precondition, Request, Transaction, WriteRefusal, WriteRequest,
+    Action, Operation, Precondition, Request, Transaction, WriteRejection, WriteRequest,
 };
 use crate::model::session::{Consistency, SessionToken};
 use crate::model::vector::VersionVector;
@@ -45,9 +45,9 @@ use crate::storage::partition::StoredRows;
 use crate::wire::namespace::{self, Setting, StoredSetting};
 
 /// Interval between checks for unfinished handovers, such as those interrupted by a crash.
-const TEND_INTERVAL: Duration = Duration::from_secs(1);
+const HANDOVER_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Time spent on one unfinished handover before moving to the next.
-const TEND_TIMEOUT: Duration = Duration::from_secs(10);
+const HANDOVER_ATTEMPT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Entity tags indexed by setting. `None` for a setting that was never written.
 type SettingTags = [Option<String>; Setting::ALL.len()];
@@ -58,7 +58,7 @@ impl LocalRegion {
     ///
     /// Returns `None` for other requests, for forced changes, and for changes that another region
     /// has already forwarded.
-    pub(super) fn decided_elsewhere(&self, request: &Request) -> Option<Way> {
+    pub(super) fn configuration_route(&self, request: &Request) -> Option<RegionRoute> {
         let Action::Configure(change, _) = &request.action else {
             return None;
         };
@@ -66,15 +66,15 @@ impl LocalRegion {
             return None;
         }
         let current = self.namespace(&request.namespace).home_region;
-        let wanted = change.home_region.unwrap_or(current);
-        let decider = Decider::of(current, wanted, self.cluster().1);
+        let proposed = change.home_region.unwrap_or(current);
+        let decider = Decider::for_change(current, proposed, self.cluster().1);
         let region = decider.region().filter(|region| *region != self.region())?;
-        Some(Way::new(region, decider.to_string()).or(WAY_OUT))
+        Some(RegionRoute::new(region, decider.to_string()).with_advice(UNAVAILABLE_HINT))
     }
 
     /// Waits until a configuration change made by another region takes effect locally, so that the
     /// client can rely on it immediately in this region.
-    pub(crate) async fn wait_until_known(
+    pub(crate) async fn wait_for_configuration(
         &self,
         request: &Request,
         region: RegionId,
@@ -91,9 +91,9 @@ impl LocalRegion {
                  region within {} ms: it will be replicated once the regions can communicate",
                 request.timeout.as_millis()
             ),
-            committed: Committed::Here {
+            committed: Committed::Locally {
                 version: None,
-                session: self.session_text(session),
+                session: self.encode_session(session),
             },
         })
     }
@@ -110,34 +110,35 @@ impl LocalRegion {
     ) -> Result<Option<NamespaceConfiguration>, RegionError> {
         let tags = self.configuration_tags(namespace).await?;
         let current = self.parts.context.namespaces.get(namespace);
-        let mut wanted = change.applied_to(current.clone()).map_err(refused)?;
-        self.check_wanted(namespace, &current, &wanted, admission).await?;
-        let own = self.parts.context.identity.region;
-        let decider = Decider::of(current.home_region, wanted.home_region, self.cluster().1);
-        let elsewhere = decider.region().filter(|region| *region != own);
-        if let Some(region) = elsewhere
+        let mut proposed = change.applied_to(current.clone()).map_err(bucket_error)?;
+        self.validate_configuration(namespace, &current, &proposed, admission)
+            .await?;
+        let local = self.parts.context.identity.region;
+        let decider = Decider::for_change(current.home_region, proposed.home_region, self.cluster().1);
+        let remote_decider = decider.region().filter(|region| *region != local);
+        if let Some(region) = remote_decider
             && !change.is_forced
         {
-            return Err(not_ours(region, decider));
+            return Err(wrong_region_error(region, decider));
         }
-        let is_moving = current.home_region != wanted.home_region;
-        if current.home_region == Some(own) && !change.is_forced {
+        let is_moving = current.home_region != proposed.home_region;
+        if current.home_region == Some(local) && !change.is_forced {
             // A region that is still taking over may be missing the previous home's last changes.
             check_home(&self.parts.context, namespace, PartitionScope::All)
                 .map_err(|error| RegionError::Conflict(error.to_string()))?;
             if let Some(takeover) = current.takeover.as_ref().filter(|_| is_moving) {
-                self.check_taken_over(takeover).await?;
+                self.check_takeover_complete(takeover).await?;
             }
         }
         // A forced change does not silently replace settings that another region decided or still
         // relies on. They lose a conflict and appear in the conflict log.
-        let overrules = change.is_forced && (is_moving || elsewhere.is_some());
-        wanted.takeover = self.takeover_after(namespace, &current, &wanted, change.is_forced)?;
+        let overrides = change.is_forced && (is_moving || remote_decider.is_some());
+        proposed.takeover = self.takeover_after(namespace, &current, &proposed, change.is_forced)?;
         // Write the home setting only if it changed, to preserve a concurrent change from another
         // region.
-        let says_home = is_moving || wanted.writes_at_home != current.writes_at_home;
-        let mut writes: Vec<WriteRequest> = settings_to_write(change, &wanted, says_home)
-            .map(|setting| Self::setting_write(namespace, &setting, &tags, overrules.then(Vec::new)))
+        let includes_home = is_moving || proposed.writes_at_home != current.writes_at_home;
+        let mut writes: Vec<WriteRequest> = settings_to_write(change, &proposed, includes_home)
+            .map(|setting| Self::setting_write(namespace, &setting, &tags, overrides.then(Vec::new)))
             .collect();
         if change.claims_global_name {
             writes.push(self.claim_global_name(namespace).await?);
@@ -150,34 +151,34 @@ impl LocalRegion {
                 stored => stored?,
             }
         }
-        if let Some(deleted) = current.bucket.filter(|_| wanted.bucket.is_none()) {
+        if let Some(deleted) = current.bucket.filter(|_| proposed.bucket.is_none()) {
             self.check_deleted(namespace, deleted, admission).await?;
         }
-        if wanted
+        if proposed
             .takeover
             .as_ref()
             .is_some_and(|takeover| takeover.needs.is_none())
         {
-            let finished = self.finish_hand_over(namespace).await;
-            finished.map_err(|error| begun(&error))?;
+            let finished = self.finish_handover(namespace).await;
+            finished.map_err(|error| handover_started_error(&error))?;
         }
         Ok(Some(self.parts.context.namespaces.get(namespace)))
     }
 
-    /// Returns the state of the home's handover after a change from `current` to `wanted`.
+    /// Returns the state of the home's handover after a change from `current` to `proposed`.
     fn takeover_after(
         &self,
         namespace: &Namespace,
         current: &NamespaceConfiguration,
-        wanted: &NamespaceConfiguration,
+        proposed: &NamespaceConfiguration,
         is_forced: bool,
     ) -> Result<Option<Takeover>, RegionError> {
-        let (own, last) = (self.region(), current.takeover.clone());
+        let (local, last) = (self.region(), current.takeover.clone());
         Ok(match current.home_region {
-            home if home == wanted.home_region => last,
+            home if home == proposed.home_region => last,
             from if is_forced => {
                 tracing::warn!(
-                    %own, %namespace, ?from, to = ?wanted.home_region,
+                    %local, %namespace, ?from, to = ?proposed.home_region,
                     "home region moved by force: not waiting for writes that the old home \
                      acknowledged but has not shipped"
                 );
@@ -185,11 +186,11 @@ impl LocalRegion {
             }
             // The last home's writes are still needed, even if there was no home for a while.
             None => match last {
-                Some(last) if last.needs.is_none() => return Err(unfinished(last.from)),
+                Some(last) if last.needs.is_none() => return Err(handover_unfinished_error(last.from)),
                 last => last,
             },
             Some(_) => Some(Takeover {
-                from: own,
+                from: local,
                 needs: None,
             }),
         })
@@ -203,7 +204,7 @@ impl LocalRegion {
         if self
             .context()
             .namespaces
-            .bucket_named(bucket.plain_name())
+            .bucket_named(bucket.unqualified_name())
             .is_some()
         {
             return Err(RegionError::Conflict(
@@ -215,58 +216,59 @@ impl LocalRegion {
 
     /// Checks that the region has all of the previous home's writes, including partitions that this
     /// node does not hold. The next home will wait only for the writes present in this region.
-    async fn check_taken_over(&self, takeover: &Takeover) -> Result<(), RegionError> {
+    async fn check_takeover_complete(&self, takeover: &Takeover) -> Result<(), RegionError> {
         let context = &self.parts.context;
-        let mut lacking: Vec<_> = takeover.needs.iter().flatten().collect();
-        lacking.retain(|(partition, needed)| {
+        let mut missing: Vec<_> = takeover.needs.iter().flatten().collect();
+        missing.retain(|(partition, needed)| {
             !context
                 .partitions
                 .read(*partition, |view| view.vector.covers_all(needed))
         });
-        if let Some(groups) = self.parts.groups.as_ref().filter(|_| !lacking.is_empty()) {
-            let partitions = lacking.iter().map(|(partition, _)| *partition).collect();
-            let of_leaders: BTreeMap<_, _> = groups.drained_vectors(partitions).await?.into_iter().collect();
-            lacking.retain(|(partition, needed)| {
-                !of_leaders
+        if let Some(groups) = self.parts.groups.as_ref().filter(|_| !missing.is_empty()) {
+            let partitions = missing.iter().map(|(partition, _)| *partition).collect();
+            let leader_vectors: BTreeMap<_, _> =
+                groups.drained_vectors(partitions).await?.into_iter().collect();
+            missing.retain(|(partition, needed)| {
+                !leader_vectors
                     .get(partition)
-                    .is_some_and(|has| has.covers_all(needed))
+                    .is_some_and(|vector| vector.covers_all(needed))
             });
         }
-        if lacking.is_empty() {
+        if missing.is_empty() {
             return Ok(());
         }
-        let waiting = NotHome::lacks_writes(context.identity.region, takeover.from);
+        let waiting = NotHome::missing_writes(context.identity.region, takeover.from);
         Err(RegionError::Conflict(waiting.to_string()))
     }
 
-    pub(super) async fn check_wanted(
+    pub(super) async fn validate_configuration(
         &self,
         namespace: &Namespace,
         current: &NamespaceConfiguration,
-        wanted: &NamespaceConfiguration,
+        proposed: &NamespaceConfiguration,
         admission: &Admission,
     ) -> Result<(), RegionError> {
         let context = &self.parts.context;
-        let of_tenant = || NamespaceConfiguration {
-            quota: wanted.quota,
-            limit: wanted.limit,
+        let tenant_settings = || NamespaceConfiguration {
+            quota: proposed.quota,
+            limit: proposed.limit,
             ..NamespaceConfiguration::default()
         };
-        if namespace.is_whole_tenant() && *wanted != of_tenant() {
+        if namespace.is_whole_tenant() && *proposed != tenant_settings() {
             return Err(RegionError::Invalid(
                 "a tenant supports only quotas and a rate limit: configure other settings on \
                  each of its namespaces"
                     .to_owned(),
             ));
         }
-        if !namespace.is_whole_tenant() && wanted.limit.is_some() {
+        if !namespace.is_whole_tenant() && proposed.limit.is_some() {
             return Err(RegionError::Invalid(
                 "a namespace cannot have a rate limit: limit its tenant or individual keys \
                  (`atoll key limit`)"
                     .to_owned(),
             ));
         }
-        if admission.is_of_tenant() && !context.namespaces.has_room(namespace, wanted) {
+        if admission.is_tenant_request() && !context.namespaces.fits_settings_limit(namespace, proposed) {
             return Err(RegionError::Conflict(
                 "the tenant has reached its size limit for namespace and bucket settings: reuse \
                  existing namespaces, remove bucket configuration documents, or have a cluster \
@@ -274,7 +276,7 @@ impl LocalRegion {
                     .to_owned(),
             ));
         }
-        if let Some(home) = &wanted.home_region {
+        if let Some(home) = &proposed.home_region {
             let is_known = *home == context.identity.region || context.peer(home).is_some();
             if !is_known {
                 return Err(RegionError::Invalid(format!(
@@ -283,19 +285,19 @@ impl LocalRegion {
                 )));
             }
         }
-        if wanted.writes_at_home && wanted.home_region.is_none() {
+        if proposed.writes_at_home && proposed.home_region.is_none() {
             return Err(RegionError::Invalid(
                 "mode \"home_writes\" needs a home_region to execute the writes; specify a \
                  region from regions.toml, or set mode to null"
                     .to_owned(),
             ));
         }
-        if wanted.conflict_policy == ConflictPolicy::Custom {
+        if proposed.conflict_policy == ConflictPolicy::Custom {
             return Err(RegionError::Invalid(
                 "no handler is registered for a custom conflict policy; use lww or siblings".to_owned(),
             ));
         }
-        if current.conflict_policy != wanted.conflict_policy
+        if current.conflict_policy != proposed.conflict_policy
             && self.usage(namespace, admission).await?.records > 0
         {
             return Err(RegionError::Conflict(format!(
@@ -303,7 +305,7 @@ impl LocalRegion {
                 namespace::policy_name(current.conflict_policy)
             )));
         }
-        self.check_bucket(namespace, current, wanted, admission).await
+        self.check_bucket(namespace, current, proposed, admission).await
     }
 
     /// Builds a write of a setting, conditional on its entity tag in `tags`.
@@ -338,28 +340,28 @@ impl LocalRegion {
             timeout: Duration::from_millis(limits::REQUEST_TIMEOUT_MS_MAX),
             ..Request::new(Namespace::system(), Action::Write(transaction))
         };
-        let Answer::Written(written) = self.ask_itself(request, admission).await? else {
+        let QueryResult::Written(written) = self.execute_internal(request, admission).await? else {
             return Err(RegionError::unexpected());
         };
-        match written.outcome.map_err(|refused| refused.refusal) {
+        match written.outcome.map_err(|rejected| rejected.rejection) {
             Ok(_) => Ok(()),
-            Err(WriteRefusal::PreconditionFailed { .. }) => Err(RegionError::Conflict(
+            Err(WriteRejection::PreconditionFailed { .. }) => Err(RegionError::Conflict(
                 "the namespace configuration was modified concurrently: nothing was changed; try again"
                     .to_owned(),
             )),
             // Other rejections concern counters or siblings, which settings do not use.
-            Err(refusal) => Err(RegionError::Internal(refusal.to_string())),
+            Err(rejection) => Err(RegionError::Internal(rejection.to_string())),
         }
     }
 
     /// Runs the second handover step in the old home: drains in-flight operations, then records the
     /// version vectors that the new home must apply.
-    async fn finish_hand_over(&self, namespace: &Namespace) -> Result<(), RegionError> {
+    async fn finish_handover(&self, namespace: &Namespace) -> Result<(), RegionError> {
         loop {
             let tags = self.configuration_tags(namespace).await?;
             let mut configuration = self.parts.context.namespaces.get(namespace);
             let takeover = configuration.takeover.as_mut();
-            let Some(takeover) = takeover.filter(|takeover| self.is_ours_to_finish(takeover)) else {
+            let Some(takeover) = takeover.filter(|takeover| self.is_pending_handover(takeover)) else {
                 return Ok(()); // Already finished, or the home was moved by force.
             };
             takeover.needs = Some(self.drained_vectors(namespace).await?);
@@ -386,7 +388,7 @@ impl LocalRegion {
         if let Some(groups) = &self.parts.groups {
             return groups.drained_vectors(context.partitions.ids().collect()).await;
         }
-        if !mutation::is_on(Mutation::HandOverAtOnce) {
+        if !mutation::is_on(Mutation::HandOverWithoutDrain) {
             while !context.homes.is_idle(namespace) {
                 tokio::time::sleep(DRAIN_POLL).await;
             }
@@ -414,11 +416,11 @@ impl LocalRegion {
             partition.drain().await.map_err(|error| error.to_string())?;
         }
         let partitions = &self.parts.context.partitions;
-        let trouble = partitions.ids().find_map(|partition| {
-            let why = partitions.read(partition, |view| view.write_trouble.clone())?;
-            Some(format!("partition {partition}: {why}"))
+        let failure = partitions.ids().find_map(|partition| {
+            let reason = partitions.read(partition, |view| view.write_failure.clone())?;
+            Some(format!("partition {partition}: {reason}"))
         });
-        trouble.map_or(Ok(()), Err)
+        failure.map_or(Ok(()), Err)
     }
 
     /// Returns the entity tags of a namespace's settings. Waits until the catalog, which lags
@@ -458,30 +460,31 @@ impl LocalRegion {
         }
     }
 
-    fn is_ours_to_finish(&self, takeover: &Takeover) -> bool {
+    fn is_pending_handover(&self, takeover: &Takeover) -> bool {
         takeover.from == self.parts.context.identity.region && takeover.needs.is_none()
     }
 
     /// Background loop that completes handovers interrupted by a crash or a client disconnect. Only
     /// the leader of the partition that stores the configuration does this.
-    pub(super) async fn tend_homes(&self) {
+    pub(super) async fn run_handover_recovery(&self) {
         let context = &self.parts.context;
         loop {
-            tokio::time::sleep(TEND_INTERVAL).await;
+            tokio::time::sleep(HANDOVER_POLL_INTERVAL).await;
             for namespace in context.namespaces.configured() {
                 let takeover = context.namespaces.get(&namespace).takeover;
-                let is_ours = takeover.is_some_and(|takeover| self.is_ours_to_finish(&takeover));
-                if !is_ours || !context.groups.leads(context.home_partition(&namespace)) {
+                let is_pending = takeover.is_some_and(|takeover| self.is_pending_handover(&takeover));
+                if !is_pending || !context.groups.leads(context.home_partition(&namespace)) {
                     continue;
                 }
                 // A stuck handover must not block the others.
-                let finishing = tokio::time::timeout(TEND_TIMEOUT, self.finish_hand_over(&namespace));
+                let finishing =
+                    tokio::time::timeout(HANDOVER_ATTEMPT_TIMEOUT, self.finish_handover(&namespace));
                 let error = match finishing.await {
                     Ok(Ok(())) => continue,
                     Ok(Err(error)) => error.to_string(),
                     Err(_) => format!(
                         "in-flight operations did not drain within {} s",
-                        TEND_TIMEOUT.as_secs()
+                        HANDOVER_ATTEMPT_TIMEOUT.as_secs()
                     ),
                 };
                 tracing::warn!(%namespace, %error, "home region handover is not finished; retrying");
@@ -507,14 +510,14 @@ fn system_write(
     WriteRequest::new(record.namespace, record.key, precondition, operation)
 }
 
-/// Returns the settings specified in `change`, plus the home setting if `says_home` is set.
+/// Returns the settings specified in `change`, plus the home setting if `includes_home` is set.
 fn settings_to_write(
     change: &NamespaceChange,
-    wanted: &NamespaceConfiguration,
-    says_home: bool,
+    proposed: &NamespaceConfiguration,
+    includes_home: bool,
 ) -> impl Iterator<Item = StoredSetting> {
     let settings = [
-        says_home.then(|| StoredSetting::Home(namespaces::stored_home(wanted))),
+        includes_home.then(|| StoredSetting::Home(namespaces::stored_home(proposed))),
         change
             .conflict_policy
             .map(|policy| StoredSetting::ConflictPolicy {
@@ -531,28 +534,29 @@ fn settings_to_write(
             .quota_bytes
             .map(|quota_bytes| StoredSetting::QuotaBytes { quota_bytes }),
         change.bucket.is_some().then(|| StoredSetting::Bucket {
-            bucket: wanted.bucket.clone(),
+            bucket: proposed.bucket.clone(),
         }),
         change.limit.map(|limit| StoredSetting::Limit { limit }),
     ];
     settings.into_iter().flatten()
 }
 
-fn not_ours(region: RegionId, decider: Decider) -> RegionError {
+fn wrong_region_error(region: RegionId, decider: Decider) -> RegionError {
     RegionError::unavailable(format!(
         "the namespace configuration can only be changed by {region}, {decider}: send the \
-         request there; {WAY_OUT}"
+         request there; {UNAVAILABLE_HINT}"
     ))
 }
 
-fn unfinished(last: RegionId) -> RegionError {
+fn handover_unfinished_error(last: RegionId) -> RegionError {
     RegionError::unavailable(format!(
-        "{last}, the previous home region of the namespace, has not finished its handover: {WAY_OUT}"
+        "{last}, the previous home region of the namespace, has not finished its handover: \
+         {UNAVAILABLE_HINT}"
     ))
 }
 
 /// Builds the error for a handover whose first step committed and whose second step failed.
-fn begun(reason: &RegionError) -> RegionError {
+fn handover_started_error(reason: &RegionError) -> RegionError {
     RegionError::Unavailable {
         reason: format!(
             "the namespace currently has no home region: the handover has started and continues \

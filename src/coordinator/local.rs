@@ -7,10 +7,10 @@ use std::time::Duration;
 use crate::context::admissions::{Admission, NotAdmitted};
 use crate::context::configuration::{Configuration, ConfigurationView};
 use crate::context::errors::RegionError;
-use crate::context::failures::keep_going;
+use crate::context::failures::restart_on_panic;
 use crate::context::key_usage::KeyUsage;
 use crate::context::pools::{Budget, Queue};
-use crate::context::views::{Answer, HealthView, Shedding, StatusView};
+use crate::context::views::{HealthView, QueryResult, Shedding, StatusView};
 use crate::context::{NodeContext, status};
 use crate::model::ids::{Namespace, RegionId};
 use crate::model::namespace::NamespaceConfiguration;
@@ -20,7 +20,7 @@ use crate::model::repair::ScrubProgress;
 use crate::model::request::Query;
 use crate::partition::{PartitionHandle, objects, reading};
 use crate::ports::clock::Clock as _;
-use crate::ports::link::ShowCredentials;
+use crate::ports::link::CredentialsFn;
 use crate::region::MultiRaft;
 use crate::replication::shipper::ShipperHandle;
 use crate::wire::keys::names::Listing;
@@ -38,7 +38,7 @@ pub struct LocalParts {
     /// The partitions' Raft groups. `None` in a single-node region.
     pub groups: Option<Arc<MultiRaft>>,
     /// Returns this node's certificate and trusted CAs.
-    pub credentials: ShowCredentials,
+    pub credentials: CredentialsFn,
     /// Default staleness bound for reads. Zero means unbounded.
     pub max_staleness: Duration,
     pub render_metrics: RenderMetrics,
@@ -77,13 +77,17 @@ impl LocalRegion {
 
     /// Runs the coordinator's background loops: handover recovery, access key repair, usage refresh
     /// and audit head publishing. Never returns.
-    pub async fn tend(self: Arc<Self>) {
+    pub async fn run_background_tasks(self: Arc<Self>) {
         tokio::join!(
-            keep_going("finishing home region handovers", || Box::pin(self.tend_homes())),
-            keep_going("repairing access keys", || Box::pin(self.tend_access_keys())),
-            keep_going("refreshing namespace usage", || Box::pin(self.tend_usage())),
-            keep_going("publishing the audit log head", || Box::pin(
-                self.tend_audit_head()
+            restart_on_panic("finishing home region handovers", || Box::pin(
+                self.run_handover_recovery()
+            )),
+            restart_on_panic("repairing access keys", || Box::pin(self.run_access_key_repair())),
+            restart_on_panic("refreshing namespace usage", || Box::pin(
+                self.run_usage_refresh()
+            )),
+            restart_on_panic("publishing the audit log head", || Box::pin(
+                self.run_audit_head_publisher()
             ))
         );
     }
@@ -95,8 +99,8 @@ impl LocalRegion {
 
     /// Returns the number of admitted requests that have not finished.
     #[must_use]
-    pub fn requests_under_way(&self) -> usize {
-        self.parts.context.admissions.under_way()
+    pub fn requests_in_flight(&self) -> usize {
+        self.parts.context.admissions.in_flight()
     }
 
     fn check_peer(&self, peer: &RegionId) -> Result<(), RegionError> {
@@ -162,7 +166,7 @@ impl LocalRegion {
         query: Query,
         scope: PartitionScope,
         admission: Admission,
-    ) -> Result<Answer, RegionError> {
+    ) -> Result<QueryResult, RegionError> {
         let context = Arc::clone(&self.parts.context);
         let permit = admission.acquire(Queue::Scans).await;
         let reading = self.parts.context.blocking.run(move || {
@@ -192,7 +196,7 @@ impl LocalRegion {
 
     /// Starts a scrub immediately. If `trusted` is set, that region's rows win wherever regions
     /// differ.
-    pub fn begin_scrub(&self, trusted: Option<RegionId>) -> Result<ScrubProgress, RegionError> {
+    pub fn start_scrub(&self, trusted: Option<RegionId>) -> Result<ScrubProgress, RegionError> {
         let context = &self.parts.context;
         if let Some(trusted) = trusted.filter(|trusted| *trusted != context.identity.region) {
             self.check_peer(&trusted)?;
@@ -204,8 +208,8 @@ impl LocalRegion {
                 return Err(RegionError::unavailable(reason));
             }
         }
-        context.scrub().hurry(trusted);
-        context.scrub_wanted.notify_one();
+        context.scrub().expedite(trusted);
+        context.scrub_requested.notify_one();
         Ok(self.scrub())
     }
 
@@ -242,21 +246,22 @@ pub(super) fn read(
     context: &NodeContext,
     query: &Query,
     scope: PartitionScope,
-) -> Result<Answer, RegionError> {
+) -> Result<QueryResult, RegionError> {
     let (store, count) = (context.store.as_ref(), context.identity.partitions);
     let within = match scope {
-        PartitionScope::These(part) if part != PartitionSet::all(count) => {
-            Some(reading::Within { part, count })
-        }
+        PartitionScope::Subset(part) if part != PartitionSet::all(count) => Some(reading::PartitionFilter {
+            partitions: part,
+            count,
+        }),
         _ => None,
     };
     Ok(match query {
         Query::Parts(record, page) => {
-            let partition = scope.only();
+            let partition = scope.single_partition();
             let reader = reading::Reader { store, partition };
             match record.record_type {
-                RecordType::Map => Answer::Fields(reader.fields(record, page)?),
-                _ => Answer::Members(reader.members(record, page)?),
+                RecordType::Map => QueryResult::Fields(reader.fields(record, page)?),
+                _ => QueryResult::Members(reader.members(record, page)?),
             }
         }
         Query::Keys {
@@ -273,21 +278,21 @@ pub(super) fn read(
                 after: page.after.as_deref(),
             };
             let now = context.clock.now();
-            Answer::Keys(reading::list(store, &listing, page.limit, now, within)?)
+            QueryResult::Keys(reading::list(store, &listing, page.limit, now, within)?)
         }
         Query::Objects(query) => objects::read(store, count, within, query)?,
-        Query::Configuration(namespace) => Answer::Configuration(context.namespaces.get(namespace)),
+        Query::Configuration(namespace) => QueryResult::Configuration(context.namespaces.get(namespace)),
         Query::Namespaces(only) => {
             let mut found = match (scope, only) {
-                (PartitionScope::All, None) => context.usage.here(),
-                _ => context.usage.within(scope.partitions(count), only.as_ref()),
+                (PartitionScope::All, None) => context.usage.local_totals(),
+                _ => context.usage.sum_over(scope.partitions(count), only.as_ref()),
             };
             if only.is_none() {
                 for namespace in context.namespaces.configured() {
                     found.entry(namespace).or_default();
                 }
             }
-            Answer::Namespaces(found)
+            QueryResult::Namespaces(found)
         }
         Query::Conflicts {
             namespace,
@@ -296,13 +301,13 @@ pub(super) fn read(
         } => {
             let is_wanted =
                 |found: &Namespace| namespace.as_ref().is_none_or(|namespace| namespace.covers(found));
-            let found = reading::ledger(store, is_wanted, from, *limit, within)?;
-            Answer::Conflicts {
+            let found = reading::conflict_log(store, is_wanted, from, *limit, within)?;
+            QueryResult::Conflicts {
                 entries: found.entries,
-                is_cut: found.is_cut,
+                is_truncated: found.is_truncated,
             }
         }
-        Query::Barrier { .. } => Answer::Barrier,
+        Query::Barrier { .. } => QueryResult::Barrier,
         Query::Digests => {
             let digest = |partition| {
                 let partitions = &context.partitions;
@@ -310,7 +315,7 @@ pub(super) fn read(
                     partitions.read(partition, |view| (view.digest_root, view.vector.clone()));
                 (partition, root, vector)
             };
-            Answer::Digests(scope.partitions(count).map(digest).collect())
+            QueryResult::Digests(scope.partitions(count).map(digest).collect())
         }
     })
 }

@@ -12,7 +12,7 @@ use crate::context::errors::RegionError;
 use crate::context::homes::{NotHome, check_home};
 use crate::context::pools::Queue;
 use crate::coordinator::local::LocalRegion;
-use crate::model::agreement::REGION_GROUP;
+use crate::model::consensus::REGION_GROUP;
 use crate::model::ids::{ClusterName, Namespace, PartitionId, RegionId};
 use crate::model::mutation::{self, Mutation};
 use crate::model::partition_set::{PartitionScope, PartitionSet};
@@ -24,26 +24,26 @@ pub(super) const SHIPMENT_TIMEOUT: Duration = Duration::from_millis(30);
 
 /// This region cannot serve a request until a resync completes.
 #[derive(Debug)]
-pub(super) struct Unfilled {
+pub(super) struct ResyncPending {
     /// A region that can serve the request instead. `None` if there is no known fallback or this
     /// region is almost ready.
-    pub(super) elsewhere: Option<RegionId>,
+    pub(super) fallback: Option<RegionId>,
     /// Human-readable description of the resync progress.
     pub(super) reason: String,
 }
 
 /// Permission to act as a namespace's home region.
 #[derive(Debug)]
-pub(super) enum AtHome {
+pub(super) enum HomeClaim {
     /// A guard that is valid while held, because a handover waits until all guards are dropped.
     /// Used in single-node regions.
-    Held { _until_done: Arc<()> },
+    Held { _guard: Arc<()> },
     /// Based on this version of the home setting in the node's cache. Used in multi-node regions.
     ///
     /// The cache can be stale, so the partition leader rechecks writes
-    /// ([`Reliance::Home`](crate::region::Reliance::Home)), and reads are rechecked after they run
-    /// ([`LocalRegion::is_still_home`]).
-    By(Option<Version>),
+    /// ([`WriteRequirement::Home`](crate::region::WriteRequirement::Home)), and reads are rechecked
+    /// after they run ([`LocalRegion::is_still_home`]).
+    Versioned(Option<Version>),
 }
 
 impl LocalRegion {
@@ -62,10 +62,10 @@ impl LocalRegion {
     ///
     /// A read is valid only if the number is the same before and after it. Otherwise a replica may
     /// have been dropped in between.
-    pub fn holding(&self, scope: PartitionScope) -> Option<u64> {
+    pub fn replica_generation(&self, scope: PartitionScope) -> Option<u64> {
         let groups = &self.parts.context.groups;
         self.partitions_of(scope)
-            .map(|partition| groups.holding_since(partition))
+            .map(|partition| groups.replica_generation(partition))
             .sum()
     }
 
@@ -79,22 +79,22 @@ impl LocalRegion {
 
     /// Returns `Some` if this region still needs a resync of the partitions in `scope` or of the
     /// namespace configurations.
-    pub(super) fn unfilled(&self, scope: PartitionScope) -> Option<Unfilled> {
+    pub(super) fn pending_resync(&self, scope: PartitionScope) -> Option<ResyncPending> {
         let (context, groups) = (&self.parts.context, &self.parts.context.groups);
-        if self.holding(scope).is_some() && groups.holds(REGION_GROUP) {
+        if self.replica_generation(scope).is_some() && groups.holds(REGION_GROUP) {
             return None;
         }
         // In a multi-node region, another node may hold the partition, unless the whole region is
         // missing it.
-        let is_filled = |partition: PartitionId| groups.is_filled(partition);
-        let has_all = is_filled(REGION_GROUP) && self.partitions_of(scope).all(is_filled);
-        if has_all && !groups.is_alone() {
+        let is_synced = |partition: PartitionId| groups.is_resynced(partition);
+        let all_synced = is_synced(REGION_GROUP) && self.partitions_of(scope).all(is_synced);
+        if all_synced && !groups.is_single_node() {
             return None;
         }
-        let progress = context.filling();
+        let progress = context.resync_progress();
         let reason = progress.describe(context.clock.tick());
-        Some(Unfilled {
-            elsewhere: progress.source.filter(|_| progress.is_new),
+        Some(ResyncPending {
+            fallback: progress.source.filter(|_| progress.is_new),
             reason: reason.unwrap_or_else(|| "rows from another region are being installed".to_owned()),
         })
     }
@@ -118,15 +118,15 @@ impl LocalRegion {
                 oldest = oldest.min(as_of);
             }
         }
-        Some(now.after(oldest))
+        Some(now.duration_since(oldest))
     }
 
     /// Returns the default staleness bound for `eventual` and `local_quorum` reads, or `None` if
     /// unbounded. The bound is relaxed while the region is degraded.
     pub fn staleness_allowance(&self) -> Option<Duration> {
-        let usual_ms = u64::try_from(self.parts.max_staleness.as_millis()).unwrap_or(u64::MAX);
-        let allowed_ms = self.parts.context.health.staleness_allowance_ms(usual_ms);
-        (usual_ms > 0).then(|| Duration::from_millis(allowed_ms))
+        let configured_ms = u64::try_from(self.parts.max_staleness.as_millis()).unwrap_or(u64::MAX);
+        let allowed_ms = self.parts.context.health.staleness_allowance_ms(configured_ms);
+        (configured_ms > 0).then(|| Duration::from_millis(allowed_ms))
     }
 
     /// Waits until this node has applied everything that any node of the region acknowledged or
@@ -165,20 +165,24 @@ impl LocalRegion {
 
     /// Acquires permission to act as a namespace's home region. Fails if this region is not the
     /// active home.
-    pub(super) fn at_home(&self, namespace: &Namespace, scope: PartitionScope) -> Result<AtHome, NotHome> {
+    pub(super) fn claim_home(
+        &self,
+        namespace: &Namespace,
+        scope: PartitionScope,
+    ) -> Result<HomeClaim, NotHome> {
         let context = &self.parts.context;
         if self.parts.groups.is_some() {
             // Read the version first, so that the later recheck detects a concurrent change.
             let version = context.namespaces.home_version(namespace);
             check_home(context, namespace, scope)?;
-            return Ok(AtHome::By(version));
+            return Ok(HomeClaim::Versioned(version));
         }
         check_home(context, namespace, scope)?;
         let guard = context.homes.enter(namespace);
         // Check again while holding the guard. Any handover that starts after this check waits for
         // the guard.
         check_home(context, namespace, scope)?;
-        Ok(AtHome::Held { _until_done: guard })
+        Ok(HomeClaim::Held { _guard: guard })
     }
 
     /// Runs [`Self::catch_up_with_region`] for the partition that stores a namespace's
@@ -189,15 +193,15 @@ impl LocalRegion {
             .await
     }
 
-    /// Returns whether this region has been the namespace's home without interruption since
-    /// `at_home` was acquired, which validates reads made in that period. Even after `false`, the
-    /// region may be the home again.
+    /// Returns whether this region has been the namespace's home without interruption since `claim`
+    /// was acquired, which validates reads made in that period. Even after `false`, the region may
+    /// be the home again.
     pub(super) async fn is_still_home(
         &self,
         namespace: &Namespace,
-        at_home: &AtHome,
+        claim: &HomeClaim,
     ) -> Result<bool, RegionError> {
-        let AtHome::By(version) = at_home else {
+        let HomeClaim::Versioned(version) = claim else {
             return Ok(true);
         };
         self.catch_up_with_configuration(namespace).await?;

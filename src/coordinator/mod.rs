@@ -43,7 +43,7 @@ use crate::context::admissions::Admission;
 use crate::context::errors::{Committed, RegionError};
 use crate::context::pools::{Permit, Queue};
 use crate::context::tracer::WriteTrace;
-use crate::context::views::Answer;
+use crate::context::views::QueryResult;
 use crate::model::bucket::ObjectQuery;
 use crate::model::change::ConflictPolicy;
 use crate::model::idempotency::Idempotency;
@@ -57,18 +57,18 @@ use crate::model::rows::Row;
 use crate::model::session::{Consistency, SessionToken};
 use crate::model::workspace::RowSource as _;
 use crate::ports::clock::Clock as _;
-use crate::region::Reliance;
+use crate::region::WriteRequirement;
 use crate::storage::partition::StoredRows;
 
-use consistency::Entered;
+use consistency::RoutingDecision;
 
 pub(crate) use access_keys::{AccessKeyView, ChangedAccessKey};
 pub(crate) use chunks::ChunkSource;
-pub(crate) use forward::Way;
+pub(crate) use forward::RegionRoute;
 pub use local::{LocalParts, LocalRegion, RenderMetrics};
 
 /// Retry interval while waiting for a home region to move or a replica to become available.
-const POLL: Duration = Duration::from_millis(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The response to a request, produced by this node or received from another.
 #[derive(Debug, Serialize, Deserialize)]
@@ -83,13 +83,13 @@ pub(crate) struct Response {
     pub(crate) level: Option<Consistency>,
     /// Raft index that other nodes of the region must apply before the write is visible on them.
     applied: RaftIndex,
-    pub(crate) result: Result<Answered, RegionError>,
+    pub(crate) result: Result<QueryOutput, RegionError>,
 }
 
 /// The result of a successful request, with its consistency metadata.
 #[derive(Debug, Serialize, Deserialize)]
-pub(crate) struct Answered {
-    pub(crate) answer: Answer,
+pub(crate) struct QueryOutput {
+    pub(crate) value: QueryResult,
     /// Token covering the client's previous session and everything that this request read or wrote.
     pub(crate) session: SessionToken,
     /// Upper bound on the staleness of a read, rounded up. `None` for writes, or if unknown.
@@ -107,7 +107,7 @@ struct Execution<'a> {
     /// The effective consistency level, as in [`Response::level`].
     level: Option<Consistency>,
     scope: PartitionScope,
-    begun: Instant,
+    started_at: Instant,
     deadline: Instant,
 }
 
@@ -119,15 +119,15 @@ impl LocalRegion {
         request: &'a Request,
         admission: &'a Admission,
     ) -> impl Future<Output = Response> {
-        let (context, begun) = (self.context(), Instant::now());
+        let (context, started_at) = (self.context(), Instant::now());
         let execution = Execution {
             region: self,
             request,
             admission,
-            level: self.level_of(request),
+            level: self.effective_level(request),
             scope: request.scope(context.identity.partitions),
-            begun,
-            deadline: begun + request.timeout,
+            started_at,
+            deadline: started_at + request.timeout,
         };
         execution.respond()
     }
@@ -143,15 +143,15 @@ impl LocalRegion {
             let namespaces = &self.context().namespaces;
             transaction.is_for_objects()
                 && transaction.is_conditional()
-                && namespaces.read(&request.namespace, |known| {
-                    known.default_consistency == Consistency::GlobalQuorum.name()
+                && namespaces.read(&request.namespace, |config| {
+                    config.default_consistency == Consistency::GlobalQuorum.name()
                 })
         };
         level == Some(Consistency::GlobalQuorum) || keeps_bucket_level()
     }
 
     /// Returns the request's consistency level, falling back to the namespace's default.
-    fn level_of(&self, request: &Request) -> Option<Consistency> {
+    fn effective_level(&self, request: &Request) -> Option<Consistency> {
         let default = || {
             self.context().namespaces.read(&request.namespace, |namespace| {
                 Consistency::parse(&namespace.default_consistency)
@@ -164,8 +164,8 @@ impl LocalRegion {
 impl Execution<'_> {
     async fn respond(mut self) -> Response {
         // Boxed because this is only needed briefly after startup.
-        if !self.region.context().groups.knows_configurations()
-            && let Err(error) = Box::pin(self.learn_configuration()).await
+        if !self.region.context().groups.has_current_configurations()
+            && let Err(error) = Box::pin(self.refresh_configuration()).await
         {
             return self.response(Err(error));
         }
@@ -174,8 +174,8 @@ impl Execution<'_> {
         {
             return response;
         }
-        let answered = self.run().await;
-        let response = answered.unwrap_or_else(|error| self.response(Err(error)));
+        let result = self.run().await;
+        let response = result.unwrap_or_else(|error| self.response(Err(error)));
         if self.needs_failover(&response) {
             return self.fail_over(response).await;
         }
@@ -185,33 +185,33 @@ impl Execution<'_> {
     /// Catches up with the namespace configuration after startup, so that the request does not use
     /// an outdated consistency level, conflict policy or home region. `eventual` reads skip this
     /// because they must not depend on other nodes.
-    async fn learn_configuration(&mut self) -> Result<(), RegionError> {
+    async fn refresh_configuration(&mut self) -> Result<(), RegionError> {
         let request = self.request;
-        if request.is_read() && (!request.is_of_records() || self.level == Some(Consistency::Eventual)) {
+        if request.is_read() && (!request.accesses_records() || self.level == Some(Consistency::Eventual)) {
             return Ok(());
         }
         let catching_up = self.region.catch_up_with_configuration(&request.namespace);
         let caught_up = timeout_at(self.deadline, catching_up).await;
         caught_up.map_err(|_| {
-            self.late("this node has just started and did not receive the namespace configuration")
+            self.timeout_error("this node has just started and did not receive the namespace configuration")
         })??;
-        self.level = self.region.level_of(request);
+        self.level = self.region.effective_level(request);
         Ok(())
     }
 
     /// Wraps a result in a response from this node.
-    fn response(&self, result: Result<Answered, RegionError>) -> Response {
+    fn response(&self, result: Result<QueryOutput, RegionError>) -> Response {
         let context = self.region.context();
         let (mut leader, mut applied) = (None, RaftIndex::default());
         if let PartitionScope::Partition(partition) = self.scope
-            && !context.groups.is_alone()
+            && !context.groups.is_single_node()
         {
             leader = context.groups.leader(partition);
             applied = context.partitions.read(partition, |view| view.raft_applied);
             if let (Some(groups), Some(node)) = (&self.region.parts.groups, self.request.origin.node)
                 && self.request.is_write()
             {
-                groups.hurry(node, partition, applied);
+                groups.expedite(node, partition, applied);
             }
         }
         Response {
@@ -228,8 +228,8 @@ impl Execution<'_> {
         self.check()?;
         loop {
             match self.enter().await? {
-                Entered::Here(guard) => {
-                    let answer = match &self.request.action {
+                RoutingDecision::Local(guard) => {
+                    let result = match &self.request.action {
                         Action::Write(transaction) => self.write(transaction, guard.reliance()).await,
                         Action::Get(id) => {
                             // Throttle before reading, so that waiting requests hold no siblings.
@@ -238,10 +238,10 @@ impl Execution<'_> {
                             {
                                 self.admission.throttle().await;
                             }
-                            let (store, partition) = (context.store.as_ref(), self.scope.only());
+                            let (store, partition) = (context.store.as_ref(), self.scope.single_partition());
                             let row = StoredRows { store, partition }.row(id);
                             let row = row.map(|row| row.unwrap_or_else(|| Row::empty(id.record.record_type)));
-                            row.map(Answer::Row).map_err(RegionError::from)
+                            row.map(QueryResult::Row).map_err(RegionError::from)
                         }
                         // Boxed to keep the future small for single-record requests.
                         Action::Read(query) => Box::pin(self.read(query)).await,
@@ -249,11 +249,11 @@ impl Execution<'_> {
                             Box::pin(self.configure(change, idempotency.clone())).await
                         }
                     };
-                    if let Some(answered) = guard.finish(answer).await? {
-                        return Ok(self.response(Ok(answered)));
+                    if let Some(output) = guard.finish(result).await? {
+                        return Ok(self.response(Ok(output)));
                     }
                 }
-                Entered::Forward(target) => {
+                RoutingDecision::Forward(target) => {
                     if let Some(response) = self.forward(target).await? {
                         return Ok(response);
                     }
@@ -261,7 +261,7 @@ impl Execution<'_> {
             }
             // Nothing was executed. Wait for the new home region or replica placement to reach this
             // node, then retry.
-            sleep(POLL).await;
+            sleep(POLL_INTERVAL).await;
         }
     }
 
@@ -313,13 +313,13 @@ impl Execution<'_> {
         namespaces.read(&self.request.namespace, |namespace| namespace.conflict_policy)
     }
 
-    /// Builds the error for a guarantee that was not met in time, with nothing written. `why` is
+    /// Builds the error for a guarantee that was not met in time, with nothing written. `cause` is
     /// followed by "within N ms".
-    fn late(&self, why: &str) -> RegionError {
+    fn timeout_error(&self, cause: &str) -> RegionError {
         RegionError::TimedOut {
             reason: format!(
-                "{why} within {} ms: nothing was changed; allow more time with Atoll-Timeout-Ms, \
-                 or try another region",
+                "{cause} within {} ms: nothing was changed; allow more time with \
+                 Atoll-Timeout-Ms, or try another region",
                 self.request.timeout.as_millis()
             ),
             committed: Committed::No,
@@ -327,7 +327,7 @@ impl Execution<'_> {
     }
 
     /// Builds the error for a write that timed out and may still commit.
-    fn unknown_in_time(&self) -> RegionError {
+    fn unknown_outcome_error(&self) -> RegionError {
         RegionError::TimedOut {
             reason: format!(
                 "the outcome of the write was not known after {} ms: it may still be applied; \
@@ -341,10 +341,14 @@ impl Execution<'_> {
 
     /// Atomically commits a transaction to a partition that this node leads. Returns once the
     /// writes are durable and visible in this region. The admission is held until they complete.
-    async fn write(&self, transaction: &Transaction, reliance: Reliance) -> Result<Answer, RegionError> {
-        let (parts, partition) = (&self.region.parts, self.scope.only());
+    async fn write(
+        &self,
+        transaction: &Transaction,
+        reliance: WriteRequirement,
+    ) -> Result<QueryResult, RegionError> {
+        let (parts, partition) = (&self.region.parts, self.scope.single_partition());
         let mut transaction = transaction.clone();
-        transaction.postpone(self.begun.elapsed());
+        transaction.postpone(self.started_at.elapsed());
         transaction.set_policy(self.policy());
         let mut admission = self.admission.clone();
         let trace = |trace| Box::new(WriteTrace::new(trace, parts.context.clock.now()));
@@ -362,11 +366,13 @@ impl Execution<'_> {
                 timeout_at(self.deadline, handle.write(None, transaction, admission)).await
             }
         };
-        Ok(Answer::Written(written.map_err(|_| self.unknown_in_time())??))
+        Ok(QueryResult::Written(
+            written.map_err(|_| self.unknown_outcome_error())??,
+        ))
     }
 
     /// Runs a query against the local replicas.
-    async fn read(&self, query: &Query) -> Result<Answer, RegionError> {
+    async fn read(&self, query: &Query) -> Result<QueryResult, RegionError> {
         if let Query::Namespaces(None) = query {
             self.admission.throttle().await;
         }
@@ -383,20 +389,20 @@ impl Execution<'_> {
             .region
             .scan(query.clone(), self.scope, self.admission.clone());
         let read = timeout_at(self.deadline, reading).await;
-        read.map_err(|_| self.late("the read did not finish"))?
+        read.map_err(|_| self.timeout_error("the read did not finish"))?
     }
 
     async fn configure(
         &self,
         change: &NamespaceChange,
         idempotency: Option<Idempotency>,
-    ) -> Result<Answer, RegionError> {
+    ) -> Result<QueryResult, RegionError> {
         let namespace = &self.request.namespace;
         let configuring =
             self.region
                 .change_settings(namespace, change, idempotency, self.deadline, self.admission);
         let configured = timeout_at(self.deadline, configuring).await;
-        let configured = configured.map_err(|_| self.unknown_in_time())?;
-        configured.map(Answer::Configuration)
+        let configured = configured.map_err(|_| self.unknown_outcome_error())?;
+        configured.map(QueryResult::Configuration)
     }
 }

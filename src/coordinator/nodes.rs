@@ -3,7 +3,7 @@
 use crate::context::errors::RegionError;
 use crate::context::views::{NodeState, NodesView, RegionNodeView};
 use crate::coordinator::LocalRegion;
-use crate::model::agreement::{ChangeNodeError, NodeChange};
+use crate::model::consensus::{ChangeNodeError, NodeChange};
 use crate::model::ids::NodeId;
 
 impl LocalRegion {
@@ -12,7 +12,7 @@ impl LocalRegion {
         if let Some(groups) = &self.parts.groups {
             return groups.nodes_view().await;
         }
-        let (identity, name) = (&self.parts.context.identity, &self.parts.context.name);
+        let (identity, local_replica) = (&self.parts.context.identity, &self.parts.context.local_replica);
         let partitions = identity.partitions.get();
         NodesView {
             region: identity.region,
@@ -22,9 +22,9 @@ impl LocalRegion {
             nodes: vec![RegionNodeView {
                 node: identity.node,
                 state: NodeState::Active,
-                incarnation: Some(name.replica().incarnation),
-                is_reached: true,
-                copies: partitions,
+                incarnation: Some(local_replica.replica().incarnation),
+                is_reachable: true,
+                replicas: partitions,
                 votes: partitions,
                 leads: partitions,
             }],
@@ -42,21 +42,21 @@ impl LocalRegion {
             )));
         };
         let changed = groups.change_node(node, change).await;
-        changed.map_err(|error| refused(&error))
+        changed.map_err(|error| to_region_error(&error))
     }
 }
 
-fn refused(error: &ChangeNodeError) -> RegionError {
+fn to_region_error(error: &ChangeNodeError) -> RegionError {
     let text = error.to_string();
     match error {
         ChangeNodeError::NotConfigured(_) | ChangeNodeError::NotAMember(_) => RegionError::NotFound(text),
         ChangeNodeError::OtherIncarnation { .. }
         | ChangeNodeError::LastNode(_)
-        | ChangeNodeError::FewerCopies { .. } => RegionError::Conflict(text),
-        ChangeNodeError::NotReached(_)
+        | ChangeNodeError::TooFewReplicas { .. } => RegionError::Conflict(text),
+        ChangeNodeError::Unreachable(_)
         | ChangeNodeError::NoLeader(_)
-        | ChangeNodeError::TooManySilent { .. }
-        | ChangeNodeError::UnderWay => RegionError::unavailable(text),
+        | ChangeNodeError::TooManyUnreachable { .. }
+        | ChangeNodeError::InProgress => RegionError::unavailable(text),
         ChangeNodeError::Unknown(_) => RegionError::Unavailable {
             reason: text,
             outcome_unknown: true,

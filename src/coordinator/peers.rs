@@ -6,36 +6,36 @@ use async_trait::async_trait;
 use bytes::Bytes;
 
 use crate::context::admissions::Admission;
-use crate::context::breaches::Breach;
 use crate::context::errors::RegionError;
-use crate::context::peer_node::{AnswerPeers, PeerNode};
+use crate::context::peer_node::{PeerNode, PeerRequestHandler};
 use crate::context::policies::PolicyBudget;
+use crate::context::violations::Violation;
 use crate::coordinator::{LocalRegion, Response};
 use crate::model::access::{Principal, Resource};
 use crate::model::limits;
-use crate::model::policy::Asked;
+use crate::model::policy::AccessRequest;
 use crate::model::raft::RaftIndex;
 use crate::model::request::{Action, Origin, Request};
 use crate::wire::codec::DecodeError;
-use crate::wire::requests::{PeerRequest, encode_answer};
+use crate::wire::requests::{PeerRequest, encode_response};
 
 #[async_trait]
-impl AnswerPeers for LocalRegion {
-    async fn answer(&self, from: PeerNode, request: &[u8]) -> Result<Bytes, DecodeError> {
+impl PeerRequestHandler for LocalRegion {
+    async fn handle_peer_request(&self, from: PeerNode, request: &[u8]) -> Result<Bytes, DecodeError> {
         let mut request = match PeerRequest::decode(request)? {
             PeerRequest::Execute(request) => request,
             // Status and digest requests bypass admission control.
-            PeerRequest::Status => return Ok(encode_answer(&self.status())),
-            PeerRequest::Digest => return Ok(encode_answer(&self.digest().await)),
+            PeerRequest::Status => return Ok(encode_response(&self.status())),
+            PeerRequest::Digest => return Ok(encode_response(&self.digest().await)),
             PeerRequest::ConfirmSettings { change, timeout } => {
-                return Ok(encode_answer(
+                return Ok(encode_response(
                     &self.on_confirm_settings(&from, &change, timeout).await,
                 ));
             }
-            PeerRequest::Chunks(request) => return Ok(self.answer_about_chunks(&from, request).await),
+            PeerRequest::Chunks(request) => return Ok(self.handle_chunk_request(&from, request).await),
         };
-        let is_inside = from.region == self.region();
-        request.origin = if is_inside {
+        let is_same_region = from.region == self.region();
+        request.origin = if is_same_region {
             Origin {
                 node: Some(from.node),
                 ..request.origin
@@ -46,60 +46,60 @@ impl AnswerPeers for LocalRegion {
                 ..Origin::default()
             }
         };
-        let most = Duration::from_millis(limits::REQUEST_TIMEOUT_MS_MAX);
-        request.timeout = request.timeout.min(most);
-        let refused = |error| Ok(encode_answer(&self.refusal(&request, error)));
-        if !is_inside && !is_of_clients(&request) {
-            let what = if request.is_read() { "read" } else { "write to" };
+        let max_timeout = Duration::from_millis(limits::REQUEST_TIMEOUT_MS_MAX);
+        request.timeout = request.timeout.min(max_timeout);
+        let reject = |error| Ok(encode_response(&self.rejection_response(&request, error)));
+        if !is_same_region && !is_client_request(&request) {
+            let verb = if request.is_read() { "read" } else { "write to" };
             let reason = format!(
-                "region {} is not allowed to {what} {}: nothing was changed",
+                "region {} is not allowed to {verb} {}: nothing was changed",
                 from.region, request.namespace
             );
-            let breaches = &self.context().breaches;
-            breaches.note(Breach::Administration, &from, &reason);
-            return refused(RegionError::Invalid(reason));
+            let violations = &self.context().violations;
+            violations.record(Violation::Administration, &from, &reason);
+            return reject(RegionError::Invalid(reason));
         }
         // Authorize again, because the forwarding node may have missed a key revocation or may
         // allow more anonymous access. Forwarding never grants more than the local rules allow.
         if let Err(error) = self.context().authorize(&request, &PolicyBudget::default()) {
-            return refused(error);
+            return reject(error);
         }
         let admission = match self.admit_for_peer(&request) {
             Ok(admission) => admission,
             // This node is stopping or was removed. `NotLeader` makes the sender try another node.
             Err(RegionError::Unavailable { .. }) => {
-                return refused(RegionError::NotLeader { leader: None });
+                return reject(RegionError::NotLeader { leader: None });
             }
-            Err(error) => return refused(error),
+            Err(error) => return reject(error),
         };
-        let answer = encode_answer(&self.execute(&request, &admission).await);
+        let response = encode_response(&self.execute(&request, &admission).await);
         // Write responses are small and must not be rejected after the write has run.
-        if !request.is_read() || answer.len() <= limits::SMALL_ANSWER_BYTES_MAX {
-            return Ok(answer);
+        if !request.is_read() || response.len() <= limits::SMALL_RESPONSE_BYTES_MAX {
+            return Ok(response);
         }
         // The limit is inclusive.
-        if answer.len() > limits::FORWARDED_ANSWER_BYTES_MAX {
+        if response.len() > limits::FORWARDED_RESPONSE_BYTES_MAX {
             let node = self.context().identity.node;
-            return refused(RegionError::unavailable(format!(
+            return reject(RegionError::unavailable(format!(
                 "the response of {} bytes is too large to forward between nodes: send the \
                  request directly to {node}, which holds the data",
-                answer.len()
+                response.len()
             )));
         }
-        admission.count_answer(answer).or_else(refused)
+        admission.count_response(response).or_else(reject)
     }
 }
 
 /// Returns whether a request may be forwarded between regions, which is true only for client
 /// requests on records and namespaces. Operators address a region directly, and each region reads
 /// and writes system records itself.
-pub(super) fn is_of_clients(request: &Request) -> bool {
-    let is_theirs = |asked: Asked<'_>| match asked.resource {
+pub(super) fn is_client_request(request: &Request) -> bool {
+    let is_client_resource = |access: AccessRequest<'_>| match access.resource {
         Resource::Namespace(namespace) => !namespace.is_system(),
         Resource::Tenant => true,
         Resource::Cluster => false,
     };
-    request.needs().all(is_theirs) && request.principal != Principal::Store
+    request.required_permissions().all(is_client_resource) && request.principal != Principal::Store
 }
 
 impl LocalRegion {
@@ -118,7 +118,7 @@ impl LocalRegion {
     }
 
     /// Builds the response for a rejected request.
-    fn refusal(&self, request: &Request, error: RegionError) -> Response {
+    fn rejection_response(&self, request: &Request, error: RegionError) -> Response {
         Response {
             region: self.region(),
             leader: None,

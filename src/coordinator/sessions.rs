@@ -14,8 +14,8 @@ use crate::context::errors::RegionError;
 use crate::context::partition_table::PartitionView;
 use crate::coordinator::local::LocalRegion;
 use crate::coordinator::local_guarantees::SHIPMENT_TIMEOUT;
-use crate::model::agreement::REGION_GROUP;
-use crate::model::hlc::{Hlc, check_stamp};
+use crate::model::consensus::REGION_GROUP;
+use crate::model::hlc::{Hlc, check_timestamp};
 use crate::model::ids::RegionId;
 use crate::model::mutation::{self, Mutation};
 use crate::model::partition_set::PartitionScope;
@@ -28,12 +28,12 @@ use crate::wire::values;
 
 impl LocalRegion {
     /// Encodes a session token in the text form used by clients.
-    pub fn session_text(&self, token: &SessionToken) -> String {
+    pub fn encode_session(&self, token: &SessionToken) -> String {
         URL_SAFE_NO_PAD.encode(self.tokens.encode(token))
     }
 
     /// Decodes a session token sent by a client.
-    pub fn read_session(&self, text: &str) -> Result<SessionToken, TokenError> {
+    pub fn decode_session(&self, text: &str) -> Result<SessionToken, TokenError> {
         let bytes = URL_SAFE_NO_PAD.decode(text).map_err(|_| TokenError::Malformed)?;
         self.tokens.decode(&bytes)
     }
@@ -49,17 +49,17 @@ impl LocalRegion {
             return;
         }
         let context = &self.parts.context;
-        let own = token.stamp(context.identity.region);
+        let local_timestamp = token.timestamp(context.identity.region);
         // The session's local changes may have been written on another node of the region.
-        while own > Hlc::ZERO && self.catch_up_for_client(scope, admission).await.is_err() {
+        while local_timestamp > Hlc::ZERO && self.catch_up_for_client(scope, admission).await.is_err() {
             tokio::time::sleep(SHIPMENT_TIMEOUT).await;
         }
         // Local changes are now present, unless the token is forged or comes from an incarnation
         // whose last changes were lost.
-        self.wait_for_own_stamp(own, admission).await;
+        self.wait_for_local_timestamp(local_timestamp, admission).await;
         // After a rollback, a newer write can pass that check before the session's write is back.
-        let is_recovering = |partition| context.is_missing_own_changes(partition);
-        while own > Hlc::ZERO && self.partitions_of(scope).any(is_recovering) {
+        let is_recovering = |partition| context.is_missing_local_changes(partition);
+        while local_timestamp > Hlc::ZERO && self.partitions_of(scope).any(is_recovering) {
             tokio::time::sleep(SHIPMENT_TIMEOUT).await;
         }
         let covered = async {
@@ -78,7 +78,7 @@ impl LocalRegion {
         }
         // The region's leaders may already have the changes. Querying them is faster than waiting
         // for them to notify this node.
-        let asking = async {
+        let catch_up = async {
             // On failure, the changes still arrive through normal replication.
             let _ = self.catch_up_for_client(scope, admission).await;
             std::future::pending::<()>().await;
@@ -86,23 +86,27 @@ impl LocalRegion {
         tokio::select! {
             biased;
             () = covered => {}
-            () = asking => {}
+            () = catch_up => {}
         }
     }
 
-    /// Waits until this region is known to have issued a timestamp of at least `own`, so that the
-    /// changes up to it exist in the region.
+    /// Waits until this region is known to have issued a timestamp of at least `local_timestamp`,
+    /// so that the changes up to it exist in the region.
     ///
     /// Also queries other nodes, because this node never sees the timestamps of partitions that it
     /// does not hold, and sees those of partitions that it follows with a delay.
-    async fn wait_for_own_stamp(&self, own: Hlc, admission: Option<&Admission>) {
-        let known_here = self.parts.context.partitions.wait_for_own_stamp(own);
+    async fn wait_for_local_timestamp(&self, local_timestamp: Hlc, admission: Option<&Admission>) {
+        let confirmed_locally = self
+            .parts
+            .context
+            .partitions
+            .wait_for_local_timestamp(local_timestamp);
         let Some(groups) = &self.parts.groups else {
-            return known_here.await;
+            return confirmed_locally.await;
         };
-        let known_elsewhere = async {
+        let confirmed_by_peers = async {
             // The reported timestamp is an inclusive bound.
-            while own > groups.own_through_anywhere().await {
+            while local_timestamp > groups.max_local_timestamp_on_peers().await {
                 tokio::time::sleep(SHIPMENT_TIMEOUT).await;
                 if let Some(admission) = admission {
                     admission.throttle().await;
@@ -111,30 +115,30 @@ impl LocalRegion {
         };
         tokio::select! {
             biased;
-            () = known_here => {}
-            () = known_elsewhere => {}
+            () = confirmed_locally => {}
+            () = confirmed_by_peers => {}
         }
     }
 
     /// Returns the regions whose changes in `token` have not all been applied on this node.
-    pub fn missing_of_session(&self, scope: PartitionScope, token: &SessionToken) -> Vec<RegionId> {
+    pub fn missing_session_regions(&self, scope: PartitionScope, token: &SessionToken) -> Vec<RegionId> {
         let context = &self.parts.context;
         let partitions: Vec<_> = self.partitions_of(scope).collect();
-        let is_missing = |region: RegionId, stamp| {
+        let is_missing = |region: RegionId, timestamp| {
             partitions.iter().any(|partition| {
                 context
                     .partitions
-                    .read(*partition, |view| view.through(region) < stamp)
+                    .read(*partition, |view| view.applied_through(region) < timestamp)
             })
         };
         token
             .iter()
-            .filter(|(region, stamp)| match *region == context.identity.region {
+            .filter(|(region, timestamp)| match *region == context.identity.region {
                 true => {
-                    *stamp > context.partitions.own_through()
-                        || partitions.iter().any(|id| context.is_missing_own_changes(*id))
+                    *timestamp > context.partitions.max_local_timestamp()
+                        || partitions.iter().any(|id| context.is_missing_local_changes(*id))
                 }
-                false => is_missing(*region, *stamp),
+                false => is_missing(*region, *timestamp),
             })
             .map(|(region, _)| region)
             .collect()
@@ -142,12 +146,16 @@ impl LocalRegion {
 
     /// Returns a token that covers any local read made before the call. Set `has_written` if the
     /// client only wrote.
-    pub fn seen(&self, scope: PartitionScope, has_written: bool) -> Result<SessionToken, RegionError> {
+    pub fn current_session(
+        &self,
+        scope: PartitionScope,
+        has_written: bool,
+    ) -> Result<SessionToken, RegionError> {
         let mut token = SessionToken::default();
         let context = &self.parts.context;
         for partition in self.partitions_of(scope) {
             let is_writing = context.partitions.read(partition, |view| {
-                note_all(&mut token, &view.stamps);
+                merge_timestamps(&mut token, &view.timestamps);
                 view.is_writing
             });
             // An entry is readable in the store slightly before it appears in the partition table.
@@ -161,18 +169,18 @@ impl LocalRegion {
                 .get(Family::Meta, &meta::partition_state(partition))?
             {
                 let state = values::decode_partition_state(&stored)?;
-                note_all(&mut token, &state.stamps);
+                merge_timestamps(&mut token, &state.timestamps);
             }
         }
         Ok(token)
     }
 
     /// Returns whether the token's timestamps are within the allowed clock drift.
-    pub fn is_believable(&self, token: &SessionToken) -> bool {
+    pub fn is_plausible(&self, token: &SessionToken) -> bool {
         let now = self.parts.context.clock.now();
         token
             .highest()
-            .is_none_or(|stamp| check_stamp(now, stamp).is_ok())
+            .is_none_or(|timestamp| check_timestamp(now, timestamp).is_ok())
     }
 
     /// Advances the hybrid clock past `token`, so that the client's next write gets a greater
@@ -181,14 +189,14 @@ impl LocalRegion {
     /// Call this only after [`Self::wait_for_session`]. Tokens are unsigned, and an unverified
     /// token must not move the clock.
     pub fn observe(&self, token: &SessionToken) {
-        if let Some(stamp) = token.highest() {
-            self.parts.context.hybrid_clock.observe(stamp);
+        if let Some(timestamp) = token.highest() {
+            self.parts.context.hybrid_clock.observe(timestamp);
         }
     }
 }
 
-fn note_all(token: &mut SessionToken, stamps: &BTreeMap<RegionId, Hlc>) {
-    for (region, stamp) in stamps {
-        token.note(*region, *stamp);
+fn merge_timestamps(token: &mut SessionToken, timestamps: &BTreeMap<RegionId, Hlc>) {
+    for (region, timestamp) in timestamps {
+        token.observe(*region, *timestamp);
     }
 }

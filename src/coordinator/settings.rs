@@ -11,8 +11,8 @@ use crate::context::errors::RegionError;
 use crate::context::peer_node::PeerNode;
 use crate::context::peer_region::PeerRegion;
 use crate::context::pools::Queue;
-use crate::coordinator::buckets::refused;
-use crate::coordinator::{LocalRegion, POLL};
+use crate::coordinator::buckets::bucket_error;
+use crate::coordinator::{LocalRegion, POLL_INTERVAL};
 use crate::model::idempotency::Idempotency;
 use crate::model::ids::{Namespace, RegionId};
 use crate::model::limits;
@@ -20,10 +20,10 @@ use crate::model::namespace::{NamespaceChange, NamespaceConfiguration, Propagati
 use crate::model::partition_set::PartitionScope;
 use crate::model::placement::SYSTEM_PARTITION;
 use crate::model::session::SessionToken;
-use crate::peers::question;
+use crate::peers::query;
 use crate::ports::clock::Clock as _;
 use crate::ports::link::Connection;
-use crate::wire::requests::{PeerRequest, decode_answer};
+use crate::wire::requests::{PeerRequest, decode_response};
 
 const SYSTEM: PartitionScope = PartitionScope::Partition(SYSTEM_PARTITION);
 
@@ -47,8 +47,10 @@ async fn request_confirmation(
     let timeout = deadline.saturating_duration_since(Instant::now());
     let change = change.clone();
     let request = PeerRequest::ConfirmSettings { change, timeout }.encode();
-    let response = question::ask(connection, request, timeout).await.map_err(drop)?;
-    decode_answer(&response).map_err(drop)?
+    let response = query::send_request(connection, request, timeout)
+        .await
+        .map_err(drop)?;
+    decode_response(&response).map_err(drop)?
 }
 
 /// Repeats `attempt` until it succeeds or `deadline` passes.
@@ -58,7 +60,7 @@ async fn retry_until<F: Future<Output = Result<(), ()>>>(
 ) -> Result<(), ()> {
     let retrying = async {
         while attempt().await.is_err() {
-            sleep(POLL).await;
+            sleep(POLL_INTERVAL).await;
         }
     };
     timeout_at(deadline, retrying).await.map_err(drop)
@@ -79,8 +81,9 @@ impl LocalRegion {
         let propagation = change.propagation(&current);
         if propagation == Propagation::AllOrNothing {
             // An invalid change is reported as such, even if other regions are unreachable.
-            let wanted = change.applied_to(current.clone()).map_err(refused)?;
-            self.check_wanted(namespace, &current, &wanted, admission).await?;
+            let proposed = change.applied_to(current.clone()).map_err(bucket_error)?;
+            self.validate_configuration(namespace, &current, &proposed, admission)
+                .await?;
             let until = fraction_of(deadline, 0.4);
             self.confirm_settings(until, admission).await.map_err(|regions| {
                 RegionError::unavailable(format!(
@@ -88,7 +91,7 @@ impl LocalRegion {
                      nothing was changed; try again when all regions are reachable"
                 ))
             })?;
-            if wanted.conflict_policy != current.conflict_policy {
+            if proposed.conflict_policy != current.conflict_policy {
                 // The policy may change only while no region has data in the namespace.
                 let timeout = deadline.saturating_duration_since(Instant::now()) / 2;
                 self.catch_up_with_all_regions(namespace, timeout, admission)
@@ -122,10 +125,13 @@ impl LocalRegion {
 
     /// Returns a token that covers all settings changes made in this region.
     fn settings_token(&self) -> SessionToken {
-        let own = self.region();
+        let local = self.region();
         let partitions = &self.context().partitions;
-        let stamp = partitions.read(SYSTEM_PARTITION, |view| view.stamps.get(&own).copied());
-        stamp.map(|stamp| (own, stamp)).into_iter().collect()
+        let timestamp = partitions.read(SYSTEM_PARTITION, |view| view.timestamps.get(&local).copied());
+        timestamp
+            .map(|timestamp| (local, timestamp))
+            .into_iter()
+            .collect()
     }
 
     /// Waits until every region enforces the settings changes made in this region.
@@ -155,14 +161,14 @@ impl LocalRegion {
         let _permit = timeout_at(deadline, admission.acquire(Queue::ForwardedRequests)).await;
         let (context, change) = (self.context(), &self.settings_token());
         let is_reachable = |peer: &PeerRegion| {
-            peer.is_heard(context.clock.tick(), context.silence_ms())
+            peer.is_reachable(context.clock.tick(), context.peer_timeout_ms())
                 && !context.connections(&peer.region()).is_empty()
         };
         let confirming = self.cluster().1.into_iter().map(|region| async move {
             while context.peer(&region).is_none_or(|peer| is_reachable(peer))
                 && self.confirm_in(region, change, deadline).await.is_err()
             {
-                sleep(POLL).await;
+                sleep(POLL_INTERVAL).await;
             }
         });
         let _ = timeout_at(deadline, join_all(confirming)).await;
@@ -208,7 +214,7 @@ impl LocalRegion {
         };
         // A node that is partitioned from the majority must not confirm for its region.
         self.catch_up_with_region(SYSTEM).await.map_err(drop)?;
-        let confirming = groups.others().into_iter().map(|node| async move {
+        let confirming = groups.reachable_peers().into_iter().map(|node| async move {
             let until = deadline.min(Instant::now() + NODE_TIMEOUT);
             request_confirmation(groups.connection(node).map_err(drop)?.as_ref(), change, until).await
         });

@@ -9,7 +9,7 @@ use tokio::time::sleep;
 
 use crate::context::admissions::{Admission, Admissions};
 use crate::context::errors::RegionError;
-use crate::context::views::Answer;
+use crate::context::views::QueryResult;
 use crate::coordinator::LocalRegion;
 use crate::model::ids::Namespace;
 use crate::model::partition_set::PartitionScope;
@@ -17,7 +17,7 @@ use crate::model::request::Query;
 use crate::model::usage::{NamespaceUsage, Usage};
 
 /// Interval between usage queries to other nodes.
-const INTERVAL: Duration = Duration::from_secs(1);
+const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 
 impl LocalRegion {
     /// Returns a namespace's storage usage in this region.
@@ -35,17 +35,17 @@ impl LocalRegion {
         only: Option<Namespace>,
         admission: &Admission,
     ) -> Result<NamespaceUsage, RegionError> {
-        match self.survey(Query::Namespaces(only), admission).await? {
-            Answer::Namespaces(found) => Ok(found),
+        match self.query_system(Query::Namespaces(only), admission).await? {
+            QueryResult::Namespaces(found) => Ok(found),
             _ => Err(RegionError::unexpected()),
         }
     }
 
     /// Background loop that refreshes the region-wide usage while any namespace has a quota.
-    pub(super) async fn tend_usage(&self) {
+    pub(super) async fn run_usage_refresh(&self) {
         let context = self.context();
         loop {
-            sleep(INTERVAL).await;
+            sleep(REFRESH_INTERVAL).await;
             let has_all = self.not_held(PartitionScope::All).is_empty();
             if has_all || context.namespaces.quotas().is_empty() {
                 context.usage.set_gathered(None);

@@ -17,9 +17,9 @@ use crate::model::tick::Tick;
 use crate::model::usage::allowance;
 use crate::ports::clock::Clock as _;
 use crate::ports::store::{Durability, Family, Store, StoreError, WriteSet};
-use crate::wire::keys::ledger::LedgerKey;
+use crate::wire::keys::conflict_log::ConflictLogKey;
 use crate::wire::namespace::namespace_of;
-use crate::wire::values::decode_ledger_entry;
+use crate::wire::values::decode_conflict_log_entry;
 
 /// Minimum pause between two scans on a node without quotas, where only the entry count is limited.
 const PAUSE_WITHOUT_QUOTAS: Duration = Duration::from_secs(30);
@@ -45,7 +45,7 @@ impl ConflictLogTrimmer {
         let (partitions, started) = (&context.partitions, context.clock.tick());
         let counts = partitions
             .ids()
-            .map(|id| partitions.read(id, |view| view.losers_written));
+            .map(|id| partitions.read(id, |view| view.losing_versions_written));
         let written = Some(counts.sum());
         if self.written == written || started < self.next_scan {
             return;
@@ -62,7 +62,7 @@ impl ConflictLogTrimmer {
             Err(error) => tracing::warn!(%region, %error, "failed to trim the conflict log; retrying"),
         }
         let now = context.clock.tick();
-        let mut pause = now.after(started) * PAUSE_FACTOR;
+        let mut pause = now.duration_since(started) * PAUSE_FACTOR;
         if context.namespaces.quotas().is_empty() {
             pause = pause.max(PAUSE_WITHOUT_QUOTAS);
         }
@@ -74,14 +74,14 @@ impl ConflictLogTrimmer {
 async fn trim(context: &Arc<NodeContext>) -> Result<usize, StoreError> {
     let node = Arc::clone(context);
     let planning = context.blocking.run(move || {
-        let quota_of = |holder: &Namespace| node.namespaces.read(holder, |known| known.quota.bytes);
-        plan(node.store.as_ref(), limits::LEDGER_ENTRIES_MAX, quota_of)
+        let quota_of = |holder: &Namespace| node.namespaces.read(holder, |config| config.quota.bytes);
+        plan(node.store.as_ref(), limits::CONFLICT_LOG_ENTRIES_MAX, quota_of)
     });
     let evicted = planning.await.unwrap_or(Err(StoreError::Closed))?;
     for keys in evicted.chunks(DELETIONS_PER_WRITE) {
         let mut set = WriteSet::new();
         for key in keys {
-            set.delete(Family::Losers, key);
+            set.delete(Family::ConflictLog, key);
         }
         let (done, written) = oneshot::channel();
         let completion = Box::new(move |result| drop(done.send(result)));
@@ -159,10 +159,10 @@ fn scan(
     store: &dyn Store,
     mut visit: impl FnMut(&[u8], &[Namespace], u64) -> ControlFlow<()>,
 ) -> Result<(), StoreError> {
-    let all = LedgerKey::whole_range();
-    store.scan(Family::Losers, &all.from, &all.to, &mut |key, value| {
+    let all = ConflictLogKey::full_range();
+    store.scan(Family::ConflictLog, &all.from, &all.to, &mut |key, value| {
         // A losing setting is charged to the namespace that it configures.
-        let namespace = decode_ledger_entry(value).map_or_else(
+        let namespace = decode_conflict_log_entry(value).map_or_else(
             |_| Namespace::system(),
             |entry| namespace_of(&entry.record).unwrap_or(entry.record.namespace),
         );
@@ -193,7 +193,7 @@ mod tests {
     use crate::model::record::{RecordId, RecordType, Version};
     use crate::model::rows::LossReason;
     use crate::storage::MemoryStore;
-    use crate::wire::values::{LedgerEntry, encode_ledger_entry};
+    use crate::wire::values::{ConflictLogEntry, encode_conflict_log_entry};
 
     #[test]
     fn a_full_log_evicts_the_oldest_entries_of_the_largest_tenant() {
@@ -202,7 +202,7 @@ mod tests {
             "quiet/aa", "shop", "noisy/aa", "noisy/bb", "noisy/cc", "noisy/dd", "quiet/aa",
         ];
         let key = |number| {
-            LedgerKey {
+            ConflictLogKey {
                 lost_at: WallTime::from_micros(number),
                 partition: PartitionId(0),
                 number,
@@ -214,7 +214,7 @@ mod tests {
                 hlc: Hlc(1),
                 region: "us".parse().unwrap(),
             };
-            let entry = LedgerEntry {
+            let entry = ConflictLogEntry {
                 record: RecordId::new(
                     name.parse().unwrap(),
                     RecordType::Register,
@@ -222,11 +222,15 @@ mod tests {
                 ),
                 field: None,
                 winner: version,
-                loser: version,
+                losing_version: version,
                 value: None,
                 reason: LossReason::Overruled,
             };
-            set.put(Family::Losers, &key(number), &encode_ledger_entry(&entry));
+            set.put(
+                Family::ConflictLog,
+                &key(number),
+                &encode_conflict_log_entry(&entry),
+            );
         }
         store.write(&[set], Durability::Synced).unwrap();
         assert!(plan(&store, 7, |_| None).unwrap().is_empty());

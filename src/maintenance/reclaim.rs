@@ -9,26 +9,26 @@ use tokio::time::sleep;
 use crate::context::NodeContext;
 
 /// Interval between checks for a full disk.
-const PAUSE: Duration = Duration::from_secs(30);
+const POLL_INTERVAL: Duration = Duration::from_secs(30);
 /// Cap on the exponential backoff after failures. Retries are costly because the store may have to
 /// be reopened, which invalidates snapshots.
-const PAUSE_MAX: Duration = Duration::from_secs(600);
+const BACKOFF_MAX: Duration = Duration::from_secs(600);
 
 /// Periodically reclaims space if the disk is full. Runs until aborted.
 pub(crate) async fn reclaim(context: Arc<NodeContext>) {
-    let mut pause = PAUSE;
+    let mut delay = POLL_INTERVAL;
     loop {
         let store = Arc::clone(&context.store);
         // Compactions may take minutes.
         let reclaiming = context.blocking.run(move || store.reclaim());
         let Ok(reclaimed) = reclaiming.await else { return }; // The runtime is shutting down.
-        pause = match reclaimed {
-            Ok(()) => PAUSE,
+        delay = match reclaimed {
+            Ok(()) => POLL_INTERVAL,
             Err(error) => {
                 tracing::warn!(node = %context.identity.node, %error, "the disk is full and the space of deleted data could not be reclaimed; retrying");
-                PAUSE_MAX.min(pause * 2)
+                BACKOFF_MAX.min(delay * 2)
             }
         };
-        sleep(pause).await;
+        sleep(delay).await;
     }
 }

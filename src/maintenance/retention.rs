@@ -10,7 +10,7 @@ use ractor::{Actor, ActorProcessingErr, ActorRef};
 use crate::context::NodeContext;
 use crate::maintenance::conflict_log::ConflictLogTrimmer;
 use crate::model::ids::PartitionId;
-use crate::model::replication::retention::{Cut, Cutter, cut_bytes_min};
+use crate::model::replication::retention::{LogTruncation, TruncationPlanner, truncation_bytes_min};
 use crate::model::vector::VersionVector;
 use crate::partition::{Maintenance, PartitionHandle, PartitionMessage};
 use crate::ports::error_chain;
@@ -20,15 +20,15 @@ use crate::storage::partition::{ReadError, expired_outcomes, marks_from};
 const INTERVAL: Duration = Duration::from_secs(1);
 /// Logs over their size limit are truncated to this percentage of it, so that they do not hit the
 /// limit again immediately.
-const CUT_TO_PERCENT: u64 = 90;
+const TRUNCATE_TO_PERCENT: u64 = 90;
 /// Maximum number of entries scanned per log in one pass. The next pass continues with the rest.
-const ENTRIES_PER_LOOK_MAX: u32 = 100_000;
+const ENTRIES_PER_PASS_MAX: u32 = 100_000;
 
 /// A message to the retention actor.
 #[derive(Debug)]
 pub enum RetentionMessage {
     /// Runs one retention pass.
-    Look,
+    RunPass,
 }
 
 /// Startup arguments for the retention actor.
@@ -48,12 +48,12 @@ pub struct RetentionActor;
 pub struct Retention {
     context: Arc<NodeContext>,
     partitions: Arc<[PartitionHandle]>,
-    turn: u32,
+    pass: u32,
     conflict_log: ConflictLogTrimmer,
     was_over_limit: bool,
     /// Local changes that were truncated from each partition's log before all peers acknowledged
     /// them.
-    forgotten: BTreeMap<PartitionId, VersionVector>,
+    truncated: BTreeMap<PartitionId, VersionVector>,
 }
 
 impl Actor for RetentionActor {
@@ -66,15 +66,15 @@ impl Actor for RetentionActor {
         myself: ActorRef<RetentionMessage>,
         arguments: RetentionArguments,
     ) -> Result<Retention, ActorProcessingErr> {
-        drop(myself.send_interval(INTERVAL, || RetentionMessage::Look));
+        drop(myself.send_interval(INTERVAL, || RetentionMessage::RunPass));
         let RetentionArguments { context, partitions } = arguments;
         Ok(Retention {
             context,
             partitions,
-            turn: 0,
+            pass: 0,
             conflict_log: ConflictLogTrimmer::default(),
             was_over_limit: false,
-            forgotten: BTreeMap::new(),
+            truncated: BTreeMap::new(),
         })
     }
 
@@ -85,29 +85,29 @@ impl Actor for RetentionActor {
         retention: &mut Retention,
     ) -> Result<(), ActorProcessingErr> {
         match message {
-            RetentionMessage::Look => retention.look().await,
+            RetentionMessage::RunPass => retention.run_pass().await,
         }
         Ok(())
     }
 }
 
 impl Retention {
-    async fn look(&mut self) {
-        self.note_limit();
-        let (context, turn) = (Arc::clone(&self.context), self.turn);
+    async fn run_pass(&mut self) {
+        self.log_limit_transition();
+        let (context, pass) = (Arc::clone(&self.context), self.pass);
         // Scans may block on disk I/O.
         let plan = self.context.blocking.run(move || {
             let ids = context.identity.partitions.ids();
-            ids.map(|partition| (partition, plan_cut(&context, partition, turn)))
+            ids.map(|partition| (partition, plan_truncation(&context, partition, pass)))
                 .collect::<Vec<_>>()
         });
         let Ok(planned) = plan.await else { return }; // The runtime is shutting down.
-        for (partition, cut) in planned {
-            match cut {
-                Ok(Some(cut)) => {
-                    self.note_forgotten(partition, &cut);
-                    let cut = PartitionMessage::Maintain(Maintenance::CutLog(cut), None);
-                    self.partitions[usize::from(partition.0)].send(cut);
+        for (partition, truncation) in planned {
+            match truncation {
+                Ok(Some(truncation)) => {
+                    self.record_truncated(partition, &truncation);
+                    let truncation = PartitionMessage::Maintain(Maintenance::TruncateLog(truncation), None);
+                    self.partitions[usize::from(partition.0)].send(truncation);
                 }
                 Ok(None) => {}
                 Err(error) => {
@@ -116,19 +116,22 @@ impl Retention {
                 }
             }
         }
-        self.show_missing();
-        self.forget_outcomes().await;
-        self.turn = self.turn.wrapping_add(1);
+        self.flag_log_gaps();
+        self.purge_expired_outcomes().await;
+        self.pass = self.pass.wrapping_add(1);
         self.conflict_log.trim_if_due(&self.context).await;
     }
 
     /// Records the local changes that a truncation removes. Remote changes are ignored, because
     /// peers receive them from their origin regions.
-    fn note_forgotten(&mut self, partition: PartitionId, cut: &Cut) {
-        let own = self.context.identity.region;
-        let forgotten = cut.forgotten.iter().filter(|dot| dot.replica.region == own);
-        let noted = self.forgotten.entry(partition).or_default();
-        noted.merge(&forgotten.collect());
+    fn record_truncated(&mut self, partition: PartitionId, truncation: &LogTruncation) {
+        let local_region = self.context.identity.region;
+        let truncated = truncation
+            .last_removed
+            .iter()
+            .filter(|dot| dot.replica.region == local_region);
+        let recorded = self.truncated.entry(partition).or_default();
+        recorded.merge(&truncated.collect());
     }
 
     /// Flags the peers that need a resync because they are missing truncated changes.
@@ -136,22 +139,22 @@ impl Retention {
     /// The flag is set immediately, even for unreachable peers, and is cleared once a peer has
     /// obtained the changes elsewhere. The shipper detects a gap only when it reaches entries that
     /// it has not shipped.
-    fn show_missing(&mut self) {
+    fn flag_log_gaps(&mut self) {
         let peers = &self.context.peers;
         for peer in peers {
-            let has = |(partition, vector): (&PartitionId, &VersionVector)| {
+            let is_acknowledged = |(partition, vector): (&PartitionId, &VersionVector)| {
                 peer.watermark(*partition).covers_all(vector)
             };
-            peer.set_log_lacks(!self.forgotten.iter().all(has));
+            peer.set_log_gap(!self.truncated.iter().all(is_acknowledged));
         }
-        self.forgotten.retain(|partition, vector| {
+        self.truncated.retain(|partition, vector| {
             let mut peers = peers.iter();
             !peers.all(|peer| peer.watermark(*partition).covers_all(vector))
         });
     }
 
     /// Sends each partition a batch of expired idempotency outcomes, which it purges when idle.
-    async fn forget_outcomes(&self) {
+    async fn purge_expired_outcomes(&self) {
         let context = Arc::clone(&self.context);
         let plan = self.context.blocking.run(move || {
             let now = context.clock.earlier_time();
@@ -167,8 +170,8 @@ impl Retention {
             match expired {
                 Ok(expired) if expired.is_empty() => {}
                 Ok(expired) => {
-                    let forget = PartitionMessage::Maintain(Maintenance::ForgetOutcomes(expired), None);
-                    self.partitions[usize::from(partition.0)].send(forget);
+                    let purge = PartitionMessage::Maintain(Maintenance::PurgeOutcomes(expired), None);
+                    self.partitions[usize::from(partition.0)].send(purge);
                 }
                 Err(error) => {
                     let error = error_chain(&error);
@@ -179,7 +182,7 @@ impl Retention {
     }
 
     /// Logs once when the logs exceed their size limit, and once when they are back within it.
-    fn note_limit(&mut self) {
+    fn log_limit_transition(&mut self) {
         let (bytes, limit) = (
             self.context.partitions.log_bytes(),
             self.context.replication.log_retention_bytes,
@@ -198,11 +201,15 @@ impl Retention {
     }
 }
 
-fn plan_cut(context: &NodeContext, partition: PartitionId, turn: u32) -> Result<Option<Cut>, ReadError> {
+fn plan_truncation(
+    context: &NodeContext,
+    partition: PartitionId,
+    pass: u32,
+) -> Result<Option<LogTruncation>, ReadError> {
     let view = context.partitions.view(partition);
     let excess_bytes = excess_bytes(context, view.log_bytes);
     let bytes_min = match excess_bytes {
-        0 => cut_bytes_min(partition, context.identity.partitions, turn),
+        0 => truncation_bytes_min(partition, context.identity.partitions, pass),
         _ => 1,
     };
     // Skip logs that are too small to be worth truncating.
@@ -214,14 +221,16 @@ fn plan_cut(context: &NodeContext, partition: PartitionId, turn: u32) -> Result<
         .iter()
         .map(|peer| peer.watermark(partition))
         .collect();
-    let mut cutter = Cutter::new(view.first_index, &watermarks, &view.vector, excess_bytes);
-    let mut looked_at = 0;
+    let mut planner = TruncationPlanner::new(view.first_index, &watermarks, &view.vector, excess_bytes);
+    let mut scanned = 0;
     marks_from(context.store.as_ref(), partition, view.first_index, |mark| {
-        looked_at += 1;
+        scanned += 1;
         // Never truncate entries that are not applied locally, even if all peers have them.
-        mark.index <= view.applied_index && looked_at <= ENTRIES_PER_LOOK_MAX && cutter.consider(&mark)
+        mark.index <= view.applied_index && scanned <= ENTRIES_PER_PASS_MAX && planner.consider(&mark)
     })?;
-    Ok(cutter.finish().filter(|cut| cut.size_bytes >= bytes_min))
+    Ok(planner
+        .finish()
+        .filter(|truncation| truncation.size_bytes >= bytes_min))
 }
 
 /// Returns a partition's proportional share of the bytes to truncate when the logs exceed their
@@ -235,7 +244,7 @@ fn excess_bytes(context: &NodeContext, log_bytes: u64) -> u64 {
     if total <= limit {
         return 0;
     }
-    let target = u128::from(limit) * u128::from(CUT_TO_PERCENT) / 100;
+    let target = u128::from(limit) * u128::from(TRUNCATE_TO_PERCENT) / 100;
     let excess = u128::from(total).saturating_sub(target);
     u64::try_from(excess * u128::from(log_bytes) / u128::from(total)).unwrap_or(u64::MAX)
 }

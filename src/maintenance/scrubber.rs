@@ -12,16 +12,16 @@ use tokio::sync::oneshot;
 use tokio::time::timeout;
 
 use crate::context::NodeContext;
-use crate::maintenance::compare::name_of;
+use crate::maintenance::compare::describe_row_key;
 use crate::model::digest::LeafId;
 use crate::model::ids::{NodeId, PartitionId};
 use crate::model::limits;
 use crate::model::mutation::{self, Mutation};
-use crate::model::repair::{Damage, Repair, repair};
+use crate::model::repair::{LeafCorruption, Repair, repair};
 use crate::model::tick::Tick;
 use crate::partition::{Maintenance, PartitionHandle, PartitionMessage};
-use crate::peers::ask_rows::ask_compared;
-use crate::ports::blocking::EndedEarly;
+use crate::peers::fetch_rows::fetch_differing_rows;
+use crate::ports::blocking::BlockingTaskError;
 use crate::ports::clock::Clock as _;
 use crate::ports::error_chain;
 use crate::ports::store::StoreError;
@@ -33,13 +33,13 @@ pub(super) enum ScrubError {
     #[error(transparent)]
     Read(#[from] ReadError),
     #[error(transparent)]
-    Ended(#[from] EndedEarly),
+    Interrupted(#[from] BlockingTaskError),
 }
 
 impl ScrubError {
     /// Returns whether stored data is unreadable, either because it is corrupt or because the disk
     /// returns an error.
-    fn is_damage(&self) -> bool {
+    fn is_corruption(&self) -> bool {
         matches!(
             self,
             Self::Read(
@@ -51,7 +51,7 @@ impl ScrubError {
 }
 
 /// Interval between checks for partitions that differ from other replicas.
-const LOOK: Duration = Duration::from_secs(1);
+const DIVERGENCE_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum repair attempts per partition and round. Another attempt is needed when clients
 /// overwrite a corrupt row concurrently, which leaves the digest sum wrong.
 const REPAIRS_MAX: usize = 3;
@@ -59,13 +59,13 @@ const REPAIRS_MAX: usize = 3;
 /// Backoff state for comparing a diverged partition again. The delay doubles each time, because a
 /// comparison reads all rows and the divergence may need an operator's decision.
 #[derive(Default)]
-struct Comparison {
+struct ComparisonBackoff {
     at: Tick,
     pause: Duration,
 }
 
-impl Comparison {
-    fn is_over(&self, now: Tick) -> bool {
+impl ComparisonBackoff {
+    fn has_elapsed(&self, now: Tick) -> bool {
         now >= self.at.plus(self.pause)
     }
 }
@@ -101,7 +101,7 @@ impl Scrubber {
         let mut comparisons = BTreeMap::new();
         loop {
             for partition in self.context.partitions.ids() {
-                self.rest(pause, &mut comparisons).await;
+                self.wait_for_next_partition(pause, &mut comparisons).await;
                 self.scrub(partition).await;
             }
             self.context.scrub().end_round(self.context.clock.now());
@@ -111,54 +111,65 @@ impl Scrubber {
     /// Verifies a partition's local rows and then compares it with other replicas. This order keeps
     /// corrupt rows from voting.
     async fn scrub(&self, partition: PartitionId) {
-        let looked = async {
-            self.look(partition).await?;
+        let scrubbing = async {
+            self.verify_and_repair(partition).await?;
             self.compare(partition).await
         };
-        let Err(error) = Box::pin(looked).await else {
-            self.context.scrub().unread.remove(&partition);
+        let Err(error) = Box::pin(scrubbing).await else {
+            self.context.scrub().unreadable.remove(&partition);
             return;
         };
-        let (region, why) = (self.context.identity.region, error_chain(&error));
-        tracing::warn!(%region, %partition, error = %why, "failed to read a partition during scrub; retrying shortly");
+        let (region, reason) = (self.context.identity.region, error_chain(&error));
+        tracing::warn!(%region, %partition, error = %reason, "failed to read a partition during scrub; retrying shortly");
         let mut progress = self.context.scrub();
-        if error.is_damage() {
-            progress.note_damaged(partition, 1);
+        if error.is_corruption() {
+            progress.record_corrupt(partition, 1);
         }
-        progress.unread.insert(partition, why);
+        progress.unreadable.insert(partition, reason);
         // The error may be transient, and the next round may be an hour away.
-        progress.doubted.insert(partition);
+        progress.suspect.insert(partition);
     }
 
     /// Waits until the next partition is due or an operator requests a scrub. While waiting,
     /// rescrubs partitions that differ from other replicas.
-    async fn rest(&self, pause: Duration, comparisons: &mut BTreeMap<PartitionId, Comparison>) {
+    async fn wait_for_next_partition(
+        &self,
+        pause: Duration,
+        comparisons: &mut BTreeMap<PartitionId, ComparisonBackoff>,
+    ) {
         let context = &self.context;
         let due = context.clock.tick().plus(pause);
         loop {
-            let left = due.after(context.clock.tick());
-            if left.is_zero() || context.scrub().is_hurried() {
+            let remaining = due.duration_since(context.clock.tick());
+            if remaining.is_zero() || context.scrub().is_expedited() {
                 return;
             }
-            let _ = timeout(left.min(LOOK), context.scrub_wanted.notified()).await;
+            let _ = timeout(
+                remaining.min(DIVERGENCE_POLL_INTERVAL),
+                context.scrub_requested.notified(),
+            )
+            .await;
             let links = context.peers.iter().flat_map(|peer| peer.links());
             let links = links.filter(|link| link.outbound().is_some());
             let mut differing: BTreeSet<PartitionId> = links.flat_map(|link| link.differing()).collect();
-            differing.extend(&context.scrub().doubted);
+            differing.extend(&context.scrub().suspect);
             differing.extend(context.partitions.differing_from_leaders());
             let now = context.clock.tick();
             // Keep the backoff for a full round, because a divergence that recurs within it was not
             // resolved.
-            let is_recent = |last: &Comparison| now < last.at.plus(self.interval);
+            let is_recent = |last: &ComparisonBackoff| now < last.at.plus(self.interval);
             comparisons.retain(|partition, last| differing.contains(partition) || is_recent(last));
             for partition in differing {
                 let last = comparisons.entry(partition).or_default();
-                if last.is_over(now) {
-                    *last = Comparison {
+                if last.has_elapsed(now) {
+                    *last = ComparisonBackoff {
                         at: now,
-                        pause: (last.pause * 2).clamp(LOOK, self.interval.max(LOOK)),
+                        pause: (last.pause * 2).clamp(
+                            DIVERGENCE_POLL_INTERVAL,
+                            self.interval.max(DIVERGENCE_POLL_INTERVAL),
+                        ),
                     };
-                    context.scrub().doubted.remove(&partition);
+                    context.scrub().suspect.remove(&partition);
                     self.scrub(partition).await;
                 }
             }
@@ -167,35 +178,36 @@ impl Scrubber {
 
     /// Scans a partition and repairs corrupt rows. A repair counts only after another scan confirms
     /// it.
-    async fn look(&self, partition: PartitionId) -> Result<(), ScrubError> {
+    async fn verify_and_repair(&self, partition: PartitionId) -> Result<(), ScrubError> {
         let (context, region) = (&self.context, self.context.identity.region);
         let mut written: BTreeSet<LeafId> = BTreeSet::new();
         for repairs in 0..=REPAIRS_MAX {
             let Some(mut scrub) = self.read(partition).await? else {
                 return Ok(());
             };
-            let damages = scrub.damages();
+            let corruptions = scrub.mismatches();
             if repairs == 0 {
-                context.scrub().note_rows(scrub.rows);
+                context.scrub().record_rows(scrub.rows);
             }
-            if !mutation::is_on(Mutation::RepairUnread) {
-                written.retain(|leaf| damages.iter().all(|damage| damage.leaf != *leaf));
+            if !mutation::is_on(Mutation::SkipRepairVerification) {
+                written.retain(|leaf| corruptions.iter().all(|corruption| corruption.leaf != *leaf));
             }
             if !written.is_empty() {
                 let leaves = std::mem::take(&mut written).len();
                 tracing::warn!(%region, %partition, leaves, "corrupt rows were repaired; the previous values are in the conflict log");
-                context.scrub().note_repaired(leaves);
+                context.scrub().record_repaired(leaves);
             }
-            if !damages.is_empty() && repairs < REPAIRS_MAX {
-                let leaves = damages.len();
+            if !corruptions.is_empty() && repairs < REPAIRS_MAX {
+                let leaves = corruptions.len();
                 tracing::error!(%region, %partition, leaves, "rows are corrupt: the disk or another program altered them; fetching them \
                      from other nodes");
-                for damages in damages.chunks(limits::COMPARED_LEAVES_MAX) {
-                    scrub = Box::pin(self.repair(partition, scrub, damages.to_vec(), &mut written)).await?;
+                for corruptions in corruptions.chunks(limits::COMPARED_LEAVES_MAX) {
+                    scrub =
+                        Box::pin(self.repair(partition, scrub, corruptions.to_vec(), &mut written)).await?;
                 }
             }
             if written.is_empty() {
-                context.scrub().note_damaged(partition, damages.len());
+                context.scrub().record_corrupt(partition, corruptions.len());
                 break;
             }
         }
@@ -205,23 +217,23 @@ impl Scrubber {
     /// Scans all rows of a partition. Returns `None` if this node does not currently hold it.
     async fn read(&self, partition: PartitionId) -> Result<Option<Scrub>, ScrubError> {
         let context = &self.context;
-        let held = context.groups.holding_since(partition);
-        if held.is_none() {
+        let generation = context.groups.replica_generation(partition);
+        if generation.is_none() {
             // The replica may have moved to another node.
-            context.scrub().note_damaged(partition, 0);
+            context.scrub().record_corrupt(partition, 0);
             return Ok(None);
         }
         let store = Arc::clone(&context.store);
         let open = move || Scrub::open(store.as_ref(), partition);
         let mut scrub = context.blocking.run(open).await??;
         // The rows of a replica that is being installed do not match its digest yet.
-        if context.groups.holding_since(partition) != held {
+        if context.groups.replica_generation(partition) != generation {
             return Ok(None);
         }
         loop {
-            let begun = context.clock.tick();
+            let started_at = context.clock.tick();
             let read = move || {
-                let has_more = scrub.read_some();
+                let has_more = scrub.read_page();
                 (scrub, has_more)
             };
             let has_more;
@@ -231,7 +243,7 @@ impl Scrubber {
             }
             // Sleep for as long as the read took, leaving at least half of the disk and of one core
             // to clients.
-            tokio::time::sleep(context.clock.tick().after(begun)).await;
+            tokio::time::sleep(context.clock.tick().duration_since(started_at)).await;
         }
     }
 
@@ -241,33 +253,41 @@ impl Scrubber {
         &self,
         partition: PartitionId,
         scrub: Scrub,
-        mut damages: Vec<Damage>,
+        mut corruptions: Vec<LeafCorruption>,
         written: &mut BTreeSet<LeafId>,
     ) -> Result<Scrub, ScrubError> {
         let (context, region) = (&self.context, self.context.identity.region);
-        let leaves: BTreeSet<LeafId> = damages.iter().map(|damage| damage.leaf).collect();
-        let is_decided = context.scrub().trusted.is_some();
+        let leaves: BTreeSet<LeafId> = corruptions.iter().map(|corruption| corruption.leaf).collect();
+        let has_trusted_region = context.scrub().trusted.is_some();
         let wanted = leaves.clone();
         let read = move || {
             let rows = scrub.rows_in(&wanted);
             (scrub, rows)
         };
-        let (scrub, own) = context.blocking.run(read).await?;
-        let own = Arc::new(own?);
-        let counters = counters_in(&own);
+        let (scrub, local_rows) = context.blocking.run(read).await?;
+        let local_rows = Arc::new(local_rows?);
+        let counters = counters_in(&local_rows);
         let nodes = self
-            .nodes(partition)
+            .node_replicas(partition)
             .others
             .into_iter()
             .map(|node| node.connection);
-        let regions = self.regions(partition).others.into_iter();
+        let regions = self.region_replicas(partition).others.into_iter();
         for connection in nodes
             .chain(regions.map(|region| region.connection))
             .collect::<Vec<_>>()
         {
             let source = connection.peer().node;
-            let (vector, theirs) = match ask_compared(context, &connection, partition, &leaves, &own).await {
-                Ok(theirs) => theirs,
+            let (vector, peer_rows) = match fetch_differing_rows(
+                context,
+                &connection,
+                partition,
+                &leaves,
+                &local_rows,
+            )
+            .await
+            {
+                Ok(peer_rows) => peer_rows,
                 Err(error) => {
                     let error = error_chain(&error);
                     tracing::info!(%region, %partition, %source, %error, "failed to fetch rows for repair");
@@ -276,22 +296,26 @@ impl Scrubber {
             };
             // Matching rows prove the local rows correct only if the peer has applied all local
             // changes.
-            let has_all = vector.covers_all(&scrub.vector);
-            let repair_of = |damage: &Damage| {
-                let are_right = has_all && (is_decided || !counters.contains_key(&damage.leaf));
-                let found = repair(*damage, &own, &theirs);
-                let found = found.filter(|found| are_right || !matches!(found, Repair::Sum(_)));
-                Some((damage.leaf, found?))
+            let is_caught_up = vector.covers_all(&scrub.vector);
+            let plan_repair = |corruption: &LeafCorruption| {
+                let trusts_rows =
+                    is_caught_up && (has_trusted_region || !counters.contains_key(&corruption.leaf));
+                let found = repair(*corruption, &local_rows, &peer_rows);
+                let found = found.filter(|found| trusts_rows || !matches!(found, Repair::Sum(_)));
+                Some((corruption.leaf, found?))
             };
-            let repairs = damages.iter().filter_map(repair_of).collect();
+            let repairs = corruptions.iter().filter_map(plan_repair).collect();
             written.extend(self.replace(partition, source, repairs).await);
-            damages.retain(|damage| !written.contains(&damage.leaf));
-            if damages.is_empty() {
+            corruptions.retain(|corruption| !written.contains(&corruption.leaf));
+            if corruptions.is_empty() {
                 break;
             }
         }
-        if let Some(example) = damages.iter().find_map(|damage| counters.get(&damage.leaf)) {
-            let example = name_of(example);
+        if let Some(example) = corruptions
+            .iter()
+            .find_map(|corruption| counters.get(&corruption.leaf))
+        {
+            let example = describe_row_key(example);
             tracing::error!(%region, %partition, %example, "a corrupt counter may have been incremented, which would make it wrong in all \
                  regions: see `atoll repair --help`");
         }
@@ -307,17 +331,19 @@ impl Scrubber {
     ) -> Vec<LeafId> {
         let (leaves, repairs): (Vec<LeafId>, Vec<Repair>) = repairs.into_iter().unzip();
         if !leaves.is_empty()
-            && let Err(why) = self.carry_out(partition, Maintenance::Repair(repairs)).await
+            && let Err(reason) = self
+                .run_maintenance(partition, Maintenance::Repair(repairs))
+                .await
         {
             let region = self.context.identity.region;
-            tracing::warn!(%region, %partition, %source, %why, "failed to repair corrupt rows; retrying in the next round");
+            tracing::warn!(%region, %partition, %source, %reason, "failed to repair corrupt rows; retrying in the next round");
             return Vec::new();
         }
         leaves
     }
 
     /// Sends a maintenance operation to a partition and waits until it is durable.
-    pub(super) async fn carry_out(
+    pub(super) async fn run_maintenance(
         &self,
         partition: PartitionId,
         maintenance: Maintenance,
@@ -330,7 +356,7 @@ impl Scrubber {
         }
         // The partition may be waiting for a quorum, which must not stall the scrub of other
         // partitions.
-        let repaired = timeout(Duration::from_millis(limits::FILLING_TIMEOUT_MS), repaired).await;
+        let repaired = timeout(Duration::from_millis(limits::RESYNC_TIMEOUT_MS), repaired).await;
         repaired
             .map_err(|_| "the operation timed out".to_owned())?
             .unwrap_or_else(|_| Err(failed()))

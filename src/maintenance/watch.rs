@@ -35,13 +35,13 @@ impl LagObserver for IgnoreLag {
 /// Runs health checks and lag sampling until aborted.
 pub async fn watch(context: Arc<NodeContext>, observer: Arc<dyn LagObserver>) {
     let heartbeat = context.replication.heartbeat_interval;
-    let mut looks = interval(heartbeat.clamp(INTERVAL_MIN, INTERVAL_MAX));
+    let mut ticker = interval(heartbeat.clamp(INTERVAL_MIN, INTERVAL_MAX));
     // A burst of missed ticks would only observe the same state repeatedly.
-    looks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut observed_at = context.clock.tick();
     loop {
-        looks.tick().await;
-        let report = context.health.look(&context);
+        ticker.tick().await;
+        let report = context.health.check(&context);
         let now = context.clock.tick();
         if now.millis_since(observed_at) >= LAG_INTERVAL_MS {
             observed_at = now;

@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use crate::model::ids::{NameError, Namespace, Tenant};
 use crate::model::policy::Policy;
 
-pub use key::{AccessKey, AccessKeyId, KeySecret, LimitKept, SealedSecret};
+pub use key::{AccessKey, AccessKeyId, KeySecret, LimitLocked, SealedSecret};
 
 /// A privilege level. Each role includes the permissions of the roles before it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -67,14 +67,14 @@ pub struct Grant {
     /// different regions.
     ///
     /// [`Self::allows`] ignores policies. They are evaluated by
-    /// [`Asker`](crate::model::policy::Asker).
+    /// [`Asker`](crate::model::policy::Requester).
     pub policies: Vec<Policy>,
 }
 
 impl Grant {
     /// Creates an unrestricted grant for a role.
     #[must_use]
-    pub fn of(role: Role) -> Self {
+    pub fn for_role(role: Role) -> Self {
         Self {
             role,
             tenant: None,
@@ -86,7 +86,7 @@ impl Grant {
     /// Returns whether the grant provides at least the role `needed` on `resource`.
     #[must_use]
     pub fn allows(&self, needed: Role, resource: Resource<'_>) -> bool {
-        let is_theirs = match resource {
+        let is_in_scope = match resource {
             Resource::Cluster => self.tenant.is_none(),
             Resource::Tenant => true,
             // Only cluster admins may set a tenant's limits.
@@ -97,8 +97,8 @@ impl Grant {
         };
         // A grant restricted to specific namespaces never confers admin rights, even on those
         // namespaces.
-        let has_place = needed < Role::Admin || self.namespaces.is_none();
-        self.role >= needed && has_place && is_theirs
+        let scope_permits_role = needed < Role::Admin || self.namespaces.is_none();
+        self.role >= needed && scope_permits_role && is_in_scope
     }
 
     /// Resolves a namespace name relative to the grant's tenant, for any protocol. A tenant cannot
@@ -108,7 +108,7 @@ impl Grant {
     /// Returns [`NameError`] if the name is invalid.
     pub fn namespace(&self, name: &str) -> Result<Namespace, NameError> {
         match self.tenant {
-            Some(_) => Namespace::of(self.tenant, name),
+            Some(_) => Namespace::new(self.tenant, name),
             None => name.parse(),
         }
     }
@@ -120,7 +120,7 @@ impl Grant {
     /// Returns [`NameError`] if the name is invalid.
     pub fn configurable(&self, name: &str) -> Result<Namespace, NameError> {
         match (self.tenant, name) {
-            (Some(tenant), "/") => Ok(Namespace::all_of(tenant)),
+            (Some(tenant), "/") => Ok(Namespace::for_tenant(tenant)),
             (None, _) if name.ends_with('/') => Namespace::from_stored(name),
             _ => self.namespace(name),
         }
@@ -141,18 +141,18 @@ impl Grant {
 
     /// Returns whether an admin with this grant may view and change keys with the grant `other`.
     #[must_use]
-    pub fn governs(&self, other: &Self) -> bool {
+    pub fn manages(&self, other: &Self) -> bool {
         self.tenant.is_none() || self.tenant == other.tenant
     }
 
     /// Returns the intersection of two grants.
-    fn and(self, other: &Self) -> Self {
+    fn intersect(self, other: &Self) -> Self {
         let tenant = self.tenant.or(other.tenant);
         let namespaces = match (self.namespaces, &other.namespaces) {
             // Grants for different tenants are disjoint.
             _ if other.tenant.is_some_and(|other| Some(other) != tenant) => Some(BTreeSet::new()),
-            (Some(own), Some(others)) => Some(own.intersection(others).cloned().collect()),
-            (own, others) => own.or_else(|| others.clone()),
+            (Some(ours), Some(theirs)) => Some(ours.intersection(theirs).cloned().collect()),
+            (ours, theirs) => ours.or_else(|| theirs.clone()),
         };
         let mut policies = self.policies;
         for policy in &other.policies {
@@ -176,7 +176,7 @@ pub enum Principal {
     #[default]
     Store,
     /// A client without credentials.
-    Stranger,
+    Anonymous,
     /// A holder of the cluster's `auth.key`.
     Operator,
     /// The holder of an access key.
@@ -191,35 +191,40 @@ mod tests {
         let namespaces = namespaces.iter().map(|name| name.parse().unwrap());
         Grant {
             namespaces: Some(namespaces.collect()),
-            ..Grant::of(role)
+            ..Grant::for_role(role)
         }
     }
 
-    pub(super) fn of_tenant(role: Role, tenant: &str) -> Grant {
+    pub(super) fn tenant_grant(role: Role, tenant: &str) -> Grant {
         Grant {
             tenant: Some(tenant.parse().unwrap()),
-            ..Grant::of(role)
+            ..Grant::for_role(role)
         }
     }
 
     #[test]
-    fn a_role_allows_what_weaker_ones_do_and_only_in_its_place() {
-        let [shop, bank, of_acme] = ["shop", "bank", "acme/shop"].map(|name| name.parse().unwrap());
-        let [shop, bank, of_acme] = [&shop, &bank, &of_acme].map(Resource::Namespace);
-        let all_of_acme = Namespace::all_of("acme".parse().unwrap());
-        let all_of_acme = Resource::Namespace(&all_of_acme);
+    fn role_includes_weaker_roles_within_its_scope() {
+        let [shop, bank, acme_shop] = ["shop", "bank", "acme/shop"].map(|name| name.parse().unwrap());
+        let [shop, bank, acme_shop] = [&shop, &bank, &acme_shop].map(Resource::Namespace);
+        let acme_tenant = Namespace::for_tenant("acme".parse().unwrap());
+        let acme_tenant = Resource::Namespace(&acme_tenant);
         let limited_to_shop = |role| limited(role, &["shop"]);
-        let acme = |role| of_tenant(role, "acme");
+        let acme = |role| tenant_grant(role, "acme");
         for (grant, needed, resource, is_allowed) in [
-            (Grant::of(Role::Admin), Role::Admin, Resource::Cluster, true),
-            (Grant::of(Role::Admin), Role::Reader, shop, true),
-            (Grant::of(Role::Admin), Role::Admin, of_acme, true),
-            (Grant::of(Role::Writer), Role::Reader, shop, true),
-            (Grant::of(Role::Reader), Role::Writer, shop, false),
-            (Grant::of(Role::Writer), Role::Admin, Resource::Cluster, false),
+            (Grant::for_role(Role::Admin), Role::Admin, Resource::Cluster, true),
+            (Grant::for_role(Role::Admin), Role::Reader, shop, true),
+            (Grant::for_role(Role::Admin), Role::Admin, acme_shop, true),
+            (Grant::for_role(Role::Writer), Role::Reader, shop, true),
+            (Grant::for_role(Role::Reader), Role::Writer, shop, false),
+            (
+                Grant::for_role(Role::Writer),
+                Role::Admin,
+                Resource::Cluster,
+                false,
+            ),
             (limited_to_shop(Role::Writer), Role::Writer, shop, true),
             (limited_to_shop(Role::Writer), Role::Writer, bank, false),
-            (limited_to_shop(Role::Writer), Role::Writer, of_acme, false),
+            (limited_to_shop(Role::Writer), Role::Writer, acme_shop, false),
             // Listing is allowed, and the results are filtered separately.
             (
                 limited_to_shop(Role::Reader),
@@ -231,17 +236,17 @@ mod tests {
             (limited_to_shop(Role::Admin), Role::Admin, Resource::Tenant, false),
             (limited_to_shop(Role::Admin), Role::Admin, shop, false),
             (limited(Role::Reader, &[]), Role::Reader, shop, false),
-            (acme(Role::Admin), Role::Admin, of_acme, true),
+            (acme(Role::Admin), Role::Admin, acme_shop, true),
             (acme(Role::Admin), Role::Admin, Resource::Tenant, true),
             (acme(Role::Admin), Role::Admin, Resource::Cluster, false),
             (acme(Role::Admin), Role::Reader, Resource::Cluster, false),
             (acme(Role::Admin), Role::Reader, shop, false),
-            (acme(Role::Reader), Role::Reader, all_of_acme, true),
-            (acme(Role::Admin), Role::Admin, all_of_acme, false),
-            (Grant::of(Role::Admin), Role::Admin, all_of_acme, true),
-            (of_tenant(Role::Admin, "acm"), Role::Reader, all_of_acme, false),
-            (of_tenant(Role::Admin, "acm"), Role::Reader, of_acme, false),
-            (of_tenant(Role::Admin, "shop"), Role::Reader, of_acme, false),
+            (acme(Role::Reader), Role::Reader, acme_tenant, true),
+            (acme(Role::Admin), Role::Admin, acme_tenant, false),
+            (Grant::for_role(Role::Admin), Role::Admin, acme_tenant, true),
+            (tenant_grant(Role::Admin, "acm"), Role::Reader, acme_tenant, false),
+            (tenant_grant(Role::Admin, "acm"), Role::Reader, acme_shop, false),
+            (tenant_grant(Role::Admin, "shop"), Role::Reader, acme_shop, false),
         ] {
             assert_eq!(
                 grant.allows(needed, resource),
@@ -252,13 +257,13 @@ mod tests {
     }
 
     #[test]
-    fn a_name_means_what_its_tenant_has_under_it() {
-        let (cluster, acme) = (Grant::of(Role::Reader), of_tenant(Role::Reader, "acme"));
+    fn names_resolve_relative_to_tenant() {
+        let (cluster, acme) = (Grant::for_role(Role::Reader), tenant_grant(Role::Reader, "acme"));
         let namespace = acme.namespace("shop").unwrap();
         assert_eq!(cluster.namespace("acme/shop").as_ref(), Ok(&namespace));
         assert_eq!(acme.name_of(&namespace), Some("shop"));
         assert_eq!(cluster.name_of(&namespace), Some("acme/shop"));
-        assert_eq!(of_tenant(Role::Reader, "other").name_of(&namespace), None);
+        assert_eq!(tenant_grant(Role::Reader, "other").name_of(&namespace), None);
         assert_eq!(acme.name_of(&cluster.namespace("shop").unwrap()), None);
         for bad in ["other/shop", "acme/shop", "other/", "/shop", "../shop", "_iam"] {
             assert!(acme.configurable(bad).is_err(), "{bad}");

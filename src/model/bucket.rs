@@ -23,7 +23,7 @@ pub enum Versioning {
 }
 
 /// Name of the document that holds the bucket policy. See
-/// [`Policy::of_bucket`](crate::model::policy::Policy::of_bucket).
+/// [`Policy::for_bucket`](crate::model::policy::Policy::for_bucket).
 pub const POLICY: &str = "policy";
 /// Name of the document that holds the bucket's [`Acl`](crate::model::policy::Acl).
 pub const ACL: &str = "acl";
@@ -96,7 +96,7 @@ impl Bucket {
 
     /// Returns whether ACLs are enabled for the bucket.
     #[must_use]
-    pub fn takes_acls(&self) -> bool {
+    pub fn acls_enabled(&self) -> bool {
         self.documents
             .get(OWNERSHIP)
             .is_none_or(|ownership| ownership != BUCKET_OWNER_ENFORCED)
@@ -104,9 +104,9 @@ impl Bucket {
 
     /// Returns whether the named Block Public Access setting is enabled.
     #[must_use]
-    pub fn has_block(&self, name: &str) -> bool {
+    pub fn has_public_access_block(&self, name: &str) -> bool {
         let block = self.documents.get(PUBLIC_ACCESS_BLOCK);
-        block.is_some_and(|block| block.split(' ').any(|on| on == name))
+        block.is_some_and(|block| block.split(' ').any(|setting| setting == name))
     }
 }
 
@@ -125,11 +125,11 @@ pub enum BucketChange {
 
 /// The reason a bucket change was rejected.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub enum BucketRefusal {
+pub enum BucketRejection {
     #[error("the bucket already exists")]
     Exists,
     #[error("the bucket does not exist")]
-    Absent,
+    NotFound,
     #[error("the bucket's configuration documents would total {0} bytes, which exceeds the limit of {max}", max = limits::BUCKET_DOCUMENTS_BYTES_MAX)]
     TooLarge(usize),
 }
@@ -138,13 +138,13 @@ impl BucketChange {
     /// Returns the bucket after this change, or `None` if the change deletes it.
     ///
     /// # Errors
-    /// Returns [`BucketRefusal`] when creating an existing bucket, changing a missing bucket, or
+    /// Returns [`BucketRejection`] when creating an existing bucket, changing a missing bucket, or
     /// exceeding the document size limit.
-    pub fn applied_to(&self, current: Option<&Bucket>) -> Result<Option<Bucket>, BucketRefusal> {
+    pub fn applied_to(&self, current: Option<&Bucket>) -> Result<Option<Bucket>, BucketRejection> {
         let bucket = match (self, current) {
-            (Self::Create(_), Some(_)) => return Err(BucketRefusal::Exists),
+            (Self::Create(_), Some(_)) => return Err(BucketRejection::Exists),
             (Self::Create(bucket), None) => bucket.clone(),
-            (_, None) => return Err(BucketRefusal::Absent),
+            (_, None) => return Err(BucketRejection::NotFound),
             (Self::Delete, Some(_)) => return Ok(None),
             (
                 Self::Change {
@@ -169,7 +169,7 @@ impl BucketChange {
         let bytes: usize = documents.map(|(name, text)| name.len() + text.len()).sum();
         // `>`: the limit is inclusive.
         if bytes > limits::BUCKET_DOCUMENTS_BYTES_MAX {
-            return Err(BucketRefusal::TooLarge(bytes));
+            return Err(BucketRejection::TooLarge(bytes));
         }
         Ok(Some(bucket))
     }
@@ -195,7 +195,7 @@ pub enum ObjectQuery {
         limit: usize,
         /// Number of the part whose inline data is included, or 0 for no part. The inline data of
         /// all parts would not fit in a page.
-        whole: u32,
+        inline_part: u32,
     },
     Listing(ObjectListing),
 }
@@ -221,18 +221,18 @@ impl ObjectQuery {
     /// Returns whether the query is within the limits that the client APIs enforce.
     #[must_use]
     pub fn is_bounded(&self) -> bool {
-        let is_page = |limit: usize| (1..=limits::OBJECT_LISTING_MAX).contains(&limit);
-        let is_name = |text: &str| text.len() <= limits::KEY_BYTES_MAX;
+        let is_valid_limit = |limit: usize| (1..=limits::OBJECT_LISTING_MAX).contains(&limit);
+        let is_valid_name = |text: &str| text.len() <= limits::KEY_BYTES_MAX;
         match self {
             Self::Version { .. } => true,
-            Self::Upload { id, limit, .. } => is_page(*limit) && is_name(id),
+            Self::Upload { id, limit, .. } => is_valid_limit(*limit) && is_valid_name(id),
             Self::Listing(listing) => {
                 let after = listing.after.iter();
-                let mut after = after.flat_map(|place| [Some(&place.name), place.id.as_ref()]);
-                is_page(listing.limit)
-                    && is_name(&listing.prefix)
-                    && is_name(&listing.delimiter)
-                    && after.all(|text| text.is_none_or(|text| is_name(text)))
+                let mut after = after.flat_map(|position| [Some(&position.name), position.id.as_ref()]);
+                is_valid_limit(listing.limit)
+                    && is_valid_name(&listing.prefix)
+                    && is_valid_name(&listing.delimiter)
+                    && after.all(|text| text.is_none_or(|text| is_valid_name(text)))
             }
         }
     }
@@ -240,7 +240,7 @@ impl ObjectQuery {
 
 /// The kind of item that a listing returns.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Listed {
+pub enum ObjectListingKind {
     /// The current version of each existing object.
     Objects,
     /// All versions, including delete markers.
@@ -253,7 +253,7 @@ pub enum Listed {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ObjectListing {
     pub bucket: Namespace,
-    pub what: Listed,
+    pub kind: ObjectListingKind,
     /// Restricts the listing to keys with this prefix.
     pub prefix: String,
     /// Keys that contain this delimiter after the prefix are grouped into a common prefix, which
@@ -261,7 +261,7 @@ pub struct ObjectListing {
     pub delimiter: String,
     /// Exclusive start position. If it is a common prefix of this listing, all keys under that
     /// prefix are skipped too.
-    pub after: Option<ObjectPlace>,
+    pub after: Option<ObjectPosition>,
     /// Maximum number of entries to return.
     pub limit: usize,
 }
@@ -282,7 +282,7 @@ impl ObjectListing {
 /// A position in a listing: after a key or common prefix, or between the versions or uploads of a
 /// key.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ObjectPlace {
+pub struct ObjectPosition {
     /// The key or common prefix.
     pub name: String,
     /// Opaque ID of a version or upload of the key. `None` sorts after all IDs. For the `null`
@@ -290,28 +290,28 @@ pub struct ObjectPlace {
     pub id: Option<String>,
 }
 
-impl ObjectPlace {
+impl ObjectPosition {
     /// Returns the position after all entries with this name.
     #[must_use]
-    pub fn behind(name: &str) -> Self {
+    pub fn after(name: &str) -> Self {
         Self {
             name: name.to_owned(),
             id: None,
         }
     }
 
-    fn rank(&self) -> (&str, bool, Option<&str>) {
+    fn sort_key(&self) -> (&str, bool, Option<&str>) {
         (&self.name, self.id.is_none(), self.id.as_deref())
     }
 }
 
-impl Ord for ObjectPlace {
+impl Ord for ObjectPosition {
     fn cmp(&self, other: &Self) -> Ordering {
-        self.rank().cmp(&other.rank())
+        self.sort_key().cmp(&other.sort_key())
     }
 }
 
-impl PartialOrd for ObjectPlace {
+impl PartialOrd for ObjectPosition {
     fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
         Some(self.cmp(other))
     }
@@ -322,7 +322,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_bucket_is_made_once_and_changed_in_parts() {
+    fn bucket_is_created_once_and_updated_partially() {
         let bucket = Bucket {
             owner: "ada".to_owned(),
             documents: [("cors", "1"), ("policy", "2")]
@@ -332,7 +332,7 @@ mod tests {
         };
         let create = BucketChange::Create(bucket.clone());
         assert_eq!(create.applied_to(None), Ok(Some(bucket.clone())));
-        assert_eq!(create.applied_to(Some(&bucket)), Err(BucketRefusal::Exists));
+        assert_eq!(create.applied_to(Some(&bucket)), Err(BucketRejection::Exists));
         let document = |text: Option<String>| BucketChange::Change {
             versioning: Some(Versioning::Enabled),
             documents: [("cors".to_owned(), text)].into(),
@@ -344,20 +344,20 @@ mod tests {
         );
         assert!(changed.documents.keys().eq(["policy"]));
         let large = "x".repeat(limits::BUCKET_DOCUMENTS_BYTES_MAX);
-        let refused = document(Some(large)).applied_to(Some(&bucket));
-        assert!(matches!(refused, Err(BucketRefusal::TooLarge(_))));
+        let rejected = document(Some(large)).applied_to(Some(&bucket));
+        assert!(matches!(rejected, Err(BucketRejection::TooLarge(_))));
         assert_eq!(BucketChange::Delete.applied_to(Some(&bucket)), Ok(None));
         for change in [document(None), BucketChange::Delete] {
-            assert_eq!(change.applied_to(None), Err(BucketRefusal::Absent));
+            assert_eq!(change.applied_to(None), Err(BucketRejection::NotFound));
         }
     }
 
     #[test]
-    fn keys_have_in_common_what_ends_with_the_first_delimiter_behind_the_prefix() {
+    fn common_prefix_ends_at_first_delimiter_after_prefix() {
         let common = |prefix: &str, delimiter: &str, key| {
             let listing = ObjectListing {
                 bucket: "photos".parse().unwrap(),
-                what: Listed::Objects,
+                kind: ObjectListingKind::Objects,
                 prefix: prefix.to_owned(),
                 delimiter: delimiter.to_owned(),
                 after: None,
@@ -384,17 +384,17 @@ mod tests {
     }
 
     #[test]
-    fn a_place_behind_a_key_is_behind_all_its_versions() {
-        let place = |name: &str, id: Option<&str>| ObjectPlace {
+    fn position_after_key_sorts_after_its_versions() {
+        let position = |name: &str, id: Option<&str>| ObjectPosition {
             name: name.to_owned(),
             id: id.map(str::to_owned),
         };
-        let places = [
-            place("a", Some("1")),
-            place("a", Some("2")),
-            place("a", None),
-            place("b", Some("0")),
+        let positions = [
+            position("a", Some("1")),
+            position("a", Some("2")),
+            position("a", None),
+            position("b", Some("0")),
         ];
-        assert!(places.is_sorted());
+        assert!(positions.is_sorted());
     }
 }

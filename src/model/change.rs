@@ -42,26 +42,26 @@ pub struct Content {
 impl Content {
     #[must_use]
     pub fn is_expired(&self, now: WallTime) -> bool {
-        is_over(self.expires_at, now)
+        has_expired(self.expires_at, now)
     }
 
     /// Returns whether the payload and content type are equal, ignoring expiration.
     #[must_use]
-    pub fn shows_same(&self, other: &Self) -> bool {
+    pub fn has_same_value(&self, other: &Self) -> bool {
         self.payload == other.payload && self.content_type == other.content_type
     }
 
     /// Returns whether this content can replace `other` without loss: it has the same value and
     /// expires no earlier.
     #[must_use]
-    pub fn makes_up_for(&self, other: &Self) -> bool {
-        self.shows_same(other) && outlives(self.expires_at, other.expires_at)
+    pub fn subsumes(&self, other: &Self) -> bool {
+        self.has_same_value(other) && outlives(self.expires_at, other.expires_at)
     }
 }
 
 /// Returns whether `expires_at` has been reached at `now`. `None` never expires.
 #[must_use]
-pub fn is_over(expires_at: Option<WallTime>, now: WallTime) -> bool {
+pub fn has_expired(expires_at: Option<WallTime>, now: WallTime) -> bool {
     // `<=`: a TTL of n seconds expires after exactly n seconds.
     expires_at.is_some_and(|at| at <= now)
 }
@@ -94,7 +94,7 @@ impl Change {
     /// Returns whether the delta matches the record's type. A mismatch is a protocol violation by a
     /// peer, and storing it would create rows that decode as the wrong type.
     #[must_use]
-    pub fn fits(&self) -> bool {
+    pub fn matches_record_type(&self) -> bool {
         self.record.record_type == self.delta.record_type()
     }
 
@@ -138,16 +138,20 @@ impl Commit {
     /// Returns the latest wall time in the commit: its last timestamp, or the start of an
     /// incarnation that it references.
     #[must_use]
-    pub fn latest_moment(&self) -> WallTime {
-        let begun = self.origin.incarnation.begun().max(self.deps.latest_beginning());
-        begun.max(self.last_hlc().wall())
+    pub fn latest_wall_time(&self) -> WallTime {
+        let started_at = self
+            .origin
+            .incarnation
+            .started_at()
+            .max(self.deps.latest_incarnation_start());
+        started_at.max(self.last_hlc().wall())
     }
 
     /// Returns the dot, timestamp and causal context of the change at `position`.
     #[must_use]
-    pub fn stamped(&self, position: usize) -> Stamped<'_> {
+    pub fn change_meta(&self, position: usize) -> ChangeMeta<'_> {
         let offset = position as u64;
-        Stamped {
+        ChangeMeta {
             dot: Dot {
                 replica: self.origin,
                 seq: self.first_seq + offset,
@@ -181,7 +185,7 @@ impl Serialize for EncodedCommit {
 
 /// The dot, timestamp and causal context of one change.
 #[derive(Debug, Clone, Copy)]
-pub struct Stamped<'a> {
+pub struct ChangeMeta<'a> {
     /// Unique ID of the change.
     pub dot: Dot,
     pub hlc: Hlc,
@@ -189,7 +193,7 @@ pub struct Stamped<'a> {
     pub deps: &'a VersionVector,
 }
 
-impl Stamped<'_> {
+impl ChangeMeta<'_> {
     /// Returns whether `other` causally precedes this change. Otherwise the two are treated as
     /// concurrent (design rule 3).
     #[must_use]
@@ -217,7 +221,7 @@ mod tests {
     use crate::model::ids::Incarnation;
 
     #[test]
-    fn a_change_has_seen_what_came_before_it_and_neither_itself_nor_what_is_concurrent() {
+    fn change_has_seen_only_its_causal_predecessors() {
         let dot = |region: &str, incarnation, seq| Dot {
             replica: ReplicaId {
                 region: region.parse().unwrap(),
@@ -226,7 +230,7 @@ mod tests {
             seq,
         };
         let deps: VersionVector = [dot("b", 1, 4), dot("a", 1, 9)].into_iter().collect();
-        let stamped = Stamped {
+        let meta = ChangeMeta {
             dot: dot("a", 2, 6),
             hlc: Hlc(1),
             deps: &deps,
@@ -242,7 +246,7 @@ mod tests {
             (dot("b", 2, 1), false),
             (dot("c", 1, 1), false),
         ] {
-            assert_eq!(stamped.has_seen(&other), is_seen, "{other:?}");
+            assert_eq!(meta.has_seen(&other), is_seen, "{other:?}");
         }
     }
 }

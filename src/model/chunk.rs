@@ -19,7 +19,7 @@ pub struct ChunkOwner(pub [u8; 12]);
 impl ChunkOwner {
     /// Derives the owner from a bucket name or a whole-tenant name such as `acme/`.
     #[must_use]
-    pub fn of(holder: &Namespace) -> Self {
+    pub fn for_namespace(holder: &Namespace) -> Self {
         let hash = blake3::derive_key(OWNER_CONTEXT, holder.as_str().as_bytes());
         Self(*hash.first_chunk().expect("a hash has 32 bytes"))
     }
@@ -38,7 +38,7 @@ impl ChunkScope {
     /// Returns the scope for chunks that a client of the tenant `writer` uploads to `bucket`.
     #[must_use]
     pub fn new(owner: ChunkOwner, bucket: &Namespace, writer: Option<Tenant>) -> Self {
-        if bucket.whole_tenant() == writer.map(Namespace::all_of) {
+        if bucket.whole_tenant() == writer.map(Namespace::for_tenant) {
             return Self { owner, guest: [0; 4] };
         }
         let name = writer.as_ref().map_or("", Tenant::as_str);
@@ -72,13 +72,13 @@ impl ChunkId {
 
     /// Computes the address of `bytes` in the default scope.
     #[must_use]
-    pub fn of(bytes: &[u8]) -> Self {
+    pub fn in_default_scope(bytes: &[u8]) -> Self {
         Self::new(ChunkScope::default(), bytes)
     }
 
     /// Returns an address that sorts before all chunks of `owner` and after those of lower owners.
     #[must_use]
-    pub fn before_all_of(owner: ChunkOwner) -> Self {
+    pub fn lower_bound(owner: ChunkOwner) -> Self {
         let scope = ChunkScope { owner, guest: [0; 4] };
         Self { scope, hash: [0; 32] }
     }
@@ -107,7 +107,7 @@ impl ChunkId {
     /// Decodes the result of [`Self::to_bytes`].
     #[must_use]
     pub fn from_bytes(bytes: [u8; Self::BYTES]) -> Self {
-        let mut id = Self::before_all_of(ChunkOwner::default());
+        let mut id = Self::lower_bound(ChunkOwner::default());
         id.scope.owner.0.copy_from_slice(&bytes[..12]);
         id.scope.guest.copy_from_slice(&bytes[12..16]);
         id.hash.copy_from_slice(&bytes[16..]);
@@ -183,12 +183,12 @@ mod tests {
         let (mut hashes, tenants) = (BTreeSet::new(), ["acme", "other"]);
         for tenant in tenants {
             let bucket: Namespace = format!("{tenant}/photos").parse().unwrap();
-            let owner = ChunkOwner::of(&bucket.whole_tenant().unwrap());
+            let owner = ChunkOwner::for_namespace(&bucket.whole_tenant().unwrap());
             for writer in tenants.map(|name| name.parse().ok()).into_iter().chain([None]) {
                 let id = ChunkId::new(ChunkScope::new(owner, &bucket, writer), b"x");
                 assert!(hashes.insert(id.hash));
                 assert!(id.matches(b"x") && !id.matches(b"y"));
-                assert!(id.owner() == owner && ChunkId::before_all_of(owner) < id);
+                assert!(id.owner() == owner && ChunkId::lower_bound(owner) < id);
                 assert_eq!(ChunkId::from_bytes(id.to_bytes()), id);
             }
         }

@@ -20,7 +20,7 @@ use crate::model::vector::{Dot, VersionVector};
 /// timestamp. This also holds for a deposed leader, because its successors issue greater timestamps
 /// (decision 0018).
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Said {
+pub struct CoverageReport {
     /// The sending region's own changes that it had applied.
     pub vector: VersionVector,
     /// Closed timestamp: the region's later commits have greater timestamps. `None` if a commit was
@@ -31,7 +31,7 @@ pub struct Said {
     pub after: Option<Tick>,
 }
 
-impl Said {
+impl CoverageReport {
     /// Returns whether the region has moved to another incarnation without all the changes of an
     /// earlier heartbeat. These changes were lost in a rollback and may never arrive.
     fn abandons(&self, earlier: &Self) -> bool {
@@ -42,29 +42,29 @@ impl Said {
 
 /// Maximum number of pending reports per peer. The newest is kept, and so is the oldest, so that a
 /// busy partition still makes progress.
-const WAITING_MAX: usize = 2;
+const PENDING_REPORTS_MAX: usize = 2;
 
 #[derive(Debug, Clone, Default)]
 struct Peer {
     through: Hlc,
     after: Option<Tick>,
-    waiting: VecDeque<Said>,
+    pending: VecDeque<CoverageReport>,
 }
 
 impl Peer {
-    fn take_over(&mut self, said: &Said) {
-        self.through = self.through.max(said.through.unwrap_or_default());
-        self.after = self.after.max(said.after);
+    fn apply(&mut self, report: &CoverageReport) {
+        self.through = self.through.max(report.through.unwrap_or_default());
+        self.after = self.after.max(report.after);
     }
 
     fn advance(&mut self, applied: &VersionVector) {
         while self
-            .waiting
+            .pending
             .front()
-            .is_some_and(|said| applied.covers_all(&said.vector))
+            .is_some_and(|report| applied.covers_all(&report.vector))
         {
-            if let Some(said) = self.waiting.pop_front() {
-                self.take_over(&said);
+            if let Some(report) = self.pending.pop_front() {
+                self.apply(&report);
             }
         }
     }
@@ -76,20 +76,20 @@ pub struct Coverage(BTreeMap<RegionId, Peer>);
 
 impl Coverage {
     /// Records a report from `region`. `applied` is the partition's local version vector.
-    pub fn hear(&mut self, region: RegionId, said: Said, applied: &VersionVector) {
+    pub fn on_report(&mut self, region: RegionId, report: CoverageReport, applied: &VersionVector) {
         let peer = self.0.entry(region).or_default();
         peer.advance(applied);
-        peer.waiting.retain(|earlier| !said.abandons(earlier));
+        peer.pending.retain(|earlier| !report.abandons(earlier));
         // Apply a covered report immediately instead of queuing it. A lagging node's report is
         // valid, but must not evict a more advanced report from the queue.
-        if applied.covers_all(&said.vector) {
-            peer.take_over(&said);
+        if applied.covers_all(&report.vector) {
+            peer.apply(&report);
             return;
         }
-        if peer.waiting.len() == WAITING_MAX {
-            peer.waiting.pop_back();
+        if peer.pending.len() == PENDING_REPORTS_MAX {
+            peer.pending.pop_back();
         }
-        peer.waiting.push_back(said);
+        peer.pending.push_back(report);
     }
 
     /// Applies the pending reports that `applied` now covers.
@@ -132,8 +132,8 @@ mod tests {
         VersionVector::from_iter([Dot { replica, seq }])
     }
 
-    fn said(seq: u64, through: u64, after: u64) -> Said {
-        Said {
+    fn report(seq: u64, through: u64, after: u64) -> CoverageReport {
+        CoverageReport {
             vector: vector(seq),
             through: Some(Hlc(through)),
             after: Some(Tick::from_micros(after)),
@@ -141,9 +141,9 @@ mod tests {
     }
 
     #[test]
-    fn a_promise_holds_once_what_was_there_when_it_was_made_is_here() {
+    fn closed_timestamp_takes_effect_once_its_vector_is_applied() {
         let mut coverage = Coverage::default();
-        coverage.hear(us(), said(5, 100, 1000), &vector(4));
+        coverage.on_report(us(), report(5, 100, 1000), &vector(4));
         assert_eq!((coverage.through(us()), coverage.as_of(us())), (Hlc::ZERO, None));
         coverage.advance(&vector(5));
         assert_eq!(coverage.through(us()), Hlc(100));
@@ -151,35 +151,35 @@ mod tests {
     }
 
     #[test]
-    fn a_partition_that_is_always_a_little_behind_still_gets_on() {
+    fn constantly_lagging_partition_makes_progress() {
         let mut coverage = Coverage::default();
         for seq in 1..100 {
-            coverage.hear(us(), said(seq, seq * 10, seq), &vector(seq - 1));
+            coverage.on_report(us(), report(seq, seq * 10, seq), &vector(seq - 1));
         }
         assert!(coverage.through(us()) >= Hlc(970), "{:?}", coverage.through(us()));
     }
 
     #[test]
-    fn a_node_that_is_behind_does_not_take_the_place_of_its_leader() {
+    fn stale_report_does_not_evict_pending_report() {
         let mut coverage = Coverage::default();
-        coverage.hear(us(), said(5, 100, 1000), &vector(4));
-        coverage.hear(us(), said(9, 200, 2000), &vector(4));
+        coverage.on_report(us(), report(5, 100, 1000), &vector(4));
+        coverage.on_report(us(), report(9, 200, 2000), &vector(4));
         // A deposed leader sends a stale report in between.
-        coverage.hear(us(), said(3, 50, 2100), &vector(4));
+        coverage.on_report(us(), report(3, 50, 2100), &vector(4));
         assert_eq!(coverage.through(us()), Hlc(50));
         coverage.advance(&vector(9));
         assert_eq!(coverage.through(us()), Hlc(200));
     }
 
     #[test]
-    fn nothing_moves_back_and_a_busy_partition_promises_nothing() {
+    fn report_from_busy_partition_does_not_regress_coverage() {
         let mut coverage = Coverage::default();
-        coverage.hear(us(), said(5, 100, 1000), &vector(5));
-        let busy = Said {
+        coverage.on_report(us(), report(5, 100, 1000), &vector(5));
+        let busy = CoverageReport {
             through: None,
-            ..said(5, 0, 900)
+            ..report(5, 0, 900)
         };
-        coverage.hear(us(), busy, &vector(5));
+        coverage.on_report(us(), busy, &vector(5));
         assert_eq!(coverage.through(us()), Hlc(100));
         assert_eq!(coverage.as_of(us()), Some(Tick::from_micros(1000)));
     }

@@ -19,18 +19,18 @@ pub enum Decider {
 }
 
 impl Decider {
-    /// Returns the decider for changing the home region from `current` to `wanted`. `regions` must
-    /// list every region in the cluster.
+    /// Returns the decider for changing the home region from `current` to `requested`. `regions`
+    /// must list every region in the cluster.
     #[must_use]
-    pub fn of(
+    pub fn for_change(
         current: Option<RegionId>,
-        wanted: Option<RegionId>,
+        requested: Option<RegionId>,
         regions: impl IntoIterator<Item = RegionId>,
     ) -> Self {
         if let Some(home) = current {
             return Self::Home(home);
         }
-        match (wanted, regions.into_iter().min()) {
+        match (requested, regions.into_iter().min()) {
             (Some(_), Some(first)) => Self::Arbiter(first),
             _ => Self::Anyone,
         }
@@ -61,23 +61,26 @@ impl fmt::Display for Decider {
 }
 
 /// Advice included in errors when the deciding region is unavailable.
-pub const WAY_OUT: &str = "try again, or use \"force\": true if the region is permanently lost";
+pub const UNAVAILABLE_HINT: &str = "try again, or use \"force\": true if the region is permanently lost";
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn decider(current: Option<&str>, wanted: Option<&str>) -> Decider {
+    fn decider(current: Option<&str>, requested: Option<&str>) -> Decider {
         let home = |name: Option<&str>| name.map(|name| name.parse().unwrap());
         let regions = ["us-east", "eu-west", "eu", "za"].map(|name| name.parse().unwrap());
-        Decider::of(home(current), home(wanted), regions)
+        Decider::for_change(home(current), home(requested), regions)
     }
 
     #[test]
-    fn the_home_decides_the_first_region_by_name_sets_a_first_home_and_the_rest_is_anybodys() {
+    fn decider_is_home_then_arbiter_then_any_region() {
         let region = |name: &str| name.parse::<RegionId>().unwrap();
-        for wanted in [None, Some("us-east"), Some("za")] {
-            assert_eq!(decider(Some("us-east"), wanted), Decider::Home(region("us-east")));
+        for requested in [None, Some("us-east"), Some("za")] {
+            assert_eq!(
+                decider(Some("us-east"), requested),
+                Decider::Home(region("us-east"))
+            );
         }
         // A name sorts before any longer name that starts with it.
         assert_eq!(decider(None, Some("za")), Decider::Arbiter(region("eu")));

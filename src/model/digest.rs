@@ -100,7 +100,7 @@ impl RowHasher {
 
 /// An insert, update or deletion of one encoded row.
 #[derive(Debug, Clone, Copy)]
-pub struct RowExchange<'a> {
+pub struct DigestUpdate<'a> {
     /// The encoded row key.
     pub key: &'a [u8],
     /// The old value, or `None` if the row did not exist.
@@ -143,7 +143,7 @@ impl Digest {
     }
 
     /// Applies a row update, and returns the row's leaf and that leaf's new sum.
-    pub fn exchange(&mut self, hasher: &RowHasher, row: &RowExchange<'_>) -> (LeafId, DigestSum) {
+    pub fn update(&mut self, hasher: &RowHasher, row: &DigestUpdate<'_>) -> (LeafId, DigestSum) {
         let leaf = hasher.leaf(row.key);
         let before = row
             .before
@@ -163,16 +163,16 @@ impl Digest {
     }
 
     /// Returns a 64-bit sum for each group of adjacent leaves, or `None` for a group in which no
-    /// leaf matches `is_wanted`.
+    /// leaf matches `is_selected`.
     #[must_use]
-    pub fn sums(&self, is_wanted: impl Fn(LeafId) -> bool) -> Vec<Option<u64>> {
+    pub fn sums(&self, is_selected: impl Fn(LeafId) -> bool) -> Vec<Option<u64>> {
         let leaves: Vec<(LeafId, &DigestSum)> = (0..).map(LeafId).zip(&self.leaves).collect();
         let sum = |leaves: &[(LeafId, &DigestSum)]| {
             let sum = leaves
                 .iter()
                 .fold(0, |sum: u128, (_, leaf)| sum.wrapping_add(leaf.0));
-            let is_wanted = leaves.iter().any(|(leaf, _)| is_wanted(*leaf));
-            is_wanted.then(|| DigestSum(sum).short())
+            let is_selected = leaves.iter().any(|(leaf, _)| is_selected(*leaf));
+            is_selected.then(|| DigestSum(sum).short())
         };
         leaves.chunks(LEAVES_PER_SUM).map(sum).collect()
     }
@@ -180,12 +180,12 @@ impl Digest {
     /// Compares another digest's [`Self::sums`] with this digest, and returns the 64-bit sums of
     /// all leaves in the groups that differ.
     #[must_use]
-    pub fn leaves_beside(&self, sums: &[Option<u64>]) -> Vec<(LeafId, u64)> {
-        let own = self.sums(|_| true);
+    pub fn leaves_in_differing_groups(&self, sums: &[Option<u64>]) -> Vec<(LeafId, u64)> {
+        let local = self.sums(|_| true);
         let differs = |leaf: &LeafId| {
-            let place = usize::from(leaf.0) / LEAVES_PER_SUM;
-            sums.get(place)
-                .is_some_and(|sum| sum.is_some() && *sum != own[place])
+            let index = usize::from(leaf.0) / LEAVES_PER_SUM;
+            sums.get(index)
+                .is_some_and(|sum| sum.is_some() && *sum != local[index])
         };
         let leaves = (0..).map(LeafId).zip(&self.leaves);
         leaves
@@ -196,9 +196,9 @@ impl Digest {
 
     /// Returns whether the leaf's 64-bit sum equals `sum`.
     #[must_use]
-    pub fn has(&self, leaf: LeafId, sum: u64) -> bool {
-        let own = self.leaves.get(usize::from(leaf.0));
-        own.is_some_and(|own| own.short() == sum)
+    pub fn leaf_matches(&self, leaf: LeafId, sum: u64) -> bool {
+        let local = self.leaves.get(usize::from(leaf.0));
+        local.is_some_and(|local| local.short() == sum)
     }
 
     /// The sum of all rows of the partition.
@@ -211,7 +211,7 @@ impl Digest {
     pub fn differing_leaves<'a>(&'a self, other: &'a Self) -> impl Iterator<Item = LeafId> + 'a {
         let pairs = self.leaves.iter().zip(&other.leaves).enumerate();
         pairs
-            .filter(|(_, (own, theirs))| own != theirs)
+            .filter(|(_, (local, remote))| local != remote)
             .map(|(position, _)| LeafId(u16::try_from(position).expect("there are 2^10 leaves")))
     }
 }
@@ -235,9 +235,9 @@ mod tests {
     fn recomputed(hasher: &RowHasher, rows: &BTreeMap<Vec<u8>, Vec<u8>>) -> Digest {
         let mut digest = Digest::default();
         for (key, bytes) in rows {
-            digest.exchange(
+            digest.update(
                 hasher,
-                &RowExchange {
+                &DigestUpdate {
                     key,
                     before: None,
                     after: Some(bytes),
@@ -260,9 +260,9 @@ mod tests {
                     Some(bytes) => rows.insert(key.clone(), bytes.clone()),
                     None => rows.remove(&key),
                 };
-                digest.exchange(
+                digest.update(
                     &hasher,
-                    &RowExchange { key: &key, before: before.as_deref(), after: after.as_deref() },
+                    &DigestUpdate { key: &key, before: before.as_deref(), after: after.as_deref() },
                 );
             }
             prop_assert_eq!(&digest, &recomputed(&hasher, &rows));
@@ -270,7 +270,7 @@ mod tests {
     }
 
     #[test]
-    fn a_moved_byte_between_key_and_value_is_seen() {
+    fn row_hash_depends_on_key_value_boundary() {
         let hasher = RowHasher::default();
         assert_ne!(hasher.row(b"ab", b"c"), hasher.row(b"a", b"bc"));
     }
@@ -285,12 +285,12 @@ mod tests {
         assert_eq!(hasher.leaf(b"key"), LeafId(494));
         let mut digest = Digest::default();
         for (key, bytes) in [(b"key", b"bytes"), (b"kez", b"other")] {
-            let row = RowExchange {
+            let row = DigestUpdate {
                 key,
                 before: None,
                 after: Some(bytes),
             };
-            digest.exchange(&hasher, &row);
+            digest.update(&hasher, &row);
         }
         assert_eq!(digest.root().to_string(), "de48029402c6d788d6e25d719767940e");
         let combined = combined_root(&[digest.root(), DigestSum(1)]);
@@ -304,9 +304,9 @@ mod tests {
     fn restored_leaves_give_the_same_digest_and_differences_are_found() {
         let hasher = RowHasher::default();
         let mut digest = Digest::default();
-        let (leaf, sum) = digest.exchange(
+        let (leaf, sum) = digest.update(
             &hasher,
-            &RowExchange {
+            &DigestUpdate {
                 key: b"k",
                 before: None,
                 after: Some(b"v"),
@@ -314,12 +314,20 @@ mod tests {
         );
         let mut restored = Digest::default();
         assert_eq!(restored.differing_leaves(&digest).collect::<Vec<_>>(), [leaf]);
-        let mut told = digest.leaves_beside(&restored.sums(|_| true));
-        assert_eq!(told.len(), LEAVES_PER_SUM);
-        told.retain(|(leaf, sum)| !restored.has(*leaf, *sum));
-        assert_eq!(told, [(leaf, sum.short())]);
-        assert!(digest.leaves_beside(&digest.sums(|_| true)).is_empty());
-        assert!(digest.leaves_beside(&restored.sums(|_| false)).is_empty());
+        let mut reported = digest.leaves_in_differing_groups(&restored.sums(|_| true));
+        assert_eq!(reported.len(), LEAVES_PER_SUM);
+        reported.retain(|(leaf, sum)| !restored.leaf_matches(*leaf, *sum));
+        assert_eq!(reported, [(leaf, sum.short())]);
+        assert!(
+            digest
+                .leaves_in_differing_groups(&digest.sums(|_| true))
+                .is_empty()
+        );
+        assert!(
+            digest
+                .leaves_in_differing_groups(&restored.sums(|_| false))
+                .is_empty()
+        );
         restored.restore_leaf(leaf, sum);
         assert_eq!(restored, digest);
     }

@@ -6,12 +6,12 @@ use serde::{Deserialize, Serialize};
 
 use crate::model::change::EncodedCommit;
 use crate::model::hlc::WallTime;
-use crate::model::idempotency::{IdempotencyScope, Remembered};
+use crate::model::idempotency::{IdempotencyRecord, IdempotencyScope};
 use crate::model::repair::RowRepair;
-use crate::model::replication::retention::Cut;
+use crate::model::replication::retention::LogTruncation;
 
 /// The outcome of an idempotent request, with the scope under which it is stored.
-pub type DecidedOutcome = (IdempotencyScope, Remembered);
+pub type DecidedOutcome = (IdempotencyScope, IdempotencyRecord);
 
 /// The decision time and scope of a stored outcome that may have expired.
 pub type AgedOutcome = (WallTime, IdempotencyScope);
@@ -27,14 +27,14 @@ pub struct Entry {
     /// Outcomes of writes with idempotency keys, in decision order.
     pub decided: Vec<DecidedOutcome>,
     /// The point up to which the log is truncated.
-    pub cut: Option<Cut>,
+    pub truncation: Option<LogTruncation>,
     /// Outcomes to purge if they have expired as of `at`.
     pub aged: Vec<AgedOutcome>,
     /// Repairs that replace divergent rows with the versions held by most regions. An entry with
     /// repairs does nothing else.
-    pub adopted: Vec<RowRepair>,
+    pub repairs: Vec<RowRepair>,
     /// A step of a resync from another region. An entry with a resync step does nothing else.
-    pub rows: Option<RowsStep>,
+    pub resync_step: Option<ResyncStep>,
     /// 64-bit digest of the leader's rows before this entry. A node with a different digest has
     /// diverged from the committed state.
     pub digest: u64,
@@ -45,15 +45,19 @@ impl Entry {
     pub fn has_only_commits(&self) -> bool {
         let Self {
             decided,
-            cut,
+            truncation,
             aged,
-            adopted,
-            rows,
+            repairs,
+            resync_step,
             at: _,
             commits: _,
             digest: _,
         } = self;
-        decided.is_empty() && cut.is_none() && aged.is_empty() && adopted.is_empty() && rows.is_none()
+        decided.is_empty()
+            && truncation.is_none()
+            && aged.is_empty()
+            && repairs.is_empty()
+            && resync_step.is_none()
     }
 }
 
@@ -61,7 +65,7 @@ impl Entry {
 /// executes the same steps and ends up with the same rows. Variant order is persisted, so only
 /// append new variants.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub enum RowsStep {
+pub enum ResyncStep {
     /// Stages one chunk of rows. The first chunk replaces any data left by an earlier attempt.
     Stage {
         /// Zero-based index of the chunk.
@@ -72,7 +76,7 @@ pub enum RowsStep {
     /// Merges the staged rows into the partition once all chunks are staged.
     Join,
     /// Starts the partition empty, because no other region has any rows.
-    BeginEmpty,
+    StartEmpty,
     /// Discards the staged chunks.
-    Forget,
+    Discard,
 }

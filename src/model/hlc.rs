@@ -123,7 +123,7 @@ impl fmt::Display for Hlc {
     "a timestamp or incarnation is {ahead_days} days ahead of this node's clock; the limit is {} \
      days, because these values never decrease and overflow in 2106; check the clocks of both \
      regions",
-    limits::STAMP_AHEAD_DAYS_MAX
+    limits::TIMESTAMP_AHEAD_DAYS_MAX
 )]
 pub struct DriftError {
     /// Number of whole days ahead of the local clock.
@@ -134,20 +134,21 @@ pub struct DriftError {
 /// because timestamps only order concurrent writes (decision 0028).
 ///
 /// # Errors
-/// Returns [`DriftError`] if the timestamp is at least [`limits::STAMP_AHEAD_DAYS_MAX`] days ahead.
-pub fn check_stamp(now: WallTime, remote: Hlc) -> Result<(), DriftError> {
+/// Returns [`DriftError`] if the timestamp is at least [`limits::TIMESTAMP_AHEAD_DAYS_MAX`] days
+/// ahead.
+pub fn check_timestamp(now: WallTime, remote: Hlc) -> Result<(), DriftError> {
     check_time(now, remote.wall())
 }
 
 /// Checks a wall time received from another node, such as the start of an incarnation.
 ///
 /// # Errors
-/// Fails if the time is too far ahead, using the same limit as [`check_stamp`].
+/// Fails if the time is too far ahead, using the same limit as [`check_timestamp`].
 pub fn check_time(now: WallTime, remote: WallTime) -> Result<(), DriftError> {
     const DAY_MS: u64 = 24 * 60 * 60 * 1000;
     let ahead_days = remote.millis_since(now) / DAY_MS;
     // `<`: the limit is exclusive.
-    if ahead_days < limits::STAMP_AHEAD_DAYS_MAX {
+    if ahead_days < limits::TIMESTAMP_AHEAD_DAYS_MAX {
         return Ok(());
     }
     Err(DriftError { ahead_days })
@@ -193,7 +194,7 @@ impl HybridClock {
     /// Reserves `count` consecutive timestamps and returns the first. All of them exceed every
     /// timestamp issued or observed before.
     #[must_use]
-    pub fn stamp(&self, now: WallTime, count: u64) -> Hlc {
+    pub fn reserve(&self, now: WallTime, count: u64) -> Hlc {
         assert!(count > 0, "a commit has at least one change");
         self.with(NTP64(Hlc::from_wall(now).0), |clock| {
             let first = clock.new_timestamp().get_time().0;
@@ -220,45 +221,45 @@ mod tests {
     use super::*;
 
     #[test]
-    fn stamps_grow_though_time_stands_still_or_jumps_back() {
+    fn timestamps_increase_when_time_stalls_or_jumps_back() {
         let clock = HybridClock::default();
         let mut last = Hlc::ZERO;
         for now_ms in [5000, 5000, 5000, 1000, 9000, 8999, 0] {
-            let stamp = clock.stamp(WallTime::from_millis(now_ms), 1);
-            assert!(stamp > last);
-            last = stamp;
+            let timestamp = clock.reserve(WallTime::from_millis(now_ms), 1);
+            assert!(timestamp > last);
+            last = timestamp;
         }
     }
 
     #[test]
-    fn a_range_of_stamps_is_not_given_out_again() {
+    fn reserved_range_is_not_reissued() {
         let clock = HybridClock::default();
         let now = WallTime::from_millis(5000);
-        let first = clock.stamp(now, 100);
-        assert!(clock.stamp(now, 1) > first.plus(99));
+        let first = clock.reserve(now, 100);
+        assert!(clock.reserve(now, 1) > first.plus(99));
     }
 
     #[test]
-    fn stamps_follow_what_was_observed_however_far_ahead() {
+    fn timestamps_exceed_observed_future_timestamp() {
         let clock = HybridClock::default();
         let remote = Hlc::from_wall(WallTime::from_millis(60_000));
         clock.observe(remote);
-        assert!(clock.stamp(WallTime::from_millis(1000), 1) > remote);
+        assert!(clock.reserve(WallTime::from_millis(1000), 1) > remote);
     }
 
     #[test]
-    fn a_stamp_of_a_wrong_clock_is_taken_in_and_one_that_would_use_up_the_stamps_is_not() {
+    fn accepts_clock_skew_only_below_drift_limit() {
         const DAY_MS: u64 = 24 * 60 * 60 * 1000;
         let now = WallTime::from_millis(5000);
-        let ahead = |ms| check_stamp(now, Hlc::from_wall(WallTime::from_millis(5001 + ms)));
+        let ahead = |ms| check_timestamp(now, Hlc::from_wall(WallTime::from_millis(5001 + ms)));
         assert_eq!(ahead(DAY_MS), Ok(()));
-        assert_eq!(ahead((limits::STAMP_AHEAD_DAYS_MAX - 1) * DAY_MS), Ok(()));
-        let ahead_days = limits::STAMP_AHEAD_DAYS_MAX;
+        assert_eq!(ahead((limits::TIMESTAMP_AHEAD_DAYS_MAX - 1) * DAY_MS), Ok(()));
+        let ahead_days = limits::TIMESTAMP_AHEAD_DAYS_MAX;
         assert_eq!(ahead(ahead_days * DAY_MS), Err(DriftError { ahead_days }));
     }
 
     #[test]
-    fn wall_time_survives_the_stamp_to_a_microsecond() {
+    fn wall_time_round_trips_within_a_microsecond() {
         for micros in [0, 1, 999_999, 1_000_000, 1_790_000_000_123_457] {
             let time = WallTime::from_micros(micros);
             assert!(

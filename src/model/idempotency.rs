@@ -10,8 +10,8 @@ use crate::model::hlc::WallTime;
 use crate::model::ids::Namespace;
 use crate::model::limits;
 use crate::model::record::Version;
-use crate::model::request::{Applied, BatchRefusal};
-use crate::model::usage::UsedUp;
+use crate::model::request::{Applied, BatchRejection};
+use crate::model::usage::QuotaExceeded;
 
 /// The `Idempotency-Key` of a request: visible ASCII and spaces, 1 to 128 bytes.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -69,7 +69,7 @@ impl Fingerprint {
     /// Hashes the parts of a request in order. Each part is length-prefixed so that the boundaries
     /// are unambiguous.
     #[must_use]
-    pub fn of_parts(parts: &[&[u8]]) -> Self {
+    pub fn from_parts(parts: &[&[u8]]) -> Self {
         let mut hasher = blake3::Hasher::new_derive_key(CONTEXT);
         for part in parts {
             hasher.update(&(part.len() as u64).to_le_bytes());
@@ -117,11 +117,11 @@ impl IdempotencyScope {
 }
 
 /// The outcome of a request: the result of each write, or the write that was rejected.
-pub type Outcome = Result<Vec<Applied>, BatchRefusal>;
+pub type Outcome = Result<Vec<Applied>, BatchRejection>;
 
 /// A stored outcome that is returned to retries.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Remembered {
+pub struct IdempotencyRecord {
     /// Fingerprint of the original request.
     pub fingerprint: Fingerprint,
     /// Time at which the outcome was decided.
@@ -132,9 +132,9 @@ pub struct Remembered {
 /// Returns whether an outcome decided at `at` can be purged at `now`.
 #[must_use]
 pub fn is_expired(at: WallTime, now: WallTime) -> bool {
-    let life = limits::IDEMPOTENCY_SECONDS * 1_000_000;
+    let retention_micros = limits::IDEMPOTENCY_SECONDS * 1_000_000;
     // `<=`: a retention of n seconds ends after exactly n seconds.
-    at.as_micros().saturating_add(life) <= now.as_micros()
+    at.as_micros().saturating_add(retention_micros) <= now.as_micros()
 }
 
 /// Idempotency storage used in a partition, either in total or by one tenant or namespace.
@@ -147,24 +147,24 @@ pub struct IdempotencyTally {
 }
 
 impl IdempotencyTally {
-    /// Returns whether a holder with usage `own` must wait for records to expire before storing
+    /// Returns whether a holder with usage `usage` must wait for records to expire before storing
     /// more. `self` is the partition total.
     ///
     /// Each holder may use as much capacity as remains free (dynamic thresholds, Choudhury and
     /// Hahne 1998). A single holder gets half and two get a third each, so there is always room for
     /// a new holder.
     #[must_use]
-    pub fn is_full_for(&self, own: &Self) -> bool {
+    pub fn is_full_for(&self, usage: &Self) -> bool {
         // `>=`: one more record would exceed the limit.
-        self.records + own.records >= limits::IDEMPOTENCY_RECORDS_MAX
-            || self.bytes + own.bytes >= limits::IDEMPOTENCY_BYTES_MAX
+        self.records + usage.records >= limits::IDEMPOTENCY_RECORDS_MAX
+            || self.bytes + usage.bytes >= limits::IDEMPOTENCY_BYTES_MAX
     }
 }
 
 /// The reason a transaction was rejected before evaluation. It changed nothing and no outcome was
 /// stored, so it can be retried.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum NotDecided {
+pub enum TransactionRejection {
     /// The idempotency key was already used for a different request.
     #[error(
         "the idempotency key {:?} was used for another request within the last 24 hours: use a \
@@ -190,7 +190,7 @@ pub enum NotDecided {
     OverAllowance(u64),
     /// The transaction adds data, but the namespace or its tenant has exhausted its quota.
     #[error(transparent)]
-    UsedUp(#[from] UsedUp),
+    QuotaExceeded(#[from] QuotaExceeded),
 }
 
 /// The result of a transaction.
@@ -205,8 +205,8 @@ impl WriteResult {
     /// Returns the version of the last change, or `None` if nothing changed.
     #[must_use]
     pub fn version(&self) -> Option<Version> {
-        let answers = self.outcome.as_ref().ok()?;
-        answers.iter().rev().find_map(|answer| answer.version)
+        let results = self.outcome.as_ref().ok()?;
+        results.iter().rev().find_map(|result| result.version)
     }
 }
 
@@ -226,24 +226,24 @@ mod tests {
     }
 
     #[test]
-    fn fingerprints_tell_parts_apart() {
-        let of = |parts: &[&str]| {
+    fn fingerprint_depends_on_part_boundaries() {
+        let fingerprint = |parts: &[&str]| {
             let parts: Vec<&[u8]> = parts.iter().map(|part| part.as_bytes()).collect();
-            Fingerprint::of_parts(&parts)
+            Fingerprint::from_parts(&parts)
         };
-        assert_eq!(of(&["PUT", "/a", "x"]), of(&["PUT", "/a", "x"]));
-        assert_ne!(of(&["PUT", "/a", "x"]), of(&["PUT", "/ax", ""]));
-        assert_ne!(of(&["a", ""]), of(&["", "a"]));
+        assert_eq!(fingerprint(&["PUT", "/a", "x"]), fingerprint(&["PUT", "/a", "x"]));
+        assert_ne!(fingerprint(&["PUT", "/a", "x"]), fingerprint(&["PUT", "/ax", ""]));
+        assert_ne!(fingerprint(&["a", ""]), fingerprint(&["", "a"]));
     }
 
     #[test]
     fn golden_fingerprint() {
-        let Fingerprint(hash) = Fingerprint::of_parts(&[b"PUT", b"/v1/data/shop/registers/k", b"x"]);
+        let Fingerprint(hash) = Fingerprint::from_parts(&[b"PUT", b"/v1/data/shop/registers/k", b"x"]);
         assert_eq!(hex::encode(&hash[..8]), "890af6ac8b9494ce");
     }
 
     #[test]
-    fn an_outcome_is_remembered_for_a_day() {
+    fn outcome_expires_after_one_day() {
         let at = WallTime::from_micros(1_000_000);
         let day = limits::IDEMPOTENCY_SECONDS * 1_000_000;
         assert!(!is_expired(at, WallTime::from_micros(1_000_000 + day - 1)));

@@ -70,10 +70,10 @@ impl Incarnation {
     /// Returns the incarnation that starts at `now`. The result is greater than `previous` even if
     /// the clock is behind.
     #[must_use]
-    pub fn begin(now: WallTime, previous: Option<Self>) -> Self {
+    pub fn starting_at(now: WallTime, previous: Option<Self>) -> Self {
         let seconds = u32::try_from(now.as_millis() / 1000).unwrap_or(u32::MAX);
-        let least = previous.map_or(Self::FIRST.0, |previous| previous.0.saturating_add(1));
-        Self(seconds.max(least))
+        let minimum = previous.map_or(Self::FIRST.0, |previous| previous.0.saturating_add(1));
+        Self(seconds.max(minimum))
     }
 
     /// Returns the last incarnation that a new one must follow, given that `self` is the latest
@@ -97,7 +97,7 @@ impl Incarnation {
 
     /// Returns the start time, according to the clock of the node that started the incarnation.
     #[must_use]
-    pub fn begun(self) -> WallTime {
+    pub fn started_at(self) -> WallTime {
         WallTime::from_millis(u64::from(self.0) * 1000)
     }
 }
@@ -263,14 +263,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_new_incarnation_is_greater_whatever_the_clock_says() {
+    fn new_incarnation_increases_even_if_clock_is_behind() {
         let at = |seconds: u64| WallTime::from_millis(seconds * 1000);
         assert_eq!(
-            Incarnation::begin(at(1_800_000_000), None),
+            Incarnation::starting_at(at(1_800_000_000), None),
             Incarnation(1_800_000_000)
         );
-        assert_eq!(Incarnation::begin(at(5), Some(Incarnation(9))), Incarnation(10));
-        assert_eq!(Incarnation::begin(at(0), None), Incarnation::FIRST);
+        assert_eq!(
+            Incarnation::starting_at(at(5), Some(Incarnation(9))),
+            Incarnation(10)
+        );
+        assert_eq!(Incarnation::starting_at(at(0), None), Incarnation::FIRST);
     }
 
     #[test]

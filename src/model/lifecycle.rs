@@ -19,7 +19,7 @@ pub enum Expiration {
 
 impl Expiration {
     /// Returns the expiration time of an object with the given write time.
-    fn of(self, written: WallTime) -> WallTime {
+    fn expires_at(self, written: WallTime) -> WallTime {
         match self {
             Self::Days(days) => midnight_after(written, days),
             Self::Date(date) => date,
@@ -29,11 +29,11 @@ impl Expiration {
 
 /// Expiration of noncurrent object versions.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct OldVersions {
+pub struct NoncurrentExpiration {
     /// Number of days after a version becomes noncurrent.
     pub days: u32,
     /// Number of newest noncurrent versions to retain, not counting delete markers.
-    pub kept: usize,
+    pub retained: usize,
 }
 
 /// A bucket lifecycle rule, consisting of an object filter and expiration actions.
@@ -52,8 +52,8 @@ pub struct Rule {
     pub expiration: Option<Expiration>,
     /// Whether delete markers without older versions expire immediately. Otherwise they expire like
     /// objects.
-    pub ends_markers: bool,
-    pub old_versions: Option<OldVersions>,
+    pub expires_delete_markers: bool,
+    pub noncurrent_expiration: Option<NoncurrentExpiration>,
     /// Days after initiation at which incomplete multipart uploads expire. Only the prefix filter
     /// applies to uploads.
     pub upload_days: Option<u32>,
@@ -61,22 +61,27 @@ pub struct Rule {
 
 /// The kind of item that expired.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Ended {
+pub enum ExpiredKind {
     Object,
-    OldVersion,
+    NoncurrentVersion,
     DeleteMarker,
     Upload,
 }
 
-impl Ended {
-    pub const ALL: [Self; 4] = [Self::Object, Self::OldVersion, Self::DeleteMarker, Self::Upload];
+impl ExpiredKind {
+    pub const ALL: [Self; 4] = [
+        Self::Object,
+        Self::NoncurrentVersion,
+        Self::DeleteMarker,
+        Self::Upload,
+    ];
 
     /// Returns the metric label value.
     #[must_use]
     pub fn name(self) -> &'static str {
         match self {
             Self::Object => "object",
-            Self::OldVersion => "old_version",
+            Self::NoncurrentVersion => "old_version",
             Self::DeleteMarker => "delete_marker",
             Self::Upload => "upload",
         }
@@ -85,12 +90,12 @@ impl Ended {
 
 /// Summary of the versions of the current key that a listing has returned so far.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Passed {
+pub struct VersionScanState {
     key: String,
     /// Write time of the last version returned.
     written: WallTime,
     /// Number of noncurrent versions returned, excluding delete markers.
-    old: usize,
+    noncurrent_count: usize,
 }
 
 /// An object version to evaluate for expiration, with its position in the version history.
@@ -101,7 +106,7 @@ pub struct Candidate<'a> {
     /// The version's tags. `None` if they have not been read yet, which matches every tag filter.
     pub tags: Option<&'a [(String, String)]>,
     /// Time at which the version became noncurrent, or `None` for the current version.
-    pub replaced: Option<WallTime>,
+    pub noncurrent_since: Option<WallTime>,
     /// Number of newer noncurrent versions, excluding delete markers.
     pub newer: usize,
     /// Whether an older version is known to exist.
@@ -112,44 +117,44 @@ impl<'a> Candidate<'a> {
     /// Creates the candidate for the next version in a listing. The listing must group versions by
     /// key, newest first.
     pub fn next(
-        passed: &mut Option<Passed>,
+        scan: &mut Option<VersionScanState>,
         key: &'a str,
         version: &'a ObjectSummary,
         has_older: bool,
     ) -> Self {
-        let newer = passed.take().filter(|passed| passed.key == key);
+        let newer = scan.take().filter(|scan| scan.key == key);
         let candidate = Self {
             key,
             version,
             tags: None,
-            replaced: newer.as_ref().map(|newer| newer.written),
-            newer: newer.as_ref().map_or(0, |newer| newer.old),
+            noncurrent_since: newer.as_ref().map(|newer| newer.written),
+            newer: newer.as_ref().map_or(0, |newer| newer.noncurrent_count),
             has_older,
         };
-        let is_old = candidate.ended() == Ended::OldVersion && !version.is_delete_marker;
-        *passed = Some(Passed {
+        let is_noncurrent = candidate.kind() == ExpiredKind::NoncurrentVersion && !version.is_delete_marker;
+        *scan = Some(VersionScanState {
             key: key.to_owned(),
             written: version.version.hlc.wall(),
-            old: candidate.newer + usize::from(is_old),
+            noncurrent_count: candidate.newer + usize::from(is_noncurrent),
         });
         candidate
     }
 
     /// Returns whether any rule expires this version as of `now`.
     #[must_use]
-    pub fn is_over(&self, rules: &[Rule], now: WallTime) -> bool {
+    pub fn is_expired(&self, rules: &[Rule], now: WallTime) -> bool {
         let size = (!self.version.is_delete_marker).then_some(self.version.size);
-        let ends = |rule: &Rule| rule.selects(self.key, size, self.tags) && rule.ends(self, now);
-        rules.iter().any(ends)
+        let expires = |rule: &Rule| rule.matches(self.key, size, self.tags) && rule.expires(self, now);
+        rules.iter().any(expires)
     }
 
     /// Returns the category under which the version's expiration is counted.
     #[must_use]
-    pub fn ended(&self) -> Ended {
-        match self.replaced {
-            Some(_) => Ended::OldVersion,
-            None if self.version.is_delete_marker => Ended::DeleteMarker,
-            None => Ended::Object,
+    pub fn kind(&self) -> ExpiredKind {
+        match self.noncurrent_since {
+            Some(_) => ExpiredKind::NoncurrentVersion,
+            None if self.version.is_delete_marker => ExpiredKind::DeleteMarker,
+            None => ExpiredKind::Object,
         }
     }
 }
@@ -157,7 +162,7 @@ impl<'a> Candidate<'a> {
 impl Rule {
     /// Returns whether the rule's filter matches a version. `size` is `None` for a delete marker,
     /// which has neither size nor tags. `tags` is `None` if the tags are unknown.
-    fn selects(&self, key: &str, size: Option<u64>, tags: Option<&[(String, String)]>) -> bool {
+    fn matches(&self, key: &str, size: Option<u64>, tags: Option<&[(String, String)]>) -> bool {
         if !key.starts_with(&self.prefix) {
             return false;
         }
@@ -165,30 +170,30 @@ impl Rule {
             return self.tags.is_empty() && self.larger_than.is_none() && self.smaller_than.is_none();
         };
         // Both size bounds are exclusive.
-        self.larger_than.is_none_or(|least| size > least)
-            && self.smaller_than.is_none_or(|most| size < most)
+        self.larger_than.is_none_or(|min| size > min)
+            && self.smaller_than.is_none_or(|max| size < max)
             && tags.is_none_or(|tags| self.tags.iter().all(|tag| tags.contains(tag)))
     }
 
-    fn ends(&self, candidate: &Candidate<'_>, now: WallTime) -> bool {
+    fn expires(&self, candidate: &Candidate<'_>, now: WallTime) -> bool {
         let is_marker = candidate.version.is_delete_marker;
-        if let Some(replaced) = candidate.replaced {
-            let is_over = |rule: OldVersions| {
+        if let Some(noncurrent_since) = candidate.noncurrent_since {
+            let is_expired = |rule: NoncurrentExpiration| {
                 // `>=`: newer versions already fill the retention count.
-                candidate.newer >= rule.kept && midnight_after(replaced, rule.days) <= now
+                candidate.newer >= rule.retained && midnight_after(noncurrent_since, rule.days) <= now
             };
-            return self.old_versions.is_some_and(is_over);
+            return self.noncurrent_expiration.is_some_and(is_expired);
         }
-        if is_marker && (candidate.has_older || self.ends_markers) {
+        if is_marker && (candidate.has_older || self.expires_delete_markers) {
             return !candidate.has_older;
         }
         let written = candidate.version.version.hlc.wall();
         self.expiration
-            .is_some_and(|expiration| expiration.of(written) <= now)
+            .is_some_and(|expiration| expiration.expires_at(written) <= now)
     }
 
-    fn is_about_objects(&self) -> bool {
-        self.expiration.is_some() || self.ends_markers || self.old_versions.is_some()
+    fn expires_objects(&self) -> bool {
+        self.expiration.is_some() || self.expires_delete_markers || self.noncurrent_expiration.is_some()
     }
 }
 
@@ -201,23 +206,23 @@ fn midnight_after(since: WallTime, days: u32) -> WallTime {
 /// Returns the earliest expiration time of a current version and the rule that sets it, or `None`
 /// if no rule applies.
 #[must_use]
-pub fn end_of<'a>(
+pub fn earliest_expiration<'a>(
     rules: &'a [Rule],
     (key, size, tags): (&str, u64, &[(String, String)]),
     written: WallTime,
 ) -> Option<(WallTime, &'a Rule)> {
     let rules = rules
         .iter()
-        .filter(|rule| rule.selects(key, Some(size), Some(tags)));
-    let ends = rules.filter_map(|rule| Some((rule.expiration?.of(written), rule)));
-    ends.min_by_key(|(end, _)| *end)
+        .filter(|rule| rule.matches(key, Some(size), Some(tags)));
+    let expirations = rules.filter_map(|rule| Some((rule.expiration?.expires_at(written), rule)));
+    expirations.min_by_key(|(expires_at, _)| *expires_at)
 }
 
 /// Returns the longest key prefix shared by all rules that expire objects, or `None` if there are
 /// no such rules.
 #[must_use]
-pub fn prefix_of(rules: &[Rule]) -> Option<&str> {
-    let rules = rules.iter().filter(|rule| rule.is_about_objects());
+pub fn common_rule_prefix(rules: &[Rule]) -> Option<&str> {
+    let rules = rules.iter().filter(|rule| rule.expires_objects());
     let prefixes = rules.map(|rule| rule.prefix.as_str());
     prefixes.reduce(|common, other| {
         let letters = common.chars().zip(other.chars());
@@ -227,12 +232,12 @@ pub fn prefix_of(rules: &[Rule]) -> Option<&str> {
     })
 }
 
-/// Returns whether a multipart upload initiated at `begun` has expired.
+/// Returns whether a multipart upload initiated at `initiated_at` has expired.
 #[must_use]
-pub fn is_upload_over(rules: &[Rule], key: &str, begun: WallTime, now: WallTime) -> bool {
+pub fn is_upload_expired(rules: &[Rule], key: &str, initiated_at: WallTime, now: WallTime) -> bool {
     let rules = rules.iter().filter(|rule| key.starts_with(&rule.prefix));
     let days = rules.filter_map(|rule| rule.upload_days).min();
-    midnight_after(begun, days.unwrap_or(limits::UPLOAD_DAYS_DEFAULT)) <= now
+    midnight_after(initiated_at, days.unwrap_or(limits::UPLOAD_DAYS_DEFAULT)) <= now
 }
 
 #[cfg(test)]
@@ -262,12 +267,12 @@ mod tests {
     }
 
     #[test]
-    fn a_version_is_over_from_the_midnight_on_that_a_rule_says() {
+    fn version_expires_at_midnight_set_by_rule() {
         let (object, marker) = (written(10, false), written(10, true));
         let tags = [("a", "1"), ("b", "2")].map(|(name, value)| (name.to_owned(), value.to_owned()));
         let current = |version| Candidate::next(&mut None, "a/b", version, false);
         let old = |version, newer| Candidate {
-            replaced: Some(at(20, 1)),
+            noncurrent_since: Some(at(20, 1)),
             newer,
             ..current(version)
         };
@@ -301,11 +306,11 @@ mod tests {
             ..days.clone()
         };
         let markers = Rule {
-            ends_markers: true,
+            expires_delete_markers: true,
             ..Rule::default()
         };
-        let versions = |days, kept| Rule {
-            old_versions: Some(OldVersions { days, kept }),
+        let versions = |days, retained| Rule {
+            noncurrent_expiration: Some(NoncurrentExpiration { days, retained }),
             ..Rule::default()
         };
         for (rule, candidate, first_day) in [
@@ -334,13 +339,13 @@ mod tests {
             (versions(2, 0), current(&object), None),
         ] {
             let rules = [Rule::default(), rule];
-            let found = (0..99).find(|day| candidate.is_over(&rules, at(*day, 0)));
+            let found = (0..99).find(|day| candidate.is_expired(&rules, at(*day, 0)));
             assert_eq!(found, first_day, "{:?} {candidate:?}", rules[1]);
         }
     }
 
     #[test]
-    fn the_first_rule_that_ends_an_object_says_when() {
+    fn earliest_expiration_wins() {
         let rule = |id: &str, prefix: &str, days| Rule {
             id: id.to_owned(),
             prefix: prefix.to_owned(),
@@ -348,32 +353,33 @@ mod tests {
             ..Rule::default()
         };
         let rules = [Rule::default(), rule("a", "a", 9), rule("b", "a/b", 3)];
-        for (key, end) in [("b", None), ("a/c", Some((20, "a"))), ("a/b", Some((14, "b")))] {
-            let found = end_of(&rules, (key, 5, &[]), at(10, 15));
-            let found = found.map(|(end, rule)| (end.as_micros() / DAY_MICROS, rule.id.as_str()));
-            assert_eq!(found, end, "{key}");
+        for (key, expires_at) in [("b", None), ("a/c", Some((20, "a"))), ("a/b", Some((14, "b")))] {
+            let found = earliest_expiration(&rules, (key, 5, &[]), at(10, 15));
+            let found =
+                found.map(|(expires_at, rule)| (expires_at.as_micros() / DAY_MICROS, rule.id.as_str()));
+            assert_eq!(found, expires_at, "{key}");
         }
     }
 
     #[test]
-    fn versions_are_old_since_the_next_one_was_written() {
+    fn version_becomes_noncurrent_when_successor_is_written() {
         let versions = [30, 20, 15, 10].map(|day| written(day, day == 20));
-        let mut passed = None;
+        let mut scan = None;
         let mut next = |key, version| {
-            let candidate = Candidate::next(&mut passed, key, version, false);
-            let replaced = candidate.replaced.map(|at| at.as_micros() / DAY_MICROS);
-            (replaced, candidate.newer, candidate.ended())
+            let candidate = Candidate::next(&mut scan, key, version, false);
+            let noncurrent_since = candidate.noncurrent_since.map(|at| at.as_micros() / DAY_MICROS);
+            (noncurrent_since, candidate.newer, candidate.kind())
         };
-        assert_eq!(next("a", &versions[0]), (None, 0, Ended::Object));
-        for (place, replaced, newer) in [(1, 30, 0), (2, 20, 0), (3, 15, 1)] {
-            let expected = (Some(replaced), newer, Ended::OldVersion);
-            assert_eq!(next("a", &versions[place]), expected);
+        assert_eq!(next("a", &versions[0]), (None, 0, ExpiredKind::Object));
+        for (index, noncurrent_since, newer) in [(1, 30, 0), (2, 20, 0), (3, 15, 1)] {
+            let expected = (Some(noncurrent_since), newer, ExpiredKind::NoncurrentVersion);
+            assert_eq!(next("a", &versions[index]), expected);
         }
-        assert_eq!(next("b", &versions[1]), (None, 0, Ended::DeleteMarker));
+        assert_eq!(next("b", &versions[1]), (None, 0, ExpiredKind::DeleteMarker));
     }
 
     #[test]
-    fn uploads_go_after_a_week_unless_a_rule_says_when() {
+    fn uploads_expire_after_a_week_by_default() {
         let rule = |prefix: &str, days| Rule {
             prefix: prefix.to_owned(),
             upload_days: days,
@@ -386,17 +392,17 @@ mod tests {
             rule("a/b/c", Some(2)),
         ];
         for (key, first_day) in [("b", 18), ("a/c", 41), ("a/b/c", 12)] {
-            let is_over = |day: &u64| is_upload_over(&rules, key, at(10, 15), at(*day, 0));
-            assert_eq!((0..99).find(is_over), Some(first_day), "{key}");
+            let is_expired = |day: &u64| is_upload_expired(&rules, key, at(10, 15), at(*day, 0));
+            assert_eq!((0..99).find(is_expired), Some(first_day), "{key}");
         }
     }
 
     #[test]
-    fn only_keys_are_looked_at_that_a_rule_may_be_about() {
+    fn scan_prefix_is_common_prefix_of_rules() {
         let rules = |prefixes: &[&str]| {
             let rules = prefixes.iter().map(|prefix| Rule {
                 prefix: (*prefix).to_owned(),
-                ends_markers: true,
+                expires_delete_markers: true,
                 ..Rule::default()
             });
             rules.chain([Rule::default()]).collect::<Vec<_>>()
@@ -408,7 +414,7 @@ mod tests {
             (&["é", "è"], Some("")),
             (&["aé", "aéb", "aé"], Some("aé")),
         ] {
-            assert_eq!(prefix_of(&rules(prefixes)), expected);
+            assert_eq!(common_rule_prefix(&rules(prefixes)), expected);
         }
     }
 }

@@ -43,7 +43,7 @@ pub const CONTENT_TYPE_BYTES_MAX: usize = 256;
 /// Limit on how far a remote timestamp may be ahead of the local clock: ten years. This tolerates a
 /// wrong time zone, a wrong year or a typo. A limit is needed because timestamps overflow in 2106,
 /// and an accepted timestamp advances all clocks permanently.
-pub const STAMP_AHEAD_DAYS_MAX: u64 = 3650;
+pub const TIMESTAMP_AHEAD_DAYS_MAX: u64 = 3650;
 
 /// Maximum number of partitions in a cluster. Each costs a 16 KiB digest and a version vector in
 /// heartbeats. 1024 is enough for hundreds of nodes.
@@ -125,7 +125,7 @@ pub const CONTEXT_VERSIONS_MAX: usize = REGIONS_MAX * SIBLINGS_MAX;
 
 /// Maximum number of conflict log entries per node. Above this number, the tenants with the most
 /// entries lose their oldest ones.
-pub const LEDGER_ENTRIES_MAX: u64 = 1_000_000;
+pub const CONFLICT_LOG_ENTRIES_MAX: u64 = 1_000_000;
 
 /// Base-2 logarithm of the number of digest leaves per partition. With 10 million rows in 64
 /// partitions, a leaf covers 150 rows and a node's leaves take 1 MiB.

@@ -12,15 +12,15 @@ use crate::model::tick::Tick;
 
 /// Initial backoff after a failed pull, doubled on each failure. Short because another node in the
 /// region may be pulling the chunk already.
-const PAUSE_MS: u64 = 250;
+const BACKOFF_MS: u64 = 250;
 /// Maximum backoff, so that a recovered region is retried soon.
-const PAUSE_MS_MAX: u64 = 60_000;
+const BACKOFF_MS_MAX: u64 = 60_000;
 /// Period during which only the partition leader pulls a chunk from other regions, while followers
 /// pull it from the leader. Each chunk then crosses regions only once.
-const PATIENCE_MS: u64 = 10_000;
+const LEADER_GRACE_PERIOD_MS: u64 = 10_000;
 /// Delay before rescanning after missing chunks were evicted to free capacity. A region that has
 /// since recovered may hold them.
-const SEARCH_AGAIN_MS: u64 = 3_600_000;
+const RESCAN_DELAY_MS: u64 = 3_600_000;
 
 #[derive(Debug, Clone, Copy)]
 struct Missing {
@@ -33,11 +33,11 @@ struct Missing {
 
 /// Progress of a scan of all chunk references, in address order.
 #[derive(Debug, Clone, Copy, Default)]
-struct Search {
+struct Scan {
     /// Time at which the scan resumes.
     due: Tick,
-    upto: Option<ChunkId>,
-    /// Missing chunks found in the scope of `upto`.
+    cursor: Option<ChunkId>,
+    /// Missing chunks found in the scope of `cursor`.
     found: u64,
 }
 
@@ -56,24 +56,24 @@ pub struct MissingChunks {
     chunks: BTreeMap<ChunkId, Missing>,
     /// Index of `chunks`, ordered by due time.
     order: BTreeSet<(Tick, ChunkId)>,
-    search: Option<Search>,
+    scan: Option<Scan>,
     /// Number of tracked chunks with at least one failed pull.
     failed: usize,
     /// Number of failed chunks evicted since the scan started.
-    passed_over: u64,
+    evicted: u64,
     /// Number of chunks pulled from other nodes.
     pub pulled: u64,
     pub pulled_bytes: u64,
     /// Total number of failed pull attempts.
     pub failures: u64,
     /// Number of chunks found to be corrupt.
-    pub damaged: u64,
+    pub corrupt: u64,
 }
 
 impl MissingChunks {
     /// Returns the number of tracked missing chunks.
     #[must_use]
-    pub fn known(&self) -> usize {
+    pub fn tracked_count(&self) -> usize {
         self.chunks.len()
     }
 
@@ -81,25 +81,25 @@ impl MissingChunks {
     /// scope, so the scanned part of the current scope predicts the rest of it. Later scopes are
     /// not included.
     #[must_use]
-    pub fn expected(&self) -> u64 {
-        let known = self.chunks.len() as u64 + self.passed_over;
-        let Some(Search {
-            upto: Some(upto),
+    pub fn estimated_count(&self) -> u64 {
+        let known = self.chunks.len() as u64 + self.evicted;
+        let Some(Scan {
+            cursor: Some(cursor),
             found,
             ..
-        }) = &self.search
+        }) = &self.scan
         else {
             return known;
         };
-        let [first, second, ..] = upto.hash();
+        let [first, second, ..] = cursor.hash();
         // Scanned fraction of the scope, in units of 1/65,536.
-        let searched = u64::from(u16::from_be_bytes([first, second])) + 1;
-        known + found.saturating_mul(65_536 - searched) / searched
+        let scanned = u64::from(u16::from_be_bytes([first, second])) + 1;
+        known + found.saturating_mul(65_536 - scanned) / scanned
     }
 
     /// Returns how long the oldest chunk has been missing, or 0 if no chunk is missing.
     #[must_use]
-    pub fn longest_ms(&self, now: Tick) -> u64 {
+    pub fn oldest_age_ms(&self, now: Tick) -> u64 {
         let times = self.chunks.values();
         let times = times.map(|missing| now.millis_since(missing.since));
         times.max().unwrap_or_default()
@@ -111,7 +111,7 @@ impl MissingChunks {
         let due = self.order.iter().take_while(|(due, _)| *due <= now);
         let chunk = |(_, id): &(Tick, ChunkId)| DueChunk {
             id: *id,
-            is_overdue: now.millis_since(self.chunks[id].since) >= PATIENCE_MS,
+            is_overdue: now.millis_since(self.chunks[id].since) >= LEADER_GRACE_PERIOD_MS,
         };
         due.take(limits::PULLED_CHUNKS_MAX).map(chunk).collect()
     }
@@ -119,19 +119,17 @@ impl MissingChunks {
     /// Returns when the next pull or scan step is due, or `None` if there is no work.
     #[must_use]
     pub fn next_due(&self) -> Option<Tick> {
-        let search = self.search.filter(|_| self.has_room());
+        let scan = self.scan.filter(|_| self.has_room());
         let chunk = self.order.first().map(|(due, _)| *due);
-        search.map(|search| search.due).into_iter().chain(chunk).min()
+        scan.map(|scan| scan.due).into_iter().chain(chunk).min()
     }
 
     /// Returns the cursor at which the scan resumes, where `Some(None)` is the start. Returns
     /// `None` if no scan is due or there is no capacity for its results.
     #[must_use]
-    pub fn search_after(&self, now: Tick) -> Option<Option<ChunkId>> {
-        let search = self
-            .search
-            .filter(|search| search.due <= now && self.has_room())?;
-        Some(search.upto)
+    pub fn scan_cursor(&self, now: Tick) -> Option<Option<ChunkId>> {
+        let scan = self.scan.filter(|scan| scan.due <= now && self.has_room())?;
+        Some(scan.cursor)
     }
 
     /// Returns whether another page of scan results fits. Chunks with failed pulls can be evicted,
@@ -141,44 +139,44 @@ impl MissingChunks {
     }
 
     /// Starts a scan of all references from the beginning.
-    pub fn begin_search(&mut self) {
-        self.search = Some(Search::default());
+    pub fn start_scan(&mut self) {
+        self.scan = Some(Scan::default());
     }
 
     /// Records one page of scan results. `next` is the cursor for the next page, or `None` if the
     /// scan is complete.
-    pub fn searched(&mut self, found: Vec<ChunkId>, next: Option<ChunkId>, now: Tick) {
-        let before = self.search.unwrap_or_default();
-        if before.upto.is_none() {
-            self.passed_over = 0;
+    pub fn on_scan_page(&mut self, found: Vec<ChunkId>, next: Option<ChunkId>, now: Tick) {
+        let before = self.scan.unwrap_or_default();
+        if before.cursor.is_none() {
+            self.evicted = 0;
         }
-        self.search = next.map(|next| {
+        self.scan = next.map(|next| {
             let is_in_scope = |id: &ChunkId| id.scope() == next.scope();
-            let earlier = before.upto.filter(is_in_scope).map_or(0, |_| before.found);
-            Search {
+            let earlier = before.cursor.filter(is_in_scope).map_or(0, |_| before.found);
+            Scan {
                 due: now,
-                upto: Some(next),
+                cursor: Some(next),
                 found: earlier + found.iter().filter(|id| is_in_scope(id)).count() as u64,
             }
         });
-        self.note(found, now);
+        self.insert(found, now);
     }
 
     /// Adds missing chunks. Chunks that do not fit are found again by a later scan.
-    pub fn note(&mut self, chunks: impl IntoIterator<Item = ChunkId>, now: Tick) {
+    pub fn insert(&mut self, chunks: impl IntoIterator<Item = ChunkId>, now: Tick) {
         let mut new: BTreeSet<ChunkId> = chunks.into_iter().collect();
         new.retain(|id| !self.chunks.contains_key(id));
         self.make_room(new.len());
-        if self.passed_over > 0 {
-            self.search.get_or_insert(Search {
-                due: now.plus_millis(SEARCH_AGAIN_MS),
-                ..Search::default()
+        if self.evicted > 0 {
+            self.scan.get_or_insert(Scan {
+                due: now.plus_millis(RESCAN_DELAY_MS),
+                ..Scan::default()
             });
         }
         for id in new {
             // `>=`: the insert below needs one free slot.
             if self.chunks.len() >= limits::MISSING_CHUNKS_MAX {
-                return self.begin_search();
+                return self.start_scan();
             }
             let missing = Missing {
                 since: now,
@@ -192,16 +190,16 @@ impl MissingChunks {
 
     /// Evicts chunks with failed pulls, latest due time first, to make room for `count` more.
     fn make_room(&mut self, count: usize) {
-        let over = (self.chunks.len() + count).saturating_sub(limits::MISSING_CHUNKS_MAX);
+        let excess = (self.chunks.len() + count).saturating_sub(limits::MISSING_CHUNKS_MAX);
         let order = self.order.iter().rev().map(|(_, id)| *id);
         let failed = order.filter(|id| self.chunks[id].failures > 0);
-        let failed: Vec<ChunkId> = failed.take(over).collect();
-        failed.iter().for_each(|id| self.forget(id));
-        self.passed_over += failed.len() as u64;
+        let failed: Vec<ChunkId> = failed.take(excess).collect();
+        failed.iter().for_each(|id| self.remove(id));
+        self.evicted += failed.len() as u64;
     }
 
     /// Stops tracking a chunk that is now stored locally or no longer referenced.
-    pub fn forget(&mut self, id: &ChunkId) {
+    pub fn remove(&mut self, id: &ChunkId) {
         if let Some(missing) = self.chunks.remove(id) {
             self.failed -= usize::from(missing.failures > 0);
             self.order.remove(&(missing.due, *id));
@@ -209,21 +207,21 @@ impl MissingChunks {
     }
 
     /// Records a successful pull.
-    pub fn note_pulled(&mut self, id: &ChunkId, bytes: usize) {
-        self.forget(id);
+    pub fn record_pull(&mut self, id: &ChunkId, bytes: usize) {
+        self.remove(id);
         self.pulled += 1;
         self.pulled_bytes += bytes as u64;
     }
 
     /// Records that no queried node had the chunk, and schedules a retry with exponential backoff.
-    pub fn note_failure(&mut self, id: &ChunkId, now: Tick) {
+    pub fn record_failure(&mut self, id: &ChunkId, now: Tick) {
         self.failures += 1;
         if let Some(missing) = self.chunks.get_mut(id) {
             self.order.remove(&(missing.due, *id));
             self.failed += usize::from(missing.failures == 0);
-            let pause_ms = PAUSE_MS << missing.failures.min(10);
+            let backoff_ms = BACKOFF_MS << missing.failures.min(10);
             missing.failures += 1;
-            missing.due = now.plus_millis(pause_ms.min(PAUSE_MS_MAX));
+            missing.due = now.plus_millis(backoff_ms.min(BACKOFF_MS_MAX));
             self.order.insert((missing.due, *id));
         }
     }
@@ -248,78 +246,82 @@ mod tests {
     }
 
     #[test]
-    fn what_nobody_has_is_asked_for_ever_more_seldom() {
+    fn failed_pulls_back_off_exponentially() {
         let mut missing = MissingChunks::default();
-        missing.note([chunk(2), chunk(1), chunk(2)], at(1000));
+        missing.insert([chunk(2), chunk(1), chunk(2)], at(1000));
         assert!(due(&missing, 999).is_empty());
         assert_eq!(due(&missing, 1000), [chunk(1), chunk(2)]);
-        missing.note_pulled(&chunk(1), 7);
+        missing.record_pull(&chunk(1), 7);
         let mut now = 1000;
-        for pause in [250, 500, 1000] {
-            missing.note_failure(&chunk(2), at(now));
-            assert_eq!(missing.next_due(), Some(at(now + pause)));
-            now += pause;
+        for backoff in [250, 500, 1000] {
+            missing.record_failure(&chunk(2), at(now));
+            assert_eq!(missing.next_due(), Some(at(now + backoff)));
+            now += backoff;
         }
         for _ in 0..40 {
-            missing.note_failure(&chunk(2), at(now));
+            missing.record_failure(&chunk(2), at(now));
         }
-        assert_eq!(missing.next_due(), Some(at(now + PAUSE_MS_MAX)));
-        assert_eq!((missing.known(), missing.pulled_bytes), (1, 7));
-        assert_eq!(missing.longest_ms(at(5000)), 4000);
-        missing.forget(&chunk(2));
-        assert_eq!((missing.next_due(), missing.longest_ms(at(5000))), (None, 0));
+        assert_eq!(missing.next_due(), Some(at(now + BACKOFF_MS_MAX)));
+        assert_eq!((missing.tracked_count(), missing.pulled_bytes), (1, 7));
+        assert_eq!(missing.oldest_age_ms(at(5000)), 4000);
+        missing.remove(&chunk(2));
+        assert_eq!((missing.next_due(), missing.oldest_age_ms(at(5000))), (None, 0));
     }
 
     #[test]
-    fn what_does_not_come_in_time_may_be_got_by_anybody() {
+    fn chunk_is_overdue_after_leader_grace_period() {
         let mut missing = MissingChunks::default();
-        missing.note([chunk(1)], at(0));
+        missing.insert([chunk(1)], at(0));
         let is_overdue = |ms| missing.due(at(ms))[0].is_overdue;
-        assert!(!is_overdue(PATIENCE_MS - 1) && is_overdue(PATIENCE_MS));
+        assert!(!is_overdue(LEADER_GRACE_PERIOD_MS - 1) && is_overdue(LEADER_GRACE_PERIOD_MS));
     }
 
     #[test]
-    fn a_search_tells_about_how_much_is_missing_before_it_has_ended() {
+    fn partial_scan_estimates_missing_count() {
         let mut missing = MissingChunks::default();
-        assert_eq!(missing.search_after(at(0)), None);
-        missing.begin_search();
-        assert_eq!(missing.search_after(at(0)), Some(None));
+        assert_eq!(missing.scan_cursor(at(0)), None);
+        missing.start_scan();
+        assert_eq!(missing.scan_cursor(at(0)), Some(None));
         // A quarter of the scope has been scanned.
-        missing.searched(vec![chunk(1), chunk(2)], Some(chunk(64)), at(0));
-        assert_eq!((missing.known(), missing.expected()), (2, 7));
-        missing.searched(Vec::new(), None, at(0));
-        assert_eq!((missing.search_after(at(0)), missing.expected()), (None, 2));
+        missing.on_scan_page(vec![chunk(1), chunk(2)], Some(chunk(64)), at(0));
+        assert_eq!((missing.tracked_count(), missing.estimated_count()), (2, 7));
+        missing.on_scan_page(Vec::new(), None, at(0));
+        assert_eq!((missing.scan_cursor(at(0)), missing.estimated_count()), (None, 2));
     }
 
     #[test]
-    fn what_there_is_no_room_for_is_searched_for_later() {
+    fn overflow_triggers_later_scan() {
         let mut missing = MissingChunks::default();
-        let many = (0..=limits::MISSING_CHUNKS_MAX as u64).map(|number| ChunkId::of(&number.to_be_bytes()));
-        missing.note(many, at(0));
-        assert_eq!(missing.known(), limits::MISSING_CHUNKS_MAX);
-        assert_eq!(missing.search_after(at(0)), None, "there is no room yet");
-        while missing.search_after(at(0)).is_none() {
+        let many = (0..=limits::MISSING_CHUNKS_MAX as u64)
+            .map(|number| ChunkId::in_default_scope(&number.to_be_bytes()));
+        missing.insert(many, at(0));
+        assert_eq!(missing.tracked_count(), limits::MISSING_CHUNKS_MAX);
+        assert_eq!(missing.scan_cursor(at(0)), None, "there is no room yet");
+        while missing.scan_cursor(at(0)).is_none() {
             let due = missing.due(at(0));
             assert_eq!(due.len(), limits::PULLED_CHUNKS_MAX);
-            due.iter().for_each(|due| missing.forget(&due.id));
+            due.iter().for_each(|due| missing.remove(&due.id));
         }
-        assert_eq!(missing.search_after(at(0)), Some(None));
+        assert_eq!(missing.scan_cursor(at(0)), Some(None));
     }
 
     #[test]
-    fn what_nobody_has_keeps_no_room_from_what_comes_later() {
-        let numbered = |number: u64| ChunkId::of(&number.to_be_bytes());
-        let most = limits::MISSING_CHUNKS_MAX as u64;
+    fn failed_chunks_are_evicted_for_new_chunks() {
+        let numbered = |number: u64| ChunkId::in_default_scope(&number.to_be_bytes());
+        let capacity = limits::MISSING_CHUNKS_MAX as u64;
         let mut missing = MissingChunks::default();
-        missing.note((0..most).map(numbered), at(0));
-        (0..most).for_each(|number| missing.note_failure(&numbered(number), at(0)));
-        missing.note([numbered(most)], at(1));
-        assert_eq!(due(&missing, 1), [numbered(most)]);
-        assert_eq!((missing.known() as u64, missing.expected()), (most, most + 1));
+        missing.insert((0..capacity).map(numbered), at(0));
+        (0..capacity).for_each(|number| missing.record_failure(&numbered(number), at(0)));
+        missing.insert([numbered(capacity)], at(1));
+        assert_eq!(due(&missing, 1), [numbered(capacity)]);
+        assert_eq!(
+            (missing.tracked_count() as u64, missing.estimated_count()),
+            (capacity, capacity + 1)
+        );
         // The evicted chunk may have become available by the time of the rescan.
-        assert_eq!(missing.search_after(at(SEARCH_AGAIN_MS)), None);
-        assert_eq!(missing.search_after(at(SEARCH_AGAIN_MS + 1)), Some(None));
-        missing.searched(Vec::new(), None, at(SEARCH_AGAIN_MS + 1));
-        assert_eq!(missing.expected(), most);
+        assert_eq!(missing.scan_cursor(at(RESCAN_DELAY_MS)), None);
+        assert_eq!(missing.scan_cursor(at(RESCAN_DELAY_MS + 1)), Some(None));
+        missing.on_scan_page(Vec::new(), None, at(RESCAN_DELAY_MS + 1));
+        assert_eq!(missing.estimated_count(), capacity);
     }
 }

@@ -1,10 +1,10 @@
 //! PURE: the store's decision logic, with no I/O, clocks or randomness.
 
 pub mod access;
-pub mod agreement;
 pub mod bucket;
 pub mod change;
 pub mod chunk;
+pub mod consensus;
 pub mod coverage;
 pub mod decider;
 pub mod digest;

@@ -6,7 +6,7 @@
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Mutation {
     /// Writes are acknowledged when submitted to the disk, before they are durable.
-    AnswerBeforeSync,
+    RespondBeforeSync,
     /// A peer's commits are acknowledged on arrival, before they are durable.
     AcknowledgeOnArrival,
     /// Commits are applied without waiting for their dependencies.
@@ -20,7 +20,7 @@ pub enum Mutation {
     /// The last version to arrive wins, regardless of its timestamp.
     LastArrivalWins,
     /// Losing versions are not written to the conflict log.
-    ForgetLosers,
+    SkipConflictLog,
     /// A delete leaves no tombstone, so an older concurrent write can resurrect the value.
     CollectTombstoneEarly,
     /// Only the newest of several concurrent adds of a member is kept.
@@ -39,15 +39,15 @@ pub enum Mutation {
     ReplaceUnseenSiblings,
     /// After a restart, timestamps resume from the wall clock instead of after the last issued
     /// timestamp.
-    ForgetLastStamp,
+    ForgetLastTimestamp,
     /// The version vector is not persisted with the rows.
     ForgetVector,
     /// A replaced row stays in the digest.
     DigestKeepsOldRow,
     /// The log is truncated while a peer still needs it.
-    CutLogEarly,
+    TruncateLogEarly,
     /// Expiration uses the local clock, no matter how skewed it is.
-    TrustOwnClock,
+    TrustLocalClock,
     /// A rewind request counts as an acknowledgment, so the watermark advances past a gap.
     RewindAcknowledges,
     /// Requests do not wait for their session token.
@@ -56,11 +56,11 @@ pub enum Mutation {
     /// visible to reads.
     TokenFromTable,
     /// The closed timestamp is the current time, ignoring commits that are still being written.
-    PromiseTooMuch,
+    CloseTimestampEarly,
     /// `global_quorum` writes are acknowledged before any other region has them.
-    AnswerBeforeMajority,
+    RespondBeforeMajority,
     /// `global_quorum` reads do not query other regions.
-    ReadAlone,
+    SkipReadQuorum,
     /// A region always reports its data as fresh.
     UnderstateStaleness,
     /// Every region serves `strong`.
@@ -69,14 +69,14 @@ pub enum Mutation {
     StartUnprepared,
     /// The previous home region reports its final version vectors while it still has writes in
     /// flight.
-    HandOverAtOnce,
+    HandOverWithoutDrain,
     /// A partition leader checks the home region against its local rows instead of querying the
     /// leader of the configuration partition.
-    LookAtOwnRows,
+    CheckHomeLocally,
     /// Each operation of a batch is committed separately.
     SplitBatch,
     /// A rejected batch keeps the operations that precede the rejected operation.
-    KeepRefusedBatch,
+    KeepRejectedBatch,
     /// The outcome of a write with an idempotency key is not stored.
     ForgetIdempotency,
     /// The region's health improves at the first passing check, without a stabilization period.
@@ -84,7 +84,7 @@ pub enum Mutation {
     /// Changes are still reported as missing after they have arrived.
     KeepMissing,
     /// A failed partition is restarted while its disk writes are still in flight.
-    RestartAtOnce,
+    RestartWithoutDrain,
     /// A node's votes are not stored: after a restart it votes again in the same term.
     ForgetVote,
     /// Raft entries are acknowledged before they are durable.
@@ -97,19 +97,19 @@ pub enum Mutation {
     SkipBarrier,
     /// A new leader ignores its voters' closed timestamp floors, so its timestamps start from its
     /// own clock.
-    ForgetToldFloor,
+    IgnoreVoterFloors,
     /// A new member becomes a voter before it has caught up.
-    VoteUnlearned,
+    PromoteBeforeCatchUp,
     /// Every data directory of a node gets the same incarnation, so a wiped node votes again under
     /// its old member ID.
-    OneIncarnationOfAllDisks,
+    ReuseNodeIncarnation,
     /// During joint consensus, closed timestamps and leases only require the new voters.
-    PromiseByNewVoters,
+    IgnoreOldVoters,
     /// A removed node keeps serving requests.
     ServeRemoved,
     /// A node drops the replicas that are not in its local plan, without checking whether other
     /// nodes still rely on them.
-    DropUnasked,
+    DropReplicaUnconfirmed,
     /// A node that has dropped a replica votes as if it had never held it.
     VoteAfterDropping,
     /// A resync resurrects data that was removed locally.
@@ -121,11 +121,11 @@ pub enum Mutation {
     /// Row comparison between regions does not account for in-flight changes.
     CompareWithoutMask,
     /// Repaired rows are not read back for verification.
-    RepairUnread,
+    SkipRepairVerification,
     /// A row's chunk references are not recorded.
     ForgetReferences,
     /// A chunk counts as stored when submitted to the disk, before it is durable.
-    AnswerBeforeChunk,
+    RespondBeforeChunkSync,
     /// An upload leaves its chunks unpinned while no row references them yet.
     ForgetPins,
     /// A restarted node rejoins its Raft groups with the state on its disk.
@@ -139,14 +139,14 @@ pub enum Mutation {
 impl Mutation {
     /// All mutations.
     pub const ALL: [Self; 61] = [
-        Self::AnswerBeforeSync,
+        Self::RespondBeforeSync,
         Self::AcknowledgeOnArrival,
         Self::SkipDependencies,
         Self::SkipGap,
         Self::ApplyTwice,
         Self::RestampOnMerge,
         Self::LastArrivalWins,
-        Self::ForgetLosers,
+        Self::SkipConflictLog,
         Self::CollectTombstoneEarly,
         Self::DropDot,
         Self::RemoveUnseen,
@@ -155,47 +155,47 @@ impl Mutation {
         Self::ResetUnseen,
         Self::StalePrecondition,
         Self::ReplaceUnseenSiblings,
-        Self::ForgetLastStamp,
+        Self::ForgetLastTimestamp,
         Self::ForgetVector,
         Self::DigestKeepsOldRow,
-        Self::CutLogEarly,
-        Self::TrustOwnClock,
+        Self::TruncateLogEarly,
+        Self::TrustLocalClock,
         Self::RewindAcknowledges,
         Self::IgnoreSession,
         Self::TokenFromTable,
-        Self::PromiseTooMuch,
-        Self::AnswerBeforeMajority,
-        Self::ReadAlone,
+        Self::CloseTimestampEarly,
+        Self::RespondBeforeMajority,
+        Self::SkipReadQuorum,
         Self::UnderstateStaleness,
         Self::StrongAnywhere,
         Self::StartUnprepared,
-        Self::HandOverAtOnce,
-        Self::LookAtOwnRows,
+        Self::HandOverWithoutDrain,
+        Self::CheckHomeLocally,
         Self::SplitBatch,
-        Self::KeepRefusedBatch,
+        Self::KeepRejectedBatch,
         Self::ForgetIdempotency,
         Self::FlapHealth,
         Self::KeepMissing,
-        Self::RestartAtOnce,
+        Self::RestartWithoutDrain,
         Self::ForgetVote,
         Self::AppendBeforeSync,
         Self::SnapshotWithoutVector,
         Self::ReadWithoutLease,
         Self::SkipBarrier,
-        Self::ForgetToldFloor,
-        Self::VoteUnlearned,
-        Self::OneIncarnationOfAllDisks,
-        Self::PromiseByNewVoters,
+        Self::IgnoreVoterFloors,
+        Self::PromoteBeforeCatchUp,
+        Self::ReuseNodeIncarnation,
+        Self::IgnoreOldVoters,
         Self::ServeRemoved,
-        Self::DropUnasked,
+        Self::DropReplicaUnconfirmed,
         Self::VoteAfterDropping,
         Self::JoinRemoved,
         Self::JoinUnseen,
         Self::VectorBeforeRows,
         Self::CompareWithoutMask,
-        Self::RepairUnread,
+        Self::SkipRepairVerification,
         Self::ForgetReferences,
-        Self::AnswerBeforeChunk,
+        Self::RespondBeforeChunkSync,
         Self::ForgetPins,
         Self::SkipRecovery,
         Self::IgnoreDivergence,
@@ -226,6 +226,6 @@ pub fn is_on(_mutation: Mutation) -> bool {
 
 /// Enables one mutation on this thread, or disables all mutations if `None`.
 #[cfg(feature = "simulation")]
-pub fn switch(mutation: Option<Mutation>) {
+pub fn set_active(mutation: Option<Mutation>) {
     ACTIVE.set(mutation);
 }

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use crate::model::bucket::{self, Bucket, BucketChange, BucketRefusal};
+use crate::model::bucket::{self, Bucket, BucketChange, BucketRejection};
 use crate::model::change::ConflictPolicy;
 use crate::model::ids::{PartitionId, RegionId};
 use crate::model::limits;
@@ -93,11 +93,11 @@ impl NamespaceChange {
     /// Returns the configuration that results from applying this change to `current`.
     ///
     /// # Errors
-    /// Returns [`BucketRefusal`] if the bucket change is rejected.
+    /// Returns [`BucketRejection`] if the bucket change is rejected.
     pub fn applied_to(
         &self,
         current: NamespaceConfiguration,
-    ) -> Result<NamespaceConfiguration, BucketRefusal> {
+    ) -> Result<NamespaceConfiguration, BucketRejection> {
         let bucket = match &self.bucket {
             Some(change) => change.applied_to(current.bucket.as_deref())?.map(Arc::new),
             None => current.bucket,

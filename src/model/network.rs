@@ -26,9 +26,9 @@ impl IpNetwork {
             None => (text, None),
         };
         let address: IpAddr = address.parse().ok()?;
-        let most = if address.is_ipv4() { 32 } else { 128 };
-        let prefix_bits = bits.map_or(Some(most), |bits| bits.parse().ok())?;
-        (prefix_bits <= most).then_some(Self { address, prefix_bits })
+        let max_bits = if address.is_ipv4() { 32 } else { 128 };
+        let prefix_bits = bits.map_or(Some(max_bits), |bits| bits.parse().ok())?;
+        (prefix_bits <= max_bits).then_some(Self { address, prefix_bits })
     }
 
     /// Returns whether `address` is in this network. Addresses of the other family never are.

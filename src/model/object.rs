@@ -86,7 +86,7 @@ pub struct ObjectVersion {
     /// The entity tag, without quotes.
     pub etag: String,
     /// Client-supplied headers such as `content-type` and `cache-control`, plus the internal
-    /// entries that [`Self::shown_headers`] omits.
+    /// entries that [`Self::visible_headers`] omits.
     pub headers: Vec<(String, String)>,
     /// User-defined `x-amz-meta-*` metadata, without that prefix.
     pub metadata: Vec<(String, String)>,
@@ -122,7 +122,7 @@ impl ObjectVersion {
     }
 
     /// Returns the headers without the internal entries [`ACL`], [`CANNED_ACL`] and [`UPLOAD`].
-    pub fn shown_headers(&self) -> impl Iterator<Item = &(String, String)> {
+    pub fn visible_headers(&self) -> impl Iterator<Item = &(String, String)> {
         let headers = self.headers.iter();
         headers.filter(|(name, _)| ![ACL, CANNED_ACL, UPLOAD].contains(&name.as_str()))
     }
@@ -146,7 +146,7 @@ impl ObjectVersion {
     /// Describes the first size limit or consistency check that this version violates, or returns
     /// `None` if it is valid. Every API rejects invalid versions.
     #[must_use]
-    pub fn fault(&self) -> Option<&'static str> {
+    pub fn validation_error(&self) -> Option<&'static str> {
         let (size, is_bounded) = match &self.bytes {
             ObjectBytes::Inline(bytes) => {
                 (bytes.len() as u64, bytes.len() <= limits::OBJECT_INLINE_BYTES_MAX)
@@ -191,7 +191,7 @@ pub fn pair_bytes(pairs: &[(String, String)]) -> usize {
 pub struct ObjectTags {
     /// Timestamp of the version that the tags belong to. They only apply while the version's row
     /// has this timestamp, because the `null` version can be overwritten.
-    pub of: Version,
+    pub version: Version,
     pub tags: Vec<(String, String)>,
 }
 
@@ -243,13 +243,13 @@ impl ObjectSummary {
     /// Summarizes the visible value of an object row. Returns `None` if that value is not a
     /// version.
     #[must_use]
-    pub fn of(id: &SubKey, row: &Row) -> Option<Self> {
+    pub fn from_row(id: &SubKey, row: &Row) -> Option<Self> {
         let Row::Object(row) = row else { return None };
-        let shown = row.shown().filter(|_| is_version(id))?;
-        let version = shown.value.version()?;
+        let visible = row.visible().filter(|_| is_version(id))?;
+        let version = visible.value.version()?;
         Some(Self {
             id: id.clone(),
-            version: shown.version(),
+            version: visible.version(),
             is_delete_marker: version.is_delete_marker,
             size: version.size,
             etag: version.etag.clone(),
@@ -259,7 +259,7 @@ impl ObjectSummary {
     /// Returns a key that sorts an object's versions newest first. This is the version ID, or for
     /// the `null` version the ID derived from its timestamp.
     #[must_use]
-    pub fn order(&self) -> SubKey {
+    pub fn sort_key(&self) -> SubKey {
         match self.id.as_str() {
             NULL_VERSION => version_id(self.version),
             _ => self.id.clone(),
@@ -268,7 +268,7 @@ impl ObjectSummary {
 
     #[must_use]
     pub fn newest(versions: impl IntoIterator<Item = Self>) -> Option<Self> {
-        versions.into_iter().min_by_key(Self::order)
+        versions.into_iter().min_by_key(Self::sort_key)
     }
 }
 
@@ -281,7 +281,7 @@ pub fn version_id(version: Version) -> SubKey {
 
 /// Decodes the timestamp and region from a version ID. Returns `None` for the `null` version.
 #[must_use]
-pub fn stamp_of(id: &SubKey) -> Option<Version> {
+pub fn version_from_id(id: &SubKey) -> Option<Version> {
     let inverted: Version = id.as_str().parse().ok()?;
     let hlc = Hlc(!inverted.hlc.0);
     Some(Version { hlc, ..inverted })
@@ -290,7 +290,7 @@ pub fn stamp_of(id: &SubKey) -> Option<Version> {
 /// Returns the ID of a delete marker that hides `version` but no later version, including versions
 /// not yet replicated from other regions.
 #[must_use]
-pub fn marker_above(version: Version) -> SubKey {
+pub fn delete_marker_id(version: Version) -> SubKey {
     let hlc = version.hlc.plus(1);
     version_id(Version { hlc, ..version })
 }
@@ -317,13 +317,13 @@ pub fn is_version(part: &SubKey) -> bool {
 
 /// Returns the sub-key of a version's tags row, or `None` if `id` is too long.
 #[must_use]
-pub fn tags_of(id: &SubKey) -> Option<SubKey> {
+pub fn tags_sub_key(id: &SubKey) -> Option<SubKey> {
     SubKey::new(&format!("tags/{id}")).ok()
 }
 
 /// Returns the sub-key of a version's ACL row, or `None` if `id` is too long.
 #[must_use]
-pub fn acl_of(id: &SubKey) -> Option<SubKey> {
+pub fn acl_sub_key(id: &SubKey) -> Option<SubKey> {
     SubKey::new(&format!("tags/{id}/acl")).ok()
 }
 
@@ -363,7 +363,7 @@ pub fn upload_region(upload: &str) -> Option<RegionId> {
 
 /// Returns a sub-key that sorts after all rows of an upload, whose sub-keys end in digits.
 #[must_use]
-pub fn behind_upload(upload: &str) -> Option<SubKey> {
+pub fn upload_upper_bound(upload: &str) -> Option<SubKey> {
     SubKey::new(&format!("{upload}/~")).ok()
 }
 
@@ -379,7 +379,7 @@ mod tests {
     }
 
     #[test]
-    fn newer_versions_come_first_and_the_one_of_a_bucket_that_keeps_none_last() {
+    fn version_ids_sort_newest_first_and_null_last() {
         let ids = [
             version_id(version(u64::MAX, "z")),
             version_id(version(7 << 32, "eu")),
@@ -390,18 +390,18 @@ mod tests {
         assert!(ids.is_sorted());
         for id in &ids {
             assert_eq!(parse_version_id(id.as_str()).as_ref(), Some(id));
-            let tags = tags_of(id).unwrap();
+            let tags = tags_sub_key(id).unwrap();
             assert!(is_version(id) && !is_version(&tags));
         }
-        assert_eq!(stamp_of(&ids[1]), Some(version(7 << 32, "eu")));
-        assert_eq!(stamp_of(&ids[4]), None);
+        assert_eq!(version_from_id(&ids[1]), Some(version(7 << 32, "eu")));
+        assert_eq!(version_from_id(&ids[4]), None);
         for other in ["", "nul", "tags/null", "0000000000000007", "0000000000000007-EU"] {
             assert_eq!(parse_version_id(other), None, "{other}");
         }
     }
 
     #[test]
-    fn the_null_version_has_its_place_by_its_stamp() {
+    fn null_version_is_ordered_by_timestamp() {
         let summary = |id: &SubKey, version| ObjectSummary {
             id: id.clone(),
             version,
@@ -409,20 +409,20 @@ mod tests {
             size: 0,
             etag: String::new(),
         };
-        let kept = |stamp| summary(&version_id(version(stamp, "eu")), version(stamp, "eu"));
+        let versioned = |timestamp| summary(&version_id(version(timestamp, "eu")), version(timestamp, "eu"));
         let unversioned = summary(&null_version(), version(5, "eu"));
         let newest = |others: [u64; 2]| {
-            let all = others.map(kept).into_iter().chain([unversioned.clone()]);
+            let all = others.map(versioned).into_iter().chain([unversioned.clone()]);
             ObjectSummary::newest(all).unwrap().version.hlc.0
         };
         assert_eq!((newest([3, 4]), newest([3, 6])), (5, 6));
     }
 
     #[test]
-    fn parts_of_an_upload_are_in_order_and_together() {
+    fn upload_parts_are_ordered_and_contiguous() {
         let parts = [0, 1, 9, 10, 10_000].map(|number| upload_part("u/1", number).unwrap());
-        assert!(parts.is_sorted() && parts.last() < behind_upload("u/1").as_ref());
-        assert!(behind_upload("u/1") < upload_part("u/2", 0));
+        assert!(parts.is_sorted() && parts.last() < upload_upper_bound("u/1").as_ref());
+        assert!(upload_upper_bound("u/1") < upload_part("u/2", 0));
         assert_eq!(parse_upload_part(&parts[3]), Some(("u/1", 10)));
         assert_eq!(upload_part(&"u".repeat(limits::KEY_BYTES_MAX), 0), None);
         assert_eq!(upload_region("01af-us-east"), "us-east".parse().ok());
@@ -430,32 +430,32 @@ mod tests {
     }
 
     #[test]
-    fn what_does_not_add_up_is_a_fault() {
+    fn inconsistent_or_oversized_version_is_invalid() {
         let chunk = |len| ChunkRef {
-            id: ChunkId::of(b"x"),
+            id: ChunkId::in_default_scope(b"x"),
             len,
         };
-        let of = |size, bytes| {
+        let validate = |size, bytes| {
             let version = ObjectVersion {
                 size,
                 bytes,
                 ..ObjectVersion::default()
             };
-            version.fault()
+            version.validation_error()
         };
-        assert_eq!(ObjectVersion::delete_marker().fault(), None);
-        assert_eq!(of(9, ObjectBytes::Chunks(vec![chunk(4), chunk(5)])), None);
-        assert!(of(8, ObjectBytes::Chunks(vec![chunk(4), chunk(5)])).is_some());
-        assert!(of(17, ObjectBytes::Chunks(vec![chunk(1); 17])).is_some());
-        let most = limits::OBJECT_INLINE_BYTES_MAX;
-        let inline = |len: usize| of(len as u64, ObjectBytes::Inline(vec![7; len].into()));
-        assert!(inline(most).is_none() && inline(most + 1).is_some());
+        assert_eq!(ObjectVersion::delete_marker().validation_error(), None);
+        assert_eq!(validate(9, ObjectBytes::Chunks(vec![chunk(4), chunk(5)])), None);
+        assert!(validate(8, ObjectBytes::Chunks(vec![chunk(4), chunk(5)])).is_some());
+        assert!(validate(17, ObjectBytes::Chunks(vec![chunk(1); 17])).is_some());
+        let max_len = limits::OBJECT_INLINE_BYTES_MAX;
+        let inline = |len: usize| validate(len as u64, ObjectBytes::Inline(vec![7; len].into()));
+        assert!(inline(max_len).is_none() && inline(max_len + 1).is_some());
         let manifest = ManifestRef {
-            id: ChunkId::of(b"x"),
+            id: ChunkId::in_default_scope(b"x"),
             len: u64::MAX,
         };
         assert_eq!(
-            of(u64::MAX, ObjectBytes::Manifests(vec![manifest; 2])),
+            validate(u64::MAX, ObjectBytes::Manifests(vec![manifest; 2])),
             None,
             "the sum saturates instead of overflowing"
         );

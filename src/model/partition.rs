@@ -32,17 +32,17 @@ pub struct PartitionState {
     /// The highest timestamp of any applied commit.
     pub last_hlc: Hlc,
     /// The highest applied timestamp from each region. Session tokens are checked against these.
-    pub stamps: BTreeMap<RegionId, Hlc>,
+    pub timestamps: BTreeMap<RegionId, Hlc>,
     /// Total size of the retained log entries.
     pub log_bytes: u64,
     /// Total number of conflict log entries that this partition has written.
-    pub losers_written: u64,
+    pub losing_versions_written: u64,
 }
 
 /// A commit is inconsistent with the applied state. This only results from a protocol violation by
 /// a peer.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum CommitRefusal {
+pub enum CommitRejection {
     #[error("commit {first} does not follow seq {applied}")]
     Gap { first: Dot, applied: Seq },
     /// Part of the commit was already applied. A replica reused a sequence number, or split its
@@ -61,7 +61,7 @@ pub enum CommitRefusal {
          data was lost; re-admit {} as a new incarnation",
         .first.replica
     )]
-    OwnReplica { first: Dot, applied: Seq },
+    LocalReplica { first: Dot, applied: Seq },
     #[error("commit {first} was sent for partition {partition}, but {record:?} belongs to partition {home}")]
     Misplaced {
         first: Dot,
@@ -74,10 +74,10 @@ pub enum CommitRefusal {
     MissingDependencies { first: Dot },
 }
 
-impl CommitRefusal {
+impl CommitRejection {
     pub(super) fn overlap(vector: &VersionVector, commit: &Commit) -> Self {
         Self::Overlap {
-            first: commit.stamped(0).dot,
+            first: commit.change_meta(0).dot,
             last_seq: commit.last_seq(),
             applied: vector.get(&commit.origin),
         }
@@ -91,7 +91,7 @@ pub enum Delivery {
     Next,
     /// A preceding commit or a dependency must be applied first.
     Early,
-    /// Part of the commit was already applied. See [`CommitRefusal::Overlap`].
+    /// Part of the commit was already applied. See [`CommitRejection::Overlap`].
     Overlapping,
 }
 
@@ -103,9 +103,9 @@ impl PartitionState {
             first_index: LogIndex(1),
             vector: VersionVector::new(),
             last_hlc: Hlc::ZERO,
-            stamps: BTreeMap::new(),
+            timestamps: BTreeMap::new(),
             log_bytes: 0,
-            losers_written: 0,
+            losing_versions_written: 0,
         }
     }
 
@@ -113,21 +113,21 @@ impl PartitionState {
     /// persisted, because the stored log is trusted.
     pub fn check_remote(
         &self,
-        own: ReplicaId,
+        local: ReplicaId,
         count: PartitionCount,
         commit: &Commit,
-    ) -> Result<(), CommitRefusal> {
-        let (origin, first) = (commit.origin, commit.stamped(0).dot);
+    ) -> Result<(), CommitRejection> {
+        let (origin, first) = (commit.origin, commit.change_meta(0).dot);
         let applied = self.vector.get(&origin);
         // A restored region recovers the changes of its other incarnations from its peers. They can
         // be later than the current incarnation if the clock was restored along with the disk.
-        if origin == own && commit.last_seq() > applied {
-            return Err(CommitRefusal::OwnReplica { first, applied });
+        if origin == local && commit.last_seq() > applied {
+            return Err(CommitRejection::LocalReplica { first, applied });
         }
         for Change { record, .. } in &commit.changes {
             let home = partition_of(&record.namespace, &record.key, count);
             if home != self.partition {
-                return Err(CommitRefusal::Misplaced {
+                return Err(CommitRejection::Misplaced {
                     first,
                     partition: self.partition,
                     record: Box::new(record.clone()),
@@ -140,24 +140,24 @@ impl PartitionState {
 
     /// Records `commit` as the next applied log entry, with a size of `size_bytes`. A rejected
     /// commit leaves the state unchanged.
-    pub fn advance(&mut self, commit: &Commit, size_bytes: u64) -> Result<LogIndex, CommitRefusal> {
-        let (origin, first) = (commit.origin, commit.stamped(0).dot);
+    pub fn advance(&mut self, commit: &Commit, size_bytes: u64) -> Result<LogIndex, CommitRejection> {
+        let (origin, first) = (commit.origin, commit.change_meta(0).dot);
         let applied = self.vector.get(&origin);
         if first.seq > applied + 1 && !mutation::is_on(Mutation::SkipGap) {
-            return Err(CommitRefusal::Gap { first, applied });
+            return Err(CommitRejection::Gap { first, applied });
         }
         // `<=`: the first sequence number has already been applied.
         if first.seq <= applied && !mutation::is_on(Mutation::ApplyTwice) {
-            return Err(CommitRefusal::overlap(&self.vector, commit));
+            return Err(CommitRejection::overlap(&self.vector, commit));
         }
         if !self.vector.covers_all(&commit.deps) && !mutation::is_on(Mutation::SkipDependencies) {
-            return Err(CommitRefusal::MissingDependencies { first });
+            return Err(CommitRejection::MissingDependencies { first });
         }
         self.vector.advance(origin, commit.last_seq().max(applied));
         self.applied_index = self.applied_index.next();
         self.last_hlc = self.last_hlc.max(commit.last_hlc());
-        let stamp = self.stamps.entry(origin.region).or_default();
-        *stamp = (*stamp).max(commit.last_hlc());
+        let timestamp = self.timestamps.entry(origin.region).or_default();
+        *timestamp = (*timestamp).max(commit.last_hlc());
         self.log_bytes += size_bytes;
         Ok(self.applied_index)
     }
@@ -167,11 +167,11 @@ impl PartitionState {
     pub fn join(&mut self, source: &Self) {
         self.vector.merge(&source.vector);
         self.last_hlc = self.last_hlc.max(source.last_hlc);
-        for (region, theirs) in &source.stamps {
-            let stamp = self.stamps.entry(*region).or_default();
-            *stamp = (*stamp).max(*theirs);
+        for (region, remote) in &source.timestamps {
+            let timestamp = self.timestamps.entry(*region).or_default();
+            *timestamp = (*timestamp).max(*remote);
             // Otherwise this region could close a timestamp that its clock has not passed.
-            self.last_hlc = self.last_hlc.max(*theirs);
+            self.last_hlc = self.last_hlc.max(*remote);
         }
     }
 

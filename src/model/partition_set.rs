@@ -25,7 +25,7 @@ impl PartitionSet {
     /// # Panics
     /// Panics if the ID is not below the maximum partition count.
     pub fn insert(&mut self, partition: PartitionId) {
-        let (word, bit) = place(partition);
+        let (word, bit) = bit_position(partition);
         self.0[word] |= bit;
     }
 
@@ -34,13 +34,13 @@ impl PartitionSet {
     /// # Panics
     /// Panics if the ID is not below the maximum partition count.
     pub fn remove(&mut self, partition: PartitionId) {
-        let (word, bit) = place(partition);
+        let (word, bit) = bit_position(partition);
         self.0[word] &= !bit;
     }
 
     #[must_use]
     pub fn contains(&self, partition: PartitionId) -> bool {
-        let (word, bit) = place(partition);
+        let (word, bit) = bit_position(partition);
         self.0.get(word).is_some_and(|word| word & bit != 0)
     }
 
@@ -64,13 +64,13 @@ impl PartitionSet {
 
     /// Returns the partitions that are in both sets.
     #[must_use]
-    pub fn and(&self, other: &Self) -> Self {
+    pub fn intersection(&self, other: &Self) -> Self {
         Self(std::array::from_fn(|word| self.0[word] & other.0[word]))
     }
 
     /// Returns the partitions that are in `self` but not in `other`.
     #[must_use]
-    pub fn without(&self, other: &Self) -> Self {
+    pub fn difference(&self, other: &Self) -> Self {
         Self(std::array::from_fn(|word| self.0[word] & !other.0[word]))
     }
 }
@@ -91,7 +91,7 @@ pub enum PartitionScope {
     /// All partitions, as needed by a listing.
     All,
     /// The partitions that another node in the region requested as part of a listing.
-    These(PartitionSet),
+    Subset(PartitionSet),
 }
 
 impl PartitionScope {
@@ -99,9 +99,9 @@ impl PartitionScope {
     #[must_use]
     pub fn includes(self, partition: PartitionId) -> bool {
         match self {
-            Self::Partition(only) => only == partition,
+            Self::Partition(id) => id == partition,
             Self::All => true,
-            Self::These(part) => part.contains(partition),
+            Self::Subset(subset) => subset.contains(partition),
         }
     }
 
@@ -110,10 +110,10 @@ impl PartitionScope {
     /// # Panics
     /// Panics if this is the scope of a listing.
     #[must_use]
-    pub fn only(self) -> PartitionId {
+    pub fn single_partition(self) -> PartitionId {
         match self {
-            Self::Partition(only) => only,
-            Self::All | Self::These(_) => panic!("expected a single-partition scope"),
+            Self::Partition(id) => id,
+            Self::All | Self::Subset(_) => panic!("expected a single-partition scope"),
         }
     }
 
@@ -121,8 +121,8 @@ impl PartitionScope {
     /// partitions.
     pub fn partitions(self, count: PartitionCount) -> impl Iterator<Item = PartitionId> {
         let numbers = match self {
-            Self::Partition(only) => only.0..only.0 + 1,
-            Self::All | Self::These(_) => 0..count.get(),
+            Self::Partition(id) => id.0..id.0 + 1,
+            Self::All | Self::Subset(_) => 0..count.get(),
         };
         numbers
             .map(PartitionId)
@@ -130,7 +130,7 @@ impl PartitionScope {
     }
 }
 
-fn place(partition: PartitionId) -> (usize, u64) {
+fn bit_position(partition: PartitionId) -> (usize, u64) {
     let number = usize::from(partition.0);
     (number / WORD_BITS, 1 << (number % WORD_BITS))
 }
@@ -147,29 +147,29 @@ mod tests {
     }
 
     #[test]
-    fn it_holds_what_was_put_in_and_no_more() {
-        let mut some = set(&[0, 63, 64, 1023]);
+    fn supports_basic_set_operations() {
+        let mut partitions = set(&[0, 63, 64, 1023]);
         assert_eq!(
-            some.iter().map(|partition| partition.0).collect::<Vec<_>>(),
+            partitions.iter().map(|partition| partition.0).collect::<Vec<_>>(),
             [0, 63, 64, 1023]
         );
-        assert_eq!((some.len(), some.is_empty()), (4, false));
-        assert!(!some.contains(PartitionId(1)) && !some.contains(PartitionId(u16::MAX)));
-        some.remove(PartitionId(63));
-        assert_eq!(some, set(&[0, 64, 1023]));
-        assert_eq!(some.and(&set(&[0, 1, 64])), set(&[0, 64]));
-        assert_eq!(some.without(&set(&[0, 1, 64])), set(&[1023]));
-        assert!(some.without(&some).is_empty());
+        assert_eq!((partitions.len(), partitions.is_empty()), (4, false));
+        assert!(!partitions.contains(PartitionId(1)) && !partitions.contains(PartitionId(u16::MAX)));
+        partitions.remove(PartitionId(63));
+        assert_eq!(partitions, set(&[0, 64, 1023]));
+        assert_eq!(partitions.intersection(&set(&[0, 1, 64])), set(&[0, 64]));
+        assert_eq!(partitions.difference(&set(&[0, 1, 64])), set(&[1023]));
+        assert!(partitions.difference(&partitions).is_empty());
         assert_eq!(PartitionSet::all(PartitionCount::new(64).unwrap()).len(), 64);
     }
 
     #[test]
-    fn a_scope_has_only_what_the_cluster_has() {
+    fn scope_is_limited_to_partition_count() {
         let count = PartitionCount::new(4).unwrap();
         for (scope, expected) in [
             (PartitionScope::Partition(PartitionId(2)), set(&[2])),
             (PartitionScope::All, set(&[0, 1, 2, 3])),
-            (PartitionScope::These(set(&[1, 3, 4, 1023])), set(&[1, 3])),
+            (PartitionScope::Subset(set(&[1, 3, 4, 1023])), set(&[1, 3])),
         ] {
             assert_eq!(scope.partitions(count).collect::<PartitionSet>(), expected);
         }

@@ -30,7 +30,7 @@ fn state(entries: &[(&str, Seq)]) -> PartitionState {
 }
 
 #[test]
-fn delivery_says_what_becomes_of_a_commit() {
+fn delivery_classifies_commits() {
     let state = state(&[("a", 3), ("b", 1)]);
     for (commit, expected) in [
         (commit("a", 1, 1, &[]), Delivery::Duplicate),
@@ -52,7 +52,7 @@ fn delivery_says_what_becomes_of_a_commit() {
 }
 
 #[test]
-fn an_applied_commit_moves_the_state() {
+fn applied_commit_advances_state() {
     let mut state = state(&[("a", 3)]);
     let remote = commit("b", 1, 2, &[("a", 3)]);
     assert_eq!(state.advance(&remote, 70), Ok(LogIndex(1)));
@@ -74,22 +74,22 @@ fn an_applied_commit_moves_the_state() {
 }
 
 #[test]
-fn a_refused_commit_changes_nothing() {
+fn rejected_commit_changes_nothing() {
     let first = |region, seq| Dot {
         replica: replica(region),
         seq,
     };
-    let overlap = |first, last_seq| CommitRefusal::Overlap {
+    let overlap = |first, last_seq| CommitRejection::Overlap {
         first,
         last_seq,
         applied: 3,
     };
-    let gap = CommitRefusal::Gap {
+    let gap = CommitRejection::Gap {
         first: first("a", 5),
         applied: 3,
     };
-    let early = CommitRefusal::MissingDependencies { first: first("b", 1) };
-    for (commit, refusal) in [
+    let early = CommitRejection::MissingDependencies { first: first("b", 1) };
+    for (commit, rejection) in [
         (commit("a", 5, 1, &[]), gap),
         (commit("a", 3, 2, &[]), overlap(first("a", 3), 4)),
         (commit("a", 2, 2, &[]), overlap(first("a", 2), 3)),
@@ -98,16 +98,16 @@ fn a_refused_commit_changes_nothing() {
     ] {
         let mut state = state(&[("a", 3)]);
         let before = state.clone();
-        assert_eq!(state.advance(&commit, 10), Err(refusal));
+        assert_eq!(state.advance(&commit, 10), Err(rejection));
         assert_eq!(state, before);
     }
 }
 
 #[test]
-fn own_changes_that_were_lost_are_not_taken_back_under_the_same_name() {
+fn lost_local_commits_are_rejected_under_same_replica_id() {
     let count = PartitionCount::new(64).unwrap();
     let state = state(&[("a", 3)]);
-    let check = |own: ReplicaId, commit: &Commit| state.check_remote(own, count, commit);
+    let check = |local: ReplicaId, commit: &Commit| state.check_remote(local, count, commit);
     let second = ReplicaId {
         incarnation: Incarnation(2),
         ..replica("a")
@@ -128,38 +128,38 @@ fn own_changes_that_were_lost_are_not_taken_back_under_the_same_name() {
         "commit from an earlier incarnation"
     );
     let lost = commit("a", 4, 1, &[]);
-    let refusal = CommitRefusal::OwnReplica {
-        first: lost.stamped(0).dot,
+    let rejection = CommitRejection::LocalReplica {
+        first: lost.change_meta(0).dot,
         applied: 3,
     };
-    assert_eq!(check(replica("a"), &lost), Err(refusal));
-    let of_second = Commit {
+    assert_eq!(check(replica("a"), &lost), Err(rejection));
+    let from_second = Commit {
         origin: second,
         ..commit("a", 1, 1, &[])
     };
     assert_eq!(
-        check(replica("a"), &of_second),
+        check(replica("a"), &from_second),
         Ok(()),
         "commit from a later incarnation, lost in a rollback that also set the clock back"
     );
 }
 
 #[test]
-fn a_commit_of_another_partition_is_refused() {
+fn commit_for_other_partition_is_rejected() {
     let count = PartitionCount::new(64).unwrap();
     let mut sent = commit("b", 1, 2, &[]);
     assert_eq!(state(&[]).check_remote(replica("a"), count, &sent), Ok(()));
     sent.changes[1].record.key = Key::new("b").unwrap();
-    let refusal = state(&[]).check_remote(replica("a"), count, &sent).unwrap_err();
+    let rejection = state(&[]).check_remote(replica("a"), count, &sent).unwrap_err();
     assert!(
         matches!(
-            &refusal,
-            CommitRefusal::Misplaced {
+            &rejection,
+            CommitRejection::Misplaced {
                 partition: HOME,
                 home: PartitionId(4),
                 ..
             }
         ),
-        "{refusal}"
+        "{rejection}"
     );
 }

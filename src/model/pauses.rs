@@ -14,7 +14,7 @@ use crate::model::ids::{NodeId, RegionId};
 
 /// The time and origin of a pause or resume decision.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct PauseStamp {
+pub struct PauseTimestamp {
     /// Wall time on the deciding node, advanced past the previous decision if necessary.
     pub at: WallTime,
     /// The deciding node, which breaks ties between equal times.
@@ -27,7 +27,7 @@ pub struct LinkPause {
     /// Whether traffic to and from the region is suspended.
     pub is_paused: bool,
     /// Orders this decision relative to other decisions.
-    pub stamp: PauseStamp,
+    pub timestamp: PauseTimestamp,
 }
 
 /// The latest known pause or resume decision for each region.
@@ -54,25 +54,28 @@ impl LinkPauses {
     }
 
     /// Records a decision that an operator made on this node, and returns it.
-    pub fn decide(&mut self, region: RegionId, is_paused: bool, now: WallTime, own: NodeId) -> LinkPause {
-        let known = self.0.get(&region).map(|pause| pause.stamp.at);
+    pub fn decide(&mut self, region: RegionId, is_paused: bool, now: WallTime, local: NodeId) -> LinkPause {
+        let known = self.0.get(&region).map(|pause| pause.timestamp.at);
         let after = known.map_or(now, |known| now.max(WallTime::from_micros(known.as_micros() + 1)));
-        let stamp = PauseStamp { at: after, node: own };
-        let pause = LinkPause { is_paused, stamp };
+        let timestamp = PauseTimestamp {
+            at: after,
+            node: local,
+        };
+        let pause = LinkPause { is_paused, timestamp };
         self.0.insert(region, pause);
         pause
     }
 
     /// Merges a decision received from another node. Returns whether it was newer than the known
     /// decision.
-    pub fn take(&mut self, region: RegionId, told: LinkPause) -> bool {
+    pub fn merge(&mut self, region: RegionId, received: LinkPause) -> bool {
         let is_new = self
             .0
             .get(&region)
             // `<`: the same decision can be received repeatedly.
-            .is_none_or(|known| known.stamp < told.stamp);
+            .is_none_or(|known| known.timestamp < received.timestamp);
         if is_new {
-            self.0.insert(region, told);
+            self.0.insert(region, received);
         }
         is_new
     }
@@ -97,42 +100,42 @@ mod tests {
     }
 
     #[test]
-    fn what_an_operator_sees_can_be_undone_by_a_node_whose_clock_is_behind() {
+    fn node_with_slow_clock_can_undo_observed_pause() {
         let (mut ahead, mut behind) = (LinkPauses::default(), LinkPauses::default());
         let pause = ahead.decide(eu(), true, at(9_000), node(1));
-        assert!(behind.take(eu(), pause) && behind.is_paused(&eu()));
+        assert!(behind.merge(eu(), pause) && behind.is_paused(&eu()));
         let resumed = behind.decide(eu(), false, at(20), node(2));
-        assert!(ahead.take(eu(), resumed) && !ahead.is_paused(&eu()));
+        assert!(ahead.merge(eu(), resumed) && !ahead.is_paused(&eu()));
         // Receiving the old pause again has no effect.
-        assert!(!ahead.take(eu(), pause) && !ahead.is_paused(&eu()));
+        assert!(!ahead.merge(eu(), pause) && !ahead.is_paused(&eu()));
     }
 
     #[test]
-    fn nothing_is_paused_that_nobody_has_decided_about() {
+    fn links_are_not_paused_by_default() {
         assert!(!LinkPauses::default().is_paused(&eu()));
     }
 
     proptest! {
         /// Interleaves arbitrary decisions and pairwise exchanges, then runs a full exchange.
         #[test]
-        fn whatever_was_decided_where_all_nodes_end_with_the_same(
+        fn all_nodes_converge(
             steps in prop::collection::vec((0_usize..3, 0_usize..3, any::<bool>(), 0_u64..100), 0..40),
         ) {
             let mut nodes = vec![LinkPauses::default(); 3];
-            let tell = |nodes: &mut Vec<LinkPauses>, from: usize, to: usize| {
+            let gossip = |nodes: &mut Vec<LinkPauses>, from: usize, to: usize| {
                 for (region, pause) in nodes[from].all() {
-                    nodes[to].take(region, pause);
+                    nodes[to].merge(region, pause);
                 }
             };
             for (one, other, is_paused, now) in steps {
                 if one == other {
                     nodes[one].decide(eu(), is_paused, at(now), node(one));
                 } else {
-                    tell(&mut nodes, one, other);
+                    gossip(&mut nodes, one, other);
                 }
             }
             for (from, to) in [(0, 1), (1, 2), (2, 1), (1, 0)] {
-                tell(&mut nodes, from, to);
+                gossip(&mut nodes, from, to);
             }
             prop_assert_eq!(&nodes[0], &nodes[1]);
             prop_assert_eq!(&nodes[1], &nodes[2]);

@@ -28,7 +28,7 @@ pub fn hashed_part(key: &str) -> &str {
 /// Returns whether two keys have the same hashed part. Such keys share a partition for any
 /// partition count, so one batch may write both.
 #[must_use]
-pub fn are_together(one: &Key, other: &Key) -> bool {
+pub fn are_colocated(one: &Key, other: &Key) -> bool {
     hashed_part(one.as_str()) == hashed_part(other.as_str())
 }
 
@@ -61,7 +61,7 @@ pub fn partition_of(namespace: &Namespace, key: &Key, count: PartitionCount) -> 
 mod tests {
     use super::*;
 
-    fn place(namespace: &str, key: &str) -> u16 {
+    fn partition_number(namespace: &str, key: &str) -> u16 {
         let count = PartitionCount::new(64).unwrap();
         partition_of(&namespace.parse().unwrap(), &Key::new(key).unwrap(), count).0
     }
@@ -79,28 +79,31 @@ mod tests {
         ] {
             assert_eq!(hashed_part(key), part, "{key}");
         }
-        assert_eq!(place("shop", "{user1}:cart"), place("shop", "{user1}:orders"));
+        assert_eq!(
+            partition_number("shop", "{user1}:cart"),
+            partition_number("shop", "{user1}:orders")
+        );
     }
 
     #[test]
-    fn golden_places_never_change() {
-        let places = [
-            place("shop", "a"),
-            place("shop", "b"),
-            place("shop", "{user1}:cart"),
-            place("other", "a"),
+    fn golden_partitions_never_change() {
+        let partitions = [
+            partition_number("shop", "a"),
+            partition_number("shop", "b"),
+            partition_number("shop", "{user1}:cart"),
+            partition_number("other", "a"),
         ];
-        assert_eq!(places, GOLDEN);
+        assert_eq!(partitions, GOLDEN);
     }
 
     const GOLDEN: [u16; 4] = [33, 4, 0, 28];
 
     #[test]
-    fn the_records_of_the_store_itself_are_where_every_node_has_them() {
+    fn system_records_are_in_region_group() {
         let count = PartitionCount::new(64).unwrap();
         for name in ["a", "shop", "{user1}:cart"] {
-            let place = partition_of(&Namespace::system(), &Key::new(name).unwrap(), count);
-            assert_eq!(place, crate::model::agreement::REGION_GROUP);
+            let partition = partition_of(&Namespace::system(), &Key::new(name).unwrap(), count);
+            assert_eq!(partition, crate::model::consensus::REGION_GROUP);
         }
     }
 
@@ -108,7 +111,7 @@ mod tests {
     fn keys_spread_evenly() {
         let mut counts = [0_u32; 64];
         for n in 0..64_000 {
-            counts[usize::from(place("shop", &format!("key-{n}")))] += 1;
+            counts[usize::from(partition_number("shop", &format!("key-{n}")))] += 1;
         }
         assert!(
             counts.iter().all(|count| (800..1200).contains(count)),

@@ -7,7 +7,7 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-use crate::model::agreement::MemberId;
+use crate::model::consensus::MemberId;
 use crate::model::ids::{Incarnation, NodeId};
 
 /// A member ID with the default value that openraft requires. The default identifies no member,
@@ -106,7 +106,7 @@ mod tests {
     }
 
     #[test]
-    fn nobody_comes_before_everybody_and_lives_of_a_node_are_apart() {
+    fn default_id_sorts_first_and_incarnations_are_distinct() {
         let mut ids = [
             id("n2", 1),
             id("n1", 9),

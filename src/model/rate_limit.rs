@@ -69,25 +69,25 @@ impl RateLimit {
         let interval = SECOND_NANOS.saturating_mul(nodes.max(1)) / rate;
         // Time to refill an empty bucket. The bucket holds at least one token, however small this
         // node's share of the burst.
-        let whole = (SECOND_NANOS * u64::from(self.burst.get()) / rate).max(interval);
-        take_token(full_at, now, interval, whole)
+        let refill_time = (SECOND_NANOS * u64::from(self.burst.get()) / rate).max(interval);
+        take_token(full_at, now, interval, refill_time)
     }
 }
 
 /// Takes a token from a bucket that gains one token every `interval` and refills completely in
-/// `whole`, both in nanoseconds. `full_at` and the result are as in [`RateLimit::take`].
+/// `refill_time`, both in nanoseconds. `full_at` and the result are as in [`RateLimit::take`].
 #[must_use]
-pub fn take_token(full_at: u64, now: Tick, interval: u64, whole: u64) -> (u64, Option<Duration>) {
+pub fn take_token(full_at: u64, now: Tick, interval: u64, refill_time: u64) -> (u64, Option<Duration>) {
     let now = now.as_micros().saturating_mul(1000);
     // Cap the deficit at an empty bucket, in case the clock moved back or the limit changed.
-    let missing = full_at.saturating_sub(now).min(whole);
-    let next = missing.saturating_add(interval);
+    let deficit = full_at.saturating_sub(now).min(refill_time);
+    let next = deficit.saturating_add(interval);
     // `<=`: the last token may be taken.
-    if next <= whole {
+    if next <= refill_time {
         (now.saturating_add(next), None)
     } else {
-        let wait = Duration::from_nanos(next - whole);
-        (now.saturating_add(missing), Some(wait))
+        let wait = Duration::from_nanos(next - refill_time);
+        (now.saturating_add(deficit), Some(wait))
     }
 }
 
@@ -112,7 +112,7 @@ mod tests {
     impl Bucket {
         /// Sends a request at `at_ms`. Returns the wait in milliseconds, or 0 if the request is
         /// admitted.
-        fn ask(&mut self, at_ms: u64) -> u128 {
+        fn request(&mut self, at_ms: u64) -> u128 {
             let now = Tick::from_millis(at_ms);
             let (full_at, wait) = self.limit.take(self.full_at, now, self.nodes);
             self.full_at = full_at;
@@ -120,68 +120,74 @@ mod tests {
         }
 
         /// Sends requests at `at_ms` until one is rejected, and returns the number admitted.
-        fn pass(&mut self, at_ms: u64) -> usize {
-            (0..10_000).take_while(|_| self.ask(at_ms) == 0).count()
+        fn drain(&mut self, at_ms: u64) -> usize {
+            (0..10_000).take_while(|_| self.request(at_ms) == 0).count()
         }
     }
 
     #[test]
-    fn a_steady_rate_passes_and_nothing_faster() {
+    fn admits_steady_rate_and_rejects_faster() {
         let mut bucket = bucket(10, 1);
         for number in 0..1000 {
-            assert_eq!(bucket.ask(number * 100), 0, "{number}");
-            assert_eq!(bucket.ask(number * 100 + 99), 1, "{number}");
+            assert_eq!(bucket.request(number * 100), 0, "{number}");
+            assert_eq!(bucket.request(number * 100 + 99), 1, "{number}");
         }
     }
 
     #[test]
-    fn a_burst_passes_and_what_is_more_is_told_how_long_to_wait() {
+    fn admits_burst_then_reports_wait_time() {
         let mut bucket = bucket(10, 5);
-        assert_eq!(bucket.pass(0), 5);
+        assert_eq!(bucket.drain(0), 5);
         // Rejected requests consume no tokens.
-        assert_eq!((bucket.ask(0), bucket.ask(30), bucket.ask(99)), (100, 70, 1));
-        assert_eq!((bucket.ask(100), bucket.ask(100)), (0, 100));
-        assert_eq!(bucket.pass(350), 2);
-        assert_eq!(bucket.pass(3_600_000), 5);
+        assert_eq!(
+            (bucket.request(0), bucket.request(30), bucket.request(99)),
+            (100, 70, 1)
+        );
+        assert_eq!((bucket.request(100), bucket.request(100)), (0, 100));
+        assert_eq!(bucket.drain(350), 2);
+        assert_eq!(bucket.drain(3_600_000), 5);
     }
 
     #[test]
-    fn a_clock_that_stands_still_or_jumps_makes_nobody_wait_for_long() {
+    fn wait_stays_bounded_when_clock_stalls_or_jumps() {
         let hour = 3_600_000;
         let mut bucket = bucket(10, 5);
-        assert_eq!(bucket.pass(hour), 5);
-        assert!((0..100).all(|_| bucket.ask(hour) == 100));
+        assert_eq!(bucket.drain(hour), 5);
+        assert!((0..100).all(|_| bucket.request(hour) == 100));
         // The clock jumps backward.
-        assert_eq!((bucket.ask(0), bucket.ask(100)), (100, 0));
+        assert_eq!((bucket.request(0), bucket.request(100)), (100, 0));
         // The clock jumps far forward.
-        assert_eq!(bucket.pass(1000 * hour), 5);
+        assert_eq!(bucket.drain(1000 * hour), 5);
         // The wait also stays short after replacing a limit with a much longer refill time.
         let mut changed = Bucket {
             limit: RateLimit::new(1, 1000).unwrap(),
             ..bucket
         };
         let later = 2000 * hour;
-        assert_eq!(changed.pass(later), 1000);
+        assert_eq!(changed.drain(later), 1000);
         changed.limit = RateLimit::new(10, 1000).unwrap();
-        assert_eq!((changed.ask(later), changed.ask(later + 100)), (100, 0));
+        assert_eq!((changed.request(later), changed.request(later + 100)), (100, 0));
     }
 
     #[test]
-    fn nodes_share_a_limit_and_each_lets_something_pass() {
+    fn nodes_share_limit_with_at_least_one_token_each() {
         let mut shared = Bucket {
             nodes: 4,
             ..bucket(1000, 100)
         };
-        assert_eq!((shared.pass(0), shared.ask(0)), (25, 4));
+        assert_eq!((shared.drain(0), shared.request(0)), (25, 4));
         let mut small = Bucket {
             nodes: 3,
             ..bucket(1, 1)
         };
-        assert_eq!((small.pass(0), small.ask(0), small.ask(3000)), (1, 3000, 0));
+        assert_eq!(
+            (small.drain(0), small.request(0), small.request(3000)),
+            (1, 3000, 0)
+        );
     }
 
     #[test]
-    fn no_number_is_too_large() {
+    fn extreme_values_do_not_overflow() {
         let numbers = [0, 1, u64::MAX / 1000, u64::MAX];
         for (rate, burst) in [(1, 1), (1, u32::MAX), (u32::MAX, 1), (u32::MAX, u32::MAX)] {
             let limit = RateLimit::new(rate, burst).unwrap();

@@ -14,7 +14,7 @@ use crate::model::repair::{EncodedRows, RowRepair};
 
 /// Another replica's version of the rows being compared.
 #[derive(Debug, Clone)]
-pub struct OtherRows<Id> {
+pub struct ReplicaRows<Id> {
     pub id: Id,
     pub rows: EncodedRows,
     /// Keys of rows with a change that only one of the two replicas has applied. These rows may
@@ -26,7 +26,7 @@ pub struct OtherRows<Id> {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Reconciliation<Id> {
     /// Repairs to apply to the local rows.
-    pub adopted: Vec<RowRepair>,
+    pub repairs: Vec<RowRepair>,
     /// Keys of rows whose correct value could not be determined.
     pub undecided: Vec<Bytes>,
     /// Replicas that differ from the local replica after the repairs.
@@ -38,7 +38,7 @@ pub struct Reconciliation<Id> {
 impl<Id> Default for Reconciliation<Id> {
     fn default() -> Self {
         Self {
-            adopted: Vec::new(),
+            repairs: Vec::new(),
             undecided: Vec::new(),
             differing: BTreeSet::new(),
             agreeing: BTreeSet::new(),
@@ -47,61 +47,61 @@ impl<Id> Default for Reconciliation<Id> {
 }
 
 /// Compares local rows with the same part of the partition on the reachable replicas in `others`.
-/// `copies` is the total number of replicas. `trusted` is the replica that an operator has declared
-/// authoritative, if any.
+/// `replica_count` is the total number of replicas. `trusted` is the replica that an operator has
+/// declared authoritative, if any.
 #[must_use]
 pub fn reconcile<Id: Copy + Ord>(
-    own: Id,
+    local: Id,
     rows: &EncodedRows,
-    others: &[OtherRows<Id>],
-    copies: usize,
+    others: &[ReplicaRows<Id>],
+    replica_count: usize,
     trusted: Option<Id>,
 ) -> Reconciliation<Id> {
     let hasher = RowHasher::default();
-    let theirs = others.iter().flat_map(|other| other.rows.keys());
-    let keys: BTreeSet<&Bytes> = rows.keys().chain(theirs).collect();
-    let mut found = Reconciliation::default();
+    let remote = others.iter().flat_map(|other| other.rows.keys());
+    let keys: BTreeSet<&Bytes> = rows.keys().chain(remote).collect();
+    let mut result = Reconciliation::default();
     for key in keys {
-        let mut votes = vec![(own, rows.get(key))];
+        let mut votes = vec![(local, rows.get(key))];
         let comparable = others.iter().filter(|other| !other.changed.contains(key));
         votes.extend(comparable.map(|other| (other.id, other.rows.get(key))));
         let (_, before) = votes[0];
         if votes.iter().all(|(_, row)| *row == before) {
             continue;
         }
-        let right = match trusted {
+        let correct = match trusted {
             Some(trusted) => votes.iter().find(|(id, _)| *id == trusted),
-            None => majority(&votes, copies),
+            None => majority(&votes, replica_count),
         };
-        let after = right.map_or(before, |(_, row)| *row);
-        if right.is_none() {
-            found.undecided.push(key.clone());
+        let after = correct.map_or(before, |(_, row)| *row);
+        if correct.is_none() {
+            result.undecided.push(key.clone());
         } else if after != before {
-            found.adopted.push(RowRepair {
+            result.repairs.push(RowRepair {
                 key: key.clone(),
                 found: before.map(|row| hasher.row(key, row)),
                 row: after.cloned(),
             });
         }
         let differing = votes.iter().filter(|(_, row)| *row != after);
-        found.differing.extend(differing.map(|(id, _)| *id));
+        result.differing.extend(differing.map(|(id, _)| *id));
     }
-    found.differing.remove(&own);
+    result.differing.remove(&local);
     let agreeing = others.iter().map(|other| other.id);
-    found.agreeing = agreeing.filter(|id| !found.differing.contains(id)).collect();
-    found
+    result.agreeing = agreeing.filter(|id| !result.differing.contains(id)).collect();
+    result
 }
 
 type Vote<'a, Id> = (Id, Option<&'a Bytes>);
 
 /// Returns a vote whose value is held by a majority of all replicas. Unreachable replicas count
 /// toward the total.
-fn majority<'a, 'b, Id>(votes: &'b [Vote<'a, Id>], copies: usize) -> Option<&'b Vote<'a, Id>> {
+fn majority<'a, 'b, Id>(votes: &'b [Vote<'a, Id>], replica_count: usize) -> Option<&'b Vote<'a, Id>> {
     let mut counts: BTreeMap<Option<&Bytes>, usize> = BTreeMap::new();
     for (_, row) in votes {
         *counts.entry(*row).or_default() += 1;
     }
-    votes.iter().find(|(_, row)| counts[row] * 2 > copies)
+    votes.iter().find(|(_, row)| counts[row] * 2 > replica_count)
 }
 
 #[cfg(test)]
@@ -113,90 +113,90 @@ mod tests {
         name.parse().unwrap()
     }
 
-    fn rows(of: &[(&'static str, &'static str)]) -> EncodedRows {
+    fn rows(pairs: &[(&'static str, &'static str)]) -> EncodedRows {
         let row = |(key, row): &(&'static str, &'static str)| {
             (
                 Bytes::from_static(key.as_bytes()),
                 Bytes::from_static(row.as_bytes()),
             )
         };
-        of.iter().map(row).collect()
+        pairs.iter().map(row).collect()
     }
 
-    fn other(name: &str, of: &[(&'static str, &'static str)]) -> OtherRows<RegionId> {
-        OtherRows {
+    fn other(name: &str, pairs: &[(&'static str, &'static str)]) -> ReplicaRows<RegionId> {
+        ReplicaRows {
             id: region(name),
-            rows: rows(of),
+            rows: rows(pairs),
             changed: BTreeSet::new(),
         }
     }
 
     /// Returns each repaired key with its new value.
-    fn adopted(found: &Reconciliation<RegionId>) -> Vec<(&[u8], Option<&[u8]>)> {
-        let adopted = found.adopted.iter();
-        adopted
+    fn repairs(result: &Reconciliation<RegionId>) -> Vec<(&[u8], Option<&[u8]>)> {
+        let repairs = result.repairs.iter();
+        repairs
             .map(|repair| (&repair.key[..], repair.row.as_deref()))
             .collect()
     }
 
     #[test]
-    fn the_odd_one_takes_what_the_others_have_and_they_take_nothing() {
-        let (odd, right) = (
+    fn only_minority_replica_is_repaired() {
+        let (divergent, correct) = (
             [("a", "1"), ("b", "wrong"), ("d", "4")],
             [("a", "1"), ("b", "2"), ("c", "3")],
         );
-        let found = reconcile(
+        let result = reconcile(
             region("ap"),
-            &rows(&odd),
-            &[other("eu", &right), other("us", &right)],
+            &rows(&divergent),
+            &[other("eu", &correct), other("us", &correct)],
             3,
             None,
         );
         assert_eq!(
-            adopted(&found),
+            repairs(&result),
             [(&b"b"[..], Some(&b"2"[..])), (b"c", Some(b"3")), (b"d", None)]
         );
-        assert!(found.differing.is_empty() && found.undecided.is_empty());
-        let found = reconcile(
+        assert!(result.differing.is_empty() && result.undecided.is_empty());
+        let result = reconcile(
             region("eu"),
-            &rows(&right),
-            &[other("ap", &odd), other("us", &right)],
+            &rows(&correct),
+            &[other("ap", &divergent), other("us", &correct)],
             3,
             None,
         );
-        assert_eq!((found.adopted.len(), found.undecided.len()), (0, 0));
-        assert_eq!(found.differing, [region("ap")].into());
+        assert_eq!((result.repairs.len(), result.undecided.len()), (0, 0));
+        assert_eq!(result.differing, [region("ap")].into());
     }
 
     #[test]
-    fn two_regions_wait_for_a_person_who_says_whose_rows_are_right() {
+    fn two_regions_need_a_trusted_region() {
         let (one, two) = ([("a", "1")], [("a", "2")]);
-        let look = |own, own_rows: &[_], theirs, their_rows: &[_], trusted| {
+        let compare = |local, local_rows: &[_], remote, remote_rows: &[_], trusted| {
             reconcile(
-                region(own),
-                &rows(own_rows),
-                &[other(theirs, their_rows)],
+                region(local),
+                &rows(local_rows),
+                &[other(remote, remote_rows)],
                 2,
                 trusted,
             )
         };
-        let found = look("eu", &one, "us", &two, None);
-        assert_eq!((found.adopted.len(), found.undecided.len()), (0, 1));
-        assert_eq!(found.differing, [region("us")].into());
+        let result = compare("eu", &one, "us", &two, None);
+        assert_eq!((result.repairs.len(), result.undecided.len()), (0, 1));
+        assert_eq!(result.differing, [region("us")].into());
         let trusted = Some(region("us"));
         assert_eq!(
-            adopted(&look("eu", &one, "us", &two, trusted)),
+            repairs(&compare("eu", &one, "us", &two, trusted)),
             [(&b"a"[..], Some(&b"2"[..]))]
         );
-        assert!(look("us", &two, "eu", &one, trusted).adopted.is_empty());
+        assert!(compare("us", &two, "eu", &one, trusted).repairs.is_empty());
     }
 
     #[test]
-    fn what_is_still_on_its_way_to_a_region_is_no_difference() {
+    fn in_flight_changes_are_not_divergence() {
         let mut behind = other("us", &[("a", "old"), ("b", "wrong")]);
         behind.changed.insert(Bytes::from_static(b"a"));
-        let own = rows(&[("a", "new"), ("b", "2")]);
-        let found = reconcile(region("eu"), &own, &[behind], 2, None);
-        assert_eq!(found.undecided, ["b"]);
+        let local = rows(&[("a", "new"), ("b", "2")]);
+        let result = reconcile(region("eu"), &local, &[behind], 2, None);
+        assert_eq!(result.undecided, ["b"]);
     }
 }

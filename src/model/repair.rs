@@ -32,7 +32,7 @@ pub fn known_rows(rows: &EncodedRows) -> RowsByHash {
 
 /// Selects the rows of a partition to send to another region.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct WantedRows {
+pub struct RowSelection {
     /// The digest leaves to include. An empty set selects all leaves.
     pub leaves: BTreeSet<LeafId>,
     /// 64-bit hashes of the requester's rows in these leaves. The source reports the hashes that it
@@ -42,10 +42,10 @@ pub struct WantedRows {
 
 /// A digest leaf whose stored sum does not match its rows.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Damage {
+pub struct LeafCorruption {
     pub leaf: LeafId,
     /// The stored sum minus the sum of the row hashes.
-    pub missing: DigestSum,
+    pub difference: DigestSum,
 }
 
 /// The repair for a corrupt leaf.
@@ -54,7 +54,7 @@ pub enum Repair {
     Rows(Vec<RowRepair>),
     /// The rows are correct, so the difference is subtracted from the stored sum. This happens when
     /// a corrupt row was overwritten before detection.
-    Sum(Damage),
+    Sum(LeafCorruption),
 }
 
 /// A conditional replacement of one row.
@@ -71,38 +71,42 @@ pub struct RowRepair {
 /// Computes the repair for a leaf from the local rows and another region's rows. Both inputs may
 /// include rows of other leaves. Returns `None` if the comparison is inconclusive, for example
 /// because of concurrent writes.
-pub fn repair(damage: Damage, own: &EncodedRows, theirs: &EncodedRows) -> Option<Repair> {
+pub fn repair(corruption: LeafCorruption, local: &EncodedRows, remote: &EncodedRows) -> Option<Repair> {
     let hasher = RowHasher::default();
     let hash = |key: &Bytes, row: Option<&Bytes>| row.map(|row| hasher.row(key, row));
-    let mut keys: Vec<&Bytes> = own.keys().chain(theirs.keys()).collect();
-    keys.retain(|key| hasher.leaf(key) == damage.leaf && own.get(*key) != theirs.get(*key));
+    let mut keys: Vec<&Bytes> = local.keys().chain(remote.keys()).collect();
+    keys.retain(|key| hasher.leaf(key) == corruption.leaf && local.get(*key) != remote.get(*key));
     keys.sort_unstable();
     keys.dedup();
     if keys.is_empty() {
-        return Some(Repair::Sum(damage));
+        return Some(Repair::Sum(corruption));
     }
-    let brings = |key: &Bytes| {
+    let hash_delta = |key: &Bytes| {
         let sum = |rows: &EncodedRows| hash(key, rows.get(key)).unwrap_or_default().0;
-        sum(theirs).wrapping_sub(sum(own))
+        sum(remote).wrapping_sub(sum(local))
     };
-    let all = keys.iter().map(|key| brings(key)).fold(0, u128::wrapping_add);
+    let total_delta = keys.iter().map(|key| hash_delta(key)).fold(0, u128::wrapping_add);
     // Some rows may differ only because of replication lag, so fall back to a single row that
     // explains the difference.
-    let damaged = match all == damage.missing.0 {
+    let corrupt = match total_delta == corruption.difference.0 {
         true => keys,
-        false => vec![*keys.iter().find(|key| brings(key) == damage.missing.0)?],
+        false => vec![
+            *keys
+                .iter()
+                .find(|key| hash_delta(key) == corruption.difference.0)?,
+        ],
     };
-    let rows = damaged.into_iter().map(|key| RowRepair {
+    let rows = corrupt.into_iter().map(|key| RowRepair {
         key: key.clone(),
-        found: hash(key, own.get(key)),
-        row: theirs.get(key).cloned(),
+        found: hash(key, local.get(key)),
+        row: remote.get(key).cloned(),
     });
     Some(Repair::Rows(rows.collect()))
 }
 
 /// Unresolved differences found by comparing a partition with other regions.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Undecided {
+pub struct UnresolvedDivergence {
     pub rows: usize,
     pub regions: BTreeSet<RegionId>,
 }
@@ -114,11 +118,11 @@ pub struct ScrubProgress {
     pub rows: u64,
     pub repaired: u64,
     /// Number of leaves per partition that the last scrub could not repair.
-    pub damaged: BTreeMap<PartitionId, usize>,
+    pub corrupt: BTreeMap<PartitionId, usize>,
     /// Partitions that the last scrub could not read completely, with the error.
-    pub unread: BTreeMap<PartitionId, String>,
+    pub unreadable: BTreeMap<PartitionId, String>,
     /// Rows that differ between regions and whose correct value is unknown.
-    pub undecided: BTreeMap<PartitionId, Undecided>,
+    pub undecided: BTreeMap<PartitionId, UnresolvedDivergence>,
     /// Nodes in this region whose replica the last scrub could not compare, because they were
     /// unreachable or too far behind or ahead.
     pub nodes_not_compared: BTreeMap<PartitionId, Vec<NodeId>>,
@@ -126,50 +130,55 @@ pub struct ScrubProgress {
     pub regions_not_compared: BTreeMap<PartitionId, Vec<RegionId>>,
     /// Partitions to scrub soon, because another node has different rows or rejected the local
     /// rows, or because they were not read.
-    pub doubted: BTreeSet<PartitionId>,
+    pub suspect: BTreeSet<PartitionId>,
     /// The region that an operator has declared authoritative, until the expedited rounds finish.
     pub trusted: Option<RegionId>,
     /// Number of remaining rounds to run without pauses.
-    hurried: u8,
+    expedited_rounds: u8,
 }
 
 impl ScrubProgress {
     /// Runs the current round and the next round without pauses. If `trusted` is set, that region's
     /// rows win wherever regions differ.
-    pub fn hurry(&mut self, trusted: Option<RegionId>) {
-        self.hurried = 2;
+    pub fn expedite(&mut self, trusted: Option<RegionId>) {
+        self.expedited_rounds = 2;
         // A plain scrub request must not cancel a repair that an operator started.
         self.trusted = trusted.or(self.trusted);
     }
 
     /// Returns whether the pause before the next partition is skipped.
-    pub fn is_hurried(&self) -> bool {
-        self.hurried > 0
+    pub fn is_expedited(&self) -> bool {
+        self.expedited_rounds > 0
     }
 
-    pub fn note_rows(&mut self, rows: u64) {
+    pub fn record_rows(&mut self, rows: u64) {
         self.rows += rows;
     }
 
-    pub fn note_repaired(&mut self, leaves: usize) {
+    pub fn record_repaired(&mut self, leaves: usize) {
         self.repaired += leaves as u64;
     }
 
     /// Records the number of leaves in a partition that are still corrupt.
-    pub fn note_damaged(&mut self, partition: PartitionId, leaves: usize) {
+    pub fn record_corrupt(&mut self, partition: PartitionId, leaves: usize) {
         match leaves {
-            0 => drop(self.damaged.remove(&partition)),
-            _ => drop(self.damaged.insert(partition, leaves)),
+            0 => drop(self.corrupt.remove(&partition)),
+            _ => drop(self.corrupt.insert(partition, leaves)),
         }
     }
 
-    /// Records a comparison with the regions in `with`. An earlier difference is only cleared if
-    /// all of its regions were compared.
-    pub fn note_compared(&mut self, partition: PartitionId, with: &BTreeSet<RegionId>, found: Undecided) {
+    /// Records a comparison with the regions in `compared`. An earlier difference is only cleared
+    /// if all of its regions were compared.
+    pub fn record_comparison(
+        &mut self,
+        partition: PartitionId,
+        compared: &BTreeSet<RegionId>,
+        found: UnresolvedDivergence,
+    ) {
         if found.rows > 0 {
             self.undecided.insert(partition, found);
         } else if let Some(before) = self.undecided.get(&partition)
-            && before.regions.is_subset(with)
+            && before.regions.is_subset(compared)
         {
             self.undecided.remove(&partition);
         }
@@ -177,8 +186,8 @@ impl ScrubProgress {
 
     pub fn end_round(&mut self, now: WallTime) {
         self.ended_at = Some(now);
-        self.hurried = self.hurried.saturating_sub(1);
-        if self.hurried == 0 {
+        self.expedited_rounds = self.expedited_rounds.saturating_sub(1);
+        if self.expedited_rounds == 0 {
             self.trusted = None;
         }
     }
@@ -191,11 +200,11 @@ mod tests {
     /// Returns an arbitrary leaf and three keys that belong to it.
     fn keys() -> (LeafId, [Bytes; 3]) {
         let hasher = RowHasher::default();
-        let mut of_leaf: BTreeMap<u16, Vec<Bytes>> = BTreeMap::new();
+        let mut keys_by_leaf: BTreeMap<u16, Vec<Bytes>> = BTreeMap::new();
         for number in 0_u32.. {
             let key = Bytes::copy_from_slice(&number.to_be_bytes());
             let leaf = hasher.leaf(&key);
-            let keys = of_leaf.entry(leaf.0).or_default();
+            let keys = keys_by_leaf.entry(leaf.0).or_default();
             keys.push(key);
             if let [first, second, third] = &keys[..] {
                 return (leaf, [first.clone(), second.clone(), third.clone()]);
@@ -204,8 +213,9 @@ mod tests {
         unreachable!("some leaf gets three keys")
     }
 
-    fn rows(of: &[(&Bytes, &'static str)]) -> EncodedRows {
-        of.iter()
+    fn rows(pairs: &[(&Bytes, &'static str)]) -> EncodedRows {
+        pairs
+            .iter()
             .map(|(key, row)| ((*key).clone(), Bytes::from_static(row.as_bytes())))
             .collect()
     }
@@ -217,17 +227,17 @@ mod tests {
     }
 
     /// Returns the corruption of a leaf whose stored sum still matches the original rows.
-    fn damage(leaf: LeafId, right: &EncodedRows, found: &EncodedRows) -> Damage {
-        let missing = DigestSum(sum(right).wrapping_sub(sum(found)));
-        Damage { leaf, missing }
+    fn corruption(leaf: LeafId, correct: &EncodedRows, found: &EncodedRows) -> LeafCorruption {
+        let difference = DigestSum(sum(correct).wrapping_sub(sum(found)));
+        LeafCorruption { leaf, difference }
     }
 
     #[test]
-    fn rows_that_have_changed_come_and_gone_are_made_right() {
+    fn repairs_modified_extra_and_missing_rows() {
         let (leaf, [a, b, c]) = keys();
-        let right = rows(&[(&a, "1"), (&b, "2")]);
+        let correct = rows(&[(&a, "1"), (&b, "2")]);
         let found = rows(&[(&a, "x"), (&c, "3")]);
-        let Some(Repair::Rows(repairs)) = repair(damage(leaf, &right, &found), &found, &right) else {
+        let Some(Repair::Rows(repairs)) = repair(corruption(leaf, &correct, &found), &found, &correct) else {
             panic!("the other region has the correct rows");
         };
         let row = |key: &Bytes| {
@@ -246,28 +256,28 @@ mod tests {
     }
 
     #[test]
-    fn a_row_that_the_other_region_is_ahead_with_is_left_alone() {
+    fn ignores_row_that_is_newer_in_other_region() {
         let (leaf, [a, b, _]) = keys();
-        let right = rows(&[(&a, "1"), (&b, "2")]);
+        let correct = rows(&[(&a, "1"), (&b, "2")]);
         let found = rows(&[(&a, "x"), (&b, "2")]);
         let ahead = rows(&[(&a, "1"), (&b, "newer")]);
-        let Some(Repair::Rows(repairs)) = repair(damage(leaf, &right, &found), &found, &ahead) else {
+        let Some(Repair::Rows(repairs)) = repair(corruption(leaf, &correct, &found), &found, &ahead) else {
             panic!("one row accounts for the difference");
         };
         assert_eq!((repairs.len(), &repairs[0].key), (1, &a));
         // If the other region has overwritten the row, its correct value cannot be verified.
         let ahead = rows(&[(&a, "newer"), (&b, "2")]);
-        assert_eq!(repair(damage(leaf, &right, &found), &found, &ahead), None);
+        assert_eq!(repair(corruption(leaf, &correct, &found), &found, &ahead), None);
     }
 
     #[test]
-    fn a_sum_is_made_right_when_the_rows_are() {
+    fn repairs_sum_when_rows_are_correct() {
         let (leaf, [a, ..]) = keys();
         let (now, before) = (
             rows(&[(&a, "1")]),
             rows(&[(&a, "corrupted and then overwritten")]),
         );
-        let damage = damage(leaf, &before, &now);
-        assert_eq!(repair(damage, &now, &now), Some(Repair::Sum(damage)));
+        let corruption = corruption(leaf, &before, &now);
+        assert_eq!(repair(corruption, &now, &now), Some(Repair::Sum(corruption)));
     }
 }

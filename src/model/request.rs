@@ -16,13 +16,15 @@ use crate::model::limits;
 use crate::model::namespace::NamespaceChange;
 use crate::model::partition_set::{PartitionScope, PartitionSet};
 use crate::model::placement::{SYSTEM_PARTITION, partition_of};
-use crate::model::policy::{Asked, Permission, RequestContext};
+use crate::model::policy::{AccessRequest, Permission, RequestContext};
 use crate::model::record::{RecordId, RecordType, RowId};
 use crate::model::session::{Consistency, SessionToken};
 use crate::model::trace::TraceContext;
 
 pub use crate::model::rows::Operation;
-pub use write::{Applied, BatchRefusal, Precondition, Transaction, WriteEffect, WriteRefusal, WriteRequest};
+pub use write::{
+    Applied, BatchRejection, Precondition, Transaction, WriteEffect, WriteRejection, WriteRequest,
+};
 
 /// A protocol-independent request to a region. The same type is used to forward it to another node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -35,7 +37,7 @@ pub struct Request {
     /// Changes that the client has already observed.
     pub session: SessionToken,
     /// Whether the request may be forwarded to a region that has caught up with the session.
-    pub may_answer_elsewhere: bool,
+    pub may_serve_remotely: bool,
     /// The only region that stores the records, as for a multipart upload. `None` for replicated
     /// records. Not serialized, because the receiver of a forwarded request serves it.
     #[serde(skip)]
@@ -64,7 +66,7 @@ impl Request {
             action,
             consistency: Some(Consistency::Eventual),
             session: SessionToken::default(),
-            may_answer_elsewhere: false,
+            may_serve_remotely: false,
             region: None,
             staleness_max: None,
             timeout: Duration::from_millis(limits::REQUEST_TIMEOUT_MS_DEFAULT),
@@ -98,7 +100,7 @@ impl Request {
 
     /// Returns whether the request accesses records, for which the client's session may be ahead of
     /// this region. Returns `false` for administrative requests.
-    pub fn is_of_records(&self) -> bool {
+    pub fn accesses_records(&self) -> bool {
         match &self.action {
             Action::Write(_) | Action::Get(_) => true,
             Action::Read(query) => {
@@ -113,20 +115,24 @@ impl Request {
 
     /// Returns the permissions that the caller's role and policies must grant. A write requires one
     /// per record.
-    pub fn needs(&self) -> impl Iterator<Item = Asked<'_>> {
+    pub fn required_permissions(&self) -> impl Iterator<Item = AccessRequest<'_>> {
         let read = match &self.action {
             Action::Write(_) => None,
             Action::Configure(..) => {
-                let permission = self.as_asked(Permission::ConfigureNamespace);
-                Some(Asked::of(permission, &self.namespace, None))
+                let permission = self.effective_permission(Permission::ConfigureNamespace);
+                Some(AccessRequest::for_namespace(permission, &self.namespace, None))
             }
             Action::Get(RowId { record, .. }) | Action::Read(Query::Parts(record, _)) => {
                 let key = record.key.as_str();
-                Some(Asked::of(Permission::GetRecord, &record.namespace, Some(key)))
+                Some(AccessRequest::for_namespace(
+                    Permission::GetRecord,
+                    &record.namespace,
+                    Some(key),
+                ))
             }
             Action::Read(Query::Keys {
                 namespace, prefix, ..
-            }) => Some(Asked::of(
+            }) => Some(AccessRequest::for_namespace(
                 Permission::ListRecords,
                 namespace,
                 Some(prefix.as_str()),
@@ -136,24 +142,28 @@ impl Request {
                 | Query::Namespaces(Some(namespace))
                 | Query::Barrier { namespace, .. },
             ) => {
-                let permission = self.as_asked(Permission::GetNamespace);
-                Some(Asked::of(permission, namespace, None))
+                let permission = self.effective_permission(Permission::GetNamespace);
+                Some(AccessRequest::for_namespace(permission, namespace, None))
             }
             Action::Read(Query::Objects(query)) => {
                 let (permission, key) = match query.key() {
                     Some(key) => (Permission::GetObject, Some(key.as_str())),
                     None => (Permission::ListBucket, None),
                 };
-                Some(Asked::of(self.as_asked(permission), query.bucket(), key))
+                Some(AccessRequest::for_namespace(
+                    self.effective_permission(permission),
+                    query.bucket(),
+                    key,
+                ))
             }
             // Lists all namespaces. The caller filters the result to the namespaces that its client
             // may access.
-            Action::Read(Query::Namespaces(None)) => Some(Asked {
+            Action::Read(Query::Namespaces(None)) => Some(AccessRequest {
                 permission: Permission::GetNamespace,
                 resource: Resource::Tenant,
                 key: None,
             }),
-            Action::Read(Query::Conflicts { .. } | Query::Digests) => Some(Asked {
+            Action::Read(Query::Conflicts { .. } | Query::Digests) => Some(AccessRequest {
                 permission: Permission::GetCluster,
                 resource: Resource::Cluster,
                 key: None,
@@ -165,20 +175,22 @@ impl Request {
         };
         let writes = writes.iter().map(move |write| {
             let permission = write.permission();
-            let permission = match permission.is_of_s3() {
-                true => self.as_asked(permission),
+            let permission = match permission.is_s3() {
+                true => self.effective_permission(permission),
                 false => permission,
             };
-            Asked::of(permission, &write.namespace, Some(write.key.as_str()))
+            AccessRequest::for_namespace(permission, &write.namespace, Some(write.key.as_str()))
         });
         read.into_iter().chain(writes)
     }
 
-    /// Returns the more specific S3 permission from the request context, or else `own`. The context
-    /// may come from another node and is not trusted to lower the required role.
-    fn as_asked(&self, own: Permission) -> Permission {
-        let asked = self.context.as_ref().and_then(|context| context.permission);
-        asked.filter(|asked| asked.role() >= own.role()).unwrap_or(own)
+    /// Returns the more specific S3 permission from the request context, or else `base`. The
+    /// context may come from another node and is not trusted to lower the required role.
+    fn effective_permission(&self, base: Permission) -> Permission {
+        let requested = self.context.as_ref().and_then(|context| context.permission);
+        requested
+            .filter(|requested| requested.role() >= base.role())
+            .unwrap_or(base)
     }
 
     /// Returns the namespace and key that select the partition, if the request has a single one.
@@ -215,8 +227,8 @@ impl Request {
             Some((namespace, key)) => PartitionScope::Partition(partition_of(namespace, key, count)),
             None => self
                 .origin
-                .part
-                .map_or(PartitionScope::All, PartitionScope::These),
+                .partitions
+                .map_or(PartitionScope::All, PartitionScope::Subset),
         }
     }
 }
@@ -291,5 +303,5 @@ pub struct Origin {
     /// another node.
     pub node: Option<NodeId>,
     /// Restricts a listing to these partitions.
-    pub part: Option<PartitionSet>,
+    pub partitions: Option<PartitionSet>,
 }

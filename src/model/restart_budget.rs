@@ -7,7 +7,7 @@ use crate::model::tick::Tick;
 
 /// Action to take after a failure.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum AfterFailure {
+pub enum RestartDecision {
     Restart,
     /// Leave the component stopped. Contains the number of failures within the window.
     Stop(usize),
@@ -18,7 +18,7 @@ pub enum AfterFailure {
 pub struct RestartBudget(VecDeque<Tick>);
 
 impl RestartBudget {
-    pub fn failed(&mut self, now: Tick) -> AfterFailure {
+    pub fn on_failure(&mut self, now: Tick) -> RestartDecision {
         self.0.push_back(now);
         let is_old = |at: &Tick| now.millis_since(*at) > limits::PARTITION_FAILURES_WINDOW_MS;
         while self.0.front().is_some_and(is_old) {
@@ -26,9 +26,9 @@ impl RestartBudget {
         }
         // The limit is inclusive.
         if self.0.len() > limits::PARTITION_FAILURES_MAX {
-            AfterFailure::Stop(self.0.len())
+            RestartDecision::Stop(self.0.len())
         } else {
-            AfterFailure::Restart
+            RestartDecision::Restart
         }
     }
 }
@@ -38,17 +38,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn so_many_failures_are_forgiven_and_old_ones_forgotten() {
+    fn limits_failures_within_sliding_window() {
         let mut budget = RestartBudget::default();
         let at = |millis| Tick::default().plus_millis(millis);
         for millis in 0..5 {
-            assert_eq!(budget.failed(at(millis)), AfterFailure::Restart);
+            assert_eq!(budget.on_failure(at(millis)), RestartDecision::Restart);
         }
         // The first failure is exactly one minute old and still counts.
-        assert_eq!(budget.failed(at(60_000)), AfterFailure::Stop(6));
+        assert_eq!(budget.on_failure(at(60_000)), RestartDecision::Stop(6));
         // The second and third failures are still within the window.
-        assert_eq!(budget.failed(at(60_001)), AfterFailure::Stop(6));
-        assert_eq!(budget.failed(at(60_010)), AfterFailure::Restart);
-        assert_eq!(budget.failed(at(60_020)), AfterFailure::Restart);
+        assert_eq!(budget.on_failure(at(60_001)), RestartDecision::Stop(6));
+        assert_eq!(budget.on_failure(at(60_010)), RestartDecision::Restart);
+        assert_eq!(budget.on_failure(at(60_020)), RestartDecision::Restart);
     }
 }

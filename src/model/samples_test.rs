@@ -2,7 +2,7 @@
 //! access keys.
 
 use crate::model::access::{AccessKey, Grant, KeySecret};
-use crate::model::agreement::MemberId;
+use crate::model::consensus::MemberId;
 use crate::model::ids::{Incarnation, ReplicaId, Seq};
 use crate::model::vector::{Dot, VersionVector};
 
@@ -34,7 +34,7 @@ pub(crate) fn access_key(grant: Grant, secrets: Vec<KeySecret>) -> AccessKey {
         name: "web".to_owned(),
         grant,
         limit: None,
-        is_limit_kept: false,
+        is_limit_locked: false,
         is_revoked: false,
         revision: 0,
         secrets,

@@ -64,27 +64,27 @@ pub struct SessionToken(BTreeMap<RegionId, Hlc>);
 
 impl SessionToken {
     /// Records a timestamp observed from `region`.
-    pub fn note(&mut self, region: RegionId, stamp: Hlc) {
+    pub fn observe(&mut self, region: RegionId, timestamp: Hlc) {
         let seen = self.0.entry(region).or_default();
-        *seen = (*seen).max(stamp);
+        *seen = (*seen).max(timestamp);
     }
 
     /// Merges `other` by taking the maximum timestamp per region.
     pub fn merge(&mut self, other: &Self) {
-        for (region, stamp) in &other.0 {
-            self.note(*region, *stamp);
+        for (region, timestamp) in &other.0 {
+            self.observe(*region, *timestamp);
         }
     }
 
     /// Returns the highest timestamp observed from `region`, or zero if there is none.
     #[must_use]
-    pub fn stamp(&self, region: RegionId) -> Hlc {
+    pub fn timestamp(&self, region: RegionId) -> Hlc {
         self.0.get(&region).copied().unwrap_or_default()
     }
 
     /// Iterates over the regions and their highest observed timestamps.
     pub fn iter(&self) -> impl Iterator<Item = (RegionId, Hlc)> + '_ {
-        self.0.iter().map(|(region, stamp)| (*region, *stamp))
+        self.0.iter().map(|(region, timestamp)| (*region, *timestamp))
     }
 
     #[must_use]
@@ -100,10 +100,10 @@ impl SessionToken {
 }
 
 impl FromIterator<(RegionId, Hlc)> for SessionToken {
-    fn from_iter<I: IntoIterator<Item = (RegionId, Hlc)>>(stamps: I) -> Self {
+    fn from_iter<I: IntoIterator<Item = (RegionId, Hlc)>>(timestamps: I) -> Self {
         let mut token = Self::default();
-        for (region, stamp) in stamps {
-            token.note(region, stamp);
+        for (region, timestamp) in timestamps {
+            token.observe(region, timestamp);
         }
         token
     }
@@ -114,7 +114,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_token_never_forgets_a_higher_stamp() {
+    fn token_keeps_highest_timestamp() {
         let us: RegionId = "us".parse().unwrap();
         let mut token = SessionToken::from_iter([(us, Hlc(7)), (us, Hlc(5))]);
         token.merge(&SessionToken::from_iter([

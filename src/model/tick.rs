@@ -56,7 +56,7 @@ impl Tick {
 
     /// Returns the time from `now` until this tick, or zero if the tick has passed.
     #[must_use]
-    pub fn after(self, now: Self) -> Duration {
+    pub fn duration_since(self, now: Self) -> Duration {
         Duration::from_micros(self.0.saturating_sub(now.0))
     }
 }
@@ -70,8 +70,8 @@ mod tests {
         let (early, late) = (Tick::from_millis(1), Tick::from_millis(5));
         assert_eq!(late.millis_since(early), 4);
         assert_eq!(early.millis_since(late), 0);
-        assert_eq!(late.after(early), Duration::from_millis(4));
-        assert_eq!(early.after(late), Duration::ZERO);
+        assert_eq!(late.duration_since(early), Duration::from_millis(4));
+        assert_eq!(early.duration_since(late), Duration::ZERO);
         assert_eq!(early.plus(Duration::from_millis(4)), late);
     }
 }

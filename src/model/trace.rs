@@ -70,10 +70,10 @@ impl FromStr for TraceContext {
     fn from_str(text: &str) -> Result<Self, TraceContextError> {
         let version = hex(text.get(..2))?;
         let (head, rest) = text.split_at_checked(LEN).ok_or(TraceContextError)?;
-        let is_whole = rest.is_empty() || (version > 0 && rest.starts_with('-'));
-        let dashes = [2, 35, 52].map(|place| head.as_bytes()[place]);
+        let has_valid_suffix = rest.is_empty() || (version > 0 && rest.starts_with('-'));
+        let dashes = [2, 35, 52].map(|index| head.as_bytes()[index]);
         // The specification forbids version ff.
-        if version == 0xff || !is_whole || dashes != [b'-'; 3] {
+        if version == 0xff || !has_valid_suffix || dashes != [b'-'; 3] {
             return Err(TraceContextError);
         }
         let (trace, span) = (hex(head.get(3..35))?, hex(head.get(36..52))?);
@@ -107,7 +107,7 @@ mod tests {
     const TEXT: &str = "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01";
 
     #[test]
-    fn the_text_is_that_of_the_recommendation() {
+    fn traceparent_follows_w3c_format() {
         let context: TraceContext = TEXT.parse().unwrap();
         assert_eq!(context.trace.to_string(), "4bf92f3577b34da6a3ce929d0e0e4736");
         assert_eq!(context.span.to_string(), "00f067aa0ba902b7");
@@ -125,7 +125,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_none_is_refused() {
+    fn invalid_traceparent_is_rejected() {
         let zeros = "0".repeat(32);
         for bad in [
             "",

@@ -76,10 +76,10 @@ impl Usage {
 
 impl AddAssign for Usage {
     /// Saturates, because other nodes can report arbitrary values.
-    fn add_assign(&mut self, more: Self) {
-        self.records = self.records.saturating_add(more.records);
-        self.bytes = self.bytes.saturating_add(more.bytes);
-        self.footprint = self.footprint.saturating_add(more.footprint);
+    fn add_assign(&mut self, other: Self) {
+        self.records = self.records.saturating_add(other.records);
+        self.bytes = self.bytes.saturating_add(other.bytes);
+        self.footprint = self.footprint.saturating_add(other.footprint);
     }
 }
 
@@ -94,7 +94,7 @@ pub struct Growth {
 impl Growth {
     /// Returns the growth from replacing the row `before` with `after`.
     #[must_use]
-    pub fn of_row(id: &RowId, before: Option<&Row>, after: Option<&Row>) -> Self {
+    pub fn for_row(id: &RowId, before: Option<&Row>, after: Option<&Row>) -> Self {
         let size = |row: Option<&Row>| i128::from(row.map_or(0, |row| row.size_bytes(id)));
         let footprint = |row: Option<&Row>| i128::from(row.map_or(0, |row| row.footprint_bytes(id)));
         Self {
@@ -106,7 +106,7 @@ impl Growth {
 
     /// Returns the growth from a record entering or leaving the listing index.
     #[must_use]
-    pub fn of_record(was_listed: bool, is_listed: bool) -> Self {
+    pub fn for_record(was_listed: bool, is_listed: bool) -> Self {
         Self {
             records: i64::from(is_listed) - i64::from(was_listed),
             ..Self::default()
@@ -115,10 +115,10 @@ impl Growth {
 }
 
 impl AddAssign for Growth {
-    fn add_assign(&mut self, more: Self) {
-        self.records += more.records;
-        self.bytes += more.bytes;
-        self.footprint += more.footprint;
+    fn add_assign(&mut self, other: Self) {
+        self.records += other.records;
+        self.bytes += other.bytes;
+        self.footprint += other.footprint;
     }
 }
 
@@ -127,7 +127,7 @@ impl AddAssign for Growth {
 pub struct UsageChanges(BTreeMap<Namespace, Growth>);
 
 impl UsageChanges {
-    pub fn note(&mut self, namespace: &Namespace, growth: Growth) {
+    pub fn record(&mut self, namespace: &Namespace, growth: Growth) {
         // Most writes replace a value with another of the same length.
         if growth == Growth::default() || namespace.is_system() {
             return;
@@ -198,22 +198,22 @@ impl ChunkBudget {
         // Usage can exceed the quota, for example after the quota was lowered.
         let live = u64::try_from(usage.bytes).unwrap_or(u64::MAX).max(quota_bytes);
         let spare = live.saturating_add(live.saturating_mul(3).min(limits::CHUNK_SLACK_BYTES_MAX));
-        let room = spare.saturating_add(limits::CHUNK_HEADROOM_BYTES);
+        let headroom = spare.saturating_add(limits::CHUNK_HEADROOM_BYTES);
         Self {
             collect_above: live.saturating_add(spare / 2),
-            wait_above: live.saturating_add(room),
-            reject_above: live.saturating_add(room.saturating_mul(2)),
+            wait_above: live.saturating_add(headroom),
+            reject_above: live.saturating_add(headroom.saturating_mul(2)),
         }
     }
 }
 
 /// Reason that a namespace may not grow.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum UsedUp {
+pub enum QuotaExceeded {
     /// The namespace or its tenant has reached its quota.
-    #[error("{}", described(*.is_of_tenant, *.usage, *.quota))]
+    #[error("{}", quota_message(*.is_tenant_quota, *.usage, *.quota))]
     Quota {
-        is_of_tenant: bool,
+        is_tenant_quota: bool,
         usage: Usage,
         quota: Quota,
     },
@@ -226,14 +226,15 @@ pub enum UsedUp {
     Namespaces,
 }
 
-fn described(is_of_tenant: bool, usage: Usage, quota: Quota) -> String {
-    let of = |used: u128, allowed: Option<u64>, what: &str| Some(format!("{used} of {} {what}", allowed?));
-    let both = [
-        of(usage.records.into(), quota.records, "records"),
-        of(usage.bytes, quota.bytes, "bytes"),
+fn quota_message(is_tenant_quota: bool, usage: Usage, quota: Quota) -> String {
+    let format_usage =
+        |used: u128, allowed: Option<u64>, unit: &str| Some(format!("{used} of {} {unit}", allowed?));
+    let totals = [
+        format_usage(usage.records.into(), quota.records, "records"),
+        format_usage(usage.bytes, quota.bytes, "bytes"),
     ];
-    let both = both.into_iter().flatten().collect::<Vec<_>>().join(", ");
-    let (who, admin) = match is_of_tenant {
+    let totals = totals.into_iter().flatten().collect::<Vec<_>>().join(", ");
+    let (owner, admin) = match is_tenant_quota {
         true => ("the tenant", "a cluster admin"),
         false => ("the namespace", "an admin"),
     };
@@ -251,18 +252,18 @@ fn described(is_of_tenant: bool, usage: Usage, quota: Quota) -> String {
         ""
     };
     format!(
-        "{who} has used up its quota in this region ({both}{overhead}): nothing was changed; \
+        "{owner} has used up its quota in this region ({totals}{overhead}): nothing was changed; \
          have {admin} raise the quota with `atoll namespace set`{alternative}"
     )
 }
 
-impl UsedUp {
+impl QuotaExceeded {
     /// Checks the quota of a namespace or whole tenant. Returns `None` if no limit has been
     /// reached.
     #[must_use]
     pub fn new(namespace: &Namespace, usage: Usage, quota: Quota) -> Option<Self> {
-        let used_up = Self::Quota {
-            is_of_tenant: namespace.is_whole_tenant(),
+        let exceeded = Self::Quota {
+            is_tenant_quota: namespace.is_whole_tenant(),
             usage,
             quota,
         };
@@ -271,7 +272,7 @@ impl UsedUp {
             bytes: 1,
             footprint: 1,
         };
-        used_up.forbids(any).then_some(used_up)
+        exceeded.forbids(any).then_some(exceeded)
     }
 
     /// Returns whether a write with this growth must be rejected. Writes that do not increase usage
@@ -282,10 +283,10 @@ impl UsedUp {
             return growth.records > 0 || growth.footprint > 0;
         };
         // Usage exactly at the limit already forbids growth.
-        let is_used_up =
+        let is_at_limit =
             |used: u128, allowed: Option<u64>| allowed.is_some_and(|allowed| used >= u128::from(allowed));
-        (growth.records > 0 && is_used_up(usage.records.into(), quota.records))
-            || (growth.bytes > 0 && is_used_up(usage.bytes, quota.bytes))
+        (growth.records > 0 && is_at_limit(usage.records.into(), quota.records))
+            || (growth.bytes > 0 && is_at_limit(usage.bytes, quota.bytes))
             || (growth.footprint > 0
                 && quota
                     .bytes
@@ -298,7 +299,7 @@ mod tests {
     use std::sync::Arc;
 
     use super::*;
-    use crate::model::change::Stamped;
+    use crate::model::change::ChangeMeta;
     use crate::model::hlc::Hlc;
     use crate::model::ids::{Incarnation, Key, ReplicaId};
     use crate::model::object::{ObjectValue, ObjectVersion, null_version};
@@ -312,26 +313,26 @@ mod tests {
         footprint: 500,
     };
 
-    fn used_up(records: Option<u64>, bytes: Option<u64>) -> Option<UsedUp> {
-        UsedUp::new(&"shop".parse().unwrap(), USAGE, Quota { records, bytes })
+    fn check_quota(records: Option<u64>, bytes: Option<u64>) -> Option<QuotaExceeded> {
+        QuotaExceeded::new(&"shop".parse().unwrap(), USAGE, Quota { records, bytes })
     }
 
     #[test]
-    fn a_quota_that_is_used_up_forbids_only_what_adds_to_it() {
-        assert_eq!(used_up(None, None), None);
-        assert_eq!(used_up(Some(11), Some(501)), None);
+    fn exhausted_quota_forbids_only_growth() {
+        assert_eq!(check_quota(None, None), None);
+        assert_eq!(check_quota(Some(11), Some(501)), None);
         let growth = |records, bytes| Growth {
             records,
             bytes,
             footprint: bytes,
         };
-        let of_records = used_up(Some(10), Some(501)).unwrap();
-        assert!(of_records.forbids(growth(1, 0)) && !of_records.forbids(growth(0, 9)));
-        let of_bytes = used_up(None, Some(400)).unwrap();
-        assert!(of_bytes.forbids(growth(-1, 1)) && !of_bytes.forbids(growth(1, 0)));
-        let text = of_bytes.to_string();
+        let records_exceeded = check_quota(Some(10), Some(501)).unwrap();
+        assert!(records_exceeded.forbids(growth(1, 0)) && !records_exceeded.forbids(growth(0, 9)));
+        let bytes_exceeded = check_quota(None, Some(400)).unwrap();
+        assert!(bytes_exceeded.forbids(growth(-1, 1)) && !bytes_exceeded.forbids(growth(1, 0)));
+        let text = bytes_exceeded.to_string();
         assert!(text.contains("(500 of 400 bytes)"), "{text}");
-        let text = of_records.to_string();
+        let text = records_exceeded.to_string();
         assert!(text.contains("(10 of 10 records, 500 of 501 bytes)"), "{text}");
     }
 
@@ -345,12 +346,12 @@ mod tests {
             records: None,
             bytes: Some(400),
         };
-        assert!(described(true, USAGE, quota).contains("delete unneeded"));
-        assert!(!described(true, tombstones, quota).contains("delete unneeded"));
+        assert!(quota_message(true, USAGE, quota).contains("delete unneeded"));
+        assert!(!quota_message(true, tombstones, quota).contains("delete unneeded"));
     }
 
     #[test]
-    fn the_ratio_is_that_of_what_is_nearer_to_its_end() {
+    fn used_ratio_is_highest_utilization() {
         for (records, bytes, expected) in [
             (Some(20), Some(625), 0.8),
             (Some(10), Some(625), 1.0),
@@ -362,7 +363,7 @@ mod tests {
     }
 
     #[test]
-    fn changes_name_those_namespaces_that_take_another_amount() {
+    fn only_changed_namespaces_are_returned() {
         let [shop, bank]: [Namespace; 2] = ["shop", "bank"].map(|name| name.parse().unwrap());
         let growth = |records, bytes| Growth {
             records,
@@ -371,10 +372,10 @@ mod tests {
         };
         let before = NamespaceUsage::from([(shop.clone(), USAGE)]);
         let mut changes = UsageChanges::default();
-        changes.note(&shop, growth(0, 3));
-        changes.note(&shop, growth(0, -3));
-        changes.note(&bank, growth(1, 7));
-        changes.note(&Namespace::system(), growth(1, 7));
+        changes.record(&shop, growth(0, 3));
+        changes.record(&shop, growth(0, -3));
+        changes.record(&bank, growth(1, 7));
+        changes.record(&Namespace::system(), growth(1, 7));
         let usage = Usage {
             records: 1,
             bytes: 7,
@@ -382,12 +383,12 @@ mod tests {
         };
         assert_eq!(changes.applied_to(&before), [(bank, usage)].into());
         let mut changes = UsageChanges::default();
-        changes.note(&shop, growth(-10, -501));
+        changes.record(&shop, growth(-10, -501));
         assert_eq!(changes.applied_to(&before), [(shop, Usage::default())].into());
     }
 
     #[test]
-    fn sizes_that_another_region_has_made_up_go_with_their_rows() {
+    fn deleting_rows_with_bogus_sizes_restores_usage() {
         let shop: Namespace = "shop".parse().unwrap();
         let object = ObjectValue::Version(Arc::new(ObjectVersion {
             size: u64::MAX,
@@ -399,24 +400,24 @@ mod tests {
                 region: region.parse().unwrap(),
                 incarnation: Incarnation::FIRST,
             };
-            let stamped = Stamped {
+            let change = ChangeMeta {
                 dot: Dot { replica, seq: 1 },
                 hlc: Hlc(1),
                 deps: &deps,
             };
-            row.put(&object, &stamped);
+            row.put(&object, &change);
         }
         let (row, key) = (Row::Object(row), Key::new("k").unwrap());
         let id = RecordId::new(shop.clone(), RecordType::Object, key).sub_row(null_version());
         let after = |before: &NamespaceUsage, growth: Growth| {
             let mut changes = UsageChanges::default();
-            (0..3).for_each(|_| changes.note(&shop, growth));
+            (0..3).for_each(|_| changes.record(&shop, growth));
             changes.applied_to(before)
         };
         let before = NamespaceUsage::from([(shop.clone(), USAGE)]);
-        let grown = after(&before, Growth::of_row(&id, None, Some(&row)));
+        let grown = after(&before, Growth::for_row(&id, None, Some(&row)));
         assert_eq!(grown[&shop].bytes, 500 + 3 * u128::from(u64::MAX));
-        assert_eq!(after(&grown, Growth::of_row(&id, Some(&row), None)), before);
+        assert_eq!(after(&grown, Growth::for_row(&id, Some(&row), None)), before);
         // Summing usage reported by other nodes must not overflow either.
         let mut sum = Usage {
             records: u64::MAX,
@@ -428,12 +429,12 @@ mod tests {
     }
 
     #[test]
-    fn a_tenant_takes_what_its_namespaces_take() {
+    fn tenant_usage_sums_its_namespaces() {
         let names = ["acme/shop", "acme/bank", "acme2/shop", "shop"];
         let namespaces = names.map(|name| name.parse::<Namespace>().unwrap());
         let mut changes = UsageChanges::default();
         for namespace in &namespaces {
-            changes.note(
+            changes.record(
                 namespace,
                 Growth {
                     records: 1,
@@ -443,7 +444,7 @@ mod tests {
             );
         }
         let found = changes.applied_to(&NamespaceUsage::new());
-        let tenant = |name: &str| found[&Namespace::all_of(name.parse().unwrap())];
+        let tenant = |name: &str| found[&Namespace::for_tenant(name.parse().unwrap())];
         let twice = Usage {
             records: 2,
             bytes: 14,

@@ -102,9 +102,9 @@ impl VersionVector {
     /// Returns the start time of the latest incarnation in the vector, or the Unix epoch if the
     /// vector is empty.
     #[must_use]
-    pub fn latest_beginning(&self) -> WallTime {
-        let begun = self.iter().map(|dot| dot.replica.incarnation.begun());
-        begun.max().unwrap_or_default()
+    pub fn latest_incarnation_start(&self) -> WallTime {
+        let start_times = self.iter().map(|dot| dot.replica.incarnation.started_at());
+        start_times.max().unwrap_or_default()
     }
 
     /// Returns the latest incarnation of `region` that has an entry.
@@ -162,7 +162,7 @@ mod tests {
     use crate::model::samples_test::{replica, vector};
 
     #[test]
-    fn covers_what_it_counts_and_no_more() {
+    fn covers_dots_up_to_its_entries() {
         let v = vector(&[("a", 3)]);
         assert!(v.covers(&Dot {
             replica: replica("a"),
@@ -181,7 +181,7 @@ mod tests {
     }
 
     #[test]
-    fn incarnations_are_replicas_of_their_own() {
+    fn incarnations_are_distinct_replicas() {
         let mut second = replica("a");
         second.incarnation = Incarnation(2);
         assert_eq!(vector(&[("a", 3)]).get(&second), 0);
@@ -199,12 +199,12 @@ mod tests {
 
     #[test]
     #[should_panic(expected = "would move back")]
-    fn a_vector_never_moves_back() {
+    fn advance_panics_on_regression() {
         vector(&[("a", 3)]).advance(replica("a"), 2);
     }
 
     #[test]
-    fn changes_beyond_an_absurd_claim_do_not_overflow() {
+    fn changes_beyond_saturates() {
         let claim = vector(&[("a", Seq::MAX), ("b", Seq::MAX)]);
         assert_eq!(claim.changes_beyond(&VersionVector::new()), u64::MAX);
     }

@@ -13,13 +13,13 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use crate::model::change::{Change, Commit, ConflictPolicy, Delta, Stamped, is_over};
+use crate::model::change::{Change, ChangeMeta, Commit, ConflictPolicy, Delta, has_expired};
 use crate::model::hlc::WallTime;
 use crate::model::ids::SubKey;
 use crate::model::mutation::{self, Mutation};
 use crate::model::object::ObjectSummary;
 use crate::model::record::{RecordId, RecordType, RowId, Version};
-use crate::model::rows::{self, Loser, Resolved, Row, TypeMismatch};
+use crate::model::rows::{self, ConflictOutcome, LosingVersion, Row, TypeMismatch};
 use crate::model::usage::Growth;
 
 pub use preparation::Preparation;
@@ -36,7 +36,7 @@ pub struct ListedVersion {
 
 impl ListedVersion {
     pub fn is_expired(&self, now: WallTime) -> bool {
-        is_over(self.expires_at, now)
+        has_expired(self.expires_at, now)
     }
 }
 
@@ -71,11 +71,11 @@ impl Summary {
         };
         match summary {
             Some(Self::Object(current)) => {
-                let versions = ObjectSummary::of(part, row).into_iter().chain([current]);
+                let versions = ObjectSummary::from_row(part, row).into_iter().chain([current]);
                 ObjectSummary::newest(versions).map(Self::Object)
             }
             _ if id.record.record_type == RecordType::Object => {
-                ObjectSummary::of(part, row).map(Self::Object)
+                ObjectSummary::from_row(part, row).map(Self::Object)
             }
             Some(Self::Parts { count }) => Some(Self::Parts { count: count + 1 }),
             _ => Some(Self::Parts { count: 1 }),
@@ -97,7 +97,7 @@ pub trait RowSource {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Exchange<T> {
+pub struct OverlayEntry<T> {
     /// The stored value, or `None` if absent.
     pub before: Option<T>,
     /// The new value, or `None` if it will be absent.
@@ -106,9 +106,9 @@ pub struct Exchange<T> {
 
 /// A losing version and the row it belonged to.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct RecordedLoser {
+pub struct RowConflict {
     pub row: RowId,
-    pub loser: Loser,
+    pub losing_version: LosingVersion,
 }
 
 /// Error returned when a commit cannot be applied.
@@ -125,21 +125,27 @@ pub enum ApplyError<E> {
 #[derive(Debug, Default)]
 pub struct Overlay {
     /// Rows that were read or modified.
-    pub rows: BTreeMap<RowId, Exchange<Row>>,
+    pub rows: BTreeMap<RowId, OverlayEntry<Row>>,
     /// Summaries that were read or modified.
-    pub summaries: BTreeMap<RecordId, Exchange<Summary>>,
+    pub summaries: BTreeMap<RecordId, OverlayEntry<Summary>>,
     /// Losing versions, in the order they lost.
-    pub losers: Vec<RecordedLoser>,
+    pub losing_versions: Vec<RowConflict>,
     /// Conflict policy of each register write that left multiple visible versions.
-    pub kept: Vec<ConflictPolicy>,
+    pub sibling_policies: Vec<ConflictPolicy>,
 }
 
 impl Overlay {
     /// Returns the outcome of each conflict in the overlay.
-    pub fn resolved(&self) -> Vec<Resolved> {
-        let lost = self.losers.iter().map(|lost| Resolved::Lost(lost.loser.reason));
-        let kept = self.kept.iter().map(|policy| Resolved::Kept(*policy));
-        lost.chain(kept).collect()
+    pub fn conflict_outcomes(&self) -> Vec<ConflictOutcome> {
+        let lost = self
+            .losing_versions
+            .iter()
+            .map(|lost| ConflictOutcome::Lost(lost.losing_version.reason));
+        let retained = self
+            .sibling_policies
+            .iter()
+            .map(|policy| ConflictOutcome::Retained(*policy));
+        lost.chain(retained).collect()
     }
 }
 
@@ -149,8 +155,8 @@ impl Overlay {
 struct UndoLog {
     rows: Vec<(RowId, Option<Row>)>,
     summaries: Vec<(RecordId, Option<Summary>)>,
-    losers: usize,
-    kept: usize,
+    losing_versions_len: usize,
+    sibling_policies_len: usize,
 }
 
 #[derive(Debug)]
@@ -174,9 +180,9 @@ impl<'a, S: RowSource> Workspace<'a, S> {
         }
     }
 
-    pub fn has_losers_or_chunks(&self) -> bool {
+    pub fn has_losing_versions_or_chunks(&self) -> bool {
         let mut rows = self.overlay.rows.keys();
-        !self.overlay.losers.is_empty() || rows.any(|row| row.record.record_type.has_chunks())
+        !self.overlay.losing_versions.is_empty() || rows.any(|row| row.record.record_type.has_chunks())
     }
 
     pub fn into_overlay(self) -> Overlay {
@@ -185,66 +191,72 @@ impl<'a, S: RowSource> Workspace<'a, S> {
 
     /// Returns a row, including pending changes.
     fn row(&mut self, id: &RowId) -> Result<Option<&Row>, S::Error> {
-        Ok(self.exchange(id)?.after.as_ref())
+        Ok(self.row_entry(id)?.after.as_ref())
     }
 
-    fn exchange(&mut self, id: &RowId) -> Result<&mut Exchange<Row>, S::Error> {
+    fn row_entry(&mut self, id: &RowId) -> Result<&mut OverlayEntry<Row>, S::Error> {
         if !self.overlay.rows.contains_key(id) {
             let before = self.source.row(id)?;
             self.read_bytes += before.as_ref().map_or(0, Row::stored_bytes);
             let after = before.clone();
-            self.overlay.rows.insert(id.clone(), Exchange { before, after });
+            self.overlay
+                .rows
+                .insert(id.clone(), OverlayEntry { before, after });
         }
-        let exchange = self.overlay.rows.get_mut(id);
-        Ok(exchange.expect("the row was inserted if it was missing"))
+        let entry = self.overlay.rows.get_mut(id);
+        Ok(entry.expect("the row was inserted if it was missing"))
     }
 
     pub fn apply(&mut self, commit: &Commit) -> Result<(), ApplyError<S::Error>> {
         for (position, change) in commit.changes.iter().enumerate() {
-            let mut stamped = commit.stamped(position);
+            let mut change_context = commit.change_meta(position);
             if mutation::is_on(Mutation::RestampOnMerge) {
-                stamped.hlc = stamped.hlc.plus(1 << 20);
+                change_context.hlc = change_context.hlc.plus(1 << 20);
             }
-            self.apply_change(change, &stamped)?;
+            self.apply_change(change, &change_context)?;
         }
         Ok(())
     }
 
-    fn apply_change(&mut self, change: &Change, stamped: &Stamped<'_>) -> Result<(), ApplyError<S::Error>> {
-        if !change.fits() {
+    fn apply_change(
+        &mut self,
+        change: &Change,
+        change_context: &ChangeMeta<'_>,
+    ) -> Result<(), ApplyError<S::Error>> {
+        if !change.matches_record_type() {
             return Err(TypeMismatch(change.delta.record_type()).into());
         }
-        let id = row_of(change);
-        let keeps_before = self.undo.is_some();
-        let exchange = self.exchange(&id).map_err(ApplyError::Source)?;
-        let old = keeps_before.then(|| exchange.after.clone());
-        let row = exchange.after.take();
-        let before = RowBefore::of(row.as_ref());
-        let (after, losers) = rows::merge(row, &change.delta, stamped)?;
-        self.summarise(&id, before, after.as_ref())?;
-        self.note_losers(&id, losers);
+        let id = target_row(change);
+        let needs_undo = self.undo.is_some();
+        let entry = self.row_entry(&id).map_err(ApplyError::Source)?;
+        let old = needs_undo.then(|| entry.after.clone());
+        let row = entry.after.take();
+        let before = RowBefore::from_row(row.as_ref());
+        let (after, losing_versions) = rows::merge(row, &change.delta, change_context)?;
+        self.update_summary(&id, before, after.as_ref())?;
+        self.record_losing_versions(&id, losing_versions);
         if let (Delta::Register { policy, .. }, Some(Row::Register(row))) = (&change.delta, &after)
             && *policy != ConflictPolicy::Lww
             && row.visible(WallTime::default()).nth(1).is_some()
         {
-            self.overlay.kept.push(*policy);
+            self.overlay.sibling_policies.push(*policy);
         }
-        self.exchange(&id).map_err(ApplyError::Source)?.after = after;
+        self.row_entry(&id).map_err(ApplyError::Source)?.after = after;
         if let (Some(undo), Some(old)) = (&mut self.undo, old) {
             undo.rows.push((id, old));
         }
         Ok(())
     }
 
-    fn note_losers(&mut self, row: &RowId, losers: Vec<Loser>) {
-        let recorded = losers.into_iter().map(|loser| RecordedLoser {
+    fn record_losing_versions(&mut self, row: &RowId, losing_versions: Vec<LosingVersion>) {
+        let recorded = losing_versions.into_iter().map(|losing_version| RowConflict {
             row: row.clone(),
-            loser,
+            losing_version,
         });
-        self.overlay.losers.extend(recorded);
+        self.overlay.losing_versions.extend(recorded);
     }
 
-    fn summarise(
+    fn update_summary(
         &mut self,
         id: &RowId,
         row_before: RowBefore,
@@ -252,9 +264,9 @@ impl<'a, S: RowSource> Workspace<'a, S> {
     ) -> Result<(), ApplyError<S::Error>> {
         let record = &id.record;
         if record.record_type == RecordType::Object {
-            return self.summarise_object(id, after).map_err(ApplyError::Source);
+            return self.update_object_summary(id, after).map_err(ApplyError::Source);
         }
-        let (has_parts, keeps_before) = (record.record_type.has_parts(), self.undo.is_some());
+        let (has_parts, needs_undo) = (record.record_type.has_parts(), self.undo.is_some());
         // The part count changes only when a row is created or removed.
         if has_parts && row_before.existed == after.is_some() {
             return Ok(());
@@ -263,10 +275,10 @@ impl<'a, S: RowSource> Workspace<'a, S> {
             true => source.summary(record),
             false => Ok(row_before.summary),
         };
-        let exchange = self.summary(record, stored).map_err(ApplyError::Source)?;
-        let old = keeps_before.then(|| exchange.after.clone());
-        exchange.after = if has_parts {
-            let count = match &exchange.after {
+        let entry = self.summary(record, stored).map_err(ApplyError::Source)?;
+        let old = needs_undo.then(|| entry.after.clone());
+        entry.after = if has_parts {
+            let count = match &entry.after {
                 Some(Summary::Parts { count }) => *count,
                 _ => 0,
             };
@@ -290,15 +302,15 @@ impl<'a, S: RowSource> Workspace<'a, S> {
         &mut self,
         record: &RecordId,
         stored: impl FnOnce(&S) -> Result<Option<Summary>, S::Error>,
-    ) -> Result<&mut Exchange<Summary>, S::Error> {
+    ) -> Result<&mut OverlayEntry<Summary>, S::Error> {
         if !self.overlay.summaries.contains_key(record) {
             let before = stored(self.source)?;
             let after = before.clone();
-            let exchange = Exchange { before, after };
-            self.overlay.summaries.insert(record.clone(), exchange);
+            let entry = OverlayEntry { before, after };
+            self.overlay.summaries.insert(record.clone(), entry);
         }
-        let exchange = self.overlay.summaries.get_mut(record);
-        Ok(exchange.expect("the summary was inserted if it was missing"))
+        let entry = self.overlay.summaries.get_mut(record);
+        Ok(entry.expect("the summary was inserted if it was missing"))
     }
 
     /// Merges another region's row into the stored row using [`join`](rows::join()). Must be called
@@ -310,11 +322,11 @@ impl<'a, S: RowSource> Workspace<'a, S> {
         source: Option<Row>,
         vectors: &rows::JoinedVectors<'_>,
     ) -> Result<(), ApplyError<S::Error>> {
-        let (after, losers) = rows::join(&id, stored.clone(), source, vectors)?;
-        self.summarise(&id, RowBefore::of(stored.as_ref()), after.as_ref())?;
-        self.note_losers(&id, losers);
+        let (after, losing_versions) = rows::join(&id, stored.clone(), source, vectors)?;
+        self.update_summary(&id, RowBefore::from_row(stored.as_ref()), after.as_ref())?;
+        self.record_losing_versions(&id, losing_versions);
         let before = stored;
-        self.overlay.rows.insert(id, Exchange { before, after });
+        self.overlay.rows.insert(id, OverlayEntry { before, after });
         Ok(())
     }
 
@@ -325,7 +337,7 @@ impl<'a, S: RowSource> Workspace<'a, S> {
         before: Option<Row>,
         after: Option<Row>,
     ) -> Result<(), ApplyError<S::Error>> {
-        self.summarise(&id, RowBefore::of(before.as_ref()), after.as_ref())?;
+        self.update_summary(&id, RowBefore::from_row(before.as_ref()), after.as_ref())?;
         self.repair(id, before, after);
         Ok(())
     }
@@ -334,9 +346,9 @@ impl<'a, S: RowSource> Workspace<'a, S> {
     /// unchanged because it was derived from the intact row.
     pub fn repair(&mut self, id: RowId, before: Option<Row>, after: Option<Row>) {
         if let Some(before) = &before {
-            self.note_losers(&id, rows::repaired(before, after.as_ref()));
+            self.record_losing_versions(&id, rows::lost_in_repair(before, after.as_ref()));
         }
-        self.overlay.rows.insert(id, Exchange { before, after });
+        self.overlay.rows.insert(id, OverlayEntry { before, after });
     }
 
     /// Starts recording an undo log.
@@ -344,48 +356,48 @@ impl<'a, S: RowSource> Workspace<'a, S> {
         self.undo = Some(UndoLog {
             rows: Vec::new(),
             summaries: Vec::new(),
-            losers: self.overlay.losers.len(),
-            kept: self.overlay.kept.len(),
+            losing_versions_len: self.overlay.losing_versions.len(),
+            sibling_policies_len: self.overlay.sibling_policies.len(),
         });
     }
 
     /// Returns the namespace's growth since the batch started.
-    fn grown(&self) -> Growth {
-        let mut grown = Growth::default();
-        let Some(undo) = &self.undo else { return grown };
+    fn batch_growth(&self) -> Growth {
+        let mut growth = Growth::default();
+        let Some(undo) = &self.undo else { return growth };
         // Iterate in reverse so that the map keeps the original value of a row written several
         // times.
         let rows: BTreeMap<_, _> = undo.rows.iter().rev().map(|(id, before)| (id, before)).collect();
         for (id, before) in rows {
             let after = self.overlay.rows.get(id).and_then(|row| row.after.as_ref());
-            grown += Growth::of_row(id, before.as_ref(), after);
+            growth += Growth::for_row(id, before.as_ref(), after);
         }
         let records = undo.summaries.iter().rev();
         let records: BTreeMap<_, _> = records.map(|(id, before)| (id, before)).collect();
         for (id, before) in records {
             let after = self.overlay.summaries.get(id);
             let after = after.and_then(|summary| summary.after.as_ref());
-            grown += Growth::of_record(before.is_some(), after.is_some());
+            growth += Growth::for_record(before.is_some(), after.is_some());
         }
-        grown
+        growth
     }
 
     /// Undoes all changes since the batch started.
-    fn take_back(&mut self) {
+    fn roll_back(&mut self) {
         let Some(undo) = self.undo.take() else { return };
         // Undo in reverse so that a row written several times ends up with its original value.
         for (id, before) in undo.rows.into_iter().rev() {
-            if let Some(exchange) = self.overlay.rows.get_mut(&id) {
-                exchange.after = before;
+            if let Some(entry) = self.overlay.rows.get_mut(&id) {
+                entry.after = before;
             }
         }
         for (id, before) in undo.summaries.into_iter().rev() {
-            if let Some(exchange) = self.overlay.summaries.get_mut(&id) {
-                exchange.after = before;
+            if let Some(entry) = self.overlay.summaries.get_mut(&id) {
+                entry.after = before;
             }
         }
-        self.overlay.losers.truncate(undo.losers);
-        self.overlay.kept.truncate(undo.kept);
+        self.overlay.losing_versions.truncate(undo.losing_versions_len);
+        self.overlay.sibling_policies.truncate(undo.sibling_policies_len);
     }
 }
 
@@ -398,7 +410,7 @@ struct RowBefore {
 }
 
 impl RowBefore {
-    fn of(row: Option<&Row>) -> Self {
+    fn from_row(row: Option<&Row>) -> Self {
         Self {
             existed: row.is_some(),
             summary: row.and_then(Row::summary),
@@ -408,7 +420,7 @@ impl RowBefore {
 
 /// Returns the ID of the row that a change applies to.
 #[must_use]
-pub fn row_of(change: &Change) -> RowId {
+pub fn target_row(change: &Change) -> RowId {
     RowId {
         record: change.record.clone(),
         sub_key: change.delta.part().cloned(),

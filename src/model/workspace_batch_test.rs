@@ -1,10 +1,10 @@
 //! Tests that batches are atomic, even when they share a commit with other writes.
 
 use super::*;
-use crate::model::request::BatchRefusal;
-use crate::model::usage::{Quota, Usage, UsedUp};
+use crate::model::request::BatchRejection;
+use crate::model::usage::{Quota, QuotaExceeded, Usage};
 
-type Outcomes = Vec<Result<Vec<Applied>, BatchRefusal>>;
+type Outcomes = Vec<Result<Vec<Applied>, BatchRejection>>;
 
 fn execute(tables: &Tables, batches: &[Vec<WriteRequest>]) -> (Outcomes, Option<Commit>, Overlay) {
     execute_after(0, tables, batches)
@@ -23,8 +23,8 @@ fn execute_after(
     let mut workspace = Workspace::new(tables);
     let outcomes = batches.iter();
     let outcomes = outcomes.map(|batch| {
-        let decided = preparation.execute_all(&mut workspace, batch, &[]).unwrap();
-        decided.unwrap()
+        let result = preparation.execute_all(&mut workspace, batch, &[]).unwrap();
+        result.unwrap()
     });
     let outcomes = outcomes.collect();
     (outcomes, preparation.finish(), workspace.into_overlay())
@@ -50,7 +50,7 @@ fn put(key: &str) -> WriteRequest {
     write(key, Operation::PutRegister { content, context })
 }
 
-fn put_if_there(key: &str) -> WriteRequest {
+fn put_if_exists(key: &str) -> WriteRequest {
     WriteRequest {
         precondition: Precondition::Exists,
         ..put(key)
@@ -75,7 +75,12 @@ fn changed(overlay: &Overlay) -> usize {
 #[test]
 fn a_batch_becomes_consecutive_changes_of_one_commit() {
     let add = Operation::AddCounter { amount: 2 };
-    let batch = vec![put("a"), write("n", add), add_member("s", "x"), put_if_there("a")];
+    let batch = vec![
+        put("a"),
+        write("n", add),
+        add_member("s", "x"),
+        put_if_exists("a"),
+    ];
     let (outcomes, commit, _) = execute(&Tables::default(), &[vec![put("z")], batch, vec![put("z")]]);
     let commit = commit.unwrap();
     let keys: Vec<&str> = commit
@@ -84,47 +89,48 @@ fn a_batch_becomes_consecutive_changes_of_one_commit() {
         .map(|change| change.record.key.as_str())
         .collect();
     assert_eq!(keys, ["z", "a", "n", "s", "a", "z"]);
-    let answers = outcomes[1].as_ref().unwrap();
-    let versions: Vec<_> = answers.iter().map(|answer| answer.version.unwrap().hlc).collect();
+    let results = outcomes[1].as_ref().unwrap();
+    let versions: Vec<_> = results.iter().map(|result| result.version.unwrap().hlc).collect();
     assert_eq!(versions, [Hlc(1001), Hlc(1002), Hlc(1003), Hlc(1004)]);
 }
 
 #[test]
-fn a_refused_batch_leaves_nothing_and_what_is_beside_it_stays() {
-    let refused = vec![
+fn rejected_batch_does_not_affect_other_batches() {
+    let rejected = vec![
         put("a"),
         put("a"),
         add_member("s", "x"),
         add_member("s", "y"),
-        put_if_there("b"),
+        put_if_exists("b"),
     ];
-    let (outcomes, commit, overlay) = execute(&Tables::default(), std::slice::from_ref(&refused));
+    let (outcomes, commit, overlay) = execute(&Tables::default(), std::slice::from_ref(&rejected));
     assert_eq!(
         outcomes[0],
-        Err(BatchRefusal {
+        Err(BatchRejection {
             position: 4,
-            refusal: WriteRefusal::PreconditionFailed { current: None }
+            rejection: WriteRejection::PreconditionFailed { current: None }
         })
     );
     assert_eq!(commit, None);
     assert_eq!(changed(&overlay), 0);
 
-    let (_, alone, expected) = execute(&Tables::default(), &[vec![put("a")], vec![add_member("s", "x")]]);
-    let (_, beside, found) = execute(
+    let (_, without_rejected, expected) =
+        execute(&Tables::default(), &[vec![put("a")], vec![add_member("s", "x")]]);
+    let (_, with_rejected, actual) = execute(
         &Tables::default(),
-        &[vec![put("a")], refused, vec![add_member("s", "x")]],
+        &[vec![put("a")], rejected, vec![add_member("s", "x")]],
     );
-    assert_eq!(beside, alone);
+    assert_eq!(with_rejected, without_rejected);
     let changes = |overlay: Overlay| {
         let rows: BTreeMap<_, _> = overlay.rows.into_iter().collect();
         let rows = rows.into_iter().filter(|(_, row)| row.before != row.after);
         rows.map(|(id, row)| (id, row.after)).collect::<Vec<_>>()
     };
-    assert_eq!(changes(found), changes(expected));
+    assert_eq!(changes(actual), changes(expected));
 }
 
 #[test]
-fn a_refused_batch_takes_back_what_it_changed_of_what_was_stored() {
+fn rejected_batch_rolls_back_changes_to_stored_rows() {
     let mut tables = Tables::default();
     let (_, _, overlay) = execute(&tables, &[vec![put("a")], vec![add_member("s", "x")]]);
     tables.write(overlay);
@@ -132,22 +138,22 @@ fn a_refused_batch_takes_back_what_it_changed_of_what_was_stored() {
         add: Vec::new(),
         remove: vec![SubKey::new("x").unwrap()],
     };
-    let refused = vec![
+    let rejected = vec![
         write("a", Operation::DeleteRegister { context: None }),
         write("s", remove),
-        put_if_there("b"),
+        put_if_exists("b"),
     ];
-    let (_, commit, overlay) = execute_after(2, &tables, &[refused, vec![put_if_there("a")]]);
+    let (_, commit, overlay) = execute_after(2, &tables, &[rejected, vec![put_if_exists("a")]]);
     let changes = commit.unwrap().changes;
     assert!(matches!(&changes[..], [change] if matches!(change.delta, Delta::Register { .. })));
-    assert!(overlay.losers.is_empty());
+    assert!(overlay.losing_versions.is_empty());
     let set = add_member("s", "x").record();
     let summary = &overlay.summaries[&set];
     assert_eq!(summary.before, summary.after);
 }
 
 #[test]
-fn of_a_namespace_that_is_used_up_only_what_does_not_add_to_it_is_made() {
+fn exhausted_quota_only_allows_batches_without_growth() {
     let mut tables = Tables::default();
     let (_, _, overlay) = execute(&tables, &[vec![put("a")]]);
     tables.write(overlay);
@@ -160,21 +166,24 @@ fn of_a_namespace_that_is_used_up_only_what_does_not_add_to_it_is_made() {
         records: Some(1),
         bytes: Some(2),
     };
-    let used_up = UsedUp::new(&"shop".parse().unwrap(), usage, quota);
+    let exceeded = QuotaExceeded::new(&"shop".parse().unwrap(), usage, quota);
     let (origin, mut vector) = (replica("us"), VersionVector::new());
     vector.advance(origin, 1);
     let mut preparation = Preparation::begin(origin, &vector, Hlc(2000), WallTime::default());
     let mut workspace = Workspace::new(&tables);
-    let mut is_made = |writes: &[WriteRequest]| {
-        let decided = preparation.execute_all(&mut workspace, writes, used_up.as_slice());
-        decided.unwrap().is_ok()
+    let mut is_accepted = |writes: &[WriteRequest]| {
+        let result = preparation.execute_all(&mut workspace, writes, exceeded.as_slice());
+        result.unwrap().is_ok()
     };
     let delete = || write("a", Operation::DeleteRegister { context: None });
-    assert!(!is_made(&[put("b")]) && !is_made(&[add_member("s", "x"), put("a")]));
-    assert!(is_made(&[put("a")]), "the size is unchanged");
-    assert!(is_made(&[put("b"), delete()]), "the delete offsets the insert");
+    assert!(!is_accepted(&[put("b")]) && !is_accepted(&[add_member("s", "x"), put("a")]));
+    assert!(is_accepted(&[put("a")]), "the size is unchanged");
+    assert!(
+        is_accepted(&[put("b"), delete()]),
+        "the delete offsets the insert"
+    );
     assert_eq!(preparation.finish().unwrap().changes.len(), 3);
     let rows = workspace.into_overlay().rows;
-    let is_there = |write: WriteRequest| rows[&write.row().unwrap()].after.is_some();
-    assert!(is_there(put("b")) && !is_there(add_member("s", "x")));
+    let exists = |write: WriteRequest| rows[&write.row().unwrap()].after.is_some();
+    assert!(exists(put("b")) && !exists(add_member("s", "x")));
 }

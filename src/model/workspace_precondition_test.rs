@@ -10,14 +10,14 @@ fn differs(tag: &str) -> Precondition {
     Precondition::DiffersFrom(vec![tag.to_owned()])
 }
 
-fn refused(current: Option<&str>) -> Result<Applied, WriteRefusal> {
+fn rejected(current: Option<&str>) -> Result<Applied, WriteRejection> {
     let current = current.map(str::to_owned);
-    Err(WriteRefusal::PreconditionFailed { current })
+    Err(WriteRejection::PreconditionFailed { current })
 }
 
 /// Returns the entity tag of a successful write.
-fn tag(answer: &Result<Applied, WriteRefusal>) -> &str {
-    answer.as_ref().unwrap().tag.as_deref().unwrap()
+fn tag(result: &Result<Applied, WriteRejection>) -> &str {
+    result.as_ref().unwrap().tag.as_deref().unwrap()
 }
 
 /// Request builders that put and remove one member or field.
@@ -31,25 +31,25 @@ const PARTS: [PutAndRemove; 2] = [
 #[test]
 fn preconditions_on_parts_see_earlier_writes_of_their_commit() {
     for (put, remove) in PARTS {
-        let (answers, commit) = Region::new().execute(&[
+        let (results, commit) = Region::new().execute(&[
             when(Precondition::Absent, put()),
             when(Precondition::Absent, put()),
             when(Precondition::Exists, remove()),
             when(Precondition::Exists, put()),
             when(Precondition::Absent, put()),
         ]);
-        let done: Vec<bool> = answers.iter().map(Result::is_ok).collect();
-        assert_eq!(done, [true, false, true, false, true]);
-        assert_eq!(answers[1], refused(Some(tag(&answers[0]))));
+        let succeeded: Vec<bool> = results.iter().map(Result::is_ok).collect();
+        assert_eq!(succeeded, [true, false, true, false, true]);
+        assert_eq!(results[1], rejected(Some(tag(&results[0]))));
         assert_eq!(
-            answers[2].as_ref().unwrap().tag,
+            results[2].as_ref().unwrap().tag,
             None,
             "a removed part has no tag"
         );
-        assert_eq!(answers[3], refused(None));
+        assert_eq!(results[3], rejected(None));
         assert_ne!(
-            tag(&answers[4]),
-            tag(&answers[0]),
+            tag(&results[4]),
+            tag(&results[0]),
             "a recreated part has a new tag"
         );
         assert_eq!(
@@ -61,45 +61,51 @@ fn preconditions_on_parts_see_earlier_writes_of_their_commit() {
 }
 
 #[test]
-fn a_precondition_decides_also_where_there_is_nothing_to_do() {
+fn precondition_is_checked_for_no_op_write() {
     for (_, remove) in PARTS {
         let mut region = Region::new();
         for precondition in [Precondition::Exists, matches("some")] {
-            assert_eq!(region.one(when(precondition, remove())), refused(None));
+            assert_eq!(region.execute_one(when(precondition, remove())), rejected(None));
         }
         for precondition in [Precondition::Absent, differs("some")] {
-            let answer = region.one(when(precondition, remove())).unwrap();
-            assert_eq!((answer.version, answer.tag), (None, None));
+            let result = region.execute_one(when(precondition, remove())).unwrap();
+            assert_eq!((result.version, result.tag), (None, None));
         }
     }
 }
 
 #[test]
-fn the_tag_of_a_part_holds_until_its_next_change_and_not_that_of_another_part() {
+fn tag_changes_only_when_its_part_changes() {
     for (put, remove) in PARTS {
         let mut region = Region::new();
-        let answer = region.one(put());
-        let first = tag(&answer);
+        let result = region.execute_one(put());
+        let first = tag(&result);
         let others = [set(&["n"], &[]), map(&["n"], &["o"])];
         let before = region.tables.rows.clone();
         for other in others {
-            region.one(other).unwrap();
+            region.execute_one(other).unwrap();
         }
         assert!(before.iter().all(|(id, row)| region.tables.rows[id] == *row));
-        assert_eq!(region.one(when(differs(first), remove())), refused(Some(first)));
-        let answer = region.one(when(matches(first), put()));
-        let second = tag(&answer);
+        assert_eq!(
+            region.execute_one(when(differs(first), remove())),
+            rejected(Some(first))
+        );
+        let result = region.execute_one(when(matches(first), put()));
+        let second = tag(&result);
         assert_ne!(second, first, "rewriting the same value changes the tag");
         for request in [put(), remove()] {
-            assert_eq!(region.one(when(matches(first), request)), refused(Some(second)));
+            assert_eq!(
+                region.execute_one(when(matches(first), request)),
+                rejected(Some(second))
+            );
         }
-        region.one(when(matches(second), remove())).unwrap();
-        assert_eq!(region.one(when(matches(second), put())), refused(None));
+        region.execute_one(when(matches(second), remove())).unwrap();
+        assert_eq!(region.execute_one(when(matches(second), put())), rejected(None));
     }
 }
 
 #[test]
-fn a_request_on_one_part_says_its_tag_and_one_on_several_says_none() {
+fn only_single_part_writes_return_tag() {
     let mut region = Region::new();
     for (request, is_tagged) in [
         (set(&["a"], &[]), true),
@@ -114,54 +120,57 @@ fn a_request_on_one_part_says_its_tag_and_one_on_several_says_none() {
         (request(Operation::ResetCounter), false),
     ] {
         let row = request.row();
-        let answer = region.one(request).unwrap();
-        assert_eq!(answer.tag.is_some(), is_tagged);
+        let result = region.execute_one(request).unwrap();
+        assert_eq!(result.tag.is_some(), is_tagged);
         let stored = row.and_then(|id| region.tables.rows[&id].entity_tag(NOW));
-        assert_eq!(answer.tag, stored);
+        assert_eq!(result.tag, stored);
     }
 }
 
 #[test]
-fn a_counter_is_there_until_it_is_reset() {
+fn counter_exists_until_reset() {
     let mut region = Region::new();
     let reset = || request(Operation::ResetCounter);
     for precondition in [Precondition::Exists, matches("some")] {
         for request in [add(1), reset()] {
-            assert_eq!(region.one(when(precondition.clone(), request)), refused(None));
+            assert_eq!(
+                region.execute_one(when(precondition.clone(), request)),
+                rejected(None)
+            );
         }
     }
-    let (answers, _) = region.execute(&[
+    let (results, _) = region.execute(&[
         when(Precondition::Absent, add(5)),
         when(Precondition::Absent, add(5)),
         when(Precondition::Exists, reset()),
         when(Precondition::Exists, add(1)),
         when(Precondition::Absent, add(1)),
     ]);
-    let done: Vec<bool> = answers.iter().map(Result::is_ok).collect();
-    assert_eq!(done, [true, false, true, false, true]);
-    assert_eq!(answers[3], refused(None));
+    let succeeded: Vec<bool> = results.iter().map(Result::is_ok).collect();
+    assert_eq!(succeeded, [true, false, true, false, true]);
+    assert_eq!(results[3], rejected(None));
     assert_ne!(
-        tag(&answers[4]),
-        tag(&answers[0]),
+        tag(&results[4]),
+        tag(&results[0]),
         "a recreated counter has a new tag"
     );
 }
 
 #[test]
-fn compare_and_add_takes_each_state_of_a_counter_once_also_where_the_value_comes_back() {
+fn compare_and_add_has_no_aba_problem() {
     let mut region = Region::new();
-    let mut seen = vec![tag(&region.one(add(7))).to_owned()];
+    let mut seen = vec![tag(&region.execute_one(add(7))).to_owned()];
     for amount in [3, -3, i64::MIN, i64::MAX] {
         let current = seen.last().unwrap().clone();
         for past in &seen[..seen.len() - 1] {
             assert_eq!(
-                region.one(when(matches(past), add(amount))),
-                refused(Some(&current))
+                region.execute_one(when(matches(past), add(amount))),
+                rejected(Some(&current))
             );
         }
-        let answer = region.one(when(matches(&current), add(amount)));
-        assert!(!seen.iter().any(|past| past == tag(&answer)));
-        seen.push(tag(&answer).to_owned());
+        let result = region.execute_one(when(matches(&current), add(amount)));
+        assert!(!seen.iter().any(|past| past == tag(&result)));
+        seen.push(tag(&result).to_owned());
     }
 }
 
@@ -175,11 +184,11 @@ fn deliver(commit: &Commit, to: &mut Region) {
 }
 
 #[test]
-fn regions_with_the_same_rows_have_the_same_tags_and_those_apart_have_others() {
+fn tags_match_across_regions_exactly_when_rows_match() {
     for request in [set(&["m"], &[]), map(&["m"], &[]), add(1)] {
         let remote = {
-            let mut elsewhere = Region::new();
-            let mut commit = elsewhere.execute(std::slice::from_ref(&request)).1.unwrap();
+            let mut origin_region = Region::new();
+            let mut commit = origin_region.execute(std::slice::from_ref(&request)).1.unwrap();
             if let Delta::FieldPut { value, .. } = &mut commit.changes[0].delta {
                 *value = Bytes::from_static(b"2"); // Equal values would be merged.
             }
@@ -188,20 +197,20 @@ fn regions_with_the_same_rows_have_the_same_tags_and_those_apart_have_others() {
                 ..commit
             }
         };
-        let (mut here, mut there) = (Region::new(), Region::new());
-        let local = here.execute(std::slice::from_ref(&request)).1.unwrap();
+        let (mut local_region, mut remote_region) = (Region::new(), Region::new());
+        let local = local_region.execute(std::slice::from_ref(&request)).1.unwrap();
         let id = request.row().unwrap();
         let tag_in = |region: &Region| region.tables.rows[&id].entity_tag(NOW).unwrap();
-        deliver(&remote, &mut there);
-        assert_ne!(tag_in(&here), tag_in(&there));
-        let before = tag_in(&here);
-        deliver(&remote, &mut here);
-        deliver(&local, &mut there);
-        assert_eq!(tag_in(&here), tag_in(&there));
-        assert_ne!(tag_in(&here), before);
+        deliver(&remote, &mut remote_region);
+        assert_ne!(tag_in(&local_region), tag_in(&remote_region));
+        let before = tag_in(&local_region);
+        deliver(&remote, &mut local_region);
+        deliver(&local, &mut remote_region);
+        assert_eq!(tag_in(&local_region), tag_in(&remote_region));
+        assert_ne!(tag_in(&local_region), before);
         assert_eq!(
-            here.one(when(matches(&before), request)),
-            refused(Some(&tag_in(&there)))
+            local_region.execute_one(when(matches(&before), request)),
+            rejected(Some(&tag_in(&remote_region)))
         );
     }
 }

@@ -14,7 +14,7 @@ use crate::model::ids::{Key, SubKey};
 use crate::model::limits;
 use crate::model::object::null_version;
 use crate::model::record::RecordType;
-use crate::model::request::{Applied, Operation, Precondition, WriteEffect, WriteRefusal, WriteRequest};
+use crate::model::request::{Applied, Operation, Precondition, WriteEffect, WriteRejection, WriteRequest};
 use crate::model::rows::counter::CounterOverflow;
 use crate::model::rows::{LossReason, LostValue, RegisterRow, RegisterVersion};
 use crate::model::samples_test::replica;
@@ -50,14 +50,14 @@ impl RowSource for Tables {
 
 impl Tables {
     fn write(&mut self, overlay: Overlay) {
-        for (id, exchange) in overlay.rows {
-            match exchange.after {
+        for (id, entry) in overlay.rows {
+            match entry.after {
                 Some(row) => self.rows.insert(id, row),
                 None => self.rows.remove(&id),
             };
         }
-        for (id, exchange) in overlay.summaries {
-            match exchange.after {
+        for (id, entry) in overlay.summaries {
+            match entry.after {
                 Some(summary) => self.summaries.insert(id, summary),
                 None => self.summaries.remove(&id),
             };
@@ -71,10 +71,10 @@ struct Region {
     vector: VersionVector,
     hlc: Hlc,
     /// Losing versions recorded by the last local commit.
-    losers: Vec<RecordedLoser>,
+    losing_versions: Vec<RowConflict>,
 }
 
-type Answers = Vec<Result<Applied, WriteRefusal>>;
+type WriteResults = Vec<Result<Applied, WriteRejection>>;
 
 const NOW: WallTime = WallTime::from_millis(1000);
 
@@ -84,42 +84,42 @@ impl Region {
             tables: Tables::default(),
             vector: VersionVector::new(),
             hlc: Hlc(1000),
-            losers: Vec::new(),
+            losing_versions: Vec::new(),
         }
     }
 
-    fn execute(&mut self, requests: &[WriteRequest]) -> (Answers, Option<Commit>) {
+    fn execute(&mut self, requests: &[WriteRequest]) -> (WriteResults, Option<Commit>) {
         self.execute_at(NOW, requests)
     }
 
-    fn execute_at(&mut self, now: WallTime, requests: &[WriteRequest]) -> (Answers, Option<Commit>) {
+    fn execute_at(&mut self, now: WallTime, requests: &[WriteRequest]) -> (WriteResults, Option<Commit>) {
         self.hlc = self.hlc.plus(10_000);
         let mut preparation = Preparation::begin(replica("us"), &self.vector, self.hlc, now);
         let mut workspace = Workspace::new(&self.tables);
-        let answers = requests.iter();
-        let answers = answers
+        let results = requests.iter();
+        let results = results
             .map(|r| preparation.execute(&mut workspace, r).unwrap())
             .collect();
         let overlay = workspace.into_overlay();
-        self.losers.clone_from(&overlay.losers);
+        self.losing_versions.clone_from(&overlay.losing_versions);
         self.tables.write(overlay);
         let commit = preparation.finish();
         if let Some(commit) = &commit {
             self.vector.advance(commit.origin, commit.last_seq());
         }
-        (answers, commit)
+        (results, commit)
     }
 
-    fn one(&mut self, request: WriteRequest) -> Result<Applied, WriteRefusal> {
+    fn execute_one(&mut self, request: WriteRequest) -> Result<Applied, WriteRejection> {
         self.execute(&[request]).0.remove(0)
     }
 
     fn effect(&mut self, request: WriteRequest) -> WriteEffect {
-        self.one(request).unwrap().effect
+        self.execute_one(request).unwrap().effect
     }
 
     /// Applies a remote commit that has no dependencies. Returns the losing versions.
-    fn receive(&mut self, region: &str, hlc: u64, changes: Vec<Change>) -> Vec<RecordedLoser> {
+    fn receive(&mut self, region: &str, hlc: u64, changes: Vec<Change>) -> Vec<RowConflict> {
         let commit = Commit {
             origin: replica(region),
             first_seq: self.vector.get(&replica(region)) + 1,
@@ -130,10 +130,10 @@ impl Region {
         let mut workspace = Workspace::new(&self.tables);
         workspace.apply(&commit).unwrap();
         let overlay = workspace.into_overlay();
-        let losers = overlay.losers.clone();
+        let losing_versions = overlay.losing_versions.clone();
         self.tables.write(overlay);
         self.vector.advance(commit.origin, commit.last_seq());
-        losers
+        losing_versions
     }
 
     fn summary(&self, record_type: RecordType) -> Option<&Summary> {
@@ -177,14 +177,14 @@ fn put(text: &str) -> WriteRequest {
     })
 }
 
-fn version(region: &str, stamp: u64) -> Version {
+fn version(region: &str, timestamp: u64) -> Version {
     Version {
-        hlc: Hlc(stamp),
+        hlc: Hlc(timestamp),
         region: region.parse().unwrap(),
     }
 }
 
-fn put_back(text: &str, context: Vec<Version>) -> WriteRequest {
+fn put_with_context(text: &str, context: Vec<Version>) -> WriteRequest {
     let operation = Operation::PutRegister {
         content: content(text),
         context: Some(context),
@@ -227,7 +227,7 @@ fn add(amount: i64) -> WriteRequest {
     request(Operation::AddCounter { amount })
 }
 
-fn counted(added: usize, removed: usize) -> WriteEffect {
+fn parts_effect(added: usize, removed: usize) -> WriteEffect {
     WriteEffect::Parts { added, removed }
 }
 
@@ -245,17 +245,17 @@ mod preconditions;
 mod registers;
 
 #[test]
-fn a_set_says_how_many_came_new_and_went() {
+fn set_update_counts_added_and_removed_members() {
     let mut region = Region::new();
-    assert_eq!(region.effect(set(&["a", "b"], &[])), counted(2, 0));
-    assert_eq!(region.effect(set(&["b", "c"], &["a", "x"])), counted(1, 1));
+    assert_eq!(region.effect(set(&["a", "b"], &[])), parts_effect(2, 0));
+    assert_eq!(region.effect(set(&["b", "c"], &["a", "x"])), parts_effect(1, 1));
     assert_eq!(
         region.summary(RecordType::Set),
         Some(&Summary::Parts { count: 2 })
     );
     assert_eq!(
         region.effect(set(&["b"], &["b"])),
-        counted(1, 1),
+        parts_effect(1, 1),
         "removes are applied before adds"
     );
     assert_eq!(
@@ -264,10 +264,10 @@ fn a_set_says_how_many_came_new_and_went() {
     );
     assert_eq!(
         region.effect(set(&["d", "d"], &["c", "c"])),
-        counted(1, 1),
+        parts_effect(1, 1),
         "duplicates count once"
     );
-    assert_eq!(region.effect(set(&[], &["b", "d"])), counted(0, 2));
+    assert_eq!(region.effect(set(&[], &["b", "d"])), parts_effect(0, 2));
     assert_eq!(region.summary(RecordType::Set), None);
     assert!(region.tables.rows.is_empty(), "removed members leave no rows");
 }
@@ -275,13 +275,13 @@ fn a_set_says_how_many_came_new_and_went() {
 #[test]
 fn a_map_counts_every_field_that_was_set() {
     let mut region = Region::new();
-    assert_eq!(region.effect(map(&["f", "g"], &[])), counted(2, 0));
-    assert_eq!(region.effect(map(&["f"], &["g", "x"])), counted(1, 1));
+    assert_eq!(region.effect(map(&["f", "g"], &[])), parts_effect(2, 0));
+    assert_eq!(region.effect(map(&["f"], &["g", "x"])), parts_effect(1, 1));
     assert_eq!(
         region.summary(RecordType::Map),
         Some(&Summary::Parts { count: 1 })
     );
-    assert_eq!(region.effect(map(&[], &["f"])), counted(0, 1));
+    assert_eq!(region.effect(map(&[], &["f"])), parts_effect(0, 1));
     assert_eq!(
         (region.summary(RecordType::Map), region.tables.rows.len()),
         (None, 0)
@@ -289,7 +289,7 @@ fn a_map_counts_every_field_that_was_set() {
 }
 
 #[test]
-fn what_changes_nothing_makes_no_commit() {
+fn no_op_write_creates_no_commit() {
     for request in [
         set(&[], &[]),
         set(&[], &["absent"]),
@@ -297,113 +297,119 @@ fn what_changes_nothing_makes_no_commit() {
         map(&[], &["absent"]),
     ] {
         let mut region = Region::new();
-        let (answers, commit) = region.execute(&[request]);
-        let nothing = Applied {
+        let (results, commit) = region.execute(&[request]);
+        let no_op = Applied {
             version: None,
             tag: None,
-            effect: counted(0, 0),
+            effect: parts_effect(0, 0),
         };
-        assert_eq!((answers, commit), (vec![Ok(nothing)], None));
+        assert_eq!((results, commit), (vec![Ok(no_op)], None));
     }
     assert_eq!(Region::new().execute(&[]).1, None);
 }
 
 #[test]
-fn a_group_sees_its_own_earlier_writes() {
+fn writes_observe_earlier_writes_in_same_commit() {
     let mut region = Region::new();
-    let (answers, commit) = region.execute(&[
+    let (results, commit) = region.execute(&[
         add(5),
         add(-2),
         set(&["a"], &[]),
         set(&["a"], &[]),
         set(&[], &["a"]),
     ]);
-    let effects: Vec<_> = answers.into_iter().map(|answer| answer.unwrap().effect).collect();
+    let effects: Vec<_> = results.into_iter().map(|result| result.unwrap().effect).collect();
     assert_eq!(
         effects,
-        [value(5), value(3), counted(1, 0), counted(0, 0), counted(0, 1)]
+        [
+            value(5),
+            value(3),
+            parts_effect(1, 0),
+            parts_effect(0, 0),
+            parts_effect(0, 1)
+        ]
     );
     assert_eq!(commit.unwrap().changes.len(), 5);
     assert_eq!(region.summary(RecordType::Set), None);
 }
 
 #[test]
-fn versions_are_those_of_the_changes() {
+fn write_returns_version_of_its_last_change() {
     let mut region = Region::new();
-    region.one(put("earlier")).unwrap();
-    let (answers, commit) = region.execute(&[set(&["a", "b"], &[]), put("x"), set(&[], &["absent"]), add(1)]);
+    region.execute_one(put("earlier")).unwrap();
+    let (results, commit) = region.execute(&[set(&["a", "b"], &[]), put("x"), set(&[], &["absent"]), add(1)]);
     let commit = commit.unwrap();
-    let versions: Vec<_> = answers
+    let versions: Vec<_> = results
         .into_iter()
-        .map(|answer| answer.unwrap().version)
+        .map(|result| result.unwrap().version)
         .collect();
-    let at = |position| Some(commit.stamped(position).version());
+    let at = |position| Some(commit.change_meta(position).version());
     assert_eq!(versions, [at(1), at(2), None, at(3)]);
     assert_eq!((commit.first_seq, commit.last_seq()), (2, 5));
     assert_eq!(commit.deps, VersionVector::new(), "dependencies omit the origin");
 }
 
 #[test]
-fn an_addition_that_would_overflow_is_refused_and_nothing_is_done() {
+fn overflowing_addition_is_rejected() {
     let mut region = Region::new();
-    let (answers, commit) = region.execute(&[add(i64::MAX), add(i64::MAX), add(2), add(1), add(-5)]);
+    let (results, commit) = region.execute(&[add(i64::MAX), add(i64::MAX), add(2), add(1), add(-5)]);
     let highest = 2 * i128::from(i64::MAX);
-    assert_eq!(answers[1].as_ref().unwrap().effect, value(highest));
-    assert_eq!(answers[2], Err(CounterOverflow.into()));
-    assert_eq!(answers[3].as_ref().unwrap().effect, value(highest + 1));
-    assert_eq!(answers[4].as_ref().unwrap().effect, value(highest - 4));
+    assert_eq!(results[1].as_ref().unwrap().effect, value(highest));
+    assert_eq!(results[2], Err(CounterOverflow.into()));
+    assert_eq!(results[3].as_ref().unwrap().effect, value(highest + 1));
+    assert_eq!(results[4].as_ref().unwrap().effect, value(highest - 4));
     assert_eq!(commit.unwrap().changes.len(), 4);
 }
 
 #[test]
-fn a_refused_request_alone_makes_no_commit() {
+fn rejected_requests_create_no_commit() {
     let mut region = Region::new();
     region.execute(&[add(i64::MAX), add(i64::MAX), add(1)]);
-    let (answers, commit) = region.execute(&[add(1), when(Precondition::Exists, put("x"))]);
-    assert!(answers.iter().all(Result::is_err));
+    let (results, commit) = region.execute(&[add(1), when(Precondition::Exists, put("x"))]);
+    assert!(results.iter().all(Result::is_err));
     assert_eq!(commit, None);
 }
 
 #[test]
-fn a_reset_shows_nothing_and_later_additions_count_from_there() {
+fn counter_restarts_from_zero_after_reset() {
     let mut region = Region::new();
-    let (answers, _) = region.execute(&[add(7), add(-9), request(Operation::ResetCounter), add(4)]);
-    assert_eq!(answers[2].as_ref().unwrap().effect, value(0));
-    assert_eq!(answers[3].as_ref().unwrap().effect, value(4));
+    let (results, _) = region.execute(&[add(7), add(-9), request(Operation::ResetCounter), add(4)]);
+    assert_eq!(results[2].as_ref().unwrap().effect, value(0));
+    assert_eq!(results[3].as_ref().unwrap().effect, value(4));
     assert_eq!(
         region.summary(RecordType::Counter),
         Some(&Summary::Parts { count: 0 })
     );
-    region.one(request(Operation::ResetCounter)).unwrap();
+    region.execute_one(request(Operation::ResetCounter)).unwrap();
     assert_eq!(region.summary(RecordType::Counter), None);
 }
 
 #[test]
-fn a_reset_of_nothing_and_adding_0_leave_nothing() {
+fn redundant_reset_and_adding_zero_are_no_ops() {
     let mut region = Region::new();
     let reset = || request(Operation::ResetCounter);
-    let (answers, commit) = region.execute(&[reset(), add(0), reset()]);
-    for answer in answers {
-        let answer = answer.unwrap();
+    let (results, commit) = region.execute(&[reset(), add(0), reset()]);
+    for result in results {
+        let result = result.unwrap();
         assert_eq!(
-            (answer.version, answer.tag, answer.effect),
+            (result.version, result.tag, result.effect),
             (None, None, value(0))
         );
     }
     assert_eq!(commit, None);
     assert!(region.tables.rows.is_empty() && region.tables.summaries.is_empty());
 
-    let tag = region.one(add(5)).unwrap().tag;
-    let (answers, commit) = region.execute(&[add(0), reset(), reset()]);
-    let answers: Vec<_> = answers.into_iter().map(Result::unwrap).collect();
-    assert_eq!((&answers[0].tag, &answers[0].effect), (&tag, &value(5)));
-    assert!(answers[1].version.is_some() && answers[2].version.is_none());
-    assert_eq!(answers[1].tag, answers[2].tag);
+    let tag = region.execute_one(add(5)).unwrap().tag;
+    let (results, commit) = region.execute(&[add(0), reset(), reset()]);
+    let results: Vec<_> = results.into_iter().map(Result::unwrap).collect();
+    assert_eq!((&results[0].tag, &results[0].effect), (&tag, &value(5)));
+    assert!(results[1].version.is_some() && results[2].version.is_none());
+    assert_eq!(results[1].tag, results[2].tag);
     assert_eq!(commit.unwrap().changes.len(), 1);
 }
 
 #[test]
-fn a_change_that_does_not_fit_its_record_is_refused() {
+fn change_with_mismatched_type_is_rejected() {
     let mismatched = Change {
         record: record(RecordType::Register),
         delta: Delta::MemberAdd {
@@ -425,7 +431,7 @@ fn a_change_that_does_not_fit_its_record_is_refused() {
 #[test]
 fn a_row_of_another_type_is_not_overwritten() {
     let mut region = Region::new();
-    region.one(put("x")).unwrap();
+    region.execute_one(put("x")).unwrap();
     let row = region
         .tables
         .rows
@@ -439,14 +445,14 @@ fn a_row_of_another_type_is_not_overwritten() {
 }
 
 #[test]
-fn the_size_of_a_request_covers_that_of_its_changes() {
+fn request_size_bounds_size_of_changes() {
     let long = "x".repeat(300);
     let context = vec![version("eu", 1); 20];
     // The sixth change below creates this version.
     let (null, written) = (null_version(), version("us", 11_005));
     for request in [
         put(&long),
-        put_back(&long, context),
+        put_with_context(&long, context),
         set(&[&long, "b"], &["c"]),
         map(&[&long, "b"], &["c"]),
         add(1),
@@ -455,7 +461,7 @@ fn the_size_of_a_request_covers_that_of_its_changes() {
         objects::put(&long, true),
         objects::remove(&null),
         objects::tag(&null, written, &long),
-        objects::share(&null, written, &long),
+        objects::set_acl(&null, written, &long),
         objects::upload(&[1, 2], &[0]),
     ] {
         let mut region = Region::new();
@@ -467,13 +473,13 @@ fn the_size_of_a_request_covers_that_of_its_changes() {
             objects::upload(&[0], &[]),
             objects::put("there", false),
         ]);
-        let tagged = region.one(objects::tag(&null, written, ""));
+        let tagged = region.execute_one(objects::tag(&null, written, ""));
         assert!(tagged.unwrap().version.is_some());
-        region.one(objects::share(&null, written, "")).unwrap();
-        let (announced, changes_max) = (request.size_bytes(), request.operation.changes_max());
+        region.execute_one(objects::set_acl(&null, written, "")).unwrap();
+        let (estimate, changes_max) = (request.size_bytes(), request.operation.changes_max());
         let commit = region.execute(&[request]).1.unwrap();
         let actual: usize = commit.changes.iter().map(Change::size_bytes).sum();
-        assert!(actual <= announced, "{actual} > {announced} for {commit:?}");
+        assert!(actual <= estimate, "{actual} > {estimate} for {commit:?}");
         assert!(commit.changes.len() <= changes_max);
     }
 }

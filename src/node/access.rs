@@ -25,32 +25,32 @@ pub(super) fn access_rules(
     let auth_key = AuthKey::load(&options.certificates.join(auth::FILE_NAME))?;
     // A trusted proxy forwards requests from other machines.
     let behind_proxy = (!cluster.proxy.trusted.is_empty()).then(|| node.http.clone());
-    let open_address = open_address(node, address).or(behind_proxy);
-    let (strangers, names) = match (cluster.auth.anonymous, &open_address) {
-        (Some(strangers), _) => (strangers, None),
+    let exposed = exposed_address(node, address).or(behind_proxy);
+    let (anonymous_role, names) = match (cluster.auth.anonymous, &exposed) {
+        (Some(anonymous_role), _) => (anonymous_role, None),
         (None, _) if auth_key.is_some() => (None, None),
         (None, None) => {
-            let dialled = cluster
+            let advertised = cluster
                 .nodes()
                 .flat_map(|(_, node)| std::iter::once(&node.http).chain(&node.s3));
-            let names = dialled.map(|address| address.host().to_owned());
+            let names = advertised.map(|address| address.host().to_owned());
             (Some(Role::Admin), Some(names.collect()))
         }
         (None, Some(address)) => {
-            return Err(StartError::OpenToAll {
+            return Err(StartError::AuthNotConfigured {
                 node: node.id,
                 address: address.clone(),
-                folder: options.certificates.clone(),
+                dir: options.certificates.clone(),
             });
         }
     };
-    if let Some(address) = open_address.filter(|_| strangers == Some(Role::Admin)) {
+    if let Some(address) = exposed.filter(|_| anonymous_role == Some(Role::Admin)) {
         tracing::warn!(node = %node.id, %address, "anonymous clients have admin access to this node, as set by auth.anonymous in regions.toml");
     }
     Ok(AccessRules {
-        strangers,
-        strangers_limit: cluster.auth.anonymous_limit,
-        names,
+        anonymous_role,
+        anonymous_limit: cluster.auth.anonymous_limit,
+        allowed_hosts: names,
         auth_key: auth_key.map(Arc::new),
         max_iam_age: cluster.auth.max_iam_age,
     })
@@ -58,13 +58,13 @@ pub(super) fn access_rules(
 
 /// Returns an HTTP or S3 listen address that other machines can reach, or `None` if the node is
 /// loopback-only.
-fn open_address(node: &NodeConfig, http: SocketAddr) -> Option<HostPort> {
+fn exposed_address(node: &NodeConfig, http: SocketAddr) -> Option<HostPort> {
     let http = HostPort::from(http);
     let s3 = node.s3_listen.iter().zip(&node.s3);
     // A loopback listener with a non-loopback advertised address is behind a proxy.
-    let is_open =
-        |(address, dialled): &(&HostPort, &HostPort)| !address.is_loopback() || !dialled.is_loopback();
-    let open = std::iter::once((&http, &node.http)).chain(s3).find(is_open);
+    let is_exposed =
+        |(address, advertised): &(&HostPort, &HostPort)| !address.is_loopback() || !advertised.is_loopback();
+    let open = std::iter::once((&http, &node.http)).chain(s3).find(is_exposed);
     open.map(|(address, _)| address.clone())
 }
 
@@ -74,9 +74,9 @@ mod tests {
     use crate::context::tracer::TraceOptions;
 
     fn rules(http: &str, address: &str, tables: &str, has_key: bool) -> Result<AccessRules, StartError> {
-        let folder = tempfile::tempdir().unwrap();
+        let dir = tempfile::tempdir().unwrap();
         if has_key {
-            AuthKey::create(&folder.path().join(auth::FILE_NAME)).unwrap();
+            AuthKey::create(&dir.path().join(auth::FILE_NAME)).unwrap();
         }
         let text = format!(
             "cluster = 'test'\nregion = [{{ id = 'us', node = [{{ id = 'us-1', http = '{http}', quic = 'a:1' }}] }}]\n{tables}"
@@ -85,11 +85,11 @@ mod tests {
         let options = NodeOptions {
             region: "us".parse().unwrap(),
             node: "us-1".parse().unwrap(),
-            data: folder.path().to_owned(),
-            certificates: folder.path().to_owned(),
+            data: dir.path().to_owned(),
+            certificates: dir.path().to_owned(),
             clock_offset_ms: 0,
             new_incarnation: false,
-            begin_empty: false,
+            start_empty: false,
             tracing: TraceOptions::default(),
             nodes_in_process: 1,
         };
@@ -97,7 +97,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_node_that_nobody_else_reaches_is_open_by_itself() {
+    fn only_loopback_node_allows_anonymous_by_default() {
         for (http, address) in [
             ("127.0.0.1:80", "127.0.0.1:80"),
             ("localhost:80", "[::1]:80"),
@@ -105,7 +105,7 @@ mod tests {
         ] {
             let rules = rules(http, address, "", false).unwrap();
             assert!(
-                rules.strangers == Some(Role::Admin) && rules.names.is_some(),
+                rules.anonymous_role == Some(Role::Admin) && rules.allowed_hosts.is_some(),
                 "{http}"
             );
         }
@@ -121,20 +121,20 @@ mod tests {
                 error.contains("atoll key init --dir") && error.contains("anonymous"),
                 "{error}"
             );
-            assert_eq!(rules(http, address, "", true).unwrap().strangers, None);
-            let said = rules(http, address, "[auth]\nanonymous = 'reader'", false).unwrap();
-            assert_eq!(said.strangers, Some(Role::Reader));
+            assert_eq!(rules(http, address, "", true).unwrap().anonymous_role, None);
+            let configured = rules(http, address, "[auth]\nanonymous = 'reader'", false).unwrap();
+            assert_eq!(configured.anonymous_role, Some(Role::Reader));
         }
     }
 
     #[test]
-    fn who_reaches_s3_reaches_the_node() {
+    fn public_s3_address_exposes_node() {
         let with_s3 = |s3: &str, has_key| {
             let http = format!("127.0.0.1:80', {s3}, zone = 'a");
             rules(&http, "127.0.0.1:80", "", has_key)
         };
         let private = with_s3("s3 = 'localhost:90', s3_listen = '127.0.0.1:90'", false).unwrap();
-        assert_eq!(private.strangers, Some(Role::Admin));
+        assert_eq!(private.anonymous_role, Some(Role::Admin));
         for s3 in [
             "s3 = '10.0.0.1:90'",
             "s3 = '127.0.0.1:90', s3_listen = '0.0.0.0:90'",
@@ -145,14 +145,14 @@ mod tests {
                 error.contains(":90") && error.contains("atoll key init"),
                 "{error}"
             );
-            assert_eq!(with_s3(s3, true).unwrap().strangers, None);
+            assert_eq!(with_s3(s3, true).unwrap().anonymous_role, None);
         }
     }
 
     #[test]
-    fn who_has_made_an_auth_key_wants_to_know_who_asks() {
+    fn auth_key_disables_default_anonymous_access() {
         let closed = rules("127.0.0.1:80", "127.0.0.1:80", "", true).unwrap();
-        assert_eq!(closed.strangers, None);
+        assert_eq!(closed.anonymous_role, None);
         assert!(closed.auth_key.is_some());
     }
 }

@@ -6,7 +6,7 @@ use ractor::{Actor as _, ActorCell};
 
 use crate::context::NodeContext;
 use crate::maintenance::retention::{RetentionActor, RetentionArguments};
-use crate::node::start_error::{StartError, part};
+use crate::node::start_error::{StartError, with_component};
 use crate::partition::PartitionHandle;
 use crate::partition::supervisor::{Supervisor, SupervisorMessage};
 use crate::replication::shipper::{ShipperActor, ShipperArguments, ShipperHandle};
@@ -17,16 +17,16 @@ pub(super) async fn spawn_partitions(
     context: &Arc<NodeContext>,
 ) -> Result<(ActorCell, Arc<[PartitionHandle]>), StartError> {
     let supervisor = ractor::Actor::spawn(None, Supervisor, Arc::clone(context)).await;
-    let (supervisor, _) = part("the supervisor", supervisor)?;
+    let (supervisor, _) = with_component("the supervisor", supervisor)?;
     let root = supervisor.get_cell();
     let mut handles = Vec::new();
     for partition in context.identity.partitions.ids() {
         let started = PartitionHandle::start(context, partition, root.clone()).await;
-        handles.push(part(&format!("partition {partition}"), started)?);
+        handles.push(with_component(&format!("partition {partition}"), started)?);
     }
     let partitions: Arc<[PartitionHandle]> = handles.into();
     let adopted = supervisor.cast(SupervisorMessage::Adopt(Arc::clone(&partitions)));
-    part("the supervisor", adopted)?;
+    with_component("the supervisor", adopted)?;
     Ok((root, partitions))
 }
 
@@ -45,7 +45,7 @@ pub(super) async fn spawn_shippers(
                 partitions: Arc::clone(partitions),
             };
             let spawned = ShipperActor::spawn_linked(None, ShipperActor, arguments, root.clone()).await;
-            let (actor, _) = part(&format!("the shipper to {}", link.peer()), spawned)?;
+            let (actor, _) = with_component(&format!("the shipper to {}", link.peer()), spawned)?;
             handles.push(ShipperHandle::new(link.peer(), actor));
         }
     }
@@ -62,5 +62,5 @@ pub(super) async fn spawn_retention(
         partitions: Arc::clone(partitions),
     };
     let spawned = RetentionActor::spawn_linked(None, RetentionActor, arguments, root.clone()).await;
-    part("retention", spawned).map(drop)
+    with_component("retention", spawned).map(drop)
 }

@@ -11,12 +11,11 @@ use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep_until, timeout_at};
 
 use crate::api::s3::lifecycle;
-use crate::api::{ApiSettings, RequestObserver, Surface};
+use crate::api::{ApiService, ApiSettings, RequestObserver};
 use crate::auth::audit::AuditLog;
 use crate::config::ClusterConfig;
 use crate::context::access::{AccessCatalog, AccessRules};
 use crate::context::admissions::Admissions;
-use crate::context::breaches::Breaches;
 use crate::context::chunk_sweeps::ChunkSweeps;
 use crate::context::configuration::{Configuration, ConfigurationView};
 use crate::context::counts::{ConflictCounts, Counter};
@@ -25,15 +24,16 @@ use crate::context::failures::Failures;
 use crate::context::group_table::GroupTable;
 use crate::context::health::HealthMonitor;
 use crate::context::homes::Homes;
+use crate::context::local_replica::LocalReplicaId;
 use crate::context::namespace_usage::UsageTable;
 use crate::context::namespaces::NamespaceCatalog;
 use crate::context::new_references::ReferenceQueue;
-use crate::context::own_name::OwnName;
 use crate::context::partition_table::PartitionTable;
 use crate::context::pauses::PauseTable;
-use crate::context::peer_node::AnswerPeers;
+use crate::context::peer_node::PeerRequestHandler;
 use crate::context::salvage::SalvageRequests;
 use crate::context::tracer::{TraceOptions, Tracer};
+use crate::context::violations::Violations;
 use crate::context::{NodeContext, NodeIdentity};
 use crate::coordinator::{LocalParts, LocalRegion, RenderMetrics};
 use crate::maintenance::reclaim::reclaim;
@@ -43,21 +43,21 @@ use crate::model::hlc::HybridClock;
 use crate::model::limits;
 use crate::node::actors::{spawn_partitions, spawn_retention, spawn_shippers};
 use crate::node::bootstrap::{Joined, join_region};
-use crate::node::groups::make_groups;
+use crate::node::groups::build_groups;
 use crate::node::peers::{peer_regions, stored_pauses};
 use crate::node::start_error::StartError;
 use crate::objects::Objects;
 use crate::partition::PartitionHandle;
-use crate::peers::{Neighbours, Peers};
+use crate::peers::{PeerSet, Peers};
 use crate::ports::blocking::BlockingWork;
 use crate::ports::chunks::ChunkStore;
 use crate::ports::clock::{Clock, ClusterClock};
 use crate::ports::entropy::Entropy;
-use crate::ports::link::{Network, ShowCredentials};
+use crate::ports::link::{CredentialsFn, Network};
 use crate::ports::store::{Committer, Store};
 use crate::region::GroupTasks;
 use crate::replication::shipper::ShipperHandle;
-use crate::replication::{Filler, Links};
+use crate::replication::{Links, Resyncer};
 use crate::storage::partition::{finish_drops, finish_installs};
 use crate::storage::{Identity, NodeChunks};
 
@@ -67,7 +67,7 @@ const ACTORS_TIMEOUT: Duration = Duration::from_secs(5);
 const REGION_ROUND_TRIP: Duration = Duration::from_millis(500);
 /// Time without requests after which a stopping node assumes that peers no longer forward to it.
 /// Rejected requests are retried every 20 ms.
-const QUIET: Duration = Duration::from_millis(200);
+const QUIET_PERIOD: Duration = Duration::from_millis(200);
 /// Maximum time that a stopping node waits for requests to cease. Long enough for an election if a
 /// leadership transfer failed.
 const LINGER_MAX: Duration = Duration::from_secs(3);
@@ -87,16 +87,16 @@ pub struct NodePorts {
     /// Executor for work that may block on disk I/O.
     pub blocking: BlockingWork,
     /// Number of applied entries that each Raft log retains. Normally
-    /// [`limits::RAFT_ENTRIES_KEPT`]. A lower value forces truncation of logs that receive few
+    /// [`limits::RAFT_ENTRIES_RETAINED`]. A lower value forces truncation of logs that receive few
     /// writes.
     ///
-    /// [`limits::RAFT_ENTRIES_KEPT`]: crate::model::limits::RAFT_ENTRIES_KEPT
+    /// [`limits::RAFT_ENTRIES_RETAINED`]: crate::model::limits::RAFT_ENTRIES_RETAINED
     pub raft_entries_kept: u64,
     /// Lets a region without data start empty, even if other regions are unreachable and may have
     /// data.
-    pub begin_empty: bool,
+    pub start_empty: bool,
     /// Whether the region's replica ID has already been confirmed since the process started.
-    pub is_named: bool,
+    pub is_replica_id_confirmed: bool,
     /// Forces a multi-node region to start a new incarnation.
     pub new_incarnation: bool,
     /// Trace sampling and export settings.
@@ -107,9 +107,9 @@ pub struct NodePorts {
 }
 
 /// Hooks for a node's monitoring and administration endpoints.
-pub struct NodeSurface {
+pub struct NodeHooks {
     /// Describes the node's certificate and trusted CAs.
-    pub credentials: ShowCredentials,
+    pub credentials: CredentialsFn,
     pub render_metrics: RenderMetrics,
     /// Observes every completed request.
     pub requests: Arc<dyn RequestObserver>,
@@ -129,14 +129,14 @@ pub struct Assembly {
     /// `None` in a single-node region.
     groups: Option<GroupTasks>,
     root: ActorCell,
-    tended: JoinHandle<()>,
+    maintenance: JoinHandle<()>,
     watch: JoinHandle<()>,
-    filler: JoinHandle<()>,
+    resyncer: JoinHandle<()>,
     reclaimer: JoinHandle<()>,
     scrubber: JoinHandle<()>,
     /// Background maintenance of object data.
     objects: JoinHandle<()>,
-    surface: Surface,
+    surface: ApiService,
 }
 
 impl Assembly {
@@ -145,50 +145,50 @@ impl Assembly {
         cluster: &ClusterConfig,
         identity: &Identity,
         ports: NodePorts,
-        surface: NodeSurface,
+        hooks: NodeHooks,
     ) -> Result<Self, StartError> {
-        let (network, begin_empty) = (Arc::clone(&ports.network), ports.begin_empty);
+        let (network, start_empty) = (Arc::clone(&ports.network), ports.start_empty);
         let new_incarnation = ports.new_incarnation;
         let joined = join_region(cluster, identity, &ports).await?;
-        let context = Arc::new(make_context(cluster, identity, ports, &joined)?);
+        let context = Arc::new(build_context(cluster, identity, ports, &joined)?);
         let (root, partitions) = spawn_partitions(&context).await?;
         let shippers = spawn_shippers(&context, &partitions, &root).await?;
         spawn_retention(&context, &partitions, &root).await?;
 
-        let groups = make_groups(cluster, &context, &partitions, new_incarnation)?;
+        let groups = build_groups(cluster, &context, &partitions, new_incarnation)?;
         let region = Arc::new(LocalRegion::new(LocalParts {
             context: Arc::clone(&context),
             partitions: Arc::clone(&partitions),
             shippers: Arc::clone(&shippers),
             groups: groups.clone(),
-            credentials: surface.credentials,
+            credentials: hooks.credentials,
             max_staleness: cluster.http.max_staleness,
-            render_metrics: surface.render_metrics,
-            configuration: surface.configuration,
+            render_metrics: hooks.render_metrics,
+            configuration: hooks.configuration,
         }));
         let objects = Objects::new(Arc::clone(&region), &cluster.objects);
-        let served = make_surface(cluster, &region, objects.clone(), surface.requests);
-        let answering: Weak<dyn AnswerPeers> = Arc::<LocalRegion>::downgrade(&region);
+        let served = build_surface(cluster, &region, objects.clone(), hooks.requests);
+        let peer_handler: Weak<dyn PeerRequestHandler> = Arc::<LocalRegion>::downgrade(&region);
         // Cannot fail, because this is the only place that sets the cell.
-        let _ = context.answering.set(answering);
+        let _ = context.peer_handler.set(peer_handler);
         let peers = joined.peers;
         let mut tasks = None;
         if let Some(groups) = &groups {
-            groups.connect(peers.inside());
-            joined.service.hand_over(Arc::clone(groups));
+            groups.connect(peers.local_peers());
+            joined.service.set_groups(Arc::clone(groups));
             tasks = Some(GroupTasks::start(groups));
             groups.catch_up().await;
         }
         connect_regions(&peers, &context, &partitions, shippers);
-        let tended = tokio::spawn(Arc::clone(&region).tend());
-        let filler = Filler::new(Arc::clone(&context), Arc::clone(&partitions), begin_empty);
-        let watch = tokio::spawn(watch::watch(Arc::clone(&context), surface.lag));
-        let filler = tokio::spawn(filler.run());
+        let maintenance = tokio::spawn(Arc::clone(&region).run_background_tasks());
+        let resyncer = Resyncer::new(Arc::clone(&context), Arc::clone(&partitions), start_empty);
+        let watch = tokio::spawn(watch::watch(Arc::clone(&context), hooks.lag));
+        let resyncer = tokio::spawn(resyncer.run());
         let reclaimer = tokio::spawn(reclaim(Arc::clone(&context)));
         let interval = cluster.storage.scrub_interval;
         let scrubber = Scrubber::new(Arc::clone(&context), Arc::clone(&partitions), groups, interval);
         let scrubber = tokio::spawn(scrubber.run());
-        let objects = tokio::spawn(objects.tend(interval, lifecycle::rules));
+        let objects = tokio::spawn(objects.run_maintenance(interval, lifecycle::rules));
         Ok(Self {
             context,
             region,
@@ -197,9 +197,9 @@ impl Assembly {
             peers,
             groups: tasks,
             root,
-            tended,
+            maintenance,
             watch,
-            filler,
+            resyncer,
             reclaimer,
             scrubber,
             objects,
@@ -217,7 +217,7 @@ impl Assembly {
         &self.partitions
     }
 
-    pub fn surface(&self) -> Surface {
+    pub fn surface(&self) -> ApiService {
         self.surface.clone()
     }
 
@@ -227,14 +227,14 @@ impl Assembly {
     }
 
     /// Reloads the configuration through [`LocalRegion::reload_configuration`].
-    pub fn read_configuration(&self) -> Result<ConfigurationView, RegionError> {
+    pub fn reload_configuration(&self) -> Result<ConfigurationView, RegionError> {
         self.region.reload_configuration()
     }
 
     /// Makes health probes report that the node should receive no traffic. Incoming requests are
     /// still served.
     pub fn leave(&self) {
-        self.context.admissions.leave();
+        self.context.admissions.start_draining();
     }
 
     /// Rejects new requests. Admitted requests run to completion.
@@ -243,8 +243,8 @@ impl Assembly {
     }
 
     /// Returns the number of admitted requests that have not completed.
-    pub fn requests_under_way(&self) -> usize {
-        self.region.requests_under_way()
+    pub fn requests_in_flight(&self) -> usize {
+        self.region.requests_in_flight()
     }
 
     /// Drains the partitions until `deadline`, then closes links and stops the actors.
@@ -255,41 +255,42 @@ impl Assembly {
                 tracing::warn!(%node, partition = %partition.partition(), "the partition did not drain in time");
             }
         }
-        self.filler.abort();
+        self.resyncer.abort();
         self.reclaimer.abort();
         self.scrubber.abort();
         self.objects.abort();
         if let Some(groups) = self.groups {
-            let heard = Instant::now() + self.context.replication.heartbeat_interval + REGION_ROUND_TRIP;
+            let peers_notified_at =
+                Instant::now() + self.context.replication.heartbeat_interval + REGION_ROUND_TRIP;
             groups.stop(deadline).await;
             // Other regions try this node first until a heartbeat reports that it leads no
             // partitions. Stay up until then: a rejected write is retried on the next node, but a
             // closed connection leaves its outcome unknown.
             if !self.context.peers.is_empty() {
-                sleep_until(heard.min(deadline)).await;
+                sleep_until(peers_notified_at.min(deadline)).await;
             }
             // Nodes in this region also forward here until they discover the next leader. Bound the
             // wait, because a leader may never be elected.
-            let quiet = self.context.admissions.wait_until_quiet(QUIET);
+            let quiet = self.context.admissions.wait_until_quiet(QUIET_PERIOD);
             let _ = timeout_at(deadline.min(Instant::now() + LINGER_MAX), quiet).await;
         }
         self.peers.stop().await;
         self.network.shutdown().await;
         self.root.stop_children_and_wait(None, Some(ACTORS_TIMEOUT)).await;
         self.root.stop(None);
-        self.tended.abort();
+        self.maintenance.abort();
         self.watch.abort();
         // A cancellation error is expected.
         let _ = self.watch.await;
     }
 }
 
-fn make_surface(
+fn build_surface(
     cluster: &ClusterConfig,
     region: &Arc<LocalRegion>,
     objects: Objects,
     observer: Arc<dyn RequestObserver>,
-) -> Surface {
+) -> ApiService {
     let context = region.context();
     let mut settings = ApiSettings::new(Arc::<ClusterClock>::clone(&context.clock));
     settings.write_timeout = cluster.http.request_timeout;
@@ -299,7 +300,7 @@ fn make_surface(
     settings.s3_acls = cluster.objects.acls;
     settings.observer = observer;
     settings.tracer = Some(Arc::clone(&context.tracer));
-    Surface::new(Arc::clone(region), objects, settings)
+    ApiService::new(Arc::clone(region), objects, settings)
 }
 
 fn connect_regions(
@@ -314,31 +315,36 @@ fn connect_regions(
         partitions: Arc::clone(partitions),
         shippers,
     };
-    peers.connect_regions(Neighbours {
+    peers.connect_regions(PeerSet {
         targets: nodes.map(|link| link.target().clone()).collect(),
         service: Arc::new(links),
     });
 }
 
-fn make_context(
+fn build_context(
     cluster: &ClusterConfig,
     identity: &Identity,
     ports: NodePorts,
     joined: &Joined,
 ) -> Result<NodeContext, StartError> {
     let clock = Arc::new(ClusterClock::new(ports.clock, cluster.clock.max_clock_drift));
-    let begun = clock.tick();
+    let started_at = clock.tick();
     // Finish interrupted snapshot installs and replica drops before reading any data.
     finish_installs(ports.store.as_ref(), cluster.partitions)?;
     finish_drops(ports.store.as_ref(), cluster.partitions)?;
     let paused = stored_pauses(ports.store.as_ref(), identity.node)?;
-    let peers = peer_regions(cluster, &identity.region, &paused, begun);
-    let (traced, entropy) = (Arc::<ClusterClock>::clone(&clock), Arc::clone(&ports.entropy));
-    let breaches = Arc::new(Breaches::default());
-    let tracer = Tracer::new(ports.tracing, (identity.region, identity.node), traced, entropy);
+    let peers = peer_regions(cluster, &identity.region, &paused, started_at);
+    let (tracer_clock, entropy) = (Arc::<ClusterClock>::clone(&clock), Arc::clone(&ports.entropy));
+    let violations = Arc::new(Violations::default());
+    let tracer = Tracer::new(
+        ports.tracing,
+        (identity.region, identity.node),
+        tracer_clock,
+        entropy,
+    );
     let (rows, committer) = (Arc::clone(&ports.store), Arc::clone(&ports.committer));
     // A multi-node region takes its incarnation from the Raft term instead (decision 0046).
-    let is_confirmed = joined.membership.is_some() || peers.is_empty() || ports.is_named;
+    let is_confirmed = joined.membership.is_some() || peers.is_empty() || ports.is_replica_id_confirmed;
     Ok(NodeContext {
         identity: NodeIdentity {
             cluster: cluster.cluster,
@@ -347,10 +353,15 @@ fn make_context(
             partitions: cluster.partitions,
             incarnation: joined.replica.incarnation,
         },
-        name: OwnName::new(joined.replica, is_confirmed),
+        local_replica: LocalReplicaId::new(joined.replica, is_confirmed),
         hybrid_clock: HybridClock::default(),
         namespaces: NamespaceCatalog::load(ports.store.as_ref())?,
-        access: AccessCatalog::load(ports.store.as_ref(), ports.access, begun, Arc::clone(&breaches))?,
+        access: AccessCatalog::load(
+            ports.store.as_ref(),
+            ports.access,
+            started_at,
+            Arc::clone(&violations),
+        )?,
         audit: ports.audit,
         clock,
         entropy: ports.entropy,
@@ -362,28 +373,28 @@ fn make_context(
         peers,
         pauses: PauseTable::new(paused),
         failures: Failures::default(),
-        health: HealthMonitor::new(cluster.health.clone(), begun),
+        health: HealthMonitor::new(cluster.health.clone(), started_at),
         partitions: PartitionTable::new(cluster.partitions),
         usage: UsageTable::new(cluster.partitions),
         admissions: Admissions::default(),
         conflicts: ConflictCounts::default(),
         read_failovers: Counter::default(),
-        breaches,
+        violations,
         tracer: Arc::new(tracer),
-        answering: OnceLock::new(),
+        peer_handler: OnceLock::new(),
         homes: Homes::default(),
-        fetches: Semaphore::new(limits::FETCHES_MAX),
-        filling: Mutex::default(),
+        fetch_permits: Semaphore::new(limits::FETCHES_MAX),
+        resync_progress: Mutex::default(),
         salvage: SalvageRequests::default(),
         scrub: Mutex::default(),
-        scrub_wanted: Notify::new(),
+        scrub_requested: Notify::new(),
         acknowledged: Notify::new(),
         sweeps: ChunkSweeps::default(),
         new_references: ReferenceQueue::default(),
         missing_chunks: Mutex::default(),
-        ended: Default::default(),
+        lifecycle_expirations: Default::default(),
         boot_id: joined.boot_id,
-        raft_entries_kept: ports.raft_entries_kept,
+        raft_entries_retained: ports.raft_entries_kept,
         nodes: Arc::clone(&joined.nodes),
         membership: joined.membership.clone(),
         groups: Arc::new(group_table(cluster, identity, joined)),
@@ -393,6 +404,6 @@ fn make_context(
 fn group_table(cluster: &ClusterConfig, identity: &Identity, joined: &Joined) -> GroupTable {
     match joined.membership {
         Some(_) => GroupTable::new(identity.node, cluster.partitions),
-        None => GroupTable::alone(identity.node, cluster.partitions),
+        None => GroupTable::single_node(identity.node, cluster.partitions),
     }
 }

@@ -2,9 +2,9 @@
 //! is started (decision 0018).
 //!
 //! A single-node region needs neither step and uses the incarnation of its data directory. Once the
-//! configuration lists more nodes, [`open_for_others`] converts the region to Raft groups with this
-//! node as their only member, so that nodes can be added. The conversion is permanent, even if
-//! those nodes are later removed.
+//! configuration lists more nodes, [`convert_to_multi_node`] converts the region to Raft groups
+//! with this node as their only member, so that nodes can be added. The conversion is permanent,
+//! even if those nodes are later removed.
 
 use std::collections::BTreeSet;
 use std::ops::ControlFlow;
@@ -12,17 +12,17 @@ use std::sync::Arc;
 
 use crate::config::ClusterConfig;
 use crate::context::node_table::NodeTable;
-use crate::model::agreement::{BootstrapState, MemberId, NodeRole, OwnMembership, REGION_GROUP};
+use crate::model::consensus::{BootstrapState, LocalMembership, MemberId, NodeRole, REGION_GROUP};
 use crate::model::ids::{NodeId, ReplicaId};
 use crate::model::raft::{RaftIndex, RaftNodeId, Term};
 use crate::node::assemble::NodePorts;
 use crate::node::start_error::StartError;
-use crate::peers::{Neighbours, Peers};
+use crate::peers::{PeerSet, Peers};
 use crate::ports::link::DialTarget;
 use crate::ports::store::{Durability, Family, Store, StoreError, WriteSet};
 use crate::region::bootstrap::{BootstrapParts, bootstrap_region};
 use crate::region::peers::RegionPeers;
-use crate::storage::partition::{ReadError, all_filled, is_filled};
+use crate::storage::partition::{ReadError, is_synced, set_all_synced};
 use crate::storage::{IDENTITY_KEY, Identity};
 use crate::wire::bootstrap::{decode_bootstrap, encode_bootstrap};
 use crate::wire::keys::{meta, raft};
@@ -42,7 +42,7 @@ pub(super) struct Joined {
     /// Replica ID used in the region's dots.
     pub(super) replica: ReplicaId,
     /// This node's Raft membership. `None` in a single-node region, which has no Raft groups.
-    pub(super) membership: Option<OwnMembership>,
+    pub(super) membership: Option<LocalMembership>,
     /// Random ID generated at startup.
     pub(super) boot_id: u64,
 }
@@ -54,48 +54,48 @@ pub(super) async fn join_region(
     identity: &Identity,
     ports: &NodePorts,
 ) -> Result<Joined, StartError> {
-    let targets = neighbours(cluster, identity)?;
+    let targets = region_peers(cluster, identity)?;
     let nodes = Arc::new(NodeTable::new(targets.iter().map(|target| target.node)));
     let mut stored = stored_bootstrap(ports.store.as_ref())?;
     let has_data = holds_data(ports.store.as_ref())?;
     check_members(cluster, identity, ports.store.as_ref())?;
     if !targets.is_empty() && has_data && matches!(stored, BootstrapState::NoRecord(_)) {
-        stored = open_for_others(identity, ports).await?;
+        stored = convert_to_multi_node(identity, ports).await?;
     }
-    let is_alone = targets.is_empty() && matches!(stored, BootstrapState::NoRecord(_));
-    let has_asked = ports
+    let is_single_node = targets.is_empty() && matches!(stored, BootstrapState::NoRecord(_));
+    let has_resync_marker = ports
         .store
-        .get(Family::Meta, &meta::filled(REGION_GROUP))?
+        .get(Family::Meta, &meta::synced(REGION_GROUP))?
         .is_some();
     // Only other regions can determine whether this region is new or has lost its disks, so mark
     // all partitions for resync (decision 0027). A node that joins later receives the actual resync
     // state from its region.
     let is_new = !has_data && matches!(stored, BootstrapState::NoRecord(_));
-    if is_new && (!is_alone || (!has_asked && cluster.regions().len() > 1)) {
-        write(ports, all_filled(cluster.partitions, false)).await?;
+    if is_new && (!is_single_node || (!has_resync_marker && cluster.regions().len() > 1)) {
+        write(ports, set_all_synced(cluster.partitions, false)).await?;
     }
 
-    let own = introduction(identity, ports);
-    let (boot_id, member) = (own.boot_id, own.member());
+    let local = introduction(identity, ports);
+    let (boot_id, member) = (local.boot_id, local.member());
     let (clock, entropy) = (Arc::clone(&ports.clock), Arc::clone(&ports.entropy));
-    let (service, questions) = RegionPeers::open(Arc::clone(&clock), Arc::clone(&nodes), identity.partitions);
-    let inside = Neighbours {
+    let (service, requests) = RegionPeers::open(Arc::clone(&clock), Arc::clone(&nodes), identity.partitions);
+    let intra_region = PeerSet {
         targets,
         service: Arc::<RegionPeers>::clone(&service),
     };
-    let peers = Peers::start(own, clock, entropy, Arc::clone(&ports.network), inside);
+    let peers = Peers::start(local, clock, entropy, Arc::clone(&ports.network), intra_region);
     let (mut incarnation, mut membership) = (identity.incarnation, None);
-    if !is_alone {
+    if !is_single_node {
         peers.accept();
         let parts = BootstrapParts {
-            own: member,
+            local_id: member,
             nodes: nodes.ids().chain([identity.node]).collect(),
             stored,
             clock: Arc::clone(&ports.clock),
             committer: Arc::clone(&ports.committer),
-            peers: peers.inside(),
+            peers: peers.local_peers(),
         };
-        let bootstrapped = Box::pin(bootstrap_region(parts, questions)).await?;
+        let bootstrapped = Box::pin(bootstrap_region(parts, requests)).await?;
         incarnation = bootstrapped.replica;
         membership = Some(bootstrapped);
     }
@@ -121,15 +121,15 @@ fn introduction(identity: &Identity, ports: &NodePorts) -> Introduction {
         partitions: identity.partitions,
         incarnation: identity.incarnation,
         boot_id: ports.entropy.next_u64(),
-        auth_key: ports.access.auth_key_mark(),
+        auth_key: ports.access.auth_key_fingerprint(),
     }
 }
 
 /// Returns the other nodes in the local region.
-fn neighbours(cluster: &ClusterConfig, own: &Identity) -> Result<Vec<DialTarget>, StartError> {
-    let nodes = cluster.region(&own.region)?.nodes().iter();
-    let others = nodes.filter(|node| node.id != own.node).map(|node| DialTarget {
-        region: own.region,
+fn region_peers(cluster: &ClusterConfig, local: &Identity) -> Result<Vec<DialTarget>, StartError> {
+    let nodes = cluster.region(&local.region)?.nodes().iter();
+    let others = nodes.filter(|node| node.id != local.node).map(|node| DialTarget {
+        region: local.region,
         node: node.id,
         address: node.quic_inside.to_string(),
     });
@@ -146,8 +146,8 @@ pub(super) fn stored_bootstrap(store: &dyn Store) -> Result<BootstrapState, Star
 
 /// Checks that the configuration lists a majority of the region's Raft voters. Otherwise, no quorum
 /// could form.
-fn check_members(cluster: &ClusterConfig, own: &Identity, store: &dyn Store) -> Result<(), StartError> {
-    let nodes = cluster.region(&own.region)?.nodes();
+fn check_members(cluster: &ClusterConfig, local: &Identity, store: &dyn Store) -> Result<(), StartError> {
+    let nodes = cluster.region(&local.region)?.nodes();
     let applied = store.get(Family::Raft, &raft::applied(REGION_GROUP))?;
     let applied = applied.map(|bytes| decode_applied(&bytes)).transpose();
     let members = applied.map_err(ReadError::from)?.unwrap_or_default().members;
@@ -170,19 +170,19 @@ fn check_members(cluster: &ClusterConfig, own: &Identity, store: &dyn Store) -> 
 /// Converts a single-node region so that nodes can be added. Each partition gets a Raft group with
 /// this node as its only member. Its log starts after an entry that is marked as purged, so every
 /// new member receives a full snapshot.
-async fn open_for_others(identity: &Identity, ports: &NodePorts) -> Result<BootstrapState, StartError> {
+async fn convert_to_multi_node(identity: &Identity, ports: &NodePorts) -> Result<BootstrapState, StartError> {
     for partition in identity.partitions.ids() {
-        if !is_filled(ports.store.as_ref(), partition)? {
-            return Err(StartError::NotFilled);
+        if !is_synced(ports.store.as_ref(), partition)? {
+            return Err(StartError::ResyncIncomplete);
         }
     }
-    let own = MemberId {
+    let local = MemberId {
         node: identity.node,
         incarnation: identity.incarnation,
     };
     let state = BootstrapState::Member {
         replica: identity.incarnation,
-        own,
+        local,
     };
     let first = StoredLogId {
         term: Term(0),
@@ -193,8 +193,8 @@ async fn open_for_others(identity: &Identity, ports: &NodePorts) -> Result<Boots
         last: Some(first),
         members_from: Some(first),
         members: StoredMembers {
-            voters: vec![[own.into()].into()],
-            nodes: [(own.into(), NodeRole::Active)].into(),
+            voters: vec![[local.into()].into()],
+            nodes: [(local.into(), NodeRole::Active)].into(),
         },
     };
     let mut set = WriteSet::new();
@@ -210,8 +210,8 @@ async fn open_for_others(identity: &Identity, ports: &NodePorts) -> Result<Boots
 
 async fn write(ports: &NodePorts, set: WriteSet) -> Result<(), StoreError> {
     let (done, written) = tokio::sync::oneshot::channel();
-    let told = Box::new(move |result| drop(done.send(result)));
-    ports.committer.submit(set, Durability::Synced, told);
+    let on_complete = Box::new(move |result| drop(done.send(result)));
+    ports.committer.submit(set, Durability::Synced, on_complete);
     written.await.unwrap_or(Err(StoreError::Closed))
 }
 
@@ -219,14 +219,14 @@ async fn write(ports: &NodePorts, set: WriteSet) -> Result<(), StoreError> {
 /// resync markers.
 fn holds_data(store: &dyn Store) -> Result<bool, StartError> {
     let bootstrap = meta::bootstrap();
-    let about_the_node = BTreeSet::from([(Family::Meta, IDENTITY_KEY), (Family::Meta, &bootstrap[..])]);
+    let node_keys = BTreeSet::from([(Family::Meta, IDENTITY_KEY), (Family::Meta, &bootstrap[..])]);
     let mut found = false;
     for family in Family::ALL {
         // 64 bytes of 0xff sort after every key, because keys start with a tag, a partition number
         // or a hash.
         store.scan(family, b"", &[0xff; 64], &mut |key, _| {
-            let is_about_others = family == Family::Meta && meta::is_filled_key(key);
-            found = !is_about_others && !about_the_node.contains(&(family, key));
+            let is_resync_marker = family == Family::Meta && meta::is_synced_key(key);
+            found = !is_resync_marker && !node_keys.contains(&(family, key));
             if found {
                 ControlFlow::Break(())
             } else {

@@ -5,10 +5,10 @@ use std::path::Path;
 use std::time::Duration;
 
 use super::*;
-use crate::model::agreement::BootstrapRecord;
+use crate::model::consensus::BootstrapRecord;
 use crate::model::hlc::WallTime;
 use crate::model::ids::{Incarnation, PartitionId};
-use crate::node::partial_test::ports_among;
+use crate::node::partial_test::quic_ports;
 use crate::peers::kit_test::Addresses;
 use crate::ports::link::Network as _;
 use crate::ports::link_conformance::within;
@@ -16,7 +16,7 @@ use crate::storage::{ExpectedIdentity, MemoryStore, check_or_create};
 use crate::transport::QuicNetwork;
 use crate::transport::test_cluster::Cluster;
 
-const THREE: &str = "
+const THREE_NODES: &str = "
 cluster = 'dev'
 partitions = 4
 [[region]]
@@ -24,7 +24,7 @@ id = 'eu'
 node = [{ id = 'n1', http = 'a:1', quic = 'a:2' }, { id = 'n2', http = 'b:1', quic = 'b:2' }, { id = 'n3', http = 'c:1', quic = 'c:2' }]
 ";
 
-const ONE: &str = "
+const ONE_NODE: &str = "
 cluster = 'dev'
 partitions = 4
 region = [{ id = 'eu', node = [{ id = 'n1', http = 'a:1', quic = 'a:2' }] }]
@@ -50,7 +50,7 @@ struct World {
 }
 
 /// A node that is joining its region.
-struct Starting {
+struct StartingNode {
     joining: tokio::task::JoinHandle<Result<Joined, StartError>>,
     quic: Arc<QuicNetwork>,
 }
@@ -79,18 +79,18 @@ impl World {
 
     /// Starts a node on `disk`. If the disk is empty, its identity is created at wall time
     /// `second`.
-    fn start(&self, node: &str, disk: &Arc<MemoryStore>, second: u64) -> Starting {
+    fn start(&self, node: &str, disk: &Arc<MemoryStore>, second: u64) -> StartingNode {
         let quic = self.certificates.bind("eu", node);
         let identity = self.identify(node, disk, second);
         let address = quic.local_address().to_string();
         self.addresses.lock().unwrap().insert(identity.node, address);
-        let ports = ports_among(disk, &quic, &self.addresses);
+        let ports = quic_ports(disk, &quic, &self.addresses);
         let config = self.config.clone();
         let joining = tokio::spawn(async move { join_region(&config, &identity, &ports).await });
-        Starting { joining, quic }
+        StartingNode { joining, quic }
     }
 
-    fn start_all(&self, disks: &[Arc<MemoryStore>; 3]) -> [Starting; 3] {
+    fn start_all(&self, disks: &[Arc<MemoryStore>; 3]) -> [StartingNode; 3] {
         ["n1", "n2", "n3"].map(|node| {
             let disk = &disks[usize::from(node.as_bytes()[1] - b'1')];
             self.start(node, disk, 900)
@@ -98,18 +98,18 @@ impl World {
     }
 }
 
-impl Starting {
+impl StartingNode {
     async fn joined(self) -> (Joined, Arc<QuicNetwork>) {
         (within(self.joining).await.unwrap().unwrap(), self.quic)
     }
 
-    async fn refused(self) -> String {
-        let refused = within(self.joining).await.unwrap();
-        refused.err().expect("startup must fail").to_string()
+    async fn expect_error(self) -> String {
+        let result = within(self.joining).await.unwrap();
+        result.err().expect("startup must fail").to_string()
     }
 
     /// Asserts that the node is still waiting after 700 ms.
-    async fn waits(&mut self) {
+    async fn assert_waiting(&mut self) {
         let waited = tokio::time::timeout(Duration::from_millis(700), &mut self.joining);
         assert!(waited.await.is_err(), "the node must wait for its peers");
     }
@@ -126,7 +126,7 @@ fn disks() -> [Arc<MemoryStore>; 3] {
 }
 
 /// Waits for all three nodes to join and asserts that they have the same bootstrap record.
-async fn all_joined(starting: [Starting; 3]) -> (Vec<(Joined, Arc<QuicNetwork>)>, BootstrapRecord) {
+async fn all_joined(starting: [StartingNode; 3]) -> (Vec<(Joined, Arc<QuicNetwork>)>, BootstrapRecord) {
     let mut joined = Vec::new();
     for node in starting {
         joined.push(node.joined().await);
@@ -148,17 +148,17 @@ async fn stop(nodes: Vec<(Joined, Arc<QuicNetwork>)>) {
 }
 
 #[tokio::test]
-async fn three_nodes_are_bootstrapped_with_one_record_and_start_alone_ever_after() {
-    let (world, disks) = (World::new(THREE), disks());
+async fn bootstrapped_nodes_share_record_and_restart_independently() {
+    let (world, disks) = (World::new(THREE_NODES), disks());
     let mut first = world.start("n1", &disks[0], 101);
-    first.waits().await;
+    first.assert_waiting().await;
     let second = world.start("n2", &disks[1], 102);
     let third = world.start("n3", &disks[2], 103);
     let (nodes, record) = all_joined([first, second, third]).await;
     let members = [member("n1", 101), member("n2", 102), member("n3", 103)];
     assert_eq!(record.members, members.into());
     assert!(record.replica > Incarnation(103));
-    assert_eq!(nodes[2].0.membership.as_ref().unwrap().own, member("n3", 103));
+    assert_eq!(nodes[2].0.membership.as_ref().unwrap().local, member("n3", 103));
     stop(nodes).await;
 
     let alone = world.start("n2", &disks[1], 900).joined().await;
@@ -169,16 +169,16 @@ async fn three_nodes_are_bootstrapped_with_one_record_and_start_alone_ever_after
     );
     // A node with a replaced disk waits to be added, even if it was the initiator.
     for (node, incarnation) in [("n3", 901), ("n1", 902)] {
-        let mut emptied = world.start(node, &Arc::new(MemoryStore::new()), incarnation);
-        emptied.waits().await;
-        emptied.kill().await;
+        let mut wiped = world.start(node, &Arc::new(MemoryStore::new()), incarnation);
+        wiped.assert_waiting().await;
+        wiped.kill().await;
     }
     stop(vec![alone]).await;
 }
 
 #[tokio::test]
-async fn an_initiator_that_was_killed_with_its_record_goes_on_with_it() {
-    let (world, disks) = (World::new(THREE), disks());
+async fn restarted_initiator_resumes_with_stored_record() {
+    let (world, disks) = (World::new(THREE_NODES), disks());
     let record = BootstrapRecord {
         replica: Incarnation(777),
         members: [member("n1", 101), member("n2", 102), member("n3", 103)].into(),
@@ -194,7 +194,7 @@ async fn an_initiator_that_was_killed_with_its_record_goes_on_with_it() {
     let recorded = BootstrapState::Recorded(record.clone());
     write(&disks[0], &meta::bootstrap(), &encode_bootstrap(&recorded));
     let mut initiator = world.start("n1", &disks[0], 101);
-    initiator.waits().await;
+    initiator.assert_waiting().await;
     initiator.kill().await;
     let (nodes, bootstrapped) = all_joined(world.start_all(&disks)).await;
     assert_eq!(bootstrapped, record);
@@ -202,12 +202,12 @@ async fn an_initiator_that_was_killed_with_its_record_goes_on_with_it() {
 }
 
 #[tokio::test]
-async fn an_initiator_that_lost_its_disk_before_anybody_had_a_record_bootstraps_anew() {
-    let (world, disks) = (World::new(THREE), disks());
+async fn bootstrap_restarts_if_initiator_is_wiped_before_record_exists() {
+    let (world, disks) = (World::new(THREE_NODES), disks());
     let mut initiator = world.start("n1", &disks[0], 101);
     let second = world.start("n2", &disks[1], 102);
     // Gives n2 time to accept this incarnation of the initiator.
-    initiator.waits().await;
+    initiator.assert_waiting().await;
     initiator.kill().await;
     let initiator = world.start("n1", &Arc::new(MemoryStore::new()), 104);
     let third = world.start("n3", &disks[2], 103);
@@ -218,22 +218,22 @@ async fn an_initiator_that_lost_its_disk_before_anybody_had_a_record_bootstraps_
 }
 
 #[tokio::test]
-async fn the_folder_of_a_region_of_one_node_is_opened_for_others() {
-    let (one, three) = (World::new(ONE), World::new(THREE));
+async fn single_node_data_dir_converts_to_multi_node() {
+    let (one, three) = (World::new(ONE_NODE), World::new(THREE_NODES));
     let disk = Arc::new(MemoryStore::new());
     let (joined, _quic) = one.start("n1", &disk, 101).joined().await;
     assert_eq!(joined.replica.incarnation, Incarnation(101));
     assert!(joined.membership.is_none());
     // An unused data directory can still join either a single-node or a multi-node region.
     let mut waiting = three.start("n1", &disk, 101);
-    waiting.waits().await;
+    waiting.assert_waiting().await;
     waiting.kill().await;
     // Simulate a single-node region that has started and written data.
-    let filled = all_filled(one.config.partitions, true);
-    disk.write(&[filled], Durability::Synced).unwrap();
+    let resynced = set_all_synced(one.config.partitions, true);
+    disk.write(&[resynced], Durability::Synced).unwrap();
     write(&disk, &meta::partition_state(PartitionId(3)), b"state");
-    let expected = OwnMembership {
-        own: member("n1", 101),
+    let expected = LocalMembership {
+        local: member("n1", 101),
         replica: Incarnation(101),
         initial_members: BTreeSet::new(),
     };
@@ -247,14 +247,14 @@ async fn the_folder_of_a_region_of_one_node_is_opened_for_others() {
     // A new node waits until it is added.
     let first = three.start("n1", &disk, 101).joined().await;
     let mut second = three.start("n2", &Arc::new(MemoryStore::new()), 102);
-    second.waits().await;
+    second.assert_waiting().await;
     second.kill().await;
     stop(vec![first]).await;
 }
 
 #[tokio::test]
-async fn a_configuration_without_most_of_those_who_agree_is_refused() {
-    let (one, three) = (World::new(ONE), World::new(THREE));
+async fn config_without_majority_of_voters_is_rejected() {
+    let (one, three) = (World::new(ONE_NODE), World::new(THREE_NODES));
     let disk = Arc::new(MemoryStore::new());
     one.identify("n1", &disk, 101);
     write(&disk, &meta::partition_state(PartitionId(3)), b"state");
@@ -278,7 +278,7 @@ async fn a_configuration_without_most_of_those_who_agree_is_refused() {
         &encode_applied(&applied),
     );
     disk.write(&[set], Durability::Synced).unwrap();
-    let error = one.start("n1", &disk, 101).refused().await;
+    let error = one.start("n1", &disk, 101).expect_error().await;
     assert!(
         error.contains("regions.toml is missing voting members of this region (n2)"),
         "{error}"

@@ -4,12 +4,12 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use crate::api::s3::client_test::{refused, send, texts};
+use crate::api::s3::client_test::{assert_s3_error, send, texts};
 use crate::config::ClusterConfig;
 use crate::context::access::AccessRules;
 use crate::context::errors::RegionError;
 use crate::context::policies::PolicyBudget;
-use crate::context::views::Answer;
+use crate::context::views::QueryResult;
 use crate::coordinator::LocalRegion;
 use crate::model::access::Principal;
 use crate::model::bucket::{Bucket, BucketChange, ObjectQuery};
@@ -20,7 +20,9 @@ use crate::model::policy::{Permission, RequestContext};
 use crate::model::request::{Action, Operation, Precondition, Query, Request, Transaction, WriteRequest};
 use crate::node::NodePorts;
 use crate::node::kit::{ports_on, start, surface};
-use crate::node::objects_test_kit::{Site, TIMEOUT, ask, stop, two_of_three_regions, two_regions};
+use crate::node::objects_test_kit::{
+    ObjectNode, TIMEOUT, send_with_retry, stop, two_of_three_regions, two_regions,
+};
 use crate::transport::test_cluster::Cluster;
 
 const REGIONS: &str = "
@@ -37,14 +39,14 @@ async fn configure(
     region: &LocalRegion,
     home: Option<&str>,
     bucket: BucketChange,
-) -> Result<Answer, RegionError> {
+) -> Result<QueryResult, RegionError> {
     let change = NamespaceChange {
         home_region: Some(home.map(|home| home.parse().unwrap())),
         bucket: Some(Box::new(bucket)),
         ..NamespaceChange::default()
     };
     let request = Request::new(photos(), Action::Configure(change, None));
-    region.ask(&request).await
+    region.execute_direct(&request).await
 }
 
 async fn write(region: &LocalRegion, operation: Operation) {
@@ -55,20 +57,23 @@ async fn write(region: &LocalRegion, operation: Operation) {
         idempotency: None,
     };
     let request = Request::new(photos(), Action::Write(transaction));
-    match region.ask(&request).await.unwrap() {
-        Answer::Written(written) => assert!(written.outcome.is_ok()),
+    match region.execute_direct(&request).await.unwrap() {
+        QueryResult::Written(written) => assert!(written.outcome.is_ok()),
         other => panic!("{other:?}"),
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_bucket_is_made_once_and_goes_only_when_it_is_empty() {
+async fn bucket_is_created_once_and_deleted_only_when_empty() {
     let cluster = ClusterConfig::parse("regions.toml", REGIONS).unwrap();
     let node = start(&cluster, "us-1", ports_on(&Arc::default()), surface()).await;
     let region = node.region();
     let create = || BucketChange::Create(Bucket::default());
-    let homeless = configure(region, None, create()).await;
-    assert!(matches!(homeless, Err(RegionError::Invalid(_))), "{homeless:?}");
+    let without_home = configure(region, None, create()).await;
+    assert!(
+        matches!(without_home, Err(RegionError::Invalid(_))),
+        "{without_home:?}"
+    );
     configure(region, Some("us"), create()).await.unwrap();
     assert_eq!(region.buckets(), [(photos(), Arc::<Bucket>::default())]);
     let again = configure(region, Some("us"), create()).await;
@@ -80,16 +85,19 @@ async fn a_bucket_is_made_once_and_goes_only_when_it_is_empty() {
         keeps_versions: false,
     };
     write(region, marker).await;
-    let full = configure(region, Some("us"), BucketChange::Delete).await;
-    assert!(matches!(full, Err(RegionError::Conflict(_))), "{full:?}");
+    let not_empty = configure(region, Some("us"), BucketChange::Delete).await;
+    assert!(
+        matches!(not_empty, Err(RegionError::Conflict(_))),
+        "{not_empty:?}"
+    );
     assert_eq!(region.buckets().len(), 1);
 
     let id = null_version();
     write(region, Operation::RemoveObjectVersion { id }).await;
     configure(region, Some("us"), BucketChange::Delete).await.unwrap();
     assert!(region.buckets().is_empty());
-    let gone = configure(region, Some("us"), BucketChange::Delete).await;
-    assert!(matches!(gone, Err(RegionError::NotFound(_))), "{gone:?}");
+    let missing = configure(region, Some("us"), BucketChange::Delete).await;
+    assert!(matches!(missing, Err(RegionError::NotFound(_))), "{missing:?}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -109,7 +117,7 @@ async fn only_one_of_several_concurrent_tenants_gets_a_global_name() {
             timeout: TIMEOUT,
             ..Request::new(bucket, Action::Configure(change, None))
         };
-        site.node.region().ask(&request).await
+        site.node.region().execute_direct(&request).await
     });
     let results = futures_util::future::join_all(creating).await;
     let created = results.iter().filter(|result| result.is_ok());
@@ -118,26 +126,27 @@ async fn only_one_of_several_concurrent_tenants_gets_a_global_name() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_bucket_stays_while_another_region_has_an_object_in_it() {
+async fn delete_bucket_fails_if_another_region_has_objects() {
     let certificates = Cluster::new("dev");
     let sites = two_regions(&certificates).await;
     let [eu @ .., us] = &sites[..] else { unreachable!() };
-    let ask = async |site: &Site, target: &str| ask(site, target, &[], &Bytes::new()).await;
-    ask(&eu[0], "PUT /photos/k").await.expect(200);
-    refused(&ask(us, "DELETE /photos").await, 409, "BucketNotEmpty");
-    ask(&eu[1], "DELETE /photos/k").await.expect(204);
-    ask(us, "DELETE /photos").await.expect(204);
-    refused(&ask(us, "GET /photos").await, 404, "NoSuchBucket");
+    let call =
+        async |site: &ObjectNode, target: &str| send_with_retry(site, target, &[], &Bytes::new()).await;
+    call(&eu[0], "PUT /photos/k").await.expect(200);
+    assert_s3_error(&call(us, "DELETE /photos").await, 409, "BucketNotEmpty");
+    call(&eu[1], "DELETE /photos/k").await.expect(204);
+    call(us, "DELETE /photos").await.expect(204);
+    assert_s3_error(&call(us, "GET /photos").await, 404, "NoSuchBucket");
     stop(sites).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_bucket_stays_while_a_region_cannot_say_whether_it_has_objects_in_it() {
+async fn delete_bucket_fails_if_region_is_unreachable() {
     let certificates = Cluster::new("dev");
     let sites = two_of_three_regions(&certificates).await;
     let us = &sites[3].node;
     let deleted = send(us, "DELETE /photos", &[], "").await;
-    refused(&deleted, 503, "ServiceUnavailable");
+    assert_s3_error(&deleted, 503, "ServiceUnavailable");
     let message = texts(&deleted, "Message")[0];
     assert!(message.contains("za, which may have objects"), "{message}");
     send(us, "GET /photos", &[], "").await.expect(200);
@@ -145,10 +154,10 @@ async fn a_bucket_stays_while_a_region_cannot_say_whether_it_has_objects_in_it()
 }
 
 #[tokio::test(start_paused = true)]
-async fn strangers_may_do_what_the_policy_of_a_bucket_lets_everybody_do() {
+async fn public_bucket_policy_allows_anonymous_access() {
     let cluster = ClusterConfig::parse("regions.toml", REGIONS).unwrap();
     let access = AccessRules {
-        strangers: None,
+        anonymous_role: None,
         ..AccessRules::default()
     };
     let ports = NodePorts {
@@ -158,7 +167,7 @@ async fn strangers_may_do_what_the_policy_of_a_bucket_lets_everybody_do() {
     let node = start(&cluster, "us-1", ports, surface()).await;
     let create = BucketChange::Create(Bucket::default());
     configure(node.region(), Some("us"), create).await.unwrap();
-    let refuses = |permission| {
+    let is_denied = |permission| {
         let query = ObjectQuery::Version {
             bucket: photos(),
             key: Key::new("a").unwrap(),
@@ -169,7 +178,7 @@ async fn strangers_may_do_what_the_policy_of_a_bucket_lets_everybody_do() {
             values: Vec::new(),
         };
         let request = Request {
-            principal: Principal::Stranger,
+            principal: Principal::Anonymous,
             context: Some(Box::new(context)),
             ..Request::new(photos(), Action::Read(Query::Objects(query)))
         };
@@ -190,8 +199,8 @@ async fn strangers_may_do_what_the_policy_of_a_bucket_lets_everybody_do() {
             documents: [("policy".to_owned(), text.map(str::to_owned))].into(),
         };
         configure(node.region(), Some("us"), change).await.unwrap();
-        assert_eq!(!refuses(Permission::GetObject), is_public, "{text:?}");
+        assert_eq!(!is_denied(Permission::GetObject), is_public, "{text:?}");
         // Deleting an object starts with the same query but needs a different permission.
-        assert!(refuses(Permission::DeleteObject));
+        assert!(is_denied(Permission::DeleteObject));
     }
 }

@@ -14,7 +14,7 @@ use crate::context::configuration::{Configuration, ConfigurationView};
 use crate::context::errors::RegionError;
 use crate::model::ids::{NodeId, RegionId};
 use crate::ports::error_chain;
-use crate::transport::certificates::{CertificateFiles, CertificateFolder, NodeCertificates, NodeName};
+use crate::transport::certificates::{CertificateDir, CertificateFiles, NodeCertificates, NodeName};
 
 /// Callback that rereads the configuration.
 pub type LoadConfig = Box<dyn Fn() -> Result<ClusterConfig, ConfigError> + Send + Sync>;
@@ -28,12 +28,12 @@ struct State {
     /// Fingerprints of the versions in `auth.key`, or `None` if the file does not exist.
     auth_key: Option<Vec<[u8; 32]>>,
     since: SystemTime,
-    next: Option<Next>,
+    pending: Option<PendingConfig>,
     error: Option<String>,
 }
 
 /// A validated configuration that has not been applied yet.
-struct Next {
+struct PendingConfig {
     version: String,
     config: ClusterConfig,
     certificates: NodeCertificates,
@@ -48,7 +48,7 @@ pub struct ConfigFile {
     certificates: CertificateFiles,
     auth_key: PathBuf,
     state: Mutex<State>,
-    wanted: Notify,
+    reload_requested: Notify,
 }
 
 /// Returns a short hash that identifies a configuration's contents.
@@ -59,16 +59,16 @@ pub fn version_of(config: &ClusterConfig) -> String {
 }
 
 impl ConfigFile {
-    /// Tracks the configuration that a node starts with. `folder` contains the certificates and
+    /// Tracks the configuration that a node starts with. `dir` contains the certificates and
     /// `auth.key`.
     pub fn new(
         config: ClusterConfig,
         (region, node): (RegionId, NodeId),
-        folder: &Path,
+        dir: &Path,
         load: LoadConfig,
     ) -> Arc<Self> {
-        let certificates = CertificateFolder::new(folder).node(node);
-        let auth_key = folder.join(auth::FILE_NAME);
+        let certificates = CertificateDir::new(dir).node(node);
+        let auth_key = dir.join(auth::FILE_NAME);
         let state = State {
             version: version_of(&config),
             config,
@@ -77,9 +77,9 @@ impl ConfigFile {
             auth_key: AuthKey::load(&auth_key)
                 .ok()
                 .flatten()
-                .map(|auth_key| auth_key.marks()),
+                .map(|auth_key| auth_key.fingerprints()),
             since: SystemTime::now(),
-            next: None,
+            pending: None,
             error: None,
         };
         Arc::new(Self {
@@ -89,17 +89,17 @@ impl ConfigFile {
             certificates,
             auth_key,
             state: Mutex::new(state),
-            wanted: Notify::new(),
+            reload_requested: Notify::new(),
         })
     }
 
     /// Waits for a reloaded configuration that needs to be applied.
-    pub async fn wanted(&self) -> ClusterConfig {
+    pub async fn reload_requested(&self) -> ClusterConfig {
         loop {
-            if let Some(next) = &self.state.lock().next {
+            if let Some(next) = &self.state.lock().pending {
                 return next.config.clone();
             }
-            self.wanted.notified().await;
+            self.reload_requested.notified().await;
         }
     }
 
@@ -107,7 +107,7 @@ impl ConfigFile {
     /// configuration stays active.
     pub fn record(&self, result: Result<(), String>) {
         let mut state = self.state.lock();
-        let Some(next) = state.next.take() else {
+        let Some(next) = state.pending.take() else {
             return;
         };
         match result {
@@ -124,16 +124,16 @@ impl ConfigFile {
 
     fn try_reload(&self, members: &[String]) -> Result<(), String> {
         let config = (self.load)().map_err(|error| error_chain(&error))?;
-        let own = NodeName {
+        let local = NodeName {
             cluster: config.cluster,
             region: self.region,
             node: self.node,
         };
         let certificates = NodeCertificates::load(&self.certificates, SystemTime::now())
-            .and_then(|read| own.check(&read.identity, &self.certificates).map(|()| read))
+            .and_then(|read| local.check(&read.identity, &self.certificates).map(|()| read))
             .map_err(|error| error_chain(&error))?;
         let auth_key = AuthKey::load(&self.auth_key).map_err(|error| error_chain(&error))?;
-        let auth_key = auth_key.map(|auth_key| auth_key.marks());
+        let auth_key = auth_key.map(|auth_key| auth_key.fingerprints());
         let mut state = self.state.lock();
         if auth_key.is_none() && state.auth_key.is_some() {
             // The file may be missing only while it is being replaced, so running without it
@@ -143,24 +143,26 @@ impl ConfigFile {
                 "{path} is missing: restore the file, or restart the node to run without it"
             ));
         }
-        if state.next.is_some() {
+        if state.pending.is_some() {
             return Err("another reload is in progress: try again in a second".to_owned());
         }
-        let may = state.config.may_become(&config, self.region, self.node, members);
-        may.map_err(|error| error.to_string())?;
+        let validation = state
+            .config
+            .validate_reload(&config, self.region, self.node, members);
+        validation.map_err(|error| error.to_string())?;
         let version = version_of(&config);
         // Skip the reload if nothing has changed.
         if version != state.version
             || state.certificates.as_ref() != Some(&certificates)
             || state.auth_key != auth_key
         {
-            state.next = Some(Next {
+            state.pending = Some(PendingConfig {
                 version,
                 config,
                 certificates,
                 auth_key,
             });
-            self.wanted.notify_one();
+            self.reload_requested.notify_one();
         }
         state.error = None;
         Ok(())
@@ -173,7 +175,7 @@ impl Configuration for ConfigFile {
         ConfigurationView {
             version: state.version.clone(),
             since: state.since,
-            next: state.next.as_ref().map(|next| next.version.clone()),
+            next: state.pending.as_ref().map(|next| next.version.clone()),
             error: state.error.clone(),
         }
     }

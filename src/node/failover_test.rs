@@ -7,14 +7,14 @@ use futures_util::future::join_all;
 use tokio::time::{Instant, timeout};
 
 use crate::api::s3::client_test as s3;
-use crate::api::test_client::{Answer, send};
+use crate::api::test_client::{TestResponse, send};
 use crate::config::ClusterConfig;
 use crate::model::ids::Key;
 use crate::model::placement::partition_of;
 use crate::node::assemble::Assembly;
 use crate::node::kit::{start, surface};
 use crate::node::objects_test_kit::{TIMEOUT, until};
-use crate::node::partial_test::ports_among;
+use crate::node::partial_test::quic_ports;
 use crate::peers::kit_test::Addresses;
 use crate::ports::store::StoreError;
 use crate::storage::MemoryStore;
@@ -55,7 +55,7 @@ impl World {
             let quic = certificates.bind(&name[..2], name);
             let address = quic.local_address().to_string();
             addresses.lock().unwrap().insert(name.parse().unwrap(), address);
-            start(&config, name, ports_among(disk, &quic, &addresses), surface())
+            start(&config, name, quic_ports(disk, &quic, &addresses), surface())
         });
         let nodes = timeout(TIMEOUT, join_all(starting)).await.unwrap();
         let world = Self { nodes, disks };
@@ -66,11 +66,11 @@ impl World {
         for (target, body) in [("PUT /photos", ""), ("PUT /photos/cat", "meow")] {
             until(async || s3::send(&world.nodes[0], target, &[], body).await.status == 200).await;
         }
-        for (at, node) in world.nodes.iter().enumerate() {
-            until(async || world.read(at, "strong", REGISTER).await.body == "first").await;
+        for (index, node) in world.nodes.iter().enumerate() {
+            until(async || world.read(index, "strong", REGISTER).await.body == "first").await;
             until(async || {
                 world
-                    .read(at, "eventual", "/v1/data/shop/sets/s/member")
+                    .read(index, "eventual", "/v1/data/shop/sets/s/member")
                     .await
                     .status
                     == 200
@@ -81,33 +81,33 @@ impl World {
         world
     }
 
-    async fn write(&self, at: usize, target: &str, body: &str) {
-        let attempt = async || send(&self.nodes[at], target, &[], body.to_owned()).await;
+    async fn write(&self, index: usize, target: &str, body: &str) {
+        let attempt = async || send(&self.nodes[index], target, &[], body.to_owned()).await;
         until(async || attempt().await.status.is_success()).await;
     }
 
-    async fn read(&self, at: usize, level: &str, path: &str) -> Answer {
+    async fn read(&self, index: usize, level: &str, path: &str) -> TestResponse {
         let headers = [("atoll-consistency", level)];
-        send(&self.nodes[at], &format!("GET {path}"), &headers, "").await
+        send(&self.nodes[index], &format!("GET {path}"), &headers, "").await
     }
 
-    fn break_disk(&self, at: usize, is_corrupt: bool) {
+    fn break_disk(&self, index: usize, is_corrupt: bool) {
         let (path, detail) = ("/srv/atoll".into(), "injected".to_owned());
-        self.disks[at].set_read_error(Some(match is_corrupt {
+        self.disks[index].set_read_error(Some(match is_corrupt {
             true => StoreError::Corrupted { path, detail },
             false => StoreError::Engine { path, detail },
         }));
     }
 
-    async fn expect_all_reads(&self, at: usize, value: &str) {
-        let expect = |answer: Answer, text: &str| {
-            let body = String::from_utf8_lossy(&answer.body);
-            assert!(answer.status == 200 && body.contains(text), "{answer:?}");
+    async fn expect_all_reads(&self, index: usize, value: &str) {
+        let expect = |response: TestResponse, text: &str| {
+            let body = String::from_utf8_lossy(&response.body);
+            assert!(response.status == 200 && body.contains(text), "{response:?}");
         };
         for level in LEVELS {
-            expect(self.read(at, level, REGISTER).await, value);
-            expect(self.read(at, level, "/v1/data/shop/registers").await, "\"k\"");
-            expect(self.read(at, level, "/v1/data/shop/sets/s").await, "member");
+            expect(self.read(index, level, REGISTER).await, value);
+            expect(self.read(index, level, "/v1/data/shop/registers").await, "\"k\"");
+            expect(self.read(index, level, "/v1/data/shop/sets/s").await, "member");
         }
         for (target, text) in [
             ("GET /photos/cat", "meow"),
@@ -115,7 +115,7 @@ impl World {
             ("GET /photos?list-type=2", "<Key>cat</Key>"),
             ("GET /photos?versions", "<Key>cat</Key>"),
         ] {
-            expect(s3::send(&self.nodes[at], target, &[], "").await, text);
+            expect(s3::send(&self.nodes[index], target, &[], "").await, text);
         }
     }
 
@@ -155,8 +155,8 @@ async fn failover_to_another_region_does_not_weaken_the_consistency_level() {
     world.break_disk(US, true);
     for level in ["local_quorum", "strong"] {
         let headers = [("atoll-consistency", level), ("atoll-timeout-ms", "300")];
-        let answer = send(&world.nodes[US], &format!("GET {REGISTER}"), &headers, "").await;
-        assert!(answer.status.is_server_error(), "{answer:?}");
+        let response = send(&world.nodes[US], &format!("GET {REGISTER}"), &headers, "").await;
+        assert!(response.status.is_server_error(), "{response:?}");
     }
     assert_eq!(world.read(US, "eventual", REGISTER).await.body, "first");
     world.stop().await;
@@ -168,7 +168,7 @@ async fn a_leader_that_cannot_read_its_disk_is_replaced() {
         let world = World::start("eu").await;
         let partitions = world.nodes[0].context().identity.partitions;
         let partition = partition_of(&"shop".parse().unwrap(), &Key::new("k").unwrap(), partitions);
-        let leader = || (0..US).find(|at| world.nodes[*at].context().groups.leads(partition));
+        let leader = || (0..US).find(|index| world.nodes[*index].context().groups.leads(partition));
         let broken = loop {
             until(async || leader().is_some()).await;
             if let Some(leader) = leader() {

@@ -36,8 +36,9 @@ impl Fence {
     pub async fn close(&self) -> Result<(), StoreError> {
         *self.is_closed.write() = true;
         let (done, written) = tokio::sync::oneshot::channel();
-        let told = Box::new(move |result| drop(done.send(result)));
-        self.inner.submit(WriteSet::new(), Durability::Synced, told);
+        let on_complete = Box::new(move |result| drop(done.send(result)));
+        self.inner
+            .submit(WriteSet::new(), Durability::Synced, on_complete);
         written.await.unwrap_or(Err(StoreError::Closed))
     }
 }
@@ -53,8 +54,8 @@ impl Committer for Fence {
         }
     }
 
-    fn batch_under_way(&self) -> Option<u64> {
-        self.inner.batch_under_way()
+    fn batch_in_flight(&self) -> Option<u64> {
+        self.inner.batch_in_flight()
     }
 }
 
@@ -110,15 +111,15 @@ impl Store for FencedStore {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::storage::{CommitterThread, MemoryStore, SilentObserver};
+    use crate::storage::{CommitterThread, MemoryStore, NoopCommitObserver};
 
     #[tokio::test]
-    async fn what_comes_after_the_closing_is_refused_and_what_came_before_is_written() {
+    async fn close_flushes_earlier_writes_and_rejects_later_writes() {
         let store = Arc::new(MemoryStore::new());
         let shared = Arc::<MemoryStore>::clone(&store);
-        let committer = Arc::new(CommitterThread::start(shared, Arc::new(SilentObserver)).unwrap());
+        let committer = Arc::new(CommitterThread::start(shared, Arc::new(NoopCommitObserver)).unwrap());
         let fence = Fence::new(committer);
-        let behind = fence.store(Arc::<MemoryStore>::clone(&store));
+        let fenced_store = fence.store(Arc::<MemoryStore>::clone(&store));
         let put = |key: &[u8]| {
             let mut set = WriteSet::new();
             set.put(Family::Meta, key, b"v");
@@ -136,8 +137,8 @@ mod tests {
         before.await.unwrap().unwrap();
         assert_eq!(put(b"after").await.unwrap(), Err(StoreError::Closed));
         assert!(store.get(Family::Meta, b"after").unwrap().is_none());
-        let refused = behind.write(&[WriteSet::new()], Durability::Deferred);
-        assert_eq!(refused, Err(StoreError::Closed));
-        assert!(behind.get(Family::Meta, b"before").unwrap().is_some());
+        let rejected = fenced_store.write(&[WriteSet::new()], Durability::Deferred);
+        assert_eq!(rejected, Err(StoreError::Closed));
+        assert!(fenced_store.get(Family::Meta, b"before").unwrap().is_some());
     }
 }

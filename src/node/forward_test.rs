@@ -8,13 +8,13 @@ use futures_util::future::join_all;
 use tokio::time::{Instant, sleep};
 
 use crate::config::ClusterConfig;
-use crate::coordinator::Way;
+use crate::coordinator::RegionRoute;
 use crate::model::access::Principal;
 use crate::model::ids::{Key, PartitionId};
 use crate::model::record::{RecordId, RecordType};
 use crate::model::request::{Action, Request};
 use crate::node::kit::{start, surface};
-use crate::node::partial_test::ports_among;
+use crate::node::partial_test::quic_ports;
 use crate::peers::kit_test::Addresses;
 use crate::ports::link_conformance::within;
 use crate::transport::test_cluster::Cluster;
@@ -41,50 +41,50 @@ fn read() -> Request {
         key: Key::new("k").unwrap(),
     };
     Request {
-        principal: Principal::Stranger,
+        principal: Principal::Anonymous,
         timeout: Duration::from_secs(60),
         ..Request::new(record.namespace.clone(), Action::Get(record.row()))
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn nodes_that_stop_do_not_refuse_for_their_region() {
+async fn forwarding_skips_stopping_nodes() {
     let config = ClusterConfig::parse("regions.toml", REGIONS).unwrap();
     let (certificates, addresses) = (Cluster::new("dev"), Addresses::default());
     let starting = ["us-1", "eu-1", "eu-2", "eu-3"].map(|name| {
         let quic = certificates.bind(&name[..2], name);
         let address = quic.local_address().to_string();
         addresses.lock().unwrap().insert(name.parse().unwrap(), address);
-        let ports = ports_among(&Arc::default(), &quic, &addresses);
+        let ports = quic_ports(&Arc::default(), &quic, &addresses);
         start(&config, name, ports, surface())
     });
     let nodes = within(join_all(starting)).await;
     let (us, eu) = (&nodes[0], "eu".parse().unwrap());
-    let has_all = || {
+    let is_connected = || {
         let holds = nodes
             .iter()
             .all(|node| node.context().groups.holds(PartitionId(0)));
         holds && us.context().connections(&eu).len() == 3
     };
     within(async {
-        while !has_all() {
+        while !is_connected() {
             sleep(Duration::from_millis(5)).await;
         }
     })
     .await;
 
-    let (way, read) = (Way::new(eu, "the home"), read());
+    let (route, read) = (RegionRoute::new(eu, "the home"), read());
     // Stop the nodes in the order in which they are tried.
     for connection in us.context().connections(&eu) {
-        let response = us.region().execute_in(&way, &read, read.timeout).await.unwrap();
+        let response = us.region().execute_in(&route, &read, read.timeout).await.unwrap();
         assert!(response.result.is_ok() && response.region == eu, "{response:?}");
         let mut all = nodes.iter();
-        let asked = all.find(|node| node.context().identity.node == connection.peer().node);
-        asked.unwrap().stop_admitting();
+        let target = all.find(|node| node.context().identity.node == connection.peer().node);
+        target.unwrap().stop_admitting();
     }
-    let refused = us.region().execute_in(&way, &read, read.timeout).await;
-    let refused = refused.unwrap_err().to_string();
-    assert!(refused.contains("eu, the home, cannot be reached"), "{refused}");
+    let error = us.region().execute_in(&route, &read, read.timeout).await;
+    let error = error.unwrap_err().to_string();
+    assert!(error.contains("eu, the home, cannot be reached"), "{error}");
 
     let deadline = Instant::now() + Duration::from_secs(2);
     join_all(nodes.into_iter().map(|node| node.stop(deadline))).await;

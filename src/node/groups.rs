@@ -14,10 +14,10 @@ use crate::ports::store::Family;
 use crate::region::{MultiRaft, MultiRaftParts};
 use crate::storage::partition::ReadError;
 use crate::wire::keys::meta;
-use crate::wire::raft::decode_stamp;
+use crate::wire::raft::decode_timestamp;
 
 /// Builds the Raft groups for this node's partitions. Returns `None` in a single-node region.
-pub(super) fn make_groups(
+pub(super) fn build_groups(
     cluster: &ClusterConfig,
     context: &Arc<NodeContext>,
     partitions: &Arc<[PartitionHandle]>,
@@ -29,16 +29,16 @@ pub(super) fn make_groups(
     let region = cluster.region(&context.identity.region)?;
     let nodes = region.nodes().iter().map(|node| (node.id, node.zone));
     let floor = context.store.get(Family::Meta, &meta::closed_timestamp_floor())?;
-    let floor = floor.map(|bytes| decode_stamp(&bytes)).transpose();
+    let floor = floor.map(|bytes| decode_timestamp(&bytes)).transpose();
     let floor = floor.map_err(ReadError::from)?;
     if context.store.get(Family::Meta, &meta::expelled())?.is_some() {
         context.groups.set_expelled(true);
-        let own = membership.own;
-        tracing::error!(region = %context.identity.region, %own, "this node was removed from its region and rejects all requests");
+        let member = membership.local;
+        tracing::error!(region = %context.identity.region, %member, "this node was removed from its region and rejects all requests");
     }
-    let started = Incarnation::begin(context.clock.now(), None);
+    let started = Incarnation::starting_at(context.clock.now(), None);
     Ok(Some(MultiRaft::new(MultiRaftParts {
-        own: membership.own,
+        local_id: membership.local,
         initial_members: membership.initial_members.clone(),
         factor: region.replication_factor(),
         nodes: nodes.collect(),

@@ -19,7 +19,7 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 async fn leader_among(world: &World, nodes: &[usize], partition: PartitionId) -> usize {
     let deadline = Instant::now() + TIMEOUT;
     loop {
-        let leads = |at: &usize| world.context(*at).groups.leads(partition);
+        let leads = |index: &usize| world.context(*index).groups.leads(partition);
         if let Some(leader) = nodes.iter().copied().find(leads) {
             return leader;
         }
@@ -32,20 +32,20 @@ async fn leader_among(world: &World, nodes: &[usize], partition: PartitionId) ->
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn others_lead_what_a_node_has_led_whose_disk_hangs_and_it_catches_up_when_that_goes_on() {
+async fn node_with_hung_disk_loses_leadership_and_later_catches_up() {
     let world = World::start(3).await;
     let partitions = world.context(0).identity.partitions;
     let partition = partition_of(&"shop".parse().unwrap(), &Key::new("k").unwrap(), partitions);
     let hung = leader_among(&world, &[0, 1, 2], partition).await;
-    let others: Vec<usize> = (0..3).filter(|at| *at != hung).collect();
+    let others: Vec<usize> = (0..3).filter(|index| *index != hung).collect();
     let context = world.context(hung);
     let mut led: Vec<PartitionId> = partitions.ids().collect();
     led.retain(|partition| context.groups.leads(*partition));
 
     // The callback runs on the committer thread, so it blocks all writes until it returns.
-    let (goes_on, hangs) = mpsc::channel::<()>();
+    let (unblock, blocked) = mpsc::channel::<()>();
     let hang = move |_| {
-        let _ = hangs.recv();
+        let _ = blocked.recv();
     };
     let committer = &context.committer;
     committer.submit(WriteSet::new(), Durability::Synced, Box::new(hang));
@@ -53,18 +53,18 @@ async fn others_lead_what_a_node_has_led_whose_disk_hangs_and_it_catches_up_when
         leader_among(&world, &others, partition).await;
     }
     world
-        .done(others[0], "PUT /v1/data/shop/registers/k", "after")
+        .request_ok(others[0], "PUT /v1/data/shop/registers/k", "after")
         .await;
-    assert_eq!(context.health.look(context).state, RegionState::Unhealthy);
+    assert_eq!(context.health.check(context).state, RegionState::Unhealthy);
     // The node must find the new leader even though its local Raft group is stalled.
-    let own = context.identity.node;
+    let local = context.identity.node;
     let is_deposed = context.groups.wait_until(partition, |view| {
-        let leader = view.leader.filter(|(leader, _)| *leader != own);
+        let leader = view.leader.filter(|(leader, _)| *leader != local);
         leader.filter(|_| !view.is_serving)
     });
     timeout(TIMEOUT, is_deposed).await.unwrap();
 
-    drop(goes_on);
+    drop(unblock);
     world.converge().await;
     world.stop().await;
 }

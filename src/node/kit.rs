@@ -21,13 +21,13 @@ use crate::model::hlc::WallTime;
 use crate::model::ids::NodeId;
 use crate::model::limits;
 use crate::model::tick::Tick;
-use crate::node::assemble::{Assembly, NodePorts, NodeSurface};
+use crate::node::assemble::{Assembly, NodeHooks, NodePorts};
 use crate::ports::blocking::BlockingWork;
 use crate::ports::clock::Clock;
 use crate::ports::entropy::SystemEntropy;
 use crate::ports::link::{Connection, Credentials, DialTarget, LinkError, Network};
 use crate::ports::store::{Committer, Completion, Durability, Store, WriteSet};
-use crate::storage::partition::all_filled;
+use crate::storage::partition::set_all_synced;
 use crate::storage::{ExpectedIdentity, MemoryChunks, MemoryStore, check_or_create, read};
 
 /// A clock driven by Tokio's time, starting in June 2025.
@@ -45,19 +45,19 @@ impl Clock for RuntimeClock {
 
 /// Writes synchronously in the submitting task, because paused time does not wait for other
 /// threads.
-struct WriteAtOnce(Arc<dyn Store>);
+struct InlineCommitter(Arc<dyn Store>);
 
-impl Committer for WriteAtOnce {
+impl Committer for InlineCommitter {
     fn submit(&self, set: WriteSet, durability: Durability, done: Completion) {
         done(self.0.write(&[set], durability));
     }
 }
 
 /// A network on which dialing and accepting never complete.
-pub(crate) struct Nowhere;
+pub(crate) struct NullNetwork;
 
 #[async_trait]
-impl Network for Nowhere {
+impl Network for NullNetwork {
     async fn dial(&self, _target: &DialTarget) -> Result<Arc<dyn Connection>, LinkError> {
         std::future::pending().await
     }
@@ -80,13 +80,13 @@ pub(crate) fn ports_on(store: &Arc<MemoryStore>) -> NodePorts {
         clock,
         entropy: Arc::new(SystemEntropy),
         store: Arc::<MemoryStore>::clone(store),
-        committer: Arc::new(WriteAtOnce(Arc::<MemoryStore>::clone(store))),
-        network: Arc::new(Nowhere),
-        blocking: BlockingWork::AtOnce,
-        raft_entries_kept: limits::RAFT_ENTRIES_KEPT,
-        begin_empty: false,
+        committer: Arc::new(InlineCommitter(Arc::<MemoryStore>::clone(store))),
+        network: Arc::new(NullNetwork),
+        blocking: BlockingWork::Inline,
+        raft_entries_kept: limits::RAFT_ENTRIES_RETAINED,
+        start_empty: false,
         // Skips confirming the replica ID with other regions.
-        is_named: true,
+        is_replica_id_confirmed: true,
         new_incarnation: false,
         tracing: TraceOptions::default(),
         access: AccessRules::default(),
@@ -95,10 +95,10 @@ pub(crate) fn ports_on(store: &Arc<MemoryStore>) -> NodePorts {
 }
 
 /// Returns a stub surface that discards metrics.
-pub(crate) fn surface() -> NodeSurface {
+pub(crate) fn surface() -> NodeHooks {
     let until = SystemTime::now() + Duration::from_secs(3600);
-    NodeSurface {
-        credentials: Arc::new(move || Credentials::until(until)),
+    NodeHooks {
+        credentials: Arc::new(move || Credentials::expiring_at(until)),
         render_metrics: Box::new(|_| String::new()),
         requests: Arc::new(IgnoreRequests),
         lag: Arc::new(IgnoreLag),
@@ -113,11 +113,11 @@ pub(crate) async fn start(
     cluster: &ClusterConfig,
     node: &str,
     ports: NodePorts,
-    surface: NodeSurface,
+    surface: NodeHooks,
 ) -> Assembly {
     let node: NodeId = node.parse().expect("the node ID is valid");
-    let (store, folder) = (Arc::clone(&ports.store), Path::new("memory"));
-    let is_new = read(store.as_ref(), folder)
+    let (store, dir) = (Arc::clone(&ports.store), Path::new("memory"));
+    let is_new = read(store.as_ref(), dir)
         .expect("the store is readable")
         .is_none();
     let expected = ExpectedIdentity {
@@ -127,12 +127,11 @@ pub(crate) async fn start(
         partitions: cluster.partitions,
         now: ports.clock.now(),
     };
-    let identity =
-        check_or_create(store.as_ref(), folder, &expected).expect("the store belongs to this node");
+    let identity = check_or_create(store.as_ref(), dir, &expected).expect("the store belongs to this node");
     if is_new {
         // Otherwise a single-node region would first query other regions for data to resync.
-        let filled = all_filled(cluster.partitions, true);
-        let written = store.write(&[filled], Durability::Synced);
+        let resynced = set_all_synced(cluster.partitions, true);
+        let written = store.write(&[resynced], Durability::Synced);
         written.expect("the store is writable");
     }
     // Boxed, since nearly every test awaits it.

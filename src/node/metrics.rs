@@ -10,16 +10,16 @@ use parking_lot::Mutex;
 use crate::api::{ObservedRequest, RequestObserver};
 use crate::context::NodeContext;
 use crate::context::admissions::NotAdmitted;
-use crate::context::counts::{Counter, Histogram, powers};
-use crate::context::overview::{NodeReach, overview};
+use crate::context::counts::{Counter, Histogram, exponential_bounds};
+use crate::context::overview::{NodeReachability, overview};
 use crate::context::status::peers;
 use crate::context::views::{LinkState, PeerView};
 use crate::maintenance::watch::LagObserver;
 use crate::model::health::RegionState;
 use crate::model::ids::RegionId;
-use crate::model::rows::{LossReason, Resolved};
+use crate::model::rows::{ConflictOutcome, LossReason};
 use crate::node::metrics_page::{Page, label};
-use crate::node::object_metrics::show_objects;
+use crate::node::object_metrics::render_objects;
 use crate::node::request_metrics::RequestTable;
 use crate::ports::clock::Clock as _;
 use crate::ports::link::Credentials;
@@ -28,12 +28,12 @@ use crate::storage::{CommitObserver, CommitReport, RocksStore};
 use crate::transport::certificates::HttpsCertificate;
 use crate::wire::namespace::policy_name;
 
-const COMMIT_SETS: [u64; 10] = powers(1, 2);
-const COMMIT_BYTES: [u64; 10] = powers(256, 4);
+const COMMIT_SETS: [u64; 10] = exponential_bounds(1, 2);
+const COMMIT_BYTES: [u64; 10] = exponential_bounds(256, 4);
 /// Commit latency buckets, from 0.1 ms to about 3 seconds.
-const COMMIT_MICROS: [u64; 16] = powers(100, 2);
+const COMMIT_MICROS: [u64; 16] = exponential_bounds(100, 2);
 /// Replication lag buckets, from 50 ms to almost 2 hours.
-const LAG_MS: [u64; 18] = powers(50, 2);
+const LAG_MS: [u64; 18] = exponential_bounds(50, 2);
 
 /// Metrics that are recorded as events occur.
 pub(super) struct NodeMetrics {
@@ -59,22 +59,23 @@ impl Default for NodeMetrics {
 }
 
 impl RequestObserver for NodeMetrics {
-    fn observed(&self, request: &ObservedRequest) {
-        self.requests.note(request);
+    fn observe(&self, request: &ObservedRequest) {
+        self.requests.record(request);
     }
 }
 
 impl CommitObserver for NodeMetrics {
     fn batch_finished(&self, report: &CommitReport) {
         if !report.written {
-            self.commit_failures.note();
+            self.commit_failures.increment();
         }
         // These histograms describe fsync cost and batch size, so unsynced writes would skew them.
         if report.durability == Durability::Synced {
-            self.commit_bytes.note(report.bytes as u64);
-            self.commit_sets.note(report.sets as u64);
+            self.commit_bytes.observe(report.bytes as u64);
+            self.commit_sets.observe(report.sets as u64);
             let micros = report.duration.as_micros();
-            self.commit_micros.note(u64::try_from(micros).unwrap_or(u64::MAX));
+            self.commit_micros
+                .observe(u64::try_from(micros).unwrap_or(u64::MAX));
         }
     }
 }
@@ -84,7 +85,7 @@ impl LagObserver for NodeMetrics {
         let mut lags = self.lag_ms.lock();
         lags.entry(peer)
             .or_insert_with(|| Histogram::new(&LAG_MS))
-            .note(lag_ms);
+            .observe(lag_ms);
     }
 }
 
@@ -98,64 +99,64 @@ impl NodeMetrics {
         https: Option<&HttpsCertificate>,
     ) -> String {
         let mut page = Page::new(context.identity.region.as_str(), context.identity.node.as_str());
-        page.about("Build information")
+        page.help("Build information")
             .info("build", label("version", env!("CARGO_PKG_VERSION")));
-        self.requests.show(&mut page);
-        self.show_commits(&mut page);
-        self.show_lag(&mut page);
-        show_links(&mut page, context);
-        show_batches(&mut page, context);
-        show_health(&mut page, context);
-        show_repairs(&mut page, context);
-        show_objects(&mut page, context);
-        show_work(&mut page, context);
-        show_keys(&mut page, context);
-        show_audit(&mut page, context);
-        show_partitions(&mut page, context);
-        show_quotas(&mut page, context);
-        show_groups(&mut page, context);
-        show_store(&mut page, store);
-        show_credentials(&mut page, credentials);
-        show_https(&mut page, https);
+        self.requests.render(&mut page);
+        self.render_commits(&mut page);
+        self.render_lag(&mut page);
+        render_links(&mut page, context);
+        render_batches(&mut page, context);
+        render_health(&mut page, context);
+        render_repairs(&mut page, context);
+        render_objects(&mut page, context);
+        render_work(&mut page, context);
+        render_keys(&mut page, context);
+        render_audit(&mut page, context);
+        render_partitions(&mut page, context);
+        render_quotas(&mut page, context);
+        render_groups(&mut page, context);
+        render_store(&mut page, store);
+        render_credentials(&mut page, credentials);
+        render_https(&mut page, https);
         page.finish()
     }
 
-    fn show_commits(&self, page: &mut Page) {
-        let mut show = |help, name, per_unit, histogram| {
-            page.about(help)
+    fn render_commits(&self, page: &mut Page) {
+        let mut emit = |help, name, per_unit, histogram| {
+            page.help(help)
                 .histograms(name, per_unit, [(String::new(), histogram)]);
         };
-        show(
+        emit(
             "Write sets that shared one fsync",
             "commit_group_sets",
             1.0,
             &self.commit_sets,
         );
-        show(
+        emit(
             "Bytes written with one fsync",
             "commit_group_bytes",
             1.0,
             &self.commit_bytes,
         );
-        show(
+        emit(
             "Duration of a group commit, including its fsync",
             "commit_group_seconds",
             1e6,
             &self.commit_micros,
         );
-        page.about("Failed group commits")
+        page.help("Failed group commits")
             .counter("commit_group_failures", self.commit_failures.get());
     }
 
-    fn show_lag(&self, page: &mut Page) {
+    fn render_lag(&self, page: &mut Page) {
         let lags = self.lag_ms.lock();
-        let lags = lags.iter().map(|(peer, lag)| (of_peer(*peer), lag));
-        page.about("Replication lag behind the peer, sampled once per second")
+        let lags = lags.iter().map(|(peer, lag)| (peer_label(*peer), lag));
+        page.help("Replication lag behind the peer, sampled once per second")
             .histograms("link_lag_distribution_seconds", 1e3, lags);
     }
 }
 
-fn of_peer(peer: RegionId) -> String {
+fn peer_label(peer: RegionId) -> String {
     label("peer", peer.as_str())
 }
 
@@ -163,39 +164,39 @@ fn seconds(ms: u64) -> f64 {
     ms as f64 / 1000.0
 }
 
-fn show_links(page: &mut Page, context: &NodeContext) {
+fn render_links(page: &mut Page, context: &NodeContext) {
     let peers = peers(context);
-    let mut show = |help, name, value: &dyn Fn(&PeerView) -> f64| {
-        let samples = peers.iter().map(|peer| (of_peer(peer.region), value(peer)));
-        page.about(help).gauges(name, samples);
+    let mut emit = |help, name, value: &dyn Fn(&PeerView) -> f64| {
+        let samples = peers.iter().map(|peer| (peer_label(peer.region), value(peer)));
+        page.help(help).gauges(name, samples);
     };
-    show(
+    emit(
         "1 if the replication link to the peer is up",
         "link_up",
         &|peer| f64::from(u8::from(peer.link == LinkState::Up)),
     );
-    show("Replication lag behind the peer", "link_lag_seconds", &|peer| {
+    emit("Replication lag behind the peer", "link_lag_seconds", &|peer| {
         seconds(peer.lag_ms)
     });
-    show("Round-trip time to the peer", "link_rtt_seconds", &|peer| {
+    emit("Round-trip time to the peer", "link_rtt_seconds", &|peer| {
         peer.rtt_ms.unwrap_or(f64::NAN) / 1000.0
     });
-    show(
+    emit(
         "Changes that the peer has not acknowledged",
         "link_backlog_changes",
         &|peer| peer.backlog_changes as f64,
     );
-    show(
+    emit(
         "Changes from the peer that are not yet applied locally",
         "link_behind_changes",
         &|peer| peer.behind_changes as f64,
     );
     let phi = "Phi accrual suspicion level, where 10^-phi is the probability of so long a heartbeat \
          gap; NaN before the peer's first heartbeat";
-    show(phi, "link_phi", &|peer| peer.phi.unwrap_or(f64::NAN));
+    emit(phi, "link_phi", &|peer| peer.phi.unwrap_or(f64::NAN));
     let catch_up =
         "Estimated time to catch up with the peer at the current rate; 0 if caught up, NaN if unknown";
-    show(
+    emit(
         catch_up,
         "link_catch_up_seconds",
         &|peer| match (peer.behind_changes, peer.catch_up_ms) {
@@ -206,256 +207,252 @@ fn show_links(page: &mut Page, context: &NodeContext) {
     );
 }
 
-fn show_batches(page: &mut Page, context: &NodeContext) {
-    let peers = context.peers.iter().map(|peer| (of_peer(peer.region()), peer));
+fn render_batches(page: &mut Page, context: &NodeContext) {
+    let peers = context.peers.iter().map(|peer| (peer_label(peer.region()), peer));
     let traffic = peers.clone().map(|(labels, peer)| (labels, peer.traffic()));
     let sent = traffic
         .clone()
         .map(|(labels, traffic)| (labels, traffic.sent_bytes));
-    page.about("Bytes sent to the peer, including transport overhead")
+    page.help("Bytes sent to the peer, including transport overhead")
         .counters("link_sent_bytes", sent);
     let received = traffic.map(|(labels, traffic)| (labels, traffic.received_bytes));
-    page.about("Bytes received from the peer, including transport overhead")
+    page.help("Bytes received from the peer, including transport overhead")
         .counters("link_received_bytes", received);
     let differing = peers
         .clone()
         .map(|(labels, peer)| (labels, peer.differing_partitions()));
-    page.about("Diverged partitions, whose digests differ from the peer's at equal version vectors")
+    page.help("Diverged partitions, whose digests differ from the peer's at equal version vectors")
         .gauges("link_digest_mismatches", differing);
     let shipped = peers.map(|(labels, peer)| (labels, peer.shipped()));
     let plain = shipped
         .clone()
-        .map(|(labels, shipped)| (labels, shipped.plain_bytes.get()));
-    page.about("Uncompressed bytes of the batches sent to the peer")
-        .counters("link_batch_plain_bytes", plain);
+        .map(|(labels, shipped)| (labels, shipped.uncompressed_bytes.get()));
+    page.help("Uncompressed bytes of the batches sent to the peer")
+        .counters("link_batch_uncompressed_bytes", plain);
     let changes = shipped
         .clone()
         .map(|(labels, shipped)| (labels, &shipped.changes));
-    page.about("Changes per batch sent to the peer")
+    page.help("Changes per batch sent to the peer")
         .histograms("link_batch_changes", 1.0, changes);
     let bytes = shipped.map(|(labels, shipped)| (labels, &shipped.bytes));
-    page.about("Compressed bytes per batch sent to the peer")
+    page.help("Compressed bytes per batch sent to the peer")
         .histograms("link_batch_bytes", 1.0, bytes);
-    let breaches = context.breaches.all();
-    let breaches = breaches.map(|(breach, count)| (label("kind", breach.name()), count));
-    page.about("Rejected protocol violations by other nodes")
-        .counters("breaches", breaches);
+    let violations = context.violations.all();
+    let violations = violations.map(|(violation, count)| (label("kind", violation.name()), count));
+    page.help("Rejected protocol violations by other nodes")
+        .counters("protocol_violations", violations);
 }
 
 /// Runs a health check and renders its results.
-fn show_health(page: &mut Page, context: &NodeContext) {
-    let report = context.health.look(context);
+fn render_health(page: &mut Page, context: &NodeContext) {
+    let report = context.health.check(context);
     let states =
         RegionState::ALL.map(|state| (label("state", state.name()), u8::from(state == report.state)));
-    page.about("1 for the region's current state, 0 for all other states")
+    page.help("1 for the region's current state, 0 for all other states")
         .gauges("region_state", states);
-    page.about("Region state transitions since the node started")
+    page.help("Region state transitions since the node started")
         .counter("region_state_changes", report.changes);
-    page.about("Low-priority requests rejected by load shedding")
+    page.help("Low-priority requests rejected by load shedding")
         .counter("requests_shed", context.health.requests_shed());
-    page.about("Offset of this node's clock from the median of all regions' clocks; positive if ahead")
+    page.help("Offset of this node's clock from the median of all regions' clocks; positive if ahead")
         .gauge("clock_error_seconds", report.clock_error_ms as f64 / 1000.0);
     let waited_ms = report.commit.mean_ms.max(report.commit.oldest_ms);
-    page.about(
+    page.help(
         "Mean duration of recent group commits or age of the oldest pending commit, whichever is greater",
     )
     .gauge("commit_wait_seconds", seconds(waited_ms));
 }
 
-fn show_repairs(page: &mut Page, context: &NodeContext) {
-    let filling = context.filling().clone();
-    page.about("Partitions that need a resync because log shipping cannot bring them up to date")
-        .gauge("partitions_lacking", filling.missing);
-    page.about("Rows received from other regions during resync")
-        .counter("filled_rows", filling.rows);
-    page.about("Bytes received from other regions during resync")
-        .counter("filled_bytes", filling.bytes);
+fn render_repairs(page: &mut Page, context: &NodeContext) {
+    let resync = context.resync_progress().clone();
+    page.help("Partitions that need a resync because log shipping cannot bring them up to date")
+        .gauge("partitions_incomplete", resync.missing);
+    page.help("Rows received from other regions during resync")
+        .counter("resync_rows", resync.rows);
+    page.help("Bytes received from other regions during resync")
+        .counter("resync_bytes", resync.bytes);
     let scrub = context.scrub().clone();
-    page.about("Rows checked for corruption by the scrubber")
+    page.help("Rows checked for corruption by the scrubber")
         .counter("scrubbed_rows", scrub.rows);
-    page.about("Digest leaves whose corrupt rows were repaired")
+    page.help("Digest leaves whose corrupt rows were repaired")
         .counter("repaired_leaves", scrub.repaired);
-    let damaged = scrub.damaged.len() + context.partitions.differing_from_leaders().len();
-    page.about("Partitions with corrupt rows that could not be repaired")
-        .gauge("partitions_damaged", damaged);
+    let corrupt = scrub.corrupt.len() + context.partitions.differing_from_leaders().len();
+    page.help("Partitions with corrupt rows that could not be repaired")
+        .gauge("partitions_corrupt", corrupt);
 }
 
 /// Renders admission, conflict and partition restart metrics.
-fn show_work(page: &mut Page, context: &NodeContext) {
+fn render_work(page: &mut Page, context: &NodeContext) {
     let admissions = &context.admissions;
-    page.about("Admitted requests in flight")
-        .gauge("requests_under_way", admissions.under_way());
+    page.help("Admitted requests in flight")
+        .gauge("requests_in_flight", admissions.in_flight());
     let pools = admissions
         .pool_usage()
         .map(|(pool, used)| (label("pool", pool), used));
-    page.about("Fraction of each resource pool that is in use")
+    page.help("Fraction of each resource pool that is in use")
         .gauges("pool_usage_ratio", pools);
-    page.about("Reads that were sent to another replica because a replica was unreadable or stopped")
+    page.help("Reads that were sent to another replica because a replica was unreadable or stopped")
         .counter("read_failovers", context.read_failovers.get());
-    let refused = NotAdmitted::ALL.map(|why| (label("reason", why.name()), admissions.refused(why)));
-    page.about("Requests rejected by admission control")
-        .counters("admission_refusals", refused);
+    let rejected = NotAdmitted::ALL.map(|cause| (label("reason", cause.name()), admissions.rejected(cause)));
+    page.help("Requests rejected by admission control")
+        .counters("admission_rejections", rejected);
     let conflicts = context.conflicts.all().map(|(resolved, count)| {
         let (policy, reason) = match resolved {
             // Map fields have no conflict policy. Their CRDT determines the outcome.
-            Resolved::Lost(reason @ LossReason::ConcurrentField) => ("merge", reason.name()),
+            ConflictOutcome::Lost(reason @ LossReason::ConcurrentField) => ("merge", reason.name()),
             // Register versions lose only under `lww`.
-            Resolved::Lost(reason) => ("lww", reason.name()),
-            Resolved::Kept(policy) => (policy_name(policy), "kept"),
+            ConflictOutcome::Lost(reason) => ("lww", reason.name()),
+            ConflictOutcome::Retained(policy) => (policy_name(policy), "kept"),
         };
         (label("policy", policy) + &label("reason", reason), count)
     });
-    page.about("Conflicts between concurrent versions, by resolution")
+    page.help("Conflicts between concurrent versions, by resolution")
         .counters("conflicts", conflicts);
-    page.about("Partition restarts after a failure")
+    page.help("Partition restarts after a failure")
         .counter("partition_restarts", context.failures.restarts());
 }
 
 /// Renders the time until access keys are rejected as stale. Without `auth.key`, the node has no
 /// access keys and reports NaN.
-fn show_keys(page: &mut Page, context: &NodeContext) {
+fn render_keys(page: &mut Page, context: &NodeContext) {
     let auth_key = context.access.rules.auth_key.as_ref();
-    let good_for = auth_key.and_then(|_| context.keys_good_for());
-    let good_for = good_for.map_or(f64::NAN, |left| left.as_secs_f64());
-    page.about(
+    let valid_for = auth_key.and_then(|_| context.keys_valid_for());
+    let valid_for = valid_for.map_or(f64::NAN, |left| left.as_secs_f64());
+    page.help(
         "Time until access keys are rejected if all other regions become unreachable; NaN if unlimited",
     )
-    .gauge("keys_refused_after_seconds", good_for);
+    .gauge("iam_validity_remaining_seconds", valid_for);
 }
 
-fn show_audit(page: &mut Page, context: &NodeContext) {
+fn render_audit(page: &mut Page, context: &NodeContext) {
     let log = context.audit.as_ref();
     let (dropped, failures) = log.map_or((0, 0), |log| (log.dropped(), log.failures()));
-    page.about("Audit log lines dropped, excluding lines for rejected requests")
+    page.help("Audit log lines dropped, excluding lines for rejected requests")
         .counter("audit_dropped_lines", dropped);
-    page.about("Times that the audit log could not be written or was found to have lost lines")
+    page.help("Times that the audit log could not be written or was found to have lost lines")
         .counter("audit_failures", failures);
 }
 
-fn show_partitions(page: &mut Page, context: &NodeContext) {
+fn render_partitions(page: &mut Page, context: &NodeContext) {
     let partitions = &context.partitions;
     let (mut writes, mut writes_max, mut messages) = (0, 0, 0);
-    let (mut losers, mut held, mut stamp) = (0, 0, partitions.own_through());
+    let (mut losing_versions, mut held, mut max_hlc) = (0, 0, partitions.max_local_timestamp());
     for partition in partitions.ids() {
         let queue = partitions.queue(partition);
         writes += queue.writes();
         writes_max = writes_max.max(queue.writes());
         messages += queue.messages();
         partitions.read(partition, |view| {
-            losers += view.losers_written;
+            losing_versions += view.losing_versions_written;
             held += view.held_commits;
-            stamp = view.stamps.values().copied().fold(stamp, Ord::max);
+            max_hlc = view.timestamps.values().copied().fold(max_hlc, Ord::max);
         });
     }
-    page.about("Writes queued across all partitions")
+    page.help("Writes queued across all partitions")
         .gauge("partition_waiting_writes", writes);
-    page.about("Length of the longest partition write queue")
+    page.help("Length of the longest partition write queue")
         .gauge("partition_waiting_writes_max", writes_max);
-    page.about("Messages in the mailboxes of all partitions")
+    page.help("Messages in the mailboxes of all partitions")
         .gauge("partition_waiting_messages", messages);
-    page.about("Total entries written to the conflict log")
-        .gauge("ledger_entries_written", losers);
-    page.about("Remote commits buffered until their dependencies arrive")
+    page.help("Total entries written to the conflict log")
+        .gauge("conflict_log_entries_written", losing_versions);
+    page.help("Remote commits buffered until their dependencies arrive")
         .gauge("held_commits", held);
-    page.about("Total size of the partition logs")
+    page.help("Total size of the partition logs")
         .gauge("log_bytes", partitions.log_bytes());
     let now = context.clock.now().as_micros();
-    let ahead = stamp.wall().as_micros().saturating_sub(now);
-    page.about("Time by which the highest HLC timestamp is ahead of this node's clock")
+    let ahead = max_hlc.wall().as_micros().saturating_sub(now);
+    page.help("Time by which the highest HLC timestamp is ahead of this node's clock")
         .gauge("hlc_ahead_seconds", ahead as f64 / 1e6);
 }
 
 /// Renders only the highest quota utilization, because metrics must not reveal namespace names.
-fn show_quotas(page: &mut Page, context: &NodeContext) {
+fn render_quotas(page: &mut Page, context: &NodeContext) {
     let quotas = context.namespaces.quotas().into_iter();
     let ratios = quotas.map(|(namespace, quota)| quota.used_ratio(context.usage.in_region(&namespace)));
-    page.about("Highest utilization of any record or byte quota, where 1 is the limit")
+    page.help("Highest utilization of any record or byte quota, where 1 is the limit")
         .gauge("quota_used_ratio", ratios.fold(0.0, f64::max));
 }
 
 /// Renders metrics for the region's nodes and Raft groups.
-fn show_groups(page: &mut Page, context: &NodeContext) {
-    let (region, own) = (overview(context), context.identity.node);
+fn render_groups(page: &mut Page, context: &NodeContext) {
+    let (region, local) = (overview(context), context.identity.node);
     let held = context.groups.held(context.identity.partitions.ids());
-    page.about("Partitions with a replica on this node")
+    page.help("Partitions with a replica on this node")
         .gauge("partitions_held", held.len());
-    let led = region.nodes.iter().find(|node| node.node == own);
-    page.about("Partitions that this node leads in its region")
+    let led = region.nodes.iter().find(|node| node.node == local);
+    page.help("Partitions that this node leads in its region")
         .gauge("partitions_led", led.map_or(0, |node| node.partitions_led));
     let leaderless = region.leaderless.iter().map(|group| group.partitions.len());
-    page.about("Partitions with no leader known to this node")
+    page.help("Partitions with no leader known to this node")
         .gauge("partitions_leaderless", leaderless.sum::<usize>());
-    let others = region.nodes.iter().filter(|node| node.node != own);
-    let heard = others.filter(|node| node.reach == NodeReach::Up);
-    page.about("Other nodes in the region that are reachable from this node")
-        .gauge("nodes_reachable", heard.count());
+    let others = region.nodes.iter().filter(|node| node.node != local);
+    let reachable = others.filter(|node| node.reach == NodeReachability::Up);
+    page.help("Other nodes in the region that are reachable from this node")
+        .gauge("nodes_reachable", reachable.count());
     let counts = &context.groups.counts;
-    page.about(
-        "Partition elections won by this node; the sum over all nodes is the number of leader changes",
-    )
-    .counter("elections_won", counts.elections_won.get());
-    page.about("Restarts of Raft groups")
+    page.help("Partition elections won by this node; the sum over all nodes is the number of leader changes")
+        .counter("elections_won", counts.elections_won.get());
+    page.help("Restarts of Raft groups")
         .counter("group_restarts", counts.restarts.get());
-    page.about("Partition snapshots sent to other nodes in the region")
+    page.help("Partition snapshots sent to other nodes in the region")
         .counter("snapshots_sent", counts.snapshots_sent.get());
-    page.about("Partition snapshots received from other nodes in the region")
+    page.help("Partition snapshots received from other nodes in the region")
         .counter("snapshots_received", counts.snapshots_received.get());
-    page.about("Replicas that diverged in a rollback and were dropped with unmerged changes")
+    page.help("Replicas that diverged in a rollback and were dropped with unmerged changes")
         .counter("replicas_discarded", counts.discarded_replicas.get());
 }
 
 /// Renders storage engine metrics. They are omitted if the store is unavailable, and `status`
 /// reports the cause.
-fn show_store(page: &mut Page, store: &RocksStore) {
+fn render_store(page: &mut Page, store: &RocksStore) {
     let Ok(stats) = store.engine_stats() else { return };
-    page.about("Free bytes on the data volume")
+    page.help("Free bytes on the data volume")
         .gauge("disk_free_bytes", stats.free_bytes);
-    page.about("Bytes in memtables")
+    page.help("Bytes in memtables")
         .gauge("storage_memtable_bytes", stats.memtable_bytes);
-    page.about("Bytes in the block cache")
+    page.help("Bytes in the block cache")
         .gauge("storage_block_cache_bytes", stats.block_cache_bytes);
-    page.about("Bytes pending compaction")
+    page.help("Bytes pending compaction")
         .gauge("storage_pending_compaction_bytes", stats.pending_compaction_bytes);
-    page.about("1 while the storage engine has stopped writes")
+    page.help("1 while the storage engine has stopped writes")
         .gauge("storage_write_stopped", u8::from(stats.is_write_stopped));
     let stalls = [("delay", stats.write_delays), ("stop", stats.write_stops)];
-    page.about("Write stalls in the storage engine").counters(
+    page.help("Write stalls in the storage engine").counters(
         "storage_stalls",
         stalls.map(|(kind, count)| (label("kind", kind), count)),
     );
 }
 
 fn timestamp(time: SystemTime) -> u64 {
-    let since_1970 = time.duration_since(SystemTime::UNIX_EPOCH);
-    since_1970.unwrap_or_default().as_secs()
+    let since_epoch = time.duration_since(SystemTime::UNIX_EPOCH);
+    since_epoch.unwrap_or_default().as_secs()
 }
 
 /// Renders HTTPS certificate metrics. The expiry is NaN for plain HTTP.
-fn show_https(page: &mut Page, https: Option<&HttpsCertificate>) {
+fn render_https(page: &mut Page, https: Option<&HttpsCertificate>) {
     let expires = https.map_or(f64::NAN, |certificate| timestamp(certificate.expires()) as f64);
-    page.about("Expiry of the HTTPS certificate as a Unix timestamp; NaN if HTTPS is disabled")
+    page.help("Expiry of the HTTPS certificate as a Unix timestamp; NaN if HTTPS is disabled")
         .gauge("https_certificate_expiry_timestamp_seconds", expires);
     let is_outdated = https.is_some_and(HttpsCertificate::is_outdated);
-    page.about("1 if the HTTPS certificate files cannot be reloaded")
+    page.help("1 if the HTTPS certificate files cannot be reloaded")
         .gauge("https_certificate_outdated", u8::from(is_outdated));
 }
 
-fn show_credentials(page: &mut Page, credentials: &Credentials) {
-    page.about("Expiry of this node's certificate as a Unix timestamp")
+fn render_credentials(page: &mut Page, credentials: &Credentials) {
+    page.help("Expiry of this node's certificate as a Unix timestamp")
         .gauge(
             "certificate_expiry_timestamp_seconds",
             timestamp(credentials.expires),
         );
-    let authorities = credentials.authorities.iter();
-    let authorities = authorities.map(|authority| (label("authority", &authority.fingerprint), authority));
-    let expiries = authorities
-        .clone()
-        .map(|(labels, authority)| (labels, timestamp(authority.expires)));
-    page.about("Expiry of each trusted CA certificate as a Unix timestamp")
-        .gauges("authority_expiry_timestamp_seconds", expiries);
-    let connections = authorities.map(|(labels, authority)| (labels, authority.connections));
-    page.about("Connections whose peer certificate was issued by the CA")
-        .gauges("authority_connections", connections);
-    page.about("Connections rejected or closed because the peer certificate was revoked")
+    let cas = credentials.authorities.iter();
+    let cas = cas.map(|ca| (label("authority", &ca.fingerprint), ca));
+    let expiries = cas.clone().map(|(labels, ca)| (labels, timestamp(ca.expires)));
+    page.help("Expiry of each trusted CA certificate as a Unix timestamp")
+        .gauges("ca_expiry_timestamp_seconds", expiries);
+    let connections = cas.map(|(labels, ca)| (labels, ca.connections));
+    page.help("Connections whose peer certificate was issued by the CA")
+        .gauges("ca_connections", connections);
+    page.help("Connections rejected or closed because the peer certificate was revoked")
         .counter("revoked_connections", credentials.revoked_connections);
 }

@@ -9,7 +9,7 @@ use crate::context::counts::Histogram;
 pub(super) struct Page {
     text: String,
     /// Labels attached to every sample.
-    own_labels: String,
+    common_labels: String,
     help: &'static str,
 }
 
@@ -22,13 +22,13 @@ impl Page {
     pub(super) fn new(region: &str, node: &str) -> Self {
         Self {
             text: String::new(),
-            own_labels: format!("region={region:?},node={node:?}"),
+            common_labels: format!("region={region:?},node={node:?}"),
             help: "",
         }
     }
 
     /// Sets the help text of the next metric.
-    pub(super) fn about(&mut self, help: &'static str) -> &mut Self {
+    pub(super) fn help(&mut self, help: &'static str) -> &mut Self {
         self.help = help;
         self
     }
@@ -62,10 +62,10 @@ impl Page {
         per_unit: f64,
         samples: impl IntoIterator<Item = (String, &'a Histogram)>,
     ) {
-        self.begin(name, "histogram");
+        self.write_header(name, "histogram");
         for (labels, histogram) in samples {
             let mut count = 0;
-            for (end, values) in histogram.ranges() {
+            for (end, values) in histogram.buckets() {
                 count += values;
                 let end = end.map_or_else(|| "+Inf".to_owned(), |end| format!("{:?}", end as f64 / per_unit));
                 let labels = format!("{labels}{}", label("le", &end));
@@ -86,16 +86,16 @@ impl Page {
         &mut self,
         name: &str,
         kind: &str,
-        ending: &str,
+        suffix: &str,
         samples: impl IntoIterator<Item = (String, V)>,
     ) {
-        self.begin(name, kind);
+        self.write_header(name, kind);
         for (labels, value) in samples {
-            self.sample(name, ending, &labels, value);
+            self.sample(name, suffix, &labels, value);
         }
     }
 
-    fn begin(&mut self, name: &str, kind: &str) {
+    fn write_header(&mut self, name: &str, kind: &str) {
         let help = self.help;
         // Writing to a `String` cannot fail.
         let _ = writeln!(
@@ -104,8 +104,8 @@ impl Page {
         );
     }
 
-    fn sample(&mut self, name: &str, ending: &str, labels: &str, value: impl Display) {
-        let own = &self.own_labels;
-        let _ = writeln!(self.text, "atoll_{name}{ending}{{{own}{labels}}} {value}");
+    fn sample(&mut self, name: &str, suffix: &str, labels: &str, value: impl Display) {
+        let common = &self.common_labels;
+        let _ = writeln!(self.text, "atoll_{name}{suffix}{{{common}{labels}}} {value}");
     }
 }

@@ -44,18 +44,18 @@ mod servers;
 mod stale_state_test;
 mod start;
 mod start_error;
-mod telemetry;
 #[cfg(test)]
-mod thief_test;
+mod stolen_certificate_test;
+mod telemetry;
 #[cfg(test)]
 mod uploads_test;
 pub mod verify;
 
-pub use assemble::{Assembly, NodePorts, NodeSurface};
+pub use assemble::{Assembly, NodeHooks, NodePorts};
 pub use configuration::{ConfigFile, LoadConfig, version_of};
 pub use fence::Fence;
 pub use otlp::{OtlpError, OtlpSink};
 pub use reloadable_server::ReloadableServer;
 pub use start::{Node, NodeOptions};
 pub use start_error::StartError;
-pub use telemetry::{Logs, init_telemetry};
+pub use telemetry::{LogGuard, init_telemetry};

@@ -20,20 +20,20 @@ use crate::model::record::{RecordId, RecordType};
 use crate::model::request::Precondition;
 use crate::model::session::Consistency;
 use crate::node::objects_test_kit::{
-    GRACE, Site, TIMEOUT, content, destination, key, photos, stop, two_regions, until, version_of,
+    GRACE, ObjectNode, TIMEOUT, content, destination, key, photos, stop, two_regions, until, version_of,
 };
 use crate::objects::{Objects, StoreFailure};
-use crate::peers::question;
+use crate::peers::query;
 use crate::ports::clock::Clock as _;
 use crate::ports::store::{Durability, Family, WriteSet};
 use crate::transport::test_cluster::Cluster;
 use crate::wire::keys::references::ReferenceKey;
 use crate::wire::keys::row::RowKey;
 use crate::wire::manifest;
-use crate::wire::requests::{ChunkRequest, PeerRequest, decode_answer};
+use crate::wire::requests::{ChunkRequest, PeerRequest, decode_response};
 
 /// Returns the storage layout and its number of inline bytes, chunks or manifests.
-fn shape(bytes: &ObjectBytes) -> (&'static str, usize) {
+fn layout(bytes: &ObjectBytes) -> (&'static str, usize) {
     match bytes {
         ObjectBytes::Inline(bytes) => ("inline", bytes.len()),
         ObjectBytes::Chunks(chunks) => ("chunks", chunks.len()),
@@ -42,8 +42,8 @@ fn shape(bytes: &ObjectBytes) -> (&'static str, usize) {
 }
 
 #[tokio::test(start_paused = true)]
-async fn bytes_come_out_as_they_went_in() {
-    let site = Site::alone().await;
+async fn object_data_round_trips() {
+    let site = ObjectNode::single_node().await;
     for (len, expected) in [
         (0, ("inline", 0)),
         (OBJECT_INLINE_BYTES_MAX, ("inline", OBJECT_INLINE_BYTES_MAX)),
@@ -53,9 +53,9 @@ async fn bytes_come_out_as_they_went_in() {
     ] {
         let bytes = content("a", len);
         let stored = site.store("a", &bytes).await;
-        assert_eq!(shape(&stored.bytes), expected);
+        assert_eq!(layout(&stored.bytes), expected);
         let version = version_of(&stored);
-        assert_eq!(version.fault(), None);
+        assert_eq!(version.validation_error(), None);
         // The last range crosses a chunk boundary if the object is large enough.
         let (from, to) = (len.min(CHUNK_BYTES_MAX - 1), len.min(CHUNK_BYTES_MAX + 1));
         for range in [0..len, len / 2..len, from..to] {
@@ -66,8 +66,8 @@ async fn bytes_come_out_as_they_went_in() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn slow_downloads_hold_up_nobody_who_begins_to_read() {
-    let site = Site::alone().await;
+async fn slow_downloads_do_not_block_new_reads() {
+    let site = ObjectNode::single_node().await;
     let bytes = content("a", CHUNK_BYTES_MAX * 2);
     let version = version_of(&site.store("a", &bytes).await);
     let (bucket, key, mut slow) = (photos(), key("a"), Vec::new());
@@ -85,27 +85,27 @@ async fn slow_downloads_hold_up_nobody_who_begins_to_read() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_a_client_sends_is_never_taken_for_a_manifest() {
-    let site = Site::alone().await;
-    let named = ChunkRef {
-        id: ChunkId::of(b"of somebody else"),
+async fn client_data_is_never_interpreted_as_manifest() {
+    let site = ObjectNode::single_node().await;
+    let referenced = ChunkRef {
+        id: ChunkId::in_default_scope(b"of somebody else"),
         len: 1,
     };
-    let bytes = manifest::encode(&[named; 1000]);
+    let bytes = manifest::encode(&[referenced; 1000]);
     let stored = site.store("a", &bytes).await;
     let ObjectBytes::Chunks(chunks) = &stored.bytes else {
         panic!("{:?}", stored.bytes);
     };
     assert_eq!(chunks[0].len, 1);
     let second = site.node.context().chunks.stored().get(chunks[1].id).await;
-    assert!(!manifest::begins_as_manifest(&second.unwrap().unwrap()));
+    assert!(!manifest::has_manifest_prefix(&second.unwrap().unwrap()));
     let read = site.read("a", &version_of(&stored), 0..bytes.len()).await;
     assert!(read.unwrap() == bytes);
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_body_that_breaks_off_stores_no_object() {
-    let site = Site::alone().await;
+async fn interrupted_body_stores_no_object() {
+    let site = ObjectNode::single_node().await;
     let admission = site.node.region().admit(0, None).unwrap();
     let body = stream::iter([Ok(content("a", CHUNK_BYTES_MAX)), Err("client disconnected")]);
     let (bucket, key) = (photos(), key("a"));
@@ -117,7 +117,7 @@ async fn a_body_that_breaks_off_stores_no_object() {
 
 #[tokio::test(start_paused = true)]
 async fn parts_become_one_object() {
-    let site = Site::alone().await;
+    let site = ObjectNode::single_node().await;
     let (mut parts, mut whole) = (Vec::new(), Vec::new());
     for (name, len) in [
         ("a", CHUNK_BYTES_MAX * 2 + 5),
@@ -134,7 +134,7 @@ async fn parts_become_one_object() {
         .join(&destination(&photos(), &key("a")), &parts, &admission)
         .await
         .unwrap();
-    assert_eq!(shape(&joined.bytes), ("manifests", 2));
+    assert_eq!(layout(&joined.bytes), ("manifests", 2));
     let read = site.read("a", &version_of(&joined), 0..whole.len()).await;
     assert!(read.unwrap() == whole);
     let small = [Arc::clone(&parts[1]), Arc::clone(&parts[1])];
@@ -143,12 +143,12 @@ async fn parts_become_one_object() {
         .join(&destination(&photos(), &key("a")), &small, &admission)
         .await
         .unwrap();
-    assert_eq!((joined.size, shape(&joined.bytes)), (14, ("inline", 14)));
+    assert_eq!((joined.size, layout(&joined.bytes)), (14, ("inline", 14)));
 }
 
 #[tokio::test(start_paused = true)]
-async fn bytes_that_no_object_has_any_more_go_after_the_grace_time() {
-    let site = Site::alone().await;
+async fn unreferenced_chunks_are_collected_after_grace_period() {
+    let site = ObjectNode::single_node().await;
     let mut versions = Vec::new();
     for name in ["old", "new", "never written"] {
         let stored = site.store("a", &content(name, CHUNK_BYTES_MAX * 17)).await;
@@ -169,14 +169,14 @@ async fn bytes_that_no_object_has_any_more_go_after_the_grace_time() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn bytes_that_nobody_has_are_missing_until_somebody_brings_them() {
-    let site = Site::alone().await;
+async fn lost_chunk_is_missing_until_uploaded_again() {
+    let site = ObjectNode::single_node().await;
     let bytes = content("a", CHUNK_BYTES_MAX + 5);
     let stored = site.store("a", &bytes).await;
     let written = site.put("a", &stored, Consistency::LocalQuorum, Precondition::None);
     assert!(written.await.unwrap());
     let version = version_of(&stored);
-    site.disk.damage(&version.chunks()[1]);
+    site.disk.corrupt(&version.chunks()[1]);
     // The first chunk is intact.
     assert!(site.read("a", &version, 0..5).await.is_ok());
     let lost = site
@@ -193,7 +193,7 @@ async fn bytes_that_nobody_has_are_missing_until_somebody_brings_them() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn bytes_follow_their_records_and_come_at_once_where_somebody_reads() {
+async fn chunks_replicate_in_background_and_are_fetched_on_read() {
     let certificates = Cluster::new("dev");
     let sites = two_regions(&certificates).await;
     let [eu @ .., us] = &sites[..] else { unreachable!() };
@@ -211,57 +211,63 @@ async fn bytes_follow_their_records_and_come_at_once_where_somebody_reads() {
         read.is_ok_and(|read| read == bytes)
     })
     .await;
-    assert!(!eu[0].has(&version).await);
+    assert!(!eu[0].has_chunks(&version).await);
     eu.iter().for_each(|site| site.disk.set_full(false));
     for site in eu {
-        until(async || site.has(&version).await).await;
+        until(async || site.has_chunks(&version).await).await;
     }
     // A corrupt chunk is repaired.
     let lost = version.chunks()[1];
-    eu[2].disk.damage(&lost);
+    eu[2].disk.corrupt(&lost);
     assert!(eu[2].read("a", &version, 0..bytes.len()).await.unwrap() == bytes);
-    until(async || eu[2].has(&version).await).await;
+    until(async || eu[2].has_chunks(&version).await).await;
 
     // Other regions may read chunks but not write them.
-    let (thief, foreign) = (&us.node.context().identity, Bytes::from_static(b"foreign"));
+    let (attacker, foreign) = (&us.node.context().identity, Bytes::from_static(b"foreign"));
     let from = PeerNode {
-        region: thief.region,
-        node: thief.node,
+        region: attacker.region,
+        node: attacker.node,
     };
     let request = PeerRequest::Chunks(ChunkRequest::Put(ChunkScope::default(), foreign.clone())).encode();
-    let answer = question::execute(eu[0].node.context(), from, &request)
+    let response = query::execute(eu[0].node.context(), from, &request)
         .await
         .unwrap();
-    let told: Result<ChunkId, RegionError> = decode_answer(&answer).unwrap();
-    assert!(matches!(told, Err(RegionError::Invalid(_))), "{told:?}");
+    let result: Result<ChunkId, RegionError> = decode_response(&response).unwrap();
+    assert!(matches!(result, Err(RegionError::Invalid(_))), "{result:?}");
     let chunks = eu[0].node.context().chunks.stored();
-    assert_eq!(chunks.has(&[ChunkId::of(&foreign)]).await.unwrap(), [false]);
+    assert_eq!(
+        chunks.has(&[ChunkId::in_default_scope(&foreign)]).await.unwrap(),
+        [false]
+    );
     stop(sites).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_is_acknowledged_is_where_it_was_promised() {
+async fn acknowledged_object_meets_consistency_level() {
     let certificates = Cluster::new("dev");
     let sites = two_regions(&certificates).await;
     let [eu @ .., us] = &sites[..] else { unreachable!() };
     let stored = eu[1].store("a", &content("a", CHUNK_BYTES_MAX * 17)).await;
     let version = version_of(&stored);
-    let having = join_all(eu.iter().map(|site| site.has(&version))).await;
-    assert!(having.iter().filter(|has| **has).count() >= 2, "{having:?}");
+    let has_chunks = join_all(eu.iter().map(|site| site.has_chunks(&version))).await;
+    assert!(
+        has_chunks.iter().filter(|has| **has).count() >= 2,
+        "{has_chunks:?}"
+    );
     let written = eu[1].put("a", &stored, Consistency::GlobalQuorum, Precondition::None);
     assert!(written.await.unwrap());
-    assert!(us.has(&version).await, "two regions are a majority");
+    assert!(us.has_chunks(&version).await, "two regions are a majority");
     let ObjectBytes::Manifests(manifests) = &version.bytes else {
         panic!("{version:?}");
     };
     let chunks = us.node.context().chunks.stored();
-    let named = chunks.get(manifests[0].id).await.unwrap().unwrap();
-    let named: Vec<ChunkId> = manifest::decode(&named)
+    let referenced = chunks.get(manifests[0].id).await.unwrap().unwrap();
+    let referenced: Vec<ChunkId> = manifest::decode(&referenced)
         .unwrap()
         .iter()
         .map(|chunk| chunk.id)
         .collect();
-    assert_eq!(chunks.has(&named).await.unwrap(), [true; 17]);
+    assert_eq!(chunks.has(&referenced).await.unwrap(), [true; 17]);
 
     // The home region executes the conditional write, and the result is visible locally.
     let small = eu[2].store("a", &content("b", 5)).await;
@@ -272,13 +278,13 @@ async fn what_is_acknowledged_is_where_it_was_promised() {
     };
     until(replace).await;
     assert_eq!(eu[2].find("a").await.unwrap().size, 5);
-    let refused = eu[0].put("a", &small, Consistency::LocalQuorum, Precondition::Absent);
-    assert!(!refused.await.unwrap());
+    let rejected = eu[0].put("a", &small, Consistency::LocalQuorum, Precondition::Absent);
+    assert!(!rejected.await.unwrap());
     stop(sites).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_another_node_still_has_to_get_is_no_garbage() {
+async fn chunk_needed_by_another_node_is_not_collected() {
     let certificates = Cluster::new("dev");
     let sites = two_regions(&certificates).await;
     let (old, new) = (&sites[0], &sites[1]);
@@ -289,7 +295,7 @@ async fn what_another_node_still_has_to_get_is_no_garbage() {
     let record = RecordId::new(photos(), RecordType::Object, key("a"));
     let row = RowKey::encode(PartitionId(1), &record.sub_row(null_version()));
     let set_needed = |is_needed: bool| {
-        let (mut set, reference) = (WriteSet::new(), ReferenceKey::of_row(&id, &row));
+        let (mut set, reference) = (WriteSet::new(), ReferenceKey::for_row(&id, &row));
         match is_needed {
             true => set.put(Family::References, &reference, &[]),
             false => set.delete(Family::References, &reference),

@@ -12,10 +12,10 @@ use futures_util::{StreamExt as _, stream};
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::api::s3::client_test::send;
-use crate::api::test_client::{Answer as Answered, Headers};
+use crate::api::test_client::{Headers, TestResponse};
 use crate::config::ClusterConfig;
 use crate::context::errors::RegionError;
-use crate::context::views::Answer;
+use crate::context::views::QueryResult;
 use crate::model::access::Principal;
 use crate::model::bucket::{Bucket, BucketChange, ObjectQuery};
 use crate::model::ids::{Key, Namespace};
@@ -25,13 +25,13 @@ use crate::model::request::{Action, Operation, Precondition, Query, Request, Tra
 use crate::model::session::Consistency;
 use crate::node::assemble::{Assembly, NodePorts};
 use crate::node::kit::{ports_on, start, surface};
-use crate::node::partial_test::ports_among;
+use crate::node::partial_test::quic_ports;
 use crate::objects::{Destination, Objects, Stored, UploadKind};
 use crate::peers::kit_test::Addresses;
 use crate::storage::{ChunkMemory, MemoryChunks};
 use crate::transport::test_cluster::Cluster;
 
-const ALONE: &str = "
+const SINGLE_NODE: &str = "
 cluster = 'test'
 partitions = 4
 region = [{ id = 'us', node = [{ id = 'us-1', http = 'a:1', quic = 'a:2' }] }]
@@ -93,22 +93,22 @@ pub(super) fn version_of(stored: &Stored) -> ObjectVersion {
 }
 
 /// Polls until the condition holds. Panics after `TIMEOUT`.
-pub(super) async fn until(is_so: impl AsyncFn() -> bool) {
+pub(super) async fn until(condition: impl AsyncFn() -> bool) {
     let deadline = Instant::now() + TIMEOUT;
-    while !is_so().await {
+    while !condition().await {
         assert!(Instant::now() < deadline, "timed out waiting for the condition");
         sleep(Duration::from_millis(20)).await;
     }
 }
 
 /// A node and its in-memory chunk storage.
-pub(super) struct Site {
+pub(super) struct ObjectNode {
     pub(super) node: Assembly,
     pub(super) objects: Objects,
     pub(super) disk: Arc<ChunkMemory>,
 }
 
-impl Site {
+impl ObjectNode {
     async fn start(cluster: &ClusterConfig, name: &str, ports: NodePorts) -> Self {
         let disk = Arc::<ChunkMemory>::default();
         let chunks = MemoryChunks::open(Arc::clone(&disk), Arc::clone(&ports.clock));
@@ -124,8 +124,8 @@ impl Site {
         }
     }
 
-    pub(super) async fn alone() -> Self {
-        let cluster = ClusterConfig::parse("regions.toml", ALONE).unwrap();
+    pub(super) async fn single_node() -> Self {
+        let cluster = ClusterConfig::parse("regions.toml", SINGLE_NODE).unwrap();
         Self::start(&cluster, "us-1", ports_on(&Arc::default())).await
     }
 
@@ -134,20 +134,24 @@ impl Site {
         let pieces = bytes.chunks(300_000);
         let body = stream::iter(pieces.map(|piece| Ok::<_, Infallible>(bytes.slice_ref(piece))));
         let (admission, mut seen) = (self.node.region().admit(0, None).unwrap(), Vec::new());
-        let see = |part: &[u8]| seen.extend_from_slice(part);
+        let observe = |part: &[u8]| seen.extend_from_slice(part);
         let (bucket, key) = (photos(), key(name));
         let to = destination(&bucket, &key);
-        let storing = self.objects.store(&to, None, body, see, &admission);
+        let storing = self.objects.store(&to, None, body, observe, &admission);
         let stored = Box::pin(storing).await.unwrap();
         assert!(seen == *bytes && stored.size == bytes.len() as u64);
         stored
     }
 
-    pub(super) async fn ask(&self, level: Consistency, action: Action) -> Result<Answer, RegionError> {
+    pub(super) async fn execute(
+        &self,
+        level: Consistency,
+        action: Action,
+    ) -> Result<QueryResult, RegionError> {
         let request = Request {
             consistency: Some(level),
             timeout: TIMEOUT,
-            principal: Principal::Stranger,
+            principal: Principal::Anonymous,
             ..Request::new(photos(), action)
         };
         let admission = self.node.region().admit(0, None)?;
@@ -168,8 +172,8 @@ impl Site {
         };
         let write = WriteRequest::new(photos(), key(name), precondition, operation);
         let action = Action::Write(Transaction::single(write));
-        match self.ask(level, action).await? {
-            Answer::Written(written) => Ok(written.outcome.is_ok()),
+        match self.execute(level, action).await? {
+            QueryResult::Written(written) => Ok(written.outcome.is_ok()),
             other => panic!("{other:?}"),
         }
     }
@@ -182,8 +186,8 @@ impl Site {
             id: None,
         };
         let action = Action::Read(Query::Objects(query));
-        match self.ask(Consistency::LocalQuorum, action).await.unwrap() {
-            Answer::Object(found) => found.map(|found| found.version),
+        match self.execute(Consistency::LocalQuorum, action).await.unwrap() {
+            QueryResult::Object(found) => found.map(|found| found.version),
             other => panic!("{other:?}"),
         }
     }
@@ -206,38 +210,38 @@ impl Site {
     }
 
     /// Returns whether this node stores every chunk that `version` directly references.
-    pub(super) async fn has(&self, version: &ObjectVersion) -> bool {
+    pub(super) async fn has_chunks(&self, version: &ObjectVersion) -> bool {
         let chunks = self.node.context().chunks.stored();
         let has = chunks.has(&version.chunks()).await.unwrap();
         has.into_iter().all(|has| has)
     }
 
     pub(super) fn missing(&self) -> usize {
-        self.node.context().missing_chunks().known()
+        self.node.context().missing_chunks().tracked_count()
     }
 }
 
 /// Starts two regions and creates the bucket. Returns the `eu` nodes, followed by the node of `us`,
 /// the bucket's home region.
-pub(super) async fn two_regions(certificates: &Cluster) -> Vec<Site> {
+pub(super) async fn two_regions(certificates: &Cluster) -> Vec<ObjectNode> {
     start_two_of(REGIONS, certificates).await
 }
 
 /// Like `two_regions`, with a third region that is configured but never started.
-pub(super) async fn two_of_three_regions(certificates: &Cluster) -> Vec<Site> {
+pub(super) async fn two_of_three_regions(certificates: &Cluster) -> Vec<ObjectNode> {
     let third = "region = [{ id = 'za', node = [{ id = 'za-1', http = 'e:1', quic = 'e:2' }] },";
     start_two_of(&REGIONS.replace("region = [", third), certificates).await
 }
 
 /// Like [`two_regions`], but a busy link delays commits, so forwarded requests overtake them.
 /// `eu` has a fourth node, which means that its nodes do not hold every partition.
-pub(super) async fn two_lagging_regions(certificates: &Cluster) -> Vec<Site> {
+pub(super) async fn two_lagging_regions(certificates: &Cluster) -> Vec<ObjectNode> {
     let fourth = "{ id = 'eu-4', http = 'f:1', quic = 'f:2' },\n    ] },";
     let regions = REGIONS.replace("    ] },", fourth) + "[replication]\nbatch_delay_ms = 150";
     start_two_of(&regions, certificates).await
 }
 
-async fn start_two_of(regions: &str, certificates: &Cluster) -> Vec<Site> {
+async fn start_two_of(regions: &str, certificates: &Cluster) -> Vec<ObjectNode> {
     let cluster = ClusterConfig::parse("regions.toml", regions).unwrap();
     let addresses = Addresses::default();
     let names = ["eu-1", "eu-2", "eu-3", "eu-4", "us-1"].into_iter();
@@ -245,7 +249,7 @@ async fn start_two_of(regions: &str, certificates: &Cluster) -> Vec<Site> {
         let quic = certificates.bind(&node[..2], node);
         let address = quic.local_address().to_string();
         addresses.lock().unwrap().insert(node.parse().unwrap(), address);
-        Site::start(&cluster, node, ports_among(&Arc::default(), &quic, &addresses))
+        ObjectNode::start(&cluster, node, quic_ports(&Arc::default(), &quic, &addresses))
     });
     let sites = timeout(TIMEOUT, join_all(starting)).await.unwrap();
     let create = || NamespaceChange {
@@ -253,33 +257,38 @@ async fn start_two_of(regions: &str, certificates: &Cluster) -> Vec<Site> {
         bucket: Some(Box::new(BucketChange::Create(Bucket::default()))),
         ..NamespaceChange::default()
     };
-    let knows = |site: &Site| !site.node.region().buckets().is_empty();
+    let has_bucket = |site: &ObjectNode| !site.node.region().buckets().is_empty();
     until(async || {
-        if !knows(&sites[0]) {
+        if !has_bucket(&sites[0]) {
             // The regions may not be connected yet.
             let _ = sites[0]
-                .ask(Consistency::LocalQuorum, Action::Configure(create(), None))
+                .execute(Consistency::LocalQuorum, Action::Configure(create(), None))
                 .await;
         }
-        sites.iter().all(knows)
+        sites.iter().all(has_bucket)
     })
     .await;
     sites
 }
 
 /// Sends an S3 request, retrying on 503 because the regions may not be connected yet.
-pub(super) async fn ask(site: &Site, target: &str, headers: Headers<'_>, body: &Bytes) -> Answered {
+pub(super) async fn send_with_retry(
+    site: &ObjectNode,
+    target: &str,
+    headers: Headers<'_>,
+    body: &Bytes,
+) -> TestResponse {
     let deadline = Instant::now() + TIMEOUT;
     loop {
-        let answer = send(&site.node, target, headers, body.clone()).await;
-        if answer.status != 503 || Instant::now() > deadline {
-            return answer;
+        let response = send(&site.node, target, headers, body.clone()).await;
+        if response.status != 503 || Instant::now() > deadline {
+            return response;
         }
         sleep(Duration::from_millis(20)).await;
     }
 }
 
-pub(super) async fn stop(sites: Vec<Site>) {
+pub(super) async fn stop(sites: Vec<ObjectNode>) {
     for site in sites {
         // The last nodes to stop have no quorum, so keep the deadline short.
         site.node.stop(Instant::now() + Duration::from_secs(2)).await;

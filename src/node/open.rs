@@ -5,7 +5,7 @@ use std::sync::Arc;
 use crate::config::ClusterConfig;
 use crate::node::bootstrap::stored_bootstrap;
 use crate::node::start::NodeOptions;
-use crate::node::start_error::{StartError, part};
+use crate::node::start_error::{StartError, with_component};
 use crate::ports::clock::{Clock, SystemClock};
 use crate::storage::{
     ExpectedIdentity, FileChunks, Identity, RocksConfig, RocksStore, bump_incarnation, check_or_create,
@@ -35,14 +35,14 @@ pub(super) async fn open_store(
         partitions: cluster.partitions,
         now,
     };
-    let (folder, new_incarnation) = (options.data.clone(), options.new_incarnation);
+    let (dir, new_incarnation) = (options.data.clone(), options.new_incarnation);
     // A torn log tail is nearly always an unacknowledged write, but a disk that ignored an fsync
     // looks the same, so a single-node region starts a new incarnation (decision 0008). The
     // identity of a Raft member must not change: its region starts new incarnations through Raft
     // (decision 0046). Opening replays the write-ahead log, which blocks on the disk.
     let opened = tokio::task::spawn_blocking(move || -> Result<OpenedStore, StartError> {
-        let (store, report) = RocksStore::open(&folder, config)?;
-        let mut identity = check_or_create(&store, &folder, &expected)?;
+        let (store, report) = RocksStore::open(&dir, config)?;
+        let mut identity = check_or_create(&store, &dir, &expected)?;
         let is_torn = report.truncated_tail.is_some();
         let is_member = stored_bootstrap(&store)?.region_in_use().is_some();
         if is_torn && is_member {
@@ -51,20 +51,20 @@ pub(super) async fn open_store(
                 "dropped an incomplete record at the end of the write-ahead log; the other nodes of the region have every committed write"
             );
         } else if !is_member && (new_incarnation || is_torn) {
-            identity = bump_incarnation(&store, &folder, now, None)?;
+            identity = bump_incarnation(&store, &dir, now, None)?;
             tracing::warn!(
                 region = %identity.region, incarnation = identity.incarnation.0,
                 "this region continues as a new incarnation and recovers any lost changes from the other regions"
             );
         }
-        store.forget_torn_tail()?;
+        store.clear_torn_tail()?;
         let store = Arc::new(store);
-        let chunks = FileChunks::open(&folder, Arc::<RocksStore>::clone(&store), Arc::new(clock))?;
+        let chunks = FileChunks::open(&dir, Arc::<RocksStore>::clone(&store), Arc::new(clock))?;
         Ok(OpenedStore {
             store,
             chunks: Arc::new(chunks),
             identity,
         })
     });
-    part("the store", opened.await)?
+    with_component("the store", opened.await)?
 }

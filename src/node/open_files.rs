@@ -25,10 +25,8 @@ pub(super) fn connection_limits(cluster: &ClusterConfig, nodes: usize) -> Connec
         }
     };
     // `None` means unlimited.
-    let connections = files.map_or(usize::MAX, |files| {
-        left_for_connections(files / nodes.max(1) as u64)
-    });
-    let limits = within(http, connections);
+    let connections = files.map_or(usize::MAX, |files| connection_budget(files / nodes.max(1) as u64));
+    let limits = capped_limits(http, connections);
     if limits.all < http.max_connections {
         tracing::info!(
             connections = limits.all,
@@ -44,13 +42,13 @@ pub(super) fn connection_limits(cluster: &ClusterConfig, nodes: usize) -> Connec
 
 /// Returns the file descriptors left after the store's reservation. Connections get at least a
 /// quarter of `files`, because a small store needs few.
-fn left_for_connections(files: u64) -> usize {
+fn connection_budget(files: u64) -> usize {
     let left = files.saturating_sub(limits::NODE_FILES).max(files / 4);
     usize::try_from(left).unwrap_or(usize::MAX)
 }
 
 /// Scales the configured limits down to `connections`, preserving the per-address proportion.
-fn within(http: &HttpOptions, connections: usize) -> ConnectionLimits {
+fn capped_limits(http: &HttpOptions, connections: usize) -> ConnectionLimits {
     // An eighth is reserved for the overflow area.
     let all = http.max_connections.min(connections - connections / 8);
     let per_address = http.max_connections_per_address.min(http.max_connections);
@@ -69,17 +67,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_store_keeps_its_files() {
-        assert_eq!(left_for_connections(20_000), 20_000 - 352);
-        assert_eq!(left_for_connections(1024), 672);
-        assert_eq!(left_for_connections(300), 75, "a quarter");
+    fn reserves_file_descriptors_for_store() {
+        assert_eq!(connection_budget(20_000), 20_000 - 352);
+        assert_eq!(connection_budget(1024), 672);
+        assert_eq!(connection_budget(300), 75, "a quarter");
     }
 
     #[test]
-    fn one_address_has_the_same_share_of_few() {
+    fn per_address_limit_scales_with_total() {
         let http = HttpOptions::default();
         let limits = |connections| {
-            let limits = within(&http, connections);
+            let limits = capped_limits(&http, connections);
             (limits.all, limits.per_address)
         };
         assert_eq!(limits(usize::MAX), (8192, 6144));

@@ -22,7 +22,7 @@ use crate::transport::https::{self, ClientTls, TrustError, http_client};
 /// Timeout for exporting one batch.
 const EXPORT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Size limit for the collector's response, which reports the number of rejected spans.
-const ANSWER_BYTES_MAX: usize = 1 << 20;
+const RESPONSE_BYTES_MAX: usize = 1 << 20;
 /// Path of the OTLP traces API, relative to the collector's endpoint.
 const TRACES_PATH: &str = "/v1/traces";
 
@@ -53,7 +53,7 @@ impl OtlpSink {
         let runtime = Handle::current();
         let exporter = SpanExporter::builder()
             .with_http()
-            .with_http_client(OnRuntime { client, runtime })
+            .with_http_client(RuntimeHttpClient { client, runtime })
             .with_endpoint(format!("{endpoint}{TRACES_PATH}"))
             .with_timeout(EXPORT_TIMEOUT)
             .build()?;
@@ -77,7 +77,7 @@ impl OtlpSink {
 }
 
 impl SpanSink for OtlpSink {
-    fn take(&self, span: FinishedSpan) {
+    fn record(&self, span: FinishedSpan) {
         let context = SpanContext::new(
             TraceId::from(span.context.trace.0),
             SpanId::from(span.context.span.0),
@@ -99,7 +99,7 @@ impl SpanSink for OtlpSink {
                 SpanKind::Consumer => OtelKind::Consumer,
             },
             name: span.name.into(),
-            start_time: system_time(span.begun),
+            start_time: system_time(span.started),
             end_time: system_time(span.ended),
             attributes: attributes
                 .map(|(name, value)| match value {
@@ -127,18 +127,18 @@ fn system_time(time: WallTime) -> SystemTime {
 /// HTTP client that runs requests on the node's runtime, because the exporter thread has no
 /// runtime.
 #[derive(Debug)]
-struct OnRuntime {
+struct RuntimeHttpClient {
     client: https::HttpClient,
     runtime: Handle,
 }
 
 #[async_trait]
-impl HttpClient for OnRuntime {
+impl HttpClient for RuntimeHttpClient {
     async fn send_bytes(&self, request: Request<Bytes>) -> Result<Response<Bytes>, HttpError> {
         let client = self.client.clone();
         let sending = async move {
             let (head, body) = client.request(request.map(Full::new)).await?.into_parts();
-            let body = Limited::new(body, ANSWER_BYTES_MAX).collect().await?.to_bytes();
+            let body = Limited::new(body, RESPONSE_BYTES_MAX).collect().await?.to_bytes();
             Ok::<_, HttpError>(Response::from_parts(head, body))
         };
         self.runtime

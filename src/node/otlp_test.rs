@@ -19,16 +19,16 @@ type Batches = Arc<Mutex<Vec<(String, ExportTraceServiceRequest)>>>;
 /// Starts a collector. Returns its URL and the batches it receives.
 async fn collector() -> (String, Batches) {
     let batches = Batches::default();
-    let kept = Arc::clone(&batches);
-    let take = move |headers: axum::http::HeaderMap, body: Bytes| {
+    let received = Arc::clone(&batches);
+    let handler = move |headers: axum::http::HeaderMap, body: Bytes| {
         let media_type = headers["content-type"].to_str().unwrap().to_owned();
         let batch = ExportTraceServiceRequest::decode(body).unwrap();
-        kept.lock().unwrap().push((media_type, batch));
+        received.lock().unwrap().push((media_type, batch));
         async {}
     };
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let url = format!("http://{}", listener.local_addr().unwrap());
-    let router = Router::new().route("/v1/traces", post(take));
+    let router = Router::new().route("/v1/traces", post(handler));
     tokio::spawn(async move { axum::serve(listener, router).await.unwrap() });
     (url, batches)
 }
@@ -39,10 +39,10 @@ fn value(attributes: &[SentAttribute], key: &str) -> Option<Value> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_collector_gets_spans_as_they_were() {
+async fn collector_receives_spans_unchanged() {
     let (url, batches) = collector().await;
     let sink = OtlpSink::start(&url, None).unwrap();
-    sink.take(FinishedSpan {
+    sink.record(FinishedSpan {
         context: TraceContext {
             trace: OwnTraceId(7),
             span: OwnSpanId(8),
@@ -51,7 +51,7 @@ async fn a_collector_gets_spans_as_they_were() {
         parent: Some(OwnSpanId(9)),
         kind: SpanKind::Server,
         name: "PUT /v1/data".to_owned(),
-        begun: WallTime::from_millis(1000),
+        started: WallTime::from_millis(1000),
         ended: WallTime::from_millis(1250),
         is_failed: true,
         attributes: vec![

@@ -19,9 +19,9 @@ use crate::wire::pauses::decode_pause;
 /// Returns the peer regions in configuration order, each with a link to every one of its nodes.
 pub(super) fn peer_regions(
     cluster: &ClusterConfig,
-    own: &RegionId,
+    local: &RegionId,
     paused: &LinkPauses,
-    begun: Tick,
+    started_at: Tick,
 ) -> Vec<Arc<PeerRegion>> {
     let heartbeat_ms = cluster.replication.heartbeat_interval.as_millis();
     let peer = |region: &RegionConfig| {
@@ -36,18 +36,18 @@ pub(super) fn peer_regions(
             is_paused: paused.is_paused(&region.id),
         };
         let nodes = region.nodes().iter().map(target).collect();
-        Arc::new(PeerRegion::new(region.id, nodes, settings, begun))
+        Arc::new(PeerRegion::new(region.id, nodes, settings, started_at))
     };
-    cluster.peers_of(own).map(peer).collect()
+    cluster.peers_of(local).map(peer).collect()
 }
 
 /// Loads the persisted pause state of the link to each region.
-pub(super) fn stored_pauses(store: &dyn Store, own: NodeId) -> Result<LinkPauses, StartError> {
+pub(super) fn stored_pauses(store: &dyn Store, local: NodeId) -> Result<LinkPauses, StartError> {
     let range = meta::paused_links();
     let mut decisions = Vec::new();
     store.scan(Family::Meta, &range.from, &range.to, &mut |key, value| {
         let region = meta::decode_paused_link(key);
-        decisions.push(region.and_then(|region| Ok((region, decode_pause(own, value)?))));
+        decisions.push(region.and_then(|region| Ok((region, decode_pause(local, value)?))));
         ControlFlow::Continue(())
     })?;
     let decoded: Result<BTreeMap<RegionId, LinkPause>, _> = decisions.into_iter().collect();
@@ -73,13 +73,13 @@ mod tests {
     "#;
 
     #[test]
-    fn every_node_of_every_other_region_has_a_link_and_a_pause_is_of_the_region() {
+    fn links_to_every_remote_node_and_pauses_by_region() {
         let cluster = ClusterConfig::parse("regions.toml", THREE_REGIONS).unwrap();
         let mut paused = LinkPauses::default();
-        let (east, own) = ("east".parse().unwrap(), "west-1".parse().unwrap());
-        paused.decide(east, true, WallTime::from_millis(1), own);
+        let (east, local) = ("east".parse().unwrap(), "west-1".parse().unwrap());
+        paused.decide(east, true, WallTime::from_millis(1), local);
         let peers = peer_regions(&cluster, &"west".parse().unwrap(), &paused, Tick::default());
-        let shown: Vec<String> = peers
+        let links: Vec<String> = peers
             .iter()
             .flat_map(|peer| peer.links())
             .map(|link| {
@@ -92,7 +92,7 @@ mod tests {
             })
             .collect();
         assert_eq!(
-            shown,
+            links,
             [
                 "east/east-1 at c:2, true",
                 "east/east-2 at d:2, true",

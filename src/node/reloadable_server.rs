@@ -14,26 +14,26 @@ use tokio::sync::{Notify, Semaphore};
 use tokio::time::Instant;
 use tower::{Service, ServiceExt as _};
 
-use crate::api::Surface;
+use crate::api::ApiService;
 use crate::api::problem::Problem;
 use crate::model::limits;
 
 /// Maximum time that a request stays queued. A reload normally takes one or two seconds.
 const TIMEOUT: Duration = Duration::from_secs(20);
 /// Interval between checks for in-flight requests while closing.
-const CLOSING_POLL: Duration = Duration::from_millis(10);
+const CLOSE_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Forwards requests to a replaceable inner service `I`.
 #[derive(Debug)]
-pub struct ReloadableServer<I = Surface> {
+pub struct ReloadableServer<I = ApiService> {
     /// The inner service, or `None` during a reload. Each in-flight request holds a clone of the
     /// `Arc`.
-    inside: RwLock<Option<Arc<I>>>,
+    inner: RwLock<Option<Arc<I>>>,
     /// Wakes queued requests in arrival order. A `watch` channel randomizes the order, which would
     /// make simulations nondeterministic.
     opened: Notify,
     /// Limits queued requests to the same number as admitted requests.
-    places: Semaphore,
+    queue_permits: Semaphore,
 }
 
 impl<I> ReloadableServer<I>
@@ -44,12 +44,12 @@ where
         + Sync
         + 'static,
 {
-    /// Creates a server that forwards to `inside`.
-    pub fn new(inside: I) -> Arc<Self> {
+    /// Creates a server that forwards to `inner`.
+    pub fn new(inner: I) -> Arc<Self> {
         Arc::new(Self {
-            inside: RwLock::new(Some(Arc::new(inside))),
+            inner: RwLock::new(Some(Arc::new(inner))),
             opened: Notify::new(),
-            places: Semaphore::new(limits::ADMITTED_REQUESTS_MAX),
+            queue_permits: Semaphore::new(limits::ADMITTED_REQUESTS_MAX),
         })
     }
 
@@ -57,17 +57,17 @@ where
     /// passes. The inner service cannot do this itself, because a request that has just arrived is
     /// not yet admitted.
     pub async fn close(&self, deadline: Instant) {
-        let Some(inside) = self.inside.write().take() else {
+        let Some(inner) = self.inner.write().take() else {
             return;
         };
-        while Arc::strong_count(&inside) > 1 && Instant::now() < deadline {
-            tokio::time::sleep(CLOSING_POLL).await;
+        while Arc::strong_count(&inner) > 1 && Instant::now() < deadline {
+            tokio::time::sleep(CLOSE_POLL_INTERVAL).await;
         }
     }
 
     /// Resumes forwarding with a new inner service, starting with the queued requests.
-    pub fn open(&self, inside: I) {
-        *self.inside.write() = Some(Arc::new(inside));
+    pub fn open(&self, inner: I) {
+        *self.inner.write() = Some(Arc::new(inner));
         self.opened.notify_waiters();
     }
 
@@ -75,8 +75,8 @@ where
         loop {
             // Register before checking, so that no wakeup is missed.
             let opened = self.opened.notified();
-            if let Some(inside) = self.inside.read().clone() {
-                return inside;
+            if let Some(inner) = self.inner.read().clone() {
+                return inner;
             }
             opened.await;
         }
@@ -85,25 +85,25 @@ where
     /// Returns a router for in-process callers. Requests from sockets bypass the router.
     pub fn router(self: &Arc<Self>) -> Router {
         let server = Arc::clone(self);
-        Router::new().fallback(move |request: Request| Self::pass(Arc::clone(&server), request))
+        Router::new().fallback(move |request: Request| Self::forward(Arc::clone(&server), request))
     }
 
-    pub async fn pass(self: Arc<Self>, request: Request) -> Response {
-        let inside = self.inside.read().clone();
-        let inside = match inside {
-            Some(inside) => inside,
+    pub async fn forward(self: Arc<Self>, request: Request) -> Response {
+        let inner = self.inner.read().clone();
+        let inner = match inner {
+            Some(inner) => inner,
             None => {
-                let Ok(_place) = self.places.try_acquire() else {
+                let Ok(_permit) = self.queue_permits.try_acquire() else {
                     return unavailable();
                 };
                 match tokio::time::timeout(TIMEOUT, self.wait_until_open()).await {
-                    Ok(inside) => inside,
+                    Ok(inner) => inner,
                     Err(_) => return unavailable(),
                 }
             }
         };
-        let answered: Result<Response<Body>, Infallible> = I::clone(&inside).oneshot(request).await;
-        answered.unwrap_or_else(|never| match never {})
+        let result: Result<Response<Body>, Infallible> = I::clone(&inner).oneshot(request).await;
+        result.unwrap_or_else(|never| match never {})
     }
 }
 
@@ -123,71 +123,71 @@ mod tests {
 
     use super::*;
 
-    fn inside(answer: &'static str) -> Router {
-        Router::new().route("/", get(move || async move { answer }))
+    fn inner(response: &'static str) -> Router {
+        Router::new().route("/", get(move || async move { response }))
     }
 
-    async fn ask(server: &Arc<ReloadableServer<Router>>) -> (StatusCode, String) {
-        let answer = server
+    async fn send(server: &Arc<ReloadableServer<Router>>) -> (StatusCode, String) {
+        let response = server
             .router()
             .oneshot(Request::new(Body::empty()))
             .await
             .unwrap();
-        let status = answer.status();
-        let body = axum::body::to_bytes(answer.into_body(), 1 << 16).await.unwrap();
+        let status = response.status();
+        let body = axum::body::to_bytes(response.into_body(), 1 << 16).await.unwrap();
         (status, String::from_utf8_lossy(&body).into_owned())
     }
 
     #[tokio::test(start_paused = true)]
-    async fn who_has_gone_in_is_answered_there_and_who_comes_later_by_what_is_inside_then() {
+    async fn in_flight_requests_use_old_service_and_queued_use_new() {
         let slow = || async {
             tokio::time::sleep(Duration::from_secs(1)).await;
             "first"
         };
         let server = ReloadableServer::new(Router::new().route("/", get(slow)));
-        let asking = || {
+        let spawn_request = || {
             let server = Arc::clone(&server);
-            tokio::spawn(async move { ask(&server).await })
+            tokio::spawn(async move { send(&server).await })
         };
-        let first = asking();
+        let first = spawn_request();
         tokio::task::yield_now().await;
-        let begun = Instant::now();
-        server.close(begun + TIMEOUT).await;
-        assert!(begun.elapsed() >= Duration::from_secs(1));
+        let started_at = Instant::now();
+        server.close(started_at + TIMEOUT).await;
+        assert!(started_at.elapsed() >= Duration::from_secs(1));
         assert_eq!(first.await.unwrap(), (StatusCode::OK, "first".to_owned()));
-        let second = asking();
+        let second = spawn_request();
         tokio::task::yield_now().await;
-        server.open(inside("second"));
+        server.open(inner("second"));
         assert_eq!(second.await.unwrap(), (StatusCode::OK, "second".to_owned()));
     }
 
     #[tokio::test]
-    async fn those_that_wait_go_in_as_they_came() {
-        let server = ReloadableServer::new(inside("first"));
+    async fn queued_requests_resume_in_order() {
+        let server = ReloadableServer::new(inner("first"));
         server.close(Instant::now()).await;
         let mut waiting = tokio::task::JoinSet::new();
         for number in 0..20 {
             let server = Arc::clone(&server);
             waiting.spawn(async move {
-                ask(&server).await;
+                send(&server).await;
                 number
             });
             tokio::task::yield_now().await;
         }
-        server.open(inside("second"));
+        server.open(inner("second"));
         assert_eq!(waiting.join_all().await, Vec::from_iter(0..20));
     }
 
     #[tokio::test]
-    async fn who_comes_when_too_many_wait_is_told_to_come_back() {
-        let server = ReloadableServer::new(inside("first"));
+    async fn full_queue_returns_503() {
+        let server = ReloadableServer::new(inner("first"));
         server.close(Instant::now()).await;
         let _all = server
-            .places
+            .queue_permits
             .acquire_many(u32::try_from(limits::ADMITTED_REQUESTS_MAX).unwrap())
             .await
             .unwrap();
-        let (status, body) = ask(&server).await;
+        let (status, body) = send(&server).await;
         assert_eq!(status, StatusCode::SERVICE_UNAVAILABLE);
         let problem: serde_json::Value = serde_json::from_str(&body).unwrap();
         assert_eq!(problem["type"], "urn:atoll:problem:unavailable");

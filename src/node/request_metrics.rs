@@ -20,12 +20,12 @@ const STATUS_MIN: u16 = 100;
 const STATUSES: usize = 500;
 
 /// Latency and status counts for one request kind.
-struct Kind {
+struct KindStats {
     latency: Histogram,
     statuses: Box<[Counter]>,
 }
 
-impl Default for Kind {
+impl Default for KindStats {
     fn default() -> Self {
         Self {
             latency: Histogram::new(&LATENCIES),
@@ -35,7 +35,7 @@ impl Default for Kind {
 }
 
 /// Request statistics of a node, allocated on first use for each request kind.
-pub(super) struct RequestTable(Box<[OnceLock<Kind>]>);
+pub(super) struct RequestTable(Box<[OnceLock<KindStats>]>);
 
 impl Default for RequestTable {
     fn default() -> Self {
@@ -44,21 +44,21 @@ impl Default for RequestTable {
 }
 
 impl RequestTable {
-    pub(super) fn note(&self, request: &ObservedRequest) {
-        let kind = self.0[request.kind.place()].get_or_init(Kind::default);
+    pub(super) fn record(&self, request: &ObservedRequest) {
+        let kind = self.0[request.kind.index()].get_or_init(KindStats::default);
         let micros = u64::try_from(request.duration.as_micros()).unwrap_or(u64::MAX);
-        kind.latency.note(micros);
-        let place = usize::from(request.status.as_u16() - STATUS_MIN);
-        if let Some(count) = kind.statuses.get(place) {
-            count.note();
+        kind.latency.observe(micros);
+        let index = usize::from(request.status.as_u16() - STATUS_MIN);
+        if let Some(count) = kind.statuses.get(index) {
+            count.increment();
         }
     }
 
     /// Returns the labels and statistics of each request kind seen so far.
-    fn kinds(&self) -> impl Iterator<Item = (String, &Kind)> {
-        let places = self.0.iter().enumerate();
-        places.filter_map(|(place, counts)| {
-            let (counts, kind) = (counts.get()?, RequestKind::at(place));
+    fn kinds(&self) -> impl Iterator<Item = (String, &KindStats)> {
+        let slots = self.0.iter().enumerate();
+        slots.filter_map(|(index, counts)| {
+            let (counts, kind) = (counts.get()?, RequestKind::from_index(index));
             let labels = [
                 label("route", kind.route()),
                 label("method", kind.method()),
@@ -68,8 +68,8 @@ impl RequestTable {
         })
     }
 
-    pub(super) fn show(&self, page: &mut Page) {
-        let answered = self.kinds().flat_map(|(labels, kind)| {
+    pub(super) fn render(&self, page: &mut Page) {
+        let completed = self.kinds().flat_map(|(labels, kind)| {
             let statuses = (STATUS_MIN..).zip(kind.statuses.iter());
             let counts = statuses.map(|(status, count)| (status, count.get()));
             let counts = counts.filter(|(_, count)| *count > 0);
@@ -78,10 +78,10 @@ impl RequestTable {
                 (format!("{labels}{status}"), count)
             })
         });
-        page.about("Completed HTTP requests")
-            .counters("requests", answered);
+        page.help("Completed HTTP requests")
+            .counters("requests", completed);
         let latencies = self.kinds().map(|(labels, kind)| (labels, &kind.latency));
-        page.about("HTTP request latency")
+        page.help("HTTP request latency")
             .histograms("request_seconds", 1e6, latencies);
     }
 }

@@ -27,9 +27,9 @@ use crate::storage::{FailedWrite, MemoryStore};
 use crate::wire::messages::RewindReason;
 
 /// Panics on every receipt, to simulate a bug in a partition.
-struct Fatal;
+struct PanickingReceipts;
 
-impl Receipts for Fatal {
+impl Receipts for PanickingReceipts {
     fn applied(&self, _partition: PartitionId, _vector: VersionVector) {
         panic!("injected partition panic");
     }
@@ -58,16 +58,16 @@ async fn start_on(store: &Arc<MemoryStore>) -> Assembly {
 
 fn partition(assembly: &Assembly, key: &str) -> PartitionHandle {
     let key = Key::new(key).unwrap();
-    let place = partition_of(
+    let id = partition_of(
         &"shop".parse().unwrap(),
         &key,
         assembly.context().identity.partitions,
     );
-    assembly.partitions()[usize::from(place.0)].clone()
+    assembly.partitions()[usize::from(id.0)].clone()
 }
 
 /// Makes the actor of a partition panic.
-fn break_down(handle: &PartitionHandle) {
+fn crash_actor(handle: &PartitionHandle) {
     let region: RegionId = "eu".parse().unwrap();
     // The partition rejects this invalid commit and panics while sending the receipt.
     let record = RecordId::new("shop".parse().unwrap(), RecordType::Set, Key::new("s").unwrap());
@@ -87,7 +87,7 @@ fn break_down(handle: &PartitionHandle) {
     };
     let origin = Origin {
         region,
-        receipts: Some(Arc::new(Fatal)),
+        receipts: Some(Arc::new(PanickingReceipts)),
     };
     handle.send(PartitionMessage::Offer {
         origin,
@@ -110,7 +110,7 @@ async fn call(assembly: &Assembly, method: &str, key: &str) -> (StatusCode, Stri
     (status, String::from_utf8_lossy(&body).into_owned())
 }
 
-async fn put_until_made(assembly: &Assembly, key: &str) {
+async fn put_with_retry(assembly: &Assembly, key: &str) {
     let writing = async {
         loop {
             match call(assembly, "PUT", key).await {
@@ -126,7 +126,7 @@ async fn put_until_made(assembly: &Assembly, key: &str) {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_partition_that_fails_goes_on_with_what_is_stored_and_the_others_notice_nothing() {
+async fn failed_partition_restarts_from_store_without_affecting_others() {
     let assembly = start_on(&Arc::default()).await;
     let handle = partition(&assembly, "a");
     let other = (0..).map(|n| format!("b{n}"));
@@ -134,27 +134,27 @@ async fn a_partition_that_fails_goes_on_with_what_is_stored_and_the_others_notic
         .into_iter()
         .find(|key| partition(&assembly, key).partition() != handle.partition())
         .unwrap();
-    put_until_made(&assembly, "a").await;
+    put_with_retry(&assembly, "a").await;
     let context = Arc::clone(assembly.context());
     for failures in 1..=limits::PARTITION_FAILURES_MAX {
         let stopped_before = Some("the previous actor failed to apply an entry".to_owned());
         context
             .partitions
             .update(handle.partition(), |view| view.stopped = stopped_before);
-        break_down(&handle);
+        crash_actor(&handle);
         assert_eq!(call(&assembly, "PUT", &other).await.0, StatusCode::NO_CONTENT);
-        put_until_made(&assembly, "a").await;
+        put_with_retry(&assembly, "a").await;
         assert_eq!(context.failures.restarts(), failures as u64);
         assert_eq!(context.partitions.view(handle.partition()).stopped, None);
         // No sequence number was reused or skipped.
-        let own = context.name.replica();
-        let seq = context.partitions.view(handle.partition()).vector.get(&own);
+        let local = context.local_replica.replica();
+        let seq = context.partitions.view(handle.partition()).vector.get(&local);
         assert_eq!(seq, failures as u64 + 1);
     }
     assert!(context.failures.all().is_empty());
     assert!(!handle.is_abandoned());
 
-    break_down(&handle);
+    crash_actor(&handle);
     let stopped = async {
         while context.partitions.view(handle.partition()).stopped.is_none() {
             tokio::time::sleep(Duration::from_millis(5)).await;
@@ -173,22 +173,22 @@ async fn a_partition_that_fails_goes_on_with_what_is_stored_and_the_others_notic
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_bug_that_shows_in_the_task_of_a_client_fails_the_partition_and_not_the_client() {
+async fn panic_in_client_task_fails_only_partition() {
     let assembly = start_on(&Arc::default()).await;
     let context = Arc::clone(assembly.context());
-    let (broken, is_due) = (partition(&assembly, "a").partition(), AtomicBool::new(true));
+    let (broken, is_armed) = (partition(&assembly, "a").partition(), AtomicBool::new(true));
     context.partitions.subscribe(Box::new(move |partition| {
-        let fails = partition == broken && is_due.swap(false, Ordering::Relaxed);
+        let fails = partition == broken && is_armed.swap(false, Ordering::Relaxed);
         assert!(!fails, "injected partition panic");
     }));
     // Deleting a missing key writes nothing, so the request runs entirely in the client's task.
     assert_eq!(call(&assembly, "DELETE", "a").await.0, StatusCode::NO_CONTENT);
-    put_until_made(&assembly, "a").await;
+    put_with_retry(&assembly, "a").await;
     assert_eq!(context.failures.restarts(), 1);
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_partition_that_fails_after_a_write_of_unknown_outcome_is_loaded_only_when_that_is_known() {
+async fn restart_waits_until_write_outcome_is_known() {
     let store = Arc::new(MemoryStore::new());
     let assembly = start_on(&store).await;
     let handle = partition(&assembly, "a");
@@ -199,24 +199,24 @@ async fn a_partition_that_fails_after_a_write_of_unknown_outcome_is_loaded_only_
     assert_eq!(status, StatusCode::SERVICE_UNAVAILABLE);
     assert!(text.contains("\"unknown\""), "{text}");
     store.set_full(true);
-    break_down(&handle);
+    crash_actor(&handle);
     tokio::time::sleep(Duration::from_millis(4 * limits::PARTITION_RESTART_DELAY_MS)).await;
     assert_eq!(assembly.context().failures.restarts(), 0);
     store.set_full(false);
-    put_until_made(&assembly, "a").await;
+    put_with_retry(&assembly, "a").await;
     let context = assembly.context();
-    let own = context.name.replica();
-    let seq = context.partitions.view(handle.partition()).vector.get(&own);
+    let local = context.local_replica.replica();
+    let seq = context.partitions.view(handle.partition()).vector.get(&local);
     assert_eq!(seq, 2, "the sequence number of the persisted write was reused");
 }
 
 /// A store that panics on the first call to `recover`.
-struct Fragile {
+struct PanicOnceStore {
     inner: Arc<MemoryStore>,
     has_panicked: AtomicBool,
 }
 
-impl Store for Fragile {
+impl Store for PanicOnceStore {
     fn get(&self, family: Family, key: &[u8]) -> Result<Option<Bytes>, StoreError> {
         self.inner.get(family, key)
     }
@@ -247,14 +247,14 @@ impl Store for Fragile {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_partition_goes_on_though_reopening_the_store_has_panicked_once() {
+async fn partition_survives_panic_during_store_recovery() {
     let store = Arc::new(MemoryStore::new());
-    let fragile = Fragile {
+    let panicking = PanicOnceStore {
         inner: Arc::clone(&store),
         has_panicked: AtomicBool::new(false),
     };
     let ports = NodePorts {
-        store: Arc::new(fragile),
+        store: Arc::new(panicking),
         blocking: BlockingWork::Threads,
         ..ports_on(&store)
     };
@@ -263,5 +263,5 @@ async fn a_partition_goes_on_though_reopening_the_store_has_panicked_once() {
     store.fail_next_writes(1, FailedWrite::Landed);
     let (status, text) = call(&assembly, "PUT", "a").await;
     assert_eq!(status, StatusCode::SERVICE_UNAVAILABLE, "{text}");
-    put_until_made(&assembly, "a").await;
+    put_with_retry(&assembly, "a").await;
 }

@@ -15,26 +15,35 @@ region = [{ id = 'us', node = [{ id = 'us-1', http = '127.0.0.1:1', quic = '127.
 ";
 
 #[tokio::test(start_paused = true)]
-async fn what_cannot_be_read_is_reported_until_it_can_and_is_damage_where_the_disk_fails() {
+async fn read_errors_are_reported_and_disk_errors_count_as_corruption() {
     let bad_sector = StoreError::Engine {
         path: "data".into(),
         detail: "Input/output error".to_owned(),
     };
-    for (error, damaged) in [(bad_sector, 4), (StoreError::TooManyViews { open: 16 }, 0)] {
+    for (error, corrupt) in [(bad_sector, 4), (StoreError::TooManyViews { open: 16 }, 0)] {
         let store = Arc::new(MemoryStore::new());
         let cluster = ClusterConfig::parse("regions.toml", REGIONS).unwrap();
         let node = start(&cluster, "us-1", ports_on(&store), surface()).await;
         store.set_view_error(Some(error.clone()));
-        node.region().begin_scrub(None).unwrap();
+        node.region().start_scrub(None).unwrap();
         tokio::time::sleep(Duration::from_secs(10)).await;
-        let found = node.region().scrub();
-        assert_eq!((found.unread.len(), found.damaged.len()), (4, damaged), "{error}");
-        assert!(found.unread.values().all(|why| why.contains(&error.to_string())));
+        let report = node.region().scrub();
+        assert_eq!(
+            (report.unreadable.len(), report.corrupt.len()),
+            (4, corrupt),
+            "{error}"
+        );
+        assert!(
+            report
+                .unreadable
+                .values()
+                .all(|reason| reason.contains(&error.to_string()))
+        );
 
         // The retry happens long before the next scheduled scrub.
         store.set_view_error(None);
         tokio::time::sleep(Duration::from_secs(30)).await;
-        let found = node.region().scrub();
-        assert_eq!((found.unread.len(), found.damaged.len()), (0, 0), "{error}");
+        let report = node.region().scrub();
+        assert_eq!((report.unreadable.len(), report.corrupt.len()), (0, 0), "{error}");
     }
 }

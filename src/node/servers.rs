@@ -8,13 +8,13 @@ use rustls::ServerConfig;
 use tokio::net::TcpListener;
 use tokio::time::Instant;
 
-use crate::api::s3::OverS3;
+use crate::api::s3::S3Port;
 use crate::api::server::{ConnectionLimits, Server};
 use crate::config::{ClusterConfig, HostPort, NodeConfig};
 use crate::model::ids::NodeId;
 use crate::node::open_files::connection_limits;
 use crate::node::reloadable_server::ReloadableServer;
-use crate::node::start_error::{StartError, part};
+use crate::node::start_error::{StartError, with_component};
 
 /// Listeners that are bound but not yet serving.
 pub(super) struct Listeners {
@@ -34,7 +34,7 @@ impl Listeners {
 
     /// Returns the bound address of the HTTP listener.
     pub(super) fn http_address(&self) -> Result<SocketAddr, StartError> {
-        part("the HTTP listener", self.http.local_addr())
+        with_component("the HTTP listener", self.http.local_addr())
     }
 
     /// Returns the connection limits for each listener, when `nodes` nodes share the process's open
@@ -53,17 +53,17 @@ impl Servers {
         listeners: Listeners,
         limits: ConnectionLimits,
         tls: Option<Arc<ServerConfig>>,
-        inside: &Arc<ReloadableServer>,
+        inner: &Arc<ReloadableServer>,
     ) -> Self {
-        let serving = Arc::clone(inside);
+        let serving = Arc::clone(inner);
         let http = Server::start(listeners.http, limits.clone(), tls.clone(), move |request| {
-            ReloadableServer::pass(Arc::clone(&serving), request)
+            ReloadableServer::forward(Arc::clone(&serving), request)
         });
         let s3 = listeners.s3.map(|listener| {
-            let serving = Arc::clone(inside);
+            let serving = Arc::clone(inner);
             Server::start(listener, limits, tls, move |mut request| {
-                request.extensions_mut().insert(OverS3);
-                ReloadableServer::pass(Arc::clone(&serving), request)
+                request.extensions_mut().insert(S3Port);
+                ReloadableServer::forward(Arc::clone(&serving), request)
             })
         });
         Self(std::iter::once(http).chain(s3).collect())
@@ -77,9 +77,9 @@ impl Servers {
         }
     }
 
-    /// Calls [`Server::leave`] on every server.
+    /// Calls [`Server::drain`] on every server.
     pub(super) fn leave(&self) {
-        self.0.iter().for_each(Server::leave);
+        self.0.iter().for_each(Server::drain);
     }
 
     /// Calls [`Server::stop`] on every server.

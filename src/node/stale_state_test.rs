@@ -13,13 +13,13 @@ use futures_util::stream;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep};
 
-use crate::api::s3::client_test::{refused, send, texts};
+use crate::api::s3::client_test::{assert_s3_error, send, texts};
 use crate::api::s3::lifecycle;
-use crate::api::test_client::{self, Answer, Headers};
+use crate::api::test_client::{self, Headers, TestResponse};
 use crate::model::limits;
 use crate::model::rows::LossReason;
 use crate::node::objects_test_kit::{
-    Site, TIMEOUT, ask, content, photos, stop, two_lagging_regions, two_regions, until,
+    ObjectNode, TIMEOUT, content, photos, send_with_retry, stop, two_lagging_regions, two_regions, until,
 };
 use crate::ports::clock::Clock as _;
 use crate::transport::test_cluster::Cluster;
@@ -30,44 +30,44 @@ const ENABLED: &str = "<VersioningConfiguration><Status>Enabled</Status></Versio
 const SUSPENDED: &str = "<VersioningConfiguration><Status>Suspended</Status></VersioningConfiguration>";
 
 /// Sends an S3 request, retrying on 503.
-async fn s3(site: &Site, target: &str, headers: Headers<'_>, body: &str) -> Answer {
-    ask(site, target, headers, &Bytes::copy_from_slice(body.as_bytes())).await
+async fn s3(site: &ObjectNode, target: &str, headers: Headers<'_>, body: &str) -> TestResponse {
+    send_with_retry(site, target, headers, &Bytes::copy_from_slice(body.as_bytes())).await
 }
 
-async fn call(site: &Site, target: &str) -> Answer {
+async fn call(site: &ObjectNode, target: &str) -> TestResponse {
     s3(site, target, &[], "").await
 }
 
-async fn put(site: &Site, path: &str, body: &str) -> Answer {
+async fn put(site: &ObjectNode, path: &str, body: &str) -> TestResponse {
     s3(site, &format!("PUT {path}"), &[], body).await.expect(200)
 }
 
 /// Sends a record API request, retrying on 503 and 504.
-async fn api(site: &Site, target: &str, headers: Headers<'_>, body: &str) -> Answer {
+async fn api(site: &ObjectNode, target: &str, headers: Headers<'_>, body: &str) -> TestResponse {
     let deadline = Instant::now() + TIMEOUT;
     loop {
-        let answer = test_client::send(&site.node, target, headers, body.to_owned()).await;
-        if !matches!(answer.status.as_u16(), 503 | 504) || Instant::now() > deadline {
-            return answer;
+        let response = test_client::send(&site.node, target, headers, body.to_owned()).await;
+        if !matches!(response.status.as_u16(), 503 | 504) || Instant::now() > deadline {
+            return response;
         }
         sleep(Duration::from_millis(20)).await;
     }
 }
 
-async fn set_partitioned(us: &Site, is_partitioned: bool) {
+async fn set_partitioned(us: &ObjectNode, is_partitioned: bool) {
     let eu = "eu".parse().unwrap();
     us.node.region().set_paused(&eu, is_partitioned).await.unwrap();
     until(async || us.node.context().connections(&eu).is_empty() == is_partitioned).await;
 }
 
 /// Waits until two regions have the same rows and have applied the same commits.
-async fn converge(one: &Site, other: &Site) {
-    let state = async |site: &Site| Some(site.node.region().digest().await.ok()?.partitions);
+async fn converge(one: &ObjectNode, other: &ObjectNode) {
+    let state = async |site: &ObjectNode| Some(site.node.region().digest().await.ok()?.partitions);
     until(async || state(one).await.is_some() && state(one).await == state(other).await).await;
 }
 
 /// Sends a PUT whose body arrives only after `meanwhile` has finished.
-async fn slow_put(site: &Site, path: &str, meanwhile: impl Future<Output = ()>) -> Answer {
+async fn slow_put(site: &ObjectNode, path: &str, meanwhile: impl Future<Output = ()>) -> TestResponse {
     let ((reading, is_reading), (done, is_done)) = (oneshot::channel(), oneshot::channel());
     let body = Body::from_stream(stream::once(async move {
         reading.send(()).unwrap();
@@ -84,7 +84,7 @@ async fn slow_put(site: &Site, path: &str, meanwhile: impl Future<Output = ()>) 
     tokio::join!(sending, interfering).0
 }
 
-async fn create_upload(site: &Site, key: &str) -> String {
+async fn create_upload(site: &ObjectNode, key: &str) -> String {
     let created = call(site, &format!("POST /photos/{key}?uploads")).await;
     format!(
         "/photos/{key}?uploadId={}",
@@ -93,13 +93,13 @@ async fn create_upload(site: &Site, key: &str) -> String {
 }
 
 /// Writes an object twice. The second write finds the link busy, so its commit is delayed.
-async fn put_delayed(site: &Site, path: &str) -> String {
+async fn put_delayed(site: &ObjectNode, path: &str) -> String {
     put(site, path, "first").await;
     put(site, path, "second").await.header("etag").to_owned()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn conditional_writes_see_what_the_forwarding_region_has_acknowledged() {
+async fn conditional_writes_observe_writes_acknowledged_by_forwarding_region() {
     let certificates = Cluster::new("dev");
     let sites = two_lagging_regions(&certificates).await;
     let [eu @ .., us] = &sites[..] else { unreachable!() };
@@ -109,14 +109,16 @@ async fn conditional_writes_see_what_the_forwarding_region_has_acknowledged() {
     let rounds = from_eu.chain([(us, us, "homed-in-eu")]).enumerate();
     let rounds = rounds.map(async |(round, (writer, site, bucket))| {
         let path = format!("/{bucket}/k{round}");
-        let [put_it, delete_it] = ["PUT", "DELETE"].map(|method| format!("{method} {path}"));
+        let [put_target, delete_target] = ["PUT", "DELETE"].map(|method| format!("{method} {path}"));
         put_delayed(writer, &path).await;
-        s3(site, &put_it, IF_ABSENT, "third").await.expect(412);
+        s3(site, &put_target, IF_ABSENT, "third").await.expect(412);
         put_delayed(writer, &path).await;
-        call(writer, &delete_it).await.expect(204);
-        s3(site, &put_it, IF_ABSENT, "third").await.expect(200);
+        call(writer, &delete_target).await.expect(204);
+        s3(site, &put_target, IF_ABSENT, "third").await.expect(200);
         let etag = put_delayed(writer, &path).await;
-        s3(site, &delete_it, &[("if-match", &etag)], "").await.expect(204);
+        s3(site, &delete_target, &[("if-match", &etag)], "")
+            .await
+            .expect(204);
     });
     join_all(rounds).await;
     stop(sites).await;
@@ -130,17 +132,19 @@ async fn strong_and_weaker_record_operations_in_one_region_see_each_other() {
     let rounds = (0..eu.len()).map(async |node| {
         let (writer, site) = (&eu[node], &eu[(node + 1) % eu.len()]);
         let path = format!("/v1/data/photos/registers/k{node}");
-        let [put_it, get_it] = ["PUT", "GET"].map(|method| format!("{method} {path}"));
+        let [put_target, get_target] = ["PUT", "GET"].map(|method| format!("{method} {path}"));
         for value in ["first", "second"] {
-            api(writer, &put_it, &[], value).await.expect(204);
+            api(writer, &put_target, &[], value).await.expect(204);
         }
-        assert_eq!(api(site, &get_it, STRONG, "").await.body, "second");
-        api(writer, &format!("{put_it}-new"), &[], "").await.expect(204);
+        assert_eq!(api(site, &get_target, STRONG, "").await.body, "second");
+        api(writer, &format!("{put_target}-new"), &[], "")
+            .await
+            .expect(204);
         let listed = api(site, "GET /v1/data/photos/registers", STRONG, "").await;
         assert!(listed.json().to_string().contains(&format!("k{node}-new")));
-        let written = api(writer, &put_it, &[], "third").await.expect(204);
+        let written = api(writer, &put_target, &[], "third").await.expect(204);
         let if_match = [STRONG[0], ("if-match", written.header("etag"))];
-        api(site, &put_it, &if_match, "fourth").await.expect(204);
+        api(site, &put_target, &if_match, "fourth").await.expect(204);
     });
     join_all(rounds).await;
     for value in ["first", "second"] {
@@ -168,7 +172,7 @@ async fn conditions_that_need_a_read_are_not_evaluated_in_a_partitioned_region()
         ("x-amz-metadata-directive", "REPLACE"),
     ];
     let unmodified = [("if-unmodified-since", "Sun, 06 Nov 1994 08:49:37 GMT")];
-    let answers = tokio::join!(
+    let responses = tokio::join!(
         send(&eu[0].node, "PUT /photos/copied", &unmodified, ""),
         send(&eu[0].node, "PUT /photos/copied", &copy, ""),
         send(
@@ -178,16 +182,21 @@ async fn conditions_that_need_a_read_are_not_evaluated_in_a_partitioned_region()
             ""
         ),
     );
-    assert_eq!([answers.0.status, answers.1.status, answers.2.status], [503; 3]);
+    assert_eq!(
+        [responses.0.status, responses.1.status, responses.2.status],
+        [503; 3]
+    );
     stop(sites).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_copy_onto_itself_never_undoes_a_concurrent_delete() {
-    let site = Site::alone().await;
+    let site = ObjectNode::single_node().await;
     put(&site, "/photos", "").await;
     let bytes = content("a", 4 * limits::CHUNK_BYTES_MAX);
-    ask(&site, "PUT /photos/k", &[], &bytes).await.expect(200);
+    send_with_retry(&site, "PUT /photos/k", &[], &bytes)
+        .await
+        .expect(200);
     // A new checksum makes the copy read every chunk, which gives the delete time to finish.
     let copy = [
         ("x-amz-copy-source", "/photos/k"),
@@ -229,12 +238,15 @@ async fn protective_settings_are_not_acknowledged_while_a_region_is_partitioned(
         ("DELETE /photos?lifecycle", ""),
     ];
     let siblings = r#"{"conflict_policy": "siblings"}"#;
-    let (answers, of_siblings) = tokio::join!(
+    let (responses, siblings_response) = tokio::join!(
         join_all(changes.map(|(target, body)| send(&us.node, target, &[], body))),
         test_client::send(&us.node, "PUT /v1/data/carts", &[], siblings),
     );
-    let statuses: Vec<u16> = answers.iter().map(|answer| answer.status.as_u16()).collect();
-    assert_eq!((statuses, of_siblings.status.as_u16()), (vec![503; 4], 503));
+    let statuses: Vec<u16> = responses
+        .iter()
+        .map(|response| response.status.as_u16())
+        .collect();
+    assert_eq!((statuses, siblings_response.status.as_u16()), (vec![503; 4], 503));
     // Versioning is all or nothing. An access restriction applies wherever it can.
     assert!(texts(&call(us, "GET /photos?versioning").await, "Status").is_empty());
     call(us, "GET /photos?publicAccessBlock").await.expect(200);
@@ -272,10 +284,10 @@ async fn a_new_bucket_is_usable_in_every_reachable_region() {
     let certificates = Cluster::new("dev");
     let sites = two_lagging_regions(&certificates).await;
     let [eu @ .., us] = &sites[..] else { unreachable!() };
-    let reaches_us = |site: &Site| {
+    let reaches_us = |site: &ObjectNode| {
         let context = site.node.context();
         let (peer, now) = (&context.peers[0], context.clock.tick());
-        peer.is_heard(now, context.silence_ms()) && !context.connections(&peer.region()).is_empty()
+        peer.is_reachable(now, context.peer_timeout_ms()) && !context.connections(&peer.region()).is_empty()
     };
     converge(&eu[0], us).await;
     let mut buckets = (0..20).map(|number| format!("/new-{number}"));
@@ -326,7 +338,7 @@ async fn concurrent_changes_to_different_bucket_settings_all_succeed() {
 
 #[tokio::test(start_paused = true)]
 async fn an_upload_in_flight_keeps_the_original_once_versioning_is_enabled() {
-    let site = Site::alone().await;
+    let site = ObjectNode::single_node().await;
     put(&site, "/photos", "").await;
     put(&site, "/photos/k", "original").await;
     let enabling = async { drop(put(&site, "/photos?versioning", ENABLED).await) };
@@ -337,13 +349,13 @@ async fn an_upload_in_flight_keeps_the_original_once_versioning_is_enabled() {
 
 #[tokio::test(start_paused = true)]
 async fn an_upload_in_flight_does_not_reach_a_recreated_bucket() {
-    let site = Site::alone().await;
+    let site = ObjectNode::single_node().await;
     put(&site, "/photos", "").await;
     let recreating = async {
         call(&site, "DELETE /photos").await.expect(204);
         put(&site, "/photos", "").await;
     };
-    refused(
+    assert_s3_error(
         &slow_put(&site, "/photos/k", recreating).await,
         404,
         "NoSuchBucket",
@@ -353,14 +365,14 @@ async fn an_upload_in_flight_does_not_reach_a_recreated_bucket() {
 
 #[tokio::test(start_paused = true)]
 async fn multipart_uploads_do_not_survive_their_bucket() {
-    let site = Site::alone().await;
+    let site = ObjectNode::single_node().await;
     put(&site, "/photos", "").await;
     let upload = create_upload(&site, "k").await;
     put(&site, &format!("{upload}&partNumber=1"), "part").await;
     call(&site, "DELETE /photos").await.expect(204);
     put(&site, "/photos", "").await;
     assert!(texts(&call(&site, "GET /photos?uploads").await, "UploadId").is_empty());
-    refused(&call(&site, &format!("GET {upload}")).await, 404, "NoSuchUpload");
+    assert_s3_error(&call(&site, &format!("GET {upload}")).await, 404, "NoSuchUpload");
     let now = site.node.context().clock.now();
     site.objects.expire_all(lifecycle::rules, now).await;
     let usage = api(&site, "GET /v1/data/photos", &[], "").await.json();
@@ -369,12 +381,12 @@ async fn multipart_uploads_do_not_survive_their_bucket() {
 
 #[tokio::test(start_paused = true)]
 async fn a_part_in_flight_is_rejected_once_its_upload_is_aborted() {
-    let site = Site::alone().await;
+    let site = ObjectNode::single_node().await;
     put(&site, "/photos", "").await;
     let upload = create_upload(&site, "k").await;
     let aborting = async { drop(call(&site, &format!("DELETE {upload}")).await.expect(204)) };
     let late = slow_put(&site, &format!("{upload}&partNumber=1"), aborting).await;
-    refused(&late, 404, "NoSuchUpload");
+    assert_s3_error(&late, 404, "NoSuchUpload");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -394,7 +406,7 @@ async fn an_upload_is_either_completed_or_aborted() {
     s3(us, &complete, &[("if-match", "*")], &parts).await.expect(404);
     put_delayed(us, "/photos/k").await;
     s3(us, &complete, &[], &parts).await.expect(200);
-    refused(
+    assert_s3_error(
         &call(&eu[0], &format!("DELETE {upload}")).await,
         404,
         "NoSuchUpload",
@@ -513,7 +525,9 @@ async fn a_read_fails_before_the_status_line_when_a_later_chunk_is_unavailable()
     let chunk = limits::CHUNK_BYTES_MAX;
     let bytes = content("a", 3 * chunk);
     us.disk.set_full(true);
-    ask(&eu[0], "PUT /photos/k", &[], &bytes).await.expect(200);
+    send_with_retry(&eu[0], "PUT /photos/k", &[], &bytes)
+        .await
+        .expect(200);
     converge(&eu[0], us).await;
     assert!(
         call(us, "GET /photos/k").await.body == bytes,

@@ -13,13 +13,13 @@ use crate::context::tracer::TraceOptions;
 use crate::model::ids::{NodeId, RegionId};
 use crate::model::limits;
 use crate::node::access::access_rules;
-use crate::node::assemble::{Assembly, NodePorts, NodeSurface};
+use crate::node::assemble::{Assembly, NodeHooks, NodePorts};
 use crate::node::fence::Fence;
 use crate::node::metrics::NodeMetrics;
 use crate::node::open::open_store;
 use crate::node::reloadable_server::ReloadableServer;
 use crate::node::servers::{Listeners, Servers, resolve};
-use crate::node::start_error::{StartError, part};
+use crate::node::start_error::{StartError, with_component};
 use crate::ports::blocking::BlockingWork;
 use crate::ports::clock::{Clock as _, SystemClock};
 use crate::ports::entropy::SystemEntropy;
@@ -27,7 +27,7 @@ use crate::ports::error_chain;
 use crate::ports::link::Network as _;
 use crate::ports::store::{Store, StoreError};
 use crate::storage::{CommitterThread, FileChunks, Identity, RocksStore, permissions, read as read_identity};
-use crate::transport::certificates::{CertificateFolder, HttpsCertificate, NodeName};
+use crate::transport::certificates::{CertificateDir, HttpsCertificate, NodeName};
 use crate::transport::{BindError, QuicConfig, QuicNetwork};
 
 /// Time that a reload waits for the node's QUIC port to be released.
@@ -49,7 +49,7 @@ pub struct NodeOptions {
     pub new_incarnation: bool,
     /// Lets a new data directory start empty, even if other regions are unreachable and may have
     /// data.
-    pub begin_empty: bool,
+    pub start_empty: bool,
     /// Trace sampling and export settings.
     pub tracing: TraceOptions,
     /// Number of nodes that share this process and its open file limit.
@@ -57,11 +57,11 @@ pub struct NodeOptions {
 }
 
 /// Resources that survive a configuration reload.
-struct Ground {
+struct NodeResources {
     options: NodeOptions,
     /// Whether the region's replica ID is confirmed. The store stays open during a reload, so no
     /// rollback can invalidate the confirmation.
-    is_named: bool,
+    is_replica_id_confirmed: bool,
     store: Arc<RocksStore>,
     chunks: Arc<FileChunks>,
     identity: Identity,
@@ -74,7 +74,7 @@ struct Ground {
 }
 
 /// The components that a reload rebuilds, and their write fence.
-struct Parts {
+struct Components {
     assembly: Assembly,
     fence: Arc<Fence>,
 }
@@ -83,9 +83,9 @@ struct Parts {
 pub struct Node {
     region: RegionId,
     http_address: SocketAddr,
-    ground: Ground,
+    resources: NodeResources,
     /// `None` only during a reload or after a failed reload.
-    parts: Option<Parts>,
+    components: Option<Components>,
     /// Fence of the previous components, retained until their pending writes are known to be
     /// durable.
     unflushed: Option<Arc<Fence>>,
@@ -108,7 +108,7 @@ impl Node {
     ) -> Result<Self, StartError> {
         let (region, node) = cluster.node(&options.node)?;
         if region.id != options.region {
-            return Err(StartError::OtherRegion {
+            return Err(StartError::RegionMismatch {
                 node: node.id,
                 found: region.id,
                 given: options.region,
@@ -128,12 +128,15 @@ impl Node {
         let metrics = Arc::new(NodeMetrics::default());
         let store: Arc<dyn Store> = Arc::<RocksStore>::clone(&opened.store);
         let committer = CommitterThread::start(store, Arc::<NodeMetrics>::clone(&metrics));
-        let committer = Arc::new(part("the committer", committer)?);
-        let audit = Arc::new(part("the audit log", audit_log(&options, &opened.store))?);
+        let committer = Arc::new(with_component("the committer", committer)?);
+        let audit = Arc::new(with_component(
+            "the audit log",
+            audit_log(&options, &opened.store),
+        )?);
         let region = options.region;
-        let ground = Ground {
+        let resources = NodeResources {
             options,
-            is_named: false,
+            is_replica_id_confirmed: false,
             store: opened.store,
             chunks: opened.chunks,
             identity: opened.identity,
@@ -143,15 +146,15 @@ impl Node {
             configuration,
             https,
         };
-        let parts = ground.assemble(cluster, network, access).await?;
-        let server = ReloadableServer::new(parts.assembly.surface());
-        let tls = ground.https.as_ref().map(HttpsCertificate::server_config);
+        let components = resources.assemble(cluster, network, access).await?;
+        let server = ReloadableServer::new(components.assembly.surface());
+        let tls = resources.https.as_ref().map(HttpsCertificate::server_config);
         let servers = Servers::start(listeners, limits, tls, &server);
         Ok(Self {
             region,
             http_address,
-            ground,
-            parts: Some(parts),
+            resources,
+            components: Some(components),
             unflushed: None,
             server,
             servers,
@@ -163,21 +166,22 @@ impl Node {
     /// Applies a new configuration by gracefully stopping and rebuilding the node's components. The
     /// process, store and HTTP listener stay up, and requests are queued in the meantime. The
     /// caller must have checked that the change is safe for the stored data
-    /// ([`ClusterConfig::may_become`]).
+    /// ([`ClusterConfig::validate_reload`]).
     ///
     /// After an error, the node may not be serving. The caller can then reload the previous
     /// configuration.
     pub async fn reload(&mut self, cluster: &ClusterConfig) -> Result<(), StartError> {
-        let access = access_rules(cluster, &self.ground.options, self.http_address)?;
+        let access = access_rules(cluster, &self.resources.options, self.http_address)?;
         let deadline = tokio::time::Instant::now() + self.grace;
         self.server.close(deadline).await;
-        if let Some(parts) = self.parts.take() {
-            finish_requests(&parts.assembly, self.id(), deadline).await;
+        if let Some(components) = self.components.take() {
+            finish_requests(&components.assembly, self.id(), deadline).await;
             // Reject forwarded requests, so that other nodes retry them on the next leader.
-            parts.assembly.stop_admitting();
-            self.ground.is_named |= parts.assembly.context().name.is_confirmed();
-            parts.assembly.stop(deadline).await;
-            self.unflushed = Some(parts.fence);
+            components.assembly.stop_admitting();
+            self.resources.is_replica_id_confirmed |=
+                components.assembly.context().local_replica.is_confirmed();
+            components.assembly.stop(deadline).await;
+            self.unflushed = Some(components.fence);
         }
         if let Some(fence) = &self.unflushed {
             // Fence off any remaining tasks and flush their writes before the new components read
@@ -185,38 +189,40 @@ impl Node {
             fence.close().await?;
             self.unflushed = None;
         }
-        let network = bind_again(cluster, &self.ground.options).await?;
-        let parts = self.ground.assemble(cluster, network, access).await?;
-        self.server.open(parts.assembly.surface());
-        self.parts = Some(parts);
+        let network = rebind(cluster, &self.resources.options).await?;
+        let components = self.resources.assemble(cluster, network, access).await?;
+        self.server.open(components.assembly.surface());
+        self.components = Some(components);
         self.servers
-            .set_limits(cluster, self.ground.options.nodes_in_process);
+            .set_limits(cluster, self.resources.options.nodes_in_process);
         self.drain = cluster.http.drain;
         self.grace = cluster.http.shutdown_grace;
         Ok(())
     }
 
     /// Requests a configuration reload on SIGHUP, with the same effect as the reload API.
-    pub fn read_files(&self) {
-        let Some(parts) = &self.parts else { return };
-        let result = parts.assembly.read_configuration();
+    pub fn request_reload(&self) {
+        let Some(components) = &self.components else {
+            return;
+        };
+        let result = components.assembly.reload_configuration();
         let call = Call {
             who: "node".to_owned(),
             action: "config.reload".to_owned(),
             parameters: [("signal".to_owned(), "SIGHUP".to_owned())].into(),
             ..Call::default()
         };
-        let now = parts.assembly.context().clock.now();
-        self.ground
+        let now = components.assembly.context().clock.now();
+        self.resources
             .audit
-            .note(now, call, if result.is_ok() { 200 } else { 400 });
+            .record_optional(now, call, if result.is_ok() { 200 } else { 400 });
         if let Err(error) = result {
             tracing::error!(node = %self.id(), error = %error_chain(&error), "failed to reload the configuration");
         }
     }
 
     pub fn id(&self) -> NodeId {
-        self.ground.options.node
+        self.resources.options.node
     }
 
     pub fn region(&self) -> RegionId {
@@ -225,15 +231,15 @@ impl Node {
 
     /// Returns the node's URL for clients on the same machine.
     pub fn url(&self) -> String {
-        let scheme = self.ground.https.as_ref().map_or("http", |_| "https");
+        let scheme = self.resources.https.as_ref().map_or("http", |_| "https");
         format!("{scheme}://{}", self.http_address)
     }
 
     /// Fails health probes but keeps serving for `[http] drain_ms`, so that load balancers can move
     /// traffic away. Call this before [`Self::stop`] if the node is behind a load balancer.
     pub async fn drain(&self) {
-        if let Some(parts) = self.parts.as_ref().filter(|_| !self.drain.is_zero()) {
-            parts.assembly.leave();
+        if let Some(components) = self.components.as_ref().filter(|_| !self.drain.is_zero()) {
+            components.assembly.leave();
             self.servers.leave();
             tokio::time::sleep(self.drain).await;
         }
@@ -243,35 +249,38 @@ impl Node {
     pub async fn stop(self) {
         let id = self.id();
         let deadline = tokio::time::Instant::now() + self.grace;
-        if let Some(parts) = self.parts {
-            parts.assembly.stop_admitting();
+        if let Some(components) = self.components {
+            components.assembly.stop_admitting();
             self.servers.stop();
-            finish_requests(&parts.assembly, id, deadline).await;
-            parts.assembly.stop(deadline).await;
+            finish_requests(&components.assembly, id, deadline).await;
+            components.assembly.stop(deadline).await;
         }
         self.servers.finish(deadline).await;
         // Flush the last audit log entries.
-        let _ = self.ground.audit.head().await;
-        let (committer, store) = (Arc::clone(&self.ground.committer), Arc::clone(&self.ground.store));
-        let chunks = Arc::clone(&self.ground.chunks);
+        let _ = self.resources.audit.head().await;
+        let (committer, store) = (
+            Arc::clone(&self.resources.committer),
+            Arc::clone(&self.resources.store),
+        );
+        let chunks = Arc::clone(&self.resources.chunks);
         // Closing blocks on disk I/O. The store closes when its last reference is dropped.
         let close = move || {
             chunks.close();
             committer.close();
-            store.end_compactions();
+            store.cancel_compactions();
         };
         let _ = tokio::task::spawn_blocking(close).await;
         tracing::info!(node = %id, "stopped");
     }
 }
 
-impl Ground {
+impl NodeResources {
     async fn assemble(
         &self,
         cluster: &ClusterConfig,
         network: Arc<QuicNetwork>,
         access: AccessRules,
-    ) -> Result<Parts, StartError> {
+    ) -> Result<Components, StartError> {
         let fence = Fence::new(Arc::<CommitterThread>::clone(&self.committer));
         self.audit.configure(&cluster.audit, access.auth_key.clone());
         let ports = NodePorts {
@@ -284,21 +293,21 @@ impl Ground {
             chunks: Arc::<FileChunks>::clone(&self.chunks),
             network: Arc::<QuicNetwork>::clone(&network),
             blocking: BlockingWork::Threads,
-            raft_entries_kept: limits::RAFT_ENTRIES_KEPT,
-            begin_empty: self.options.begin_empty,
-            is_named: self.is_named,
-            new_incarnation: self.options.new_incarnation && !self.is_named,
+            raft_entries_kept: limits::RAFT_ENTRIES_RETAINED,
+            start_empty: self.options.start_empty,
+            is_replica_id_confirmed: self.is_replica_id_confirmed,
+            new_incarnation: self.options.new_incarnation && !self.is_replica_id_confirmed,
             tracing: self.options.tracing.clone(),
             access,
             audit: Some(Arc::clone(&self.audit)),
         };
-        let (counted, asked) = (Arc::clone(&self.metrics), Arc::clone(&self.store));
+        let (metrics, store) = (Arc::clone(&self.metrics), Arc::clone(&self.store));
         let credentials = network.credentials();
-        let (shown, https) = (Arc::clone(&credentials), self.https.clone());
-        let surface = NodeSurface {
+        let (read_credentials, https) = (Arc::clone(&credentials), self.https.clone());
+        let hooks = NodeHooks {
             credentials,
             render_metrics: Box::new(move |context| {
-                counted.render(context, &asked, &shown(), https.as_deref())
+                metrics.render(context, &store, &read_credentials(), https.as_deref())
             }),
             requests: Arc::<NodeMetrics>::clone(&self.metrics),
             lag: Arc::<NodeMetrics>::clone(&self.metrics),
@@ -307,13 +316,13 @@ impl Ground {
         // Reread the identity, because a new incarnation may have started since the store was
         // opened.
         let identity = read_identity(self.store.as_ref(), &self.options.data)?.unwrap_or(self.identity);
-        let started = Assembly::start(cluster, &identity, ports, surface).await;
+        let started = Assembly::start(cluster, &identity, ports, hooks).await;
         if started.is_err() {
             // Accepted connections would otherwise keep the port bound.
             network.shutdown().await;
         }
         let assembly = started?;
-        Ok(Parts { assembly, fence })
+        Ok(Components { assembly, fence })
     }
 }
 
@@ -321,19 +330,19 @@ impl Ground {
 /// accept writes.
 fn audit_log(options: &NodeOptions, store: &Arc<RocksStore>) -> std::io::Result<AuditLog> {
     let store = Arc::downgrade(store);
-    let has_room = move || {
+    let has_space = move || {
         let checked = store.upgrade().map(|store| store.check_writable(0));
         !matches!(checked, Some(Err(StoreError::DiskFull { .. })))
     };
-    AuditLog::start(&options.data, options.node, Box::new(has_room))
+    AuditLog::start(&options.data, options.node, Box::new(has_space))
 }
 
 /// Waits until all admitted requests complete or `deadline` passes.
 async fn finish_requests(assembly: &Assembly, node: NodeId, deadline: tokio::time::Instant) {
-    while assembly.requests_under_way() > 0 && tokio::time::Instant::now() < deadline {
+    while assembly.requests_in_flight() > 0 && tokio::time::Instant::now() < deadline {
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
-    let unfinished = assembly.requests_under_way();
+    let unfinished = assembly.requests_in_flight();
     if unfinished > 0 {
         tracing::warn!(%node, unfinished, "requests did not finish within shutdown_grace_ms");
     }
@@ -347,30 +356,31 @@ fn https_certificate(
     let Some(files) = &cluster.https else {
         return Ok(None);
     };
-    let within = |file| options.certificates.join(file);
-    let loaded = HttpsCertificate::load(within(&files.certificate), within(&files.key))?;
-    loaded.follow_files();
+    let path_to = |file| options.certificates.join(file);
+    let loaded = HttpsCertificate::load(path_to(&files.certificate), path_to(&files.key))?;
+    loaded.watch_files();
     Ok(Some(loaded))
 }
 
 async fn bind(cluster: &ClusterConfig, options: &NodeOptions) -> Result<Arc<QuicNetwork>, StartError> {
     let (_, node) = cluster.node(&options.node)?;
-    let certificates = CertificateFolder::new(options.certificates.clone()).node(node.id);
+    let certificates = CertificateDir::new(options.certificates.clone()).node(node.id);
     let quic = QuicConfig::new(resolve(&node.quic_listen).await?, certificates);
     let network = QuicNetwork::bind(&quic)?;
-    let own = NodeName {
+    let expected = NodeName {
         cluster: cluster.cluster,
         region: options.region,
         node: options.node,
     };
     // TLS verifies only that the CA issued the certificate, not that it identifies this node.
-    own.check(&network.identity(), &quic.certificates)
+    expected
+        .check(&network.identity(), &quic.certificates)
         .map_err(BindError::from)?;
     Ok(Arc::new(network))
 }
 
 /// Binds the QUIC port after a reload, retrying until the old components have released it.
-async fn bind_again(cluster: &ClusterConfig, options: &NodeOptions) -> Result<Arc<QuicNetwork>, StartError> {
+async fn rebind(cluster: &ClusterConfig, options: &NodeOptions) -> Result<Arc<QuicNetwork>, StartError> {
     let deadline = tokio::time::Instant::now() + PORT_TIMEOUT;
     loop {
         match bind(cluster, options).await {

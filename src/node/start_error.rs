@@ -20,7 +20,7 @@ pub enum StartError {
     #[error(transparent)]
     Config(#[from] ConfigError),
     #[error("node {node} belongs to region {found} in regions.toml, not to {given}")]
-    OtherRegion {
+    RegionMismatch {
         node: NodeId,
         found: RegionId,
         given: RegionId,
@@ -45,7 +45,7 @@ pub enum StartError {
         "this region has not finished its resync from the other regions: start it with one node \
          in regions.toml, and add nodes once `atoll status` reports it as healthy"
     )]
-    NotFilled,
+    ResyncIncomplete,
     /// A snapshot install or replica drop was interrupted and cannot be completed.
     #[error("failed to complete an interrupted snapshot install or replica removal in the data directory")]
     Snapshot(#[from] SnapshotError),
@@ -76,23 +76,26 @@ pub enum StartError {
     /// set up.
     #[error(
         "node {node} would give admin access to anyone who can reach {address}: create a cluster \
-         secret with `atoll key init --dir {folder}`, copy it to every node and restart; or allow \
+         secret with `atoll key init --dir {dir}`, copy it to every node and restart; or allow \
          anonymous access in regions.toml, for example with [auth] anonymous = \"reader\"",
-        folder = .folder.display()
+        dir = .dir.display()
     )]
-    OpenToAll {
+    AuthNotConfigured {
         node: NodeId,
         address: HostPort,
-        folder: PathBuf,
+        dir: PathBuf,
     },
-    #[error("failed to start {what}: {detail}")]
-    Part { what: String, detail: String },
+    #[error("failed to start {component}: {detail}")]
+    Component { component: String, detail: String },
 }
 
 /// Wraps an error with the name of the component that failed to start.
-pub(super) fn part<T, E: std::error::Error>(what: &str, result: Result<T, E>) -> Result<T, StartError> {
-    result.map_err(|error| StartError::Part {
-        what: what.to_owned(),
+pub(super) fn with_component<T, E: std::error::Error>(
+    component: &str,
+    result: Result<T, E>,
+) -> Result<T, StartError> {
+    result.map_err(|error| StartError::Component {
+        component: component.to_owned(),
         detail: error_chain(&error),
     })
 }

@@ -17,34 +17,34 @@ const FILTER_DEFAULT: &str = "warn,atoll=info,openraft=off,s3s=off";
 
 /// Guard that flushes buffered log lines when dropped. Hold it until the process exits.
 #[derive(Debug)]
-pub struct Logs {
-    _writing: WorkerGuard,
+pub struct LogGuard {
+    _worker: WorkerGuard,
 }
 
 /// Returns the filter directives for a `RUST_LOG` value. s3s stays off unless explicitly enabled,
 /// because at `debug` it logs both the received and the expected request signatures.
-fn directives(chosen: &str) -> String {
+fn directives(rust_log: &str) -> String {
     // Treat an empty value as unset. It usually comes from expanding an undefined variable.
-    match chosen.trim().is_empty() {
+    match rust_log.trim().is_empty() {
         true => FILTER_DEFAULT.to_owned(),
-        false => format!("s3s=off,{chosen}"),
+        false => format!("s3s=off,{rust_log}"),
     }
 }
 
 /// Initializes logging as text or JSON, filtered by `RUST_LOG`.
-pub fn init_telemetry(as_json: bool) -> Logs {
-    let chosen = std::env::var(EnvFilter::DEFAULT_ENV).unwrap_or_default();
-    let filter = EnvFilter::try_new(directives(&chosen));
-    let mistake = filter.as_ref().err().map(ToString::to_string);
+pub fn init_telemetry(as_json: bool) -> LogGuard {
+    let rust_log = std::env::var(EnvFilter::DEFAULT_ENV).unwrap_or_default();
+    let filter = EnvFilter::try_new(directives(&rust_log));
+    let parse_error = filter.as_ref().err().map(ToString::to_string);
     // Use color only on terminals, to keep escape sequences out of files and pipes.
-    let wants_colour =
+    let use_color =
         std::io::stderr().is_terminal() && std::env::var_os("NO_COLOR").is_none_or(|value| value.is_empty());
-    let (writer, writing) = NonBlockingBuilder::default()
-        .buffered_lines_limit(limits::LOG_LINES_WAITING_MAX)
+    let (writer, worker) = NonBlockingBuilder::default()
+        .buffered_lines_limit(limits::LOG_LINES_QUEUED_MAX)
         .thread_name("logs")
         .finish(std::io::stderr());
     let builder = tracing_subscriber::fmt()
-        .with_ansi(wants_colour)
+        .with_ansi(use_color)
         .with_env_filter(filter.unwrap_or_else(|_| EnvFilter::new(FILTER_DEFAULT)))
         .with_writer(writer)
         // Internal errors are printed to standard error, which panics if that stream is broken.
@@ -57,14 +57,14 @@ pub fn init_telemetry(as_json: bool) -> Logs {
         // The innermost span suffices, because the only span is that of the traced request.
         true => builder.json().with_span_list(false).try_init(),
     };
-    if let Some(error) = mistake {
+    if let Some(error) = parse_error {
         tracing::warn!(
-            value = chosen,
+            value = rust_log,
             error,
             "invalid RUST_LOG, using the default filter"
         );
     }
-    Logs { _writing: writing }
+    LogGuard { _worker: worker }
 }
 
 #[cfg(test)]
@@ -72,15 +72,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn signatures_are_logged_only_where_s3s_is_named() {
-        for (chosen, expected) in [
+    fn s3s_logging_requires_explicit_directive() {
+        for (rust_log, expected) in [
             ("", "s3s=off"),
             (" ", "s3s=off"),
             ("debug", "s3s=off"),
             ("debug,s3s=debug", "s3s=debug"),
         ] {
-            let filter = EnvFilter::new(directives(chosen)).to_string();
-            assert!(filter.split(',').any(|one| one == expected), "{chosen}: {filter}");
+            let filter = EnvFilter::new(directives(rust_log)).to_string();
+            assert!(
+                filter.split(',').any(|directive| directive == expected),
+                "{rust_log}: {filter}"
+            );
         }
     }
 }

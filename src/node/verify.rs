@@ -17,20 +17,20 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::model::digest::{Digest, RowExchange, RowHasher};
+use crate::model::digest::{Digest, DigestUpdate, RowHasher};
 use crate::model::hlc::WallTime;
 use crate::model::ids::{LogIndex, PartitionId};
 use crate::model::record::{RecordId, RecordType};
 use crate::model::rows::{Row, chunks_of};
 use crate::model::usage::{Growth, NamespaceUsage, UsageChanges};
 use crate::model::workspace::Summary;
-use crate::objects::GARBAGE_LOOKS;
+use crate::objects::GC_PASSES_PER_GRACE_PERIOD;
 use crate::ports::clock::{Clock as _, SystemClock};
 use crate::ports::store::{Family, Store, StoreError};
 use crate::storage::partition::{LoadError, SnapshotError, finish_drops, load};
 use crate::storage::{Identity, IdentityError, RocksConfig, RocksStore, VerifiedChunks, read, verify_chunks};
 use crate::wire::codec::DecodeError;
-use crate::wire::idempotency::{decode_remembered, decode_tally};
+use crate::wire::idempotency::{decode_record, decode_tally};
 use crate::wire::keys::idempotency::{OutcomeKey, OutcomeTimeKey, tally};
 use crate::wire::keys::log::LogKey;
 use crate::wire::keys::names::NameKey;
@@ -86,16 +86,16 @@ pub enum VerifyError {
 /// Verifies the data directory of a stopped node that retains unreferenced chunks for
 /// `garbage_grace`. Calls `progress` after each partition.
 pub fn verify(
-    folder: &Path,
+    dir: &Path,
     garbage_grace: Duration,
     mut progress: impl FnMut(PartitionId),
 ) -> Result<VerifyReport, VerifyError> {
-    if !folder.join("db").is_dir() {
-        return Err(VerifyError::Missing(folder.to_owned()));
+    if !dir.join("db").is_dir() {
+        return Err(VerifyError::Missing(dir.to_owned()));
     }
-    let (store, opened) = RocksStore::open(folder, RocksConfig::default())?;
+    let (store, opened) = RocksStore::open(dir, RocksConfig::default())?;
     let store: Arc<dyn Store> = Arc::new(store);
-    let identity = read(store.as_ref(), folder)?.ok_or_else(|| VerifyError::NoIdentity(folder.to_owned()))?;
+    let identity = read(store.as_ref(), dir)?.ok_or_else(|| VerifyError::NoIdentity(dir.to_owned()))?;
     let partitions = identity.partitions;
     let mut report = VerifyReport {
         identity,
@@ -108,7 +108,7 @@ pub fn verify(
     };
     if let Some(tail) = opened.truncated_tail {
         let file = tail.file.display();
-        report.find(format!(
+        report.add_finding(format!(
             "{file} ended with an incomplete record of {} bytes, which was dropped",
             tail.bytes
         ));
@@ -124,9 +124,11 @@ pub fn verify(
     verify_references_count(store.as_ref(), &mut report)?;
     // Allow two garbage collection intervals after the grace period: one for the next pass to start
     // and one for it to finish.
-    let unused_for = garbage_grace + garbage_grace / GARBAGE_LOOKS * 2;
+    let unused_for = garbage_grace + garbage_grace / GC_PASSES_PER_GRACE_PERIOD * 2;
     let now = SystemClock::default().now();
-    report.chunks = verify_chunks(folder, &store, unused_for, now, |finding| report.find(finding))?;
+    report.chunks = verify_chunks(dir, &store, unused_for, now, |finding| {
+        report.add_finding(finding)
+    })?;
     Ok(report)
 }
 
@@ -134,12 +136,12 @@ impl VerifyReport {
     /// Returns whether verification passed. With `is_strict`, missing and unreferenced chunks also
     /// count as failures.
     #[must_use]
-    pub fn is_fine(&self, is_strict: bool) -> bool {
-        let left = self.chunks.missing.count + self.chunks.unused.count;
-        self.findings.is_empty() && self.chunks.damaged.count == 0 && (left == 0 || !is_strict)
+    pub fn passed(&self, is_strict: bool) -> bool {
+        let outstanding = self.chunks.missing.count + self.chunks.unused.count;
+        self.findings.is_empty() && self.chunks.corrupt.count == 0 && (outstanding == 0 || !is_strict)
     }
 
-    fn find(&mut self, finding: String) {
+    fn add_finding(&mut self, finding: String) {
         // One extra entry marks the list as truncated.
         match self.findings.len() {
             len if len < FINDINGS_MAX => self.findings.push(finding),
@@ -186,7 +188,7 @@ fn verify_partition(
     let (computed, usage) = (scan.digest, scan.usage.applied_to(&NamespaceUsage::new()));
     if computed != loaded.digest {
         let leaves = computed.differing_leaves(&loaded.digest).count();
-        report.find(format!(
+        report.add_finding(format!(
             "partition {partition}: the digest of its rows is {}, but {} is recorded ({leaves} \
              leaves differ)",
             computed.root(),
@@ -194,7 +196,7 @@ fn verify_partition(
         ));
     }
     if usage != loaded.usage {
-        report.find(format!(
+        report.add_finding(format!(
             "partition {partition}: namespace usage is {usage:?}, but {:?} is recorded",
             loaded.usage
         ));
@@ -227,9 +229,9 @@ struct RowScan<'a> {
 impl RowScan<'_> {
     fn row(&mut self, key: &[u8], bytes: &[u8]) -> Result<(), StoreError> {
         self.report.rows += 1;
-        self.digest.exchange(
+        self.digest.update(
             self.hasher,
-            &RowExchange {
+            &DigestUpdate {
                 key,
                 before: None,
                 after: Some(bytes),
@@ -239,17 +241,17 @@ impl RowScan<'_> {
         let (key, row) = match decode_row(key, bytes) {
             Ok(decoded) => decoded,
             Err(error) => {
-                self.report.find(format!("a row cannot be read: {error}"));
+                self.report.add_finding(format!("a row cannot be read: {error}"));
                 return Ok(());
             }
         };
-        let growth = Growth::of_row(&key.row, None, Some(&row));
-        self.usage.note(&key.row.record.namespace, growth);
+        let growth = Growth::for_row(&key.row, None, Some(&row));
+        self.usage.record(&key.row.record.namespace, growth);
         for chunk in chunks_of(&row) {
             self.report.references += 1;
-            let reference = ReferenceKey::of_row(&chunk, encoded_key);
+            let reference = ReferenceKey::for_row(&chunk, encoded_key);
             if self.store.get(Family::References, &reference)?.is_none() {
-                self.report.find(format!(
+                self.report.add_finding(format!(
                     "row {:?} has no reference index entry for chunk {chunk}",
                     key.row
                 ));
@@ -257,7 +259,7 @@ impl RowScan<'_> {
         }
         if values::encode_row(&row) != bytes {
             self.report
-                .find(format!("row {:?} is not in canonical form", key.row));
+                .add_finding(format!("row {:?} is not in canonical form", key.row));
         }
         if self.open.as_ref().is_none_or(|open| open.id != key.row.record) {
             self.close_record()?;
@@ -278,17 +280,17 @@ impl RowScan<'_> {
             return Ok(());
         };
         self.report.records += u64::from(open.summary.is_some());
-        let growth = Growth::of_record(false, open.summary.is_some());
-        self.usage.note(&open.id.namespace, growth);
+        let growth = Growth::for_record(false, open.summary.is_some());
+        self.usage.record(&open.id.namespace, growth);
         // An entry under any other key is caught later by the entry count.
-        let place = match &open.summary {
+        let index_key = match &open.summary {
             Some(summary) => NameKey::encode_for(&open.id, summary),
             None => NameKey::encode(&open.id),
         };
-        let stored = self.store.get(Family::Names, &place)?;
+        let stored = self.store.get(Family::Names, &index_key)?;
         let stored = stored.map(|bytes| values::decode_summary(&bytes)).transpose();
         if stored.as_ref().ok() != Some(&open.summary) {
-            self.report.find(format!(
+            self.report.add_finding(format!(
                 "the listing index entry for {} is {stored:?}, but its rows yield {:?}",
                 open.id, open.summary
             ));
@@ -318,7 +320,7 @@ fn verify_outcomes(
     let mut failed = None;
     store.scan(Family::Idempotency, &range.from, &range.to, &mut |key, value| {
         *records.entry(None).or_default() += 1;
-        let (Ok(key), Ok(outcome)) = (OutcomeKey::decode(key), decode_remembered(value)) else {
+        let (Ok(key), Ok(outcome)) = (OutcomeKey::decode(key), decode_record(value)) else {
             unreadable += 1;
             return ControlFlow::Continue(());
         };
@@ -343,7 +345,7 @@ fn verify_outcomes(
         return Err(error.into());
     }
     if unreadable > 0 || missing > 0 {
-        report.find(format!(
+        report.add_finding(format!(
             "partition {partition}: {unreadable} idempotency records cannot be read and \
              {missing} never expire"
         ));
@@ -352,10 +354,10 @@ fn verify_outcomes(
         let tally = store.get(Family::Idempotency, &tally(partition, holder.as_ref()))?;
         let counted = tally.map_or(Ok(0), |bytes| decode_tally(&bytes).map(|tally| tally.records));
         if counted.as_ref().ok() != Some(&records) {
-            let whose = holder.map_or_else(String::new, |holder| format!(" for {holder}"));
-            report.find(format!(
-                "partition {partition}: found {records} idempotency records{whose}, but the \
-                 recorded count is {counted:?}"
+            let owner_suffix = holder.map_or_else(String::new, |holder| format!(" for {holder}"));
+            report.add_finding(format!(
+                "partition {partition}: found {records} idempotency records{owner_suffix}, but \
+                 the recorded count is {counted:?}"
             ));
         }
     }
@@ -375,14 +377,14 @@ fn verify_log(
         report.log_entries += 1;
         match LogKey::decode(key) {
             Ok(key) if key.index == expected => {}
-            Ok(key) => report.find(format!(
+            Ok(key) => report.add_finding(format!(
                 "partition {partition}: found log entry {}, expected {expected}",
                 key.index
             )),
-            Err(error) => report.find(format!("partition {partition}: {error}")),
+            Err(error) => report.add_finding(format!("partition {partition}: {error}")),
         }
         if let Err(error) = values::decode_commit(value) {
-            report.find(format!(
+            report.add_finding(format!(
                 "partition {partition}: log entry {expected} cannot be read: {error}"
             ));
         }
@@ -390,7 +392,7 @@ fn verify_log(
         ControlFlow::Continue(())
     })?;
     if expected != applied_index.next() {
-        report.find(format!(
+        report.add_finding(format!(
             "partition {partition}: the log ends before entry {expected}, but the applied index \
              is {applied_index}"
         ));
@@ -405,7 +407,7 @@ fn verify_names_count(store: &dyn Store, report: &mut VerifyReport) -> Result<()
         ControlFlow::Continue(())
     })?;
     if names != report.records {
-        report.find(format!(
+        report.add_finding(format!(
             "the listing index has {names} entries, but the rows yield {}",
             report.records
         ));
@@ -416,17 +418,17 @@ fn verify_names_count(store: &dyn Store, report: &mut VerifyReport) -> Result<()
 /// Checks the number of chunk references from rows. References from manifests are verified with the
 /// chunks.
 fn verify_references_count(store: &dyn Store, report: &mut VerifyReport) -> Result<(), VerifyError> {
-    let (mut references, all) = (0, ReferenceKey::whole_range());
+    let (mut references, all) = (0, ReferenceKey::full_range());
     store.scan(Family::References, &all.from, &all.to, &mut |key, _| {
-        let is_of_row = !matches!(
+        let is_row_reference = !matches!(
             ReferenceKey::decode(key).map(|key| key.referrer),
-            Ok(Referrer::Manifest(_) | Referrer::Nobody)
+            Ok(Referrer::Manifest(_) | Referrer::Unreferenced)
         );
-        references += u64::from(is_of_row);
+        references += u64::from(is_row_reference);
         ControlFlow::Continue(())
     })?;
     if references != report.references {
-        report.find(format!(
+        report.add_finding(format!(
             "the chunk reference index has {references} row entries, but the rows yield {}",
             report.references
         ));

@@ -61,7 +61,7 @@ impl Objects {
         let ids: Vec<ChunkId> = missing.iter().copied().collect();
         let queries = sources
             .iter()
-            .map(|source| self.region.which_chunks(source, &ids));
+            .map(|source| self.region.probe_chunks(source, &ids));
         let mut responses: FuturesUnordered<_> = queries.collect();
         while !missing.is_empty()
             && let Some(response) = responses.next().await

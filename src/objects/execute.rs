@@ -12,7 +12,7 @@ use crate::context::admissions::Admission;
 use crate::context::chunk_sweeps::InDoubt;
 use crate::context::errors::{Committed, RegionError};
 use crate::context::peer_region::{PeerRegion, majority};
-use crate::context::views::Answer;
+use crate::context::views::QueryResult;
 use crate::coordinator::ChunkSource;
 use crate::model::ids::{Key, Namespace, PartitionId};
 use crate::model::limits;
@@ -23,7 +23,7 @@ use crate::objects::Objects;
 use crate::ports::clock::Clock as _;
 
 /// Interval between checks for whether another region has received an object's chunks.
-const POLL: Duration = Duration::from_millis(50);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Maximum time after its timeout that a write can still reach a partition leader.
 const DELIVERY_TIME_MAX: Duration = Duration::from_secs(5);
@@ -67,7 +67,7 @@ impl Objects {
         &self,
         request: Request,
         admission: &Admission,
-    ) -> Result<Answer, RegionError> {
+    ) -> Result<QueryResult, RegionError> {
         match self.sweepable_version(&request) {
             Some((key, version)) => Box::pin(self.write_sweepable(request, &key, &version, admission)).await,
             None => self.execute_request(request, admission).await,
@@ -105,7 +105,7 @@ impl Objects {
         key: &Key,
         version: &ObjectVersion,
         admission: &Admission,
-    ) -> Result<Answer, RegionError> {
+    ) -> Result<QueryResult, RegionError> {
         let partition = self.partition(&request.namespace, key);
         self.restore_majority(partition, version, admission).await?;
         let home = self.region.namespace(&request.namespace).home_region;
@@ -126,7 +126,7 @@ impl Objects {
         if !result.as_ref().is_err_and(may_still_commit) {
             pending.chunks.clear();
         }
-        if matches!(&result, Ok(Answer::Written(written)) if written.outcome.is_ok()) {
+        if matches!(&result, Ok(QueryResult::Written(written)) if written.outcome.is_ok()) {
             let restored = self.restore_majority(partition, version, admission).await;
             restored.map_err(|error| RegionError::Unavailable {
                 reason: format!(
@@ -142,7 +142,7 @@ impl Objects {
         &self,
         mut request: Request,
         admission: &Admission,
-    ) -> Result<Answer, RegionError> {
+    ) -> Result<QueryResult, RegionError> {
         if let Action::Write(transaction) = &request.action
             && transaction.is_conditional()
         {
@@ -150,13 +150,13 @@ impl Objects {
         }
         let deadline = Instant::now() + request.timeout;
         let response = self.region.execute(&request, admission).await;
-        let answered = response.result?;
-        let (Action::Write(transaction), Answer::Written(written)) = (&request.action, &answered.answer)
+        let output = response.result?;
+        let (Action::Write(transaction), QueryResult::Written(written)) = (&request.action, &output.value)
         else {
-            return Ok(answered.answer);
+            return Ok(output.value);
         };
         if written.outcome.is_err() || !self.region.needs_majority(&request, response.level) {
-            return Ok(answered.answer);
+            return Ok(output.value);
         }
         for write in &transaction.writes {
             let Operation::PutObject { version, .. } = &write.operation else {
@@ -164,22 +164,22 @@ impl Objects {
             };
             let partition = self.partition(&write.namespace, &write.key);
             // Boxed, because most requests do not need this large future.
-            let replicated = Box::pin(self.wait_for_bytes(partition, version, deadline)).await;
+            let replicated = Box::pin(self.wait_for_replication(partition, version, deadline)).await;
             replicated.map_err(|reason| RegionError::TimedOut {
                 reason,
-                committed: Committed::Here {
+                committed: Committed::Locally {
                     version: written.version(),
-                    session: self.region.session_text(&answered.session),
+                    session: self.region.encode_session(&output.session),
                 },
             })?;
         }
-        Ok(answered.answer)
+        Ok(output.value)
     }
 
     /// Waits until the data of a previously written version is replicated as the bucket's
     /// consistency level requires. This is the guarantee that [`Self::execute`] gives for a new
     /// write.
-    pub(crate) async fn confirm_bytes(
+    pub(crate) async fn confirm_replication(
         &self,
         bucket: &Namespace,
         key: &Key,
@@ -191,13 +191,13 @@ impl Objects {
             return Ok(());
         }
         let (partition, deadline) = (self.partition(bucket, key), Instant::now() + timeout);
-        let waiting = self.wait_for_bytes(partition, version, deadline);
+        let waiting = self.wait_for_replication(partition, version, deadline);
         waiting.await.map_err(RegionError::unavailable)
     }
 
     /// Waits until a majority of regions has the data of a version whose record is already
     /// replicated.
-    async fn wait_for_bytes(
+    async fn wait_for_replication(
         &self,
         partition: PartitionId,
         version: &ObjectVersion,
@@ -215,13 +215,13 @@ impl Objects {
 
     async fn wait_for_regions(&self, partition: PartitionId, chunks: &[ChunkId]) {
         let peers = &self.context().peers;
-        let asking = peers
+        let waits = peers
             .iter()
             .map(|peer| self.wait_for_region(peer, partition, chunks));
-        let mut asking: FuturesUnordered<_> = asking.collect();
+        let mut waits: FuturesUnordered<_> = waits.collect();
         // The local region counts toward the majority.
         for _ in 1..majority(peers) {
-            asking.next().await;
+            waits.next().await;
         }
     }
 
@@ -232,16 +232,18 @@ impl Objects {
                 let mut links = peer.links().iter();
                 let leader = links.find(|link| link.leads().contains(partition));
                 if let Some(connection) = leader.and_then(|link| link.outbound()) {
-                    let has = self
+                    let presence = self
                         .region
-                        .which_chunks(&ChunkSource::Link(connection), ids)
+                        .probe_chunks(&ChunkSource::Link(connection), ids)
                         .await;
                     // A response of the wrong length is invalid.
-                    if has.is_ok_and(|has| has.len() == ids.len() && has.iter().all(|has| *has)) {
+                    if presence.is_ok_and(|presence| {
+                        presence.len() == ids.len() && presence.iter().all(|presence| *presence)
+                    }) {
                         break;
                     }
                 }
-                sleep(POLL).await;
+                sleep(POLL_INTERVAL).await;
             }
         }
     }

@@ -16,11 +16,15 @@ use futures_util::{FutureExt as _, StreamExt as _, stream};
 use tokio::time::sleep;
 
 use crate::context::errors::RegionError;
-use crate::context::views::{Answer, ListedObject, ObjectPage};
-use crate::model::bucket::{self, Bucket, Listed, ObjectListing, ObjectPlace, ObjectQuery, Versioning};
+use crate::context::views::{ListedObject, ObjectPage, QueryResult};
+use crate::model::bucket::{
+    self, Bucket, ObjectListing, ObjectListingKind, ObjectPosition, ObjectQuery, Versioning,
+};
 use crate::model::hlc::WallTime;
 use crate::model::ids::{Key, Namespace};
-use crate::model::lifecycle::{Candidate, Ended, Passed, Rule, is_upload_over, prefix_of};
+use crate::model::lifecycle::{
+    Candidate, ExpiredKind, Rule, VersionScanState, common_rule_prefix, is_upload_expired,
+};
 use crate::model::limits;
 use crate::model::object::upload_part;
 use crate::model::partition_set::PartitionSet;
@@ -46,17 +50,17 @@ const CATCH_UP_TIMEOUT: Duration = Duration::from_millis(limits::REQUEST_TIMEOUT
 
 /// Parses a bucket's lifecycle rules from their protocol-specific format. Returns `None` if they
 /// are invalid.
-pub(crate) type ReadRules = fn(&str) -> Option<Vec<Rule>>;
+pub(crate) type ParseRules = fn(&str) -> Option<Vec<Rule>>;
 
 /// Progress of a lifecycle scan through one bucket.
 struct Walk {
     bucket: Namespace,
     /// Whether the scan has finished the uploads and moved on to objects.
     is_at_objects: bool,
-    after: Option<ObjectPlace>,
-    passed: Option<Passed>,
-    /// Expiration counts, in the order of [`Ended::ALL`].
-    ended: [u64; Ended::ALL.len()],
+    after: Option<ObjectPosition>,
+    previous: Option<VersionScanState>,
+    /// Expiration counts, in the order of [`ExpiredKind::ALL`].
+    expired_counts: [u64; ExpiredKind::ALL.len()],
 }
 
 impl Walk {
@@ -65,23 +69,23 @@ impl Walk {
             bucket,
             is_at_objects: false,
             after: None,
-            passed: None,
-            ended: Default::default(),
+            previous: None,
+            expired_counts: Default::default(),
         }
     }
 
     /// Builds the query for the next page. Only objects whose keys start with `prefix` can expire.
     fn listing(&self, versioning: Versioning, prefix: Option<&str>) -> ObjectListing {
-        let what = match (self.is_at_objects, versioning) {
-            (false, _) => Listed::Uploads,
+        let kind = match (self.is_at_objects, versioning) {
+            (false, _) => ObjectListingKind::Uploads,
             // An unversioned bucket has only current versions, which the listing index provides.
-            (true, Versioning::Off) => Listed::Objects,
-            (true, Versioning::Enabled | Versioning::Suspended) => Listed::Versions,
+            (true, Versioning::Off) => ObjectListingKind::Objects,
+            (true, Versioning::Enabled | Versioning::Suspended) => ObjectListingKind::Versions,
         };
         let prefix = prefix.filter(|_| self.is_at_objects);
         ObjectListing {
             bucket: self.bucket.clone(),
-            what,
+            kind,
             prefix: prefix.unwrap_or_default().to_owned(),
             delimiter: String::new(),
             after: self.after.clone(),
@@ -92,7 +96,7 @@ impl Walk {
 
 /// Inputs to the expiration decisions for one page.
 #[derive(Clone, Copy)]
-struct Terms<'a> {
+struct ExpiryContext<'a> {
     rules: &'a [Rule],
     /// Settings that the rules come from. `None` if the bucket was deleted.
     settings: Option<&'a Bucket>,
@@ -104,7 +108,7 @@ struct Terms<'a> {
 
 impl Objects {
     /// Runs lifecycle passes forever.
-    pub(super) async fn tend_lifecycles(&self, read: ReadRules) {
+    pub(super) async fn run_lifecycle(&self, parse_rules: ParseRules) {
         let context = self.context();
         // Add jitter, so that nodes that start together do not scan together.
         sleep(Duration::from_millis(
@@ -113,36 +117,38 @@ impl Objects {
         .await;
         loop {
             // Use the earlier time, so that a wrong clock can only delay expiration.
-            self.expire_all(read, context.clock.earlier_time()).await;
+            self.expire_all(parse_rules, context.clock.earlier_time()).await;
             sleep(INTERVAL).await;
         }
     }
 
     /// Aborts the multipart uploads of deleted buckets, which count against the quota although no
     /// client can list or abort them. Runs forever; the hourly pass covers failures and restarts.
-    pub(super) async fn abort_orphaned_uploads(&self, read: ReadRules) {
+    pub(super) async fn abort_orphaned_uploads(&self, parse_rules: ParseRules) {
         let context = self.context();
         loop {
             let deleted = context.namespaces.take_deleted_buckets();
             let walks = deleted.into_iter().map(Walk::new).collect();
             sleep(ORPHANED_UPLOAD_DELAY).await;
-            self.run_walks(walks, read, context.clock.earlier_time()).await;
+            self.run_walks(walks, parse_rules, context.clock.earlier_time())
+                .await;
         }
     }
 
     /// Applies the lifecycle rules of all buckets once.
-    pub(crate) async fn expire_all(&self, read: ReadRules, now: WallTime) {
+    pub(crate) async fn expire_all(&self, parse_rules: ParseRules, now: WallTime) {
         // Deleted buckets are included because they may still have uploads.
         let buckets = self.context().namespaces.configured().into_iter();
-        self.run_walks(buckets.map(Walk::new).collect(), read, now).await;
+        self.run_walks(buckets.map(Walk::new).collect(), parse_rules, now)
+            .await;
     }
 
     /// Processes one page of each bucket in turn, so that a large bucket does not delay the others.
-    async fn run_walks(&self, mut walks: VecDeque<Walk>, read: ReadRules, now: WallTime) {
+    async fn run_walks(&self, mut walks: VecDeque<Walk>, parse_rules: ParseRules, now: WallTime) {
         let (context, region) = (self.context(), self.region.region());
         while let Some(mut walk) = walks.pop_front() {
-            let begun = context.clock.tick();
-            let has_more = match self.look_on(&mut walk, read, now).await {
+            let started = context.clock.tick();
+            let has_more = match self.scan_next_page(&mut walk, parse_rules, now).await {
                 Ok(has_more) => has_more,
                 Err(_) if context.admissions.is_stopping() => return,
                 Err(error) => {
@@ -152,38 +158,45 @@ impl Objects {
             };
             if has_more {
                 walks.push_back(walk);
-            } else if walk.ended.iter().any(|count| *count > 0) {
-                let [objects, old_versions, delete_markers, uploads] = walk.ended;
+            } else if walk.expired_counts.iter().any(|count| *count > 0) {
+                let [objects, old_versions, delete_markers, uploads] = walk.expired_counts;
                 tracing::info!(%region, bucket = %walk.bucket, objects, old_versions, delete_markers, uploads, "applied lifecycle expirations to the bucket");
             }
             // Limit the duty cycle to 50%.
-            sleep(context.clock.tick().after(begun)).await;
+            sleep(context.clock.tick().duration_since(started)).await;
         }
     }
 
     /// Processes the next page of a bucket in the partitions that this node leads. Returns whether
     /// more pages remain.
-    async fn look_on(&self, walk: &mut Walk, read: ReadRules, now: WallTime) -> Result<bool, RegionError> {
+    async fn scan_next_page(
+        &self,
+        walk: &mut Walk,
+        parse_rules: ParseRules,
+        now: WallTime,
+    ) -> Result<bool, RegionError> {
         let context = self.context();
         // Reload the settings for each page, because they can change during the scan.
-        let known = context.namespaces.get(&walk.bucket);
-        let is_home = known.home_region == Some(context.identity.region);
+        let config = context.namespaces.get(&walk.bucket);
+        let is_home = config.home_region == Some(context.identity.region);
         let partitions = context.identity.partitions.ids();
-        let led: PartitionSet = partitions.filter(|own| context.groups.leads(*own)).collect();
-        let is_done_here = (is_home || !walk.is_at_objects) && !led.is_empty();
+        let led: PartitionSet = partitions
+            .filter(|partition| context.groups.leads(*partition))
+            .collect();
+        let is_responsible = (is_home || !walk.is_at_objects) && !led.is_empty();
         // Every bucket has a home region, even after deletion.
-        if !is_done_here || known.home_region.is_none() {
+        if !is_responsible || config.home_region.is_none() {
             return Ok(false);
         }
-        let settings = known.bucket.clone().unwrap_or_default();
+        let settings = config.bucket.clone().unwrap_or_default();
         let rules = match settings.documents.get(bucket::LIFECYCLE) {
             Some(rules) => {
                 let unreadable = || RegionError::Internal("failed to parse the lifecycle rules".to_owned());
-                read(rules).ok_or_else(unreadable)?
+                parse_rules(rules).ok_or_else(unreadable)?
             }
             None => Vec::new(),
         };
-        let prefix = prefix_of(&rules);
+        let prefix = common_rule_prefix(&rules);
         let listing = walk.listing(settings.versioning, prefix);
         let query = Action::Read(Query::Objects(ObjectQuery::Listing(listing)));
         let level = match walk.is_at_objects {
@@ -191,16 +204,19 @@ impl Objects {
             false => Consistency::LocalQuorum,
         };
         let is_up_to_date = walk.is_at_objects && self.catch_up(&walk.bucket).await;
-        let Answer::Objects(page) = self.ask(&walk.bucket, level, query, Some(led)).await? else {
+        let QueryResult::Objects(page) = self
+            .execute_locally(&walk.bucket, level, query, Some(led))
+            .await?
+        else {
             return Err(RegionError::unexpected());
         };
-        let terms = Terms {
+        let expiry = ExpiryContext {
             rules: &rules,
-            settings: known.bucket.as_deref(),
+            settings: config.bucket.as_deref(),
             is_up_to_date,
             now,
         };
-        match self.expire_page(walk, &page, terms).await {
+        match self.expire_page(walk, &page, expiry).await {
             // The rules may be different now. The next pass starts over with the new ones.
             Err(RegionError::BucketChanged) => return Ok(false),
             expired => expired?,
@@ -226,40 +242,41 @@ impl Objects {
         &self,
         walk: &mut Walk,
         page: &ObjectPage,
-        terms: Terms<'_>,
+        expiry: ExpiryContext<'_>,
     ) -> Result<(), RegionError> {
-        let mut expiring: Vec<BoxFuture<'_, Result<Option<Ended>, RegionError>>> = Vec::new();
-        for (place, entry) in page.entries.iter().enumerate() {
-            let key = entry.place.name.as_str();
-            match &entry.shown {
+        let mut expiring: Vec<BoxFuture<'_, Result<Option<ExpiredKind>, RegionError>>> = Vec::new();
+        for (index, entry) in page.entries.iter().enumerate() {
+            let key = entry.position.name.as_str();
+            match &entry.item {
                 ListedObject::Version { summary, .. } => {
-                    let next = page.entries.get(place + 1);
-                    let has_older = next.is_some_and(|next| next.place.name == key);
-                    let candidate = Candidate::next(&mut walk.passed, key, summary, has_older);
-                    if candidate.is_over(terms.rules, terms.now) {
-                        expiring.push(self.expire_version(&walk.bucket, candidate, terms).boxed());
+                    let next = page.entries.get(index + 1);
+                    let has_older = next.is_some_and(|next| next.position.name == key);
+                    let candidate = Candidate::next(&mut walk.previous, key, summary, has_older);
+                    if candidate.is_expired(expiry.rules, expiry.now) {
+                        expiring.push(self.expire_version(&walk.bucket, candidate, expiry).boxed());
                     }
                 }
-                ListedObject::Upload { begun } => {
-                    let is_over =
-                        |begun: &Version| is_upload_over(terms.rules, key, begun.hlc.wall(), terms.now);
+                ListedObject::Upload { initiated: started } => {
+                    let is_expired = |started: &Version| {
+                        is_upload_expired(expiry.rules, key, started.hlc.wall(), expiry.now)
+                    };
                     // Completed or aborted uploads may have leftover parts.
-                    if let Some(id) = &entry.place.id
-                        && (begun.as_ref().is_none_or(is_over)
-                            || terms.settings.is_none_or(|bucket| bucket.is_foreign_upload(id)))
-                        && self.ends_upload(&walk.bucket, id)
+                    if let Some(id) = &entry.position.id
+                        && (started.as_ref().is_none_or(is_expired)
+                            || expiry.settings.is_none_or(|bucket| bucket.is_foreign_upload(id)))
+                        && self.owns_upload(&walk.bucket, id)
                     {
-                        expiring.push(self.expire_upload(&walk.bucket, key, id, terms).boxed());
+                        expiring.push(self.expire_upload(&walk.bucket, key, id, expiry).boxed());
                     }
                 }
                 ListedObject::CommonPrefix => {}
             }
         }
-        let mut expiring = stream::iter(expiring).buffer_unordered(limits::EXPIRING_MAX);
-        while let Some(ended) = expiring.next().await {
-            if let Some(ended) = ended? {
-                walk.ended[ended as usize] += 1;
-                self.context().ended[ended as usize].note();
+        let mut expiring = stream::iter(expiring).buffer_unordered(limits::CONCURRENT_EXPIRATIONS_MAX);
+        while let Some(expired) = expiring.next().await {
+            if let Some(expired) = expired? {
+                walk.expired_counts[expired as usize] += 1;
+                self.context().lifecycle_expirations[expired as usize].increment();
             }
         }
         Ok(())
@@ -268,22 +285,22 @@ impl Objects {
     /// Returns whether this region is responsible for expiring an upload. Exactly one region serves
     /// an upload's records. If that region has left the cluster, the bucket's home region takes
     /// over.
-    fn ends_upload(&self, bucket: &Namespace, id: &str) -> bool {
-        let known = self.region.namespace(bucket);
-        let region = self.region.upload_region(id).filter(|_| !known.writes_at_home);
-        region.or(known.home_region) == Some(self.region.region())
+    fn owns_upload(&self, bucket: &Namespace, id: &str) -> bool {
+        let config = self.region.namespace(bucket);
+        let region = self.region.upload_region(id).filter(|_| !config.writes_at_home);
+        region.or(config.home_region) == Some(self.region.region())
     }
 
     /// Returns whether every region's writes up to `version` are applied, so that removing the
     /// version cannot expose an older version that arrives later.
     fn is_settled(&self, bucket: &Namespace, key: &Key, version: Version) -> bool {
         let (context, partition) = (self.context(), self.partition(bucket, key));
-        let own = context.identity.region;
+        let local = context.identity.region;
         let regions = context.peers.iter().map(|peer| peer.region());
         let earlier: SessionToken = regions.map(|region| (region, version.hlc)).collect();
         context
             .partitions
-            .read(partition, |view| view.covers(&earlier, own))
+            .read(partition, |view| view.covers(&earlier, local))
     }
 
     /// Expires a version and returns the kind of expiration. Returns `None` if the version is
@@ -293,8 +310,8 @@ impl Objects {
         &self,
         bucket: &Namespace,
         candidate: Candidate<'_>,
-        terms: Terms<'_>,
-    ) -> Result<Option<Ended>, RegionError> {
+        expiry: ExpiryContext<'_>,
+    ) -> Result<Option<ExpiredKind>, RegionError> {
         let Ok(key) = Key::new(candidate.key) else {
             return Ok(None);
         };
@@ -307,8 +324,8 @@ impl Objects {
             tags: Some(&[]),
             ..candidate
         };
-        let depends_on_tags = !untagged.is_over(terms.rules, terms.now);
-        if !terms.is_up_to_date && (depends_on_tags || candidate.replaced.is_some()) {
+        let depends_on_tags = !untagged.is_expired(expiry.rules, expiry.now);
+        if !expiry.is_up_to_date && (depends_on_tags || candidate.noncurrent_since.is_some()) {
             return Ok(None);
         }
         if depends_on_tags {
@@ -318,7 +335,10 @@ impl Objects {
                 id: Some(version.id.clone()),
             };
             let query = Action::Read(Query::Objects(query));
-            let Answer::Object(found) = self.ask(bucket, Consistency::Strong, query, None).await? else {
+            let QueryResult::Object(found) = self
+                .execute_locally(bucket, Consistency::Strong, query, None)
+                .await?
+            else {
                 return Err(RegionError::unexpected());
             };
             let tags = found.map(|found| found.tags).unwrap_or_default();
@@ -326,22 +346,22 @@ impl Objects {
                 tags: Some(&tags),
                 ..candidate
             };
-            if !candidate.is_over(terms.rules, terms.now) {
+            if !candidate.is_expired(expiry.rules, expiry.now) {
                 return Ok(None);
             }
         }
         let expire = Operation::ExpireVersion {
             id: version.id.clone(),
-            of: version.version,
-            is_current: candidate.replaced.is_none(),
-            keeps_versions: terms
+            timestamp: version.version,
+            is_current: candidate.noncurrent_since.is_none(),
+            keeps_versions: expiry
                 .settings
                 .is_some_and(|bucket| bucket.versioning == Versioning::Enabled),
         };
-        let has_ended = self
-            .change(bucket, Consistency::Strong, key, expire, terms)
+        let has_expired = self
+            .execute_write(bucket, Consistency::Strong, key, expire, expiry)
             .await?;
-        Ok(has_ended.then(|| candidate.ended()))
+        Ok(has_expired.then(|| candidate.kind()))
     }
 
     /// Removes an upload and its parts. Returns `Some` if the upload was still in progress, and
@@ -351,10 +371,10 @@ impl Objects {
         bucket: &Namespace,
         key: &str,
         id: &str,
-        terms: Terms<'_>,
-    ) -> Result<Option<Ended>, RegionError> {
+        expiry: ExpiryContext<'_>,
+    ) -> Result<Option<ExpiredKind>, RegionError> {
         let Ok(key) = Key::new(key) else { return Ok(None) };
-        let (level, mut after, mut ended) = (Consistency::LocalQuorum, 0, None);
+        let (level, mut after, mut expired) = (Consistency::LocalQuorum, 0, None);
         loop {
             let query = ObjectQuery::Upload {
                 bucket: bucket.clone(),
@@ -362,13 +382,13 @@ impl Objects {
                 id: id.to_owned(),
                 after,
                 limit: REMOVED_PARTS_MAX,
-                whole: 0,
+                inline_part: 0,
             };
             let query = Action::Read(Query::Objects(query));
-            let Answer::Upload(found) = self.ask(bucket, level, query, None).await? else {
+            let QueryResult::Upload(found) = self.execute_locally(bucket, level, query, None).await? else {
                 return Err(RegionError::unexpected());
             };
-            ended = ended.or(found.begun.map(|_| Ended::Upload));
+            expired = expired.or(found.initiated.map(|_| ExpiredKind::Upload));
             // Remove part 0 first. It holds the upload's metadata, so removing it aborts the
             // upload.
             let numbers = std::iter::once(0).chain(found.parts.iter().map(|part| part.number));
@@ -376,50 +396,51 @@ impl Objects {
                 set: Vec::new(),
                 remove: numbers.filter_map(|number| upload_part(id, number)).collect(),
             };
-            self.change(bucket, level, key.clone(), removal, terms).await?;
+            self.execute_write(bucket, level, key.clone(), removal, expiry)
+                .await?;
             match found.next {
                 Some(next) => after = next,
-                None => return Ok(ended),
+                None => return Ok(expired),
             }
         }
     }
 
     /// Executes a write and returns whether it changed anything.
-    async fn change(
+    async fn execute_write(
         &self,
         bucket: &Namespace,
         level: Consistency,
         key: Key,
         operation: Operation,
-        terms: Terms<'_>,
+        expiry: ExpiryContext<'_>,
     ) -> Result<bool, RegionError> {
         let write = WriteRequest::new(bucket.clone(), key, Precondition::None, operation);
         let write = Action::Write(Transaction {
-            bucket: terms.settings.map(Bucket::revision),
+            bucket: expiry.settings.map(Bucket::revision),
             ..Transaction::single(write)
         });
-        match self.ask(bucket, level, write, None).await? {
-            Answer::Written(written) => Ok(written.version().is_some()),
+        match self.execute_locally(bucket, level, write, None).await? {
+            QueryResult::Written(written) => Ok(written.version().is_some()),
             _ => Err(RegionError::unexpected()),
         }
     }
 
     /// Executes a request without forwarding it to another region. At `strong`, this region must be
-    /// the bucket's home. If `part` is set, lists only those partitions on this node.
-    async fn ask(
+    /// the bucket's home. If `partitions` is set, lists only those partitions on this node.
+    async fn execute_locally(
         &self,
         bucket: &Namespace,
         level: Consistency,
         action: Action,
-        part: Option<PartitionSet>,
-    ) -> Result<Answer, RegionError> {
-        let own = &self.context().identity;
+        partitions: Option<PartitionSet>,
+    ) -> Result<QueryResult, RegionError> {
+        let local = &self.context().identity;
         let request = Request {
             consistency: Some(level),
             origin: Origin {
-                region: Some(own.region),
-                node: part.map(|_| own.node),
-                part,
+                region: Some(local.region),
+                node: partitions.map(|_| local.node),
+                partitions,
             },
             ..Request::new(bucket.clone(), action)
         };

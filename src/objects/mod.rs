@@ -26,15 +26,15 @@ use std::time::Duration;
 
 use crate::config::ObjectsOptions;
 use crate::context::NodeContext;
-use crate::context::failures::keep_going;
+use crate::context::failures::restart_on_panic;
 use crate::coordinator::LocalRegion;
 use crate::model::ids::{Key, Namespace, PartitionId};
 use crate::model::placement::partition_of;
-use crate::objects::lifecycle::ReadRules;
+use crate::objects::lifecycle::ParseRules;
 use crate::objects::read::Fetches;
 use crate::objects::reservation::Reservations;
 
-pub(crate) use garbage::GARBAGE_LOOKS;
+pub(crate) use garbage::GC_PASSES_PER_GRACE_PERIOD;
 pub(crate) use reservation::{Destination, UploadKind};
 pub(crate) use upload::{StoreFailure, Stored};
 
@@ -60,16 +60,16 @@ impl Objects {
 
     /// Runs the background tasks forever. Every chunk is verified once per `scrub_interval`, unless
     /// disk throttling makes the scrub take longer.
-    pub(crate) async fn tend(self, scrub_interval: Duration, read_rules: ReadRules) {
+    pub(crate) async fn run_maintenance(self, scrub_interval: Duration, parse_rules: ParseRules) {
         tokio::join!(
-            keep_going("fetching missing chunks", || Box::pin(self.pull())),
-            keep_going("removing unused chunks", || Box::pin(self.collect_garbage())),
-            keep_going("enforcing chunk budgets", || Box::pin(self.sweep_on_request())),
-            keep_going("expiring objects", || Box::pin(self.tend_lifecycles(read_rules))),
-            keep_going("aborting uploads", || Box::pin(
-                self.abort_orphaned_uploads(read_rules)
+            restart_on_panic("fetching missing chunks", || Box::pin(self.pull())),
+            restart_on_panic("removing unused chunks", || Box::pin(self.collect_garbage())),
+            restart_on_panic("enforcing chunk budgets", || Box::pin(self.sweep_on_request())),
+            restart_on_panic("expiring objects", || Box::pin(self.run_lifecycle(parse_rules))),
+            restart_on_panic("aborting uploads", || Box::pin(
+                self.abort_orphaned_uploads(parse_rules)
             )),
-            keep_going("scrubbing chunks", || Box::pin(self.scrub(scrub_interval)))
+            restart_on_panic("scrubbing chunks", || Box::pin(self.scrub(scrub_interval)))
         );
     }
 

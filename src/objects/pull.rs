@@ -21,90 +21,96 @@ use crate::ports::chunks::ChunkError;
 use crate::ports::clock::Clock as _;
 
 /// Delay before retrying after a store error.
-const TROUBLE: Duration = Duration::from_secs(1);
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// Ratio of pause time to work time while client requests are in flight.
-const REST: u32 = 3;
+const THROTTLE_FACTOR: u32 = 3;
 /// Maximum throttling pause. On slow links, most of the measured work time is already spent
 /// waiting.
-const REST_MAX: Duration = Duration::from_millis(50);
+const THROTTLE_PAUSE_MAX: Duration = Duration::from_millis(50);
 /// Maximum wait for new references while no chunks are missing.
-const IDLE: Duration = Duration::from_secs(3600);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(3600);
 
 impl Objects {
     /// Fetches missing chunks forever.
     pub(super) async fn pull(&self) {
         let context = self.context();
         // Force a full scan, because notifications consumed before a panic are not redelivered.
-        context.new_references.note_unknown();
+        context.new_references.request_rescan();
         loop {
-            let room = context.store.check_writable(limits::CHUNK_BYTES_MAX as u64);
+            let writable = context.store.check_writable(limits::CHUNK_BYTES_MAX as u64);
             let due = context.missing_chunks().next_due();
-            let wait = match &room {
-                Ok(()) => due.map_or(IDLE, |due| due.after(context.clock.tick())),
-                Err(_) => TROUBLE,
+            let wait = match &writable {
+                Ok(()) => due.map_or(IDLE_TIMEOUT, |due| due.duration_since(context.clock.tick())),
+                Err(_) => RETRY_DELAY,
             };
-            let news = timeout(wait, context.new_references.next()).await;
-            if let Err(error) = self.get_missing(news.ok(), room.is_ok()).await {
+            let new_references = timeout(wait, context.new_references.next()).await;
+            if let Err(error) = self.pull_missing(new_references.ok(), writable.is_ok()).await {
                 tracing::warn!(region = %context.identity.region, %error, "failed to scan for missing chunks; retrying");
-                context.missing_chunks().begin_search();
-                sleep(TROUBLE).await;
+                context.missing_chunks().start_scan();
+                sleep(RETRY_DELAY).await;
             }
         }
     }
 
     /// Updates the set of missing chunks, and fetches them if the disk has space.
-    async fn get_missing(&self, news: Option<NewReferences>, has_room: bool) -> Result<(), ChunkError> {
+    async fn pull_missing(
+        &self,
+        new_references: Option<NewReferences>,
+        is_writable: bool,
+    ) -> Result<(), ChunkError> {
         let context = self.context();
-        match news {
+        match new_references {
             None => {}
-            Some(NewReferences::Unknown) => context.missing_chunks().begin_search(),
-            Some(NewReferences::To(chunks)) => {
-                let lacking = context.chunks.lacking(chunks).await?;
-                let lacking = lacking.into_values().flatten();
-                context.missing_chunks().note(lacking, context.clock.tick());
+            Some(NewReferences::Unknown) => context.missing_chunks().start_scan(),
+            Some(NewReferences::Chunks(chunks)) => {
+                let missing = context.chunks.missing(chunks).await?;
+                let missing = missing.into_values().flatten();
+                context.missing_chunks().insert(missing, context.clock.tick());
             }
         }
-        if has_room {
-            self.get_due().await?;
+        if is_writable {
+            self.pull_due().await?;
         }
-        let after = context.missing_chunks().search_after(context.clock.tick());
+        let after = context.missing_chunks().scan_cursor(context.clock.tick());
         if let Some(after) = after {
-            let begun = context.clock.tick();
+            let started_at = context.clock.tick();
             let found = context.chunks.missing_after(after).await?;
             let now = context.clock.tick();
-            context.missing_chunks().searched(found.ids, found.next, now);
-            self.give_way(begun).await;
+            context.missing_chunks().on_scan_page(found.ids, found.next, now);
+            self.throttle(started_at).await;
         }
         Ok(())
     }
 
     /// Fetches the chunks whose next attempt is due.
-    async fn get_due(&self) -> Result<(), ChunkError> {
+    async fn pull_due(&self) -> Result<(), ChunkError> {
         let context = self.context();
         let due = context.missing_chunks().due(context.clock.tick());
         if due.is_empty() {
             return Ok(());
         }
-        let lacking = context
+        let missing = context
             .chunks
-            .lacking(due.iter().map(|due| due.id).collect())
+            .missing(due.iter().map(|due| due.id).collect())
             .await?;
-        let wanted: BTreeSet<ChunkId> = lacking.values().flatten().copied().collect();
+        let wanted: BTreeSet<ChunkId> = missing.values().flatten().copied().collect();
         let overdue = due.iter().filter(|due| due.is_overdue);
         let overdue: BTreeSet<ChunkId> = overdue.map(|due| due.id).collect();
         // Drop chunks that a read has already fetched or that are no longer referenced.
-        for gone in due.iter().filter(|due| !wanted.contains(&due.id)) {
-            context.missing_chunks().forget(&gone.id);
+        for obsolete in due.iter().filter(|due| !wanted.contains(&due.id)) {
+            context.missing_chunks().remove(&obsolete.id);
         }
         let mut pulls = Vec::new();
-        for (partition, chunks) in lacking {
-            let is_leader = context.groups.decides(partition);
-            let (abroad, inside): (Vec<_>, Vec<_>) = chunks
+        for (partition, chunks) in missing {
+            let is_leader = context.groups.leads_group(partition);
+            let (cross_region, intra_region): (Vec<_>, Vec<_>) = chunks
                 .into_iter()
                 .partition(|chunk| is_leader || overdue.contains(chunk));
-            for (chunks, is_abroad) in [(abroad, true), (inside, false)] {
-                let together = chunks.chunks(limits::PULL_CHUNKS_MAX);
-                pulls.extend(together.map(|chunks| self.get_from_all(partition, chunks.to_vec(), is_abroad)));
+            for (chunks, includes_other_regions) in [(cross_region, true), (intra_region, false)] {
+                let batches = chunks.chunks(limits::PULL_CHUNKS_MAX);
+                pulls.extend(batches.map(|chunks| {
+                    self.pull_from_sources(partition, chunks.to_vec(), includes_other_regions)
+                }));
             }
         }
         let pulls = stream::iter(pulls).buffer_unordered(limits::PULLS_MAX);
@@ -113,58 +119,63 @@ impl Objects {
     }
 
     /// Tries each source in turn until all the chunks have been fetched.
-    async fn get_from_all(&self, partition: PartitionId, mut lacking: Vec<ChunkId>, is_abroad: bool) {
+    async fn pull_from_sources(
+        &self,
+        partition: PartitionId,
+        mut missing: Vec<ChunkId>,
+        includes_other_regions: bool,
+    ) {
         let context = self.context();
-        for source in self.region.chunk_sources(partition, is_abroad) {
-            let mut asked = std::mem::take(&mut lacking);
-            while !asked.is_empty() {
-                let begun = context.clock.tick();
-                let chunks = match self.region.get_chunks(&source, &asked).await {
+        for source in self.region.chunk_sources(partition, includes_other_regions) {
+            let mut requested = std::mem::take(&mut missing);
+            while !requested.is_empty() {
+                let started_at = context.clock.tick();
+                let chunks = match self.region.get_chunks(&source, &requested).await {
                     Ok(chunks) => chunks,
                     Err(error) => {
                         tracing::debug!(%partition, %error, "failed to fetch chunks from a node");
                         break;
                     }
                 };
-                let rest = asked.split_off(chunks.len());
-                for (id, chunk) in asked.into_iter().zip(chunks) {
+                let rest = requested.split_off(chunks.len());
+                for (id, chunk) in requested.into_iter().zip(chunks) {
                     let Some(chunk) = chunk else {
-                        lacking.push(id);
+                        missing.push(id);
                         continue;
                     };
                     let len = chunk.bytes().len();
-                    match self.region.keep_chunk(chunk).await {
-                        Ok(_) => context.missing_chunks().note_pulled(&id, len),
+                    match self.region.store_local_chunk(chunk).await {
+                        Ok(_) => context.missing_chunks().record_pull(&id, len),
                         Err(error) => {
                             tracing::warn!(region = %context.identity.region, %error, "failed to store a fetched chunk; retrying");
-                            self.give_up(&[id]);
+                            self.schedule_retry(&[id]);
                         }
                     }
                 }
-                asked = rest;
-                self.give_way(begun).await;
+                requested = rest;
+                self.throttle(started_at).await;
             }
-            lacking.extend(asked);
-            if lacking.is_empty() {
+            missing.extend(requested);
+            if missing.is_empty() {
                 return;
             }
         }
-        self.give_up(&lacking);
+        self.schedule_retry(&missing);
     }
 
     /// Records a failed attempt, so that the chunks are retried later.
-    fn give_up(&self, chunks: &[ChunkId]) {
+    fn schedule_retry(&self, chunks: &[ChunkId]) {
         let now = self.context().clock.tick();
         let mut missing = self.context().missing_chunks();
-        chunks.iter().for_each(|chunk| missing.note_failure(chunk, now));
+        chunks.iter().for_each(|chunk| missing.record_failure(chunk, now));
     }
 
-    /// Pauses in proportion to the time since `begun`, if client requests are in flight.
-    async fn give_way(&self, begun: Tick) {
+    /// Pauses in proportion to the time since `started_at`, if client requests are in flight.
+    async fn throttle(&self, started_at: Tick) {
         let context = self.context();
-        if context.admissions.under_way() > 0 {
-            let took = context.clock.tick().after(begun);
-            sleep((took * REST).min(REST_MAX)).await;
+        if context.admissions.in_flight() > 0 {
+            let elapsed = context.clock.tick().duration_since(started_at);
+            sleep((elapsed * THROTTLE_FACTOR).min(THROTTLE_PAUSE_MAX)).await;
         }
     }
 }
@@ -186,7 +197,7 @@ region = [{ id = 'us', node = [{ id = 'us-1', http = 'a:1', quic = 'a:2' }] }]
 ";
 
     #[tokio::test(start_paused = true)]
-    async fn who_begins_anew_looks_through_all_references_again() {
+    async fn restart_rescans_all_references() {
         let cluster = ClusterConfig::parse("regions.toml", REGIONS).unwrap();
         let node = start(&cluster, "us-1", ports_on(&Arc::default()), surface()).await;
         sleep(Duration::from_secs(1)).await;

@@ -55,14 +55,14 @@ type Piece = (ChunkRef, Range<u64>);
 
 /// Splits `range` across consecutive items with the given lengths. Returns each overlapping item
 /// and the overlap relative to the item's start.
-fn within<T>(things: impl IntoIterator<Item = (T, u64)>, range: &Range<u64>) -> Vec<(T, Range<u64>)> {
+fn split_range<T>(items: impl IntoIterator<Item = (T, u64)>, range: &Range<u64>) -> Vec<(T, Range<u64>)> {
     let (mut start, mut found) = (0_u64, Vec::new());
-    for (thing, len) in things {
+    for (item, len) in items {
         // Saturate, because another region may have written impossible lengths.
         let end = start.saturating_add(len);
         let (from, to) = (range.start.max(start), range.end.min(end));
         if from < to {
-            found.push((thing, from - start..to - start));
+            found.push((item, from - start..to - start));
         }
         start = end;
     }
@@ -70,23 +70,23 @@ fn within<T>(things: impl IntoIterator<Item = (T, u64)>, range: &Range<u64>) -> 
 }
 
 fn pieces(chunks: &[ChunkRef], range: &Range<u64>) -> Vec<Piece> {
-    within(chunks.iter().map(|chunk| (*chunk, u64::from(chunk.len))), range)
+    split_range(chunks.iter().map(|chunk| (*chunk, u64::from(chunk.len))), range)
 }
 
 /// Returns `range` of `bytes`, clamped to the buffer's length.
-fn part(bytes: &Bytes, range: &Range<u64>) -> Bytes {
-    let place = |at: u64| usize::try_from(at).map_or(bytes.len(), |at| at.min(bytes.len()));
-    let (from, to) = (place(range.start), place(range.end));
+fn slice_clamped(bytes: &Bytes, range: &Range<u64>) -> Bytes {
+    let clamp = |at: u64| usize::try_from(at).map_or(bytes.len(), |at| at.min(bytes.len()));
+    let (from, to) = (clamp(range.start), clamp(range.end));
     bytes.slice(from.min(to)..to)
 }
 
 /// A buffer that holds its permit until it has been sent.
-struct Counted {
+struct BytesWithPermit {
     bytes: Bytes,
-    _place: Permit,
+    _permit: Permit,
 }
 
-impl AsRef<[u8]> for Counted {
+impl AsRef<[u8]> for BytesWithPermit {
     fn as_ref(&self) -> &[u8] {
         &self.bytes
     }
@@ -161,7 +161,7 @@ impl Objects {
         let [checked, pieces] = match &version.bytes {
             ObjectBytes::Inline(bytes) => {
                 return Ok(ObjectReader {
-                    first: Some(part(bytes, &range)),
+                    first: Some(slice_clamped(bytes, &range)),
                     rest: stream::empty().boxed(),
                     _pins: pins,
                 });
@@ -171,7 +171,7 @@ impl Objects {
             }
             ObjectBytes::Manifests(manifests) => {
                 admission.count_body(chunk_list_bytes(manifests, &range))?;
-                [(); 2].map(|()| self.pieces_of(partition, manifests, &range))
+                [(); 2].map(|()| self.manifest_pieces(partition, manifests, &range))
             }
         };
         // The first chunk needs no check, because it is read before this function returns.
@@ -199,42 +199,42 @@ impl Objects {
     }
 
     /// Streams the chunk ranges that cover `range`, loading each manifest on demand.
-    fn pieces_of(
+    fn manifest_pieces(
         &self,
         partition: PartitionId,
         manifests: &[ManifestRef],
         range: &Range<u64>,
     ) -> BoxStream<'static, Result<Piece, RegionError>> {
-        let manifests = within(
+        let manifests = split_range(
             manifests.iter().map(|manifest| (manifest.id, manifest.len)),
             range,
         );
         let objects = self.clone();
-        let named = stream::iter(manifests).then(move |(manifest, range)| {
+        let listed = stream::iter(manifests).then(move |(manifest, range)| {
             let objects = objects.clone();
             async move {
-                let named = objects.named_by(partition, manifest).await;
-                let found = named.map(|named| pieces(&named, &range));
+                let listed = objects.read_manifest(partition, manifest).await;
+                let found = listed.map(|listed| pieces(&listed, &range));
                 let found = found.map(|pieces| pieces.into_iter().map(Ok).collect());
                 found.unwrap_or_else(|error| vec![Err(error)])
             }
         });
-        named.flat_map(stream::iter).boxed()
+        listed.flat_map(stream::iter).boxed()
     }
 
     /// Returns the chunks listed in a manifest.
-    pub(super) async fn named_by(
+    pub(super) async fn read_manifest(
         &self,
         partition: PartitionId,
         manifest: ChunkId,
     ) -> Result<Vec<ChunkRef>, RegionError> {
         let bytes = self.chunk(partition, manifest).await?;
-        let wrong = || {
+        let invalid_manifest = || {
             RegionError::Internal(format!(
                 "the object references {manifest}, which is not a valid manifest"
             ))
         };
-        manifest::decode(&bytes).ok_or_else(wrong)
+        manifest::decode(&bytes).ok_or_else(invalid_manifest)
     }
 
     async fn read(
@@ -243,32 +243,32 @@ impl Objects {
         (chunk, range): Piece,
         permits: &mut ChunkPermits,
     ) -> Result<Bytes, RegionError> {
-        let mut place = permits.acquire(Queue::ReadChunks).await?;
-        let bytes = match self.region.own_chunk(chunk.id).await {
+        let mut permit = permits.acquire(Queue::ReadChunks).await?;
+        let bytes = match self.region.read_local_chunk(chunk.id).await {
             Some(bytes) => bytes,
             None => {
                 // Release the read permit, so that a slow fetch does not block local reads.
-                drop(place);
-                place = permits.acquire(Queue::FetchedChunks).await?;
+                drop(permit);
+                permit = permits.acquire(Queue::FetchedChunks).await?;
                 self.fetch(partition, chunk.id).await?
             }
         };
         if bytes.len() as u64 != u64::from(chunk.len) {
-            let wrong = format!(
+            let message = format!(
                 "the length of chunk {} does not match the object's metadata",
                 chunk.id
             );
-            return Err(RegionError::Internal(wrong));
+            return Err(RegionError::Internal(message));
         }
-        Ok(Bytes::from_owner(Counted {
-            bytes: part(&bytes, &range),
-            _place: place,
+        Ok(Bytes::from_owner(BytesWithPermit {
+            bytes: slice_clamped(&bytes, &range),
+            _permit: permit,
         }))
     }
 
     /// Reads a chunk locally, or fetches it from another node.
     pub(super) async fn chunk(&self, partition: PartitionId, id: ChunkId) -> Result<Bytes, RegionError> {
-        match self.region.own_chunk(id).await {
+        match self.region.read_local_chunk(id).await {
             Some(bytes) => Ok(bytes),
             None => self.fetch(partition, id).await,
         }
@@ -283,10 +283,10 @@ impl Objects {
         fetches.retain(|_, fetch| fetch.upgrade().is_some());
         // Spawn a task, because read-ahead for a slow client is not polled promptly and the fetch
         // would time out.
-        let fetching = tokio::spawn(fetch_from_others(Arc::clone(&self.region), partition, id));
+        let fetching = tokio::spawn(fetch_from_peers(Arc::clone(&self.region), partition, id));
         let fetch = fetching.map(|fetched| match fetched {
             Ok(fetched) => fetched,
-            Err(ended) => Err(RegionError::unavailable(ended.to_string())),
+            Err(error) => Err(RegionError::unavailable(error.to_string())),
         });
         let fetch = fetch.boxed().shared();
         fetches.extend(fetch.downgrade().map(|fetch| (id, fetch)));
@@ -294,7 +294,7 @@ impl Objects {
     }
 }
 
-async fn fetch_from_others(
+async fn fetch_from_peers(
     region: Arc<LocalRegion>,
     partition: PartitionId,
     id: ChunkId,
@@ -309,7 +309,7 @@ async fn fetch_from_others(
         };
         let Some(chunk) = chunk else { continue };
         if region.context().groups.holds(partition)
-            && let Err(error) = region.keep_chunk(chunk.clone()).await
+            && let Err(error) = region.store_local_chunk(chunk.clone()).await
         {
             tracing::debug!(%partition, %error, "failed to store a chunk fetched for a read");
         }
@@ -323,13 +323,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_range_has_parts_of_what_it_begins_and_ends_in() {
-        let parts = |range: Range<u64>| within([('a', 3), ('b', 0), ('c', 2), ('d', 4)], &range);
+    fn range_is_split_at_item_boundaries() {
+        let parts = |range: Range<u64>| split_range([('a', 3), ('b', 0), ('c', 2), ('d', 4)], &range);
         assert_eq!(parts(0..9), [('a', 0..3), ('c', 0..2), ('d', 0..4)]);
         assert_eq!(parts(2..6), [('a', 2..3), ('c', 0..2), ('d', 0..1)]);
         assert_eq!(parts(4..5), [('c', 1..2)]);
         assert!(parts(3..3).is_empty() && parts(9..20).is_empty());
-        let endless = within([('a', u64::MAX), ('b', 7)], &(5..u64::MAX));
-        assert_eq!(endless, [('a', 5..u64::MAX)], "nothing overflows");
+        let huge = split_range([('a', u64::MAX), ('b', 7)], &(5..u64::MAX));
+        assert_eq!(huge, [('a', 5..u64::MAX)], "nothing overflows");
     }
 }

@@ -13,7 +13,7 @@ use tokio::time::{Instant, sleep};
 
 use crate::context::admissions::Admission;
 use crate::context::errors::RegionError;
-use crate::context::views::Answer;
+use crate::context::views::QueryResult;
 use crate::model::bucket::ObjectQuery;
 use crate::model::chunk::{ChunkOwner, ChunkScope};
 use crate::model::ids::{Key, Namespace, Tenant};
@@ -69,34 +69,34 @@ pub(super) struct Reservation {
     quotas: Vec<(Namespace, u64)>,
     /// The upload size that was admitted so far.
     size: u64,
-    own: Reserved,
+    reserved: Reserved,
 }
 
 impl Reservation {
     /// Records that a chunk is stored, and therefore counted by the chunk store.
     pub(super) fn on_written(&mut self, bytes: u64) {
-        let unwritten = self.own.unwritten.saturating_sub(bytes);
+        let unwritten = self.reserved.unwritten.saturating_sub(bytes);
         self.set(Reserved {
             unwritten,
-            ..self.own
+            ..self.reserved
         });
     }
 
-    fn set(&mut self, own: Reserved) {
+    fn set(&mut self, reserved: Reserved) {
         let table = Arc::clone(&self.table);
-        self.set_in(&mut table.0.lock(), own);
+        self.set_in(&mut table.0.lock(), reserved);
     }
 
-    fn set_in(&mut self, table: &mut BTreeMap<Namespace, Reserved>, own: Reserved) {
+    fn set_in(&mut self, table: &mut BTreeMap<Namespace, Reserved>, reserved: Reserved) {
         for (holder, _) in &self.quotas {
             let total = table.entry(holder.clone()).or_default();
-            total.growth = total.growth + own.growth - self.own.growth;
-            total.unwritten = total.unwritten + own.unwritten - self.own.unwritten;
+            total.growth = total.growth + reserved.growth - self.reserved.growth;
+            total.unwritten = total.unwritten + reserved.unwritten - self.reserved.unwritten;
             if *total == Reserved::default() {
                 table.remove(holder);
             }
         }
-        self.own = own;
+        self.reserved = reserved;
     }
 }
 
@@ -119,14 +119,14 @@ impl Objects {
             table: Arc::clone(&self.reservations),
             quotas: self.context().namespaces.byte_quotas(bucket),
             size: 0,
-            own: Reserved::default(),
+            reserved: Reserved::default(),
         }
     }
 
     /// Extends a reservation to an upload of `size` bytes, waiting for room if necessary.
     ///
     /// # Errors
-    /// [`RegionError::QuotaUsedUp`] if the upload does not fit a quota, and
+    /// [`RegionError::QuotaExceeded`] if the upload does not fit a quota, and
     /// [`RegionError::Overloaded`] if there is no room in time.
     pub(super) async fn reserve(
         &self,
@@ -137,7 +137,7 @@ impl Objects {
     ) -> Result<(), RegionError> {
         let context = self.context();
         if size <= reservation.size
-            || (reservation.quotas.is_empty() && context.used_up(to.bucket).is_empty())
+            || (reservation.quotas.is_empty() && context.exhausted_quotas(to.bucket).is_empty())
         {
             return Ok(());
         }
@@ -147,12 +147,12 @@ impl Objects {
             // If the current version cannot be read, rely on the quota check when the row is
             // written.
             let growth = growth.unwrap_or_default();
-            if let Some(used_up) = context
-                .used_up(to.bucket)
+            if let Some(exceeded) = context
+                .exhausted_quotas(to.bucket)
                 .iter()
-                .find(|used_up| used_up.forbids(growth))
+                .find(|exceeded| exceeded.forbids(growth))
             {
-                return Err(RegionError::QuotaUsedUp(used_up.to_string()));
+                return Err(RegionError::QuotaExceeded(exceeded.to_string()));
             }
             if self.try_reserve(reservation, size, u64::try_from(growth.bytes).unwrap_or(0))? {
                 return Ok(());
@@ -184,7 +184,8 @@ impl Objects {
                     consistency: Some(Consistency::LocalQuorum),
                     ..Request::new(to.bucket.clone(), Action::Read(Query::Objects(query)))
                 };
-                let Answer::Object(found) = self.region.execute(&read, admission).await.result?.answer else {
+                let QueryResult::Object(found) = self.region.execute(&read, admission).await.result?.value
+                else {
                     return Err(RegionError::unexpected());
                 };
                 let replaced = found.as_ref().filter(|_| !keeps_versions);
@@ -210,24 +211,24 @@ impl Objects {
         growth: u64,
     ) -> Result<bool, RegionError> {
         let context = self.context();
-        let (more, mut table) = (size - reservation.size, self.reservations.0.lock());
+        let (additional, mut table) = (size - reservation.size, self.reservations.0.lock());
         let mut has_room = true;
         for (holder, quota_bytes) in reservation.quotas.iter().filter(|_| growth > 0) {
             let (used, quota) = (context.usage.in_region(holder).bytes, u128::from(*quota_bytes));
             let limit = quota + u128::from(limits::UPLOAD_OVERSHOOT_BYTES_MAX);
             if used.saturating_add(growth.into()) > limit {
-                let whose = if holder.is_whole_tenant() {
+                let holder_kind = if holder.is_whole_tenant() {
                     "tenant"
                 } else {
                     "bucket"
                 };
-                return Err(RegionError::QuotaUsedUp(format!(
-                    "the upload does not fit the quota of the {whose} in this region ({used} of \
-                     {quota} bytes are used), so nothing was stored; delete objects or have an \
-                     admin raise the quota"
+                return Err(RegionError::QuotaExceeded(format!(
+                    "the upload does not fit the quota of the {holder_kind} in this region \
+                     ({used} of {quota} bytes are used), so nothing was stored; delete objects or \
+                     have an admin raise the quota"
                 )));
             }
-            let others = table.get(holder).map_or(0, |all| all.growth) - reservation.own.growth;
+            let others = table.get(holder).map_or(0, |all| all.growth) - reservation.reserved.growth;
             let expected = used + u128::from(others);
             // Uploads of unknown length would deadlock if they waited for each other halfway.
             let is_started = reservation.size > 0;
@@ -235,10 +236,10 @@ impl Objects {
                 is_started || others == 0 || (expected < quota && expected + u128::from(growth) <= limit);
         }
         if let Some((holder, _)) = reservation.quotas.last().filter(|_| has_room) {
-            let owner = ChunkOwner::of(holder);
+            let owner = ChunkOwner::for_namespace(holder);
             let stored = context.chunks.stored().owner_bytes(owner);
             let stored = stored.map_err(|error| RegionError::unavailable(error.to_string()))?;
-            let wanted = stored + table.get(holder).map_or(0, |all| all.unwritten) + more;
+            let wanted = stored + table.get(holder).map_or(0, |all| all.unwritten) + additional;
             if context
                 .chunk_budget(owner)
                 .is_some_and(|budget| wanted > budget.wait_above)
@@ -248,7 +249,7 @@ impl Objects {
             }
         }
         if has_room {
-            let unwritten = reservation.own.unwritten + more;
+            let unwritten = reservation.reserved.unwritten + additional;
             reservation.set_in(&mut table, Reserved { growth, unwritten });
             reservation.size = size;
         }

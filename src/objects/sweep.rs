@@ -41,7 +41,7 @@ impl Objects {
         let clock = &self.context().clock;
         // Use monotonic time, so that setting the clock does not age chunks.
         let (wall, tick) = (clock.now(), clock.tick());
-        let now = || wall.plus(clock.tick().after(tick));
+        let now = || wall.plus(clock.tick().duration_since(tick));
         let dead_bytes = Mutex::new(0);
         let (mut active, mut running) = (BTreeSet::new(), FuturesUnordered::new());
         loop {
@@ -92,14 +92,14 @@ impl Objects {
             if !is_over() {
                 return owner;
             }
-            pause = PAUSE.max(context.clock.tick().after(started));
+            pause = PAUSE.max(context.clock.tick().duration_since(started));
         }
     }
 
     /// Checks all chunks of an owner once.
     async fn sweep(&self, owner: ChunkOwner, now: WallTime) -> Result<(), SweepError> {
         let chunks = &self.context().chunks;
-        let mut after = Some(ChunkId::before_all_of(owner));
+        let mut after = Some(ChunkId::lower_bound(owner));
         while after.is_some_and(|after| after.owner() == owner) {
             let (garbage, next) = chunks
                 .garbage_of_owner(after, owner, UNREFERENCED_MIN, now)

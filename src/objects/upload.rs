@@ -27,9 +27,9 @@ use crate::ports::chunks::ChunkPin;
 use crate::wire::manifest;
 
 /// Maximum time that an upload waits for a permit.
-const WAIT: Duration = Duration::from_secs(5);
+const PERMIT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Bytes to hash before yielding to other tasks, about 0.1 ms of work.
-const HASHED_BYTES: usize = 64 * 1024;
+const HASH_YIELD_BYTES: usize = 64 * 1024;
 
 /// Uploaded object data, either inline or in chunks that are durable on a majority of the
 /// partition's replicas. The chunks are pinned until this value is dropped, and then retained for
@@ -69,8 +69,8 @@ impl<E> From<RegionError> for StoreFailure<E> {
 }
 
 impl Objects {
-    /// Stores a request body, passing its bytes to `seen` in order. Dropping the future leaves only
-    /// unreferenced chunks behind.
+    /// Stores a request body, passing its bytes to `on_data` in order. Dropping the future leaves
+    /// only unreferenced chunks behind.
     ///
     /// The quota is checked against `declared_size` before the body is read, and again whenever the
     /// body outgrows the admitted size.
@@ -79,20 +79,20 @@ impl Objects {
         to: &Destination<'_>,
         declared_size: Option<u64>,
         mut body: S,
-        mut seen: impl FnMut(&[u8]) + Send,
+        mut on_data: impl FnMut(&[u8]) + Send,
         admission: &Admission,
     ) -> Result<Stored, StoreFailure<E>>
     where
         S: Stream<Item = Result<Bytes, E>> + Send + Unpin,
         E: Send,
     {
-        let (begun, mut upload) = (Instant::now(), Upload::new(self, to, admission));
+        let (started_at, mut upload) = (Instant::now(), Upload::new(self, to, admission));
         match declared_size.filter(|size| *size > limits::OBJECT_INLINE_BYTES_MAX as u64) {
             Some(size) if size > limits::OBJECT_UPLOAD_BYTES_MAX => return Err(StoreFailure::TooLarge),
             Some(size) => self.reserve(&mut upload.reservation, to, size, admission).await?,
             None => {}
         }
-        let (mut buffer, mut size, mut place) = (BytesMut::new(), 0, None);
+        let (mut buffer, mut size, mut held_permit) = (BytesMut::new(), 0, None);
         while let Some(piece) = body.next().await {
             let mut piece = piece.map_err(StoreFailure::Body)?;
             size += piece.len() as u64;
@@ -101,14 +101,14 @@ impl Objects {
             }
             if size <= limits::OBJECT_INLINE_BYTES_MAX as u64 {
                 admission.count_body(piece.len())?;
-            } else if place.is_none() {
-                let permit = timeout(WAIT, admission.acquire(Queue::Uploads)).await;
-                place = Some(permit.map_err(|_| Queue::Uploads.exhausted())?);
+            } else if held_permit.is_none() {
+                let permit = timeout(PERMIT_TIMEOUT, admission.acquire(Queue::Uploads)).await;
+                held_permit = Some(permit.map_err(|_| Queue::Uploads.exhausted())?);
             }
             while !piece.is_empty() {
-                let room = HASHED_BYTES.min(limits::CHUNK_BYTES_MAX - buffer.len());
+                let room = HASH_YIELD_BYTES.min(limits::CHUNK_BYTES_MAX - buffer.len());
                 let part = piece.split_to(piece.len().min(room));
-                seen(&part);
+                on_data(&part);
                 buffer.extend_from_slice(&part);
                 if buffer.len() == limits::CHUNK_BYTES_MAX {
                     let next = BytesMut::with_capacity(limits::CHUNK_BYTES_MAX);
@@ -127,8 +127,8 @@ impl Objects {
             self.reserve(&mut upload.reservation, to, size, admission).await?;
             upload.push(buffer.freeze()).await?;
         }
-        upload.settle().await?;
-        upload.check_time(begun.elapsed())?;
+        upload.flush().await?;
+        upload.check_time(started_at.elapsed())?;
         Ok(upload.finish(size).await?)
     }
 
@@ -155,22 +155,24 @@ impl Objects {
                 ObjectBytes::Inline(bytes) if bytes.is_empty() => {}
                 ObjectBytes::Inline(bytes) => {
                     upload.push(bytes.clone()).await?;
-                    upload.settle().await?;
+                    upload.flush().await?;
                 }
                 ObjectBytes::Chunks(chunks) => {
                     needed.extend(chunks.iter().map(|chunk| chunk.id));
-                    chunks.iter().for_each(|chunk| upload.name(Named::Chunk(*chunk)));
+                    chunks
+                        .iter()
+                        .for_each(|chunk| upload.push_extent(Extent::Chunk(*chunk)));
                 }
                 ObjectBytes::Manifests(manifests) => {
                     for manifest in manifests {
-                        let named = self.named_by(upload.partition, manifest.id).await?;
-                        needed.extend(named.iter().map(|chunk| chunk.id).chain([manifest.id]));
-                        upload.name(Named::Manifest(*manifest));
+                        let listed = self.read_manifest(upload.partition, manifest.id).await?;
+                        needed.extend(listed.iter().map(|chunk| chunk.id).chain([manifest.id]));
+                        upload.push_extent(Extent::Manifest(*manifest));
                     }
                 }
             }
             if needed.len() >= limits::CHUNK_PAGE_MAX {
-                self.bring(
+                self.replicate_to_majority(
                     upload.partition,
                     &upload.holders,
                     &std::mem::take(&mut needed),
@@ -179,7 +181,7 @@ impl Objects {
                 .await?;
             }
         }
-        self.bring(upload.partition, &upload.holders, &needed, admission)
+        self.replicate_to_majority(upload.partition, &upload.holders, &needed, admission)
             .await?;
         upload.finish(size).await
     }
@@ -193,8 +195,8 @@ impl Objects {
         let mut chunks = version.chunks();
         if let ObjectBytes::Manifests(manifests) = &version.bytes {
             for manifest in manifests {
-                let named = self.named_by(partition, manifest.id).await?;
-                chunks.extend(named.iter().map(|chunk| chunk.id));
+                let listed = self.read_manifest(partition, manifest.id).await?;
+                chunks.extend(listed.iter().map(|chunk| chunk.id));
             }
         }
         Ok(chunks)
@@ -212,11 +214,12 @@ impl Objects {
             return Ok(());
         }
         let chunks = self.all_chunks(partition, version).await?;
-        self.bring(partition, &holders, &chunks, admission).await
+        self.replicate_to_majority(partition, &holders, &chunks, admission)
+            .await
     }
 
     /// Copies each chunk to the holders unless a majority of them already has it.
-    async fn bring(
+    async fn replicate_to_majority(
         &self,
         partition: PartitionId,
         holders: &[NodeId],
@@ -226,7 +229,7 @@ impl Objects {
         let sources: Vec<ChunkSource> = holders.iter().copied().map(ChunkSource::Node).collect();
         let majority = holders.len() / 2 + 1;
         for ids in needed.chunks(limits::CHUNK_PAGE_MAX) {
-            let queries = sources.iter().map(|source| self.region.which_chunks(source, ids));
+            let queries = sources.iter().map(|source| self.region.probe_chunks(source, ids));
             let (mut queries, mut replicas) = (queries.collect::<FuturesUnordered<_>>(), vec![0; ids.len()]);
             // Stops at a majority, so that one slow node does not delay the upload.
             while replicas.iter().any(|count| *count < majority)
@@ -265,7 +268,7 @@ impl Objects {
 }
 
 /// A chunk or manifest that is part of an object's data.
-enum Named {
+enum Extent {
     Chunk(ChunkRef),
     Manifest(ManifestRef),
 }
@@ -279,10 +282,10 @@ struct Upload<'a> {
     holders: Vec<NodeId>,
     scope: ChunkScope,
     reservation: Reservation,
-    named: Vec<Named>,
+    extents: Vec<Extent>,
     pins: Vec<ChunkPin>,
-    /// In-flight chunk writes with their lengths, in object order after the entries of `named`.
-    storing: VecDeque<(u32, BoxFuture<'static, Result<ChunkId, RegionError>>)>,
+    /// In-flight chunk writes with their lengths, in object order after the entries of `extents`.
+    in_flight: VecDeque<(u32, BoxFuture<'static, Result<ChunkId, RegionError>>)>,
 }
 
 impl<'a> Upload<'a> {
@@ -295,15 +298,15 @@ impl<'a> Upload<'a> {
             holders: objects.region.chunk_holders(partition),
             scope: objects.scope(to),
             reservation: objects.reservation(to.bucket),
-            named: Vec::new(),
+            extents: Vec::new(),
             pins: Vec::new(),
-            storing: VecDeque::new(),
+            in_flight: VecDeque::new(),
         }
     }
 
     /// Appends up to one chunk of client data.
     async fn push(&mut self, mut bytes: Bytes) -> Result<(), RegionError> {
-        if manifest::begins_as_manifest(&bytes) {
+        if manifest::has_manifest_prefix(&bytes) {
             // Split off the first byte, so that client data cannot be mistaken for a manifest.
             let first = bytes.split_to(1);
             self.store(first).await?;
@@ -312,42 +315,45 @@ impl<'a> Upload<'a> {
     }
 
     async fn store(&mut self, bytes: Bytes) -> Result<(), RegionError> {
-        if self.storing.len() == limits::UPLOAD_CHUNKS_MAX {
-            self.settle_first().await?;
+        if self.in_flight.len() == limits::UPLOAD_CHUNKS_MAX {
+            self.flush_oldest().await?;
         }
         let len = u32::try_from(bytes.len()).expect("a chunk is at most 1 MiB");
-        let place = self.admission.acquire(Queue::StoredChunks).await;
+        let held_permit = self.admission.acquire(Queue::StoredChunks).await;
         let chunk = self.pinned(bytes);
-        let stored = self.objects.region.store_chunk(&self.holders, &chunk, place);
-        self.storing.push_back((len, stored.boxed()));
+        let stored = self
+            .objects
+            .region
+            .store_chunk(&self.holders, &chunk, held_permit);
+        self.in_flight.push_back((len, stored.boxed()));
         Ok(())
     }
 
-    async fn settle_first(&mut self) -> Result<(), RegionError> {
-        if let Some((len, stored)) = self.storing.pop_front() {
+    async fn flush_oldest(&mut self) -> Result<(), RegionError> {
+        if let Some((len, stored)) = self.in_flight.pop_front() {
             let id = stored.await?;
             self.reservation.on_written(len.into());
-            self.named.push(Named::Chunk(ChunkRef { id, len }));
+            self.extents.push(Extent::Chunk(ChunkRef { id, len }));
         }
         Ok(())
     }
 
     /// Waits until all in-flight chunks are durable.
-    async fn settle(&mut self) -> Result<(), RegionError> {
-        while !self.storing.is_empty() {
-            self.settle_first().await?;
+    async fn flush(&mut self) -> Result<(), RegionError> {
+        while !self.in_flight.is_empty() {
+            self.flush_oldest().await?;
         }
         Ok(())
     }
 
     /// Pins and appends a chunk or manifest that is already stored.
-    fn name(&mut self, named: Named) {
-        let id = match &named {
-            Named::Chunk(chunk) => chunk.id,
-            Named::Manifest(manifest) => manifest.id,
+    fn push_extent(&mut self, extent: Extent) {
+        let id = match &extent {
+            Extent::Chunk(chunk) => chunk.id,
+            Extent::Manifest(manifest) => manifest.id,
         };
         self.pin(id);
-        self.named.push(named);
+        self.extents.push(extent);
     }
 
     fn pin(&mut self, id: ChunkId) {
@@ -366,9 +372,9 @@ impl<'a> Upload<'a> {
 
     /// Fails if the upload took more than half of the grace period. Other nodes retain unreferenced
     /// chunks only for that period, and the second half is reserved for writing the row.
-    fn check_time(&self, taken: Duration) -> Result<(), RegionError> {
-        let own = self.objects.context().identity.node;
-        if self.holders == [own] || taken <= self.objects.grace / 2 {
+    fn check_time(&self, elapsed: Duration) -> Result<(), RegionError> {
+        let local = self.objects.context().identity.node;
+        if self.holders == [local] || elapsed <= self.objects.grace / 2 {
             return Ok(());
         }
         Err(RegionError::TimedOut {
@@ -382,9 +388,9 @@ impl<'a> Upload<'a> {
     /// Returns the data references for the object's row, using manifests if the row cannot list all
     /// chunks directly.
     async fn finish(mut self, size: u64) -> Result<Stored, RegionError> {
-        let chunks = self.named.iter().map(|named| match named {
-            Named::Chunk(chunk) => Some(*chunk),
-            Named::Manifest(_) => None,
+        let chunks = self.extents.iter().map(|extent| match extent {
+            Extent::Chunk(chunk) => Some(*chunk),
+            Extent::Manifest(_) => None,
         });
         let chunks: Option<Vec<ChunkRef>> = chunks.collect();
         let bytes = match chunks.filter(|chunks| chunks.len() <= limits::OBJECT_CHUNKS_MAX) {
@@ -401,10 +407,10 @@ impl<'a> Upload<'a> {
 
     async fn manifests(&mut self) -> Result<Vec<ManifestRef>, RegionError> {
         let (mut manifests, mut chunks) = (Vec::new(), Vec::new());
-        for named in std::mem::take(&mut self.named) {
-            match named {
-                Named::Chunk(chunk) => chunks.push(chunk),
-                Named::Manifest(manifest) => {
+        for extent in std::mem::take(&mut self.extents) {
+            match extent {
+                Extent::Chunk(chunk) => chunks.push(chunk),
+                Extent::Manifest(manifest) => {
                     manifests.extend(self.manifest(&mut chunks).await?);
                     manifests.push(manifest);
                 }
@@ -427,9 +433,12 @@ impl<'a> Upload<'a> {
         if chunks.is_empty() {
             return Ok(None);
         }
-        let place = self.admission.acquire(Queue::StoredChunks).await;
+        let held_permit = self.admission.acquire(Queue::StoredChunks).await;
         let manifest = self.pinned(manifest::encode(&chunks));
-        let stored = self.objects.region.store_chunk(&self.holders, &manifest, place);
+        let stored = self
+            .objects
+            .region
+            .store_chunk(&self.holders, &manifest, held_permit);
         let id = stored.await?;
         let len = chunks.iter().map(|chunk| u64::from(chunk.len)).sum();
         Ok(Some(ManifestRef { id, len }))

@@ -10,19 +10,19 @@ use tokio::task::coop::consume_budget;
 use crate::context::NodeContext;
 use crate::model::ids::PartitionId;
 use crate::model::limits;
-use crate::model::replication::inbox::Missing;
+use crate::model::replication::inbox::MissingRange;
 use crate::model::tick::Tick;
 use crate::partition::engine::{Command, InFlight, PartitionEngine};
 use crate::partition::fetch;
 use crate::partition::handle::PartitionHandle;
-use crate::partition::mailbox::{Mailbox, Turn};
+use crate::partition::mailbox::{ActorMessage, Mailbox};
 use crate::partition::message::PartitionMessage;
 use crate::ports::clock::Clock as _;
 use crate::ports::error_chain;
 
 /// Maximum number of client writes or changes completed inline on the committer thread. Each takes
 /// about a microsecond.
-const QUICK_MAX: usize = 16;
+const INLINE_CHANGES_MAX: usize = 16;
 
 pub(super) struct PartitionActor;
 
@@ -31,55 +31,55 @@ pub(super) struct PartitionShell {
     engine: PartitionEngine,
     is_check_scheduled: bool,
     is_fetching: bool,
-    fetch_pause: Duration,
+    fetch_backoff: Duration,
     fetch_not_before: Tick,
-    taken_at_fetch: u64,
+    changes_at_fetch_start: u64,
     is_recovering: bool,
 }
 
 /// Closes the mailbox when the actor stops, fails or is dropped with its runtime.
-pub(super) struct Attended(Arc<Mailbox>);
+pub(super) struct MailboxGuard(Arc<Mailbox>);
 
-impl Drop for Attended {
+impl Drop for MailboxGuard {
     fn drop(&mut self) {
-        self.0.end();
+        self.0.close();
     }
 }
 
 impl Actor for PartitionActor {
-    type Msg = Turn;
-    type State = Attended;
+    type Msg = ActorMessage;
+    type State = MailboxGuard;
     type Arguments = (Arc<NodeContext>, PartitionId, Arc<Mailbox>);
 
     async fn pre_start(
         &self,
-        myself: ActorRef<Turn>,
+        myself: ActorRef<ActorMessage>,
         (context, partition, mailbox): Self::Arguments,
-    ) -> Result<Attended, ActorProcessingErr> {
+    ) -> Result<MailboxGuard, ActorProcessingErr> {
         let engine = PartitionEngine::load(context, partition);
         let shell = PartitionShell {
             engine: engine
                 .map_err(|error| format!("failed to load partition {partition}: {}", error_chain(&error)))?,
             is_check_scheduled: false,
             is_fetching: false,
-            fetch_pause: Duration::ZERO,
+            fetch_backoff: Duration::ZERO,
             fetch_not_before: Tick::default(),
-            taken_at_fetch: 0,
+            changes_at_fetch_start: 0,
             is_recovering: false,
         };
-        mailbox.begin(myself, shell);
-        Ok(Attended(mailbox))
+        mailbox.attach(myself, shell);
+        Ok(MailboxGuard(mailbox))
     }
 
     async fn handle(
         &self,
-        _myself: ActorRef<Turn>,
-        turn: Turn,
-        attended: &mut Attended,
+        _myself: ActorRef<ActorMessage>,
+        turn: ActorMessage,
+        guard: &mut MailboxGuard,
     ) -> Result<(), ActorProcessingErr> {
-        let mailbox = &attended.0;
+        let mailbox = &guard.0;
         match turn {
-            Turn::Work(mut shell) => {
+            ActorMessage::Work(mut shell) => {
                 for message in mailbox.take_waiting() {
                     shell.process(mailbox, message);
                     // Yield to other tasks, because thousands of messages may be queued.
@@ -88,36 +88,36 @@ impl Actor for PartitionActor {
                 mailbox.put_back(shell);
                 Ok(())
             }
-            Turn::Fail(panic) => std::panic::resume_unwind(panic),
+            ActorMessage::Fail(panic) => std::panic::resume_unwind(panic),
         }
     }
 }
 
 /// Returns whether an entry is small, is awaited by clients or a Raft group, and changes no system
 /// records that would need reloading.
-fn is_quick_to_answer(entry: &InFlight) -> bool {
-    let (built, writes) = (&entry.built, entry.waiting.writes.len());
-    let commits = built.entry.commits.iter().take(QUICK_MAX + 1);
-    let changes: usize = commits.map(|made| made.commit.changes.len()).sum();
-    let is_awaited = writes > 0 || (!entry.agreed.is_empty() && changes > 0);
-    is_awaited && writes.max(changes) <= QUICK_MAX && built.system_records.is_empty()
+fn can_complete_inline(entry: &InFlight) -> bool {
+    let (built, writes) = (&entry.built, entry.waiters.writes.len());
+    let commits = built.entry.commits.iter().take(INLINE_CHANGES_MAX + 1);
+    let changes: usize = commits.map(|encoded| encoded.commit.changes.len()).sum();
+    let is_awaited = writes > 0 || (!entry.committed.is_empty() && changes > 0);
+    is_awaited && writes.max(changes) <= INLINE_CHANGES_MAX && built.system_records.is_empty()
 }
 
 impl PartitionShell {
     /// Returns whether the sender may process `message` inline, because that takes only
     /// microseconds or the sender would otherwise be idle.
-    pub(super) fn is_quick(&self, message: &PartitionMessage) -> bool {
+    pub(super) fn can_process_inline(&self, message: &PartitionMessage) -> bool {
         let engine = &self.engine;
         match message {
             // While an entry is in flight, a write is only queued.
-            PartitionMessage::Write(_) => engine.in_flight.is_some() || engine.is_calm(),
+            PartitionMessage::Write(_) => engine.in_flight.is_some() || engine.has_only_client_work(),
             // The Raft task that delivers the entries would otherwise just wait for the actor.
-            PartitionMessage::Agreed(..) => true,
+            PartitionMessage::Committed(..) => true,
             // All partitions share the committer thread, so it completes only small entries and
             // never builds the next entry.
             PartitionMessage::Written(Ok(())) => {
-                let is_alone = engine.pending.is_empty() && engine.is_calm();
-                is_alone && engine.in_flight.as_ref().is_some_and(is_quick_to_answer)
+                let has_no_other_work = engine.pending.is_empty() && engine.has_only_client_work();
+                has_no_other_work && engine.in_flight.as_ref().is_some_and(can_complete_inline)
             }
             _ => false,
         }
@@ -129,7 +129,7 @@ impl PartitionShell {
         loop {
             let now = self.engine.context.clock.now();
             let next = self.engine.next(now);
-            if !self.carry_out(mailbox, next) {
+            if !self.execute(mailbox, next) {
                 break;
             }
         }
@@ -152,8 +152,8 @@ impl PartitionShell {
                 drop(permit);
             }
             PartitionMessage::Written(result) => {
-                engine.context.health.commit_ended(engine.partition, tick);
-                engine.written(result);
+                engine.context.health.on_commit_finished(engine.partition, tick);
+                engine.on_written(result);
             }
             PartitionMessage::CheckMissing => {
                 self.is_check_scheduled = false;
@@ -161,8 +161,8 @@ impl PartitionShell {
                 self.fetch(mailbox, missing);
             }
             PartitionMessage::FetchEnded(missing) => {
-                engine.show_missing(missing);
-                self.note_fetch_ended(tick);
+                engine.publish_missing(missing);
+                self.on_fetch_ended(tick);
             }
             PartitionMessage::CatchUp { holder, vector } => {
                 let caught_up = engine.catch_up(holder, &vector);
@@ -173,29 +173,29 @@ impl PartitionShell {
                 missing.extend(caught_up);
                 self.fetch(mailbox, missing);
             }
-            PartitionMessage::Led(leadership) => {
-                let begin = engine.led(leadership);
-                self.carry_out(mailbox, begin);
+            PartitionMessage::LeadershipChanged(leadership) => {
+                let begin = engine.on_leadership_change(leadership);
+                self.execute(mailbox, begin);
             }
-            PartitionMessage::Agreed(entries, done) => engine.member().agree(entries, done),
+            PartitionMessage::Committed(entries, done) => engine.member().enqueue_committed(entries, done),
             // Only a wakeup: blocked work is retried after every message.
-            PartitionMessage::Named => {}
+            PartitionMessage::ReplicaIdConfirmed => {}
             PartitionMessage::Maintain(maintenance, done) => {
                 // Maintenance without a waiting caller runs only on the node in charge of the
                 // partition.
-                if done.is_some() || engine.is_in_charge() {
+                if done.is_some() || engine.is_serving_leader() {
                     engine.maintenance.add(maintenance, done);
                 }
             }
             PartitionMessage::Install(snapshot, done) => engine.member().snapshot = Some((snapshot, done)),
-            PartitionMessage::InstallEnded(result) => engine.installed(result),
+            PartitionMessage::InstallEnded(result) => engine.on_installed(result),
             PartitionMessage::Leave(done) => engine.leave(done),
-            PartitionMessage::Return(done) => engine.go_on(done),
+            PartitionMessage::Resume(done) => engine.resume(done),
             PartitionMessage::Reload => {
                 self.is_recovering = false;
                 // The partition may already have resumed and be writing an entry or a snapshot.
                 if engine.needs_recovery() {
-                    engine.recovered();
+                    engine.on_store_recovered();
                 }
             }
             PartitionMessage::Drain(done) => engine.drain(done),
@@ -203,18 +203,18 @@ impl PartitionShell {
     }
 
     /// Executes an engine command and returns whether more work may be ready.
-    fn carry_out(&self, mailbox: &Arc<Mailbox>, command: Command) -> bool {
+    fn execute(&self, mailbox: &Arc<Mailbox>, command: Command) -> bool {
         let (context, partition) = (&self.engine.context, self.engine.partition);
         match command {
             Command::Wait => return false,
-            Command::GoOn => {}
+            Command::Continue => {}
             Command::Write(writes, durability) => {
-                let me = Arc::clone(mailbox);
+                let sender = Arc::clone(mailbox);
                 let done = Box::new(move |result| {
-                    me.send(PartitionMessage::Written(result));
+                    sender.send(PartitionMessage::Written(result));
                 });
-                context.health.commit_begun(partition, context.clock.tick());
-                context.partitions.begin_writing(partition);
+                context.health.on_commit_started(partition, context.clock.tick());
+                context.partitions.mark_writing(partition);
                 context.committer.submit(writes, durability, done);
                 return false;
             }
@@ -226,13 +226,13 @@ impl PartitionShell {
                 return false;
             }
             Command::Install(install) => {
-                let (me, blocking) = (Arc::clone(mailbox), context.blocking);
+                let (sender, blocking) = (Arc::clone(mailbox), context.blocking);
                 tokio::spawn(async move {
                     let installed = match blocking.run(install).await {
                         Ok(installed) => installed.map_err(|error| error_chain(&error)),
                         Err(error) => Err(error.to_string()),
                     };
-                    me.send(PartitionMessage::InstallEnded(installed));
+                    sender.send(PartitionMessage::InstallEnded(installed));
                 });
             }
         }
@@ -242,10 +242,10 @@ impl PartitionShell {
     fn set_timers(&mut self, mailbox: &Arc<Mailbox>) {
         if !self.engine.inbox.is_empty() && !self.is_check_scheduled {
             self.is_check_scheduled = true;
-            let me = Arc::clone(mailbox);
+            let sender = Arc::clone(mailbox);
             tokio::spawn(async move {
                 tokio::time::sleep(Duration::from_millis(limits::GAP_TIMEOUT_MS)).await;
-                me.send(PartitionMessage::CheckMissing);
+                sender.send(PartitionMessage::CheckMissing);
             });
         }
         if self.engine.needs_recovery() && !self.is_recovering {
@@ -257,7 +257,7 @@ impl PartitionShell {
     /// state.
     fn recover(&mut self, mailbox: &Arc<Mailbox>) {
         self.is_recovering = true;
-        let (me, store) = (Arc::clone(mailbox), Arc::clone(&self.engine.context.store));
+        let (sender, store) = (Arc::clone(mailbox), Arc::clone(&self.engine.context.store));
         let blocking = self.engine.context.blocking;
         tokio::spawn(async move {
             loop {
@@ -272,29 +272,29 @@ impl PartitionShell {
                     Err(error) => tracing::error!(%error, "failed to reopen the store; retrying"),
                 }
             }
-            me.send(PartitionMessage::Reload);
+            sender.send(PartitionMessage::Reload);
         });
     }
 
     /// Records the end of a fetch, backing off exponentially if it made no progress.
-    fn note_fetch_ended(&mut self, tick: Tick) {
+    fn on_fetch_ended(&mut self, tick: Tick) {
         self.is_fetching = false;
         let (timeout, longest) = (limits::GAP_TIMEOUT_MS, limits::FETCH_BACKOFF_MS_MAX);
-        let longer = self.fetch_pause.max(Duration::from_millis(timeout)) * 2;
-        self.fetch_pause = match self.engine.changes_taken() > self.taken_at_fetch {
+        let longer = self.fetch_backoff.max(Duration::from_millis(timeout)) * 2;
+        self.fetch_backoff = match self.engine.accepted_change_count() > self.changes_at_fetch_start {
             true => Duration::ZERO,
             false => longer.min(Duration::from_millis(longest)),
         };
-        self.fetch_not_before = tick.plus(self.fetch_pause);
+        self.fetch_not_before = tick.plus(self.fetch_backoff);
     }
 
-    fn fetch(&mut self, mailbox: &Arc<Mailbox>, mut missing: Vec<Missing>) {
+    fn fetch(&mut self, mailbox: &Arc<Mailbox>, mut missing: Vec<MissingRange>) {
         let (context, partition) = (&self.engine.context, self.engine.partition);
         // Request only changes that the origin is known to have made. A peer could otherwise forge
         // future changes, which would block the real changes.
         for missing in &mut missing {
-            if let Some(made) = context.made_by(&missing.replica, partition) {
-                missing.last_seq = missing.last_seq.min(made);
+            if let Some(origin_seq) = context.origin_seq(&missing.replica, partition) {
+                missing.last_seq = missing.last_seq.min(origin_seq);
             }
         }
         missing.retain(|missing| missing.first_seq <= missing.last_seq);
@@ -303,7 +303,7 @@ impl PartitionShell {
             return;
         }
         self.is_fetching = true;
-        self.taken_at_fetch = self.engine.changes_taken();
+        self.changes_at_fetch_start = self.engine.accepted_change_count();
         let context = Arc::clone(&self.engine.context);
         let handle = PartitionHandle::new(partition, Arc::clone(mailbox));
         tokio::spawn(async move {

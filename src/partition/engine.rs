@@ -15,25 +15,25 @@ use crate::context::NodeContext;
 use crate::context::errors::RegionError;
 use crate::context::tracer::WriteTrace;
 use crate::model::digest::{Digest, RowHasher};
-use crate::model::entry::RowsStep;
+use crate::model::entry::ResyncStep;
 use crate::model::hlc::WallTime;
-use crate::model::idempotency::{NotDecided, WriteResult};
+use crate::model::idempotency::{TransactionRejection, WriteResult};
 use crate::model::ids::{PartitionId, RegionId, ReplicaId};
 use crate::model::limits;
 use crate::model::mutation::{self, Mutation};
 use crate::model::partition::PartitionState;
 use crate::model::raft::Term;
-use crate::model::replication::inbox::{Inbox, Taken};
+use crate::model::replication::inbox::{Dequeued, Inbox};
 use crate::model::tick::Tick;
 use crate::model::usage::{Quota, allowance};
 use crate::model::vector::Dot;
-use crate::partition::maintenance::{Maintenance, MaintenanceQueue, tell};
-use crate::partition::message::{Drained, PendingWrite, Receipts, WhenTaken};
-use crate::partition::recovery::Trouble;
+use crate::partition::maintenance::{Maintenance, MaintenanceQueue, notify_done};
+use crate::partition::message::{DrainResult, MaintenanceReply, PendingWrite, Receipts};
+use crate::partition::recovery::BlockReason;
 use crate::partition::replication::{Readiness, Replication};
 use crate::ports::clock::Clock as _;
 use crate::ports::store::{Durability, StoreError, WriteSet};
-use crate::raft::{Agreed, Group};
+use crate::raft::{CommittedEntry, Group};
 use crate::storage::partition::{
     BuiltEntry, EntryBuilder, EntryError, SnapshotError, StoredRows, outcome_bytes,
 };
@@ -49,7 +49,7 @@ pub(super) enum Command {
     /// Wait for the next message.
     Wait,
     /// Nothing needs to be written. Poll the engine again.
-    GoOn,
+    Continue,
     Write(WriteSet, Durability),
     /// Propose an entry to the Raft group.
     Propose(Proposal, Group),
@@ -59,21 +59,21 @@ pub(super) enum Command {
 
 /// The parties to notify of an entry's outcome.
 #[derive(Default)]
-pub(super) struct Waiting {
+pub(super) struct Waiters {
     /// Client writes, in the order of the entry's results.
     pub(super) writes: Vec<PendingWrite>,
     /// Regions that sent commits included in the entry.
     pub(super) sources: BTreeSet<RegionId>,
     /// Completion channel of a maintenance operation.
-    pub(super) done: Option<WhenTaken>,
+    pub(super) done: Option<MaintenanceReply>,
 }
 
 /// An entry that is being replicated or written.
 pub(super) struct InFlight {
     pub(super) built: BuiltEntry,
-    pub(super) waiting: Waiting,
+    pub(super) waiters: Waiters,
     /// Committed Raft entries that this entry applies, in order.
-    pub(super) agreed: Vec<Agreed>,
+    pub(super) committed: Vec<CommittedEntry>,
     /// Whether this is the barrier entry that starts this node's leadership.
     pub(super) is_barrier: bool,
     /// Whether the entry must be rebuilt because the digest has since been reloaded.
@@ -81,11 +81,11 @@ pub(super) struct InFlight {
 }
 
 impl InFlight {
-    pub(super) fn new(built: BuiltEntry, waiting: Waiting) -> Self {
+    pub(super) fn new(built: BuiltEntry, waiters: Waiters) -> Self {
         Self {
             built,
-            waiting,
-            agreed: Vec::new(),
+            waiters,
+            committed: Vec::new(),
             is_barrier: false,
             is_outdated: false,
         }
@@ -99,13 +99,13 @@ pub(super) struct PartitionEngine {
     pub(super) digest: Digest,
     pub(super) hasher: RowHasher,
     pub(super) replication: Replication,
-    pub(super) trouble: Option<Trouble>,
+    pub(super) blocked: Option<BlockReason>,
     pub(super) inbox: Inbox,
     /// Receipt sink for each region's replication lane.
     pub(super) lanes: BTreeMap<RegionId, Arc<dyn Receipts>>,
     /// Latest change from the local region that each peer reports having and that is missing
     /// locally.
-    pub(super) said_lost: BTreeMap<RegionId, Dot>,
+    pub(super) reported_lost: BTreeMap<RegionId, Dot>,
     pub(super) pending: VecDeque<PendingWrite>,
     /// Whether remote commits crowded the first pending write out of the last entry. If so, writes
     /// take priority in the next entry.
@@ -113,25 +113,25 @@ pub(super) struct PartitionEngine {
     pub(super) maintenance: MaintenanceQueue,
     pub(super) in_flight: Option<InFlight>,
     /// Waiters for the in-progress join of another region's rows.
-    pub(super) joining: Option<Waiting>,
+    pub(super) joining: Option<Waiters>,
     /// Whether this node has a complete replica, which is readable once the initial resync is done.
-    pub(super) is_whole: bool,
+    pub(super) is_complete: bool,
     /// Whether the region has completed its initial resync of this partition.
-    pub(super) is_filled: bool,
+    pub(super) is_synced: bool,
     /// Position of the front of `pending` in the sequence of all writes.
-    pub(super) begun: u64,
+    pub(super) dequeued_writes: u64,
     /// Drain requests, each with the number of writes that must have been dequeued and completed.
-    pub(super) drained: Vec<(u64, oneshot::Sender<Drained>)>,
+    pub(super) drain_waiters: Vec<(u64, oneshot::Sender<DrainResult>)>,
 }
 
-fn answer(writes: Vec<PendingWrite>, results: Vec<Result<WriteResult, NotDecided>>) {
+fn send_results(writes: Vec<PendingWrite>, results: Vec<Result<WriteResult, TransactionRejection>>) {
     for (write, result) in writes.into_iter().zip(results) {
-        let result = result.map_err(|refusal| match &refusal {
-            NotDecided::Reused(_) => RegionError::Conflict(refusal.to_string()),
-            NotDecided::Full(_) | NotDecided::OverAllowance(_) => {
-                RegionError::unavailable(refusal.to_string())
+        let result = result.map_err(|rejection| match &rejection {
+            TransactionRejection::Reused(_) => RegionError::Conflict(rejection.to_string()),
+            TransactionRejection::Full(_) | TransactionRejection::OverAllowance(_) => {
+                RegionError::unavailable(rejection.to_string())
             }
-            NotDecided::UsedUp(_) => RegionError::QuotaUsedUp(refusal.to_string()),
+            TransactionRejection::QuotaExceeded(_) => RegionError::QuotaExceeded(rejection.to_string()),
         });
         // The caller may have stopped waiting.
         let _ = write.reply.send(result);
@@ -141,8 +141,8 @@ fn answer(writes: Vec<PendingWrite>, results: Vec<Result<WriteResult, NotDecided
 impl PartitionEngine {
     /// Returns whether the partition is healthy and has no queued work other than client writes.
     /// Ignores entries already in flight.
-    pub(super) fn is_calm(&self) -> bool {
-        self.trouble.is_none()
+    pub(super) fn has_only_client_work(&self) -> bool {
+        self.blocked.is_none()
             && self.inbox.is_empty()
             && self.maintenance.is_empty()
             && !self.replication.has_work()
@@ -150,7 +150,7 @@ impl PartitionEngine {
 
     /// Returns the replica ID for local writes. A Raft leader takes the incarnation from its term.
     pub(super) fn replica(&self) -> ReplicaId {
-        let replica = self.context.name.replica();
+        let replica = self.context.local_replica.replica();
         let epoch = self.replication.epoch();
         ReplicaId {
             incarnation: epoch.map_or(replica.incarnation, |epoch| Term(epoch.term).incarnation()),
@@ -165,67 +165,67 @@ impl PartitionEngine {
         }
         let next = self.next_repair(now);
         let next = next.or_else(|| self.next_snapshot());
-        let next = next.or_else(|| self.next_agreed());
+        let next = next.or_else(|| self.next_committed());
         next.unwrap_or_else(|| self.next_entry(now))
     }
 
     /// Builds the next entry from queued maintenance, or else from remote commits and client
     /// writes.
     fn next_entry(&mut self, now: WallTime) -> Command {
-        if let Some(Trouble::Stopped(why) | Trouble::Store { why, .. }) = &self.trouble {
-            let error = RegionError::unavailable(why.clone());
-            return self.refuse_all(&error);
+        if let Some(BlockReason::Stopped(reason) | BlockReason::Store { reason, .. }) = &self.blocked {
+            let error = RegionError::unavailable(reason.clone());
+            return self.reject_all(&error);
         }
         match self.replication.readiness() {
             Readiness::NotLeader => {
                 let error = self.not_leader();
-                return self.refuse_all(&error);
+                return self.reject_all(&error);
             }
-            Readiness::Ready if self.trouble.is_none() => {}
+            Readiness::Ready if self.blocked.is_none() => {}
             Readiness::Ready | Readiness::Busy => return Command::Wait,
         }
         let maintenance = self.maintenance.next(self.context.store.as_ref(), &self.state);
-        let is_filling = matches!(maintenance, Some((Maintenance::TakeRows(_), _)));
-        if !self.is_filled && !is_filling {
+        let is_resyncing = matches!(maintenance, Some((Maintenance::Resync(_), _)));
+        if !self.is_synced && !is_resyncing {
             let error = RegionError::unavailable(
                 "this region has not finished resyncing the partition from other regions",
             );
-            return self.refuse_all(&error);
+            return self.reject_all(&error);
         }
         let is_maintenance = maintenance.is_some();
-        let mut waiting = Waiting::default();
+        let mut waiters = Waiters::default();
         let is_due = is_maintenance || self.state.applied_index.0.is_multiple_of(ENTRIES_PER_CHECK);
         let digest = (cfg!(feature = "simulation") && is_due).then(|| self.digest.clone());
         let built = match maintenance {
             Some((maintenance, done)) => {
-                waiting.done = done;
+                waiters.done = done;
                 self.build(now, |_, builder| maintenance.add_to(builder, now))
             }
-            None if self.inbox.is_empty() && self.pending.is_empty() => return self.rest(),
+            None if self.inbox.is_empty() && self.pending.is_empty() => return self.go_idle(),
             None => self.build(now, |engine, builder| {
                 let is_write_due = std::mem::take(&mut engine.is_write_due) && !engine.pending.is_empty();
                 let bytes = match is_write_due {
                     true => 0,
-                    false => engine.take_commits(builder, &mut waiting)?,
+                    false => engine.take_commits(builder, &mut waiters)?,
                 };
-                engine.take_writes(builder, &mut waiting, bytes, now)
+                engine.take_writes(builder, &mut waiters, bytes, now)
             }),
         };
-        let built = built.and_then(|built| self.checked(built, digest));
+        let built = built.and_then(|built| self.check_determinism(built, digest));
         match built {
-            Ok(_) if !is_maintenance && waiting.sources.is_empty() && waiting.writes.is_empty() => {
-                self.rest()
+            Ok(_) if !is_maintenance && waiters.sources.is_empty() && waiters.writes.is_empty() => {
+                self.go_idle()
             }
-            Ok(built) => self.replicate(built, waiting),
-            Err(error) => self.refuse_entry(waiting, &error),
+            Ok(built) => self.replicate(built, waiters),
+            Err(error) => self.reject_entry(waiters, &error),
         }
     }
 
     /// Publishes the inbox state and completes drains before going idle.
-    fn rest(&mut self) -> Command {
-        self.show_held();
+    fn go_idle(&mut self) -> Command {
+        self.publish_buffered_count();
         // Writes may have been dequeued and discarded without producing an entry.
-        self.tell_drained();
+        self.notify_drained();
         Command::Wait
     }
 
@@ -233,13 +233,13 @@ impl PartitionEngine {
     pub(super) fn build(
         &mut self,
         now: WallTime,
-        fill: impl FnOnce(&mut Self, &mut EntryBuilder<'_>) -> Result<(), EntryError>,
+        populate: impl FnOnce(&mut Self, &mut EntryBuilder<'_>) -> Result<(), EntryError>,
     ) -> Result<BuiltEntry, EntryError> {
         let (store, partition) = (Arc::clone(&self.context.store), self.partition);
         let store = store.as_ref();
         let rows = StoredRows { store, partition };
         let mut builder = EntryBuilder::new(self.state.clone(), &rows);
-        fill(self, &mut builder)?;
+        populate(self, &mut builder)?;
         Ok(self.finish(builder, now))
     }
 
@@ -247,19 +247,19 @@ impl PartitionEngine {
         let usage = self.context.usage.partition(self.partition);
         let built = builder.finish(&mut self.digest, &self.hasher, now, &usage);
         drop(usage);
-        self.context.conflicts.note(&built.resolved);
+        self.context.conflicts.record(&built.resolved);
         built
     }
 
     /// Checks invariant 18: replaying an entry on the same rows produces the same writes as
     /// building it. Runs only if `digest`, the digest before the entry, is given, which happens in
     /// simulation.
-    fn checked(&self, built: BuiltEntry, digest: Option<Digest>) -> Result<BuiltEntry, EntryError> {
+    fn check_determinism(&self, built: BuiltEntry, digest: Option<Digest>) -> Result<BuiltEntry, EntryError> {
         if let Some(mut digest) = digest {
             let (store, partition) = (self.context.store.as_ref(), self.partition);
             let rows = StoredRows { store, partition };
             let mut builder = EntryBuilder::new(self.state.clone(), &rows);
-            builder.repeat(built.entry.clone())?;
+            builder.apply_entry(built.entry.clone())?;
             let usage = self.context.usage.partition(partition);
             let repeated = builder.finish(&mut digest, &self.hasher, built.entry.at, &usage);
             assert!(
@@ -276,7 +276,7 @@ impl PartitionEngine {
     fn take_commits(
         &mut self,
         builder: &mut EntryBuilder<'_>,
-        waiting: &mut Waiting,
+        waiters: &mut Waiters,
     ) -> Result<usize, EntryError> {
         let (mut changes, mut bytes) = (0, 0);
         while changes < limits::COMMIT_CHANGES_MAX
@@ -285,14 +285,14 @@ impl PartitionEngine {
         {
             match self.inbox.take_next(&builder.state().vector) {
                 None => break,
-                Some(Taken::Refused(refusal, source)) => {
+                Some(Dequeued::Rejected(rejection, source)) => {
                     let sources = BTreeSet::from([source]);
-                    self.rewind(&sources, RewindReason::Poison, &refusal.to_string());
+                    self.rewind(&sources, RewindReason::Poison, &rejection.to_string());
                 }
-                Some(Taken::Next(next, source)) => {
+                Some(Dequeued::Next(next, source)) => {
                     changes += next.commit.changes.len();
                     bytes += next.bytes.len();
-                    waiting.sources.insert(source);
+                    waiters.sources.insert(source);
                     // Drift was checked when the commit was offered. Do not recheck, because the
                     // clock may have been set back since.
                     self.context.hybrid_clock.observe(next.commit.last_hlc());
@@ -307,13 +307,13 @@ impl PartitionEngine {
     fn take_writes(
         &mut self,
         builder: &mut EntryBuilder<'_>,
-        waiting: &mut Waiting,
+        waiters: &mut Waiters,
         commit_bytes: usize,
         now: WallTime,
     ) -> Result<(), EntryError> {
         let (mut changes, mut bytes) = (0, commit_bytes);
-        let (begun_before, tick) = (self.begun, self.context.clock.tick());
-        while self.context.name.is_confirmed()
+        let (dequeued_before, tick) = (self.dequeued_writes, self.context.clock.tick());
+        while self.context.local_replica.is_confirmed()
             && let Some(next) = self.pending.front()
         {
             changes += next.transaction.changes_max();
@@ -323,7 +323,7 @@ impl PartitionEngine {
             let is_over = changes > limits::COMMIT_CHANGES_MAX
                 || bytes > limits::COMMIT_BYTES_MAX
                 || builder.is_read_budget_spent();
-            let is_first = waiting.writes.is_empty();
+            let is_first = waiters.writes.is_empty();
             if is_over && (!is_first || commit_bytes > 0) {
                 self.is_write_due = is_first;
                 break;
@@ -332,41 +332,41 @@ impl PartitionEngine {
                 .pending
                 .pop_front()
                 .expect("the queue was just checked to be non-empty");
-            self.begun += 1;
+            self.dequeued_writes += 1;
             if next.reply.is_closed() {
                 continue; // The client disconnected, so the write can be skipped.
             }
             match self.check_write(&next, tick) {
-                Ok(()) => waiting.writes.push(next),
+                Ok(()) => waiters.writes.push(next),
                 Err(error) => drop(next.reply.send(Err(error))),
             }
         }
-        if waiting.writes.is_empty() {
+        if waiters.writes.is_empty() {
             return Ok(());
         }
-        self.refuse_growth(builder, &waiting.writes);
-        self.limit_outcomes(builder, &waiting.writes)?;
-        self.context.partitions.begin_stamping(self.partition);
-        let transactions = waiting.writes.iter().map(|write| &write.transaction);
+        self.enforce_quotas(builder, &waiters.writes);
+        self.limit_outcomes(builder, &waiters.writes)?;
+        self.context.partitions.mark_timestamps_pending(self.partition);
+        let transactions = waiters.writes.iter().map(|write| &write.transaction);
         let changes_max: usize = transactions
             .clone()
             .map(|transaction| transaction.changes_max())
             .sum();
-        let hlc = self.context.hybrid_clock.stamp(now, changes_max.max(1) as u64);
+        let hlc = self.context.hybrid_clock.reserve(now, changes_max.max(1) as u64);
         builder.add_writes(self.replica(), hlc, now, transactions)?;
-        for (write, read) in waiting.writes.iter().zip(builder.read_bytes()) {
+        for (write, read) in waiters.writes.iter().zip(builder.read_bytes()) {
             // The request pools already limit reads that are no larger than the request.
             let excess = read.saturating_sub(write.transaction.size_bytes());
             write.admission.charge_read_bytes(excess, tick);
         }
-        self.requeue_writes(waiting, builder.read_bytes().len(), begun_before);
+        self.requeue_writes(waiters, builder.read_bytes().len(), dequeued_before);
         Ok(())
     }
 
     /// Checks the conditions that may have changed while a write was queued.
     fn check_write(&self, write: &PendingWrite, now: Tick) -> Result<(), RegionError> {
         if write
-            .only_in
+            .required_epoch
             .is_some_and(|epoch| self.replication.epoch() != Some(epoch))
         {
             return Err(self.not_leader());
@@ -378,29 +378,29 @@ impl PartitionEngine {
     }
 
     /// Moves all but the first `executed` writes of an entry back to the front of the queue.
-    fn requeue_writes(&mut self, waiting: &mut Waiting, executed: usize, begun_before: u64) {
-        if executed == waiting.writes.len() {
+    fn requeue_writes(&mut self, waiters: &mut Waiters, executed: usize, dequeued_before: u64) {
+        if executed == waiters.writes.len() {
             return;
         }
-        for write in waiting.writes.drain(executed..).rev() {
+        for write in waiters.writes.drain(executed..).rev() {
             self.pending.push_front(write);
         }
         // Writes that `take_writes` discarded must not count, or a drain could finish before a
         // requeued write. Drain targets may include discarded writes, so cap the targets.
-        self.begun = begun_before + executed as u64;
-        let queue_end = self.begun + self.pending.len() as u64;
-        for (target, _) in &mut self.drained {
+        self.dequeued_writes = dequeued_before + executed as u64;
+        let queue_end = self.dequeued_writes + self.pending.len() as u64;
+        for (target, _) in &mut self.drain_waiters {
             *target = queue_end.min(*target);
         }
     }
 
     /// Prevents client writes from growing namespaces that have reached a quota. Remote commits are
     /// exempt, because all regions must converge.
-    fn refuse_growth(&self, builder: &mut EntryBuilder<'_>, writes: &[PendingWrite]) {
+    fn enforce_quotas(&self, builder: &mut EntryBuilder<'_>, writes: &[PendingWrite]) {
         for write in writes.iter().filter_map(|write| write.transaction.writes.first()) {
-            let used_up = self.context.used_up(&write.namespace);
-            if !used_up.is_empty() {
-                builder.refuse_growth(write.namespace.clone(), used_up);
+            let exceeded = self.context.exhausted_quotas(&write.namespace);
+            if !exceeded.is_empty() {
+                builder.reject_growth(write.namespace.clone(), exceeded);
             }
             // The size of an entry bounds the growth from records, but not from chunk references.
             if write.operation.record_type().has_chunks() {
@@ -446,21 +446,21 @@ impl PartitionEngine {
     }
 
     /// Replicates an entry within the region. The entry is written once it is committed.
-    fn replicate(&mut self, mut built: BuiltEntry, mut waiting: Waiting) -> Command {
-        for trace in waiting
+    fn replicate(&mut self, mut built: BuiltEntry, mut waiters: Waiters) -> Command {
+        for trace in waiters
             .writes
             .iter_mut()
             .filter_map(|write| write.admission.trace.as_mut())
         {
-            trace.begin(self.context.clock.now());
+            trace.start(self.context.clock.now());
         }
-        if mutation::is_on(Mutation::AnswerBeforeSync) {
-            answer(
-                std::mem::take(&mut waiting.writes),
+        if mutation::is_on(Mutation::RespondBeforeSync) {
+            send_results(
+                std::mem::take(&mut waiters.writes),
                 std::mem::take(&mut built.results),
             );
         }
-        match self.replication.replicate(InFlight::new(built, waiting)) {
+        match self.replication.replicate(InFlight::new(built, waiters)) {
             ControlFlow::Continue(entry) => self.write(entry),
             ControlFlow::Break(propose) => propose,
         }
@@ -468,14 +468,14 @@ impl PartitionEngine {
 
     /// Writes a committed entry.
     pub(super) fn write(&mut self, mut entry: InFlight) -> Command {
-        if entry.built.entry.rows == Some(RowsStep::Join) {
+        if entry.built.entry.resync_step == Some(ResyncStep::Join) {
             return self.join(entry);
         }
         let writes = std::mem::take(&mut entry.built.writes);
         if writes.is_empty() {
             self.complete(entry);
-            self.tell_drained();
-            return Command::GoOn;
+            self.notify_drained();
+            return Command::Continue;
         }
         let durability = self.replication.durability(&entry.built.entry);
         self.in_flight = Some(entry);
@@ -483,7 +483,7 @@ impl PartitionEngine {
     }
 
     /// Handles the result of writing the in-flight entry.
-    pub(super) fn written(&mut self, result: Result<(), StoreError>) {
+    pub(super) fn on_written(&mut self, result: Result<(), StoreError>) {
         let Some(entry) = self.in_flight.take() else {
             return;
         };
@@ -491,15 +491,15 @@ impl PartitionEngine {
             Ok(()) => self.complete(entry),
             Err(error) => self.fail(entry, &error),
         }
-        self.tell_drained();
-        self.tell_left();
+        self.notify_drained();
+        self.notify_left();
     }
 
     fn complete(&mut self, entry: InFlight) {
         let InFlight {
             built,
-            waiting,
-            agreed,
+            waiters,
+            committed,
             is_barrier,
             ..
         } = entry;
@@ -508,33 +508,33 @@ impl PartitionEngine {
         // revocation is in effect as soon as it is observable.
         self.context.refresh(&built.system_records);
         self.context.usage.update(self.partition, built.usage);
-        if let Some(last) = agreed.last() {
-            self.note_agreed(last, is_barrier);
+        if let Some(last) = committed.last() {
+            self.on_applied(last, is_barrier);
         }
-        if let Some(step) = &built.entry.rows {
-            self.note_step(step);
+        if let Some(step) = &built.entry.resync_step {
+            self.on_resync_step(step);
         }
-        self.context.new_references.note(built.chunks);
-        tell(waiting.done, Ok(()));
+        self.context.new_references.push(built.chunks);
+        notify_done(waiters.done, Ok(()));
         // Record traces before publishing state. Otherwise, the commit could be shipped without
         // them.
-        for trace in waiting
+        for trace in waiters
             .writes
             .iter()
             .filter_map(|write| write.admission.trace.as_ref())
         {
-            self.tell_committed(trace);
+            self.trace_committed(trace);
         }
-        self.show_state();
-        answer(waiting.writes, built.results);
-        for receipts in waiting.sources.iter().filter_map(|source| self.lanes.get(source)) {
+        self.publish_state();
+        send_results(waiters.writes, built.results);
+        for receipts in waiters.sources.iter().filter_map(|source| self.lanes.get(source)) {
             receipts.applied(self.partition, self.state.vector.clone());
         }
-        self.context.partitions.announce(self.partition);
+        self.context.partitions.notify_subscribers(self.partition);
     }
 
     /// Records that a traced write is durable as of the latest local commit.
-    fn tell_committed(&self, write: &WriteTrace) {
+    fn trace_committed(&self, write: &WriteTrace) {
         let replica = self.replica();
         let seq = self.state.vector.get(&replica);
         // A no-op write to an empty partition has no commit.

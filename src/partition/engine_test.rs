@@ -12,7 +12,7 @@ use crate::model::hlc::Hlc;
 use crate::model::ids::{Key, SubKey};
 use crate::model::placement::partition_of;
 use crate::model::record::{RecordId, RecordType};
-use crate::model::request::{Operation, Precondition, Transaction, WriteRefusal, WriteRequest};
+use crate::model::request::{Operation, Precondition, Transaction, WriteRejection, WriteRequest};
 use crate::model::vector::VersionVector;
 use crate::partition::message::Origin;
 use crate::replication::kit_test::{P, TestNode, dot};
@@ -47,108 +47,111 @@ fn commit(record: &RecordId, first_seq: u64, changes: usize) -> EncodedCommit {
 }
 
 /// Returns the ID of a register in partition `P`.
-pub(crate) fn record_of(context: &NodeContext) -> RecordId {
+pub(crate) fn test_record(context: &NodeContext) -> RecordId {
     let namespace = "shop".parse().unwrap();
     let mut keys = (0..).map(|number| Key::new(&format!("k{number}")).unwrap());
     let key = keys.find(|key| partition_of(&namespace, key, context.identity.partitions) == P);
     RecordId::new(namespace, RecordType::Register, key.unwrap())
 }
 
-type Answer = oneshot::Receiver<Result<WriteResult, RegionError>>;
+type ResponseReceiver = oneshot::Receiver<Result<WriteResult, RegionError>>;
 
 /// Builds a transaction that writes `record` the given number of times.
 pub(crate) fn pending_write(
     context: &NodeContext,
     record: &RecordId,
     writes: usize,
-) -> (PendingWrite, Answer) {
+) -> (PendingWrite, ResponseReceiver) {
     let put = Operation::PutRegister {
         content: content(),
         context: None,
     };
     let (namespace, key) = (record.namespace.clone(), record.key.clone());
     let write = WriteRequest::new(namespace, key, Precondition::None, put);
-    let (reply, answer) = oneshot::channel();
+    let (reply, response) = oneshot::channel();
     let write = PendingWrite {
         transaction: Transaction {
             bucket: None,
             writes: vec![write; writes],
             idempotency: None,
         },
-        only_in: None,
+        required_epoch: None,
         admission: context.admissions.admit(0, None).unwrap(),
         reply,
     };
-    (write, answer)
+    (write, response)
 }
 
 /// Queues a transaction without executing it.
-fn submit(engine: &mut PartitionEngine, record: &RecordId, writes: usize) -> Answer {
-    let (write, answer) = pending_write(&engine.context, record, writes);
+fn submit(engine: &mut PartitionEngine, record: &RecordId, writes: usize) -> ResponseReceiver {
+    let (write, response) = pending_write(&engine.context, record, writes);
     engine.pending.push_back(write);
-    answer
+    response
 }
 
 #[tokio::test]
-async fn entries_fit_into_one_message_and_large_writes_have_their_turn_among_large_commits() {
+async fn entries_fit_one_message_and_remote_commits_do_not_starve_writes() {
     let context = TestNode::start(1, &[("eu", 1)]).await.context;
     let (now, tick) = (context.clock.now(), context.clock.tick());
     let mut engine = PartitionEngine::load(Arc::clone(&context), P).unwrap();
-    let record = record_of(&context);
+    let record = test_record(&context);
     let commits = [(1, 1), (2, 4), (6, 4)].map(|(first_seq, changes)| commit(&record, first_seq, changes));
     let origin = Origin {
         region: dot("eu", 1).replica.region,
         receipts: None,
     };
     engine.offer(&origin, commits.into(), now, tick);
-    let mut answer = submit(&mut engine, &record, 4);
+    let mut response = submit(&mut engine, &record, 4);
 
     let mut entries = Vec::new();
     while let Command::Write(writes, _) = engine.next(now) {
         let entry = &engine.in_flight.as_ref().unwrap().built.entry;
         assert!(encode_entry(entry).len() <= limits::CALL_BODY_BYTES_MAX);
-        let regions = entry.commits.iter().map(|made| made.commit.origin.region);
+        let regions = entry.commits.iter().map(|encoded| encoded.commit.origin.region);
         entries.push(regions.map(|region| region.to_string()).collect::<Vec<_>>());
         context.store.write(&[writes], Durability::Synced).unwrap();
-        engine.written(Ok(()));
+        engine.on_written(Ok(()));
     }
     assert_eq!(entries, [vec!["eu", "eu"], vec!["us"], vec!["eu"]]);
-    assert!(answer.try_recv().unwrap().unwrap().outcome.is_ok());
+    assert!(response.try_recv().unwrap().unwrap().outcome.is_ok());
 }
 
 #[tokio::test]
-async fn a_partition_stops_when_two_regions_know_of_changes_that_it_has_not_made_and_not_for_one() {
+async fn partition_stops_only_when_two_regions_report_lost_changes() {
     let context = TestNode::start(1, &[("eu", 1), ("ap", 1)]).await.context;
     let mut engine = PartitionEngine::load(context, P).unwrap();
     let [eu, ap] = ["eu", "ap"].map(|region| region.parse().unwrap());
     let claimed: VersionVector = [dot("us", 5)].into_iter().collect();
     for _ in 0..2 {
         assert!(engine.catch_up(eu, &claimed).is_empty());
-        assert!(engine.trouble.is_none());
+        assert!(engine.blocked.is_none());
     }
     engine.catch_up(ap, &claimed);
-    assert!(engine.trouble.is_some());
+    assert!(engine.blocked.is_some());
 }
 
 #[tokio::test]
-async fn a_write_that_was_refused_leaves_nothing_to_find_out_and_one_that_may_be_there_does() {
+async fn only_unknown_write_outcome_triggers_reference_rescan() {
     let context = TestNode::start(1, &[]).await.context;
     let mut engine = PartitionEngine::load(Arc::clone(&context), P).unwrap();
-    let (record, now, before) = (record_of(&context), context.clock.now(), engine.digest.clone());
+    let (record, now, before) = (test_record(&context), context.clock.now(), engine.digest.clone());
     // Consume the initial notification, as the chunk fetcher does for its first full scan.
     assert_eq!(context.new_references.next().await, NewReferences::Unknown);
     let mut fail = |error| {
-        let mut answer = submit(&mut engine, &record, 1);
+        let mut response = submit(&mut engine, &record, 1);
         assert!(matches!(engine.next(now), Command::Write(..)));
-        engine.written(Err(error));
-        let answer = answer.try_recv().unwrap();
+        engine.on_written(Err(error));
+        let response = response.try_recv().unwrap();
         if engine.needs_recovery() {
-            engine.recovered();
+            engine.on_store_recovered();
         }
-        assert!(engine.trouble.is_none() && engine.digest == before);
-        (answer.unwrap_err(), context.new_references.next().now_or_never())
+        assert!(engine.blocked.is_none() && engine.digest == before);
+        (
+            response.unwrap_err(),
+            context.new_references.next().now_or_never(),
+        )
     };
-    let (refused, news) = fail(StoreError::Overloaded {
+    let (rejected, notification) = fail(StoreError::Overloaded {
         waiting_sets: 1,
         waiting_bytes: 1,
     });
@@ -156,12 +159,15 @@ async fn a_write_that_was_refused_leaves_nothing_to_find_out_and_one_that_may_be
         RegionError::Unavailable { outcome_unknown, .. } => *outcome_unknown,
         other => panic!("{other:?}"),
     };
-    assert_eq!((is_unknown(&refused), news), (false, None));
-    let (failed, news) = fail(StoreError::OutcomeUnknown {
+    assert_eq!((is_unknown(&rejected), notification), (false, None));
+    let (failed, notification) = fail(StoreError::OutcomeUnknown {
         path: PathBuf::new(),
         detail: String::new(),
     });
-    assert_eq!((is_unknown(&failed), news), (true, Some(NewReferences::Unknown)));
+    assert_eq!(
+        (is_unknown(&failed), notification),
+        (true, Some(NewReferences::Unknown))
+    );
 }
 
 /// Number of maximum-size map fields that exceeds both read limits.
@@ -171,14 +177,14 @@ fn field(number: usize) -> SubKey {
     SubKey::new(&format!("f{number}")).unwrap()
 }
 
-fn submit_operation(engine: &mut PartitionEngine, operation: Operation) -> Answer {
-    let (mut write, response) = pending_write(&engine.context, &record_of(&engine.context), 1);
+fn submit_operation(engine: &mut PartitionEngine, operation: Operation) -> ResponseReceiver {
+    let (mut write, response) = pending_write(&engine.context, &test_record(&engine.context), 1);
     write.transaction.writes[0].operation = operation;
     engine.pending.push_back(write);
     response
 }
 
-fn submit_removal(engine: &mut PartitionEngine, fields: impl IntoIterator<Item = usize>) -> Answer {
+fn submit_removal(engine: &mut PartitionEngine, fields: impl IntoIterator<Item = usize>) -> ResponseReceiver {
     let (set, remove) = (Vec::new(), fields.into_iter().map(field).collect());
     submit_operation(engine, Operation::UpdateMap { set, remove })
 }
@@ -187,7 +193,7 @@ fn run_entry(engine: &mut PartitionEngine) {
     let now = engine.context.clock.now();
     if let Command::Write(writes, _) = engine.next(now) {
         engine.context.store.write(&[writes], Durability::Synced).unwrap();
-        engine.written(Ok(()));
+        engine.on_written(Ok(()));
     }
 }
 
@@ -210,7 +216,7 @@ async fn a_transaction_over_the_read_limit_is_rejected() {
     let mut response = submit_removal(&mut engine, 0..LARGE_FIELDS);
     run_entry(&mut engine);
     let rejected = response.try_recv().unwrap().unwrap().outcome.unwrap_err();
-    assert!(rejected.refusal == WriteRefusal::ReadLimitExceeded && engine.digest == before);
+    assert!(rejected.rejection == WriteRejection::ReadLimitExceeded && engine.digest == before);
 
     // A row counts once, however often the transaction names it.
     let mut response = submit_removal(&mut engine, [0, 1].repeat(LARGE_FIELDS));

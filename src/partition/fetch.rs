@@ -11,11 +11,11 @@ use std::time::Duration;
 use tokio::time::timeout;
 
 use crate::context::NodeContext;
-use crate::context::breaches::Breach;
+use crate::context::violations::Violation;
 use crate::model::change::EncodedCommit;
 use crate::model::ids::{PartitionId, RegionId};
 use crate::model::limits;
-use crate::model::replication::inbox::Missing;
+use crate::model::replication::inbox::MissingRange;
 use crate::model::vector::Dot;
 use crate::partition::{Origin, PartitionHandle, PartitionMessage};
 use crate::ports::clock::Clock as _;
@@ -37,7 +37,7 @@ enum FetchError {
     #[error("the peer does not have all requested commits")]
     Incomplete,
     #[error("the peer sent commits that were not requested")]
-    NotAskedFor,
+    Unrequested,
     #[error("the fetch timed out after {} ms", limits::DOWNLOAD_MS_MAX)]
     TimedOut,
 }
@@ -48,13 +48,13 @@ enum FetchError {
 /// Returns `false` if no node could supply them. A timeout does not count, because the slow node
 /// may have them. Does nothing unless this node leads the partition, because followers receive
 /// commits from their leader.
-pub async fn fetch(context: &NodeContext, partition: &PartitionHandle, missing: &Missing) -> bool {
+pub async fn fetch(context: &NodeContext, partition: &PartitionHandle, missing: &MissingRange) -> bool {
     // The semaphore is never closed.
-    let _place = context.fetches.acquire().await;
+    let _permit = context.fetch_permits.acquire().await;
     let Some(missing) = &still_missing(context, partition.partition(), missing) else {
         return true;
     };
-    let mut may_have_it = false;
+    let mut any_timed_out = false;
     for (region, connection) in candidates(context, partition.partition(), missing) {
         if !context.groups.leads(partition.partition()) {
             return true;
@@ -73,29 +73,35 @@ pub async fn fetch(context: &NodeContext, partition: &PartitionHandle, missing: 
                 return true;
             }
             Err(error) => {
-                may_have_it |= matches!(
+                any_timed_out |= matches!(
                     error,
                     FetchError::TimedOut | FetchError::Link(LinkError::Stalled(_))
                 );
-                if matches!(error, FetchError::NotAskedFor) {
+                if matches!(error, FetchError::Unrequested) {
                     let detail = format!("the request was for {missing}");
-                    context.breaches.note(Breach::ForeignChanges, &region, &detail);
+                    context
+                        .violations
+                        .record(Violation::ForeignChanges, &region, &detail);
                 }
                 let error = error_chain(&error);
                 tracing::debug!(own = %context.identity.region, %region, %error, "failed to fetch missing commits");
             }
         }
     }
-    may_have_it
+    any_timed_out
 }
 
 /// Returns the part of `missing` that did not arrive by another path while waiting for a permit.
-fn still_missing(context: &NodeContext, partition: PartitionId, missing: &Missing) -> Option<Missing> {
+fn still_missing(
+    context: &NodeContext,
+    partition: PartitionId,
+    missing: &MissingRange,
+) -> Option<MissingRange> {
     let applied = context
         .partitions
         .read(partition, |view| view.vector.get(&missing.replica));
     let first_seq = missing.first_seq.max(applied.saturating_add(1));
-    (first_seq <= missing.last_seq).then_some(Missing {
+    (first_seq <= missing.last_seq).then_some(MissingRange {
         first_seq,
         ..*missing
     })
@@ -106,7 +112,7 @@ fn still_missing(context: &NodeContext, partition: PartitionId, missing: &Missin
 fn candidates(
     context: &NodeContext,
     partition: PartitionId,
-    missing: &Missing,
+    missing: &MissingRange,
 ) -> impl Iterator<Item = (RegionId, Arc<dyn Connection>)> {
     let wanted = Dot {
         replica: missing.replica,
@@ -119,7 +125,12 @@ fn candidates(
     regions.into_iter().flat_map(move |region| {
         let peer = context.peer(&region);
         let connections = peer.map(|peer| {
-            peer.connections_with(context.clock.tick(), context.silence_ms(), partition, &wanted)
+            peer.connections_with(
+                context.clock.tick(),
+                context.peer_timeout_ms(),
+                partition,
+                &wanted,
+            )
         });
         let connections = connections.unwrap_or_default().into_iter();
         connections.map(move |connection| (region, connection))
@@ -131,7 +142,7 @@ async fn fetch_from(
     connection: &Arc<dyn Connection>,
     region: RegionId,
     partition: &PartitionHandle,
-    missing: &Missing,
+    missing: &MissingRange,
 ) -> Result<usize, FetchError> {
     let period = Duration::from_millis(limits::FETCH_TIMEOUT_MS);
     let opened = timeout(period, connection.open_stream()).await;
@@ -172,7 +183,7 @@ async fn fetch_from(
 fn offer(
     region: RegionId,
     partition: &PartitionHandle,
-    missing: &Missing,
+    missing: &MissingRange,
     packed: Batch,
 ) -> Result<usize, FetchError> {
     let mut commits = Vec::new();
@@ -186,7 +197,7 @@ fn offer(
             // The range comes from version vectors, which never end in the middle of a commit.
             let is_missing = missing.first_seq <= first_seq && last_seq <= missing.last_seq;
             if sent.commit.origin != missing.replica || !is_missing {
-                return Err(FetchError::NotAskedFor);
+                return Err(FetchError::Unrequested);
             }
             commits.push(sent);
         }

@@ -10,9 +10,9 @@ use crate::replication::kit_test::{
 };
 use crate::wire::messages::{Batch, Commits};
 
-fn missing() -> Missing {
+fn missing() -> MissingRange {
     let last = dot("eu", 1);
-    Missing {
+    MissingRange {
         replica: last.replica,
         first_seq: 1,
         last_seq: 1,
@@ -29,19 +29,19 @@ fn connect(node: &TestNode, name: &str) -> UnboundedReceiver<Stream> {
 }
 
 /// Responds to one fetch request, with or without the commit.
-async fn answer(streams: &mut UnboundedReceiver<Stream>, has_it: bool) {
+async fn respond(streams: &mut UnboundedReceiver<Stream>, has_commit: bool) {
     let mut stream = within(streams.recv()).await.unwrap();
     assert!(matches!(
         next_message(&mut stream).await,
         Some(Message::Fetch { .. })
     ));
-    if has_it {
+    if has_commit {
         let encoded = EncodedCommit::from(commit(dot("eu", 1))).bytes;
         let parts = vec![(P, vec![encoded])];
         let fetched = Message::Fetched(Batch::Plain(Commits { parts }));
         stream.sender.send(fetched.encode()).await.unwrap();
     }
-    let end = Message::FetchEnd { complete: has_it };
+    let end = Message::FetchEnd { complete: has_commit };
     stream.sender.send(end.encode()).await.unwrap();
 }
 
@@ -51,26 +51,26 @@ fn start(node: &TestNode) -> tokio::task::JoinHandle<bool> {
 }
 
 async fn offers(node: &TestNode) -> usize {
-    node.told(P).await.len()
+    node.drain_messages(P).await.len()
 }
 
 #[tokio::test(start_paused = true)]
-async fn any_node_of_a_region_may_have_what_is_missing_and_who_is_known_to_is_asked_first() {
+async fn fetch_tries_known_holder_then_other_nodes() {
     let node = TestNode::start(1, &[("eu", 3)]).await;
     let mut streams = ["eu-1", "eu-2", "eu-3"].map(|name| connect(&node, name));
     let known = node.peer("eu-3").link;
     known.set_watermark(P, &vector(&[dot("eu", 1)]));
     let fetching = start(&node);
     // This peer has since truncated the commit from its log.
-    answer(&mut streams[2], false).await;
-    answer(&mut streams[0], false).await;
-    answer(&mut streams[1], true).await;
+    respond(&mut streams[2], false).await;
+    respond(&mut streams[0], false).await;
+    respond(&mut streams[1], true).await;
     assert!(fetching.await.unwrap());
     assert_eq!(offers(&node).await, 1);
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_node_that_does_not_lead_asks_nobody() {
+async fn follower_does_not_fetch() {
     let node = TestNode::start(3, &[("eu", 1)]).await;
     node.follow(P, 1);
     let mut streams = connect(&node, "eu-1");
@@ -82,12 +82,12 @@ async fn a_node_that_does_not_lead_asks_nobody() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_came_while_a_place_was_waited_for_is_not_asked_for() {
+async fn commit_received_while_waiting_for_permit_is_not_fetched() {
     let node = TestNode::start(1, &[("eu", 1)]).await;
     let mut streams = connect(&node, "eu-1");
-    let places = node
+    let permits = node
         .context
-        .fetches
+        .fetch_permits
         .acquire_many(limits::FETCHES_MAX as u32)
         .await;
     let fetching = start(&node);
@@ -96,20 +96,20 @@ async fn what_came_while_a_place_was_waited_for_is_not_asked_for() {
     node.context
         .partitions
         .update(P, |view| view.vector = vector(&[dot("eu", 1)]));
-    drop(places);
+    drop(permits);
     assert!(within(fetching).await.unwrap());
     assert!(streams.try_recv().is_err());
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_comes_after_the_leadership_was_lost_is_not_taken() {
+async fn commit_fetched_after_losing_leadership_is_dropped() {
     let node = TestNode::start(3, &[("eu", 1)]).await;
     node.lead(P, 1, 0);
     let mut streams = connect(&node, "eu-1");
     let fetching = start(&node);
     run_all_tasks().await;
     node.follow(P, 2);
-    answer(&mut streams, true).await;
+    respond(&mut streams, true).await;
     fetching.await.unwrap();
     assert_eq!(offers(&node).await, 0);
 }

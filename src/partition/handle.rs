@@ -10,7 +10,7 @@ use tokio::sync::oneshot;
 use crate::context::NodeContext;
 use crate::context::admissions::Admission;
 use crate::context::errors::RegionError;
-use crate::model::agreement::Epoch;
+use crate::model::consensus::Epoch;
 use crate::model::idempotency::WriteResult;
 use crate::model::ids::PartitionId;
 use crate::model::request::Transaction;
@@ -88,25 +88,25 @@ impl PartitionHandle {
     /// Executes a transaction through [`PartitionMessage::Write`].
     ///
     /// # Errors
-    /// Returns [`RegionError::NotLeader`] if `only_in` is set and that leadership epoch has ended.
-    /// Also fails if the partition rejects the write or is unavailable.
+    /// Returns [`RegionError::NotLeader`] if `required_epoch` is set and that leadership epoch has
+    /// ended. Also fails if the partition rejects the write or is unavailable.
     pub async fn write(
         &self,
-        only_in: Option<Epoch>,
+        required_epoch: Option<Epoch>,
         transaction: Transaction,
         admission: Admission,
     ) -> Result<WriteResult, RegionError> {
-        let (reply, answer) = oneshot::channel();
+        let (reply, response) = oneshot::channel();
         let write = PendingWrite {
             transaction,
-            only_in,
+            required_epoch,
             admission,
             reply,
         };
         if !self.send(PartitionMessage::Write(write)) {
-            return Err(self.has_failed(false));
+            return Err(self.failure_error(false));
         }
-        answer.await.map_err(|_| self.has_failed(true))?
+        response.await.map_err(|_| self.failure_error(true))?
     }
 
     /// Sends a message, or returns `false` if the partition has stopped. A write may start
@@ -121,34 +121,34 @@ impl PartitionHandle {
     /// # Errors
     /// An error means that earlier writes may still take effect.
     pub async fn drain(&self) -> Result<(), RegionError> {
-        let drained = self.ask(PartitionMessage::Drain).await;
-        let drained = drained.ok_or_else(|| self.has_failed(false))?;
-        drained.map_err(|why| RegionError::unavailable(format!("partition {}: {why}", self.partition)))
+        let drained = self.call(PartitionMessage::Drain).await;
+        let drained = drained.ok_or_else(|| self.failure_error(false))?;
+        drained.map_err(|reason| RegionError::unavailable(format!("partition {}: {reason}", self.partition)))
     }
 
     /// Stops the partition's writes and waits until no write is in flight. Returns `false` if the
     /// partition failed, in which case it is restarted unless it is
     /// [abandoned](Self::is_abandoned).
     pub async fn leave(&self) -> bool {
-        self.ask(PartitionMessage::Leave).await.is_some()
+        self.call(PartitionMessage::Leave).await.is_some()
     }
 
     /// Resumes the partition from its stored state. Returns `false` if the partition failed, in
     /// which case it restarts from that state unless it is [abandoned](Self::is_abandoned).
-    pub async fn go_on(&self) -> bool {
-        self.ask(PartitionMessage::Return).await.is_some()
+    pub async fn resume(&self) -> bool {
+        self.call(PartitionMessage::Resume).await.is_some()
     }
 
     /// Sends a request and waits for the response. Returns `None` if the partition has failed.
-    async fn ask<T>(&self, message: impl FnOnce(oneshot::Sender<T>) -> PartitionMessage) -> Option<T> {
-        let (reply, answer) = oneshot::channel();
+    async fn call<T>(&self, message: impl FnOnce(oneshot::Sender<T>) -> PartitionMessage) -> Option<T> {
+        let (reply, response) = oneshot::channel();
         if !self.send(message(reply)) {
             return None;
         }
-        answer.await.ok()
+        response.await.ok()
     }
 
-    fn has_failed(&self, outcome_unknown: bool) -> RegionError {
+    fn failure_error(&self, outcome_unknown: bool) -> RegionError {
         RegionError::Unavailable {
             reason: format!(
                 "partition {} has failed on this node and is restarting automatically: try \

@@ -21,7 +21,7 @@ use crate::partition::actor::PartitionShell;
 use crate::partition::message::PartitionMessage;
 
 /// A message to the partition's actor.
-pub(super) enum Turn {
+pub(super) enum ActorMessage {
     /// Process the queued messages and return the partition to the mailbox.
     Work(Box<PartitionShell>),
     /// Inline processing panicked with this payload. Resume the panic to notify the supervisor.
@@ -34,14 +34,14 @@ struct Contents {
     partition: Option<Box<PartitionShell>>,
     /// Queued messages. Empty while the partition is idle.
     waiting: VecDeque<PartitionMessage>,
-    has_ended: bool,
+    is_closed: bool,
 }
 
 /// The mailbox of one actor instance. A restarted partition gets a new mailbox.
 pub(crate) struct Mailbox {
     /// Locked only briefly, never while a message is being processed.
     contents: Mutex<Contents>,
-    actor: OnceLock<ActorRef<Turn>>,
+    actor: OnceLock<ActorRef<ActorMessage>>,
     /// Queue length gauges.
     queue: Arc<PartitionQueue>,
 }
@@ -68,19 +68,19 @@ impl Mailbox {
     }
 
     /// Attaches the actor and the loaded partition.
-    pub(super) fn begin(&self, actor: ActorRef<Turn>, partition: PartitionShell) {
+    pub(super) fn attach(&self, actor: ActorRef<ActorMessage>, partition: PartitionShell) {
         // Cannot fail, because a mailbox has only one actor.
         let _ = self.actor.set(actor);
         self.put_back(Box::new(partition));
     }
 
     /// Drops the partition and all queued messages, which closes their reply channels.
-    pub(super) fn end(&self) {
-        let ended = Contents {
-            has_ended: true,
+    pub(super) fn close(&self) {
+        let closed = Contents {
+            is_closed: true,
             ..Contents::default()
         };
-        let dropped = std::mem::replace(&mut *self.contents.lock(), ended);
+        let dropped = std::mem::replace(&mut *self.contents.lock(), closed);
         // Run the destructors outside the lock.
         drop(dropped);
     }
@@ -92,21 +92,21 @@ impl Mailbox {
     /// Processes or queues a message. Returns `false` if the mailbox is closed.
     pub(super) fn send(self: &Arc<Self>, message: PartitionMessage) -> bool {
         let mut contents = self.contents.lock();
-        if contents.has_ended {
+        if contents.is_closed {
             return false;
         }
         let partition = contents.partition.take();
         match partition {
-            Some(partition) if partition.is_quick(&message) => {
+            Some(partition) if partition.can_process_inline(&message) => {
                 drop(contents);
-                self.work(partition, message);
+                self.process_inline(partition, message);
             }
             partition => {
                 contents.waiting.push_back(message);
                 self.queue.set_messages(contents.waiting.len());
                 drop(contents);
                 if let Some(partition) = partition {
-                    self.tell_actor(Turn::Work(partition));
+                    self.send_to_actor(ActorMessage::Work(partition));
                 }
             }
         }
@@ -115,13 +115,13 @@ impl Mailbox {
 
     /// Processes a message on the sender's thread. A panic is a bug in the partition, so it is
     /// forwarded to the actor and does not affect the sender.
-    fn work(self: &Arc<Self>, mut partition: Box<PartitionShell>, message: PartitionMessage) {
-        let worked = catch_unwind(AssertUnwindSafe(move || {
+    fn process_inline(self: &Arc<Self>, mut partition: Box<PartitionShell>, message: PartitionMessage) {
+        let result = catch_unwind(AssertUnwindSafe(move || {
             partition.process(self, message);
             self.put_back(partition);
         }));
-        if let Err(panic) = worked {
-            self.tell_actor(Turn::Fail(panic));
+        if let Err(panic) = result {
+            self.send_to_actor(ActorMessage::Fail(panic));
         }
     }
 
@@ -135,21 +135,21 @@ impl Mailbox {
     /// Returns the partition to the mailbox, or hands it to the actor if messages have been queued.
     pub(super) fn put_back(&self, partition: Box<PartitionShell>) {
         let mut contents = self.contents.lock();
-        if contents.waiting.is_empty() && !contents.has_ended {
+        if contents.waiting.is_empty() && !contents.is_closed {
             contents.partition = Some(partition);
             return;
         }
         drop(contents);
-        self.tell_actor(Turn::Work(partition));
+        self.send_to_actor(ActorMessage::Work(partition));
     }
 
-    fn tell_actor(&self, turn: Turn) {
+    fn send_to_actor(&self, message: ActorMessage) {
         let actor = self
             .actor
             .get()
             .expect("the actor is attached before the partition");
         // An error means that the actor has stopped, so the partition is dropped too.
-        let _ = actor.cast(turn);
+        let _ = actor.cast(message);
     }
 }
 

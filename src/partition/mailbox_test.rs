@@ -8,7 +8,7 @@ use super::*;
 use crate::context::NodeContext;
 use crate::model::request::Operation;
 use crate::partition::PartitionHandle;
-use crate::partition::engine::tests::{pending_write, record_of};
+use crate::partition::engine::tests::{pending_write, test_record};
 use crate::partition::supervisor::Supervisor;
 use crate::replication::kit_test::{P, TestNode, run_all_tasks};
 
@@ -23,19 +23,19 @@ async fn partition() -> (Arc<NodeContext>, PartitionHandle) {
 }
 
 #[tokio::test]
-async fn a_write_is_begun_by_its_client_and_answered_by_the_committer_unless_others_wait() {
+async fn uncontended_write_bypasses_actor() {
     let (context, handle) = partition().await;
-    let record = record_of(&context);
+    let record = test_record(&context);
     let send = || {
-        let (write, answer) = pending_write(&context, &record, 1);
+        let (write, response) = pending_write(&context, &record, 1);
         assert!(handle.send(PartitionMessage::Write(write)));
-        answer
+        response
     };
     // The actor cannot run until this test awaits.
-    let mut alone = send();
+    let mut uncontended = send();
     assert!(context.partitions.read(P, |view| view.is_writing));
     handle.send(PartitionMessage::Written(Ok(())));
-    assert!(alone.try_recv().unwrap().is_ok());
+    assert!(uncontended.try_recv().unwrap().is_ok());
 
     let (mut first, mut second) = (send(), send());
     handle.send(PartitionMessage::Written(Ok(())));
@@ -48,11 +48,11 @@ async fn a_write_is_begun_by_its_client_and_answered_by_the_committer_unless_oth
 }
 
 #[tokio::test]
-async fn the_committer_leaves_an_entry_of_many_changes_to_the_actor() {
+async fn committer_defers_large_entry_to_actor() {
     let (context, handle) = partition().await;
-    let record = record_of(&context);
-    for (changes, is_quick) in [(16, true), (17, false)] {
-        let (mut write, mut answer) = pending_write(&context, &record, changes);
+    let record = test_record(&context);
+    for (changes, is_inline) in [(16, true), (17, false)] {
+        let (mut write, mut response) = pending_write(&context, &record, changes);
         for put in &mut write.transaction.writes {
             if let Operation::PutRegister { content, .. } = &mut put.operation {
                 content.payload = Bytes::new();
@@ -60,15 +60,15 @@ async fn the_committer_leaves_an_entry_of_many_changes_to_the_actor() {
         }
         assert!(handle.send(PartitionMessage::Write(write)));
         handle.send(PartitionMessage::Written(Ok(())));
-        let is_answered = answer.try_recv().is_ok();
-        assert_eq!(is_answered, is_quick);
+        let has_response = response.try_recv().is_ok();
+        assert_eq!(has_response, is_inline);
         run_all_tasks().await;
-        assert!(is_answered || answer.try_recv().is_ok());
+        assert!(has_response || response.try_recv().is_ok());
     }
 }
 
 #[tokio::test]
-async fn others_have_their_turn_while_the_actor_does_what_has_waited() {
+async fn actor_yields_while_draining_backlog() {
     let (_, handle) = partition().await;
     let drain = |_| {
         let (done, drained) = oneshot::channel();

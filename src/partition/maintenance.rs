@@ -6,18 +6,18 @@ use std::collections::VecDeque;
 use std::fmt::Display;
 use std::sync::Arc;
 
-use crate::model::entry::{AgedOutcome, RowsStep};
+use crate::model::entry::{AgedOutcome, ResyncStep};
 use crate::model::hlc::WallTime;
 use crate::model::partition::PartitionState;
 use crate::model::repair::{Repair, RowRepair};
-use crate::model::replication::retention::Cut;
+use crate::model::replication::retention::LogTruncation;
 use crate::model::vector::VersionVector;
-use crate::partition::engine::{Command, InFlight, PartitionEngine, Waiting};
-use crate::partition::message::WhenTaken;
-use crate::partition::recovery::Trouble;
+use crate::partition::engine::{Command, InFlight, PartitionEngine, Waiters};
+use crate::partition::message::MaintenanceReply;
+use crate::partition::recovery::BlockReason;
 use crate::ports::error_chain;
 use crate::ports::store::Store;
-use crate::storage::partition::{EntryBuilder, EntryError, check_room, join_rows, rows_changed};
+use crate::storage::partition::{EntryBuilder, EntryError, check_join_space, join_rows, rows_changed};
 use crate::wire::raft::encode_applied;
 use crate::wire::snapshot::StoredJoin;
 
@@ -26,18 +26,18 @@ use crate::wire::snapshot::StoredJoin;
 pub enum Maintenance {
     /// Runs one step of a resync from another region. The next step is sent after this step
     /// completes.
-    TakeRows(RowsStep),
+    Resync(ResyncStep),
     /// Truncates the oldest log entries. The write is small enough for the store to accept it on a
     /// full disk.
-    CutLog(Cut),
+    TruncateLog(LogTruncation),
     /// Purges these idempotency records if they have expired.
-    ForgetOutcomes(Vec<AgedOutcome>),
+    PurgeOutcomes(Vec<AgedOutcome>),
     /// Adopts the rows that a majority of regions had at the given version vector, except for rows
     /// that have changed since.
     Adopt(Vec<RowRepair>, VersionVector),
     /// Adopts, on this node only, the rows that a majority of the region's nodes had at the given
     /// version vector.
-    AdoptAlone(Vec<RowRepair>, VersionVector),
+    AdoptLocally(Vec<RowRepair>, VersionVector),
     /// Repairs corrupt rows on this node.
     Repair(Vec<Repair>),
 }
@@ -45,20 +45,20 @@ pub enum Maintenance {
 impl Maintenance {
     pub(super) fn add_to(self, builder: &mut EntryBuilder<'_>, now: WallTime) -> Result<(), EntryError> {
         match self {
-            Self::TakeRows(step) => builder.take_rows(step),
-            Self::CutLog(cut) => builder.cut_log(cut),
-            Self::ForgetOutcomes(aged) => builder.forget_outcomes(aged, now)?,
-            Self::Adopt(rows, _) | Self::AdoptAlone(rows, _) => builder.adopt(rows)?,
+            Self::Resync(step) => builder.import_rows(step),
+            Self::TruncateLog(truncation) => builder.truncate_log(truncation),
+            Self::PurgeOutcomes(aged) => builder.purge_outcomes(aged, now)?,
+            Self::Adopt(rows, _) | Self::AdoptLocally(rows, _) => builder.adopt(rows)?,
             Self::Repair(repairs) => builder.repair(repairs)?,
         }
         Ok(())
     }
 }
 
-type Wanted = (Maintenance, Option<WhenTaken>);
+type MaintenanceRequest = (Maintenance, Option<MaintenanceReply>);
 
 /// Sends the result of a maintenance operation to its caller, if any.
-pub(super) fn tell(done: Option<WhenTaken>, result: Result<(), String>) {
+pub(super) fn notify_done(done: Option<MaintenanceReply>, result: Result<(), String>) {
     if let Some(done) = done {
         // The caller may have stopped waiting.
         let _ = done.send(result);
@@ -69,9 +69,9 @@ pub(super) fn tell(done: Option<WhenTaken>, result: Result<(), String>) {
 /// busy partition.
 #[derive(Default)]
 pub(super) struct MaintenanceQueue {
-    waiting: VecDeque<Wanted>,
+    waiting: VecDeque<MaintenanceRequest>,
     /// Pending local repair, which needs no consensus.
-    repair: Option<Wanted>,
+    repair: Option<MaintenanceRequest>,
     /// Number of consecutive resync batches that this leader has staged.
     pub(super) staged: u32,
 }
@@ -79,8 +79,8 @@ pub(super) struct MaintenanceQueue {
 impl MaintenanceQueue {
     /// Queues an operation, replacing any queued operation of the same kind, whose caller has
     /// stopped waiting.
-    pub(super) fn add(&mut self, maintenance: Maintenance, done: Option<WhenTaken>) {
-        if let Maintenance::Repair(_) | Maintenance::AdoptAlone(..) = maintenance {
+    pub(super) fn add(&mut self, maintenance: Maintenance, done: Option<MaintenanceReply>) {
+        if let Maintenance::Repair(_) | Maintenance::AdoptLocally(..) = maintenance {
             self.repair = Some((maintenance, done));
             return;
         }
@@ -95,18 +95,18 @@ impl MaintenanceQueue {
     }
 
     /// Rejects all queued operations that need consensus.
-    pub(super) fn refuse(&mut self, why: &dyn Display) {
+    pub(super) fn reject(&mut self, reason: &dyn Display) {
         for (_, done) in self.waiting.drain(..) {
-            tell(done, Err(why.to_string()));
+            notify_done(done, Err(reason.to_string()));
         }
     }
 
     /// Returns the next operation that is still valid, rejecting invalid operations along the way.
-    pub(super) fn next(&mut self, store: &dyn Store, state: &PartitionState) -> Option<Wanted> {
+    pub(super) fn next(&mut self, store: &dyn Store, state: &PartitionState) -> Option<MaintenanceRequest> {
         while let Some((mut next, done)) = self.waiting.pop_front() {
             match self.check(&mut next, store, state) {
                 Ok(()) => return Some((next, done)),
-                Err(why) => tell(done, Err(why)),
+                Err(reason) => notify_done(done, Err(reason)),
             }
         }
         None
@@ -114,8 +114,8 @@ impl MaintenanceQueue {
 
     fn check(&self, next: &mut Maintenance, store: &dyn Store, state: &PartitionState) -> Result<(), String> {
         let is_due = match next {
-            Maintenance::TakeRows(RowsStep::Stage { number, .. }) => *number == 0 || *number == self.staged,
-            Maintenance::TakeRows(RowsStep::Join) => self.staged > 0,
+            Maintenance::Resync(ResyncStep::Stage { number, .. }) => *number == 0 || *number == self.staged,
+            Maintenance::Resync(ResyncStep::Join) => self.staged > 0,
             _ => true,
         };
         if !is_due {
@@ -124,15 +124,16 @@ impl MaintenanceQueue {
         match next {
             // Check disk space before proposing. A join cannot be aborted halfway, and the
             // partition is unreadable until it completes.
-            Maintenance::TakeRows(RowsStep::Join) => {
-                check_room(store, state.partition).map_err(|error| error_chain(&error))
+            Maintenance::Resync(ResyncStep::Join) => {
+                check_join_space(store, state.partition).map_err(|error| error_chain(&error))
             }
-            Maintenance::Adopt(rows, seen) | Maintenance::AdoptAlone(rows, seen) => {
+            Maintenance::Adopt(rows, compared_at) | Maintenance::AdoptLocally(rows, compared_at) => {
                 // A row may have changed and changed back, which only the log can reveal. Without
                 // the log, leave the rows to the next scrub.
-                let Ok(Some(changed)) = rows_changed(store, state.partition, seen, &state.vector) else {
-                    let why = "the log no longer covers the changes since the rows were compared";
-                    return Err(why.to_owned());
+                let Ok(Some(changed)) = rows_changed(store, state.partition, compared_at, &state.vector)
+                else {
+                    let reason = "the log no longer covers the changes since the rows were compared";
+                    return Err(reason.to_owned());
                 };
                 rows.retain(|row| !changed.contains(&row.key));
                 Ok(())
@@ -146,27 +147,28 @@ impl PartitionEngine {
     /// Starts a pending repair, which is local to this node and needs no consensus. Runs only while
     /// no entry that could depend on the corrupt rows is in flight.
     pub(super) fn next_repair(&mut self, now: WallTime) -> Option<Command> {
-        let ended = self.ended();
-        if ended.is_none() && (self.trouble.is_some() || !self.is_idle()) {
+        let closed_reason = self.closed_reason();
+        if closed_reason.is_none() && (self.blocked.is_some() || !self.is_idle()) {
             return None;
         }
         let (mut repair, done) = self.maintenance.repair.take()?;
         let store = self.context.store.as_ref();
-        let checked = ended.map_or_else(|| self.maintenance.check(&mut repair, store, &self.state), Err);
+        let checked =
+            closed_reason.map_or_else(|| self.maintenance.check(&mut repair, store, &self.state), Err);
         let built = checked.and_then(|()| {
             let built = self.build(now, |_, builder| repair.add_to(builder, now));
             built.map_err(|error| error_chain(&error))
         });
         match built {
             Ok(built) => {
-                let waiting = Waiting {
+                let waiting = Waiters {
                     done,
-                    ..Waiting::default()
+                    ..Waiters::default()
                 };
                 Some(self.write(InFlight::new(built, waiting)))
             }
-            Err(why) => {
-                tell(done, Err(why));
+            Err(reason) => {
+                notify_done(done, Err(reason));
                 None
             }
         }
@@ -175,14 +177,14 @@ impl PartitionEngine {
     /// Joins the fully staged rows of another region into the partition, using multiple writes.
     pub(super) fn join(&mut self, mut entry: InFlight) -> Command {
         // A join entry is never batched with other entries.
-        let applied = entry.agreed.pop().map(|agreed| {
-            let applied = encode_applied(&agreed.applied).into();
+        let applied = entry.committed.pop().map(|committed| {
+            let applied = encode_applied(&committed.applied).into();
             // Requeue the entry. It is skipped if the join succeeds, and retried otherwise.
-            self.member().agreed.push_front(agreed);
+            self.member().apply_queue.push_front(committed);
             applied
         });
-        self.joining = Some(entry.waiting);
-        self.begin_changing();
+        self.joining = Some(entry.waiters);
+        self.begin_install();
         let at = entry.built.entry.at;
         let (store, partition) = (Arc::clone(&self.context.store), self.partition);
         Command::Install(Box::new(move || {
@@ -191,51 +193,51 @@ impl PartitionEngine {
     }
 
     /// Marks the partition as unreadable until the install completes and the state is reloaded.
-    pub(super) fn begin_changing(&mut self) {
-        self.trouble = Some(Trouble::Installing);
-        self.context.partitions.begin_writing(self.partition);
-        self.show_copy(false, self.is_filled);
+    pub(super) fn begin_install(&mut self) {
+        self.blocked = Some(BlockReason::Installing);
+        self.context.partitions.mark_writing(self.partition);
+        self.publish_replica_status(false, self.is_synced);
     }
 
     /// Records the completion of a single-write resync step.
-    pub(super) fn note_step(&mut self, step: &RowsStep) {
+    pub(super) fn on_resync_step(&mut self, step: &ResyncStep) {
         self.maintenance.staged = match step {
-            RowsStep::Stage { number, .. } => number + 1,
+            ResyncStep::Stage { number, .. } => number + 1,
             _ => 0,
         };
-        if *step == RowsStep::BeginEmpty {
-            self.show_copy(self.is_whole, true);
+        if *step == ResyncStep::StartEmpty {
+            self.publish_replica_status(self.is_complete, true);
         }
     }
 
     /// Handles the result of installing a snapshot or joining another region's rows.
-    pub(super) fn installed(&mut self, result: Result<(), String>) {
+    pub(super) fn on_installed(&mut self, result: Result<(), String>) {
         let joining = self.joining.take();
         if joining.is_none() {
             // This node cannot determine whether the snapshot includes its outstanding proposal.
-            self.forget_proposed(
+            self.abandon_proposal(
                 "this node lost leadership of the partition and received a snapshot from the new leader",
             );
         }
         // Reloading completes a partial install.
         self.reload();
-        if let Err(why) = &result {
-            tracing::error!(region = %self.context.identity.region, partition = %self.partition, %why, "failed to install rows");
+        if let Err(reason) = &result {
+            tracing::error!(region = %self.context.identity.region, partition = %self.partition, %reason, "failed to install rows");
         }
         match joining {
             Some(waiting) => {
                 match &result {
-                    Ok(()) => self.context.groups.note_joined(self.partition),
+                    Ok(()) => self.context.groups.mark_merged(self.partition),
                     // Retry the committed entry after the store recovery delay instead of
                     // immediately.
-                    Err(why) if self.trouble.is_none() => self.wait_for_store(why.clone(), false),
+                    Err(reason) if self.blocked.is_none() => self.wait_for_store(reason.clone(), false),
                     Err(_) => {}
                 }
-                tell(waiting.done, result);
+                notify_done(waiting.done, result);
             }
-            None => self.member().installed(result),
+            None => self.member().finish_install(result),
         }
-        self.tell_left();
+        self.notify_left();
     }
 }
 
@@ -245,12 +247,12 @@ mod tests {
 
     use super::*;
     use crate::model::ids::LogIndex;
-    use crate::model::workspace::row_of;
+    use crate::model::workspace::target_row;
     use crate::replication::kit_test::{P, TestNode, commit, dot, vector};
     use crate::wire::keys::row::RowKey;
 
     #[tokio::test]
-    async fn rows_are_taken_over_only_as_long_as_the_log_tells_what_has_changed_since() {
+    async fn adopt_requires_log_since_comparison() {
         let node = TestNode::start(1, &[]).await;
         node.write(P, (1..=3).map(|seq| dot("us", seq)));
         let store = node.context.store.as_ref();
@@ -259,7 +261,7 @@ mod tests {
             ..PartitionState::new(P)
         };
         let removed = |seq| RowRepair {
-            key: RowKey::encode(P, &row_of(&commit(dot("us", seq)).changes[0])).into(),
+            key: RowKey::encode(P, &target_row(&commit(dot("us", seq)).changes[0])).into(),
             found: None,
             row: None,
         };
@@ -271,7 +273,7 @@ mod tests {
         };
         assert_eq!(rows, [removed(1)]);
 
-        node.cut_log(P, LogIndex(4), vector(&[dot("us", 3)]));
+        node.truncate_log(P, LogIndex(4), vector(&[dot("us", 3)]));
         let (done, taken) = oneshot::channel();
         queue.add(adopt(), Some(done));
         assert!(queue.next(store, &state).is_none());

@@ -6,18 +6,18 @@ use tokio::sync::oneshot;
 
 use crate::context::admissions::Admission;
 use crate::context::errors::RegionError;
-use crate::model::agreement::Epoch;
 use crate::model::change::EncodedCommit;
+use crate::model::consensus::Epoch;
 use crate::model::idempotency::WriteResult;
 use crate::model::ids::{PartitionId, RegionId};
 use crate::model::raft::RaftIndex;
-use crate::model::replication::inbox::Missing;
+use crate::model::replication::inbox::MissingRange;
 use crate::model::request::Transaction;
 use crate::model::vector::VersionVector;
 use crate::partition::maintenance::Maintenance;
-use crate::partition::replication::{Leadership, WhenApplied};
+use crate::partition::replication::{AppliedSender, Leadership};
 use crate::ports::store::StoreError;
-use crate::raft::Agreed;
+use crate::raft::CommittedEntry;
 use crate::storage::partition::SnapshotReceiver;
 use crate::wire::messages::RewindReason;
 
@@ -39,24 +39,24 @@ pub struct Origin {
 }
 
 /// A fully received snapshot.
-pub struct Arrived {
+pub struct ReceivedSnapshot {
     pub receiver: Box<SnapshotReceiver>,
     /// Index of the last Raft entry included in the snapshot.
-    pub upto: Option<RaftIndex>,
+    pub last_index: Option<RaftIndex>,
 }
 
 /// Result of draining a partition. An error gives the reason that earlier writes may still take
 /// effect.
-pub type Drained = Result<(), String>;
+pub type DrainResult = Result<(), String>;
 
 /// Channel for the result of a maintenance operation.
-pub type WhenTaken = oneshot::Sender<Result<(), String>>;
+pub type MaintenanceReply = oneshot::Sender<Result<(), String>>;
 
 /// A queued transaction and its reply channel.
 pub struct PendingWrite {
     pub transaction: Transaction,
     /// If set, the write may execute only in this leadership epoch.
-    pub only_in: Option<Epoch>,
+    pub required_epoch: Option<Epoch>,
     /// Held until the response is sent, which bounds the queue.
     pub admission: Admission,
     /// Reply channel. The receiver may have been dropped.
@@ -78,29 +78,29 @@ pub enum PartitionMessage {
     /// Fetches the missing dependencies of buffered commits that have timed out.
     CheckMissing,
     /// A fetch has finished. Contains the range that no region could supply, if any.
-    FetchEnded(Option<Missing>),
+    FetchEnded(Option<MissingRange>),
     /// Fetches the changes in `vector` that `holder` has and that the direct link from their origin
     /// is not delivering.
     CatchUp { holder: RegionId, vector: VersionVector },
     /// Runs maintenance once no entry is in flight, and notifies the caller, if any.
-    Maintain(Maintenance, Option<WhenTaken>),
+    Maintain(Maintenance, Option<MaintenanceReply>),
     /// This node gained (`Some`) or lost (`None`) leadership of the partition's Raft group.
-    Led(Option<Leadership>),
+    LeadershipChanged(Option<Leadership>),
     /// Applies committed Raft entries, in order.
-    Agreed(Vec<Agreed>, WhenApplied),
+    Committed(Vec<CommittedEntry>, AppliedSender),
     /// The region's replica ID has been confirmed.
-    Named,
+    ReplicaIdConfirmed,
     /// Replaces the partition's contents with a snapshot.
-    Install(Arrived, WhenApplied),
+    Install(ReceivedSnapshot, AppliedSender),
     /// Result of installing a snapshot or joining another region's rows.
     InstallEnded(Result<(), String>),
     /// Stops writing so that the replica can be dropped, and responds once no write is in flight.
     Leave(oneshot::Sender<()>),
     /// Resumes from the stored state after a replica drop has completed or been canceled, then
     /// responds.
-    Return(oneshot::Sender<()>),
+    Resume(oneshot::Sender<()>),
     /// Resumes from the stored state after the store has recovered.
     Reload,
     /// Responds once all admitted writes have completed.
-    Drain(oneshot::Sender<Drained>),
+    Drain(oneshot::Sender<DrainResult>),
 }

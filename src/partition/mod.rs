@@ -18,12 +18,14 @@ mod message;
 pub(crate) mod objects;
 pub(crate) mod reading;
 mod recovery;
-mod refusals;
+mod rejections;
 mod remote;
 mod replication;
 pub mod supervisor;
 
 pub use handle::PartitionHandle;
 pub use maintenance::Maintenance;
-pub use message::{Arrived, Drained, Origin, PartitionMessage, PendingWrite, Receipts, WhenTaken};
-pub use replication::{Leadership, WhenApplied};
+pub use message::{
+    DrainResult, MaintenanceReply, Origin, PartitionMessage, PendingWrite, Receipts, ReceivedSnapshot,
+};
+pub use replication::{AppliedSender, Leadership};

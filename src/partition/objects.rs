@@ -4,19 +4,19 @@ use std::ops::ControlFlow;
 use std::sync::Arc;
 
 use crate::context::views::{
-    Answer, ListedObject, ObjectEntry, ObjectPage, ObjectView, UploadPartView, UploadView,
+    ListedObject, ObjectEntry, ObjectPage, ObjectView, QueryResult, UploadPartView, UploadView,
 };
-use crate::model::bucket::{Listed, ObjectListing, ObjectPlace, ObjectQuery};
+use crate::model::bucket::{ObjectListing, ObjectListingKind, ObjectPosition, ObjectQuery};
 use crate::model::ids::{Key, PartitionCount, SubKey};
 use crate::model::object::{
-    ACL, NULL_VERSION, ObjectBytes, ObjectSummary, ObjectValue, acl_of, behind_upload, null_version,
-    parse_upload_part, tags_of, upload_part,
+    ACL, NULL_VERSION, ObjectBytes, ObjectSummary, ObjectValue, acl_sub_key, null_version, parse_upload_part,
+    tags_sub_key, upload_part, upload_upper_bound,
 };
 use crate::model::placement::partition_of;
 use crate::model::record::{RecordId, RecordType, Version};
 use crate::model::rows::Row;
 use crate::model::workspace::{RowSource as _, Summary};
-use crate::partition::reading::Within;
+use crate::partition::reading::PartitionFilter;
 use crate::ports::store::{Family, Store};
 use crate::storage::partition::{ReadError, StoredRows, scan};
 use crate::wire::keys::names::{Listing, NameKey};
@@ -25,15 +25,15 @@ use crate::wire::values;
 
 /// Maximum attempts to read the current version, which can be removed between the index lookup and
 /// the row read.
-const LOOKS_MAX: usize = 8;
+const READ_ATTEMPTS_MAX: usize = 8;
 
 /// Executes a query on the objects of a bucket.
 pub(crate) fn read(
     store: &dyn Store,
     count: PartitionCount,
-    within: Option<Within>,
+    filter: Option<PartitionFilter>,
     query: &ObjectQuery,
-) -> Result<Answer, ReadError> {
+) -> Result<QueryResult, ReadError> {
     let rows_of = |record: &RecordId| StoredRows {
         store,
         partition: partition_of(&record.namespace, &record.key, count),
@@ -41,7 +41,7 @@ pub(crate) fn read(
     Ok(match query {
         ObjectQuery::Version { bucket, key, id } => {
             let record = RecordId::new(bucket.clone(), RecordType::Object, key.clone());
-            Answer::Object(version(&rows_of(&record), &record, id.as_ref())?)
+            QueryResult::Object(version(&rows_of(&record), &record, id.as_ref())?)
         }
         ObjectQuery::Upload {
             bucket,
@@ -49,38 +49,40 @@ pub(crate) fn read(
             id,
             after,
             limit,
-            whole,
+            inline_part,
         } => {
             let record = RecordId::new(bucket.clone(), RecordType::Upload, key.clone());
-            let page = (*after, *limit, *whole);
-            Answer::Upload(upload(&rows_of(&record), &record, id, page)?)
+            let page = (*after, *limit, *inline_part);
+            QueryResult::Upload(upload(&rows_of(&record), &record, id, page)?)
         }
         ObjectQuery::Listing(listing) => {
             let lister = Lister {
                 store,
                 count,
-                within,
+                filter,
                 listing,
             };
-            Answer::Objects(lister.page()?)
+            QueryResult::Objects(lister.page()?)
         }
     })
 }
 
 /// Returns the timestamp and visible value of an object row.
-fn shown(
+fn visible_value(
     rows: &StoredRows<'_>,
     record: &RecordId,
     part: SubKey,
 ) -> Result<Option<(Version, ObjectValue)>, ReadError> {
     Ok(match rows.row(&record.clone().sub_row(part))? {
-        Some(Row::Object(row)) => row.shown().map(|shown| (shown.version(), shown.value.clone())),
+        Some(Row::Object(row)) => row
+            .visible()
+            .map(|visible| (visible.version(), visible.value.clone())),
         _ => None,
     })
 }
 
 /// Returns the tags or ACL that were set in the separate row `part` after the version was written.
-fn said_later(
+fn updated_attributes(
     rows: &StoredRows<'_>,
     record: &RecordId,
     part: Option<SubKey>,
@@ -94,30 +96,32 @@ fn said_later(
     // belong to a version that has been replaced.
     let mut newest_first = row.versions().iter().rev();
     Ok(newest_first.find_map(|version| match &version.value {
-        ObjectValue::Tags(tags) if tags.of == written => Some(tags.tags.clone()),
+        ObjectValue::Tags(tags) if tags.version == written => Some(tags.tags.clone()),
         _ => None,
     }))
 }
 
-/// Reads the requested version of an object, or the current version if `wanted` is `None`.
+/// Reads the requested version of an object, or the current version if `requested` is `None`.
 fn version(
     rows: &StoredRows<'_>,
     record: &RecordId,
-    wanted: Option<&SubKey>,
+    requested: Option<&SubKey>,
 ) -> Result<Option<ObjectView>, ReadError> {
-    for _ in 0..LOOKS_MAX {
-        let id = match wanted {
+    for _ in 0..READ_ATTEMPTS_MAX {
+        let id = match requested {
             Some(id) => id.clone(),
             None => match rows.summary(record)? {
                 Some(Summary::Object(current)) => current.id,
                 _ => return Ok(None),
             },
         };
-        if let Some((written, ObjectValue::Version(version))) = shown(rows, record, id.clone())? {
-            let tags = said_later(rows, record, tags_of(&id), written)?;
-            let acl = said_later(rows, record, acl_of(&id), written)?;
-            let mut said = acl.as_ref().unwrap_or(&version.headers).iter();
-            let acl = said.find(|(name, _)| name == ACL).map(|(_, acl)| acl.clone());
+        if let Some((written, ObjectValue::Version(version))) = visible_value(rows, record, id.clone())? {
+            let tags = updated_attributes(rows, record, tags_sub_key(&id), written)?;
+            let acl = updated_attributes(rows, record, acl_sub_key(&id), written)?;
+            let mut attributes = acl.as_ref().unwrap_or(&version.headers).iter();
+            let acl = attributes
+                .find(|(name, _)| name == ACL)
+                .map(|(_, acl)| acl.clone());
             return Ok(Some(ObjectView {
                 id,
                 written,
@@ -126,7 +130,7 @@ fn version(
                 version,
             }));
         }
-        if wanted.is_some() {
+        if requested.is_some() {
             break;
         }
     }
@@ -134,15 +138,15 @@ fn version(
 }
 
 /// Reads an upload and up to `limit` parts after part number `after`. Inline data is included only
-/// for part number `whole`.
+/// for part number `inline_part`.
 fn upload(
     rows: &StoredRows<'_>,
     record: &RecordId,
     id: &str,
-    (after, limit, whole): (u32, usize, u32),
+    (after, limit, inline_part): (u32, usize, u32),
 ) -> Result<UploadView, ReadError> {
     let mut view = UploadView {
-        begun: None,
+        initiated: None,
         parts: Vec::new(),
         next: None,
     };
@@ -150,8 +154,8 @@ fn upload(
         return Ok(view);
     };
     if let Some(Row::Upload(row)) = rows.row(&record.clone().sub_row(head))? {
-        let begun = row.shown();
-        view.begun = begun.map(|shown| (shown.version(), Arc::clone(&shown.value)));
+        let initiated = row.visible();
+        view.initiated = initiated.map(|visible| (visible.version(), Arc::clone(&visible.value)));
     }
     let range = RowKey::parts_range(rows.partition, record, Some(after.as_str()));
     scan(rows.store, Family::Rows, &range, |key, value| {
@@ -165,15 +169,15 @@ fn upload(
             return Ok(ControlFlow::Break(()));
         }
         if let Row::Upload(row) = values::decode_row(RecordType::Upload, value)?
-            && let Some(shown) = row.shown()
+            && let Some(visible) = row.visible()
         {
-            let mut part = Arc::clone(&shown.value);
-            if number != whole && matches!(part.bytes, ObjectBytes::Inline(_)) {
+            let mut part = Arc::clone(&visible.value);
+            if number != inline_part && matches!(part.bytes, ObjectBytes::Inline(_)) {
                 Arc::make_mut(&mut part).bytes = ObjectBytes::default();
             }
             view.parts.push(UploadPartView {
                 number,
-                written: shown.version(),
+                written: visible.version(),
                 part,
             });
         }
@@ -183,21 +187,21 @@ fn upload(
 }
 
 /// Merges two pages of a listing into one page of at most `limit` entries.
-pub(crate) fn join(one: ObjectPage, other: ObjectPage, limit: usize) -> ObjectPage {
+pub(crate) fn merge_pages(left: ObjectPage, right: ObjectPage, limit: usize) -> ObjectPage {
     // The merged page is complete only up to the lower cursor. Later entries belong to the next
     // page.
-    let mut next = one.next.into_iter().chain(other.next).min();
-    let mut entries = one.entries;
-    entries.extend(other.entries);
-    entries.sort_by(|one, other| one.place.cmp(&other.place));
+    let mut next = left.next.into_iter().chain(right.next).min();
+    let mut entries = left.entries;
+    entries.extend(right.entries);
+    entries.sort_by(|left, right| left.position.cmp(&right.position));
     // Both pages can contain the same common prefix.
-    entries.dedup_by(|one, other| one.place == other.place);
+    entries.dedup_by(|left, right| left.position == right.position);
     if let Some(next) = &next {
-        entries.retain(|entry| entry.place <= *next);
+        entries.retain(|entry| entry.position <= *next);
     }
     if entries.len() > limit {
         entries.truncate(limit);
-        next = entries.last().map(|last| last.place.clone());
+        next = entries.last().map(|last| last.position.clone());
     }
     ObjectPage { entries, next }
 }
@@ -206,22 +210,22 @@ pub(crate) fn join(one: ObjectPage, other: ObjectPage, limit: usize) -> ObjectPa
 struct Lister<'a> {
     store: &'a dyn Store,
     count: PartitionCount,
-    within: Option<Within>,
+    filter: Option<PartitionFilter>,
     listing: &'a ObjectListing,
 }
 
 impl Lister<'_> {
     fn page(&self) -> Result<ObjectPage, ReadError> {
         let limit = self.listing.limit;
-        let names = match self.listing.what {
-            Listed::Objects => return self.names(RecordType::Object, false),
-            Listed::Uploads => self.names(RecordType::Upload, false)?,
-            Listed::Versions => {
+        let names = match self.listing.kind {
+            ObjectListingKind::Objects => return self.names(RecordType::Object, false),
+            ObjectListingKind::Uploads => self.names(RecordType::Upload, false)?,
+            ObjectListingKind::Versions => {
                 let hidden = self.names(RecordType::Object, true)?;
-                let both = join(self.names(RecordType::Object, false)?, hidden, limit);
+                let both = merge_pages(self.names(RecordType::Object, false)?, hidden, limit);
                 // Scan the hidden keys again, because a key deleted between the first two scans
                 // appears in neither.
-                join(self.names(RecordType::Object, true)?, both, limit)
+                merge_pages(self.names(RecordType::Object, true)?, both, limit)
             }
         };
         let mut page = ObjectPage {
@@ -229,25 +233,25 @@ impl Lister<'_> {
             next: names.next,
         };
         // The previous page ended partway through a key's entries.
-        if let Some(ObjectPlace { name, id: Some(id) }) = &self.listing.after
+        if let Some(ObjectPosition { name, id: Some(id) }) = &self.listing.after
             && self.listing.common_prefix(name).is_none()
             && name.starts_with(&self.listing.prefix)
         {
-            self.push_all_of(name, Some(id), &mut page.entries)?;
+            self.push_key_entries(name, Some(id), &mut page.entries)?;
         }
         for entry in names.entries {
             // One extra entry indicates that another page follows.
             if page.entries.len() > limit {
                 break;
             }
-            match entry.shown {
+            match entry.item {
                 ListedObject::CommonPrefix => page.entries.push(entry),
-                _ => self.push_all_of(&entry.place.name, None, &mut page.entries)?,
+                _ => self.push_key_entries(&entry.position.name, None, &mut page.entries)?,
             }
         }
         if page.entries.len() > limit {
             page.entries.truncate(limit);
-            page.next = page.entries.last().map(|last| last.place.clone());
+            page.next = page.entries.last().map(|last| last.position.clone());
         }
         Ok(page)
     }
@@ -256,8 +260,8 @@ impl Lister<'_> {
     /// with a single seek.
     fn names(&self, record_type: RecordType, is_hidden: bool) -> Result<ObjectPage, ReadError> {
         let listing = self.listing;
-        let after = listing.after.as_ref().map(|place| place.name.as_str());
-        let wanted = Listing {
+        let after = listing.after.as_ref().map(|position| position.name.as_str());
+        let requested = Listing {
             namespace: &listing.bucket,
             record_type,
             is_hidden,
@@ -266,56 +270,56 @@ impl Lister<'_> {
         };
         let mut page = ObjectPage::default();
         // If the previous page ended with a common prefix, skip all keys under it.
-        let shown = after.filter(|after| listing.common_prefix(after) == Some(*after));
-        let mut passed = shown.map(str::to_owned);
+        let listed_prefix = after.filter(|after| listing.common_prefix(after) == Some(*after));
+        let mut skip_past = listed_prefix.map(str::to_owned);
         loop {
-            let range = match passed.take() {
-                Some(passed) => NameKey::range_behind(&wanted, &passed),
-                None => NameKey::range(&wanted),
+            let range = match skip_past.take() {
+                Some(skip_past) => NameKey::range_after_prefix(&requested, &skip_past),
+                None => NameKey::range(&requested),
             };
             scan(self.store, Family::Names, &range, |key, value| {
                 let NameKey(record) = NameKey::decode(key)?;
-                if !self.has(&record) {
+                if !self.includes(&record) {
                     return Ok(ControlFlow::Continue(()));
                 }
                 if page.entries.len() == listing.limit {
-                    page.next = page.entries.last().map(|last| last.place.clone());
+                    page.next = page.entries.last().map(|last| last.position.clone());
                     return Ok(ControlFlow::Break(()));
                 }
                 let name = record.key.as_str();
                 if let Some(common) = listing.common_prefix(name) {
                     page.entries.push(ObjectEntry {
-                        place: ObjectPlace::behind(common),
-                        shown: ListedObject::CommonPrefix,
+                        position: ObjectPosition::after(common),
+                        item: ListedObject::CommonPrefix,
                     });
-                    passed = Some(common.to_owned());
+                    skip_past = Some(common.to_owned());
                     return Ok(ControlFlow::Break(()));
                 }
                 page.entries.push(ObjectEntry {
-                    place: ObjectPlace::behind(name),
-                    shown: match values::decode_summary(value)? {
+                    position: ObjectPosition::after(name),
+                    item: match values::decode_summary(value)? {
                         Summary::Object(summary) => ListedObject::Version {
                             summary,
                             is_current: true,
                         },
-                        _ => ListedObject::Upload { begun: None },
+                        _ => ListedObject::Upload { initiated: None },
                     },
                 });
                 Ok(ControlFlow::Continue(()))
             })?;
-            if passed.is_none() {
+            if skip_past.is_none() {
                 return Ok(page);
             }
         }
     }
 
-    fn has(&self, record: &RecordId) -> bool {
-        self.within.is_none_or(|within| within.has(record))
+    fn includes(&self, record: &RecordId) -> bool {
+        self.filter.is_none_or(|filter| filter.contains(record))
     }
 
     /// Appends the versions or uploads of a key, starting after `after` if given. Stops once the
     /// page limit is exceeded.
-    fn push_all_of(
+    fn push_key_entries(
         &self,
         name: &str,
         after: Option<&str>,
@@ -324,14 +328,14 @@ impl Lister<'_> {
         // An invalid key has no entries.
         let Ok(key) = Key::new(name) else { return Ok(()) };
         let mut record = RecordId::new(self.listing.bucket.clone(), RecordType::Object, key);
-        if !self.has(&record) {
+        if !self.includes(&record) {
             return Ok(());
         }
         let rows = StoredRows {
             store: self.store,
             partition: partition_of(&record.namespace, &record.key, self.count),
         };
-        if self.listing.what == Listed::Uploads {
+        if self.listing.kind == ObjectListingKind::Uploads {
             record.record_type = RecordType::Upload;
             self.push_uploads(&rows, &record, after, entries)
         } else {
@@ -349,22 +353,22 @@ impl Lister<'_> {
         let (null, current) = (null_version(), rows.summary(record)?);
         let row = rows.row(&record.clone().sub_row(null.clone()))?;
         // The `null` version is ordered among the other versions by its timestamp.
-        let mut unversioned = row.and_then(|row| ObjectSummary::of(&null, &row));
+        let mut unversioned = row.and_then(|row| ObjectSummary::from_row(&null, &row));
         let after = match (after, &unversioned) {
             // Clients can pass `null` as the version marker.
-            (Some(NULL_VERSION), Some(unversioned)) => Some(unversioned.order()),
+            (Some(NULL_VERSION), Some(unversioned)) => Some(unversioned.sort_key()),
             (Some(after), _) => SubKey::new(after).ok(),
             (None, _) => None,
         };
-        unversioned = unversioned.filter(|version| Some(version.order()) > after);
+        unversioned = unversioned.filter(|version| Some(version.sort_key()) > after);
         let mut push = |summary: ObjectSummary| {
             let is_current = matches!(&current, Some(Summary::Object(current)) if current.id == summary.id);
             entries.push(ObjectEntry {
-                place: ObjectPlace {
+                position: ObjectPosition {
                     name: record.key.to_string(),
-                    id: Some(summary.order().to_string()),
+                    id: Some(summary.sort_key().to_string()),
                 },
-                shown: ListedObject::Version { summary, is_current },
+                item: ListedObject::Version { summary, is_current },
             });
             // One extra entry indicates that another page follows.
             entries.len() > self.listing.limit
@@ -377,8 +381,8 @@ impl Lister<'_> {
                 return Ok(ControlFlow::Break(()));
             };
             let row = values::decode_row(RecordType::Object, value)?;
-            if let Some(summary) = ObjectSummary::of(&id, &row) {
-                let is_next = |version: &mut ObjectSummary| version.order() < summary.order();
+            if let Some(summary) = ObjectSummary::from_row(&id, &row) {
+                let is_next = |version: &mut ObjectSummary| version.sort_key() < summary.sort_key();
                 is_full = unversioned.take_if(is_next).is_some_and(&mut push) || push(summary);
             }
             Ok(match is_full {
@@ -399,25 +403,25 @@ impl Lister<'_> {
         after: Option<&str>,
         entries: &mut Vec<ObjectEntry>,
     ) -> Result<(), ReadError> {
-        let mut passed = after.and_then(behind_upload);
+        let mut skip_past = after.and_then(upload_upper_bound);
         // One extra entry indicates that another page follows.
         while entries.len() <= self.listing.limit
-            && let Some((part, row)) = rows.next_row(record, passed.as_ref())?
+            && let Some((part, row)) = rows.next_row(record, skip_past.as_ref())?
         {
             let (upload, number) = parse_upload_part(&part).unwrap_or((part.as_str(), 0));
-            let begun = match &row {
-                Row::Upload(row) if number == 0 => row.shown().map(|shown| shown.version()),
+            let initiated = match &row {
+                Row::Upload(row) if number == 0 => row.visible().map(|visible| visible.version()),
                 _ => None,
             };
             entries.push(ObjectEntry {
-                place: ObjectPlace {
+                position: ObjectPosition {
                     name: record.key.to_string(),
                     id: Some(upload.to_owned()),
                 },
-                shown: ListedObject::Upload { begun },
+                item: ListedObject::Upload { initiated },
             });
-            passed = behind_upload(upload);
-            if passed.is_none() {
+            skip_past = upload_upper_bound(upload);
+            if skip_past.is_none() {
                 break;
             }
         }

@@ -30,7 +30,7 @@ fn bucket() -> Namespace {
 struct Node {
     store: MemoryStore,
     partitions: Vec<(PartitionState, Digest)>,
-    stamp: u64,
+    timestamp: u64,
 }
 
 impl Node {
@@ -41,7 +41,7 @@ impl Node {
             partitions: partitions
                 .map(|partition| (PartitionState::new(partition), Digest::default()))
                 .collect(),
-            stamp: 0,
+            timestamp: 0,
         }
     }
 
@@ -54,9 +54,9 @@ impl Node {
             store: &self.store,
             partition,
         };
-        self.stamp += 1000;
+        self.timestamp += 1000;
         let written = Version {
-            hlc: Hlc(self.stamp),
+            hlc: Hlc(self.timestamp),
             region: "eu".parse().unwrap(),
         };
         let replica = ReplicaId {
@@ -91,26 +91,32 @@ impl Node {
         )
     }
 
-    fn page(&self, within: Option<Within>, listing: &ObjectListing) -> ObjectPage {
+    fn page(&self, within: Option<PartitionFilter>, listing: &ObjectListing) -> ObjectPage {
         let query = ObjectQuery::Listing(listing.clone());
         match read(&self.store, count(), within, &query).unwrap() {
-            Answer::Objects(page) => page,
+            QueryResult::Objects(page) => page,
             other => panic!("{other:?} is not a listing"),
         }
     }
 
-    /// Collects all pages of a listing. If `is_shared` is set, merges each page from two halves of
+    /// Collects all pages of a listing. If `is_split` is set, merges each page from two halves of
     /// the partitions.
-    fn list(&self, listing: &ObjectListing, is_shared: bool) -> Vec<ObjectEntry> {
+    fn list(&self, listing: &ObjectListing, is_split: bool) -> Vec<ObjectEntry> {
         let (mut listing, mut entries) = (listing.clone(), Vec::new());
         loop {
-            let page = if is_shared {
+            let page = if is_split {
                 let [one, other] = [[0, 1], [2, 3]].map(|ids| {
                     let part: PartitionSet = ids.into_iter().map(PartitionId).collect();
                     let count = count();
-                    self.page(Some(Within { part, count }), &listing)
+                    self.page(
+                        Some(PartitionFilter {
+                            partitions: part,
+                            count,
+                        }),
+                        &listing,
+                    )
                 });
-                join(one, other, listing.limit)
+                merge_pages(one, other, listing.limit)
             } else {
                 self.page(None, &listing)
             };
@@ -130,7 +136,7 @@ impl Node {
             id: id.cloned(),
         };
         match read(&self.store, count(), None, &query).unwrap() {
-            Answer::Object(object) => object,
+            QueryResult::Object(object) => object,
             other => panic!("{other:?} is not an object"),
         }
     }
@@ -141,10 +147,10 @@ impl Node {
     }
 }
 
-fn listing(what: Listed, limit: usize) -> ObjectListing {
+fn listing(kind: ObjectListingKind, limit: usize) -> ObjectListing {
     ObjectListing {
         bucket: bucket(),
-        what,
+        kind,
         prefix: String::new(),
         delimiter: String::new(),
         after: None,
@@ -153,7 +159,7 @@ fn listing(what: Listed, limit: usize) -> ObjectListing {
 }
 
 fn names(entries: &[ObjectEntry]) -> Vec<&str> {
-    entries.iter().map(|entry| entry.place.name.as_str()).collect()
+    entries.iter().map(|entry| entry.position.name.as_str()).collect()
 }
 
 proptest! {
@@ -174,16 +180,16 @@ proptest! {
         for key in &shown {
             node.put(key, "e", false);
         }
-        let of = |what| ObjectListing {
+        let listing_for = |kind| ObjectListing {
             prefix: prefix.clone(),
             delimiter: delimiter.to_owned(),
-            ..listing(what, limit)
+            ..listing(kind, limit)
         };
-        for (what, keys) in [
-            (Listed::Objects, shown.clone()),
-            (Listed::Versions, shown.union(&hidden).cloned().collect()),
+        for (kind, keys) in [
+            (ObjectListingKind::Objects, shown.clone()),
+            (ObjectListingKind::Versions, shown.union(&hidden).cloned().collect()),
         ] {
-            let listing = of(what);
+            let listing = listing_for(kind);
             let wanted = keys.iter().filter(|key| key.starts_with(&prefix));
             let wanted: BTreeSet<&str> = wanted
                 .map(|key| listing.common_prefix(key).unwrap_or(key))
@@ -193,15 +199,15 @@ proptest! {
                 // A key may have several versions.
                 let mut found = names(&entries);
                 found.dedup();
-                prop_assert!(found.iter().eq(&wanted), "{:?}: {:?}, not {:?}", what, found, wanted);
-                prop_assert!(what == Listed::Versions || entries.len() == wanted.len());
+                prop_assert!(found.iter().eq(&wanted), "{:?}: {:?}, not {:?}", kind, found, wanted);
+                prop_assert!(kind == ObjectListingKind::Versions || entries.len() == wanted.len());
             }
         }
     }
 }
 
 #[test]
-fn the_newest_version_is_the_current_one_whatever_comes_and_goes() {
+fn newest_remaining_version_is_current() {
     let mut node = Node::new();
     assert_eq!(node.current(), None);
     let first = version_id(node.put("k", "1", true));
@@ -210,31 +216,34 @@ fn the_newest_version_is_the_current_one_whatever_comes_and_goes() {
     let marker = version_id(node.put("k", "", true));
     let null = null_version();
     assert_eq!(node.current(), Some((marker.clone(), String::new())));
-    assert!(node.list(&listing(Listed::Objects, 9), false).is_empty());
+    assert!(
+        node.list(&listing(ObjectListingKind::Objects, 9), false)
+            .is_empty()
+    );
 
     let order = [&marker, &third, &null, &first];
     for limit in 1..6 {
-        let versions = node.list(&listing(Listed::Versions, limit), true);
-        let shown = versions.iter().map(|entry| match &entry.shown {
+        let versions = node.list(&listing(ObjectListingKind::Versions, limit), true);
+        let visible = versions.iter().map(|entry| match &entry.item {
             ListedObject::Version { summary, is_current } => (&summary.id, *is_current),
             other => panic!("{other:?} is not a version"),
         });
-        assert!(shown.eq(order.map(|id| (id, *id == marker))), "{versions:?}");
+        assert!(visible.eq(order.map(|id| (id, *id == marker))), "{versions:?}");
     }
     // A listing can resume after the `null` version.
-    let behind = ObjectListing {
-        after: Some(ObjectPlace {
+    let after_null = ObjectListing {
+        after: Some(ObjectPosition {
             name: "k".to_owned(),
             id: Some(NULL_VERSION.to_owned()),
         }),
-        ..listing(Listed::Versions, 9)
+        ..listing(ObjectListingKind::Versions, 9)
     };
-    assert_eq!(node.list(&behind, false).len(), 1);
+    assert_eq!(node.list(&after_null, false).len(), 1);
     assert_eq!(node.object(Some(&null)).unwrap().written, unversioned);
 
     let mut remove = |id: &SubKey| {
         node.write("k", Operation::RemoveObjectVersion { id: id.clone() });
-        let listed = node.list(&listing(Listed::Objects, 9), false).len();
+        let listed = node.list(&listing(ObjectListingKind::Objects, 9), false).len();
         (node.current().map(|(id, _)| id), listed)
     };
     assert_eq!(remove(&marker), (Some(third.clone()), 1));
@@ -244,12 +253,12 @@ fn the_newest_version_is_the_current_one_whatever_comes_and_goes() {
 }
 
 #[test]
-fn tags_count_for_the_version_that_they_were_set_for() {
+fn tags_apply_only_to_tagged_version() {
     let mut node = Node::new();
     let tags = |node: &Node| node.object(None).unwrap().tags[0].0.clone();
-    let tag = |of| Operation::TagObject {
+    let tag = |timestamp| Operation::TagObject {
         id: null_version(),
-        of,
+        timestamp,
         tags: vec![("later".to_owned(), String::new())],
     };
     let first = node.put("k", "1", false);
@@ -263,23 +272,23 @@ fn tags_count_for_the_version_that_they_were_set_for() {
 }
 
 #[test]
-fn an_access_control_list_is_changed_without_the_tags() {
+fn setting_acl_preserves_tags() {
     let mut node = Node::new();
-    let share = |of| Operation::ShareObject {
+    let set_acl = |timestamp| Operation::SetObjectAcl {
         id: null_version(),
-        of,
+        timestamp,
         acl: "list".to_owned(),
     };
     let first = node.put("k", "1", false);
     assert_eq!(node.object(None).unwrap().acl, None);
-    node.write("k", share(first));
+    node.write("k", set_acl(first));
     let found = node.object(None).unwrap();
     assert_eq!(
         (found.acl.as_deref(), found.tags[0].0.as_str()),
         (Some("list"), "as")
     );
     node.put("k", "2", false);
-    node.write("k", share(first));
+    node.write("k", set_acl(first));
     assert_eq!(
         node.object(None).unwrap().acl,
         None,
@@ -297,15 +306,15 @@ fn an_upload_is_listed_once_with_its_parts_in_pages() {
             remove: removed.iter().map(part).collect(),
         }
     };
-    let begun = node.write("k", update(&[("u1", 0)], &[]));
+    let started = node.write("k", update(&[("u1", 0)], &[]));
     node.write("k", update(&[("u1", 1), ("u1", 2), ("u1", 10), ("u2", 7)], &[]));
     for limit in 1..4 {
-        let uploads = node.list(&listing(Listed::Uploads, limit), true);
-        let shown = uploads.iter().map(|entry| match &entry.shown {
-            ListedObject::Upload { begun } => (entry.place.id.as_deref().unwrap(), *begun),
+        let uploads = node.list(&listing(ObjectListingKind::Uploads, limit), true);
+        let visible = uploads.iter().map(|entry| match &entry.item {
+            ListedObject::Upload { initiated: started } => (entry.position.id.as_deref().unwrap(), *started),
             other => panic!("{other:?} is not an upload"),
         });
-        assert!(shown.eq([("u1", Some(begun)), ("u2", None)]), "{uploads:?}");
+        assert!(visible.eq([("u1", Some(started)), ("u2", None)]), "{uploads:?}");
     }
     let page = |node: &Node, id: &str, after| {
         let query = ObjectQuery::Upload {
@@ -314,13 +323,13 @@ fn an_upload_is_listed_once_with_its_parts_in_pages() {
             id: id.to_owned(),
             after,
             limit: 2,
-            whole: 10,
+            inline_part: 10,
         };
-        let Answer::Upload(upload) = read(&node.store, count(), None, &query).unwrap() else {
+        let QueryResult::Upload(upload) = read(&node.store, count(), None, &query).unwrap() else {
             panic!("expected an upload");
         };
         let numbers: Vec<u32> = upload.parts.iter().map(|part| part.number).collect();
-        (upload.begun.is_some(), numbers, upload.next)
+        (upload.initiated.is_some(), numbers, upload.next)
     };
     assert_eq!(page(&node, "u1", 0), (true, vec![1, 2], Some(2)));
     assert_eq!(page(&node, "u1", 2), (true, vec![10], None));
@@ -330,7 +339,7 @@ fn an_upload_is_listed_once_with_its_parts_in_pages() {
 }
 
 #[test]
-fn of_the_parts_of_an_upload_one_comes_with_its_bytes() {
+fn upload_query_returns_data_only_for_requested_part() {
     let mut node = Node::new();
     let bytes = ObjectBytes::Inline("a".into());
     let part = |number| {
@@ -352,9 +361,9 @@ fn of_the_parts_of_an_upload_one_comes_with_its_bytes() {
         id: "u".to_owned(),
         after: 0,
         limit: 9,
-        whole: 2,
+        inline_part: 2,
     };
-    let Answer::Upload(upload) = read(&node.store, count(), None, &query).unwrap() else {
+    let QueryResult::Upload(upload) = read(&node.store, count(), None, &query).unwrap() else {
         panic!("expected an upload");
     };
     let found = upload.parts.iter().map(|part| (part.part.size, &part.part.bytes));

@@ -21,7 +21,7 @@ use crate::ports::store::{Family, Store, StoreError};
 use crate::storage::partition::{ReadError, scan};
 use crate::wire::codec::DecodeError;
 use crate::wire::hex;
-use crate::wire::keys::ledger::LedgerKey;
+use crate::wire::keys::conflict_log::ConflictLogKey;
 use crate::wire::keys::names::{Listing, NameKey};
 use crate::wire::keys::row::{KeyRange, RowKey};
 use crate::wire::values;
@@ -44,30 +44,30 @@ impl From<DecodeError> for RegionError {
     }
 }
 
-/// Scans `range` into a page and returns the items and whether more remain. `make` converts each
+/// Scans `range` into a page and returns the items and whether more remain. `decode` converts each
 /// entry to an item and its size in bytes, or returns `None` to skip it.
 fn page<T>(
     store: &dyn Store,
     family: Family,
     range: &KeyRange,
     limit: usize,
-    mut make: impl FnMut(&[u8], &[u8]) -> Result<Option<(T, usize)>, ReadError>,
+    mut decode: impl FnMut(&[u8], &[u8]) -> Result<Option<(T, usize)>, ReadError>,
 ) -> Result<(Vec<T>, bool), RegionError> {
-    let (mut found, mut bytes, mut is_cut) = (Vec::new(), 0, false);
+    let (mut found, mut bytes, mut is_truncated) = (Vec::new(), 0, false);
     scan(store, family, range, |key, value| {
-        let Some((next, size)) = make(key, value)? else {
+        let Some((next, size)) = decode(key, value)? else {
             return Ok(ControlFlow::Continue(()));
         };
         // The last item may take the page over the byte limit.
         if found.len() == limit || bytes >= limits::LISTING_BYTES_MAX {
-            is_cut = true;
+            is_truncated = true;
             return Ok(ControlFlow::Break(()));
         }
         bytes += size;
         found.push(next);
         Ok(ControlFlow::Continue(()))
     })?;
-    Ok((found, is_cut))
+    Ok((found, is_truncated))
 }
 
 pub(crate) struct Reader<'a> {
@@ -76,43 +76,50 @@ pub(crate) struct Reader<'a> {
 }
 
 impl Reader<'_> {
-    pub(crate) fn members(&self, record: &RecordId, wanted: &PageRequest) -> Result<MemberPage, RegionError> {
-        let range = RowKey::parts_range(self.partition, record, wanted.after.as_deref());
-        let (members, is_cut) = page(self.store, Family::Rows, &range, wanted.limit, |key, _| {
+    pub(crate) fn members(
+        &self,
+        record: &RecordId,
+        request: &PageRequest,
+    ) -> Result<MemberPage, RegionError> {
+        let range = RowKey::parts_range(self.partition, record, request.after.as_deref());
+        let (members, is_truncated) = page(self.store, Family::Rows, &range, request.limit, |key, _| {
             Ok(Some((RowKey::part_of(self.partition, record, key)?, 0)))
         })?;
-        let next = members.last().filter(|_| is_cut).cloned();
+        let next = members.last().filter(|_| is_truncated).cloned();
         Ok(MemberPage { members, next })
     }
 
-    pub(crate) fn fields(&self, record: &RecordId, wanted: &PageRequest) -> Result<FieldPage, RegionError> {
-        let range = RowKey::parts_range(self.partition, record, wanted.after.as_deref());
-        let (fields, is_cut) = page(self.store, Family::Rows, &range, wanted.limit, |key, value| {
+    pub(crate) fn fields(&self, record: &RecordId, request: &PageRequest) -> Result<FieldPage, RegionError> {
+        let range = RowKey::parts_range(self.partition, record, request.after.as_deref());
+        let (fields, is_truncated) = page(self.store, Family::Rows, &range, request.limit, |key, value| {
             let Row::Field(row) = values::decode_row(RecordType::Map, value)? else {
                 return Ok(None);
             };
-            let Some(value) = row.shown().map(|shown| shown.value.clone()) else {
+            let Some(value) = row.visible().map(|visible| visible.value.clone()) else {
                 return Ok(None);
             };
             let (field, size) = (RowKey::part_of(self.partition, record, key)?, value.len());
             Ok(Some(((field, value), size)))
         })?;
-        let next = fields.last().filter(|_| is_cut).map(|(field, _)| field.clone());
+        let next = fields
+            .last()
+            .filter(|_| is_truncated)
+            .map(|(field, _)| field.clone());
         Ok(FieldPage { fields, next })
     }
 }
 
 /// Restricts a scan of data that is not stored by partition to a subset of the partitions.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Within {
-    pub(crate) part: PartitionSet,
+pub(crate) struct PartitionFilter {
+    pub(crate) partitions: PartitionSet,
     pub(crate) count: PartitionCount,
 }
 
-impl Within {
-    pub(crate) fn has(&self, record: &RecordId) -> bool {
+impl PartitionFilter {
+    pub(crate) fn contains(&self, record: &RecordId) -> bool {
         let partition = partition_of(&record.namespace, &record.key, self.count);
-        self.part.contains(partition)
+        self.partitions.contains(partition)
     }
 }
 
@@ -122,12 +129,12 @@ pub(crate) fn list(
     listing: &Listing<'_>,
     limit: usize,
     now: WallTime,
-    within: Option<Within>,
+    filter: Option<PartitionFilter>,
 ) -> Result<ListingPage, RegionError> {
     let range = NameKey::range(listing);
-    let (keys, is_cut) = page(store, Family::Names, &range, limit, |key, value| {
+    let (keys, is_truncated) = page(store, Family::Names, &range, limit, |key, value| {
         let NameKey(record) = NameKey::decode(key)?;
-        if within.is_some_and(|within| !within.has(&record)) {
+        if filter.is_some_and(|filter| !filter.contains(&record)) {
             return Ok(None);
         }
         let mut listed = ListedKey {
@@ -139,11 +146,11 @@ pub(crate) fn list(
         match values::decode_summary(value)? {
             Summary::Register(versions) => {
                 let mut versions = versions.into_iter();
-                let Some(shown) = versions.find(|version| !version.is_expired(now)) else {
+                let Some(visible) = versions.find(|version| !version.is_expired(now)) else {
                     return Ok(None);
                 };
-                listed.size = shown.size_bytes;
-                (listed.content_type, listed.version) = (Some(shown.content_type), Some(shown.version));
+                listed.size = visible.size_bytes;
+                (listed.content_type, listed.version) = (Some(visible.content_type), Some(visible.version));
             }
             Summary::Parts { count } => listed.size = count,
             Summary::Object(current) => {
@@ -152,64 +159,67 @@ pub(crate) fn list(
         }
         Ok(Some((listed, 0)))
     })?;
-    let next = keys.last().filter(|_| is_cut).map(|last| last.key.clone());
+    let next = keys.last().filter(|_| is_truncated).map(|last| last.key.clone());
     Ok(ListingPage { keys, next })
 }
 
 /// Encoded conflict log entries in key order, which is chronological.
 #[derive(Debug)]
-pub(crate) struct Ledger {
+pub(crate) struct RawConflictPage {
     pub(crate) entries: Vec<(Bytes, Bytes)>,
     /// Whether more entries follow.
-    pub(crate) is_cut: bool,
+    pub(crate) is_truncated: bool,
 }
 
 /// Reads the conflict log entries of the matching namespaces, oldest first, starting at key `from`.
-pub(crate) fn ledger(
+pub(crate) fn conflict_log(
     store: &dyn Store,
-    is_wanted: impl Fn(&Namespace) -> bool,
+    matches_namespace: impl Fn(&Namespace) -> bool,
     from: &[u8],
     limit: usize,
-    within: Option<Within>,
-) -> Result<Ledger, RegionError> {
+    filter: Option<PartitionFilter>,
+) -> Result<RawConflictPage, RegionError> {
     let range = KeyRange {
         from: from.to_vec(),
-        ..LedgerKey::whole_range()
+        ..ConflictLogKey::full_range()
     };
-    let (entries, is_cut) = page(store, Family::Losers, &range, limit, |key, value| {
-        let partition = LedgerKey::decode(key)?.partition;
-        if within.is_some_and(|within| !within.part.contains(partition)) {
+    let (entries, is_truncated) = page(store, Family::ConflictLog, &range, limit, |key, value| {
+        let partition = ConflictLogKey::decode(key)?.partition;
+        if filter.is_some_and(|filter| !filter.partitions.contains(partition)) {
             return Ok(None);
         }
-        let entry = values::decode_ledger_entry(value)?;
-        if !is_wanted(&entry.record.namespace) {
+        let entry = values::decode_conflict_log_entry(value)?;
+        if !matches_namespace(&entry.record.namespace) {
             return Ok(None);
         }
         let entry = (Bytes::copy_from_slice(key), Bytes::copy_from_slice(value));
         Ok(Some((entry, key.len() + value.len())))
     })?;
-    Ok(Ledger { entries, is_cut })
+    Ok(RawConflictPage {
+        entries,
+        is_truncated,
+    })
 }
 
-impl Ledger {
+impl RawConflictPage {
     /// Decodes the entries into a page for clients. The cursor is the hex-encoded key of the last
     /// entry.
     pub(crate) fn into_page(self) -> Result<ConflictPage, RegionError> {
         let last = self.entries.last().map(|(key, _)| key.clone());
         let mut conflicts = Vec::with_capacity(self.entries.len());
         for (key, value) in self.entries {
-            let entry = values::decode_ledger_entry(&value)?;
+            let entry = values::decode_conflict_log_entry(&value)?;
             conflicts.push(ConflictView {
                 record: entry.record,
                 field: entry.field,
                 winner: entry.winner,
-                loser: entry.loser,
-                lost_at: LedgerKey::decode(&key)?.lost_at,
+                losing_version: entry.losing_version,
+                lost_at: ConflictLogKey::decode(&key)?.lost_at,
                 reason: entry.reason,
                 value: entry.value,
             });
         }
-        let next = last.filter(|_| self.is_cut).map(|key| hex::encode(&key));
+        let next = last.filter(|_| self.is_truncated).map(|key| hex::encode(&key));
         Ok(ConflictPage { conflicts, next })
     }
 }
@@ -222,7 +232,7 @@ pub(crate) fn start_after(cursor: &str) -> Result<Vec<u8>, RegionError> {
         )
     };
     let mut key = hex::decode(cursor).ok_or_else(invalid)?;
-    LedgerKey::decode(&key).map_err(|_| invalid())?;
+    ConflictLogKey::decode(&key).map_err(|_| invalid())?;
     key.push(0);
     Ok(key)
 }
@@ -232,8 +242,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_cursor_goes_on_right_after_the_key_that_it_names() {
-        let key = LedgerKey {
+    fn cursor_resumes_after_its_key() {
+        let key = ConflictLogKey {
             lost_at: WallTime::from_micros(258),
             partition: crate::model::ids::PartitionId(9),
             number: 10,
@@ -243,7 +253,7 @@ mod tests {
     }
 
     #[test]
-    fn a_text_that_no_listing_has_given_out_is_no_cursor() {
+    fn malformed_cursor_is_rejected() {
         for bad in [
             "",
             "00",

@@ -13,9 +13,9 @@ use crate::model::mutation::{self, Mutation};
 use crate::model::partition::PartitionState;
 use crate::model::replication::inbox::Inbox;
 use crate::partition::engine::PartitionEngine;
-use crate::partition::group::read_copy;
+use crate::partition::group::read_replica;
 use crate::partition::maintenance::MaintenanceQueue;
-use crate::partition::message::Drained;
+use crate::partition::message::DrainResult;
 use crate::partition::remote::still_missing;
 use crate::partition::replication::Replication;
 use crate::ports::clock::Clock as _;
@@ -23,12 +23,12 @@ use crate::ports::error_chain;
 use crate::storage::partition::{LoadError, load, read_digest};
 
 /// Reason that a partition does not accept writes.
-pub(super) enum Trouble {
+pub(super) enum BlockReason {
     /// Stopped until the node restarts.
     Stopped(String),
     /// Waiting for the store to recover. The state is then reloaded, unless it is known to be
     /// unchanged.
-    Store { why: String, is_state_known: bool },
+    Store { reason: String, is_state_known: bool },
     /// Installing a snapshot or another region's rows. The state is reloaded afterward.
     Installing,
 }
@@ -42,25 +42,25 @@ impl PartitionEngine {
             digest: Digest::default(),
             hasher: RowHasher::default(),
             replication: Replication::new(&context),
-            trouble: None,
+            blocked: None,
             inbox: Inbox::for_peers(context.peers.len()),
             lanes: BTreeMap::new(),
-            said_lost: BTreeMap::new(),
+            reported_lost: BTreeMap::new(),
             pending: VecDeque::new(),
             is_write_due: false,
             maintenance: MaintenanceQueue::default(),
             in_flight: None,
             joining: None,
-            is_whole: false,
-            is_filled: false,
-            begun: 0,
-            drained: Vec::new(),
+            is_complete: false,
+            is_synced: false,
+            dequeued_writes: 0,
+            drain_waiters: Vec::new(),
             context,
         };
         engine.read()?;
         let context = &engine.context;
         // Clear any pending commit left by a previous actor that failed.
-        context.health.commit_ended(partition, context.clock.tick());
+        context.health.on_commit_finished(partition, context.clock.tick());
         Ok(engine)
     }
 
@@ -79,123 +79,126 @@ impl PartitionEngine {
                 "replayed unapplied log entries"
             );
         }
-        let copy = read_copy(&context, partition)?;
+        let replica = read_replica(&context, partition)?;
         // Do this before publishing the state. Waiters use the configuration immediately, and
         // closed timestamps start after the published timestamps.
         context.refresh_partition(partition)?;
-        if !mutation::is_on(Mutation::ForgetLastStamp) {
+        if !mutation::is_on(Mutation::ForgetLastTimestamp) {
             context.hybrid_clock.observe(loaded.state.last_hlc);
         }
         context.usage.replace(partition, loaded.usage);
         (self.state, self.digest) = (loaded.state, loaded.digest);
-        self.replication.note_read(copy.applied);
-        self.show_state();
+        self.replication.on_state_reloaded(replica.applied);
+        self.publish_state();
         context.partitions.update(partition, |view| {
-            view.write_trouble = None;
-            view.stopped = self.stopped_because();
+            view.write_failure = None;
+            view.stopped = self.stop_reason();
             view.differs_from_leader = false;
-            view.raft_applied = copy.applied.unwrap_or_default();
+            view.raft_applied = replica.applied.unwrap_or_default();
             // The missing commits may be present now. Any remaining gap will be reported again.
             view.missing = None;
         });
-        self.show_copy(copy.is_whole, copy.is_filled);
+        self.publish_replica_status(replica.is_complete, replica.is_synced);
         // A write with an unknown outcome, possibly by a failed actor, may have added chunk
         // references.
-        context.new_references.note_unknown();
+        context.new_references.request_rescan();
         Ok(())
     }
 
     /// Reloads all state from the store.
     pub(super) fn reload(&mut self) {
         let read = self.read();
-        self.take_up(read);
+        self.finish_reload(read);
     }
 
     /// Rolls back an entry that was not and never will be written. Building the entry changed only
     /// the digest, so only the digest is reloaded. This must be cheap, because it happens on every
     /// write while the disk is full.
-    pub(super) fn take_back(&mut self) {
+    pub(super) fn roll_back(&mut self) {
         let read = self.read_digest();
-        self.take_up(read);
+        self.finish_reload(read);
     }
 
     fn read_digest(&mut self) -> Result<(), LoadError> {
         self.digest = read_digest(self.context.store.as_ref(), self.partition)?;
-        self.replication.note_digest_read();
-        self.show_state();
+        self.replication.on_digest_reloaded();
+        self.publish_state();
         let partitions = &self.context.partitions;
-        partitions.update(self.partition, |view| view.write_trouble = None);
+        partitions.update(self.partition, |view| view.write_failure = None);
         Ok(())
     }
 
     /// Resumes after the store has recovered.
-    pub(super) fn recovered(&mut self) {
-        match self.trouble {
-            Some(Trouble::Store {
+    pub(super) fn on_store_recovered(&mut self) {
+        match self.blocked {
+            Some(BlockReason::Store {
                 is_state_known: true, ..
-            }) => self.take_back(),
+            }) => self.roll_back(),
             _ => self.reload(),
         }
     }
 
     /// Resumes if the reload succeeded, and otherwise waits for the store.
-    fn take_up(&mut self, read: Result<(), LoadError>) {
+    fn finish_reload(&mut self, read: Result<(), LoadError>) {
         if let Err(error) = read {
             let error = error_chain(&error);
             tracing::error!(region = %self.context.identity.region, partition = %self.partition, %error, "failed to reload the partition state");
             return self.wait_for_store(error, false);
         }
-        if !matches!(self.trouble, Some(Trouble::Stopped(_))) {
-            self.trouble = None;
+        if !matches!(self.blocked, Some(BlockReason::Stopped(_))) {
+            self.blocked = None;
         }
-        self.context.partitions.announce(self.partition);
+        self.context.partitions.notify_subscribers(self.partition);
     }
 
     /// Rejects writes until the store recovers. Has no effect on a stopped partition.
-    pub(super) fn wait_for_store(&mut self, why: String, is_state_known: bool) {
-        if !matches!(self.trouble, Some(Trouble::Stopped(_))) {
+    pub(super) fn wait_for_store(&mut self, reason: String, is_state_known: bool) {
+        if !matches!(self.blocked, Some(BlockReason::Stopped(_))) {
             self.context
                 .partitions
-                .update(self.partition, |view| view.write_trouble = Some(why.clone()));
-            self.trouble = Some(Trouble::Store { why, is_state_known });
+                .update(self.partition, |view| view.write_failure = Some(reason.clone()));
+            self.blocked = Some(BlockReason::Store {
+                reason,
+                is_state_known,
+            });
         }
     }
 
     /// Stops the partition until the node restarts, and logs an error. Other partitions are
     /// unaffected (lesson 12).
-    pub(super) fn stop(&mut self, why: String) {
-        if !matches!(self.trouble, Some(Trouble::Stopped(_))) {
-            tracing::error!(region = %self.context.identity.region, partition = %self.partition, %why, "partition stopped");
+    pub(super) fn stop(&mut self, reason: String) {
+        if !matches!(self.blocked, Some(BlockReason::Stopped(_))) {
+            tracing::error!(region = %self.context.identity.region, partition = %self.partition, %reason, "partition stopped");
             self.context
                 .partitions
-                .update(self.partition, |view| view.stopped = Some(why.clone()));
+                .update(self.partition, |view| view.stopped = Some(reason.clone()));
             self.inbox.clear();
-            self.trouble = Some(Trouble::Stopped(why));
+            self.blocked = Some(BlockReason::Stopped(reason));
         }
     }
 
-    pub(super) fn stopped_because(&self) -> Option<String> {
-        match &self.trouble {
-            Some(Trouble::Stopped(why)) => Some(why.clone()),
+    pub(super) fn stop_reason(&self) -> Option<String> {
+        match &self.blocked {
+            Some(BlockReason::Stopped(reason)) => Some(reason.clone()),
             _ => None,
         }
     }
 
     pub(super) fn needs_recovery(&self) -> bool {
-        self.in_flight.is_none() && matches!(self.trouble, Some(Trouble::Store { .. }))
+        self.in_flight.is_none() && matches!(self.blocked, Some(BlockReason::Store { .. }))
     }
 
     /// Returns whether no write or proposal is in flight.
     pub(super) fn is_idle(&self) -> bool {
-        self.in_flight.is_none() && !self.replication.is_open()
+        self.in_flight.is_none() && !self.replication.has_pending_proposal()
     }
 
     /// Publishes the partition's state to the partition table.
-    pub(super) fn show_state(&self) {
+    pub(super) fn publish_state(&self) {
         let (root, held) = (self.digest.root(), self.inbox.len());
         // Other nodes' entries can be applied while this leader's proposal is outstanding. That
         // proposal keeps its timestamps, which are not published yet.
-        let is_open = self.replication.is_open();
+        let is_open = self.replication.has_pending_proposal();
         // Timestamps are also unknown for a committed entry that is not applied yet, for example
         // because the disk is full.
         let is_behind = self.replication.is_behind(false);
@@ -203,44 +206,48 @@ impl PartitionEngine {
             // The digest already includes the outstanding proposal, but the rows do not.
             let root = if is_open { view.digest_root } else { root };
             view.update(&self.state, root);
-            view.has_unknown_stamps = is_behind;
+            view.has_pending_timestamps = is_behind;
             view.held_commits = held;
             view.missing = still_missing(view.missing.take(), &self.state);
         });
         // The closed timestamp sent to other regions starts from the latest durable local
         // timestamp.
-        if let Some(stamp) = self.state.stamps.get(&self.context.identity.region) {
-            self.context.partitions.note_own_stamp(*stamp);
+        if let Some(timestamp) = self.state.timestamps.get(&self.context.identity.region) {
+            self.context.partitions.record_local_timestamp(*timestamp);
         }
     }
 
     /// Signals `done` once all previously admitted writes have completed.
-    pub(super) fn drain(&mut self, done: oneshot::Sender<Drained>) {
-        self.drained.push((self.begun + self.pending.len() as u64, done));
-        self.tell_drained();
+    pub(super) fn drain(&mut self, done: oneshot::Sender<DrainResult>) {
+        self.drain_waiters
+            .push((self.dequeued_writes + self.pending.len() as u64, done));
+        self.notify_drained();
     }
 
-    pub(super) fn tell_drained(&mut self) {
-        if self.drained.is_empty() || !self.is_idle() {
+    pub(super) fn notify_drained(&mut self) {
+        if self.drain_waiters.is_empty() || !self.is_idle() {
             return;
         }
         // Even with no write in flight, a blocked partition may not have applied every earlier
         // write.
-        let trouble = match &self.trouble {
-            Some(Trouble::Store { why, .. }) => Err(why.clone()),
-            Some(Trouble::Installing) => {
+        let result = match &self.blocked {
+            Some(BlockReason::Store { reason, .. }) => Err(reason.clone()),
+            Some(BlockReason::Installing) => {
                 Err("the partition is installing a snapshot or resync data".to_owned())
             }
-            Some(Trouble::Stopped(why)) if self.replication.is_shared() => Err(why.clone()),
+            Some(BlockReason::Stopped(reason)) if self.replication.is_replicated() => Err(reason.clone()),
             // A committed but unapplied entry may have originated here and may already be visible
             // on other nodes.
             None if self.replication.is_behind(false) => return,
-            Some(Trouble::Stopped(_)) | None => Ok(()),
+            Some(BlockReason::Stopped(_)) | None => Ok(()),
         };
         // Ignore writes queued after the drain request, because the queue never empties under load.
-        let begun = self.begun;
-        for (_, done) in self.drained.extract_if(.., |(wanted, _)| *wanted <= begun) {
-            let _ = done.send(trouble.clone());
+        let dequeued = self.dequeued_writes;
+        for (_, done) in self
+            .drain_waiters
+            .extract_if(.., |(target, _)| *target <= dequeued)
+        {
+            let _ = done.send(result.clone());
         }
     }
 }

@@ -13,15 +13,15 @@ use bytes::Bytes;
 use tokio::sync::oneshot;
 
 use crate::context::NodeContext;
-use crate::model::agreement::{Epoch, MemberId, OpenProposal, ProposalId, Resolution, takes_effect};
-use crate::model::entry::{Entry, RowsStep};
+use crate::model::consensus::{Epoch, MemberId, OpenProposal, ProposalId, Resolution, takes_effect};
+use crate::model::entry::{Entry, ResyncStep};
 use crate::model::hlc::Hlc;
 use crate::model::raft::RaftIndex;
 use crate::partition::engine::{Command, InFlight};
-use crate::partition::message::Arrived;
+use crate::partition::message::ReceivedSnapshot;
 use crate::ports::error_chain;
 use crate::ports::store::Durability;
-use crate::raft::{Agreed, Group, NotApplied};
+use crate::raft::{CommittedEntry, Group, RaftApplyError};
 use crate::wire::group::{Proposal, decode_entry, encode_entry};
 use crate::wire::raft::{StoredEntry, StoredPayload};
 
@@ -36,7 +36,7 @@ pub struct Leadership {
 }
 
 /// Channel that reports the result of applying committed entries.
-pub type WhenApplied = oneshot::Sender<Result<(), NotApplied>>;
+pub type AppliedSender = oneshot::Sender<Result<(), RaftApplyError>>;
 
 /// Replication mode of a partition within its region.
 pub(super) enum Replication {
@@ -57,7 +57,7 @@ pub(super) enum Readiness {
 
 /// This node's state as a member of a partition's Raft group.
 pub(super) struct RaftMember {
-    own: MemberId,
+    local_id: MemberId,
     /// Distinguishes this process's proposal numbers from those of other processes.
     boot_id: u64,
     leadership: Option<Leadership>,
@@ -67,20 +67,20 @@ pub(super) struct RaftMember {
     is_serving: bool,
     /// Number of the most recent proposal.
     proposals: u64,
-    pub(super) open: OpenProposal<InFlight>,
+    pub(super) pending_proposal: OpenProposal<InFlight>,
     /// Committed entries that have not been applied yet.
-    pub(super) agreed: VecDeque<Agreed>,
-    when_applied: Option<WhenApplied>,
+    pub(super) apply_queue: VecDeque<CommittedEntry>,
+    applied_tx: Option<AppliedSender>,
     /// Index of the last applied entry.
     pub(super) applied: Option<RaftIndex>,
     /// Snapshot to install once no write is in flight.
-    pub(super) snapshot: Option<(Arrived, WhenApplied)>,
+    pub(super) snapshot: Option<(ReceivedSnapshot, AppliedSender)>,
     /// Completion channel for the snapshot being installed.
-    installing: Option<WhenApplied>,
+    installing: Option<AppliedSender>,
     /// Set when the replica is being removed. Prevents further writes.
     pub(super) has_left: bool,
     /// Notified during replica removal once no write is in flight.
-    pub(super) left: Option<oneshot::Sender<()>>,
+    pub(super) left_tx: Option<oneshot::Sender<()>>,
 }
 
 /// The effect of a committed entry on this node.
@@ -91,7 +91,7 @@ pub(super) struct Committed {
     /// Whether the entry starts this node's leadership.
     pub(super) is_barrier: bool,
     /// The locally built entry, if this node proposed it.
-    pub(super) own: Option<InFlight>,
+    pub(super) local: Option<InFlight>,
     /// A local proposal that is not in the log and never will be.
     pub(super) lost: Option<InFlight>,
     /// The encoded entry for followers to replay. `None` if it has no effect.
@@ -101,12 +101,14 @@ pub(super) struct Committed {
 impl Replication {
     pub(super) fn new(context: &NodeContext) -> Self {
         let membership = context.membership.as_ref();
-        membership.map_or(Self::Solo, |membership| Self::of_member(membership.own, context))
+        membership.map_or(Self::Solo, |membership| {
+            Self::for_member(membership.local, context)
+        })
     }
 
-    pub(super) fn of_member(own: MemberId, context: &NodeContext) -> Self {
+    pub(super) fn for_member(local_id: MemberId, context: &NodeContext) -> Self {
         Self::Raft(Box::new(RaftMember {
-            own,
+            local_id,
             boot_id: context.boot_id,
             leadership: None,
             barrier: None,
@@ -114,14 +116,14 @@ impl Replication {
             // Start at a random number, because the log may contain proposals from a previous actor
             // in this process.
             proposals: context.entropy.next_u64() / 2,
-            open: OpenProposal::default(),
-            agreed: VecDeque::new(),
-            when_applied: None,
+            pending_proposal: OpenProposal::default(),
+            apply_queue: VecDeque::new(),
+            applied_tx: None,
             applied: None,
             snapshot: None,
             installing: None,
             has_left: false,
-            left: None,
+            left_tx: None,
         }))
     }
 
@@ -144,9 +146,9 @@ impl Replication {
 
     /// Returns whether this node is the serving leader. In single-node mode, that only requires a
     /// complete partition.
-    pub(super) fn is_in_charge(&self, is_whole: bool) -> bool {
+    pub(super) fn is_serving_leader(&self, is_complete: bool) -> bool {
         match self {
-            Self::Solo => is_whole,
+            Self::Solo => is_complete,
             Self::Raft(member) => member.is_serving,
         }
     }
@@ -160,13 +162,13 @@ impl Replication {
     }
 
     /// Returns whether a local proposal is awaiting its outcome.
-    pub(super) fn is_open(&self) -> bool {
-        matches!(self, Self::Raft(member) if member.open.is_open())
+    pub(super) fn has_pending_proposal(&self) -> bool {
+        matches!(self, Self::Raft(member) if member.pending_proposal.is_open())
     }
 
     /// Returns whether committed entries or a snapshot are waiting to be applied.
     pub(super) fn has_work(&self) -> bool {
-        matches!(self, Self::Raft(member) if !member.agreed.is_empty() || member.snapshot.is_some())
+        matches!(self, Self::Raft(member) if !member.apply_queue.is_empty() || member.snapshot.is_some())
     }
 
     /// Returns whether there may be committed entries that are not applied yet. `is_writing`
@@ -177,7 +179,7 @@ impl Replication {
 
     /// Returns whether other nodes may have committed entries that this node never received. In
     /// single-node mode, the local rows are authoritative.
-    pub(super) fn is_shared(&self) -> bool {
+    pub(super) fn is_replicated(&self) -> bool {
         matches!(self, Self::Raft(_))
     }
 
@@ -186,7 +188,7 @@ impl Replication {
     }
 
     /// Replicates an entry within the region. Returns `Continue` if the entry can be written now,
-    /// or `Break` with the proposal to submit first.
+    /// or `InjectedBug` with the proposal to submit first.
     ///
     /// Entries that change nothing are also proposed, so that a deposed leader cannot respond from
     /// stale state.
@@ -197,7 +199,7 @@ impl Replication {
                 let encoded = encode_entry(&entry.built.entry);
                 let (epoch, command) = member.propose(Some(encoded.into()));
                 let number = ProposalId(member.proposals);
-                member.open.proposed(number, epoch, entry);
+                member.pending_proposal.on_proposed(number, epoch, entry);
                 ControlFlow::Break(command)
             }
         }
@@ -211,24 +213,24 @@ impl Replication {
     /// fetched again after a crash.
     pub(super) fn durability(&self, entry: &Entry) -> Durability {
         match self {
-            Self::Solo if !matches!(entry.rows, Some(RowsStep::Stage { .. })) => Durability::Synced,
+            Self::Solo if !matches!(entry.resync_step, Some(ResyncStep::Stage { .. })) => Durability::Synced,
             _ => Durability::Deferred,
         }
     }
 
     /// Records that the state and digest were reloaded from the store, which contains exactly the
     /// committed entries up to `applied`.
-    pub(super) fn note_read(&mut self, applied: Option<RaftIndex>) {
+    pub(super) fn on_state_reloaded(&mut self, applied: Option<RaftIndex>) {
         if let Some(member) = self.member() {
             member.applied = applied;
         }
-        self.note_digest_read();
+        self.on_digest_reloaded();
     }
 
     /// Records that the digest was reloaded and no longer includes the pending proposal.
-    pub(super) fn note_digest_read(&mut self) {
+    pub(super) fn on_digest_reloaded(&mut self) {
         if let Some(member) = self.member()
-            && let Some(open) = member.open.open()
+            && let Some(open) = member.pending_proposal.state_mut()
         {
             open.is_outdated = true;
         }
@@ -237,7 +239,7 @@ impl Replication {
 
 impl RaftMember {
     fn is_behind(&self) -> bool {
-        self.open.is_open() || !self.agreed.is_empty()
+        self.pending_proposal.is_open() || !self.apply_queue.is_empty()
     }
 
     fn propose(&mut self, entry: Option<Bytes>) -> (Epoch, Command) {
@@ -254,7 +256,7 @@ impl RaftMember {
 
     /// Handles gaining or losing leadership. For a new leader, returns the command that proposes
     /// the barrier entry.
-    pub(super) fn lead(&mut self, leadership: Option<Leadership>) -> Command {
+    pub(super) fn set_leadership(&mut self, leadership: Option<Leadership>) -> Command {
         (self.is_serving, self.barrier) = (false, None);
         self.leadership = leadership;
         if self.leadership.is_none() {
@@ -267,21 +269,21 @@ impl RaftMember {
 
     /// Starts serving reads and writes. Returns the epoch, or `None` if this node is no longer the
     /// leader.
-    pub(super) fn serve(&mut self) -> Option<Epoch> {
+    pub(super) fn start_serving(&mut self) -> Option<Epoch> {
         self.is_serving = self.leadership.is_some();
         self.leadership.as_ref().map(|leadership| leadership.epoch)
     }
 
-    pub(super) fn agree(&mut self, entries: Vec<Agreed>, done: WhenApplied) {
-        self.agreed = entries.into();
-        self.when_applied = Some(done);
+    pub(super) fn enqueue_committed(&mut self, entries: Vec<CommittedEntry>, done: AppliedSender) {
+        self.apply_queue = entries.into();
+        self.applied_tx = Some(done);
     }
 
     /// Pops the next committed entry. Notifies the Raft group if the queue is empty.
-    pub(super) fn next(&mut self) -> Option<Agreed> {
-        let next = self.agreed.pop_front();
+    pub(super) fn next(&mut self) -> Option<CommittedEntry> {
+        let next = self.apply_queue.pop_front();
         if next.is_none()
-            && let Some(done) = self.when_applied.take()
+            && let Some(done) = self.applied_tx.take()
         {
             let _ = done.send(Ok(()));
         }
@@ -291,35 +293,35 @@ impl RaftMember {
     /// Pops the next committed entry if it passes `is_wanted` and can be batched with the previous
     /// entry. That requires an entry from another node that affects neither a local proposal nor
     /// local leadership. All other entries, including undecodable ones, are left for
-    /// [`Self::committed`].
-    pub(super) fn take_following(
+    /// [`Self::classify_committed`].
+    pub(super) fn take_next_batchable(
         &mut self,
-        before: RaftIndex,
+        previous: RaftIndex,
         is_wanted: impl FnOnce(&Entry) -> bool,
-    ) -> Option<(Agreed, Entry)> {
-        let next = &self.agreed.front()?.entry;
-        if self.open.is_open() || next.id.index.0 != before.0 + 1 {
+    ) -> Option<(CommittedEntry, Entry)> {
+        let next = &self.apply_queue.front()?.entry;
+        if self.pending_proposal.is_open() || next.id.index.0 != previous.0 + 1 {
             return None;
         }
         let bytes = proposal_of(next, epoch_of(next)).ok()??.entry?;
         let entry = decode_entry(&bytes).ok().filter(is_wanted)?;
-        Some((self.agreed.pop_front()?, entry))
+        Some((self.apply_queue.pop_front()?, entry))
     }
 
     /// Reports that committed entries cannot be applied, which stops the Raft group.
-    pub(super) fn fail(&mut self, why: &str) {
-        self.agreed.clear();
-        if let Some(done) = self.when_applied.take() {
-            let _ = done.send(Err(NotApplied(why.to_owned())));
+    pub(super) fn fail(&mut self, reason: &str) {
+        self.apply_queue.clear();
+        if let Some(done) = self.applied_tx.take() {
+            let _ = done.send(Err(RaftApplyError(reason.to_owned())));
         }
     }
 
     /// Takes the pending snapshot, if it still needs to be installed.
-    pub(super) fn take_snapshot(&mut self) -> Option<Arrived> {
+    pub(super) fn take_snapshot(&mut self) -> Option<ReceivedSnapshot> {
         let (snapshot, done) = self.snapshot.take()?;
         // Entries received in the meantime, possibly from another leader, already cover the
         // snapshot. Entries reported to openraft as applied must not be rolled back.
-        if snapshot.upto <= self.applied {
+        if snapshot.last_index <= self.applied {
             let _ = done.send(Ok(()));
             return None;
         }
@@ -328,9 +330,9 @@ impl RaftMember {
     }
 
     /// Reports the result of installing a snapshot.
-    pub(super) fn installed(&mut self, result: Result<(), String>) {
+    pub(super) fn finish_install(&mut self, result: Result<(), String>) {
         if let Some(done) = self.installing.take() {
-            let _ = done.send(result.map_err(NotApplied));
+            let _ = done.send(result.map_err(RaftApplyError));
         }
     }
 
@@ -338,34 +340,37 @@ impl RaftMember {
     ///
     /// # Errors
     /// Fails if the entry cannot be decoded or does not directly follow the last applied entry.
-    pub(super) fn committed(&mut self, entry: &StoredEntry) -> Result<Committed, String> {
+    pub(super) fn classify_committed(&mut self, entry: &StoredEntry) -> Result<Committed, String> {
         let index = entry.id.index;
-        let logged_in = epoch_of(entry);
-        let proposal = proposal_of(entry, logged_in)?;
-        let is_own =
-            |proposal: &&Proposal| proposal.boot_id == self.boot_id && proposal.epoch.leader == self.own;
-        let number = proposal.as_ref().filter(is_own).map(|proposal| proposal.number);
+        let log_epoch = epoch_of(entry);
+        let proposal = proposal_of(entry, log_epoch)?;
+        let is_local =
+            |proposal: &&Proposal| proposal.boot_id == self.boot_id && proposal.epoch.leader == self.local_id;
+        let number = proposal.as_ref().filter(is_local).map(|proposal| proposal.number);
         let mut committed = Committed {
             is_applied: self.applied.is_some_and(|applied| index <= applied),
             is_barrier: number.is_some() && number == self.barrier,
-            own: None,
+            local: None,
             lost: None,
             entry: proposal.and_then(|proposal| proposal.entry),
         };
         if committed.is_applied {
             return Ok(committed);
         }
-        let due = self.applied.map_or(0, |applied| applied.0 + 1);
-        if index.0 != due {
-            return Err(format!("entry {due} is missing, found entry {index} instead"));
+        let expected = self.applied.map_or(0, |applied| applied.0 + 1);
+        if index.0 != expected {
+            return Err(format!(
+                "entry {expected} is missing, found entry {index} instead"
+            ));
         }
-        let resolved = logged_in.and_then(|epoch| self.open.applied(epoch, number.map(ProposalId)));
+        let resolved =
+            log_epoch.and_then(|epoch| self.pending_proposal.on_applied(epoch, number.map(ProposalId)));
         match resolved {
-            Some((own, Resolution::Made)) => committed.own = Some(own),
-            Some((lost, Resolution::NeverMade)) => committed.lost = Some(lost),
+            Some((local, Resolution::Applied)) => committed.local = Some(local),
+            Some((lost, Resolution::NeverApplied)) => committed.lost = Some(lost),
             // An earlier proposal from this process either precedes the barrier in the log or is
             // lost.
-            None if committed.is_barrier => committed.lost = self.open.close(),
+            None if committed.is_barrier => committed.lost = self.pending_proposal.close(),
             None => {}
         }
         Ok(committed)
@@ -379,11 +384,11 @@ fn epoch_of(entry: &StoredEntry) -> Option<Epoch> {
 }
 
 /// Returns the proposal in `entry`, if it takes effect.
-fn proposal_of(entry: &StoredEntry, logged_in: Option<Epoch>) -> Result<Option<Proposal>, String> {
+fn proposal_of(entry: &StoredEntry, log_epoch: Option<Epoch>) -> Result<Option<Proposal>, String> {
     let StoredPayload::Proposal(bytes) = &entry.payload else {
         return Ok(None);
     };
     let proposal = Proposal::decode(bytes).map_err(|error| error_chain(&error))?;
-    let has_effect = logged_in.is_some_and(|epoch| takes_effect(proposal.epoch, epoch));
+    let has_effect = log_epoch.is_some_and(|epoch| takes_effect(proposal.epoch, epoch));
     Ok(has_effect.then_some(proposal))
 }

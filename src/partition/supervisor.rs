@@ -17,7 +17,7 @@ use crate::context::NodeContext;
 use crate::model::ids::PartitionId;
 use crate::model::limits;
 use crate::model::mutation::{self, Mutation};
-use crate::model::restart_budget::{AfterFailure, RestartBudget};
+use crate::model::restart_budget::{RestartBudget, RestartDecision};
 use crate::partition::PartitionHandle;
 use crate::ports::clock::Clock as _;
 use crate::ports::error_chain;
@@ -80,14 +80,14 @@ impl Actor for Supervisor {
         supervision: &mut Supervision,
     ) -> Result<(), ActorProcessingErr> {
         if let SupervisionEvent::ActorFailed(child, error) = event {
-            supervision.note_failure(&myself, &child, &error);
+            supervision.on_child_failure(&myself, &child, &error);
         }
         Ok(())
     }
 }
 
 impl Supervision {
-    fn note_failure(
+    fn on_child_failure(
         &mut self,
         myself: &ActorRef<SupervisorMessage>,
         child: &ActorCell,
@@ -98,33 +98,33 @@ impl Supervision {
         let failed = partitions.find(|handle| handle.actor_id() == Some(child.get_id()));
         let Some(partition) = failed.map(PartitionHandle::partition) else {
             tracing::error!(%region, child = %child.get_id(), %error, "an actor failed");
-            self.context.failures.note(error.to_string());
+            self.context.failures.record(error.to_string());
             return;
         };
         let budget = self.budgets.entry(partition).or_default();
-        if let AfterFailure::Stop(count) = budget.failed(self.context.clock.tick()) {
-            let why =
+        if let RestartDecision::Stop(count) = budget.on_failure(self.context.clock.tick()) {
+            let reason =
                 format!("the partition failed {count} times within a minute, most recently with: {error}");
-            tracing::error!(%region, %partition, %why, "partition stopped");
+            tracing::error!(%region, %partition, %reason, "partition stopped");
             self.context.partitions.update(partition, |view| {
-                view.stopped = Some(format!("{why}; restart the node"));
+                view.stopped = Some(format!("{reason}; restart the node"));
             });
             self.partitions[usize::from(partition.0)].abandon();
             return;
         }
         tracing::error!(%region, %partition, %error, "partition failed; restarting it");
-        self.start_later(myself, partition, &error.to_string());
+        self.schedule_restart(myself, partition, &error.to_string());
     }
 
     /// Schedules a partition restart for when its in-flight writes have finished.
-    fn start_later(&self, myself: &ActorRef<SupervisorMessage>, partition: PartitionId, error: &str) {
+    fn schedule_restart(&self, myself: &ActorRef<SupervisorMessage>, partition: PartitionId, error: &str) {
         self.context.partitions.update(partition, |view| {
-            view.write_trouble = Some(format!("the partition failed and is restarting: {error}"));
+            view.write_failure = Some(format!("the partition failed and is restarting: {error}"));
         });
-        self.context.groups.note_failure(partition, false);
+        self.context.groups.on_actor_failure(partition, false);
         let (me, context) = (myself.clone(), Arc::clone(&self.context));
         tokio::spawn(async move {
-            while !mutation::is_on(Mutation::RestartAtOnce) {
+            while !mutation::is_on(Mutation::RestartWithoutDrain) {
                 tokio::time::sleep(Duration::from_millis(limits::PARTITION_RESTART_DELAY_MS)).await;
                 match flush(&context).await {
                     Ok(()) => break,
@@ -145,21 +145,21 @@ impl Supervision {
         let handle = &self.partitions[usize::from(partition.0)];
         match handle.restart(&self.context, myself.get_cell()).await {
             Ok(()) => {
-                self.context.groups.note_failure(partition, true);
-                self.context.failures.note_restart();
+                self.context.groups.on_actor_failure(partition, true);
+                self.context.failures.record_restart();
                 // A write with an unknown outcome may have succeeded.
-                self.context.partitions.announce(partition);
+                self.context.partitions.notify_subscribers(partition);
                 tracing::info!(%region, %partition, "partition restarted");
             }
-            Err(error) => self.try_again(myself, partition, &error.to_string()),
+            Err(error) => self.retry_restart(myself, partition, &error.to_string()),
         }
     }
 
     /// Schedules another restart. Retries are unlimited because the store may recover.
-    fn try_again(&self, myself: &ActorRef<SupervisorMessage>, partition: PartitionId, error: &str) {
+    fn retry_restart(&self, myself: &ActorRef<SupervisorMessage>, partition: PartitionId, error: &str) {
         let region = self.context.identity.region;
         tracing::error!(%region, %partition, %error, "failed to load the partition; retrying");
-        self.start_later(myself, partition, error);
+        self.schedule_restart(myself, partition, error);
     }
 }
 
@@ -169,16 +169,16 @@ impl Supervision {
 /// # Errors
 /// Fails if the outcome of those writes cannot be determined yet.
 pub(crate) async fn flush(context: &NodeContext) -> Result<(), StoreError> {
-    let (done, ended) = oneshot::channel();
-    let told = Box::new(move |result| {
+    let (done, done_rx) = oneshot::channel();
+    let callback = Box::new(move |result| {
         let _ = done.send(result);
     });
     // An empty write set acts as a barrier behind earlier submissions. Its result is irrelevant,
     // unless it was never queued.
     context
         .committer
-        .submit(WriteSet::new(), Durability::Synced, told);
-    if let Ok(Err(error @ StoreError::Overloaded { .. })) = ended.await {
+        .submit(WriteSet::new(), Durability::Synced, callback);
+    if let Ok(Err(error @ StoreError::Overloaded { .. })) = done_rx.await {
         return Err(error);
     }
     // A write reported as failed may have reached the disk, which only becomes visible after

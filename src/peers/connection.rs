@@ -24,13 +24,13 @@ use crate::peers::error::{CallError, ConnectionError};
 use crate::peers::streams::{next, unexpected};
 use crate::ports::link::{Connection, FrameReceiver, FrameSender, Stream};
 use crate::wire::codec::DecodeError;
-use crate::wire::messages::{CallAnswer, CallId, CallRequest, ENVELOPE_BYTES_MAX, Message};
+use crate::wire::messages::{CallId, CallRequest, CallResponse, ENVELOPE_BYTES_MAX, Message};
 
 /// Returns the number of permits needed for a request body of this size.
-pub(super) fn places(body_bytes: usize) -> u32 {
-    let places = 1 + body_bytes / limits::CALL_PLACE_BYTES;
+pub(super) fn permits_for(body_bytes: usize) -> u32 {
+    let permits = 1 + body_bytes / limits::CALL_SLOT_BYTES;
     // Acquiring more than the semaphore's capacity would never succeed.
-    u32::try_from(places.min(limits::CALL_PLACES_MAX)).expect("clamped to a small limit")
+    u32::try_from(permits.min(limits::CALL_SLOTS_MAX)).expect("clamped to a small limit")
 }
 
 /// Yields so that runnable tasks can add their messages to the next frame. Under load, this halves
@@ -38,11 +38,11 @@ pub(super) fn places(body_bytes: usize) -> u32 {
 ///
 /// Do not use this for a lone message: a worker thread that goes idle and then resumes wakes
 /// another worker.
-pub(super) async fn gather() {
+pub(super) async fn yield_for_batching() {
     tokio::task::yield_now().await;
 }
 
-type Outcome = Result<Bytes, CallError>;
+type CallResult = Result<Bytes, CallError>;
 
 /// Connection to a node in the local region or a remote region.
 pub(crate) struct PeerConnection {
@@ -54,10 +54,10 @@ pub(crate) struct PeerConnection {
 impl PeerConnection {
     /// Creates a handle in the disconnected state.
     pub(super) fn new(node: NodeId) -> Self {
-        let places = Arc::new(Semaphore::new(limits::CALL_PLACES_MAX));
+        let permits = Arc::new(Semaphore::new(limits::CALL_SLOTS_MAX));
         Self {
-            small: CallQueue::new(node, Arc::clone(&places), 0),
-            large: CallQueue::new(node, places, limits::CALL_PLACES_FOR_SMALL),
+            small: CallQueue::new(node, Arc::clone(&permits), 0),
+            large: CallQueue::new(node, permits, limits::SMALL_CALL_RESERVED_SLOTS),
         }
     }
 
@@ -70,8 +70,8 @@ impl PeerConnection {
     /// # Errors
     /// Returns [`CallError`] as soon as the request cannot be sent, the connection is lost or the
     /// timeout expires.
-    pub(crate) async fn call(&self, partition: PartitionId, body: Bytes, timeout: Duration) -> Outcome {
-        let queue = if places(body.len()) == 1 {
+    pub(crate) async fn call(&self, partition: PartitionId, body: Bytes, timeout: Duration) -> CallResult {
+        let queue = if permits_for(body.len()) == 1 {
             &self.small
         } else {
             &self.large
@@ -85,9 +85,9 @@ impl PeerConnection {
     }
 
     /// Fails pending calls and rejects new ones after a disconnect or a failed connection attempt.
-    pub(super) fn down(&self, why: &str) {
-        self.small.down(why);
-        self.large.down(why);
+    pub(super) fn set_disconnected(&self, cause: &str) {
+        self.small.set_disconnected(cause);
+        self.large.set_disconnected(cause);
     }
 
     /// Sends requests and receives responses on a new connection until it fails.
@@ -97,8 +97,8 @@ impl PeerConnection {
         let (small, large) = (connection.open_stream().await?, connection.open_stream().await?);
         tokio::select! {
             biased;
-            ended = self.small.run(connection, small) => ended,
-            ended = self.large.run(connection, large) => ended,
+            result = self.small.run(connection, small) => result,
+            result = self.large.run(connection, large) => result,
         }
     }
 
@@ -106,17 +106,17 @@ impl PeerConnection {
     #[cfg(test)]
     pub(super) fn load(&self) -> (usize, usize) {
         let calls = self.small.lock().calls.len() + self.large.lock().calls.len();
-        (calls, self.small.places.available_permits())
+        (calls, self.small.permits.available_permits())
     }
 }
 
 /// A request awaiting its response.
 struct Call {
-    answer: oneshot::Sender<Outcome>,
+    response_tx: oneshot::Sender<CallResult>,
     /// The request, until it is moved into a frame.
     unsent: Option<CallRequest>,
     /// Released when the call is removed from the table.
-    _places: OwnedSemaphorePermit,
+    _permits: OwnedSemaphorePermit,
 }
 
 struct Inner {
@@ -133,36 +133,36 @@ struct CallQueue {
     node: NodeId,
     inner: Mutex<Inner>,
     /// Permits shared by all queues to the peer, which enforces a single limit across them.
-    places: Arc<Semaphore>,
+    permits: Arc<Semaphore>,
     /// Number of permits reserved for other queues.
-    places_spared: usize,
+    reserved_permits: usize,
     /// Wakes the sender when a request is queued.
     wake: Notify,
 }
 
 /// Removes a call from the table when its caller stops waiting.
-struct Waiting<'a> {
+struct CallGuard<'a> {
     queue: &'a CallQueue,
     id: CallId,
 }
 
-impl Waiting<'_> {
+impl CallGuard<'_> {
     /// Removes the call. Returns whether it may have been sent, or `None` if it was already
     /// removed.
-    fn give_up(&self) -> Option<bool> {
+    fn cancel(&self) -> Option<bool> {
         let call = self.queue.lock().calls.remove(&self.id)?;
         Some(call.unsent.is_none())
     }
 }
 
-impl Drop for Waiting<'_> {
+impl Drop for CallGuard<'_> {
     fn drop(&mut self) {
-        let _ = self.give_up();
+        let _ = self.cancel();
     }
 }
 
 impl CallQueue {
-    fn new(node: NodeId, places: Arc<Semaphore>, places_spared: usize) -> Self {
+    fn new(node: NodeId, permits: Arc<Semaphore>, reserved_permits: usize) -> Self {
         let inner = Inner {
             connection: Err(Arc::from("no connection has been established yet")),
             calls: BTreeMap::new(),
@@ -172,8 +172,8 @@ impl CallQueue {
         Self {
             node,
             inner: Mutex::new(inner),
-            places,
-            places_spared,
+            permits,
+            reserved_permits,
             wake: Notify::new(),
         }
     }
@@ -182,53 +182,53 @@ impl CallQueue {
         self.inner.lock()
     }
 
-    fn not_connected(&self, why: &str) -> CallError {
-        CallError::new(format!("node {} is not connected: {why}", self.node), false)
+    fn not_connected(&self, cause: &str) -> CallError {
+        CallError::new(format!("node {} is not connected: {cause}", self.node), false)
     }
 
-    async fn call(&self, partition: PartitionId, body: Bytes, timeout: Duration) -> Outcome {
+    async fn call(&self, partition: PartitionId, body: Bytes, timeout: Duration) -> CallResult {
         let timeout_ms = timeout.as_millis().min(u128::from(limits::CALL_TIMEOUT_MS_MAX));
         let timeout_ms = u32::try_from(timeout_ms).expect("the limit fits u32");
-        let (id, mut answer) = self.enter(partition, body, timeout_ms)?;
-        let waiting = Waiting { queue: self, id };
+        let (id, mut response_rx) = self.enqueue(partition, body, timeout_ms)?;
+        let guard = CallGuard { queue: self, id };
         self.wake.notify_one();
         let timeout = Duration::from_millis(u64::from(timeout_ms));
-        let in_time = tokio::time::timeout(timeout, &mut answer).await;
-        let ended = match in_time {
-            Ok(ended) => ended,
-            Err(_) => match waiting.give_up() {
-                Some(is_sent) => return Err(CallError::late(self.node, timeout, is_sent)),
+        let in_time = tokio::time::timeout(timeout, &mut response_rx).await;
+        let result = match in_time {
+            Ok(result) => result,
+            Err(_) => match guard.cancel() {
+                Some(is_sent) => return Err(CallError::timed_out(self.node, timeout, is_sent)),
                 // Completion raced with the timeout. The task that removed the call is about to
                 // send its result.
-                None => answer.await,
+                None => response_rx.await,
             },
         };
-        ended.expect("a removed call receives a result unless its caller canceled it")
+        result.expect("a removed call receives a result unless its caller canceled it")
     }
 
     fn connection(&self) -> Result<Arc<dyn Connection>, CallError> {
         let connection = self.lock().connection.clone();
-        connection.map_err(|why| self.not_connected(&why))
+        connection.map_err(|cause| self.not_connected(&cause))
     }
 
-    fn enter(
+    fn enqueue(
         &self,
         partition: PartitionId,
         body: Bytes,
         timeout_ms: u32,
-    ) -> Result<(CallId, oneshot::Receiver<Outcome>), CallError> {
+    ) -> Result<(CallId, oneshot::Receiver<CallResult>), CallError> {
         let len = body.len();
         check_length(len)?;
         let mut inner = self.lock();
-        if let Err(why) = &inner.connection {
-            return Err(self.not_connected(why));
+        if let Err(cause) = &inner.connection {
+            return Err(self.not_connected(cause));
         }
-        let taken = Arc::clone(&self.places).try_acquire_many_owned(places(len));
+        let acquired = Arc::clone(&self.permits).try_acquire_many_owned(permits_for(len));
         // Leave the reserved permits available.
-        let taken = taken
+        let acquired = acquired
             .ok()
-            .filter(|_| self.places.available_permits() >= self.places_spared);
-        let taken = taken.ok_or_else(|| {
+            .filter(|_| self.permits.available_permits() >= self.reserved_permits);
+        let acquired = acquired.ok_or_else(|| {
             let reason = format!("too many requests to node {} are in flight: try again", self.node);
             CallError::new(reason, false)
         })?;
@@ -236,14 +236,14 @@ impl CallQueue {
         inner.next_id = id.next();
         let (sender, receiver) = oneshot::channel();
         let call = Call {
-            answer: sender,
+            response_tx: sender,
             unsent: Some(CallRequest {
                 id,
                 partition,
                 timeout_ms,
                 body,
             }),
-            _places: taken,
+            _permits: acquired,
         };
         inner.calls.insert(id, call);
         Ok((id, receiver))
@@ -252,22 +252,22 @@ impl CallQueue {
     // --- Connection task
 
     /// Starts accepting calls on `connection`.
-    fn up(&self, connection: Arc<dyn Connection>) {
+    fn set_connected(&self, connection: Arc<dyn Connection>) {
         self.lock().connection = Ok(connection);
     }
 
-    fn down(&self, why: &str) {
-        let ended = {
+    fn set_disconnected(&self, cause: &str) {
+        let pending = {
             let mut inner = self.lock();
-            inner.connection = Err(Arc::from(why));
+            inner.connection = Err(Arc::from(cause));
             inner.next_unsent = inner.next_id;
             std::mem::take(&mut inner.calls)
         };
-        for call in ended.into_values() {
-            let reason = format!("the connection to node {} was lost: {why}", self.node);
+        for call in pending.into_values() {
+            let reason = format!("the connection to node {} was lost: {cause}", self.node);
             // The caller may have stopped waiting.
             let _ = call
-                .answer
+                .response_tx
                 .send(Err(CallError::new(reason, call.unsent.is_none())));
         }
     }
@@ -282,10 +282,10 @@ impl CallQueue {
             mut sender,
             mut receiver,
         } = stream;
-        self.up(Arc::clone(connection));
+        self.set_connected(Arc::clone(connection));
         tokio::select! {
             biased;
-            taken = self.take_answers(receiver.as_mut()) => taken,
+            received = self.receive_responses(receiver.as_mut()) => received,
             sent = self.send(sender.as_mut()) => sent,
         }
     }
@@ -297,7 +297,7 @@ impl CallQueue {
             }
             self.wake.notified().await;
             if self.is_busy() {
-                gather().await;
+                yield_for_batching().await;
             }
         }
     }
@@ -311,10 +311,13 @@ impl CallQueue {
         oldest.is_some_and(|(id, _)| *id < inner.next_unsent)
     }
 
-    async fn take_answers(&self, receiver: &mut dyn FrameReceiver) -> Result<Infallible, ConnectionError> {
+    async fn receive_responses(
+        &self,
+        receiver: &mut dyn FrameReceiver,
+    ) -> Result<Infallible, ConnectionError> {
         loop {
             match next(receiver, "responses").await? {
-                Message::Answers(answers) => self.answered(answers)?,
+                Message::Responses(responses) => self.deliver_responses(responses)?,
                 other => return Err(unexpected(&other, "responses")),
             }
         }
@@ -331,8 +334,8 @@ impl CallQueue {
                 calls, next_unsent, ..
             } = &mut *inner;
             for call in calls.range_mut(*next_unsent..).map(|(_, call)| call) {
-                let waiting = call.unsent.as_ref().map_or(0, |unsent| unsent.body.len());
-                bytes += waiting + ENVELOPE_BYTES_MAX;
+                let body_len = call.unsent.as_ref().map_or(0, |unsent| unsent.body.len());
+                bytes += body_len + ENVELOPE_BYTES_MAX;
                 // The limit is inclusive.
                 if bytes > limits::CALL_FRAME_BYTES && !requests.is_empty() {
                     break;
@@ -346,8 +349,8 @@ impl CallQueue {
     }
 
     /// Delivers responses to their callers, discarding those for canceled calls.
-    fn answered(&self, answers: Vec<CallAnswer>) -> Result<(), DecodeError> {
-        for CallAnswer { id, result } in answers {
+    fn deliver_responses(&self, responses: Vec<CallResponse>) -> Result<(), DecodeError> {
+        for CallResponse { id, result } in responses {
             let call = {
                 let mut inner = self.lock();
                 // A response to an unsent request is a protocol violation.
@@ -359,9 +362,9 @@ impl CallQueue {
             };
             if let Some(call) = call {
                 let failed =
-                    |why| CallError::new(format!("request to node {} failed: {why}", self.node), true);
+                    |cause| CallError::new(format!("request to node {} failed: {cause}", self.node), true);
                 // The caller may have stopped waiting.
-                let _ = call.answer.send(result.map_err(failed));
+                let _ = call.response_tx.send(result.map_err(failed));
             }
         }
         Ok(())

@@ -22,26 +22,26 @@ use crate::ports::link::{Connection, DialTarget, LinkError, Stream};
 use crate::wire::messages::Introduction;
 
 /// Connection lifetime after which the backoff resets.
-const STEADY_MS: u64 = 10_000;
+const BACKOFF_RESET_MS: u64 = 10_000;
 /// Initial backoff. Short, because a restarting node returns within seconds and its peers are
 /// waiting for it.
-const PAUSE_MS_MIN: u64 = 100;
+const BACKOFF_MS_MIN: u64 = 100;
 /// Maximum backoff within a region, where one handshake per second is cheap.
-const PAUSE_MS_MAX: u64 = 1000;
+const BACKOFF_MS_MAX: u64 = 1000;
 /// Maximum backoff between regions.
-const PAUSE_TO_REGION_MS_MAX: u64 = 5000;
+const CROSS_REGION_BACKOFF_MS_MAX: u64 = 5000;
 /// Minimum age of a dial attempt before it can be restarted. Prevents nodes that start together
 /// from aborting each other's attempts.
-const ANSWER_TIME: Duration = Duration::from_millis(100);
+const DIAL_GRACE_PERIOD: Duration = Duration::from_millis(100);
 /// Minimum age of a cross-region dial attempt before it can be restarted.
-const ANSWER_TIME_OF_REGION: Duration = Duration::from_millis(500);
+const CROSS_REGION_DIAL_GRACE_PERIOD: Duration = Duration::from_millis(500);
 /// Delay before redialing a peer that has paused the link.
-const PAUSED_THERE: Duration = Duration::from_secs(1);
+const REMOTE_PAUSE_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// Interval between checks of a locally paused link.
-const PAUSED_HERE: Duration = Duration::from_millis(100);
+const LOCAL_PAUSE_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Dials one node.
-pub(super) struct Dialler {
+pub(super) struct Dialer {
     pub(super) shared: Arc<Shared>,
     pub(super) service: Arc<dyn PeerService>,
     pub(super) target: DialTarget,
@@ -49,92 +49,92 @@ pub(super) struct Dialler {
 }
 
 /// Closes the connection and fails its calls when the session ends, even if the task is aborted.
-struct Up<'a> {
-    dialler: &'a Dialler,
+struct SessionGuard<'a> {
+    dialer: &'a Dialer,
     connection: Arc<dyn Connection>,
     error: ConnectionError,
 }
 
-impl Drop for Up<'_> {
+impl Drop for SessionGuard<'_> {
     fn drop(&mut self) {
-        let why = error_chain(&self.error);
-        self.connection.close(self.error.close_code(), &why);
-        if !self.error.is_own_doing() {
-            let PeerNode { region, node } = self.dialler.node();
-            tracing::warn!(own = %self.dialler.shared.own.node, peer = %region, %node, error = %why, "link to peer is down");
+        let reason = error_chain(&self.error);
+        self.connection.close(self.error.close_code(), &reason);
+        if !self.error.is_local_close() {
+            let PeerNode { region, node } = self.dialer.node();
+            tracing::warn!(local = %self.dialer.shared.local.node, peer = %region, %node, error = %reason, "link to peer is down");
         }
-        self.dialler.down(&self.error, &why);
+        self.dialer.on_disconnected(&self.error, &reason);
     }
 }
 
-impl Dialler {
+impl Dialer {
     fn node(&self) -> PeerNode {
         PeerNode::from(&self.target)
     }
 
     /// Connects and reconnects until the task is aborted.
     pub(super) async fn run(self) {
-        let (own, PeerNode { region, node }) = (self.shared.own.node, self.node());
-        let (longest_ms, answer_time) = match region == self.shared.own.region {
-            true => (PAUSE_MS_MAX, ANSWER_TIME),
-            false => (PAUSE_TO_REGION_MS_MAX, ANSWER_TIME_OF_REGION),
+        let (local, PeerNode { region, node }) = (self.shared.local.node, self.node());
+        let (max_ms, grace_period) = match region == self.shared.local.region {
+            true => (BACKOFF_MS_MAX, DIAL_GRACE_PERIOD),
+            false => (CROSS_REGION_BACKOFF_MS_MAX, CROSS_REGION_DIAL_GRACE_PERIOD),
         };
         // Track consecutive failures, and the last logged error to suppress duplicates.
         let (mut failures, mut logged) = (0_u32, None);
         loop {
             while self.service.is_paused(&self.node()) {
-                sleep(PAUSED_HERE).await;
+                sleep(LOCAL_PAUSE_POLL_INTERVAL).await;
             }
-            let boot = self.shared.boot_of(self.node());
-            let restarted = || self.shared.restart_of(self.node(), boot);
+            let boot = self.shared.boot_id(self.node());
+            let restarted = || self.shared.wait_for_restart(self.node(), boot);
             let connected = tokio::select! {
                 biased;
                 connected = self.shared.network.dial(&self.target) => connected,
-                _ = join(restarted(), sleep(answer_time)) => continue,
+                _ = join(restarted(), sleep(grace_period)) => continue,
             };
-            let is_paused_there = match self.introduce(connected).await {
-                Ok((connection, control, theirs)) => {
-                    tracing::info!(%own, peer = %region, %node, "link to peer is up");
+            let is_paused_by_peer = match self.handshake(connected).await {
+                Ok((connection, control, remote)) => {
+                    tracing::info!(%local, peer = %region, %node, "link to peer is up");
                     logged = None;
                     let since = self.shared.clock.tick();
-                    let is_paused = self.keep(connection, control, &theirs, boot).await;
+                    let is_paused = self.run_session(connection, control, &remote, boot).await;
                     // Keep backing off if connections repeatedly fail right after the handshake.
-                    if self.shared.clock.tick().millis_since(since) >= STEADY_MS {
+                    if self.shared.clock.tick().millis_since(since) >= BACKOFF_RESET_MS {
                         failures = 0;
                     }
                     is_paused
                 }
                 Err(error) => {
-                    let why = error_chain(&error);
-                    self.down(&error, &why);
+                    let reason = error_chain(&error);
+                    self.on_disconnected(&error, &reason);
                     // Deduplicate by message, not by attempt count: a peer that was unreachable at
                     // first may later give a reason for rejecting the connection.
-                    if logged.as_ref() != Some(&why) {
-                        tracing::warn!(%own, peer = %region, %node, error = %why, "failed to connect to peer; retrying");
-                        logged = Some(why);
+                    if logged.as_ref() != Some(&reason) {
+                        tracing::warn!(%local, peer = %region, %node, error = %reason, "failed to connect to peer; retrying");
+                        logged = Some(reason);
                     }
                     error.is_paused_by_peer()
                 }
             };
-            let pause = match is_paused_there {
-                true => PAUSED_THERE,
-                false => pause(failures, longest_ms, self.shared.entropy.next_u64()),
+            let pause = match is_paused_by_peer {
+                true => REMOTE_PAUSE_RETRY_INTERVAL,
+                false => backoff(failures, max_ms, self.shared.entropy.next_u64()),
             };
             let _ = timeout(pause, restarted()).await;
             failures = failures.saturating_add(1);
         }
     }
 
-    async fn introduce(
+    async fn handshake(
         &self,
         connected: Result<Arc<dyn Connection>, LinkError>,
     ) -> Result<(Arc<dyn Connection>, Stream, Introduction), ConnectionError> {
-        let (own, known) = (&self.shared.own, std::slice::from_ref(&self.target));
+        let (local, known) = (&self.shared.local, std::slice::from_ref(&self.target));
         let connection = connected?;
-        match handshake::introduce(own, known, connection.as_ref()).await {
-            Ok((control, theirs)) => Ok((connection, control, theirs)),
+        match handshake::initiate(local, known, connection.as_ref()).await {
+            Ok((control, remote)) => Ok((connection, control, remote)),
             Err(error) => {
-                let error = error.with_last_words(connection.as_ref()).await;
+                let error = error.with_close_reason(connection.as_ref()).await;
                 connection.close(error.close_code(), &error_chain(&error));
                 Err(error)
             }
@@ -144,54 +144,54 @@ impl Dialler {
     /// Drives a connection until it closes. Returns whether an operator of the remote region paused
     /// the link. `boot` is the boot ID from the peer's last inbound connection, read before this
     /// connection was dialed.
-    async fn keep(
+    async fn run_session(
         &self,
         connection: Arc<dyn Connection>,
         control: Stream,
-        theirs: &Introduction,
+        remote: &Introduction,
         mut boot: Option<u64>,
     ) -> bool {
-        let outlived = async {
+        let peer_restarted = async {
             loop {
-                boot = self.shared.restart_of(self.node(), boot).await;
-                if boot != Some(theirs.boot_id) {
+                boot = self.shared.wait_for_restart(self.node(), boot).await;
+                if boot != Some(remote.boot_id) {
                     break;
                 }
             }
         };
-        let mut up = Up {
-            dialler: self,
+        let mut guard = SessionGuard {
+            dialer: self,
             connection: Arc::clone(&connection),
             error: ConnectionError::Stopping,
         };
-        let ended = tokio::select! {
+        let result = tokio::select! {
             // The order matters. The connection's close reason is more informative than a stream
             // error. The service must also see the peer's identity before any request is sent, so
             // that a node with a replaced disk cannot respond as its former Raft member.
             biased;
             error = connection.closed() => Err(error.into()),
-            () = outlived => Err(ConnectionError::Restarted),
-            ended = self.service.dialled(theirs, &connection, control) => ended,
-            ended = self.peer.run(&connection) => ended,
+            () = peer_restarted => Err(ConnectionError::Restarted),
+            result = self.service.run_outbound(remote, &connection, control) => result,
+            result = self.peer.run(&connection) => result,
         };
-        let Err(error) = ended;
-        up.error = error.with_last_words(connection.as_ref()).await;
-        up.error.is_paused_by_peer()
+        let Err(error) = result;
+        guard.error = error.with_close_reason(connection.as_ref()).await;
+        guard.error.is_paused_by_peer()
     }
 
     /// Reports a lost connection or a failed connection attempt.
-    fn down(&self, error: &ConnectionError, why: &str) {
-        self.service.not_dialled(&self.node(), error);
-        self.peer.down(why);
+    fn on_disconnected(&self, error: &ConnectionError, reason: &str) {
+        self.service.on_outbound_error(&self.node(), error);
+        self.peer.set_disconnected(reason);
     }
 }
 
 /// Returns the exponential backoff after `failures` consecutive failures. Half of the delay is
 /// jitter, so that nodes do not retry in lockstep.
-fn pause(failures: u32, longest_ms: u64, random: u64) -> Duration {
-    let longest = PAUSE_MS_MIN
+fn backoff(failures: u32, max_ms: u64, random: u64) -> Duration {
+    let longest = BACKOFF_MS_MIN
         .saturating_mul(1_u64 << failures.min(10))
-        .min(longest_ms);
+        .min(max_ms);
     let half = longest / 2;
     Duration::from_millis(half + random % (half + 1))
 }
@@ -201,12 +201,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn pauses_grow_to_their_limit_and_half_of_each_is_chance() {
-        let ends =
-            |failures| [0, 49, 50, 500].map(|random| pause(failures, PAUSE_MS_MAX, random).as_millis());
-        assert_eq!(ends(0), [50, 99, 100, 91]);
+    fn backoff_grows_to_limit_with_jitter() {
+        let delays =
+            |failures| [0, 49, 50, 500].map(|random| backoff(failures, BACKOFF_MS_MAX, random).as_millis());
+        assert_eq!(delays(0), [50, 99, 100, 91]);
         for failures in [4, 10, 11, u32::MAX] {
-            assert_eq!(ends(failures), [500, 549, 550, 1000]);
+            assert_eq!(delays(failures), [500, 549, 550, 1000]);
         }
     }
 }

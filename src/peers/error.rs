@@ -7,12 +7,12 @@ use tokio::time::timeout;
 use crate::model::ids::{NodeId, RegionId};
 use crate::peers::HANDSHAKE_TIMEOUT;
 use crate::peers::handshake::HandshakeError;
-use crate::peers::service::AnswerError;
+use crate::peers::service::HandlerError;
 use crate::ports::link::{CloseCode, Connection, LinkError};
 use crate::wire::codec::DecodeError;
 
 /// Time to wait for the peer's close reason after a stream fails.
-const LAST_WORDS_TIMEOUT: Duration = Duration::from_millis(100);
+const CLOSE_REASON_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// Reason that a connection or stream failed to open or was closed.
 #[derive(Debug, thiserror::Error)]
@@ -38,7 +38,7 @@ pub(crate) enum ConnectionError {
     TimedOut(&'static str),
     /// The peer responded with an error.
     #[error(transparent)]
-    NoAnswer(#[from] AnswerError),
+    Remote(#[from] HandlerError),
     /// An operator of the local region paused the link.
     #[error("the link is paused by {0}")]
     Paused(RegionId),
@@ -53,19 +53,19 @@ impl ConnectionError {
     /// Returns the close code to send to the peer.
     pub(super) fn close_code(&self) -> CloseCode {
         match self {
-            Self::Handshake(_) => CloseCode::Refused,
+            Self::Handshake(_) => CloseCode::Rejected,
             Self::Paused(_) => CloseCode::Paused,
             Self::Decode(_)
             | Self::Unexpected { .. }
             | Self::Ended(_)
             | Self::TimedOut(_)
             | Self::Link(LinkError::FrameTooLarge { .. }) => CloseCode::ProtocolViolation,
-            Self::Link(_) | Self::NoAnswer(_) | Self::Restarted | Self::Stopping => CloseCode::Done,
+            Self::Link(_) | Self::Remote(_) | Self::Restarted | Self::Stopping => CloseCode::Done,
         }
     }
 
     /// Returns whether this node closed the connection deliberately, so that no warning is needed.
-    pub(crate) fn is_own_doing(&self) -> bool {
+    pub(crate) fn is_local_close(&self) -> bool {
         matches!(
             self,
             Self::Paused(_) | Self::Stopping | Self::Link(LinkError::ClosedLocally { .. })
@@ -82,7 +82,7 @@ impl ConnectionError {
 
     /// Replaces a stream error with the connection's close reason, if available, which identifies
     /// the root cause.
-    pub(super) async fn with_last_words(self, connection: &dyn Connection) -> Self {
+    pub(super) async fn with_close_reason(self, connection: &dyn Connection) -> Self {
         let is_symptom = match &self {
             Self::Link(error) => !matches!(error, LinkError::FrameTooLarge { .. }),
             Self::Ended(_) | Self::TimedOut(_) => true,
@@ -91,7 +91,7 @@ impl ConnectionError {
         if !is_symptom {
             return self;
         }
-        let closed = timeout(LAST_WORDS_TIMEOUT, connection.closed()).await;
+        let closed = timeout(CLOSE_REASON_TIMEOUT, connection.closed()).await;
         closed.map_or(self, Self::Link)
     }
 }
@@ -106,7 +106,7 @@ pub(crate) struct CallError {
     /// may still do so.
     pub(crate) may_have_run: bool,
     /// Whether the request timed out.
-    pub(crate) is_late: bool,
+    pub(crate) is_timeout: bool,
 }
 
 impl CallError {
@@ -114,15 +114,15 @@ impl CallError {
         Self {
             reason,
             may_have_run,
-            is_late: false,
+            is_timeout: false,
         }
     }
 
-    pub(super) fn late(node: NodeId, timeout: Duration, may_have_run: bool) -> Self {
+    pub(super) fn timed_out(node: NodeId, timeout: Duration, may_have_run: bool) -> Self {
         Self {
             reason: format!("no response from node {node} within {} ms", timeout.as_millis()),
             may_have_run,
-            is_late: true,
+            is_timeout: true,
         }
     }
 

@@ -15,18 +15,18 @@ use crate::wire::messages::{Introduction, Message, PROTOCOL_VERSION, PROTOCOL_VE
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum HandshakeError {
     #[error(
-        "{node} belongs to cluster {theirs}, but this node belongs to {own}: check `cluster` in \
-         regions.toml on both nodes"
+        "{node} belongs to cluster {remote}, but this node belongs to {local}: check `cluster` \
+         in regions.toml on both nodes"
     )]
     Cluster {
         node: NodeId,
-        theirs: ClusterName,
-        own: ClusterName,
+        remote: ClusterName,
+        local: ClusterName,
     },
-    #[error("{node} claims to be {said}, but its certificate is for {certified}")]
-    Impostor {
+    #[error("{node} claims to be {claimed}, but its certificate is for {certified}")]
+    IdentityMismatch {
         node: NodeId,
-        said: String,
+        claimed: String,
         certified: String,
     },
     #[error(
@@ -37,15 +37,15 @@ pub(crate) enum HandshakeError {
     )]
     Protocol { node: NodeId, min: u16, max: u16 },
     #[error(
-        "{node} has {theirs} partitions, but this node has {own}: `partitions` must be the same \
-         in all regions and can never change"
+        "{node} has {remote} partitions, but this node has {local}: `partitions` must be the \
+         same in all regions and can never change"
     )]
-    Partitions { node: NodeId, theirs: u16, own: u16 },
+    Partitions { node: NodeId, remote: u16, local: u16 },
     #[error(
         "{0} connected to {0}: two processes share one node certificate, or this node's address \
          is also configured for another node"
     )]
-    Itself(NodeId),
+    SelfConnection(NodeId),
     #[error(
         "{node} belongs to region {region}, which is not in this node's regions.toml: add the \
          region or shut down that node"
@@ -57,17 +57,17 @@ pub(crate) enum HandshakeError {
 
 /// Performs the handshake on an outbound connection. Returns the control stream and the peer's
 /// introduction.
-pub(super) async fn introduce(
-    own: &Introduction,
+pub(super) async fn initiate(
+    local: &Introduction,
     known: &[DialTarget],
     connection: &dyn Connection,
 ) -> Result<(Stream, Introduction), ConnectionError> {
-    let mut control = open(connection, &Message::Hello(own.clone())).await?;
-    let answer = timeout(HANDSHAKE_TIMEOUT, next(control.receiver.as_mut(), "a welcome")).await;
-    match answer.map_err(|_| ConnectionError::TimedOut("welcome"))?? {
-        Message::Welcome(theirs) => {
-            check(own, known, &theirs, connection.peer())?;
-            Ok((control, theirs))
+    let mut control = open(connection, &Message::Hello(local.clone())).await?;
+    let response = timeout(HANDSHAKE_TIMEOUT, next(control.receiver.as_mut(), "a welcome")).await;
+    match response.map_err(|_| ConnectionError::TimedOut("welcome"))?? {
+        Message::Welcome(remote) => {
+            check(local, known, &remote, connection.peer())?;
+            Ok((control, remote))
         }
         other => Err(unexpected(&other, "a welcome")),
     }
@@ -75,8 +75,8 @@ pub(super) async fn introduce(
 
 /// Receives and validates the hello on an inbound connection. Returns the control stream and the
 /// peer's introduction. The caller must send the welcome.
-pub(super) async fn meet(
-    own: &Introduction,
+pub(super) async fn accept(
+    local: &Introduction,
     known: &[DialTarget],
     connection: &dyn Connection,
 ) -> Result<(Stream, Introduction), ConnectionError> {
@@ -87,9 +87,9 @@ pub(super) async fn meet(
     };
     let hello = timeout(HANDSHAKE_TIMEOUT, hello).await;
     match hello.map_err(|_| ConnectionError::TimedOut("hello"))?? {
-        (control, Message::Hello(theirs)) => {
-            check(own, known, &theirs, connection.peer())?;
-            Ok((control, theirs))
+        (control, Message::Hello(remote)) => {
+            check(local, known, &remote, connection.peer())?;
+            Ok((control, remote))
         }
         (_, other) => Err(unexpected(&other, "a hello")),
     }
@@ -98,39 +98,39 @@ pub(super) async fn meet(
 /// Checks that a peer matches its certificate, is compatible with this node and is listed in
 /// `known`.
 fn check(
-    own: &Introduction,
+    local: &Introduction,
     known: &[DialTarget],
-    theirs: &Introduction,
+    remote: &Introduction,
     certificate: &PeerIdentity,
 ) -> Result<(), HandshakeError> {
     let PeerNode { region, node } = PeerNode::from(certificate);
-    if theirs.cluster != own.cluster {
-        let (theirs, own) = (theirs.cluster, own.cluster);
-        return Err(HandshakeError::Cluster { node, theirs, own });
+    if remote.cluster != local.cluster {
+        let (remote, local) = (remote.cluster, local.cluster);
+        return Err(HandshakeError::Cluster { node, remote, local });
     }
-    let said = (theirs.cluster, theirs.region, theirs.node);
+    let claimed = (remote.cluster, remote.region, remote.node);
     let certified = (certificate.cluster, region, node);
-    if said != certified {
+    if claimed != certified {
         let text = |(cluster, region, node)| format!("{cluster}/{region}/{node}");
-        let (said, certified) = (text(said), text(certified));
-        return Err(HandshakeError::Impostor {
+        let (claimed, certified) = (text(claimed), text(certified));
+        return Err(HandshakeError::IdentityMismatch {
             node,
-            said,
+            claimed,
             certified,
         });
     }
-    let (min, max) = (theirs.protocol_min, theirs.protocol_max);
+    let (min, max) = (remote.protocol_min, remote.protocol_max);
     if min > PROTOCOL_VERSION || max < PROTOCOL_VERSION_MIN {
         return Err(HandshakeError::Protocol { node, min, max });
     }
-    if theirs.partitions != own.partitions {
-        let (theirs, own) = (theirs.partitions.get(), own.partitions.get());
-        return Err(HandshakeError::Partitions { node, theirs, own });
+    if remote.partitions != local.partitions {
+        let (remote, local) = (remote.partitions.get(), local.partitions.get());
+        return Err(HandshakeError::Partitions { node, remote, local });
     }
-    if (region, node) == (own.region, own.node) {
-        return Err(HandshakeError::Itself(node));
+    if (region, node) == (local.region, local.node) {
+        return Err(HandshakeError::SelfConnection(node));
     }
-    if region != own.region && !known.iter().any(|target| target.region == region) {
+    if region != local.region && !known.iter().any(|target| target.region == region) {
         return Err(HandshakeError::UnknownRegion { node, region });
     }
     // Match the region too: a node that moved to another region is a different peer.
@@ -148,57 +148,57 @@ mod tests {
     use crate::peers::kit_test::introduction;
 
     /// Returns the reason, if any, that `eu-1` rejects a peer modified by `change`.
-    fn refusal(change: impl FnOnce(&mut Introduction, &mut PeerIdentity)) -> Option<String> {
-        let mut theirs = introduction("eu-2");
+    fn rejection(change: impl FnOnce(&mut Introduction, &mut PeerIdentity)) -> Option<String> {
+        let mut remote = introduction("eu-2");
         let mut certificate = PeerIdentity {
-            cluster: theirs.cluster,
-            region: theirs.region,
-            node: theirs.node,
+            cluster: remote.cluster,
+            region: remote.region,
+            node: remote.node,
             certificate_expires: std::time::SystemTime::UNIX_EPOCH,
         };
-        change(&mut theirs, &mut certificate);
+        change(&mut remote, &mut certificate);
         let known = [("eu", "eu-2"), ("ap", "ap-1")].map(|(region, node)| DialTarget {
             region: region.parse().unwrap(),
             node: node.parse().unwrap(),
             address: String::new(),
         });
-        let checked = check(&introduction("eu-1"), &known, &theirs, &certificate);
+        let checked = check(&introduction("eu-1"), &known, &remote, &certificate);
         checked.err().map(|error| error.to_string())
     }
 
     #[test]
-    fn a_node_of_the_configuration_is_accepted() {
-        assert_eq!(refusal(|_, _| {}), None);
+    fn configured_node_is_accepted() {
+        assert_eq!(rejection(|_, _| {}), None);
         assert_eq!(
-            refusal(|theirs, _| theirs.protocol_max = PROTOCOL_VERSION_MIN),
+            rejection(|remote, _| remote.protocol_max = PROTOCOL_VERSION_MIN),
             None
         );
     }
 
     #[test]
-    fn each_refusal_names_its_reason() {
+    fn rejections_include_reason() {
         let moved = |region: &str, node: &str| {
-            refusal(|theirs, certificate| {
-                (theirs.region, theirs.node) = (region.parse().unwrap(), node.parse().unwrap());
-                (certificate.region, certificate.node) = (theirs.region, theirs.node);
+            rejection(|remote, certificate| {
+                (remote.region, remote.node) = (region.parse().unwrap(), node.parse().unwrap());
+                (certificate.region, certificate.node) = (remote.region, remote.node);
             })
         };
-        for (refusal, words) in [
+        for (rejection, expected) in [
             (
-                refusal(|theirs, _| theirs.cluster = "other".parse().unwrap()),
+                rejection(|remote, _| remote.cluster = "other".parse().unwrap()),
                 "cluster other",
             ),
             (
-                refusal(|theirs, _| theirs.partitions = PartitionCount::new(32).unwrap()),
+                rejection(|remote, _| remote.partitions = PartitionCount::new(32).unwrap()),
                 "eu-2 has 32 partitions, but this node has 64",
             ),
             (
-                refusal(|theirs, _| theirs.protocol_min = PROTOCOL_VERSION + 1),
+                rejection(|remote, _| remote.protocol_min = PROTOCOL_VERSION + 1),
                 "upgrade",
             ),
-            (refusal(|theirs, _| theirs.protocol_max = 3), "upgrade"),
+            (rejection(|remote, _| remote.protocol_max = 3), "upgrade"),
             (
-                refusal(|theirs, _| theirs.node = "eu-3".parse().unwrap()),
+                rejection(|remote, _| remote.node = "eu-3".parse().unwrap()),
                 "eu-2 claims to be dev/eu/eu-3, but its certificate is for dev/eu/eu-2",
             ),
             (moved("sa", "sa-1"), "region sa"),
@@ -206,8 +206,8 @@ mod tests {
             (moved("eu", "eu-3"), "region eu has no node eu-3"),
             (moved("eu", "eu-1"), "eu-1 connected to eu-1"),
         ] {
-            let text = refusal.expect("the peer must be rejected");
-            assert!(text.contains(words), "{text:?} does not contain {words:?}");
+            let text = rejection.expect("the peer must be rejected");
+            assert!(text.contains(expected), "{text:?} does not contain {expected:?}");
         }
     }
 }

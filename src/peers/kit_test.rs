@@ -16,9 +16,9 @@ use crate::model::ids::{Incarnation, NodeId, PartitionCount, PartitionId};
 use crate::model::limits;
 use crate::peers::connection::PeerConnection;
 use crate::peers::error::ConnectionError;
-use crate::peers::service::AnswerError;
+use crate::peers::service::HandlerError;
 use crate::peers::streams::{next, unexpected};
-use crate::peers::{Neighbours, PeerConnections, PeerService, Peers, question};
+use crate::peers::{PeerConnections, PeerService, PeerSet, Peers, query};
 use crate::ports::clock::SystemClock;
 use crate::ports::entropy::{Entropy as _, SystemEntropy};
 use crate::ports::error_chain;
@@ -33,7 +33,7 @@ use crate::wire::messages::{Introduction, Message, PROTOCOL_VERSION};
 pub(super) const REGION: &str = "eu";
 
 /// A timeout that is longer than any test.
-pub(super) const LONG: Duration = Duration::from_secs(60);
+pub(super) const LONG_TIMEOUT: Duration = Duration::from_secs(60);
 
 pub(super) fn node_id(name: &str) -> NodeId {
     name.parse().unwrap()
@@ -60,21 +60,21 @@ pub(crate) fn introduction(node: &str) -> Introduction {
 pub(super) struct TestService {
     pub(super) is_paused: AtomicBool,
     /// Result of the latest outbound connection to each peer.
-    pub(super) dialled: Mutex<BTreeMap<NodeId, Result<(), String>>>,
+    pub(super) dial_results: Mutex<BTreeMap<NodeId, Result<(), String>>>,
     /// Rejection reason for each peer whose inbound connection was rejected.
-    pub(super) refused: Mutex<BTreeMap<NodeId, String>>,
+    pub(super) rejections: Mutex<BTreeMap<NodeId, String>>,
     /// Number of requests currently being handled.
-    pub(super) under_way: AtomicUsize,
-    pub(super) under_way_max: AtomicUsize,
+    pub(super) in_flight: AtomicUsize,
+    pub(super) peak_in_flight: AtomicUsize,
     pub(super) released: Semaphore,
     /// The node's outbound connections.
     connections: OnceLock<PeerConnections>,
 }
 
 /// Decrements the in-flight request count when dropped.
-struct UnderWay<'a>(&'a AtomicUsize);
+struct InFlightGuard<'a>(&'a AtomicUsize);
 
-impl Drop for UnderWay<'_> {
+impl Drop for InFlightGuard<'_> {
     fn drop(&mut self) {
         self.0.fetch_sub(1, Ordering::SeqCst);
     }
@@ -84,26 +84,26 @@ impl TestService {
     pub(super) fn new() -> Arc<Self> {
         Arc::new(Self {
             is_paused: AtomicBool::new(false),
-            dialled: Mutex::default(),
-            refused: Mutex::default(),
-            under_way: AtomicUsize::new(0),
-            under_way_max: AtomicUsize::new(0),
+            dial_results: Mutex::default(),
+            rejections: Mutex::default(),
+            in_flight: AtomicUsize::new(0),
+            peak_in_flight: AtomicUsize::new(0),
             released: Semaphore::new(0),
             connections: OnceLock::new(),
         })
     }
 
     /// Handles a query. The body `huge` produces a response that spans several frames.
-    async fn answer_question(&self, node: NodeId, asked: Bytes) -> Result<Bytes, AnswerError> {
-        if asked.as_ref() == b"huge" {
+    async fn handle_query(&self, node: NodeId, request: Bytes) -> Result<Bytes, HandlerError> {
+        if request.as_ref() == b"huge" {
             return Ok(vec![7; 3 * limits::FRAME_BYTES_MAX].into());
         }
-        self.answer(node, PartitionId(0), asked).await
+        self.handle_call(node, PartitionId(0), request).await
     }
 }
 
 /// Waits on the control stream and fails if any message arrives.
-async fn silence(mut control: Stream) -> Result<Infallible, ConnectionError> {
+async fn expect_no_message(mut control: Stream) -> Result<Infallible, ConnectionError> {
     let message = next(control.receiver.as_mut(), "no message").await?;
     Err(unexpected(&message, "no message"))
 }
@@ -114,69 +114,77 @@ impl PeerService for TestService {
         self.is_paused.load(Ordering::SeqCst)
     }
 
-    async fn dialled(
+    async fn run_outbound(
         &self,
-        theirs: &Introduction,
+        remote: &Introduction,
         _: &Arc<dyn Connection>,
         control: Stream,
     ) -> Result<Infallible, ConnectionError> {
         // The connection must not carry requests until the service has received the peer's
         // introduction.
-        let can_ask = |peers: &PeerConnections| peers.connection(theirs.node).is_ok();
-        let state = match self.connections.get().is_some_and(can_ask) {
+        let is_usable = |peers: &PeerConnections| peers.connection(remote.node).is_ok();
+        let state = match self.connections.get().is_some_and(is_usable) {
             true => Err("the connection became usable too early".to_owned()),
             false => Ok(()),
         };
-        self.dialled.lock().unwrap().insert(theirs.node, state);
-        silence(control).await
+        self.dial_results.lock().unwrap().insert(remote.node, state);
+        expect_no_message(control).await
     }
 
-    fn not_dialled(&self, node: &PeerNode, why: &ConnectionError) {
-        let why = Err(error_chain(why));
-        self.dialled.lock().unwrap().insert(node.node, why);
+    fn on_outbound_error(&self, node: &PeerNode, reason: &ConnectionError) {
+        let reason = Err(error_chain(reason));
+        self.dial_results.lock().unwrap().insert(node.node, reason);
     }
 
-    async fn accepted(
+    async fn run_inbound(
         &self,
         _: &Introduction,
         _: &Arc<dyn Connection>,
         control: Stream,
     ) -> Result<Infallible, ConnectionError> {
-        silence(control).await
+        expect_no_message(control).await
     }
 
-    fn not_accepted(&self, node: &PeerNode, why: &str) {
-        self.refused.lock().unwrap().insert(node.node, why.to_owned());
+    fn on_inbound_error(&self, node: &PeerNode, reason: &str) {
+        self.rejections
+            .lock()
+            .unwrap()
+            .insert(node.node, reason.to_owned());
     }
 
     async fn serve(
         &self,
-        theirs: &Introduction,
+        remote: &Introduction,
         first: Message,
         stream: Stream,
     ) -> Result<(), ConnectionError> {
         match first {
-            Message::Question(asked) => {
-                question::answer(self.answer_question(theirs.node, asked), stream).await;
+            Message::StreamRequest(request) => {
+                query::respond(self.handle_query(remote.node, request), stream).await;
                 Ok(())
             }
             other => Err(unexpected(&other, "a query")),
         }
     }
 
-    async fn answer(&self, _: NodeId, partition: PartitionId, body: Bytes) -> Result<Bytes, AnswerError> {
-        let count = self.under_way.fetch_add(1, Ordering::SeqCst) + 1;
-        let _under_way = UnderWay(&self.under_way);
-        self.under_way_max.fetch_max(count, Ordering::SeqCst);
+    async fn handle_call(
+        &self,
+        _: NodeId,
+        partition: PartitionId,
+        body: Bytes,
+    ) -> Result<Bytes, HandlerError> {
+        let count = self.in_flight.fetch_add(1, Ordering::SeqCst) + 1;
+        let _in_flight = InFlightGuard(&self.in_flight);
+        self.peak_in_flight.fetch_max(count, Ordering::SeqCst);
         match body.as_ref() {
             b"hang" => std::future::pending().await,
             b"held" => {
                 self.released.acquire().await.unwrap().forget();
                 Ok(body)
             }
-            b"fail" => Err(AnswerError("injected failure".to_owned())),
+            b"fail" => Err(HandlerError("injected failure".to_owned())),
             b"panic" => panic!("injected panic"),
-            b"large" => Ok(Bytes::from(vec![7; limits::CALL_ANSWER_BYTES_MAX + 1])),
+            b"large" => Ok(Bytes::from(vec![7; limits::CALL_RESPONSE_BYTES_MAX + 1])),
             _ => {
                 // Yield so that responses complete out of order.
                 for _ in 0..partition.0 % 8 {
@@ -192,13 +200,13 @@ impl PeerService for TestService {
 pub(crate) type Addresses = Arc<Mutex<BTreeMap<NodeId, String>>>;
 
 /// A QUIC network that resolves node addresses at dial time.
-pub(crate) struct Directed {
+pub(crate) struct ResolvingNetwork {
     pub(crate) quic: Arc<QuicNetwork>,
     pub(crate) addresses: Addresses,
 }
 
 #[async_trait]
-impl Network for Directed {
+impl Network for ResolvingNetwork {
     async fn dial(&self, target: &DialTarget) -> Result<Arc<dyn Connection>, LinkError> {
         let address = self.addresses.lock().unwrap().get(&target.node).cloned();
         let address = address.ok_or_else(|| LinkError::Unreachable {
@@ -254,7 +262,7 @@ impl Region {
     /// Starts a node that is configured with the given peers.
     pub(super) fn start(&self, node: &str, known: &[&str]) -> TestNode {
         let quic = self.bind(node);
-        let network = Arc::new(Directed {
+        let network = Arc::new(ResolvingNetwork {
             quic: Arc::clone(&quic),
             addresses: Arc::clone(&self.addresses),
         });
@@ -264,7 +272,7 @@ impl Region {
             node: node_id(node),
             address: "resolved at dial time".to_owned(),
         });
-        let inside = Neighbours {
+        let local_peers = PeerSet {
             targets: targets.collect(),
             service: Arc::<TestService>::clone(&service),
         };
@@ -277,10 +285,10 @@ impl Region {
             clock,
             Arc::new(SystemEntropy),
             network,
-            inside,
+            local_peers,
         );
         // No spawned task has run yet.
-        let _ = service.connections.set(peers.inside());
+        let _ = service.connections.set(peers.local_peers());
         peers.accept();
         TestNode {
             id: node_id(node),
@@ -291,40 +299,41 @@ impl Region {
     }
 
     /// Starts two nodes and waits until the first has connected to the second.
-    pub(super) async fn of_two() -> (Self, [TestNode; 2]) {
+    pub(super) async fn with_two_nodes() -> (Self, [TestNode; 2]) {
         let region = Self::new();
         let nodes = [region.start("n1", &["n2"]), region.start("n2", &["n1"])];
-        nodes[0].reaches(nodes[1].id).await;
+        nodes[0].wait_connected(nodes[1].id).await;
         (region, nodes)
     }
 }
 
 impl TestNode {
     /// Waits until this node is connected to `node`.
-    pub(super) async fn reaches(&self, node: NodeId) {
-        eventually(|| self.service.dialled.lock().unwrap().get(&node) == Some(&Ok(()))).await;
+    pub(super) async fn wait_connected(&self, node: NodeId) {
+        eventually(|| self.service.dial_results.lock().unwrap().get(&node) == Some(&Ok(()))).await;
     }
 
-    /// Waits until the connection to `node` has failed with a reason that contains `words`.
-    pub(super) async fn misses(&self, node: NodeId, words: &str) {
-        let is_missed = |state: &Result<(), String>| state.as_ref().is_err_and(|why| why.contains(words));
+    /// Waits until the connection to `node` has failed with a reason that contains `expected`.
+    pub(super) async fn wait_disconnected(&self, node: NodeId, expected: &str) {
+        let has_failed =
+            |state: &Result<(), String>| state.as_ref().is_err_and(|reason| reason.contains(expected));
         eventually(|| {
-            let dialled = self.service.dialled.lock().unwrap();
-            dialled.get(&node).is_some_and(is_missed)
+            let dial_results = self.service.dial_results.lock().unwrap();
+            dial_results.get(&node).is_some_and(has_failed)
         })
         .await;
     }
 
     /// Sends a request to `node` with a long timeout.
-    pub(super) async fn ask(
+    pub(super) async fn call(
         &self,
         node: NodeId,
         partition: u16,
         body: &'static str,
     ) -> Result<Bytes, String> {
-        let (peers, body) = (self.peers.inside(), Bytes::from_static(body.as_bytes()));
-        let asked = peers.call(node, PartitionId(partition), body, LONG);
-        asked.await.map_err(|error| error.reason)
+        let (peers, body) = (self.peers.local_peers(), Bytes::from_static(body.as_bytes()));
+        let request = peers.call(node, PartitionId(partition), body, LONG_TIMEOUT);
+        request.await.map_err(|error| error.reason)
     }
 
     /// Shuts down the node and its socket, as a process exit would.
@@ -335,9 +344,9 @@ impl TestNode {
 }
 
 /// Polls until the condition holds. Panics on timeout.
-pub(super) async fn eventually(mut is_so: impl FnMut() -> bool) {
+pub(super) async fn eventually(mut condition: impl FnMut() -> bool) {
     within(async {
-        while !is_so() {
+        while !condition() {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
     })
@@ -423,20 +432,20 @@ impl Connection for MemoryConnection {
 }
 
 /// The remote end of a peer connection, from which a test reads requests.
-pub(crate) struct OtherEnd {
+pub(crate) struct RemoteEnd {
     /// Stream for small requests.
     pub(crate) calls: Stream,
     /// Stream for large requests.
     pub(crate) large_calls: Stream,
     /// Yields one stream per query.
-    pub(crate) questions: mpsc::UnboundedReceiver<Stream>,
+    pub(crate) queries: mpsc::UnboundedReceiver<Stream>,
 }
 
 /// Creates in-memory connections to `nodes` and returns their remote ends in the same order.
-pub(crate) async fn connect_to(nodes: &[PeerNode]) -> (PeerConnections, Vec<OtherEnd>) {
+pub(crate) async fn connect_to(nodes: &[PeerNode]) -> (PeerConnections, Vec<RemoteEnd>) {
     let (mut connections, mut ends) = (BTreeMap::new(), Vec::new());
     for node in nodes {
-        let (connection, mut questions) = MemoryConnection::to(*node);
+        let (connection, mut queries) = MemoryConnection::to(*node);
         let peer = Arc::new(PeerConnection::new(node.node));
         connections.insert(node.node, Arc::clone(&peer));
         tokio::spawn(async move {
@@ -445,11 +454,11 @@ pub(crate) async fn connect_to(nodes: &[PeerNode]) -> (PeerConnections, Vec<Othe
             let _ = peer.run(&connection).await;
         });
         // The connection accepts requests once both call streams are open.
-        let (calls, large_calls) = (questions.recv().await.unwrap(), questions.recv().await.unwrap());
-        ends.push(OtherEnd {
+        let (calls, large_calls) = (queries.recv().await.unwrap(), queries.recv().await.unwrap());
+        ends.push(RemoteEnd {
             calls,
             large_calls,
-            questions,
+            queries,
         });
     }
     (PeerConnections(Arc::new(connections)), ends)

@@ -8,20 +8,20 @@
 //!
 //! - `PeerConnection::call`: short requests, multiplexed on one stream for small bodies and one for
 //!   large bodies.
-//! - `question::ask`: a query with a potentially large response, on a dedicated stream.
+//! - `query::send_request`: a query with a potentially large response, on a dedicated stream.
 //! - `ask_rows`, `serve_rows`: partition digests and rows, for anti-entropy and resync.
 //! - `streams::open`: a stream for anything else, such as commits.
 //!
 //! Connections within a region start first, because the region bootstraps over them. Cross-region
 //! connections start once this node has loaded its partitions.
 
-mod answers;
-pub(crate) mod ask_rows;
 mod connection;
 mod dial;
 pub(crate) mod error;
+pub(crate) mod fetch_rows;
 mod handshake;
-pub(crate) mod question;
+pub(crate) mod query;
+mod responses;
 mod serve;
 pub(crate) mod serve_rows;
 pub(crate) mod service;
@@ -45,7 +45,7 @@ use tokio::task::JoinSet;
 use crate::context::peer_node::PeerNode;
 use crate::model::ids::{NodeId, PartitionId, RegionId};
 use crate::peers::connection::PeerConnection;
-use crate::peers::dial::Dialler;
+use crate::peers::dial::Dialer;
 use crate::ports::clock::Clock;
 use crate::ports::entropy::Entropy;
 use crate::ports::link::{Connection, DialTarget, Network};
@@ -58,7 +58,7 @@ pub(crate) use service::PeerService;
 pub(crate) const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A set of peers handled by the same service.
-pub(crate) struct Neighbours {
+pub(crate) struct PeerSet {
     /// The configured peers. No other node may connect.
     pub(crate) targets: Vec<DialTarget>,
     pub(crate) service: Arc<dyn PeerService>,
@@ -67,82 +67,82 @@ pub(crate) struct Neighbours {
 /// State shared by all connection tasks.
 struct Shared {
     /// This node's handshake introduction.
-    own: Introduction,
+    local: Introduction,
     clock: Arc<dyn Clock>,
     entropy: Arc<dyn Entropy>,
     network: Arc<dyn Network>,
-    inside: Neighbours,
+    local_peers: PeerSet,
     /// Peers in remote regions. Set once this node has loaded its partitions.
-    outside: OnceLock<Neighbours>,
+    remote_peers: OnceLock<PeerSet>,
     /// Last logged rejection reason per node. Holds at most
     /// [`NODES_PER_REGION_MAX`](crate::model::limits::NODES_PER_REGION_MAX) entries.
-    refused: Mutex<BTreeMap<NodeId, String>>,
+    rejections: Mutex<BTreeMap<NodeId, String>>,
     /// Boot ID from each peer's last accepted connection.
-    boots: Mutex<BTreeMap<PeerNode, u64>>,
+    boot_ids: Mutex<BTreeMap<PeerNode, u64>>,
     /// Notified when a boot ID changes. A `watch` channel would wake tasks in random order and make
     /// simulations nondeterministic.
-    booted: Notify,
+    boot_id_changed: Notify,
 }
 
 impl Shared {
-    fn neighbours(&self, region: RegionId) -> Option<&Neighbours> {
-        match region == self.own.region {
-            true => Some(&self.inside),
-            false => self.outside.get(),
+    fn peer_set(&self, region: RegionId) -> Option<&PeerSet> {
+        match region == self.local.region {
+            true => Some(&self.local_peers),
+            false => self.remote_peers.get(),
         }
     }
 
-    fn lock_refused(&self) -> MutexGuard<'_, BTreeMap<NodeId, String>> {
-        self.refused.lock()
+    fn lock_rejections(&self) -> MutexGuard<'_, BTreeMap<NodeId, String>> {
+        self.rejections.lock()
     }
 
-    fn boot_of(&self, node: PeerNode) -> Option<u64> {
-        self.boots.lock().get(&node).copied()
+    fn boot_id(&self, node: PeerNode) -> Option<u64> {
+        self.boot_ids.lock().get(&node).copied()
     }
 
-    fn note_boot(&self, node: PeerNode, boot_id: u64) {
-        if self.boots.lock().insert(node, boot_id) != Some(boot_id) {
-            self.booted.notify_waiters();
+    fn record_boot_id(&self, node: PeerNode, boot_id: u64) {
+        if self.boot_ids.lock().insert(node, boot_id) != Some(boot_id) {
+            self.boot_id_changed.notify_waiters();
         }
     }
 
     /// Waits until `node` connects with a boot ID other than `known`, and returns the new ID.
-    async fn restart_of(&self, node: PeerNode, known: Option<u64>) -> Option<u64> {
+    async fn wait_for_restart(&self, node: PeerNode, known: Option<u64>) -> Option<u64> {
         loop {
             // Register before checking, so that no change is missed.
-            let booted = self.booted.notified();
-            let boot = self.boot_of(node);
+            let changed = self.boot_id_changed.notified();
+            let boot = self.boot_id(node);
             if boot != known {
                 return boot;
             }
-            booted.await;
+            changed.await;
         }
     }
 
     fn dial(
         self: &Arc<Self>,
-        neighbours: &Neighbours,
+        peer_set: &PeerSet,
         tasks: &mut JoinSet<()>,
     ) -> BTreeMap<NodeId, Arc<PeerConnection>> {
         let dial = |target: &DialTarget| {
             let peer = Arc::new(PeerConnection::new(target.node));
-            let dialler = Dialler {
+            let dialer = Dialer {
                 shared: Arc::clone(self),
-                service: Arc::clone(&neighbours.service),
+                service: Arc::clone(&peer_set.service),
                 target: target.clone(),
                 peer: Arc::clone(&peer),
             };
-            tasks.spawn(dialler.run());
+            tasks.spawn(dialer.run());
             (target.node, peer)
         };
-        neighbours.targets.iter().map(dial).collect()
+        peer_set.targets.iter().map(dial).collect()
     }
 }
 
 /// All connections of one node.
 pub(crate) struct Peers {
     shared: Arc<Shared>,
-    inside: PeerConnections,
+    local_peers: PeerConnections,
     is_accepting: AtomicBool,
     tasks: Mutex<JoinSet<()>>,
 }
@@ -151,28 +151,28 @@ impl Peers {
     /// Starts connecting to the other nodes in the local region, reconnecting as needed. Spawns no
     /// tasks in a single-node region.
     pub(crate) fn start(
-        own: Introduction,
+        local: Introduction,
         clock: Arc<dyn Clock>,
         entropy: Arc<dyn Entropy>,
         network: Arc<dyn Network>,
-        inside: Neighbours,
+        local_peers: PeerSet,
     ) -> Self {
         let shared = Arc::new(Shared {
-            own,
+            local,
             clock,
             entropy,
             network,
-            inside,
-            outside: OnceLock::new(),
-            refused: Mutex::default(),
-            boots: Mutex::default(),
-            booted: Notify::new(),
+            local_peers,
+            remote_peers: OnceLock::new(),
+            rejections: Mutex::default(),
+            boot_ids: Mutex::default(),
+            boot_id_changed: Notify::new(),
         });
         let mut tasks = JoinSet::new();
-        let inside = shared.dial(&shared.inside, &mut tasks);
+        let local_peers = shared.dial(&shared.local_peers, &mut tasks);
         Self {
             shared,
-            inside: PeerConnections(Arc::new(inside)),
+            local_peers: PeerConnections(Arc::new(local_peers)),
             is_accepting: AtomicBool::new(false),
             tasks: Mutex::new(tasks),
         }
@@ -183,8 +183,8 @@ impl Peers {
     }
 
     /// Returns the connections to the other nodes in the local region.
-    pub(crate) fn inside(&self) -> PeerConnections {
-        self.inside.clone()
+    pub(crate) fn local_peers(&self) -> PeerConnections {
+        self.local_peers.clone()
     }
 
     /// Starts accepting inbound connections. Idempotent.
@@ -201,9 +201,9 @@ impl Peers {
     }
 
     /// Starts dialing and accepting nodes in remote regions. Must be called only once.
-    pub(crate) fn connect_regions(&self, outside: Neighbours) {
-        self.shared.dial(&outside, &mut self.lock());
-        let _ = self.shared.outside.set(outside);
+    pub(crate) fn connect_regions(&self, remote_peers: PeerSet) {
+        self.shared.dial(&remote_peers, &mut self.lock());
+        let _ = self.shared.remote_peers.set(remote_peers);
         self.accept();
     }
 
@@ -241,15 +241,15 @@ impl PeerConnections {
         self.get(node)?.call(partition, body, timeout).await
     }
 
-    /// Sends a query to `node` on a dedicated stream with [`question::ask`].
-    pub(crate) async fn ask(
+    /// Sends a query to `node` on a dedicated stream with [`query::send_request`].
+    pub(crate) async fn query(
         &self,
         node: NodeId,
         request: Bytes,
         timeout: Duration,
     ) -> Result<Bytes, CallError> {
         let connection = self.connection(node)?;
-        question::ask(connection.as_ref(), request, timeout).await
+        query::send_request(connection.as_ref(), request, timeout).await
     }
 
     /// Returns the connection to `node`, for opening other streams.

@@ -9,9 +9,9 @@ use tokio::task::JoinSet;
 use crate::context::peer_node::PeerNode;
 use crate::model::ids::NodeId;
 use crate::model::limits;
-use crate::peers::answers::Answering;
 use crate::peers::error::ConnectionError;
-use crate::peers::{Neighbours, Shared, handshake};
+use crate::peers::responses::Responder;
+use crate::peers::{PeerSet, Shared, handshake};
 use crate::ports::error_chain;
 use crate::ports::link::{CloseCode, Connection, LinkError, Stream};
 use crate::wire::messages::{Introduction, Message};
@@ -21,50 +21,50 @@ impl Shared {
     pub(super) async fn serve(self: Arc<Self>, connection: Arc<dyn Connection>) {
         let peer = PeerNode::from(connection.peer());
         let PeerNode { region, node } = peer;
-        let Some(neighbours) = self.neighbours(region) else {
+        let Some(peer_set) = self.peer_set(region) else {
             let reason = "this node is waiting for its region to bootstrap; try again";
             return connection.close(CloseCode::Done, reason);
         };
-        let Err(error) = self.serve_with(neighbours, &peer, &connection).await;
-        let error = error.with_last_words(connection.as_ref()).await;
-        let why = error_chain(&error);
-        connection.close(error.close_code(), &why);
-        let own = self.own.node;
+        let Err(error) = self.serve_with(peer_set, &peer, &connection).await;
+        let error = error.with_close_reason(connection.as_ref()).await;
+        let failure_text = error_chain(&error);
+        connection.close(error.close_code(), &failure_text);
+        let local = self.local.node;
         // A peer that closes the connection logs the reason itself.
-        if error.is_own_doing() || matches!(error, ConnectionError::Link(LinkError::ClosedByPeer { .. })) {
-            tracing::debug!(%own, peer = %region, %node, error = %why, "link from peer closed");
+        if error.is_local_close() || matches!(error, ConnectionError::Link(LinkError::ClosedByPeer { .. })) {
+            tracing::debug!(%local, peer = %region, %node, error = %failure_text, "link from peer closed");
             return;
         }
-        neighbours.service.not_accepted(&peer, &why);
-        if self.is_news(node, &why) {
-            tracing::warn!(%own, peer = %region, %node, error = %why, "link from peer ended");
+        peer_set.service.on_inbound_error(&peer, &failure_text);
+        if self.record_rejection(node, &failure_text) {
+            tracing::warn!(%local, peer = %region, %node, error = %failure_text, "link from peer ended");
         }
     }
 
     async fn serve_with(
         &self,
-        neighbours: &Neighbours,
+        peer_set: &PeerSet,
         peer: &PeerNode,
         connection: &Arc<dyn Connection>,
     ) -> Result<Infallible, ConnectionError> {
-        let met = handshake::meet(&self.own, &neighbours.targets, connection.as_ref()).await;
-        let (mut control, theirs) = met?;
-        if neighbours.service.is_paused(peer) {
-            return Err(ConnectionError::Paused(self.own.region));
+        let hello = handshake::accept(&self.local, &peer_set.targets, connection.as_ref()).await;
+        let (mut control, remote) = hello?;
+        if peer_set.service.is_paused(peer) {
+            return Err(ConnectionError::Paused(self.local.region));
         }
-        let welcome = Message::Welcome(self.own.clone()).encode();
+        let welcome = Message::Welcome(self.local.clone()).encode();
         control.sender.send(welcome).await?;
-        self.lock_refused().remove(&peer.node);
-        self.note_boot(*peer, theirs.boot_id);
+        self.lock_rejections().remove(&peer.node);
+        self.record_boot_id(*peer, remote.boot_id);
 
-        let theirs = Arc::new(theirs);
-        let answering = Answering {
-            service: Arc::clone(&neighbours.service),
+        let remote = Arc::new(remote);
+        let responder = Responder {
+            service: Arc::clone(&peer_set.service),
             from: peer.node,
-            partitions: self.own.partitions,
-            free: Arc::new(Semaphore::new(limits::CALL_PLACES_MAX)),
+            partitions: self.local.partitions,
+            permits: Arc::new(Semaphore::new(limits::CALL_SLOTS_MAX)),
         };
-        let mut control = neighbours.service.accepted(&theirs, connection, control);
+        let mut control = peer_set.service.run_inbound(&remote, connection, control);
         // Dropping the set aborts all stream tasks when the session ends.
         let mut streams = JoinSet::new();
         loop {
@@ -72,12 +72,12 @@ impl Shared {
                 // A fixed order keeps simulations deterministic. No branch is always ready, so none
                 // starves.
                 biased;
-                ended = &mut control => return ended,
+                result = &mut control => return result,
                 stream = connection.accept_stream() => {
-                    streams.spawn(serve_stream(answering.clone(), Arc::clone(&theirs), stream?));
+                    streams.spawn(serve_stream(responder.clone(), Arc::clone(&remote), stream?));
                 }
-                Some(ended) = streams.join_next() => match ended {
-                    Ok(ended) => ended?,
+                Some(result) = streams.join_next() => match result {
+                    Ok(result) => result?,
                     Err(error) => tracing::error!(%error, "serving a stream failed"),
                 },
             }
@@ -86,25 +86,25 @@ impl Shared {
 
     /// Records the reason for rejecting `node`. Returns `false` if the reason is unchanged, so that
     /// retries do not flood the log.
-    fn is_news(&self, node: NodeId, why: &str) -> bool {
-        let mut refused = self.lock_refused();
-        if refused.get(&node).is_some_and(|before| before == why) {
+    fn record_rejection(&self, node: NodeId, reason: &str) -> bool {
+        let mut rejections = self.lock_rejections();
+        if rejections.get(&node).is_some_and(|previous| previous == reason) {
             return false;
         }
         // Evict an entry to make room. With more nodes than the limit, some rejections are logged
         // again.
-        if refused.len() >= limits::NODES_PER_REGION_MAX {
-            refused.pop_first();
+        if rejections.len() >= limits::NODES_PER_REGION_MAX {
+            rejections.pop_first();
         }
-        refused.insert(node, why.to_owned());
+        rejections.insert(node, reason.to_owned());
         true
     }
 }
 
 /// Dispatches a stream based on its first message.
 async fn serve_stream(
-    answering: Answering,
-    theirs: Arc<Introduction>,
+    responder: Responder,
+    remote: Arc<Introduction>,
     mut stream: Stream,
 ) -> Result<(), ConnectionError> {
     let frame = match stream.receiver.receive().await {
@@ -115,8 +115,8 @@ async fn serve_stream(
         Err(error) => return Err(error.into()),
     };
     match Message::decode(&frame)? {
-        Message::Requests(first) => answering.serve(first, stream).await,
-        first => answering.service.serve(&theirs, first, stream).await,
+        Message::Requests(first) => responder.serve(first, stream).await,
+        first => responder.service.serve(&remote, first, stream).await,
     }
 }
 

@@ -8,34 +8,34 @@ use bytes::Bytes;
 
 use super::*;
 use crate::model::ids::{PartitionCount, PartitionId};
-use crate::peers::connection::places;
+use crate::peers::connection::permits_for;
 use crate::peers::kit_test::{Region, TestService, eventually, introduction, memory_stream, node_id};
 use crate::ports::link::FrameReceiver;
 use crate::ports::link_conformance::within;
-use crate::wire::messages::{CallAnswer, CallId, CallRequest};
+use crate::wire::messages::{CallId, CallRequest, CallResponse};
 
 /// A request stream from n2 and the task that serves it.
-struct Served {
+struct ServedStream {
     stream: Stream,
     service: Arc<TestService>,
     serving: tokio::task::JoinHandle<Result<(), ConnectionError>>,
 }
 
-fn answering(service: &Arc<TestService>) -> Answering {
-    Answering {
+fn request_handler(service: &Arc<TestService>) -> Responder {
+    Responder {
         service: Arc::<TestService>::clone(service),
         from: node_id("n2"),
         partitions: PartitionCount::new(64).unwrap(),
-        free: Arc::new(Semaphore::new(limits::CALL_PLACES_MAX)),
+        permits: Arc::new(Semaphore::new(limits::CALL_SLOTS_MAX)),
     }
 }
 
-fn served() -> Served {
+fn start_server() -> ServedStream {
     let service = TestService::new();
     let (stream, far) = memory_stream();
-    let serving = serve_stream(answering(&service), Arc::new(introduction("n2")), far);
+    let serving = serve_stream(request_handler(&service), Arc::new(introduction("n2")), far);
     let serving = tokio::spawn(serving);
-    Served {
+    ServedStream {
         stream,
         service,
         serving,
@@ -51,17 +51,17 @@ fn request(id: u64, body: impl Into<Bytes>) -> CallRequest {
     }
 }
 
-impl Served {
+impl ServedStream {
     async fn send(&mut self, requests: Vec<CallRequest>) {
         let frame = Message::Requests(requests).encode();
         within(self.stream.sender.send(frame)).await.unwrap();
     }
 
-    async fn answers(&mut self) -> Vec<CallAnswer> {
+    async fn next_responses(&mut self) -> Vec<CallResponse> {
         let frame = within(self.stream.receiver.receive()).await.unwrap().unwrap();
-        assert!(frame.len() <= limits::CALL_FRAME_BYTES + limits::CALL_ANSWER_BYTES_MAX);
+        assert!(frame.len() <= limits::CALL_FRAME_BYTES + limits::CALL_RESPONSE_BYTES_MAX);
         match Message::decode(&frame).unwrap() {
-            Message::Answers(answers) => answers,
+            Message::Responses(responses) => responses,
             other => panic!("{other:?}"),
         }
     }
@@ -70,9 +70,9 @@ impl Served {
     async fn collect(&mut self, count: usize) -> BTreeMap<u64, Result<Bytes, String>> {
         let mut all = BTreeMap::new();
         while all.len() < count {
-            for answer in self.answers().await {
+            for response in self.next_responses().await {
                 assert!(
-                    all.insert(answer.id.0, answer.result).is_none(),
+                    all.insert(response.id.0, response.result).is_none(),
                     "duplicate response"
                 );
             }
@@ -80,19 +80,19 @@ impl Served {
         all
     }
 
-    fn under_way(&self) -> usize {
-        self.service.under_way.load(Ordering::SeqCst)
+    fn in_flight(&self) -> usize {
+        self.service.in_flight.load(Ordering::SeqCst)
     }
 }
 
 #[tokio::test]
-async fn a_request_that_fails_or_panics_or_hangs_or_has_too_large_an_answer_fails_alone() {
-    let mut served = served();
+async fn request_failures_are_isolated() {
+    let mut server = start_server();
     let bodies = ["hang", "panic", "fail", "large", "echo"];
     let requests = (0..).zip(bodies).map(|(id, body)| request(id, body));
-    served.send(requests.collect()).await;
-    let answers = served.collect(4).await;
-    let reason = |id: u64| answers[&id].clone().unwrap_err();
+    server.send(requests.collect()).await;
+    let responses = server.collect(4).await;
+    let reason = |id: u64| responses[&id].clone().unwrap_err();
     assert!(reason(1).contains("the request handler failed"), "{}", reason(1));
     assert_eq!(reason(2), "injected failure");
     assert!(
@@ -100,101 +100,101 @@ async fn a_request_that_fails_or_panics_or_hangs_or_has_too_large_an_answer_fail
         "{}",
         reason(3)
     );
-    assert_eq!(answers[&4], Ok(Bytes::from_static(b"3 echo")));
+    assert_eq!(responses[&4], Ok(Bytes::from_static(b"3 echo")));
     assert_eq!(
-        served.under_way(),
+        server.in_flight(),
         1,
         "the hung request should still be in flight"
     );
     // The stream remains usable.
-    served.send(vec![request(9, "more")]).await;
-    assert_eq!(served.collect(1).await[&9], Ok(Bytes::from_static(b"3 more")));
+    server.send(vec![request(9, "more")]).await;
+    assert_eq!(server.collect(1).await[&9], Ok(Bytes::from_static(b"3 more")));
 }
 
 #[tokio::test]
-async fn a_request_is_dropped_when_its_asker_has_given_up() {
-    let mut served = served();
+async fn request_is_canceled_after_caller_timeout() {
+    let mut server = start_server();
     let mut hanging = request(0, "hang");
     hanging.timeout_ms = 1;
-    served.send(vec![hanging]).await;
-    eventually(|| served.service.under_way_max.load(Ordering::SeqCst) == 1 && served.under_way() == 0).await;
-    served.send(vec![request(1, "a")]).await;
-    assert_eq!(served.collect(1).await.into_keys().collect::<Vec<_>>(), [1]);
+    server.send(vec![hanging]).await;
+    eventually(|| server.service.peak_in_flight.load(Ordering::SeqCst) == 1 && server.in_flight() == 0).await;
+    server.send(vec![request(1, "a")]).await;
+    assert_eq!(server.collect(1).await.into_keys().collect::<Vec<_>>(), [1]);
 }
 
 #[tokio::test]
-async fn no_more_requests_are_under_way_than_there_are_places() {
-    let mut served = served();
-    let count = limits::CALL_PLACES_MAX + 1000;
+async fn permits_bound_in_flight_requests() {
+    let mut server = start_server();
+    let count = limits::CALL_SLOTS_MAX + 1000;
     let ids = 0..count as u64;
-    served
+    server
         .send(ids.clone().map(|id| request(id, "held")).collect())
         .await;
-    eventually(|| served.under_way() == limits::CALL_PLACES_MAX).await;
-    served.service.released.add_permits(count);
-    let answers = served.collect(count).await;
-    assert!(answers.keys().copied().eq(ids) && answers.values().all(Result::is_ok));
-    let most = served.service.under_way_max.load(Ordering::SeqCst);
-    assert_eq!(most, limits::CALL_PLACES_MAX);
+    eventually(|| server.in_flight() == limits::CALL_SLOTS_MAX).await;
+    server.service.released.add_permits(count);
+    let responses = server.collect(count).await;
+    assert!(responses.keys().copied().eq(ids) && responses.values().all(Result::is_ok));
+    let peak = server.service.peak_in_flight.load(Ordering::SeqCst);
+    assert_eq!(peak, limits::CALL_SLOTS_MAX);
 }
 
 #[test]
-fn large_requests_take_more_places() {
-    let all = limits::CALL_PLACES_MAX;
+fn large_requests_take_more_permits() {
+    let all = limits::CALL_SLOTS_MAX;
     let cases = [
         (0, 1),
-        (limits::CALL_PLACE_BYTES - 1, 1),
-        (limits::CALL_PLACE_BYTES, 2),
+        (limits::CALL_SLOT_BYTES - 1, 1),
+        (limits::CALL_SLOT_BYTES, 2),
         (limits::CALL_BODY_BYTES_MAX, all / 8),
         (usize::MAX, all),
     ];
     for (bytes, count) in cases {
-        assert_eq!(places(bytes), u32::try_from(count).unwrap(), "{bytes} bytes");
+        assert_eq!(permits_for(bytes), u32::try_from(count).unwrap(), "{bytes} bytes");
     }
 }
 
 #[tokio::test]
-async fn answers_are_gathered_and_their_frames_have_a_limit() {
-    let mut served = served();
-    let body = vec![7; limits::CALL_ANSWER_BYTES_MAX - 2];
+async fn responses_are_batched_into_bounded_frames() {
+    let mut server = start_server();
+    let body = vec![7; limits::CALL_RESPONSE_BYTES_MAX - 2];
     let requests: Vec<CallRequest> = (0..20).map(|id| request(id, body.clone())).collect();
-    served.send(requests).await;
-    let answers = served.collect(20).await;
+    server.send(requests).await;
+    let responses = server.collect(20).await;
     assert!(
-        answers
+        responses
             .values()
             .all(|result| result.as_ref().unwrap().len() == body.len() + 2)
     );
 }
 
 #[tokio::test]
-async fn when_the_stream_ends_nothing_of_it_goes_on() {
-    let mut served = served();
-    served.send(vec![request(0, "hang"), request(1, "hang")]).await;
-    eventually(|| served.under_way() == 2).await;
-    let Served {
+async fn closing_stream_cancels_its_requests() {
+    let mut server = start_server();
+    server.send(vec![request(0, "hang"), request(1, "hang")]).await;
+    eventually(|| server.in_flight() == 2).await;
+    let ServedStream {
         stream,
         service,
         serving,
-    } = served;
+    } = server;
     drop(stream);
     within(serving).await.unwrap().unwrap();
-    eventually(|| service.under_way.load(Ordering::SeqCst) == 0).await;
+    eventually(|| service.in_flight.load(Ordering::SeqCst) == 0).await;
 }
 
 #[tokio::test]
-async fn what_is_no_request_or_of_no_partition_breaks_the_protocol() {
-    let mut strange = request(0, "a");
-    strange.partition = PartitionId(64);
+async fn invalid_request_is_a_protocol_violation() {
+    let mut invalid = request(0, "a");
+    invalid.partition = PartitionId(64);
     let frames = [
         Bytes::from_static(b"garbage"),
-        Message::Answers(Vec::new()).encode(),
-        Message::Requests(vec![strange]).encode(),
+        Message::Responses(Vec::new()).encode(),
+        Message::Requests(vec![invalid]).encode(),
     ];
     for frame in frames {
-        let mut served = served();
-        within(served.stream.sender.send(frame)).await.unwrap();
-        let error = within(served.serving).await.unwrap().unwrap_err();
+        let mut server = start_server();
+        within(server.stream.sender.send(frame)).await.unwrap();
+        let error = within(server.serving).await.unwrap().unwrap_err();
         assert_eq!(
             error.close_code(),
             crate::ports::link::CloseCode::ProtocolViolation,
@@ -204,36 +204,43 @@ async fn what_is_no_request_or_of_no_partition_breaks_the_protocol() {
 }
 
 /// A receiver that fails as QUIC does when the sender is dropped in the middle of a frame.
-struct Torn;
+struct TruncatedReceiver;
 
 #[async_trait]
-impl FrameReceiver for Torn {
+impl FrameReceiver for TruncatedReceiver {
     async fn receive(&mut self) -> Result<Option<Bytes>, LinkError> {
         Err(LinkError::Failed("the stream ended inside a frame".to_owned()))
     }
 }
 
 #[tokio::test]
-async fn a_request_that_was_given_up_while_it_was_sent_does_not_end_the_connection() {
+async fn request_canceled_mid_frame_keeps_connection_open() {
     let (_near, mut far) = memory_stream();
-    far.receiver = Box::new(Torn);
-    let serving = serve_stream(answering(&TestService::new()), Arc::new(introduction("n2")), far);
+    far.receiver = Box::new(TruncatedReceiver);
+    let serving = serve_stream(
+        request_handler(&TestService::new()),
+        Arc::new(introduction("n2")),
+        far,
+    );
     serving.await.unwrap();
 }
 
 #[tokio::test]
-async fn the_same_refusal_is_told_once() {
+async fn repeated_rejection_is_logged_once() {
     let one = Region::new().start("n1", &[]);
     let shared = &one.peers.shared;
     let (two, three) = (node_id("n2"), node_id("n3"));
-    assert!(shared.is_news(two, "a"));
-    assert!(!shared.is_news(two, "a"));
-    assert!(shared.is_news(two, "b"), "a different reason");
-    assert!(shared.is_news(three, "b"), "a different node");
-    shared.lock_refused().remove(&two);
-    assert!(shared.is_news(two, "b"), "the node was accepted in the meantime");
+    assert!(shared.record_rejection(two, "a"));
+    assert!(!shared.record_rejection(two, "a"));
+    assert!(shared.record_rejection(two, "b"), "a different reason");
+    assert!(shared.record_rejection(three, "b"), "a different node");
+    shared.lock_rejections().remove(&two);
+    assert!(
+        shared.record_rejection(two, "b"),
+        "the node was accepted in the meantime"
+    );
     for number in 0..2 * limits::NODES_PER_REGION_MAX {
-        shared.is_news(node_id(&format!("m{number}")), "a");
+        shared.record_rejection(node_id(&format!("m{number}")), "a");
     }
-    assert!(shared.lock_refused().len() <= limits::NODES_PER_REGION_MAX);
+    assert!(shared.lock_rejections().len() <= limits::NODES_PER_REGION_MAX);
 }

@@ -16,11 +16,11 @@ use crate::wire::messages::{Introduction, Message};
 /// Human-readable error returned to the peer when its request fails.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
-pub(crate) struct AnswerError(pub(crate) String);
+pub(crate) struct HandlerError(pub(crate) String);
 
-impl AnswerError {
+impl HandlerError {
     /// Returns the message, truncated to the wire limit.
-    pub(super) fn words(mut self) -> String {
+    pub(super) fn into_message(mut self) -> String {
         let len = self.0.floor_char_boundary(limits::CALL_REASON_BYTES_MAX);
         self.0.truncate(len);
         self.0
@@ -41,39 +41,39 @@ pub(crate) trait PeerService: Send + Sync + 'static {
 
     /// Drives the control stream of an outbound connection and returns the error that ended it.
     /// This future is polled at least once before any request is sent on the connection.
-    async fn dialled(
+    async fn run_outbound(
         &self,
-        theirs: &Introduction,
+        remote: &Introduction,
         connection: &Arc<dyn Connection>,
         control: Stream,
     ) -> Result<Infallible, ConnectionError>;
 
     /// Called when an outbound connection closes or cannot be established.
-    fn not_dialled(&self, node: &PeerNode, why: &ConnectionError);
+    fn on_outbound_error(&self, node: &PeerNode, error: &ConnectionError);
 
     /// Drives the control stream of an inbound connection and returns the error that ended it.
-    async fn accepted(
+    async fn run_inbound(
         &self,
-        theirs: &Introduction,
+        remote: &Introduction,
         connection: &Arc<dyn Connection>,
         control: Stream,
     ) -> Result<Infallible, ConnectionError>;
 
     /// Called when an inbound connection is rejected or fails.
-    fn not_accepted(&self, _: &PeerNode, _: &str) {}
+    fn on_inbound_error(&self, _: &PeerNode, _: &str) {}
 
     /// Serves an additional stream of an inbound connection, based on its first message. An error
     /// closes the connection.
     async fn serve(
         &self,
-        theirs: &Introduction,
+        remote: &Introduction,
         first: Message,
         stream: Stream,
     ) -> Result<(), ConnectionError>;
 
     /// Handles a short request. The partition ID has already been validated.
-    async fn answer(&self, _: NodeId, _: PartitionId, _: Bytes) -> Result<Bytes, AnswerError> {
-        Err(AnswerError(
+    async fn handle_call(&self, _: NodeId, _: PartitionId, _: Bytes) -> Result<Bytes, HandlerError> {
+        Err(HandlerError(
             "this request type is not supported between regions".to_owned(),
         ))
     }

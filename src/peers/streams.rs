@@ -31,14 +31,14 @@ pub(crate) fn unexpected(got: &Message, expected: &'static str) -> ConnectionErr
 }
 
 /// Rejects out-of-range partition IDs.
-pub(crate) fn exist(
-    what: &'static str,
+pub(crate) fn check_partitions_exist(
+    subject: &'static str,
     mut partitions: impl Iterator<Item = PartitionId>,
     count: PartitionCount,
 ) -> Result<(), DecodeError> {
     if partitions.any(|partition| partition.0 >= count.get()) {
         return Err(DecodeError::new(
-            what,
+            subject,
             "it refers to a partition that does not exist",
         ));
     }

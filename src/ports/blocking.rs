@@ -12,20 +12,20 @@ pub enum BlockingWork {
     /// Runs on the runtime's blocking pool, so that other tasks are not blocked.
     Threads,
     /// Runs in the calling task after a yield. Used in simulation, where the disk never blocks.
-    AtOnce,
+    Inline,
 }
 
 /// The blocking task panicked or was canceled by runtime shutdown.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("blocking task did not complete: {0}")]
-pub struct EndedEarly(String);
+pub struct BlockingTaskError(String);
 
 impl BlockingWork {
     /// Runs `work` and returns its result.
     ///
     /// # Errors
-    /// Returns [`EndedEarly`] if `work` panics or the runtime shuts down.
-    pub async fn run<T, F>(self, work: F) -> Result<T, EndedEarly>
+    /// Returns [`BlockingTaskError`] if `work` panics or the runtime shuts down.
+    pub async fn run<T, F>(self, work: F) -> Result<T, BlockingTaskError>
     where
         T: Send + 'static,
         F: FnOnce() -> T + Send + 'static,
@@ -33,8 +33,8 @@ impl BlockingWork {
         match self {
             Self::Threads => tokio::task::spawn_blocking(work)
                 .await
-                .map_err(|error| EndedEarly(error.to_string())),
-            Self::AtOnce => {
+                .map_err(|error| BlockingTaskError(error.to_string())),
+            Self::Inline => {
                 tokio::task::yield_now().await;
                 Ok(work())
             }
@@ -44,15 +44,15 @@ impl BlockingWork {
     /// Runs `work` at low priority, so that client requests take precedence under CPU contention.
     ///
     /// # Errors
-    /// Returns [`EndedEarly`] if `work` panics or the runtime shuts down.
-    pub async fn run_behind<T, F>(self, work: F) -> Result<T, EndedEarly>
+    /// Returns [`BlockingTaskError`] if `work` panics or the runtime shuts down.
+    pub async fn run_background<T, F>(self, work: F) -> Result<T, BlockingTaskError>
     where
         T: Send + 'static,
         F: FnOnce() -> T + Send + 'static,
     {
         match self {
             Self::Threads => self.run(move || with_low_priority(work)).await,
-            Self::AtOnce => self.run(work).await,
+            Self::Inline => self.run(work).await,
         }
     }
 
@@ -60,14 +60,14 @@ impl BlockingWork {
     /// thread handoff.
     ///
     /// # Errors
-    /// Returns [`EndedEarly`] if offloaded work panics or the runtime shuts down.
-    pub async fn run_behind_if<T, F>(self, is_long: bool, work: F) -> Result<T, EndedEarly>
+    /// Returns [`BlockingTaskError`] if offloaded work panics or the runtime shuts down.
+    pub async fn run_background_if<T, F>(self, is_long: bool, work: F) -> Result<T, BlockingTaskError>
     where
         T: Send + 'static,
         F: FnOnce() -> T + Send + 'static,
     {
         if is_long {
-            self.run_behind(work).await
+            self.run_background(work).await
         } else {
             Ok(work())
         }
@@ -78,7 +78,7 @@ impl BlockingWork {
 /// again. Blocks the caller, and therefore runtime shutdown, until it finishes.
 fn with_low_priority<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
     let thread = std::thread::spawn(move || {
-        give_way();
+        lower_thread_priority();
         work()
     });
     let done = thread.join();
@@ -87,7 +87,7 @@ fn with_low_priority<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'stati
 
 /// Permanently lowers the priority of the current thread. Only for threads that never serve
 /// clients.
-pub(crate) fn give_way() {
+pub(crate) fn lower_thread_priority() {
     // On other platforms, `nice` affects the whole process. If the call is not permitted, the work
     // runs at normal priority.
     if cfg!(target_os = "linux") {
@@ -102,12 +102,12 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn work_behind_that_of_clients_has_a_lower_priority_and_leaves_theirs_as_it_is() {
+    async fn only_background_work_runs_at_low_priority() {
         let niceness = || getpriority_process(None).unwrap();
-        let own = niceness();
-        let behind = BlockingWork::Threads.run_behind(niceness).await;
+        let baseline = niceness();
+        let background = BlockingWork::Threads.run_background(niceness).await;
         // 19 is the lowest priority.
-        assert_eq!(behind, Ok((own + NICENESS).min(19)));
-        assert_eq!(BlockingWork::Threads.run(niceness).await, Ok(own));
+        assert_eq!(background, Ok((baseline + NICENESS).min(19)));
+        assert_eq!(BlockingWork::Threads.run(niceness).await, Ok(baseline));
     }
 }

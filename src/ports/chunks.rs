@@ -28,7 +28,7 @@ pub enum ChunkError {
     /// The chunk failed verification. Repair it by fetching it from another replica and putting it
     /// again.
     #[error("chunk {id} is corrupt: {detail}")]
-    Damaged { id: ChunkId, detail: String },
+    Corrupt { id: ChunkId, detail: String },
     /// A read or write failed. [`StoreError::DiskFull`] means that nothing was stored.
     #[error(transparent)]
     Store(#[from] StoreError),
@@ -70,7 +70,7 @@ pub trait ChunkStore: Send + Sync + 'static {
     /// Reads and verifies a chunk.
     ///
     /// # Errors
-    /// Returns [`ChunkError::Damaged`] if verification fails, after which [`Self::has`] reports the
+    /// Returns [`ChunkError::Corrupt`] if verification fails, after which [`Self::has`] reports the
     /// chunk as missing. Returns [`ChunkError::Store`] if the read fails.
     async fn get(&self, id: ChunkId) -> Result<Option<Bytes>, ChunkError>;
 
@@ -154,7 +154,7 @@ struct PinTable {
     /// Pin count per chunk.
     pinned: BTreeMap<ChunkId, usize>,
     /// Chunks being removed. They appear missing to callers that pin them now.
-    leaving: BTreeSet<ChunkId>,
+    removing: BTreeSet<ChunkId>,
 }
 
 /// Pin tracking shared by the chunk store implementations.
@@ -181,25 +181,25 @@ impl ChunkPins {
     /// call [`Self::end_removal`].
     pub fn begin_removal(&self, ids: &[ChunkId]) -> Vec<ChunkId> {
         let mut table = self.0.lock();
-        let free = ids.iter().filter(|id| !table.pinned.contains_key(*id));
-        let free: Vec<ChunkId> = free.copied().collect();
-        table.leaving.extend(&free);
-        free
+        let unpinned = ids.iter().filter(|id| !table.pinned.contains_key(*id));
+        let unpinned: Vec<ChunkId> = unpinned.copied().collect();
+        table.removing.extend(&unpinned);
+        unpinned
     }
 
     /// Clears the removal marks, whether or not the chunks were removed.
     pub fn end_removal(&self, ids: &[ChunkId]) {
         let mut table = self.0.lock();
         for id in ids {
-            table.leaving.remove(id);
+            table.removing.remove(id);
         }
     }
 
     /// Returns whether a chunk is being removed. Call this before the chunk lookup: a removal that
     /// starts later will observe the pin.
     #[must_use]
-    pub fn is_leaving(&self, id: &ChunkId) -> bool {
-        self.0.lock().leaving.contains(id)
+    pub fn is_being_removed(&self, id: &ChunkId) -> bool {
+        self.0.lock().removing.contains(id)
     }
 }
 
@@ -208,13 +208,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_chunk_can_be_removed_when_its_last_pin_is_gone() {
+    fn chunk_is_removable_after_last_pin_drops() {
         let pins = Arc::new(ChunkPins::default());
-        let [a, b] = [b"a", b"b"].map(|bytes| ChunkId::of(bytes));
+        let [a, b] = [b"a", b"b"].map(|bytes| ChunkId::in_default_scope(bytes));
         let (first, second) = (pins.pin(a), pins.pin(a));
         drop(first);
         assert_eq!(pins.begin_removal(&[a, b]), [b]);
-        assert!(pins.is_leaving(&b) && !pins.is_leaving(&a));
+        assert!(pins.is_being_removed(&b) && !pins.is_being_removed(&a));
         pins.end_removal(&[b]);
         drop(second);
         assert_eq!(pins.begin_removal(&[a, b]), [a, b]);

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use crate::model::health::{clock_offset_ms, middle_ms};
+use crate::model::health::{clock_offset_ms, median_ms};
 use crate::model::hlc::WallTime;
 use crate::model::mutation::{self, Mutation};
 use crate::model::tick::Tick;
@@ -33,7 +33,7 @@ pub struct SystemClock {
 /// leases as valid after a resume (decision 0018). On Linux, the standard library's clock excludes
 /// suspended time.
 #[cfg(target_os = "linux")]
-fn steady_time() -> Duration {
+fn monotonic_time() -> Duration {
     let time = rustix::time::clock_gettime(rustix::time::ClockId::Boottime);
     // Time since boot is never negative.
     let nanos = u32::try_from(time.tv_nsec).unwrap_or_default();
@@ -42,7 +42,7 @@ fn steady_time() -> Duration {
 
 /// Returns monotonic time.
 #[cfg(not(target_os = "linux"))]
-fn steady_time() -> Duration {
+fn monotonic_time() -> Duration {
     static FIRST: std::sync::LazyLock<std::time::Instant> = std::sync::LazyLock::new(std::time::Instant::now);
     FIRST.elapsed()
 }
@@ -59,14 +59,14 @@ impl SystemClock {
     pub fn with_offset_ms(offset_ms: i64) -> Self {
         Self {
             offset_ms,
-            started: steady_time(),
+            started: monotonic_time(),
         }
     }
 }
 
 impl Clock for SystemClock {
     fn tick(&self) -> Tick {
-        let since = steady_time().saturating_sub(self.started);
+        let since = monotonic_time().saturating_sub(self.started);
         Tick::from_micros(u64::try_from(since.as_micros()).unwrap_or(u64::MAX))
     }
 
@@ -86,7 +86,7 @@ impl Clock for SystemClock {
 /// Between synchronizations it advances with monotonic time, so a jump in the local clock has no
 /// effect until it has been compared with the peers' clocks.
 pub struct ClusterClock {
-    own: Arc<dyn Clock>,
+    local: Arc<dyn Clock>,
     /// Maximum deviation from the median at which the local clock is still used.
     tolerance_ms: u64,
     /// Offset of cluster time from monotonic time.
@@ -103,48 +103,48 @@ impl ClusterClock {
     /// Creates a cluster clock initialized from the local clock. Each node stays within half of
     /// `max_drift` of the median, so any two nodes differ by at most `max_drift`.
     #[must_use]
-    pub fn new(own: Arc<dyn Clock>, max_drift: Duration) -> Self {
+    pub fn new(local: Arc<dyn Clock>, max_drift: Duration) -> Self {
         let clock = Self {
-            own,
+            local,
             tolerance_ms: u64::try_from(max_drift.as_millis() / 2).unwrap_or(u64::MAX),
             offset_micros: AtomicI64::new(0),
         };
-        clock.agree([], []);
+        clock.synchronize([], []);
         clock
     }
 
     /// Returns the uncorrected local time, which is the value reported to peers.
     #[must_use]
-    pub fn own_time(&self) -> WallTime {
-        self.own.now()
+    pub fn local_time(&self) -> WallTime {
+        self.local.now()
     }
 
     /// Returns the earlier of cluster time and local time, since either may be wrong.
     #[must_use]
     pub fn earlier_time(&self) -> WallTime {
-        self.now().min(self.own_time())
+        self.now().min(self.local_time())
     }
 
     /// Recomputes cluster time from the clocks of the region's other nodes and of the other
     /// regions, given as offsets from monotonic time. Each region has one vote. Returns how far the
     /// local clock is ahead of the median, in milliseconds.
-    pub fn agree(
+    pub fn synchronize(
         &self,
         nodes_ms: impl IntoIterator<Item = i64>,
         regions_ms: impl IntoIterator<Item = i64>,
     ) -> i64 {
-        let (time, tick) = (self.own.now(), self.own.tick());
-        let own_ms = clock_offset_ms(time, tick);
-        let region_ms = middle_ms(nodes_ms.into_iter().chain([own_ms])).unwrap_or(own_ms);
-        let agreed_ms = middle_ms(regions_ms.into_iter().chain([region_ms])).unwrap_or(own_ms);
-        let ahead_ms = own_ms.saturating_sub(agreed_ms);
+        let (time, tick) = (self.local.now(), self.local.tick());
+        let local_ms = clock_offset_ms(time, tick);
+        let region_ms = median_ms(nodes_ms.into_iter().chain([local_ms])).unwrap_or(local_ms);
+        let cluster_ms = median_ms(regions_ms.into_iter().chain([region_ms])).unwrap_or(local_ms);
+        let ahead_ms = local_ms.saturating_sub(cluster_ms);
         // Inclusive: at exactly the tolerance, two nodes are still within the allowed drift.
-        let is_good =
-            ahead_ms.unsigned_abs() <= self.tolerance_ms || mutation::is_on(Mutation::TrustOwnClock);
-        let offset_micros = if is_good {
+        let is_within_tolerance =
+            ahead_ms.unsigned_abs() <= self.tolerance_ms || mutation::is_on(Mutation::TrustLocalClock);
+        let offset_micros = if is_within_tolerance {
             time.as_micros().cast_signed() - tick.as_micros().cast_signed()
         } else {
-            agreed_ms.saturating_mul(1000)
+            cluster_ms.saturating_mul(1000)
         };
         self.offset_micros.store(offset_micros, Ordering::Relaxed);
         ahead_ms
@@ -154,11 +154,11 @@ impl ClusterClock {
 impl Clock for ClusterClock {
     fn now(&self) -> WallTime {
         let offset = self.offset_micros.load(Ordering::Relaxed);
-        WallTime::from_micros(self.own.tick().as_micros().saturating_add_signed(offset))
+        WallTime::from_micros(self.local.tick().as_micros().saturating_add_signed(offset))
     }
 
     fn tick(&self) -> Tick {
-        self.own.tick()
+        self.local.tick()
     }
 }
 
@@ -168,16 +168,16 @@ const RFC_3339_SECONDS_MAX: u64 = 253_402_300_799;
 /// Formats a time as RFC 3339 with millisecond precision, clamped to the years 1970 to 9999. The
 /// strings sort chronologically.
 #[must_use]
-pub fn time_text(time: SystemTime) -> String {
+pub fn format_time(time: SystemTime) -> String {
     let last = UNIX_EPOCH + Duration::from_secs(RFC_3339_SECONDS_MAX);
     humantime::format_rfc3339_millis(time.clamp(UNIX_EPOCH, last)).to_string()
 }
 
-/// Formats a wall time with [`time_text`].
+/// Formats a wall time with [`format_time`].
 #[must_use]
-pub fn wall_time_text(time: WallTime) -> String {
+pub fn format_wall_time(time: WallTime) -> String {
     let last = Duration::from_secs(RFC_3339_SECONDS_MAX);
-    time_text(UNIX_EPOCH + Duration::from_micros(time.as_micros()).min(last))
+    format_time(UNIX_EPOCH + Duration::from_micros(time.as_micros()).min(last))
 }
 
 #[cfg(test)]
@@ -186,62 +186,62 @@ mod tests {
 
     /// Test clock whose wall time and monotonic time are set independently.
     #[derive(Default)]
-    struct Settable {
+    struct ManualClock {
         micros: AtomicI64,
-        steady: AtomicI64,
+        monotonic: AtomicI64,
     }
 
-    impl Clock for Settable {
+    impl Clock for ManualClock {
         fn now(&self) -> WallTime {
             WallTime::from_micros(self.micros.load(Ordering::Relaxed).cast_unsigned())
         }
 
         fn tick(&self) -> Tick {
-            Tick::from_micros(self.steady.load(Ordering::Relaxed).cast_unsigned())
+            Tick::from_micros(self.monotonic.load(Ordering::Relaxed).cast_unsigned())
         }
     }
 
-    impl Settable {
-        fn set_ms(&self, wall: i64, steady: i64) {
+    impl ManualClock {
+        fn set_ms(&self, wall: i64, monotonic: i64) {
             self.micros.store(wall * 1000, Ordering::Relaxed);
-            self.steady.store(steady * 1000, Ordering::Relaxed);
+            self.monotonic.store(monotonic * 1000, Ordering::Relaxed);
         }
     }
 
-    fn cluster_clock() -> (Arc<Settable>, ClusterClock) {
-        let own = Arc::new(Settable::default());
-        own.set_ms(1_000_000, 0);
-        let clock = ClusterClock::new(Arc::<Settable>::clone(&own), Duration::from_millis(500));
-        (own, clock)
+    fn cluster_clock() -> (Arc<ManualClock>, ClusterClock) {
+        let local = Arc::new(ManualClock::default());
+        local.set_ms(1_000_000, 0);
+        let clock = ClusterClock::new(Arc::<ManualClock>::clone(&local), Duration::from_millis(500));
+        (local, clock)
     }
 
     #[test]
-    fn a_wrong_clock_goes_by_the_others_and_a_right_one_by_itself() {
+    fn uses_median_only_when_local_clock_is_skewed() {
         let (_, clock) = cluster_clock();
         assert_eq!(clock.now(), WallTime::from_millis(1_000_000));
-        assert_eq!(clock.agree([], [1_000_240, 1_000_250]), -240);
+        assert_eq!(clock.synchronize([], [1_000_240, 1_000_250]), -240);
         assert_eq!(
             clock.now(),
             WallTime::from_millis(1_000_000),
             "the local clock is within tolerance"
         );
-        assert_eq!(clock.agree([], [1_020_000, 1_020_003]), -20_000);
+        assert_eq!(clock.synchronize([], [1_020_000, 1_020_003]), -20_000);
         assert_eq!(clock.now(), WallTime::from_millis(1_020_000));
-        assert_eq!(clock.earlier_time(), clock.own_time());
-        assert_eq!(clock.agree([], [400_000, 400_003]), 599_997);
+        assert_eq!(clock.earlier_time(), clock.local_time());
+        assert_eq!(clock.synchronize([], [400_000, 400_003]), 599_997);
         assert_eq!(clock.now(), WallTime::from_millis(400_003));
         assert_eq!(clock.earlier_time(), clock.now());
-        assert_eq!(clock.own_time(), WallTime::from_millis(1_000_000));
+        assert_eq!(clock.local_time(), WallTime::from_millis(1_000_000));
     }
 
     #[test]
-    fn a_clock_that_is_set_wrong_moves_nothing_while_most_are_right() {
-        let (own, clock) = cluster_clock();
-        own.set_ms(9_000_000, 100);
+    fn local_clock_jump_is_outvoted_by_majority() {
+        let (local, clock) = cluster_clock();
+        local.set_ms(9_000_000, 100);
         assert_eq!(clock.now(), WallTime::from_millis(1_000_100));
-        clock.agree([], [1_000_000, 1_000_000]);
+        clock.synchronize([], [1_000_000, 1_000_000]);
         assert_eq!(clock.now(), WallTime::from_millis(1_000_100));
-        clock.agree([], []);
+        clock.synchronize([], []);
         assert_eq!(
             clock.now(),
             WallTime::from_millis(9_000_000),
@@ -250,11 +250,11 @@ mod tests {
     }
 
     #[test]
-    fn many_nodes_of_one_region_are_one_voice() {
+    fn each_region_has_one_vote() {
         let (_, clock) = cluster_clock();
-        clock.agree([1_000_000; 6], [1_020_000, 1_020_000]);
+        clock.synchronize([1_000_000; 6], [1_020_000, 1_020_000]);
         assert_eq!(clock.now(), WallTime::from_millis(1_020_000));
-        clock.agree([1_020_000, 1_020_000], []);
+        clock.synchronize([1_020_000, 1_020_000], []);
         assert_eq!(
             clock.now(),
             WallTime::from_millis(1_020_000),
@@ -263,13 +263,13 @@ mod tests {
     }
 
     #[test]
-    fn ticks_pass_as_time_does() {
-        let (clock, begun) = (SystemClock::default(), std::time::Instant::now());
+    fn ticks_track_elapsed_time() {
+        let (clock, started) = (SystemClock::default(), std::time::Instant::now());
         let first = clock.tick();
         std::thread::sleep(Duration::from_millis(20));
-        let passed = clock.tick().after(first);
+        let passed = clock.tick().duration_since(first);
         // Ticks are truncated to microseconds.
-        let longest = begun.elapsed() + Duration::from_millis(1);
+        let longest = started.elapsed() + Duration::from_millis(1);
         assert!(
             passed >= Duration::from_millis(19) && passed <= longest,
             "{passed:?}"

@@ -51,7 +51,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_seed_gives_the_numbers_of_the_published_algorithm() {
+    fn seeded_output_matches_splitmix64_reference() {
         let entropy = SeededEntropy::new(1_234_567);
         let drawn: Vec<u64> = (0..3).map(|_| entropy.next_u64()).collect();
         let published = [

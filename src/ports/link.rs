@@ -28,7 +28,7 @@ pub struct Credentials {
     /// Time after which peers reject this node's certificate.
     pub expires: SystemTime,
     /// Certificate authorities that the node trusts.
-    pub authorities: Vec<TrustedAuthority>,
+    pub authorities: Vec<TrustedCa>,
     /// Reason that the current certificate files could not be loaded, if any.
     pub error: Option<String>,
     /// Number of connections rejected or closed because the peer's certificate was revoked.
@@ -38,7 +38,7 @@ pub struct Credentials {
 impl Credentials {
     /// Creates credentials for a network without certificate authorities.
     #[must_use]
-    pub fn until(expires: SystemTime) -> Self {
+    pub fn expiring_at(expires: SystemTime) -> Self {
         Self {
             expires,
             authorities: Vec::new(),
@@ -50,19 +50,19 @@ impl Credentials {
 
 /// A certificate authority that a node trusts.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct TrustedAuthority {
+pub struct TrustedCa {
     /// First 16 hex digits of the CA certificate's SHA-256 fingerprint.
     pub fingerprint: String,
     /// Expiry of the CA, which also invalidates every certificate it issued.
     pub expires: SystemTime,
     /// Whether this CA issued the node's certificate.
-    pub issued_own: bool,
+    pub issued_local_certificate: bool,
     /// Number of connections whose peer presented a certificate from this CA.
     pub connections: usize,
 }
 
 /// Callback that returns the node's current credentials.
-pub type ShowCredentials = Arc<dyn Fn() -> Credentials + Send + Sync>;
+pub type CredentialsFn = Arc<dyn Fn() -> Credentials + Send + Sync>;
 
 /// Identity and address of a peer to dial.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -83,7 +83,7 @@ pub enum CloseCode {
     Done,
     /// The peer has an incompatible cluster name, partition count or protocol version, or is in an
     /// unknown region.
-    Refused,
+    Rejected,
     /// The link was paused by an operator.
     Paused,
     /// The peer violated the protocol, for example with a malformed or oversized frame.
@@ -98,7 +98,7 @@ impl CloseCode {
     pub fn number(self) -> u32 {
         match self {
             Self::Done => 0,
-            Self::Refused => 1,
+            Self::Rejected => 1,
             Self::Paused => 2,
             Self::ProtocolViolation => 3,
             Self::InternalError => 4,
@@ -110,7 +110,7 @@ impl CloseCode {
     pub fn from_number(number: u64) -> Self {
         match number {
             0 => Self::Done,
-            1 => Self::Refused,
+            1 => Self::Rejected,
             2 => Self::Paused,
             3 => Self::ProtocolViolation,
             _ => Self::InternalError,

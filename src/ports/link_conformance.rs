@@ -23,7 +23,7 @@ pub(crate) trait Harness {
     fn node(&self, region: &str, node: &str) -> impl Future<Output = TestNode>;
 
     /// Returns an address with no listener.
-    fn address_of_nobody(&self) -> String;
+    fn unused_address(&self) -> String;
 }
 
 /// A node under test.
@@ -35,10 +35,10 @@ pub(crate) struct TestNode {
 
 /// Two nodes and both ends of a connection between them.
 pub(crate) struct Pair {
-    pub(crate) dialler: TestNode,
+    pub(crate) dialer: TestNode,
     pub(crate) acceptor: TestNode,
     /// The dialer's end.
-    pub(crate) dialled: Arc<dyn Connection>,
+    pub(crate) dialed: Arc<dyn Connection>,
     /// The acceptor's end.
     pub(crate) accepted: Arc<dyn Connection>,
 }
@@ -66,15 +66,15 @@ pub(crate) async fn dial_error(node: &TestNode, target: &DialTarget) -> LinkErro
 }
 
 pub(crate) async fn connected(harness: &impl Harness) -> Pair {
-    let dialler = harness.node("us-east", "us-east-1").await;
+    let dialer = harness.node("us-east", "us-east-1").await;
     let acceptor = harness.node("eu-west", "eu-west-1").await;
-    let (dialled, accepted) =
-        within(async { tokio::join!(dialler.network.dial(&acceptor.target), acceptor.network.accept()) })
+    let (dialed, accepted) =
+        within(async { tokio::join!(dialer.network.dial(&acceptor.target), acceptor.network.accept()) })
             .await;
     Pair {
-        dialled: dialled.unwrap(),
+        dialed: dialed.unwrap(),
         accepted: accepted.unwrap(),
-        dialler,
+        dialer,
         acceptor,
     }
 }
@@ -82,7 +82,7 @@ pub(crate) async fn connected(harness: &impl Harness) -> Pair {
 /// Opens a stream from the dialer and returns both ends. Exchanges one frame, because a stream is
 /// invisible to the acceptor until then.
 pub(crate) async fn stream(pair: &Pair) -> (Stream, Stream) {
-    let mut opened = within(pair.dialled.open_stream()).await.unwrap();
+    let mut opened = within(pair.dialed.open_stream()).await.unwrap();
     within(opened.sender.send(Bytes::from_static(b"open")))
         .await
         .unwrap();
@@ -94,27 +94,27 @@ pub(crate) async fn stream(pair: &Pair) -> (Stream, Stream) {
     (opened, accepted)
 }
 
-pub(crate) async fn both_sides_know_who_the_other_is(harness: &impl Harness) {
-    let begun = Instant::now();
+pub(crate) async fn both_sides_identify_their_peer(harness: &impl Harness) {
+    let started = Instant::now();
     let pair = connected(harness).await;
-    let dialled = pair.dialled.peer();
+    let dialed = pair.dialed.peer();
     assert_eq!(
-        (dialled.region, dialled.node),
+        (dialed.region, dialed.node),
         (pair.acceptor.target.region, pair.acceptor.target.node)
     );
     let accepted = pair.accepted.peer();
     assert_eq!(
         (accepted.region, accepted.node),
-        (pair.dialler.target.region, pair.dialler.target.node)
+        (pair.dialer.target.region, pair.dialer.target.node)
     );
-    assert_eq!(dialled.cluster, accepted.cluster);
+    assert_eq!(dialed.cluster, accepted.cluster);
     // No round trip can exceed the total elapsed time. The one-second floor covers the initial
     // estimate, which applies until the first measurement.
-    let longest = begun.elapsed().max(Duration::from_secs(1));
-    assert!(pair.dialled.round_trip() < longest);
+    let longest = started.elapsed().max(Duration::from_secs(1));
+    assert!(pair.dialed.round_trip() < longest);
 }
 
-pub(crate) async fn streams_keep_the_order_of_frames_in_both_directions(harness: &impl Harness) {
+pub(crate) async fn streams_preserve_frame_order_in_both_directions(harness: &impl Harness) {
     let pair = connected(harness).await;
     let (mut near, mut far) = stream(&pair).await;
     for (sender, receiver) in [
@@ -141,7 +141,7 @@ pub(crate) async fn streams_keep_the_order_of_frames_in_both_directions(harness:
     }
 }
 
-pub(crate) async fn a_finished_stream_ends_after_its_last_frame(harness: &impl Harness) {
+pub(crate) async fn finished_stream_ends_after_last_frame(harness: &impl Harness) {
     let pair = connected(harness).await;
     let (mut near, mut far) = stream(&pair).await;
     within(near.sender.send(Bytes::from_static(b"last")))
@@ -157,7 +157,7 @@ pub(crate) async fn a_finished_stream_ends_after_its_last_frame(harness: &impl H
     assert_eq!(within(near.receiver.receive()).await.unwrap().unwrap(), "answer");
 }
 
-pub(crate) async fn a_frame_at_the_limit_arrives_and_one_over_it_is_not_sent(harness: &impl Harness) {
+pub(crate) async fn frame_size_limit_is_enforced_on_send(harness: &impl Harness) {
     let pair = connected(harness).await;
     let (mut near, mut far) = stream(&pair).await;
     let largest = Bytes::from(vec![7; limits::FRAME_BYTES_MAX]);
@@ -183,7 +183,7 @@ pub(crate) async fn a_frame_at_the_limit_arrives_and_one_over_it_is_not_sent(har
     assert_eq!(within(far.receiver.receive()).await.unwrap().unwrap(), "next");
 }
 
-pub(crate) async fn a_dropped_receive_loses_nothing(harness: &impl Harness) {
+pub(crate) async fn receive_is_cancel_safe(harness: &impl Harness) {
     let pair = connected(harness).await;
     let (mut near, mut far) = stream(&pair).await;
     let frame = Bytes::from(vec![9; 1024 * 1024]);
@@ -204,16 +204,16 @@ pub(crate) async fn a_dropped_receive_loses_nothing(harness: &impl Harness) {
     assert!(received == frame, "the frame was corrupted");
 }
 
-pub(crate) async fn code_and_reason_of_a_close_reach_the_peer(harness: &impl Harness) {
+pub(crate) async fn close_code_and_reason_reach_peer(harness: &impl Harness) {
     for code in [
         CloseCode::Done,
-        CloseCode::Refused,
+        CloseCode::Rejected,
         CloseCode::Paused,
         CloseCode::ProtocolViolation,
     ] {
         let pair = connected(harness).await;
         let (near, mut far) = stream(&pair).await;
-        pair.dialled.close(code, "partition count 64 here, 128 there");
+        pair.dialed.close(code, "partition count 64 here, 128 there");
         let expected = LinkError::ClosedByPeer {
             code,
             reason: "partition count 64 here, 128 there".to_owned(),
@@ -231,28 +231,31 @@ pub(crate) async fn code_and_reason_of_a_close_reach_the_peer(harness: &impl Har
             within(pair.accepted.accept_stream()).await.err().unwrap(),
             expected
         );
-        let here = LinkError::ClosedLocally {
+        let local_error = LinkError::ClosedLocally {
             reason: "partition count 64 here, 128 there".to_owned(),
         };
-        assert_eq!(within(pair.dialled.closed()).await, here);
-        assert_eq!(within(pair.dialled.open_stream()).await.err().unwrap(), here);
+        assert_eq!(within(pair.dialed.closed()).await, local_error);
+        assert_eq!(
+            within(pair.dialed.open_stream()).await.err().unwrap(),
+            local_error
+        );
         drop(near);
     }
 }
 
-pub(crate) async fn a_long_reason_is_cut_at_a_characters_edge(harness: &impl Harness) {
+pub(crate) async fn long_close_reason_is_truncated_at_char_boundary(harness: &impl Harness) {
     let pair = connected(harness).await;
-    pair.accepted.close(CloseCode::Refused, &"é".repeat(150));
+    pair.accepted.close(CloseCode::Rejected, &"é".repeat(150));
     let expected = LinkError::ClosedByPeer {
-        code: CloseCode::Refused,
+        code: CloseCode::Rejected,
         reason: "é".repeat(100),
     };
-    assert_eq!(within(pair.dialled.closed()).await, expected);
+    assert_eq!(within(pair.dialed.closed()).await, expected);
 }
 
-pub(crate) async fn a_dial_to_nobody_names_the_address(harness: &impl Harness) {
+pub(crate) async fn dial_error_includes_address(harness: &impl Harness) {
     let node = harness.node("us-east", "us-east-1").await;
-    let address = harness.address_of_nobody();
+    let address = harness.unused_address();
     let error = dial_error(&node, &target("eu-west", "eu-west-1", &address)).await;
     assert!(
         matches!(&error, LinkError::Unreachable { address: named, .. } if *named == address),
@@ -266,11 +269,11 @@ pub(crate) async fn a_dial_to_nobody_names_the_address(harness: &impl Harness) {
     assert!(error.to_string().contains("no-such-host.invalid:7000"), "{error}");
 }
 
-pub(crate) async fn another_node_than_the_one_meant_is_refused_on_both_sides(harness: &impl Harness) {
-    let dialler = harness.node("us-east", "us-east-1").await;
+pub(crate) async fn wrong_peer_identity_is_rejected_on_both_sides(harness: &impl Harness) {
+    let dialer = harness.node("us-east", "us-east-1").await;
     let acceptor = harness.node("eu-west", "eu-west-1").await;
     for (region, node) in [("eu-west", "eu-west-2"), ("ap-south", "eu-west-1")] {
-        let error = dial_error(&dialler, &target(region, node, &acceptor.target.address)).await;
+        let error = dial_error(&dialer, &target(region, node, &acceptor.target.address)).await;
         assert!(matches!(&error, LinkError::Handshake(_)), "{error}");
         assert!(
             error.to_string().contains(node) && error.to_string().contains(region),
@@ -278,14 +281,14 @@ pub(crate) async fn another_node_than_the_one_meant_is_refused_on_both_sides(har
         );
     }
     // `accept` skips the failed connections and returns only this one.
-    let (dialled, accepted) =
-        within(async { tokio::join!(dialler.network.dial(&acceptor.target), acceptor.network.accept()) })
+    let (dialed, accepted) =
+        within(async { tokio::join!(dialer.network.dial(&acceptor.target), acceptor.network.accept()) })
             .await;
-    within(dialled.unwrap().open_stream()).await.unwrap();
+    within(dialed.unwrap().open_stream()).await.unwrap();
     within(accepted.unwrap().open_stream()).await.unwrap();
 }
 
-pub(crate) async fn many_streams_run_side_by_side(harness: &impl Harness) {
+pub(crate) async fn many_streams_run_concurrently(harness: &impl Harness) {
     let pair = connected(harness).await;
     let count = limits::STREAMS_PER_CONNECTION_MAX as usize;
     let echo = async {
@@ -302,10 +305,10 @@ pub(crate) async fn many_streams_run_side_by_side(harness: &impl Harness) {
             task.await.unwrap();
         }
     };
-    let talk = async {
+    let client = async {
         let mut tasks = Vec::new();
         for number in 0..count {
-            let mut stream = pair.dialled.open_stream().await.unwrap();
+            let mut stream = pair.dialed.open_stream().await.unwrap();
             tasks.push(tokio::spawn(async move {
                 for round in 0..20 {
                     let frame = Bytes::from(format!("{number} {round} {}", "x".repeat(number * 10)));
@@ -319,12 +322,10 @@ pub(crate) async fn many_streams_run_side_by_side(harness: &impl Harness) {
         }
     };
     // The timeout applies per response, so that the test does not depend on the machine's speed.
-    tokio::join!(echo, talk);
+    tokio::join!(echo, client);
 }
 
-pub(crate) async fn a_receiver_that_does_not_read_holds_back_its_sender_and_no_other_stream(
-    harness: &impl Harness,
-) {
+pub(crate) async fn backpressure_is_per_stream(harness: &impl Harness) {
     let pair = connected(harness).await;
     let (mut near, mut far) = stream(&pair).await;
     let (mut other_near, mut other_far) = stream(&pair).await;
@@ -373,25 +374,25 @@ pub(crate) async fn a_receiver_that_does_not_read_holds_back_its_sender_and_no_o
     within(sending).await.unwrap();
 }
 
-pub(crate) async fn after_a_shutdown_nothing_works_and_the_peer_knows(harness: &impl Harness) {
+pub(crate) async fn shutdown_closes_network_and_notifies_peer(harness: &impl Harness) {
     let pair = connected(harness).await;
     within(pair.acceptor.network.shutdown()).await;
     assert!(within(pair.acceptor.network.accept()).await.is_none());
-    let told = within(pair.dialled.closed()).await;
+    let peer_error = within(pair.dialed.closed()).await;
     assert!(
         matches!(
-            told,
+            peer_error,
             LinkError::ClosedByPeer {
                 code: CloseCode::Done,
                 ..
             }
         ),
-        "{told}"
+        "{peer_error}"
     );
     assert!(matches!(
         within(pair.accepted.closed()).await,
         LinkError::ClosedLocally { .. }
     ));
-    let error = dial_error(&pair.acceptor, &pair.dialler.target).await;
+    let error = dial_error(&pair.acceptor, &pair.dialer.target).await;
     assert!(matches!(error, LinkError::ClosedLocally { .. }), "{error}");
 }

@@ -46,7 +46,7 @@ pub struct FinishedSpan {
     pub kind: SpanKind,
     /// Operation name. Must have low cardinality.
     pub name: String,
-    pub begun: WallTime,
+    pub started: WallTime,
     pub ended: WallTime,
     /// Whether the operation failed with a server-side error.
     pub is_failed: bool,
@@ -57,5 +57,5 @@ pub struct FinishedSpan {
 pub trait SpanSink: Send + Sync + 'static {
     /// Records a span. Called on the thread that did the work, so it must not block. Drops the span
     /// if the buffer is full.
-    fn take(&self, span: FinishedSpan);
+    fn record(&self, span: FinishedSpan);
 }

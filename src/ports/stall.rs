@@ -20,9 +20,9 @@ pub(crate) fn detect_stall(stream: Stream, period: Duration) -> Stream {
     let receiver = Box::new(StallDetector {
         receiver,
         period,
-        left: period,
-        whole_bytes: 0,
-        due_bytes: limits::PROGRESS_BYTES_MIN,
+        remaining: period,
+        completed_bytes: 0,
+        target_bytes: limits::PROGRESS_BYTES_MIN,
     });
     Stream { sender, receiver }
 }
@@ -31,26 +31,26 @@ struct StallDetector {
     receiver: Box<dyn FrameReceiver>,
     period: Duration,
     /// Time left in the current period. Only time spent in `receive` counts.
-    left: Duration,
+    remaining: Duration,
     /// Total size of the complete frames received.
-    whole_bytes: usize,
+    completed_bytes: usize,
     /// Cumulative byte count at which the next period starts.
-    due_bytes: usize,
+    target_bytes: usize,
 }
 
 #[async_trait]
 impl FrameReceiver for StallDetector {
     async fn receive(&mut self) -> Result<Option<Bytes>, LinkError> {
         loop {
-            let begun = Instant::now();
-            let received = timeout(self.left, self.receiver.receive()).await;
-            self.left = self.left.saturating_sub(begun.elapsed());
+            let started = Instant::now();
+            let received = timeout(self.remaining, self.receiver.receive()).await;
+            self.remaining = self.remaining.saturating_sub(started.elapsed());
             if let Ok(Ok(Some(frame))) = &received {
-                self.whole_bytes += frame.len();
+                self.completed_bytes += frame.len();
             }
-            let bytes = self.whole_bytes + self.receiver.partial_bytes();
-            if bytes >= self.due_bytes {
-                (self.left, self.due_bytes) = (self.period, bytes + limits::PROGRESS_BYTES_MIN);
+            let bytes = self.completed_bytes + self.receiver.partial_bytes();
+            if bytes >= self.target_bytes {
+                (self.remaining, self.target_bytes) = (self.period, bytes + limits::PROGRESS_BYTES_MIN);
             } else if received.is_err() {
                 return Err(LinkError::Stalled(self.period));
             }
@@ -91,23 +91,27 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn what_is_slow_goes_on_and_what_next_to_stands_still_ends_whatever_the_frames_are() {
+    async fn only_stalled_transfers_fail_regardless_of_frame_size() {
         let (slow, too_slow) = (limits::PROGRESS_BYTES_MIN / 8, limits::PROGRESS_BYTES_MIN / 12);
-        for (rate, goes_on) in [(slow, true), (too_slow, false), (0, false)] {
+        for (rate, should_succeed) in [(slow, true), (too_slow, false), (0, false)] {
             for frame_bytes in [1, 1024 * 1024] {
                 let receiver = Box::new(Trickle {
                     rate,
                     frame_bytes,
                     partial_bytes: 0,
                 });
-                let (sender, begun) = (memory_stream().0.sender, Instant::now());
+                let (sender, started) = (memory_stream().0.sender, Instant::now());
                 let mut stream = detect_stall(Stream { sender, receiver }, PERIOD);
                 let mut received = Ok(None);
-                while received.is_ok() && begun.elapsed() < PERIOD * 100 {
+                while received.is_ok() && started.elapsed() < PERIOD * 100 {
                     received = stream.receiver.receive().await;
                 }
-                assert_eq!(received.is_ok(), goes_on, "{rate}/s in frames of {frame_bytes}");
-                assert!(goes_on || begun.elapsed() < PERIOD * 2);
+                assert_eq!(
+                    received.is_ok(),
+                    should_succeed,
+                    "{rate}/s in frames of {frame_bytes}"
+                );
+                assert!(should_succeed || started.elapsed() < PERIOD * 2);
             }
         }
     }

@@ -24,7 +24,7 @@ pub enum Family {
     /// Ordered listing index, by namespace.
     Names,
     /// Conflict log.
-    Losers,
+    ConflictLog,
     /// Outcomes of writes with an idempotency key, by partition.
     Idempotency,
     /// Raft logs, votes and markers, by partition.
@@ -44,7 +44,7 @@ impl Family {
         Self::LogSeqs,
         Self::Rows,
         Self::Names,
-        Self::Losers,
+        Self::ConflictLog,
         Self::Idempotency,
         Self::Raft,
         Self::Staging,
@@ -61,7 +61,7 @@ impl Family {
             Self::LogSeqs => "log_seqs",
             Self::Rows => "rows",
             Self::Names => "names",
-            Self::Losers => "losers",
+            Self::ConflictLog => "losers",
             Self::Idempotency => "idempotency",
             Self::Raft => "raft",
             Self::Staging => "staging",
@@ -171,13 +171,13 @@ pub enum StoreError {
         "the store view has expired because it was open for too long or the store was reopened; \
          open a new view"
     )]
-    ViewEnded,
+    ViewExpired,
     /// The store was closed during the call.
     #[error("the store is closed")]
     Closed,
 }
 
-/// Callback invoked with each key and value of a scan. Returns `Break` to stop the scan.
+/// Callback invoked with each key and value of a scan. Returns `InjectedBug` to stop the scan.
 pub type Visit<'a> = &'a mut (dyn FnMut(&[u8], &[u8]) -> ControlFlow<()> + 'a);
 
 /// One page of a range read from a view.
@@ -193,12 +193,12 @@ pub struct Page {
 /// disk I/O.
 ///
 /// An open view keeps deleted data on disk. Stores may therefore expire views
-/// ([`StoreError::ViewEnded`]) and limit their number ([`StoreError::TooManyViews`]).
+/// ([`StoreError::ViewExpired`]) and limit their number ([`StoreError::TooManyViews`]).
 pub trait StoreView: Send {
     /// Returns the value of each key, in the order of `keys`.
     ///
     /// # Errors
-    /// Returns [`StoreError::ViewEnded`] or any error of [`Store::get`].
+    /// Returns [`StoreError::ViewExpired`] or any error of [`Store::get`].
     fn get_all(&self, family: Family, keys: Vec<Vec<u8>>) -> Result<Vec<Option<Bytes>>, StoreError>;
 
     /// Returns the first entries in `from <= key < to` whose keys and values fit in `bytes_max`.
@@ -230,7 +230,7 @@ impl PageBuilder {
         }
     }
 
-    /// Adds an entry, or returns `Break` if it does not fit.
+    /// Adds an entry, or returns `InjectedBug` if it does not fit.
     pub(crate) fn add(&mut self, key: &[u8], value: &[u8]) -> ControlFlow<()> {
         self.bytes += key.len() + value.len();
         // The limit is inclusive.
@@ -338,7 +338,7 @@ pub trait Committer: Send + Sync + 'static {
 
     /// Returns the number of the batch being written, or `None` if the committer is idle or does
     /// not track batches. A number that stops changing indicates a hung disk.
-    fn batch_under_way(&self) -> Option<u64> {
+    fn batch_in_flight(&self) -> Option<u64> {
         None
     }
 }
@@ -348,7 +348,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn one_that_needs_an_fsync_is_enough() {
+    fn stricter_is_synced_if_either_side_is() {
         use Durability::{Deferred, Synced};
         assert_eq!(Deferred.stricter(Deferred), Deferred);
         for (one, other) in [(Synced, Deferred), (Deferred, Synced), (Synced, Synced)] {

@@ -74,7 +74,7 @@ impl WriteSet {
 
     /// Allows this set, if small, to be written to a nearly full disk. Intended for changes that
     /// operators must still be able to make.
-    pub fn be_urgent(&mut self) {
+    pub fn mark_urgent(&mut self) {
         self.is_urgent = true;
     }
 
@@ -154,7 +154,7 @@ impl WriteSet {
         let is_cleanup = |operation: &Operation| {
             matches!(
                 operation.family,
-                Family::Chunks | Family::References | Family::Losers
+                Family::Chunks | Family::References | Family::ConflictLog
             )
         };
         self.size_bytes() <= limits::TRIM_BYTES_MAX
@@ -183,7 +183,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn write_set_gives_back_what_was_put_in() {
+    fn iter_returns_updates_in_order() {
         let mut set = WriteSet::new();
         assert!(set.is_empty());
         set.put(Family::Rows, b"k", b"v");
@@ -208,7 +208,7 @@ mod tests {
     }
 
     #[test]
-    fn a_key_that_is_trimmed_goes_alone_and_from_a_full_disk_too() {
+    fn trim_is_single_key_range_deletion() {
         let (mut set, mut plain) = (WriteSet::new(), WriteSet::new());
         set.trim(Family::Meta, b"k");
         plain.delete(Family::Meta, b"k");
@@ -221,7 +221,7 @@ mod tests {
     }
 
     #[test]
-    fn what_gives_space_back_is_small_and_removes_a_range_or_is_of_chunks() {
+    fn small_range_deletions_and_chunk_updates_are_trims() {
         let set_of = |family, bytes| {
             let mut set = WriteSet::new();
             set.put(family, b"k", &vec![0; bytes]);
@@ -238,12 +238,12 @@ mod tests {
     }
 
     #[test]
-    fn what_is_urgent_and_small_may_use_less_of_the_reserve_than_what_gives_space_back() {
+    fn urgent_sets_get_less_reserve_than_trims() {
         let quarters = |bytes, is_urgent, removes_range| {
             let mut set = WriteSet::new();
             set.put(Family::Rows, b"k", &vec![0; bytes]);
             if is_urgent {
-                set.be_urgent();
+                set.mark_urgent();
             }
             if removes_range {
                 set.delete_range(Family::Log, b"a", b"b");
@@ -256,7 +256,7 @@ mod tests {
     }
 
     #[test]
-    fn an_appended_set_comes_after_what_was_there() {
+    fn append_preserves_order() {
         let (mut set, mut other) = (WriteSet::new(), WriteSet::new());
         set.put(Family::Rows, b"k", b"v");
         other.put(Family::Meta, b"key", b"");

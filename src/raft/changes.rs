@@ -1,5 +1,5 @@
 //! Executes individual Raft membership changes. The steps are planned in
-//! [`crate::model::agreement::membership`].
+//! [`crate::model::consensus::membership`].
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -9,7 +9,7 @@ use openraft::error::{ChangeMembershipError, ClientWriteError, RaftError};
 
 use super::group::Group;
 use super::types::epoch_of;
-use crate::model::agreement::{MemberId, NodeRole};
+use crate::model::consensus::{MemberId, NodeRole};
 use crate::model::raft::RaftNodeId;
 use crate::wire::group::LedGroup;
 use crate::wire::raft::StoredMembers;
@@ -22,10 +22,10 @@ pub enum ChangeError {
     NotLeader,
     /// Another change is in progress, so nothing was changed.
     #[error("a membership change is already in progress for the partition's Raft group")]
-    UnderWay,
+    InProgress,
     /// The group has stopped or rejected the change.
     #[error("{0}")]
-    Refused(String),
+    Rejected(String),
 }
 
 impl Group {
@@ -34,7 +34,10 @@ impl Group {
     ///
     /// # Errors
     /// Returns [`ChangeError`] if the change cannot be confirmed.
-    pub async fn learn(&self, members: impl IntoIterator<Item = MemberId> + Send) -> Result<(), ChangeError> {
+    pub async fn add_learners(
+        &self,
+        members: impl IntoIterator<Item = MemberId> + Send,
+    ) -> Result<(), ChangeError> {
         let nodes = members
             .into_iter()
             .map(|member| (RaftNodeId::from(member), NodeRole::Active));
@@ -57,7 +60,7 @@ impl Group {
     ///
     /// # Errors
     /// Returns [`ChangeError`] if the change cannot be confirmed.
-    pub async fn forget(&self, members: &BTreeSet<MemberId>) -> Result<(), ChangeError> {
+    pub async fn remove_learners(&self, members: &BTreeSet<MemberId>) -> Result<(), ChangeError> {
         let nodes = members.iter().copied().map(RaftNodeId::from);
         self.change(ChangeMembers::RemoveNodes(nodes.collect())).await
     }
@@ -73,15 +76,15 @@ impl Group {
 
     /// Returns the group's membership, or `None` if this node is not the leader. The leader may
     /// have been deposed, so check its lease afterward.
-    pub async fn led(&self) -> Option<LedGroup> {
+    pub async fn leader_view(&self) -> Option<LedGroup> {
         let state = self.raft.with_raft_state(|state| {
             let members = &state.membership_state;
             let (committed, effective) = (Arc::clone(members.committed()), Arc::clone(members.effective()));
             (*state.vote_ref(), committed, effective)
         });
         let (vote, committed, effective) = state.await.ok()?;
-        let is_own = epoch_of(&vote).is_some_and(|epoch| epoch.leader == self.own);
-        if !vote.committed || !is_own {
+        let is_local = epoch_of(&vote).is_some_and(|epoch| epoch.leader == self.local_id);
+        if !vote.committed || !is_local {
             return None;
         }
         let mut members = StoredMembers::from(effective.membership());
@@ -103,8 +106,8 @@ impl Group {
             Err(RaftError::APIError(ClientWriteError::ForwardToLeader(_))) => Err(ChangeError::NotLeader),
             Err(RaftError::APIError(ClientWriteError::ChangeMembershipError(
                 ChangeMembershipError::InProgress(_),
-            ))) => Err(ChangeError::UnderWay),
-            Err(error) => Err(ChangeError::Refused(error.to_string())),
+            ))) => Err(ChangeError::InProgress),
+            Err(error) => Err(ChangeError::Rejected(error.to_string())),
         }
     }
 }

@@ -18,10 +18,10 @@ use parking_lot::Mutex;
 
 use super::log_test_kit::{Machine, PARTITION, entries, id, log_on, node};
 use super::network::RaftPeer;
-use super::ports::{Agreed, GroupMachine, GroupNetwork, NoAnswer, NotApplied, VotePolicy};
+use super::ports::{CommittedEntry, GroupMachine, GroupNetwork, GroupRpcError, RaftApplyError, VotePolicy};
 use super::types::{GroupTypes, Vote};
 use super::{Group, GroupParts, VOTE_TIMEOUT_MS};
-use crate::model::agreement::{Epoch, MemberId, NodeRole};
+use crate::model::consensus::{Epoch, MemberId, NodeRole};
 use crate::model::hlc::Hlc;
 use crate::model::ids::PartitionId;
 use crate::model::raft::{RaftIndex, Term};
@@ -29,7 +29,7 @@ use crate::ports::blocking::BlockingWork;
 use crate::ports::entropy::SystemEntropy;
 use crate::ports::store::{Durability, Family, WriteSet};
 use crate::storage::MemoryStore;
-use crate::wire::group::{Appended, CommittedUpto, GroupAnswer, GroupRequest};
+use crate::wire::group::{Appended, CommittedUpto, GroupRequest, GroupResponse};
 use crate::wire::keys::raft::{self, RaftEntryKey};
 use crate::wire::raft::{
     StoredApplied, StoredDrop, StoredLogId, StoredMembers, StoredVote, encode_applied, encode_drop,
@@ -40,63 +40,65 @@ use crate::wire::snapshot::SnapshotId;
 /// A stub network, state machine and vote policy. Peers are unreachable by default, applying is a
 /// no-op, and every vote is allowed.
 #[derive(Default)]
-struct Alone {
+struct StubEnvironment {
     /// Number of allowed votes whose outcome has not been reported.
-    open_votes: AtomicUsize,
+    pending_votes: AtomicUsize,
     /// Number of requests sent.
     sent: AtomicUsize,
     /// A peer's append latency, or `None` if peers never respond.
-    answers_after: Option<Duration>,
+    response_delay: Option<Duration>,
     /// Commit indexes sent, each labeled with how it was delivered.
-    said: Mutex<Vec<(&'static str, u64)>>,
+    sent_commit_indexes: Mutex<Vec<(&'static str, u64)>>,
 }
 
 #[async_trait]
-impl GroupNetwork for Alone {
-    async fn ask(
+impl GroupNetwork for StubEnvironment {
+    async fn send_rpc(
         &self,
         _: MemberId,
         _: PartitionId,
         request: GroupRequest,
         timeout: Duration,
-    ) -> Result<GroupAnswer, NoAnswer> {
+    ) -> Result<GroupResponse, GroupRpcError> {
         self.sent.fetch_add(1, Ordering::SeqCst);
         if let GroupRequest::Append { committed, .. } = request {
-            self.said
+            self.sent_commit_indexes
                 .lock()
                 .extend(committed.map(|id| ("inline", id.index.0)));
         }
-        let in_time = self.answers_after.filter(|after| *after <= timeout);
-        let answer = in_time.map(|_| GroupAnswer::Appended(Appended::All));
-        answer.ok_or_else(|| NoAnswer("the request timed out".to_owned()))
+        let in_time = self.response_delay.filter(|after| *after <= timeout);
+        let response = in_time.map(|_| GroupResponse::Appended(Appended::All));
+        response.ok_or_else(|| GroupRpcError("the request timed out".to_owned()))
     }
 
-    fn tell(&self, _: MemberId, committed: CommittedUpto) {
-        self.said.lock().push(("separate", committed.upto.index.0));
+    fn notify_commit(&self, _: MemberId, committed: CommittedUpto) {
+        self.sent_commit_indexes
+            .lock()
+            .push(("separate", committed.upto.index.0));
     }
 }
 
 #[async_trait]
-impl GroupMachine for Alone {
-    async fn apply(&self, _: Vec<Agreed>) -> Result<(), NotApplied> {
+impl GroupMachine for StubEnvironment {
+    async fn apply(&self, _: Vec<CommittedEntry>) -> Result<(), RaftApplyError> {
         Ok(())
     }
 
-    async fn stage(&self, _: SnapshotId, _: Bytes) -> Result<Option<u32>, NotApplied> {
+    async fn stage(&self, _: SnapshotId, _: Bytes) -> Result<Option<u32>, RaftApplyError> {
         Ok(None)
     }
 
-    async fn install(&self, _: SnapshotId, _: Option<RaftIndex>) -> Result<(), NotApplied> {
+    async fn install(&self, _: SnapshotId, _: Option<RaftIndex>) -> Result<(), RaftApplyError> {
         Ok(())
     }
 }
 
-impl VotePolicy for Alone {
+impl VotePolicy for StubEnvironment {
     fn is_recovered(&self, _: PartitionId) -> bool {
         true
     }
 
-    fn required_log(&self, _: PartitionId) -> Option<crate::model::agreement::recovery::LogPosition> {
+    fn required_log(&self, _: PartitionId) -> Option<crate::model::consensus::recovery::LogPosition> {
         None
     }
 
@@ -104,35 +106,35 @@ impl VotePolicy for Alone {
 
     fn on_diverged(&self, _: PartitionId, _: StoredVote) {}
 
-    fn begins(&self, _: PartitionId, _: Option<Epoch>) {}
+    fn on_group_start(&self, _: PartitionId, _: Option<Epoch>) {}
 
-    fn saw(&self, _: PartitionId, _: Epoch) {}
+    fn observe_epoch(&self, _: PartitionId, _: Epoch) {}
 
     fn may_vote(&self, _: PartitionId, _: Epoch) -> bool {
-        self.open_votes.fetch_add(1, Ordering::SeqCst);
+        self.pending_votes.fetch_add(1, Ordering::SeqCst);
         true
     }
 
-    fn voted(&self, _: PartitionId, _: bool) {
+    fn on_vote_finished(&self, _: PartitionId, _: bool) {
         // A member's vote for itself was not counted by `may_vote`.
         let _ = self
-            .open_votes
+            .pending_votes
             .fetch_update(Ordering::SeqCst, Ordering::SeqCst, |open| open.checked_sub(1));
     }
 
-    fn lacks_entries(&self, _: PartitionId) {}
+    fn on_rejected_for_stale_log(&self, _: PartitionId) {}
 
     fn floor(&self) -> Hlc {
         Hlc::ZERO
     }
 
-    fn told(&self, _: PartitionId, _: Epoch, _: Hlc) {}
+    fn on_voter_floor(&self, _: PartitionId, _: Epoch, _: Hlc) {}
 
-    fn adopt(&self, _: PartitionId, _: Epoch) -> Option<Hlc> {
+    fn adopt_floor(&self, _: PartitionId, _: Epoch) -> Option<Hlc> {
         None
     }
 
-    fn adopted(&self, _: Hlc, _: bool) {}
+    fn on_floor_adopted(&self, _: Hlc, _: bool) {}
 }
 
 fn member(name: &str) -> MemberId {
@@ -143,63 +145,67 @@ async fn start(machine: &Machine) -> Group {
     Group::start(parts(machine, &Arc::default())).await.unwrap()
 }
 
-fn parts(machine: &Machine, alone: &Arc<Alone>) -> GroupParts {
+fn parts(machine: &Machine, stub: &Arc<StubEnvironment>) -> GroupParts {
     let initial_members: BTreeSet<MemberId> = ["n1", "n2", "n4"].map(member).into();
     GroupParts {
         partition: PARTITION,
-        own: member("n4"),
+        local_id: member("n4"),
         initial_members,
         store: Arc::clone(&machine.store),
         committer: Arc::clone(&machine.committer),
-        blocking: BlockingWork::AtOnce,
+        blocking: BlockingWork::Inline,
         entropy: Arc::new(SystemEntropy),
-        network: Arc::<Alone>::clone(alone),
-        machine: Arc::<Alone>::default(),
-        policy: Arc::<Alone>::clone(alone),
-        entries_kept: 8,
+        network: Arc::<StubEnvironment>::clone(stub),
+        machine: Arc::<StubEnvironment>::default(),
+        policy: Arc::<StubEnvironment>::clone(stub),
+        retained_entries: 8,
     }
 }
 
 /// Requests a vote. Returns whether it was granted and the last log ID that the voter reports.
-async fn ask(group: &Group, term: u64, last: (u64, u64)) -> (bool, Option<StoredLogId>) {
+async fn request_vote(group: &Group, term: u64, last: (u64, u64)) -> (bool, Option<StoredLogId>) {
     let vote = StoredVote {
         term: Term(term),
         leader: node("n1"),
         is_committed: false,
     };
     let last = Some(id(last.0, last.1).into());
-    match group.answer(GroupRequest::Vote { vote, last }).await.unwrap() {
-        GroupAnswer::Voted { is_granted, last, .. } => (is_granted, last),
-        answer => panic!("{answer:?}"),
+    match group
+        .handle_request(GroupRequest::Vote { vote, last })
+        .await
+        .unwrap()
+    {
+        GroupResponse::Voted { is_granted, last, .. } => (is_granted, last),
+        response => panic!("{response:?}"),
     }
 }
 
 #[tokio::test]
-async fn a_vote_whose_answer_nobody_waits_for_any_more_is_over() {
+async fn canceled_vote_request_leaves_no_pending_vote() {
     let machine = Machine::in_memory(&MemoryStore::new());
-    let policy = Arc::<Alone>::default();
+    let policy = Arc::<StubEnvironment>::default();
     let group = Group::start(parts(&machine, &policy)).await.unwrap();
-    let asking = Box::pin(ask(&group, 7, (3, 9))).now_or_never();
-    assert!(asking.is_none(), "the vote should still be waiting for the disk");
-    assert_eq!(policy.open_votes.load(Ordering::SeqCst), 0);
+    let request = Box::pin(request_vote(&group, 7, (3, 9))).now_or_never();
+    assert!(request.is_none(), "the vote should still be waiting for the disk");
+    assert_eq!(policy.pending_votes.load(Ordering::SeqCst), 0);
     assert!(group.stop().await);
 }
 
 #[tokio::test]
-async fn who_has_given_a_copy_up_votes_for_nobody_who_lacks_what_it_had() {
+async fn dropped_replica_rejects_candidates_behind_its_former_log() {
     let machine = Machine::in_memory(&MemoryStore::new());
-    let had = StoredLogId::from(id(3, 9));
+    let dropped_last = StoredLogId::from(id(3, 9));
     let vote = StoredVote {
         term: Term(3),
         leader: node("n2"),
         is_committed: true,
     };
-    let mark = StoredDrop {
-        last: Some(had),
-        is_under_way: false,
+    let marker = StoredDrop {
+        last: Some(dropped_last),
+        is_in_progress: false,
     };
     let mut set = WriteSet::new();
-    set.put(Family::Raft, &raft::dropped(PARTITION), &encode_drop(&mark));
+    set.put(Family::Raft, &raft::dropped(PARTITION), &encode_drop(&marker));
     set.put(Family::Raft, &raft::vote(PARTITION), &encode_vote(&vote));
     machine.store.write(&[set], Durability::Synced).unwrap();
 
@@ -209,14 +215,17 @@ async fn who_has_given_a_copy_up_votes_for_nobody_who_lacks_what_it_had() {
     let entries = RaftEntryKey::range(PARTITION, RaftIndex(0), RaftIndex::END);
     let first = machine.store.last(Family::Raft, &entries.from, &entries.to);
     assert!(first.unwrap().is_none());
-    assert!(group.stand().await.is_err());
-    assert_eq!(ask(&group, 4, (3, 8)).await, (false, Some(had)));
+    assert!(group.campaign().await.is_err());
+    assert_eq!(request_vote(&group, 4, (3, 8)).await, (false, Some(dropped_last)));
     // The candidate's log is longer but ends in an earlier term.
-    assert_eq!(ask(&group, 5, (2, 99)).await, (false, Some(had)));
+    assert_eq!(
+        request_vote(&group, 5, (2, 99)).await,
+        (false, Some(dropped_last))
+    );
     // openraft rejects votes for a while after following a leader.
     tokio::time::sleep(Duration::from_millis(VOTE_TIMEOUT_MS + 50)).await;
-    assert_eq!(ask(&group, 6, (3, 8)).await, (false, Some(had)));
-    assert!(ask(&group, 7, (3, 9)).await.0);
+    assert_eq!(request_vote(&group, 6, (3, 8)).await, (false, Some(dropped_last)));
+    assert!(request_vote(&group, 7, (3, 9)).await.0);
     assert!(group.stop().await);
 }
 
@@ -232,38 +241,41 @@ fn append(indexes: Range<u64>, committed: Option<u64>) -> AppendEntriesRequest<G
 
 /// Regression test for seed 2248 of the three-node simulation.
 #[tokio::test]
-async fn a_former_leader_sends_nothing_on_the_streams_that_openraft_keeps() {
+async fn former_leader_sends_nothing_on_stale_replication_streams() {
     let machine = Machine::in_memory(&MemoryStore::new());
     let mut log = log_on(PARTITION, &machine.store, &machine.committer);
-    let (alone, vote) = (Arc::<Alone>::default(), Vote::new_committed(1, node("n4")));
+    let (stub, vote) = (
+        Arc::<StubEnvironment>::default(),
+        Vote::new_committed(1, node("n4")),
+    );
     log.save_vote(&vote).await.unwrap();
-    let mut peers = parts(&machine, &alone).peers(&Arc::default(), &log);
+    let mut peers = parts(&machine, &stub).peers(&Arc::default(), &log);
     let mut stream = peers.new_client(node("n2"), &NodeRole::default()).await;
     // Only the newer vote prevents the second request from being sent.
     for _ in 0..2 {
         let option = RPCOption::new(Duration::from_secs(1));
         assert!(stream.append_entries(append(0..0, None), option).await.is_err());
-        assert_eq!(alone.sent.load(Ordering::SeqCst), 1);
+        assert_eq!(stub.sent.load(Ordering::SeqCst), 1);
         log.save_vote(&Vote::new(2, node("n1"))).await.unwrap();
     }
 }
 
 /// Returns a client for a member that takes 30 seconds to respond to each request.
-async fn slow_member() -> (RaftPeer, Arc<Alone>) {
+async fn slow_member() -> (RaftPeer, Arc<StubEnvironment>) {
     let machine = Machine::in_memory(&MemoryStore::new());
     let log = log_on(PARTITION, &machine.store, &machine.committer);
-    let slow = Arc::new(Alone {
-        answers_after: Some(Duration::from_secs(30)),
-        ..Alone::default()
+    let slow = Arc::new(StubEnvironment {
+        response_delay: Some(Duration::from_secs(30)),
+        ..StubEnvironment::default()
     });
     let mut peers = parts(&machine, &slow).peers(&Arc::default(), &log);
     (peers.new_client(node("n2"), &NodeRole::default()).await, slow)
 }
 
 #[tokio::test]
-async fn a_member_hears_apart_and_once_what_was_agreed_on_unless_it_gets_these_entries_only_now() {
+async fn commit_index_is_sent_separately_unless_it_covers_appended_entries() {
     let (mut stream, network) = slow_member().await;
-    for (indexes, committed, said) in [
+    for (indexes, committed, expected) in [
         (0..2, None, None),
         (2..3, Some(1), Some(("separate", 1))),
         (3..3, Some(2), Some(("separate", 2))),
@@ -274,25 +286,28 @@ async fn a_member_hears_apart_and_once_what_was_agreed_on_unless_it_gets_these_e
         // The follower has requested the commit index again.
         (7..7, Some(6), Some(("separate", 6))),
     ] {
-        let answer = stream.append_entries(append(indexes, committed), RPCOption::new(Duration::ZERO));
-        answer.await.unwrap();
-        assert_eq!(std::mem::take(&mut *network.said.lock()), Vec::from_iter(said));
+        let response = stream.append_entries(append(indexes, committed), RPCOption::new(Duration::ZERO));
+        response.await.unwrap();
+        assert_eq!(
+            std::mem::take(&mut *network.sent_commit_indexes.lock()),
+            Vec::from_iter(expected)
+        );
     }
 }
 
 /// Regression test: retransmitting large entries permanently saturated a slow link.
 #[tokio::test]
-async fn entries_are_waited_for_however_slow_the_link_is_and_heartbeats_are_not() {
+async fn slow_link_times_out_heartbeats_but_not_entries() {
     let (mut stream, _) = slow_member().await;
-    for (indexes, is_waited_for) in [(0..0, false), (0..1, true)] {
-        let answer = stream.append_entries(append(indexes, None), RPCOption::new(Duration::ZERO));
-        assert_eq!(answer.await.is_ok(), is_waited_for);
+    for (indexes, should_succeed) in [(0..0, false), (0..1, true)] {
+        let response = stream.append_entries(append(indexes, None), RPCOption::new(Duration::ZERO));
+        assert_eq!(response.await.is_ok(), should_succeed);
     }
 }
 
 /// Regression test for seed 1967 of the three-node simulation.
 #[tokio::test]
-async fn a_snapshot_that_openraft_has_not_heard_of_is_taken_when_it_comes_again() {
+async fn resent_snapshot_is_accepted_if_openraft_missed_the_install() {
     let machine = Machine::in_memory(&MemoryStore::new());
     let group = start(&machine).await;
     let members = StoredMembers {
@@ -315,7 +330,7 @@ async fn a_snapshot_that_openraft_has_not_heard_of_is_taken_when_it_comes_again(
     let vote = Vote::new_committed(3, node("n1")).into();
     let id = SnapshotId(1);
     let installed = group
-        .answer(GroupRequest::Install {
+        .handle_request(GroupRequest::Install {
             id,
             vote,
             applied,
@@ -323,7 +338,7 @@ async fn a_snapshot_that_openraft_has_not_heard_of_is_taken_when_it_comes_again(
         })
         .await;
     assert!(
-        matches!(installed, Ok(GroupAnswer::Installed(_))),
+        matches!(installed, Ok(GroupResponse::Installed(_))),
         "{installed:?}"
     );
     let committed = group.raft.with_raft_state(|state| state.committed).await;
@@ -332,7 +347,7 @@ async fn a_snapshot_that_openraft_has_not_heard_of_is_taken_when_it_comes_again(
 }
 
 #[tokio::test]
-async fn a_group_in_which_nothing_happens_wakes_nobody() {
+async fn idle_group_causes_no_wakeups() {
     let machine = Machine::in_memory(&MemoryStore::new());
     let group = start(&machine).await;
     let wake_ups = || tokio::runtime::Handle::current().metrics().worker_park_count(0);

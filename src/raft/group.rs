@@ -11,13 +11,13 @@ use openraft::storage::RaftLogStorage;
 use openraft::{CommittedLeaderId, Config, Raft, RaftMetrics, Snapshot, SnapshotPolicy};
 
 use super::log::GroupLog;
-use super::machine::{StateMachine, meta_of, stored_applied};
-use super::network::{CommittedTold, RaftPeers};
-use super::ports::{AllowedVote, GroupMachine, GroupNetwork, NoAnswer, NotApplied, VotePolicy};
-use super::sending::Sending;
+use super::machine::{StateMachine, snapshot_meta, stored_applied};
+use super::network::{CommitTracker, RaftPeers};
+use super::ports::{AllowedVote, GroupMachine, GroupNetwork, GroupRpcError, RaftApplyError, VotePolicy};
 use super::sizes::EntrySizes;
+use super::snapshot_sender::SnapshotSender;
 use super::types::{EncodedProposal, GroupTypes, LogId, Vote, epoch_of};
-use crate::model::agreement::{MemberId, NodeRole};
+use crate::model::consensus::{MemberId, NodeRole};
 use crate::model::hlc::Hlc;
 use crate::model::ids::PartitionId;
 use crate::model::limits;
@@ -26,7 +26,7 @@ use crate::ports::blocking::BlockingWork;
 use crate::ports::entropy::Entropy;
 use crate::ports::store::{Committer, Store};
 use crate::storage::partition::read_drop;
-use crate::wire::group::{Appended, CommittedUpto, GroupAnswer, GroupRequest, Proposal};
+use crate::wire::group::{Appended, CommittedUpto, GroupRequest, GroupResponse, Proposal};
 use crate::wire::raft::{StoredApplied, StoredEntry, StoredLogId, StoredVote};
 use crate::wire::snapshot::SnapshotId;
 
@@ -36,7 +36,7 @@ const HEARTBEAT_INTERVAL_MS: u64 = 24 * 60 * 60 * 1000;
 /// Time that a candidate waits for a vote. Openraft also rejects candidates for this long after
 /// contact with a leader.
 ///
-/// The timeouts in [`crate::model::agreement::votes`] are longer and normally take precedence, but
+/// The timeouts in [`crate::model::consensus::votes`] are longer and normally take precedence, but
 /// a leadership transfer has to wait for this timeout.
 pub const VOTE_TIMEOUT_MS: u64 = 400;
 /// Maximum number of entries per append request. The byte size is limited separately.
@@ -46,7 +46,7 @@ const APPEND_ENTRIES_MAX: u64 = 256;
 pub struct GroupParts {
     pub partition: PartitionId,
     /// This node's member ID.
-    pub own: MemberId,
+    pub local_id: MemberId,
     /// Membership to use if the group has no stored state. Must be identical on all initial
     /// members. Empty if this node is to be added by the leader, for example after dropping its
     /// replica.
@@ -67,25 +67,26 @@ pub struct GroupParts {
     pub policy: Arc<dyn VotePolicy>,
     /// Number of applied entries retained in the log. The log is truncated when it reaches twice
     /// this number.
-    pub entries_kept: u64,
+    pub retained_entries: u64,
 }
 
 impl GroupParts {
-    /// Creates the openraft network adapter, which records the commit indexes it sends in `told`.
-    pub(super) fn peers(&self, told: &Arc<CommittedTold>, log: &GroupLog) -> RaftPeers {
+    /// Creates the openraft network adapter, which records the commit indexes it sends in
+    /// `commit_tracker`.
+    pub(super) fn peers(&self, commit_tracker: &Arc<CommitTracker>, log: &GroupLog) -> RaftPeers {
         RaftPeers {
             partition: self.partition,
             network: Arc::clone(&self.network),
             policy: Arc::clone(&self.policy),
-            told: Arc::clone(told),
+            commit_tracker: Arc::clone(commit_tracker),
             candidacy: log.candidacy(),
-            sending: Sending {
+            snapshot_sender: SnapshotSender {
                 partition: self.partition,
                 store: Arc::clone(&self.store),
                 blocking: self.blocking,
                 entropy: Arc::clone(&self.entropy),
                 network: Arc::clone(&self.network),
-                told: Arc::clone(told),
+                commit_tracker: Arc::clone(commit_tracker),
             },
         }
     }
@@ -93,37 +94,37 @@ impl GroupParts {
 
 /// Reason that a group failed to start or has stopped. The group can be restarted.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("the Raft group of partition {partition} failed: {why}")]
+#[error("the Raft group of partition {partition} failed: {reason}")]
 pub struct GroupFailure {
     pub partition: PartitionId,
-    pub why: String,
+    pub reason: String,
 }
 
 /// Handle to the local member of a Raft group. Cheap to clone.
 #[derive(Clone)]
 pub struct Group {
     pub(super) partition: PartitionId,
-    pub(super) own: MemberId,
+    pub(super) local_id: MemberId,
     pub(super) raft: Raft<GroupTypes>,
     pub(super) policy: Arc<dyn VotePolicy>,
     pub(super) store: Arc<dyn Store>,
     machine: Arc<dyn GroupMachine>,
-    told: Arc<CommittedTold>,
+    commit_tracker: Arc<CommitTracker>,
     sizes: EntrySizes,
     /// Last log ID of the replicas that this node has dropped. Entries up to it may have counted
     /// toward a quorum.
-    pub(super) had: Option<LogId>,
+    pub(super) dropped_last_log: Option<LogId>,
 }
 
 impl std::fmt::Debug for Group {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "Group({} of {})", self.own, self.partition)
+        write!(f, "Group({} of {})", self.local_id, self.partition)
     }
 }
 
 /// Builds the openraft configuration. Skips validation, which requires the election timeout to
 /// exceed the heartbeat interval, because both timers are disabled.
-fn config(entries_kept: u64) -> Config {
+fn config(retained_entries: u64) -> Config {
     Config {
         enable_tick: false,
         enable_heartbeat: false,
@@ -133,8 +134,8 @@ fn config(entries_kept: u64) -> Config {
         election_timeout_max: VOTE_TIMEOUT_MS + 1,
         max_payload_entries: APPEND_ENTRIES_MAX,
         // A snapshot is only a marker up to which the log can be truncated.
-        snapshot_policy: SnapshotPolicy::LogsSinceLast(entries_kept),
-        max_in_snapshot_log_to_keep: entries_kept,
+        snapshot_policy: SnapshotPolicy::LogsSinceLast(retained_entries),
+        max_in_snapshot_log_to_keep: retained_entries,
         ..Config::default()
     }
 }
@@ -147,9 +148,9 @@ impl Group {
     /// Returns [`GroupFailure`] if the stored state is inaccessible or inconsistent.
     pub async fn start(parts: GroupParts) -> Result<Self, GroupFailure> {
         let partition = parts.partition;
-        let failed = |why: &dyn std::error::Error| GroupFailure {
+        let failed = |reason: &dyn std::error::Error| GroupFailure {
             partition,
-            why: why.to_string(),
+            reason: reason.to_string(),
         };
         let mut log = GroupLog::new(
             partition,
@@ -157,7 +158,7 @@ impl Group {
             Arc::clone(&parts.committer),
             parts.blocking,
         )
-        .with_policy(parts.own, Arc::clone(&parts.policy));
+        .with_policy(parts.local_id, Arc::clone(&parts.policy));
         let applied = stored_applied(parts.store.as_ref(), partition).map_err(|error| failed(&error))?;
         let dropped = read_drop(parts.store.as_ref(), partition).map_err(|error| failed(&error))?;
         if applied.last.is_none() && !parts.initial_members.is_empty() && dropped.is_none() {
@@ -168,27 +169,30 @@ impl Group {
         let state = log.get_log_state().await.map_err(|error| failed(&error))?;
         // Openraft does not detect this gap.
         if state.last_purged_log_id.map(|id| id.index) > applied.last.map(|id| id.index.0) {
-            let why = "entries between the last applied entry and the start of the log are lost; \
+            let reason = "entries between the last applied entry and the start of the log are lost; \
                  remove the node and add it again";
             return Err(GroupFailure {
                 partition,
-                why: why.to_owned(),
+                reason: reason.to_owned(),
             });
         }
         let vote = log.read_vote().await.map_err(|error| failed(&error))?;
-        let has_led = vote.filter(|vote| vote.committed && vote.leader_id.node_id == parts.own.into());
+        let leader_vote =
+            vote.filter(|vote| vote.committed && vote.leader_id.node_id == parts.local_id.into());
         // Openraft would resume the leadership, and reuse log IDs if the disk was rolled back.
-        if let Some(vote) = has_led.filter(|_| !parts.policy.is_recovered(partition)) {
+        if let Some(vote) = leader_vote.filter(|_| !parts.policy.is_recovered(partition)) {
             let candidacy = Vote::new(vote.leader_id.term, vote.leader_id.node_id);
             log.save_vote(&candidacy).await.map_err(|error| failed(&error))?;
         }
-        parts.policy.begins(partition, vote.as_ref().and_then(epoch_of));
-        let (told, store) = (Arc::new(CommittedTold::default()), Arc::clone(&parts.store));
-        let (peers, sizes) = (parts.peers(&told, &log), log.sizes.clone());
+        parts
+            .policy
+            .on_group_start(partition, vote.as_ref().and_then(epoch_of));
+        let (commit_tracker, store) = (Arc::new(CommitTracker::default()), Arc::clone(&parts.store));
+        let (peers, sizes) = (parts.peers(&commit_tracker, &log), log.sizes.clone());
         let machine = StateMachine::new(partition, Arc::clone(&store), Arc::clone(&parts.machine), applied);
         let raft = Raft::new(
-            RaftNodeId::from(parts.own),
-            Arc::new(config(parts.entries_kept)),
+            RaftNodeId::from(parts.local_id),
+            Arc::new(config(parts.retained_entries)),
             peers,
             log,
             machine,
@@ -197,14 +201,14 @@ impl Group {
         .map_err(|error| failed(&error))?;
         Ok(Self {
             partition,
-            own: parts.own,
+            local_id: parts.local_id,
             raft,
             policy: parts.policy,
             store,
             machine: parts.machine,
-            told,
+            commit_tracker,
             sizes,
-            had: dropped.and_then(|dropped| dropped.last).map(LogId::from),
+            dropped_last_log: dropped.and_then(|dropped| dropped.last).map(LogId::from),
         })
     }
 
@@ -227,32 +231,32 @@ impl Group {
     /// read that started before this call.
     ///
     /// # Errors
-    /// Returns [`NoAnswer`] if this node is not the leader or no quorum responds.
-    pub async fn read_index(&self) -> Result<RaftIndex, NoAnswer> {
+    /// Returns [`GroupRpcError`] if this node is not the leader or no quorum responds.
+    pub async fn read_index(&self) -> Result<RaftIndex, GroupRpcError> {
         let read = self.raft.get_read_log_id().await;
-        let (read, _) = read.map_err(|error| NoAnswer(error.to_string()))?;
+        let (read, _) = read.map_err(|error| GroupRpcError(error.to_string()))?;
         Ok(RaftIndex(read.map_or(0, |id| id.index)))
     }
 
     /// Returns the highest commit index sent to other members. They may have applied that entry and
     /// exposed it to clients before this member has.
     #[must_use]
-    pub fn told_committed(&self) -> RaftIndex {
-        self.told.last()
+    pub fn announced_commit_index(&self) -> RaftIndex {
+        self.commit_tracker.last()
     }
 
     /// Returns whether the leader has replicated all but the last few entries to `member`.
     #[must_use]
-    pub fn is_abreast(&self, member: MemberId) -> bool {
+    pub fn is_caught_up(&self, member: MemberId) -> bool {
         let last = self.raft.data_metrics().borrow().last_log;
         let last = last.map_or(0, |id| id.index);
         // Allow a lag of one append request.
-        self.has(member, RaftIndex(last.saturating_sub(APPEND_ENTRIES_MAX)))
+        self.has_replicated(member, RaftIndex(last.saturating_sub(APPEND_ENTRIES_MAX)))
     }
 
     /// Returns whether the leader has confirmation that `member` has all entries through `index`.
     #[must_use]
-    pub fn has(&self, member: MemberId, index: RaftIndex) -> bool {
+    pub fn has_replicated(&self, member: MemberId, index: RaftIndex) -> bool {
         let metrics = self.raft.data_metrics().borrow().clone();
         let replication = metrics.replication.unwrap_or_default();
         let last = replication.get(&RaftNodeId::from(member)).copied().flatten();
@@ -262,18 +266,19 @@ impl Group {
     /// Returns the members that may have missed the latest commit index. Openraft only resends it
     /// with the next entry, which may never come.
     #[must_use]
-    pub fn unheard(&self) -> BTreeSet<MemberId> {
-        self.told.unheard()
+    pub fn members_missing_commit(&self) -> BTreeSet<MemberId> {
+        self.commit_tracker.unacknowledged()
     }
 
-    /// Records whether `member` accepted a commit index sent with [`GroupNetwork::tell`].
-    pub fn was_told(&self, member: MemberId, upto: RaftIndex, has_taken: bool) {
-        self.told.answered(member, Some(upto.0), has_taken);
+    /// Records whether `member` accepted a commit index sent with [`GroupNetwork::notify_commit`].
+    pub fn on_commit_notice_result(&self, member: MemberId, upto: RaftIndex, is_accepted: bool) {
+        self.commit_tracker
+            .record_response(member, Some(upto.0), is_accepted);
     }
 
     /// Handles a commit index notification from the leader. Returns whether it was accepted, which
     /// requires that this member has the entry and has seen no newer leader.
-    pub async fn hear(&self, committed: CommittedUpto) -> bool {
+    pub async fn handle_commit_notice(&self, committed: CommittedUpto) -> bool {
         let upto = Some(committed.upto);
         let request = GroupRequest::Append {
             vote: committed.vote,
@@ -282,8 +287,8 @@ impl Group {
             committed: upto,
         };
         matches!(
-            self.answer(request).await,
-            Ok(GroupAnswer::Appended(Appended::All))
+            self.handle_request(request).await,
+            Ok(GroupResponse::Appended(Appended::All))
         )
     }
 
@@ -292,7 +297,7 @@ impl Group {
     /// The commit index is not persisted. A restarted member resumes from its applied index and
     /// receives no update until the leader appends a new entry.
     #[must_use]
-    pub fn applied_of_more(&self) -> Option<RaftIndex> {
+    pub fn applied_if_behind_log(&self) -> Option<RaftIndex> {
         let metrics = self.raft.data_metrics().borrow().clone();
         let applied = metrics.last_applied.map_or(0, |id| id.index);
         let last = metrics.last_log.map_or(0, |id| id.index);
@@ -300,7 +305,7 @@ impl Group {
     }
 
     /// Resends the commit index to all members if this node is the leader.
-    pub async fn tell_again(&self) {
+    pub async fn resend_commit_index(&self) {
         // Fails only if the group has stopped.
         let _ = self.raft.trigger().heartbeat().await;
     }
@@ -308,8 +313,8 @@ impl Group {
     /// Purges all applied entries, ignoring the retention setting. Used when the log holds a large
     /// volume of rows from another region. Members that are missing the purged entries receive a
     /// snapshot.
-    pub async fn cut_log(&self) {
-        self.cut_log_through(u64::MAX).await;
+    pub async fn truncate_log(&self) {
+        self.truncate_log_through(u64::MAX).await;
     }
 
     /// Returns the last index to purge if the log has outgrown the partition. A log is useful only
@@ -331,33 +336,33 @@ impl Group {
     }
 
     /// Purges the log up to and including `index`, but no entry that is not applied yet.
-    pub async fn cut_log_through(&self, index: u64) {
+    pub async fn truncate_log_through(&self, index: u64) {
         let Some(applied) = self.raft.data_metrics().borrow().last_applied else {
             return;
         };
         // Errors mean that the group has stopped. The log can only be purged up to the snapshot
         // marker, so create that first.
         let _ = self.raft.trigger().snapshot().await;
-        let marked = Duration::from_secs(5);
-        let is_marked = |metrics: &RaftMetrics<RaftNodeId, NodeRole>| metrics.snapshot >= Some(applied);
+        let snapshot_timeout = Duration::from_secs(5);
+        let has_snapshot = |metrics: &RaftMetrics<RaftNodeId, NodeRole>| metrics.snapshot >= Some(applied);
         let _ = self
             .raft
-            .wait(Some(marked))
-            .metrics(is_marked, "snapshot before log truncation")
+            .wait(Some(snapshot_timeout))
+            .metrics(has_snapshot, "snapshot before log truncation")
             .await;
         let _ = self.raft.trigger().purge_log(applied.index.min(index)).await;
     }
 
     /// Starts an election. [`VotePolicy::may_vote`] must have allowed it. On failure no vote is
-    /// stored, so the caller must notify [`VotePolicy::voted`].
+    /// stored, so the caller must notify [`VotePolicy::on_vote_finished`].
     ///
     /// # Errors
     /// Returns [`GroupFailure`] if the group has stopped, the log may be missing acknowledged
     /// entries, or this member is the leader, which openraft does not allow to campaign.
-    pub async fn stand(&self) -> Result<(), GroupFailure> {
-        let failed = |why: String| GroupFailure {
+    pub async fn campaign(&self) -> Result<(), GroupFailure> {
+        let failed = |reason: String| GroupFailure {
             partition: self.partition,
-            why,
+            reason,
         };
         let last = self.raft.data_metrics().borrow().last_log;
         if self.longer_log_than(last).is_some() {
@@ -365,13 +370,13 @@ impl Group {
                 "its log is missing entries that it may have acknowledged".to_owned(),
             ));
         }
-        let stood = self.raft.trigger().elect().await;
-        stood.map_err(|error| failed(error.to_string()))?;
+        let triggered = self.raft.trigger().elect().await;
+        triggered.map_err(|error| failed(error.to_string()))?;
         // This query is queued behind the election trigger.
         let vote = self.raft.with_raft_state(|state| *state.vote_ref()).await;
         let vote = vote.map_err(|error| failed(error.to_string()))?;
         match epoch_of(&vote) {
-            Some(epoch) if epoch.leader == self.own && !vote.committed => Ok(()),
+            Some(epoch) if epoch.leader == self.local_id && !vote.committed => Ok(()),
             _ => Err(failed(format!(
                 "this node did not become a candidate: its vote is {vote}"
             ))),
@@ -387,16 +392,19 @@ impl Group {
         let term = self.status().term;
         let vote = Vote::new(term + 1, RaftNodeId::from(next));
         // Use a synthetic log ID above every local entry, so that the log comparison always passes.
-        let last = LogId::new(CommittedLeaderId::new(term, RaftNodeId::from(self.own)), u64::MAX);
+        let last = LogId::new(
+            CommittedLeaderId::new(term, RaftNodeId::from(self.local_id)),
+            u64::MAX,
+        );
         let voted = self.vote(VoteRequest::new(vote, Some(last))).await;
-        matches!(voted, Ok(GroupAnswer::Voted { is_granted: true, .. }))
+        matches!(voted, Ok(GroupResponse::Voted { is_granted: true, .. }))
     }
 
     /// Handles a Raft RPC from another member.
     ///
     /// # Errors
-    /// Returns [`NoAnswer`] if the request fails or is not a Raft RPC.
-    pub async fn answer(&self, request: GroupRequest) -> Result<GroupAnswer, NoAnswer> {
+    /// Returns [`GroupRpcError`] if the request fails or is not a Raft RPC.
+    pub async fn handle_request(&self, request: GroupRequest) -> Result<GroupResponse, GroupRpcError> {
         match request {
             GroupRequest::Append {
                 vote,
@@ -412,12 +420,13 @@ impl Group {
                 let voted = tokio::spawn(async move { group.vote(rpc).await });
                 voted
                     .await
-                    .unwrap_or_else(|_| Err(NoAnswer("the node is shutting down".to_owned())))
+                    .unwrap_or_else(|_| Err(GroupRpcError("the node is shutting down".to_owned())))
             }
             GroupRequest::Snapshot { id, chunk } => {
-                let due = self.machine.stage(id, chunk).await;
-                due.map(GroupAnswer::SnapshotDue)
-                    .map_err(|NotApplied(why)| NoAnswer(why))
+                let next_chunk = self.machine.stage(id, chunk).await;
+                next_chunk
+                    .map(GroupResponse::NextSnapshotChunk)
+                    .map_err(|RaftApplyError(reason)| GroupRpcError(reason))
             }
             GroupRequest::Install {
                 id,
@@ -432,9 +441,9 @@ impl Group {
             GroupRequest::ReadIndex
             | GroupRequest::Execute(_)
             | GroupRequest::DrainHome
-            | GroupRequest::TellAgain
+            | GroupRequest::ResendCommitted
             | GroupRequest::Health
-            | GroupRequest::OwnThrough
+            | GroupRequest::LocalThrough
             | GroupRequest::Yield { .. }
             | GroupRequest::ChangeNode { .. }
             | GroupRequest::Members
@@ -442,7 +451,7 @@ impl Group {
             | GroupRequest::Pauses(_)
             | GroupRequest::Survey(_)
             | GroupRequest::Salvage { .. }
-            | GroupRequest::Committed(_) => Err(NoAnswer("the request is not a Raft RPC".to_owned())),
+            | GroupRequest::Committed(_) => Err(GroupRpcError("the request is not a Raft RPC".to_owned())),
         }
     }
 
@@ -453,26 +462,26 @@ impl Group {
         previous: Option<StoredLogId>,
         entries: Vec<StoredEntry>,
         committed: Option<StoredLogId>,
-    ) -> Result<GroupAnswer, NoAnswer> {
+    ) -> Result<GroupResponse, GroupRpcError> {
         let ids = previous.into_iter().chain(entries.iter().map(|entry| entry.id));
         self.check_leader(vote, ids, None).await?;
         let vote = Vote::from(vote);
         if let Some(epoch) = epoch_of(&vote) {
-            self.policy.saw(self.partition, epoch);
+            self.policy.observe_epoch(self.partition, epoch);
         }
-        let answer = self.raft.append_entries(AppendEntriesRequest {
+        let response = self.raft.append_entries(AppendEntriesRequest {
             vote,
             prev_log_id: previous.map(LogId::from),
             entries: entries.into_iter().map(Into::into).collect(),
             leader_commit: committed.map(LogId::from),
         });
-        let appended = match answer.await.map_err(|error| NoAnswer(error.to_string()))? {
+        let appended = match response.await.map_err(|error| GroupRpcError(error.to_string()))? {
             AppendEntriesResponse::Success => Appended::All,
             AppendEntriesResponse::PartialSuccess(id) => Appended::Upto(id.map(Into::into)),
             AppendEntriesResponse::Conflict => Appended::Conflict,
             AppendEntriesResponse::HigherVote(vote) => Appended::HigherVote(vote.into()),
         };
-        Ok(GroupAnswer::Appended(appended))
+        Ok(GroupResponse::Appended(appended))
     }
 
     /// Replaces the local replica with a staged snapshot.
@@ -481,30 +490,30 @@ impl Group {
         id: SnapshotId,
         vote: Vote,
         applied: &StoredApplied,
-    ) -> Result<GroupAnswer, NoAnswer> {
+    ) -> Result<GroupResponse, GroupRpcError> {
         let upto = applied.last.as_ref().map(|last| last.index);
         let installed = self.machine.install(id, upto).await;
-        installed.map_err(|NotApplied(why)| NoAnswer(why))?;
+        installed.map_err(|RaftApplyError(reason)| GroupRpcError(reason))?;
         let snapshot = Snapshot {
-            meta: meta_of(applied),
+            meta: snapshot_meta(applied),
             snapshot: Box::default(),
         };
         let installed = self.raft.install_full_snapshot(vote, snapshot).await;
-        let installed = installed.map_err(|error| NoAnswer(error.to_string()))?;
-        Ok(GroupAnswer::Installed(installed.vote.into()))
+        let installed = installed.map_err(|error| GroupRpcError(error.to_string()))?;
+        Ok(GroupResponse::Installed(installed.vote.into()))
     }
 
-    async fn vote(&self, rpc: VoteRequest<RaftNodeId>) -> Result<GroupAnswer, NoAnswer> {
-        let candidate =
-            epoch_of(&rpc.vote).ok_or_else(|| NoAnswer("the vote request has no candidate".to_owned()))?;
+    async fn vote(&self, rpc: VoteRequest<RaftNodeId>) -> Result<GroupResponse, GroupRpcError> {
+        let candidate = epoch_of(&rpc.vote)
+            .ok_or_else(|| GroupRpcError("the vote request has no candidate".to_owned()))?;
         let longer_log = self.longer_log_than(rpc.last_log_id);
         if longer_log.is_some() || !self.policy.may_vote(self.partition, candidate) {
             // Include the local vote so that the candidate does not retry with a lower term.
-            return Ok(GroupAnswer::Voted {
+            return Ok(GroupResponse::Voted {
                 vote: self.raft.server_metrics().borrow().vote.into(),
                 is_granted: false,
                 last: longer_log,
-                voter: self.own,
+                voter: self.local_id,
                 floor: Hlc::ZERO,
             });
         }
@@ -513,15 +522,15 @@ impl Group {
             partition: self.partition,
             is_granted: false,
         };
-        let answer = self.raft.vote(rpc).await;
-        allowed.is_granted = answer.as_ref().is_ok_and(|answer| answer.vote_granted);
+        let response = self.raft.vote(rpc).await;
+        allowed.is_granted = response.as_ref().is_ok_and(|response| response.vote_granted);
         drop(allowed);
-        let answer = answer.map_err(|error| NoAnswer(error.to_string()))?;
-        Ok(GroupAnswer::Voted {
-            vote: answer.vote.into(),
-            is_granted: answer.vote_granted,
-            last: answer.last_log_id.map(Into::into),
-            voter: self.own,
+        let response = response.map_err(|error| GroupRpcError(error.to_string()))?;
+        Ok(GroupResponse::Voted {
+            vote: response.vote.into(),
+            is_granted: response.vote_granted,
+            last: response.last_log_id.map(Into::into),
+            voter: self.local_id,
             // Read the floor after processing the request, since the vote counts as granted from
             // that point.
             floor: self.policy.floor(),
@@ -531,7 +540,7 @@ impl Group {
     /// Shuts down the local member. Returns whether it stopped within five seconds.
     pub async fn stop(&self) -> bool {
         // An openraft error means that the member had already stopped.
-        let ended = tokio::time::timeout(Duration::from_secs(5), self.raft.shutdown()).await;
-        ended.is_ok()
+        let stopped = tokio::time::timeout(Duration::from_secs(5), self.raft.shutdown()).await;
+        stopped.is_ok()
     }
 }

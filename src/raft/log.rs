@@ -33,7 +33,7 @@ use super::ports::VotePolicy;
 use super::recent::RecentEntries;
 use super::sizes::EntrySizes;
 use super::types::{Entry, GroupTypes, LogId, StorageError, StorageIoError, Vote, epoch_of};
-use crate::model::agreement::{Epoch, MemberId, NodeRole};
+use crate::model::consensus::{Epoch, MemberId, NodeRole};
 use crate::model::hlc::Hlc;
 use crate::model::ids::PartitionId;
 use crate::model::limits;
@@ -46,7 +46,7 @@ use crate::wire::keys::meta;
 use crate::wire::keys::raft::{self, RaftEntryKey};
 use crate::wire::raft::{
     StoredEntry, StoredLogId, StoredMembers, StoredPayload, decode_entry, decode_log_id, decode_vote,
-    encode_entry, encode_log_id, encode_stamp, encode_vote,
+    encode_entry, encode_log_id, encode_timestamp, encode_vote,
 };
 
 /// Error from reading a group's stored state.
@@ -100,7 +100,7 @@ impl GroupLogReader {
     fn entries(&self, first: RaftIndex, end: RaftIndex, bytes_max: usize) -> Result<Vec<Entry>, ReadError> {
         let range = RaftEntryKey::range(self.partition, first, end);
         let (mut entries, mut bytes) = (Vec::new(), 0);
-        let mut damage = None;
+        let mut corruption = None;
         self.store
             .scan(Family::Raft, &range.from, &range.to, &mut |key, value| {
                 bytes += value.len();
@@ -114,12 +114,12 @@ impl GroupLogReader {
                         ControlFlow::Continue(())
                     }
                     Err(error) => {
-                        damage = Some(error);
+                        corruption = Some(error);
                         ControlFlow::Break(())
                     }
                 }
             })?;
-        damage.map_or(Ok(entries), |error| Err(error.into()))
+        corruption.map_or(Ok(entries), |error| Err(error.into()))
     }
 
     /// Returns `entries` if they are safe to send to a follower that has everything before `start`.
@@ -232,8 +232,8 @@ impl GroupLog {
 
     /// Reports every vote to `policy`.
     #[must_use]
-    pub fn with_policy(self, own: MemberId, policy: Arc<dyn VotePolicy>) -> Self {
-        let policy = Some((own, policy));
+    pub fn with_policy(self, local_id: MemberId, policy: Arc<dyn VotePolicy>) -> Self {
+        let policy = Some((local_id, policy));
         Self { policy, ..self }
     }
 
@@ -268,37 +268,39 @@ impl GroupLog {
 
     /// Notifies the policy before a vote is stored. If this node won the election, adds any new
     /// closed timestamp floor to `set` and returns it.
-    fn about_to_vote(&self, vote: &Vote, set: &mut WriteSet) -> Option<Hlc> {
-        let (own, policy) = self.policy.as_ref()?;
+    fn before_save_vote(&self, vote: &Vote, set: &mut WriteSet) -> Option<Hlc> {
+        let (local_id, policy) = self.policy.as_ref()?;
         let epoch = epoch_of(vote)?;
-        policy.saw(self.reader.partition, epoch);
-        if !vote.committed || epoch.leader != *own {
+        policy.observe_epoch(self.reader.partition, epoch);
+        if !vote.committed || epoch.leader != *local_id {
             return None;
         }
-        let floor = policy.adopt(self.reader.partition, epoch)?;
+        let floor = policy.adopt_floor(self.reader.partition, epoch)?;
         set.put(
             Family::Meta,
             &meta::closed_timestamp_floor(),
-            &encode_stamp(floor),
+            &encode_timestamp(floor),
         );
         Some(floor)
     }
 
-    fn has_voted(&self, vote: &Vote, adopted: Option<Hlc>, is_durable: bool) {
-        let Some((own, policy)) = &self.policy else { return };
+    fn after_save_vote(&self, vote: &Vote, adopted: Option<Hlc>, is_durable: bool) {
+        let Some((local_id, policy)) = &self.policy else {
+            return;
+        };
         if let Some(floor) = adopted {
-            policy.adopted(floor, is_durable);
+            policy.on_floor_adopted(floor, is_durable);
         }
-        let is_own = epoch_of(vote).is_some_and(|epoch| epoch.leader == *own);
-        if is_own && !vote.committed {
-            policy.voted(self.reader.partition, is_durable);
+        let is_local = epoch_of(vote).is_some_and(|epoch| epoch.leader == *local_id);
+        if is_local && !vote.committed {
+            policy.on_vote_finished(self.reader.partition, is_durable);
         }
     }
 
     async fn write(&self, set: WriteSet, durability: Durability) -> Result<(), StoreError> {
         let (done, written) = oneshot::channel();
-        let told = Box::new(move |result| drop(done.send(result)));
-        self.committer.submit(set, durability, told);
+        let callback = Box::new(move |result| drop(done.send(result)));
+        self.committer.submit(set, durability, callback);
         outcome(written).await
     }
 }
@@ -351,9 +353,9 @@ impl RaftLogStorage<GroupTypes> for GroupLog {
         if !mutation::is_on(Mutation::ForgetVote) {
             set.put(Family::Raft, &raft::vote(self.reader.partition), &value);
         }
-        let adopted = self.about_to_vote(vote, &mut set);
+        let adopted = self.before_save_vote(vote, &mut set);
         let written = self.write(set, Durability::Synced).await;
-        self.has_voted(vote, adopted, written.is_ok());
+        self.after_save_vote(vote, adopted, written.is_ok());
         written.map_err(|error| StorageIoError::write_vote(AnyError::new(&error)).into())
     }
 
@@ -383,7 +385,7 @@ impl RaftLogStorage<GroupTypes> for GroupLog {
             set.put(Family::Raft, &key.encode(), &encoded);
         }
         let (done, written) = oneshot::channel();
-        let told = Box::new(move |result: Result<(), StoreError>| {
+        let on_written = Box::new(move |result: Result<(), StoreError>| {
             callback.log_io_completed(result.clone().map_err(std::io::Error::other));
             drop(done.send(result));
         });
@@ -391,9 +393,9 @@ impl RaftLogStorage<GroupTypes> for GroupLog {
             true => Durability::Deferred,
             false => Durability::Synced,
         };
-        self.committer.submit(set, durability, told);
+        self.committer.submit(set, durability, on_written);
         outcome(written).await.map_err(write_logs)?;
-        self.reader.recent.written(entries);
+        self.reader.recent.extend(entries);
         Ok(())
     }
 

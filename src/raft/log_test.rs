@@ -9,11 +9,13 @@ use tokio::task::JoinSet;
 
 use super::*;
 use crate::ports::store::Completion;
-use crate::raft::log_test_kit::{Machine, PARTITION, all, ends, entries, entry, entry_of, id, log_on, node};
+use crate::raft::log_test_kit::{
+    Machine, PARTITION, all_entries, entries, entry, entry_with_payload, id, log_bounds, log_on, node,
+};
 use crate::storage::{CommitQueue, FailedWrite, MemoryStore};
 
 /// Formats an error with its chain of sources.
-fn text(error: &StorageError) -> String {
+fn error_text(error: &StorageError) -> String {
     let mut text = error.to_string();
     let mut source = error.source();
     while let Some(error) = source {
@@ -25,9 +27,9 @@ fn text(error: &StorageError) -> String {
 
 #[tokio::test]
 async fn entries_vote_and_purge_mark_survive_a_crash() {
-    for machine in Machine::on_both() {
+    for machine in Machine::on_both_stores() {
         let mut log = machine.log(PARTITION);
-        assert_eq!(ends(&mut log).await, (None, None));
+        assert_eq!(log_bounds(&mut log).await, (None, None));
         assert_eq!(log.read_vote().await.unwrap(), None);
         log.blocking_append(entries(1, 0..10)).await.unwrap();
         log.purge(id(1, 3)).await.unwrap();
@@ -39,14 +41,14 @@ async fn entries_vote_and_purge_mark_survive_a_crash() {
         let machine = machine.crash();
         let mut log = machine.log(PARTITION);
         assert_eq!(log.read_vote().await.unwrap(), Some(vote));
-        assert_eq!(ends(&mut log).await, (Some(id(1, 3)), Some(id(2, 8))));
+        assert_eq!(log_bounds(&mut log).await, (Some(id(1, 3)), Some(id(2, 8))));
         let expected = [entries(1, 4..8), entries(2, 8..9)].concat();
-        assert_eq!(all(&mut log).await, expected);
+        assert_eq!(all_entries(&mut log).await, expected);
     }
 }
 
 #[tokio::test]
-async fn an_entry_is_reported_after_its_sync_and_readable_when_it_is_written() {
+async fn entry_is_readable_after_write_and_acknowledged_after_sync() {
     let memory = MemoryStore::new();
     let store: Arc<dyn Store> = Arc::new(memory.clone());
     let queue = Arc::new(CommitQueue::default());
@@ -58,11 +60,11 @@ async fn an_entry_is_reported_after_its_sync_and_readable_when_it_is_written() {
     assert!((&mut append).now_or_never().is_none());
     let group = queue.take().unwrap();
     assert_eq!(group.durability(), Durability::Synced);
-    assert!(all(&mut reader).await.is_empty());
+    assert!(all_entries(&mut reader).await.is_empty());
     assert!((&mut append).now_or_never().is_none());
     let result = group.write(store.as_ref());
     assert_eq!(memory.deferred_writes(), 0);
-    assert_eq!(all(&mut reader).await, entries(1, 0..2));
+    assert_eq!(all_entries(&mut reader).await, entries(1, 0..2));
     assert!(
         (&mut append).now_or_never().is_none(),
         "the committer has not reported completion yet"
@@ -70,11 +72,11 @@ async fn an_entry_is_reported_after_its_sync_and_readable_when_it_is_written() {
     group.complete(store.as_ref(), &result);
     append.await.unwrap();
     memory.crash(0);
-    assert_eq!(all(&mut reader).await, entries(1, 0..2));
+    assert_eq!(all_entries(&mut reader).await, entries(1, 0..2));
 }
 
 #[tokio::test]
-async fn what_was_just_written_is_read_from_memory_and_what_was_cut_off_is_not() {
+async fn cache_serves_recent_entries_but_not_removed_ones() {
     let machine = Machine::in_memory(&MemoryStore::new());
     let (mut log, mut other) = (machine.log(PARTITION), machine.log(PARTITION));
     log.blocking_append(entries(1, 0..6)).await.unwrap();
@@ -99,14 +101,14 @@ async fn what_was_just_written_is_read_from_memory_and_what_was_cut_off_is_not()
 }
 
 #[tokio::test]
-async fn what_is_sent_has_no_gap_and_is_of_the_log_that_the_sender_speaks_for() {
+async fn replication_reader_returns_nothing_after_gap_or_vote_change() {
     // Read once from the cache and once from the store, as after a restart.
-    for is_recent in [true, false] {
+    for is_cached in [true, false] {
         let machine = Machine::in_memory(&MemoryStore::new());
         let mut log = machine.log(PARTITION);
         log.save_vote(&Vote::new(1, node("n1"))).await.unwrap();
         log.blocking_append(entries(1, 0..6)).await.unwrap();
-        if !is_recent {
+        if !is_cached {
             log = machine.log(PARTITION);
             log.read_vote().await.unwrap();
         }
@@ -142,7 +144,7 @@ impl Committer for LyingCommitter {
 }
 
 #[tokio::test]
-async fn a_committer_that_reports_before_the_sync_is_found_out_by_a_crash() {
+async fn crash_exposes_committer_that_skips_sync() {
     let memory = MemoryStore::new();
     let store: Arc<dyn Store> = Arc::new(memory.clone());
     let committer: Arc<dyn Committer> = Arc::new(LyingCommitter(memory.clone()));
@@ -150,13 +152,13 @@ async fn a_committer_that_reports_before_the_sync_is_found_out_by_a_crash() {
     log.blocking_append(entries(1, 0..2)).await.unwrap();
     log.save_vote(&Vote::new(1, node("n1"))).await.unwrap();
     memory.crash(0);
-    assert!(all(&mut log).await.is_empty());
+    assert!(all_entries(&mut log).await.is_empty());
     assert_eq!(log.read_vote().await.unwrap(), None);
 }
 
 #[tokio::test]
-async fn truncations_and_purges_cost_no_fsync_and_are_safe_with_the_next_entry_or_vote() {
-    for is_carried in [false, true] {
+async fn truncate_and_purge_become_durable_with_next_sync() {
+    for is_synced in [false, true] {
         let memory = MemoryStore::new();
         let machine = Machine::in_memory(&memory);
         let mut log = machine.log(PARTITION);
@@ -164,106 +166,106 @@ async fn truncations_and_purges_cost_no_fsync_and_are_safe_with_the_next_entry_o
         log.purge(id(1, 1)).await.unwrap();
         log.truncate(id(1, 4)).await.unwrap();
         assert_eq!(memory.deferred_writes(), 2);
-        assert_eq!(all(&mut log).await, entries(1, 2..4));
-        if is_carried {
+        assert_eq!(all_entries(&mut log).await, entries(1, 2..4));
+        if is_synced {
             log.save_vote(&Vote::new(2, node("n2"))).await.unwrap();
         }
         let machine = machine.crash();
         let mut log = machine.log(PARTITION);
-        let (left, purged) = if is_carried {
+        let (remaining, purged) = if is_synced {
             (entries(1, 2..4), Some(id(1, 1)))
         } else {
             (entries(1, 0..6), None)
         };
-        assert_eq!(all(&mut log).await, left);
-        assert_eq!(ends(&mut log).await.0, purged);
+        assert_eq!(all_entries(&mut log).await, remaining);
+        assert_eq!(log_bounds(&mut log).await.0, purged);
     }
 }
 
 #[tokio::test]
-async fn a_write_of_unknown_outcome_is_not_reported_as_made_and_other_groups_go_on() {
-    for (outcome, left) in [(FailedWrite::Lost, 0), (FailedWrite::Landed, 2)] {
+async fn indeterminate_write_fails_without_affecting_other_groups() {
+    for (outcome, remaining) in [(FailedWrite::Lost, 0), (FailedWrite::Landed, 2)] {
         let memory = MemoryStore::new();
         let machine = Machine::in_memory(&memory);
         let (mut log, mut other) = (machine.log(PARTITION), machine.log(PartitionId(4)));
         memory.fail_next_writes(1, outcome);
         let error = log.blocking_append(entries(1, 0..2)).await.unwrap_err();
         assert!(
-            text(&error).contains("its outcome is unknown"),
+            error_text(&error).contains("its outcome is unknown"),
             "{}",
-            text(&error)
+            error_text(&error)
         );
         memory.recover().unwrap();
-        assert_eq!(all(&mut log).await.len(), left);
+        assert_eq!(all_entries(&mut log).await.len(), remaining);
         other.blocking_append(entries(1, 0..3)).await.unwrap();
 
         memory.fail_next_writes(1, outcome);
         let error = log.save_vote(&Vote::new(1, node("n1"))).await.unwrap_err();
         assert!(
-            text(&error).contains("its outcome is unknown"),
+            error_text(&error).contains("its outcome is unknown"),
             "{}",
-            text(&error)
+            error_text(&error)
         );
         memory.recover().unwrap();
-        assert_eq!(log.read_vote().await.unwrap().is_some(), left > 0);
-        assert_eq!(all(&mut other).await.len(), 3);
+        assert_eq!(log.read_vote().await.unwrap().is_some(), remaining > 0);
+        assert_eq!(all_entries(&mut other).await.len(), 3);
     }
 }
 
 #[tokio::test]
-async fn a_full_disk_refuses_entries_and_votes_but_neither_purges_nor_truncations() {
+async fn full_disk_allows_only_purge_and_truncate() {
     let memory = MemoryStore::new();
     let machine = Machine::in_memory(&memory);
     let mut log = machine.log(PARTITION);
     log.blocking_append(entries(1, 0..10)).await.unwrap();
     memory.set_full(true);
     let error = log.blocking_append(entries(1, 10..11)).await.unwrap_err();
-    assert!(text(&error).contains("disk full"), "{}", text(&error));
+    assert!(error_text(&error).contains("disk full"), "{}", error_text(&error));
     assert!(log.save_vote(&Vote::new(1, node("n1"))).await.is_err());
     log.purge(id(1, 4)).await.unwrap();
     log.truncate(id(1, 8)).await.unwrap();
-    assert_eq!(all(&mut log).await, entries(1, 5..8));
+    assert_eq!(all_entries(&mut log).await, entries(1, 5..8));
     memory.set_full(false);
     log.blocking_append(entries(1, 8..9)).await.unwrap();
-    assert_eq!(all(&mut log).await, entries(1, 5..9));
+    assert_eq!(all_entries(&mut log).await, entries(1, 5..9));
 }
 
 #[tokio::test]
-async fn what_is_submitted_to_a_closed_committer_is_refused() {
+async fn closed_committer_rejects_writes() {
     let store: Arc<dyn Store> = Arc::new(MemoryStore::new());
     let queue = CommitQueue::default();
     queue.close();
     let mut log = log_on(PARTITION, &store, &(Arc::new(queue) as Arc<dyn Committer>));
     let error = log.blocking_append(entries(1, 0..1)).await.unwrap_err();
-    assert!(text(&error).contains("closed"), "{}", text(&error));
+    assert!(error_text(&error).contains("closed"), "{}", error_text(&error));
     let error = log.purge(id(1, 1)).await.unwrap_err();
-    assert!(text(&error).contains("closed"), "{}", text(&error));
+    assert!(error_text(&error).contains("closed"), "{}", error_text(&error));
 }
 
 #[tokio::test]
-async fn a_purge_may_go_beyond_all_entries_and_never_goes_back() {
-    for machine in Machine::on_both() {
+async fn purge_is_monotonic_and_may_pass_last_entry() {
+    for machine in Machine::on_both_stores() {
         let mut log = machine.log(PARTITION);
         log.blocking_append(entries(1, 0..5)).await.unwrap();
         // Installing a snapshot purges past the end of the log like this.
         log.purge(id(4, 20)).await.unwrap();
-        assert_eq!(ends(&mut log).await, (Some(id(4, 20)), Some(id(4, 20))));
-        assert!(all(&mut log).await.is_empty());
+        assert_eq!(log_bounds(&mut log).await, (Some(id(4, 20)), Some(id(4, 20))));
+        assert!(all_entries(&mut log).await.is_empty());
         log.purge(id(1, 7)).await.unwrap();
         log.purge(id(4, 20)).await.unwrap();
-        assert_eq!(ends(&mut log).await, (Some(id(4, 20)), Some(id(4, 20))));
+        assert_eq!(log_bounds(&mut log).await, (Some(id(4, 20)), Some(id(4, 20))));
         log.blocking_append(entries(4, 21..24)).await.unwrap();
         log.purge(id(4, 21)).await.unwrap();
-        assert_eq!(ends(&mut log).await, (Some(id(4, 21)), Some(id(4, 23))));
+        assert_eq!(log_bounds(&mut log).await, (Some(id(4, 21)), Some(id(4, 23))));
         let machine = machine.crash();
         let mut log = machine.log(PARTITION);
-        assert_eq!(all(&mut log).await.last(), Some(&entry(4, 23)));
+        assert_eq!(all_entries(&mut log).await.last(), Some(&entry(4, 23)));
     }
 }
 
 #[tokio::test]
-async fn ranges_of_every_shape_are_read() {
-    for machine in Machine::on_both() {
+async fn reads_support_all_range_bounds() {
+    for machine in Machine::on_both_stores() {
         let mut log = machine.log(PARTITION);
         log.blocking_append(entries(1, 0..10)).await.unwrap();
         let excluded = (Bound::Excluded(7), Bound::Unbounded);
@@ -283,13 +285,15 @@ async fn ranges_of_every_shape_are_read() {
 }
 
 #[tokio::test]
-async fn one_message_to_a_follower_carries_a_bounded_number_of_bytes_and_one_entry_at_least() {
-    for machine in Machine::on_both() {
+async fn limited_read_is_bounded_but_returns_at_least_one_entry() {
+    for machine in Machine::on_both_stores() {
         let mut log = machine.log(PARTITION);
         let third = Bytes::from(vec![7; limits::RAFT_READ_BYTES_MAX / 3 - 100]);
         let large = Bytes::from(vec![8; limits::RAFT_READ_BYTES_MAX + 1]);
-        let mut written: Vec<_> = (0..5).map(|index| entry_of(1, index, third.clone())).collect();
-        written.push(entry_of(1, 5, large));
+        let mut written: Vec<_> = (0..5)
+            .map(|index| entry_with_payload(1, index, third.clone()))
+            .collect();
+        written.push(entry_with_payload(1, 5, large));
         written.push(entry(1, 6));
         log.blocking_append(written.clone()).await.unwrap();
         let mut reader = log.get_log_reader().await;
@@ -303,7 +307,7 @@ async fn one_message_to_a_follower_carries_a_bounded_number_of_bytes_and_one_ent
 }
 
 #[tokio::test]
-async fn what_is_damaged_is_an_error_and_not_a_hole() {
+async fn corrupt_entry_is_an_error_not_a_gap() {
     let memory = MemoryStore::new();
     let machine = Machine::in_memory(&memory);
     machine
@@ -318,15 +322,15 @@ async fn what_is_damaged_is_an_error_and_not_a_hole() {
         index: RaftIndex(2),
     };
     let other = encode_entry(&entry(1, 1).into());
-    for (damage, expected) in [
+    for (corrupt_value, expected) in [
         (&b"\x01"[..], "a raft entry cannot be decoded"),
         (&other, "entry 1 is stored at index 2"),
     ] {
         let mut set = WriteSet::new();
-        set.put(Family::Raft, &key.encode(), damage);
+        set.put(Family::Raft, &key.encode(), corrupt_value);
         memory.write(&[set], Durability::Synced).unwrap();
         let error = log.try_get_log_entries(0..3).await.unwrap_err();
-        assert!(text(&error).contains(expected), "{}", text(&error));
+        assert!(error_text(&error).contains(expected), "{}", error_text(&error));
         assert!(log.limited_get_log_entries(0, 3).await.is_err());
         assert!(log.get_log_state().await.is_err());
         assert_eq!(log.try_get_log_entries(0..2).await.unwrap(), entries(1, 0..2));
@@ -342,7 +346,7 @@ async fn what_is_damaged_is_an_error_and_not_a_hole() {
 const PARTITIONS: u16 = 64;
 
 /// Returns the expected purge marker and entries of a partition's log at the end of the test.
-fn expected_of(partition: u16) -> (Option<LogId>, Vec<Entry>) {
+fn expected_log(partition: u16) -> (Option<LogId>, Vec<Entry>) {
     let term = u64::from(partition) + 1;
     match partition % 3 {
         0 => (None, entries(term, 0..1000)),
@@ -354,7 +358,7 @@ fn expected_of(partition: u16) -> (Option<LogId>, Vec<Entry>) {
     }
 }
 
-async fn fill(mut log: GroupLog, partition: u16) {
+async fn populate(mut log: GroupLog, partition: u16) {
     let term = u64::from(partition) + 1;
     for batch in 0..100 {
         let batch = entries(term, batch * 10..batch * 10 + 10);
@@ -372,21 +376,21 @@ async fn fill(mut log: GroupLog, partition: u16) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-async fn sixty_four_groups_share_a_committer_and_touch_nothing_of_each_other() {
-    for machine in Machine::on_both() {
+async fn groups_sharing_a_committer_are_isolated() {
+    for machine in Machine::on_both_stores() {
         let mut groups = JoinSet::new();
         for partition in 0..PARTITIONS {
-            groups.spawn(fill(machine.log(PartitionId(partition)), partition));
+            groups.spawn(populate(machine.log(PartitionId(partition)), partition));
         }
-        while let Some(ended) = groups.join_next().await {
-            ended.unwrap();
+        while let Some(result) = groups.join_next().await {
+            result.unwrap();
         }
         let machine = machine.crash();
         for partition in 0..PARTITIONS {
             let mut log = machine.log(PartitionId(partition));
-            let (purged, left) = expected_of(partition);
-            assert_eq!(ends(&mut log).await.0, purged, "{partition}");
-            assert!(all(&mut log).await == left, "{partition}");
+            let (purged, remaining) = expected_log(partition);
+            assert_eq!(log_bounds(&mut log).await.0, purged, "{partition}");
+            assert!(all_entries(&mut log).await == remaining, "{partition}");
             let vote = log.read_vote().await.unwrap().unwrap();
             assert_eq!(vote.leader_id.term, u64::from(partition) + 1);
         }

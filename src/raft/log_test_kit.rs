@@ -14,8 +14,8 @@ use crate::model::ids::{Incarnation, PartitionId};
 use crate::model::raft::RaftNodeId;
 use crate::ports::blocking::BlockingWork;
 use crate::ports::store::{Committer, Store};
-use crate::storage::rocks_test_kit::{killed_copy, open};
-use crate::storage::{CommitterThread, MemoryStore, SilentObserver};
+use crate::storage::rocks_test_kit::{crash_copy, open};
+use crate::storage::{CommitterThread, MemoryStore, NoopCommitObserver};
 
 pub(super) const PARTITION: PartitionId = PartitionId(3);
 
@@ -27,7 +27,7 @@ pub(super) fn id(term: u64, index: u64) -> LogId {
     LogId::new(CommittedLeaderId::new(term, node("n1")), index)
 }
 
-pub(super) fn entry_of(term: u64, index: u64, proposal: Bytes) -> Entry {
+pub(super) fn entry_with_payload(term: u64, index: u64, proposal: Bytes) -> Entry {
     Entry {
         log_id: id(term, index),
         payload: EntryPayload::Normal(EncodedProposal(proposal)),
@@ -35,7 +35,7 @@ pub(super) fn entry_of(term: u64, index: u64, proposal: Bytes) -> Entry {
 }
 
 pub(super) fn entry(term: u64, index: u64) -> Entry {
-    entry_of(term, index, Bytes::from(format!("group {index} of term {term}")))
+    entry_with_payload(term, index, Bytes::from(format!("group {index} of term {term}")))
 }
 
 pub(super) fn entries(term: u64, indexes: std::ops::Range<u64>) -> Vec<Entry> {
@@ -51,16 +51,16 @@ pub(super) fn log_on(
         partition,
         Arc::clone(store),
         Arc::clone(committer),
-        BlockingWork::AtOnce,
+        BlockingWork::Inline,
     )
 }
 
-pub(super) async fn all(log: &mut GroupLog) -> Vec<Entry> {
+pub(super) async fn all_entries(log: &mut GroupLog) -> Vec<Entry> {
     log.try_get_log_entries(..).await.unwrap()
 }
 
 /// Returns the last purged log ID and the last log ID.
-pub(super) async fn ends(log: &mut GroupLog) -> (Option<LogId>, Option<LogId>) {
+pub(super) async fn log_bounds(log: &mut GroupLog) -> (Option<LogId>, Option<LogId>) {
     let state = log.get_log_state().await.unwrap();
     (state.last_purged_log_id, state.last_log_id)
 }
@@ -83,17 +83,17 @@ impl Machine {
     }
 
     pub(super) fn on_rocks() -> Self {
-        Self::in_folder(tempfile::tempdir().unwrap())
+        Self::in_dir(tempfile::tempdir().unwrap())
     }
 
-    fn in_folder(folder: TempDir) -> Self {
-        let path: &Path = folder.path();
+    fn in_dir(dir: TempDir) -> Self {
+        let path: &Path = dir.path();
         let store = open(path).0;
-        Self::start(Arc::new(store), Disk::Rocks(folder))
+        Self::start(Arc::new(store), Disk::Rocks(dir))
     }
 
     fn start(store: Arc<dyn Store>, disk: Disk) -> Self {
-        let committer = CommitterThread::start(Arc::clone(&store), Arc::new(SilentObserver)).unwrap();
+        let committer = CommitterThread::start(Arc::clone(&store), Arc::new(NoopCommitObserver)).unwrap();
         Self {
             store,
             committer: Arc::new(committer),
@@ -102,7 +102,7 @@ impl Machine {
     }
 
     /// Returns one machine per store implementation.
-    pub(super) fn on_both() -> [Self; 2] {
+    pub(super) fn on_both_stores() -> [Self; 2] {
         [Self::in_memory(&MemoryStore::new()), Self::on_rocks()]
     }
 
@@ -118,7 +118,7 @@ impl Machine {
                 memory.crash(0);
                 Self::in_memory(memory)
             }
-            Disk::Rocks(folder) => Self::in_folder(killed_copy(folder.path())),
+            Disk::Rocks(dir) => Self::in_dir(crash_copy(dir.path())),
         }
     }
 }

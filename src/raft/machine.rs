@@ -8,9 +8,9 @@ use openraft::{
     AnyError, EntryPayload, OptionalSend, RaftSnapshotBuilder, Snapshot, SnapshotMeta, StoredMembership,
 };
 
-use super::ports::{Agreed, GroupMachine};
+use super::ports::{CommittedEntry, GroupMachine};
 use super::types::{Entry, EntryApplied, GroupTypes, LogId, SnapshotData, StorageError, StorageIoError};
-use crate::model::agreement::NodeRole;
+use crate::model::consensus::NodeRole;
 use crate::model::ids::PartitionId;
 use crate::model::raft::RaftNodeId;
 use crate::ports::store::{Family, Store};
@@ -47,8 +47,8 @@ impl StateMachine {
         }
     }
 
-    fn snapshot_mark(&self) -> SnapshotBuilder {
-        SnapshotBuilder(meta_of(&self.applied))
+    fn snapshot_builder(&self) -> SnapshotBuilder {
+        SnapshotBuilder(snapshot_meta(&self.applied))
     }
 }
 
@@ -85,7 +85,7 @@ impl RaftStateMachine<GroupTypes> for StateMachine {
         I::IntoIter: OptionalSend,
     {
         let mut applied = self.applied.clone();
-        let mut agreed = Vec::new();
+        let mut committed = Vec::new();
         for entry in entries {
             let id = entry.log_id.into();
             applied.last = Some(id);
@@ -93,20 +93,20 @@ impl RaftStateMachine<GroupTypes> for StateMachine {
                 applied.members_from = Some(id);
                 applied.members = members.into();
             }
-            agreed.push(Agreed {
+            committed.push(CommittedEntry {
                 entry: entry.into(),
                 applied: applied.clone(),
             });
         }
-        let count = agreed.len();
-        let done = self.machine.apply(agreed).await;
+        let count = committed.len();
+        let done = self.machine.apply(committed).await;
         done.map_err(|error| StorageIoError::write_state_machine(AnyError::new(&error)))?;
         self.applied = applied;
         Ok(vec![EntryApplied; count])
     }
 
     async fn get_snapshot_builder(&mut self) -> SnapshotBuilder {
-        self.snapshot_mark()
+        self.snapshot_builder()
     }
 
     async fn begin_receiving_snapshot(&mut self) -> Result<Box<SnapshotData>, StorageError> {
@@ -130,7 +130,7 @@ impl RaftStateMachine<GroupTypes> for StateMachine {
     }
 
     async fn get_current_snapshot(&mut self) -> Result<Option<Snapshot<GroupTypes>>, StorageError> {
-        let snapshot = self.snapshot_mark().build_snapshot().await?;
+        let snapshot = self.snapshot_builder().build_snapshot().await?;
         Ok(snapshot.meta.last_log_id.is_some().then_some(snapshot))
     }
 }
@@ -148,7 +148,7 @@ impl RaftSnapshotBuilder<GroupTypes> for SnapshotBuilder {
 }
 
 /// Returns the openraft snapshot metadata for an applied state.
-pub(super) fn meta_of(applied: &StoredApplied) -> Meta {
+pub(super) fn snapshot_meta(applied: &StoredApplied) -> Meta {
     let last_log_id = applied.last.map(LogId::from);
     Meta {
         snapshot_id: last_log_id.map_or_else(String::new, |id| id.to_string()),

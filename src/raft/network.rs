@@ -14,14 +14,14 @@ use openraft::raft::{
 use openraft::{OptionalSend, RaftNetwork, RaftNetworkFactory, Snapshot};
 
 use super::log::Candidacy;
-use super::ports::{GroupNetwork, NoAnswer, VotePolicy};
-use super::sending::Sending;
+use super::ports::{GroupNetwork, GroupRpcError, VotePolicy};
+use super::snapshot_sender::SnapshotSender;
 use super::types::{GroupTypes, LogId, Vote, epoch_of};
-use crate::model::agreement::{MemberId, NodeRole};
+use crate::model::consensus::{MemberId, NodeRole};
 use crate::model::ids::PartitionId;
 use crate::model::limits;
 use crate::model::raft::{RaftIndex, RaftNodeId};
-use crate::wire::group::{Appended, CommittedUpto, GroupAnswer, GroupRequest};
+use crate::wire::group::{Appended, CommittedUpto, GroupRequest, GroupResponse};
 use crate::wire::raft::StoredEntry;
 
 type RpcError = RPCError<RaftNodeId, NodeRole, RaftError<RaftNodeId>>;
@@ -38,29 +38,29 @@ const HEARTBEAT_TIMEOUT: Duration = Duration::from_millis(600);
 /// Commit index sent to and acknowledged by one member, each stored as a count of committed
 /// entries.
 #[derive(Debug, Default)]
-struct Told {
-    told: u64,
-    heard: u64,
+struct CommitProgress {
+    sent: u64,
+    acknowledged: u64,
     /// Whether the last notification was not accepted. If so, openraft must send a real append to
     /// discover the cause.
-    has_refused: bool,
+    has_rejected: bool,
 }
 
 /// Tracks the commit indexes sent to other members and their acknowledgments.
 #[derive(Debug, Default)]
-pub(super) struct CommittedTold {
+pub(super) struct CommitTracker {
     last: AtomicU64,
-    members: Mutex<BTreeMap<MemberId, Told>>,
+    members: Mutex<BTreeMap<MemberId, CommitProgress>>,
 }
 
 /// Converts a commit index into a count of committed entries.
-fn count(committed: Option<u64>) -> u64 {
+fn committed_count(committed: Option<u64>) -> u64 {
     committed.map_or(0, |index| index.saturating_add(1))
 }
 
-impl CommittedTold {
+impl CommitTracker {
     /// Raises the highest announced commit index. Call before sending it.
-    pub(super) fn note(&self, last: Option<u64>) {
+    pub(super) fn advance(&self, last: Option<u64>) {
         self.last.fetch_max(last.unwrap_or_default(), Ordering::AcqRel);
     }
 
@@ -68,43 +68,43 @@ impl CommittedTold {
         RaftIndex(self.last.load(Ordering::Acquire))
     }
 
-    fn change<T>(&self, member: MemberId, change: impl FnOnce(&mut Told) -> T) -> T {
+    fn update<T>(&self, member: MemberId, change: impl FnOnce(&mut CommitProgress) -> T) -> T {
         let mut members = self.members.lock().unwrap_or_else(PoisonError::into_inner);
         change(members.entry(member).or_default())
     }
 
     /// Records a commit index about to be sent to `member` and returns whether it advanced. Tracked
     /// here because openraft does not retry appends without entries.
-    fn telling(&self, member: MemberId, committed: Option<u64>) -> bool {
-        self.change(member, |told| {
-            let before = told.told;
-            told.told = before.max(count(committed));
-            told.told > before
+    fn record_sent(&self, member: MemberId, committed: Option<u64>) -> bool {
+        self.update(member, |progress| {
+            let before = progress.sent;
+            progress.sent = before.max(committed_count(committed));
+            progress.sent > before
         })
     }
 
     /// Records whether `member` accepted a commit index. A delayed response only acknowledges the
     /// index in its own request.
-    pub(super) fn answered(&self, member: MemberId, committed: Option<u64>, has_taken: bool) {
-        self.change(member, |told| {
-            told.has_refused = !has_taken;
-            if has_taken {
-                told.heard = told.heard.max(count(committed));
+    pub(super) fn record_response(&self, member: MemberId, committed: Option<u64>, is_accepted: bool) {
+        self.update(member, |progress| {
+            progress.has_rejected = !is_accepted;
+            if is_accepted {
+                progress.acknowledged = progress.acknowledged.max(committed_count(committed));
             }
         });
     }
 
-    fn has_refused(&self, member: MemberId) -> bool {
-        self.change(member, |told| told.has_refused)
+    fn has_rejected(&self, member: MemberId) -> bool {
+        self.update(member, |progress| progress.has_rejected)
     }
 
     /// Returns the members that have not acknowledged the last commit index sent to them.
-    pub(super) fn unheard(&self) -> BTreeSet<MemberId> {
+    pub(super) fn unacknowledged(&self) -> BTreeSet<MemberId> {
         let members = self.members.lock().unwrap_or_else(PoisonError::into_inner);
-        let unheard = members
+        let pending = members
             .iter()
-            .filter(|(_, told)| told.heard < told.told || told.has_refused);
-        unheard.map(|(member, _)| *member).collect()
+            .filter(|(_, progress)| progress.acknowledged < progress.sent || progress.has_rejected);
+        pending.map(|(member, _)| *member).collect()
     }
 }
 
@@ -113,8 +113,8 @@ pub(super) struct RaftPeers {
     pub(super) partition: PartitionId,
     pub(super) network: Arc<dyn GroupNetwork>,
     pub(super) policy: Arc<dyn VotePolicy>,
-    pub(super) told: Arc<CommittedTold>,
-    pub(super) sending: Sending,
+    pub(super) commit_tracker: Arc<CommitTracker>,
+    pub(super) snapshot_sender: SnapshotSender,
     pub(super) candidacy: Candidacy,
 }
 
@@ -124,8 +124,8 @@ pub(super) struct RaftPeer {
     partition: PartitionId,
     network: Arc<dyn GroupNetwork>,
     policy: Arc<dyn VotePolicy>,
-    told: Arc<CommittedTold>,
-    sending: Sending,
+    commit_tracker: Arc<CommitTracker>,
+    snapshot_sender: SnapshotSender,
     candidacy: Candidacy,
     /// Last log ID that the member has acknowledged to this client.
     matching: Option<LogId>,
@@ -140,8 +140,8 @@ impl RaftNetworkFactory<GroupTypes> for RaftPeers {
             partition: self.partition,
             network: Arc::clone(&self.network),
             policy: Arc::clone(&self.policy),
-            told: Arc::clone(&self.told),
-            sending: self.sending.clone(),
+            commit_tracker: Arc::clone(&self.commit_tracker),
+            snapshot_sender: self.snapshot_sender.clone(),
             candidacy: self.candidacy.current(),
             matching: None,
         }
@@ -151,14 +151,20 @@ impl RaftNetworkFactory<GroupTypes> for RaftPeers {
 impl RaftPeer {
     /// Sends a request. Maps every failure to `Unreachable`, so that openraft backs off before
     /// retrying.
-    async fn ask(&self, request: GroupRequest, timeout: Duration) -> Result<GroupAnswer, Unreachable> {
-        let answer = self.network.ask(self.member()?, self.partition, request, timeout);
-        answer.await.map_err(|error| Unreachable::new(&error))
+    async fn call(&self, request: GroupRequest, timeout: Duration) -> Result<GroupResponse, Unreachable> {
+        let response = self
+            .network
+            .send_rpc(self.member()?, self.partition, request, timeout);
+        response.await.map_err(|error| Unreachable::new(&error))
     }
 
     fn member(&self) -> Result<MemberId, Unreachable> {
         let member = self.target.member();
-        member.ok_or_else(|| Unreachable::new(&NoAnswer("the placeholder node ID has no address".to_owned())))
+        member.ok_or_else(|| {
+            Unreachable::new(&GroupRpcError(
+                "the placeholder node ID has no address".to_owned(),
+            ))
+        })
     }
 
     /// Tries to send the commit index separately from the append request, and returns whether it
@@ -167,32 +173,32 @@ impl RaftPeer {
     ///
     /// This only applies if the response would give openraft no new information: the follower must
     /// have all preceding entries and must have accepted the previous notification.
-    fn tell(&self, member: MemberId, rpc: &AppendEntriesRequest<GroupTypes>) -> bool {
+    fn try_notify_commit(&self, member: MemberId, rpc: &AppendEntriesRequest<GroupTypes>) -> bool {
         let Some(upto) = rpc.leader_commit.min(self.matching) else {
             return false;
         };
         let has_entries = !rpc.entries.is_empty();
         // A commit index that covers entries in this request must travel with them.
-        let brings_agreed = has_entries && rpc.leader_commit > self.matching;
-        if brings_agreed || rpc.prev_log_id > self.matching || self.told.has_refused(member) {
+        let carries_committed = has_entries && rpc.leader_commit > self.matching;
+        if carries_committed || rpc.prev_log_id > self.matching || self.commit_tracker.has_rejected(member) {
             return false;
         }
-        let is_news = self.told.telling(member, Some(upto.index));
+        let has_advanced = self.commit_tracker.record_sent(member, Some(upto.index));
         // An empty append may be an explicitly requested resend.
-        if is_news || !has_entries {
+        if has_advanced || !has_entries {
             let committed = CommittedUpto {
                 partition: self.partition,
                 vote: rpc.vote.into(),
                 upto: upto.into(),
             };
-            self.network.tell(member, committed);
+            self.network.notify_commit(member, committed);
         }
         true
     }
 
     fn unexpected(&self) -> Unreachable {
         let text = format!("{} sent an unexpected response", self.target);
-        Unreachable::new(&NoAnswer(text))
+        Unreachable::new(&GroupRpcError(text))
     }
 }
 
@@ -206,15 +212,17 @@ impl RaftNetwork<GroupTypes> for RaftPeer {
         // forever. A member that missed the newer term would accept them and withhold its vote for
         // as long as they arrive.
         if self.candidacy.is_over() {
-            return Err(Unreachable::new(&NoAnswer("this node is no longer the leader".to_owned())).into());
+            return Err(
+                Unreachable::new(&GroupRpcError("this node is no longer the leader".to_owned())).into(),
+            );
         }
-        self.told.note(rpc.leader_commit.map(|id| id.index));
+        self.commit_tracker.advance(rpc.leader_commit.map(|id| id.index));
         let member = self.member()?;
-        let is_told = self.tell(member, &rpc);
-        if is_told && rpc.entries.is_empty() {
+        let is_notified = self.try_notify_commit(member, &rpc);
+        if is_notified && rpc.entries.is_empty() {
             return Ok(AppendEntriesResponse::Success);
         }
-        let (committed, previous) = (rpc.leader_commit.filter(|_| !is_told), rpc.prev_log_id);
+        let (committed, previous) = (rpc.leader_commit.filter(|_| !is_notified), rpc.prev_log_id);
         let last = rpc.entries.last().map(|entry| entry.log_id).or(rpc.prev_log_id);
         let timeout = match rpc.entries.is_empty() {
             true => HEARTBEAT_TIMEOUT,
@@ -228,11 +236,11 @@ impl RaftNetwork<GroupTypes> for RaftPeer {
         };
         let committed = committed.map(|id| id.index);
         // Record before sending, in case the request is canceled.
-        self.told.telling(member, committed);
-        let answer = self.ask(request, timeout).await?;
-        self.told.answered(member, committed, true);
-        match answer {
-            GroupAnswer::Appended(appended) => Ok(match appended {
+        self.commit_tracker.record_sent(member, committed);
+        let response = self.call(request, timeout).await?;
+        self.commit_tracker.record_response(member, committed, true);
+        match response {
+            GroupResponse::Appended(appended) => Ok(match appended {
                 Appended::All => {
                     self.matching = self.matching.max(last);
                     AppendEntriesResponse::Success
@@ -266,8 +274,8 @@ impl RaftNetwork<GroupTypes> for RaftPeer {
             vote: rpc.vote.into(),
             last: rpc.last_log_id.map(Into::into),
         };
-        match self.ask(request, option.hard_ttl()).await? {
-            GroupAnswer::Voted {
+        match self.call(request, option.hard_ttl()).await? {
+            GroupResponse::Voted {
                 vote,
                 is_granted,
                 last,
@@ -277,11 +285,11 @@ impl RaftNetwork<GroupTypes> for RaftPeer {
                 // Record the floor before the vote is counted, so that the winner has the floors of
                 // all its voters.
                 if is_granted && let Some(candidate) = epoch_of(&rpc.vote) {
-                    self.policy.told(self.partition, candidate, floor);
+                    self.policy.on_voter_floor(self.partition, candidate, floor);
                 }
                 let last = last.map(LogId::from);
                 if !is_granted && last > rpc.last_log_id {
-                    self.policy.lacks_entries(self.partition);
+                    self.policy.on_rejected_for_stale_log(self.partition);
                 }
                 Ok(VoteResponse::new(Vote::from(vote), last, is_granted))
             }
@@ -302,7 +310,7 @@ impl RaftNetwork<GroupTypes> for RaftPeer {
         let (node, partition) = (member.node, self.partition);
         tokio::select! {
             biased;
-            sent = self.sending.send(member, vote.into()) => match sent {
+            sent = self.snapshot_sender.send(member, vote.into()) => match sent {
                 Ok(vote) => {
                     tracing::info!(%partition, %node, "sent a partition snapshot to a lagging node");
                     Ok(SnapshotResponse::new(vote.into()))
@@ -323,38 +331,38 @@ mod tests {
     use crate::model::samples_test::member;
 
     #[test]
-    fn who_has_not_answered_the_last_that_it_was_told_is_unheard() {
-        let told = CommittedTold::default();
+    fn member_is_unacknowledged_until_it_confirms_latest_index() {
+        let tracker = CommitTracker::default();
         let (a, b) = (member("a"), member("b"));
-        told.telling(a, Some(0));
-        told.telling(b, Some(0));
-        assert_eq!(told.unheard(), [a, b].into());
-        told.answered(a, Some(0), true);
-        assert_eq!(told.unheard(), [b].into());
-        told.telling(a, Some(4));
+        tracker.record_sent(a, Some(0));
+        tracker.record_sent(b, Some(0));
+        assert_eq!(tracker.unacknowledged(), [a, b].into());
+        tracker.record_response(a, Some(0), true);
+        assert_eq!(tracker.unacknowledged(), [b].into());
+        tracker.record_sent(a, Some(4));
         // A delayed acknowledgment of an older index.
-        told.answered(a, Some(2), true);
-        assert_eq!(told.unheard(), [a, b].into());
-        told.answered(a, Some(4), true);
-        told.answered(b, Some(4), true);
-        assert!(told.unheard().is_empty());
+        tracker.record_response(a, Some(2), true);
+        assert_eq!(tracker.unacknowledged(), [a, b].into());
+        tracker.record_response(a, Some(4), true);
+        tracker.record_response(b, Some(4), true);
+        assert!(tracker.unacknowledged().is_empty());
         // An absent commit index needs no acknowledgment.
-        told.telling(a, None);
-        assert!(told.unheard().is_empty());
+        tracker.record_sent(a, None);
+        assert!(tracker.unacknowledged().is_empty());
     }
 
     #[test]
-    fn who_has_refused_what_it_was_told_is_asked_until_it_has_taken_something() {
-        let told = CommittedTold::default();
+    fn rejection_is_cleared_by_next_acknowledgment() {
+        let tracker = CommitTracker::default();
         let a = member("a");
-        told.telling(a, Some(4));
-        told.answered(a, Some(4), true);
-        assert!(!told.has_refused(a));
-        told.telling(a, Some(5));
-        told.answered(a, Some(5), false);
-        assert!(told.has_refused(a));
-        assert_eq!(told.unheard(), [a].into());
-        told.answered(a, Some(5), true);
-        assert!(!told.has_refused(a) && told.unheard().is_empty());
+        tracker.record_sent(a, Some(4));
+        tracker.record_response(a, Some(4), true);
+        assert!(!tracker.has_rejected(a));
+        tracker.record_sent(a, Some(5));
+        tracker.record_response(a, Some(5), false);
+        assert!(tracker.has_rejected(a));
+        assert_eq!(tracker.unacknowledged(), [a].into());
+        tracker.record_response(a, Some(5), true);
+        assert!(!tracker.has_rejected(a) && tracker.unacknowledged().is_empty());
     }
 }

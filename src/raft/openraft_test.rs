@@ -18,10 +18,10 @@ use openraft::{
     SnapshotPolicy, StorageHelper,
 };
 
-use super::log_test_kit::{Machine, PARTITION, ends, entries, id, node};
+use super::log_test_kit::{Machine, PARTITION, entries, id, log_bounds, node};
 use super::state_machine_test_kit::TestStateMachine;
 use super::types::{EncodedProposal, GroupTypes, LogId, Vote};
-use crate::model::agreement::NodeRole;
+use crate::model::consensus::NodeRole;
 use crate::model::raft::RaftNodeId;
 use crate::storage::MemoryStore;
 
@@ -36,7 +36,7 @@ struct Mesh(Arc<Mutex<Links>>);
 struct Links {
     running: BTreeMap<RaftNodeId, Group>,
     /// Whether to drop append requests that carry entries. Heartbeats are still delivered.
-    loses_entries: bool,
+    drops_entries: bool,
 }
 
 impl Mesh {
@@ -63,11 +63,11 @@ impl RaftNetwork<GroupTypes> for Link {
         rpc: AppendEntriesRequest<GroupTypes>,
         _: RPCOption,
     ) -> Result<AppendEntriesResponse<RaftNodeId>, RpcError> {
-        if self.0.0.lock().unwrap().loses_entries && !rpc.entries.is_empty() {
+        if self.0.0.lock().unwrap().drops_entries && !rpc.entries.is_empty() {
             return Err(Unreachable::new(&std::io::Error::other("lost")).into());
         }
-        let answer = self.0.target(self.1)?.append_entries(rpc).await;
-        answer.map_err(|error| RemoteError::new(self.1, error).into())
+        let response = self.0.target(self.1)?.append_entries(rpc).await;
+        response.map_err(|error| RemoteError::new(self.1, error).into())
     }
 
     async fn vote(
@@ -75,8 +75,8 @@ impl RaftNetwork<GroupTypes> for Link {
         rpc: VoteRequest<RaftNodeId>,
         _: RPCOption,
     ) -> Result<VoteResponse<RaftNodeId>, RpcError> {
-        let answer = self.0.target(self.1)?.vote(rpc).await;
-        answer.map_err(|error| RemoteError::new(self.1, error).into())
+        let response = self.0.target(self.1)?.vote(rpc).await;
+        response.map_err(|error| RemoteError::new(self.1, error).into())
     }
 
     async fn full_snapshot(
@@ -123,7 +123,7 @@ async fn stop(mesh: &Mesh, group: Group, name: &str) {
     group.shutdown().await.unwrap();
 }
 
-async fn lead(group: &Group) {
+async fn wait_for_leadership(group: &Group) {
     let wait = group.wait(Some(Duration::from_secs(10)));
     wait.state(ServerState::Leader, "elected").await.unwrap();
 }
@@ -134,12 +134,12 @@ async fn write(group: &Group) -> LogId {
 }
 
 #[tokio::test]
-async fn a_group_of_one_voter_goes_on_after_a_crash_with_all_that_it_has_acknowledged() {
-    for machine in Machine::on_both() {
+async fn single_voter_keeps_acknowledged_writes_after_crash() {
+    for machine in Machine::on_both_stores() {
         let mesh = Mesh::default();
         let group = start(&mesh, &machine, "n1").await;
         group.initialize(BTreeSet::from([node("n1")])).await.unwrap();
-        lead(&group).await;
+        wait_for_leadership(&group).await;
         let mut last = None;
         for _ in 0..5 {
             last = Some(write(&group).await);
@@ -165,7 +165,7 @@ async fn a_group_of_one_voter_goes_on_after_a_crash_with_all_that_it_has_acknowl
 
 /// Shows why a leader appends a barrier entry and serves no requests until that entry is applied.
 #[tokio::test]
-async fn a_leader_that_lost_unsynced_rows_would_read_less_than_it_has_acknowledged() {
+async fn restarted_leader_has_stale_read_index_until_barrier() {
     let mesh = Mesh::default();
     let machines = [(); 2].map(|()| Machine::in_memory(&MemoryStore::new()));
     let [first, second] = machines;
@@ -174,7 +174,7 @@ async fn a_leader_that_lost_unsynced_rows_would_read_less_than_it_has_acknowledg
     // n3 never starts, because two of three voters form a quorum.
     let voters = BTreeSet::from(["n1", "n2", "n3"].map(node));
     leader.initialize(voters).await.unwrap();
-    lead(&leader).await;
+    wait_for_leadership(&leader).await;
     write(&leader).await;
     let acknowledged = write(&leader).await;
     let read = leader.get_read_log_id().await.unwrap().0.unwrap();
@@ -182,16 +182,16 @@ async fn a_leader_that_lost_unsynced_rows_would_read_less_than_it_has_acknowledg
     stop(&mesh, leader, "n1").await;
 
     let first = first.crash();
-    mesh.0.lock().unwrap().loses_entries = true;
+    mesh.0.lock().unwrap().drops_entries = true;
     let leader = start(&mesh, &first, "n1").await;
-    lead(&leader).await;
+    wait_for_leadership(&leader).await;
     assert_eq!(leader.metrics().borrow().last_log_index, Some(acknowledged.index));
     // A quorum confirms leadership, but the leader mistakes its applied index for the commit index.
     let (read, applied) = leader.get_read_log_id().await.unwrap();
     assert!(read.unwrap().index < acknowledged.index, "{read:?}");
     assert!(applied.unwrap().index < acknowledged.index, "{applied:?}");
 
-    mesh.0.lock().unwrap().loses_entries = false;
+    mesh.0.lock().unwrap().drops_entries = false;
     let barrier = write(&leader).await;
     let (read, applied) = leader.get_read_log_id().await.unwrap();
     assert_eq!((read, applied), (Some(barrier), Some(barrier)));
@@ -202,7 +202,7 @@ async fn a_leader_that_lost_unsynced_rows_would_read_less_than_it_has_acknowledg
 /// Shows why a leader that releases its leases must also step down: it cannot start a new election
 /// while it leads.
 #[tokio::test]
-async fn a_leader_does_not_stand_and_is_a_follower_after_a_vote_for_another_that_nobody_has_asked_for() {
+async fn leader_ignores_election_trigger_but_steps_down_on_synthetic_vote() {
     let mesh = Mesh::default();
     let machines = [(); 2].map(|()| Machine::in_memory(&MemoryStore::new()));
     let [first, second] = machines;
@@ -210,7 +210,7 @@ async fn a_leader_does_not_stand_and_is_a_follower_after_a_vote_for_another_that
     let follower = start(&mesh, &second, "n2").await;
     let voters = BTreeSet::from(["n1", "n2", "n3"].map(node));
     leader.initialize(voters).await.unwrap();
-    lead(&leader).await;
+    wait_for_leadership(&leader).await;
     let last = write(&leader).await;
     let term = leader.metrics().borrow().current_term;
 
@@ -221,8 +221,8 @@ async fn a_leader_does_not_stand_and_is_a_follower_after_a_vote_for_another_that
     // This ID is greater than any in the leader's log. The vote is rejected until openraft's own
     // lease expires.
     let beyond = LogId::new(last.leader_id, u64::MAX);
-    let asked = || leader.vote(VoteRequest::new(Vote::new(term + 1, node("n3")), Some(beyond)));
-    while !asked().await.unwrap().vote_granted {
+    let request_vote = || leader.vote(VoteRequest::new(Vote::new(term + 1, node("n3")), Some(beyond)));
+    while !request_vote().await.unwrap().vote_granted {
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
     let wait = leader.wait(Some(Duration::from_secs(10)));
@@ -249,7 +249,7 @@ async fn a_leader_does_not_stand_and_is_a_follower_after_a_vote_for_another_that
 /// next startup if the snapshot was lost. A debug build panics in the group's task and a release
 /// build continues. The code that starts a group must therefore check for the gap.
 #[tokio::test]
-async fn a_log_that_is_purged_beyond_what_is_applied_is_loaded_without_a_word() {
+async fn log_purged_past_applied_index_loads_without_error() {
     let machine = Machine::in_memory(&MemoryStore::new());
     let mut log = machine.log(PARTITION);
     let mut state_machine = TestStateMachine::new(PARTITION, &machine.store, &machine.committer);
@@ -261,7 +261,7 @@ async fn a_log_that_is_purged_beyond_what_is_applied_is_loaded_without_a_word() 
     let machine = machine.crash();
     let mut log = machine.log(PARTITION);
     let mut state_machine = TestStateMachine::new(PARTITION, &machine.store, &machine.committer);
-    assert_eq!(ends(&mut log).await.0, Some(id(1, 20)));
+    assert_eq!(log_bounds(&mut log).await.0, Some(id(1, 20)));
     let state = StorageHelper::new(&mut log, &mut state_machine)
         .get_initial_state()
         .await

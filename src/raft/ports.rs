@@ -5,19 +5,19 @@ use std::time::Duration;
 use async_trait::async_trait;
 use bytes::Bytes;
 
-use crate::model::agreement::recovery::LogPosition;
-use crate::model::agreement::{Epoch, MemberId};
+use crate::model::consensus::recovery::LogPosition;
+use crate::model::consensus::{Epoch, MemberId};
 use crate::model::hlc::Hlc;
 use crate::model::ids::PartitionId;
 use crate::model::raft::RaftIndex;
-use crate::wire::group::{CommittedUpto, GroupAnswer, GroupRequest};
+use crate::wire::group::{CommittedUpto, GroupRequest, GroupResponse};
 use crate::wire::raft::{StoredApplied, StoredEntry, StoredVote};
 use crate::wire::snapshot::SnapshotId;
 
 /// Error from a request to a Raft group member.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
-pub struct NoAnswer(pub String);
+pub struct GroupRpcError(pub String);
 
 /// Transport to the other members of a group.
 #[async_trait]
@@ -26,24 +26,24 @@ pub trait GroupNetwork: Send + Sync + 'static {
     /// respond in its place.
     ///
     /// # Errors
-    /// Returns [`NoAnswer`] on failure. The request may still have been received.
-    async fn ask(
+    /// Returns [`GroupRpcError`] on failure. The request may still have been received.
+    async fn send_rpc(
         &self,
         member: MemberId,
         partition: PartitionId,
         request: GroupRequest,
         timeout: Duration,
-    ) -> Result<GroupAnswer, NoAnswer>;
+    ) -> Result<GroupResponse, GroupRpcError>;
 
     /// Queues a commit index notification for entries that `member` already has. Notifications are
     /// batched across groups and coalesced within a group. The result is reported to
-    /// [`Group::was_told`](super::Group::was_told).
-    fn tell(&self, member: MemberId, committed: CommittedUpto);
+    /// [`Group::on_commit_notice_result`](super::Group::on_commit_notice_result).
+    fn notify_commit(&self, member: MemberId, committed: CommittedUpto);
 }
 
 /// A committed entry and the group's applied state after it.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Agreed {
+pub struct CommittedEntry {
     pub entry: StoredEntry,
     /// Applied state to store atomically with the entry's rows.
     pub applied: StoredApplied,
@@ -52,7 +52,7 @@ pub struct Agreed {
 /// Failure to apply entries. The group stops and must be restarted.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
-pub struct NotApplied(pub String);
+pub struct RaftApplyError(pub String);
 
 /// State machine that applies committed entries.
 #[async_trait]
@@ -60,58 +60,58 @@ pub trait GroupMachine: Send + Sync + 'static {
     /// Applies entries in order. On success, all of them are visible in the store.
     ///
     /// # Errors
-    /// Returns [`NotApplied`] on failure. Some entries may have been applied.
-    async fn apply(&self, entries: Vec<Agreed>) -> Result<(), NotApplied>;
+    /// Returns [`RaftApplyError`] on failure. Some entries may have been applied.
+    async fn apply(&self, entries: Vec<CommittedEntry>) -> Result<(), RaftApplyError>;
 
     /// Stages a snapshot chunk, or nothing if `chunk` is empty. Returns the number of the next
     /// expected chunk, or `None` if the snapshot is complete.
     ///
     /// # Errors
-    /// Returns [`NotApplied`] if the chunk was not staged.
-    async fn stage(&self, id: SnapshotId, chunk: Bytes) -> Result<Option<u32>, NotApplied>;
+    /// Returns [`RaftApplyError`] if the chunk was not staged.
+    async fn stage(&self, id: SnapshotId, chunk: Bytes) -> Result<Option<u32>, RaftApplyError>;
 
     /// Durably replaces the partition with a staged snapshot that covers the entries through
     /// `upto`. Ignores a delayed snapshot if the partition has already reached that index.
     ///
     /// # Errors
-    /// Returns [`NotApplied`] if the snapshot is incomplete or the store fails.
-    async fn install(&self, id: SnapshotId, upto: Option<RaftIndex>) -> Result<(), NotApplied>;
+    /// Returns [`RaftApplyError`] if the snapshot is incomplete or the store fails.
+    async fn install(&self, id: SnapshotId, upto: Option<RaftIndex>) -> Result<(), RaftApplyError>;
 }
 
-/// Tracks this node's votes and leases ([`crate::model::agreement::votes`]) and closed timestamps
-/// ([`crate::model::agreement::closed_timestamp`]). Methods must not block.
+/// Tracks this node's votes and leases ([`crate::model::consensus::votes`]) and closed timestamps
+/// ([`crate::model::consensus::closed_timestamp`]). Methods must not block.
 pub trait VotePolicy: Send + Sync + 'static {
     /// Records the stored vote of a group that is starting.
-    fn begins(&self, partition: PartitionId, stored: Option<Epoch>);
+    fn on_group_start(&self, partition: PartitionId, stored: Option<Epoch>);
 
     /// Records that a group has reached `epoch`.
-    fn saw(&self, partition: PartitionId, epoch: Epoch);
+    fn observe_epoch(&self, partition: PartitionId, epoch: Epoch);
 
     /// Returns whether this node may vote for `candidate`. If so, the caller must then call
-    /// [`Self::voted`].
+    /// [`Self::on_vote_finished`].
     fn may_vote(&self, partition: PartitionId, candidate: Epoch) -> bool;
 
     /// Records whether an allowed vote was durably granted.
-    fn voted(&self, partition: PartitionId, is_granted: bool);
+    fn on_vote_finished(&self, partition: PartitionId, is_granted: bool);
 
     /// Records that a voter rejected this candidate because its log is behind.
-    fn lacks_entries(&self, partition: PartitionId);
+    fn on_rejected_for_stale_log(&self, partition: PartitionId);
 
     /// Returns the closed timestamp floor to send with a vote.
     fn floor(&self) -> Hlc;
 
     /// Records the closed timestamp floor sent by a voter that voted for this node.
-    fn told(&self, partition: PartitionId, candidate: Epoch, floor: Hlc);
+    fn on_voter_floor(&self, partition: PartitionId, candidate: Epoch, floor: Hlc);
 
     /// Called when this node wins an election. Returns the floor, if any, to store with the vote,
-    /// in which case [`Self::adopted`] is called next.
-    fn adopt(&self, partition: PartitionId, epoch: Epoch) -> Option<Hlc>;
+    /// in which case [`Self::on_floor_adopted`] is called next.
+    fn adopt_floor(&self, partition: PartitionId, epoch: Epoch) -> Option<Hlc>;
 
     /// Records the result of storing an adopted floor. If `is_durable` is false, the outcome is
     /// unknown.
-    fn adopted(&self, floor: Hlc, is_durable: bool);
+    fn on_floor_adopted(&self, floor: Hlc, is_durable: bool);
 
-    /// Returns whether this node has finished [recovery](crate::model::agreement::recovery) in the
+    /// Returns whether this node has finished [recovery](crate::model::consensus::recovery) in the
     /// group. Before that, it must not lead, vote or accept entries.
     fn is_recovered(&self, partition: PartitionId) -> bool;
 
@@ -127,7 +127,8 @@ pub trait VotePolicy: Send + Sync + 'static {
 
 /// Guard that reports the outcome of an allowed vote to the policy, even if the request is
 /// canceled, for example by a lost connection. Otherwise this node could never vote again. If
-/// openraft still stores the vote after that, the policy [observes](VotePolicy::saw) it first.
+/// openraft still stores the vote after that, the policy [observes](VotePolicy::observe_epoch) it
+/// first.
 pub(super) struct AllowedVote<'a> {
     pub(super) policy: &'a dyn VotePolicy,
     pub(super) partition: PartitionId,
@@ -136,6 +137,6 @@ pub(super) struct AllowedVote<'a> {
 
 impl Drop for AllowedVote<'_> {
     fn drop(&mut self) {
-        self.policy.voted(self.partition, self.is_granted);
+        self.policy.on_vote_finished(self.partition, self.is_granted);
     }
 }

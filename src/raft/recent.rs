@@ -14,7 +14,7 @@ use super::types::{EncodedProposal, Entry};
 use crate::model::limits;
 
 #[derive(Default)]
-struct Kept {
+struct EntryCache {
     /// Entries with consecutive indexes.
     entries: VecDeque<Entry>,
     bytes: usize,
@@ -22,7 +22,7 @@ struct Kept {
 
 /// Cache of the most recent entries, shared between clones.
 #[derive(Clone, Default)]
-pub(super) struct RecentEntries(Arc<Mutex<Kept>>);
+pub(super) struct RecentEntries(Arc<Mutex<EntryCache>>);
 
 /// Returns the size of an entry's proposal. The rest of the entry is negligible.
 fn payload_bytes(entry: &Entry) -> usize {
@@ -32,7 +32,7 @@ fn payload_bytes(entry: &Entry) -> usize {
     }
 }
 
-impl Kept {
+impl EntryCache {
     fn push(&mut self, entry: Entry) {
         let last = self.entries.back();
         if last.is_some_and(|last| last.log_id.index + 1 != entry.log_id.index) {
@@ -61,55 +61,59 @@ impl Kept {
 }
 
 impl RecentEntries {
-    fn lock(&self) -> MutexGuard<'_, Kept> {
+    fn lock(&self) -> MutexGuard<'_, EntryCache> {
         // Poisoning is harmless, because any entry left by a panic is also in the store.
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Caches entries that were written successfully.
-    pub(super) fn written(&self, entries: Vec<Entry>) {
-        let mut kept = self.lock();
+    pub(super) fn extend(&self, entries: Vec<Entry>) {
+        let mut cache = self.lock();
         for entry in entries {
-            kept.push(entry);
+            cache.push(entry);
         }
     }
 
     /// Evicts the entries from `since` onward. Call before removing them from the store.
     pub(super) fn truncate(&self, since: u64) {
-        let mut kept = self.lock();
-        while kept.entries.back().is_some_and(|last| last.log_id.index >= since) {
-            if let Some(entry) = kept.entries.pop_back() {
-                kept.bytes -= payload_bytes(&entry);
+        let mut cache = self.lock();
+        while cache
+            .entries
+            .back()
+            .is_some_and(|last| last.log_id.index >= since)
+        {
+            if let Some(entry) = cache.entries.pop_back() {
+                cache.bytes -= payload_bytes(&entry);
             }
         }
     }
 
     /// Evicts the entries through `upto`. Call before removing them from the store.
     pub(super) fn purge(&self, upto: u64) {
-        let mut kept = self.lock();
-        while kept
+        let mut cache = self.lock();
+        while cache
             .entries
             .front()
             .is_some_and(|first| first.log_id.index <= upto)
         {
-            kept.pop_front();
+            cache.pop_front();
         }
     }
 
     /// Returns the entries in `first..end` that fit in `bytes_max`, but at least one. Returns
     /// `None` unless the whole range is cached.
     pub(super) fn read(&self, first: u64, end: u64, bytes_max: usize) -> Option<Vec<Entry>> {
-        let kept = self.lock();
-        let kept_first = kept.entries.front()?.log_id.index;
-        let from = usize::try_from(first.checked_sub(kept_first)?).ok()?;
-        let to = usize::try_from(end.checked_sub(kept_first)?).ok()?;
+        let cache = self.lock();
+        let first_cached = cache.entries.front()?.log_id.index;
+        let from = usize::try_from(first.checked_sub(first_cached)?).ok()?;
+        let to = usize::try_from(end.checked_sub(first_cached)?).ok()?;
         // An empty range counts as a miss. `to` is exclusive and may equal the length.
-        if from >= to || to > kept.entries.len() {
+        if from >= to || to > cache.entries.len() {
             return None;
         }
         let mut bytes = 0;
         let mut entries = Vec::with_capacity(to - from);
-        for entry in kept.entries.range(from..to) {
+        for entry in cache.entries.range(from..to) {
             bytes += payload_bytes(entry);
             // The limit is inclusive.
             if !entries.is_empty() && bytes > bytes_max {
@@ -126,17 +130,17 @@ mod tests {
     use bytes::Bytes;
 
     use super::*;
-    use crate::raft::log_test_kit::{entries, entry, entry_of};
+    use crate::raft::log_test_kit::{entries, entry, entry_with_payload};
 
     fn indexes(entries: Option<Vec<Entry>>) -> Option<Vec<u64>> {
         entries.map(|entries| entries.iter().map(|entry| entry.log_id.index).collect())
     }
 
     #[test]
-    fn what_was_written_is_read_and_a_range_that_is_not_all_here_is_not() {
+    fn read_requires_fully_cached_range() {
         let recent = RecentEntries::default();
         assert_eq!(recent.read(0, 1, usize::MAX), None);
-        recent.written(entries(1, 5..9));
+        recent.extend(entries(1, 5..9));
         assert_eq!(recent.read(5, 9, usize::MAX), Some(entries(1, 5..9)));
         assert_eq!(recent.read(6, 8, usize::MAX), Some(entries(1, 6..8)));
         assert_eq!(recent.read(4, 8, usize::MAX), None);
@@ -146,30 +150,30 @@ mod tests {
     }
 
     #[test]
-    fn what_is_cut_off_at_either_end_is_gone_and_what_takes_its_place_is_read() {
+    fn truncate_and_purge_evict_entries() {
         let recent = RecentEntries::default();
-        recent.written(entries(1, 0..8));
+        recent.extend(entries(1, 0..8));
         recent.purge(2);
         recent.truncate(6);
         assert_eq!(recent.read(2, 4, usize::MAX), None);
         assert_eq!(recent.read(3, 7, usize::MAX), None);
         assert_eq!(recent.read(3, 6, usize::MAX), Some(entries(1, 3..6)));
-        recent.written(entries(2, 6..8));
+        recent.extend(entries(2, 6..8));
         assert_eq!(
             recent.read(5, 8, usize::MAX),
             Some([entries(1, 5..6), entries(2, 6..8)].concat())
         );
         recent.truncate(0);
-        recent.written(entries(3, 0..1));
+        recent.extend(entries(3, 0..1));
         assert_eq!(recent.read(0, 1, usize::MAX), Some(entries(3, 0..1)));
     }
 
     #[test]
-    fn entries_behind_a_gap_take_the_place_of_all_before_it() {
+    fn gap_evicts_all_earlier_entries() {
         let recent = RecentEntries::default();
-        recent.written(entries(1, 0..4));
+        recent.extend(entries(1, 0..4));
         // Installing a snapshot creates such a gap.
-        recent.written(entries(1, 9..11));
+        recent.extend(entries(1, 9..11));
         assert_eq!(recent.read(0, 4, usize::MAX), None);
         assert_eq!(recent.read(9, 11, usize::MAX), Some(entries(1, 9..11)));
     }
@@ -178,27 +182,27 @@ mod tests {
     fn entries_and_bytes_are_bounded() {
         let recent = RecentEntries::default();
         let max = limits::RAFT_RECENT_ENTRIES_MAX as u64;
-        recent.written(entries(1, 0..max + 1));
+        recent.extend(entries(1, 0..max + 1));
         assert_eq!(recent.read(0, 1, usize::MAX), None);
         assert_eq!(indexes(recent.read(1, 2, usize::MAX)), Some(vec![1]));
         let half = Bytes::from(vec![0; limits::RAFT_RECENT_BYTES_MAX / 2]);
-        recent.written(vec![
-            entry_of(1, max + 1, half.clone()),
-            entry_of(1, max + 2, half),
+        recent.extend(vec![
+            entry_with_payload(1, max + 1, half.clone()),
+            entry_with_payload(1, max + 2, half),
         ]);
         assert_eq!(
             indexes(recent.read(max + 1, max + 3, usize::MAX)),
             Some(vec![max + 1, max + 2])
         );
         assert_eq!(indexes(recent.read(max + 1, max + 3, 1)), Some(vec![max + 1]));
-        recent.written(vec![entry(1, max + 3)]);
+        recent.extend(vec![entry(1, max + 3)]);
         assert_eq!(recent.read(max + 1, max + 2, usize::MAX), None);
         assert_eq!(
             indexes(recent.read(max + 2, max + 4, usize::MAX)),
             Some(vec![max + 2, max + 3])
         );
         let large = Bytes::from(vec![0; limits::RAFT_RECENT_BYTES_MAX + 1]);
-        recent.written(vec![entry_of(1, max + 4, large)]);
+        recent.extend(vec![entry_with_payload(1, max + 4, large)]);
         assert_eq!(recent.read(max + 3, max + 5, usize::MAX), None);
         assert_eq!(recent.lock().bytes, 0);
     }

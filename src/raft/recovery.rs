@@ -1,4 +1,4 @@
-//! The Raft operations behind [recovery](crate::model::agreement::recovery) from a rollback:
+//! The Raft operations behind [recovery](crate::model::consensus::recovery) from a rollback:
 //! reporting a replica's state, raising its vote, and detecting that its log has diverged.
 
 use openraft::raft::VoteRequest;
@@ -6,15 +6,15 @@ use openraft::{CommittedLeaderId, RaftState};
 
 use super::group::Group;
 use super::machine::stored_applied;
-use super::ports::NoAnswer;
+use super::ports::GroupRpcError;
 use super::types::{LogId, Vote};
-use crate::model::agreement::Epoch;
-use crate::model::agreement::recovery::{LogPosition, ReplicaReport, are_on_different_branches};
+use crate::model::consensus::Epoch;
+use crate::model::consensus::recovery::{LogPosition, ReplicaReport, are_on_different_branches};
 use crate::model::mutation::{self, Mutation};
 use crate::model::raft::{RaftNodeId, Term};
 use crate::model::vector::VersionVector;
 use crate::ports::store::Family;
-use crate::storage::partition::{last_had, read_value};
+use crate::storage::partition::{highest_log_id, read_value};
 use crate::wire::keys::meta;
 use crate::wire::raft::{StoredLogId, StoredVote};
 use crate::wire::values::decode_partition_state;
@@ -34,7 +34,7 @@ impl Group {
         // Read first: a replica must not be reported as recovered with its earlier vote.
         let is_recovered = self.policy.is_recovered(self.partition);
         // From the store, because openraft's metrics can lag behind its acknowledgments.
-        let stored = last_had(self.store.as_ref(), self.partition).ok()?;
+        let stored = highest_log_id(self.store.as_ref(), self.partition).ok()?;
         let required_log = self.policy.required_log(self.partition);
         let required_log = required_log.max(stored.map(|id| id.rank()));
         let last_log = self.raft.data_metrics().borrow().last_log.map(position);
@@ -71,8 +71,8 @@ impl Group {
         let is_raised = response.is_ok_and(|response| rank(&response.vote) >= (term, candidate));
         if is_raised && candidate.member().is_none() {
             // Leaders of earlier terms must lose their leases, although the vote names no member.
-            let (term, leader) = (term.0.saturating_sub(1), self.own);
-            self.policy.saw(self.partition, Epoch { term, leader });
+            let (term, leader) = (term.0.saturating_sub(1), self.local_id);
+            self.policy.observe_epoch(self.partition, Epoch { term, leader });
         }
         is_raised
     }
@@ -80,8 +80,8 @@ impl Group {
     /// Returns the position that a candidate's log must reach for this node to support it, if a log
     /// that ends at `last` does not. Covers entries that this node has dropped or may have lost.
     pub(super) fn longer_log_than(&self, last: Option<LogId>) -> Option<StoredLogId> {
-        if last < self.had {
-            return self.had.map(Into::into);
+        if last < self.dropped_last_log {
+            return self.dropped_last_log.map(Into::into);
         }
         let required = self.policy.required_log(self.partition)?;
         if last.map(position) >= Some(required) {
@@ -103,9 +103,9 @@ impl Group {
         leader: StoredVote,
         ids: impl Iterator<Item = StoredLogId>,
         snapshot: Option<&VersionVector>,
-    ) -> Result<(), NoAnswer> {
+    ) -> Result<(), GroupRpcError> {
         if !self.policy.is_recovered(self.partition) {
-            return Err(NoAnswer("the node is recovering after a restart".to_owned()));
+            return Err(GroupRpcError("the node is recovering after a restart".to_owned()));
         }
         // Committed entries can be lost only between incarnations.
         let applied = self.raft.data_metrics().borrow().last_applied;
@@ -116,11 +116,11 @@ impl Group {
         let state = self
             .raft
             .with_raft_state(|state| (*state.vote_ref(), state.committed));
-        let (vote, committed) = state.await.map_err(|error| NoAnswer(error.to_string()))?;
+        let (vote, committed) = state.await.map_err(|error| GroupRpcError(error.to_string()))?;
         if (leader.term, leader.leader) < rank(&vote) {
             return Ok(()); // Openraft rejects a deposed leader.
         }
-        let unreadable = |error: &dyn std::error::Error| NoAnswer(error.to_string());
+        let unreadable = |error: &dyn std::error::Error| GroupRpcError(error.to_string());
         let (store, key) = (self.store.as_ref(), meta::partition_state(self.partition));
         let state = read_value(store, Family::Meta, &key, decode_partition_state);
         let vector = state
@@ -136,12 +136,12 @@ impl Group {
         // would contain every change of the replica.
         let drops_changes = snapshot
             .zip(vector)
-            .is_some_and(|(snapshot, own)| !snapshot.covers_all(&own));
+            .is_some_and(|(snapshot, local)| !snapshot.covers_all(&local));
         let conflicts =
             |id: LogPosition| are_on_different_branches(committed, id) || (drops_changes && id > committed);
         if ids.map(|id| id.rank()).any(conflicts) {
             self.policy.on_diverged(self.partition, leader);
-            return Err(NoAnswer(
+            return Err(GroupRpcError(
                 "the replica has diverged and is being replaced".to_owned(),
             ));
         }

@@ -9,7 +9,7 @@ use openraft::{AnyError, OptionalSend, RaftSnapshotBuilder, Snapshot, SnapshotMe
 use tokio::sync::oneshot;
 
 use super::types::{Entry, EntryApplied, GroupTypes, LogId, SnapshotData, StorageError, StorageIoError};
-use crate::model::agreement::NodeRole;
+use crate::model::consensus::NodeRole;
 use crate::model::ids::PartitionId;
 use crate::model::raft::RaftNodeId;
 use crate::ports::store::{Committer, Durability, Family, Store, WriteSet};
@@ -98,7 +98,7 @@ impl RaftStateMachine<GroupTypes> for TestStateMachine {
         I::IntoIter: OptionalSend,
     {
         let mut applied = self.applied();
-        let mut answers = Vec::new();
+        let mut responses = Vec::new();
         for entry in entries {
             let id = entry.log_id.into();
             applied.last = Some(id);
@@ -106,10 +106,10 @@ impl RaftStateMachine<GroupTypes> for TestStateMachine {
                 applied.members_from = Some(id);
                 applied.members = members.into();
             }
-            answers.push(EntryApplied);
+            responses.push(EntryApplied);
         }
         self.save(&applied, Durability::Deferred).await?;
-        Ok(answers)
+        Ok(responses)
     }
 
     async fn get_snapshot_builder(&mut self) -> Self {

@@ -8,7 +8,7 @@ use tokio::sync::watch;
 
 use super::group::{Group, GroupFailure};
 use super::types::epoch_of;
-use crate::model::agreement::{Epoch, GroupMembers, Members, NodeRole, Voters};
+use crate::model::consensus::{Epoch, GroupMembers, Members, NodeRole, Voters};
 use crate::model::raft::RaftNodeId;
 
 /// The local view of a Raft group.
@@ -27,10 +27,10 @@ impl Group {
     /// Returns the group's current status.
     #[must_use]
     pub fn status(&self) -> RaftStatus {
-        self.status_of(&self.raft.server_metrics().borrow())
+        self.status_from_metrics(&self.raft.server_metrics().borrow())
     }
 
-    fn status_of(&self, metrics: &RaftServerMetrics<RaftNodeId, NodeRole>) -> RaftStatus {
+    fn status_from_metrics(&self, metrics: &RaftServerMetrics<RaftNodeId, NodeRole>) -> RaftStatus {
         let committed = Some(&metrics.vote).filter(|vote| vote.committed);
         let leader = committed.and_then(epoch_of);
         let members = |set: &BTreeSet<RaftNodeId>| set.iter().filter_map(RaftNodeId::member).collect();
@@ -40,7 +40,7 @@ impl Group {
             [current, next, ..] => Voters::joint(members(current), members(next)),
             // No membership entry has arrived yet. Listing this node as the only voter is safe
             // because it is not the leader.
-            [] => Voters::new([self.own].into()),
+            [] => Voters::new([self.local_id].into()),
         };
         let nodes = metrics.membership_config.membership().nodes();
         let nodes: Members = nodes
@@ -50,7 +50,7 @@ impl Group {
             term: metrics.vote.leader_id.term,
             leader,
             is_leader: metrics.state == ServerState::Leader
-                && leader.is_some_and(|leader| leader.leader == self.own),
+                && leader.is_some_and(|leader| leader.leader == self.local_id),
             members: GroupMembers {
                 partition: self.partition,
                 voters,
@@ -61,8 +61,8 @@ impl Group {
 
     /// Subscribes to status changes and to the group stopping.
     #[must_use]
-    pub fn watch(&self) -> Watch {
-        Watch {
+    pub fn watch(&self) -> StatusWatch {
+        StatusWatch {
             group: self.clone(),
             metrics: self.raft.server_metrics(),
         }
@@ -70,17 +70,17 @@ impl Group {
 }
 
 /// Subscription to a group's status.
-pub struct Watch {
+pub struct StatusWatch {
     group: Group,
     metrics: watch::Receiver<RaftServerMetrics<RaftNodeId, NodeRole>>,
 }
 
-impl Watch {
+impl StatusWatch {
     /// Returns the current status and marks it as seen.
     #[must_use]
-    pub fn now(&mut self) -> RaftStatus {
+    pub fn current(&mut self) -> RaftStatus {
         let metrics = self.metrics.borrow_and_update();
-        self.group.status_of(&metrics)
+        self.group.status_from_metrics(&metrics)
     }
 
     /// Waits for the status to change.
@@ -89,12 +89,12 @@ impl Watch {
     /// Returns [`GroupFailure`] once the group has stopped.
     pub async fn changed(&mut self) -> Result<RaftStatus, GroupFailure> {
         if self.metrics.changed().await.is_ok() {
-            return Ok(self.now());
+            return Ok(self.current());
         }
         let state = self.group.raft.metrics().borrow().running_state.clone();
         Err(GroupFailure {
             partition: self.group.partition,
-            why: state.map_or_else(|error| error.to_string(), |()| "the group was stopped".to_owned()),
+            reason: state.map_or_else(|error| error.to_string(), |()| "the group was stopped".to_owned()),
         })
     }
 }

@@ -100,7 +100,7 @@ mod tests {
     use bytes::Bytes;
 
     use super::*;
-    use crate::model::agreement::NodeRole;
+    use crate::model::consensus::NodeRole;
     use crate::model::ids::Incarnation;
     use crate::model::raft::RaftNodeId;
 
@@ -109,7 +109,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_stored_comes_back_as_it_was() {
+    fn entries_and_votes_round_trip() {
         let joint: Vec<BTreeSet<_>> = vec![[node("a"), node("b")].into(), [node("b"), node("c")].into()];
         let nodes: BTreeMap<_, _> = [
             (node("a"), NodeRole::Active),

@@ -21,9 +21,9 @@ impl From<u64> for RaftNodeId {
     }
 }
 
-struct Machines(fn() -> Machine);
+struct MachineBuilder(fn() -> Machine);
 
-impl StoreBuilder<GroupTypes, GroupLog, TestStateMachine, Machine> for Machines {
+impl StoreBuilder<GroupTypes, GroupLog, TestStateMachine, Machine> for MachineBuilder {
     async fn build(&self) -> Result<(Machine, GroupLog, TestStateMachine), StorageError> {
         let machine = (self.0)();
         let mut log = machine.log(PARTITION);
@@ -34,11 +34,11 @@ impl StoreBuilder<GroupTypes, GroupLog, TestStateMachine, Machine> for Machines 
 }
 
 #[test]
-fn the_suite_of_openraft_passes_in_memory() {
-    Suite::test_all(Machines(|| Machine::in_memory(&MemoryStore::new()))).unwrap();
+fn openraft_suite_passes_in_memory() {
+    Suite::test_all(MachineBuilder(|| Machine::in_memory(&MemoryStore::new()))).unwrap();
 }
 
 #[test]
-fn the_suite_of_openraft_passes_on_rocksdb() {
-    Suite::test_all(Machines(Machine::on_rocks)).unwrap();
+fn openraft_suite_passes_on_rocksdb() {
+    Suite::test_all(MachineBuilder(Machine::on_rocks)).unwrap();
 }

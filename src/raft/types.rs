@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 
-use crate::model::agreement::{Epoch, NodeRole};
+use crate::model::consensus::{Epoch, NodeRole};
 use crate::model::raft::RaftNodeId;
 
 /// Openraft type configuration for partition groups.

@@ -1,5 +1,5 @@
 //! Bootstraps a multi-node region over its peer connections (decision 0018).
-//! [`Bootstrap`](crate::model::agreement::bootstrap) makes the decisions. This module exchanges the
+//! [`Bootstrap`](crate::model::consensus::bootstrap) makes the decisions. This module exchanges the
 //! messages and persists each state before acting on it.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -10,9 +10,9 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinSet;
 use tokio::time::{MissedTickBehavior, interval, timeout};
 
-use crate::model::agreement::bootstrap::{Reply, Step, Waiting};
-use crate::model::agreement::{
-    Bootstrap, BootstrapAnswer, BootstrapError, BootstrapState, MemberId, OwnMembership,
+use crate::model::consensus::bootstrap::{BootstrapWaitReason, Reply, Step};
+use crate::model::consensus::{
+    Bootstrap, BootstrapError, BootstrapResponse, BootstrapState, LocalMembership, MemberId,
 };
 use crate::model::ids::NodeId;
 use crate::model::limits;
@@ -29,11 +29,11 @@ use crate::wire::messages::Message;
 
 /// Timeout for a bootstrap query, which may need an fsync. A later response would be too stale to
 /// use.
-const TIMEOUT: Duration = Duration::from_millis(limits::BOOTSTRAP_ANSWER_MS_MAX);
+const TIMEOUT: Duration = Duration::from_millis(limits::BOOTSTRAP_RESPONSE_AGE_MS_MAX);
 
 /// Inputs and dependencies of the bootstrap.
 pub(crate) struct BootstrapParts {
-    pub(crate) own: MemberId,
+    pub(crate) local_id: MemberId,
     /// All configured nodes in the region, including this node. At least two.
     pub(crate) nodes: BTreeSet<NodeId>,
     /// Persisted bootstrap state.
@@ -45,50 +45,59 @@ pub(crate) struct BootstrapParts {
 
 /// Handle for serving this node's bootstrap state to peers.
 pub(super) struct BootstrapHandle {
-    questions: mpsc::Sender<Question>,
+    queries: mpsc::Sender<BootstrapQuery>,
     /// Response to all queries once the bootstrap is complete.
-    final_answer: Arc<OnceLock<BootstrapAnswer>>,
+    final_response: Arc<OnceLock<BootstrapResponse>>,
 }
 
 /// A bootstrap query from a peer.
-struct Question {
-    by: MemberId,
-    answer: oneshot::Sender<BootstrapAnswer>,
+struct BootstrapQuery {
+    from: MemberId,
+    response_tx: oneshot::Sender<BootstrapResponse>,
 }
 
 /// Queue of peer queries, served by [`bootstrap_region`].
-pub(crate) struct BootstrapQuestions {
-    queue: mpsc::Receiver<Question>,
-    final_answer: Arc<OnceLock<BootstrapAnswer>>,
+pub(crate) struct BootstrapQueries {
+    queue: mpsc::Receiver<BootstrapQuery>,
+    final_response: Arc<OnceLock<BootstrapResponse>>,
 }
 
 impl BootstrapHandle {
     /// Creates a handle and its query queue. Neither is used in a single-node region.
-    pub(super) fn open() -> (Self, BootstrapQuestions) {
-        let (questions, queue) = mpsc::channel(limits::BOOTSTRAP_QUESTIONS_MAX);
-        let final_answer = Arc::new(OnceLock::new());
+    pub(super) fn open() -> (Self, BootstrapQueries) {
+        let (queries, queue) = mpsc::channel(limits::BOOTSTRAP_REQUESTS_MAX);
+        let final_response = Arc::new(OnceLock::new());
         let handle = Self {
-            questions,
-            final_answer: Arc::clone(&final_answer),
+            queries,
+            final_response: Arc::clone(&final_response),
         };
-        (handle, BootstrapQuestions { queue, final_answer })
+        (
+            handle,
+            BootstrapQueries {
+                queue,
+                final_response,
+            },
+        )
     }
 
     /// Returns the response to a peer's query, or `None` if this node is shutting down or was
     /// rejected. The future is dropped if the peer stops waiting.
-    pub(super) async fn ask(&self, by: MemberId) -> Option<BootstrapAnswer> {
-        if let Some(answer) = self.final_answer.get() {
-            return Some(answer.clone());
+    pub(super) async fn handle_query(&self, from: MemberId) -> Option<BootstrapResponse> {
+        if let Some(response) = self.final_response.get() {
+            return Some(response.clone());
         }
-        let (sender, answer) = oneshot::channel();
-        let question = Question { by, answer: sender };
-        if self.questions.send(question).await.is_ok()
-            && let Ok(answer) = answer.await
+        let (sender, response) = oneshot::channel();
+        let query = BootstrapQuery {
+            from,
+            response_tx: sender,
+        };
+        if self.queries.send(query).await.is_ok()
+            && let Ok(response) = response.await
         {
-            return Some(answer);
+            return Some(response);
         }
         // The bootstrap may have just completed.
-        self.final_answer.get().cloned()
+        self.final_response.get().cloned()
     }
 }
 
@@ -97,7 +106,7 @@ impl BootstrapHandle {
 pub enum BootstrapRegionError {
     /// The bootstrap protocol rejected this node.
     #[error(transparent)]
-    Refused(#[from] BootstrapError),
+    Rejected(#[from] BootstrapError),
     /// The bootstrap state could not be persisted.
     #[error(transparent)]
     Store(#[from] StoreError),
@@ -113,110 +122,110 @@ pub enum BootstrapRegionError {
 /// Returns [`BootstrapRegionError`] on failure, after which peers receive no responses.
 pub(crate) async fn bootstrap_region(
     parts: BootstrapParts,
-    questions: BootstrapQuestions,
-) -> Result<OwnMembership, BootstrapRegionError> {
-    let bootstrap = Bootstrap::new(parts.own, parts.nodes.clone(), parts.stored.clone())?;
-    let running = Running {
-        told: None,
-        under_way: BTreeSet::new(),
-        asking: JoinSet::new(),
+    queries: BootstrapQueries,
+) -> Result<LocalMembership, BootstrapRegionError> {
+    let bootstrap = Bootstrap::new(parts.local_id, parts.nodes.clone(), parts.stored.clone())?;
+    let driver = BootstrapDriver {
+        last_logged: None,
+        in_flight: BTreeSet::new(),
+        tasks: JoinSet::new(),
         bootstrap,
         parts,
     };
-    running.run(questions).await
+    driver.run(queries).await
 }
 
 /// Result of a query sent by this node.
-struct Asked {
+struct QueryOutcome {
     node: NodeId,
-    asked_at: Tick,
-    answer: Option<BootstrapAnswer>,
+    sent_at: Tick,
+    response: Option<BootstrapResponse>,
 }
 
-struct Running {
+struct BootstrapDriver {
     parts: BootstrapParts,
     bootstrap: Bootstrap,
     /// Time of the last progress log message.
-    told: Option<Tick>,
+    last_logged: Option<Tick>,
     /// Peers with a query in flight. Dropping the task set cancels the queries.
-    under_way: BTreeSet<NodeId>,
-    asking: JoinSet<Asked>,
+    in_flight: BTreeSet<NodeId>,
+    tasks: JoinSet<QueryOutcome>,
 }
 
-impl Running {
-    async fn run(mut self, mut questions: BootstrapQuestions) -> Result<OwnMembership, BootstrapRegionError> {
-        let mut rounds = interval(Duration::from_millis(limits::BOOTSTRAP_ASK_INTERVAL_MS));
+impl BootstrapDriver {
+    async fn run(mut self, mut queries: BootstrapQueries) -> Result<LocalMembership, BootstrapRegionError> {
+        let mut rounds = interval(Duration::from_millis(limits::BOOTSTRAP_POLL_INTERVAL_MS));
         // Catching up on missed ticks would only send duplicate queries.
         rounds.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             let clock = &self.parts.clock;
             match self.bootstrap.step(clock.tick(), clock.now())? {
                 Step::Done(membership) => {
-                    let answer = self.answer(self.parts.own).await?;
+                    let response = self.respond(self.parts.local_id).await?;
                     // This is the only writer.
-                    let _ = questions.final_answer.set(answer);
+                    let _ = queries.final_response.set(response);
                     return Ok(membership);
                 }
                 Step::Store(state) => {
                     self.store(state).await?;
                     continue;
                 }
-                Step::Wait(waiting) => self.tell(&waiting),
+                Step::Wait(waiting) => self.log_progress(&waiting),
             }
             tokio::select! {
                 // A fixed order keeps simulations deterministic. No branch starves, since each node
                 // sends one query at a time.
                 biased;
-                Some(question) = questions.queue.recv() => {
-                    let answer = self.answer(question.by).await?;
+                Some(query) = queries.queue.recv() => {
+                    let response = self.respond(query.from).await?;
                     // The peer may have stopped waiting.
-                    let _ = question.answer.send(answer);
+                    let _ = query.response_tx.send(response);
                 }
-                Some(asked) = self.asking.join_next() => self.take_answer(asked),
-                _ = rounds.tick() => self.ask_others(),
+                Some(outcome) = self.tasks.join_next() => self.on_query_finished(outcome),
+                _ = rounds.tick() => self.query_peers(),
             }
         }
     }
 
     /// Returns the response to a query, first persisting any state that it depends on.
-    async fn answer(&mut self, by: MemberId) -> Result<BootstrapAnswer, StoreError> {
+    async fn respond(&mut self, from: MemberId) -> Result<BootstrapResponse, StoreError> {
         loop {
-            match self.bootstrap.asked(by) {
-                Reply::Answer(answer) => return Ok(answer),
+            match self.bootstrap.on_query(from) {
+                Reply::Respond(response) => return Ok(response),
                 Reply::StoreFirst(state) => self.store(state).await?,
             }
         }
     }
 
-    fn ask_others(&mut self) {
+    fn query_peers(&mut self) {
         for node in self.bootstrap.others().collect::<Vec<_>>() {
             if let Ok(connection) = self.parts.peers.connection(node)
-                && self.under_way.insert(node)
+                && self.in_flight.insert(node)
             {
-                let asked_at = self.parts.clock.tick();
-                self.asking.spawn(async move {
-                    let answer = ask(connection.as_ref(), node).await;
-                    Asked {
+                let sent_at = self.parts.clock.tick();
+                self.tasks.spawn(async move {
+                    let response = query_peer(connection.as_ref(), node).await;
+                    QueryOutcome {
                         node,
-                        asked_at,
-                        answer,
+                        sent_at,
+                        response,
                     }
                 });
             }
         }
     }
 
-    fn take_answer(&mut self, asked: Result<Asked, tokio::task::JoinError>) {
-        match asked {
-            Ok(asked) => {
-                self.under_way.remove(&asked.node);
-                if let Some(answer) = asked.answer {
-                    self.bootstrap.answered(asked.asked_at, answer);
+    fn on_query_finished(&mut self, outcome: Result<QueryOutcome, tokio::task::JoinError>) {
+        match outcome {
+            Ok(outcome) => {
+                self.in_flight.remove(&outcome.node);
+                if let Some(response) = outcome.response {
+                    self.bootstrap.on_response(outcome.sent_at, response);
                 }
             }
             Err(error) => {
-                tracing::error!(own = %self.parts.own, %error, "bootstrap query task failed");
-                self.under_way.clear();
+                tracing::error!(local = %self.parts.local_id, %error, "bootstrap query task failed");
+                self.in_flight.clear();
             }
         }
     }
@@ -225,52 +234,55 @@ impl Running {
         let mut set = WriteSet::new();
         set.put(Family::Meta, &meta::bootstrap(), &encode_bootstrap(&state));
         let (done, written) = oneshot::channel();
-        let told = Box::new(move |result| drop(done.send(result)));
-        self.parts.committer.submit(set, Durability::Synced, told);
+        let callback = Box::new(move |result| drop(done.send(result)));
+        self.parts.committer.submit(set, Durability::Synced, callback);
         written.await.unwrap_or(Err(StoreError::Closed))?;
-        let own = self.parts.own;
+        let local = self.parts.local_id;
         match &state {
             BootstrapState::NoRecord(Some(initiator)) => {
-                tracing::info!(%own, %initiator, "waiting for the initiator to bootstrap the region");
+                tracing::info!(%local, %initiator, "waiting for the initiator to bootstrap the region");
             }
             BootstrapState::NoRecord(None) => {}
             BootstrapState::Recorded(record) => {
-                tracing::info!(%own, %record, "this node has stored the bootstrap record of its region");
+                tracing::info!(%local, %record, "this node has stored the bootstrap record of its region");
             }
             BootstrapState::Complete(record) => {
-                tracing::info!(%own, %record, "the region is bootstrapped");
+                tracing::info!(%local, %record, "the region is bootstrapped");
             }
             BootstrapState::Member { .. } => {
-                tracing::info!(%own, "this node was added to its region");
+                tracing::info!(%local, "this node was added to its region");
             }
         }
-        self.bootstrap.stored(state);
+        self.bootstrap.on_stored(state);
         Ok(())
     }
 
     /// Logs the nodes that the bootstrap is waiting for. Rate limited.
-    fn tell(&mut self, waiting: &BTreeMap<NodeId, Waiting>) {
+    fn log_progress(&mut self, waiting: &BTreeMap<NodeId, BootstrapWaitReason>) {
         let now = self.parts.clock.tick();
         let interval_ms = limits::BOOTSTRAP_LOG_INTERVAL_MS;
-        if self.told.is_some_and(|told| now.millis_since(told) < interval_ms) {
+        if self
+            .last_logged
+            .is_some_and(|logged_at| now.millis_since(logged_at) < interval_ms)
+        {
             return;
         }
-        self.told = Some(now);
+        self.last_logged = Some(now);
         let waiting: Vec<String> = waiting
             .iter()
-            .map(|(node, why)| format!("{node} ({why})"))
+            .map(|(node, reason)| format!("{node} ({reason})"))
             .collect();
-        let own = self.parts.own;
-        tracing::info!(%own, "this node has not joined its region and is not serving requests yet; waiting for {}", waiting.join(", "));
+        let local = self.parts.local_id;
+        tracing::info!(%local, "this node has not joined its region and is not serving requests yet; waiting for {}", waiting.join(", "));
     }
 }
 
 /// Queries a node's bootstrap state. Returns `None` if there is no valid response.
-async fn ask(connection: &dyn Connection, node: NodeId) -> Option<BootstrapAnswer> {
-    let answer = timeout(TIMEOUT, ask_on(connection)).await;
-    match answer {
+async fn query_peer(connection: &dyn Connection, node: NodeId) -> Option<BootstrapResponse> {
+    let response = timeout(TIMEOUT, exchange(connection)).await;
+    match response {
         // A node may only report its own state.
-        Ok(Ok(answer)) => (answer.member.node == node).then_some(answer),
+        Ok(Ok(response)) => (response.member.node == node).then_some(response),
         Ok(Err(error)) => {
             tracing::debug!(%node, %error, "bootstrap query to a peer failed");
             None
@@ -279,10 +291,10 @@ async fn ask(connection: &dyn Connection, node: NodeId) -> Option<BootstrapAnswe
     }
 }
 
-async fn ask_on(connection: &dyn Connection) -> Result<BootstrapAnswer, ConnectionError> {
-    let mut stream = open(connection, &Message::AskBootstrap).await?;
+async fn exchange(connection: &dyn Connection) -> Result<BootstrapResponse, ConnectionError> {
+    let mut stream = open(connection, &Message::GetBootstrap).await?;
     match next(stream.receiver.as_mut(), "a bootstrap response").await? {
-        Message::Bootstrap(answer) => Ok(answer),
+        Message::Bootstrap(response) => Ok(response),
         other => Err(unexpected(&other, "a bootstrap response")),
     }
 }

@@ -13,7 +13,7 @@ use crate::model::raft::Term;
 use crate::model::tick::Tick;
 use crate::model::vector::VersionVector;
 use crate::region::multi_raft::MultiRaft;
-use crate::wire::group::{GroupAnswer, GroupRequest, SalvageProgress};
+use crate::wire::group::{GroupRequest, GroupResponse, SalvageProgress};
 use crate::wire::raft::StoredVote;
 
 /// Maximum time to keep a diverged replica while the leader cannot commit without it. The group
@@ -68,7 +68,7 @@ impl MultiRaft {
             term: leader.term,
             vector,
         };
-        let response = self.ask_group(node, partition, &request, REQUEST_TIMEOUT).await;
+        let response = self.call_group(node, partition, &request, REQUEST_TIMEOUT).await;
         let (now, region) = (self.now(), self.context.identity.region);
         let mut state = self.lock();
         let group = &mut state.groups[usize::from(partition.0)];
@@ -76,21 +76,21 @@ impl MultiRaft {
             return;
         };
         match response {
-            Ok(GroupAnswer::Salvage(SalvageProgress::Done)) => tracing::warn!(
+            Ok(GroupResponse::Salvage(SalvageProgress::Done)) => tracing::warn!(
                 %region, %partition, leader = %node,
                 "rebuilding a replica that diverged when other nodes were restored from a snapshot; the leader has all of its writes"
             ),
-            Ok(GroupAnswer::Salvage(SalvageProgress::NoQuorum { missing_changes })) => {
+            Ok(GroupResponse::Salvage(SalvageProgress::NoQuorum { missing_changes })) => {
                 if now.millis_since(*divergence.stalled_since.get_or_insert(now)) < SALVAGE_TIMEOUT_MS {
                     return;
                 }
-                self.context.groups.counts.discarded_replicas.note();
+                self.context.groups.counts.discarded_replicas.increment();
                 tracing::error!(
                     %region, %partition, leader = %node, missing_changes,
                     "discarding a replica that diverged when other nodes were restored from a snapshot, because the group has no quorum without it; changes that no other region received are lost"
                 );
             }
-            Ok(GroupAnswer::NotLeader(_)) => return group.divergence = None,
+            Ok(GroupResponse::NotLeader(_)) => return group.divergence = None,
             _ => return divergence.stalled_since = None,
         }
         divergence.is_resolved = true;
@@ -98,38 +98,38 @@ impl MultiRaft {
     }
 
     /// Responds to a node whose replica, at `vector`, has diverged from this leader.
-    pub(super) fn answer_salvage(
+    pub(super) fn handle_salvage(
         &self,
         from: NodeId,
         partition: PartitionId,
         term: Term,
         vector: VersionVector,
-    ) -> GroupAnswer {
+    ) -> GroupResponse {
         let context = &self.context;
         if self.group(partition).is_none()
-            || context.groups.view(partition).leader != Some((self.own.node, term))
+            || context.groups.view(partition).leader != Some((self.local_id.node, term))
         {
-            return GroupAnswer::NotLeader(None);
+            return GroupResponse::NotLeader(None);
         }
         let missing_changes = context
             .partitions
             .read(partition, |view| vector.changes_beyond(&view.vector));
         if missing_changes == 0 {
-            return GroupAnswer::Salvage(SalvageProgress::Done);
+            return GroupResponse::Salvage(SalvageProgress::Done);
         }
         let now = self.now();
         let has_quorum = {
             let state = self.lock();
-            let gone = state.liveness.suspected(now);
+            let suspected = state.liveness.suspected(now);
             let voters = &state.groups[usize::from(partition.0)].members.voters;
-            voters.reached_by_majority(|voter| voter.node != from && !gone.contains(&voter))
+            voters.reached_by_majority(|voter| voter.node != from && !suspected.contains(&voter))
         };
-        if !has_quorum || !context.groups.decides(partition) {
-            return GroupAnswer::Salvage(SalvageProgress::NoQuorum { missing_changes });
+        if !has_quorum || !context.groups.leads_group(partition) {
+            return GroupResponse::Salvage(SalvageProgress::NoQuorum { missing_changes });
         }
         if let Ok(connection) = self.connection(from) {
             context.salvage.request(partition, vector, connection, now);
         }
-        GroupAnswer::Salvage(SalvageProgress::InProgress)
+        GroupResponse::Salvage(SalvageProgress::InProgress)
     }
 }

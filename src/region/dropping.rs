@@ -4,7 +4,7 @@
 //! leader. If it is not a member, it stops the group so that it acknowledges nothing further, and
 //! waits for in-flight writes. It then checks again, because it may have been added back and
 //! counted toward a quorum before it stopped. The replica is deleted only if the node is still not
-//! a member ([`crate::storage::partition::Dropping`]).
+//! a member ([`crate::storage::partition::ReplicaDrop`]).
 //!
 //! The group is restarted in either case. An empty group must keep running so that a leader can add
 //! the node again.
@@ -16,7 +16,7 @@ use futures_util::future::join_all;
 use tokio::sync::oneshot;
 
 use crate::context::NodeContext;
-use crate::model::agreement::NodeRole;
+use crate::model::consensus::NodeRole;
 use crate::model::ids::PartitionId;
 use crate::model::limits;
 use crate::model::mutation::{self, Mutation};
@@ -25,7 +25,7 @@ use crate::partition::supervisor::flush;
 use crate::ports::store::{Durability, Family, StoreError, WriteSet};
 use crate::raft::Group;
 use crate::region::multi_raft::MultiRaft;
-use crate::storage::partition::{Dropping, SnapshotError};
+use crate::storage::partition::{ReplicaDrop, SnapshotError};
 use crate::wire::keys::raft;
 use crate::wire::raft::{StoredVote, decode_vote};
 
@@ -34,19 +34,19 @@ const INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum number of replicas dropped concurrently. Each drop stops a group and causes disk load.
 const DROPPING_MAX: usize = 4;
 /// Maximum attempts at the second membership check, since the leader may have changed.
-const ASKED_MAX: usize = 20;
+const CONFIRM_ATTEMPTS_MAX: usize = 20;
 /// Delay between retries while dropping a replica.
-const PAUSE: Duration = Duration::from_millis(100);
+const RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// Periodically finds surplus and diverged replicas and stops their groups. Never returns.
-pub(super) async fn tidy(raft: Arc<MultiRaft>) {
+pub(super) async fn drop_surplus_replicas(raft: Arc<MultiRaft>) {
     loop {
         tokio::time::sleep(INTERVAL).await;
         raft.leave_unwanted().await;
         raft.resolve_divergences().await;
         // Once a group stops, the task that runs it drops the replica.
         let stopping = raft
-            .leaving()
+            .leaving_groups()
             .into_iter()
             .map(|group| async move { group.stop().await });
         join_all(stopping).await;
@@ -59,17 +59,17 @@ impl MultiRaft {
     fn surplus(&self) -> PartitionSet {
         let unplanned = {
             let state = self.lock();
-            let role = state.plan.members().get(&self.own);
+            let role = state.plan.members().get(&self.local_id);
             if role.is_none_or(|role| *role == NodeRole::Leaving) {
                 return PartitionSet::default();
             }
             state.unplanned()
         };
-        let has_something = |partition: &PartitionId| {
+        let has_data = |partition: &PartitionId| {
             let applied = self.context.store.get(Family::Raft, &raft::applied(*partition));
-            self.context.groups.has_copy(*partition) || applied.is_ok_and(|applied| applied.is_some())
+            self.context.groups.has_replica(*partition) || applied.is_ok_and(|applied| applied.is_some())
         };
-        unplanned.iter().filter(has_something).collect()
+        unplanned.iter().filter(has_data).collect()
     }
 
     /// Marks a limited number of groups for leaving, after their leaders confirm that this node is
@@ -79,21 +79,21 @@ impl MultiRaft {
         if surplus.is_empty() {
             return;
         }
-        let told = self.ask_groups(surplus).await;
-        let left = told.iter().filter(|led| !led.has(self.own));
-        let left: Vec<PartitionId> = match mutation::is_on(Mutation::DropUnasked) {
+        let reports = self.fetch_memberships(surplus).await;
+        let to_leave = reports.iter().filter(|report| !report.contains(self.local_id));
+        let to_leave: Vec<PartitionId> = match mutation::is_on(Mutation::DropReplicaUnconfirmed) {
             true => surplus.iter().collect(),
-            false => left.map(|led| led.partition).collect(),
+            false => to_leave.map(|report| report.partition).collect(),
         };
         let mut state = self.lock();
         let busy = state.groups.iter().filter(|group| group.is_leaving).count();
-        for partition in left.into_iter().take(DROPPING_MAX.saturating_sub(busy)) {
+        for partition in to_leave.into_iter().take(DROPPING_MAX.saturating_sub(busy)) {
             state.groups[usize::from(partition.0)].is_leaving = true;
         }
     }
 
     /// Returns the running groups that this node is about to leave.
-    fn leaving(&self) -> Vec<Group> {
+    fn leaving_groups(&self) -> Vec<Group> {
         let partitions = self.context.identity.partitions.ids();
         let leaving = partitions.filter(|partition| self.is_leaving(*partition));
         leaving.filter_map(|partition| self.group(partition)).collect()
@@ -105,40 +105,40 @@ impl MultiRaft {
 
     /// Returns the vote of the leader that confirms the replica can be dropped. Returns `None` if
     /// the replica is still needed or no leader responds.
-    async fn told_to_leave(&self, partition: PartitionId) -> Option<StoredVote> {
+    async fn confirm_drop(&self, partition: PartitionId) -> Option<StoredVote> {
         // A diverged replica is dropped although the node stays a member.
         let divergence = self.lock().groups[usize::from(partition.0)].divergence.take();
         if let Some(divergence) = divergence.filter(|divergence| divergence.is_resolved) {
             return Some(divergence.leader);
         }
-        if mutation::is_on(Mutation::DropUnasked) {
+        if mutation::is_on(Mutation::DropReplicaUnconfirmed) {
             let vote = self.context.store.get(Family::Raft, &raft::vote(partition));
             return decode_vote(&vote.ok()??).ok();
         }
-        for _ in 0..ASKED_MAX {
-            let told = self.ask_groups([partition].into_iter().collect()).await;
-            if let Some(led) = told.first() {
-                return (!led.has(self.own)).then_some(led.vote);
+        for _ in 0..CONFIRM_ATTEMPTS_MAX {
+            let reports = self.fetch_memberships([partition].into_iter().collect()).await;
+            if let Some(report) = reports.first() {
+                return (!report.contains(self.local_id)).then_some(report.vote);
             }
-            tokio::time::sleep(PAUSE).await;
+            tokio::time::sleep(RETRY_DELAY).await;
         }
         None
     }
 }
 
 /// Drops the replica of a stopped group, unless this node turns out to still be a member.
-pub(super) async fn give_up(raft: &MultiRaft, partition: PartitionId) {
+pub(super) async fn drop_replica(raft: &MultiRaft, partition: PartitionId) {
     let (context, region) = (&raft.context, raft.context.identity.region);
-    context.groups.set_going(partition, true);
+    context.groups.set_dropping(partition, true);
     // Wake requests waiting on this replica so that they retry on another node.
-    context.show_holding(partition);
+    context.publish_residency(partition);
     let handle = &raft.partitions[usize::from(partition.0)];
     // A permanently failed actor has also stopped writing.
     while !handle.leave().await && !handle.is_abandoned() {
-        tokio::time::sleep(PAUSE).await;
+        tokio::time::sleep(RETRY_DELAY).await;
     }
     wait_for_store(context, partition).await;
-    let leader = raft.told_to_leave(partition).await;
+    let leader = raft.confirm_drop(partition).await;
     if let Some(vote) = leader {
         while let Err(error) = remove(context, partition, vote).await {
             tracing::warn!(%region, %partition, %error, "failed to remove an obsolete replica; retrying");
@@ -147,14 +147,14 @@ pub(super) async fn give_up(raft: &MultiRaft, partition: PartitionId) {
         }
         tracing::info!(%region, %partition, "dropped this node's replica of the partition");
     }
-    while !handle.go_on().await && !handle.is_abandoned() {
-        tokio::time::sleep(PAUSE).await;
+    while !handle.resume().await && !handle.is_abandoned() {
+        tokio::time::sleep(RETRY_DELAY).await;
     }
     if leader.is_some() {
         context.groups.set_held(partition, false);
     }
-    context.groups.set_going(partition, false);
-    context.show_holding(partition);
+    context.groups.set_dropping(partition, false);
+    context.publish_residency(partition);
     raft.lock().groups[usize::from(partition.0)].is_leaving = false;
 }
 
@@ -174,21 +174,21 @@ async fn remove(
     leader: StoredVote,
 ) -> Result<(), SnapshotError> {
     // The runtime is shutting down.
-    let ended = |_| SnapshotError::from(StoreError::Closed);
+    let closed = |_| SnapshotError::from(StoreError::Closed);
     let store = Arc::clone(&context.store);
-    let begun = context
+    let start = context
         .blocking
-        .run(move || Dropping::begin(store.as_ref(), partition, leader));
-    let (mut dropping, first) = begun.await.map_err(ended)??;
+        .run(move || ReplicaDrop::start(store.as_ref(), partition, leader));
+    let (mut dropping, first) = start.await.map_err(closed)??;
     write(context, first, Durability::Synced).await?;
     loop {
         let store = Arc::clone(&context.store);
-        let looked = context.blocking.run(move || {
+        let next_step = context.blocking.run(move || {
             let step = dropping.step(store.as_ref());
             (dropping, step)
         });
         let step;
-        (dropping, step) = looked.await.map_err(ended)?;
+        (dropping, step) = next_step.await.map_err(closed)?;
         let Some((set, durability)) = step? else {
             return Ok(());
         };
@@ -199,7 +199,7 @@ async fn remove(
 /// Writes through the committer, which can be fenced when the node's components are recreated.
 async fn write(context: &NodeContext, set: WriteSet, durability: Durability) -> Result<(), StoreError> {
     let (done, written) = oneshot::channel();
-    let told = Box::new(move |result| drop(done.send(result)));
-    context.committer.submit(set, durability, told);
+    let callback = Box::new(move |result| drop(done.send(result)));
+    context.committer.submit(set, durability, callback);
     written.await.unwrap_or(Err(StoreError::Closed))
 }

@@ -8,12 +8,12 @@ use std::time::Duration;
 use futures_util::future::join_all;
 
 use crate::context::views::{NodeState, NodesView, RegionNodeView};
-use crate::model::agreement::{GroupMembers, MemberId, Members, NodeRole, REGION_GROUP, Voters};
+use crate::model::consensus::{GroupMembers, MemberId, Members, NodeRole, REGION_GROUP, Voters};
 use crate::model::ids::NodeId;
 use crate::model::partition_set::PartitionSet;
 use crate::model::raft::RaftNodeId;
 use crate::region::multi_raft::MultiRaft;
-use crate::wire::group::{GroupAnswer, GroupRequest, LedGroup};
+use crate::wire::group::{GroupRequest, GroupResponse, LedGroup};
 
 /// Timeout for querying the memberships of the groups that a node leads.
 const TIMEOUT: Duration = Duration::from_secs(1);
@@ -23,20 +23,20 @@ impl MultiRaft {
     pub(super) async fn led_groups(&self, wanted: PartitionSet) -> Vec<LedGroup> {
         let mut found = Vec::new();
         // A peer may request partitions that do not exist.
-        let wanted = wanted.and(&PartitionSet::all(self.context.identity.partitions));
+        let wanted = wanted.intersection(&PartitionSet::all(self.context.identity.partitions));
         for partition in wanted
             .iter()
-            .filter(|partition| self.context.groups.decides(*partition))
+            .filter(|partition| self.context.groups.leads_group(*partition))
         {
             let Some(group) = self.group(partition) else {
                 continue;
             };
             // Check the lease after the read, which proves that no other leader could have changed
             // the membership.
-            if let Some(led) = group.led().await
-                && self.context.groups.decides_by_lease(partition)
+            if let Some(report) = group.leader_view().await
+                && self.context.groups.leads_group_by_lease(partition)
             {
-                found.push(led);
+                found.push(report);
             }
         }
         found
@@ -44,27 +44,27 @@ impl MultiRaft {
 
     /// Fetches the memberships of the `wanted` groups from their leaders, omitting groups whose
     /// leader does not respond.
-    pub(super) async fn ask_groups(&self, wanted: PartitionSet) -> Vec<LedGroup> {
-        let mut asked: BTreeMap<NodeId, PartitionSet> = BTreeMap::new();
+    pub(super) async fn fetch_memberships(&self, wanted: PartitionSet) -> Vec<LedGroup> {
+        let mut by_leader: BTreeMap<NodeId, PartitionSet> = BTreeMap::new();
         for partition in wanted.iter() {
             if let Some(leader) = self.context.groups.leader(partition) {
-                asked.entry(leader).or_default().insert(partition);
+                by_leader.entry(leader).or_default().insert(partition);
             }
         }
-        let asking = asked.into_iter().map(|(node, part)| async move {
-            if node == self.own.node {
+        let calls = by_leader.into_iter().map(|(node, part)| async move {
+            if node == self.local_id.node {
                 return self.led_groups(part).await;
             }
             let request = GroupRequest::Groups(part);
-            match self.ask_group(node, REGION_GROUP, &request, TIMEOUT).await {
-                Ok(GroupAnswer::Groups(mut groups)) => {
+            match self.call_group(node, REGION_GROUP, &request, TIMEOUT).await {
+                Ok(GroupResponse::Groups(mut groups)) => {
                     groups.retain(|group| part.contains(group.partition));
                     groups
                 }
                 _ => Vec::new(),
             }
         });
-        join_all(asking).await.into_iter().flatten().collect()
+        join_all(calls).await.into_iter().flatten().collect()
     }
 
     /// Returns whether all leaders confirm that `members` have left every group except the region
@@ -72,9 +72,9 @@ impl MultiRaft {
     pub(super) async fn have_left(&self, members: &BTreeSet<MemberId>) -> bool {
         let mut others = PartitionSet::all(self.context.identity.partitions);
         others.remove(REGION_GROUP);
-        let told = self.ask_groups(others).await;
-        let is_in = |led: &LedGroup| members.iter().any(|member| led.has(*member));
-        told.len() == others.len() && !told.iter().any(is_in)
+        let reports = self.fetch_memberships(others).await;
+        let has_member = |report: &LedGroup| members.iter().any(|member| report.contains(*member));
+        reports.len() == others.len() && !reports.iter().any(has_member)
     }
 
     /// Returns the region's member nodes according to the local plan.
@@ -88,14 +88,14 @@ impl MultiRaft {
     /// respond.
     async fn all_groups(&self) -> Vec<GroupMembers> {
         let all = PartitionSet::all(self.context.identity.partitions);
-        let told = self.ask_groups(all).await;
+        let reports = self.fetch_memberships(all).await;
         let mut groups: Vec<GroupMembers> = {
             let state = self.lock();
             state.groups.iter().map(|group| group.members.clone()).collect()
         };
-        for members in told.iter().filter_map(members_of) {
-            let place = usize::from(members.partition.0);
-            groups[place] = members;
+        for members in reports.iter().filter_map(members_from_report) {
+            let index = usize::from(members.partition.0);
+            groups[index] = members;
         }
         groups
     }
@@ -104,7 +104,7 @@ impl MultiRaft {
     pub async fn nodes_view(&self) -> NodesView {
         let groups = self.all_groups().await;
         let now = self.now();
-        let (plan, gone) = {
+        let (plan, suspected) = {
             let state = self.lock();
             (Arc::clone(&state.plan), state.liveness.suspected(now))
         };
@@ -120,9 +120,9 @@ impl MultiRaft {
             let leads = leaders.iter().filter(|leader| **leader == Some(node)).count();
             let is_connected = || {
                 let view = self.context.nodes.view(&node, now);
-                view.is_some_and(|view| view.down.is_none())
+                view.is_some_and(|view| view.down_reason.is_none())
             };
-            let silent = member.is_some_and(|(member, _)| gone.contains(&member));
+            let is_suspected = member.is_some_and(|(member, _)| suspected.contains(&member));
             RegionNodeView {
                 node,
                 state: match member.map(|(_, role)| role) {
@@ -132,8 +132,8 @@ impl MultiRaft {
                     None => NodeState::NotAdded,
                 },
                 incarnation: member.map(|(member, _)| member.incarnation),
-                is_reached: node == self.own.node || (!silent && is_connected()),
-                copies: member.map_or(0, |(member, _)| count(&|group| group.nodes.contains_key(&member))),
+                is_reachable: node == self.local_id.node || (!is_suspected && is_connected()),
+                replicas: member.map_or(0, |(member, _)| count(&|group| group.nodes.contains_key(&member))),
                 votes: member.map_or(0, |(member, _)| count(&|group| group.voters.contains(member))),
                 leads: u16::try_from(leads).unwrap_or(u16::MAX),
             }
@@ -150,18 +150,18 @@ impl MultiRaft {
             region: self.context.identity.region,
             replication_factor: self.factor.get(),
             partitions: self.context.identity.partitions.get(),
-            settled: count(&|group| plan.is_reached_by(group)),
+            settled: count(&|group| plan.is_satisfied_by(group)),
             nodes,
         }
     }
 }
 
 /// Converts a leader's report into a membership. Returns `None` if its voter sets are invalid.
-fn members_of(led: &LedGroup) -> Option<GroupMembers> {
+fn members_from_report(report: &LedGroup) -> Option<GroupMembers> {
     let members = |set: &BTreeSet<RaftNodeId>| -> BTreeSet<MemberId> {
         set.iter().filter_map(RaftNodeId::member).collect()
     };
-    let sets: Vec<BTreeSet<MemberId>> = led.members.voters.iter().map(members).collect();
+    let sets: Vec<BTreeSet<MemberId>> = report.members.voters.iter().map(members).collect();
     let voters = match sets.as_slice() {
         [current] if !current.is_empty() => Voters::new(current.clone()),
         [current, next] if !current.is_empty() && !next.is_empty() => {
@@ -169,12 +169,12 @@ fn members_of(led: &LedGroup) -> Option<GroupMembers> {
         }
         _ => return None,
     };
-    let nodes = led.members.nodes.iter();
+    let nodes = report.members.nodes.iter();
     let nodes: Members = nodes
         .filter_map(|(node, role)| Some((node.member()?, *role)))
         .collect();
     Some(GroupMembers {
-        partition: led.partition,
+        partition: report.partition,
         voters,
         nodes,
     })

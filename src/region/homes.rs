@@ -4,7 +4,7 @@
 //! reach.
 //!
 //! Both procedures depend on the order of their steps. See
-//! [`HomeWrites`](crate::model::agreement::HomeWrites).
+//! [`HomeWrites`](crate::model::consensus::HomeWrites).
 
 use std::time::Duration;
 
@@ -21,21 +21,21 @@ use crate::model::mutation::{self, Mutation};
 use crate::model::partition_set::PartitionScope;
 use crate::model::request::Transaction;
 use crate::model::vector::VersionVector;
-use crate::peers::service::AnswerError;
+use crate::peers::service::HandlerError;
 use crate::region::multi_raft::MultiRaft;
-use crate::region::requests::LEADER_PAUSE;
-use crate::wire::group::{GroupAnswer, GroupRequest};
+use crate::region::requests::LEADER_RETRY_DELAY;
+use crate::wire::group::{GroupRequest, GroupResponse};
 
 /// Timeout for checking that this region is the home region, after which the caller must retry.
 /// Limits how long a blocked write counts as in flight. Electing a new leader for the configuration
 /// partition takes only slightly longer.
-const LOOK_TIMEOUT: Duration = Duration::from_secs(1);
+const HOME_CHECK_TIMEOUT: Duration = Duration::from_secs(1);
 /// Timeout for one drain request. The request is then retried, since the leader may have been
 /// deposed without noticing.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
 /// Total time spent retrying one partition's drain before reporting what blocks it. Longer than an
 /// election.
-const ASKING_TIMEOUT: Duration = Duration::from_secs(5);
+const DRAIN_RETRY_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl MultiRaft {
     /// Executes a write on the partition's leader, provided that this region is the namespace's
@@ -54,15 +54,15 @@ impl MultiRaft {
         let namespace = first.namespace.clone();
         // Read the epoch first. An epoch that starts after a handover drained this partition also
         // starts after the region gave up the home role.
-        let Some(epoch) = self.leads_now_in(partition) else {
+        let Some(epoch) = self.serving_epoch(partition) else {
             return Err(self.not_leader(partition));
         };
         // Register before the home check, so that any drain arriving after the check waits for this
         // write.
-        let _under_way = self.context.homes.begin_write(partition, epoch);
-        let looking = self.look_at_home(&namespace, PartitionScope::Partition(partition));
-        match timeout(LOOK_TIMEOUT, looking).await {
-            Ok(looked) => looked?,
+        let _in_flight = self.context.homes.start_write(partition, epoch);
+        let check = self.confirm_home(&namespace, PartitionScope::Partition(partition));
+        match timeout(HOME_CHECK_TIMEOUT, check).await {
+            Ok(result) => result?,
             Err(_) => return Err(RegionError::NotLeader { leader: None }),
         }
         self.partitions[usize::from(partition.0)]
@@ -72,8 +72,8 @@ impl MultiRaft {
 
     /// Checks that this region is the namespace's home region, observing everything committed
     /// before the call.
-    async fn look_at_home(&self, namespace: &Namespace, scope: PartitionScope) -> Result<(), RegionError> {
-        if !mutation::is_on(Mutation::LookAtOwnRows) {
+    async fn confirm_home(&self, namespace: &Namespace, scope: PartitionScope) -> Result<(), RegionError> {
+        if !mutation::is_on(Mutation::CheckHomeLocally) {
             let configuration = self.context.home_partition(namespace);
             self.catch_up_with_leader(configuration).await?;
         }
@@ -83,7 +83,7 @@ impl MultiRaft {
     pub(super) fn not_leader(&self, partition: PartitionId) -> RegionError {
         let leader = self.context.groups.leader(partition);
         RegionError::NotLeader {
-            leader: leader.filter(|leader| *leader != self.own.node),
+            leader: leader.filter(|leader| *leader != self.local_id.node),
         }
     }
 
@@ -98,33 +98,33 @@ impl MultiRaft {
         partitions: Vec<PartitionId>,
     ) -> Result<Vec<(PartitionId, VersionVector)>, RegionError> {
         let mut vectors = Vec::new();
-        for some in partitions.chunks(limits::DRAINING_PARTITIONS_MAX) {
-            let asking = some.iter().map(|partition| self.drained_vector(*partition));
-            let drained = try_join_all(asking).await?;
-            vectors.extend(some.iter().copied().zip(drained));
+        for batch in partitions.chunks(limits::DRAINING_PARTITIONS_MAX) {
+            let calls = batch.iter().map(|partition| self.drained_vector(*partition));
+            let drained = try_join_all(calls).await?;
+            vectors.extend(batch.iter().copied().zip(drained));
         }
         vectors.retain(|(_, vector)| !vector.is_empty());
         Ok(vectors)
     }
 
     async fn drained_vector(&self, partition: PartitionId) -> Result<VersionVector, RegionError> {
-        let begun = self.now();
+        let started = self.now();
         loop {
             let leader = self.leader_of(partition).await?;
-            let why = match self.ask_drained(leader, partition).await {
+            let cause = match self.request_drain(leader, partition).await {
                 Ok(vector) => return Ok(vector),
-                Err(why) => why,
+                Err(cause) => cause,
             };
-            if self.now().after(begun) > ASKING_TIMEOUT {
-                let reason = format!("partition {partition}, led by {leader}: {why}");
+            if self.now().duration_since(started) > DRAIN_RETRY_TIMEOUT {
+                let reason = format!("partition {partition}, led by {leader}: {cause}");
                 return Err(RegionError::unavailable(reason));
             }
-            sleep(LEADER_PAUSE).await;
+            sleep(LEADER_RETRY_DELAY).await;
         }
     }
 
-    async fn ask_drained(&self, leader: NodeId, partition: PartitionId) -> Result<VersionVector, String> {
-        if leader == self.own.node {
+    async fn request_drain(&self, leader: NodeId, partition: PartitionId) -> Result<VersionVector, String> {
+        if leader == self.local_id.node {
             let drained = timeout(DRAIN_TIMEOUT, self.drain_home(partition)).await;
             let drained = drained.map_err(|_| {
                 format!(
@@ -134,33 +134,36 @@ impl MultiRaft {
             })?;
             return drained.map_err(|error| error.to_string());
         }
-        let asked = self.ask_group(leader, partition, &GroupRequest::DrainHome, DRAIN_TIMEOUT);
-        match asked.await.map_err(|error| error.reason)? {
-            GroupAnswer::HomeDrained(vector) => Ok(vector),
-            GroupAnswer::NotLeader(_) => Err("the node is no longer the leader".to_owned()),
+        let call = self.call_group(leader, partition, &GroupRequest::DrainHome, DRAIN_TIMEOUT);
+        match call.await.map_err(|error| error.reason)? {
+            GroupResponse::HomeDrained(vector) => Ok(vector),
+            GroupResponse::NotLeader(_) => Err("the node is no longer the leader".to_owned()),
             _ => Err("the node sent an unexpected response".to_owned()),
         }
     }
 
-    pub(super) async fn answer_drain_home(&self, partition: PartitionId) -> Result<GroupAnswer, AnswerError> {
+    pub(super) async fn handle_drain_home(
+        &self,
+        partition: PartitionId,
+    ) -> Result<GroupResponse, HandlerError> {
         match self.drain_home(partition).await {
-            Ok(vector) => Ok(GroupAnswer::HomeDrained(vector)),
-            Err(RegionError::NotLeader { leader }) => Ok(GroupAnswer::NotLeader(leader)),
-            Err(error) => Err(AnswerError(error.to_string())),
+            Ok(vector) => Ok(GroupResponse::HomeDrained(vector)),
+            Err(RegionError::NotLeader { leader }) => Ok(GroupResponse::NotLeader(leader)),
+            Err(error) => Err(HandlerError(error.to_string())),
         }
     }
 
     /// Waits for the home writes currently in flight, for any namespace, in a partition that this
     /// node leads. Returns the partition's version vector.
     async fn drain_home(&self, partition: PartitionId) -> Result<VersionVector, RegionError> {
-        let epoch = self.leads_now_in(partition);
+        let epoch = self.serving_epoch(partition);
         let epoch = epoch.ok_or_else(|| self.not_leader(partition))?;
         let vector = || {
             self.context
                 .partitions
                 .read(partition, |view| view.vector.clone())
         };
-        if mutation::is_on(Mutation::HandOverAtOnce) {
+        if mutation::is_on(Mutation::HandOverWithoutDrain) {
             return Ok(vector());
         }
         self.context.homes.wait_for_writes(partition, epoch).await;
@@ -169,12 +172,12 @@ impl MultiRaft {
         self.partitions[usize::from(partition.0)].drain().await?;
         // Confirm leadership, so that any later leader starts after the home role was given up.
         // Then apply everything that other members may have exposed to clients.
-        let shown = self.read_index(partition).await;
-        let shown = shown.map_err(|error| RegionError::unavailable(error.to_string()))?;
-        self.wait_applied(partition, shown).await;
+        let read_index = self.read_index(partition).await;
+        let read_index = read_index.map_err(|error| RegionError::unavailable(error.to_string()))?;
+        self.wait_applied(partition, read_index).await;
         // If this node still serves in the same epoch, it has applied all its earlier writes,
         // including those from before a node or partition restart.
-        if self.leads_now_in(partition) != Some(epoch) {
+        if self.serving_epoch(partition) != Some(epoch) {
             return Err(self.not_leader(partition));
         }
         Ok(vector())

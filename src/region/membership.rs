@@ -1,11 +1,11 @@
 //! Applies operator changes to the region's nodes and reconciles each group's membership with them.
-//! The decisions are made in [`crate::model::agreement::membership`].
+//! The decisions are made in [`crate::model::consensus::membership`].
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::model::agreement::{
+use crate::model::consensus::{
     ChangeNodeError, MemberId, Members, MembershipStep, NodeChange, NodeRole, REGION_GROUP,
 };
 use crate::model::ids::{NodeId, PartitionId};
@@ -14,12 +14,12 @@ use crate::peers::CallError;
 use crate::ports::store::{Durability, Family, StoreError, WriteSet};
 use crate::raft::{ChangeError, Group};
 use crate::region::multi_raft::MultiRaft;
-use crate::wire::group::{GroupAnswer, GroupRequest};
+use crate::wire::group::{GroupRequest, GroupResponse};
 use crate::wire::keys::{meta, raft};
 
 /// Maximum number of groups with learners catching up concurrently. Each may need to send a full
 /// snapshot.
-const LEARNING_MAX: usize = 4;
+const CONCURRENT_CATCH_UPS_MAX: usize = 4;
 /// Timeout for a node change request to the region group's leader.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Timeout for querying the region's members. The queried node may need to contact the leader.
@@ -29,10 +29,10 @@ const STEP_TIMEOUT: Duration = Duration::from_secs(10);
 /// Overall timeout for a node change, including retries.
 const CHANGE_DEADLINE: Duration = Duration::from_secs(25);
 /// Delay before retrying with the next leader.
-const LEADER_PAUSE: Duration = Duration::from_millis(100);
+const LEADER_RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// A membership step that is ready to run in a group that this node leads.
-pub(super) struct Due {
+pub(super) struct PendingStep {
     group: Group,
     step: MembershipStep,
 }
@@ -46,32 +46,32 @@ impl MultiRaft {
     }
 
     /// Returns the next membership steps for the groups that this node leads. Run them with
-    /// [`carry_out`].
-    pub(super) fn steps(&self) -> Vec<Due> {
+    /// [`execute_step`].
+    pub(super) fn next_membership_steps(&self) -> Vec<PendingStep> {
         let (plan, led) = {
             let state = self.lock();
             let led = state
                 .groups
                 .iter()
-                .filter(|group| group.is_led() && !group.change.is_under_way);
+                .filter(|group| group.is_active_leader() && !group.change.is_in_flight);
             let led: Vec<_> = led.map(|group| group.members.clone()).collect();
             (Arc::clone(&state.plan), led)
         };
-        let (mut due, mut learning) = (Vec::new(), 0);
+        let (mut pending, mut learning) = (Vec::new(), 0);
         for members in led {
             let partition = members.partition;
             let Some(group) = self.group(partition) else {
                 continue;
             };
-            if !self.context.groups.decides(partition) {
+            if !self.context.groups.leads_group(partition) {
                 continue;
             }
-            let step = plan.next_step(self.own, &members, |member| {
-                mutation::is_on(Mutation::VoteUnlearned) || group.is_abreast(member)
+            let step = plan.next_step(self.local_id, &members, |member| {
+                mutation::is_on(Mutation::PromoteBeforeCatchUp) || group.is_caught_up(member)
             });
-            let is_vote = matches!(step, MembershipStep::Vote(_));
+            let is_vote = matches!(step, MembershipStep::SetVoters(_));
             if !is_vote {
-                self.intend(partition, None);
+                self.set_intended_voters(partition, None);
             }
             let is_due = match &step {
                 MembershipStep::None => false,
@@ -79,22 +79,22 @@ impl MultiRaft {
                     learning += 1;
                     false
                 }
-                MembershipStep::Learn(_) if learning < LEARNING_MAX => {
+                MembershipStep::AddLearners(_) if learning < CONCURRENT_CATCH_UPS_MAX => {
                     learning += 1;
                     true
                 }
-                MembershipStep::Learn(_) => false,
-                MembershipStep::Vote(_) | MembershipStep::Forget(_) => true,
+                MembershipStep::AddLearners(_) => false,
+                MembershipStep::SetVoters(_) | MembershipStep::Remove(_) => true,
             };
             if is_due {
-                self.set_under_way(partition, true);
-                due.push(Due { group, step });
+                self.set_change_in_flight(partition, true);
+                pending.push(PendingStep { group, step });
             }
         }
-        due
+        pending
     }
 
-    fn intend(&self, partition: PartitionId, voters: Option<BTreeSet<MemberId>>) {
+    fn set_intended_voters(&self, partition: PartitionId, voters: Option<BTreeSet<MemberId>>) {
         let mut state = self.lock();
         let group = &mut state.groups[usize::from(partition.0)];
         if group.change.voters != voters {
@@ -106,13 +106,13 @@ impl MultiRaft {
     /// Makes this leader's closed timestamps and lease also require a quorum of `voters`. Returns
     /// whether that quorum has stored all previously closed timestamps, which is required before it
     /// replaces the current voters.
-    fn begin_vote(&self, partition: PartitionId, voters: &BTreeSet<MemberId>) -> bool {
-        self.intend(partition, Some(voters.clone()));
-        self.lock().groups[usize::from(partition.0)].is_promise_kept_by(voters)
+    fn prepare_voter_change(&self, partition: PartitionId, voters: &BTreeSet<MemberId>) -> bool {
+        self.set_intended_voters(partition, Some(voters.clone()));
+        self.lock().groups[usize::from(partition.0)].is_closed_timestamp_stored_by(voters)
     }
 
-    fn set_under_way(&self, partition: PartitionId, is_under_way: bool) {
-        self.lock().groups[usize::from(partition.0)].change.is_under_way = is_under_way;
+    fn set_change_in_flight(&self, partition: PartitionId, is_in_flight: bool) {
+        self.lock().groups[usize::from(partition.0)].change.is_in_flight = is_in_flight;
     }
 
     // --- Operator requests
@@ -131,12 +131,12 @@ impl MultiRaft {
     }
 
     async fn try_change_node(&self, node: NodeId, change: NodeChange) -> Result<(), ChangeNodeError> {
-        let mut was_asked = false;
+        let mut was_sent = false;
         loop {
             let leader = self
                 .leader_of(REGION_GROUP)
                 .await
-                .map_err(|error| match was_asked {
+                .map_err(|error| match was_sent {
                     // A node that responded with `NotLeader` may have appended the change before it
                     // was deposed.
                     true => {
@@ -144,16 +144,16 @@ impl MultiRaft {
                     }
                     false => ChangeNodeError::NoLeader(error.to_string()),
                 })?;
-            was_asked = true;
-            let changed = if leader == self.own.node {
-                self.change_node_here(node, change).await
+            was_sent = true;
+            let changed = if leader == self.local_id.node {
+                self.change_node_as_leader(node, change).await
             } else {
                 let request = GroupRequest::ChangeNode { node, change };
-                let asked = self.ask_group(leader, REGION_GROUP, &request, CHANGE_TIMEOUT);
+                let call = self.call_group(leader, REGION_GROUP, &request, CHANGE_TIMEOUT);
                 let unknown = |error: CallError| ChangeNodeError::Unknown(error.reason);
-                match asked.await.map_err(unknown)? {
-                    GroupAnswer::NodeChanged(changed) => Some(changed),
-                    GroupAnswer::NotLeader(_) => None,
+                match call.await.map_err(unknown)? {
+                    GroupResponse::NodeChanged(changed) => Some(changed),
+                    GroupResponse::NotLeader(_) => None,
                     _ => {
                         let text = format!("{leader} sent an unexpected response");
                         return Err(ChangeNodeError::Unknown(text));
@@ -163,22 +163,22 @@ impl MultiRaft {
             if let Some(changed) = changed {
                 return changed;
             }
-            tokio::time::sleep(LEADER_PAUSE).await;
+            tokio::time::sleep(LEADER_RETRY_DELAY).await;
         }
     }
 
-    pub(super) async fn answer_change(&self, node: NodeId, change: NodeChange) -> GroupAnswer {
-        match self.change_node_here(node, change).await {
-            Some(changed) => GroupAnswer::NodeChanged(changed),
-            None => GroupAnswer::NotLeader(self.context.groups.leader(REGION_GROUP)),
+    pub(super) async fn handle_change_node(&self, node: NodeId, change: NodeChange) -> GroupResponse {
+        match self.change_node_as_leader(node, change).await {
+            Some(changed) => GroupResponse::NodeChanged(changed),
+            None => GroupResponse::NotLeader(self.context.groups.leader(REGION_GROUP)),
         }
     }
 
     /// Responds with the region's members if the local view is current: this node either holds the
     /// leader lease or has caught up with the leader.
-    pub(super) async fn answer_members(&self) -> GroupAnswer {
+    pub(super) async fn handle_members(&self) -> GroupResponse {
         let members = match self.group(REGION_GROUP) {
-            _ if self.context.groups.decides_by_lease(REGION_GROUP) => self.lock().plan.members().clone(),
+            _ if self.context.groups.leads_group_by_lease(REGION_GROUP) => self.lock().plan.members().clone(),
             // Read from the group, because the plan lags slightly and a newly added node has none.
             Some(group) if self.catch_up_with_leader(REGION_GROUP).await.is_ok() => {
                 group.status().members.nodes
@@ -186,10 +186,10 @@ impl MultiRaft {
             _ => Members::new(),
         };
         // A membership that does not include this node is not authoritative.
-        if !members.contains_key(&self.own) {
-            return GroupAnswer::NotLeader(self.context.groups.leader(REGION_GROUP));
+        if !members.contains_key(&self.local_id) {
+            return GroupResponse::NotLeader(self.context.groups.leader(REGION_GROUP));
         }
-        GroupAnswer::Members(members)
+        GroupResponse::Members(members)
     }
 
     /// Checks whether this node is still a member of the region. A node removed while offline is
@@ -197,44 +197,44 @@ impl MultiRaft {
     /// starting with the last known leader.
     pub(super) async fn check_membership(&self) {
         let leader = self.context.groups.leader(REGION_GROUP);
-        if leader == Some(self.own.node) {
-            if self.context.groups.decides_by_lease(REGION_GROUP) {
+        if leader == Some(self.local_id.node) {
+            if self.context.groups.leads_group_by_lease(REGION_GROUP) {
                 let members = self.lock().plan.members().clone();
-                self.note_members(&members);
+                self.update_removal_status(&members);
             }
             return;
         }
         let others = self.nodes.keys().copied();
-        let others = others.filter(|node| *node != self.own.node && Some(*node) != leader);
+        let others = others.filter(|node| *node != self.local_id.node && Some(*node) != leader);
         for node in leader.into_iter().chain(others) {
-            let asked = self.ask_group(node, REGION_GROUP, &GroupRequest::Members, MEMBERS_TIMEOUT);
-            if let Ok(GroupAnswer::Members(members)) = asked.await {
-                self.note_members(&members);
+            let call = self.call_group(node, REGION_GROUP, &GroupRequest::Members, MEMBERS_TIMEOUT);
+            if let Ok(GroupResponse::Members(members)) = call.await {
+                self.update_removal_status(&members);
                 return;
             }
         }
     }
 
-    fn note_members(&self, members: &Members) {
-        let is_expelled = !members.contains_key(&self.own) && !mutation::is_on(Mutation::ServeRemoved);
-        let was_expelled = self.context.groups.expelled().is_some();
-        self.context.groups.set_expelled(is_expelled);
-        self.store_expelled(is_expelled);
-        if is_expelled && !was_expelled {
+    fn update_removal_status(&self, members: &Members) {
+        let is_removed = !members.contains_key(&self.local_id) && !mutation::is_on(Mutation::ServeRemoved);
+        let was_removed = self.context.groups.expelled().is_some();
+        self.context.groups.set_expelled(is_removed);
+        self.persist_removal_status(is_removed);
+        if is_removed && !was_removed {
             let region = self.context.identity.region;
-            tracing::error!(%region, own = %self.own, "this node was removed from its region and no longer serves requests: stop it; \
+            tracing::error!(%region, own = %self.local_id, "this node was removed from its region and no longer serves requests: stop it; \
                  to add it again, first empty its data directory");
         }
     }
 
     /// Persists whether this node was removed, because after a restart no known peer may be left to
     /// query.
-    fn store_expelled(&self, is_expelled: bool) {
+    fn persist_removal_status(&self, is_removed: bool) {
         let key = meta::expelled();
         let stored = self.context.store.get(Family::Meta, &key);
-        if stored.is_ok_and(|stored| stored.is_some() != is_expelled) {
+        if stored.is_ok_and(|stored| stored.is_some() != is_removed) {
             let mut set = WriteSet::new();
-            if is_expelled {
+            if is_removed {
                 set.put(Family::Meta, &key, &[]);
             } else {
                 // Must work on a full disk, or the node would still be marked as removed after a
@@ -263,13 +263,13 @@ impl MultiRaft {
     }
 
     /// Applies a node change. Returns `None` if this node does not lead the region group.
-    async fn change_node_here(
+    async fn change_node_as_leader(
         &self,
         node: NodeId,
         change: NodeChange,
     ) -> Option<Result<(), ChangeNodeError>> {
         let group = self.group(REGION_GROUP)?;
-        if !self.context.groups.decides(REGION_GROUP) {
+        if !self.context.groups.leads_group(REGION_GROUP) {
             return None;
         }
         let (member, role) = match self.role_after(node, change) {
@@ -284,8 +284,8 @@ impl MultiRaft {
                 Some(Ok(()))
             }
             Err(ChangeError::NotLeader) => None,
-            Err(ChangeError::UnderWay) => Some(Err(ChangeNodeError::UnderWay)),
-            Err(ChangeError::Refused(why)) => Some(Err(ChangeNodeError::Unknown(why))),
+            Err(ChangeError::InProgress) => Some(Err(ChangeNodeError::InProgress)),
+            Err(ChangeError::Rejected(reason)) => Some(Err(ChangeNodeError::Unknown(reason))),
         }
     }
 
@@ -296,8 +296,8 @@ impl MultiRaft {
         node: NodeId,
         change: NodeChange,
     ) -> Result<Option<(MemberId, NodeRole)>, ChangeNodeError> {
-        let met = if node == self.own.node {
-            Some(self.own.incarnation)
+        let observed_incarnation = if node == self.local_id.node {
+            Some(self.local_id.incarnation)
         } else {
             self.context.nodes.incarnation(&node)
         };
@@ -310,12 +310,15 @@ impl MultiRaft {
             (NodeChange::Add, _) if !self.nodes.contains_key(&node) => {
                 return Err(ChangeNodeError::NotConfigured(node));
             }
-            (NodeChange::Add, Some((member, _))) if met.is_some_and(|met| met != member.incarnation) => {
+            (NodeChange::Add, Some((member, _)))
+                if observed_incarnation
+                    .is_some_and(|observed_incarnation| observed_incarnation != member.incarnation) =>
+            {
                 return Err(ChangeNodeError::OtherIncarnation { member });
             }
             (NodeChange::Add, Some((member, _))) => (member, NodeRole::Active),
             (NodeChange::Add, None) => {
-                let incarnation = met.ok_or(ChangeNodeError::NotReached(node))?;
+                let incarnation = observed_incarnation.ok_or(ChangeNodeError::Unreachable(node))?;
                 (MemberId { node, incarnation }, NodeRole::Active)
             }
             (NodeChange::Drain | NodeChange::Remove { .. }, None) => {
@@ -328,78 +331,87 @@ impl MultiRaft {
             return Ok(None);
         }
         if wanted != NodeRole::Active {
-            let gone = state.liveness.suspected(now);
-            self.check_without(member, change, members, &gone)?;
+            let suspected = state.liveness.suspected(now);
+            self.check_safe_without(member, change, members, &suspected)?;
         }
         Ok(Some((member, wanted)))
     }
 
-    fn check_without(
+    fn check_safe_without(
         &self,
         member: MemberId,
         change: NodeChange,
         members: &Members,
-        gone: &BTreeSet<MemberId>,
+        suspected: &BTreeSet<MemberId>,
     ) -> Result<(), ChangeNodeError> {
         let node = member.node;
         let stays = |(other, role): &(&MemberId, &NodeRole)| **other != member && **role != NodeRole::Leaving;
-        let left: Vec<MemberId> = members.iter().filter(stays).map(|(other, _)| *other).collect();
-        if left.is_empty() {
+        let remaining: Vec<MemberId> = members.iter().filter(stays).map(|(other, _)| *other).collect();
+        if remaining.is_empty() {
             return Err(ChangeNodeError::LastNode(node));
         }
         let factor = self.factor.get();
-        let silent: BTreeSet<NodeId> = left
+        let unreachable: BTreeSet<NodeId> = remaining
             .iter()
-            .filter(|other| gone.contains(other))
+            .filter(|other| suspected.contains(other))
             .map(|other| other.node)
             .collect();
-        let voters = left.len().min(factor);
+        let voters = remaining.len().min(factor);
         // Even if all unreachable nodes vote in the same group, a quorum must remain.
-        if silent.len() > (voters - 1) / 2 {
-            return Err(ChangeNodeError::TooManySilent { node, silent });
+        if unreachable.len() > (voters - 1) / 2 {
+            return Err(ChangeNodeError::TooManyUnreachable {
+                node,
+                silent: unreachable,
+            });
         }
         // An unreachable node no longer counts as a replica.
-        if let NodeChange::Remove { fewer_copies: false } = change
-            && left.len() < factor
-            && !gone.contains(&member)
+        if let NodeChange::Remove {
+            fewer_replicas: false,
+        } = change
+            && remaining.len() < factor
+            && !suspected.contains(&member)
         {
-            let left = left.len();
-            return Err(ChangeNodeError::FewerCopies { node, left, factor });
+            let remaining = remaining.len();
+            return Err(ChangeNodeError::TooFewReplicas {
+                node,
+                left: remaining,
+                factor,
+            });
         }
         Ok(())
     }
 }
 
 /// Executes a membership step.
-pub(super) async fn carry_out(raft: Arc<MultiRaft>, due: Due) {
-    let Due { group, step } = due;
+pub(super) async fn execute_step(raft: Arc<MultiRaft>, pending: PendingStep) {
+    let PendingStep { group, step } = pending;
     let partition = group.partition();
-    let taking = async {
+    let execution = async {
         match &step {
-            MembershipStep::Learn(members) => group.learn(members.iter().copied()).await,
-            MembershipStep::Vote(voters) => {
-                if raft.begin_vote(partition, voters) {
+            MembershipStep::AddLearners(members) => group.add_learners(members.iter().copied()).await,
+            MembershipStep::SetVoters(voters) => {
+                if raft.prepare_voter_change(partition, voters) {
                     group.set_voters(voters).await
                 } else {
                     // The new voters receive the closed timestamp with the next heartbeats.
                     Ok(())
                 }
             }
-            MembershipStep::Forget(members) => {
+            MembershipStep::Remove(members) => {
                 // Remove a node from the region group only after it has left all other groups.
                 if partition == REGION_GROUP && !raft.have_left(members).await {
                     return Ok(());
                 }
-                group.forget(members).await
+                group.remove_learners(members).await
             }
             MembershipStep::None | MembershipStep::WaitFor(_) => Ok(()),
         }
     };
     // Openraft never completes some requests on a deposed leader. The next round observes the
     // outcome.
-    let done = tokio::time::timeout(STEP_TIMEOUT, taking).await;
+    let done = tokio::time::timeout(STEP_TIMEOUT, execution).await;
     let done = done.unwrap_or(Err(ChangeError::NotLeader));
-    raft.set_under_way(partition, false);
+    raft.set_change_in_flight(partition, false);
     if let Err(error) = done {
         let region = raft.context.identity.region;
         tracing::info!(%region, %partition, %error, ?step, "group membership change failed; retrying");

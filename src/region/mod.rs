@@ -1,7 +1,7 @@
 //! Coordination within a multi-node region (decision 0018): per-partition Raft groups, leadership,
 //! membership, leases and bootstrap.
 //!
-//! - [`asking`]: forwards requests for partitions that this node does not hold or lead.
+//! - [`peer_calls`]: forwards requests for partitions that this node does not hold or lead.
 //! - `dropping`: removes replicas that this node no longer needs.
 //! - [`bootstrap`]: one-time formation of the region.
 //! - `handing_over`: transfers leadership to the preferred member.
@@ -19,20 +19,20 @@
 //! - `commit_index`: batches commit index notifications.
 //! - `node_health`: polls the health of the other nodes.
 //!
-//! This module must use openraft only through `raft`. Decision logic belongs in `model/agreement`.
+//! This module must use openraft only through `raft`. Decision logic belongs in `model/consensus`.
 
-pub mod asking;
 pub mod bootstrap;
 mod commit_index;
 mod divergence;
 mod dropping;
 mod group_members;
-mod handing_over;
 mod homes;
+mod leadership_transfer;
 mod membership;
 mod multi_raft;
 mod node_health;
 mod pauses;
+pub mod peer_calls;
 pub(crate) mod peers;
 mod recovery;
 mod requests;
@@ -40,5 +40,5 @@ mod run;
 mod service;
 
 pub use multi_raft::{MultiRaft, MultiRaftParts};
-pub use requests::Reliance;
+pub use requests::WriteRequirement;
 pub use run::GroupTasks;

@@ -6,41 +6,46 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::model::agreement::MemberId;
+use crate::model::consensus::MemberId;
 use crate::model::ids::{NodeId, PartitionId};
 use crate::model::pauses::LinkPause;
 use crate::raft::GroupNetwork as _;
 use crate::region::multi_raft::MultiRaft;
-use crate::wire::group::{GroupAnswer, GroupRequest};
+use crate::wire::group::{GroupRequest, GroupResponse};
 
 /// Interval for detecting new connections and retrying failed exchanges.
-const LOOK_INTERVAL: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Timeout for one exchange.
 const TIMEOUT: Duration = Duration::from_secs(2);
 /// Placeholder, since pause requests do not concern a partition.
 const ANY_PARTITION: PartitionId = PartitionId(0);
 
 /// Connection number and pause state version of the last successful exchange with a node.
-type Told = (u64, u64);
+type SyncedVersion = (u64, u64);
 
 /// Keeps the pause state in sync across the region. Never returns.
-pub(super) async fn spread_pauses(raft: Arc<MultiRaft>) {
-    let mut told: BTreeMap<NodeId, Told> = BTreeMap::new();
+pub(super) async fn propagate_pauses(raft: Arc<MultiRaft>) {
+    let mut synced: BTreeMap<NodeId, SyncedVersion> = BTreeMap::new();
     let mut changed = raft.context.pauses.subscribe();
     loop {
         let version = *changed.borrow_and_update();
         let nodes = raft.context.nodes.ids();
         let due = nodes.filter_map(|node| {
-            let connection = raft.context.nodes.dialled_number(&node)?;
-            (told.get(&node) != Some(&(connection, version))).then_some((node, (connection, version)))
+            let connection = raft.context.nodes.outbound_number(&node)?;
+            (synced.get(&node) != Some(&(connection, version))).then_some((node, (connection, version)))
         });
-        let asking = due.map(|(node, seen)| {
+        let exchanges = due.map(|(node, seen)| {
             let raft = &raft;
             async move { exchange(raft, node).await.then_some((node, seen)) }
         });
-        told.extend(futures_util::future::join_all(asking).await.into_iter().flatten());
+        synced.extend(
+            futures_util::future::join_all(exchanges)
+                .await
+                .into_iter()
+                .flatten(),
+        );
         // The channel stays open for the lifetime of the node.
-        let _ = tokio::time::timeout(LOOK_INTERVAL, changed.changed()).await;
+        let _ = tokio::time::timeout(POLL_INTERVAL, changed.changed()).await;
     }
 }
 
@@ -50,8 +55,8 @@ async fn exchange(raft: &MultiRaft, node: NodeId) -> bool {
     };
     let member = MemberId { node, incarnation };
     let request = GroupRequest::Pauses(raft.context.pauses.all());
-    match raft.ask(member, ANY_PARTITION, request, TIMEOUT).await {
-        Ok(GroupAnswer::Pauses(known)) => {
+    match raft.send_rpc(member, ANY_PARTITION, request, TIMEOUT).await {
+        Ok(GroupResponse::Pauses(known)) => {
             raft.context.pauses.merge(&raft.context, known);
             true
         }
@@ -61,8 +66,11 @@ async fn exchange(raft: &MultiRaft, node: NodeId) -> bool {
 
 impl MultiRaft {
     /// Merges a peer's pause state and responds with the result.
-    pub(super) fn answer_pauses(&self, told: Vec<(crate::model::ids::RegionId, LinkPause)>) -> GroupAnswer {
-        self.context.pauses.merge(&self.context, told);
-        GroupAnswer::Pauses(self.context.pauses.all())
+    pub(super) fn handle_pauses(
+        &self,
+        pauses: Vec<(crate::model::ids::RegionId, LinkPause)>,
+    ) -> GroupResponse {
+        self.context.pauses.merge(&self.context, pauses);
+        GroupResponse::Pauses(self.context.pauses.all())
     }
 }

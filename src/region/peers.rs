@@ -14,18 +14,18 @@ use tokio::time::{MissedTickBehavior, interval};
 
 use crate::context::node_table::NodeTable;
 use crate::context::peer_node::PeerNode;
-use crate::model::agreement::liveness::HEARTBEAT_INTERVAL_MS;
+use crate::model::consensus::liveness::HEARTBEAT_INTERVAL_MS;
 use crate::model::ids::{NodeId, PartitionCount, PartitionId};
 use crate::peers::error::ConnectionError;
-use crate::peers::service::AnswerError;
-use crate::peers::streams::{exist, next, unexpected};
-use crate::peers::{PeerService, question, serve_rows};
+use crate::peers::service::HandlerError;
+use crate::peers::streams::{check_partitions_exist, next, unexpected};
+use crate::peers::{PeerService, query, serve_rows};
 use crate::ports::clock::Clock;
 use crate::ports::error_chain;
 use crate::ports::link::{Connection, FrameReceiver, FrameSender, Stream};
-use crate::region::bootstrap::{BootstrapHandle, BootstrapQuestions};
+use crate::region::bootstrap::{BootstrapHandle, BootstrapQueries};
 use crate::region::multi_raft::MultiRaft;
-use crate::wire::group::GroupAnswer;
+use crate::wire::group::GroupResponse;
 use crate::wire::heartbeat::NodeHeartbeat;
 use crate::wire::messages::{Introduction, Message};
 
@@ -40,15 +40,15 @@ pub(crate) struct RegionPeers {
 }
 
 /// Unregisters an inbound connection when its session ends.
-struct Accepted<'a> {
+struct InboundGuard<'a> {
     nodes: &'a NodeTable,
     node: NodeId,
     number: u64,
 }
 
-impl Drop for Accepted<'_> {
+impl Drop for InboundGuard<'_> {
     fn drop(&mut self) {
-        self.nodes.not_accepted(&self.node, self.number);
+        self.nodes.clear_inbound(&self.node, self.number);
     }
 }
 
@@ -59,8 +59,8 @@ impl RegionPeers {
         clock: Arc<dyn Clock>,
         nodes: Arc<NodeTable>,
         partitions: PartitionCount,
-    ) -> (Arc<Self>, BootstrapQuestions) {
-        let (bootstrap, questions) = BootstrapHandle::open();
+    ) -> (Arc<Self>, BootstrapQueries) {
+        let (bootstrap, queries) = BootstrapHandle::open();
         let peers = Self {
             clock,
             nodes,
@@ -68,11 +68,11 @@ impl RegionPeers {
             bootstrap,
             groups: OnceLock::new(),
         };
-        (Arc::new(peers), questions)
+        (Arc::new(peers), queries)
     }
 
     /// Starts routing requests to the groups after the bootstrap. Later calls have no effect.
-    pub(crate) fn hand_over(&self, groups: Arc<MultiRaft>) {
+    pub(crate) fn set_groups(&self, groups: Arc<MultiRaft>) {
         let _ = self.groups.set(groups);
     }
 
@@ -90,19 +90,19 @@ impl RegionPeers {
         heartbeats.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             heartbeats.tick().await;
-            let said = self.groups().map(MultiRaft::own_heartbeat);
+            let payload = self.groups().map(MultiRaft::build_heartbeat);
             let heartbeat = Arc::new(NodeHeartbeat {
                 number: self.nodes.next_number(&node),
                 clock: self.clock.now(),
-                ..said.unwrap_or_default()
+                ..payload.unwrap_or_default()
             });
             self.nodes
-                .sending(&node, self.clock.tick(), Arc::clone(&heartbeat));
+                .record_send(&node, self.clock.tick(), Arc::clone(&heartbeat));
             sender.send(Message::NodeHeartbeat(heartbeat).encode()).await?;
         }
     }
 
-    async fn take_acknowledgements(
+    async fn receive_acknowledgements(
         &self,
         node: NodeId,
         receiver: &mut dyn FrameReceiver,
@@ -110,8 +110,8 @@ impl RegionPeers {
         loop {
             match next(receiver, "an acknowledgement").await? {
                 Message::AcknowledgeHeartbeat(acknowledgement) => {
-                    let named = acknowledgement.except.iter().copied();
-                    exist("an acknowledgement", named, self.partitions)?;
+                    let partitions = acknowledgement.except.iter().copied();
+                    check_partitions_exist("an acknowledgement", partitions, self.partitions)?;
                     self.nodes.acknowledge(&node, &acknowledgement)?;
                 }
                 other => return Err(unexpected(&other, "an acknowledgement")),
@@ -119,15 +119,18 @@ impl RegionPeers {
         }
     }
 
-    async fn take_heartbeat(
+    async fn handle_heartbeat(
         &self,
         node: NodeId,
         heartbeat: Arc<NodeHeartbeat>,
         sender: &mut dyn FrameSender,
     ) -> Result<(), ConnectionError> {
-        exist("a heartbeat", heartbeat.leads.keys().copied(), self.partitions)?;
-        self.nodes.heard(&node, self.clock.tick(), Arc::clone(&heartbeat));
-        let acknowledgement = self.groups().and_then(|groups| groups.heard(node, &heartbeat));
+        check_partitions_exist("a heartbeat", heartbeat.leads.keys().copied(), self.partitions)?;
+        self.nodes
+            .on_heartbeat(&node, self.clock.tick(), Arc::clone(&heartbeat));
+        let acknowledgement = self
+            .groups()
+            .and_then(|groups| groups.on_heartbeat(node, &heartbeat));
         if let Some(acknowledgement) = acknowledgement {
             let frame = Message::AcknowledgeHeartbeat(acknowledgement).encode();
             sender.send(frame).await?;
@@ -138,43 +141,43 @@ impl RegionPeers {
 
 #[async_trait]
 impl PeerService for RegionPeers {
-    async fn dialled(
+    async fn run_outbound(
         &self,
-        theirs: &Introduction,
+        remote: &Introduction,
         connection: &Arc<dyn Connection>,
         control: Stream,
     ) -> Result<Infallible, ConnectionError> {
-        self.nodes.dialled(theirs, Arc::clone(connection));
+        self.nodes.set_outbound(remote, Arc::clone(connection));
         let Stream {
             mut sender,
             mut receiver,
         } = control;
         tokio::select! {
             biased;
-            taken = self.take_acknowledgements(theirs.node, receiver.as_mut()) => taken,
-            told = self.send_heartbeats(theirs.node, sender.as_mut()) => told,
+            received = self.receive_acknowledgements(remote.node, receiver.as_mut()) => received,
+            sent = self.send_heartbeats(remote.node, sender.as_mut()) => sent,
         }
     }
 
-    fn not_dialled(&self, node: &PeerNode, why: &ConnectionError) {
-        self.nodes.not_dialled(&node.node, &error_chain(why));
+    fn on_outbound_error(&self, node: &PeerNode, error: &ConnectionError) {
+        self.nodes.clear_outbound(&node.node, &error_chain(error));
     }
 
-    async fn accepted(
+    async fn run_inbound(
         &self,
-        theirs: &Introduction,
+        remote: &Introduction,
         connection: &Arc<dyn Connection>,
         mut control: Stream,
     ) -> Result<Infallible, ConnectionError> {
-        let _accepted = Accepted {
+        let _accepted = InboundGuard {
             nodes: &self.nodes,
-            node: theirs.node,
-            number: self.nodes.accepted(theirs, Arc::clone(connection)),
+            node: remote.node,
+            number: self.nodes.set_inbound(remote, Arc::clone(connection)),
         };
         loop {
             match next(control.receiver.as_mut(), "a heartbeat").await? {
                 Message::NodeHeartbeat(heartbeat) => {
-                    self.take_heartbeat(theirs.node, heartbeat, control.sender.as_mut())
+                    self.handle_heartbeat(remote.node, heartbeat, control.sender.as_mut())
                         .await?;
                 }
                 other => return Err(unexpected(&other, "a heartbeat")),
@@ -184,27 +187,27 @@ impl PeerService for RegionPeers {
 
     async fn serve(
         &self,
-        theirs: &Introduction,
+        remote: &Introduction,
         first: Message,
         mut stream: Stream,
     ) -> Result<(), ConnectionError> {
         match first {
-            Message::Question(asked) => match self.groups() {
-                Some(groups) => question::answer(groups.answer_call(theirs.node, &asked), stream).await,
+            Message::StreamRequest(request) => match self.groups() {
+                Some(groups) => query::respond(groups.execute_forwarded(remote.node, &request), stream).await,
                 // The caller may have stopped waiting.
                 None => drop(stream.sender.send(Message::Starting.encode()).await),
             },
-            asked @ (Message::AskRows { .. } | Message::AskDigest { .. }) => {
+            request @ (Message::GetRows { .. } | Message::GetDigest { .. }) => {
                 if let Some(groups) = self.groups() {
-                    serve_rows::serve(&groups.context, theirs.region, asked, &mut stream).await;
+                    serve_rows::serve(&groups.context, remote.region, request, &mut stream).await;
                 }
             }
             // A node that is shutting down or was rejected closes the stream without a response.
-            Message::AskBootstrap => {
-                if let Some(mut answer) = self.bootstrap.ask(theirs.member()).await {
-                    answer.members = self.groups().map(MultiRaft::members).unwrap_or_default();
+            Message::GetBootstrap => {
+                if let Some(mut response) = self.bootstrap.handle_query(remote.member()).await {
+                    response.members = self.groups().map(MultiRaft::members).unwrap_or_default();
                     // A canceled request is no reason to close the connection.
-                    let _ = stream.sender.send(Message::Bootstrap(answer).encode()).await;
+                    let _ = stream.sender.send(Message::Bootstrap(response).encode()).await;
                 }
             }
             other => return Err(unexpected(&other, "a request")),
@@ -212,10 +215,15 @@ impl PeerService for RegionPeers {
         Ok(())
     }
 
-    async fn answer(&self, from: NodeId, partition: PartitionId, body: Bytes) -> Result<Bytes, AnswerError> {
+    async fn handle_call(
+        &self,
+        from: NodeId,
+        partition: PartitionId,
+        body: Bytes,
+    ) -> Result<Bytes, HandlerError> {
         match self.groups() {
-            Some(groups) => Box::pin(groups.answer(from, partition, body)).await,
-            None => Ok(GroupAnswer::Starting.encode()),
+            Some(groups) => Box::pin(groups.handle_request(from, partition, body)).await,
+            None => Ok(GroupResponse::Starting.encode()),
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Runs the recovery protocol of [`crate::model::agreement::recovery`] after a start, and reports
+//! Runs the recovery protocol of [`crate::model::consensus::recovery`] after a start, and reports
 //! this node's Raft state to other recovering nodes.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -7,10 +7,10 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 
-use crate::model::agreement::recovery::{
+use crate::model::consensus::recovery::{
     LogPosition, REPORT_TIMEOUT_MS, REQUIRED_LOG_TIMEOUT_MS, Rejoin, ReplicaReport, Survey,
 };
-use crate::model::agreement::{MemberId, REGION_GROUP};
+use crate::model::consensus::{MemberId, REGION_GROUP};
 use crate::model::ids::{NodeId, PartitionId};
 use crate::model::mutation::{self, Mutation};
 use crate::model::partition_set::PartitionSet;
@@ -18,7 +18,7 @@ use crate::model::raft::RaftIndex;
 use crate::model::tick::Tick;
 use crate::raft::Group;
 use crate::region::multi_raft::MultiRaft;
-use crate::wire::group::{GroupAnswer, GroupRequest, NodeReport};
+use crate::wire::group::{GroupRequest, GroupResponse, NodeReport};
 
 /// Interval between surveys while any group is still recovering.
 const SURVEY_INTERVAL: Duration = Duration::from_millis(100);
@@ -47,7 +47,7 @@ struct Pending {
 /// Surveys the other nodes until every group on this node has recovered.
 pub(super) async fn recover(raft: Arc<MultiRaft>) {
     let new = |partition| {
-        let (survey, quorum_at) = (Survey::new(raft.own), None);
+        let (survey, quorum_at) = (Survey::new(raft.local_id), None);
         (partition, Pending { survey, quorum_at })
     };
     let mut pending: BTreeMap<_, _> = raft.context.identity.partitions.ids().map(new).collect();
@@ -93,8 +93,8 @@ pub(super) async fn abandon_required_log(raft: Arc<MultiRaft>, group: Group) {
     let Some(report) = raft.replica_report(partition).await else {
         return;
     };
-    let mut survey = Survey::new(raft.own);
-    survey.insert(raft.own, report);
+    let mut survey = Survey::new(raft.local_id);
+    survey.insert(raft.local_id, report);
     let rejoin = Rejoin {
         required_log: None,
         ..raft.start_incarnation(&survey)
@@ -112,8 +112,8 @@ impl MultiRaft {
     async fn survey(&self, partitions: PartitionSet) -> Vec<NodeReport> {
         let request = &GroupRequest::Survey(partitions);
         let requests = self.context.nodes.ids().map(|node| async move {
-            match self.ask_group(node, REGION_GROUP, request, SURVEY_TIMEOUT).await {
-                Ok(GroupAnswer::Surveyed(report)) if report.member.node == node => Some(report),
+            match self.call_group(node, REGION_GROUP, request, SURVEY_TIMEOUT).await {
+                Ok(GroupResponse::Surveyed(report)) if report.member.node == node => Some(report),
                 _ => None,
             }
         });
@@ -186,15 +186,15 @@ impl MultiRaft {
     }
 
     /// Responds to the survey of a node that has restarted.
-    pub(super) async fn answer_survey(&self, from: NodeId, partitions: PartitionSet) -> GroupAnswer {
+    pub(super) async fn handle_survey(&self, from: NodeId, partitions: PartitionSet) -> GroupResponse {
         // The node may have lost entries that it acknowledged. Marking it as not up to date makes
         // the leader probe its log even if the group is idle.
         if let Some(member) = self.members().into_iter().find(|member| member.node == from) {
             for group in partitions.iter().filter_map(|partition| self.group(partition)) {
-                group.was_told(member, RaftIndex(0), false);
+                group.on_commit_notice_result(member, RaftIndex(0), false);
             }
         }
-        GroupAnswer::Surveyed(self.node_report(partitions).await)
+        GroupResponse::Surveyed(self.node_report(partitions).await)
     }
 
     async fn node_report(&self, partitions: PartitionSet) -> NodeReport {
@@ -202,9 +202,9 @@ impl MultiRaft {
             .iter()
             .map(|partition| async move { Some((partition, self.replica_report(partition).await?)) });
         NodeReport {
-            member: self.own,
+            member: self.local_id,
             replicas: join_all(reports).await.into_iter().flatten().collect(),
-            reachable: self.others(),
+            reachable: self.reachable_peers(),
         }
     }
 

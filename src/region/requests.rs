@@ -4,23 +4,23 @@ use std::time::Duration;
 
 use crate::context::admissions::Admission;
 use crate::context::errors::RegionError;
-use crate::model::agreement::REGION_GROUP;
+use crate::model::consensus::REGION_GROUP;
 use crate::model::idempotency::WriteResult;
 use crate::model::ids::{NodeId, PartitionId};
 use crate::model::limits;
 use crate::model::raft::RaftIndex;
 use crate::model::request::Transaction;
-use crate::peers::service::AnswerError;
-use crate::raft::NoAnswer;
+use crate::peers::service::HandlerError;
+use crate::raft::GroupRpcError;
 use crate::region::multi_raft::MultiRaft;
-use crate::wire::group::{GroupAnswer, GroupRequest};
+use crate::wire::group::{GroupRequest, GroupResponse};
 
 /// Delay before retrying when there is no leader or the contacted node is not the leader.
-pub(super) const LEADER_PAUSE: Duration = Duration::from_millis(20);
+pub(super) const LEADER_RETRY_DELAY: Duration = Duration::from_millis(20);
 
 /// Precondition for executing a write.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Reliance {
+pub enum WriteRequirement {
     /// This node only needs to lead the partition.
     Partition,
     /// This region must also be the namespace's home region.
@@ -31,20 +31,20 @@ impl MultiRaft {
     /// Executes a write to a partition that this node leads.
     pub async fn write(
         &self,
-        reliance: Reliance,
+        requirement: WriteRequirement,
         partition: PartitionId,
         transaction: Transaction,
         admission: Admission,
     ) -> Result<WriteResult, RegionError> {
-        if self.leader_of(partition).await? != self.own.node {
+        if self.leader_of(partition).await? != self.local_id.node {
             return Err(self.not_leader(partition));
         }
-        match reliance {
-            Reliance::Partition => {
+        match requirement {
+            WriteRequirement::Partition => {
                 let handle = &self.partitions[usize::from(partition.0)];
                 handle.write(None, transaction, admission).await
             }
-            Reliance::Home => self.write_as_home(partition, transaction, admission).await,
+            WriteRequirement::Home => self.write_as_home(partition, transaction, admission).await,
         }
     }
 
@@ -56,13 +56,13 @@ impl MultiRaft {
             if let Some(reason) = self.context.groups.expelled() {
                 return Err(RegionError::unavailable(reason));
             }
-            if let Some(lost) = self.lost_majority(partition) {
-                let lost: Vec<String> = lost.iter().map(ToString::to_string).collect();
+            if let Some(unreachable) = self.lost_majority(partition) {
+                let unreachable: Vec<String> = unreachable.iter().map(ToString::to_string).collect();
                 return Err(RegionError::unavailable(format!(
                     "this node cannot reach {}: too few nodes in this region remain for a \
                      quorum. Nothing was changed. Service resumes automatically when they return; \
                      until then, use another region or read at eventual consistency",
-                    lost.join(" and ")
+                    unreachable.join(" and ")
                 )));
             }
             let known = self
@@ -80,7 +80,7 @@ impl MultiRaft {
         &self,
         partition: PartitionId,
         leader: NodeId,
-        asking: impl Future<Output = T>,
+        future: impl Future<Output = T>,
     ) -> Option<T> {
         let deposed = self.context.groups.wait_until(partition, |view| {
             let is_other = view.leader.is_some_and(|(other, _)| other != leader);
@@ -88,7 +88,7 @@ impl MultiRaft {
         });
         tokio::select! {
             biased;
-            answer = asking => Some(answer),
+            output = future => Some(output),
             () = deposed => None,
         }
     }
@@ -99,9 +99,9 @@ impl MultiRaft {
     /// For the region group, always waits for the entry, because every node needs that replica and
     /// readers do not check for it.
     pub async fn wait_applied(&self, partition: PartitionId, index: RaftIndex) {
-        let may_go = partition != REGION_GROUP;
+        let is_droppable = partition != REGION_GROUP;
         let is_applied = |view: &crate::context::partition_table::PartitionView| {
-            view.raft_applied >= index || (may_go && !self.context.groups.holds(partition))
+            view.raft_applied >= index || (is_droppable && !self.context.groups.holds(partition))
         };
         self.context.partitions.wait_until(partition, is_applied).await;
     }
@@ -112,29 +112,29 @@ impl MultiRaft {
     pub async fn catch_up_with_leader(&self, partition: PartitionId) -> Result<(), RegionError> {
         loop {
             let leader = self.leader_of(partition).await?;
-            let index = if leader == self.own.node {
+            let index = if leader == self.local_id.node {
                 self.read_index(partition).await.ok()
             } else {
-                self.ask_read_index(leader, partition).await
+                self.fetch_read_index(leader, partition).await
             };
             if let Some(index) = index {
                 self.wait_applied(partition, index).await;
                 if partition == REGION_GROUP {
-                    self.context.groups.note_configurations_known();
+                    self.context.groups.mark_configurations_current();
                 }
                 return Ok(());
             }
-            tokio::time::sleep(LEADER_PAUSE).await;
+            tokio::time::sleep(LEADER_RETRY_DELAY).await;
         }
     }
 
-    async fn ask_read_index(&self, leader: NodeId, partition: PartitionId) -> Option<RaftIndex> {
+    async fn fetch_read_index(&self, leader: NodeId, partition: PartitionId) -> Option<RaftIndex> {
         let timeout = Duration::from_millis(limits::REQUEST_TIMEOUT_MS_DEFAULT);
-        let asked = self.ask_group(leader, partition, &GroupRequest::ReadIndex, timeout);
+        let call = self.call_group(leader, partition, &GroupRequest::ReadIndex, timeout);
         // Stop waiting for a hung leader once it is replaced, so that the read can retry on the new
         // leader.
-        match self.while_leading(partition, leader, asked).await? {
-            Ok(GroupAnswer::ReadAt(index)) => Some(index),
+        match self.while_leading(partition, leader, call).await? {
+            Ok(GroupResponse::ReadAt(index)) => Some(index),
             _ => None,
         }
     }
@@ -144,30 +144,30 @@ impl MultiRaft {
     ///
     /// Includes commit indexes sent to followers, which may expose those entries before the
     /// leader's disk catches up.
-    pub(super) async fn read_index(&self, partition: PartitionId) -> Result<RaftIndex, NoAnswer> {
-        let is_serving = self.context.groups.decides(partition);
+    pub(super) async fn read_index(&self, partition: PartitionId) -> Result<RaftIndex, GroupRpcError> {
+        let is_serving = self.context.groups.leads_group(partition);
         let group = self.group(partition).filter(|_| is_serving);
-        let group = group.ok_or_else(|| NoAnswer("this node does not lead the partition".to_owned()))?;
+        let group = group.ok_or_else(|| GroupRpcError("this node does not lead the partition".to_owned()))?;
         let applied = self.context.partitions.read(partition, |view| view.raft_applied);
-        let shown = applied.max(group.told_committed());
+        let visible = applied.max(group.announced_commit_index());
         if self.holds_lease(partition) {
-            return Ok(shown);
+            return Ok(visible);
         }
         group.read_index().await
     }
 
-    pub(super) async fn answer_read_index(
+    pub(super) async fn handle_read_index(
         &self,
         from: NodeId,
         partition: PartitionId,
-    ) -> Result<GroupAnswer, AnswerError> {
-        if self.context.groups.leader(partition) != Some(self.own.node) {
-            return Ok(GroupAnswer::NotLeader(self.context.groups.leader(partition)));
+    ) -> Result<GroupResponse, HandlerError> {
+        if self.context.groups.leader(partition) != Some(self.local_id.node) {
+            return Ok(GroupResponse::NotLeader(self.context.groups.leader(partition)));
         }
         let Ok(index) = self.read_index(partition).await else {
-            return Ok(GroupAnswer::NotLeader(None));
+            return Ok(GroupResponse::NotLeader(None));
         };
-        self.hurry(from, partition, index);
-        Ok(GroupAnswer::ReadAt(index))
+        self.expedite(from, partition, index);
+        Ok(GroupResponse::ReadAt(index))
     }
 }

@@ -6,41 +6,41 @@ use std::time::Duration;
 
 use tokio::task::JoinSet;
 
-use crate::model::agreement::REGION_GROUP;
-use crate::model::agreement::liveness::HEARTBEAT_INTERVAL_MS;
+use crate::model::consensus::REGION_GROUP;
+use crate::model::consensus::liveness::HEARTBEAT_INTERVAL_MS;
 use crate::model::ids::{NodeId, PartitionId};
 use crate::model::limits;
 use crate::partition::supervisor::flush;
 use crate::ports::error_chain;
 use crate::raft::{Group, GroupNetwork, GroupParts};
-use crate::region::dropping::{give_up, tidy};
-use crate::region::handing_over::hand_over;
-use crate::region::membership::carry_out;
+use crate::region::dropping::{drop_replica, drop_surplus_replicas};
+use crate::region::leadership_transfer::transfer_leadership;
+use crate::region::membership::execute_step;
 use crate::region::multi_raft::MultiRaft;
 use crate::region::node_health;
-use crate::region::pauses::spread_pauses;
+use crate::region::pauses::propagate_pauses;
 use crate::region::recovery::{abandon_required_log, recover};
-use crate::region::service::{ToPartition, vote_policy};
+use crate::region::service::{PartitionMachine, vote_policy};
 use crate::wire::group::GroupRequest;
 
 /// Initial delay before restarting a stopped group. Doubles after each failure.
-const RESTART_PAUSE: Duration = Duration::from_millis(250);
-/// Upper limit of the backoff that starts at [`RESTART_PAUSE`].
-const RESTART_PAUSE_MAX: Duration = Duration::from_secs(30);
+const RESTART_BACKOFF_MIN: Duration = Duration::from_millis(250);
+/// Upper limit of the backoff that starts at [`RESTART_BACKOFF_MIN`].
+const RESTART_BACKOFF_MAX: Duration = Duration::from_secs(30);
 
 /// Rounds between membership reconciliation passes.
 const STEP_ROUNDS: u64 = 3;
 /// Rounds between resends of unacknowledged commit indexes: one second.
-const TELL_ROUNDS: u64 = 10;
+const COMMIT_RESEND_ROUNDS: u64 = 10;
 /// Rounds without progress after which a follower requests the commit index from its leader.
-const ASK_ROUNDS: u64 = 10;
+const COMMIT_REQUEST_ROUNDS: u64 = 10;
 /// Rounds between two checks of the log sizes: one second.
 const TRUNCATE_ROUNDS: u64 = 10;
 /// Rounds between checks that this node is still a member: five seconds.
 const MEMBERSHIP_ROUNDS: u64 = 50;
 
 /// Timeout for a commit index request, and retry delay for the initial configuration sync.
-const ASK_TIMEOUT: Duration = Duration::from_secs(1);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The tasks that keep a node's groups running.
 #[derive(Debug)]
@@ -58,11 +58,11 @@ impl GroupTasks {
             tasks.spawn(run(Arc::clone(raft), handle.partition()));
         }
         tasks.spawn(recover(Arc::clone(raft)));
-        tasks.spawn(tend(Arc::clone(raft)));
-        tasks.spawn(spread_pauses(Arc::clone(raft)));
-        tasks.spawn(node_health::ask_all(Arc::clone(raft)));
-        tasks.spawn(tidy(Arc::clone(raft)));
-        tasks.spawn(learn_configurations(Arc::clone(raft)));
+        tasks.spawn(maintenance_loop(Arc::clone(raft)));
+        tasks.spawn(propagate_pauses(Arc::clone(raft)));
+        tasks.spawn(node_health::poll_peers(Arc::clone(raft)));
+        tasks.spawn(drop_surplus_replicas(Arc::clone(raft)));
+        tasks.spawn(sync_configurations(Arc::clone(raft)));
         Self {
             raft: Arc::clone(raft),
             tasks,
@@ -71,12 +71,12 @@ impl GroupTasks {
 
     /// Transfers leadership until `deadline` at the latest, then stops all groups.
     pub async fn stop(mut self, deadline: tokio::time::Instant) {
-        let mut leaving = JoinSet::new();
-        for (group, next) in self.raft.to_leave() {
-            leaving.spawn(hand_over(Arc::clone(&self.raft), group, next));
+        let mut transfers = JoinSet::new();
+        for (group, next) in self.raft.shutdown_transfers() {
+            transfers.spawn(transfer_leadership(Arc::clone(&self.raft), group, next));
         }
-        let all_left = async { while leaving.join_next().await.is_some() {} };
-        if tokio::time::timeout_at(deadline, all_left).await.is_err() {
+        let all_transferred = async { while transfers.join_next().await.is_some() {} };
+        if tokio::time::timeout_at(deadline, all_transferred).await.is_err() {
             let region = self.raft.context.identity.region;
             tracing::warn!(%region, "not all leadership transfers finished in time; other nodes will take over \
                  within about a second");
@@ -86,7 +86,7 @@ impl GroupTasks {
         for handle in self.raft.partitions.iter() {
             let partition = handle.partition();
             if let Some(group) = self.raft.group(partition) {
-                self.raft.ended(partition);
+                self.raft.on_group_stopped(partition);
                 stopping.spawn(async move { group.stop().await });
             }
         }
@@ -94,54 +94,54 @@ impl GroupTasks {
     }
 }
 
-async fn tend(raft: Arc<MultiRaft>) {
+async fn maintenance_loop(raft: Arc<MultiRaft>) {
     let mut interval = tokio::time::interval(Duration::from_millis(HEARTBEAT_INTERVAL_MS));
     interval.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     let mut rounds: u64 = 0;
     loop {
         interval.tick().await;
-        for (group, next) in raft.to_hand_back() {
-            tokio::spawn(hand_over(Arc::clone(&raft), group, next));
+        for (group, next) in raft.rebalancing_transfers() {
+            tokio::spawn(transfer_leadership(Arc::clone(&raft), group, next));
         }
-        raft.lead_again();
-        raft.show_spare();
+        raft.resume_restarted_partitions();
+        raft.publish_spare_replicas();
         rounds += 1;
         if rounds.is_multiple_of(MEMBERSHIP_ROUNDS) {
             let raft = Arc::clone(&raft);
             tokio::spawn(async move { raft.check_membership().await });
         }
-        for partition in raft.context.groups.take_joined().iter() {
+        for partition in raft.context.groups.take_merged().iter() {
             if let Some(group) = raft.group(partition) {
-                tokio::spawn(async move { group.cut_log().await });
+                tokio::spawn(async move { group.truncate_log().await });
             }
         }
         if rounds.is_multiple_of(TRUNCATE_ROUNDS) {
             truncate_large_logs(&raft);
         }
-        if rounds.is_multiple_of(TELL_ROUNDS) {
-            for group in raft.to_tell_again() {
-                group.tell_again().await;
+        if rounds.is_multiple_of(COMMIT_RESEND_ROUNDS) {
+            for group in raft.groups_needing_commit_resend() {
+                group.resend_commit_index().await;
             }
         }
-        if rounds.is_multiple_of(ASK_ROUNDS) {
-            for (partition, leader) in raft.to_ask_again() {
-                tokio::spawn(ask_again(Arc::clone(&raft), partition, leader));
+        if rounds.is_multiple_of(COMMIT_REQUEST_ROUNDS) {
+            for (partition, leader) in raft.stalled_follower_groups() {
+                tokio::spawn(request_commit_index(Arc::clone(&raft), partition, leader));
             }
         }
         if rounds.is_multiple_of(STEP_ROUNDS) {
-            for due in raft.steps() {
-                tokio::spawn(carry_out(Arc::clone(&raft), due));
+            for step in raft.next_membership_steps() {
+                tokio::spawn(execute_step(Arc::clone(&raft), step));
             }
         }
         for group in raft.blocked_groups() {
             tokio::spawn(abandon_required_log(Arc::clone(&raft), group));
         }
-        for group in raft.to_confirm() {
-            tokio::spawn(confirm(Arc::clone(&raft), group));
+        for group in raft.groups_to_confirm() {
+            tokio::spawn(confirm_leadership(Arc::clone(&raft), group));
         }
-        for group in raft.tend() {
+        for group in raft.tick() {
             // Campaigning waits for the disk, so run it in a separate task.
-            tokio::spawn(stand(Arc::clone(&raft), group));
+            tokio::spawn(campaign(Arc::clone(&raft), group));
         }
     }
 }
@@ -152,44 +152,44 @@ fn truncate_large_logs(raft: &MultiRaft) {
     for group in partitions.filter_map(|partition| raft.group(partition)) {
         let partition_bytes = || raft.context.usage.footprint(group.partition());
         if let Some(index) = group.oversized_through(partition_bytes) {
-            tokio::spawn(async move { group.cut_log_through(index).await });
+            tokio::spawn(async move { group.truncate_log_through(index).await });
         }
     }
 }
 
 /// Catches up on namespace configurations eagerly, before clients need them and while the region
 /// group has a quorum.
-async fn learn_configurations(raft: Arc<MultiRaft>) {
+async fn sync_configurations(raft: Arc<MultiRaft>) {
     while raft.catch_up_with_leader(REGION_GROUP).await.is_err() {
-        tokio::time::sleep(ASK_TIMEOUT).await;
+        tokio::time::sleep(REQUEST_TIMEOUT).await;
     }
 }
 
 /// Requests that the leader resend its commit index.
-async fn ask_again(raft: Arc<MultiRaft>, partition: PartitionId, leader: NodeId) {
-    let asked = raft.ask_group(leader, partition, &GroupRequest::TellAgain, ASK_TIMEOUT);
+async fn request_commit_index(raft: Arc<MultiRaft>, partition: PartitionId, leader: NodeId) {
+    let call = raft.call_group(leader, partition, &GroupRequest::ResendCommitted, REQUEST_TIMEOUT);
     // The request is repeated after a second if still needed.
-    let _ = asked.await;
+    let _ = call.await;
 }
 
-async fn stand(raft: Arc<MultiRaft>, group: Group) {
-    if group.stand().await.is_err() {
-        raft.voted(group.partition(), false);
+async fn campaign(raft: Arc<MultiRaft>, group: Group) {
+    if group.campaign().await.is_err() {
+        raft.on_vote_finished(group.partition(), false);
     }
 }
 
 /// Confirms leadership when there is no lease. The leader is deposed if a member has a higher vote.
 /// If it gave up its lease in a failed transfer, it steps down so that a new leader can acquire
 /// one.
-async fn confirm(raft: Arc<MultiRaft>, group: Group) {
+async fn confirm_leadership(raft: Arc<MultiRaft>, group: Group) {
     let partition = group.partition();
     // A read index only waits for the first quorum. The lease may also need the slowest member, if
     // it is among the intended voters.
-    group.tell_again().await;
+    group.resend_commit_index().await;
     // On error there is no quorum, so an election could not succeed either.
     if group.read_index().await.is_ok()
         && raft.has_yielded(partition)
-        && let Some(next) = raft.next_after_own(partition)
+        && let Some(next) = raft.preferred_successor(partition)
     {
         group.step_down(next).await;
     }
@@ -197,19 +197,19 @@ async fn confirm(raft: Arc<MultiRaft>, group: Group) {
 
 async fn run(raft: Arc<MultiRaft>, partition: PartitionId) {
     let region = raft.context.identity.region;
-    let mut pause = RESTART_PAUSE;
+    let mut backoff = RESTART_BACKOFF_MIN;
     loop {
         if raft.is_leaving(partition) {
-            give_up(&raft, partition).await;
+            drop_replica(&raft, partition).await;
         }
         let since = raft.now();
         let handle = raft.partitions[usize::from(partition.0)].clone();
-        let machine = Arc::new(ToPartition::new(Arc::clone(&raft.context), handle));
+        let machine = Arc::new(PartitionMachine::new(Arc::clone(&raft.context), handle));
         let failure = match Group::start(parts(&raft, partition, &machine)).await {
             Ok(group) => {
                 raft.set_group(partition, Some(group.clone()));
-                let failure = follow(&raft, &group).await;
-                raft.ended(partition);
+                let failure = watch_status(&raft, &group).await;
+                raft.on_group_stopped(partition);
                 // The group must stop completely before its replica is dropped.
                 while !group.stop().await && raft.is_leaving(partition) {}
                 failure
@@ -221,13 +221,13 @@ async fn run(raft: Arc<MultiRaft>, partition: PartitionId) {
             continue;
         }
         tracing::error!(%region, %partition, error = %failure, "Raft group stopped; restarting it");
-        raft.context.groups.counts.restarts.note();
+        raft.context.groups.counts.restarts.increment();
         // Reset the backoff if the group ran for a while.
-        if raft.now().after(since) > RESTART_PAUSE_MAX {
-            pause = RESTART_PAUSE;
+        if raft.now().duration_since(since) > RESTART_BACKOFF_MAX {
+            backoff = RESTART_BACKOFF_MIN;
         }
-        tokio::time::sleep(pause).await;
-        pause = (pause * 2).min(RESTART_PAUSE_MAX);
+        tokio::time::sleep(backoff).await;
+        backoff = (backoff * 2).min(RESTART_BACKOFF_MAX);
         // Openraft must not read the log while a write with an unknown outcome could still appear
         // in it, or it would reuse a log ID.
         while let Err(error) = flush(&raft.context).await {
@@ -238,11 +238,11 @@ async fn run(raft: Arc<MultiRaft>, partition: PartitionId) {
     }
 }
 
-async fn follow(raft: &Arc<MultiRaft>, group: &Group) -> crate::raft::GroupFailure {
+async fn watch_status(raft: &Arc<MultiRaft>, group: &Group) -> crate::raft::GroupFailure {
     let mut watch = group.watch();
-    let mut status = watch.now();
+    let mut status = watch.current();
     loop {
-        raft.take_status(group, &status);
+        raft.on_status_change(group, &status);
         status = match watch.changed().await {
             Ok(status) => status,
             Err(failure) => return failure,
@@ -250,19 +250,19 @@ async fn follow(raft: &Arc<MultiRaft>, group: &Group) -> crate::raft::GroupFailu
     }
 }
 
-fn parts(raft: &Arc<MultiRaft>, partition: PartitionId, machine: &Arc<ToPartition>) -> GroupParts {
+fn parts(raft: &Arc<MultiRaft>, partition: PartitionId, machine: &Arc<PartitionMachine>) -> GroupParts {
     let context = &raft.context;
     GroupParts {
         partition,
-        own: raft.own,
+        local_id: raft.local_id,
         initial_members: raft.initial_members.clone(),
         store: Arc::clone(&context.store),
         committer: Arc::clone(&context.committer),
         blocking: context.blocking,
         entropy: Arc::clone(&context.entropy),
         network: Arc::<MultiRaft>::clone(raft) as Arc<dyn GroupNetwork>,
-        machine: Arc::<ToPartition>::clone(machine),
+        machine: Arc::<PartitionMachine>::clone(machine),
         policy: vote_policy(raft),
-        entries_kept: context.raft_entries_kept,
+        retained_entries: context.raft_entries_retained,
     }
 }

@@ -9,20 +9,20 @@ use bytes::Bytes;
 use parking_lot::{Mutex, RwLock};
 
 use crate::context::NodeContext;
-use crate::context::breaches::Breach;
-use crate::model::agreement::recovery::LogPosition;
-use crate::model::agreement::{Epoch, MemberId};
+use crate::context::violations::Violation;
+use crate::model::consensus::recovery::LogPosition;
+use crate::model::consensus::{Epoch, MemberId};
 use crate::model::hlc::Hlc;
 use crate::model::ids::{NodeId, PartitionId};
 use crate::model::raft::RaftIndex;
-use crate::partition::{Arrived, PartitionHandle, PartitionMessage};
-use crate::peers::service::AnswerError;
+use crate::partition::{PartitionHandle, PartitionMessage, ReceivedSnapshot};
+use crate::peers::service::HandlerError;
 use crate::ports::error_chain;
-use crate::raft::{Agreed, GroupMachine, GroupNetwork, NoAnswer, NotApplied, VotePolicy};
+use crate::raft::{CommittedEntry, GroupMachine, GroupNetwork, GroupRpcError, RaftApplyError, VotePolicy};
 use crate::region::divergence::Divergence;
 use crate::region::multi_raft::MultiRaft;
-use crate::storage::partition::{Place, SnapshotError, SnapshotReceiver};
-use crate::wire::group::{CommittedUpto, GroupAnswer, GroupRequest};
+use crate::storage::partition::{PartitionPlacement, SnapshotError, SnapshotReceiver};
+use crate::wire::group::{CommittedUpto, GroupRequest, GroupResponse};
 use crate::wire::raft::StoredVote;
 use crate::wire::snapshot::SnapshotId;
 
@@ -33,137 +33,145 @@ impl MultiRaft {
     }
 
     /// Decodes and dispatches a group request from another node.
-    pub(super) async fn answer(
+    pub(super) async fn handle_request(
         &self,
         from: NodeId,
         partition: PartitionId,
         body: Bytes,
-    ) -> Result<Bytes, AnswerError> {
-        let request = GroupRequest::decode(&body).map_err(|error| AnswerError(error_chain(&error)))?;
-        if let Some(speaker) = request.speaker().filter(|speaker| speaker.node() != Some(from)) {
-            let detail = format!("it claims to be {speaker} in the Raft group of partition {partition}");
-            self.context.breaches.note(Breach::OtherName, &from, &detail);
-            return Err(AnswerError(format!("{from} was rejected: {detail}")));
+    ) -> Result<Bytes, HandlerError> {
+        let request = GroupRequest::decode(&body).map_err(|error| HandlerError(error_chain(&error)))?;
+        if let Some(claimed_sender) = request
+            .claimed_sender()
+            .filter(|claimed_sender| claimed_sender.node() != Some(from))
+        {
+            let detail =
+                format!("it claims to be {claimed_sender} in the Raft group of partition {partition}");
+            self.context
+                .violations
+                .record(Violation::Impersonation, &from, &detail);
+            return Err(HandlerError(format!("{from} was rejected: {detail}")));
         }
-        let answer = match request {
-            GroupRequest::Health => GroupAnswer::Health(self.own_health()),
-            GroupRequest::Pauses(told) => self.answer_pauses(told),
-            GroupRequest::Committed(told) => self.answer_committed(from, told).await?,
-            GroupRequest::ReadIndex => self.answer_read_index(from, partition).await?,
-            GroupRequest::OwnThrough => GroupAnswer::OwnThrough(self.context.partitions.own_through()),
+        let response = match request {
+            GroupRequest::Health => GroupResponse::Health(self.local_health()),
+            GroupRequest::Pauses(updates) => self.handle_pauses(updates),
+            GroupRequest::Committed(updates) => self.handle_commit_notices(from, updates).await?,
+            GroupRequest::ReadIndex => self.handle_read_index(from, partition).await?,
+            GroupRequest::LocalThrough => {
+                GroupResponse::LocalThrough(self.context.partitions.max_local_timestamp())
+            }
             GroupRequest::Execute(request) => {
-                self.will_wait(from, partition);
-                GroupAnswer::Executed(self.answer_call(from, &request).await?)
+                self.expedite_next_entry(from, partition);
+                GroupResponse::Executed(self.execute_forwarded(from, &request).await?)
             }
-            GroupRequest::TellAgain => {
+            GroupRequest::ResendCommitted => {
                 if let Some(group) = self.group(partition) {
-                    group.tell_again().await;
+                    group.resend_commit_index().await;
                 }
-                GroupAnswer::ToldAgain
+                GroupResponse::CommittedResent
             }
-            GroupRequest::DrainHome => self.answer_drain_home(partition).await?,
-            GroupRequest::Yield { epoch, next } => self.answer_yield(partition, epoch, next).await,
-            GroupRequest::ChangeNode { node, change } => self.answer_change(node, change).await,
-            GroupRequest::Survey(partitions) => self.answer_survey(from, partitions).await,
-            GroupRequest::Salvage { term, vector } => self.answer_salvage(from, partition, term, vector),
-            GroupRequest::Members => self.answer_members().await,
-            GroupRequest::Groups(wanted) => GroupAnswer::Groups(self.led_groups(wanted).await),
+            GroupRequest::DrainHome => self.handle_drain_home(partition).await?,
+            GroupRequest::Yield { epoch, next } => self.handle_yield(partition, epoch, next).await,
+            GroupRequest::ChangeNode { node, change } => self.handle_change_node(node, change).await,
+            GroupRequest::Survey(partitions) => self.handle_survey(from, partitions).await,
+            GroupRequest::Salvage { term, vector } => self.handle_salvage(from, partition, term, vector),
+            GroupRequest::Members => self.handle_members().await,
+            GroupRequest::Groups(wanted) => GroupResponse::Groups(self.led_groups(wanted).await),
             request @ (GroupRequest::Append { .. }
             | GroupRequest::Vote { .. }
             | GroupRequest::Snapshot { .. }
             | GroupRequest::Install { .. }) => {
                 let group = self.group(partition).ok_or_else(|| {
-                    AnswerError(format!(
+                    HandlerError(format!(
                         "the Raft group of partition {partition} is not running on this node"
                     ))
                 })?;
-                let answer = group.answer(request).await;
-                let answer = answer.map_err(|NoAnswer(why)| AnswerError(why))?;
-                if matches!(answer, GroupAnswer::Installed(_)) {
-                    self.context.groups.counts.snapshots_received.note();
+                let response = group.handle_request(request).await;
+                let response = response.map_err(|GroupRpcError(reason)| HandlerError(reason))?;
+                if matches!(response, GroupResponse::Installed(_)) {
+                    self.context.groups.counts.snapshots_received.increment();
                 }
-                answer
+                response
             }
         };
-        Ok(answer.encode())
+        Ok(response.encode())
     }
 }
 
 #[async_trait]
 impl GroupNetwork for MultiRaft {
-    async fn ask(
+    async fn send_rpc(
         &self,
         member: MemberId,
         partition: PartitionId,
         request: GroupRequest,
         timeout: Duration,
-    ) -> Result<GroupAnswer, NoAnswer> {
+    ) -> Result<GroupResponse, GroupRpcError> {
         if self.context.nodes.incarnation(&member.node) != Some(member.incarnation) {
             let text = format!("{member} is not connected, or its disk has been replaced");
-            return Err(NoAnswer(text));
+            return Err(GroupRpcError(text));
         }
         let last = match &request {
             GroupRequest::Append { entries, .. } => entries.last().map(|entry| entry.id.index),
             _ => None,
         };
-        let answer = match last {
+        let response = match last {
             Some(last) => {
                 self.send_entries(member, partition, &request, last, timeout)
                     .await
             }
-            None => self.ask_group(member.node, partition, &request, timeout).await,
+            None => self.call_group(member.node, partition, &request, timeout).await,
         };
-        if answer.is_err() && matches!(request, GroupRequest::Install { .. }) {
+        if response.is_err() && matches!(request, GroupRequest::Install { .. }) {
             // If the local rows are corrupt, every snapshot is rejected until a scrub finds them.
-            self.context.scrub().doubted.insert(partition);
+            self.context.scrub().suspect.insert(partition);
         }
-        let answer = answer.map_err(|error| NoAnswer(error.reason))?;
-        if matches!(answer, GroupAnswer::Installed(_)) {
-            self.context.groups.counts.snapshots_sent.note();
+        let response = response.map_err(|error| GroupRpcError(error.reason))?;
+        if matches!(response, GroupResponse::Installed(_)) {
+            self.context.groups.counts.snapshots_sent.increment();
         }
-        Ok(answer)
+        Ok(response)
     }
 
-    fn tell(&self, member: MemberId, committed: CommittedUpto) {
-        self.tell_committed(member, committed);
+    fn notify_commit(&self, member: MemberId, committed: CommittedUpto) {
+        self.queue_commit_notice(member, committed);
     }
 }
 
 impl VotePolicy for MultiRaft {
-    fn begins(&self, partition: PartitionId, stored: Option<Epoch>) {
-        self.begins(partition, stored);
+    fn on_group_start(&self, partition: PartitionId, stored: Option<Epoch>) {
+        self.on_group_start(partition, stored);
     }
 
-    fn saw(&self, partition: PartitionId, epoch: Epoch) {
-        self.saw(partition, epoch);
+    fn observe_epoch(&self, partition: PartitionId, epoch: Epoch) {
+        self.observe_epoch(partition, epoch);
     }
 
     fn may_vote(&self, partition: PartitionId, candidate: Epoch) -> bool {
         self.may_vote(partition, candidate)
     }
 
-    fn voted(&self, partition: PartitionId, is_granted: bool) {
-        self.voted(partition, is_granted);
+    fn on_vote_finished(&self, partition: PartitionId, is_granted: bool) {
+        self.on_vote_finished(partition, is_granted);
     }
 
-    fn lacks_entries(&self, partition: PartitionId) {
-        self.lacks_entries(partition);
+    fn on_rejected_for_stale_log(&self, partition: PartitionId) {
+        self.on_rejected_for_stale_log(partition);
     }
 
     fn floor(&self) -> Hlc {
         self.floor()
     }
 
-    fn told(&self, partition: PartitionId, candidate: Epoch, floor: Hlc) {
-        self.told(partition, candidate, floor);
+    fn on_voter_floor(&self, partition: PartitionId, candidate: Epoch, floor: Hlc) {
+        self.on_voter_floor(partition, candidate, floor);
     }
 
-    fn adopt(&self, partition: PartitionId, epoch: Epoch) -> Option<Hlc> {
-        self.adopt(partition, epoch)
+    fn adopt_floor(&self, partition: PartitionId, epoch: Epoch) -> Option<Hlc> {
+        self.adopt_floor(partition, epoch)
     }
 
-    fn adopted(&self, floor: Hlc, is_durable: bool) {
-        self.adopted(floor, is_durable);
+    fn on_floor_adopted(&self, floor: Hlc, is_durable: bool) {
+        self.on_floor_adopted(floor, is_durable);
     }
 
     fn is_recovered(&self, partition: PartitionId) -> bool {
@@ -192,7 +200,7 @@ impl VotePolicy for MultiRaft {
 
 /// Forwards committed entries to the partition actor until closed. Closing is needed because
 /// openraft may keep applying entries after the group stops.
-pub(super) struct ToPartition {
+pub(super) struct PartitionMachine {
     pub(super) context: Arc<NodeContext>,
     pub(super) handle: PartitionHandle,
     /// Read-locked while sending, so that no message is sent after `close` returns.
@@ -201,7 +209,7 @@ pub(super) struct ToPartition {
     receiving: Mutex<Option<(SnapshotId, SnapshotReceiver)>>,
 }
 
-impl ToPartition {
+impl PartitionMachine {
     pub(super) fn new(context: Arc<NodeContext>, handle: PartitionHandle) -> Self {
         Self {
             context,
@@ -216,14 +224,16 @@ impl ToPartition {
         *self.is_closed.write() = true;
     }
 
-    fn send(&self, message: PartitionMessage) -> Result<(), NotApplied> {
+    fn send(&self, message: PartitionMessage) -> Result<(), RaftApplyError> {
         let is_closed = self.is_closed.read();
         if *is_closed {
-            return Err(NotApplied("the Raft group has stopped on this node".to_owned()));
+            return Err(RaftApplyError(
+                "the Raft group has stopped on this node".to_owned(),
+            ));
         }
         match self.handle.send(message) {
             true => Ok(()),
-            false => Err(has_failed()),
+            false => Err(partition_failed()),
         }
     }
 
@@ -239,21 +249,21 @@ impl ToPartition {
     }
 }
 
-fn has_failed() -> NotApplied {
-    NotApplied("the partition failed and is restarting".to_owned())
+fn partition_failed() -> RaftApplyError {
+    RaftApplyError("the partition failed and is restarting".to_owned())
 }
 
 #[async_trait]
-impl GroupMachine for ToPartition {
-    async fn apply(&self, entries: Vec<Agreed>) -> Result<(), NotApplied> {
+impl GroupMachine for PartitionMachine {
+    async fn apply(&self, entries: Vec<CommittedEntry>) -> Result<(), RaftApplyError> {
         let (done, applied) = tokio::sync::oneshot::channel();
-        self.send(PartitionMessage::Agreed(entries, done))?;
-        applied.await.unwrap_or_else(|_| Err(has_failed()))
+        self.send(PartitionMessage::Committed(entries, done))?;
+        applied.await.unwrap_or_else(|_| Err(partition_failed()))
     }
 
-    async fn stage(&self, id: SnapshotId, chunk: Bytes) -> Result<Option<u32>, NotApplied> {
+    async fn stage(&self, id: SnapshotId, chunk: Bytes) -> Result<Option<u32>, RaftApplyError> {
         let receiver = self.take_receiver(id);
-        let place = Place {
+        let place = PartitionPlacement {
             partition: self.handle.partition(),
             count: self.context.identity.partitions,
         };
@@ -261,34 +271,34 @@ impl GroupMachine for ToPartition {
         let work = move || {
             let mut receiver = match receiver {
                 Some(receiver) => receiver,
-                None => SnapshotReceiver::begin(store, place, id)?,
+                None => SnapshotReceiver::start(store, place, id)?,
             };
-            let due = if chunk.is_empty() {
-                receiver.due()
+            let next_chunk = if chunk.is_empty() {
+                receiver.next_expected()
             } else {
-                receiver.take(&chunk)?
+                receiver.receive(&chunk)?
             };
-            Ok::<_, SnapshotError>((receiver, due))
+            Ok::<_, SnapshotError>((receiver, next_chunk))
         };
-        let not_applied = |error: &dyn std::error::Error| NotApplied(error_chain(error));
+        let not_applied = |error: &dyn std::error::Error| RaftApplyError(error_chain(error));
         let staged = self.context.blocking.run(work).await;
         let staged = staged.map_err(|error| not_applied(&error))?;
-        let (receiver, due) = staged.map_err(|error| not_applied(&error))?;
+        let (receiver, next_chunk) = staged.map_err(|error| not_applied(&error))?;
         self.put_receiver(id, receiver);
-        Ok(due)
+        Ok(next_chunk)
     }
 
-    async fn install(&self, id: SnapshotId, upto: Option<RaftIndex>) -> Result<(), NotApplied> {
+    async fn install(&self, id: SnapshotId, upto: Option<RaftIndex>) -> Result<(), RaftApplyError> {
         let receiver = self.take_receiver(id);
-        let receiver =
-            receiver.ok_or_else(|| NotApplied("the snapshot is incomplete: resend its chunks".to_owned()))?;
+        let receiver = receiver
+            .ok_or_else(|| RaftApplyError("the snapshot is incomplete: resend its chunks".to_owned()))?;
         let (done, installed) = tokio::sync::oneshot::channel();
-        let snapshot = Arrived {
+        let snapshot = ReceivedSnapshot {
             receiver: Box::new(receiver),
-            upto,
+            last_index: upto,
         };
         self.send(PartitionMessage::Install(snapshot, done))?;
-        installed.await.unwrap_or_else(|_| Err(has_failed()))
+        installed.await.unwrap_or_else(|_| Err(partition_failed()))
     }
 }
 

@@ -6,39 +6,39 @@
 //! load the vectors are rarely equal, so the comparison is skipped and the previous result stands.
 
 use crate::model::ids::PartitionId;
-use crate::peers::streams::exist;
-use crate::replication::heartbeats::Told;
+use crate::peers::streams::check_partitions_exist;
+use crate::replication::heartbeats::ReportedState;
 use crate::replication::links::{Links, Peer};
 use crate::wire::codec::DecodeError;
 
 impl Links {
     /// Compares a peer's digests with the local digests, using the version vectors it last
     /// reported.
-    pub(super) fn compare(
+    pub(super) fn compare_digests(
         &self,
         peer: &Peer,
         sums: &[(PartitionId, u64)],
-        told: &Told,
+        reported: &ReportedState,
     ) -> Result<(), DecodeError> {
-        let named = sums.iter().map(|(partition, _)| *partition);
-        exist("digests", named, self.context.identity.partitions)?;
+        let partitions = sums.iter().map(|(partition, _)| *partition);
+        check_partitions_exist("digests", partitions, self.context.identity.partitions)?;
         let (groups, leads) = (&self.context.groups, peer.link.leads());
-        for (partition, theirs) in sums {
+        for (partition, remote) in sums {
             // Followers are compared with their leader within each region.
             if !groups.leads(*partition) || !leads.contains(*partition) {
                 continue;
             }
-            let Some(vector) = told.vector(*partition) else {
+            let Some(vector) = reported.vector(*partition) else {
                 continue;
             };
-            let own = self.context.partitions.read(*partition, |view| {
+            let local = self.context.partitions.read(*partition, |view| {
                 (view.vector == *vector).then(|| view.digest_root.short())
             });
-            let Some(own) = own else { continue };
-            let is_equal = own == *theirs;
-            if peer.link.compared(*partition, is_equal) && !is_equal {
+            let Some(local) = local else { continue };
+            let is_equal = local == *remote;
+            if peer.link.record_comparison(*partition, is_equal) && !is_equal {
                 let (region, node) = (self.context.identity.region, peer.link.peer());
-                tracing::error!(own = %region, peer = %node.region, node = %node.node, %partition, "data has diverged: partition digests differ at equal version vectors; \
+                tracing::error!(local = %region, peer = %node.region, node = %node.node, %partition, "data has diverged: partition digests differ at equal version vectors; \
                      comparing the rows");
             }
         }
@@ -63,22 +63,27 @@ mod tests {
                 view.digest_root = DigestSum(7);
             });
         }
-        let (peer, mut told) = (node.peer("eu-1"), Told::default());
+        let (peer, mut reported) = (node.peer("eu-1"), ReportedState::default());
         peer.link.set_leads(Arc::new(leads(&[(P, 1), (Q, 1)])));
         let differing = || node.context.peers[0].differing_partitions();
-        let hear = |told: &Told, sum| node.links.compare(&peer, &[(P, sum), (Q, 7)], told);
-        hear(&told, 8).unwrap();
+        let receive =
+            |reported: &ReportedState, sum| node.links.compare_digests(&peer, &[(P, sum), (Q, 7)], reported);
+        receive(&reported, 8).unwrap();
         assert_eq!(differing(), 0, "the peer has reported no version vectors");
-        told.tell(P, vector(&[dot("eu", 6)]));
-        told.tell(Q, vector(&[dot("eu", 5)]));
-        hear(&told, 8).unwrap();
+        reported.set_vector(P, vector(&[dot("eu", 6)]));
+        reported.set_vector(Q, vector(&[dot("eu", 5)]));
+        receive(&reported, 8).unwrap();
         assert_eq!(differing(), 0, "the local node is missing a change");
-        told.tell(P, vector(&[dot("eu", 5)]));
-        hear(&told, 8).unwrap();
+        reported.set_vector(P, vector(&[dot("eu", 5)]));
+        receive(&reported, 8).unwrap();
         assert_eq!(differing(), 1);
-        hear(&told, 7).unwrap();
+        receive(&reported, 7).unwrap();
         assert_eq!(differing(), 0, "the divergence was repaired");
-        let beyond = [(PartitionId(2), 7)];
-        assert!(node.links.compare(&peer, &beyond, &told).is_err());
+        let out_of_range = [(PartitionId(2), 7)];
+        assert!(
+            node.links
+                .compare_digests(&peer, &out_of_range, &reported)
+                .is_err()
+        );
     }
 }

@@ -5,16 +5,16 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use crate::context::peer_region::PeerRegion;
-use crate::model::coverage::Said;
+use crate::model::coverage::CoverageReport;
 use crate::model::ids::PartitionId;
 use crate::model::limits;
 use crate::model::raft::Term;
-use crate::model::replication::leadership::{Leads, LossWatch};
-use crate::model::replication::standstill::{StandstillWatch, Totals};
+use crate::model::replication::leadership::{LeadershipClaim, LossDetector};
+use crate::model::replication::stall::{StallDetector, Totals};
 use crate::model::tick::Tick;
 use crate::model::vector::{Dot, VersionVector};
 use crate::partition::PartitionMessage;
-use crate::peers::streams::exist;
+use crate::peers::streams::check_partitions_exist;
 use crate::ports::clock::Clock as _;
 use crate::replication::leading;
 use crate::replication::links::{Links, Peer};
@@ -24,21 +24,21 @@ use crate::wire::messages::{Heartbeat, Ping};
 
 /// State accumulated from a peer's heartbeats on one connection.
 #[derive(Default)]
-pub(super) struct Told {
+pub(super) struct ReportedState {
     vectors: BTreeMap<PartitionId, VersionVector>,
     /// Partitions that the peer leads. `None` before its first heartbeat.
-    leads: Option<Arc<Leads>>,
-    standstills: StandstillWatch,
+    leads: Option<Arc<LeadershipClaim>>,
+    stalls: StallDetector,
     /// Time at which the connection was established.
-    since: Tick,
-    losses: LossWatch,
+    connected_at: Tick,
+    losses: LossDetector,
 }
 
-impl Told {
+impl ReportedState {
     /// Creates the empty state for a connection established at `now`.
-    pub(super) fn begin(now: Tick) -> Self {
+    pub(super) fn new(now: Tick) -> Self {
         Self {
-            since: now,
+            connected_at: now,
             ..Self::default()
         }
     }
@@ -49,59 +49,65 @@ impl Told {
     }
 
     #[cfg(test)]
-    pub(super) fn tell(&mut self, partition: PartitionId, vector: VersionVector) {
+    pub(super) fn set_vector(&mut self, partition: PartitionId, vector: VersionVector) {
         self.vectors.insert(partition, vector);
     }
 }
 
 impl Links {
     /// Handles a heartbeat from a node in another region.
-    pub(super) fn heard(
+    pub(super) fn on_heartbeat(
         &self,
         peer: &Peer,
         mut heartbeat: Heartbeat,
-        told: &mut Told,
+        reported: &mut ReportedState,
     ) -> Result<(), DecodeError> {
-        peer.link.heard_time(heartbeat.sent_at, self.context.clock.tick());
+        peer.link
+            .record_clock_sample(heartbeat.sent_at, self.context.clock.tick());
         let vectors = std::mem::take(&mut heartbeat.vectors);
-        let named = vectors.iter().map(|(partition, _)| *partition);
-        let named = named.chain(heartbeat.leads.iter().flat_map(Leads::named));
-        exist("a heartbeat", named, self.context.identity.partitions)?;
+        let partitions = vectors.iter().map(|(partition, _)| *partition);
+        let partitions = partitions.chain(
+            heartbeat
+                .leads
+                .iter()
+                .flat_map(LeadershipClaim::listed_partitions),
+        );
+        check_partitions_exist("a heartbeat", partitions, self.context.identity.partitions)?;
         let has_leads = heartbeat.leads.is_some();
         if let Some(leads) = heartbeat.leads.take() {
-            told.leads = Some(Arc::new(leads));
+            reported.leads = Some(Arc::new(leads));
         }
-        let Some(leads) = told.leads.clone() else {
-            let why = "the first heartbeat must list the partitions that its node leads";
-            return Err(DecodeError::new("a heartbeat", why));
+        let Some(leads) = reported.leads.clone() else {
+            let reason = "the first heartbeat must list the partitions that its node leads";
+            return Err(DecodeError::new("a heartbeat", reason));
         };
-        peer.region.heard(
+        peer.region.on_vectors(
             &peer.link,
             self.context.clock.tick(),
-            self.context.silence_ms(),
+            self.context.peer_timeout_ms(),
             &self.context.partitions,
             vectors.iter().map(|(partition, vector)| (*partition, vector)),
         );
-        peer.link.set_name(heartbeat.name);
+        peer.link.set_incarnation(heartbeat.incarnation);
         // Update the link before notifying the shipper, which reads it.
         let has_moved = peer.link.set_leads(Arc::clone(&leads));
         let node = peer.link.peer();
         if let Some(shipper) = self.shipper(&node) {
-            shipper.tell(ShipperMessage::PeerAdvanced(vectors.clone()));
+            shipper.send(ShipperMessage::PeerAdvanced(vectors.clone()));
         }
         if has_moved {
             self.leaders_changed(&peer.region);
         }
-        told.vectors.extend(vectors);
+        reported.vectors.extend(vectors);
         if has_leads {
             let empty = VersionVector::new();
             let led = self.context.partitions.ids().filter(|id| leads.contains(*id));
-            let led = led.map(|partition| (partition, told.vector(partition).unwrap_or(&empty)));
+            let led = led.map(|partition| (partition, reported.vector(partition).unwrap_or(&empty)));
             peer.region.on_leader_vectors(led);
         }
-        peer.link.set_heard_ping(Some(heartbeat.own));
-        self.take_promise(&peer.region, &leads, heartbeat, told);
-        self.catch_up_through(&peer.region, told);
+        peer.link.set_last_ping(Some(heartbeat.ping));
+        self.record_closed_timestamp(&peer.region, &leads, heartbeat, reported);
+        self.catch_up_through(&peer.region, reported);
         Ok(())
     }
 
@@ -114,7 +120,7 @@ impl Links {
             .iter()
             .filter(|shipper| shipper.peer().region == region)
         {
-            shipper.tell(ShipperMessage::LeadersChanged);
+            shipper.send(ShipperMessage::LeadersChanged);
         }
     }
 
@@ -130,12 +136,18 @@ impl Links {
     /// a deposed leader is harmless. The sender must ensure that it had every commit when it sent
     /// the heartbeat ([`leading`]). Reports of *applied* changes need no such checks, because those
     /// changes are committed in the sender's region.
-    fn take_promise(&self, peer: &PeerRegion, leads: &Leads, promise: Heartbeat, told: &Told) {
+    fn record_closed_timestamp(
+        &self,
+        peer: &PeerRegion,
+        leads: &LeadershipClaim,
+        heartbeat: Heartbeat,
+        reported: &ReportedState,
+    ) {
         // The peer's list may contain duplicates.
-        let busy: BTreeSet<PartitionId> = promise.busy.into_iter().collect();
+        let busy: BTreeSet<PartitionId> = heartbeat.busy.into_iter().collect();
         let is_ours = |ping: &Ping| ping.boot_id == self.context.boot_id;
-        let after = promise
-            .heard
+        let after = heartbeat
+            .echo
             .filter(is_ours)
             .map(|ping| Tick::from_micros(ping.tick));
         let region = peer.region();
@@ -143,18 +155,18 @@ impl Links {
             if !leads.contains(partition) {
                 continue;
             }
-            let of_peer = told
+            let peer_dots = reported
                 .vectors
                 .get(&partition)
                 .into_iter()
                 .flat_map(VersionVector::iter);
-            let said = Said {
-                vector: of_peer.filter(|dot| dot.replica.region == region).collect(),
-                through: (!busy.contains(&partition)).then_some(promise.through),
+            let report = CoverageReport {
+                vector: peer_dots.filter(|dot| dot.replica.region == region).collect(),
+                through: (!busy.contains(&partition)).then_some(heartbeat.through),
                 after,
             };
             self.context.partitions.update(partition, |view| {
-                view.coverage.hear(region, said, &view.vector);
+                view.coverage.on_report(region, report, &view.vector);
             });
         }
     }
@@ -165,12 +177,12 @@ impl Links {
     ///
     /// Only covers partitions that this node leads, since followers receive changes from their
     /// leader.
-    fn catch_up_through(&self, holder: &PeerRegion, told: &mut Told) {
+    fn catch_up_through(&self, holder: &PeerRegion, reported: &mut ReportedState) {
         let now = self.context.clock.tick();
         let peer = holder.region();
         // After an outage, links reconnect one at a time. Wait before relaying through the first
         // link, since the origin region is probably about to ship the same changes.
-        let is_steady = now.millis_since(told.since) >= limits::STUCK_AFTER_MS;
+        let is_steady = now.millis_since(reported.connected_at) >= limits::STUCK_AFTER_MS;
         let is_relayed = |dot: &Dot| {
             dot.replica.region == self.context.identity.region
                 || (is_steady
@@ -178,15 +190,15 @@ impl Links {
                     && self.context.peer(&dot.replica.region).is_none_or(|origin| {
                         !origin.is_paused_at_either_end()
                             && !origin.is_quarantined(now)
-                            && !origin.is_heard(now, self.context.silence_ms())
+                            && !origin.is_reachable(now, self.context.peer_timeout_ms())
                     }))
         };
         let is_quarantined = holder.is_quarantined(now);
         let (mut totals, mut led) = (Totals::default(), Vec::new());
-        for (partition, vector) in &told.vectors {
+        for (partition, vector) in &reported.vectors {
             let Some(term) = leading::term(&self.context.groups, *partition) else {
-                told.standstills.clear(*partition);
-                told.losses.clear(*partition);
+                reported.stalls.clear(*partition);
+                reported.losses.clear(*partition);
                 continue;
             };
             let applied = self
@@ -196,20 +208,20 @@ impl Links {
             totals.add(peer, vector, &applied);
             led.push((partition, vector, term, applied));
         }
-        told.standstills.look(totals, now);
+        reported.stalls.update(totals, now);
         for (partition, vector, term, applied) in led {
-            let of_peer = vector
+            let peer_dots = vector
                 .iter()
                 .filter(|dot| dot.replica.region == peer && !applied.covers(dot));
-            let of_peer: Vec<Dot> = of_peer.collect();
-            let is_stuck = told.standstills.is_stuck(*partition, &of_peer, &applied, now) && !is_quarantined;
+            let peer_dots: Vec<Dot> = peer_dots.collect();
+            let is_stuck = reported.stalls.is_stuck(*partition, &peer_dots, &applied, now) && !is_quarantined;
             let missing = vector
                 .iter()
                 .filter(|dot| !applied.covers(dot) && is_relayed(dot));
             let mut missing =
-                self.without_doubtful_losses(*partition, term, missing.collect(), &mut told.losses);
+                self.without_unconfirmed_losses(*partition, term, missing.collect(), &mut reported.losses);
             if is_stuck {
-                missing.merge(&of_peer.into_iter().collect());
+                missing.merge(&peer_dots.into_iter().collect());
             }
             if !missing.is_empty() {
                 let message = PartitionMessage::CatchUp {
@@ -224,26 +236,26 @@ impl Links {
     /// Filters the local replica's changes out of `missing`, unless this node is alone in its
     /// region or its leadership is certain. A partition stops for data loss when two regions report
     /// local changes that it does not have, and a deposed leader would trigger that falsely.
-    fn without_doubtful_losses(
+    fn without_unconfirmed_losses(
         &self,
         partition: PartitionId,
         term: Term,
         missing: VersionVector,
-        losses: &mut LossWatch,
+        losses: &mut LossDetector,
     ) -> VersionVector {
-        let own = self.context.replica(partition);
-        let is_own = |dot: &Dot| dot.replica == own;
-        if self.context.groups.is_alone() {
+        let local = self.context.replica(partition);
+        let is_local = |dot: &Dot| dot.replica == local;
+        if self.context.groups.is_single_node() {
             return missing;
         }
-        if !missing.iter().any(|dot| is_own(&dot)) {
+        if !missing.iter().any(|dot| is_local(&dot)) {
             losses.clear(partition);
             return missing;
         }
         if losses.is_lost(partition, term, self.context.clock.tick()) {
             return missing;
         }
-        missing.iter().filter(|dot| !is_own(dot)).collect()
+        missing.iter().filter(|dot| !is_local(dot)).collect()
     }
 }
 

@@ -4,42 +4,42 @@
 use super::*;
 use crate::model::hlc::{Hlc, WallTime};
 use crate::model::ids::RegionId;
-use crate::replication::kit_test::{P, Q, TestNode, dot, leads, told, vector};
+use crate::replication::kit_test::{P, Q, TestNode, dot, drain_messages, leads, vector};
 
 fn eu() -> RegionId {
     "eu".parse().unwrap()
 }
 
-fn promise(through: u64, leads: Option<Leads>) -> Heartbeat {
+fn heartbeat_through(through: u64, leads: Option<LeadershipClaim>) -> Heartbeat {
     Heartbeat {
         sent_at: WallTime::default(),
         vectors: Vec::new(),
         through: Hlc(through),
         busy: Vec::new(),
-        own: Ping { boot_id: 1, tick: 1 },
+        ping: Ping { boot_id: 1, tick: 1 },
         // 7 is the boot ID of the node under test.
-        heard: Some(Ping {
+        echo: Some(Ping {
             boot_id: 7,
             tick: through,
         }),
         leads,
-        name: Some(dot("eu", 1).replica.incarnation),
+        incarnation: Some(dot("eu", 1).replica.incarnation),
     }
 }
 
 /// Delivers a heartbeat that reports the same version vector for both partitions.
-fn hear(
+fn deliver(
     node: &TestNode,
     from: &str,
-    of_told: &mut Told,
-    has: &[Dot],
-    promise: Heartbeat,
+    state: &mut ReportedState,
+    applied: &[Dot],
+    template: Heartbeat,
 ) -> Result<(), DecodeError> {
     let heartbeat = Heartbeat {
-        vectors: vec![(P, vector(has)), (Q, vector(has))],
-        ..promise
+        vectors: vec![(P, vector(applied)), (Q, vector(applied))],
+        ..template
     };
-    node.links.heard(&node.peer(from), heartbeat, of_told)
+    node.links.on_heartbeat(&node.peer(from), heartbeat, state)
 }
 
 fn through(node: &TestNode, partition: PartitionId) -> (Hlc, Option<Tick>) {
@@ -49,25 +49,25 @@ fn through(node: &TestNode, partition: PartitionId) -> (Hlc, Option<Tick>) {
 }
 
 /// Drains a partition's catch-up requests and returns the source region and target vector of each.
-async fn fetched(node: &TestNode, partition: PartitionId) -> Vec<(RegionId, VersionVector)> {
-    let messages = node.told(partition).await;
-    let wanted = messages.into_iter().filter_map(|message| match message {
+async fn catch_up_requests(node: &TestNode, partition: PartitionId) -> Vec<(RegionId, VersionVector)> {
+    let messages = node.drain_messages(partition).await;
+    let requests = messages.into_iter().filter_map(|message| match message {
         PartitionMessage::CatchUp { holder, vector } => Some((holder, vector)),
         _ => None,
     });
-    wanted.collect()
+    requests.collect()
 }
 
 #[tokio::test]
-async fn a_promise_counts_for_what_its_node_leads() {
+async fn closed_timestamp_covers_only_partitions_led_by_sender() {
     let node = TestNode::start(1, &[("eu", 2)]).await;
-    let mut told = Told::default();
-    hear(
+    let mut state = ReportedState::default();
+    deliver(
         &node,
         "eu-1",
-        &mut told,
+        &mut state,
         &[],
-        promise(100, Some(leads(&[(P, 3)]))),
+        heartbeat_through(100, Some(leads(&[(P, 3)]))),
     )
     .unwrap();
     assert_eq!(through(&node, P), (Hlc(100), Some(Tick::from_micros(100))));
@@ -77,36 +77,50 @@ async fn a_promise_counts_for_what_its_node_leads() {
         "neither the timestamp nor the tick should advance"
     );
     // The reported leadership stays in effect until a heartbeat replaces it.
-    hear(&node, "eu-1", &mut told, &[], promise(150, None)).unwrap();
+    deliver(&node, "eu-1", &mut state, &[], heartbeat_through(150, None)).unwrap();
     assert_eq!(through(&node, P).0, Hlc(150));
-    hear(
+    deliver(
         &node,
         "eu-1",
-        &mut told,
+        &mut state,
         &[],
-        promise(200, Some(leads(&[(Q, 4)]))),
+        heartbeat_through(200, Some(leads(&[(Q, 4)]))),
     )
     .unwrap();
     assert_eq!((through(&node, P).0, through(&node, Q).0), (Hlc(150), Hlc(200)));
 }
 
 #[tokio::test]
-async fn the_only_node_of_a_region_promises_for_all_of_it() {
+async fn single_node_closed_timestamp_covers_all_partitions() {
     let node = TestNode::start(1, &[("eu", 1)]).await;
-    let mut told = Told::default();
-    hear(&node, "eu-1", &mut told, &[], promise(100, Some(Leads::All))).unwrap();
+    let mut state = ReportedState::default();
+    deliver(
+        &node,
+        "eu-1",
+        &mut state,
+        &[],
+        heartbeat_through(100, Some(LeadershipClaim::All)),
+    )
+    .unwrap();
     assert_eq!((through(&node, P).0, through(&node, Q).0), (Hlc(100), Hlc(100)));
 }
 
 #[tokio::test]
-async fn a_promise_waits_for_what_its_own_node_had_then() {
+async fn closed_timestamp_waits_for_senders_vector() {
     let node = TestNode::start(1, &[("eu", 2)]).await;
-    let (mut first, mut second) = (Told::default(), Told::default());
+    let (mut first, mut second) = (ReportedState::default(), ReportedState::default());
     let led = || Some(leads(&[(P, 3)]));
-    hear(&node, "eu-1", &mut first, &[dot("eu", 5)], promise(100, led())).unwrap();
+    deliver(
+        &node,
+        "eu-1",
+        &mut first,
+        &[dot("eu", 5)],
+        heartbeat_through(100, led()),
+    )
+    .unwrap();
     assert_eq!(through(&node, P).0, Hlc::ZERO);
     // A former leader's closed timestamp is still valid, and its vector is already applied locally.
-    hear(&node, "eu-2", &mut second, &[], promise(50, led())).unwrap();
+    deliver(&node, "eu-2", &mut second, &[], heartbeat_through(50, led())).unwrap();
     assert_eq!(through(&node, P).0, Hlc(50));
     node.context.partitions.update(P, |view| {
         view.vector = vector(&[dot("eu", 5)]);
@@ -116,109 +130,162 @@ async fn a_promise_waits_for_what_its_own_node_had_then() {
 }
 
 #[tokio::test]
-async fn a_node_must_say_first_what_it_leads_and_only_of_what_there_is() {
+async fn first_heartbeat_must_report_valid_leadership() {
     let node = TestNode::start(1, &[("eu", 2)]).await;
-    let beyond = Some(leads(&[(PartitionId(2), 1)]));
-    assert!(hear(&node, "eu-1", &mut Told::default(), &[], promise(1, beyond)).is_err());
-    let mut told = Told::default();
-    assert!(hear(&node, "eu-1", &mut told, &[], promise(1, None)).is_err());
-    assert!(hear(&node, "eu-1", &mut told, &[], promise(1, Some(Leads::nothing()))).is_ok());
+    let out_of_range = Some(leads(&[(PartitionId(2), 1)]));
+    assert!(
+        deliver(
+            &node,
+            "eu-1",
+            &mut ReportedState::default(),
+            &[],
+            heartbeat_through(1, out_of_range)
+        )
+        .is_err()
+    );
+    let mut state = ReportedState::default();
+    assert!(deliver(&node, "eu-1", &mut state, &[], heartbeat_through(1, None)).is_err());
+    assert!(
+        deliver(
+            &node,
+            "eu-1",
+            &mut state,
+            &[],
+            heartbeat_through(1, Some(LeadershipClaim::empty()))
+        )
+        .is_ok()
+    );
 }
 
 #[tokio::test]
-async fn all_shippers_to_a_region_hear_that_leadership_has_moved_and_only_then() {
+async fn shippers_are_notified_only_when_peer_leadership_changes() {
     let mut node = TestNode::start(1, &[("eu", 2), ("ap", 1)]).await;
     let names = ["eu-1", "eu-2", "ap-1"];
     let changed = async |node: &mut TestNode| {
-        let mut heard = Vec::new();
+        let mut counts = Vec::new();
         for name in names {
             let shipper = node.shippers.get_mut(&name.parse().unwrap()).unwrap();
-            let messages = told(shipper).await;
+            let messages = drain_messages(shipper).await;
             let moves = messages.iter();
-            heard.push(
+            counts.push(
                 moves
                     .filter(|message| matches!(message, ShipperMessage::LeadersChanged))
                     .count(),
             );
         }
-        heard
+        counts
     };
-    let (mut eu, mut ap) = (Told::default(), Told::default());
-    hear(&node, "eu-1", &mut eu, &[], promise(1, Some(leads(&[(P, 1)])))).unwrap();
+    let (mut eu, mut ap) = (ReportedState::default(), ReportedState::default());
+    deliver(
+        &node,
+        "eu-1",
+        &mut eu,
+        &[],
+        heartbeat_through(1, Some(leads(&[(P, 1)]))),
+    )
+    .unwrap();
     assert_eq!(changed(&mut node).await, [1, 1, 0]);
-    hear(&node, "eu-1", &mut eu, &[], promise(2, None)).unwrap();
-    hear(&node, "eu-1", &mut eu, &[], promise(2, Some(leads(&[(P, 1)])))).unwrap();
+    deliver(&node, "eu-1", &mut eu, &[], heartbeat_through(2, None)).unwrap();
+    deliver(
+        &node,
+        "eu-1",
+        &mut eu,
+        &[],
+        heartbeat_through(2, Some(leads(&[(P, 1)]))),
+    )
+    .unwrap();
     assert_eq!(changed(&mut node).await, [0, 0, 0]);
     // The node of a single-node region was already assumed to lead every partition.
-    hear(&node, "ap-1", &mut ap, &[], promise(1, Some(Leads::All))).unwrap();
+    deliver(
+        &node,
+        "ap-1",
+        &mut ap,
+        &[],
+        heartbeat_through(1, Some(LeadershipClaim::All)),
+    )
+    .unwrap();
     assert_eq!(changed(&mut node).await, [0, 0, 0]);
 }
 
 #[tokio::test]
-async fn only_a_leader_catches_up_with_what_is_missing() {
+async fn only_leader_fetches_missing_commits() {
     let node = TestNode::start(3, &[("eu", 1), ("ap", 1)]).await;
     node.lead(P, 1, 0);
     node.follow(Q, 1);
-    let mut told = Told::default();
+    let mut state = ReportedState::default();
     // Region ap has never been reachable.
-    let has = [dot("ap", 4)];
-    hear(&node, "eu-1", &mut told, &has, promise(1, Some(Leads::All))).unwrap();
+    let applied = [dot("ap", 4)];
+    deliver(
+        &node,
+        "eu-1",
+        &mut state,
+        &applied,
+        heartbeat_through(1, Some(LeadershipClaim::All)),
+    )
+    .unwrap();
     assert_eq!(
-        fetched(&node, P).await,
+        catch_up_requests(&node, P).await,
         [],
         "ap may still connect and ship the commits itself"
     );
     node.clock.set_ms(limits::STUCK_AFTER_MS);
-    hear(&node, "eu-1", &mut told, &has, promise(2, None)).unwrap();
-    assert_eq!(fetched(&node, P).await, [(eu(), vector(&has))]);
-    assert_eq!(fetched(&node, Q).await, []);
+    deliver(&node, "eu-1", &mut state, &applied, heartbeat_through(2, None)).unwrap();
+    assert_eq!(catch_up_requests(&node, P).await, [(eu(), vector(&applied))]);
+    assert_eq!(catch_up_requests(&node, Q).await, []);
 }
 
 #[tokio::test]
-async fn the_only_node_of_its_region_hears_at_once_that_it_has_lost_something() {
+async fn single_node_detects_data_loss_immediately() {
     let node = TestNode::start(1, &[("eu", 1)]).await;
-    node.has(P, &[dot("us", 3)]);
-    let has = [dot("us", 7)];
-    hear(
+    node.set_applied(P, &[dot("us", 3)]);
+    let applied = [dot("us", 7)];
+    deliver(
         &node,
         "eu-1",
-        &mut Told::default(),
-        &has,
-        promise(1, Some(Leads::All)),
+        &mut ReportedState::default(),
+        &applied,
+        heartbeat_through(1, Some(LeadershipClaim::All)),
     )
     .unwrap();
-    assert_eq!(fetched(&node, P).await, [(eu(), vector(&has))]);
+    assert_eq!(catch_up_requests(&node, P).await, [(eu(), vector(&applied))]);
 }
 
 #[tokio::test]
-async fn a_node_among_several_has_lost_something_only_if_it_leads_and_goes_on_leading() {
+async fn multi_node_region_detects_data_loss_only_on_stable_leader() {
     let node = TestNode::start(3, &[("eu", 1)]).await;
     node.follow(P, 1);
-    let mut told = Told::default();
+    let mut state = ReportedState::default();
     // Changes from an earlier incarnation of the local region are fetched back from peers.
     let mut earlier = dot("us", 9);
     earlier.replica.incarnation = crate::model::ids::Incarnation(0);
-    let has = [dot("us", 7), earlier];
-    let mut hear_until = async |node: &TestNode, from_ms: u64, to_ms: u64| {
+    let applied = [dot("us", 7), earlier];
+    let mut deliver_until = async |node: &TestNode, from_ms: u64, to_ms: u64| {
         let mut last = Vec::new();
         for ms in (from_ms..to_ms).step_by(200) {
             node.clock.set_ms(ms);
-            hear(node, "eu-1", &mut told, &has, promise(1, Some(Leads::All))).unwrap();
-            last = fetched(node, P).await;
+            deliver(
+                node,
+                "eu-1",
+                &mut state,
+                &applied,
+                heartbeat_through(1, Some(LeadershipClaim::All)),
+            )
+            .unwrap();
+            last = catch_up_requests(node, P).await;
         }
         last
     };
     assert_eq!(
-        hear_until(&node, 0, 10_000).await,
+        deliver_until(&node, 0, 10_000).await,
         [],
         "a follower may simply be lagging"
     );
-    node.lead(P, Term::first_of(has[0].replica.incarnation).0, 0);
-    let limit = limits::OWN_LOSS_AFTER_MS;
-    let doubtful = [(eu(), vector(&[earlier]))];
-    assert_eq!(hear_until(&node, 10_000, 10_000 + limit).await, doubtful);
+    node.lead(P, Term::first_of(applied[0].replica.incarnation).0, 0);
+    let limit = limits::LOCAL_LOSS_AFTER_MS;
+    let earlier_only = [(eu(), vector(&[earlier]))];
+    assert_eq!(deliver_until(&node, 10_000, 10_000 + limit).await, earlier_only);
     assert_eq!(
-        hear_until(&node, 10_000 + limit, 10_200 + limit).await,
-        [(eu(), vector(&has))]
+        deliver_until(&node, 10_000 + limit, 10_200 + limit).await,
+        [(eu(), vector(&applied))]
     );
 }

@@ -6,9 +6,9 @@ use std::sync::Arc;
 use bytes::Bytes;
 use tokio::sync::Semaphore;
 
-use crate::context::breaches::Breach;
 use crate::context::link::Link;
 use crate::context::peer_node::PeerNode;
+use crate::context::violations::Violation;
 use crate::model::change::EncodedCommit;
 use crate::model::limits;
 use crate::partition::{Origin, PartitionMessage, Receipts};
@@ -34,8 +34,8 @@ impl Links {
         let receive = async {
             while let Some(frame) = receiver.receive().await? {
                 match Message::decode(&frame)? {
-                    Message::Batch(packed) => self.take_batch(peer, packed, &receipts, &queue).await?,
-                    Message::Traced(commits) => receipts.follow(commits),
+                    Message::Batch(packed) => self.handle_batch(peer, packed, &receipts, &queue).await?,
+                    Message::Traced(commits) => receipts.register_traced(commits),
                     other => return Err(unexpected(&other, "a batch")),
                 }
             }
@@ -48,7 +48,7 @@ impl Links {
         }
     }
 
-    async fn take_batch(
+    async fn handle_batch(
         &self,
         peer: PeerNode,
         packed: Batch,
@@ -61,7 +61,7 @@ impl Links {
                     DecodeError::new("a batch", "it refers to a partition that does not exist").into(),
                 );
             };
-            let refuse = |reason, detail| {
+            let reject = |reason, detail| {
                 let vector = self.context.partitions.view(partition).vector;
                 receipts.rewind(partition, vector, reason, detail);
             };
@@ -72,16 +72,16 @@ impl Links {
                     Some(leader) => format!("{leader} leads the partition"),
                     None => "the partition has no known leader".to_owned(),
                 };
-                refuse(RewindReason::NotLeader, detail);
+                reject(RewindReason::NotLeader, detail);
                 continue;
             }
             let (mut commits, failure) = decode_commits(encoded);
             let failure = self
                 .check_origins(peer, &mut commits)
                 .or(failure.map(|error| error.to_string()));
-            let places = commits.len().clamp(1, limits::REMOTE_COMMITS_QUEUED_MAX);
-            let places = u32::try_from(places).expect("clamped to a small limit");
-            let permit = Arc::clone(queue).acquire_many_owned(places).await.ok();
+            let permits = commits.len().clamp(1, limits::REMOTE_COMMITS_QUEUED_MAX);
+            let permits = u32::try_from(permits).expect("clamped to a small limit");
+            let permit = Arc::clone(queue).acquire_many_owned(permits).await.ok();
             let lane: Arc<dyn Receipts> = Arc::<LaneReceipts>::clone(receipts);
             let origin = Origin {
                 region: peer.region,
@@ -94,12 +94,12 @@ impl Links {
             }) {
                 let restarting = "the partition failed on this node and is restarting";
                 match self.context.partitions.view(partition).stopped {
-                    Some(why) => refuse(RewindReason::Poison, why),
-                    None => refuse(RewindReason::Storage, restarting.to_owned()),
+                    Some(cause) => reject(RewindReason::Poison, cause),
+                    None => reject(RewindReason::Storage, restarting.to_owned()),
                 }
             }
-            if let Some(why) = failure {
-                refuse(RewindReason::Poison, why);
+            if let Some(cause) = failure {
+                reject(RewindReason::Poison, cause);
             }
         }
         Ok(())
@@ -114,7 +114,9 @@ impl Links {
         let (region, origin) = (peer.region, commits[first].commit.origin);
         commits.truncate(first);
         let detail = format!("{region} sent unsolicited changes from {origin}");
-        self.context.breaches.note(Breach::ForeignChanges, &peer, &detail);
+        self.context
+            .violations
+            .record(Violation::ForeignChanges, &peer, &detail);
         Some(detail)
     }
 }

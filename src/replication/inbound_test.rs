@@ -3,13 +3,13 @@
 use super::*;
 use crate::model::ids::PartitionId;
 use crate::model::partition_set::PartitionSet;
-use crate::model::replication::leadership::Leads;
+use crate::model::replication::leadership::LeadershipClaim;
 use crate::peers::PeerService as _;
 use crate::peers::kit_test::introduction;
 use crate::replication::kit_test::{
     MemoryConnection, P, Q, TestNode, commit, dot, leads, memory_stream, next_message, vector,
 };
-use crate::wire::messages::{AppliedThere, Commits, Rewind};
+use crate::wire::messages::{AppliedReport, Commits, Rewind};
 
 /// Opens a stream to the node and returns the peer's end. The stream is served until the test ends.
 fn open(node: &TestNode, first: Message) -> Stream {
@@ -42,10 +42,10 @@ async fn offer(node: &TestNode) -> Vec<(PartitionId, RewindReason, String)> {
     rewinds
 }
 
-async fn offered(node: &TestNode) -> Vec<usize> {
+async fn offer_counts(node: &TestNode) -> Vec<usize> {
     let mut counts = Vec::new();
     for partition in [P, Q] {
-        let messages = node.told(partition).await;
+        let messages = node.drain_messages(partition).await;
         let offers = messages.iter();
         counts.push(
             offers
@@ -57,7 +57,7 @@ async fn offered(node: &TestNode) -> Vec<usize> {
 }
 
 #[tokio::test(start_paused = true)]
-async fn commits_of_a_partition_that_is_led_elsewhere_are_refused() {
+async fn follower_rejects_shipped_commits() {
     let node = TestNode::start(3, &[("eu", 1)]).await;
     node.lead(P, 1, 0);
     node.follow(Q, 1);
@@ -66,18 +66,18 @@ async fn commits_of_a_partition_that_is_led_elsewhere_are_refused() {
         rewinds,
         [(Q, RewindReason::NotLeader, "us-2 leads the partition".to_owned())]
     );
-    assert_eq!(offered(&node).await, [1, 0]);
+    assert_eq!(offer_counts(&node).await, [1, 0]);
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_only_node_of_its_region_takes_everything() {
+async fn single_node_accepts_commits_for_all_partitions() {
     let node = TestNode::start(1, &[("eu", 1)]).await;
     assert_eq!(offer(&node).await, []);
-    assert_eq!(offered(&node).await, [1, 1]);
+    assert_eq!(offer_counts(&node).await, [1, 1]);
 }
 
-async fn ask(node: &TestNode, partitions: Vec<PartitionId>) -> AppliedThere {
-    let mut stream = open(node, Message::AskVectors { partitions });
+async fn query_vectors(node: &TestNode, partitions: Vec<PartitionId>) -> AppliedReport {
+    let mut stream = open(node, Message::GetVectors { partitions });
     match next_message(&mut stream).await {
         Some(Message::Vectors(applied)) => applied,
         other => panic!("{other:?}"),
@@ -85,42 +85,45 @@ async fn ask(node: &TestNode, partitions: Vec<PartitionId>) -> AppliedThere {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_node_answers_for_its_region_in_what_it_leads() {
+async fn node_reports_vectors_only_for_partitions_it_leads() {
     let node = TestNode::start(3, &[("eu", 1)]).await;
     node.lead(P, 4, 0);
     node.follow(Q, 1);
     for partition in [P, Q] {
-        node.has(partition, &[dot("us", 5)]);
+        node.set_applied(partition, &[dot("us", 5)]);
     }
-    let answer = AppliedThere {
+    let expected = AppliedReport {
         vectors: vec![(P, vector(&[dot("us", 5)]))],
         leads: leads(&[(P, 4)]),
         missing: PartitionSet::default(),
     };
-    assert_eq!(ask(&node, Vec::new()).await, answer);
-    assert_eq!(ask(&node, vec![P, Q, P, PartitionId(9)]).await, answer);
-    let nothing = AppliedThere {
+    assert_eq!(query_vectors(&node, Vec::new()).await, expected);
+    assert_eq!(
+        query_vectors(&node, vec![P, Q, P, PartitionId(9)]).await,
+        expected
+    );
+    let empty = AppliedReport {
         vectors: Vec::new(),
-        leads: Leads::nothing(),
+        leads: LeadershipClaim::empty(),
         missing: PartitionSet::default(),
     };
-    assert_eq!(ask(&node, vec![Q]).await, nothing);
+    assert_eq!(query_vectors(&node, vec![Q]).await, empty);
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_only_node_of_its_region_answers_for_all_of_it() {
+async fn single_node_reports_vectors_for_all_partitions() {
     let node = TestNode::start(1, &[("eu", 1)]).await;
-    node.has(Q, &[dot("us", 5)]);
-    let answer = AppliedThere {
+    node.set_applied(Q, &[dot("us", 5)]);
+    let expected = AppliedReport {
         vectors: vec![(Q, vector(&[dot("us", 5)]))],
-        leads: Leads::All,
+        leads: LeadershipClaim::All,
         missing: PartitionSet::default(),
     };
-    assert_eq!(ask(&node, Vec::new()).await, answer);
+    assert_eq!(query_vectors(&node, Vec::new()).await, expected);
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_a_node_has_told_goes_with_its_last_connection() {
+async fn peer_leadership_is_cleared_when_last_connection_closes() {
     let node = TestNode::start(1, &[("eu", 2)]).await;
     let peer = node.peer("eu-1");
     let connections = [(), ()].map(|()| {

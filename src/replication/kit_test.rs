@@ -19,11 +19,11 @@ use crate::context::failures::Failures;
 use crate::context::group_table::{GroupTable, GroupView};
 use crate::context::health::HealthMonitor;
 use crate::context::homes::Homes;
+use crate::context::local_replica::LocalReplicaId;
 use crate::context::namespace_usage::UsageTable;
 use crate::context::namespaces::NamespaceCatalog;
 use crate::context::new_references::ReferenceQueue;
 use crate::context::node_table::NodeTable;
-use crate::context::own_name::OwnName;
 use crate::context::partition_table::PartitionTable;
 use crate::context::pauses::PauseTable;
 use crate::context::peer_region::{LinkSettings, PeerRegion};
@@ -38,8 +38,8 @@ use crate::model::limits;
 use crate::model::pauses::LinkPauses;
 use crate::model::raft::Term;
 use crate::model::record::{RecordId, RecordType};
-use crate::model::replication::leadership::Leads;
-use crate::model::replication::retention::Cut;
+use crate::model::replication::leadership::LeadershipClaim;
+use crate::model::replication::retention::LogTruncation;
 use crate::model::tick::Tick;
 use crate::model::vector::{Dot, VersionVector};
 use crate::partition::mailbox::Mailbox;
@@ -65,8 +65,8 @@ pub(crate) fn vector(dots: &[Dot]) -> VersionVector {
     dots.iter().copied().collect()
 }
 
-pub(crate) fn leads(terms: &[(PartitionId, u64)]) -> Leads {
-    Leads::These(
+pub(crate) fn leads(terms: &[(PartitionId, u64)]) -> LeadershipClaim {
+    LeadershipClaim::Partitions(
         terms
             .iter()
             .map(|(partition, term)| (*partition, Term(*term)))
@@ -99,25 +99,25 @@ impl<M: ractor::Message> Actor for Probe<M> {
     async fn pre_start(
         &self,
         _: ActorRef<M>,
-        notes: mpsc::UnboundedSender<M>,
+        recorder: mpsc::UnboundedSender<M>,
     ) -> Result<Self::State, ActorProcessingErr> {
-        Ok(notes)
+        Ok(recorder)
     }
 
     async fn handle(
         &self,
         _: ActorRef<M>,
         message: M,
-        notes: &mut Self::State,
+        recorder: &mut Self::State,
     ) -> Result<(), ActorProcessingErr> {
-        notes.send(message).map_err(|_| "the test is over".into())
+        recorder.send(message).map_err(|_| "the test is over".into())
     }
 }
 
 async fn probe<M: ractor::Message>() -> (ActorRef<M>, mpsc::UnboundedReceiver<M>) {
-    let (notes, noted) = mpsc::unbounded_channel();
-    let (actor, _) = Actor::spawn(None, Probe(PhantomData), notes).await.unwrap();
-    (actor, noted)
+    let (recorder, recorded) = mpsc::unbounded_channel();
+    let (actor, _) = Actor::spawn(None, Probe(PhantomData), recorder).await.unwrap();
+    (actor, recorded)
 }
 
 /// Yields so that all runnable tasks make progress.
@@ -128,21 +128,21 @@ pub(crate) async fn run_all_tasks() {
 }
 
 /// Returns the messages that a probe has received since the previous call.
-pub(crate) async fn told<M>(noted: &mut mpsc::UnboundedReceiver<M>) -> Vec<M> {
+pub(crate) async fn drain_messages<M>(recorded: &mut mpsc::UnboundedReceiver<M>) -> Vec<M> {
     run_all_tasks().await;
-    std::iter::from_fn(|| noted.try_recv().ok()).collect()
+    std::iter::from_fn(|| recorded.try_recv().ok()).collect()
 }
 
 #[derive(Default)]
-pub(crate) struct SetClock(AtomicU64);
+pub(crate) struct ManualClock(AtomicU64);
 
-impl SetClock {
+impl ManualClock {
     pub(crate) fn set_ms(&self, ms: u64) {
         self.0.store(ms, Ordering::SeqCst);
     }
 }
 
-impl Clock for SetClock {
+impl Clock for ManualClock {
     fn now(&self) -> WallTime {
         WallTime::from_micros(self.0.load(Ordering::SeqCst) * 1000)
     }
@@ -153,16 +153,16 @@ impl Clock for SetClock {
 }
 
 /// A committer that discards writes. These tests never submit any.
-struct NoCommitter;
+struct NoopCommitter;
 
-impl Committer for NoCommitter {
+impl Committer for NoopCommitter {
     fn submit(&self, _: WriteSet, _: Durability, _: Completion) {}
 }
 
 /// A node of the region `us` with two partitions.
 pub(crate) struct TestNode {
     pub(crate) context: Arc<NodeContext>,
-    pub(crate) clock: Arc<SetClock>,
+    pub(crate) clock: Arc<ManualClock>,
     pub(crate) links: Links,
     /// Mailboxes of the node's partitions, which are never started.
     mailboxes: Vec<Arc<Mailbox>>,
@@ -186,9 +186,9 @@ fn peer_region(region: RegionId, nodes: usize, partitions: PartitionCount) -> Ar
 }
 
 impl TestNode {
-    /// Starts a node in a region of `nodes` nodes. `others` gives the name and node count of each
-    /// peer region.
-    pub(crate) async fn start(nodes: usize, others: &[(&str, usize)]) -> Self {
+    /// Starts a node in a region of `nodes` nodes. `peer_regions` gives the name and node count of
+    /// each peer region.
+    pub(crate) async fn start(nodes: usize, peer_regions: &[(&str, usize)]) -> Self {
         let partitions = PartitionCount::new(2).unwrap();
         let dot = dot("us", 1);
         let identity = NodeIdentity {
@@ -199,33 +199,33 @@ impl TestNode {
             incarnation: dot.replica.incarnation,
         };
         let groups = match nodes {
-            1 => GroupTable::alone(identity.node, partitions),
+            1 => GroupTable::single_node(identity.node, partitions),
             _ => GroupTable::new(identity.node, partitions),
         };
         let store = Arc::new(MemoryStore::new());
-        let clock = Arc::new(SetClock::default());
-        let chunks = MemoryChunks::open(Arc::default(), Arc::<SetClock>::clone(&clock));
+        let clock = Arc::new(ManualClock::default());
+        let chunks = MemoryChunks::open(Arc::default(), Arc::<ManualClock>::clone(&clock));
         let rows = Arc::<MemoryStore>::clone(&store);
         let chunks = NodeChunks::new(
             Arc::new(chunks),
             rows,
-            Arc::new(NoCommitter),
-            BlockingWork::AtOnce,
+            Arc::new(NoopCommitter),
+            BlockingWork::Inline,
         );
-        let peers = others.iter();
+        let peers = peer_regions.iter();
         let peers = peers.map(|(region, nodes)| peer_region(region.parse().unwrap(), *nodes, partitions));
-        let own = (identity.region, identity.node);
+        let local = (identity.region, identity.node);
         let entropy = Arc::new(SeededEntropy::new(1));
         let tracer = Tracer::new(
             TraceOptions::default(),
-            own,
-            Arc::<SetClock>::clone(&clock),
+            local,
+            Arc::<ManualClock>::clone(&clock),
             entropy,
         );
         let context = Arc::new(NodeContext {
             salvage: Default::default(),
             identity,
-            name: OwnName::new(dot.replica, true),
+            local_replica: LocalReplicaId::new(dot.replica, true),
             hybrid_clock: HybridClock::default(),
             namespaces: NamespaceCatalog::load(store.as_ref()).unwrap(),
             access: AccessCatalog::load(
@@ -236,12 +236,15 @@ impl TestNode {
             )
             .unwrap(),
             audit: None,
-            clock: Arc::new(ClusterClock::new(Arc::<SetClock>::clone(&clock), Duration::ZERO)),
+            clock: Arc::new(ClusterClock::new(
+                Arc::<ManualClock>::clone(&clock),
+                Duration::ZERO,
+            )),
             entropy: Arc::new(SeededEntropy::new(1)),
             store,
-            committer: Arc::new(NoCommitter),
+            committer: Arc::new(NoopCommitter),
             chunks,
-            blocking: BlockingWork::AtOnce,
+            blocking: BlockingWork::Inline,
             replication: ReplicationOptions {
                 batch_delay: Duration::from_millis(10),
                 batch_changes: 100,
@@ -260,23 +263,23 @@ impl TestNode {
             admissions: Admissions::default(),
             conflicts: ConflictCounts::default(),
             read_failovers: Counter::default(),
-            breaches: Arc::default(),
+            violations: Arc::default(),
             tracer: Arc::new(tracer),
-            answering: OnceLock::new(),
+            peer_handler: OnceLock::new(),
             homes: Homes::default(),
-            fetches: Semaphore::new(limits::FETCHES_MAX),
-            filling: parking_lot::Mutex::default(),
+            fetch_permits: Semaphore::new(limits::FETCHES_MAX),
+            resync_progress: parking_lot::Mutex::default(),
             scrub: parking_lot::Mutex::default(),
-            scrub_wanted: Notify::new(),
+            scrub_requested: Notify::new(),
             acknowledged: Notify::new(),
             sweeps: ChunkSweeps::default(),
             new_references: ReferenceQueue::default(),
             missing_chunks: parking_lot::Mutex::default(),
-            ended: Default::default(),
+            lifecycle_expirations: Default::default(),
             boot_id: 7,
             nodes: Arc::new(NodeTable::new([])),
             membership: None,
-            raft_entries_kept: limits::RAFT_ENTRIES_KEPT,
+            raft_entries_retained: limits::RAFT_ENTRIES_RETAINED,
             groups: Arc::new(groups),
         });
         let queues = partitions
@@ -289,9 +292,9 @@ impl TestNode {
         let handles: Vec<_> = handles.collect();
         let (mut shippers, mut shipping) = (Vec::new(), BTreeMap::new());
         for link in context.peers.iter().flat_map(|peer| peer.links()) {
-            let (actor, notes) = probe().await;
+            let (actor, recorded) = probe().await;
             shippers.push(ShipperHandle::new(link.peer(), actor));
-            shipping.insert(link.peer().node, notes);
+            shipping.insert(link.peer().node, recorded);
         }
         Self {
             links: Links {
@@ -307,7 +310,7 @@ impl TestNode {
     }
 
     /// Returns the messages that a partition has received since the previous call.
-    pub(crate) async fn told(&self, partition: PartitionId) -> Vec<PartitionMessage> {
+    pub(crate) async fn drain_messages(&self, partition: PartitionId) -> Vec<PartitionMessage> {
         run_all_tasks().await;
         self.mailboxes[usize::from(partition.0)].take_waiting().into()
     }
@@ -325,12 +328,12 @@ impl TestNode {
 
     /// Makes this node the serving leader of a partition, with the given term and closed timestamp
     /// bound.
-    pub(crate) fn lead(&self, partition: PartitionId, term: u64, promised: u64) {
+    pub(crate) fn lead(&self, partition: PartitionId, term: u64, closed_bound: u64) {
         self.context.groups.update(partition, |group| {
             *group = GroupView {
                 leader: Some((self.context.identity.node, Term(term))),
                 is_serving: true,
-                promised: Hlc(promised),
+                closed_timestamp: Hlc(closed_bound),
                 has_restarted: false,
             };
         });
@@ -347,7 +350,7 @@ impl TestNode {
     }
 
     /// Sets a partition's applied version vector.
-    pub(crate) fn has(&self, partition: PartitionId, dots: &[Dot]) {
+    pub(crate) fn set_applied(&self, partition: PartitionId, dots: &[Dot]) {
         self.context
             .partitions
             .update(partition, |view| view.vector = vector(dots));
@@ -364,15 +367,20 @@ impl TestNode {
     }
 
     /// Truncates a partition's log so that it starts at `first_index`.
-    pub(crate) fn cut_log(&self, partition: PartitionId, first_index: LogIndex, forgotten: VersionVector) {
-        let cut = Cut {
+    pub(crate) fn truncate_log(
+        &self,
+        partition: PartitionId,
+        first_index: LogIndex,
+        truncated: VersionVector,
+    ) {
+        let truncation = LogTruncation {
             from: self.context.partitions.view(partition).first_index,
             first_index,
             size_bytes: 0,
-            begins: VersionVector::new(),
-            forgotten,
+            first_removed: VersionVector::new(),
+            last_removed: truncated,
         };
-        self.change(partition, |builder| builder.cut_log(cut));
+        self.change(partition, |builder| builder.truncate_log(truncation));
     }
 
     fn change(&self, partition: PartitionId, change: impl FnOnce(&mut EntryBuilder<'_>)) {
@@ -387,7 +395,7 @@ impl TestNode {
         self.context
             .partitions
             .update(partition, |view| view.update(&built.state, loaded.digest.root()));
-        self.context.partitions.announce(partition);
+        self.context.partitions.notify_subscribers(partition);
     }
 }
 

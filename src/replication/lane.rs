@@ -20,7 +20,7 @@ use crate::ports::link::{FrameSender, LinkError};
 use crate::wire::messages::{Message, Rewind, RewindReason, TracedCommit};
 
 #[derive(Default)]
-struct Waiting {
+struct PendingReceipts {
     applied: BTreeMap<PartitionId, VersionVector>,
     rewinds: BTreeMap<PartitionId, Rewind>,
 }
@@ -29,7 +29,7 @@ struct Waiting {
 pub(super) struct LaneReceipts {
     context: Arc<NodeContext>,
     link: Arc<Link>,
-    waiting: Mutex<Waiting>,
+    pending: Mutex<PendingReceipts>,
     changed: Notify,
     /// Traced commits that are not applied yet, with the time each was announced.
     traced: Mutex<VecDeque<(WallTime, TracedCommit)>>,
@@ -40,38 +40,38 @@ impl LaneReceipts {
         Self {
             context,
             link,
-            waiting: Mutex::new(Waiting::default()),
+            pending: Mutex::new(PendingReceipts::default()),
             changed: Notify::new(),
             traced: Mutex::default(),
         }
     }
 
-    fn lock(&self) -> MutexGuard<'_, Waiting> {
-        self.waiting.lock()
+    fn lock(&self) -> MutexGuard<'_, PendingReceipts> {
+        self.pending.lock()
     }
 
     /// Sends receipts until the lane fails.
     pub(super) async fn run(&self, sender: &mut dyn FrameSender) -> Result<(), LinkError> {
         loop {
             self.changed.notified().await;
-            let waiting = std::mem::take(&mut *self.lock());
+            let pending = std::mem::take(&mut *self.lock());
             // Send acknowledgments first, because a rewind is based on the same version vector.
-            if !waiting.applied.is_empty() {
-                let vectors = waiting.applied.into_iter().collect();
+            if !pending.applied.is_empty() {
+                let vectors = pending.applied.into_iter().collect();
                 sender.send(Message::Acknowledge(vectors).encode()).await?;
             }
-            for rewind in waiting.rewinds.into_values() {
+            for rewind in pending.rewinds.into_values() {
                 sender.send(Message::Rewind(rewind).encode()).await?;
             }
         }
     }
 
     /// Registers traced commits that are about to arrive.
-    pub(crate) fn follow(&self, commits: Vec<TracedCommit>) {
+    pub(crate) fn register_traced(&self, commits: Vec<TracedCommit>) {
         let now = self.context.clock.now();
         let mut traced = self.traced.lock();
         traced.extend(commits.into_iter().map(|mut commit| {
-            commit.2.truncate(limits::TRACES_OF_COMMIT_MAX);
+            commit.2.truncate(limits::TRACES_PER_COMMIT_MAX);
             commit.2.shrink_to_fit();
             (now, commit)
         }));
@@ -81,25 +81,27 @@ impl LaneReceipts {
     }
 
     /// Emits spans for the traced commits that `vector` covers.
-    fn tell_traced(&self, partition: PartitionId, vector: &VersionVector) {
+    fn finish_traces(&self, partition: PartitionId, vector: &VersionVector) {
         let mut traced = self.traced.lock();
-        traced.retain(|(received, (of, last, traces))| {
-            let is_applied = *of == partition && vector.covers(last);
+        traced.retain(|(received, (commit_partition, last, traces))| {
+            let is_applied = *commit_partition == partition && vector.covers(last);
             for trace in traces.iter().filter(|_| is_applied) {
-                self.context.tracer.applied(partition, *last, *trace, *received);
+                self.context
+                    .tracer
+                    .on_applied(partition, *last, *trace, *received);
             }
             !is_applied
         });
     }
 
-    fn note_refusal(&self, partition: PartitionId, reason: RewindReason, detail: &str) {
-        let (link, own) = (&self.link, self.context.identity.region);
+    fn record_rejection(&self, partition: PartitionId, reason: RewindReason, detail: &str) {
+        let (link, local) = (&self.link, self.context.identity.region);
         let PeerNode { region: peer, node } = link.peer();
         let now = self.context.clock.tick();
         match reason {
             RewindReason::Clock => {
                 if !link.is_quarantined(now) {
-                    tracing::warn!(%own, %peer, %node, %partition, %detail, "link quarantined: rejecting timestamps from the future");
+                    tracing::warn!(%local, %peer, %node, %partition, %detail, "link quarantined: rejecting timestamps from the future");
                 }
                 link.quarantine(
                     now.plus(QUARANTINE),
@@ -107,12 +109,12 @@ impl LaneReceipts {
                 );
             }
             RewindReason::Poison => {
-                tracing::error!(%own, %peer, %node, %partition, %detail, "failed to apply a commit: replication of this partition stops; other \
+                tracing::error!(%local, %peer, %node, %partition, %detail, "failed to apply a commit: replication of this partition stops; other \
                      partitions continue");
-                link.note_error(format!("partition {partition} stopped: {detail}"), false);
+                link.record_error(format!("partition {partition} stopped: {detail}"), false);
             }
             RewindReason::Full | RewindReason::Storage | RewindReason::NotLeader => {
-                tracing::debug!(%own, %peer, %node, %partition, ?reason, %detail, "deferred a commit");
+                tracing::debug!(%local, %peer, %node, %partition, ?reason, %detail, "deferred a commit");
             }
         }
     }
@@ -120,13 +122,13 @@ impl LaneReceipts {
 
 impl Receipts for LaneReceipts {
     fn applied(&self, partition: PartitionId, vector: VersionVector) {
-        self.tell_traced(partition, &vector);
+        self.finish_traces(partition, &vector);
         self.lock().applied.insert(partition, vector);
         self.changed.notify_one();
     }
 
     fn rewind(&self, partition: PartitionId, vector: VersionVector, reason: RewindReason, detail: String) {
-        self.note_refusal(partition, reason, &detail);
+        self.record_rejection(partition, reason, &detail);
         let rewind = Rewind {
             partition,
             vector,

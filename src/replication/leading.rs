@@ -16,54 +16,59 @@ use crate::context::group_table::GroupTable;
 use crate::model::hlc::Hlc;
 use crate::model::ids::PartitionId;
 use crate::model::raft::Term;
-use crate::model::replication::leadership::Leads;
-use crate::wire::messages::AppliedThere;
+use crate::model::replication::leadership::LeadershipClaim;
+use crate::wire::messages::AppliedReport;
 
 /// Returns the term if this node leads `partition` with a valid lease.
 pub(super) fn term(groups: &GroupTable, partition: PartitionId) -> Option<Term> {
-    stored(groups, partition).map(|(term, _)| term)
+    term_and_closed_timestamp(groups, partition).map(|(term, _)| term)
 }
 
 /// Returns the term and the quorum-stored closed timestamp if this node leads `partition` with a
 /// valid lease.
-fn stored(groups: &GroupTable, partition: PartitionId) -> Option<(Term, Hlc)> {
+fn term_and_closed_timestamp(groups: &GroupTable, partition: PartitionId) -> Option<(Term, Hlc)> {
     let view = groups.view(partition);
     let (_, term) = view.leader.filter(|_| groups.leads_by_lease(partition))?;
-    Some((term, view.promised))
+    Some((term, view.closed_timestamp))
 }
 
 /// Returns the requested partitions that this node leads with a valid lease. Partitions without a
 /// lease are omitted, and the requester retries. Read partition state only after this call.
-pub(super) fn confirmed(groups: &GroupTable, asked: impl Iterator<Item = PartitionId>) -> Leads {
-    if groups.is_alone() {
-        return of_only_node(groups, asked);
+pub(super) fn confirmed(
+    groups: &GroupTable,
+    requested: impl Iterator<Item = PartitionId>,
+) -> LeadershipClaim {
+    if groups.is_single_node() {
+        return single_node_leads(groups, requested);
     }
-    let led = asked.filter_map(|partition| Some((partition, term(groups, partition)?)));
-    Leads::These(led.collect())
+    let led = requested.filter_map(|partition| Some((partition, term(groups, partition)?)));
+    LeadershipClaim::Partitions(led.collect())
 }
 
 /// Returns the durably applied version vectors of those `partitions` that this node leads. An empty
 /// list selects all partitions.
-pub(super) fn applied(context: &NodeContext, partitions: &[PartitionId]) -> AppliedThere {
+pub(super) fn applied(context: &NodeContext, partitions: &[PartitionId]) -> AppliedReport {
     // Deduplicate and validate, since a peer can send arbitrary IDs up to the frame size.
-    let mut asked: BTreeSet<PartitionId> = partitions.iter().copied().collect();
-    asked.retain(|partition| partition.0 < context.identity.partitions.get());
+    let mut requested: BTreeSet<PartitionId> = partitions.iter().copied().collect();
+    requested.retain(|partition| partition.0 < context.identity.partitions.get());
     if partitions.is_empty() {
-        asked.extend(context.partitions.ids());
+        requested.extend(context.partitions.ids());
     }
     let groups = &context.groups;
     let is_missing =
-        |partition: &PartitionId| !groups.is_filled(*partition) && groups.decides_by_lease(*partition);
-    let missing = asked.iter().copied().filter(is_missing).collect();
+        |partition: &PartitionId| !groups.is_resynced(*partition) && groups.leads_group_by_lease(*partition);
+    let missing = requested.iter().copied().filter(is_missing).collect();
     // Confirm leadership first, so that the version vectors include every write acknowledged until
     // then.
-    let leads = confirmed(groups, asked.iter().copied());
-    let led = asked.into_iter().filter(|partition| leads.contains(*partition));
+    let leads = confirmed(groups, requested.iter().copied());
+    let led = requested
+        .into_iter()
+        .filter(|partition| leads.contains(*partition));
     let vectors = led.map(|partition| {
         let vector = context.partitions.read(partition, |view| view.vector.clone());
         (partition, vector)
     });
-    AppliedThere {
+    AppliedReport {
         vectors: vectors.filter(|(_, vector)| !vector.is_empty()).collect(),
         leads,
         missing,
@@ -71,18 +76,19 @@ pub(super) fn applied(context: &NodeContext, partitions: &[PartitionId]) -> Appl
 }
 
 /// Returns the leadership of a single-node region, whose node leads every partition it holds.
-fn of_only_node(groups: &GroupTable, asked: impl Iterator<Item = PartitionId>) -> Leads {
-    let (led, missing): (BTreeSet<_>, BTreeSet<_>) = asked.partition(|partition| groups.leads(*partition));
+fn single_node_leads(groups: &GroupTable, requested: impl Iterator<Item = PartitionId>) -> LeadershipClaim {
+    let (led, missing): (BTreeSet<_>, BTreeSet<_>) =
+        requested.partition(|partition| groups.leads(*partition));
     if missing.is_empty() {
-        return Leads::All;
+        return LeadershipClaim::All;
     }
-    Leads::These(led.into_iter().map(|partition| (partition, Term(0))).collect())
+    LeadershipClaim::Partitions(led.into_iter().map(|partition| (partition, Term(0))).collect())
 }
 
 /// Leadership and closed timestamp to send in a heartbeat.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) struct Promises {
-    pub(super) leads: Leads,
+pub(super) struct LeaderClaims {
+    pub(super) leads: LeadershipClaim,
     /// Closed timestamp. The region's later commits in the partitions led by this node have greater
     /// timestamps.
     pub(super) through: Hlc,
@@ -95,16 +101,16 @@ pub(super) struct Promises {
 ///
 /// Call this before reading the accompanying version vectors, so that they include everything
 /// committed until then.
-pub(super) fn promises(
+pub(super) fn leader_claims(
     groups: &GroupTable,
     partitions: impl Iterator<Item = PartitionId>,
     wanted: Hlc,
-) -> Promises {
-    let promised = groups.promise(wanted);
-    let (through, mut except) = (promised.through, promised.except);
-    if groups.is_alone() {
-        let leads = of_only_node(groups, partitions);
-        return Promises {
+) -> LeaderClaims {
+    let closed = groups.closed_timestamp(wanted);
+    let (through, mut except) = (closed.through, closed.except);
+    if groups.is_single_node() {
+        let leads = single_node_leads(groups, partitions);
+        return LeaderClaims {
             leads,
             through,
             except,
@@ -112,7 +118,7 @@ pub(super) fn promises(
     }
     let mut leads = BTreeMap::new();
     for partition in partitions {
-        let Some((term, stored)) = stored(groups, partition) else {
+        let Some((term, stored)) = term_and_closed_timestamp(groups, partition) else {
             continue;
         };
         leads.insert(partition, term);
@@ -122,8 +128,8 @@ pub(super) fn promises(
             except.insert(partition);
         }
     }
-    Promises {
-        leads: Leads::These(leads),
+    LeaderClaims {
+        leads: LeadershipClaim::Partitions(leads),
         through,
         except,
     }
@@ -142,18 +148,18 @@ mod tests {
         name.parse().unwrap()
     }
 
-    fn lead(groups: &GroupTable, partition: PartitionId, promised: u64) {
+    fn lead(groups: &GroupTable, partition: PartitionId, closed: u64) {
         groups.update(partition, |group| {
             *group = GroupView {
                 leader: Some((node("n1"), Term(3))),
                 is_serving: true,
-                promised: Hlc(promised),
+                closed_timestamp: Hlc(closed),
                 has_restarted: false,
             };
         });
     }
 
-    fn of_four_partitions() -> GroupTable {
+    fn four_partition_table() -> GroupTable {
         GroupTable::new(node("n1"), PartitionCount::new(4).unwrap())
     }
 
@@ -162,41 +168,50 @@ mod tests {
     }
 
     #[test]
-    fn the_only_node_leads_everything_and_promises_what_it_wants() {
-        let alone = GroupTable::alone(node("n1"), PartitionCount::new(4).unwrap());
-        let all = Promises {
-            leads: Leads::All,
+    fn single_node_leads_all_and_closes_requested_timestamp() {
+        let alone = GroupTable::single_node(node("n1"), PartitionCount::new(4).unwrap());
+        let all = LeaderClaims {
+            leads: LeadershipClaim::All,
             through: Hlc(7),
             except: BTreeSet::new(),
         };
-        assert_eq!(promises(&alone, ids(), Hlc(7)), all);
+        assert_eq!(leader_claims(&alone, ids(), Hlc(7)), all);
         assert_eq!(term(&alone, PartitionId(2)), Some(Term(0)));
         // A partition that the node does not hold yet is excluded.
         alone.set_held(PartitionId(2), false);
         let others = [P, Q, PartitionId(3)].map(|partition| (partition, Term(0)));
-        assert_eq!(promises(&alone, ids(), Hlc(7)).leads, Leads::These(others.into()));
+        assert_eq!(
+            leader_claims(&alone, ids(), Hlc(7)).leads,
+            LeadershipClaim::Partitions(others.into())
+        );
         assert_eq!(term(&alone, PartitionId(2)), None);
     }
 
     #[test]
-    fn one_of_several_names_what_it_leads_and_where_its_promise_does_not_hold() {
-        let groups = of_four_partitions();
-        let nothing = promises(&groups, ids(), Hlc(9));
-        assert_eq!((nothing.leads, nothing.through), (Leads::nothing(), Hlc::ZERO));
+    fn member_reports_led_partitions_and_exceptions() {
+        let groups = four_partition_table();
+        let nothing = leader_claims(&groups, ids(), Hlc(9));
+        assert_eq!(
+            (nothing.leads, nothing.through),
+            (LeadershipClaim::empty(), Hlc::ZERO)
+        );
         lead(&groups, P, 5);
         lead(&groups, Q, 8);
         // Elected, but the barrier entry has not been applied yet.
         groups.update(PartitionId(2), |group| {
             group.leader = Some((node("n1"), Term(4)));
         });
-        let said = promises(&groups, ids(), Hlc(9));
-        assert_eq!(said.leads, Leads::These([(P, Term(3)), (Q, Term(3))].into()));
-        assert_eq!((said.through, said.except), (Hlc(8), [P].into()));
+        let claims = leader_claims(&groups, ids(), Hlc(9));
+        assert_eq!(
+            claims.leads,
+            LeadershipClaim::Partitions([(P, Term(3)), (Q, Term(3))].into())
+        );
+        assert_eq!((claims.through, claims.except), (Hlc(8), [P].into()));
     }
 
     #[test]
-    fn leadership_that_comes_while_the_promise_is_made_is_not_promised_for() {
-        let groups = of_four_partitions();
+    fn concurrently_gained_leadership_is_excluded_from_closed_timestamp() {
+        let groups = four_partition_table();
         lead(&groups, P, 8);
         // The iterator runs after the closed timestamp is computed.
         let late = ids().inspect(|partition| {
@@ -204,19 +219,19 @@ mod tests {
                 lead(&groups, Q, 2);
             }
         });
-        let said = promises(&groups, late, Hlc(9));
-        assert!(said.leads.contains(Q) && said.except.contains(&Q));
-        assert!(!said.except.contains(&P));
+        let claims = leader_claims(&groups, late, Hlc(9));
+        assert!(claims.leads.contains(Q) && claims.except.contains(&Q));
+        assert!(!claims.except.contains(&P));
     }
 
     #[test]
-    fn a_node_answers_for_what_it_leads_of_what_was_asked() {
-        let groups = of_four_partitions();
+    fn confirmed_returns_requested_partitions_led_locally() {
+        let groups = four_partition_table();
         lead(&groups, P, 0);
         lead(&groups, Q, 0);
         let leads = confirmed(&groups, [Q, PartitionId(2)].into_iter());
-        assert_eq!(leads, Leads::These([(Q, Term(3))].into()));
-        let alone = GroupTable::alone(node("n1"), PartitionCount::new(4).unwrap());
-        assert_eq!(confirmed(&alone, [Q].into_iter()), Leads::All);
+        assert_eq!(leads, LeadershipClaim::Partitions([(Q, Term(3))].into()));
+        let alone = GroupTable::single_node(node("n1"), PartitionCount::new(4).unwrap());
+        assert_eq!(confirmed(&alone, [Q].into_iter()), LeadershipClaim::All);
     }
 }

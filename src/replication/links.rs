@@ -15,11 +15,11 @@ use crate::partition::PartitionHandle;
 use crate::peers::error::ConnectionError;
 use crate::peers::serve_rows;
 use crate::peers::streams::{next, unexpected};
-use crate::peers::{PeerService, question};
+use crate::peers::{PeerService, query};
 use crate::ports::clock::Clock as _;
 use crate::ports::error_chain;
 use crate::ports::link::{Connection, Stream};
-use crate::replication::heartbeats::Told;
+use crate::replication::heartbeats::ReportedState;
 use crate::replication::leading;
 use crate::replication::serve_fetch::{self, FetchSpan};
 use crate::replication::shipper::{self, ShipperHandle, ShipperMessage};
@@ -42,13 +42,13 @@ pub(crate) struct Peer {
 }
 
 /// Unregisters an inbound connection when its session ends.
-struct Accepted<'a> {
+struct InboundGuard<'a> {
     links: &'a Links,
     peer: &'a Peer,
     number: u64,
 }
 
-impl Drop for Accepted<'_> {
+impl Drop for InboundGuard<'_> {
     fn drop(&mut self) {
         if self.peer.link.remove_inbound(self.number) {
             self.links.leaders_changed(&self.peer.region);
@@ -57,9 +57,9 @@ impl Drop for Accepted<'_> {
 }
 
 impl Links {
-    fn peer(&self, theirs: &Introduction) -> Peer {
-        let region = self.context.peer(&theirs.region);
-        let known = region.and_then(|region| Some((region, region.link(&theirs.node)?)));
+    fn peer(&self, remote: &Introduction) -> Peer {
+        let region = self.context.peer(&remote.region);
+        let known = region.and_then(|region| Some((region, region.link(&remote.node)?)));
         let (region, link) = known.expect("the handshake has checked that region and node are known");
         Peer {
             region: Arc::clone(region),
@@ -69,9 +69,12 @@ impl Links {
 
     /// Returns the peer of a new connection and records whether its auth key differs from the local
     /// key.
-    fn met(&self, theirs: &Introduction) -> Peer {
-        let (peer, own) = (self.peer(theirs), self.context.access.rules.auth_key_mark());
-        peer.link.set_has_other_auth_key(theirs.auth_key != own);
+    fn on_connected(&self, remote: &Introduction) -> Peer {
+        let (peer, local) = (
+            self.peer(remote),
+            self.context.access.rules.auth_key_fingerprint(),
+        );
+        peer.link.set_auth_key_mismatch(remote.auth_key != local);
         peer
     }
 
@@ -87,13 +90,13 @@ impl PeerService for Links {
         region.is_some_and(|region| region.is_paused())
     }
 
-    async fn dialled(
+    async fn run_outbound(
         &self,
-        theirs: &Introduction,
+        remote: &Introduction,
         connection: &Arc<dyn Connection>,
         control: Stream,
     ) -> Result<Infallible, ConnectionError> {
-        let link = self.met(theirs).link;
+        let link = self.on_connected(remote).link;
         let lanes = shipper::open_lanes(connection.as_ref(), self.context.replication.lanes).await?;
         link.set_outbound(Some(Arc::clone(connection)));
         // Pausing closes only registered connections, so recheck in case this connection raced with
@@ -103,66 +106,66 @@ impl PeerService for Links {
         }
         let handle = self.shipper(&link.peer());
         let handle = handle.expect("every configured node has a shipper");
-        shipper::carry(handle, control, lanes).await
+        shipper::run_streams(handle, control, lanes).await
     }
 
-    fn not_dialled(&self, node: &PeerNode, why: &ConnectionError) {
+    fn on_outbound_error(&self, node: &PeerNode, reason: &ConnectionError) {
         if let Some(link) = self.context.link(node) {
             link.set_outbound(None);
-            if !why.is_own_doing() {
-                link.note_error(error_chain(why), why.is_paused_by_peer());
+            if !reason.is_local_close() {
+                link.record_error(error_chain(reason), reason.is_paused_by_peer());
             }
         }
         if let Some(shipper) = self.shipper(node) {
-            shipper.tell(ShipperMessage::Disconnected);
+            shipper.send(ShipperMessage::Disconnected);
         }
     }
 
-    async fn accepted(
+    async fn run_inbound(
         &self,
-        theirs: &Introduction,
+        remote: &Introduction,
         connection: &Arc<dyn Connection>,
         mut control: Stream,
     ) -> Result<Infallible, ConnectionError> {
-        let (peer, context) = (self.met(theirs), &self.context);
+        let (peer, context) = (self.on_connected(remote), &self.context);
         let number = peer.link.add_inbound(Arc::clone(connection));
-        let _accepted = Accepted {
+        let _accepted = InboundGuard {
             links: self,
             peer: &peer,
             number: number.ok_or(ConnectionError::Paused(context.identity.region))?,
         };
         // A ping from an earlier connection may date from a previous boot.
-        peer.link.set_heard_ping(None);
+        peer.link.set_last_ping(None);
         let applied = Message::Acknowledge(context.partitions.vectors());
         control.sender.send(applied.encode()).await?;
-        let mut told = Told::begin(context.clock.tick());
+        let mut reported = ReportedState::new(context.clock.tick());
         loop {
             match next(control.receiver.as_mut(), "a heartbeat").await? {
-                Message::Heartbeat(heartbeat) => self.heard(&peer, heartbeat, &mut told)?,
-                Message::Digests { sums } => self.compare(&peer, &sums, &told)?,
+                Message::Heartbeat(heartbeat) => self.on_heartbeat(&peer, heartbeat, &mut reported)?,
+                Message::Digests { sums } => self.compare_digests(&peer, &sums, &reported)?,
                 other => return Err(unexpected(&other, "a heartbeat")),
             }
         }
     }
 
-    fn not_accepted(&self, node: &PeerNode, why: &str) {
+    fn on_inbound_error(&self, node: &PeerNode, reason: &str) {
         if let Some(link) = self.context.link(node) {
-            link.note_error(why.to_owned(), false);
+            link.record_error(reason.to_owned(), false);
         } else if let Some(region) = self.context.peer(&node.region) {
-            region.note_error(why);
+            region.record_error(reason);
         }
     }
 
     async fn serve(
         &self,
-        theirs: &Introduction,
+        remote: &Introduction,
         first: Message,
         mut stream: Stream,
     ) -> Result<(), ConnectionError> {
         let context = &self.context;
         // A failed or abandoned query ends only its stream. The connection's lanes are unaffected.
         match first {
-            Message::OpenLane { .. } => return self.serve_lane(self.peer(theirs).link, stream).await,
+            Message::OpenLane { .. } => return self.serve_lane(self.peer(remote).link, stream).await,
             Message::Fetch {
                 partition,
                 replica,
@@ -176,20 +179,20 @@ impl PeerService for Links {
                     last_seq,
                 };
                 if let Err(error) = serve_fetch::serve(context, &mut stream, &span).await {
-                    let (own, error) = (context.identity.region, error_chain(&error));
-                    tracing::warn!(%own, peer = %theirs.region, %error, "failed to serve a request for missing commits");
+                    let (local, error) = (context.identity.region, error_chain(&error));
+                    tracing::warn!(%local, peer = %remote.region, %error, "failed to serve a request for missing commits");
                 }
             }
-            Message::AskVectors { partitions } => {
+            Message::GetVectors { partitions } => {
                 let applied = Message::Vectors(leading::applied(context, &partitions));
                 let _ = stream.sender.send(applied.encode()).await;
             }
-            Message::Question(asked) => {
-                let from = self.peer(theirs).link.peer();
-                question::answer(question::execute(context, from, &asked), stream).await;
+            Message::StreamRequest(request) => {
+                let from = self.peer(remote).link.peer();
+                query::respond(query::execute(context, from, &request), stream).await;
             }
-            asked @ (Message::AskRows { .. } | Message::AskDigest { .. }) => {
-                serve_rows::serve(context, theirs.region, asked, &mut stream).await;
+            request @ (Message::GetRows { .. } | Message::GetDigest { .. }) => {
+                serve_rows::serve(context, remote.region, request, &mut stream).await;
             }
             other => return Err(unexpected(&other, "a lane or a query")),
         }

@@ -7,9 +7,7 @@
 //! [`PeerRegion`](crate::context::peer_region::PeerRegion) the state for a whole region. Decisions
 //! about what to fetch from which region belong in `model/replication`.
 
-mod ask_regions;
 mod digest_alarm;
-mod filler;
 mod heartbeats;
 mod inbound;
 #[cfg(test)]
@@ -17,9 +15,11 @@ pub(crate) mod kit_test;
 mod lane;
 mod leading;
 mod links;
+mod region_survey;
+mod resync;
 mod serve_fetch;
 pub mod shipper;
 mod shipping;
 
-pub(crate) use filler::Filler;
 pub(crate) use links::Links;
+pub(crate) use resync::Resyncer;

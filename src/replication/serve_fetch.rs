@@ -53,7 +53,7 @@ pub(super) async fn serve(
         let (store, span) = (Arc::clone(&context.store), *span);
         // Offload the work, since reading may block and compressing a large batch is slow.
         let read = move || -> Result<Option<(Packer, Bytes, Seq)>, ReadError> {
-            let commits = read_some(store.as_ref(), span, next)?;
+            let commits = read_batch(store.as_ref(), span, next)?;
             let Some(last) = commits.last().map(|(_, last)| *last) else {
                 return Ok(None);
             };
@@ -63,12 +63,14 @@ pub(super) async fn serve(
             });
             Ok(Some((packer, Message::Fetched(packed).encode(), last)))
         };
-        let read = match context.blocking.run_behind(read).await {
+        let read = match context.blocking.run_background(read).await {
             Ok(read) => read?,
             Err(_) => break, // The runtime is shutting down.
         };
-        let Some((kept, frame, last)) = read else { break };
-        packer = kept;
+        let Some((returned_packer, frame, last)) = read else {
+            break;
+        };
+        packer = returned_packer;
         stream.sender.send(frame).await?;
         next = last + 1;
     }
@@ -82,19 +84,19 @@ pub(super) async fn serve(
 
 /// Reads one batch of commits from `span`, starting at `next`. Returns each commit with its last
 /// sequence number.
-fn read_some(store: &dyn Store, span: FetchSpan, next: Seq) -> Result<Vec<(Bytes, Seq)>, ReadError> {
+fn read_batch(store: &dyn Store, span: FetchSpan, next: Seq) -> Result<Vec<(Bytes, Seq)>, ReadError> {
     let first = Dot {
         replica: span.replica,
         seq: next,
     };
-    let (mut found, mut bytes, mut due) = (Vec::new(), 0, next);
+    let (mut found, mut bytes, mut expected_seq) = (Vec::new(), 0, next);
     commits_from(store, span.partition, first, |entry| {
         // Stop at a gap, because the requester cannot apply anything after it.
-        if entry.header.first_seq != due {
+        if entry.header.first_seq != expected_seq {
             return ControlFlow::Break(());
         }
         let last = entry.header.last().seq;
-        due = last.saturating_add(1);
+        expected_seq = last.saturating_add(1);
         bytes += entry.commit.len();
         found.push((entry.commit, last));
         // Stop when the span is complete or the batch is full.

@@ -14,7 +14,7 @@ use crate::model::limits;
 use crate::model::replication::outbox::{Hold, Outbox};
 use crate::model::tick::Tick;
 use crate::model::vector::Dot;
-use crate::ports::blocking::EndedEarly;
+use crate::ports::blocking::BlockingTaskError;
 use crate::ports::store::Store;
 use crate::storage::partition::{ReadError, commits_from};
 use crate::wire::messages::{Commits, TracedCommit};
@@ -22,10 +22,10 @@ use crate::wire::messages::{Commits, TracedCommit};
 /// Maximum number of changes read inline, which takes a few tenths of a millisecond. Normal batches
 /// are smaller. A backlog is read on another thread, because its consecutive batches would delay
 /// clients.
-const CHANGES_AT_ONCE_MAX: u64 = 32;
+const INLINE_READ_CHANGES_MAX: u64 = 32;
 
 /// An encoded commit ready to ship.
-struct Due {
+struct ReadyCommit {
     last: Dot,
     changes: u64,
     bytes: Bytes,
@@ -33,31 +33,31 @@ struct Due {
 
 /// Inclusive range of one replica's changes.
 #[derive(Clone, Copy)]
-struct Wanted {
+struct ChangeSpan {
     first: Dot,
     last_seq: u64,
 }
 
 /// Ranges to read from one partition's log.
-struct WantedPart {
+struct PartitionSpans {
     partition: PartitionId,
-    spans: Vec<Wanted>,
+    spans: Vec<ChangeSpan>,
     /// Number of further commits that the peer can accept.
-    places: u64,
+    capacity: u64,
 }
 
 /// Result of reading one partition's log.
-enum Found {
-    Due(Vec<Due>),
+enum ReadOutcome {
+    Commits(Vec<ReadyCommit>),
     /// The log is missing the next change that the peer needs.
-    Lacks(Dot),
+    Missing(Dot),
 }
 
-type ReadPart = (PartitionId, Result<Found, ReadError>);
+type ReadPart = (PartitionId, Result<ReadOutcome, ReadError>);
 
 /// Remaining capacity of a batch. One commit is always allowed, regardless of its size.
 #[derive(Clone, Copy)]
-struct Room {
+struct BatchBudget {
     changes: u64,
     bytes: usize,
 }
@@ -77,48 +77,58 @@ pub(super) struct Collected {
 ///
 /// `turn` increases with each batch on any lane, so the rotation advances once per full round of
 /// lanes. Otherwise a lane would always start with the same few partitions.
-pub(super) fn of_lane(lane: u16, lanes: u16, count: u16, turn: u16) -> impl Iterator<Item = PartitionId> {
-    let places = count.saturating_sub(lane).div_ceil(lanes);
-    (0..places).map(move |place| PartitionId(lane + (turn / lanes + place) % places * lanes))
+pub(super) fn lane_partitions(
+    lane: u16,
+    lanes: u16,
+    count: u16,
+    turn: u16,
+) -> impl Iterator<Item = PartitionId> {
+    let len = count.saturating_sub(lane).div_ceil(lanes);
+    (0..len).map(move |index| PartitionId(lane + (turn / lanes + index) % len * lanes))
 }
 
 /// Collects a lane's next batch, which is empty if nothing is ready. A partition that cannot be
 /// read is put on hold for `retry` without affecting other partitions.
 ///
 /// # Errors
-/// Returns [`EndedEarly`] if the read task panics or the runtime shuts down.
+/// Returns [`BlockingTaskError`] if the read task panics or the runtime shuts down.
 pub(super) async fn collect(
     context: &NodeContext,
     outbox: &mut Outbox,
     partitions: impl Iterator<Item = PartitionId>,
     now: Tick,
     retry: std::time::Duration,
-) -> Result<Collected, EndedEarly> {
+) -> Result<Collected, BlockingTaskError> {
     let mut parts = Vec::new();
     for partition in partitions {
         if outbox.may_send(partition, now) {
-            parts.push(WantedPart {
+            parts.push(PartitionSpans {
                 partition,
-                spans: wanted(context, outbox, partition),
-                places: outbox.places(partition) as u64,
+                spans: unsent_spans(context, outbox, partition),
+                capacity: outbox.available_commit_slots(partition) as u64,
             });
         }
     }
     let spans = parts.iter().flat_map(|part| &part.spans);
-    let waiting: u64 = spans.map(|span| span.last_seq - span.first.seq + 1).sum();
-    let room = Room {
+    let unsent: u64 = spans.map(|span| span.last_seq - span.first.seq + 1).sum();
+    let budget = BatchBudget {
         changes: context.replication.batch_changes as u64,
         bytes: limits::BATCH_BYTES_MAX,
     };
     let store = Arc::clone(&context.store);
-    let read = move || read_parts(store.as_ref(), parts, room);
-    let is_backlog = waiting > CHANGES_AT_ONCE_MAX;
-    let read = context.blocking.run_behind_if(is_backlog, read).await?;
-    Ok(take_note(context, outbox, read, now.plus(retry)))
+    let read = move || read_parts(store.as_ref(), parts, budget);
+    let is_backlog = unsent > INLINE_READ_CHANGES_MAX;
+    let read = context.blocking.run_background_if(is_backlog, read).await?;
+    Ok(assemble_batch(context, outbox, read, now.plus(retry)))
 }
 
 /// Assembles the batch and records sent commits and read failures in the outbox.
-fn take_note(context: &NodeContext, outbox: &mut Outbox, read: Vec<ReadPart>, retry_at: Tick) -> Collected {
+fn assemble_batch(
+    context: &NodeContext,
+    outbox: &mut Outbox,
+    read: Vec<ReadPart>,
+    retry_at: Tick,
+) -> Collected {
     let mut collected = Collected {
         commits: Commits::default(),
         changes: 0,
@@ -128,12 +138,12 @@ fn take_note(context: &NodeContext, outbox: &mut Outbox, read: Vec<ReadPart>, re
     };
     for (partition, result) in read {
         match result {
-            Ok(Found::Due(due)) => {
-                let mut encoded = Vec::with_capacity(due.len());
-                for commit in due {
+            Ok(ReadOutcome::Commits(commits)) => {
+                let mut encoded = Vec::with_capacity(commits.len());
+                for commit in commits {
                     collected.changes += commit.changes;
                     collected.bytes += commit.bytes.len();
-                    if let Some(traces) = context.tracer.of_commit(partition, commit.last) {
+                    if let Some(traces) = context.tracer.traces_for_commit(partition, commit.last) {
                         collected.traced.push((partition, commit.last, traces));
                     }
                     outbox.sent(partition, commit.last, commit.changes, commit.bytes.len());
@@ -143,10 +153,10 @@ fn take_note(context: &NodeContext, outbox: &mut Outbox, read: Vec<ReadPart>, re
                     collected.commits.parts.push((partition, encoded));
                 }
             }
-            Ok(Found::Lacks(first)) => {
-                if outbox.lacks(partition) {
-                    let own = context.identity.region;
-                    tracing::warn!(%own, %partition, replica = %first.replica, first_seq = first.seq, "the log no longer contains commits that a peer needs: the peer requires a resync");
+            Ok(ReadOutcome::Missing(first)) => {
+                if outbox.on_log_gap(partition) {
+                    let local = context.identity.region;
+                    tracing::warn!(%local, %partition, replica = %first.replica, first_seq = first.seq, "the log no longer contains commits that a peer needs: the peer requires a resync");
                 }
             }
             Err(error) => {
@@ -159,24 +169,24 @@ fn take_note(context: &NodeContext, outbox: &mut Outbox, read: Vec<ReadPart>, re
 }
 
 /// Returns the number of this region's changes that have not been sent.
-pub(super) fn changes_waiting(context: &NodeContext, outbox: &Outbox) -> u64 {
-    let own = context.identity.region;
+pub(super) fn unsent_changes(context: &NodeContext, outbox: &Outbox) -> u64 {
+    let local = context.identity.region;
     let ids = context.identity.partitions.ids();
     ids.map(|partition| {
-        context
-            .partitions
-            .read(partition, |view| outbox.waiting(partition, own, &view.vector))
+        context.partitions.read(partition, |view| {
+            outbox.pending_changes(partition, local, &view.vector)
+        })
     })
     .sum()
 }
 
 /// Returns the ranges of this region's unsent changes in a partition.
-fn wanted(context: &NodeContext, outbox: &Outbox, partition: PartitionId) -> Vec<Wanted> {
-    let own = context.identity.region;
+fn unsent_spans(context: &NodeContext, outbox: &Outbox, partition: PartitionId) -> Vec<ChangeSpan> {
+    let local = context.identity.region;
     // The partition table only contains durable state.
     context.partitions.read(partition, |view| {
-        let durable = view.vector.iter().filter(|dot| dot.replica.region == own);
-        let wanted = durable.map(|last| Wanted {
+        let durable = view.vector.iter().filter(|dot| dot.replica.region == local);
+        let wanted = durable.map(|last| ChangeSpan {
             first: Dot {
                 replica: last.replica,
                 seq: outbox.next_seq(partition, &last.replica),
@@ -189,17 +199,17 @@ fn wanted(context: &NodeContext, outbox: &Outbox, partition: PartitionId) -> Vec
 }
 
 /// Reads partitions until a batch is full.
-fn read_parts(store: &dyn Store, parts: Vec<WantedPart>, mut room: Room) -> Vec<ReadPart> {
+fn read_parts(store: &dyn Store, parts: Vec<PartitionSpans>, mut budget: BatchBudget) -> Vec<ReadPart> {
     let mut read = Vec::new();
     for part in parts {
-        if room.changes == 0 || room.bytes == 0 {
+        if budget.changes == 0 || budget.bytes == 0 {
             break;
         }
-        let found = read_due(store, &part, room);
-        if let Ok(Found::Due(due)) = &found {
-            for commit in due {
-                room.changes = room.changes.saturating_sub(commit.changes);
-                room.bytes = room.bytes.saturating_sub(commit.bytes.len());
+        let found = read_partition(store, &part, budget);
+        if let Ok(ReadOutcome::Commits(commits)) = &found {
+            for commit in commits {
+                budget.changes = budget.changes.saturating_sub(commit.changes);
+                budget.bytes = budget.bytes.saturating_sub(commit.bytes.len());
             }
         }
         read.push((part.partition, found));
@@ -207,29 +217,33 @@ fn read_parts(store: &dyn Store, parts: Vec<WantedPart>, mut room: Room) -> Vec<
     read
 }
 
-fn read_due(store: &dyn Store, part: &WantedPart, room: Room) -> Result<Found, ReadError> {
-    let mut due = Vec::new();
+fn read_partition(
+    store: &dyn Store,
+    part: &PartitionSpans,
+    budget: BatchBudget,
+) -> Result<ReadOutcome, ReadError> {
+    let mut commits = Vec::new();
     // Each commit has at least one change, so limiting changes also limits commits.
-    let mut left = Room {
-        changes: room.changes.min(part.places),
-        ..room
+    let mut remaining = BatchBudget {
+        changes: budget.changes.min(part.capacity),
+        ..budget
     };
     for span in &part.spans {
-        if !read_replica(store, part.partition, *span, &mut left, &mut due)? {
-            return Ok(Found::Lacks(span.first));
+        if !read_replica(store, part.partition, *span, &mut remaining, &mut commits)? {
+            return Ok(ReadOutcome::Missing(span.first));
         }
     }
-    Ok(Found::Due(due))
+    Ok(ReadOutcome::Commits(commits))
 }
 
-/// Reads as much of `wanted` as fits in the batch. Returns `false` if the log is missing the next
-/// change.
+/// Reads as much of `unsent_spans` as fits in the batch. Returns `false` if the log is missing the
+/// next change.
 fn read_replica(
     store: &dyn Store,
     partition: PartitionId,
-    wanted: Wanted,
-    left: &mut Room,
-    due: &mut Vec<Due>,
+    wanted: ChangeSpan,
+    remaining: &mut BatchBudget,
+    commits: &mut Vec<ReadyCommit>,
 ) -> Result<bool, ReadError> {
     let (mut next, mut is_full) = (wanted.first.seq, false);
     commits_from(store, partition, wanted.first, |entry| {
@@ -237,15 +251,15 @@ fn read_replica(
         if entry.header.first_seq != next || last.seq > wanted.last_seq {
             return ControlFlow::Break(());
         }
-        let is_over = entry.header.changes > left.changes || entry.commit.len() > left.bytes;
-        if is_over && !due.is_empty() {
+        let is_over = entry.header.changes > remaining.changes || entry.commit.len() > remaining.bytes;
+        if is_over && !commits.is_empty() {
             is_full = true;
             return ControlFlow::Break(());
         }
-        left.changes = left.changes.saturating_sub(entry.header.changes);
-        left.bytes = left.bytes.saturating_sub(entry.commit.len());
+        remaining.changes = remaining.changes.saturating_sub(entry.header.changes);
+        remaining.bytes = remaining.bytes.saturating_sub(entry.commit.len());
         next = last.seq + 1;
-        due.push(Due {
+        commits.push(ReadyCommit {
             last,
             changes: entry.header.changes,
             bytes: entry.commit,
@@ -263,24 +277,24 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_partition_comes_first_in_its_turn() {
+    fn rotation_puts_every_partition_first() {
         for (lanes, count) in [(4, 64), (1, 64), (3, 10), (16, 5)] {
             let batches = 0..lanes * count;
-            let first =
-                batches.filter_map(|batch| of_lane(batch % lanes, lanes, count, batch % count).next());
+            let first = batches
+                .filter_map(|batch| lane_partitions(batch % lanes, lanes, count, batch % count).next());
             let first: BTreeSet<PartitionId> = first.collect();
             assert_eq!(first.len(), usize::from(count), "{lanes} lanes");
         }
     }
 
     #[test]
-    fn a_lane_has_all_of_its_partitions() {
-        let of_lane = |turn| {
-            of_lane(1, 4, 10, turn)
+    fn rotation_includes_all_lane_partitions() {
+        let partitions_at = |turn| {
+            lane_partitions(1, 4, 10, turn)
                 .map(|partition| partition.0)
                 .collect::<Vec<_>>()
         };
-        assert_eq!(of_lane(0), [1, 5, 9]);
-        assert_eq!(of_lane(9), [9, 1, 5]);
+        assert_eq!(partitions_at(0), [1, 5, 9]);
+        assert_eq!(partitions_at(9), [9, 1, 5]);
     }
 }

@@ -13,7 +13,7 @@ use crate::wire::keys::references::{ReferenceKey, Referrer};
 use crate::wire::keys::row::RowKey;
 use crate::wire::values::decode_unused_since;
 
-pub(super) fn key_of(chunk: ChunkId, referrer: Referrer) -> Vec<u8> {
+pub(super) fn reference_key(chunk: ChunkId, referrer: Referrer) -> Vec<u8> {
     ReferenceKey { chunk, referrer }.encode()
 }
 
@@ -31,7 +31,7 @@ fn visit_referrers(
 
 /// A chunk's state in the reference index.
 #[derive(Default)]
-pub(super) struct Known {
+pub(super) struct ReferenceStatus {
     /// Whether a row or manifest references the chunk, which prevents its removal.
     pub(super) is_used: bool,
     /// Whether a row references the chunk, directly or through a manifest.
@@ -42,27 +42,27 @@ pub(super) struct Known {
     pub(super) unused_since: Option<WallTime>,
 }
 
-impl Known {
+impl ReferenceStatus {
     pub(super) fn read(store: &dyn Store, chunk: &ChunkId) -> Result<Self, StoreError> {
-        let (mut known, mut has_owner) = (Self::default(), Ok(false));
+        let (mut status, mut has_owner) = (Self::default(), Ok(false));
         visit_referrers(store, chunk, |referrer, value| {
             match referrer {
-                Some(Referrer::Nobody) => known.unused_since = decode_unused_since(value).ok(),
-                Some(Referrer::Manifest(manifest)) if manifest == *chunk => known.is_manifest = true,
+                Some(Referrer::Unreferenced) => status.unused_since = decode_unused_since(value).ok(),
+                Some(Referrer::Manifest(manifest)) if manifest == *chunk => status.is_manifest = true,
                 Some(Referrer::Manifest(manifest)) => {
-                    known.is_used = true;
-                    has_owner = row_of(store, &manifest).map(|row| row.is_some());
+                    status.is_used = true;
+                    has_owner = referencing_row(store, &manifest).map(|row| row.is_some());
                 }
                 // Conservatively treat an undecodable key as a reference.
-                Some(Referrer::Row(_)) | None => (known.is_used, has_owner) = (true, Ok(true)),
+                Some(Referrer::Row(_)) | None => (status.is_used, has_owner) = (true, Ok(true)),
             }
             match has_owner {
                 Ok(false) => ControlFlow::Continue(()),
                 _ => ControlFlow::Break(()),
             }
         })?;
-        known.has_owner = has_owner?;
-        Ok(known)
+        status.has_owner = has_owner?;
+        Ok(status)
     }
 
     /// Returns whether the chunk has had no owner for at least `time`.
@@ -79,11 +79,11 @@ pub(super) struct Referrers {
 }
 
 /// Returns the next page of chunks in the reference index, and whether more follow.
-pub(super) fn referred_after(
+pub(super) fn referenced_after(
     store: &dyn Store,
     after: Option<ChunkId>,
 ) -> Result<(BTreeMap<ChunkId, Referrers>, bool), StoreError> {
-    let all = ReferenceKey::whole_range();
+    let all = ReferenceKey::full_range();
     let from = after.map_or(all.from, |after| ReferenceKey::range(&after).to);
     let (mut found, mut has_more) = (BTreeMap::<ChunkId, Referrers>::new(), false);
     store.scan(Family::References, &from, &all.to, &mut |key, _| {
@@ -98,7 +98,7 @@ pub(super) fn referred_after(
         match key.referrer {
             Referrer::Row(_) => referrers.has_rows = true,
             Referrer::Manifest(manifest) => referrers.manifests.push(manifest),
-            Referrer::Nobody => {}
+            Referrer::Unreferenced => {}
         }
         ControlFlow::Continue(())
     })?;
@@ -106,7 +106,7 @@ pub(super) fn referred_after(
 }
 
 /// Returns a row that references the chunk directly.
-fn row_of(store: &dyn Store, chunk: &ChunkId) -> Result<Option<RowKey>, StoreError> {
+fn referencing_row(store: &dyn Store, chunk: &ChunkId) -> Result<Option<RowKey>, StoreError> {
     let mut found = None;
     visit_referrers(store, chunk, |referrer, _| match referrer {
         Some(Referrer::Row(row)) => {
@@ -125,7 +125,7 @@ pub(super) fn needed_by(store: &dyn Store, chunk: &ChunkId) -> Result<Option<Row
         needed = match referrer {
             Some(Referrer::Row(row)) => Ok(Some(row)),
             // Keep scanning past orphaned manifests, of which there may be many.
-            Some(Referrer::Manifest(manifest)) if manifest != *chunk => row_of(store, &manifest),
+            Some(Referrer::Manifest(manifest)) if manifest != *chunk => referencing_row(store, &manifest),
             _ => Ok(None),
         };
         match needed {

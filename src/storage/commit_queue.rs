@@ -13,15 +13,15 @@ use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
 use crate::model::limits;
 use crate::ports::store::{Committer, Completion, Durability, Store, StoreError, WriteSet};
 
-struct Submitted {
+struct QueuedSet {
     set: WriteSet,
     durability: Durability,
     done: Completion,
 }
 
 #[derive(Default)]
-struct Waiting {
-    submitted: VecDeque<Submitted>,
+struct QueueState {
+    submitted: VecDeque<QueuedSet>,
     bytes: usize,
     closed: bool,
     /// Whether the committer thread is asleep. A wakeup costs a system call, so it is skipped
@@ -37,7 +37,7 @@ struct Waiting {
 /// [`CommitterThread`](super::CommitterThread) or by the simulator.
 #[derive(Default)]
 pub struct CommitQueue {
-    waiting: Mutex<Waiting>,
+    waiting: Mutex<QueueState>,
     arrived: Condvar,
 }
 
@@ -48,7 +48,7 @@ impl std::fmt::Debug for CommitQueue {
 }
 
 impl CommitQueue {
-    fn lock(&self) -> MutexGuard<'_, Waiting> {
+    fn lock(&self) -> MutexGuard<'_, QueueState> {
         // Poisoning is harmless: the queue is consistent between any two statements under the lock.
         self.waiting.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -87,7 +87,7 @@ impl CommitQueue {
         }
     }
 
-    fn gather(waiting: &mut Waiting) -> Option<CommitBatch> {
+    fn gather(waiting: &mut QueueState) -> Option<CommitBatch> {
         let mut batch = CommitBatch::default();
         let mut bytes = 0;
         while let Some(next) = waiting.submitted.front() {
@@ -99,7 +99,7 @@ impl CommitQueue {
             bytes += next.set.size_bytes();
             let next = waiting.submitted.pop_front().expect("the queue is not empty");
             batch.sets.push(next.set);
-            batch.endings.push(Ending {
+            batch.completions.push(PendingCompletion {
                 durability: next.durability,
                 done: next.done,
             });
@@ -110,7 +110,7 @@ impl CommitQueue {
         waiting.is_writing.then_some(batch)
     }
 
-    fn enqueue(&self, submitted: Submitted) -> Result<(), (Completion, StoreError)> {
+    fn enqueue(&self, submitted: QueuedSet) -> Result<(), (Completion, StoreError)> {
         let mut waiting = self.lock();
         if waiting.closed {
             return Err((submitted.done, StoreError::Closed));
@@ -142,7 +142,7 @@ impl CommitQueue {
 
 impl Committer for CommitQueue {
     fn submit(&self, set: WriteSet, durability: Durability, done: Completion) {
-        let submitted = Submitted {
+        let submitted = QueuedSet {
             set,
             durability,
             done,
@@ -152,7 +152,7 @@ impl Committer for CommitQueue {
         }
     }
 
-    fn batch_under_way(&self) -> Option<u64> {
+    fn batch_in_flight(&self) -> Option<u64> {
         let waiting = self.lock();
         waiting.is_writing.then_some(waiting.batches)
     }
@@ -163,11 +163,11 @@ impl Committer for CommitQueue {
 pub struct CommitBatch {
     sets: Vec<WriteSet>,
     /// One element per write set, in the same order.
-    endings: Vec<Ending>,
+    completions: Vec<PendingCompletion>,
 }
 
 /// The requested durability and the completion callback of a write set.
-struct Ending {
+struct PendingCompletion {
     durability: Durability,
     done: Completion,
 }
@@ -189,7 +189,7 @@ impl CommitBatch {
     /// become durable at no extra cost.
     #[must_use]
     pub fn durability(&self) -> Durability {
-        let all = self.endings.iter().map(|ending| ending.durability);
+        let all = self.completions.iter().map(|completion| completion.durability);
         all.fold(Durability::Deferred, Durability::stricter)
     }
 
@@ -205,15 +205,15 @@ impl CommitBatch {
     pub fn complete(self, store: &dyn Store, result: &Result<(), StoreError>) {
         let full = matches!(result, Err(StoreError::DiskFull { .. }));
         let retry_alone = full && self.sets.len() > 1;
-        for (set, ending) in self.sets.iter().zip(self.endings) {
+        for (set, completion) in self.sets.iter().zip(self.completions) {
             // A set that may use the disk reserve must not fail because it was batched with sets
             // that may not.
             let result = if retry_alone && set.reserve_quarters() > 0 {
-                write(store, std::slice::from_ref(set), ending.durability)
+                write(store, std::slice::from_ref(set), completion.durability)
             } else {
                 result.clone()
             };
-            complete(ending.done, result);
+            complete(completion.done, result);
         }
     }
 }

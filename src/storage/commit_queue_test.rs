@@ -33,7 +33,7 @@ fn submit(queue: &CommitQueue, sender: &mpsc::Sender<Outcome>, number: usize, by
 }
 
 #[test]
-fn a_group_ends_at_its_byte_limit() {
+fn batch_ends_at_byte_limit() {
     let queue = CommitQueue::default();
     let (sender, _outcomes) = mpsc::channel();
     let half = limits::COMMIT_BATCH_BYTES_MAX / 2;
@@ -47,36 +47,36 @@ fn a_group_ends_at_its_byte_limit() {
 }
 
 #[test]
-fn a_full_queue_refuses_at_once_and_keeps_what_it_took() {
+fn full_queue_rejects_new_sets_and_keeps_queued_ones() {
     let queue = CommitQueue::default();
     let (sender, outcomes) = mpsc::channel();
     let waiting_sets = limits::COMMIT_QUEUE_SETS_MAX;
     for number in 0..=waiting_sets {
         submit(&queue, &sender, number, 2);
     }
-    let refused = StoreError::Overloaded {
+    let rejection = StoreError::Overloaded {
         waiting_sets,
         waiting_bytes: 2 * waiting_sets,
     };
-    let told: Vec<_> = outcomes.try_iter().collect();
-    assert_eq!(told, [(waiting_sets, Err(refused))]);
+    let results: Vec<_> = outcomes.try_iter().collect();
+    assert_eq!(results, [(waiting_sets, Err(rejection))]);
     assert_eq!(queue.take().unwrap().sets().len(), waiting_sets);
 }
 
 #[test]
-fn a_batch_is_under_way_until_the_next_one_is_asked_for() {
+fn batch_is_in_flight_until_next_take() {
     let queue = CommitQueue::default();
     let (sender, _outcomes) = mpsc::channel();
     submit(&queue, &sender, 0, 2);
-    assert_eq!(queue.batch_under_way(), None, "no batch has been taken yet");
+    assert_eq!(queue.batch_in_flight(), None, "no batch has been taken yet");
     assert!(queue.take().is_some());
-    let first = queue.batch_under_way();
+    let first = queue.batch_in_flight();
     submit(&queue, &sender, 1, 2);
-    assert!(first.is_some() && queue.batch_under_way() == first);
+    assert!(first.is_some() && queue.batch_in_flight() == first);
     assert!(queue.take().is_some());
-    assert!(queue.batch_under_way() > first);
+    assert!(queue.batch_in_flight() > first);
     assert!(queue.take().is_none());
-    assert_eq!(queue.batch_under_way(), None);
+    assert_eq!(queue.batch_in_flight(), None);
 }
 
 /// Writes the queued sets as one batch, as a committer would.
@@ -89,7 +89,7 @@ fn write_batch(queue: &CommitQueue, store: &MemoryStore) -> Durability {
 }
 
 #[test]
-fn a_group_of_deferred_sets_is_readable_without_an_fsync_and_safe_with_the_next_synced_one() {
+fn deferred_batch_is_readable_immediately_and_durable_after_next_sync() {
     let (store, queue) = (MemoryStore::new(), CommitQueue::default());
     let (sender, outcomes) = mpsc::channel();
     for number in 0..2 {
@@ -100,8 +100,8 @@ fn a_group_of_deferred_sets_is_readable_without_an_fsync_and_safe_with_the_next_
         );
     }
     assert_eq!(write_batch(&queue, &store), Durability::Deferred);
-    let told: Vec<_> = outcomes.try_iter().collect();
-    assert_eq!(told, [(0, Ok(())), (1, Ok(()))]);
+    let results: Vec<_> = outcomes.try_iter().collect();
+    assert_eq!(results, [(0, Ok(())), (1, Ok(()))]);
     assert!(store.get(Family::Rows, b"0").unwrap().is_some());
     assert_eq!(store.deferred_writes(), 1, "one write, and no fsync");
     store.crash(0);
@@ -116,7 +116,7 @@ fn a_group_of_deferred_sets_is_readable_without_an_fsync_and_safe_with_the_next_
 }
 
 #[test]
-fn one_synced_set_makes_its_whole_group_synced_wherever_it_stands() {
+fn one_synced_set_syncs_whole_batch() {
     for synced in 0..3 {
         let (store, queue) = (MemoryStore::new(), CommitQueue::default());
         let (sender, outcomes) = mpsc::channel();
@@ -139,7 +139,7 @@ fn one_synced_set_makes_its_whole_group_synced_wherever_it_stands() {
 }
 
 #[test]
-fn sets_take_effect_in_the_order_submitted_whatever_their_durability() {
+fn sets_apply_in_submission_order_regardless_of_durability() {
     use Durability::{Deferred, Synced};
     for durabilities in [[Deferred, Synced], [Synced, Deferred], [Deferred, Deferred]] {
         let (store, queue) = (MemoryStore::new(), CommitQueue::default());
@@ -156,7 +156,7 @@ fn sets_take_effect_in_the_order_submitted_whatever_their_durability() {
 }
 
 #[test]
-fn a_trim_that_is_written_without_its_group_is_written_as_it_was_asked_for() {
+fn trim_retried_alone_keeps_its_durability() {
     for (durability, deferred) in [(Durability::Deferred, 1), (Durability::Synced, 0)] {
         let (store, queue) = (MemoryStore::new(), CommitQueue::default());
         let (sender, outcomes) = mpsc::channel();

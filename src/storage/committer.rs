@@ -43,9 +43,9 @@ pub trait CommitObserver: Send + Sync + 'static {
 
 /// An observer that does nothing.
 #[derive(Debug, Clone, Copy, Default)]
-pub struct SilentObserver;
+pub struct NoopCommitObserver;
 
-impl CommitObserver for SilentObserver {
+impl CommitObserver for NoopCommitObserver {
     fn batch_finished(&self, _report: &CommitReport) {}
 }
 
@@ -101,8 +101,8 @@ impl Committer for CommitterThread {
         self.queue.submit(set, durability, done);
     }
 
-    fn batch_under_way(&self) -> Option<u64> {
-        self.queue.batch_under_way()
+    fn batch_in_flight(&self) -> Option<u64> {
+        self.queue.batch_in_flight()
     }
 }
 

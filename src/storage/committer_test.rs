@@ -16,8 +16,8 @@ impl CommitObserver for Reports {
     }
 }
 
-fn started() -> CommitterThread {
-    CommitterThread::start(Arc::new(MemoryStore::new()), Arc::new(SilentObserver)).unwrap()
+fn start_committer() -> CommitterThread {
+    CommitterThread::start(Arc::new(MemoryStore::new()), Arc::new(NoopCommitObserver)).unwrap()
 }
 
 fn put() -> WriteSet {
@@ -27,7 +27,7 @@ fn put() -> WriteSet {
 }
 
 #[test]
-fn closing_writes_what_waits_and_refuses_what_comes_later() {
+fn close_flushes_queue_and_rejects_later_writes() {
     let reports = Arc::new(Reports::default());
     let observer = Arc::<Reports>::clone(&reports);
     let committer = CommitterThread::start(Arc::new(MemoryStore::new()), observer).unwrap();
@@ -54,8 +54,8 @@ fn closing_writes_what_waits_and_refuses_what_comes_later() {
 }
 
 #[test]
-fn a_completion_that_panics_harms_nobody_else() {
-    let committer = started();
+fn panicking_completion_does_not_affect_other_writes() {
+    let committer = start_committer();
     let (sender, outcomes) = mpsc::channel();
     let bug = |_| panic!("injected panic in a completion callback");
     committer.submit(put(), Durability::Synced, Box::new(bug));
@@ -65,8 +65,8 @@ fn a_completion_that_panics_harms_nobody_else() {
 }
 
 #[test]
-fn a_completion_may_submit_and_may_drop_the_committer() {
-    let committer = Arc::new(started());
+fn completion_can_submit_and_drop_committer() {
+    let committer = Arc::new(start_committer());
     let (sender, outcomes) = mpsc::channel();
     let last = Arc::clone(&committer);
     let first = move |_| {

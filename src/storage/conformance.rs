@@ -7,40 +7,40 @@ use bytes::Bytes;
 use crate::ports::store::{Durability, Family, Store, StoreView, WriteSet};
 
 /// A store under test that can be closed or crashed, and then reopened.
-pub(crate) trait Lab {
+pub(crate) trait StoreHarness {
     fn store(&self) -> &dyn Store;
     /// Closes or crashes the store and reopens it.
     fn reopen(&mut self);
 }
 
-type Check = fn(&mut dyn Lab);
+type Check = fn(&mut dyn StoreHarness);
 
 const CHECKS: &[Check] = &[
-    what_was_put_is_got_per_family,
-    keys_and_values_are_any_bytes,
+    put_and_get_round_trip_per_family,
+    keys_and_values_are_binary_safe,
     values_of_4_mib_fit,
-    updates_of_a_set_take_effect_in_order,
-    sets_of_a_write_take_effect_in_order,
-    a_range_ends_before_its_end,
-    an_inverted_or_empty_range_is_nothing,
-    a_scan_is_in_byte_order_and_stops_when_told,
-    the_last_of_a_range_is_what_a_scan_ends_with,
-    a_scan_sees_one_moment,
-    a_visitor_may_use_the_store,
-    a_view_shows_one_moment,
-    pages_of_a_view_make_up_its_range,
-    views_are_apart_from_each_other,
-    a_write_is_seen_whole_or_not_at_all,
-    reads_see_writes_that_returned,
+    updates_within_a_set_apply_in_order,
+    sets_within_a_write_apply_in_order,
+    range_end_is_exclusive,
+    inverted_or_empty_range_matches_no_keys,
+    scan_is_in_byte_order_and_stops_on_break,
+    last_matches_final_scan_entry,
+    scan_reads_a_consistent_snapshot,
+    scan_visitor_can_reenter_store,
+    view_reads_a_consistent_snapshot,
+    view_pages_cover_the_range,
+    views_are_independent,
+    writes_are_atomic,
+    reads_see_completed_writes,
     synced_writes_survive,
-    a_synced_write_carries_deferred_ones,
-    writes_of_nothing_are_fine,
+    synced_write_persists_earlier_deferred_writes,
+    empty_writes_succeed,
 ];
 
 /// Runs each check against a fresh store.
-pub(crate) fn check(new_lab: &dyn Fn() -> Box<dyn Lab>) {
+pub(crate) fn check(new_harness: &dyn Fn() -> Box<dyn StoreHarness>) {
     for check in CHECKS {
-        check(new_lab().as_mut());
+        check(new_harness().as_mut());
     }
 }
 
@@ -54,7 +54,7 @@ fn write(store: &dyn Store, build: impl FnOnce(&mut WriteSet)) {
     store.write(&[set(build)], Durability::Synced).unwrap();
 }
 
-fn defer(store: &dyn Store, build: impl FnOnce(&mut WriteSet)) {
+fn write_deferred(store: &dyn Store, build: impl FnOnce(&mut WriteSet)) {
     store.write(&[set(build)], Durability::Deferred).unwrap();
 }
 
@@ -76,23 +76,23 @@ fn keys(store: &dyn Store, from: &[u8], to: &[u8]) -> Vec<Vec<u8>> {
     keys
 }
 
-fn what_was_put_is_got_per_family(lab: &mut dyn Lab) {
-    let store = lab.store();
+fn put_and_get_round_trip_per_family(harness: &mut dyn StoreHarness) {
+    let store = harness.store();
     for family in Family::ALL {
-        defer(store, |set| set.put(family, b"key", family.name().as_bytes()));
+        write_deferred(store, |set| set.put(family, b"key", family.name().as_bytes()));
     }
     for family in Family::ALL {
         let found = store.get(family, b"key").unwrap().unwrap();
         assert_eq!(found, family.name().as_bytes());
         assert_eq!(store.get(family, b"ke").unwrap(), None);
     }
-    defer(store, |set| set.delete(Family::Rows, b"key"));
+    write_deferred(store, |set| set.delete(Family::Rows, b"key"));
     assert_eq!(get(store, b"key"), None);
     assert!(store.get(Family::Log, b"key").unwrap().is_some());
 }
 
-fn keys_and_values_are_any_bytes(lab: &mut dyn Lab) {
-    let store = lab.store();
+fn keys_and_values_are_binary_safe(harness: &mut dyn StoreHarness) {
+    let store = harness.store();
     let all: Vec<u8> = (0..=u8::MAX).collect();
     for key in [&b""[..], b"\0", b"\0\0", b"\xff", &all] {
         put(store, key, key);
@@ -101,19 +101,19 @@ fn keys_and_values_are_any_bytes(lab: &mut dyn Lab) {
     assert_eq!(keys(store, b"", b"\xff\xff").len(), 5);
 }
 
-fn values_of_4_mib_fit(lab: &mut dyn Lab) {
-    let store = lab.store();
+fn values_of_4_mib_fit(harness: &mut dyn StoreHarness) {
+    let store = harness.store();
     let value: Vec<u8> = (0..4 * 1024 * 1024u32)
         .map(|n| n.wrapping_mul(2_654_435_761).to_be_bytes()[0])
         .collect();
     put(store, b"large", &value);
     assert!(get(store, b"large") == Some(value.clone()));
-    lab.reopen();
-    assert!(get(lab.store(), b"large") == Some(value));
+    harness.reopen();
+    assert!(get(harness.store(), b"large") == Some(value));
 }
 
-fn updates_of_a_set_take_effect_in_order(lab: &mut dyn Lab) {
-    let store = lab.store();
+fn updates_within_a_set_apply_in_order(harness: &mut dyn StoreHarness) {
+    let store = harness.store();
     put(store, b"b", b"before");
     write(store, |set| {
         set.put(Family::Rows, b"a", b"1");
@@ -131,8 +131,8 @@ fn updates_of_a_set_take_effect_in_order(lab: &mut dyn Lab) {
     assert_eq!(get(store, b"e"), Some(b"2".to_vec()));
 }
 
-fn sets_of_a_write_take_effect_in_order(lab: &mut dyn Lab) {
-    let store = lab.store();
+fn sets_within_a_write_apply_in_order(harness: &mut dyn StoreHarness) {
+    let store = harness.store();
     let sets = [
         set(|set| set.put(Family::Rows, b"k", b"1")),
         set(|set| set.delete_range(Family::Rows, b"k", b"l")),
@@ -142,8 +142,8 @@ fn sets_of_a_write_take_effect_in_order(lab: &mut dyn Lab) {
     assert_eq!(get(store, b"k"), Some(b"3".to_vec()));
 }
 
-fn a_range_ends_before_its_end(lab: &mut dyn Lab) {
-    let store = lab.store();
+fn range_end_is_exclusive(harness: &mut dyn StoreHarness) {
+    let store = harness.store();
     for key in [b"a", b"b", b"c", b"d"] {
         put(store, key, b"");
     }
@@ -154,20 +154,20 @@ fn a_range_ends_before_its_end(lab: &mut dyn Lab) {
     assert_eq!(get(store, b"b"), None);
 }
 
-fn an_inverted_or_empty_range_is_nothing(lab: &mut dyn Lab) {
-    put(lab.store(), b"m", b"");
-    write(lab.store(), |set| {
+fn inverted_or_empty_range_matches_no_keys(harness: &mut dyn StoreHarness) {
+    put(harness.store(), b"m", b"");
+    write(harness.store(), |set| {
         set.delete_range(Family::Rows, b"z", b"a");
         set.delete_range(Family::Rows, b"m", b"m");
     });
-    assert!(keys(lab.store(), b"z", b"a").is_empty());
-    assert!(keys(lab.store(), b"m", b"m").is_empty());
-    lab.reopen();
-    assert_eq!(keys(lab.store(), b"a", b"z"), [b"m"]);
+    assert!(keys(harness.store(), b"z", b"a").is_empty());
+    assert!(keys(harness.store(), b"m", b"m").is_empty());
+    harness.reopen();
+    assert_eq!(keys(harness.store(), b"a", b"z"), [b"m"]);
 }
 
-fn a_scan_is_in_byte_order_and_stops_when_told(lab: &mut dyn Lab) {
-    let store = lab.store();
+fn scan_is_in_byte_order_and_stops_on_break(harness: &mut dyn StoreHarness) {
+    let store = harness.store();
     for key in [&b"b"[..], b"a\xff", b"a", b"a\0", b"\x80", b"B"] {
         put(store, key, key);
     }
@@ -186,14 +186,14 @@ fn a_scan_is_in_byte_order_and_stops_when_told(lab: &mut dyn Lab) {
     assert_eq!(visited, 2);
 }
 
-fn the_last_of_a_range_is_what_a_scan_ends_with(lab: &mut dyn Lab) {
+fn last_matches_final_scan_entry(harness: &mut dyn StoreHarness) {
     for key in [&b"a"[..], b"b", b"b\0", b"c", b"d"] {
-        put(lab.store(), key, key);
+        put(harness.store(), key, key);
     }
     let check = |store: &dyn Store| {
-        let ends = [&b""[..], b"a", b"b", b"b\0", b"b\0\0", b"c", b"cc", b"d", b"z"];
-        for from in ends {
-            for to in ends {
+        let bounds = [&b""[..], b"a", b"b", b"b\0", b"b\0\0", b"c", b"cc", b"d", b"z"];
+        for from in bounds {
+            for to in bounds {
                 let last = store.last(Family::Rows, from, to).unwrap();
                 let key = last.map(|(key, value)| {
                     assert_eq!(key, value);
@@ -204,18 +204,18 @@ fn the_last_of_a_range_is_what_a_scan_ends_with(lab: &mut dyn Lab) {
         }
         assert_eq!(store.last(Family::Log, b"", b"z").unwrap(), None);
     };
-    check(lab.store());
+    check(harness.store());
     // Delete ranges at both ends and in the middle.
     for (from, to) in [(b"d", b"z"), (b"a", b"b"), (b"b", b"c")] {
-        write(lab.store(), |set| set.delete_range(Family::Rows, from, to));
-        check(lab.store());
+        write(harness.store(), |set| set.delete_range(Family::Rows, from, to));
+        check(harness.store());
     }
-    lab.reopen();
-    check(lab.store());
+    harness.reopen();
+    check(harness.store());
 }
 
-fn a_scan_sees_one_moment(lab: &mut dyn Lab) {
-    let store = lab.store();
+fn scan_reads_a_consistent_snapshot(harness: &mut dyn StoreHarness) {
+    let store = harness.store();
     for key in 0..100u8 {
         put(store, &[key], b"old");
     }
@@ -239,8 +239,8 @@ fn a_scan_sees_one_moment(lab: &mut dyn Lab) {
     assert_eq!(keys(store, &[0], &[100]).len(), 91);
 }
 
-fn a_visitor_may_use_the_store(lab: &mut dyn Lab) {
-    let store = lab.store();
+fn scan_visitor_can_reenter_store(harness: &mut dyn StoreHarness) {
+    let store = harness.store();
     put(store, b"a", b"1");
     let mut visit = |key: &[u8], value: &[u8]| {
         assert_eq!(get(store, key).as_deref(), Some(value));
@@ -257,12 +257,12 @@ fn page_keys(view: &dyn StoreView, from: &[u8], to: &[u8], bytes_max: usize) -> 
     (keys.collect(), page.is_last)
 }
 
-fn a_view_shows_one_moment(lab: &mut dyn Lab) {
-    let store = lab.store();
+fn view_reads_a_consistent_snapshot(harness: &mut dyn StoreHarness) {
+    let store = harness.store();
     for key in [b"a", b"b", b"c", b"d"] {
         put(store, key, b"old");
     }
-    defer(store, |set| set.put(Family::Names, b"n", b"old"));
+    write_deferred(store, |set| set.put(Family::Names, b"n", b"old"));
     let view = store.view().unwrap();
     write(store, |set| {
         set.put(Family::Rows, b"a", b"new");
@@ -277,16 +277,16 @@ fn a_view_shows_one_moment(lab: &mut dyn Lab) {
     assert!(page.is_last && page.entries.iter().all(|(_, value)| value == "old"));
     let seen: Vec<_> = page.entries.iter().map(|(key, _)| key.to_vec()).collect();
     assert_eq!(seen, [b"a", b"b", b"c", b"d"]);
-    let asked = [b"o", b"n", b"m"].map(|key| key.to_vec()).to_vec();
+    let requested = [b"o", b"n", b"m"].map(|key| key.to_vec()).to_vec();
     let old = Some(Bytes::from_static(b"old"));
-    assert_eq!(view.get_all(Family::Names, asked).unwrap(), [None, old, None]);
+    assert_eq!(view.get_all(Family::Names, requested).unwrap(), [None, old, None]);
 }
 
-fn pages_of_a_view_make_up_its_range(lab: &mut dyn Lab) {
+fn view_pages_cover_the_range(harness: &mut dyn StoreHarness) {
     for key in [b"a", b"b", b"c", b"d"] {
-        put(lab.store(), key, b"123");
+        put(harness.store(), key, b"123");
     }
-    let view = lab.store().view().unwrap();
+    let view = harness.store().view().unwrap();
     let all = |from, to, bytes_max| page_keys(view.as_ref(), from, to, bytes_max);
     assert_eq!(
         all(b"a", b"d", 12),
@@ -303,8 +303,8 @@ fn pages_of_a_view_make_up_its_range(lab: &mut dyn Lab) {
     assert_eq!(all(b"e", b"z", 0), (Vec::new(), true));
 }
 
-fn views_are_apart_from_each_other(lab: &mut dyn Lab) {
-    let store = lab.store();
+fn views_are_independent(harness: &mut dyn StoreHarness) {
+    let store = harness.store();
     let views = [0_u8, 1, 2].map(|round| {
         put(store, b"k", &[round]);
         store.view().unwrap()
@@ -316,13 +316,13 @@ fn views_are_apart_from_each_other(lab: &mut dyn Lab) {
     }
 }
 
-fn a_write_is_seen_whole_or_not_at_all(lab: &mut dyn Lab) {
-    let store = lab.store();
+fn writes_are_atomic(harness: &mut dyn StoreHarness) {
+    let store = harness.store();
     let members = [b"a", b"b", b"c", b"d"];
     std::thread::scope(|scope| {
         scope.spawn(|| {
             for round in 0..200u8 {
-                defer(store, |set| {
+                write_deferred(store, |set| {
                     for key in members {
                         set.put(Family::Rows, key, &[round]);
                     }
@@ -342,13 +342,13 @@ fn a_write_is_seen_whole_or_not_at_all(lab: &mut dyn Lab) {
     });
 }
 
-fn reads_see_writes_that_returned(lab: &mut dyn Lab) {
-    let store = lab.store();
+fn reads_see_completed_writes(harness: &mut dyn StoreHarness) {
+    let store = harness.store();
     std::thread::scope(|scope| {
         for thread in 0..4u8 {
             scope.spawn(move || {
                 for round in 0..100u8 {
-                    defer(store, |set| set.put(Family::Rows, &[thread], &[round]));
+                    write_deferred(store, |set| set.put(Family::Rows, &[thread], &[round]));
                     assert_eq!(get(store, &[thread]), Some(vec![round]));
                 }
             });
@@ -356,33 +356,33 @@ fn reads_see_writes_that_returned(lab: &mut dyn Lab) {
     });
 }
 
-fn synced_writes_survive(lab: &mut dyn Lab) {
+fn synced_writes_survive(harness: &mut dyn StoreHarness) {
     for round in 0..3u8 {
-        put(lab.store(), &[round], b"value");
-        let generation = lab.store().generation();
-        let recovered = lab.store().recover().unwrap();
+        put(harness.store(), &[round], b"value");
+        let generation = harness.store().generation();
+        let recovered = harness.store().recover().unwrap();
         assert_eq!(
             recovered, generation,
             "recovering a healthy store should be a no-op"
         );
-        lab.reopen();
-        assert_eq!(keys(lab.store(), b"", b"\xff").len(), usize::from(round) + 1);
+        harness.reopen();
+        assert_eq!(keys(harness.store(), b"", b"\xff").len(), usize::from(round) + 1);
     }
-    write(lab.store(), |set| set.delete(Family::Rows, &[1]));
-    lab.reopen();
-    assert_eq!(keys(lab.store(), b"", b"\xff"), [[0], [2]]);
+    write(harness.store(), |set| set.delete(Family::Rows, &[1]));
+    harness.reopen();
+    assert_eq!(keys(harness.store(), b"", b"\xff"), [[0], [2]]);
 }
 
-fn a_synced_write_carries_deferred_ones(lab: &mut dyn Lab) {
-    defer(lab.store(), |set| set.put(Family::Meta, b"cursor", b"1"));
-    put(lab.store(), b"k", b"v");
-    lab.reopen();
-    assert!(lab.store().get(Family::Meta, b"cursor").unwrap().is_some());
+fn synced_write_persists_earlier_deferred_writes(harness: &mut dyn StoreHarness) {
+    write_deferred(harness.store(), |set| set.put(Family::Meta, b"cursor", b"1"));
+    put(harness.store(), b"k", b"v");
+    harness.reopen();
+    assert!(harness.store().get(Family::Meta, b"cursor").unwrap().is_some());
 }
 
-fn writes_of_nothing_are_fine(lab: &mut dyn Lab) {
-    lab.store().write(&[], Durability::Synced).unwrap();
-    defer(lab.store(), |_| {});
-    lab.reopen();
-    assert!(keys(lab.store(), b"", b"\xff").is_empty());
+fn empty_writes_succeed(harness: &mut dyn StoreHarness) {
+    harness.store().write(&[], Durability::Synced).unwrap();
+    write_deferred(harness.store(), |_| {});
+    harness.reopen();
+    assert!(keys(harness.store(), b"", b"\xff").is_empty());
 }

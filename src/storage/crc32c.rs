@@ -44,7 +44,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn checksum_of_the_standard_check_string_is_the_published_one() {
+    fn matches_published_test_vectors() {
         assert_eq!(checksum(b"123456789"), 0xe306_9283);
         assert_eq!(checksum(b""), 0);
         assert_eq!(checksum(&[0; 32]), 0x8a91_36aa);

@@ -16,7 +16,7 @@ use crate::ports::store::{StoreError, WriteSet};
 
 #[derive(Debug, Clone, Copy)]
 struct Reading {
-    taken: Instant,
+    taken_at: Instant,
     free_bytes: u64,
     /// Bytes written by this store since the reading. Estimates how much of `free_bytes` has been
     /// used.
@@ -32,15 +32,15 @@ impl Reading {
 /// The free-space check that precedes every write.
 #[derive(Debug)]
 pub(super) struct DiskReserve {
-    folder: PathBuf,
+    dir: PathBuf,
     reserve_bytes: AtomicU64,
     reading: Mutex<Option<Reading>>,
 }
 
 impl DiskReserve {
-    pub(super) fn new(folder: PathBuf, reserve_bytes: u64) -> Self {
+    pub(super) fn new(dir: PathBuf, reserve_bytes: u64) -> Self {
         Self {
-            folder,
+            dir,
             reserve_bytes: AtomicU64::new(reserve_bytes),
             reading: Mutex::new(None),
         }
@@ -56,8 +56,8 @@ impl DiskReserve {
 
     /// Returns the bytes available to unprivileged users on the volume, bypassing the cache.
     pub(super) fn free_bytes(&self) -> Result<u64, StoreError> {
-        let volume = rustix::fs::statvfs(&self.folder).map_err(|error| StoreError::Engine {
-            path: self.folder.clone(),
+        let volume = rustix::fs::statvfs(&self.dir).map_err(|error| StoreError::Engine {
+            path: self.dir.clone(),
             detail: format!("cannot read the free space of its volume: {error}"),
         })?;
         Ok(volume.f_bavail.saturating_mul(volume.f_frsize))
@@ -69,27 +69,28 @@ impl DiskReserve {
         let quarters = sets.iter().map(WriteSet::reserve_quarters).min().unwrap_or(0);
         let reserve_bytes = self.reserve_bytes() - self.reserve_bytes() / 4 * quarters;
         // `<`: a write that leaves exactly the reserve is allowed.
-        let too_little = |reading: &Reading| reading.estimate_bytes().saturating_sub(bytes) < reserve_bytes;
+        let is_below_reserve =
+            |reading: &Reading| reading.estimate_bytes().saturating_sub(bytes) < reserve_bytes;
 
         let mut slot = self.reading.lock().unwrap_or_else(PoisonError::into_inner);
         let mut reading = match *slot {
-            Some(reading) if still_holds(&reading) => reading,
+            Some(reading) if is_fresh(&reading) => reading,
             _ => self.read()?,
         };
         // Never reject based on the estimate alone, because it counts preallocated WAL space twice.
-        if too_little(&reading) && reading.written_bytes > 0 {
+        if is_below_reserve(&reading) && reading.written_bytes > 0 {
             reading = self.read()?;
         }
-        let refused = too_little(&reading);
-        if !refused {
+        let rejected = is_below_reserve(&reading);
+        if !rejected {
             reading.written_bytes += bytes;
         }
         *slot = Some(reading);
-        if refused {
+        if rejected {
             return Err(StoreError::DiskFull {
                 free_bytes: reading.estimate_bytes(),
                 reserve_bytes: self.reserve_bytes(),
-                path: self.folder.clone(),
+                path: self.dir.clone(),
             });
         }
         Ok(())
@@ -107,7 +108,7 @@ impl DiskReserve {
                 // The space that would remain after the write.
                 free_bytes: free_bytes.saturating_sub(bytes),
                 reserve_bytes: self.reserve_bytes(),
-                path: self.folder.clone(),
+                path: self.dir.clone(),
             });
         }
         Ok(())
@@ -122,28 +123,28 @@ impl DiskReserve {
             return Err(StoreError::DiskFull {
                 free_bytes,
                 reserve_bytes: needed_bytes,
-                path: self.folder.clone(),
+                path: self.dir.clone(),
             });
         }
         Ok(())
     }
 
     /// Discards the cached reading so that the next write queries the volume.
-    pub(super) fn forget_reading(&self) {
+    pub(super) fn invalidate_reading(&self) {
         *self.reading.lock().unwrap_or_else(PoisonError::into_inner) = None;
     }
 
     fn read(&self) -> Result<Reading, StoreError> {
         Ok(Reading {
-            taken: Instant::now(),
+            taken_at: Instant::now(),
             free_bytes: self.free_bytes()?,
             written_bytes: 0,
         })
     }
 }
 
-fn still_holds(reading: &Reading) -> bool {
-    reading.taken.elapsed() < Duration::from_millis(limits::DISK_CHECK_INTERVAL_MS)
+fn is_fresh(reading: &Reading) -> bool {
+    reading.taken_at.elapsed() < Duration::from_millis(limits::DISK_CHECK_INTERVAL_MS)
         && reading.written_bytes < limits::DISK_CHECK_BYTES
 }
 
@@ -152,17 +153,17 @@ mod tests {
     use super::*;
     use crate::ports::store::Family;
 
-    fn set_of(bytes: usize) -> WriteSet {
+    fn set_with_size(bytes: usize) -> WriteSet {
         let mut set = WriteSet::new();
         set.put(Family::Rows, b"", &vec![0; bytes]);
         set
     }
 
     #[test]
-    fn a_write_that_would_eat_into_the_reserve_is_refused_until_there_is_space() {
-        let folder = tempfile::tempdir().unwrap();
-        let reserve = DiskReserve::new(folder.path().to_owned(), u64::MAX);
-        let error = reserve.admit(&[set_of(10)]).unwrap_err();
+    fn write_into_reserve_is_rejected_until_space_is_available() {
+        let dir = tempfile::tempdir().unwrap();
+        let reserve = DiskReserve::new(dir.path().to_owned(), u64::MAX);
+        let error = reserve.admit(&[set_with_size(10)]).unwrap_err();
         assert!(
             matches!(
                 error,
@@ -174,32 +175,32 @@ mod tests {
             "{error}"
         );
         reserve.set_reserve_bytes(0);
-        reserve.admit(&[set_of(10)]).unwrap();
+        reserve.admit(&[set_with_size(10)]).unwrap();
     }
 
     #[test]
     fn a_trim_may_use_half_of_the_reserve() {
-        let folder = tempfile::tempdir().unwrap();
-        let reserve = DiskReserve::new(folder.path().to_owned(), 0);
+        let dir = tempfile::tempdir().unwrap();
+        let reserve = DiskReserve::new(dir.path().to_owned(), 0);
         let free_bytes = reserve.free_bytes().unwrap();
         reserve.set_reserve_bytes(free_bytes + free_bytes / 2);
         let mut trim = WriteSet::new();
         trim.delete_range(Family::Log, b"a", b"b");
         reserve.admit(std::slice::from_ref(&trim)).unwrap();
-        assert!(reserve.admit(&[set_of(1)]).is_err());
-        assert!(reserve.admit(&[trim, set_of(1)]).is_err());
+        assert!(reserve.admit(&[set_with_size(1)]).is_err());
+        assert!(reserve.admit(&[trim, set_with_size(1)]).is_err());
     }
 
     #[test]
-    fn what_is_urgent_may_use_a_quarter_of_it() {
-        let folder = tempfile::tempdir().unwrap();
-        let reserve = DiskReserve::new(folder.path().to_owned(), 0);
+    fn urgent_write_may_use_a_quarter_of_the_reserve() {
+        let dir = tempfile::tempdir().unwrap();
+        let reserve = DiskReserve::new(dir.path().to_owned(), 0);
         let free_bytes = reserve.free_bytes().unwrap();
-        let mut urgent = set_of(1);
-        urgent.be_urgent();
+        let mut urgent = set_with_size(1);
+        urgent.mark_urgent();
         reserve.set_reserve_bytes(free_bytes + free_bytes / 8);
         reserve.admit(std::slice::from_ref(&urgent)).unwrap();
-        assert!(reserve.admit(&[set_of(1)]).is_err());
+        assert!(reserve.admit(&[set_with_size(1)]).is_err());
         reserve.set_reserve_bytes(free_bytes + free_bytes / 2);
         assert!(reserve.admit(&[urgent]).is_err());
     }

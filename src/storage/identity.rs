@@ -55,14 +55,14 @@ pub struct ExpectedIdentity {
 pub enum IdentityError {
     /// The directory belongs to a different cluster, region or node.
     #[error(
-        "the data directory {folder} belongs to {what} {found}, but this process was started as \
-         {what} {expected}; start it with the data directory of {what} {expected} (or an empty \
-         one), or as {what} {found}"
+        "the data directory {dir} belongs to {kind} {found}, but this process was started as \
+         {kind} {expected}; start it with the data directory of {kind} {expected} (or an empty \
+         one), or as {kind} {found}"
     )]
-    Other {
-        folder: PathBuf,
+    OwnerMismatch {
+        dir: PathBuf,
         /// `cluster`, `region` or `node`.
-        what: &'static str,
+        kind: &'static str,
         /// The stored value.
         found: String,
         /// The configured value.
@@ -70,12 +70,12 @@ pub enum IdentityError {
     },
     /// The directory was created with a different partition count.
     #[error(
-        "the data directory {folder} has {found} partitions, but the configuration specifies \
+        "the data directory {dir} has {found} partitions, but the configuration specifies \
          {expected}; the count is fixed when a cluster is created: set it back to {found}, or \
          start with an empty data directory in a new cluster"
     )]
-    OtherPartitions {
-        folder: PathBuf,
+    PartitionCountMismatch {
+        dir: PathBuf,
         /// The stored partition count.
         found: u16,
         /// The configured partition count.
@@ -83,11 +83,11 @@ pub enum IdentityError {
     },
     /// The directory was written by a newer version of Atoll.
     #[error(
-        "the data directory {folder} has format {found}, but this version of atoll reads formats \
-         up to {supported}; use the version of atoll that wrote it, or a newer one"
+        "the data directory {dir} has format {found}, but this version of atoll reads formats up \
+         to {supported}; use the version of atoll that wrote it, or a newer one"
     )]
     Newer {
-        folder: PathBuf,
+        dir: PathBuf,
         /// The stored format version.
         found: u64,
         /// The format version that this binary reads.
@@ -95,12 +95,12 @@ pub enum IdentityError {
     },
     /// The directory has an older format whose records this version would misinterpret.
     #[error(
-        "the data directory {folder} has format {found}, but this version of atoll reads only \
+        "the data directory {dir} has format {found}, but this version of atoll reads only \
          format {supported}, which stores records differently; use the version of atoll that \
          wrote it, or start with empty data directories in all regions and reload the data"
     )]
     Older {
-        folder: PathBuf,
+        dir: PathBuf,
         /// The stored format version.
         found: u64,
         /// The format version that this binary reads.
@@ -108,26 +108,26 @@ pub enum IdentityError {
     },
     /// The directory contains data but no identity.
     #[error(
-        "the data directory {folder} contains data but no identity; it is corrupt or is not an \
+        "the data directory {dir} contains data but no identity; it is corrupt or is not an \
          atoll data directory: use another directory, or restore this one from a backup"
     )]
-    Missing { folder: PathBuf },
+    Missing { dir: PathBuf },
     /// The identity cannot be parsed.
     #[error(
-        "the identity of the data directory {folder} cannot be read ({text:?}); restore the \
+        "the identity of the data directory {dir} cannot be read ({text:?}); restore the \
          directory from a backup"
     )]
     Unreadable {
-        folder: PathBuf,
+        dir: PathBuf,
         /// The stored value, truncated to 200 bytes.
         text: String,
         #[source]
         source: serde_json::Error,
     },
     /// The store failed.
-    #[error("the identity of the data directory {folder} could not be read or written")]
+    #[error("the identity of the data directory {dir} could not be read or written")]
     Store {
-        folder: PathBuf,
+        dir: PathBuf,
         #[source]
         source: StoreError,
     },
@@ -140,17 +140,15 @@ pub enum IdentityError {
 /// Returns [`IdentityError`] without changing the directory.
 pub fn check_or_create(
     store: &dyn Store,
-    folder: &Path,
+    dir: &Path,
     expected: &ExpectedIdentity,
 ) -> Result<Identity, IdentityError> {
-    if let Some(found) = read(store, folder)? {
-        compare(folder, &found, expected)?;
+    if let Some(found) = read(store, dir)? {
+        compare(dir, &found, expected)?;
         return Ok(found);
     }
-    if holds_data(store).map_err(|source| failed(folder, source))? {
-        return Err(IdentityError::Missing {
-            folder: folder.to_owned(),
-        });
+    if holds_data(store).map_err(|source| store_error(dir, source))? {
+        return Err(IdentityError::Missing { dir: dir.to_owned() });
     }
     let identity = Identity {
         format_version: FORMAT_VERSION,
@@ -158,13 +156,13 @@ pub fn check_or_create(
         region: expected.region,
         node: expected.node,
         partitions: expected.partitions,
-        incarnation: if mutation::is_on(Mutation::OneIncarnationOfAllDisks) {
+        incarnation: if mutation::is_on(Mutation::ReuseNodeIncarnation) {
             Incarnation::FIRST
         } else {
-            Incarnation::begin(expected.now, None)
+            Incarnation::starting_at(expected.now, None)
         },
     };
-    write(store, folder, &identity)?;
+    write(store, dir, &identity)?;
     Ok(identity)
 }
 
@@ -173,11 +171,11 @@ pub fn check_or_create(
 /// # Errors
 /// [`IdentityError::Newer`], [`IdentityError::Older`], [`IdentityError::Unreadable`],
 /// [`IdentityError::Store`].
-pub fn read(store: &dyn Store, folder: &Path) -> Result<Option<Identity>, IdentityError> {
+pub fn read(store: &dyn Store, dir: &Path) -> Result<Option<Identity>, IdentityError> {
     let bytes = store
         .get(Family::Meta, IDENTITY_KEY)
-        .map_err(|source| failed(folder, source))?;
-    bytes.map(|bytes| decode(folder, &bytes)).transpose()
+        .map_err(|source| store_error(dir, source))?;
+    bytes.map(|bytes| decode(dir, &bytes)).transpose()
 }
 
 /// Durably starts a new incarnation for a region that was restored from a backup or readmitted. The
@@ -187,37 +185,35 @@ pub fn read(store: &dyn Store, folder: &Path) -> Result<Option<Identity>, Identi
 /// See [`read`]. Returns [`IdentityError::Missing`] if the directory has no identity.
 pub fn bump_incarnation(
     store: &dyn Store,
-    folder: &Path,
+    dir: &Path,
     now: WallTime,
     known: Option<Incarnation>,
 ) -> Result<Identity, IdentityError> {
-    let mut identity = read(store, folder)?.ok_or_else(|| IdentityError::Missing {
-        folder: folder.to_owned(),
-    })?;
-    identity.incarnation = Incarnation::begin(now, known.max(Some(identity.incarnation)));
-    write(store, folder, &identity)?;
+    let mut identity = read(store, dir)?.ok_or_else(|| IdentityError::Missing { dir: dir.to_owned() })?;
+    identity.incarnation = Incarnation::starting_at(now, known.max(Some(identity.incarnation)));
+    write(store, dir, &identity)?;
     Ok(identity)
 }
 
-fn compare(folder: &Path, found: &Identity, expected: &ExpectedIdentity) -> Result<(), IdentityError> {
+fn compare(dir: &Path, found: &Identity, expected: &ExpectedIdentity) -> Result<(), IdentityError> {
     let names = [
         ("cluster", found.cluster.to_string(), expected.cluster.to_string()),
         ("region", found.region.to_string(), expected.region.to_string()),
         ("node", found.node.to_string(), expected.node.to_string()),
     ];
-    for (what, found, expected) in names {
+    for (kind, found, expected) in names {
         if found != expected {
-            return Err(IdentityError::Other {
-                folder: folder.to_owned(),
-                what,
+            return Err(IdentityError::OwnerMismatch {
+                dir: dir.to_owned(),
+                kind,
                 found,
                 expected,
             });
         }
     }
     if found.partitions != expected.partitions {
-        return Err(IdentityError::OtherPartitions {
-            folder: folder.to_owned(),
+        return Err(IdentityError::PartitionCountMismatch {
+            dir: dir.to_owned(),
             found: found.partitions.get(),
             expected: expected.partitions.get(),
         });
@@ -231,44 +227,44 @@ pub(crate) fn encode(identity: &Identity) -> Vec<u8> {
 }
 
 /// Parses the output of [`encode`].
-pub(crate) fn decode(folder: &Path, bytes: &[u8]) -> Result<Identity, IdentityError> {
+pub(crate) fn decode(dir: &Path, bytes: &[u8]) -> Result<Identity, IdentityError> {
     /// The only field that every format version is guaranteed to have.
     #[derive(Deserialize)]
-    struct Promise {
+    struct FormatHeader {
         format_version: u64,
     }
     let unreadable = |source| {
         let text = String::from_utf8_lossy(&bytes[..bytes.len().min(200)]).into_owned();
         IdentityError::Unreadable {
-            folder: folder.to_owned(),
+            dir: dir.to_owned(),
             text,
             source,
         }
     };
-    let promise: Promise = serde_json::from_slice(bytes).map_err(unreadable)?;
-    if promise.format_version > u64::from(FORMAT_VERSION) {
+    let header: FormatHeader = serde_json::from_slice(bytes).map_err(unreadable)?;
+    if header.format_version > u64::from(FORMAT_VERSION) {
         return Err(IdentityError::Newer {
-            folder: folder.to_owned(),
-            found: promise.format_version,
+            dir: dir.to_owned(),
+            found: header.format_version,
             supported: FORMAT_VERSION,
         });
     }
-    if promise.format_version < u64::from(FORMAT_VERSION) {
+    if header.format_version < u64::from(FORMAT_VERSION) {
         return Err(IdentityError::Older {
-            folder: folder.to_owned(),
-            found: promise.format_version,
+            dir: dir.to_owned(),
+            found: header.format_version,
             supported: FORMAT_VERSION,
         });
     }
     serde_json::from_slice(bytes).map_err(unreadable)
 }
 
-fn write(store: &dyn Store, folder: &Path, identity: &Identity) -> Result<(), IdentityError> {
+fn write(store: &dyn Store, dir: &Path, identity: &Identity) -> Result<(), IdentityError> {
     let mut set = WriteSet::new();
     set.put(Family::Meta, IDENTITY_KEY, &encode(identity));
     store
         .write(&[set], Durability::Synced)
-        .map_err(|source| failed(folder, source))
+        .map_err(|source| store_error(dir, source))
 }
 
 fn holds_data(store: &dyn Store) -> Result<bool, StoreError> {
@@ -283,9 +279,9 @@ fn holds_data(store: &dyn Store) -> Result<bool, StoreError> {
     Ok(found)
 }
 
-fn failed(folder: &Path, source: StoreError) -> IdentityError {
+fn store_error(dir: &Path, source: StoreError) -> IdentityError {
     IdentityError::Store {
-        folder: folder.to_owned(),
+        dir: dir.to_owned(),
         source,
     }
 }

@@ -19,7 +19,7 @@ fn at(seconds: u64) -> WallTime {
     WallTime::from_millis(seconds * 1000)
 }
 
-fn folder() -> &'static Path {
+fn data_dir() -> &'static Path {
     Path::new("/data/a")
 }
 
@@ -30,40 +30,40 @@ fn put(store: &MemoryStore, family: Family, key: &[u8], value: &[u8]) {
 }
 
 #[test]
-fn the_bytes_of_an_identity_are_fixed_for_ever() {
+fn identity_encoding_is_stable() {
     let store = MemoryStore::new();
-    check_or_create(&store, folder(), &expected()).unwrap();
+    check_or_create(&store, data_dir(), &expected()).unwrap();
     let found = store.get(Family::Meta, b"\x01identity").unwrap().unwrap();
     assert_eq!(found, GOLDEN);
 }
 
 #[test]
-fn an_empty_folder_becomes_ours_and_is_found_again_after_a_crash() {
+fn identity_is_created_in_empty_dir_and_survives_crash() {
     let store = MemoryStore::new();
-    assert_eq!(read(&store, folder()).unwrap(), None);
-    let created = check_or_create(&store, folder(), &expected()).unwrap();
+    assert_eq!(read(&store, data_dir()).unwrap(), None);
+    let created = check_or_create(&store, data_dir(), &expected()).unwrap();
     assert_eq!(created.incarnation, Incarnation(1_800_000_000));
     store.crash(0);
-    assert_eq!(check_or_create(&store, folder(), &expected()).unwrap(), created);
+    assert_eq!(check_or_create(&store, data_dir(), &expected()).unwrap(), created);
 }
 
 #[test]
-fn a_new_incarnation_is_durable_and_still_ours() {
+fn new_incarnation_is_durable_and_passes_identity_check() {
     let store = MemoryStore::new();
     assert!(matches!(
-        bump_incarnation(&store, folder(), at(5), None),
+        bump_incarnation(&store, data_dir(), at(5), None),
         Err(IdentityError::Missing { .. })
     ));
-    check_or_create(&store, folder(), &expected()).unwrap();
-    let bumped = bump_incarnation(&store, folder(), at(5), None).unwrap();
+    check_or_create(&store, data_dir(), &expected()).unwrap();
+    let bumped = bump_incarnation(&store, data_dir(), at(5), None).unwrap();
     assert_eq!(bumped.incarnation, Incarnation(1_800_000_001));
     store.crash(0);
-    assert_eq!(check_or_create(&store, folder(), &expected()).unwrap(), bumped);
+    assert_eq!(check_or_create(&store, data_dir(), &expected()).unwrap(), bumped);
 }
 
 #[test]
-fn a_folder_of_somebody_else_or_of_another_version_is_refused_in_words() {
-    for (ours, found, words) in [
+fn mismatched_identity_or_format_is_rejected_with_reason() {
+    for (original, found, expected_text) in [
         ("atoll", "other", "belongs to cluster other"),
         ("us-east\"", "eu-west\"", "belongs to region eu-west"),
         ("us-east-1", "us-east-2", "belongs to node us-east-2"),
@@ -76,20 +76,23 @@ fn a_folder_of_somebody_else_or_of_another_version_is_refused_in_words() {
         (GOLDEN, "\u{fffd}", "cannot be read"),
     ] {
         let store = MemoryStore::new();
-        let found = GOLDEN.replacen(ours, found, 1);
+        let found = GOLDEN.replacen(original, found, 1);
         put(&store, Family::Meta, IDENTITY_KEY, found.as_bytes());
-        let error = check_or_create(&store, folder(), &expected()).unwrap_err();
-        let said = error.to_string();
-        assert!(said.contains(words) && said.contains("/data/a"), "{said}");
+        let error = check_or_create(&store, data_dir(), &expected()).unwrap_err();
+        let message = error.to_string();
+        assert!(
+            message.contains(expected_text) && message.contains("/data/a"),
+            "{message}"
+        );
     }
 }
 
 #[test]
-fn data_without_an_identity_are_not_taken_over() {
+fn data_without_identity_is_rejected() {
     for family in Family::ALL {
         let store = MemoryStore::new();
         put(&store, family, b"\x00something", b"");
-        let error = check_or_create(&store, folder(), &expected()).unwrap_err();
+        let error = check_or_create(&store, data_dir(), &expected()).unwrap_err();
         assert!(
             matches!(error, IdentityError::Missing { .. }),
             "{family:?}: {error}"

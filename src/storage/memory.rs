@@ -19,7 +19,7 @@ use crate::ports::store::{
 
 type Rows = BTreeMap<Bytes, Bytes>;
 /// The previous values of the keys that a write changed, in the order it changed them.
-type Before = Vec<(Family, Bytes, Option<Bytes>)>;
+type UndoRecord = Vec<(Family, Bytes, Option<Bytes>)>;
 
 /// One map per family. The maps are shared copy-on-write with views and running scans.
 #[derive(Debug, Default, Clone)]
@@ -34,8 +34,8 @@ impl Tables {
         Arc::make_mut(&mut self.0[family as usize])
     }
 
-    fn apply(&mut self, sets: &[WriteSet]) -> Before {
-        let mut before = Before::new();
+    fn apply(&mut self, sets: &[WriteSet]) -> UndoRecord {
+        let mut before = UndoRecord::new();
         for (family, update) in sets.iter().flat_map(WriteSet::iter) {
             let rows = self.rows_mut(family);
             match update {
@@ -62,7 +62,7 @@ impl Tables {
         before
     }
 
-    fn undo(&mut self, before: Before) {
+    fn undo(&mut self, before: UndoRecord) {
         for (family, key, value) in before.into_iter().rev() {
             let rows = self.rows_mut(family);
             match value {
@@ -88,7 +88,7 @@ struct State {
     /// The data visible to reads.
     live: Tables,
     /// Undo records for the writes since the last sync, oldest first.
-    deferred: Vec<Before>,
+    deferred: Vec<UndoRecord>,
     /// A write that failed after reaching the WAL.
     landed: Option<Vec<WriteSet>>,
     full: bool,
@@ -96,7 +96,7 @@ struct State {
     view_error: Option<StoreError>,
     read_error: Option<StoreError>,
     /// Set after a failed write. The next write reopens the store first.
-    suspect: bool,
+    needs_reopen: bool,
     generation: u64,
 }
 
@@ -107,7 +107,7 @@ impl State {
         if let Some(sets) = self.landed.take() {
             self.live.apply(&sets);
         }
-        self.suspect = false;
+        self.needs_reopen = false;
         self.generation += 1;
     }
 }
@@ -133,8 +133,8 @@ impl MemoryStore {
         if keep_deferred <= state.deferred.len() {
             state.landed = None;
         }
-        let kept = keep_deferred.min(state.deferred.len());
-        for lost in state.deferred.split_off(kept).into_iter().rev() {
+        let surviving = keep_deferred.min(state.deferred.len());
+        for lost in state.deferred.split_off(surviving).into_iter().rev() {
             state.live.undo(lost);
         }
         state.failures.clear();
@@ -187,7 +187,7 @@ fn half_open<'a>(from: &'a [u8], to: &'a [u8]) -> (Bound<&'a [u8]>, Bound<&'a [u
     (Bound::Included(from), Bound::Excluded(to))
 }
 
-fn nowhere() -> PathBuf {
+fn placeholder_path() -> PathBuf {
     PathBuf::from("memory")
 }
 
@@ -235,17 +235,17 @@ impl Store for MemoryStore {
             return Err(StoreError::DiskFull {
                 free_bytes: 0,
                 reserve_bytes: 0,
-                path: nowhere(),
+                path: placeholder_path(),
             });
         }
-        if state.suspect {
+        if state.needs_reopen {
             state.reopen();
         }
         if let Some(outcome) = state.failures.pop() {
             state.landed = (outcome == FailedWrite::Landed).then(|| sets.to_vec());
-            state.suspect = true;
+            state.needs_reopen = true;
             return Err(StoreError::OutcomeUnknown {
-                path: nowhere(),
+                path: placeholder_path(),
                 detail: "injected failure".to_owned(),
             });
         }
@@ -263,12 +263,12 @@ impl Store for MemoryStore {
 
     fn recover(&self) -> Result<u64, StoreError> {
         let mut state = self.state();
-        if state.suspect {
+        if state.needs_reopen {
             if state.full {
                 return Err(StoreError::DiskFull {
                     free_bytes: 0,
                     reserve_bytes: 0,
-                    path: nowhere(),
+                    path: placeholder_path(),
                 });
             }
             state.reopen();
@@ -303,11 +303,11 @@ impl StoreView for MemoryView {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::storage::conformance::{self, Lab};
+    use crate::storage::conformance::{self, StoreHarness};
 
-    struct MemoryLab(MemoryStore);
+    struct MemoryFixture(MemoryStore);
 
-    impl Lab for MemoryLab {
+    impl StoreHarness for MemoryFixture {
         fn store(&self) -> &dyn Store {
             &self.0
         }
@@ -328,12 +328,12 @@ mod tests {
     }
 
     #[test]
-    fn the_memory_store_is_a_store() {
-        conformance::check(&|| Box::new(MemoryLab(MemoryStore::new())));
+    fn passes_conformance_suite() {
+        conformance::check(&|| Box::new(MemoryFixture(MemoryStore::new())));
     }
 
     #[test]
-    fn a_crash_keeps_synced_writes_and_the_chosen_prefix_of_the_others() {
+    fn crash_keeps_synced_writes_and_prefix_of_deferred_writes() {
         let store = MemoryStore::new();
         store.write(&put(b"a"), Durability::Deferred).unwrap();
         store.write(&put(b"b"), Durability::Synced).unwrap();
@@ -350,7 +350,7 @@ mod tests {
     }
 
     #[test]
-    fn a_full_store_reads_and_trims_and_writes_again_when_there_is_space() {
+    fn full_store_allows_reads_and_trims_and_recovers() {
         let store = MemoryStore::new();
         store.write(&put(b"a"), Durability::Synced).unwrap();
         store.set_full(true);
@@ -368,7 +368,7 @@ mod tests {
     }
 
     #[test]
-    fn a_write_of_unknown_outcome_becomes_known_when_the_generation_counts_on() {
+    fn recovery_resolves_unknown_write_outcome() {
         for (outcome, expected) in [(FailedWrite::Lost, 1), (FailedWrite::Landed, 2)] {
             let store = MemoryStore::new();
             store.write(&put(b"a"), Durability::Deferred).unwrap();

@@ -34,7 +34,7 @@ mod stopping_store;
 
 pub use chunks::{ChunkMemory, FileChunks, MemoryChunks};
 pub use commit_queue::{CommitBatch, CommitQueue};
-pub use committer::{CommitObserver, CommitReport, CommitterThread, SilentObserver};
+pub use committer::{CommitObserver, CommitReport, CommitterThread, NoopCommitObserver};
 pub use identity::{
     ExpectedIdentity, FORMAT_VERSION, IDENTITY_KEY, Identity, IdentityError, bump_incarnation,
     check_or_create, read,

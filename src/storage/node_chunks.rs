@@ -22,14 +22,16 @@ use crate::model::object::ChunkId;
 use crate::ports::blocking::BlockingWork;
 use crate::ports::chunks::{ChunkError, ChunkPage, ChunkStore, IsUsed};
 use crate::ports::store::{Committer, Durability, Family, Store, StoreError, WriteSet};
-use crate::storage::chunk_references::{Known, Referrers, key_of, needed_by, referred_after};
+use crate::storage::chunk_references::{
+    ReferenceStatus, Referrers, needed_by, reference_key, referenced_after,
+};
 use crate::wire::keys::references::Referrer;
 use crate::wire::manifest;
 use crate::wire::values::encode_unused_since;
 
 /// Maximum number of index changes per write set. Sets this small are accepted even on a full disk
 /// ([`WriteSet::is_trim`]).
-const CHANGES_TOGETHER: usize = 128;
+const CHANGES_PER_WRITE: usize = 128;
 /// An index key and its new value. `None` deletes the key.
 type Change = (Vec<u8>, Option<Vec<u8>>);
 
@@ -43,34 +45,34 @@ pub struct Garbage {
 
 /// The result of checking a page of chunks against the reference index.
 #[derive(Default)]
-struct Looked {
+struct GarbageScan {
     /// Updates to apply to the index.
     changes: Vec<Change>,
     garbage: Vec<Garbage>,
 }
 
-impl Looked {
-    fn at(
+impl GarbageScan {
+    fn run(
         store: &dyn Store,
         chunks: Vec<ChunkId>,
         grace: Duration,
         now: WallTime,
     ) -> Result<Self, StoreError> {
-        let mut looked = Self::default();
+        let mut scan = Self::default();
         for chunk in chunks {
-            let known = Known::read(store, &chunk)?;
-            let note = |value| (key_of(chunk, Referrer::Nobody), value);
-            match known.unused_since {
-                Some(_) if known.has_owner => looked.changes.push(note(None)),
-                None if !known.has_owner => looked.changes.push(note(Some(encode_unused_since(now)))),
-                Some(_) if known.is_unused_for(grace, now) => looked.garbage.push(Garbage {
+            let status = ReferenceStatus::read(store, &chunk)?;
+            let unused_marker = |value| (reference_key(chunk, Referrer::Unreferenced), value);
+            match status.unused_since {
+                Some(_) if status.has_owner => scan.changes.push(unused_marker(None)),
+                None if !status.has_owner => scan.changes.push(unused_marker(Some(encode_unused_since(now)))),
+                Some(_) if status.is_unused_for(grace, now) => scan.garbage.push(Garbage {
                     id: chunk,
-                    is_manifest: known.is_manifest,
+                    is_manifest: status.is_manifest,
                 }),
                 _ => {}
             }
         }
-        Ok(looked)
+        Ok(scan)
     }
 }
 
@@ -114,21 +116,21 @@ impl NodeChunks {
     /// # Errors
     /// [`ChunkError::Store`].
     pub async fn put(&self, chunk: Chunk) -> Result<(ChunkId, Vec<ChunkId>), ChunkError> {
-        let Some(named) = manifest::decode(chunk.bytes()) else {
+        let Some(listed) = manifest::decode(chunk.bytes()) else {
             return Ok((self.chunks.put(chunk).await?, Vec::new()));
         };
         let id = chunk.id();
-        let named: Vec<ChunkId> = named.iter().map(|chunk| chunk.id).collect();
-        let not_removed = self.manifests.read().await;
+        let listed: Vec<ChunkId> = listed.iter().map(|chunk| chunk.id).collect();
+        let guard = self.manifests.read().await;
         let mut references = WriteSet::new();
-        for chunk in named.iter().chain([&id]) {
-            let key = key_of(*chunk, Referrer::Manifest(id));
+        for chunk in listed.iter().chain([&id]) {
+            let key = reference_key(*chunk, Referrer::Manifest(id));
             references.put(Family::References, &key, &[]);
         }
         // Synced, because the manifest survives a crash and its references must too.
         self.write(references, Durability::Synced).await?;
         let put = self.chunks.put(chunk).await;
-        drop(not_removed);
+        drop(guard);
         if put.is_err() {
             // Stale references would keep the listed chunks alive. If this cleanup fails, the next
             // scan removes them.
@@ -136,11 +138,11 @@ impl NodeChunks {
                 has_rows: false,
                 manifests: vec![id],
             };
-            let named = named.iter().chain([&id]);
-            let referred = named.map(|chunk| (*chunk, referrers.clone())).collect();
-            let _ = self.forget_manifests(&referred, [id].into()).await;
+            let listed = listed.iter().chain([&id]);
+            let referenced = listed.map(|chunk| (*chunk, referrers.clone())).collect();
+            let _ = self.purge_manifest_references(&referenced, [id].into()).await;
         }
-        Ok((put?, named))
+        Ok((put?, listed))
     }
 
     /// Returns the subset of `chunks` that rows need but that is missing locally, grouped by the
@@ -148,26 +150,26 @@ impl NodeChunks {
     ///
     /// # Errors
     /// [`ChunkError::Store`].
-    pub async fn lacking(
+    pub async fn missing(
         &self,
         chunks: Vec<ChunkId>,
     ) -> Result<BTreeMap<PartitionId, Vec<ChunkId>>, ChunkError> {
-        let has = self.chunks.has(&chunks).await?;
-        let absent = chunks.into_iter().zip(has).filter(|(_, has)| !has);
+        let present = self.chunks.has(&chunks).await?;
+        let absent = chunks.into_iter().zip(present).filter(|(_, present)| !present);
         let absent: BTreeSet<ChunkId> = absent.map(|(chunk, _)| chunk).collect();
-        let mut lacking: BTreeMap<PartitionId, Vec<ChunkId>> = BTreeMap::new();
+        let mut missing: BTreeMap<PartitionId, Vec<ChunkId>> = BTreeMap::new();
         if absent.is_empty() {
-            return Ok(lacking);
+            return Ok(missing);
         }
-        let look = move |store: &dyn Store| {
+        let read = move |store: &dyn Store| {
             for chunk in absent {
                 if let Some(row) = needed_by(store, &chunk)? {
-                    lacking.entry(row.partition).or_default().push(chunk);
+                    missing.entry(row.partition).or_default().push(chunk);
                 }
             }
-            Ok(lacking)
+            Ok(missing)
         };
-        Ok(self.look(look).await?)
+        Ok(self.read_index(read).await?)
     }
 
     /// Returns those of the chunks that a row on this node needs, directly or through a manifest.
@@ -178,13 +180,13 @@ impl NodeChunks {
         let check = move |store: &dyn Store| {
             let mut referenced = Vec::new();
             for chunk in chunks {
-                if Known::read(store, &chunk)?.has_owner {
+                if ReferenceStatus::read(store, &chunk)?.has_owner {
                     referenced.push(chunk);
                 }
             }
             Ok(referenced)
         };
-        Ok(self.look(check).await?)
+        Ok(self.read_index(check).await?)
     }
 
     /// Scans one page of references following `after` and returns the chunks that are missing
@@ -193,23 +195,25 @@ impl NodeChunks {
     /// # Errors
     /// [`ChunkError::Store`].
     pub async fn missing_after(&self, after: Option<ChunkId>) -> Result<ChunkPage, ChunkError> {
-        let (referred, has_more) = self.look(move |store| referred_after(store, after)).await?;
-        let next = referred.last_key_value().map(|(chunk, _)| *chunk);
-        let manifests = referred.values().flat_map(|referrers| &referrers.manifests);
-        let named: BTreeSet<ChunkId> = referred.keys().chain(manifests).copied().collect();
-        let named: Vec<ChunkId> = named.into_iter().collect();
-        let has = self.chunks.has(&named).await?;
-        let absent = named.into_iter().zip(has).filter(|(_, has)| !has);
+        let (referenced, has_more) = self
+            .read_index(move |store| referenced_after(store, after))
+            .await?;
+        let next = referenced.last_key_value().map(|(chunk, _)| *chunk);
+        let manifests = referenced.values().flat_map(|referrers| &referrers.manifests);
+        let listed: BTreeSet<ChunkId> = referenced.keys().chain(manifests).copied().collect();
+        let listed: Vec<ChunkId> = listed.into_iter().collect();
+        let present = self.chunks.has(&listed).await?;
+        let absent = listed.into_iter().zip(present).filter(|(_, present)| !present);
         let absent: BTreeSet<ChunkId> = absent.map(|(chunk, _)| chunk).collect();
         let is_lost = |manifest: &&ChunkId| absent.contains(*manifest);
-        let lost = referred.values().flat_map(|referrers| &referrers.manifests);
+        let lost = referenced.values().flat_map(|referrers| &referrers.manifests);
         let lost: BTreeSet<ChunkId> = lost.filter(is_lost).copied().collect();
-        let gone = self.forget_manifests(&referred, lost).await?;
+        let gone = self.purge_manifest_references(&referenced, lost).await?;
         let is_needed = |referrers: &Referrers| {
             let mut manifests = referrers.manifests.iter();
             referrers.has_rows || manifests.any(|manifest| !gone.contains(manifest))
         };
-        let missing = referred
+        let missing = referenced
             .iter()
             .filter(|&(chunk, referrers)| absent.contains(chunk) && is_needed(referrers));
         Ok(ChunkPage {
@@ -220,39 +224,41 @@ impl NodeChunks {
 
     /// Deletes the references held by manifests that are both absent and unused. Returns those
     /// manifests.
-    async fn forget_manifests(
+    async fn purge_manifest_references(
         &self,
-        referred: &BTreeMap<ChunkId, Referrers>,
+        referenced: &BTreeMap<ChunkId, Referrers>,
         lost: BTreeSet<ChunkId>,
     ) -> Result<BTreeSet<ChunkId>, ChunkError> {
         if lost.is_empty() {
             return Ok(lost);
         }
         // Exclude concurrent manifest puts.
-        let _alone = self.manifests.write().await;
-        let look = move |store: &dyn Store| {
+        let _guard = self.manifests.write().await;
+        let read = move |store: &dyn Store| {
             // A manifest whose write failed partway may turn out to exist once the store is
             // reopened.
             store.recover()?;
             let mut unused = Vec::new();
             for manifest in lost {
-                if !Known::read(store, &manifest)?.is_used {
+                if !ReferenceStatus::read(store, &manifest)?.is_used {
                     unused.push(manifest);
                 }
             }
             Ok(unused)
         };
-        let unused = self.look(look).await?;
-        let has = self.chunks.has(&unused).await?;
-        let gone = unused.into_iter().zip(has).filter(|(_, has)| !has);
+        let unused = self.read_index(read).await?;
+        let present = self.chunks.has(&unused).await?;
+        let gone = unused.into_iter().zip(present).filter(|(_, present)| !present);
         let gone: BTreeSet<ChunkId> = gone.map(|(manifest, _)| manifest).collect();
         let mut changes = Vec::new();
-        for (chunk, referrers) in referred {
+        for (chunk, referrers) in referenced {
             let manifests = referrers.manifests.iter().copied();
             let manifests = manifests.filter(|manifest| gone.contains(manifest));
-            changes.extend(manifests.map(|manifest| (key_of(*chunk, Referrer::Manifest(manifest)), None)));
+            changes.extend(
+                manifests.map(|manifest| (reference_key(*chunk, Referrer::Manifest(manifest)), None)),
+            );
         }
-        self.change(changes).await?;
+        self.apply_changes(changes).await?;
         Ok(gone)
     }
 
@@ -292,9 +298,9 @@ impl NodeChunks {
         grace: Duration,
         now: WallTime,
     ) -> Result<(Vec<Garbage>, Option<ChunkId>), ChunkError> {
-        let look = move |store: &dyn Store| Looked::at(store, ids, grace, now);
-        let Looked { changes, garbage } = self.look(look).await?;
-        self.change(changes).await?;
+        let read = move |store: &dyn Store| GarbageScan::run(store, ids, grace, now);
+        let GarbageScan { changes, garbage } = self.read_index(read).await?;
+        self.apply_changes(changes).await?;
         Ok((garbage, next))
     }
 
@@ -313,30 +319,31 @@ impl NodeChunks {
         }
         if !chunks.is_empty() {
             removed += self.chunks.remove(&chunks, grace, self.is_used()).await?;
-            let has = self.chunks.has(&chunks).await?;
-            let gone = chunks.into_iter().zip(has).filter(|(_, has)| !has);
-            let notes = gone.map(|(chunk, _)| (key_of(chunk, Referrer::Nobody), None));
-            self.change(notes.collect()).await?;
+            let present = self.chunks.has(&chunks).await?;
+            let gone = chunks.into_iter().zip(present).filter(|(_, present)| !present);
+            let unused_markers = gone.map(|(chunk, _)| (reference_key(chunk, Referrer::Unreferenced), None));
+            self.apply_changes(unused_markers.collect()).await?;
         }
         Ok(removed)
     }
 
     async fn remove_manifest(&self, id: ChunkId, grace: Duration) -> Result<u64, ChunkError> {
-        let _alone = self.manifests.write().await;
-        let named = match self.chunks.get(id).await {
+        let _guard = self.manifests.write().await;
+        let listed = match self.chunks.get(id).await {
             Ok(bytes) => bytes
                 .and_then(|bytes| manifest::decode(&bytes))
                 .unwrap_or_default(),
             // The scan after the next restart cleans up its references.
-            Err(ChunkError::Damaged { .. }) => Vec::new(),
+            Err(ChunkError::Corrupt { .. }) => Vec::new(),
             Err(error) => return Err(error),
         };
         let removed = self.chunks.remove(&[id], grace, self.is_used()).await?;
         if removed > 0 {
-            let named = named.iter().map(|chunk| chunk.id).chain([id]);
-            let references = named.map(|chunk| (key_of(chunk, Referrer::Manifest(id)), None));
-            let note = (key_of(id, Referrer::Nobody), None);
-            self.change(references.chain([note]).collect()).await?;
+            let listed = listed.iter().map(|chunk| chunk.id).chain([id]);
+            let references = listed.map(|chunk| (reference_key(chunk, Referrer::Manifest(id)), None));
+            let unused_marker = (reference_key(id, Referrer::Unreferenced), None);
+            self.apply_changes(references.chain([unused_marker]).collect())
+                .await?;
         }
         Ok(removed)
     }
@@ -344,24 +351,24 @@ impl NodeChunks {
     /// Returns the liveness check that the chunk store runs just before removing a chunk.
     fn is_used(&self) -> IsUsed {
         let store = Arc::clone(&self.store);
-        Arc::new(move |chunk: &ChunkId| Ok(Known::read(store.as_ref(), chunk)?.is_used))
+        Arc::new(move |chunk: &ChunkId| Ok(ReferenceStatus::read(store.as_ref(), chunk)?.is_used))
     }
 
     /// Runs an index read as blocking work, because it may wait for the disk.
-    async fn look<T: Send + 'static>(
+    async fn read_index<T: Send + 'static>(
         &self,
-        look: impl FnOnce(&dyn Store) -> Result<T, StoreError> + Send + 'static,
+        read: impl FnOnce(&dyn Store) -> Result<T, StoreError> + Send + 'static,
     ) -> Result<T, StoreError> {
         let store = Arc::clone(&self.store);
-        let looked = self.blocking.run(move || look(store.as_ref())).await;
+        let result = self.blocking.run(move || read(store.as_ref())).await;
         // The result is missing only if the runtime is shutting down.
-        looked.unwrap_or(Err(StoreError::Closed))
+        result.unwrap_or(Err(StoreError::Closed))
     }
 
-    async fn change(&self, changes: Vec<Change>) -> Result<(), StoreError> {
-        for together in changes.chunks(CHANGES_TOGETHER) {
+    async fn apply_changes(&self, changes: Vec<Change>) -> Result<(), StoreError> {
+        for batch in changes.chunks(CHANGES_PER_WRITE) {
             let mut set = WriteSet::new();
-            for (key, value) in together {
+            for (key, value) in batch {
                 match value {
                     Some(value) => set.put(Family::References, key, value),
                     None => set.delete(Family::References, key),
@@ -374,8 +381,8 @@ impl NodeChunks {
 
     async fn write(&self, set: WriteSet, durability: Durability) -> Result<(), StoreError> {
         let (done, written) = oneshot::channel();
-        let told = Box::new(move |result| drop(done.send(result)));
-        self.committer.submit(set, durability, told);
+        let on_complete = Box::new(move |result| drop(done.send(result)));
+        self.committer.submit(set, durability, on_complete);
         written.await.unwrap_or(Err(StoreError::Closed))
     }
 }

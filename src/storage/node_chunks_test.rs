@@ -14,7 +14,7 @@ use crate::model::object::{ChunkRef, null_version};
 use crate::model::record::{RecordId, RecordType};
 use crate::ports::clock::Clock as _;
 use crate::ports::store::Completion;
-use crate::storage::chunks::conformance::SetClock;
+use crate::storage::chunks::conformance::ManualClock;
 use crate::storage::{ChunkMemory, FailedWrite, FileChunks, MemoryChunks, MemoryStore, verify_chunks};
 use crate::wire::keys::references::ReferenceKey;
 use crate::wire::keys::row::RowKey;
@@ -22,9 +22,9 @@ use crate::wire::keys::row::RowKey;
 const GRACE: Duration = Duration::from_secs(3600);
 const P: PartitionId = PartitionId(5);
 
-struct WriteAtOnce(Arc<MemoryStore>);
+struct InlineCommitter(Arc<MemoryStore>);
 
-impl Committer for WriteAtOnce {
+impl Committer for InlineCommitter {
     fn submit(&self, set: WriteSet, durability: Durability, done: Completion) {
         done(self.0.write(&[set], durability));
     }
@@ -42,22 +42,22 @@ impl Committer for FailAfterReferences {
     }
 }
 
-struct Lab {
+struct Fixture {
     memory: Arc<ChunkMemory>,
     store: Arc<MemoryStore>,
-    clock: Arc<SetClock>,
+    clock: Arc<ManualClock>,
     chunks: NodeChunks,
 }
 
-impl Lab {
+impl Fixture {
     fn new() -> Self {
-        let (store, clock) = (Arc::<MemoryStore>::default(), Arc::<SetClock>::default());
+        let (store, clock) = (Arc::<MemoryStore>::default(), Arc::<ManualClock>::default());
         let memory = Arc::<ChunkMemory>::default();
-        let chunks = MemoryChunks::open(Arc::clone(&memory), Arc::<SetClock>::clone(&clock));
-        let committer = Arc::new(WriteAtOnce(Arc::clone(&store)));
+        let chunks = MemoryChunks::open(Arc::clone(&memory), Arc::<ManualClock>::clone(&clock));
+        let committer = Arc::new(InlineCommitter(Arc::clone(&store)));
         let rows: Arc<dyn Store> = Arc::<MemoryStore>::clone(&store);
         Self {
-            chunks: NodeChunks::new(Arc::new(chunks), rows, committer, BlockingWork::AtOnce),
+            chunks: NodeChunks::new(Arc::new(chunks), rows, committer, BlockingWork::Inline),
             memory,
             store,
             clock,
@@ -71,25 +71,25 @@ impl Lab {
 
     /// Stores a manifest that lists `chunks`.
     async fn put_manifest(&self, chunks: &[ChunkId]) -> ChunkId {
-        let (id, named) = self.chunks.put(manifest_of(chunks).into()).await.unwrap();
-        assert_eq!(named, chunks);
+        let (id, listed) = self.chunks.put(encode_manifest(chunks).into()).await.unwrap();
+        assert_eq!(listed, chunks);
         id
     }
 
     /// Adds or removes a row's references to `chunks`.
-    fn set_needed(&self, row: usize, chunks: &[ChunkId], is_needed: bool) {
+    fn set_referenced(&self, row: usize, chunks: &[ChunkId], is_referenced: bool) {
         let key = Key::new(&format!("k{row}")).unwrap();
         let record = RecordId::new("photos".parse().unwrap(), RecordType::Object, key);
         let row = RowKey::encode(P, &record.sub_row(null_version()));
         let mut set = WriteSet::new();
         for chunk in chunks {
-            let key = ReferenceKey::of_row(chunk, &row);
-            match is_needed {
+            let key = ReferenceKey::for_row(chunk, &row);
+            match is_referenced {
                 true => set.put(Family::References, &key, &[]),
                 // Mirrors the row writer, which also clears the unused-since marker.
                 false => {
                     set.delete(Family::References, &key);
-                    set.delete(Family::References, &key_of(*chunk, Referrer::Nobody));
+                    set.delete(Family::References, &reference_key(*chunk, Referrer::Unreferenced));
                 }
             }
         }
@@ -100,8 +100,8 @@ impl Lab {
     async fn collect(&self) -> u64 {
         let (mut removed, mut after) = (0, None);
         loop {
-            let looked = self.chunks.garbage_after(after, GRACE, self.clock.now()).await;
-            let (garbage, next) = looked.unwrap();
+            let page = self.chunks.garbage_after(after, GRACE, self.clock.now()).await;
+            let (garbage, next) = page.unwrap();
             removed += self.chunks.remove(garbage, GRACE).await.unwrap();
             after = next;
             if after.is_none() {
@@ -115,7 +115,7 @@ impl Lab {
     }
 
     fn references(&self) -> usize {
-        let (mut count, all) = (0, ReferenceKey::whole_range());
+        let (mut count, all) = (0, ReferenceKey::full_range());
         let mut visit = |_: &[u8], _: &[u8]| {
             count += 1;
             ControlFlow::Continue(())
@@ -128,220 +128,241 @@ impl Lab {
     }
 }
 
-fn manifest_of(chunks: &[ChunkId]) -> Bytes {
-    let named = chunks.iter().map(|id| ChunkRef { id: *id, len: 1 });
-    manifest::encode(&named.collect::<Vec<_>>())
+fn encode_manifest(chunks: &[ChunkId]) -> Bytes {
+    let listed = chunks.iter().map(|id| ChunkRef { id: *id, len: 1 });
+    manifest::encode(&listed.collect::<Vec<_>>())
 }
 
 #[tokio::test]
-async fn a_chunk_goes_when_nobody_has_needed_it_for_the_grace_time() {
-    let lab = Lab::new();
-    let chunk = lab.put(b"a").await;
-    lab.clock.pass(GRACE);
+async fn unreferenced_chunk_is_removed_after_grace_period() {
+    let fixture = Fixture::new();
+    let chunk = fixture.put(b"a").await;
+    fixture.clock.advance(GRACE);
     assert_eq!(
-        lab.collect().await,
+        fixture.collect().await,
         0,
         "the first pass only marks the chunk as unused"
     );
-    lab.clock.pass(GRACE / 2);
-    lab.set_needed(1, &[chunk], true);
-    lab.clock.pass(GRACE);
-    assert_eq!(lab.collect().await, 0);
-    lab.set_needed(1, &[chunk], false);
-    assert_eq!(lab.collect().await, 0, "the grace period should restart");
-    lab.clock.pass(GRACE / 2);
-    assert_eq!(lab.collect().await, 0);
-    lab.clock.pass(GRACE / 2);
-    let pin = lab.chunks.stored().pin(chunk);
-    assert_eq!(lab.collect().await, 0, "the chunk is pinned");
+    fixture.clock.advance(GRACE / 2);
+    fixture.set_referenced(1, &[chunk], true);
+    fixture.clock.advance(GRACE);
+    assert_eq!(fixture.collect().await, 0);
+    fixture.set_referenced(1, &[chunk], false);
+    assert_eq!(fixture.collect().await, 0, "the grace period should restart");
+    fixture.clock.advance(GRACE / 2);
+    assert_eq!(fixture.collect().await, 0);
+    fixture.clock.advance(GRACE / 2);
+    let pin = fixture.chunks.stored().pin(chunk);
+    assert_eq!(fixture.collect().await, 0, "the chunk is pinned");
     drop(pin);
-    assert_eq!((lab.collect().await, lab.references()), (1, 0));
+    assert_eq!((fixture.collect().await, fixture.references()), (1, 0));
 }
 
 #[tokio::test]
-async fn a_manifest_keeps_what_it_names_and_leaves_nothing_behind() {
-    let lab = Lab::new();
-    let (a, b) = (lab.put(b"a").await, lab.put(b"b").await);
-    let manifest = lab.put_manifest(&[a, b]).await;
+async fn manifest_retains_its_chunks_until_collected() {
+    let fixture = Fixture::new();
+    let (a, b) = (fixture.put(b"a").await, fixture.put(b"b").await);
+    let manifest = fixture.put_manifest(&[a, b]).await;
     let all = [a, b, manifest];
-    lab.set_needed(1, &[manifest], true);
+    fixture.set_referenced(1, &[manifest], true);
     for _ in 0..4 {
-        lab.clock.pass(GRACE);
-        assert_eq!(lab.collect().await, 0);
+        fixture.clock.advance(GRACE);
+        assert_eq!(fixture.collect().await, 0);
     }
-    lab.set_needed(1, &[manifest], false);
-    lab.collect().await;
-    lab.clock.pass(GRACE);
-    let pin = lab.chunks.stored().pin(manifest);
-    assert_eq!(lab.collect().await, 0, "the manifest is pinned");
+    fixture.set_referenced(1, &[manifest], false);
+    fixture.collect().await;
+    fixture.clock.advance(GRACE);
+    let pin = fixture.chunks.stored().pin(manifest);
+    assert_eq!(fixture.collect().await, 0, "the manifest is pinned");
     drop(pin);
     assert_eq!(
-        lab.collect().await,
+        fixture.collect().await,
         3,
         "a manifest and its chunks share one grace period"
     );
-    assert_eq!((lab.put(b"a").await, lab.put(b"b").await), (a, b));
+    assert_eq!((fixture.put(b"a").await, fixture.put(b"b").await), (a, b));
     // Uploading the same content brings the manifest back into use.
-    assert_eq!(lab.put_manifest(&[a, b]).await, manifest);
-    lab.set_needed(1, &[manifest], true);
-    lab.clock.pass(GRACE * 2);
-    lab.collect().await;
-    assert_eq!(lab.has(&all).await, [true; 3]);
-    lab.set_needed(1, &[manifest], false);
+    assert_eq!(fixture.put_manifest(&[a, b]).await, manifest);
+    fixture.set_referenced(1, &[manifest], true);
+    fixture.clock.advance(GRACE * 2);
+    fixture.collect().await;
+    assert_eq!(fixture.has(&all).await, [true; 3]);
+    fixture.set_referenced(1, &[manifest], false);
     for _ in 0..4 {
-        lab.collect().await;
-        lab.clock.pass(GRACE);
+        fixture.collect().await;
+        fixture.clock.advance(GRACE);
     }
-    assert_eq!(lab.has(&all).await, [false; 3]);
-    assert_eq!(lab.references(), 0);
+    assert_eq!(fixture.has(&all).await, [false; 3]);
+    assert_eq!(fixture.references(), 0);
 }
 
 #[tokio::test]
-async fn the_time_without_an_owner_and_the_time_without_a_put_pass_together() {
-    let lab = Lab::new();
-    let all = [lab.put(b"once").await, lab.put(b"twice").await];
-    lab.collect().await;
-    lab.clock.pass(GRACE / 2);
-    lab.put(b"twice").await;
-    for left in [[false, true], [false, false]] {
-        lab.clock.pass(GRACE / 2);
-        lab.collect().await;
-        assert_eq!(lab.has(&all).await, left);
+async fn unused_and_put_grace_periods_run_concurrently() {
+    let fixture = Fixture::new();
+    let all = [fixture.put(b"once").await, fixture.put(b"twice").await];
+    fixture.collect().await;
+    fixture.clock.advance(GRACE / 2);
+    fixture.put(b"twice").await;
+    for remaining in [[false, true], [false, false]] {
+        fixture.clock.advance(GRACE / 2);
+        fixture.collect().await;
+        assert_eq!(fixture.has(&all).await, remaining);
     }
-    assert_eq!(lab.references(), 0);
+    assert_eq!(fixture.references(), 0);
 }
 
 #[tokio::test]
-async fn what_was_needed_through_a_manifest_between_two_looks_has_the_whole_grace_time() {
-    let lab = Lab::new();
-    let chunk = lab.put(b"a").await;
-    let manifest = lab.put_manifest(&[chunk]).await;
-    lab.collect().await;
-    lab.clock.pass(GRACE);
-    lab.set_needed(1, &[manifest], true);
-    lab.set_needed(1, &[manifest], false);
+async fn manifest_reference_between_passes_restarts_grace_period() {
+    let fixture = Fixture::new();
+    let chunk = fixture.put(b"a").await;
+    let manifest = fixture.put_manifest(&[chunk]).await;
+    fixture.collect().await;
+    fixture.clock.advance(GRACE);
+    fixture.set_referenced(1, &[manifest], true);
+    fixture.set_referenced(1, &[manifest], false);
     for removed in [0, 0, 2] {
-        assert_eq!(lab.collect().await, removed);
-        lab.clock.pass(GRACE / 2);
+        assert_eq!(fixture.collect().await, removed);
+        fixture.clock.advance(GRACE / 2);
     }
 }
 
 #[tokio::test]
-async fn a_manifest_that_is_refused_keeps_nothing() {
-    let lab = Lab::new();
-    let chunk = lab.put(b"a").await;
-    lab.memory.set_full(true);
-    assert!(lab.chunks.put(manifest_of(&[chunk]).into()).await.is_err());
-    assert_eq!(lab.references(), 0);
-    lab.memory.set_full(false);
-    lab.put_manifest(&[chunk]).await;
-    assert_eq!(lab.references(), 2);
+async fn rejected_manifest_leaves_no_references() {
+    let fixture = Fixture::new();
+    let chunk = fixture.put(b"a").await;
+    fixture.memory.set_full(true);
+    assert!(
+        fixture
+            .chunks
+            .put(encode_manifest(&[chunk]).into())
+            .await
+            .is_err()
+    );
+    assert_eq!(fixture.references(), 0);
+    fixture.memory.set_full(false);
+    fixture.put_manifest(&[chunk]).await;
+    assert_eq!(fixture.references(), 2);
 }
 
 #[tokio::test]
-async fn a_manifest_that_is_there_though_its_write_has_failed_has_its_references() {
-    let (lab, data) = (Lab::new(), tempfile::tempdir().unwrap());
+async fn manifest_stored_by_failed_write_keeps_its_references() {
+    let (fixture, data) = (Fixture::new(), tempfile::tempdir().unwrap());
     let (rows, clock) = (
-        Arc::<MemoryStore>::clone(&lab.store),
-        Arc::<SetClock>::clone(&lab.clock),
+        Arc::<MemoryStore>::clone(&fixture.store),
+        Arc::<ManualClock>::clone(&fixture.clock),
     );
     let files = FileChunks::open(data.path(), rows, clock).unwrap();
-    let committer = Arc::new(FailAfterReferences(Arc::clone(&lab.store)));
-    let rows = Arc::<MemoryStore>::clone(&lab.store);
-    let chunks = NodeChunks::new(Arc::new(files), rows, committer, BlockingWork::AtOnce);
+    let committer = Arc::new(FailAfterReferences(Arc::clone(&fixture.store)));
+    let rows = Arc::<MemoryStore>::clone(&fixture.store);
+    let chunks = NodeChunks::new(Arc::new(files), rows, committer, BlockingWork::Inline);
     // This put creates the segment file.
     let (chunk, _) = chunks.put(Bytes::from_static(b"a").into()).await.unwrap();
-    let manifest = manifest_of(&[chunk]);
-    let id = ChunkId::of(&manifest);
+    let manifest = encode_manifest(&[chunk]);
+    let id = ChunkId::in_default_scope(&manifest);
     assert!(chunks.put(manifest.into()).await.is_err());
     assert_eq!(chunks.stored().has(&[id]).await, Ok(vec![true]));
-    assert_eq!(lab.references(), 2);
+    assert_eq!(fixture.references(), 2);
 }
 
 #[tokio::test]
-async fn what_rows_need_and_is_not_here_is_missing() {
-    let lab = Lab::new();
-    let [here, absent] = [b"here", b"away"].map(|bytes| ChunkId::of(bytes));
-    lab.put(b"here").await;
-    let manifest = lab.put_manifest(&[here, absent]).await;
-    let missing = async || lab.chunks.missing_after(None).await.unwrap().ids;
+async fn absent_referenced_chunks_are_reported_missing() {
+    let fixture = Fixture::new();
+    let [present, absent] = [b"here", b"away"].map(|bytes| ChunkId::in_default_scope(bytes));
+    fixture.put(b"here").await;
+    let manifest = fixture.put_manifest(&[present, absent]).await;
+    let missing = async || fixture.chunks.missing_after(None).await.unwrap().ids;
     assert_eq!(
         missing().await,
         [absent],
         "a stored manifest may be referenced soon"
     );
-    assert!(lab.chunks.lacking(vec![here, absent]).await.unwrap().is_empty());
-    lab.set_needed(1, &[manifest], true);
-    let lacking = lab.chunks.lacking(vec![here, absent]).await.unwrap();
-    assert_eq!(lacking, BTreeMap::from([(P, vec![absent])]));
-    let other = ChunkId::of(b"other");
-    lab.set_needed(2, &[other], true);
+    assert!(
+        fixture
+            .chunks
+            .missing(vec![present, absent])
+            .await
+            .unwrap()
+            .is_empty()
+    );
+    fixture.set_referenced(1, &[manifest], true);
+    let missing_by_partition = fixture.chunks.missing(vec![present, absent]).await.unwrap();
+    assert_eq!(missing_by_partition, BTreeMap::from([(P, vec![absent])]));
+    let other = ChunkId::in_default_scope(b"other");
+    fixture.set_referenced(2, &[other], true);
     let mut expected = [absent, other];
     expected.sort();
     assert_eq!(missing().await, expected);
 }
 
 #[tokio::test]
-async fn one_needed_manifest_among_many_is_enough() {
-    let lab = Lab::new();
-    let absent = ChunkId::of(b"absent");
+async fn one_referenced_manifest_makes_chunk_required() {
+    let fixture = Fixture::new();
+    let absent = ChunkId::in_default_scope(b"absent");
     let mut manifests = Vec::new();
     for number in 0..200_u8 {
-        manifests.push(lab.put_manifest(&[absent, ChunkId::of(&[number])]).await);
+        manifests.push(
+            fixture
+                .put_manifest(&[absent, ChunkId::in_default_scope(&[number])])
+                .await,
+        );
     }
     manifests.sort();
-    assert!(lab.chunks.lacking(vec![absent]).await.unwrap().is_empty());
-    lab.set_needed(1, &manifests[199..], true);
-    let lacking = lab.chunks.lacking(vec![absent]).await.unwrap();
-    assert_eq!(lacking, BTreeMap::from([(P, vec![absent])]));
+    assert!(fixture.chunks.missing(vec![absent]).await.unwrap().is_empty());
+    fixture.set_referenced(1, &manifests[199..], true);
+    let missing_by_partition = fixture.chunks.missing(vec![absent]).await.unwrap();
+    assert_eq!(missing_by_partition, BTreeMap::from([(P, vec![absent])]));
 }
 
 #[tokio::test]
-async fn what_a_crash_has_left_of_a_manifest_goes() {
-    let lab = Lab::new();
-    let chunk = lab.put(b"a").await;
-    let lost = ChunkId::of(&manifest_of(&[chunk]));
-    let leave = || {
+async fn orphaned_manifest_references_are_removed() {
+    let fixture = Fixture::new();
+    let chunk = fixture.put(b"a").await;
+    let lost = ChunkId::in_default_scope(&encode_manifest(&[chunk]));
+    let write_orphaned_references = || {
         let mut set = WriteSet::new();
-        for named in [chunk, lost] {
-            set.put(Family::References, &key_of(named, Referrer::Manifest(lost)), &[]);
+        for listed in [chunk, lost] {
+            set.put(
+                Family::References,
+                &reference_key(listed, Referrer::Manifest(lost)),
+                &[],
+            );
         }
-        lab.store.write(&[set], Durability::Synced).unwrap();
+        fixture.store.write(&[set], Durability::Synced).unwrap();
     };
-    leave();
-    let missing = async || lab.chunks.missing_after(None).await.unwrap().ids;
-    assert_eq!((missing().await, lab.references()), (Vec::new(), 0));
-    leave();
-    lab.set_needed(1, &[lost], true);
-    assert_eq!((missing().await, lab.references()), (vec![lost], 3));
+    write_orphaned_references();
+    let missing = async || fixture.chunks.missing_after(None).await.unwrap().ids;
+    assert_eq!((missing().await, fixture.references()), (Vec::new(), 0));
+    write_orphaned_references();
+    fixture.set_referenced(1, &[lost], true);
+    assert_eq!((missing().await, fixture.references()), (vec![lost], 3));
 }
 
 #[tokio::test]
-async fn a_stopped_node_tells_what_is_missing_damaged_and_unused() {
-    let (lab, data) = (Lab::new(), tempfile::tempdir().unwrap());
-    let rows: Arc<dyn Store> = Arc::<MemoryStore>::clone(&lab.store);
-    let clock = Arc::<SetClock>::clone(&lab.clock);
+async fn verify_reports_missing_corrupt_and_unused_chunks() {
+    let (fixture, data) = (Fixture::new(), tempfile::tempdir().unwrap());
+    let rows: Arc<dyn Store> = Arc::<MemoryStore>::clone(&fixture.store);
+    let clock = Arc::<ManualClock>::clone(&fixture.clock);
     let files = FileChunks::open(data.path(), Arc::clone(&rows), clock).unwrap();
-    let committer = Arc::new(WriteAtOnce(Arc::clone(&lab.store)));
+    let committer = Arc::new(InlineCommitter(Arc::clone(&fixture.store)));
     let chunks = NodeChunks::new(
         Arc::new(files),
         Arc::clone(&rows),
         committer,
-        BlockingWork::AtOnce,
+        BlockingWork::Inline,
     );
-    let lab = Lab { chunks, ..lab };
-    let unused = lab.put(b"unused").await;
-    lab.clock.pass(GRACE);
+    let fixture = Fixture { chunks, ..fixture };
+    let unused = fixture.put(b"unused").await;
+    fixture.clock.advance(GRACE);
     assert_eq!(
-        lab.collect().await,
+        fixture.collect().await,
         0,
         "the first pass only marks the chunk as unused"
     );
-    lab.clock.pass(GRACE);
-    let (here, absent) = (lab.put(b"here").await, ChunkId::of(b"absent"));
-    let manifest = lab.put_manifest(&[here, absent]).await;
+    fixture.clock.advance(GRACE);
+    let (present, absent) = (fixture.put(b"here").await, ChunkId::in_default_scope(b"absent"));
+    let manifest = fixture.put_manifest(&[present, absent]).await;
     let verify = || {
-        let (mut findings, now) = (Vec::new(), lab.clock.now());
+        let (mut findings, now) = (Vec::new(), fixture.clock.now());
         let find = |finding| findings.push(finding);
         let chunks = verify_chunks(data.path(), &rows, GRACE, now, find).unwrap();
         (chunks, findings)
@@ -352,10 +373,10 @@ async fn a_stopped_node_tells_what_is_missing_damaged_and_unused() {
         3,
         "both marked and unmarked chunks count"
     );
-    lab.set_needed(1, &[manifest], true);
+    fixture.set_referenced(1, &[manifest], true);
     let (chunks, findings) = verify();
     assert_eq!(
-        (chunks.stored, chunks.damaged.count, findings),
+        (chunks.stored, chunks.corrupt.count, findings),
         (3, 0, Vec::new())
     );
     assert_eq!(chunks.without_owner, 1);
@@ -364,24 +385,27 @@ async fn a_stopped_node_tells_what_is_missing_damaged_and_unused() {
     assert_eq!((chunks.missing.count, chunks.missing.examples), (1, vec![needed]));
 
     let mut set = WriteSet::new();
-    set.delete(Family::References, &key_of(here, Referrer::Manifest(manifest)));
+    set.delete(
+        Family::References,
+        &reference_key(present, Referrer::Manifest(manifest)),
+    );
     rows.write(&[set], Durability::Deferred).unwrap();
-    let lost = format!("the index has no reference from manifest {manifest} to chunk {here}");
+    let lost = format!("the index has no reference from manifest {manifest} to chunk {present}");
     assert_eq!(verify().1, [lost]);
     std::fs::remove_dir_all(data.path().join("chunks")).unwrap();
     let (chunks, _) = verify();
-    assert_eq!((chunks.damaged.count, chunks.missing.count), (3, 1));
+    assert_eq!((chunks.corrupt.count, chunks.missing.count), (3, 1));
 }
 
 /// Shared state for clients that briefly reference chunks while the clock advances and garbage
 /// collection runs.
-struct Race {
-    lab: Lab,
+struct GcRace {
+    fixture: Fixture,
     /// Stops the clock while a client stores chunks, because a row must reference a new chunk
     /// within the grace period.
     time: RwLock<()>,
     removed: AtomicU64,
-    is_over: AtomicBool,
+    is_done: AtomicBool,
 }
 
 const CONTENTS: usize = 31;
@@ -389,34 +413,34 @@ const CONTENTS: usize = 31;
 const REMOVALS: u64 = 200;
 const ROUNDS_MAX: usize = 50_000;
 
-impl Race {
+impl GcRace {
     async fn write_and_read(self: Arc<Self>, client: usize) {
         for round in 0..ROUNDS_MAX {
-            let (lab, first) = (&self.lab, client * 11 + round * 3);
+            let (fixture, first) = (&self.fixture, client * 11 + round * 3);
             let contents = [first, first + 1].map(|number| format!("content {}", number % CONTENTS));
             let now = self.time.read().await;
             let mut stored = Vec::new();
             for content in &contents {
-                stored.push(lab.put(content.as_bytes()).await);
+                stored.push(fixture.put(content.as_bytes()).await);
             }
             let needed = match round % 2 {
-                0 => vec![lab.put_manifest(&stored).await],
+                0 => vec![fixture.put_manifest(&stored).await],
                 _ => stored.clone(),
             };
-            lab.set_needed(client, &needed, true);
+            fixture.set_referenced(client, &needed, true);
             drop(now);
             for _ in 0..round % 5 {
                 tokio::task::yield_now().await;
             }
             for (chunk, content) in stored.iter().zip(&contents) {
-                let found = lab.chunks.stored().get(*chunk).await.unwrap();
+                let found = fixture.chunks.stored().get(*chunk).await.unwrap();
                 assert!(
                     found.is_some_and(|found| found == content.as_bytes()),
                     "{content} is missing in round {round} of client {client}"
                 );
             }
-            assert_eq!(lab.has(&needed).await, vec![true; needed.len()]);
-            lab.set_needed(client, &needed, false);
+            assert_eq!(fixture.has(&needed).await, vec![true; needed.len()]);
+            fixture.set_referenced(client, &needed, false);
             if self.removed.load(Ordering::SeqCst) >= REMOVALS {
                 return;
             }
@@ -424,8 +448,8 @@ impl Race {
     }
 
     async fn collect(self: Arc<Self>) {
-        while !self.is_over.load(Ordering::SeqCst) {
-            let removed = self.lab.collect().await;
+        while !self.is_done.load(Ordering::SeqCst) {
+            let removed = self.fixture.collect().await;
             self.removed.fetch_add(removed, Ordering::SeqCst);
             tokio::task::yield_now().await;
         }
@@ -433,40 +457,40 @@ impl Race {
 
     /// Runs the missing-chunk scan, whose cleanup of orphaned manifest references must not remove
     /// live ones.
-    async fn search(self: Arc<Self>) {
-        while !self.is_over.load(Ordering::SeqCst) {
-            self.lab.chunks.missing_after(None).await.unwrap();
+    async fn scan_missing(self: Arc<Self>) {
+        while !self.is_done.load(Ordering::SeqCst) {
+            self.fixture.chunks.missing_after(None).await.unwrap();
             tokio::task::yield_now().await;
         }
     }
 
-    async fn pass_time(self: Arc<Self>) {
-        while !self.is_over.load(Ordering::SeqCst) {
-            let alone = self.time.write().await;
-            self.lab.clock.pass(GRACE / 2);
-            drop(alone);
+    async fn advance_clock(self: Arc<Self>) {
+        while !self.is_done.load(Ordering::SeqCst) {
+            let guard = self.time.write().await;
+            self.fixture.clock.advance(GRACE / 2);
+            drop(guard);
             tokio::task::yield_now().await;
         }
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-async fn what_rows_need_is_there_whatever_is_collected() {
-    let race = Arc::new(Race {
-        lab: Lab::new(),
+async fn referenced_chunks_survive_concurrent_gc() {
+    let race = Arc::new(GcRace {
+        fixture: Fixture::new(),
         time: RwLock::new(()),
         removed: AtomicU64::new(0),
-        is_over: AtomicBool::new(false),
+        is_done: AtomicBool::new(false),
     });
-    let others = [
+    let background_tasks = [
         tokio::spawn(Arc::clone(&race).collect()),
-        tokio::spawn(Arc::clone(&race).search()),
-        tokio::spawn(Arc::clone(&race).pass_time()),
+        tokio::spawn(Arc::clone(&race).scan_missing()),
+        tokio::spawn(Arc::clone(&race).advance_clock()),
     ];
     let clients = (0..4).map(|client| tokio::spawn(Arc::clone(&race).write_and_read(client)));
     let clients = join_all(clients).await;
-    race.is_over.store(true, Ordering::SeqCst);
-    for task in join_all(others).await.into_iter().chain(clients) {
+    race.is_done.store(true, Ordering::SeqCst);
+    for task in join_all(background_tasks).await.into_iter().chain(clients) {
         task.unwrap();
     }
     assert!(race.removed.load(Ordering::SeqCst) >= REMOVALS);

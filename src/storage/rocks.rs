@@ -21,7 +21,7 @@ use rocksdb::{ColumnFamily, CompactOptions, DB, DBRawIterator, ReadOptions, Writ
 
 use super::disk_reserve::DiskReserve;
 use super::rocks_errors;
-use super::rocks_open::{self, Opened};
+use super::rocks_open::{self, OpenedDatabase};
 use super::rocks_options::{Resources, RocksConfig};
 use super::rocks_view::Views;
 use super::torn_tail;
@@ -33,13 +33,13 @@ use crate::ports::store::{Durability, Family, Store, StoreError, StoreView, Upda
 /// default.
 const SLOWDOWN_FILES: u32 = 20;
 /// Families that receive range deletions from log truncation and snapshot installation.
-const TRIMMED: [Family; 4] = [Family::Log, Family::LogSeqs, Family::Raft, Family::Staging];
+const TRIMMED_FAMILIES: [Family; 4] = [Family::Log, Family::LogSeqs, Family::Raft, Family::Staging];
 
 /// Findings from opening the store.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct OpenReport {
     /// A torn final write that was discarded by this open, or by an earlier one since the last
-    /// [`RocksStore::forget_torn_tail`].
+    /// [`RocksStore::clear_torn_tail`].
     pub truncated_tail: Option<TruncatedTail>,
     /// Whether the store is new.
     pub created: bool,
@@ -74,14 +74,14 @@ pub struct EngineStats {
 
 /// The RocksDB store of one data directory.
 pub struct RocksStore {
-    folder: PathBuf,
+    dir: PathBuf,
     resources: Resources,
     reserve: DiskReserve,
     /// `None` only while reopening or after a failed reopen. Readers hold the lock just long enough
     /// to clone the `Arc`. Reopening holds it exclusively.
     engine: RwLock<Option<Arc<DB>>>,
     /// Set when a write fails partway. The database must be reopened before the next write.
-    suspect: AtomicBool,
+    needs_reopen: AtomicBool,
     /// Whether there are range deletions whose space has not been reclaimed.
     has_trimmed: AtomicBool,
     /// Time of the last reopen attempt. The lock is held during an attempt.
@@ -91,29 +91,29 @@ pub struct RocksStore {
 }
 
 impl RocksStore {
-    /// Opens the store in the data directory `folder`, creating it if necessary.
+    /// Opens the store in the data directory `dir`, creating it if necessary.
     ///
     /// # Errors
     /// Returns [`StoreError::Corrupted`] with the name of the corrupt file, [`StoreError::Engine`]
     /// if another process has locked the directory, or [`StoreError::DiskFull`].
-    pub fn open(folder: &Path, config: RocksConfig) -> Result<(Self, OpenReport), StoreError> {
+    pub fn open(dir: &Path, config: RocksConfig) -> Result<(Self, OpenReport), StoreError> {
         let resources = Resources::new(config);
-        let reserve = DiskReserve::new(folder.to_owned(), config.disk_reserve_bytes);
-        let Opened {
+        let reserve = DiskReserve::new(dir.to_owned(), config.disk_reserve_bytes);
+        let OpenedDatabase {
             engine,
             truncated_tail,
             created,
-        } = rocks_open::open(folder, &resources, &reserve, |tail| torn_tail::mark(folder, tail))?;
+        } = rocks_open::open(dir, &resources, &reserve, |tail| torn_tail::mark(dir, tail))?;
         let truncated_tail = match truncated_tail {
             Some(tail) => Some(tail),
-            None => torn_tail::marked(folder)?,
+            None => torn_tail::read_marker(dir)?,
         };
         let store = Self {
-            folder: folder.to_owned(),
+            dir: dir.to_owned(),
             resources,
             reserve,
             engine: RwLock::new(Some(Arc::new(engine))),
-            suspect: AtomicBool::new(false),
+            needs_reopen: AtomicBool::new(false),
             has_trimmed: AtomicBool::new(true), // A previous run may have trimmed.
             reopening: Mutex::new(None),
             generation: AtomicU64::new(1),
@@ -130,8 +130,8 @@ impl RocksStore {
 
     /// Returns the data directory.
     #[must_use]
-    pub fn folder(&self) -> &Path {
-        &self.folder
+    pub fn dir(&self) -> &Path {
+        &self.dir
     }
 
     /// Clears the torn WAL tail marker. The caller must first have durably handled the possible
@@ -139,19 +139,19 @@ impl RocksStore {
     ///
     /// # Errors
     /// Fails if the data directory is not writable.
-    pub fn forget_torn_tail(&self) -> Result<(), StoreError> {
-        torn_tail::forget(&self.folder)
+    pub fn clear_torn_tail(&self) -> Result<(), StoreError> {
+        torn_tail::clear(&self.dir)
     }
 
     /// Changes how much of the volume is kept free, in bytes.
     pub fn set_disk_reserve_bytes(&self, bytes: u64) {
         self.reserve.set_reserve_bytes(bytes);
-        self.reserve.forget_reading();
+        self.reserve.invalidate_reading();
     }
 
     /// Cancels background work at shutdown, which unblocks callers waiting for a compaction in
     /// [`Store::reclaim`]. No writes may follow.
-    pub fn end_compactions(&self) {
+    pub fn cancel_compactions(&self) {
         if let Some(db) = &*self.engine.read().unwrap_or_else(PoisonError::into_inner) {
             db.cancel_all_background_work(false);
         }
@@ -166,23 +166,23 @@ impl RocksStore {
         let sum = |property: &str| -> Result<u64, StoreError> {
             Family::ALL.iter().try_fold(0, |sum, family| {
                 let value = db.property_int_value_cf(handle(&db, *family), property);
-                let value = value.map_err(|error| rocks_errors::of_read(&self.folder, &error))?;
+                let value = value.map_err(|error| rocks_errors::from_read(&self.dir, &error))?;
                 Ok(sum + value.unwrap_or(0))
             })
         };
         let database_wide = |property: &str| -> Result<u64, StoreError> {
             let value = db.property_int_value(property);
             Ok(value
-                .map_err(|error| rocks_errors::of_read(&self.folder, &error))?
+                .map_err(|error| rocks_errors::from_read(&self.dir, &error))?
                 .unwrap_or(0))
         };
         let (mut write_delays, mut write_stops) = (0, 0);
         for family in Family::ALL {
             let stalls = db.property_value_cf(handle(&db, family), "rocksdb.cf-write-stall-stats");
-            let stalls = stalls.map_err(|error| rocks_errors::of_read(&self.folder, &error))?;
+            let stalls = stalls.map_err(|error| rocks_errors::from_read(&self.dir, &error))?;
             let stalls = stalls.unwrap_or_default();
-            write_delays += count_in(&stalls, "total-delays");
-            write_stops += count_in(&stalls, "total-stops");
+            write_delays += parse_count(&stalls, "total-delays");
+            write_stops += parse_count(&stalls, "total-stops");
         }
         Ok(EngineStats {
             memtable_bytes: sum("rocksdb.size-all-mem-tables")?,
@@ -217,7 +217,7 @@ impl RocksStore {
     fn reopen(&self) -> Result<(), StoreError> {
         let mut slot = self.engine.write().unwrap_or_else(PoisonError::into_inner);
         if let Some(db) = slot.take() {
-            self.views.end_all();
+            self.views.close_all();
             if Arc::strong_count(&db) > 1 {
                 // The other holder may be `reclaim`, which could wait minutes for a compaction.
                 // Cancel the compaction and redo it later.
@@ -228,19 +228,19 @@ impl RocksStore {
                 Ok(db) => drop(db),
                 Err(db) => {
                     *slot = Some(db);
-                    return Err(self.not_yet("scans are in progress"));
+                    return Err(self.recovering_error("scans are in progress"));
                 }
             }
         }
-        match rocks_open::open(&self.folder, &self.resources, &self.reserve, |_| Ok(())) {
+        match rocks_open::open(&self.dir, &self.resources, &self.reserve, |_| Ok(())) {
             Ok(opened) => {
                 *slot = Some(Arc::new(opened.engine));
                 Ok(())
             }
             Err(error) => {
-                // Fall back to read-only mode. `suspect` stays set, which blocks writes. If this
-                // also fails, the next read retries the reopen.
-                *slot = rocks_open::open_read_only(&self.folder, &self.resources)
+                // Fall back to read-only mode. `needs_reopen` stays set, which blocks writes. If
+                // this also fails, the next read retries the reopen.
+                *slot = rocks_open::open_read_only(&self.dir, &self.resources)
                     .ok()
                     .map(Arc::new);
                 Err(error)
@@ -250,15 +250,15 @@ impl RocksStore {
 
     /// Reopens the database to clear RocksDB's out-of-space state. In that state, RocksDB skips any
     /// compaction whose inputs exceed the free space, even if the output would be small.
-    fn forget_full_disk(&self) -> Result<(), StoreError> {
+    fn clear_out_of_space_state(&self) -> Result<(), StoreError> {
         let db = self.engine()?;
-        let of_read = |error: rocksdb::Error| rocks_errors::of_read(&self.folder, &error);
-        let number = |property: &str| db.property_int_value(property).map_err(of_read);
+        let read_error = |error: rocksdb::Error| rocks_errors::from_read(&self.dir, &error);
+        let number = |property: &str| db.property_int_value(property).map_err(read_error);
         if number("rocksdb.background-errors")?.unwrap_or(0) == 0 {
             return Ok(());
         }
         // During a write stall, a flush waits for compactions that may never run.
-        let is_held_back = number("rocksdb.is-write-stopped")?.unwrap_or(0) != 0
+        let is_stalled = number("rocksdb.is-write-stopped")?.unwrap_or(0) != 0
             || number("rocksdb.actual-delayed-write-rate")?.unwrap_or(0) != 0
             // A flush also waits if one more file would cause a stall.
             || Family::ALL.into_iter().any(|family| {
@@ -266,23 +266,23 @@ impl RocksStore {
                 let files = files.ok().flatten().and_then(|files| files.trim().parse::<u32>().ok());
                 files.is_some_and(|files| files + 1 >= SLOWDOWN_FILES)
             });
-        if !is_held_back {
+        if !is_stalled {
             // Flush first, because unflushed WAL data would need its space a second time during the
             // reopen.
             for family in Family::ALL {
-                db.flush_cf(handle(&db, family)).map_err(of_read)?;
+                db.flush_cf(handle(&db, family)).map_err(read_error)?;
             }
         }
         drop(db);
         self.reserve
-            .admit_recovery(rocks_open::reopening_bytes(&self.folder))?;
-        self.suspect.store(true, Ordering::Release);
+            .admit_recovery(rocks_open::reopening_bytes(&self.dir))?;
+        self.needs_reopen.store(true, Ordering::Release);
         self.recover().map(drop)
     }
 
-    fn not_yet(&self, detail: &'static str) -> StoreError {
+    fn recovering_error(&self, detail: &'static str) -> StoreError {
         StoreError::Recovering {
-            path: self.folder.clone(),
+            path: self.dir.clone(),
             detail,
         }
     }
@@ -311,7 +311,7 @@ impl Store for RocksStore {
     fn get(&self, family: Family, key: &[u8]) -> Result<Option<Bytes>, StoreError> {
         let db = self.engine()?;
         let value = db.get_pinned_cf(handle(&db, family), key);
-        let value = value.map_err(|error| rocks_errors::of_read(&self.folder, &error))?;
+        let value = value.map_err(|error| rocks_errors::from_read(&self.dir, &error))?;
         Ok(value.map(|value| Bytes::copy_from_slice(&value)))
     }
 
@@ -333,7 +333,7 @@ impl Store for RocksStore {
         // An iterator also stops on an error, so check its status.
         iterator
             .status()
-            .map_err(|error| rocks_errors::of_read(&self.folder, &error))
+            .map_err(|error| rocks_errors::from_read(&self.dir, &error))
     }
 
     fn last(&self, family: Family, from: &[u8], to: &[u8]) -> Result<Option<(Bytes, Bytes)>, StoreError> {
@@ -351,12 +351,12 @@ impl Store for RocksStore {
         }
         iterator
             .status()
-            .map_err(|error| rocks_errors::of_read(&self.folder, &error))?;
+            .map_err(|error| rocks_errors::from_read(&self.dir, &error))?;
         Ok(None)
     }
 
     fn view(&self) -> Result<Box<dyn StoreView>, StoreError> {
-        self.views.open(&self.folder, self.engine()?)
+        self.views.open(&self.dir, self.engine()?)
     }
 
     fn write(&self, sets: &[WriteSet], durability: Durability) -> Result<(), StoreError> {
@@ -367,10 +367,10 @@ impl Store for RocksStore {
         let mut options = WriteOptions::default();
         options.set_sync(durability == Durability::Synced);
         db.write_opt(batch, &options).map_err(|error| {
-            let error = rocks_errors::of_write(&self.folder, &error);
+            let error = rocks_errors::from_write(&self.dir, &error);
             if matches!(error, StoreError::OutcomeUnknown { .. }) {
-                self.suspect.store(true, Ordering::Release);
-                self.reserve.forget_reading();
+                self.needs_reopen.store(true, Ordering::Release);
+                self.reserve.invalidate_reading();
             }
             error
         })?;
@@ -381,8 +381,8 @@ impl Store for RocksStore {
     }
 
     fn check_writable(&self, bytes: u64) -> Result<(), StoreError> {
-        if self.suspect.load(Ordering::Acquire) {
-            return Err(self.not_yet("a write failed"));
+        if self.needs_reopen.load(Ordering::Acquire) {
+            return Err(self.recovering_error("a write failed"));
         }
         self.reserve.check(bytes)
     }
@@ -392,24 +392,24 @@ impl Store for RocksStore {
     }
 
     fn recover(&self) -> Result<u64, StoreError> {
-        if !self.suspect.load(Ordering::Acquire) {
+        if !self.needs_reopen.load(Ordering::Acquire) {
             return Ok(self.generation());
         }
         let mut last_attempt = self.reopening.lock().unwrap_or_else(PoisonError::into_inner);
-        if !self.suspect.load(Ordering::Acquire) {
+        if !self.needs_reopen.load(Ordering::Acquire) {
             return Ok(self.generation()); // Another thread recovered first.
         }
         self.reserve
-            .admit_recovery(rocks_open::reopening_bytes(&self.folder))?;
+            .admit_recovery(rocks_open::reopening_bytes(&self.dir))?;
         let interval = Duration::from_millis(limits::STORE_REOPEN_INTERVAL_MS);
         if last_attempt.is_some_and(|at| at.elapsed() < interval) {
-            return Err(self.not_yet("the last reopen attempt was too recent"));
+            return Err(self.recovering_error("the last reopen attempt was too recent"));
         }
         *last_attempt = Some(Instant::now());
         self.reopen()?;
         let generation = self.generation.fetch_add(1, Ordering::AcqRel) + 1;
-        self.suspect.store(false, Ordering::Release);
-        tracing::info!(folder = %self.folder.display(), generation, "store reopened after a failed write");
+        self.needs_reopen.store(false, Ordering::Release);
+        tracing::info!(dir = %self.dir.display(), generation, "store reopened after a failed write");
         Ok(generation)
     }
 
@@ -420,15 +420,15 @@ impl Store for RocksStore {
         }
         // The last reopen may have failed, and a full disk rejects the writes that would retry it.
         self.recover()?;
-        self.forget_full_disk()?;
+        self.clear_out_of_space_state()?;
         let db = self.engine()?;
         self.has_trimmed.store(false, Ordering::Release);
         let mut options = CompactOptions::default();
         options.set_exclusive_manual_compaction(false);
-        for family in TRIMMED {
+        for family in TRIMMED_FAMILIES {
             db.compact_range_cf_opt(handle(&db, family), None::<&[u8]>, None::<&[u8]>, &options);
         }
-        self.reserve.forget_reading();
+        self.reserve.invalidate_reading();
         // Manual compaction returns no status, so check the background error count, which was zero
         // before.
         let errors = db.property_int_value("rocksdb.background-errors");
@@ -437,7 +437,7 @@ impl Store for RocksStore {
         }
         self.has_trimmed.store(true, Ordering::Release);
         Err(StoreError::Engine {
-            path: self.folder.clone(),
+            path: self.dir.clone(),
             detail: "a compaction failed; see db/LOG in the data directory for the cause".to_owned(),
         })
     }
@@ -449,11 +449,11 @@ impl Drop for RocksStore {
     fn drop(&mut self) {
         let slot = self.engine.get_mut().unwrap_or_else(PoisonError::into_inner);
         let Some(db) = slot.take() else { return };
-        self.views.end_all();
-        if !self.suspect.load(Ordering::Acquire)
+        self.views.close_all();
+        if !self.needs_reopen.load(Ordering::Acquire)
             && let Err(error) = db.flush_wal(true)
         {
-            tracing::warn!(folder = %self.folder.display(), %error, "failed to sync the write-ahead log at shutdown; deferred writes may be lost");
+            tracing::warn!(dir = %self.dir.display(), %error, "failed to sync the write-ahead log at shutdown; deferred writes may be lost");
         }
         // Release the database lock before returning, so that the directory can be reopened.
         drop(wait_until_unshared(db));
@@ -466,7 +466,7 @@ pub(super) fn handle(db: &DB, family: Family) -> &ColumnFamily {
 }
 
 /// Extracts a count from RocksDB statistics of the form `name: count, …`.
-fn count_in(statistics: &str, name: &str) -> u64 {
+fn parse_count(statistics: &str, name: &str) -> u64 {
     let mut entries = statistics.split([',', '\n']);
     let found = entries.find_map(|entry| entry.trim().strip_prefix(name)?.strip_prefix(": "));
     found.and_then(|count| count.trim().parse().ok()).unwrap_or(0)

@@ -11,16 +11,16 @@ use super::wal_tail;
 use crate::ports::store::StoreError;
 
 /// Maps a read error. Also the fallback for other operations.
-pub(super) fn of_read(folder: &Path, error: &rocksdb::Error) -> StoreError {
+pub(super) fn from_read(dir: &Path, error: &rocksdb::Error) -> StoreError {
     let detail = error.as_ref().to_owned();
     match error.kind() {
         ErrorKind::Corruption => StoreError::Corrupted {
-            path: folder.to_owned(),
+            path: dir.to_owned(),
             detail,
         },
         ErrorKind::ShutdownInProgress => StoreError::Closed,
         _ => StoreError::Engine {
-            path: folder.to_owned(),
+            path: dir.to_owned(),
             detail,
         },
     }
@@ -28,26 +28,24 @@ pub(super) fn of_read(folder: &Path, error: &rocksdb::Error) -> StoreError {
 
 /// Maps a write error. The outcome is known only if RocksDB rejected the batch before writing to
 /// the WAL.
-pub(super) fn of_write(folder: &Path, error: &rocksdb::Error) -> StoreError {
+pub(super) fn from_write(dir: &Path, error: &rocksdb::Error) -> StoreError {
     match error.kind() {
         // Once a compaction or read has found corruption, RocksDB rejects all writes and reopening
         // does not help.
-        ErrorKind::Corruption | ErrorKind::InvalidArgument | ErrorKind::NotSupported => {
-            of_read(folder, error)
-        }
+        ErrorKind::Corruption | ErrorKind::InvalidArgument | ErrorKind::NotSupported => from_read(dir, error),
         _ => StoreError::OutcomeUnknown {
-            path: folder.to_owned(),
+            path: dir.to_owned(),
             detail: error.as_ref().to_owned(),
         },
     }
 }
 
-/// Maps a failure to open `database`, which is inside `folder`.
-pub(super) fn of_open(folder: &Path, database: &Path, free_bytes: u64, error: &rocksdb::Error) -> StoreError {
+/// Maps a failure to open `database`, which is inside `dir`.
+pub(super) fn from_open(dir: &Path, database: &Path, free_bytes: u64, error: &rocksdb::Error) -> StoreError {
     let text = error.as_ref();
     if is_lock_held(text) {
         return StoreError::Engine {
-            path: folder.to_owned(),
+            path: dir.to_owned(),
             detail: format!("it is locked; is another atoll process using it? ({text})"),
         };
     }
@@ -55,17 +53,17 @@ pub(super) fn of_open(folder: &Path, database: &Path, free_bytes: u64, error: &r
         return StoreError::DiskFull {
             free_bytes,
             reserve_bytes: 0,
-            path: folder.to_owned(),
+            path: dir.to_owned(),
         };
     }
     let missing_file = text.contains("No such file or directory");
     if error.kind() == ErrorKind::Corruption || missing_file {
         return StoreError::Corrupted {
-            path: folder.to_owned(),
+            path: dir.to_owned(),
             detail: with_file(database, text),
         };
     }
-    of_read(folder, error)
+    from_read(dir, error)
 }
 
 /// Appends the location of the WAL corruption if the message names no file. RocksDB reports WAL
@@ -77,12 +75,12 @@ fn with_file(database: &Path, text: &str) -> String {
     {
         return text.to_owned();
     }
-    match wal_tail::find_damage(database) {
-        Some(damage) => {
+    match wal_tail::find_corruption(database) {
+        Some(corruption) => {
             format!(
                 "{text}, in the write-ahead log {} at byte {}",
-                damage.file.display(),
-                damage.offset
+                corruption.file.display(),
+                corruption.offset
             )
         }
         None => text.to_owned(),

@@ -5,16 +5,16 @@ use std::fs;
 use std::ops::ControlFlow;
 
 use super::*;
-use crate::storage::rocks_test_kit::{CONFIG, SmallVolume, flip, keys, newest, open, put, put_of};
+use crate::storage::rocks_test_kit::{CONFIG, SmallVolume, flip, keys, newest, open, put, single_put};
 
 #[test]
-fn a_full_disk_refuses_writes_and_nothing_else_until_there_is_space() {
-    let folder = tempfile::tempdir().unwrap();
-    let (store, _) = open(folder.path());
+fn full_disk_rejects_only_writes_until_space_is_freed() {
+    let dir = tempfile::tempdir().unwrap();
+    let (store, _) = open(dir.path());
     put(&store, "a", b"1");
     store.set_disk_reserve_bytes(u64::MAX);
     let error = store
-        .write(&[put_of(b"b", b"2")], Durability::Synced)
+        .write(&[single_put(b"b", b"2")], Durability::Synced)
         .unwrap_err();
     assert!(
         matches!(
@@ -54,9 +54,9 @@ fn write_and_trim(store: &RocksStore, removed: u8) {
 }
 
 #[test]
-fn what_was_removed_gives_its_space_back_where_the_disk_is_full() {
-    let folder = tempfile::tempdir().unwrap();
-    let (store, _) = open(folder.path());
+fn deleted_data_is_reclaimed_when_disk_is_full() {
+    let dir = tempfile::tempdir().unwrap();
+    let (store, _) = open(dir.path());
     let table_bytes = || store.engine_stats().unwrap().table_files_bytes;
     write_and_trim(&store, 20);
     store.reclaim().unwrap();
@@ -70,12 +70,12 @@ fn what_was_removed_gives_its_space_back_where_the_disk_is_full() {
 }
 
 #[test]
-fn space_that_could_not_be_given_back_is_not_taken_for_done() {
-    let folder = tempfile::tempdir().unwrap();
-    let (store, _) = open(folder.path());
+fn failed_reclaim_is_retried() {
+    let dir = tempfile::tempdir().unwrap();
+    let (store, _) = open(dir.path());
     write_and_trim(&store, 10);
     // Corrupt a live entry, which the compaction has to read.
-    flip(&newest(folder.path(), "sst"), 3_000_000);
+    flip(&newest(dir.path(), "sst"), 3_000_000);
     store.set_disk_reserve_bytes(u64::MAX);
     for _ in 0..2 {
         store.reclaim().unwrap_err();
@@ -83,19 +83,19 @@ fn space_that_could_not_be_given_back_is_not_taken_for_done() {
 }
 
 #[test]
-fn a_suspect_store_is_reopened_before_the_next_write_and_counts_its_generation() {
-    let folder = tempfile::tempdir().unwrap();
-    let (store, _) = open(folder.path());
+fn suspect_store_reopens_before_next_write_and_bumps_generation() {
+    let dir = tempfile::tempdir().unwrap();
+    let (store, _) = open(dir.path());
     put(&store, "a", b"1");
-    store.suspect.store(true, Ordering::Release);
+    store.needs_reopen.store(true, Ordering::Release);
     put(&store, "b", b"2");
     assert_eq!((store.generation(), keys(&store).len()), (2, 2));
     // A second failure within the reopen interval rejects the write, and the store recovers once
     // the interval has passed. The loop retries in case this thread stalls for the whole interval.
     let (error, generation) = loop {
         let generation = store.generation();
-        store.suspect.store(true, Ordering::Release);
-        match store.write(&[put_of(b"b", b"3")], Durability::Synced) {
+        store.needs_reopen.store(true, Ordering::Release);
+        match store.write(&[single_put(b"b", b"3")], Durability::Synced) {
             Err(error) => break (error, generation),
             Ok(()) => assert_eq!(store.generation(), generation + 1),
         }
@@ -108,11 +108,11 @@ fn a_suspect_store_is_reopened_before_the_next_write_and_counts_its_generation()
 }
 
 #[test]
-fn reopening_gives_way_to_a_scan_under_way() {
-    let folder = tempfile::tempdir().unwrap();
-    let (store, _) = open(folder.path());
+fn reopen_is_deferred_during_scan() {
+    let dir = tempfile::tempdir().unwrap();
+    let (store, _) = open(dir.path());
     put(&store, "a", b"1");
-    store.suspect.store(true, Ordering::Release);
+    store.needs_reopen.store(true, Ordering::Release);
     let mut visit = |_: &[u8], _: &[u8]| {
         assert!(matches!(store.recover(), Err(StoreError::Recovering { .. })));
         ControlFlow::Break(())
@@ -128,7 +128,7 @@ fn reopening_gives_way_to_a_scan_under_way() {
 /// Waits for flushes between writes to avoid a RocksDB deadlock. If a flush runs out of space while
 /// a writer is stalled in `DBImpl::DelayWrite`, that writer never returns, even after space is
 /// freed, because recovery in `DBImpl::ResumeImpl` waits for it.
-fn fill(store: &RocksStore, from: u32) -> (StoreError, u32) {
+fn write_until_error(store: &RocksStore, from: u32) -> (StoreError, u32) {
     for number in from.. {
         while is_flushing(store) {
             std::thread::sleep(Duration::from_millis(1));
@@ -137,7 +137,7 @@ fn fill(store: &RocksStore, from: u32) -> (StoreError, u32) {
         let value: Vec<u8> = (0..200_000u32)
             .map(|n| (n ^ number).wrapping_mul(2_654_435_761).to_be_bytes()[1])
             .collect();
-        if let Err(error) = store.write(&[put_of(&number.to_be_bytes(), &value)], Durability::Synced) {
+        if let Err(error) = store.write(&[single_put(&number.to_be_bytes(), &value)], Durability::Synced) {
             return (error, number);
         }
     }
@@ -164,20 +164,20 @@ fn count(store: &RocksStore) -> u32 {
 
 /// Fills the disk, frees space and checks recovery. `memtable_bytes` determines whether a flush or
 /// the write-ahead log runs out of space first.
-fn a_disk_fills_up_and_gets_space_again(memtable_bytes: usize) {
+fn check_full_disk_recovery(memtable_bytes: usize) {
     let Some(volume) = SmallVolume::mount(96) else {
         println!("skipped: mounting a small volume is not allowed here");
         return;
     };
     let ballast = volume.path().join("ballast");
     fs::write(&ballast, vec![1; 64 * 1024 * 1024]).unwrap();
-    let folder = volume.path().join("data");
+    let dir = volume.path().join("data");
     let config = RocksConfig {
         memtable_bytes,
         ..CONFIG
     };
-    let (store, _) = RocksStore::open(&folder, config).unwrap();
-    let (error, acknowledged) = fill(&store, 0);
+    let (store, _) = RocksStore::open(&dir, config).unwrap();
+    let (error, acknowledged) = write_until_error(&store, 0);
     println!("after {acknowledged} writes: {error}");
     assert!(matches!(error, StoreError::OutcomeUnknown { .. }), "{error}");
     assert!(count(&store) >= acknowledged, "reads should still work");
@@ -191,7 +191,7 @@ fn a_disk_fills_up_and_gets_space_again(memtable_bytes: usize) {
     }
     fs::remove_file(&ballast).unwrap();
     let deadline = Instant::now() + Duration::from_secs(60);
-    while let Err(error) = store.write(&[put_of(b"after", b"v")], Durability::Synced) {
+    while let Err(error) = store.write(&[single_put(b"after", b"v")], Durability::Synced) {
         println!("not recovered yet: {error}");
         assert!(Instant::now() < deadline, "{error}");
         std::thread::sleep(Duration::from_millis(200));
@@ -204,23 +204,23 @@ fn a_disk_fills_up_and_gets_space_again(memtable_bytes: usize) {
         );
     }
     drop(store);
-    let (store, _) = open(&folder);
+    let (store, _) = open(&dir);
     assert!(count(&store) > acknowledged);
     drop(store);
 }
 
 #[test]
-fn a_flush_that_hits_the_end_of_the_disk_is_recovered_from_without_a_restart() {
-    a_disk_fills_up_and_gets_space_again(CONFIG.memtable_bytes);
+fn recovers_from_full_disk_during_flush() {
+    check_full_disk_recovery(CONFIG.memtable_bytes);
 }
 
 #[test]
-fn a_log_that_hits_the_end_of_the_disk_is_recovered_from_without_a_restart() {
-    a_disk_fills_up_and_gets_space_again(256 * 1024 * 1024);
+fn recovers_from_full_disk_during_wal_write() {
+    check_full_disk_recovery(256 * 1024 * 1024);
 }
 
 #[test]
-fn a_reserve_keeps_the_disk_from_filling_up() {
+fn reserve_prevents_disk_exhaustion() {
     let Some(volume) = SmallVolume::mount(96) else {
         println!("skipped: mounting a small volume is not allowed here");
         return;
@@ -230,7 +230,7 @@ fn a_reserve_keeps_the_disk_from_filling_up() {
         ..CONFIG
     };
     let (store, _) = RocksStore::open(volume.path(), config).unwrap();
-    let (error, acknowledged) = fill(&store, 0);
+    let (error, acknowledged) = write_until_error(&store, 0);
     assert!(matches!(error, StoreError::DiskFull { .. }), "{error}");
     assert_eq!(
         count(&store),

@@ -15,22 +15,22 @@ use super::rocks_options::Resources;
 use super::wal_tail::{self, TruncatedTail, WalTail};
 use crate::ports::store::StoreError;
 
-pub(super) fn database_folder(folder: &Path) -> PathBuf {
-    folder.join("db")
+pub(super) fn database_dir(dir: &Path) -> PathBuf {
+    dir.join("db")
 }
 
 /// Creates the directories durably. RocksDB syncs the contents of its own directory, but not the
 /// parent directories.
-fn create_folders(folder: &Path, database: &Path) -> Result<(), StoreError> {
+fn create_dirs(dir: &Path, database: &Path) -> Result<(), StoreError> {
     if database.is_dir() {
         return Ok(());
     }
-    let failed = |error: std::io::Error| StoreError::Engine {
-        path: folder.to_owned(),
+    let map_error = |error: std::io::Error| StoreError::Engine {
+        path: dir.to_owned(),
         detail: format!("cannot create {}: {error}", database.display()),
     };
-    fs::create_dir_all(database).map_err(failed)?;
-    for parent in [Some(folder), folder.parent()].into_iter().flatten() {
+    fs::create_dir_all(database).map_err(map_error)?;
+    for parent in [Some(dir), dir.parent()].into_iter().flatten() {
         let parent = if parent.as_os_str().is_empty() {
             Path::new(".")
         } else {
@@ -38,16 +38,16 @@ fn create_folders(folder: &Path, database: &Path) -> Result<(), StoreError> {
         };
         fs::File::open(parent)
             .and_then(|handle| handle.sync_all())
-            .map_err(failed)?;
+            .map_err(map_error)?;
     }
     Ok(())
 }
 
 /// Fails if a directory without `CURRENT` contains data files. RocksDB would treat it as new and
 /// delete the tables as obsolete.
-fn refuse_lost_current(folder: &Path, database: &Path) -> Result<(), StoreError> {
+fn reject_orphaned_data(dir: &Path, database: &Path) -> Result<(), StoreError> {
     let entries = fs::read_dir(database).map_err(|error| StoreError::Engine {
-        path: folder.to_owned(),
+        path: dir.to_owned(),
         detail: format!("cannot list {}: {error}", database.display()),
     })?;
     let holds_data = |path: &Path| has_extension(path, "sst") || has_extension(path, "log");
@@ -57,7 +57,7 @@ fn refuse_lost_current(folder: &Path, database: &Path) -> Result<(), StoreError>
         .find(|path| holds_data(path))
     {
         Some(orphan) => Err(StoreError::Corrupted {
-            path: folder.to_owned(),
+            path: dir.to_owned(),
             detail: format!(
                 "{} is missing although {} exists",
                 database.join("CURRENT").display(),
@@ -69,41 +69,41 @@ fn refuse_lost_current(folder: &Path, database: &Path) -> Result<(), StoreError>
 }
 
 /// An open database and the findings from opening it.
-pub(super) struct Opened {
+pub(super) struct OpenedDatabase {
     pub(super) engine: DB,
     pub(super) truncated_tail: Option<TruncatedTail>,
     pub(super) created: bool,
 }
 
 /// Opens the database in the data directory, creating it if necessary. Reports a torn WAL tail to
-/// `note_torn_tail` before recovery discards it.
+/// `on_torn_tail` before recovery discards it.
 pub(super) fn open(
-    folder: &Path,
+    dir: &Path,
     resources: &Resources,
     reserve: &DiskReserve,
-    note_torn_tail: impl FnOnce(&TruncatedTail) -> Result<(), StoreError>,
-) -> Result<Opened, StoreError> {
-    let database = database_folder(folder);
-    create_folders(folder, &database)?;
+    on_torn_tail: impl FnOnce(&TruncatedTail) -> Result<(), StoreError>,
+) -> Result<OpenedDatabase, StoreError> {
+    let database = database_dir(dir);
+    create_dirs(dir, &database)?;
     let created = !database.join("CURRENT").exists();
     if created {
-        refuse_lost_current(folder, &database)?;
+        reject_orphaned_data(dir, &database)?;
     }
-    let truncated_tail = inspect_log(folder, &database)?;
+    let truncated_tail = inspect_log(dir, &database)?;
     // Report the torn tail first, because RocksDB's recovery leaves no trace of it.
-    truncated_tail.as_ref().map(note_torn_tail).transpose()?;
-    let failed = |error: rocksdb::Error| {
+    truncated_tail.as_ref().map(on_torn_tail).transpose()?;
+    let map_error = |error: rocksdb::Error| {
         // The free space is only informational, so a failure to read it is ignored.
-        rocks_errors::of_open(folder, &database, reserve.free_bytes().unwrap_or(0), &error)
+        rocks_errors::from_open(dir, &database, reserve.free_bytes().unwrap_or(0), &error)
     };
     let options = resources.database();
     let existing = if created {
         Vec::new()
     } else {
-        DB::list_cf(&options, &database).map_err(failed)?
+        DB::list_cf(&options, &database).map_err(map_error)?
     };
     let engine =
-        DB::open_cf_descriptors(&options, &database, resources.families(&existing)).map_err(failed)?;
+        DB::open_cf_descriptors(&options, &database, resources.families(&existing)).map_err(map_error)?;
     if let Some(tail) = &truncated_tail {
         tracing::warn!(
             file = %tail.file.display(),
@@ -113,7 +113,7 @@ pub(super) fn open(
              data that it had reported as durable"
         );
     }
-    Ok(Opened {
+    Ok(OpenedDatabase {
         engine,
         truncated_tail,
         created,
@@ -122,8 +122,8 @@ pub(super) fn open(
 
 /// Opens the database without writing to disk, so that reads can continue while a read-write open
 /// is failing.
-pub(super) fn open_read_only(folder: &Path, resources: &Resources) -> Result<DB, rocksdb::Error> {
-    let database = database_folder(folder);
+pub(super) fn open_read_only(dir: &Path, resources: &Resources) -> Result<DB, rocksdb::Error> {
+    let database = database_dir(dir);
     let options = resources.database();
     let families = resources.families(&DB::list_cf(&options, &database)?);
     DB::open_cf_descriptors_read_only(&options, &database, families, false)
@@ -131,9 +131,9 @@ pub(super) fn open_read_only(folder: &Path, resources: &Resources) -> Result<DB,
 
 /// Estimates the bytes that a reopen may write: the WAL contents flushed to tables, plus new log
 /// and manifest files.
-pub(super) fn reopening_bytes(folder: &Path) -> u64 {
+pub(super) fn reopening_bytes(dir: &Path) -> u64 {
     const NEW_FILES_BYTES: u64 = 4 * 1024 * 1024;
-    let entries = fs::read_dir(database_folder(folder))
+    let entries = fs::read_dir(database_dir(dir))
         .into_iter()
         .flatten()
         .filter_map(Result::ok);
@@ -149,20 +149,20 @@ fn has_extension(path: &Path, extension: &str) -> bool {
     path.extension().is_some_and(|found| found == extension)
 }
 
-fn inspect_log(folder: &Path, database: &Path) -> Result<Option<TruncatedTail>, StoreError> {
+fn inspect_log(dir: &Path, database: &Path) -> Result<Option<TruncatedTail>, StoreError> {
     let tail = wal_tail::inspect(database).map_err(|error| StoreError::Engine {
-        path: folder.to_owned(),
+        path: dir.to_owned(),
         detail: format!("cannot read the write-ahead log: {error}"),
     })?;
     match tail {
-        WalTail::Whole => Ok(None),
+        WalTail::Complete => Ok(None),
         WalTail::Truncated(tail) => Ok(Some(tail)),
-        WalTail::Damaged(damage) => Err(StoreError::Corrupted {
-            path: folder.to_owned(),
+        WalTail::Corrupt(corruption) => Err(StoreError::Corrupted {
+            path: dir.to_owned(),
             detail: format!(
                 "the write-ahead log {} has a corrupt record at byte {}, followed by intact records",
-                damage.file.display(),
-                damage.offset
+                corruption.file.display(),
+                corruption.offset
             ),
         }),
     }

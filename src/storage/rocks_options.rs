@@ -27,7 +27,7 @@ pub struct RocksConfig {
 
 /// Returns the prefix length in bytes for families whose keys are written sequentially within a
 /// prefix, such as a partition's log entries.
-fn growing_prefix(family: Family) -> Option<usize> {
+fn insert_hint_prefix_len(family: Family) -> Option<usize> {
     match family {
         // The prefix is the partition.
         Family::Log | Family::LogSeqs => Some(2),
@@ -40,7 +40,7 @@ fn growing_prefix(family: Family) -> Option<usize> {
 }
 
 /// Applies options that can only be set through an option string.
-fn with_text(options: &mut Options, text: String) -> Options {
+fn with_option_string(options: &mut Options, text: String) -> Options {
     options
         .get_options_from_string(text)
         .expect("RocksDB supports this option")
@@ -50,14 +50,14 @@ fn with_text(options: &mut Options, text: String) -> Options {
 /// costs about twenty cache misses, and each write needs several searches.
 fn with_insert_hints(options: &mut Options, prefix_bytes: usize) -> Options {
     let hints = format!("memtable_insert_with_hint_prefix_extractor=rocksdb.FixedPrefix.{prefix_bytes}");
-    with_text(options, hints)
+    with_option_string(options, hints)
 }
 
 /// Flushes a memtable, regardless of its size, once it reaches the range tombstone limit. The first
 /// read after each new tombstone sorts all of them.
-fn with_few_tombstones(options: &mut Options) -> Options {
-    let most = limits::STORE_RANGE_TOMBSTONES_MAX;
-    with_text(options, format!("memtable_max_range_deletions={most}"))
+fn with_tombstone_limit(options: &mut Options) -> Options {
+    let max = limits::STORE_RANGE_TOMBSTONES_MAX;
+    with_option_string(options, format!("memtable_max_range_deletions={max}"))
 }
 
 impl Default for RocksConfig {
@@ -143,9 +143,9 @@ impl Resources {
         Family::ALL
             .iter()
             .map(|family| ColumnFamilyDescriptor::new(family.name(), self.family(*family)))
-            .chain(unknown.map(|name| ColumnFamilyDescriptor::new(name, self.plain())))
+            .chain(unknown.map(|name| ColumnFamilyDescriptor::new(name, self.base_options())))
             // Required by RocksDB, but unused.
-            .chain([ColumnFamilyDescriptor::new("default", self.plain())])
+            .chain([ColumnFamilyDescriptor::new("default", self.base_options())])
             .collect()
     }
 
@@ -160,10 +160,10 @@ impl Resources {
             | Family::Idempotency
             | Family::Chunks => true,
             // These are mostly scanned, and point reads target keys that exist.
-            Family::Log | Family::Losers | Family::Raft | Family::Staging | Family::References => false,
+            Family::Log | Family::ConflictLog | Family::Raft | Family::Staging | Family::References => false,
         };
-        let mut options = with_few_tombstones(&mut self.plain());
-        if let Some(bytes) = growing_prefix(family) {
+        let mut options = with_tombstone_limit(&mut self.base_options());
+        if let Some(bytes) = insert_hint_prefix_len(family) {
             options = with_insert_hints(&mut options, bytes);
         }
         if family == Family::Rows {
@@ -174,7 +174,7 @@ impl Resources {
         }
         options.set_block_based_table_factory(&self.table(point_reads));
         options.set_compression_type(DBCompressionType::Lz4);
-        if matches!(family, Family::Rows | Family::Names | Family::Losers) {
+        if matches!(family, Family::Rows | Family::Names | Family::ConflictLog) {
             // About 90% of long-lived data is in the last level, where it is written once and
             // rarely read in full.
             options.set_bottommost_compression_type(DBCompressionType::Zstd);
@@ -182,7 +182,7 @@ impl Resources {
         options
     }
 
-    fn plain(&self) -> Options {
+    fn base_options(&self) -> Options {
         let mut options = Options::default();
         // Use half the budget: rows and log grow at similar rates, and a single family should not
         // keep hitting the global limit.

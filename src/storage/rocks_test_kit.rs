@@ -12,7 +12,7 @@ use std::{fs, io};
 use tempfile::TempDir;
 
 use crate::ports::store::{Durability, Family, Store, StoreError, WriteSet};
-use crate::storage::rocks_open::database_folder;
+use crate::storage::rocks_open::database_dir;
 use crate::storage::{OpenReport, RocksConfig, RocksStore};
 
 pub(crate) const CONFIG: RocksConfig = RocksConfig {
@@ -21,18 +21,18 @@ pub(crate) const CONFIG: RocksConfig = RocksConfig {
     disk_reserve_bytes: 0,
 };
 
-pub(crate) fn open(folder: &Path) -> (RocksStore, OpenReport) {
-    RocksStore::open(folder, CONFIG).unwrap()
+pub(crate) fn open(dir: &Path) -> (RocksStore, OpenReport) {
+    RocksStore::open(dir, CONFIG).unwrap()
 }
 
-pub(crate) fn open_error(folder: &Path) -> StoreError {
-    match RocksStore::open(folder, CONFIG) {
+pub(crate) fn open_error(dir: &Path) -> StoreError {
+    match RocksStore::open(dir, CONFIG) {
         Ok((_, report)) => panic!("opened: {report:?}"),
         Err(error) => error,
     }
 }
 
-pub(crate) fn put_of(key: &[u8], value: &[u8]) -> WriteSet {
+pub(crate) fn single_put(key: &[u8], value: &[u8]) -> WriteSet {
     let mut set = WriteSet::new();
     set.put(Family::Rows, key, value);
     set
@@ -40,7 +40,7 @@ pub(crate) fn put_of(key: &[u8], value: &[u8]) -> WriteSet {
 
 pub(crate) fn put(store: &RocksStore, key: &str, value: &[u8]) {
     store
-        .write(&[put_of(key.as_bytes(), value)], Durability::Synced)
+        .write(&[single_put(key.as_bytes(), value)], Durability::Synced)
         .unwrap();
 }
 
@@ -60,12 +60,12 @@ pub(crate) fn keys(store: &RocksStore) -> Vec<String> {
 /// Retries until no file changes during the copy, because a concurrent flush could leave a manifest
 /// that refers to tables missing from the copy. The caller must not write in the meantime, so that
 /// background work can finish.
-pub(crate) fn killed_copy(folder: &Path) -> TempDir {
-    let database = database_folder(folder);
+pub(crate) fn crash_copy(dir: &Path) -> TempDir {
+    let database = database_dir(dir);
     for _ in 0..100 {
-        let before = lengths(&database);
-        if let Some(copy) = copied(&database)
-            && lengths(&database) == before
+        let before = file_lengths(&database);
+        if let Some(copy) = try_copy(&database)
+            && file_lengths(&database) == before
         {
             return copy;
         }
@@ -76,7 +76,7 @@ pub(crate) fn killed_copy(folder: &Path) -> TempDir {
 
 /// Returns the length of every file. This is enough to detect changes, because RocksDB creates,
 /// appends to and deletes files but never overwrites data.
-fn lengths(database: &Path) -> BTreeMap<OsString, Option<u64>> {
+fn file_lengths(database: &Path) -> BTreeMap<OsString, Option<u64>> {
     let files = fs::read_dir(database).unwrap().map(|entry| entry.unwrap());
     files
         .map(|file| (file.file_name(), file.metadata().ok().map(|found| found.len())))
@@ -84,11 +84,11 @@ fn lengths(database: &Path) -> BTreeMap<OsString, Option<u64>> {
 }
 
 /// Copies the database files. Returns `None` if a file is deleted during the copy.
-fn copied(database: &Path) -> Option<TempDir> {
+fn try_copy(database: &Path) -> Option<TempDir> {
     let copy = tempfile::tempdir().unwrap();
-    let target = database_folder(copy.path());
+    let target = database_dir(copy.path());
     fs::create_dir(&target).unwrap();
-    for name in lengths(database).keys() {
+    for name in file_lengths(database).keys() {
         match fs::copy(database.join(name), target.join(name)) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return None,
             copied => drop(copied.unwrap()),
@@ -97,8 +97,8 @@ fn copied(database: &Path) -> Option<TempDir> {
     Some(copy)
 }
 
-pub(crate) fn newest(folder: &Path, extension: &str) -> PathBuf {
-    let entries = fs::read_dir(database_folder(folder))
+pub(crate) fn newest(dir: &Path, extension: &str) -> PathBuf {
+    let entries = fs::read_dir(database_dir(dir))
         .unwrap()
         .map(|entry| entry.unwrap().path());
     entries
@@ -118,15 +118,15 @@ pub(crate) struct SmallVolume(TempDir);
 
 impl SmallVolume {
     pub(crate) fn mount(mebibytes: u32) -> Option<Self> {
-        let folder = tempfile::tempdir().unwrap();
+        let dir = tempfile::tempdir().unwrap();
         let size = format!("size={mebibytes}m");
         let mounted = Command::new("mount")
             .args(["-t", "tmpfs", "-o", &size, "tmpfs"])
-            .arg(folder.path())
+            .arg(dir.path())
             .output();
         mounted
             .is_ok_and(|output| output.status.success())
-            .then_some(Self(folder))
+            .then_some(Self(dir))
     }
 
     pub(crate) fn path(&self) -> &Path {

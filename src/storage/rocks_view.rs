@@ -18,7 +18,7 @@ use rocksdb::{DB, ReadOptions, Snapshot};
 use super::rocks::handle;
 use super::rocks_errors;
 use crate::model::limits;
-use crate::ports::blocking::give_way;
+use crate::ports::blocking::lower_thread_priority;
 use crate::ports::store::{Family, Page, PageBuilder, StoreError, StoreView};
 
 type Read = Box<dyn FnOnce(&Reader<'_>) + Send>;
@@ -27,7 +27,7 @@ type Read = Box<dyn FnOnce(&Reader<'_>) + Send>;
 /// its response.
 enum Request {
     Read(Read),
-    End,
+    Close,
 }
 
 /// A handle to a view, which is open as long as its thread holds the strong reference behind
@@ -45,13 +45,13 @@ pub(super) struct Views {
 
 impl Views {
     /// Opens a view of the database's current contents.
-    pub(super) fn open(&self, folder: &Path, db: Arc<DB>) -> Result<Box<dyn StoreView>, StoreError> {
-        self.open_for(folder, db, Duration::from_millis(limits::STORE_VIEW_MS_MAX))
+    pub(super) fn open(&self, dir: &Path, db: Arc<DB>) -> Result<Box<dyn StoreView>, StoreError> {
+        self.open_with_timeout(dir, db, Duration::from_millis(limits::STORE_VIEW_MS_MAX))
     }
 
-    fn open_for(
+    fn open_with_timeout(
         &self,
-        folder: &Path,
+        dir: &Path,
         db: Arc<DB>,
         timeout: Duration,
     ) -> Result<Box<dyn StoreView>, StoreError> {
@@ -60,47 +60,53 @@ impl Views {
         if open.len() >= limits::STORE_VIEWS_MAX {
             return Err(StoreError::TooManyViews { open: open.len() });
         }
-        let (requests, received) = mpsc::channel();
-        let (ready, taken) = mpsc::channel();
+        let (requests, request_rx) = mpsc::channel();
+        let (ready, ready_rx) = mpsc::channel();
         let alive = Arc::new(());
         open.push(OpenView {
             alive: Arc::downgrade(&alive),
             requests: requests.clone(),
         });
         drop(open);
-        let path = folder.to_owned();
+        let path = dir.to_owned();
         let serve = move || {
             // Client reads do not use views, so this thread can run at low priority.
-            give_way();
-            hold(&db, path, &ready, &received, timeout);
+            lower_thread_priority();
+            serve_snapshot(&db, path, &ready, &request_rx, timeout);
             // Order matters: the database must be released before the view appears closed.
             drop(db);
             drop(alive);
         };
         let thread = std::thread::Builder::new().name("store-view".to_owned());
         thread.spawn(serve).map_err(|error| StoreError::Engine {
-            path: folder.to_owned(),
+            path: dir.to_owned(),
             detail: format!("cannot spawn a store view thread: {error}"),
         })?;
-        taken.recv().map_err(|_| StoreError::ViewEnded)?;
+        ready_rx.recv().map_err(|_| StoreError::ViewExpired)?;
         Ok(Box::new(RocksView { requests }))
     }
 
     /// Signals all views to close after their current read.
-    pub(super) fn end_all(&self) {
+    pub(super) fn close_all(&self) {
         let open = self.open.lock().unwrap_or_else(PoisonError::into_inner);
         for view in open.iter() {
             // Sending fails if the view is already closed.
-            let _ = view.requests.send(Request::End);
+            let _ = view.requests.send(Request::Close);
         }
     }
 }
 
 /// Takes a snapshot and serves reads from it until the view is closed or has been idle for
 /// `timeout`.
-fn hold(db: &DB, folder: PathBuf, ready: &Sender<()>, requests: &Receiver<Request>, timeout: Duration) {
+fn serve_snapshot(
+    db: &DB,
+    dir: PathBuf,
+    ready: &Sender<()>,
+    requests: &Receiver<Request>,
+    timeout: Duration,
+) {
     let snapshot = db.snapshot();
-    let reader = Reader { db, snapshot, folder };
+    let reader = Reader { db, snapshot, dir };
     if ready.send(()).is_err() {
         return;
     }
@@ -113,15 +119,17 @@ fn hold(db: &DB, folder: PathBuf, ready: &Sender<()>, requests: &Receiver<Reques
 struct Reader<'a> {
     db: &'a DB,
     snapshot: Snapshot<'a>,
-    folder: PathBuf,
+    dir: PathBuf,
 }
 
 impl Reader<'_> {
     fn get_all(&self, family: Family, keys: &[Vec<u8>]) -> Result<Vec<Option<Bytes>>, StoreError> {
         let family = handle(self.db, family);
         let values = keys.iter().map(|key| {
-            let value = self.snapshot.get_pinned_cf_opt(family, key, passing_by());
-            let value = value.map_err(|error| rocks_errors::of_read(&self.folder, &error))?;
+            let value = self
+                .snapshot
+                .get_pinned_cf_opt(family, key, uncached_read_options());
+            let value = value.map_err(|error| rocks_errors::from_read(&self.dir, &error))?;
             Ok(value.map(|value| Bytes::copy_from_slice(&value)))
         });
         values.collect()
@@ -132,7 +140,7 @@ impl Reader<'_> {
         if from >= to {
             return Ok(page.finish());
         }
-        let mut options = passing_by();
+        let mut options = uncached_read_options();
         options.set_iterate_upper_bound(to);
         let mut iterator = self
             .snapshot
@@ -147,14 +155,14 @@ impl Reader<'_> {
         // An iterator also stops on an error, so check its status.
         iterator
             .status()
-            .map_err(|error| rocks_errors::of_read(&self.folder, &error))?;
+            .map_err(|error| rocks_errors::from_read(&self.dir, &error))?;
         Ok(page.finish())
     }
 }
 
 /// Returns read options that do not populate the block cache, so that one-off reads do not evict
 /// blocks that clients need.
-fn passing_by() -> ReadOptions {
+fn uncached_read_options() -> ReadOptions {
     let mut options = ReadOptions::default();
     options.fill_cache(false);
     options
@@ -169,12 +177,12 @@ impl RocksView {
         &self,
         read: impl FnOnce(&Reader<'_>) -> Result<T, StoreError> + Send + 'static,
     ) -> Result<T, StoreError> {
-        let (answer, answered) = mpsc::channel();
-        let read = Box::new(move |reader: &Reader<'_>| drop(answer.send(read(reader))));
-        let asked = self.requests.send(Request::Read(read));
-        asked.map_err(|_| StoreError::ViewEnded)?;
+        let (response_tx, response_rx) = mpsc::channel();
+        let read = Box::new(move |reader: &Reader<'_>| drop(response_tx.send(read(reader))));
+        let sent = self.requests.send(Request::Read(read));
+        sent.map_err(|_| StoreError::ViewExpired)?;
         // If the thread exits first, it drops the request and `recv` fails.
-        answered.recv().unwrap_or(Err(StoreError::ViewEnded))
+        response_rx.recv().unwrap_or(Err(StoreError::ViewExpired))
     }
 }
 
@@ -192,7 +200,7 @@ impl StoreView for RocksView {
 impl Drop for RocksView {
     fn drop(&mut self) {
         // The thread may already have exited.
-        let _ = self.requests.send(Request::End);
+        let _ = self.requests.send(Request::Close);
     }
 }
 

@@ -6,82 +6,88 @@ use super::*;
 use crate::ports::store::Store;
 use crate::storage::rocks_test_kit::{open, put};
 
-const LONG: Duration = Duration::from_secs(60);
+const LONG_TIMEOUT: Duration = Duration::from_secs(60);
 
-fn keys_in(view: &dyn StoreView) -> Result<usize, StoreError> {
+fn count_keys(view: &dyn StoreView) -> Result<usize, StoreError> {
     Ok(view.page(Family::Rows, b"", b"\xff", 1024)?.entries.len())
 }
 
 #[test]
-fn a_view_ends_when_its_time_is_over() {
-    let folder = tempfile::tempdir().unwrap();
-    let (store, _) = open(folder.path());
+fn view_expires_after_timeout() {
+    let dir = tempfile::tempdir().unwrap();
+    let (store, _) = open(dir.path());
     put(&store, "a", b"1");
     let view = |timeout| {
         let database = store.database().unwrap();
-        Views::default().open_for(folder.path(), database, timeout)
+        Views::default().open_with_timeout(dir.path(), database, timeout)
     };
-    let (brief, lasting) = (view(Duration::from_millis(50)).unwrap(), view(LONG).unwrap());
+    let (brief, lasting) = (
+        view(Duration::from_millis(50)).unwrap(),
+        view(LONG_TIMEOUT).unwrap(),
+    );
     let started = Instant::now();
     // Each read resets the timeout, and the view's thread may be scheduled late, so retry.
-    let ended = loop {
+    let expired = loop {
         std::thread::sleep(Duration::from_millis(100));
-        match keys_in(brief.as_ref()) {
-            Ok(_) => assert!(started.elapsed() < LONG, "the view never expired"),
+        match count_keys(brief.as_ref()) {
+            Ok(_) => assert!(started.elapsed() < LONG_TIMEOUT, "the view never expired"),
             Err(error) => break error,
         }
     };
-    assert_eq!(ended, StoreError::ViewEnded);
-    assert_eq!(keys_in(lasting.as_ref()), Ok(1));
+    assert_eq!(expired, StoreError::ViewExpired);
+    assert_eq!(count_keys(lasting.as_ref()), Ok(1));
     drop(lasting);
 }
 
 #[test]
-fn views_end_when_the_store_is_closed_and_the_folder_is_free_then() {
-    let folder = tempfile::tempdir().unwrap();
-    let (store, _) = open(folder.path());
+fn closing_store_expires_views_and_unlocks_dir() {
+    let dir = tempfile::tempdir().unwrap();
+    let (store, _) = open(dir.path());
     put(&store, "a", b"1");
     let view = store.view().unwrap();
     drop(store);
-    assert_eq!(keys_in(view.as_ref()), Err(StoreError::ViewEnded));
-    drop(open(folder.path()));
+    assert_eq!(count_keys(view.as_ref()), Err(StoreError::ViewExpired));
+    drop(open(dir.path()));
 }
 
 #[test]
-fn views_end_where_the_database_must_be_unshared() {
-    let folder = tempfile::tempdir().unwrap();
-    let (store, _) = open(folder.path());
+fn closing_all_views_releases_database() {
+    let dir = tempfile::tempdir().unwrap();
+    let (store, _) = open(dir.path());
     let views = Views::default();
     let database = store.database().unwrap();
-    let shares = Arc::strong_count(&database);
+    let ref_count = Arc::strong_count(&database);
     let view = views
-        .open_for(folder.path(), Arc::clone(&database), LONG)
+        .open_with_timeout(dir.path(), Arc::clone(&database), LONG_TIMEOUT)
         .unwrap();
-    assert_eq!(Arc::strong_count(&database), shares + 1);
-    views.end_all();
+    assert_eq!(Arc::strong_count(&database), ref_count + 1);
+    views.close_all();
     let started = Instant::now();
-    while Arc::strong_count(&database) > shares {
-        assert!(started.elapsed() < LONG, "a view still holds the database");
+    while Arc::strong_count(&database) > ref_count {
+        assert!(
+            started.elapsed() < LONG_TIMEOUT,
+            "a view still holds the database"
+        );
         std::thread::yield_now();
     }
-    assert_eq!(keys_in(view.as_ref()), Err(StoreError::ViewEnded));
+    assert_eq!(count_keys(view.as_ref()), Err(StoreError::ViewExpired));
 }
 
 #[test]
-fn there_are_not_more_views_than_may_be_and_one_that_was_dropped_makes_room() {
-    let folder = tempfile::tempdir().unwrap();
-    let (store, _) = open(folder.path());
+fn view_limit_is_enforced_and_drop_frees_a_slot() {
+    let dir = tempfile::tempdir().unwrap();
+    let (store, _) = open(dir.path());
     let mut views: Vec<_> = (0..limits::STORE_VIEWS_MAX)
         .map(|_| store.view().unwrap())
         .collect();
-    let refused = store.view().err();
+    let rejection = store.view().err();
     let open = limits::STORE_VIEWS_MAX;
-    assert_eq!(refused, Some(StoreError::TooManyViews { open }));
+    assert_eq!(rejection, Some(StoreError::TooManyViews { open }));
     views.pop();
     let started = Instant::now();
     // The view's thread exits asynchronously.
     while store.view().is_err() {
-        assert!(started.elapsed() < LONG, "the dropped view is still open");
+        assert!(started.elapsed() < LONG_TIMEOUT, "the dropped view is still open");
         std::thread::yield_now();
     }
 }

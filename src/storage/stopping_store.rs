@@ -10,13 +10,13 @@ use crate::ports::store::{Durability, Family, Store, StoreError, StoreView, Visi
 
 pub(crate) struct StoppingStore {
     inner: Arc<dyn Store>,
-    left: AtomicUsize,
+    remaining: AtomicUsize,
 }
 
 impl StoppingStore {
     pub(crate) fn after(writes: usize, inner: Arc<dyn Store>) -> Arc<dyn Store> {
-        let left = AtomicUsize::new(writes);
-        Arc::new(Self { inner, left })
+        let remaining = AtomicUsize::new(writes);
+        Arc::new(Self { inner, remaining })
     }
 }
 
@@ -38,9 +38,11 @@ impl Store for StoppingStore {
     }
 
     fn write(&self, sets: &[WriteSet], durability: Durability) -> Result<(), StoreError> {
-        let one_less = |left: usize| left.checked_sub(1);
-        let taken = self.left.try_update(Ordering::SeqCst, Ordering::SeqCst, one_less);
-        taken.map_err(|_| StoreError::Closed)?;
+        let decrement = |remaining: usize| remaining.checked_sub(1);
+        let result = self
+            .remaining
+            .try_update(Ordering::SeqCst, Ordering::SeqCst, decrement);
+        result.map_err(|_| StoreError::Closed)?;
         self.inner.write(sets, durability)
     }
 }

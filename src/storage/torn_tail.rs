@@ -10,38 +10,38 @@ use std::path::{Path, PathBuf};
 use crate::ports::store::StoreError;
 use crate::storage::wal_tail::TruncatedTail;
 
-fn path(folder: &Path) -> PathBuf {
-    folder.join("torn-tail")
+fn path(dir: &Path) -> PathBuf {
+    dir.join("torn-tail")
 }
 
-fn failed(folder: &Path, error: &std::io::Error) -> StoreError {
+fn marker_error(dir: &Path, error: &std::io::Error) -> StoreError {
     let detail = format!(
         "the marker file {} cannot be read or written: {error}",
-        path(folder).display()
+        path(dir).display()
     );
     StoreError::Engine {
-        path: folder.to_owned(),
+        path: dir.to_owned(),
         detail,
     }
 }
 
 /// Writes the marker durably.
-pub(super) fn mark(folder: &Path, tail: &TruncatedTail) -> Result<(), StoreError> {
+pub(super) fn mark(dir: &Path, tail: &TruncatedTail) -> Result<(), StoreError> {
     let write = || -> std::io::Result<()> {
-        let mut file = File::create(path(folder))?;
+        let mut file = File::create(path(dir))?;
         write!(file, "{}\n{}\n", tail.bytes, tail.file.display())?;
         file.sync_all()?;
-        File::open(folder)?.sync_all()
+        File::open(dir)?.sync_all()
     };
-    write().map_err(|error| failed(folder, &error))
+    write().map_err(|error| marker_error(dir, &error))
 }
 
 /// Returns the torn tail recorded by an earlier open, if any.
-pub(crate) fn marked(folder: &Path) -> Result<Option<TruncatedTail>, StoreError> {
-    let text = match fs::read_to_string(path(folder)) {
+pub(crate) fn read_marker(dir: &Path) -> Result<Option<TruncatedTail>, StoreError> {
+    let text = match fs::read_to_string(path(dir)) {
         Ok(text) => text,
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
-        Err(error) => return Err(failed(folder, &error)),
+        Err(error) => return Err(marker_error(dir, &error)),
     };
     // Even a partially written marker proves that there was a torn tail.
     let (bytes, file) = text.split_once('\n').unwrap_or(("0", ""));
@@ -52,13 +52,13 @@ pub(crate) fn marked(folder: &Path) -> Result<Option<TruncatedTail>, StoreError>
 }
 
 /// Removes the marker durably.
-pub(super) fn forget(folder: &Path) -> Result<(), StoreError> {
-    match fs::remove_file(path(folder)) {
-        Ok(()) => File::open(folder)
+pub(super) fn clear(dir: &Path) -> Result<(), StoreError> {
+    match fs::remove_file(path(dir)) {
+        Ok(()) => File::open(dir)
             .and_then(|handle| handle.sync_all())
-            .map_err(|error| failed(folder, &error)),
+            .map_err(|error| marker_error(dir, &error)),
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
-        Err(error) => Err(failed(folder, &error)),
+        Err(error) => Err(marker_error(dir, &error)),
     }
 }
 
@@ -67,18 +67,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_mark_stays_until_it_is_forgotten() {
-        let folder = tempfile::tempdir().unwrap();
+    fn marker_persists_until_cleared() {
+        let dir = tempfile::tempdir().unwrap();
         let tail = TruncatedTail {
             file: PathBuf::from("/data/db/000012.log"),
             bytes: 17,
         };
-        assert_eq!(marked(folder.path()).unwrap(), None);
-        mark(folder.path(), &tail).unwrap();
-        assert_eq!(marked(folder.path()).unwrap(), Some(tail.clone()));
-        assert_eq!(marked(folder.path()).unwrap(), Some(tail));
-        forget(folder.path()).unwrap();
-        forget(folder.path()).unwrap();
-        assert_eq!(marked(folder.path()).unwrap(), None);
+        assert_eq!(read_marker(dir.path()).unwrap(), None);
+        mark(dir.path(), &tail).unwrap();
+        assert_eq!(read_marker(dir.path()).unwrap(), Some(tail.clone()));
+        assert_eq!(read_marker(dir.path()).unwrap(), Some(tail));
+        clear(dir.path()).unwrap();
+        clear(dir.path()).unwrap();
+        assert_eq!(read_marker(dir.path()).unwrap(), None);
     }
 }

@@ -8,7 +8,7 @@ use serde::Serialize;
 
 use crate::model::hlc::WallTime;
 use crate::ports::store::{Family, Store, StoreError};
-use crate::storage::chunk_references::{Known, key_of, needed_by, referred_after};
+use crate::storage::chunk_references::{ReferenceStatus, needed_by, reference_key, referenced_after};
 use crate::storage::chunks::check_chunks;
 use crate::wire::keys::chunks as keys;
 use crate::wire::keys::references::Referrer;
@@ -39,7 +39,7 @@ pub struct VerifiedChunks {
     /// Number of chunks stored on the node.
     pub stored: u64,
     /// Stored chunks whose contents are corrupt.
-    pub damaged: ChunkExamples,
+    pub corrupt: ChunkExamples,
     /// Chunks that rows need but that are not stored. Rows replicate ahead of their data and
     /// arrivals are not recorded, so a pending chunk is indistinguishable from a lost one.
     pub missing: ChunkExamples,
@@ -50,7 +50,7 @@ pub struct VerifiedChunks {
 }
 
 /// Verifies all chunks and chunk references in a data directory. Passes problems that the result
-/// does not cover to `find`.
+/// does not cover to `report`.
 ///
 /// # Errors
 /// Fails if the directory cannot be read or the chunk index cannot be recovered after a crash.
@@ -59,29 +59,29 @@ pub fn verify_chunks(
     store: &Arc<dyn Store>,
     unused_for: Duration,
     now: WallTime,
-    mut find: impl FnMut(String),
+    mut report: impl FnMut(String),
 ) -> Result<VerifiedChunks, StoreError> {
     let mut chunks = VerifiedChunks::default();
     let miscounted = check_chunks(data, Arc::clone(store), |id, put_at, read| {
         chunks.stored += 1;
-        let known = Known::read(store.as_ref(), &id)?;
-        chunks.without_owner += u64::from(!known.has_owner);
-        // `<=`: the same boundary as in `Known`. Chunks listed in a manifest become collectable
-        // with the manifest.
-        if put_at.plus(unused_for) <= now && !known.is_used && known.is_unused_for(unused_for, now) {
+        let status = ReferenceStatus::read(store.as_ref(), &id)?;
+        chunks.without_owner += u64::from(!status.has_owner);
+        // `<=`: the same boundary as in `ReferenceStatus`. Chunks listed in a manifest become
+        // collectable with the manifest.
+        if put_at.plus(unused_for) <= now && !status.is_used && status.is_unused_for(unused_for, now) {
             chunks.unused.add(id.to_string());
         }
-        let bytes = read.unwrap_or_else(|damaged| {
-            chunks.damaged.add(damaged.to_string());
+        let bytes = read.unwrap_or_else(|error| {
+            chunks.corrupt.add(error.to_string());
             None
         });
         // Skip unused manifests, which may be left over from a failed write.
-        let named = bytes.filter(|_| known.is_used);
-        let named = named.and_then(|bytes| manifest::decode(&bytes));
-        for chunk in named.unwrap_or_default() {
-            let reference = key_of(chunk.id, Referrer::Manifest(id));
+        let listed = bytes.filter(|_| status.is_used);
+        let listed = listed.and_then(|bytes| manifest::decode(&bytes));
+        for chunk in listed.unwrap_or_default() {
+            let reference = reference_key(chunk.id, Referrer::Manifest(id));
             if store.get(Family::References, &reference)?.is_none() {
-                find(format!(
+                report(format!(
                     "the index has no reference from manifest {id} to chunk {}",
                     chunk.id
                 ));
@@ -89,7 +89,7 @@ pub fn verify_chunks(
         }
         Ok(())
     })?;
-    miscounted.into_iter().for_each(find);
+    miscounted.into_iter().for_each(report);
     chunks.missing = missing_chunks(store.as_ref())?;
     Ok(chunks)
 }
@@ -97,16 +97,16 @@ pub fn verify_chunks(
 fn missing_chunks(store: &dyn Store) -> Result<ChunkExamples, StoreError> {
     let (mut missing, mut after) = (ChunkExamples::default(), None);
     loop {
-        let (referred, has_more) = referred_after(store, after)?;
-        for chunk in referred.keys() {
-            let is_here = store.get(Family::Chunks, &keys::chunk(chunk))?.is_some();
-            if !is_here && let Some(key) = needed_by(store, chunk)? {
+        let (referenced, has_more) = referenced_after(store, after)?;
+        for chunk in referenced.keys() {
+            let is_stored = store.get(Family::Chunks, &keys::chunk(chunk))?.is_some();
+            if !is_stored && let Some(key) = needed_by(store, chunk)? {
                 missing.add(format!("{} needs {chunk}", key.row.record));
             }
         }
         if !has_more {
             return Ok(missing);
         }
-        after = referred.last_key_value().map(|(chunk, _)| *chunk);
+        after = referenced.last_key_value().map(|(chunk, _)| *chunk);
     }
 }

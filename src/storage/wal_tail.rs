@@ -37,7 +37,7 @@ pub struct TruncatedTail {
 
 /// The location of corruption in a WAL file.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Damage {
+pub(crate) struct WalCorruption {
     pub(crate) file: PathBuf,
     pub(crate) offset: u64,
 }
@@ -46,26 +46,26 @@ pub(crate) struct Damage {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum WalTail {
     /// No incomplete record was found, or no log exists.
-    Whole,
+    Complete,
     /// The log ends in an incomplete record, which recovery discards.
     Truncated(TruncatedTail),
     /// An apparently incomplete record is followed by intact records, which recovery would also
     /// discard.
-    Damaged(Damage),
+    Corrupt(WalCorruption),
 }
 
 /// Inspects the newest WAL file in the database directory.
 pub(crate) fn inspect(database: &Path) -> io::Result<WalTail> {
     let Some(path) = logs(database)?.pop() else {
-        return Ok(WalTail::Whole);
+        return Ok(WalTail::Complete);
     };
     let mut log = Log::open(path)?;
     let Stop::Incomplete { at, dropped_bytes } = log.walk(0, Checksums::Skip)? else {
         // RocksDB itself reports any corruption that it does not tolerate.
-        return Ok(WalTail::Whole);
+        return Ok(WalTail::Complete);
     };
     Ok(if log.has_intact_records_after(at)? {
-        WalTail::Damaged(Damage {
+        WalTail::Corrupt(WalCorruption {
             file: log.path,
             offset: at,
         })
@@ -78,13 +78,13 @@ pub(crate) fn inspect(database: &Path) -> io::Result<WalTail> {
 }
 
 /// Returns the first checksum or structure error in the WAL files, searching oldest first.
-pub(crate) fn find_damage(database: &Path) -> Option<Damage> {
+pub(crate) fn find_corruption(database: &Path) -> Option<WalCorruption> {
     // This only adds detail to an existing error, so I/O failures are ignored.
     let paths = logs(database).ok()?;
     paths.into_iter().find_map(|path| {
         let mut log = Log::open(path).ok()?;
         match log.walk(0, Checksums::Verify).ok()? {
-            Stop::Damaged { at } => Some(Damage {
+            Stop::Corrupt { at } => Some(WalCorruption {
                 file: log.path,
                 offset: at,
             }),
@@ -131,7 +131,7 @@ enum Stop {
     /// tolerates both.
     Incomplete { at: u64, dropped_bytes: u64 },
     /// A record is invalid, which makes recovery fail.
-    Damaged { at: u64 },
+    Corrupt { at: u64 },
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -142,7 +142,7 @@ enum Part {
     Last,
     /// Compression, timestamp size and predecessor records, and types that newer versions mark as
     /// ignorable.
-    Note,
+    Metadata,
 }
 
 struct Record {
@@ -154,7 +154,7 @@ enum Parsed {
     Record(Record),
     Zeros,
     TooLong,
-    Wrong,
+    Invalid,
 }
 
 struct Log {
@@ -186,36 +186,36 @@ impl Log {
                     Parsed::Record(record) => {
                         let continues = matches!(record.part, Part::Middle | Part::Last);
                         if unfinished.is_some() != continues {
-                            return Ok(Stop::Damaged { at });
+                            return Ok(Stop::Corrupt { at });
                         }
                         unfinished = match record.part {
                             Part::First => Some(at),
                             Part::Middle => unfinished,
-                            Part::Full | Part::Last | Part::Note => None,
+                            Part::Full | Part::Last | Part::Metadata => None,
                         };
                         rest = &rest[record.size..];
                     }
                     Parsed::Zeros => return self.stop_at_zeros(at, unfinished),
-                    Parsed::TooLong if !block_is_full => return Ok(self.cut_off(at, unfinished)),
-                    Parsed::TooLong | Parsed::Wrong => return Ok(Stop::Damaged { at }),
+                    Parsed::TooLong if !block_is_full => return Ok(self.incomplete_at(at, unfinished)),
+                    Parsed::TooLong | Parsed::Invalid => return Ok(Stop::Corrupt { at }),
                 }
             }
             offset = block_end;
             // The remainder is shorter than a header: a trailer in a full block, or a torn header
             // in the last block.
             if !block_is_full && rest.iter().any(|byte| *byte != 0) {
-                return Ok(self.cut_off(block_end - rest.len() as u64, unfinished));
+                return Ok(self.incomplete_at(block_end - rest.len() as u64, unfinished));
             }
         }
         Ok(match unfinished {
-            Some(_) => self.cut_off(self.size, unfinished),
+            Some(_) => self.incomplete_at(self.size, unfinished),
             None => Stop::Clean,
         })
     }
 
     /// Returns the result for a log that breaks off at `at`, inside a physical record or an
     /// unfinished logical record.
-    fn cut_off(&self, at: u64, unfinished: Option<u64>) -> Stop {
+    fn incomplete_at(&self, at: u64, unfinished: Option<u64>) -> Stop {
         let dropped_bytes = self.size - unfinished.unwrap_or(at);
         Stop::Incomplete { at, dropped_bytes }
     }
@@ -224,12 +224,12 @@ impl Log {
     /// hole otherwise.
     fn stop_at_zeros(&mut self, at: u64, unfinished: Option<u64>) -> io::Result<Stop> {
         if !self.is_zero_from(at)? {
-            return Ok(self.cut_off(at, unfinished));
+            return Ok(self.incomplete_at(at, unfinished));
         }
         Ok(match unfinished {
-            Some(begin) => Stop::Incomplete {
+            Some(start) => Stop::Incomplete {
                 at,
-                dropped_bytes: at - begin,
+                dropped_bytes: at - start,
             },
             None => Stop::Clean,
         })
@@ -243,11 +243,11 @@ impl Log {
         while offset < self.size {
             let block = self.block_from(offset)?;
             for skip in 0..block.len() {
-                let begins_record = block
+                let starts_record = block
                     .get(skip + 6)
                     .is_some_and(|kind| matches!(kind, 1 | 2 | 5 | 6))
                     && matches!(parse(&block[skip..], Checksums::Verify), Parsed::Record(_));
-                if begins_record && self.walk(offset + skip as u64, Checksums::Verify)? == Stop::Clean {
+                if starts_record && self.walk(offset + skip as u64, Checksums::Verify)? == Stop::Clean {
                     return Ok(true);
                 }
             }
@@ -310,12 +310,12 @@ fn parse(bytes: &[u8], checksums: Checksums) -> Parsed {
         2 | 6 => Part::First,
         3 | 7 => Part::Middle,
         4 | 8 => Part::Last,
-        9..=11 | 128.. => Part::Note,
-        _ => return Parsed::Wrong,
+        9..=11 | 128.. => Part::Metadata,
+        _ => return Parsed::Invalid,
     };
     // The checksum covers the type, the log number if any, and the payload.
     if checksums == Checksums::Verify && stored != crc32c::masked_checksum(&bytes[6..size]) {
-        return Parsed::Wrong;
+        return Parsed::Invalid;
     }
     Parsed::Record(Record { part, size })
 }

@@ -20,20 +20,20 @@ fn full(payload: &[u8]) -> Vec<u8> {
 }
 
 /// Creates a directory with an older log and a newest log that contains `bytes`.
-fn folder_with(bytes: &[u8]) -> tempfile::TempDir {
-    let folder = tempfile::tempdir().unwrap();
-    std::fs::write(folder.path().join("000009.log"), b"older logs are ignored").unwrap();
-    std::fs::write(folder.path().join("000010.log"), bytes).unwrap();
-    std::fs::write(folder.path().join("LOG"), b"the info log is ignored").unwrap();
-    folder
+fn dir_with_log(bytes: &[u8]) -> tempfile::TempDir {
+    let dir = tempfile::tempdir().unwrap();
+    std::fs::write(dir.path().join("000009.log"), b"older logs are ignored").unwrap();
+    std::fs::write(dir.path().join("000010.log"), bytes).unwrap();
+    std::fs::write(dir.path().join("LOG"), b"the info log is ignored").unwrap();
+    dir
 }
 
-fn tail_of(bytes: &[u8]) -> WalTail {
-    inspect(folder_with(bytes).path()).unwrap()
+fn inspect_bytes(bytes: &[u8]) -> WalTail {
+    inspect(dir_with_log(bytes).path()).unwrap()
 }
 
 fn dropped_bytes(bytes: &[u8]) -> u64 {
-    match tail_of(bytes) {
+    match inspect_bytes(bytes) {
         WalTail::Truncated(tail) => {
             assert!(tail.file.ends_with("000010.log"));
             tail.bytes
@@ -43,22 +43,22 @@ fn dropped_bytes(bytes: &[u8]) -> u64 {
 }
 
 /// Returns the offset of the corrupt record.
-fn damage_of(bytes: &[u8]) -> u64 {
-    match tail_of(bytes) {
-        WalTail::Damaged(damage) => damage.offset,
+fn corruption_offset(bytes: &[u8]) -> u64 {
+    match inspect_bytes(bytes) {
+        WalTail::Corrupt(corruption) => corruption.offset,
         other => panic!("expected corruption, found {other:?}"),
     }
 }
 
 #[test]
-fn a_folder_without_logs_is_whole() {
-    let folder = tempfile::tempdir().unwrap();
-    assert_eq!(inspect(folder.path()).unwrap(), WalTail::Whole);
-    assert_eq!(inspect(&folder.path().join("absent")).unwrap(), WalTail::Whole);
+fn dir_without_logs_is_intact() {
+    let dir = tempfile::tempdir().unwrap();
+    assert_eq!(inspect(dir.path()).unwrap(), WalTail::Complete);
+    assert_eq!(inspect(&dir.path().join("absent")).unwrap(), WalTail::Complete);
 }
 
 #[test]
-fn whole_records_of_all_types_are_whole() {
+fn complete_records_of_all_types_are_intact() {
     let mut bytes = full(b"one");
     bytes.extend(physical(5, b"recyclable"));
     bytes.extend(physical(9, b"note"));
@@ -66,18 +66,18 @@ fn whole_records_of_all_types_are_whole() {
     for (kind, part) in [(2, "first"), (3, "middle"), (4, "last")] {
         bytes.extend(physical(kind, part.as_bytes()));
     }
-    assert_eq!(tail_of(&bytes), WalTail::Whole);
+    assert_eq!(inspect_bytes(&bytes), WalTail::Complete);
     bytes.extend([0; 3]); // preallocated space
-    assert_eq!(tail_of(&bytes), WalTail::Whole);
-    assert_eq!(tail_of(b""), WalTail::Whole);
+    assert_eq!(inspect_bytes(&bytes), WalTail::Complete);
+    assert_eq!(inspect_bytes(b""), WalTail::Complete);
 }
 
 #[test]
-fn a_trailer_at_the_end_of_a_block_is_skipped() {
+fn block_trailer_is_skipped() {
     let mut bytes = full(&vec![7; BLOCK_SIZE - HEADER_SIZE - 5]);
     bytes.extend([0; 5]);
     bytes.extend(full(b"next block"));
-    assert_eq!(tail_of(&bytes), WalTail::Whole);
+    assert_eq!(inspect_bytes(&bytes), WalTail::Complete);
     assert_eq!(
         dropped_bytes(&bytes[..bytes.len() - 1]),
         full(b"next block").len() as u64 - 1
@@ -85,24 +85,24 @@ fn a_trailer_at_the_end_of_a_block_is_skipped() {
 }
 
 #[test]
-fn a_damaged_length_with_intact_records_behind_it_is_damage_and_not_a_torn_write() {
+fn bad_length_before_intact_records_is_corruption() {
     let mut bytes = [full(b"one"), full(b"two"), full(b"three")].concat();
     let second = full(b"one").len();
     bytes[second + 5] = 0x70; // high byte of the length, which now points past the end
-    assert_eq!(damage_of(&bytes), second as u64);
+    assert_eq!(corruption_offset(&bytes), second as u64);
 }
 
 #[test]
-fn a_zeroed_page_between_records_is_damage() {
+fn zeroed_page_between_records_is_corruption() {
     let mut bytes = full(&[7; 5000]);
     let hole = bytes.len();
     bytes.resize(hole + 4096, 0);
     bytes.extend(full(b"acknowledged later"));
-    assert_eq!(damage_of(&bytes), hole as u64);
+    assert_eq!(corruption_offset(&bytes), hole as u64);
 }
 
 #[test]
-fn a_torn_record_that_holds_the_bytes_of_another_log_is_still_a_torn_write() {
+fn torn_record_with_embedded_log_is_a_torn_write() {
     let payload = [full(b"a copy of a log"), full(b"as a value"), vec![1; 100]].concat();
     let torn = full(&payload);
     let bytes = [full(b"acknowledged"), torn[..torn.len() - 10].to_vec()].concat();
@@ -110,14 +110,14 @@ fn a_torn_record_that_holds_the_bytes_of_another_log_is_still_a_torn_write() {
 }
 
 #[test]
-fn a_flipped_byte_is_found_with_its_file_and_record() {
+fn flipped_byte_is_reported_with_file_and_offset() {
     let mut bytes = [full(b"one"), full(b"two"), full(b"three")].concat();
     let second = full(b"one").len();
     bytes[second + HEADER_SIZE] ^= 1;
-    let folder = tempfile::tempdir().unwrap();
-    std::fs::write(folder.path().join("000003.log"), full(b"fine")).unwrap();
-    std::fs::write(folder.path().join("000012.log"), &bytes).unwrap();
-    let damage = find_damage(folder.path()).unwrap();
-    assert!(damage.file.ends_with("000012.log"));
-    assert_eq!(damage.offset, second as u64);
+    let dir = tempfile::tempdir().unwrap();
+    std::fs::write(dir.path().join("000003.log"), full(b"fine")).unwrap();
+    std::fs::write(dir.path().join("000012.log"), &bytes).unwrap();
+    let corruption = find_corruption(dir.path()).unwrap();
+    assert!(corruption.file.ends_with("000012.log"));
+    assert_eq!(corruption.offset, second as u64);
 }

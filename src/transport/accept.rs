@@ -18,9 +18,9 @@ use crate::model::ids::ClusterName;
 use crate::ports::link::{CloseCode, LinkError};
 
 use super::connection::QuicConnection;
-use super::places::Places;
+use super::permits::HandshakePermits;
 use super::reasons::link_error;
-use super::refusals::Refusals;
+use super::rejections::HandshakeRejections;
 use super::trust::Trust;
 
 /// State shared by all incoming handshakes on an endpoint.
@@ -35,9 +35,9 @@ pub(super) struct Acceptor {
     /// Queue of accepted connections.
     pub(super) accepted: mpsc::Sender<Arc<QuicConnection>>,
     /// Records failed handshakes.
-    pub(super) refusals: Arc<Refusals>,
+    pub(super) rejections: Arc<HandshakeRejections>,
     /// Limits the number of concurrent handshakes.
-    pub(super) places: Arc<Places>,
+    pub(super) permits: Arc<HandshakePermits>,
 }
 
 impl Acceptor {
@@ -56,29 +56,29 @@ impl Acceptor {
     /// Runs the handshake in a separate task, so that a slow peer does not block other peers.
     fn admit(&self, incoming: Incoming) {
         // Under load, validate the address before granting a permit, because it may be spoofed.
-        if self.places.are_crowded() && !incoming.remote_address_validated() && incoming.may_retry() {
+        if self.permits.is_under_load() && !incoming.remote_address_validated() && incoming.may_retry() {
             // This cannot fail, because `may_retry` was checked above.
             let _ = incoming.retry();
             return;
         }
         let address = incoming.remote_address();
-        let Some(place) = self.places.take(address.ip()) else {
+        let Some(permit) = self.permits.try_acquire(address.ip()) else {
             let reason = "too many concurrent handshakes; the peer may retry";
-            self.refusals.record(address, reason);
+            self.rejections.record(address, reason);
             incoming.refuse();
             return;
         };
-        tokio::spawn(self.clone().handshake(incoming, place));
+        tokio::spawn(self.clone().handshake(incoming, permit));
     }
 
-    async fn handshake(self, incoming: Incoming, _place: OwnedSemaphorePermit) {
+    async fn handshake(self, incoming: Incoming, _permit: OwnedSemaphorePermit) {
         let address = incoming.remote_address();
         let outcome = tokio::time::timeout(self.timeout, self.complete(incoming)).await;
         match outcome {
             Ok(Ok(()) | Err(LinkError::ClosedLocally { .. })) => {}
-            Ok(Err(error)) => self.refuse(address, &error),
+            Ok(Err(error)) => self.record_rejection(address, &error),
             Err(_) => {
-                self.refusals.record(
+                self.rejections.record(
                     address,
                     &format!("the handshake timed out after {:?}", self.timeout),
                 );
@@ -86,11 +86,11 @@ impl Acceptor {
         }
     }
 
-    fn refuse(&self, address: SocketAddr, error: &LinkError) {
+    fn record_rejection(&self, address: SocketAddr, error: &LinkError) {
         match error {
             // Omit the error's prefix, which would repeat the log message.
-            LinkError::Handshake(reason) => self.refusals.record(address, reason),
-            other => self.refusals.record(address, &other.to_string()),
+            LinkError::Handshake(reason) => self.rejections.record(address, reason),
+            other => self.rejections.record(address, &other.to_string()),
         }
     }
 
@@ -99,7 +99,7 @@ impl Acceptor {
         let connection = connecting.await.map_err(|error| link_error(&error, None))?;
         let connection = QuicConnection::new(connection, &self.trust)?;
         confirm_cluster(&connection, self.cluster)?;
-        let Ok(place) = self.accepted.reserve().await else {
+        let Ok(permit) = self.accepted.reserve().await else {
             return Err(LinkError::ClosedLocally {
                 reason: "the node is shutting down".to_owned(),
             });
@@ -112,7 +112,7 @@ impl Acceptor {
         confirmation
             .finish()
             .map_err(|error| LinkError::Failed(error.to_string()))?;
-        place.send(Arc::new(connection));
+        permit.send(Arc::new(connection));
         Ok(())
     }
 }
@@ -127,6 +127,6 @@ pub(super) fn confirm_cluster(connection: &QuicConnection, cluster: ClusterName)
     }
     let reason =
         format!("the peer's certificate is for cluster {found}, but this node belongs to cluster {cluster}");
-    connection.close(CloseCode::Refused, &reason);
+    connection.close(CloseCode::Rejected, &reason);
     Err(LinkError::Handshake(reason))
 }

@@ -86,7 +86,7 @@ impl QuicConfig {
         // The only unidirectional stream is the accepting side's handshake confirmation (see
         // `accept`).
         Ok(Transports {
-            dialling: self.transport(idle_timeout, 1),
+            dialing: self.transport(idle_timeout, 1),
             accepting: self.transport(idle_timeout, 0),
         })
     }
@@ -113,12 +113,12 @@ impl QuicConfig {
 
 /// Transport parameters for outgoing and incoming connections.
 pub(super) struct Transports {
-    pub(super) dialling: Arc<TransportConfig>,
+    pub(super) dialing: Arc<TransportConfig>,
     pub(super) accepting: Arc<TransportConfig>,
 }
 
 /// Limits the incoming connections that are waiting for their handshake to start.
-pub(super) fn bound_incoming(server: &mut quinn::ServerConfig) {
+pub(super) fn limit_incoming(server: &mut quinn::ServerConfig) {
     server
         .max_incoming(limits::HANDSHAKES_MAX)
         .incoming_buffer_size(INCOMING_BUFFER_BYTES)

@@ -10,7 +10,7 @@ use rustls::pki_types::CertificateDer;
 use crate::ports::link::{CloseCode, Connection, LinkError, PeerIdentity, Stream, Traffic};
 
 use super::certificates::identity_of;
-use super::reasons::{cut, link_error};
+use super::reasons::{link_error, truncate_reason};
 use super::stream::{QuicReceiver, QuicSender};
 use super::trust::Trust;
 
@@ -25,7 +25,7 @@ pub(super) struct Link {
 impl Link {
     /// Closes the connection and sends `code` and `reason` to the peer. Later calls have no effect.
     pub(super) fn close(&self, code: CloseCode, reason: &str) {
-        let reason = cut(reason);
+        let reason = truncate_reason(reason);
         // Store the reason first, so that tasks woken by the close can read it.
         if self.close_reason.set(reason.to_owned()).is_ok() {
             self.connection
@@ -57,19 +57,19 @@ impl QuicConnection {
     /// Closes the connection and fails if the certificate has no valid identity, is revoked or is
     /// no longer trusted.
     pub(super) fn new(connection: quinn::Connection, trust: &Trust) -> Result<Self, LinkError> {
-        let chain = certificates_of_peer(&connection);
+        let chain = peer_certificates(&connection);
         let link = Arc::new(Link {
             connection,
             close_reason: OnceLock::new(),
         });
-        let known = identity_of_peer(&chain).and_then(|peer| {
-            trust.watch(&link, chain)?;
+        let verified = peer_identity(&chain).and_then(|peer| {
+            trust.track(&link, chain)?;
             Ok(peer)
         });
-        match known {
+        match verified {
             Ok(peer) => Ok(Self { link, peer }),
             Err(reason) => {
-                link.close(CloseCode::Refused, &reason);
+                link.close(CloseCode::Rejected, &reason);
                 Err(LinkError::Handshake(reason))
             }
         }
@@ -130,13 +130,14 @@ impl Connection for QuicConnection {
     }
 }
 
-fn certificates_of_peer(connection: &quinn::Connection) -> Vec<CertificateDer<'static>> {
-    let shown = connection.peer_identity();
-    let certificates = shown.and_then(|identity| identity.downcast::<Vec<CertificateDer<'static>>>().ok());
+fn peer_certificates(connection: &quinn::Connection) -> Vec<CertificateDer<'static>> {
+    let presented = connection.peer_identity();
+    let certificates =
+        presented.and_then(|identity| identity.downcast::<Vec<CertificateDer<'static>>>().ok());
     certificates.map(|certificates| *certificates).unwrap_or_default()
 }
 
-fn identity_of_peer(chain: &[CertificateDer<'static>]) -> Result<PeerIdentity, String> {
+fn peer_identity(chain: &[CertificateDer<'static>]) -> Result<PeerIdentity, String> {
     let first = chain.first().ok_or("the peer presented no certificate")?;
     identity_of(first).map_err(|error| error.to_string())
 }

@@ -14,7 +14,7 @@ use crate::ports::link::{CloseCode, Connection, DialTarget, LinkError};
 use super::accept::confirm_cluster;
 use super::certificates::NodeName;
 use super::connection::QuicConnection;
-use super::places::Places;
+use super::permits::HandshakePermits;
 use super::reasons::link_error;
 use super::trust::Trust;
 
@@ -28,7 +28,7 @@ pub(super) struct Dialer {
     /// Timeout for the whole dial, including name resolution.
     pub(super) timeout: Duration,
     /// Permits for incoming handshakes. Dialing a node reserves some for its addresses.
-    pub(super) places: Arc<Places>,
+    pub(super) permits: Arc<HandshakePermits>,
 }
 
 impl Dialer {
@@ -39,7 +39,7 @@ impl Dialer {
             .await
             .map_err(|_| unreachable(target, "name resolution timed out"))??;
         let hosts = addresses.iter().map(SocketAddr::ip);
-        self.places.keep_for(target.node, hosts);
+        self.permits.reserve_for(target.node, hosts);
         let mut failure = unreachable(
             target,
             "the name has no address that this node's socket can reach",
@@ -47,12 +47,12 @@ impl Dialer {
         for (index, address) in addresses.iter().enumerate() {
             // Split the remaining time among the remaining addresses, so that a dead address cannot
             // use all of it.
-            let left = deadline.saturating_duration_since(Instant::now());
-            let share = left / u32::try_from(addresses.len() - index).unwrap_or(u32::MAX);
+            let remaining = deadline.saturating_duration_since(Instant::now());
+            let share = remaining / u32::try_from(addresses.len() - index).unwrap_or(u32::MAX);
             let error = match timeout(share, self.connect(target, *address)).await {
                 Ok(Ok(connection)) => return Ok(connection),
                 Ok(Err(error)) => error,
-                Err(_) => unreachable(target, &self.silence(*address)),
+                Err(_) => unreachable(target, &self.timeout_message(*address)),
             };
             // Prefer an error from a peer that responded, since it is more informative than a
             // timeout.
@@ -90,8 +90,8 @@ impl Dialer {
             .endpoint
             .connect_with(self.trust.client(), address, &name.dns_name())
             .map_err(|error| connect_error(target, &error))?;
-        let failed = |error: &quinn::ConnectionError| match link_error(error, None) {
-            LinkError::TimedOut => unreachable(target, &self.silence(address)),
+        let map_error = |error: &quinn::ConnectionError| match link_error(error, None) {
+            LinkError::TimedOut => unreachable(target, &self.timeout_message(address)),
             LinkError::Failed(reason) => unreachable(target, &reason),
             LinkError::Handshake(reason) => LinkError::Handshake(format!(
                 "with {} of {} at {address}: {reason}",
@@ -99,10 +99,10 @@ impl Dialer {
             )),
             other => other,
         };
-        let connection = connecting.await.map_err(|error| failed(&error))?;
+        let connection = connecting.await.map_err(|error| map_error(&error))?;
         // Wait for the peer to confirm that it verified our certificate (see `accept`). No further
         // unidirectional streams are needed.
-        connection.accept_uni().await.map_err(|error| failed(&error))?;
+        connection.accept_uni().await.map_err(|error| map_error(&error))?;
         connection.set_max_concurrent_uni_streams(VarInt::from_u32(0));
         let connection = QuicConnection::new(connection, &self.trust)?;
         confirm_cluster(&connection, self.cluster)?;
@@ -110,7 +110,7 @@ impl Dialer {
         Ok(Arc::new(connection))
     }
 
-    fn silence(&self, address: SocketAddr) -> String {
+    fn timeout_message(&self, address: SocketAddr) -> String {
         format!(
             "no response from {address} within {:?}: check that the node is running and that its \
              UDP port is open",
@@ -130,7 +130,7 @@ fn confirm_target(connection: &QuicConnection, target: &DialTarget) -> Result<()
         "expected {} of {}, but the certificate at {} belongs to {} of {}",
         target.node, target.region, target.address, peer.node, peer.region
     );
-    connection.close(CloseCode::Refused, &reason);
+    connection.close(CloseCode::Rejected, &reason);
     Err(LinkError::Handshake(reason))
 }
 

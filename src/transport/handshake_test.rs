@@ -10,29 +10,40 @@ use crate::ports::link::LinkError;
 use crate::ports::link_conformance::{dial_error, target};
 
 use super::certificates::{CertificateError, NodeCertificates};
-use super::test_cluster::{Cluster, DAY, cluster, refusal, target_of, test_node};
+use super::test_cluster::{Cluster, DAY, cluster, dial_target, last_rejection_reason, test_node};
 use super::{BindError, QuicNetwork};
 
 /// Asserts that the handshake fails and that each side's error contains the expected fragments.
-async fn assert_refused(dialler: &Arc<QuicNetwork>, acceptor: &QuicNetwork, here: &[&str], there: &[&str]) {
-    let error = dial_error(&test_node(dialler), &target_of(acceptor)).await;
+async fn assert_rejected(
+    dialer: &Arc<QuicNetwork>,
+    acceptor: &QuicNetwork,
+    dialer_fragments: &[&str],
+    acceptor_fragments: &[&str],
+) {
+    let error = dial_error(&test_node(dialer), &dial_target(acceptor)).await;
     assert!(matches!(error, LinkError::Handshake(_)), "{error:?}");
-    let (here_said, there_said) = (error.to_string(), refusal(acceptor).await);
-    for words in here {
-        assert!(here_said.contains(words), "{words:?} is not in {here_said:?}");
+    let (dialer_error, acceptor_error) = (error.to_string(), last_rejection_reason(acceptor).await);
+    for fragment in dialer_fragments {
+        assert!(
+            dialer_error.contains(fragment),
+            "{fragment:?} is not in {dialer_error:?}"
+        );
     }
-    for words in there {
-        assert!(there_said.contains(words), "{words:?} is not in {there_said:?}");
+    for fragment in acceptor_fragments {
+        assert!(
+            acceptor_error.contains(fragment),
+            "{fragment:?} is not in {acceptor_error:?}"
+        );
     }
 }
 
 #[tokio::test]
-async fn a_peer_of_another_authority_is_refused_even_with_the_same_cluster_name() {
-    let (ours, theirs) = (Cluster::new("dev"), Cluster::new("dev"));
-    let acceptor = ours.bind("eu-west", "eu-west-1");
-    let dialler = theirs.bind("us-east", "us-east-1");
-    assert_refused(
-        &dialler,
+async fn foreign_ca_is_rejected_despite_same_cluster_name() {
+    let (trusted, foreign) = (Cluster::new("dev"), Cluster::new("dev"));
+    let acceptor = trusted.bind("eu-west", "eu-west-1");
+    let dialer = foreign.bind("us-east", "us-east-1");
+    assert_rejected(
+        &dialer,
         &acceptor,
         &["the peer's certificate was not issued by the cluster's CA"],
         &[
@@ -44,22 +55,22 @@ async fn a_peer_of_another_authority_is_refused_even_with_the_same_cluster_name(
 }
 
 #[tokio::test]
-async fn an_accepting_side_refuses_a_certificate_of_another_authority() {
+async fn acceptor_rejects_certificate_from_foreign_ca() {
     // The dialer trusts the acceptor's CA but presents a certificate from another CA, so only the
     // acceptor's verification fails.
-    let (ours, theirs) = (Cluster::new("dev"), Cluster::new("dev"));
-    let acceptor = ours.bind("eu-west", "eu-west-1");
-    theirs.issue("us-east", "us-east-1", 365);
-    let mut config = theirs.config("us-east-1");
-    let stranger = NodeCertificates::load(&config.certificates, SystemTime::now()).unwrap();
-    ours.issue("us-east", "us-east-1", 365);
-    config.certificates = ours.certificates.node("us-east-1".parse().unwrap());
-    let dialler = QuicNetwork::bind(&config).unwrap();
+    let (trusted, foreign) = (Cluster::new("dev"), Cluster::new("dev"));
+    let acceptor = trusted.bind("eu-west", "eu-west-1");
+    foreign.issue("us-east", "us-east-1", 365);
+    let mut config = foreign.config("us-east-1");
+    let untrusted = NodeCertificates::load(&config.certificates, SystemTime::now()).unwrap();
+    trusted.issue("us-east", "us-east-1", 365);
+    config.certificates = trusted.certificates.node("us-east-1".parse().unwrap());
+    let dialer = QuicNetwork::bind(&config).unwrap();
     let mut certificates = NodeCertificates::load(&config.certificates, SystemTime::now()).unwrap();
-    (certificates.chain, certificates.key) = (stranger.chain, stranger.key);
-    dialler.show_other_certificates(certificates);
-    assert_refused(
-        &Arc::new(dialler),
+    (certificates.chain, certificates.key) = (untrusted.chain, untrusted.key);
+    dialer.override_certificates(certificates);
+    assert_rejected(
+        &Arc::new(dialer),
         &acceptor,
         &[
             "the peer rejected this node's certificate",
@@ -72,9 +83,9 @@ async fn an_accepting_side_refuses_a_certificate_of_another_authority() {
 
 /// A clock that runs ahead by a fixed offset.
 #[derive(Debug)]
-struct Ahead(Duration);
+struct SkewedClock(Duration);
 
-impl TimeProvider for Ahead {
+impl TimeProvider for SkewedClock {
     fn current_time(&self) -> Option<UnixTime> {
         Some(UnixTime::since_unix_epoch(
             SystemTime::now().duration_since(UNIX_EPOCH).unwrap() + self.0,
@@ -86,18 +97,18 @@ impl TimeProvider for Ahead {
 fn bind_ahead(cluster: &Cluster, region: &str, node: &str) -> Arc<QuicNetwork> {
     cluster.issue(region, node, 365);
     let mut config = cluster.config(node);
-    config.time = Arc::new(Ahead(DAY * 30));
+    config.time = Arc::new(SkewedClock(DAY * 30));
     Arc::new(QuicNetwork::bind(&config).unwrap())
 }
 
 #[tokio::test]
-async fn an_expired_certificate_of_the_accepting_side_is_named_on_both_sides() {
+async fn expired_acceptor_certificate_is_reported_on_both_sides() {
     let cluster = cluster();
     cluster.issue("eu-west", "eu-west-1", 7);
     let acceptor = QuicNetwork::bind(&cluster.config("eu-west-1")).unwrap();
-    let dialler = bind_ahead(&cluster, "us-east", "us-east-1");
-    assert_refused(
-        &dialler,
+    let dialer = bind_ahead(&cluster, "us-east", "us-east-1");
+    assert_rejected(
+        &dialer,
         &acceptor,
         &[
             "the peer's certificate has expired",
@@ -115,13 +126,13 @@ async fn an_expired_certificate_of_the_accepting_side_is_named_on_both_sides() {
 }
 
 #[tokio::test]
-async fn an_expired_certificate_of_the_dialling_side_is_named_on_both_sides() {
+async fn expired_dialer_certificate_is_reported_on_both_sides() {
     let cluster = cluster();
     let acceptor = bind_ahead(&cluster, "eu-west", "eu-west-1");
     cluster.issue("us-east", "us-east-1", 7);
-    let dialler = Arc::new(QuicNetwork::bind(&cluster.config("us-east-1")).unwrap());
-    assert_refused(
-        &dialler,
+    let dialer = Arc::new(QuicNetwork::bind(&cluster.config("us-east-1")).unwrap());
+    assert_rejected(
+        &dialer,
         &acceptor,
         &[
             "the peer rejected this node's certificate",
@@ -138,46 +149,49 @@ async fn an_expired_certificate_of_the_dialling_side_is_named_on_both_sides() {
 }
 
 #[tokio::test]
-async fn an_expired_certificate_is_refused_at_start() {
+async fn expired_certificate_is_rejected_at_startup() {
     let cluster = cluster();
     cluster.issue("us-east", "us-east-1", 7);
     let mut config = cluster.config("us-east-1");
-    config.time = Arc::new(Ahead(DAY * 30));
+    config.time = Arc::new(SkewedClock(DAY * 30));
     let error = QuicNetwork::bind(&config).err().unwrap();
     assert!(
         matches!(error, BindError::Certificates(CertificateError::Expired { .. })),
         "{error}"
     );
-    for words in [
+    for fragment in [
         "us-east-1.pem expired at 20",
         "atoll certs issue --region us-east --node us-east-1",
         "--force",
     ] {
-        assert!(error.to_string().contains(words), "{error}");
+        assert!(error.to_string().contains(fragment), "{error}");
     }
 }
 
 #[tokio::test]
-async fn another_node_than_the_one_meant_is_named_on_both_sides() {
+async fn wrong_peer_identity_is_reported_on_both_sides() {
     let cluster = cluster();
     for (region, node) in [("eu-west", "eu-west-2"), ("ap-south", "eu-west-1")] {
         let acceptor = cluster.bind("eu-west", "eu-west-1");
-        let dialler = cluster.bind("us-east", "us-east-1");
-        let meant = target(region, node, &acceptor.local_address().to_string());
-        let error = dial_error(&test_node(&dialler), &meant).await.to_string();
-        for words in [
+        let dialer = cluster.bind("us-east", "us-east-1");
+        let intended = target(region, node, &acceptor.local_address().to_string());
+        let error = dial_error(&test_node(&dialer), &intended).await.to_string();
+        for fragment in [
             &format!("{node}.{region}.dev.atoll"),
             "eu-west-1.eu-west.dev.atoll",
             "regions.toml",
         ] {
-            assert!(error.contains(words), "{words:?} is not in {error:?}");
+            assert!(error.contains(fragment), "{fragment:?} is not in {error:?}");
         }
-        let refusal = refusal(&acceptor).await;
-        for words in [
+        let rejection = last_rejection_reason(&acceptor).await;
+        for fragment in [
             "the peer rejected this node's certificate",
             &format!("{node}.{region}.dev.atoll"),
         ] {
-            assert!(refusal.contains(words), "{words:?} is not in {refusal:?}");
+            assert!(
+                rejection.contains(fragment),
+                "{fragment:?} is not in {rejection:?}"
+            );
         }
     }
 }

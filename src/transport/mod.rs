@@ -18,16 +18,16 @@ mod accept;
 mod config;
 mod connection;
 mod dial;
-mod places;
+mod permits;
 mod quic;
 pub(crate) mod reasons;
-mod refusals;
+mod rejections;
 mod stream;
 mod trust;
 
 pub use config::QuicConfig;
 pub use quic::{BindError, QuicNetwork};
-pub use refusals::Refusal;
+pub use rejections::HandshakeRejection;
 
 #[cfg(test)]
 mod handshake_test;

@@ -13,7 +13,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::model::limits;
 use crate::ports::link::{
-    CloseCode, Connection, DialTarget, LinkError, Network, PeerIdentity, ShowCredentials,
+    CloseCode, Connection, CredentialsFn, DialTarget, LinkError, Network, PeerIdentity,
 };
 
 use super::accept::Acceptor;
@@ -22,10 +22,10 @@ use super::certificates::CertificateError;
 use super::certificates::NodeCertificates;
 use super::connection::QuicConnection;
 use super::dial::Dialer;
-use super::places::Places;
-use super::refusals::Refusals;
+use super::permits::HandshakePermits;
+use super::rejections::HandshakeRejections;
 use super::trust::Trust;
-use super::{QuicConfig, Refusal};
+use super::{HandshakeRejection, QuicConfig};
 
 /// Maximum time that shutdown waits to notify peers, so that an unreachable peer cannot block it.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
@@ -70,7 +70,7 @@ pub struct QuicNetwork {
     dialer: Dialer,
     local_address: SocketAddr,
     accepted: Mutex<mpsc::Receiver<Arc<QuicConnection>>>,
-    refusals: Arc<Refusals>,
+    rejections: Arc<HandshakeRejections>,
     stopped: CancellationToken,
 }
 
@@ -100,30 +100,30 @@ impl QuicNetwork {
 
         let (cluster, trust) = (trust.identity().cluster, Arc::new(trust));
         let (accepted_sender, accepted) = mpsc::channel(limits::ACCEPTED_CONNECTIONS_QUEUED_MAX);
-        let refusals = Arc::new(Refusals::default());
+        let rejections = Arc::new(HandshakeRejections::default());
         let stopped = CancellationToken::new();
-        let places = Arc::new(Places::default());
+        let permits = Arc::new(HandshakePermits::default());
         let acceptor = Acceptor {
             cluster,
             timeout: config.dial_timeout,
             trust: Arc::clone(&trust),
             accepted: accepted_sender,
-            refusals: Arc::clone(&refusals),
-            places: Arc::clone(&places),
+            rejections: Arc::clone(&rejections),
+            permits: Arc::clone(&permits),
         };
         tokio::spawn(acceptor.run(endpoint.clone(), stopped.clone()));
-        tokio::spawn(Arc::clone(&trust).follow_files(endpoint.clone(), stopped.clone()));
+        tokio::spawn(Arc::clone(&trust).watch_files(endpoint.clone(), stopped.clone()));
         Ok(Self {
             dialer: Dialer {
                 endpoint,
                 trust,
                 cluster,
                 timeout: config.dial_timeout,
-                places,
+                permits,
             },
             local_address,
             accepted: Mutex::new(accepted),
-            refusals,
+            rejections,
             stopped,
         })
     }
@@ -143,15 +143,15 @@ impl QuicNetwork {
     /// Returns a callback that reports the current certificate and trusted CAs. It remains usable
     /// after the endpoint is dropped.
     #[must_use]
-    pub fn credentials(&self) -> ShowCredentials {
+    pub fn credentials(&self) -> CredentialsFn {
         let trust = Arc::clone(&self.dialer.trust);
         Arc::new(move || trust.credentials())
     }
 
     /// Returns recent failed incoming handshakes, one per host and reason, oldest first.
     #[must_use]
-    pub fn last_refusals(&self) -> Vec<Refusal> {
-        self.refusals.latest()
+    pub fn recent_rejections(&self) -> Vec<HandshakeRejection> {
+        self.rejections.latest()
     }
 
     /// Like `dial`, but returns the concrete QUIC connection.
@@ -162,8 +162,8 @@ impl QuicNetwork {
 
     /// Uses `certificates` for future dials, bypassing the validation in `bind`.
     #[cfg(test)]
-    pub(super) fn show_other_certificates(&self, certificates: NodeCertificates) {
-        let server = self.dialer.trust.change(certificates);
+    pub(super) fn override_certificates(&self, certificates: NodeCertificates) {
+        let server = self.dialer.trust.replace_certificates(certificates);
         server.expect("the test's certificates are consistent");
     }
 

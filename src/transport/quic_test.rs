@@ -11,71 +11,71 @@ use crate::ports::link::{CloseCode, Connection, LinkError, Network};
 use crate::ports::link_conformance::{self as conformance, target, within};
 
 use super::connection::QuicConnection;
-use super::test_cluster::{Cluster, LOOPBACK, cluster, refusal, target_of};
+use super::test_cluster::{Cluster, LOOPBACK, cluster, dial_target, last_rejection_reason};
 use super::{BindError, QuicNetwork};
 
 #[tokio::test]
-async fn both_sides_know_who_the_other_is() {
-    conformance::both_sides_know_who_the_other_is(&cluster()).await;
+async fn both_sides_identify_their_peer() {
+    conformance::both_sides_identify_their_peer(&cluster()).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn streams_keep_the_order_of_frames_in_both_directions() {
-    conformance::streams_keep_the_order_of_frames_in_both_directions(&cluster()).await;
+async fn streams_preserve_frame_order_in_both_directions() {
+    conformance::streams_preserve_frame_order_in_both_directions(&cluster()).await;
 }
 
 #[tokio::test]
-async fn a_finished_stream_ends_after_its_last_frame() {
-    conformance::a_finished_stream_ends_after_its_last_frame(&cluster()).await;
+async fn finished_stream_ends_after_last_frame() {
+    conformance::finished_stream_ends_after_last_frame(&cluster()).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_frame_at_the_limit_arrives_and_one_over_it_is_not_sent() {
-    conformance::a_frame_at_the_limit_arrives_and_one_over_it_is_not_sent(&cluster()).await;
+async fn frame_size_limit_is_enforced_on_send() {
+    conformance::frame_size_limit_is_enforced_on_send(&cluster()).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_dropped_receive_loses_nothing() {
-    conformance::a_dropped_receive_loses_nothing(&cluster()).await;
+async fn receive_is_cancel_safe() {
+    conformance::receive_is_cancel_safe(&cluster()).await;
 }
 
 #[tokio::test]
-async fn code_and_reason_of_a_close_reach_the_peer() {
-    conformance::code_and_reason_of_a_close_reach_the_peer(&cluster()).await;
+async fn close_code_and_reason_reach_peer() {
+    conformance::close_code_and_reason_reach_peer(&cluster()).await;
 }
 
 #[tokio::test]
-async fn a_long_reason_is_cut_at_a_characters_edge() {
-    conformance::a_long_reason_is_cut_at_a_characters_edge(&cluster()).await;
+async fn long_close_reason_is_truncated_at_char_boundary() {
+    conformance::long_close_reason_is_truncated_at_char_boundary(&cluster()).await;
 }
 
 #[tokio::test]
-async fn a_dial_to_nobody_names_the_address() {
-    conformance::a_dial_to_nobody_names_the_address(&cluster().impatient()).await;
+async fn dial_error_includes_address() {
+    conformance::dial_error_includes_address(&cluster().with_short_dial_timeout()).await;
 }
 
 #[tokio::test]
-async fn another_node_than_the_one_meant_is_refused_on_both_sides() {
-    conformance::another_node_than_the_one_meant_is_refused_on_both_sides(&cluster()).await;
+async fn wrong_peer_identity_is_rejected_on_both_sides() {
+    conformance::wrong_peer_identity_is_rejected_on_both_sides(&cluster()).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn many_streams_run_side_by_side() {
-    conformance::many_streams_run_side_by_side(&cluster()).await;
+async fn many_streams_run_concurrently() {
+    conformance::many_streams_run_concurrently(&cluster()).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_receiver_that_does_not_read_holds_back_its_sender_and_no_other_stream() {
-    conformance::a_receiver_that_does_not_read_holds_back_its_sender_and_no_other_stream(&cluster()).await;
+async fn backpressure_is_per_stream() {
+    conformance::backpressure_is_per_stream(&cluster()).await;
 }
 
 #[tokio::test]
-async fn after_a_shutdown_nothing_works_and_the_peer_knows() {
-    conformance::after_a_shutdown_nothing_works_and_the_peer_knows(&cluster()).await;
+async fn shutdown_closes_network_and_notifies_peer() {
+    conformance::shutdown_closes_network_and_notifies_peer(&cluster()).await;
 }
 
 #[tokio::test]
-async fn a_port_in_use_is_named() {
+async fn address_in_use_error_includes_address() {
     let cluster = cluster();
     let first = cluster.bind("us-east", "us-east-1");
     let mut config = cluster.config("us-east-1");
@@ -89,7 +89,7 @@ async fn a_port_in_use_is_named() {
 }
 
 #[tokio::test]
-async fn timeouts_that_contradict_each_other_are_refused() {
+async fn inconsistent_timeouts_are_rejected() {
     let cluster = cluster();
     cluster.issue("us-east", "us-east-1", 7);
     let mut config = cluster.config("us-east-1");
@@ -102,7 +102,7 @@ async fn timeouts_that_contradict_each_other_are_refused() {
 async fn garbage_on_the_port_is_ignored() {
     let cluster = cluster();
     let acceptor = cluster.bind("eu-west", "eu-west-1");
-    let dialler = cluster.bind("us-east", "us-east-1");
+    let dialer = cluster.bind("us-east", "us-east-1");
     let socket = UdpSocket::bind(LOOPBACK).unwrap();
     let mut state = 0x9e37_79b9_7f4a_7c15_u64;
     for length in (1..1400).step_by(7) {
@@ -117,12 +117,12 @@ async fn garbage_on_the_port_is_ignored() {
         }
         socket.send_to(&garbage, acceptor.local_address()).unwrap();
     }
-    let target = target_of(&acceptor);
-    let (dialled, accepted) = within(async { tokio::join!(dialler.dial(&target), acceptor.accept()) }).await;
-    let (dialled, accepted) = (dialled.unwrap(), accepted.unwrap());
+    let target = dial_target(&acceptor);
+    let (dialed, accepted) = within(async { tokio::join!(dialer.dial(&target), acceptor.accept()) }).await;
+    let (dialed, accepted) = (dialed.unwrap(), accepted.unwrap());
     // Garbage does not affect an established connection either.
     socket.send_to(&[0x40; 1200], acceptor.local_address()).unwrap();
-    let mut stream = within(dialled.open_stream()).await.unwrap();
+    let mut stream = within(dialed.open_stream()).await.unwrap();
     within(stream.sender.send(Bytes::from_static(b"still here")))
         .await
         .unwrap();
@@ -134,25 +134,25 @@ async fn garbage_on_the_port_is_ignored() {
 }
 
 #[tokio::test]
-async fn handshakes_that_never_finish_do_not_hold_up_others() {
+async fn stalled_handshakes_do_not_block_others() {
     let cluster = cluster();
     cluster.issue("eu-west", "eu-west-1", 365);
     let mut accepting = cluster.config("eu-west-1");
     accepting.dial_timeout = Duration::from_secs(2);
     let acceptor = QuicNetwork::bind(&accepting).unwrap();
     cluster.issue("us-east", "us-east-1", 365);
-    let mut impatient = cluster.config("us-east-1");
-    impatient.dial_timeout = Duration::from_millis(1);
-    let impatient = QuicNetwork::bind(&impatient).unwrap();
+    let mut short_timeout = cluster.config("us-east-1");
+    short_timeout.dial_timeout = Duration::from_millis(1);
+    let short_timeout = QuicNetwork::bind(&short_timeout).unwrap();
     // Each relay forwards only the first packet of a handshake.
     let mut relays = Vec::new();
     for _ in 0..limits::HANDSHAKES_MAX * 2 {
         let relay = UdpSocket::bind(LOOPBACK).unwrap();
         relay.set_read_timeout(Some(Duration::from_millis(1))).unwrap();
-        let meant = target("eu-west", "eu-west-1", &relay.local_addr().unwrap().to_string());
+        let relay_target = target("eu-west", "eu-west-1", &relay.local_addr().unwrap().to_string());
         let mut packet = [0; 1500];
         let length = loop {
-            assert!(impatient.dial(&meant).await.is_err());
+            assert!(short_timeout.dial(&relay_target).await.is_err());
             // On a busy machine, the dial may time out before sending anything.
             if let Ok(length) = relay.recv(&mut packet) {
                 break length;
@@ -163,13 +163,13 @@ async fn handshakes_that_never_finish_do_not_hold_up_others() {
             .unwrap();
         relays.push(relay);
     }
-    let dialler = QuicNetwork::bind(&cluster.config("us-east-1")).unwrap();
-    let target = target_of(&acceptor);
-    let (dialled, accepted) = within(async { tokio::join!(dialler.dial(&target), acceptor.accept()) }).await;
-    assert!(dialled.is_ok() && accepted.is_some());
+    let dialer = QuicNetwork::bind(&cluster.config("us-east-1")).unwrap();
+    let target = dial_target(&acceptor);
+    let (dialed, accepted) = within(async { tokio::join!(dialer.dial(&target), acceptor.accept()) }).await;
+    assert!(dialed.is_ok() && accepted.is_some());
     // Handshakes that got a permit time out and release it. The rest had to validate their address
     // first.
-    let reason = refusal(&acceptor).await;
+    let reason = last_rejection_reason(&acceptor).await;
     assert!(reason.contains("handshake timed out after"), "{reason}");
 }
 
@@ -183,21 +183,21 @@ async fn raw_pair(
     Arc<QuicConnection>,
     Arc<dyn Connection>,
 ) {
-    let (dialler, acceptor) = (
+    let (dialer, acceptor) = (
         cluster.bind("us-east", "us-east-1"),
         cluster.bind("eu-west", "eu-west-1"),
     );
-    let target = target_of(&acceptor);
-    let (dialled, accepted) =
-        within(async { tokio::join!(dialler.dial_quic(&target), acceptor.accept()) }).await;
-    (dialler, acceptor, dialled.unwrap(), accepted.unwrap())
+    let target = dial_target(&acceptor);
+    let (dialed, accepted) =
+        within(async { tokio::join!(dialer.dial_quic(&target), acceptor.accept()) }).await;
+    (dialer, acceptor, dialed.unwrap(), accepted.unwrap())
 }
 
 #[tokio::test]
-async fn an_oversized_frame_closes_the_connection_with_the_reason_on_both_sides() {
+async fn oversized_frame_closes_connection_with_reason() {
     let cluster = cluster();
-    let (_dialler, _acceptor, dialled, accepted) = raw_pair(&cluster).await;
-    let (mut send, _receive) = dialled.quic().open_bi().await.unwrap();
+    let (_dialer, _acceptor, dialed, accepted) = raw_pair(&cluster).await;
+    let (mut send, _receive) = dialed.quic().open_bi().await.unwrap();
     send.write_all(&u32::MAX.to_le_bytes()).await.unwrap();
     let mut stream = within(accepted.accept_stream()).await.unwrap();
     let error = within(stream.receiver.receive()).await.unwrap_err();
@@ -206,19 +206,19 @@ async fn an_oversized_frame_closes_the_connection_with_the_reason_on_both_sides(
         max: limits::FRAME_BYTES_MAX,
     };
     assert_eq!(error, expected);
-    let told = within(dialled.closed()).await;
+    let close_error = within(dialed.closed()).await;
     let expected = LinkError::ClosedByPeer {
         code: CloseCode::ProtocolViolation,
         reason: expected.to_string(),
     };
-    assert_eq!(told, expected);
+    assert_eq!(close_error, expected);
 }
 
 #[tokio::test]
-async fn a_stream_that_ends_inside_a_frame_says_so() {
+async fn stream_truncated_mid_frame_is_an_error() {
     let cluster = cluster();
-    let (_dialler, _acceptor, dialled, accepted) = raw_pair(&cluster).await;
-    let (mut send, _receive) = dialled.quic().open_bi().await.unwrap();
+    let (_dialer, _acceptor, dialed, accepted) = raw_pair(&cluster).await;
+    let (mut send, _receive) = dialed.quic().open_bi().await.unwrap();
     send.write_all(&[100, 0, 0, 0, 1, 2, 3]).await.unwrap();
     send.finish().unwrap();
     let mut stream = within(accepted.accept_stream()).await.unwrap();
@@ -230,28 +230,28 @@ async fn a_stream_that_ends_inside_a_frame_says_so() {
 }
 
 #[tokio::test]
-async fn streams_over_the_limit_wait_for_others_to_end() {
+async fn open_stream_blocks_at_stream_limit() {
     let cluster = cluster();
-    let (_dialler, _acceptor, dialled, _accepted) = raw_pair(&cluster).await;
+    let (_dialer, _acceptor, dialed, _accepted) = raw_pair(&cluster).await;
     let mut open = Vec::new();
     for _ in 0..limits::STREAMS_PER_CONNECTION_MAX {
-        open.push(within(dialled.open_stream()).await.unwrap());
+        open.push(within(dialed.open_stream()).await.unwrap());
     }
     assert!(
-        tokio::time::timeout(Duration::from_millis(200), dialled.open_stream())
+        tokio::time::timeout(Duration::from_millis(200), dialed.open_stream())
             .await
             .is_err()
     );
 }
 
 #[tokio::test]
-async fn a_silent_peer_is_noticed_after_the_idle_timeout() {
+async fn unresponsive_peer_is_detected_after_idle_timeout() {
     let cluster = cluster();
     cluster.issue("us-east", "us-east-1", 365);
     let mut config = cluster.config("us-east-1");
     (config.keep_alive_interval, config.idle_timeout) =
         (Duration::from_millis(100), Duration::from_millis(500));
-    let dialler = QuicNetwork::bind(&config).unwrap();
+    let dialer = QuicNetwork::bind(&config).unwrap();
 
     // The peer runs in a separate runtime, which is shut down to simulate a crash.
     cluster.issue("eu-west", "eu-west-1", 365);
@@ -270,9 +270,9 @@ async fn a_silent_peer_is_noticed_after_the_idle_timeout() {
     // keep-alives.
     let connection = within(async {
         loop {
-            let connection = dialler.dial(&target_of(&acceptor)).await.unwrap();
-            let lasted = Duration::from_millis(1500);
-            if tokio::time::timeout(lasted, connection.closed()).await.is_err() {
+            let connection = dialer.dial(&dial_target(&acceptor)).await.unwrap();
+            let lifetime = Duration::from_millis(1500);
+            if tokio::time::timeout(lifetime, connection.closed()).await.is_err() {
                 return connection;
             }
         }

@@ -16,7 +16,7 @@ use crate::ports::link::{CloseCode, LinkError};
 const CRYPTO_ERROR_BASE: u64 = 0x100;
 
 /// The end of the year 9999, after which dates cannot be written as RFC 3339.
-const READABLE_MAX: Duration = Duration::from_secs(253_402_300_799);
+const RFC3339_TIME_MAX: Duration = Duration::from_secs(253_402_300_799);
 
 /// The side whose certificate, version or protocol was rejected.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -30,8 +30,8 @@ enum Side {
 /// Converts a QUIC connection error into a link error. `local_reason` is the close reason if this
 /// node closed the connection.
 pub(super) fn link_error(error: &ConnectionError, local_reason: Option<&str>) -> LinkError {
-    if let Some(sentence) = tls_sentence(error) {
-        return LinkError::Handshake(sentence);
+    if let Some(message) = tls_message(error) {
+        return LinkError::Handshake(message);
     }
     match error {
         ConnectionError::TimedOut => LinkError::TimedOut,
@@ -40,7 +40,7 @@ pub(super) fn link_error(error: &ConnectionError, local_reason: Option<&str>) ->
         },
         ConnectionError::ApplicationClosed(close) => LinkError::ClosedByPeer {
             code: CloseCode::from_number(close.error_code.into_inner()),
-            reason: peer_words(&close.reason),
+            reason: sanitize_peer_text(&close.reason),
         },
         ConnectionError::Reset => {
             LinkError::Failed("the peer reset the connection because it restarted".to_owned())
@@ -73,23 +73,23 @@ pub(super) fn link_error(error: &ConnectionError, local_reason: Option<&str>) ->
 }
 
 /// Makes text from a peer safe to display by replacing control characters and truncating it.
-pub(crate) fn peer_words(bytes: &[u8]) -> String {
+pub(crate) fn sanitize_peer_text(bytes: &[u8]) -> String {
     let text = String::from_utf8_lossy(bytes);
     let printable: String = text
         .chars()
         .map(|c| if c.is_control() { ' ' } else { c })
         .collect();
-    cut(&printable).to_owned()
+    truncate_reason(&printable).to_owned()
 }
 
 /// Truncates `text` to the close reason limit, at a character boundary.
-pub(super) fn cut(text: &str) -> &str {
+pub(super) fn truncate_reason(text: &str) -> &str {
     &text[..text.floor_char_boundary(limits::CLOSE_REASON_BYTES_MAX)]
 }
 
 /// Returns the message for a failed TLS handshake, or `None` for any other error.
-fn tls_sentence(error: &ConnectionError) -> Option<String> {
-    let (side, code, words) = match error {
+fn tls_message(error: &ConnectionError) -> Option<String> {
+    let (side, code, text) = match error {
         ConnectionError::TransportError(error) => (Side::Peer, error.code, error.reason.as_bytes()),
         ConnectionError::ConnectionClosed(close) => (Side::Local, close.error_code, close.reason.as_ref()),
         _ => return None,
@@ -101,69 +101,71 @@ fn tls_sentence(error: &ConnectionError) -> Option<String> {
     let detail = match alert {
         // The rustls message contains the elapsed seconds, which is hard to read and would defeat
         // log deduplication.
-        AlertDescription::CertificateExpired => validity_words(&peer_words(words)).unwrap_or_default(),
-        _ => peer_words(words),
+        AlertDescription::CertificateExpired => {
+            describe_validity(&sanitize_peer_text(text)).unwrap_or_default()
+        }
+        _ => sanitize_peer_text(text),
     };
-    Some(with_detail(&alert_sentence(side, alert), detail.as_bytes()))
+    Some(with_detail(&alert_message(side, alert), detail.as_bytes()))
 }
 
 /// Extracts the validity bound from a rustls error message and describes it with an RFC 3339 date.
-pub(crate) fn validity_words(words: &str) -> Option<String> {
+pub(crate) fn describe_validity(text: &str) -> Option<String> {
     [
         ("not valid after ", "expired at"),
         ("not valid before ", "is valid from"),
     ]
     .iter()
     .find_map(|(before, meaning)| {
-        let (_, rest) = words.split_once(before)?;
+        let (_, rest) = text.split_once(before)?;
         let digits = rest.split(|c: char| !c.is_ascii_digit()).next()?;
         let time = UNIX_EPOCH.checked_add(Duration::from_secs(digits.parse().ok()?))?;
         // Formatting fails after the year 9999, and the peer controls this value.
-        (time <= UNIX_EPOCH + READABLE_MAX)
+        (time <= UNIX_EPOCH + RFC3339_TIME_MAX)
             .then(|| format!("it {meaning} {}", humantime::format_rfc3339_seconds(time)))
     })
 }
 
-fn with_detail(sentence: &str, words: &[u8]) -> String {
-    if words.is_empty() {
-        sentence.to_owned()
+fn with_detail(message: &str, text: &[u8]) -> String {
+    if text.is_empty() {
+        message.to_owned()
     } else {
-        format!("{sentence} ({})", peer_words(words))
+        format!("{message} ({})", sanitize_peer_text(text))
     }
 }
 
-fn alert_sentence(side: Side, alert: AlertDescription) -> String {
+fn alert_message(side: Side, alert: AlertDescription) -> String {
     // `HERE` is replaced with the side that owns the certificate.
-    let refused_certificate = |what: &str, help: &str| match side {
+    let rejected_certificate = |problem: &str, help: &str| match side {
         Side::Peer => format!(
-            "the peer's certificate {what}: {}",
+            "the peer's certificate {problem}: {}",
             help.replace("HERE", "on the peer")
         ),
         Side::Local => {
             format!(
-                "the peer rejected this node's certificate because it {what}: {}",
+                "the peer rejected this node's certificate because it {problem}: {}",
                 help.replace("HERE", "on this node")
             )
         }
     };
     match alert {
-        AlertDescription::CertificateExpired => refused_certificate(
+        AlertDescription::CertificateExpired => rejected_certificate(
             "has expired, or is not valid yet",
             "renew it HERE with `atoll certs issue --force`, or check both clocks",
         ),
         // A CA with the same name but a different key causes a bad signature.
-        AlertDescription::UnknownCA | AlertDescription::DecryptError => refused_certificate(
+        AlertDescription::UnknownCA | AlertDescription::DecryptError => rejected_certificate(
             "was not issued by the cluster's CA",
             "give both nodes the same ca.pem, and certificates issued by it",
         ),
-        AlertDescription::BadCertificate => refused_certificate(
+        AlertDescription::BadCertificate => rejected_certificate(
             "does not match the expected node",
             "compare region, node and address in regions.toml with the names in the certificate",
         ),
-        AlertDescription::CertificateRevoked => refused_certificate("was revoked", "issue a new one HERE"),
+        AlertDescription::CertificateRevoked => rejected_certificate("was revoked", "issue a new one HERE"),
         AlertDescription::UnsupportedCertificate
         | AlertDescription::CertificateUnknown
-        | AlertDescription::AccessDenied => refused_certificate(
+        | AlertDescription::AccessDenied => rejected_certificate(
             "is not a node certificate",
             "issue one HERE with `atoll certs issue`",
         ),
@@ -193,21 +195,24 @@ mod tests {
     use super::*;
 
     #[test]
-    fn words_are_cut_at_a_characters_edge() {
+    fn reason_is_truncated_at_char_boundary() {
         let long = format!("{}é", "x".repeat(limits::CLOSE_REASON_BYTES_MAX - 1));
-        assert_eq!(cut(&long), "x".repeat(limits::CLOSE_REASON_BYTES_MAX - 1));
-        assert_eq!(cut("short"), "short");
+        assert_eq!(
+            truncate_reason(&long),
+            "x".repeat(limits::CLOSE_REASON_BYTES_MAX - 1)
+        );
+        assert_eq!(truncate_reason("short"), "short");
     }
 
     #[test]
-    fn moments_in_the_librarys_words_become_dates() {
-        let words = "certificate expired: verification time 1797846459 (UNIX), but certificate is not valid after 1795859259 (1987200 seconds ago)";
+    fn rustls_timestamps_are_formatted_as_dates() {
+        let text = "certificate expired: verification time 1797846459 (UNIX), but certificate is not valid after 1795859259 (1987200 seconds ago)";
         assert_eq!(
-            validity_words(words).unwrap(),
+            describe_validity(text).unwrap(),
             "it expired at 2026-11-28T09:47:39Z"
         );
         assert_eq!(
-            validity_words("not valid before 0 (soon)").unwrap(),
+            describe_validity("not valid before 0 (soon)").unwrap(),
             "it is valid from 1970-01-01T00:00:00Z"
         );
         for bad in [
@@ -216,12 +221,12 @@ mod tests {
             "not valid after x",
             "not valid after 18446744073709551615",
         ] {
-            assert_eq!(validity_words(bad), None, "{bad}");
+            assert_eq!(describe_validity(bad), None, "{bad}");
         }
     }
 
     #[test]
-    fn words_of_a_peer_cannot_break_a_log_line() {
-        assert_eq!(peer_words(b"a\nb\x1b[31m\xff"), "a b [31m\u{fffd}");
+    fn peer_text_cannot_break_a_log_line() {
+        assert_eq!(sanitize_peer_text(b"a\nb\x1b[31m\xff"), "a b [31m\u{fffd}");
     }
 }

@@ -80,7 +80,7 @@ pub(super) struct QuicReceiver {
     stream: RecvStream,
     link: Arc<Link>,
     /// Bytes read from the stream but not yet added to a frame.
-    arrived: Bytes,
+    buffered: Bytes,
     /// The partially assembled frame, including its header.
     frame: BytesMut,
 }
@@ -90,14 +90,14 @@ impl QuicReceiver {
         Self {
             stream,
             link,
-            arrived: Bytes::new(),
+            buffered: Bytes::new(),
             frame: BytesMut::new(),
         }
     }
 
     /// Appends buffered bytes to the current frame, and returns the payload once it is complete.
     fn assemble(&mut self) -> Result<Option<Bytes>, LinkError> {
-        self.take_arrived(HEADER_BYTES);
+        self.consume_buffered(HEADER_BYTES);
         let Some(header) = self.frame.first_chunk::<HEADER_BYTES>() else {
             return Ok(None);
         };
@@ -111,7 +111,7 @@ impl QuicReceiver {
             self.link.close(CloseCode::ProtocolViolation, &error.to_string());
             return Err(error);
         }
-        self.take_arrived(HEADER_BYTES + payload_bytes);
+        self.consume_buffered(HEADER_BYTES + payload_bytes);
         if self.frame.len() < HEADER_BYTES + payload_bytes {
             return Ok(None);
         }
@@ -123,12 +123,12 @@ impl QuicReceiver {
     /// Appends buffered bytes until the frame has `frame_bytes` bytes or the buffer is empty.
     /// Copies the bytes, because a slice would keep the endpoint's whole receive buffer alive as
     /// long as the frame.
-    fn take_arrived(&mut self, frame_bytes: usize) {
+    fn consume_buffered(&mut self, frame_bytes: usize) {
         let count = frame_bytes
             .saturating_sub(self.frame.len())
-            .min(self.arrived.len());
-        self.frame.extend_from_slice(&self.arrived[..count]);
-        self.arrived.advance(count);
+            .min(self.buffered.len());
+        self.frame.extend_from_slice(&self.buffered[..count]);
+        self.buffered.advance(count);
     }
 
     fn error(&self, error: &ReadError) -> LinkError {
@@ -150,7 +150,7 @@ impl FrameReceiver for QuicReceiver {
                 return Ok(Some(frame));
             }
             match self.stream.read_chunk(READ_BYTES_MAX, true).await {
-                Ok(Some(chunk)) => self.arrived = chunk.bytes,
+                Ok(Some(chunk)) => self.buffered = chunk.bytes,
                 Ok(None) if self.frame.is_empty() => return Ok(None),
                 Ok(None) => {
                     let reason = format!(

@@ -8,7 +8,7 @@ use crate::model::ids::NodeId;
 use crate::ports::link::{DialTarget, Network};
 use crate::ports::link_conformance::{Harness, TestNode, within};
 
-use super::certificates::{CertificateFolder, Overwrite, Validity, create_authority};
+use super::certificates::{CertificateDir, Overwrite, Validity, create_ca};
 use super::{QuicConfig, QuicNetwork};
 
 pub(super) const LOOPBACK: SocketAddr =
@@ -18,28 +18,28 @@ pub(super) const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 
 /// An isolated cluster with its own CA.
 pub(crate) struct Cluster {
-    _folder: tempfile::TempDir,
-    pub(super) certificates: CertificateFolder,
+    _dir: tempfile::TempDir,
+    pub(super) certificates: CertificateDir,
     /// Longer than in production, so that valid dials succeed even on a busy machine.
     dial_timeout: Duration,
 }
 
 impl Cluster {
     pub(crate) fn new(name: &str) -> Self {
-        let folder = tempfile::tempdir().unwrap();
-        let certificates = CertificateFolder::new(folder.path());
+        let dir = tempfile::tempdir().unwrap();
+        let certificates = CertificateDir::new(dir.path());
         let validity = Validity::days(SystemTime::now(), 3650).unwrap();
-        let pair = create_authority(name.parse().unwrap(), validity).unwrap();
-        certificates.write_authority(&pair, Overwrite::Keep).unwrap();
+        let pair = create_ca(name.parse().unwrap(), validity).unwrap();
+        certificates.write_ca(&pair, Overwrite::Keep).unwrap();
         Self {
-            _folder: folder,
+            _dir: dir,
             certificates,
             dial_timeout: Duration::from_secs(30),
         }
     }
 
     /// Shortens the dial timeout, for tests that wait for a handshake to time out.
-    pub(super) fn impatient(self) -> Self {
+    pub(super) fn with_short_dial_timeout(self) -> Self {
         Self {
             dial_timeout: Duration::from_secs(1),
             ..self
@@ -51,7 +51,7 @@ impl Cluster {
         let node: NodeId = node.parse().unwrap();
         let pair = self
             .certificates
-            .load_authority()
+            .load_ca()
             .unwrap()
             .issue(region.parse().unwrap(), node, validity)
             .unwrap();
@@ -77,7 +77,7 @@ impl Harness for Cluster {
         test_node(&self.bind(region, node))
     }
 
-    fn address_of_nobody(&self) -> String {
+    fn unused_address(&self) -> String {
         // Port 1 is outside the ephemeral range, so no other test can be assigned it.
         "127.0.0.1:1".to_owned()
     }
@@ -85,12 +85,12 @@ impl Harness for Cluster {
 
 pub(super) fn test_node(network: &Arc<QuicNetwork>) -> TestNode {
     TestNode {
-        target: target_of(network),
+        target: dial_target(network),
         network: Arc::clone(network) as Arc<dyn Network>,
     }
 }
 
-pub(super) fn target_of(network: &QuicNetwork) -> DialTarget {
+pub(super) fn dial_target(network: &QuicNetwork) -> DialTarget {
     let identity = network.identity();
     DialTarget {
         region: identity.region,
@@ -104,12 +104,12 @@ pub(super) fn cluster() -> Cluster {
 }
 
 /// Waits until `acceptor` has rejected a handshake and returns the latest reason.
-pub(super) async fn refusal(acceptor: &QuicNetwork) -> String {
+pub(super) async fn last_rejection_reason(acceptor: &QuicNetwork) -> String {
     within(async {
         loop {
-            if let Some(refusal) = acceptor.last_refusals().pop() {
-                assert!(refusal.address.ip().is_loopback());
-                return refusal.reason;
+            if let Some(rejection) = acceptor.recent_rejections().pop() {
+                assert!(rejection.address.ip().is_loopback());
+                return rejection.reason;
             }
             tokio::time::sleep(Duration::from_millis(5)).await;
         }

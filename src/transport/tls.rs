@@ -31,7 +31,7 @@ pub fn tls_configs(
     let builder = ClientConfig::builder_with_details(provider(), Arc::clone(time));
     let mut client = builder
         .with_protocol_versions(&[&version::TLS13])?
-        .with_root_certificates(roots(&certificates.authorities)?)
+        .with_root_certificates(roots(&certificates.cas)?)
         .with_client_auth_cert(certificates.chain.clone(), certificates.key.clone_key())?;
     client.alpn_protocols = vec![ALPN.to_vec()];
     client.resumption = Resumption::disabled();
@@ -39,7 +39,7 @@ pub fn tls_configs(
     let builder = ServerConfig::builder_with_details(provider(), Arc::clone(time));
     let mut server = builder
         .with_protocol_versions(&[&version::TLS13])?
-        .with_client_cert_verifier(client_verifier(&certificates.authorities)?)
+        .with_client_cert_verifier(client_verifier(&certificates.cas)?)
         .with_single_cert(certificates.chain.clone(), certificates.key.clone_key())?;
     server.alpn_protocols = vec![ALPN.to_vec()];
     server.session_storage = Arc::new(NoServerSessionStorage {});

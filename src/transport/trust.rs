@@ -14,10 +14,12 @@ use rustls::pki_types::CertificateDer;
 use tokio_util::sync::CancellationToken;
 
 use crate::ports::error_chain;
-use crate::ports::link::{CloseCode, Credentials, PeerIdentity, TrustedAuthority};
+use crate::ports::link::{CloseCode, Credentials, PeerIdentity, TrustedCa};
 
-use super::certificates::{NodeCertificates, NodeName, Revoked, Trouble, anchor, authority_of, follow};
-use super::config::bound_incoming;
+use super::certificates::{
+    NodeCertificates, NodeName, ReloadErrors, RevocationList, anchor, ca_summary, reload_periodically,
+};
+use super::config::limit_incoming;
 use super::connection::Link;
 use super::tls::tls_configs;
 use super::{BindError, QuicConfig};
@@ -39,21 +41,21 @@ pub(super) struct Trust {
 struct State {
     certificates: NodeCertificates,
     client: ClientConfig,
-    trouble: Trouble,
-    connections: Vec<Known>,
+    reload_errors: ReloadErrors,
+    connections: Vec<TrackedConnection>,
     /// All revocations seen since startup. Entries are never removed, so replacing the files cannot
     /// briefly readmit a revoked certificate.
-    revoked: Revoked,
+    revoked: RevocationList,
     /// Number of connections rejected or closed because of a revocation.
     revoked_connections: u64,
 }
 
 /// A connection, with the certificate chain and CA that authenticated it.
-struct Known {
+struct TrackedConnection {
     link: Weak<Link>,
     chain: Vec<CertificateDer<'static>>,
-    since: SystemTime,
-    authority: CertificateDer<'static>,
+    established_at: SystemTime,
+    ca: CertificateDer<'static>,
 }
 
 impl Trust {
@@ -62,13 +64,13 @@ impl Trust {
         let certificates = NodeCertificates::load(&config.certificates, config.now())?;
         let revoked = config.certificates.revoked()?;
         if revoked.covers(&certificates.chain) {
-            return Err(config.certificates.own_is_revoked(&certificates.identity).into());
+            return Err(config.certificates.revoked_error(&certificates.identity).into());
         }
         let (client, server) = quic_configs(config, &certificates)?;
         let state = State {
             certificates,
             client,
-            trouble: Trouble::default(),
+            reload_errors: ReloadErrors::default(),
             connections: Vec::new(),
             revoked,
             revoked_connections: 0,
@@ -93,98 +95,98 @@ impl Trust {
     /// Summarizes the certificates in use, for status output.
     pub(super) fn credentials(&self) -> Credentials {
         let state = self.state.lock();
-        let own = anchor(
-            &state.certificates.authorities,
+        let issuer = anchor(
+            &state.certificates.cas,
             &state.certificates.chain,
             self.config.now(),
         );
-        let authorities = state.certificates.authorities.iter().map(|authority| {
-            let (fingerprint, expires) = authority_of(authority);
-            let rests = |known: &&Known| known.authority == *authority && known.is_open();
-            TrustedAuthority {
+        let authorities = state.certificates.cas.iter().map(|ca| {
+            let (fingerprint, expires) = ca_summary(ca);
+            let uses_ca = |connection: &&TrackedConnection| connection.ca == *ca && connection.is_open();
+            TrustedCa {
                 fingerprint,
                 expires,
-                issued_own: own == Some(authority),
-                connections: state.connections.iter().filter(rests).count(),
+                issued_local_certificate: issuer == Some(ca),
+                connections: state.connections.iter().filter(uses_ca).count(),
             }
         });
         Credentials {
             expires: state.certificates.identity.certificate_expires,
             authorities: authorities.collect(),
-            error: state.trouble.error.clone(),
+            error: state.reload_errors.error.clone(),
             revoked_connections: state.revoked_connections,
         }
     }
 
     /// Starts tracking a new connection. Fails if `chain` is revoked or no longer trusted.
-    pub(super) fn watch(&self, link: &Arc<Link>, chain: Vec<CertificateDer<'static>>) -> Result<(), String> {
-        let since = self.config.now();
+    pub(super) fn track(&self, link: &Arc<Link>, chain: Vec<CertificateDer<'static>>) -> Result<(), String> {
+        let established_at = self.config.now();
         let mut state = self.state.lock();
         if state.revoked.covers(&chain) {
             state.revoked_connections += 1;
             return Err(REVOKED.to_owned());
         }
-        let authority = anchor(&state.certificates.authorities, &chain, since);
-        let authority = authority.ok_or(NOT_TRUSTED)?.clone();
-        state.connections.retain(Known::is_open);
-        state.connections.push(Known {
+        let ca = anchor(&state.certificates.cas, &chain, established_at);
+        let ca = ca.ok_or(NOT_TRUSTED)?.clone();
+        state.connections.retain(TrackedConnection::is_open);
+        state.connections.push(TrackedConnection {
             link: Arc::downgrade(link),
             chain,
-            since,
-            authority,
+            established_at,
+            ca,
         });
         Ok(())
     }
 
     /// Periodically reloads the certificate files until `stopped` is canceled.
-    pub(super) async fn follow_files(self: Arc<Self>, endpoint: Endpoint, stopped: CancellationToken) {
+    pub(super) async fn watch_files(self: Arc<Self>, endpoint: Endpoint, stopped: CancellationToken) {
         let interval = self.config.certificates_read_interval;
         let read = move || {
-            if let Some(server) = self.read_files() {
+            if let Some(server) = self.reload() {
                 endpoint.set_server_config(Some(server));
             }
             true
         };
         tokio::select! {
             () = stopped.cancelled() => {}
-            () = follow(interval, read) => {}
+            () = reload_periodically(interval, read) => {}
         }
     }
 
     /// Reloads the files. Returns a new server configuration if they have changed and are valid.
-    fn read_files(&self) -> Option<ServerConfig> {
+    fn reload(&self) -> Option<ServerConfig> {
         let files = &self.config.certificates;
         // Apply revocations first, even if the files are otherwise invalid.
         let revoked = files.revoked().map(|revoked| self.revoke(revoked));
-        let read = revoked.and_then(|()| NodeCertificates::load(files, self.config.now()));
-        let read = read.and_then(|read| {
+        let loaded = revoked.and_then(|()| NodeCertificates::load(files, self.config.now()));
+        let loaded = loaded.and_then(|loaded| {
             // A reload must not change the node's identity.
-            NodeName::of(&self.identity()).check(&read.identity, files)?;
-            Ok(read)
+            NodeName::from_identity(&self.identity()).check(&loaded.identity, files)?;
+            Ok(loaded)
         });
-        let changed = match read {
-            Ok(read) => {
+        let changed = match loaded {
+            Ok(loaded) => {
                 let mut state = self.state.lock();
-                if read == state.certificates {
-                    state.trouble = Trouble::default();
+                if loaded == state.certificates {
+                    state.reload_errors = ReloadErrors::default();
                     return None;
                 }
                 drop(state);
-                self.change(read)
+                self.replace_certificates(loaded)
             }
             Err(error) => Err(error.into()),
         };
         match changed {
             Ok(server) => Some(server),
             Err(error) => {
-                self.note_error(&error_chain(&error));
+                self.record_error(&error_chain(&error));
                 None
             }
         }
     }
 
     /// Adds revocations and closes the affected connections.
-    fn revoke(&self, revoked: Revoked) {
+    fn revoke(&self, revoked: RevocationList) {
         let mut state = self.state.lock();
         if !state.revoked.extend(revoked) {
             return;
@@ -192,60 +194,61 @@ impl Trust {
         let State {
             connections, revoked, ..
         } = &mut *state;
-        let closed = connections.extract_if(.., |known| revoked.covers(&known.chain));
-        let closed: Vec<Arc<Link>> = closed.filter_map(|known| known.link.upgrade()).collect();
+        let closed = connections.extract_if(.., |connection| revoked.covers(&connection.chain));
+        let closed: Vec<Arc<Link>> = closed
+            .filter_map(|connection| connection.link.upgrade())
+            .collect();
         state.revoked_connections += closed.len() as u64;
         let node = state.certificates.identity.node;
         drop(state);
         tracing::warn!(%node, connections = closed.len(), "certificates were revoked; closing their connections and rejecting new ones");
         for link in closed {
-            link.close(CloseCode::Refused, REVOKED);
+            link.close(CloseCode::Rejected, REVOKED);
         }
     }
 
     /// Switches to `certificates` and closes connections that are no longer trusted. Returns the
     /// new server configuration.
-    pub(super) fn change(&self, certificates: NodeCertificates) -> Result<ServerConfig, BindError> {
+    pub(super) fn replace_certificates(
+        &self,
+        certificates: NodeCertificates,
+    ) -> Result<ServerConfig, BindError> {
         let (client, server) = quic_configs(&self.config, &certificates)?;
         let mut state = self.state.lock();
         let expires = humantime::format_rfc3339_seconds(certificates.identity.certificate_expires);
-        let authorities = certificates.authorities.len();
+        let authorities = certificates.cas.len();
         tracing::info!(node = %certificates.identity.node, %expires, authorities, "reloaded the node certificates");
-        let authorities = [
-            &certificates.authorities[..],
-            &certificates.expired_authorities[..],
-        ]
-        .concat();
-        let (mut kept, mut closed) = (Vec::new(), Vec::new());
-        for mut known in std::mem::take(&mut state.connections) {
+        let authorities = [&certificates.cas[..], &certificates.expired_cas[..]].concat();
+        let (mut trusted, mut closed) = (Vec::new(), Vec::new());
+        for mut connection in std::mem::take(&mut state.connections) {
             // Verify as of the handshake time, so that later expiry does not close the connection.
-            match anchor(&authorities, &known.chain, known.since) {
-                Some(authority) => {
-                    known.authority = authority.clone();
-                    kept.push(known);
+            match anchor(&authorities, &connection.chain, connection.established_at) {
+                Some(ca) => {
+                    connection.ca = ca.clone();
+                    trusted.push(connection);
                 }
-                None => closed.push(known.link),
+                None => closed.push(connection.link),
             }
         }
-        (state.certificates, state.client, state.connections) = (certificates, client, kept);
-        state.trouble = Trouble::default();
+        (state.certificates, state.client, state.connections) = (certificates, client, trusted);
+        state.reload_errors = ReloadErrors::default();
         drop(state);
         for link in closed.iter().filter_map(Weak::upgrade) {
-            link.close(CloseCode::Refused, NOT_TRUSTED);
+            link.close(CloseCode::Rejected, NOT_TRUSTED);
         }
         Ok(server)
     }
 
-    fn note_error(&self, error: &str) {
+    fn record_error(&self, error: &str) {
         let mut state = self.state.lock();
-        if state.trouble.is_new(error) {
+        if state.reload_errors.should_report(error) {
             let node = state.certificates.identity.node;
             tracing::warn!(%node, %error, "cannot reload the certificate files; still using the previous certificates");
         }
     }
 }
 
-impl Known {
+impl TrackedConnection {
     fn is_open(&self) -> bool {
         self.link.upgrade().is_some_and(|link| !link.is_closed())
     }
@@ -257,9 +260,9 @@ fn quic_configs(
 ) -> Result<(ClientConfig, ServerConfig), BindError> {
     let (tls, transports) = (tls_configs(certificates, &config.time)?, config.transports()?);
     let mut client = ClientConfig::new(Arc::new(QuicClientConfig::try_from(tls.client)?));
-    client.transport_config(transports.dialling);
+    client.transport_config(transports.dialing);
     let mut server = ServerConfig::with_crypto(Arc::new(QuicServerConfig::try_from(tls.server)?));
     server.transport_config(transports.accepting);
-    bound_incoming(&mut server);
+    limit_incoming(&mut server);
     Ok((client, server))
 }

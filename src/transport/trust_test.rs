@@ -11,8 +11,8 @@ use crate::ports::link::{Connection, Credentials, LinkError, Network as _};
 use crate::ports::link_conformance::within;
 
 use super::QuicNetwork;
-use super::certificates::{Validity, create_authority};
-use super::test_cluster::{Cluster, DAY, cluster, refusal, target_of};
+use super::certificates::{Validity, create_ca};
+use super::test_cluster::{Cluster, DAY, cluster, dial_target, last_rejection_reason};
 
 /// A clock that runs ahead by an adjustable number of days.
 #[derive(Debug, Default)]
@@ -40,12 +40,15 @@ fn bind_at(time: &Arc<DaysAhead>, cluster: &Cluster, region: &str, node: &str) -
 }
 
 /// Waits until a node's credentials satisfy the predicate, and returns them.
-async fn shows(network: &QuicNetwork, is_wanted: impl Fn(&Credentials) -> bool) -> Credentials {
-    let show = network.credentials();
+async fn wait_for_credentials(
+    network: &QuicNetwork,
+    predicate: impl Fn(&Credentials) -> bool,
+) -> Credentials {
+    let read_credentials = network.credentials();
     within(async {
         loop {
-            let credentials = show();
-            if is_wanted(&credentials) {
+            let credentials = read_credentials();
+            if predicate(&credentials) {
                 return credentials;
             }
             tokio::time::sleep(Duration::from_millis(5)).await;
@@ -55,108 +58,108 @@ async fn shows(network: &QuicNetwork, is_wanted: impl Fn(&Credentials) -> bool) 
 }
 
 async fn connect(from: &QuicNetwork, to: &QuicNetwork) -> (Arc<dyn Connection>, Arc<dyn Connection>) {
-    let target = target_of(to);
-    let (dialled, accepted) = tokio::join!(from.dial(&target), to.accept());
-    (dialled.unwrap(), accepted.unwrap())
+    let target = dial_target(to);
+    let (dialed, accepted) = tokio::join!(from.dial(&target), to.accept());
+    (dialed.unwrap(), accepted.unwrap())
 }
 
-fn add_authority(cluster: &Cluster, days: u32) {
+fn add_ca(cluster: &Cluster, days: u32) {
     let validity = Validity::days(SystemTime::now(), days).unwrap();
-    let pair = create_authority("dev".parse().unwrap(), validity).unwrap();
-    cluster.certificates.add_authority(&pair).unwrap();
+    let pair = create_ca("dev".parse().unwrap(), validity).unwrap();
+    cluster.certificates.add_ca(&pair).unwrap();
 }
 
 #[tokio::test]
-async fn an_authority_takes_the_place_of_another_and_only_what_rests_on_the_old_one_ends() {
+async fn ca_rotation_closes_only_connections_using_old_ca() {
     let cluster = cluster();
     let (us, eu) = (
         bind(&cluster, "us-east", "us-east-1"),
         bind(&cluster, "eu-west", "eu-west-1"),
     );
-    let (old, old_there) = connect(&us, &eu).await;
-    let before = shows(&us, |credentials| credentials.authorities.len() == 1).await;
+    let (old, old_remote) = connect(&us, &eu).await;
+    let before = wait_for_credentials(&us, |credentials| credentials.authorities.len() == 1).await;
     assert!(
-        before.authorities[0].issued_own && before.authorities[0].connections == 1,
+        before.authorities[0].issued_local_certificate && before.authorities[0].connections == 1,
         "{before:?}"
     );
 
-    add_authority(&cluster, 3650);
+    add_ca(&cluster, 3650);
     for node in [&us, &eu] {
-        shows(node, |credentials| credentials.authorities.len() == 2).await;
+        wait_for_credentials(node, |credentials| credentials.authorities.len() == 2).await;
     }
     // Reissue one node at a time, so that the nodes temporarily use different CAs.
     cluster.issue("us-east", "us-east-1", 365);
-    shows(&us, |credentials| credentials.authorities[1].issued_own).await;
-    let (_mixed, _mixed_there) = connect(&eu, &us).await;
+    wait_for_credentials(&us, |credentials| {
+        credentials.authorities[1].issued_local_certificate
+    })
+    .await;
+    let (_mixed, _mixed_remote) = connect(&eu, &us).await;
     cluster.issue("eu-west", "eu-west-1", 365);
-    shows(&eu, |credentials| credentials.authorities[1].issued_own).await;
-    let (new, new_there) = connect(&us, &eu).await;
-    let both = shows(&us, |_| true).await;
-    let counts = both.authorities.iter().map(|authority| authority.connections);
+    wait_for_credentials(&eu, |credentials| {
+        credentials.authorities[1].issued_local_certificate
+    })
+    .await;
+    let (new, new_remote) = connect(&us, &eu).await;
+    let both = wait_for_credentials(&us, |_| true).await;
+    let counts = both.authorities.iter().map(|ca| ca.connections);
     assert_eq!(
         counts.collect::<Vec<_>>(),
         [2, 1],
         "us-east's connections, counted by the CA of the peer's certificate"
     );
 
-    assert_eq!(
-        cluster
-            .certificates
-            .retire_authorities(SystemTime::now())
-            .unwrap(),
-        1
-    );
+    assert_eq!(cluster.certificates.retire_cas(SystemTime::now()).unwrap(), 1);
     for node in [&us, &eu] {
-        shows(node, |credentials| credentials.authorities.len() == 1).await;
+        wait_for_credentials(node, |credentials| credentials.authorities.len() == 1).await;
     }
-    let (here, there) = within(async { tokio::join!(old.closed(), old_there.closed()) }).await;
-    let says_why = |error: &LinkError| error.to_string().contains("no longer trusted");
-    assert!(says_why(&here) && says_why(&there), "{here} {there}");
+    let (local_error, remote_error) = within(async { tokio::join!(old.closed(), old_remote.closed()) }).await;
+    let has_reason = |error: &LinkError| error.to_string().contains("no longer trusted");
+    assert!(
+        has_reason(&local_error) && has_reason(&remote_error),
+        "{local_error} {remote_error}"
+    );
     // Connections that use the new CA stay open.
     let mut stream = new.open_stream().await.unwrap();
     stream.sender.send("still here".into()).await.unwrap();
-    let mut accepted = new_there.accept_stream().await.unwrap();
+    let mut accepted = new_remote.accept_stream().await.unwrap();
     assert_eq!(accepted.receiver.receive().await.unwrap().unwrap(), "still here");
 }
 
 #[tokio::test]
-async fn an_authority_that_only_expires_ends_no_connection_until_it_is_taken_out() {
+async fn expired_ca_keeps_connections_until_retired() {
     let (cluster, time) = (cluster(), Arc::default());
     let (us, eu) = (
         bind_at(&time, &cluster, "us-east", "us-east-1"),
         bind_at(&time, &cluster, "eu-west", "eu-west-1"),
     );
-    let (old, old_there) = connect(&us, &eu).await;
-    add_authority(&cluster, 7300);
+    let (old, old_remote) = connect(&us, &eu).await;
+    add_ca(&cluster, 7300);
     cluster.issue("us-east", "us-east-1", 7300);
     cluster.issue("eu-west", "eu-west-1", 7300);
     let is_ready = |credentials: &Credentials| {
         credentials
             .authorities
             .get(1)
-            .is_some_and(|authority| authority.issued_own)
+            .is_some_and(|ca| ca.issued_local_certificate)
     };
     for node in [&us, &eu] {
-        shows(node, is_ready).await;
+        wait_for_credentials(node, is_ready).await;
     }
     time.0.store(3651, Ordering::Relaxed);
     for node in [&us, &eu] {
-        shows(node, |credentials| credentials.authorities.len() == 1).await;
+        wait_for_credentials(node, |credentials| credentials.authorities.len() == 1).await;
     }
     let mut stream = old.open_stream().await.unwrap();
     stream.sender.send("still here".into()).await.unwrap();
-    let mut accepted = old_there.accept_stream().await.unwrap();
+    let mut accepted = old_remote.accept_stream().await.unwrap();
     assert_eq!(accepted.receiver.receive().await.unwrap().unwrap(), "still here");
 
-    cluster
-        .certificates
-        .retire_authorities(SystemTime::now())
-        .unwrap();
-    within(async { tokio::join!(old.closed(), old_there.closed()) }).await;
+    cluster.certificates.retire_cas(SystemTime::now()).unwrap();
+    within(async { tokio::join!(old.closed(), old_remote.closed()) }).await;
 }
 
 #[tokio::test]
-async fn files_that_cannot_be_used_change_nothing_and_are_named() {
+async fn invalid_files_are_reported_and_not_loaded() {
     let cluster = cluster();
     let (us, eu) = (
         bind(&cluster, "us-east", "us-east-1"),
@@ -164,46 +167,46 @@ async fn files_that_cannot_be_used_change_nothing_and_are_named() {
     );
     let files = cluster.certificates.node("us-east-1".parse().unwrap());
     let good = std::fs::read(&files.key).unwrap();
-    for (bad, words) in [
+    for (bad, expected) in [
         ("", "us-east-1.key contains no private key"),
         ("-----BEGIN ENCRYPTED PRIVATE KEY-----", "encrypted"),
     ] {
         std::fs::write(&files.key, bad).unwrap();
-        let says = |credentials: &Credentials| {
+        let has_error = |credentials: &Credentials| {
             credentials
                 .error
                 .as_ref()
-                .is_some_and(|error| error.contains(words))
+                .is_some_and(|error| error.contains(expected))
         };
-        shows(&us, says).await;
+        wait_for_credentials(&us, has_error).await;
         connect(&us, &eu).await;
     }
     // Another node's certificate is not accepted as a renewal.
-    let others = cluster.certificates.node("eu-west-1".parse().unwrap());
-    std::fs::copy(&others.key, &files.key).unwrap();
-    let own = std::fs::read(&files.certificate).unwrap();
-    std::fs::copy(&others.certificate, &files.certificate).unwrap();
-    let says = |credentials: &Credentials| {
+    let peer_files = cluster.certificates.node("eu-west-1".parse().unwrap());
+    std::fs::copy(&peer_files.key, &files.key).unwrap();
+    let original = std::fs::read(&files.certificate).unwrap();
+    std::fs::copy(&peer_files.certificate, &files.certificate).unwrap();
+    let has_error = |credentials: &Credentials| {
         credentials
             .error
             .as_ref()
             .is_some_and(|error| error.contains("certificate of node eu-west-1"))
     };
-    shows(&us, says).await;
+    wait_for_credentials(&us, has_error).await;
     std::fs::write(&files.key, good).unwrap();
-    std::fs::write(&files.certificate, own).unwrap();
-    shows(&us, |credentials| credentials.error.is_none()).await;
+    std::fs::write(&files.certificate, original).unwrap();
+    wait_for_credentials(&us, |credentials| credentials.error.is_none()).await;
     connect(&eu, &us).await;
 }
 
 #[tokio::test]
-async fn a_revoked_certificate_ends_its_connections_and_makes_none_until_another_takes_its_place() {
+async fn revocation_closes_and_blocks_connections_until_reissue() {
     let cluster = cluster();
     let (us, eu) = (
         bind(&cluster, "us-east", "us-east-1"),
         bind(&cluster, "eu-west", "eu-west-1"),
     );
-    let (dialled, accepted) = connect(&eu, &us).await;
+    let (dialed, accepted) = connect(&eu, &us).await;
     // Certificate issue times have a resolution of one second.
     tokio::time::sleep(Duration::from_millis(1100)).await;
     cluster
@@ -211,26 +214,30 @@ async fn a_revoked_certificate_ends_its_connections_and_makes_none_until_another
         .revoke("eu-west-1", SystemTime::now())
         .unwrap();
     let is_revoked = |error: &dyn std::fmt::Display| error.to_string().contains("revoked");
-    let (here, there) = within(async { tokio::join!(dialled.closed(), accepted.closed()) }).await;
-    assert!(is_revoked(&here) && is_revoked(&there), "{here} {there}");
-    let refused = within(eu.dial(&target_of(&us))).await.err().unwrap();
+    let (local_error, remote_error) =
+        within(async { tokio::join!(dialed.closed(), accepted.closed()) }).await;
     assert!(
-        is_revoked(&refused) && is_revoked(&refusal(&us).await),
-        "{refused}"
+        is_revoked(&local_error) && is_revoked(&remote_error),
+        "{local_error} {remote_error}"
     );
-    shows(&us, |credentials| credentials.revoked_connections == 2).await;
+    let rejection = within(eu.dial(&dial_target(&us))).await.err().unwrap();
+    assert!(
+        is_revoked(&rejection) && is_revoked(&last_rejection_reason(&us).await),
+        "{rejection}"
+    );
+    wait_for_credentials(&us, |credentials| credentials.revoked_connections == 2).await;
     let restarted = QuicNetwork::bind(&cluster.config("eu-west-1")).err().unwrap();
     assert!(is_revoked(&restarted), "{restarted}");
 
     // The revocation list survives changes to the CAs.
-    add_authority(&cluster, 3650);
+    add_ca(&cluster, 3650);
     cluster.issue("eu-west", "eu-west-1", 365);
     within(async {
-        while eu.dial(&target_of(&us)).await.is_err() {
+        while eu.dial(&dial_target(&us)).await.is_err() {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
     })
     .await;
-    let listed = std::fs::read_to_string(cluster.certificates.authority_certificate()).unwrap();
+    let listed = std::fs::read_to_string(cluster.certificates.ca_certificate()).unwrap();
     assert!(listed.contains("revoked eu-west-1 before "), "{listed}");
 }

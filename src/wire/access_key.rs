@@ -83,7 +83,7 @@ mod tests {
     use crate::wire::hex;
 
     #[test]
-    fn golden_bytes_and_records_that_lead_back() {
+    fn matches_golden_bytes_and_round_trips() {
         let id = AccessKeyId::new(7 << 48);
         assert_eq!(id_of(&record_of(id)), Some(id));
         let policy = r#"{"Statement": {"Effect": "Deny", "Action": "*", "Resource": "*"}}"#;
@@ -93,10 +93,10 @@ mod tests {
                 role: Role::Writer,
                 tenant: Some("acme".parse().unwrap()),
                 namespaces: Some(["acme/shop".parse().unwrap()].into()),
-                policies: vec![Policy::of_key(policy).unwrap()],
+                policies: vec![Policy::for_key(policy).unwrap()],
             },
             limit: RateLimit::new(5, 9),
-            is_limit_kept: true,
+            is_limit_locked: true,
             is_revoked: false,
             revision: 7,
             secrets: vec![KeySecret {

@@ -20,7 +20,7 @@ mod tests {
     use crate::wire::access_key;
 
     #[test]
-    fn it_is_not_taken_for_the_key_of_a_client() {
+    fn audit_head_is_not_parsed_as_access_key() {
         let record = record_of("0123456789abcdef0123".parse().unwrap());
         assert_eq!(record.key.as_str(), "audit:0123456789abcdef0123");
         assert_eq!(access_key::id_of(&record), None);

@@ -96,7 +96,7 @@ mod tests {
     }
 
     #[test]
-    fn a_bomb_is_refused() {
+    fn decompression_bomb_is_rejected() {
         let Batch::Zstd { bytes, .. } = pack(commits(1_000_000)) else {
             panic!("expected a compressed batch")
         };

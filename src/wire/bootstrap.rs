@@ -1,7 +1,7 @@
 //! Encoding of the region bootstrap state that a node stores under
 //! [`meta::bootstrap`](crate::wire::keys::meta::bootstrap).
 
-use crate::model::agreement::BootstrapState;
+use crate::model::consensus::BootstrapState;
 use crate::wire::codec::{self, DecodeError};
 
 const BOOTSTRAP_FORMAT: u8 = 1;
@@ -16,13 +16,13 @@ pub fn encode_bootstrap(state: &BootstrapState) -> Vec<u8> {
 /// # Errors
 /// [`DecodeError`] if the input is malformed.
 pub fn decode_bootstrap(bytes: &[u8]) -> Result<BootstrapState, DecodeError> {
-    const WHAT: &str = "the bootstrap record";
-    let state: BootstrapState = codec::decode_versioned(WHAT, BOOTSTRAP_FORMAT, bytes)?;
+    const SUBJECT: &str = "the bootstrap record";
+    let state: BootstrapState = codec::decode_versioned(SUBJECT, BOOTSTRAP_FORMAT, bytes)?;
     if state.is_valid() {
         Ok(state)
     } else {
         Err(DecodeError::new(
-            WHAT,
+            SUBJECT,
             "it lists a node twice or has fewer than two nodes",
         ))
     }
@@ -31,7 +31,7 @@ pub fn decode_bootstrap(bytes: &[u8]) -> Result<BootstrapState, DecodeError> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::model::agreement::{BootstrapRecord, MemberId};
+    use crate::model::consensus::{BootstrapRecord, MemberId};
     use crate::model::ids::Incarnation;
 
     fn member(node: &str, incarnation: u32) -> MemberId {
@@ -49,7 +49,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_record_is_refused() {
+    fn invalid_records_are_rejected() {
         for members in [&[member("n1", 1)][..], &[member("n1", 1), member("n1", 2)], &[]] {
             let state = BootstrapState::Recorded(record(members));
             assert!(decode_bootstrap(&encode_bootstrap(&state)).is_err());

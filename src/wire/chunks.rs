@@ -11,10 +11,10 @@ use crate::model::object::ChunkId;
 use crate::wire::codec::{self, DecodeError};
 
 const SEGMENT_FORMAT: u8 = 1;
-const PLACE_FORMAT: u8 = 1;
-const USE_FORMAT: u8 = 1;
+const LOCATION_FORMAT: u8 = 1;
+const USAGE_FORMAT: u8 = 1;
 const OWNER_FORMAT: u8 = 1;
-const CHECK_BYTES: usize = 8;
+const CHECKSUM_BYTES: usize = 8;
 
 /// Identifies a segment file. Numbers increase and are never reused while still referenced.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize)]
@@ -60,7 +60,7 @@ pub struct RecordHeader {
 
 impl RecordHeader {
     /// Encoded size.
-    pub const BYTES: usize = CHECK_BYTES + ChunkId::BYTES + 8 + 4 + 1;
+    pub const BYTES: usize = CHECKSUM_BYTES + ChunkId::BYTES + 8 + 4 + 1;
 
     #[must_use]
     pub fn encode(&self) -> [u8; Self::BYTES] {
@@ -69,8 +69,8 @@ impl RecordHeader {
         bytes[56..64].copy_from_slice(&self.put_at.as_micros().to_le_bytes());
         bytes[64..68].copy_from_slice(&self.len.unwrap_or(0).to_le_bytes());
         bytes[68] = u8::from(self.len.is_some());
-        let check = checksum(&bytes[CHECK_BYTES..]);
-        bytes[..CHECK_BYTES].copy_from_slice(&check);
+        let check = checksum(&bytes[CHECKSUM_BYTES..]);
+        bytes[..CHECKSUM_BYTES].copy_from_slice(&check);
         bytes
     }
 
@@ -79,7 +79,7 @@ impl RecordHeader {
     /// # Errors
     /// [`DecodeError`] if the checksum does not match.
     pub fn decode(bytes: &[u8; Self::BYTES]) -> Result<Self, DecodeError> {
-        if bytes[..CHECK_BYTES] != checksum(&bytes[CHECK_BYTES..]) {
+        if bytes[..CHECKSUM_BYTES] != checksum(&bytes[CHECKSUM_BYTES..]) {
             return Err(DecodeError::new("a chunk header", "checksum mismatch"));
         }
         let mut id = [0; ChunkId::BYTES];
@@ -100,7 +100,7 @@ impl RecordHeader {
     }
 }
 
-fn checksum(bytes: &[u8]) -> [u8; CHECK_BYTES] {
+fn checksum(bytes: &[u8]) -> [u8; CHECKSUM_BYTES] {
     let hash = blake3::hash(bytes);
     *hash
         .as_bytes()
@@ -110,7 +110,7 @@ fn checksum(bytes: &[u8]) -> [u8; CHECK_BYTES] {
 
 /// The location of a stored chunk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ChunkPlace {
+pub struct ChunkLocation {
     pub segment: SegmentNumber,
     /// File offset of the chunk's record.
     pub offset: u64,
@@ -120,10 +120,10 @@ pub struct ChunkPlace {
     pub put_at: WallTime,
 }
 
-impl ChunkPlace {
+impl ChunkLocation {
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
-        codec::encode_versioned(PLACE_FORMAT, self)
+        codec::encode_versioned(LOCATION_FORMAT, self)
     }
 
     /// Decodes the output of [`Self::encode`].
@@ -131,13 +131,13 @@ impl ChunkPlace {
     /// # Errors
     /// [`DecodeError`] if the input is malformed.
     pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
-        codec::decode_versioned("a chunk location", PLACE_FORMAT, bytes)
+        codec::decode_versioned("a chunk location", LOCATION_FORMAT, bytes)
     }
 }
 
 /// Space accounting for a segment.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
-pub struct SegmentUse {
+pub struct SegmentUsage {
     /// File offset up to which the segment is indexed.
     pub end: u64,
     /// Number of live chunks.
@@ -146,7 +146,7 @@ pub struct SegmentUse {
     pub bytes: u64,
 }
 
-impl SegmentUse {
+impl SegmentUsage {
     /// Returns the size of the live records, including their headers.
     #[must_use]
     pub fn record_bytes(&self) -> u64 {
@@ -161,7 +161,7 @@ impl SegmentUse {
 
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
-        codec::encode_versioned(USE_FORMAT, self)
+        codec::encode_versioned(USAGE_FORMAT, self)
     }
 
     /// Decodes the output of [`Self::encode`].
@@ -169,7 +169,7 @@ impl SegmentUse {
     /// # Errors
     /// [`DecodeError`] if the input is malformed.
     pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
-        codec::decode_versioned("segment usage", USE_FORMAT, bytes)
+        codec::decode_versioned("segment usage", USAGE_FORMAT, bytes)
     }
 }
 
@@ -202,21 +202,21 @@ mod tests {
 
     #[test]
     fn golden_bytes_of_the_index() {
-        let place = ChunkPlace {
+        let location = ChunkLocation {
             segment: SegmentNumber(3),
             offset: 300,
             len: 70_000,
             put_at: WallTime::from_micros(5),
         };
-        assert_eq!(hex::encode(&place.encode()), "0103fb2c01fc7011010005");
-        assert_eq!(ChunkPlace::decode(&place.encode()), Ok(place));
-        let used = SegmentUse {
+        assert_eq!(hex::encode(&location.encode()), "0103fb2c01fc7011010005");
+        assert_eq!(ChunkLocation::decode(&location.encode()), Ok(location));
+        let usage = SegmentUsage {
             end: 300,
             chunks: 2,
             bytes: 70_000,
         };
-        assert_eq!(hex::encode(&used.encode()), "01fb2c0102fc70110100");
-        assert_eq!(SegmentUse::decode(&used.encode()), Ok(used));
+        assert_eq!(hex::encode(&usage.encode()), "01fb2c0102fc70110100");
+        assert_eq!(SegmentUsage::decode(&usage.encode()), Ok(usage));
     }
 
     #[test]
@@ -235,7 +235,7 @@ mod tests {
     }
 
     #[test]
-    fn a_header_with_any_other_bit_is_refused() {
+    fn header_with_flipped_bit_is_rejected() {
         for header in headers() {
             for bit in 0..RecordHeader::BYTES * 8 {
                 let mut bytes = header.encode();

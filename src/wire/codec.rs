@@ -28,18 +28,18 @@ const ENCODED_BYTES_EXPECTED: usize = 512;
 
 /// An error decoding malformed bytes.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("{what} cannot be decoded: {detail}")]
+#[error("{subject} cannot be decoded: {detail}")]
 pub struct DecodeError {
     /// Description of the value being decoded.
-    pub what: &'static str,
+    pub subject: &'static str,
     /// The cause of the failure.
     pub detail: String,
 }
 
 impl DecodeError {
-    pub fn new(what: &'static str, detail: impl Into<String>) -> Self {
+    pub fn new(subject: &'static str, detail: impl Into<String>) -> Self {
         Self {
-            what,
+            subject,
             detail: detail.into(),
         }
     }
@@ -64,11 +64,11 @@ pub fn encode<T: Serialize>(value: &T) -> Vec<u8> {
 ///
 /// # Errors
 /// [`DecodeError`] if the input is malformed or has trailing bytes.
-pub fn decode<T: DeserializeOwned>(what: &'static str, bytes: &[u8]) -> Result<T, DecodeError> {
-    let (value, used) = decode_prefix(what, bytes)?;
+pub fn decode<T: DeserializeOwned>(subject: &'static str, bytes: &[u8]) -> Result<T, DecodeError> {
+    let (value, used) = decode_prefix(subject, bytes)?;
     if used != bytes.len() {
         return Err(DecodeError::new(
-            what,
+            subject,
             format!("{} bytes are left over", bytes.len() - used),
         ));
     }
@@ -80,7 +80,7 @@ pub fn decode<T: DeserializeOwned>(what: &'static str, bytes: &[u8]) -> Result<T
 /// # Errors
 /// [`DecodeError`] if the input is malformed.
 pub fn decode_prefix<T: DeserializeOwned>(
-    what: &'static str,
+    subject: &'static str,
     bytes: &[u8],
 ) -> Result<(T, usize), DecodeError> {
     // bincode allocates for a declared length before checking that the data follows, and supports
@@ -89,20 +89,20 @@ pub fn decode_prefix<T: DeserializeOwned>(
     // input in that class. `<=`: the class bounds are inclusive.
     let decoded = match bytes.len() {
         len if len <= SMALL_BYTES_MAX => {
-            decode_claiming::<T, { CLAIMED_BYTES_PER_BYTE_MAX * SMALL_BYTES_MAX }>(bytes)
+            decode_with_limit::<T, { CLAIMED_BYTES_PER_BYTE_MAX * SMALL_BYTES_MAX }>(bytes)
         }
         len if len <= MEDIUM_BYTES_MAX => {
-            decode_claiming::<T, { CLAIMED_BYTES_PER_BYTE_MAX * MEDIUM_BYTES_MAX }>(bytes)
+            decode_with_limit::<T, { CLAIMED_BYTES_PER_BYTE_MAX * MEDIUM_BYTES_MAX }>(bytes)
         }
         len if len <= LARGE_BYTES_MAX => {
-            decode_claiming::<T, { CLAIMED_BYTES_PER_BYTE_MAX * LARGE_BYTES_MAX }>(bytes)
+            decode_with_limit::<T, { CLAIMED_BYTES_PER_BYTE_MAX * LARGE_BYTES_MAX }>(bytes)
         }
-        _ => decode_claiming::<T, CLAIMED_BYTES_MAX>(bytes),
+        _ => decode_with_limit::<T, CLAIMED_BYTES_MAX>(bytes),
     };
-    decoded.map_err(|error| DecodeError::new(what, error.to_string()))
+    decoded.map_err(|error| DecodeError::new(subject, error.to_string()))
 }
 
-fn decode_claiming<T: DeserializeOwned, const BYTES_MAX: usize>(
+fn decode_with_limit<T: DeserializeOwned, const BYTES_MAX: usize>(
     bytes: &[u8],
 ) -> Result<(T, usize), bincode::error::DecodeError> {
     bincode::serde::decode_from_slice(bytes, bincode::config::standard().with_limit::<BYTES_MAX>())
@@ -122,17 +122,17 @@ pub fn encode_versioned<T: Serialize>(format: u8, value: &T) -> Vec<u8> {
 /// # Errors
 /// [`DecodeError`] if the input is malformed or has a different format number.
 pub fn decode_versioned<T: DeserializeOwned>(
-    what: &'static str,
+    subject: &'static str,
     format: u8,
     bytes: &[u8],
 ) -> Result<T, DecodeError> {
     match bytes.split_first() {
-        Some((first, rest)) if *first == format => decode(what, rest),
+        Some((first, rest)) if *first == format => decode(subject, rest),
         Some((first, _)) => Err(DecodeError::new(
-            what,
+            subject,
             format!("format {first} is unknown, this version reads {format}"),
         )),
-        None => Err(DecodeError::new(what, "it is empty")),
+        None => Err(DecodeError::new(subject, "it is empty")),
     }
 }
 
@@ -150,7 +150,7 @@ mod tests {
     }
 
     #[test]
-    fn left_over_and_missing_bytes_are_refused() {
+    fn trailing_and_missing_bytes_are_rejected() {
         let mut bytes = encode(&(1_u64, "ab"));
         bytes.push(0);
         assert!(decode::<(u64, String)>("pair", &bytes).is_err());
@@ -158,7 +158,7 @@ mod tests {
     }
 
     #[test]
-    fn an_announced_length_is_not_believed() {
+    fn declared_length_is_not_trusted() {
         let mut bytes = vec![253];
         bytes.extend_from_slice(&u64::MAX.to_le_bytes());
         assert!(decode::<Vec<u64>>("list", &bytes).is_err());
@@ -166,7 +166,7 @@ mod tests {
     }
 
     #[test]
-    fn an_announced_length_beyond_what_the_bytes_can_claim_is_refused_before_memory_is_reserved() {
+    fn oversized_length_is_rejected_before_allocation() {
         // Found by the fuzzer: 32 MiB were reserved for 16 bytes.
         let mut bytes = vec![252];
         bytes.extend_from_slice(&(32_u32 << 20).to_le_bytes());
@@ -175,7 +175,7 @@ mod tests {
     }
 
     #[test]
-    fn bytes_of_every_size_may_claim_what_they_hold() {
+    fn valid_input_decodes_in_every_size_class() {
         let edges = [SMALL_BYTES_MAX, MEDIUM_BYTES_MAX, LARGE_BYTES_MAX];
         let around = edges.into_iter().flat_map(|edge| [edge - 10, edge, edge + 1]);
         for len in around.chain([1, 1 << 20]) {
@@ -189,7 +189,7 @@ mod tests {
     }
 
     #[test]
-    fn another_format_number_is_named() {
+    fn error_reports_unknown_format_number() {
         let bytes = encode_versioned(2, &1_u8);
         let error = decode_versioned::<u8>("thing", 1, &bytes).unwrap_err();
         assert!(error.to_string().contains("format 2 is unknown"), "{error}");

@@ -6,8 +6,8 @@
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use crate::model::agreement::recovery::ReplicaReport;
-use crate::model::agreement::{ChangeNodeError, Epoch, MemberId, Members, NodeChange};
+use crate::model::consensus::recovery::ReplicaReport;
+use crate::model::consensus::{ChangeNodeError, Epoch, MemberId, Members, NodeChange};
 use crate::model::entry::Entry;
 use crate::model::health::NodeHealth;
 use crate::model::hlc::Hlc;
@@ -21,7 +21,7 @@ use crate::wire::raft::{StoredApplied, StoredEntry, StoredLogId, StoredMembers, 
 use crate::wire::snapshot::SnapshotId;
 
 const REQUEST_FORMAT: u8 = 1;
-const ANSWER_FORMAT: u8 = 1;
+const RESPONSE_FORMAT: u8 = 1;
 const PROPOSAL_FORMAT: u8 = 1;
 const ENTRY_FORMAT: u8 = 3;
 
@@ -89,7 +89,7 @@ pub enum GroupRequest {
     DrainHome,
     /// To the leader: rebroadcast the commit position, because the sender has entries whose commit
     /// status is unknown.
-    TellAgain,
+    ResendCommitted,
     /// To any node, independent of partitions: requests the membership of each listed group that
     /// the receiver leads.
     Groups(PartitionSet),
@@ -97,7 +97,7 @@ pub enum GroupRequest {
     Health,
     /// To any node, independent of partitions: requests the highest timestamp among the local
     /// region's commits on that node.
-    OwnThrough,
+    LocalThrough,
     /// From a restarted node to any node: report the Raft state of these partitions.
     Survey(PartitionSet),
     /// To the leader: merge the changes of the sender's replica, which has diverged from the
@@ -148,7 +148,7 @@ pub struct LedGroup {
 impl LedGroup {
     /// Returns whether `member` belongs to the group.
     #[must_use]
-    pub fn has(&self, member: MemberId) -> bool {
+    pub fn contains(&self, member: MemberId) -> bool {
         self.members.nodes.contains_key(&RaftNodeId::from(member))
     }
 }
@@ -179,7 +179,7 @@ pub enum Appended {
 
 /// The response to a [`GroupRequest`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub enum GroupAnswer {
+pub enum GroupResponse {
     /// Response to `Append`.
     Appended(Appended),
     /// Response to `Vote`.
@@ -201,10 +201,10 @@ pub enum GroupAnswer {
     /// leader. Nothing was changed.
     NotLeader(Option<NodeId>),
     /// Response to `Yield`.
-    Freed,
+    Released,
     /// Response to `Snapshot`: the next expected chunk number, or `None` once all chunks have
     /// arrived.
-    SnapshotDue(Option<u32>),
+    NextSnapshotChunk(Option<u32>),
     /// Response to `Install` once the snapshot is installed. Carries the responder's current vote.
     Installed(StoredVote),
     /// Response to `ChangeNode`.
@@ -215,18 +215,18 @@ pub enum GroupAnswer {
     Pauses(Vec<(RegionId, LinkPause)>),
     /// Response to `Committed`: the groups that rejected the update because they are not running,
     /// have a newer leader or are missing the entry.
-    NotTaken(Vec<PartitionId>),
+    CommittedRejected(Vec<PartitionId>),
     /// Response to `DrainHome`: the partition's version vector.
     HomeDrained(VersionVector),
-    /// Response to `TellAgain`.
-    ToldAgain,
+    /// Response to `ResendCommitted`.
+    CommittedResent,
     /// Response to `Groups`: the requested groups for which the responder's leadership is
     /// confirmed.
     Groups(Vec<LedGroup>),
     /// Response to `Health`.
     Health(NodeHealth),
-    /// Response to `OwnThrough`.
-    OwnThrough(Hlc),
+    /// Response to `LocalThrough`.
+    LocalThrough(Hlc),
     /// Response to any request while the node's groups have not started. Nothing was changed.
     Starting,
     /// Response to `Survey`.
@@ -252,7 +252,7 @@ impl GroupRequest {
     /// Returns the leader or candidate that the request claims to come from. It must match the
     /// actual sender.
     #[must_use]
-    pub fn speaker(&self) -> Option<RaftNodeId> {
+    pub fn claimed_sender(&self) -> Option<RaftNodeId> {
         match self {
             Self::Append { vote, .. } | Self::Vote { vote, .. } | Self::Install { vote, .. } => {
                 Some(vote.leader)
@@ -267,12 +267,12 @@ impl GroupRequest {
             | Self::Members
             | Self::Pauses(_)
             | Self::DrainHome
-            | Self::TellAgain
+            | Self::ResendCommitted
             | Self::Groups(_)
             | Self::Health
             | Self::Survey(_)
             | Self::Salvage { .. }
-            | Self::OwnThrough => None,
+            | Self::LocalThrough => None,
         }
     }
 
@@ -290,10 +290,10 @@ impl GroupRequest {
     }
 }
 
-impl GroupAnswer {
+impl GroupResponse {
     #[must_use]
     pub fn encode(&self) -> Bytes {
-        codec::encode_versioned(ANSWER_FORMAT, self).into()
+        codec::encode_versioned(RESPONSE_FORMAT, self).into()
     }
 
     /// Decodes the output of [`Self::encode`].
@@ -301,7 +301,7 @@ impl GroupAnswer {
     /// # Errors
     /// [`DecodeError`] if the input is malformed.
     pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
-        codec::decode_versioned("a group response", ANSWER_FORMAT, bytes)
+        codec::decode_versioned("a group response", RESPONSE_FORMAT, bytes)
     }
 }
 

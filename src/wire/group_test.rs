@@ -1,11 +1,11 @@
 //! Round-trip tests for messages between Raft group members.
 
 use super::*;
-use crate::model::agreement::NodeRole;
+use crate::model::consensus::NodeRole;
 use crate::model::health::RegionState;
 use crate::model::hlc::WallTime;
 use crate::model::ids::{Incarnation, ReplicaId};
-use crate::model::pauses::PauseStamp;
+use crate::model::pauses::PauseTimestamp;
 use crate::model::raft::{RaftNodeId, Term};
 use crate::model::vector::Dot;
 use crate::wire::raft::StoredPayload;
@@ -18,12 +18,12 @@ fn member() -> MemberId {
 }
 
 fn pauses() -> Vec<(RegionId, LinkPause)> {
-    let stamp = PauseStamp {
+    let timestamp = PauseTimestamp {
         at: WallTime::from_micros(300),
         node: "n1".parse().unwrap(),
     };
     let is_paused = true;
-    vec![("eu".parse().unwrap(), LinkPause { is_paused, stamp })]
+    vec![("eu".parse().unwrap(), LinkPause { is_paused, timestamp })]
 }
 
 fn vector() -> VersionVector {
@@ -51,7 +51,7 @@ fn id() -> StoredLogId {
 }
 
 #[test]
-fn requests_come_back_as_they_were() {
+fn requests_round_trip() {
     let entries = vec![StoredEntry {
         id: id(),
         payload: StoredPayload::Proposal(Bytes::from_static(b"group")),
@@ -88,7 +88,7 @@ fn requests_come_back_as_they_were() {
         },
         GroupRequest::ChangeNode {
             node: "n2".parse().unwrap(),
-            change: NodeChange::Remove { fewer_copies: true },
+            change: NodeChange::Remove { fewer_replicas: true },
         },
         GroupRequest::Members,
         GroupRequest::Pauses(pauses()),
@@ -98,10 +98,10 @@ fn requests_come_back_as_they_were() {
             upto: id(),
         }]),
         GroupRequest::DrainHome,
-        GroupRequest::TellAgain,
+        GroupRequest::ResendCommitted,
         GroupRequest::Groups([PartitionId(3), PartitionId(200)].into_iter().collect()),
         GroupRequest::Health,
-        GroupRequest::OwnThrough,
+        GroupRequest::LocalThrough,
     ] {
         let bytes = request.encode();
         assert_eq!(GroupRequest::decode(&bytes).unwrap(), request);
@@ -110,38 +110,38 @@ fn requests_come_back_as_they_were() {
 }
 
 #[test]
-fn answers_come_back_as_they_were() {
-    for answer in [
-        GroupAnswer::Health(NodeHealth {
+fn responses_round_trip() {
+    for response in [
+        GroupResponse::Health(NodeHealth {
             state: RegionState::Degraded,
             reasons: vec!["why".to_owned()],
         }),
-        GroupAnswer::Appended(Appended::All),
-        GroupAnswer::NodeChanged(Err(ChangeNodeError::NotAMember("n2".parse().unwrap()))),
-        GroupAnswer::Members([(member(), NodeRole::Drained)].into()),
-        GroupAnswer::Appended(Appended::Upto(Some(id()))),
-        GroupAnswer::Appended(Appended::Conflict),
-        GroupAnswer::Appended(Appended::HigherVote(vote())),
-        GroupAnswer::Voted {
+        GroupResponse::Appended(Appended::All),
+        GroupResponse::NodeChanged(Err(ChangeNodeError::NotAMember("n2".parse().unwrap()))),
+        GroupResponse::Members([(member(), NodeRole::Drained)].into()),
+        GroupResponse::Appended(Appended::Upto(Some(id()))),
+        GroupResponse::Appended(Appended::Conflict),
+        GroupResponse::Appended(Appended::HigherVote(vote())),
+        GroupResponse::Voted {
             vote: vote(),
             is_granted: true,
             last: Some(id()),
             voter: member(),
             floor: Hlc(77),
         },
-        GroupAnswer::ReadAt(RaftIndex(5)),
-        GroupAnswer::Executed(Bytes::from_static(b"written")),
-        GroupAnswer::OwnThrough(Hlc(9)),
-        GroupAnswer::NotLeader(Some("n2".parse().unwrap())),
-        GroupAnswer::Freed,
-        GroupAnswer::SnapshotDue(Some(3)),
-        GroupAnswer::Installed(vote()),
-        GroupAnswer::Pauses(pauses()),
-        GroupAnswer::NotTaken(vec![PartitionId(3)]),
-        GroupAnswer::HomeDrained(vector()),
-        GroupAnswer::ToldAgain,
-        GroupAnswer::Starting,
-        GroupAnswer::Groups(vec![LedGroup {
+        GroupResponse::ReadAt(RaftIndex(5)),
+        GroupResponse::Executed(Bytes::from_static(b"written")),
+        GroupResponse::LocalThrough(Hlc(9)),
+        GroupResponse::NotLeader(Some("n2".parse().unwrap())),
+        GroupResponse::Released,
+        GroupResponse::NextSnapshotChunk(Some(3)),
+        GroupResponse::Installed(vote()),
+        GroupResponse::Pauses(pauses()),
+        GroupResponse::CommittedRejected(vec![PartitionId(3)]),
+        GroupResponse::HomeDrained(vector()),
+        GroupResponse::CommittedResent,
+        GroupResponse::Starting,
+        GroupResponse::Groups(vec![LedGroup {
             partition: PartitionId(3),
             vote: vote(),
             members: StoredMembers {
@@ -150,14 +150,14 @@ fn answers_come_back_as_they_were() {
             },
         }]),
     ] {
-        let bytes = answer.encode();
-        assert_eq!(GroupAnswer::decode(&bytes).unwrap(), answer);
-        assert!(GroupAnswer::decode(&bytes[1..]).is_err());
+        let bytes = response.encode();
+        assert_eq!(GroupResponse::decode(&bytes).unwrap(), response);
+        assert!(GroupResponse::decode(&bytes[1..]).is_err());
     }
 }
 
 #[test]
-fn proposals_come_back_as_they_were() {
+fn proposals_round_trip() {
     for entry in [None, Some(Bytes::from_static(b"entry"))] {
         let proposal = Proposal {
             epoch: Epoch {

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
-use crate::model::agreement::MemberId;
+use crate::model::consensus::MemberId;
 use crate::model::hlc::{Hlc, WallTime};
 use crate::model::ids::PartitionId;
 use crate::model::raft::Term;

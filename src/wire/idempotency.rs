@@ -1,6 +1,6 @@
 //! Storage encoding of idempotency records and their tallies. Each has its own format number.
 
-use crate::model::idempotency::{IdempotencyTally, Remembered};
+use crate::model::idempotency::{IdempotencyRecord, IdempotencyTally};
 use crate::wire::codec::{self, DecodeError};
 
 const OUTCOME_FORMAT: u8 = 2;
@@ -8,15 +8,15 @@ const TALLY_FORMAT: u8 = 1;
 
 /// Encodes an idempotency record.
 #[must_use]
-pub fn encode_remembered(remembered: &Remembered) -> Vec<u8> {
-    codec::encode_versioned(OUTCOME_FORMAT, remembered)
+pub fn encode_record(record: &IdempotencyRecord) -> Vec<u8> {
+    codec::encode_versioned(OUTCOME_FORMAT, record)
 }
 
-/// Decodes the output of [`encode_remembered`].
+/// Decodes the output of [`encode_record`].
 ///
 /// # Errors
 /// [`DecodeError`] if the input is malformed.
-pub fn decode_remembered(bytes: &[u8]) -> Result<Remembered, DecodeError> {
+pub fn decode_record(bytes: &[u8]) -> Result<IdempotencyRecord, DecodeError> {
     codec::decode_versioned("an idempotency record", OUTCOME_FORMAT, bytes)
 }
 

@@ -10,21 +10,21 @@ use crate::model::limits;
 use crate::model::object::{ChunkId, ChunkRef};
 
 /// The magic prefix of a manifest. The last byte is the format version.
-const MARK: [u8; 16] = *b"\0atoll-manifest\x01";
+const MAGIC: [u8; 16] = *b"\0atoll-manifest\x01";
 /// Size of one entry: a chunk ID and the chunk's length.
 const ENTRY_BYTES: usize = ChunkId::BYTES + 4;
 
 /// Returns whether `bytes` starts with the manifest prefix. If it does, `bytes[1..]` does not.
 #[must_use]
-pub fn begins_as_manifest(bytes: &[u8]) -> bool {
-    bytes.starts_with(&MARK)
+pub fn has_manifest_prefix(bytes: &[u8]) -> bool {
+    bytes.starts_with(&MAGIC)
 }
 
 /// Encodes a manifest that lists `chunks`.
 #[must_use]
 pub fn encode(chunks: &[ChunkRef]) -> Bytes {
-    let mut bytes = Vec::with_capacity(MARK.len() + chunks.len() * ENTRY_BYTES);
-    bytes.extend_from_slice(&MARK);
+    let mut bytes = Vec::with_capacity(MAGIC.len() + chunks.len() * ENTRY_BYTES);
+    bytes.extend_from_slice(&MAGIC);
     for chunk in chunks {
         bytes.extend_from_slice(&chunk.id.to_bytes());
         bytes.extend_from_slice(&chunk.len.to_be_bytes());
@@ -35,7 +35,7 @@ pub fn encode(chunks: &[ChunkRef]) -> Bytes {
 /// Returns the chunks listed in a manifest, in order, or `None` if `bytes` is not a manifest.
 #[must_use]
 pub fn decode(bytes: &[u8]) -> Option<Vec<ChunkRef>> {
-    let (entries, rest) = bytes.strip_prefix(&MARK)?.as_chunks::<ENTRY_BYTES>();
+    let (entries, rest) = bytes.strip_prefix(&MAGIC)?.as_chunks::<ENTRY_BYTES>();
     if !rest.is_empty() || !(1..=limits::MANIFEST_CHUNKS_MAX).contains(&entries.len()) {
         return None;
     }
@@ -69,7 +69,7 @@ mod tests {
     }
 
     #[test]
-    fn the_largest_manifest_is_a_chunk_and_what_is_none_is_not_taken_for_one() {
+    fn largest_manifest_fits_in_a_chunk_and_invalid_input_is_rejected() {
         let largest = encode(&chunks(limits::MANIFEST_CHUNKS_MAX));
         assert!(largest.len() <= limits::CHUNK_BYTES_MAX && decode(&largest).is_some());
         let whole = encode(&chunks(2));
@@ -82,6 +82,6 @@ mod tests {
         ] {
             assert_eq!(decode(&other), None);
         }
-        assert!(begins_as_manifest(&whole) && !begins_as_manifest(&whole[1..]));
+        assert!(has_manifest_prefix(&whole) && !has_manifest_prefix(&whole[1..]));
     }
 }

@@ -8,15 +8,15 @@ use std::sync::Arc;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use crate::model::agreement::{BootstrapAnswer, MemberId};
+use crate::model::consensus::{BootstrapResponse, MemberId};
 use crate::model::digest::LeafId;
 use crate::model::hlc::{Hlc, WallTime};
 use crate::model::ids::{
     ClusterName, Incarnation, NodeId, PartitionCount, PartitionId, RegionId, ReplicaId, Seq,
 };
 use crate::model::partition_set::PartitionSet;
-use crate::model::repair::WantedRows;
-use crate::model::replication::leadership::Leads;
+use crate::model::repair::RowSelection;
+use crate::model::replication::leadership::LeadershipClaim;
 use crate::model::trace::TraceContext;
 use crate::model::vector::{Dot, VersionVector};
 use crate::wire::codec::{self, DecodeError};
@@ -100,7 +100,7 @@ pub struct CallRequest {
 
 /// The response to a [`CallRequest`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct CallAnswer {
+pub struct CallResponse {
     /// The ID of the request.
     pub id: CallId,
     /// The opaque response payload, or a human-readable error.
@@ -182,15 +182,15 @@ pub struct Heartbeat {
     /// or a future leader could assign lower timestamps.
     pub busy: Vec<PartitionId>,
     /// The sender's clock reading, for the receiver to echo.
-    pub own: Ping,
+    pub ping: Ping,
     /// The last ping that the sender received from this peer, if any.
-    pub heard: Option<Ping>,
+    pub echo: Option<Ping>,
     /// The partitions that the sender leads, which are the only ones it can close timestamps for.
     /// Always set in a connection's first heartbeat, and `None` if unchanged.
-    pub leads: Option<Leads>,
+    pub leads: Option<LeadershipClaim>,
     /// The incarnation of a single-node region, once it is confirmed. A multi-node region sends
     /// `None`, because the terms in `leads` contain its incarnations.
-    pub name: Option<Incarnation>,
+    pub incarnation: Option<Incarnation>,
 }
 
 /// A receiver's request to resend a partition's commits after a version vector.
@@ -206,12 +206,12 @@ pub struct Rewind {
 
 /// A node's report of the changes that its region has applied.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct AppliedThere {
+pub struct AppliedReport {
     /// The durably applied version vectors of the partitions that the sender leads, as of sending.
     /// Omits partitions without changes.
     pub vectors: Vec<PartitionVector>,
     /// The requested partitions that the sender leads. The report covers no other partitions.
-    pub leads: Leads,
+    pub leads: LeadershipClaim,
     /// Partitions that the sender would lead but that have not completed their initial resync
     /// (decision 0027).
     pub missing: PartitionSet,
@@ -227,23 +227,23 @@ pub enum Message {
     /// A batch of queued requests on a stream for short RPCs.
     Requests(Vec<CallRequest>),
     /// A batch of responses on the same stream as their requests, in any order.
-    Answers(Vec<CallAnswer>),
+    Responses(Vec<CallResponse>),
     /// An opaque request on behalf of a client or an operator (see
     /// [`requests`](crate::wire::requests)). Sent on its own request stream.
-    Question(Bytes),
+    StreamRequest(Bytes),
     /// An opaque part of the response on a request stream.
-    AnswerPart(Bytes),
+    ResponsePart(Bytes),
     /// Ends the response on a request stream, with success or a human-readable error.
-    AnswerEnd(Result<(), String>),
+    ResponseEnd(Result<(), String>),
     /// Periodic heartbeat on the control stream within a region.
     NodeHeartbeat(Arc<NodeHeartbeat>),
     /// Response to `NodeHeartbeat`, on the control stream.
     AcknowledgeHeartbeat(Acknowledgement),
     /// Requests the bootstrap record of a node in the same region. Sent on its own request stream.
     /// A negative response to the region's first node, by name, is binding.
-    AskBootstrap,
+    GetBootstrap,
     /// The bootstrap state returned for a bootstrap record request.
-    Bootstrap(BootstrapAnswer),
+    Bootstrap(BootstrapResponse),
     /// Periodic heartbeat on the control stream between regions.
     Heartbeat(Heartbeat),
     /// The first message on a lane.
@@ -277,12 +277,12 @@ pub enum Message {
         complete: bool,
     },
     /// Requests the receiver's durably applied version vectors. Sent on its own request stream.
-    AskVectors {
+    GetVectors {
         /// The partitions to report. Empty means all partitions.
         partitions: Vec<PartitionId>,
     },
-    /// Response to `AskVectors`.
-    Vectors(AppliedThere),
+    /// Response to `GetVectors`.
+    Vectors(AppliedReport),
     /// The digests at the version vectors of the preceding heartbeat. Sent on the control stream
     /// directly after a heartbeat that carries all vectors.
     Digests {
@@ -294,16 +294,16 @@ pub enum Message {
     Traced(Vec<TracedCommit>),
     /// Requests a partition's rows when log shipping cannot supply them. Sent on its own request
     /// stream. The response parts are the chunks of a row snapshot, in order.
-    AskRows {
+    GetRows {
         partition: PartitionId,
         /// The snapshot's ID, chosen by the requester.
         snapshot: SnapshotId,
         /// Selects the rows to send.
-        wanted: WantedRows,
+        wanted: RowSelection,
     },
     /// Requests the differences between the receiver's digest of a partition and `sums`. Sent on
     /// its own request stream.
-    AskDigest {
+    GetDigest {
         partition: PartitionId,
         /// Sums over groups of adjacent leaves, truncated to 64 bits. `None` skips a group.
         sums: Vec<Option<u64>>,
@@ -311,7 +311,7 @@ pub enum Message {
         /// side, so it runs a comparison too.
         has_differed: bool,
     },
-    /// Successful response to `AskDigest`.
+    /// Successful response to `GetDigest`.
     Digest {
         /// The version vector at which the digest was taken.
         vector: VersionVector,
@@ -336,7 +336,7 @@ impl Message {
     pub fn decode(frame: &[u8]) -> Result<Self, DecodeError> {
         let message = codec::decode_versioned("a frame", FRAME_FORMAT, frame)?;
         match &message {
-            Self::Bootstrap(answer) if !answer.state.is_valid() => {
+            Self::Bootstrap(response) if !response.state.is_valid() => {
                 Err(DecodeError::new("a frame", "its bootstrap record is not valid"))
             }
             _ => Ok(message),
@@ -350,14 +350,14 @@ impl Message {
             Self::Hello(_) => "hello",
             Self::Welcome(_) => "welcome",
             Self::Requests(_) => "requests",
-            Self::Answers(_) => "answers",
-            Self::Question(_) => "question",
-            Self::AnswerPart(_) => "answer-part",
-            Self::AnswerEnd(_) => "answer-end",
+            Self::Responses(_) => "answers",
+            Self::StreamRequest(_) => "question",
+            Self::ResponsePart(_) => "answer-part",
+            Self::ResponseEnd(_) => "answer-end",
             Self::Starting => "starting",
             Self::NodeHeartbeat(_) => "node-heartbeat",
             Self::AcknowledgeHeartbeat(_) => "acknowledge-heartbeat",
-            Self::AskBootstrap => "ask-bootstrap",
+            Self::GetBootstrap => "ask-bootstrap",
             Self::Bootstrap(_) => "bootstrap",
             Self::Heartbeat(_) => "heartbeat",
             Self::OpenLane { .. } => "open-lane",
@@ -367,12 +367,12 @@ impl Message {
             Self::Fetch { .. } => "fetch",
             Self::Fetched(_) => "fetched",
             Self::FetchEnd { .. } => "fetch-end",
-            Self::AskVectors { .. } => "ask-vectors",
+            Self::GetVectors { .. } => "ask-vectors",
             Self::Vectors(_) => "vectors",
             Self::Digests { .. } => "digests",
             Self::Traced(_) => "traced",
-            Self::AskRows { .. } => "ask-rows",
-            Self::AskDigest { .. } => "ask-digest",
+            Self::GetRows { .. } => "ask-rows",
+            Self::GetDigest { .. } => "ask-digest",
             Self::Digest { .. } => "digest",
         }
     }

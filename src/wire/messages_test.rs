@@ -23,7 +23,7 @@ fn introduction() -> Introduction {
 }
 
 #[test]
-fn an_unknown_message_or_format_is_refused() {
+fn unknown_message_or_format_is_rejected() {
     assert!(Message::decode(&[FRAME_FORMAT, VARIANTS, 0, 0, 0]).is_err());
     let error = Message::decode(&[1, 9]).unwrap_err();
     assert!(error.detail.contains("format 1"), "{error}");
@@ -31,7 +31,7 @@ fn an_unknown_message_or_format_is_refused() {
 }
 
 #[test]
-fn an_introduction_with_an_impossible_name_or_count_is_refused() {
+fn hello_with_invalid_name_or_partition_count_is_rejected() {
     let frame = Message::Hello(introduction()).encode();
     let replaced = |from: &[u8], to: &[u8]| {
         let position = frame
@@ -49,7 +49,7 @@ fn an_introduction_with_an_impossible_name_or_count_is_refused() {
 }
 
 #[test]
-fn the_largest_body_fits_into_a_frame_with_its_envelope() {
+fn largest_body_and_envelope_fit_in_a_frame() {
     let requests = |bodies: &[usize]| {
         let request = |bytes: &usize| CallRequest {
             id: CallId(u64::MAX),
@@ -64,12 +64,12 @@ fn the_largest_body_fits_into_a_frame_with_its_envelope() {
     assert!(Message::decode(&frame).is_ok());
     let two = requests(&[0, limits::CALL_BODY_BYTES_MAX]);
     assert!(two.len() - frame.len() <= ENVELOPE_BYTES_MAX);
-    let answers = |count: usize| {
-        let answer = CallAnswer {
+    let responses = |count: usize| {
+        let response = CallResponse {
             id: CallId(u64::MAX),
-            result: Ok(vec![7; limits::CALL_ANSWER_BYTES_MAX].into()),
+            result: Ok(vec![7; limits::CALL_RESPONSE_BYTES_MAX].into()),
         };
-        Message::Answers(vec![answer; count]).encode().len()
+        Message::Responses(vec![response; count]).encode().len()
     };
-    assert!(answers(2) - answers(1) <= limits::CALL_ANSWER_BYTES_MAX + ENVELOPE_BYTES_MAX);
+    assert!(responses(2) - responses(1) <= limits::CALL_RESPONSE_BYTES_MAX + ENVELOPE_BYTES_MAX);
 }

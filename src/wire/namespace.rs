@@ -124,7 +124,7 @@ impl StoredSetting {
 #[must_use]
 pub fn name_claim_of(bucket: &Namespace) -> RecordId {
     // The leading colon keeps the key from being read as a setting of a namespace.
-    let key = Key::new(&format!(":bucket-name:{}", bucket.plain_name()));
+    let key = Key::new(&format!(":bucket-name:{}", bucket.unqualified_name()));
     let key = key.expect("a bucket name is shorter than a key");
     RecordId::new(Namespace::system(), RecordType::Register, key)
 }
@@ -199,7 +199,7 @@ pub fn policy_name(policy: ConflictPolicy) -> &'static str {
 
 /// Parses a conflict policy name.
 #[must_use]
-pub fn policy_of(name: &str) -> Option<ConflictPolicy> {
+pub fn parse_policy(name: &str) -> Option<ConflictPolicy> {
     [
         ConflictPolicy::Lww,
         ConflictPolicy::Siblings,
@@ -288,7 +288,7 @@ mod tests {
     }
 
     #[test]
-    fn records_lead_to_their_namespace_and_back() {
+    fn setting_record_maps_back_to_its_namespace() {
         for setting in Setting::ALL {
             for name in ["shop", "my.shop", "acme/shop", "acme/"] {
                 let namespace = Namespace::from_stored(name).unwrap();

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use crate::model::agreement::NodeRole;
+use crate::model::consensus::NodeRole;
 use crate::model::hlc::Hlc;
 use crate::model::raft::{RaftIndex, RaftNodeId, Term};
 use crate::wire::codec::{self, DecodeError};
@@ -18,7 +18,7 @@ const ENTRY_FORMAT: u8 = 1;
 const VOTE_FORMAT: u8 = 1;
 const LOG_ID_FORMAT: u8 = 1;
 const APPLIED_FORMAT: u8 = 1;
-const STAMP_FORMAT: u8 = 1;
+const TIMESTAMP_FORMAT: u8 = 1;
 const DROPPED_FORMAT: u8 = 1;
 
 /// Uniquely identifies a Raft log entry.
@@ -102,7 +102,7 @@ pub struct StoredDrop {
     /// quorum, so the node does not vote for candidates that are behind it.
     pub last: Option<StoredLogId>,
     /// Whether replica data may remain. It must be deleted before the partition is read.
-    pub is_under_way: bool,
+    pub is_in_progress: bool,
 }
 
 #[must_use]
@@ -135,16 +135,16 @@ pub fn decode_vote(bytes: &[u8]) -> Result<StoredVote, DecodeError> {
 
 /// Encodes a standalone timestamp, used for a node's closed timestamp floor.
 #[must_use]
-pub fn encode_stamp(stamp: Hlc) -> Vec<u8> {
-    codec::encode_versioned(STAMP_FORMAT, &stamp)
+pub fn encode_timestamp(timestamp: Hlc) -> Vec<u8> {
+    codec::encode_versioned(TIMESTAMP_FORMAT, &timestamp)
 }
 
-/// Decodes the output of [`encode_stamp`].
+/// Decodes the output of [`encode_timestamp`].
 ///
 /// # Errors
 /// [`DecodeError`] if the input is malformed.
-pub fn decode_stamp(bytes: &[u8]) -> Result<Hlc, DecodeError> {
-    codec::decode_versioned("a timestamp", STAMP_FORMAT, bytes)
+pub fn decode_timestamp(bytes: &[u8]) -> Result<Hlc, DecodeError> {
+    codec::decode_versioned("a timestamp", TIMESTAMP_FORMAT, bytes)
 }
 
 #[must_use]
@@ -170,8 +170,8 @@ pub fn encode_applied(applied: &StoredApplied) -> Vec<u8> {
 /// # Errors
 /// [`DecodeError`] if the input is malformed.
 pub fn decode_applied(bytes: &[u8]) -> Result<StoredApplied, DecodeError> {
-    const WHAT: &str = "a raft group's applied state";
-    decode(WHAT, APPLIED_FORMAT, bytes, |applied: &StoredApplied| {
+    const SUBJECT: &str = "a raft group's applied state";
+    decode(SUBJECT, APPLIED_FORMAT, bytes, |applied: &StoredApplied| {
         let ids = [&applied.last, &applied.members_from];
         ids.into_iter().flatten().all(StoredLogId::is_in_range)
     })
@@ -187,23 +187,23 @@ pub fn encode_drop(dropped: &StoredDrop) -> Vec<u8> {
 /// # Errors
 /// [`DecodeError`] if the input is malformed.
 pub fn decode_drop(bytes: &[u8]) -> Result<StoredDrop, DecodeError> {
-    const WHAT: &str = "a dropped-replica marker";
-    decode(WHAT, DROPPED_FORMAT, bytes, |dropped: &StoredDrop| {
+    const SUBJECT: &str = "a dropped-replica marker";
+    decode(SUBJECT, DROPPED_FORMAT, bytes, |dropped: &StoredDrop| {
         dropped.last.as_ref().is_none_or(StoredLogId::is_in_range)
     })
 }
 
 fn decode<T: DeserializeOwned>(
-    what: &'static str,
+    subject: &'static str,
     format: u8,
     bytes: &[u8],
     is_in_range: impl FnOnce(&T) -> bool,
 ) -> Result<T, DecodeError> {
-    let value = codec::decode_versioned(what, format, bytes)?;
+    let value = codec::decode_versioned(subject, format, bytes)?;
     if is_in_range(&value) {
         Ok(value)
     } else {
-        Err(DecodeError::new(what, "its index is out of range"))
+        Err(DecodeError::new(subject, "its index is out of range"))
     }
 }
 

@@ -46,7 +46,7 @@ fn golden_members() -> String {
 }
 
 #[test]
-fn golden_bytes_of_votes() {
+fn vote_encoding_is_stable() {
     let vote = StoredVote {
         term: Term(300),
         leader: node("n2"),
@@ -64,7 +64,7 @@ fn golden_bytes_of_votes() {
 }
 
 #[test]
-fn golden_bytes_of_the_purge_mark_and_of_what_was_applied() {
+fn log_id_and_applied_state_encodings_are_stable() {
     assert_eq!(hex::encode(&encode_log_id(&id(772))), format!("0107{N1}fb0403"));
     assert_eq!(decode_log_id(&encode_log_id(&id(772))), Ok(id(772)));
     assert_eq!(
@@ -72,18 +72,18 @@ fn golden_bytes_of_the_purge_mark_and_of_what_was_applied() {
         format!("010107{N1}fb04030107{N1}09{}", golden_members())
     );
     assert_eq!(decode_applied(&encode_applied(&applied())), Ok(applied()));
-    let nothing = StoredApplied::default();
-    assert_eq!(hex::encode(&encode_applied(&nothing)), "0100000000");
-    assert_eq!(decode_applied(&encode_applied(&nothing)), Ok(nothing));
+    let empty = StoredApplied::default();
+    assert_eq!(hex::encode(&encode_applied(&empty)), "0100000000");
+    assert_eq!(decode_applied(&encode_applied(&empty)), Ok(empty));
 }
 
 #[test]
-fn golden_bytes_of_what_is_left_of_a_copy() {
-    for (last, is_under_way, bytes) in [
+fn drop_marker_encoding_is_stable() {
+    for (last, is_in_progress, bytes) in [
         (Some(id(772)), true, format!("010107{N1}fb040301")),
         (None, false, "010000".to_owned()),
     ] {
-        let dropped = StoredDrop { last, is_under_way };
+        let dropped = StoredDrop { last, is_in_progress };
         assert_eq!(
             hex::encode(&encode_drop(&dropped)),
             bytes,
@@ -94,7 +94,7 @@ fn golden_bytes_of_what_is_left_of_a_copy() {
 }
 
 #[test]
-fn an_id_that_nothing_could_follow_is_refused() {
+fn log_id_with_max_index_is_rejected() {
     assert!(decode_log_id(&encode_log_id(&id(u64::MAX))).is_err());
     assert!(decode_log_id(&encode_log_id(&id(u64::MAX - 1))).is_ok());
     for applied in [

@@ -1,6 +1,6 @@
 //! Requests between nodes on behalf of clients and operators, and the encoding of their responses.
-//! They are carried in a [`Message::Question`](crate::wire::messages::Message::Question), except
-//! for short writes within a region, which use group requests.
+//! They are carried in a [`Message::StreamRequest`](crate::wire::messages::Message::StreamRequest),
+//! except for short writes within a region, which use group requests.
 //!
 //! A decoded request is executed like a client request, so decoding repeats all validation of the
 //! HTTP layer except JSON syntax checks. The receiver determines the request's origin itself and
@@ -18,7 +18,7 @@ use crate::model::ids::Namespace;
 use crate::model::limits;
 use crate::model::namespace::NamespaceChange;
 use crate::model::object::{ChunkId, ObjectVersion, pair_bytes};
-use crate::model::placement::are_together;
+use crate::model::placement::are_colocated;
 use crate::model::record::Version;
 use crate::model::request::{
     Action, Operation, PageRequest, Precondition, Query, Request, Transaction, WriteRequest,
@@ -27,7 +27,7 @@ use crate::model::session::{Consistency, SessionToken};
 use crate::wire::codec::{self, DecodeError};
 
 const REQUEST_FORMAT: u8 = 1;
-const ANSWER_FORMAT: u8 = 1;
+const RESPONSE_FORMAT: u8 = 1;
 const REQUEST: &str = "a peer request";
 
 /// A request from one node to another.
@@ -60,7 +60,7 @@ pub enum ChunkRequest {
     /// Stores a chunk. Used only within a region.
     Put(ChunkScope, Bytes),
     /// Reports which of the chunks are needed by the node's rows but missing from its disk.
-    Lacks(Vec<ChunkId>),
+    Missing(Vec<ChunkId>),
     /// Returns those of the chunks that a row, a reader or an unfinished write on the node needs.
     InUse(Vec<ChunkId>),
 }
@@ -85,24 +85,24 @@ impl PeerRequest {
 
 /// Encodes a response. Its type is implied by the request.
 #[must_use]
-pub fn encode_answer<T: Serialize>(answer: &T) -> Bytes {
-    codec::encode_versioned(ANSWER_FORMAT, answer).into()
+pub fn encode_response<T: Serialize>(response: &T) -> Bytes {
+    codec::encode_versioned(RESPONSE_FORMAT, response).into()
 }
 
-/// Decodes the output of [`encode_answer`].
-pub fn decode_answer<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, DecodeError> {
-    codec::decode_versioned("a peer response", ANSWER_FORMAT, bytes)
+/// Decodes the output of [`encode_response`].
+pub fn decode_response<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, DecodeError> {
+    codec::decode_versioned("a peer response", RESPONSE_FORMAT, bytes)
 }
 
 fn check_request(request: &Request) -> Result<(), DecodeError> {
     let values = request.context.as_ref().map_or(0, |context| context.values.len());
     if values > limits::POLICY_VALUES_MAX {
-        return refused(format!("it has {values} policy context values"));
+        return reject(format!("it has {values} policy context values"));
     }
     match &request.action {
         Action::Write(transaction) => check_transaction(&request.namespace, transaction),
         Action::Get(row) => check_read(row.record.record_type.has_parts() == row.sub_key.is_some()),
-        Action::Read(query) => check_read(can_be_asked(query)),
+        Action::Read(query) => check_read(is_valid_query(query)),
         Action::Configure(change, _) => check_change(change),
     }
 }
@@ -111,14 +111,14 @@ fn check_chunks(request: &ChunkRequest) -> Result<(), DecodeError> {
     match request {
         ChunkRequest::Get(chunks)
         | ChunkRequest::Has(chunks)
-        | ChunkRequest::Lacks(chunks)
+        | ChunkRequest::Missing(chunks)
         | ChunkRequest::InUse(chunks)
             if chunks.len() > limits::CHUNK_PAGE_MAX =>
         {
-            refused(format!("it lists {} chunks", chunks.len()))
+            reject(format!("it lists {} chunks", chunks.len()))
         }
         ChunkRequest::Put(_, bytes) if bytes.len() > limits::CHUNK_BYTES_MAX => {
-            refused(format!("it has a chunk of {} bytes", bytes.len()))
+            reject(format!("it has a chunk of {} bytes", bytes.len()))
         }
         _ => Ok(()),
     }
@@ -128,28 +128,28 @@ fn check_transaction(namespace: &Namespace, transaction: &Transaction) -> Result
     let writes = &transaction.writes;
     // All limits in this module are inclusive.
     if !(1..=limits::OPERATIONS_PER_REQUEST_MAX).contains(&writes.len()) {
-        return refused(format!("it has {} writes", writes.len()));
+        return reject(format!("it has {} writes", writes.len()));
     }
-    let is_with_first = |write: &WriteRequest| {
+    let is_colocated = |write: &WriteRequest| {
         // System records share one partition regardless of their keys.
-        let is_in_partition = namespace.is_system() || are_together(&writes[0].key, &write.key);
+        let is_in_partition = namespace.is_system() || are_colocated(&writes[0].key, &write.key);
         is_in_partition && write.namespace == *namespace
     };
-    if !writes.iter().all(is_with_first) {
-        return refused("its writes span multiple namespaces or partitions");
+    if !writes.iter().all(is_colocated) {
+        return reject("its writes span multiple namespaces or partitions");
     }
     if transaction.changes_max() > limits::OPERATIONS_PER_REQUEST_MAX {
-        return refused(format!("it has {} changes", transaction.changes_max()));
+        return reject(format!("it has {} changes", transaction.changes_max()));
     }
     if transaction.size_bytes() > limits::COMMIT_BYTES_MAX {
-        return refused("it does not fit into a commit");
+        return reject("it does not fit into a commit");
     }
     writes.iter().try_for_each(check_write)
 }
 
 fn check_write(write: &WriteRequest) -> Result<(), DecodeError> {
     if write.precondition != Precondition::None && !write.has_entity_tag() {
-        return refused("it has a precondition on several members or fields");
+        return reject("it has a precondition on several members or fields");
     }
     match &write.operation {
         Operation::PutRegister { content, context } => {
@@ -161,24 +161,24 @@ fn check_write(write: &WriteRequest) -> Result<(), DecodeError> {
         Operation::PutObject { version, .. } => check_object(version),
         Operation::UpdateUpload { set, .. } => set.iter().try_for_each(|(_, part)| check_object(part)),
         Operation::TagObject { tags, .. } if pair_bytes(tags) > limits::OBJECT_TEXT_BYTES_MAX => {
-            refused("its tags are too long")
+            reject("its tags are too long")
         }
-        Operation::ShareObject { acl, .. } if acl.len() > limits::OBJECT_TEXT_BYTES_MAX => {
-            refused("its access control list is too long")
+        Operation::SetObjectAcl { acl, .. } if acl.len() > limits::OBJECT_TEXT_BYTES_MAX => {
+            reject("its access control list is too long")
         }
         _ => Ok(()),
     }
 }
 
 fn check_object(version: &ObjectVersion) -> Result<(), DecodeError> {
-    version.fault().map_or(Ok(()), refused)
+    version.validation_error().map_or(Ok(()), reject)
 }
 
 /// Checks the size of a causal context. An empty context is valid: it has observed nothing and
 /// overrides everything, as a forced namespace change does.
 fn check_context(context: Option<&[Version]>) -> Result<(), DecodeError> {
     if context.is_some_and(|versions| versions.len() > limits::CONTEXT_VERSIONS_MAX) {
-        return refused("its causal context has too many versions");
+        return reject("its causal context has too many versions");
     }
     Ok(())
 }
@@ -189,49 +189,49 @@ fn check_content(content: &Content) -> Result<(), DecodeError> {
         .iter()
         .all(|byte| matches!(byte, b'\t' | b' '..=b'~'));
     if !is_header || !(1..=limits::CONTENT_TYPE_BYTES_MAX).contains(&content_type.len()) {
-        return refused("its content type is not valid");
+        return reject("its content type is not valid");
     }
     check_value(&content.payload)
 }
 
 fn check_value(value: &Bytes) -> Result<(), DecodeError> {
     if value.len() > limits::VALUE_BYTES_MAX {
-        return refused(format!("it has a value of {} bytes", value.len()));
+        return reject(format!("it has a value of {} bytes", value.len()));
     }
     Ok(())
 }
 
-fn can_be_asked(query: &Query) -> bool {
-    let is_page = |page: &PageRequest| {
+fn is_valid_query(query: &Query) -> bool {
+    let is_valid_page = |page: &PageRequest| {
         let after = page.after.as_ref().map_or(0, String::len);
         (1..=limits::LISTING_MAX).contains(&page.limit) && after <= limits::KEY_BYTES_MAX
     };
     match query {
-        Query::Parts(record, page) => record.record_type.has_parts() && is_page(page),
-        Query::Keys { prefix, page, .. } => prefix.len() <= limits::KEY_BYTES_MAX && is_page(page),
+        Query::Parts(record, page) => record.record_type.has_parts() && is_valid_page(page),
+        Query::Keys { prefix, page, .. } => prefix.len() <= limits::KEY_BYTES_MAX && is_valid_page(page),
         Query::Conflicts { limit, .. } => (1..=limits::CONFLICTS_MAX).contains(limit),
         Query::Objects(query) => query.is_bounded(),
         Query::Configuration(_) | Query::Namespaces(_) | Query::Digests | Query::Barrier { .. } => true,
     }
 }
 
-fn check_read(can_be_asked: bool) -> Result<(), DecodeError> {
-    if can_be_asked {
+fn check_read(is_valid: bool) -> Result<(), DecodeError> {
+    if is_valid {
         return Ok(());
     }
-    refused("it contains an invalid read")
+    reject("it contains an invalid read")
 }
 
 /// Checks the default consistency level. The region that applies the change validates the rest.
 fn check_change(change: &NamespaceChange) -> Result<(), DecodeError> {
     let level = change.default_consistency.as_deref();
     if level.is_some_and(|level| Consistency::parse(level).is_none()) {
-        return refused("it sets an unknown default consistency level");
+        return reject("it sets an unknown default consistency level");
     }
     Ok(())
 }
 
-fn refused(detail: impl Into<String>) -> Result<(), DecodeError> {
+fn reject(detail: impl Into<String>) -> Result<(), DecodeError> {
     Err(DecodeError::new(REQUEST, detail))
 }
 

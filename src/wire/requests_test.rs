@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use super::*;
-use crate::model::bucket::{Listed, ObjectListing, ObjectPlace, ObjectQuery};
+use crate::model::bucket::{ObjectListing, ObjectListingKind, ObjectPosition, ObjectQuery};
 use crate::model::chunk::ChunkScope;
 use crate::model::hlc::{Hlc, WallTime};
 use crate::model::idempotency::{Fingerprint, Idempotency, IdempotencyKey, IdempotencyScope};
@@ -80,7 +80,7 @@ fn decoded(writes: Vec<WriteRequest>) -> Result<PeerRequest, DecodeError> {
 }
 
 #[test]
-fn what_is_as_large_as_its_limit_passes_and_what_is_larger_does_not() {
+fn write_limits_are_inclusive() {
     let with_type = |bytes| Content {
         content_type: "x".repeat(bytes),
         ..content()
@@ -144,7 +144,7 @@ fn what_is_as_large_as_its_limit_passes_and_what_is_larger_does_not() {
 }
 
 #[test]
-fn objects_have_no_more_in_their_rows_than_fits_there() {
+fn oversized_object_rows_are_rejected() {
     let put_object = |version| {
         write(Operation::PutObject {
             version,
@@ -160,14 +160,14 @@ fn objects_have_no_more_in_their_rows_than_fits_there() {
     let tag = |version: Arc<ObjectVersion>| {
         write(Operation::TagObject {
             id: null_version(),
-            of: self::version(),
+            timestamp: self::version(),
             tags: version.tags.clone(),
         })
     };
     let share = |len: usize| {
-        write(Operation::ShareObject {
+        write(Operation::SetObjectAcl {
             id: null_version(),
-            of: self::version(),
+            timestamp: self::version(),
             acl: "x".repeat(len),
         })
     };
@@ -191,7 +191,7 @@ fn objects_have_no_more_in_their_rows_than_fits_there() {
 }
 
 #[test]
-fn what_partitions_count_on_is_checked() {
+fn transaction_invariants_are_validated() {
     let several = WriteRequest {
         precondition: Precondition::Exists,
         ..set(vec![part("a"), part("b")], Vec::new())
@@ -206,21 +206,24 @@ fn what_partitions_count_on_is_checked() {
     }
     assert!(decoded(Vec::new()).is_err(), "an empty transaction");
     let reset = write(Operation::ResetCounter);
-    let (mut elsewhere, mut of_other) = (reset.clone(), reset.clone());
-    elsewhere.key = Key::new("other").unwrap();
-    of_other.namespace = "blog".parse().unwrap();
+    let (mut other_partition, mut other_namespace) = (reset.clone(), reset.clone());
+    other_partition.key = Key::new("other").unwrap();
+    other_namespace.namespace = "blog".parse().unwrap();
     assert!(
-        decoded(vec![reset.clone(), elsewhere.clone()]).is_err(),
+        decoded(vec![reset.clone(), other_partition.clone()]).is_err(),
         "two partitions"
     );
-    assert!(decoded(vec![reset.clone(), of_other]).is_err(), "two namespaces");
+    assert!(
+        decoded(vec![reset.clone(), other_namespace]).is_err(),
+        "two namespaces"
+    );
     // Namespace settings are exempt from the single-partition check.
-    let settings = [reset.clone(), elsewhere].map(|write| WriteRequest {
+    let settings = [reset.clone(), other_partition].map(|write| WriteRequest {
         namespace: Namespace::system(),
         ..write
     });
     assert!(decoded(settings.to_vec()).is_ok());
-    let repeatable = Transaction {
+    let idempotent = Transaction {
         bucket: None,
         writes: vec![reset],
         idempotency: Some(Idempotency {
@@ -231,15 +234,15 @@ fn what_partitions_count_on_is_checked() {
             fingerprint: Fingerprint([7; 32]),
         }),
     };
-    let good = execute(Request::new("shop".parse().unwrap(), Action::Write(repeatable)));
+    let good = execute(Request::new("shop".parse().unwrap(), Action::Write(idempotent)));
     let (key, mut bytes) = (b"\x02id", good.encode().to_vec());
-    let place = bytes.windows(3).position(|window| window == key).unwrap();
-    bytes[place + 1] = b'\n';
+    let offset = bytes.windows(3).position(|window| window == key).unwrap();
+    bytes[offset + 1] = b'\n';
     assert!(PeerRequest::decode(&bytes).is_err(), "an idempotency key");
 }
 
 #[test]
-fn what_no_client_can_read_is_refused() {
+fn invalid_reads_are_rejected() {
     let record = |kind| RecordId::new("shop".parse().unwrap(), kind, Key::new("k").unwrap());
     let page = |limit, after: usize| PageRequest {
         after: Some("k".repeat(after)),
@@ -261,22 +264,22 @@ fn what_no_client_can_read_is_refused() {
         })
     };
     let members = |page| Action::Read(Query::Parts(record(RecordType::Set), page));
-    let most = limits::KEY_BYTES_MAX;
+    let key_max = limits::KEY_BYTES_MAX;
     let objects = |limit, name: usize| {
         let listing = ObjectListing {
             bucket: "shop".parse().unwrap(),
-            what: Listed::Versions,
+            kind: ObjectListingKind::Versions,
             prefix: "k".repeat(name),
             delimiter: "/".to_owned(),
-            after: Some(ObjectPlace::behind(&"k".repeat(name))),
+            after: Some(ObjectPosition::after(&"k".repeat(name))),
             limit,
         };
         Action::Read(Query::Objects(ObjectQuery::Listing(listing)))
     };
     let page_max = limits::OBJECT_LISTING_MAX;
     for (good, bad) in [
-        (objects(page_max, most), objects(page_max + 1, most)),
-        (objects(1, most), objects(1, most + 1)),
+        (objects(page_max, key_max), objects(page_max + 1, key_max)),
+        (objects(1, key_max), objects(1, key_max + 1)),
         (
             Action::Get(record(RecordType::Counter).row()),
             Action::Get(record(RecordType::Set).row()),
@@ -286,13 +289,13 @@ fn what_no_client_can_read_is_refused() {
             Action::Get(record(RecordType::Register).sub_row(part("f"))),
         ),
         (
-            members(page(limits::LISTING_MAX, most)),
+            members(page(limits::LISTING_MAX, key_max)),
             Action::Read(Query::Parts(record(RecordType::Counter), page(1, 1))),
         ),
         (members(page(1, 1)), members(page(limits::LISTING_MAX + 1, 1))),
         (members(page(1, 1)), members(page(0, 1))),
-        (members(page(1, 1)), members(page(1, most + 1))),
-        (keys(most), keys(most + 1)),
+        (members(page(1, 1)), members(page(1, key_max + 1))),
+        (keys(key_max), keys(key_max + 1)),
         (
             conflicts(limits::CONFLICTS_MAX),
             conflicts(limits::CONFLICTS_MAX + 1),
@@ -308,20 +311,20 @@ fn what_no_client_can_read_is_refused() {
 }
 
 #[test]
-fn a_default_level_is_one_that_there_is() {
-    for (level, is_level) in [("strong", true), ("strongest", false)] {
+fn unknown_default_consistency_is_rejected() {
+    for (level, is_valid) in [("strong", true), ("strongest", false)] {
         let change = NamespaceChange {
             default_consistency: Some(level.to_owned()),
             ..NamespaceChange::default()
         };
         let request = Request::new("shop".parse().unwrap(), Action::Configure(change, None));
         let decoded = PeerRequest::decode(&execute(request).encode());
-        assert_eq!(decoded.is_ok(), is_level, "{level}");
+        assert_eq!(decoded.is_ok(), is_valid, "{level}");
     }
 }
 
 #[test]
-fn the_largest_batch_fits_into_a_request_between_nodes() {
+fn largest_batch_fits_in_peer_request() {
     // Builds the largest batch that fits in an HTTP body: values up to the commit size limit, and
     // entity tags for the remainder.
     let value = Content {
@@ -340,21 +343,21 @@ fn the_largest_batch_fits_into_a_request_between_nodes() {
     let request = execute(Request::new("shop".parse().unwrap(), Action::Write(transaction)));
     let bytes = request.encode();
     // Leaves room for the envelope.
-    let room = limits::CALL_BODY_BYTES_MAX - 64;
-    assert!(bytes.len() <= room, "{} bytes", bytes.len());
+    let max_bytes = limits::CALL_BODY_BYTES_MAX - 64;
+    assert!(bytes.len() <= max_bytes, "{} bytes", bytes.len());
     assert!(bytes.len() > limits::BATCH_BODY_BYTES_MAX - 64 * 1024);
     assert!(PeerRequest::decode(&bytes).is_ok());
 }
 
 #[test]
-fn chunks_are_asked_for_in_pages_and_put_one_by_one() {
+fn chunk_request_limits_are_enforced() {
     let decoded = |request| PeerRequest::decode(&PeerRequest::Chunks(request).encode());
-    let ids = |count| vec![ChunkId::of(b"x"); count];
+    let ids = |count| vec![ChunkId::in_default_scope(b"x"); count];
     let put = |len: usize| ChunkRequest::Put(ChunkScope::default(), vec![7; len].into());
     for good in [
         ChunkRequest::Get(ids(limits::CHUNK_PAGE_MAX)),
         ChunkRequest::Has(ids(limits::CHUNK_PAGE_MAX)),
-        ChunkRequest::Lacks(ids(limits::CHUNK_PAGE_MAX)),
+        ChunkRequest::Missing(ids(limits::CHUNK_PAGE_MAX)),
         put(limits::CHUNK_BYTES_MAX),
     ] {
         assert_eq!(decoded(good.clone()), Ok(PeerRequest::Chunks(good)));

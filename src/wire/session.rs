@@ -9,11 +9,11 @@ const VERSION: u8 = 1;
 /// Size of cluster tags, region tags and the checksum, which are all truncated hashes. Two region
 /// tags collide in about one of eight million maximum-size clusters. Both then decode as the same
 /// region, which can lengthen a wait.
-const MARK_BYTES: usize = 4;
-const STAMP_BYTES: usize = 8;
-const ENTRY_BYTES: usize = MARK_BYTES + STAMP_BYTES;
+const TAG_BYTES: usize = 4;
+const TIMESTAMP_BYTES: usize = 8;
+const ENTRY_BYTES: usize = TAG_BYTES + TIMESTAMP_BYTES;
 
-type Mark = [u8; MARK_BYTES];
+type Tag = [u8; TAG_BYTES];
 
 /// The reason a session token is not valid for this cluster.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -35,19 +35,19 @@ pub enum TokenError {
     UnknownRegion,
 }
 
-fn mark(kind: &str, name: &str) -> Mark {
+fn name_tag(kind: &str, name: &str) -> Tag {
     // Hash in one call, because creating a hasher costs more than hashing this short input.
     first_bytes(&blake3::hash([kind, name].join("\0").as_bytes()))
 }
 
-fn first_bytes(hash: &blake3::Hash) -> Mark {
-    let mut mark = Mark::default();
-    mark.copy_from_slice(&hash.as_bytes()[..MARK_BYTES]);
-    mark
+fn first_bytes(hash: &blake3::Hash) -> Tag {
+    let mut tag = Tag::default();
+    tag.copy_from_slice(&hash.as_bytes()[..TAG_BYTES]);
+    tag
 }
 
-fn mark_of(region: &RegionId) -> Mark {
-    mark("region", region.as_str())
+fn tag_for_region(region: &RegionId) -> Tag {
+    name_tag("region", region.as_str())
 }
 
 /// Encodes and decodes a cluster's session tokens. Caches the cluster and region tags, because
@@ -55,8 +55,8 @@ fn mark_of(region: &RegionId) -> Mark {
 #[derive(Debug)]
 pub struct TokenCodec {
     cluster: ClusterName,
-    mark: Mark,
-    regions: Vec<(RegionId, Mark)>,
+    cluster_tag: Tag,
+    regions: Vec<(RegionId, Tag)>,
 }
 
 impl TokenCodec {
@@ -66,23 +66,23 @@ impl TokenCodec {
         let regions = regions.into_iter();
         Self {
             cluster,
-            mark: mark("cluster", cluster.as_str()),
-            regions: regions.map(|region| (region, mark_of(&region))).collect(),
+            cluster_tag: name_tag("cluster", cluster.as_str()),
+            regions: regions.map(|region| (region, tag_for_region(&region))).collect(),
         }
     }
 
     #[must_use]
     pub fn encode(&self, token: &SessionToken) -> Vec<u8> {
         let entries_bytes = token.iter().count() * ENTRY_BYTES;
-        let mut bytes = Vec::with_capacity(1 + MARK_BYTES + entries_bytes + MARK_BYTES);
+        let mut bytes = Vec::with_capacity(1 + TAG_BYTES + entries_bytes + TAG_BYTES);
         bytes.push(VERSION);
-        bytes.extend(self.mark);
-        for (region, stamp) in token.iter() {
+        bytes.extend(self.cluster_tag);
+        for (region, timestamp) in token.iter() {
             let known = self.regions.iter().find(|(known, _)| *known == region);
             // The token may include a region that has since been removed.
-            let mark = known.map_or_else(|| mark_of(&region), |(_, mark)| *mark);
-            bytes.extend(mark);
-            bytes.extend(stamp.0.to_be_bytes());
+            let tag = known.map_or_else(|| tag_for_region(&region), |(_, tag)| *tag);
+            bytes.extend(tag);
+            bytes.extend(timestamp.0.to_be_bytes());
         }
         let checksum = first_bytes(&blake3::hash(&bytes));
         bytes.extend(checksum);
@@ -95,7 +95,7 @@ impl TokenCodec {
     /// [`TokenError`] if the token is malformed or does not match this cluster.
     pub fn decode(&self, bytes: &[u8]) -> Result<SessionToken, TokenError> {
         let (content, checksum) = bytes
-            .split_last_chunk::<MARK_BYTES>()
+            .split_last_chunk::<TAG_BYTES>()
             .ok_or(TokenError::Malformed)?;
         if first_bytes(&blake3::hash(content)) != *checksum {
             return Err(TokenError::Malformed);
@@ -104,10 +104,10 @@ impl TokenCodec {
         if *version != VERSION {
             return Err(TokenError::Version(*version));
         }
-        let (of_cluster, entries) = content
-            .split_first_chunk::<MARK_BYTES>()
+        let (cluster_tag, entries) = content
+            .split_first_chunk::<TAG_BYTES>()
             .ok_or(TokenError::Malformed)?;
-        if *of_cluster != self.mark {
+        if *cluster_tag != self.cluster_tag {
             return Err(TokenError::OtherCluster(self.cluster));
         }
         let (entries, rest) = entries.as_chunks::<ENTRY_BYTES>();
@@ -117,13 +117,13 @@ impl TokenCodec {
         entries
             .iter()
             .map(|entry| {
-                let (of_region, stamp) = entry
-                    .split_first_chunk::<MARK_BYTES>()
+                let (region_tag, timestamp) = entry
+                    .split_first_chunk::<TAG_BYTES>()
                     .ok_or(TokenError::Malformed)?;
-                let stamp = stamp.try_into().map_err(|_| TokenError::Malformed)?;
-                let found = self.regions.iter().find(|(_, mark)| mark == of_region);
+                let timestamp = timestamp.try_into().map_err(|_| TokenError::Malformed)?;
+                let found = self.regions.iter().find(|(_, tag)| tag == region_tag);
                 let (region, _) = found.ok_or(TokenError::UnknownRegion)?;
-                Ok((*region, Hlc(u64::from_be_bytes(stamp))))
+                Ok((*region, Hlc(u64::from_be_bytes(timestamp))))
             })
             .collect()
     }
@@ -148,7 +148,7 @@ mod tests {
     }
 
     #[test]
-    fn a_token_comes_back_as_it_was_in_twelve_bytes_for_each_region() {
+    fn token_round_trips_with_twelve_bytes_per_region() {
         let codec = codec("test");
         let bytes = codec.encode(&token());
         assert_eq!(bytes.len(), 9 + 2 * 12);
@@ -158,21 +158,21 @@ mod tests {
     }
 
     #[test]
-    fn whatever_was_changed_on_the_way_is_refused() {
+    fn altered_token_is_rejected() {
         let codec = codec("test");
         let bytes = codec.encode(&token());
         for end in 0..bytes.len() {
             assert_eq!(codec.decode(&bytes[..end]), Err(TokenError::Malformed));
         }
-        for place in 0..bytes.len() {
+        for index in 0..bytes.len() {
             let mut changed = bytes.clone();
-            changed[place] ^= 1;
+            changed[index] ^= 1;
             assert_eq!(codec.decode(&changed), Err(TokenError::Malformed));
         }
     }
 
     #[test]
-    fn tokens_of_others_are_refused_by_name() {
+    fn foreign_cluster_and_unknown_region_have_specific_errors() {
         let codec = codec("test");
         let bytes = self::codec("other").encode(&token());
         let cluster = "test".parse().unwrap();

@@ -41,12 +41,12 @@ pub enum Section {
     /// An entry in the log's sequence index.
     LogSeq = 6,
     /// A conflict log entry.
-    Loser = 7,
+    ConflictLog = 7,
     Row = 8,
     /// The listing entry of the record whose first row directly precedes it.
     Name = 9,
     /// The flag that records whether the initial resync is complete.
-    Filled = 10,
+    Synced = 10,
     /// A staged chunk of another region's rows, waiting to be joined.
     Staged = 11,
     /// A namespace's usage in the partition.
@@ -62,10 +62,10 @@ impl Section {
         Self::Outcome,
         Self::Log,
         Self::LogSeq,
-        Self::Loser,
+        Self::ConflictLog,
         Self::Row,
         Self::Name,
-        Self::Filled,
+        Self::Synced,
         Self::Staged,
         Self::Usage,
     ];
@@ -85,12 +85,12 @@ pub struct Record {
 }
 
 /// Size of a record header: section tag, key length and value length.
-const RECORD_FRONT_BYTES: usize = 1 + 4 + 4;
+const RECORD_HEADER_BYTES: usize = 1 + 4 + 4;
 
 /// Appends a record to the stream.
 pub fn push_record(stream: &mut BytesMut, section: Section, key: &[u8], value: &[u8]) {
     let length = |bytes: &[u8]| u32::try_from(bytes.len()).expect("keys and values are far under 4 GiB");
-    stream.reserve(RECORD_FRONT_BYTES + key.len() + value.len());
+    stream.reserve(RECORD_HEADER_BYTES + key.len() + value.len());
     stream.extend_from_slice(&[section as u8]);
     stream.extend_from_slice(&length(key).to_be_bytes());
     stream.extend_from_slice(&length(value).to_be_bytes());
@@ -115,10 +115,10 @@ impl RecordReader {
     /// # Errors
     /// [`DecodeError`] if the record header is invalid. The rest of the stream is then unreadable.
     pub fn next_record(&mut self) -> Result<Option<Record>, DecodeError> {
-        let Some((front, _)) = self.rest.split_first_chunk::<RECORD_FRONT_BYTES>() else {
+        let Some((header, _)) = self.rest.split_first_chunk::<RECORD_HEADER_BYTES>() else {
             return Ok(None);
         };
-        let [tag, k0, k1, k2, k3, v0, v1, v2, v3] = *front;
+        let [tag, k0, k1, k2, k3, v0, v1, v2, v3] = *header;
         let section =
             Section::from_tag(tag).ok_or_else(|| DecodeError::new(RECORD, "its kind is unknown"))?;
         let key_len = length(
@@ -129,10 +129,10 @@ impl RecordReader {
             u32::from_be_bytes([v0, v1, v2, v3]),
             limits::SNAPSHOT_VALUE_BYTES_MAX,
         )?;
-        if self.rest.len() < RECORD_FRONT_BYTES + key_len + value_len {
+        if self.rest.len() < RECORD_HEADER_BYTES + key_len + value_len {
             return Ok(None);
         }
-        self.rest.advance(RECORD_FRONT_BYTES);
+        self.rest.advance(RECORD_HEADER_BYTES);
         Ok(Some(Record {
             section,
             key: self.rest.split_to(key_len).freeze(),
@@ -147,13 +147,13 @@ impl RecordReader {
     }
 }
 
-fn length(told: u32, bytes_max: usize) -> Result<usize, DecodeError> {
-    let told = usize::try_from(told).unwrap_or(usize::MAX);
+fn length(declared: u32, bytes_max: usize) -> Result<usize, DecodeError> {
+    let declared = usize::try_from(declared).unwrap_or(usize::MAX);
     // `<=`: the limit is inclusive.
-    if told <= bytes_max {
-        Ok(told)
+    if declared <= bytes_max {
+        Ok(declared)
     } else {
-        let detail = format!("its declared length of {told} bytes exceeds the limit of {bytes_max}");
+        let detail = format!("its declared length of {declared} bytes exceeds the limit of {bytes_max}");
         Err(DecodeError::new(RECORD, detail))
     }
 }
@@ -251,17 +251,17 @@ pub fn encode_chunk(chunk: &Chunk) -> Vec<u8> {
 /// # Errors
 /// [`DecodeError`] if the input is malformed.
 pub fn decode_chunk(bytes: &[u8]) -> Result<Chunk, DecodeError> {
-    const WHAT: &str = "a snapshot chunk";
-    let chunk: Chunk = codec::decode_versioned(WHAT, CHUNK_FORMAT, bytes)?;
+    const SUBJECT: &str = "a snapshot chunk";
+    let chunk: Chunk = codec::decode_versioned(SUBJECT, CHUNK_FORMAT, bytes)?;
     if chunk.number == u32::MAX {
         // Receivers increment the number, which must not overflow.
-        return Err(DecodeError::new(WHAT, "its number is out of range"));
+        return Err(DecodeError::new(SUBJECT, "its number is out of range"));
     }
     match &chunk.content {
-        ChunkContent::Records(records) if records.is_empty() => Err(DecodeError::new(WHAT, "it is empty")),
+        ChunkContent::Records(records) if records.is_empty() => Err(DecodeError::new(SUBJECT, "it is empty")),
         // `>`: a chunk of exactly the maximum size is valid.
         ChunkContent::Records(records) if records.len() > limits::SNAPSHOT_CHUNK_BYTES => {
-            Err(DecodeError::new(WHAT, "it is too large"))
+            Err(DecodeError::new(SUBJECT, "it is too large"))
         }
         _ => Ok(chunk),
     }

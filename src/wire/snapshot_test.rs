@@ -39,7 +39,7 @@ fn golden_bytes() {
 }
 
 #[test]
-fn every_part_of_a_chunk_is_in_the_chain() {
+fn hash_chain_covers_every_chunk_field() {
     let start = Chain::start(PARTITION, SNAPSHOT);
     let end = |records, root| ChunkContent::End(SnapshotEnd::new(records, DigestSum(root)));
     let other_start = start.after(0, &records(b"x"));
@@ -55,36 +55,37 @@ fn every_part_of_a_chunk_is_in_the_chain() {
         start.after(0, &end(2, 2)),
         start.after(0, &end(1, 3)),
     ];
-    for (position, one) in chains.iter().enumerate() {
-        assert!(!chains[..position].contains(one), "{position}");
+    for (position, chain) in chains.iter().enumerate() {
+        assert!(!chains[..position].contains(chain), "{position}");
     }
 }
 
 #[test]
-fn chunks_that_are_damaged_empty_or_too_large_are_refused() {
+fn corrupt_empty_or_oversized_chunks_are_rejected() {
     let start = Chain::start(PARTITION, SNAPSHOT);
     let bytes = encode_chunk(&chunk(0, records(b"piece"), &start));
-    for cut in 0..bytes.len() {
-        assert!(decode_chunk(&bytes[..cut]).is_err(), "truncated at {cut}");
+    for length in 0..bytes.len() {
+        assert!(decode_chunk(&bytes[..length]).is_err(), "truncated at {length}");
     }
     assert!(decode_chunk(&[bytes.as_slice(), &[0]].concat()).is_err());
     assert!(decode_chunk(&encode_chunk(&chunk(0, records(b""), &start))).is_err());
     assert!(decode_chunk(&encode_chunk(&chunk(u32::MAX, records(b"x"), &start))).is_err());
-    let of_size = |size| encode_chunk(&chunk(0, ChunkContent::Records(vec![0; size].into()), &start));
-    assert!(decode_chunk(&of_size(limits::SNAPSHOT_CHUNK_BYTES)).is_ok());
-    assert!(decode_chunk(&of_size(limits::SNAPSHOT_CHUNK_BYTES + 1)).is_err());
+    let encode_with_size =
+        |size| encode_chunk(&chunk(0, ChunkContent::Records(vec![0; size].into()), &start));
+    assert!(decode_chunk(&encode_with_size(limits::SNAPSHOT_CHUNK_BYTES)).is_ok());
+    assert!(decode_chunk(&encode_with_size(limits::SNAPSHOT_CHUNK_BYTES + 1)).is_err());
 }
 
 #[test]
-fn a_full_chunk_fits_into_a_request_between_nodes() {
+fn full_chunk_fits_in_peer_request() {
     let content = ChunkContent::Records(vec![0; limits::SNAPSHOT_CHUNK_BYTES].into());
     let bytes = encode_chunk(&chunk(u32::MAX, content, &Chain::start(PARTITION, SNAPSHOT)));
     assert!(bytes.len() <= limits::CALL_BODY_BYTES_MAX);
 }
 
 #[test]
-fn records_of_unknown_kind_or_beyond_the_limits_are_refused_before_they_have_come() {
-    let front = |tag: u8, key: usize, value: usize| {
+fn invalid_record_header_is_rejected_before_body_arrives() {
+    let read_header = |tag: u8, key: usize, value: usize| {
         let mut reader = RecordReader::default();
         reader.feed(&[tag]);
         for length in [key, value] {
@@ -93,8 +94,8 @@ fn records_of_unknown_kind_or_beyond_the_limits_are_refused_before_they_have_com
         reader.next_record()
     };
     let (key, value) = (limits::SNAPSHOT_KEY_BYTES_MAX, limits::SNAPSHOT_VALUE_BYTES_MAX);
-    assert_eq!(front(9, key, value), Ok(None));
+    assert_eq!(read_header(9, key, value), Ok(None));
     for (tag, key, value) in [(0, 1, 1), (13, 1, 1), (9, key + 1, 1), (9, 1, value + 1)] {
-        assert!(front(tag, key, value).is_err(), "{tag} {key} {value}");
+        assert!(read_header(tag, key, value).is_err(), "{tag} {key} {value}");
     }
 }

@@ -13,7 +13,7 @@ use crate::model::record::{RecordType, RowId, Version};
 use crate::model::rows::{LossReason, LostValue, Row};
 use crate::model::usage::Usage;
 use crate::model::vector::{Dot, VersionVector};
-use crate::model::workspace::{RecordedLoser, Summary};
+use crate::model::workspace::{RowConflict, Summary};
 use crate::wire::codec::{self, DecodeError};
 
 const ROW_FORMAT: u8 = 1;
@@ -21,7 +21,7 @@ const SUMMARY_FORMAT: u8 = 1;
 const USAGE_FORMAT: u8 = 1;
 const COMMIT_FORMAT: u8 = 1;
 const PARTITION_STATE_FORMAT: u8 = 2;
-const LEDGER_FORMAT: u8 = 1;
+const CONFLICT_LOG_FORMAT: u8 = 1;
 const LOST_OBJECT_FORMAT: u8 = 1;
 const UNUSED_FORMAT: u8 = 1;
 
@@ -78,8 +78,8 @@ pub fn decode_usage(bytes: &[u8]) -> Result<Usage, DecodeError> {
 
 /// Encodes the time at which a chunk was found to be unreferenced.
 #[must_use]
-pub fn encode_unused_since(found: WallTime) -> Vec<u8> {
-    codec::encode_versioned(UNUSED_FORMAT, &found)
+pub fn encode_unused_since(since: WallTime) -> Vec<u8> {
+    codec::encode_versioned(UNUSED_FORMAT, &since)
 }
 
 /// Decodes the output of [`encode_unused_since`].
@@ -120,7 +120,7 @@ pub fn decode_commit(bytes: &[u8]) -> Result<Commit, DecodeError> {
     if commit.deps.get(&commit.origin) != 0 {
         return error("it depends on its own origin");
     }
-    if !commit.changes.iter().all(Change::fits) {
+    if !commit.changes.iter().all(Change::matches_record_type) {
         return error("it has a change that does not match its record type");
     }
     Ok(commit)
@@ -206,53 +206,53 @@ pub fn encode_partition_state(state: &PartitionState) -> Vec<u8> {
 /// # Errors
 /// [`DecodeError`] if the state is malformed or inconsistent.
 pub fn decode_partition_state(bytes: &[u8]) -> Result<PartitionState, DecodeError> {
-    const WHAT: &str = "a partition state";
-    let state: PartitionState = codec::decode_versioned(WHAT, PARTITION_STATE_FORMAT, bytes)?;
+    const SUBJECT: &str = "a partition state";
+    let state: PartitionState = codec::decode_versioned(SUBJECT, PARTITION_STATE_FORMAT, bytes)?;
     // Indexes start at 1. An empty log starts directly after the applied index.
     let end = state.applied_index.0.checked_add(1);
     if end.is_none_or(|end| !(1..=end).contains(&state.first_index.0)) {
-        return Err(DecodeError::new(WHAT, "its first log index is out of range"));
+        return Err(DecodeError::new(SUBJECT, "its first log index is out of range"));
     }
     // No commit uses the maximum sequence number (see `decode_commit`), and every applied sequence
     // number needs a successor.
     if state.vector.iter().any(|dot| dot.seq == Seq::MAX) {
-        return Err(DecodeError::new(WHAT, "its sequence numbers are out of range"));
+        return Err(DecodeError::new(SUBJECT, "its sequence numbers are out of range"));
     }
     Ok(state)
 }
 
 /// A conflict log entry.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct LedgerEntry {
+pub struct ConflictLogEntry {
     pub record: crate::model::record::RecordId,
     /// The map field, if the conflict was in a map.
     pub field: Option<crate::model::ids::SubKey>,
     /// The version that remains visible.
     pub winner: Version,
     /// The version that lost the conflict.
-    pub loser: Version,
+    pub losing_version: Version,
     /// The losing value, or `None` if a delete lost. Objects are encoded with
     /// [`encode_lost_object`].
     pub value: Option<Bytes>,
     pub reason: LossReason,
 }
 
-impl From<RecordedLoser> for LedgerEntry {
-    fn from(recorded: RecordedLoser) -> Self {
-        let RecordedLoser {
+impl From<RowConflict> for ConflictLogEntry {
+    fn from(recorded: RowConflict) -> Self {
+        let RowConflict {
             row: RowId { record, sub_key },
-            loser,
+            losing_version: losing,
         } = recorded;
         Self {
             record,
             field: sub_key,
-            winner: loser.winner,
-            loser: loser.loser,
-            value: loser.value.map(|value| match value {
+            winner: losing.winner,
+            losing_version: losing.version,
+            value: losing.value.map(|value| match value {
                 LostValue::Bytes(bytes) => bytes,
                 LostValue::Object(value) => encode_lost_object(&value).into(),
             }),
-            reason: loser.reason,
+            reason: losing.reason,
         }
     }
 }
@@ -273,16 +273,16 @@ pub fn decode_lost_object(bytes: &[u8]) -> Result<ObjectValue, DecodeError> {
 }
 
 #[must_use]
-pub fn encode_ledger_entry(entry: &LedgerEntry) -> Vec<u8> {
-    codec::encode_versioned(LEDGER_FORMAT, entry)
+pub fn encode_conflict_log_entry(entry: &ConflictLogEntry) -> Vec<u8> {
+    codec::encode_versioned(CONFLICT_LOG_FORMAT, entry)
 }
 
-/// Decodes the output of [`encode_ledger_entry`].
+/// Decodes the output of [`encode_conflict_log_entry`].
 ///
 /// # Errors
 /// [`DecodeError`] if the input is malformed.
-pub fn decode_ledger_entry(bytes: &[u8]) -> Result<LedgerEntry, DecodeError> {
-    codec::decode_versioned("a conflict log entry", LEDGER_FORMAT, bytes)
+pub fn decode_conflict_log_entry(bytes: &[u8]) -> Result<ConflictLogEntry, DecodeError> {
+    codec::decode_versioned("a conflict log entry", CONFLICT_LOG_FORMAT, bytes)
 }
 
 #[cfg(test)]

@@ -14,14 +14,14 @@ fn partition_state() -> PartitionState {
         first_index: LogIndex(3),
         vector: vector(&[("eu", 7), ("us", 70_000)]),
         last_hlc: Hlc(6 << 32),
-        stamps: [("eu".parse().unwrap(), Hlc(5))].into(),
+        timestamps: [("eu".parse().unwrap(), Hlc(5))].into(),
         log_bytes: 1000,
-        losers_written: 2,
+        losing_versions_written: 2,
     }
 }
 
 #[test]
-fn a_row_is_not_read_as_one_of_another_type() {
+fn row_does_not_decode_as_another_type() {
     for record_type in RecordType::ALL {
         let bytes = encode_row(&Row::empty(record_type));
         let reads = |other: &RecordType| decode_row(*other, &bytes).is_ok();
@@ -31,7 +31,7 @@ fn a_row_is_not_read_as_one_of_another_type() {
 }
 
 #[test]
-fn a_partition_state_that_cannot_be_is_refused() {
+fn invalid_partition_state_is_rejected() {
     // Found by the fuzzer: the entry count underflowed for a log with invalid bounds.
     let decoded = |applied, first| {
         let (applied_index, first_index) = (LogIndex(applied), LogIndex(first));
@@ -52,18 +52,18 @@ fn a_partition_state_that_cannot_be_is_refused() {
 }
 
 #[test]
-fn commits_that_break_the_protocol_are_refused() {
-    let refused = |change: fn(&mut Commit)| {
+fn invalid_commits_are_rejected() {
+    let rejection = |change: fn(&mut Commit)| {
         let mut commit = commit();
         change(&mut commit);
         decode_commit(&encode_commit(&commit)).unwrap_err().detail
     };
-    assert!(refused(|c| c.changes.clear()).contains("no changes"));
-    assert!(refused(|c| c.first_seq = 0).contains("sequence numbers"));
-    assert!(refused(|c| c.first_seq = u64::MAX).contains("sequence numbers"));
-    assert!(refused(|c| c.first_seq = u64::MAX - 13).contains("sequence numbers"));
-    assert!(refused(|c| c.hlc = Hlc(u64::MAX - 13)).contains("timestamps"));
-    assert!(refused(|c| c.deps = vector(&[("us", 1)])).contains("its own origin"));
+    assert!(rejection(|c| c.changes.clear()).contains("no changes"));
+    assert!(rejection(|c| c.first_seq = 0).contains("sequence numbers"));
+    assert!(rejection(|c| c.first_seq = u64::MAX).contains("sequence numbers"));
+    assert!(rejection(|c| c.first_seq = u64::MAX - 13).contains("sequence numbers"));
+    assert!(rejection(|c| c.hlc = Hlc(u64::MAX - 13)).contains("timestamps"));
+    assert!(rejection(|c| c.deps = vector(&[("us", 1)])).contains("its own origin"));
     for position in 0..commit().changes.len() {
         let mut commit = commit();
         let record_type = commit.changes[position].record.record_type;

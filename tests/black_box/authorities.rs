@@ -23,29 +23,29 @@ fn copy(certificates: &Path, node: &Region, files: &[&str]) {
     }
 }
 
-/// Waits until the node's trusted CAs satisfy `is_wanted`.
-async fn trusts(node: &Region, what: &str, is_wanted: impl Fn(&[Value]) -> bool) {
-    wait_until(&format!("{} {what}", node.node()), async || {
+/// Waits until the node's trusted CAs satisfy `predicate`.
+async fn wait_for_trusted_cas(node: &Region, description: &str, predicate: impl Fn(&[Value]) -> bool) {
+    wait_until(&format!("{} {description}", node.node()), async || {
         let status = node
             .call("GET", "/v1/cluster/status", "")
             .await
             .expect(200)
             .json();
-        check(is_wanted(status["authorities"].as_array().unwrap()), &status)
+        check(predicate(status["authorities"].as_array().unwrap()), &status)
     })
     .await;
 }
 
 /// Performs every step of a CA rotation on all nodes.
-async fn replace_authority(cluster: &Cluster) {
-    let certificates = cluster.folder().join("certs");
+async fn rotate_ca(cluster: &Cluster) {
+    let certificates = cluster.dir().join("certs");
     let dir = certificates.to_str().unwrap();
     run(&["certs", "init", "--cluster", &cluster.name, "--dir", dir, "--add"]);
     for node in cluster.nodes() {
         copy(&certificates, node, &["ca.pem"]);
     }
     for node in cluster.nodes() {
-        trusts(node, "trusts both CAs", |authorities| authorities.len() == 2).await;
+        wait_for_trusted_cas(node, "trusts both CAs", |cas| cas.len() == 2).await;
     }
     for node in cluster.nodes() {
         let id = node.node();
@@ -57,20 +57,16 @@ async fn replace_authority(cluster: &Cluster) {
     }
     cluster.linked().await;
     for node in cluster.nodes() {
-        let is_free = |authorities: &[Value]| {
-            authorities[0]["connections"] == 0 && authorities[1]["issued_own"] == true
-        };
-        trusts(node, "has no connections that use the old CA", is_free).await;
+        let is_old_ca_unused =
+            |cas: &[Value]| cas[0]["connections"] == 0 && cas[1]["issued_local_certificate"] == true;
+        wait_for_trusted_cas(node, "has no connections that use the old CA", is_old_ca_unused).await;
     }
     run(&["certs", "retire", "--dir", dir]);
     for node in cluster.nodes() {
         copy(&certificates, node, &["ca.pem"]);
     }
     for node in cluster.nodes() {
-        trusts(node, "trusts only the new CA", |authorities| {
-            authorities.len() == 1
-        })
-        .await;
+        wait_for_trusted_cas(node, "trusts only the new CA", |cas| cas.len() == 1).await;
     }
 }
 
@@ -87,10 +83,10 @@ async fn add_without_retries(region: Arc<Region>, key: &str, is_stopped: Arc<Ato
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_authority_is_replaced_and_no_request_is_lost() {
+async fn ca_rotation_loses_no_requests() {
     // The long grace period keeps a disk stall from failing a request.
-    let patient = "[http]\ndrain_ms = 0\nshutdown_grace_ms = 60000\n";
-    let cluster = Cluster::builder().nodes(1).tables(patient).start().await;
+    let long_grace = "[http]\ndrain_ms = 0\nshutdown_grace_ms = 60000\n";
+    let cluster = Cluster::builder().nodes(1).tables(long_grace).start().await;
     let is_stopped = Arc::new(AtomicBool::new(false));
     let clients = cluster.regions().iter().map(|region| {
         let (region, is_stopped) = (Arc::clone(region), Arc::clone(&is_stopped));
@@ -102,7 +98,7 @@ async fn the_authority_is_replaced_and_no_request_is_lost() {
         })
     });
     let clients: Vec<_> = clients.collect();
-    replace_authority(&cluster).await;
+    rotate_ca(&cluster).await;
     is_stopped.store(true, Ordering::Relaxed);
     for client in clients {
         let (region, adds) = client.await.unwrap();
@@ -113,7 +109,7 @@ async fn the_authority_is_replaced_and_no_request_is_lost() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_authority_of_a_region_of_three_nodes_is_replaced_and_nothing_is_lost_or_doubled() {
+async fn ca_rotation_in_three_node_region_applies_writes_exactly_once() {
     let cluster = Cluster::builder().regions(1).nodes(3).start().await;
     let is_stopped = Arc::new(AtomicBool::new(false));
     let client = tokio::spawn(add_with_retries(
@@ -121,7 +117,7 @@ async fn the_authority_of_a_region_of_three_nodes_is_replaced_and_nothing_is_los
         0,
         Arc::clone(&is_stopped),
     ));
-    replace_authority(&cluster).await;
+    rotate_ca(&cluster).await;
     is_stopped.store(true, Ordering::Relaxed);
     let (adds, longest) = client.await.unwrap();
     println!("{adds} adds, the longest took {longest:?}");
@@ -130,10 +126,10 @@ async fn the_authority_of_a_region_of_three_nodes_is_replaced_and_nothing_is_los
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_stolen_certificate_is_revoked_and_the_node_goes_on_with_another_one() {
+async fn revoked_node_rejoins_with_new_certificate() {
     let cluster = Cluster::builder().nodes(1).start().await;
     let (us, eu, ap) = (cluster.us(), cluster.eu(), cluster.ap());
-    let (certificates, id) = (cluster.folder().join("certs"), ap.node());
+    let (certificates, id) = (cluster.dir().join("certs"), ap.node());
     let dir = certificates.to_str().unwrap();
     // Certificate issue times have a resolution of one second.
     tokio::time::sleep(Duration::from_secs(1)).await;
@@ -142,14 +138,14 @@ async fn a_stolen_certificate_is_revoked_and_the_node_goes_on_with_another_one()
         copy(&certificates, node, &["ca.pem"]);
     }
     for node in [us, eu] {
-        node.waits_for_link_that_says(ap.id, "down", "revoked").await;
+        node.wait_for_link_with_error(ap.id, "down", "revoked").await;
         let metrics = node.call("GET", "/metrics", "").await.expect(200).text();
         assert!(
             value(&metrics, "atoll_revoked_connections_total", &[]) > 0.0,
             "{metrics}"
         );
     }
-    ap.waits_for_link_that_says(us.id, "down", "revoked").await;
+    ap.wait_for_link_with_error(us.id, "down", "revoked").await;
     ap.put("shared", "apart").await;
 
     run(&[

@@ -3,11 +3,11 @@
 
 use serde_json::{Value, json};
 
-use crate::harness::{Answer, Cluster, Region, atoll, wait_for_count, wait_until};
+use crate::harness::{Cluster, HttpResponse, Region, atoll, wait_for_count, wait_until};
 
 const BATCH: &str = "/v1/data/shop/batch";
 
-async fn send(region: &Region, path: &str, key: &str, body: &Value) -> Answer {
+async fn send(region: &Region, path: &str, key: &str, body: &Value) -> HttpResponse {
     let headers = [("Idempotency-Key", key)];
     let body = body.to_string().into_bytes();
     region.try_call("POST", path, &headers, body).await.unwrap()
@@ -25,23 +25,23 @@ fn transfer(round: u64) -> Value {
 
 /// Returns the timestamps of both registers from a single listing, or `None` before the first
 /// batch.
-async fn stamps(region: &Region) -> Option<(u64, u64)> {
+async fn timestamps(region: &Region) -> Option<(u64, u64)> {
     let listed = region.call("GET", "/v1/data/shop/registers?prefix=%7Bacc%7D", "");
     let listed = listed.await.expect(200).json();
     let keys = listed["keys"].as_array().unwrap();
-    let stamp = |entry: &Value| {
+    let timestamp = |entry: &Value| {
         let version = entry["version"].as_str().unwrap();
         u64::from_str_radix(version.split('-').next().unwrap(), 16).unwrap()
     };
     match keys.as_slice() {
         [] => None,
-        [left, right] => Some((stamp(left), stamp(right))),
-        half => panic!("{} exposes a partial batch: {half:?}", region.id),
+        [left, right] => Some((timestamp(left), timestamp(right))),
+        partial => panic!("{} exposes a partial batch: {partial:?}", region.id),
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn no_region_ever_shows_half_a_batch() {
+async fn batches_are_atomic_in_every_region() {
     let cluster = Cluster::start().await;
     let (us, ap) = (cluster.us(), cluster.ap());
     let writing = async {
@@ -52,7 +52,7 @@ async fn no_region_ever_shows_half_a_batch() {
         }
     };
     let watching = wait_for_count("more batches reach ap-south", 60, async || {
-        if let Some((left, right)) = stamps(ap).await {
+        if let Some((left, right)) = timestamps(ap).await {
             assert_eq!(left + 1, right, "versions within a batch must be consecutive");
         }
         u64::try_from(ap.count("{acc}:rounds").await).unwrap()
@@ -70,7 +70,7 @@ async fn no_region_ever_shows_half_a_batch() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_refused_batch_leaves_nothing_in_any_region() {
+async fn rejected_batch_has_no_effect() {
     let cluster = Cluster::start().await;
     let eu = cluster.eu();
     eu.put("{u}:there", "x").await;
@@ -79,13 +79,16 @@ async fn a_refused_batch_leaves_nothing_in_any_region() {
         {"op": "add", "type": "counter", "key": "{u}:n", "add": 5},
         {"op": "put", "type": "register", "key": "{u}:new", "value": "y", "if_match": "*"},
     ]});
-    let refused = eu.call("POST", BATCH, body.to_string()).await;
-    assert_eq!(refused.problem(412, "precondition_failed").json()["operation"], 2);
-    let several = json!({"operations": [
+    let rejected = eu.call("POST", BATCH, body.to_string()).await;
+    assert_eq!(
+        rejected.problem(412, "precondition_failed").json()["operation"],
+        2
+    );
+    let cross_partition = json!({"operations": [
         {"op": "add", "type": "counter", "key": "{u}:n", "add": 5},
         {"op": "add", "type": "counter", "key": "{v}:n", "add": 5},
     ]});
-    eu.call("POST", BATCH, several.to_string())
+    eu.call("POST", BATCH, cross_partition.to_string())
         .await
         .problem(400, "invalid_request");
     cluster.converged().await;
@@ -97,7 +100,7 @@ async fn a_refused_batch_leaves_nothing_in_any_region() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_repeat_after_kill_9_is_told_the_first_outcome_and_changes_nothing() {
+async fn retry_after_kill_9_replays_original_outcome() {
     let cluster = Cluster::start().await;
     let us = cluster.us();
     let add = "/v1/data/shop/counters/n";
@@ -106,20 +109,20 @@ async fn a_repeat_after_kill_9_is_told_the_first_outcome_and_changes_nothing() {
     us.add("n", 100).await;
     let headers = [("Idempotency-Key", "three"), ("If-Match", "*")];
     let put = "/v1/data/shop/registers/absent";
-    let refused = us.try_call("PUT", put, &headers, b"x".to_vec()).await.unwrap();
-    refused.problem(412, "precondition_failed");
+    let rejected = us.try_call("PUT", put, &headers, b"x".to_vec()).await.unwrap();
+    rejected.problem(412, "precondition_failed");
     us.put("absent", "here now").await;
     us.kill();
     us.start().await;
-    let again = send(us, add, "one", &json!({"add": 7})).await.expect(200);
-    assert_eq!(again.header("idempotent-replayed"), "true");
-    assert_eq!(again.body, first.body);
-    assert_eq!(again.header("atoll-version"), first.header("atoll-version"));
-    let again = send(us, BATCH, "two", &transfer(1)).await.expect(200);
-    assert_eq!(again.body, batch.body);
-    let again = us.try_call("PUT", put, &headers, b"x".to_vec()).await.unwrap();
-    assert_eq!(again.header("idempotent-replayed"), "true");
-    again.problem(412, "precondition_failed");
+    let replayed = send(us, add, "one", &json!({"add": 7})).await.expect(200);
+    assert_eq!(replayed.header("idempotent-replayed"), "true");
+    assert_eq!(replayed.body, first.body);
+    assert_eq!(replayed.header("atoll-version"), first.header("atoll-version"));
+    let replayed = send(us, BATCH, "two", &transfer(1)).await.expect(200);
+    assert_eq!(replayed.body, batch.body);
+    let replayed = us.try_call("PUT", put, &headers, b"x".to_vec()).await.unwrap();
+    assert_eq!(replayed.header("idempotent-replayed"), "true");
+    replayed.problem(412, "precondition_failed");
     assert_eq!(us.count("n").await, 107);
     assert_eq!(us.count("{acc}:rounds").await, 1);
     // Idempotency keys are scoped to the region that received the request.
@@ -132,7 +135,7 @@ async fn a_repeat_after_kill_9_is_told_the_first_outcome_and_changes_nothing() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn adds_that_are_sent_again_until_they_are_answered_count_once_through_kills() {
+async fn retried_increments_apply_once_across_crashes() {
     let cluster = Cluster::start().await;
     let us = cluster.us();
     let adding = async {
@@ -145,8 +148,8 @@ async fn adds_that_are_sent_again_until_they_are_answered_count_once_through_kil
                     .try_call("POST", path, &headers, body.clone().into_bytes())
                     .await
                 {
-                    Ok(answer) if answer.status == 200 => Ok(()),
-                    Ok(answer) => Err(answer.text()),
+                    Ok(response) if response.status == 200 => Ok(()),
+                    Ok(response) => Err(response.text()),
                     Err(error) => Err(error.to_string()),
                 }
             })
@@ -168,17 +171,17 @@ async fn adds_that_are_sent_again_until_they_are_answered_count_once_through_kil
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn requests_under_one_key_at_once_are_made_once_and_another_request_is_a_conflict() {
-    let cluster = Cluster::of_one_region().await;
+async fn concurrent_retries_apply_once_and_key_reuse_conflicts() {
+    let cluster = Cluster::start_one_region().await;
     let us = cluster.us();
     let add = "/v1/data/shop/counters/n";
     let body = json!({"add": 1});
     let requests = (0..8).map(|_| send(us, add, "same", &body));
     let mut versions: Vec<String> = Vec::new();
-    for answer in futures_util::future::join_all(requests).await {
-        let answer = answer.expect(200);
-        assert_eq!(answer.json()["value"], 1);
-        versions.push(answer.header("atoll-version").to_owned());
+    for response in futures_util::future::join_all(requests).await {
+        let response = response.expect(200);
+        assert_eq!(response.json()["value"], 1);
+        versions.push(response.header("atoll-version").to_owned());
     }
     versions.dedup();
     assert_eq!((versions.len(), us.count("n").await), (1, 1));
@@ -187,15 +190,15 @@ async fn requests_under_one_key_at_once_are_made_once_and_another_request_is_a_c
     assert_eq!(us.count("n").await, 1);
 
     // The CLI also supports idempotent batches.
-    let folder = tempfile::tempdir().unwrap();
-    let file = folder.path().join("batch.json");
+    let dir = tempfile::tempdir().unwrap();
+    let file = dir.path().join("batch.json");
     std::fs::write(&file, transfer(4).to_string()).unwrap();
     let (file, url) = (file.to_str().unwrap(), us.url());
     for _ in 0..2 {
         let batch = ["batch", "shop", file, "--idempotency-key", "k"];
-        let ran = atoll(&[&batch[..], &["--endpoint", &url]].concat()).expect(0);
-        let answer: Value = serde_json::from_str(&ran.out).unwrap();
-        assert_eq!(answer["results"][2]["value"], 1);
+        let output = atoll(&[&batch[..], &["--endpoint", &url]].concat()).expect(0);
+        let response: Value = serde_json::from_str(&output.stdout).unwrap();
+        assert_eq!(response["results"][2]["value"], 1);
     }
     assert_eq!(us.count("{acc}:rounds").await, 1);
 }

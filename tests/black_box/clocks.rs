@@ -10,32 +10,37 @@ const BEHIND_MS: &str = "-600000";
 const LONG_SECONDS: u64 = 300;
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_clock_that_is_ahead_or_behind_delays_nothing_and_expires_nothing_early_or_late() {
+async fn clock_skew_does_not_affect_replication_or_expiry() {
     let cluster = Cluster::start().await;
     let (us, ap) = (cluster.us(), cluster.ap());
     us.put("k", "before").await;
-    for wrong in [AHEAD_MS, BEHIND_MS] {
+    for offset in [AHEAD_MS, BEHIND_MS] {
         ap.stop().await;
-        ap.start_with(&["--clock-offset-ms", wrong]).await;
-        ap.waits_for_state("degraded").await; // The skew has been detected.
-        ap.put("k", wrong).await;
+        ap.start_with(&["--clock-offset-ms", offset]).await;
+        ap.wait_for_state("degraded").await; // The skew has been detected.
+        ap.put("k", offset).await;
         ap.add("counter", 5).await;
         cluster.converged().await;
-        us.put("other", wrong).await;
+        us.put("other", offset).await;
         for region in [us, ap] {
             for (name, seconds) in [("long", LONG_SECONDS), ("short", 1)] {
                 let path = format!(
                     "/v1/data/shop/registers/{name}-{}?ttl_seconds={seconds}",
                     region.id
                 );
-                region.call("PUT", &path, wrong).await.expect(204);
+                region.call("PUT", &path, offset).await.expect(204);
             }
         }
         cluster.converged().await;
         for region in cluster.regions() {
             for key in ["k", "other", "long-us-east", "long-ap-south"] {
                 let found = region.get(key).await;
-                assert_eq!(found.as_deref(), Some(wrong.as_bytes()), "{key} in {}", region.id);
+                assert_eq!(
+                    found.as_deref(),
+                    Some(offset.as_bytes()),
+                    "{key} in {}",
+                    region.id
+                );
             }
             wait_until("the short-lived values expire", async || {
                 let keys = region.keys("shop").await;
@@ -53,7 +58,7 @@ async fn a_clock_that_is_ahead_or_behind_delays_nothing_and_expires_nothing_earl
     ap.put("k", "after").await;
     cluster.converged().await;
     assert_eq!(us.get("k").await.unwrap(), b"after");
-    us.waits_for_state("healthy").await;
-    ap.waits_for_state("healthy").await;
+    us.wait_for_state("healthy").await;
+    ap.wait_for_state("healthy").await;
     cluster.stop_and_verify().await;
 }

@@ -3,20 +3,20 @@
 use crate::harness::{Cluster, Region, atoll};
 
 /// Asserts that the node exits with code 1 at startup and logs all of `words`.
-async fn refused(region: &Region, words: &[&str]) {
+async fn assert_start_fails(region: &Region, words: &[&str]) {
     let before = region.log().len();
     region.spawn(&[]);
-    let status = region.wait_for_end().await;
-    let said = region.log().split_off(before);
-    assert_eq!(status.code(), Some(1), "{said}");
+    let status = region.wait_for_exit().await;
+    let log = region.log().split_off(before);
+    assert_eq!(status.code(), Some(1), "{log}");
     for word in words {
-        assert!(said.contains(word), "no {word:?} in: {said}");
+        assert!(log.contains(word), "no {word:?} in: {log}");
     }
-    assert!(!said.contains("panicked"), "{said}");
+    assert!(!log.contains("panicked"), "{log}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn mistakes_in_the_configuration_are_named_with_field_and_line() {
+async fn config_errors_report_field_and_line() {
     let cluster = Cluster::prepare("").await;
     let us = cluster.us();
     let good = std::fs::read_to_string(us.config()).unwrap();
@@ -27,14 +27,17 @@ async fn mistakes_in_the_configuration_are_named_with_field_and_line() {
         .map(|region| region.port.to_string())
         .collect();
     let unknown = format!("{good}\n[storage]\nmemtable_byte = 1\n");
-    let twice = good.replace("id = \"eu-west\"\n", "id = \"us-east\"\n");
+    let duplicate_region = good.replace("id = \"eu-west\"\n", "id = \"us-east\"\n");
     let http = format!("http = \"127.0.0.1:{}\"", ports[1]);
     let same_port = good.replace(&http, &format!("http = \"127.0.0.1:{}\"", ports[0]));
     let zero = good.replace(&http, "http = \"127.0.0.1:0\"");
     let odd = good.replace("partitions = 16", "partitions = 17");
     let broken = good.replace("[[region.node]]", "[[region.node]");
     let at = |text: &str, words: &str| format!("us-east-1.toml:{}", line_of(text, words));
-    let second_us = format!("us-east-1.toml:{}", line_of(&twice, "id = \"us-east-1\"") + 5);
+    let second_us = format!(
+        "us-east-1.toml:{}",
+        line_of(&duplicate_region, "id = \"us-east-1\"") + 5
+    );
     let cases = [
         (
             unknown.clone(),
@@ -45,7 +48,7 @@ async fn mistakes_in_the_configuration_are_named_with_field_and_line() {
             ],
         ),
         (
-            twice.clone(),
+            duplicate_region.clone(),
             vec![second_us, "us-east".to_owned(), "already used on line".to_owned()],
         ),
         (
@@ -73,46 +76,46 @@ async fn mistakes_in_the_configuration_are_named_with_field_and_line() {
     ];
     for (text, words) in cases {
         std::fs::write(us.config(), text).unwrap();
-        refused(us, &words.iter().map(String::as_str).collect::<Vec<_>>()).await;
+        assert_start_fails(us, &words.iter().map(String::as_str).collect::<Vec<_>>()).await;
         assert!(
             !us.data().exists(),
             "nothing may be created before the configuration is validated"
         );
     }
     std::fs::remove_file(us.config()).unwrap();
-    refused(us, &["us-east-1.toml", "--config"]).await;
+    assert_start_fails(us, &["us-east-1.toml", "--config"]).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_port_in_use_is_named() {
+async fn port_in_use_is_reported() {
     let cluster = Cluster::prepare("").await;
     let us = cluster.us();
     let tcp = std::net::TcpListener::bind(("127.0.0.1", us.port)).unwrap();
     let address = format!("127.0.0.1:{}", us.port);
-    refused(us, &[&format!("TCP {address} is in use"), "regions.toml"]).await;
+    assert_start_fails(us, &[&format!("TCP {address} is in use"), "regions.toml"]).await;
     drop(tcp);
     let udp = std::net::UdpSocket::bind(("127.0.0.1", us.port)).unwrap();
-    refused(us, &[&format!("UDP {address} is in use"), "regions.toml"]).await;
+    assert_start_fails(us, &[&format!("UDP {address} is in use"), "regions.toml"]).await;
     drop(udp);
     us.start().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_data_folder_of_somebody_else_is_refused_and_left_alone() {
-    let cluster = Cluster::of_single_nodes().await;
+async fn mismatched_data_dir_is_rejected_and_unmodified() {
+    let cluster = Cluster::start_single_node_regions().await;
     let (us, eu) = (cluster.us(), cluster.eu());
     us.put("k", "v").await;
     cluster.converged().await;
     us.stop().await;
     eu.stop().await;
-    let (own, theirs) = (us.data(), eu.data());
-    us.set_data(&theirs);
-    let folder = theirs.to_str().unwrap();
-    refused(us, &[folder, "belongs to region eu-west", "us-east"]).await;
-    us.set_data(&own);
+    let (us_dir, eu_dir) = (us.data(), eu.data());
+    us.set_data(&eu_dir);
+    let dir = eu_dir.to_str().unwrap();
+    assert_start_fails(us, &[dir, "belongs to region eu-west", "us-east"]).await;
+    us.set_data(&us_dir);
     let good = std::fs::read_to_string(us.config()).unwrap();
     us.edit_config(|text| text.replace("partitions = 16", "partitions = 64"));
-    refused(us, &["has 16 partitions", "64"]).await;
+    assert_start_fails(us, &["has 16 partitions", "64"]).await;
     std::fs::write(us.config(), good).unwrap();
     // The failed starts changed nothing, so both nodes still work.
     us.start().await;
@@ -124,22 +127,24 @@ async fn a_data_folder_of_somebody_else_is_refused_and_left_alone() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_second_process_on_one_folder_is_refused_and_the_first_goes_on() {
-    let cluster = Cluster::of_single_nodes().await;
+async fn data_dir_lock_rejects_second_process() {
+    let cluster = Cluster::start_single_node_regions().await;
     let (us, eu) = (cluster.us(), cluster.eu());
     us.put("k", "v").await;
-    let ran = atoll(&["verify", "--data", us.data().to_str().unwrap()]);
-    ran.expect(1).says(&["locked", us.data().to_str().unwrap()]);
+    let output = atoll(&["verify", "--data", us.data().to_str().unwrap()]);
+    output
+        .expect(1)
+        .expect_stderr(&["locked", us.data().to_str().unwrap()]);
     eu.stop().await;
     eu.set_data(&us.data());
-    refused(eu, &["locked", "another atoll process"]).await;
+    assert_start_fails(eu, &["locked", "another atoll process"]).await;
     us.put("k", "still").await;
     assert_eq!(us.get("k").await.unwrap(), b"still");
     cluster.converged_among(&[0, 2]).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_node_of_another_region_and_one_without_certificates_are_refused() {
+async fn wrong_identity_or_certificates_prevent_startup() {
     let cluster = Cluster::prepare("").await;
     let us = cluster.us();
     let config = us.config();
@@ -161,28 +166,28 @@ async fn a_node_of_another_region_and_one_without_certificates_are_refused() {
     };
     arguments("us-east", "eu-west-1")
         .expect(1)
-        .says(&["eu-west-1", "eu-west", "us-east"]);
+        .expect_stderr(&["eu-west-1", "eu-west", "us-east"]);
     arguments("us-east", "mars-1")
         .expect(1)
-        .says(&["no node mars-1", "us-east-1"]);
+        .expect_stderr(&["no node mars-1", "us-east-1"]);
     // The certificates belong to a different cluster.
     us.edit_config(|text| text.replace(&cluster.name, "elsewhere"));
     arguments("us-east", "us-east-1")
         .expect(1)
-        .says(&["elsewhere", &cluster.name]);
+        .expect_stderr(&["elsewhere", &cluster.name]);
     us.edit_config(|text| text.replace("elsewhere", &cluster.name));
     // Installs another node's certificate under this node's file name.
-    for ending in ["pem", "key"] {
-        let theirs = cluster.eu().certificates().join(format!("eu-west-1.{ending}"));
-        std::fs::copy(theirs, us.certificates().join(format!("us-east-1.{ending}"))).unwrap();
+    for extension in ["pem", "key"] {
+        let eu_file = cluster.eu().certificates().join(format!("eu-west-1.{extension}"));
+        std::fs::copy(eu_file, us.certificates().join(format!("us-east-1.{extension}"))).unwrap();
     }
     arguments("us-east", "us-east-1")
         .expect(1)
-        .says(&["certificate", "eu-west", "us-east"]);
+        .expect_stderr(&["certificate", "eu-west", "us-east"]);
     std::fs::remove_file(us.certificates().join("us-east-1.key")).unwrap();
     arguments("us-east", "us-east-1")
         .expect(1)
-        .says(&["us-east-1.key", "atoll certs issue"]);
+        .expect_stderr(&["us-east-1.key", "atoll certs issue"]);
     assert!(
         !us.data().exists(),
         "nothing may be created before validation completes"

@@ -16,16 +16,16 @@ const IDLE: usize = 2000;
 /// Number of connections that send one byte per second.
 const SLOW: usize = 200;
 /// Number of connections that announce a body but never send it.
-const SILENT: usize = 50;
+const STALLED: usize = 50;
 
-async fn connect(node: &Region, first: &str) -> TcpStream {
+async fn connect(node: &Region, initial_data: &str) -> TcpStream {
     let mut connection = TcpStream::connect(("127.0.0.1", node.port)).await.unwrap();
-    connection.write_all(first.as_bytes()).await.unwrap();
+    connection.write_all(initial_data.as_bytes()).await.unwrap();
     connection
 }
 
 /// Writes `rounds` keys and reads each one back.
-async fn use_it(node: &Region, rounds: usize) {
+async fn write_and_read(node: &Region, rounds: usize) {
     for round in 0..rounds {
         let key = format!("key-{round}");
         node.put(&key, vec![b'x'; 1000]).await;
@@ -34,7 +34,7 @@ async fn use_it(node: &Region, rounds: usize) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn clients_that_stand_still_stop_nobody_and_take_little() {
+async fn stalled_clients_do_not_block_others_or_exhaust_memory() {
     // Raises the file descriptor limit for the client side of the connections.
     let files = getrlimit(Resource::Nofile);
     let raised = Rlimit {
@@ -44,7 +44,7 @@ async fn clients_that_stand_still_stop_nobody_and_take_little() {
     setrlimit(Resource::Nofile, raised).unwrap();
     let cluster = Cluster::builder().regions(1).nodes(1).start().await;
     let node = cluster.us();
-    use_it(node, 100).await;
+    write_and_read(node, 100).await;
     let before = node.memory_bytes();
 
     let mut idle = Vec::new();
@@ -61,21 +61,21 @@ async fn clients_that_stand_still_stop_nobody_and_take_little() {
             }
         });
     }
-    for number in 0..SILENT {
+    for number in 0..STALLED {
         let line = ["POST /v1/data/shop/batch", "PUT /v1/data/shop/registers/a"][number % 2];
         let head = format!("{line} HTTP/1.1\r\nHost: localhost\r\nTransfer-Encoding: chunked\r\n\r\n");
         idle.push(connect(node, &head).await);
     }
-    use_it(node, 100).await;
-    let more = node.memory_bytes().saturating_sub(before);
-    assert!(more < 100 * MIB, "memory grew by {} MiB", more / MIB);
+    write_and_read(node, 100).await;
+    let growth = node.memory_bytes().saturating_sub(before);
+    assert!(growth < 100 * MIB, "memory grew by {} MiB", growth / MIB);
     // The slow connections time out.
     while held.join_next().await.is_some() {}
-    use_it(node, 10).await;
+    write_and_read(node, 10).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_full_node_says_so_and_makes_room() {
+async fn connection_limit_rejects_requests_and_evicts_idle_connections() {
     let cluster = Cluster::builder().regions(1).nodes(1);
     let cluster = cluster.tables("[http]\nmax_connections = 16").start().await;
     let node = cluster.us();
@@ -83,28 +83,28 @@ async fn a_full_node_says_so_and_makes_room() {
     for _ in 0..15 {
         idle.push(connect(node, "").await);
     }
-    let refused = wait_until("a request is rejected", async || {
+    let rejected = wait_until("a request is rejected", async || {
         // Opens another connection on each attempt, because the node's count may have included one
         // that was already closed.
         idle.push(connect(node, "").await);
-        let answer = node.try_call("GET", "/v1/data", &[], Vec::new()).await;
-        let answer = answer.map_err(|error| error.to_string())?;
-        if answer.status == 503 {
-            Ok(answer)
+        let response = node.try_call("GET", "/v1/data", &[], Vec::new()).await;
+        let response = response.map_err(|error| error.to_string())?;
+        if response.status == 503 {
+            Ok(response)
         } else {
-            Err(answer.text())
+            Err(response.text())
         }
     })
     .await;
-    refused.problem(503, "overloaded");
+    rejected.problem(503, "overloaded");
     node.call("GET", "/health/live", "").await.expect(200);
     wait_until("idle connections are evicted", async || {
-        let answer = node.try_call("GET", "/v1/data", &[], Vec::new()).await;
-        let answer = answer.map_err(|error| error.to_string())?;
-        if answer.status == 200 {
+        let response = node.try_call("GET", "/v1/data", &[], Vec::new()).await;
+        let response = response.map_err(|error| error.to_string())?;
+        if response.status == 200 {
             Ok(())
         } else {
-            Err(answer.text())
+            Err(response.text())
         }
     })
     .await;
@@ -112,7 +112,7 @@ async fn a_full_node_says_so_and_makes_room() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn answers_that_nobody_reads_take_a_bounded_amount_of_memory() {
+async fn unread_responses_use_bounded_memory() {
     let cluster = Cluster::builder().regions(1).nodes(1).start().await;
     let node = cluster.us();
     let value = format!("\"{}\"", "x".repeat(1_000_000));
@@ -129,27 +129,27 @@ async fn answers_that_nobody_reads_take_a_bounded_amount_of_memory() {
         unread.push(connect(node, request).await);
     }
     // Every request either succeeds or is rejected.
-    let mut refused = 0;
+    let mut rejected = 0;
     for connection in &mut unread {
         let mut status = [0; 12];
         connection.read_exact(&mut status).await.unwrap();
-        refused += usize::from(status.ends_with(b"503"));
+        rejected += usize::from(status.ends_with(b"503"));
     }
-    assert!((1..60).contains(&refused), "{refused} of 60");
-    let more = node.memory_bytes().saturating_sub(before);
-    assert!(more < 600 * MIB, "memory grew by {} MiB", more / MIB);
+    assert!((1..60).contains(&rejected), "{rejected} of 60");
+    let growth = node.memory_bytes().saturating_sub(before);
+    assert!(growth < 600 * MIB, "memory grew by {} MiB", growth / MIB);
     // Writes and small reads still succeed.
-    use_it(node, 10).await;
+    write_and_read(node, 10).await;
     drop(unread);
     wait_until("large reads succeed again", async || {
-        let answer = node
+        let response = node
             .try_call("GET", "/v1/data/shop/maps/large", &[], Vec::new())
             .await;
-        let answer = answer.map_err(|error| error.to_string())?;
-        if answer.status == 200 {
+        let response = response.map_err(|error| error.to_string())?;
+        if response.status == 200 {
             Ok(())
         } else {
-            Err(answer.text())
+            Err(response.text())
         }
     })
     .await;

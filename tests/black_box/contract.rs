@@ -6,8 +6,8 @@ use serde_json::json;
 use crate::harness::Cluster;
 
 #[tokio::test(flavor = "multi_thread")]
-async fn keys_and_values_come_back_as_they_were_written() {
-    let cluster = Cluster::of_one_region().await;
+async fn keys_and_values_round_trip() {
+    let cluster = Cluster::start_one_region().await;
     let us = cluster.us();
     for path in ["/health/live", "/health/ready", "/health/region", "/openapi.json"] {
         us.call("GET", path, "").await.expect(200);

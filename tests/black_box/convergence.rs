@@ -17,10 +17,12 @@ async fn three_regions_converge_after_concurrent_writes_to_the_same_keys() {
                 region.put(&key, format!("{} {round}", region.id)).await;
                 sum += round - 10;
                 region.add("counter", round - 10).await;
-                let own = format!("{}-{round}", region.id);
-                region.change_set("set", &[&own, "shared"], &["shared"]).await;
+                let unique_member = format!("{}-{round}", region.id);
                 region
-                    .change_map("map", json!({ region.id: round, "last": own }), &[])
+                    .change_set("set", &[&unique_member, "shared"], &["shared"])
+                    .await;
+                region
+                    .change_map("map", json!({ region.id: round, "last": unique_member }), &[])
                     .await;
             }
             sum
@@ -44,15 +46,15 @@ async fn three_regions_converge_after_concurrent_writes_to_the_same_keys() {
             .filter(|peer| **peer != region.id)
         {
             assert_eq!(region.fields("map").await[peer], 29);
-            let shown = region.waits_for_idle(peer).await;
-            assert_eq!(shown["state"], "healthy", "{shown}");
+            let peer_status = region.wait_for_idle(peer).await;
+            assert_eq!(peer_status["state"], "healthy", "{peer_status}");
         }
     }
     cluster.stop_and_verify().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn load_on_all_regions_at_once_loses_nothing() {
+async fn concurrent_load_on_all_regions_loses_no_writes() {
     let cluster = Cluster::start().await;
     let loads: Vec<_> = cluster
         .regions()
@@ -60,16 +62,16 @@ async fn load_on_all_regions_at_once_loses_nothing() {
         .map(|region| Load::start(region, "all", 3))
         .collect();
     for load in &loads {
-        load.acknowledged(400).await;
+        load.wait_for_acknowledged(400).await;
     }
     let mut acknowledged = Acknowledged::default();
     for load in loads {
         acknowledged.merge(load.finish().await);
     }
-    assert!(acknowledged.refused.is_empty());
+    assert!(acknowledged.rejected.is_empty());
     cluster.converged().await;
     for region in cluster.regions() {
-        acknowledged.is_all_in(region).await;
+        acknowledged.assert_matches(region).await;
     }
     cluster.stop_and_verify().await;
 }

@@ -14,17 +14,17 @@ use atoll::wire::values::{decode_row, encode_row};
 
 use crate::harness::{Cluster, Load, Region, atoll, check, wait_until};
 use crate::metrics::{metrics, value};
-use crate::nodes::changed;
+use crate::nodes::run_until_success;
 
 /// Configures a small memtable so that SST files are written early.
 const SMALL_TABLES: &str = "[storage]\nmemtable_bytes = 1048576\n";
 
 /// Returns the database files with the given extension, oldest first.
-fn files(region: &Region, ending: &str) -> Vec<PathBuf> {
+fn files(region: &Region, extension: &str) -> Vec<PathBuf> {
     let entries = fs::read_dir(region.data().join("db")).unwrap();
     let mut paths: Vec<_> = entries
         .map(|entry| entry.unwrap().path())
-        .filter(|path| path.extension().is_some_and(|found| found == ending))
+        .filter(|path| path.extension().is_some_and(|found| found == extension))
         .collect();
     paths.sort();
     paths
@@ -59,12 +59,12 @@ fn noise(number: u32, length: usize) -> Vec<u8> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_torn_end_of_the_log_is_recovered_and_reported() {
-    let cluster = Cluster::of_single_nodes().await;
+async fn torn_wal_tail_is_recovered_and_reported() {
+    let cluster = Cluster::start_single_node_regions().await;
     let us = cluster.us();
     us.put("early", "v").await;
     let load = Load::start(us, "torn", 3);
-    load.acknowledged(100).await;
+    load.wait_for_acknowledged(100).await;
     us.kill();
     let acknowledged = load.finish().await;
     let log = files(us, "log").pop().unwrap();
@@ -77,9 +77,9 @@ async fn a_torn_end_of_the_log_is_recovered_and_reported() {
         .unwrap();
 
     us.start().await;
-    us.waits_for_log("discarded an incomplete record at the end of the write-ahead log")
+    us.wait_for_log("discarded an incomplete record at the end of the write-ahead log")
         .await;
-    us.waits_for_log("new incarnation").await;
+    us.wait_for_log("new incarnation").await;
     let incarnation = us.status().await["incarnation"].clone();
     assert_ne!(incarnation, 1);
     assert_eq!(us.get("early").await.unwrap(), b"v");
@@ -104,8 +104,8 @@ async fn a_torn_end_of_the_log_is_recovered_and_reported() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_flipped_byte_in_the_middle_of_the_log_is_refused_by_name() {
-    let cluster = Cluster::of_single_nodes().await;
+async fn wal_corruption_fails_startup_with_file_name() {
+    let cluster = Cluster::start_single_node_regions().await;
     let us = cluster.us();
     for number in 0..40 {
         us.put(&format!("k{number}"), noise(number, 2000)).await;
@@ -118,8 +118,8 @@ async fn a_flipped_byte_in_the_middle_of_the_log_is_refused_by_name() {
     assert_eq!(failed.status.code(), Some(1));
     let name = log.file_name().unwrap().to_str().unwrap();
     assert!(failed.log.contains(name), "{name} in {}", failed.log);
-    let ran = atoll(&["verify", "--data", us.data().to_str().unwrap()]);
-    ran.expect(1).says(&[name]);
+    let output = atoll(&["verify", "--data", us.data().to_str().unwrap()]);
+    output.expect(1).expect_stderr(&[name]);
     // Restoring the byte makes all data readable again.
     flip(&log, length / 2);
     us.start().await;
@@ -130,7 +130,7 @@ async fn a_flipped_byte_in_the_middle_of_the_log_is_refused_by_name() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_flipped_byte_in_a_table_is_never_served() {
+async fn corrupt_sst_data_is_never_served() {
     let cluster = Cluster::builder().nodes(1).tables(SMALL_TABLES).start().await;
     let us = cluster.us();
     for number in 0..300 {
@@ -144,8 +144,8 @@ async fn a_flipped_byte_in_a_table_is_never_served() {
         flip(&table, length * step / 20);
     }
     let name = table.file_name().unwrap().to_str().unwrap().to_owned();
-    let ran = atoll(&["verify", "--data", us.data().to_str().unwrap()]);
-    ran.expect(1).says(&[&name]);
+    let output = atoll(&["verify", "--data", us.data().to_str().unwrap()]);
+    output.expect(1).expect_stderr(&[&name]);
     match us.try_start(&[]).await {
         Err(failed) => {
             assert_eq!(failed.status.code(), Some(1));
@@ -155,17 +155,17 @@ async fn a_flipped_byte_in_a_table_is_never_served() {
             let mut failures = 0;
             for number in 0..300 {
                 let path = format!("/v1/data/shop/registers/k{number}");
-                let answer = us.call("GET", &path, "").await;
-                match answer.status {
-                    200 => assert_eq!(answer.body, noise(number, 16_000), "k{number}"),
+                let response = us.call("GET", &path, "").await;
+                match response.status {
+                    200 => assert_eq!(response.body, noise(number, 16_000), "k{number}"),
                     status => {
-                        assert!(status >= 500, "k{number}: {status} {}", answer.text());
+                        assert!(status >= 500, "k{number}: {status} {}", response.text());
                         failures += 1;
                     }
                 }
             }
             if failures > 0 {
-                us.waits_for_log(&name).await;
+                us.wait_for_log(&name).await;
             }
         }
     }
@@ -175,8 +175,8 @@ async fn a_flipped_byte_in_a_table_is_never_served() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn verify_finds_a_row_that_was_changed_behind_the_nodes_back() {
-    let cluster = Cluster::of_single_nodes().await;
+async fn verify_detects_tampered_rows() {
+    let cluster = Cluster::start_single_node_regions().await;
     let us = cluster.us();
     us.put("k", "honest").await;
     us.change_set("set", &["a", "b"], &[]).await;
@@ -216,12 +216,12 @@ async fn verify_finds_a_row_that_was_changed_behind_the_nodes_back() {
                 None => set.delete(Family::Rows, key),
             }
             write(set);
-            let ran = verify().expect(1);
+            let output = verify().expect(1);
             assert!(
-                format!("{}{}", ran.out, ran.err).contains("partition"),
+                format!("{}{}", output.stdout, output.stderr).contains("partition"),
                 "{} {}",
-                ran.out,
-                ran.err
+                output.stdout,
+                output.stderr
             );
             let mut set = WriteSet::new();
             set.put(Family::Rows, key, value);
@@ -231,13 +231,13 @@ async fn verify_finds_a_row_that_was_changed_behind_the_nodes_back() {
     verify().expect(0);
 }
 
-/// Corrupts the first `count` of the registers `k0` to `k49` on a stopped node. If `is_in_digest`
+/// Corrupts the first `count` of the registers `k0` to `k49` on a stopped node. If `update_digest`
 /// is set, also updates the partition digests to match.
-fn make_wrong(data: &Path, count: usize, is_in_digest: bool) {
+fn corrupt_registers(data: &Path, count: usize, update_digest: bool) {
     let keys: Vec<String> = (0..count).map(|number| format!("k{number}")).collect();
     let mut arguments = vec!["damage", "--data", data.to_str().unwrap(), "shop"];
     arguments.extend(keys.iter().map(String::as_str));
-    arguments.extend(is_in_digest.then_some("--with-digest"));
+    arguments.extend(update_digest.then_some("--with-digest"));
     atoll(&arguments).expect(0);
 }
 
@@ -259,11 +259,12 @@ fn raise_counter(data: &Path, by: u64) {
     store.write(&[set], Durability::Synced).unwrap();
 }
 
-/// Asserts that the rows changed by `make_wrong` are repaired and recorded in the conflict log.
-async fn is_right(region: &Region, repaired: usize) {
+/// Asserts that the rows changed by `corrupt_registers` are repaired and recorded in the conflict
+/// log.
+async fn assert_repaired(region: &Region, repaired: usize) {
     for number in 0..50 {
-        let right = format!("right {number}").into_bytes();
-        assert_eq!(region.get(&format!("k{number}")).await, Some(right));
+        let expected = format!("right {number}").into_bytes();
+        assert_eq!(region.get(&format!("k{number}")).await, Some(expected));
     }
     let conflicts = region.conflicts().await;
     assert_eq!(conflicts.len(), repaired);
@@ -272,20 +273,20 @@ async fn is_right(region: &Region, repaired: usize) {
 
 /// Repeats a scrub until it exits with `code` and prints `words`. Retries are needed because late
 /// responses from other regions are deferred to the next round.
-async fn scrubbed(region: &Region, code: i32, words: &str) {
+async fn scrub_until(region: &Region, code: i32, words: &str) {
     let url = region.url();
     wait_until(words, async || {
-        let ran = atoll(&["scrub", "--now", "--endpoint", &url]);
+        let output = atoll(&["scrub", "--now", "--endpoint", &url]);
         check(
-            ran.code == Some(code) && ran.out.contains(words),
-            format!("{ran:?}"),
+            output.code == Some(code) && output.stdout.contains(words),
+            format!("{output:?}"),
         )
     })
     .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_row_that_has_changed_on_the_disk_is_repaired_from_another_region() {
+async fn corrupt_row_is_repaired_from_another_region() {
     let cluster = Cluster::builder().regions(2).nodes(1).start().await;
     let (us, eu) = (cluster.us(), cluster.eu());
     for number in 0..50 {
@@ -293,11 +294,11 @@ async fn a_row_that_has_changed_on_the_disk_is_repaired_from_another_region() {
     }
     cluster.converged().await;
     eu.stop().await;
-    make_wrong(&eu.data(), 3, false);
+    corrupt_registers(&eu.data(), 3, false);
     eu.start().await;
     cluster.linked().await;
-    scrubbed(eu, 0, "3 corrupt ranges repaired").await;
-    is_right(eu, 3).await;
+    scrub_until(eu, 0, "3 corrupt ranges repaired").await;
+    assert_repaired(eu, 3).await;
     cluster.converged().await;
 
     // Incrementing a corrupt counter before a scrub detects it spreads the wrong value to all
@@ -308,32 +309,35 @@ async fn a_row_that_has_changed_on_the_disk_is_repaired_from_another_region() {
     eu.start().await;
     cluster.linked().await;
     assert_eq!(eu.add("stock", 1).await, 106);
-    scrubbed(eu, 1, "no reachable node can repair them").await;
+    scrub_until(eu, 1, "no reachable node can repair them").await;
     assert_eq!(eu.add("stock", -100).await, 6);
-    changed(eu, &["repair", "--from", "us-east"]).await;
+    run_until_success(eu, &["repair", "--from", "us-east"]).await;
     cluster.converged().await;
     assert_eq!(us.count("stock").await, 6);
     cluster.stop_and_verify().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_region_that_differs_takes_the_rows_of_the_others_or_of_the_one_that_is_named() {
-    let cluster = Cluster::of_single_nodes().await;
+async fn diverged_region_is_repaired_from_majority_or_chosen_region() {
+    let cluster = Cluster::start_single_node_regions().await;
     let (us, eu, ap) = (cluster.us(), cluster.eu(), cluster.ap());
     for number in 0..50 {
         us.put(&format!("k{number}"), format!("right {number}")).await;
     }
     cluster.converged().await;
     eu.stop().await;
-    make_wrong(&eu.data(), 3, true);
+    corrupt_registers(&eu.data(), 3, true);
     eu.start().await;
     cluster.linked().await;
     // Runs the scrub under write load, and only in an intact region.
     let load = Load::start(us, "busy", 3);
     us.call("POST", "/v1/cluster/scrub", "").await.expect(202);
     wait_until("eu-west repairs its rows from the other regions", async || {
-        let ran = atoll(&["scrub", "--endpoint", &eu.url()]);
-        check(ran.out.contains("3 corrupt ranges repaired"), format!("{ran:?}"))
+        let output = atoll(&["scrub", "--endpoint", &eu.url()]);
+        check(
+            output.stdout.contains("3 corrupt ranges repaired"),
+            format!("{output:?}"),
+        )
     })
     .await;
     wait_until("no digest mismatches remain", async || {
@@ -342,41 +346,41 @@ async fn a_region_that_differs_takes_the_rows_of_the_others_or_of_the_one_that_i
     })
     .await;
     load.finish().await;
-    is_right(eu, 3).await;
+    assert_repaired(eu, 3).await;
     cluster.converged().await;
 
     // A region that cannot fetch the rows reports the failure, even while the command is waiting
     // for another region.
-    scrubbed(ap, 0, "no corruption found").await;
+    scrub_until(ap, 0, "no corruption found").await;
     ap.pause_all().await;
-    scrubbed(ap, 0, "not compared with region eu-west").await;
+    scrub_until(ap, 0, "not compared with region eu-west").await;
     let both = format!("{},{}", us.url(), ap.url());
     wait_until("the repair is rejected", async || {
-        let ran = atoll(&["repair", "--from", "us-east", "--endpoint", &both]);
-        let is_told = ran.out.contains("rejected: the link to us-east is down");
-        check(ran.code == Some(1) && is_told, format!("{ran:?}"))
+        let output = atoll(&["repair", "--from", "us-east", "--endpoint", &both]);
+        let is_reported = output.stdout.contains("rejected: the link to us-east is down");
+        check(output.code == Some(1) && is_reported, format!("{output:?}"))
     })
     .await;
     ap.resume_all().await;
-    scrubbed(ap, 0, "no corruption found\n").await;
+    scrub_until(ap, 0, "no corruption found\n").await;
 
     // Two regions that disagree have no majority.
     ap.stop().await;
     eu.stop().await;
-    make_wrong(&eu.data(), 2, true);
+    corrupt_registers(&eu.data(), 2, true);
     eu.start().await;
-    eu.waits_for_link("us-east", "up").await;
-    scrubbed(eu, 1, "there is no majority to resolve the difference").await;
+    eu.wait_for_link("us-east", "up").await;
+    scrub_until(eu, 1, "there is no majority to resolve the difference").await;
     atoll(&["repair", "--from", "nowhere", "--endpoint", &eu.url()]).expect(1);
-    changed(eu, &["repair", "--from", "us-east"]).await;
-    is_right(eu, 5).await;
+    run_until_success(eu, &["repair", "--from", "us-east"]).await;
+    assert_repaired(eu, 5).await;
     ap.start().await;
     cluster.converged().await;
     cluster.stop_and_verify().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_nodes_of_a_region_repair_each_other_whichever_leads() {
+async fn leaders_and_followers_are_repaired_within_region() {
     let cluster = Cluster::builder().regions(1).nodes(3).start().await;
     for number in 0..50 {
         cluster
@@ -386,33 +390,33 @@ async fn the_nodes_of_a_region_repair_each_other_whichever_leads() {
     }
     // Corrupts enough rows to cover both partitions that the node leads and partitions that it
     // follows.
-    for (node, is_in_digest) in cluster.nodes().iter().zip([false, true]) {
+    for (node, update_digest) in cluster.nodes().iter().zip([false, true]) {
         cluster.converged().await;
         node.stop().await;
-        make_wrong(&node.data(), 12, is_in_digest);
+        corrupt_registers(&node.data(), 12, update_digest);
         node.start().await;
-        scrubbed(node, 0, "12 corrupt ranges repaired").await;
+        scrub_until(node, 0, "12 corrupt ranges repaired").await;
         for number in 0..12 {
-            let right = format!("right {number}").into_bytes();
-            assert_eq!(node.get(&format!("k{number}")).await, Some(right));
+            let expected = format!("right {number}").into_bytes();
+            assert_eq!(node.get(&format!("k{number}")).await, Some(expected));
         }
     }
     cluster.converged().await;
     for node in cluster.nodes() {
-        node.waits_for_state("healthy").await;
+        node.wait_for_state("healthy").await;
     }
 
-    let (asked, away) = (&cluster.nodes()[0], &cluster.nodes()[1]);
-    away.stop().await;
-    scrubbed(asked, 0, "not compared with node us-east-2").await;
-    away.start().await;
-    scrubbed(asked, 0, "repaired\n").await;
+    let (running, stopped) = (&cluster.nodes()[0], &cluster.nodes()[1]);
+    stopped.stop().await;
+    scrub_until(running, 0, "not compared with node us-east-2").await;
+    stopped.start().await;
+    scrub_until(running, 0, "repaired\n").await;
     cluster.stop_and_verify().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn regions_whose_rows_are_refused_as_damaged_repair_them_at_once() {
-    let cluster = Cluster::of_single_nodes().await;
+async fn corrupt_resync_sources_repair_themselves_immediately() {
+    let cluster = Cluster::start_single_node_regions().await;
     let (us, eu, ap) = (cluster.us(), cluster.eu(), cluster.ap());
     let keys: Vec<String> = (0..50).map(|number| format!("{{one}}{number}")).collect();
     for key in &keys {
@@ -428,7 +432,7 @@ async fn regions_whose_rows_are_refused_as_damaged_repair_them_at_once() {
         region.start().await;
     }
     ap.start().await;
-    ap.waits_for_state("healthy").await;
+    ap.wait_for_state("healthy").await;
     for key in &keys {
         assert_eq!(ap.get(key).await.unwrap(), b"right");
     }

@@ -3,7 +3,7 @@
 use crate::harness::{Acknowledged, Cluster, Load, atoll};
 
 #[tokio::test(flavor = "multi_thread")]
-async fn nothing_acknowledged_is_lost_when_a_region_is_killed_under_load() {
+async fn acknowledged_writes_survive_region_crash() {
     let cluster = Cluster::start().await;
     let (us, eu) = (cluster.us(), cluster.eu());
     let mut all = Acknowledged::default();
@@ -11,26 +11,26 @@ async fn nothing_acknowledged_is_lost_when_a_region_is_killed_under_load() {
         let label = format!("round{round}");
         let killed = Load::start(us, &label, 6);
         let other = Load::start(eu, &label, 2);
-        killed.acknowledged(150 + 100 * round).await;
+        killed.wait_for_acknowledged(150 + 100 * round).await;
         // Waits for at least one full round of writes.
-        other.acknowledged(4).await;
+        other.wait_for_acknowledged(4).await;
         us.kill();
         let (killed, other) = (killed.finish().await, other.finish().await);
         assert!(killed.rounds() > 0 && other.rounds() > 0);
         us.start().await;
-        killed.survives_in(us).await;
+        killed.assert_present_in(us).await;
         all.merge(killed);
         all.merge(other);
     }
     cluster.converged().await;
     for region in cluster.regions() {
-        all.is_all_in(region).await;
+        all.assert_matches(region).await;
     }
     cluster.stop_and_verify().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn all_regions_killed_at_once_come_back_with_everything() {
+async fn acknowledged_writes_survive_crash_of_all_regions() {
     let cluster = Cluster::start().await;
     let mut all = Acknowledged::default();
     for round in 0..2 {
@@ -41,7 +41,7 @@ async fn all_regions_killed_at_once_come_back_with_everything() {
             .map(|region| Load::start(region, &label, 2))
             .collect();
         for load in &loads {
-            load.acknowledged(100).await;
+            load.wait_for_acknowledged(100).await;
         }
         for region in cluster.regions() {
             region.kill();
@@ -56,25 +56,25 @@ async fn all_regions_killed_at_once_come_back_with_everything() {
     }
     cluster.converged().await;
     for region in cluster.regions() {
-        all.is_all_in(region).await;
+        all.assert_matches(region).await;
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn sigterm_under_load_ends_cleanly_and_keeps_what_was_acknowledged() {
+async fn sigterm_under_load_exits_cleanly_and_keeps_acknowledged_writes() {
     let cluster = Cluster::start().await;
     let us = cluster.us();
     let load = Load::start(us, "term", 6);
-    load.acknowledged(200).await;
+    load.wait_for_acknowledged(200).await;
     us.stop().await;
     let acknowledged = load.finish().await;
-    let ran = atoll(&["verify", "--data", us.data().to_str().unwrap()]);
-    assert_eq!(ran.code, Some(0), "{} {}", ran.out, ran.err);
+    let output = atoll(&["verify", "--data", us.data().to_str().unwrap()]);
+    assert_eq!(output.code, Some(0), "{} {}", output.stdout, output.stderr);
     us.start().await;
-    acknowledged.survives_in(us).await;
+    acknowledged.assert_present_in(us).await;
     cluster.converged().await;
     for region in cluster.regions() {
-        acknowledged.is_all_in(region).await;
+        acknowledged.assert_matches(region).await;
     }
 }
 
@@ -84,12 +84,12 @@ async fn a_killed_receiver_applies_everything_exactly_once() {
     let (us, ap) = (cluster.us(), cluster.ap());
     let load = Load::start(us, "sender", 4);
     for round in 1..=3 {
-        load.acknowledged(150 * round).await;
+        load.wait_for_acknowledged(150 * round).await;
         ap.kill();
         ap.start().await;
     }
     let acknowledged = load.finish().await;
     cluster.converged().await;
-    acknowledged.is_all_in(ap).await;
+    acknowledged.assert_matches(ap).await;
     cluster.stop_and_verify().await;
 }

@@ -3,10 +3,10 @@
 
 use serde_json::{Value, json};
 
-use crate::harness::{Answer, Cluster, Region};
+use crate::harness::{Cluster, HttpResponse, Region};
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_delete_during_a_peers_outage_reaches_it_when_it_is_back() {
+async fn delete_reaches_peer_after_outage() {
     let cluster = Cluster::start().await;
     let (us, eu, ap) = (cluster.us(), cluster.eu(), cluster.ap());
     eu.put("register", "v").await;
@@ -14,8 +14,8 @@ async fn a_delete_during_a_peers_outage_reaches_it_when_it_is_back() {
     eu.change_set("set", &["a", "b"], &[]).await;
     eu.change_map("map", json!({ "f": 1, "g": 2 }), &[]).await;
     cluster.converged().await;
-    for way in ["stop", "kill"] {
-        match way {
+    for stop_mode in ["stop", "kill"] {
+        match stop_mode {
             "stop" => eu.stop().await,
             _ => eu.kill(),
         }
@@ -31,7 +31,7 @@ async fn a_delete_during_a_peers_outage_reaches_it_when_it_is_back() {
         eu.start().await;
         cluster.converged().await;
         for region in cluster.regions() {
-            assert_eq!(region.get("register").await, None, "{way} {}", region.id);
+            assert_eq!(region.get("register").await, None, "{stop_mode} {}", region.id);
             assert_eq!(region.count("counter").await, 0);
             assert_eq!(region.members("set").await, ["b"]);
             assert_eq!(region.fields("map").await, json!({ "g": 2 }));
@@ -52,29 +52,29 @@ async fn a_delete_during_a_peers_outage_reaches_it_when_it_is_back() {
 const KEYS: [&str; 3] = ["deleted-last", "written-last", "written-twice"];
 
 /// Asserts that the conflict log contains each losing version exactly once.
-async fn has_losers(region: &Region, earlier: &[Answer; 3], later: &[Answer; 3]) {
+async fn assert_conflicts_logged(region: &Region, earlier: &[HttpResponse; 3], later: &[HttpResponse; 3]) {
     let conflicts = region.conflicts().await;
     let expected = [
         ("concurrent_delete", json!("bG9zdA==")),
         ("delete_overruled", json!(null)),
         ("concurrent_write", json!("AP8=")),
     ];
-    for (place, (reason, value)) in expected.iter().enumerate() {
-        let of_key = |lost: &&Value| lost["key"] == KEYS[place];
-        let lost: Vec<_> = conflicts.iter().filter(of_key).collect();
+    for (index, (reason, value)) in expected.iter().enumerate() {
+        let matches_key = |lost: &&Value| lost["key"] == KEYS[index];
+        let lost: Vec<_> = conflicts.iter().filter(matches_key).collect();
         assert_eq!(lost.len(), 1, "{reason}: {conflicts:?}");
         assert_eq!(
             (&lost[0]["reason"], &lost[0]["value_base64"]),
             (&json!(reason), value)
         );
-        assert_eq!(lost[0]["loser"], earlier[place].header("atoll-version"));
-        assert_eq!(lost[0]["winner"], later[place].header("atoll-version"));
+        assert_eq!(lost[0]["loser"], earlier[index].header("atoll-version"));
+        assert_eq!(lost[0]["winner"], later[index].header("atoll-version"));
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_regions_write_apart_from_each_other_is_merged_and_what_loses_is_in_the_ledger() {
-    let cluster = Cluster::of_single_nodes().await;
+async fn concurrent_writes_merge_and_losing_versions_are_logged() {
+    let cluster = Cluster::start_single_node_regions().await;
     let (us, eu, ap) = (cluster.us(), cluster.eu(), cluster.ap());
     for key in KEYS {
         us.put(key, "before").await;
@@ -113,15 +113,15 @@ async fn what_regions_write_apart_from_each_other_is_merged_and_what_loses_is_in
         assert_eq!(region.members("set").await, ["added-again", "removed"]);
         let fields = region.fields("map").await;
         assert_eq!(fields, json!({ "updated": 2, "both": "eu" }));
-        has_losers(region, &earlier, &later).await;
+        assert_conflicts_logged(region, &earlier, &later).await;
     }
     // A write that has observed the winning version is not a conflict.
-    let known = us.conflicts().await.len();
+    let conflict_count = us.conflicts().await.len();
     ap.put(KEYS[2], "after").await;
     ap.change_set("set", &[], &["added-again", "removed"]).await;
     cluster.converged().await;
     assert_eq!(us.get(KEYS[2]).await.unwrap(), b"after");
     assert!(us.members("set").await.is_empty());
-    assert_eq!(us.conflicts().await.len(), known);
+    assert_eq!(us.conflicts().await.len(), conflict_count);
     cluster.stop_and_verify().await;
 }

@@ -17,7 +17,7 @@ struct Dev {
 
 impl Dev {
     async fn start(cluster: &Cluster, data: &Path, extra: &[&str]) -> Self {
-        let output = cluster.folder().join("dev.out");
+        let output = cluster.dir().join("dev.out");
         let file = File::create(&output).unwrap();
         let child = atoll_command()
             .args(["dev", "--config"])
@@ -31,11 +31,11 @@ impl Dev {
             .unwrap();
         let dev = Self { child, output };
         wait_until("all regions are serving", async || {
-            let said = dev.said();
-            if said.contains("3 regions are serving") {
+            let log = dev.read_output();
+            if log.contains("3 regions are serving") {
                 Ok(())
             } else {
-                Err(said)
+                Err(log)
             }
         })
         .await;
@@ -43,7 +43,7 @@ impl Dev {
         dev
     }
 
-    fn said(&self) -> String {
+    fn read_output(&self) -> String {
         // The file may end in a partially written character.
         String::from_utf8_lossy(&std::fs::read(&self.output).unwrap()).into_owned()
     }
@@ -55,8 +55,8 @@ impl Dev {
             self.child.try_wait().unwrap().ok_or("still running")
         })
         .await;
-        assert_eq!(status.code(), Some(0), "{}", self.said());
-        self.said()
+        assert_eq!(status.code(), Some(0), "{}", self.read_output());
+        self.read_output()
     }
 }
 
@@ -69,22 +69,22 @@ impl Drop for Dev {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn dev_serves_all_regions_keeps_the_data_and_starts_empty_when_asked_to() {
+async fn dev_serves_all_regions_and_keeps_data_unless_fresh() {
     let cluster = Cluster::prepare("").await;
-    let data = cluster.folder().join("dev");
+    let data = cluster.dir().join("dev");
     let dev = Dev::start(&cluster, &data, &[]).await;
     for region in cluster.regions() {
         region.put(region.id, "v").await;
-        assert!(dev.said().contains(&region.url()), "{}", dev.said());
+        assert!(dev.read_output().contains(&region.url()), "{}", dev.read_output());
     }
-    assert!(dev.said().contains("curl -X PUT"));
+    assert!(dev.read_output().contains("curl -X PUT"));
     let before = cluster.converged().await;
-    let said = dev.stop(Signal::INT).await;
-    assert!(!said.contains("ERROR") && !said.contains("panicked"), "{said}");
+    let log = dev.stop(Signal::INT).await;
+    assert!(!log.contains("ERROR") && !log.contains("panicked"), "{log}");
     for region in cluster.regions() {
-        let folder = data.join(region.node());
-        let ran = atoll(&["verify", "--data", folder.to_str().unwrap()]);
-        assert_eq!(ran.code, Some(0), "{} {}", ran.out, ran.err);
+        let dir = data.join(region.node());
+        let output = atoll(&["verify", "--data", dir.to_str().unwrap()]);
+        assert_eq!(output.code, Some(0), "{} {}", output.stdout, output.stderr);
     }
 
     let dev = Dev::start(&cluster, &data, &[]).await;
@@ -99,50 +99,50 @@ async fn dev_serves_all_regions_keeps_the_data_and_starts_empty_when_asked_to() 
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn dev_puts_the_distances_of_its_configuration_between_the_regions() {
+async fn dev_applies_configured_wan_latency() {
     let links = "[[link]]\nbetween = [\"us-east\", \"eu-west\"]\nround_trip_ms = 120\n";
     let cluster = Cluster::prepare(links).await;
-    let data = cluster.folder().join("dev");
+    let data = cluster.dir().join("dev");
     let dev = Dev::start(&cluster, &data, &["--wan", "--wan-control", "127.0.0.1:0"]).await;
     // The measured latency is never below the configured value. On a link with no configured
     // latency, a busy machine may inflate the first measurements.
     let us = cluster.us();
-    us.waits_for_peer("ap-south", "with low latency", |shown| {
-        shown["rtt_ms"].as_f64().is_some_and(|ms| ms < 120.0)
+    us.wait_for_peer("ap-south", "with low latency", |peer_status| {
+        peer_status["rtt_ms"].as_f64().is_some_and(|ms| ms < 120.0)
     })
     .await;
-    let measured = |shown: &Value| shown["rtt_ms"].is_f64();
+    let measured = |peer_status: &Value| peer_status["rtt_ms"].is_f64();
     let far = us
-        .waits_for_peer("eu-west", "with a measured round-trip time", measured)
+        .wait_for_peer("eu-west", "with a measured round-trip time", measured)
         .await;
     assert!(far["rtt_ms"].as_f64().unwrap() >= 120.0, "{far}");
 
-    let said = dev.said();
-    let (_, after) = said.split_once("--control ").unwrap();
+    let log = dev.read_output();
+    let (_, after) = log.split_once("--control ").unwrap();
     let control = after.lines().next().unwrap();
     let change = |command: &str| {
-        let ran = atoll(&["wan", command, "us-east", "eu-west", "--control", control]);
-        ran.expect(0);
+        let output = atoll(&["wan", command, "us-east", "eu-west", "--control", control]);
+        output.expect(0);
     };
     change("cut");
-    cluster.us().waits_for_link("eu-west", "down").await;
-    cluster.us().waits_for_link("ap-south", "up").await;
+    cluster.us().wait_for_link("eu-west", "down").await;
+    cluster.us().wait_for_link("ap-south", "up").await;
     cluster.us().put("k", "v").await;
     change("heal");
     cluster.linked().await;
     cluster.converged().await;
-    let said = dev.stop(Signal::INT).await;
-    assert!(!said.contains("ERROR") && !said.contains("panicked"), "{said}");
+    let log = dev.stop(Signal::INT).await;
+    assert!(!log.contains("ERROR") && !log.contains("panicked"), "{log}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn dev_removes_no_folder_that_it_has_not_made() {
+async fn dev_does_not_delete_unrelated_directory() {
     let cluster = Cluster::prepare("").await;
-    let data = cluster.folder().join("precious");
+    let data = cluster.dir().join("precious");
     std::fs::create_dir(&data).unwrap();
     std::fs::write(data.join("thesis.tex"), "years of work").unwrap();
     let config = cluster.us().config();
-    let ran = atoll(&[
+    let output = atoll(&[
         "dev",
         "--fresh",
         "--config",
@@ -150,48 +150,49 @@ async fn dev_removes_no_folder_that_it_has_not_made() {
         "--data",
         data.to_str().unwrap(),
     ]);
-    ran.expect(1).says(&["precious", "--fresh"]);
+    output.expect(1).expect_stderr(&["precious", "--fresh"]);
     assert!(data.join("thesis.tex").exists());
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn dev_names_the_port_that_is_taken_and_leaves_nothing_running() {
+async fn dev_reports_port_in_use_and_exits() {
     let cluster = Cluster::prepare("").await;
     let taken = std::net::TcpListener::bind(("127.0.0.1", cluster.ap().port)).unwrap();
-    let data = cluster.folder().join("dev");
+    let data = cluster.dir().join("dev");
     let config = cluster.us().config();
-    let ran = atoll(&[
+    let output = atoll(&[
         "dev",
         "--config",
         config.to_str().unwrap(),
         "--data",
         data.to_str().unwrap(),
     ]);
-    ran.expect(1)
-        .says(&[&format!("127.0.0.1:{} is in use", cluster.ap().port), "ap-south"]);
+    output
+        .expect(1)
+        .expect_stderr(&[&format!("127.0.0.1:{} is in use", cluster.ap().port), "ap-south"]);
     drop(taken);
     let dev = Dev::start(&cluster, &data, &[]).await;
     dev.stop(Signal::INT).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn dev_refuses_numbers_of_nodes_that_it_cannot_run_and_touches_nothing() {
+async fn dev_rejects_invalid_node_counts() {
     let cluster = Cluster::prepare("").await;
-    let data = cluster.folder().join("dev");
+    let data = cluster.dir().join("dev");
     let dev = |extra: &[&str]| {
         let config = cluster.us().config();
-        let place = [
+        let path_args = [
             "--config",
             config.to_str().unwrap(),
             "--data",
             data.to_str().unwrap(),
         ];
-        atoll(&[&["dev"], place.as_slice(), extra].concat())
+        atoll(&[&["dev"], path_args.as_slice(), extra].concat())
     };
     for number in ["0", "10", "three"] {
         dev(&["--nodes", number])
             .expect(2)
-            .says(&["--nodes", "from 1 to 9"]);
+            .expect_stderr(&["--nodes", "from 1 to 9"]);
     }
     assert!(
         !data.exists(),

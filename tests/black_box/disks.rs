@@ -18,14 +18,14 @@ struct Volume(TempDir);
 impl Volume {
     /// Mounts the volume. Prints a message and returns `None` if mounting is not permitted.
     fn mount(bytes: u64) -> Option<Self> {
-        let folder = TempDir::new().unwrap();
+        let dir = TempDir::new().unwrap();
         let size = format!("size={bytes}");
         let mounted = Command::new("mount")
             .args(["-t", "tmpfs", "-o", &size, "tmpfs"])
-            .arg(folder.path())
+            .arg(dir.path())
             .output();
         match mounted {
-            Ok(output) if output.status.success() => Some(Self(folder)),
+            Ok(output) if output.status.success() => Some(Self(dir)),
             Ok(output) => {
                 println!(
                     "skipped: cannot mount a tmpfs: {}",
@@ -45,7 +45,7 @@ impl Volume {
     }
 
     /// Grows a ballast file until at most `free_bytes` remain free, and returns its path.
-    fn fill_but(&self, free_bytes: u64) -> PathBuf {
+    fn fill_leaving(&self, free_bytes: u64) -> PathBuf {
         let path = self.path().join("filler");
         let mut file = std::fs::OpenOptions::new()
             .create(true)
@@ -83,7 +83,7 @@ impl Drop for Volume {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn writes_on_a_full_disk_are_refused_and_come_back_without_a_restart() {
+async fn full_disk_rejects_writes_and_recovers_without_restart() {
     let Some(volume) = Volume::mount(96 * 1024 * 1024) else {
         return;
     };
@@ -99,57 +99,57 @@ async fn writes_on_a_full_disk_are_refused_and_come_back_without_a_restart() {
     let mut all = crate::harness::Acknowledged::default();
     for round in 0..2 {
         let load = Load::start(us, &format!("round{round}"), 4);
-        load.acknowledged(200).await;
+        load.wait_for_acknowledged(200).await;
         // Leaves half of the reserve, which is more than the load can write before the next disk
         // space check. Client writes are rejected, but the store does not run out of space yet.
-        let filler = volume.fill_but(RESERVE / 2);
-        let refusal = wait_until("writes are rejected", async || {
-            let answer = us.call("PUT", "/v1/data/shop/registers/full", "x").await;
-            if answer.status == 503 {
-                Ok(answer)
+        let ballast = volume.fill_leaving(RESERVE / 2);
+        let rejection = wait_until("writes are rejected", async || {
+            let response = us.call("PUT", "/v1/data/shop/registers/full", "x").await;
+            if response.status == 503 {
+                Ok(response)
             } else {
-                Err(answer.status)
+                Err(response.status)
             }
         })
         .await;
-        let refusal = refusal.problem(503, "unavailable");
-        assert!(refusal.text().contains("free"), "{}", refusal.text());
+        let rejection = rejection.problem(503, "unavailable");
+        assert!(rejection.text().contains("free"), "{}", rejection.text());
         // Waits for two rejections per client on average, so that the rejected writes include set
         // members.
-        load.refused(8).await;
+        load.wait_for_rejected(8).await;
         volume.fill();
         // Reads continue, and the node reports the problem.
         assert_eq!(us.get("k").await.unwrap(), b"before");
         assert!(us.keys("shop").await.contains(&"k".to_owned()));
         us.call("GET", "/health/live", "").await.expect(200);
         wait_until("the region health check fails", async || {
-            let answer = us.call("GET", "/health/region", "").await;
-            if answer.status == 503 {
+            let response = us.call("GET", "/health/region", "").await;
+            if response.status == 503 {
                 Ok(())
             } else {
-                Err(answer.text())
+                Err(response.text())
             }
         })
         .await;
-        us.waits_for_state("unhealthy").await;
+        us.wait_for_state("unhealthy").await;
         // The other regions are unaffected. Their writes reach us-east later.
         eu.put("elsewhere", round.to_string()).await;
         cluster.converged_among(&[1, 2]).await;
         // Writes keep being rejected for as long as the load runs.
         let acknowledged = load.finish().await;
-        assert!(!acknowledged.refused.is_empty());
-        std::fs::remove_file(filler).unwrap();
+        assert!(!acknowledged.rejected.is_empty());
+        std::fs::remove_file(ballast).unwrap();
         wait_until("writes are accepted again", async || {
-            let answer = us.call("PUT", "/v1/data/shop/registers/full", "y").await;
-            if answer.status == 204 {
+            let response = us.call("PUT", "/v1/data/shop/registers/full", "y").await;
+            if response.status == 204 {
                 Ok(())
             } else {
-                Err(answer.text())
+                Err(response.text())
             }
         })
         .await;
-        us.waits_for_state("healthy").await;
-        acknowledged.survives_in(us).await;
+        us.wait_for_state("healthy").await;
+        acknowledged.assert_present_in(us).await;
         all.merge(acknowledged);
         cluster.converged().await;
         assert_eq!(us.get("elsewhere").await.unwrap(), round.to_string().as_bytes());
@@ -158,7 +158,7 @@ async fn writes_on_a_full_disk_are_refused_and_come_back_without_a_restart() {
     us.start().await;
     cluster.converged().await;
     for region in cluster.regions() {
-        all.is_all_in(region).await;
+        all.assert_matches(region).await;
     }
     cluster.stop_and_verify().await;
 }

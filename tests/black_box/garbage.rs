@@ -7,7 +7,7 @@ use std::time::SystemTime;
 
 use atoll::model::ids::{Incarnation, PartitionCount};
 use atoll::model::limits;
-use atoll::transport::certificates::{CertificateFolder, NodeCertificates};
+use atoll::transport::certificates::{CertificateDir, NodeCertificates};
 use atoll::transport::tls::tls_configs;
 use atoll::wire::messages::{Introduction, Message, PROTOCOL_VERSION};
 use quinn::crypto::rustls::QuicClientConfig;
@@ -16,9 +16,9 @@ use rustls::time_provider::DefaultTimeProvider;
 
 use crate::harness::{Cluster, Region, check, wait_until};
 
-/// Opens a raw QUIC connection using the certificate of `by`.
-async fn connect(cluster: &Cluster, by: &Region, to: &Region) -> Connection {
-    let files = CertificateFolder::new(by.certificates()).node(by.node().parse().unwrap());
+/// Opens a raw QUIC connection using the certificate of `from`.
+async fn connect(cluster: &Cluster, from: &Region, to: &Region) -> Connection {
+    let files = CertificateDir::new(from.certificates()).node(from.node().parse().unwrap());
     let certificates = NodeCertificates::load(&files, SystemTime::now()).unwrap();
     let time: Arc<dyn rustls::time_provider::TimeProvider> = Arc::new(DefaultTimeProvider);
     let tls = tls_configs(&certificates, &time).unwrap();
@@ -54,8 +54,8 @@ fn frame(payload: &[u8]) -> Vec<u8> {
 
 /// Returns hello messages that do not match eu-west's certificate or this cluster, each with its
 /// expected rejection reason.
-fn wrong_hellos(cluster: &Cluster) -> [(Introduction, &'static str); 3] {
-    let honest = Introduction {
+fn invalid_hellos(cluster: &Cluster) -> [(Introduction, &'static str); 3] {
+    let valid = Introduction {
         protocol_min: PROTOCOL_VERSION,
         protocol_max: PROTOCOL_VERSION,
         software: "a test".to_owned(),
@@ -67,12 +67,12 @@ fn wrong_hellos(cluster: &Cluster) -> [(Introduction, &'static str); 3] {
         boot_id: 1,
         auth_key: None,
     };
-    let mut other_cluster = honest.clone();
+    let mut other_cluster = valid.clone();
     other_cluster.cluster = "elsewhere".parse().unwrap();
-    let mut impostor = honest.clone();
+    let mut impostor = valid.clone();
     impostor.region = "ap-south".parse().unwrap();
     impostor.node = "ap-south-1".parse().unwrap();
-    let mut newer = honest;
+    let mut newer = valid;
     newer.protocol_min = 1000;
     newer.protocol_max = 1001;
     [
@@ -83,7 +83,7 @@ fn wrong_hellos(cluster: &Cluster) -> [(Introduction, &'static str); 3] {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_a_node_of_the_cluster_says_wrongly_closes_its_connection_and_nothing_else() {
+async fn protocol_violation_closes_only_offending_connection() {
     let cluster = Cluster::start().await;
     let (us, eu) = (cluster.us(), cluster.eu());
     eu.stop().await;
@@ -98,26 +98,26 @@ async fn what_a_node_of_the_cluster_says_wrongly_closes_its_connection_and_nothi
     ] {
         let (code, reason) = send(&connect(&cluster, eu, us).await, &bytes).await;
         assert!(code == 3 && reason.contains(words), "{code}: {reason}");
-        us.waits_for_log(words).await;
+        us.wait_for_log(words).await;
     }
     // Sends a partial frame and then stalls.
     let half = [200, 0, 0, 0, 1, 2, 3];
     let (_, reason) = send(&connect(&cluster, eu, us).await, &half).await;
     assert!(reason.contains("no hello"), "{reason}");
 
-    for (hello, words) in wrong_hellos(&cluster) {
+    for (hello, words) in invalid_hellos(&cluster) {
         let bytes = frame(&Message::Hello(hello).encode());
         // Retries like a real node. Status reports only the latest error, which may come from
         // us-east's own attempts to dial eu-west.
         wait_until("status reports the rejection reason", async || {
             let (code, reason) = send(&connect(&cluster, eu, us).await, &bytes).await;
             assert!(code == 1 && reason.contains(words), "{code}: {reason}");
-            let shown = us.peer("eu-west").await;
-            let error = shown["last_error"].as_str().unwrap_or_default();
-            check(error.contains(words), &shown)
+            let peer_status = us.peer("eu-west").await;
+            let error = peer_status["last_error"].as_str().unwrap_or_default();
+            check(error.contains(words), &peer_status)
         })
         .await;
-        us.waits_for_log(words).await;
+        us.wait_for_log(words).await;
     }
     us.put("k", "v").await;
     cluster.converged_among(&[0, 2]).await;
@@ -127,7 +127,7 @@ async fn what_a_node_of_the_cluster_says_wrongly_closes_its_connection_and_nothi
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn datagrams_of_nobody_do_no_harm() {
+async fn garbage_datagrams_are_ignored() {
     let cluster = Cluster::start().await;
     let us = cluster.us();
     let socket = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
@@ -147,12 +147,12 @@ async fn datagrams_of_nobody_do_no_harm() {
     wait_until("the node is serving", async || {
         us.try_call("GET", "/health/ready", &[], Vec::new())
             .await
-            .map(|answer| answer.expect(200))
+            .map(|response| response.expect(200))
     })
     .await;
     us.put("k", "v").await;
     cluster.converged().await;
     for region in cluster.regions().iter().skip(1) {
-        us.waits_for_idle(region.id).await;
+        us.wait_for_idle(region.id).await;
     }
 }

@@ -13,21 +13,21 @@ use hyper::body::Bytes;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 
-use crate::harness::{Cluster, DEADLINE, Ran, Region, atoll, atoll_with_input, check, wait_until};
+use crate::harness::{Cluster, CommandOutput, DEADLINE, Region, atoll, atoll_with_input, check, wait_until};
 
 /// Issues a certificate for 127.0.0.1, first creating a CA if the directory has none.
-fn issue(cluster: &Cluster, folder: &Path) {
-    let dir = folder.to_str().unwrap();
-    if !folder.join("ca.pem").exists() {
+fn issue(cluster: &Cluster, certs_dir: &Path) {
+    let dir = certs_dir.to_str().unwrap();
+    if !certs_dir.join("ca.pem").exists() {
         atoll(&["certs", "init", "--cluster", &cluster.name, "--dir", dir]).expect(0);
     }
     atoll(&["certs", "https", "--host", "127.0.0.1", "--dir", dir]).expect(0);
 }
 
-/// Installs the HTTPS certificate from `folder` on the node.
-fn copy(folder: &Path, node: &Region) {
+/// Installs the HTTPS certificate from `certs_dir` on the node.
+fn copy(certs_dir: &Path, node: &Region) {
     for file in ["https.key", "https.pem"] {
-        std::fs::copy(folder.join(file), node.certificates().join(file)).unwrap();
+        std::fs::copy(certs_dir.join(file), node.certificates().join(file)).unwrap();
     }
 }
 
@@ -35,41 +35,41 @@ fn url(node: &Region) -> String {
     node.url().replace("http:", "https:")
 }
 
-/// Runs a command against the node, trusting the CAs in `authorities`.
-fn at(node: &Region, authorities: &Path, arguments: &[&str]) -> Ran {
-    let (url, authorities) = (url(node), authorities.to_str().unwrap());
-    let arguments = [arguments, &["--endpoint", &url, "--ca", authorities]].concat();
+/// Runs a command against the node, trusting the CAs in `ca_bundle`.
+fn run_with_ca(node: &Region, ca_bundle: &Path, arguments: &[&str]) -> CommandOutput {
+    let (url, ca_bundle) = (url(node), ca_bundle.to_str().unwrap());
+    let arguments = [arguments, &["--endpoint", &url, "--ca", ca_bundle]].concat();
     tokio::task::block_in_place(|| atoll(&arguments))
 }
 
 /// Starts only us-east, with HTTPS. Returns the cluster and the path of the CA certificate.
 async fn start() -> (Cluster, PathBuf) {
     let cluster = Cluster::prepare("[https]\n").await;
-    let certificates = cluster.folder().join("certs");
+    let certificates = cluster.dir().join("certs");
     issue(&cluster, &certificates);
-    let (us, authority) = (cluster.us(), certificates.join("ca.pem"));
+    let (us, ca_path) = (cluster.us(), certificates.join("ca.pem"));
     copy(&certificates, us);
-    us.spawn(&["--begin-empty"]);
+    us.spawn(&["--start-empty"]);
     wait_until("the node accepts writes", async || {
-        let ran = at(us, &authority, &["put", "shop", "k", "v"]);
-        check(ran.code == Some(0), ran.err)
+        let output = run_with_ca(us, &ca_path, &["put", "shop", "k", "v"]);
+        check(output.code == Some(0), output.stderr)
     })
     .await;
-    (cluster, authority)
+    (cluster, ca_path)
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn commands_and_other_clients_are_served_and_others_told_why_not() {
-    let (cluster, authority) = start().await;
+async fn https_clients_are_served_and_misconfigured_clients_get_errors() {
+    let (cluster, ca_path) = start().await;
     let us = cluster.us();
-    let shown = at(us, &authority, &["get", "shop", "k"]).expect(0);
-    assert_eq!(shown.out.trim_end(), "v");
+    let output = run_with_ca(us, &ca_path, &["get", "shop", "k"]).expect(0);
+    assert_eq!(output.stdout.trim_end(), "v");
     for mix in ["put", "get"] {
         let size = ["--requests", "500", "--keys", "10", "--value-bytes", "100000"];
         let bench = [&["bench", mix, "--warm-up-seconds", "0"][..], &size].concat();
-        at(us, &authority, &bench).expect(0);
+        run_with_ca(us, &ca_path, &bench).expect(0);
     }
-    let (url, ca) = (url(us), authority.to_str().unwrap());
+    let (url, ca) = (url(us), ca_path.to_str().unwrap());
     let load = ["load", "-", "--namespace", "shop", "--endpoint", &url, "--ca", ca];
     atoll_with_input(&load, b"a\t1\nb\t2\n").expect(0);
     // These commands infer HTTPS from the configuration.
@@ -78,17 +78,22 @@ async fn commands_and_other_clients_are_served_and_others_told_why_not() {
     let health = ["health", "ready", "--node", "us-east-1"];
     atoll(&[&health[..], &config].concat()).expect(0);
     let status = atoll(&[&["status"][..], &config].concat());
-    assert!(status.out.contains("us-east-1"), "{} {}", status.out, status.err);
+    assert!(
+        status.stdout.contains("us-east-1"),
+        "{} {}",
+        status.stdout,
+        status.stderr
+    );
 
     atoll(&["get", "shop", "k", "--endpoint", &url])
         .expect(1)
-        .says(&["cannot trust", "--ca"]);
+        .expect_stderr(&["cannot trust", "--ca"]);
     atoll(&["get", "shop", "k", "--endpoint", &us.url()])
         .expect(1)
-        .says(&["https://"]);
-    let answer = us.call("GET", "/v1/data", "").await;
-    let answer = answer.problem(400, "invalid_request");
-    assert!(answer.text().contains("https://"), "{}", answer.text());
+        .expect_stderr(&["https://"]);
+    let response = us.call("GET", "/v1/data", "").await;
+    let response = response.problem(400, "invalid_request");
+    assert!(response.text().contains("https://"), "{}", response.text());
 
     let key = format!("{url}/v1/data/shop/registers/by-curl");
     let curl = |arguments: &[&str]| {
@@ -109,8 +114,8 @@ async fn commands_and_other_clients_are_served_and_others_told_why_not() {
 
 /// Writes over keep-alive connections until stopped and returns the number of writes. Every request
 /// must succeed on the first attempt.
-async fn write_without_retries(url: String, authorities: PathBuf, is_stopped: Arc<AtomicBool>) -> u64 {
-    let tls = ClientTls::new("127.0.0.1", Some(&authorities)).unwrap();
+async fn write_without_retries(url: String, ca_bundle: PathBuf, is_stopped: Arc<AtomicBool>) -> u64 {
+    let tls = ClientTls::new("127.0.0.1", Some(&ca_bundle)).unwrap();
     let client = http_client(Some(tls), DEADLINE);
     let mut writes = 0;
     while !is_stopped.load(Ordering::Relaxed) {
@@ -123,15 +128,15 @@ async fn write_without_retries(url: String, authorities: PathBuf, is_stopped: Ar
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_certificate_is_renewed_and_no_request_is_lost() {
-    let (cluster, authority) = start().await;
+async fn certificate_renewal_loses_no_requests() {
+    let (cluster, ca_path) = start().await;
     let us = cluster.us();
     // Uses a different CA so that clients can distinguish the two certificates.
-    let other = cluster.folder().join("other");
+    let other = cluster.dir().join("other");
     issue(&cluster, &other);
-    let both = cluster.folder().join("both.pem");
+    let both = cluster.dir().join("both.pem");
     let read = |path: &Path| std::fs::read_to_string(path).unwrap();
-    std::fs::write(&both, read(&authority) + &read(&other.join("ca.pem"))).unwrap();
+    std::fs::write(&both, read(&ca_path) + &read(&other.join("ca.pem"))).unwrap();
     let is_stopped = Arc::new(AtomicBool::new(false));
     let writing = write_without_retries(url(us), both.clone(), Arc::clone(&is_stopped));
     let writing = tokio::spawn(writing);
@@ -140,41 +145,41 @@ async fn a_certificate_is_renewed_and_no_request_is_lost() {
     let path = us.certificates().join("https.pem");
     let good = read(&path);
     std::fs::write(&path, &good[..good.len() / 2]).unwrap();
-    us.waits_for_log("cannot reload the HTTPS certificate").await;
-    at(us, &authority, &["put", "shop", "k", "old"]).expect(0);
+    us.wait_for_log("cannot reload the HTTPS certificate").await;
+    run_with_ca(us, &ca_path, &["put", "shop", "k", "old"]).expect(0);
 
     copy(&other, us);
     wait_until("the node presents the new certificate", async || {
         // Clients that connect during the reload are also served.
-        at(us, &both, &["put", "shop", "k", "new"]).expect(0);
-        let ran = at(us, &other.join("ca.pem"), &["get", "shop", "k"]);
-        check(ran.code == Some(0), ran.err)
+        run_with_ca(us, &both, &["put", "shop", "k", "new"]).expect(0);
+        let output = run_with_ca(us, &other.join("ca.pem"), &["get", "shop", "k"]);
+        check(output.code == Some(0), output.stderr)
     })
     .await;
-    at(us, &authority, &["get", "shop", "k"]).expect(1);
+    run_with_ca(us, &ca_path, &["get", "shop", "k"]).expect(1);
     is_stopped.store(true, Ordering::Relaxed);
     assert!(writing.await.unwrap() > 0);
     us.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn who_stops_in_the_handshake_is_given_up_and_stops_nobody() {
-    let (cluster, authority) = start().await;
+async fn stalled_handshakes_time_out_without_blocking_others() {
+    let (cluster, ca_path) = start().await;
     let us = cluster.us();
-    let mut silent = Vec::new();
+    let mut stalled = Vec::new();
     for number in 0..200 {
         let mut connection = TcpStream::connect(("127.0.0.1", us.port)).await.unwrap();
         // Half of the clients send a partial handshake.
-        let begun: &[u8] = if number % 2 == 0 { &[22, 3, 1, 2] } else { &[] };
-        connection.write_all(begun).await.unwrap();
-        silent.push(connection);
+        let partial_hello: &[u8] = if number % 2 == 0 { &[22, 3, 1, 2] } else { &[] };
+        connection.write_all(partial_hello).await.unwrap();
+        stalled.push(connection);
     }
-    at(us, &authority, &["get", "shop", "k"]).expect(0);
+    run_with_ca(us, &ca_path, &["get", "shop", "k"]).expect(0);
     // The handshake timeout is much shorter than the idle timeout.
-    for mut connection in silent {
-        let mut last_words = Vec::new();
-        let ended = tokio::time::timeout(DEADLINE, connection.read_to_end(&mut last_words));
-        ended.await.expect("the node closes the connection").unwrap();
+    for mut connection in stalled {
+        let mut received = Vec::new();
+        let closed = tokio::time::timeout(DEADLINE, connection.read_to_end(&mut received));
+        closed.await.expect("the node closes the connection").unwrap();
     }
     us.stop().await;
 }

@@ -2,13 +2,13 @@
 
 use std::fs;
 
-use crate::harness::{Cluster, atoll, atoll_command, check, free_port, ran, wait_until};
+use crate::harness::{Cluster, atoll, atoll_command, check, command_output, free_port, wait_until};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_login_remembers_its_certificate_authority() {
     let cluster = Cluster::builder().regions(1).nodes(1).tables("[https]\n");
     let cluster = cluster.prepare().await;
-    let (us, root) = (cluster.us(), cluster.folder());
+    let (us, root) = (cluster.us(), cluster.dir());
     let s3 = format!("s3 = \"127.0.0.1:{}\"\nquic =", free_port());
     us.edit_config(|text| text.replace("quic =", &s3));
     let issuer = root.join("issuer");
@@ -27,15 +27,15 @@ async fn a_login_remembers_its_certificate_authority() {
         command.env("ATOLL_ENDPOINT", us.url().replace("http:", "https:"));
         command
     };
-    let run = |line: &str| ran(&command(line).output().unwrap());
+    let run = |line: &str| command_output(&command(line).output().unwrap());
     wait_until("the login succeeds", async || {
         let mut login = command("login --auth-key auth.key --ca ca.pem");
-        let login = ran(&login.current_dir(&issuer).output().unwrap());
-        check(login.code == Some(0), login.err)
+        let login = command_output(&login.current_dir(&issuer).output().unwrap());
+        check(login.code == Some(0), login.stderr)
     })
     .await;
     fs::remove_file(issuer.join("ca.pem")).unwrap();
-    let created = run("key create ada --role admin").expect(0).out;
+    let created = run("key create ada --role admin").expect(0).stdout;
     let key = created
         .lines()
         .find_map(|line| line.strip_prefix("key "))
@@ -44,7 +44,7 @@ async fn a_login_remembers_its_certificate_authority() {
     // Logging in again without --ca keeps the saved CA.
     fs::write(root.join("key"), key).unwrap();
     let key = fs::File::open(root.join("key")).unwrap();
-    ran(&command("login").stdin(key).output().unwrap()).expect(0);
+    command_output(&command("login").stdin(key).output().unwrap()).expect(0);
     for line in [
         "put shop k v",
         "status",
@@ -52,20 +52,22 @@ async fn a_login_remembers_its_certificate_authority() {
         "object list photos",
         "bench put --requests 5 --warm-up-seconds 0",
     ] {
-        assert!(!run(line).expect(0).err.contains("plaintext"), "{line}");
+        assert!(!run(line).expect(0).stderr.contains("plaintext"), "{line}");
     }
     let mut health = command("health live --node us-east-1 --config");
-    ran(&health
-        .arg(us.config())
-        .env_remove("ATOLL_ENDPOINT")
-        .output()
-        .unwrap())
+    command_output(
+        &health
+            .arg(us.config())
+            .env_remove("ATOLL_ENDPOINT")
+            .output()
+            .unwrap(),
+    )
     .expect(0);
     run("bench put --requests 5 --endpoint https://127.0.0.1:1,ENDPOINT"
         .replace("ENDPOINT", &us.url().replace("http:", "https:"))
         .as_str())
     .expect(1)
-    .says(&["different saved logins"]);
+    .expect_stderr(&["different saved logins"]);
 }
 
 #[test]
@@ -79,7 +81,10 @@ fn commands_warn_once_before_sending_a_key_in_plaintext_to_another_host() {
         command
             .env("XDG_CONFIG_HOME", directory.path())
             .env("ATOLL_KEY", key);
-        ran(&command.output().unwrap()).err.matches("plaintext").count()
+        command_output(&command.output().unwrap())
+            .stderr
+            .matches("plaintext")
+            .count()
     };
     let key = "0123456789abcdef0123.secret";
     for line in [

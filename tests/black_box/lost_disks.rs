@@ -6,8 +6,8 @@ use std::sync::Arc;
 use crate::harness::{Cluster, Region, check, wait_until};
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_region_on_an_empty_disk_is_a_new_incarnation_and_gets_its_data_back() {
-    let cluster = Cluster::of_single_nodes().await;
+async fn region_on_empty_disk_recovers_as_new_incarnation() {
+    let cluster = Cluster::start_single_node_regions().await;
     let (us, eu, ap) = (cluster.us(), cluster.eu(), cluster.ap());
     // While ap-south is down, eu-west retains all of the following writes in its log.
     ap.kill();
@@ -17,14 +17,14 @@ async fn a_region_on_an_empty_disk_is_a_new_incarnation_and_gets_its_data_back()
     }
     eu.add("counter", 100).await;
     cluster.converged_among(&[0, 1]).await;
-    let first_life = us.status().await["incarnation"].as_u64().unwrap();
+    let first_incarnation = us.status().await["incarnation"].as_u64().unwrap();
 
     us.kill();
     std::fs::remove_dir_all(us.data()).unwrap();
     // Incarnation numbers have a resolution of one second.
     tokio::time::sleep(std::time::Duration::from_millis(1100)).await;
     us.start().await;
-    assert!(us.status().await["incarnation"].as_u64().unwrap() > first_life);
+    assert!(us.status().await["incarnation"].as_u64().unwrap() > first_incarnation);
     // Writes before recovery completes. The new dots must not collide with those of the first
     // incarnation.
     us.put("k0", "of the second life").await;
@@ -46,7 +46,7 @@ async fn a_region_on_an_empty_disk_is_a_new_incarnation_and_gets_its_data_back()
 }
 
 /// Waits until the regions' logs are empty, so that log shipping cannot recover earlier writes.
-async fn logs_are_cut(regions: &[&Arc<Region>]) {
+async fn wait_for_log_truncation(regions: &[&Arc<Region>]) {
     for region in regions {
         wait_until("the log is truncated", async || {
             let bytes = region.status().await["log_bytes"].clone();
@@ -57,16 +57,16 @@ async fn logs_are_cut(regions: &[&Arc<Region>]) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_empty_region_never_says_that_there_is_nothing_and_gets_all_rows() {
-    gets_all_rows(Cluster::of_single_nodes().await).await;
+async fn empty_region_resyncs_without_reporting_keys_as_absent() {
+    assert_resync_after_disk_loss(Cluster::start_single_node_regions().await).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_region_of_three_nodes_that_has_lost_all_disks_gets_all_rows() {
-    gets_all_rows(Cluster::builder().nodes(3).start().await).await;
+async fn three_node_region_resyncs_after_losing_all_disks() {
+    assert_resync_after_disk_loss(Cluster::builder().nodes(3).start().await).await;
 }
 
-async fn gets_all_rows(cluster: Cluster) {
+async fn assert_resync_after_disk_loss(cluster: Cluster) {
     let (us, eu, ap) = (cluster.us(), cluster.eu(), cluster.ap());
     us.call("PUT", "/v1/data/shop", r#"{"conflict_policy": "siblings"}"#)
         .await
@@ -82,7 +82,7 @@ async fn gets_all_rows(cluster: Cluster) {
     cluster.converged().await;
     eu.delete("k99").await;
     cluster.converged().await;
-    logs_are_cut(&[us, eu]).await;
+    wait_for_log_truncation(&[us, eu]).await;
 
     let lost = cluster.nodes_of("ap-south");
     for node in lost {
@@ -91,19 +91,19 @@ async fn gets_all_rows(cluster: Cluster) {
     }
     futures_util::future::join_all(lost.iter().map(|node| node.start())).await;
     // Sends requests immediately after the restart, while other regions write.
-    let first = ("if-none-match", "*");
+    let if_absent = ("if-none-match", "*");
     let path = "/v1/data/shop/registers/k1";
-    let answer = ap
-        .try_call("PUT", path, &[first], b"mine".to_vec())
+    let response = ap
+        .try_call("PUT", path, &[if_absent], b"mine".to_vec())
         .await
         .unwrap();
-    answer.problem(412, "precondition_failed");
+    response.problem(412, "precondition_failed");
     assert_eq!(ap.get("k0").await.unwrap(), b"v0");
     assert_eq!(ap.count("counter").await, 37);
     us.put("k2", "later").await;
     ap.put("k3", "from ap").await;
 
-    ap.waits_for_state("healthy").await;
+    ap.wait_for_state("healthy").await;
     cluster.converged().await;
     assert_eq!(ap.get("k1").await.unwrap(), b"v1");
     assert_eq!(ap.get("k2").await.unwrap(), b"later");
@@ -117,11 +117,11 @@ async fn gets_all_rows(cluster: Cluster) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_empty_region_waits_for_a_region_that_may_have_its_data() {
-    let cluster = Cluster::of_single_nodes().await;
+    let cluster = Cluster::start_single_node_regions().await;
     let (us, eu, ap) = (cluster.us(), cluster.eu(), cluster.ap());
     ap.put("k", "v").await;
     cluster.converged().await;
-    logs_are_cut(&[ap]).await;
+    wait_for_log_truncation(&[ap]).await;
     for region in cluster.regions() {
         region.kill();
     }
@@ -138,11 +138,11 @@ async fn an_empty_region_waits_for_a_region_that_may_have_its_data() {
     let path = "/v1/data/shop/registers/k";
     let timeout = ("atoll-timeout-ms", "300");
     for method in ["GET", "PUT"] {
-        let answer = us
+        let response = us
             .try_call(method, path, &[timeout], b"w".to_vec())
             .await
             .unwrap();
-        answer.problem(503, "unavailable");
+        response.problem(503, "unavailable");
     }
     us.call("GET", "/health/region", "").await.expect(503);
     ap.start().await;

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use crate::harness::{Cluster, Region, check, wait_until};
 
 /// Returns the metric names in a Prometheus text exposition.
-fn shown(metrics: &str) -> BTreeSet<String> {
+fn exposed_names(metrics: &str) -> BTreeSet<String> {
     let types = metrics.lines().filter_map(|line| line.strip_prefix("# TYPE "));
     let names = types.map(|line| match line.split_once(' ') {
         Some((name, _)) => name.to_owned(),
@@ -15,7 +15,7 @@ fn shown(metrics: &str) -> BTreeSet<String> {
 }
 
 /// Returns the metric names in the first column of the tables in docs/metrics.md.
-fn documented() -> BTreeSet<String> {
+fn documented_names() -> BTreeSet<String> {
     // Cargo runs tests from the package root.
     let text = std::fs::read_to_string("docs/metrics.md").unwrap();
     let cells = text
@@ -33,8 +33,8 @@ pub(crate) fn value(metrics: &str, name: &str, labels: &[&str]) -> f64 {
     let samples = metrics.lines().filter_map(|line| {
         let (series, value) = line.rsplit_once(' ')?;
         let has_labels = labels.iter().all(|label| series.contains(label));
-        let is_meant = series.split('{').next() == Some(name) && has_labels;
-        is_meant.then(|| value.parse::<f64>().unwrap())
+        let is_match = series.split('{').next() == Some(name) && has_labels;
+        is_match.then(|| value.parse::<f64>().unwrap())
     });
     samples.sum()
 }
@@ -51,7 +51,7 @@ pub(crate) async fn metrics(region: &Region) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn metrics_are_those_that_are_documented_and_follow_what_is_done() {
+async fn metrics_match_documentation_and_reflect_activity() {
     let cluster = Cluster::start().await;
     let (us, eu) = (cluster.us(), cluster.eu());
     us.put("k", "x".repeat(10_000)).await;
@@ -71,13 +71,13 @@ async fn metrics_are_those_that_are_documented_and_follow_what_is_done() {
     // Lag is sampled every second, and digests are exchanged every five seconds.
     let text = wait_until("all metrics are exposed", async || {
         let text = metrics(us).await;
-        let (shown, documented) = (shown(&text), documented());
-        let both = format!(
+        let (exposed, documented) = (exposed_names(&text), documented_names());
+        let mismatch = format!(
             "only exposed: {:?}, only documented: {:?}",
-            shown.difference(&documented).collect::<Vec<_>>(),
-            documented.difference(&shown).collect::<Vec<_>>(),
+            exposed.difference(&documented).collect::<Vec<_>>(),
+            documented.difference(&exposed).collect::<Vec<_>>(),
         );
-        check(shown == documented, both).map(|()| text)
+        check(exposed == documented, mismatch).map(|()| text)
     })
     .await;
 
@@ -86,25 +86,31 @@ async fn metrics_are_those_that_are_documented_and_follow_what_is_done() {
         "method=\"PUT\"",
         "level=\"local_quorum\"",
     ];
-    let answered = [put.as_slice(), &["status=\"204\""]].concat();
-    assert!(value(&text, "atoll_requests_total", &answered) >= 2.0, "{text}");
+    let succeeded = [put.as_slice(), &["status=\"204\""]].concat();
+    assert!(value(&text, "atoll_requests_total", &succeeded) >= 2.0, "{text}");
     let missing = ["method=\"GET\"", "status=\"404\""];
     assert!(value(&text, "atoll_requests_total", &missing) >= 1.0);
     assert!(value(&text, "atoll_request_seconds_count", &put) >= 2.0);
     assert!(value(&text, "atoll_request_seconds_sum", &put) > 0.0);
     let to_eu = ["peer=\"eu-west\""];
-    for carried in ["atoll_link_sent_bytes_total", "atoll_link_received_bytes_total"] {
-        assert!(value(&text, carried, &to_eu) > 1000.0, "{carried} in {text}");
+    for name in ["atoll_link_sent_bytes_total", "atoll_link_received_bytes_total"] {
+        assert!(value(&text, name, &to_eu) > 1000.0, "{name} in {text}");
     }
-    let plain = value(&text, "atoll_link_batch_plain_bytes_total", &to_eu);
-    let packed = value(&text, "atoll_link_batch_bytes_sum", &to_eu);
-    assert!(plain > 10_000.0 && packed < plain / 2.0, "{packed} of {plain}");
+    let plain = value(&text, "atoll_link_batch_uncompressed_bytes_total", &to_eu);
+    let compressed = value(&text, "atoll_link_batch_bytes_sum", &to_eu);
+    assert!(
+        plain > 10_000.0 && compressed < plain / 2.0,
+        "{compressed} of {plain}"
+    );
     assert!(value(&text, "atoll_link_batch_changes_sum", &to_eu) >= 2.0);
     assert!(value(&text, "atoll_link_digest_mismatches", &[]) == 0.0);
-    let lost = ["policy=\"lww\"", "reason=\"concurrent_write\""];
-    assert!(value(&text, "atoll_conflicts_total", &lost) >= 1.0, "{text}");
+    let conflict_labels = ["policy=\"lww\"", "reason=\"concurrent_write\""];
+    assert!(
+        value(&text, "atoll_conflicts_total", &conflict_labels) >= 1.0,
+        "{text}"
+    );
     let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH);
     let expiry = value(&text, "atoll_certificate_expiry_timestamp_seconds", &[]);
     assert!(expiry > now.unwrap().as_secs_f64(), "{expiry}");
-    assert!(value(&text, "atoll_authority_connections", &["authority="]) >= 1.0);
+    assert!(value(&text, "atoll_ca_connections", &["authority="]) >= 1.0);
 }

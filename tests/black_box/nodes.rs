@@ -9,48 +9,48 @@ use serde_json::{Value, json};
 use crate::harness::{Acknowledged, Cluster, DEADLINE, Load, Region, atoll, check, wait_until};
 
 #[tokio::test(flavor = "multi_thread")]
-async fn nothing_acknowledged_is_lost_with_any_node_of_a_region() {
+async fn acknowledged_writes_survive_loss_of_any_node() {
     let cluster = Cluster::builder().regions(2).nodes(3).start().await;
     let nodes = cluster.nodes_of("us-east");
     let mut all = Acknowledged::default();
     for lost in 0..3 {
         let before: Vec<Load> = (0..3)
-            .map(|place| Load::start(&nodes[place], &format!("before{lost}-{place}"), 2))
+            .map(|index| Load::start(&nodes[index], &format!("before{lost}-{index}"), 2))
             .collect();
         for load in &before {
-            load.acknowledged(20).await;
+            load.wait_for_acknowledged(20).await;
         }
         nodes[lost].kill();
         for step in 1..3 {
-            takes_writes(&nodes[(lost + step) % 3]).await;
+            wait_until_writable(&nodes[(lost + step) % 3]).await;
         }
-        let left: Vec<Load> = (1..3)
+        let after: Vec<Load> = (1..3)
             .map(|step| (lost + step) % 3)
-            .map(|place| Load::start(&nodes[place], &format!("without{lost}-{place}"), 2))
+            .map(|index| Load::start(&nodes[index], &format!("without{lost}-{index}"), 2))
             .collect();
-        for load in &left {
-            load.acknowledged(20).await;
+        for load in &after {
+            load.wait_for_acknowledged(20).await;
         }
-        for load in before.into_iter().chain(left) {
+        for load in before.into_iter().chain(after) {
             all.merge(load.finish().await);
         }
         nodes[lost].start().await;
     }
     cluster.converged().await;
     for node in cluster.nodes() {
-        all.is_all_in(node).await;
+        all.assert_matches(node).await;
     }
 }
 
 /// Waits until a node accepts writes in all partitions. [`Load`] clients need this because they
 /// stop at the first write with an unknown outcome.
-pub(crate) async fn takes_writes(node: &Region) {
+pub(crate) async fn wait_until_writable(node: &Region) {
     for key in 0..64 {
         let path = format!("/v1/data/shop/registers/probe-{key}");
         let timeout = [("atoll-timeout-ms", "2000")];
         wait_until(&format!("{} accepts writes", node.node()), async || {
             match node.try_call("PUT", &path, &timeout, b"probe".to_vec()).await {
-                Ok(answer) => check(answer.status < 300, answer.text()),
+                Ok(response) => check(response.status < 300, response.text()),
                 Err(error) => Err(error.to_string()),
             }
         })
@@ -68,7 +68,7 @@ pub(crate) async fn add_with_retries(
     let (mut adds, mut longest) = (0, Duration::ZERO);
     let mut turn = client;
     while !is_stopped.load(Ordering::Relaxed) {
-        let (begun, key) = (Instant::now(), format!("client-{client}-{adds}"));
+        let (started, key) = (Instant::now(), format!("client-{client}-{adds}"));
         loop {
             turn += 1;
             let node = &nodes[turn % nodes.len()];
@@ -81,20 +81,20 @@ pub(crate) async fn add_with_retries(
                 .try_call("POST", &path, &headers, b"{\"add\": 1}".to_vec())
                 .await
             {
-                Ok(answer) if answer.status == 200 => break,
-                Ok(answer) => assert!(begun.elapsed() < DEADLINE, "{}", answer.text()),
-                Err(error) => assert!(begun.elapsed() < DEADLINE, "{error}"),
+                Ok(response) if response.status == 200 => break,
+                Ok(response) => assert!(started.elapsed() < DEADLINE, "{}", response.text()),
+                Err(error) => assert!(started.elapsed() < DEADLINE, "{error}"),
             }
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
         adds += 1;
-        longest = longest.max(begun.elapsed());
+        longest = longest.max(started.elapsed());
     }
     (adds, longest)
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_rolling_restart_of_all_nodes_of_all_regions_loses_nothing_and_doubles_nothing() {
+async fn rolling_restart_applies_writes_exactly_once() {
     let cluster = Cluster::builder().nodes(3).start().await;
     let is_stopped = Arc::new(AtomicBool::new(false));
     let clients: Vec<_> = ["us-east", "eu-west", "ap-south"]
@@ -128,7 +128,7 @@ async fn a_rolling_restart_of_all_nodes_of_all_regions_loses_nothing_and_doubles
 }
 
 /// Retries a command until it succeeds, because the nodes it depends on may have only just started.
-pub(crate) async fn changed(node: &Region, arguments: &[&str]) {
+pub(crate) async fn run_until_success(node: &Region, arguments: &[&str]) {
     let url = node.url();
     let all: Vec<&str> = arguments
         .iter()
@@ -136,14 +136,17 @@ pub(crate) async fn changed(node: &Region, arguments: &[&str]) {
         .chain(["--endpoint", url.as_str()])
         .collect();
     wait_until(&format!("atoll {}", arguments.join(" ")), async || {
-        let ran = tokio::task::block_in_place(|| atoll(&all));
-        check(ran.code == Some(0), format!("{}{}", ran.out, ran.err))
+        let output = tokio::task::block_in_place(|| atoll(&all));
+        check(
+            output.code == Some(0),
+            format!("{}{}", output.stdout, output.stderr),
+        )
     })
     .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_node_with_an_empty_disk_takes_part_when_it_was_removed_and_added() {
+async fn node_with_empty_disk_rejoins_after_remove_and_add() {
     let cluster = Cluster::builder().regions(1).nodes(3).start().await;
     let nodes = cluster.nodes_of("us-east");
     nodes[0].put("greeting", b"hello").await;
@@ -164,62 +167,65 @@ async fn a_node_with_an_empty_disk_takes_part_when_it_was_removed_and_added() {
         let url = nodes[0].url();
         atoll(&["node", "add", "us-east-3", "--endpoint", &url])
             .expect(1)
-            .says(&["whose disk was lost", "`atoll node remove us-east-3` first"]);
-        changed(&nodes[1], &["node", "remove", "us-east-3"]).await;
-        changed(&nodes[0], &["node", "add", "us-east-3"]).await;
+            .expect_stderr(&["whose disk was lost", "`atoll node remove us-east-3` first"]);
+        run_until_success(&nodes[1], &["node", "remove", "us-east-3"]).await;
+        run_until_success(&nodes[0], &["node", "add", "us-east-3"]).await;
     };
     tokio::join!(nodes[2].start(), changing);
     assert_eq!(nodes[2].get("greeting").await.unwrap(), b"hello again");
     nodes[0].kill();
-    takes_writes(&nodes[2]).await;
+    wait_until_writable(&nodes[2]).await;
     nodes[0].start().await;
     cluster.converged().await;
 }
 
 /// Kills or removes nodes one at a time until a single node holds all data.
-async fn shrinks_to_its_last_node(us: &[Arc<Region>], eu: &Region) {
+async fn shrink_to_one_node(us: &[Arc<Region>], eu: &Region) {
     // With three replicas, any node can fail, and the remaining nodes keep replicating to other
     // regions.
     us[0].kill();
-    takes_writes(&us[1]).await;
+    wait_until_writable(&us[1]).await;
     us[1].put("without the first", b"2").await;
     wait_until("the write reaches eu-west", async || {
         let found = eu.get("without the first").await;
         check(found.as_deref() == Some(b"2"), "not found")
     })
     .await;
-    changed(&us[2], &["node", "remove", "us-east-1"]).await;
-    changed(&us[2], &["node", "remove", "us-east-2", "--fewer-copies"]).await;
+    run_until_success(&us[2], &["node", "remove", "us-east-1"]).await;
+    run_until_success(&us[2], &["node", "remove", "us-east-2", "--fewer-replicas"]).await;
     let eventual = [("atoll-consistency", "eventual")];
     wait_until("the removed node rejects requests", async || {
         let path = "/v1/data/shop/registers/before";
-        let asked = us[1].try_call("GET", path, &eventual, Vec::new()).await.unwrap();
-        let is_refused = asked.status == 503 && asked.text().contains("was removed from its region");
-        check(is_refused, asked.text())
+        let response = us[1].try_call("GET", path, &eventual, Vec::new()).await.unwrap();
+        let is_rejected = response.status == 503 && response.text().contains("was removed from its region");
+        check(is_rejected, response.text())
     })
     .await;
     let url = us[2].url();
     let last = ["node", "remove", "us-east-3", "--endpoint", &url];
     wait_until("removal of the last node is rejected", async || {
-        let ran = tokio::task::block_in_place(|| atoll(&last));
-        check(ran.err.contains("us-east-3 is the only active node"), &ran.err)
+        let output = tokio::task::block_in_place(|| atoll(&last));
+        check(
+            output.stderr.contains("us-east-3 is the only active node"),
+            &output.stderr,
+        )
     })
     .await;
-    takes_writes(&us[2]).await;
+    wait_until_writable(&us[2]).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_region_grows_from_one_node_to_three_and_shrinks_while_it_serves() {
+async fn region_grows_and_shrinks_online() {
     let cluster = Cluster::builder().regions(2).nodes(3).prepare().await;
     let (us, eu) = (cluster.nodes_of("us-east"), cluster.nodes_of("eu-west"));
     // Initially, every regions.toml lists only the first node of us-east.
     let all = std::fs::read_to_string(us[0].config()).unwrap();
     let second = all.find("[[region.node]]\nid = \"us-east-2\"").unwrap();
     let end = all.find("[[region]]\nid = \"eu-west\"").unwrap();
-    let alone = format!("{}{}", &all[..second], &all[end..]);
+    let single_node_config = format!("{}{}", &all[..second], &all[end..]);
     let first: Vec<_> = eu.iter().chain([&us[0]]).collect();
     for node in &first {
-        node.edit_config(|_| alone.clone());
+        node.edit_config(|_| single_node_config.clone());
     }
     futures_util::future::join_all(first.iter().map(|node| node.start())).await;
     us[0].put("before", b"1").await;
@@ -232,28 +238,30 @@ async fn a_region_grows_from_one_node_to_three_and_shrinks_while_it_serves() {
         })
         .collect();
     let url = us[0].url();
-    us[0].edit_config(|_| alone.replace("us-east", "us-west"));
-    atoll(&["config", "reload", "--endpoint", &url]).expect(1).says(&[
-        "the configuration was not reloaded",
-        "region us-east was added or removed",
-    ]);
+    us[0].edit_config(|_| single_node_config.replace("us-east", "us-west"));
+    atoll(&["config", "reload", "--endpoint", &url])
+        .expect(1)
+        .expect_stderr(&[
+            "the configuration was not reloaded",
+            "region us-east was added or removed",
+        ]);
     for node in first {
         node.edit_config(|_| all.clone());
         let url = node.url();
         let reloaded = tokio::task::block_in_place(|| atoll(&["config", "reload", "--endpoint", &url]));
-        assert!(reloaded.expect(0).out.contains("active since"));
+        assert!(reloaded.expect(0).stdout.contains("active since"));
     }
     for (number, node) in [(2, &us[1]), (3, &us[2])] {
         let name = format!("us-east-{number}");
         let adding = ["node", "add", &name];
-        tokio::join!(node.start(), changed(&us[0], &adding));
+        tokio::join!(node.start(), run_until_success(&us[0], &adding));
     }
     let listed = tokio::task::block_in_place(|| atoll(&["node", "list", "--endpoint", &url])).expect(0);
-    assert_eq!(listed.out.matches("active").count(), 3, "{}", listed.out);
+    assert_eq!(listed.stdout.matches("active").count(), 3, "{}", listed.stdout);
     assert!(
-        listed.out.contains("all partitions are settled"),
+        listed.stdout.contains("all partitions are settled"),
         "{}",
-        listed.out
+        listed.stdout
     );
     is_stopped.store(true, Ordering::Relaxed);
     for (client, adding) in clients.into_iter().enumerate() {
@@ -262,45 +270,50 @@ async fn a_region_grows_from_one_node_to_three_and_shrinks_while_it_serves() {
         assert!(adds > 0);
         assert_eq!(us[2].count(&format!("rolling-{client}")).await, adds);
     }
-    shrinks_to_its_last_node(us, &eu[1]).await;
-    us[2].edit_config(|_| alone.clone());
+    shrink_to_one_node(us, &eu[1]).await;
+    us[2].edit_config(|_| single_node_config.clone());
     atoll(&["config", "reload", "--endpoint", &us[2].url()])
         .expect(1)
-        .says(&["us-east-3 is no longer listed in region us-east"]);
+        .expect_stderr(&["us-east-3 is no longer listed in region us-east"]);
     assert_eq!(us[2].get("before").await.unwrap(), b"1");
 }
 
 /// Waits until `node` reports that every partition has a leader and that exactly `nodes` nodes are
 /// leaders.
-async fn share_the_lead(node: &Region, nodes: usize) {
+async fn wait_for_leader_count(node: &Region, nodes: usize) {
     wait_until("leadership is distributed", async || {
         let status = node.status().await;
-        let shown = status["nodes"].as_array().unwrap().iter();
-        let led = shown.filter_map(|node| node["partitions_led"].as_u64());
+        let entries = status["nodes"].as_array().unwrap().iter();
+        let led = entries.filter_map(|node| node["partitions_led"].as_u64());
         let led: Vec<u64> = led.filter(|led| *led > 0).collect();
-        let is_all = led.len() == nodes && led.iter().sum::<u64>() == 16;
-        check(is_all && status["leaderless"] == json!([]), &status)
+        let covers_all_partitions = led.len() == nodes && led.iter().sum::<u64>() == 16;
+        check(
+            covers_all_partitions && status["leaderless"] == json!([]),
+            &status,
+        )
     })
     .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn answers_name_the_leader_which_status_shows_with_what_it_leads() {
+async fn responses_and_status_report_leaders() {
     let cluster = Cluster::builder().regions(1).nodes(3).start().await;
     let nodes = cluster.nodes_of("us-east");
-    takes_writes(&nodes[0]).await;
+    wait_until_writable(&nodes[0]).await;
     let mut leaders = std::collections::BTreeSet::new();
     for key in 0..64 {
         let path = format!("/v1/data/shop/registers/probe-{key}");
         // Leadership may still be moving to preferred leaders that started late.
         let leader = wait_until("all nodes report the same leader", async || {
-            let mut named = Vec::new();
+            let mut reported = Vec::new();
             for node in nodes {
-                let answer = node.call("GET", &path, "").await.expect(200);
-                named.push(answer.header("atoll-leader").to_owned());
+                let response = node.call("GET", &path, "").await.expect(200);
+                reported.push(response.header("atoll-leader").to_owned());
             }
-            let is_one = named.iter().all(|name| *name == named[0] && !name.is_empty());
-            check(is_one, format!("{named:?}")).map(|()| named.remove(0))
+            let is_unanimous = reported
+                .iter()
+                .all(|name| *name == reported[0] && !name.is_empty());
+            check(is_unanimous, format!("{reported:?}")).map(|()| reported.remove(0))
         })
         .await;
         leaders.insert(leader);
@@ -315,13 +328,13 @@ async fn answers_name_the_leader_which_status_shows_with_what_it_leads() {
         "expected several leaders for 16 partitions, got {leaders:?}"
     );
     for node in nodes {
-        share_the_lead(node, 3).await;
+        wait_for_leader_count(node, 3).await;
     }
     // A restarted node regains leadership of its preferred partitions.
     nodes[1].stop().await;
-    share_the_lead(&nodes[0], 2).await;
+    wait_for_leader_count(&nodes[0], 2).await;
     nodes[1].start().await;
-    share_the_lead(&nodes[0], 3).await;
+    wait_for_leader_count(&nodes[0], 3).await;
     let metrics = nodes[0].call("GET", "/metrics", "").await.expect(200).text();
     for name in [
         "atoll_partitions_led{",
@@ -333,20 +346,20 @@ async fn answers_name_the_leader_which_status_shows_with_what_it_leads() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn who_is_missing_is_named_and_without_a_majority_traffic_is_sent_elsewhere() {
+async fn quorum_loss_reports_missing_nodes_and_fails_health_check() {
     let cluster = Cluster::builder().regions(1).nodes(3).start().await;
     let nodes = cluster.nodes_of("us-east");
-    takes_writes(&nodes[0]).await;
+    wait_until_writable(&nodes[0]).await;
     let state_of = |status: &Value, name: &str| {
         let nodes = status["nodes"].as_array().unwrap();
         let found = nodes.iter().find(|node| node["node"] == name);
         found.unwrap()["state"].as_str().unwrap().to_owned()
     };
     nodes[2].kill();
-    let gone = nodes[2].node();
+    let killed = nodes[2].node();
     wait_until("the remaining nodes lead all partitions", async || {
         let status = nodes[0].status().await;
-        let is_suspected = state_of(&status, &gone) == "suspected";
+        let is_suspected = state_of(&status, &killed) == "suspected";
         check(is_suspected && status["leaderless"] == json!([]), &status)
     })
     .await;
@@ -354,52 +367,56 @@ async fn who_is_missing_is_named_and_without_a_majority_traffic_is_sent_elsewher
     wait_until("the last node reports the loss of quorum", async || {
         let status = nodes[0].status().await;
         let reasons = status["reasons"].to_string();
-        let is_named = reasons.contains(&nodes[1].node()) && reasons.contains(&gone);
+        let is_reported = reasons.contains(&nodes[1].node()) && reasons.contains(&killed);
         let leaderless = status["leaderless"].as_array().unwrap();
-        let is_all = leaderless.len() == 1 && leaderless[0]["partitions"].as_array().unwrap().len() == 16;
-        check(status["state"] == "unhealthy" && is_named && is_all, &status)
+        let covers_all_partitions =
+            leaderless.len() == 1 && leaderless[0]["partitions"].as_array().unwrap().len() == 16;
+        check(
+            status["state"] == "unhealthy" && is_reported && covers_all_partitions,
+            &status,
+        )
     })
     .await;
     nodes[0].call("GET", "/health/region", "").await.expect(503);
     let path = "/v1/data/shop/registers/probe-1";
     wait_until("writes are rejected immediately", async || {
-        let refused = nodes[0].call("PUT", path, "x").await;
-        let is_named = refused.status == 503 && refused.text().contains("too few nodes");
-        check(is_named, refused.text())
+        let rejected = nodes[0].call("PUT", path, "x").await;
+        let is_reported = rejected.status == 503 && rejected.text().contains("too few nodes");
+        check(is_reported, rejected.text())
     })
     .await;
-    let removing = ["node", "remove", &gone, "--endpoint", &nodes[0].url()];
-    let refused = tokio::task::block_in_place(|| atoll(&removing)).says(&["Nothing was changed"]);
-    assert!(!refused.err.contains("may or may not"), "{}", refused.err);
+    let removing = ["node", "remove", &killed, "--endpoint", &nodes[0].url()];
+    let rejected = tokio::task::block_in_place(|| atoll(&removing)).expect_stderr(&["Nothing was changed"]);
+    assert!(!rejected.stderr.contains("may or may not"), "{}", rejected.stderr);
     let eventual = [("atoll-consistency", "eventual")];
     let read = nodes[0].try_call("GET", path, &eventual, Vec::new());
     assert_eq!(read.await.unwrap().expect(200).text(), "probe");
     nodes[1].start().await;
-    nodes[0].waits_for_state("healthy").await;
+    nodes[0].wait_for_state("healthy").await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_pause_reaches_all_nodes_of_the_region_and_those_that_start_later() {
     let cluster = Cluster::builder().regions(2).nodes(3).start().await;
     let (us, eu) = (cluster.nodes_of("us-east"), cluster.nodes_of("eu-west"));
-    takes_writes(&us[0]).await;
+    wait_until_writable(&us[0]).await;
     us[2].stop().await;
     us[0].pause("eu-west").await;
     for node in &us[..2] {
-        node.waits_for_link("eu-west", "paused").await;
+        node.wait_for_link("eu-west", "paused").await;
     }
     // Stops the node that received the pause before starting the node that missed it.
     us[0].stop().await;
     us[2].start().await;
-    us[2].waits_for_link("eu-west", "paused").await;
+    us[2].wait_for_link("eu-west", "paused").await;
     us[0].start().await;
     for node in us {
-        node.waits_for_link("eu-west", "paused").await;
+        node.wait_for_link("eu-west", "paused").await;
     }
     for node in eu {
-        node.waits_for_link("us-east", "paused").await;
+        node.wait_for_link("us-east", "paused").await;
     }
-    takes_writes(&us[1]).await;
+    wait_until_writable(&us[1]).await;
     us[1].put("made-in-us", "x").await;
     assert_eq!(eu[0].get("made-in-us").await, None);
     // Resumes through the node that was down when the link was paused.

@@ -6,7 +6,9 @@ use std::thread;
 
 use futures_util::future::join_all;
 
-use crate::harness::{Cluster, Ran, Region, Wan, atoll, atoll_with_input, check, free_port, wait_until};
+use crate::harness::{
+    Cluster, CommandOutput, Region, Wan, atoll, atoll_with_input, check, free_port, wait_until,
+};
 
 /// Prepares two regions with S3 ports without starting them.
 async fn prepare(tables: &str) -> Cluster {
@@ -37,25 +39,25 @@ async fn create_bucket(cluster: &Cluster) {
     run(cluster.us(), &["bucket", "create", "photos"]).expect(0);
     wait_until("eu-west lists the bucket", async || {
         let listed = run(cluster.eu(), &["bucket", "list"]);
-        check(listed.out == "photos\n", listed.err + &listed.out)
+        check(listed.stdout == "photos\n", listed.stderr + &listed.stdout)
     })
     .await;
 }
 
-fn run(node: &Region, arguments: &[&str]) -> Ran {
+fn run(node: &Region, arguments: &[&str]) -> CommandOutput {
     atoll(&[arguments, &["--endpoint", &node.url()]].concat())
 }
 
-fn fetch(node: &Region, object: &str, to: &Path) -> Ran {
+fn fetch(node: &Region, object: &str, to: &Path) -> CommandOutput {
     run(node, &["object", "get", object, to.to_str().unwrap()])
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn objects_are_in_all_regions_and_stay_when_one_is_killed() {
+async fn objects_replicate_and_survive_region_crash() {
     let cluster = start().await;
     let (us, eu) = (cluster.us(), cluster.eu());
-    let folder = cluster.folder().join("sent");
-    std::fs::create_dir_all(folder.join("more")).unwrap();
+    let dir = cluster.dir().join("sent");
+    std::fs::create_dir_all(dir.join("more")).unwrap();
     // Large enough for a multipart upload, with no duplicate chunks.
     let large: Vec<u8> = (0..3_000_000_u32).flat_map(u32::to_le_bytes).collect();
     let files = [
@@ -64,27 +66,27 @@ async fn objects_are_in_all_regions_and_stay_when_one_is_killed() {
         ("empty", &b""[..]),
     ];
     for (name, bytes) in files {
-        std::fs::write(folder.join(name), bytes).unwrap();
+        std::fs::write(dir.join(name), bytes).unwrap();
     }
     let put = [
         "object",
         "put",
         "--recursive",
-        folder.to_str().unwrap(),
+        dir.to_str().unwrap(),
         "photos/2026",
     ];
     run(us, &put).expect(0);
-    let again = run(us, &put).expect(0).out;
+    let again = run(us, &put).expect(0).stdout;
     assert!(again.contains("3 more unchanged"), "{again}");
     us.kill();
     us.start().await;
 
     for (name, bytes) in files {
-        let (object, to) = (format!("photos/2026/{name}"), cluster.folder().join("got"));
+        let (object, to) = (format!("photos/2026/{name}"), cluster.dir().join("got"));
         for node in [us, eu] {
             wait_until(&format!("{} has {name}", node.id), async || {
-                let ran = fetch(node, &object, &to);
-                check(ran.code == Some(0), ran.err)
+                let output = fetch(node, &object, &to);
+                check(output.code == Some(0), output.stderr)
             })
             .await;
             assert!(std::fs::read(&to).unwrap() == bytes, "{name} at {}", node.id);
@@ -94,7 +96,7 @@ async fn objects_are_in_all_regions_and_stay_when_one_is_killed() {
     run(eu, &["object", "rm", "--recursive", "photos/2026"]).expect(0);
     wait_until("us-east lists no objects", async || {
         let listed = run(us, &["object", "list", "photos", "--recursive"]).expect(0);
-        check(listed.out.is_empty(), listed.out)
+        check(listed.stdout.is_empty(), listed.stdout)
     })
     .await;
     cluster.converged().await;
@@ -103,21 +105,21 @@ async fn objects_are_in_all_regions_and_stay_when_one_is_killed() {
 
 /// The chunks are fetched concurrently, so each transfer takes longer than the chunk stall timeout.
 #[tokio::test(flavor = "multi_thread")]
-async fn objects_that_share_a_thin_link_all_arrive() {
+async fn objects_replicate_over_low_bandwidth_link() {
     let cluster = prepare("[[link]]\nbetween = [\"us-east\", \"eu-west\"]\nbandwidth_mbit = 4\n").await;
     let wan = Wan::start(&cluster).await;
     join_all(cluster.nodes().iter().map(|node| wan.start_region(node))).await;
     create_bucket(&cluster).await;
-    let folder = cluster.folder().join("sent");
-    std::fs::create_dir(&folder).unwrap();
+    let dir = cluster.dir().join("sent");
+    std::fs::create_dir(&dir).unwrap();
     for number in 0..12 {
-        std::fs::write(folder.join(number.to_string()), vec![number; 1024 * 1024]).unwrap();
+        std::fs::write(dir.join(number.to_string()), vec![number; 1024 * 1024]).unwrap();
     }
     let put = [
         "object",
         "put",
         "--recursive",
-        folder.to_str().unwrap(),
+        dir.to_str().unwrap(),
         "photos/2026",
     ];
     run(cluster.us(), &put).expect(0);
@@ -134,12 +136,12 @@ async fn objects_that_share_a_thin_link_all_arrive() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn of_two_regions_that_take_a_lock_at_once_one_gets_it() {
+async fn exactly_one_region_acquires_contended_lock() {
     let cluster = start().await;
     let nodes = [cluster.us(), cluster.eu()];
     for round in 0..5 {
         let object = format!("photos/lock-{round}");
-        let takers = nodes.map(|node| {
+        let contenders = nodes.map(|node| {
             let (object, url) = (object.clone(), node.url());
             let put = move || {
                 let put = ["object", "put", "-", &object, "--new", "--endpoint", &url];
@@ -147,16 +149,19 @@ async fn of_two_regions_that_take_a_lock_at_once_one_gets_it() {
             };
             thread::spawn(put)
         });
-        let ran = takers.map(|taker| taker.join().unwrap());
-        let winner = ran.iter().position(|ran| ran.code == Some(0));
-        let winner = winner.unwrap_or_else(|| panic!("neither region acquired the lock: {ran:?}"));
-        let [one, other] = ran;
-        let loser = if winner == 0 { other } else { one };
-        loser.expect(1).says(&["PreconditionFailed"]);
+        let output = contenders.map(|contender| contender.join().unwrap());
+        let winner = output.iter().position(|output| output.code == Some(0));
+        let winner = winner.unwrap_or_else(|| panic!("neither region acquired the lock: {output:?}"));
+        let [first, second] = output;
+        let rejected = if winner == 0 { second } else { first };
+        rejected.expect(1).expect_stderr(&["PreconditionFailed"]);
         for node in nodes {
             wait_until("both regions return the lock holder", async || {
-                let shown = run(node, &["object", "get", &object, "-"]);
-                check(shown.out == nodes[winner].url(), shown.err + &shown.out)
+                let holder = run(node, &["object", "get", &object, "-"]);
+                check(
+                    holder.stdout == nodes[winner].url(),
+                    holder.stderr + &holder.stdout,
+                )
             })
             .await;
         }

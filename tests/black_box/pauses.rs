@@ -14,8 +14,8 @@ async fn a_paused_region_diverges_and_converges_when_resumed() {
     cluster.converged().await;
     us.pause_all().await;
     for peer in [eu, ap] {
-        us.waits_for_link(peer.id, "paused").await;
-        peer.waits_for_link("us-east", "paused").await;
+        us.wait_for_link(peer.id, "paused").await;
+        peer.wait_for_link("us-east", "paused").await;
     }
 
     let by_us = us.put("shared", "us").await;
@@ -25,14 +25,14 @@ async fn a_paused_region_diverges_and_converges_when_resumed() {
     eu.add("counter", 7).await;
     eu.change_set("set", &["new"], &["old"]).await;
     ap.change_map("map", json!({ "field": [1, "two"] }), &[]).await;
-    let apart = cluster.converged_among(&[1, 2]).await;
-    assert_ne!(us.digest().await["root"], apart["root"]);
+    let peer_digest = cluster.converged_among(&[1, 2]).await;
+    assert_ne!(us.digest().await["root"], peer_digest["root"]);
     assert_eq!(us.get("shared").await.unwrap(), b"us");
     assert_eq!(us.members("set").await, ["old"]);
     assert_eq!(eu.get("only-us").await, None);
     assert_eq!(ap.count("counter").await, 7);
-    us.waits_for_peer("eu-west", "with a backlog of 3 changes", |shown| {
-        shown["backlog_changes"] == 3
+    us.wait_for_peer("eu-west", "with a backlog of 3 changes", |peer_status| {
+        peer_status["backlog_changes"] == 3
     })
     .await;
 
@@ -41,17 +41,17 @@ async fn a_paused_region_diverges_and_converges_when_resumed() {
     cluster.converged().await;
     // In a multi-node region, a new leader's timestamps can be about 0.3 s ahead, so the last write
     // may not have the highest timestamp.
-    let is_ours = by_us.header("atoll-version") > by_eu.header("atoll-version");
-    let later = if is_ours { b"us" } else { b"eu" };
+    let us_wins = by_us.header("atoll-version") > by_eu.header("atoll-version");
+    let winner = if us_wins { b"us" } else { b"eu" };
     for region in cluster.regions() {
-        assert_eq!(region.get("shared").await.unwrap(), later, "{}", region.id);
+        assert_eq!(region.get("shared").await.unwrap(), winner, "{}", region.id);
         assert_eq!(region.get("only-us").await.unwrap(), b"1");
         assert_eq!(region.count("counter").await, 12);
         assert_eq!(region.members("set").await, ["new"]);
         assert_eq!(region.fields("map").await, json!({ "field": [1, "two"] }));
         assert_eq!(region.conflicts().await.len(), 1);
         for peer in cluster.regions().iter().filter(|peer| peer.id != region.id) {
-            region.waits_for_idle(peer.id).await;
+            region.wait_for_idle(peer.id).await;
         }
     }
     cluster.stop_and_verify().await;
@@ -67,10 +67,10 @@ async fn a_pause_survives_restarts_of_both_sides() {
     us.start().await;
     eu.stop().await;
     eu.start().await;
-    us.waits_for_link("eu-west", "paused").await;
-    us.waits_for_link("ap-south", "paused").await;
-    eu.waits_for_link("us-east", "paused").await;
-    eu.waits_for_link("ap-south", "up").await;
+    us.wait_for_link("eu-west", "paused").await;
+    us.wait_for_link("ap-south", "paused").await;
+    eu.wait_for_link("us-east", "paused").await;
+    eu.wait_for_link("ap-south", "up").await;
     assert_eq!(eu.get("k").await, None);
     us.resume_all().await;
     cluster.converged().await;
@@ -78,7 +78,7 @@ async fn a_pause_survives_restarts_of_both_sides() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn pausing_and_resuming_in_haste_leaves_a_link_that_works() {
+async fn link_survives_rapid_pause_and_resume() {
     let cluster = Cluster::start().await;
     let (us, eu) = (cluster.us(), cluster.eu());
     for round in 0..20 {
@@ -95,20 +95,20 @@ async fn pausing_and_resuming_in_haste_leaves_a_link_that_works() {
     eu.put("after", "v").await;
     cluster.converged().await;
     assert_eq!(eu.count("rounds").await, 20);
-    us.waits_for_idle("eu-west").await;
-    eu.waits_for_idle("us-east").await;
+    us.wait_for_idle("eu-west").await;
+    eu.wait_for_idle("us-east").await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn nothing_takes_a_detour_around_a_paused_link() {
+async fn writes_are_not_relayed_around_paused_link() {
     let cluster = Cluster::start().await;
     let (us, eu, ap) = (cluster.us(), cluster.eu(), cluster.ap());
     us.pause("ap-south").await;
-    ap.waits_for_link("us-east", "paused").await;
+    ap.wait_for_link("us-east", "paused").await;
     us.put("k", "from us").await;
     cluster.converged_among(&[0, 1]).await;
     // After two heartbeats from eu-west, ap-south has learned of the write but must not fetch it.
-    eu.waits_for_idle("us-east").await;
+    eu.wait_for_idle("us-east").await;
     tokio::time::sleep(std::time::Duration::from_secs(2)).await;
     assert_eq!(ap.get("k").await, None);
     us.resume("ap-south").await;

@@ -31,7 +31,7 @@ async fn only_the_owner_can_access_the_data_directory() {
     us.edit_config(|text| text.replace("quic =", &s3));
     us.start().await;
     let run = |arguments: &[&str]| atoll(&[arguments, &["--endpoint", &us.url()]].concat()).expect(0);
-    let file = cluster.folder().join("file");
+    let file = cluster.dir().join("file");
     let name = file.to_str().unwrap();
     fs::write(&file, vec![7; 100_000]).unwrap();
     run(&["bucket", "create", "photos"]);

@@ -7,10 +7,10 @@ use serde_json::Value;
 use tokio::task::JoinSet;
 
 use crate::harness::{Cluster, Region, check, wait_until};
-use crate::levels::{ask, ask_afar};
+use crate::levels::{data_request, remote_request};
 
 /// Races sixteen create-only writes. Exactly one must succeed, and the rest must receive its ETag.
-async fn one_of_many_creates(us: &Arc<Region>, path: &str) {
+async fn assert_one_create_wins(us: &Arc<Region>, path: &str) {
     let mut tasks = JoinSet::new();
     for _ in 0..16 {
         let (us, path) = (Arc::clone(us), path.to_owned());
@@ -19,20 +19,20 @@ async fn one_of_many_creates(us: &Arc<Region>, path: &str) {
             us.try_call("PUT", &path, &headers, Vec::new()).await.unwrap()
         });
     }
-    let answers = tasks.join_all().await.into_iter();
-    let (won, lost): (Vec<_>, Vec<_>) = answers.partition(|answer| answer.status == 204);
+    let responses = tasks.join_all().await.into_iter();
+    let (won, lost): (Vec<_>, Vec<_>) = responses.partition(|response| response.status == 204);
     assert_eq!((won.len(), lost.len()), (1, 15), "{path}");
-    let kept = us.call("GET", path, "").await;
-    assert_eq!(kept.header("etag"), won[0].header("etag"));
-    for answer in lost {
-        assert_eq!(answer.header("etag"), won[0].header("etag"));
-        answer.problem(412, "precondition_failed");
+    let stored = us.call("GET", path, "").await;
+    assert_eq!(stored.header("etag"), won[0].header("etag"));
+    for response in lost {
+        assert_eq!(response.header("etag"), won[0].header("etag"));
+        response.problem(412, "precondition_failed");
     }
 }
 
 /// Runs four clients that each double a counter five times. Any addition based on a stale read
 /// would change the result.
-async fn compare_and_add_loses_nothing(us: &Arc<Region>) {
+async fn assert_no_lost_updates(us: &Arc<Region>) {
     let path = "/v1/data/shop/counters/number";
     us.add("number", 1).await;
     let mut tasks = JoinSet::new();
@@ -45,11 +45,11 @@ async fn compare_and_add_loses_nothing(us: &Arc<Region>) {
                 let value = read.json()["value"].as_i64().unwrap();
                 let headers = [("if-match", read.header("etag"))];
                 let body = format!("{{\"add\": {value}}}").into_bytes();
-                let answer = us.try_call("POST", path, &headers, body).await.unwrap();
-                if answer.status == 412 {
+                let response = us.try_call("POST", path, &headers, body).await.unwrap();
+                if response.status == 412 {
                     continue;
                 }
-                assert_eq!(answer.expect(200).json()["value"], 2 * value);
+                assert_eq!(response.expect(200).json()["value"], 2 * value);
                 done += 1;
             }
         });
@@ -60,7 +60,7 @@ async fn compare_and_add_loses_nothing(us: &Arc<Region>) {
 
 /// Runs twelve concurrent namespace updates. No update may overwrite a configuration that it has
 /// not observed.
-async fn one_configuration_stays(us: &Arc<Region>, path: &str) {
+async fn assert_one_configuration_wins(us: &Arc<Region>, path: &str) {
     let mut tasks = JoinSet::new();
     for level in ["eventual", "local_quorum", "global_quorum"].repeat(4) {
         let (us, path) = (Arc::clone(us), path.to_owned());
@@ -69,32 +69,35 @@ async fn one_configuration_stays(us: &Arc<Region>, path: &str) {
             (us.call("PUT", &path, body).await.status, level)
         });
     }
-    let answers = tasks.join_all().await;
-    let is_known = answers.iter().all(|(status, _)| matches!(status, 200 | 409));
+    let responses = tasks.join_all().await;
+    let statuses_are_valid = responses.iter().all(|(status, _)| matches!(status, 200 | 409));
     let found = us.call("GET", path, "").await.json();
-    let is_made = |(status, level): &(u16, &str)| *status == 200 && found["default_consistency"] == *level;
-    assert!(is_known && answers.iter().any(is_made), "{found}: {answers:?}");
+    let is_applied = |(status, level): &(u16, &str)| *status == 200 && found["default_consistency"] == *level;
+    assert!(
+        statuses_are_valid && responses.iter().any(is_applied),
+        "{found}: {responses:?}"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn of_many_writes_at_once_each_sees_what_those_before_it_have_done() {
-    let cluster = Cluster::of_one_region().await;
+async fn concurrent_conditional_writes_are_serialized() {
+    let cluster = Cluster::start_one_region().await;
     let us = cluster.us();
     for round in 0..10 {
-        one_of_many_creates(us, &format!("/v1/data/shop/registers/lock{round}")).await;
-        one_of_many_creates(us, &format!("/v1/data/shop/sets/seats/row{round}")).await;
+        assert_one_create_wins(us, &format!("/v1/data/shop/registers/lock{round}")).await;
+        assert_one_create_wins(us, &format!("/v1/data/shop/sets/seats/row{round}")).await;
     }
-    compare_and_add_loses_nothing(us).await;
+    assert_no_lost_updates(us).await;
     for round in 0..5 {
-        one_configuration_stays(us, &format!("/v1/data/shop{round}")).await;
+        assert_one_configuration_wins(us, &format!("/v1/data/shop{round}")).await;
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn tags_are_the_same_in_all_regions_and_preconditions_hold_at_the_home_of_all() {
+async fn etags_match_across_regions_and_home_enforces_preconditions() {
     let cluster = Cluster::start().await;
     let (us, eu, ap) = (cluster.us(), cluster.eu(), cluster.ap());
-    let home = ask_afar(us, "PUT", "shop", &[], "{\"home_region\": \"us-east\"}");
+    let home = remote_request(us, "PUT", "shop", &[], "{\"home_region\": \"us-east\"}");
     home.await.expect(200);
     cluster.converged().await;
     let strong = [("atoll-consistency", "strong"), ("if-none-match", "*")];
@@ -103,21 +106,21 @@ async fn tags_are_the_same_in_all_regions_and_preconditions_hold_at_the_home_of_
         ("PUT", "shop/maps/seats/a1", "\"ada\""),
         ("POST", "shop/counters/seats", "{\"add\": 1}"),
     ] {
-        let first = ask_afar(eu, method, path, &strong, body).await;
+        let first = remote_request(eu, method, path, &strong, body).await;
         assert!(matches!(first.status, 200 | 204), "{}", first.text());
-        let second = ask_afar(ap, method, path, &strong, body).await;
+        let second = remote_request(ap, method, path, &strong, body).await;
         assert_eq!(second.header("etag"), first.header("etag"));
         second.problem(412, "precondition_failed");
         cluster.converged().await;
         for region in [us, eu, ap] {
-            let read = ask(region, "GET", path, &[], "").await.expect(200);
+            let read = data_request(region, "GET", path, &[], "").await.expect(200);
             assert_eq!(read.header("etag"), first.header("etag"), "{path}");
         }
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_namespace_that_keeps_siblings_shows_them_and_takes_their_merge() {
+async fn siblings_are_returned_and_can_be_merged() {
     let cluster = Cluster::start().await;
     let (us, eu, ap) = (cluster.us(), cluster.eu(), cluster.ap());
     let configured = us
@@ -131,9 +134,9 @@ async fn a_namespace_that_keeps_siblings_shows_them_and_takes_their_merge() {
     us.resume_all().await;
     cluster.converged().await;
     let path = "/v1/data/shop/registers/k";
-    let answer = ap.call("GET", path, "").await.expect(300).json();
-    assert_eq!(answer["siblings"].as_array().unwrap().len(), 2, "{answer}");
-    let context = answer["context"].as_str().unwrap();
+    let response = ap.call("GET", path, "").await.expect(300).json();
+    assert_eq!(response["siblings"].as_array().unwrap().len(), 2, "{response}");
+    let context = response["context"].as_str().unwrap();
     let merged = ap
         .try_call("PUT", path, &[("atoll-context", context)], b"both".to_vec())
         .await

@@ -100,7 +100,7 @@ async fn policies_and_the_audit_log_see_the_client_behind_a_trusted_proxy() {
     assert_eq!(exchange(stream, "PUT /v1/data/shop", &admin, b"{}").await.0, 200);
     let data = tenants.cluster.us().data();
     let log = atoll(&["audit", "show", "--data", data.to_str().unwrap()]);
-    let log = log.expect(0).out;
+    let log = log.expect(0).stdout;
     assert!(log.contains("192.0.2.99"), "{log}");
 }
 

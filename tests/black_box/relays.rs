@@ -5,17 +5,17 @@ use std::sync::Arc;
 use crate::harness::{Cluster, Region, free_port, wait_until};
 
 /// Configures `from` to dial `peer` on an unused port.
-fn hide(from: &Region, peer: &Region) {
-    let nobody = free_port();
+fn make_unreachable(from: &Region, peer: &Region) {
+    let unused_port = free_port();
     from.edit_config(|text| {
         text.replace(
             &format!("quic = \"127.0.0.1:{}\"", peer.port),
-            &format!("quic = \"127.0.0.1:{nobody}\""),
+            &format!("quic = \"127.0.0.1:{unused_port}\""),
         )
     });
 }
 
-async fn has(region: &Arc<Region>, key: &str, value: &str) {
+async fn wait_for_value(region: &Arc<Region>, key: &str, value: &str) {
     wait_until(&format!("{} has {key}", region.id), async || {
         match region.get(key).await {
             Some(found) if found == value.as_bytes() => Ok(()),
@@ -29,13 +29,13 @@ async fn has(region: &Arc<Region>, key: &str, value: &str) {
 async fn regions_without_a_link_converge_through_a_third() {
     let cluster = Cluster::prepare("").await;
     let (us, eu, ap) = (cluster.us(), cluster.eu(), cluster.ap());
-    hide(us, ap);
-    hide(ap, us);
+    make_unreachable(us, ap);
+    make_unreachable(ap, us);
     for region in cluster.regions() {
         region.start().await;
     }
-    us.waits_for_link("eu-west", "up").await;
-    ap.waits_for_link("eu-west", "up").await;
+    us.wait_for_link("eu-west", "up").await;
+    ap.wait_for_link("eu-west", "up").await;
     for round in 0..20 {
         us.put(&format!("us{round}"), "from us").await;
         us.add("counter", 1).await;
@@ -49,22 +49,22 @@ async fn regions_without_a_link_converge_through_a_third() {
         assert_eq!(region.get("us19").await.unwrap(), b"from us");
         assert_eq!(region.get("ap").await.unwrap(), b"from ap");
     }
-    us.waits_for_error("ap-south", "127.0.0.1").await;
-    let shown = us.waits_for_link("ap-south", "down").await;
-    assert_eq!(shown["state"], "unhealthy");
+    us.wait_for_error("ap-south", "127.0.0.1").await;
+    let peer_status = us.wait_for_link("ap-south", "down").await;
+    assert_eq!(peer_status["state"], "unhealthy");
     cluster.stop_and_verify().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_a_lost_region_sent_to_one_peer_reaches_the_other() {
+async fn writes_of_failed_region_are_relayed() {
     let cluster = Cluster::start().await;
     let (us, eu, ap) = (cluster.us(), cluster.eu(), cluster.ap());
     us.pause("ap-south").await;
-    ap.waits_for_link("us-east", "paused").await;
+    ap.wait_for_link("us-east", "paused").await;
     us.put("a", "from us").await;
     us.put("b", "from us").await;
     us.change_set("set", &["x", "y"], &[]).await;
-    has(eu, "b", "from us").await;
+    wait_for_value(eu, "b", "from us").await;
     cluster.converged_among(&[0, 1]).await;
     us.kill();
     // These writes depend on commits from us-east that only eu-west has received.
@@ -86,16 +86,16 @@ async fn what_a_lost_region_sent_to_one_peer_reaches_the_other() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_dependency_of_a_paused_region_is_fetched_from_who_sent_the_dependent() {
+async fn dependency_on_paused_region_is_fetched_from_sender() {
     let cluster = Cluster::start().await;
     let (us, eu, ap) = (cluster.us(), cluster.eu(), cluster.ap());
     // The receiver pauses the link, so it fetches commits from us-east only as dependencies.
     ap.pause("us-east").await;
-    us.waits_for_link("ap-south", "paused").await;
+    us.wait_for_link("ap-south", "paused").await;
     us.put("k", "from us").await;
-    has(eu, "k", "from us").await;
+    wait_for_value(eu, "k", "from us").await;
     eu.put("k", "after us").await;
-    has(ap, "k", "after us").await;
+    wait_for_value(ap, "k", "after us").await;
     assert!(
         ap.conflicts().await.is_empty(),
         "a causally later write must not conflict"

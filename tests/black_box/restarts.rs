@@ -3,7 +3,7 @@
 use crate::harness::{Cluster, wait_until};
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_restart_of_everything_keeps_the_data() {
+async fn data_survives_full_cluster_restart() {
     let cluster = Cluster::start().await;
     for region in cluster.regions() {
         for number in 0..50 {
@@ -15,9 +15,9 @@ async fn a_restart_of_everything_keeps_the_data() {
         region.change_set("set", &[region.id], &[]).await;
     }
     let before = cluster.converged().await;
-    for way in ["stop", "kill"] {
+    for stop_mode in ["stop", "kill"] {
         for region in cluster.regions() {
-            match way {
+            match stop_mode {
                 "stop" => region.stop().await,
                 _ => region.kill(),
             }
@@ -25,10 +25,10 @@ async fn a_restart_of_everything_keeps_the_data() {
         for region in cluster.regions() {
             region.start().await;
             let after = region.digest().await;
-            assert_eq!(after, before, "{way} {}", region.id);
+            assert_eq!(after, before, "{stop_mode} {}", region.id);
         }
         for region in cluster.regions() {
-            assert_eq!(region.keys("shop").await.len(), 150, "{way} {}", region.id);
+            assert_eq!(region.keys("shop").await.len(), 150, "{stop_mode} {}", region.id);
             assert_eq!(region.get("eu-west/49").await.unwrap(), b"value 49");
             assert_eq!(region.count("counter").await, 33);
             assert_eq!(region.members("set").await.len(), 3);
@@ -49,16 +49,16 @@ async fn shipping_resumes_from_the_watermark_after_a_restart_of_either_side() {
     us.put("k", "0").await;
     cluster.converged().await;
     // eu-west has the write, but us-east may not have received the acknowledgment yet.
-    us.waits_for_idle("eu-west").await;
+    us.wait_for_idle("eu-west").await;
     eu.stop().await;
-    us.waits_for_link("eu-west", "down").await;
+    us.wait_for_link("eu-west", "down").await;
     for number in 0..30 {
         us.put(&format!("during/{number}"), "v").await;
     }
     // A single-node region reports the backlog immediately. In larger regions, each node reports
     // only the changes it has applied.
-    us.waits_for_peer("eu-west", "with a backlog of 30 changes", |shown| {
-        shown["backlog_changes"] == 30
+    us.wait_for_peer("eu-west", "with a backlog of 30 changes", |peer_status| {
+        peer_status["backlog_changes"] == 30
     })
     .await;
     us.kill();
@@ -66,21 +66,23 @@ async fn shipping_resumes_from_the_watermark_after_a_restart_of_either_side() {
     us.put("k", "1").await;
     // The peer's position is unknown until it reconnects, so the backlog may be overestimated but
     // never underestimated.
-    us.waits_for_peer("eu-west", "with a backlog of at least 31 changes", |shown| {
-        shown["backlog_changes"].as_u64().unwrap() >= 31
-    })
+    us.wait_for_peer(
+        "eu-west",
+        "with a backlog of at least 31 changes",
+        |peer_status| peer_status["backlog_changes"].as_u64().unwrap() >= 31,
+    )
     .await;
     eu.start().await;
     cluster.linked().await;
     cluster.converged().await;
-    us.waits_for_idle("eu-west").await;
+    us.wait_for_idle("eu-west").await;
     assert_eq!(eu.keys("shop").await.len(), 31);
     assert_eq!(eu.get("k").await.unwrap(), b"1");
     assert!(eu.conflicts().await.is_empty());
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_region_alone_serves_and_says_who_is_missing() {
+async fn isolated_region_serves_and_reports_unreachable_peers() {
     let cluster = Cluster::start_with("[health]\nquorum_lost_ms = 3600000\n").await;
     let us = cluster.us();
     cluster.eu().kill();
@@ -89,23 +91,23 @@ async fn a_region_alone_serves_and_says_who_is_missing() {
     assert_eq!(us.get("k").await.unwrap(), b"alone");
     for peer in ["eu-west", "ap-south"] {
         // The error is recorded shortly after the link goes down.
-        let shown = us.waits_for_link_that_says(peer, "down", "").await;
-        assert_eq!(shown["state"], "unhealthy", "{shown}");
+        let peer_status = us.wait_for_link_with_error(peer, "down", "").await;
+        assert_eq!(peer_status["state"], "unhealthy", "{peer_status}");
     }
     us.call("GET", "/health/region", "").await.expect(200);
-    us.waits_for_state("healthy").await;
+    us.wait_for_state("healthy").await;
     // The reported lag must keep growing while the peer is unreachable.
     wait_until("the reported lag reaches one second", async || {
-        let shown = us.peer("eu-west").await;
-        if shown["lag_ms"].as_u64().is_some_and(|lag| lag >= 1000) {
+        let peer_status = us.peer("eu-west").await;
+        if peer_status["lag_ms"].as_u64().is_some_and(|lag| lag >= 1000) {
             Ok(())
         } else {
-            Err(shown)
+            Err(peer_status)
         }
     })
     .await;
     cluster.eu().start().await;
     cluster.ap().start().await;
     cluster.converged().await;
-    us.waits_for_idle("eu-west").await;
+    us.wait_for_idle("eu-west").await;
 }

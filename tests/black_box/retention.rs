@@ -8,14 +8,14 @@ const LIMIT: &str = "[replication]\nlog_retention_bytes = 67108864\n";
 const MIB: usize = 1024 * 1024;
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_peer_that_is_away_for_longer_than_the_log_reaches_comes_back_whole() {
+async fn peer_resyncs_after_outage_exceeds_log_retention() {
     let cluster = Cluster::builder().nodes(1).tables(LIMIT).start().await;
     let (us, eu, ap) = (cluster.us(), cluster.eu(), cluster.ap());
     ap.kill();
     for number in 0..96 {
         us.put(&format!("large-{number}"), vec![number; MIB]).await;
     }
-    us.waits_for_link("ap-south", "resync").await;
+    us.wait_for_link("ap-south", "resync").await;
     wait_until("the log is under its limit", async || {
         let bytes = us.status().await["log_bytes"].as_u64().unwrap_or(u64::MAX);
         check(bytes <= 64 * MIB as u64, format!("{bytes} bytes"))
@@ -29,10 +29,10 @@ async fn a_peer_that_is_away_for_longer_than_the_log_reaches_comes_back_whole() 
     us.delete("large-1").await;
     ap.start().await;
     ap.put("from ap", "v").await;
-    ap.waits_for_state("healthy").await;
+    ap.wait_for_state("healthy").await;
     cluster.converged().await;
     assert_eq!(ap.get("large-0").await.unwrap(), vec![0; MIB]);
     assert_eq!(ap.get("large-1").await, None);
     assert_eq!(us.get("from ap").await.unwrap(), b"v");
-    us.waits_for_link("ap-south", "up").await;
+    us.wait_for_link("ap-south", "up").await;
 }

@@ -99,7 +99,7 @@ async fn assert_recovered(cluster: &Cluster, count: usize) {
     }
     cluster.converged().await;
     for node in cluster.nodes() {
-        node.waits_for_state("healthy").await;
+        node.wait_for_state("healthy").await;
     }
     cluster.stop_and_verify().await;
 }
@@ -162,7 +162,7 @@ async fn restored_majority_merges_the_writes_of_an_intact_node_that_returns_late
 
 #[tokio::test(flavor = "multi_thread")]
 async fn restored_single_node_region_loses_no_write_while_its_peers_are_down() {
-    let cluster = Cluster::of_single_nodes().await;
+    let cluster = Cluster::start_single_node_regions().await;
     let (us, peers) = cluster.nodes().split_at(1);
     take_snapshots(us).await;
     write(&us[0], "rolled-back", "local_quorum").await;

@@ -4,11 +4,12 @@
 use serde_json::{Value, json};
 
 use crate::harness::{
-    Cluster, Region, atoll, atoll_command, atoll_unread, atoll_with_input, check, ran, wait_until,
+    Cluster, Region, atoll, atoll_command, atoll_with_closed_stdout, atoll_with_input, check, command_output,
+    wait_until,
 };
 
 #[tokio::test(flavor = "multi_thread")]
-async fn who_names_one_node_hears_of_all_regions() {
+async fn single_endpoint_reports_all_regions() {
     let cluster = Cluster::start().await;
     let (us, ap) = (cluster.us(), cluster.ap());
     us.put("k", "v").await;
@@ -16,17 +17,17 @@ async fn who_names_one_node_hears_of_all_regions() {
     let at_us = |arguments: &[&str]| {
         let mut command = atoll_command();
         let output = command.env("ATOLL_ENDPOINT", us.url()).args(arguments).output();
-        ran(&output.unwrap())
+        command_output(&output.unwrap())
     };
     let digest = at_us(&["digest", "--wait", "60"]).expect(0);
     let regions: Vec<_> = digest
-        .out
+        .stdout
         .lines()
         .filter_map(|line| line.split(' ').next())
         .collect();
     assert_eq!(regions, ["ap-south", "eu-west", "us-east", "equal"]);
     let status = at_us(&["status", "--json"]).expect(0);
-    let status: Value = serde_json::from_str(&status.out).unwrap();
+    let status: Value = serde_json::from_str(&status.stdout).unwrap();
     let regions: Vec<_> = status
         .as_array()
         .unwrap()
@@ -36,10 +37,14 @@ async fn who_names_one_node_hears_of_all_regions() {
     assert_eq!(regions, ["us-east", "ap-south", "eu-west"]);
     // An unreachable region must not be reported as equal.
     us.pause("ap-south").await;
-    us.waits_for_link("ap-south", "paused").await;
+    us.wait_for_link("ap-south", "paused").await;
     ap.put("k", "other").await;
     let digest = at_us(&["digest", "--wait", "1"]).expect(1);
-    assert!(digest.out.contains("ap-south  unreachable"), "{}", digest.out);
+    assert!(
+        digest.stdout.contains("ap-south  unreachable"),
+        "{}",
+        digest.stdout
+    );
     us.resume("ap-south").await;
     at_us(&["digest", "--wait", "60"]).expect(0);
 }
@@ -53,7 +58,7 @@ async fn configuration(region: &Region) -> Value {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_setting_that_is_changed_leaves_the_others_also_those_changed_elsewhere() {
+async fn changes_to_different_settings_are_merged() {
     let cluster = Cluster::start().await;
     let (us, eu, ap) = (cluster.us(), cluster.eu(), cluster.ap());
     let put = |region: &Region, arguments: &[&str]| {
@@ -64,7 +69,7 @@ async fn a_setting_that_is_changed_leaves_the_others_also_those_changed_elsewher
     // sorts first, sets the home region.
     for (region, peer) in [(us, "eu-west"), (us, "ap-south"), (eu, "ap-south")] {
         region.pause(peer).await;
-        region.waits_for_link(peer, "paused").await;
+        region.wait_for_link(peer, "paused").await;
     }
     put(ap, &["--home-region", "us-east", "--home-writes"]);
     put(us, &["--conflict-policy", "siblings", "--force"]);
@@ -84,49 +89,49 @@ async fn a_setting_that_is_changed_leaves_the_others_also_those_changed_elsewher
         .await;
     }
     assert_eq!(us.conflicts().await, [] as [Value; 0]);
-    let shown = put(eu, &["--default-consistency", "strong"]);
+    let output = put(eu, &["--default-consistency", "strong"]);
     assert!(
-        shown.out.contains("home_writes") && shown.out.contains("siblings"),
+        output.stdout.contains("home_writes") && output.stdout.contains("siblings"),
         "{}",
-        shown.out
+        output.stdout
     );
     expected["default_consistency"] = "strong".into();
     assert_eq!(configuration(eu).await, expected);
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn numbers_of_any_size_are_counted_and_shown() {
-    let cluster = Cluster::of_one_region().await;
+async fn large_numbers_keep_full_precision() {
+    let cluster = Cluster::start_one_region().await;
     let url = cluster.us().url();
-    let most = i64::MAX.to_string();
-    let add = || atoll(&["counter", "add", "shop", "n", &most, "--endpoint", &url]);
+    let max = i64::MAX.to_string();
+    let add = || atoll(&["counter", "add", "shop", "n", &max, "--endpoint", &url]);
     add().expect(0);
-    assert_eq!(add().expect(0).out, "18446744073709551614\n");
+    assert_eq!(add().expect(0).stdout, "18446744073709551614\n");
     let read = atoll(&["counter", "get", "shop", "n", "--json", "--endpoint", &url]).expect(0);
     assert_eq!(
-        read.out,
+        read.stdout,
         "{\"value\":18446744073709551614,\"value_text\":\"18446744073709551614\"}\n"
     );
-    let full = add().expect(1).says(&["2^64"]);
-    assert!(!full.err.contains("someone else"), "{}", full.err);
+    let overflow = add().expect(1).expect_stderr(&["2^64"]);
+    assert!(!overflow.stderr.contains("someone else"), "{}", overflow.stderr);
     let number = "123456789012345678901234567890.10";
     atoll(&["map", "set", "shop", "m", "n", number, "--endpoint", &url]).expect(0);
     for arguments in [
         ["map", "get", "shop", "m", "n"].as_slice(),
         &["map", "fields", "shop", "m", "--json"],
     ] {
-        let shown = atoll(&[arguments, &["--endpoint", &url]].concat()).expect(0);
-        assert!(shown.out.contains(number), "{}", shown.out);
+        let output = atoll(&[arguments, &["--endpoint", &url]].concat()).expect(0);
+        assert!(output.stdout.contains(number), "{}", output.stdout);
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn files_mean_the_same_whichever_program_wrote_them() {
-    let cluster = Cluster::of_one_region().await;
+async fn input_files_accept_bom_and_crlf() {
+    let cluster = Cluster::start_one_region().await;
     let (us, url) = (cluster.us(), cluster.us().url());
-    let load = |input: &[u8], more: &[&str]| {
+    let load = |input: &[u8], extra_args: &[&str]| {
         let arguments = ["load", "-", "--namespace", "shop", "--endpoint", &url];
-        atoll_with_input(&[&arguments, more].concat(), input)
+        atoll_with_input(&[&arguments, extra_args].concat(), input)
     };
     for (input, format) in [
         (b"a\t1\nb\t2,5\n".as_slice(), [].as_slice()),
@@ -149,7 +154,9 @@ async fn files_mean_the_same_whichever_program_wrote_them() {
         us.delete("a").await;
         us.delete("b").await;
     }
-    load(b"\xff\xfea\0\t\x001\0\n\0", &[]).expect(1).says(&["UTF-16"]);
+    load(b"\xff\xfea\0\t\x001\0\n\0", &[])
+        .expect(1)
+        .expect_stderr(&["UTF-16"]);
     assert_eq!(us.keys("shop").await, [] as [&str; 0]);
     let members = ["set", "add", "shop", "s", "-", "--endpoint", &url];
     atoll_with_input(&members, b"\xef\xbb\xbfx\r\ny\r\n\r\n").expect(0);
@@ -161,13 +168,13 @@ async fn files_mean_the_same_whichever_program_wrote_them() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_reader_that_has_left_is_no_error() {
-    let cluster = Cluster::of_one_region().await;
+async fn closed_stdout_is_not_an_error() {
+    let cluster = Cluster::start_one_region().await;
     let us = cluster.us();
     us.put("k", vec![b'x'; 1 << 20]).await;
     us.change_set("s", &["x", "y"], &[]).await;
     let url = us.url();
-    let certificates = cluster.folder().join("other").display().to_string();
+    let certificates = cluster.dir().join("other").display().to_string();
     for arguments in [
         ["get", "shop", "k"].as_slice(),
         &["keys", "shop"],
@@ -181,10 +188,15 @@ async fn a_reader_that_has_left_is_no_error() {
         &["certs", "init", "--cluster", "other", "--dir", &certificates],
         &["--help"],
     ] {
-        let ran = atoll_unread(&[arguments, &["--endpoint", &url]].concat()).expect(0);
-        assert_eq!(ran.err, "", "{arguments:?}");
+        let output = atoll_with_closed_stdout(&[arguments, &["--endpoint", &url]].concat()).expect(0);
+        assert_eq!(output.stderr, "", "{arguments:?}");
     }
     us.stop().await;
     let data = us.data().display().to_string();
-    assert_eq!(atoll_unread(&["verify", "--data", &data]).expect(0).err, "");
+    assert_eq!(
+        atoll_with_closed_stdout(&["verify", "--data", &data])
+            .expect(0)
+            .stderr,
+        ""
+    );
 }

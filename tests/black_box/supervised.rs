@@ -42,7 +42,7 @@ fn spawn_with_pipe(region: &Region, variables: &[(&str, &str)]) -> Process {
         .arg(region.data())
         .arg("--certs")
         .arg(region.certificates())
-        .arg("--begin-empty")
+        .arg("--start-empty")
         .envs(variables.iter().copied())
         .stdout(Stdio::null())
         .stderr(Stdio::piped())
@@ -50,13 +50,13 @@ fn spawn_with_pipe(region: &Region, variables: &[(&str, &str)]) -> Process {
     Process(child.unwrap())
 }
 
-async fn serves(region: &Region) {
+async fn wait_until_serving(region: &Region) {
     wait_until("the node accepts writes", async || {
         match region
             .try_call("PUT", "/v1/data/shop/registers/k", &[], b"v".to_vec())
             .await
         {
-            Ok(answer) => check(answer.status == 204, answer.text()),
+            Ok(response) => check(response.status == 204, response.text()),
             Err(error) => Err(error.to_string()),
         }
     })
@@ -64,11 +64,11 @@ async fn serves(region: &Region) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_node_goes_on_when_nobody_reads_its_log() {
+async fn node_survives_full_or_closed_log_pipe() {
     let cluster = Cluster::prepare("").await;
     let us = cluster.us();
     let mut process = spawn_with_pipe(us, &[]);
-    serves(us).await;
+    wait_until_serving(us).await;
     // Each failed reload logs more than the pipe buffer can hold.
     us.edit_config(|text| format!("{text}{} = 1\n", "x".repeat(100_000)));
     for number in 0..5 {
@@ -88,7 +88,7 @@ async fn a_node_goes_on_when_nobody_reads_its_log() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn variables_that_are_empty_or_for_others_do_not_keep_a_node_from_starting() {
+async fn empty_or_unsupported_env_vars_do_not_prevent_startup() {
     let cluster = Cluster::prepare("").await;
     let us = cluster.us();
     for collector in ["", "https://collector:4317"] {
@@ -98,15 +98,15 @@ async fn variables_that_are_empty_or_for_others_do_not_keep_a_node_from_starting
             ("ATOLL_CERTS", ""),
         ];
         let _process = spawn_with_pipe(us, &variables);
-        serves(us).await;
+        wait_until_serving(us).await;
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_hang_up_makes_a_node_read_its_files_again() {
+async fn sighup_reloads_configuration() {
     let cluster = Cluster::prepare("").await;
     let us = cluster.us();
-    us.start_with(&["--begin-empty"]).await;
+    us.start_with(&["--start-empty"]).await;
     let config = async || us.call("GET", "/v1/cluster/config", "").await.expect(200).json();
     let before = config().await;
     us.edit_config(|text| format!("{text}shutdown_grace_ms = 5000\n"));
@@ -119,7 +119,7 @@ async fn a_hang_up_makes_a_node_read_its_files_again() {
     // An invalid configuration is logged and ignored.
     us.edit_config(|text| format!("{text}nonsense = 1\n"));
     us.signal(Signal::HUP);
-    us.waits_for_log("nonsense").await;
+    us.wait_for_log("nonsense").await;
     us.put("k", "v").await;
     us.stop().await;
 }
@@ -158,8 +158,8 @@ async fn sighup_during_startup_reloads_the_configuration_afterwards() {
     let require_keys = |text| format!("{text}[auth]\nanonymous = \"reader\"\n");
     let _process = hang_up_during_startup(us, require_keys, || spawn_with_pipe(us, &[])).await;
     wait_until("the new configuration is active", async || {
-        let answer = us.try_call("GET", "/v1/cluster/status", &[], Vec::new()).await;
-        let status = answer.map_err(|error| error.to_string())?.status;
+        let response = us.try_call("GET", "/v1/cluster/status", &[], Vec::new()).await;
+        let status = response.map_err(|error| error.to_string())?.status;
         check(status == 401, status)
     })
     .await;
@@ -168,7 +168,7 @@ async fn sighup_during_startup_reloads_the_configuration_afterwards() {
 #[tokio::test(flavor = "multi_thread")]
 async fn dev_without_a_terminal_survives_sighup() {
     let cluster = Cluster::builder().regions(1).nodes(1).prepare().await;
-    let (us, data) = (cluster.us(), cluster.folder().join("dev"));
+    let (us, data) = (cluster.us(), cluster.dir().join("dev"));
     let start = || {
         let mut command = atoll_command();
         command
@@ -185,6 +185,6 @@ async fn dev_without_a_terminal_survives_sighup() {
         )
     };
     let _process = hang_up_during_startup(us, |text| text, start).await;
-    serves(us).await;
+    wait_until_serving(us).await;
     assert_eq!(data.metadata().unwrap().permissions().mode() & 0o777, 0o700);
 }

@@ -22,30 +22,36 @@ type Spans = Arc<Mutex<Vec<Span>>>;
 /// Starts an OTLP collector and returns its URL and the spans it receives.
 async fn collector() -> (String, Spans) {
     let spans = Spans::default();
-    let kept = Arc::clone(&spans);
-    let take = move |body: Bytes| {
+    let collected = Arc::clone(&spans);
+    let handler = move |body: Bytes| {
         let batch = ExportTraceServiceRequest::decode(body).unwrap();
-        let scopes = batch.resource_spans.into_iter().flat_map(|one| one.scope_spans);
-        kept.lock().unwrap().extend(scopes.flat_map(|scope| scope.spans));
+        let scopes = batch
+            .resource_spans
+            .into_iter()
+            .flat_map(|resource| resource.scope_spans);
+        collected
+            .lock()
+            .unwrap()
+            .extend(scopes.flat_map(|scope| scope.spans));
         async {}
     };
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let url = format!("http://{}", listener.local_addr().unwrap());
-    let router = Router::new().route("/v1/traces", post(take));
+    let router = Router::new().route("/v1/traces", post(handler));
     tokio::spawn(async move { axum::serve(listener, router).await.unwrap() });
     (url, spans)
 }
 
 fn region_of(span: &Span) -> String {
-    let attribute = span.attributes.iter().find(|one| one.key == "atoll.region");
-    match attribute.and_then(|one| one.value.clone()?.value) {
+    let attribute = span.attributes.iter().find(|entry| entry.key == "atoll.region");
+    match attribute.and_then(|entry| entry.value.clone()?.value) {
         Some(Value::StringValue(region)) => region,
         other => panic!("{other:?} in {span:?}"),
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_write_is_followed_into_every_region() {
+async fn write_is_traced_into_every_region() {
     let (url, spans) = collector().await;
     let cluster = Cluster::prepare("").await;
     for region in cluster.regions() {
@@ -72,9 +78,9 @@ async fn a_write_is_followed_into_every_region() {
     let found = wait_until("all spans of the write are exported", async || {
         let spans = spans.lock().unwrap().clone();
         let count = |name: &str| spans.iter().filter(|span| span.name == name).count();
-        let is_all = count(request) > 0 && count("commit") > 0 && count("apply in another region") == 2;
+        let is_complete = count(request) > 0 && count("commit") > 0 && count("apply in another region") == 2;
         let names: Vec<_> = spans.iter().map(|span| &span.name).collect();
-        check(is_all, format!("{names:?}")).map(|()| spans.clone())
+        check(is_complete, format!("{names:?}")).map(|()| spans.clone())
     })
     .await;
     assert!(
@@ -106,25 +112,25 @@ async fn a_write_is_followed_into_every_region() {
     assert_eq!(regions, ["ap-south", "eu-west"]);
 
     us.pause_all().await;
-    a_failure_names_its_trace(us, &parent).await;
+    assert_failure_has_trace_id(us, &parent).await;
 }
 
 /// Asserts that a failed global quorum read includes its trace ID in both the response and the log.
-async fn a_failure_names_its_trace(us: &Region, parent: &str) {
+async fn assert_failure_has_trace_id(us: &Region, parent: &str) {
     let majority = [
         ("traceparent", parent),
         ("Atoll-Consistency", "global_quorum"),
         ("Atoll-Timeout-Ms", "300"),
     ];
-    let refused = us.try_call("GET", "/v1/data/shop/registers/k", &majority, Vec::new());
-    let refused = refused.await.unwrap();
-    assert!(refused.status >= 500, "{refused:?}");
-    assert_eq!(refused.json()["trace_id"], TRACE);
+    let rejected = us.try_call("GET", "/v1/data/shop/registers/k", &majority, Vec::new());
+    let rejected = rejected.await.unwrap();
+    assert!(rejected.status >= 500, "{rejected:?}");
+    assert_eq!(rejected.json()["trace_id"], TRACE);
     // A background thread writes the log, so the line may appear later.
     let line: serde_json::Value = wait_until("the failure is logged", async || {
         let log = us.log();
-        let of_trace = log.lines().find(|line| line.contains(TRACE));
-        serde_json::from_str(of_trace.unwrap_or_default()).map_err(|error| format!("{error}: {log}"))
+        let trace_line = log.lines().find(|line| line.contains(TRACE));
+        serde_json::from_str(trace_line.unwrap_or_default()).map_err(|error| format!("{error}: {log}"))
     })
     .await;
     assert_eq!(

@@ -28,33 +28,33 @@ fn load_all(cluster: &Cluster, clients: usize) -> Vec<Load> {
 
 /// Stops the loads, waits for convergence, and asserts that every region has every acknowledged
 /// write.
-async fn all_arrives(cluster: &Cluster, loads: Vec<Load>) {
+async fn assert_all_replicated(cluster: &Cluster, loads: Vec<Load>) {
     let mut acknowledged = Acknowledged::default();
     for load in loads {
         acknowledged.merge(load.finish().await);
     }
-    assert!(acknowledged.refused.is_empty(), "{:?}", acknowledged.refused);
+    assert!(acknowledged.rejected.is_empty(), "{:?}", acknowledged.rejected);
     cluster.converged().await;
     for region in cluster.regions() {
-        acknowledged.is_all_in(region).await;
+        acknowledged.assert_matches(region).await;
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn links_of_180_ms_that_lose_one_percent_converge() {
+async fn regions_converge_with_180_ms_latency_and_one_percent_loss() {
     let links = all_links("round_trip_ms = 180\njitter_ms = 20\nloss_percent = 1");
     let (cluster, wan) = Cluster::start_over_wan(&links).await;
     let loads = load_all(&cluster, 3);
     for load in &loads {
-        load.acknowledged(400).await;
+        load.wait_for_acknowledged(400).await;
     }
-    let measured = |shown: &Value| shown["rtt_ms"].is_f64();
-    let shown = cluster
+    let measured = |peer_status: &Value| peer_status["rtt_ms"].is_f64();
+    let peer_status = cluster
         .us()
-        .waits_for_peer("ap-south", "with a measured round-trip time", measured);
-    let shown = shown.await;
-    assert!(shown["rtt_ms"].as_f64().unwrap() >= 180.0, "{shown}");
-    all_arrives(&cluster, loads).await;
+        .wait_for_peer("ap-south", "with a measured round-trip time", measured);
+    let peer_status = peer_status.await;
+    assert!(peer_status["rtt_ms"].as_f64().unwrap() >= 180.0, "{peer_status}");
+    assert_all_replicated(&cluster, loads).await;
     for from in cluster.regions() {
         for to in cluster.regions().iter().filter(|to| to.id != from.id) {
             // Heartbeats continue, so a packet is eventually dropped even if the load was small.
@@ -64,7 +64,7 @@ async fn links_of_180_ms_that_lose_one_percent_converge() {
                 check(is_lossy && counts["packets"].as_u64() > Some(100), counts)
             })
             .await;
-            from.waits_for_idle(to.id).await;
+            from.wait_for_idle(to.id).await;
         }
     }
     cluster.stop_and_verify().await;
@@ -72,13 +72,13 @@ async fn links_of_180_ms_that_lose_one_percent_converge() {
 
 /// Isolates one region under load for at least `length` and until all regions detect it, then heals
 /// the partition.
-async fn a_partition_heals(length: Duration) {
+async fn partition_and_heal(length: Duration) {
     let links = all_links("round_trip_ms = 60\njitter_ms = 5\nloss_percent = 0.1");
     let (cluster, wan) = Cluster::start_over_wan(&links).await;
     let (us, eu, ap) = (cluster.us(), cluster.eu(), cluster.ap());
     let loads = load_all(&cluster, 1);
     for load in &loads {
-        load.acknowledged(40).await;
+        load.wait_for_acknowledged(40).await;
     }
     for peer in [us, eu] {
         wan.cut(ap, peer).await;
@@ -90,14 +90,14 @@ async fn a_partition_heals(length: Duration) {
     while Instant::now() < end {
         at_least += 40;
         for load in &loads {
-            load.acknowledged(at_least).await;
+            load.wait_for_acknowledged(at_least).await;
         }
     }
     for peer in [us, eu] {
-        peer.waits_for_link("ap-south", "down").await;
-        ap.waits_for_link(peer.id, "down").await;
+        peer.wait_for_link("ap-south", "down").await;
+        ap.wait_for_link(peer.id, "down").await;
     }
-    us.waits_for_link("eu-west", "up").await;
+    us.wait_for_link("eu-west", "up").await;
     for peer in [us, eu] {
         let counts = wan.counts(ap, peer).await;
         assert!(counts["dropped"]["cut"].as_u64() > Some(0), "{counts}");
@@ -106,42 +106,42 @@ async fn a_partition_heals(length: Duration) {
     }
     cluster.linked().await;
     for load in &loads {
-        load.acknowledged(at_least + 40).await;
+        load.wait_for_acknowledged(at_least + 40).await;
     }
-    all_arrives(&cluster, loads).await;
+    assert_all_replicated(&cluster, loads).await;
     cluster.stop_and_verify().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_partition_under_load_heals() {
-    a_partition_heals(Duration::from_secs(10)).await;
+    partition_and_heal(Duration::from_secs(10)).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "takes over a minute; see docs/testing.md for when to run it"]
 async fn a_partition_of_one_minute_under_load_heals() {
-    a_partition_heals(Duration::from_secs(60)).await;
+    partition_and_heal(Duration::from_secs(60)).await;
 }
 
 /// Asserts that packets are dropped only from `from` to `to`, and that both sides report the link
 /// as down.
-async fn is_cut_in_one_direction(wan: &Wan, from: &Region, to: &Region) {
+async fn assert_one_way_partition(wan: &Wan, from: &Region, to: &Region) {
     for (region, peer) in [(from, to), (to, from)] {
         // A link is down once either of its two connections is lost. A missing round-trip time
         // means that the outbound connection is gone and cannot be reestablished.
         region
-            .waits_for_peer(peer.id, "as down", |shown| {
-                shown["link"] == "down" && shown["rtt_ms"].is_null()
+            .wait_for_peer(peer.id, "as down", |peer_status| {
+                peer_status["link"] == "down" && peer_status["rtt_ms"].is_null()
             })
             .await;
     }
-    let (forth, back) = (wan.counts(from, to).await, wan.counts(to, from).await);
-    assert!(forth["dropped"]["cut"].as_u64() > Some(0), "{forth}");
-    assert_eq!(back["dropped"]["cut"], 0);
+    let (forward, reverse) = (wan.counts(from, to).await, wan.counts(to, from).await);
+    assert!(forward["dropped"]["cut"].as_u64() > Some(0), "{forward}");
+    assert_eq!(reverse["dropped"]["cut"], 0);
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_region_that_hears_the_others_and_is_not_heard_goes_on_and_converges_afterwards() {
+async fn region_serves_during_outbound_partition_and_converges() {
     let (cluster, wan) = Cluster::start_over_wan(&all_links("round_trip_ms = 40")).await;
     let (us, eu, ap) = (cluster.us(), cluster.eu(), cluster.ap());
     let loads = load_all(&cluster, 1);
@@ -149,13 +149,13 @@ async fn a_region_that_hears_the_others_and_is_not_heard_goes_on_and_converges_a
         wan.cut(ap, peer).await;
     }
     for peer in [us, eu] {
-        is_cut_in_one_direction(&wan, ap, peer).await;
+        assert_one_way_partition(&wan, ap, peer).await;
     }
-    us.waits_for_link("eu-west", "up").await;
+    us.wait_for_link("eu-west", "up").await;
     ap.put("from/ap", "written while cut off").await;
     us.put("from/us", "written while ap was cut off").await;
     for load in &loads {
-        load.acknowledged(200).await;
+        load.wait_for_acknowledged(200).await;
     }
     assert_eq!(us.get("from/ap").await, None);
     assert_eq!(ap.get("from/us").await, None);
@@ -163,25 +163,25 @@ async fn a_region_that_hears_the_others_and_is_not_heard_goes_on_and_converges_a
         wan.heal(ap, peer).await;
     }
     cluster.linked().await;
-    all_arrives(&cluster, loads).await;
+    assert_all_replicated(&cluster, loads).await;
     assert_eq!(us.get("from/ap").await.unwrap(), b"written while cut off");
     assert_eq!(ap.get("from/us").await.unwrap(), b"written while ap was cut off");
     cluster.stop_and_verify().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn regions_between_which_one_direction_is_cut_converge_through_the_third() {
+async fn one_way_partition_converges_through_third_region() {
     let (cluster, wan) = Cluster::start_over_wan(&all_links("round_trip_ms = 40")).await;
     let (us, eu) = (cluster.us(), cluster.eu());
     let loads = load_all(&cluster, 1);
     wan.cut(us, eu).await;
-    is_cut_in_one_direction(&wan, us, eu).await;
+    assert_one_way_partition(&wan, us, eu).await;
     for load in &loads {
-        load.acknowledged(200).await;
+        load.wait_for_acknowledged(200).await;
     }
     // The regions converge while the link is still down.
-    all_arrives(&cluster, loads).await;
-    us.waits_for_link("eu-west", "down").await;
+    assert_all_replicated(&cluster, loads).await;
+    us.wait_for_link("eu-west", "down").await;
     wan.heal(us, eu).await;
     cluster.linked().await;
     us.put("after", "healed").await;
@@ -204,22 +204,22 @@ fn noise(seed: u64, size_bytes: usize) -> Vec<u8> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn thin_links_that_overtake_converge_no_faster_than_their_bandwidth() {
+async fn reordering_links_converge_within_bandwidth_limit() {
     let links = all_links("round_trip_ms = 40\nreorder_percent = 5\nbandwidth_mbit = 4");
     let (cluster, wan) = Cluster::start_over_wan(&links).await;
     let (us, eu) = (cluster.us(), cluster.eu());
-    let begun = Instant::now();
+    let started = Instant::now();
     let loads = load_all(&cluster, 1);
     for number in 0..24 {
         us.put(&format!("noise/{number}"), noise(number, 64 * 1024)).await;
     }
     for load in &loads {
-        load.acknowledged(100).await;
+        load.wait_for_acknowledged(100).await;
     }
-    all_arrives(&cluster, loads).await;
+    assert_all_replicated(&cluster, loads).await;
     // Lower bound for 1.5 MiB at 4 Mbit/s. The background load adds to it.
-    let took = begun.elapsed();
-    assert!(took >= Duration::from_millis(3100), "{took:?}");
+    let elapsed = started.elapsed();
+    assert!(elapsed >= Duration::from_millis(3100), "{elapsed:?}");
     assert_eq!(eu.get("noise/23").await.unwrap(), noise(23, 64 * 1024));
     // Some data may have been relayed through the third region if the transfer delayed heartbeats.
     let (first, second) = (wan.counts(us, eu).await, wan.counts(cluster.ap(), eu).await);
@@ -229,48 +229,48 @@ async fn thin_links_that_overtake_converge_no_faster_than_their_bandwidth() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_command_line_shows_and_changes_the_links_of_a_running_relay() {
+async fn cli_shows_and_updates_relay_links() {
     let cluster = Cluster::prepare(&all_links("round_trip_ms = 60")).await;
     let wan = Wan::start(&cluster).await;
     let wan_command = |arguments: &[&str]| {
         let all = [&["wan"], arguments, &["--control", wan.control()]].concat();
         atoll(&all)
     };
-    let shown = wan_command(&["show"]).expect(0).out;
-    assert_eq!(shown.lines().count(), 8, "{shown}");
-    assert!(shown.contains("60 ms") && shown.contains("open"), "{shown}");
+    let output = wan_command(&["show"]).expect(0).stdout;
+    assert_eq!(output.lines().count(), 8, "{output}");
+    assert!(output.contains("60 ms") && output.contains("open"), "{output}");
 
-    let shown = wan_command(&["set", "us-east", "eu-west", "--rtt", "180", "--loss", "1.5"])
+    let output = wan_command(&["set", "us-east", "eu-west", "--rtt", "180", "--loss", "1.5"])
         .expect(0)
-        .out;
+        .stdout;
     assert_eq!(
-        (shown.matches("180 ms").count(), shown.matches("1.5 %").count()),
+        (output.matches("180 ms").count(), output.matches("1.5 %").count()),
         (2, 2)
     );
-    let shown = wan_command(&["cut", "us-east", "eu-west", "--one-way", "--json"])
+    let output = wan_command(&["cut", "us-east", "eu-west", "--one-way", "--json"])
         .expect(0)
-        .out;
-    let changed: Value = serde_json::from_str(&shown).unwrap();
+        .stdout;
+    let changed: Value = serde_json::from_str(&output).unwrap();
     assert_eq!(changed.as_array().unwrap().len(), 1);
     assert_eq!(
         (&changed[0]["cut"], &changed[0]["round_trip_ms"]),
         (&true.into(), &180.0.into())
     );
-    let shown = wan_command(&["heal", "us-east", "eu-west"]).expect(0).out;
-    assert_eq!(shown.matches("open").count(), 2, "{shown}");
+    let output = wan_command(&["heal", "us-east", "eu-west"]).expect(0).stdout;
+    assert_eq!(output.matches("open").count(), 2, "{output}");
 
     wan_command(&["cut", "us-east", "mars"])
         .expect(1)
-        .says(&["from \"us-east\" to \"mars\"", "not_found"]);
+        .expect_stderr(&["from \"us-east\" to \"mars\"", "not_found"]);
     wan_command(&["set", "us-east", "eu-west", "--loss", "101"])
         .expect(1)
-        .says(&["loss_percent", "0 to 100"]);
+        .expect_stderr(&["loss_percent", "0 to 100"]);
     wan_command(&["set", "us-east", "eu-west"])
         .expect(2)
-        .says(&["--rtt"]);
+        .expect_stderr(&["--rtt"]);
     atoll(&["wan", "show", "--control", "127.0.0.1:1"])
         .expect(1)
-        .says(&[
+        .expect_stderr(&[
             "cannot reach a relay at http://127.0.0.1:1",
             "atoll wan",
             "--control",
@@ -278,7 +278,7 @@ async fn the_command_line_shows_and_changes_the_links_of_a_running_relay() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_node_dials_only_other_regions_elsewhere() {
+async fn invalid_peer_overrides_are_rejected() {
     let cluster = Cluster::prepare("").await;
     let us = cluster.us();
     for (peer, words) in [

@@ -23,7 +23,7 @@ pub(crate) fn root() -> PathBuf {
 }
 
 /// Loads a target's inputs, sorted by name so that every machine mutates them in the same order.
-pub(crate) fn of(target: &Target) -> Vec<Entry> {
+pub(crate) fn for_target(target: &Target) -> Vec<Entry> {
     let mut entries: Vec<_> = fs::read_dir(root().join(target.name))
         .into_iter()
         .flatten()
@@ -43,7 +43,7 @@ pub(crate) fn of(target: &Target) -> Vec<Entry> {
 }
 
 /// Saves a failing input and returns its path relative to the package root.
-pub(crate) fn keep_crash(target: &Target, input: &[u8]) -> String {
+pub(crate) fn save_crash(target: &Target, input: &[u8]) -> String {
     let hash = blake3::hash(input).to_hex();
     let name = format!("crash-{}", &hash[..12]);
     write(target.name, &name, input);
@@ -52,7 +52,7 @@ pub(crate) fn keep_crash(target: &Target, input: &[u8]) -> String {
 
 /// Writes an input to a target's corpus.
 pub(crate) fn write(target: &str, name: &str, input: &[u8]) {
-    let folder = root().join(target);
-    fs::create_dir_all(&folder).expect("the corpus is writable");
-    fs::write(folder.join(name), input).expect("the corpus is writable");
+    let dir = root().join(target);
+    fs::create_dir_all(&dir).expect("the corpus is writable");
+    fs::write(dir.join(name), input).expect("the corpus is writable");
 }

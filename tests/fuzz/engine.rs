@@ -5,7 +5,7 @@ use std::fmt;
 use std::time::Instant;
 
 use crate::judge::{Failure, judge};
-use crate::minimise::minimised;
+use crate::minimise::minimize;
 use crate::mutate::mutated;
 use crate::random::Random;
 use crate::targets::{Target, Verdict};
@@ -36,13 +36,13 @@ pub(crate) struct Report {
 
 /// An input that a target fails on.
 #[derive(Debug)]
-pub(crate) struct Found {
+pub(crate) struct FailingInput {
     /// The minimized input.
     pub(crate) input: Vec<u8>,
     pub(crate) failure: Failure,
 }
 
-impl fmt::Display for Found {
+impl fmt::Display for FailingInput {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(
             f,
@@ -63,20 +63,20 @@ pub(crate) fn run(
     corpus: &[Vec<u8>],
     seed: u64,
     limit: Limit,
-) -> Result<Report, Box<Found>> {
-    let mut random = Random::of(seed, target.name);
-    let watchdog = Watchdog::of(target);
+) -> Result<Report, Box<FailingInput>> {
+    let mut random = Random::for_purpose(seed, target.name);
+    let watchdog = Watchdog::start(target);
     let mut pool = corpus.to_vec();
     let mut report = Report::default();
     while match limit {
         Limit::Inputs(count) => report.inputs < count,
-        Limit::Until(end) => Instant::now() < end,
+        Limit::Until(deadline) => Instant::now() < deadline,
     } {
         let input = mutated(&mut random, &pool);
-        watchdog.begins(&input);
+        watchdog.set_input(&input);
         report.inputs += 1;
         match judge(target, &input) {
-            Ok(Verdict::Refused) => {}
+            Ok(Verdict::Rejected) => {}
             Ok(Verdict::Accepted) => {
                 report.accepted += 1;
                 // The corpus itself always stays in the pool.
@@ -87,18 +87,18 @@ pub(crate) fn run(
                     pool[replaced] = input;
                 }
             }
-            Err(_) => return Err(found(target, &input)),
+            Err(_) => return Err(minimize_failure(target, &input)),
         }
     }
     Ok(report)
 }
 
 /// Minimizes a failing input and returns it with its failure.
-pub(crate) fn found(target: &Target, input: &[u8]) -> Box<Found> {
-    let input = minimised(target, input);
+pub(crate) fn minimize_failure(target: &Target, input: &[u8]) -> Box<FailingInput> {
+    let input = minimize(target, input);
     // A timeout may not reproduce. The input is reported anyway.
     let failure = judge(target, &input).err();
-    Box::new(Found {
+    Box::new(FailingInput {
         input,
         failure: failure.unwrap_or_else(|| Failure("time: the failure did not reproduce".to_owned())),
     })

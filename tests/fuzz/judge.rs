@@ -61,7 +61,7 @@ pub(crate) fn input_expands_to(bytes: usize) {
 /// # Errors
 /// Fails if the target panics or exceeds its memory, allocation or time limit.
 pub(crate) fn judge(target: &Target, input: &[u8]) -> Result<Verdict, Failure> {
-    silence_judged_panics();
+    capture_target_panics();
     EXPANDED_BYTES.set(0);
     IS_JUDGED.set(true);
     let started = Instant::now();
@@ -72,8 +72,8 @@ pub(crate) fn judge(target: &Target, input: &[u8]) -> Result<Verdict, Failure> {
     let verdict = match (outcome, PANIC.take()) {
         (Ok(verdict), None) => verdict,
         // Includes panics that were caught, such as those inside actors.
-        (_, Some(said)) => return Err(Failure(format!("panic: {said}"))),
-        (Err(payload), None) => return Err(Failure(format!("panic: {}", text_of(&*payload)))),
+        (_, Some(message)) => return Err(Failure(format!("panic: {message}"))),
+        (Err(payload), None) => return Err(Failure(format!("panic: {}", panic_message(&*payload)))),
     };
     let size = input.len() + EXPANDED_BYTES.get();
     let budget = &target.budget;
@@ -91,33 +91,33 @@ pub(crate) fn judge(target: &Target, input: &[u8]) -> Result<Verdict, Failure> {
             usage.allocations
         )));
     }
-    let took = started.elapsed();
-    if took > INPUT_TIME_MAX {
-        return Err(Failure(format!("time: {took:?} for an input of {size} bytes")));
+    let elapsed = started.elapsed();
+    if elapsed > INPUT_TIME_MAX {
+        return Err(Failure(format!("time: {elapsed:?} for an input of {size} bytes")));
     }
     Ok(verdict)
 }
 
 /// Installs a panic hook that records panics in fuzz targets. All other panics are printed as
 /// usual.
-fn silence_judged_panics() {
+fn capture_target_panics() {
     static ONCE: Once = Once::new();
     ONCE.call_once(|| {
-        let usual = panic::take_hook();
+        let previous_hook = panic::take_hook();
         panic::set_hook(Box::new(move |info| {
             if IS_JUDGED.get() {
-                let place = info
+                let location = info
                     .location()
-                    .map_or(String::new(), |place| format!(" at {place}"));
-                PANIC.set(Some(format!("{}{place}", text_of(info.payload()))));
+                    .map_or(String::new(), |location| format!(" at {location}"));
+                PANIC.set(Some(format!("{}{location}", panic_message(info.payload()))));
             } else {
-                usual(info);
+                previous_hook(info);
             }
         }));
     });
 }
 
-fn text_of(payload: &(dyn Any + Send)) -> String {
+fn panic_message(payload: &(dyn Any + Send)) -> String {
     let text = payload
         .downcast_ref::<&'static str>()
         .copied()

@@ -4,15 +4,15 @@
 use std::env;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-use crate::engine::{self, Found, Limit};
+use crate::engine::{self, FailingInput, Limit};
 use crate::targets::{self, Target};
 use crate::{corpus, judge, seeds};
 
 /// Saves a failing input to the corpus and returns a description with a command to reproduce it.
-pub(crate) fn report(target: &Target, found: &Found) -> String {
-    let path = corpus::keep_crash(target, &found.input);
+pub(crate) fn report(target: &Target, failing_input: &FailingInput) -> String {
+    let path = corpus::save_crash(target, &failing_input.input);
     format!(
-        "{}: {found}\n  saved to {path}; reproduce with: scripts/fuzz --target {} --seconds 0",
+        "{}: {failing_input}\n  saved to {path}; reproduce with: scripts/fuzz --target {} --seconds 0",
         target.name, target.name
     )
 }
@@ -32,10 +32,14 @@ fn number(name: &str) -> Option<u64> {
 #[test]
 #[ignore = "long-running: use scripts/fuzz"]
 fn long_run() {
-    let wanted = option("ATOLL_FUZZ_TARGET");
+    let requested = option("ATOLL_FUZZ_TARGET");
     let chosen: Vec<_> = targets::ALL
         .iter()
-        .filter(|target| wanted.as_deref().is_none_or(|wanted| wanted == target.name))
+        .filter(|target| {
+            requested
+                .as_deref()
+                .is_none_or(|requested| requested == target.name)
+        })
         .collect();
     let names: Vec<_> = targets::ALL.iter().map(|target| target.name).collect();
     assert!(
@@ -50,18 +54,21 @@ fn long_run() {
     };
     let seed = number("ATOLL_FUZZ_SEED").unwrap_or_else(clock);
     let seconds = number("ATOLL_FUZZ_SECONDS").unwrap_or(60);
-    let each = Duration::from_secs(seconds) / u32::try_from(chosen.len()).unwrap();
-    println!("seed {seed}, {each:.1?} for each of {} targets", chosen.len());
+    let per_target = Duration::from_secs(seconds) / u32::try_from(chosen.len()).unwrap();
+    println!(
+        "seed {seed}, {per_target:.1?} for each of {} targets",
+        chosen.len()
+    );
     let failures: Vec<_> = chosen
         .into_iter()
-        .filter_map(|target| run(target, seed, each).err())
+        .filter_map(|target| run(target, seed, per_target).err())
         .collect();
     assert!(failures.is_empty(), "\n{}", failures.join("\n"));
 }
 
 /// Replays a target's corpus, then fuzzes the target for `duration`.
 fn run(target: &Target, seed: u64, duration: Duration) -> Result<(), String> {
-    let entries = corpus::of(target);
+    let entries = corpus::for_target(target);
     for entry in &entries {
         if let Err(failure) = judge::judge(target, &entry.bytes) {
             return Err(format!("{}/{}: {}", target.name, entry.name, failure.0));
@@ -69,10 +76,11 @@ fn run(target: &Target, seed: u64, duration: Duration) -> Result<(), String> {
     }
     let corpus: Vec<_> = entries.into_iter().map(|entry| entry.bytes).collect();
     let limit = Limit::Until(Instant::now() + duration);
-    let done = engine::run(target, &corpus, seed, limit).map_err(|found| report(target, &found))?;
+    let stats =
+        engine::run(target, &corpus, seed, limit).map_err(|failing_input| report(target, &failing_input))?;
     println!(
         "{:24} {:9} inputs, {:9} accepted",
-        target.name, done.inputs, done.accepted
+        target.name, stats.inputs, stats.accepted
     );
     Ok(())
 }
@@ -84,9 +92,9 @@ fn write_corpus() {
         corpus::write(target, &name, &bytes);
     }
     // Keeps existing certificates, because each run generates new keys.
-    let is_there = |name: &str| corpus::root().join("certificate").join(name).exists();
+    let exists = |name: &str| corpus::root().join("certificate").join(name).exists();
     for (target, name, bytes) in seeds::certificates() {
-        if !is_there(&name) {
+        if !exists(&name) {
             corpus::write(target, &name, &bytes);
         }
     }

@@ -46,11 +46,11 @@ const INPUTS_PER_TARGET: u64 = 20_000;
 const CORPUS_BYTES_MAX: usize = 200_000;
 
 #[test]
-fn the_corpus_is_accepted_and_refused_as_its_names_say() {
+fn corpus_verdicts_match_file_names() {
     let mut failures = Vec::new();
     let mut total_bytes = 0;
     for target in targets::ALL {
-        let entries = corpus::of(target);
+        let entries = corpus::for_target(target);
         let accepted = entries.iter().filter(|entry| entry.name.starts_with("valid-"));
         assert!(
             accepted.count() > 0,
@@ -61,7 +61,7 @@ fn the_corpus_is_accepted_and_refused_as_its_names_say() {
             total_bytes += entry.bytes.len();
             let expected = match entry.name.split('-').next() {
                 Some("valid") => Some(Verdict::Accepted),
-                Some("refused") => Some(Verdict::Refused),
+                Some("refused") => Some(Verdict::Rejected),
                 Some("crash") => None,
                 _ => panic!(
                     "{}/{}: the file name must match valid-*, refused-* or crash-*",
@@ -82,11 +82,11 @@ fn the_corpus_is_accepted_and_refused_as_its_names_say() {
 }
 
 #[test]
-fn every_folder_of_the_corpus_has_a_target() {
+fn every_corpus_directory_has_a_target() {
     let names: BTreeSet<_> = targets::ALL.iter().map(|target| target.name).collect();
     assert_eq!(names.len(), targets::ALL.len(), "duplicate target name");
-    for folder in std::fs::read_dir(corpus::root()).unwrap() {
-        let name = folder.unwrap().file_name().into_string().unwrap();
+    for dir in std::fs::read_dir(corpus::root()).unwrap() {
+        let name = dir.unwrap().file_name().into_string().unwrap();
         assert!(
             names.contains(name.as_str()),
             "corpus directory {name} has no target"
@@ -95,11 +95,11 @@ fn every_folder_of_the_corpus_has_a_target() {
 }
 
 #[test]
-fn the_corpus_is_what_real_values_encode_to() {
+fn corpus_matches_current_encoding() {
     for (target, name, bytes) in seeds::all() {
-        let kept = std::fs::read(corpus::root().join(target).join(&name)).unwrap_or_default();
+        let stored = std::fs::read(corpus::root().join(target).join(&name)).unwrap_or_default();
         assert!(
-            kept == bytes,
+            stored == bytes,
             "{target}/{name} differs: run scripts/fuzz --write-corpus if the change is intended"
         );
     }
@@ -127,7 +127,10 @@ fn targets_survive_mutated_inputs() {
 }
 
 fn short_run(target: &Target) -> Result<(), String> {
-    let corpus: Vec<_> = corpus::of(target).into_iter().map(|entry| entry.bytes).collect();
+    let corpus: Vec<_> = corpus::for_target(target)
+        .into_iter()
+        .map(|entry| entry.bytes)
+        .collect();
     match engine::run(target, &corpus, SEED, Limit::Inputs(INPUTS_PER_TARGET)) {
         Ok(report) if report.accepted == 0 => Err(format!("{}: no input was accepted", target.name)),
         Ok(report) => {

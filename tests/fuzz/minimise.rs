@@ -5,17 +5,17 @@ use crate::judge::judge;
 use crate::targets::Target;
 
 /// Maximum number of target runs to minimize one input, which takes a second or two.
-const JUDGEMENTS_MAX: usize = 20_000;
+const ATTEMPTS_MAX: usize = 20_000;
 
 /// Returns a minimized input that causes the same kind of failure.
-pub(crate) fn minimised(target: &Target, input: &[u8]) -> Vec<u8> {
+pub(crate) fn minimize(target: &Target, input: &[u8]) -> Vec<u8> {
     let Err(failure) = judge(target, input) else {
         return input.to_vec();
     };
-    let mut judgements = 0;
+    let mut attempts = 0;
     let mut still_fails = |candidate: &[u8]| {
-        judgements += 1;
-        judgements <= JUDGEMENTS_MAX
+        attempts += 1;
+        attempts <= ATTEMPTS_MAX
             && judge(target, candidate).is_err_and(|other| other.kind() == failure.kind())
     };
     let mut smallest = input.to_vec();

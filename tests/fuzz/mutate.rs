@@ -118,7 +118,7 @@ fn mutate(random: &mut Random, input: &mut Vec<u8>) {
         4 => input[at] = input[at].wrapping_add(1),
         5 => input[at] = input[at].wrapping_sub(1),
         6 => write_number(random, input, at),
-        7 => claim_length(random, input, at),
+        7 => write_large_length(random, input, at),
         8 => {
             let block = block(random, input);
             input.splice(at..at, block);
@@ -165,7 +165,7 @@ fn write_number(random: &mut Random, input: &mut [u8], at: usize) {
 
 /// Replaces a byte, which may be a length or count, with a multi-byte varint that usually exceeds
 /// the remaining input.
-fn claim_length(random: &mut Random, input: &mut Vec<u8>, at: usize) {
+fn write_large_length(random: &mut Random, input: &mut Vec<u8>, at: usize) {
     let number = *random.pick(&INTERESTING_NUMBERS) >> random.below(8);
     let (marker, width) = *random.pick(&[(251_u8, 2_usize), (252, 4), (253, 8)]);
     let mut bytes = vec![marker];
@@ -184,14 +184,14 @@ fn inflate(random: &mut Random, input: &mut Vec<u8>) {
         block(random, input)
     };
     let at = random.below(input.len());
-    let room = INFLATED_BYTES_MAX - input.len().min(INFLATED_BYTES_MAX);
-    let count = room / block.len();
-    let many: Vec<u8> = block.iter().copied().cycle().take(count * block.len()).collect();
+    let remaining = INFLATED_BYTES_MAX - input.len().min(INFLATED_BYTES_MAX);
+    let count = remaining / block.len();
+    let repeated: Vec<u8> = block.iter().copied().cycle().take(count * block.len()).collect();
     if random.one_in(2) {
         let written = u32::try_from(count).unwrap_or(u32::MAX).to_le_bytes();
-        input.splice(at..=at, [&[252], written.as_slice(), &many].concat());
+        input.splice(at..=at, [&[252], written.as_slice(), &repeated].concat());
     } else {
-        input.splice(at..at, many);
+        input.splice(at..at, repeated);
     }
 }
 
@@ -200,7 +200,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_same_seed_gives_the_same_inputs_and_another_gives_others() {
+    fn seed_determines_inputs() {
         let corpus = [b"one".to_vec(), b"another".to_vec()];
         let inputs = |seed| {
             let mut random = Random::new(seed);

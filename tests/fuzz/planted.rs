@@ -1,7 +1,7 @@
 //! Verifies that the fuzzer finds a planted bug of each kind, including bugs that require specific
 //! input bytes.
 
-use crate::engine::{self, Found, Limit};
+use crate::engine::{self, FailingInput, Limit};
 use crate::judge::Budget;
 use crate::targets::{Target, Verdict};
 
@@ -23,16 +23,16 @@ fn planted(run: fn(&[u8]) -> Verdict) -> Target {
 }
 
 /// Fuzzes `run`, starting from an unrelated input, and returns the failure.
-fn find(run: fn(&[u8]) -> Verdict) -> Box<Found> {
+fn find(run: fn(&[u8]) -> Verdict) -> Box<FailingInput> {
     let corpus = [b"\x01\x05hello\x00\x00".to_vec()];
     engine::run(&planted(run), &corpus, 1, Limit::Inputs(INPUTS)).expect_err("the planted bug is found")
 }
 
 #[test]
-fn a_panic_behind_three_bytes_is_found_and_made_small() {
+fn finds_and_minimizes_three_byte_panic() {
     let found = find(|input| {
         let [1, claimed, rest @ ..] = input else {
-            return Verdict::Refused;
+            return Verdict::Rejected;
         };
         // Trust the declared length, which is the most common decoder bug.
         if *claimed == 255 && rest.first() == Some(&b'h') {
@@ -49,17 +49,17 @@ fn a_panic_behind_three_bytes_is_found_and_made_small() {
 }
 
 #[test]
-fn memory_that_an_announced_length_reserves_is_found() {
+fn finds_allocation_from_untrusted_length() {
     let found = find(|input| {
         let Some((_, rest)) = input.split_first_chunk::<2>() else {
-            return Verdict::Refused;
+            return Verdict::Rejected;
         };
         let Some((length, _)) = rest.split_first_chunk::<4>() else {
-            return Verdict::Refused;
+            return Verdict::Rejected;
         };
         let length = usize::try_from(u32::from_le_bytes(*length)).unwrap();
         if length > 8 << 20 {
-            return Verdict::Refused;
+            return Verdict::Rejected;
         }
         std::hint::black_box(Vec::<u8>::with_capacity(length));
         Verdict::Accepted
@@ -69,7 +69,7 @@ fn memory_that_an_announced_length_reserves_is_found() {
 }
 
 #[test]
-fn steps_that_grow_with_the_square_of_the_input_are_found() {
+fn finds_quadratic_work() {
     let found = find(|input| {
         for _ in input {
             for byte in input {
@@ -82,14 +82,14 @@ fn steps_that_grow_with_the_square_of_the_input_are_found() {
 }
 
 #[test]
-fn a_round_trip_that_loses_something_is_found() {
+fn finds_lossy_round_trip() {
     let found = find(|input| {
         // Simulate a decoder that accepts a non-canonical form that its encoder never produces.
         let Some(text) = input
             .strip_prefix(b"\x01\x05")
             .and_then(|text| std::str::from_utf8(text).ok())
         else {
-            return Verdict::Refused;
+            return Verdict::Rejected;
         };
         let decoded = text.trim_end_matches('0');
         assert_eq!(decoded, text);
@@ -99,9 +99,9 @@ fn a_round_trip_that_loses_something_is_found() {
 }
 
 #[test]
-fn what_is_in_order_passes() {
+fn correct_target_passes() {
     let corpus = [b"\x01\x05hello".to_vec()];
-    let echo = planted(|input| Verdict::of(input.to_vec() == input));
+    let echo = planted(|input| Verdict::accepted_if(input.to_vec() == input));
     let report = engine::run(&echo, &corpus, 1, Limit::Inputs(10_000)).expect("the target has no bug");
     assert_eq!((report.inputs, report.accepted), (10_000, 10_000));
 }

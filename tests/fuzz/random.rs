@@ -12,7 +12,7 @@ impl Random {
 
     /// Derives an independent stream for `purpose`, so that adding a target does not change the
     /// inputs of other targets.
-    pub(crate) fn of(seed: u64, purpose: &str) -> Self {
+    pub(crate) fn for_purpose(seed: u64, purpose: &str) -> Self {
         let mixed = purpose.bytes().fold(seed, |mixed, byte| {
             Self(mixed ^ u64::from(byte)).next().rotate_left(17)
         });
@@ -46,7 +46,7 @@ impl Random {
     }
 
     /// Picks a random element.
-    pub(crate) fn pick<'a, T>(&mut self, of: &'a [T]) -> &'a T {
-        &of[self.below(of.len())]
+    pub(crate) fn pick<'a, T>(&mut self, items: &'a [T]) -> &'a T {
+        &items[self.below(items.len())]
     }
 }

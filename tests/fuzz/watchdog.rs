@@ -9,7 +9,7 @@ use crate::targets::Target;
 
 /// Time after which a target is considered hung. Far above the limit that [`crate::judge`] applies
 /// to inputs that finish.
-const HANGS_AFTER: Duration = Duration::from_secs(60);
+const HANG_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The input that is currently running.
 struct Work {
@@ -23,7 +23,7 @@ pub(crate) struct Watchdog(Arc<Mutex<Work>>);
 
 impl Watchdog {
     /// Starts monitoring a run of `target`.
-    pub(crate) fn of(target: &Target) -> Self {
+    pub(crate) fn start(target: &Target) -> Self {
         let work = Arc::new(Mutex::new(Work {
             target: *target,
             input: Vec::new(),
@@ -35,7 +35,7 @@ impl Watchdog {
     }
 
     /// Records the next input and restarts the timer.
-    pub(crate) fn begins(&self, input: &[u8]) {
+    pub(crate) fn set_input(&self, input: &[u8]) {
         let mut work = self.0.lock().unwrap();
         work.input.clear();
         work.input.extend_from_slice(input);
@@ -48,8 +48,8 @@ fn watch(watched: &Weak<Mutex<Work>>) {
         thread::sleep(Duration::from_secs(1));
         let Some(work) = watched.upgrade() else { return };
         let work = work.lock().unwrap();
-        if work.since.elapsed() > HANGS_AFTER {
-            let path = corpus::keep_crash(&work.target, &work.input);
+        if work.since.elapsed() > HANG_TIMEOUT {
+            let path = corpus::save_crash(&work.target, &work.input);
             eprintln!("target {} hung; the input was saved to {path}", work.target.name);
             std::process::exit(101);
         }

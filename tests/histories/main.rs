@@ -37,7 +37,7 @@ use std::time::{Duration, Instant};
 use atoll::model::ids::{Key, RegionId, SubKey};
 use atoll::model::record::{RecordId, RecordType};
 use atoll::model::rows::LossReason;
-use atoll::wire::values::LedgerEntry;
+use atoll::wire::values::ConflictLogEntry;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
@@ -48,14 +48,16 @@ use tokio::task::JoinSet;
 use dice::Dice;
 use evidence::{ClientId, Evidence, FinalRegion, Outcome, Settled};
 use harness::{Cluster, Region};
-use workload::{Client, HOMED, History, KEPT, Workload, configure, read_all, read_at_home};
+use workload::{
+    Client, HOME_NAMESPACE, History, SIBLINGS_NAMESPACE, Workload, configure, read_all, read_at_home,
+};
 use world::recorder::Recorder;
-use world::{Called, Gateway, time};
+use world::{CallResult, Gateway, time};
 
 /// Time for which the clients run.
-const WORK: Duration = Duration::from_secs(12);
+const WORKLOAD_DURATION: Duration = Duration::from_secs(12);
 /// Suspension time. Exceeds all cross-region timeouts (10 s idle) and the client timeouts.
-const FROZEN: Duration = Duration::from_secs(13);
+const FREEZE_DURATION: Duration = Duration::from_secs(13);
 /// Placeholder for the simulated request delay, which the real gateway ignores.
 const NO_DELAY: Duration = Duration::from_millis(1);
 
@@ -64,7 +66,7 @@ fn workload(clients: u16) -> Workload {
     Workload {
         clients,
         keys: 3,
-        think: Duration::from_millis(15),
+        think_time: Duration::from_millis(15),
         registers: 3,
         conditions: 2,
         counters: 2,
@@ -72,7 +74,7 @@ fn workload(clients: u16) -> Workload {
         maps: 2,
         siblings: 2,
         strong: 2,
-        is_alone: true,
+        is_single_node: true,
         majority_percent: 5,
         tokens: true,
         batches: 2,
@@ -80,13 +82,13 @@ fn workload(clients: u16) -> Workload {
         conditional_percent: 20,
         reads_percent: 30,
         deletes_percent: 10,
-        impatient_percent: 3,
+        disconnect_percent: 3,
         roaming_percent: 5,
         ..Workload::default()
     }
 }
 
-struct Study {
+struct HistoryTest {
     cluster: Cluster,
     gateway: Gateway,
     history: History,
@@ -94,55 +96,58 @@ struct Study {
     clients: JoinSet<()>,
 }
 
-impl Study {
+impl HistoryTest {
     /// Starts a cluster and its clients.
-    async fn begin(seed: u64) -> Self {
+    async fn start(seed: u64) -> Self {
         let cluster = Cluster::start().await;
         cluster.linked().await;
         let (gateway, recorder) = (Gateway::new(cluster.regions()), Recorder::default());
-        let mut study = Self {
+        let mut test = Self {
             history: History::new(recorder.clone()),
             cluster,
             gateway,
             recorder,
             clients: JoinSet::new(),
         };
-        for region in study.regions() {
+        for region in test.regions() {
             loop {
-                let request = configure(&KEPT.parse().unwrap(), "siblings", None, None);
-                let called = study.gateway.call(region, request, NO_DELAY, FROZEN).await;
-                let Called::Answered(answer) = &called else {
-                    panic!("{called:?}");
+                let request = configure(&SIBLINGS_NAMESPACE.parse().unwrap(), "siblings", None, None);
+                let result = test
+                    .gateway
+                    .call(region, request, NO_DELAY, FREEZE_DURATION)
+                    .await;
+                let CallResult::Responded(response) = &result else {
+                    panic!("{result:?}");
                 };
                 // Retry on 409, which means that another region's change arrived concurrently.
-                if answer.status().as_u16() != 409 {
-                    assert!(answer.status().is_success(), "{called:?}");
+                if response.status().as_u16() != 409 {
+                    assert!(response.status().is_success(), "{result:?}");
                     break;
                 }
             }
         }
-        let home = study.regions()[0];
-        let request = configure(&HOMED.parse().unwrap(), "lww", Some(home), None);
-        let called = study.gateway.call(home, request, NO_DELAY, FROZEN).await;
+        let home = test.regions()[0];
+        let request = configure(&HOME_NAMESPACE.parse().unwrap(), "lww", Some(home), None);
+        let result = test.gateway.call(home, request, NO_DELAY, FREEZE_DURATION).await;
         assert!(
-            matches!(&called, Called::Answered(answer) if answer.status().is_success()),
-            "{called:?}"
+            matches!(&result, CallResult::Responded(response) if response.status().is_success()),
+            "{result:?}"
         );
         let workload = workload(8);
-        let until = time::now() + WORK;
+        let until = time::now() + WORKLOAD_DURATION;
         for number in 0..workload.clients {
             let client = Client {
                 id: ClientId(number),
                 tick: NO_DELAY,
                 dice: Dice::new(seed, &format!("client {number}")),
                 workload: workload.clone(),
-                regions: study.regions(),
-                gateway: study.gateway.clone(),
-                history: study.history.clone(),
+                regions: test.regions(),
+                gateway: test.gateway.clone(),
+                history: test.history.clone(),
             };
-            study.clients.spawn(client.run(until));
+            test.clients.spawn(client.run(until));
         }
-        study
+        test
     }
 
     fn regions(&self) -> Vec<RegionId> {
@@ -151,13 +156,13 @@ impl Study {
     }
 
     /// Waits for the clients to finish and the regions to converge, then runs the checkers.
-    async fn judge(mut self) {
-        while let Some(ended) = self.clients.join_next().await {
-            ended.unwrap();
+    async fn check(mut self) {
+        while let Some(result) = self.clients.join_next().await {
+            result.unwrap();
         }
-        let begun = Instant::now();
+        let started = Instant::now();
         self.cluster.converged().await;
-        let settled = Settled::After(begun.elapsed());
+        let settled = Settled::After(started.elapsed());
         // The reads below need direct links to the home region. Convergence does not imply that
         // those links are up, since a third region can relay changes.
         self.cluster.linked().await;
@@ -167,9 +172,12 @@ impl Study {
             let id = region.id.parse().unwrap();
             let reads = read_all(self.gateway.clone(), id, records.clone(), NO_DELAY).await;
             finals.insert(id, final_region(region, reads.unwrap()).await);
-            let at_home = self.gateway.call(id, read_at_home(), NO_DELAY, FROZEN).await;
+            let at_home = self
+                .gateway
+                .call(id, read_at_home(), NO_DELAY, FREEZE_DURATION)
+                .await;
             assert!(
-                matches!(&at_home, Called::Answered(answer) if [200, 404].contains(&answer.status().as_u16())),
+                matches!(&at_home, CallResult::Responded(response) if [200, 404].contains(&response.status().as_u16())),
                 "{id} cannot reach the home region: {at_home:?}"
             );
         }
@@ -183,26 +191,31 @@ impl Study {
         let done = evidence
             .operations
             .iter()
-            .filter(|one| is_done(&one.outcome))
+            .filter(|operation| is_done(&operation.outcome))
             .count();
         assert!(
             done > 100,
             "only {done} operations succeeded, too few for a meaningful test"
         );
-        let mut found = checkers::check_all(&checkers::Study::new(&evidence));
-        found.extend(self.recorder.violations());
-        assert!(found.is_empty(), "{found:#?}");
+        let mut violations = checkers::check_all(&checkers::Study::new(&evidence));
+        violations.extend(self.recorder.violations());
+        assert!(violations.is_empty(), "{violations:#?}");
         self.cluster.stop_and_verify().await;
     }
 }
 
-async fn final_region(region: &Region, reads: BTreeMap<RecordId, evidence::Shown>) -> FinalRegion {
+async fn final_region(region: &Region, reads: BTreeMap<RecordId, evidence::Observed>) -> FinalRegion {
     let digest = region.digest().await;
     let partitions = digest["partitions"].as_array().unwrap().iter();
     FinalRegion {
         digest_root: text(&digest["root"]),
         digests: partitions.map(text).collect(),
-        losers: region.conflicts().await.iter().filter_map(ledger_entry).collect(),
+        conflict_log: region
+            .conflicts()
+            .await
+            .iter()
+            .filter_map(parse_conflict)
+            .collect(),
         reads,
         ..FinalRegion::default()
     }
@@ -214,11 +227,11 @@ fn text(value: &Value) -> String {
 
 /// Parses a conflict log entry from the API. Returns `None` for system records, which the clients
 /// never write.
-fn ledger_entry(entry: &Value) -> Option<LedgerEntry> {
+fn parse_conflict(entry: &Value) -> Option<ConflictLogEntry> {
     let namespace = text(&entry["namespace"]).parse().ok()?;
     let record_type = RecordType::ALL
         .into_iter()
-        .find(|one| one.name() == entry["type"])
+        .find(|candidate| candidate.name() == entry["type"])
         .unwrap();
     let reasons = [
         LossReason::ConcurrentWrite,
@@ -227,56 +240,56 @@ fn ledger_entry(entry: &Value) -> Option<LedgerEntry> {
         LossReason::ConcurrentField,
         LossReason::Overruled,
     ];
-    Some(LedgerEntry {
+    Some(ConflictLogEntry {
         record: RecordId::new(namespace, record_type, Key::new(&text(&entry["key"])).unwrap()),
         field: entry["field"].as_str().map(|field| SubKey::new(field).unwrap()),
         winner: text(&entry["winner"]).parse().unwrap(),
-        loser: text(&entry["loser"]).parse().unwrap(),
+        losing_version: text(&entry["loser"]).parse().unwrap(),
         value: entry["value_base64"]
             .as_str()
             .map(|value| Bytes::from(STANDARD.decode(value).unwrap())),
         reason: reasons
             .into_iter()
-            .find(|one| one.name() == entry["reason"])
+            .find(|candidate| candidate.name() == entry["reason"])
             .unwrap(),
     })
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_history_with_regions_killed_again_and_again_passes_all_checkers() {
-    let study = Study::begin(1).await;
+async fn history_is_consistent_with_repeated_kills() {
+    let test = HistoryTest::start(1).await;
     let dice = Dice::new(1, "kills");
     // Kill and restart random regions at short, random intervals.
     for _ in 0..10 {
         tokio::time::sleep(dice.up_to(Duration::from_millis(1500))).await;
-        let region = &study.cluster.regions()[dice.index(3)];
+        let region = &test.cluster.regions()[dice.index(3)];
         region.kill();
         tokio::time::sleep(dice.up_to(Duration::from_millis(300))).await;
         region.start().await;
     }
-    study.judge().await;
+    test.check().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_history_with_a_region_frozen_for_longer_than_all_timeouts_passes_all_checkers() {
-    let study = Study::begin(2).await;
+async fn history_is_consistent_with_region_frozen_past_all_timeouts() {
+    let test = HistoryTest::start(2).await;
     tokio::time::sleep(Duration::from_secs(2)).await;
-    let eu = study.cluster.eu();
+    let eu = test.cluster.eu();
     eu.signal(Signal::STOP);
-    tokio::time::sleep(FROZEN).await;
+    tokio::time::sleep(FREEZE_DURATION).await;
     eu.signal(Signal::CONT);
-    study.judge().await;
+    test.check().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_history_with_links_paused_and_resumed_passes_all_checkers() {
-    let study = Study::begin(3).await;
+async fn history_is_consistent_with_paused_links() {
+    let test = HistoryTest::start(3).await;
     for (one, other) in [
         ("us-east", "eu-west"),
         ("eu-west", "ap-south"),
         ("ap-south", "us-east"),
     ] {
-        let region = study
+        let region = test
             .cluster
             .regions()
             .iter()
@@ -286,5 +299,5 @@ async fn a_history_with_links_paused_and_resumed_passes_all_checkers() {
         tokio::time::sleep(Duration::from_secs(3)).await;
         region.resume(other).await;
     }
-    study.judge().await;
+    test.check().await;
 }

@@ -22,10 +22,10 @@ pub mod time {
 
     use crate::evidence::Moment;
 
-    static BEGINNING: LazyLock<Instant> = LazyLock::new(Instant::now);
+    static START: LazyLock<Instant> = LazyLock::new(Instant::now);
 
     pub fn now() -> Moment {
-        Moment::after(BEGINNING.elapsed())
+        Moment::after(START.elapsed())
     }
 }
 
@@ -49,7 +49,7 @@ pub mod recorder {
         /// Does nothing. Only the simulation counts situations.
         pub fn reached(&self, _situation: &'static str) {}
 
-        pub fn violated(&self, checker: &'static str, detail: String) {
+        pub fn report_violation(&self, checker: &'static str, detail: String) {
             self.0.lock().push(Violation { checker, detail });
         }
 
@@ -61,10 +61,10 @@ pub mod recorder {
 
 /// The result of sending a request.
 #[derive(Debug)]
-pub enum Called {
-    Answered(Response<Bytes>),
+pub enum CallResult {
+    Responded(Response<Bytes>),
     /// No node was listening, so the request was not delivered.
-    NotTaken,
+    NotDelivered,
     /// The request timed out or the connection broke.
     Lost,
 }
@@ -102,32 +102,32 @@ impl Gateway {
         request: Request<Body>,
         _delay: Duration,
         timeout: Duration,
-    ) -> Called {
+    ) -> CallResult {
         let (parts, body) = request.into_parts();
         let body = axum::body::to_bytes(body, BODY_BYTES_MAX).await.unwrap();
-        let asked = self
+        let pending = self
             .client
             .request(parts.method, format!("{}{}", self.urls[&region], parts.uri))
             .headers(parts.headers)
             .timeout(timeout)
             .body(body)
             .send();
-        let answered = match asked.await {
-            Ok(answered) => answered,
+        let received = match pending.await {
+            Ok(received) => received,
             Err(error) if error.is_connect() && !error.is_timeout() => {
                 // Back off briefly, as a real client would.
                 tokio::time::sleep(Duration::from_millis(20)).await;
-                return Called::NotTaken;
+                return CallResult::NotDelivered;
             }
-            Err(_) => return Called::Lost,
+            Err(_) => return CallResult::Lost,
         };
-        let (status, headers) = (answered.status(), answered.headers().clone());
-        let Ok(body) = answered.bytes().await else {
-            return Called::Lost;
+        let (status, headers) = (received.status(), received.headers().clone());
+        let Ok(body) = received.bytes().await else {
+            return CallResult::Lost;
         };
         let mut response = Response::new(body);
         *response.status_mut() = status;
         *response.headers_mut() = headers;
-        Called::Answered(response)
+        CallResult::Responded(response)
     }
 }

@@ -7,15 +7,15 @@ use atoll::model::object::ObjectValue;
 use atoll::model::record::Version;
 use bytes::Bytes;
 
-use crate::evidence::{Action, Answer, Shown};
+use crate::evidence::{Action, Observed, SuccessResponse};
 
 use super::journal::{ChangeNumber, Journal, RowFacts};
-use super::replay::Shows;
+use super::replay::RowState;
 
 /// Constraints that a read result places on a record's rows.
 #[derive(Debug)]
 pub(crate) struct Expectation<'a> {
-    shown: &'a Shown,
+    observed: &'a Observed,
     version: Option<Version>,
     tag: Option<&'a str>,
     /// The member queried by a membership test.
@@ -26,27 +26,27 @@ pub(crate) struct Expectation<'a> {
 
 impl<'a> Expectation<'a> {
     /// Builds the constraints for a read response.
-    pub(crate) fn of_answer(action: &'a Action, answer: &'a Answer) -> Self {
+    pub(crate) fn from_response(action: &'a Action, response: &'a SuccessResponse) -> Self {
         let member = match action {
             Action::Contains { member } => Some(member.as_str()),
             _ => None,
         };
         Self {
-            version: answer.version,
-            tag: answer.tag.as_deref(),
+            version: response.version,
+            tag: response.tag.as_deref(),
             member,
-            ..Self::of_shown(&answer.shown)
+            ..Self::from_observed(&response.observed)
         }
     }
 
     /// Builds the constraints for a read of the whole record.
-    pub(crate) fn of_shown(shown: &'a Shown) -> Self {
-        let members = match shown {
-            Shown::Members(members) => members.iter().map(String::as_str).collect(),
+    pub(crate) fn from_observed(observed: &'a Observed) -> Self {
+        let members = match observed {
+            Observed::Members(members) => members.iter().map(String::as_str).collect(),
             _ => HashSet::new(),
         };
         Self {
-            shown,
+            observed,
             version: None,
             tag: None,
             member: None,
@@ -56,20 +56,20 @@ impl<'a> Expectation<'a> {
 
     /// Returns the members or fields reported as present.
     pub(crate) fn parts(&self) -> Vec<&'a str> {
-        match self.shown {
-            Shown::Members(members) => members.iter().map(String::as_str).collect(),
-            Shown::Fields(fields) => fields.keys().map(String::as_str).collect(),
-            Shown::Member(true) => self.member.into_iter().collect(),
+        match self.observed {
+            Observed::Members(members) => members.iter().map(String::as_str).collect(),
+            Observed::Fields(fields) => fields.keys().map(String::as_str).collect(),
+            Observed::Member(true) => self.member.into_iter().collect(),
             _ => Vec::new(),
         }
     }
 
     /// Returns whether the result is consistent with a record that was never written.
-    pub(crate) fn is_nothing(&self) -> bool {
-        match self.shown {
-            Shown::Absent | Shown::Total(0) | Shown::Member(false) | Shown::Nothing => true,
-            Shown::Members(members) => members.is_empty(),
-            Shown::Fields(fields) => fields.is_empty(),
+    pub(crate) fn is_empty(&self) -> bool {
+        match self.observed {
+            Observed::Absent | Observed::Total(0) | Observed::Member(false) | Observed::Nothing => true,
+            Observed::Members(members) => members.is_empty(),
+            Observed::Fields(fields) => fields.is_empty(),
             _ => false,
         }
     }
@@ -80,47 +80,54 @@ impl<'a> Expectation<'a> {
     }
 
     /// Returns whether the given row state is consistent with the result.
-    pub(crate) fn fits(&self, journal: &Journal<'_>, row: &RowFacts<'_>, shows: Option<&Shows>) -> bool {
-        let live = shows.map_or(&[][..], Shows::live);
-        match self.shown {
-            Shown::Nothing => true,
-            Shown::Absent | Shown::Value(_) | Shown::Siblings(_) => self.fits_register(journal, live),
-            Shown::Total(total) => match shows {
-                Some(Shows::Total(value)) => *value == i128::from(*total),
+    pub(crate) fn matches_row(
+        &self,
+        journal: &Journal<'_>,
+        row: &RowFacts<'_>,
+        state: Option<&RowState>,
+    ) -> bool {
+        let live = state.map_or(&[][..], RowState::live);
+        match self.observed {
+            Observed::Nothing => true,
+            Observed::Absent | Observed::Value(_) | Observed::Siblings(_) => {
+                self.matches_register(journal, live)
+            }
+            Observed::Total(total) => match state {
+                Some(RowState::Total(value)) => *value == i128::from(*total),
                 _ => *total == 0,
             },
-            Shown::Member(is_member) => {
-                live.is_empty() != *is_member && self.is_tag(member_tag(journal, live).as_deref())
+            Observed::Member(is_member) => {
+                live.is_empty() != *is_member && self.matches_tag(member_tag(journal, live).as_deref())
             }
-            Shown::Members(_) => {
-                let is_shown = row.sub_key.is_some_and(|member| self.members.contains(member));
-                live.is_empty() != is_shown
+            Observed::Members(_) => {
+                let is_visible = row.sub_key.is_some_and(|member| self.members.contains(member));
+                live.is_empty() != is_visible
             }
-            Shown::Fields(fields) => fits_field(journal, row, live, fields),
+            Observed::Fields(fields) => matches_field(journal, row, live, fields),
         }
     }
 
-    fn fits_register(&self, journal: &Journal<'_>, live: &[ChangeNumber]) -> bool {
+    fn matches_register(&self, journal: &Journal<'_>, live: &[ChangeNumber]) -> bool {
         let visible = visible(journal, live);
-        let is_value = match (self.shown, visible.as_slice()) {
-            (Shown::Absent, []) => return true,
-            (Shown::Value(value), [(_, content)]) => *content == value,
-            (Shown::Siblings(siblings), [_, _, ..]) => {
+        let is_value = match (self.observed, visible.as_slice()) {
+            (Observed::Absent, []) => return true,
+            (Observed::Value(value), [(_, content)]) => *content == value,
+            (Observed::Siblings(siblings), [_, _, ..]) => {
                 let held = visible
                     .iter()
                     .map(|(number, content)| (journal.change(*number).version, *content));
-                let shown = siblings.iter().map(|(version, value)| (*version, value));
-                held.collect::<BTreeSet<_>>() == shown.collect::<BTreeSet<_>>()
+                let observed = siblings.iter().map(|(version, value)| (*version, value));
+                held.collect::<BTreeSet<_>>() == observed.collect::<BTreeSet<_>>()
             }
             _ => false,
         };
         let highest = visible.first().map(|(number, _)| journal.change(*number).version);
         let is_version = self.version.is_none() || self.version == highest;
-        is_value && is_version && self.is_tag(entity_tag(journal, live).as_deref())
+        is_value && is_version && self.matches_tag(entity_tag(journal, live).as_deref())
     }
 
     /// Returns whether the response's entity tag, if any, equals `expected`.
-    fn is_tag(&self, expected: Option<&str>) -> bool {
+    fn matches_tag(&self, expected: Option<&str>) -> bool {
         self.tag.is_none_or(|tag| Some(tag.trim_matches('"')) == expected)
     }
 }
@@ -148,11 +155,11 @@ pub(crate) fn object_value(journal: &Journal<'_>, number: ChangeNumber) -> Optio
 
 /// Returns whether two changes to a row wrote the same value, or both wrote no value.
 pub(crate) fn is_equal(journal: &Journal<'_>, one: ChangeNumber, other: ChangeNumber) -> bool {
-    let left = |number| {
+    let written = |number| {
         let object = object_value(journal, number);
         (content(journal, number), field_value(journal, number), object)
     };
-    left(one) == left(other)
+    written(one) == written(other)
 }
 
 /// Returns the register versions visible to readers, in the given order. Only the first of several
@@ -161,7 +168,7 @@ pub(crate) fn visible<'a>(journal: &Journal<'a>, live: &[ChangeNumber]) -> Vec<(
     let mut visible: Vec<(ChangeNumber, &Bytes)> = Vec::new();
     for number in live {
         if let Some(value) = content(journal, *number)
-            && !visible.iter().any(|(_, shown)| *shown == value)
+            && !visible.iter().any(|(_, observed)| *observed == value)
         {
             visible.push((*number, value));
         }
@@ -193,27 +200,27 @@ pub(crate) fn field_value<'a>(journal: &Journal<'a>, number: ChangeNumber) -> Op
     }
 }
 
-fn fits_field(
+fn matches_field(
     journal: &Journal<'_>,
     row: &RowFacts<'_>,
     live: &[ChangeNumber],
     fields: &BTreeMap<String, String>,
 ) -> bool {
-    let shown = row.sub_key.and_then(|field| fields.get(field));
+    let observed = row.sub_key.and_then(|field| fields.get(field));
     let held = live.first().and_then(|number| field_value(journal, *number));
-    match (shown, held) {
+    match (observed, held) {
         (None, None) => true,
-        (Some(shown), Some(held)) => is_same_json(shown, held),
+        (Some(observed), Some(held)) => is_same_json(observed, held),
         _ => false,
     }
 }
 
 /// Compares two JSON values, ignoring formatting. Values are stored verbatim, but the client that
 /// recorded a response may have reserialized them.
-pub(crate) fn is_same_json(shown: &str, held: &[u8]) -> bool {
-    if shown.as_bytes() == held {
+pub(crate) fn is_same_json(observed: &str, held: &[u8]) -> bool {
+    if observed.as_bytes() == held {
         return true;
     }
     let parsed = |bytes: &[u8]| serde_json::from_slice::<serde_json::Value>(bytes).ok();
-    parsed(shown.as_bytes()).is_some_and(|value| Some(value) == parsed(held))
+    parsed(observed.as_bytes()).is_some_and(|value| Some(value) == parsed(held))
 }

@@ -54,7 +54,7 @@ pub(crate) struct ChangeFacts<'a> {
 pub(crate) struct RowFacts<'a> {
     pub(crate) record: RecordNumber,
     /// Index among the record's rows.
-    pub(crate) place: usize,
+    pub(crate) index: usize,
     /// Member or field name. `None` for registers and counters.
     pub(crate) sub_key: Option<&'a str>,
     pub(crate) changes: Vec<ChangeNumber>,
@@ -82,26 +82,29 @@ pub(crate) struct RegionLogs {
     pub(crate) partitions: BTreeMap<PartitionId, Vec<LogEntry>>,
     /// One-based log position of each commit, indexed by commit number. Zero if not logged in this
     /// region.
-    places: Vec<usize>,
+    log_positions: Vec<usize>,
 }
 
 impl RegionLogs {
     /// Returns a commit's one-based position in its partition's log, or `None` if this region has
     /// not logged it.
-    pub(crate) fn place(&self, commit: CommitNumber) -> Option<usize> {
-        self.places.get(commit.0).copied().filter(|place| *place > 0)
+    pub(crate) fn log_position(&self, commit: CommitNumber) -> Option<usize> {
+        self.log_positions
+            .get(commit.0)
+            .copied()
+            .filter(|log_position| *log_position > 0)
     }
 
     fn append(&mut self, partition: PartitionId, entry: LogEntry) {
         let log = self.partitions.entry(partition).or_default();
         log.push(entry);
-        if self.places.len() <= entry.commit.0 {
-            self.places.resize(entry.commit.0 + 1, 0);
+        if self.log_positions.len() <= entry.commit.0 {
+            self.log_positions.resize(entry.commit.0 + 1, 0);
         }
-        let place = &mut self.places[entry.commit.0];
+        let log_position = &mut self.log_positions[entry.commit.0];
         // A duplicate commit keeps its first position.
-        if *place == 0 {
-            *place = log.len();
+        if *log_position == 0 {
+            *log_position = log.len();
         }
     }
 }
@@ -126,11 +129,11 @@ impl<'a> Journal<'a> {
     pub(crate) fn new(evidence: &'a Evidence) -> Self {
         let mut journal = Self::default();
         for logged in &evidence.logged {
-            let (commit, at) = (journal.take_commit(logged.partition, &logged.commit), logged.at);
+            let (commit, at) = (journal.intern_commit(logged.partition, &logged.commit), logged.at);
             let logs = journal.logs.entry(logged.region).or_default();
             logs.append(logged.partition, LogEntry { commit, at });
         }
-        journal.work_out_amounts();
+        journal.compute_amounts();
         journal
     }
 
@@ -194,14 +197,14 @@ impl<'a> Journal<'a> {
 
     /// Returns the one-based log position of a change's commit, or `None` if `region` has not
     /// logged it.
-    pub(crate) fn place(&self, region: RegionId, change: ChangeNumber) -> Option<usize> {
-        self.logs.get(&region)?.place(self.change(change).commit)
+    pub(crate) fn log_position(&self, region: RegionId, change: ChangeNumber) -> Option<usize> {
+        self.logs.get(&region)?.log_position(self.change(change).commit)
     }
 
     /// Returns the time at which a change became durable in `region`.
     pub(crate) fn logged_at(&self, region: RegionId, change: ChangeNumber) -> Option<Moment> {
-        let place = self.place(region, change)?;
-        Some(self.log(region, self.change(change).partition)[place - 1].at)
+        let log_position = self.log_position(region, change)?;
+        Some(self.log(region, self.change(change).partition)[log_position - 1].at)
     }
 
     /// Returns whether `later` causally follows `earlier`. Both must be in the same partition.
@@ -232,9 +235,9 @@ impl<'a> Journal<'a> {
 
     // --- indexing
 
-    fn take_commit(&mut self, partition: PartitionId, commit: &'a Commit) -> CommitNumber {
+    fn intern_commit(&mut self, partition: PartitionId, commit: &'a Commit) -> CommitNumber {
         let next = CommitNumber(self.commits.len());
-        let name = (partition, commit.stamped(0).dot);
+        let name = (partition, commit.change_meta(0).dot);
         let number = *self.commit_numbers.entry(name).or_insert(next);
         if number == next {
             self.commits.push(CommitFacts {
@@ -243,28 +246,28 @@ impl<'a> Journal<'a> {
                 first_change: ChangeNumber(self.changes.len()),
             });
             for (position, change) in commit.changes.iter().enumerate() {
-                self.take_change(number, position, change);
+                self.add_change(number, position, change);
             }
         }
         number
     }
 
-    fn take_change(&mut self, commit: CommitNumber, position: usize, change: &'a Change) {
+    fn add_change(&mut self, commit: CommitNumber, position: usize, change: &'a Change) {
         let number = ChangeNumber(self.changes.len());
         let facts = self.commit(commit);
-        let (partition, stamped) = (facts.partition, facts.commit.stamped(position));
-        let record = self.take_record(partition, &change.record);
-        let row = self.take_row(record, change.delta.part().map(SubKey::as_str));
+        let (partition, timestamped) = (facts.partition, facts.commit.change_meta(position));
+        let record = self.intern_record(partition, &change.record);
+        let row = self.intern_row(record, change.delta.part().map(SubKey::as_str));
         self.rows[row.0].changes.push(number);
         let version = Version {
-            hlc: stamped.hlc,
-            region: stamped.dot.replica.region,
+            hlc: timestamped.hlc,
+            region: timestamped.dot.replica.region,
         };
         self.versions.entry((record, version)).or_insert(number);
         self.changes.push(ChangeFacts {
             commit,
             partition,
-            dot: stamped.dot,
+            dot: timestamped.dot,
             version,
             row,
             delta: &change.delta,
@@ -272,7 +275,7 @@ impl<'a> Journal<'a> {
         });
     }
 
-    fn take_record(&mut self, partition: PartitionId, id: &'a RecordId) -> RecordNumber {
+    fn intern_record(&mut self, partition: PartitionId, id: &'a RecordId) -> RecordNumber {
         *self.record_numbers.entry(id).or_insert_with(|| {
             self.records.push(RecordFacts {
                 id,
@@ -283,13 +286,13 @@ impl<'a> Journal<'a> {
         })
     }
 
-    fn take_row(&mut self, record: RecordNumber, sub_key: Option<&'a str>) -> RowNumber {
+    fn intern_row(&mut self, record: RecordNumber, sub_key: Option<&'a str>) -> RowNumber {
         *self.row_numbers.entry((record, sub_key)).or_insert_with(|| {
             let number = RowNumber(self.rows.len());
             let siblings = &mut self.records[record.0].rows;
             self.rows.push(RowFacts {
                 record,
-                place: siblings.len(),
+                index: siblings.len(),
                 sub_key,
                 changes: Vec::new(),
             });
@@ -300,7 +303,7 @@ impl<'a> Journal<'a> {
 
     /// Computes the amount of each counter addition. Changes carry running totals, so the amount is
     /// the difference from the same replica's previous change.
-    fn work_out_amounts(&mut self) {
+    fn compute_amounts(&mut self) {
         for row in &self.rows {
             let mut additions: Vec<(Dot, ChangeNumber, i128)> = Vec::new();
             for number in &row.changes {
@@ -317,8 +320,8 @@ impl<'a> Journal<'a> {
             additions.sort_unstable();
             let mut before: Option<(ReplicaId, i128)> = None;
             for (dot, number, total) in additions {
-                let of_same = before.filter(|(replica, _)| *replica == dot.replica);
-                self.changes[number.0].amount = total - of_same.map_or(0, |(_, total)| total);
+                let same_replica = before.filter(|(replica, _)| *replica == dot.replica);
+                self.changes[number.0].amount = total - same_replica.map_or(0, |(_, total)| total);
                 before = Some((dot.replica, total));
             }
         }

@@ -19,16 +19,16 @@ use atoll::model::ids::RegionId;
 use crate::evidence::{Evidence, FinalRegion, Operation, Settled};
 
 pub(crate) use journal::{ChangeNumber, CommitNumber, Journal, RecordNumber, RowNumber};
-pub(crate) use replay::{Replay, Shows};
+pub(crate) use replay::{Replay, RowState};
 pub(crate) use windows::Window;
 
 /// An operation's effect, identified by the version in its response.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Effect {
     /// A read, a rejected write or a write with an unknown outcome.
-    NotSaid,
+    Unreported,
     /// A successful write that changed nothing.
-    Nothing,
+    NoOp,
     /// A successful write, with its last change.
     Change(ChangeNumber),
     /// An acknowledged write that is missing from all logs.
@@ -36,15 +36,15 @@ pub(crate) enum Effect {
 }
 
 impl Effect {
-    fn of(operation: &Operation, journal: &Journal<'_>) -> Self {
-        match operation.answer() {
-            Some(answer) if operation.action.is_write() => match answer.version {
-                None => Self::Nothing,
+    fn from_operation(operation: &Operation, journal: &Journal<'_>) -> Self {
+        match operation.response() {
+            Some(response) if operation.action.is_write() => match response.version {
+                None => Self::NoOp,
                 Some(version) => journal
                     .change_of(&operation.record, version)
                     .map_or(Self::Missing, Self::Change),
             },
-            _ => Self::NotSaid,
+            _ => Self::Unreported,
         }
     }
 }
@@ -71,7 +71,7 @@ impl<'a> Study<'a> {
         let replays = journal.logs.keys().map(replay).collect();
         let operations = evidence.operations.iter();
         let effects: Vec<Effect> = operations
-            .map(|operation| Effect::of(operation, &journal))
+            .map(|operation| Effect::from_operation(operation, &journal))
             .collect();
         let windows = windows::windows(evidence, &journal, &replays, &effects);
         Self {

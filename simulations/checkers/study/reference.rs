@@ -9,7 +9,7 @@ use atoll::model::ids::{ReplicaId, Seq};
 use atoll::model::vector::Dot;
 
 use super::journal::{ChangeNumber, Journal, RowNumber};
-use super::replay::{Shows, is_lww};
+use super::replay::{RowState, is_lww};
 
 /// The combined causal history of a subset of a row's changes.
 #[derive(Debug, Default)]
@@ -21,12 +21,12 @@ pub(crate) struct Frontier {
 }
 
 impl Frontier {
-    /// Builds the frontier of the row's changes that match `counts`.
-    pub(crate) fn of(journal: &Journal<'_>, row: RowNumber, counts: impl Fn(&Delta) -> bool) -> Self {
+    /// Builds the frontier of the row's changes that match `predicate`.
+    pub(crate) fn for_row(journal: &Journal<'_>, row: RowNumber, predicate: impl Fn(&Delta) -> bool) -> Self {
         let mut frontier = Self::default();
         for number in &journal.row(row).changes {
-            if counts(journal.change(*number).delta) {
-                frontier.take(journal, *number);
+            if predicate(journal.change(*number).delta) {
+                frontier.include(journal, *number);
             }
         }
         frontier
@@ -39,7 +39,7 @@ impl Frontier {
         self.seen.get(&dot.replica).is_some_and(|seen| dot.seq <= *seen) || self.named.contains(&dot)
     }
 
-    fn take(&mut self, journal: &Journal<'_>, number: ChangeNumber) {
+    fn include(&mut self, journal: &Journal<'_>, number: ChangeNumber) {
         let change = journal.change(number);
         if let Delta::Register {
             replaces: Replaces::Exactly(dots),
@@ -51,12 +51,15 @@ impl Frontier {
             return;
         }
         // A change follows all earlier changes from its replica.
-        let own = Dot {
+        let previous = Dot {
             seq: change.dot.seq - 1,
             ..change.dot
         };
         let others = journal.commit(change.commit).commit.deps.iter();
-        for dot in others.filter(|dot| dot.replica != own.replica).chain([own]) {
+        for dot in others
+            .filter(|dot| dot.replica != previous.replica)
+            .chain([previous])
+        {
             let seen = self.seen.entry(dot.replica).or_default();
             *seen = dot.seq.max(*seen);
         }
@@ -64,23 +67,23 @@ impl Frontier {
 }
 
 /// Returns whether a change supersedes the changes it observed.
-pub(crate) fn takes_away(delta: &Delta) -> bool {
+pub(crate) fn supersedes_observed(delta: &Delta) -> bool {
     !matches!(delta, Delta::CounterTotals { .. })
 }
 
 /// Returns whether a change stores a value in its row.
-pub(crate) fn leaves_something(delta: &Delta) -> bool {
+pub(crate) fn stores_value(delta: &Delta) -> bool {
     !delta.is_removal()
 }
 
 /// Computes a row's expected state after all changes have replicated.
-pub(crate) fn final_state(journal: &Journal<'_>, row: RowNumber) -> Shows {
-    let frontier = Frontier::of(journal, row, takes_away);
+pub(crate) fn final_state(journal: &Journal<'_>, row: RowNumber) -> RowState {
+    let frontier = Frontier::for_row(journal, row, supersedes_observed);
     let changes = &journal.row(row).changes;
-    let counts = |number: &ChangeNumber| {
-        leaves_something(journal.change(*number).delta) && !frontier.covers(journal, *number)
+    let survives = |number: &ChangeNumber| {
+        stores_value(journal.change(*number).delta) && !frontier.covers(journal, *number)
     };
-    let mut live: Vec<ChangeNumber> = changes.iter().copied().filter(counts).collect();
+    let mut live: Vec<ChangeNumber> = changes.iter().copied().filter(survives).collect();
     let is_counter = |number: &ChangeNumber| {
         matches!(
             journal.change(*number).delta,
@@ -89,11 +92,11 @@ pub(crate) fn final_state(journal: &Journal<'_>, row: RowNumber) -> Shows {
     };
     // A fully reset counter is absent.
     if !live.is_empty() && changes.iter().any(is_counter) {
-        return Shows::Total(live.iter().map(|number| journal.change(*number).amount).sum());
+        return RowState::Total(live.iter().map(|number| journal.change(*number).amount).sum());
     }
     live.sort_by_cached_key(|number| std::cmp::Reverse(journal.rank(*number)));
     if let Some(winner) = live.first().copied() {
         live.retain(|number| *number == winner || !is_lww(journal, *number));
     }
-    Shows::Live(live)
+    RowState::Live(live)
 }

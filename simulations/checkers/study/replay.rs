@@ -9,7 +9,7 @@ use super::journal::{ChangeNumber, Journal, RecordNumber, RegionLogs, RowNumber}
 
 /// The logical state of a row.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum Shows {
+pub(crate) enum RowState {
     /// The versions of a register or field (highest first), or the adds of a set member. Empty for
     /// an absent counter.
     Live(Vec<ChangeNumber>),
@@ -17,7 +17,7 @@ pub(crate) enum Shows {
     Total(i128),
 }
 
-impl Shows {
+impl RowState {
     /// Returns the live versions or adds. Empty for counters.
     pub(crate) fn live(&self) -> &[ChangeNumber] {
         match self {
@@ -31,9 +31,9 @@ impl Shows {
 #[derive(Debug)]
 pub(crate) struct Step {
     /// One-based position of the commit in its partition's log.
-    pub(crate) place: usize,
+    pub(crate) log_position: usize,
     pub(crate) change: ChangeNumber,
-    pub(crate) shows: Shows,
+    pub(crate) state: RowState,
 }
 
 /// The history of every row in one region.
@@ -48,7 +48,7 @@ pub(crate) struct Replay {
     /// For each counter row, the additions that no reset has observed.
     additions: Vec<Vec<ChangeNumber>>,
     /// Versions hidden by conflict resolution, in log order within each partition.
-    pub(crate) losers: Vec<ChangeNumber>,
+    pub(crate) losing_versions: Vec<ChangeNumber>,
 }
 
 impl Replay {
@@ -59,55 +59,60 @@ impl Replay {
             positions: journal.changes().map(|_| None).collect(),
             records: journal.records().map(|_| Vec::new()).collect(),
             additions: journal.rows().map(|_| Vec::new()).collect(),
-            losers: Vec::new(),
+            losing_versions: Vec::new(),
         };
         for log in logs.partitions.values() {
             for (position, entry) in log.iter().enumerate() {
-                let place = position + 1;
+                let log_position = position + 1;
                 // Apply duplicate commits only once.
-                if logs.place(entry.commit) != Some(place) {
+                if logs.log_position(entry.commit) != Some(log_position) {
                     continue;
                 }
                 let commit = journal.commit(entry.commit);
                 for position in 0..commit.commit.changes.len() {
                     let change = ChangeNumber(commit.first_change.0 + position);
-                    replay.apply(journal, place, change);
+                    replay.apply(journal, log_position, change);
                 }
             }
         }
         replay
     }
 
-    /// Returns a row's state after `place` commits in its partition, or `None` if the row did not
-    /// exist yet.
-    pub(crate) fn at(&self, row: RowNumber, place: usize) -> Option<&Shows> {
+    /// Returns a row's state after `log_position` commits in its partition, or `None` if the row
+    /// did not exist yet.
+    pub(crate) fn at(&self, row: RowNumber, log_position: usize) -> Option<&RowState> {
         let steps = &self.rows[row.0];
         // Include the commit at this position.
-        let count = steps.partition_point(|step| step.place <= place);
-        steps[..count].last().map(|step| &step.shows)
+        let count = steps.partition_point(|step| step.log_position <= log_position);
+        steps[..count].last().map(|step| &step.state)
     }
 
     /// Returns the row's state immediately after `change`, or `None` if this region has not applied
     /// it.
-    pub(crate) fn after(&self, journal: &Journal<'_>, change: ChangeNumber) -> Option<&Shows> {
+    pub(crate) fn after(&self, journal: &Journal<'_>, change: ChangeNumber) -> Option<&RowState> {
         let (steps, position) = self.find(journal, change)?;
-        Some(&steps[position].shows)
+        Some(&steps[position].state)
     }
 
     /// Returns the row's state immediately before `change`. Returns `None` if this region has not
     /// applied the change, and `Some(None)` if the row did not exist yet.
-    pub(crate) fn before(&self, journal: &Journal<'_>, change: ChangeNumber) -> Option<Option<&Shows>> {
+    pub(crate) fn before(&self, journal: &Journal<'_>, change: ChangeNumber) -> Option<Option<&RowState>> {
         let (steps, position) = self.find(journal, change)?;
-        Some(steps[..position].last().map(|step| &step.shows))
+        Some(steps[..position].last().map(|step| &step.state))
     }
 
     /// Returns the state of any row of the same record immediately before `change`, including the
     /// effects of earlier changes in the same commit.
-    pub(crate) fn beside(&self, row: RowNumber, place: usize, change: ChangeNumber) -> Option<&Shows> {
+    pub(crate) fn row_before(
+        &self,
+        row: RowNumber,
+        log_position: usize,
+        change: ChangeNumber,
+    ) -> Option<&RowState> {
         let steps = &self.rows[row.0];
-        let is_before = |step: &Step| (step.place, step.change) < (place, change);
+        let is_before = |step: &Step| (step.log_position, step.change) < (log_position, change);
         let count = steps.partition_point(is_before);
-        steps[..count].last().map(|step| &step.shows)
+        steps[..count].last().map(|step| &step.state)
     }
 
     /// Returns a row's history.
@@ -122,15 +127,15 @@ impl Replay {
             .map(|(row, position)| (*row, &self.rows[row.0][*position]))
     }
 
-    /// Like [`Replay::steps_of`], but skips the first `place` commits.
+    /// Like [`Replay::steps_of`], but skips the first `log_position` commits.
     pub(crate) fn steps_after(
         &self,
         record: RecordNumber,
-        place: usize,
+        log_position: usize,
     ) -> impl Iterator<Item = (RowNumber, &Step)> {
         let steps = &self.records[record.0];
         let step = |(row, position): &(RowNumber, usize)| &self.rows[row.0][*position];
-        let from = steps.partition_point(|entry| step(entry).place <= place);
+        let from = steps.partition_point(|entry| step(entry).log_position <= log_position);
         steps[from..].iter().map(move |entry| (entry.0, step(entry)))
     }
 
@@ -140,28 +145,32 @@ impl Replay {
         Some((steps, position))
     }
 
-    fn apply(&mut self, journal: &Journal<'_>, place: usize, change: ChangeNumber) {
+    fn apply(&mut self, journal: &Journal<'_>, log_position: usize, change: ChangeNumber) {
         let row = journal.change(change).row;
-        let before = self.rows[row.0].last().map(|step| &step.shows);
-        let shows = match journal.change(change).delta {
+        let before = self.rows[row.0].last().map(|step| &step.state);
+        let state = match journal.change(change).delta {
             Delta::CounterTotals { .. } | Delta::CounterFloors { .. } => {
                 let total = self.total_after(journal, row, change);
                 if self.additions[row.0].is_empty() {
-                    Shows::Live(Vec::new())
+                    RowState::Live(Vec::new())
                 } else {
-                    Shows::Total(total)
+                    RowState::Total(total)
                 }
             }
             delta => {
-                let live = before.map_or(&[][..], Shows::live);
-                let (live, losers) = live_after(journal, live, change, delta);
-                self.losers.extend(losers);
-                Shows::Live(live)
+                let live = before.map_or(&[][..], RowState::live);
+                let (live, losing_versions) = live_after(journal, live, change, delta);
+                self.losing_versions.extend(losing_versions);
+                RowState::Live(live)
             }
         };
         let steps = &mut self.rows[row.0];
         let position = steps.len();
-        steps.push(Step { place, change, shows });
+        steps.push(Step {
+            log_position,
+            change,
+            state,
+        });
         self.positions[change.0] = Some(position);
         let record = journal.row(row).record;
         self.records[record.0].push((row, position));
@@ -180,8 +189,8 @@ impl Replay {
                 .sum();
         }
         additions.push(change);
-        let before = match self.rows[row.0].last().map(|step| &step.shows) {
-            Some(Shows::Total(total)) => *total,
+        let before = match self.rows[row.0].last().map(|step| &step.state) {
+            Some(RowState::Total(total)) => *total,
             _ => 0,
         };
         before + journal.change(change).amount
@@ -221,22 +230,23 @@ fn live_after(
     if delta.is_removal() {
         return (live, Vec::new());
     }
-    let shown_before = live.first().copied();
+    let previously_visible = live.first().copied();
     live.push(change);
     live.sort_by_cached_key(|number| std::cmp::Reverse(journal.rank(*number)));
     let winner = live[0];
     match delta {
         _ if matches!(delta, Delta::Register { .. }) || is_lww(journal, change) => {
             let loses = |number: &ChangeNumber| *number != winner && is_lww(journal, *number);
-            let (mut losers, live): (Vec<_>, Vec<_>) = live.into_iter().partition(loses);
+            let (mut losing_versions, live): (Vec<_>, Vec<_>) = live.into_iter().partition(loses);
             // Losing to an identical value is not a conflict.
-            losers.retain(|loser| !live.iter().any(|left| is_equal(journal, *left, *loser)));
-            (live, losers)
+            losing_versions
+                .retain(|losing_version| !live.iter().any(|left| is_equal(journal, *left, *losing_version)));
+            (live, losing_versions)
         }
         // Either the previously visible value or the new value is now hidden.
         Delta::FieldPut { .. } | Delta::ObjectPut { .. } | Delta::UploadPut { .. } => {
             let hidden = if winner == change {
-                shown_before
+                previously_visible
             } else {
                 Some(change)
             };

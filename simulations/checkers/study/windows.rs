@@ -16,7 +16,7 @@ use std::collections::{BTreeMap, HashMap};
 
 use atoll::model::ids::{PartitionId, RegionId};
 
-use crate::evidence::{BatchId, ClientId, Evidence, Moment, Operation, Promise};
+use crate::evidence::{BatchId, ClientId, Evidence, Guarantee, Moment, Operation};
 
 use super::Effect;
 use super::expectation::Expectation;
@@ -33,12 +33,12 @@ pub(crate) struct Window {
     /// Number of commits that were durable when the operation finished.
     pub(crate) upper: usize,
     /// For a successful read, the positions that match its result. `None` if no position matches.
-    pub(crate) explained: Option<Explained>,
+    pub(crate) matching: Option<MatchingRange>,
 }
 
 /// The first and last log positions in a window that match a read's result.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Explained {
+pub(crate) struct MatchingRange {
     pub(crate) first: usize,
     pub(crate) last: usize,
     /// Whether the record was unchanged between the two positions.
@@ -76,23 +76,23 @@ pub(crate) fn windows(
             record,
             lower,
             upper: durable_at(log, end),
-            explained: None,
+            matching: None,
         };
         let replay = replays.get(&operation.region);
-        if let (Some(answer), Some(replay)) = (operation.answer(), replay)
+        if let (Some(response), Some(replay)) = (operation.response(), replay)
             && !operation.action.is_write()
         {
-            let expectation = Expectation::of_answer(&operation.action, answer);
-            window.explained = explain(journal, replay, &expectation, &window);
+            let expectation = Expectation::from_response(&operation.action, response);
+            window.matching = find_matching_range(journal, replay, &expectation, &window);
         }
-        let place = match effects[position] {
-            Effect::Change(change) => journal.place(operation.region, change),
-            _ => window.explained.map(|explained| explained.first),
+        let log_position = match effects[position] {
+            Effect::Change(change) => journal.log_position(operation.region, change),
+            _ => window.matching.map(|matching| matching.first),
         };
         // Positions beyond the durable log are violations that are reported separately. Do not let
         // them constrain later operations.
-        if let Some(place) = place.filter(|place| *place <= window.upper) {
-            visible.note(operation, partition, end, place);
+        if let Some(log_position) = log_position.filter(|log_position| *log_position <= window.upper) {
+            visible.record(operation, partition, end, log_position);
         }
         windows[position] = Some(window);
     }
@@ -106,42 +106,44 @@ pub(crate) fn durable_at(log: &[LogEntry], moment: Moment) -> usize {
 }
 
 /// Pairs of time and number of commits known to be visible from then on. Both are monotonic.
-type Trail = Vec<(Moment, usize)>;
+type Timeline = Vec<(Moment, usize)>;
 
-fn lengthen(trail: &mut Trail, end: Moment, place: usize) {
-    if trail.last().is_none_or(|(_, known)| *known < place) {
-        trail.push((end, place));
+fn extend_timeline(timeline: &mut Timeline, end: Moment, log_position: usize) {
+    if timeline.last().is_none_or(|(_, known)| *known < log_position) {
+        timeline.push((end, log_position));
     }
 }
 
-fn known_before(trail: &Trail, started: Moment) -> usize {
+fn known_before(timeline: &Timeline, started: Moment) -> usize {
     // If the times are equal, this operation may have started before the other finished.
-    let count = trail.partition_point(|(moment, _)| *moment < started);
-    trail[..count].last().map_or(0, |(_, place)| *place)
+    let count = timeline.partition_point(|(moment, _)| *moment < started);
+    timeline[..count]
+        .last()
+        .map_or(0, |(_, log_position)| *log_position)
 }
 
 /// Visibility established by responses from home regions.
 #[derive(Debug, Default)]
 struct Homes {
-    trails: HashMap<PartitionId, BTreeMap<RegionId, Trail>>,
-    /// Cached results of `places_in`, keyed by source region, partition and target region.
-    places: HashMap<(RegionId, PartitionId, RegionId), Vec<usize>>,
+    timelines: HashMap<PartitionId, BTreeMap<RegionId, Timeline>>,
+    /// Cached results of `positions_in`, keyed by source region, partition and target region.
+    positions: HashMap<(RegionId, PartitionId, RegionId), Vec<usize>>,
 }
 
 impl Homes {
     /// Returns the lower bound on the operation's log position implied by responses from other home
     /// regions.
     fn before(&mut self, journal: &Journal<'_>, operation: &Operation, partition: PartitionId) -> usize {
-        let trails = self.trails.get(&partition).into_iter().flatten();
-        let others = trails.filter(|(region, _)| **region != operation.region);
-        let places = &mut self.places;
-        let known = others.map(|(region, trail)| {
+        let timelines = self.timelines.get(&partition).into_iter().flatten();
+        let others = timelines.filter(|(region, _)| **region != operation.region);
+        let positions = &mut self.positions;
+        let known = others.map(|(region, timeline)| {
             let from = (*region, partition);
-            let place = known_before(trail, operation.started);
-            let places = places
+            let log_position = known_before(timeline, operation.started);
+            let positions = positions
                 .entry((*region, partition, operation.region))
-                .or_insert_with(|| places_in(journal, from, operation.region));
-            place.checked_sub(1).map_or(0, |last| places[last])
+                .or_insert_with(|| positions_in(journal, from, operation.region));
+            log_position.checked_sub(1).map_or(0, |last| positions[last])
         });
         known.max().unwrap_or(0)
     }
@@ -149,25 +151,25 @@ impl Homes {
 
 /// Maps each prefix of the `from` log to the position at which region `to` has the whole prefix.
 /// Prefixes with a missing commit map past the end of the log.
-fn places_in(journal: &Journal<'_>, from: (RegionId, PartitionId), to: RegionId) -> Vec<usize> {
+fn positions_in(journal: &Journal<'_>, from: (RegionId, PartitionId), to: RegionId) -> Vec<usize> {
     let (region, partition) = from;
-    let there = journal.logs.get(&to);
+    let target_logs = journal.logs.get(&to);
     let end = journal.log(to, partition).len();
     let mut highest = 0;
     let log = journal.log(region, partition).iter();
-    let places = log.map(|entry| {
-        let place = there.and_then(|logs| logs.place(entry.commit));
-        highest = highest.max(place.unwrap_or(end + 1));
+    let positions = log.map(|entry| {
+        let log_position = target_logs.and_then(|logs| logs.log_position(entry.commit));
+        highest = highest.max(log_position.unwrap_or(end + 1));
         highest
     });
-    places.collect()
+    positions.collect()
 }
 
 /// Tracks when commits became known to be visible.
 #[derive(Debug, Default)]
 struct Visible {
     /// Visibility timeline for each log.
-    trails: HashMap<(RegionId, PartitionId), Trail>,
+    timelines: HashMap<(RegionId, PartitionId), Timeline>,
     /// Highest position that each client has observed in each log.
     clients: HashMap<(ClientId, RegionId, PartitionId), usize>,
     homes: Homes,
@@ -175,72 +177,73 @@ struct Visible {
 
 impl Visible {
     fn before(&mut self, journal: &Journal<'_>, operation: &Operation, partition: PartitionId) -> usize {
-        if operation.promise == Promise::Node {
+        if operation.guarantee == Guarantee::Node {
             return 0; // Node-local reads may lag. Sessions are checked separately.
         }
-        let trail = self.trails.get(&(operation.region, partition));
-        let by_all = trail.map_or(0, |trail| known_before(trail, operation.started));
+        let timeline = self.timelines.get(&(operation.region, partition));
+        let by_all = timeline.map_or(0, |timeline| known_before(timeline, operation.started));
         let client = (operation.client, operation.region, partition);
         let by_client = self.clients.get(&client).copied().unwrap_or(0);
-        let by_homes = match operation.promise {
-            Promise::Home => self.homes.before(journal, operation, partition),
-            Promise::Node | Promise::Region | Promise::Majority => 0,
+        let by_homes = match operation.guarantee {
+            Guarantee::Home => self.homes.before(journal, operation, partition),
+            Guarantee::Node | Guarantee::Region | Guarantee::Majority => 0,
         };
         by_all.max(by_client).max(by_homes)
     }
 
-    fn note(&mut self, operation: &Operation, partition: PartitionId, end: Moment, place: usize) {
-        lengthen(
-            self.trails.entry((operation.region, partition)).or_default(),
+    fn record(&mut self, operation: &Operation, partition: PartitionId, end: Moment, log_position: usize) {
+        extend_timeline(
+            self.timelines.entry((operation.region, partition)).or_default(),
             end,
-            place,
+            log_position,
         );
-        if operation.promise == Promise::Home {
-            let trails = self.homes.trails.entry(partition).or_default();
-            lengthen(trails.entry(operation.region).or_default(), end, place);
+        if operation.guarantee == Guarantee::Home {
+            let timelines = self.homes.timelines.entry(partition).or_default();
+            extend_timeline(timelines.entry(operation.region).or_default(), end, log_position);
         }
         let client = (operation.client, operation.region, partition);
         let known = self.clients.entry(client).or_insert(0);
-        *known = (*known).max(place);
+        *known = (*known).max(log_position);
     }
 }
 
 /// Finds the first and last positions in the window at which all of the record's rows match the
 /// read.
-fn explain(
+fn find_matching_range(
     journal: &Journal<'_>,
     replay: &Replay,
     expectation: &Expectation<'_>,
     window: &Window,
-) -> Option<Explained> {
+) -> Option<MatchingRange> {
     let record = journal.record(window.record);
     let is_known = |part: &&str| journal.part(window.record, part).is_some();
     if !expectation.parts().iter().all(is_known) {
         return None;
     }
     let rows = record.rows.iter();
-    let mut misfits: Vec<bool> = rows
+    let mut mismatches: Vec<bool> = rows
         .map(|number| {
             let row = journal.row(*number);
-            expectation.concerns(row) && !expectation.fits(journal, row, replay.at(*number, window.lower))
+            expectation.concerns(row)
+                && !expectation.matches_row(journal, row, replay.at(*number, window.lower))
         })
         .collect();
-    let mut count = misfits.iter().filter(|misfit| **misfit).count();
+    let mut count = mismatches.iter().filter(|mismatch| **mismatch).count();
     let mut steps = replay.steps_after(window.record, window.lower).peekable();
-    let mut found: Option<Explained> = None;
-    let mut place = window.lower;
+    let mut found: Option<MatchingRange> = None;
+    let mut log_position = window.lower;
     loop {
-        let next = steps.peek().map(|(_, step)| step.place);
+        let next = steps.peek().map(|(_, step)| step.log_position);
         let next = next.filter(|next| *next <= window.upper);
         if count == 0 {
-            let last = next.map_or(window.upper.max(place), |next| next - 1);
+            let last = next.map_or(window.upper.max(log_position), |next| next - 1);
             found = Some(match found {
-                None => Explained {
-                    first: place,
+                None => MatchingRange {
+                    first: log_position,
                     last,
                     is_one_state: true,
                 },
-                Some(found) => Explained {
+                Some(found) => MatchingRange {
                     last,
                     is_one_state: false,
                     ..found
@@ -249,12 +252,13 @@ fn explain(
         }
         let Some(next) = next else { return found };
         // All changes in a commit become visible atomically.
-        while let Some((number, step)) = steps.next_if(|(_, step)| step.place == next) {
+        while let Some((number, step)) = steps.next_if(|(_, step)| step.log_position == next) {
             let row = journal.row(number);
-            let is_misfit = expectation.concerns(row) && !expectation.fits(journal, row, Some(&step.shows));
-            count = count + usize::from(is_misfit) - usize::from(misfits[row.place]);
-            misfits[row.place] = is_misfit;
+            let is_mismatch =
+                expectation.concerns(row) && !expectation.matches_row(journal, row, Some(&step.state));
+            count = count + usize::from(is_mismatch) - usize::from(mismatches[row.index]);
+            mismatches[row.index] = is_mismatch;
         }
-        place = next;
+        log_position = next;
     }
 }

@@ -6,7 +6,7 @@ use atoll::model::ids::{Key, RegionId};
 use atoll::model::record::{RecordId, RecordType};
 use bytes::Bytes;
 
-use crate::evidence::{Action, Condition, Moment, Outcome, Shown};
+use crate::evidence::{Action, Condition, Moment, Observed, Outcome};
 
 use super::region::SIBLINGS;
 
@@ -80,25 +80,25 @@ pub(crate) fn contains(member: &str) -> Action {
     }
 }
 
-pub(crate) fn value(value: &'static str) -> Shown {
-    Shown::Value(value.into())
+pub(crate) fn value(value: &'static str) -> Observed {
+    Observed::Value(value.into())
 }
 
-pub(crate) fn all_members(members: &[&str]) -> Shown {
-    Shown::Members(texts(members))
+pub(crate) fn all_members(members: &[&str]) -> Observed {
+    Observed::Members(texts(members))
 }
 
-pub(crate) fn all_fields(fields: &[(&str, &str)]) -> Shown {
+pub(crate) fn all_fields(fields: &[(&str, &str)]) -> Observed {
     let fields = fields.iter();
-    Shown::Fields(
+    Observed::Fields(
         fields
             .map(|(field, value)| ((*field).to_owned(), (*value).to_owned()))
             .collect(),
     )
 }
 
-pub(crate) fn refused(status: u16) -> Outcome {
-    Outcome::Refused {
+pub(crate) fn rejected_with(status: u16) -> Outcome {
+    Outcome::Rejected {
         status,
         code: "refused".to_owned(),
     }

@@ -4,7 +4,9 @@ use std::sync::Arc;
 
 use atoll::model::change::Commit;
 
-use crate::evidence::{Action, Answer, Condition, Evidence, FinalRegion, Logged, Outcome, Shown, Violation};
+use crate::evidence::{
+    Action, Condition, Evidence, FinalRegion, Logged, Observed, Outcome, SuccessResponse, Violation,
+};
 
 use super::super::{Study, check_all};
 use super::{record, region};
@@ -12,7 +14,7 @@ use super::{record, region};
 /// Asserts that all checkers pass, with and without logs.
 pub(crate) fn assert_accepted(evidence: Evidence) {
     assert_eq!(check_all(&Study::new(&evidence)), []);
-    assert_eq!(check_all(&Study::new(&super::from_outside(evidence))), []);
+    assert_eq!(check_all(&Study::new(&super::without_logs(evidence))), []);
 }
 
 fn found_by(evidence: &Evidence, checker: &str) -> Vec<Violation> {
@@ -31,22 +33,22 @@ pub(crate) fn assert_found(evidence: &Evidence, checker: &str, part: &str) {
 }
 
 /// Asserts that `checker` reports no violations. Other checkers are ignored.
-pub(crate) fn assert_silent(evidence: &Evidence, checker: &str) {
+pub(crate) fn assert_passes(evidence: &Evidence, checker: &str) {
     assert_eq!(found_by(evidence, checker), []);
 }
 
 /// Returns the indexes of an operation's log entries in the named region, or in all regions if
 /// `name` is `None`.
 pub(crate) fn entries(evidence: &Evidence, id: usize, name: Option<&str>) -> Vec<usize> {
-    let version = evidence.operations[id].answer().unwrap().version.unwrap();
-    let is_it = |logged: &Logged| {
+    let version = evidence.operations[id].response().unwrap().version.unwrap();
+    let is_match = |logged: &Logged| {
         let commit = &logged.commit;
         name.is_none_or(|name| logged.region == region(name))
-            && (0..commit.changes.len()).any(|position| commit.stamped(position).version() == version)
+            && (0..commit.changes.len()).any(|position| commit.change_meta(position).version() == version)
     };
     let positions = 0..evidence.logged.len();
     positions
-        .filter(|position| is_it(&evidence.logged[*position]))
+        .filter(|position| is_match(&evidence.logged[*position]))
         .collect()
 }
 
@@ -63,40 +65,40 @@ pub(crate) fn edit_commits(evidence: &mut Evidence, id: usize, edit: impl Fn(&mu
     }
 }
 
-pub(crate) fn answer(evidence: &mut Evidence, id: usize) -> &mut Answer {
+pub(crate) fn response_mut(evidence: &mut Evidence, id: usize) -> &mut SuccessResponse {
     match &mut evidence.operations[id].outcome {
-        Outcome::Done(answer) => answer,
+        Outcome::Done(response) => response,
         other => panic!("operation did not succeed: {other:?}"),
     }
 }
 
-pub(crate) fn demand(evidence: &mut Evidence, id: usize, demanded: Condition) {
+pub(crate) fn set_condition(evidence: &mut Evidence, id: usize, new_condition: Condition) {
     match &mut evidence.operations[id].action {
         Action::Put { condition, .. }
         | Action::Add { condition, .. }
-        | Action::ChangeMembers { condition, .. } => *condition = demanded,
+        | Action::ChangeMembers { condition, .. } => *condition = new_condition,
         other => panic!("cannot set a precondition on {other:?}"),
     }
 }
 
 /// Replaces an operation's result and clears its version, tag and staleness.
-pub(crate) fn set_shown(evidence: &mut Evidence, id: usize, shown: &Shown) {
-    *answer(evidence, id) = Answer {
+pub(crate) fn set_observed(evidence: &mut Evidence, id: usize, observed: &Observed) {
+    *response_mut(evidence, id) = SuccessResponse {
         staleness_ms: None,
         version: None,
         tag: None,
-        shown: shown.clone(),
+        observed: observed.clone(),
     };
 }
 
 /// Returns the final state of the named region.
-pub(crate) fn last<'a>(evidence: &'a mut Evidence, name: &str) -> &'a mut FinalRegion {
+pub(crate) fn final_region_mut<'a>(evidence: &'a mut Evidence, name: &str) -> &'a mut FinalRegion {
     evidence.finals.get_mut(&region(name)).unwrap()
 }
 
 /// Sets the result of a record's final read in every region.
-pub(crate) fn show(evidence: &mut Evidence, name: &str, shown: &Shown) {
-    for last in evidence.finals.values_mut() {
-        last.reads.insert(record(name), shown.clone());
+pub(crate) fn set_final_read(evidence: &mut Evidence, name: &str, observed: &Observed) {
+    for final_region in evidence.finals.values_mut() {
+        final_region.reads.insert(record(name), observed.clone());
     }
 }

@@ -13,7 +13,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use atoll::model::change::Commit;
-use atoll::model::digest::{Digest, RowExchange, RowHasher, combined_root};
+use atoll::model::digest::{Digest, DigestUpdate, RowHasher, combined_root};
 use atoll::model::hlc::Hlc;
 use atoll::model::ids::{Incarnation, LogIndex, PartitionCount, PartitionId, ReplicaId};
 use atoll::model::partition::{Delivery, delivery};
@@ -27,19 +27,19 @@ use atoll::wire::keys::row::RowKey;
 use atoll::wire::values::{encode_row, encode_summary};
 
 use crate::evidence::{
-    Action, Advertised, BatchId, ClientId, Condition, Evidence, FinalRegion, Logged, Moment, Operation,
-    OperationId, Outcome, Promise, SessionId, Settled,
+    Action, Advertised, BatchId, ClientId, Condition, Evidence, FinalRegion, Guarantee, Logged, Moment,
+    Operation, OperationId, Outcome, SessionId, Settled,
 };
 
 pub(crate) use actions::{
     add, add_if, all_fields, all_members, contains, delete, fields, members, members_if, moment, put, put_if,
-    record, refused, region, value,
+    record, region, rejected_with, value,
 };
 pub(crate) use edits::{
-    answer, assert_accepted, assert_found, assert_silent, demand, edit_commits, entries, entry, last,
-    set_shown, show,
+    assert_accepted, assert_found, assert_passes, edit_commits, entries, entry, final_region_mut,
+    response_mut, set_condition, set_final_read, set_observed,
 };
-use region::{NOW, Region, outcome, request_of};
+use region::{NOW, Region, outcome, to_write_request};
 
 /// Number of partitions. Greater than one so that records span partitions.
 pub(crate) const PARTITIONS: u32 = 2;
@@ -82,10 +82,10 @@ impl Cluster {
         moment(self.millis)
     }
 
-    /// Advances a region's HLC by `stamps`.
-    pub(crate) fn set_ahead(&mut self, region: usize, stamps: u64) {
+    /// Advances a region's HLC by `ticks`.
+    pub(crate) fn advance_clock(&mut self, region: usize, ticks: u64) {
         let region = &mut self.regions[region];
-        region.last_hlc = region.last_hlc.plus(stamps);
+        region.last_hlc = region.last_hlc.plus(ticks);
     }
 
     /// Starts an operation and returns its ID.
@@ -93,7 +93,7 @@ impl Cluster {
         let started = self.tick();
         let id = self.evidence.operations.len();
         self.evidence.operations.push(Operation {
-            promise: Promise::Region,
+            guarantee: Guarantee::Region,
             id: OperationId(u32::try_from(id).unwrap()),
             client: ClientId(client),
             session: SessionId(u32::from(client) * 10 + u32::try_from(region).unwrap()),
@@ -112,10 +112,11 @@ impl Cluster {
     pub(crate) fn execute(&mut self, ids: &[usize]) {
         let at = self.tick();
         for partition in partitions() {
-            let mine = ids.iter().copied();
-            let mine = mine.filter(|id| place(&self.operation(*id).record) == partition);
+            let in_partition = ids.iter().copied();
+            let in_partition =
+                in_partition.filter(|id| record_partition(&self.operation(*id).record) == partition);
             let (writes, reads): (Vec<usize>, Vec<usize>) =
-                mine.partition(|id| self.operation(*id).action.is_write());
+                in_partition.partition(|id| self.operation(*id).action.is_write());
             if !writes.is_empty() {
                 self.commit(at, partition, &writes);
             }
@@ -128,33 +129,33 @@ impl Cluster {
     }
 
     /// Delivers an executed operation's response to its client.
-    pub(crate) fn end(&mut self, id: usize) {
+    pub(crate) fn respond(&mut self, id: usize) {
         self.close(id, self.outcomes[&id].clone());
     }
 
     /// Ends an operation with an unknown outcome.
-    pub(crate) fn forget(&mut self, id: usize) {
+    pub(crate) fn lose_response(&mut self, id: usize) {
         self.close(id, Outcome::Unknown { status: None });
     }
 
     /// Rejects an operation with status 503. Panics if it was already executed.
-    pub(crate) fn refuse(&mut self, id: usize) {
+    pub(crate) fn reject(&mut self, id: usize) {
         assert!(!self.outcomes.contains_key(&id));
-        self.close(id, refused(503));
+        self.close(id, rejected_with(503));
     }
 
     /// Executes operations as a group and delivers their responses.
-    pub(crate) fn answer_all(&mut self, ids: &[usize]) {
+    pub(crate) fn complete_all(&mut self, ids: &[usize]) {
         self.execute(ids);
         for id in ids {
-            self.end(*id);
+            self.respond(*id);
         }
     }
 
     /// Runs one operation to completion and returns its ID.
     pub(crate) fn act(&mut self, client: u16, region: usize, name: &str, action: Action) -> usize {
         let id = self.start(client, region, name, action);
-        self.answer_all(&[id]);
+        self.complete_all(&[id]);
         id
     }
 
@@ -175,8 +176,8 @@ impl Cluster {
 
     /// Returns the entity tag from the latest operation that received one.
     pub(crate) fn last_tag(&self) -> Option<String> {
-        let answers = self.evidence.operations.iter().filter_map(Operation::answer);
-        answers.filter_map(|answer| answer.tag.clone()).next_back()
+        let responses = self.evidence.operations.iter().filter_map(Operation::response);
+        responses.filter_map(|response| response.tag.clone()).next_back()
     }
 
     /// Builds a register write whose causal context covers every version in `region`.
@@ -247,9 +248,9 @@ impl Cluster {
         self.deliver_all();
         for region in 0..self.regions.len() {
             self.advertise(region);
-            let last = self.last(region);
+            let final_region = self.final_region(region);
             let name = self.regions[region].replica.region;
-            self.evidence.finals.insert(name, last);
+            self.evidence.finals.insert(name, final_region);
         }
         self.evidence.settled = Settled::After(Duration::from_secs(1));
         self.evidence
@@ -297,20 +298,23 @@ impl Cluster {
 
     fn commit(&mut self, at: Moment, partition: PartitionId, ids: &[usize]) {
         let region = self.region_of(ids[0]);
-        let requests: Vec<WriteRequest> = ids.iter().map(|id| request_of(self.operation(*id))).collect();
-        let here = &mut self.regions[region];
-        let vector = here.vectors.entry(partition).or_default().clone();
-        let hlc = here.last_hlc.plus(1);
-        let mut preparation = Preparation::begin(here.replica, &vector, hlc, NOW);
-        let mut workspace = Workspace::new(&here.tables);
+        let requests: Vec<WriteRequest> = ids
+            .iter()
+            .map(|id| to_write_request(self.operation(*id)))
+            .collect();
+        let local = &mut self.regions[region];
+        let vector = local.vectors.entry(partition).or_default().clone();
+        let hlc = local.last_hlc.plus(1);
+        let mut preparation = Preparation::begin(local.replica, &vector, hlc, NOW);
+        let mut workspace = Workspace::new(&local.tables);
         let results: Vec<_> = requests
             .iter()
             .map(|request| preparation.execute(&mut workspace, request).unwrap())
             .collect();
         let overlay = workspace.into_overlay();
-        here.tables.write(overlay);
+        local.tables.write(overlay);
         if let Some(commit) = preparation.finish() {
-            here.last_hlc = commit.last_hlc();
+            local.last_hlc = commit.last_hlc();
             self.log(at, region, partition, Arc::new(commit));
         }
         for (id, result) in ids.iter().zip(results) {
@@ -318,56 +322,57 @@ impl Cluster {
         }
     }
 
-    fn last(&self, region: usize) -> FinalRegion {
+    fn final_region(&self, region: usize) -> FinalRegion {
         let region = &self.regions[region];
-        let mut last = FinalRegion {
+        let mut final_region = FinalRegion {
             vectors: region.vectors.clone(),
-            losers: region.tables.losers.clone(),
+            conflict_log: region.tables.conflict_log.clone(),
             ..FinalRegion::default()
         };
         let hasher = RowHasher::default();
         let mut digests = vec![Digest::default(); PARTITIONS as usize];
         for (id, row) in &region.tables.rows {
-            let partition = place(&id.record);
+            let partition = record_partition(&id.record);
             let (key, value) = (RowKey::encode(partition, id), encode_row(row));
-            let exchange = RowExchange {
+            let exchange = DigestUpdate {
                 key: &key,
                 before: None,
                 after: Some(&value),
             };
-            digests[usize::from(partition.0)].exchange(&hasher, &exchange);
-            last.rows.insert(key.into(), value.into());
+            digests[usize::from(partition.0)].update(&hasher, &exchange);
+            final_region.rows.insert(key.into(), value.into());
         }
         for (id, summary) in &region.tables.summaries {
-            last.names
+            final_region
+                .names
                 .insert(NameKey::encode(id).into(), encode_summary(summary).into());
         }
         let roots: Vec<_> = digests.iter().map(Digest::root).collect();
-        last.digests = roots.iter().map(ToString::to_string).collect();
-        last.scanned_digests = last.digests.clone();
-        last.digest_root = hex::encode(&combined_root(&roots));
+        final_region.digests = roots.iter().map(ToString::to_string).collect();
+        final_region.scanned_digests = final_region.digests.clone();
+        final_region.digest_root = hex::encode(&combined_root(&roots));
         for operation in &self.evidence.operations {
-            let shown = region.shown(&operation.record);
-            last.reads.insert(operation.record.clone(), shown);
+            let observed = region.read_record(&operation.record);
+            final_region.reads.insert(operation.record.clone(), observed);
         }
-        last
+        final_region
     }
 }
 
 /// Removes logs and storage contents, leaving only the evidence available over HTTP.
-pub(crate) fn from_outside(mut evidence: Evidence) -> Evidence {
+pub(crate) fn without_logs(mut evidence: Evidence) -> Evidence {
     evidence.logged.clear();
     evidence.advertised.clear();
-    for last in evidence.finals.values_mut() {
-        last.rows.clear();
-        last.names.clear();
-        last.vectors.clear();
-        last.scanned_digests.clear();
+    for final_region in evidence.finals.values_mut() {
+        final_region.rows.clear();
+        final_region.names.clear();
+        final_region.vectors.clear();
+        final_region.scanned_digests.clear();
     }
     evidence
 }
 
-fn place(record: &RecordId) -> PartitionId {
+fn record_partition(record: &RecordId) -> PartitionId {
     partition_of(
         &record.namespace,
         &record.key,

@@ -9,16 +9,16 @@ use atoll::model::change::{Commit, ConflictPolicy, Content};
 use atoll::model::hlc::{Hlc, WallTime};
 use atoll::model::ids::{PartitionId, ReplicaId, SubKey};
 use atoll::model::record::{RecordId, RecordType, RowId};
-use atoll::model::request::{self, Applied, Precondition, WriteEffect, WriteRefusal, WriteRequest};
+use atoll::model::request::{self, Applied, Precondition, WriteEffect, WriteRejection, WriteRequest};
 use atoll::model::rows::{RegisterRow, Row};
 use atoll::model::vector::VersionVector;
 use atoll::model::workspace::{Overlay, RowSource, Summary};
-use atoll::wire::values::LedgerEntry;
+use atoll::wire::values::ConflictLogEntry;
 use bytes::Bytes;
 
-use crate::evidence::{Action, Answer, Condition, Operation, Outcome, Shown};
+use crate::evidence::{Action, Condition, Observed, Operation, Outcome, SuccessResponse};
 
-use super::actions::refused;
+use super::actions::rejected_with;
 
 /// The namespace with the siblings policy. All other namespaces use `lww`.
 pub(super) const SIBLINGS: &str = "siblings";
@@ -30,7 +30,7 @@ pub(super) const NOW: WallTime = WallTime::from_millis(1_000_000);
 pub(super) struct Tables {
     pub(super) rows: BTreeMap<RowId, Row>,
     pub(super) summaries: BTreeMap<RecordId, Summary>,
-    pub(super) losers: Vec<LedgerEntry>,
+    pub(super) conflict_log: Vec<ConflictLogEntry>,
 }
 
 impl RowSource for Tables {
@@ -69,8 +69,8 @@ impl Tables {
                 None => self.summaries.remove(&id),
             };
         }
-        self.losers
-            .extend(overlay.losers.into_iter().map(LedgerEntry::from));
+        self.conflict_log
+            .extend(overlay.losing_versions.into_iter().map(ConflictLogEntry::from));
     }
 
     fn parts(&self, record: &RecordId) -> impl Iterator<Item = (&SubKey, &Row)> {
@@ -97,35 +97,35 @@ pub(super) struct Region {
 
 impl Region {
     /// Evaluates a read against the current state.
-    pub(super) fn read(&self, operation: &Operation) -> Answer {
+    pub(super) fn read(&self, operation: &Operation) -> SuccessResponse {
         let tables = &self.tables;
-        let mut answer = Answer {
+        let mut response = SuccessResponse {
             staleness_ms: None,
             version: None,
             tag: None,
-            shown: self.shown(&operation.record),
+            observed: self.read_record(&operation.record),
         };
         match &operation.action {
             Action::Get | Action::Count => {
                 let row = tables.rows.get(&operation.record.clone().row());
-                answer.tag = row.and_then(quoted_tag);
+                response.tag = row.and_then(quoted_tag);
                 if let Some(Row::Register(row)) = row {
-                    answer.version = row.visible(NOW).next().map(|(version, _)| version.version());
+                    response.version = row.visible(NOW).next().map(|(version, _)| version.version());
                 }
             }
             Action::Contains { member } => {
                 let mut parts = tables.parts(&operation.record);
                 let found = parts.find(|(part, _)| part.as_str() == member);
-                answer.shown = Shown::Member(found.is_some());
-                answer.tag = found.and_then(|(_, row)| quoted_tag(row));
+                response.observed = Observed::Member(found.is_some());
+                response.tag = found.and_then(|(_, row)| quoted_tag(row));
             }
             _ => {}
         }
-        answer
+        response
     }
 
     /// Reads a whole record.
-    pub(super) fn shown(&self, record: &RecordId) -> Shown {
+    pub(super) fn read_record(&self, record: &RecordId) -> Observed {
         let tables = &self.tables;
         let parts = || tables.parts(record);
         match record.record_type {
@@ -136,21 +136,21 @@ impl Region {
                     .map(|(version, content)| (version.version(), content.payload.clone()))
                     .collect();
                 match visible.as_slice() {
-                    [] => Shown::Absent,
-                    [(_, value)] => Shown::Value(value.clone()),
-                    _ => Shown::Siblings(visible),
+                    [] => Observed::Absent,
+                    [(_, value)] => Observed::Value(value.clone()),
+                    _ => Observed::Siblings(visible),
                 }
             }
             RecordType::Counter => match tables.rows.get(&record.clone().row()) {
-                Some(Row::Counter(row)) => Shown::Total(i64::try_from(row.value()).unwrap()),
-                _ => Shown::Total(0),
+                Some(Row::Counter(row)) => Observed::Total(i64::try_from(row.value()).unwrap()),
+                _ => Observed::Total(0),
             },
-            RecordType::Set => Shown::Members(parts().map(|(part, _)| part.as_str().to_owned()).collect()),
-            _ => Shown::Fields(
+            RecordType::Set => Observed::Members(parts().map(|(part, _)| part.as_str().to_owned()).collect()),
+            _ => Observed::Fields(
                 parts()
                     .filter_map(|(part, row)| match row {
                         Row::Field(row) => {
-                            let value = row.shown()?.value.to_vec();
+                            let value = row.visible()?.value.to_vec();
                             Some((part.as_str().to_owned(), String::from_utf8(value).unwrap()))
                         }
                         _ => None,
@@ -161,7 +161,7 @@ impl Region {
     }
 }
 
-pub(super) fn request_of(operation: &Operation) -> WriteRequest {
+pub(super) fn to_write_request(operation: &Operation) -> WriteRequest {
     let record = &operation.record;
     let precondition = match operation.action.condition() {
         Condition::None => Precondition::None,
@@ -222,18 +222,18 @@ fn sub_keys(texts: &[String]) -> Vec<SubKey> {
 }
 
 /// Converts a write result to the outcome seen by the client.
-pub(super) fn outcome(result: Result<Applied, WriteRefusal>) -> Outcome {
+pub(super) fn outcome(result: Result<Applied, WriteRejection>) -> Outcome {
     match result {
-        Ok(written) => Outcome::Done(Answer {
+        Ok(written) => Outcome::Done(SuccessResponse {
             staleness_ms: None,
             version: written.version,
             tag: written.tag.as_deref().map(quoted),
-            shown: match written.effect {
-                WriteEffect::Counter { value } => Shown::Total(i64::try_from(value).unwrap()),
-                _ => Shown::Nothing,
+            observed: match written.effect {
+                WriteEffect::Counter { value } => Observed::Total(i64::try_from(value).unwrap()),
+                _ => Observed::Nothing,
             },
         }),
-        Err(WriteRefusal::PreconditionFailed { .. }) => refused(412),
-        Err(_) => refused(409),
+        Err(WriteRejection::PreconditionFailed { .. }) => rejected_with(412),
+        Err(_) => rejected_with(409),
     }
 }

@@ -8,13 +8,13 @@ use serde_json::json;
 use crate::api::test_client::{REGIONS, TestServer};
 use crate::model::health::HealthThresholds;
 use crate::node::kit::{ports_on, surface};
-use crate::node::{NodePorts, NodeSurface};
+use crate::node::{NodeHooks, NodePorts};
 use crate::storage::CommitQueue;
 
 const PUT: &str = "PUT /v1/data/shop/registers/k";
 
 #[tokio::test(start_paused = true)]
-async fn probes_tell_what_serves_and_why_not() {
+async fn probes_report_state_and_reasons() {
     // Nothing drains this queue, which simulates a hung disk.
     let ports = NodePorts {
         committer: Arc::new(CommitQueue::default()),
@@ -23,9 +23,9 @@ async fn probes_tell_what_serves_and_why_not() {
     let server = TestServer::start_on(REGIONS, ports, surface()).await;
     let healthy = json!({"state": "healthy", "reasons": []});
     for probe in ["ready", "region"] {
-        let answer = server.call(&format!("GET /health/{probe}")).await.expect(200);
-        assert_eq!(answer.json(), healthy);
-        assert_eq!(answer.header("cache-control"), "no-store");
+        let response = server.call(&format!("GET /health/{probe}")).await.expect(200);
+        assert_eq!(response.json(), healthy);
+        assert_eq!(response.header("cache-control"), "no-store");
     }
     server.call(PUT).await.problem(504, "timeout");
     let stalled = Duration::from_millis(HealthThresholds::default().commit_stalled_ms);
@@ -35,59 +35,59 @@ async fn probes_tell_what_serves_and_why_not() {
         ("region", 503),
         ("region?leaving=404", 503),
     ] {
-        let answer = server.call(&format!("GET /health/{probe}")).await.expect(status);
-        assert_eq!(answer.json()["state"], "unhealthy", "{probe}");
-        let reason = answer.json()["reasons"][0].to_string();
+        let response = server.call(&format!("GET /health/{probe}")).await.expect(status);
+        assert_eq!(response.json()["state"], "unhealthy", "{probe}");
+        let reason = response.json()["reasons"][0].to_string();
         assert!(
             reason.contains("a commit has been waiting for the disk"),
             "{reason}"
         );
     }
-    let answer = server.call("HEAD /health/region").await.expect(503);
-    assert!(answer.body.is_empty());
-    let answer = server.call("GET /health/live").await.expect(200);
-    assert_eq!(answer.json()["state"], "live");
+    let response = server.call("HEAD /health/region").await.expect(503);
+    assert!(response.body.is_empty());
+    let response = server.call("GET /health/live").await.expect(200);
+    assert_eq!(response.json()["state"], "live");
 }
 
 #[tokio::test(start_paused = true)]
-async fn who_asks_for_it_is_told_that_a_node_is_leaving_by_another_status() {
+async fn leaving_parameter_overrides_the_status_of_a_draining_node() {
     let server = TestServer::start().await;
     server.node.leave();
     for probe in ["ready", "region"] {
         server.call(&format!("GET /health/{probe}")).await.expect(503);
-        let asked = format!("GET /health/{probe}?leaving=404");
-        server.call(&asked).await.expect(404);
+        let target = format!("GET /health/{probe}?leaving=404");
+        server.call(&target).await.expect(404);
     }
     server.call(PUT).await.expect(204);
 }
 
 #[tokio::test(start_paused = true)]
 async fn metrics_are_prometheus_text() {
-    let surface = NodeSurface {
+    let surface = NodeHooks {
         render_metrics: Box::new(|_| "atoll_limit 8192\n# EOF\n".to_owned()),
         ..surface()
     };
     let server = TestServer::start_on(REGIONS, ports_on(&Arc::default()), surface).await;
-    let answer = server.call("GET /metrics").await.expect(200);
+    let response = server.call("GET /metrics").await.expect(200);
     assert_eq!(
-        answer.header("content-type"),
+        response.header("content-type"),
         "text/plain; version=0.0.4; charset=utf-8"
     );
-    assert_eq!(answer.body, "atoll_limit 8192\n");
+    assert_eq!(response.body, "atoll_limit 8192\n");
     let accept = "application/openmetrics-text;version=1.0.0;q=0.6,text/plain;q=0.3";
-    let answer = server
+    let response = server
         .send("GET /metrics", &[("Accept", accept)], "")
         .await
         .expect(200);
     assert_eq!(
-        answer.header("content-type"),
+        response.header("content-type"),
         "application/openmetrics-text; version=1.0.0; charset=utf-8"
     );
-    assert_eq!(answer.body, "atoll_limit 8192\n# EOF\n");
+    assert_eq!(response.body, "atoll_limit 8192\n# EOF\n");
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_can_wait_is_refused_while_the_region_is_not_healthy() {
+async fn degraded_region_sheds_low_priority_requests() {
     let server = TestServer::start().await;
     let low = [("Atoll-Priority", "low")];
     server.send(PUT, &low, "x").await.expect(204);
@@ -97,9 +97,9 @@ async fn what_can_wait_is_refused_while_the_region_is_not_healthy() {
     let probe = server.call("GET /health/region").await.expect(200);
     assert_eq!(probe.json()["state"], "degraded");
     for request in [PUT, "GET /v1/data/shop/registers/k", "GET /v1/data"] {
-        let answer = server.send(request, &low, "").await;
-        answer.problem(503, "overloaded");
-        assert_eq!(answer.header("retry-after"), "3");
+        let response = server.send(request, &low, "").await;
+        response.problem(503, "overloaded");
+        assert_eq!(response.header("retry-after"), "3");
     }
     let normal = [("Atoll-Priority", "normal")];
     server.send(PUT, &normal, "x").await.expect(204);

@@ -7,7 +7,7 @@ use axum::body::Body;
 use axum::http::{HeaderMap, HeaderValue, Response, StatusCode, header};
 
 use crate::api::problem::Problem;
-use crate::api::{Api, answer};
+use crate::api::{Api, responses};
 
 /// Media type of the classic text format, which all scrapers support.
 const TEXT: &str = "text/plain; version=0.0.4; charset=utf-8";
@@ -21,10 +21,10 @@ pub(super) async fn get(api: &Api, headers: &HeaderMap) -> Result<Response<Body>
     let (media_type, text) = if prefers_open_metrics(headers) {
         (OPEN_METRICS, text)
     } else {
-        (TEXT, classic(&text))
+        (TEXT, to_classic_format(&text))
     };
     let media_type = HeaderValue::from_static(media_type);
-    Ok(answer::raw(StatusCode::OK, media_type, text))
+    Ok(responses::raw(StatusCode::OK, media_type, text))
 }
 
 /// Returns whether `Accept` ranks OpenMetrics at least as high as the classic format (RFC 9110,
@@ -53,28 +53,28 @@ fn prefers_open_metrics(headers: &HeaderMap) -> bool {
 ///
 /// Families take the name of their samples, info metrics become gauges, and the EOF marker is
 /// dropped. Classic parsers reject the whole scrape if it contains an unknown type.
-fn classic(open_metrics: &str) -> String {
+fn to_classic_format(open_metrics: &str) -> String {
     let mut text = String::with_capacity(open_metrics.len());
     let mut help = None;
     for line in open_metrics.lines() {
         if let Some(described) = line.strip_prefix("# HELP ") {
             // The family name depends on the type, which is on the next line.
-            help = described.split_once(' ').map(|(_, words)| words);
+            help = described.split_once(' ').map(|(_, description)| description);
         } else if let Some((name, kind)) = line
             .strip_prefix("# TYPE ")
             .and_then(|typed| typed.split_once(' '))
         {
-            let (ending, kind) = match kind {
+            let (suffix, kind) = match kind {
                 "counter" => ("_total", kind),
                 "info" => ("_info", "gauge"),
                 "unknown" => ("", "untyped"),
                 _ => ("", kind),
             };
             // Writing to a `String` cannot fail.
-            if let Some(words) = help.take() {
-                let _ = writeln!(text, "# HELP {name}{ending} {words}");
+            if let Some(description) = help.take() {
+                let _ = writeln!(text, "# HELP {name}{suffix} {description}");
             }
-            let _ = writeln!(text, "# TYPE {name}{ending} {kind}");
+            let _ = writeln!(text, "# TYPE {name}{suffix} {kind}");
         } else if !line.starts_with('#') {
             text.push_str(line);
             text.push('\n');
@@ -88,18 +88,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_older_format_knows_neither_info_nor_families_without_an_ending() {
+    fn classic_format_converts_info_and_suffixes_families() {
         let open_metrics = "# HELP a_requests Requests.\n# TYPE a_requests counter\n# UNIT a_requests x\n\
                             a_requests_total{b=\"# c\"} 1\n# HELP a_build What runs.\n# TYPE a_build info\n\
                             a_build_info{version=\"1\"} 1\n# HELP a_g G.\n# TYPE a_g gauge\na_g NaN\n# EOF\n";
         let expected = "# HELP a_requests_total Requests.\n# TYPE a_requests_total counter\na_requests_total{b=\"# c\"} 1\n\
                         # HELP a_build_info What runs.\n# TYPE a_build_info gauge\na_build_info{version=\"1\"} 1\n\
                         # HELP a_g G.\n# TYPE a_g gauge\na_g NaN\n";
-        assert_eq!(classic(open_metrics), expected);
+        assert_eq!(to_classic_format(open_metrics), expected);
     }
 
     #[test]
-    fn who_prefers_the_older_format_gets_it() {
+    fn accept_header_selects_format() {
         let prefers = |accept: &[&str]| {
             let mut headers = HeaderMap::new();
             for value in accept {

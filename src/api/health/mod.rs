@@ -14,14 +14,14 @@ use crate::api::endpoints::Handler::Probe;
 use crate::api::endpoints::Verb::Get;
 use crate::api::endpoints::{Content, Endpoint, Parameter, json};
 use crate::api::problem::Problem;
-use crate::api::{Api, answer};
+use crate::api::{Api, responses};
 
 const LEAVING: &[Parameter] = &[Parameter::Text(
     "leaving",
     "If set to `404`, a node that is about to shut down returns 404 instead of 503",
 )];
 
-const ABOUT_LEAVING: &str = "With `leaving=404`: the node is about to shut down";
+const LEAVING_DESCRIPTION: &str = "With `leaving=404`: the node is about to shut down";
 
 pub(super) const ENDPOINTS: &[Endpoint] = &[
     Endpoint::new(
@@ -30,7 +30,7 @@ pub(super) const ENDPOINTS: &[Endpoint] = &[
         "Checks that the process is responsive.",
         Probe(|_, _| Box::pin(probes::live())),
     )
-    .answers(200, "The process is alive", json::<probes::Health>()),
+    .responses(200, "The process is alive", json::<probes::Health>()),
     Endpoint::new(
         Get,
         "/health/ready",
@@ -38,13 +38,13 @@ pub(super) const ENDPOINTS: &[Endpoint] = &[
         Probe(|api, http| Box::pin(probes::probe(api, http, |health| health.ready))),
     )
     .query(LEAVING)
-    .answers(200, "The node can serve requests", json::<probes::Health>())
-    .answers(
+    .responses(200, "The node can serve requests", json::<probes::Health>())
+    .responses(
         503,
         "The node is not ready; the body lists the reasons",
         json::<probes::Health>(),
     )
-    .answers(404, ABOUT_LEAVING, json::<probes::Health>()),
+    .responses(404, LEAVING_DESCRIPTION, json::<probes::Health>()),
     Endpoint::new(
         Get,
         "/health/region",
@@ -52,13 +52,13 @@ pub(super) const ENDPOINTS: &[Endpoint] = &[
         Probe(|api, http| Box::pin(probes::probe(api, http, |health| health.region_serves))),
     )
     .query(LEAVING)
-    .answers(200, "The region should receive traffic", json::<probes::Health>())
-    .answers(
+    .responses(200, "The region should receive traffic", json::<probes::Health>())
+    .responses(
         503,
         "The region should not receive traffic; the body lists the reasons",
         json::<probes::Health>(),
     )
-    .answers(404, ABOUT_LEAVING, json::<probes::Health>()),
+    .responses(404, LEAVING_DESCRIPTION, json::<probes::Health>()),
     Endpoint::new(
         Get,
         "/metrics",
@@ -69,17 +69,17 @@ pub(super) const ENDPOINTS: &[Endpoint] = &[
         "Accept",
         "Prefer `application/openmetrics-text` over `text/plain` to get the OpenMetrics format",
     )])
-    .answers(200, "The metrics", Content::Other("text/plain")),
+    .responses(200, "The metrics", Content::Other("text/plain")),
     Endpoint::new(
         Get,
         "/openapi.json",
         "Returns this OpenAPI document.",
         Probe(|api, _| Box::pin(document(api))),
     )
-    .answers(200, "The OpenAPI document", Content::Other("application/json")),
+    .responses(200, "The OpenAPI document", Content::Other("application/json")),
 ];
 
 async fn document(api: &Api) -> Result<Response<Body>, Problem> {
     let json = HeaderValue::from_static("application/json");
-    Ok(answer::raw(StatusCode::OK, json, api.document.clone()))
+    Ok(responses::raw(StatusCode::OK, json, api.document.clone()))
 }

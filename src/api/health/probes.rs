@@ -12,7 +12,7 @@ use utoipa::ToSchema;
 
 use crate::api::http_request::HttpRequest;
 use crate::api::problem::Problem;
-use crate::api::{Api, answer, redact};
+use crate::api::{Api, redact, responses};
 use crate::context::views::HealthView;
 
 /// Query parameter that makes a draining node return 404 instead of 503.
@@ -28,7 +28,7 @@ pub(crate) struct Health {
 }
 
 pub(super) async fn live() -> Result<Response<Body>, Problem> {
-    Ok(answer::json(&Health {
+    Ok(responses::json(&Health {
         state: "live",
         reasons: Vec::new(),
     }))
@@ -41,10 +41,10 @@ pub(super) async fn probe(
     passes: fn(&HealthView) -> bool,
 ) -> Result<Response<Body>, Problem> {
     let health = api.region.health();
-    let mut asked = http.target.split(['?', '&']);
+    let mut param = http.target.split(['?', '&']);
     let status = if passes(&health) {
         StatusCode::OK
-    } else if health.is_leaving && asked.any(|asked| asked == LEAVING_BY_404) {
+    } else if health.is_leaving && param.any(|param| param == LEAVING_BY_404) {
         StatusCode::NOT_FOUND
     } else {
         StatusCode::SERVICE_UNAVAILABLE
@@ -57,5 +57,5 @@ pub(super) async fn probe(
             .map(|reason| redact::health_reason(reason))
             .collect(),
     };
-    Ok(answer::json_with_status(status, &body))
+    Ok(responses::json_with_status(status, &body))
 }

@@ -16,18 +16,18 @@ use s3s::{S3Error, S3ErrorCode, S3Result};
 use crate::api::access::{self, Caller};
 use crate::api::problem::Code;
 use crate::api::s3::body::decode_chunks;
-use crate::api::s3::call::{Asked, Call, OpenBucket, key, no_such_bucket, no_such_key, version_id};
-use crate::api::s3::checksums::{Expected, Sums, check_length};
-use crate::api::s3::errors::{error, of_name, of_problem, of_region};
+use crate::api::s3::call::{Authorized, Call, OpenBucket, key, no_such_bucket, no_such_key, version_id};
+use crate::api::s3::checksums::{BodyHasher, ExpectedDigests, check_length};
+use crate::api::s3::errors::{error, from_name_error, from_problem, from_region_error};
 use crate::api::s3::headers::header_text;
-use crate::api::s3::permissions::{Attempt, permission, set_upload_values};
+use crate::api::s3::permissions::{AccessAttempt, permission, set_upload_values};
 use crate::api::s3::{documents, guard, rewriting, tags};
 use crate::api::server;
 use crate::auth::audit::Call as AuditedCall;
 use crate::context::admissions::Admission;
 use crate::context::errors::RegionError;
 use crate::context::key_usage::{KeyUsage, count_request};
-use crate::context::views::{Answer, ObjectView};
+use crate::context::views::{ObjectView, QueryResult};
 use crate::model::access::{Grant, Principal, Role};
 use crate::model::bucket::ObjectQuery;
 use crate::model::ids::{Key, Namespace};
@@ -39,7 +39,7 @@ use crate::model::session::Consistency;
 
 /// Operations that can be authorized only after more of the request is parsed. Their handlers call
 /// [`Call::bucket_for`].
-const ASKED_LATER: [&str; 4] = ["CopyObject", "DeleteObjects", "PostObject", "PutObjectTagging"];
+const DEFERRED_AUTHORIZATION: [&str; 4] = ["CopyObject", "DeleteObjects", "PostObject", "PutObjectTagging"];
 
 impl Call {
     /// Returns the session policy of the temporary credentials that signed the request.
@@ -50,34 +50,34 @@ impl Call {
     fn allows(
         &self,
         caller: &Caller,
-        asked: &policy::Asked<'_>,
+        access_request: &policy::AccessRequest<'_>,
         context: &RequestContext,
     ) -> Result<bool, S3Error> {
-        let (node, who) = (self.api.region.context(), (caller.principal, Some(&caller.grant)));
-        let allowed = node.evaluate(&self.policy_budget, who, context, |asker| {
-            let is_within = |policy| asker.is_within(asked, policy);
-            node.may(asker, asked) && self.session_policy().is_none_or(is_within)
+        let (node, identity) = (self.api.region.context(), (caller.principal, Some(&caller.grant)));
+        let allowed = node.evaluate(&self.policy_budget, identity, context, |requester| {
+            let is_within = |policy| requester.is_allowed_by_session_policy(access_request, policy);
+            node.is_allowed(requester, access_request) && self.session_policy().is_none_or(is_within)
         });
-        allowed.map_err(of_region)
+        allowed.map_err(from_region_error)
     }
 
-    fn denied(&self, caller: &Caller, what: &str) -> S3Error {
+    fn denied(&self, caller: &Caller, action: &str) -> S3Error {
         self.trail.lock().has_denial = true;
         // Report a cross-site or proxy rejection if that is the cause. Anonymous clients that have
         // a role already passed those checks, and repeating them would count the request twice.
-        if caller.principal == Principal::Stranger
+        if caller.principal == Principal::Anonymous
             && caller.grant.namespaces.is_some()
-            && let Err(refused) = access::stranger(&self.api, &self.head.headers)
-            && refused.code() == Code::Forbidden
+            && let Err(rejection) = access::admit_anonymous(&self.api, &self.head.headers)
+            && rejection.code() == Code::Forbidden
         {
-            return of_problem(&refused);
+            return from_problem(&rejection);
         }
         let detail = match self.session_policy() {
             Some(_) => format!(
                 "access denied: both the session policy and the parent key of the temporary \
-                 credentials must allow {what}"
+                 credentials must allow {action}"
             ),
-            None => format!("access denied: neither the access key nor the bucket policy allows {what}"),
+            None => format!("access denied: neither the access key nor the bucket policy allows {action}"),
         };
         error(S3ErrorCode::AccessDenied, detail)
     }
@@ -87,63 +87,64 @@ impl Call {
     ///
     /// # Errors
     /// 403 if access is denied, even if the bucket does not exist.
-    pub(super) async fn allow(&self, attempt: &Attempt<'_>) -> Result<RequestContext, S3Error> {
-        let Asked {
+    pub(super) async fn authorize(&self, attempt: &AccessAttempt<'_>) -> Result<RequestContext, S3Error> {
+        let Authorized {
             caller, admission, ..
-        } = self.asked();
-        self.look_at_policies(attempt, caller, admission).await
+        } = self.authorized();
+        self.evaluate_policies(attempt, caller, admission).await
     }
 
     /// Requires permission to read an object before a write may compare its entity tag, size or
     /// modification time. The entity tag is a hash of the content, so a comparison tests a guess.
-    pub(super) async fn allow_comparison(
+    pub(super) async fn authorize_comparison(
         &self,
         bucket: &Namespace,
         key: &Key,
         version: Option<&str>,
     ) -> Result<(), S3Error> {
-        let reading = Attempt {
+        let reading = AccessAttempt {
             version,
-            ..Attempt::new("GetObject", bucket, Some(key.as_str()))
+            ..AccessAttempt::new("GetObject", bucket, Some(key.as_str()))
         };
-        Box::pin(self.allow(&reading)).await.map(drop)
+        Box::pin(self.authorize(&reading)).await.map(drop)
     }
 
-    async fn look_at_policies(
+    async fn evaluate_policies(
         &self,
-        attempt: &Attempt<'_>,
+        attempt: &AccessAttempt<'_>,
         caller: &Caller,
         admission: &Admission,
     ) -> Result<RequestContext, S3Error> {
         let node = self.api.region.context();
         let mut context = attempt.context(&self.head);
-        let asked = policy::Asked::of(attempt.permission(), attempt.bucket, attempt.key);
-        let is_allowed = |context: &RequestContext| self.allows(caller, &asked, context);
-        let of_bucket = node.namespaces.policy(attempt.bucket);
-        let mut policies = of_bucket
+        let access_request =
+            policy::AccessRequest::for_namespace(attempt.permission(), attempt.bucket, attempt.key);
+        let is_allowed = |context: &RequestContext| self.allows(caller, &access_request, context);
+        let bucket_policy = node.namespaces.policy(attempt.bucket);
+        let mut policies = bucket_policy
             .iter()
             .chain(&caller.grant.policies)
             .chain(self.session_policy());
         if attempt.upload.is_some()
             && policies.clone().any(Policy::checks_new_object)
-            && let Some(upload) = self.upload_now(attempt, admission).await?
+            && let Some(upload) = self.upload_for_policy(attempt, admission).await?
         {
             set_upload_values(&mut context, &upload);
         }
-        let has_acls = node.namespaces.read(attempt.bucket, |known| {
-            let bucket = known.bucket.as_ref();
-            bucket.is_some_and(|bucket| bucket.takes_acls())
+        let has_acls = node.namespaces.read(attempt.bucket, |config| {
+            let bucket = config.bucket.as_ref();
+            bucket.is_some_and(|bucket| bucket.acls_enabled())
         });
-        let may_be_listed = has_acls && asked.permission.is_given_by_objects();
+        let acl_may_grant = has_acls && access_request.permission.is_grantable_by_object_acl();
         if let Some(name) = attempt.key
-            && (policies.any(Policy::looks_at_tags) || may_be_listed && !is_allowed(&context)?)
-            && let Some(found) = self.object_now(attempt, name, admission).await?
+            && (policies.any(Policy::checks_existing_tags) || acl_may_grant && !is_allowed(&context)?)
+            && let Some(found) = self.object_for_policy(attempt, name, admission).await?
         {
-            context.values.extend(said_of(&found));
+            context.values.extend(object_condition_values(&found));
         }
         match is_allowed(&context)? {
             true => Ok(context),
-            false => Err(self.refusal(attempt, caller, admission).await),
+            false => Err(self.denial_error(attempt, caller, admission).await),
         }
     }
 
@@ -152,7 +153,7 @@ impl Call {
     ///
     /// # Errors
     /// 403 if access is denied.
-    pub(super) fn check_found(
+    pub(super) fn authorize_version(
         &self,
         context: &RequestContext,
         (bucket, key): (&Namespace, &Key),
@@ -160,10 +161,10 @@ impl Call {
     ) -> Result<(), S3Error> {
         let permission = context.permission.unwrap_or(Permission::GetObject);
         let mut context = context.clone();
-        let is_of_object =
+        let is_object_condition =
             |key: &ConditionKey| matches!(key, ConditionKey::ExistingObjectTag(_) | ConditionKey::ObjectAcl);
-        context.values.retain(|(key, _)| !is_of_object(key));
-        context.values.extend(said_of(found));
+        context.values.retain(|(key, _)| !is_object_condition(key));
+        context.values.extend(object_condition_values(found));
         self.require(permission, (bucket, Some(key)), &context)
     }
 
@@ -193,9 +194,9 @@ impl Call {
         (bucket, key): (&Namespace, Option<&Key>),
         context: &RequestContext,
     ) -> Result<(), S3Error> {
-        let caller = &self.asked().caller;
-        let asked = policy::Asked::of(permission, bucket, key.map(Key::as_str));
-        match self.allows(caller, &asked, context)? {
+        let caller = &self.authorized().caller;
+        let access_request = policy::AccessRequest::for_namespace(permission, bucket, key.map(Key::as_str));
+        match self.allows(caller, &access_request, context)? {
             true => Ok(()),
             false => Err(self.denied(caller, &permission.to_string())),
         }
@@ -204,12 +205,17 @@ impl Call {
     /// Builds the error for a denied request. As in S3, a missing resource is reported as such only
     /// if the caller may learn that: for a bucket if names are cluster-wide, and for an object if
     /// the caller can list it.
-    async fn refusal(&self, attempt: &Attempt<'_>, caller: &Caller, admission: &Admission) -> S3Error {
+    async fn denial_error(
+        &self,
+        attempt: &AccessAttempt<'_>,
+        caller: &Caller,
+        admission: &Admission,
+    ) -> S3Error {
         let node = self.api.region.context();
-        let is_there = node
+        let exists = node
             .namespaces
-            .read(attempt.bucket, |known| known.bucket.is_some());
-        if self.api.settings.s3_global_names && !is_there && attempt.operation != "CreateBucket" {
+            .read(attempt.bucket, |config| config.bucket.is_some());
+        if self.api.settings.s3_global_names && !exists && attempt.operation != "CreateBucket" {
             return no_such_bucket();
         }
         if let Some(name) = attempt.key
@@ -217,9 +223,9 @@ impl Call {
         {
             let mut context = access::policy_context(&self.head.headers, &self.head.extensions);
             context.values.push((ConditionKey::Prefix, name.to_owned()));
-            let listing = policy::Asked::of(Permission::ListBucket, attempt.bucket, None);
+            let listing = policy::AccessRequest::for_namespace(Permission::ListBucket, attempt.bucket, None);
             if self.allows(caller, &listing, &context).unwrap_or(false)
-                && let Ok(None) = self.object_now(attempt, name, admission).await
+                && let Ok(None) = self.object_for_policy(attempt, name, admission).await
             {
                 return no_such_key();
             }
@@ -230,9 +236,9 @@ impl Call {
     /// Reads an object for policy evaluation. Returns `None` if the object is missing or deleted,
     /// or if the key or version ID is invalid. Validation errors are reported only after
     /// authorization.
-    async fn object_now(
+    async fn object_for_policy(
         &self,
-        attempt: &Attempt<'_>,
+        attempt: &AccessAttempt<'_>,
         name: &str,
         admission: &Admission,
     ) -> Result<Option<ObjectView>, S3Error> {
@@ -245,16 +251,16 @@ impl Call {
             id,
         };
         match self.read_for_policy(query, admission).await? {
-            Answer::Object(found) => Ok(found.filter(|found| !found.version.is_delete_marker)),
-            _ => Err(of_region(RegionError::unexpected())),
+            QueryResult::Object(found) => Ok(found.filter(|found| !found.version.is_delete_marker)),
+            _ => Err(from_region_error(RegionError::unexpected())),
         }
     }
 
     /// Returns the attributes that the upload of an attempt was created with. They come from the
     /// finished object if the client retries a completion.
-    async fn upload_now(
+    async fn upload_for_policy(
         &self,
-        attempt: &Attempt<'_>,
+        attempt: &AccessAttempt<'_>,
         admission: &Admission,
     ) -> Result<Option<Arc<ObjectVersion>>, S3Error> {
         let (Some(id), Some(Ok(key))) = (attempt.upload, attempt.key.map(key)) else {
@@ -266,15 +272,15 @@ impl Call {
             id: id.to_owned(),
             after: 0,
             limit: 1,
-            whole: 0,
+            inline_part: 0,
         };
         if query.is_bounded()
-            && let Answer::Upload(view) = self.read_for_policy(query, admission).await?
-            && let Some((_, upload)) = view.begun
+            && let QueryResult::Upload(view) = self.read_for_policy(query, admission).await?
+            && let Some((_, upload)) = view.initiated
         {
             return Ok(Some(upload));
         }
-        let current = self.object_now(attempt, key.as_str(), admission).await?;
+        let current = self.object_for_policy(attempt, key.as_str(), admission).await?;
         let origin = (UPLOAD.to_owned(), id.to_owned());
         Ok(current
             .map(|current| current.version)
@@ -282,19 +288,23 @@ impl Call {
     }
 
     /// Reads from this region with system privileges, before the caller is authorized.
-    async fn read_for_policy(&self, query: ObjectQuery, admission: &Admission) -> Result<Answer, S3Error> {
+    async fn read_for_policy(
+        &self,
+        query: ObjectQuery,
+        admission: &Admission,
+    ) -> Result<QueryResult, S3Error> {
         let request = Request {
             consistency: Some(Consistency::LocalQuorum),
             timeout: self.api.settings.write_timeout,
             ..Request::new(query.bucket().clone(), Action::Read(Query::Objects(query)))
         };
-        let answer = Box::pin(self.api.objects.execute(request, admission)).await;
-        answer.map_err(of_region)
+        let result = Box::pin(self.api.objects.execute(request, admission)).await;
+        result.map_err(from_region_error)
     }
 
-    /// Identifies the caller and its permissions. Sets `asker` even if the request is rejected.
-    pub(super) fn caller(&self, asker: &mut Principal) -> Result<Caller, S3Error> {
-        let caller = self.identify(asker)?;
+    /// Identifies the caller and its permissions. Sets `principal` even if the request is rejected.
+    pub(super) fn caller(&self, principal: &mut Principal) -> Result<Caller, S3Error> {
+        let caller = self.identify(principal)?;
         self.claim_connection(caller.principal, caller.usage.as_ref())?;
         Ok(caller)
     }
@@ -306,19 +316,19 @@ impl Call {
         usage: Option<&Arc<KeyUsage>>,
     ) -> Result<(), S3Error> {
         let owner = access::connection_owner(principal, usage);
-        server::claim_connection(&self.head.extensions, owner).map_err(|full| of_problem(&full))
+        server::claim_connection(&self.head.extensions, owner).map_err(|full| from_problem(&full))
     }
 
-    fn identify(&self, asker: &mut Principal) -> Result<Caller, S3Error> {
-        let shown = self.signer.lock().holder.take();
-        let Some((id, holder)) = shown else {
-            return self.stranger();
+    fn identify(&self, principal: &mut Principal) -> Result<Caller, S3Error> {
+        let signer = self.signer.lock().holder.take();
+        let Some((id, holder)) = signer else {
+            return self.admit_anonymous();
         };
-        *asker = Principal::Key(id);
+        *principal = Principal::Key(id);
         let counted = count_request(self.api.region.context(), holder.limit, &holder.usage);
-        counted.map_err(|refused| of_problem(&access::too_many(refused)))?;
+        counted.map_err(|rejection| from_problem(&access::too_many_requests(rejection)))?;
         Ok(Caller {
-            principal: *asker,
+            principal: *principal,
             grant: holder.grant,
             usage: Some(holder.usage),
         })
@@ -326,41 +336,50 @@ impl Call {
 
     /// Admits an unsigned request. If anonymous clients have no role, or the request is cross-site
     /// or proxied, the caller gets only the access that buckets grant publicly.
-    fn stranger(&self) -> Result<Caller, S3Error> {
-        match access::stranger(&self.api, &self.head.headers) {
+    fn admit_anonymous(&self) -> Result<Caller, S3Error> {
+        match access::admit_anonymous(&self.api, &self.head.headers) {
             Ok(caller) => return Ok(caller),
-            Err(refused) if refused.code() == Code::TooManyRequests => return Err(of_problem(&refused)),
+            Err(rejection) if rejection.code() == Code::TooManyRequests => {
+                return Err(from_problem(&rejection));
+            }
             Err(_) => {}
         }
         let context = self.api.region.context();
-        let strangers = &context.access;
+        let access_state = &context.access;
         let counted = count_request(
             context,
-            strangers.rules.strangers_limit,
-            &strangers.strangers_usage,
+            access_state.rules.anonymous_limit,
+            &access_state.anonymous_usage,
         );
-        counted.map_err(|refused| of_problem(&access::too_many(refused)))?;
+        counted.map_err(|rejection| from_problem(&access::too_many_requests(rejection)))?;
         Ok(Caller {
-            principal: Principal::Stranger,
+            principal: Principal::Anonymous,
             grant: Grant {
                 namespaces: Some(BTreeSet::new()),
-                ..Grant::of(Role::Reader)
+                ..Grant::for_role(Role::Reader)
             },
-            usage: Some(Arc::clone(&strangers.strangers_usage)),
+            usage: Some(Arc::clone(&access_state.anonymous_usage)),
         })
     }
 
     /// Authorizes and admits a request.
-    async fn decide(&self, question: &Question, asker: &mut Principal) -> Result<Asked, S3Error> {
-        let caller = self.caller(asker)?;
-        let operation = question.operation.as_str();
-        let bucket = match &question.bucket {
+    async fn authorize_request(
+        &self,
+        requested: &RequestedOperation,
+        principal: &mut Principal,
+    ) -> Result<Authorized, S3Error> {
+        let caller = self.caller(principal)?;
+        let operation = requested.operation.as_str();
+        let bucket = match &requested.bucket {
             Some(name) => {
-                let own = caller.grant.namespace(name).map_err(|wrong| of_name(&wrong))?;
+                let tenant_bucket = caller
+                    .grant
+                    .namespace(name)
+                    .map_err(|err| from_name_error(&err))?;
                 // A new bucket always belongs to the caller's tenant.
                 Some(match operation {
-                    "CreateBucket" => own,
-                    _ => self.meant(own, name),
+                    "CreateBucket" => tenant_bucket,
+                    _ => self.resolve_bucket(tenant_bucket, name),
                 })
             }
             None => None,
@@ -371,31 +390,31 @@ impl Call {
                 .api
                 .region
                 .admit(0, caller.usage.as_ref())
-                .map_err(of_region)?,
+                .map_err(from_region_error)?,
         };
         let context = match &bucket {
-            Some(_) if ASKED_LATER.contains(&operation) => RequestContext::default(),
+            Some(_) if DEFERRED_AUTHORIZATION.contains(&operation) => RequestContext::default(),
             Some(bucket) => {
                 let version = guard::parameter(&self.head, "versionId");
                 // Operations without version support act on the current version and ignore
                 // `versionId`.
-                let knows_versions = permission(operation, true) != permission(operation, false);
-                let version = version.filter(|_| knows_versions);
+                let supports_versions = permission(operation, true) != permission(operation, false);
+                let version = version.filter(|_| supports_versions);
                 let sets_tags = matches!(operation, "PutObject" | "CreateMultipartUpload");
                 let tags = header_text(&self.head.headers, "x-amz-tagging").filter(|_| sets_tags);
-                let tags = tags::in_header(tags)?;
+                let tags = tags::from_header(tags)?;
                 let writes_upload = matches!(
                     operation,
                     "UploadPart" | "UploadPartCopy" | "CompleteMultipartUpload"
                 );
                 let upload = guard::parameter(&self.head, "uploadId").filter(|_| writes_upload);
-                let attempt = Attempt {
+                let attempt = AccessAttempt {
                     version: version.as_deref(),
                     tags: &tags,
                     upload: upload.as_deref(),
-                    ..Attempt::new(operation, bucket, question.key.as_deref())
+                    ..AccessAttempt::new(operation, bucket, requested.key.as_deref())
                 };
-                self.look_at_policies(&attempt, &caller, &admission).await?
+                self.evaluate_policies(&attempt, &caller, &admission).await?
             }
             // ListBuckets shows only readable buckets. Deny callers that cannot read any.
             None if caller.grant.namespaces.as_ref().is_some_and(BTreeSet::is_empty) => {
@@ -403,7 +422,7 @@ impl Call {
             }
             None => access::policy_context(&self.head.headers, &self.head.extensions),
         };
-        Ok(Asked {
+        Ok(Authorized {
             caller,
             admission,
             bucket,
@@ -425,7 +444,7 @@ impl Call {
     fn parameters(&self) -> Vec<(String, String)> {
         let query = self.head.uri.query().unwrap_or_default();
         let pairs = query.split('&').filter_map(|pair| pair.split_once('='));
-        let pairs = pairs.map(|(name, value)| (guard::decoded(name).into_owned(), value.to_owned()));
+        let pairs = pairs.map(|(name, value)| (guard::form_decode(name).into_owned(), value.to_owned()));
         pairs
             .filter(|(name, _)| !name.to_ascii_lowercase().starts_with("x-amz-"))
             .collect()
@@ -433,7 +452,7 @@ impl Call {
 }
 
 /// Returns an object's tags and ACL as condition values for authorization.
-fn said_of(object: &ObjectView) -> impl Iterator<Item = (ConditionKey, String)> {
+fn object_condition_values(object: &ObjectView) -> impl Iterator<Item = (ConditionKey, String)> {
     let tags = object.tags.iter().cloned();
     let tags = tags.map(|(name, value)| (ConditionKey::ExistingObjectTag(name), value));
     tags.chain(object.acl.clone().map(|acl| (ConditionKey::ObjectAcl, acl)))
@@ -441,7 +460,7 @@ fn said_of(object: &ObjectView) -> impl Iterator<Item = (ConditionKey, String)> 
 
 /// The operation, bucket and key of a request to authorize.
 #[derive(Clone)]
-pub(super) struct Question {
+pub(super) struct RequestedOperation {
     pub(super) operation: String,
     pub(super) bucket: Option<String>,
     pub(super) key: Option<String>,
@@ -458,42 +477,42 @@ impl S3Access for Access {
             return Ok(());
         }
         let path = cx.s3_path();
-        let question = Question {
+        let requested = RequestedOperation {
             operation: cx.s3_op().name().to_owned(),
             bucket: path.get_bucket_name().map(str::to_owned),
             key: path.get_object_key().map(str::to_owned),
         };
         let call = &self.0;
-        let mut asker = Principal::Stranger;
-        let decided = call.decide(&question, &mut asker).await;
-        let mut audited = call.audited(&question, asker, false);
-        call.trail.lock().identified = Some((question.clone(), asker));
-        let mut begun = Ok(());
-        if let Some(audited) = audited.as_mut().filter(|_| decided.is_ok()) {
+        let mut principal = Principal::Anonymous;
+        let decision = call.authorize_request(&requested, &mut principal).await;
+        let mut audited = call.audited(&requested, principal, false);
+        call.trail.lock().identified = Some((requested.clone(), principal));
+        let mut audit_result = Ok(());
+        if let Some(audited) = audited.as_mut().filter(|_| decision.is_ok()) {
             let parameters = call.parameters();
             let parameters = parameters
                 .iter()
                 .map(|(name, value)| (name.as_str(), value.as_str()));
             let parameters: Vec<_> = parameters.collect();
-            begun = audited.begin(&call.api, &parameters).await;
+            audit_result = audited.begin(&call.api, &parameters).await;
         }
         call.trail.lock().audited = audited;
-        begun.map_err(|problem| of_problem(&problem))?;
+        audit_result.map_err(|problem| from_problem(&problem))?;
         // First, so that a policy that requires encryption does not hide that it is unsupported.
         guard::check_features(&call.head.headers)?;
-        let asked = decided?;
-        guard::check_subresource(&question.operation, &call.head)?;
+        let authorized = decision?;
+        guard::check_subresource(&requested.operation, &call.head)?;
         let mut rewritten = None;
         // Object data is streamed to storage. Every other body is a document.
         if !matches!(
-            question.operation.as_str(),
+            requested.operation.as_str(),
             "PutObject" | "UploadPart" | "PostObject"
         ) {
-            rewritten = check_document(call, &asked.admission, &question.operation).await?;
+            rewritten = check_document(call, &authorized.admission, &requested.operation).await?;
         }
-        call.body.count_for(asked.admission.clone());
+        call.body.charge_to(authorized.admission.clone());
         // Authorization runs once per request, so the cell is empty.
-        let _ = call.asked.set(asked);
+        let _ = call.authorized.set(authorized);
         match rewritten {
             None => Ok(()),
             Some(document) => {
@@ -523,7 +542,7 @@ async fn check_document(
         return Err(error(S3ErrorCode::MalformedXML, detail));
     }
     let document = std::str::from_utf8(&body).ok();
-    let readable = document.and_then(rewriting::readable).unwrap_or_default();
+    let readable = document.and_then(rewriting::normalize_xml).unwrap_or_default();
     // Escaping can grow text fivefold, and only the received bytes have been counted so far. The
     // limit is inclusive.
     if readable.len() > limits::S3_DOCUMENT_BYTES_MAX {
@@ -539,7 +558,7 @@ async fn check_document(
     let parsed_bytes =
         readable.len() + decoded.as_ref().map_or(0, Bytes::len) + elements * limits::S3_ELEMENT_BYTES;
     if parsed_bytes > 0 {
-        admission.count_body(parsed_bytes).map_err(of_region)?;
+        admission.count_body(parsed_bytes).map_err(from_region_error)?;
     }
     if operation == "CreateBucket" {
         let text = if readable.is_empty() {
@@ -563,8 +582,8 @@ fn verify_document(
 ) -> Result<(), S3Error> {
     let headers = &call.head.headers;
     let expected = match operation {
-        "CompleteMultipartUpload" => Expected::without_checksum(headers)?,
-        _ => Expected::of(headers)?,
+        "CompleteMultipartUpload" => ExpectedDigests::without_checksum(headers)?,
+        _ => ExpectedDigests::from_headers(headers)?,
     };
     // If the operation takes a document, an empty body may be the result of tampering.
     let takes_document = matches!(call.head.method, Method::PUT | Method::POST)
@@ -577,7 +596,7 @@ fn verify_document(
     }
     check_length(headers, None, body.len() as u64)?;
     let expected = expected.with_payload_hash(headers);
-    let mut sums = Sums::new(expected.algorithms());
+    let mut sums = BodyHasher::new(expected.algorithms());
     sums.update(body);
     expected.check(&mut sums.finish(), trailers)
 }

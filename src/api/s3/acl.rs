@@ -12,7 +12,7 @@ use crate::api::s3::call::{Call, OpenBucket};
 use crate::api::s3::documents::Document;
 use crate::api::s3::errors::error;
 use crate::api::s3::headers::header_text;
-use crate::api::s3::tags::{change, tagged};
+use crate::api::s3::tags::{resolve_version, update_version};
 use crate::model::access::{AccessKeyId, Principal, Resource, Role};
 use crate::model::bucket::{self, Bucket};
 use crate::model::ids::{Key, Namespace};
@@ -21,16 +21,16 @@ use crate::model::object::{ACL, ObjectVersion};
 use crate::model::policy::{Acl, AclRight, ConditionKey, Grantee, Permission, RequestContext};
 use crate::model::request::Operation;
 
-const EVERYBODY: &str = "http://acs.amazonaws.com/groups/global/AllUsers";
-const KEY_HOLDERS: &str = "http://acs.amazonaws.com/groups/global/AuthenticatedUsers";
+const ALL_USERS_URI: &str = "http://acs.amazonaws.com/groups/global/AllUsers";
+const AUTHENTICATED_USERS_URI: &str = "http://acs.amazonaws.com/groups/global/AuthenticatedUsers";
 
 /// Returns the error for a request that violates the bucket's public access block.
-pub(super) fn blocked(what: &str) -> S3Error {
-    let detail = format!("the bucket's public access block does not allow public {what}");
+pub(super) fn blocked(kind: &str) -> S3Error {
+    let detail = format!("the bucket's public access block does not allow public {kind}");
     error(S3ErrorCode::AccessDenied, detail)
 }
 
-fn not_with_ownership() -> S3Error {
+fn ownership_conflict() -> S3Error {
     let detail = "a bucket cannot have an ACL with BucketOwnerEnforced: set object ownership to \
          ObjectWriter, or remove the ACL";
     error(S3ErrorCode::InvalidBucketAclWithObjectOwnership, detail)
@@ -38,18 +38,18 @@ fn not_with_ownership() -> S3Error {
 
 /// Parses a stored ACL. Returns a private ACL if the bucket has ACLs disabled.
 fn stored(settings: &Bucket, text: Option<&String>) -> Acl {
-    Acl::read(text.filter(|_| settings.takes_acls()).map(String::as_str))
+    Acl::from_stored(text.filter(|_| settings.acls_enabled()).map(String::as_str))
 }
 
-pub(super) fn of_bucket(bucket: &OpenBucket) -> Acl {
+pub(super) fn bucket_acl(bucket: &OpenBucket) -> Acl {
     stored(&bucket.settings, bucket.settings.documents.get(bucket::ACL))
 }
 
 /// Resolves a grantee specified by a client.
 fn grantee(settings: &Bucket, kind: &str, name: &str) -> Result<Grantee, S3Error> {
     let found = match (kind, name) {
-        ("uri", EVERYBODY) => Some(Grantee::Everybody),
-        ("uri", KEY_HOLDERS) => Some(Grantee::KeyHolders),
+        ("uri", ALL_USERS_URI) => Some(Grantee::Everybody),
+        ("uri", AUTHENTICATED_USERS_URI) => Some(Grantee::KeyHolders),
         ("id", id) if id == settings.owner => Some(Grantee::BucketOwner),
         ("id", id) => AccessKeyId::parse(id).map(Grantee::Key),
         ("emailAddress", _) => {
@@ -67,7 +67,7 @@ fn grantee(settings: &Bucket, kind: &str, name: &str) -> Result<Grantee, S3Error
     })
 }
 
-fn list(owner: Option<AccessKeyId>, mut grants: Vec<(AclRight, Grantee)>) -> Result<Acl, S3Error> {
+fn build_acl(owner: Option<AccessKeyId>, mut grants: Vec<(AclRight, Grantee)>) -> Result<Acl, S3Error> {
     // The limit is inclusive.
     if grants.len() > limits::S3_GRANTS_MAX {
         let detail = "an ACL can have at most 100 grants";
@@ -79,12 +79,12 @@ fn list(owner: Option<AccessKeyId>, mut grants: Vec<(AclRight, Grantee)>) -> Res
 
 /// Builds a canned ACL from its name.
 fn canned(owner: Option<AccessKeyId>, name: &str) -> Result<Acl, S3Error> {
-    let whose = owner.map_or(Grantee::BucketOwner, Grantee::Key);
-    let everybody = |right| (right, Grantee::Everybody);
+    let owner_grantee = owner.map_or(Grantee::BucketOwner, Grantee::Key);
+    let all_users = |right| (right, Grantee::Everybody);
     let others = match name {
         "private" => vec![],
-        "public-read" => vec![everybody(AclRight::Read)],
-        "public-read-write" => vec![everybody(AclRight::Read), everybody(AclRight::Write)],
+        "public-read" => vec![all_users(AclRight::Read)],
+        "public-read-write" => vec![all_users(AclRight::Read), all_users(AclRight::Write)],
         "authenticated-read" => vec![(AclRight::Read, Grantee::KeyHolders)],
         // The bucket owner already owns the resource.
         "bucket-owner-read" | "bucket-owner-full-control" if owner.is_none() => vec![],
@@ -95,8 +95,8 @@ fn canned(owner: Option<AccessKeyId>, name: &str) -> Result<Acl, S3Error> {
             return Err(error(S3ErrorCode::InvalidArgument, detail));
         }
     };
-    let grants = others.into_iter().chain([(AclRight::FullControl, whose)]);
-    list(owner, grants.collect())
+    let grants = others.into_iter().chain([(AclRight::FullControl, owner_grantee)]);
+    build_acl(owner, grants.collect())
 }
 
 fn text<'a>(headers: &'a HeaderMap, name: &str) -> &'a str {
@@ -104,7 +104,7 @@ fn text<'a>(headers: &'a HeaderMap, name: &str) -> &'a str {
 }
 
 /// Parses the ACL in the request headers, or returns `None` if there are no ACL headers.
-fn in_headers(
+fn from_headers(
     settings: &Bucket,
     owner: Option<AccessKeyId>,
     headers: &HeaderMap,
@@ -120,7 +120,7 @@ fn in_headers(
     }
     match (text(headers, ACL), grants.is_empty()) {
         ("", true) => Ok(None),
-        ("", false) => list(owner, grants).map(Some),
+        ("", false) => build_acl(owner, grants).map(Some),
         (name, true) => canned(owner, name).map(Some),
         (_, false) => Err(error(
             S3ErrorCode::InvalidRequest,
@@ -129,7 +129,7 @@ fn in_headers(
     }
 }
 
-fn in_document(
+fn from_document(
     settings: &Bucket,
     owner: Option<AccessKeyId>,
     document: dto::AccessControlPolicy,
@@ -140,25 +140,25 @@ fn in_document(
     };
     let mut grants = Vec::new();
     for grant in document.grants.ok_or_else(malformed)? {
-        let (permission, whom) = grant.permission.zip(grant.grantee).ok_or_else(malformed)?;
+        let (permission, recipient) = grant.permission.zip(grant.grantee).ok_or_else(malformed)?;
         let mut rights = AclRight::ALL.into_iter();
         let right = rights.find(|right| right.name() == permission.as_str());
         let named = [
-            ("id", whom.id),
-            ("uri", whom.uri),
-            ("emailAddress", whom.email_address),
+            ("id", recipient.id),
+            ("uri", recipient.uri),
+            ("emailAddress", recipient.email_address),
         ];
         let named = named.into_iter().find_map(|(kind, name)| Some((kind, name?)));
         let (kind, name) = named.ok_or_else(malformed)?;
         grants.push((right.ok_or_else(malformed)?, grantee(settings, kind, &name)?));
     }
-    list(owner, grants)
+    build_acl(owner, grants)
 }
 
 /// Rejects an ACL that the bucket does not allow. A private ACL is always accepted, because it has
 /// no effect and many clients send it by default.
 fn check(settings: &Bucket, acl: &Acl) -> Result<(), S3Error> {
-    if !settings.takes_acls() && *acl != Acl::default() {
+    if !settings.acls_enabled() && *acl != Acl::default() {
         let detail = "the bucket does not allow ACLs: use a bucket policy, or have an admin set object \
              ownership to ObjectWriter";
         return Err(error(S3ErrorCode::AccessControlListNotSupported, detail));
@@ -167,7 +167,7 @@ fn check(settings: &Bucket, acl: &Acl) -> Result<(), S3Error> {
 }
 
 fn check_block(settings: &Bucket, acl: &Acl) -> Result<(), S3Error> {
-    match acl.is_public() && settings.has_block(bucket::BLOCK_PUBLIC_ACLS) {
+    match acl.is_public() && settings.has_public_access_block(bucket::BLOCK_PUBLIC_ACLS) {
         true => Err(blocked("ACLs")),
         false => Ok(()),
     }
@@ -207,16 +207,16 @@ fn check_as_canned(
 }
 
 /// Parses and authorizes the ACL requested for an existing bucket or object.
-fn wanted(
+fn requested_acl(
     call: &Call,
     (bucket, key): (&OpenBucket, Option<&Key>),
     owner: Option<AccessKeyId>,
     document: Option<dto::AccessControlPolicy>,
 ) -> Result<Acl, S3Error> {
     let settings = &*bucket.settings;
-    let acl = match (in_headers(settings, owner, &call.head.headers)?, document) {
+    let acl = match (from_headers(settings, owner, &call.head.headers)?, document) {
         (Some(acl), None) => acl,
-        (None, Some(document)) => in_document(settings, owner, document)?,
+        (None, Some(document)) => from_document(settings, owner, document)?,
         (None, None) => {
             let detail = "the request must specify an ACL in its headers or its body";
             return Err(error(S3ErrorCode::MissingSecurityHeader, detail));
@@ -234,25 +234,25 @@ fn wanted(
 
 /// Parses and authorizes the ACL of a new object. Returns the header to store with the object, or
 /// `None` for the default private ACL.
-pub(super) fn kept(
+pub(super) fn for_new_object(
     call: &Call,
     bucket: &OpenBucket,
     key: &Key,
     headers: &HeaderMap,
 ) -> Result<Option<(String, String)>, S3Error> {
-    let (caller, settings) = (&call.asked().caller, &*bucket.settings);
+    let (caller, settings) = (&call.authorized().caller, &*bucket.settings);
     // A caller whose write access comes only from the bucket's policy or ACL owns the object,
     // unless it transfers ownership to the bucket owner.
     let resource = Resource::Namespace(&bucket.name);
     let is_guest = !caller.grant.allows(Role::Writer, resource);
     let ownership = settings.documents.get(bucket::OWNERSHIP).map(String::as_str);
-    let is_left = ownership == Some(ObjectOwnership::BUCKET_OWNER_PREFERRED)
+    let transfers_ownership = ownership == Some(ObjectOwnership::BUCKET_OWNER_PREFERRED)
         && text(headers, ACL) == "bucket-owner-full-control";
     let owner = match caller.principal {
-        Principal::Key(id) if is_guest && settings.takes_acls() && !is_left => Some(id),
+        Principal::Key(id) if is_guest && settings.acls_enabled() && !transfers_ownership => Some(id),
         _ => None,
     };
-    let acl = in_headers(settings, owner, headers)?.map_or_else(|| canned(owner, "private"), Ok)?;
+    let acl = from_headers(settings, owner, headers)?.map_or_else(|| canned(owner, "private"), Ok)?;
     check(settings, &acl)?;
     let is_other =
         |grantee: Grantee| grantee != Grantee::BucketOwner && Some(grantee) != owner.map(Grantee::Key);
@@ -264,46 +264,46 @@ pub(super) fn kept(
             check_as_canned(call, &acl, permission, target, &bucket.context)?;
         }
     }
-    Ok((acl != Acl::default()).then(|| (ACL.to_owned(), acl.text())))
+    Ok((acl != Acl::default()).then(|| (ACL.to_owned(), acl.to_json())))
 }
 
 /// Authorizes the requested ownership setting and ACL, and applies them to a new bucket.
-pub(super) fn begin(
+pub(super) fn init_bucket(
     call: &Call,
     (name, settings): (&Namespace, &mut Bucket),
     ownership: Option<&ObjectOwnership>,
 ) -> Result<(), S3Error> {
-    let (target, context) = ((name, None), &call.asked().context);
+    let (target, context) = ((name, None), &call.authorized().context);
     if ownership.is_some() {
         call.require(Permission::PutBucketOwnershipControls, target, context)?;
     }
     let ownership = match ownership {
-        Some(wanted) => Some(known(wanted)?),
+        Some(requested) => Some(parse_ownership(requested)?),
         None if call.api.settings.s3_acls => None,
         None => Some(bucket::BUCKET_OWNER_ENFORCED.to_owned()),
     };
     let ownership = ownership.map(|ownership| (bucket::OWNERSHIP.to_owned(), ownership));
     settings.documents.extend(ownership);
-    let acl = in_headers(settings, None, &call.head.headers)?.unwrap_or_default();
+    let acl = from_headers(settings, None, &call.head.headers)?.unwrap_or_default();
     if acl != Acl::default() {
         call.require(Permission::PutBucketAcl, target, context)?;
         for permission in [Permission::CreateBucket, Permission::PutBucketAcl] {
             check_as_canned(call, &acl, permission, target, context)?;
         }
-        if !settings.takes_acls() {
-            return Err(not_with_ownership());
+        if !settings.acls_enabled() {
+            return Err(ownership_conflict());
         }
-        settings.documents.insert(bucket::ACL.to_owned(), acl.text());
+        settings.documents.insert(bucket::ACL.to_owned(), acl.to_json());
     }
     Ok(())
 }
 
 /// Converts an ACL to its response representation.
-fn shown(settings: &Bucket, acl: &Acl) -> (dto::Owner, Vec<dto::Grant>) {
+fn to_dto(settings: &Bucket, acl: &Acl) -> (dto::Owner, Vec<dto::Grant>) {
     let grants = acl.grants.iter().map(|(right, grantee)| {
         let (kind, id, uri) = match grantee {
-            Grantee::Everybody => (dto::Type::GROUP, None, Some(EVERYBODY)),
-            Grantee::KeyHolders => (dto::Type::GROUP, None, Some(KEY_HOLDERS)),
+            Grantee::Everybody => (dto::Type::GROUP, None, Some(ALL_USERS_URI)),
+            Grantee::KeyHolders => (dto::Type::GROUP, None, Some(AUTHENTICATED_USERS_URI)),
             Grantee::BucketOwner => (dto::Type::CANONICAL_USER, Some(settings.owner.clone()), None),
             Grantee::Key(id) => (dto::Type::CANONICAL_USER, Some(id.to_string()), None),
         };
@@ -319,13 +319,16 @@ fn shown(settings: &Bucket, acl: &Acl) -> (dto::Owner, Vec<dto::Grant>) {
             permission: Some(dto::Permission::from_static(right.name())),
         }
     });
-    let whose = acl.owner.map(|id| id.to_string());
-    (owner(whose.as_ref().unwrap_or(&settings.owner)), grants.collect())
+    let owner_id = acl.owner.map(|id| id.to_string());
+    (
+        owner(owner_id.as_ref().unwrap_or(&settings.owner)),
+        grants.collect(),
+    )
 }
 
 pub(super) async fn get(call: &Call) -> S3Result<S3Response<dto::GetBucketAclOutput>> {
     let bucket = call.bucket().await?;
-    let (owner, grants) = shown(&bucket.settings, &of_bucket(&bucket));
+    let (owner, grants) = to_dto(&bucket.settings, &bucket_acl(&bucket));
     Ok(S3Response::new(dto::GetBucketAclOutput {
         grants: Some(grants),
         owner: Some(owner),
@@ -337,20 +340,20 @@ pub(super) async fn set<T: Default>(
     document: Option<dto::AccessControlPolicy>,
 ) -> S3Result<S3Response<T>> {
     let bucket = call.bucket().await?;
-    let acl = wanted(call, (&bucket, None), None, document)?;
-    let text = (acl != Acl::default()).then(|| acl.text());
+    let acl = requested_acl(call, (&bucket, None), None, document)?;
+    let text = (acl != Acl::default()).then(|| acl.to_json());
     let documents = BTreeMap::from([(bucket::ACL.to_owned(), text)]);
     call.set_documents(&bucket, documents).await?;
     Ok(S3Response::new(T::default()))
 }
 
-pub(super) async fn get_of_object(
+pub(super) async fn get_object_acl(
     call: &Call,
     input: dto::GetObjectAclInput,
 ) -> S3Result<S3Response<dto::GetObjectAclOutput>> {
     let bucket = call.bucket().await?;
-    let (_, view) = tagged(call, &bucket, &input.key, input.version_id.as_deref()).await?;
-    let (owner, grants) = shown(&bucket.settings, &stored(&bucket.settings, view.acl.as_ref()));
+    let (_, view) = resolve_version(call, &bucket, &input.key, input.version_id.as_deref()).await?;
+    let (owner, grants) = to_dto(&bucket.settings, &stored(&bucket.settings, view.acl.as_ref()));
     Ok(S3Response::new(dto::GetObjectAclOutput {
         grants: Some(grants),
         owner: Some(owner),
@@ -358,35 +361,35 @@ pub(super) async fn get_of_object(
     }))
 }
 
-pub(super) async fn set_of_object(
+pub(super) async fn set_object_acl(
     call: &Call,
     input: dto::PutObjectAclInput,
 ) -> S3Result<S3Response<dto::PutObjectAclOutput>> {
     let bucket = call.bucket().await?;
-    let (key, view) = tagged(call, &bucket, &input.key, input.version_id.as_deref()).await?;
+    let (key, view) = resolve_version(call, &bucket, &input.key, input.version_id.as_deref()).await?;
     // Changing the ACL does not change the owner.
     let owner = stored(&bucket.settings, view.acl.as_ref()).owner;
-    let acl = wanted(call, (&bucket, Some(&key)), owner, input.access_control_policy)?;
-    if bucket.settings.takes_acls() {
-        let sharing = Operation::ShareObject {
+    let acl = requested_acl(call, (&bucket, Some(&key)), owner, input.access_control_policy)?;
+    if bucket.settings.acls_enabled() {
+        let sharing = Operation::SetObjectAcl {
             id: view.id,
-            of: view.written,
-            acl: acl.text(),
+            timestamp: view.written,
+            acl: acl.to_json(),
         };
-        change(call, &bucket, &key, sharing).await?;
+        update_version(call, &bucket, &key, sharing).await?;
     }
     Ok(S3Response::new(dto::PutObjectAclOutput::default()))
 }
 
 /// Validates an object ownership setting and returns its stored form.
-fn known(wanted: &ObjectOwnership) -> Result<String, S3Error> {
+fn parse_ownership(requested: &ObjectOwnership) -> Result<String, S3Error> {
     let known = [
         ObjectOwnership::BUCKET_OWNER_ENFORCED,
         ObjectOwnership::BUCKET_OWNER_PREFERRED,
         ObjectOwnership::OBJECT_WRITER,
     ];
-    match known.contains(&wanted.as_str()) {
-        true => Ok(wanted.as_str().to_owned()),
+    match known.contains(&requested.as_str()) {
+        true => Ok(requested.as_str().to_owned()),
         false => Err(error(
             S3ErrorCode::InvalidArgument,
             "object ownership must be BucketOwnerEnforced, BucketOwnerPreferred or ObjectWriter",
@@ -413,41 +416,43 @@ pub(super) async fn set_ownership<T: Default>(
         let detail = "ownership controls must have exactly one rule";
         return Err(error(S3ErrorCode::MalformedXML, detail));
     };
-    let ownership = known(&rule.object_ownership)?;
-    if ownership == bucket::BUCKET_OWNER_ENFORCED && of_bucket(&bucket) != Acl::default() {
-        return Err(not_with_ownership());
+    let ownership = parse_ownership(&rule.object_ownership)?;
+    if ownership == bucket::BUCKET_OWNER_ENFORCED && bucket_acl(&bucket) != Acl::default() {
+        return Err(ownership_conflict());
     }
     call.set_document(Document::Ownership, Some(ownership)).await?;
     Ok(S3Response::new(T::default()))
 }
 
-pub(super) async fn block(call: &Call) -> S3Result<S3Response<dto::GetPublicAccessBlockOutput>> {
+pub(super) async fn public_access_block(
+    call: &Call,
+) -> S3Result<S3Response<dto::GetPublicAccessBlockOutput>> {
     call.document(Document::PublicAccessBlock).await?;
     let settings = call.bucket().await?.settings;
     let block = dto::PublicAccessBlockConfiguration {
-        block_public_acls: Some(settings.has_block(bucket::BLOCK_PUBLIC_ACLS)),
-        block_public_policy: Some(settings.has_block(bucket::BLOCK_PUBLIC_POLICY)),
-        ignore_public_acls: Some(settings.has_block(bucket::IGNORE_PUBLIC_ACLS)),
-        restrict_public_buckets: Some(settings.has_block(bucket::RESTRICT_PUBLIC_BUCKETS)),
+        block_public_acls: Some(settings.has_public_access_block(bucket::BLOCK_PUBLIC_ACLS)),
+        block_public_policy: Some(settings.has_public_access_block(bucket::BLOCK_PUBLIC_POLICY)),
+        ignore_public_acls: Some(settings.has_public_access_block(bucket::IGNORE_PUBLIC_ACLS)),
+        restrict_public_buckets: Some(settings.has_public_access_block(bucket::RESTRICT_PUBLIC_BUCKETS)),
     };
     Ok(S3Response::new(dto::GetPublicAccessBlockOutput {
         public_access_block_configuration: Some(block),
     }))
 }
 
-pub(super) async fn set_block<T: Default>(
+pub(super) async fn set_public_access_block<T: Default>(
     call: &Call,
     block: &dto::PublicAccessBlockConfiguration,
 ) -> S3Result<S3Response<T>> {
-    let on = [
+    let enabled = [
         (bucket::BLOCK_PUBLIC_ACLS, block.block_public_acls),
         (bucket::BLOCK_PUBLIC_POLICY, block.block_public_policy),
         (bucket::IGNORE_PUBLIC_ACLS, block.ignore_public_acls),
         (bucket::RESTRICT_PUBLIC_BUCKETS, block.restrict_public_buckets),
     ];
-    let on = on.iter().filter(|(_, is_on)| *is_on == Some(true));
-    let on: Vec<&str> = on.map(|(name, _)| *name).collect();
-    call.set_document(Document::PublicAccessBlock, Some(on.join(" ")))
+    let enabled = enabled.iter().filter(|(_, is_on)| *is_on == Some(true));
+    let enabled: Vec<&str> = enabled.map(|(name, _)| *name).collect();
+    call.set_document(Document::PublicAccessBlock, Some(enabled.join(" ")))
         .await?;
     Ok(S3Response::new(T::default()))
 }

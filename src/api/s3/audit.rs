@@ -5,9 +5,9 @@ use std::net::IpAddr;
 
 use axum::http::{StatusCode, header};
 
-use crate::api::audit::Audited;
+use crate::api::audit::AuditedRequest;
 use crate::api::endpoints::Verb;
-use crate::api::s3::access::Question;
+use crate::api::s3::access::RequestedOperation;
 use crate::api::s3::call::Call;
 use crate::api::s3::headers::header_text;
 use crate::api::s3::permissions::permission;
@@ -19,9 +19,9 @@ use crate::model::access::{Principal, Role};
 #[derive(Default)]
 pub(super) struct Trail {
     /// The line to complete when the response is ready.
-    pub(super) audited: Option<Box<Audited>>,
+    pub(super) audited: Option<Box<AuditedRequest>>,
     /// The operation and its caller, known once the signature has been verified.
-    pub(super) identified: Option<(Question, Principal)>,
+    pub(super) identified: Option<(RequestedOperation, Principal)>,
     /// The access key ID whose secret was looked up to verify the signature.
     pub(super) claimed_key: Option<String>,
     /// Whether any authorization check denied access.
@@ -38,25 +38,25 @@ impl Call {
     /// Starts the line for an authenticated request. Returns `None` if the request is not logged.
     pub(super) fn audited(
         &self,
-        question: &Question,
+        requested: &RequestedOperation,
         principal: Principal,
         is_denied: bool,
-    ) -> Option<Box<Audited>> {
-        let operation = question.operation.as_str();
-        let writes = Verb::of(&self.head.method).is_none_or(Verb::writes);
+    ) -> Option<Box<AuditedRequest>> {
+        let operation = requested.operation.as_str();
+        let writes = Verb::from_method(&self.head.method).is_none_or(Verb::writes);
         let needed = (permission(operation, false).role(), writes);
         let describe = || {
             let form = self.form.get().filter(|_| operation == "PostObject");
-            let key = question.key.as_deref().or_else(|| form?.get("key"));
+            let key = requested.key.as_deref().or_else(|| form?.get("key"));
             AuditedCall {
-                resource: resource(question.bucket.as_deref().into_iter().chain(key)),
+                resource: resource(requested.bucket.as_deref().into_iter().chain(key)),
                 ..self.audited_call(format!("s3.{operation}"))
             }
         };
         let from = (&self.head.headers, self.address());
         match is_denied || operation == "PutObjectAcl" {
-            true => Audited::security_event(&self.api, from, principal, needed, describe),
-            false => Audited::new(&self.api, from, principal, needed, describe),
+            true => AuditedRequest::security_event(&self.api, from, principal, needed, describe),
+            false => AuditedRequest::new(&self.api, from, principal, needed, describe),
         }
     }
 
@@ -78,7 +78,7 @@ impl Call {
     pub(super) async fn end_audit(&self, status: StatusCode, mut code: Option<String>) {
         let trail = std::mem::take(&mut *self.trail.lock());
         // A multi-object delete reports denied keys in a successful response.
-        let is_bulk = |(question, _): &(Question, _)| question.operation == "DeleteObjects";
+        let is_bulk = |(requested, _): &(RequestedOperation, _)| requested.operation == "DeleteObjects";
         if trail.has_denial && trail.identified.as_ref().is_some_and(is_bulk) {
             code.get_or_insert_with(|| "AccessDenied".to_owned());
         }
@@ -88,7 +88,7 @@ impl Call {
             _ => status == StatusCode::FORBIDDEN,
         };
         let audited = trail.audited.or_else(|| match trail.identified {
-            Some((question, principal)) if is_denied => self.audited(&question, principal, true),
+            Some((requested, principal)) if is_denied => self.audited(&requested, principal, true),
             None if status.is_client_error() => {
                 let claimed = trail.claimed_key.or_else(|| self.key_in_head());
                 let has_credentials =
@@ -104,13 +104,13 @@ impl Call {
     }
 
     /// Starts the line for a request that was rejected before its operation was determined.
-    fn unauthenticated(&self, claimed_key: Option<String>) -> Option<Box<Audited>> {
+    fn unauthenticated(&self, claimed_key: Option<String>) -> Option<Box<AuditedRequest>> {
         let describe = || {
             let host = header_text(&self.head.headers, header::HOST);
             let bucket = host.zip(self.api.settings.s3_domain.as_deref());
             let bucket = bucket.and_then(|(host, domain)| bucket_in_host(host, domain));
             let path = format!("{}{}", bucket.unwrap_or_default(), self.head.uri.path());
-            let action = if sts::is_asked(self) {
+            let action = if sts::is_sts_request(self) {
                 "sts.AssumeRole"
             } else {
                 "s3.Authenticate"
@@ -122,7 +122,8 @@ impl Call {
             }
         };
         let (from, needed) = ((&self.head.headers, self.address()), (Role::Reader, false));
-        let mut audited = Audited::security_event(&self.api, from, Principal::Stranger, needed, describe)?;
+        let mut audited =
+            AuditedRequest::security_event(&self.api, from, Principal::Anonymous, needed, describe)?;
         if let Some(id) = claimed_key {
             audited.set_claimed_key(&self.api, &id);
         }

@@ -16,18 +16,18 @@ use crate::api::s3::call::Call;
 use crate::api::s3::headers::header_text;
 use crate::api::s3::{errors, guard};
 use crate::auth::temporary::{self, Parent, TemporaryKey, TokenError};
-use crate::auth::{STRANGER_ID, STRANGER_SECRET};
+use crate::auth::{ANONYMOUS_ID, ANONYMOUS_SECRET};
 use crate::context::NodeContext;
-use crate::context::access::Holder;
+use crate::context::access::KeyHolder;
 use crate::model::access::AccessKeyId;
 use crate::ports::clock::Clock as _;
 
 /// The claimed signer of a request.
 #[derive(Default)]
 pub(super) struct Signer {
-    /// The claimed access key. `None` for unsigned requests and for [`STRANGER_ID`]. Consumed by
+    /// The claimed access key. `None` for unsigned requests and for [`ANONYMOUS_ID`]. Consumed by
     /// the access check, which runs only if the signature is valid.
-    pub(super) holder: Option<(AccessKeyId, Holder)>,
+    pub(super) holder: Option<(AccessKeyId, KeyHolder)>,
     /// Index of the secret being tried, newest first. A rotated key has two secrets during its
     /// grace period.
     attempt: usize,
@@ -38,17 +38,17 @@ impl Signer {
     /// Advances to the next secret. Returns `true` if the last secret did not match and another one
     /// remains.
     pub(super) fn try_next(&mut self) -> bool {
-        let is_misfit = self.holder.take().is_some();
+        let is_mismatch = self.holder.take().is_some();
         self.attempt += 1;
-        is_misfit && std::mem::take(&mut self.has_next)
+        is_mismatch && std::mem::take(&mut self.has_next)
     }
 }
 
 /// Supplies s3s with the secrets for one request.
-pub(super) struct Signatures(pub(super) Arc<Call>);
+pub(super) struct SecretProvider(pub(super) Arc<Call>);
 
 #[async_trait]
-impl S3Auth for Signatures {
+impl S3Auth for SecretProvider {
     async fn get_secret_key(&self, access_key: &str) -> S3Result<SecretKey> {
         self.0.trail.lock().claimed_key = Some(access_key.to_owned());
         if let Some(token) = token(&self.0) {
@@ -62,8 +62,8 @@ impl S3Auth for Signatures {
         let unknown = |detail: &str| errors::error(S3ErrorCode::InvalidAccessKeyId, detail);
         if context.access.rules.auth_key.is_none() {
             // Without `auth.key` the node cannot verify access keys, so they grant no access.
-            return match access_key == STRANGER_ID {
-                true => Ok(SecretKey::from(STRANGER_SECRET)),
+            return match access_key == ANONYMOUS_ID {
+                true => Ok(SecretKey::from(ANONYMOUS_SECRET)),
                 false => Err(unknown(
                     "this node cannot verify access keys because it has no auth.key: use \
                      \"anonymous\" as both the access key ID and the secret, or send the request \
@@ -71,18 +71,18 @@ impl S3Auth for Signatures {
                 )),
             };
         }
-        let not_here = || {
+        let unknown_key = || {
             unknown(
                 "the access key is unknown or no longer valid: check the key, or request another \
                  from an admin (`atoll key create`)",
             )
         };
-        let id = AccessKeyId::parse(access_key).ok_or_else(not_here)?;
-        let look = || {
+        let id = AccessKeyId::parse(access_key).ok_or_else(unknown_key)?;
+        let lookup = || {
             let now = context.clock.now();
             context.access.signer(id, now, |secret| SecretKey::from(secret))
         };
-        let (holder, mut secrets) = find(context, id, look).await?.ok_or_else(not_here)?;
+        let (holder, mut secrets) = find(context, id, lookup).await?.ok_or_else(unknown_key)?;
         let mut signer = self.0.signer.lock();
         // A secret may have expired since the last attempt, but at least one remains.
         let attempt = signer.attempt.min(secrets.len() - 1);
@@ -92,21 +92,21 @@ impl S3Auth for Signatures {
     }
 }
 
-/// Finds an access key with `look`, waiting briefly in case the key is still being replicated.
+/// Finds an access key with `lookup`, waiting briefly in case the key is still being replicated.
 async fn find<T>(
     context: &NodeContext,
     id: AccessKeyId,
-    look: impl Fn() -> Option<T>,
+    lookup: impl Fn() -> Option<T>,
 ) -> S3Result<Option<T>> {
-    if !context.knows_keys() {
+    if !context.can_validate_keys() {
         return Err(errors::error(
             S3ErrorCode::ServiceUnavailable,
             "this node cannot verify the access key because it is still syncing from other \
              regions, or has received nothing from them for too long: try another region",
         ));
     }
-    Ok(match look() {
-        None => access::wait_for_key(context, id, look).await,
+    Ok(match lookup() {
+        None => access::wait_for_key(context, id, lookup).await,
         found => found,
     })
 }
@@ -127,20 +127,20 @@ fn token(call: &Call) -> Option<Cow<'_, str>> {
 async fn temporary_secret(call: &Call, id: &str, token: &str) -> S3Result<SecretKey> {
     let context = call.api.region.context();
     let auth_key = context.access.rules.auth_key.as_deref();
-    let (key, secret) = TemporaryKey::read(auth_key, (id, token), context.clock.now()).map_err(|wrong| {
-        let code = match wrong {
+    let (key, secret) = TemporaryKey::read(auth_key, (id, token), context.clock.now()).map_err(|err| {
+        let code = match err {
             TokenError::Expired => S3ErrorCode::ExpiredToken,
             TokenError::Unknown | TokenError::TooLong => S3ErrorCode::InvalidToken,
         };
-        errors::error(code, wrong.to_string())
+        errors::error(code, err.to_string())
     })?;
     if let Some(parent) = key.parent {
-        let look = || {
-            let is_it = |secret: &str| Parent::new(parent.id, secret) == parent;
-            let (holder, secrets) = context.access.signer(parent.id, context.clock.now(), is_it)?;
+        let lookup = || {
+            let is_parent = |secret: &str| Parent::new(parent.id, secret) == parent;
+            let (holder, secrets) = context.access.signer(parent.id, context.clock.now(), is_parent)?;
             secrets.contains(&true).then_some(holder)
         };
-        let holder = find(context, parent.id, look).await?.ok_or_else(|| {
+        let holder = find(context, parent.id, lookup).await?.ok_or_else(|| {
             let detail = "the parent key of these temporary credentials was revoked or rotated, or has \
                  not been replicated to this node yet: get new credentials with AssumeRole";
             errors::error(S3ErrorCode::InvalidToken, detail)

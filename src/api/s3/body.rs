@@ -53,7 +53,7 @@ pub(super) fn decode_chunks(
     // Small pieces bound the list of chunks, however short each chunk is.
     for piece in body.chunks(4096) {
         let mut chunks = Vec::new();
-        reframer.take(body.slice_ref(piece), &mut chunks)?;
+        reframer.feed(body.slice_ref(piece), &mut chunks)?;
         content.extend(chunks.concat());
     }
     Ok(Some((content.into(), reframer.finish()?.unwrap_or_default())))
@@ -63,7 +63,7 @@ pub(super) fn decode_chunks(
 enum Source {
     Client(RequestBody),
     /// The body is already in memory.
-    Read(Bytes),
+    Buffered(Bytes),
 }
 
 #[derive(Default)]
@@ -77,9 +77,9 @@ struct Shared {
     /// Whether no read has started yet.
     is_untouched: bool,
     /// The admission charged for bytes that s3s buffers, and the number of bytes charged so far.
-    kept: Option<(Admission, usize)>,
+    buffer_charge: Option<(Admission, usize)>,
     /// The read error, saved here because s3s does not propagate it.
-    failed: Option<S3Error>,
+    failure: Option<S3Error>,
     /// Trailers of a body whose framing was removed here rather than by s3s.
     trailers: Option<HeaderMap>,
 }
@@ -98,18 +98,18 @@ impl SharedBody {
     }
 
     /// Charges bytes that s3s buffers from now on to `admission`.
-    pub(super) fn count_for(&self, admission: Admission) {
-        self.0.lock().kept = Some((admission, 0));
+    pub(super) fn charge_to(&self, admission: Admission) {
+        self.0.lock().buffer_charge = Some((admission, 0));
     }
 
     /// Raises the charge for buffered data to `bytes` if that is a new peak.
-    fn count_kept(&self, bytes: usize) -> Result<(), S3Error> {
-        if let Some((admission, counted)) = &mut self.0.lock().kept
+    fn count_buffered(&self, bytes: usize) -> Result<(), S3Error> {
+        if let Some((admission, counted)) = &mut self.0.lock().buffer_charge
             && bytes > *counted
         {
             admission
                 .count_body(bytes - *counted)
-                .map_err(errors::of_region)?;
+                .map_err(errors::from_region_error)?;
             *counted = bytes;
         }
         Ok(())
@@ -123,7 +123,7 @@ impl SharedBody {
     /// Takes the error that interrupted reading, if any. Content errors found by s3s are not
     /// included.
     pub(super) fn take_failure(&self) -> Option<S3Error> {
-        self.0.lock().failed.take()
+        self.0.lock().failure.take()
     }
 
     /// Takes the trailers of a body whose framing was removed here rather than by s3s.
@@ -146,14 +146,14 @@ impl SharedBody {
             Some(Source::Client(mut body)) => {
                 let read = body.read(admission, "the body", bytes_max).await;
                 let source = match &read {
-                    Ok(bytes) => Source::Read(bytes.clone()),
+                    Ok(bytes) => Source::Buffered(bytes.clone()),
                     Err(_) => Source::Client(body),
                 };
                 self.0.lock().source = Some(source);
-                read.map_err(|problem| errors::of_body(&problem))?
+                read.map_err(|problem| errors::from_body_error(&problem))?
             }
-            Some(Source::Read(bytes)) => {
-                self.0.lock().source = Some(Source::Read(bytes.clone()));
+            Some(Source::Buffered(bytes)) => {
+                self.0.lock().source = Some(Source::Buffered(bytes.clone()));
                 bytes
             }
             None => Bytes::new(),
@@ -179,7 +179,7 @@ impl SharedBody {
             Some(admission) => admission,
             empty => empty.insert(forms::admit_file(call)?),
         };
-        admission.count_body(bytes).map_err(errors::of_region)
+        admission.count_body(bytes).map_err(errors::from_region_error)
     }
 
     /// Returns the next piece, or `None` at the end of the body.
@@ -189,16 +189,16 @@ impl SharedBody {
         }
         let (source, piece) = match self.take() {
             Some(Source::Client(mut body)) => {
-                let piece = body.piece("the body").await;
+                let piece = body.next_frame("the body").await;
                 (
                     Source::Client(body),
-                    piece.map_err(|problem| errors::of_body(&problem)),
+                    piece.map_err(|problem| errors::from_body_error(&problem)),
                 )
             }
-            Some(Source::Read(mut bytes)) => {
+            Some(Source::Buffered(mut bytes)) => {
                 let piece = bytes.split_to(bytes.len().min(PIECE_BYTES));
                 (
-                    Source::Read(bytes),
+                    Source::Buffered(bytes),
                     Ok(Some(piece).filter(|piece| !piece.is_empty())),
                 )
             }
@@ -218,21 +218,21 @@ impl SharedBody {
             return s3s::Body::empty();
         }
         let (framing, fields) = (framing_of(headers), self.0.lock().put_back.pop_front());
-        let reading = Reading {
+        let reader = BodyReader {
             body: self.clone(),
             is_signed: framing == Some(Framing::Signed),
             reframer: framing.map(Reframer::new),
             form,
             ready: fields.into_iter().collect(),
         };
-        let pieces = stream::try_unfold(reading, |mut reading| async move {
-            let piece = reading.next().await;
+        let pieces = stream::try_unfold(reader, |mut reader| async move {
+            let piece = reader.next().await;
             let piece = piece.map_err(|error| {
-                let told = std::io::Error::other(error.to_string());
-                reading.body.0.lock().failed = Some(error);
-                told
+                let io_error = std::io::Error::other(error.to_string());
+                reader.body.0.lock().failure = Some(error);
+                io_error
             });
-            Ok::<_, std::io::Error>(piece?.map(|piece| (piece, reading)))
+            Ok::<_, std::io::Error>(piece?.map(|piece| (piece, reader)))
         });
         s3s::Body::http_body_unsync(axum::body::Body::from_stream(pieces))
     }
@@ -247,7 +247,7 @@ impl SharedBody {
                 }
                 body.is_unread()
             }
-            Some(Source::Read(_)) => false,
+            Some(Source::Buffered(_)) => false,
             // A read was canceled partway through.
             None => true,
         }
@@ -255,7 +255,7 @@ impl SharedBody {
 }
 
 /// State of the body stream that s3s reads.
-struct Reading {
+struct BodyReader {
     body: SharedBody,
     /// Set if the body uses `aws-chunked` framing.
     reframer: Option<Reframer>,
@@ -265,7 +265,7 @@ struct Reading {
     ready: VecDeque<Bytes>,
 }
 
-impl Reading {
+impl BodyReader {
     async fn next(&mut self) -> Result<Option<Bytes>, S3Error> {
         loop {
             if let Some(piece) = self.ready.pop_front() {
@@ -295,8 +295,8 @@ impl Reading {
                 false => piece,
             };
             let mut framed = Vec::new();
-            reframer.take(piece, &mut framed)?;
-            self.body.count_kept(reframer.kept_bytes())?;
+            reframer.feed(piece, &mut framed)?;
+            self.body.count_buffered(reframer.peak_buffered_bytes())?;
             self.ready.extend(framed);
         }
     }
@@ -326,9 +326,9 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_comes_in_crumbs_is_passed_on_in_pieces() {
-        let crumbs = (0..=2 * PIECE_BYTES).map(|_| Ok::<_, std::io::Error>(Bytes::from_static(b"x")));
-        let body = axum::body::Body::from_stream(stream::iter(crumbs));
+    async fn tiny_frames_are_coalesced() {
+        let frames = (0..=2 * PIECE_BYTES).map(|_| Ok::<_, std::io::Error>(Bytes::from_static(b"x")));
+        let body = axum::body::Body::from_stream(stream::iter(frames));
         let body = SharedBody::new(RequestBody::new(body, Duration::from_secs(60)));
         let admission = Admissions::default().admit(0, None).unwrap();
         body.read(&admission, 3 * PIECE_BYTES).await.unwrap();

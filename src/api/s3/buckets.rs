@@ -16,9 +16,9 @@ use s3s::dto::{
 use s3s::{S3Error, S3ErrorCode, S3Response, S3Result};
 
 use crate::api::s3::acl;
-use crate::api::s3::call::{Asked, Call, OpenBucket, time};
-use crate::api::s3::errors::{error, not_implemented, of_name, of_region};
-use crate::auth::STRANGER_ID;
+use crate::api::s3::call::{Authorized, Call, OpenBucket, time};
+use crate::api::s3::errors::{error, from_name_error, from_region_error, not_implemented};
+use crate::auth::ANONYMOUS_ID;
 use crate::context::errors::RegionError;
 use crate::model::access::Principal;
 use crate::model::bucket::{ACL, Bucket, BucketChange, TAGS, Versioning};
@@ -42,7 +42,7 @@ pub(super) fn owner_of(principal: Principal) -> String {
     match principal {
         Principal::Key(id) => id.to_string(),
         Principal::Operator => "operator".to_owned(),
-        Principal::Stranger | Principal::Store => STRANGER_ID.to_owned(),
+        Principal::Anonymous | Principal::Store => ANONYMOUS_ID.to_owned(),
     }
 }
 
@@ -55,7 +55,7 @@ pub(super) fn owner(id: &str) -> Owner {
     }
 }
 
-fn taken() -> S3Error {
+fn name_taken() -> S3Error {
     let detail =
         "the requested bucket name is not available: it belongs to another owner; select a different name";
     error(S3ErrorCode::BucketAlreadyExists, detail)
@@ -76,7 +76,7 @@ impl Call {
             ..NamespaceChange::default()
         };
         let request = Request::new(bucket.clone(), Action::Configure(change, None));
-        let configured = self.execute(&self.asked().context, request).await;
+        let configured = self.execute(&self.authorized().context, request).await;
         configured.map(|_| ())
     }
 
@@ -91,7 +91,7 @@ impl Call {
             documents,
         };
         let changed = self.change_bucket(&bucket.name, None, change).await;
-        changed.map_err(of_region)
+        changed.map_err(from_region_error)
     }
 }
 
@@ -123,7 +123,11 @@ fn initial_documents(
         documents.insert(LOCATION.to_owned(), location.to_owned());
     }
     if let Some(tags) = call.bucket_tags.get() {
-        call.require(Permission::PutBucketTagging, (name, None), &call.asked().context)?;
+        call.require(
+            Permission::PutBucketTagging,
+            (name, None),
+            &call.authorized().context,
+        )?;
         documents.insert(TAGS.to_owned(), tags.clone());
     }
     Ok(documents)
@@ -133,17 +137,18 @@ pub(super) async fn create(
     call: &Call,
     input: CreateBucketInput,
 ) -> S3Result<S3Response<CreateBucketOutput>> {
-    let (region, caller) = (&call.api.region, &call.asked().caller);
-    let name = Namespace::bucket(caller.grant.tenant, &input.bucket).map_err(|wrong| of_name(&wrong))?;
-    if call.meant(name.clone(), &input.bucket) != name {
-        return Err(taken());
+    let (region, caller) = (&call.api.region, &call.authorized().caller);
+    let name = Namespace::bucket(caller.grant.tenant, &input.bucket).map_err(|err| from_name_error(&err))?;
+    if call.resolve_bucket(name.clone(), &input.bucket) != name {
+        return Err(name_taken());
     }
     let location = location_constraint(input.create_bucket_configuration)?;
-    let named = location
+    let requested = location
         .as_ref()
         .and_then(|location| location.parse::<RegionId>().ok());
-    let is_known = |named: &RegionId| *named == region.region() || region.context().peer(named).is_some();
-    let home = named.filter(is_known).unwrap_or(region.region());
+    let is_known =
+        |requested: &RegionId| *requested == region.region() || region.context().peer(requested).is_some();
+    let home = requested.filter(is_known).unwrap_or(region.region());
     let mut bucket = Bucket {
         id: region.context().entropy.next_u64(),
         changes: 0,
@@ -152,37 +157,37 @@ pub(super) async fn create(
         owner: owner_of(caller.principal),
         documents: initial_documents(call, &name, location.as_deref())?,
     };
-    acl::begin(call, (&name, &mut bucket), input.object_ownership.as_ref())?;
+    acl::init_bucket(call, (&name, &mut bucket), input.object_ownership.as_ref())?;
     // Keep the namespace's home region if it already has one.
     let home = region.namespace(&name).home_region.is_none().then_some(home);
-    let made = call
+    let created = call
         .change_bucket(&name, home, BucketChange::Create(bucket.clone()))
         .await;
-    match made {
+    match created {
         Ok(()) => {}
-        Err(RegionError::Conflict(_)) if call.meant(name.clone(), &input.bucket) != name => {
-            return Err(taken());
+        Err(RegionError::Conflict(_)) if call.resolve_bucket(name.clone(), &input.bucket) != name => {
+            return Err(name_taken());
         }
         Err(conflict @ RegionError::Conflict(_)) => {
             // The conflicting bucket may not have reached this region yet.
-            let there = call.open(name, RequestContext::default()).await;
-            let there = there.map_err(|_| of_region(conflict))?.settings;
-            if there.owner != bucket.owner {
-                return Err(taken());
+            let existing = call.open(name, RequestContext::default()).await;
+            let existing = existing.map_err(|_| from_region_error(conflict))?.settings;
+            if existing.owner != bucket.owner {
+                return Err(name_taken());
             }
             let acl = bucket.documents.get(ACL);
-            if acl.is_some() && acl != there.documents.get(ACL) {
+            if acl.is_some() && acl != existing.documents.get(ACL) {
                 let detail = "the bucket already exists with a different ACL: use PutBucketAcl to change it";
                 return Err(error(S3ErrorCode::BucketAlreadyExists, detail));
             }
             // In us-east-1, S3 lets the owner re-create a bucket without an error. Tools rely on
             // this.
-            if location.is_some() || there.documents.contains_key(LOCATION) {
+            if location.is_some() || existing.documents.contains_key(LOCATION) {
                 let detail = "the bucket that you tried to create already exists, and you own it";
                 return Err(error(S3ErrorCode::BucketAlreadyOwnedByYou, detail));
             }
         }
-        Err(failed) => return Err(of_region(failed)),
+        Err(failed) => return Err(from_region_error(failed)),
     }
     Ok(S3Response::new(CreateBucketOutput {
         location: Some(format!("/{}", input.bucket)),
@@ -194,7 +199,7 @@ pub(super) async fn delete(call: &Call) -> S3Result<S3Response<DeleteBucketOutpu
     match call.change_bucket(&bucket.name, None, BucketChange::Delete).await {
         Ok(()) => Ok(S3Response::new(DeleteBucketOutput {})),
         Err(RegionError::Conflict(detail)) => Err(error(S3ErrorCode::BucketNotEmpty, detail)),
-        Err(failed) => Err(of_region(failed)),
+        Err(err) => Err(from_region_error(err)),
     }
 }
 
@@ -218,45 +223,51 @@ pub(super) async fn location(call: &Call) -> S3Result<S3Response<GetBucketLocati
 /// Lists the buckets that the caller may list, named relative to its tenant. As in S3, bucket
 /// policies do not affect the result.
 pub(super) async fn list(call: &Call, input: ListBucketsInput) -> S3Result<S3Response<ListBucketsOutput>> {
-    let Asked {
+    let Authorized {
         caller,
         context,
         admission,
         ..
-    } = call.asked();
+    } = call.authorized();
     admission.throttle().await;
     let prefix = input.prefix.unwrap_or_default();
     let after = input.continuation_token.unwrap_or_default();
-    let most = input.max_buckets.and_then(|most| usize::try_from(most).ok());
-    let most = most.unwrap_or(limits::S3_BUCKETS_LISTED_MAX);
+    let max_buckets = input
+        .max_buckets
+        .and_then(|max_buckets| usize::try_from(max_buckets).ok());
+    let max_buckets = max_buckets.unwrap_or(limits::S3_BUCKETS_LISTED_MAX);
     let buckets = call.api.region.buckets();
-    let show = |asker: &policy::Asker<'_>, (namespace, bucket): &(Namespace, Arc<Bucket>)| {
+    let to_entry = |requester: &policy::Requester<'_>, (namespace, bucket): &(Namespace, Arc<Bucket>)| {
         let name = caller.grant.name_of(namespace)?;
         // Cluster-wide keys also see tenant buckets, but S3 paths cannot address them.
-        let is_wanted = !name.contains('/') && name.starts_with(&prefix) && *name > *after;
-        let asked = policy::Asked::of(Permission::ListAllMyBuckets, namespace, None);
+        let is_match = !name.contains('/') && name.starts_with(&prefix) && *name > *after;
+        let access_request =
+            policy::AccessRequest::for_namespace(Permission::ListAllMyBuckets, namespace, None);
         let is_within = || {
             call.session_policy()
-                .is_none_or(|policy| asker.is_within(&asked, policy))
+                .is_none_or(|policy| requester.is_allowed_by_session_policy(&access_request, policy))
         };
-        (is_wanted && asker.may(&asked, None) && is_within()).then(|| ListedBucket {
+        (is_match && requester.is_allowed(&access_request, None) && is_within()).then(|| ListedBucket {
             name: Some(name.to_owned()),
             creation_date: Some(time(bucket.created)),
             bucket_region: bucket.documents.get(LOCATION).cloned(),
         })
     };
-    let (node, who) = (call.api.region.context(), (caller.principal, Some(&caller.grant)));
-    let buckets = node.evaluate(&call.policy_budget, who, context, |asker| {
-        buckets.iter().filter_map(|bucket| show(asker, bucket)).collect()
+    let (node, identity) = (call.api.region.context(), (caller.principal, Some(&caller.grant)));
+    let buckets = node.evaluate(&call.policy_budget, identity, context, |requester| {
+        buckets
+            .iter()
+            .filter_map(|bucket| to_entry(requester, bucket))
+            .collect()
     });
-    let mut buckets: Vec<ListedBucket> = buckets.map_err(of_region)?;
+    let mut buckets: Vec<ListedBucket> = buckets.map_err(from_region_error)?;
     // A page that is exactly full is not truncated.
-    let is_cut = buckets.len() > most;
-    buckets.truncate(most);
+    let is_truncated = buckets.len() > max_buckets;
+    buckets.truncate(max_buckets);
     let last = buckets.last().and_then(|bucket| bucket.name.clone());
     Ok(S3Response::new(ListBucketsOutput {
         owner: Some(owner(&owner_of(caller.principal))),
-        continuation_token: last.filter(|_| is_cut),
+        continuation_token: last.filter(|_| is_truncated),
         prefix: Some(prefix).filter(|prefix| !prefix.is_empty()),
         buckets: Some(buckets),
     }))
@@ -279,14 +290,14 @@ pub(super) async fn set_versioning(
     input: PutBucketVersioningInput,
 ) -> S3Result<S3Response<PutBucketVersioningOutput>> {
     let bucket = call.bucket().await?;
-    let wanted = input.versioning_configuration;
-    if wanted
+    let requested = input.versioning_configuration;
+    if requested
         .mfa_delete
-        .is_some_and(|wanted| wanted.as_str() == "Enabled")
+        .is_some_and(|requested| requested.as_str() == "Enabled")
     {
         return Err(not_implemented("MFA delete is not supported"));
     }
-    let versioning = match wanted.status.as_ref().map(|status| status.as_str()) {
+    let versioning = match requested.status.as_ref().map(|status| status.as_str()) {
         Some(BucketVersioningStatus::ENABLED) => Versioning::Enabled,
         Some(BucketVersioningStatus::SUSPENDED) => Versioning::Suspended,
         _ => {
@@ -302,6 +313,6 @@ pub(super) async fn set_versioning(
         documents: BTreeMap::new(),
     };
     let changed = call.change_bucket(&bucket.name, None, change).await;
-    changed.map_err(of_region)?;
+    changed.map_err(from_region_error)?;
     Ok(S3Response::new(PutBucketVersioningOutput {}))
 }

@@ -18,16 +18,16 @@ use crate::api::body::RequestBody;
 use crate::api::s3::audit::Trail;
 use crate::api::s3::auth::Signer;
 use crate::api::s3::body::SharedBody;
-use crate::api::s3::errors::{error, of_name, of_region};
+use crate::api::s3::errors::{error, from_name_error, from_region_error};
 use crate::api::s3::forms::FormFields;
 use crate::api::s3::guard;
 use crate::api::s3::headers::{header_text, join_repeated};
-use crate::api::s3::permissions::Attempt;
+use crate::api::s3::permissions::AccessAttempt;
 use crate::auth::temporary::TemporaryKey;
 use crate::context::admissions::Admission;
 use crate::context::errors::RegionError;
 use crate::context::policies::PolicyBudget;
-use crate::context::views::{Answer, ObjectView};
+use crate::context::views::{ObjectView, QueryResult};
 use crate::model::bucket::{Bucket, ObjectQuery, Versioning};
 use crate::model::hlc::WallTime;
 use crate::model::ids::{Key, Namespace, RegionId, SubKey};
@@ -35,7 +35,7 @@ use crate::model::object::parse_version_id;
 use crate::model::policy::RequestContext;
 use crate::model::record::RecordType;
 use crate::model::request::{
-    Action, Applied, Operation, Precondition, Query, Request, Transaction, WriteRefusal, WriteRequest,
+    Action, Applied, Operation, Precondition, Query, Request, Transaction, WriteRejection, WriteRequest,
 };
 use crate::model::session::{Consistency, SessionToken};
 use crate::model::trace::TraceContext;
@@ -45,7 +45,7 @@ use crate::objects::{Destination, UploadKind};
 const SETTINGS_RETRY_DELAY: Duration = Duration::from_millis(20);
 
 /// State of a request that has passed the access check.
-pub(super) struct Asked {
+pub(super) struct Authorized {
     pub(super) caller: Caller,
     pub(super) admission: Admission,
     /// The target bucket, if any.
@@ -68,7 +68,7 @@ pub(super) struct Call {
     pub(super) temporary: OnceLock<TemporaryKey>,
     /// POST form fields that s3s does not expose.
     pub(super) form: OnceLock<FormFields>,
-    pub(super) asked: OnceLock<Asked>,
+    pub(super) authorized: OnceLock<Authorized>,
     /// Replacement for a request document that s3s cannot parse. See `rewriting`.
     pub(super) document: OnceLock<Bytes>,
     /// The tags of a CreateBucket request as a `Tagging` document. s3s does not parse them.
@@ -91,7 +91,7 @@ pub(super) struct OpenBucket {
     /// The region that must execute requests, if any. See [`Request::region`].
     pub(super) region: Option<RegionId>,
     /// Writes that the serving region must have applied.
-    pub(super) seen: SessionToken,
+    pub(super) session: SessionToken,
     /// Requests run in the bucket's home region, whatever the bucket's consistency level.
     pub(super) at_home: bool,
 }
@@ -115,7 +115,7 @@ impl OpenBucket {
         Request {
             region: self.region,
             consistency: self.at_home.then_some(Consistency::Strong),
-            session: self.seen.clone(),
+            session: self.session.clone(),
             ..Request::new(self.name.clone(), action)
         }
     }
@@ -124,7 +124,7 @@ impl OpenBucket {
 impl Call {
     pub(super) fn new(api: Arc<Api>, request: HttpRequest, trace: Option<TraceContext>) -> Self {
         let (mut head, stream) = request.into_parts();
-        guard::take_headers(&mut head);
+        guard::promote_query_headers(&mut head);
         join_repeated(&mut head.headers);
         let body = RequestBody::new(stream, api.settings.body_timeout);
         let id = format!("{:016X}", api.region.context().entropy.next_u64());
@@ -137,7 +137,7 @@ impl Call {
             signer: Mutex::default(),
             temporary: OnceLock::new(),
             form: OnceLock::new(),
-            asked: OnceLock::new(),
+            authorized: OnceLock::new(),
             document: OnceLock::new(),
             bucket_tags: OnceLock::new(),
             trail: Mutex::default(),
@@ -147,9 +147,9 @@ impl Call {
     }
 
     /// Returns the result of the access check.
-    pub(super) fn asked(&self) -> &Asked {
-        let asked = self.asked.get();
-        asked.expect("s3s checks access before it calls an operation")
+    pub(super) fn authorized(&self) -> &Authorized {
+        let authorized = self.authorized.get();
+        authorized.expect("s3s checks access before it calls an operation")
     }
 
     /// Returns the absolute URL of the request, without its query.
@@ -166,19 +166,21 @@ impl Call {
         Destination {
             bucket: &bucket.name,
             key,
-            writer: self.asked().caller.grant.tenant,
+            writer: self.authorized().caller.grant.tenant,
             kind: UploadKind::Object { keeps_versions },
         }
     }
 
-    /// Resolves a bucket name. Returns `own` unless that bucket does not exist, names are
+    /// Resolves a bucket name. Returns `tenant_bucket` unless that bucket does not exist, names are
     /// cluster-wide, and another tenant has a bucket with this name.
-    pub(super) fn meant(&self, own: Namespace, name: &str) -> Namespace {
+    pub(super) fn resolve_bucket(&self, tenant_bucket: Namespace, name: &str) -> Namespace {
         let namespaces = &self.api.region.context().namespaces;
-        if !self.api.settings.s3_global_names || namespaces.read(&own, |known| known.bucket.is_some()) {
-            return own;
+        if !self.api.settings.s3_global_names
+            || namespaces.read(&tenant_bucket, |config| config.bucket.is_some())
+        {
+            return tenant_bucket;
         }
-        namespaces.bucket_named(name).unwrap_or(own)
+        namespaces.bucket_named(name).unwrap_or(tenant_bucket)
     }
 
     /// Returns the namespace of the request's bucket.
@@ -186,8 +188,8 @@ impl Call {
     /// # Errors
     /// 400 if the request does not specify a bucket.
     pub(super) fn bucket_name(&self) -> Result<&Namespace, S3Error> {
-        let named = self.asked().bucket.as_ref();
-        named.ok_or_else(|| {
+        let name = self.authorized().bucket.as_ref();
+        name.ok_or_else(|| {
             error(
                 S3ErrorCode::InvalidBucketName,
                 "the request does not specify a bucket",
@@ -201,21 +203,21 @@ impl Call {
     /// 404 if the bucket does not exist. 403 if authorization was deferred; use
     /// [`Self::bucket_for`] in that case.
     pub(super) async fn bucket(&self) -> Result<OpenBucket, S3Error> {
-        let context = self.asked().context.clone();
+        let context = self.authorized().context.clone();
         match context.permission {
-            Some(_) => self.open_named(context).await,
+            Some(_) => self.open_target(context).await,
             None => Err(error(S3ErrorCode::AccessDenied, "access denied")),
         }
     }
 
     /// Authorizes `attempt` and opens the request's bucket, for operations that cannot be
     /// authorized from the path alone. Unauthorized callers do not learn whether the bucket exists.
-    pub(super) async fn bucket_for(&self, attempt: &Attempt<'_>) -> Result<OpenBucket, S3Error> {
-        let context = self.allow(attempt).await?;
-        self.open_named(context).await
+    pub(super) async fn bucket_for(&self, attempt: &AccessAttempt<'_>) -> Result<OpenBucket, S3Error> {
+        let context = self.authorize(attempt).await?;
+        self.open_target(context).await
     }
 
-    async fn open_named(&self, context: RequestContext) -> Result<OpenBucket, S3Error> {
+    async fn open_target(&self, context: RequestContext) -> Result<OpenBucket, S3Error> {
         let bucket = self.open(self.bucket_name()?.clone(), context).await?;
         bucket.check_owner(self.head.headers.get("x-amz-expected-bucket-owner"))?;
         Ok(bucket)
@@ -227,28 +229,31 @@ impl Call {
     /// 404 if the bucket does not exist.
     pub(super) async fn open(&self, name: Namespace, context: RequestContext) -> Result<OpenBucket, S3Error> {
         let region = &self.api.region;
-        let look = || {
+        let lookup = || {
             region
                 .context()
                 .namespaces
-                .read(&name, |known| known.bucket.clone())
+                .read(&name, |config| config.bucket.clone())
         };
-        let mut settings = look();
+        let mut settings = lookup();
         // Only reads at `eventual` must work without the other nodes of the region.
         let needs_other_nodes = || {
             !self.head.method.is_safe()
                 || region.namespace(&name).default_consistency != Consistency::Eventual.name()
         };
-        let may_be_old = !region.context().groups.knows_configurations() && needs_other_nodes();
-        if settings.is_none() || may_be_old {
+        let may_be_stale = !region.context().groups.has_current_configurations() && needs_other_nodes();
+        if settings.is_none() || may_be_stale {
             // Another node in this region may have just created the bucket, or enabled versioning
             // before this node started.
             let catching_up = region.catch_up_with_configuration(&name);
             let caught_up = timeout(self.api.settings.write_timeout, catching_up).await;
-            let late =
+            let timed_out =
                 |_| RegionError::unavailable("timed out fetching the bucket's configuration: try again");
-            caught_up.map_err(late).flatten().map_err(of_region)?;
-            settings = look();
+            caught_up
+                .map_err(timed_out)
+                .flatten()
+                .map_err(from_region_error)?;
+            settings = lookup();
         }
         match settings {
             Some(settings) => Ok(OpenBucket {
@@ -256,7 +261,7 @@ impl Call {
                 settings,
                 context,
                 region: None,
-                seen: SessionToken::default(),
+                session: SessionToken::default(),
                 at_home: false,
             }),
             None => Err(no_such_bucket()),
@@ -269,13 +274,13 @@ impl Call {
         &self,
         context: &RequestContext,
         request: Request,
-    ) -> Result<Answer, RegionError> {
-        let asked = self.asked();
+    ) -> Result<QueryResult, RegionError> {
+        let authorized = self.authorized();
         let request = Request {
             consistency: request.consistency.filter(|level| *level == Consistency::Strong),
             timeout: self.api.settings.write_timeout,
             trace: self.trace,
-            principal: asked.caller.principal,
+            principal: authorized.caller.principal,
             context: Some(Box::new(context.clone())),
             ..request
         };
@@ -285,14 +290,18 @@ impl Call {
             .context()
             .authorize(&request, &self.recheck_budget)?;
         // Boxed because this large future would be embedded in the future of every operation.
-        Box::pin(self.api.objects.execute(request, &asked.admission)).await
+        Box::pin(self.api.objects.execute(request, &authorized.admission)).await
     }
 
     /// Runs an object query at the bucket's consistency level.
-    pub(super) async fn query(&self, bucket: &OpenBucket, query: ObjectQuery) -> Result<Answer, S3Error> {
+    pub(super) async fn query(
+        &self,
+        bucket: &OpenBucket,
+        query: ObjectQuery,
+    ) -> Result<QueryResult, S3Error> {
         let request = bucket.request(Action::Read(Query::Objects(query)));
-        let answer = self.execute(&bucket.context, request).await;
-        answer.map_err(of_region)
+        let result = self.execute(&bucket.context, request).await;
+        result.map_err(from_region_error)
     }
 
     /// Returns version `id` of an object, or the current version. The result may be a delete
@@ -311,11 +320,11 @@ impl Call {
             key: key.clone(),
             id,
         };
-        let Answer::Object(found) = self.query(bucket, query).await? else {
-            return Err(of_region(RegionError::unexpected()));
+        let QueryResult::Object(found) = self.query(bucket, query).await? else {
+            return Err(from_region_error(RegionError::unexpected()));
         };
         if let Some(found) = &found {
-            self.check_found(&bucket.context, (&bucket.name, key), found)?;
+            self.authorize_version(&bucket.context, (&bucket.name, key), found)?;
         }
         Ok(found)
     }
@@ -352,7 +361,7 @@ impl Call {
             if compares && operation.record_type() == RecordType::Object {
                 let version = operation.only_part().map(SubKey::as_str);
                 let version = version.filter(|_| bucket.settings.versioning != Versioning::Off);
-                self.allow_comparison(&bucket.name, key, version).await?;
+                self.authorize_comparison(&bucket.name, key, version).await?;
             }
         }
         Ok(())
@@ -371,8 +380,8 @@ impl Call {
         self.authorize_conditions(bucket, key, &writes).await?;
         let deadline = Instant::now() + self.api.settings.write_timeout;
         let namespaces = &self.api.region.context().namespaces;
-        let (answer, versioning) = loop {
-            let settings = namespaces.read(&bucket.name, |known| known.bucket.clone());
+        let (result, versioning) = loop {
+            let settings = namespaces.read(&bucket.name, |config| config.bucket.clone());
             let settings = settings.filter(|settings| settings.id == bucket.settings.id);
             let settings = settings.ok_or_else(no_such_bucket)?;
             let requests = writes.iter().cloned().map(|(condition, operation)| {
@@ -388,24 +397,26 @@ impl Call {
                 Err(RegionError::BucketChanged) if Instant::now() < deadline => {
                     sleep(SETTINGS_RETRY_DELAY).await;
                 }
-                answer => break (answer.map_err(of_region)?, settings.versioning),
+                result => break (result.map_err(from_region_error)?, settings.versioning),
             }
         };
-        let Answer::Written(written) = answer else {
-            return Err(of_region(RegionError::unexpected()));
+        let QueryResult::Written(written) = result else {
+            return Err(from_region_error(RegionError::unexpected()));
         };
         let applied = written.outcome.map_err(|rejected| {
             let condition = writes.get(rejected.position).map(|(condition, _)| condition);
-            match (rejected.refusal, condition) {
+            match (rejected.rejection, condition) {
                 (
-                    WriteRefusal::PreconditionFailed { current: None },
+                    WriteRejection::PreconditionFailed { current: None },
                     Some(Precondition::Exists | Precondition::Matches(_) | Precondition::CurrentIs(_)),
                 ) => no_such_key(),
-                (WriteRefusal::PreconditionFailed { .. }, Some(Precondition::CurrentIs(_))) => of_region(
-                    RegionError::unavailable("the object changed while it was being copied: try again"),
-                ),
-                (WriteRefusal::PreconditionFailed { .. }, _) => precondition_failed(),
-                (refusal, _) => of_region(RegionError::Conflict(refusal.to_string())),
+                (WriteRejection::PreconditionFailed { .. }, Some(Precondition::CurrentIs(_))) => {
+                    from_region_error(RegionError::unavailable(
+                        "the object changed while it was being copied: try again",
+                    ))
+                }
+                (WriteRejection::PreconditionFailed { .. }, _) => precondition_failed(),
+                (rejection, _) => from_region_error(RegionError::Conflict(rejection.to_string())),
             }
         })?;
         Ok((applied, versioning))
@@ -431,8 +442,8 @@ pub(super) fn precondition_failed() -> S3Error {
 /// 400 if the ID is invalid.
 pub(super) fn version_id(text: Option<&str>) -> Result<Option<SubKey>, S3Error> {
     let Some(text) = text else { return Ok(None) };
-    let wrong = || error(S3ErrorCode::InvalidArgument, "invalid version id specified");
-    parse_version_id(text).map(Some).ok_or_else(wrong)
+    let invalid = || error(S3ErrorCode::InvalidArgument, "invalid version id specified");
+    parse_version_id(text).map(Some).ok_or_else(invalid)
 }
 
 /// The end of the year 9999, in Unix seconds. s3s panics on later dates.
@@ -453,5 +464,5 @@ pub(super) fn time(at: WallTime) -> Timestamp {
 /// # Errors
 /// 400 if the key is invalid.
 pub(super) fn key(text: &str) -> Result<Key, S3Error> {
-    Key::new(text).map_err(|wrong| of_name(&wrong))
+    Key::new(text).map_err(|invalid| from_name_error(&invalid))
 }

@@ -13,7 +13,7 @@ use s3s::crypto::{Checksum as _, Crc32, Crc32c, Crc64Nvme, Md5, Sha1, Sha256};
 use s3s::dto::{Checksum, ChecksumAlgorithm, CompletedPart};
 use s3s::{S3Error, S3ErrorCode};
 
-use crate::api::s3::errors::{error, other, payload_hash_mismatch};
+use crate::api::s3::errors::{custom_error, error, payload_hash_mismatch};
 use crate::api::s3::guard::HASH_HEADER;
 use crate::api::s3::headers::header_text;
 use crate::wire::hex;
@@ -70,26 +70,26 @@ impl Algorithm {
     ///
     /// # Errors
     /// 400 if the algorithm is unknown.
-    pub(super) fn chosen(name: Option<&ChecksumAlgorithm>) -> Result<Option<Self>, S3Error> {
+    pub(super) fn from_request(name: Option<&ChecksumAlgorithm>) -> Result<Option<Self>, S3Error> {
         let unknown = || error(S3ErrorCode::InvalidRequest, "unknown checksum algorithm");
         let chosen = name.map(|name| Self::parse(name.as_str()).ok_or_else(unknown));
         chosen.transpose()
     }
 
     /// Returns the checksum that a `CompleteMultipartUpload` request supplies for `part`.
-    pub(super) fn told_of(self, part: &CompletedPart) -> Option<&str> {
-        let told = match self {
+    pub(super) fn supplied_for_part(self, part: &CompletedPart) -> Option<&str> {
+        let supplied = match self {
             Self::Crc32 => &part.checksum_crc32,
             Self::Crc32c => &part.checksum_crc32c,
             Self::Crc64Nvme => &part.checksum_crc64nvme,
             Self::Sha1 => &part.checksum_sha1,
             Self::Sha256 => &part.checksum_sha256,
         };
-        told.as_deref().filter(|told| !told.is_empty())
+        supplied.as_deref().filter(|supplied| !supplied.is_empty())
     }
 
     /// Returns the checksum length in bytes.
-    fn bytes(self) -> usize {
+    fn digest_len(self) -> usize {
         match self {
             Self::Crc32 | Self::Crc32c => 4,
             Self::Crc64Nvme => 8,
@@ -99,7 +99,7 @@ impl Algorithm {
     }
 
     /// Returns this algorithm's field in an s3s `Checksum`.
-    fn of(self, sums: &mut Checksum) -> &mut Option<String> {
+    fn field_mut(self, sums: &mut Checksum) -> &mut Option<String> {
         match self {
             Self::Crc32 => &mut sums.checksum_crc32,
             Self::Crc32c => &mut sums.checksum_crc32c,
@@ -112,7 +112,7 @@ impl Algorithm {
 
 /// The digests that a client declares for a request body.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub(super) struct Expected {
+pub(super) struct ExpectedDigests {
     md5: Option<[u8; 16]>,
     /// Value of `x-amz-content-sha256`, in hexadecimal.
     payload_hash: Option<String>,
@@ -120,7 +120,7 @@ pub(super) struct Expected {
     checksum: Option<(Algorithm, Option<String>)>,
 }
 
-impl Expected {
+impl ExpectedDigests {
     /// Reads `Content-MD5` only, for requests whose checksum headers describe the object and not
     /// the body.
     ///
@@ -155,26 +155,26 @@ impl Expected {
     ///
     /// # Errors
     /// 400 for a checksum that is invalid or not supported, and for more than one.
-    pub(super) fn of(headers: &HeaderMap) -> Result<Self, S3Error> {
-        let mut given = Vec::new();
+    pub(super) fn from_headers(headers: &HeaderMap) -> Result<Self, S3Error> {
+        let mut supplied = Vec::new();
         for algorithm in Algorithm::ALL {
             if let Some(value) = headers.get(format!("{HEADER}{}", algorithm.name())) {
-                given.push((algorithm, Some(checked(algorithm, value)?)));
+                supplied.push((algorithm, Some(validate(algorithm, value)?)));
             }
         }
-        let announced = header_text(headers, "x-amz-trailer")
+        let declared = header_text(headers, "x-amz-trailer")
             .into_iter()
             .flat_map(|names| names.split(','));
-        for name in announced.filter(|name| !name.trim().is_empty()) {
+        for name in declared.filter(|name| !name.trim().is_empty()) {
             let name = name.trim().to_ascii_lowercase();
-            given.push((supported(name.strip_prefix(HEADER).unwrap_or(&name))?, None));
+            supplied.push((supported(name.strip_prefix(HEADER).unwrap_or(&name))?, None));
         }
-        if given.len() > 1 {
+        if supplied.len() > 1 {
             let detail = "expecting a single x-amz-checksum- header: multiple checksum types are not allowed";
             return Err(error(S3ErrorCode::InvalidRequest, detail));
         }
         Ok(Self {
-            checksum: given.pop(),
+            checksum: supplied.pop(),
             ..Self::without_checksum(headers)?
         })
     }
@@ -202,7 +202,7 @@ impl Expected {
     ///
     /// # Errors
     /// 400 on a mismatch, or if a checksum trailer is missing or undeclared.
-    pub(super) fn check(&self, sums: &mut Summed, trailers: Option<&HeaderMap>) -> Result<(), S3Error> {
+    pub(super) fn check(&self, sums: &mut BodyDigests, trailers: Option<&HeaderMap>) -> Result<(), S3Error> {
         if let Some(expected) = &self.payload_hash {
             let computed = sums.checksums.checksum_sha256.as_ref();
             let computed = computed.and_then(|sum| STANDARD.decode(sum).ok());
@@ -214,18 +214,22 @@ impl Expected {
         let received = received.filter(|(name, _)| name.as_str().starts_with(HEADER));
         if received.count() > usize::from(matches!(self.checksum, Some((_, None)))) {
             let detail = "the body has a checksum trailer that x-amz-trailer does not announce";
-            return Err(other("MalformedTrailerError", StatusCode::BAD_REQUEST, detail));
+            return Err(custom_error(
+                "MalformedTrailerError",
+                StatusCode::BAD_REQUEST,
+                detail,
+            ));
         }
         if self.md5.is_some_and(|md5| md5 != sums.md5) {
             let detail = "the Content-MD5 you specified did not match what we received";
             return Err(error(S3ErrorCode::BadDigest, detail));
         }
-        let Some((algorithm, given)) = &self.checksum else {
+        let Some((algorithm, supplied)) = &self.checksum else {
             return Ok(());
         };
         let name = algorithm.name();
-        let given = match given {
-            Some(given) => given.clone(),
+        let supplied = match supplied {
+            Some(supplied) => supplied.clone(),
             None => {
                 let value = trailers.and_then(|trailers| trailers.get(format!("{HEADER}{name}")));
                 let missing = || {
@@ -235,10 +239,10 @@ impl Expected {
                     );
                     error(S3ErrorCode::InvalidRequest, detail)
                 };
-                checked(*algorithm, value.ok_or_else(missing)?)?
+                validate(*algorithm, value.ok_or_else(missing)?)?
             }
         };
-        if algorithm.of(&mut sums.checksums).as_ref() == Some(&given) {
+        if algorithm.field_mut(&mut sums.checksums).as_ref() == Some(&supplied) {
             return Ok(());
         }
         let name = name.to_uppercase();
@@ -274,10 +278,10 @@ pub(super) fn declared_length(headers: &HeaderMap, length: Option<i64>) -> Optio
 }
 
 /// Validates that a checksum is base64 of the correct length, and returns it as text.
-fn checked(algorithm: Algorithm, value: &HeaderValue) -> Result<String, S3Error> {
+fn validate(algorithm: Algorithm, value: &HeaderValue) -> Result<String, S3Error> {
     let bytes = STANDARD.decode(value.as_bytes()).ok();
-    let is_right = bytes.is_some_and(|bytes| bytes.len() == algorithm.bytes());
-    let text = value.to_str().ok().filter(|_| is_right);
+    let is_valid = bytes.is_some_and(|bytes| bytes.len() == algorithm.digest_len());
+    let text = value.to_str().ok().filter(|_| is_valid);
     text.map(str::to_owned).ok_or_else(|| {
         // A malformed checksum cannot match any content.
         let detail = format!("value for {HEADER}{} header is invalid", algorithm.name());
@@ -287,18 +291,18 @@ fn checked(algorithm: Algorithm, value: &HeaderValue) -> Result<String, S3Error>
 
 /// Computes MD5 and the selected checksums incrementally.
 #[derive(Default)]
-pub(super) struct Sums {
+pub(super) struct BodyHasher {
     md5: Md5,
     others: ChecksumHasher,
 }
 
 /// The computed MD5 and checksums of a body.
-pub(super) struct Summed {
+pub(super) struct BodyDigests {
     pub(super) md5: [u8; 16],
     checksums: Checksum,
 }
 
-impl Sums {
+impl BodyHasher {
     pub(super) fn new(algorithms: impl IntoIterator<Item = Algorithm>) -> Self {
         let mut sums = Self::default();
         for algorithm in algorithms {
@@ -319,32 +323,32 @@ impl Sums {
         self.others.update(bytes);
     }
 
-    pub(super) fn finish(self) -> Summed {
-        Summed {
+    pub(super) fn finish(self) -> BodyDigests {
+        BodyDigests {
             md5: self.md5.finalize(),
             checksums: self.others.finalize(),
         }
     }
 }
 
-impl Summed {
+impl BodyDigests {
     /// Returns the MD5 in hexadecimal, as used in entity tags.
     pub(super) fn etag(&self) -> String {
         format!("{:032x}", u128::from_be_bytes(self.md5))
     }
 
     /// Takes the checksum for `algorithm` in its stored form.
-    pub(super) fn kept(&mut self, algorithm: Algorithm) -> Vec<(String, String)> {
-        let sum = algorithm.of(&mut self.checksums).take();
-        sum.map_or_else(Vec::new, |sum| kept(algorithm, sum, FULL_OBJECT))
+    pub(super) fn take_stored(&mut self, algorithm: Algorithm) -> Vec<(String, String)> {
+        let sum = algorithm.field_mut(&mut self.checksums).take();
+        sum.map_or_else(Vec::new, |sum| to_stored(algorithm, sum, FULL_OBJECT))
     }
 }
 
 /// Builds the stored form of a checksum and its type.
-pub(super) fn kept(algorithm: Algorithm, sum: String, of: &str) -> Vec<(String, String)> {
+pub(super) fn to_stored(algorithm: Algorithm, sum: String, checksum_type: &str) -> Vec<(String, String)> {
     vec![
         (algorithm.name().to_owned(), sum),
-        (TYPE.to_owned(), of.to_owned()),
+        (TYPE.to_owned(), checksum_type.to_owned()),
     ]
 }
 
@@ -354,32 +358,36 @@ pub(super) fn stored(checksums: &[(String, String)]) -> Option<(Algorithm, &str,
         .iter()
         .filter_map(|(name, sum)| Some((Algorithm::parse(name)?, sum)));
     let (algorithm, sum) = found.next()?;
-    let of = checksums.iter().find(|(name, _)| name == TYPE);
-    Some((algorithm, sum, of.map_or(FULL_OBJECT, |(_, of)| of)))
+    let checksum_type = checksums.iter().find(|(name, _)| name == TYPE);
+    Some((
+        algorithm,
+        sum,
+        checksum_type.map_or(FULL_OBJECT, |(_, checksum_type)| checksum_type),
+    ))
 }
 
 /// Returns the checksum of part `number` in stored form. The result is empty if the object has no
 /// checksum for that part.
-pub(super) fn of_part(checksums: &[(String, String)], number: i32) -> Vec<(String, String)> {
-    let found = stored(checksums).and_then(|(algorithm, _, of)| {
+pub(super) fn for_part(checksums: &[(String, String)], number: i32) -> Vec<(String, String)> {
+    let found = stored(checksums).and_then(|(algorithm, _, checksum_type)| {
         let (_, sums) = checksums.iter().find(|(name, _)| name == PARTS)?;
-        let place = usize::try_from(number).ok()?.checked_sub(1)?;
+        let index = usize::try_from(number).ok()?.checked_sub(1)?;
         // Length of one base64-encoded checksum.
-        let length = algorithm.bytes().div_ceil(3) * 4;
-        let sum = sums.get(place * length..(place + 1) * length)?;
-        Some(kept(algorithm, sum.to_owned(), of))
+        let length = algorithm.digest_len().div_ceil(3) * 4;
+        let sum = sums.get(index * length..(index + 1) * length)?;
+        Some(to_stored(algorithm, sum.to_owned(), checksum_type))
     });
     found.unwrap_or_default()
 }
 
 /// Converts stored checksums to their response representation.
-pub(super) fn shown(checksums: &[(String, String)]) -> Checksum {
-    let mut shown = Checksum::default();
-    if let Some((algorithm, sum, of)) = stored(checksums) {
-        *algorithm.of(&mut shown) = Some(sum.to_owned());
-        shown.checksum_type = Some(of.to_owned().into());
+pub(super) fn to_dto(checksums: &[(String, String)]) -> Checksum {
+    let mut output = Checksum::default();
+    if let Some((algorithm, sum, checksum_type)) = stored(checksums) {
+        *algorithm.field_mut(&mut output) = Some(sum.to_owned());
+        output.checksum_type = Some(checksum_type.to_owned().into());
     }
-    shown
+    output
 }
 
 /// Adds the stored checksums and their type to the headers of a response.
@@ -396,22 +404,22 @@ pub(super) fn add_headers(checksums: &[(String, String)], headers: &mut HeaderMa
 mod tests {
     use super::*;
 
-    fn expected(headers: &[(&'static str, &str)]) -> Result<Expected, S3Error> {
+    fn expected(headers: &[(&'static str, &str)]) -> Result<ExpectedDigests, S3Error> {
         let headers = headers.iter().map(|&(name, value)| {
             let name = axum::http::HeaderName::from_static(name);
             (name, HeaderValue::from_str(value).unwrap())
         });
-        Expected::of(&headers.collect())
+        ExpectedDigests::from_headers(&headers.collect())
     }
 
     /// Verifies the body `hello`. Returns the error code, or an empty string on success.
-    fn checked(headers: &[(&'static str, &str)], trailer: Option<&str>) -> String {
+    fn validate(headers: &[(&'static str, &str)], trailer: Option<&str>) -> String {
         let mut trailers = HeaderMap::new();
         if let Some(trailer) = trailer {
             trailers.insert("x-amz-checksum-crc32", trailer.parse().unwrap());
         }
         let checked = expected(headers).and_then(|expected| {
-            let mut sums = Sums::new(expected.algorithms());
+            let mut sums = BodyHasher::new(expected.algorithms());
             sums.update(b"hel");
             sums.update(b"lo");
             expected.check(&mut sums.finish(), Some(&trailers))
@@ -420,8 +428,8 @@ mod tests {
     }
 
     #[test]
-    fn whatever_a_client_says_of_its_bytes_must_be_true() {
-        let announced = ("x-amz-trailer", "x-amz-checksum-crc32");
+    fn declared_digests_are_verified() {
+        let declared = ("x-amz-trailer", "x-amz-checksum-crc32");
         for (headers, trailer, code) in [
             (vec![], None, ""),
             (vec![("content-md5", "XUFAKrxLKna5cZ2REBfFkg==")], None, ""),
@@ -439,43 +447,46 @@ mod tests {
                 None,
                 "",
             ),
-            (vec![announced], Some("NhCmhg=="), ""),
-            (vec![announced], Some("AAAAAA=="), "BadDigest"),
-            (vec![announced], None, "InvalidRequest"),
+            (vec![declared], Some("NhCmhg=="), ""),
+            (vec![declared], Some("AAAAAA=="), "BadDigest"),
+            (vec![declared], None, "InvalidRequest"),
             (
-                vec![announced, ("x-amz-checksum-sha1", "qvTGHdzF6KLavt4PO0gs2a6pQ00=")],
+                vec![declared, ("x-amz-checksum-sha1", "qvTGHdzF6KLavt4PO0gs2a6pQ00=")],
                 None,
                 "InvalidRequest",
             ),
         ] {
-            assert_eq!(checked(&headers, trailer), code, "{headers:?} {trailer:?}");
+            assert_eq!(validate(&headers, trailer), code, "{headers:?} {trailer:?}");
         }
     }
 
     #[test]
-    fn an_object_keeps_one_checksum_and_what_it_is_of() {
-        let mut sums = Sums::new([Algorithm::Crc32, Algorithm::Sha1]);
+    fn object_stores_one_checksum_and_its_type() {
+        let mut sums = BodyHasher::new([Algorithm::Crc32, Algorithm::Sha1]);
         sums.update(b"hello");
-        let mut summed = sums.finish();
-        assert_eq!(summed.etag(), "5d41402abc4b2a76b9719d911017c592");
-        let kept = summed.kept(Algorithm::Crc32);
-        assert_eq!(stored(&kept), Some((Algorithm::Crc32, "NhCmhg==", FULL_OBJECT)));
+        let mut digests = sums.finish();
+        assert_eq!(digests.etag(), "5d41402abc4b2a76b9719d911017c592");
+        let entries = digests.take_stored(Algorithm::Crc32);
+        assert_eq!(
+            stored(&entries),
+            Some((Algorithm::Crc32, "NhCmhg==", FULL_OBJECT))
+        );
         let mut headers = HeaderMap::new();
-        add_headers(&kept, &mut headers);
+        add_headers(&entries, &mut headers);
         assert_eq!(headers["x-amz-checksum-crc32"], "NhCmhg==");
         assert_eq!(headers["x-amz-checksum-type"], FULL_OBJECT);
-        assert_eq!(shown(&kept).checksum_crc32.as_deref(), Some("NhCmhg=="));
+        assert_eq!(to_dto(&entries).checksum_crc32.as_deref(), Some("NhCmhg=="));
         assert_eq!(stored(&[]), None);
     }
 
     #[test]
     fn each_part_has_its_checksum() {
-        let mut sums = kept(Algorithm::Crc32, "AAAAAA==-2".to_owned(), COMPOSITE);
-        assert!(of_part(&sums, 1).is_empty());
+        let mut sums = to_stored(Algorithm::Crc32, "AAAAAA==-2".to_owned(), COMPOSITE);
+        assert!(for_part(&sums, 1).is_empty());
         sums.push((PARTS.to_owned(), "NhCmhg==NhCmhQ==".to_owned()));
         for (number, expected) in [(0, None), (1, Some("NhCmhg==")), (2, Some("NhCmhQ==")), (3, None)] {
-            let found = of_part(&sums, number);
-            let found = stored(&found).map(|(_, sum, of)| (sum, of));
+            let found = for_part(&sums, number);
+            let found = stored(&found).map(|(_, sum, checksum_type)| (sum, checksum_type));
             assert_eq!(found, expected.map(|sum| (sum, COMPOSITE)), "{number}");
         }
     }

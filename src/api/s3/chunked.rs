@@ -59,7 +59,7 @@ pub(super) enum Framing {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Place {
+enum ParseState {
     /// Reading a chunk header line.
     Line,
     /// Reading chunk data, with this many bytes remaining.
@@ -74,79 +74,79 @@ enum Place {
 #[derive(Debug)]
 pub(super) struct Reframer {
     framing: Framing,
-    place: Place,
+    state: ParseState,
     line: Vec<u8>,
     /// Buffered trailers. Used only if the framing is removed.
     trailers: Vec<u8>,
     /// Bytes received of the current signed chunk, including per-piece overhead.
     chunk_bytes: usize,
-    kept_bytes: usize,
+    peak_buffered_bytes: usize,
 }
 
 impl Reframer {
     pub(super) fn new(framing: Framing) -> Self {
         Self {
             framing,
-            place: Place::Line,
+            state: ParseState::Line,
             line: Vec::new(),
             trailers: Vec::new(),
             chunk_bytes: 0,
-            kept_bytes: 0,
+            peak_buffered_bytes: 0,
         }
     }
 
     /// Returns the peak number of bytes that s3s has buffered to verify a signed chunk.
-    pub(super) fn kept_bytes(&self) -> usize {
-        self.kept_bytes
+    pub(super) fn peak_buffered_bytes(&self) -> usize {
+        self.peak_buffered_bytes
     }
 
     /// Consumes `input` and appends the resulting pieces to `out`.
     ///
     /// # Errors
     /// Returns [`ChunkError`] if the framing is malformed or a signed chunk is too large.
-    pub(super) fn take(&mut self, mut input: Bytes, out: &mut Vec<Bytes>) -> Result<(), ChunkError> {
+    pub(super) fn feed(&mut self, mut input: Bytes, out: &mut Vec<Bytes>) -> Result<(), ChunkError> {
         while !input.is_empty() {
-            match self.place {
-                Place::Line => self.take_line(&mut input, out)?,
-                Place::Chunk(left) => {
-                    let here = usize::try_from(left).unwrap_or(usize::MAX).min(input.len());
-                    let piece = input.split_to(here);
+            match self.state {
+                ParseState::Line => self.feed_line(&mut input, out)?,
+                ParseState::Chunk(remaining) => {
+                    let len = usize::try_from(remaining).unwrap_or(usize::MAX).min(input.len());
+                    let piece = input.split_to(len);
                     if self.framing == Framing::Signed {
-                        self.chunk_bytes += here + size_of::<Bytes>();
-                        self.kept_bytes = self.kept_bytes.max(self.chunk_bytes);
+                        self.chunk_bytes += len + size_of::<Bytes>();
+                        self.peak_buffered_bytes = self.peak_buffered_bytes.max(self.chunk_bytes);
                     }
                     if self.framing == Framing::Unsigned {
-                        let (line, end) = (format!("{here:x}\r\n"), Bytes::from_static(b"\r\n"));
+                        let (line, end) = (format!("{len:x}\r\n"), Bytes::from_static(b"\r\n"));
                         out.extend([Bytes::from(line), piece, end]);
                     } else {
                         out.push(piece);
                     }
-                    self.place = match left - here as u64 {
-                        0 => Place::End(2),
-                        left => Place::Chunk(left),
+                    self.state = match remaining - len as u64 {
+                        0 => ParseState::End(2),
+                        remaining => ParseState::Chunk(remaining),
                     };
                 }
-                Place::End(left) => {
-                    let end = input.split_to(left.min(input.len()));
-                    if !b"\r\n"[2 - left..].starts_with(&end) {
+                ParseState::End(remaining) => {
+                    let end = input.split_to(remaining.min(input.len()));
+                    if !b"\r\n"[2 - remaining..].starts_with(&end) {
                         return Err(ChunkError::Malformed);
                     }
-                    self.place = match left - end.len() {
-                        0 => Place::Line,
-                        left => Place::End(left),
+                    self.state = match remaining - end.len() {
+                        0 => ParseState::Line,
+                        remaining => ParseState::End(remaining),
                     };
                     if self.framing == Framing::Signed {
                         out.push(end);
                     }
                 }
-                Place::Trailers => self.take_trailers(std::mem::take(&mut input), out)?,
+                ParseState::Trailers => self.feed_trailers(std::mem::take(&mut input), out)?,
             }
         }
         Ok(())
     }
 
     /// Consumes all or part of a chunk header line.
-    fn take_line(&mut self, input: &mut Bytes, out: &mut Vec<Bytes>) -> Result<(), ChunkError> {
+    fn feed_line(&mut self, input: &mut Bytes, out: &mut Vec<Bytes>) -> Result<(), ChunkError> {
         let end = input.iter().position(|byte| *byte == b'\n');
         let part = input.split_to(end.map_or(input.len(), |end| end + 1));
         self.line.extend_from_slice(&part);
@@ -166,14 +166,14 @@ impl Reframer {
             Framing::Unsigned if size == 0 => out.push(Bytes::from_static(b"0\r\n")),
             Framing::Unsigned | Framing::Removed => {}
         }
-        self.place = match size {
-            0 => Place::Trailers,
-            size => Place::Chunk(size),
+        self.state = match size {
+            0 => ParseState::Trailers,
+            size => ParseState::Chunk(size),
         };
         Ok(())
     }
 
-    fn take_trailers(&mut self, piece: Bytes, out: &mut Vec<Bytes>) -> Result<(), ChunkError> {
+    fn feed_trailers(&mut self, piece: Bytes, out: &mut Vec<Bytes>) -> Result<(), ChunkError> {
         if self.framing != Framing::Removed {
             out.push(piece);
             return Ok(());
@@ -191,7 +191,7 @@ impl Reframer {
     /// # Errors
     /// Returns [`ChunkError`] if the final chunk is missing or the trailers are malformed.
     pub(super) fn finish(self) -> Result<Option<HeaderMap>, ChunkError> {
-        if self.place != Place::Trailers {
+        if self.state != ParseState::Trailers {
             return Err(ChunkError::Truncated);
         }
         if self.framing != Framing::Removed {
@@ -227,26 +227,26 @@ mod tests {
     fn reframed(framing: Framing, body: &str, piece: usize) -> Result<String, ChunkError> {
         let (mut reframer, mut out) = (Reframer::new(framing), Vec::new());
         for piece in body.as_bytes().chunks(piece) {
-            reframer.take(Bytes::copy_from_slice(piece), &mut out)?;
+            reframer.feed(Bytes::copy_from_slice(piece), &mut out)?;
         }
         Ok(String::from_utf8(out.concat()).unwrap())
     }
 
     #[test]
-    fn a_large_chunk_is_passed_on_as_it_arrives() {
+    fn large_unsigned_chunk_is_streamed() {
         let body = "b\r\nhello world\r\n0\r\nx-amz-checksum-crc32:AA==\r\n\r\n";
         let unsigned = |body: &str, piece| reframed(Framing::Unsigned, body, piece).unwrap();
         assert_eq!(unsigned(body, 1000), body);
-        let cut = "5\r\nhello\r\n6\r\n world\r\n0\r\nx-amz-checksum-crc32:AA==\r\n\r\n";
-        assert_eq!(unsigned(body, 8), cut);
+        let split = "5\r\nhello\r\n6\r\n world\r\n0\r\nx-amz-checksum-crc32:AA==\r\n\r\n";
+        assert_eq!(unsigned(body, 8), split);
         for piece in 1..body.len() {
-            let cut = unsigned(body, piece);
-            assert_eq!(unsigned(&cut, 1000), cut, "{piece}");
+            let split = unsigned(body, piece);
+            assert_eq!(unsigned(&split, 1000), split, "{piece}");
         }
     }
 
     #[test]
-    fn signed_chunks_stay_as_they_are_and_have_a_limit() {
+    fn signed_chunks_pass_through_up_to_limit() {
         let body = "5;chunk-signature=ab\r\nhello\r\n0;chunk-signature=cd\r\n\r\n";
         for piece in 1..body.len() {
             assert_eq!(reframed(Framing::Signed, body, piece).as_deref(), Ok(body));
@@ -258,23 +258,23 @@ mod tests {
     }
 
     #[test]
-    fn a_signed_chunk_is_kept_in_memory_and_many_small_pieces_take_more() {
+    fn signed_chunk_buffering_includes_per_piece_overhead() {
         let body = "5;chunk-signature=ab\r\nhello\r\n2;chunk-signature=cd\r\nhi\r\n";
-        let kept = |framing, piece| {
+        let buffered = |framing, piece| {
             let mut reframer = Reframer::new(framing);
             for piece in body.as_bytes().chunks(piece) {
                 let piece = Bytes::copy_from_slice(piece);
-                reframer.take(piece, &mut Vec::new()).unwrap();
+                reframer.feed(piece, &mut Vec::new()).unwrap();
             }
-            reframer.kept_bytes()
+            reframer.peak_buffered_bytes()
         };
-        assert_eq!(kept(Framing::Signed, 1000), 5 + size_of::<Bytes>());
-        assert_eq!(kept(Framing::Signed, 1), 5 * (1 + size_of::<Bytes>()));
-        assert_eq!(kept(Framing::Unsigned, 1000), 0);
+        assert_eq!(buffered(Framing::Signed, 1000), 5 + size_of::<Bytes>());
+        assert_eq!(buffered(Framing::Signed, 1), 5 * (1 + size_of::<Bytes>()));
+        assert_eq!(buffered(Framing::Unsigned, 1000), 0);
     }
 
     #[test]
-    fn what_is_taken_off_tells_what_came_behind_the_last_chunk() {
+    fn removing_framing_returns_trailers() {
         let body = "b;chunk-signature=ab\r\nhello world\r\n0\r\nX-Amz-Checksum-Crc32: AA==\r\n\r\n";
         for piece in 1..=body.len() {
             let bare = reframed(Framing::Removed, body, piece);
@@ -282,7 +282,7 @@ mod tests {
         }
         let finished = |body: &'static str| {
             let mut reframer = Reframer::new(Framing::Removed);
-            reframer.take(Bytes::from(body), &mut Vec::new()).unwrap();
+            reframer.feed(Bytes::from(body), &mut Vec::new()).unwrap();
             reframer.finish()
         };
         assert_eq!(finished(body).unwrap().unwrap()["x-amz-checksum-crc32"], "AA==");
@@ -290,7 +290,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_chunk_is_refused() {
+    fn malformed_chunks_are_rejected() {
         for body in [
             "\r\n",
             "5\nhello",
@@ -299,8 +299,8 @@ mod tests {
             "5\r\nhello!\r\n",
             "5\r\nhello\r!",
         ] {
-            let refused = reframed(Framing::Unsigned, body, 3);
-            assert_eq!(refused, Err(ChunkError::Malformed), "{body:?}");
+            let result = reframed(Framing::Unsigned, body, 3);
+            assert_eq!(result, Err(ChunkError::Malformed), "{body:?}");
         }
         let long = "5".repeat(LINE_BYTES_MAX + 1);
         assert_eq!(

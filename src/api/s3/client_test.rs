@@ -7,15 +7,15 @@ use axum::body::{Body, HttpBody as _};
 use axum::http::Request;
 use ring::{digest, hmac};
 
-use crate::api::s3::OverS3;
-use crate::api::test_client::{Answer, Headers, TestServer, exchange};
-use crate::auth::{STRANGER_ID, STRANGER_SECRET};
+use crate::api::s3::S3Port;
+use crate::api::test_client::{Headers, TestResponse, TestServer, exchange};
+use crate::auth::{ANONYMOUS_ID, ANONYMOUS_SECRET};
 use crate::config::ClusterConfig;
 use crate::context::access::AccessRules;
 use crate::node::kit::{ports_on, start, surface};
 use crate::node::{Assembly, NodePorts};
 use crate::objects::Objects;
-use crate::ports::clock::time_text;
+use crate::ports::clock::format_time;
 use crate::wire::hex;
 
 /// A single-region cluster, so that conditional writes are decided locally.
@@ -36,11 +36,11 @@ pub(crate) async fn send(
     target: &str,
     headers: Headers<'_>,
     body: impl Into<Body>,
-) -> Answer {
-    let (method, address) = target.split_once(' ').unwrap();
+) -> TestResponse {
+    let (method, uri) = target.split_once(' ').unwrap();
     let body: Body = body.into();
-    let mut request = Request::builder().method(method).uri(address);
-    request = request.header("host", HOST).extension(OverS3);
+    let mut request = Request::builder().method(method).uri(uri);
+    request = request.header("host", HOST).extension(S3Port);
     if let Some(length) = body.size_hint().exact().filter(|length| *length > 0) {
         request = request.header("content-length", length);
     }
@@ -56,8 +56,8 @@ fn mac(key: &[u8], text: &str) -> Vec<u8> {
 }
 
 /// Returns the signature timestamp and the credential scope (date, region and service) for `at`.
-pub(super) fn scope_of(at: SystemTime) -> (String, String) {
-    let now = time_text(at).replace(['-', ':'], "");
+pub(super) fn timestamp_and_scope(at: SystemTime) -> (String, String) {
+    let now = format_time(at).replace(['-', ':'], "");
     let scope = format!("{}/us-east-1/s3/aws4_request", &now[..8]);
     (format!("{}Z", &now[..15]), scope)
 }
@@ -83,15 +83,15 @@ pub(super) fn signature(secret: &str, (now, scope): (&str, &str), request: &str)
 ///
 /// Query parameters in `target` must be canonically encoded.
 pub(super) fn presigned((id, secret): (&str, &str), target: &str, from: SystemTime, seconds: u32) -> String {
-    let (method, address) = target.split_once(' ').unwrap();
-    let (path, asked) = address.split_once('?').unwrap_or((address, ""));
-    let (now, scope) = scope_of(from);
+    let (method, uri) = target.split_once(' ').unwrap();
+    let (path, parameters) = uri.split_once('?').unwrap_or((uri, ""));
+    let (now, scope) = timestamp_and_scope(from);
     let credential = format!("{id}/{scope}").replace('/', "%2F");
     let mut query = format!(
         "X-Amz-Algorithm=AWS4-HMAC-SHA256&X-Amz-Credential={credential}&X-Amz-Date={now}&X-Amz-Expires={seconds}&X-Amz-SignedHeaders=host"
     );
-    if !asked.is_empty() {
-        let mut pairs: Vec<&str> = query.split('&').chain(asked.split('&')).collect();
+    if !parameters.is_empty() {
+        let mut pairs: Vec<&str> = query.split('&').chain(parameters.split('&')).collect();
         pairs.sort_by_key(|pair| pair.split('=').next());
         query = pairs.join("&");
     }
@@ -109,10 +109,10 @@ pub(super) async fn send_signed(
     target: &str,
     headers: Headers<'_>,
     (hash, body): (&str, impl Into<Body>),
-) -> Answer {
-    let (method, address) = target.split_once(' ').unwrap();
-    let (path, query) = address.split_once('?').unwrap_or((address, ""));
-    let (now, scope) = scope_of(SystemTime::now());
+) -> TestResponse {
+    let (method, uri) = target.split_once(' ').unwrap();
+    let (path, query) = uri.split_once('?').unwrap_or((uri, ""));
+    let (now, scope) = timestamp_and_scope(SystemTime::now());
     let mut headers = headers.to_vec();
     headers.extend([("x-amz-content-sha256", hash), ("x-amz-date", now.as_str())]);
     let mut signed = headers.clone();
@@ -126,27 +126,30 @@ pub(super) async fn send_signed(
         .collect();
     let request = format!("{method}\n{path}\n{query}\n{lines}\n{names}\n{hash}");
     let signature = signature(secret, (&now, &scope), &request);
-    let shown =
+    let authorization =
         format!("AWS4-HMAC-SHA256 Credential={id}/{scope}, SignedHeaders={names}, Signature={signature}");
-    headers.push(("authorization", &shown));
+    headers.push(("authorization", &authorization));
     send(node, target, &headers, body).await
 }
 
 /// Builds a `multipart/form-data` body with the boundary `x`.
 pub(super) fn form(fields: &[(&str, &str)], file: &str) -> String {
-    let begin = |name: &str| format!("--x\r\nContent-Disposition: form-data; name=\"{name}\"");
+    let part_header = |name: &str| format!("--x\r\nContent-Disposition: form-data; name=\"{name}\"");
     let fields = fields
         .iter()
-        .map(|(name, value)| format!("{}\r\n\r\n{value}\r\n", begin(name)));
-    let file = format!("{}; filename=\"a\"\r\n\r\n{file}\r\n--x--\r\n", begin("file"));
+        .map(|(name, value)| format!("{}\r\n\r\n{value}\r\n", part_header(name)));
+    let file = format!(
+        "{}; filename=\"a\"\r\n\r\n{file}\r\n--x--\r\n",
+        part_header("file")
+    );
     fields.chain([file]).collect()
 }
 
 /// Returns the text of every XML element called `name` in the response body.
-pub(crate) fn texts<'a>(answer: &'a Answer, name: &str) -> Vec<&'a str> {
-    let text = std::str::from_utf8(&answer.body).unwrap();
-    let begin = format!("<{name}>");
-    let elements = text.split(begin.as_str()).skip(1);
+pub(crate) fn texts<'a>(response: &'a TestResponse, name: &str) -> Vec<&'a str> {
+    let text = std::str::from_utf8(&response.body).unwrap();
+    let open_tag = format!("<{name}>");
+    let elements = text.split(open_tag.as_str()).skip(1);
     elements
         .map(|element| element.split("</").next().unwrap())
         .collect()
@@ -154,14 +157,14 @@ pub(crate) fn texts<'a>(answer: &'a Answer, name: &str) -> Vec<&'a str> {
 
 /// Asserts that the response is an S3 error with the given status and code.
 #[track_caller]
-pub(crate) fn refused(answer: &Answer, status: u16, code: &str) {
-    let found = (answer.status.as_u16(), texts(answer, "Code"));
-    assert_eq!(found, (status, vec![code]), "{answer:?}");
+pub(crate) fn assert_s3_error(response: &TestResponse, status: u16, code: &str) {
+    let found = (response.status.as_u16(), texts(response, "Code"));
+    assert_eq!(found, (status, vec![code]), "{response:?}");
 }
 
 /// Starts a node in a two-region cluster and creates the bucket `photos`. The test simulates the
 /// other region.
-pub(super) async fn start_beside_another_region() -> TestServer {
+pub(super) async fn start_with_peer_region() -> TestServer {
     let server = TestServer::start().await;
     let home = r#"{"home_region": "us-east", "force": true}"#;
     server.body("PUT /v1/data/photos", home).await.expect(200);
@@ -193,7 +196,12 @@ impl Client {
         client
     }
 
-    pub(super) async fn send(&self, target: &str, headers: Headers<'_>, body: impl Into<Body>) -> Answer {
+    pub(super) async fn send(
+        &self,
+        target: &str,
+        headers: Headers<'_>,
+        body: impl Into<Body>,
+    ) -> TestResponse {
         send(&self.0, target, headers, body).await
     }
 
@@ -203,12 +211,12 @@ impl Client {
     }
 
     /// Sends a request without headers or body.
-    pub(super) async fn call(&self, target: &str) -> Answer {
+    pub(super) async fn call(&self, target: &str) -> TestResponse {
         self.send(target, &[], "").await
     }
 
     /// Sends a request with a body and asserts that the status is 200.
-    pub(super) async fn put(&self, target: &str, body: impl Into<Body>) -> Answer {
+    pub(super) async fn put(&self, target: &str, body: impl Into<Body>) -> TestResponse {
         self.send(target, &[], body).await.expect(200)
     }
 
@@ -218,8 +226,8 @@ impl Client {
         target: &str,
         headers: Headers<'_>,
         body: (&str, impl Into<Body>),
-    ) -> Answer {
-        let key = (STRANGER_ID, STRANGER_SECRET);
+    ) -> TestResponse {
+        let key = (ANONYMOUS_ID, ANONYMOUS_SECRET);
         send_signed(&self.0, key, target, headers, body).await
     }
 

@@ -26,15 +26,19 @@ pub(super) fn etag<'a>(parts: impl IntoIterator<Item = &'a str>) -> Option<Strin
 
 /// Returns the full-object or composite checksum of `parts`. Returns `None` if a part has no
 /// checksum for `algorithm`, or if the algorithm does not support the checksum type.
-pub(super) fn checksum(algorithm: Algorithm, of: &str, parts: &[Arc<ObjectVersion>]) -> Option<String> {
+pub(super) fn checksum(
+    algorithm: Algorithm,
+    checksum_type: &str,
+    parts: &[Arc<ObjectVersion>],
+) -> Option<String> {
     let sums = parts.iter().map(|part| {
         let (_, sum, _) = stored(&part.checksums).filter(|(found, ..)| *found == algorithm)?;
         Some((STANDARD.decode(sum).ok()?, part.size))
     });
     let sums: Vec<(Vec<u8>, u64)> = sums.collect::<Option<_>>()?;
-    if of == COMPOSITE {
+    if checksum_type == COMPOSITE {
         let all: Vec<u8> = sums.iter().flat_map(|(sum, _)| sum).copied().collect();
-        return Some(format!("{}-{}", sum_of(algorithm, &all), sums.len()));
+        return Some(format!("{}-{}", checksum_base64(algorithm, &all), sums.len()));
     }
     let (kind, bytes) = match algorithm {
         Algorithm::Crc32 => (CrcAlgorithm::Crc32IsoHdlc, 4),
@@ -55,7 +59,7 @@ pub(super) fn checksum(algorithm: Algorithm, of: &str, parts: &[Arc<ObjectVersio
 }
 
 /// Returns the checksum of `bytes` in base64.
-pub(super) fn sum_of(algorithm: Algorithm, bytes: &[u8]) -> String {
+pub(super) fn checksum_base64(algorithm: Algorithm, bytes: &[u8]) -> String {
     match algorithm {
         Algorithm::Crc32 => STANDARD.encode(Crc32::checksum(bytes)),
         Algorithm::Crc32c => STANDARD.encode(Crc32c::checksum(bytes)),
@@ -68,21 +72,25 @@ pub(super) fn sum_of(algorithm: Algorithm, bytes: &[u8]) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::api::s3::checksums::{FULL_OBJECT, kept};
+    use crate::api::s3::checksums::{FULL_OBJECT, to_stored};
 
     fn part(algorithm: Algorithm, bytes: &str) -> Arc<ObjectVersion> {
         Arc::new(ObjectVersion {
             size: bytes.len() as u64,
-            checksums: kept(algorithm, sum_of(algorithm, bytes.as_bytes()), FULL_OBJECT),
+            checksums: to_stored(
+                algorithm,
+                checksum_base64(algorithm, bytes.as_bytes()),
+                FULL_OBJECT,
+            ),
             ..ObjectVersion::default()
         })
     }
 
     #[test]
-    fn the_checksum_of_the_whole_is_that_of_all_bytes() {
+    fn full_object_checksum_matches_concatenated_parts() {
         for algorithm in [Algorithm::Crc32, Algorithm::Crc32c, Algorithm::Crc64Nvme] {
             let parts = ["hello ", "", "wor", "ld"].map(|bytes| part(algorithm, bytes));
-            let whole = sum_of(algorithm, b"hello world");
+            let whole = checksum_base64(algorithm, b"hello world");
             assert_eq!(checksum(algorithm, FULL_OBJECT, &parts), Some(whole));
         }
         let parts = [part(Algorithm::Sha1, "a")];
@@ -91,7 +99,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_put_together_says_of_how_many_parts() {
+    fn composite_values_include_part_count() {
         let parts = [
             "5d41402abc4b2a76b9719d911017c592",
             "d41d8cd98f00b204e9800998ecf8427e",

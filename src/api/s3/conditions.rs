@@ -34,12 +34,12 @@ pub(super) enum Unmet {
 
 impl Conditions {
     /// Parses the conditions on the target of a request.
-    pub(super) fn of_target(call: &Call, headers: &HeaderMap) -> Self {
+    pub(super) fn for_target(call: &Call, headers: &HeaderMap) -> Self {
         Self::parse(call, headers, "")
     }
 
     /// Parses the conditions on the source of a copy.
-    pub(super) fn of_copy_source(call: &Call) -> Self {
+    pub(super) fn for_copy_source(call: &Call) -> Self {
         Self::parse(call, &call.head.headers, "x-amz-copy-source-")
     }
 
@@ -116,7 +116,7 @@ impl Conditions {
             }
             _ => {}
         }
-        call.allow_comparison(&bucket.name, key, id.as_ref().map(SubKey::as_str))
+        call.authorize_comparison(&bucket.name, key, id.as_ref().map(SubKey::as_str))
             .await?;
         // The home region evaluates all conditions, even conditions that require a read.
         let home = OpenBucket {
@@ -211,8 +211,12 @@ pub(super) struct DeleteConditions {
 impl DeleteConditions {
     /// Returns whether the size and modification time match. The store evaluates `condition`.
     pub(super) fn hold_for(&self, found: &ObjectView) -> bool {
-        let is_as_large = |size: i64| u64::try_from(size) == Ok(found.version.size);
+        let size_matches = |size: i64| u64::try_from(size) == Ok(found.version.size);
         let modified = time(found.written.hlc.wall());
-        self.size.is_none_or(is_as_large) && self.modified.as_ref().is_none_or(|wanted| *wanted == modified)
+        self.size.is_none_or(size_matches)
+            && self
+                .modified
+                .as_ref()
+                .is_none_or(|expected| *expected == modified)
     }
 }

@@ -1,6 +1,6 @@
 //! Tests of conditional and range requests against RFC 9110, sections 13 and 14.
 
-use crate::api::s3::client_test::{Client, UNSIGNED, refused, texts};
+use crate::api::s3::client_test::{Client, UNSIGNED, assert_s3_error, texts};
 use crate::api::test_client::Headers;
 
 /// Entity tag of `hello`.
@@ -57,7 +57,7 @@ async fn read_conditions_follow_rfc_9110() {
     signed.await.expect(200);
     let attributes = [("x-amz-object-attributes", "ETag"), (MATCH, OTHER)];
     let attributes = client.send("GET /photos/k?attributes", &attributes, "").await;
-    refused(&attributes, 412, "PreconditionFailed");
+    assert_s3_error(&attributes, 412, "PreconditionFailed");
 }
 
 #[tokio::test(start_paused = true)]

@@ -17,12 +17,12 @@ use s3s::dto::{
 use s3s::{S3Error, S3ErrorCode, S3Request, S3Response, S3Result};
 
 use crate::api::s3::call::{Call, OpenBucket, key, precondition_failed, time, version_id};
-use crate::api::s3::checksums::{Algorithm, Sums};
+use crate::api::s3::checksums::{Algorithm, BodyHasher};
 use crate::api::s3::conditions::Conditions;
-use crate::api::s3::errors::{error, not_implemented, of_name, of_region};
-use crate::api::s3::headers::{REDIRECT, copy_source, header_text, kept_headers, kept_metadata};
+use crate::api::s3::errors::{error, from_name_error, from_region_error, not_implemented};
+use crate::api::s3::headers::{REDIRECT, copy_source, header_text, stored_headers, stored_metadata};
 use crate::api::s3::objects::write_version;
-use crate::api::s3::permissions::Attempt;
+use crate::api::s3::permissions::AccessAttempt;
 use crate::api::s3::{acl, checksums, lifecycle, reading, tags};
 use crate::context::views::ObjectView;
 use crate::model::hlc::WallTime;
@@ -39,13 +39,13 @@ pub(super) struct Source {
     pub(super) key: Key,
     pub(super) view: ObjectView,
     /// Whether the request specified a source version ID.
-    is_by_id: bool,
+    has_version_id: bool,
 }
 
 impl Source {
     /// Returns the source version ID as reported in responses.
     pub(super) fn id(&self) -> Option<String> {
-        reading::shown_id(&self.bucket, &self.view.id)
+        reading::visible_version_id(&self.bucket, &self.view.id)
     }
 
     /// Returns whether the source has this bucket and key.
@@ -71,13 +71,13 @@ pub(super) async fn source(call: &Call) -> Result<Source, S3Error> {
             "access points are not supported: specify the source as BUCKET/KEY",
         ));
     };
-    let own = call.asked().caller.grant.namespace(&bucket_name);
-    let bucket = call.meant(own.map_err(|wrong| of_name(&wrong))?, &bucket_name);
-    let attempt = Attempt {
+    let tenant_bucket = call.authorized().caller.grant.namespace(&bucket_name);
+    let bucket = call.resolve_bucket(tenant_bucket.map_err(|err| from_name_error(&err))?, &bucket_name);
+    let attempt = AccessAttempt {
         version: id.as_deref(),
-        ..Attempt::new("GetObject", &bucket, Some(&name))
+        ..AccessAttempt::new("GetObject", &bucket, Some(&name))
     };
-    let context = call.allow(&attempt).await?;
+    let context = call.authorize(&attempt).await?;
     let bucket = call.open(bucket, context).await?;
     bucket.check_owner(headers.get("x-amz-source-expected-bucket-owner"))?;
     let (key, id) = (key(&name)?, version_id(id.as_deref())?);
@@ -86,8 +86,8 @@ pub(super) async fn source(call: &Call) -> Result<Source, S3Error> {
         let detail = "the copy source is a delete marker: specify another version";
         return Err(error(S3ErrorCode::InvalidRequest, detail));
     }
-    let view = reading::present(&bucket, found, id.is_some())?;
-    let checked = Conditions::of_copy_source(call).check(&view);
+    let view = reading::require_present(&bucket, found, id.is_some())?;
+    let checked = Conditions::for_copy_source(call).check(&view);
     // A copy never returns 304, so every failed condition is a 412.
     checked.map_err(|_| precondition_failed())?;
     let object = (&*bucket_name, key.as_str(), id.as_ref().map(SubKey::as_str));
@@ -96,7 +96,7 @@ pub(super) async fn source(call: &Call) -> Result<Source, S3Error> {
         bucket,
         key,
         view,
-        is_by_id: id.is_some(),
+        has_version_id: id.is_some(),
     })
 }
 
@@ -106,7 +106,7 @@ pub(super) async fn store_range(
     source: &Source,
     to: &Destination<'_>,
     range: Range<u64>,
-    seen: impl FnMut(&[u8]) + Send,
+    on_data: impl FnMut(&[u8]) + Send,
 ) -> Result<Stored, S3Error> {
     let (objects, size) = (&call.api.objects, range.end - range.start);
     let bytes = objects.open(
@@ -114,12 +114,12 @@ pub(super) async fn store_range(
         &source.key,
         &source.view.version,
         range,
-        &call.asked().admission,
+        &call.authorized().admission,
     );
-    let bytes = bytes.await.map_err(of_region)?;
-    let storing = objects.store(to, Some(size), bytes, seen, &call.asked().admission);
-    storing.await.map_err(|failed| match failed {
-        StoreFailure::Body(failed) | StoreFailure::Region(failed) => of_region(failed),
+    let bytes = bytes.await.map_err(from_region_error)?;
+    let storing = objects.store(to, Some(size), bytes, on_data, &call.authorized().admission);
+    storing.await.map_err(|err| match err {
+        StoreFailure::Body(err) | StoreFailure::Region(err) => from_region_error(err),
         StoreFailure::TooLarge => error(
             S3ErrorCode::InvalidRequest,
             "the specified copy source is larger than the maximum allowable size for a copy source: 5368709120",
@@ -128,28 +128,28 @@ pub(super) async fn store_range(
 }
 
 /// An object's system headers and user-defined metadata.
-struct Description {
+struct CopyMetadata {
     headers: Vec<(String, String)>,
     metadata: Vec<(String, String)>,
 }
 
 /// Attributes that the request overrides. All other attributes are copied from the source.
-struct Changes {
-    description: Option<Description>,
+struct CopyOverrides {
+    description: Option<CopyMetadata>,
     tags: Option<Vec<(String, String)>>,
     algorithm: Option<Algorithm>,
     /// The website redirect. It comes from the request, whatever the metadata directive is.
     redirect: Option<String>,
     /// Whether the request specifies a storage class. This counts as a change even though only one
     /// class exists.
-    names_class: bool,
+    sets_storage_class: bool,
 }
 
-impl Changes {
-    fn of(headers: &HeaderMap, input: &CopyObjectInput) -> Result<Self, S3Error> {
+impl CopyOverrides {
+    fn from_request(headers: &HeaderMap, input: &CopyObjectInput) -> Result<Self, S3Error> {
         let is_replaced = |directive: Option<&str>, replace: &str| match directive {
             None | Some("COPY") => Ok(false),
-            Some(wanted) if wanted == replace => Ok(true),
+            Some(requested) if requested == replace => Ok(true),
             Some(_) => Err(error(
                 S3ErrorCode::InvalidArgument,
                 "unknown directive: use COPY or REPLACE",
@@ -157,44 +157,44 @@ impl Changes {
         };
         let directive = input.metadata_directive.as_ref().map(MetadataDirective::as_str);
         let description = match is_replaced(directive, MetadataDirective::REPLACE)? {
-            true => Some(Description {
-                headers: kept_headers(headers),
-                metadata: kept_metadata(input.metadata.clone())?,
+            true => Some(CopyMetadata {
+                headers: stored_headers(headers),
+                metadata: stored_metadata(input.metadata.clone())?,
             }),
             false => None,
         };
         let directive = input.tagging_directive.as_ref().map(TaggingDirective::as_str);
         let tags = match is_replaced(directive, TaggingDirective::REPLACE)? {
-            true => Some(tags::in_header(input.tagging.as_deref())?),
+            true => Some(tags::from_header(input.tagging.as_deref())?),
             false => None,
         };
         Ok(Self {
             description,
             tags,
-            algorithm: Algorithm::chosen(input.checksum_algorithm.as_ref())?,
+            algorithm: Algorithm::from_request(input.checksum_algorithm.as_ref())?,
             redirect: header_text(headers, REDIRECT)
                 .filter(|to| !to.is_empty())
                 .map(str::to_owned),
-            names_class: input.storage_class.is_some(),
+            sets_storage_class: input.storage_class.is_some(),
         })
     }
 
-    fn are_none(&self) -> bool {
+    fn is_empty(&self) -> bool {
         self.description.is_none()
             && self.tags.is_none()
             && self.algorithm.is_none()
             && self.redirect.is_none()
-            && !self.names_class
+            && !self.sets_storage_class
     }
 
     /// Builds the metadata of the copy, without its data.
     fn applied_to(self, source: &ObjectView) -> ObjectVersion {
         let version = &source.version;
-        let Description { headers, metadata } = self.description.unwrap_or_else(|| {
+        let CopyMetadata { headers, metadata } = self.description.unwrap_or_else(|| {
             // The source's ACL is not among these headers.
-            let copied = version.shown_headers().filter(|(name, _)| name != REDIRECT);
+            let copied = version.visible_headers().filter(|(name, _)| name != REDIRECT);
             let redirect = self.redirect.map(|location| (REDIRECT.to_owned(), location));
-            Description {
+            CopyMetadata {
                 headers: copied.cloned().chain(redirect).collect(),
                 metadata: version.metadata.clone(),
             }
@@ -218,15 +218,20 @@ impl Changes {
 async fn open_destination(
     call: &Call,
     source: &Source,
-    changes: &Changes,
+    changes: &CopyOverrides,
     key: &Key,
 ) -> Result<OpenBucket, S3Error> {
     if changes.tags.is_none() && !source.view.tags.is_empty() {
-        tags::check_readable(call, (&source.bucket, &source.key), &source.view, source.is_by_id)?;
+        tags::check_readable(
+            call,
+            (&source.bucket, &source.key),
+            &source.view,
+            source.has_version_id,
+        )?;
     }
-    let attempt = Attempt {
+    let attempt = AccessAttempt {
         tags: changes.tags.as_deref().unwrap_or(&source.view.tags),
-        ..Attempt::new("CopyObject", call.bucket_name()?, Some(key.as_str()))
+        ..AccessAttempt::new("CopyObject", call.bucket_name()?, Some(key.as_str()))
     };
     let bucket = call.bucket_for(&attempt).await?;
     tags::check_new(call, (&bucket, key), attempt.tags)?;
@@ -239,35 +244,39 @@ async fn store(
     source: &Source,
     (bucket, key): (&OpenBucket, &Key),
     copy: &mut ObjectVersion,
-    wanted: Option<Algorithm>,
+    requested: Option<Algorithm>,
 ) -> Result<Stored, S3Error> {
-    let known = checksums::stored(&copy.checksums).map(|(known, ..)| known);
+    let existing = checksums::stored(&copy.checksums).map(|(existing, ..)| existing);
     // An object above the size limit can only be copied onto itself, and then keeps its parts.
     let merges_parts = !copy.part_sizes.is_empty() && copy.size <= limits::OBJECT_UPLOAD_BYTES_MAX;
-    let wanted = match merges_parts {
-        true => wanted.or(known).or(Some(Algorithm::Crc64Nvme)),
-        false => wanted.filter(|wanted| Some(*wanted) != known),
+    let requested = match merges_parts {
+        true => requested.or(existing).or(Some(Algorithm::Crc64Nvme)),
+        false => requested.filter(|requested| Some(*requested) != existing),
     };
     let to = call.destination(bucket, key);
-    if wanted.is_none() && source.is_at(bucket, key) {
+    if requested.is_none() && source.is_at(bucket, key) {
         let parts = [Arc::clone(&source.view.version)];
-        let joined = call.api.objects.join(&to, &parts, &call.asked().admission).await;
-        return joined.map_err(of_region);
+        let joined = call
+            .api
+            .objects
+            .join(&to, &parts, &call.authorized().admission)
+            .await;
+        return joined.map_err(from_region_error);
     }
     if copy.size > limits::OBJECT_UPLOAD_BYTES_MAX {
         let detail = "the specified copy source is larger than the maximum allowable size for a copy source: 5368709120";
         return Err(error(S3ErrorCode::InvalidRequest, detail));
     }
-    let mut sums = Sums::new(wanted);
-    let add_up = |bytes: &[u8]| {
-        if wanted.is_some() {
+    let mut sums = BodyHasher::new(requested);
+    let update_sums = |bytes: &[u8]| {
+        if requested.is_some() {
             sums.update(bytes);
         }
     };
-    let stored = store_range(call, source, &to, 0..copy.size, add_up).await?;
-    if let Some(algorithm) = wanted {
-        let mut summed = sums.finish();
-        (copy.etag, copy.checksums) = (summed.etag(), summed.kept(algorithm));
+    let stored = store_range(call, source, &to, 0..copy.size, update_sums).await?;
+    if let Some(algorithm) = requested {
+        let mut digests = sums.finish();
+        (copy.etag, copy.checksums) = (digests.etag(), digests.take_stored(algorithm));
         copy.part_sizes.clear();
     }
     Ok(stored)
@@ -278,31 +287,34 @@ pub(super) async fn copy(
     request: S3Request<CopyObjectInput>,
 ) -> S3Result<S3Response<CopyObjectOutput>> {
     let input = &request.input;
-    let (key, changes) = (key(&input.key)?, Changes::of(&call.head.headers, input)?);
+    let (key, changes) = (
+        key(&input.key)?,
+        CopyOverrides::from_request(&call.head.headers, input)?,
+    );
     let source = source(call).await?;
     let bucket = open_destination(call, &source, &changes, &key).await?;
-    if source.is_at(&bucket, &key) && changes.are_none() && !source.is_by_id {
+    if source.is_at(&bucket, &key) && changes.is_empty() && !source.has_version_id {
         let detail = "this copy request is illegal because it is trying to copy an object to itself without changing the object's metadata, tags, storage class or checksum";
         return Err(error(S3ErrorCode::InvalidRequest, detail));
     }
-    let list = acl::kept(call, &bucket, &key, &request.headers)?;
-    let conditions = Conditions::of_target(call, &call.head.headers);
+    let acl_header = acl::for_new_object(call, &bucket, &key, &request.headers)?;
+    let conditions = Conditions::for_target(call, &call.head.headers);
     let mut condition = conditions.for_write(call, (&bucket, &key), None).await?;
-    if condition == Precondition::None && source.is_at(&bucket, &key) && !source.is_by_id {
+    if condition == Precondition::None && source.is_at(&bucket, &key) && !source.has_version_id {
         // The copy must not bring back the source after a concurrent write or delete.
-        condition = match Conditions::of_copy_source(call).is_empty() {
+        condition = match Conditions::for_copy_source(call).is_empty() {
             true => Precondition::CurrentIs(source.view.written),
             false => Precondition::Matches(vec![source.view.version.etag.clone()]),
         };
     }
     let algorithm = changes.algorithm;
     let mut version = changes.applied_to(&source.view);
-    version.headers.extend(list);
+    version.headers.extend(acl_header);
     let stored = store(call, &source, (&bucket, &key), &mut version, algorithm).await?;
     version.bytes = stored.bytes.clone();
-    let sums = checksums::shown(&version.checksums);
+    let sums = checksums::to_dto(&version.checksums);
     let etag = version.etag.clone();
-    let expiration = lifecycle::told(
+    let expiration = lifecycle::expiration_header(
         &bucket,
         (key.as_str(), version.size, &version.tags[..]),
         now(call),

@@ -7,15 +7,15 @@ use percent_encoding::utf8_percent_encode;
 use quick_xml::escape::escape;
 
 use crate::api::s3::call::Call;
-use crate::api::s3::listing::PLAIN;
+use crate::api::s3::listing::NAME_ENCODE_SET;
 use crate::api::s3::sts;
 use crate::model::policy::Permission;
 
 /// The error that s3s returns when a form violates its POST policy. S3 returns `AccessDenied`
 /// instead.
-const UNMET: &str = "<Code>InvalidPolicyDocument</Code><Message>";
+const POLICY_ERROR: &str = "<Code>InvalidPolicyDocument</Code><Message>";
 /// Start of the s3s error message when the POST policy itself is malformed.
-const UNREADABLE: &str = "failed to parse";
+const PARSE_ERROR_PREFIX: &str = "failed to parse";
 
 /// Response extension with a document that replaces the one that s3s serialized.
 #[derive(Clone)]
@@ -25,7 +25,7 @@ pub(super) struct XmlBody(pub(super) Bytes);
 pub(super) async fn correct(call: &Call, response: &mut Response<Body>) -> Option<String> {
     let status = response.status();
     if status == StatusCode::SEE_OTHER {
-        quote_tag(response.headers_mut());
+        quote_redirect_etag(response.headers_mut());
     }
     let location = form_location(call).filter(|_| status.is_success());
     if let Some(url) = location
@@ -34,18 +34,24 @@ pub(super) async fn correct(call: &Call, response: &mut Response<Body>) -> Optio
     {
         response.headers_mut().insert(header::LOCATION, url);
     }
-    let is_refused = status.is_client_error() || status.is_server_error();
-    let asked = call.asked.get().and_then(|asked| asked.context.permission);
-    let tells_attributes = matches!(
-        asked,
+    let is_error = status.is_client_error() || status.is_server_error();
+    let authorized = call
+        .authorized
+        .get()
+        .and_then(|authorized| authorized.context.permission);
+    let is_attributes = matches!(
+        authorized,
         Some(Permission::GetObjectAttributes | Permission::GetObjectVersionAttributes)
     );
-    let is_object = matches!(asked, Some(Permission::GetObject | Permission::GetObjectVersion));
+    let is_object = matches!(
+        authorized,
+        Some(Permission::GetObject | Permission::GetObjectVersion)
+    );
     let is_xml = response
         .headers()
         .get(header::CONTENT_TYPE)
-        .is_some_and(|of| of == "application/xml");
-    if !is_refused && (is_object || !is_xml) {
+        .is_some_and(|content_type| content_type == "application/xml");
+    if !is_error && (is_object || !is_xml) {
         return None;
     }
     // Documents are already in memory.
@@ -54,19 +60,19 @@ pub(super) async fn correct(call: &Call, response: &mut Response<Body>) -> Optio
         Some(XmlBody(document)) => document,
         None => to_bytes(body, usize::MAX).await.unwrap_or_default(),
     };
-    if !is_refused && !tells_attributes && location.is_none() && !document.contains(&b'\r') {
+    if !is_error && !is_attributes && location.is_none() && !document.contains(&b'\r') {
         *response.body_mut() = Body::from(document);
         return None;
     }
     // An XML parser would turn a literal carriage return into a line feed.
     let document = String::from_utf8_lossy(&document).replace('\r', "&#13;");
-    if is_unmet(&document) {
+    if is_policy_violation(&document) {
         *response.status_mut() = StatusCode::FORBIDDEN;
     }
-    let corrected = match is_refused {
-        true if sts::is_asked(call) => sts::as_error(&document, status, &call.id),
-        true => with_id(&document, &call.id),
-        false if tells_attributes => without_quotes(&document),
+    let corrected = match is_error {
+        true if sts::is_sts_request(call) => sts::as_error(&document, status, &call.id),
+        true => with_request_id(&document, &call.id),
+        false if is_attributes => without_quotes(&document),
         false => location
             .and_then(|url| post_response(&document, &url))
             .unwrap_or(document),
@@ -74,14 +80,14 @@ pub(super) async fn correct(call: &Call, response: &mut Response<Body>) -> Optio
     let code = corrected
         .split_once("<Code>")
         .and_then(|(_, rest)| rest.split_once('<'));
-    let code = code.filter(|_| is_refused).map(|(code, _)| code.to_owned());
+    let code = code.filter(|_| is_error).map(|(code, _)| code.to_owned());
     *response.body_mut() = Body::from(corrected);
     code
 }
 
 /// Returns the URL of the object that a form uploads, or `None` if the request is not a form.
 fn form_location(call: &Call) -> Option<String> {
-    let key = utf8_percent_encode(call.form.get()?.get("key")?, PLAIN);
+    let key = utf8_percent_encode(call.form.get()?.get("key")?, NAME_ENCODE_SET);
     Some(format!("{}/{key}", call.url().trim_end_matches('/')))
 }
 
@@ -93,16 +99,16 @@ fn post_response(document: &str, url: &str) -> Option<String> {
     Some(format!("{start}<Location>{}</Location>{rest}", escape(url)))
 }
 
-fn is_unmet(document: &str) -> bool {
-    let message = document.split_once(UNMET).map(|(_, message)| message);
-    message.is_some_and(|message| !message.starts_with(UNREADABLE))
+fn is_policy_violation(document: &str) -> bool {
+    let message = document.split_once(POLICY_ERROR).map(|(_, message)| message);
+    message.is_some_and(|message| !message.starts_with(PARSE_ERROR_PREFIX))
 }
 
 /// Adds the request ID to an error document, so that the body alone identifies the request. Also
 /// maps POST policy violations to `AccessDenied`.
-fn with_id(document: &str, id: &str) -> String {
+fn with_request_id(document: &str, id: &str) -> String {
     let document = document.replace("</Error>", &format!("<RequestId>{id}</RequestId></Error>"));
-    match is_unmet(&document) {
+    match is_policy_violation(&document) {
         true => document.replace("InvalidPolicyDocument", "AccessDenied"),
         false => document,
     }
@@ -115,10 +121,10 @@ fn without_quotes(document: &str) -> String {
 }
 
 /// Quotes the entity tag in the redirect URL of a form upload.
-fn quote_tag(headers: &mut HeaderMap) {
-    let address = headers.get(header::LOCATION);
-    let quoted = address.and_then(|address| {
-        let (rest, tag) = address.to_str().ok()?.rsplit_once("&etag=")?;
+fn quote_redirect_etag(headers: &mut HeaderMap) {
+    let url = headers.get(header::LOCATION);
+    let quoted = url.and_then(|url| {
+        let (rest, tag) = url.to_str().ok()?.rsplit_once("&etag=")?;
         HeaderValue::from_str(&format!("{rest}&etag=%22{tag}%22")).ok()
     });
     if let Some(quoted) = quoted {
@@ -131,7 +137,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_a_policy_does_not_allow_is_denied_and_a_wrong_policy_is_wrong() {
+    fn only_policy_violations_become_access_denied() {
         let error = |code: &str, message: &str| {
             format!("<Error><Code>{code}</Code><Message>{message}</Message></Error>")
         };
@@ -146,12 +152,12 @@ mod tests {
         ] {
             let end = "</Message><RequestId>7</RequestId></Error>";
             let expected = error(expected, message).replace("</Message></Error>", end);
-            assert_eq!(with_id(&error(code, message), "7"), expected);
+            assert_eq!(with_request_id(&error(code, message), "7"), expected);
         }
     }
 
     #[test]
-    fn entity_tags_have_quotes_in_addresses_and_none_among_attributes() {
+    fn etag_is_quoted_in_redirects_but_not_in_attributes() {
         assert_eq!(
             without_quotes("<a b=\"c\"><ETag>\"0-2\"</ETag>"),
             "<a b=\"c\"><ETag>0-2</ETag>"
@@ -161,7 +167,7 @@ mod tests {
             header::LOCATION,
             HeaderValue::from_static("http://a/?key=k&etag=0"),
         );
-        quote_tag(&mut headers);
+        quote_redirect_etag(&mut headers);
         assert_eq!(headers[header::LOCATION], "http://a/?key=k&etag=%220%22");
     }
 }

@@ -8,7 +8,7 @@ use s3s::dto::{CORSConfiguration, CORSRule};
 use s3s::{S3Error, S3ErrorCode};
 
 use crate::api::s3::call::Call;
-use crate::api::s3::errors::{error, other};
+use crate::api::s3::errors::{custom_error, error};
 use crate::api::s3::headers::header_text;
 use crate::api::s3::{bucket_in_host, documents, guard};
 use crate::model::access::AccessKeyId;
@@ -23,7 +23,7 @@ const THROTTLED_RULES_BYTES_MIN: usize = 4 * 1024;
 const VARY: &str = "Origin, Access-Control-Request-Headers, Access-Control-Request-Method";
 
 /// The parts of a cross-origin request that CORS rules match against.
-struct Wanted<'a> {
+struct CorsRequest<'a> {
     origin: &'a str,
     method: &'a str,
     /// Names of the headers that the actual request will send.
@@ -31,18 +31,18 @@ struct Wanted<'a> {
 }
 
 /// Returns whether `text` matches `pattern`, in which one `*` matches any string.
-fn fits(pattern: &str, text: &str) -> bool {
+fn matches_pattern(pattern: &str, text: &str) -> bool {
     match pattern.split_once('*') {
         None => pattern == text,
-        Some((begin, end)) => {
+        Some((prefix, suffix)) => {
             // The wildcard may be empty, but the prefix and suffix must not overlap.
-            text.len() >= begin.len() + end.len() && text.starts_with(begin) && text.ends_with(end)
+            text.len() >= prefix.len() + suffix.len() && text.starts_with(prefix) && text.ends_with(suffix)
         }
     }
 }
 
-fn rule<'a>(rules: &'a CORSConfiguration, wanted: &Wanted<'_>) -> Option<&'a CORSRule> {
-    let headers: Vec<String> = wanted
+fn find_rule<'a>(rules: &'a CORSConfiguration, request: &CorsRequest<'_>) -> Option<&'a CORSRule> {
+    let headers: Vec<String> = request
         .headers
         .iter()
         .map(|name| name.to_ascii_lowercase())
@@ -50,11 +50,11 @@ fn rule<'a>(rules: &'a CORSConfiguration, wanted: &Wanted<'_>) -> Option<&'a COR
     rules.cors_rules.iter().find(|rule| {
         let allowed = rule.allowed_headers.iter().flatten();
         let allowed: Vec<String> = allowed.map(|name| name.to_ascii_lowercase()).collect();
-        let is_allowed = |header: &String| allowed.iter().any(|allowed| fits(allowed, header));
+        let is_allowed = |header: &String| allowed.iter().any(|allowed| matches_pattern(allowed, header));
         rule.allowed_origins
             .iter()
-            .any(|origin| fits(origin, wanted.origin))
-            && rule.allowed_methods.iter().any(|method| method == wanted.method)
+            .any(|origin| matches_pattern(origin, request.origin))
+            && rule.allowed_methods.iter().any(|method| method == request.method)
             && headers.iter().all(is_allowed)
     })
 }
@@ -66,11 +66,11 @@ fn add(headers: &mut HeaderMap, name: header::HeaderName, value: &str) {
 }
 
 /// Adds the CORS response headers for a matching rule.
-fn tell(rule: &CORSRule, wanted: &Wanted<'_>, headers: &mut HeaderMap) {
-    let is_for_all = rule.allowed_origins.iter().any(|origin| origin == "*");
-    let origin = if is_for_all { "*" } else { wanted.origin };
+fn add_cors_headers(rule: &CORSRule, request: &CorsRequest<'_>, headers: &mut HeaderMap) {
+    let allows_any_origin = rule.allowed_origins.iter().any(|origin| origin == "*");
+    let origin = if allows_any_origin { "*" } else { request.origin };
     add(headers, header::ACCESS_CONTROL_ALLOW_ORIGIN, origin);
-    if !is_for_all {
+    if !allows_any_origin {
         add(headers, header::ACCESS_CONTROL_ALLOW_CREDENTIALS, "true");
     }
     add(
@@ -89,38 +89,42 @@ fn tell(rule: &CORSRule, wanted: &Wanted<'_>, headers: &mut HeaderMap) {
 }
 
 impl Call {
-    fn said(&self, name: header::HeaderName) -> Option<&str> {
+    fn header_value(&self, name: header::HeaderName) -> Option<&str> {
         header_text(&self.head.headers, name)
     }
 
     /// Returns the request's bucket without checking access, because preflight requests carry no
     /// credentials. For a presigned URL, the access key determines the tenant.
-    fn named_bucket(&self) -> Option<Arc<Bucket>> {
+    fn target_bucket(&self) -> Option<Arc<Bucket>> {
         let namespaces = &self.api.region.context().namespaces;
         let read = |name: &Namespace| namespaces.read(name, |known| known.bucket.clone());
-        if let Some(name) = self.asked.get().and_then(|asked| asked.bucket.as_ref()) {
+        if let Some(name) = self
+            .authorized
+            .get()
+            .and_then(|authorized| authorized.bucket.as_ref())
+        {
             return read(name);
         }
         let domain = self.api.settings.s3_domain.as_deref();
-        let in_host = domain.and_then(|domain| bucket_in_host(self.said(header::HOST)?, domain));
+        let in_host = domain.and_then(|domain| bucket_in_host(self.header_value(header::HOST)?, domain));
         let name = in_host.or_else(|| self.head.uri.path().split('/').nth(1))?;
         let key = guard::parameter(&self.head, "X-Amz-Credential");
-        let key = key.and_then(|shown| AccessKeyId::parse(shown.split('/').next()?));
+        let key = key.and_then(|credential| AccessKeyId::parse(credential.split('/').next()?));
         let known = key.and_then(|key| self.api.region.context().access.name_of(key));
-        let own = Namespace::of(known.and_then(|(_, tenant)| tenant), name).ok()?;
-        read(&self.meant(own, name))
+        let tenant_bucket = Namespace::new(known.and_then(|(_, tenant)| tenant), name).ok()?;
+        read(&self.resolve_bucket(tenant_bucket, name))
     }
 
     async fn cors_rules(&self) -> Option<CORSConfiguration> {
-        let bucket = self.named_bucket()?;
+        let bucket = self.target_bucket()?;
         let document = bucket.documents.get("cors")?;
         if document.len() > THROTTLED_RULES_BYTES_MIN {
-            match self.asked.get() {
-                Some(asked) => asked.admission.throttle().await,
+            match self.authorized.get() {
+                Some(authorized) => authorized.admission.throttle().await,
                 None => self.api.region.context().access.throttle_anonymous().await,
             }
         }
-        documents::parsed(document).ok()
+        documents::from_xml(document).ok()
     }
 }
 
@@ -129,25 +133,25 @@ impl Call {
 /// # Errors
 /// 400 if the request is malformed, or 403 if no rule allows it.
 pub(super) async fn preflight(call: &Call) -> Result<Response<Body>, S3Error> {
-    let origin = call.said(header::ORIGIN);
-    let method = call.said(header::ACCESS_CONTROL_REQUEST_METHOD);
+    let origin = call.header_value(header::ORIGIN);
+    let method = call.header_value(header::ACCESS_CONTROL_REQUEST_METHOD);
     let (Some(origin), Some(method)) = (origin, method) else {
         let detail = "insufficient information: Origin and Access-Control-Request-Method are needed";
         return Err(error(S3ErrorCode::InvalidRequest, detail));
     };
-    let asked = call
-        .said(header::ACCESS_CONTROL_REQUEST_HEADERS)
+    let requested_headers = call
+        .header_value(header::ACCESS_CONTROL_REQUEST_HEADERS)
         .unwrap_or_default();
-    let headers = asked
+    let headers = requested_headers
         .split(',')
         .map(str::trim)
         .filter(|header| !header.is_empty());
-    let wanted = Wanted {
+    let request = CorsRequest {
         origin,
         method,
         headers: headers.take(limits::HEADERS_MAX + 1).collect(),
     };
-    if wanted.headers.len() > limits::HEADERS_MAX {
+    if request.headers.len() > limits::HEADERS_MAX {
         let detail = format!(
             "Access-Control-Request-Headers lists more than {} headers",
             limits::HEADERS_MAX
@@ -155,15 +159,15 @@ pub(super) async fn preflight(call: &Call) -> Result<Response<Body>, S3Error> {
         return Err(error(S3ErrorCode::InvalidRequest, detail));
     }
     let rules = call.cors_rules().await;
-    let rule = rules.as_ref().and_then(|rules| rule(rules, &wanted));
+    let rule = rules.as_ref().and_then(|rules| find_rule(rules, &request));
     let rule = rule.ok_or_else(|| {
         let detail = "CORSResponse: this CORS request is not allowed by the bucket's CORS rules";
-        other("AccessForbidden", StatusCode::FORBIDDEN, detail)
+        custom_error("AccessForbidden", StatusCode::FORBIDDEN, detail)
     })?;
     let mut response = Response::new(Body::empty());
     let headers = response.headers_mut();
-    tell(rule, &wanted, headers);
-    add(headers, header::ACCESS_CONTROL_ALLOW_HEADERS, asked);
+    add_cors_headers(rule, &request, headers);
+    add(headers, header::ACCESS_CONTROL_ALLOW_HEADERS, requested_headers);
     if let Some(seconds) = rule.max_age_seconds {
         headers.insert(header::ACCESS_CONTROL_MAX_AGE, seconds.into());
     }
@@ -174,7 +178,9 @@ pub(super) async fn preflight(call: &Call) -> Result<Response<Body>, S3Error> {
 pub(super) async fn allow(call: &Call, response: &mut Response<Body>) {
     // A cache must not serve a response without CORS headers to an origin that a rule allows.
     let has_rules = |bucket: Arc<Bucket>| bucket.documents.contains_key("cors");
-    if call.head.method.is_safe() && call.asked.get().is_some() && call.named_bucket().is_some_and(has_rules)
+    if call.head.method.is_safe()
+        && call.authorized.get().is_some()
+        && call.target_bucket().is_some_and(has_rules)
     {
         response
             .headers_mut()
@@ -182,22 +188,22 @@ pub(super) async fn allow(call: &Call, response: &mut Response<Body>) {
     }
     // Most requests have no `Origin`.
     let Some(origin) = call
-        .said(header::ORIGIN)
+        .header_value(header::ORIGIN)
         .filter(|_| call.head.method != Method::OPTIONS)
     else {
         return;
     };
-    let named = call.said(header::ACCESS_CONTROL_REQUEST_METHOD);
-    let wanted = Wanted {
+    let requested_method = call.header_value(header::ACCESS_CONTROL_REQUEST_METHOD);
+    let request = CorsRequest {
         origin,
         // As in S3, honor `Access-Control-Request-Method` here too. Browsers send it only in
         // preflight requests, but other clients send it with the actual request.
-        method: named.unwrap_or(call.head.method.as_str()),
+        method: requested_method.unwrap_or(call.head.method.as_str()),
         headers: Vec::new(),
     };
     let rules = call.cors_rules().await;
-    if let Some(rule) = rules.as_ref().and_then(|rules| rule(rules, &wanted)) {
-        tell(rule, &wanted, response.headers_mut());
+    if let Some(rule) = rules.as_ref().and_then(|rules| find_rule(rules, &request)) {
+        add_cors_headers(rule, &request, response.headers_mut());
     }
 }
 
@@ -206,7 +212,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_rule_fits_origin_method_and_all_headers() {
+    fn rule_must_match_origin_method_and_all_headers() {
         let texts = |texts: &[&str]| texts.iter().map(|text| (*text).to_owned()).collect::<Vec<_>>();
         let rules = CORSConfiguration {
             cors_rules: vec![CORSRule {
@@ -229,13 +235,17 @@ mod tests {
             ("http://a.example.org", "GET", vec![], false),
             ("https://example.org", "GET", vec![], false),
         ] {
-            let wanted = Wanted {
+            let request = CorsRequest {
                 origin,
                 method,
                 headers,
             };
-            assert_eq!(rule(&rules, &wanted).is_some(), expected, "{origin} {method}");
+            assert_eq!(
+                find_rule(&rules, &request).is_some(),
+                expected,
+                "{origin} {method}"
+            );
         }
-        assert!(fits("*", "") && fits("a*a", "aa") && !fits("a*a", "a"));
+        assert!(matches_pattern("*", "") && matches_pattern("a*a", "aa") && !matches_pattern("a*a", "a"));
     }
 }

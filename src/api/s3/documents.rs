@@ -14,7 +14,7 @@ use s3s::xml::{Deserialize, Deserializer, Serialize, Serializer};
 use s3s::{S3Error, S3ErrorCode, S3Response, S3Result};
 
 use crate::api::s3::call::{Call, OpenBucket};
-use crate::api::s3::errors::{error, internal, other};
+use crate::api::s3::errors::{custom_error, error, internal};
 use crate::api::s3::{acl, lifecycle, tags};
 use crate::model::policy::Policy;
 use crate::model::{bucket, limits};
@@ -49,7 +49,7 @@ impl Document {
     }
 
     fn missing(self) -> S3Error {
-        let (code, what) = match self {
+        let (code, label) = match self {
             Self::Cors => ("NoSuchCORSConfiguration", "CORS configuration"),
             Self::Lifecycle => ("NoSuchLifecycleConfiguration", "lifecycle configuration"),
             Self::Ownership => ("OwnershipControlsNotFoundError", "ownership controls"),
@@ -57,22 +57,22 @@ impl Document {
             Self::PublicAccessBlock => ("NoSuchPublicAccessBlockConfiguration", "public access block"),
             Self::Tags => ("NoSuchTagSet", "TagSet"),
         };
-        other(code, StatusCode::NOT_FOUND, format!("the bucket has no {what}"))
+        custom_error(code, StatusCode::NOT_FOUND, format!("the bucket has no {label}"))
     }
 }
 
 /// Parses a stored XML document.
-pub(super) fn parsed<T>(text: &str) -> Result<T, S3Error>
+pub(super) fn from_xml<T>(text: &str) -> Result<T, S3Error>
 where
     T: for<'xml> Deserialize<'xml>,
 {
-    T::deserialize(&mut Deserializer::new(text.as_bytes())).map_err(|wrong| {
-        tracing::error!(error = %wrong, "failed to parse a stored bucket configuration document");
+    T::deserialize(&mut Deserializer::new(text.as_bytes())).map_err(|err| {
+        tracing::error!(error = %err, "failed to parse a stored bucket configuration document");
         internal()
     })
 }
 
-fn written<T: Serialize>(value: &T) -> Result<String, S3Error> {
+fn to_xml<T: Serialize>(value: &T) -> Result<String, S3Error> {
     let mut text = Vec::new();
     let written = value.serialize(&mut Serializer::new(&mut text));
     let text = written.ok().and_then(|()| String::from_utf8(text).ok());
@@ -97,14 +97,14 @@ impl Call {
         let text = settings.documents.get(document.name());
         let text = text.ok_or_else(|| document.missing())?;
         if text.len() > THROTTLED_BYTES_MIN {
-            self.asked().admission.throttle().await;
+            self.authorized().admission.throttle().await;
         }
         Ok(text.clone())
     }
 }
 
 pub(super) async fn cors(call: &Call) -> S3Result<S3Response<GetBucketCorsOutput>> {
-    let stored: CORSConfiguration = parsed(&call.document(Document::Cors).await?)?;
+    let stored: CORSConfiguration = from_xml(&call.document(Document::Cors).await?)?;
     Ok(S3Response::new(GetBucketCorsOutput {
         cors_rules: Some(stored.cors_rules),
     }))
@@ -114,16 +114,16 @@ pub(super) async fn set_cors<T: Default>(
     call: &Call,
     configuration: CORSConfiguration,
 ) -> S3Result<S3Response<T>> {
-    let known = ["GET", "PUT", "POST", "DELETE", "HEAD"];
+    let supported = ["GET", "PUT", "POST", "DELETE", "HEAD"];
     let mut methods = configuration
         .cors_rules
         .iter()
         .flat_map(|rule| &rule.allowed_methods);
-    if let Some(method) = methods.find(|method| !known.contains(&method.as_str())) {
+    if let Some(method) = methods.find(|method| !supported.contains(&method.as_str())) {
         let detail = format!("found unsupported HTTP method in CORS config: {method}");
         return Err(error(S3ErrorCode::InvalidRequest, detail));
     }
-    let text = written(&configuration)?;
+    let text = to_xml(&configuration)?;
     // The limit is inclusive.
     if text.len() > limits::S3_CORS_BYTES_MAX {
         let detail = "the CORS configuration is larger than the limit of 64 KiB";
@@ -134,7 +134,7 @@ pub(super) async fn set_cors<T: Default>(
 }
 
 pub(super) async fn lifecycle(call: &Call) -> S3Result<S3Response<GetBucketLifecycleConfigurationOutput>> {
-    let stored: BucketLifecycleConfiguration = parsed(&call.document(Document::Lifecycle).await?)?;
+    let stored: BucketLifecycleConfiguration = from_xml(&call.document(Document::Lifecycle).await?)?;
     let OpenBucket { settings, .. } = call.bucket().await?;
     let size = settings.documents.get(TRANSITION_SIZE).cloned();
     Ok(S3Response::new(GetBucketLifecycleConfigurationOutput {
@@ -160,27 +160,27 @@ pub(super) async fn set_lifecycle(
         return Err(error(S3ErrorCode::InvalidRequest, detail));
     }
     let mut ids = Vec::new();
-    for (place, rule) in configuration.rules.iter_mut().enumerate() {
-        lifecycle::read(rule.clone())?;
-        let id = rule.id.get_or_insert_with(|| format!("rule-{place}")).clone();
+    for (index, rule) in configuration.rules.iter_mut().enumerate() {
+        lifecycle::parse_rule(rule.clone())?;
+        let id = rule.id.get_or_insert_with(|| format!("rule-{index}")).clone();
         if ids.contains(&id) {
             let detail = format!("rule ID must be unique: found the same ID for more than one rule: {id}");
             return Err(error(S3ErrorCode::InvalidArgument, detail));
         }
         ids.push(id);
     }
-    let known = [
+    let supported = [
         TransitionDefaultMinimumObjectSize::ALL_STORAGE_CLASSES_128K,
         TransitionDefaultMinimumObjectSize::VARIES_BY_STORAGE_CLASS,
     ];
     let size = input.transition_default_minimum_object_size;
-    let size = size.unwrap_or_else(|| TransitionDefaultMinimumObjectSize::from_static(known[0]));
-    if !known.contains(&size.as_str()) {
-        let detail = format!("x-amz-transition-default-minimum-object-size must be one of {known:?}");
+    let size = size.unwrap_or_else(|| TransitionDefaultMinimumObjectSize::from_static(supported[0]));
+    if !supported.contains(&size.as_str()) {
+        let detail = format!("x-amz-transition-default-minimum-object-size must be one of {supported:?}");
         return Err(error(S3ErrorCode::InvalidArgument, detail));
     }
     let documents = [
-        (Document::Lifecycle.name(), written(&configuration)?),
+        (Document::Lifecycle.name(), to_xml(&configuration)?),
         (TRANSITION_SIZE, size.as_str().to_owned()),
     ];
     let documents = documents.map(|(name, text)| (name.to_owned(), Some(text)));
@@ -192,16 +192,15 @@ pub(super) async fn set_lifecycle(
 }
 
 pub(super) async fn tagging(call: &Call) -> S3Result<S3Response<GetBucketTaggingOutput>> {
-    let stored: Tagging = parsed(&call.document(Document::Tags).await?)?;
+    let stored: Tagging = from_xml(&call.document(Document::Tags).await?)?;
     Ok(S3Response::new(GetBucketTaggingOutput {
         tag_set: stored.tag_set,
     }))
 }
 
 pub(super) async fn set_tagging<T: Default>(call: &Call, tagging: Tagging) -> S3Result<S3Response<T>> {
-    tags::checked(tagging.tag_set.clone(), tags::BUCKET_TAGS_MAX)?;
-    call.set_document(Document::Tags, Some(written(&tagging)?))
-        .await?;
+    tags::validate(tagging.tag_set.clone(), tags::BUCKET_TAGS_MAX)?;
+    call.set_document(Document::Tags, Some(to_xml(&tagging)?)).await?;
     Ok(S3Response::new(T::default()))
 }
 
@@ -216,9 +215,9 @@ pub(super) fn read_initial_tags(call: &Call, configuration: &str) -> Result<(), 
     let mut xml = Deserializer::new(&configuration.as_bytes()[start..]);
     let tag_set = xml.named_element("Tags", |xml| xml.list_content::<Tag>("Tag"));
     let tag_set = tag_set.map_err(|_| error(S3ErrorCode::MalformedXML, "the Tags element is malformed"))?;
-    if !tags::checked(tag_set.clone(), tags::BUCKET_TAGS_MAX)?.is_empty() {
+    if !tags::validate(tag_set.clone(), tags::BUCKET_TAGS_MAX)?.is_empty() {
         // The document of a request is checked only once.
-        let _ = call.bucket_tags.set(written(&Tagging { tag_set })?);
+        let _ = call.bucket_tags.set(to_xml(&Tagging { tag_set })?);
     }
     Ok(())
 }
@@ -233,12 +232,16 @@ pub(super) async fn bucket_policy(call: &Call) -> S3Result<S3Response<GetBucketP
 
 pub(super) async fn set_policy<T: Default>(call: &Call, policy: String) -> S3Result<S3Response<T>> {
     let bucket = call.bucket().await?;
-    let read = Policy::of_bucket(&policy, &bucket.name);
-    let read = read.map_err(|wrong| {
-        let detail = format!("invalid bucket policy: {wrong}");
+    let parsed_policy = Policy::for_bucket(&policy, &bucket.name);
+    let parsed_policy = parsed_policy.map_err(|err| {
+        let detail = format!("invalid bucket policy: {err}");
         error(S3ErrorCode::MalformedPolicy, detail)
     })?;
-    if read.is_public() && bucket.settings.has_block(bucket::BLOCK_PUBLIC_POLICY) {
+    if parsed_policy.is_public()
+        && bucket
+            .settings
+            .has_public_access_block(bucket::BLOCK_PUBLIC_POLICY)
+    {
         return Err(acl::blocked("policies"));
     }
     call.set_document(Document::Policy, Some(policy)).await?;
@@ -250,7 +253,7 @@ pub(super) async fn set_policy<T: Default>(call: &Call, policy: String) -> S3Res
 pub(super) async fn policy_status(call: &Call) -> S3Result<S3Response<GetBucketPolicyStatusOutput>> {
     let bucket = call.bucket().await?;
     let policy = call.api.region.context().namespaces.policy(&bucket.name);
-    let is_public = policy.is_some_and(|policy| policy.is_public()) || acl::of_bucket(&bucket).is_public();
+    let is_public = policy.is_some_and(|policy| policy.is_public()) || acl::bucket_acl(&bucket).is_public();
     Ok(S3Response::new(GetBucketPolicyStatusOutput {
         policy_status: Some(PolicyStatus {
             is_public: Some(is_public),
@@ -260,7 +263,7 @@ pub(super) async fn policy_status(call: &Call) -> S3Result<S3Response<GetBucketP
 
 /// Returns the `GetBucketEncryption` error. Atoll does not implement server-side encryption.
 pub(super) fn no_encryption() -> S3Error {
-    other(
+    custom_error(
         "ServerSideEncryptionConfigurationNotFoundError",
         StatusCode::NOT_FOUND,
         "the server side encryption configuration was not found",
@@ -272,14 +275,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_stored_is_read_again() {
+    fn xml_round_trips() {
         let tagging = Tagging {
             tag_set: vec![s3s::dto::Tag {
                 key: Some("a&b".to_owned()),
                 value: Some("<é>".to_owned()),
             }],
         };
-        let text = written(&tagging).unwrap();
-        assert!(parsed::<Tagging>(&text).unwrap() == tagging);
+        let text = to_xml(&tagging).unwrap();
+        assert!(from_xml::<Tagging>(&text).unwrap() == tagging);
     }
 }

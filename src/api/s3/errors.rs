@@ -15,7 +15,7 @@ pub(super) fn error(code: S3ErrorCode, detail: impl Into<String>) -> S3Error {
 }
 
 /// Creates an S3 error with a code that s3s does not define.
-pub(super) fn other(code: &str, status: StatusCode, detail: impl Into<String>) -> S3Error {
+pub(super) fn custom_error(code: &str, status: StatusCode, detail: impl Into<String>) -> S3Error {
     let code = S3ErrorCode::from_bytes(code.as_bytes()).unwrap_or(S3ErrorCode::InvalidRequest);
     let mut error = error(code, detail);
     error.set_status_code(status);
@@ -23,7 +23,7 @@ pub(super) fn other(code: &str, status: StatusCode, detail: impl Into<String>) -
 }
 
 /// Creates a retryable error with a `Retry-After` header.
-fn later(code: S3ErrorCode, detail: String, seconds: u64) -> S3Error {
+fn retry_later(code: S3ErrorCode, detail: String, seconds: u64) -> S3Error {
     let mut error = error(code, detail);
     let mut headers = HeaderMap::new();
     headers.insert(header::RETRY_AFTER, HeaderValue::from(seconds));
@@ -32,16 +32,16 @@ fn later(code: S3ErrorCode, detail: String, seconds: u64) -> S3Error {
 }
 
 /// Converts a region error to an S3 error.
-pub(super) fn of_region(failed: RegionError) -> S3Error {
-    match failed {
+pub(super) fn from_region_error(cause: RegionError) -> S3Error {
+    match cause {
         RegionError::Invalid(detail) => error(S3ErrorCode::InvalidRequest, detail),
         // For S3 requests, the region returns `NotFound` only for buckets.
         RegionError::NotFound(detail) => error(S3ErrorCode::NoSuchBucket, detail),
         RegionError::Conflict(detail) => error(S3ErrorCode::OperationAborted, detail),
-        RegionError::Overloaded(detail) => later(S3ErrorCode::SlowDown, detail, 1),
-        RegionError::Shed(shedding) => later(
+        RegionError::Overloaded(detail) => retry_later(S3ErrorCode::SlowDown, detail, 1),
+        RegionError::Shed(shedding) => retry_later(
             S3ErrorCode::SlowDown,
-            failed.to_string(),
+            cause.to_string(),
             shedding.retry_after_seconds,
         ),
         RegionError::Unavailable { .. }
@@ -49,15 +49,15 @@ pub(super) fn of_region(failed: RegionError) -> S3Error {
         | RegionError::NotHeld(_)
         | RegionError::NotHome(_)
         | RegionError::BucketChanged
-        | RegionError::TimedOut { .. } => later(
+        | RegionError::TimedOut { .. } => retry_later(
             S3ErrorCode::ServiceUnavailable,
-            internal_details(&failed.to_string()),
+            internal_details(&cause.to_string()),
             1,
         ),
-        RegionError::NotAllowed(_) | RegionError::KeyNeeded(_) => {
-            error(S3ErrorCode::AccessDenied, failed.to_string())
+        RegionError::NotAllowed(_) | RegionError::KeyRequired(_) => {
+            error(S3ErrorCode::AccessDenied, cause.to_string())
         }
-        RegionError::QuotaUsedUp(detail) => quota_used_up(detail),
+        RegionError::QuotaExceeded(detail) => quota_exceeded(detail),
         RegionError::Internal(detail) | RegionError::Unreadable(detail) => {
             tracing::error!(detail, "S3 request failed");
             internal()
@@ -66,7 +66,7 @@ pub(super) fn of_region(failed: RegionError) -> S3Error {
 }
 
 /// Converts a problem from the shared HTTP layer to an S3 error.
-pub(super) fn of_problem(problem: &Problem) -> S3Error {
+pub(super) fn from_problem(problem: &Problem) -> S3Error {
     let detail = problem.detail();
     let code = match problem.code() {
         Code::Unauthenticated | Code::Forbidden => S3ErrorCode::AccessDenied,
@@ -78,42 +78,42 @@ pub(super) fn of_problem(problem: &Problem) -> S3Error {
         Code::TooLarge | Code::UriTooLong | Code::HeadersTooLarge => S3ErrorCode::EntityTooLarge,
         Code::Internal => return internal(),
         Code::TooManyRequests | Code::Overloaded => {
-            return later(S3ErrorCode::SlowDown, detail.to_owned(), 1);
+            return retry_later(S3ErrorCode::SlowDown, detail.to_owned(), 1);
         }
         Code::Unavailable | Code::Timeout => S3ErrorCode::ServiceUnavailable,
-        Code::QuotaExceeded => return quota_used_up(detail),
+        Code::QuotaExceeded => return quota_exceeded(detail),
     };
     error(code, detail)
 }
 
 /// Converts an error from reading a request body. The only invalid body is one that ends early.
-pub(super) fn of_body(problem: &Problem) -> S3Error {
+pub(super) fn from_body_error(problem: &Problem) -> S3Error {
     match problem.code() {
         Code::InvalidRequest => error(S3ErrorCode::IncompleteBody, problem.detail()),
-        _ => of_problem(problem),
+        _ => from_problem(problem),
     }
 }
 
 /// The error for a body that does not match `x-amz-content-sha256`.
 pub(super) fn payload_hash_mismatch() -> S3Error {
     let detail = "the provided 'x-amz-content-sha256' header does not match what was computed";
-    other("XAmzContentSHA256Mismatch", StatusCode::BAD_REQUEST, detail)
+    custom_error("XAmzContentSHA256Mismatch", StatusCode::BAD_REQUEST, detail)
 }
 
 /// Converts an invalid bucket name or object key to an S3 error.
-pub(super) fn of_name(failed: &NameError) -> S3Error {
-    let code = match failed {
+pub(super) fn from_name_error(cause: &NameError) -> S3Error {
+    let code = match cause {
         NameError::KeyLength { len: 0, .. } => S3ErrorCode::InvalidRequest,
         NameError::KeyLength { .. } => S3ErrorCode::KeyTooLongError,
         _ => S3ErrorCode::InvalidBucketName,
     };
-    error(code, failed.to_string())
+    error(code, cause.to_string())
 }
 
 /// Creates a quota error. AWS has no equivalent, so this uses Ceph's code, which clients do not
 /// retry.
-fn quota_used_up(detail: impl Into<String>) -> S3Error {
-    other("QuotaExceeded", StatusCode::FORBIDDEN, detail)
+fn quota_exceeded(detail: impl Into<String>) -> S3Error {
+    custom_error("QuotaExceeded", StatusCode::FORBIDDEN, detail)
 }
 
 /// Creates a generic internal error. The cause belongs in the node's log.
@@ -131,8 +131,8 @@ pub(super) fn not_implemented(detail: impl Into<String>) -> S3Error {
 
 /// Serializes an error as an HTTP response.
 pub(super) fn response(error: S3Error) -> Response<Body> {
-    let made = error.to_http_response().map(|response| response.map(Body::new));
-    made.unwrap_or_else(|error| {
+    let result = error.to_http_response().map(|response| response.map(Body::new));
+    result.unwrap_or_else(|error| {
         tracing::error!(%error, "failed to serialize an error as XML");
         let mut response = Response::new(Body::empty());
         *response.status_mut() = StatusCode::INTERNAL_SERVER_ERROR;
@@ -147,14 +147,14 @@ mod tests {
     use crate::context::key_usage::TooManyRequests;
 
     #[test]
-    fn each_error_has_the_code_and_status_that_clients_know() {
-        let shown = |error: S3Error| {
+    fn errors_map_to_standard_codes_and_statuses() {
+        let code_and_status = |error: S3Error| {
             (
                 error.code().as_str().to_owned(),
                 error.status_code().unwrap().as_u16(),
             )
         };
-        for (failed, code, status) in [
+        for (cause, code, status) in [
             (RegionError::NotFound(String::new()), "NoSuchBucket", 404),
             (RegionError::Overloaded(String::new()), "SlowDown", 503),
             (RegionError::unavailable(""), "ServiceUnavailable", 503),
@@ -167,17 +167,20 @@ mod tests {
                 503,
             ),
             (RegionError::NotAllowed(String::new()), "AccessDenied", 403),
-            (RegionError::QuotaUsedUp(String::new()), "QuotaExceeded", 403),
+            (RegionError::QuotaExceeded(String::new()), "QuotaExceeded", 403),
             (RegionError::Internal("secret".to_owned()), "InternalError", 500),
         ] {
-            let error = of_region(failed);
+            let error = from_region_error(cause);
             assert!(!error.message().unwrap().contains("secret"));
-            assert_eq!(shown(error), (code.to_owned(), status));
+            assert_eq!(code_and_status(error), (code.to_owned(), status));
         }
-        let refused = crate::api::access::too_many(TooManyRequests {
+        let rejection = crate::api::access::too_many_requests(TooManyRequests {
             detail: "slower".to_owned(),
             retry_after_seconds: 3,
         });
-        assert_eq!(shown(of_problem(&refused)), ("SlowDown".to_owned(), 503));
+        assert_eq!(
+            code_and_status(from_problem(&rejection)),
+            ("SlowDown".to_owned(), 503)
+        );
     }
 }

@@ -22,8 +22,8 @@ use s3s::{S3Error, S3ErrorCode, S3Result};
 use serde_json::Value;
 
 use crate::api::s3::call::Call;
-use crate::api::s3::errors::{error, of_region};
-use crate::api::s3::headers::{KEPT, header_text};
+use crate::api::s3::errors::{error, from_region_error};
+use crate::api::s3::headers::{STORED_HEADERS, header_text};
 use crate::api::s3::{guard, rewriting, tags};
 use crate::api::server::Connection;
 use crate::context::admissions::Admission;
@@ -91,10 +91,10 @@ pub(super) async fn read(call: &Call) -> S3Result<()> {
         // Parsing only when the size has doubled keeps the work linear for tiny pieces.
         if is_last || start.len() > 2 * parsed_bytes {
             parsed_bytes = start.len();
-            if let Some(fields) = Fields::of(&start) {
-                let written = fields.prepare(call)?;
+            if let Some(fields) = Fields::parse(&start) {
+                let encoded = fields.prepare(call)?;
                 let file = start.split_off(fields.len);
-                call.body.put_back(written.into(), file.freeze());
+                call.body.put_back(encoded.into(), file.freeze());
                 return Ok(());
             }
             if is_last {
@@ -118,12 +118,12 @@ pub(super) fn admit_file(call: &Call) -> S3Result<Admission> {
     let (principal, usage) = match &signer.holder {
         Some((id, holder)) => (Principal::Key(*id), &holder.usage),
         None => (
-            Principal::Stranger,
-            &call.api.region.context().access.strangers_usage,
+            Principal::Anonymous,
+            &call.api.region.context().access.anonymous_usage,
         ),
     };
     call.claim_connection(principal, Some(usage))?;
-    call.api.region.admit(0, Some(usage)).map_err(of_region)
+    call.api.region.admit(0, Some(usage)).map_err(from_region_error)
 }
 
 /// The fields of a form as s3s checks them against its policy: names are in lowercase, the file
@@ -146,7 +146,7 @@ impl FormFields {
             return Ok(());
         };
         let denied = |detail: String| Err(error(S3ErrorCode::AccessDenied, detail));
-        let mut names_bucket = false;
+        let mut has_bucket_condition = false;
         for condition in &policy.conditions {
             match condition {
                 // A browser uses the last type in a list.
@@ -157,12 +157,12 @@ impl FormFields {
                     }
                 }
                 PostPolicyCondition::Eq { field, .. } | PostPolicyCondition::StartsWith { field, .. } => {
-                    names_bucket |= field == "bucket";
+                    has_bucket_condition |= field == "bucket";
                 }
                 PostPolicyCondition::ContentLengthRange { .. } => {}
             }
         }
-        match names_bucket {
+        match has_bucket_condition {
             true => Ok(()),
             false => denied("the POST policy must have a condition on the bucket".to_owned()),
         }
@@ -186,7 +186,7 @@ impl FormFields {
             "content-md5" | "if-match" | "if-none-match" => true,
             // s3s forwards these fields itself, and they may contain any text.
             other if other == "x-amz-tagging" || other.starts_with("x-amz-meta-") => false,
-            other => other.starts_with("x-amz-") || KEPT.contains(name),
+            other => other.starts_with("x-amz-") || STORED_HEADERS.contains(name),
         };
         let mut headers = HeaderMap::new();
         for (field, value) in self.0.iter().filter(|(_, value)| !value.is_empty()) {
@@ -222,27 +222,27 @@ struct Fields<'a> {
 impl<'a> Fields<'a> {
     /// Parses the start of a form. Returns `None` if the fields are incomplete or s3s would reject
     /// them.
-    fn of(form: &'a [u8]) -> Option<Self> {
+    fn parse(form: &'a [u8]) -> Option<Self> {
         let text = &form[..form.len().min(limits::S3_FORM_FIELDS_BYTES_MAX)];
         // The buffer may extend into the file, which can be binary.
         let text = text.utf8_chunks().next()?.valid();
         let first = text.strip_prefix("\r\n").unwrap_or(text).split("\r\n").next()?;
         let delimiter = format!("\r\n{first}\r\n");
-        let mut place = text.find(first)? + first.len() + 2;
+        let mut offset = text.find(first)? + first.len() + 2;
         let mut values = Vec::new();
-        for part in text.get(place..)?.split(&delimiter) {
+        for part in text.get(offset..)?.split(&delimiter) {
             let (head, value) = part.split_once("\r\n\r\n")?;
-            let (name, file_name) = names(head)?;
+            let (name, file_name) = parse_disposition(head)?;
             if name.eq_ignore_ascii_case("file") {
                 return Some(Self {
                     boundary: first,
                     values,
                     file_name,
-                    len: place + head.len() + 4,
+                    len: offset + head.len() + 4,
                 });
             }
             values.push((name.to_ascii_lowercase(), value));
-            place += part.len() + delimiter.len();
+            offset += part.len() + delimiter.len();
         }
         None
     }
@@ -250,7 +250,7 @@ impl<'a> Fields<'a> {
     /// Returns the last value of a field.
     fn value(&self, name: &str) -> Option<&'a str> {
         let mut values = self.values.iter().rev();
-        values.find(|(known, _)| known == name).map(|(_, value)| *value)
+        values.find(|(field, _)| field == name).map(|(_, value)| *value)
     }
 
     /// Applies the checks that s3s omits, and returns the fields in canonical form.
@@ -262,7 +262,7 @@ impl<'a> Fields<'a> {
             let detail = "a form with a policy must also have a signature before the file";
             return Err(error(S3ErrorCode::InvalidArgument, detail));
         }
-        if self.value("policy").is_some_and(is_wrongly_dated) {
+        if self.value("policy").is_some_and(has_invalid_expiration) {
             // Use the same prefix as s3s. `corrections` treats any other message as a policy
             // violation.
             let detail = "failed to parse the policy: expiration must be a time such as 2030-12-31T12:00:00Z";
@@ -279,12 +279,12 @@ impl<'a> Fields<'a> {
         let values = values.map(|(name, value)| (name.clone(), value.replace(FILE_NAME, self.file_name)));
         // A form is parsed only once, so the cell is empty.
         let _ = call.form.set(FormFields(values.collect()));
-        self.written().ok_or_else(malformed)
+        self.encode().ok_or_else(malformed)
     }
 
     /// Encodes everything before the file content unambiguously, with the file name substituted.
     /// Returns `None` if the substitution would inject a boundary.
-    fn written(&self) -> Option<String> {
+    fn encode(&self) -> Option<String> {
         let boundary = self.boundary;
         let (head, delimiter) = (
             "Content-Disposition: form-data; name=",
@@ -302,22 +302,22 @@ impl<'a> Fields<'a> {
 
 /// Returns whether a policy's expiration has a format that S3 rejects. s3s accepts a space in place
 /// of the `T`, but rejects otherwise malformed policies itself.
-fn is_wrongly_dated(policy: &str) -> bool {
+fn has_invalid_expiration(policy: &str) -> bool {
     let policy = STANDARD.decode(policy).unwrap_or_default();
     let policy: Value = serde_json::from_slice(&policy).unwrap_or_default();
-    let until = policy.get("expiration").and_then(Value::as_str);
-    until.is_some_and(|until| !until.contains('T'))
+    let expiration = policy.get("expiration").and_then(Value::as_str);
+    expiration.is_some_and(|expiration| !expiration.contains('T'))
 }
 
 /// Returns the field name and the file's base name from a part's headers.
-fn names(head: &str) -> Option<(&str, &str)> {
+fn parse_disposition(head: &str) -> Option<(&str, &str)> {
     // If the header is repeated, the last one wins.
-    let described = head.rsplit("\r\n").find_map(|line| {
+    let disposition = head.rsplit("\r\n").find_map(|line| {
         let (name, value) = line.split_once(':')?;
-        let is_it = name.eq_ignore_ascii_case("content-disposition");
-        is_it.then(|| value.trim())
+        let is_disposition = name.eq_ignore_ascii_case("content-disposition");
+        is_disposition.then(|| value.trim())
     })?;
-    let mut rest = described.strip_prefix("form-data")?;
+    let mut rest = disposition.strip_prefix("form-data")?;
     let (mut name, mut file) = (None, "");
     while let Some((parameter, value, after)) = next_parameter(rest) {
         if parameter.eq_ignore_ascii_case("name") {
@@ -327,7 +327,7 @@ fn names(head: &str) -> Option<(&str, &str)> {
         }
         rest = after;
     }
-    // `Fields::written` quotes the name, so a quote would make s3s read a different name.
+    // `Fields::encode` quotes the name, so a quote would make s3s read a different name.
     let name = name.filter(|name| !name.contains('"'))?;
     Some((name, file.rsplit(['/', '\\']).next().unwrap_or_default()))
 }
@@ -349,9 +349,9 @@ fn next_parameter(text: &str) -> Option<(&str, &str, &str)> {
 /// 400 if the tags are invalid.
 pub(super) fn object_tags(call: &Call, in_header: Option<&str>) -> Result<Vec<(String, String)>, S3Error> {
     let Some(text) = call.form.get().and_then(|form| form.get("tagging")) else {
-        return tags::in_header(in_header);
+        return tags::from_header(in_header);
     };
-    let readable = rewriting::readable(text);
+    let readable = rewriting::normalize_xml(text);
     let text = readable.as_deref().unwrap_or(text);
     let tagging = Tagging::deserialize(&mut Deserializer::new(text.as_bytes()));
     let tagging = tagging.map_err(|_| {
@@ -359,7 +359,7 @@ pub(super) fn object_tags(call: &Call, in_header: Option<&str>) -> Result<Vec<(S
             "the tagging field must contain a document such as <Tagging><TagSet>…</TagSet></Tagging>";
         error(S3ErrorCode::MalformedXML, detail)
     })?;
-    tags::checked(tagging.tag_set, tags::OBJECT_TAGS_MAX)
+    tags::validate(tagging.tag_set, tags::OBJECT_TAGS_MAX)
 }
 
 #[cfg(test)]
@@ -368,44 +368,48 @@ mod tests {
     use crate::api::s3::client_test::form;
 
     #[test]
-    fn fields_are_read_and_written_anew() {
+    fn fields_round_trip() {
         let hidden = "a\r\nx--x\r\nContent-Disposition: form-data; name=\"tagging\"\r\n\r\nb";
         let text = form(
             &[("Key", "a"), ("empty", ""), ("x-ignore-a", hidden), ("kEy", "b")],
             "file",
         );
-        let fields = Fields::of(text.as_bytes()).unwrap();
+        let fields = Fields::parse(text.as_bytes()).unwrap();
         let values = ["key", "empty", "tagging", "file"].map(|name| fields.value(name));
         assert_eq!(values, [Some("b"), Some(""), None, None]);
         assert_eq!(fields.file_name, "a");
         assert!(text[fields.len..].starts_with("file\r\n--x--"));
-        let written = fields.written().unwrap() + &text[fields.len..];
-        let again = Fields::of(written.as_bytes()).unwrap();
+        let encoded = fields.encode().unwrap() + &text[fields.len..];
+        let again = Fields::parse(encoded.as_bytes()).unwrap();
         assert_eq!(again.values, fields.values);
-        assert!(Fields::of(b"").is_none() && Fields::of(b"--x\r\n\xff").is_none());
+        assert!(Fields::parse(b"").is_none() && Fields::parse(b"--x\r\n\xff").is_none());
     }
 
     #[test]
-    fn the_name_of_a_file_makes_no_fields() {
+    fn file_name_cannot_inject_fields() {
         for (value, expected) in [
             ("a ${filename}", true),
             ("${filename}", false),
             ("b\r\n${filename}", false),
         ] {
             let text = form(&[("key", value)], "").replace("filename=\"a\"", "filename=\"--x\"");
-            let fields = Fields::of(text.as_bytes()).unwrap();
-            assert_eq!(fields.written().is_some(), expected, "{value}");
+            let fields = Fields::parse(text.as_bytes()).unwrap();
+            assert_eq!(fields.encode().is_some(), expected, "{value}");
         }
     }
 
     #[test]
-    fn a_policy_ends_at_a_time_that_s3_can_read() {
+    fn policy_expiration_must_use_s3_format() {
         for (policy, expected) in [
             (r#"{"expiration": "2030-12-31T12:00:00.000Z"}"#, false),
             (r#"{"expiration": "2030-12-31 12:00:00+00:00"}"#, true),
             ("no policy", false),
         ] {
-            assert_eq!(is_wrongly_dated(&STANDARD.encode(policy)), expected, "{policy}");
+            assert_eq!(
+                has_invalid_expiration(&STANDARD.encode(policy)),
+                expected,
+                "{policy}"
+            );
         }
     }
 
@@ -419,20 +423,20 @@ mod tests {
             ("; filename=a", None),
         ] {
             let head = format!("Content-Disposition: form-data{parameters}");
-            assert_eq!(names(&head), expected, "{head}");
+            assert_eq!(parse_disposition(&head), expected, "{head}");
         }
     }
 
     #[test]
-    fn a_file_is_called_as_in_its_folder() {
+    fn file_name_excludes_directories() {
         for (named, expected) in [
             ("; filename=\"C:\\photos\\a b.jpg\"", "a b.jpg"),
             ("; filename=\"photos/a.jpg\"", "a.jpg"),
             ("", ""),
         ] {
             let head = format!("Content-Type: a/b\r\ncontent-disposition: form-data; name=\"file\"{named}");
-            assert_eq!(names(&head), Some(("file", expected)));
+            assert_eq!(parse_disposition(&head), Some(("file", expected)));
         }
-        assert_eq!(names("Content-Type: a/b"), None);
+        assert_eq!(parse_disposition("Content-Type: a/b"), None);
     }
 }

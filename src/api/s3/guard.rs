@@ -15,7 +15,7 @@ use s3s::{S3Error, S3ErrorCode};
 use crate::api::s3::checksums::Algorithm;
 use crate::api::s3::combined;
 use crate::api::s3::errors::{error, not_implemented};
-use crate::api::s3::headers::{format_time, header_text, with_two_digits};
+use crate::api::s3::headers::{format_time, header_text, pad_day};
 use crate::model::limits;
 
 /// Prefix of a Signature Version 4 `Authorization` header. The trailing space matters: s3s accepts
@@ -32,7 +32,7 @@ pub(super) const TOKEN_HEADER: &str = "x-amz-security-token";
 
 /// Presigned URL parameters that describe the signature or body framing, and are not converted to
 /// headers.
-const NO_HEADERS: [&str; 10] = [
+const NON_HEADER_PARAMETERS: [&str; 10] = [
     "x-amz-algorithm",
     HASH_HEADER,
     "x-amz-credential",
@@ -55,21 +55,26 @@ fn headers_in_query(parts: &Parts) -> Vec<(String, String)> {
     // `check` rejects a request that has more.
     let pairs = pairs.take(limits::S3_PARAMETERS_MAX).map(|pair| {
         let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
-        (decoded(name).to_ascii_lowercase(), decoded(value).into_owned())
+        (
+            form_decode(name).to_ascii_lowercase(),
+            form_decode(value).into_owned(),
+        )
     });
     let is_placeholder = |name: &str, value: &str| {
         let algorithm = name.strip_prefix("x-amz-checksum-").and_then(Algorithm::parse);
-        algorithm.is_some_and(|algorithm| combined::sum_of(algorithm, &[]) == value)
+        algorithm.is_some_and(|algorithm| combined::checksum_base64(algorithm, &[]) == value)
     };
-    let are_headers = pairs.filter(|(name, value)| {
-        name.starts_with("x-amz-") && !NO_HEADERS.contains(&name.as_str()) && !is_placeholder(name, value)
+    let headers = pairs.filter(|(name, value)| {
+        name.starts_with("x-amz-")
+            && !NON_HEADER_PARAMETERS.contains(&name.as_str())
+            && !is_placeholder(name, value)
     });
-    are_headers.collect()
+    headers.collect()
 }
 
 /// Converts `x-amz-*` parameters of a presigned URL to headers. Replaces any header of the same
 /// name, which may be unsigned.
-pub(super) fn take_headers(parts: &mut Parts) {
+pub(super) fn promote_query_headers(parts: &mut Parts) {
     for (name, value) in headers_in_query(parts) {
         let Ok(name) = HeaderName::from_bytes(name.as_bytes()) else {
             continue; // `check` rejects the request.
@@ -83,7 +88,7 @@ pub(super) fn take_headers(parts: &mut Parts) {
 
 /// Returns the headers covered by a presigned URL: `X-Amz-SignedHeaders` plus the headers in its
 /// query.
-fn signed_by_address(parts: &Parts) -> Result<String, S3Error> {
+fn signed_by_query(parts: &Parts) -> Result<String, S3Error> {
     let mut signed = parameter(parts, "X-Amz-SignedHeaders")
         .unwrap_or_default()
         .into_owned();
@@ -100,17 +105,17 @@ fn signed_by_address(parts: &Parts) -> Result<String, S3Error> {
 }
 
 /// Returns the decoded value of a query parameter.
-pub(super) fn parameter<'a>(parts: &'a Parts, wanted: &str) -> Option<Cow<'a, str>> {
+pub(super) fn parameter<'a>(parts: &'a Parts, key: &str) -> Option<Cow<'a, str>> {
     let query = parts.uri.query().unwrap_or_default();
     let mut pairs = query
         .split('&')
         .map(|pair| pair.split_once('=').unwrap_or((pair, "")));
-    let (_, value) = pairs.find(|(name, _)| decoded(name) == wanted)?;
-    Some(decoded(value))
+    let (_, value) = pairs.find(|(name, _)| form_decode(name) == key)?;
+    Some(form_decode(value))
 }
 
 /// Decodes form encoding, in which `+` is a space.
-pub(super) fn decoded(text: &str) -> Cow<'_, str> {
+pub(super) fn form_decode(text: &str) -> Cow<'_, str> {
     if !text.contains(['+', '%']) {
         return Cow::Borrowed(text);
     }
@@ -128,30 +133,30 @@ pub(super) fn check(parts: &Parts) -> Result<(), S3Error> {
         let detail = format!("the query has more than {} parameters", limits::S3_PARAMETERS_MAX);
         return Err(error(S3ErrorCode::InvalidArgument, detail));
     }
-    check_letters(&parts.headers)?;
+    check_utf8(&parts.headers)?;
     check_repeated(&parts.headers)?;
-    let shown = parts.headers.get_all(header::AUTHORIZATION);
-    let mut shown = shown.iter().map(HeaderValue::as_bytes);
-    let (shown, other) = (shown.next(), shown.next());
+    let auth_header = parts.headers.get_all(header::AUTHORIZATION);
+    let mut auth_header = auth_header.iter().map(HeaderValue::as_bytes);
+    let (auth_header, other) = (auth_header.next(), auth_header.next());
     let is_presigned = parameter(parts, "X-Amz-Signature").is_some();
-    let is_old = ["Signature", "AWSAccessKeyId"]
+    let is_v2 = ["Signature", "AWSAccessKeyId"]
         .iter()
         .any(|name| parameter(parts, name).is_some());
-    if is_old || shown.is_some_and(|shown| !shown.starts_with(ALGORITHM.as_bytes())) {
+    if is_v2 || auth_header.is_some_and(|auth_header| !auth_header.starts_with(ALGORITHM.as_bytes())) {
         let detail =
             "the authorization mechanism that you have provided is not supported: use AWS4-HMAC-SHA256";
         return Err(error(S3ErrorCode::InvalidRequest, detail));
     }
-    let signed = match shown {
+    let signed = match auth_header {
         Some(_) if is_presigned || other.is_some() => {
             let detail = "only one authorization mechanism is allowed: use either the query string or one \
                  Authorization header";
             return Err(error(S3ErrorCode::InvalidArgument, detail));
         }
-        Some(shown) => signed_by_header(shown)?,
+        Some(auth_header) => signed_by_header(auth_header)?,
         None if is_presigned => {
             check_expiry(parts)?;
-            Some(Cow::Owned(signed_by_address(parts)?))
+            Some(Cow::Owned(signed_by_query(parts)?))
         }
         None => return check_unsigned(parts),
     };
@@ -161,13 +166,13 @@ pub(super) fn check(parts: &Parts) -> Result<(), S3Error> {
 /// Rejects non-UTF-8 values in the headers that identify signatures, forms and chunked bodies. s3s
 /// would skip to the next header of the same name, and could then buffer a form that bypasses
 /// admission control.
-fn check_letters(headers: &HeaderMap) -> Result<(), S3Error> {
-    let unread = headers.iter().find(|(name, value)| {
-        let is_asked_for = matches!(name.as_str(), "content-type" | "content-disposition")
+fn check_utf8(headers: &HeaderMap) -> Result<(), S3Error> {
+    let invalid = headers.iter().find(|(name, value)| {
+        let is_significant = matches!(name.as_str(), "content-type" | "content-disposition")
             || name.as_str().starts_with("x-amz-");
-        is_asked_for && std::str::from_utf8(value.as_bytes()).is_err()
+        is_significant && std::str::from_utf8(value.as_bytes()).is_err()
     });
-    unread.map_or(Ok(()), |(name, _)| {
+    invalid.map_or(Ok(()), |(name, _)| {
         let detail = format!("a header is not UTF-8: {name}");
         Err(error(S3ErrorCode::InvalidArgument, detail))
     })
@@ -208,7 +213,7 @@ pub(super) fn check_subresource(operation: &str, parts: &Parts) -> Result<(), S3
     );
     let query = parts.uri.query().filter(|_| is_fallback);
     let pairs = query.into_iter().flat_map(|query| query.split('&'));
-    let mut names = pairs.map(|pair| decoded(pair.split('=').next().unwrap_or_default()));
+    let mut names = pairs.map(|pair| form_decode(pair.split('=').next().unwrap_or_default()));
     match names
         .find(|name| SUBRESOURCES.split(' ').any(|known| known == name))
         .as_deref()
@@ -230,7 +235,7 @@ pub(super) fn check_subresource(operation: &str, parts: &Parts) -> Result<(), S3
 fn check_unsigned(parts: &Parts) -> Result<(), S3Error> {
     let query = parts.uri.query().unwrap_or_default();
     let mut names = query.split('&').filter_map(|pair| pair.split('=').next());
-    if names.any(|name| decoded(name).starts_with("response-")) {
+    if names.any(|name| form_decode(name).starts_with("response-")) {
         let detail = "response headers cannot be overridden without a signature: sign the request, or \
              remove the response-* parameters";
         return Err(error(S3ErrorCode::InvalidRequest, detail));
@@ -239,8 +244,8 @@ fn check_unsigned(parts: &Parts) -> Result<(), S3Error> {
 }
 
 /// Returns the list of signed headers in an `Authorization` header.
-fn signed_by_header(shown: &[u8]) -> Result<Option<Cow<'_, str>>, S3Error> {
-    let text = std::str::from_utf8(shown).unwrap_or_default();
+fn signed_by_header(auth_header: &[u8]) -> Result<Option<Cow<'_, str>>, S3Error> {
+    let text = std::str::from_utf8(auth_header).unwrap_or_default();
     let mut lists = text.split("SignedHeaders=").skip(1);
     let Some(signed) = lists.next().and_then(|rest| rest.split(',').next()) else {
         return Ok(None);
@@ -288,8 +293,9 @@ fn check_signed(headers: &HeaderMap, signed: &str) -> Result<(), S3Error> {
     // signature.
     let is_signed = |name: &str| signed.split(';').any(|signed| signed == name);
     let names = headers.keys().map(|name| name.as_str());
-    let must_be = |name: &&str| *name == "host" || (name.starts_with("x-amz-") && *name != HASH_HEADER);
-    let missing = names.filter(must_be).find(|name| !is_signed(name));
+    let must_be_signed =
+        |name: &&str| *name == "host" || (name.starts_with("x-amz-") && *name != HASH_HEADER);
+    let missing = names.filter(must_be_signed).find(|name| !is_signed(name));
     let missing = missing.or_else(|| (!is_signed("host")).then_some("host"));
     missing.map_or(Ok(()), |name| {
         let detail = format!("there were headers present in the request which were not signed: {name}");
@@ -304,7 +310,7 @@ pub(super) fn signing_time(headers: &HeaderMap) -> Option<HeaderValue> {
     }
     // The format is `Tue, 22 Dec 2026 07:45:00 GMT`. Some clients write the zone as `-0000`. Any
     // other offset fails signature verification.
-    let date = with_two_digits(header_text(headers, header::DATE)?);
+    let date = pad_day(header_text(headers, header::DATE)?);
     let date = date.get(..25)?;
     let date = Timestamp::parse(TimestampFormat::HttpDate, &format!("{date} GMT")).ok()?;
     let text = format_time(&date, TimestampFormat::DateTime)?.replace(['-', ':'], "");
@@ -317,7 +323,7 @@ pub(super) fn signing_time(headers: &HeaderMap) -> Option<HeaderValue> {
 /// # Errors
 /// 501 for an unsupported feature.
 pub(super) fn check_features(headers: &HeaderMap) -> Result<(), S3Error> {
-    const MISSING: [&str; 5] = [
+    const UNSUPPORTED: [&str; 5] = [
         "x-amz-server-side-encryption",
         "x-amz-copy-source-server-side-encryption",
         "x-amz-object-lock-",
@@ -325,12 +331,16 @@ pub(super) fn check_features(headers: &HeaderMap) -> Result<(), S3Error> {
         "x-amz-write-offset-bytes",
     ];
     // Some clients explicitly disable a feature.
-    let wanted = headers.iter().filter(|(name, value)| {
+    let requested = headers.iter().filter(|(name, value)| {
         !(name.as_str().ends_with("-enabled") && value.as_bytes().eq_ignore_ascii_case(b"false"))
     });
-    let mut names = wanted.map(|(name, _)| name.as_str());
-    let missing = names.find(|name| MISSING.iter().any(|missing| name.starts_with(missing)));
-    if let Some(name) = missing {
+    let mut names = requested.map(|(name, _)| name.as_str());
+    let unsupported = names.find(|name| {
+        UNSUPPORTED
+            .iter()
+            .any(|unsupported| name.starts_with(unsupported))
+    });
+    if let Some(name) = unsupported {
         let detail = format!("a header you provided implies functionality that is not implemented: {name}");
         return Err(not_implemented(detail));
     }
@@ -357,13 +367,13 @@ mod tests {
     use super::*;
 
     /// Returns the error code for a request, or an empty string if it is accepted.
-    fn refused(target: &str, headers: &[(&str, &str)]) -> String {
+    fn rejection_code(target: &str, headers: &[(&str, &str)]) -> String {
         let mut request = Request::builder().uri(target).header("host", "a");
         for (name, value) in headers {
             request = request.header(*name, *value);
         }
         let (mut parts, ()) = request.body(()).unwrap().into_parts();
-        take_headers(&mut parts);
+        promote_query_headers(&mut parts);
         check(&parts).map_or_else(|error| error.code().as_str().to_owned(), |()| String::new())
     }
 
@@ -372,7 +382,7 @@ mod tests {
     }
 
     #[test]
-    fn a_signature_covers_what_changes_the_meaning_of_a_request() {
+    fn significant_headers_must_be_signed() {
         let authorization =
             |signed: &str| format!("AWS4-HMAC-SHA256 Credential=a, SignedHeaders={signed}, Signature=0");
         let copy = ("x-amz-copy-source", "/other/secret");
@@ -387,34 +397,34 @@ mod tests {
         ] {
             let encoded = signed.replace(';', "%3B");
             assert_eq!(
-                refused(&presigned(&encoded, "60"), &[header]),
+                rejection_code(&presigned(&encoded, "60"), &[header]),
                 expected,
                 "{signed}"
             );
-            let shown = authorization(signed);
-            let headers = [("authorization", shown.as_str()), header];
-            assert_eq!(refused("/b/k", &headers), expected, "{signed}");
+            let auth_header = authorization(signed);
+            let headers = [("authorization", auth_header.as_str()), header];
+            assert_eq!(rejection_code("/b/k", &headers), expected, "{signed}");
         }
         assert_eq!(
-            refused("/b/k", &[copy]),
+            rejection_code("/b/k", &[copy]),
             "",
             "anonymous requests need no signed headers"
         );
     }
 
     #[test]
-    fn no_header_counts_for_one_reader_alone() {
-        for (name, is_refused) in [("content-type", true), (HASH_HEADER, true), ("user-agent", false)] {
+    fn non_utf8_significant_headers_are_rejected() {
+        for (name, is_rejected) in [("content-type", true), (HASH_HEADER, true), ("user-agent", false)] {
             let request = Request::builder().uri("/b").header(name, &b"\xff"[..]);
             let request = request.header(name, "multipart/form-data; boundary=x");
             let (parts, ()) = request.body(()).unwrap().into_parts();
-            assert_eq!(check(&parts).is_err(), is_refused, "{name}");
+            assert_eq!(check(&parts).is_err(), is_rejected, "{name}");
         }
     }
 
     #[test]
-    fn an_address_can_hold_headers() {
-        let address = |more: &str| format!("{}&{more}", presigned("host", "60"));
+    fn presigned_url_can_carry_headers() {
+        let url = |more: &str| format!("{}&{more}", presigned("host", "60"));
         let acl = ("x-amz-acl", "public-read");
         for (more, headers, expected) in [
             ("x-amz-meta-a=b&X-Amz-Acl=private", &[][..], ""),
@@ -423,18 +433,18 @@ mod tests {
             ("x-amz-acl=%0A", &[acl], "InvalidArgument"),
             ("x-amz-meta-a%20b=c", &[], "InvalidArgument"),
         ] {
-            assert_eq!(refused(&address(more), headers), expected, "{more}");
+            assert_eq!(rejection_code(&url(more), headers), expected, "{more}");
         }
-        let target = address("x-amz-acl=private&x-amz-checksum-crc32=AAAAAA%3D%3D");
+        let target = url("x-amz-acl=private&x-amz-checksum-crc32=AAAAAA%3D%3D");
         let request = Request::builder().uri(target).header(acl.0, acl.1);
         let (mut parts, ()) = request.body(()).unwrap().into_parts();
-        take_headers(&mut parts);
+        promote_query_headers(&mut parts);
         assert_eq!(parts.headers.len(), 1);
         assert_eq!(parts.headers["x-amz-acl"], "private");
     }
 
     #[test]
-    fn who_signs_nothing_does_not_choose_headers_of_the_answer() {
+    fn unsigned_request_cannot_override_response_headers() {
         let chosen = "response-content-type=text/html";
         for (target, expected) in [
             (format!("/b/k?{chosen}"), "InvalidRequest"),
@@ -442,13 +452,13 @@ mod tests {
             ("/b/k?versionId=response-a".to_owned(), ""),
             (format!("{}&{chosen}", presigned("host", "60")), ""),
         ] {
-            assert_eq!(refused(&target, &[]), expected, "{target}");
+            assert_eq!(rejection_code(&target, &[]), expected, "{target}");
         }
     }
 
     #[test]
-    fn there_is_one_kind_of_signature_and_one_of_them_in_a_request() {
-        let shown = (
+    fn only_a_single_v4_signature_is_accepted() {
+        let auth_header = (
             "authorization",
             "AWS4-HMAC-SHA256 Credential=a, SignedHeaders=host, Signature=0",
         );
@@ -465,8 +475,8 @@ mod tests {
                 )],
                 "InvalidRequest",
             ),
-            (&presigned("host", "60"), vec![shown], "InvalidArgument"),
-            ("/b/k", vec![shown, shown], "InvalidArgument"),
+            (&presigned("host", "60"), vec![auth_header], "InvalidArgument"),
+            ("/b/k", vec![auth_header, auth_header], "InvalidArgument"),
             (&presigned("host", "604800"), vec![], ""),
             (
                 &presigned("host", "604801"),
@@ -479,12 +489,12 @@ mod tests {
                 "AuthorizationQueryParametersError",
             ),
         ] {
-            assert_eq!(refused(target, &headers), expected, "{target}");
+            assert_eq!(rejection_code(target, &headers), expected, "{target}");
         }
     }
 
     #[test]
-    fn a_request_says_in_either_way_when_it_was_signed() {
+    fn signing_time_falls_back_to_date_header() {
         let signing_time = |headers: &[(&'static str, &'static str)]| {
             let headers = headers.iter().map(|&(name, value)| {
                 (
@@ -494,23 +504,29 @@ mod tests {
             });
             super::signing_time(&headers.collect())
         };
-        let (shown, expected) = (
+        let (auth_header, expected) = (
             ("authorization", ALGORITHM),
             HeaderValue::from_static("20261222T074500Z"),
         );
         for zone in ["Tue, 22 Dec 2026 07:45:00 GMT", "Tue, 22 Dec 2026 07:45:00 -0000"] {
-            assert_eq!(signing_time(&[shown, ("date", zone)]), Some(expected.clone()));
+            assert_eq!(
+                signing_time(&[auth_header, ("date", zone)]),
+                Some(expected.clone())
+            );
             assert_eq!(signing_time(&[("date", zone)]), None);
-            assert_eq!(signing_time(&[shown, ("date", zone), (DATE_HEADER, "x")]), None);
+            assert_eq!(
+                signing_time(&[auth_header, ("date", zone), (DATE_HEADER, "x")]),
+                None
+            );
         }
-        let early = signing_time(&[shown, ("date", "Tue, 1 Dec 2026 07:45:00 GMT")]);
+        let early = signing_time(&[auth_header, ("date", "Tue, 1 Dec 2026 07:45:00 GMT")]);
         assert_eq!(early, Some(HeaderValue::from_static("20261201T074500Z")));
-        assert_eq!(signing_time(&[shown, ("date", "yesterday")]), None);
+        assert_eq!(signing_time(&[auth_header, ("date", "yesterday")]), None);
     }
 
     #[test]
-    fn nobody_believes_that_something_is_encrypted_or_archived() {
-        for (name, value, is_taken) in [
+    fn encryption_and_archive_classes_are_rejected() {
+        for (name, value, is_accepted) in [
             ("x-amz-server-side-encryption", "AES256", false),
             ("x-amz-storage-class", "GLACIER", false),
             ("x-amz-storage-class", "STANDARD", true),
@@ -518,9 +534,9 @@ mod tests {
         ] {
             let mut headers = HeaderMap::new();
             headers.insert(name, HeaderValue::from_static(value));
-            let refused = check_features(&headers).err();
-            let code = refused.as_ref().map(S3Error::code);
-            let expected = (!is_taken).then_some(&S3ErrorCode::NotImplemented);
+            let rejection = check_features(&headers).err();
+            let code = rejection.as_ref().map(S3Error::code);
+            let expected = (!is_accepted).then_some(&S3ErrorCode::NotImplemented);
             assert_eq!(code, expected, "{name}: {value}");
         }
     }

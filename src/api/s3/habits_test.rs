@@ -4,9 +4,9 @@ use std::time::SystemTime;
 
 use s3s::dto::{Timestamp, TimestampFormat};
 
-use crate::api::s3::client_test::{Client, UNSIGNED, form, presigned, refused, texts};
+use crate::api::s3::client_test::{Client, UNSIGNED, assert_s3_error, form, presigned, texts};
 use crate::api::s3::headers::http_date;
-use crate::auth::{STRANGER_ID, STRANGER_SECRET};
+use crate::auth::{ANONYMOUS_ID, ANONYMOUS_SECRET};
 use crate::model::limits;
 
 /// SHA-256 hashes of `hello` and of an empty body.
@@ -16,12 +16,12 @@ const HASHES: [&str; 2] = [
 ];
 
 #[tokio::test(start_paused = true)]
-async fn a_date_may_have_one_digit_for_its_day_and_expires_may_be_none() {
+async fn single_digit_days_and_non_date_expires_are_accepted() {
     let client = Client::start().await;
     for expires in ["Fri, 1 Sep 2028 01:01:01 GMT", "0"] {
         let headers = [("expires", expires)];
         let wrong = client.send_signed("PUT /photos/k", &headers, (HASHES[1], "hello"));
-        refused(&wrong.await, 400, "XAmzContentSHA256Mismatch");
+        assert_s3_error(&wrong.await, 400, "XAmzContentSHA256Mismatch");
         let put = client.send_signed("PUT /photos/k", &headers, (HASHES[0], "hello"));
         put.await.expect(200);
         let head = client.call("HEAD /photos/k").await.expect(200);
@@ -29,14 +29,14 @@ async fn a_date_may_have_one_digit_for_its_day_and_expires_may_be_none() {
     }
     let old = [("if-unmodified-since", "Thu, 1 Jan 1970 00:00:00 GMT")];
     let old = client.send("GET /photos/k", &old, "").await;
-    refused(&old, 412, "PreconditionFailed");
+    assert_s3_error(&old, 412, "PreconditionFailed");
     let target = "GET /photos/k?response-expires=Fri%2C%201%20Sep%202028%2001%3A01%3A01%20GMT";
     let got = client.send_signed(target, &[], (UNSIGNED, "")).await.expect(200);
     assert_eq!(got.header("expires"), "Fri, 01 Sep 2028 01:01:01 GMT");
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_checksum_behind_the_body_counts_whatever_expires_says() {
+async fn trailing_checksum_is_verified_despite_invalid_expires() {
     let client = Client::start().await;
     let headers = [
         ("expires", "never"),
@@ -48,7 +48,7 @@ async fn a_checksum_behind_the_body_counts_whatever_expires_says() {
         let body = format!("5\r\nhello\r\n0\r\nx-amz-checksum-crc32:{sum}\r\n\r\n");
         client.send_signed("PUT /photos/k", &headers, (hash, body)).await
     };
-    refused(&put("AAAAAA==").await, 400, "BadDigest");
+    assert_s3_error(&put("AAAAAA==").await, 400, "BadDigest");
     assert_eq!(
         put("NhCmhg==").await.expect(200).header("x-amz-checksum-crc32"),
         "NhCmhg=="
@@ -56,7 +56,7 @@ async fn a_checksum_behind_the_body_counts_whatever_expires_says() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn names_in_a_document_may_have_spaces_and_letters_as_numbers() {
+async fn xml_keys_support_whitespace_character_references_and_cdata() {
     let client = Client::start().await;
     for key in ["%20", "a", "a%26b", "%F0%9F%98%80"] {
         client.put(&format!("PUT /photos/{key}"), "").await;
@@ -66,7 +66,7 @@ async fn names_in_a_document_may_have_spaces_and_letters_as_numbers() {
     let list = format!("<Delete>{}</Delete>", names.concat());
     let target = "POST /photos?delete=";
     let other = client.send_signed(target, &[], (HASHES[0], list.clone())).await;
-    refused(&other, 400, "XAmzContentSHA256Mismatch");
+    assert_s3_error(&other, 400, "XAmzContentSHA256Mismatch");
     let deleted = client
         .send_signed(target, &[], (UNSIGNED, list))
         .await
@@ -78,13 +78,13 @@ async fn names_in_a_document_may_have_spaces_and_letters_as_numbers() {
     let name = "&".repeat(limits::S3_DOCUMENT_BYTES_MAX / 5);
     let list = format!("<Delete><Object><Key><![CDATA[{name}]]></Key></Object></Delete>");
     let long = client.send("POST /photos?delete", &[], list).await;
-    refused(&long, 400, "EntityTooLarge");
+    assert_s3_error(&long, 400, "EntityTooLarge");
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_signed_address_can_hold_metadata() {
+async fn presigned_url_can_carry_metadata() {
     let client = Client::start().await;
-    let (key, name) = ((STRANGER_ID, STRANGER_SECRET), "x-amz-meta-colour");
+    let (key, name) = ((ANONYMOUS_ID, ANONYMOUS_SECRET), "x-amz-meta-colour");
     // The checksum is that of an empty body.
     let target = format!("PUT /photos/k?x-amz-checksum-crc32=AAAAAA%3D%3D&{name}=dark%20blue");
     let put = presigned(key, &target, SystemTime::now(), 60);
@@ -92,11 +92,11 @@ async fn a_signed_address_can_hold_metadata() {
     sent.expect(200);
     assert_eq!(client.call("HEAD /photos/k").await.header(name), "dark blue");
     let other = client.send(&put.replace("dark", "light"), &[], "hello").await;
-    refused(&other, 403, "SignatureDoesNotMatch");
+    assert_s3_error(&other, 403, "SignatureDoesNotMatch");
 }
 
 #[tokio::test(start_paused = true)]
-async fn metadata_can_be_sent_twice_and_must_have_names_of_headers() {
+async fn metadata_may_repeat_and_needs_valid_header_names() {
     let client = Client::start().await;
     let name = "x-amz-meta-test";
     let twice = [(name, "a"), (name, "c")];
@@ -107,11 +107,11 @@ async fn metadata_can_be_sent_twice_and_must_have_names_of_headers() {
     let sent = client
         .send("POST /photos", &headers, form(&fields, "hello"))
         .await;
-    refused(&sent, 400, "InvalidArgument");
+    assert_s3_error(&sent, 400, "InvalidArgument");
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_download_goes_on_only_if_the_object_is_the_same() {
+async fn download_resumes_only_if_the_object_is_unchanged() {
     let client = Client::start().await;
     let put = client.put("PUT /photos/k", "0123456789").await;
     let range = ("range", "bytes=5-");
@@ -132,7 +132,7 @@ async fn a_download_goes_on_only_if_the_object_is_the_same() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn all_answers_say_the_same_time_of_an_object() {
+async fn last_modified_is_consistent_across_operations() {
     let client = Client::start().await;
     client.put("PUT /photos/k", "").await;
     let source = [("x-amz-copy-source", "/photos/k")];
@@ -149,7 +149,7 @@ async fn all_answers_say_the_same_time_of_an_object() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn who_chooses_a_header_gets_it_or_hears_that_it_cannot_be_sent() {
+async fn response_header_override_is_applied_or_rejected() {
     let client = Client::start().await;
     client.put("PUT /photos/k", "").await;
     let get = async |name: &str| {
@@ -158,8 +158,8 @@ async fn who_chooses_a_header_gets_it_or_hears_that_it_cannot_be_sent() {
     };
     let got = get("%C3%A9").await.expect(200);
     assert_eq!(got.headers["content-disposition"].as_bytes(), b"\xe9");
-    refused(&get("%E2%82%AC").await, 400, "InvalidArgument");
-    refused(&get("a%0Ab").await, 400, "InvalidRequest");
+    assert_s3_error(&get("%E2%82%AC").await, 400, "InvalidArgument");
+    assert_s3_error(&get("a%0Ab").await, 400, "InvalidRequest");
 }
 
 #[tokio::test(start_paused = true)]
@@ -194,9 +194,9 @@ async fn a_bucket_can_be_created_with_tags() {
         let tags = "<Tag><Key>team</Key><Value>web</Value></Tag>".repeat(count);
         format!("<CreateBucketConfiguration><Tags>{tags}</Tags></CreateBucketConfiguration>")
     };
-    refused(&client.send("PUT /music", &[], body(2)).await, 400, "InvalidTag");
+    assert_s3_error(&client.send("PUT /music", &[], body(2)).await, 400, "InvalidTag");
     client.put("PUT /music", body(1)).await;
     assert_eq!(texts(&client.call("GET /music?tagging").await, "Value"), ["web"]);
     client.put("PUT /films", body(0)).await;
-    refused(&client.call("GET /films?tagging").await, 404, "NoSuchTagSet");
+    assert_s3_error(&client.call("GET /films?tagging").await, 404, "NoSuchTagSet");
 }

@@ -20,8 +20,8 @@ pub(super) fn header_text(headers: &HeaderMap, name: impl AsHeaderName) -> Optio
 /// Parses `x-amz-copy-source`, or returns `None` if it is missing or invalid. Unlike s3s, decodes
 /// `+` as a space.
 pub(super) fn copy_source(headers: &HeaderMap) -> Option<CopySource> {
-    let named = header_text(headers, "x-amz-copy-source")?;
-    CopySource::parse(&named.replace('+', "%20")).ok()
+    let source = header_text(headers, "x-amz-copy-source")?;
+    CopySource::parse(&source.replace('+', "%20")).ok()
 }
 
 pub(super) fn format_time(at: &Timestamp, format: TimestampFormat) -> Option<String> {
@@ -36,7 +36,7 @@ pub(super) fn http_date(at: &Timestamp) -> Option<String> {
 }
 
 /// Pads the day of a date to two digits, as s3s requires. Java clients send single-digit days.
-pub(super) fn with_two_digits(date: &str) -> Cow<'_, str> {
+pub(super) fn pad_day(date: &str) -> Cow<'_, str> {
     match date.split_once(", ") {
         Some((weekday, rest)) if rest.as_bytes().get(1) == Some(&b' ') => {
             Cow::Owned(format!("{weekday}, 0{rest}"))
@@ -89,7 +89,7 @@ pub(super) fn join_repeated(headers: &mut HeaderMap) {
 }
 
 /// Returns whether `name` is a valid header name.
-pub(super) fn is_header(name: &str) -> bool {
+pub(super) fn is_valid_header_name(name: &str) -> bool {
     HeaderName::from_bytes(name.as_bytes()).is_ok()
 }
 
@@ -97,7 +97,7 @@ pub(super) fn is_header(name: &str) -> bool {
 pub(super) const REDIRECT: &str = "x-amz-website-redirect-location";
 
 /// Request headers that are stored with an object.
-pub(super) static KEPT: [HeaderName; 7] = [
+pub(super) static STORED_HEADERS: [HeaderName; 7] = [
     header::CACHE_CONTROL,
     header::CONTENT_DISPOSITION,
     header::CONTENT_ENCODING,
@@ -108,17 +108,17 @@ pub(super) static KEPT: [HeaderName; 7] = [
 ];
 
 /// Extracts the request headers to store with an object.
-pub(super) fn kept_headers(headers: &HeaderMap) -> Vec<(String, String)> {
-    let given = KEPT.iter().filter_map(|name| {
+pub(super) fn stored_headers(headers: &HeaderMap) -> Vec<(String, String)> {
+    let supplied = STORED_HEADERS.iter().filter_map(|name| {
         let value = std::str::from_utf8(headers.get(name)?.as_bytes()).ok()?;
         Some((name.as_str().to_owned(), value.to_owned()))
     });
-    let given = given.map(|(name, value)| match name == "content-encoding" {
+    let supplied = supplied.map(|(name, value)| match name == "content-encoding" {
         // `aws-chunked` describes the request framing, not the object.
         true => (name, without_framing(&value)),
         false => (name, value),
     });
-    given.filter(|(_, value)| !value.is_empty()).collect()
+    supplied.filter(|(_, value)| !value.is_empty()).collect()
 }
 
 /// Removes `aws-chunked` from a list of encodings, and preserves the spacing of the rest.
@@ -132,11 +132,11 @@ fn without_framing(encodings: &str) -> String {
 ///
 /// # Errors
 /// 400 if the metadata exceeds the S3 size limit, or a name is not valid in a response header.
-pub(super) fn kept_metadata(metadata: Option<Metadata>) -> Result<Vec<(String, String)>, S3Error> {
+pub(super) fn stored_metadata(metadata: Option<Metadata>) -> Result<Vec<(String, String)>, S3Error> {
     let mut metadata: Vec<(String, String)> = metadata.unwrap_or_default().into_iter().collect();
     metadata.sort();
     // Form fields can have arbitrary names.
-    if let Some((name, _)) = metadata.iter().find(|(name, _)| !is_header(name)) {
+    if let Some((name, _)) = metadata.iter().find(|(name, _)| !is_valid_header_name(name)) {
         let detail = format!("invalid metadata name: x-amz-meta-{name} is not a valid header name");
         return Err(error(S3ErrorCode::InvalidArgument, detail));
     }
@@ -172,7 +172,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_sent_twice_counts_as_one_where_it_is_a_list() {
+    fn only_list_headers_are_joined() {
         let mut headers = HeaderMap::new();
         for name in ["x-amz-meta-a", "cache-control", "x-amz-acl"] {
             for value in ["a", "b c"] {
@@ -187,18 +187,18 @@ mod tests {
     }
 
     #[test]
-    fn metadata_have_names_that_headers_can_have() {
+    fn metadata_names_must_be_valid_header_names() {
         let metadata = |name: &str| Some(Metadata::from_iter([(name.to_owned(), String::new())]));
-        assert!(kept_metadata(metadata("original-name")).is_ok());
+        assert!(stored_metadata(metadata("original-name")).is_ok());
         for name in ["original name", "\u{e9}", "a:b"] {
-            let refused = kept_metadata(metadata(name)).unwrap_err();
-            assert_eq!(refused.code(), &S3ErrorCode::InvalidArgument, "{name}");
+            let err = stored_metadata(metadata(name)).unwrap_err();
+            assert_eq!(err.code(), &S3ErrorCode::InvalidArgument, "{name}");
         }
     }
 
     #[test]
-    fn how_a_request_is_framed_is_no_matter_of_the_object() {
-        for (given, kept) in [
+    fn aws_chunked_encoding_is_not_stored() {
+        for (supplied, expected) in [
             ("aws-chunked", None),
             ("gzip,aws-chunked", Some("gzip")),
             ("aws-chunked, aws-chunked", None),
@@ -207,10 +207,14 @@ mod tests {
             ("gzip", Some("gzip")),
         ] {
             let mut headers = HeaderMap::new();
-            headers.insert(header::CONTENT_ENCODING, HeaderValue::from_static(given));
+            headers.insert(header::CONTENT_ENCODING, HeaderValue::from_static(supplied));
             headers.insert(header::ACCEPT, HeaderValue::from_static("*/*"));
-            let found = kept_headers(&headers);
-            assert_eq!(found.first().map(|(_, value)| value.as_str()), kept, "{given}");
+            let found = stored_headers(&headers);
+            assert_eq!(
+                found.first().map(|(_, value)| value.as_str()),
+                expected,
+                "{supplied}"
+            );
         }
     }
 }

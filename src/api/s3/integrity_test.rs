@@ -9,9 +9,9 @@ use bytes::Bytes;
 use futures_util::stream;
 use s3s::crypto::{Checksum as _, Crc32, Sha256};
 
-use crate::api::s3::client_test::{Client, presigned, refused, texts};
-use crate::api::test_client::{Answer, Headers};
-use crate::auth::{STRANGER_ID, STRANGER_SECRET};
+use crate::api::s3::client_test::{Client, assert_s3_error, presigned, texts};
+use crate::api::test_client::{Headers, TestResponse};
+use crate::auth::{ANONYMOUS_ID, ANONYMOUS_SECRET};
 use crate::wire::hex;
 
 /// CRC32 of `hello`.
@@ -26,7 +26,7 @@ fn sha256(text: &str) -> String {
 }
 
 /// Starts an upload with one part, `hello`. Returns the completion target and the part response.
-async fn upload(client: &Client, create: Headers<'_>, part: Headers<'_>) -> (String, Answer) {
+async fn upload(client: &Client, create: Headers<'_>, part: Headers<'_>) -> (String, TestResponse) {
     let created = client.send("POST /photos/k?uploads", create, "").await;
     let id = texts(&created.expect(200), "UploadId")[0].to_owned();
     let target = format!("PUT /photos/k?partNumber=1&uploadId={id}");
@@ -34,7 +34,7 @@ async fn upload(client: &Client, create: Headers<'_>, part: Headers<'_>) -> (Str
     (format!("POST /photos/k?uploadId={id}"), part)
 }
 
-fn complete_body(part: &Answer, checksum: &str) -> String {
+fn complete_body(part: &TestResponse, checksum: &str) -> String {
     let etag = part.header("etag");
     let part = format!("<PartNumber>1</PartNumber><ETag>{etag}</ETag>{checksum}");
     format!("<CompleteMultipartUpload><Part>{part}</Part></CompleteMultipartUpload>")
@@ -57,9 +57,9 @@ async fn a_modified_xml_body_is_rejected_by_every_operation() {
     for target in targets.chain(others.map(str::to_owned)) {
         for body in ["<Forged/>", ""] {
             let response = client.send_signed(&target, &[], (&signed, body)).await;
-            refused(&response, 400, "XAmzContentSHA256Mismatch");
+            assert_s3_error(&response, 400, "XAmzContentSHA256Mismatch");
             let response = client.send(&target, &[("content-md5", WRONG_MD5)], body).await;
-            refused(&response, 400, "BadDigest");
+            assert_s3_error(&response, 400, "BadDigest");
         }
     }
 }
@@ -82,8 +82,8 @@ async fn an_xml_body_in_chunks_is_decoded_and_verified() {
     };
     let sum = STANDARD.encode(Crc32::checksum(document.as_bytes()));
     let unsigned = put("STREAMING-AWS4-HMAC-SHA256-PAYLOAD-TRAILER", &sum).await;
-    refused(&unsigned, 403, "SignatureDoesNotMatch");
-    refused(&put(UNSIGNED_CHUNKS, WRONG_CRC32).await, 400, "BadDigest");
+    assert_s3_error(&unsigned, 403, "SignatureDoesNotMatch");
+    assert_s3_error(&put(UNSIGNED_CHUNKS, WRONG_CRC32).await, 400, "BadDigest");
     let accepted = put(UNSIGNED_CHUNKS, &sum).await;
     assert!(accepted.status.is_success(), "{accepted:?}");
     assert_eq!(texts(&client.call("GET /photos?tagging").await, "Value"), ["1"]);
@@ -125,8 +125,8 @@ async fn a_checksum_in_a_presigned_url_is_verified() {
         "PUT /photos/k?x-amz-checksum-crc32={}",
         HELLO_CRC32.replace('=', "%3D")
     );
-    let target = presigned((STRANGER_ID, STRANGER_SECRET), &target, SystemTime::now(), 3600);
-    refused(&client.send(&target, &[], "other").await, 400, "BadDigest");
+    let target = presigned((ANONYMOUS_ID, ANONYMOUS_SECRET), &target, SystemTime::now(), 3600);
+    assert_s3_error(&client.send(&target, &[], "other").await, 400, "BadDigest");
     client.put(&target, "hello").await;
 }
 
@@ -139,26 +139,29 @@ async fn a_truncated_body_is_reported_as_incomplete() {
     ];
     for body in ["5\r\nhel", "5\r\nhello\r\n"] {
         let put = client.send_signed("PUT /photos/k", &headers, (UNSIGNED_CHUNKS, body));
-        refused(&put.await, 400, "IncompleteBody");
+        assert_s3_error(&put.await, 400, "IncompleteBody");
     }
     for target in ["PUT /photos/k", "PUT /photos?tagging"] {
         let pieces = [Ok(Bytes::from("<a")), Err(std::io::Error::other("reset"))];
         let body = Body::from_stream(stream::iter(pieces));
-        refused(&client.send(target, &[], body).await, 400, "IncompleteBody");
+        assert_s3_error(&client.send(target, &[], body).await, 400, "IncompleteBody");
     }
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_composite_checksum_is_accepted_with_and_without_the_part_count() {
     let client = Client::start().await;
-    let of_part = Sha256::checksum(b"hello");
-    let composite = STANDARD.encode(Sha256::checksum(&of_part));
-    let of_part = format!("<ChecksumSHA256>{}</ChecksumSHA256>", STANDARD.encode(of_part));
+    let part_checksum = Sha256::checksum(b"hello");
+    let composite = STANDARD.encode(Sha256::checksum(&part_checksum));
+    let part_checksum = format!(
+        "<ChecksumSHA256>{}</ChecksumSHA256>",
+        STANDARD.encode(part_checksum)
+    );
     for (suffix, status) in [("", 200), ("-1", 200), ("-2", 400)] {
         let (target, part) = upload(&client, &[("x-amz-checksum-algorithm", "SHA256")], &[]).await;
         let sum = format!("{composite}{suffix}");
         let headers = [("x-amz-checksum-sha256", sum.as_str())];
-        let completed = client.send(&target, &headers, complete_body(&part, &of_part));
+        let completed = client.send(&target, &headers, complete_body(&part, &part_checksum));
         assert_eq!(completed.await.status, status, "{suffix}");
     }
 }
@@ -178,7 +181,7 @@ async fn every_checksum_in_a_completion_is_verified() {
         &[right, ("x-amz-checksum-crc32c", WRONG_CRC32)],
         &[right, ("x-amz-checksum-type", "COMPOSITE")],
     ] {
-        refused(
+        assert_s3_error(
             &client.send(&target, headers, body.clone()).await,
             400,
             "BadDigest",
@@ -186,7 +189,7 @@ async fn every_checksum_in_a_completion_is_verified() {
     }
     client.send(&target, &[right], body.clone()).await.expect(200);
     let retry = client.send(&target, &[("x-amz-checksum-crc32", WRONG_CRC32)], body);
-    refused(&retry.await, 400, "BadDigest");
+    assert_s3_error(&retry.await, 400, "BadDigest");
 }
 
 #[tokio::test(start_paused = true)]
@@ -195,7 +198,7 @@ async fn a_part_keeps_the_checksum_that_the_client_sent() {
     let (target, part) = upload(&client, &[], &[("x-amz-checksum-crc32", HELLO_CRC32)]).await;
     assert_eq!(part.header("x-amz-checksum-crc32"), HELLO_CRC32);
     let body = |sum: &str| complete_body(&part, &format!("<ChecksumCRC32>{sum}</ChecksumCRC32>"));
-    refused(
+    assert_s3_error(
         &client.send(&target, &[], body(WRONG_CRC32)).await,
         400,
         "InvalidPart",
@@ -229,5 +232,5 @@ async fn a_location_that_cannot_be_returned_in_a_header_is_rejected() {
     let client = Client::start().await;
     let body = "<CreateBucketConfiguration><LocationConstraint>a\nb</LocationConstraint></CreateBucketConfiguration>";
     let created = client.send("PUT /music", &[], body).await;
-    refused(&created, 400, "InvalidLocationConstraint");
+    assert_s3_error(&created, 400, "InvalidLocationConstraint");
 }

@@ -9,43 +9,46 @@ use s3s::dto::{
 use s3s::{S3Error, S3ErrorCode};
 
 use crate::api::s3::call::{OpenBucket, time};
-use crate::api::s3::documents::parsed;
+use crate::api::s3::documents::from_xml;
 use crate::api::s3::errors::{error, not_implemented};
 use crate::api::s3::headers::{format_time, http_date};
-use crate::api::s3::listing::PLAIN;
+use crate::api::s3::listing::NAME_ENCODE_SET;
 use crate::api::s3::tags;
 use crate::model::bucket;
 use crate::model::hlc::WallTime;
-use crate::model::lifecycle::{Expiration, OldVersions, Rule, end_of};
+use crate::model::lifecycle::{Expiration, NoncurrentExpiration, Rule, earliest_expiration};
 
 /// Maximum length of a rule ID, as in S3.
 const ID_CHARACTERS_MAX: usize = 255;
 /// Largest lifecycle document for which `x-amz-expiration` is computed. The document is parsed on
 /// every object read and write. This size holds about 20 rules, which take about 20 microseconds.
-const TOLD_BYTES_MAX: usize = 4096;
+const EXPIRATION_HEADER_RULES_BYTES_MAX: usize = 4096;
 const DAY_SECONDS: u64 = 24 * 60 * 60;
 
 /// Parses the enabled rules of a lifecycle document, or returns `None` if it is invalid.
 pub(crate) fn rules(document: &str) -> Option<Vec<Rule>> {
-    let stored: BucketLifecycleConfiguration = parsed(document).ok()?;
+    let stored: BucketLifecycleConfiguration = from_xml(document).ok()?;
     let rules = stored.rules.into_iter();
     let enabled = rules.filter(|rule| rule.status.as_str() == ExpirationStatus::ENABLED);
-    enabled.map(|rule| read(rule).ok()).collect()
+    enabled.map(|rule| parse_rule(rule).ok()).collect()
 }
 
 /// Returns the `x-amz-expiration` value for a current version with the given key, size and tags.
 /// Returns `None` if no rule expires it or the lifecycle document is too large.
-pub(super) fn told(
+pub(super) fn expiration_header(
     bucket: &OpenBucket,
     object: (&str, u64, &[(String, String)]),
     written: WallTime,
 ) -> Option<String> {
     let document = bucket.settings.documents.get(bucket::LIFECYCLE)?;
     // The limit is inclusive.
-    let document = Some(document).filter(|document| document.len() <= TOLD_BYTES_MAX)?;
+    let document = Some(document).filter(|document| document.len() <= EXPIRATION_HEADER_RULES_BYTES_MAX)?;
     let rules = rules(document)?;
-    let (end, rule) = end_of(&rules, object, written)?;
-    let (date, id) = (http_date(&time(end))?, utf8_percent_encode(&rule.id, PLAIN));
+    let (end, rule) = earliest_expiration(&rules, object, written)?;
+    let (date, id) = (
+        http_date(&time(end))?,
+        utf8_percent_encode(&rule.id, NAME_ENCODE_SET),
+    );
     Some(format!("expiry-date=\"{date}\", rule-id=\"{id}\""))
 }
 
@@ -86,7 +89,7 @@ fn check(rule: &LifecycleRule) -> Result<(), S3Error> {
             marker.is_some(),
         ]
     });
-    if when.is_some_and(|when| when.iter().filter(|is_said| **is_said).count() != 1) {
+    if when.is_some_and(|when| when.iter().filter(|is_set| **is_set).count() != 1) {
         let detail = "an Expiration must have exactly one of Days, Date and ExpiredObjectDeleteMarker";
         return Err(malformed(detail));
     }
@@ -108,7 +111,7 @@ fn check(rule: &LifecycleRule) -> Result<(), S3Error> {
 ///
 /// # Errors
 /// 400 for a rule that S3 would reject, or 501 for storage class transitions.
-pub(super) fn read(rule: LifecycleRule) -> Result<Rule, S3Error> {
+pub(super) fn parse_rule(rule: LifecycleRule) -> Result<Rule, S3Error> {
     check(&rule)?;
     let id = rule.id.unwrap_or_default();
     if id.chars().count() > ID_CHARACTERS_MAX {
@@ -134,8 +137,8 @@ pub(super) fn read(rule: LifecycleRule) -> Result<Rule, S3Error> {
     let old_versions = rule.noncurrent_version_expiration.as_ref().map(old_versions);
     let uploads = rule.abort_incomplete_multipart_upload;
     let upload_days = uploads.map(|uploads| {
-        let named = "'DaysAfterInitiation' for AbortIncompleteMultipartUpload";
-        days(uploads.days_after_initiation, named)
+        let label = "'DaysAfterInitiation' for AbortIncompleteMultipartUpload";
+        days(uploads.days_after_initiation, label)
     });
     // Legacy rules put the prefix outside the filter, and some clients also send an empty prefix
     // there.
@@ -148,16 +151,17 @@ pub(super) fn read(rule: LifecycleRule) -> Result<Rule, S3Error> {
     let rule = Rule {
         id,
         prefix,
-        tags: tags::checked(tags.collect(), tags::OBJECT_TAGS_MAX)?,
+        tags: tags::validate(tags.collect(), tags::OBJECT_TAGS_MAX)?,
         larger_than: size(filter.object_size_greater_than.or(and.object_size_greater_than))?,
         smaller_than: size(filter.object_size_less_than.or(and.object_size_less_than))?,
-        ends_markers: expiration.expired_object_delete_marker == Some(true),
-        expiration: expires(&expiration)?,
-        old_versions: old_versions.transpose()?,
+        expires_delete_markers: expiration.expired_object_delete_marker == Some(true),
+        expiration: parse_expiration(&expiration)?,
+        noncurrent_expiration: old_versions.transpose()?,
         upload_days: upload_days.transpose()?,
     };
-    let is_for_some = !rule.tags.is_empty() || rule.larger_than.is_some() || rule.smaller_than.is_some();
-    if rule.upload_days.is_some() && is_for_some {
+    let has_tag_or_size_filter =
+        !rule.tags.is_empty() || rule.larger_than.is_some() || rule.smaller_than.is_some();
+    if rule.upload_days.is_some() && has_tag_or_size_filter {
         // An incomplete upload has no tags or size to match.
         let detail = "AbortIncompleteMultipartUpload cannot be specified with tags or object sizes";
         return Err(error(S3ErrorCode::InvalidRequest, detail));
@@ -166,29 +170,29 @@ pub(super) fn read(rule: LifecycleRule) -> Result<Rule, S3Error> {
 }
 
 /// Validates that a number of days is positive.
-fn days(days: Option<i32>, named: &str) -> Result<u32, S3Error> {
+fn days(days: Option<i32>, label: &str) -> Result<u32, S3Error> {
     let days = days.and_then(|days| u32::try_from(days).ok());
     let days = days.filter(|days| *days > 0);
-    days.ok_or_else(|| invalid(format!("{named} action must be a positive integer")))
+    days.ok_or_else(|| invalid(format!("{label} action must be a positive integer")))
 }
 
-fn expires(expiration: &LifecycleExpiration) -> Result<Option<Expiration>, S3Error> {
+fn parse_expiration(expiration: &LifecycleExpiration) -> Result<Option<Expiration>, S3Error> {
     Ok(match (&expiration.date, expiration.days) {
         (Some(date), _) => Some(Expiration::Date(midnight(date)?)),
         (None, None) => None,
-        (None, given) => Some(Expiration::Days(days(given, "'Days' for Expiration")?)),
+        (None, value) => Some(Expiration::Days(days(value, "'Days' for Expiration")?)),
     })
 }
 
-fn old_versions(rule: &NoncurrentVersionExpiration) -> Result<OldVersions, S3Error> {
-    let kept = usize::try_from(rule.newer_noncurrent_versions.unwrap_or(0));
-    let kept = kept.map_err(|_| invalid("'NewerNoncurrentVersions' must not be negative"))?;
+fn old_versions(rule: &NoncurrentVersionExpiration) -> Result<NoncurrentExpiration, S3Error> {
+    let retained = usize::try_from(rule.newer_noncurrent_versions.unwrap_or(0));
+    let retained = retained.map_err(|_| invalid("'NewerNoncurrentVersions' must not be negative"))?;
     let days = match rule.noncurrent_days {
         // Expire by version count alone.
-        None if kept > 0 => 0,
-        given => days(given, "'NoncurrentDays' for NoncurrentVersionExpiration")?,
+        None if retained > 0 => 0,
+        value => days(value, "'NoncurrentDays' for NoncurrentVersionExpiration")?,
     };
-    Ok(OldVersions { days, kept })
+    Ok(NoncurrentExpiration { days, retained })
 }
 
 /// Converts a lifecycle date, which S3 requires to be at midnight UTC.

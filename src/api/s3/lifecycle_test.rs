@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use super::*;
-use crate::api::s3::client_test::{Client, send, start_beside_another_region, texts};
+use crate::api::s3::client_test::{Client, send, start_with_peer_region, texts};
 use crate::model::bucket::{BucketChange, LIFECYCLE, Versioning};
 use crate::model::namespace::NamespaceChange;
 use crate::model::request::{Action, Request};
@@ -26,10 +26,10 @@ impl Client {
     }
 
     /// Runs the hourly lifecycle pass as if `days` days had passed since the node started.
-    async fn look_after(&self, days: u64) {
+    async fn run_lifecycle_after(&self, days: u64) {
         // Initial time of the test clock.
-        let begun = WallTime::from_millis(1_750_000_000_000);
-        let now = begun.plus(Duration::from_secs(days * 24 * 60 * 60));
+        let start_time = WallTime::from_millis(1_750_000_000_000);
+        let now = start_time.plus(Duration::from_secs(days * 24 * 60 * 60));
         self.objects().expire_all(rules, now).await;
     }
 
@@ -41,7 +41,7 @@ impl Client {
 }
 
 #[test]
-fn a_rule_is_read_as_it_is_meant() {
+fn parses_valid_rules() {
     let expires = "<Expiration><Days>3</Days></Expiration>";
     let read = |rule: &str| rules(&document(&[rule])).unwrap().pop();
     let simple = Rule {
@@ -78,16 +78,16 @@ fn a_rule_is_read_as_it_is_meant() {
     assert_eq!(date, Some(Expiration::Date(midnight)));
     let versions = |rule: &str| {
         let rule = format!("<NoncurrentVersionExpiration>{rule}</NoncurrentVersionExpiration>");
-        let versions = read(&rule).unwrap().old_versions;
-        versions.map(|versions| (versions.days, versions.kept))
+        let versions = read(&rule).unwrap().noncurrent_expiration;
+        versions.map(|versions| (versions.days, versions.retained))
     };
-    let (days, kept) = (
+    let (days, retained) = (
         "<NoncurrentDays>2</NoncurrentDays>",
         "<NewerNoncurrentVersions>4</NewerNoncurrentVersions>",
     );
     assert_eq!(versions(days), Some((2, 0)));
-    assert_eq!(versions(kept), Some((0, 4)));
-    assert_eq!(versions(&format!("{days}{kept}")), Some((2, 4)));
+    assert_eq!(versions(retained), Some((0, 4)));
+    assert_eq!(versions(&format!("{days}{retained}")), Some((2, 4)));
 
     let disabled = document(&[expires]).replace("Enabled", "Disabled");
     assert_eq!(rules(&disabled), Some(Vec::new()));
@@ -95,16 +95,16 @@ fn a_rule_is_read_as_it_is_meant() {
 }
 
 #[test]
-fn a_rule_is_refused_that_would_not_do_what_it_says() {
-    let refused = |document: &str| {
-        let configuration: BucketLifecycleConfiguration = parsed(document).unwrap();
-        let found = read(configuration.rules[0].clone());
+fn rejects_invalid_and_unsupported_rules() {
+    let error_code = |document: &str| {
+        let configuration: BucketLifecycleConfiguration = from_xml(document).unwrap();
+        let found = parse_rule(configuration.rules[0].clone());
         found.map_or_else(|error| error.code().as_str().to_owned(), |_| String::new())
     };
     let all = "<Expiration><Days>1</Days></Expiration>";
     let uploads = "<AbortIncompleteMultipartUpload><DaysAfterInitiation>1</DaysAfterInitiation></AbortIncompleteMultipartUpload>";
     let larger = "<ObjectSizeGreaterThan>5</ObjectSizeGreaterThan>";
-    for (says, code) in [
+    for (rule, code) in [
         (all, ""),
         (uploads, ""),
         ("", "InvalidRequest"),
@@ -154,24 +154,24 @@ fn a_rule_is_refused_that_would_not_do_what_it_says() {
         ),
         ("<Transition><Days>1</Days></Transition>", "NotImplemented"),
     ] {
-        let document = document(&[says]);
-        assert_eq!(refused(&document), code, "{says}");
-        assert_eq!(rules(&document).is_some(), code.is_empty(), "{says}");
+        let document = document(&[rule]);
+        assert_eq!(error_code(&document), code, "{rule}");
+        assert_eq!(rules(&document).is_some(), code.is_empty(), "{rule}");
     }
     let simple = document(&[all]);
-    assert_eq!(refused(&simple.replace("Enabled", "enabled")), "MalformedXML");
+    assert_eq!(error_code(&simple.replace("Enabled", "enabled")), "MalformedXML");
     let without_filter = simple.replace("<Filter/>", "");
     assert_eq!(
-        refused(&without_filter),
+        error_code(&without_filter),
         "MalformedXML",
         "a rule without a filter would empty the bucket"
     );
     let long = format!("<ID>{}", "a".repeat(256));
-    assert_eq!(refused(&simple.replace("<ID>0", &long)), "InvalidArgument");
+    assert_eq!(error_code(&simple.replace("<ID>0", &long)), "InvalidArgument");
 }
 
 #[tokio::test(start_paused = true)]
-async fn objects_end_by_the_rules_of_their_bucket() {
+async fn objects_expire_according_to_bucket_rules() {
     let client = Client::start().await;
     let tagged = [("x-amz-tagging", "keep=no")];
     for key in ["tmp/a", "b", "c"] {
@@ -179,7 +179,7 @@ async fn objects_end_by_the_rules_of_their_bucket() {
         let target = format!("PUT /photos/{key}");
         client.send(&target, headers, "hello").await.expect(200);
     }
-    client.look_after(99).await;
+    client.run_lifecycle_after(99).await;
     assert_eq!(client.listed("list-type=2", "Key").await, ["b", "c", "tmp/a"]);
     client
         .set_rules(&[
@@ -187,20 +187,24 @@ async fn objects_end_by_the_rules_of_their_bucket() {
             "<Filter><Tag><Key>keep</Key><Value>no</Value></Tag></Filter><Expiration><Days>5</Days></Expiration>",
         ])
         .await;
-    for (days, left) in [
+    for (days, remaining) in [
         (3, &["b", "c", "tmp/a"][..]),
         (4, &["b", "c"]),
         (5, &["b", "c"]),
         (6, &["b"]),
         (99, &["b"]),
     ] {
-        client.look_after(days).await;
-        assert_eq!(client.listed("list-type=2", "Key").await, left, "{days} days");
+        client.run_lifecycle_after(days).await;
+        assert_eq!(
+            client.listed("list-type=2", "Key").await,
+            remaining,
+            "{days} days"
+        );
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_hidden_object_goes_with_all_its_versions_in_the_end() {
+async fn expired_object_eventually_loses_all_versions() {
     let client = Client::start().await;
     client.set_versioning("Enabled").await;
     for text in ["one", "two"] {
@@ -209,22 +213,22 @@ async fn a_hidden_object_goes_with_all_its_versions_in_the_end() {
     let rule = "<Filter/><Expiration><Days>1</Days></Expiration>\
         <NoncurrentVersionExpiration><NoncurrentDays>1</NoncurrentDays></NoncurrentVersionExpiration>";
     client.set_rules(&[rule]).await;
-    client.look_after(1).await;
+    client.run_lifecycle_after(1).await;
     assert_eq!(client.call("GET /photos/k").await.expect(200).body, "two");
-    client.look_after(2).await;
+    client.run_lifecycle_after(2).await;
     assert_eq!(client.call("GET /photos/k").await.status, 404);
     assert!(!client.listed("versions", "VersionId").await.is_empty());
     // The first pass removes noncurrent versions and the second removes the delete marker.
     for _ in 0..2 {
-        client.look_after(2).await;
+        client.run_lifecycle_after(2).await;
     }
     assert!(client.listed("versions", "VersionId").await.is_empty());
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_delete_marker_stays_while_another_region_may_bring_what_it_hides() {
-    let server = start_beside_another_region().await;
-    let ask = async |target: &str, body: String| send(&server.node, target, &[], body).await;
+async fn delete_marker_is_kept_while_older_versions_may_arrive() {
+    let server = start_with_peer_region().await;
+    let send_s3 = async |target: &str, body: String| send(&server.node, target, &[], body).await;
     let rule =
         "<Filter/><Expiration><ExpiredObjectDeleteMarker>true</ExpiredObjectDeleteMarker></Expiration>";
     // Forced, because the other region cannot confirm the settings.
@@ -237,22 +241,22 @@ async fn a_delete_marker_stays_while_another_region_may_bring_what_it_hides() {
         ..NamespaceChange::default()
     };
     let request = Request::new("photos".parse().unwrap(), Action::Configure(change, None));
-    server.node.region().ask(&request).await.unwrap();
-    ask("DELETE /photos/k", String::new()).await.expect(204);
+    server.node.region().execute_direct(&request).await.unwrap();
+    send_s3("DELETE /photos/k", String::new()).await.expect(204);
     let objects = server.node.surface().0.objects.clone();
-    let is_there_after_a_look = async || {
+    let survives_lifecycle_pass = async || {
         let now = server.node.context().clock.now();
         objects.expire_all(rules, now).await;
-        let listed = ask("GET /photos?versions", String::new()).await.expect(200);
+        let listed = send_s3("GET /photos?versions", String::new()).await.expect(200);
         !texts(&listed, "VersionId").is_empty()
     };
-    assert!(is_there_after_a_look().await);
-    server.hear(u64::MAX);
-    assert!(!is_there_after_a_look().await);
+    assert!(survives_lifecycle_pass().await);
+    server.advance_peer_watermark(u64::MAX);
+    assert!(!survives_lifecycle_pass().await);
 }
 
 #[tokio::test(start_paused = true)]
-async fn clients_are_told_when_an_object_ends() {
+async fn responses_include_the_expiration_header() {
     let client = Client::start().await;
     client
         .set_rules(&[
@@ -262,7 +266,7 @@ async fn clients_are_told_when_an_object_ends() {
         .await;
     let end = r#"expiry-date="Thu, 19 Jun 2025 00:00:00 GMT", rule-id="0""#;
     let last = r#"expiry-date="Fri, 31 Dec 9999 23:59:59 GMT", rule-id="1""#;
-    for (key, told) in [("tmp/a", end), ("kept/a", last), ("b", "")] {
+    for (key, expected) in [("tmp/a", end), ("kept/a", last), ("b", "")] {
         let put = client.put(&format!("PUT /photos/{key}"), "hello").await;
         let head = client.call(&format!("HEAD /photos/{key}")).await.expect(200);
         let got = client.call(&format!("GET /photos/{key}")).await.expect(200);
@@ -276,31 +280,31 @@ async fn clients_are_told_when_an_object_ends() {
         let parts = format!("<CompleteMultipartUpload><Part>{part}</Part></CompleteMultipartUpload>");
         let completed = client.put(&format!("POST {upload}"), parts.clone()).await;
         let retried = client.put(&format!("POST {upload}"), parts).await;
-        for answer in [put, head, got, copied, completed, retried] {
-            assert_eq!(answer.header("x-amz-expiration"), told, "{answer:?}");
+        for response in [put, head, got, copied, completed, retried] {
+            assert_eq!(response.header("x-amz-expiration"), expected, "{response:?}");
         }
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn uploads_of_a_bucket_that_was_deleted_go_too() {
+async fn uploads_in_a_deleted_bucket_are_removed() {
     let client = Client::start().await;
     client.call("POST /photos/k?uploads").await.expect(200);
     client.call("DELETE /photos").await.expect(204);
-    client.look_after(8).await;
+    client.run_lifecycle_after(8).await;
     client.call("PUT /photos").await.expect(200);
     assert!(client.listed("uploads", "UploadId").await.is_empty());
 }
 
 #[tokio::test(start_paused = true)]
-async fn uploads_that_nobody_finishes_go_with_their_parts() {
+async fn abandoned_uploads_expire_with_their_parts() {
     let client = Client::start().await;
-    let begun = client.call("POST /photos/k?uploads").await.expect(200);
-    let target = format!("/photos/k?uploadId={}", texts(&begun, "UploadId")[0]);
+    let created = client.call("POST /photos/k?uploads").await.expect(200);
+    let target = format!("/photos/k?uploadId={}", texts(&created, "UploadId")[0]);
     client.put(&format!("PUT {target}&partNumber=1"), "a").await;
-    client.look_after(7).await;
+    client.run_lifecycle_after(7).await;
     assert_eq!(client.listed("uploads", "UploadId").await.len(), 1);
-    client.look_after(8).await;
+    client.run_lifecycle_after(8).await;
     assert!(client.listed("uploads", "UploadId").await.is_empty());
     assert_eq!(client.call(&format!("GET {target}")).await.status, 404);
 }

@@ -17,17 +17,17 @@ use s3s::{S3Error, S3ErrorCode, S3Response, S3Result};
 use crate::api::s3::buckets::owner;
 use crate::api::s3::call::{Call, OpenBucket, time};
 use crate::api::s3::corrections::XmlBody;
-use crate::api::s3::errors::{error, internal, of_region};
+use crate::api::s3::errors::{error, from_region_error, internal};
 use crate::context::errors::RegionError;
-use crate::context::views::{Answer, ListedObject, ObjectPage};
-use crate::model::bucket::{Listed, ObjectListing, ObjectPlace, ObjectQuery};
+use crate::context::views::{ListedObject, ObjectPage, QueryResult};
+use crate::model::bucket::{ObjectListing, ObjectListingKind, ObjectPosition, ObjectQuery};
 use crate::model::limits;
 use crate::model::object::ObjectSummary;
 
 const XMLNS: &str = "http://s3.amazonaws.com/doc/2006-03-01/";
 
 /// Characters to percent-encode in names: everything except unreserved characters and `/`.
-pub(super) const PLAIN: &AsciiSet = &NON_ALPHANUMERIC
+pub(super) const NAME_ENCODE_SET: &AsciiSet = &NON_ALPHANUMERIC
     .remove(b'-')
     .remove(b'_')
     .remove(b'.')
@@ -36,12 +36,12 @@ pub(super) const PLAIN: &AsciiSet = &NON_ALPHANUMERIC
 
 /// Encodes names in a listing according to `encoding-type`.
 #[derive(Clone, Copy)]
-pub(super) struct Names {
+pub(super) struct NameEncoder {
     /// Whether to percent-encode names. Keys can contain characters that XML does not allow.
     is_encoded: bool,
 }
 
-impl Names {
+impl NameEncoder {
     /// Creates an encoder for the requested encoding type.
     ///
     /// # Errors
@@ -57,16 +57,16 @@ impl Names {
         }
     }
 
-    pub(super) fn show(self, name: &str) -> String {
+    pub(super) fn encode(self, name: &str) -> String {
         match self.is_encoded {
-            true => utf8_percent_encode(name, PLAIN).to_string(),
+            true => utf8_percent_encode(name, NAME_ENCODE_SET).to_string(),
             false => name.to_owned(),
         }
     }
 
     /// Encodes an optional name. An empty name is treated as absent.
-    pub(super) fn said(self, name: Option<&str>) -> Option<String> {
-        name.filter(|name| !name.is_empty()).map(|name| self.show(name))
+    pub(super) fn encode_optional(self, name: Option<&str>) -> Option<String> {
+        name.filter(|name| !name.is_empty()).map(|name| self.encode(name))
     }
 
     pub(super) fn encoding(self) -> Option<EncodingType> {
@@ -76,11 +76,11 @@ impl Names {
 }
 
 /// Parameters for one page of a listing.
-pub(super) struct Page<'a> {
-    pub(super) what: Listed,
+pub(super) struct PageParams<'a> {
+    pub(super) kind: ObjectListingKind,
     pub(super) prefix: Option<&'a str>,
     pub(super) delimiter: Option<&'a str>,
-    pub(super) after: Option<ObjectPlace>,
+    pub(super) after: Option<ObjectPosition>,
     /// Maximum number of entries.
     pub(super) limit: usize,
 }
@@ -89,27 +89,31 @@ pub(super) struct Page<'a> {
 ///
 /// # Errors
 /// 400 if the size is negative.
-pub(super) fn limit(most: Option<i32>) -> Result<usize, S3Error> {
-    let Some(most) = most else {
+pub(super) fn limit(requested: Option<i32>) -> Result<usize, S3Error> {
+    let Some(requested) = requested else {
         return Ok(limits::OBJECT_LISTING_MAX);
     };
-    let wrong = |_| {
+    let invalid = |_| {
         let detail = "the number of entries must be an integer between 0 and 2147483647";
         error(S3ErrorCode::InvalidArgument, detail)
     };
-    Ok(usize::try_from(most)
-        .map_err(wrong)?
+    Ok(usize::try_from(requested)
+        .map_err(invalid)?
         .min(limits::OBJECT_LISTING_MAX))
 }
 
 /// Fetches one page of a listing.
-pub(super) async fn read(call: &Call, bucket: &OpenBucket, page: Page<'_>) -> Result<ObjectPage, S3Error> {
+pub(super) async fn read(
+    call: &Call,
+    bucket: &OpenBucket,
+    page: PageParams<'_>,
+) -> Result<ObjectPage, S3Error> {
     if page.limit == 0 {
         return Ok(ObjectPage::default());
     }
     let listing = ObjectListing {
         bucket: bucket.name.clone(),
-        what: page.what,
+        kind: page.kind,
         prefix: page.prefix.unwrap_or_default().to_owned(),
         delimiter: page.delimiter.unwrap_or_default().to_owned(),
         after: page.after,
@@ -121,38 +125,38 @@ pub(super) async fn read(call: &Call, bucket: &OpenBucket, page: Page<'_>) -> Re
         return Err(error(S3ErrorCode::InvalidArgument, detail));
     }
     match call.query(bucket, query).await? {
-        Answer::Objects(page) => Ok(page),
-        _ => Err(of_region(RegionError::unexpected())),
+        QueryResult::Objects(page) => Ok(page),
+        _ => Err(from_region_error(RegionError::unexpected())),
     }
 }
 
 /// Returns the marker for the next page of versions or uploads. Includes the last entry's ID even
 /// if its key has no more entries, because clients expect both markers.
-pub(super) fn next_place(page: &ObjectPage) -> Option<ObjectPlace> {
+pub(super) fn next_cursor(page: &ObjectPage) -> Option<ObjectPosition> {
     let next = page.next.as_ref()?;
-    let last = page.entries.last().map(|last| &last.place);
+    let last = page.entries.last().map(|last| &last.position);
     let last = last.filter(|last| last.name == next.name);
     Some(last.unwrap_or(next).clone())
 }
 
 /// Response contents shared by `ListObjects` and `ListObjectsV2`.
-struct Shown {
+struct RenderedPage {
     contents: Vec<Object>,
     common_prefixes: Vec<CommonPrefix>,
-    next: Option<ObjectPlace>,
+    next: Option<ObjectPosition>,
 }
 
-fn shown(page: ObjectPage, names: Names, owner: Option<&Owner>) -> Shown {
-    let mut shown = Shown {
+fn render_page(page: ObjectPage, encoder: NameEncoder, owner: Option<&Owner>) -> RenderedPage {
+    let mut rendered = RenderedPage {
         contents: Vec::new(),
         common_prefixes: Vec::new(),
         next: page.next,
     };
     for entry in page.entries {
-        let name = Some(names.show(&entry.place.name));
-        match entry.shown {
-            ListedObject::CommonPrefix => shown.common_prefixes.push(CommonPrefix { prefix: name }),
-            ListedObject::Version { summary, .. } => shown.contents.push(Object {
+        let name = Some(encoder.encode(&entry.position.name));
+        match entry.item {
+            ListedObject::CommonPrefix => rendered.common_prefixes.push(CommonPrefix { prefix: name }),
+            ListedObject::Version { summary, .. } => rendered.contents.push(Object {
                 key: name,
                 e_tag: Some(ETag::Strong(summary.etag)),
                 last_modified: Some(time(summary.version.hlc.wall())),
@@ -164,71 +168,77 @@ fn shown(page: ObjectPage, names: Names, owner: Option<&Owner>) -> Shown {
             ListedObject::Upload { .. } => {}
         }
     }
-    shown
+    rendered
 }
 
 pub(super) async fn v1(call: &Call, input: ListObjectsInput) -> S3Result<S3Response<ListObjectsOutput>> {
-    let (bucket, names) = (call.bucket().await?, Names::new(input.encoding_type.as_ref())?);
+    let (bucket, encoder) = (
+        call.bucket().await?,
+        NameEncoder::new(input.encoding_type.as_ref())?,
+    );
     let limit = limit(input.max_keys)?;
     let marker = input.marker.as_deref().filter(|marker| !marker.is_empty());
-    let page = Page {
-        what: Listed::Objects,
+    let page = PageParams {
+        kind: ObjectListingKind::Objects,
         prefix: input.prefix.as_deref(),
         delimiter: input.delimiter.as_deref(),
-        after: marker.map(ObjectPlace::behind),
+        after: marker.map(ObjectPosition::after),
         limit,
     };
     let page = read(call, &bucket, page).await?;
-    let shown = shown(page, names, Some(&owner(&bucket.settings.owner)));
+    let rendered = render_page(page, encoder, Some(&owner(&bucket.settings.owner)));
     Ok(S3Response::new(ListObjectsOutput {
-        prefix: Some(names.show(input.prefix.as_deref().unwrap_or_default())),
-        marker: Some(names.show(marker.unwrap_or_default())),
+        prefix: Some(encoder.encode(input.prefix.as_deref().unwrap_or_default())),
+        marker: Some(encoder.encode(marker.unwrap_or_default())),
         max_keys: i32::try_from(limit).ok(),
-        is_truncated: Some(shown.next.is_some()),
-        next_marker: names.said(shown.next.as_ref().map(|next| next.name.as_str())),
-        contents: Some(shown.contents),
-        common_prefixes: Some(shown.common_prefixes),
-        delimiter: names.said(input.delimiter.as_deref()),
-        encoding_type: names.encoding(),
+        is_truncated: Some(rendered.next.is_some()),
+        next_marker: encoder.encode_optional(rendered.next.as_ref().map(|next| next.name.as_str())),
+        contents: Some(rendered.contents),
+        common_prefixes: Some(rendered.common_prefixes),
+        delimiter: encoder.encode_optional(input.delimiter.as_deref()),
+        encoding_type: encoder.encoding(),
         name: Some(input.bucket),
         ..ListObjectsOutput::default()
     }))
 }
 
 pub(super) async fn v2(call: &Call, input: ListObjectsV2Input) -> S3Result<S3Response<ListObjectsV2Output>> {
-    let (bucket, names) = (call.bucket().await?, Names::new(input.encoding_type.as_ref())?);
+    let (bucket, encoder) = (
+        call.bucket().await?,
+        NameEncoder::new(input.encoding_type.as_ref())?,
+    );
     let limit = limit(input.max_keys)?;
     let token = input.continuation_token.as_ref();
     let after = match token.filter(|token| !token.is_empty()) {
-        Some(token) => Some(place_of(token)?),
+        Some(token) => Some(decode_token(token)?),
         None => input.start_after.clone().filter(|after| !after.is_empty()),
     };
-    let page = Page {
-        what: Listed::Objects,
+    let page = PageParams {
+        kind: ObjectListingKind::Objects,
         prefix: input.prefix.as_deref(),
         delimiter: input.delimiter.as_deref(),
-        after: after.as_deref().map(ObjectPlace::behind),
+        after: after.as_deref().map(ObjectPosition::after),
         limit,
     };
     let page = read(call, &bucket, page).await?;
     let owner = owner(&bucket.settings.owner);
-    let shown = shown(
+    let rendered = render_page(
         page,
-        names,
+        encoder,
         Some(&owner).filter(|_| input.fetch_owner == Some(true)),
     );
-    let count = shown.contents.len() + shown.common_prefixes.len();
+    let count = rendered.contents.len() + rendered.common_prefixes.len();
     Ok(S3Response::new(ListObjectsV2Output {
-        prefix: Some(names.show(input.prefix.as_deref().unwrap_or_default())),
+        prefix: Some(encoder.encode(input.prefix.as_deref().unwrap_or_default())),
         max_keys: i32::try_from(limit).ok(),
         key_count: i32::try_from(count).ok(),
-        is_truncated: Some(shown.next.is_some()),
-        next_continuation_token: shown.next.map(|next| URL_SAFE_NO_PAD.encode(next.name)),
-        contents: Some(shown.contents),
-        common_prefixes: Some(shown.common_prefixes),
-        delimiter: names.said(input.delimiter.as_deref()),
-        encoding_type: names.encoding(),
-        start_after: names.said(input.start_after.as_deref()),
+        is_truncated: Some(rendered.next.is_some()),
+        next_continuation_token: rendered.next.map(|next| URL_SAFE_NO_PAD.encode(next.name)),
+        contents: Some(rendered.contents),
+        common_prefixes: Some(rendered.common_prefixes),
+        delimiter: encoder.encode_optional(input.delimiter.as_deref()),
+        encoding_type: encoder.encoding(),
+        start_after: encoder.encode_optional(input.start_after.as_deref()),
         continuation_token: input.continuation_token,
         name: Some(input.bucket),
         ..ListObjectsV2Output::default()
@@ -236,7 +246,7 @@ pub(super) async fn v2(call: &Call, input: ListObjectsV2Input) -> S3Result<S3Res
 }
 
 /// Decodes a continuation token to the name at which the previous page ended.
-fn place_of(token: &str) -> Result<String, S3Error> {
+fn decode_token(token: &str) -> Result<String, S3Error> {
     let name = URL_SAFE_NO_PAD.decode(token).ok();
     let name = name
         .and_then(|name| String::from_utf8(name).ok())
@@ -250,9 +260,9 @@ fn place_of(token: &str) -> Result<String, S3Error> {
 }
 
 /// Builds a cursor from a key marker and an optional version or upload ID marker.
-pub(super) fn place_behind(name: Option<&str>, id: Option<&str>) -> Option<ObjectPlace> {
+pub(super) fn cursor_after(name: Option<&str>, id: Option<&str>) -> Option<ObjectPosition> {
     let name = name.filter(|name| !name.is_empty())?;
-    Some(ObjectPlace {
+    Some(ObjectPosition {
         name: name.to_owned(),
         id: id.filter(|id| !id.is_empty()).map(str::to_owned),
     })
@@ -262,28 +272,31 @@ pub(super) async fn versions(
     call: &Call,
     input: ListObjectVersionsInput,
 ) -> S3Result<S3Response<ListObjectVersionsOutput>> {
-    let (bucket, names) = (call.bucket().await?, Names::new(input.encoding_type.as_ref())?);
+    let (bucket, encoder) = (
+        call.bucket().await?,
+        NameEncoder::new(input.encoding_type.as_ref())?,
+    );
     let limit = limit(input.max_keys)?;
-    let page = Page {
-        what: Listed::Versions,
+    let page = PageParams {
+        kind: ObjectListingKind::Versions,
         prefix: input.prefix.as_deref(),
         delimiter: input.delimiter.as_deref(),
-        after: place_behind(input.key_marker.as_deref(), input.version_id_marker.as_deref()),
+        after: cursor_after(input.key_marker.as_deref(), input.version_id_marker.as_deref()),
         limit,
     };
     let page = read(call, &bucket, page).await?;
-    let next = next_place(&page);
+    let next = next_cursor(&page);
     let header = ListObjectVersionsOutput {
-        delimiter: names.said(input.delimiter.as_deref()),
-        encoding_type: names.encoding(),
+        delimiter: encoder.encode_optional(input.delimiter.as_deref()),
+        encoding_type: encoder.encoding(),
         is_truncated: Some(next.is_some()),
-        key_marker: Some(names.show(input.key_marker.as_deref().unwrap_or_default())),
+        key_marker: Some(encoder.encode(input.key_marker.as_deref().unwrap_or_default())),
         version_id_marker: input.version_id_marker,
         max_keys: i32::try_from(limit).ok(),
         name: Some(input.bucket),
-        next_key_marker: names.said(next.as_ref().map(|next| next.name.as_str())),
+        next_key_marker: encoder.encode_optional(next.as_ref().map(|next| next.name.as_str())),
         next_version_id_marker: next.and_then(|next| next.id),
-        prefix: Some(names.show(input.prefix.as_deref().unwrap_or_default())),
+        prefix: Some(encoder.encode(input.prefix.as_deref().unwrap_or_default())),
         ..ListObjectVersionsOutput::default()
     };
     let (mut document, owner) = (Vec::new(), owner(&bucket.settings.owner));
@@ -291,7 +304,7 @@ pub(super) async fn versions(
     let written = xml.decl().and_then(|()| {
         xml.element_with_ns("ListVersionsResult", XMLNS, |xml| {
             header.serialize_content(xml)?;
-            write_versions(xml, page, names, &owner)
+            write_versions(xml, page, encoder, &owner)
         })
     });
     written.map_err(|_| internal())?;
@@ -305,13 +318,13 @@ pub(super) async fn versions(
 fn write_versions(
     xml: &mut Serializer<&mut Vec<u8>>,
     page: ObjectPage,
-    names: Names,
+    encoder: NameEncoder,
     owner: &Owner,
 ) -> SerResult {
     let mut prefixes = Vec::new();
     for entry in page.entries {
-        let name = names.show(&entry.place.name);
-        match entry.shown {
+        let name = encoder.encode(&entry.position.name);
+        match entry.item {
             ListedObject::CommonPrefix => prefixes.push(CommonPrefix { prefix: Some(name) }),
             ListedObject::Version { summary, is_current } if summary.is_delete_marker => {
                 let marker = DeleteMarkerEntry {
@@ -353,26 +366,26 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_can_be_encoded_for_documents() {
+    fn names_can_be_url_encoded() {
         let url = EncodingType::from_static(EncodingType::URL);
-        let names = Names::new(Some(&url)).unwrap();
-        assert_eq!(names.show("a b+c/%é\u{1}"), "a%20b%2Bc/%25%C3%A9%01");
-        assert_eq!(Names::new(None).unwrap().show("a b"), "a b");
-        assert!(Names::new(Some(&EncodingType::from_static("base64"))).is_err());
+        let encoder = NameEncoder::new(Some(&url)).unwrap();
+        assert_eq!(encoder.encode("a b+c/%é\u{1}"), "a%20b%2Bc/%25%C3%A9%01");
+        assert_eq!(NameEncoder::new(None).unwrap().encode("a b"), "a b");
+        assert!(NameEncoder::new(Some(&EncodingType::from_static("base64"))).is_err());
     }
 
     #[test]
-    fn a_token_says_where_a_page_has_ended() {
+    fn continuation_token_round_trips() {
         let token = URL_SAFE_NO_PAD.encode("a/é");
-        assert_eq!(place_of(&token).unwrap(), "a/é");
-        for wrong in ["", "ä", "gA"] {
-            assert!(place_of(wrong).is_err(), "{wrong}");
+        assert_eq!(decode_token(&token).unwrap(), "a/é");
+        for invalid in ["", "ä", "gA"] {
+            assert!(decode_token(invalid).is_err(), "{invalid}");
         }
     }
 
     #[test]
     fn a_page_has_up_to_a_thousand_entries() {
-        let limits = [None, Some(0), Some(7), Some(5000), Some(-1)].map(|most| limit(most).ok());
+        let limits = [None, Some(0), Some(7), Some(5000), Some(-1)].map(|requested| limit(requested).ok());
         assert_eq!(limits, [Some(1000), Some(0), Some(7), Some(1000), None]);
     }
 }

@@ -26,7 +26,7 @@ mod call;
 mod checksums;
 mod chunked;
 mod combined;
-mod completing;
+mod completion;
 mod conditions;
 mod copy;
 mod corrections;
@@ -102,17 +102,17 @@ use crate::api::endpoints::Verb;
 use crate::api::{Api, ObservedRequest, RequestKind, dispatch, traces};
 use crate::model::limits;
 use access::Access;
-use auth::Signatures;
+use auth::SecretProvider;
 use call::Call;
 use operations::Operations;
-use rewriting::Rewriting;
+use rewriting::RewriteRoute;
 
 /// Request extension that marks a request as received on the S3 port.
 #[derive(Debug, Clone, Copy)]
-pub struct OverS3;
+pub struct S3Port;
 
 /// s3s configurations for regular requests (index 0) and forms (index 1).
-static LIMITS: LazyLock<[Arc<dyn S3ConfigProvider>; 2]> = LazyLock::new(|| {
+static S3S_CONFIGS: LazyLock<[Arc<dyn S3ConfigProvider>; 2]> = LazyLock::new(|| {
     [false, true].map(|is_form| -> Arc<dyn S3ConfigProvider> {
         let mut config = S3Config::default();
         config.xml_max_body_size = limits::S3_DOCUMENT_BYTES_MAX;
@@ -129,16 +129,16 @@ static LIMITS: LazyLock<[Arc<dyn S3ConfigProvider>; 2]> = LazyLock::new(|| {
 });
 
 /// Handles one S3 request.
-pub(super) async fn answer(api: Arc<Api>, request: Request) -> Result<Response<Body>, Infallible> {
+pub(super) async fn handle(api: Arc<Api>, request: Request) -> Result<Response<Body>, Infallible> {
     let started = Instant::now();
-    let trace = traces::begin(&api, request.headers());
+    let trace = traces::start(&api, request.headers());
     let context = trace.as_ref().map(|trace| trace.context);
     let call = Arc::new(Call::new(api, request, context));
     let trace_id = context.map(|context| tracing::field::display(context.trace));
     let span = tracing::info_span!("request", request_id = %call.id, trace_id);
     let responding = AssertUnwindSafe(Box::pin(respond(&call))).catch_unwind();
-    let answered = responding.instrument(span.clone()).await;
-    let response = answered.unwrap_or_else(|panic| {
+    let result = responding.instrument(span.clone()).await;
+    let response = result.unwrap_or_else(|panic| {
         let panic = dispatch::panic_text(&*panic);
         span.in_scope(|| tracing::error!(panic, "an S3 request handler panicked"));
         errors::response(errors::internal())
@@ -151,11 +151,11 @@ pub(super) async fn answer(api: Arc<Api>, request: Request) -> Result<Response<B
         // s3s has already set `Content-Length` to the object's size.
         *response.body_mut() = Body::empty();
     }
-    let kind = RequestKind::over_s3(Verb::of(&call.head.method));
+    let kind = RequestKind::for_s3(Verb::from_method(&call.head.method));
     if let Some(trace) = &trace {
         traces::end(&call.api, trace, kind, response.status());
     }
-    call.api.settings.observer.observed(&ObservedRequest {
+    call.api.settings.observer.observe(&ObservedRequest {
         kind,
         status: response.status(),
         duration: started.elapsed(),
@@ -167,18 +167,18 @@ async fn respond(call: &Arc<Call>) -> Response<Body> {
     if call.head.method == Method::OPTIONS {
         return cors::preflight(call).await.unwrap_or_else(errors::response);
     }
-    if sts::is_asked(call) {
-        return Box::pin(sts::answer(call)).await.unwrap_or_else(errors::response);
+    if sts::is_sts_request(call) {
+        return Box::pin(sts::handle(call)).await.unwrap_or_else(errors::response);
     }
     if let Err(error) = prepare(call).await {
         return errors::response(error);
     }
     loop {
         let response = serve(call).await;
-        let is_refused = response.status() == StatusCode::FORBIDDEN;
+        let is_rejected = response.status() == StatusCode::FORBIDDEN;
         // A form signed with a rotated key's previous secret is rejected. It cannot be retried,
         // because its body was consumed to find the signature.
-        if !is_refused || !call.body.is_untouched() || !call.signer.lock().try_next() {
+        if !is_rejected || !call.body.is_untouched() || !call.signer.lock().try_next() {
             return match call.document.get() {
                 // The request passed all checks. Run it again with the rewritten document.
                 Some(_) => serve(call).await,
@@ -201,32 +201,32 @@ async fn prepare(call: &Call) -> S3Result<()> {
 /// against the client's share afterward, because a correction can replace the body.
 async fn correct_and_count(call: &Call, mut response: Response<Body>) -> (Response<Body>, Option<String>) {
     let code = corrections::correct(call, &mut response).await;
-    let Some(asked) = call.asked.get().filter(|_| call.head.method == Method::GET) else {
+    let Some(authorized) = call.authorized.get().filter(|_| call.head.method == Method::GET) else {
         return (response, code);
     };
-    let mut rejection = match crate::api::answer::counted(response, &asked.admission).await {
+    let mut rejection = match crate::api::responses::counted(response, &authorized.admission).await {
         Ok(counted) => return (counted, code),
-        Err(problem) => errors::response(errors::of_problem(&problem)),
+        Err(problem) => errors::response(errors::from_problem(&problem)),
     };
     let code = corrections::correct(call, &mut rejection).await;
     (rejection, code)
 }
 
 /// Configures an s3s service for one request.
-fn library(call: &Arc<Call>) -> S3ServiceBuilder {
-    let mut library = S3ServiceBuilder::new(Operations(Arc::clone(call)));
-    library.set_auth(Signatures(Arc::clone(call)));
-    library.set_access(Access(Arc::clone(call)));
-    library.set_config(Arc::clone(&LIMITS[usize::from(forms::is_form(&call.head))]));
+fn service_builder(call: &Arc<Call>) -> S3ServiceBuilder {
+    let mut builder = S3ServiceBuilder::new(Operations(Arc::clone(call)));
+    builder.set_auth(SecretProvider(Arc::clone(call)));
+    builder.set_access(Access(Arc::clone(call)));
+    builder.set_config(Arc::clone(&S3S_CONFIGS[usize::from(forms::is_form(&call.head))]));
     if let Some(domain) = &call.api.settings.s3_domain {
-        library.set_host(Domain(domain.clone()));
+        builder.set_host(Domain(domain.clone()));
     }
-    library
+    builder
 }
 
 async fn serve(call: &Arc<Call>) -> Response<Body> {
-    let mut library = library(call);
-    library.set_route(Rewriting(Arc::clone(call)));
+    let mut builder = service_builder(call);
+    builder.set_route(RewriteRoute(Arc::clone(call)));
     let (mut head, body) = (
         call.head.clone(),
         call.body.stream(
@@ -238,7 +238,7 @@ async fn serve(call: &Arc<Call>) -> Response<Body> {
         head.headers.insert(guard::DATE_HEADER, time);
     }
     let request = Request::from_parts(head, body);
-    match library.build().call(request).await {
+    match builder.build().call(request).await {
         // s3s reports every failure to read a form as a malformed request.
         Ok(response) => match forms::is_form(&call.head)
             .then(|| call.body.take_failure())
@@ -259,8 +259,8 @@ async fn finish(call: &Call, response: &mut Response<Body>) {
     let id = HeaderValue::from_str(&call.id).expect("request IDs are hexadecimal");
     let is_unread = call.body.discard(&call.head.headers).await;
     // s3s does not return 206 for a ranged HEAD request.
-    let is_part = response.headers().contains_key(header::CONTENT_RANGE);
-    if is_part && response.status() == StatusCode::OK {
+    let is_partial = response.headers().contains_key(header::CONTENT_RANGE);
+    if is_partial && response.status() == StatusCode::OK {
         *response.status_mut() = StatusCode::PARTIAL_CONTENT;
     }
     sandbox(response.headers_mut());
@@ -269,9 +269,9 @@ async fn finish(call: &Call, response: &mut Response<Body>) {
         response.headers_mut().remove(header::CONTENT_TYPE);
     }
     cors::allow(call, response).await;
-    let is_refused = response.status().is_client_error() || response.status().is_server_error();
+    let is_rejected = response.status().is_client_error() || response.status().is_server_error();
     let headers = response.headers_mut();
-    if is_refused && !headers.contains_key(header::CONTENT_TYPE) {
+    if is_rejected && !headers.contains_key(header::CONTENT_TYPE) {
         // s3s omits `Content-Type` from errors that have custom headers.
         headers.insert(header::CONTENT_TYPE, HeaderValue::from_static("application/xml"));
     }
@@ -303,7 +303,7 @@ fn sandbox(headers: &mut HeaderMap) {
     // Some browsers do not display a sandboxed PDF, and their viewers run in a separate origin.
     if headers
         .get(header::CONTENT_TYPE)
-        .is_none_or(|of| of != "application/pdf")
+        .is_none_or(|content_type| content_type != "application/pdf")
     {
         let policy = HeaderValue::from_static("sandbox allow-scripts");
         headers.insert(header::CONTENT_SECURITY_POLICY, policy);
@@ -339,7 +339,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_bucket_can_be_a_host_under_the_domain() {
+    fn bucket_is_parsed_from_virtual_host() {
         for (host, bucket) in [
             ("photos.s3.example.org:9101", Some("photos")),
             ("my.photos.s3.example.org", Some("my.photos")),

@@ -18,15 +18,15 @@ use s3s::{S3Error, S3ErrorCode, S3Request, S3Response, S3Result};
 
 use crate::api::s3::call::{Call, OpenBucket, key, time};
 use crate::api::s3::checksums::{
-    self, Algorithm, COMPOSITE, Expected, FULL_OBJECT, Summed, Sums, add_headers, kept,
+    self, Algorithm, BodyDigests, BodyHasher, COMPOSITE, ExpectedDigests, FULL_OBJECT, add_headers, to_stored,
 };
-use crate::api::s3::completing::Ending;
-use crate::api::s3::errors::{error, of_region, other};
-use crate::api::s3::headers::{kept_headers, kept_metadata};
+use crate::api::s3::completion::UploadFinalizer;
+use crate::api::s3::errors::{custom_error, error, from_region_error};
+use crate::api::s3::headers::{stored_headers, stored_metadata};
 use crate::api::s3::objects::{Upload, check_version, store};
 use crate::api::s3::{acl, copy, tags};
 use crate::context::errors::RegionError;
-use crate::context::views::{Answer, UploadPartView, UploadView};
+use crate::context::views::{QueryResult, UploadPartView, UploadView};
 use crate::model::bucket::ObjectQuery;
 use crate::model::ids::{Key, SubKey};
 use crate::model::limits;
@@ -37,22 +37,22 @@ use crate::objects::{Destination, Stored, UploadKind};
 use crate::ports::clock::Clock as _;
 
 /// Maximum number of rows removed per write, leaving room to write the object as well.
-const REMOVED_MAX: usize = limits::OPERATIONS_PER_REQUEST_MAX - 2;
+const ROWS_PER_REMOVAL_MAX: usize = limits::OPERATIONS_PER_REQUEST_MAX - 2;
 
 const UPLOAD_MISSING: &str = "the specified upload does not exist: it may have been completed or aborted";
 
 /// An upload's head row: its write version and the metadata of the future object.
-pub(super) type Begun = (Version, Arc<ObjectVersion>);
+pub(super) type UploadHead = (Version, Arc<ObjectVersion>);
 
 fn no_such_upload(detail: &str) -> S3Error {
     error(S3ErrorCode::NoSuchUpload, detail)
 }
 
 /// Reports a failed precondition on an upload's first row as a missing upload.
-fn unless_ended(failed: S3Error) -> S3Error {
-    match failed.code() {
+fn map_missing_upload(err: S3Error) -> S3Error {
+    match err.code() {
         S3ErrorCode::NoSuchKey => no_such_upload(UPLOAD_MISSING),
-        _ => failed,
+        _ => err,
     }
 }
 
@@ -69,7 +69,7 @@ pub(super) fn row(id: &str, number: u32) -> Result<SubKey, S3Error> {
 
 /// Opens an upload's bucket, routed to the region that initiated the upload. If that region has
 /// left the cluster, any region can serve the upload.
-pub(super) async fn bucket_of(call: &Call, id: &str) -> Result<OpenBucket, S3Error> {
+pub(super) async fn upload_bucket(call: &Call, id: &str) -> Result<OpenBucket, S3Error> {
     Ok(OpenBucket {
         region: call.api.region.upload_region(id),
         ..call.bucket().await?
@@ -77,30 +77,30 @@ pub(super) async fn bucket_of(call: &Call, id: &str) -> Result<OpenBucket, S3Err
 }
 
 /// Reads an in-progress upload and up to `limit` parts after part number `after`. Part number
-/// `whole` is returned [with its data](ObjectQuery::Upload).
+/// `part_with_data` is returned [with its data](ObjectQuery::Upload).
 pub(super) async fn open(
     call: &Call,
     bucket: &OpenBucket,
     key: &Key,
     id: &str,
-    (after, limit, whole): (u32, usize, u32),
-) -> Result<(Begun, UploadView), S3Error> {
+    (after, limit, part_with_data): (u32, usize, u32),
+) -> Result<(UploadHead, UploadView), S3Error> {
     let query = ObjectQuery::Upload {
         bucket: bucket.name.clone(),
         key: key.clone(),
         id: id.to_owned(),
         after,
         limit,
-        whole,
+        inline_part: part_with_data,
     };
     if !query.is_bounded() || bucket.settings.is_foreign_upload(id) {
         return Err(no_such_upload(UPLOAD_MISSING));
     }
-    let Answer::Upload(view) = call.query(bucket, query).await? else {
-        return Err(of_region(RegionError::unexpected()));
+    let QueryResult::Upload(view) = call.query(bucket, query).await? else {
+        return Err(from_region_error(RegionError::unexpected()));
     };
-    let begun = view.begun.clone();
-    Ok((begun.ok_or_else(|| no_such_upload(UPLOAD_MISSING))?, view))
+    let upload = view.initiated.clone();
+    Ok((upload.ok_or_else(|| no_such_upload(UPLOAD_MISSING))?, view))
 }
 
 pub(super) async fn write_parts(
@@ -116,21 +116,21 @@ pub(super) async fn write_parts(
 }
 
 /// Returns the checksum algorithm and checksum type for a new upload.
-fn checksum_of(input: &CreateMultipartUploadInput) -> Result<(Algorithm, &'static str), S3Error> {
-    let chosen = Algorithm::chosen(input.checksum_algorithm.as_ref())?;
+fn checksum_settings(input: &CreateMultipartUploadInput) -> Result<(Algorithm, &'static str), S3Error> {
+    let chosen = Algorithm::from_request(input.checksum_algorithm.as_ref())?;
     let algorithm = chosen.unwrap_or(Algorithm::Crc64Nvme);
     let can_be_composite = algorithm != Algorithm::Crc64Nvme;
-    let can_be_whole = !matches!(algorithm, Algorithm::Sha1 | Algorithm::Sha256);
-    let of = match input.checksum_type.as_ref().map(|of| of.as_str()) {
+    let can_be_full_object = !matches!(algorithm, Algorithm::Sha1 | Algorithm::Sha256);
+    let kind = match input.checksum_type.as_ref().map(|kind| kind.as_str()) {
         None if can_be_composite => COMPOSITE,
         Some(COMPOSITE) if can_be_composite => COMPOSITE,
-        None | Some(FULL_OBJECT) if can_be_whole => FULL_OBJECT,
+        None | Some(FULL_OBJECT) if can_be_full_object => FULL_OBJECT,
         _ => {
             let detail = "the checksum type is not supported with this checksum algorithm";
             return Err(error(S3ErrorCode::InvalidRequest, detail));
         }
     };
-    Ok((algorithm, of))
+    Ok((algorithm, kind))
 }
 
 pub(super) async fn create(
@@ -139,39 +139,39 @@ pub(super) async fn create(
 ) -> S3Result<S3Response<CreateMultipartUploadOutput>> {
     let input = request.input;
     let (bucket, key) = (call.bucket().await?, key(&input.key)?);
-    let (algorithm, of) = checksum_of(&input)?;
-    let tags = tags::in_header(input.tagging.as_deref())?;
+    let (algorithm, kind) = checksum_settings(&input)?;
+    let tags = tags::from_header(input.tagging.as_deref())?;
     tags::check_new(call, (&bucket, &key), &tags)?;
-    let list = acl::kept(call, &bucket, &key, &request.headers)?;
+    let acl_header = acl::for_new_object(call, &bucket, &key, &request.headers)?;
     let id = new_id(call, &bucket);
     let upload = (UPLOAD.to_owned(), id.clone());
-    let headers = kept_headers(&call.head.headers).into_iter().chain(list);
+    let headers = stored_headers(&call.head.headers).into_iter().chain(acl_header);
     let canned = input
         .acl
         .map(|acl| (CANNED_ACL.to_owned(), acl.as_str().to_owned()));
-    let begun = ObjectVersion {
+    let pending = ObjectVersion {
         headers: headers.chain(canned).chain([upload]).collect(),
-        metadata: kept_metadata(input.metadata)?,
+        metadata: stored_metadata(input.metadata)?,
         tags,
-        checksums: kept(algorithm, String::new(), of),
+        checksums: to_stored(algorithm, String::new(), kind),
         ..ObjectVersion::default()
     };
     // Fail now rather than after all parts are uploaded.
-    check_version(&begun)?;
-    let head = (row(&id, 0)?, Arc::new(begun));
+    check_version(&pending)?;
+    let head = (row(&id, 0)?, Arc::new(pending));
     write_parts(call, &bucket, &key, vec![head], Vec::new()).await?;
     Ok(S3Response::new(CreateMultipartUploadOutput {
         bucket: Some(input.bucket),
         key: Some(input.key),
         upload_id: Some(id),
-        checksum_type: input.checksum_algorithm.is_some().then(|| of.to_owned().into()),
+        checksum_type: input.checksum_algorithm.is_some().then(|| kind.to_owned().into()),
         checksum_algorithm: input.checksum_algorithm,
         ..CreateMultipartUploadOutput::default()
     }))
 }
 
 /// Writes one part of an in-progress upload.
-struct Taking {
+struct PartWriter {
     bucket: OpenBucket,
     key: Key,
     row: SubKey,
@@ -180,21 +180,21 @@ struct Taking {
     replaced_bytes: u64,
 }
 
-impl Taking {
-    async fn begin(call: &Call, name: &str, id: &str, number: i32) -> Result<Self, S3Error> {
+impl PartWriter {
+    async fn start(call: &Call, name: &str, id: &str, number: i32) -> Result<Self, S3Error> {
         let number = u32::try_from(number).ok();
-        let most = u32::try_from(limits::UPLOAD_PARTS_MAX).unwrap_or(u32::MAX);
+        let max = u32::try_from(limits::UPLOAD_PARTS_MAX).unwrap_or(u32::MAX);
         let number = number
-            .filter(|number| (1..=most).contains(number))
+            .filter(|number| (1..=max).contains(number))
             .ok_or_else(|| {
                 let detail = "part number must be an integer between 1 and 10000, inclusive";
                 error(S3ErrorCode::InvalidArgument, detail)
             })?;
-        let (bucket, key) = (bucket_of(call, id).await?, key(name)?);
-        let ((_, begun), next) = open(call, &bucket, &key, id, (number - 1, 1, 0)).await?;
+        let (bucket, key) = (upload_bucket(call, id).await?, key(name)?);
+        let ((_, upload), next) = open(call, &bucket, &key, id, (number - 1, 1, 0)).await?;
         let replaced = next.parts.first().filter(|part| part.number == number);
-        call.check_upload(&bucket, &key, &begun)?;
-        let algorithm = checksums::stored(&begun.checksums).map(|(algorithm, ..)| algorithm);
+        call.check_upload(&bucket, &key, &upload)?;
+        let algorithm = checksums::stored(&upload.checksums).map(|(algorithm, ..)| algorithm);
         Ok(Self {
             bucket,
             key,
@@ -215,23 +215,23 @@ impl Taking {
     /// Records a part and returns its entity tag and checksums. If the client `supplied` a checksum
     /// with another algorithm than the upload's, the part keeps both, because the client may list
     /// either when it completes the upload.
-    async fn take(
+    async fn commit(
         self,
         call: &Call,
         stored: Stored,
-        mut summed: Summed,
+        mut digests: BodyDigests,
         supplied: Option<Algorithm>,
     ) -> Result<(ETag, Vec<(String, String)>), S3Error> {
-        let mut checksums = summed.kept(self.algorithm);
-        checksums.extend(supplied.and_then(|supplied| summed.kept(supplied).into_iter().next()));
+        let mut checksums = digests.take_stored(self.algorithm);
+        checksums.extend(supplied.and_then(|supplied| digests.take_stored(supplied).into_iter().next()));
         let part = ObjectVersion {
             size: stored.size,
-            etag: summed.etag(),
+            etag: digests.etag(),
             checksums,
             bytes: stored.bytes.clone(),
             ..ObjectVersion::default()
         };
-        let told = (ETag::Strong(part.etag.clone()), part.checksums.clone());
+        let result = (ETag::Strong(part.etag.clone()), part.checksums.clone());
         let set = vec![(self.row, Arc::new(part))];
         // The upload may have been completed or aborted while the body was arriving.
         let write = (
@@ -242,10 +242,10 @@ impl Taking {
             },
         );
         let written = call.write(&self.bucket, &self.key, vec![write]).await;
-        written.map_err(unless_ended)?;
+        written.map_err(map_missing_upload)?;
         // The data must stay pinned until the record refers to it.
         drop(stored);
-        Ok(told)
+        Ok(result)
     }
 }
 
@@ -255,15 +255,15 @@ pub(super) async fn upload(
 ) -> S3Result<S3Response<UploadPartOutput>> {
     let body = request.input.body.take();
     let input = &request.input;
-    let taking = Taking::begin(call, &input.key, &input.upload_id, input.part_number).await?;
+    let writer = PartWriter::start(call, &input.key, &input.upload_id, input.part_number).await?;
     let upload = Upload {
-        to: taking.destination(call),
+        to: writer.destination(call),
         length: input.content_length,
-        algorithm: Some(taking.algorithm),
+        algorithm: Some(writer.algorithm),
     };
-    let (stored, summed, _) = store(call, upload, body, &request).await?;
-    let supplied = Expected::of(&request.headers)?.algorithm();
-    let (etag, sums) = taking.take(call, stored, summed, supplied).await?;
+    let (stored, digests, _) = store(call, upload, body, &request).await?;
+    let supplied = ExpectedDigests::from_headers(&request.headers)?.algorithm();
+    let (etag, sums) = writer.commit(call, stored, digests, supplied).await?;
     let mut headers = HeaderMap::new();
     add_headers(&sums, &mut headers);
     headers.remove("x-amz-checksum-type");
@@ -279,7 +279,7 @@ pub(super) async fn upload_copy(
     request: S3Request<UploadPartCopyInput>,
 ) -> S3Result<S3Response<UploadPartCopyOutput>> {
     let input = request.input;
-    let taking = Taking::begin(call, &input.key, &input.upload_id, input.part_number).await?;
+    let writer = PartWriter::start(call, &input.key, &input.upload_id, input.part_number).await?;
     let source = copy::source(call).await?;
     let size = source.view.version.size;
     let range = match &input.copy_source_range {
@@ -292,7 +292,7 @@ pub(super) async fn upload_copy(
             }) if last < size => first..last + 1,
             Ok(Range::Int { last: Some(_), .. }) => {
                 let detail = format!("the range is not within the {size} bytes of the source");
-                return Err(other("InvalidRange", StatusCode::BAD_REQUEST, detail));
+                return Err(custom_error("InvalidRange", StatusCode::BAD_REQUEST, detail));
             }
             _ => {
                 let detail = "the x-amz-copy-source-range value must be of the form bytes=first-last";
@@ -300,11 +300,11 @@ pub(super) async fn upload_copy(
             }
         },
     };
-    let mut sums = Sums::new([taking.algorithm]);
-    let to = taking.destination(call);
+    let mut sums = BodyHasher::new([writer.algorithm]);
+    let to = writer.destination(call);
     let stored = copy::store_range(call, &source, &to, range, |bytes: &[u8]| sums.update(bytes)).await?;
-    let (etag, sums) = taking.take(call, stored, sums.finish(), None).await?;
-    let sums = checksums::shown(&sums);
+    let (etag, sums) = writer.commit(call, stored, sums.finish(), None).await?;
+    let sums = checksums::to_dto(&sums);
     Ok(S3Response::new(UploadPartCopyOutput {
         copy_part_result: Some(CopyPartResult {
             checksum_crc32: sums.checksum_crc32,
@@ -320,27 +320,27 @@ pub(super) async fn upload_copy(
     }))
 }
 
-/// Reads an upload's head row and all of its parts, including the data of part number `whole`. The
-/// result counts against admission like a request body, because thousands of parts take several
-/// megabytes.
+/// Reads an upload's head row and all of its parts, including the data of part number
+/// `part_with_data`. The result counts against admission like a request body, because thousands of
+/// parts take several megabytes.
 pub(super) async fn all_parts(
     call: &Call,
     bucket: &OpenBucket,
     key: &Key,
     id: &str,
-    whole: u32,
-) -> Result<(Begun, Vec<UploadPartView>), S3Error> {
+    part_with_data: u32,
+) -> Result<(UploadHead, Vec<UploadPartView>), S3Error> {
     let (mut after, mut parts) = (0, Vec::new());
     loop {
-        let page = (after, limits::OBJECT_LISTING_MAX, whole);
-        let (begun, mut page) = open(call, bucket, key, id, page).await?;
+        let page = (after, limits::OBJECT_LISTING_MAX, part_with_data);
+        let (upload, mut page) = open(call, bucket, key, id, page).await?;
         let bytes: usize = page.parts.iter().map(|part| part.part.size_bytes()).sum();
-        let counted = call.asked().admission.count_body(bytes);
-        counted.map_err(of_region)?;
+        let counted = call.authorized().admission.count_body(bytes);
+        counted.map_err(from_region_error)?;
         parts.append(&mut page.parts);
         match page.next {
             Some(next) => after = next,
-            None => return Ok((begun, parts)),
+            None => return Ok((upload, parts)),
         }
     }
 }
@@ -350,7 +350,10 @@ pub(super) async fn all_parts(
 pub(super) fn rows(id: &str, parts: &[UploadPartView]) -> Result<Vec<Vec<SubKey>>, S3Error> {
     let numbers = std::iter::once(0).chain(parts.iter().map(|part| part.number));
     let rows: Vec<SubKey> = numbers.map(|number| row(id, number)).collect::<Result<_, _>>()?;
-    Ok(rows.chunks(REMOVED_MAX).map(<[SubKey]>::to_vec).collect())
+    Ok(rows
+        .chunks(ROWS_PER_REMOVAL_MAX)
+        .map(<[SubKey]>::to_vec)
+        .collect())
 }
 
 pub(super) async fn abort(
@@ -358,19 +361,19 @@ pub(super) async fn abort(
     input: AbortMultipartUploadInput,
 ) -> S3Result<S3Response<AbortMultipartUploadOutput>> {
     let id = input.upload_id.as_str();
-    let (mut bucket, key) = (bucket_of(call, id).await?, key(&input.key)?);
-    let (begun, parts) = all_parts(call, &bucket, &key, id, 0).await?;
+    let (mut bucket, key) = (upload_bucket(call, id).await?, key(&input.key)?);
+    let (upload, parts) = all_parts(call, &bucket, &key, id, 0).await?;
     let mut rows = rows(id, &parts)?.into_iter();
-    let ending = Ending {
+    let finalizer = UploadFinalizer {
         id,
-        begun,
+        upload,
         parts: &parts,
         rows: rows.next().unwrap_or_default(),
     };
-    ending
+    finalizer
         .abort(call, &mut bucket, &key)
         .await
-        .map_err(unless_ended)?;
+        .map_err(map_missing_upload)?;
     for remove in rows {
         write_parts(call, &bucket, &key, Vec::new(), remove).await?;
     }

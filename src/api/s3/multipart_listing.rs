@@ -9,10 +9,10 @@ use s3s::{S3Response, S3Result};
 use crate::api::s3::buckets::owner;
 use crate::api::s3::call::{Call, OpenBucket, key, time};
 use crate::api::s3::checksums;
-use crate::api::s3::listing::{self, Names, Page, place_behind};
-use crate::api::s3::multipart::{bucket_of, open};
+use crate::api::s3::listing::{self, NameEncoder, PageParams, cursor_after};
+use crate::api::s3::multipart::{open, upload_bucket};
 use crate::context::views::{ListedObject, UploadPartView};
-use crate::model::bucket::Listed;
+use crate::model::bucket::ObjectListingKind;
 
 fn standard() -> Option<StorageClass> {
     Some(StorageClass::from_static(StorageClass::STANDARD))
@@ -31,71 +31,76 @@ pub(super) async fn uploads(
     call: &Call,
     input: ListMultipartUploadsInput,
 ) -> S3Result<S3Response<ListMultipartUploadsOutput>> {
-    let (bucket, names) = (call.bucket().await?, Names::new(input.encoding_type.as_ref())?);
+    let (bucket, encoder) = (
+        call.bucket().await?,
+        NameEncoder::new(input.encoding_type.as_ref())?,
+    );
     let limit = listing::limit(input.max_uploads)?;
-    let page = Page {
-        what: Listed::Uploads,
+    let page = PageParams {
+        kind: ObjectListingKind::Uploads,
         prefix: input.prefix.as_deref(),
         delimiter: input.delimiter.as_deref(),
-        after: place_behind(input.key_marker.as_deref(), input.upload_id_marker.as_deref()),
+        after: cursor_after(input.key_marker.as_deref(), input.upload_id_marker.as_deref()),
         limit,
     };
     let page = listing::read(call, &bucket, page).await?;
-    let next = listing::next_place(&page);
+    let next = listing::next_cursor(&page);
     let (mut uploads, mut prefixes) = (Vec::new(), Vec::new());
     for entry in page.entries {
-        let name = Some(names.show(&entry.place.name));
-        match entry.shown {
+        let name = Some(encoder.encode(&entry.position.name));
+        match entry.item {
             ListedObject::CommonPrefix => prefixes.push(CommonPrefix { prefix: name }),
             _ if entry
-                .place
+                .position
                 .id
                 .as_deref()
                 .is_some_and(|id| bucket.settings.is_foreign_upload(id)) => {}
             // An upload without a head row has ended, and its leftover parts await cleanup.
-            ListedObject::Upload { begun: Some(begun) } => uploads.push(MultipartUpload {
-                initiated: Some(time(begun.hlc.wall())),
+            ListedObject::Upload {
+                initiated: Some(head),
+            } => uploads.push(MultipartUpload {
+                initiated: Some(time(head.hlc.wall())),
                 initiator: Some(initiator(&bucket)),
                 key: name,
                 owner: Some(owner(&bucket.settings.owner)),
                 storage_class: standard(),
-                upload_id: entry.place.id,
+                upload_id: entry.position.id,
                 ..MultipartUpload::default()
             }),
-            ListedObject::Upload { begun: None } | ListedObject::Version { .. } => {}
+            ListedObject::Upload { initiated: None } | ListedObject::Version { .. } => {}
         }
     }
     Ok(S3Response::new(ListMultipartUploadsOutput {
         common_prefixes: Some(prefixes),
         uploads: Some(uploads),
-        delimiter: names.said(input.delimiter.as_deref()),
-        encoding_type: names.encoding(),
+        delimiter: encoder.encode_optional(input.delimiter.as_deref()),
+        encoding_type: encoder.encoding(),
         is_truncated: Some(next.is_some()),
-        key_marker: Some(names.show(input.key_marker.as_deref().unwrap_or_default())),
+        key_marker: Some(encoder.encode(input.key_marker.as_deref().unwrap_or_default())),
         upload_id_marker: input.upload_id_marker,
         max_uploads: i32::try_from(limit).ok(),
-        next_key_marker: names.said(next.as_ref().map(|next| next.name.as_str())),
+        next_key_marker: encoder.encode_optional(next.as_ref().map(|next| next.name.as_str())),
         next_upload_id_marker: next.and_then(|next| next.id),
-        prefix: Some(names.show(input.prefix.as_deref().unwrap_or_default())),
+        prefix: Some(encoder.encode(input.prefix.as_deref().unwrap_or_default())),
         bucket: Some(input.bucket),
         ..ListMultipartUploadsOutput::default()
     }))
 }
 
 pub(super) async fn parts(call: &Call, input: ListPartsInput) -> S3Result<S3Response<ListPartsOutput>> {
-    let (bucket, key) = (bucket_of(call, &input.upload_id).await?, key(&input.key)?);
+    let (bucket, key) = (upload_bucket(call, &input.upload_id).await?, key(&input.key)?);
     // Region queries require a limit of at least 1.
     let limit = listing::limit(input.max_parts)?.max(1);
     let after = input
         .part_number_marker
         .and_then(|after| u32::try_from(after).ok())
         .unwrap_or(0);
-    let ((_, begun), view) = open(call, &bucket, &key, &input.upload_id, (after, limit, 0)).await?;
-    let checksum = checksums::stored(&begun.checksums);
+    let ((_, head), view) = open(call, &bucket, &key, &input.upload_id, (after, limit, 0)).await?;
+    let checksum = checksums::stored(&head.checksums);
     Ok(S3Response::new(ListPartsOutput {
         checksum_algorithm: checksum
             .map(|(algorithm, ..)| ChecksumAlgorithm::from(algorithm.name().to_uppercase())),
-        checksum_type: checksum.map(|(.., of)| of.to_owned().into()),
+        checksum_type: checksum.map(|(.., kind)| kind.to_owned().into()),
         is_truncated: Some(view.next.is_some()),
         next_part_number_marker: view.next.and_then(|next| i32::try_from(next).ok()),
         part_number_marker: i32::try_from(after).ok(),
@@ -112,7 +117,7 @@ pub(super) async fn parts(call: &Call, input: ListPartsInput) -> S3Result<S3Resp
 }
 
 fn part(view: &UploadPartView) -> Part {
-    let sums = checksums::shown(&view.part.checksums);
+    let sums = checksums::to_dto(&view.part.checksums);
     Part {
         checksum_crc32: sums.checksum_crc32,
         checksum_crc32c: sums.checksum_crc32c,

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 
-use crate::api::s3::client_test::{Client, refused, texts};
+use crate::api::s3::client_test::{Client, assert_s3_error, texts};
 use crate::model::limits;
 
 /// An in-progress multipart upload of `photos/k`.
@@ -12,20 +12,20 @@ struct Upload {
 }
 
 impl Upload {
-    async fn begin() -> Self {
-        Self::begin_with(Client::start().await, "CRC64NVME").await
+    async fn create() -> Self {
+        Self::create_with(Client::start().await, "CRC64NVME").await
     }
 
-    async fn begin_with(client: Client, algorithm: &str) -> Self {
+    async fn create_with(client: Client, algorithm: &str) -> Self {
         let headers = [("content-type", "a/b"), ("x-amz-checksum-algorithm", algorithm)];
-        let begun = client.send("POST /photos/k?uploads", &headers, "").await;
-        let id = texts(&begun.expect(200), "UploadId")[0].to_owned();
+        let created = client.send("POST /photos/k?uploads", &headers, "").await;
+        let id = texts(&created.expect(200), "UploadId")[0].to_owned();
         Self { client, id }
     }
 
-    /// Returns the request target for this upload, with `more` appended to the query.
-    fn target(&self, method: &str, more: &str) -> String {
-        format!("{method} /photos/k?uploadId={}{more}", self.id)
+    /// Returns the request target for this upload, with `extra_query` appended to the query.
+    fn target(&self, method: &str, extra_query: &str) -> String {
+        format!("{method} /photos/k?uploadId={}{extra_query}", self.id)
     }
 
     /// Uploads a part and returns its entity tag.
@@ -51,8 +51,8 @@ fn large() -> Bytes {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_upload_is_completed_once_and_the_answer_can_be_asked_for_again() {
-    let upload = Upload::begin().await;
+async fn completion_is_idempotent() {
+    let upload = Upload::create().await;
     let client = &upload.client;
     let first = upload.part(1, large()).await;
     let last = upload.part(7, "end".into()).await;
@@ -64,7 +64,7 @@ async fn an_upload_is_completed_once_and_the_answer_can_be_asked_for_again() {
         [&parts, &uploads].map(|page| texts(page, "Initiator").len()),
         [1, 1]
     );
-    refused(&client.call("GET /photos/k").await, 404, "NoSuchKey");
+    assert_s3_error(&client.call("GET /photos/k").await, 404, "NoSuchKey");
 
     client.set_versioning("Suspended").await;
     let (target, list) = (upload.target("POST", ""), list(&[(1, &first), (7, &last)]));
@@ -75,11 +75,14 @@ async fn an_upload_is_completed_once_and_the_answer_can_be_asked_for_again() {
     // Clients retry after a connection failure.
     let again = client.send(&target, &[], list).await.expect(200);
     assert_eq!(texts(&again, "ETag"), [etag.as_str()]);
-    let ids = [&done, &again].map(|answer| answer.header("x-amz-version-id"));
+    let ids = [&done, &again].map(|response| response.header("x-amz-version-id"));
     assert_eq!(ids, [""; 2], "versioning is suspended");
 
-    let wants_sums = [("x-amz-checksum-mode", "ENABLED")];
-    let head = client.send("HEAD /photos/k", &wants_sums, "").await.expect(200);
+    let checksum_mode = [("x-amz-checksum-mode", "ENABLED")];
+    let head = client
+        .send("HEAD /photos/k", &checksum_mode, "")
+        .await
+        .expect(200);
     let size = limits::UPLOAD_PART_BYTES_MIN + 3;
     assert_eq!(head.header("content-length"), size.to_string());
     assert_eq!(head.header("content-type"), "a/b");
@@ -96,18 +99,20 @@ async fn an_upload_is_completed_once_and_the_answer_can_be_asked_for_again() {
         (&b"end"[..], "2")
     );
     let sums = texts(&parts, "ChecksumCRC64NVME");
-    let part = client.send("GET /photos/k?partNumber=2", &wants_sums, "").await;
+    let part = client
+        .send("GET /photos/k?partNumber=2", &checksum_mode, "")
+        .await;
     assert_eq!(part.header("x-amz-checksum-crc64nvme"), sums[1]);
-    let wants_parts = [("x-amz-object-attributes", "ObjectParts")];
-    let told = client.send("GET /photos/k?attributes", &wants_parts, "").await;
-    assert_eq!(texts(&told, "ChecksumCRC64NVME"), sums);
+    let parts_header = [("x-amz-object-attributes", "ObjectParts")];
+    let attributes = client.send("GET /photos/k?attributes", &parts_header, "").await;
+    assert_eq!(texts(&attributes, "ChecksumCRC64NVME"), sums);
     let uploads = client.call("GET /photos?uploads").await.expect(200);
     assert!(texts(&uploads, "UploadId").is_empty());
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_upload_that_is_not_right_can_be_put_right() {
-    let upload = Upload::begin().await;
+async fn rejected_completion_can_be_corrected() {
+    let upload = Upload::create().await;
     let client = &upload.client;
     let first = upload.part(1, "small".into()).await;
     let last = upload.part(2, "end".into()).await;
@@ -116,58 +121,58 @@ async fn an_upload_that_is_not_right_can_be_put_right() {
         client.send(&target, &[], list(parts)).await
     };
     let small = complete(&[(1, &first), (2, &last)]).await;
-    refused(&small, 400, "EntityTooSmall");
-    refused(
+    assert_s3_error(&small, 400, "EntityTooSmall");
+    assert_s3_error(
         &complete(&[(2, &last), (1, &first)]).await,
         400,
         "InvalidPartOrder",
     );
-    refused(&complete(&[(1, &last)]).await, 400, "InvalidPart");
-    refused(&complete(&[]).await, 400, "MalformedXML");
+    assert_s3_error(&complete(&[(1, &last)]).await, 400, "InvalidPart");
+    assert_s3_error(&complete(&[]).await, 400, "MalformedXML");
     let many = "<Part/>".repeat(limits::S3_DOCUMENT_TAGS_MAX);
     let many = format!("<CompleteMultipartUpload>{many}</CompleteMultipartUpload>");
     let many = client.send(&upload.target("POST", ""), &[], many).await;
-    refused(&many, 400, "MalformedXML");
+    assert_s3_error(&many, 400, "MalformedXML");
     complete(&[(2, &last)]).await.expect(200);
     assert_eq!(client.call("GET /photos/k").await.expect(200).body, "end");
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_the_client_says_of_the_checksums_of_parts_is_true() {
-    let upload = Upload::begin_with(Client::start().await, "SHA256").await;
+async fn completion_verifies_part_checksums() {
+    let upload = Upload::create_with(Client::start().await, "SHA256").await;
     let etag = upload.part(1, "hello".into()).await;
-    let complete = async |told: &str| {
-        let list = list(&[(1, &etag)]).replace("</Part>", &format!("{told}</Part>"));
+    let complete = async |checksum: &str| {
+        let list = list(&[(1, &etag)]).replace("</Part>", &format!("{checksum}</Part>"));
         upload.client.send(&upload.target("POST", ""), &[], list).await
     };
     let other = "<ChecksumSHA256>2SmKENGwc1g33EvYXaxkGw887yekfl1TpU8vP1svz/o=</ChecksumSHA256>";
-    refused(&complete(other).await, 400, "InvalidPart");
-    refused(&complete("").await, 400, "InvalidRequest");
-    let its_own = "<ChecksumSHA256>LPJNul+wow4m6DsqxbninhsWHlwfp0JecwQzYpOLmCQ=</ChecksumSHA256>";
-    complete(its_own).await.expect(200);
+    assert_s3_error(&complete(other).await, 400, "InvalidPart");
+    assert_s3_error(&complete("").await, 400, "InvalidRequest");
+    let correct = "<ChecksumSHA256>LPJNul+wow4m6DsqxbninhsWHlwfp0JecwQzYpOLmCQ=</ChecksumSHA256>";
+    complete(correct).await.expect(200);
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_aborted_upload_is_not_completed_though_another_one_had_the_same_bytes() {
-    let first = Upload::begin().await;
+async fn aborted_upload_is_not_mistaken_for_an_identical_completed_upload() {
+    let first = Upload::create().await;
     let etag = first.part(1, "hello".into()).await;
     let list = list(&[(1, &etag)]);
     let target = first.target("POST", "");
     first.client.send(&target, &[], list.clone()).await.expect(200);
-    let second = Upload::begin_with(first.client, "CRC64NVME").await;
+    let second = Upload::create_with(first.client, "CRC64NVME").await;
     assert_eq!(second.part(1, "hello".into()).await, etag);
     second.client.call(&second.target("DELETE", "")).await.expect(204);
     let late = second
         .client
         .send(&second.target("POST", ""), &[], list.clone())
         .await;
-    refused(&late, 404, "NoSuchUpload");
+    assert_s3_error(&late, 404, "NoSuchUpload");
     second.client.send(&target, &[], list).await.expect(200);
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_aborted_upload_takes_no_parts() {
-    let upload = Upload::begin().await;
+async fn aborted_upload_rejects_parts() {
+    let upload = Upload::create().await;
     let client = &upload.client;
     upload.part(1, "a".into()).await;
     client.put("PUT /photos/source", "hello").await;
@@ -181,16 +186,16 @@ async fn an_aborted_upload_takes_no_parts() {
     assert_eq!(texts(&parts, "Size"), ["1", "2"]);
 
     client.call(&upload.target("DELETE", "")).await.expect(204);
-    refused(&client.send(&target, &[], "a").await, 404, "NoSuchUpload");
+    assert_s3_error(&client.send(&target, &[], "a").await, 404, "NoSuchUpload");
     let parts = client.call(&upload.target("GET", "")).await;
-    refused(&parts, 404, "NoSuchUpload");
+    assert_s3_error(&parts, 404, "NoSuchUpload");
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_upload_is_not_begun_that_could_not_be_completed() {
+async fn oversized_headers_are_rejected_at_upload_creation() {
     let client = Client::start().await;
     let long = "x".repeat(limits::OBJECT_TEXT_BYTES_MAX);
     let headers = [("content-disposition", long.as_str())];
-    let begun = client.send("POST /photos/k?uploads", &headers, "").await;
-    refused(&begun, 400, "InvalidRequest");
+    let created = client.send("POST /photos/k?uploads", &headers, "").await;
+    assert_s3_error(&created, 400, "InvalidRequest");
 }

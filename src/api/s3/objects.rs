@@ -12,12 +12,12 @@ use s3s::{S3Error, S3ErrorCode, S3Request, S3Response, S3Result, TrailingHeaders
 
 use crate::api::s3::call::{Call, OpenBucket, key, precondition_failed, version_id};
 use crate::api::s3::checksums::{
-    Algorithm, Expected, Summed, Sums, add_headers, check_length, declared_length,
+    Algorithm, BodyDigests, BodyHasher, ExpectedDigests, add_headers, check_length, declared_length,
 };
 use crate::api::s3::conditions::{Conditions, DeleteConditions};
-use crate::api::s3::errors::{error, of_region, payload_hash_mismatch};
-use crate::api::s3::headers::{kept_headers, kept_metadata, parse_date};
-use crate::api::s3::permissions::Attempt;
+use crate::api::s3::errors::{error, from_region_error, payload_hash_mismatch};
+use crate::api::s3::headers::{parse_date, stored_headers, stored_metadata};
+use crate::api::s3::permissions::AccessAttempt;
 use crate::api::s3::{acl, copy, forms, lifecycle, reading, tags};
 use crate::model::bucket::Versioning;
 use crate::model::hlc::WallTime;
@@ -49,8 +49,8 @@ pub(super) async fn store<T>(
     upload: Upload<'_>,
     body: Option<StreamingBlob>,
     request: &S3Request<T>,
-) -> Result<(Stored, Summed, Algorithm), S3Error> {
-    let mut expected = Expected::of(&request.headers)?;
+) -> Result<(Stored, BodyDigests, Algorithm), S3Error> {
+    let mut expected = ExpectedDigests::from_headers(&request.headers)?;
     // s3s verifies the payload hash only together with a signature.
     if !call.head.headers.contains_key(header::AUTHORIZATION) {
         expected = expected.with_payload_hash(&call.head.headers);
@@ -59,10 +59,10 @@ pub(super) async fn store<T>(
         .algorithm
         .or(expected.algorithm())
         .unwrap_or(Algorithm::Crc64Nvme);
-    let mut sums = Sums::new(expected.algorithms().chain([chosen]));
+    let mut sums = BodyHasher::new(expected.algorithms().chain([chosen]));
     let body = body.unwrap_or_else(|| StreamingBlob::from(s3s::Body::empty()));
     let length = declared_length(&request.headers, upload.length);
-    let admission = &call.asked().admission;
+    let admission = &call.authorized().admission;
     let storing = call.api.objects.store(
         &upload.to,
         length.and_then(|length| u64::try_from(length).ok()),
@@ -70,30 +70,30 @@ pub(super) async fn store<T>(
         |bytes: &[u8]| sums.update(bytes),
         admission,
     );
-    let stored = storing.await.map_err(|failed| match failed {
+    let stored = storing.await.map_err(|err| match err {
         StoreFailure::TooLarge => error(
             S3ErrorCode::EntityTooLarge,
             "your proposed upload exceeds the maximum allowed size of 5 GiB: use a multipart upload",
         ),
-        StoreFailure::Region(failed) => of_region(failed),
+        StoreFailure::Region(err) => from_region_error(err),
         StoreFailure::Body(_) => call
             .body
             .take_failure()
-            .unwrap_or_else(|| not_as_signed(&request.headers)),
+            .unwrap_or_else(|| body_signature_error(&request.headers)),
     })?;
     check_length(&request.headers, upload.length, stored.size)?;
-    let mut summed = sums.finish();
+    let mut digests = sums.finish();
     let trailers = request.trailing_headers.as_ref();
     let trailers = trailers.or_else(|| request.extensions.get::<TrailingHeaders>());
     let trailers = trailers.and_then(|trailers| trailers.read(HeaderMap::clone));
     let trailers = trailers.or_else(|| call.body.take_trailers());
-    expected.check(&mut summed, trailers.as_ref())?;
-    Ok((stored, summed, chosen))
+    expected.check(&mut digests, trailers.as_ref())?;
+    Ok((stored, digests, chosen))
 }
 
 /// Returns the error for a body that s3s rejected without a reason. Either the client signed
 /// different data, or the body was altered in transit.
-pub(super) fn not_as_signed(headers: &HeaderMap) -> S3Error {
+pub(super) fn body_signature_error(headers: &HeaderMap) -> S3Error {
     let hash = headers.get("x-amz-content-sha256").map(HeaderValue::as_bytes);
     if hash.is_some_and(|hash| hash.starts_with(b"STREAMING-")) {
         let detail = "a chunk of the body does not match its signature";
@@ -116,13 +116,13 @@ pub(super) struct Written {
 /// # Errors
 /// 400 if the version exceeds a limit.
 pub(super) fn check_version(version: &ObjectVersion) -> Result<(), S3Error> {
-    version.fault().map_or(Ok(()), |fault| {
+    version.validation_error().map_or(Ok(()), |fault| {
         let detail = format!("the object cannot be stored: {fault}");
         Err(error(S3ErrorCode::InvalidRequest, detail))
     })
 }
 
-/// Writes a new current version, atomically with the operations in `before`.
+/// Writes a new current version, atomically with the operations in `replication_barrier`.
 pub(super) async fn write_version(
     call: &Call,
     bucket: &OpenBucket,
@@ -156,10 +156,10 @@ async fn open_for_form(
     tags: &[(String, String)],
     headers: &HeaderMap,
 ) -> Result<OpenBucket, S3Error> {
-    let attempt = Attempt {
+    let attempt = AccessAttempt {
         tags,
         headers: Some(headers),
-        ..Attempt::new("PostObject", call.bucket_name()?, Some(key.as_str()))
+        ..AccessAttempt::new("PostObject", call.bucket_name()?, Some(key.as_str()))
     };
     let bucket = call.bucket_for(&attempt).await?;
     bucket.check_owner(headers.get("x-amz-expected-bucket-owner"))?;
@@ -184,47 +184,50 @@ pub(super) async fn put(
     };
     let (input, target) = (&request.input, (&bucket, &key));
     tags::check_new(call, target, &tags)?;
-    let list = acl::kept(call, &bucket, &key, &request.headers)?;
-    let conditions = Conditions::of_target(call, &request.headers);
+    let acl_header = acl::for_new_object(call, &bucket, &key, &request.headers)?;
+    let conditions = Conditions::for_target(call, &request.headers);
     let condition = conditions.for_write(call, target, None).await?;
-    let headers = kept_headers(&request.headers).into_iter().chain(list).collect();
-    let metadata = kept_metadata(input.metadata.clone())?;
+    let headers = stored_headers(&request.headers)
+        .into_iter()
+        .chain(acl_header)
+        .collect();
+    let metadata = stored_metadata(input.metadata.clone())?;
     let upload = Upload {
         to: call.destination(&bucket, &key),
         length: input.content_length,
         algorithm: None,
     };
-    let (stored, mut summed, algorithm) = store(call, upload, body, &request).await?;
+    let (stored, mut digests, algorithm) = store(call, upload, body, &request).await?;
     let version = ObjectVersion {
         is_delete_marker: false,
         size: stored.size,
-        etag: summed.etag(),
+        etag: digests.etag(),
         headers,
         metadata,
-        checksums: summed.kept(algorithm),
+        checksums: digests.take_stored(algorithm),
         part_sizes: Vec::new(),
         tags,
         bytes: stored.bytes.clone(),
     };
-    let mut answered = HeaderMap::new();
-    add_headers(&version.checksums, &mut answered);
+    let mut response_headers = HeaderMap::new();
+    add_headers(&version.checksums, &mut response_headers);
     let object = (key.as_str(), version.size, &version.tags[..]);
-    let expiration = lifecycle::told(&bucket, object, copy::now(call));
+    let expiration = lifecycle::expiration_header(&bucket, object, copy::now(call));
     let etag = ETag::Strong(version.etag.clone());
     let written = write_version(call, &bucket, &key, version, condition, None).await?;
     // The data must stay pinned until the record refers to it.
     drop(stored);
     // s3s leaves these headers out of the response to a form.
-    answered.extend(etag.to_http_header().map(|etag| (header::ETAG, etag)));
+    response_headers.extend(etag.to_http_header().map(|etag| (header::ETAG, etag)));
     if let Some(id) = written.id.and_then(|id| HeaderValue::try_from(id).ok()) {
-        answered.insert("x-amz-version-id", id);
+        response_headers.insert("x-amz-version-id", id);
     }
     let output = PutObjectOutput {
         e_tag: Some(etag),
         expiration,
         ..PutObjectOutput::default()
     };
-    Ok(S3Response::with_headers(output, answered))
+    Ok(S3Response::with_headers(output, response_headers))
 }
 
 /// The result of deleting an object.
@@ -237,11 +240,11 @@ struct Deleted {
 
 /// Returns a session token that waits for version `id` to replicate from the region that wrote it.
 /// Returns `None` if the version cannot have come from another region.
-fn before(call: &Call, id: &SubKey) -> Option<SessionToken> {
-    let (written, region) = (object::stamp_of(id)?, &call.api.region);
-    let seen: SessionToken = [(written.region, written.hlc)].into_iter().collect();
-    let is_elsewhere = written.region != region.region() && region.cluster().1.contains(&written.region);
-    (is_elsewhere && region.is_believable(&seen)).then_some(seen)
+fn replication_barrier(call: &Call, id: &SubKey) -> Option<SessionToken> {
+    let (written, region) = (object::version_from_id(id)?, &call.api.region);
+    let session: SessionToken = [(written.region, written.hlc)].into_iter().collect();
+    let is_remote = written.region != region.region() && region.cluster().1.contains(&written.region);
+    (is_remote && region.is_plausible(&session)).then_some(session)
 }
 
 async fn delete_one(
@@ -249,27 +252,27 @@ async fn delete_one(
     mut bucket: OpenBucket,
     name: &str,
     id: Option<SubKey>,
-    mut wanted: DeleteConditions,
+    mut expected: DeleteConditions,
 ) -> Result<Deleted, S3Error> {
     let key = key(name)?;
-    if wanted.size.is_some() || wanted.modified.is_some() {
+    if expected.size.is_some() || expected.modified.is_some() {
         let version = id.as_ref().map(SubKey::as_str);
-        call.allow_comparison(&bucket.name, &key, version).await?;
+        call.authorize_comparison(&bucket.name, &key, version).await?;
         // The home region evaluates all conditions, even conditions that require a read.
         bucket.at_home = true;
         let Some(found) = call.version(&bucket, &key, id.clone()).await? else {
             // Deleting a missing object succeeds.
             return Ok(Deleted::default());
         };
-        if !wanted.hold_for(&found) {
+        if !expected.hold_for(&found) {
             return Err(precondition_failed());
         }
         // Guard against a concurrent overwrite by making the delete conditional on the entity tag.
-        if wanted.condition == Precondition::None && !found.version.is_delete_marker {
-            wanted.condition = Precondition::Matches(vec![found.version.etag.clone()]);
+        if expected.condition == Precondition::None && !found.version.is_delete_marker {
+            expected.condition = Precondition::Matches(vec![found.version.etag.clone()]);
         }
     }
-    let condition = wanted.condition;
+    let condition = expected.condition;
     let Some(removed) = id else {
         let marker = ObjectVersion::delete_marker();
         let written = write_version(call, &bucket, &key, marker, condition, None).await?;
@@ -282,16 +285,16 @@ async fn delete_one(
     let removal = || Operation::RemoveObjectVersion { id: removed.clone() };
     let mut applied = call.write(&bucket, &key, vec![(condition, removal())]).await?;
     let has_removed = applied.iter().any(|applied| applied.version.is_some());
-    if !has_removed && let Some(seen) = before(call, &removed) {
-        bucket.seen = seen;
-        let again = vec![(Precondition::None, removal())];
-        applied = call.write(&bucket, &key, again).await?;
+    if !has_removed && let Some(session) = replication_barrier(call, &removed) {
+        bucket.session = session;
+        let retry = vec![(Precondition::None, removal())];
+        applied = call.write(&bucket, &key, retry).await?;
     }
     let is_marker = applied
         .iter()
         .any(|applied| applied.effect == WriteEffect::DeleteMarkerRemoved);
     Ok(Deleted {
-        id: reading::shown_id(&bucket, &removed),
+        id: reading::visible_version_id(&bucket, &removed),
         is_marker,
     })
 }
@@ -317,13 +320,13 @@ pub(super) async fn delete(
         };
         parse_date(date, copy::now(call)).ok_or_else(invalid)
     });
-    let conditions = Conditions::of_target(call, &call.head.headers);
-    let wanted = DeleteConditions {
+    let conditions = Conditions::for_target(call, &call.head.headers);
+    let expected = DeleteConditions {
         modified: modified.transpose()?,
         size: input.if_match_size,
         condition: conditions.for_write(call, (&bucket, &key), id.clone()).await?,
     };
-    let deleted = delete_one(call, bucket, &input.key, id, wanted).await?;
+    let deleted = delete_one(call, bucket, &input.key, id, expected).await?;
     Ok(S3Response::new(DeleteObjectOutput {
         delete_marker: deleted.is_marker.then_some(true),
         version_id: deleted.id,
@@ -332,14 +335,14 @@ pub(super) async fn delete(
 }
 
 /// Authorizes and deletes one object of a `DeleteObjects` request.
-async fn delete_named(
+async fn delete_entry(
     call: &Call,
     (bucket_name, key, version): (&str, &str, Option<&str>),
-    wanted: DeleteConditions,
+    expected: DeleteConditions,
 ) -> Result<Deleted, S3Error> {
-    let attempt = Attempt {
+    let attempt = AccessAttempt {
         version,
-        ..Attempt::new("DeleteObjects", call.bucket_name()?, Some(key))
+        ..AccessAttempt::new("DeleteObjects", call.bucket_name()?, Some(key))
     };
     let bucket = call.bucket_for(&attempt).await?;
     let id = version_id(version)?;
@@ -349,7 +352,7 @@ async fn delete_named(
         (bucket_name, key, version),
         StatusCode::ACCEPTED,
     );
-    delete_one(call, bucket, key, id, wanted).await
+    delete_one(call, bucket, key, id, expected).await
 }
 
 /// Handles `DeleteObjects`. Each object is a separate record, so objects are deleted sequentially
@@ -358,16 +361,16 @@ pub(super) async fn delete_many(
     call: &Call,
     input: DeleteObjectsInput,
 ) -> S3Result<S3Response<DeleteObjectsOutput>> {
-    let wanted = input.delete;
+    let requested = input.delete;
     // The limit is inclusive.
-    if wanted.objects.is_empty() || wanted.objects.len() > limits::OBJECT_LISTING_MAX {
+    if requested.objects.is_empty() || requested.objects.len() > limits::OBJECT_LISTING_MAX {
         let detail = "the request must list between 1 and 1000 objects";
         return Err(error(S3ErrorCode::MalformedXML, detail));
     }
-    let is_quiet = wanted.quiet == Some(true);
+    let is_quiet = requested.quiet == Some(true);
     let (mut deleted, mut errors) = (Vec::new(), Vec::new());
-    for object in wanted.objects {
-        let wanted = DeleteConditions {
+    for object in requested.objects {
+        let requested = DeleteConditions {
             condition: match object.e_tag {
                 None => Precondition::None,
                 Some(tag) if tag.value() == "*" => Precondition::Exists,
@@ -377,22 +380,22 @@ pub(super) async fn delete_many(
             modified: object.last_modified_time,
         };
         let (key, version) = (object.key.as_str(), object.version_id.as_deref());
-        let done = delete_named(call, (input.bucket.as_str(), key, version), wanted).await;
-        match done {
+        let outcome = delete_entry(call, (input.bucket.as_str(), key, version), requested).await;
+        match outcome {
             Ok(_) if is_quiet => {}
-            Ok(done) => {
+            Ok(outcome) => {
                 deleted.push(DeletedObject {
-                    delete_marker: done.is_marker.then_some(true),
-                    delete_marker_version_id: done.id.filter(|_| done.is_marker),
+                    delete_marker: outcome.is_marker.then_some(true),
+                    delete_marker_version_id: outcome.id.filter(|_| outcome.is_marker),
                     version_id: object.version_id,
                     key: Some(object.key),
                 });
             }
             // A missing bucket fails the whole request.
-            Err(failed) if failed.code() == &S3ErrorCode::NoSuchBucket => return Err(failed),
-            Err(failed) => errors.push(FailedObject {
-                code: Some(failed.code().as_str().to_owned()),
-                message: failed.message().map(str::to_owned),
+            Err(err) if err.code() == &S3ErrorCode::NoSuchBucket => return Err(err),
+            Err(err) => errors.push(FailedObject {
+                code: Some(err.code().as_str().to_owned()),
+                message: err.message().map(str::to_owned),
                 key: Some(object.key),
                 version_id: object.version_id,
             }),

@@ -7,10 +7,10 @@ use futures_util::future::join_all;
 use s3s::crypto::{Checksum as _, Crc32};
 
 use crate::api::s3::client_test::{
-    Client, UNSIGNED, form, refused, send, start_beside_another_region, texts,
+    Client, UNSIGNED, assert_s3_error, form, send, start_with_peer_region, texts,
 };
-use crate::api::test_client::Answer;
-use crate::auth::STRANGER_ID;
+use crate::api::test_client::TestResponse;
+use crate::auth::ANONYMOUS_ID;
 use crate::model::hlc::Hlc;
 use crate::model::limits;
 use crate::model::object::version_id;
@@ -21,14 +21,14 @@ use crate::ports::clock::Clock as _;
 const HELLO: &str = "\"5d41402abc4b2a76b9719d911017c592\"";
 
 /// Returns the response headers without the request ID.
-fn said(answer: &Answer) -> HeaderMap {
-    let mut headers = answer.headers.clone();
-    assert!(headers.remove("x-amz-request-id").is_some(), "{answer:?}");
+fn comparable_headers(response: &TestResponse) -> HeaderMap {
+    let mut headers = response.headers.clone();
+    assert!(headers.remove("x-amz-request-id").is_some(), "{response:?}");
     headers
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_object_comes_back_with_what_was_said_of_it_and_head_says_the_same() {
+async fn get_and_head_return_the_stored_metadata() {
     let client = Client::start().await;
     let given = [
         ("content-type", "text/plain"),
@@ -37,8 +37,8 @@ async fn an_object_comes_back_with_what_was_said_of_it_and_head_says_the_same() 
         ("x-amz-tagging", "a=1"),
     ];
     let put = client.send("PUT /photos/k", &given, "hello").await.expect(200);
-    let wants_sums = [("x-amz-checksum-mode", "ENABLED")];
-    let got = client.send("GET /photos/k", &wants_sums, "").await.expect(200);
+    let checksum_mode = [("x-amz-checksum-mode", "ENABLED")];
+    let got = client.send("GET /photos/k", &checksum_mode, "").await.expect(200);
     assert_eq!(got.body, "hello");
     for (name, value) in &given[..3] {
         assert_eq!(got.header(name), *value);
@@ -54,24 +54,27 @@ async fn an_object_comes_back_with_what_was_said_of_it_and_head_says_the_same() 
         assert_eq!(got.header(name), value, "{name}");
         assert!(!value.is_empty(), "{name}");
     }
-    let head = client.send("HEAD /photos/k", &wants_sums, "").await.expect(200);
+    let head = client
+        .send("HEAD /photos/k", &checksum_mode, "")
+        .await
+        .expect(200);
     assert!(head.body.is_empty());
-    assert_eq!(said(&head), said(&got));
+    assert_eq!(comparable_headers(&head), comparable_headers(&got));
 
     let target = "GET /photos/k?response-content-type=a%2Fb";
     let other = client.send_signed(target, &[], (UNSIGNED, "")).await;
     assert_eq!(other.header("content-type"), "a/b");
-    refused(&client.call(target).await, 400, "InvalidRequest");
+    assert_s3_error(&client.call(target).await, 400, "InvalidRequest");
     client.put("PUT /photos/empty", "").await;
     let empty = client.call("GET /photos/empty").await.expect(200);
     assert_eq!((empty.header("content-length"), empty.body.len()), ("0", 0));
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_part_of_an_object_has_no_checksum() {
+async fn range_response_has_no_checksum() {
     let client = Client::start().await;
     client.put("PUT /photos/k", "hello").await;
-    for (range, body, place) in [
+    for (range, body, content_range) in [
         ("bytes=1-2", "el", "bytes 1-2/5"),
         ("bytes=3-99", "lo", "bytes 3-4/5"),
         ("bytes=-2", "lo", "bytes 3-4/5"),
@@ -81,15 +84,15 @@ async fn a_part_of_an_object_has_no_checksum() {
         let part = client.send("GET /photos/k", &headers, "").await.expect(206);
         assert_eq!(
             (&part.body[..], part.header("content-range")),
-            (body.as_bytes(), place)
+            (body.as_bytes(), content_range)
         );
         assert_eq!(part.header("x-amz-checksum-crc64nvme"), "", "SDKs would check it");
         let head = client.send("HEAD /photos/k", &headers, "").await.expect(206);
-        assert_eq!(said(&head), said(&part));
+        assert_eq!(comparable_headers(&head), comparable_headers(&part));
     }
-    let behind = client.send("GET /photos/k", &[("range", "bytes=5-")], "").await;
-    refused(&behind, 416, "InvalidRange");
-    assert_eq!(behind.header("content-range"), "bytes */5");
+    let past_end = client.send("GET /photos/k", &[("range", "bytes=5-")], "").await;
+    assert_s3_error(&past_end, 416, "InvalidRange");
+    assert_eq!(past_end.header("content-range"), "bytes */5");
 }
 
 #[tokio::test(start_paused = true)]
@@ -105,34 +108,34 @@ async fn a_large_object_is_read_across_its_chunks() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_version_that_may_still_come_from_another_region_is_not_said_to_be_deleted() {
-    let server = start_beside_another_region().await;
+async fn deleting_a_version_fails_while_it_may_still_arrive() {
+    let server = start_with_peer_region().await;
     let written = Version {
         hlc: Hlc::from_wall(server.node.context().clock.now()),
         region: "eu-west".parse().unwrap(),
     };
     let target = format!("DELETE /photos/k?versionId={}", version_id(written));
     let early = send(&server.node, &target, &[], "").await;
-    refused(&early, 503, "ServiceUnavailable");
-    server.hear(written.hlc.0);
+    assert_s3_error(&early, 503, "ServiceUnavailable");
+    server.advance_peer_watermark(written.hlc.0);
     send(&server.node, &target, &[], "").await.expect(204);
 }
 
 #[tokio::test(start_paused = true)]
-async fn who_has_an_object_is_not_sent_it_again() {
+async fn conditional_get_checks_the_etag() {
     let client = Client::start().await;
     client.put("PUT /photos/k", "hello").await;
-    let known = client
+    let not_modified = client
         .send("GET /photos/k", &[("if-none-match", HELLO)], "")
         .await;
-    let known = known.expect(304);
-    assert_eq!((known.header("etag"), known.body.len()), (HELLO, 0));
+    let not_modified = not_modified.expect(304);
+    assert_eq!((not_modified.header("etag"), not_modified.body.len()), (HELLO, 0));
     let other = client.send("GET /photos/k", &[("if-match", "\"x\"")], "").await;
-    refused(&other, 412, "PreconditionFailed");
+    assert_s3_error(&other, 412, "PreconditionFailed");
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_body_in_chunks_is_what_is_in_them_and_the_checksum_behind_it_counts() {
+async fn chunked_body_is_decoded_and_its_trailer_verified() {
     let client = Client::start().await;
     let headers = [
         ("content-encoding", "gzip,aws-chunked"),
@@ -149,9 +152,9 @@ async fn a_body_in_chunks_is_what_is_in_them_and_the_checksum_behind_it_counts()
                 _ => client.send(&address, &headers, body(sum)).await,
             }
         };
-        refused(&put("AAAAAA==").await, 400, "BadDigest");
+        assert_s3_error(&put("AAAAAA==").await, 400, "BadDigest");
         let got = client.call(&format!("GET /photos/{target}")).await;
-        refused(&got, 404, "NoSuchKey");
+        assert_s3_error(&got, 404, "NoSuchKey");
         let stored = put("NhCmhg==").await.expect(200);
         assert_eq!(stored.header("x-amz-checksum-crc32"), "NhCmhg==");
         let got = client.call(&format!("GET /photos/{target}")).await.expect(200);
@@ -163,7 +166,7 @@ async fn a_body_in_chunks_is_what_is_in_them_and_the_checksum_behind_it_counts()
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_is_not_what_was_sent_is_not_stored() {
+async fn body_with_a_bad_digest_is_not_stored() {
     let client = Client::start().await;
     for (header, code) in [
         (("content-md5", "1B2M2Y8AsgTpgAmY7PhCfg=="), "BadDigest"),
@@ -171,49 +174,50 @@ async fn what_is_not_what_was_sent_is_not_stored() {
         (("content-md5", "x"), "InvalidDigest"),
     ] {
         let put = client.send("PUT /photos/k", &[header], "hello").await;
-        refused(&put, 400, code);
+        assert_s3_error(&put, 400, code);
     }
     // The signed payload hash does not match the body.
     let hash = "e3b0c44298fc1c149afbf4c8996fb92427ae41e4649b934ca495991b7852b855";
     let put = client.send_signed("PUT /photos/k", &[], (hash, "hello")).await;
-    refused(&put, 400, "XAmzContentSHA256Mismatch");
-    refused(&client.call("GET /photos/k").await, 404, "NoSuchKey");
+    assert_s3_error(&put, 400, "XAmzContentSHA256Mismatch");
+    assert_s3_error(&client.call("GET /photos/k").await, 404, "NoSuchKey");
 }
 
 #[tokio::test(start_paused = true)]
-async fn of_many_who_want_a_lock_one_gets_it() {
+async fn exactly_one_concurrent_conditional_put_succeeds() {
     let client = Client::start().await;
     client.set_versioning("Enabled").await;
-    let is_new = [("if-none-match", "*")];
-    let takers = (0..5).map(|taker| client.send("PUT /photos/lock", &is_new, taker.to_string()));
-    let (won, lost): (Vec<_>, Vec<_>) = join_all(takers)
+    let if_absent = [("if-none-match", "*")];
+    let contenders =
+        (0..5).map(|contender| client.send("PUT /photos/lock", &if_absent, contender.to_string()));
+    let (won, lost): (Vec<_>, Vec<_>) = join_all(contenders)
         .await
         .into_iter()
-        .partition(|answer| answer.status == 200);
+        .partition(|response| response.status == 200);
     assert_eq!(won.len(), 1);
-    for answer in &lost {
-        refused(answer, 412, "PreconditionFailed");
+    for response in &lost {
+        assert_s3_error(response, 412, "PreconditionFailed");
     }
     // An object hidden by a delete marker counts as missing.
     client.call("DELETE /photos/lock").await.expect(204);
-    let again = client.send("PUT /photos/lock", &is_new, "again").await;
+    let again = client.send("PUT /photos/lock", &if_absent, "again").await;
     let again = again.expect(200);
 
-    let is_same = [("if-match", again.header("etag"))];
+    let if_match = [("if-match", again.header("etag"))];
     client
-        .send("PUT /photos/lock", &is_same, "mine")
+        .send("PUT /photos/lock", &if_match, "mine")
         .await
         .expect(200);
-    let late = client.send("PUT /photos/lock", &is_same, "late").await;
-    refused(&late, 412, "PreconditionFailed");
-    let missing = client.send("PUT /photos/other", &is_same, "").await;
-    refused(&missing, 404, "NoSuchKey");
+    let late = client.send("PUT /photos/lock", &if_match, "late").await;
+    assert_s3_error(&late, 412, "PreconditionFailed");
+    let missing = client.send("PUT /photos/other", &if_match, "").await;
+    assert_s3_error(&missing, 404, "NoSuchKey");
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_deleted_object_is_hidden_and_its_versions_stay() {
+async fn delete_marker_hides_the_object_and_keeps_its_versions() {
     let client = Client::start().await;
-    let id = |answer: &Answer| answer.header("x-amz-version-id").to_owned();
+    let id = |response: &TestResponse| response.header("x-amz-version-id").to_owned();
     assert_eq!(
         id(&client.put("PUT /photos/k", "old").await),
         "",
@@ -226,10 +230,10 @@ async fn a_deleted_object_is_hidden_and_its_versions_stay() {
     let marker = id(&deleted);
 
     let hidden = client.call("GET /photos/k").await;
-    refused(&hidden, 404, "NoSuchKey");
+    assert_s3_error(&hidden, 404, "NoSuchKey");
     assert_eq!(hidden.header("x-amz-delete-marker"), "true");
-    let itself = client.call(&format!("GET /photos/k?versionId={marker}")).await;
-    refused(&itself, 405, "MethodNotAllowed");
+    let marker_response = client.call(&format!("GET /photos/k?versionId={marker}")).await;
+    assert_s3_error(&marker_response, 405, "MethodNotAllowed");
     assert!(texts(&client.call("GET /photos").await, "Key").is_empty());
     let listed = client.call("GET /photos?versions").await.expect(200);
     let mut ids = texts(&listed, "VersionId");
@@ -251,7 +255,7 @@ async fn a_deleted_object_is_hidden_and_its_versions_stay() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_listing_goes_on_where_it_has_ended() {
+async fn listing_resumes_after_the_previous_page() {
     let client = Client::start().await;
     for key in ["a/1", "a/2", "b", "c%20d%2B%C3%A9", "e//f", "g"] {
         client.put(&format!("PUT /photos/{key}"), "").await;
@@ -291,12 +295,12 @@ async fn a_listing_goes_on_where_it_has_ended() {
     let versions = client.call("GET /photos?versions&max-keys=1").await.expect(200);
     assert_eq!(texts(&versions, "NextKeyMarker"), ["a/1"]);
     assert_eq!(texts(&versions, "NextVersionIdMarker").len(), 1);
-    let most = client.call("GET /photos?max-keys=5000").await;
-    assert_eq!(texts(&most, "MaxKeys"), ["1000"]);
+    let capped = client.call("GET /photos?max-keys=5000").await;
+    assert_eq!(texts(&capped, "MaxKeys"), ["1000"]);
 }
 
 #[tokio::test(start_paused = true)]
-async fn many_are_deleted_at_once_if_the_list_is_what_was_sent() {
+async fn delete_objects_verifies_the_body_checksum() {
     let client = Client::start().await;
     for key in ["a%26b", "c", "d"] {
         client.put(&format!("PUT /photos/{key}"), "").await;
@@ -305,7 +309,7 @@ async fn many_are_deleted_at_once_if_the_list_is_what_was_sent() {
     let list = format!("<Delete>{}</Delete>", names.concat());
     let wrong = [("x-amz-checksum-crc32", "AAAAAA==")];
     let target = "POST /photos?delete";
-    refused(&client.send(target, &wrong, list.clone()).await, 400, "BadDigest");
+    assert_s3_error(&client.send(target, &wrong, list.clone()).await, 400, "BadDigest");
     let sum = STANDARD.encode(Crc32::checksum(list.as_bytes()));
     let right = [("x-amz-checksum-crc32", sum.as_str())];
     let deleted = client.send(target, &right, list).await.expect(200);
@@ -315,24 +319,25 @@ async fn many_are_deleted_at_once_if_the_list_is_what_was_sent() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_object_is_deleted_if_it_is_as_large_and_as_old_as_the_client_says() {
+async fn conditional_delete_checks_size_and_modification_time() {
     let client = Client::start().await;
     client.put("PUT /photos/k", "hello").await;
     let modified = client.call("HEAD /photos/k").await.expect(200);
     let modified = modified.header("last-modified");
-    let many = |condition: String| format!("<Delete><Object><Key>k</Key>{condition}</Object></Delete>");
-    let other = many("<Size>4</Size>".to_owned());
-    let refusals = client.send("POST /photos?delete", &[], other).await.expect(200);
-    assert_eq!(texts(&refusals, "Code"), ["PreconditionFailed"]);
+    let delete_body =
+        |condition: String| format!("<Delete><Object><Key>k</Key>{condition}</Object></Delete>");
+    let other = delete_body("<Size>4</Size>".to_owned());
+    let errors = client.send("POST /photos?delete", &[], other).await.expect(200);
+    assert_eq!(texts(&errors, "Code"), ["PreconditionFailed"]);
     let (size, time) = ("x-amz-if-match-size", "x-amz-if-match-last-modified-time");
     for headers in [
         [(size, "4"), (time, modified)],
         [(size, "5"), (time, "Tue, 01 Jan 2013 00:00:00 GMT")],
     ] {
-        let refusal = client.send("DELETE /photos/k", &headers, "").await;
-        refused(&refusal, 412, "PreconditionFailed");
+        let rejection = client.send("DELETE /photos/k", &headers, "").await;
+        assert_s3_error(&rejection, 412, "PreconditionFailed");
     }
-    let same = many(format!(
+    let same = delete_body(format!(
         "<Size>5</Size><LastModifiedTime>{modified}</LastModifiedTime>"
     ));
     let deleted = client.send("POST /photos?delete", &[], same).await.expect(200);
@@ -341,39 +346,39 @@ async fn an_object_is_deleted_if_it_is_as_large_and_as_old_as_the_client_says() 
     let gone = client.send("DELETE /photos/k", &[(size, "4")], "").await;
     gone.expect(204);
     let gone = client.send("DELETE /photos/k", &[("if-match", HELLO)], "").await;
-    refused(&gone, 404, "NoSuchKey");
+    assert_s3_error(&gone, 404, "NoSuchKey");
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_copy_onto_itself_changes_what_is_said_of_an_object() {
+async fn self_copy_replaces_metadata() {
     let client = Client::start().await;
-    let colour = "x-amz-meta-colour";
+    let color = "x-amz-meta-colour";
     client
-        .send("PUT /photos/k", &[(colour, "red")], "hello")
+        .send("PUT /photos/k", &[(color, "red")], "hello")
         .await
         .expect(200);
     let source = ("x-amz-copy-source", "/photos/k");
     let same = client.send("PUT /photos/k", &[source], "").await;
-    refused(&same, 400, "InvalidRequest");
-    let replace = [source, ("x-amz-metadata-directive", "REPLACE"), (colour, "blue")];
+    assert_s3_error(&same, 400, "InvalidRequest");
+    let replace = [source, ("x-amz-metadata-directive", "REPLACE"), (color, "blue")];
     let copied = client.send("PUT /photos/k", &replace, "").await.expect(200);
     assert_eq!(texts(&copied, "ETag").len(), 1);
     client.send("PUT /photos/copy", &[source], "").await.expect(200);
     for key in ["k", "copy"] {
         let got = client.call(&format!("GET /photos/{key}")).await.expect(200);
-        assert_eq!((&got.body[..], got.header(colour)), (&b"hello"[..], "blue"));
+        assert_eq!((&got.body[..], got.header(color)), (&b"hello"[..], "blue"));
     }
     let other = [source, ("x-amz-copy-source-if-match", "\"x\"")];
     let other = client.send("PUT /photos/copy", &other, "").await;
-    refused(&other, 412, "PreconditionFailed");
+    assert_s3_error(&other, 412, "PreconditionFailed");
     let missing = [("x-amz-copy-source", "photos/missing")];
     let missing = client.send("PUT /photos/copy", &missing, "").await;
-    refused(&missing, 404, "NoSuchKey");
+    assert_s3_error(&missing, 404, "NoSuchKey");
     for header in [
         "x-amz-expected-bucket-owner",
         "x-amz-source-expected-bucket-owner",
     ] {
-        for (owner, status) in [(STRANGER_ID, 200), ("ada", 403)] {
+        for (owner, status) in [(ANONYMOUS_ID, 200), ("ada", 403)] {
             let copied = client
                 .send("PUT /photos/copy", &[source, (header, owner)], "")
                 .await;
@@ -383,7 +388,7 @@ async fn a_copy_onto_itself_changes_what_is_said_of_an_object() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn tags_are_changed_without_the_object() {
+async fn tags_can_be_set_and_deleted() {
     let client = Client::start().await;
     client.put("PUT /photos/k", "hello").await;
     let tagging = "<Tagging><TagSet><Tag><Key>a</Key><Value>1</Value></Tag></TagSet></Tagging>";
@@ -396,7 +401,7 @@ async fn tags_are_changed_without_the_object() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_browser_sends_an_object_in_a_form() {
+async fn form_upload_stores_the_object() {
     let client = Client::start().await;
     let fields = [("key", "form"), ("Content-Type", "text/plain")];
     let headers = [("content-type", "multipart/form-data; boundary=x")];

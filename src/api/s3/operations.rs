@@ -11,211 +11,205 @@ use crate::api::s3::call::Call;
 use crate::api::s3::documents::{self, Document};
 use crate::api::s3::errors::error;
 use crate::api::s3::{
-    acl, attributes, buckets, completing, copy, listing, multipart, multipart_listing, objects, reading, tags,
+    acl, attributes, buckets, completion, copy, listing, multipart, multipart_listing, objects, reading, tags,
 };
 
-type Asked<T> = S3Request<T>;
-type Told<T> = S3Result<S3Response<T>>;
+type Req<T> = S3Request<T>;
+type Resp<T> = S3Result<S3Response<T>>;
 
 /// The s3s `S3` implementation for one request.
 pub(super) struct Operations(pub(super) Arc<Call>);
 
 #[async_trait]
 impl S3 for Operations {
-    async fn create_bucket(&self, request: Asked<dto::CreateBucketInput>) -> Told<dto::CreateBucketOutput> {
+    async fn create_bucket(&self, request: Req<dto::CreateBucketInput>) -> Resp<dto::CreateBucketOutput> {
         buckets::create(&self.0, request.input).await
     }
 
-    async fn delete_bucket(&self, _: Asked<dto::DeleteBucketInput>) -> Told<dto::DeleteBucketOutput> {
+    async fn delete_bucket(&self, _: Req<dto::DeleteBucketInput>) -> Resp<dto::DeleteBucketOutput> {
         buckets::delete(&self.0).await
     }
 
-    async fn head_bucket(&self, _: Asked<dto::HeadBucketInput>) -> Told<dto::HeadBucketOutput> {
+    async fn head_bucket(&self, _: Req<dto::HeadBucketInput>) -> Resp<dto::HeadBucketOutput> {
         buckets::head(&self.0).await
     }
 
-    async fn list_buckets(&self, request: Asked<dto::ListBucketsInput>) -> Told<dto::ListBucketsOutput> {
+    async fn list_buckets(&self, request: Req<dto::ListBucketsInput>) -> Resp<dto::ListBucketsOutput> {
         buckets::list(&self.0, request.input).await
     }
 
     async fn get_bucket_location(
         &self,
-        _: Asked<dto::GetBucketLocationInput>,
-    ) -> Told<dto::GetBucketLocationOutput> {
+        _: Req<dto::GetBucketLocationInput>,
+    ) -> Resp<dto::GetBucketLocationOutput> {
         buckets::location(&self.0).await
     }
 
     async fn get_bucket_versioning(
         &self,
-        _: Asked<dto::GetBucketVersioningInput>,
-    ) -> Told<dto::GetBucketVersioningOutput> {
+        _: Req<dto::GetBucketVersioningInput>,
+    ) -> Resp<dto::GetBucketVersioningOutput> {
         buckets::versioning(&self.0).await
     }
 
     async fn put_bucket_versioning(
         &self,
-        request: Asked<dto::PutBucketVersioningInput>,
-    ) -> Told<dto::PutBucketVersioningOutput> {
+        request: Req<dto::PutBucketVersioningInput>,
+    ) -> Resp<dto::PutBucketVersioningOutput> {
         buckets::set_versioning(&self.0, request.input).await
     }
 
-    async fn get_bucket_cors(&self, _: Asked<dto::GetBucketCorsInput>) -> Told<dto::GetBucketCorsOutput> {
+    async fn get_bucket_cors(&self, _: Req<dto::GetBucketCorsInput>) -> Resp<dto::GetBucketCorsOutput> {
         documents::cors(&self.0).await
     }
 
-    async fn put_bucket_cors(
-        &self,
-        request: Asked<dto::PutBucketCorsInput>,
-    ) -> Told<dto::PutBucketCorsOutput> {
+    async fn put_bucket_cors(&self, request: Req<dto::PutBucketCorsInput>) -> Resp<dto::PutBucketCorsOutput> {
         documents::set_cors(&self.0, request.input.cors_configuration).await
     }
 
     async fn delete_bucket_cors(
         &self,
-        _: Asked<dto::DeleteBucketCorsInput>,
-    ) -> Told<dto::DeleteBucketCorsOutput> {
+        _: Req<dto::DeleteBucketCorsInput>,
+    ) -> Resp<dto::DeleteBucketCorsOutput> {
         self.0.remove(Document::Cors).await
     }
 
     async fn get_bucket_lifecycle_configuration(
         &self,
-        _: Asked<dto::GetBucketLifecycleConfigurationInput>,
-    ) -> Told<dto::GetBucketLifecycleConfigurationOutput> {
+        _: Req<dto::GetBucketLifecycleConfigurationInput>,
+    ) -> Resp<dto::GetBucketLifecycleConfigurationOutput> {
         documents::lifecycle(&self.0).await
     }
 
     async fn put_bucket_lifecycle_configuration(
         &self,
-        request: Asked<dto::PutBucketLifecycleConfigurationInput>,
-    ) -> Told<dto::PutBucketLifecycleConfigurationOutput> {
+        request: Req<dto::PutBucketLifecycleConfigurationInput>,
+    ) -> Resp<dto::PutBucketLifecycleConfigurationOutput> {
         documents::set_lifecycle(&self.0, request.input).await
     }
 
     async fn delete_bucket_lifecycle(
         &self,
-        _: Asked<dto::DeleteBucketLifecycleInput>,
-    ) -> Told<dto::DeleteBucketLifecycleOutput> {
+        _: Req<dto::DeleteBucketLifecycleInput>,
+    ) -> Resp<dto::DeleteBucketLifecycleOutput> {
         self.0.remove(Document::Lifecycle).await
     }
 
     async fn get_bucket_tagging(
         &self,
-        _: Asked<dto::GetBucketTaggingInput>,
-    ) -> Told<dto::GetBucketTaggingOutput> {
+        _: Req<dto::GetBucketTaggingInput>,
+    ) -> Resp<dto::GetBucketTaggingOutput> {
         documents::tagging(&self.0).await
     }
 
     async fn put_bucket_tagging(
         &self,
-        request: Asked<dto::PutBucketTaggingInput>,
-    ) -> Told<dto::PutBucketTaggingOutput> {
+        request: Req<dto::PutBucketTaggingInput>,
+    ) -> Resp<dto::PutBucketTaggingOutput> {
         documents::set_tagging(&self.0, request.input.tagging).await
     }
 
     async fn delete_bucket_tagging(
         &self,
-        _: Asked<dto::DeleteBucketTaggingInput>,
-    ) -> Told<dto::DeleteBucketTaggingOutput> {
+        _: Req<dto::DeleteBucketTaggingInput>,
+    ) -> Resp<dto::DeleteBucketTaggingOutput> {
         self.0.remove(Document::Tags).await
     }
 
-    async fn get_bucket_policy(
-        &self,
-        _: Asked<dto::GetBucketPolicyInput>,
-    ) -> Told<dto::GetBucketPolicyOutput> {
+    async fn get_bucket_policy(&self, _: Req<dto::GetBucketPolicyInput>) -> Resp<dto::GetBucketPolicyOutput> {
         documents::bucket_policy(&self.0).await
     }
 
     async fn put_bucket_policy(
         &self,
-        request: Asked<dto::PutBucketPolicyInput>,
-    ) -> Told<dto::PutBucketPolicyOutput> {
+        request: Req<dto::PutBucketPolicyInput>,
+    ) -> Resp<dto::PutBucketPolicyOutput> {
         documents::set_policy(&self.0, request.input.policy).await
     }
 
     async fn delete_bucket_policy(
         &self,
-        _: Asked<dto::DeleteBucketPolicyInput>,
-    ) -> Told<dto::DeleteBucketPolicyOutput> {
+        _: Req<dto::DeleteBucketPolicyInput>,
+    ) -> Resp<dto::DeleteBucketPolicyOutput> {
         self.0.remove(Document::Policy).await
     }
 
     async fn get_bucket_policy_status(
         &self,
-        _: Asked<dto::GetBucketPolicyStatusInput>,
-    ) -> Told<dto::GetBucketPolicyStatusOutput> {
+        _: Req<dto::GetBucketPolicyStatusInput>,
+    ) -> Resp<dto::GetBucketPolicyStatusOutput> {
         documents::policy_status(&self.0).await
     }
 
     async fn get_bucket_ownership_controls(
         &self,
-        _: Asked<dto::GetBucketOwnershipControlsInput>,
-    ) -> Told<dto::GetBucketOwnershipControlsOutput> {
+        _: Req<dto::GetBucketOwnershipControlsInput>,
+    ) -> Resp<dto::GetBucketOwnershipControlsOutput> {
         acl::ownership(&self.0).await
     }
 
     async fn put_bucket_ownership_controls(
         &self,
-        request: Asked<dto::PutBucketOwnershipControlsInput>,
-    ) -> Told<dto::PutBucketOwnershipControlsOutput> {
+        request: Req<dto::PutBucketOwnershipControlsInput>,
+    ) -> Resp<dto::PutBucketOwnershipControlsOutput> {
         acl::set_ownership(&self.0, &request.input.ownership_controls).await
     }
 
     async fn delete_bucket_ownership_controls(
         &self,
-        _: Asked<dto::DeleteBucketOwnershipControlsInput>,
-    ) -> Told<dto::DeleteBucketOwnershipControlsOutput> {
+        _: Req<dto::DeleteBucketOwnershipControlsInput>,
+    ) -> Resp<dto::DeleteBucketOwnershipControlsOutput> {
         self.0.remove(Document::Ownership).await
     }
 
     async fn get_public_access_block(
         &self,
-        _: Asked<dto::GetPublicAccessBlockInput>,
-    ) -> Told<dto::GetPublicAccessBlockOutput> {
-        acl::block(&self.0).await
+        _: Req<dto::GetPublicAccessBlockInput>,
+    ) -> Resp<dto::GetPublicAccessBlockOutput> {
+        acl::public_access_block(&self.0).await
     }
 
     async fn put_public_access_block(
         &self,
-        request: Asked<dto::PutPublicAccessBlockInput>,
-    ) -> Told<dto::PutPublicAccessBlockOutput> {
-        acl::set_block(&self.0, &request.input.public_access_block_configuration).await
+        request: Req<dto::PutPublicAccessBlockInput>,
+    ) -> Resp<dto::PutPublicAccessBlockOutput> {
+        acl::set_public_access_block(&self.0, &request.input.public_access_block_configuration).await
     }
 
     async fn delete_public_access_block(
         &self,
-        _: Asked<dto::DeletePublicAccessBlockInput>,
-    ) -> Told<dto::DeletePublicAccessBlockOutput> {
+        _: Req<dto::DeletePublicAccessBlockInput>,
+    ) -> Resp<dto::DeletePublicAccessBlockOutput> {
         self.0.remove(Document::PublicAccessBlock).await
     }
 
-    async fn get_bucket_acl(&self, _: Asked<dto::GetBucketAclInput>) -> Told<dto::GetBucketAclOutput> {
+    async fn get_bucket_acl(&self, _: Req<dto::GetBucketAclInput>) -> Resp<dto::GetBucketAclOutput> {
         acl::get(&self.0).await
     }
 
-    async fn put_bucket_acl(&self, request: Asked<dto::PutBucketAclInput>) -> Told<dto::PutBucketAclOutput> {
+    async fn put_bucket_acl(&self, request: Req<dto::PutBucketAclInput>) -> Resp<dto::PutBucketAclOutput> {
         acl::set(&self.0, request.input.access_control_policy).await
     }
 
-    async fn get_object_acl(&self, request: Asked<dto::GetObjectAclInput>) -> Told<dto::GetObjectAclOutput> {
-        acl::get_of_object(&self.0, request.input).await
+    async fn get_object_acl(&self, request: Req<dto::GetObjectAclInput>) -> Resp<dto::GetObjectAclOutput> {
+        acl::get_object_acl(&self.0, request.input).await
     }
 
-    async fn put_object_acl(&self, request: Asked<dto::PutObjectAclInput>) -> Told<dto::PutObjectAclOutput> {
-        acl::set_of_object(&self.0, request.input).await
+    async fn put_object_acl(&self, request: Req<dto::PutObjectAclInput>) -> Resp<dto::PutObjectAclOutput> {
+        acl::set_object_acl(&self.0, request.input).await
     }
 
     async fn get_bucket_encryption(
         &self,
-        _: Asked<dto::GetBucketEncryptionInput>,
-    ) -> Told<dto::GetBucketEncryptionOutput> {
+        _: Req<dto::GetBucketEncryptionInput>,
+    ) -> Resp<dto::GetBucketEncryptionOutput> {
         Err(documents::no_encryption())
     }
 
     async fn get_bucket_website(
         &self,
-        _: Asked<dto::GetBucketWebsiteInput>,
-    ) -> Told<dto::GetBucketWebsiteOutput> {
+        _: Req<dto::GetBucketWebsiteInput>,
+    ) -> Resp<dto::GetBucketWebsiteOutput> {
         Err(error(
             S3ErrorCode::NoSuchWebsiteConfiguration,
             "the bucket has no website configuration",
@@ -224,8 +218,8 @@ impl S3 for Operations {
 
     async fn get_bucket_replication(
         &self,
-        _: Asked<dto::GetBucketReplicationInput>,
-    ) -> Told<dto::GetBucketReplicationOutput> {
+        _: Req<dto::GetBucketReplicationInput>,
+    ) -> Resp<dto::GetBucketReplicationOutput> {
         Err(error(
             S3ErrorCode::ReplicationConfigurationNotFoundError,
             "the bucket has no replication configuration: all buckets are replicated to all regions",
@@ -234,127 +228,121 @@ impl S3 for Operations {
 
     async fn get_object_lock_configuration(
         &self,
-        _: Asked<dto::GetObjectLockConfigurationInput>,
-    ) -> Told<dto::GetObjectLockConfigurationOutput> {
+        _: Req<dto::GetObjectLockConfigurationInput>,
+    ) -> Resp<dto::GetObjectLockConfigurationOutput> {
         Err(error(
             S3ErrorCode::ObjectLockConfigurationNotFoundError,
             "object lock is not supported",
         ))
     }
 
-    async fn put_object(&self, request: Asked<dto::PutObjectInput>) -> Told<dto::PutObjectOutput> {
+    async fn put_object(&self, request: Req<dto::PutObjectInput>) -> Resp<dto::PutObjectOutput> {
         objects::put(&self.0, request).await
     }
 
-    async fn get_object(&self, request: Asked<dto::GetObjectInput>) -> Told<dto::GetObjectOutput> {
+    async fn get_object(&self, request: Req<dto::GetObjectInput>) -> Resp<dto::GetObjectOutput> {
         reading::get(&self.0, request.input).await
     }
 
-    async fn head_object(&self, request: Asked<dto::HeadObjectInput>) -> Told<dto::HeadObjectOutput> {
+    async fn head_object(&self, request: Req<dto::HeadObjectInput>) -> Resp<dto::HeadObjectOutput> {
         reading::head(&self.0, request.input).await
     }
 
     async fn get_object_attributes(
         &self,
-        request: Asked<dto::GetObjectAttributesInput>,
-    ) -> Told<dto::GetObjectAttributesOutput> {
+        request: Req<dto::GetObjectAttributesInput>,
+    ) -> Resp<dto::GetObjectAttributesOutput> {
         attributes::get(&self.0, request.input).await
     }
 
-    async fn delete_object(&self, request: Asked<dto::DeleteObjectInput>) -> Told<dto::DeleteObjectOutput> {
+    async fn delete_object(&self, request: Req<dto::DeleteObjectInput>) -> Resp<dto::DeleteObjectOutput> {
         objects::delete(&self.0, request.input).await
     }
 
-    async fn delete_objects(
-        &self,
-        request: Asked<dto::DeleteObjectsInput>,
-    ) -> Told<dto::DeleteObjectsOutput> {
+    async fn delete_objects(&self, request: Req<dto::DeleteObjectsInput>) -> Resp<dto::DeleteObjectsOutput> {
         objects::delete_many(&self.0, request.input).await
     }
 
-    async fn copy_object(&self, request: Asked<dto::CopyObjectInput>) -> Told<dto::CopyObjectOutput> {
+    async fn copy_object(&self, request: Req<dto::CopyObjectInput>) -> Resp<dto::CopyObjectOutput> {
         copy::copy(&self.0, request).await
     }
 
-    async fn list_objects(&self, request: Asked<dto::ListObjectsInput>) -> Told<dto::ListObjectsOutput> {
+    async fn list_objects(&self, request: Req<dto::ListObjectsInput>) -> Resp<dto::ListObjectsOutput> {
         listing::v1(&self.0, request.input).await
     }
 
-    async fn list_objects_v2(
-        &self,
-        request: Asked<dto::ListObjectsV2Input>,
-    ) -> Told<dto::ListObjectsV2Output> {
+    async fn list_objects_v2(&self, request: Req<dto::ListObjectsV2Input>) -> Resp<dto::ListObjectsV2Output> {
         listing::v2(&self.0, request.input).await
     }
 
     async fn list_object_versions(
         &self,
-        request: Asked<dto::ListObjectVersionsInput>,
-    ) -> Told<dto::ListObjectVersionsOutput> {
+        request: Req<dto::ListObjectVersionsInput>,
+    ) -> Resp<dto::ListObjectVersionsOutput> {
         listing::versions(&self.0, request.input).await
     }
 
     async fn get_object_tagging(
         &self,
-        request: Asked<dto::GetObjectTaggingInput>,
-    ) -> Told<dto::GetObjectTaggingOutput> {
+        request: Req<dto::GetObjectTaggingInput>,
+    ) -> Resp<dto::GetObjectTaggingOutput> {
         tags::get(&self.0, request.input).await
     }
 
     async fn put_object_tagging(
         &self,
-        request: Asked<dto::PutObjectTaggingInput>,
-    ) -> Told<dto::PutObjectTaggingOutput> {
+        request: Req<dto::PutObjectTaggingInput>,
+    ) -> Resp<dto::PutObjectTaggingOutput> {
         tags::put(&self.0, request.input).await
     }
 
     async fn delete_object_tagging(
         &self,
-        request: Asked<dto::DeleteObjectTaggingInput>,
-    ) -> Told<dto::DeleteObjectTaggingOutput> {
+        request: Req<dto::DeleteObjectTaggingInput>,
+    ) -> Resp<dto::DeleteObjectTaggingOutput> {
         tags::delete(&self.0, request.input).await
     }
 
     async fn create_multipart_upload(
         &self,
-        request: Asked<dto::CreateMultipartUploadInput>,
-    ) -> Told<dto::CreateMultipartUploadOutput> {
+        request: Req<dto::CreateMultipartUploadInput>,
+    ) -> Resp<dto::CreateMultipartUploadOutput> {
         multipart::create(&self.0, request).await
     }
 
-    async fn upload_part(&self, request: Asked<dto::UploadPartInput>) -> Told<dto::UploadPartOutput> {
+    async fn upload_part(&self, request: Req<dto::UploadPartInput>) -> Resp<dto::UploadPartOutput> {
         multipart::upload(&self.0, request).await
     }
 
     async fn upload_part_copy(
         &self,
-        request: Asked<dto::UploadPartCopyInput>,
-    ) -> Told<dto::UploadPartCopyOutput> {
+        request: Req<dto::UploadPartCopyInput>,
+    ) -> Resp<dto::UploadPartCopyOutput> {
         multipart::upload_copy(&self.0, request).await
     }
 
     async fn complete_multipart_upload(
         &self,
-        request: Asked<dto::CompleteMultipartUploadInput>,
-    ) -> Told<dto::CompleteMultipartUploadOutput> {
-        completing::complete(&self.0, request.input).await
+        request: Req<dto::CompleteMultipartUploadInput>,
+    ) -> Resp<dto::CompleteMultipartUploadOutput> {
+        completion::complete(&self.0, request.input).await
     }
 
     async fn abort_multipart_upload(
         &self,
-        request: Asked<dto::AbortMultipartUploadInput>,
-    ) -> Told<dto::AbortMultipartUploadOutput> {
+        request: Req<dto::AbortMultipartUploadInput>,
+    ) -> Resp<dto::AbortMultipartUploadOutput> {
         multipart::abort(&self.0, request.input).await
     }
 
-    async fn list_parts(&self, request: Asked<dto::ListPartsInput>) -> Told<dto::ListPartsOutput> {
+    async fn list_parts(&self, request: Req<dto::ListPartsInput>) -> Resp<dto::ListPartsOutput> {
         multipart_listing::parts(&self.0, request.input).await
     }
 
     async fn list_multipart_uploads(
         &self,
-        request: Asked<dto::ListMultipartUploadsInput>,
-    ) -> Told<dto::ListMultipartUploadsOutput> {
+        request: Req<dto::ListMultipartUploadsInput>,
+    ) -> Resp<dto::ListMultipartUploadsOutput> {
         multipart_listing::uploads(&self.0, request.input).await
     }
 }

@@ -18,7 +18,7 @@ use crate::model::policy::{ConditionKey, Permission, RequestContext};
 
 /// An operation to authorize, with its target and attributes.
 #[derive(Clone, Copy)]
-pub(super) struct Attempt<'a> {
+pub(super) struct AccessAttempt<'a> {
     pub(super) operation: &'a str,
     pub(super) bucket: &'a Namespace,
     pub(super) key: Option<&'a str>,
@@ -33,14 +33,14 @@ pub(super) struct Attempt<'a> {
 }
 
 /// Parses a permission name.
-fn named(name: &str) -> Option<Permission> {
+fn parse_permission(name: &str) -> Option<Permission> {
     let name: StrDeserializer<'_, Error> = name.into_deserializer();
     Permission::deserialize(name).ok()
 }
 
 /// Returns the permission that an operation requires. Most permissions have the same name as their
 /// operation.
-pub(super) fn permission(operation: &str, names_version: bool) -> Permission {
+pub(super) fn permission(operation: &str, has_version_id: bool) -> Permission {
     let name = match operation {
         "HeadObject" => "GetObject",
         "HeadBucket" | "ListObjects" | "ListObjectsV2" => "ListBucket",
@@ -64,8 +64,8 @@ pub(super) fn permission(operation: &str, names_version: bool) -> Permission {
         "PutBucketLifecycleConfiguration" | "DeleteBucketLifecycle" => "PutLifecycleConfiguration",
         other => other,
     };
-    let of_version = names_version.then(|| name.replace("Object", "ObjectVersion"));
-    let of_version = of_version.and_then(|name| named(&name));
+    let versioned = has_version_id.then(|| name.replace("Object", "ObjectVersion"));
+    let versioned = versioned.and_then(|name| parse_permission(&name));
     // Operations without a permission are not implemented. Callers that may read or change the
     // bucket's settings get that error instead of a denial.
     let is_read = ["Get", "Head", "List"].iter().any(|verb| name.starts_with(verb));
@@ -74,21 +74,21 @@ pub(super) fn permission(operation: &str, names_version: bool) -> Permission {
     } else {
         Permission::PutBucketVersioning
     };
-    of_version.or_else(|| named(name)).unwrap_or(other)
+    versioned.or_else(|| parse_permission(name)).unwrap_or(other)
 }
 
 /// Returns the copy source normalized to `BUCKET/KEY`, so that an alternative spelling cannot
 /// bypass a condition.
-fn copied_name(headers: &HeaderMap) -> Option<String> {
-    let named = headers.get("x-amz-copy-source")?;
+fn normalized_copy_source(headers: &HeaderMap) -> Option<String> {
+    let raw = headers.get("x-amz-copy-source")?;
     Some(match headers::copy_source(headers) {
         Some(CopySource::Bucket { bucket, key, .. }) => format!("{bucket}/{key}"),
         // The copy fails later, because the source is invalid.
-        _ => String::from_utf8_lossy(named.as_bytes()).into_owned(),
+        _ => String::from_utf8_lossy(raw.as_bytes()).into_owned(),
     })
 }
 
-impl<'a> Attempt<'a> {
+impl<'a> AccessAttempt<'a> {
     pub(super) fn new(operation: &'a str, bucket: &'a Namespace, key: Option<&'a str>) -> Self {
         Self {
             operation,
@@ -139,7 +139,7 @@ impl<'a> Attempt<'a> {
                 MaxKeys => parameter("max-keys"),
                 Acl => header("x-amz-acl"),
                 MetadataDirective => header("x-amz-metadata-directive"),
-                ConditionKey::CopySource => copied_name(headers),
+                ConditionKey::CopySource => normalized_copy_source(headers),
                 _ => None,
             };
             Some((key.clone(), value?))
@@ -180,8 +180,8 @@ mod tests {
     use crate::model::access::Role;
 
     #[test]
-    fn operations_are_called_as_in_policies_of_aws() {
-        for (operation, names_version, expected) in [
+    fn operations_map_to_aws_permissions() {
+        for (operation, has_version_id, expected) in [
             ("GetObject", false, "s3:GetObject"),
             ("HeadObject", true, "s3:GetObjectVersion"),
             ("GetObjectTagging", true, "s3:GetObjectVersionTagging"),
@@ -197,13 +197,13 @@ mod tests {
             ),
             ("GetBucketPolicyStatus", false, "s3:GetBucketPolicyStatus"),
         ] {
-            let found = permission(operation, names_version).to_string();
+            let found = permission(operation, has_version_id).to_string();
             assert_eq!(found, expected, "{operation}");
         }
     }
 
     #[test]
-    fn whatever_is_new_takes_an_admin_if_it_changes_anything() {
+    fn unknown_write_operations_require_admin() {
         for (operation, role) in [
             ("GetObject", Role::Reader),
             ("HeadBucket", Role::Reader),
@@ -222,21 +222,21 @@ mod tests {
     }
 
     #[test]
-    fn conditions_see_what_the_request_says() {
+    fn condition_values_come_from_request() {
         let request = Request::builder().uri("/photos?prefix=a%2Fb&max-keys=7");
         let request = request.header("x-amz-acl", "private");
         let request = request.header("x-amz-copy-source", "/music/%61+b%2B?versionId=null");
         let (head, ()) = request.body(()).unwrap().into_parts();
         let bucket = "photos".parse().unwrap();
         let tags = [("colour".to_owned(), "blue".to_owned())];
-        let attempt = Attempt {
+        let attempt = AccessAttempt {
             version: Some("null"),
             tags: &tags,
-            ..Attempt::new("CopyObject", &bucket, Some("k"))
+            ..AccessAttempt::new("CopyObject", &bucket, Some("k"))
         };
         let mut context = attempt.context(&head);
         assert_eq!(context.permission, Some(Permission::PutObject));
-        let listing = Attempt::new("ListObjects", &bucket, None);
+        let listing = AccessAttempt::new("ListObjects", &bucket, None);
         context.values.extend(listing.context(&head).values);
         for (key, value) in [
             (ConditionKey::Prefix, "a/b"),

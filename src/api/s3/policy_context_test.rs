@@ -7,11 +7,11 @@ use base64::engine::general_purpose::STANDARD;
 use ring::hmac;
 use serde_json::{Value, json};
 
-use crate::api::access_test::Guarded;
+use crate::api::access_test::AuthServer;
 use crate::api::s3::buckets_test::guarded_buckets;
-use crate::api::s3::client_test::{UNSIGNED, form, refused, send, send_signed, texts};
-use crate::api::test_client::{Answer, Headers};
-use crate::ports::clock::time_text;
+use crate::api::s3::client_test::{UNSIGNED, assert_s3_error, form, send, send_signed, texts};
+use crate::api::test_client::{Headers, TestResponse};
+use crate::ports::clock::format_time;
 
 const FORM: (&str, &str) = ("content-type", "multipart/form-data; boundary=x");
 const COPY: (&str, &str) = ("x-amz-copy-source", "photos/k");
@@ -19,7 +19,7 @@ const ALL_USERS: &str = "http://acs.amazonaws.com/groups/global/AllUsers";
 
 /// The bucket `photos`, with ACLs enabled and one object, `k`.
 struct Bucket {
-    guarded: Guarded,
+    guarded: AuthServer,
     admin_key: String,
 }
 
@@ -34,12 +34,12 @@ impl Bucket {
         bucket
     }
 
-    async fn admin(&self, target: &str, headers: Headers<'_>, body: &str) -> Answer {
+    async fn admin(&self, target: &str, headers: Headers<'_>, body: &str) -> TestResponse {
         let (node, key) = (&self.guarded.server.node, self.admin_key.split_once('.').unwrap());
         send_signed(node, key, target, headers, (UNSIGNED, body.to_owned())).await
     }
 
-    async fn anonymous(&self, target: &str, headers: Headers<'_>, body: &str) -> Answer {
+    async fn anonymous(&self, target: &str, headers: Headers<'_>, body: &str) -> TestResponse {
         send(&self.guarded.server.node, target, headers, body.to_owned()).await
     }
 
@@ -60,9 +60,9 @@ impl Bucket {
     }
 
     /// Posts a form for the key `up`, signed with a policy that has these conditions.
-    async fn post(&self, conditions: &[Value], fields: &[(&str, &str)]) -> Answer {
+    async fn post(&self, conditions: &[Value], fields: &[(&str, &str)]) -> TestResponse {
         let (id, secret) = self.admin_key.split_once('.').unwrap();
-        let expiration = time_text(SystemTime::now() + Duration::from_secs(3600));
+        let expiration = format_time(SystemTime::now() + Duration::from_secs(3600));
         let conditions = [conditions, &[json!({"key": "up"})]].concat();
         let policy = STANDARD.encode(json!({"expiration": expiration, "conditions": conditions}).to_string());
         let key = hmac::Key::new(hmac::HMAC_SHA1_FOR_LEGACY_USE_ONLY, secret.as_bytes());
@@ -78,7 +78,7 @@ impl Bucket {
     }
 }
 
-fn complete_body(part: &Answer) -> String {
+fn complete_body(part: &TestResponse) -> String {
     let part = format!("<PartNumber>1</PartNumber><ETag>{}</ETag>", part.header("etag"));
     format!("<CompleteMultipartUpload><Part>{part}</Part></CompleteMultipartUpload>")
 }
@@ -123,7 +123,7 @@ async fn ignored_headers_do_not_satisfy_a_condition() {
     bucket.set_policy("Allow", "s3:*", required).await;
     let body = form(&[("key", "up")], "not a copy");
     let posted = bucket.anonymous("POST /photos", &[FORM, COPY], &body).await;
-    refused(&posted, 403, "AccessDenied");
+    assert_s3_error(&posted, 403, "AccessDenied");
 }
 
 #[tokio::test(start_paused = true)]
@@ -164,7 +164,7 @@ async fn parts_are_authorized_with_the_tags_and_acl_of_their_upload() {
         let target = format!("POST /photos/big?uploadId={id}");
         bucket.anonymous(&target, headers, &complete_body(&part)).await
     };
-    refused(&complete(&other, &attributes).await, 403, "AccessDenied");
+    assert_s3_error(&complete(&other, &attributes).await, 403, "AccessDenied");
     complete(&matching, &[]).await.expect(200);
     // A retry succeeds although the upload no longer exists.
     complete(&matching, &[]).await.expect(200);
@@ -175,7 +175,7 @@ async fn an_upload_id_is_valid_only_for_its_key() {
     let bucket = Bucket::start().await;
     let id = bucket.create_upload(&[]).await;
     let target = format!("PUT /photos/other?partNumber=1&uploadId={id}");
-    refused(&bucket.admin(&target, &[], "a").await, 404, "NoSuchUpload");
+    assert_s3_error(&bucket.admin(&target, &[], "a").await, 404, "NoSuchUpload");
 }
 
 #[tokio::test(start_paused = true)]
@@ -189,7 +189,7 @@ async fn a_public_upload_is_not_completed_after_public_acls_are_blocked() {
     blocked.await.expect(200);
     let target = format!("POST /photos/big?uploadId={id}");
     let completed = bucket.admin(&target, &[], &complete_body(&part)).await;
-    refused(&completed, 403, "AccessDenied");
+    assert_s3_error(&completed, 403, "AccessDenied");
 }
 
 #[tokio::test(start_paused = true)]
@@ -202,7 +202,7 @@ async fn copied_tags_count_as_request_tags() {
     // Without the REPLACE directive, the header is ignored and the source's tags are copied.
     for headers in [&[COPY][..], &[COPY, ("x-amz-tagging", "public=no")]] {
         let copied = bucket.admin("PUT /photos/copy", headers, "").await;
-        refused(&copied, 403, "AccessDenied");
+        assert_s3_error(&copied, 403, "AccessDenied");
     }
     let untagged = [COPY, ("x-amz-tagging-directive", "REPLACE")];
     bucket.admin("PUT /photos/copy", &untagged, "").await.expect(200);
@@ -215,7 +215,7 @@ async fn additional_permissions_see_the_same_values_as_the_write() {
     bucket.set_policy("Deny", "s3:PutObjectAcl", is_secret).await;
     let headers = [("x-amz-acl", "public-read"), ("x-amz-tagging", "secret=yes")];
     let put = bucket.admin("PUT /photos/new", &headers, "").await;
-    refused(&put, 403, "AccessDenied");
+    assert_s3_error(&put, 403, "AccessDenied");
 }
 
 #[tokio::test(start_paused = true)]
@@ -238,7 +238,7 @@ async fn explicit_grants_do_not_bypass_a_denied_canned_acl() {
         ("PUT /photos/k?acl=", &[], document.as_str()),
         ("PUT /photos?acl=", &[], document.as_str()),
     ] {
-        refused(&bucket.admin(target, headers, body).await, 403, "AccessDenied");
+        assert_s3_error(&bucket.admin(target, headers, body).await, 403, "AccessDenied");
     }
     let private = [("x-amz-acl", "private")];
     bucket.admin("PUT /photos/k?acl=", &private, "").await.expect(200);
@@ -266,7 +266,7 @@ async fn every_content_type_in_a_form_must_match_the_policy() {
 #[tokio::test(start_paused = true)]
 async fn a_form_policy_must_name_the_bucket() {
     let bucket = Bucket::start().await;
-    refused(&bucket.post(&[], &[]).await, 403, "AccessDenied");
+    assert_s3_error(&bucket.post(&[], &[]).await, 403, "AccessDenied");
 }
 
 #[tokio::test(start_paused = true)]

@@ -4,12 +4,12 @@ use axum::body::Body;
 use axum::http::Request;
 use tower::ServiceExt as _;
 
-use crate::api::s3::OverS3;
-use crate::api::s3::client_test::{HOST, send, start_beside_another_region};
+use crate::api::s3::S3Port;
+use crate::api::s3::client_test::{HOST, send, start_with_peer_region};
 
 #[tokio::test(start_paused = true)]
 async fn rewritten_listings_are_counted_until_they_are_sent() {
-    let server = start_beside_another_region().await;
+    let server = start_with_peer_region().await;
     for number in 0..80 {
         let target = format!("PUT /photos/{number:01000}%0D");
         send(&server.node, &target, &[], "x").await.expect(200);
@@ -19,7 +19,7 @@ async fn rewritten_listings_are_counted_until_they_are_sent() {
         pools.any(|(name, ratio)| name == "response_bytes" && ratio > 0.0)
     };
     for uri in ["/photos", "/photos?versions"] {
-        let request = Request::get(uri).header("host", HOST).extension(OverS3);
+        let request = Request::get(uri).header("host", HOST).extension(S3Port);
         let request = request.body(Body::empty()).unwrap();
         let unread = server.node.surface().oneshot(request).await.unwrap();
         assert!(unread.status().is_success() && is_counted(), "{uri}");

@@ -13,9 +13,9 @@ use futures_util::{FutureExt as _, stream};
 use serde_json::{Value, json};
 use tokio::time::{sleep, timeout};
 
-use crate::api::access_test::{Guarded, id_of};
-use crate::api::s3::client_test::{UNSIGNED, refused, send, send_signed, texts};
-use crate::api::test_client::{Answer, Headers};
+use crate::api::access_test::{AuthServer, id_of};
+use crate::api::s3::client_test::{UNSIGNED, assert_s3_error, send, send_signed, texts};
+use crate::api::test_client::{Headers, TestResponse};
 use crate::model::access::Principal;
 use crate::node::kit::ports_on;
 use crate::node::objects_test_kit::content;
@@ -37,14 +37,14 @@ const OBJECT: usize = 200 * KIB;
 
 /// A single node with the tenant `acme`, which owns the bucket `photos`.
 struct Lab {
-    node: Guarded,
+    node: AuthServer,
     key: String,
 }
 
 impl Lab {
     /// Starts a node on which `holder` (a tenant or a namespace, URL-encoded) has [`QUOTA`].
     async fn start(holder: &str) -> Self {
-        let node = Guarded::start_in(CLUSTER, None, ports_on(&Arc::default())).await;
+        let node = AuthServer::start_in(CLUSTER, None, ports_on(&Arc::default())).await;
         let key = node.key("role=admin&tenant=acme").await;
         let lab = Self { node, key };
         lab.s3("PUT /photos", &[], "").await.expect(200);
@@ -55,24 +55,30 @@ impl Lab {
         lab
     }
 
-    async fn s3_as(&self, key: &str, target: &str, headers: Headers<'_>, body: impl Into<Body>) -> Answer {
+    async fn s3_as(
+        &self,
+        key: &str,
+        target: &str,
+        headers: Headers<'_>,
+        body: impl Into<Body>,
+    ) -> TestResponse {
         let key = key.split_once('.').unwrap();
         let node = &self.node.server.node;
         Box::pin(send_signed(node, key, target, headers, (UNSIGNED, body))).await
     }
 
-    async fn s3(&self, target: &str, headers: Headers<'_>, body: impl Into<Body>) -> Answer {
+    async fn s3(&self, target: &str, headers: Headers<'_>, body: impl Into<Body>) -> TestResponse {
         self.s3_as(&self.key, target, headers, body).await
     }
 
     /// Sends a request to the record API, for the namespace `photos`.
-    async fn record(&self, target: &str, headers: Headers<'_>, body: &str) -> Answer {
+    async fn record(&self, target: &str, headers: Headers<'_>, body: &str) -> TestResponse {
         let target = target.replacen(' ', " /v1/data/photos/", 1);
         Box::pin(self.node.send_body(&self.key, &target, headers, body)).await
     }
 
     /// Sends one batch with the operations that `operations` returns for 50 new, long keys.
-    async fn batch(&self, round: usize, operations: impl Fn(String) -> [Value; 2]) -> Answer {
+    async fn batch(&self, round: usize, operations: impl Fn(String) -> [Value; 2]) -> TestResponse {
         let keys = (0..50).map(|number| format!("{{t}}{}", long_key(round * 50 + number)));
         let body = json!({"operations": keys.flat_map(operations).collect::<Vec<_>>()});
         self.record("POST batch", &[], &body.to_string()).await
@@ -155,7 +161,7 @@ impl UploadLoop {
             Self::OverQuota => drop(lab.s3(&format!("{put}{round}"), &[], body).await),
             Self::BadChecksum => {
                 let md5 = [("content-md5", "1B2M2Y8AsgTpgAmY7PhCfg==")];
-                refused(&lab.s3(put, &md5, body).await, 400, "BadDigest");
+                assert_s3_error(&lab.s3(put, &md5, body).await, 400, "BadDigest");
             }
             Self::FailedPrecondition => drop(lab.s3(put, &[("if-match", "\"0\"")], body).await),
             Self::Abandoned => {
@@ -169,13 +175,13 @@ impl UploadLoop {
                 let policy = r#"{"Statement": {"Effect": "Allow", "Principal": "*",
                     "Action": "s3:PutObject", "Resource": "arn:aws:s3:::photos/*"}}"#;
                 lab.s3("PUT /photos?policy=", &[], policy).await;
-                let answer = Box::pin(send(&lab.node.server.node, put, &[], body)).await;
-                refused(&answer, 403, "QuotaExceeded");
+                let response = Box::pin(send(&lab.node.server.node, put, &[], body)).await;
+                assert_s3_error(&response, 403, "QuotaExceeded");
             }
             Self::Concurrent => {
                 let upload = async |number| lab.s3(put, &[], unique(round * 4 + number, OBJECT)).await;
-                for answer in join_all((0..4).map(upload)).await {
-                    answer.expect(200);
+                for response in join_all((0..4).map(upload)).await {
+                    response.expect(200);
                 }
             }
             Self::Overwrite => {
@@ -258,7 +264,7 @@ impl RecordLoop {
         (Self::EmptyUploads, 300),
     ];
 
-    async fn run(self, lab: &Lab, round: usize) -> Answer {
+    async fn run(self, lab: &Lab, round: usize) -> TestResponse {
         let delete = |kind: &str, key: &str| json!({"op": "delete", "type": kind, "key": key});
         let put = |key: &str| json!({"op": "put", "type": "register", "key": key, "value": ""});
         let filler = "x".repeat(7 * KIB);
@@ -328,8 +334,11 @@ async fn record_loops_keep_the_database_bounded() {
         let mut sizes = Vec::new();
         for phase in [0..rounds, rounds..rounds + rounds / 4] {
             for round in phase {
-                let answer = Box::pin(attack.run(&lab, round)).await;
-                assert!(round > 0 || answer.status.is_success(), "{attack:?}: {answer:?}");
+                let response = Box::pin(attack.run(&lab, round)).await;
+                assert!(
+                    round > 0 || response.status.is_success(),
+                    "{attack:?}: {response:?}"
+                );
             }
             sizes.push(lab.database_bytes().await);
         }
@@ -347,10 +356,10 @@ async fn upload_over_quota_stores_no_chunks_and_deleting_makes_room() {
         lab.s3(&format!("PUT /photos/{key}"), &[], unique(key + len, len))
             .await
     };
-    refused(&put(0, 3 * MIB).await, 403, "QuotaExceeded");
+    assert_s3_error(&put(0, 3 * MIB).await, 403, "QuotaExceeded");
     assert_eq!(lab.chunk_bytes(), 0);
     put(0, QUOTA).await.expect(200);
-    refused(&put(1, OBJECT).await, 403, "QuotaExceeded");
+    assert_s3_error(&put(1, OBJECT).await, 403, "QuotaExceeded");
     assert_eq!(lab.chunk_bytes(), QUOTA as u64);
 
     put(0, QUOTA - 1).await.expect(200);
@@ -367,7 +376,7 @@ async fn tenant_with_too_many_tombstones_can_still_delete_and_reuse_keys() {
         RecordLoop::RegisterTombstones.run(&lab, round).await;
     }
     let rejected = lab.record("PUT registers/new", &[], "").await;
-    rejected.problem_saying(507, "quota_exceeded", "tombstones");
+    rejected.problem_containing(507, "quota_exceeded", "tombstones");
     lab.record("PUT registers/k", &[], &value).await.expect(204);
     lab.record("DELETE registers/k", &[], "").await.expect(204);
     lab.record("PUT registers/new", &[], "x").await.expect(204);
@@ -486,7 +495,7 @@ async fn uploads_of_a_deleted_bucket_release_their_quota_within_seconds() {
         lab.s3("DELETE /photos", &[], "").await.expect(204);
         lab.s3(&format!("PUT /{next_bucket}"), &[], "").await.expect(200);
         let put = format!("PUT /{next_bucket}/k");
-        refused(&lab.s3(&put, &[], "x").await, 403, "QuotaExceeded");
+        assert_s3_error(&lab.s3(&put, &[], "x").await, 403, "QuotaExceeded");
         sleep(Duration::from_secs(12)).await;
         lab.s3(&put, &[], "x").await.expect(200);
     }

@@ -11,8 +11,8 @@ use s3s::{S3Error, S3ErrorCode, S3Response, S3Result};
 
 use crate::api::s3::call::{Call, OpenBucket, key, no_such_key, precondition_failed, time, version_id};
 use crate::api::s3::conditions::{Conditions, Unmet};
-use crate::api::s3::errors::{error, of_region, other};
-use crate::api::s3::headers::{http_date, is_header, parse_date};
+use crate::api::s3::errors::{custom_error, error, from_region_error};
+use crate::api::s3::headers::{http_date, is_valid_header_name, parse_date};
 use crate::api::s3::rewriting::EXPIRES_PARAMETER;
 use crate::api::s3::{checksums, conditions, copy, guard, lifecycle, tags};
 use crate::context::views::ObjectView;
@@ -25,7 +25,7 @@ const CONTENT_TYPE_DEFAULT: &str = "binary/octet-stream";
 
 /// Returns the version ID to report to clients, or `None` if versioning was never enabled on the
 /// bucket.
-pub(super) fn shown_id(bucket: &OpenBucket, id: &SubKey) -> Option<String> {
+pub(super) fn visible_version_id(bucket: &OpenBucket, id: &SubKey) -> Option<String> {
     (bucket.settings.versioning != Versioning::Off).then(|| id.to_string())
 }
 
@@ -33,13 +33,13 @@ pub(super) fn shown_id(bucket: &OpenBucket, id: &SubKey) -> Option<String> {
 ///
 /// # Errors
 /// 405 for a delete marker requested by version ID, and 404 otherwise.
-pub(super) fn present(
+pub(super) fn require_present(
     bucket: &OpenBucket,
     found: Option<ObjectView>,
-    is_by_id: bool,
+    has_version_id: bool,
 ) -> Result<ObjectView, S3Error> {
     let Some(view) = found else {
-        return Err(match is_by_id {
+        return Err(match has_version_id {
             true => error(S3ErrorCode::NoSuchVersion, "the specified version does not exist"),
             false => no_such_key(),
         });
@@ -52,18 +52,18 @@ pub(super) fn present(
     add(
         &mut headers,
         "x-amz-version-id",
-        shown_id(bucket, &view.id).as_deref(),
+        visible_version_id(bucket, &view.id).as_deref(),
     );
-    let mut hidden = no_such_key();
-    if is_by_id {
+    let mut err = no_such_key();
+    if has_version_id {
         headers.insert(header::ALLOW, HeaderValue::from_static("DELETE"));
         let modified = http_date(&time(view.written.hlc.wall()));
         add(&mut headers, "last-modified", modified.as_deref());
         let detail = "the specified method is not allowed against a delete marker";
-        hidden = error(S3ErrorCode::MethodNotAllowed, detail);
+        err = error(S3ErrorCode::MethodNotAllowed, detail);
     }
-    hidden.set_headers(headers);
-    Err(hidden)
+    err.set_headers(headers);
+    Err(err)
 }
 
 fn add(headers: &mut HeaderMap, name: &'static str, value: Option<&str>) {
@@ -73,29 +73,32 @@ fn add(headers: &mut HeaderMap, name: &'static str, value: Option<&str>) {
 }
 
 /// A resolved read: the object version, byte range and response headers.
-struct Reading {
+struct ObjectRead {
     bucket: OpenBucket,
     key: Key,
-    is_by_id: bool,
+    has_version_id: bool,
     view: ObjectView,
     range: Range<u64>,
     headers: HeaderMap,
 }
 
-impl Reading {
+impl ObjectRead {
     /// Returns the `x-amz-expiration` value. Omitted if the request has a version ID, because the
     /// version may be noncurrent and expire under different rules.
     fn expiration(&self) -> Option<String> {
         let (view, written) = (&self.view, self.view.written.hlc.wall());
         let object = (self.key.as_str(), view.version.size, &view.tags[..]);
-        lifecycle::told(&self.bucket, object, written).filter(|_| !self.is_by_id)
+        lifecycle::expiration_header(&self.bucket, object, written).filter(|_| !self.has_version_id)
     }
 }
 
 /// Returns the user-defined metadata that can be sent as headers, and the number of entries that
 /// cannot.
 fn metadata(version: &ObjectVersion) -> (Option<Metadata>, Option<i32>) {
-    let sent = version.metadata.iter().filter(|(name, _)| is_header(name));
+    let sent = version
+        .metadata
+        .iter()
+        .filter(|(name, _)| is_valid_header_name(name));
     let sent: Metadata = sent.cloned().collect();
     let missing = i32::try_from(version.metadata.len() - sent.len()).ok();
     (
@@ -109,7 +112,7 @@ fn metadata(version: &ObjectVersion) -> (Option<Metadata>, Option<i32>) {
 /// # Errors
 /// 412, or 304 with the validators and caching headers from `headers` (RFC 9110, section 15.4.5).
 pub(super) fn check_conditions(call: &Call, view: &ObjectView, headers: &HeaderMap) -> Result<(), S3Error> {
-    let checked = Conditions::of_target(call, &call.head.headers).check(view);
+    let checked = Conditions::for_target(call, &call.head.headers).check(view);
     checked.map_err(|unmet| match unmet {
         Unmet::Failed => precondition_failed(),
         Unmet::NotModified => {
@@ -124,11 +127,11 @@ pub(super) fn check_conditions(call: &Call, view: &ObjectView, headers: &HeaderM
     })
 }
 
-async fn read(call: &Call, mut input: GetObjectInput) -> Result<Reading, S3Error> {
+async fn read(call: &Call, mut input: GetObjectInput) -> Result<ObjectRead, S3Error> {
     let (bucket, key) = (call.bucket().await?, key(&input.key)?);
     let id = version_id(input.version_id.as_deref())?;
     let found = call.version(&bucket, &key, id.clone()).await?;
-    let view = present(&bucket, found, id.is_some())?;
+    let view = require_present(&bucket, found, id.is_some())?;
     let (version, written) = (&view.version, view.written.hlc.wall());
     let mut headers = HeaderMap::new();
     add(&mut headers, "etag", Some(&format!("\"{}\"", version.etag)));
@@ -140,12 +143,12 @@ async fn read(call: &Call, mut input: GetObjectInput) -> Result<Reading, S3Error
     add(
         &mut headers,
         "x-amz-version-id",
-        shown_id(&bucket, &view.id).as_deref(),
+        visible_version_id(&bucket, &view.id).as_deref(),
     );
-    describe(call, version, &input, &mut headers)?;
+    add_object_headers(call, version, &input, &mut headers)?;
     check_conditions(call, &view, &headers)?;
     input.range = conditions::range(call, &view);
-    let range = range_of(version, &input)?;
+    let range = requested_range(version, &input)?;
     if let Some(range) = &range
         && !range.is_empty()
     {
@@ -162,10 +165,10 @@ async fn read(call: &Call, mut input: GetObjectInput) -> Result<Reading, S3Error
     if !view.tags.is_empty() && tags::check_readable(call, (&bucket, &key), &view, id.is_some()).is_ok() {
         headers.insert("x-amz-tagging-count", view.tags.len().into());
     }
-    Ok(Reading {
+    Ok(ObjectRead {
         bucket,
         key,
-        is_by_id: id.is_some(),
+        has_version_id: id.is_some(),
         view,
         range,
         headers,
@@ -174,13 +177,13 @@ async fn read(call: &Call, mut input: GetObjectInput) -> Result<Reading, S3Error
 
 /// Adds the object or part checksum if the client requested it. Arbitrary ranges have no checksum.
 fn add_checksum(version: &ObjectVersion, input: &GetObjectInput, headers: &mut HeaderMap) {
-    let is_wanted = matches!(&input.checksum_mode, Some(mode) if mode.as_str() == ChecksumMode::ENABLED);
-    if !is_wanted || input.range.is_some() {
+    let is_requested = matches!(&input.checksum_mode, Some(mode) if mode.as_str() == ChecksumMode::ENABLED);
+    if !is_requested || input.range.is_some() {
         return;
     }
     match input.part_number {
         Some(number) if !version.part_sizes.is_empty() => {
-            checksums::add_headers(&checksums::of_part(&version.checksums, number), headers);
+            checksums::add_headers(&checksums::for_part(&version.checksums, number), headers);
         }
         _ => checksums::add_headers(&version.checksums, headers),
     }
@@ -190,7 +193,7 @@ fn add_checksum(version: &ObjectVersion, input: &GetObjectInput, headers: &mut H
 ///
 /// # Errors
 /// 400 if an override is not a valid header value.
-fn describe(
+fn add_object_headers(
     call: &Call,
     version: &ObjectVersion,
     input: &GetObjectInput,
@@ -200,7 +203,7 @@ fn describe(
         header::CONTENT_TYPE,
         HeaderValue::from_static(CONTENT_TYPE_DEFAULT),
     );
-    for (name, value) in version.shown_headers() {
+    for (name, value) in version.visible_headers() {
         if let (Ok(name), Ok(value)) = (name.parse::<HeaderName>(), HeaderValue::from_str(value)) {
             headers.insert(name, value);
         }
@@ -220,17 +223,17 @@ fn describe(
         ("expires", &expires),
     ] {
         if let Some(value) = value {
-            headers.insert(name, chosen(value)?);
+            headers.insert(name, latin1_header(value)?);
         }
     }
     Ok(())
 }
 
 /// Encodes a `response-*` override as an ISO-8859-1 header value.
-fn chosen(value: &str) -> Result<HeaderValue, S3Error> {
-    let letters = value.chars().map(|letter| u8::try_from(letter).ok());
-    let letters: Option<Vec<u8>> = letters.collect();
-    let value = letters.and_then(|letters| HeaderValue::from_bytes(&letters).ok());
+fn latin1_header(value: &str) -> Result<HeaderValue, S3Error> {
+    let bytes = value.chars().map(|ch| u8::try_from(ch).ok());
+    let bytes: Option<Vec<u8>> = bytes.collect();
+    let value = bytes.and_then(|bytes| HeaderValue::from_bytes(&bytes).ok());
     value.ok_or_else(|| {
         let detail = "header value cannot be represented using ISO-8859-1";
         error(S3ErrorCode::InvalidArgument, detail)
@@ -238,7 +241,7 @@ fn chosen(value: &str) -> Result<HeaderValue, S3Error> {
 }
 
 /// Returns the requested byte range, or `None` for the whole object.
-fn range_of(version: &ObjectVersion, input: &GetObjectInput) -> Result<Option<Range<u64>>, S3Error> {
+fn requested_range(version: &ObjectVersion, input: &GetObjectInput) -> Result<Option<Range<u64>>, S3Error> {
     match (&input.range, input.part_number) {
         (None, None) => Ok(None),
         (Some(_), Some(_)) => {
@@ -252,22 +255,22 @@ fn range_of(version: &ObjectVersion, input: &GetObjectInput) -> Result<Option<Ra
                 "content-range",
                 Some(&format!("bytes */{}", version.size)),
             );
-            let mut refused = error(
+            let mut err = error(
                 S3ErrorCode::InvalidRange,
                 "the requested range is not satisfiable",
             );
-            refused.set_headers(headers);
-            refused
+            err.set_headers(headers);
+            err
         }),
         (None, Some(number)) => {
             let missing = || {
                 let detail = "the requested partnumber is not satisfiable";
-                other("InvalidPartNumber", StatusCode::RANGE_NOT_SATISFIABLE, detail)
+                custom_error("InvalidPartNumber", StatusCode::RANGE_NOT_SATISFIABLE, detail)
             };
-            let place = usize::try_from(number)
+            let index = usize::try_from(number)
                 .ok()
                 .and_then(|number| number.checked_sub(1));
-            part_range(version, place.ok_or_else(missing)?)
+            part_range(version, index.ok_or_else(missing)?)
                 .map(Some)
                 .ok_or_else(missing)
         }
@@ -276,32 +279,32 @@ fn range_of(version: &ObjectVersion, input: &GetObjectInput) -> Result<Option<Ra
 
 /// Returns the byte range of the part at a zero-based index. An object from a single PUT has one
 /// part.
-fn part_range(version: &ObjectVersion, place: usize) -> Option<Range<u64>> {
+fn part_range(version: &ObjectVersion, index: usize) -> Option<Range<u64>> {
     let whole = [version.size];
     let sizes = match version.part_sizes.is_empty() {
         true => &whole[..],
         false => &version.part_sizes,
     };
-    let size = sizes.get(place)?;
-    let start = sizes[..place].iter().sum();
+    let size = sizes.get(index)?;
+    let start = sizes[..index].iter().sum();
     Some(start..start + size)
 }
 
 pub(super) async fn get(call: &Call, input: GetObjectInput) -> S3Result<S3Response<GetObjectOutput>> {
-    let reading = read(call, input).await?;
+    let object = read(call, input).await?;
     let mut body = None;
-    if !reading.range.is_empty() {
-        let (bucket, version) = (&reading.bucket.name, &reading.view.version);
+    if !object.range.is_empty() {
+        let (bucket, version) = (&object.bucket.name, &object.view.version);
         let opened = call.api.objects.open(
             bucket,
-            &reading.key,
+            &object.key,
             version,
-            reading.range.clone(),
-            &call.asked().admission,
+            object.range.clone(),
+            &call.authorized().admission,
         );
-        let pieces = opened.await.map_err(of_region)?;
+        let pieces = opened.await.map_err(from_region_error)?;
         // Hold the admission permit until the client has received the whole body.
-        let admission = call.asked().admission.clone();
+        let admission = call.authorized().admission.clone();
         let pieces = pieces.map_ok(move |piece| {
             let _held = &admission;
             piece
@@ -309,27 +312,27 @@ pub(super) async fn get(call: &Call, input: GetObjectInput) -> S3Result<S3Respon
         let pieces = s3s::Body::http_body_unsync(axum::body::Body::from_stream(pieces));
         body = Some(StreamingBlob::from(pieces));
     }
-    let (metadata, missing_meta) = metadata(&reading.view.version);
+    let (metadata, missing_meta) = metadata(&object.view.version);
     let output = GetObjectOutput {
         body,
-        expiration: reading.expiration(),
+        expiration: object.expiration(),
         metadata,
         missing_meta,
         ..GetObjectOutput::default()
     };
-    Ok(S3Response::with_headers(output, reading.headers))
+    Ok(S3Response::with_headers(output, object.headers))
 }
 
 pub(super) async fn head(call: &Call, input: HeadObjectInput) -> S3Result<S3Response<HeadObjectOutput>> {
-    let reading = read(call, as_get(input)).await?;
-    let (metadata, missing_meta) = metadata(&reading.view.version);
+    let object = read(call, as_get(input)).await?;
+    let (metadata, missing_meta) = metadata(&object.view.version);
     let output = HeadObjectOutput {
-        expiration: reading.expiration(),
+        expiration: object.expiration(),
         metadata,
         missing_meta,
         ..HeadObjectOutput::default()
     };
-    Ok(S3Response::with_headers(output, reading.headers))
+    Ok(S3Response::with_headers(output, object.headers))
 }
 
 /// Converts a HEAD request to the equivalent GET request.
@@ -353,7 +356,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_object_can_be_read_whatever_its_metadata_are_called() {
+    fn invalid_metadata_names_are_counted_as_missing() {
         let metadata = |names: &[&str]| {
             let named = names.iter().map(|name| ((*name).to_owned(), String::new()));
             super::metadata(&ObjectVersion {
@@ -367,20 +370,20 @@ mod tests {
     }
 
     #[test]
-    fn what_was_uploaded_at_once_is_one_part() {
+    fn single_put_object_has_one_part() {
         let version = |part_sizes: &[u64]| ObjectVersion {
             size: 12,
             part_sizes: part_sizes.to_vec(),
             ..ObjectVersion::default()
         };
-        for (sizes, place, expected) in [
+        for (sizes, index, expected) in [
             (&[][..], 0, Some(0..12)),
             (&[], 1, None),
             (&[5, 5, 2], 0, Some(0..5)),
             (&[5, 5, 2], 2, Some(10..12)),
             (&[5, 5, 2], 3, None),
         ] {
-            assert_eq!(part_range(&version(sizes), place), expected, "{sizes:?} {place}");
+            assert_eq!(part_range(&version(sizes), index), expected, "{sizes:?} {index}");
         }
     }
 }

@@ -15,8 +15,8 @@ use s3s::{Body, HttpRequest, S3Request, S3Response, S3Result};
 
 use crate::api::s3::call::Call;
 use crate::api::s3::errors::internal;
-use crate::api::s3::objects::not_as_signed;
-use crate::api::s3::{forms, guard, library};
+use crate::api::s3::objects::body_signature_error;
+use crate::api::s3::{forms, guard, service_builder};
 use crate::model::limits;
 
 /// Returns whether s3s can parse a value.
@@ -40,7 +40,7 @@ const WITHHELD: [(&str, IsParsed); 12] = [
 ];
 /// A query parameter that is withheld from s3s, which rejects values that S3 accepts.
 pub(super) const EXPIRES_PARAMETER: &str = "response-expires";
-const PLAIN_TEXT: &str = "<![CDATA[";
+const CDATA_START: &str = "<![CDATA[";
 
 fn is_date(value: &str) -> bool {
     Timestamp::parse(TimestampFormat::HttpDate, value).is_ok()
@@ -51,19 +51,19 @@ fn is_entity_tag(value: &str) -> bool {
 }
 
 /// An s3s route that intercepts a request after signature verification and rewrites it.
-pub(super) struct Rewriting(pub(super) Arc<Call>);
+pub(super) struct RewriteRoute(pub(super) Arc<Call>);
 
 #[async_trait]
-impl S3Route for Rewriting {
+impl S3Route for RewriteRoute {
     fn is_match(&self, _: &Method, _: &Uri, headers: &HeaderMap, _: &mut Extensions) -> bool {
         let call = &self.0;
         let mut values = WITHHELD
             .iter()
             .filter_map(|(name, is_parsed)| Some((headers.get(*name)?, is_parsed)));
-        let are_read = values.all(|(value, is_parsed)| value.to_str().is_ok_and(is_parsed))
+        let is_parsable = values.all(|(value, is_parsed)| value.to_str().is_ok_and(is_parsed))
             && guard::parameter(&call.head, EXPIRES_PARAMETER).is_none_or(|value| is_date(&value));
         // A form's parameters are in its fields, which s3s has already parsed.
-        !forms::is_form(&call.head) && (!are_read || call.document.get().is_some())
+        !forms::is_form(&call.head) && (!is_parsable || call.document.get().is_some())
     }
 
     /// Allows everything. Access is checked when the rewritten request is dispatched.
@@ -77,7 +77,7 @@ impl S3Route for Rewriting {
         if let Some(document) = call.document.get() {
             // Reading the original body makes s3s verify its hash.
             let read = body.store_all_limited(limits::S3_DOCUMENT_BYTES_MAX).await;
-            read.map_err(|_| not_as_signed(&headers))?;
+            read.map_err(|_| body_signature_error(&headers))?;
             headers.insert(header::CONTENT_LENGTH, document.len().into());
             body = Body::from(document.clone());
         }
@@ -85,16 +85,16 @@ impl S3Route for Rewriting {
         for (name, _) in WITHHELD {
             headers.remove(name);
         }
-        let mut again = HttpRequest::new(body);
-        *again.method_mut() = request.method;
-        *again.uri_mut() = without_signature(&request.uri);
-        *again.headers_mut() = headers;
-        *again.extensions_mut() = request.extensions;
+        let mut rewritten = HttpRequest::new(body);
+        *rewritten.method_mut() = request.method;
+        *rewritten.uri_mut() = without_signature(&request.uri);
+        *rewritten.headers_mut() = headers;
+        *rewritten.extensions_mut() = request.extensions;
         if let Some(trailers) = request.trailing_headers {
-            again.extensions_mut().insert(trailers);
+            rewritten.extensions_mut().insert(trailers);
         }
-        let answered = library(call).build().call(again).await;
-        let (head, body) = answered.map_err(|_| internal())?.into_parts();
+        let result = service_builder(call).build().call(rewritten).await;
+        let (head, body) = result.map_err(|_| internal())?.into_parts();
         Ok(S3Response {
             output: body,
             status: Some(head.status),
@@ -105,54 +105,54 @@ impl S3Route for Rewriting {
 }
 
 /// Returns the URI without its signature and without [`EXPIRES_PARAMETER`].
-fn without_signature(address: &Uri) -> Uri {
-    let Some(query) = address.query() else {
-        return address.clone();
+fn without_signature(uri: &Uri) -> Uri {
+    let Some(query) = uri.query() else {
+        return uri.clone();
     };
     let pairs = query.split('&').filter(|pair| {
         let name = pair.split('=').next().unwrap_or_default();
-        !["X-Amz-Signature", EXPIRES_PARAMETER].contains(&&*guard::decoded(name))
+        !["X-Amz-Signature", EXPIRES_PARAMETER].contains(&&*guard::form_decode(name))
     });
     let query = pairs.collect::<Vec<_>>().join("&");
-    let unsigned = format!("{}?{query}", address.path()).parse::<Uri>();
-    unsigned.unwrap_or_else(|_| address.clone())
+    let unsigned = format!("{}?{query}", uri.path()).parse::<Uri>();
+    unsigned.unwrap_or_else(|_| uri.clone())
 }
 
 /// Rewrites an XML document so that s3s can parse it, or returns `None` if no change is needed. s3s
 /// does not support character references above U+FFFF, and drops `<![CDATA[…]]>` sections.
-pub(super) fn readable(document: &str) -> Option<String> {
+pub(super) fn normalize_xml(document: &str) -> Option<String> {
     let is_xml = document
         .trim_start_matches('\u{feff}')
         .trim_start()
         .starts_with('<');
-    if !is_xml || !(document.contains("&#") || document.contains(PLAIN_TEXT)) {
+    if !is_xml || !(document.contains("&#") || document.contains(CDATA_START)) {
         return None;
     }
-    let (mut written, mut rest) = (String::with_capacity(document.len()), document);
-    while let Some((before, text)) = rest.split_once(PLAIN_TEXT) {
+    let (mut output, mut rest) = (String::with_capacity(document.len()), document);
+    while let Some((before, text)) = rest.split_once(CDATA_START) {
         // Leave an unterminated section for s3s to reject.
         let (text, after) = text.split_once("]]>")?;
-        write_letters(before, &mut written);
-        written.push_str(&escape(text));
+        expand_char_refs(before, &mut output);
+        output.push_str(&escape(text));
         rest = after;
     }
-    write_letters(rest, &mut written);
-    (written != document).then_some(written)
+    expand_char_refs(rest, &mut output);
+    (output != document).then_some(output)
 }
 
 /// Appends `text`, expanding the character references that s3s does not support.
-fn write_letters(text: &str, written: &mut String) {
+fn expand_char_refs(text: &str, output: &mut String) {
     let mut pieces = text.split("&#");
-    written.push_str(pieces.next().unwrap_or_default());
+    output.push_str(pieces.next().unwrap_or_default());
     for piece in pieces {
-        match letter(piece) {
-            Some((letter, rest)) => {
-                written.push(letter);
-                written.push_str(rest);
+        match parse_char_ref(piece) {
+            Some((ch, rest)) => {
+                output.push(ch);
+                output.push_str(rest);
             }
             None => {
-                written.push_str("&#");
-                written.push_str(piece);
+                output.push_str("&#");
+                output.push_str(piece);
             }
         }
     }
@@ -160,14 +160,14 @@ fn write_letters(text: &str, written: &mut String) {
 
 /// Parses a character reference above U+FFFF from the text after `&#`. Returns the character and
 /// the remaining text.
-fn letter(text: &str) -> Option<(char, &str)> {
+fn parse_char_ref(text: &str) -> Option<(char, &str)> {
     let (number, rest) = text.split_once(';')?;
     let number = match number.strip_prefix('x') {
         Some(digits) => u32::from_str_radix(digits, 16),
         None => number.parse(),
     };
-    let letter = char::from_u32(number.ok()?)?;
-    (letter > '\u{ffff}').then_some((letter, rest))
+    let ch = char::from_u32(number.ok()?)?;
+    (ch > '\u{ffff}').then_some((ch, rest))
 }
 
 #[cfg(test)]
@@ -175,7 +175,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn documents_say_the_same_in_words_that_the_library_knows() {
+    fn normalizes_cdata_and_supplementary_characters() {
         for (document, expected) in [
             ("<a>&#128512;&#x1F600;&#233; ;</a>", Some("<a>😀😀&#233; ;</a>")),
             (
@@ -187,13 +187,13 @@ mod tests {
             ("<a><![CDATA[b</a>", None),
             (r#"{"a": "<![CDATA[b]]>"}"#, None),
         ] {
-            assert_eq!(readable(document).as_deref(), expected, "{document}");
+            assert_eq!(normalize_xml(document).as_deref(), expected, "{document}");
         }
     }
 
     #[test]
-    fn an_address_keeps_all_but_its_signature() {
-        for (address, expected) in [
+    fn signature_is_removed_from_uri() {
+        for (uri, expected) in [
             ("/b/k", "/b/k"),
             ("/b/k?X-Amz-Signature=0", "/b/k?"),
             (
@@ -201,7 +201,7 @@ mod tests {
                 "/b/%61?a",
             ),
         ] {
-            let unsigned = without_signature(&address.parse().unwrap());
+            let unsigned = without_signature(&uri.parse().unwrap());
             assert_eq!(unsigned.to_string(), expected);
         }
     }

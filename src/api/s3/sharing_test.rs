@@ -8,10 +8,10 @@ use axum::http::Request;
 use s3s::S3ErrorCode;
 
 use crate::api::access::Caller;
-use crate::api::access_test::Guarded;
+use crate::api::access_test::AuthServer;
 use crate::api::s3::buckets_test::guarded_buckets;
-use crate::api::s3::call::{Asked, Call};
-use crate::api::s3::client_test::{UNSIGNED, refused, send, send_signed};
+use crate::api::s3::call::{Authorized, Call};
+use crate::api::s3::client_test::{UNSIGNED, assert_s3_error, send, send_signed};
 use crate::model::access::{Grant, Principal, Role};
 use crate::model::ids::Key;
 use crate::model::policy::{Permission, RequestContext};
@@ -26,31 +26,35 @@ region = [{ id = 'us-east', node = [{ id = 'us-east-1', http = 'a:1', quic = 'a:
 ";
 
 #[tokio::test(start_paused = true)]
-async fn with_names_for_the_whole_cluster_tenants_use_buckets_that_let_them() {
-    let guarded = Guarded::start_in(GLOBAL_NAMES, None, ports_on(&Arc::default())).await;
+async fn global_names_allow_cross_tenant_access_by_policy() {
+    let guarded = AuthServer::start_in(GLOBAL_NAMES, None, ports_on(&Arc::default())).await;
     let node = &guarded.server.node;
     let acme = guarded.key("role=admin&tenant=acme").await;
     let other = guarded.key("role=admin&tenant=other").await;
     let [acme, other] = [&acme, &other].map(|key| key.split_once('.').unwrap());
-    let ask = async |key: (&str, &str), target: &str, body: &str| {
+    let request = async |key: (&str, &str), target: &str, body: &str| {
         send_signed(node, key, target, &[], (UNSIGNED, body.to_owned())).await
     };
-    ask(acme, "PUT /photos", "").await.expect(200);
-    ask(acme, "PUT /photos/k", "hello").await.expect(200);
-    refused(&ask(other, "PUT /photos", "").await, 409, "BucketAlreadyExists");
-    refused(&ask(other, "GET /photos/k", "").await, 403, "AccessDenied");
+    request(acme, "PUT /photos", "").await.expect(200);
+    request(acme, "PUT /photos/k", "hello").await.expect(200);
+    assert_s3_error(
+        &request(other, "PUT /photos", "").await,
+        409,
+        "BucketAlreadyExists",
+    );
+    assert_s3_error(&request(other, "GET /photos/k", "").await, 403, "AccessDenied");
     for target in ["GET /music", "GET /music/k"] {
-        refused(&send(node, target, &[], "").await, 404, "NoSuchBucket");
+        assert_s3_error(&send(node, target, &[], "").await, 404, "NoSuchBucket");
     }
 
     let allowed = r#""Action": ["s3:GetObject", "s3:PutObject"], "Resource": "arn:aws:s3:::photos/*""#;
     let policy = format!(
         r#"{{"Statement": {{"Effect": "Allow", "Principal": {{"AWS": "arn:aws:iam::other:root"}}, {allowed}}}}}"#
     );
-    let set = ask(acme, "PUT /photos?policy=", &policy).await;
+    let set = request(acme, "PUT /photos?policy=", &policy).await;
     assert!(set.status.is_success(), "{set:?}");
-    ask(other, "PUT /photos/new", "hi").await.expect(200);
-    ask(other, "PUT /mine", "").await.expect(200);
+    request(other, "PUT /photos/new", "hi").await.expect(200);
+    request(other, "PUT /mine", "").await.expect(200);
     let copy = [("x-amz-copy-source", "/photos/k")];
     let copied = send_signed(node, other, "PUT /mine/k", &copy, (UNSIGNED, "")).await;
     copied.expect(200);
@@ -59,15 +63,15 @@ async fn with_names_for_the_whole_cluster_tenants_use_buckets_that_let_them() {
         (acme, "GET /photos/new", "hi"),
         (other, "GET /mine/k", "hello"),
     ] {
-        assert_eq!(ask(key, target, "").await.expect(200).body, text);
+        assert_eq!(request(key, target, "").await.expect(200).body, text);
     }
-    refused(&ask(other, "DELETE /photos/k", "").await, 403, "AccessDenied");
-    refused(&ask(other, "DELETE /photos", "").await, 403, "AccessDenied");
-    refused(&send(node, "GET /photos/k", &[], "").await, 403, "AccessDenied");
+    assert_s3_error(&request(other, "DELETE /photos/k", "").await, 403, "AccessDenied");
+    assert_s3_error(&request(other, "DELETE /photos", "").await, 403, "AccessDenied");
+    assert_s3_error(&send(node, "GET /photos/k", &[], "").await, 403, "AccessDenied");
 }
 
 #[tokio::test(start_paused = true)]
-async fn who_may_list_an_object_hears_that_there_is_none() {
+async fn missing_object_returns_404_only_with_list_permission() {
     let (guarded, admin) = guarded_buckets(&["photos"]).await;
     let (node, key) = (&guarded.server.node, admin.split_once('.').unwrap());
     let policy = r#"{"Statement": {"Effect": "Allow", "Principal": "*", "Action": "s3:ListBucket",
@@ -93,7 +97,7 @@ const HELD: &str = r#"{"Statement": [
         "Condition": {"StringEquals": {"s3:ExistingObjectTag/held": "yes"}}}]}"#;
 
 #[tokio::test(start_paused = true)]
-async fn policies_look_at_the_version_that_is_meant() {
+async fn policies_are_evaluated_against_the_affected_version() {
     let (guarded, admin) = guarded_buckets(&["photos"]).await;
     let (node, key) = (&guarded.server.node, admin.split_once('.').unwrap());
     let set = send_signed(node, key, "PUT /photos?policy=", &[], (UNSIGNED, HELD)).await;
@@ -107,20 +111,20 @@ async fn policies_look_at_the_version_that_is_meant() {
         "PUT /photos/k?versionId=0000000000000001-us-east",
     ] {
         let put = send_signed(node, key, target, &[], (UNSIGNED, "other")).await;
-        refused(&put, 403, "AccessDenied");
+        assert_s3_error(&put, 403, "AccessDenied");
     }
 
     // Simulate an anonymous request that was authorized before the object was tagged.
     let request = Request::builder().uri("/photos/k").body(Body::empty()).unwrap();
     let call = Call::new(node.surface().0, request, None);
-    let nothing = Grant {
+    let empty_grant = Grant {
         namespaces: Some(BTreeSet::new()),
-        ..Grant::of(Role::Reader)
+        ..Grant::for_role(Role::Reader)
     };
-    let asked = Asked {
+    let authorized = Authorized {
         caller: Caller {
-            principal: Principal::Stranger,
-            grant: nothing,
+            principal: Principal::Anonymous,
+            grant: empty_grant,
             usage: None,
         },
         admission: call.api.region.admit(0, None).unwrap(),
@@ -130,7 +134,7 @@ async fn policies_look_at_the_version_that_is_meant() {
             values: Vec::new(),
         },
     };
-    assert!(call.asked.set(asked).is_ok());
+    assert!(call.authorized.set(authorized).is_ok());
     let bucket = call.bucket().await.unwrap();
     let found = call.version(&bucket, &Key::new("k").unwrap(), None).await;
     assert_eq!(found.unwrap_err().code(), &S3ErrorCode::AccessDenied);

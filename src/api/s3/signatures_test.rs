@@ -11,20 +11,20 @@ use serde_json::json;
 
 use crate::api::s3::buckets_test::guarded_buckets;
 use crate::api::s3::client_test::{
-    Client, UNSIGNED, form, presigned, refused, scope_of, send, send_signed, sign, texts,
+    Client, UNSIGNED, assert_s3_error, form, presigned, send, send_signed, sign, texts, timestamp_and_scope,
 };
 use crate::api::s3::guard::TOKEN_HEADER;
 use crate::api::test_client::{REGIONS, TestServer};
-use crate::auth::{STRANGER_ID, STRANGER_SECRET};
+use crate::auth::{ANONYMOUS_ID, ANONYMOUS_SECRET};
 use crate::context::access::AccessRules;
 use crate::model::access::Role;
 use crate::model::rate_limit::RateLimit;
 use crate::node::NodePorts;
 use crate::node::kit::{ports_on, surface};
-use crate::ports::clock::time_text;
+use crate::ports::clock::format_time;
 
 #[tokio::test(start_paused = true)]
-async fn a_signed_address_is_good_for_what_was_signed() {
+async fn presigned_url_authorizes_only_the_signed_request() {
     let (guarded, admin) = guarded_buckets(&["photos"]).await;
     let (node, key) = (&guarded.server.node, admin.split_once('.').unwrap());
     let put = send_signed(node, key, "PUT /photos/k", &[], (UNSIGNED, "hello")).await;
@@ -32,23 +32,23 @@ async fn a_signed_address_is_good_for_what_was_signed() {
     let now = SystemTime::now();
     let get = presigned(key, "GET /photos/k", now, 60);
     assert_eq!(send(node, &get, &[], "").await.expect(200).body, "hello");
-    let late = presigned(key, "GET /photos/k", now - Duration::from_secs(70), 60);
+    let expired = presigned(key, "GET /photos/k", now - Duration::from_secs(70), 60);
     let put = presigned(key, "PUT /photos/copy", now, 60);
     let copy = [("x-amz-copy-source", "/photos/k")];
     let other = "SignatureDoesNotMatch";
     for (target, headers, code) in [
-        (late, &[][..], "AccessDenied"),
+        (expired, &[][..], "AccessDenied"),
         (put, &copy, "AccessDenied"),
         (get.replace("GET", "DELETE"), &[], other),
         (get.replace("/photos/k", "/photos/other"), &[], other),
         (get.replace("Expires=60", "Expires=600"), &[], other),
         (format!("{get}&versionId=null"), &[], other),
     ] {
-        refused(&send(node, &target, headers, "").await, 403, code);
+        assert_s3_error(&send(node, &target, headers, "").await, 403, code);
     }
-    let (address, _) = get.split_once("&X-Amz-Signature=").unwrap();
-    let empty = format!("{address}&X-Amz-Signature=");
-    refused(&send(node, &empty, &[], "").await, 400, "InvalidRequest");
+    let (url, _) = get.split_once("&X-Amz-Signature=").unwrap();
+    let empty = format!("{url}&X-Amz-Signature=");
+    assert_s3_error(&send(node, &empty, &[], "").await, 400, "InvalidRequest");
 }
 
 /// Value of the `tagging` form field.
@@ -60,11 +60,11 @@ pub(super) fn signed_form(
     [from, until]: [SystemTime; 2],
     fields: &[(&str, &str)],
 ) -> String {
-    let (now, scope) = scope_of(from);
+    let (now, scope) = timestamp_and_scope(from);
     let credential = format!("{id}/{scope}");
     let algorithm = "AWS4-HMAC-SHA256";
     let mut policy = json!({
-        "expiration": time_text(until),
+        "expiration": format_time(until),
         "conditions": [
             {"bucket": "photos"},
             ["starts-with", "$key", "up/"],
@@ -91,7 +91,7 @@ pub(super) fn signed_form(
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_signed_form_is_good_for_what_its_policy_says() {
+async fn signed_form_is_limited_by_its_policy() {
     let (guarded, admin) = guarded_buckets(&["photos"]).await;
     let (id, secret) = admin.split_once('.').unwrap();
     let (now, minute) = (SystemTime::now(), Duration::from_secs(60));
@@ -126,7 +126,7 @@ async fn a_signed_form_is_good_for_what_its_policy_says() {
 /// Forms are exempt from the signature age limit because their policy has an expiration. These
 /// requests have no policy, so they must not be treated as forms.
 #[tokio::test(start_paused = true)]
-async fn what_is_signed_in_its_head_does_not_pass_for_a_form() {
+async fn header_signed_request_is_not_treated_as_a_form() {
     let client = Client::start().await;
     client.put("PUT /photos/k", "hello").await;
     let list = "<Delete><Object><Key>k</Key></Object></Delete>";
@@ -134,7 +134,7 @@ async fn what_is_signed_in_its_head_does_not_pass_for_a_form() {
     let sent = client
         .send_signed("POST /photos?delete=", &headers, (UNSIGNED, list))
         .await;
-    refused(&sent, 400, "InvalidRequest");
+    assert_s3_error(&sent, 400, "InvalidRequest");
     let chunked = [
         ("content-type", "multipart/form-data; boundary=x"),
         ("x-amz-decoded-content-length", "5"),
@@ -142,16 +142,16 @@ async fn what_is_signed_in_its_head_does_not_pass_for_a_form() {
     let sent = client
         .send("POST /photos", &chunked, form(&[("key", "k")], "other"))
         .await;
-    refused(&sent, 400, "InvalidRequest");
+    assert_s3_error(&sent, 400, "InvalidRequest");
     assert_eq!(client.call("GET /photos/k").await.expect(200).body, "hello");
 }
 
 /// Some clients sign forms with Signature Version 2 by default.
 #[tokio::test(start_paused = true)]
-async fn a_form_may_be_signed_as_of_old_and_names_its_file() {
+async fn forms_support_signature_v2_and_filename_substitution() {
     let (guarded, admin) = guarded_buckets(&["photos"]).await;
     let (node, (id, secret)) = (&guarded.server.node, admin.split_once('.').unwrap());
-    let until = time_text(SystemTime::now() + Duration::from_secs(60));
+    let until = format_time(SystemTime::now() + Duration::from_secs(60));
     let conditions = json!([
         {"bucket": "photos"},
         ["starts-with", "$key", "up/a"],
@@ -185,7 +185,7 @@ async fn a_form_may_be_signed_as_of_old_and_names_its_file() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn chunks_and_what_comes_behind_them_are_signed_where_the_client_says_so() {
+async fn signed_streaming_upload_requires_valid_chunk_signatures() {
     let client = Client::start().await;
     let headers = [
         ("x-amz-decoded-content-length", "5"),
@@ -197,9 +197,9 @@ async fn chunks_and_what_comes_behind_them_are_signed_where_the_client_says_so()
         let body = format!("5{sign}\r\nhello\r\n0{sign}\r\n{trailer}");
         let hash = "STREAMING-AWS4-HMAC-SHA256-PAYLOAD-TRAILER";
         let put = client.send_signed("PUT /photos/k", &headers, (hash, body)).await;
-        refused(&put, 403, "SignatureDoesNotMatch");
+        assert_s3_error(&put, 403, "SignatureDoesNotMatch");
     }
-    refused(&client.call("GET /photos/k").await, 404, "NoSuchKey");
+    assert_s3_error(&client.call("GET /photos/k").await, 404, "NoSuchKey");
 }
 
 /// Starts a node without buckets.
@@ -212,38 +212,38 @@ async fn start_with(access: AccessRules) -> TestServer {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_stranger_who_is_refused_counts_once() {
+async fn denied_anonymous_request_counts_once_against_the_rate_limit() {
     let server = start_with(AccessRules {
-        strangers: Some(Role::Reader),
-        strangers_limit: RateLimit::new(1, 2),
+        anonymous_role: Some(Role::Reader),
+        anonymous_limit: RateLimit::new(1, 2),
         ..AccessRules::default()
     });
     let server = server.await;
     for (status, code) in [(403, "AccessDenied"), (403, "AccessDenied"), (503, "SlowDown")] {
         let put = send(&server.node, "PUT /photos/k", &[], "").await;
-        refused(&put, status, code);
+        assert_s3_error(&put, status, code);
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_page_cannot_lead_a_name_of_its_own_to_a_node_that_asks_for_no_key() {
+async fn unauthenticated_node_rejects_dns_rebinding() {
     let server = start_with(AccessRules {
-        names: Some(Vec::new()),
+        allowed_hosts: Some(Vec::new()),
         ..AccessRules::default()
     });
     let server = server.await;
     let unsigned = send(&server.node, "GET /", &[], "").await;
-    refused(&unsigned, 403, "AccessDenied");
+    assert_s3_error(&unsigned, 403, "AccessDenied");
     // The anonymous credentials are public, so a malicious page can sign with them.
-    let key = (STRANGER_ID, STRANGER_SECRET);
+    let key = (ANONYMOUS_ID, ANONYMOUS_SECRET);
     let signed = send_signed(&server.node, key, "GET /", &[], (UNSIGNED, "")).await;
-    refused(&signed, 403, "AccessDenied");
+    assert_s3_error(&signed, 403, "AccessDenied");
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_page_among_the_objects_is_none_of_the_node() {
+async fn stored_page_is_sandboxed() {
     let access = AccessRules {
-        names: Some(vec!["a".to_owned()]),
+        allowed_hosts: Some(vec!["a".to_owned()]),
         ..AccessRules::default()
     };
     let client = Client::start_with(access).await;

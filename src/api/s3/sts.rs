@@ -16,18 +16,18 @@ use ring::digest::{SHA256, digest};
 use s3s::route::S3Route;
 use s3s::{Body, HttpRequest, S3Error, S3ErrorCode, S3Request, S3Response, S3Result};
 
-use crate::api::audit::Audited;
+use crate::api::audit::AuditedRequest;
 use crate::api::s3::call::Call;
-use crate::api::s3::errors::{self, error, of_problem, of_region};
+use crate::api::s3::errors::{self, error, from_problem, from_region_error};
 use crate::api::s3::headers::header_text;
-use crate::api::s3::{bucket_in_host, forms, guard, library};
+use crate::api::s3::{bucket_in_host, forms, guard, service_builder};
 use crate::auth::audit::Call as AuditedCall;
 use crate::auth::temporary::{Parent, TemporaryKey};
 use crate::context::admissions::Admissions;
 use crate::model::access::{Principal, Role};
 use crate::model::limits;
 use crate::model::policy::Policy;
-use crate::ports::clock::{Clock as _, wall_time_text};
+use crate::ports::clock::{Clock as _, format_wall_time};
 use crate::wire::hex;
 
 const XMLNS: &str = "https://sts.amazonaws.com/doc/2011-06-15/";
@@ -36,7 +36,7 @@ const XMLNS: &str = "https://sts.amazonaws.com/doc/2011-06-15/";
 const IGNORED: [&str; 3] = ["Version", "RoleArn", "ExternalId"];
 
 /// Returns whether this is an STS request. S3 has no POST operation without a bucket.
-pub(super) fn is_asked(call: &Call) -> bool {
+pub(super) fn is_sts_request(call: &Call) -> bool {
     let head = &call.head;
     let bucket = || {
         bucket_in_host(
@@ -48,13 +48,13 @@ pub(super) fn is_asked(call: &Call) -> bool {
 }
 
 /// Handles an STS request.
-pub(super) async fn answer(call: &Arc<Call>) -> S3Result<Response<axum::body::Body>> {
+pub(super) async fn handle(call: &Arc<Call>) -> S3Result<Response<axum::body::Body>> {
     let body = signed_body(call).await?;
     loop {
-        let mut library = library(call);
-        library.set_route(AssumeRole(Arc::clone(call), body.clone()));
+        let mut builder = service_builder(call);
+        builder.set_route(AssumeRole(Arc::clone(call), body.clone()));
         let request = HttpRequest::from_parts(call.head.clone(), Body::from(body.clone()));
-        let response = library
+        let response = builder
             .build()
             .call(request)
             .await
@@ -72,9 +72,9 @@ pub(super) fn as_error(document: &str, status: StatusCode, id: &str) -> String {
     } else {
         "Sender"
     };
-    let begin = format!("<ErrorResponse xmlns=\"{XMLNS}\"><Error><Type>{fault}</Type>");
+    let start = format!("<ErrorResponse xmlns=\"{XMLNS}\"><Error><Type>{fault}</Type>");
     let end = format!("</Error><RequestId>{id}</RequestId></ErrorResponse>");
-    document.replace("<Error>", &begin).replace("</Error>", &end)
+    document.replace("<Error>", &start).replace("</Error>", &end)
 }
 
 /// Reads the body and requires the signature to cover it. Otherwise an attacker could strip the
@@ -83,17 +83,17 @@ async fn signed_body(call: &Call) -> S3Result<Bytes> {
     guard::check(&call.head)?;
     // Not charged to a client: the caller is still unknown, and the body limit is below the limit
     // for a request head.
-    let admission = Admissions::default().admit(0, None).map_err(of_region)?;
+    let admission = Admissions::default().admit(0, None).map_err(from_region_error)?;
     let body = call.body.read(&admission, limits::STS_BODY_BYTES_MAX).await;
-    let body = body.map_err(|failed| match failed.code() {
+    let body = body.map_err(|err| match err.code() {
         S3ErrorCode::EntityTooLarge => policy_too_large(),
-        _ => failed,
+        _ => err,
     })?;
     let (headers, hash) = (&call.head.headers, hex::encode(digest(&SHA256, &body).as_ref()));
     // Without this header, s3s hashes the body itself to verify the signature.
     let is_covered = headers
         .get(guard::HASH_HEADER)
-        .is_none_or(|said| said.as_bytes() == hash.as_bytes());
+        .is_none_or(|declared| declared.as_bytes() == hash.as_bytes());
     if !is_covered || !headers.contains_key(header::AUTHORIZATION) {
         return Err(not_signed());
     }
@@ -111,19 +111,19 @@ impl S3Route for AssumeRole {
 
     async fn call(&self, request: S3Request<Body>) -> S3Result<S3Response<Body>> {
         let Self(call, body) = self;
-        let mut asker = Principal::Stranger;
-        let key = call.caller(&mut asker).and_then(|_| {
+        let mut principal = Principal::Anonymous;
+        let key = call.caller(&mut principal).and_then(|_| {
             let signed = request.credentials.as_ref();
             let signed = signed.filter(|_| request.service.as_deref() == Some("sts"));
             let secret = signed.ok_or_else(not_signed)?.secret_key.expose();
-            let parent = match asker {
+            let parent = match principal {
                 Principal::Key(id) => Some(Parent::new(id, secret)),
                 _ => None,
             };
-            wanted(call, parent, body)
+            requested_key(call, parent, body)
         });
-        audit(call, asker, key.as_ref().ok()).await?;
-        let mut response = S3Response::new(Body::from(issued(call, &key?)));
+        audit(call, principal, key.as_ref().ok()).await?;
+        let mut response = S3Response::new(Body::from(issue_credentials(call, &key?)));
         response
             .headers
             .insert(header::CONTENT_TYPE, HeaderValue::from_static("text/xml"));
@@ -132,7 +132,7 @@ impl S3Route for AssumeRole {
 }
 
 /// Validates the request parameters and builds the requested temporary credentials.
-fn wanted(call: &Call, parent: Option<Parent>, body: &[u8]) -> S3Result<TemporaryKey> {
+fn requested_key(call: &Call, parent: Option<Parent>, body: &[u8]) -> S3Result<TemporaryKey> {
     if call.temporary.get().is_some() {
         let detail = "temporary credentials cannot call AssumeRole, which could extend their lifetime or \
              permissions: sign with the parent access key";
@@ -140,31 +140,31 @@ fn wanted(call: &Call, parent: Option<Parent>, body: &[u8]) -> S3Result<Temporar
     }
     let mut parameters = parameters(call.head.uri.query().unwrap_or_default(), body)?;
     if parameters.remove("Action").as_deref() != Some("AssumeRole") {
-        return Err(refused(
+        return Err(bad_request(
             "InvalidAction",
             "the only supported STS action is AssumeRole: send Action=AssumeRole",
         ));
     }
-    let (least, most) = (
-        limits::TEMPORARY_KEY_SECONDS_MIN,
-        limits::TEMPORARY_KEY_SECONDS_MAX,
+    let (min, max) = (
+        limits::TEMPORARY_CREDENTIALS_SECONDS_MIN,
+        limits::TEMPORARY_CREDENTIALS_SECONDS_MAX,
     );
     let seconds = parameters.remove("DurationSeconds");
-    let seconds = seconds.map_or(Some(limits::TEMPORARY_KEY_SECONDS_DEFAULT), |text| {
+    let seconds = seconds.map_or(Some(limits::TEMPORARY_CREDENTIALS_SECONDS_DEFAULT), |text| {
         text.parse().ok()
     });
-    let seconds = seconds.filter(|seconds| (least..=most).contains(seconds));
+    let seconds = seconds.filter(|seconds| (min..=max).contains(seconds));
     let seconds =
-        seconds.ok_or_else(|| invalid(format!("DurationSeconds must be a number from {least} to {most}")))?;
+        seconds.ok_or_else(|| invalid(format!("DurationSeconds must be a number from {min} to {max}")))?;
     // MinIO clients omit the session name.
     let session = parameters
         .remove("RoleSessionName")
         .unwrap_or_else(|| "unnamed".to_owned());
-    let is_letter = |byte: u8| byte.is_ascii_alphanumeric() || b"_+=,.@-".contains(&byte);
-    let most = limits::ACCESS_KEY_NAME_BYTES_MAX;
-    if !(1..=most).contains(&session.len()) || !session.bytes().all(is_letter) {
+    let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"_+=,.@-".contains(&byte);
+    let max = limits::ACCESS_KEY_NAME_BYTES_MAX;
+    if !(1..=max).contains(&session.len()) || !session.bytes().all(is_allowed) {
         return Err(invalid(format!(
-            "RoleSessionName must have 1 to {most} letters, digits or _+=,.@-"
+            "RoleSessionName must have 1 to {max} letters, digits or _+=,.@-"
         )));
     }
     let policy = parameters.remove("Policy").as_deref().map(policy).transpose()?;
@@ -195,7 +195,7 @@ fn parameters(query: &str, body: &[u8]) -> S3Result<BTreeMap<String, String>> {
         .filter(|pair| !pair.is_empty())
     {
         let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
-        let (name, value) = (guard::decoded(name), guard::decoded(value));
+        let (name, value) = (guard::form_decode(name), guard::form_decode(value));
         if parameters.insert(name.to_string(), value.into_owned()).is_some() {
             return Err(invalid(format!(
                 "the parameter {name:?} appears twice: send it once"
@@ -207,66 +207,68 @@ fn parameters(query: &str, body: &[u8]) -> S3Result<BTreeMap<String, String>> {
 
 fn policy(text: &str) -> S3Result<Policy> {
     // The limit is inclusive.
-    if text.len() > limits::TEMPORARY_KEY_POLICY_BYTES_MAX {
+    if text.len() > limits::SESSION_POLICY_BYTES_MAX {
         return Err(policy_too_large());
     }
-    Policy::of_key(text).map_err(|wrong| {
-        refused(
+    Policy::for_key(text).map_err(|err| {
+        bad_request(
             "MalformedPolicyDocument",
-            format!("invalid session policy: {wrong}"),
+            format!("invalid session policy: {err}"),
         )
     })
 }
 
 /// Logs the request. Any reader can request credentials, so the lines are rate-limited unless
 /// `audit.data` is on.
-async fn audit(call: &Call, asker: Principal, key: Option<&TemporaryKey>) -> S3Result<()> {
+async fn audit(call: &Call, principal: Principal, key: Option<&TemporaryKey>) -> S3Result<()> {
     let from = (&call.head.headers, call.head.extensions.get::<IpAddr>().copied());
     let mut audited =
-        Audited::security_event(&call.api, from, asker, (Role::Reader, false), || AuditedCall {
-            resource: key.map(|key| key.session.clone()).unwrap_or_default(),
-            ..call.audited_call("sts.AssumeRole".to_owned())
+        AuditedRequest::security_event(&call.api, from, principal, (Role::Reader, false), || {
+            AuditedCall {
+                resource: key.map(|key| key.session.clone()).unwrap_or_default(),
+                ..call.audited_call("sts.AssumeRole".to_owned())
+            }
         });
     if let (Some(audited), Some(key)) = (&mut audited, key) {
-        let until = wall_time_text(key.until);
-        let begun = audited.begin(&call.api, &[("until", until.as_str())]).await;
-        begun.map_err(|problem| of_problem(&problem))?;
+        let until = format_wall_time(key.until);
+        let result = audited.begin(&call.api, &[("until", until.as_str())]).await;
+        result.map_err(|problem| from_problem(&problem))?;
     }
     call.trail.lock().audited = audited;
     Ok(())
 }
 
 /// Issues the credentials and builds the response document. No value needs XML escaping.
-fn issued(call: &Call, key: &TemporaryKey) -> String {
-    let made = key.issue(call.api.region.context().access.rules.auth_key.as_deref());
+fn issue_credentials(call: &Call, key: &TemporaryKey) -> String {
+    let credentials = key.issue(call.api.region.context().access.rules.auth_key.as_deref());
     format!(
         "<AssumeRoleResponse xmlns=\"{XMLNS}\"><AssumeRoleResult><Credentials>\
          <AccessKeyId>{}</AccessKeyId><SecretAccessKey>{}</SecretAccessKey>\
          <SessionToken>{}</SessionToken><Expiration>{}</Expiration></Credentials></AssumeRoleResult>\
          <ResponseMetadata><RequestId>{}</RequestId></ResponseMetadata></AssumeRoleResponse>",
-        made.id,
-        made.secret,
-        made.token,
-        wall_time_text(key.until),
+        credentials.id,
+        credentials.secret,
+        credentials.token,
+        format_wall_time(key.until),
         call.id
     )
 }
 
-fn refused(code: &str, detail: impl Into<String>) -> S3Error {
-    errors::other(code, StatusCode::BAD_REQUEST, detail)
+fn bad_request(code: &str, detail: impl Into<String>) -> S3Error {
+    errors::custom_error(code, StatusCode::BAD_REQUEST, detail)
 }
 
 fn invalid(detail: String) -> S3Error {
-    refused("ValidationError", detail)
+    bad_request("ValidationError", detail)
 }
 
 fn policy_too_large() -> S3Error {
-    let most = limits::TEMPORARY_KEY_POLICY_BYTES_MAX;
+    let max = limits::SESSION_POLICY_BYTES_MAX;
     let detail = format!(
-        "the session policy is limited to {most} bytes because it is sent with every request: \
+        "the session policy is limited to {max} bytes because it is sent with every request: \
          remove whitespace or use wildcards"
     );
-    refused("PackedPolicyTooLarge", detail)
+    bad_request("PackedPolicyTooLarge", detail)
 }
 
 fn not_signed() -> S3Error {

@@ -6,16 +6,16 @@ use percent_encoding::utf8_percent_encode;
 use ring::digest::{SHA256, digest};
 use serde_json::{Value, json};
 
-use crate::api::access_test::{Guarded, id_of};
+use crate::api::access_test::{AuthServer, id_of};
 use crate::api::audit_test;
 use crate::api::s3::buckets_test::guarded_buckets;
 use crate::api::s3::client_test::{
-    HOST, UNSIGNED, presigned, refused, scope_of, send, send_signed, signature, texts,
+    HOST, UNSIGNED, assert_s3_error, presigned, send, send_signed, signature, texts, timestamp_and_scope,
 };
 use crate::api::s3::guard::TOKEN_HEADER;
-use crate::api::s3::listing::PLAIN;
+use crate::api::s3::listing::NAME_ENCODE_SET;
 use crate::api::s3::signatures_test::signed_form;
-use crate::api::test_client::{Answer, Headers, TestServer};
+use crate::api::test_client::{Headers, TestResponse, TestServer};
 use crate::config::options::AuditOptions;
 use crate::model::access::Role;
 use crate::model::limits;
@@ -23,7 +23,7 @@ use crate::node::Assembly;
 use crate::wire::hex;
 
 const ASSUME: &str = "Action=AssumeRole&Version=2011-06-15&RoleArn=any";
-const STRANGER: &str = "anonymous.anonymous";
+const ANONYMOUS_KEY: &str = "anonymous.anonymous";
 
 fn hash(text: &str) -> String {
     hex::encode(digest(&SHA256, text.as_bytes()).as_ref())
@@ -32,15 +32,15 @@ fn hash(text: &str) -> String {
 /// Sends an STS request that, like those from SDKs, omits the signed payload hash.
 ///
 /// `headers` must be in order and must sort after `x-amz-date`.
-async fn ask_sts(
+async fn send_sts(
     node: &Assembly,
     key: &str,
     query: &str,
     headers: Headers<'_>,
     [signed, sent]: [&str; 2],
-) -> Answer {
+) -> TestResponse {
     let (id, secret) = key.split_once('.').unwrap();
-    let (now, scope) = scope_of(SystemTime::now());
+    let (now, scope) = timestamp_and_scope(SystemTime::now());
     let scope = scope.replace("/s3/", "/sts/");
     let mut headers = [&[("x-amz-date", now.as_str())][..], headers].concat();
     let names: String = headers.iter().flat_map(|(name, _)| [";", *name]).collect();
@@ -53,83 +53,83 @@ async fn ask_sts(
         hash(signed)
     );
     let signature = signature(secret, (&now, &scope), &request);
-    let shown =
+    let authorization =
         format!("AWS4-HMAC-SHA256 Credential={id}/{scope}, SignedHeaders=host{names}, Signature={signature}");
-    headers.push(("authorization", &shown));
+    headers.push(("authorization", &authorization));
     headers.push(("content-type", "application/x-www-form-urlencoded"));
     send(node, &format!("POST /?{query}"), &headers, sent.to_owned()).await
 }
 
-/// Calls `AssumeRole` with the additional form parameters in `more`.
-async fn assume(node: &Assembly, key: &str, more: &str) -> Answer {
-    let body = format!("{ASSUME}&{more}");
-    ask_sts(node, key, "", &[], [&body, &body]).await
+/// Calls `AssumeRole` with the additional form parameters in `parameters`.
+async fn assume(node: &Assembly, key: &str, parameters: &str) -> TestResponse {
+    let body = format!("{ASSUME}&{parameters}");
+    send_sts(node, key, "", &[], [&body, &body]).await
 }
 
 fn policy_parameter(text: &str) -> String {
-    format!("Policy={}", utf8_percent_encode(text, PLAIN))
+    format!("Policy={}", utf8_percent_encode(text, NAME_ENCODE_SET))
 }
 
 /// Returns a `Policy` parameter that allows one action on one resource.
-fn allowing(action: &str, resource: &str) -> String {
+fn policy_allowing(action: &str, resource: &str) -> String {
     let statement =
         json!({"Effect": "Allow", "Action": action, "Resource": format!("arn:aws:s3:::{resource}")});
     policy_parameter(&json!({"Statement": statement}).to_string())
 }
 
-async fn ask(node: &Assembly, key: &str, target: &str, body: &str) -> Answer {
+async fn send_s3(node: &Assembly, key: &str, target: &str, body: &str) -> TestResponse {
     let key = key.split_once('.').unwrap();
     send_signed(node, key, target, &[], (UNSIGNED, body.to_owned())).await
 }
 
-struct Temporary {
+struct TestCredentials {
     /// Credentials in the form `ID.SECRET`.
     key: String,
     token: String,
 }
 
-impl Temporary {
-    async fn new(node: &Assembly, key: &str, more: &str) -> Self {
-        Self::of(&assume(node, key, more).await.expect(200))
+impl TestCredentials {
+    async fn new(node: &Assembly, key: &str, parameters: &str) -> Self {
+        Self::from_response(&assume(node, key, parameters).await.expect(200))
     }
 
-    fn of(answer: &Answer) -> Self {
+    fn from_response(response: &TestResponse) -> Self {
         let [id, secret, token] =
-            ["AccessKeyId", "SecretAccessKey", "SessionToken"].map(|name| texts(answer, name)[0]);
+            ["AccessKeyId", "SecretAccessKey", "SessionToken"].map(|name| texts(response, name)[0]);
         Self {
             key: format!("{id}.{secret}"),
             token: token.to_owned(),
         }
     }
 
-    async fn send(&self, node: &Assembly, target: &str, headers: Headers<'_>, body: &str) -> Answer {
+    async fn send(&self, node: &Assembly, target: &str, headers: Headers<'_>, body: &str) -> TestResponse {
         let headers = [headers, &[(TOKEN_HEADER, self.token.as_str())]].concat();
         let key = self.key.split_once('.').unwrap();
         send_signed(node, key, target, &headers, (UNSIGNED, body.to_owned())).await
     }
 
-    async fn call(&self, node: &Assembly, target: &str) -> Answer {
+    async fn call(&self, node: &Assembly, target: &str) -> TestResponse {
         self.send(node, target, &[], "").await
     }
 }
 
 #[track_caller]
-fn denied(answer: &Answer) {
-    refused(answer, 403, "AccessDenied");
+fn assert_denied(response: &TestResponse) {
+    assert_s3_error(response, 403, "AccessDenied");
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_temporary_key_signs_headers_addresses_and_forms_until_it_expires() {
+async fn credentials_sign_headers_urls_and_forms_until_expiry() {
     let (guarded, admin) = guarded_buckets(&["photos"]).await;
     let node = &guarded.server.node;
-    let more = format!("DurationSeconds=900&{}", allowing("s3:*", "photos/up/a*"));
-    let temporary = Temporary::new(node, &admin, &more).await;
+    let parameters = format!("DurationSeconds=900&{}", policy_allowing("s3:*", "photos/up/a*"));
+    let temporary = TestCredentials::new(node, &admin, &parameters).await;
     let (key, token) = (temporary.key.split_once('.').unwrap(), temporary.token.as_str());
     let now = SystemTime::now();
     let put = async |name: &str| {
         let target = format!("PUT /photos/{name}");
         // The presigned URL and the form both expire later than the credentials.
-        let address = presigned(
+        let url = presigned(
             key,
             &format!("{target}?X-Amz-Security-Token={token}"),
             now,
@@ -137,36 +137,41 @@ async fn a_temporary_key_signs_headers_addresses_and_forms_until_it_expires() {
         );
         let times = [now, now + Duration::from_secs(86_400)];
         let form = signed_form(key, times, &[("key", name), (TOKEN_HEADER, token)]);
-        let is_form = [("content-type", "multipart/form-data; boundary=x")];
+        let form_headers = [("content-type", "multipart/form-data; boundary=x")];
         [
             temporary.call(node, &target).await,
-            send(node, &address, &[], "").await,
-            send(node, "POST /photos", &is_form, form).await,
+            send(node, &url, &[], "").await,
+            send(node, "POST /photos", &form_headers, form).await,
         ]
     };
     tokio::time::advance(Duration::from_secs(890)).await;
-    for answer in put("up/a").await {
-        assert!(answer.status.is_success(), "{answer:?}");
+    for response in put("up/a").await {
+        assert!(response.status.is_success(), "{response:?}");
     }
-    put("up/b").await.iter().for_each(denied);
+    put("up/b").await.iter().for_each(assert_denied);
     tokio::time::advance(Duration::from_secs(10)).await;
-    for answer in put("up/a").await {
-        refused(&answer, 400, "ExpiredToken");
+    for response in put("up/a").await {
+        assert_s3_error(&response, 400, "ExpiredToken");
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_node_knows_a_temporary_key_that_nobody_has_told_it_of() {
+async fn credentials_are_verified_without_replication() {
     let (guarded, admin) = guarded_buckets(&["photos"]).await;
     let other = guarded.restarted().await;
-    let temporary = Temporary::new(&guarded.server.node, &admin, &allowing("s3:ListBucket", "photos")).await;
+    let temporary = TestCredentials::new(
+        &guarded.server.node,
+        &admin,
+        &policy_allowing("s3:ListBucket", "photos"),
+    )
+    .await;
     temporary
         .call(&other.server.node, "GET /photos")
         .await
         .expect(200);
-    denied(&temporary.call(&other.server.node, "PUT /photos/k").await);
-    let foreign = Guarded::start(None).await;
-    refused(
+    assert_denied(&temporary.call(&other.server.node, "PUT /photos/k").await);
+    let foreign = AuthServer::start(None).await;
+    assert_s3_error(
         &temporary.call(&foreign.server.node, "GET /").await,
         400,
         "InvalidToken",
@@ -174,31 +179,31 @@ async fn a_node_knows_a_temporary_key_that_nobody_has_told_it_of() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_temporary_key_may_do_no_more_than_its_parent_may_now() {
+async fn credentials_are_limited_to_current_parent_permissions() {
     let (guarded, _) = guarded_buckets(&["photos", "music"]).await;
     let node = &guarded.server.node;
     let reader = guarded.key("role=reader&namespaces=photos").await;
-    let plain = Temporary::new(node, &reader, "").await;
-    let greedy = Temporary::new(node, &reader, &allowing("s3:*", "*")).await;
+    let plain = TestCredentials::new(node, &reader, "").await;
+    let greedy = TestCredentials::new(node, &reader, &policy_allowing("s3:*", "*")).await;
     for temporary in [&plain, &greedy] {
         temporary.call(node, "GET /photos").await.expect(200);
         for target in ["PUT /photos/k", "GET /music", "PUT /new"] {
-            denied(&temporary.call(node, target).await);
+            assert_denied(&temporary.call(node, target).await);
         }
     }
     let target = format!("POST /v1/cluster/keys/{}/policy", id_of(&reader));
-    let nothing = r#"{"policy": {"Statement": {"Effect": "Deny", "Action": "*", "Resource": "*"}}}"#;
+    let deny_all = r#"{"policy": {"Statement": {"Effect": "Deny", "Action": "*", "Resource": "*"}}}"#;
     guarded
-        .send_body(&guarded.login, &target, &[], nothing)
+        .send_body(&guarded.login, &target, &[], deny_all)
         .await
         .expect(200);
     for temporary in [&plain, &greedy] {
-        denied(&temporary.call(node, "GET /photos").await);
+        assert_denied(&temporary.call(node, "GET /photos").await);
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn no_bucket_gives_what_the_policy_of_a_temporary_key_leaves_out() {
+async fn bucket_policy_cannot_widen_the_session_policy() {
     let (guarded, admin) = guarded_buckets(&["photos"]).await;
     let node = &guarded.server.node;
     let reader = guarded.key("role=reader").await;
@@ -206,21 +211,21 @@ async fn no_bucket_gives_what_the_policy_of_a_temporary_key_leaves_out() {
         "Effect": "Allow", "Principal": {"AWS": format!("arn:aws:iam:::user/{}", id_of(&reader))},
         "Action": "s3:PutObject", "Resource": "arn:aws:s3:::photos/*",
     }});
-    let set = ask(node, &admin, "PUT /photos?policy=", &policy.to_string()).await;
+    let set = send_s3(node, &admin, "PUT /photos?policy=", &policy.to_string()).await;
     assert!(set.status.is_success(), "{set:?}");
-    let temporary = Temporary::new(node, &reader, &allowing("s3:PutObject", "photos/a")).await;
+    let temporary = TestCredentials::new(node, &reader, &policy_allowing("s3:PutObject", "photos/a")).await;
     temporary.call(node, "PUT /photos/a").await.expect(200);
-    denied(&temporary.call(node, "PUT /photos/b").await);
+    assert_denied(&temporary.call(node, "PUT /photos/b").await);
 }
 
 #[tokio::test(start_paused = true)]
-async fn its_policy_holds_for_all_that_a_request_does() {
+async fn session_policy_covers_every_action_of_a_request() {
     let (guarded, admin) = guarded_buckets(&["photos", "music"]).await;
     let node = &guarded.server.node;
     for target in ["PUT /photos/mine/k", "PUT /photos/secret"] {
-        ask(node, &admin, target, "hello").await.expect(200);
+        send_s3(node, &admin, target, "hello").await.expect(200);
     }
-    let temporary = Temporary::new(node, &admin, &allowing("s3:*Object", "photos/mine/*")).await;
+    let temporary = TestCredentials::new(node, &admin, &policy_allowing("s3:*Object", "photos/mine/*")).await;
     for (header, status) in [
         (("x-amz-copy-source", "/photos/mine/k"), 200),
         (("x-amz-copy-source", "/photos/secret"), 403),
@@ -238,11 +243,11 @@ async fn its_policy_holds_for_all_that_a_request_does() {
         "GET /photos",
         "GET /photos/none",
     ] {
-        denied(&temporary.call(node, target).await);
+        assert_denied(&temporary.call(node, target).await);
     }
     // These requests are normalized and passed to the S3 library a second time.
     let odd_date = [("expires", "never")];
-    denied(&temporary.send(node, "PUT /photos/secret", &odd_date, "").await);
+    assert_denied(&temporary.send(node, "PUT /photos/secret", &odd_date, "").await);
     temporary
         .send(node, "PUT /photos/mine/k", &odd_date, "")
         .await
@@ -250,23 +255,23 @@ async fn its_policy_holds_for_all_that_a_request_does() {
     let both =
         "<Delete><Object><Key>mine/k</Key></Object><Object><Key><![CDATA[secret]]></Key></Object></Delete>";
     let deleted = temporary.send(node, "POST /photos?delete=", &[], both).await;
-    refused(&deleted, 200, "AccessDenied");
-    ask(node, &admin, "GET /photos/mine/k", "").await.expect(404);
-    ask(node, &admin, "GET /photos/secret", "").await.expect(200);
+    assert_s3_error(&deleted, 200, "AccessDenied");
+    send_s3(node, &admin, "GET /photos/mine/k", "").await.expect(404);
+    send_s3(node, &admin, "GET /photos/secret", "").await.expect(200);
     assert!(texts(&temporary.call(node, "GET /").await.expect(200), "Name").is_empty());
-    let lister = Temporary::new(node, &admin, &allowing("s3:ListAllMyBuckets", "music")).await;
+    let lister = TestCredentials::new(node, &admin, &policy_allowing("s3:ListAllMyBuckets", "music")).await;
     assert_eq!(texts(&lister.call(node, "GET /").await, "Name"), ["music"]);
 }
 
 #[tokio::test(start_paused = true)]
-async fn its_policy_sees_the_tags_of_an_object() {
+async fn session_policy_evaluates_object_tags() {
     let (guarded, admin) = guarded_buckets(&["photos"]).await;
     let (node, key) = (&guarded.server.node, admin.split_once('.').unwrap());
     let policy = json!({"Statement": {
         "Effect": "Allow", "Action": "s3:DeleteObject", "Resource": "*",
         "Condition": {"StringNotEquals": {"s3:ExistingObjectTag/keep": "yes"}},
     }});
-    let temporary = Temporary::new(node, &admin, &policy_parameter(&policy.to_string())).await;
+    let temporary = TestCredentials::new(node, &admin, &policy_parameter(&policy.to_string())).await;
     for (tags, status) in [("keep=yes", 403), ("keep=no", 204)] {
         let put = send_signed(
             node,
@@ -282,64 +287,68 @@ async fn its_policy_sees_the_tags_of_an_object() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_temporary_key_ends_with_the_secret_that_it_was_made_with() {
-    let guarded = Guarded::start(None).await;
+async fn credentials_expire_with_the_parent_secret() {
+    let guarded = AuthServer::start(None).await;
     let (node, old) = (&guarded.server.node, guarded.key("role=reader").await);
     let path = format!("POST /v1/cluster/keys/{}", id_of(&old));
-    let before = Temporary::new(node, &old, "").await;
+    let before = TestCredentials::new(node, &old, "").await;
     let new = guarded
         .secret(&format!("{path}/rotate?overlap_seconds=60"), 200)
         .await;
     // A stolen old secret must not yield credentials that outlive the rotation.
-    let meanwhile = Temporary::new(node, &old, "").await;
-    let after = Temporary::new(node, &new, "").await;
+    let meanwhile = TestCredentials::new(node, &old, "").await;
+    let after = TestCredentials::new(node, &new, "").await;
     for temporary in [&before, &meanwhile, &after] {
         temporary.call(node, "GET /").await.expect(200);
     }
     tokio::time::advance(Duration::from_secs(60)).await;
     for temporary in [&before, &meanwhile] {
-        refused(&temporary.call(node, "GET /").await, 400, "InvalidToken");
+        assert_s3_error(&temporary.call(node, "GET /").await, 400, "InvalidToken");
     }
     after.call(node, "GET /").await.expect(200);
     guarded
         .send(&guarded.login, &format!("{path}/revoke"))
         .await
         .expect(200);
-    refused(&after.call(node, "GET /").await, 400, "InvalidToken");
-    refused(&assume(node, &new, "").await, 403, "InvalidAccessKeyId");
+    assert_s3_error(&after.call(node, "GET /").await, 400, "InvalidToken");
+    assert_s3_error(&assume(node, &new, "").await, 403, "InvalidAccessKeyId");
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_token_counts_with_its_own_id_and_secret_alone() {
+async fn token_is_bound_to_its_id_and_secret() {
     let (guarded, admin) = guarded_buckets(&[]).await;
     let node = &guarded.server.node;
-    let weak = Temporary::new(node, &admin, &allowing("s3:GetObject", "*")).await;
-    let strong = Temporary::new(node, &admin, "").await;
+    let weak = TestCredentials::new(node, &admin, &policy_allowing("s3:GetObject", "*")).await;
+    let strong = TestCredentials::new(node, &admin, "").await;
     let (id, _) = strong.key.split_once('.').unwrap();
     let [weak_secret, parent_secret] = [&weak.key, &admin].map(|key| key.split_once('.').unwrap().1);
-    let (invalid, misfit) = ((400, "InvalidToken"), (403, "SignatureDoesNotMatch"));
+    let (invalid, mismatch) = ((400, "InvalidToken"), (403, "SignatureDoesNotMatch"));
     for (key, token, (status, code)) in [
         (weak.key.clone(), strong.token.as_str(), invalid),
         (weak.key.clone(), "", invalid),
         (weak.key.clone(), &weak.token[1..], invalid),
         (admin.clone(), weak.token.as_str(), invalid),
-        (format!("{id}.{weak_secret}"), strong.token.as_str(), misfit),
-        (format!("{id}.{parent_secret}"), strong.token.as_str(), misfit),
+        (format!("{id}.{weak_secret}"), strong.token.as_str(), mismatch),
+        (format!("{id}.{parent_secret}"), strong.token.as_str(), mismatch),
     ] {
         let token = token.to_owned();
-        refused(&Temporary { key, token }.call(node, "GET /").await, status, code);
+        assert_s3_error(
+            &TestCredentials { key, token }.call(node, "GET /").await,
+            status,
+            code,
+        );
     }
-    refused(&ask(node, &weak.key, "GET /", "").await, 400, "InvalidToken");
-    denied(&send(node, "GET /", &[(TOKEN_HEADER, strong.token.as_str())], "").await);
+    assert_s3_error(&send_s3(node, &weak.key, "GET /", "").await, 400, "InvalidToken");
+    assert_denied(&send(node, "GET /", &[(TOKEN_HEADER, strong.token.as_str())], "").await);
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_temporary_key_makes_no_keys() {
+async fn temporary_credentials_cannot_create_keys() {
     let (guarded, admin) = guarded_buckets(&[]).await;
     let node = &guarded.server.node;
-    let temporary = Temporary::new(node, &admin, "").await;
+    let temporary = TestCredentials::new(node, &admin, "").await;
     let token = [(TOKEN_HEADER, temporary.token.as_str())];
-    denied(&ask_sts(node, &temporary.key, "", &token, [ASSUME; 2]).await);
+    assert_denied(&send_sts(node, &temporary.key, "", &token, [ASSUME; 2]).await);
     let target = "POST /v1/cluster/keys?name=mine&role=admin";
     guarded
         .send_body(&temporary.key, target, &token, "{}")
@@ -348,22 +357,22 @@ async fn a_temporary_key_makes_no_keys() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn nobody_on_the_way_takes_the_policy_out_of_a_request() {
-    let guarded = Guarded::start(Some(Role::Admin)).await;
+async fn session_policy_cannot_be_stripped_in_transit() {
+    let guarded = AuthServer::start(Some(Role::Admin)).await;
     let (node, admin) = (&guarded.server.node, guarded.key("role=admin").await);
-    let policy = allowing("s3:GetObject", "*");
+    let policy = policy_allowing("s3:GetObject", "*");
     let signed = format!("{ASSUME}&{policy}");
-    let changed = ask_sts(node, &admin, "", &[], [&signed, ASSUME]).await;
-    refused(&changed, 403, "SignatureDoesNotMatch");
+    let changed = send_sts(node, &admin, "", &[], [&signed, ASSUME]).await;
+    assert_s3_error(&changed, 403, "SignatureDoesNotMatch");
     let key = admin.split_once('.').unwrap();
     // The last hash is correct, but the request is signed for S3 instead of STS.
     for hash in [UNSIGNED, hash(&signed).as_str(), hash(ASSUME).as_str()] {
-        let answer = send_signed(node, key, "POST /", &[], (hash, ASSUME)).await;
-        denied(&answer);
+        let response = send_signed(node, key, "POST /", &[], (hash, ASSUME)).await;
+        assert_denied(&response);
     }
     let unsigned_body = [("x-amz-content-sha256", UNSIGNED)];
-    denied(&ask_sts(node, &admin, "", &unsigned_body, [ASSUME; 2]).await);
-    denied(
+    assert_denied(&send_sts(node, &admin, "", &unsigned_body, [ASSUME; 2]).await);
+    assert_denied(
         &send(
             node,
             &presigned(key, "POST /", SystemTime::now(), 60),
@@ -372,21 +381,25 @@ async fn nobody_on_the_way_takes_the_policy_out_of_a_request() {
         )
         .await,
     );
-    denied(&send(node, "POST /", &[], ASSUME).await);
-    let in_query = Temporary::of(&ask_sts(node, &admin, &policy, &[], [ASSUME; 2]).await.expect(200));
-    denied(&in_query.call(node, "PUT /photos").await);
+    assert_denied(&send(node, "POST /", &[], ASSUME).await);
+    let in_query = TestCredentials::from_response(
+        &send_sts(node, &admin, &policy, &[], [ASSUME; 2])
+            .await
+            .expect(200),
+    );
+    assert_denied(&in_query.call(node, "PUT /photos").await);
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_is_not_understood_makes_no_key() {
+async fn invalid_parameters_are_rejected() {
     let (guarded, admin) = guarded_buckets(&[]).await;
     let node = &guarded.server.node;
     let padded = |bytes: usize| {
         let policy = r#"{"Statement": {"Effect": "Allow", "Action": "*", "Resource": "*"}}"#;
         policy_parameter(&format!("{policy:bytes$}"))
     };
-    let most = limits::TEMPORARY_KEY_POLICY_BYTES_MAX;
-    for (more, code) in [
+    let max_bytes = limits::SESSION_POLICY_BYTES_MAX;
+    for (parameters, code) in [
         ("DurationSeconds=899", "ValidationError"),
         ("DurationSeconds=43201", "ValidationError"),
         ("DurationSeconds=-1", "ValidationError"),
@@ -396,21 +409,24 @@ async fn what_is_not_understood_makes_no_key() {
         (format!("{0}&{0}", padded(0)).as_str(), "ValidationError"),
         ("Policy=", "MalformedPolicyDocument"),
         ("Policy=%7B%7D", "MalformedPolicyDocument"),
-        (allowing("s3:Misspelt", "*").as_str(), "MalformedPolicyDocument"),
-        (padded(most + 1).as_str(), "PackedPolicyTooLarge"),
-        (padded(10 * most).as_str(), "PackedPolicyTooLarge"),
+        (
+            policy_allowing("s3:Misspelt", "*").as_str(),
+            "MalformedPolicyDocument",
+        ),
+        (padded(max_bytes + 1).as_str(), "PackedPolicyTooLarge"),
+        (padded(10 * max_bytes).as_str(), "PackedPolicyTooLarge"),
     ] {
-        let answer = assume(node, &admin, more).await;
-        refused(&answer, 400, code);
+        let response = assume(node, &admin, parameters).await;
+        assert_s3_error(&response, 400, code);
         assert!(
-            answer.body.ends_with(b"</RequestId></ErrorResponse>"),
-            "{answer:?}"
+            response.body.ends_with(b"</RequestId></ErrorResponse>"),
+            "{response:?}"
         );
     }
-    let other = ask_sts(node, &admin, "", &[], ["Action=GetSessionToken"; 2]).await;
-    refused(&other, 400, "InvalidAction");
-    let largest = format!("DurationSeconds=43200&PolicyArns=&{}", padded(most));
-    Temporary::new(node, &admin, &largest)
+    let other = send_sts(node, &admin, "", &[], ["Action=GetSessionToken"; 2]).await;
+    assert_s3_error(&other, 400, "InvalidAction");
+    let largest = format!("DurationSeconds=43200&PolicyArns=&{}", padded(max_bytes));
+    TestCredentials::new(node, &admin, &largest)
         .await
         .call(node, "GET /")
         .await
@@ -422,40 +438,41 @@ async fn temporary_keys_share_the_tenant_and_the_limit_of_their_parent() {
     let (guarded, _) = guarded_buckets(&["photos"]).await;
     let node = &guarded.server.node;
     let parent = guarded.key("role=reader&tenant=acme&rate=1&burst=4").await;
-    let one = Temporary::new(node, &parent, &allowing("s3:*", "photos")).await;
-    let other = Temporary::new(node, &parent, "").await;
+    let one = TestCredentials::new(node, &parent, &policy_allowing("s3:*", "photos")).await;
+    let other = TestCredentials::new(node, &parent, "").await;
     for temporary in [&one, &other] {
-        refused(&temporary.call(node, "GET /photos").await, 404, "NoSuchBucket");
+        assert_s3_error(&temporary.call(node, "GET /photos").await, 404, "NoSuchBucket");
     }
-    refused(&one.call(node, "GET /").await, 503, "SlowDown");
-    refused(&assume(node, &parent, "").await, 503, "SlowDown");
+    assert_s3_error(&one.call(node, "GET /").await, 503, "SlowDown");
+    assert_s3_error(&assume(node, &parent, "").await, 503, "SlowDown");
 }
 
 #[tokio::test(start_paused = true)]
-async fn where_nobody_logs_in_policies_can_be_tried_out() {
+async fn session_policies_work_on_an_unauthenticated_node() {
     let server = TestServer::start().await;
     let node = &server.node;
-    let temporary = Temporary::new(node, STRANGER, &allowing("s3:ListBucket", "photos")).await;
-    refused(&temporary.call(node, "GET /photos").await, 404, "NoSuchBucket");
-    denied(&temporary.call(node, "PUT /photos").await);
-    let guarded = Guarded::start(Some(Role::Admin)).await;
+    let temporary =
+        TestCredentials::new(node, ANONYMOUS_KEY, &policy_allowing("s3:ListBucket", "photos")).await;
+    assert_s3_error(&temporary.call(node, "GET /photos").await, 404, "NoSuchBucket");
+    assert_denied(&temporary.call(node, "PUT /photos").await);
+    let guarded = AuthServer::start(Some(Role::Admin)).await;
     let node = &guarded.server.node;
-    refused(&temporary.call(node, "GET /photos").await, 400, "InvalidToken");
-    refused(&assume(node, STRANGER, "").await, 403, "InvalidAccessKeyId");
+    assert_s3_error(&temporary.call(node, "GET /photos").await, 400, "InvalidToken");
+    assert_s3_error(&assume(node, ANONYMOUS_KEY, "").await, 403, "InvalidAccessKeyId");
 }
 
 #[tokio::test]
 async fn the_audit_log_names_parent_and_session_and_has_no_token() {
     let data = tempfile::tempdir().unwrap();
     let (ports, log) = audit_test::ports(data.path());
-    let guarded = Guarded::start_on(None, ports).await;
+    let guarded = AuthServer::start_on(None, ports).await;
     let (node, admin) = (&guarded.server.node, guarded.key("role=admin").await);
     let options = AuditOptions {
         data: true,
         ..AuditOptions::default()
     };
     log.configure(&options, None);
-    let temporary = Temporary::new(node, &admin, "RoleSessionName=job-7").await;
+    let temporary = TestCredentials::new(node, &admin, "RoleSessionName=job-7").await;
     let key = temporary.key.split_once('.').unwrap();
     let target = format!("GET /?X-Amz-Security-Token={}", temporary.token);
     send(node, &presigned(key, &target, SystemTime::now(), 60), &[], "")
@@ -470,7 +487,7 @@ async fn the_audit_log_names_parent_and_session_and_has_no_token() {
     let lines = text
         .lines()
         .map(|line| serde_json::from_str::<Value>(line).unwrap());
-    let told: Vec<Value> = lines
+    let logged: Vec<Value> = lines
         .filter(|line| line["who"] == id_of(&admin).to_string())
         .map(|line| json!([line["session"], line["action"], line["resource"], line["outcome"]]))
         .collect();
@@ -478,47 +495,50 @@ async fn the_audit_log_names_parent_and_session_and_has_no_token() {
         json!([null, "sts.AssumeRole", "job-7", "200"]),
         json!(["job-7", "s3.ListBuckets", "", "200"]),
     ];
-    assert_eq!(told, expected);
+    assert_eq!(logged, expected);
 }
 
 #[tokio::test]
 async fn every_kind_of_failed_s3_authentication_is_audited() {
     let data = tempfile::tempdir().unwrap();
     let (ports, log) = audit_test::ports(data.path());
-    let guarded = Guarded::start_on(None, ports).await;
+    let guarded = AuthServer::start_on(None, ports).await;
     let (node, now) = (&guarded.server.node, SystemTime::now());
-    let expect_logged = async |answer: Answer, field: &str, key: &str| {
+    let expect_logged = async |response: TestResponse, field: &str, key: &str| {
         let (id, secret) = key.split_once('.').unwrap();
         let lines = audit_test::lines(data.path(), &log).await;
-        let is_it = |line: &&Value| line["request"] == answer.header("x-amz-request-id");
-        let line = lines.iter().find(is_it).unwrap_or_else(|| panic!("{answer:?}"));
+        let matches_request = |line: &&Value| line["request"] == response.header("x-amz-request-id");
+        let line = lines
+            .iter()
+            .find(matches_request)
+            .unwrap_or_else(|| panic!("{response:?}"));
         assert_eq!(
             (&line[field], &line["outcome"]),
-            (&json!(id), &json!(answer.status.as_str()))
+            (&json!(id), &json!(response.status.as_str()))
         );
-        assert_eq!(line["error"], texts(&answer, "Code")[0]);
+        assert_eq!(line["error"], texts(&response, "Code")[0]);
         assert!(!line.to_string().contains(secret), "{line}");
     };
     let key = guarded.key("role=reader").await;
     let wrong = format!("{}.wrong-secret", id_of(&key));
     let parts = wrong.split_once('.').unwrap();
     let form = signed_form(parts, [now, now + Duration::from_secs(60)], &[("key", "up/a")]);
-    let as_form = [("content-type", "multipart/form-data; boundary=x")];
+    let form_headers = [("content-type", "multipart/form-data; boundary=x")];
     let version_2 = format!("AWS {}:wrong-secret", parts.0);
     let expired = presigned(parts, "GET /photos/a", now - Duration::from_secs(120), 60);
-    for answer in [
-        ask(node, &wrong, "GET /photos/a", "").await,
+    for response in [
+        send_s3(node, &wrong, "GET /photos/a", "").await,
         send(node, &presigned(parts, "GET /photos/a", now, 60), &[], "").await,
         send(node, &expired, &[], "").await,
-        send(node, "POST /photos", &as_form, form).await,
+        send(node, "POST /photos", &form_headers, form).await,
         send(node, "GET /photos/a", &[("authorization", &version_2)], "").await,
         assume(node, &wrong, "").await,
     ] {
-        expect_logged(answer, "claimed_key", &wrong).await;
+        expect_logged(response, "claimed_key", &wrong).await;
     }
     let unknown = "AKIAUNKNOWN.wrong-secret";
-    expect_logged(ask(node, unknown, "GET /", "").await, "claimed_key", unknown).await;
-    expect_logged(ask(node, &key, "PUT /photos/a", "").await, "who", &key).await;
+    expect_logged(send_s3(node, unknown, "GET /", "").await, "claimed_key", unknown).await;
+    expect_logged(send_s3(node, &key, "PUT /photos/a", "").await, "who", &key).await;
     expect_logged(
         send(node, "GET /photos/a", &[], "").await,
         "who",
@@ -526,9 +546,11 @@ async fn every_kind_of_failed_s3_authentication_is_audited() {
     )
     .await;
 
-    let temporary = Temporary::new(node, &key, "RoleSessionName=job-7").await;
+    let temporary = TestCredentials::new(node, &key, "RoleSessionName=job-7").await;
     let delete = "<Delete><Object><Key>a</Key></Object></Delete>";
-    ask(node, &key, "POST /photos?delete=", delete).await.expect(200);
+    send_s3(node, &key, "POST /photos?delete=", delete)
+        .await
+        .expect(200);
     let text = audit_test::text(data.path(), &log).await;
     assert!(
         text.contains("job-7") && text.contains("s3.DeleteObjects"),
@@ -538,16 +560,16 @@ async fn every_kind_of_failed_s3_authentication_is_audited() {
     tokio::time::pause();
     tokio::time::advance(Duration::from_secs(2 * 3600)).await;
     tokio::time::resume();
-    let answer = temporary.call(node, "GET /").await;
-    refused(&answer, 400, "ExpiredToken");
-    expect_logged(answer, "claimed_key", &temporary.key).await;
+    let response = temporary.call(node, "GET /").await;
+    assert_s3_error(&response, 400, "ExpiredToken");
+    expect_logged(response, "claimed_key", &temporary.key).await;
 }
 
 #[tokio::test(start_paused = true)]
 async fn conditions_on_the_content_of_an_object_require_permission_to_read_it() {
     let (guarded, admin) = guarded_buckets(&["photos"]).await;
     let node = &guarded.server.node;
-    let stored = ask(node, &admin, "PUT /photos/pin", "1234").await.expect(200);
+    let stored = send_s3(node, &admin, "PUT /photos/pin", "1234").await.expect(200);
     let actions = ["s3:PutObject", "s3:DeleteObject"];
     let writer = crate::api::disclosure_test::key_allowing(&guarded, "writer", &actions).await;
     let key = writer.split_once('.').unwrap();
@@ -555,19 +577,19 @@ async fn conditions_on_the_content_of_an_object_require_permission_to_read_it() 
         send_signed(node, key, target, &[header], (UNSIGNED, "")).await
     };
     for guess in [stored.header("etag"), "\"0123\""] {
-        denied(&conditional("PUT /photos/pin", ("if-match", guess)).await);
-        denied(&conditional("PUT /photos/pin", ("if-none-match", guess)).await);
-        denied(&conditional("DELETE /photos/pin", ("if-match", guess)).await);
+        assert_denied(&conditional("PUT /photos/pin", ("if-match", guess)).await);
+        assert_denied(&conditional("PUT /photos/pin", ("if-none-match", guess)).await);
+        assert_denied(&conditional("DELETE /photos/pin", ("if-match", guess)).await);
         let delete = format!("<Delete><Object><Key>pin</Key><ETag>{guess}</ETag></Object></Delete>");
-        let deleted = ask(node, &writer, "POST /photos?delete=", &delete).await;
+        let deleted = send_s3(node, &writer, "POST /photos?delete=", &delete).await;
         assert_eq!(texts(&deleted, "Code"), ["AccessDenied"]);
     }
     let since = ("if-unmodified-since", "Sat, 01 Jan 2000 00:00:00 GMT");
-    denied(&conditional("PUT /photos/pin", since).await);
-    denied(&conditional("DELETE /photos/pin", ("x-amz-if-match-size", "3")).await);
-    denied(&conditional("PUT /photos/copy", ("x-amz-copy-source", "photos/pin")).await);
+    assert_denied(&conditional("PUT /photos/pin", since).await);
+    assert_denied(&conditional("DELETE /photos/pin", ("x-amz-if-match-size", "3")).await);
+    assert_denied(&conditional("PUT /photos/copy", ("x-amz-copy-source", "photos/pin")).await);
     for name in ["pin", "missing"] {
-        denied(&ask(node, &writer, &format!("GET /photos/{name}"), "").await);
+        assert_denied(&send_s3(node, &writer, &format!("GET /photos/{name}"), "").await);
     }
     conditional("PUT /photos/pin", ("if-none-match", "*"))
         .await
@@ -576,8 +598,8 @@ async fn conditions_on_the_content_of_an_object_require_permission_to_read_it() 
         .await
         .expect(200);
 
-    let session = Temporary::new(node, &admin, &allowing("s3:PutObject", "photos/*")).await;
-    denied(
+    let session = TestCredentials::new(node, &admin, &policy_allowing("s3:PutObject", "photos/*")).await;
+    assert_denied(
         &session
             .send(node, "PUT /photos/pin", &[("if-match", "\"0123\"")], "")
             .await,

@@ -8,8 +8,8 @@ use s3s::{S3Error, S3ErrorCode, S3Response, S3Result};
 
 use crate::api::s3::call::{Call, OpenBucket, key, no_such_key, version_id};
 use crate::api::s3::errors::error;
-use crate::api::s3::guard::decoded;
-use crate::api::s3::permissions::{Attempt, permission};
+use crate::api::s3::guard::form_decode;
+use crate::api::s3::permissions::{AccessAttempt, permission};
 use crate::api::s3::reading;
 use crate::context::views::ObjectView;
 use crate::model::ids::Key;
@@ -26,18 +26,18 @@ const VALUE_CHARACTERS_MAX: usize = 256;
 /// Validates a tag set and sorts it by key.
 ///
 /// # Errors
-/// 400 if there are more than `most` tags, or a tag is invalid or duplicated.
-pub(super) fn checked(tags: TagSet, most: usize) -> Result<Vec<(String, String)>, S3Error> {
+/// 400 if there are more than `max` tags, or a tag is invalid or duplicated.
+pub(super) fn validate(tags: TagSet, max: usize) -> Result<Vec<(String, String)>, S3Error> {
     let tags = tags.into_iter();
     let tags = tags.map(|tag| (tag.key.unwrap_or_default(), tag.value.unwrap_or_default()));
     let mut tags: Vec<(String, String)> = tags.collect();
     tags.sort();
-    if tags.len() > most {
-        let detail = format!("at most {most} tags are allowed");
+    if tags.len() > max {
+        let detail = format!("at most {max} tags are allowed");
         return Err(error(S3ErrorCode::InvalidTag, detail));
     }
-    for (place, (name, value)) in tags.iter().enumerate() {
-        let fits = |text: &str, most| text.chars().count() <= most;
+    for (index, (name, value)) in tags.iter().enumerate() {
+        let fits = |text: &str, max| text.chars().count() <= max;
         if name.is_empty() || !fits(name, TAG_CHARACTERS_MAX) {
             return Err(error(
                 S3ErrorCode::InvalidTag,
@@ -50,7 +50,7 @@ pub(super) fn checked(tags: TagSet, most: usize) -> Result<Vec<(String, String)>
                 "the TagValue you have provided is invalid",
             ));
         }
-        if tags[..place].iter().any(|(earlier, _)| earlier == name) {
+        if tags[..index].iter().any(|(earlier, _)| earlier == name) {
             let detail = "cannot provide multiple Tags with the same key";
             return Err(error(S3ErrorCode::InvalidTag, detail));
         }
@@ -62,7 +62,7 @@ pub(super) fn checked(tags: TagSet, most: usize) -> Result<Vec<(String, String)>
 ///
 /// # Errors
 /// 400 if the tags are invalid.
-pub(super) fn in_header(text: Option<&str>) -> Result<Vec<(String, String)>, S3Error> {
+pub(super) fn from_header(text: Option<&str>) -> Result<Vec<(String, String)>, S3Error> {
     let pairs = text
         .unwrap_or_default()
         .split('&')
@@ -70,11 +70,11 @@ pub(super) fn in_header(text: Option<&str>) -> Result<Vec<(String, String)>, S3E
     let tags = pairs.map(|pair| {
         let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
         Tag {
-            key: Some(decoded(name).into_owned()),
-            value: Some(decoded(value).into_owned()),
+            key: Some(form_decode(name).into_owned()),
+            value: Some(form_decode(value).into_owned()),
         }
     });
-    checked(tags.collect(), OBJECT_TAGS_MAX)
+    validate(tags.collect(), OBJECT_TAGS_MAX)
 }
 
 /// Checks that the caller may set these tags on a new object.
@@ -104,15 +104,15 @@ pub(super) fn check_readable(
     call: &Call,
     (bucket, key): (&OpenBucket, &Key),
     view: &ObjectView,
-    is_by_id: bool,
+    has_version_id: bool,
 ) -> Result<(), S3Error> {
     let mut context = bucket.context.clone();
-    context.permission = Some(permission("GetObjectTagging", is_by_id));
-    call.check_found(&context, (&bucket.name, key), view)
+    context.permission = Some(permission("GetObjectTagging", has_version_id));
+    call.authorize_version(&context, (&bucket.name, key), view)
 }
 
 /// Resolves the object version that a tagging or ACL request targets.
-pub(super) async fn tagged(
+pub(super) async fn resolve_version(
     call: &Call,
     bucket: &OpenBucket,
     name: &str,
@@ -120,7 +120,7 @@ pub(super) async fn tagged(
 ) -> Result<(Key, ObjectView), S3Error> {
     let (key, id) = (key(name)?, version_id(id)?);
     let view = call.version(bucket, &key, id.clone()).await?;
-    let view = reading::present(bucket, view, id.is_some())?;
+    let view = reading::require_present(bucket, view, id.is_some())?;
     Ok((key, view))
 }
 
@@ -128,16 +128,16 @@ pub(super) async fn tagged(
 ///
 /// # Errors
 /// 404 if the version was concurrently removed.
-pub(super) async fn change(
+pub(super) async fn update_version(
     call: &Call,
     bucket: &OpenBucket,
     key: &Key,
     change: Operation,
 ) -> Result<(), S3Error> {
-    let done = call
+    let applied = call
         .write(bucket, key, vec![(Precondition::None, change)])
         .await?;
-    match done.iter().any(|done| done.version.is_some()) {
+    match applied.iter().any(|applied| applied.version.is_some()) {
         true => Ok(()),
         false => Err(no_such_key()),
     }
@@ -149,14 +149,14 @@ async fn set(
     (name, id): (&str, Option<&str>),
     tags: Vec<(String, String)>,
 ) -> Result<Option<String>, S3Error> {
-    let (key, view) = tagged(call, bucket, name, id).await?;
+    let (key, view) = resolve_version(call, bucket, name, id).await?;
     let tagging = Operation::TagObject {
         id: view.id.clone(),
-        of: view.written,
+        timestamp: view.written,
         tags,
     };
-    change(call, bucket, &key, tagging).await?;
-    Ok(reading::shown_id(bucket, &view.id))
+    update_version(call, bucket, &key, tagging).await?;
+    Ok(reading::visible_version_id(bucket, &view.id))
 }
 
 pub(super) async fn get(
@@ -164,14 +164,14 @@ pub(super) async fn get(
     input: GetObjectTaggingInput,
 ) -> S3Result<S3Response<GetObjectTaggingOutput>> {
     let (bucket, id) = (call.bucket().await?, input.version_id.as_deref());
-    let (_, view) = tagged(call, &bucket, &input.key, id).await?;
+    let (_, view) = resolve_version(call, &bucket, &input.key, id).await?;
     let tags = view.tags.into_iter().map(|(name, value)| Tag {
         key: Some(name),
         value: Some(value),
     });
     Ok(S3Response::new(GetObjectTaggingOutput {
         tag_set: tags.collect(),
-        version_id: reading::shown_id(&bucket, &view.id),
+        version_id: reading::visible_version_id(&bucket, &view.id),
     }))
 }
 
@@ -179,12 +179,12 @@ pub(super) async fn put(
     call: &Call,
     input: PutObjectTaggingInput,
 ) -> S3Result<S3Response<PutObjectTaggingOutput>> {
-    let tags = checked(input.tagging.tag_set, OBJECT_TAGS_MAX)?;
+    let tags = validate(input.tagging.tag_set, OBJECT_TAGS_MAX)?;
     let id = input.version_id.as_deref();
-    let attempt = Attempt {
+    let attempt = AccessAttempt {
         version: id,
         tags: &tags,
-        ..Attempt::new("PutObjectTagging", call.bucket_name()?, Some(&input.key))
+        ..AccessAttempt::new("PutObjectTagging", call.bucket_name()?, Some(&input.key))
     };
     let bucket = call.bucket_for(&attempt).await?;
     let version_id = set(call, &bucket, (&input.key, id), tags).await?;
@@ -205,26 +205,26 @@ mod tests {
     use super::*;
 
     #[test]
-    fn tags_in_a_header_are_encoded_as_in_a_form() {
-        let tags = in_header(Some("d&a=1&b+c=%C3%A9%3D")).unwrap();
+    fn header_tags_are_form_encoded() {
+        let tags = from_header(Some("d&a=1&b+c=%C3%A9%3D")).unwrap();
         let expected = [("a", "1"), ("b c", "é="), ("d", "")];
         assert_eq!(
             tags,
             expected.map(|(name, value)| (name.to_owned(), value.to_owned()))
         );
-        assert!(in_header(None).unwrap().is_empty());
-        for wrong in [
+        assert!(from_header(None).unwrap().is_empty());
+        for invalid in [
             "a=1&a=2",
             "=1",
             &"a".repeat(129),
             &format!("a={}", "b".repeat(257)),
         ] {
             assert_eq!(
-                in_header(Some(wrong)).unwrap_err().code(),
+                from_header(Some(invalid)).unwrap_err().code(),
                 &S3ErrorCode::InvalidTag
             );
         }
         let many: Vec<String> = (0..11).map(|number| number.to_string()).collect();
-        assert!(in_header(Some(&many.join("&"))).is_err());
+        assert!(from_header(Some(&many.join("&"))).is_err());
     }
 }

@@ -4,11 +4,11 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use s3s::crypto::{Checksum as _, Sha256};
 
-use crate::api::s3::client_test::{Client, refused, send, start_beside_another_region, texts};
+use crate::api::s3::client_test::{Client, assert_s3_error, send, start_with_peer_region, texts};
 use crate::model::change::Delta;
 use crate::model::hlc::Hlc;
 use crate::model::ids::Key;
-use crate::model::object::{ObjectTags, ObjectValue, null_version, tags_of};
+use crate::model::object::{ObjectTags, ObjectValue, null_version, tags_sub_key};
 use crate::model::record::{RecordId, RecordType, Version};
 
 const SOURCE: (&str, &str) = ("x-amz-copy-source", "photos/k");
@@ -105,7 +105,7 @@ async fn a_delete_marker_is_not_a_valid_copy_source() {
     let marker = client.call("DELETE /photos/k").await;
     let source = format!("photos/k?versionId={}", marker.header("x-amz-version-id"));
     let copied = client.send("PUT /photos/copy", &[(SOURCE.0, &source)], "").await;
-    refused(&copied, 400, "InvalidRequest");
+    assert_s3_error(&copied, 400, "InvalidRequest");
     let head = client.call(&format!("HEAD /{source}")).await.expect(405);
     assert_ne!(head.header("last-modified"), "");
 }
@@ -127,7 +127,7 @@ async fn tags_belong_to_one_version() {
 
 #[tokio::test(start_paused = true)]
 async fn concurrent_tags_of_a_replaced_version_do_not_hide_the_current_tags() {
-    let server = start_beside_another_region().await;
+    let server = start_with_peer_region().await;
     send(&server.node, "PUT /photos/k", &[], "new").await.expect(200);
     let tagged = send(&server.node, "PUT /photos/k?tagging", &[], TAGGING);
     tagged.await.expect(200);
@@ -137,12 +137,15 @@ async fn concurrent_tags_of_a_replaced_version_do_not_hide_the_current_tags() {
         region: "eu-west".parse().unwrap(),
     };
     let delta = Delta::ObjectPut {
-        part: tags_of(&null_version()).unwrap(),
-        value: ObjectValue::Tags(ObjectTags { of, tags: Vec::new() }),
+        part: tags_sub_key(&null_version()).unwrap(),
+        value: ObjectValue::Tags(ObjectTags {
+            version: of,
+            tags: Vec::new(),
+        }),
     };
     let key = Key::new("k").unwrap();
     let record = RecordId::new("photos".parse().unwrap(), RecordType::Object, key);
-    server.remote_change_of("eu-west", record, delta, false).await;
+    server.remote_change_to("eu-west", record, delta, false).await;
     let tags = send(&server.node, "GET /photos/k?tagging", &[], "").await;
     assert_eq!(texts(&tags, "Value"), ["later"]);
 }

@@ -91,7 +91,7 @@ struct Table {
     buffered_bytes: usize,
     has_logged_full: bool,
     /// Set during shutdown: the next response on each connection is its last.
-    is_leaving: bool,
+    is_draining: bool,
 }
 
 fn scopes(network: Option<IpAddr>) -> impl Iterator<Item = Scope> {
@@ -152,9 +152,9 @@ impl Table {
         }
         for scope in scopes(entry.network) {
             let counts = self.counts.entry(scope).or_default();
-            let of_owner = counts.by_owner.entry(entry.owner).or_default();
-            *of_owner -= 1;
-            if *of_owner == 0 {
+            let owner_count = counts.by_owner.entry(entry.owner).or_default();
+            *owner_count -= 1;
+            if *owner_count == 0 {
                 counts.by_owner.remove(&entry.owner);
             }
             counts.total -= 1;
@@ -188,9 +188,9 @@ impl Table {
         let Some(Counts { by_owner, .. }) = self.counts.get(&scope) else {
             return false;
         };
-        let own_load = owner.load(by_owner.get(&owner).map_or(1, |count| count + 1));
+        let claimant_load = owner.load(by_owner.get(&owner).map_or(1, |count| count + 1));
         let loads = by_owner.iter().map(|(owner, count)| (owner.load(*count), *owner));
-        let Some((_, heaviest)) = loads.max().filter(|(load, _)| *load > own_load) else {
+        let Some((_, heaviest)) = loads.max().filter(|(load, _)| *load > claimant_load) else {
             return false;
         };
         let candidates = self.entries.iter().filter(|(number, entry)| {
@@ -200,7 +200,7 @@ impl Table {
         });
         // Idle connections go first. Anonymous ones go strictly by age, because a new idle
         // connection may be about to authenticate.
-        let is_spared = |entry: &Entry| heaviest != Owner::ANONYMOUS && entry.progress.is_answering();
+        let is_spared = |entry: &Entry| heaviest != Owner::ANONYMOUS && entry.progress.is_in_flight();
         let chosen = candidates
             .map(|(number, entry)| (is_spared(entry), *number))
             .min();
@@ -252,7 +252,7 @@ impl Connections {
             buffering: BTreeSet::new(),
             buffered_bytes: 0,
             has_logged_full: false,
-            is_leaving: false,
+            is_draining: false,
         }))
     }
 
@@ -262,8 +262,8 @@ impl Connections {
         let trusted = &table.limits.trusted_proxies;
         let trusted_proxies = proxy::is_trusted(trusted, peer).then(|| Arc::clone(trusted));
         let progress = Arc::new(Progress::default());
-        if table.is_leaving {
-            progress.end();
+        if table.is_draining {
+            progress.close_after_response();
         }
         let entry = Entry {
             progress: Arc::clone(&progress),
@@ -291,16 +291,19 @@ impl Connections {
     }
 
     /// Makes the next response on every connection its last.
-    pub(super) fn leave(&self) {
+    pub(super) fn drain(&self) {
         let mut table = self.0.lock();
-        table.is_leaving = true;
-        table.entries.values().for_each(|entry| entry.progress.end());
+        table.is_draining = true;
+        table
+            .entries
+            .values()
+            .for_each(|entry| entry.progress.close_after_response());
     }
 
     /// Returns whether any connection has a request in flight.
-    pub(super) fn are_answering(&self) -> bool {
+    pub(super) fn has_in_flight(&self) -> bool {
         let table = self.0.lock();
-        table.entries.values().any(|entry| entry.progress.is_answering())
+        table.entries.values().any(|entry| entry.progress.is_in_flight())
     }
 }
 
@@ -371,7 +374,7 @@ impl Connection {
     /// Records that the client sent an unusually large amount of data before authentication.
     /// Buffers do not shrink, so the connection is closed after the response.
     pub(crate) fn hold_large_head(&self) {
-        self.progress.end();
+        self.progress.close_after_response();
         self.hold_buffer(limits::HEAD_BYTES_MAX);
     }
 
@@ -392,7 +395,7 @@ impl Connection {
         let network = table.entries.get(&self.number).and_then(|entry| entry.network);
         let idle = table.limits.idle;
         match self.progress.is_overflow() || table.is_crowded(network) {
-            true => idle.min(Duration::from_millis(limits::CROWDED_IDLE_MS_MAX)),
+            true => idle.min(Duration::from_millis(limits::IDLE_UNDER_PRESSURE_MS_MAX)),
             false => idle,
         }
     }

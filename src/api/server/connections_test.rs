@@ -57,7 +57,7 @@ fn a_lighter_owner_displaces_the_heaviest_until_both_hold_the_same() {
         let open = |owner| Some(connections.accept(ADDRESS)).filter(|connection| connection.claim(owner));
         let attacker: Vec<_> = std::iter::from_fn(|| open(ATTACKER)).collect();
         assert_eq!(attacker.len(), 8);
-        attacker[0].progress.begin_answer();
+        attacker[0].progress.start_request();
         let victim: Vec<_> = std::iter::from_fn(|| open(VICTIM)).collect();
         assert_eq!(victim.len(), 4);
         assert!(is_open(&attacker[0]), "idle connections are closed first");
@@ -123,6 +123,6 @@ fn during_shutdown_the_next_response_on_each_connection_is_the_last() {
     let connections = connections(8, 8);
     let before = connections.accept(ADDRESS);
     assert!(!before.progress.is_last());
-    connections.leave();
+    connections.drain();
     assert!(before.progress.is_last() && connections.accept(ADDRESS).progress.is_last());
 }

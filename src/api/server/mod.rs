@@ -45,7 +45,7 @@ pub use connections::ConnectionLimits;
 pub(crate) use connections::{Connection, Owner};
 
 /// Interval between checks for in-flight responses during shutdown.
-const FINISH_POLL: Duration = Duration::from_millis(10);
+const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// The running server of a node.
 #[derive(Debug)]
@@ -61,7 +61,7 @@ impl Server {
         listener: TcpListener,
         limits: ConnectionLimits,
         tls: Option<Arc<ServerConfig>>,
-        answer: A,
+        handler: A,
     ) -> Self
     where
         A: Fn(Request<Body>) -> F + Clone + Send + 'static,
@@ -69,7 +69,13 @@ impl Server {
     {
         let connections = Arc::new(Connections::new(limits));
         let stop = Arc::new(Notify::new());
-        let serving = serve(listener, Arc::clone(&connections), Arc::clone(&stop), tls, answer);
+        let serving = serve(
+            listener,
+            Arc::clone(&connections),
+            Arc::clone(&stop),
+            tls,
+            handler,
+        );
         let task = tokio::spawn(serving);
         Self {
             connections,
@@ -85,13 +91,13 @@ impl Server {
 
     /// Starts draining before shutdown. The next response on each connection has
     /// `Connection: close`, so clients move to another node before this one stops.
-    pub fn leave(&self) {
-        self.connections.leave();
+    pub fn drain(&self) {
+        self.connections.drain();
     }
 
     /// Stops accepting connections. Each open connection closes after its next response.
     pub fn stop(&self) {
-        self.leave();
+        self.drain();
         self.stop.notify_one();
     }
 
@@ -112,7 +118,7 @@ async fn serve<A, F>(
     connections: Arc<Connections>,
     stop: Arc<Notify>,
     tls: Option<Arc<ServerConfig>>,
-    answer: A,
+    handler: A,
 ) where
     A: Fn(Request<Body>) -> F + Clone + Send + 'static,
     F: Future<Output = Response<Body>> + Send + 'static,
@@ -129,15 +135,15 @@ async fn serve<A, F>(
         match accepted {
             Ok((stream, address)) => {
                 has_failed = false;
-                let place = connections.accept(address.ip().to_canonical());
-                let serving = connection(stream, address, Arc::clone(&place), tls.clone(), answer.clone());
-                place.set_task(served.spawn(serving));
-                if place.progress.is_overflow() {
+                let conn = connections.accept(address.ip().to_canonical());
+                let serving = connection(stream, address, Arc::clone(&conn), tls.clone(), handler.clone());
+                conn.set_task(served.spawn(serving));
+                if conn.progress.is_overflow() {
                     // Lets new connections send their request before later ones push them out.
                     tokio::task::yield_now().await;
                 }
             }
-            Err(error) if is_of_one_connection(&error) => {}
+            Err(error) if is_connection_error(&error) => {}
             Err(error) => {
                 // Log only the first of consecutive failures.
                 if !has_failed {
@@ -149,13 +155,13 @@ async fn serve<A, F>(
         }
     }
     drop(listener);
-    while connections.are_answering() {
-        tokio::time::sleep(FINISH_POLL).await;
+    while connections.has_in_flight() {
+        tokio::time::sleep(DRAIN_POLL_INTERVAL).await;
     }
 }
 
 /// Returns whether an accept error only means that the client already disconnected.
-fn is_of_one_connection(error: &io::Error) -> bool {
+fn is_connection_error(error: &io::Error) -> bool {
     matches!(
         error.kind(),
         io::ErrorKind::ConnectionAborted | io::ErrorKind::ConnectionReset | io::ErrorKind::ConnectionRefused
@@ -166,9 +172,9 @@ fn is_of_one_connection(error: &io::Error) -> bool {
 async fn connection<A, F>(
     mut stream: TcpStream,
     address: SocketAddr,
-    place: Arc<Connection>,
+    conn: Arc<Connection>,
     tls: Option<Arc<ServerConfig>>,
-    answer: A,
+    handler: A,
 ) where
     A: Fn(Request<Body>) -> F + Send + 'static,
     F: Future<Output = Response<Body>> + Send + 'static,
@@ -184,22 +190,22 @@ async fn connection<A, F>(
         },
         forwards_requests: false,
     };
-    if place.trusted_proxies.is_some() {
-        match Box::pin(identify_proxy(&mut stream, peer.client, &place)).await {
+    if conn.trusted_proxies.is_some() {
+        match Box::pin(identify_proxy(&mut stream, peer.client, &conn)).await {
             Ok(identified) => peer = identified,
             Err(error) => return tracing::debug!(%address, %error, "reading a PROXY protocol header failed"),
         }
     }
-    let begun = match tls {
+    let accepted = match tls {
         // Boxed so that plaintext connections do not allocate handshake state.
-        Some(tls) => Box::pin(begin_tls(stream, tls)).await,
-        None => Ok(Begun {
+        Some(tls) => Box::pin(accept_tls(stream, tls)).await,
+        None => Ok(AcceptedStream {
             stream: HttpStream::Plain(stream),
             is_misdirected: false,
         }),
     };
-    match begun {
-        Ok(begun) => serve_requests(begun, peer, &place, answer).await,
+    match accepted {
+        Ok(accepted) => serve_requests(accepted, peer, &conn, handler).await,
         Err(error) => tracing::debug!(%address, %error, "TLS handshake failed"),
     }
 }
@@ -213,12 +219,12 @@ struct Peer {
 }
 
 /// Reads the optional PROXY protocol header of a connection from a trusted proxy.
-async fn identify_proxy(stream: &mut TcpStream, proxy: Client, place: &Connection) -> io::Result<Peer> {
-    timeout(place.idle_max(), stream.peek(&mut [0])).await??;
+async fn identify_proxy(stream: &mut TcpStream, proxy: Client, conn: &Connection) -> io::Result<Peer> {
+    timeout(conn.idle_max(), stream.peek(&mut [0])).await??;
     let limit = Duration::from_millis(limits::HEAD_READ_MS_MAX);
     let reported = timeout(limit, proxy::read_header(stream, proxy)).await??;
     if let Some(client) = reported {
-        place.set_client(Some(client.address), false);
+        conn.set_client(Some(client.address), false);
     }
     Ok(Peer {
         client: reported.unwrap_or(proxy),
@@ -228,17 +234,17 @@ async fn identify_proxy(stream: &mut TcpStream, proxy: Client, place: &Connectio
 }
 
 /// Adds the client and the connection to the extensions of a request.
-fn describe(request: &mut Request<Body>, peer: Peer, place: &Arc<Connection>) -> Result<(), Problem> {
+fn add_extensions(request: &mut Request<Body>, peer: Peer, conn: &Arc<Connection>) -> Result<(), Problem> {
     let mut client = peer.client;
-    if let Some(trusted) = place.trusted_proxies.as_ref().filter(|_| peer.forwards_requests) {
+    if let Some(trusted) = conn.trusted_proxies.as_ref().filter(|_| peer.forwards_requests) {
         client = proxy::forwarded_client(trusted, client, request.headers()).ok_or_else(|| {
             Problem::invalid("the proxy sent an X-Forwarded-For entry that is not an IP address")
         })?;
-        place.set_client(Some(client.address), true);
+        conn.set_client(Some(client.address), true);
     }
     let extensions = request.extensions_mut();
     extensions.insert(client.address);
-    extensions.insert(Arc::clone(place));
+    extensions.insert(Arc::clone(conn));
     if client.is_encrypted {
         extensions.insert(Encrypted);
     }
@@ -252,7 +258,7 @@ fn describe(request: &mut Request<Body>, peer: Peer, place: &Arc<Connection>) ->
 /// 503 if the connection is above the limit and no other owner holds more connections.
 pub(crate) fn claim_connection(extensions: &Extensions, owner: Owner) -> Result<(), Problem> {
     match extensions.get::<Arc<Connection>>() {
-        Some(connection) if !connection.claim(owner) => Err(full()),
+        Some(connection) if !connection.claim(owner) => Err(connection_limit_reached()),
         _ => Ok(()),
     }
 }
@@ -262,14 +268,14 @@ pub(crate) fn claim_connection(extensions: &Extensions, owner: Owner) -> Result<
 pub(crate) struct CountedResponse;
 
 /// A stream that is ready for HTTP, after any TLS handshake.
-struct Begun {
+struct AcceptedStream {
     stream: HttpStream,
     /// Whether the client sent plain HTTP to an HTTPS port. It receives only an error.
     is_misdirected: bool,
 }
 
 /// Performs the TLS handshake with a short timeout.
-async fn begin_tls(stream: TcpStream, tls: Arc<ServerConfig>) -> io::Result<Begun> {
+async fn accept_tls(stream: TcpStream, tls: Arc<ServerConfig>) -> io::Result<AcceptedStream> {
     let handshake = async {
         // A TLS handshake starts with byte 22, and an HTTP request starts with a letter.
         let mut first = [0];
@@ -279,7 +285,7 @@ async fn begin_tls(stream: TcpStream, tls: Arc<ServerConfig>) -> io::Result<Begu
             true => HttpStream::Plain(stream),
             false => HttpStream::accept(stream, tls).await?,
         };
-        Ok::<_, io::Error>(Begun {
+        Ok::<_, io::Error>(AcceptedStream {
             stream,
             is_misdirected,
         })
@@ -287,32 +293,32 @@ async fn begin_tls(stream: TcpStream, tls: Arc<ServerConfig>) -> io::Result<Begu
     timeout(Duration::from_millis(limits::TLS_HANDSHAKE_MS_MAX), handshake).await?
 }
 
-async fn serve_requests<A, F>(begun: Begun, peer: Peer, place: &Arc<Connection>, answer: A)
+async fn serve_requests<A, F>(accepted: AcceptedStream, peer: Peer, conn: &Arc<Connection>, handler: A)
 where
     A: Fn(Request<Body>) -> F + Send + 'static,
     F: Future<Output = Response<Body>> + Send + 'static,
 {
-    let (is_misdirected, connection) = (begun.is_misdirected, Arc::clone(place));
+    let (is_misdirected, connection) = (accepted.is_misdirected, Arc::clone(conn));
     let service = service_fn(move |request: Request<Incoming>| {
-        let answering = &connection.progress;
-        let is_cut_off = answering.begin_answer();
+        let state = &connection.progress;
+        let may_be_truncated = state.start_request();
         let mut request = request.map(Body::new);
-        let described = if is_misdirected {
+        let prepared = if is_misdirected {
             Err(misdirected())
-        } else if is_cut_off {
-            Err(cut_off())
+        } else if may_be_truncated {
+            Err(fragment_in_target())
         } else {
-            describe(&mut request, peer, &connection)
+            add_extensions(&mut request, peer, &connection)
         };
-        if described.is_err() {
+        if prepared.is_err() {
             // The body is not read, so the connection cannot be reused.
-            answering.end();
+            state.close_after_response();
         }
-        let answered = described.map(|()| answer(request));
-        let progress = Arc::clone(answering);
+        let pending = prepared.map(|()| handler(request));
+        let progress = Arc::clone(state);
         async move {
-            let mut response = match answered {
-                Ok(answered) => answered.await,
+            let mut response = match pending {
+                Ok(pending) => pending.await,
                 Err(problem) => problem.into_response(),
             };
             if progress.is_last() {
@@ -323,10 +329,10 @@ where
             let is_large = length > limits::CONNECTION_FREE_BYTES as u64;
             let is_uncounted = is_large && response.extensions().get::<CountedResponse>().is_none();
             progress.set_uncounted_bytes(if is_uncounted { length as usize } else { 0 });
-            Ok::<_, Infallible>(response.map(|body| progress.begin_write(body)))
+            Ok::<_, Infallible>(response.map(|body| progress.start_response(body)))
         }
     });
-    let socket = TokioIo::new(Socket::new(begun.stream, Arc::clone(place)));
+    let socket = TokioIo::new(Socket::new(accepted.stream, Arc::clone(conn)));
     // `ConnectionTimeout` enforces the header timeout with all other connection timeouts, which
     // avoids a timer per request.
     let http = http1::Builder::new()
@@ -334,27 +340,27 @@ where
         .max_header_size(limits::HEAD_BYTES_MAX)
         .serve_connection(socket, service);
     let http = pin!(http);
-    if let Err(error) = while_it_moves(http, place).await {
+    if let Err(error) = drive_with_timeout(http, conn).await {
         tracing::debug!(address = %peer.client.address, %error, "HTTP connection failed");
     }
 }
 
 /// Drives a connection until it closes or times out.
-async fn while_it_moves(
+async fn drive_with_timeout(
     mut http: Pin<&mut impl Future<Output = hyper::Result<()>>>,
-    place: &Connection,
+    conn: &Connection,
 ) -> hyper::Result<()> {
-    let begun = Instant::now();
-    let pause = Duration::from_millis(limits::CONNECTION_LOOK_MS);
-    let mut looks = interval_at(begun + pause, pause);
-    looks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let mut timeout = ConnectionTimeout::new(begun);
+    let started = Instant::now();
+    let period = Duration::from_millis(limits::CONNECTION_CHECK_INTERVAL_MS);
+    let mut ticks = interval_at(started + period, period);
+    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let mut timeout = ConnectionTimeout::new(started);
     loop {
         tokio::select! {
             biased;
-            ended = http.as_mut() => return ended,
-            now = looks.tick() => {
-                if timeout.is_over(&place.progress, now, place.idle_max()) {
+            result = http.as_mut() => return result,
+            now = ticks.tick() => {
+                if timeout.is_expired(&conn.progress, now, conn.idle_max()) {
                     return Ok(());
                 }
             }
@@ -366,7 +372,7 @@ fn misdirected() -> Problem {
     Problem::invalid("this port accepts only HTTPS: use an https:// URL; nothing was changed")
 }
 
-fn cut_off() -> Problem {
+fn fragment_in_target() -> Problem {
     Problem::invalid(
         "the request target contains a '#', which would truncate it, or could not be checked \
          because the request was pipelined: encode '#' as '%23', and wait for each response \
@@ -374,7 +380,7 @@ fn cut_off() -> Problem {
     )
 }
 
-fn full() -> Problem {
+fn connection_limit_reached() -> Problem {
     let detail = "this node has reached its total or per-address connection limit: nothing was changed; \
          retry in a second, or reuse connections";
     Problem::new(Code::Overloaded, detail).with_header(header::RETRY_AFTER, HeaderValue::from_static("1"))

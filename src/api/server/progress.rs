@@ -24,16 +24,16 @@ enum Stage {
     /// Reading a request head.
     Head,
     /// Handling a request, whose body may still be arriving.
-    Answering,
+    Handling,
     /// Writing the response.
     Writing,
 }
 
 impl Stage {
-    const ALL: [Self; 4] = [Self::Idle, Self::Head, Self::Answering, Self::Writing];
+    const ALL: [Self; 4] = [Self::Idle, Self::Head, Self::Handling, Self::Writing];
     const BITS: u32 = 2;
 
-    fn of(changes: u32) -> Self {
+    fn from_bits(changes: u32) -> Self {
         Self::ALL[(changes % (1 << Self::BITS)) as usize]
     }
 }
@@ -47,9 +47,9 @@ pub(super) struct Progress {
     written_bytes: AtomicU64,
     is_last: AtomicBool,
     /// Whether hyper has consumed the whole response body.
-    is_made: AtomicBool,
+    is_body_done: AtomicBool,
     /// Whether the request line was read completely and contains no `#`.
-    is_whole: AtomicBool,
+    has_clean_request_line: AtomicBool,
     /// Whether any data received on this connection contained a `#`.
     has_fragment: AtomicBool,
     /// The connection is above the limit, so it is closed after the response.
@@ -64,7 +64,7 @@ pub(super) struct Progress {
 
 impl Progress {
     fn stage(&self) -> Stage {
-        Stage::of(self.changes.load(Ordering::Relaxed))
+        Stage::from_bits(self.changes.load(Ordering::Relaxed))
     }
 
     fn enter(&self, stage: Stage) {
@@ -83,8 +83,8 @@ impl Progress {
     }
 
     /// Records that the next request line contains no `#`.
-    pub(super) fn note_whole(&self) {
-        self.is_whole.store(true, Ordering::Relaxed);
+    pub(super) fn note_clean_request_line(&self) {
+        self.has_clean_request_line.store(true, Ordering::Relaxed);
     }
 
     /// Records that the received data contains a `#`.
@@ -95,19 +95,19 @@ impl Progress {
     /// Records that a request head is complete. Returns whether the target may have had a fragment,
     /// which hyper discards. The request line of a pipelined request is not inspected, so any `#`
     /// on the connection counts.
-    pub(super) fn begin_answer(&self) -> bool {
-        self.enter(Stage::Answering);
+    pub(super) fn start_request(&self) -> bool {
+        self.enter(Stage::Handling);
         self.is_dispatched.store(true, Ordering::Relaxed);
-        let is_whole = self.is_whole.load(Ordering::Relaxed);
-        self.is_whole.store(false, Ordering::Relaxed);
-        !is_whole && self.has_fragment.load(Ordering::Relaxed)
+        let is_clean = self.has_clean_request_line.load(Ordering::Relaxed);
+        self.has_clean_request_line.store(false, Ordering::Relaxed);
+        !is_clean && self.has_fragment.load(Ordering::Relaxed)
     }
 
     /// Enters the writing stage, and wraps `body` to detect when it is fully consumed.
-    pub(super) fn begin_write(self: Arc<Self>, body: Body) -> AnswerBody {
-        self.is_made.store(false, Ordering::Relaxed);
+    pub(super) fn start_response(self: Arc<Self>, body: Body) -> TrackedBody {
+        self.is_body_done.store(false, Ordering::Relaxed);
         self.enter(Stage::Writing);
-        AnswerBody { body, progress: self }
+        TrackedBody { body, progress: self }
     }
 
     pub(super) fn note_written(&self, bytes: usize) {
@@ -118,7 +118,7 @@ impl Progress {
     /// Records that all buffered output is written. Returns whether that completes the response.
     pub(super) fn note_flushed(&self) -> bool {
         self.is_blocked.store(false, Ordering::Relaxed);
-        let is_complete = self.stage() == Stage::Writing && self.is_made.load(Ordering::Relaxed);
+        let is_complete = self.stage() == Stage::Writing && self.is_body_done.load(Ordering::Relaxed);
         if is_complete {
             self.enter(Stage::Idle);
         }
@@ -142,7 +142,7 @@ impl Progress {
 
     /// Returns whether the connection is between a request's head and its response.
     pub(super) fn may_read_body(&self) -> bool {
-        self.stage() == Stage::Answering
+        self.stage() == Stage::Handling
     }
 
     pub(super) fn set_overflow(&self, is_overflow: bool) {
@@ -154,12 +154,12 @@ impl Progress {
     }
 
     /// Returns whether a request is being handled or its response is being written.
-    pub(super) fn is_answering(&self) -> bool {
-        matches!(self.stage(), Stage::Answering | Stage::Writing)
+    pub(super) fn is_in_flight(&self) -> bool {
+        matches!(self.stage(), Stage::Handling | Stage::Writing)
     }
 
     /// Marks the connection to close after its next response.
-    pub(super) fn end(&self) {
+    pub(super) fn close_after_response(&self) {
         self.is_last.store(true, Ordering::Relaxed);
     }
 
@@ -171,18 +171,18 @@ impl Progress {
 /// A response body that records its completion on drop. hyper drops a body once it has consumed all
 /// of it.
 #[derive(Debug)]
-pub(super) struct AnswerBody {
+pub(super) struct TrackedBody {
     body: Body,
     progress: Arc<Progress>,
 }
 
-impl Drop for AnswerBody {
+impl Drop for TrackedBody {
     fn drop(&mut self) {
-        self.progress.is_made.store(true, Ordering::Relaxed);
+        self.progress.is_body_done.store(true, Ordering::Relaxed);
     }
 }
 
-impl hyper::body::Body for AnswerBody {
+impl hyper::body::Body for TrackedBody {
     type Data = Bytes;
     type Error = axum::Error;
 
@@ -211,43 +211,43 @@ pub(super) struct ConnectionTimeout {
 }
 
 impl ConnectionTimeout {
-    pub(super) fn new(begun: Instant) -> Self {
+    pub(super) fn new(started: Instant) -> Self {
         Self {
             changes: 0,
             written_bytes: 0,
-            since: begun,
+            since: started,
         }
     }
 
     /// Returns whether the connection has stalled for too long. Request handlers have separate
     /// timeouts.
-    pub(super) fn is_over(&mut self, progress: &Progress, now: Instant, idle_max: Duration) -> bool {
+    pub(super) fn is_expired(&mut self, progress: &Progress, now: Instant, idle_max: Duration) -> bool {
         let changes = progress.changes.load(Ordering::Relaxed);
         let written_bytes = progress.written_bytes.load(Ordering::Relaxed);
-        let begins_anew = Self {
+        let reset = Self {
             changes,
             written_bytes,
             since: now,
         };
         if changes != self.changes {
-            *self = begins_anew;
+            *self = reset;
             return false;
         }
         let waited = now.duration_since(self.since);
-        match Stage::of(changes) {
+        match Stage::from_bits(changes) {
             Stage::Idle => waited >= idle_max,
             Stage::Head => waited >= Duration::from_millis(limits::HEAD_READ_MS_MAX),
             // A pipelined request does not run until the client has read the previous response.
-            Stage::Answering if !progress.is_blocked.load(Ordering::Relaxed) => false,
-            Stage::Answering | Stage::Writing
-                if waited < Duration::from_millis(limits::ANSWER_WRITE_MS_MAX) =>
+            Stage::Handling if !progress.is_blocked.load(Ordering::Relaxed) => false,
+            Stage::Handling | Stage::Writing
+                if waited < Duration::from_millis(limits::RESPONSE_WRITE_MS_MAX) =>
             {
                 false
             }
-            Stage::Answering | Stage::Writing => {
-                let wanted = waited.as_secs() * limits::CLIENT_BYTES_PER_SECOND_MIN;
-                let is_slow = written_bytes - self.written_bytes < wanted;
-                *self = begins_anew;
+            Stage::Handling | Stage::Writing => {
+                let required = waited.as_secs() * limits::CLIENT_BYTES_PER_SECOND_MIN;
+                let is_slow = written_bytes - self.written_bytes < required;
+                *self = reset;
                 is_slow
             }
         }
@@ -262,60 +262,60 @@ mod tests {
 
     /// Returns whether the connection times out within `seconds`. Runs `each_second` and checks the
     /// timeout once per second.
-    fn over_after(progress: &Progress, seconds: u64, each_second: impl Fn(&Progress)) -> bool {
-        let begun = Instant::now();
-        let mut timeout = ConnectionTimeout::new(begun);
-        let mut looks = (0..=seconds).map(|second| {
+    fn expires_within(progress: &Progress, seconds: u64, each_second: impl Fn(&Progress)) -> bool {
+        let started = Instant::now();
+        let mut timeout = ConnectionTimeout::new(started);
+        let mut checks = (0..=seconds).map(|second| {
             each_second(progress);
-            timeout.is_over(progress, begun + Duration::from_secs(second), IDLE)
+            timeout.is_expired(progress, started + Duration::from_secs(second), IDLE)
         });
-        looks.any(|is_over| is_over)
+        checks.any(|is_expired| is_expired)
     }
 
     #[test]
-    fn who_sends_nothing_is_waited_for_longer_than_who_sends_a_byte_each_second() {
+    fn idle_timeout_is_longer_than_head_timeout() {
         let nothing = |_: &Progress| {};
-        assert!(!over_after(&Progress::default(), 74, nothing));
-        assert!(over_after(&Progress::default(), 75, nothing));
+        assert!(!expires_within(&Progress::default(), 74, nothing));
+        assert!(expires_within(&Progress::default(), 75, nothing));
         let sends = |progress: &Progress| {
             progress.note_read();
         };
-        assert!(!over_after(&Progress::default(), 9, sends));
-        assert!(over_after(&Progress::default(), 10, sends));
+        assert!(!expires_within(&Progress::default(), 9, sends));
+        assert!(expires_within(&Progress::default(), 10, sends));
     }
 
     #[test]
-    fn a_request_that_is_worked_on_is_not_cut_off() {
+    fn running_request_does_not_time_out() {
         let progress = Progress::default();
         progress.note_read();
-        progress.begin_answer();
+        progress.start_request();
         let sends = |progress: &Progress| {
             progress.note_read();
         };
-        assert!(!over_after(&progress, 1000, sends));
-        assert!(progress.is_answering());
+        assert!(!expires_within(&progress, 1000, sends));
+        assert!(progress.is_in_flight());
     }
 
     #[test]
     fn a_pipelined_request_does_not_suspend_the_write_timeout() {
         let progress = Arc::new(Progress::default());
-        drop(Arc::clone(&progress).begin_write(Body::empty()));
+        drop(Arc::clone(&progress).start_response(Body::empty()));
         progress.note_blocked();
-        progress.begin_answer();
-        assert!(over_after(&progress, 61, |_| {}));
+        progress.start_request();
+        assert!(expires_within(&progress, 61, |_| {}));
     }
 
     #[test]
-    fn who_reads_too_slowly_is_given_up() {
+    fn slow_reader_times_out() {
         let progress = Arc::new(Progress::default());
-        let body = Arc::clone(&progress).begin_write(Body::empty());
+        let body = Arc::clone(&progress).start_response(Body::empty());
         let per_second = usize::try_from(limits::CLIENT_BYTES_PER_SECOND_MIN).unwrap();
-        assert!(!over_after(&progress, 500, |progress| progress.note_written(per_second)));
-        assert!(over_after(&progress, 500, |progress| progress.note_written(per_second - 1)));
+        assert!(!expires_within(&progress, 500, |progress| progress.note_written(per_second)));
+        assert!(expires_within(&progress, 500, |progress| progress.note_written(per_second - 1)));
         progress.note_flushed();
-        assert!(progress.is_answering(), "the response body is not finished yet");
+        assert!(progress.is_in_flight(), "the response body is not finished yet");
         drop(body);
         progress.note_flushed();
-        assert!(!progress.is_answering());
+        assert!(!progress.is_in_flight());
     }
 }

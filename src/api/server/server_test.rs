@@ -62,36 +62,36 @@ async fn start_with(all: usize, tls: Option<Arc<ServerConfig>>) -> (Server, std:
 async fn exchange(address: std::net::SocketAddr, request: &[u8]) -> String {
     let mut connection = TcpStream::connect(address).await.unwrap();
     connection.write_all(request).await.unwrap();
-    let mut answer = String::new();
-    connection.read_to_string(&mut answer).await.unwrap();
-    answer
+    let mut response = String::new();
+    connection.read_to_string(&mut response).await.unwrap();
+    response
 }
 
 /// Parses the problem details from a raw HTTP response.
-fn problem(answer: &str) -> Value {
-    let (head, body) = answer.split_once("\r\n\r\n").unwrap();
-    assert!(head.contains("application/problem+json"), "{answer}");
+fn problem(response: &str) -> Value {
+    let (head, body) = response.split_once("\r\n\r\n").unwrap();
+    assert!(head.contains("application/problem+json"), "{response}");
     assert!(
         head.contains(&format!("content-length: {}\r\n", body.len())),
-        "{answer}"
+        "{response}"
     );
     let problem: Value = serde_json::from_str(body).unwrap();
     assert!(
         head.starts_with(&format!("HTTP/1.1 {} ", problem["status"])),
-        "{answer}"
+        "{response}"
     );
     problem
 }
 
 #[tokio::test]
-async fn an_answer_that_comes_in_pieces_comes_whole() {
+async fn streamed_response_is_delivered_in_full() {
     let (_server, address) = start(10).await;
-    let answer = exchange(address, b"GET /pieces HTTP/1.1\r\nconnection: close\r\n\r\n").await;
-    assert_eq!(answer.matches('x').count(), 200_000);
+    let response = exchange(address, b"GET /pieces HTTP/1.1\r\nconnection: close\r\n\r\n").await;
+    assert_eq!(response.matches('x').count(), 200_000);
 }
 
 #[tokio::test]
-async fn what_is_no_request_is_told_so_as_all_errors_are() {
+async fn malformed_requests_get_problem_details() {
     let (_server, address) = start(10).await;
     let long = format!("GET /{} HTTP/1.1\r\n\r\n", "x".repeat(70_000));
     let headers = "a: b\r\n".repeat(101);
@@ -110,9 +110,9 @@ async fn what_is_no_request_is_told_so_as_all_errors_are() {
         (many.as_bytes(), 431),
         (large.as_bytes(), 431),
     ] {
-        let answer = exchange(address, request).await;
+        let response = exchange(address, request).await;
         let start = String::from_utf8_lossy(&request[..20.min(request.len())]);
-        assert_eq!(problem(&answer)["status"], status, "{start}");
+        assert_eq!(problem(&response)["status"], status, "{start}");
     }
     let mut connection = TcpStream::connect(address).await.unwrap();
     let longest = with_header(limits::HEAD_BYTES_MAX - 100);
@@ -121,15 +121,15 @@ async fn what_is_no_request_is_told_so_as_all_errors_are() {
     connection.read_exact(&mut status).await.unwrap();
     assert_eq!(&status, b"HTTP/1.1 200");
     // Malformed input after a valid request is rejected too.
-    let answer = exchange(address, b"GET /a HTTP/1.1\r\n\r\nnonsense\r\n\r\n").await;
+    let response = exchange(address, b"GET /a HTTP/1.1\r\n\r\nnonsense\r\n\r\n").await;
     assert!(
-        answer.starts_with("HTTP/1.1 200 OK") && answer.contains("HTTP/1.1 400 "),
-        "{answer}"
+        response.starts_with("HTTP/1.1 200 OK") && response.contains("HTTP/1.1 400 "),
+        "{response}"
     );
 }
 
 #[tokio::test]
-async fn a_target_is_not_cut_off_in_silence() {
+async fn target_with_a_fragment_is_rejected() {
     let (_server, address) = start(10).await;
     let mut connection = TcpStream::connect(address).await.unwrap();
     // The target arrives in two pieces.
@@ -140,60 +140,60 @@ async fn a_target_is_not_cut_off_in_silence() {
     connection.read_exact(&mut status).await.unwrap();
     assert_eq!(&status, b"HTTP/1.1 400");
     let good = b"GET /a HTTP/1.1\r\nX: #\r\nConnection: close\r\n\r\n";
-    let answer = exchange(address, good).await;
-    assert!(answer.starts_with("HTTP/1.1 200"), "{answer}");
+    let response = exchange(address, good).await;
+    assert!(response.starts_with("HTTP/1.1 200"), "{response}");
     // A leading empty line does not hide the `#`.
     for request in [
         &b"GET /a#b HTTP/1.1\r\n\r\n"[..],
         b"\r\nGET /a#b HTTP/1.1\r\n\r\n",
     ] {
-        let answer = exchange(address, request).await;
-        assert!(problem(&answer)["detail"].as_str().unwrap().contains("'%23'"));
+        let response = exchange(address, request).await;
+        assert!(problem(&response)["detail"].as_str().unwrap().contains("'%23'"));
     }
     // Pipelining does not hide the `#` either.
-    let answer = exchange(address, b"GET /a HTTP/1.1\r\n\r\nGET /b#c HTTP/1.1\r\n\r\n").await;
-    assert!(answer.starts_with("HTTP/1.1 200"), "{answer}");
+    let response = exchange(address, b"GET /a HTTP/1.1\r\n\r\nGET /b#c HTTP/1.1\r\n\r\n").await;
+    assert!(response.starts_with("HTTP/1.1 200"), "{response}");
     assert!(
-        answer.contains("HTTP/1.1 400") && !answer.contains("/b"),
-        "{answer}"
+        response.contains("HTTP/1.1 400") && !response.contains("/b"),
+        "{response}"
     );
 }
 
 #[tokio::test]
-async fn a_number_sign_in_a_body_says_nothing_of_the_next_target() {
+async fn number_sign_in_a_body_does_not_affect_the_next_request() {
     let (_server, address) = start(10).await;
     let mut connection = TcpStream::connect(address).await.unwrap();
     let upload = b"PUT /a HTTP/1.1\r\nContent-Length: 1\r\n\r\n#";
     for request in [&upload[..], upload, b"GET /a HTTP/1.1\r\n\r\n"] {
         connection.write_all(request).await.unwrap();
-        let mut answer = Vec::new();
-        while !answer.ends_with(b"\r\n\r\n/a") {
-            assert_ne!(connection.read_buf(&mut answer).await.unwrap(), 0);
+        let mut response = Vec::new();
+        while !response.ends_with(b"\r\n\r\n/a") {
+            assert_ne!(connection.read_buf(&mut response).await.unwrap(), 0);
         }
-        assert!(answer.starts_with(b"HTTP/1.1 200"));
+        assert!(response.starts_with(b"HTTP/1.1 200"));
     }
 }
 
 #[tokio::test]
-async fn who_is_one_too_many_is_told_so() {
+async fn connection_over_the_limit_gets_503() {
     let (_server, address) = start(1).await;
     let request = b"GET /a HTTP/1.1\r\n\r\n";
     let mut first = TcpStream::connect(address).await.unwrap();
     first.write_all(request).await.unwrap();
-    let mut answer = [0; 15];
-    first.read_exact(&mut answer).await.unwrap();
-    assert_eq!(&answer, b"HTTP/1.1 200 OK");
-    let answer = exchange(address, request).await;
-    assert_eq!(problem(&answer)["code"], "overloaded");
-    assert!(answer.contains("retry-after: 1"), "{answer}");
+    let mut response = [0; 15];
+    first.read_exact(&mut response).await.unwrap();
+    assert_eq!(&response, b"HTTP/1.1 200 OK");
+    let response = exchange(address, request).await;
+    assert_eq!(problem(&response)["code"], "overloaded");
+    assert!(response.contains("retry-after: 1"), "{response}");
     // Health and metrics probes are still served, but only once per connection.
     for path in ["/health/live", "/metrics"] {
         let twice = format!("GET {path} HTTP/1.1\r\n\r\n").repeat(2);
-        let answer = exchange(address, twice.as_bytes()).await;
-        assert!(answer.starts_with("HTTP/1.1 200 OK"), "{answer}");
+        let response = exchange(address, twice.as_bytes()).await;
+        assert!(response.starts_with("HTTP/1.1 200 OK"), "{response}");
         assert!(
-            answer.ends_with(path) && answer.matches("HTTP/1.1 ").count() == 1,
-            "{answer}"
+            response.ends_with(path) && response.matches("HTTP/1.1 ").count() == 1,
+            "{response}"
         );
     }
     // A client whose upload exceeds the socket buffers still receives the rejection.
@@ -207,7 +207,7 @@ async fn who_is_one_too_many_is_told_so() {
 }
 
 #[tokio::test]
-async fn a_server_that_ends_finishes_its_answers_and_closes_what_is_idle() {
+async fn shutdown_finishes_responses_and_closes_idle_connections() {
     let (server, address) = start(10).await;
     let mut idle = TcpStream::connect(address).await.unwrap();
     let mut busy = TcpStream::connect(address).await.unwrap();
@@ -215,49 +215,52 @@ async fn a_server_that_ends_finishes_its_answers_and_closes_what_is_idle() {
     // Wait until the server has accepted both connections.
     exchange(address, b"GET /a HTTP/1.1\r\nConnection: close\r\n\r\n").await;
     server.finish(Instant::now() + Duration::from_secs(60)).await;
-    let mut answer = String::new();
-    busy.read_to_string(&mut answer).await.unwrap();
+    let mut response = String::new();
+    busy.read_to_string(&mut response).await.unwrap();
     assert!(
-        answer.contains("connection: close") && answer.ends_with("/slow"),
-        "{answer}"
+        response.contains("connection: close") && response.ends_with("/slow"),
+        "{response}"
     );
     assert_eq!(idle.read(&mut [0; 1]).await.unwrap(), 0);
     assert!(TcpStream::connect(address).await.is_err());
 }
 
 #[tokio::test]
-async fn a_port_of_https_takes_requests_of_any_size_and_tells_others_how_to_ask() {
+async fn https_port_serves_tls_and_rejects_plaintext() {
     let test = TestCertificate::new();
-    let (_server, address) = start_with(10, Some(test.served().server_config())).await;
-    let client = http_client(Some(test.trusted()), Duration::from_secs(60));
+    let (_server, address) = start_with(10, Some(test.server_certificate().server_config())).await;
+    let client = http_client(Some(test.client_tls()), Duration::from_secs(60));
     for size in [0, 100, 10_000_000] {
         let body = Bytes::from(vec![b'x'; size]);
         let request = Request::put(format!("https://{address}/echo"));
         let request = request.body(Full::new(body.clone())).unwrap();
-        let answer = client.request(request).await.unwrap().into_body();
-        assert!(answer.collect().await.unwrap().to_bytes() == body);
+        let response = client.request(request).await.unwrap().into_body();
+        assert!(response.collect().await.unwrap().to_bytes() == body);
     }
-    let answer = exchange(address, b"GET /a HTTP/1.1\r\n\r\n").await;
+    let response = exchange(address, b"GET /a HTTP/1.1\r\n\r\n").await;
     assert!(
-        problem(&answer)["detail"].as_str().unwrap().contains("https://"),
-        "{answer}"
+        problem(&response)["detail"]
+            .as_str()
+            .unwrap()
+            .contains("https://"),
+        "{response}"
     );
     // Input that is neither TLS nor HTTP closes the connection, possibly with a TLS alert.
     let mut garbage = TcpStream::connect(address).await.unwrap();
     garbage.write_all(&[0; 100]).await.unwrap();
-    let mut answer = Vec::new();
-    let _ = garbage.read_to_end(&mut answer).await;
-    assert!(answer.len() < 10, "{answer:?}");
+    let mut response = Vec::new();
+    let _ = garbage.read_to_end(&mut response).await;
+    assert!(response.len() < 10, "{response:?}");
 }
 
 #[tokio::test(start_paused = true)]
-async fn who_does_not_finish_the_handshake_is_given_up() {
+async fn incomplete_tls_handshake_times_out() {
     let test = TestCertificate::new();
-    let (_server, address) = start_with(10, Some(test.served().server_config())).await;
-    for begun in [&b""[..], &[22, 3, 1]] {
-        let asked = Instant::now();
-        assert_eq!(exchange(address, begun).await, "");
-        let waited = asked.elapsed().as_millis();
+    let (_server, address) = start_with(10, Some(test.server_certificate().server_config())).await;
+    for partial_handshake in [&b""[..], &[22, 3, 1]] {
+        let started = Instant::now();
+        assert_eq!(exchange(address, partial_handshake).await, "");
+        let waited = started.elapsed().as_millis();
         assert!(waited >= u128::from(limits::TLS_HANDSHAKE_MS_MAX), "{waited}");
     }
 }
@@ -265,7 +268,7 @@ async fn who_does_not_finish_the_handshake_is_given_up() {
 #[tokio::test]
 async fn a_proxy_header_is_read_in_pieces_before_http_or_tls() {
     let certificate = TestCertificate::new();
-    for tls in [None, Some(certificate.served().server_config())] {
+    for tls in [None, Some(certificate.server_certificate().server_config())] {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
         let limits = ConnectionLimits {
@@ -301,7 +304,7 @@ async fn a_proxy_header_is_read_in_pieces_before_http_or_tls() {
             }
             let mut stream = match tls {
                 None => HttpStream::Plain(stream),
-                Some(_) => certificate.trusted().connect(stream).await.unwrap(),
+                Some(_) => certificate.client_tls().connect(stream).await.unwrap(),
             };
             let request = b"PUT / HTTP/1.1\r\nConnection: close\r\n\r\n";
             stream.write_all(request).await.unwrap();

@@ -27,9 +27,9 @@ pub(super) struct Socket {
     /// Bytes read so far of the request line. `None` once the line has ended.
     first_line_bytes: Option<usize>,
     /// Unwritten remainder of the response to a malformed request.
-    refusal: Option<Bytes>,
+    rejection: Option<Bytes>,
     /// Remaining number of bytes to drain at shutdown.
-    discarded_max: usize,
+    drain_budget: usize,
 }
 
 impl Socket {
@@ -40,21 +40,21 @@ impl Socket {
             head_bytes: 0,
             has_large_head: false,
             first_line_bytes: None,
-            refusal: None,
-            discarded_max: limits::DISCARDED_BODY_BYTES_MAX,
+            rejection: None,
+            drain_budget: limits::DISCARDED_BODY_BYTES_MAX,
         }
     }
 
     /// Writes hyper's error response with a problem body added. Reports the original length to
     /// hyper.
-    fn poll_refuse(&mut self, context: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
-        let refusal = self.refusal.get_or_insert_with(|| explained(bytes));
-        while !refusal.is_empty() {
-            let written = ready!(Pin::new(&mut self.stream).poll_write(context, refusal))?;
+    fn poll_reject(&mut self, context: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+        let rejection = self.rejection.get_or_insert_with(|| with_problem_body(bytes));
+        while !rejection.is_empty() {
+            let written = ready!(Pin::new(&mut self.stream).poll_write(context, rejection))?;
             if written == 0 {
                 return Poll::Ready(Err(io::ErrorKind::WriteZero.into()));
             }
-            refusal.advance(written);
+            rejection.advance(written);
         }
         Poll::Ready(Ok(bytes.len()))
     }
@@ -71,18 +71,22 @@ impl Socket {
         if read.contains(&b'#') {
             self.connection.progress.note_fragment();
         }
-        let Some(begun) = self.first_line_bytes else {
+        let Some(offset) = self.first_line_bytes else {
             return;
         };
         // Empty lines may precede the request line (RFC 9112, 2.2).
-        let read = if begun == 0 { read.trim_ascii_start() } else { read };
+        let read = if offset == 0 {
+            read.trim_ascii_start()
+        } else {
+            read
+        };
         let end = read.iter().position(|byte| *byte == b'\n');
         let line = &read[..end.unwrap_or(read.len())];
-        let is_whole = !line.contains(&b'#');
-        if is_whole && end.is_some() {
-            self.connection.progress.note_whole();
+        let is_clean = !line.contains(&b'#');
+        if is_clean && end.is_some() {
+            self.connection.progress.note_clean_request_line();
         }
-        self.first_line_bytes = (is_whole && end.is_none()).then_some(begun + line.len());
+        self.first_line_bytes = (is_clean && end.is_none()).then_some(offset + line.len());
     }
 
     fn note_written(&self, written: Poll<io::Result<usize>>) -> Poll<io::Result<usize>> {
@@ -103,8 +107,8 @@ impl Socket {
 }
 
 /// Adds a problem body to an error response that hyper generated.
-fn explained(refusal: &[u8]) -> Bytes {
-    let head = String::from_utf8_lossy(refusal);
+fn with_problem_body(rejection: &[u8]) -> Bytes {
+    let head = String::from_utf8_lossy(rejection);
     let problem = match head.split(' ').nth(1) {
         Some("400") => Problem::invalid(
             "malformed HTTP/1.1 request: check the method, target and headers; non-ASCII \
@@ -121,14 +125,14 @@ fn explained(refusal: &[u8]) -> Bytes {
                 limits::HEAD_BYTES_MAX / 1024
             ),
         ),
-        _ => return Bytes::copy_from_slice(refusal),
+        _ => return Bytes::copy_from_slice(rejection),
     };
     let (_, body, _) = problem.into_parts();
-    let described = format!(
+    let content_headers = format!(
         "content-type: {PROBLEM_MEDIA_TYPE}\r\ncontent-length: {}\r\n",
         body.len()
     );
-    Bytes::from(head.replacen("content-length: 0\r\n", &described, 1) + &body)
+    Bytes::from(head.replacen("content-length: 0\r\n", &content_headers, 1) + &body)
 }
 
 impl AsyncRead for Socket {
@@ -161,9 +165,9 @@ impl AsyncWrite for Socket {
         context: &mut Context<'_>,
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
-        if !self.connection.progress.is_answering() {
+        if !self.connection.progress.is_in_flight() {
             // No request was dispatched, so hyper is rejecting a malformed request.
-            return self.poll_refuse(context, bytes);
+            return self.poll_reject(context, bytes);
         }
         let written = Pin::new(&mut self.stream).poll_write(context, bytes);
         self.note_written(written)
@@ -174,9 +178,9 @@ impl AsyncWrite for Socket {
         context: &mut Context<'_>,
         slices: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        if !self.connection.progress.is_answering() {
+        if !self.connection.progress.is_in_flight() {
             let first = slices.iter().find(|slice| !slice.is_empty());
-            return self.poll_refuse(context, first.map_or(&[], |slice| slice));
+            return self.poll_reject(context, first.map_or(&[], |slice| slice));
         }
         let written = Pin::new(&mut self.stream).poll_write_vectored(context, slices);
         self.note_written(written)
@@ -201,14 +205,14 @@ impl AsyncWrite for Socket {
         ready!(Pin::new(&mut self.stream).poll_shutdown(context))?;
         // Drain the input, or a client that is still sending would get a reset instead of the
         // response.
-        while self.discarded_max > 0 {
+        while self.drain_budget > 0 {
             let mut discarded = [0; 4096];
             let mut buffer = ReadBuf::new(&mut discarded);
             let read = ready!(Pin::new(self.stream.socket()).poll_read(context, &mut buffer));
             if read.is_err() || buffer.filled().is_empty() {
                 break;
             }
-            self.discarded_max = self.discarded_max.saturating_sub(buffer.filled().len());
+            self.drain_budget = self.drain_budget.saturating_sub(buffer.filled().len());
         }
         Poll::Ready(Ok(()))
     }

@@ -21,19 +21,19 @@ fn call(action: &str, resource: &str) -> Call {
 /// An audit log in a temporary directory. Files rotate after the batch that exceeds
 /// `file_bytes_max`.
 struct Fixture {
-    folder: TempDir,
+    dir: TempDir,
     file_bytes_max: u64,
     auth_key: Arc<AuthKey>,
 }
 
 impl Fixture {
     fn new(file_bytes_max: u64) -> Self {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("auth.key");
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("auth.key");
         AuthKey::create(&path).unwrap();
         let auth_key = Arc::new(AuthKey::load(&path).unwrap().unwrap());
         Self {
-            folder,
+            dir,
             file_bytes_max,
             auth_key,
         }
@@ -42,19 +42,19 @@ impl Fixture {
     fn open(&self, has_room: bool) -> AuditLog {
         let node = "us-east-1".parse().unwrap();
         let has_room = Box::new(move || has_room);
-        let log = AuditLog::start_with_files_of(self.file_bytes_max, self.folder.path(), node, has_room);
+        let log = AuditLog::start_with_file_size(self.file_bytes_max, self.dir.path(), node, has_room);
         let log = log.unwrap();
         log.configure(&AuditOptions::default(), Some(Arc::clone(&self.auth_key)));
         log
     }
 
     fn files(&self) -> Vec<PathBuf> {
-        let files = file::files(&self.folder.path().join(FOLDER)).unwrap();
+        let files = file::files(&self.dir.path().join(AUDIT_DIR)).unwrap();
         files.into_iter().map(|(_, path)| path).collect()
     }
 
     fn lines(&self) -> Vec<Line> {
-        let text: Vec<u8> = read_files(self.folder.path())
+        let text: Vec<u8> = read_files(self.dir.path())
             .unwrap()
             .flat_map(Result::unwrap)
             .collect();
@@ -63,7 +63,7 @@ impl Fixture {
     }
 
     fn verify(&self, heads: &[String]) -> AuditReport {
-        verify(self.folder.path(), Some(&self.auth_key), heads).unwrap()
+        verify(self.dir.path(), Some(&self.auth_key), heads).unwrap()
     }
 
     /// Modifies a file, verifies the log and restores the file. Returns the first finding with and
@@ -74,7 +74,7 @@ impl Fixture {
         assert_ne!(changed, before);
         fs::write(path, changed).unwrap();
         let found = [Some(&*self.auth_key), None]
-            .map(|auth_key| verify(self.folder.path(), auth_key, heads).unwrap().findings);
+            .map(|auth_key| verify(self.dir.path(), auth_key, heads).unwrap().findings);
         fs::write(path, before).unwrap();
         found.map(|findings| findings.into_iter().next().unwrap_or_default())
     }
@@ -83,15 +83,15 @@ impl Fixture {
 /// Returns the lines of `text` at the indexes in `order`.
 fn in_order(text: &str, order: &[usize]) -> String {
     let lines: Vec<&str> = text.split_inclusive('\n').collect();
-    order.iter().map(|place| lines[*place]).collect()
+    order.iter().map(|index| lines[*index]).collect()
 }
 
 #[tokio::test]
-async fn what_somebody_changes_removes_moves_or_cuts_off_is_found() {
+async fn detects_modification_removal_reordering_and_truncation() {
     let fixture = Fixture::new(u64::MAX);
     let log = fixture.open(true);
     for name in ["ada", "bob", "eve", "kim"] {
-        log.requested(NOON, &call("key.create", name)).await.unwrap();
+        log.record_intent(NOON, &call("key.create", name)).await.unwrap();
     }
     let heads = [log.head().await.unwrap()];
     let report = fixture.verify(&heads);
@@ -132,27 +132,31 @@ async fn what_somebody_changes_removes_moves_or_cuts_off_is_found() {
 }
 
 #[tokio::test]
-async fn a_log_of_several_files_is_whole_and_old_ones_go_when_the_log_has_said_so() {
+async fn rotated_log_verifies_and_records_file_expiry() {
     let fixture = Fixture::new(1);
     let log = fixture.open(true);
     for day in 0..3 {
         let now = NOON.plus(DAY * day);
-        log.requested(now, &call("link.pause", "eu-west")).await.unwrap();
+        log.record_intent(now, &call("link.pause", "eu-west"))
+            .await
+            .unwrap();
     }
     assert!(log.head().await.unwrap().contains("\"sequence\":3"));
     assert!(fixture.verify(&[]).findings.is_empty());
     let first = fixture.files()[0].clone();
-    let kept = fs::read(&first).unwrap();
+    let saved = fs::read(&first).unwrap();
     fs::remove_file(&first).unwrap();
     let report = fixture.verify(&[]);
     assert!(report.findings[0].contains("starts with line 2"), "{report:?}");
-    fs::write(&first, kept).unwrap();
+    fs::write(&first, saved).unwrap();
 
     // A file expires once the next file's first line is more than a year old. In the first
     // iteration, that line is exactly a year old.
-    let year = AuditOptions::default().keep;
+    let year = AuditOptions::default().retention;
     for (now, first) in [(NOON.plus(year + DAY), 1), (NOON.plus(year + DAY * 2), 2)] {
-        log.requested(now, &call("link.resume", "eu-west")).await.unwrap();
+        log.record_intent(now, &call("link.resume", "eu-west"))
+            .await
+            .unwrap();
         let report = fixture.verify(&[]);
         assert!(report.findings.is_empty(), "{report:?}");
         assert_eq!(fixture.lines()[0].sequence, first);
@@ -160,62 +164,66 @@ async fn a_log_of_several_files_is_whole_and_old_ones_go_when_the_log_has_said_s
 }
 
 #[tokio::test]
-async fn a_line_that_a_crash_has_torn_is_cut_off_and_the_log_goes_on() {
+async fn torn_line_is_truncated_on_restart() {
     let fixture = Fixture::new(u64::MAX);
     let first = fixture.open(true);
-    first.requested(NOON, &call("key.revoke", "1")).await.unwrap();
+    first.record_intent(NOON, &call("key.revoke", "1")).await.unwrap();
     let path = &fixture.files()[0];
     let torn = fs::read_to_string(path).unwrap() + "{\"sequence\":2,";
     fs::write(path, torn).unwrap();
     assert!(fixture.verify(&[]).notes[0].contains("is incomplete"));
 
     let second = fixture.open(true);
-    second.requested(NOON, &call("key.revoke", "2")).await.unwrap();
+    second
+        .record_intent(NOON, &call("key.revoke", "2"))
+        .await
+        .unwrap();
     let report = fixture.verify(&[]);
     assert!(
         report.findings.is_empty() && report.notes[0].contains("14 bytes"),
         "{report:?}"
     );
     let actions = fixture.lines().into_iter().map(|line| line.call.action);
-    assert!(actions.eq(["key.revoke", "audit.cut", "key.revoke"]));
+    assert!(actions.eq(["key.revoke", "audit.truncate", "key.revoke"]));
 }
 
 #[tokio::test]
-async fn a_change_that_cannot_be_logged_is_an_error_until_it_can() {
+async fn changes_fail_while_the_log_is_unwritable() {
     let fixture = Fixture::new(u64::MAX);
-    let folder = fixture.folder.path().join(FOLDER);
-    fs::write(&folder, "not a directory").unwrap();
+    let dir = fixture.dir.path().join(AUDIT_DIR);
+    fs::write(&dir, "not a directory").unwrap();
     let log = fixture.open(true);
-    let refused = log.requested(NOON, &call("node.remove", "us-east-2")).await;
-    assert!(matches!(refused, Err(AuditError::Write { .. })), "{refused:?}");
+    let rejected = log.record_intent(NOON, &call("node.remove", "us-east-2")).await;
+    assert!(matches!(rejected, Err(AuditError::Write { .. })), "{rejected:?}");
     assert!(log.failures() > 0 && log.head().await.is_none());
-    fs::remove_file(&folder).unwrap();
-    log.requested(NOON, &call("node.remove", "us-east-2"))
+    fs::remove_file(&dir).unwrap();
+    log.record_intent(NOON, &call("node.remove", "us-east-2"))
         .await
         .unwrap();
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_disk_that_hangs_keeps_no_admin_waiting() {
-    let folder = tempfile::tempdir().unwrap();
-    let (answers, disk) = std::sync::mpsc::channel::<()>();
+async fn write_times_out_on_a_hung_disk() {
+    let dir = tempfile::tempdir().unwrap();
+    let (unblock, disk) = std::sync::mpsc::channel::<()>();
     let has_room = Box::new(move || disk.recv().is_ok());
-    let log = AuditLog::start(folder.path(), "us-east-1".parse().unwrap(), has_room).unwrap();
-    let late = log.requested(NOON, &call("key.revoke", "1")).await;
-    assert!(matches!(late, Err(AuditError::Late)), "{late:?}");
+    let log = AuditLog::start(dir.path(), "us-east-1".parse().unwrap(), has_room).unwrap();
+    let late = log.record_intent(NOON, &call("key.revoke", "1")).await;
+    assert!(matches!(late, Err(AuditError::TimedOut)), "{late:?}");
     assert_eq!(log.failures(), 1);
-    drop(answers);
+    drop(unblock);
 }
 
 #[tokio::test]
-async fn only_what_admins_change_is_logged_on_a_full_disk_and_few_refusals_anywhere() {
+async fn full_disk_logs_only_admin_changes_and_rejections_are_throttled() {
     let fixture = Fixture::new(u64::MAX);
     let log = fixture.open(false);
-    log.note(NOON, call("register.put", "shop/k"), 204);
-    log.requested(NOON, &call("link.resume", "eu-west"))
+    log.record_optional(NOON, call("register.put", "shop/k"), 204);
+    log.record_intent(NOON, &call("link.resume", "eu-west"))
         .await
         .unwrap();
-    log.answered(NOON, call("link.resume", "eu-west"), 204).await;
+    log.record_outcome(NOON, call("link.resume", "eu-west"), 204)
+        .await;
     log.head().await.unwrap();
     let lines = fixture.lines().into_iter();
     let lines: Vec<String> = lines.map(|line| line.call.action + " " + &line.outcome).collect();
@@ -224,16 +232,16 @@ async fn only_what_admins_change_is_logged_on_a_full_disk_and_few_refusals_anywh
 
     let fixture = Fixture::new(u64::MAX);
     let log = fixture.open(true);
-    let allowed = u64::from(limits::AUDIT_REFUSALS_PER_MINUTE);
+    let allowed = u64::from(limits::AUDIT_REJECTIONS_PER_MINUTE);
     let source = Source {
         client: Client::Anonymous(None),
         is_administrative: true,
         status: 401,
     };
-    log.refused(NOON, call("key.list", ""), source);
+    log.record_rejection(NOON, call("key.list", ""), source);
     log.head().await.unwrap();
     for _ in 1..allowed + 5 {
-        log.refused(NOON, call("key.list", ""), source);
+        log.record_rejection(NOON, call("key.list", ""), source);
     }
     log.head().await.unwrap();
     // Throttled lines do not count as dropped in the metric, because any client can cause them.
@@ -243,35 +251,35 @@ async fn only_what_admins_change_is_logged_on_a_full_disk_and_few_refusals_anywh
         (summary.action.as_str(), summary.resource.as_str()),
         ("audit.dropped", "5")
     );
-    log.refused(NOON.plus(Duration::from_secs(60)), call("key.list", ""), source);
+    log.record_rejection(NOON.plus(Duration::from_secs(60)), call("key.list", ""), source);
     log.head().await.unwrap();
     assert_eq!(fixture.lines().pop().unwrap().call.action, "key.list");
 }
 
 #[tokio::test]
-async fn a_log_that_was_put_back_lacks_what_other_nodes_know() {
+async fn rollback_is_detected_from_the_published_head() {
     let fixture = Fixture::new(u64::MAX);
     let log = fixture.open(true);
-    log.requested(NOON, &call("key.create", "ada")).await.unwrap();
+    log.record_intent(NOON, &call("key.create", "ada")).await.unwrap();
     let copy = fs::read(&fixture.files()[0]).unwrap();
-    log.requested(NOON, &call("key.create", "eve")).await.unwrap();
+    log.record_intent(NOON, &call("key.create", "eve")).await.unwrap();
     let head = log.head().await.unwrap();
-    assert_eq!(log.lacks(&head).unwrap(), None);
+    assert_eq!(log.find_missing_head(&head).unwrap(), None);
     fs::write(&fixture.files()[0], copy).unwrap();
     let log = fixture.open(true);
-    assert_eq!(log.lacks(&head).unwrap(), Some(2));
+    assert_eq!(log.find_missing_head(&head).unwrap(), Some(2));
     assert_eq!(
-        log.lacks(&head.replace("eve", "eva")).unwrap(),
+        log.find_missing_head(&head.replace("eve", "eva")).unwrap(),
         None,
         "a forged head is ignored"
     );
-    log.note_lost(NOON, 2).await;
+    log.record_lost(NOON, 2).await;
     log.head().await.unwrap();
     assert!(fixture.verify(&[]).findings[0].contains("had lost lines"));
 }
 
 #[test]
-fn golden_text_of_a_line_that_other_tools_can_check() {
+fn line_format_matches_golden_text() {
     let mut line = Line {
         sequence: 1,
         time: "2026-11-21T10:08:01.000Z".to_owned(),
@@ -297,16 +305,16 @@ fn golden_text_of_a_line_that_other_tools_can_check() {
     assert!(line::hash(b"").starts_with("e3b0c44298fc1c14"));
     // Untrusted input is truncated at a character boundary.
     line.call.resource = "é".repeat(limits::AUDIT_TEXT_BYTES_MAX);
-    line.call.shorten(limits::AUDIT_TEXT_BYTES_MAX);
+    line.call.truncate_fields(limits::AUDIT_TEXT_BYTES_MAX);
     assert!(line.call.resource.len() <= limits::AUDIT_TEXT_BYTES_MAX + '…'.len_utf8());
     assert!(line.call.resource.ends_with("é…"));
     let many = (0..limits::AUDIT_TEXT_BYTES_MAX).map(|number| (number.to_string(), "x".to_owned()));
     line.call.parameters = many.collect();
-    line.call.shorten(limits::AUDIT_TEXT_BYTES_MAX);
-    let left = line.call.parameters.iter();
-    let left: usize = left.map(|(name, value)| name.len() + value.len()).sum();
+    line.call.truncate_fields(limits::AUDIT_TEXT_BYTES_MAX);
+    let remaining = line.call.parameters.iter();
+    let remaining: usize = remaining.map(|(name, value)| name.len() + value.len()).sum();
     assert!(
-        (1..=limits::AUDIT_TEXT_BYTES_MAX + 2 * '…'.len_utf8()).contains(&left),
-        "{left}"
+        (1..=limits::AUDIT_TEXT_BYTES_MAX + 2 * '…'.len_utf8()).contains(&remaining),
+        "{remaining}"
     );
 }

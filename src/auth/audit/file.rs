@@ -15,12 +15,12 @@ use crate::auth::audit::line::{Call, Line, hash};
 use crate::model::hlc::WallTime;
 use crate::model::ids::NodeId;
 use crate::model::limits;
-use crate::ports::clock::wall_time_text;
+use crate::ports::clock::format_wall_time;
 
 /// Lists the log files in a directory with their first sequence numbers, oldest first.
-pub(super) fn files(folder: &Path) -> io::Result<Vec<(u64, PathBuf)>> {
+pub(super) fn files(dir: &Path) -> io::Result<Vec<(u64, PathBuf)>> {
     let mut files = Vec::new();
-    for entry in fs::read_dir(folder)? {
+    for entry in fs::read_dir(dir)? {
         let entry = entry?;
         let name = entry.file_name();
         let first = name.to_str().and_then(|name| name.strip_prefix("audit-"));
@@ -32,8 +32,8 @@ pub(super) fn files(folder: &Path) -> io::Result<Vec<(u64, PathBuf)>> {
 }
 
 /// Lists the files whose lines are all older than `time`, with their last sequence numbers.
-pub(super) fn expired_files(folder: &Path, time: &str) -> io::Result<Vec<(u64, PathBuf)>> {
-    let files = files(folder)?;
+pub(super) fn expired_files(dir: &Path, time: &str) -> io::Result<Vec<(u64, PathBuf)>> {
+    let files = files(dir)?;
     let mut expired = Vec::new();
     for pair in files.windows(2) {
         let ((_, path), (next, next_path)) = (&pair[0], &pair[1]);
@@ -51,7 +51,7 @@ pub(super) fn expired_files(folder: &Path, time: &str) -> io::Result<Vec<(u64, P
 
 /// The active file of an audit log.
 pub(super) struct LogFile {
-    folder: PathBuf,
+    dir: PathBuf,
     node: NodeId,
     file: File,
     bytes: u64,
@@ -71,11 +71,11 @@ pub(super) struct LogFile {
 
 impl LogFile {
     /// Opens the log for appending, creating it if necessary.
-    pub(super) fn open(folder: &Path, node: NodeId) -> io::Result<Self> {
-        fs::DirBuilder::new().recursive(true).mode(0o700).create(folder)?;
-        let (mut files, mut torn_bytes) = (files(folder)?, 0);
+    pub(super) fn open(dir: &Path, node: NodeId) -> io::Result<Self> {
+        fs::DirBuilder::new().recursive(true).mode(0o700).create(dir)?;
+        let (mut files, mut torn_bytes) = (files(dir)?, 0);
         loop {
-            let (first, path) = files.pop().unwrap_or_else(|| (1, path_of(folder, 1)));
+            let (first, path) = files.pop().unwrap_or_else(|| (1, file_path(dir, 1)));
             let file = OpenOptions::new()
                 .append(true)
                 .create(true)
@@ -95,11 +95,11 @@ impl LogFile {
             }
             // Sync the directory and its parent so that both the file and the directory survive a
             // crash.
-            for folder in [Some(folder), folder.parent()].into_iter().flatten() {
-                File::open(folder)?.sync_all()?;
+            for dir in [Some(dir), dir.parent()].into_iter().flatten() {
+                File::open(dir)?.sync_all()?;
             }
             let mut log = Self {
-                folder: folder.to_owned(),
+                dir: dir.to_owned(),
                 node,
                 file,
                 bytes: lines.len() as u64,
@@ -129,7 +129,7 @@ impl LogFile {
     pub(super) fn add(&mut self, time: WallTime, call: Call, outcome: String) {
         let line = Line {
             sequence: self.next,
-            time: wall_time_text(time),
+            time: format_wall_time(time),
             node: self.node,
             call,
             outcome,
@@ -143,18 +143,18 @@ impl LogFile {
     }
 
     /// Buffers an event about the log itself.
-    pub(super) fn add_note(&mut self, time: WallTime, action: &str, count: u64) {
-        self.add(time, Call::of_log(action, count), "noted".to_owned());
+    pub(super) fn add_internal_event(&mut self, time: WallTime, action: &str, count: u64) {
+        self.add(time, Call::internal_event(action, count), "noted".to_owned());
     }
 
-    /// Writes the buffered lines. If `is_synced` is set, also makes all lines durable.
+    /// Writes the buffered lines. If `sync` is set, also makes all lines durable.
     ///
     /// After an error, the file's contents are unknown and the log must be reopened.
-    pub(super) fn write(&mut self, is_synced: bool) -> io::Result<()> {
+    pub(super) fn write(&mut self, sync: bool) -> io::Result<()> {
         self.file.write_all(&self.unwritten)?;
         self.bytes += self.unwritten.len() as u64;
         self.unwritten.clear();
-        if is_synced {
+        if sync {
             self.file.sync_data()?;
         }
         self.reserve();
@@ -169,13 +169,13 @@ impl LogFile {
         }
         // Sync first, or a crash could leave a gap before the next file's lines.
         self.file.sync_data()?;
-        let path = path_of(&self.folder, self.next);
+        let path = file_path(&self.dir, self.next);
         let file = OpenOptions::new()
             .append(true)
             .create(true)
             .mode(0o600)
             .open(path)?;
-        File::open(&self.folder)?.sync_all()?;
+        File::open(&self.dir)?.sync_all()?;
         // Release the preallocated space. A failure wastes only a megabyte.
         let _ = self.file.set_len(self.bytes);
         (self.file, self.bytes, self.reserved_bytes) = (file, 0, 0);
@@ -190,12 +190,12 @@ impl LogFile {
         if self.reserved_bytes >= self.bytes + limits::AUDIT_RESERVE_BYTES / 2 {
             return;
         }
-        let (bytes, room) = (self.bytes, limits::AUDIT_RESERVE_BYTES);
-        let _ = fallocate(&self.file, FallocateFlags::KEEP_SIZE, bytes, room);
-        self.reserved_bytes = bytes + room;
+        let (bytes, reservation) = (self.bytes, limits::AUDIT_RESERVE_BYTES);
+        let _ = fallocate(&self.file, FallocateFlags::KEEP_SIZE, bytes, reservation);
+        self.reserved_bytes = bytes + reservation;
     }
 }
 
-fn path_of(folder: &Path, first: u64) -> PathBuf {
-    folder.join(format!("audit-{first}.jsonl"))
+fn file_path(dir: &Path, first: u64) -> PathBuf {
+    dir.join(format!("audit-{first}.jsonl"))
 }

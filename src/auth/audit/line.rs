@@ -15,12 +15,12 @@ use crate::model::ids::{NodeId, Tenant};
 use crate::wire::hex;
 
 /// The text that precedes the proof, which is always the last field.
-const PROOF: &str = ",\"proof\":\"";
+const PROOF_PREFIX: &str = ",\"proof\":\"";
 
 /// A protocol-independent description of a request. Never contains values, secrets or tokens.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Call {
-    /// The principal: an access key ID, `operator` for a login derived from `auth.key`, `stranger`
+    /// The principal: an access key ID, `operator` for a login derived from `auth.key`, `anonymous`
     /// for an anonymous client, or `node` for events about the log itself.
     pub who: String,
     /// Human-readable name of the access key.
@@ -58,7 +58,7 @@ pub struct Call {
 
 impl Call {
     /// Creates an event about the log itself, with `count` as its resource.
-    pub(super) fn of_log(action: &str, count: u64) -> Self {
+    pub(super) fn internal_event(action: &str, count: u64) -> Self {
         Self {
             who: "node".to_owned(),
             action: action.to_owned(),
@@ -69,24 +69,24 @@ impl Call {
 
     /// Truncates the fields that untrusted clients control. All parameters share one limit, because
     /// S3 clients can send any number of them.
-    pub(super) fn shorten(&mut self, bytes_max: usize) {
+    pub(super) fn truncate_fields(&mut self, bytes_max: usize) {
         for text in [&mut self.resource].into_iter().chain(&mut self.session) {
-            cut(text, bytes_max);
+            truncate_text(text, bytes_max);
         }
         // Proxies append, so the trustworthy addresses are at the end.
         if let Some(list) = self.forwarded_for.as_mut().filter(|list| list.len() > bytes_max) {
             list.replace_range(..list.ceil_char_boundary(list.len() - bytes_max), "…");
         }
-        let mut left = bytes_max;
+        let mut remaining = bytes_max;
         let mut parameters = BTreeMap::new();
         for (mut name, mut value) in std::mem::take(&mut self.parameters) {
-            if left == 0 {
+            if remaining == 0 {
                 break;
             }
             for text in [&mut name, &mut value] {
                 let length = text.len();
-                cut(text, left);
-                left = left.saturating_sub(length);
+                truncate_text(text, remaining);
+                remaining = remaining.saturating_sub(length);
             }
             parameters.insert(name, value);
         }
@@ -94,7 +94,7 @@ impl Call {
     }
 }
 
-fn cut(text: &mut String, bytes_max: usize) {
+fn truncate_text(text: &mut String, bytes_max: usize) {
     // The limit is inclusive.
     if text.len() > bytes_max {
         text.truncate(text.floor_char_boundary(bytes_max));
@@ -124,20 +124,20 @@ impl Line {
     pub(super) fn seal(&self, auth_key: Option<&AuthKey>) -> String {
         let mut text = serde_json::to_string(self).expect("a line is plain data with text keys");
         if let Some(auth_key) = auth_key {
-            let proof = auth_key.prove(&text);
+            let proof = auth_key.sign_audit_line(&text);
             // Insert the proof before the closing brace.
             text.truncate(text.len() - 1);
-            text = text + PROOF + &proof + "\"}";
+            text = text + PROOF_PREFIX + &proof + "\"}";
         }
         text
     }
 }
 
 /// Splits a line into the authenticated text and its proof. Returns `None` if there is no proof.
-pub(super) fn proof_of(text: &str) -> Option<(String, &str)> {
-    let (proven, proof) = text.strip_suffix("\"}")?.rsplit_once(PROOF)?;
+pub(super) fn split_proof(text: &str) -> Option<(String, &str)> {
+    let (payload, proof) = text.strip_suffix("\"}")?.rsplit_once(PROOF_PREFIX)?;
     // A quote means that the match was a request parameter named `proof`.
-    (!proof.contains('"')).then(|| (format!("{proven}}}"), proof))
+    (!proof.contains('"')).then(|| (format!("{payload}}}"), proof))
 }
 
 /// Returns the hash that the next line stores in its `previous` field.

@@ -31,33 +31,33 @@ use crate::model::hlc::WallTime;
 use crate::model::ids::NodeId;
 use crate::model::limits;
 use throttle::Throttle;
-use writer::{Entry, Message, Weight, Writer};
+use writer::{AuditPriority, Entry, Message, Writer};
 
 pub use line::{Call, Line};
 pub use throttle::{Client, Source};
 pub use verify::{AuditReport, read_files, verify};
 
 /// Name of the audit log directory within the data directory.
-const FOLDER: &str = "audit";
+const AUDIT_DIR: &str = "audit";
 /// Time after which the disk is considered hung and the client should try another node.
-const WAIT_MAX: Duration = Duration::from_secs(5);
+const WRITE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Callback that returns whether the disk has enough space for optional events.
-pub type HasRoom = Box<dyn Fn() -> bool + Send>;
+pub type DiskSpaceCheck = Box<dyn Fn() -> bool + Send>;
 
 /// An error writing or reading the audit log.
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum AuditError {
-    #[error("cannot write the audit log in {path}", path = .folder.display())]
-    Write { folder: PathBuf, source: Arc<io::Error> },
+    #[error("cannot write the audit log in {path}", path = .dir.display())]
+    Write { dir: PathBuf, source: Arc<io::Error> },
     #[error("the audit log is closed because this node is stopping")]
     Closed,
-    #[error("the audit log disk has not responded for {} s", WAIT_MAX.as_secs())]
-    Late,
-    #[error("cannot read the audit log in {path}", path = .folder.display())]
-    Read { folder: PathBuf, source: Arc<io::Error> },
-    #[error("there is no audit log in {path}: pass a node's data directory with --data", path = .folder.display())]
-    Missing { folder: PathBuf },
+    #[error("the audit log disk has not responded for {} s", WRITE_TIMEOUT.as_secs())]
+    TimedOut,
+    #[error("cannot read the audit log in {path}", path = .dir.display())]
+    Read { dir: PathBuf, source: Arc<io::Error> },
+    #[error("there is no audit log in {path}: pass a node's data directory with --data", path = .dir.display())]
+    Missing { dir: PathBuf },
 }
 
 /// Handle to a node's audit log. Dropping it stops the writer thread.
@@ -69,7 +69,7 @@ pub struct AuditLog {
 
 /// State shared with the writer thread.
 struct Shared {
-    folder: PathBuf,
+    dir: PathBuf,
     node: NodeId,
     settings: Mutex<Settings>,
     logs_data: AtomicBool,
@@ -85,17 +85,17 @@ struct Shared {
 
 impl Shared {
     /// Returns the counter to increment when a line of this priority is not logged.
-    fn missing(&self, weight: Weight) -> &AtomicU64 {
-        match weight {
-            Weight::Needed | Weight::Optional => &self.dropped,
-            Weight::Refusal => &self.skipped,
+    fn drop_counter(&self, priority: AuditPriority) -> &AtomicU64 {
+        match priority {
+            AuditPriority::Required | AuditPriority::Optional => &self.dropped,
+            AuditPriority::Rejection => &self.skipped,
         }
     }
 }
 
 #[derive(Clone)]
 struct Settings {
-    keep: Duration,
+    retention: Duration,
     auth_key: Option<Arc<AuthKey>>,
 }
 
@@ -104,22 +104,22 @@ impl AuditLog {
     ///
     /// # Errors
     /// Fails if the thread cannot be spawned.
-    pub fn start(data: &Path, node: NodeId, has_room: HasRoom) -> io::Result<Self> {
-        Self::start_with_files_of(limits::AUDIT_FILE_BYTES_MAX, data, node, has_room)
+    pub fn start(data_dir: &Path, node: NodeId, has_space: DiskSpaceCheck) -> io::Result<Self> {
+        Self::start_with_file_size(limits::AUDIT_FILE_BYTES_MAX, data_dir, node, has_space)
     }
 
-    fn start_with_files_of(
+    fn start_with_file_size(
         file_bytes_max: u64,
-        data: &Path,
+        data_dir: &Path,
         node: NodeId,
-        has_room: HasRoom,
+        has_space: DiskSpaceCheck,
     ) -> io::Result<Self> {
         let options = AuditOptions::default();
         let shared = Arc::new(Shared {
-            folder: data.join(FOLDER),
+            dir: data_dir.join(AUDIT_DIR),
             node,
             settings: Mutex::new(Settings {
-                keep: options.keep,
+                retention: options.retention,
                 auth_key: None,
             }),
             logs_data: AtomicBool::new(options.data),
@@ -128,11 +128,11 @@ impl AuditLog {
             throttled_at: Mutex::default(),
             failures: AtomicU64::new(0),
         });
-        let (messages, received) = mpsc::channel(limits::AUDIT_LINES_WAITING_MAX);
-        let writer = Writer::new(Arc::clone(&shared), file_bytes_max, has_room);
+        let (messages, receiver) = mpsc::channel(limits::AUDIT_LINES_QUEUED_MAX);
+        let writer = Writer::new(Arc::clone(&shared), file_bytes_max, has_space);
         std::thread::Builder::new()
             .name("audit".to_owned())
-            .spawn(move || writer.run(received))?;
+            .spawn(move || writer.run(receiver))?;
         Ok(Self {
             shared,
             messages,
@@ -144,7 +144,7 @@ impl AuditLog {
     pub fn configure(&self, options: &AuditOptions, auth_key: Option<Arc<AuthKey>>) {
         self.shared.logs_data.store(options.data, Ordering::Relaxed);
         *self.shared.settings.lock() = Settings {
-            keep: options.keep,
+            retention: options.retention,
             auth_key,
         };
     }
@@ -169,38 +169,43 @@ impl AuditLog {
     ///
     /// # Errors
     /// Fails if the line cannot be written in time. The caller must then not execute the change.
-    pub async fn requested(&self, now: WallTime, call: &Call) -> Result<(), AuditError> {
+    pub async fn record_intent(&self, now: WallTime, call: &Call) -> Result<(), AuditError> {
         let (done, written) = oneshot::channel();
-        let entry = entry(now, call.clone(), "requested".to_owned(), Weight::Needed);
+        let entry = entry(now, call.clone(), "requested".to_owned(), AuditPriority::Required);
         let writing = async {
             let sent = self.messages.send(Message::Line(entry, Some(done))).await;
             sent.map_err(|_| AuditError::Closed)?;
             written.await.unwrap_or(Err(AuditError::Closed))
         };
-        timeout(WAIT_MAX, writing).await.unwrap_or_else(|_| {
+        timeout(WRITE_TIMEOUT, writing).await.unwrap_or_else(|_| {
             self.shared.failures.fetch_add(1, Ordering::Relaxed);
-            tracing::error!(node = %self.shared.node, folder = %self.shared.folder.display(), "audit log write timed out: this node rejects admin changes until the disk recovers");
-            Err(AuditError::Late)
+            tracing::error!(node = %self.shared.node, dir = %self.shared.dir.display(), "audit log write timed out: this node rejects admin changes until the disk recovers");
+            Err(AuditError::TimedOut)
         })
     }
 
     /// Records the outcome of an admin change.
-    pub async fn answered(&self, now: WallTime, call: Call, status: u16) {
-        self.send(entry(now, call, status.to_string(), Weight::Needed))
+    pub async fn record_outcome(&self, now: WallTime, call: Call, status: u16) {
+        self.send(entry(now, call, status.to_string(), AuditPriority::Required))
             .await;
     }
 
     /// Records a completed request on a best-effort basis.
-    pub fn note(&self, now: WallTime, call: Call, status: u16) {
-        self.try_send(entry(now, call, status.to_string(), Weight::Optional));
+    pub fn record_optional(&self, now: WallTime, call: Call, status: u16) {
+        self.try_send(entry(now, call, status.to_string(), AuditPriority::Optional));
     }
 
     /// Records a rejected request, or another event that clients can cause at will, unless its
     /// source has exceeded the rate limit. The limit applies before the queue, so a flood cannot
     /// displace other lines.
-    pub fn refused(&self, now: WallTime, call: Call, source: Source) {
+    pub fn record_rejection(&self, now: WallTime, call: Call, source: Source) {
         if self.throttle.lock().admit(now, source) {
-            self.try_send(entry(now, call, source.status.to_string(), Weight::Refusal));
+            self.try_send(entry(
+                now,
+                call,
+                source.status.to_string(),
+                AuditPriority::Rejection,
+            ));
         } else {
             self.shared.skipped.fetch_add(1, Ordering::Relaxed);
             *self.shared.throttled_at.lock() = Some(now);
@@ -210,73 +215,73 @@ impl AuditLog {
     /// Syncs the log and returns its last line. Returns `None` if the log is empty or cannot be
     /// written.
     pub async fn head(&self) -> Option<String> {
-        let (tell, told) = oneshot::channel();
-        self.messages.send(Message::Head(tell)).await.ok()?;
-        told.await.ok().flatten()
+        let (sender, receiver) = oneshot::channel();
+        self.messages.send(Message::Head(sender)).await.ok()?;
+        receiver.await.ok().flatten()
     }
 
-    /// Returns the sequence number of `known`, a previously published head, if that line is missing
+    /// Returns the sequence number of `head`, a previously published head, if that line is missing
     /// from the log. Blocks on disk I/O.
     ///
     /// # Errors
     /// Fails if the files cannot be read.
-    pub fn lacks(&self, known: &str) -> io::Result<Option<u64>> {
+    pub fn find_missing_head(&self, head: &str) -> io::Result<Option<u64>> {
         let auth_key = self.shared.settings.lock().auth_key.clone();
-        let Ok(line) = serde_json::from_str::<Line>(known) else {
+        let Ok(line) = serde_json::from_str::<Line>(head) else {
             return Ok(None);
         };
         // Any node can write the head record, even without `auth.key`, so an unauthenticated head
         // may be forged.
-        if auth_key.is_some_and(|auth_key| verify::is_proven(&auth_key, known) != Some(true)) {
+        if auth_key.is_some_and(|auth_key| verify::verify_proof(&auth_key, head) != Some(true)) {
             return Ok(None);
         }
-        let files = file::files(&self.shared.folder)?;
-        let behind = files.partition_point(|(first, _)| *first <= line.sequence);
-        let Some((_, path)) = behind.checked_sub(1).map(|place| &files[place]) else {
+        let files = file::files(&self.shared.dir)?;
+        let end = files.partition_point(|(first, _)| *first <= line.sequence);
+        let Some((_, path)) = end.checked_sub(1).map(|index| &files[index]) else {
             // The file that held this line has expired.
             return Ok(None);
         };
         let text = fs::read(path)?;
         let has_line = text
             .split(|byte| *byte == b'\n')
-            .any(|other| other == known.as_bytes());
+            .any(|other| other == head.as_bytes());
         Ok((!has_line).then_some(line.sequence))
     }
 
     /// Records that the log has lost lines, at least up to `sequence`.
-    pub async fn note_lost(&self, now: WallTime, sequence: u64) {
+    pub async fn record_lost(&self, now: WallTime, sequence: u64) {
         self.shared.failures.fetch_add(1, Ordering::Relaxed);
-        let call = Call::of_log("audit.lost", sequence);
-        self.send(entry(now, call, "noted".to_owned(), Weight::Needed))
+        let call = Call::internal_event("audit.lost", sequence);
+        self.send(entry(now, call, "noted".to_owned(), AuditPriority::Required))
             .await;
     }
 
     /// Enqueues an entry without waiting, dropping it if the queue is full.
     fn try_send(&self, entry: Box<Entry>) {
-        let missing = self.shared.missing(entry.weight);
+        let counter = self.shared.drop_counter(entry.priority);
         if self.messages.try_send(Message::Line(entry, None)).is_err() {
-            missing.fetch_add(1, Ordering::Relaxed);
+            counter.fetch_add(1, Ordering::Relaxed);
         }
     }
 
     /// Enqueues an entry. Waits for queue capacity, but not for the write.
     async fn send(&self, entry: Box<Entry>) {
-        let sent = timeout(WAIT_MAX, self.messages.send(Message::Line(entry, None))).await;
+        let sent = timeout(WRITE_TIMEOUT, self.messages.send(Message::Line(entry, None))).await;
         if !matches!(sent, Ok(Ok(()))) {
             self.shared.dropped.fetch_add(1, Ordering::Relaxed);
         }
     }
 }
 
-fn entry(time: WallTime, mut call: Call, outcome: String, weight: Weight) -> Box<Entry> {
-    call.shorten(match weight {
-        Weight::Needed | Weight::Optional => limits::AUDIT_TEXT_BYTES_MAX,
-        Weight::Refusal => limits::AUDIT_REJECTION_TEXT_BYTES_MAX,
+fn entry(time: WallTime, mut call: Call, outcome: String, priority: AuditPriority) -> Box<Entry> {
+    call.truncate_fields(match priority {
+        AuditPriority::Required | AuditPriority::Optional => limits::AUDIT_TEXT_BYTES_MAX,
+        AuditPriority::Rejection => limits::AUDIT_REJECTION_TEXT_BYTES_MAX,
     });
     Box::new(Entry {
         time,
         call,
         outcome,
-        weight,
+        priority,
     })
 }

@@ -71,7 +71,7 @@ impl Throttle {
             None => in_group < limits::AUDIT_GROUP_REJECTIONS_PER_MINUTE,
             // Half of the group's limit is reserved for the first event of each source.
             Some(logged) => {
-                *logged < limits::AUDIT_REFUSALS_PER_MINUTE
+                *logged < limits::AUDIT_REJECTIONS_PER_MINUTE
                     && in_group < limits::AUDIT_GROUP_REJECTIONS_PER_MINUTE / 2
             }
         };

@@ -6,8 +6,8 @@ use std::sync::Arc;
 use std::{fs, io};
 
 use crate::auth::AuthKey;
-use crate::auth::audit::line::{Line, hash, proof_of};
-use crate::auth::audit::{AuditError, FOLDER, file};
+use crate::auth::audit::line::{Line, hash, split_proof};
+use crate::auth::audit::{AUDIT_DIR, AuditError, file};
 use crate::model::ids::NodeId;
 
 /// The result of verifying an audit log.
@@ -29,21 +29,21 @@ pub struct AuditReport {
 /// # Errors
 /// Fails if the log does not exist or cannot be read.
 pub fn read_files(
-    data: &Path,
+    data_dir: &Path,
 ) -> Result<impl Iterator<Item = Result<Vec<u8>, AuditError>> + use<>, AuditError> {
-    let folder = data.join(FOLDER);
-    let files = match file::files(&folder) {
+    let dir = data_dir.join(AUDIT_DIR);
+    let files = match file::files(&dir) {
         Ok(files) if !files.is_empty() => files,
-        Err(source) if source.kind() != io::ErrorKind::NotFound => return Err(unreadable(folder, source)),
-        _ => return Err(AuditError::Missing { folder }),
+        Err(source) if source.kind() != io::ErrorKind::NotFound => return Err(read_error(dir, source)),
+        _ => return Err(AuditError::Missing { dir }),
     };
     let files = files.into_iter();
-    Ok(files.map(|(_, path)| fs::read(&path).map_err(|source| unreadable(path, source))))
+    Ok(files.map(|(_, path)| fs::read(&path).map_err(|source| read_error(path, source))))
 }
 
-fn unreadable(folder: PathBuf, source: io::Error) -> AuditError {
+fn read_error(dir: PathBuf, source: io::Error) -> AuditError {
     let source = Arc::new(source);
-    AuditError::Read { folder, source }
+    AuditError::Read { dir, source }
 }
 
 /// Verifies the audit log in a node's data directory. `heads` are the last lines that nodes have
@@ -54,35 +54,39 @@ fn unreadable(folder: PathBuf, source: io::Error) -> AuditError {
 ///
 /// # Errors
 /// Fails if the log does not exist or cannot be read.
-pub fn verify(data: &Path, auth_key: Option<&AuthKey>, heads: &[String]) -> Result<AuditReport, AuditError> {
-    let mut check = Check::new(auth_key, heads);
-    for text in read_files(data)? {
+pub fn verify(
+    data_dir: &Path,
+    auth_key: Option<&AuthKey>,
+    heads: &[String],
+) -> Result<AuditReport, AuditError> {
+    let mut verifier = LogVerifier::new(auth_key, heads);
+    for text in read_files(data_dir)? {
         for line in text?.split_inclusive(|byte| *byte == b'\n') {
-            if let Err(finding) = check.take(line) {
+            if let Err(finding) = verifier.verify_line(line) {
                 // Stop, because all later lines are chained to this one.
-                check.report.findings.push(finding);
-                return Ok(check.report);
+                verifier.report.findings.push(finding);
+                return Ok(verifier.report);
             }
         }
     }
-    Ok(check.finish())
+    Ok(verifier.finish())
 }
 
 /// Returns whether a line's proof is valid for `auth.key`. Returns `None` if the line has no proof,
 /// or if the proof was created with a different version of the key.
-pub(super) fn is_proven(auth_key: &AuthKey, text: &str) -> Option<bool> {
-    let (proven, proof) = proof_of(text)?;
-    auth_key.has_proven(&proven, proof)
+pub(super) fn verify_proof(auth_key: &AuthKey, text: &str) -> Option<bool> {
+    let (payload, proof) = split_proof(text)?;
+    auth_key.verify_audit_line(&payload, proof)
 }
 
 /// Incremental verification state.
-struct Check<'a> {
+struct LogVerifier<'a> {
     auth_key: Option<&'a AuthKey>,
     heads: BTreeMap<(NodeId, u64), &'a str>,
     /// Sequence number and contents of the last line.
     last: Option<(u64, Vec<u8>)>,
     /// Number of lines before the first valid proof.
-    unproven: u64,
+    unverified: u64,
     has_proof: bool,
     /// Sequence number of the first line.
     first: u64,
@@ -91,10 +95,10 @@ struct Check<'a> {
     report: AuditReport,
 }
 
-impl<'a> Check<'a> {
+impl<'a> LogVerifier<'a> {
     fn new(auth_key: Option<&'a AuthKey>, heads: &'a [String]) -> Self {
         let is_genuine =
-            |text: &&String| auth_key.is_none_or(|auth_key| is_proven(auth_key, text) != Some(false));
+            |text: &&String| auth_key.is_none_or(|auth_key| verify_proof(auth_key, text) != Some(false));
         let heads = heads.iter().filter(is_genuine).filter_map(|text| {
             let line: Line = serde_json::from_str(text).ok()?;
             Some(((line.node, line.sequence), text.as_str()))
@@ -103,7 +107,7 @@ impl<'a> Check<'a> {
             auth_key,
             heads: heads.collect(),
             last: None,
-            unproven: 0,
+            unverified: 0,
             has_proof: false,
             first: 0,
             expired: 0,
@@ -112,29 +116,29 @@ impl<'a> Check<'a> {
     }
 
     /// Verifies the next line. An error describes a violation in this line or the previous one.
-    fn take(&mut self, bytes: &[u8]) -> Result<(), String> {
+    fn verify_line(&mut self, bytes: &[u8]) -> Result<(), String> {
         let Some(bytes) = bytes.strip_suffix(b"\n") else {
             let note = "the last line is incomplete: the node is still writing it, or has crashed";
             self.report.notes.push(note.to_owned());
             return Ok(());
         };
-        let due = self.last.as_ref().map(|(sequence, _)| sequence + 1);
+        let expected = self.last.as_ref().map(|(sequence, _)| sequence + 1);
         let text = std::str::from_utf8(bytes).ok();
-        let read = text.and_then(|text| Some((text, serde_json::from_str::<Line>(text).ok()?)));
-        let (text, line) = read.ok_or_else(|| match due {
-            Some(due) => format!("line {due} was changed: it cannot be parsed"),
+        let parsed = text.and_then(|text| Some((text, serde_json::from_str::<Line>(text).ok()?)));
+        let (text, line) = parsed.ok_or_else(|| match expected {
+            Some(expected) => format!("line {expected} was changed: it cannot be parsed"),
             None => "the first line was changed: it cannot be parsed".to_owned(),
         })?;
         let sequence = line.sequence;
-        if let Some(due) = due.filter(|due| *due != sequence) {
+        if let Some(expected) = expected.filter(|expected| *expected != sequence) {
             return Err(format!(
-                "line {due} is out of place: found line {sequence} instead, so lines were \
+                "line {expected} is out of place: found line {sequence} instead, so lines were \
                  removed or reordered"
             ));
         }
         self.check_proof(sequence, text)?;
-        if let Some((last, before)) = &self.last
-            && hash(before) != line.previous
+        if let Some((last, previous)) = &self.last
+            && hash(previous) != line.previous
         {
             return Err(format!(
                 "line {last} was changed: it does not match the hash recorded in line {sequence}"
@@ -150,7 +154,7 @@ impl<'a> Check<'a> {
                  stored on other nodes"
             ));
         }
-        self.note(line);
+        self.record(line);
         self.last = Some((sequence, bytes.to_vec()));
         Ok(())
     }
@@ -161,7 +165,7 @@ impl<'a> Check<'a> {
         let Some(auth_key) = self.auth_key else {
             return Ok(());
         };
-        match is_proven(auth_key, text) {
+        match verify_proof(auth_key, text) {
             Some(true) => self.has_proof = true,
             Some(false) => return Err(format!("line {sequence} was changed: its proof is invalid")),
             None if self.has_proof => {
@@ -170,13 +174,13 @@ impl<'a> Check<'a> {
                      changed, or the node now has a different auth.key"
                 ));
             }
-            None => self.unproven += 1,
+            None => self.unverified += 1,
         }
         Ok(())
     }
 
     /// Adds a valid line to the report.
-    fn note(&mut self, line: Line) {
+    fn record(&mut self, line: Line) {
         let report = &mut self.report;
         report.lines += 1;
         let (sequence, resource) = (line.sequence, &line.call.resource);
@@ -184,17 +188,17 @@ impl<'a> Check<'a> {
             self.first = sequence;
             report.node = Some(line.node);
         }
-        let is_of_log = line.call.who == "node";
+        let is_internal = line.call.who == "node";
         match line.call.action.as_str() {
-            "audit.expired" if is_of_log => self.expired = resource.parse().unwrap_or_default(),
-            "audit.lost" if is_of_log => report.findings.push(format!(
+            "audit.expired" if is_internal => self.expired = resource.parse().unwrap_or_default(),
+            "audit.lost" if is_internal => report.findings.push(format!(
                 "the log had lost lines, at least up to line {resource}, when line {sequence} \
                  was written: the head stored on other nodes was missing"
             )),
-            "audit.dropped" if is_of_log => report.notes.push(format!(
+            "audit.dropped" if is_internal => report.notes.push(format!(
                 "{resource} lines were dropped before line {sequence} due to overload or a full disk"
             )),
-            "audit.cut" if is_of_log => report.notes.push(format!(
+            "audit.truncate" if is_internal => report.notes.push(format!(
                 "a crash left a partial line of {resource} bytes before line {sequence}, which \
                  was truncated"
             )),
@@ -223,8 +227,8 @@ impl<'a> Check<'a> {
                 self.first
             ));
         }
-        if self.unproven > 0 {
-            let (first, last) = (self.first, self.first + self.unproven - 1);
+        if self.unverified > 0 {
+            let (first, last) = (self.first, self.first + self.unverified - 1);
             self.report.notes.push(format!(
                 "lines {first} to {last} cannot be verified with this auth.key: the node had a \
                  different key or no key at the time, or the lines were forged"

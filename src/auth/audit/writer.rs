@@ -11,10 +11,10 @@ use tokio::sync::{mpsc, oneshot};
 
 use crate::auth::audit::file::{LogFile, expired_files};
 use crate::auth::audit::line::Call;
-use crate::auth::audit::{AuditError, HasRoom, Shared};
+use crate::auth::audit::{AuditError, DiskSpaceCheck, Shared};
 use crate::model::hlc::WallTime;
 use crate::model::limits;
-use crate::ports::clock::wall_time_text;
+use crate::ports::clock::format_wall_time;
 
 const MINUTE_MS: u64 = 60_000;
 const DAY_MS: u64 = 24 * 60 * MINUTE_MS;
@@ -32,44 +32,44 @@ pub(super) struct Entry {
     pub(super) time: WallTime,
     pub(super) call: Call,
     pub(super) outcome: String,
-    pub(super) weight: Weight,
+    pub(super) priority: AuditPriority,
 }
 
 /// Determines whether a line may be dropped under overload or when disk space is low.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Weight {
+pub(super) enum AuditPriority {
     /// Always written and synced.
-    Needed,
+    Required,
     /// May be dropped.
     Optional,
     /// May be dropped, and is also rate limited because clients can cause any number of rejections.
-    Refusal,
+    Rejection,
 }
 
 pub(super) struct Writer {
     shared: Arc<Shared>,
     file_bytes_max: u64,
-    has_room: HasRoom,
+    has_space: DiskSpaceCheck,
     /// `None` after a failure, because the file's state is unknown until it is reopened.
     log: Option<LogFile>,
     /// Whether the current run of failures has already been reported.
     is_failing: bool,
     /// Time of the last periodic maintenance.
-    spoken_at: WallTime,
+    maintained_at: WallTime,
     /// Number of dropped lines already reported in `audit.dropped` lines.
-    dropped_told: u64,
+    dropped_reported: u64,
 }
 
 impl Writer {
-    pub(super) fn new(shared: Arc<Shared>, file_bytes_max: u64, has_room: HasRoom) -> Self {
+    pub(super) fn new(shared: Arc<Shared>, file_bytes_max: u64, has_space: DiskSpaceCheck) -> Self {
         Self {
             shared,
             file_bytes_max,
-            has_room,
+            has_space,
             log: None,
             is_failing: false,
-            spoken_at: WallTime::default(),
-            dropped_told: 0,
+            maintained_at: WallTime::default(),
+            dropped_reported: 0,
         }
     }
 
@@ -77,17 +77,17 @@ impl Writer {
     pub(super) fn run(mut self, mut messages: mpsc::Receiver<Message>) {
         // Open eagerly so that problems surface at startup rather than during an urgent admin
         // change.
-        match LogFile::open(&self.shared.folder, self.shared.node) {
+        match LogFile::open(&self.shared.dir, self.shared.node) {
             Ok(log) => self.log = Some(log),
             Err(source) => drop(self.fail(source)),
         }
         let mut batch = Vec::new();
         while messages.blocking_recv_many(&mut batch, limits::AUDIT_BATCH_LINES_MAX) > 0 {
-            let dropped_told = self.dropped_told;
+            let dropped_reported = self.dropped_reported;
             let written = self.write(&mut batch);
             self.is_failing &= written.is_err();
             let written = written.map_err(|source| {
-                self.dropped_told = dropped_told;
+                self.dropped_reported = dropped_reported;
                 self.shared
                     .dropped
                     .fetch_add(batch.len() as u64, Ordering::Relaxed);
@@ -98,7 +98,7 @@ impl Writer {
                 match message {
                     Message::Line(_, Some(done)) => drop(done.send(written.clone())),
                     Message::Line(_, None) => {}
-                    Message::Head(tell) => drop(tell.send(self.log.as_ref().and_then(LogFile::last))),
+                    Message::Head(sender) => drop(sender.send(self.log.as_ref().and_then(LogFile::last))),
                 }
             }
         }
@@ -107,13 +107,13 @@ impl Writer {
     /// Counts a failure, logging only the first of consecutive failures.
     fn fail(&mut self, source: io::Error) -> AuditError {
         self.shared.failures.fetch_add(1, Ordering::Relaxed);
-        let folder = self.shared.folder.clone();
+        let dir = self.shared.dir.clone();
         if !self.is_failing {
-            tracing::error!(node = %self.shared.node, folder = %folder.display(), error = %source, "cannot write the audit log: this node rejects admin changes until the log is writable");
+            tracing::error!(node = %self.shared.node, dir = %dir.display(), error = %source, "cannot write the audit log: this node rejects admin changes until the log is writable");
         }
         self.is_failing = true;
         AuditError::Write {
-            folder,
+            dir,
             source: Arc::new(source),
         }
     }
@@ -122,35 +122,35 @@ impl Writer {
         let settings = self.shared.settings.lock().clone();
         let mut log = match self.log.take() {
             Some(log) => log,
-            None => LogFile::open(&self.shared.folder, self.shared.node)?,
+            None => LogFile::open(&self.shared.dir, self.shared.node)?,
         };
         log.auth_key = settings.auth_key;
-        let (has_room, mut is_synced) = ((self.has_room)(), false);
-        let (mut missing, mut expired) = (Vec::new(), Vec::new());
+        let (has_space, mut needs_sync) = ((self.has_space)(), false);
+        let (mut omitted, mut expired) = (Vec::new(), Vec::new());
         for message in batch {
             let Message::Line(entry, _) = message else {
                 // The head is requested every minute and at shutdown, so the end of a flood is
                 // reported even if no other line follows.
-                let throttled_at = self.shared.throttled_at.lock().take_if(|_| has_room);
+                let throttled_at = self.shared.throttled_at.lock().take_if(|_| has_space);
                 if let Some(time) = throttled_at {
                     self.report_dropped(&mut log, time);
                 }
-                is_synced = true;
+                needs_sync = true;
                 continue;
             };
-            expired.extend(self.speak(&mut log, entry.time, settings.keep));
-            if has_room || entry.weight == Weight::Needed {
-                is_synced |= entry.weight == Weight::Needed;
+            expired.extend(self.run_maintenance(&mut log, entry.time, settings.retention));
+            if has_space || entry.priority == AuditPriority::Required {
+                needs_sync |= entry.priority == AuditPriority::Required;
                 let outcome = std::mem::take(&mut entry.outcome);
                 log.add(entry.time, std::mem::take(&mut entry.call), outcome);
             } else {
-                missing.push(entry.weight);
+                omitted.push(entry.priority);
             }
         }
         // The `audit.expired` line must be durable before the files are deleted.
-        log.write(is_synced || !expired.is_empty())?;
-        for weight in missing {
-            self.shared.missing(weight).fetch_add(1, Ordering::Relaxed);
+        log.write(needs_sync || !expired.is_empty())?;
+        for priority in omitted {
+            self.shared.drop_counter(priority).fetch_add(1, Ordering::Relaxed);
         }
         for path in expired {
             if let Err(error) = std::fs::remove_file(&path) {
@@ -166,11 +166,11 @@ impl Writer {
 
     /// Adds an `audit.dropped` line if lines were omitted since the previous such line.
     fn report_dropped(&mut self, log: &mut LogFile, now: WallTime) {
-        let missing = [&self.shared.dropped, &self.shared.skipped];
-        let dropped: u64 = missing.iter().map(|count| count.load(Ordering::Relaxed)).sum();
-        if dropped > self.dropped_told {
-            log.add_note(now, "audit.dropped", dropped - self.dropped_told);
-            self.dropped_told = dropped;
+        let counters = [&self.shared.dropped, &self.shared.skipped];
+        let dropped: u64 = counters.iter().map(|count| count.load(Ordering::Relaxed)).sum();
+        if dropped > self.dropped_reported {
+            log.add_internal_event(now, "audit.dropped", dropped - self.dropped_reported);
+            self.dropped_reported = dropped;
         }
     }
 
@@ -178,30 +178,30 @@ impl Writer {
     ///
     /// A torn line is reported immediately, dropped lines at most once a minute, and expired files
     /// once a day.
-    fn speak(&mut self, log: &mut LogFile, now: WallTime, keep: Duration) -> Vec<PathBuf> {
+    fn run_maintenance(&mut self, log: &mut LogFile, now: WallTime, retention: Duration) -> Vec<PathBuf> {
         let torn_bytes = std::mem::take(&mut log.torn_bytes);
         if torn_bytes > 0 {
-            log.add_note(now, "audit.cut", torn_bytes);
+            log.add_internal_event(now, "audit.truncate", torn_bytes);
         }
-        let before = self.spoken_at;
+        let previous = self.maintained_at;
         // Use the absolute difference, because the clock can be set back.
-        if now.as_millis().abs_diff(before.as_millis()) < MINUTE_MS {
+        if now.as_millis().abs_diff(previous.as_millis()) < MINUTE_MS {
             return Vec::new();
         }
-        self.spoken_at = now;
+        self.maintained_at = now;
         self.report_dropped(log, now);
-        if now.as_millis() / DAY_MS == before.as_millis() / DAY_MS {
+        if now.as_millis() / DAY_MS == previous.as_millis() / DAY_MS {
             return Vec::new();
         }
-        let keep_micros = u64::try_from(keep.as_micros()).unwrap_or(u64::MAX);
+        let keep_micros = u64::try_from(retention.as_micros()).unwrap_or(u64::MAX);
         let oldest = WallTime::from_micros(now.as_micros().saturating_sub(keep_micros));
-        let expired = expired_files(&self.shared.folder, &wall_time_text(oldest));
+        let expired = expired_files(&self.shared.dir, &format_wall_time(oldest));
         let expired = expired.unwrap_or_else(|error| {
             tracing::warn!(node = %self.shared.node, %error, "cannot list expired audit log files");
             Vec::new()
         });
         if let Some((last, _)) = expired.last() {
-            log.add_note(now, "audit.expired", *last);
+            log.add_internal_event(now, "audit.expired", *last);
         }
         expired.into_iter().map(|(_, path)| path).collect()
     }

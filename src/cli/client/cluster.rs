@@ -9,9 +9,9 @@ use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 
 use super::types::PageQuery;
-use super::{Client, ClientError, Request, RequestPath, Said, insert_header};
+use super::{Client, ClientError, Request, RequestPath, WithRawJson, insert_header};
 use crate::cli::health::Probe;
-use crate::cli::survey::KnowsRegions;
+use crate::cli::survey::RegionInfo;
 use crate::model::ids::{Namespace, NodeId, RegionId, Tenant};
 
 const ATOLL_SESSION: &str = "atoll-session";
@@ -91,10 +91,10 @@ pub(crate) struct NodeScrub {
     pub(crate) is_hurried: bool,
     /// Number of digest leaves repaired.
     pub(crate) repaired: u64,
-    pub(crate) damaged: Vec<DamagedPartition>,
-    pub(crate) unread: Vec<UnreadPartition>,
+    pub(crate) corrupt: Vec<CorruptPartition>,
+    pub(crate) unread: Vec<UnreadablePartition>,
     /// Partitions whose rows differ between regions, with no majority.
-    pub(crate) undecided: Vec<DamagedPartition>,
+    pub(crate) undecided: Vec<CorruptPartition>,
     /// Partitions in which the node's rows differ from the leader's.
     pub(crate) differing_from_leader: Vec<usize>,
     /// Partitions that could not be compared, keyed by the node that holds the other replica.
@@ -104,13 +104,13 @@ pub(crate) struct NodeScrub {
 
 /// A partition with corrupt or divergent rows in a [`NodeScrub`].
 #[derive(Debug, Clone, Deserialize)]
-pub(crate) struct DamagedPartition {
+pub(crate) struct CorruptPartition {
     pub(crate) partition: usize,
 }
 
 /// A partition that could not be read, in a [`NodeScrub`].
 #[derive(Debug, Clone, Deserialize)]
-pub(crate) struct UnreadPartition {
+pub(crate) struct UnreadablePartition {
     pub(crate) partition: usize,
     pub(crate) error: String,
 }
@@ -262,7 +262,7 @@ pub(crate) struct ConflictsPage {
     pub(crate) next: Option<String>,
 }
 
-impl KnowsRegions for Said<NodeStatus> {
+impl RegionInfo for WithRawJson<NodeStatus> {
     fn region(&self) -> Option<&str> {
         Some(&self.1.region)
     }
@@ -272,7 +272,7 @@ impl KnowsRegions for Said<NodeStatus> {
     }
 }
 
-impl KnowsRegions for Said<NodeScrub> {
+impl RegionInfo for WithRawJson<NodeScrub> {
     fn region(&self) -> Option<&str> {
         Some(&self.1.region)
     }
@@ -283,7 +283,7 @@ impl KnowsRegions for Said<NodeScrub> {
     }
 }
 
-impl KnowsRegions for (Option<String>, RegionDigest) {
+impl RegionInfo for (Option<String>, RegionDigest) {
     fn region(&self) -> Option<&str> {
         self.0.as_deref()
     }
@@ -295,27 +295,33 @@ impl KnowsRegions for (Option<String>, RegionDigest) {
 
 impl Client {
     /// Queries a health probe. Returns whether it passed, along with the response.
-    pub(crate) async fn health(&self, probe: Probe) -> Result<(bool, Said<Health>), ClientError> {
-        let what = || format!("check whether the node is {}", probe.name());
+    pub(crate) async fn health(&self, probe: Probe) -> Result<(bool, WithRawJson<Health>), ClientError> {
+        let operation = || format!("check whether the node is {}", probe.name());
         let path = RequestPath::new("/health").segment(probe.name())?;
-        let answer = self.exchange(Request::new(Method::GET, path), &what).await?;
-        Ok((answer.status.is_success(), self.parse_said(&answer.body, &what)?))
+        let response = self.exchange(Request::new(Method::GET, path), &operation).await?;
+        Ok((
+            response.status.is_success(),
+            self.parse_with_raw(&response.body, &operation)?,
+        ))
     }
 
-    pub(crate) async fn configuration(&self) -> Result<Said<NodeConfiguration>, ClientError> {
+    pub(crate) async fn configuration(&self) -> Result<WithRawJson<NodeConfiguration>, ClientError> {
         let path = RequestPath::new("/v1/cluster/config");
-        self.ask(Method::GET, path, "get the configuration").await
+        self.request_json(Method::GET, path, "get the configuration")
+            .await
     }
 
     /// Makes the node reload its configuration file.
-    pub(crate) async fn reload_configuration(&self) -> Result<Said<NodeConfiguration>, ClientError> {
+    pub(crate) async fn reload_configuration(&self) -> Result<WithRawJson<NodeConfiguration>, ClientError> {
         let path = RequestPath::new("/v1/cluster/config/reload");
-        self.ask(Method::POST, path, "reload the configuration").await
+        self.request_json(Method::POST, path, "reload the configuration")
+            .await
     }
 
-    pub(crate) async fn nodes(&self) -> Result<Said<RegionNodes>, ClientError> {
+    pub(crate) async fn nodes(&self) -> Result<WithRawJson<RegionNodes>, ClientError> {
         let path = RequestPath::new("/v1/cluster/nodes");
-        self.ask(Method::GET, path, "list the nodes of the region").await
+        self.request_json(Method::GET, path, "list the nodes of the region")
+            .await
     }
 
     /// Changes a node's membership. `action` is `add`, `drain` or `remove`.
@@ -323,33 +329,37 @@ impl Client {
         &self,
         node: NodeId,
         action: &str,
-        fewer_copies: bool,
+        allow_fewer_replicas: bool,
     ) -> Result<(), ClientError> {
         let path = RequestPath::new("/v1/cluster/nodes")
             .segment(node.as_str())?
             .segment(action)?
-            .query_optional("fewer_copies", fewer_copies.then_some("true"));
-        let what = || format!("{action} node {node}");
-        self.send(Request::new(Method::POST, path), &what).await?;
+            .query_optional("fewer_replicas", allow_fewer_replicas.then_some("true"));
+        let operation = || format!("{action} node {node}");
+        self.send(Request::new(Method::POST, path), &operation).await?;
         Ok(())
     }
 
     /// Returns the status of the connected node, or of a node in `region`.
-    pub(crate) async fn status(&self, region: Option<&str>) -> Result<Said<NodeStatus>, ClientError> {
+    pub(crate) async fn status(&self, region: Option<&str>) -> Result<WithRawJson<NodeStatus>, ClientError> {
         let path = RequestPath::new("/v1/cluster/status").query_optional("region", region);
-        self.ask(Method::GET, path, "get the status").await
+        self.request_json(Method::GET, path, "get the status").await
     }
 
     /// Returns the node's scrub progress.
-    pub(crate) async fn scrub(&self) -> Result<Said<NodeScrub>, ClientError> {
+    pub(crate) async fn scrub(&self) -> Result<WithRawJson<NodeScrub>, ClientError> {
         let path = RequestPath::new("/v1/cluster/scrub");
-        self.ask(Method::GET, path, "get the scrub progress").await
+        self.request_json(Method::GET, path, "get the scrub progress")
+            .await
     }
 
     /// Starts a scrub immediately. `trusted` is the authoritative region if regions disagree.
-    pub(crate) async fn begin_scrub(&self, trusted: Option<&str>) -> Result<Said<NodeScrub>, ClientError> {
+    pub(crate) async fn start_scrub(
+        &self,
+        trusted: Option<&str>,
+    ) -> Result<WithRawJson<NodeScrub>, ClientError> {
         let path = RequestPath::new("/v1/cluster/scrub").query_optional("trust", trusted);
-        self.ask(Method::POST, path, "start a scrub").await
+        self.request_json(Method::POST, path, "start a scrub").await
     }
 
     /// Returns the responding region's name, if reported, and its digest. `region` defaults to the
@@ -358,10 +368,13 @@ impl Client {
         &self,
         region: Option<&str>,
     ) -> Result<(Option<String>, RegionDigest), ClientError> {
-        let what = || "get the digest".to_owned();
+        let operation = || "get the digest".to_owned();
         let path = RequestPath::new("/v1/cluster/digest").query_optional("region", region);
-        let answer = self.send(Request::new(Method::GET, path), &what).await?;
-        Ok((answer.header("atoll-region"), self.parse(&answer.body, &what)?))
+        let response = self.send(Request::new(Method::GET, path), &operation).await?;
+        Ok((
+            response.header("atoll-region"),
+            self.parse(&response.body, &operation)?,
+        ))
     }
 
     /// Pauses or resumes the link to `region`. `action` is `pause` or `resume`.
@@ -369,30 +382,37 @@ impl Client {
         let path = RequestPath::new("/v1/cluster/links")
             .segment(region.as_str())?
             .segment(action)?;
-        let what = || format!("{action} the link to {region}");
-        self.send(Request::new(Method::POST, path), &what).await?;
+        let operation = || format!("{action} the link to {region}");
+        self.send(Request::new(Method::POST, path), &operation).await?;
         Ok(())
     }
 
     /// Lists access keys. A region that has not caught up with `session` reports itself as
     /// unconfirmed.
-    pub(crate) async fn access_keys(&self, session: Option<&str>) -> Result<Said<AccessKeys>, ClientError> {
+    pub(crate) async fn access_keys(
+        &self,
+        session: Option<&str>,
+    ) -> Result<WithRawJson<AccessKeys>, ClientError> {
         let mut request = Request::new(Method::GET, RequestPath::new("/v1/cluster/keys"));
         insert_header(
             &mut request.headers,
             HeaderName::from_static(ATOLL_SESSION),
             session,
         )?;
-        let what = || "list the keys".to_owned();
-        let answer = self.send(request, &what).await?;
-        self.parse_said(&answer.body, &what)
+        let operation = || "list the keys".to_owned();
+        let response = self.send(request, &operation).await?;
+        self.parse_with_raw(&response.body, &operation)
     }
 
-    async fn change_access_key(&self, request: Request, what: &str) -> Result<Said<ChangedKey>, ClientError> {
-        let what = || what.to_owned();
-        let answer = self.send(request, &what).await?;
-        let (raw, changed): Said<ChangedKey> = self.parse_said(&answer.body, &what)?;
-        let session = answer.header(ATOLL_SESSION);
+    async fn change_access_key(
+        &self,
+        request: Request,
+        operation: &str,
+    ) -> Result<WithRawJson<ChangedKey>, ClientError> {
+        let operation = || operation.to_owned();
+        let response = self.send(request, &operation).await?;
+        let (raw, changed): WithRawJson<ChangedKey> = self.parse_with_raw(&response.body, &operation)?;
+        let session = response.header(ATOLL_SESSION);
         Ok((raw, ChangedKey { session, ..changed }))
     }
 
@@ -406,7 +426,7 @@ impl Client {
         namespaces: &[Namespace],
         limit: KeyLimit,
         policy: Option<&RawValue>,
-    ) -> Result<Said<ChangedKey>, ClientError> {
+    ) -> Result<WithRawJson<ChangedKey>, ClientError> {
         let namespaces: Vec<&str> = namespaces.iter().map(Namespace::as_str).collect();
         let namespaces = Some(namespaces.join(",")).filter(|names| !names.is_empty());
         let path = RequestPath::new("/v1/cluster/keys")
@@ -414,7 +434,7 @@ impl Client {
             .query("role", role)
             .query_optional("tenant", tenant.as_ref().map(Tenant::as_str))
             .query_optional("namespaces", namespaces.as_deref());
-        self.give_policy(limit.apply(path), policy, "create an access key")
+        self.send_policy(limit.apply(path), policy, "create an access key")
             .await
     }
 
@@ -423,22 +443,22 @@ impl Client {
         &self,
         id: &str,
         policy: Option<&RawValue>,
-    ) -> Result<Said<ChangedKey>, ClientError> {
+    ) -> Result<WithRawJson<ChangedKey>, ClientError> {
         let path = RequestPath::new("/v1/cluster/keys")
             .segment(id)?
             .segment("policy")?;
-        self.give_policy(path, policy, "change the policy of the key")
+        self.send_policy(path, policy, "change the policy of the key")
             .await
     }
 
-    async fn give_policy(
+    async fn send_policy(
         &self,
         path: RequestPath,
         policy: Option<&RawValue>,
-        what: &str,
-    ) -> Result<Said<ChangedKey>, ClientError> {
+        operation: &str,
+    ) -> Result<WithRawJson<ChangedKey>, ClientError> {
         let request = Request::json(Method::POST, path, &KeyPolicy { policy });
-        self.change_access_key(request, what).await
+        self.change_access_key(request, operation).await
     }
 
     /// Sets or clears the rate limit of an access key.
@@ -446,7 +466,7 @@ impl Client {
         &self,
         id: &str,
         limit: KeyLimit,
-    ) -> Result<Said<ChangedKey>, ClientError> {
+    ) -> Result<WithRawJson<ChangedKey>, ClientError> {
         let path = RequestPath::new("/v1/cluster/keys")
             .segment(id)?
             .segment("limit")?;
@@ -460,7 +480,7 @@ impl Client {
         &self,
         id: &str,
         overlap_seconds: u64,
-    ) -> Result<Said<ChangedKey>, ClientError> {
+    ) -> Result<WithRawJson<ChangedKey>, ClientError> {
         let path = RequestPath::new("/v1/cluster/keys")
             .segment(id)?
             .segment("rotate")?
@@ -469,7 +489,7 @@ impl Client {
         self.change_access_key(request, "rotate the key").await
     }
 
-    pub(crate) async fn revoke_access_key(&self, id: &str) -> Result<Said<ChangedKey>, ClientError> {
+    pub(crate) async fn revoke_access_key(&self, id: &str) -> Result<WithRawJson<ChangedKey>, ClientError> {
         let path = RequestPath::new("/v1/cluster/keys")
             .segment(id)?
             .segment("revoke")?;
@@ -480,8 +500,10 @@ impl Client {
     /// Returns the last published audit log line of each node.
     pub(crate) async fn audit_heads(&self) -> Result<Vec<String>, ClientError> {
         let path = RequestPath::new("/v1/cluster/audit");
-        let (_, told): Said<AuditHeads> = self.ask(Method::GET, path, "get the audit log heads").await?;
-        Ok(told.heads)
+        let (_, response): WithRawJson<AuditHeads> = self
+            .request_json(Method::GET, path, "get the audit log heads")
+            .await?;
+        Ok(response.heads)
     }
 
     pub(crate) async fn conflicts_page(

@@ -9,7 +9,7 @@ use serde_json::value::RawValue;
 use serde_json::{Map, Value};
 
 use super::types::{
-    KeysPage, NamespaceUse, Namespaces, PageQuery, PutOptions, Receipt, RecordName, RegisterAnswer,
+    KeysPage, NamespaceUse, Namespaces, PageQuery, PutOptions, Receipt, RecordName, RegisterResponse,
     RegisterValue, collection,
 };
 use super::{Client, ClientError, Request, RequestPath, absent_as_none, insert_header};
@@ -24,7 +24,7 @@ impl Client {
         value: Bytes,
         options: &PutOptions<'_>,
     ) -> Result<Receipt, ClientError> {
-        let what = || record.describe("put", RecordKind::Registers);
+        let operation = || record.describe("put", RecordKind::Registers);
         let ttl = options.ttl_seconds.map(|seconds| seconds.to_string());
         let path = record
             .path(RecordKind::Registers)?
@@ -37,26 +37,28 @@ impl Client {
             options.context,
         )?;
         request.body = value;
-        Ok(Receipt::from(&self.send(request, &what).await?))
+        Ok(Receipt::from(&self.send(request, &operation).await?))
     }
 
     /// Reads a register. Returns `None` if it does not exist.
     pub(crate) async fn register_get(
         &self,
         record: RecordName<'_>,
-    ) -> Result<Option<RegisterAnswer>, ClientError> {
-        let what = || record.describe("get", RecordKind::Registers);
+    ) -> Result<Option<RegisterResponse>, ClientError> {
+        let operation = || record.describe("get", RecordKind::Registers);
         let request = Request::new(Method::GET, record.path(RecordKind::Registers)?);
-        let Some(answer) = absent_as_none(self.send(request, &what).await)? else {
+        let Some(response) = absent_as_none(self.send(request, &operation).await)? else {
             return Ok(None);
         };
-        if answer.status == StatusCode::MULTIPLE_CHOICES {
-            return Ok(Some(RegisterAnswer::Siblings(self.parse(&answer.body, &what)?)));
+        if response.status == StatusCode::MULTIPLE_CHOICES {
+            return Ok(Some(RegisterResponse::Siblings(
+                self.parse(&response.body, &operation)?,
+            )));
         }
-        Ok(Some(RegisterAnswer::Value(RegisterValue {
-            content_type: answer.header("content-type"),
-            receipt: Receipt::from(&answer),
-            bytes: answer.body,
+        Ok(Some(RegisterResponse::Value(RegisterValue {
+            content_type: response.header("content-type"),
+            receipt: Receipt::from(&response),
+            bytes: response.body,
         })))
     }
 
@@ -82,12 +84,12 @@ impl Client {
         record: RecordName<'_>,
         part: Option<&SubKey>,
     ) -> Result<Option<T>, ClientError> {
-        let what = || record.describe(action, kind);
+        let operation = || record.describe(action, kind);
         let mut path = record.path(kind)?;
         if let Some(part) = part {
             path = path.segment(part.as_str())?;
         }
-        absent_as_none(self.send_json(Request::new(Method::GET, path), &what).await)
+        absent_as_none(self.send_json(Request::new(Method::GET, path), &operation).await)
     }
 
     /// Fetches one page of members or fields.
@@ -98,9 +100,9 @@ impl Client {
         record: RecordName<'_>,
         query: &PageQuery<'_>,
     ) -> Result<T, ClientError> {
-        let what = || record.describe(action, kind);
+        let operation = || record.describe(action, kind);
         let path = query.apply(record.path(kind)?);
-        self.send_json(Request::new(Method::GET, path), &what).await
+        self.send_json(Request::new(Method::GET, path), &operation).await
     }
 
     /// Posts a JSON update to a record and returns the parsed response.
@@ -112,11 +114,11 @@ impl Client {
         change: &impl Serialize,
         idempotency_key: Option<&str>,
     ) -> Result<T, ClientError> {
-        let what = || record.describe(action, kind);
+        let operation = || record.describe(action, kind);
         let mut request = Request::json(Method::POST, record.path(kind)?, change);
         let name = HeaderName::from_static("idempotency-key");
         insert_header(&mut request.headers, name, idempotency_key)?;
-        self.send_json(request, &what).await
+        self.send_json(request, &operation).await
     }
 
     /// Replaces a record with `json`, or deletes it if `json` is `None`.
@@ -127,13 +129,13 @@ impl Client {
         record: RecordName<'_>,
         json: Option<&Value>,
     ) -> Result<Receipt, ClientError> {
-        let what = || record.describe(action, kind);
+        let operation = || record.describe(action, kind);
         let path = record.path(kind)?;
         let request = match json {
             Some(json) => Request::json(Method::PUT, path, json),
             None => Request::new(Method::DELETE, path),
         };
-        Ok(Receipt::from(&self.send(request, &what).await?))
+        Ok(Receipt::from(&self.send(request, &operation).await?))
     }
 
     /// Sends a JSON batch and returns the raw response.
@@ -190,8 +192,8 @@ impl Client {
         Ok(self.list_namespaces("get the node's S3 endpoint").await?.s3)
     }
 
-    async fn list_namespaces(&self, what: &str) -> Result<Namespaces, ClientError> {
+    async fn list_namespaces(&self, operation: &str) -> Result<Namespaces, ClientError> {
         let request = Request::new(Method::GET, RequestPath::new("/v1/data"));
-        self.send_json(request, &|| what.to_owned()).await
+        self.send_json(request, &|| operation.to_owned()).await
     }
 }

@@ -7,7 +7,7 @@ use std::time::Duration;
 use crate::cli::client::path::DotSegment;
 use crate::cli::client::problem::Problem;
 
-/// A failed request to a node. `what` describes the operation as a verb phrase, such as
+/// A failed request to a node. `operation` describes the operation as a verb phrase, such as
 /// `put register "vim" of packages`.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum ClientError {
@@ -20,29 +20,29 @@ pub(crate) enum ClientError {
     #[error("cannot trust {endpoint}: {reason}")]
     Untrusted { endpoint: String, reason: String },
     /// The connection was lost. The outcome of the request is unknown.
-    #[error("cannot {what}: the connection to {endpoint} was lost: {reason}")]
-    Lost {
-        what: String,
+    #[error("cannot {operation}: the connection to {endpoint} was lost: {reason}")]
+    ConnectionLost {
+        operation: String,
         endpoint: String,
         reason: String,
     },
     /// The request timed out. Its outcome is unknown.
-    #[error("cannot {what}: no response from {endpoint} within {:.1} s", timeout.as_secs_f64())]
+    #[error("cannot {operation}: no response from {endpoint} within {:.1} s", timeout.as_secs_f64())]
     TimedOut {
-        what: String,
+        operation: String,
         endpoint: String,
         timeout: Duration,
     },
-    #[error("cannot {what}: {problem}")]
-    Refused {
-        what: String,
+    #[error("cannot {operation}: {problem}")]
+    Rejected {
+        operation: String,
         problem: Problem,
         retry_after: Option<Duration>,
     },
     /// The response does not conform to the HTTP API.
-    #[error("cannot {what}: unexpected response from {endpoint}: {detail}")]
-    Contract {
-        what: String,
+    #[error("cannot {operation}: unexpected response from {endpoint}: {detail}")]
+    InvalidResponse {
+        operation: String,
         endpoint: String,
         detail: String,
     },
@@ -56,15 +56,15 @@ impl ClientError {
     /// Returns advice for the user, unless the message already includes it.
     pub(crate) fn hint(&self) -> Option<String> {
         match self {
-            Self::Refused { problem, .. } => problem.hint(),
+            Self::Rejected { problem, .. } => problem.hint(),
             Self::TimedOut { .. } => {
                 Some("see `atoll status`; give the node more time with --timeout-ms".to_owned())
             }
-            Self::Contract { .. } => Some(
+            Self::InvalidResponse { .. } => Some(
                 "is it an Atoll node of a compatible version? check --endpoint and `atoll --version`"
                     .to_owned(),
             ),
-            Self::Lost { .. } => {
+            Self::ConnectionLost { .. } => {
                 Some("if this was a write, its outcome is unknown; read it back before retrying".to_owned())
             }
             Self::Unreachable { .. } | Self::Untrusted { .. } | Self::Path(_) | Self::Setup(_) => None,
@@ -74,22 +74,22 @@ impl ClientError {
     /// Returns whether an idempotent request may succeed if retried.
     pub(crate) fn is_temporary(&self) -> bool {
         match self {
-            Self::Unreachable { .. } | Self::Lost { .. } | Self::TimedOut { .. } => true,
-            Self::Refused { problem, .. } => problem.is_temporary(),
-            Self::Untrusted { .. } | Self::Contract { .. } | Self::Path(_) | Self::Setup(_) => false,
+            Self::Unreachable { .. } | Self::ConnectionLost { .. } | Self::TimedOut { .. } => true,
+            Self::Rejected { problem, .. } => problem.is_temporary(),
+            Self::Untrusted { .. } | Self::InvalidResponse { .. } | Self::Path(_) | Self::Setup(_) => false,
         }
     }
 
     /// Returns whether the node responded with 429 and a `Retry-After` header.
-    pub(crate) fn is_too_fast(&self) -> bool {
-        matches!(self, Self::Refused { problem, retry_after: Some(_), .. } if problem.status == 429)
+    pub(crate) fn is_rate_limited(&self) -> bool {
+        matches!(self, Self::Rejected { problem, retry_after: Some(_), .. } if problem.status == 429)
     }
 
     /// Returns whether the request may have taken effect despite the error.
     pub(crate) fn may_have_run(&self) -> bool {
         match self {
-            Self::Lost { .. } | Self::TimedOut { .. } | Self::Contract { .. } => true,
-            Self::Refused { problem, .. } => problem.may_have_run(),
+            Self::ConnectionLost { .. } | Self::TimedOut { .. } | Self::InvalidResponse { .. } => true,
+            Self::Rejected { problem, .. } => problem.may_have_run(),
             // Nothing was sent.
             Self::Unreachable { .. } | Self::Untrusted { .. } | Self::Path(_) | Self::Setup(_) => false,
         }
@@ -97,25 +97,25 @@ impl ClientError {
 
     pub(crate) fn retry_after(&self) -> Option<Duration> {
         match self {
-            Self::Refused { retry_after, .. } => *retry_after,
+            Self::Rejected { retry_after, .. } => *retry_after,
             _ => None,
         }
     }
 
     /// Returns whether the node reported that the resource does not exist.
     pub(crate) fn is_not_found(&self) -> bool {
-        matches!(self, Self::Refused { problem, .. } if problem.is_not_found())
+        matches!(self, Self::Rejected { problem, .. } if problem.is_not_found())
     }
 
     /// Returns a short reason for use in tables, without the operation or advice.
     pub(crate) fn reason(&self) -> String {
         match self {
-            Self::Unreachable { reason, .. } | Self::Untrusted { reason, .. } | Self::Lost { reason, .. } => {
-                reason.clone()
-            }
+            Self::Unreachable { reason, .. }
+            | Self::Untrusted { reason, .. }
+            | Self::ConnectionLost { reason, .. } => reason.clone(),
             Self::TimedOut { timeout, .. } => format!("no response within {:.1} s", timeout.as_secs_f64()),
-            Self::Refused { problem, .. } => problem.to_string(),
-            Self::Contract { detail, .. } => detail.clone(),
+            Self::Rejected { problem, .. } => problem.to_string(),
+            Self::InvalidResponse { detail, .. } => detail.clone(),
             Self::Path(_) | Self::Setup(_) => self.to_string(),
         }
     }

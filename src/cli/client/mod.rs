@@ -55,7 +55,7 @@ struct Request {
     headers: HeaderMap,
     body: Bytes,
     /// Progress counter for the request and response body bytes transferred.
-    passed: Option<Arc<AtomicU64>>,
+    transferred: Option<Arc<AtomicU64>>,
     /// Overrides the client's timeout.
     timeout: Option<Duration>,
 }
@@ -67,7 +67,7 @@ impl Request {
             path,
             headers: HeaderMap::new(),
             body: Bytes::new(),
-            passed: None,
+            transferred: None,
             timeout: None,
         }
     }
@@ -85,13 +85,13 @@ impl Request {
     }
 }
 
-struct Answer {
+struct BufferedResponse {
     status: StatusCode,
     headers: HeaderMap,
     body: Bytes,
 }
 
-impl Answer {
+impl BufferedResponse {
     /// Returns a header as text, or `None` if it is missing or not ASCII.
     fn header(&self, name: &str) -> Option<String> {
         Some(self.headers.get(name)?.to_str().ok()?.to_owned())
@@ -99,10 +99,10 @@ impl Answer {
 }
 
 /// A response as untyped JSON, for `--json`, along with its parsed form.
-pub(crate) type Said<T> = (serde_json::Value, T);
+pub(crate) type WithRawJson<T> = (serde_json::Value, T);
 
 /// Lazily describes an operation for error messages.
-type What<'a> = &'a (dyn Fn() -> String + Sync);
+type DescribeOperation<'a> = &'a (dyn Fn() -> String + Sync);
 
 impl Client {
     /// Creates a client for one node. Connects on first use.
@@ -152,52 +152,60 @@ impl Client {
             .await
         {
             Ok(_) => Ok(()),
-            Err(ClientError::Refused { problem, .. }) if problem.code != "invalid_request" => Ok(()),
+            Err(ClientError::Rejected { problem, .. }) if problem.code != "invalid_request" => Ok(()),
             Err(error) => Err(error),
         }
     }
 
     /// Sends a request and returns the response regardless of its status.
-    async fn exchange(&self, request: Request, what: What<'_>) -> Result<Answer, ClientError> {
+    async fn exchange(
+        &self,
+        request: Request,
+        operation: DescribeOperation<'_>,
+    ) -> Result<BufferedResponse, ClientError> {
         let url = format!("{}{}", self.base, request.path);
         let parsed = url.parse::<Uri>();
         let parsed = parsed.map_err(|error| ClientError::Setup(format!("{url}: {error}")))?;
-        let (passed, timeout) = (request.passed, request.timeout.unwrap_or(self.timeout));
-        let mut sent = hyper::Request::new(Outgoing::new(request.body, passed.clone()));
-        *sent.method_mut() = request.method;
-        *sent.uri_mut() = parsed;
-        *sent.headers_mut() = self.headers.clone();
-        sent.headers_mut().extend(request.headers);
-        let exchanging = async {
-            let answered = self.http.request(sent).await;
-            let response = answered.map_err(|error| self.transport_error(&error, what))?;
+        let (transferred, timeout) = (request.transferred, request.timeout.unwrap_or(self.timeout));
+        let mut http_request = hyper::Request::new(Outgoing::new(request.body, transferred.clone()));
+        *http_request.method_mut() = request.method;
+        *http_request.uri_mut() = parsed;
+        *http_request.headers_mut() = self.headers.clone();
+        http_request.headers_mut().extend(request.headers);
+        let round_trip = async {
+            let result = self.http.request(http_request).await;
+            let response = result.map_err(|error| self.transport_error(&error, operation))?;
             let (head, body) = response.into_parts();
-            Ok::<_, ClientError>(Answer {
+            Ok::<_, ClientError>(BufferedResponse {
                 status: head.status,
                 headers: head.headers,
-                body: self.read_body(body, passed.as_deref(), what).await?,
+                body: self.read_body(body, transferred.as_deref(), operation).await?,
             })
         };
         let timed_out = || ClientError::TimedOut {
-            what: what(),
+            operation: operation(),
             endpoint: self.base.to_string(),
             timeout,
         };
-        let exchanged = tokio::time::timeout(timeout, exchanging).await;
-        exchanged.unwrap_or_else(|_| Err(timed_out()))
+        let outcome = tokio::time::timeout(timeout, round_trip).await;
+        outcome.unwrap_or_else(|_| Err(timed_out()))
     }
 
-    /// Sends a request; an error status becomes [`ClientError::Refused`].
-    async fn send(&self, request: Request, what: What<'_>) -> Result<Answer, ClientError> {
-        let answer = self.exchange(request, what).await?;
+    /// Sends a request; an error status becomes [`ClientError::Rejected`].
+    async fn send(
+        &self,
+        request: Request,
+        operation: DescribeOperation<'_>,
+    ) -> Result<BufferedResponse, ClientError> {
+        let response = self.exchange(request, operation).await?;
         // 300 carries the siblings of a register and is not an error.
-        if answer.status.is_success() || answer.status == StatusCode::MULTIPLE_CHOICES {
-            return Ok(answer);
+        if response.status.is_success() || response.status == StatusCode::MULTIPLE_CHOICES {
+            return Ok(response);
         }
-        Err(ClientError::Refused {
-            what: what(),
-            problem: Problem::parse(answer.status.as_u16(), &answer.body),
-            retry_after: retry_after(&answer.headers),
+        Err(ClientError::Rejected {
+            operation: operation(),
+            problem: Problem::parse(response.status.as_u16(), &response.body),
+            retry_after: retry_after(&response.headers),
         })
     }
 
@@ -205,81 +213,93 @@ impl Client {
     async fn send_json<T: DeserializeOwned>(
         &self,
         request: Request,
-        what: What<'_>,
+        operation: DescribeOperation<'_>,
     ) -> Result<T, ClientError> {
-        let answer = self.send(request, what).await?;
-        self.parse(&answer.body, what)
+        let response = self.send(request, operation).await?;
+        self.parse(&response.body, operation)
     }
 
     /// Sends a request without a body and returns the JSON response in both untyped and parsed
     /// form.
-    async fn ask<T: DeserializeOwned>(
+    async fn request_json<T: DeserializeOwned>(
         &self,
         method: Method,
         path: RequestPath,
-        what: &str,
-    ) -> Result<Said<T>, ClientError> {
-        let what = || what.to_owned();
-        let answer = self.send(Request::new(method, path), &what).await?;
-        self.parse_said(&answer.body, &what)
+        operation: &str,
+    ) -> Result<WithRawJson<T>, ClientError> {
+        let operation = || operation.to_owned();
+        let response = self.send(Request::new(method, path), &operation).await?;
+        self.parse_with_raw(&response.body, &operation)
     }
 
-    fn parse_said<T: DeserializeOwned>(&self, body: &[u8], what: What<'_>) -> Result<Said<T>, ClientError> {
-        Ok((self.parse(body, what)?, self.parse(body, what)?))
+    fn parse_with_raw<T: DeserializeOwned>(
+        &self,
+        body: &[u8],
+        operation: DescribeOperation<'_>,
+    ) -> Result<WithRawJson<T>, ClientError> {
+        Ok((self.parse(body, operation)?, self.parse(body, operation)?))
     }
 
-    fn parse<T: DeserializeOwned>(&self, body: &[u8], what: What<'_>) -> Result<T, ClientError> {
-        serde_json::from_slice(body).map_err(|error| self.contract_error(error.to_string(), what))
+    fn parse<T: DeserializeOwned>(
+        &self,
+        body: &[u8],
+        operation: DescribeOperation<'_>,
+    ) -> Result<T, ClientError> {
+        serde_json::from_slice(body).map_err(|error| self.invalid_response(error.to_string(), operation))
     }
 
     async fn read_body(
         &self,
         mut body: Incoming,
-        passed: Option<&AtomicU64>,
-        what: What<'_>,
+        transferred: Option<&AtomicU64>,
+        operation: DescribeOperation<'_>,
     ) -> Result<Bytes, ClientError> {
-        let mut read = BytesMut::new();
+        let mut buffer = BytesMut::new();
         while let Some(frame) = body.frame().await {
-            let frame = frame.map_err(|error| self.transport_error(&error, what))?;
+            let frame = frame.map_err(|error| self.transport_error(&error, operation))?;
             let chunk = frame.into_data().unwrap_or_default();
-            if read.len() + chunk.len() > limits::ANSWER_BYTES_MAX {
-                let detail = format!("the body is larger than {} bytes", limits::ANSWER_BYTES_MAX);
-                return Err(self.contract_error(detail, what));
+            if buffer.len() + chunk.len() > limits::RESPONSE_BYTES_MAX {
+                let detail = format!("the body is larger than {} bytes", limits::RESPONSE_BYTES_MAX);
+                return Err(self.invalid_response(detail, operation));
             }
-            if let Some(passed) = passed {
-                passed.fetch_add(chunk.len() as u64, Ordering::Relaxed);
+            if let Some(transferred) = transferred {
+                transferred.fetch_add(chunk.len() as u64, Ordering::Relaxed);
             }
-            read.extend_from_slice(&chunk);
+            buffer.extend_from_slice(&chunk);
         }
-        Ok(read.freeze())
+        Ok(buffer.freeze())
     }
 
-    fn contract_error(&self, detail: String, what: What<'_>) -> ClientError {
-        ClientError::Contract {
-            what: what(),
+    fn invalid_response(&self, detail: String, operation: DescribeOperation<'_>) -> ClientError {
+        ClientError::InvalidResponse {
+            operation: operation(),
             endpoint: self.base.to_string(),
             detail,
         }
     }
 
-    fn transport_error(&self, error: &(dyn Error + 'static), what: What<'_>) -> ClientError {
+    fn transport_error(
+        &self,
+        error: &(dyn Error + 'static),
+        operation: DescribeOperation<'_>,
+    ) -> ClientError {
         let (endpoint, reason) = (self.base.to_string(), root_reason(error));
-        let no_connection = error
+        let connect_error = error
             .source()
             .and_then(|source| source.downcast_ref::<ConnectError>());
-        match no_connection {
-            None => ClientError::Lost {
-                what: what(),
+        match connect_error {
+            None => ClientError::ConnectionLost {
+                operation: operation(),
                 endpoint,
                 reason,
             },
             Some(ConnectError::TimedOut(_) | ConnectError::Unreachable(_)) => {
                 ClientError::Unreachable { endpoint, reason }
             }
-            Some(ConnectError::NoTls | ConnectError::Authority | ConnectError::Handshake(_)) => {
+            Some(ConnectError::NoTls | ConnectError::CaUsedAsLeaf | ConnectError::Handshake(_)) => {
                 ClientError::Untrusted { endpoint, reason }
             }
-            Some(ConnectError::UnknownAuthority) => ClientError::Untrusted {
+            Some(ConnectError::UnknownCa) => ClientError::Untrusted {
                 endpoint,
                 reason: format!("{reason}; specify the CA certificate with --ca FILE or ATOLL_CA"),
             },

@@ -11,17 +11,20 @@ use hyper::body::{Body, Frame, SizeHint};
 
 /// Frame size. Small enough for smooth progress on a slow connection, and large enough to amortize
 /// the per-frame overhead.
-const PIECE_BYTES: usize = 64 * 1024;
+const FRAME_BYTES: usize = 64 * 1024;
 
 #[derive(Debug)]
 pub(super) struct Outgoing {
-    rest: Bytes,
-    passed: Option<Arc<AtomicU64>>,
+    remaining: Bytes,
+    transferred: Option<Arc<AtomicU64>>,
 }
 
 impl Outgoing {
-    pub(super) fn new(body: Bytes, passed: Option<Arc<AtomicU64>>) -> Self {
-        Self { rest: body, passed }
+    pub(super) fn new(body: Bytes, transferred: Option<Arc<AtomicU64>>) -> Self {
+        Self {
+            remaining: body,
+            transferred,
+        }
     }
 }
 
@@ -33,25 +36,25 @@ impl Body for Outgoing {
         mut self: Pin<&mut Self>,
         _: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, Infallible>>> {
-        if self.rest.is_empty() {
+        if self.remaining.is_empty() {
             return Poll::Ready(None);
         }
-        let size = match &self.passed {
-            Some(passed) => {
-                let size = self.rest.len().min(PIECE_BYTES);
-                passed.fetch_add(size as u64, Ordering::Relaxed);
+        let size = match &self.transferred {
+            Some(transferred) => {
+                let size = self.remaining.len().min(FRAME_BYTES);
+                transferred.fetch_add(size as u64, Ordering::Relaxed);
                 size
             }
-            None => self.rest.len(),
+            None => self.remaining.len(),
         };
-        Poll::Ready(Some(Ok(Frame::data(self.rest.split_to(size)))))
+        Poll::Ready(Some(Ok(Frame::data(self.remaining.split_to(size)))))
     }
 
     fn is_end_stream(&self) -> bool {
-        self.rest.is_empty()
+        self.remaining.is_empty()
     }
 
     fn size_hint(&self) -> SizeHint {
-        SizeHint::with_exact(self.rest.len() as u64)
+        SizeHint::with_exact(self.remaining.len() as u64)
     }
 }

@@ -44,7 +44,7 @@ impl RequestPath {
 
     /// Creates the S3 path of an object. An empty `key` addresses the bucket, and an empty `bucket`
     /// as well addresses the service root.
-    pub(super) fn of_object(bucket: &str, key: &str) -> Self {
+    pub(super) fn for_object(bucket: &str, key: &str) -> Self {
         let mut text = format!("/{}", utf8_percent_encode(bucket, RESERVED));
         if !key.is_empty() {
             text.push('/');
@@ -102,7 +102,7 @@ mod tests {
     }
 
     #[test]
-    fn every_key_survives_the_path() {
+    fn keys_round_trip_through_path_encoding() {
         let every_ascii: String = (0..=127u8).map(char::from).collect();
         for key in [
             "vim",
@@ -127,7 +127,7 @@ mod tests {
     }
 
     #[test]
-    fn the_url_parser_changes_no_encoded_segment() {
+    fn url_parser_preserves_encoded_segments() {
         for key in ["a/../b", "...", "..a", "\t\n", "a\\b", "%2e%2e"] {
             let path = RequestPath::new("/v1").segment(key).unwrap().to_string();
             let url = reqwest::Url::parse(&format!("http://127.0.0.1:1{path}")).unwrap();
@@ -136,7 +136,7 @@ mod tests {
     }
 
     #[test]
-    fn dot_segments_are_refused_since_urls_resolve_them() {
+    fn dot_segments_are_rejected() {
         let resolved = reqwest::Url::parse("http://127.0.0.1:1/v1/sets/key/%2e%2E").unwrap();
         assert_eq!(
             resolved.path(),
@@ -149,13 +149,13 @@ mod tests {
     }
 
     #[test]
-    fn keys_of_objects_keep_their_slashes() {
+    fn object_keys_preserve_slashes() {
         for (bucket, key, path) in [
             ("", "", "/"),
             ("photos", "", "/photos"),
             ("photos", "a//b c+%/../é", "/photos/a//b%20c%2B%25/../%C3%A9"),
         ] {
-            assert_eq!(RequestPath::of_object(bucket, key).to_string(), path);
+            assert_eq!(RequestPath::for_object(bucket, key).to_string(), path);
         }
     }
 

@@ -8,7 +8,7 @@ use serde_json::Value;
 use crate::cli::text;
 
 /// Maximum number of characters to display from a response that is not a problem document.
-const FOREIGN_CHARS_MAX: usize = 200;
+const EXCERPT_CHARS_MAX: usize = 200;
 
 /// An error response from a node.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -63,7 +63,7 @@ impl Problem {
             Err(_) => Self {
                 status,
                 code: String::new(),
-                detail: foreign(body),
+                detail: excerpt(body),
                 committed: Committed::No,
             },
         }
@@ -130,11 +130,11 @@ impl fmt::Display for Problem {
 }
 
 /// Returns an escaped excerpt of a body that is not a problem document.
-fn foreign(body: &[u8]) -> String {
+fn excerpt(body: &[u8]) -> String {
     let start: String = String::from_utf8_lossy(body)
         .trim()
         .chars()
-        .take(FOREIGN_CHARS_MAX)
+        .take(EXCERPT_CHARS_MAX)
         .collect();
     if start.is_empty() {
         String::new()
@@ -161,7 +161,7 @@ mod tests {
     }
 
     #[test]
-    fn a_timeout_says_whether_the_write_is_safe() {
+    fn timeout_reports_whether_write_committed() {
         let parse = |committed: &str| {
             Problem::parse(
                 504,
@@ -186,13 +186,13 @@ mod tests {
     }
 
     #[test]
-    fn a_refusal_is_explained_by_the_node_alone() {
+    fn conflict_has_no_client_hint() {
         let body = br#"{"code":"conflict","detail":"the counter's total would pass 2^64; start another"}"#;
         assert_eq!(Problem::parse(409, body).hint(), None);
     }
 
     #[test]
-    fn other_servers_are_recognised() {
+    fn non_atoll_responses_are_recognized() {
         let problem = Problem::parse(404, b"<html>\x1b[31mnginx</html>");
         assert!(!problem.is_not_found());
         assert_eq!(

@@ -4,7 +4,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 
-use super::{Answer, ClientError, RequestPath};
+use super::{BufferedResponse, ClientError, RequestPath};
 use crate::cli::records::RecordKind;
 use crate::cli::text;
 use crate::model::ids::{Key, Namespace};
@@ -57,13 +57,13 @@ pub(crate) struct Receipt {
     pub(crate) leader: Option<String>,
 }
 
-impl From<&Answer> for Receipt {
-    fn from(answer: &Answer) -> Self {
+impl From<&BufferedResponse> for Receipt {
+    fn from(response: &BufferedResponse) -> Self {
         Self {
-            version: answer.header("atoll-version"),
-            session: answer.header("atoll-session"),
-            context: answer.header("atoll-context"),
-            leader: answer.header("atoll-leader"),
+            version: response.header("atoll-version"),
+            session: response.header("atoll-session"),
+            context: response.header("atoll-context"),
+            leader: response.header("atoll-leader"),
         }
     }
 }
@@ -79,7 +79,7 @@ pub(crate) struct RegisterValue {
 
 /// The result of reading a register.
 #[derive(Debug)]
-pub(crate) enum RegisterAnswer {
+pub(crate) enum RegisterResponse {
     /// One version.
     Value(RegisterValue),
     /// Several concurrent versions, as the node's JSON.

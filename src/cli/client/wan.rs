@@ -21,13 +21,13 @@ impl Client {
         &self,
         from: RegionId,
         to: RegionId,
-        is_both: bool,
+        both_directions: bool,
         change: &impl Serialize,
     ) -> Result<Vec<LinkDocument>, ClientError> {
         let path = RequestPath::new("/links")
             .segment(from.as_str())?
             .segment(to.as_str())?
-            .query_optional("both", is_both.then_some("true"));
+            .query_optional("both", both_directions.then_some("true"));
         let request = Request::json(Method::PUT, path, change);
         self.send_json(request, &|| format!("change the link from {from} to {to}"))
             .await

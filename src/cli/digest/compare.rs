@@ -76,9 +76,9 @@ fn is_diverged(digests: &[&RegionDigest], partition: usize) -> bool {
             digest.partitions.get(partition)?.clone(),
         ))
     };
-    let mut data_of_vector = BTreeMap::new();
+    let mut data_by_vector = BTreeMap::new();
     digests.iter().filter_map(view).any(|(vector, data)| {
-        data_of_vector
+        data_by_vector
             .insert(vector, data.clone())
             .is_some_and(|other| other != data)
     })
@@ -109,7 +109,7 @@ mod tests {
     }
 
     #[test]
-    fn lag_is_told_from_divergence_by_the_vectors() {
+    fn version_vectors_distinguish_lag_from_divergence() {
         let comparison = compare_all(
             &[
                 digest("r1", &[("a", 1), ("b", 5), ("c", 7)]),
@@ -124,7 +124,7 @@ mod tests {
     }
 
     #[test]
-    fn equality_needs_two_regions_and_all_answers() {
+    fn equality_requires_two_regions_and_all_responses() {
         let one = digest("r", &[("a", 1)]);
         assert_eq!(
             compare_all(&[one.clone(), one.clone()], 0).verdict,
@@ -139,7 +139,7 @@ mod tests {
     }
 
     #[test]
-    fn roots_count_even_if_the_partitions_are_not_listed() {
+    fn roots_are_compared_without_partition_digests() {
         assert_eq!(
             compare_all(&[digest("r1", &[]), digest("r2", &[])], 0).verdict,
             Verdict::Different
@@ -147,7 +147,7 @@ mod tests {
     }
 
     #[test]
-    fn regions_with_other_partition_counts_are_not_of_one_cluster() {
+    fn partition_count_mismatch_is_detected() {
         let comparison = compare_all(
             &[digest("r1", &[("a", 1)]), digest("r2", &[("a", 1), ("b", 1)])],
             0,

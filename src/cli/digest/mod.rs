@@ -14,7 +14,7 @@ use crate::cli::client::cluster::RegionDigest;
 use crate::cli::client_command::Context;
 use crate::cli::endpoints::SurveyArgs;
 use crate::cli::error::{CliError, Outcome};
-use crate::cli::survey::{self, Answered};
+use crate::cli::survey::{self, SurveyResult};
 use crate::cli::text;
 use compare::{Comparison, Verdict, compare};
 
@@ -57,8 +57,8 @@ pub(crate) async fn run(args: DigestArgs, context: &mut Context) -> Result<Outco
         .wait
         .map(|seconds| tokio::time::Instant::now() + Duration::from_secs(seconds));
     let (survey, comparison) = loop {
-        let ask = async |client: &Client, region: Option<&str>| client.digest(region).await;
-        let survey = Survey::of(survey::ask_all(&nodes, ask).await);
+        let fetch = async |client: &Client, region: Option<&str>| client.digest(region).await;
+        let survey = Survey::from_responses(survey::query_all(&nodes, fetch).await);
         let comparison = compare(&survey.digests, survey.missing.len());
         let may_wait = deadline.is_some_and(|deadline| tokio::time::Instant::now() < deadline);
         if comparison.verdict == Verdict::Equal || !may_wait {
@@ -73,12 +73,12 @@ pub(crate) async fn run(args: DigestArgs, context: &mut Context) -> Result<Outco
 
 impl Survey {
     /// Groups responses by region. A region counts as missing only if none of its nodes responded.
-    fn of(answers: Vec<Answered<(Option<String>, RegionDigest)>>) -> Self {
+    fn from_responses(responses: Vec<SurveyResult<(Option<String>, RegionDigest)>>) -> Self {
         let mut survey = Self::default();
-        for Answered { endpoint, result, .. } in answers {
+        for SurveyResult { endpoint, result, .. } in responses {
             match result {
-                Ok((said, digest)) => {
-                    let region = said.unwrap_or_else(|| endpoint.name());
+                Ok((reported_region, digest)) => {
+                    let region = reported_region.unwrap_or_else(|| endpoint.name());
                     survey.digests.entry(region).or_insert(digest);
                 }
                 Err(error) => {
@@ -163,39 +163,39 @@ mod tests {
 
     /// Returns the text and JSON output for the given root hashes. `None` is a node that did not
     /// respond.
-    fn say(answers: &[(&str, Option<&str>)]) -> (Vec<String>, Value) {
-        let answer = |(region, root): &(&str, Option<&str>)| {
+    fn render(responses: &[(&str, Option<&str>)]) -> (Vec<String>, Value) {
+        let response = |(region, root): &(&str, Option<&str>)| {
             let digest = |root: &str| {
                 let digest = json!({ "root": root, "partitions": ["00", root], "vector": [{}, { "us": 1 }] });
                 serde_json::from_value(digest).unwrap()
             };
-            let refused = || ClientError::Setup("simulated failure".to_owned());
-            Answered {
+            let failure = || ClientError::Setup("simulated failure".to_owned());
+            SurveyResult {
                 endpoint: Endpoint {
                     region: Some((*region).to_owned()),
                     url: BaseUrl::default_node(),
                 },
-                is_passed_on: false,
-                result: root.map(|root| (None, digest(root))).ok_or_else(refused),
+                is_forwarded: false,
+                result: root.map(|root| (None, digest(root))).ok_or_else(failure),
             }
         };
-        let survey = Survey::of(answers.iter().map(answer).collect());
+        let survey = Survey::from_responses(responses.iter().map(response).collect());
         let comparison = compare(&survey.digests, survey.missing.len());
         (describe(&survey, &comparison), as_json(&survey, &comparison))
     }
 
     #[test]
-    fn one_node_answers_for_its_region_and_what_was_not_compared_is_not_called_equal() {
+    fn equality_requires_one_response_from_every_region() {
         let root = "0123456789abcdef";
         let equal = [("us", None), ("us", Some(root)), ("eu-west", Some(root))];
-        let (lines, json) = say(&equal);
+        let (lines, json) = render(&equal);
         assert_eq!(lines, ["eu-west  0123456789ab", "us       0123456789ab", "equal"]);
         assert_eq!(json["equal"], true);
-        let (lines, json) = say(&[equal.as_slice(), &[("ap", None)]].concat());
+        let (lines, json) = render(&[equal.as_slice(), &[("ap", None)]].concat());
         assert!(lines[2].starts_with("ap       unreachable: "), "{lines:?}");
         assert_eq!(lines[3], "unknown: the regions that responded are equal");
         assert_eq!(json["equal"], Value::Null);
-        let (lines, _) = say(&[equal.as_slice(), &[("ap", Some("bb"))]].concat());
+        let (lines, _) = render(&[equal.as_slice(), &[("ap", Some("bb"))]].concat());
         assert_eq!(lines[3], "NOT equal");
         assert!(lines[4].ends_with("different data: 1"), "{lines:?}");
     }

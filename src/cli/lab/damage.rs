@@ -51,17 +51,17 @@ impl DamageArgs {
     fn damage(&self) -> Result<(), Box<dyn Error>> {
         permissions::create_private_files();
         permissions::check_owner(&self.data)?;
-        let no_folder = || {
+        let not_a_data_dir = || {
             format!(
                 "{} is not a data directory: specify the data directory of a stopped node",
                 self.data.display()
             )
         };
         if !self.data.join("db").is_dir() {
-            return Err(no_folder().into());
+            return Err(not_a_data_dir().into());
         }
         let (store, _) = RocksStore::open(&self.data, RocksConfig::default())?;
-        let identity = read(&store, &self.data)?.ok_or_else(no_folder)?;
+        let identity = read(&store, &self.data)?.ok_or_else(not_a_data_dir)?;
         for key in &self.keys {
             let partition = partition_of(&self.namespace, key, identity.partitions);
             let set = self.flip(&store, partition, key)?;
@@ -80,19 +80,19 @@ impl DamageArgs {
         };
         let record = RecordId::new(self.namespace.clone(), RecordType::Register, key.clone());
         let key = RowKey::encode(partition, &record.row());
-        let right = store.get(Family::Rows, &key)?.ok_or_else(missing)?;
-        let at = place_of_value(&right).ok_or_else(missing)?;
-        let mut wrong = right.to_vec();
-        wrong[at] ^= b'a' ^ b'A';
+        let original = store.get(Family::Rows, &key)?.ok_or_else(missing)?;
+        let offset = value_offset(&original).ok_or_else(missing)?;
+        let mut corrupted = original.to_vec();
+        corrupted[offset] ^= b'a' ^ b'A';
         let mut set = WriteSet::new();
-        set.put(Family::Rows, &key, &wrong);
+        set.put(Family::Rows, &key, &corrupted);
         if self.with_digest {
             let hasher = RowHasher::default();
             let leaf = hasher.leaf(&key);
             let leaf = DigestKey { partition, leaf }.encode();
             let sum = decode_sum(&store.get(Family::Meta, &leaf)?.ok_or_else(missing)?)?;
-            let sum = sum.0.wrapping_sub(hasher.row(&key, &right).0);
-            let sum = DigestSum(sum.wrapping_add(hasher.row(&key, &wrong).0));
+            let sum = sum.0.wrapping_sub(hasher.row(&key, &original).0);
+            let sum = DigestSum(sum.wrapping_add(hasher.row(&key, &corrupted).0));
             set.put(Family::Meta, &leaf, &encode_sum(sum));
         }
         Ok(set)
@@ -101,7 +101,7 @@ impl DamageArgs {
 
 /// Returns the offset of the newest value in an encoded register row, or `None` if the value is
 /// deleted or empty.
-fn place_of_value(row: &[u8]) -> Option<usize> {
+fn value_offset(row: &[u8]) -> Option<usize> {
     let Ok(Row::Register(register)) = decode_row(RecordType::Register, row) else {
         return None;
     };

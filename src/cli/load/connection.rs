@@ -10,7 +10,7 @@ use tokio::sync::{OwnedSemaphorePermit, mpsc};
 use super::engine::Shared;
 use super::nodes::Nodes;
 use super::record::Record;
-use super::tally::StopReason;
+use super::stats::StopReason;
 use crate::cli::backoff;
 use crate::cli::client::ClientError;
 use crate::cli::client::types::{PutOptions, RecordName};
@@ -30,14 +30,18 @@ pub(crate) struct Job {
 pub(crate) struct Connection {
     nodes: Arc<Nodes>,
     /// Index of this connection's default node in `nodes`.
-    own: usize,
+    node_index: usize,
     shared: Arc<Shared>,
 }
 
 impl Connection {
     /// Creates the worker without connecting.
-    pub(crate) fn new(nodes: Arc<Nodes>, own: usize, shared: Arc<Shared>) -> Self {
-        Self { nodes, own, shared }
+    pub(crate) fn new(nodes: Arc<Nodes>, node_index: usize, shared: Arc<Shared>) -> Self {
+        Self {
+            nodes,
+            node_index,
+            shared,
+        }
     }
 
     /// Processes jobs until the queue is closed. After the load is stopped, remaining jobs are
@@ -45,33 +49,33 @@ impl Connection {
     pub(crate) async fn run(self, mut jobs: mpsc::Receiver<Job>) {
         let shared = &self.shared;
         while let Some(job) = jobs.recv().await {
-            let begin = Instant::now();
+            let started = Instant::now();
             match self.put_with_retries(&job.record).await {
                 Some(Ok(())) => {
-                    let mut tally = shared.tally.lock();
-                    tally.record_loaded(begin.elapsed(), job.record.value.len());
+                    let mut stats = shared.stats.lock();
+                    stats.record_loaded(started.elapsed(), job.record.value.len());
                 }
                 Some(Err(error)) => {
                     if matches!(error, ClientError::Unreachable { .. }) {
                         let _ = shared.stop.set(StopReason::NodeUnreachable);
                     }
-                    shared.refuse(job.line, &error, |counts| counts.failed += 1);
+                    shared.record_error(job.line, &error, |counts| counts.failed += 1);
                 }
-                None => shared.tally.lock().counts.unconfirmed += 1,
+                None => shared.stats.lock().counts.unconfirmed += 1,
             }
         }
     }
 
     /// Writes a record with retries. Returns `None` if the load is stopped first.
     async fn put_with_retries(&self, record: &Record) -> Option<Result<(), ClientError>> {
-        let (shared, mut failures, mut refusals) = (&self.shared, 0, 0);
+        let (shared, mut failures, mut rate_limited) = (&self.shared, 0, 0);
         while !shared.stop.initialized() {
             let result = self.put_unless_stopped(record).await?;
             let delay = match &result {
                 // Rate limiting is not a failure: the load runs at the access key's rate limit,
                 // which all connections share.
-                Err(error) if error.is_too_fast() && refusals < limits::RETRIES_MAX => {
-                    refusals += 1;
+                Err(error) if error.is_rate_limited() && rate_limited < limits::RETRIES_MAX => {
+                    rate_limited += 1;
                     backoff::delay(0, error.retry_after(), backoff::jitter())
                 }
                 Err(error) if error.is_temporary() && failures < shared.plan.retries_max => {
@@ -80,7 +84,7 @@ impl Connection {
                 }
                 _ => return Some(result),
             };
-            shared.tally.lock().counts.retries += 1;
+            shared.stats.lock().counts.retries += 1;
             // An error only means that the delay has elapsed.
             let _ = tokio::time::timeout(delay, shared.stop.wait()).await;
         }
@@ -112,14 +116,14 @@ impl Connection {
             ttl_seconds: plan.ttl_seconds,
             context: None,
         };
-        let client = self.nodes.client(self.own, name);
+        let client = self.nodes.client(self.node_index, name);
         let written = client.register_put(name, record.value.clone(), &options).await;
         let leader = written
             .as_ref()
             .ok()
             .and_then(|receipt| receipt.leader.as_deref());
         // A failure clears the cached leader until another node reports it again.
-        self.nodes.told(name, leader);
+        self.nodes.update_leader(name, leader);
         written.map(drop)
     }
 }

@@ -15,8 +15,8 @@ pub(super) struct CsvReader {
     /// Completed fields of the current record. `field` holds the field being read.
     fields: Vec<Vec<u8>>,
     field: Vec<u8>,
-    bytes_held: usize,
-    is_begun: bool,
+    buffered_bytes: usize,
+    has_read_record: bool,
 }
 
 impl CsvReader {
@@ -35,8 +35,8 @@ impl CsvReader {
                 .build(),
             fields: Vec::new(),
             field: Vec::new(),
-            bytes_held: 0,
-            is_begun: false,
+            buffered_bytes: 0,
+            has_read_record: false,
         }
     }
 
@@ -44,25 +44,25 @@ impl CsvReader {
     /// `key,value` header row.
     pub(super) fn read(&mut self, mut line: Vec<u8>) -> Option<Result<[Vec<u8>; 2], RecordError>> {
         line.push(b'\n');
-        self.bytes_held += line.len();
+        self.buffered_bytes += line.len();
         // `>`: a record may be exactly as long as the maximum line length.
-        if self.bytes_held > limits::LINE_BYTES_MAX {
+        if self.buffered_bytes > limits::LINE_BYTES_MAX {
             *self = Self::new(b"");
             return Some(Err(RecordError::QuoteNotClosed));
         }
         let mut rest = line.as_slice();
         let mut part = [0; 4096];
         while !rest.is_empty() {
-            let (result, taken, written) = self.core.read_field(rest, &mut part);
-            rest = &rest[taken..];
+            let (result, consumed, written) = self.core.read_field(rest, &mut part);
+            rest = &rest[consumed..];
             self.field.extend_from_slice(&part[..written]);
             let ReadFieldResult::Field { record_end } = result else {
                 continue;
             };
             self.fields.push(std::mem::take(&mut self.field));
             if record_end {
-                self.bytes_held = 0;
-                let is_first = !std::mem::replace(&mut self.is_begun, true);
+                self.buffered_bytes = 0;
+                let is_first = !std::mem::replace(&mut self.has_read_record, true);
                 let fields = std::mem::take(&mut self.fields);
                 return match <[Vec<u8>; 2]>::try_from(fields) {
                     Ok([key, value])
@@ -80,7 +80,7 @@ impl CsvReader {
         None
     }
 
-    pub(super) fn is_amid(&self) -> bool {
-        self.bytes_held > 0
+    pub(super) fn has_partial_record(&self) -> bool {
+        self.buffered_bytes > 0
     }
 }

@@ -21,7 +21,7 @@ use super::connection::{Connection, Job};
 use super::nodes::Nodes;
 use super::progress::Progress;
 use super::record::{Format, Record, RecordError, RecordReader};
-use super::tally::{Counts, StopReason, Summary, Tally};
+use super::stats::{Counts, LoadStats, StopReason, Summary};
 use crate::cli::limits;
 use crate::cli::lines::{Line, LineReader};
 use crate::model::ids::Namespace;
@@ -45,7 +45,7 @@ pub(crate) struct Plan {
 /// State shared by all connections of a load.
 pub(crate) struct Shared {
     pub(crate) plan: Plan,
-    pub(crate) tally: Mutex<Tally>,
+    pub(crate) stats: Mutex<LoadStats>,
     pub(crate) progress: Progress,
     /// Set to stop the load early. Only the first reason is kept, because later ones follow from
     /// it.
@@ -56,7 +56,7 @@ impl Shared {
     pub(crate) fn new(plan: Plan, input_size_bytes: Option<u64>) -> Arc<Self> {
         Arc::new(Self {
             plan,
-            tally: Mutex::new(Tally::new()),
+            stats: Mutex::new(LoadStats::new()),
             progress: Progress::new(input_size_bytes),
             stop: SetOnce::new(),
         })
@@ -64,11 +64,11 @@ impl Shared {
 
     /// Counts and reports a line that failed to load. Stops the load if the error limit is
     /// exceeded.
-    pub(crate) fn refuse(&self, line: u64, error: &dyn Error, count: impl FnOnce(&mut Counts)) {
+    pub(crate) fn record_error(&self, line: u64, error: &dyn Error, count: impl FnOnce(&mut Counts)) {
         let errors = {
-            let mut tally = self.tally.lock();
-            count(&mut tally.counts);
-            tally.counts.errors()
+            let mut stats = self.stats.lock();
+            count(&mut stats.counts);
+            stats.counts.errors()
         };
         self.progress.error(&format!("line {line}: {error}"));
         if errors > self.plan.errors_max {
@@ -80,25 +80,25 @@ impl Shared {
 /// Loads `input` until it is exhausted or the load is stopped. Connections are spread across the
 /// nodes.
 pub(crate) async fn load(input: impl AsyncBufRead + Unpin, nodes: Nodes, shared: &Arc<Shared>) -> Summary {
-    let begin = Instant::now();
+    let started = Instant::now();
     tokio::select! {
         () = feed(input, Arc::new(nodes), shared) => {}
-        () = shared.progress.follow(&shared.tally) => {}
+        () = shared.progress.report_periodically(&shared.stats) => {}
     }
     shared.progress.finish();
     let stopped = shared.stop.get().copied();
-    shared.tally.lock().summarise(begin.elapsed(), stopped)
+    shared.stats.lock().summarize(started.elapsed(), stopped)
 }
 
 async fn feed(input: impl AsyncBufRead + Unpin, nodes: Arc<Nodes>, shared: &Arc<Shared>) {
     let mut connections = JoinSet::new();
     let mut queues = Vec::new();
-    for own in (0..nodes.len())
+    for node_index in (0..nodes.len())
         .cycle()
         .take(usize::from(shared.plan.connections))
     {
         let (sender, receiver) = mpsc::channel(limits::QUEUED_RECORDS_MAX);
-        connections.spawn(Connection::new(Arc::clone(&nodes), own, Arc::clone(shared)).run(receiver));
+        connections.spawn(Connection::new(Arc::clone(&nodes), node_index, Arc::clone(shared)).run(receiver));
         queues.push(sender);
     }
     let mut feeder = Feeder {
@@ -131,12 +131,12 @@ impl<R: AsyncBufRead + Unpin> Feeder<'_, R> {
                 _ = self.shared.stop.wait() => return,
                 line = self.lines.next() => line,
             };
-            self.shared.tally.lock().input_bytes = self.lines.bytes_read();
+            self.shared.stats.lock().input_bytes = self.lines.bytes_read();
             match line {
-                Ok(Some(line)) => self.take(line).await,
+                Ok(Some(line)) => self.process_line(line).await,
                 Ok(None) => {
                     if let Some(error) = self.records.finish() {
-                        self.refuse(self.lines.lines_read(), &error);
+                        self.record_error(self.lines.lines_read(), &error);
                     }
                     return;
                 }
@@ -151,17 +151,18 @@ impl<R: AsyncBufRead + Unpin> Feeder<'_, R> {
         }
     }
 
-    async fn take(&mut self, line: Line) {
+    async fn process_line(&mut self, line: Line) {
         let number = line.number;
         match self.records.read(line.bytes) {
             Some(Ok(record)) => self.enqueue(number, record).await,
-            Some(Err(error)) => self.refuse(number, &error),
+            Some(Err(error)) => self.record_error(number, &error),
             None => {}
         }
     }
 
-    fn refuse(&self, line: u64, error: &RecordError) {
-        self.shared.refuse(line, error, |counts| counts.malformed += 1);
+    fn record_error(&self, line: u64, error: &RecordError) {
+        self.shared
+            .record_error(line, error, |counts| counts.malformed += 1);
     }
 
     async fn enqueue(&self, line: u64, record: Record) {
@@ -171,12 +172,12 @@ impl<R: AsyncBufRead + Unpin> Feeder<'_, R> {
         let queue = &self.queues[usize::try_from(queue).expect("a queue index fits in usize")];
         tokio::select! {
             biased;
-            _ = self.shared.stop.wait() => self.shared.tally.lock().counts.unconfirmed += 1,
+            _ = self.shared.stop.wait() => self.shared.stats.lock().counts.unconfirmed += 1,
             memory = self.reserve(&record) => {
                 // Connections receive jobs until their queues close, so this fails only after a
                 // panic.
                 if queue.send(Job { line, record, memory }).await.is_err() {
-                    self.shared.tally.lock().counts.unconfirmed += 1;
+                    self.shared.stats.lock().counts.unconfirmed += 1;
                 }
             }
         }

@@ -14,7 +14,7 @@ use axum::routing::put;
 
 use super::engine::{self, Plan, Shared};
 use super::nodes::Nodes;
-use super::tally::{StopReason, Summary};
+use super::stats::{StopReason, Summary};
 use crate::cli::client::Client;
 use crate::cli::connection::RequestOptions;
 use crate::cli::endpoints::BaseUrl;
@@ -108,7 +108,7 @@ async fn every_record_arrives_although_the_node_is_overloaded_at_times() {
 }
 
 #[tokio::test]
-async fn a_load_goes_as_fast_as_its_key_may_and_no_record_fails_for_that() {
+async fn rate_limiting_does_not_fail_records() {
     let node = Arc::new(Node {
         limited_between: 3,
         ..Node::default()
@@ -125,7 +125,7 @@ async fn a_load_goes_as_fast_as_its_key_may_and_no_record_fails_for_that() {
 }
 
 #[tokio::test]
-async fn the_last_line_of_a_key_stays() {
+async fn last_line_for_a_key_wins() {
     let node = Arc::new(Node {
         overloaded_every: 2,
         ..Node::default()
@@ -174,17 +174,17 @@ async fn a_load_ends_when_its_node_stays_unreachable_after_all_retries() {
 }
 
 #[tokio::test]
-async fn a_stopped_load_counts_what_it_did_not_confirm() {
+async fn interrupted_load_counts_unconfirmed_records() {
     // Retry for longer than the test runs.
-    let patient = Plan {
+    let retry_forever = Plan {
         retries_max: u32::MAX,
         ..plan()
     };
-    let shared = Shared::new(patient, None);
+    let shared = Shared::new(retry_forever, None);
     let client = Client::new(unreachable_url(), &RequestOptions::for_test()).unwrap();
     let (input, stopper) = (b"a\t1\nb\t2\n", Arc::clone(&shared));
     tokio::spawn(async move {
-        while stopper.tally.lock().input_bytes < input.len() as u64 {
+        while stopper.stats.lock().input_bytes < input.len() as u64 {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
         stopper.stop.set(StopReason::Interrupted).unwrap();
@@ -205,20 +205,20 @@ async fn a_stopped_load_counts_what_it_did_not_confirm() {
     assert_eq!((counts.loaded, counts.failed, counts.unconfirmed), (0, 0, 2));
 }
 
-/// Starts one of two fake nodes and counts its writes in `counted`. The second node leads all
+/// Starts one of two fake nodes and counts its writes in `counter`. The second node leads all
 /// partitions.
-async fn start_one_of_two(name: &'static str, counted: &Arc<AtomicU64>) -> Client {
+async fn start_one_of_two(name: &'static str, counter: &Arc<AtomicU64>) -> Client {
     let status = axum::Json(serde_json::json!({
         "region": "us-east", "node": name, "version": "1", "state": "healthy", "partitions": 4
     }));
-    let put_one = |State(counted): State<Arc<AtomicU64>>| async move {
-        counted.fetch_add(1, Ordering::Relaxed);
+    let put_one = |State(counter): State<Arc<AtomicU64>>| async move {
+        counter.fetch_add(1, Ordering::Relaxed);
         (StatusCode::NO_CONTENT, [("atoll-leader", "us-east-2")])
     };
     let router = Router::new()
         .route("/v1/cluster/status", axum::routing::get(async move || status))
         .route("/v1/data/{namespace}/registers/{key}", put(put_one))
-        .with_state(Arc::clone(counted));
+        .with_state(Arc::clone(counter));
     let url = fake_node::start(router).await;
     Client::new(url, &RequestOptions::for_test()).unwrap()
 }
@@ -230,7 +230,7 @@ async fn records_go_to_the_node_that_leads_their_partition_once_it_is_known() {
         start_one_of_two("us-east-1", &first).await,
         start_one_of_two("us-east-2", &second).await,
     ];
-    let nodes = Nodes::meet(clients).await.unwrap();
+    let nodes = Nodes::connect(clients).await.unwrap();
     let input: String = (0..500).map(|n| format!("key/{n}\tvalue\n")).collect();
     let summary = engine::load(input.as_bytes(), nodes, &Shared::new(plan(), None)).await;
     assert_eq!(summary.counts.loaded, 500);

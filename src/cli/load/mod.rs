@@ -8,7 +8,7 @@ mod load_test;
 mod nodes;
 mod progress;
 pub(crate) mod record;
-mod tally;
+mod stats;
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -17,7 +17,7 @@ use clap::Args;
 use tokio::fs::File;
 use tokio::io::{AsyncBufRead, BufReader};
 
-use crate::cli::args::note_terminal;
+use crate::cli::args::hint_if_terminal;
 use crate::cli::client::Client;
 use crate::cli::client_command::Context;
 use crate::cli::error::{CliError, Outcome};
@@ -26,7 +26,7 @@ use crate::model::ids::Namespace;
 use engine::{Plan, Shared};
 use nodes::Nodes;
 use record::Format;
-use tally::StopReason;
+use stats::StopReason;
 
 /// Read buffer size, large enough to need only a few system calls per MiB.
 const READ_BYTES: usize = 256 * 1024;
@@ -83,11 +83,11 @@ pub(crate) async fn run(args: LoadArgs, context: &mut Context) -> Result<Outcome
     let connection = &context.connection;
     let clients = connection.nodes().into_iter();
     let clients = clients.map(|node| Client::new(node, &connection.options));
-    let nodes = Nodes::meet(clients.collect::<Result<_, _>>()?).await?;
+    let nodes = Nodes::connect(clients.collect::<Result<_, _>>()?).await?;
     let (input, size_bytes) = open(&args.file).await?;
     let plan = Plan {
         namespace: args.namespace,
-        format: args.format.or_else(|| format_of_name(&args.file)),
+        format: args.format.or_else(|| format_from_extension(&args.file)),
         content_type: args.content_type,
         ttl_seconds: args.ttl_seconds,
         connections: args.connections,
@@ -116,7 +116,7 @@ async fn stop_on_interrupt(shared: Arc<Shared>) {
 
 async fn open(path: &PathBuf) -> Result<(Box<dyn AsyncBufRead + Unpin>, Option<u64>), CliError> {
     if path.as_os_str() == "-" {
-        note_terminal();
+        hint_if_terminal();
         return Ok((
             Box::new(BufReader::with_capacity(READ_BYTES, tokio::io::stdin())),
             None,
@@ -138,7 +138,7 @@ async fn open(path: &PathBuf) -> Result<(Box<dyn AsyncBufRead + Unpin>, Option<u
     Ok((Box::new(BufReader::with_capacity(READ_BYTES, file)), size_bytes))
 }
 
-fn format_of_name(path: &std::path::Path) -> Option<Format> {
+fn format_from_extension(path: &std::path::Path) -> Option<Format> {
     match path.extension()?.to_str()? {
         "tsv" => Some(Format::Tsv),
         "csv" => Some(Format::Csv),

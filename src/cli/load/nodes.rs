@@ -29,7 +29,7 @@ struct Leaders {
     names: Vec<String>,
     partitions: PartitionCount,
     /// Client index of each partition's leader.
-    places: Vec<AtomicUsize>,
+    leader_indexes: Vec<AtomicUsize>,
 }
 
 impl Nodes {
@@ -44,13 +44,13 @@ impl Nodes {
 
     /// Probes the nodes and sets up leader routing. A wrong address fails here instead of once per
     /// line.
-    pub(crate) async fn meet(clients: Vec<Client>) -> Result<Self, ClientError> {
+    pub(crate) async fn connect(clients: Vec<Client>) -> Result<Self, ClientError> {
         for client in &clients {
             client.probe().await?;
         }
         let mut nodes = Self::new(clients);
         if nodes.clients.len() > 1 {
-            nodes.leaders = Leaders::among(&nodes.clients).await;
+            nodes.leaders = Leaders::discover(&nodes.clients).await;
         }
         Ok(nodes)
     }
@@ -59,18 +59,18 @@ impl Nodes {
         self.clients.len()
     }
 
-    /// Returns the client for the record's leader, or the client at index `own` if the leader is
-    /// unknown.
-    pub(crate) fn client(&self, own: usize, record: RecordName<'_>) -> &Client {
-        let leader = self.leaders.as_ref().and_then(|leaders| leaders.of(record));
-        &self.clients[leader.unwrap_or(own)]
+    /// Returns the client for the record's leader, or the client at index `default_index` if the
+    /// leader is unknown.
+    pub(crate) fn client(&self, default_index: usize, record: RecordName<'_>) -> &Client {
+        let leader = self.leaders.as_ref().and_then(|leaders| leaders.get(record));
+        &self.clients[leader.unwrap_or(default_index)]
     }
 
     /// Caches the leader that a response reported for the record's partition. `None` clears the
     /// entry.
-    pub(crate) fn told(&self, record: RecordName<'_>, leader: Option<&str>) {
+    pub(crate) fn update_leader(&self, record: RecordName<'_>, leader: Option<&str>) {
         if let Some(leaders) = &self.leaders {
-            leaders.told(record, leader);
+            leaders.update(record, leader);
         }
     }
 }
@@ -78,7 +78,7 @@ impl Nodes {
 impl Leaders {
     /// Queries the status of each node. Returns `None` if a status is unavailable or the nodes span
     /// several regions, because each region has its own leaders.
-    async fn among(clients: &[Client]) -> Option<Self> {
+    async fn discover(clients: &[Client]) -> Option<Self> {
         let (mut names, mut regions, mut partitions) = (Vec::new(), Vec::new(), None);
         for client in clients {
             let (_, status) = client.status(None).await.ok()?;
@@ -88,27 +88,27 @@ impl Leaders {
         }
         regions.dedup();
         let partitions = PartitionCount::new(partitions?).ok()?;
-        let places = partitions.ids().map(|_| AtomicUsize::new(UNKNOWN)).collect();
+        let leader_indexes = partitions.ids().map(|_| AtomicUsize::new(UNKNOWN)).collect();
         (regions.len() == 1).then_some(Self {
             names,
             partitions,
-            places,
+            leader_indexes,
         })
     }
 
-    fn place(&self, record: RecordName<'_>) -> &AtomicUsize {
+    fn slot(&self, record: RecordName<'_>) -> &AtomicUsize {
         let partition = partition_of(record.namespace, record.key, self.partitions);
-        &self.places[usize::from(partition.0)]
+        &self.leader_indexes[usize::from(partition.0)]
     }
 
-    fn of(&self, record: RecordName<'_>) -> Option<usize> {
-        let place = self.place(record).load(Ordering::Relaxed);
-        (place != UNKNOWN).then_some(place)
+    fn get(&self, record: RecordName<'_>) -> Option<usize> {
+        let index = self.slot(record).load(Ordering::Relaxed);
+        (index != UNKNOWN).then_some(index)
     }
 
-    fn told(&self, record: RecordName<'_>, leader: Option<&str>) {
-        let place = leader.and_then(|leader| self.names.iter().position(|name| name == leader));
-        self.place(record)
-            .store(place.unwrap_or(UNKNOWN), Ordering::Relaxed);
+    fn update(&self, record: RecordName<'_>, leader: Option<&str>) {
+        let index = leader.and_then(|leader| self.names.iter().position(|name| name == leader));
+        self.slot(record)
+            .store(index.unwrap_or(UNKNOWN), Ordering::Relaxed);
     }
 }

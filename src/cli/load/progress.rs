@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 use parking_lot::Mutex;
 
-use super::tally::{Counts, Tally};
+use super::stats::{Counts, LoadStats};
 use crate::cli::error::note;
 use crate::cli::{limits, text};
 
@@ -53,21 +53,21 @@ impl Progress {
         }
     }
 
-    /// Periodically reports the progress in `tally`. Never returns.
-    pub(crate) async fn follow(&self, tally: &Mutex<Tally>) {
+    /// Periodically reports the progress in `stats`. Never returns.
+    pub(crate) async fn report_periodically(&self, stats: &Mutex<LoadStats>) {
         let interval = if self.bar.is_some() {
             BAR_INTERVAL
         } else {
             LINE_INTERVAL
         };
-        let begun = Instant::now();
+        let started = Instant::now();
         loop {
             tokio::time::sleep(interval).await;
             let (counts, input_bytes) = {
-                let tally = tally.lock();
-                (tally.counts, tally.input_bytes)
+                let stats = stats.lock();
+                (stats.counts, stats.input_bytes)
             };
-            let message = describe(&counts, begun.elapsed());
+            let message = describe(&counts, started.elapsed());
             match (&self.bar, self.input_size_bytes) {
                 (Some(bar), _) => {
                     bar.set_position(input_bytes);

@@ -59,8 +59,8 @@ impl RecordReader {
             self.csv = None;
             return Some(Err(RecordError::LineTooLong));
         };
-        let is_amid = self.csv.as_ref().is_some_and(CsvReader::is_amid);
-        if !is_amid && line.trim_ascii().is_empty() && !line.contains(&b'\t') {
+        let has_partial_record = self.csv.as_ref().is_some_and(CsvReader::has_partial_record);
+        if !has_partial_record && line.trim_ascii().is_empty() && !line.contains(&b'\t') {
             return None;
         }
         let record = match *self.format.get_or_insert_with(|| Format::detect(&line)) {
@@ -72,13 +72,13 @@ impl RecordReader {
                     .and_then(|[key, value]| record(&key, value.into()))
             }
         };
-        Some(record.and_then(Record::checked))
+        Some(record.and_then(Record::validated))
     }
 
     /// Returns an error if the input ended in the middle of a record.
     pub(crate) fn finish(&self) -> Option<RecordError> {
-        let is_amid = self.csv.as_ref().is_some_and(CsvReader::is_amid);
-        is_amid.then_some(RecordError::QuoteNotClosed)
+        let has_partial_record = self.csv.as_ref().is_some_and(CsvReader::has_partial_record);
+        has_partial_record.then_some(RecordError::QuoteNotClosed)
     }
 }
 
@@ -118,7 +118,7 @@ pub(crate) enum RecordError {
 
 impl Record {
     /// Checks that the record can be written.
-    fn checked(self) -> Result<Self, RecordError> {
+    fn validated(self) -> Result<Self, RecordError> {
         if matches!(self.key.as_str(), "." | "..") {
             return Err(RecordError::DotKey(self.key.as_str().to_owned()));
         }
@@ -198,7 +198,7 @@ mod tests {
             .map_err(|error| error.to_string())
     }
 
-    fn good(
+    fn ok_record(
         key: &str,
         value: &[u8],
         content_type: &'static str,
@@ -208,31 +208,34 @@ mod tests {
 
     #[test]
     fn tab_separated_values_are_kept_byte_for_byte() {
-        assert_eq!(parse(b"vim\t2:9.0", Format::Tsv), good("vim", b"2:9.0", TEXT));
-        assert_eq!(parse(b"k\ta\tb", Format::Tsv), good("k", b"a\tb", TEXT));
-        assert_eq!(parse(b"k\t\"a\"", Format::Tsv), good("k", b"\"a\"", TEXT));
-        assert_eq!(parse(b"k\t", Format::Tsv), good("k", b"", TEXT));
-        assert_eq!(parse(b"k\t\xff", Format::Tsv), good("k", b"\xff", BINARY));
+        assert_eq!(
+            parse(b"vim\t2:9.0", Format::Tsv),
+            ok_record("vim", b"2:9.0", TEXT)
+        );
+        assert_eq!(parse(b"k\ta\tb", Format::Tsv), ok_record("k", b"a\tb", TEXT));
+        assert_eq!(parse(b"k\t\"a\"", Format::Tsv), ok_record("k", b"\"a\"", TEXT));
+        assert_eq!(parse(b"k\t", Format::Tsv), ok_record("k", b"", TEXT));
+        assert_eq!(parse(b"k\t\xff", Format::Tsv), ok_record("k", b"\xff", BINARY));
     }
 
     #[test]
-    fn json_texts_become_their_bytes_and_other_json_stays_as_written() {
+    fn json_strings_are_decoded_and_other_values_kept_verbatim() {
         assert_eq!(
             parse(br#"{"key":"a\nb","value":"x\ty"}"#, Format::Ndjson),
-            good("a\nb", b"x\ty", TEXT)
+            ok_record("a\nb", b"x\ty", TEXT)
         );
         assert_eq!(
             parse(br#"{"value": {"n": 1.10}, "key": "k"}"#, Format::Ndjson),
-            good("k", br#"{"n": 1.10}"#, JSON)
+            ok_record("k", br#"{"n": 1.10}"#, JSON)
         );
         assert_eq!(
             parse(b"{\"key\":\"k\",\"value\":null}", Format::Ndjson),
-            good("k", b"null", JSON)
+            ok_record("k", b"null", JSON)
         );
     }
 
     #[test]
-    fn bad_lines_say_what_is_wrong() {
+    fn malformed_lines_have_specific_errors() {
         let long = [b"k\t".as_slice(), &vec![b'x'; limits::VALUE_BYTES_MAX + 1]].concat();
         for (line, format, expected) in [
             (b"no tab here".as_slice(), Format::Tsv, "no tab"),
@@ -260,7 +263,7 @@ mod tests {
     }
 
     #[test]
-    fn the_first_line_tells_the_format() {
+    fn format_is_detected_from_first_line() {
         for line in ["{\"key\": 1}", " { \"key\"", "{}"] {
             assert_eq!(Format::detect(line.as_bytes()), Format::Ndjson, "{line}");
         }
@@ -270,7 +273,7 @@ mod tests {
     }
 
     /// Parses `text` as CSV and returns every record and error.
-    fn table(text: &str) -> Vec<Result<(String, String), String>> {
+    fn parse_csv(text: &str) -> Vec<Result<(String, String), String>> {
         let mut reader = RecordReader::new(Some(Format::Csv));
         let mut records = Vec::new();
         let lines = text.lines().map(|line| Some(line.as_bytes().to_vec()));
@@ -288,7 +291,7 @@ mod tests {
     }
 
     #[test]
-    fn tables_of_spreadsheets_are_read_whatever_separates_the_columns() {
+    fn csv_accepts_comma_semicolon_and_tab() {
         let expected = [
             ("a", "1,5; \t"),
             ("b \"x\"", "one\n\ntwo"),
@@ -297,7 +300,7 @@ mod tests {
         ];
         for separator in [",", ";", "\t"] {
             let text = "key|value\n\"a\"|\"1,5; \t\"\n\n\"b \"\"x\"\"\"|\"one\n\ntwo\"\nc|\nd|\"\"\"\"\n";
-            let records = table(&text.replace('|', separator));
+            let records = parse_csv(&text.replace('|', separator));
             assert_eq!(
                 records,
                 expected.map(|(key, value)| Ok((key.to_owned(), value.to_owned())))
@@ -306,9 +309,9 @@ mod tests {
     }
 
     #[test]
-    fn tables_that_are_none_of_records_say_so() {
+    fn malformed_csv_is_reported() {
         let errors =
-            |text: &str| -> Vec<String> { table(text).into_iter().filter_map(Result::err).collect() };
+            |text: &str| -> Vec<String> { parse_csv(text).into_iter().filter_map(Result::err).collect() };
         assert_eq!(
             errors("a,1\nb,2,3\nc\nd,4"),
             [
@@ -318,6 +321,6 @@ mod tests {
         );
         assert_eq!(errors("a,\"1\nb,2\n"), ["a quoted field is never closed"]);
         // A quote in the middle of a field does not start a quoted section.
-        assert_eq!(table("a,5\" pipe\nb,2").len(), 2);
+        assert_eq!(parse_csv("a,5\" pipe\nb,2").len(), 2);
     }
 }

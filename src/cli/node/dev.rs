@@ -14,19 +14,19 @@ use futures_util::StreamExt as _;
 use futures_util::future::join_all;
 use futures_util::stream::FuturesUnordered;
 
-use crate::auth::{STRANGER_ID, STRANGER_SECRET};
+use crate::auth::{ANONYMOUS_ID, ANONYMOUS_SECRET};
 use crate::cli::error::note;
 use crate::cli::lab::wan::{self, DEFAULT_CONTROL, Relay, RelayOptions};
 use crate::cli::node::signals::Signals;
 use crate::cli::node::telemetry::{TelemetryArgs, Traces};
-use crate::cli::output::tell;
+use crate::cli::output::print_line;
 use crate::config::{ClusterConfig, ConfigError};
 use crate::context::configuration::FixedConfiguration;
 use crate::model::ids::{NodeId, RegionId};
 use crate::model::limits;
 use crate::node::{Node, NodeOptions, StartError, version_of};
 use crate::ports::error_chain;
-use crate::transport::certificates::{CertificateFolder, ensure_dev_certificates};
+use crate::transport::certificates::{CertificateDir, ensure_dev_certificates};
 
 /// Name of the file that marks a directory as managed by `atoll dev`, which allows `--fresh` to
 /// delete it.
@@ -34,7 +34,7 @@ const MARKER: &str = "atoll-dev";
 
 /// After a node fails to start, the time allowed for other nodes to finish starting so that they
 /// can shut down gracefully. Nodes that take longer may be blocked on the failed node.
-const STRAGGLERS_WAIT: Duration = Duration::from_secs(5);
+const STARTUP_GRACE: Duration = Duration::from_secs(5);
 
 /// Arguments of `atoll dev`.
 #[derive(Debug, Args)]
@@ -76,9 +76,9 @@ pub(crate) struct DevArgs {
 }
 
 fn parse_nodes(text: &str) -> Result<usize, String> {
-    let most = limits::DEV_NODES_MAX;
-    let parsed = text.parse().ok().filter(|nodes| (1..=most).contains(nodes));
-    parsed.ok_or_else(|| format!("use a number from 1 to {most}"))
+    let max = limits::DEV_NODES_MAX;
+    let parsed = text.parse().ok().filter(|nodes| (1..=max).contains(nodes));
+    parsed.ok_or_else(|| format!("use a number from 1 to {max}"))
 }
 
 fn parse_offset(text: &str) -> Result<(RegionId, i64), String> {
@@ -100,9 +100,9 @@ enum DevError {
         "{path} was not created by `atoll dev`, so --fresh does not remove it: choose another \
          directory with --data, or remove it yourself"
     )]
-    NotOurs { path: PathBuf },
+    NotDevDir { path: PathBuf },
     #[error("cannot prepare the directory {path}")]
-    Folder { path: PathBuf, source: std::io::Error },
+    PrepareDir { path: PathBuf, source: std::io::Error },
     #[error("node {node} of region {region} did not start")]
     Start {
         node: NodeId,
@@ -120,11 +120,11 @@ impl DevArgs {
 
     async fn dev(self, mut signals: Signals) -> Result<(), Box<dyn Error>> {
         let config = self.load()?;
-        prepare_folder(&self.data, self.fresh)?;
+        prepare_dir(&self.data, self.fresh)?;
         let certificates = self.data.join("certs");
         let nodes = config.nodes().map(|(region, node)| (region.id, node.id));
         ensure_dev_certificates(
-            &CertificateFolder::new(certificates.clone()),
+            &CertificateDir::new(certificates.clone()),
             config.cluster,
             nodes,
             SystemTime::now(),
@@ -142,17 +142,17 @@ impl DevArgs {
         };
         let nodes = tokio::select! {
             started = self.start_all(&config, relay.as_ref(), &certificates, &traces) => started?,
-            () = signals.end() => return Ok(()),
+            () = signals.wait_for_shutdown() => return Ok(()),
         };
-        let mut welcome = welcome(&nodes, &config, &self.data);
+        let mut banner = startup_banner(&nodes, &config, &self.data);
         if let Some(relay) = &relay {
-            welcome.push_str(&relay_text(relay));
+            banner.push_str(&relay_text(relay));
         }
         // Keep the regions running even if stdout is closed.
-        let _ = tell(&welcome);
-        signals.end_of_foreground().await;
+        let _ = print_line(&banner);
+        signals.wait_for_foreground_shutdown().await;
         note("stopping: waiting for in-flight requests (press Ctrl-C again to exit immediately)");
-        signals.or_at_once(stop_all(nodes)).await;
+        signals.finish_or_exit(stop_all(nodes)).await;
         traces.finish().await;
         Ok(())
     }
@@ -175,7 +175,7 @@ impl DevArgs {
         traces: &Traces,
     ) -> Result<Vec<Node>, Box<dyn Error>> {
         let starting = config.nodes().map(|(region, node)| {
-            let own_config = match relay {
+            let node_config = match relay {
                 Some(relay) => relay.configure(config, &region.id),
                 None => Ok(config.clone()),
             };
@@ -191,13 +191,13 @@ impl DevArgs {
                 certificates: certificates.to_owned(),
                 clock_offset_ms: offset.map_or(0, |(_, ms)| *ms),
                 new_incarnation: false,
-                begin_empty: false,
+                start_empty: false,
                 tracing: traces.options(),
                 nodes_in_process: config.nodes().count(),
             };
-            start(own_config, options)
+            start(node_config, options)
         });
-        all_or_none(starting).await
+        join_startups(starting).await
     }
 }
 
@@ -223,7 +223,7 @@ async fn start(
 /// Waits for all nodes to start and returns them in order. If one fails, stops the started nodes
 /// and returns the first error, without waiting indefinitely for nodes that depend on the failed
 /// one.
-async fn all_or_none(
+async fn join_startups(
     starting: impl Iterator<Item = impl Future<Output = Result<Node, Box<dyn Error>>>>,
 ) -> Result<Vec<Node>, Box<dyn Error>> {
     let numbered = starting
@@ -240,7 +240,7 @@ async fn all_or_none(
             Ok(Some((_, Err(error)))) => match &failure {
                 None => {
                     failure = Some(error);
-                    timeout = STRAGGLERS_WAIT;
+                    timeout = STARTUP_GRACE;
                 }
                 // Only the first error is returned, so print the rest.
                 Some(_) => note(&format!("error: {}", error_chain(&*error))),
@@ -263,15 +263,15 @@ async fn stop_all(nodes: Vec<Node>) {
 }
 
 /// Creates the data directory. With `fresh`, first deletes it if it contains the marker file.
-fn prepare_folder(path: &Path, fresh: bool) -> Result<(), DevError> {
-    let failed = |source| DevError::Folder {
+fn prepare_dir(path: &Path, fresh: bool) -> Result<(), DevError> {
+    let failed = |source| DevError::PrepareDir {
         path: path.to_owned(),
         source,
     };
     let marker = path.join(MARKER);
     if fresh && path.exists() {
         if !marker.exists() {
-            return Err(DevError::NotOurs {
+            return Err(DevError::NotDevDir {
                 path: path.to_owned(),
             });
         }
@@ -285,7 +285,7 @@ fn prepare_folder(path: &Path, fresh: bool) -> Result<(), DevError> {
     .map_err(failed)
 }
 
-fn welcome(nodes: &[Node], config: &ClusterConfig, data: &Path) -> String {
+fn startup_banner(nodes: &[Node], config: &ClusterConfig, data: &Path) -> String {
     let regions: Vec<&[Node]> = nodes
         .chunk_by(|one, next| one.region() == next.region())
         .collect();
@@ -307,33 +307,34 @@ fn welcome(nodes: &[Node], config: &ClusterConfig, data: &Path) -> String {
     let (Some(first), Some(last)) = (nodes.first(), nodes.last()) else {
         return text;
     };
-    let (near, far) = (first.url(), last.url());
+    let (write_url, read_url) = (first.url(), last.url());
     text.push_str(&format!(
         "\nWrite in {}, read in {}:\n\n\
-         \x20 curl -X PUT {near}/v1/data/demo/registers/greeting -H 'Content-Type: text/plain' -d 'hello'\n\
-         \x20 curl {far}/v1/data/demo/registers/greeting\n\
-         \x20 curl -X POST {near}/v1/data/demo/counters/visits -d '{{\"add\": 1}}'\n\
-         \x20 curl {far}/v1/data/demo/counters/visits\n\
-         \x20 curl {near}/v1/cluster/status\n",
+         \x20 curl -X PUT {write_url}/v1/data/demo/registers/greeting -H 'Content-Type: text/plain' -d 'hello'\n\
+         \x20 curl {read_url}/v1/data/demo/registers/greeting\n\
+         \x20 curl -X POST {write_url}/v1/data/demo/counters/visits -d '{{\"add\": 1}}'\n\
+         \x20 curl {read_url}/v1/data/demo/counters/visits\n\
+         \x20 curl {write_url}/v1/cluster/status\n",
         first.region(),
         last.region()
     ));
-    if let (Some(near), Some(far)) = (config.s3_url(&first.id()), config.s3_url(&last.id())) {
-        text.push_str(&s3_text(&near, &far));
+    if let (Some(write_url), Some(read_url)) = (config.s3_url(&first.id()), config.s3_url(&last.id())) {
+        text.push_str(&s3_text(&write_url, &read_url));
     }
     text.push_str("\nStop with Ctrl-C. The data persists across restarts.\n");
     text
 }
 
-fn s3_text(near: &str, far: &str) -> String {
+fn s3_text(write_url: &str, read_url: &str) -> String {
     format!(
         "\nStore objects over S3 (clients require credentials even for anonymous \
-         access):\n\n\x20 export AWS_ACCESS_KEY_ID={STRANGER_ID} \
-         AWS_SECRET_ACCESS_KEY={STRANGER_SECRET} AWS_DEFAULT_REGION=us-east-1\n\x20 aws \
-         --endpoint-url {near} s3 mb s3://photos\n\x20 aws --endpoint-url {near} s3 cp \
-         regions.toml s3://photos/\n\x20 aws --endpoint-url {far} s3 ls s3://photos\n\x20 python3 \
-         -c 'import boto3; print(boto3.client(\"s3\", \
-         endpoint_url=\"{far}\").list_buckets()[\"Buckets\"])'\n\x20 atoll object list photos\n"
+         access):\n\n\x20 export AWS_ACCESS_KEY_ID={ANONYMOUS_ID} \
+         AWS_SECRET_ACCESS_KEY={ANONYMOUS_SECRET} AWS_DEFAULT_REGION=us-east-1\n\x20 aws \
+         --endpoint-url {write_url} s3 mb s3://photos\n\x20 aws --endpoint-url {write_url} s3 cp \
+         regions.toml s3://photos/\n\x20 aws --endpoint-url {read_url} s3 ls s3://photos\n\x20 \
+         python3 -c 'import boto3; print(boto3.client(\"s3\", \
+         endpoint_url=\"{read_url}\").list_buckets()[\"Buckets\"])'\n\x20 atoll object list \
+         photos\n"
     )
 }
 
@@ -341,6 +342,6 @@ fn relay_text(relay: &Relay) -> String {
     format!(
         "\nTraffic between regions passes through a relay:\n\n{}\n\n{}\n",
         wan::table_with_addresses(&relay.links()),
-        wan::how_to_change(relay)
+        wan::control_instructions(relay)
     )
 }

@@ -14,7 +14,7 @@ pub(super) use serve::ServeArgs;
 pub(super) use verify::VerifyArgs;
 
 use crate::cli::error::note;
-use crate::node::Logs;
+use crate::node::LogGuard;
 use crate::ports::error_chain;
 use crate::storage::permissions;
 use signals::Signals;
@@ -28,7 +28,7 @@ pub(super) fn fail(error: &dyn Error) -> ExitCode {
 /// Runs a server to completion. Signal handlers are installed before anything else is started, so
 /// that signals during startup are deferred instead of killing the process.
 pub(super) fn run<F: Future<Output = Result<(), Box<dyn Error>>>>(
-    start_logs: impl FnOnce() -> Logs,
+    start_logs: impl FnOnce() -> LogGuard,
     server: impl FnOnce(Signals) -> F,
 ) -> ExitCode {
     let runtime = match tokio::runtime::Builder::new_multi_thread().enable_all().build() {

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use clap::Args;
 use clap::builder::OsStringValueParser;
 
-use crate::cli::node::signals::{Asked, Signals};
+use crate::cli::node::signals::{ServerSignal, Signals};
 use crate::cli::node::telemetry::TelemetryArgs;
 use crate::config::host_port::HostPortError;
 use crate::config::{ClusterConfig, ConfigError, HostPort};
@@ -64,7 +64,7 @@ pub(crate) struct ServeArgs {
     /// reachable yet. If that region does have data, this node reports the data to clients as
     /// nonexistent.
     #[arg(long)]
-    begin_empty: bool,
+    start_empty: bool,
     #[command(flatten)]
     telemetry: TelemetryArgs,
     /// Offset the system clock to simulate clock skew
@@ -99,10 +99,10 @@ impl ServeArgs {
         let load = move || load(&path, &region, &peers);
         let mut config = load()?;
         let traces = self.telemetry.start_traces()?;
-        let beside = self
+        let default_certs_dir = self
             .config
             .parent()
-            .map_or_else(|| PathBuf::from("certs"), |folder| folder.join("certs"));
+            .map_or_else(|| PathBuf::from("certs"), |dir| dir.join("certs"));
         let options = NodeOptions {
             region: self.region,
             node: self.node,
@@ -110,64 +110,68 @@ impl ServeArgs {
             // Treat an empty environment variable as unset.
             certificates: self
                 .certs
-                .filter(|folder| !folder.is_empty())
-                .map_or(beside, PathBuf::from),
+                .filter(|dir| !dir.is_empty())
+                .map_or(default_certs_dir, PathBuf::from),
             clock_offset_ms: self.clock_offset_ms,
             new_incarnation: self.new_incarnation,
-            begin_empty: self.begin_empty,
+            start_empty: self.start_empty,
             tracing: traces.options(),
             nodes_in_process: 1,
         };
-        let own = (self.region, self.node);
-        let file = ConfigFile::new(config.clone(), own, &options.certificates, Box::new(load));
+        let identity = (self.region, self.node);
+        let file = ConfigFile::new(config.clone(), identity, &options.certificates, Box::new(load));
         let starting = Node::start(&config, options, Arc::<ConfigFile>::clone(&file));
         let mut node = tokio::select! {
             started = starting => started?,
-            () = signals.end() => return Ok(()),
+            () = signals.wait_for_shutdown() => return Ok(()),
         };
         tracing::info!(node = %node.id(), region = %node.region(), url = %node.url(), "serving");
         let signal = loop {
             let next = tokio::select! {
                 signal = signals.next() => match signal {
-                    Asked::HangUp => {
-                        node.read_files();
+                    ServerSignal::HangUp => {
+                        node.request_reload();
                         continue;
                     }
                     signal => break signal,
                 },
-                next = file.wanted() => next,
+                next = file.reload_requested() => next,
             };
-            if go_over(&mut node, &file, &config, &next).await? {
+            if reload_or_roll_back(&mut node, &file, &config, &next).await? {
                 config = next;
             }
         };
         tracing::info!(node = %node.id(), "stopping: waiting for in-flight requests");
         let stopping = async {
-            if signal == Asked::Terminate {
+            if signal == ServerSignal::Terminate {
                 node.drain().await;
             }
             node.stop().await;
         };
-        signals.or_at_once(stopping).await;
+        signals.finish_or_exit(stopping).await;
         traces.finish().await;
         Ok(())
     }
 }
 
-fn load(path: &Path, own: &RegionId, peers: &[(RegionId, HostPort)]) -> Result<ClusterConfig, ConfigError> {
+fn load(
+    path: &Path,
+    local_region: &RegionId,
+    peers: &[(RegionId, HostPort)],
+) -> Result<ClusterConfig, ConfigError> {
     let mut config = ClusterConfig::load(path)?;
     for (region, address) in peers {
-        config.dial_at(own, region, address)?;
+        config.override_peer_address(local_region, region, address)?;
     }
     Ok(config)
 }
 
 /// Applies a new configuration, rolling back to the previous one on failure. Returns whether the
 /// new configuration was applied.
-async fn go_over(
+async fn reload_or_roll_back(
     node: &mut Node,
     file: &ConfigFile,
-    before: &ClusterConfig,
+    previous: &ClusterConfig,
     next: &ClusterConfig,
 ) -> Result<bool, StartError> {
     let id = node.id();
@@ -177,10 +181,10 @@ async fn go_over(
         file.record(Ok(()));
         return Ok(true);
     };
-    let why = error_chain(&error);
-    tracing::error!(node = %id, error = why, "cannot apply the new regions.toml or certificates; rolling back to the previous regions.toml");
-    node.reload(before).await?;
-    file.record(Err(why));
+    let reason = error_chain(&error);
+    tracing::error!(node = %id, error = reason, "cannot apply the new regions.toml or certificates; rolling back to the previous regions.toml");
+    node.reload(previous).await?;
+    file.record(Err(reason));
     Ok(false)
 }
 
@@ -189,7 +193,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn peers_are_a_region_and_an_address() {
+    fn peer_parses_region_and_address() {
         let (region, address) = parse_peer("eu-west=[::1]:9001").unwrap();
         assert_eq!((region.as_str(), address.port()), ("eu-west", 9001));
         for bad in [

@@ -11,7 +11,7 @@ use crate::cli::error::note;
 
 /// A signal received by a server.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Asked {
+pub(crate) enum ServerSignal {
     /// SIGINT: an interactive shutdown request.
     Interrupt,
     /// SIGTERM: a shutdown request from a process supervisor.
@@ -40,16 +40,16 @@ impl Signals {
     }
 
     /// Waits for the next signal.
-    pub(crate) async fn next(&mut self) -> Asked {
+    pub(crate) async fn next(&mut self) -> ServerSignal {
         tokio::select! {
-            _ = self.interrupt.recv() => Asked::Interrupt,
-            _ = self.terminate.recv() => Asked::Terminate,
-            _ = self.hang_up.recv() => Asked::HangUp,
+            _ = self.interrupt.recv() => ServerSignal::Interrupt,
+            _ = self.terminate.recv() => ServerSignal::Terminate,
+            _ = self.hang_up.recv() => ServerSignal::HangUp,
         }
     }
 
     /// Waits for SIGINT or SIGTERM. A SIGHUP stays pending for the next call to [`Self::next`].
-    pub(crate) async fn end(&mut self) {
+    pub(crate) async fn wait_for_shutdown(&mut self) {
         tokio::select! {
             _ = self.interrupt.recv() => {}
             _ = self.terminate.recv() => {}
@@ -57,15 +57,15 @@ impl Signals {
     }
 
     /// Waits for SIGINT or SIGTERM, or for the terminal to close.
-    pub(crate) async fn end_of_foreground(&mut self) {
-        while self.next().await == Asked::HangUp && !self.has_terminal {}
+    pub(crate) async fn wait_for_foreground_shutdown(&mut self) {
+        while self.next().await == ServerSignal::HangUp && !self.has_terminal {}
     }
 
     /// Runs `stopping` to completion. Exits the process immediately on another SIGINT or SIGTERM.
-    pub(crate) async fn or_at_once(&mut self, stopping: impl Future<Output = ()>) {
+    pub(crate) async fn finish_or_exit(&mut self, stopping: impl Future<Output = ()>) {
         tokio::select! {
             () = stopping => {}
-            () = self.end() => {
+            () = self.wait_for_shutdown() => {
                 note("exiting immediately; acknowledged writes are safe");
                 std::process::exit(130);
             }

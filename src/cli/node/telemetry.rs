@@ -6,7 +6,7 @@ use clap::{Args, ValueEnum};
 
 use crate::cli::endpoints::BaseUrl;
 use crate::context::tracer::TraceOptions;
-use crate::node::{Logs, OtlpError, OtlpSink, init_telemetry};
+use crate::node::{LogGuard, OtlpError, OtlpSink, init_telemetry};
 use crate::ports::error_chain;
 use crate::ports::spans::SpanSink;
 
@@ -63,7 +63,7 @@ pub(crate) struct Traces {
 
 impl TelemetryArgs {
     /// Starts logging. Logging stops when the returned guard is dropped.
-    pub(crate) fn start_logs(&self) -> Logs {
+    pub(crate) fn start_logs(&self) -> LogGuard {
         init_telemetry(self.log_json || self.log_format == Format::Json)
     }
 
@@ -75,7 +75,7 @@ impl TelemetryArgs {
         };
         let tls = match endpoint.tls(None) {
             Err(error) if self.otlp_endpoint.is_none() => {
-                note_unusable(&error);
+                warn_invalid_collector(&error);
                 return Ok(Traces::default());
             }
             tls => tls?,
@@ -92,8 +92,8 @@ impl TelemetryArgs {
     /// Other programs share the environment variable, so an unusable value does not prevent
     /// startup. An empty value counts as unset, as the OpenTelemetry specification requires.
     fn collector(&self) -> Option<BaseUrl> {
-        if let Some(given) = &self.otlp_endpoint {
-            return Some(given.clone());
+        if let Some(configured) = &self.otlp_endpoint {
+            return Some(configured.clone());
         }
         let value = std::env::var(COLLECTOR_VARIABLE).ok()?;
         if value.trim().is_empty() {
@@ -102,14 +102,14 @@ impl TelemetryArgs {
         match value.parse::<BaseUrl>() {
             Ok(endpoint) => Some(endpoint),
             Err(error) => {
-                note_unusable(&error);
+                warn_invalid_collector(&error);
                 None
             }
         }
     }
 }
 
-fn note_unusable(error: &dyn std::error::Error) {
+fn warn_invalid_collector(error: &dyn std::error::Error) {
     let error = error_chain(error);
     tracing::warn!(%error, "no traces are exported: {COLLECTOR_VARIABLE} cannot be used");
 }
@@ -139,14 +139,14 @@ mod tests {
 
     #[test]
     fn percentages_are_exact_to_a_millionth() {
-        for (text, wanted) in [
+        for (text, expected) in [
             ("0", 0),
             ("100", 1_000_000),
             ("1", 10_000),
             ("0.001", 10),
             ("33.3333", 333_333),
         ] {
-            assert_eq!(parse_percent(text), Ok(wanted));
+            assert_eq!(parse_percent(text), Ok(expected));
         }
         for bad in ["-1", "101", "NaN", "x", ""] {
             assert!(parse_percent(bad).is_err(), "{bad}");

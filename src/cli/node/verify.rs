@@ -9,7 +9,7 @@ use indicatif::{ProgressBar, ProgressStyle};
 
 use crate::cli::error::CliError;
 use crate::cli::node::fail;
-use crate::cli::output::tell;
+use crate::cli::output::print_line;
 use crate::node::init_telemetry;
 use crate::node::verify::{VerifyReport, verify};
 use crate::storage::permissions;
@@ -65,24 +65,24 @@ impl VerifyArgs {
 }
 
 fn show(report: &VerifyReport, is_strict: bool, as_json: bool) -> ExitCode {
-    let is_fine = report.is_fine(is_strict);
+    let passed = report.passed(is_strict);
     let text = if as_json {
         let (identity, chunks) = (&report.identity, &report.chunks);
         serde_json::json!({
             "region": identity.region, "node": identity.node,
             "rows": report.rows, "records": report.records, "log_entries": report.log_entries, "chunks": chunks.stored,
-            "damaged_chunks": chunks.damaged, "missing_chunks": chunks.missing, "unused_chunks": chunks.unused,
+            "damaged_chunks": chunks.corrupt, "missing_chunks": chunks.missing, "unused_chunks": chunks.unused,
             "chunks_without_owner": chunks.without_owner,
-            "ok": is_fine, "findings": report.findings,
+            "ok": passed, "findings": report.findings,
         })
         .to_string()
     } else {
         describe(report, is_strict)
     };
     // The exit code reports the result even if stdout is closed.
-    match tell(&text) {
+    match print_line(&text) {
         Err(error) if !matches!(error, CliError::OutputClosed) => error.report(),
-        _ if is_fine => ExitCode::SUCCESS,
+        _ if passed => ExitCode::SUCCESS,
         _ => ExitCode::FAILURE,
     }
 }
@@ -108,20 +108,20 @@ fn describe(report: &VerifyReport, is_strict: bool) -> String {
     for finding in &report.findings {
         text.push_str(&format!("ERROR: {finding}\n"));
     }
-    for (found, what, is_wrong) in [
-        (&chunks.damaged, "corrupt chunks", true),
+    for (found, label, is_error) in [
+        (&chunks.corrupt, "corrupt chunks", true),
         (&chunks.missing, "chunks still to be fetched", is_strict),
         (&chunks.unused, "unused chunks still to be removed", is_strict),
     ] {
         if found.count > 0 {
-            let mark = if is_wrong { "ERROR: " } else { "" };
-            text.push_str(&format!("{mark}{what}: {}, such as\n", found.count));
+            let mark = if is_error { "ERROR: " } else { "" };
+            text.push_str(&format!("{mark}{label}: {}, such as\n", found.count));
         }
         for example in &found.examples {
             text.push_str(&format!("  {example}\n"));
         }
     }
-    text.push_str(if report.is_fine(is_strict) {
+    text.push_str(if report.passed(is_strict) {
         "verification passed"
     } else {
         "verification FAILED"
@@ -136,7 +136,7 @@ mod tests {
     use crate::storage::{ChunkExamples, FORMAT_VERSION, Identity, VerifiedChunks};
 
     #[test]
-    fn what_a_node_still_has_to_do_is_wrong_only_if_it_should_have_done_it() {
+    fn missing_and_unused_chunks_fail_only_in_strict_mode() {
         let some = |example: &str| ChunkExamples {
             count: 12,
             examples: vec![example.to_owned()],
@@ -157,9 +157,9 @@ mod tests {
             chunks: VerifiedChunks::default(),
             findings: Vec::new(),
         };
-        assert!(report.is_fine(true));
+        assert!(report.passed(true));
         report.chunks.missing = some("object photos/a needs b");
-        assert!(report.is_fine(false) && !report.is_fine(true));
+        assert!(report.passed(false) && !report.passed(true));
         let fetched = "chunks still to be fetched: 12, such as\n  object photos/a needs b\n";
         let text = describe(&report, false);
         assert!(
@@ -167,13 +167,13 @@ mod tests {
             "{text}"
         );
         let text = describe(&report, true);
-        let wrong = format!("objects\nERROR: {fetched}verification FAILED");
-        assert!(text.ends_with(&wrong), "{text}");
+        let expected = format!("objects\nERROR: {fetched}verification FAILED");
+        assert!(text.ends_with(&expected), "{text}");
         report.chunks.missing = ChunkExamples::default();
         report.chunks.unused = some("c");
-        assert!(report.is_fine(false) && !report.is_fine(true));
+        assert!(report.passed(false) && !report.passed(true));
         report.chunks.unused = ChunkExamples::default();
-        report.chunks.damaged = some("chunk d is corrupt");
-        assert!(!report.is_fine(false));
+        report.chunks.corrupt = some("chunk d is corrupt");
+        assert!(!report.passed(false));
     }
 }

@@ -28,7 +28,7 @@ pub(super) const CRC64NVME: Kind = Kind {
 };
 
 /// Algorithms that other clients may have used.
-const OTHERS: [Kind; 2] = [
+const OTHER_KINDS: [Kind; 2] = [
     Kind {
         header: "x-amz-checksum-crc32c",
         algorithm: CrcAlgorithm::Crc32Iscsi,
@@ -58,23 +58,23 @@ impl Checksum {
         }
     }
 
-    pub(super) fn of_file(kind: Kind, path: &Path) -> io::Result<Self> {
+    pub(super) fn from_file(kind: Kind, path: &Path) -> io::Result<Self> {
         let mut file = File::open(path)?;
-        let (mut all, mut part) = (Self::new(kind, &[]), Vec::new());
+        let (mut total, mut part) = (Self::new(kind, &[]), Vec::new());
         loop {
             part.clear();
             (&mut file)
                 .take(limits::OBJECT_PART_BYTES)
                 .read_to_end(&mut part)?;
             if part.is_empty() {
-                return Ok(all);
+                return Ok(total);
             }
-            all = all.followed_by(Self::new(kind, &part));
+            total = total.combine(Self::new(kind, &part));
         }
     }
 
     /// Returns the checksum of this data followed by the data of `next`.
-    pub(super) fn followed_by(self, next: Self) -> Self {
+    pub(super) fn combine(self, next: Self) -> Self {
         Self {
             value: checksum_combine(self.kind.algorithm, self.value, next.value, next.bytes),
             bytes: self.bytes + next.bytes,
@@ -88,7 +88,7 @@ impl Checksum {
     }
 
     /// Returns the Base64 encoding used in headers.
-    pub(super) fn text(&self) -> String {
+    pub(super) fn to_base64(&self) -> String {
         let bytes = self.value.to_be_bytes();
         STANDARD.encode(&bytes[bytes.len() - self.kind.size_bytes..])
     }
@@ -96,15 +96,15 @@ impl Checksum {
 
 /// Returns the algorithm and value of the full-object checksum in `headers`, or `None` if there is
 /// no supported one.
-pub(super) fn told(headers: &HeaderMap) -> Option<(Kind, String)> {
+pub(super) fn from_headers(headers: &HeaderMap) -> Option<(Kind, String)> {
     // A multipart object may have a composite checksum, which covers the part checksums instead of
     // the data.
-    let of_parts = |kind: &&str| kind.eq_ignore_ascii_case("COMPOSITE");
+    let is_composite = |kind: &&str| kind.eq_ignore_ascii_case("COMPOSITE");
     let header = |name: &str| headers.get(name)?.to_str().ok();
-    if header("x-amz-checksum-type").as_ref().is_some_and(of_parts) {
+    if header("x-amz-checksum-type").as_ref().is_some_and(is_composite) {
         return None;
     }
-    let mut kinds = std::iter::once(CRC64NVME).chain(OTHERS);
+    let mut kinds = std::iter::once(CRC64NVME).chain(OTHER_KINDS);
     kinds.find_map(|kind| Some((kind, header(kind.header)?.to_owned())))
 }
 
@@ -113,38 +113,38 @@ mod tests {
     use super::*;
 
     #[test]
-    fn checksums_are_those_of_the_whole_whatever_its_parts() {
+    fn combined_checksum_is_independent_of_part_boundaries() {
         let expected = [
             (CRC64NVME, "rosUhgp5mIg="),
-            (OTHERS[0], "4waSgw=="),
-            (OTHERS[1], "y/Q5Jg=="),
+            (OTHER_KINDS[0], "4waSgw=="),
+            (OTHER_KINDS[1], "y/Q5Jg=="),
         ];
         for (kind, text) in expected {
             for middle in [0, 1, 5, 9] {
-                let (one, other) = b"123456789".split_at(middle);
-                let whole = Checksum::new(kind, one).followed_by(Checksum::new(kind, other));
-                assert_eq!((whole.text().as_str(), whole.bytes()), (text, 9), "{middle}");
+                let (first, second) = b"123456789".split_at(middle);
+                let whole = Checksum::new(kind, first).combine(Checksum::new(kind, second));
+                assert_eq!((whole.to_base64().as_str(), whole.bytes()), (text, 9), "{middle}");
             }
         }
         let file = tempfile::NamedTempFile::new().unwrap();
         std::fs::write(file.path(), b"123456789").unwrap();
         assert_eq!(
-            Checksum::of_file(CRC64NVME, file.path()).unwrap().text(),
+            Checksum::from_file(CRC64NVME, file.path()).unwrap().to_base64(),
             "rosUhgp5mIg="
         );
     }
 
     #[test]
-    fn an_object_may_have_no_checksum_of_all_its_bytes() {
-        let told = |headers: &[(&'static str, &'static str)]| {
+    fn full_object_checksum_is_optional() {
+        let parse = |headers: &[(&'static str, &'static str)]| {
             let headers = headers
                 .iter()
                 .map(|(name, value)| (name.parse().unwrap(), value.parse().unwrap()));
-            told(&headers.collect())
+            from_headers(&headers.collect())
         };
-        assert_eq!(told(&[]), None);
+        assert_eq!(parse(&[]), None);
         let crc32 = ("x-amz-checksum-crc32", "y/Q5Jg==");
-        assert_eq!(told(&[crc32]), Some((OTHERS[1], crc32.1.to_owned())));
-        assert_eq!(told(&[crc32, ("x-amz-checksum-type", "COMPOSITE")]), None);
+        assert_eq!(parse(&[crc32]), Some((OTHER_KINDS[1], crc32.1.to_owned())));
+        assert_eq!(parse(&[crc32, ("x-amz-checksum-type", "COMPOSITE")]), None);
     }
 }

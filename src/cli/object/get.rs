@@ -14,10 +14,10 @@ use crate::cli::client_command::Context;
 use crate::cli::error::{CliError, Outcome, note};
 use crate::cli::limits;
 use crate::cli::object::checksum::{self, CRC64NVME, Checksum, Kind};
-use crate::cli::object::folder::place_in;
-use crate::cli::object::transfer::{Moved, Transfer};
-use crate::cli::object::{RequestsArg, absent, below, checksum_of_file, named, pages};
-use crate::cli::output::replacing;
+use crate::cli::object::directory::path_for_key;
+use crate::cli::object::transfer::{Transfer, TransferredObject};
+use crate::cli::object::{RequestsArg, checksum_of_file, into_prefix, pages, report_not_found, require_key};
+use crate::cli::output::replacement_options;
 use crate::cli::text;
 
 /// Arguments of `object get`.
@@ -46,80 +46,80 @@ pub(crate) struct GetArgs {
 pub(super) async fn run(args: GetArgs, s3: &S3Client, context: &mut Context) -> Result<Outcome, CliError> {
     let transfer = &Transfer::new(s3, args.requests.requests, true);
     if args.recursive {
-        return get_all(transfer, &below(args.from), &args.to, context).await;
+        return get_all(transfer, &into_prefix(args.from), &args.to, context).await;
     }
-    let from = named(&args.from)?;
+    let from = require_key(&args.from)?;
     let Some(head) = s3.head(from).await? else {
-        return Ok(absent(from));
+        return Ok(report_not_found(from));
     };
-    transfer.progress.expect(head.size);
+    transfer.progress.add_expected(head.size);
     if args.to.as_os_str() == "-" {
         let writing = async {
-            let empty = Checksum::new(kind_of(&head), &[]);
+            let empty = Checksum::new(checksum_kind(&head), &[]);
             let write = |bytes: &[u8]| context.output.value(bytes);
             transfer.fetch(from, &head, empty, write).await
         };
         tokio::select! {
             written = writing => written?,
-            () = transfer.progress.follow() => {}
+            () = transfer.progress.report_periodically() => {}
         }
         transfer.progress.finish();
         return Ok(Outcome::Success);
     }
     let path = match args.to.is_dir() {
-        true => place_in(&args.to, "", from.key.rsplit('/').next().unwrap_or_default()),
+        true => path_for_key(&args.to, "", from.key.rsplit('/').next().unwrap_or_default()),
         false => Some(args.to),
     };
-    let wrong = || {
+    let invalid_name = || {
         CliError::Usage(format!(
             "cannot derive a file name from {from}: specify the destination file"
         ))
     };
-    let path = path.ok_or_else(wrong)?;
-    let getting = Box::pin(transfer.get_file(from, &head, &path));
-    transfer.run(stream::once(getting), context).await
+    let path = path.ok_or_else(invalid_name)?;
+    let download = Box::pin(transfer.get_file(from, &head, &path));
+    transfer.run(stream::once(download), context).await
 }
 
 async fn get_all(
     transfer: &Transfer<'_>,
-    below: &ObjectName,
-    folder: &Path,
+    prefix: &ObjectName,
+    dir: &Path,
     context: &mut Context,
 ) -> Result<Outcome, CliError> {
-    let listed = pages(transfer.s3, below, None).map_ok(|page| {
+    let listed = pages(transfer.s3, prefix, None).map_ok(|page| {
         // The expected total grows with each page of up to 1,000 objects.
         transfer
             .progress
-            .expect(page.contents.iter().map(|object| object.size).sum());
+            .add_expected(page.contents.iter().map(|object| object.size).sum());
         stream::iter(page.contents.into_iter().map(Ok::<_, CliError>))
     });
-    let getting = listed.try_flatten().map(move |object| async move {
+    let downloads = listed.try_flatten().map(move |object| async move {
         let object = object?;
         let from = &ObjectName {
-            bucket: below.bucket.clone(),
+            bucket: prefix.bucket.clone(),
             key: object.key,
         };
-        let Some(path) = place_in(folder, &below.key, &from.key) else {
+        let Some(path) = path_for_key(dir, &prefix.key, &from.key) else {
             // Other tools create empty objects as directory markers. Skip these silently.
             if object.size > 0 || !from.key.ends_with('/') {
-                let shown = text::escape(&from.key);
+                let escaped_key = text::escape(&from.key);
                 note(&format!(
-                    "skipping {shown}: the key does not map to a safe file path"
+                    "skipping {escaped_key}: the key does not map to a safe file path"
                 ));
             }
-            return Ok(Moved::unchanged(from, object.size));
+            return Ok(TransferredObject::unchanged(from, object.size));
         };
         let head = transfer
-            .persist(0, async |_| transfer.s3.head(from).await)
+            .with_retries(0, async |_| transfer.s3.head(from).await)
             .await?;
         match head {
             Some(head) => transfer.get_file(from, &head, &path).await,
             // The object was deleted after it was listed.
-            None => Ok(Moved::unchanged(from, object.size)),
+            None => Ok(TransferredObject::unchanged(from, object.size)),
         }
     });
-    let getting = getting.buffer_unordered(transfer.requests.into());
-    transfer.run(getting, context).await
+    let downloads = downloads.buffer_unordered(transfer.requests.into());
+    transfer.run(downloads, context).await
 }
 
 impl Transfer<'_> {
@@ -129,10 +129,10 @@ impl Transfer<'_> {
         from: &ObjectName,
         head: &ObjectHead,
         path: &Path,
-    ) -> Result<Moved, CliError> {
-        let _place = self.place(Some(head.size)).await;
-        let before = path.metadata();
-        if before.as_ref().is_ok_and(|before| !before.is_file()) {
+    ) -> Result<TransferredObject, CliError> {
+        let _permit = self.acquire_permit(Some(head.size)).await;
+        let existing = path.metadata();
+        if existing.as_ref().is_ok_and(|existing| !existing.is_file()) {
             // The final rename would replace a special file such as a device.
             let path = path.display();
             return Err(CliError::Usage(format!(
@@ -143,27 +143,27 @@ impl Transfer<'_> {
             action: format!("write {}", path.display()),
             source,
         };
-        let (told, kind) = (checksum::told(&head.headers), kind_of(head));
-        let is_as_large = before.is_ok_and(|before| before.len() == head.size);
-        if let Some((_, told)) = told.filter(|_| is_as_large)
-            && checksum_of_file(kind, path).await?.text() == told
+        let (expected, kind) = (checksum::from_headers(&head.headers), checksum_kind(head));
+        let has_same_size = existing.is_ok_and(|existing| existing.len() == head.size);
+        if let Some((_, expected)) = expected.filter(|_| has_same_size)
+            && checksum_of_file(kind, path).await?.to_base64() == expected
         {
             self.progress.add(head.size);
-            return Ok(Moved::unchanged(from, head.size));
+            return Ok(TransferredObject::unchanged(from, head.size));
         }
-        if let Some(folder) = path.parent() {
-            std::fs::create_dir_all(folder).map_err(failed)?;
+        if let Some(dir) = path.parent() {
+            std::fs::create_dir_all(dir).map_err(failed)?;
         }
-        let partial = partial(path, &head.etag);
-        let there = match partial.exists() {
+        let partial = partial_path(path, &head.etag);
+        let downloaded = match partial.exists() {
             true => checksum_of_file(kind, &partial).await?,
             false => Checksum::new(kind, &[]),
         };
-        self.progress.add(there.bytes());
-        let file = replacing(path).create(true).append(true).open(&partial);
+        self.progress.add(downloaded.bytes());
+        let file = replacement_options(path).create(true).append(true).open(&partial);
         let mut file = file.map_err(failed)?;
         let write = |bytes: &[u8]| file.write_all(bytes).map_err(failed);
-        if let Err(error) = self.fetch(from, head, there, write).await {
+        if let Err(error) = self.fetch(from, head, downloaded, write).await {
             if matches!(error, CliError::Input(_)) {
                 // Resuming from a corrupt partial file could never succeed.
                 let _ = std::fs::remove_file(&partial);
@@ -171,25 +171,25 @@ impl Transfer<'_> {
             return Err(error);
         }
         std::fs::rename(&partial, path).map_err(failed)?;
-        Ok(Moved::new(from, head.size))
+        Ok(TransferredObject::new(from, head.size))
     }
 
-    /// Passes the rest of an object to `write` in order and verifies the whole object. `there` is
-    /// the checksum of the prefix that was already downloaded.
+    /// Passes the rest of an object to `write` in order and verifies the whole object. `downloaded`
+    /// is the checksum of the prefix that was already downloaded.
     async fn fetch(
         &self,
         from: &ObjectName,
         head: &ObjectHead,
-        there: Checksum,
+        downloaded: Checksum,
         mut write: impl FnMut(&[u8]) -> Result<(), CliError>,
     ) -> Result<(), CliError> {
-        let (kind, mut all) = (kind_of(head), there);
-        let begins = (there.bytes()..head.size).step_by(PART_BYTES);
-        let fetching = begins.map(move |begin| async move {
-            let end = head.size.min(begin + limits::OBJECT_PART_BYTES);
-            self.persist(end - begin, async |passed| {
+        let (kind, mut total) = (checksum_kind(head), downloaded);
+        let offsets = (downloaded.bytes()..head.size).step_by(PART_BYTES);
+        let fetching = offsets.map(move |start| async move {
+            let end = head.size.min(start + limits::OBJECT_PART_BYTES);
+            self.with_retries(end - start, async |transferred| {
                 self.s3
-                    .get_range(from, &head.etag, begin..end, Some(passed))
+                    .get_range(from, &head.etag, start..end, Some(transferred))
                     .await
             })
             .await
@@ -197,11 +197,11 @@ impl Transfer<'_> {
         let mut fetched = pin!(stream::iter(fetching).buffered(self.requests.into()));
         while let Some(part) = fetched.next().await {
             let part = part?;
-            all = all.followed_by(Checksum::new(kind, &part));
+            total = total.combine(Checksum::new(kind, &part));
             write(&part)?;
         }
-        let told = checksum::told(&head.headers);
-        if all.bytes() != head.size || told.is_some_and(|(_, told)| told != all.text()) {
+        let expected = checksum::from_headers(&head.headers);
+        if total.bytes() != head.size || expected.is_some_and(|(_, expected)| expected != total.to_base64()) {
             return Err(CliError::Input(format!(
                 "the downloaded data of {from} does not match its checksum: try again"
             )));
@@ -212,13 +212,13 @@ impl Transfer<'_> {
 
 const PART_BYTES: usize = limits::OBJECT_PART_BYTES as usize;
 
-fn kind_of(head: &ObjectHead) -> Kind {
-    checksum::told(&head.headers).map_or(CRC64NVME, |(kind, _)| kind)
+fn checksum_kind(head: &ObjectHead) -> Kind {
+    checksum::from_headers(&head.headers).map_or(CRC64NVME, |(kind, _)| kind)
 }
 
 /// Returns the path of the partial file. The name includes the ETag, so a download never resumes
 /// from another object's data.
-fn partial(path: &Path, etag: &str) -> PathBuf {
+fn partial_path(path: &Path, etag: &str) -> PathBuf {
     let etag: String = etag.chars().filter(char::is_ascii_alphanumeric).collect();
     let mut name = path.file_name().map(ToOwned::to_owned).unwrap_or_default();
     name.push(format!(".{etag}.part"));

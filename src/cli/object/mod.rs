@@ -2,7 +2,7 @@
 //! use an S3 SDK; see docs/s3.md.
 
 mod checksum;
-mod folder;
+mod directory;
 mod get;
 #[cfg(test)]
 mod object_test;
@@ -20,13 +20,13 @@ use crate::cli::client::ClientError;
 use crate::cli::client::s3::{ObjectHead, ObjectName, ObjectsPage, S3Client};
 use crate::cli::client_command::Context;
 use crate::cli::connection::ConnectionArgs;
-use crate::cli::credentials::{ShownKey, ca_for, key_for};
+use crate::cli::credentials::{BearerKey, ca_for, key_for};
 use crate::cli::endpoints::BaseUrl;
 use crate::cli::error::{CliError, Outcome, note};
 use crate::cli::{limits, text};
 use crate::model::access::AccessKeyId;
 use checksum::{Checksum, Kind};
-use transfer::{Moved, Transfer};
+use transfer::{Transfer, TransferredObject};
 
 /// S3 connection options.
 #[derive(Debug, Args)]
@@ -50,14 +50,14 @@ impl S3Args {
         let endpoint = match &self.endpoint {
             Some(endpoint) => endpoint.clone(),
             None => {
-                let told = connection.client()?.s3_url().await?;
-                let told = told.ok_or_else(|| {
+                let advertised = connection.client()?.s3_url().await?;
+                let advertised = advertised.ok_or_else(|| {
                     CliError::Usage(format!(
                         "{node} does not serve S3: set s3 = \"HOST:PORT\" for it in \
                          regions.toml, or pass --s3-endpoint"
                     ))
                 })?;
-                let parsed = told.parse::<BaseUrl>();
+                let parsed = advertised.parse::<BaseUrl>();
                 parsed.map_err(|error| {
                     CliError::Input(format!("{node} advertises an invalid S3 address: {error}"))
                 })?
@@ -68,11 +68,11 @@ impl S3Args {
             .as_ref()
             .is_some_and(|key| AccessKeyId::parse(key.parts().0).is_none())
         {
-            let wrong = "S3 requires an access key and does not accept logins from auth.key: create one \
+            let message = "S3 requires an access key and does not accept logins from auth.key: create one \
                  with `atoll key create NAME --role admin` and set ATOLL_KEY";
-            return Err(CliError::Usage(wrong.to_owned()));
+            return Err(CliError::Usage(message.to_owned()));
         }
-        let key = key.unwrap_or_else(ShownKey::stranger);
+        let key = key.unwrap_or_else(BearerKey::anonymous);
         // Logins are saved for the node's HTTP endpoint, but apply to its S3 endpoint as well.
         let mut options = connection.options.clone();
         options.ca = ca_for(&node, &options).map(Into::into);
@@ -149,35 +149,35 @@ pub(crate) async fn run(args: ObjectArgs, context: &mut Context) -> Result<Outco
         ObjectCommand::Get(args) => Box::pin(get::run(args, s3, context)).await,
         ObjectCommand::List { place, recursive } => list(&place, recursive, s3, context).await,
         ObjectCommand::Stat { object } => {
-            let object = named(&object)?;
+            let object = require_key(&object)?;
             let Some(head) = s3.head(object).await? else {
-                return Ok(absent(object));
+                return Ok(report_not_found(object));
             };
-            let told = describe(&head);
-            let lines = told.iter().map(|(name, value)| {
+            let metadata = describe(&head);
+            let lines = metadata.iter().map(|(name, value)| {
                 let value = value.as_str().map_or_else(|| value.to_string(), str::to_owned);
                 format!("{name:<28}  {value}")
             });
-            context.show(&told, &lines.collect::<Vec<_>>().join("\n"))?;
+            context.show(&metadata, &lines.collect::<Vec<_>>().join("\n"))?;
             Ok(Outcome::Success)
         }
         ObjectCommand::Rm { object, recursive } => {
             if !recursive {
-                s3.delete(named(&object)?).await?;
+                s3.delete(require_key(&object)?).await?;
                 return Ok(Outcome::Success);
             }
-            let below = below(object);
-            let deleting = each(&below, s3, context, async |object| s3.delete(object).await);
+            let prefix = into_prefix(object);
+            let deleting = for_each_object(&prefix, s3, context, async |object| s3.delete(object).await);
             Box::pin(deleting).await
         }
         ObjectCommand::Cp { from, to, recursive } => {
             if !recursive {
-                let from = named(&from)?;
-                s3.copy(from, &inside(to, from)).await?;
+                let from = require_key(&from)?;
+                s3.copy(from, &copy_destination(to, from)).await?;
                 return Ok(Outcome::Success);
             }
-            let (from, to) = (below(from), below(to));
-            let copying = each(&from, s3, context, async |object| {
+            let (from, to) = (into_prefix(from), into_prefix(to));
+            let copying = for_each_object(&from, s3, context, async |object| {
                 let copied = ObjectName {
                     bucket: to.bucket.clone(),
                     key: format!("{}{}", to.key, &object.key[from.key.len()..]),
@@ -190,12 +190,12 @@ pub(crate) async fn run(args: ObjectArgs, context: &mut Context) -> Result<Outco
 }
 
 async fn list(
-    place: &ObjectName,
+    prefix: &ObjectName,
     is_recursive: bool,
     s3: &S3Client,
     context: &mut Context,
 ) -> Result<Outcome, CliError> {
-    let mut pages = std::pin::pin!(pages(s3, place, (!is_recursive).then_some("/")));
+    let mut pages = std::pin::pin!(pages(s3, prefix, (!is_recursive).then_some("/")));
     while let Some(page) = pages.next().await {
         let page = page?;
         let output = &mut context.output;
@@ -223,47 +223,47 @@ async fn list(
 }
 
 /// Applies an action to every object under a prefix.
-async fn each(
-    below: &ObjectName,
+async fn for_each_object(
+    prefix: &ObjectName,
     s3: &S3Client,
     context: &mut Context,
-    act: impl AsyncFn(&ObjectName) -> Result<(), ClientError>,
+    action: impl AsyncFn(&ObjectName) -> Result<(), ClientError>,
 ) -> Result<Outcome, CliError> {
     let transfer = &Transfer::new(s3, limits::OBJECT_REQUESTS_DEFAULT, true);
-    let listed = pages(s3, below, None);
+    let listed = pages(s3, prefix, None);
     let listed = listed.map_ok(|page| stream::iter(page.contents.into_iter().map(Ok::<_, CliError>)));
-    let act = &act;
-    let acting = listed.try_flatten().map(move |object| async move {
+    let action = &action;
+    let operations = listed.try_flatten().map(move |object| async move {
         let object = object?;
         let name = ObjectName {
-            bucket: below.bucket.clone(),
+            bucket: prefix.bucket.clone(),
             key: object.key,
         };
-        act(&name).await?;
-        Ok::<_, CliError>(Moved::new(&name, object.size))
+        action(&name).await?;
+        Ok::<_, CliError>(TransferredObject::new(&name, object.size))
     });
-    let acting = acting.buffer_unordered(transfer.requests.into());
-    transfer.run(acting, context).await
+    let operations = operations.buffer_unordered(transfer.requests.into());
+    transfer.run(operations, context).await
 }
 
 /// Streams the pages of a listing.
 fn pages<'a>(
     s3: &'a S3Client,
-    place: &'a ObjectName,
+    prefix: &'a ObjectName,
     delimiter: Option<&'a str>,
 ) -> impl Stream<Item = Result<ObjectsPage, CliError>> + 'a {
     // The state is the cursor for the next page, or `None` after the last page.
-    let begin: Option<Option<String>> = Some(None);
-    stream::try_unfold(begin, move |after| async move {
+    let initial: Option<Option<String>> = Some(None);
+    stream::try_unfold(initial, move |after| async move {
         let Some(after) = after else { return Ok(None) };
-        let page = s3.objects_page(place, delimiter, after.as_deref()).await?;
+        let page = s3.objects_page(prefix, delimiter, after.as_deref()).await?;
         let next = page.next().map(|next| Some(next.to_owned()));
         Ok::<_, CliError>(Some((page, next)))
     })
 }
 
 /// Checks that `name` includes a key. Without one, the request would operate on the bucket itself.
-fn named(name: &ObjectName) -> Result<&ObjectName, CliError> {
+fn require_key(name: &ObjectName) -> Result<&ObjectName, CliError> {
     if name.key.is_empty() {
         let bucket = &name.bucket;
         return Err(CliError::Usage(format!(
@@ -274,7 +274,7 @@ fn named(name: &ObjectName) -> Result<&ObjectName, CliError> {
 }
 
 /// Converts a name to a directory prefix by ending a non-empty key with a slash.
-fn below(mut name: ObjectName) -> ObjectName {
+fn into_prefix(mut name: ObjectName) -> ObjectName {
     if !name.key.is_empty() && !name.key.ends_with('/') {
         name.key.push('/');
     }
@@ -283,23 +283,23 @@ fn below(mut name: ObjectName) -> ObjectName {
 
 /// Returns the destination of a copy. If `to` is a bucket or ends with a slash, the base name of
 /// `from` is appended.
-fn inside(mut to: ObjectName, from: &ObjectName) -> ObjectName {
+fn copy_destination(mut to: ObjectName, from: &ObjectName) -> ObjectName {
     if to.key.is_empty() || to.key.ends_with('/') {
         to.key.push_str(from.key.rsplit('/').next().unwrap_or_default());
     }
     to
 }
 
-fn absent(object: &ObjectName) -> Outcome {
+fn report_not_found(object: &ObjectName) -> Outcome {
     note(&format!("atoll: no object {}", text::escape(&object.to_string())));
     Outcome::Negative
 }
 
 /// Returns an object's size and headers, excluding headers that only describe the HTTP response.
 fn describe(head: &ObjectHead) -> Map<String, Value> {
-    let about_answer = ["connection", "date", "accept-ranges", "server", "content-length"];
+    let transport_headers = ["connection", "date", "accept-ranges", "server", "content-length"];
     let headers = head.headers.iter();
-    let headers = headers.filter(|(name, _)| !about_answer.contains(&name.as_str()));
+    let headers = headers.filter(|(name, _)| !transport_headers.contains(&name.as_str()));
     let headers = headers.map(|(name, value)| {
         let value = String::from_utf8_lossy(value.as_bytes()).into_owned();
         (name.to_string(), Value::from(value))
@@ -311,7 +311,7 @@ fn describe(head: &ObjectHead) -> Map<String, Value> {
 /// Computes a file's checksum on the blocking thread pool.
 async fn checksum_of_file(kind: Kind, path: &Path) -> Result<Checksum, CliError> {
     let file = path.to_owned();
-    let reading = tokio::task::spawn_blocking(move || Checksum::of_file(kind, &file));
+    let reading = tokio::task::spawn_blocking(move || Checksum::from_file(kind, &file));
     let read = reading.await.expect("reading a file does not panic");
     read.map_err(|source| CliError::Io {
         action: format!("read {}", path.display()),
@@ -324,14 +324,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn folders_are_prefixes_that_end_with_a_slash() {
+    fn directory_prefixes_end_with_slash() {
         let name = |text: &str| text.parse::<ObjectName>().unwrap();
-        for (given, expected) in [("b", "b/"), ("b/a", "b/a/"), ("b/a/", "b/a/")] {
-            assert_eq!(below(name(given)).to_string(), expected);
+        for (input, expected) in [("b", "b/"), ("b/a", "b/a/"), ("b/a/", "b/a/")] {
+            assert_eq!(into_prefix(name(input)).to_string(), expected);
         }
         for (to, expected) in [("c", "c/x"), ("c/d/", "c/d/x"), ("c/d", "c/d")] {
-            assert_eq!(inside(name(to), &name("b/a/x")).to_string(), expected);
+            assert_eq!(copy_destination(name(to), &name("b/a/x")).to_string(), expected);
         }
-        assert!(named(&name("b")).is_err() && named(&name("b/a")).is_ok());
+        assert!(require_key(&name("b")).is_err() && require_key(&name("b/a")).is_ok());
     }
 }

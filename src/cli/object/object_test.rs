@@ -16,7 +16,7 @@ use super::put::LocalFile;
 use super::transfer::Transfer;
 use crate::cli::client::s3::{ObjectName, ObjectOptions, S3Client};
 use crate::cli::connection::RequestOptions;
-use crate::cli::credentials::ShownKey;
+use crate::cli::credentials::BearerKey;
 use crate::cli::fake_node;
 
 const MIB: usize = 1024 * 1024;
@@ -34,29 +34,32 @@ struct FakeS3 {
 type Shared = Arc<Mutex<FakeS3>>;
 
 fn checksum(bytes: &[u8]) -> String {
-    Checksum::new(CRC64NVME, bytes).text()
+    Checksum::new(CRC64NVME, bytes).to_base64()
 }
 
 impl FakeS3 {
-    fn answer(&mut self, method: &Method, query: &str, headers: &HeaderMap, body: Bytes) -> Response<Body> {
-        let answer = Response::builder().header("etag", "\"e\"");
+    fn respond(&mut self, method: &Method, query: &str, headers: &HeaderMap, body: Bytes) -> Response<Body> {
+        let response = Response::builder().header("etag", "\"e\"");
         let xml = |text: String| Response::new(Body::from(format!("<Answer>{text}</Answer>")));
         let number = query
             .strip_prefix("partNumber=")
             .and_then(|rest| rest.split('&').next());
         match (method, number) {
             (&Method::HEAD, _) => match &self.object {
-                Some(object) => answer
+                Some(object) => response
                     .header("content-length", object.len())
                     .header("x-amz-checksum-crc64nvme", checksum(object))
                     .body(Body::empty())
                     .unwrap(),
-                None => answer.status(StatusCode::NOT_FOUND).body(Body::empty()).unwrap(),
+                None => response
+                    .status(StatusCode::NOT_FOUND)
+                    .body(Body::empty())
+                    .unwrap(),
             },
             (&Method::GET, _) if query.starts_with("uploads") => {
-                let is_begun = !self.parts.is_empty();
+                let has_upload = !self.parts.is_empty();
                 let upload = "<Upload><Key>large</Key><UploadId>u</UploadId></Upload>";
-                xml(if is_begun {
+                xml(if has_upload {
                     upload.to_owned()
                 } else {
                     String::new()
@@ -75,7 +78,7 @@ impl FakeS3 {
                 let (begin, end): (usize, usize) = (begin.parse().unwrap(), end.parse().unwrap());
                 self.sent.push(range);
                 let object = self.object.as_ref().unwrap().slice(begin..=end);
-                answer
+                response
                     .status(StatusCode::PARTIAL_CONTENT)
                     .body(object.into())
                     .unwrap()
@@ -92,27 +95,29 @@ impl FakeS3 {
             (_, Some(number)) => {
                 self.sent.push(format!("part {number}"));
                 self.parts.insert(number.parse().unwrap(), body);
-                answer.body(Body::empty()).unwrap()
+                response.body(Body::empty()).unwrap()
             }
             (_, None) => {
                 self.object = Some(body);
-                answer.body(Body::empty()).unwrap()
+                response.body(Body::empty()).unwrap()
             }
         }
     }
 }
 
-async fn answer(State(fake): State<Shared>, request: Request) -> Response<Body> {
+async fn handle_request(State(fake): State<Shared>, request: Request) -> Response<Body> {
     let (head, body) = request.into_parts();
     let body = to_bytes(body, usize::MAX).await.unwrap();
     let query = head.uri.query().unwrap_or_default();
-    fake.lock().answer(&head.method, query, &head.headers, body)
+    fake.lock().respond(&head.method, query, &head.headers, body)
 }
 
 async fn start(fake: &Shared) -> S3Client {
-    let router = Router::new().fallback(answer).with_state(Arc::clone(fake));
+    let router = Router::new()
+        .fallback(handle_request)
+        .with_state(Arc::clone(fake));
     let url = fake_node::start(router).await;
-    S3Client::new(url, &RequestOptions::for_test(), ShownKey::stranger()).unwrap()
+    S3Client::new(url, &RequestOptions::for_test(), BearerKey::anonymous()).unwrap()
 }
 
 /// Returns `mib` MiB of data in which each MiB is distinct.
@@ -126,20 +131,20 @@ fn name() -> ObjectName {
 }
 
 #[tokio::test]
-async fn an_upload_goes_on_with_the_parts_that_are_missing() {
+async fn upload_resumes_with_the_missing_parts() {
     let fake = Shared::default();
     let s3 = start(&fake).await;
     let bytes = bytes(20);
-    let folder = tempfile::tempdir().unwrap();
+    let dir = tempfile::tempdir().unwrap();
     let file = LocalFile {
-        path: folder.path().join("large"),
+        path: dir.path().join("large"),
         size: bytes.len() as u64,
         object: name(),
     };
     std::fs::write(&file.path, &bytes).unwrap();
     // The second part belongs to a different file.
-    let left = [(1, bytes.slice(..8 * MIB)), (2, Bytes::from_static(b"x"))];
-    fake.lock().parts = left.into();
+    let existing_parts = [(1, bytes.slice(..8 * MIB)), (2, Bytes::from_static(b"x"))];
+    fake.lock().parts = existing_parts.into();
     let transfer = Transfer::new(&s3, 4, true);
     let options = ObjectOptions::default();
     assert!(!transfer.put_file(&file, &options).await.unwrap().is_unchanged);
@@ -152,14 +157,14 @@ async fn an_upload_goes_on_with_the_parts_that_are_missing() {
 }
 
 #[tokio::test]
-async fn a_download_goes_on_and_only_what_is_right_takes_its_place() {
+async fn download_resumes_and_is_verified_before_rename() {
     let fake = Shared::default();
     let s3 = start(&fake).await;
     let bytes = bytes(9);
     fake.lock().object = Some(bytes.clone());
-    let folder = tempfile::tempdir().unwrap();
-    let path = folder.path().join("large");
-    let partial = folder.path().join("large.e.part");
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().join("large");
+    let partial = dir.path().join("large.e.part");
     std::fs::write(&partial, &bytes[..5 * MIB]).unwrap();
     let head = s3.head(&name()).await.unwrap().unwrap();
     let transfer = Transfer::new(&s3, 4, true);

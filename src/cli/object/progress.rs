@@ -11,8 +11,8 @@ use parking_lot::Mutex;
 /// Refresh interval of the progress bar, short enough to appear responsive.
 const INTERVAL: Duration = Duration::from_millis(200);
 
-const KNOWN: &str = "{wide_bar} {percent:>3} %  {bytes} of {total_bytes}, {bytes_per_sec}  {eta} left";
-const UNKNOWN: &str = "{spinner} {elapsed}  {bytes}, {bytes_per_sec}";
+const BAR_TEMPLATE: &str = "{wide_bar} {percent:>3} %  {bytes} of {total_bytes}, {bytes_per_sec}  {eta} left";
+const SPINNER_TEMPLATE: &str = "{spinner} {elapsed}  {bytes}, {bytes_per_sec}";
 
 /// Progress of an object transfer.
 pub(super) struct Progress {
@@ -21,30 +21,30 @@ pub(super) struct Progress {
     done: AtomicU64,
     /// Byte counters of in-flight requests. A failed request drops its counter, so its bytes no
     /// longer count.
-    under_way: Mutex<Vec<Weak<AtomicU64>>>,
+    in_flight: Mutex<Vec<Weak<AtomicU64>>>,
 }
 
 impl Progress {
-    /// Creates a bar whose total comes from [`Self::expect`] if `has_sizes` is set, otherwise a
-    /// spinner.
+    /// Creates a bar whose total comes from [`Self::add_expected`] if `has_sizes` is set, otherwise
+    /// a spinner.
     pub(super) fn new(has_sizes: bool) -> Self {
         let bar = match (io::stderr().is_terminal(), has_sizes) {
             (false, _) => ProgressBar::hidden(),
             (true, true) => ProgressBar::new(0),
             (true, false) => ProgressBar::new_spinner(),
         };
-        let template = if has_sizes { KNOWN } else { UNKNOWN };
+        let template = if has_sizes { BAR_TEMPLATE } else { SPINNER_TEMPLATE };
         let style = ProgressStyle::with_template(template);
         bar.set_style(style.expect("the constant templates are valid"));
         Self {
             bar,
             done: AtomicU64::new(0),
-            under_way: Mutex::default(),
+            in_flight: Mutex::default(),
         }
     }
 
     /// Adds `bytes` to the expected total.
-    pub(super) fn expect(&self, bytes: u64) {
+    pub(super) fn add_expected(&self, bytes: u64) {
         self.bar.inc_length(bytes);
     }
 
@@ -54,21 +54,23 @@ impl Progress {
     }
 
     /// Registers and returns the byte counter for a new request.
-    pub(super) fn request(&self) -> Arc<AtomicU64> {
-        let passed = Arc::default();
-        self.under_way.lock().push(Arc::downgrade(&passed));
-        passed
+    pub(super) fn track_request(&self) -> Arc<AtomicU64> {
+        let transferred = Arc::default();
+        self.in_flight.lock().push(Arc::downgrade(&transferred));
+        transferred
     }
 
     /// Redraws the bar periodically. Never returns.
-    pub(super) async fn follow(&self) {
+    pub(super) async fn report_periodically(&self) {
         loop {
             tokio::time::sleep(INTERVAL).await;
             let mut bytes = self.done.load(Ordering::Relaxed);
-            self.under_way.lock().retain(|passed| {
-                let passed = passed.upgrade();
-                bytes += passed.as_ref().map_or(0, |passed| passed.load(Ordering::Relaxed));
-                passed.is_some()
+            self.in_flight.lock().retain(|transferred| {
+                let transferred = transferred.upgrade();
+                bytes += transferred
+                    .as_ref()
+                    .map_or(0, |transferred| transferred.load(Ordering::Relaxed));
+                transferred.is_some()
             });
             self.bar.set_position(bytes);
         }
@@ -85,15 +87,15 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn what_has_failed_does_not_count() {
+    async fn failed_requests_are_not_counted() {
         let progress = Progress::new(true);
-        progress.expect(100);
+        progress.add_expected(100);
         progress.add(10);
-        let (going, failed) = (progress.request(), progress.request());
-        going.store(5, Ordering::Relaxed);
+        let (active, failed) = (progress.track_request(), progress.track_request());
+        active.store(5, Ordering::Relaxed);
         failed.store(7, Ordering::Relaxed);
         for (held, expected) in [(Some(failed), 22), (None, 15)] {
-            let _ = tokio::time::timeout(2 * INTERVAL, progress.follow()).await;
+            let _ = tokio::time::timeout(2 * INTERVAL, progress.report_periodically()).await;
             assert_eq!(progress.bar.position(), expected);
             drop(held);
         }

@@ -12,16 +12,16 @@ use futures_util::{Stream, StreamExt as _, TryStreamExt as _, stream};
 use tokio::fs::File;
 use tokio::io::{AsyncRead, AsyncReadExt as _};
 
-use crate::cli::args::note_terminal;
+use crate::cli::args::hint_if_terminal;
 use crate::cli::client::ClientError;
 use crate::cli::client::s3::{ObjectName, ObjectOptions, Part, S3Client};
 use crate::cli::client_command::Context;
 use crate::cli::error::{CliError, Outcome};
 use crate::cli::limits;
 use crate::cli::object::checksum::{self, CRC64NVME, Checksum};
-use crate::cli::object::folder::files_in;
-use crate::cli::object::transfer::{Moved, Transfer};
-use crate::cli::object::{RequestsArg, below, checksum_of_file};
+use crate::cli::object::directory::files_in;
+use crate::cli::object::transfer::{Transfer, TransferredObject};
+use crate::cli::object::{RequestsArg, checksum_of_file, into_prefix};
 use crate::model::limits::UPLOAD_PARTS_MAX;
 
 /// Arguments of `object put`.
@@ -62,27 +62,29 @@ pub(super) struct LocalFile {
 pub(super) async fn run(args: PutArgs, s3: &S3Client, context: &mut Context) -> Result<Outcome, CliError> {
     let options = &ObjectOptions {
         content_type: args.content_type,
-        is_new: args.new,
+        if_absent: args.new,
     };
     if args.from.as_os_str() == "-" && !args.recursive {
         if args.to.key.is_empty() || args.to.key.ends_with('/') {
-            let wrong = "uploading from stdin requires a full object name: specify BUCKET/KEY";
-            return Err(CliError::Usage(wrong.to_owned()));
+            let message = "uploading from stdin requires a full object name: specify BUCKET/KEY";
+            return Err(CliError::Usage(message.to_owned()));
         }
-        note_terminal();
+        hint_if_terminal();
         let transfer = &Transfer::new(s3, args.requests.requests, false);
-        let putting = Box::pin(transfer.put(tokio::io::stdin(), None, &args.to, options));
-        return transfer.run(stream::once(putting), context).await;
+        let uploading = Box::pin(transfer.put(tokio::io::stdin(), None, &args.to, options));
+        return transfer.run(stream::once(uploading), context).await;
     }
     let files = match args.recursive {
-        true => files_in(&args.from, &below(args.to))?,
+        true => files_in(&args.from, &into_prefix(args.to))?,
         false => vec![file(&args.from, args.to)?],
     };
     let transfer = &Transfer::new(s3, args.requests.requests, true);
-    transfer.progress.expect(files.iter().map(|file| file.size).sum());
-    let putting = files.iter().map(|file| transfer.put_file(file, options));
-    let putting = stream::iter(putting).buffer_unordered(transfer.requests.into());
-    transfer.run(putting, context).await
+    transfer
+        .progress
+        .add_expected(files.iter().map(|file| file.size).sum());
+    let uploading = files.iter().map(|file| transfer.put_file(file, options));
+    let uploading = stream::iter(uploading).buffer_unordered(transfer.requests.into());
+    transfer.run(uploading, context).await
 }
 
 fn file(path: &Path, mut object: ObjectName) -> Result<LocalFile, CliError> {
@@ -91,9 +93,9 @@ fn file(path: &Path, mut object: ObjectName) -> Result<LocalFile, CliError> {
         source,
     })?;
     if metadata.is_dir() {
-        let folder = path.display();
+        let dir = path.display();
         return Err(CliError::Usage(format!(
-            "{folder} is a directory: pass --recursive to upload all files in it"
+            "{dir} is a directory: pass --recursive to upload all files in it"
         )));
     }
     if object.key.is_empty() || object.key.ends_with('/') {
@@ -116,11 +118,11 @@ impl Transfer<'_> {
         &self,
         file: &LocalFile,
         options: &ObjectOptions,
-    ) -> Result<Moved, CliError> {
-        let _place = self.place(Some(file.size)).await;
-        if !options.is_new && self.is_there(file).await? {
+    ) -> Result<TransferredObject, CliError> {
+        let _permit = self.acquire_permit(Some(file.size)).await;
+        if !options.if_absent && self.is_uploaded(file).await? {
             self.progress.add(file.size);
-            return Ok(Moved::unchanged(&file.object, file.size));
+            return Ok(TransferredObject::unchanged(&file.object, file.size));
         }
         let source = File::open(&file.path).await.map_err(|source| CliError::Io {
             action: format!("open {}", file.path.display()),
@@ -130,15 +132,15 @@ impl Transfer<'_> {
     }
 
     /// Returns whether the object already has the same size and checksum as the file.
-    async fn is_there(&self, file: &LocalFile) -> Result<bool, CliError> {
+    async fn is_uploaded(&self, file: &LocalFile) -> Result<bool, CliError> {
         let head = self
-            .persist(0, async |_| self.s3.head(&file.object).await)
+            .with_retries(0, async |_| self.s3.head(&file.object).await)
             .await?;
-        let told = head.filter(|head| head.size == file.size);
-        let Some((kind, told)) = told.and_then(|head| checksum::told(&head.headers)) else {
+        let remote = head.filter(|head| head.size == file.size);
+        let Some((kind, remote)) = remote.and_then(|head| checksum::from_headers(&head.headers)) else {
             return Ok(false);
         };
-        Ok(checksum_of_file(kind, &file.path).await?.text() == told)
+        Ok(checksum_of_file(kind, &file.path).await?.to_base64() == remote)
     }
 
     /// Uploads all of `source` as one object. `size` is `None` if the length is not known in
@@ -149,37 +151,35 @@ impl Transfer<'_> {
         size: Option<u64>,
         object: &ObjectName,
         options: &ObjectOptions,
-    ) -> Result<Moved, CliError> {
+    ) -> Result<TransferredObject, CliError> {
         let part_bytes = part_bytes(size.unwrap_or_default());
         let first = read_part(&mut source, part_bytes).await?;
         let bytes = first.len() as u64;
         if first.len() < part_bytes || size == Some(bytes) {
-            let checksum = Checksum::new(CRC64NVME, &first).text();
-            self.write(options, bytes, async |passed| {
-                let (body, passed) = (first.clone(), Some(passed));
-                self.s3.put(object, body, &checksum, options, passed).await
+            let checksum = Checksum::new(CRC64NVME, &first).to_base64();
+            self.write(options, bytes, async |transferred| {
+                let (body, transferred) = (first.clone(), Some(transferred));
+                self.s3.put(object, body, &checksum, options, transferred).await
             })
             .await?;
-            return Ok(Moved::new(object, bytes));
+            return Ok(TransferredObject::new(object, bytes));
         }
-        let upload = Upload::begin(self, object, &first, options).await?;
-        let sending = parts_of(source, first, part_bytes).map(|part| upload.send(part));
+        let upload = Upload::start_or_resume(self, object, &first, options).await?;
+        let sending = read_parts(source, first, part_bytes).map(|part| upload.send(part));
         let sent = pin!(sending.buffer_unordered(self.requests.into()));
         let mut sent: Vec<(Part, Checksum)> = sent.try_collect().await?;
         sent.sort_unstable_by_key(|(part, _)| part.number);
         let empty = Checksum::new(CRC64NVME, &[]);
-        let whole = sent
-            .iter()
-            .fold(empty, |whole, (_, part)| whole.followed_by(*part));
+        let whole = sent.iter().fold(empty, |whole, (_, part)| whole.combine(*part));
         let parts: Vec<Part> = sent.into_iter().map(|(part, _)| part).collect();
-        let (id, checksum) = (&upload.id, whole.text());
+        let (id, checksum) = (&upload.id, whole.to_base64());
         self.write(options, 0, async |_| {
             self.s3
                 .complete_upload(object, id, &parts, &checksum, options)
                 .await
         })
         .await?;
-        Ok(Moved::new(object, whole.bytes()))
+        Ok(TransferredObject::new(object, whole.bytes()))
     }
 
     /// Sends the request that creates the object, with a payload of `bytes` bytes. A create-only
@@ -191,12 +191,12 @@ impl Transfer<'_> {
         bytes: u64,
         attempt: impl AsyncFn(Arc<AtomicU64>) -> Result<T, ClientError>,
     ) -> Result<T, ClientError> {
-        if !options.is_new {
-            return self.persist(bytes, attempt).await;
+        if !options.if_absent {
+            return self.with_retries(bytes, attempt).await;
         }
-        let made = attempt(self.progress.request()).await?;
+        let response = attempt(self.progress.track_request()).await?;
         self.progress.add(bytes);
-        Ok(made)
+        Ok(response)
     }
 }
 
@@ -206,7 +206,7 @@ struct Upload<'a> {
     object: &'a ObjectName,
     id: String,
     /// Parts uploaded by an earlier attempt.
-    there: Vec<Part>,
+    existing_parts: Vec<Part>,
 }
 
 impl<'a> Upload<'a> {
@@ -214,44 +214,51 @@ impl<'a> Upload<'a> {
     ///
     /// A client that concurrently uploads the same file sends identical parts. A client whose file
     /// only starts the same way gets an error that a part has changed.
-    async fn begin(
+    async fn start_or_resume(
         transfer: &'a Transfer<'a>,
         object: &'a ObjectName,
         first: &[u8],
         options: &ObjectOptions,
     ) -> Result<Self, CliError> {
-        let (s3, first) = (transfer.s3, Checksum::new(CRC64NVME, first).text());
-        let upload = |id, there| Self {
+        let (s3, first) = (transfer.s3, Checksum::new(CRC64NVME, first).to_base64());
+        let upload = |id, existing_parts| Self {
             transfer,
             object,
             id,
-            there,
+            existing_parts,
         };
-        let ids = transfer.persist(0, async |_| s3.uploads(object).await).await;
+        let ids = transfer.with_retries(0, async |_| s3.uploads(object).await).await;
         // Start a new upload if listing fails, for example because it is not permitted.
         for id in ids.unwrap_or_default() {
-            let there = transfer.persist(0, async |_| s3.parts(object, &id).await).await?;
-            if there.iter().any(|part| has(part, 1, &first)) {
-                return Ok(upload(id, there));
+            let existing_parts = transfer
+                .with_retries(0, async |_| s3.parts(object, &id).await)
+                .await?;
+            if existing_parts.iter().any(|part| part_matches(part, 1, &first)) {
+                return Ok(upload(id, existing_parts));
             }
         }
-        let begun = transfer.persist(0, async |_| s3.begin_upload(object, options).await);
-        Ok(upload(begun.await?, Vec::new()))
+        let created = transfer.with_retries(0, async |_| s3.create_upload(object, options).await);
+        Ok(upload(created.await?, Vec::new()))
     }
 
     /// Uploads a part unless an earlier attempt already did.
     async fn send(&self, part: Result<(u32, Bytes), CliError>) -> Result<(Part, Checksum), CliError> {
         let ((number, bytes), progress) = (part?, &self.transfer.progress);
         let (checksum, size) = (Checksum::new(CRC64NVME, &bytes), bytes.len() as u64);
-        let text = checksum.text();
-        if let Some(there) = self.there.iter().find(|part| has(part, number, &text)) {
+        let text = checksum.to_base64();
+        if let Some(existing) = self
+            .existing_parts
+            .iter()
+            .find(|part| part_matches(part, number, &text))
+        {
             progress.add(size);
-            return Ok((there.clone(), checksum));
+            return Ok((existing.clone(), checksum));
         }
-        let sending = self.transfer.persist(size, async |passed| {
+        let sending = self.transfer.with_retries(size, async |transferred| {
             let (part, body) = ((self.id.as_str(), number), bytes.clone());
             let s3 = self.transfer.s3;
-            s3.put_part(self.object, part, body, &text, Some(passed)).await
+            s3.put_part(self.object, part, body, &text, Some(transferred))
+                .await
         });
         let etag = sending.await?;
         let part = Part {
@@ -263,7 +270,7 @@ impl<'a> Upload<'a> {
     }
 }
 
-fn has(part: &Part, number: u32, checksum: &str) -> bool {
+fn part_matches(part: &Part, number: u32, checksum: &str) -> bool {
     part.number == number && part.checksum.as_deref() == Some(checksum)
 }
 
@@ -271,19 +278,19 @@ fn has(part: &Part, number: u32, checksum: &str) -> bool {
 /// on every attempt.
 fn part_bytes(size: u64) -> usize {
     const MIB: u64 = 1024 * 1024;
-    let least = size.div_ceil(UPLOAD_PARTS_MAX as u64).next_multiple_of(MIB);
-    let bytes = usize::try_from(least.max(limits::OBJECT_PART_BYTES));
+    let min_bytes = size.div_ceil(UPLOAD_PARTS_MAX as u64).next_multiple_of(MIB);
+    let bytes = usize::try_from(min_bytes.max(limits::OBJECT_PART_BYTES));
     bytes.expect("the part size fits in usize")
 }
 
 /// Streams `first` and the remaining parts of `source`, with their part numbers.
-fn parts_of(
+fn read_parts(
     source: impl AsyncRead + Unpin,
     first: Bytes,
     part_bytes: usize,
 ) -> impl Stream<Item = Result<(u32, Bytes), CliError>> {
-    let begin = (source, 1, Some(first));
-    stream::try_unfold(begin, move |(mut source, number, first)| async move {
+    let initial = (source, 1, Some(first));
+    stream::try_unfold(initial, move |(mut source, number, first)| async move {
         let part = match first {
             Some(first) => first,
             None => read_part(&mut source, part_bytes).await?,
@@ -315,7 +322,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn parts_are_as_many_as_an_upload_may_have() {
+    fn part_size_grows_to_respect_part_limit() {
         const MIB: u64 = 1024 * 1024;
         for (size, expected) in [
             (0, 8),
@@ -328,10 +335,10 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_source_is_cut_into_parts_in_order() {
+    async fn source_is_split_into_ordered_parts() {
         let mut source = &b"abcdefgh"[..];
         let first = read_part(&mut source, 3).await.unwrap();
-        let parts: Vec<(u32, Bytes)> = pin!(parts_of(source, first, 3)).try_collect().await.unwrap();
+        let parts: Vec<(u32, Bytes)> = pin!(read_parts(source, first, 3)).try_collect().await.unwrap();
         let expected = [(1_u32, "abc"), (2, "def"), (3, "gh")];
         assert_eq!(parts, expected.map(|(number, part)| (number, Bytes::from(part))));
     }

@@ -18,14 +18,14 @@ use crate::cli::{backoff, limits, text};
 
 /// Result of transferring one object.
 #[derive(Debug, Serialize)]
-pub(super) struct Moved {
+pub(super) struct TransferredObject {
     object: String,
     bytes: u64,
     /// Whether the transfer was skipped, normally because the destination was already identical.
     pub(super) is_unchanged: bool,
 }
 
-impl Moved {
+impl TransferredObject {
     pub(super) fn new(object: &ObjectName, bytes: u64) -> Self {
         Self {
             object: object.to_string(),
@@ -44,13 +44,13 @@ impl Moved {
 
 /// Totals over all objects.
 #[derive(Debug, Default)]
-struct Sum {
+struct TransferTotals {
     objects: u64,
     bytes: u64,
     unchanged: u64,
 }
 
-impl Sum {
+impl TransferTotals {
     fn text(&self, elapsed: Duration) -> String {
         let seconds = elapsed.as_secs_f64();
         let rate = self.bytes as f64 / seconds.max(0.001) / 1e6;
@@ -73,10 +73,10 @@ pub(super) struct Transfer<'a> {
     pub(super) progress: Progress,
     /// Maximum number of concurrent requests.
     pub(super) requests: u16,
-    places: Semaphore,
+    permits: Semaphore,
     /// Whether any request has succeeded. Failures are retried only after that, so a wrong address
     /// is reported immediately.
-    has_answered: AtomicBool,
+    has_succeeded: AtomicBool,
 }
 
 impl<'a> Transfer<'a> {
@@ -85,46 +85,46 @@ impl<'a> Transfer<'a> {
             s3,
             progress: Progress::new(has_sizes),
             requests,
-            places: Semaphore::new(requests.into()),
-            has_answered: AtomicBool::new(false),
+            permits: Semaphore::new(requests.into()),
+            has_succeeded: AtomicBool::new(false),
         }
     }
 
     /// Waits for a permit to transfer an object. A multipart object takes all permits because it
     /// issues concurrent requests itself. This keeps the number of buffered parts within the
     /// request limit.
-    pub(super) async fn place(&self, bytes: Option<u64>) -> SemaphorePermit<'_> {
+    pub(super) async fn acquire_permit(&self, bytes: Option<u64>) -> SemaphorePermit<'_> {
         let is_small = bytes.is_some_and(|bytes| bytes <= limits::OBJECT_PART_BYTES);
-        let places = if is_small { 1 } else { self.requests };
-        let place = self.places.acquire_many(places.into()).await;
-        place.expect("the semaphore is never closed")
+        let permits = if is_small { 1 } else { self.requests };
+        let permit = self.permits.acquire_many(permits.into()).await;
+        permit.expect("the semaphore is never closed")
     }
 
     /// Runs a request that transfers `bytes` bytes, retrying transient failures. The request must
     /// be idempotent.
-    pub(super) async fn persist<T>(
+    pub(super) async fn with_retries<T>(
         &self,
         bytes: u64,
         attempt: impl AsyncFn(Arc<AtomicU64>) -> Result<T, ClientError>,
     ) -> Result<T, ClientError> {
         let mut retry = 0;
         loop {
-            let result = attempt(self.progress.request()).await;
+            let result = attempt(self.progress.track_request()).await;
             match result {
                 Err(error)
                     if error.is_temporary()
                         && retry < limits::RETRIES_DEFAULT
-                        && self.has_answered.load(Ordering::Relaxed) =>
+                        && self.has_succeeded.load(Ordering::Relaxed) =>
                 {
                     let delay = backoff::delay(retry, error.retry_after(), backoff::jitter());
                     tokio::time::sleep(delay).await;
                     retry += 1;
                 }
                 Err(error) => return Err(error),
-                Ok(done) => {
-                    self.has_answered.store(true, Ordering::Relaxed);
+                Ok(response) => {
+                    self.has_succeeded.store(true, Ordering::Relaxed);
                     self.progress.add(bytes);
-                    return Ok(done);
+                    return Ok(response);
                 }
             }
         }
@@ -133,40 +133,40 @@ impl<'a> Transfer<'a> {
     /// Runs the transfers to completion while showing progress, then prints a summary.
     pub(super) async fn run(
         &self,
-        moves: impl Stream<Item = Result<Moved, CliError>>,
+        transfers: impl Stream<Item = Result<TransferredObject, CliError>>,
         context: &mut Context,
     ) -> Result<Outcome, CliError> {
-        let (begin, mut sum) = (Instant::now(), Ok(Sum::default()));
-        let moving = async { sum = add_up(moves, context).await };
+        let (started, mut totals) = (Instant::now(), Ok(TransferTotals::default()));
+        let transferring = async { totals = collect_totals(transfers, context).await };
         tokio::select! {
-            () = moving => {}
-            () = self.progress.follow() => {}
+            () = transferring => {}
+            () = self.progress.report_periodically() => {}
         }
         self.progress.finish();
-        let sum = sum?;
+        let totals = totals?;
         if !context.connection.json {
-            context.output.line(&sum.text(begin.elapsed()))?;
+            context.output.line(&totals.text(started.elapsed()))?;
         }
         Ok(Outcome::Success)
     }
 }
 
-async fn add_up(
-    moves: impl Stream<Item = Result<Moved, CliError>>,
+async fn collect_totals(
+    transfers: impl Stream<Item = Result<TransferredObject, CliError>>,
     context: &mut Context,
-) -> Result<Sum, CliError> {
-    let (mut sum, mut moves) = (Sum::default(), pin!(moves));
-    while let Some(moved) = moves.next().await {
-        let moved = moved?;
+) -> Result<TransferTotals, CliError> {
+    let (mut totals, mut transfers) = (TransferTotals::default(), pin!(transfers));
+    while let Some(transferred) = transfers.next().await {
+        let transferred = transferred?;
         if context.connection.json {
-            context.output.json(&moved)?;
+            context.output.json(&transferred)?;
         }
-        if moved.is_unchanged {
-            sum.unchanged += 1;
+        if transferred.is_unchanged {
+            totals.unchanged += 1;
         } else {
-            sum.objects += 1;
-            sum.bytes += moved.bytes;
+            totals.objects += 1;
+            totals.bytes += transferred.bytes;
         }
     }
-    Ok(sum)
+    Ok(totals)
 }

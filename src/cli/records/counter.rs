@@ -62,7 +62,7 @@ pub(crate) async fn run(command: CounterCommand, context: &mut Context) -> Resul
             let key = idempotency.key();
             let change = json!({"add": n});
             let added = client.change_record("add to", Counters, record.name(), &change, Some(&key));
-            added.await.map_err(|error| args::repeatable(error, &key))?
+            added.await.map_err(|error| args::with_retry_hint(error, &key))?
         }
         CounterCommand::Get { record } => {
             let value = client.read_record("get", Counters, record.name(), None);

@@ -8,10 +8,10 @@ use base64::engine::general_purpose::STANDARD;
 use clap::Args;
 
 use crate::cli::args::RecordArgs;
-use crate::cli::client::types::{RegisterAnswer, RegisterValue, Siblings};
+use crate::cli::client::types::{RegisterResponse, RegisterValue, Siblings};
 use crate::cli::client_command::Context;
 use crate::cli::error::{CliError, Outcome, note};
-use crate::cli::output::replacing;
+use crate::cli::output::replacement_options;
 use crate::cli::text;
 
 /// Arguments of `get`.
@@ -44,21 +44,21 @@ pub(crate) async fn run(args: GetArgs, context: &mut Context) -> Result<Outcome,
     let client = context.connection.client()?;
     let key = text::escape(args.record.key.as_str());
     let namespace = &args.record.namespace;
-    let answer = client.register_get(args.record.name()).await?;
-    let read = match &answer {
-        Some(RegisterAnswer::Value(value)) => value.receipt.context.as_deref(),
-        Some(RegisterAnswer::Siblings(siblings)) => Some(siblings.context.as_str()),
+    let response = client.register_get(args.record.name()).await?;
+    let causal_context = match &response {
+        Some(RegisterResponse::Value(value)) => value.receipt.context.as_deref(),
+        Some(RegisterResponse::Siblings(siblings)) => Some(siblings.context.as_str()),
         None => None,
     };
-    if let (Some(file), Some(read)) = (&args.context_file, read) {
-        write_file(file, read.as_bytes())?;
+    if let (Some(file), Some(causal_context)) = (&args.context_file, causal_context) {
+        write_file(file, causal_context.as_bytes())?;
     }
-    match answer {
+    match response {
         None => {
             note(&format!("atoll: no register \"{key}\" in {namespace}"));
             Ok(Outcome::Negative)
         }
-        Some(RegisterAnswer::Value(value)) => {
+        Some(RegisterResponse::Value(value)) => {
             match &args.output {
                 Some(file) => write_file(file, &value.bytes)?,
                 None if context.connection.json => context.output.json(&value_as_json(&value))?,
@@ -66,7 +66,7 @@ pub(crate) async fn run(args: GetArgs, context: &mut Context) -> Result<Outcome,
             }
             Ok(Outcome::Success)
         }
-        Some(RegisterAnswer::Siblings(siblings)) => {
+        Some(RegisterResponse::Siblings(siblings)) => {
             if context.connection.json {
                 context.output.json(&siblings)?;
             } else {
@@ -110,7 +110,7 @@ pub(crate) fn write_file(path: &Path, bytes: &[u8]) -> Result<(), CliError> {
     let mut name = path.file_name().map(ToOwned::to_owned).unwrap_or_default();
     name.push(format!(".{}.part", std::process::id()));
     let partial = path.with_file_name(name);
-    let written = replacing(path)
+    let written = replacement_options(path)
         .create_new(true)
         .open(&partial)
         .and_then(|mut file| file.write_all(bytes))
@@ -127,14 +127,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_file_is_replaced_whole_or_not_at_all() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("logo.png");
+    fn file_is_replaced_atomically() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("logo.png");
         write_file(&path, b"first").unwrap();
         write_file(&path, b"second").unwrap();
         assert_eq!(std::fs::read(&path).unwrap(), b"second");
-        assert_eq!(std::fs::read_dir(folder.path()).unwrap().count(), 1);
-        let error = write_file(&folder.path().join("missing/logo.png"), b"x").unwrap_err();
+        assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 1);
+        let error = write_file(&dir.path().join("missing/logo.png"), b"x").unwrap_err();
         assert!(error.describe().contains("missing/logo.png"));
     }
 }

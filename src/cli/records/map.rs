@@ -192,12 +192,12 @@ async fn fields(args: FieldsArgs, context: &mut Context) -> Result<Outcome, CliE
 /// Validates JSON and keeps it verbatim to preserve the precision of numbers.
 fn parse_json(bytes: &[u8]) -> Result<Box<RawValue>, CliError> {
     serde_json::from_slice(bytes).map_err(|error| {
-        let shown = text::preview(bytes, 60);
+        let preview = text::preview(bytes, 60);
         let hint = match std::str::from_utf8(bytes).map(str::trim) {
             Ok(word) if is_plain_word(word) => format!("; to store a string, quote it: '\"{word}\"'"),
             _ => format!(": {error}"),
         };
-        CliError::Usage(format!("the value {shown} is not JSON{hint}"))
+        CliError::Usage(format!("the value {preview} is not JSON{hint}"))
     })
 }
 
@@ -214,7 +214,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn json_is_kept_as_given() {
+    fn json_is_kept_verbatim() {
         for json in [
             "42",
             "12345678901234567890.10",
@@ -227,7 +227,7 @@ mod tests {
     }
 
     #[test]
-    fn a_plain_word_is_refused_with_the_quoted_form() {
+    fn unquoted_string_is_rejected_with_hint() {
         let message = parse_json(b"hello").unwrap_err().to_string();
         assert_eq!(
             message,
@@ -245,7 +245,7 @@ mod tests {
             field: "n",
             value: &value,
         };
-        let shown = serde_json::to_string(&field).unwrap();
-        assert_eq!(shown, r#"{"field":"n","value":12345678901234567890.10}"#);
+        let json = serde_json::to_string(&field).unwrap();
+        assert_eq!(json, r#"{"field":"n","value":12345678901234567890.10}"#);
     }
 }

@@ -52,7 +52,7 @@ pub(crate) async fn run(args: PutArgs, context: &mut Context) -> Result<Outcome,
         None if is_literal && std::str::from_utf8(&value).is_ok() => "text/plain; charset=utf-8",
         None => "application/octet-stream",
     };
-    let read = match &args.context_file {
+    let causal_context = match &args.context_file {
         Some(file) => Some(std::fs::read_to_string(file).map_err(|source| CliError::Io {
             action: format!("read {}, which `atoll get --context-file` writes", file.display()),
             source,
@@ -62,12 +62,12 @@ pub(crate) async fn run(args: PutArgs, context: &mut Context) -> Result<Outcome,
     let options = PutOptions {
         content_type: Some(content_type),
         ttl_seconds: args.ttl_seconds,
-        context: read.as_deref().map(str::trim_ascii),
+        context: causal_context.as_deref().map(str::trim_ascii),
     };
     let client = context.connection.client()?;
     let receipt = client.register_put(args.record.name(), value, &options).await?;
-    if let (Some(file), Some(written)) = (&args.context_file, &receipt.context) {
-        write_file(file, written.as_bytes())?;
+    if let (Some(file), Some(new_context)) = (&args.context_file, &receipt.context) {
+        write_file(file, new_context.as_bytes())?;
     }
     if context.connection.json {
         context.output.json(&receipt)?;

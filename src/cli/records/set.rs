@@ -5,7 +5,7 @@ use serde::de::IgnoredAny;
 use serde::{Deserialize, Serialize};
 use tokio::io::BufReader;
 
-use crate::cli::args::{RecordArgs, note_terminal, parse_sub_key};
+use crate::cli::args::{RecordArgs, hint_if_terminal, parse_sub_key};
 use crate::cli::client::Client;
 use crate::cli::client_command::Context;
 use crate::cli::error::{CliError, Outcome};
@@ -139,7 +139,7 @@ async fn members(args: MembersArgs, context: &mut Context) -> Result<Outcome, Cl
 }
 
 async fn change(args: ChangeArgs, direction: Direction, context: &mut Context) -> Result<Outcome, CliError> {
-    let mut changer = Changer {
+    let mut batcher = MemberBatcher {
         client: context.connection.client()?,
         record: &args.record,
         direction,
@@ -151,19 +151,19 @@ async fn change(args: ChangeArgs, direction: Direction, context: &mut Context) -
         },
     };
     let result = if matches!(args.members.as_slice(), [only] if only.as_str() == "-") {
-        changer.change_from_stdin().await
+        batcher.change_from_stdin().await
     } else {
-        changer.change_all(args.members.iter().cloned()).await
+        batcher.change_all(args.members.iter().cloned()).await
     };
-    let SetChanged { added, removed } = changer.changed;
-    let done = if direction == Direction::Add {
+    let SetChanged { added, removed } = batcher.changed;
+    let count = if direction == Direction::Add {
         added
     } else {
         removed
     };
     if context.connection.json {
-        context.output.json(&changer.changed)?;
-    } else if let Some(done) = done.filter(|done| result.is_ok() || *done > 0) {
+        context.output.json(&batcher.changed)?;
+    } else if let Some(count) = count.filter(|count| result.is_ok() || *count > 0) {
         let verb = if direction == Direction::Add {
             "added"
         } else {
@@ -171,7 +171,7 @@ async fn change(args: ChangeArgs, direction: Direction, context: &mut Context) -
         };
         context
             .output
-            .line(&format!("{} {verb}", text::plural(done, "member")))?;
+            .line(&format!("{} {verb}", text::plural(count, "member")))?;
     }
     // Adding and removing members is idempotent, so after an error the whole command may be
     // repeated.
@@ -179,7 +179,7 @@ async fn change(args: ChangeArgs, direction: Direction, context: &mut Context) -
 }
 
 /// Sends members in batches that fit a request.
-struct Changer<'a> {
+struct MemberBatcher<'a> {
     client: Client,
     record: &'a RecordArgs,
     direction: Direction,
@@ -188,7 +188,7 @@ struct Changer<'a> {
     changed: SetChanged,
 }
 
-impl Changer<'_> {
+impl MemberBatcher<'_> {
     async fn change_all(&mut self, members: impl Iterator<Item = SubKey>) -> Result<(), CliError> {
         for member in members {
             self.push(member).await?;
@@ -197,7 +197,7 @@ impl Changer<'_> {
     }
 
     async fn change_from_stdin(&mut self) -> Result<(), CliError> {
-        note_terminal();
+        hint_if_terminal();
         let mut lines = LineReader::new(BufReader::new(tokio::io::stdin()));
         loop {
             let line = lines.next().await;

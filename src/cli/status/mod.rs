@@ -9,12 +9,12 @@ use std::time::Duration;
 use clap::Args;
 use serde_json::Value;
 
-use crate::cli::client::Said;
+use crate::cli::client::WithRawJson;
 use crate::cli::client::cluster::NodeStatus;
 use crate::cli::client_command::Context;
 use crate::cli::endpoints::SurveyArgs;
 use crate::cli::error::{CliError, Outcome};
-use crate::cli::survey::{self, Answered, Surveyed};
+use crate::cli::survey::{self, SurveyResult, SurveyTarget};
 
 /// Refresh interval of `--watch`.
 const WATCH_INTERVAL: Duration = Duration::from_secs(1);
@@ -39,7 +39,7 @@ pub(crate) struct StatusArgs {
 }
 
 /// Result of querying one node's status.
-type NodeReport = Answered<Said<NodeStatus>>;
+type NodeReport = SurveyResult<WithRawJson<NodeStatus>>;
 
 /// Runs `status`.
 pub(crate) async fn run(args: StatusArgs, context: &mut Context) -> Result<Outcome, CliError> {
@@ -47,7 +47,7 @@ pub(crate) async fn run(args: StatusArgs, context: &mut Context) -> Result<Outco
     if args.watch {
         return watch(&nodes, context).await;
     }
-    let reports = ask(&nodes).await;
+    let reports = fetch_reports(&nodes).await;
     if context.connection.json {
         context.output.json(&as_json(&reports))?;
     } else {
@@ -58,7 +58,7 @@ pub(crate) async fn run(args: StatusArgs, context: &mut Context) -> Result<Outco
     Ok(Outcome::from(reports.iter().any(|report| report.result.is_ok())))
 }
 
-async fn watch(nodes: &[Surveyed], context: &mut Context) -> Result<Outcome, CliError> {
+async fn watch(nodes: &[SurveyTarget], context: &mut Context) -> Result<Outcome, CliError> {
     let mut interval = tokio::time::interval(WATCH_INTERVAL);
     interval.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     let mut interrupted = std::pin::pin!(tokio::signal::ctrl_c());
@@ -68,7 +68,7 @@ async fn watch(nodes: &[Surveyed], context: &mut Context) -> Result<Outcome, Cli
                 let failed = |source| CliError::Io { action: "wait for Ctrl-C".to_owned(), source };
                 return result.map(|()| Outcome::Success).map_err(failed);
             }
-            reports = async { interval.tick().await; ask(nodes).await } => reports,
+            reports = async { interval.tick().await; fetch_reports(nodes).await } => reports,
         };
         if context.connection.json {
             context.output.json(&as_json(&reports))?;
@@ -114,12 +114,12 @@ fn redraw(table: &str, context: &mut Context) -> Result<(), CliError> {
     context.output.bytes(CLEAR_BELOW.as_bytes())
 }
 
-async fn ask(nodes: &[Surveyed]) -> Vec<NodeReport> {
-    without_repeats(survey::ask_all(nodes, async |client, region| client.status(region).await).await)
+async fn fetch_reports(nodes: &[SurveyTarget]) -> Vec<NodeReport> {
+    deduplicate(survey::query_all(nodes, async |client, region| client.status(region).await).await)
 }
 
 /// Removes duplicate reports from a node that was named twice, such as `localhost` and `127.0.0.1`.
-fn without_repeats(mut reports: Vec<NodeReport>) -> Vec<NodeReport> {
+fn deduplicate(mut reports: Vec<NodeReport>) -> Vec<NodeReport> {
     let mut seen = BTreeSet::new();
     reports.retain(|report| match &report.result {
         Ok((_, status)) => seen.insert((status.region.clone(), status.node.clone())),
@@ -137,7 +137,7 @@ fn report(raw: Value) -> NodeReport {
             region: None,
             url: "127.0.0.1:1".parse().unwrap(),
         },
-        is_passed_on: false,
+        is_forwarded: false,
         result: Ok((raw, status)),
     }
 }
@@ -150,18 +150,18 @@ mod tests {
     use crate::cli::client::ClientError;
 
     #[test]
-    fn a_node_that_is_named_twice_is_shown_once_and_a_silent_one_too() {
+    fn duplicate_nodes_are_merged_and_unreachable_nodes_shown() {
         let node = || report(json!({ "region": "us", "node": "us-1", "version": "0.1", "state": "healthy" }));
-        let silent = NodeReport {
+        let unreachable = NodeReport {
             result: Err(ClientError::Setup("setup failed".to_owned())),
             ..node()
         };
-        let reports = without_repeats(vec![node(), node(), silent]);
+        let reports = deduplicate(vec![node(), node(), unreachable]);
         assert_eq!(reports.len(), 2);
-        let shown = render(&reports);
+        let output = render(&reports);
         assert!(
-            shown.contains("us-1") && shown.contains("unreachable") && shown.contains("setup failed"),
-            "{shown}"
+            output.contains("us-1") && output.contains("unreachable") && output.contains("setup failed"),
+            "{output}"
         );
         assert_eq!(as_json(&reports)[1]["reachable"], false);
     }

@@ -4,7 +4,7 @@
 use comfy_table::{ContentArrangement, Row};
 
 use super::NodeReport;
-use super::table::{coloured, plain};
+use super::table::{colored, plain};
 use crate::cli::client::cluster::{NodeStatus, RegionNodeStatus};
 use crate::cli::text;
 
@@ -16,13 +16,13 @@ pub(super) fn render(reports: &[NodeReport]) -> Option<String> {
     let statuses = reports
         .iter()
         .filter_map(|report| Some(&report.result.as_ref().ok()?.1));
-    let several: Vec<&NodeStatus> = statuses.filter(|status| status.nodes.len() > 1).collect();
-    if several.is_empty() {
+    let multi_node: Vec<&NodeStatus> = statuses.filter(|status| status.nodes.len() > 1).collect();
+    if multi_node.is_empty() {
         return None;
     }
     let mut table = text::table(&HEADER, 4..6);
     table.set_content_arrangement(ContentArrangement::Dynamic);
-    for status in &several {
+    for status in &multi_node {
         for (index, node) in status.nodes.iter().enumerate() {
             let first = if index == 0 {
                 [plain(&status.region), plain(&status.node)]
@@ -34,7 +34,7 @@ pub(super) fn render(reports: &[NodeReport]) -> Option<String> {
         }
     }
     let mut text = table.trim_fmt();
-    for line in several.iter().flat_map(|status| leaderless(status)) {
+    for line in multi_node.iter().flat_map(|status| leaderless(status)) {
         text.push('\n');
         text.push_str(&line);
     }
@@ -52,7 +52,7 @@ fn cells(node: &RegionNodeStatus) -> [comfy_table::Cell; 5] {
     let rtt = node.rtt_ms.map_or_else(|| "-".to_owned(), text::milliseconds);
     [
         plain(&node.node),
-        coloured(&state),
+        colored(&state),
         plain(&led),
         plain(&rtt),
         plain(node.last_error.as_deref().unwrap_or("")),
@@ -78,7 +78,7 @@ mod tests {
     use super::*;
     use crate::cli::status::report;
 
-    fn shown(nodes: &Value, leaderless: &Value) -> Option<String> {
+    fn render_status(nodes: &Value, leaderless: &Value) -> Option<String> {
         let node = json!({
             "region": "us-east", "node": "us-east-1", "version": "0.1.0", "state": "healthy",
             "nodes": nodes, "leaderless": leaderless,
@@ -87,20 +87,20 @@ mod tests {
     }
 
     #[test]
-    fn nodes_that_have_their_region_to_themselves_are_not_shown_again() {
+    fn single_node_regions_are_omitted() {
         let alone = json!([{ "node": "us-east-1", "state": "up", "silent_ms": 0, "partitions_led": 64 }]);
-        assert_eq!(shown(&alone, &json!([])), None);
+        assert_eq!(render_status(&alone, &json!([])), None);
     }
 
     #[test]
-    fn who_is_missing_is_shown_with_since_when_and_what_nobody_leads() {
+    fn shows_suspected_nodes_and_leaderless_partitions() {
         let nodes = json!([
             { "node": "us-east-1", "state": "up", "silent_ms": 0, "partitions_led": 33 },
             { "node": "us-east-2", "state": "suspected", "silent_ms": 12_000, "partitions_led": 0, "rtt_ms": 0.3,
               "last_error": "connection refused\u{1b}[2J" },
         ]);
         let leaderless = json!([{ "reason": "too few nodes are reachable", "partitions": [0, 1, 2, 7] }]);
-        let text = shown(&nodes, &leaderless).unwrap();
+        let text = render_status(&nodes, &leaderless).unwrap();
         for expected in [
             "us-east-2",
             "suspected, unresponsive for 12",

@@ -33,11 +33,11 @@ pub(super) fn render(reports: &[NodeReport]) -> String {
     render_for(reports, width.is_none_or(|width| width >= WIDTH_WITH_ERRORS_MIN))
 }
 
-fn render_for(reports: &[NodeReport], errors_inside: bool) -> String {
-    let columns = HEADER.len() - usize::from(!errors_inside);
+fn render_for(reports: &[NodeReport], inline_errors: bool) -> String {
+    let columns = HEADER.len() - usize::from(!inline_errors);
     let mut table = text::table(&HEADER[..columns], 6..9);
     table.set_content_arrangement(ContentArrangement::Dynamic);
-    if !errors_inside {
+    if !inline_errors {
         // With less padding, the remaining columns fit an 80-column terminal.
         for column in table.column_iter_mut() {
             column.set_padding((0, 1));
@@ -50,8 +50,11 @@ fn render_for(reports: &[NodeReport], errors_inside: bool) -> String {
         }
     }
     let mut text = table.trim_fmt();
-    let outside = reports.iter().filter(|_| !errors_inside);
-    for line in outside.flat_map(errors).chain(reports.iter().filter_map(missing)) {
+    let below_table = reports.iter().filter(|_| !inline_errors);
+    for line in below_table
+        .flat_map(errors)
+        .chain(reports.iter().filter_map(missing_chunks_line))
+    {
         text.push('\n');
         text.push_str(&line);
     }
@@ -59,7 +62,7 @@ fn render_for(reports: &[NodeReport], errors_inside: bool) -> String {
 }
 
 /// Describes the object chunks that a node is missing, if any.
-fn missing(report: &NodeReport) -> Option<String> {
+fn missing_chunks_line(report: &NodeReport) -> Option<String> {
     let (_, status) = report.result.as_ref().ok()?;
     (status.missing_chunks > 0).then(|| {
         let chunks = text::plural(status.missing_chunks, "chunk");
@@ -91,7 +94,7 @@ fn rows(report: &NodeReport) -> Vec<Vec<Cell>> {
         }
         Err(error) => {
             let region = report.endpoint.region.as_deref().unwrap_or("?");
-            let url = if report.is_passed_on {
+            let url = if report.is_forwarded {
                 "-".to_owned()
             } else {
                 report.endpoint.url.to_string()
@@ -120,7 +123,7 @@ fn errors(report: &NodeReport) -> Vec<String> {
             status.peers.iter().filter_map(line).collect()
         }
         Err(error) => {
-            let region = report.endpoint.region.as_ref().filter(|_| report.is_passed_on);
+            let region = report.endpoint.region.as_ref().filter(|_| report.is_forwarded);
             let name = region.cloned().unwrap_or_else(|| report.endpoint.url.to_string());
             vec![format!(
                 " {}: {}",
@@ -135,7 +138,7 @@ fn node_cells(status: &NodeStatus) -> Vec<Cell> {
     vec![
         plain(&status.region),
         plain(&status.node),
-        coloured(&status.state),
+        colored(&status.state),
         plain(&status.version),
     ]
 }
@@ -149,7 +152,7 @@ fn peer_cells(peer: &PeerStatus) -> Vec<Cell> {
     let span = |ms: Option<f64>| ms.map_or_else(|| "-".to_owned(), text::milliseconds);
     vec![
         plain(&name),
-        coloured(&peer.link),
+        colored(&peer.link),
         plain(&span(peer.rtt_ms)),
         plain(&lag(peer)),
         plain(&peer.backlog_changes.map_or_else(|| "-".to_owned(), text::count)),
@@ -178,13 +181,13 @@ pub(super) fn plain(content: &str) -> Cell {
 }
 
 /// Creates a cell colored by state.
-pub(super) fn coloured(state: &str) -> Cell {
-    let colour = match state {
+pub(super) fn colored(state: &str) -> Cell {
+    let color = match state {
         "healthy" | "up" => Color::Green,
         "degraded" | "recovering" | "paused" => Color::Yellow,
         _ => Color::Red,
     };
-    plain(state).fg(colour)
+    plain(state).fg(color)
 }
 
 #[cfg(test)]
@@ -196,40 +199,40 @@ mod tests {
     use crate::cli::status::report;
 
     #[test]
-    fn what_is_missing_is_shown_with_the_time_that_it_takes() {
-        let shown = |behind: u64, catch_up: serde_json::Value| {
+    fn lag_includes_missing_changes_and_catch_up_time() {
+        let rendered = |behind: u64, catch_up: serde_json::Value| {
             let raw = json!({ "region": "eu", "link": "up", "lag_ms": 4000, "behind_changes": behind,
                               "catch_up_ms": catch_up });
             lag(&PeerStatus::deserialize(&raw).unwrap())
         };
-        assert_eq!(shown(0, json!(null)), text::milliseconds(4000.0));
-        assert!(shown(1200, json!(null)).ends_with(" (1 200 missing)"));
+        assert_eq!(rendered(0, json!(null)), text::milliseconds(4000.0));
+        assert!(rendered(1200, json!(null)).ends_with(" (1 200 missing)"));
         assert!(
-            shown(7, json!(9000)).contains("7 missing, "),
+            rendered(7, json!(9000)).contains("7 missing, "),
             "{}",
-            shown(7, json!(9000))
+            rendered(7, json!(9000))
         );
     }
 
     #[test]
-    fn bytes_of_objects_that_are_missing_are_told_in_a_line() {
+    fn missing_chunks_are_reported_below_table() {
         let node = |missing: u64| {
             report(
                 json!({ "region": "us", "node": "us-1", "version": "0.1", "state": "healthy",
                            "missing_chunks": missing, "missing_bytes": missing << 20 }),
             )
         };
-        let shown = render_for(&[node(0), node(1200)], true);
-        let last = shown.lines().last().unwrap();
-        assert_eq!(shown.matches("is missing").count(), 1, "{shown}");
+        let rendered = render_for(&[node(0), node(1200)], true);
+        let last = rendered.lines().last().unwrap();
+        assert_eq!(rendered.matches("is missing").count(), 1, "{rendered}");
         assert!(
             last.contains("us-1 is missing 1 200 chunks of object data (about 1 200 MiB)"),
-            "{shown}"
+            "{rendered}"
         );
     }
 
     #[test]
-    fn errors_stand_below_the_table_where_there_is_no_room_beside_it() {
+    fn narrow_layout_prints_errors_below_table() {
         let raw = json!({
             "region": "us-east", "node": "us-east-1", "version": "0.1.0", "state": "degraded",
             "peers": [{ "region": "ap-south", "state": "unhealthy", "link": "down", "lag_ms": 93_000,

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use crate::context::link::QUARANTINE;
 use crate::context::node::NodeContext;
-use crate::context::overview::{Leaderless, RegionOverview, Silence, names, overview};
+use crate::context::overview::{Leaderless, RegionOverview, SuspectedFailures, join_node_names, overview};
 use crate::context::peer_region::PeerRegion;
 use crate::model::health::{CommitDelay, HealthInputs};
 use crate::model::tick::Tick;
@@ -13,13 +13,17 @@ use crate::model::tick::Tick;
 /// Returns the inputs for the health state machine, and the clock's offset from the cluster median
 /// in milliseconds.
 pub(super) fn gather(context: &NodeContext, now: Tick, commit: CommitDelay) -> (HealthInputs, i64) {
-    let silence_ms = context.silence_ms();
+    let silence_ms = context.peer_timeout_ms();
     let quarantine_ms = u64::try_from(QUARANTINE.as_millis()).unwrap_or(u64::MAX);
-    let look = |peer: &Arc<PeerRegion>| peer.look(&context.partitions, now, silence_ms, quarantine_ms);
+    let sample_peer =
+        |peer: &Arc<PeerRegion>| peer.health_input(&context.partitions, now, silence_ms, quarantine_ms);
     let mut nodes = context.nodes.views(now);
-    nodes.retain(|node| node.heard_at.is_some_and(|at| now.millis_since(at) <= silence_ms));
-    context.nodes.note_heard(nodes.len());
-    let clock_error_ms = context.clock.agree(
+    nodes.retain(|node| {
+        node.last_seen_at
+            .is_some_and(|at| now.millis_since(at) <= silence_ms)
+    });
+    context.nodes.set_reachable_count(nodes.len());
+    let clock_error_ms = context.clock.synchronize(
         nodes.iter().filter_map(|node| node.clock_offset_ms),
         context
             .peers
@@ -33,37 +37,37 @@ pub(super) fn gather(context: &NodeContext, now: Tick, commit: CommitDelay) -> (
         .ids()
         .all(|partition| context.partitions.read(partition, |view| view.vector.is_empty()));
     let region = overview(context);
-    let mut blockers = troubles(context);
-    blockers.extend(lost_majority(&region.silence));
+    let mut blockers = local_blockers(context);
+    blockers.extend(lost_majority(&region.failures));
     let inputs = HealthInputs {
         is_empty,
         blockers,
         commit,
-        missing: missing(context),
+        missing: missing_changes(context),
         diverged: forked(context)
             .or_else(|| diverged(context))
-            .or_else(|| damaged(context)),
-        filling: context.filling().describe(now),
+            .or_else(|| corruption(context)),
+        resync_progress: context.resync_progress().describe(now),
         leaderless: leaderless(&region),
         log_percent: u64::try_from(log_percent).unwrap_or(u64::MAX),
         clock_error_ms: clock_error_ms.unsigned_abs(),
-        peers: context.peers.iter().map(look).collect(),
+        peers: context.peers.iter().map(sample_peer).collect(),
     };
     (inputs, clock_error_ms)
 }
 
 /// Returns the local failures that keep this node from serving all requests.
-fn troubles(context: &NodeContext) -> Vec<String> {
+fn local_blockers(context: &NodeContext) -> Vec<String> {
     let mut reasons = BTreeSet::new();
     if let Err(error) = context.store.check_writable(0) {
         reasons.insert(format!("writes are rejected, but reads continue: {error}"));
     }
     for partition in context.partitions.ids() {
         context.partitions.read(partition, |view| {
-            if let Some(why) = &view.stopped {
-                reasons.insert(format!("partition {partition} has stopped: {why}"));
-            } else if let Some(why) = &view.write_trouble {
-                reasons.insert(format!("writes are failing: {why}"));
+            if let Some(reason) = &view.stopped {
+                reasons.insert(format!("partition {partition} has stopped: {reason}"));
+            } else if let Some(reason) = &view.write_failure {
+                reasons.insert(format!("writes are failing: {reason}"));
             }
         });
     }
@@ -78,30 +82,30 @@ fn troubles(context: &NodeContext) -> Vec<String> {
 }
 
 /// Describes the unreachable nodes if they leave any partition without a quorum.
-fn lost_majority(silence: &Silence) -> Option<String> {
-    let count = silence.without_majority.len();
+fn lost_majority(silence: &SuspectedFailures) -> Option<String> {
+    let count = silence.without_quorum.len();
     (count > 0).then(|| {
         format!(
             "this node cannot reach {}: {count} partitions have lost quorum, so they reject \
              writes and serve only eventual reads",
-            names(&silence.suspected)
+            join_node_names(&silence.suspected)
         )
     })
 }
 
 /// Describes the partitions that have a quorum but no leader.
 fn leaderless(region: &RegionOverview) -> Option<String> {
-    let is_electing = |found: &&Leaderless| {
-        let can_agree = |partition| !region.silence.without_majority.contains(partition);
-        found.partitions.iter().all(can_agree)
+    let is_electing = |group: &&Leaderless| {
+        let has_quorum = |partition| !region.failures.without_quorum.contains(partition);
+        group.partitions.iter().all(has_quorum)
     };
     let reasons: Vec<String> = region
         .leaderless
         .iter()
         .filter(is_electing)
-        .map(|found| {
-            let count = found.partitions.len();
-            format!("{count} partitions have no leader: {}", found.reason)
+        .map(|group| {
+            let count = group.partitions.len();
+            format!("{count} partitions have no leader: {}", group.reason)
         })
         .collect();
     (!reasons.is_empty()).then(|| reasons.join("; "))
@@ -135,11 +139,11 @@ fn diverged(context: &NodeContext) -> Option<String> {
 }
 
 /// Describes unrepaired rows that are corrupt or differ from the leader's.
-fn damaged(context: &NodeContext) -> Option<String> {
-    let damaged = context.scrub().damaged.len();
-    if damaged > 0 {
+fn corruption(context: &NodeContext) -> Option<String> {
+    let corrupt = context.scrub().corrupt.len();
+    if corrupt > 0 {
         return Some(format!(
-            "{damaged} partitions have unreadable or corrupt rows that no reachable node has \
+            "{corrupt} partitions have unreadable or corrupt rows that no reachable node has \
              repaired: see `atoll scrub`"
         ));
     }
@@ -154,14 +158,14 @@ fn damaged(context: &NodeContext) -> Option<String> {
 
 /// Describes changes that this region is missing and cannot fetch. The region cannot converge
 /// without them.
-fn missing(context: &NodeContext) -> Option<String> {
+fn missing_changes(context: &NodeContext) -> Option<String> {
     let mut missing = Vec::new();
     for partition in context.partitions.ids() {
         context.partitions.read(partition, |view| {
             missing.extend(
                 view.missing
                     .as_ref()
-                    .map(|what| format!("partition {partition} is missing {what}")),
+                    .map(|changes| format!("partition {partition} is missing {changes}")),
             );
         });
     }

@@ -11,7 +11,8 @@ use crate::context::health::gather::gather;
 use crate::context::node::NodeContext;
 use crate::context::views::Shedding;
 use crate::model::health::{
-    CommitDelay, CommitDelays, HealthMachine, HealthThresholds, NodeHealth, RegionState, Transition, together,
+    CommitDelay, CommitDelays, HealthMachine, HealthThresholds, NodeHealth, RegionState, Transition,
+    aggregate,
 };
 use crate::model::ids::{NodeId, PartitionId, RegionId};
 use crate::model::tick::Tick;
@@ -20,16 +21,16 @@ use crate::ports::store::Committer;
 
 /// Gap between checks that indicates that the process or machine was paused. Checks normally run at
 /// least once per second. Paused time is not counted against peers or the disk.
-const FROZEN_MS: u64 = 2_000;
+const PROCESS_PAUSE_THRESHOLD_MS: u64 = 2_000;
 /// Lifetime of another node's health report. Several times the polling interval.
-const OTHERS_MS_MAX: u64 = 5_000;
+const NODE_REPORT_TTL_MS: u64 = 5_000;
 /// Number of state transitions retained. Covers a day of intermittent faults with little memory.
-const TRANSITIONS_KEPT_MAX: usize = 256;
+const TRANSITION_HISTORY_MAX: usize = 256;
 
 /// Tracks the region's health state and its inputs.
 #[derive(Debug)]
 pub struct HealthMonitor {
-    watched: Mutex<Watched>,
+    inner: Mutex<MonitorState>,
     commits: Mutex<CommitDelays>,
     /// Lock-free copy of the state, as an index into [`RegionState::ALL`]. Admission control reads
     /// it for every request.
@@ -38,13 +39,13 @@ pub struct HealthMonitor {
     staleness_percent: u64,
     shed: Counter,
     /// Latest health report from each other node in the region, with the time it was received.
-    others: Mutex<BTreeMap<NodeId, (Tick, NodeHealth)>>,
+    node_reports: Mutex<BTreeMap<NodeId, (Tick, NodeHealth)>>,
 }
 
 #[derive(Debug)]
-struct Watched {
+struct MonitorState {
     machine: HealthMachine,
-    looked_at: Tick,
+    checked_at: Tick,
     transitions: VecDeque<Transition>,
 }
 
@@ -69,33 +70,33 @@ pub struct HealthReport {
 impl HealthMonitor {
     /// Creates the monitor for a node that starts at `now`.
     pub fn new(thresholds: HealthThresholds, now: Tick) -> Self {
-        let calm_ms = thresholds.calm_ms;
+        let stabilization_ms = thresholds.stabilization_ms;
         let staleness_percent = thresholds.staleness_percent;
         let machine = HealthMachine::new(thresholds, now);
         Self {
-            state: AtomicU8::new(place_of(machine.state())),
-            watched: Mutex::new(Watched {
+            state: AtomicU8::new(state_index(machine.state())),
+            inner: Mutex::new(MonitorState {
                 machine,
-                looked_at: now,
+                checked_at: now,
                 transitions: VecDeque::new(),
             }),
             commits: Mutex::default(),
             // The state cannot improve before the stabilization period has passed.
-            retry_after_seconds: calm_ms.div_ceil(1000),
+            retry_after_seconds: stabilization_ms.div_ceil(1000),
             staleness_percent,
             shed: Counter::default(),
-            others: Mutex::default(),
+            node_reports: Mutex::default(),
         }
     }
 
     /// Records that a partition submitted an entry to the committer.
-    pub fn commit_begun(&self, partition: PartitionId, now: Tick) {
-        self.commits.lock().begun(partition, now);
+    pub fn on_commit_started(&self, partition: PartitionId, now: Tick) {
+        self.commits.lock().started(partition, now);
     }
 
     /// Records that a partition's entry became durable or failed.
-    pub fn commit_ended(&self, partition: PartitionId, now: Tick) {
-        self.commits.lock().ended(partition, now);
+    pub fn on_commit_finished(&self, partition: PartitionId, now: Tick) {
+        self.commits.lock().finished(partition, now);
     }
 
     /// Records that a write failed because the rows that it changes could not be read.
@@ -105,7 +106,7 @@ impl HealthMonitor {
 
     /// Returns the commit latency and the time spent so far on the committer's current batch.
     pub fn commit_delay(&self, committer: &dyn Committer, now: Tick) -> CommitDelay {
-        let batch = committer.batch_under_way();
+        let batch = committer.batch_in_flight();
         self.commits.lock().read(now, batch)
     }
 
@@ -120,7 +121,7 @@ impl HealthMonitor {
         if !state.sheds_low_priority() {
             return None;
         }
-        self.shed.note();
+        self.shed.increment();
         Some(Shedding {
             state,
             retry_after_seconds: self.retry_after_seconds,
@@ -134,101 +135,105 @@ impl HealthMonitor {
 
     /// Returns the staleness bound for reads that do not specify one. The bound is relaxed while
     /// the region is degraded, so that reads can still be served locally.
-    pub fn staleness_allowance_ms(&self, usual_ms: u64) -> u64 {
+    pub fn staleness_allowance_ms(&self, base_ms: u64) -> u64 {
         match self.state() {
-            RegionState::Degraded => usual_ms.saturating_mul(self.staleness_percent) / 100,
-            RegionState::Healthy | RegionState::Unhealthy | RegionState::Recovering => usual_ms,
+            RegionState::Degraded => base_ms.saturating_mul(self.staleness_percent) / 100,
+            RegionState::Healthy | RegionState::Unhealthy | RegionState::Recovering => base_ms,
         }
     }
 
     /// Returns whether the peer at the given index was suspected by the failure detector at the
     /// last check, or has never responded.
-    pub fn is_silent(&self, place: usize) -> bool {
-        self.watched.lock().machine.is_silent(place)
+    pub fn is_unresponsive(&self, index: usize) -> bool {
+        self.inner.lock().machine.is_unreachable(index)
     }
 
     /// Returns the time that must pass without problems before the state improves.
-    pub fn calm_ms(&self) -> u64 {
-        self.watched.lock().machine.thresholds().calm_ms
+    pub fn stabilization_ms(&self) -> u64 {
+        self.inner.lock().machine.thresholds().stabilization_ms
     }
 
     /// Returns the number of state transitions.
     pub fn changes(&self) -> u64 {
-        self.watched.lock().machine.changes()
+        self.inner.lock().machine.changes()
     }
 
     /// Returns the most recent state transitions, oldest first.
     pub fn transitions(&self) -> Vec<Transition> {
-        self.watched.lock().transitions.iter().cloned().collect()
+        self.inner.lock().transitions.iter().cloned().collect()
     }
 
     /// Returns this node's health as of the last check, for reporting to other nodes.
-    pub fn found(&self) -> NodeHealth {
-        let watched = self.watched.lock();
+    pub fn local_health(&self) -> NodeHealth {
+        let inner = self.inner.lock();
         NodeHealth {
-            state: watched.machine.state(),
-            reasons: watched.machine.reasons().to_vec(),
+            state: inner.machine.state(),
+            reasons: inner.machine.reasons().to_vec(),
         }
     }
 
     /// Records a health report from another node.
-    pub fn heard(&self, node: NodeId, health: NodeHealth, now: Tick) {
-        let mut others = self.others.lock();
-        others.insert(node, (now, health));
+    pub fn on_node_report(&self, node: NodeId, health: NodeHealth, now: Tick) {
+        let mut reports = self.node_reports.lock();
+        reports.insert(node, (now, health));
     }
 
     /// Returns whether another node recently reported itself as unhealthy.
     pub fn is_unhealthy(&self, node: &NodeId, now: Tick) -> bool {
-        let others = self.others.lock();
-        let said = others.get(node).filter(|(heard, _)| is_recent(*heard, now));
-        said.is_some_and(|(_, health)| health.state == RegionState::Unhealthy)
+        let reports = self.node_reports.lock();
+        let report = reports
+            .get(node)
+            .filter(|(received_at, _)| is_recent(*received_at, now));
+        report.is_some_and(|(_, health)| health.state == RegionState::Unhealthy)
     }
 
     /// Combines this node's report with recent reports from other nodes into the region's health.
-    pub fn of_region(&self, own: &HealthReport, now: Tick) -> NodeHealth {
-        let others = self.others.lock();
-        let recent = others.iter().filter(|(_, (heard, _))| is_recent(*heard, now));
+    pub fn region_health(&self, local: &HealthReport, now: Tick) -> NodeHealth {
+        let reports = self.node_reports.lock();
+        let recent = reports
+            .iter()
+            .filter(|(_, (received_at, _))| is_recent(*received_at, now));
         let recent: Vec<_> = recent
             .map(|(node, (_, health))| (*node, health.clone()))
             .collect();
-        let own = NodeHealth {
-            state: own.state,
-            reasons: own.reasons.clone(),
+        let local = NodeHealth {
+            state: local.state,
+            reasons: local.reasons.clone(),
         };
-        together(own, &recent)
+        aggregate(local, &recent)
     }
 
     /// Samples the node, steps the state machine and returns the result.
-    pub fn look(&self, context: &NodeContext) -> HealthReport {
+    pub fn check(&self, context: &NodeContext) -> HealthReport {
         let now = context.clock.tick();
-        let mut watched = self.watched.lock();
-        let pause_ms = now.millis_since(watched.looked_at);
-        watched.looked_at = now;
+        let mut inner = self.inner.lock();
+        let pause_ms = now.millis_since(inner.checked_at);
+        inner.checked_at = now;
         // `>`: a gap of exactly the threshold is still normal.
-        if pause_ms > FROZEN_MS {
-            self.commits.lock().forgive(pause_ms, now);
+        if pause_ms > PROCESS_PAUSE_THRESHOLD_MS {
+            self.commits.lock().discount_pause(pause_ms, now);
             for peer in &context.peers {
-                peer.forgive(pause_ms, now);
+                peer.discount_pause(pause_ms, now);
             }
-            context.nodes.forgive(pause_ms, now);
+            context.nodes.discount_pause(pause_ms, now);
         }
         let commit = self.commit_delay(context.committer.as_ref(), now);
         let (inputs, clock_error_ms) = gather(context, now, commit);
-        let transition = watched.machine.observe(now, &inputs);
-        let state = watched.machine.state();
-        self.state.store(place_of(state), Ordering::Release);
+        let transition = inner.machine.observe(now, &inputs);
+        let state = inner.machine.state();
+        self.state.store(state_index(state), Ordering::Release);
         if let Some(transition) = transition {
-            tell(context, &transition);
-            if watched.transitions.len() == TRANSITIONS_KEPT_MAX {
-                watched.transitions.pop_front();
+            log_transition(context, &transition);
+            if inner.transitions.len() == TRANSITION_HISTORY_MAX {
+                inner.transitions.pop_front();
             }
-            watched.transitions.push_back(transition);
+            inner.transitions.push_back(transition);
         }
         HealthReport {
             state,
-            state_for_ms: now.millis_since(watched.machine.since()),
-            reasons: watched.machine.reasons().to_vec(),
-            changes: watched.machine.changes(),
+            state_for_ms: now.millis_since(inner.machine.since()),
+            reasons: inner.machine.reasons().to_vec(),
+            changes: inner.machine.changes(),
             commit,
             clock_error_ms,
             lags: inputs
@@ -241,17 +246,17 @@ impl HealthMonitor {
 }
 
 /// Returns whether a node's report is still valid. The age limit is inclusive.
-fn is_recent(heard: Tick, now: Tick) -> bool {
-    now.millis_since(heard) <= OTHERS_MS_MAX
+fn is_recent(received_at: Tick, now: Tick) -> bool {
+    now.millis_since(received_at) <= NODE_REPORT_TTL_MS
 }
 
-fn place_of(state: RegionState) -> u8 {
-    let place = RegionState::ALL.iter().position(|other| *other == state);
-    u8::try_from(place.unwrap_or_default()).unwrap_or_default()
+fn state_index(state: RegionState) -> u8 {
+    let index = RegionState::ALL.iter().position(|other| *other == state);
+    u8::try_from(index.unwrap_or_default()).unwrap_or_default()
 }
 
 /// Logs a state transition, as a warning if the new state is degraded or unhealthy.
-fn tell(context: &NodeContext, transition: &Transition) {
+fn log_transition(context: &NodeContext, transition: &Transition) {
     let region = context.identity.region;
     let (from, to) = (transition.from.name(), transition.to.name());
     let reasons = transition.reasons.join("; ");
@@ -273,10 +278,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_healthy_region_takes_what_matters_less() {
+    fn only_healthy_region_admits_low_priority() {
         let monitor = HealthMonitor::new(HealthThresholds::default(), Tick::default());
         for state in RegionState::ALL {
-            monitor.state.store(place_of(state), Ordering::Release);
+            monitor.state.store(state_index(state), Ordering::Release);
             assert_eq!(monitor.state(), state);
             assert_eq!(
                 monitor.shed_low_priority().is_none(),
@@ -287,12 +292,12 @@ mod tests {
     }
 
     #[test]
-    fn what_another_node_has_said_of_itself_counts_for_some_seconds() {
+    fn node_report_expires_after_ttl() {
         let monitor = HealthMonitor::new(HealthThresholds::default(), Tick::default());
         let (full, slow): (NodeId, NodeId) = ("n2".parse().unwrap(), "n3".parse().unwrap());
         for (node, state) in [(full, RegionState::Unhealthy), (slow, RegionState::Degraded)] {
             let reasons = vec!["its disk".to_owned()];
-            monitor.heard(node, NodeHealth { state, reasons }, Tick::from_millis(1000));
+            monitor.on_node_report(node, NodeHealth { state, reasons }, Tick::from_millis(1000));
         }
         let is_unhealthy = |node, ms| monitor.is_unhealthy(&node, Tick::from_millis(ms));
         assert!(is_unhealthy(full, 6000) && !is_unhealthy(full, 6001));
@@ -300,10 +305,10 @@ mod tests {
     }
 
     #[test]
-    fn a_degraded_region_allows_older_reads() {
+    fn degraded_region_allows_staler_reads() {
         let monitor = HealthMonitor::new(HealthThresholds::default(), Tick::default());
         for (state, allowed_ms) in [(RegionState::Healthy, 500), (RegionState::Degraded, 1000)] {
-            monitor.state.store(place_of(state), Ordering::Release);
+            monitor.state.store(state_index(state), Ordering::Release);
             assert_eq!(monitor.staleness_allowance_ms(500), allowed_ms);
         }
     }

@@ -50,7 +50,7 @@ pub struct AccessKey {
     /// Request rate limit in each region. `None` means unlimited.
     pub limit: Option<RateLimit>,
     /// Whether a cluster admin set the limit, in which case tenant admins cannot change it.
-    pub is_limit_kept: bool,
+    pub is_limit_locked: bool,
     /// Whether the key is revoked. Revocation is permanent.
     pub is_revoked: bool,
     /// Incremented on every change, so that an older version cannot replace a newer one.
@@ -81,41 +81,41 @@ pub struct SealedSecret {
 /// A tenant admin tried to change a rate limit set by a cluster admin.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("a cluster admin set this key's rate limit, so only a cluster admin can change it")]
-pub struct LimitKept;
+pub struct LimitLocked;
 
 impl AccessKey {
     /// Merges concurrent versions into a key that allows an action only if every version does.
     /// Returns `None` if there are no versions.
-    pub fn agreed(versions: impl IntoIterator<Item = Self>) -> Option<Self> {
-        versions.into_iter().reduce(|one, other| one.and(&other))
+    pub fn merge_versions(versions: impl IntoIterator<Item = Self>) -> Option<Self> {
+        versions.into_iter().reduce(|one, other| one.intersect(&other))
     }
 
-    fn and(mut self, other: &Self) -> Self {
+    fn intersect(mut self, other: &Self) -> Self {
         self.is_revoked |= other.is_revoked;
         self.revision = self.revision.max(other.revision);
-        self.grant = self.grant.and(&other.grant);
+        self.grant = self.grant.intersect(&other.grant);
         self.limit = RateLimit::stricter(self.limit, other.limit);
-        self.is_limit_kept |= other.is_limit_kept;
+        self.is_limit_locked |= other.is_limit_locked;
         self.secrets.retain_mut(|secret| {
             let same = other.secrets.iter().find(|other| other.sealed == secret.sealed);
             if let Some(KeySecret {
                 until: Some(until), ..
             }) = same
             {
-                secret.until = Some(secret.until.map_or(*until, |own| own.min(*until)));
+                secret.until = Some(secret.until.map_or(*until, |current| current.min(*until)));
             }
             same.is_some()
         });
         self
     }
 
-    /// Returns whether this version may replace `known`. Neither a revocation nor a later revision
-    /// can be rolled back.
+    /// Returns whether this version may replace `current`. Neither a revocation nor a later
+    /// revision can be rolled back.
     #[must_use]
-    pub fn may_follow(&self, known: &Self) -> bool {
+    pub fn may_replace(&self, current: &Self) -> bool {
         // Equality is allowed, because a tampered record is restored by rewriting the same
         // revision.
-        (self.is_revoked, self.revision) >= (known.is_revoked, known.revision)
+        (self.is_revoked, self.revision) >= (current.is_revoked, current.revision)
     }
 
     /// Adds a new secret. The previous secret expires no later than `until`, and older secrets are
@@ -124,7 +124,7 @@ impl AccessKey {
         self.revision += 1;
         self.secrets.truncate(1);
         for last in &mut self.secrets {
-            last.until = Some(last.until.map_or(until, |own| own.min(until)));
+            last.until = Some(last.until.map_or(until, |current| current.min(until)));
         }
         self.secrets.insert(0, KeySecret { until: None, sealed });
     }
@@ -132,15 +132,15 @@ impl AccessKey {
     /// Sets the key's rate limit on behalf of `admin`.
     ///
     /// # Errors
-    /// Returns [`LimitKept`] if a tenant admin tries to change a limit set by a cluster admin.
-    pub fn set_limit(&mut self, limit: Option<RateLimit>, admin: &Grant) -> Result<(), LimitKept> {
-        let is_of_cluster = admin.tenant.is_none();
-        if self.is_limit_kept && !is_of_cluster {
-            return Err(LimitKept);
+    /// Returns [`LimitLocked`] if a tenant admin tries to change a limit set by a cluster admin.
+    pub fn set_limit(&mut self, limit: Option<RateLimit>, admin: &Grant) -> Result<(), LimitLocked> {
+        let is_cluster_admin = admin.tenant.is_none();
+        if self.is_limit_locked && !is_cluster_admin {
+            return Err(LimitLocked);
         }
         self.revision += 1;
         self.limit = limit;
-        self.is_limit_kept = is_of_cluster && limit.is_some();
+        self.is_limit_locked = is_cluster_admin && limit.is_some();
         Ok(())
     }
 
@@ -163,7 +163,7 @@ impl AccessKey {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::model::access::tests::{limited, of_tenant};
+    use crate::model::access::tests::{limited, tenant_grant};
     use crate::model::access::{Resource, Role};
     use crate::model::samples_test::access_key as key;
 
@@ -179,13 +179,14 @@ mod tests {
     }
 
     #[test]
-    fn a_key_of_two_tenants_is_for_nothing() {
-        let [acme, other] = ["acme", "other"].map(|tenant| key(of_tenant(Role::Admin, tenant), Vec::new()));
-        let whole = key(Grant::of(Role::Admin), Vec::new());
-        for versions in [[whole.clone(), acme.clone()], [acme.clone(), whole]] {
-            assert_eq!(AccessKey::agreed(versions), Some(acme.clone()));
+    fn merging_different_tenants_grants_nothing() {
+        let [acme, other] =
+            ["acme", "other"].map(|tenant| key(tenant_grant(Role::Admin, tenant), Vec::new()));
+        let unrestricted = key(Grant::for_role(Role::Admin), Vec::new());
+        for versions in [[unrestricted.clone(), acme.clone()], [acme.clone(), unrestricted]] {
+            assert_eq!(AccessKey::merge_versions(versions), Some(acme.clone()));
         }
-        let grant = AccessKey::agreed([acme, other]).unwrap().grant;
+        let grant = AccessKey::merge_versions([acme, other]).unwrap().grant;
         for name in ["acme/shop", "other/shop"] {
             assert_eq!(grant.name_of(&name.parse().unwrap()), None, "{name}");
         }
@@ -193,35 +194,38 @@ mod tests {
     }
 
     #[test]
-    fn every_concurrent_version_must_allow_it() {
-        let whole = key(Grant::of(Role::Admin), vec![secret(1, None), secret(2, Some(9))]);
+    fn merge_intersects_concurrent_versions() {
+        let unrestricted = key(
+            Grant::for_role(Role::Admin),
+            vec![secret(1, None), secret(2, Some(9))],
+        );
         let weaker = key(
             limited(Role::Writer, &["shop", "bank"]),
             vec![secret(3, None), secret(1, Some(5))],
         );
-        let elsewhere = key(limited(Role::Reader, &["shop", "blog"]), vec![secret(1, Some(7))]);
-        let agreed = AccessKey::agreed([whole.clone(), weaker, elsewhere]).unwrap();
+        let concurrent = key(limited(Role::Reader, &["shop", "blog"]), vec![secret(1, Some(7))]);
+        let merged = AccessKey::merge_versions([unrestricted.clone(), weaker, concurrent]).unwrap();
         assert_eq!(
-            agreed,
+            merged,
             key(limited(Role::Reader, &["shop"]), vec![secret(1, Some(5))])
         );
-        let mut revoked = whole.clone();
+        let mut revoked = unrestricted.clone();
         let policy = r#"{"Statement": {"Effect": "Deny", "Action": "*", "Resource": "*"}}"#;
-        revoked.set_policy(Some(Policy::of_key(policy).unwrap()));
+        revoked.set_policy(Some(Policy::for_key(policy).unwrap()));
         revoked.revoke();
         assert!(revoked.grant.policies.is_empty(), "revocation drops the policies");
-        for versions in [[whole.clone(), revoked.clone()], [revoked, whole]] {
-            let agreed = AccessKey::agreed(versions).unwrap();
-            assert!(agreed.is_revoked && agreed.secrets.is_empty());
+        for versions in [[unrestricted.clone(), revoked.clone()], [revoked, unrestricted]] {
+            let merged = AccessKey::merge_versions(versions).unwrap();
+            assert!(merged.is_revoked && merged.secrets.is_empty());
         }
-        assert_eq!(AccessKey::agreed([]), None);
+        assert_eq!(AccessKey::merge_versions([]), None);
     }
 
     #[test]
-    fn of_limits_that_were_set_at_the_same_time_the_stricter_one_counts() {
+    fn stricter_concurrent_limit_wins() {
         let limited = |rate, burst| {
-            let mut key = key(Grant::of(Role::Reader), Vec::new());
-            let admin = of_tenant(Role::Admin, "acme");
+            let mut key = key(Grant::for_role(Role::Reader), Vec::new());
+            let admin = tenant_grant(Role::Admin, "acme");
             key.set_limit(RateLimit::new(rate, burst), &admin).unwrap();
             key
         };
@@ -233,21 +237,21 @@ mod tests {
         ] {
             let versions = [one, other].map(|(rate, burst)| limited(rate, burst));
             let expected = limited(expected.0, expected.1);
-            assert_eq!(AccessKey::agreed(versions), Some(expected));
+            assert_eq!(AccessKey::merge_versions(versions), Some(expected));
         }
     }
 
     #[test]
-    fn what_the_cluster_has_limited_no_tenant_changes() {
-        let (cluster, acme) = (Grant::of(Role::Admin), of_tenant(Role::Admin, "acme"));
+    fn tenant_cannot_change_limit_set_by_cluster() {
+        let (cluster, acme) = (Grant::for_role(Role::Admin), tenant_grant(Role::Admin, "acme"));
         let mut key = key(acme.clone(), Vec::new());
         let [strict, loose] = [5, 9].map(|rate| RateLimit::new(rate, 0));
         assert_eq!(key.set_limit(loose, &acme), Ok(()));
-        let elsewhere = key.clone();
+        let concurrent = key.clone();
         assert_eq!(key.set_limit(strict, &cluster), Ok(()));
-        let both = [key.clone(), elsewhere];
-        for mut key in [key.clone(), AccessKey::agreed(both).unwrap()] {
-            assert_eq!(key.set_limit(None, &acme), Err(LimitKept));
+        let both = [key.clone(), concurrent];
+        for mut key in [key.clone(), AccessKey::merge_versions(both).unwrap()] {
+            assert_eq!(key.set_limit(None, &acme), Err(LimitLocked));
             assert_eq!(key.limit, strict);
         }
         assert_eq!(key.set_limit(None, &cluster), Ok(()));
@@ -255,14 +259,14 @@ mod tests {
     }
 
     #[test]
-    fn policies_that_were_set_at_the_same_time_all_count() {
+    fn concurrent_policies_all_apply() {
         let policy = |namespace: &str| {
             let text =
                 r#"{"Statement": {"Effect": "Allow", "Action": "*", "Resource": "arn:atoll:::NAME/*"}}"#;
-            Policy::of_key(&text.replace("NAME", namespace)).unwrap()
+            Policy::for_key(&text.replace("NAME", namespace)).unwrap()
         };
         let with = |policy| {
-            let mut key = key(Grant::of(Role::Reader), Vec::new());
+            let mut key = key(Grant::for_role(Role::Reader), Vec::new());
             key.set_policy(policy);
             key
         };
@@ -274,15 +278,15 @@ mod tests {
             ([None, Some(&shop)], vec![&shop]),
         ] {
             let versions = policies.map(|policy| with(policy.cloned()));
-            let agreed = AccessKey::agreed(versions).unwrap();
-            assert!(agreed.grant.policies.iter().eq(expected));
-            assert_eq!(agreed.revision, 1);
+            let merged = AccessKey::merge_versions(versions).unwrap();
+            assert!(merged.grant.policies.iter().eq(expected));
+            assert_eq!(merged.revision, 1);
         }
     }
 
     #[test]
-    fn what_a_key_was_does_not_take_the_place_of_what_it_is() {
-        let first = key(Grant::of(Role::Reader), vec![secret(1, None)]);
+    fn older_version_cannot_replace_newer() {
+        let first = key(Grant::for_role(Role::Reader), vec![secret(1, None)]);
         let (mut rotated, mut revoked) = (first.clone(), first.clone());
         rotated.rotate(secret(2, None).sealed, WallTime::from_millis(5));
         revoked.revoke();
@@ -295,17 +299,17 @@ mod tests {
             // Revocation wins despite its lower revision.
             (&rotated_twice, &revoked),
         ] {
-            assert!(later.may_follow(earlier) && !earlier.may_follow(later));
-            assert!(later.may_follow(later));
+            assert!(later.may_replace(earlier) && !earlier.may_replace(later));
+            assert!(later.may_replace(later));
             // The same two versions, written concurrently in two regions.
-            let agreed = AccessKey::agreed([earlier.clone(), later.clone()]).unwrap();
-            assert!(agreed.may_follow(earlier) && agreed.may_follow(later));
+            let merged = AccessKey::merge_versions([earlier.clone(), later.clone()]).unwrap();
+            assert!(merged.may_replace(earlier) && merged.may_replace(later));
         }
     }
 
     #[test]
-    fn a_rotated_key_has_two_secrets_for_a_while() {
-        let mut key = key(Grant::of(Role::Reader), vec![secret(1, None)]);
+    fn rotation_keeps_previous_secret_until_expiry() {
+        let mut key = key(Grant::for_role(Role::Reader), vec![secret(1, None)]);
         key.rotate(secret(2, None).sealed, WallTime::from_millis(5));
         assert_eq!(key.secrets, [secret(2, None), secret(1, Some(5))]);
         key.rotate(secret(3, None).sealed, WallTime::from_millis(9));
@@ -313,7 +317,7 @@ mod tests {
     }
 
     #[test]
-    fn names_of_keys_have_one_form() {
+    fn key_ids_parse_only_in_canonical_form() {
         let id = AccessKeyId::new(u128::MAX / 255);
         assert_eq!(id.to_string(), "01010101010101010101");
         assert_eq!(AccessKeyId::parse(&id.to_string()), Some(id));

@@ -22,13 +22,13 @@ pub struct ClockOffsets {
 
 impl ClockOffsets {
     /// Records a heartbeat that was sent at `sent_at` and received at `now`.
-    pub fn heard(&mut self, sent_at: WallTime, now: Tick, round_trip_ms: u64) {
-        let way_ms = i64::try_from(round_trip_ms / 2).unwrap_or(i64::MAX);
+    pub fn on_heartbeat(&mut self, sent_at: WallTime, now: Tick, round_trip_ms: u64) {
+        let one_way_ms = i64::try_from(round_trip_ms / 2).unwrap_or(i64::MAX);
         if self.offsets_ms.len() == WINDOW {
             self.offsets_ms.pop_front();
         }
         self.offsets_ms
-            .push_back(clock_offset_ms(sent_at, now).saturating_add(way_ms));
+            .push_back(clock_offset_ms(sent_at, now).saturating_add(one_way_ms));
     }
 
     /// Returns how far the node's clock is ahead of the monotonic clock, or `None` if there are no
@@ -52,7 +52,7 @@ pub fn clock_offset_ms(time: WallTime, now: Tick) -> i64 {
 /// For an even count, returns the upper median. Either middle clock could be wrong, but clocks are
 /// more often behind than ahead, for example after a suspend or without a battery.
 #[must_use]
-pub fn middle_ms(offsets_ms: impl IntoIterator<Item = i64>) -> Option<i64> {
+pub fn median_ms(offsets_ms: impl IntoIterator<Item = i64>) -> Option<i64> {
     let mut offsets: Vec<i64> = offsets_ms.into_iter().collect();
     offsets.sort_unstable();
     offsets.get(offsets.len() / 2).copied()
@@ -63,28 +63,28 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_middle_of_clocks_is_right_if_most_are() {
-        assert_eq!(middle_ms([]), None);
-        assert_eq!(middle_ms([-7]), Some(-7));
-        assert_eq!(middle_ms([0, 900, 3]), Some(3));
-        assert_eq!(middle_ms([0, 900, 890]), Some(890), "the other two clocks agree");
-        assert_eq!(middle_ms([0, i64::MIN, i64::MAX]), Some(0));
+    fn median_ignores_minority_of_wrong_clocks() {
+        assert_eq!(median_ms([]), None);
+        assert_eq!(median_ms([-7]), Some(-7));
+        assert_eq!(median_ms([0, 900, 3]), Some(3));
+        assert_eq!(median_ms([0, 900, 890]), Some(890), "the other two clocks agree");
+        assert_eq!(median_ms([0, i64::MIN, i64::MAX]), Some(0));
     }
 
     #[test]
-    fn of_two_clocks_the_later_one_counts() {
-        assert_eq!(middle_ms([0, -7]), Some(0));
-        assert_eq!(middle_ms([0, 900]), Some(900));
-        assert_eq!(middle_ms([900, 800, 3, 0]), Some(800));
+    fn even_count_uses_upper_median() {
+        assert_eq!(median_ms([0, -7]), Some(0));
+        assert_eq!(median_ms([0, 900]), Some(900));
+        assert_eq!(median_ms([900, 800, 3, 0]), Some(800));
     }
 
     #[test]
-    fn a_heartbeat_that_was_held_up_does_not_count() {
+    fn delayed_heartbeat_is_ignored() {
         let at = |ms: u64| WallTime::from_micros(ms * 1000);
         let mut offsets = ClockOffsets::default();
         assert_eq!(offsets.offset_ms(), None);
-        offsets.heard(at(1000), Tick::from_millis(540), 80);
-        offsets.heard(at(1200), Tick::from_millis(5500), 80);
+        offsets.on_heartbeat(at(1000), Tick::from_millis(540), 80);
+        offsets.on_heartbeat(at(1200), Tick::from_millis(5500), 80);
         assert_eq!(offsets.offset_ms(), Some(500));
     }
 }

@@ -23,19 +23,19 @@ pub struct CommitDelay {
     pub oldest_ms: u64,
     /// Time spent writing the committer's current batch, or 0 if the committer is idle.
     pub batch_ms: u64,
-    /// Number of batches that have [stalled](Self::hangs) since the disk was last healthy for
-    /// [`limits::DISK_CALM_MS`].
-    pub hung_batches: u64,
-    /// Whether a write failed on unreadable rows within the last [`limits::DISK_CALM_MS`].
+    /// Number of batches that have [stalled](Self::is_stalled) since the disk was last healthy for
+    /// [`limits::DISK_STABILIZATION_MS`].
+    pub stalled_batches: u64,
+    /// Whether a write failed on unreadable rows within the last [`limits::DISK_STABILIZATION_MS`].
     pub is_unreadable: bool,
 }
 
 impl CommitDelay {
     /// Returns whether the disk is currently stalled on a batch.
     #[must_use]
-    pub fn hangs(&self) -> bool {
+    pub fn is_stalled(&self) -> bool {
         // `>=`: the threshold is inclusive.
-        self.batch_ms >= limits::DISK_HANG_MS
+        self.batch_ms >= limits::DISK_STALL_MS
     }
 
     /// Returns whether leadership should move to other nodes because the disk is stalled, has
@@ -43,12 +43,12 @@ impl CommitDelay {
     /// election would cost more than it saves.
     #[must_use]
     pub fn is_unreliable(&self) -> bool {
-        self.hangs() || self.hung_batches > 1 || self.is_unreadable
+        self.is_stalled() || self.stalled_batches > 1 || self.is_unreadable
     }
 }
 
 #[derive(Debug, Clone, Copy, Default)]
-struct Second {
+struct SecondBucket {
     number: u64,
     total_ms: u64,
     commits: u64,
@@ -57,39 +57,39 @@ struct Second {
 /// Tracks the commit latency of a node.
 #[derive(Debug, Default)]
 pub struct CommitDelays {
-    begun: BTreeMap<PartitionId, Tick>,
+    started: BTreeMap<PartitionId, Tick>,
     /// Number of the batch in progress at the last poll, and when it was first observed.
     batch: Option<(u64, Tick)>,
     /// Number of the last stalled batch, and when the stall was last observed.
-    hung: Option<(u64, Tick)>,
-    /// Number of recent stalls, reported as [`CommitDelay::hung_batches`].
-    hung_batches: u64,
+    last_stall: Option<(u64, Tick)>,
+    /// Number of recent stalls, reported as [`CommitDelay::stalled_batches`].
+    stalled_batches: u64,
     /// When a write last failed on unreadable rows.
     unreadable_at: Option<Tick>,
-    seconds: [Second; WINDOW_SECONDS as usize],
+    seconds: [SecondBucket; WINDOW_SECONDS as usize],
 }
 
 impl CommitDelays {
     /// Records that a partition submitted an entry. Each partition has at most one entry in flight.
-    pub fn begun(&mut self, partition: PartitionId, now: Tick) {
-        self.begun.insert(partition, now);
+    pub fn started(&mut self, partition: PartitionId, now: Tick) {
+        self.started.insert(partition, now);
     }
 
     /// Records that the partition's entry became durable or failed.
-    pub fn ended(&mut self, partition: PartitionId, now: Tick) {
-        let Some(begun) = self.begun.remove(&partition) else {
+    pub fn finished(&mut self, partition: PartitionId, now: Tick) {
+        let Some(started_at) = self.started.remove(&partition) else {
             return;
         };
         let number = second_of(now);
-        let place = usize::try_from(number % WINDOW_SECONDS).unwrap_or_default();
-        let second = &mut self.seconds[place];
+        let index = usize::try_from(number % WINDOW_SECONDS).unwrap_or_default();
+        let second = &mut self.seconds[index];
         if second.number != number {
-            *second = Second {
+            *second = SecondBucket {
                 number,
-                ..Second::default()
+                ..SecondBucket::default()
             };
         }
-        second.total_ms += now.millis_since(begun);
+        second.total_ms += now.millis_since(started_at);
         second.commits += 1;
     }
 
@@ -100,13 +100,13 @@ impl CommitDelays {
 
     /// Discounts a process pause of `pause_ms` that ended at `now`, so that it is not attributed to
     /// the disk.
-    pub fn forgive(&mut self, pause_ms: u64, now: Tick) {
-        let batch = self.batch.iter_mut().map(|(_, begun)| begun);
-        for begun in self.begun.values_mut().chain(batch) {
-            *begun = begun.plus_millis(pause_ms).min(now);
+    pub fn discount_pause(&mut self, pause_ms: u64, now: Tick) {
+        let batch = self.batch.iter_mut().map(|(_, started_at)| started_at);
+        for started_at in self.started.values_mut().chain(batch) {
+            *started_at = started_at.plus_millis(pause_ms).min(now);
         }
         // A poll since the process resumed may have counted the pause as a stall.
-        (self.hung, self.hung_batches) = (None, 0);
+        (self.last_stall, self.stalled_batches) = (None, 0);
     }
 
     /// Returns the commit latency as of `now`. `batch` is the number of the batch that the
@@ -127,29 +127,30 @@ impl CommitDelays {
         let (total_ms, commits) = recent.fold((0, 0), |(total, commits), second| {
             (total + second.total_ms, commits + second.commits)
         });
-        let waits_ms = |begun: Option<Tick>| begun.map_or(0, |begun| now.millis_since(begun));
-        let batch_ms = waits_ms(self.batch.map(|(_, begun)| begun));
+        let elapsed_ms =
+            |started_at: Option<Tick>| started_at.map_or(0, |started_at| now.millis_since(started_at));
+        let batch_ms = elapsed_ms(self.batch.map(|(_, started_at)| started_at));
         let mut delay = CommitDelay {
             mean_ms: total_ms.checked_div(commits).unwrap_or(0),
-            oldest_ms: waits_ms(self.begun.values().min().copied()).max(batch_ms),
+            oldest_ms: elapsed_ms(self.started.values().min().copied()).max(batch_ms),
             batch_ms,
-            hung_batches: 0,
+            stalled_batches: 0,
             is_unreadable: self
                 .unreadable_at
-                .is_some_and(|at| now.millis_since(at) < limits::DISK_CALM_MS),
+                .is_some_and(|at| now.millis_since(at) < limits::DISK_STABILIZATION_MS),
         };
         // `<`: the disk is trusted again as soon as the stabilization period has elapsed.
-        let is_recent = |(_, at): &(u64, Tick)| now.millis_since(*at) < limits::DISK_CALM_MS;
-        self.hung = self.hung.filter(is_recent);
-        if self.hung.is_none() {
-            self.hung_batches = 0;
+        let is_recent = |(_, at): &(u64, Tick)| now.millis_since(*at) < limits::DISK_STABILIZATION_MS;
+        self.last_stall = self.last_stall.filter(is_recent);
+        if self.last_stall.is_none() {
+            self.stalled_batches = 0;
         }
-        if let Some(number) = batch.filter(|_| delay.hangs()) {
-            let is_known = self.hung.is_some_and(|(known, _)| known == number);
-            self.hung_batches += u64::from(!is_known);
-            self.hung = Some((number, now));
+        if let Some(number) = batch.filter(|_| delay.is_stalled()) {
+            let is_known = self.last_stall.is_some_and(|(known, _)| known == number);
+            self.stalled_batches += u64::from(!is_known);
+            self.last_stall = Some((number, now));
         }
-        delay.hung_batches = self.hung_batches;
+        delay.stalled_batches = self.stalled_batches;
         delay
     }
 }
@@ -169,9 +170,9 @@ mod tests {
     #[test]
     fn commits_are_averaged_over_the_last_seconds() {
         let mut delays = CommitDelays::default();
-        for (begin, took) in [(0, 10), (1000, 30)] {
-            delays.begun(PartitionId(0), at(begin));
-            delays.ended(PartitionId(0), at(begin + took));
+        for (start, duration) in [(0, 10), (1000, 30)] {
+            delays.started(PartitionId(0), at(start));
+            delays.finished(PartitionId(0), at(start + duration));
         }
         assert_eq!(delays.read(at(2000), None).mean_ms, 20);
         assert_eq!(delays.read(at(5500), None).mean_ms, 30);
@@ -179,20 +180,20 @@ mod tests {
     }
 
     #[test]
-    fn the_oldest_that_waits_shows_until_it_is_done_or_forgiven() {
+    fn reports_oldest_pending_commit_excluding_pauses() {
         let mut delays = CommitDelays::default();
-        delays.begun(PartitionId(1), at(100));
-        delays.begun(PartitionId(0), at(400));
+        delays.started(PartitionId(1), at(100));
+        delays.started(PartitionId(0), at(400));
         assert_eq!(delays.read(at(1100), None).oldest_ms, 1000);
-        delays.forgive(600, at(1100));
+        delays.discount_pause(600, at(1100));
         assert_eq!(delays.read(at(1100), None).oldest_ms, 400);
-        delays.ended(PartitionId(1), at(1100));
-        let left = delays.read(at(1100), None);
-        assert_eq!(left.oldest_ms, 100, "the other commit started at 400");
+        delays.finished(PartitionId(1), at(1100));
+        let remaining = delays.read(at(1100), None);
+        assert_eq!(remaining.oldest_ms, 100, "the other commit started at 400");
     }
 
     #[test]
-    fn a_disk_that_is_at_one_batch_shows_though_no_partition_waits_for_rows() {
+    fn reports_stalled_batch_without_pending_commits() {
         let mut delays = CommitDelays::default();
         let mut batch_ms = |ms: u64, batch: Option<u64>| {
             let delay = delays.read(at(ms), batch);
@@ -206,7 +207,7 @@ mod tests {
         assert_eq!(batch_ms(7300, Some(2)), 7000);
         assert_eq!(batch_ms(7400, None), 0);
         assert_eq!(batch_ms(7500, Some(3)), 0);
-        delays.forgive(2000, at(9500));
+        delays.discount_pause(2000, at(9500));
         assert_eq!(
             delays.read(at(9500), Some(3)).batch_ms,
             0,
@@ -215,11 +216,11 @@ mod tests {
     }
 
     #[test]
-    fn a_disk_that_has_hung_is_trusted_when_it_was_well_for_a_while() {
+    fn stalled_disk_is_trusted_after_stabilization_period() {
         let mut delays = CommitDelays::default();
         let mut read = |ms: u64, batch: Option<u64>| {
             let delay = delays.read(at(ms), batch);
-            (delay.hung_batches, delay.is_unreliable())
+            (delay.stalled_batches, delay.is_unreliable())
         };
         // Each batch takes six seconds, so the disk is slow but makes progress.
         assert_eq!(read(1000, Some(1)), (0, false));
@@ -234,8 +235,8 @@ mod tests {
         assert_eq!(read(42_000, None), (0, false));
         assert_eq!(read(50_000, Some(4)), (0, false));
         assert_eq!(read(60_000, Some(4)), (1, true));
-        delays.forgive(10_000, at(60_000));
-        let forgiven = delays.read(at(60_000), Some(4));
-        assert_eq!(forgiven.hung_batches, 0, "the process was paused");
+        delays.discount_pause(10_000, at(60_000));
+        let after_pause = delays.read(at(60_000), Some(4));
+        assert_eq!(after_pause.stalled_batches, 0, "the process was paused");
     }
 }

@@ -2,7 +2,7 @@
 //! last occurred.
 
 use crate::model::health::inputs::{HealthInputs, PeerInput};
-use crate::model::health::signal::{LEAVE_PERCENT, Signal};
+use crate::model::health::signal::{CLEAR_PERCENT, Signal};
 use crate::model::health::thresholds::HealthThresholds;
 use crate::model::tick::Tick;
 
@@ -33,20 +33,20 @@ pub struct Signals {
     quorum: Signal,
     leaderless: Signal,
     /// Whether each peer is unreachable, in input order.
-    silent: Vec<bool>,
+    unreachable: Vec<bool>,
 }
 
 impl Signals {
     /// Returns whether a peer was unreachable at the last check. A peer is unreachable until its
     /// first heartbeat.
     #[must_use]
-    pub fn is_silent(&self, peer: usize) -> bool {
-        self.silent.get(peer).copied().unwrap_or(true)
+    pub fn is_unreachable(&self, peer: usize) -> bool {
+        self.unreachable.get(peer).copied().unwrap_or(true)
     }
 
     /// Evaluates the inputs of one health check.
-    pub fn judge(&mut self, now: Tick, thresholds: &HealthThresholds, inputs: &HealthInputs) -> Findings {
-        self.judge_silence(thresholds, &inputs.peers);
+    pub fn evaluate(&mut self, now: Tick, thresholds: &HealthThresholds, inputs: &HealthInputs) -> Findings {
+        self.update_reachability(thresholds, &inputs.peers);
         let mut findings = Findings {
             blocking: inputs.blockers.clone(),
             ..Findings::default()
@@ -59,76 +59,76 @@ impl Signals {
                 inputs.commit.oldest_ms
             ));
         }
-        let mut held_ms = Vec::new();
-        self.judge_links(inputs, &mut findings.degrading, &mut held_ms);
-        for found in self.judge_measures(now, thresholds, inputs) {
-            findings.degrading.push(found);
-            held_ms.push(0);
+        let mut ages_ms = Vec::new();
+        self.check_links(inputs, &mut findings.degrading, &mut ages_ms);
+        for problem in self.check_measurements(now, thresholds, inputs) {
+            findings.degrading.push(problem);
+            ages_ms.push(0);
         }
-        findings.degraded_ago_ms = held_ms.into_iter().min().unwrap_or(0);
+        findings.degraded_ago_ms = ages_ms.into_iter().min().unwrap_or(0);
         findings
     }
 
     /// Marks a peer unreachable when phi reaches the threshold, and reachable again when phi drops
     /// well below it.
-    fn judge_silence(&mut self, thresholds: &HealthThresholds, peers: &[PeerInput]) {
-        self.silent.resize(peers.len(), true);
+    fn update_reachability(&mut self, thresholds: &HealthThresholds, peers: &[PeerInput]) {
+        self.unreachable.resize(peers.len(), true);
         #[expect(clippy::cast_precision_loss, reason = "the configuration allows 1 to 16")]
         let threshold = thresholds.peer_phi as f64;
         #[expect(clippy::cast_precision_loss, reason = "a constant percentage")]
-        let leave = threshold * LEAVE_PERCENT as f64 / 100.0;
-        for (silent, peer) in self.silent.iter_mut().zip(peers) {
-            *silent = match peer.phi {
+        let clear_threshold = threshold * CLEAR_PERCENT as f64 / 100.0;
+        for (unreachable, peer) in self.unreachable.iter_mut().zip(peers) {
+            *unreachable = match peer.phi {
                 None => true,
-                Some(phi) if *silent => phi >= leave,
+                Some(phi) if *unreachable => phi >= clear_threshold,
                 Some(phi) => phi >= threshold,
             };
         }
     }
 
     /// Collects link states and data differences, which degrade the region without a grace period.
-    fn judge_links(&self, inputs: &HealthInputs, degrading: &mut Vec<String>, held_ms: &mut Vec<u64>) {
+    fn check_links(&self, inputs: &HealthInputs, degrading: &mut Vec<String>, ages_ms: &mut Vec<u64>) {
         for peer in inputs.peers.iter().filter(|peer| !peer.is_paused) {
             let region = peer.region;
-            if let Some(calm_ms) = peer.quarantined_for_ms {
+            if let Some(age_ms) = peer.quarantined_for_ms {
                 degrading.push(format!("the link to {region} is quarantined"));
-                held_ms.push(calm_ms);
+                ages_ms.push(age_ms);
             } else if peer.needs_resync {
                 degrading.push(format!("the link to {region} needs a resync"));
-                held_ms.push(0);
+                ages_ms.push(0);
             }
         }
         for difference in [&inputs.missing, &inputs.diverged].into_iter().flatten() {
             degrading.push(difference.clone());
-            held_ms.push(0);
+            ages_ms.push(0);
         }
     }
 
     /// Updates the measured signals and returns a description of each active signal.
-    fn judge_measures(
+    fn check_measurements(
         &mut self,
         now: Tick,
         thresholds: &HealthThresholds,
         inputs: &HealthInputs,
     ) -> Vec<String> {
-        let mut found = Vec::new();
-        let patience_ms = thresholds.patience_ms;
+        let mut problems = Vec::new();
+        let grace_period_ms = thresholds.grace_period_ms;
         let commit_ms = inputs.commit.mean_ms.max(inputs.commit.oldest_ms);
         if self
             .commit_slow
-            .measure(now, commit_ms, thresholds.commit_slow_ms, patience_ms)
+            .measure(now, commit_ms, thresholds.commit_slow_ms, grace_period_ms)
         {
-            found.push(format!(
+            problems.push(format!(
                 "group commits take {commit_ms} ms: the disk is slow or overloaded"
             ));
         }
-        found.extend(self.judge_lag(now, thresholds, &inputs.peers));
+        problems.extend(self.check_lag(now, thresholds, &inputs.peers));
         let log_percent = inputs.log_percent;
         if self
             .log
-            .measure(now, log_percent, thresholds.log_degraded_percent, patience_ms)
+            .measure(now, log_percent, thresholds.log_degraded_percent, grace_period_ms)
         {
-            found.push(format!(
+            problems.push(format!(
                 "the logs use {log_percent}% of log_retention_bytes: at 100%, disconnected peers \
                  will need a resync"
             ));
@@ -136,9 +136,9 @@ impl Signals {
         let clock_error_ms = inputs.clock_error_ms;
         if self
             .clock
-            .measure(now, clock_error_ms, thresholds.clock_error_ms, patience_ms)
+            .measure(now, clock_error_ms, thresholds.clock_error_ms, grace_period_ms)
         {
-            found.push(format!(
+            problems.push(format!(
                 "this node's clock differs from the other regions by {clock_error_ms} ms: check NTP"
             ));
         }
@@ -146,23 +146,25 @@ impl Signals {
             .leaderless
             .observe(now, inputs.leaderless.is_some(), ELECTION_MS_MAX)
         {
-            found.push(inputs.leaderless.clone().unwrap_or_default());
+            problems.push(inputs.leaderless.clone().unwrap_or_default());
         }
-        found.extend(self.judge_quorum(now, thresholds, &inputs.peers));
-        found
+        problems.extend(self.check_quorum(now, thresholds, &inputs.peers));
+        problems
     }
 
     /// Reports excessive replication lag, based on the reachable peer with the highest lag.
-    fn judge_lag(&mut self, now: Tick, thresholds: &HealthThresholds, peers: &[PeerInput]) -> Option<String> {
-        let behind = peers
-            .iter()
-            .enumerate()
-            .filter(|(place, peer)| peer.is_open() && peer.behind_changes > 0 && !self.is_silent(*place));
+    fn check_lag(&mut self, now: Tick, thresholds: &HealthThresholds, peers: &[PeerInput]) -> Option<String> {
+        let behind = peers.iter().enumerate().filter(|(index, peer)| {
+            peer.is_open() && peer.behind_changes > 0 && !self.is_unreachable(*index)
+        });
         let furthest = behind.map(|(_, peer)| peer).max_by_key(|peer| peer.lag_ms);
         let lag_ms = furthest.map_or(0, |peer| peer.lag_ms);
-        let is_behind = self
-            .lag
-            .measure(now, lag_ms, thresholds.lag_degraded_ms, thresholds.patience_ms);
+        let is_behind = self.lag.measure(
+            now,
+            lag_ms,
+            thresholds.lag_degraded_ms,
+            thresholds.grace_period_ms,
+        );
         is_behind.then(|| match furthest {
             Some(peer) => format!(
                 "this region is missing {} changes from {} and is {lag_ms} ms behind it",
@@ -174,27 +176,27 @@ impl Signals {
     }
 
     /// Reports when this region cannot reach a majority of all regions.
-    fn judge_quorum(
+    fn check_quorum(
         &mut self,
         now: Tick,
         thresholds: &HealthThresholds,
         peers: &[PeerInput],
     ) -> Option<String> {
-        let unheard: Vec<String> = peers
+        let unreachable: Vec<String> = peers
             .iter()
             .enumerate()
-            .filter(|(place, peer)| !peer.is_paused && self.is_silent(*place))
+            .filter(|(index, peer)| !peer.is_paused && self.is_unreachable(*index))
             .map(|(_, peer)| peer.region.to_string())
             .collect();
         // `peers` excludes this region, so this holds when at least half of all regions are
         // unreachable.
-        let is_minority = unheard.len() * 2 > peers.len();
+        let is_minority = unreachable.len() * 2 > peers.len();
         let is_lost = self.quorum.observe(now, is_minority, thresholds.quorum_lost_ms);
         is_lost.then(|| {
             format!(
                 "this region cannot reach a majority of regions and is operating independently \
                  (unreachable: {})",
-                unheard.join(", ")
+                unreachable.join(", ")
             )
         })
     }

@@ -10,7 +10,7 @@ pub struct HealthInputs {
     /// peer reports changes.
     pub is_empty: bool,
     /// Description of resync progress, if the region needs a resync.
-    pub filling: Option<String>,
+    pub resync_progress: Option<String>,
     /// Descriptions of problems that keep this node from serving all requests: disk problems,
     /// stopped partitions and failed actors.
     pub blockers: Vec<String>,

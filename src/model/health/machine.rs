@@ -3,7 +3,7 @@
 //! The tests check these invariants:
 //!
 //! - A worse state is entered at the first check that finds a problem.
-//! - `degraded` and `unhealthy` only improve after `calm_ms` without a problem.
+//! - `degraded` and `unhealthy` only improve after `stabilization_ms` without a problem.
 //! - A region whose checks keep passing eventually becomes healthy, regardless of its history.
 
 use std::collections::BTreeMap;
@@ -34,7 +34,7 @@ pub struct HealthMachine {
     since: Tick,
     started: Tick,
     /// Whether the region was empty at startup. `None` before the first check.
-    began_empty: Option<bool>,
+    started_empty: Option<bool>,
     /// Whether a region that started empty has returned to recovery after finding that it is
     /// behind. This happens at most once.
     has_joined: bool,
@@ -52,7 +52,7 @@ pub struct HealthMachine {
 #[derive(Debug, Default)]
 struct CatchUp {
     /// The smallest backlog observed for each peer, in changes.
-    least_behind: BTreeMap<RegionId, u64>,
+    min_backlog: BTreeMap<RegionId, u64>,
     /// Last time a backlog reached a new minimum.
     progressed_at: Tick,
 }
@@ -80,7 +80,7 @@ impl HealthMachine {
             state: RegionState::Recovering,
             since: now,
             started: now,
-            began_empty: None,
+            started_empty: None,
             has_joined: false,
             signals: Signals::default(),
             blocked_at: None,
@@ -122,15 +122,15 @@ impl HealthMachine {
 
     /// Returns whether the peer at the given index in the inputs is unreachable.
     #[must_use]
-    pub fn is_silent(&self, peer: usize) -> bool {
-        self.signals.is_silent(peer)
+    pub fn is_unreachable(&self, peer: usize) -> bool {
+        self.signals.is_unreachable(peer)
     }
 
     /// Processes a health check and returns the resulting transition, if any. Checks may arrive at
     /// any interval.
     pub fn observe(&mut self, now: Tick, inputs: &HealthInputs) -> Option<Transition> {
-        self.began_empty.get_or_insert(inputs.is_empty);
-        let findings = self.signals.judge(now, &self.thresholds, inputs);
+        self.started_empty.get_or_insert(inputs.is_empty);
+        let findings = self.signals.evaluate(now, &self.thresholds, inputs);
         if !findings.blocking.is_empty() {
             self.blocked_at = Some(now);
         }
@@ -173,9 +173,9 @@ impl HealthMachine {
             return RegionState::Unhealthy;
         }
         let is_degraded = !findings.degrading.is_empty();
-        let joins = self.joins(now, inputs);
+        let is_late_join = self.detect_late_join(now, inputs);
         match self.state {
-            RegionState::Unhealthy if self.is_calm(now, self.blocked_at) => RegionState::Recovering,
+            RegionState::Unhealthy if self.is_stable(now, self.blocked_at) => RegionState::Recovering,
             RegionState::Unhealthy => RegionState::Unhealthy,
             RegionState::Recovering => match progress {
                 Progress::Waiting(_) => RegionState::Recovering,
@@ -188,9 +188,9 @@ impl HealthMachine {
                 Progress::Done if is_degraded => RegionState::Degraded,
                 Progress::Done => RegionState::Healthy,
             },
-            _ if joins || inputs.filling.is_some() => RegionState::Recovering,
+            _ if is_late_join || inputs.resync_progress.is_some() => RegionState::Recovering,
             _ if is_degraded => RegionState::Degraded,
-            RegionState::Degraded if !self.is_calm(now, self.degraded_at) => RegionState::Degraded,
+            RegionState::Degraded if !self.is_stable(now, self.degraded_at) => RegionState::Degraded,
             RegionState::Degraded | RegionState::Healthy => RegionState::Healthy,
         }
     }
@@ -200,22 +200,22 @@ impl HealthMachine {
     /// An empty region does not wait for peers, because a new cluster has none yet. If a peer then
     /// reports changes, the region's disk was replaced or it joined late, and it must catch up like
     /// any other starting region.
-    fn joins(&mut self, now: Tick, inputs: &HealthInputs) -> bool {
+    fn detect_late_join(&mut self, now: Tick, inputs: &HealthInputs) -> bool {
         // `<`: use the same period for which a non-empty region waits for peers.
         let is_early = now.millis_since(self.started) < self.thresholds.recovering_silence_ms;
-        let lacks = |peer: &PeerInput| peer.is_open() && peer.behind_changes > 0 && !peer.has_caught_up;
-        let joins = is_early
+        let is_ahead = |peer: &PeerInput| peer.is_open() && peer.behind_changes > 0 && !peer.has_caught_up;
+        let is_late_join = is_early
             && !self.has_joined
-            && self.began_empty == Some(true)
-            && self.state.takes_traffic()
-            && inputs.peers.iter().any(lacks);
-        self.has_joined |= joins;
-        joins
+            && self.started_empty == Some(true)
+            && self.state.accepts_traffic()
+            && inputs.peers.iter().any(is_ahead);
+        self.has_joined |= is_late_join;
+        is_late_join
     }
 
-    fn is_calm(&self, now: Tick, bad_at: Option<Tick>) -> bool {
+    fn is_stable(&self, now: Tick, last_problem_at: Option<Tick>) -> bool {
         // `>=`: the stabilization period has elapsed.
-        bad_at.is_none_or(|at| now.millis_since(at) >= self.thresholds.calm_ms)
+        last_problem_at.is_none_or(|at| now.millis_since(at) >= self.thresholds.stabilization_ms)
             || mutation::is_on(Mutation::FlapHealth)
     }
 
@@ -223,19 +223,19 @@ impl HealthMachine {
     /// briefly in case unreachable peers connect.
     fn progress(&mut self, now: Tick, inputs: &HealthInputs) -> Progress {
         // A resync accounts for most of the work, so ignore peer backlogs until it completes.
-        if let Some(filling) = &inputs.filling {
+        if let Some(resync_progress) = &inputs.resync_progress {
             self.catch_up.progressed_at = now;
-            return Progress::Waiting(vec![filling.clone()]);
+            return Progress::Waiting(vec![resync_progress.clone()]);
         }
         let thresholds = &self.thresholds;
-        let is_new = self.began_empty == Some(true) && self.changes == 0;
+        let is_new = self.started_empty == Some(true) && self.changes == 0;
         let mut waiting = Vec::new();
         let mut may_stall = true;
-        for (place, peer) in inputs.peers.iter().enumerate().filter(|(_, peer)| peer.is_open()) {
+        for (index, peer) in inputs.peers.iter().enumerate().filter(|(_, peer)| peer.is_open()) {
             let region = peer.region;
-            if self.signals.is_silent(place) {
-                let waits = now.millis_since(self.since) < thresholds.recovering_silence_ms;
-                if waits && !is_new {
+            if self.signals.is_unreachable(index) {
+                let should_wait = now.millis_since(self.since) < thresholds.recovering_silence_ms;
+                if should_wait && !is_new {
                     waiting.push(format!("waiting for a heartbeat from {region}"));
                     may_stall = false;
                 }
@@ -244,9 +244,9 @@ impl HealthMachine {
             // `<=`: the bound is inclusive. Until the region has caught up once, the lag only
             // measures process uptime.
             let is_near = peer.has_caught_up && peer.lag_ms <= thresholds.recovering_lag_ms;
-            let least = self.catch_up.least_behind.entry(region).or_insert(u64::MAX);
-            if peer.behind_changes < *least {
-                *least = peer.behind_changes;
+            let min_backlog = self.catch_up.min_backlog.entry(region).or_insert(u64::MAX);
+            if peer.behind_changes < *min_backlog {
+                *min_backlog = peer.behind_changes;
                 self.catch_up.progressed_at = now;
             }
             if peer.behind_changes > 0 && !is_near {
@@ -267,7 +267,7 @@ impl HealthMachine {
     fn explain(&self, state: RegionState, findings: Findings, progress: Progress) -> Vec<String> {
         let mut reasons = findings.blocking;
         reasons.extend(findings.degrading);
-        let calm_ms = self.thresholds.calm_ms;
+        let stabilization_ms = self.thresholds.stabilization_ms;
         match (state, progress) {
             (RegionState::Healthy, _) => {}
             (RegionState::Recovering, Progress::Waiting(waiting)) => reasons.extend(waiting),
@@ -278,7 +278,7 @@ impl HealthMachine {
             )),
             (_, _) if reasons.is_empty() => {
                 reasons.push(format!(
-                    "the last problem cleared less than stabilization_ms ({calm_ms} ms) ago"
+                    "the last problem cleared less than stabilization_ms ({stabilization_ms} ms) ago"
                 ));
             }
             (_, _) => {}

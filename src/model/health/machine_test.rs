@@ -6,7 +6,7 @@ use proptest::prelude::*;
 use super::*;
 use crate::model::tick::Tick;
 
-const LOOK_MS: u64 = 250;
+const CHECK_INTERVAL_MS: u64 = 250;
 
 fn at(ms: u64) -> Tick {
     Tick::from_millis(ms)
@@ -36,7 +36,7 @@ fn good() -> HealthInputs {
 struct Run {
     machine: HealthMachine,
     now_ms: u64,
-    changes: Vec<Transition>,
+    transitions: Vec<Transition>,
 }
 
 impl Run {
@@ -44,27 +44,28 @@ impl Run {
         Self {
             machine: HealthMachine::new(HealthThresholds::default(), at(0)),
             now_ms: 0,
-            changes: Vec::new(),
+            transitions: Vec::new(),
         }
     }
 
     fn healthy() -> Self {
         let mut run = Self::new();
-        run.look(&good());
+        run.observe(&good());
         assert_eq!(run.machine.state(), RegionState::Healthy);
-        run.changes.clear();
+        run.transitions.clear();
         run
     }
 
-    fn look(&mut self, inputs: &HealthInputs) -> RegionState {
-        self.now_ms += LOOK_MS;
-        self.changes.extend(self.machine.observe(at(self.now_ms), inputs));
+    fn observe(&mut self, inputs: &HealthInputs) -> RegionState {
+        self.now_ms += CHECK_INTERVAL_MS;
+        self.transitions
+            .extend(self.machine.observe(at(self.now_ms), inputs));
         self.machine.state()
     }
 
-    fn look_for(&mut self, ms: u64, inputs: &HealthInputs) -> RegionState {
-        for _ in 0..ms / LOOK_MS {
-            self.look(inputs);
+    fn observe_for(&mut self, ms: u64, inputs: &HealthInputs) -> RegionState {
+        for _ in 0..ms / CHECK_INTERVAL_MS {
+            self.observe(inputs);
         }
         self.machine.state()
     }
@@ -81,31 +82,31 @@ fn blocked() -> HealthInputs {
 }
 
 #[test]
-fn a_start_with_nothing_to_catch_up_is_over_at_the_first_look() {
+fn startup_without_backlog_is_healthy_on_first_check() {
     Run::healthy();
     let mut run = Run::new();
     assert_eq!(
-        run.look(&HealthInputs::default()),
+        run.observe(&HealthInputs::default()),
         RegionState::Healthy,
         "it has no peers"
     );
 }
 
 #[test]
-fn a_start_waits_for_peers_that_are_not_heard_only_so_long() {
+fn startup_wait_for_unreachable_peers_times_out() {
     let alone = with(|inputs| inputs.peers.iter_mut().for_each(|peer| peer.phi = None));
     let mut run = Run::new();
-    assert_eq!(run.look_for(2750, &alone), RegionState::Recovering);
+    assert_eq!(run.observe_for(2750, &alone), RegionState::Recovering);
     assert!(
         run.machine.reasons()[0].contains("eu"),
         "{:?}",
         run.machine.reasons()
     );
-    assert_eq!(run.look_for(250, &alone), RegionState::Healthy);
+    assert_eq!(run.observe_for(250, &alone), RegionState::Healthy);
 }
 
 #[test]
-fn an_empty_region_waits_for_nobody_until_it_hears_that_it_lacks_something() {
+fn empty_region_is_healthy_until_peer_reports_backlog() {
     let empty = |change: fn(&mut PeerInput)| {
         with(|inputs| {
             inputs.is_empty = true;
@@ -115,24 +116,24 @@ fn an_empty_region_waits_for_nobody_until_it_hears_that_it_lacks_something() {
     let alone = empty(|peer| peer.phi = None);
     let missing = empty(|peer| (peer.has_caught_up, peer.behind_changes) = (false, 9));
     let mut run = Run::new();
-    assert_eq!(run.look(&alone), RegionState::Healthy);
-    assert_eq!(run.look(&missing), RegionState::Recovering);
-    assert_eq!(run.look(&good()), RegionState::Healthy);
+    assert_eq!(run.observe(&alone), RegionState::Healthy);
+    assert_eq!(run.observe(&missing), RegionState::Recovering);
+    assert_eq!(run.observe(&good()), RegionState::Healthy);
     let mut run = Run::new();
     assert_eq!(
-        run.look_for(3000, &alone),
+        run.observe_for(3000, &alone),
         RegionState::Healthy,
         "a new cluster whose peers have not started yet"
     );
     assert_eq!(
-        run.look(&missing),
+        run.observe(&missing),
         RegionState::Healthy,
         "peers that appear after the grace period do not trigger recovery"
     );
 }
 
 #[test]
-fn a_start_waits_until_what_peers_have_told_is_there() {
+fn startup_waits_for_catch_up() {
     let behind = |changes| {
         with(|inputs| {
             inputs.peers[0].behind_changes = changes;
@@ -141,36 +142,36 @@ fn a_start_waits_until_what_peers_have_told_is_there() {
     };
     let mut run = Run::new();
     for changes in (1..100).rev() {
-        assert_eq!(run.look_for(1000, &behind(changes)), RegionState::Recovering);
+        assert_eq!(run.observe_for(1000, &behind(changes)), RegionState::Recovering);
     }
-    assert_eq!(run.look(&good()), RegionState::Healthy);
+    assert_eq!(run.observe(&good()), RegionState::Healthy);
 }
 
 #[test]
-fn catching_up_that_comes_no_further_ends_as_degraded() {
+fn stalled_catch_up_becomes_degraded() {
     let stuck = with(|inputs| {
         inputs.peers[0].behind_changes = 5;
         inputs.peers[0].has_caught_up = false;
     });
     let mut run = Run::new();
-    assert_eq!(run.look_for(10_000, &stuck), RegionState::Recovering);
-    assert_eq!(run.look_for(500, &stuck), RegionState::Degraded);
+    assert_eq!(run.observe_for(10_000, &stuck), RegionState::Recovering);
+    assert_eq!(run.observe_for(500, &stuck), RegionState::Degraded);
 }
 
 #[test]
-fn what_blocks_writes_is_unhealthy_at_once_and_comes_back_by_recovering() {
+fn write_blocker_is_immediately_unhealthy_then_recovers() {
     let mut run = Run::healthy();
-    assert_eq!(run.look(&blocked()), RegionState::Unhealthy);
+    assert_eq!(run.observe(&blocked()), RegionState::Unhealthy);
     assert_eq!(run.machine.reasons(), ["the disk is full"]);
-    assert_eq!(run.look_for(2750, &good()), RegionState::Unhealthy);
-    assert_eq!(run.look(&good()), RegionState::Recovering);
-    assert_eq!(run.look(&good()), RegionState::Healthy);
+    assert_eq!(run.observe_for(2750, &good()), RegionState::Unhealthy);
+    assert_eq!(run.observe(&good()), RegionState::Recovering);
+    assert_eq!(run.observe(&good()), RegionState::Healthy);
     assert!(run.machine.reasons().is_empty());
 }
 
 #[test]
-fn each_sign_degrades_and_none_of_the_others_makes_unhealthy() {
-    let signs: [fn(&mut HealthInputs); 8] = [
+fn warning_signals_only_degrade() {
+    let signals: [fn(&mut HealthInputs); 8] = [
         |inputs| inputs.commit.mean_ms = 250,
         |inputs| inputs.missing = Some("changes are missing".to_owned()),
         |inputs| inputs.diverged = Some("data have diverged".to_owned()),
@@ -180,13 +181,17 @@ fn each_sign_degrades_and_none_of_the_others_makes_unhealthy() {
         |inputs| inputs.peers[0].quarantined_for_ms = Some(0),
         |inputs| (inputs.peers[1].lag_ms, inputs.peers[1].behind_changes) = (10_000, 1),
     ];
-    for sign in signs {
+    for signal in signals {
         let mut run = Run::healthy();
-        let inputs = with(sign);
-        assert_eq!(run.look_for(1500, &inputs), RegionState::Degraded, "{inputs:?}");
-        assert_eq!(run.look_for(60_000, &inputs), RegionState::Degraded);
-        assert_eq!(run.changes.len(), 1);
-        assert_eq!(run.look_for(3000, &good()), RegionState::Healthy);
+        let inputs = with(signal);
+        assert_eq!(
+            run.observe_for(1500, &inputs),
+            RegionState::Degraded,
+            "{inputs:?}"
+        );
+        assert_eq!(run.observe_for(60_000, &inputs), RegionState::Degraded);
+        assert_eq!(run.transitions.len(), 1);
+        assert_eq!(run.observe_for(3000, &good()), RegionState::Healthy);
     }
 }
 
@@ -194,14 +199,14 @@ fn each_sign_degrades_and_none_of_the_others_makes_unhealthy() {
 fn a_stalled_commit_is_unhealthy() {
     let mut run = Run::healthy();
     assert_eq!(
-        run.look(&with(|inputs| inputs.commit.oldest_ms = 5000)),
+        run.observe(&with(|inputs| inputs.commit.oldest_ms = 5000)),
         RegionState::Unhealthy
     );
 }
 
 #[test]
-fn silent_peers_never_make_this_region_unhealthy() {
-    let silence = |count| {
+fn unreachable_peers_never_make_region_unhealthy() {
+    let unreachable_peers = |count| {
         with(|inputs| {
             for peer in inputs.peers.iter_mut().take(count) {
                 (peer.phi, peer.lag_ms, peer.behind_changes) = (Some(40.0), 3_600_000, 1000);
@@ -209,52 +214,71 @@ fn silent_peers_never_make_this_region_unhealthy() {
         })
     };
     let mut run = Run::healthy();
-    assert_eq!(run.look_for(600_000, &silence(1)), RegionState::Healthy);
-    assert_eq!(run.look_for(29_000, &silence(2)), RegionState::Healthy);
-    assert_eq!(run.look_for(2_000, &silence(2)), RegionState::Degraded);
-    assert_eq!(run.look_for(600_000, &silence(2)), RegionState::Degraded);
-    assert_eq!(run.look_for(3_250, &silence(1)), RegionState::Healthy);
+    assert_eq!(
+        run.observe_for(600_000, &unreachable_peers(1)),
+        RegionState::Healthy
+    );
+    assert_eq!(
+        run.observe_for(29_000, &unreachable_peers(2)),
+        RegionState::Healthy
+    );
+    assert_eq!(
+        run.observe_for(2_000, &unreachable_peers(2)),
+        RegionState::Degraded
+    );
+    assert_eq!(
+        run.observe_for(600_000, &unreachable_peers(2)),
+        RegionState::Degraded
+    );
+    assert_eq!(
+        run.observe_for(3_250, &unreachable_peers(1)),
+        RegionState::Healthy
+    );
 }
 
 #[test]
-fn a_paused_link_is_no_silence() {
+fn paused_link_does_not_count_as_unreachable() {
     let mut run = Run::healthy();
     let paused = with(|inputs| {
         for peer in &mut inputs.peers {
             (peer.is_paused, peer.phi) = (true, Some(40.0));
         }
     });
-    assert_eq!(run.look_for(600_000, &paused), RegionState::Healthy);
+    assert_eq!(run.observe_for(600_000, &paused), RegionState::Healthy);
 }
 
 #[test]
-fn the_calm_of_a_quarantine_that_is_about_to_end_counts() {
+fn quarantine_time_counts_toward_stabilization() {
     let mut run = Run::healthy();
-    for calm_ms in (0..3000).step_by(250) {
-        let inputs = with(|inputs| inputs.peers[0].quarantined_for_ms = Some(calm_ms));
-        assert_eq!(run.look(&inputs), RegionState::Degraded);
+    for stable_ms in (0..3000).step_by(250) {
+        let inputs = with(|inputs| inputs.peers[0].quarantined_for_ms = Some(stable_ms));
+        assert_eq!(run.observe(&inputs), RegionState::Degraded);
     }
-    assert_eq!(run.look(&good()), RegionState::Healthy);
+    assert_eq!(run.observe(&good()), RegionState::Healthy);
 }
 
 #[test]
-fn what_swings_around_a_threshold_does_not_flap() {
-    for swing in [0, 10, 60, 100] {
+fn oscillation_around_threshold_does_not_flap() {
+    for amplitude in [0, 10, 60, 100] {
         let mut run = Run::healthy();
         for number in 0..4000 {
-            let commit_ms = if number % 2 == 0 { 250 + swing } else { 250 - swing };
-            run.look(&with(|inputs| inputs.commit.mean_ms = commit_ms));
+            let commit_ms = if number % 2 == 0 {
+                250 + amplitude
+            } else {
+                250 - amplitude
+            };
+            run.observe(&with(|inputs| inputs.commit.mean_ms = commit_ms));
         }
-        assert!(run.changes.len() <= 1, "{swing}: {:?}", run.changes);
+        assert!(run.transitions.len() <= 1, "{amplitude}: {:?}", run.transitions);
     }
 }
 
 /// Generates arbitrary combinations of health inputs.
 fn any_inputs() -> impl Strategy<Value = HealthInputs> {
     let any_peer = |name: &'static str| {
-        let held = (any::<bool>(), prop::option::of(0_u64..3000), any::<bool>());
+        let link_state = (any::<bool>(), prop::option::of(0_u64..3000), any::<bool>());
         let phi = prop::option::of(0.0..40.0_f64);
-        (held, phi, any::<bool>(), 0_u64..20_000, 0_u64..50).prop_map(
+        (link_state, phi, any::<bool>(), 0_u64..20_000, 0_u64..50).prop_map(
             move |(
                 (is_paused, quarantined_for_ms, needs_resync),
                 phi,
@@ -275,13 +299,13 @@ fn any_inputs() -> impl Strategy<Value = HealthInputs> {
             },
         )
     };
-    let own = (
+    let local = (
         (prop::bool::weighted(0.1), any::<bool>()),
         0_u64..6000,
         0_u64..300,
         0_u64..800,
     );
-    (own, any_peer("eu"), any_peer("us")).prop_map(
+    (local, any_peer("eu"), any_peer("us")).prop_map(
         |(((is_blocked, is_empty), commit_ms, log_percent, clock_error_ms), eu, us)| HealthInputs {
             is_empty,
             blockers: is_blocked
@@ -294,7 +318,7 @@ fn any_inputs() -> impl Strategy<Value = HealthInputs> {
                 ..CommitDelay::default()
             },
             missing: None,
-            filling: None,
+            resync_progress: None,
             diverged: None,
             leaderless: None,
             log_percent,
@@ -306,37 +330,37 @@ fn any_inputs() -> impl Strategy<Value = HealthInputs> {
 
 proptest! {
     #[test]
-    fn whatever_happened_a_region_whose_looks_stay_good_becomes_healthy(
-        looks in prop::collection::vec((any_inputs(), 1_u64..40), 0..60)
+    fn good_inputs_eventually_restore_health(
+        observations in prop::collection::vec((any_inputs(), 1_u64..40), 0..60)
     ) {
         let mut run = Run::new();
-        for (inputs, times) in &looks {
-            run.look_for(times * LOOK_MS, inputs);
+        for (inputs, times) in &observations {
+            run.observe_for(times * CHECK_INTERVAL_MS, inputs);
         }
         // Allows for the stabilization period in the unhealthy or degraded state, plus one good
         // check to finish recovering.
-        prop_assert_eq!(run.look_for(4 * 3000, &good()), RegionState::Healthy);
+        prop_assert_eq!(run.observe_for(4 * 3000, &good()), RegionState::Healthy);
         prop_assert!(run.machine.reasons().is_empty());
     }
 
     #[test]
-    fn no_state_is_left_for_a_better_one_in_less_than_the_calm(
-        looks in prop::collection::vec((any_inputs(), 1_u64..8), 0..300)
+    fn state_improves_only_after_stabilization_period(
+        observations in prop::collection::vec((any_inputs(), 1_u64..8), 0..300)
     ) {
         let mut run = Run::new();
-        for (inputs, times) in &looks {
-            run.look_for(times * LOOK_MS, inputs);
+        for (inputs, times) in &observations {
+            run.observe_for(times * CHECK_INTERVAL_MS, inputs);
         }
-        let calm_ms = HealthThresholds::default().calm_ms;
+        let stabilization_ms = HealthThresholds::default().stabilization_ms;
         let elapsed_ms = run.now_ms;
-        prop_assert!(run.changes.len() as u64 <= 2 + 4 * (elapsed_ms / calm_ms + 1), "{:?}", run.changes);
-        for pair in run.changes.windows(2) {
+        prop_assert!(run.transitions.len() as u64 <= 2 + 4 * (elapsed_ms / stabilization_ms + 1), "{:?}", run.transitions);
+        for pair in run.transitions.windows(2) {
             prop_assert_eq!(pair[0].to, pair[1].from);
             // A quarantine may already have been stable for up to 3 s when it is first observed.
             let is_quarantined = pair[0].reasons.iter().any(|reason| reason.contains("quarantined"));
             if pair[0].to == RegionState::Unhealthy || (pair[0].to == RegionState::Degraded && pair[1].to == RegionState::Healthy && !is_quarantined) {
                 let stayed_ms = pair[1].at.millis_since(pair[0].at);
-                prop_assert!(stayed_ms >= calm_ms, "{pair:?}");
+                prop_assert!(stayed_ms >= stabilization_ms, "{pair:?}");
             }
             prop_assert!(
                 pair[1].to != RegionState::Healthy || pair[1].from != RegionState::Unhealthy,
@@ -352,8 +376,8 @@ proptest! {
 fn partitions_without_a_leader_degrade_when_the_election_takes_too_long() {
     let leaderless = with(|inputs| inputs.leaderless = Some("3 partitions have no leader".to_owned()));
     let mut run = Run::healthy();
-    assert_eq!(run.look_for(9_000, &leaderless), RegionState::Healthy);
-    assert_eq!(run.look_for(2_000, &leaderless), RegionState::Degraded);
+    assert_eq!(run.observe_for(9_000, &leaderless), RegionState::Healthy);
+    assert_eq!(run.observe_for(2_000, &leaderless), RegionState::Degraded);
     assert!(
         run.machine.reasons()[0].contains("3 partitions"),
         "{:?}",

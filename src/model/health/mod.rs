@@ -10,10 +10,11 @@
 //! - [`thresholds`]: configurable thresholds and their defaults.
 //! - [`inputs`], [`findings`]: the observations of a health check, and their evaluation.
 //! - [`machine`]: state transitions.
-//! - [`together`](mod@together): aggregation across the nodes of a region.
+//! - [`aggregate`](mod@together): aggregation across the nodes of a region.
 //! - [`suspicion`], [`commit_delay`], [`clock_error`]: failure detection, commit latency and clock
 //!   skew.
 
+pub mod aggregate;
 pub mod clock_error;
 pub mod commit_delay;
 pub mod findings;
@@ -25,13 +26,12 @@ pub mod signal;
 pub mod state;
 pub mod suspicion;
 pub mod thresholds;
-pub mod together;
 
-pub use clock_error::{ClockOffsets, clock_offset_ms, middle_ms};
+pub use aggregate::{NodeHealth, aggregate};
+pub use clock_error::{ClockOffsets, clock_offset_ms, median_ms};
 pub use commit_delay::{CommitDelay, CommitDelays};
 pub use inputs::{HealthInputs, PeerInput};
 pub use machine::{HealthMachine, Transition};
 pub use state::RegionState;
-pub use suspicion::Suspicion;
+pub use suspicion::FailureDetector;
 pub use thresholds::HealthThresholds;
-pub use together::{NodeHealth, together};

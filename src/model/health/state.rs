@@ -34,7 +34,7 @@ impl RegionState {
 
     /// Whether load balancers should send traffic.
     #[must_use]
-    pub fn takes_traffic(self) -> bool {
+    pub fn accepts_traffic(self) -> bool {
         matches!(self, Self::Healthy | Self::Degraded)
     }
 

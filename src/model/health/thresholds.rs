@@ -1,7 +1,7 @@
 //! The `[health]` section of `regions.toml`: thresholds and grace periods for health signals.
 
 /// Health thresholds of a region. A measured signal activates at its threshold and clears below
-/// [`LEAVE_PERCENT`](super::signal::LEAVE_PERCENT) of it.
+/// [`CLEAR_PERCENT`](super::signal::CLEAR_PERCENT) of it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct HealthThresholds {
     /// Phi level at which a peer is considered unreachable (a gap with probability 10^-phi).
@@ -29,10 +29,10 @@ pub struct HealthThresholds {
     pub clock_error_ms: u64,
     /// Grace period for which a measurement must stay at or above its threshold to take effect.
     /// Default 1000; range 0 to 60,000.
-    pub patience_ms: u64,
+    pub grace_period_ms: u64,
     /// Stabilization period without problems that must elapse before the state improves. Limits how
     /// often the state can change. Default 3000; range 1000 to 600,000.
-    pub calm_ms: u64,
+    pub stabilization_ms: u64,
     /// Maximum lag behind reachable peers at which a recovering region counts as caught up. Default
     /// 1000; range 0 to 600,000.
     pub recovering_lag_ms: u64,
@@ -57,8 +57,8 @@ impl Default for HealthThresholds {
             lag_degraded_ms: 10_000,
             log_degraded_percent: 50,
             clock_error_ms: 400,
-            patience_ms: 1_000,
-            calm_ms: 3_000,
+            grace_period_ms: 1_000,
+            stabilization_ms: 3_000,
             recovering_lag_ms: 1_000,
             recovering_silence_ms: 3_000,
             recovering_stalled_ms: 10_000,

@@ -8,8 +8,8 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use crate::model::ids::NameError;
 use crate::model::limits;
 
-/// A short lowercase label stored inline, so that IDs are `Copy` and version vectors need no
-/// allocation per entry.
+/// A short lowercase label stored inline, so that IDs are `ReplicaStatus` and version vectors need
+/// no allocation per entry.
 ///
 /// Unused bytes are zero, so the derived order is the lexicographic order of the text.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -122,7 +122,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn labels_order_as_their_text() {
+    fn labels_sort_lexicographically() {
         let mut names = ["b", "a-b", "a", "ab", "a0"].map(|t| t.parse::<RegionId>().unwrap());
         names.sort();
         assert_eq!(
@@ -132,7 +132,7 @@ mod tests {
     }
 
     #[test]
-    fn bad_labels_are_refused_with_their_kind() {
+    fn invalid_label_error_includes_kind() {
         for bad in [
             "",
             "-a",

@@ -43,7 +43,7 @@ impl Namespace {
     /// # Errors
     /// Returns [`NameError`] if the name is invalid. A slash is rejected because it could address
     /// another tenant.
-    pub fn of(tenant: Option<Tenant>, name: &str) -> Result<Self, NameError> {
+    pub fn new(tenant: Option<Tenant>, name: &str) -> Result<Self, NameError> {
         let bytes = name.as_bytes();
         let valid_character = |b: &u8| b.is_ascii_lowercase() || b.is_ascii_digit() || *b == b'-';
         let valid = (limits::NAMESPACE_BYTES_MIN..=limits::NAMESPACE_BYTES_MAX).contains(&bytes.len())
@@ -66,12 +66,12 @@ impl Namespace {
         if !is_bucket_name(name) {
             return Err(NameError::Bucket(name.to_owned()));
         }
-        Self::of(tenant, name)
+        Self::new(tenant, name)
     }
 
     /// Returns the whole-tenant name, such as `acme/`, which refers to all namespaces of `tenant`.
     #[must_use]
-    pub fn all_of(tenant: Tenant) -> Self {
+    pub fn for_tenant(tenant: Tenant) -> Self {
         Self(format!("{tenant}/").into())
     }
 
@@ -106,7 +106,7 @@ impl Namespace {
 
     /// Returns the name without its tenant prefix.
     #[must_use]
-    pub fn plain_name(&self) -> &str {
+    pub fn unqualified_name(&self) -> &str {
         self.0.rsplit('/').next().unwrap_or_default()
     }
 
@@ -118,7 +118,7 @@ impl Namespace {
     pub fn from_stored(text: &str) -> Result<Self, NameError> {
         match (text, text.strip_suffix('/')) {
             (SYSTEM_NAMESPACE | IAM_NAMESPACE, _) => Ok(Self(text.into())),
-            (_, Some(tenant)) => Ok(Self::all_of(tenant.parse()?)),
+            (_, Some(tenant)) => Ok(Self::for_tenant(tenant.parse()?)),
             _ => text.parse(),
         }
     }
@@ -153,8 +153,8 @@ impl FromStr for Namespace {
     /// Parses `NAME` or `TENANT/NAME`.
     fn from_str(text: &str) -> Result<Self, NameError> {
         match text.split_once('/') {
-            Some((tenant, name)) => Self::of(Some(tenant.parse()?), name),
-            None => Self::of(None, text),
+            Some((tenant, name)) => Self::new(Some(tenant.parse()?), name),
+            None => Self::new(None, text),
         }
     }
 }
@@ -200,18 +200,18 @@ mod tests {
     }
 
     #[test]
-    fn a_tenant_has_its_own_names() {
+    fn names_are_scoped_to_tenant() {
         let tenant = |name: &str| name.parse::<Tenant>().unwrap();
-        let namespace = Namespace::of(Some(tenant("acme")), "shop").unwrap();
+        let namespace = Namespace::new(Some(tenant("acme")), "shop").unwrap();
         assert_eq!(namespace, "acme/shop".parse().unwrap());
         assert_eq!(namespace.name_in(tenant("acme")), Some("shop"));
         for other in ["acm", "acme2", "shop"] {
             assert_eq!(namespace.name_in(tenant(other)), None, "{other}");
         }
         for bad in ["acme/shop", "other/shop", "/shop", "_system", "", "/"] {
-            assert!(Namespace::of(Some(tenant("acme")), bad).is_err(), "{bad}");
+            assert!(Namespace::new(Some(tenant("acme")), bad).is_err(), "{bad}");
         }
-        let whole = Namespace::all_of(tenant("acme"));
+        let whole = Namespace::for_tenant(tenant("acme"));
         assert_eq!(Namespace::from_stored("acme/").as_ref(), Ok(&whole));
         assert_eq!(
             [&namespace, &whole].map(Namespace::whole_tenant),
@@ -221,19 +221,19 @@ mod tests {
             (whole.name_in(tenant("acme")), whole.name_in(tenant("acm"))),
             (Some("/"), None)
         );
-        let [shop, of_other]: [Namespace; 2] = ["shop", "acme2/shop"].map(|name| name.parse().unwrap());
-        assert!(whole.covers(&namespace) && !whole.covers(&shop) && !whole.covers(&of_other));
+        let [shop, foreign]: [Namespace; 2] = ["shop", "acme2/shop"].map(|name| name.parse().unwrap());
+        assert!(whole.covers(&namespace) && !whole.covers(&shop) && !whole.covers(&foreign));
         assert!(shop.covers(&shop) && !namespace.covers(&whole) && shop.whole_tenant().is_none());
     }
 
     #[test]
-    fn buckets_follow_the_rules_of_s3_and_are_namespaces_of_their_tenant() {
+    fn bucket_names_follow_s3_rules_and_are_scoped_to_tenant() {
         let acme: Option<Tenant> = Some("acme".parse().unwrap());
         for good in ["abc", "my.bucket", "0.0", "1.2.3", "a-b.c-d", &"n".repeat(63)] {
             assert_eq!(Namespace::bucket(None, good), good.parse::<Namespace>());
-            let of_acme = format!("acme/{good}").parse::<Namespace>();
-            assert_eq!(Namespace::bucket(acme, good), of_acme);
-            assert!(of_acme.is_ok(), "{good}");
+            let qualified = format!("acme/{good}").parse::<Namespace>();
+            assert_eq!(Namespace::bucket(acme, good), qualified);
+            assert!(qualified.is_ok(), "{good}");
         }
         for bad in [
             "ab",

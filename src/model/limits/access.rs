@@ -7,7 +7,7 @@ use crate::model::limits::{KEY_BYTES_MAX, LABEL_BYTES_MAX, NAMESPACE_BYTES_MAX};
 pub const LOGIN_SECONDS: u64 = 12 * 60 * 60;
 /// Maximum time to wait for an unknown access key, which may just have been created in another
 /// region. This covers worldwide replication latency and also slows down key guessing.
-pub const NEW_KEY_MS_MAX: u64 = 1_000;
+pub const UNKNOWN_KEY_WAIT_MS_MAX: u64 = 1_000;
 /// Maximum number of unrevoked access keys. Every node holds all keys in memory, at a few hundred
 /// bytes each.
 pub const ACCESS_KEYS_MAX: usize = 10_000;
@@ -64,21 +64,21 @@ pub const POLICY_VALUES_MAX: usize = 64;
 pub const REQUEST_RATE_MAX: u32 = 1_000_000;
 /// Minimum interval between log messages about rejected requests of one access key. Frequent enough
 /// to be noticed without filling the disk.
-pub const REFUSED_KEY_LOG_INTERVAL_MS: u64 = 60_000;
+pub const REJECTED_KEY_LOG_INTERVAL_MS: u64 = 60_000;
 /// Maximum time for which both secrets of a rotated access key are valid. Ninety days is enough to
 /// distribute the new secret.
 pub const KEY_OVERLAP_SECONDS_MAX: u64 = 90 * 24 * 60 * 60;
 /// Default time for which the previous secret remains valid after a rotation.
 pub const KEY_OVERLAP_SECONDS_DEFAULT: u64 = 24 * 60 * 60;
 /// Maximum lifetime of temporary credentials, as in AWS. They cannot be revoked individually.
-pub const TEMPORARY_KEY_SECONDS_MAX: u64 = 12 * 60 * 60;
+pub const TEMPORARY_CREDENTIALS_SECONDS_MAX: u64 = 12 * 60 * 60;
 /// Minimum lifetime of temporary credentials, as in AWS. Client clocks may be skewed by this much.
-pub const TEMPORARY_KEY_SECONDS_MIN: u64 = 15 * 60;
+pub const TEMPORARY_CREDENTIALS_SECONDS_MIN: u64 = 15 * 60;
 /// Default lifetime of temporary credentials, as in AWS.
-pub const TEMPORARY_KEY_SECONDS_DEFAULT: u64 = 60 * 60;
+pub const TEMPORARY_CREDENTIALS_SECONDS_DEFAULT: u64 = 60 * 60;
 /// Maximum size of a session policy, as in AWS. The policy is embedded in the session token, and
 /// proxies limit headers and URLs to about 8 KB.
-pub const TEMPORARY_KEY_POLICY_BYTES_MAX: usize = 2048;
+pub const SESSION_POLICY_BYTES_MAX: usize = 2048;
 /// Maximum size of an STS request body. Fits a fully percent-encoded session policy and a few
 /// names. The S3 library enforces the same limit.
 pub const STS_BODY_BYTES_MAX: usize = 8192;
@@ -91,11 +91,11 @@ pub const AUDIT_FILE_BYTES_MAX: u64 = 64 * 1024 * 1024;
 pub const AUDIT_RESERVE_BYTES: u64 = 1024 * 1024;
 /// Capacity of the audit writer thread's queue, in lines. Optional lines are dropped when it is
 /// full. This is a few megabytes, or one second of activity on a busy node.
-pub const AUDIT_LINES_WAITING_MAX: usize = 8192;
+pub const AUDIT_LINES_QUEUED_MAX: usize = 8192;
 /// Maximum number of audit lines written with one fsync: a few hundred kilobytes.
 pub const AUDIT_BATCH_LINES_MAX: usize = 1024;
 /// Maximum number of rejected requests that the audit log records per minute for one source.
-pub const AUDIT_REFUSALS_PER_MINUTE: u32 = 10;
+pub const AUDIT_REJECTIONS_PER_MINUTE: u32 = 10;
 /// Maximum number of rejected requests recorded per minute for a group of sources, such as all
 /// anonymous clients. A flood that never stops writes about 25 MB per day with typical lines.
 pub const AUDIT_GROUP_REJECTIONS_PER_MINUTE: u32 = 40;

@@ -22,14 +22,14 @@ pub const SMALL_BODY_BYTES_MAX: usize = 64 * 1024;
 /// Maximum total size of responses that clients have not read yet. Above it, requests for large
 /// responses are rejected with `Retry-After`. Equals the request body budget, and fits twelve full
 /// pages of map fields plus many single values.
-pub const ANSWER_BYTES_MAX: usize = ADMITTED_BYTES_MAX;
-/// Responses up to this size may use the last quarter of [`ANSWER_BYTES_MAX`]. Any single value
+pub const RESPONSE_BYTES_MAX: usize = ADMITTED_BYTES_MAX;
+/// Responses up to this size may use the last quarter of [`RESPONSE_BYTES_MAX`]. Any single value
 /// fits, even as JSON. Without this reserve, a dozen clients that read pages slowly would block all
 /// value reads.
-pub const VALUE_ANSWER_BYTES_MAX: usize = 2 * VALUE_BYTES_MAX;
-/// Responses up to this size are not counted against [`ANSWER_BYTES_MAX`], so small reads succeed
+pub const VALUE_RESPONSE_BYTES_MAX: usize = 2 * VALUE_BYTES_MAX;
+/// Responses up to this size are not counted against [`RESPONSE_BYTES_MAX`], so small reads succeed
 /// when it is exhausted. Unread ones count against [`CONNECTION_BUFFER_BYTES_MAX`].
-pub const SMALL_ANSWER_BYTES_MAX: usize = 64 * 1024;
+pub const SMALL_RESPONSE_BYTES_MAX: usize = 64 * 1024;
 /// Maximum number of multi-row responses built concurrently. Further scans wait. Each uses up to
 /// about 60 MiB before it is accounted for, and more scans would only compete for CPU and disk.
 pub const SCANS_MAX: usize = 4;
@@ -83,13 +83,13 @@ pub const HEAD_BYTES_MAX: usize = 128 * 1024;
 /// Grace period for sending a response, after which the client must sustain
 /// [`CLIENT_BYTES_PER_SECOND_MIN`]. Longer than for request bodies, because the kernel accepts data
 /// in increments of up to a megabyte.
-pub const ANSWER_WRITE_MS_MAX: u64 = 60_000;
+pub const RESPONSE_WRITE_MS_MAX: u64 = 60_000;
 /// Interval between timeout checks on each connection, and therefore the most by which a timeout is
 /// overrun. With 8192 connections this causes 4000 wakeups per second, of about a microsecond each.
-pub const CONNECTION_LOOK_MS: u64 = 2_000;
+pub const CONNECTION_CHECK_INTERVAL_MS: u64 = 2_000;
 /// Idle timeout that applies once three quarters of the connection limit is in use. Long enough for
 /// a client that sends requests back to back.
-pub const CROWDED_IDLE_MS_MAX: u64 = 5_000;
+pub const IDLE_UNDER_PRESSURE_MS_MAX: u64 = 5_000;
 /// Connections above the limit that are kept until their first request is authenticated. An
 /// attacker must open this many during another client's handshake to push that client out.
 pub const OVERFLOW_CONNECTIONS_MAX: usize = 1024;

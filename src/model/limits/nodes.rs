@@ -12,20 +12,20 @@ pub const HEARTBEATS_UNACKNOWLEDGED_MAX: usize = 16;
 /// Number of slots for queued and in-flight calls to another node in the region, and for in-flight
 /// calls on each incoming connection. Allows a few calls for each of 1024 partitions. At the limit,
 /// the sender rejects new calls and the receiver stops reading.
-pub const CALL_PLACES_MAX: usize = 4096;
+pub const CALL_SLOTS_MAX: usize = 4096;
 /// Call slots reserved for single-slot requests. Allows one vote per partition even when large
 /// entries occupy all other slots.
-pub const CALL_PLACES_FOR_SMALL: usize = CALL_PLACES_MAX / 4;
+pub const SMALL_CALL_RESERVED_SLOTS: usize = CALL_SLOTS_MAX / 4;
 /// Request bytes per call slot. A request's size is rounded up to whole slots, and all slots
 /// together hold 64 MiB.
-pub const CALL_PLACE_BYTES: usize = 16 * 1024;
+pub const CALL_SLOT_BYTES: usize = 16 * 1024;
 /// Maximum body size of a call between nodes of a region: one frame minus room for the envelope.
 pub const CALL_BODY_BYTES_MAX: usize = FRAME_BYTES_MAX - 1024;
 /// Maximum response size of a call between nodes of a region. Fits the outcome of a write with many
 /// operations and maximum-length region names, or the tag of a register with the maximum number of
 /// siblings. All other responses are under 1% of this size. Responses are buffered until the caller
-/// reads them, so [`CALL_PLACES_MAX`] of them must fit in memory.
-pub const CALL_ANSWER_BYTES_MAX: usize = 128 * 1024;
+/// reads them, so [`CALL_SLOTS_MAX`] of them must fit in memory.
+pub const CALL_RESPONSE_BYTES_MAX: usize = 128 * 1024;
 /// Maximum length of a failed call's error message: a few sentences.
 pub const CALL_REASON_BYTES_MAX: usize = 1024;
 /// Maximum bytes of requests or responses batched into one frame, unless a single message is
@@ -37,14 +37,14 @@ pub const CALL_TIMEOUT_MS_MAX: u64 = REQUEST_TIMEOUT_MS_MAX;
 
 /// Interval at which a node polls its peers until it is bootstrapped. Short enough that an operator
 /// notices no delay.
-pub const BOOTSTRAP_ASK_INTERVAL_MS: u64 = 200;
+pub const BOOTSTRAP_POLL_INTERVAL_MS: u64 = 200;
 /// Maximum age of a peer's response when a region is bootstrapped. Tolerates a few lost requests,
 /// but makes bootstrap wait for a node that has gone down again.
-pub const BOOTSTRAP_ANSWER_MS_MAX: u64 = 2000;
+pub const BOOTSTRAP_RESPONSE_AGE_MS_MAX: u64 = 2000;
 /// Interval at which a node logs the peers that it is waiting for during bootstrap.
 pub const BOOTSTRAP_LOG_INTERVAL_MS: u64 = 5000;
 /// Maximum number of queued bootstrap requests from other nodes. Each node sends one at a time.
-pub const BOOTSTRAP_QUESTIONS_MAX: usize = NODES_PER_REGION_MAX;
+pub const BOOTSTRAP_REQUESTS_MAX: usize = NODES_PER_REGION_MAX;
 
 /// Maximum bytes of commits in one batch, unless a single commit is larger. Two batches fill a
 /// typical window at 100 ms and 160 Mbit/s.
@@ -79,7 +79,7 @@ pub const FORWARDED_REQUESTS_MAX: usize = 2048;
 /// partition for one round trip, and Raft needs the same slots.
 pub const CATCH_UPS_MAX: usize = 16;
 /// Call slots that forwarded writes may occupy. The other half is left to Raft.
-pub const FORWARDED_WRITE_SLOTS_MAX: usize = CALL_PLACES_MAX / 2;
+pub const FORWARDED_WRITE_SLOTS_MAX: usize = CALL_SLOTS_MAX / 2;
 /// Streams that a peer may have open on one connection: [`FORWARDED_REQUESTS_MAX`], and 512 for
 /// lanes, control messages and chunks.
 pub const STREAMS_PER_CONNECTION_MAX: u32 = FORWARDED_REQUESTS_MAX as u32 + 512;
@@ -89,7 +89,7 @@ pub const STREAMS_PER_CONNECTION_MAX: u32 = FORWARDED_REQUESTS_MAX as u32 + 512;
 pub const HANDSHAKES_MAX: usize = 64;
 /// Additional handshake slots reserved for each configured node and unavailable to unknown clients:
 /// one for the current attempt and one for an abandoned attempt.
-pub const HANDSHAKES_KEPT: usize = 2;
+pub const HANDSHAKES_RESERVED_PER_NODE: usize = 2;
 /// Maximum number of established connections waiting for `accept`.
 pub const ACCEPTED_CONNECTIONS_QUEUED_MAX: usize = 64;
 /// Maximum number of addresses of a host name tried per connection attempt. Covers IPv4 and IPv6,
@@ -98,7 +98,7 @@ pub const DIAL_ADDRESSES_MAX: usize = 4;
 /// Maximum length of a connection close reason. It is one sentence and must fit in a single packet.
 pub const CLOSE_REASON_BYTES_MAX: usize = 200;
 /// Number of recent rejected handshakes retained for the node's status.
-pub const REFUSALS_KEPT_MAX: usize = 32;
+pub const RECENT_REJECTIONS_MAX: usize = 32;
 
 /// Divisor that gives one partition's maximum share of the unacknowledged window, so that a stalled
 /// partition leaves room for the others.
@@ -115,9 +115,9 @@ pub const REMOTE_COMMITS_QUEUED_MAX: usize = 1024;
 
 /// Maximum response size of a forwarded request. Exceeds a page of [`LISTING_BYTES_MAX`] because a
 /// register can have dozens of large siblings.
-pub const FORWARDED_ANSWER_BYTES_MAX: usize = 4 * LISTING_BYTES_MAX;
+pub const FORWARDED_RESPONSE_BYTES_MAX: usize = 4 * LISTING_BYTES_MAX;
 /// Frame size for forwarded responses. Small enough to avoid starving other streams.
-pub const ANSWER_PART_BYTES: usize = 256 * 1024;
+pub const RESPONSE_PART_BYTES: usize = 256 * 1024;
 
 /// Time that a commit waits for its dependencies before they are fetched. Longer than the usual
 /// skew between lanes or links, but barely noticeable to users.
@@ -147,12 +147,12 @@ pub const FETCH_BACKOFF_MS_MAX: u64 = 10_000;
 /// Maximum number of partitions that a node resyncs concurrently: one is merged while another
 /// downloads. More would take CPU time from nearby clients and pin more storage snapshots at the
 /// source.
-pub const FILLINGS_MAX: usize = 2;
+pub const RESYNCS_MAX: usize = 2;
 /// Maximum number of a partition's changes by which a nearby region may trail a distant region and
 /// still be chosen as the resync source. Log shipping delivers the difference quickly.
-pub const FILLING_NEAR_CHANGES: u64 = 10_000;
+pub const RESYNC_SOURCE_LAG_CHANGES_MAX: u64 = 10_000;
 /// Time without progress after which a resync transfer fails. Allows for disk I/O at both ends.
-pub const FILLING_TIMEOUT_MS: u64 = 10_000;
+pub const RESYNC_TIMEOUT_MS: u64 = 10_000;
 /// Timeout for fetching the rows for a repair, which scans the whole partition. Allows for 25 GB at
 /// 200 MB/s while clients are also served.
 pub const REPAIR_TIMEOUT_MS: u64 = 500_000;
@@ -166,14 +166,14 @@ pub const KNOWN_ROWS_MAX: usize = 500_000;
 /// The differing changes are read from the log.
 pub const COMPARED_CHANGES_MAX: u64 = 10_000;
 /// Timeout for querying the state of the other regions before a resync.
-pub const FILLING_ASK_MS: u64 = 1_000;
+pub const RESYNC_QUERY_TIMEOUT_MS: u64 = 1_000;
 /// Time for which a partition's missing changes must be unavailable from every log before a resync
 /// starts. A region that could not supply the changes may be about to receive them.
-pub const FILLING_AFTER_MS: u64 = 2_000;
+pub const RESYNC_AFTER_MS: u64 = 2_000;
 
 /// Maximum time that writes wait at startup for all other regions to report which of this region's
 /// changes they have. Links connect within a second or two, and clients time out after five.
-pub const NAMING_TIMEOUT_MS: u64 = 2_000;
+pub const INCARNATION_CHECK_TIMEOUT_MS: u64 = 2_000;
 
 /// Time after which changes that a peer originated and announced in heartbeats are fetched if still
 /// missing. The lanes normally deliver them much sooner.
@@ -189,7 +189,7 @@ pub const DRAINING_PARTITIONS_MAX: usize = 64;
 /// Time for which peers must report local-region changes that a leader in a multi-node region is
 /// missing before this counts as local data loss. Twice the timeout after which a deposed leader is
 /// suspected and steps down (decision 0018).
-pub const OWN_LOSS_AFTER_MS: u64 = 2_000;
+pub const LOCAL_LOSS_AFTER_MS: u64 = 2_000;
 
 /// Maximum bytes of Raft entries in one message to a follower, unless a single entry is larger.
 /// Equals the inter-region batch size, and far exceeds what is committed while one intra-region
@@ -197,9 +197,9 @@ pub const OWN_LOSS_AFTER_MS: u64 = 2_000;
 pub const RAFT_READ_BYTES_MAX: usize = BATCH_BYTES_MAX;
 /// Number of applied entries retained in a group's log. The log is truncated once it holds twice as
 /// many. A follower that is further behind receives a snapshot of the partition.
-pub const RAFT_ENTRIES_KEPT: u64 = 512;
+pub const RAFT_ENTRIES_RETAINED: u64 = 512;
 /// A group's log is also truncated when it is larger than its partition, but not below this size.
-/// It holds twice [`RAFT_ENTRIES_KEPT`] entries of small writes.
+/// It holds twice [`RAFT_ENTRIES_RETAINED`] entries of small writes.
 pub const RAFT_LOG_BYTES_MIN: u64 = 1024 * 1024;
 /// Size at which a group's log is truncated however large its partition is: 4 GiB for 64
 /// partitions.
@@ -215,7 +215,7 @@ pub const RAFT_RECENT_ENTRIES_MAX: usize = 32;
 pub const RAFT_RECENT_BYTES_MAX: usize = 64 * 1024;
 /// Maximum commit bytes from consecutive entries that a member applies in one write. Beyond this
 /// size, per-byte cost dominates per-write cost.
-pub const APPLIED_TOGETHER_BYTES_MAX: usize = 64 * 1024;
+pub const APPLY_BATCH_BYTES_MAX: usize = 64 * 1024;
 
 /// Transmit queue capacity per direction in `atoll wan`: 84 ms at 100 Mbit/s. Excess packets are
 /// dropped, as in a router.

@@ -1,6 +1,6 @@
 //! Limits on objects and the S3 API.
 
-use crate::model::limits::{ANSWER_BYTES_MAX, CHUNK_BYTES_MAX, VALUE_BYTES_MAX};
+use crate::model::limits::{CHUNK_BYTES_MAX, RESPONSE_BYTES_MAX, VALUE_BYTES_MAX};
 
 /// Maximum size of an object stored inline in its row. For smaller objects a separate chunk costs
 /// more than it saves. Larger rows would slow down reads of neighboring rows.
@@ -52,7 +52,7 @@ pub const S3_LIFECYCLE_RULES_MAX: usize = 1000;
 pub const LIFECYCLE_INTERVAL_MS: u64 = 60 * 60 * 1000;
 /// Maximum number of objects that lifecycle rules expire concurrently. The expirations share an
 /// fsync and leave most write capacity to clients.
-pub const EXPIRING_MAX: usize = 8;
+pub const CONCURRENT_EXPIRATIONS_MAX: usize = 8;
 /// Days after which an incomplete multipart upload is aborted if no lifecycle rule applies. Gives
 /// an interrupted client a week to resume.
 pub const UPLOAD_DAYS_DEFAULT: u32 = 7;
@@ -88,9 +88,9 @@ pub const UPLOAD_CHUNKS_MAX: usize = 3;
 /// Maximum number of in-flight chunk writes across all uploads. Replication to three nodes holds
 /// about four copies of each chunk in memory, for a total of 256 MiB.
 pub const STORED_CHUNKS_MAX: usize = 64;
-/// Maximum number of chunks buffered for object downloads, totaling [`ANSWER_BYTES_MAX`]. Further
+/// Maximum number of chunks buffered for object downloads, totaling [`RESPONSE_BYTES_MAX`]. Further
 /// reads wait until chunks have been sent.
-pub const READ_CHUNKS_MAX: usize = ANSWER_BYTES_MAX / CHUNK_BYTES_MAX;
+pub const READ_CHUNKS_MAX: usize = RESPONSE_BYTES_MAX / CHUNK_BYTES_MAX;
 /// Additional chunk buffers for downloads that start while slow clients hold all the regular
 /// buffers. Mostly benefits small objects.
 pub const OPENED_CHUNKS_MAX: usize = READ_CHUNKS_MAX / 4;

@@ -30,10 +30,10 @@ pub const COMMIT_BATCH_BYTES_MAX: usize = 16 * 1024 * 1024;
 /// Time spent writing one batch after which a node in a multi-node region gives up its leaderships.
 /// A batch normally takes 1 to 20 ms, or a second or two under I/O contention. Equals the default
 /// request timeout. New leaders take over about two seconds later.
-pub const DISK_HANG_MS: u64 = 5_000;
+pub const DISK_STALL_MS: u64 = 5_000;
 /// Time without a disk stall before a node regains its leaderships. A disk that takes seconds per
 /// batch stalls and recovers constantly, which would otherwise make leadership flap.
-pub const DISK_CALM_MS: u64 = 30_000;
+pub const DISK_STABILIZATION_MS: u64 = 30_000;
 
 /// Maximum size of a write set that counts as a trim of old data and may use half of the disk
 /// reserve. Fits a range deletion and a few cursors, but not a batch of commits.
@@ -73,7 +73,7 @@ pub const STORE_VIEW_MS_MAX: u64 = 2 * 60 * 1000;
 pub const TRACED_COMMITS_MAX: usize = 1024;
 /// Maximum number of traces retained per commit. Any number of no-op writes can be attributed to
 /// the latest commit.
-pub const TRACES_OF_COMMIT_MAX: usize = 16;
+pub const TRACES_PER_COMMIT_MAX: usize = 16;
 
 /// Write-ahead log size at which the oldest column family is flushed. Crash recovery replays the
 /// log at 100 MB/s or more, which uses 3 s of the 5 s restart budget.
@@ -113,7 +113,7 @@ pub const CHUNK_BATCH_MAX: usize = 128;
 /// Maximum time that a chunk batch waits for more chunks, in microseconds. The wait is also capped
 /// at a quarter of the fsync latency. Without it, writers would split into two groups that wait for
 /// each other's fsync.
-pub const CHUNK_GATHERING_US_MAX: u64 = 1000;
+pub const CHUNK_BATCH_DELAY_US_MAX: u64 = 1000;
 /// Maximum number of concurrent chunk reads. Each uses a file descriptor and a thread, and this
 /// many saturate any disk.
 pub const CHUNK_READS_MAX: usize = 32;
@@ -132,11 +132,11 @@ pub const CHUNK_COMPACTION_MOVES_MAX: u64 = 65_536;
 pub const CHUNK_MOVES_MAX: usize = 16;
 /// Maximum number of corrupt chunk locations that are tracked. Beyond this, a corrupt chunk counts
 /// as present until it is read again.
-pub const CHUNK_DAMAGES_MAX: usize = 65_536;
+pub const CORRUPT_CHUNKS_MAX: usize = 65_536;
 
 /// Maximum number of log lines queued for standard error. Further lines are dropped. A node with
 /// many failures logs tens of lines per second, so this covers minutes and takes about a megabyte.
-pub const LOG_LINES_WAITING_MAX: usize = 8192;
+pub const LOG_LINES_QUEUED_MAX: usize = 8192;
 
 /// Maximum size of one of the storage engine's diagnostic log files (`LOG`, `LOG.old.*`).
 pub const STORE_LOG_FILE_BYTES_MAX: usize = 16 * 1024 * 1024;

@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::model::access::{AccessKeyId, Principal};
 use crate::model::bucket::{self, Bucket};
-use crate::model::policy::{Asker, ConditionKey, Permission};
+use crate::model::policy::{ConditionKey, Permission, Requester};
 
 /// A permission that an ACL can grant.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -74,14 +74,14 @@ impl Default for Acl {
 impl Acl {
     /// Parses a stored ACL. A missing or unparsable ACL is treated as private.
     #[must_use]
-    pub fn read(text: Option<&str>) -> Self {
-        let read = text.and_then(|text| serde_json::from_str(text).ok());
-        read.unwrap_or_default()
+    pub fn from_stored(text: Option<&str>) -> Self {
+        let parsed = text.and_then(|text| serde_json::from_str(text).ok());
+        parsed.unwrap_or_default()
     }
 
     /// Serializes the ACL for storage.
     #[must_use]
-    pub fn text(&self) -> String {
+    pub fn to_json(&self) -> String {
         serde_json::to_string(self).expect("an ACL contains only strings and numbers")
     }
 
@@ -92,42 +92,42 @@ impl Acl {
         grants.any(|(_, grantee)| matches!(grantee, Grantee::Everybody | Grantee::KeyHolders))
     }
 
-    fn allows(&self, principal: Principal, wanted: AclRight, ignores_public: bool) -> bool {
-        let is_meant = |grantee: &Grantee| match grantee {
+    fn allows(&self, principal: Principal, required: AclRight, ignores_public: bool) -> bool {
+        let matches_principal = |grantee: &Grantee| match grantee {
             Grantee::Everybody => !ignores_public,
             Grantee::KeyHolders => !ignores_public && matches!(principal, Principal::Key(_)),
             Grantee::BucketOwner => false,
             Grantee::Key(id) => principal == Principal::Key(*id),
         };
         self.grants.iter().any(|(right, grantee)| {
-            (*right == wanted || *right == AclRight::FullControl) && is_meant(grantee)
+            (*right == required || *right == AclRight::FullControl) && matches_principal(grantee)
         })
     }
 }
 
 /// The resource whose ACL can grant a permission.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum ListOf {
+enum AclTarget {
     Bucket,
     Object,
 }
 
 /// Returns the ACL and right that grant `permission`, or `None` if ACLs cannot grant it.
-fn needed(permission: Permission) -> Option<(ListOf, AclRight)> {
+fn required_right(permission: Permission) -> Option<(AclTarget, AclRight)> {
     Some(match permission {
         Permission::ListBucket | Permission::ListBucketVersions | Permission::ListBucketMultipartUploads => {
-            (ListOf::Bucket, AclRight::Read)
+            (AclTarget::Bucket, AclRight::Read)
         }
         // Deleting specific versions is reserved for the bucket owner.
         Permission::PutObject
         | Permission::DeleteObject
         | Permission::ListMultipartUploadParts
-        | Permission::AbortMultipartUpload => (ListOf::Bucket, AclRight::Write),
-        Permission::GetBucketAcl => (ListOf::Bucket, AclRight::ReadAcl),
-        Permission::PutBucketAcl => (ListOf::Bucket, AclRight::WriteAcl),
-        Permission::GetObject | Permission::GetObjectVersion => (ListOf::Object, AclRight::Read),
-        Permission::GetObjectAcl | Permission::GetObjectVersionAcl => (ListOf::Object, AclRight::ReadAcl),
-        Permission::PutObjectAcl | Permission::PutObjectVersionAcl => (ListOf::Object, AclRight::WriteAcl),
+        | Permission::AbortMultipartUpload => (AclTarget::Bucket, AclRight::Write),
+        Permission::GetBucketAcl => (AclTarget::Bucket, AclRight::ReadAcl),
+        Permission::PutBucketAcl => (AclTarget::Bucket, AclRight::WriteAcl),
+        Permission::GetObject | Permission::GetObjectVersion => (AclTarget::Object, AclRight::Read),
+        Permission::GetObjectAcl | Permission::GetObjectVersionAcl => (AclTarget::Object, AclRight::ReadAcl),
+        Permission::PutObjectAcl | Permission::PutObjectVersionAcl => (AclTarget::Object, AclRight::WriteAcl),
         _ => return None,
     })
 }
@@ -136,15 +136,15 @@ impl Permission {
     /// Returns whether an object's ACL can grant this permission, in which case the ACL must be
     /// read before authorization.
     #[must_use]
-    pub fn is_given_by_objects(self) -> bool {
-        needed(self).is_some_and(|(list_of, _)| list_of == ListOf::Object)
+    pub fn is_grantable_by_object_acl(self) -> bool {
+        required_right(self).is_some_and(|(target, _)| target == AclTarget::Object)
     }
 }
 
-impl Asker<'_> {
+impl Requester<'_> {
     /// Returns whether an ACL grants `permission` to the requester. An object's ACL is passed in
     /// the request context, like its tags.
-    pub(super) fn is_listed(&self, permission: Permission, bucket: &Bucket) -> bool {
+    pub(super) fn is_allowed_by_acl(&self, permission: Permission, bucket: &Bucket) -> bool {
         let permission = match (permission, self.context.permission) {
             // Write access through the bucket ACL includes setting the object's ACL and tags during
             // the upload.
@@ -153,18 +153,18 @@ impl Asker<'_> {
             }
             _ => permission,
         };
-        let Some((list_of, right)) = needed(permission).filter(|_| bucket.takes_acls()) else {
+        let Some((target, right)) = required_right(permission).filter(|_| bucket.acls_enabled()) else {
             return false;
         };
         let mut values = self.context.values.iter();
-        let text = match list_of {
-            ListOf::Bucket => bucket.documents.get(bucket::ACL),
-            ListOf::Object => values
+        let text = match target {
+            AclTarget::Bucket => bucket.documents.get(bucket::ACL),
+            AclTarget::Object => values
                 .find(|(key, _)| *key == ConditionKey::ObjectAcl)
                 .map(|(_, text)| text),
         };
-        let ignores_public = bucket.has_block(bucket::IGNORE_PUBLIC_ACLS);
-        Acl::read(text.map(String::as_str)).allows(self.principal, right, ignores_public)
+        let ignores_public = bucket.has_public_access_block(bucket::IGNORE_PUBLIC_ACLS);
+        Acl::from_stored(text.map(String::as_str)).allows(self.principal, right, ignores_public)
     }
 }
 
@@ -175,19 +175,19 @@ mod tests {
     use super::*;
     use crate::model::hlc::WallTime;
     use crate::model::limits;
-    use crate::model::policy::{Asked, Policy, RequestContext};
+    use crate::model::policy::{AccessRequest, Policy, RequestContext};
 
     fn key(number: u128) -> AccessKeyId {
         AccessKeyId::new(number << 48)
     }
 
-    fn list(right: AclRight, grantee: Grantee) -> String {
+    fn acl_json(right: AclRight, grantee: Grantee) -> String {
         let acl = Acl {
             owner: None,
             grants: vec![(right, grantee)],
         };
-        assert_eq!(Acl::read(Some(&acl.text())), acl);
-        acl.text()
+        assert_eq!(Acl::from_stored(Some(&acl.to_json())), acl);
+        acl.to_json()
     }
 
     fn bucket(documents: &[(&str, &str)]) -> Bucket {
@@ -201,45 +201,49 @@ mod tests {
     }
 
     #[test]
-    fn who_writes_by_a_list_says_what_is_said_of_his_object() {
-        let writable = list(AclRight::Write, Grantee::Everybody);
+    fn write_grant_allows_acl_and_tags_on_upload() {
+        let writable = acl_json(AclRight::Write, Grantee::Everybody);
         let writable = bucket(&[(bucket::ACL, &writable)]);
         let photos = "photos".parse().unwrap();
-        for (permission, asked_for, expected) in [
+        for (permission, requested, expected) in [
             (Permission::PutObjectAcl, Permission::PutObject, true),
             (Permission::PutObjectTagging, Permission::PutObject, true),
             (Permission::GetObject, Permission::PutObject, false),
             (Permission::PutObjectAcl, Permission::PutObjectAcl, false),
         ] {
             let context = RequestContext {
-                permission: Some(asked_for),
+                permission: Some(requested),
                 values: Vec::new(),
             };
-            let asker = Asker {
-                principal: Principal::Stranger,
+            let requester = Requester {
+                principal: Principal::Anonymous,
                 grant: None,
                 context: &context,
                 now: WallTime::default(),
                 steps: Cell::new(limits::POLICY_STEPS_MAX),
             };
-            let asked = Asked::of(permission, &photos, Some("a"));
-            assert_eq!(asker.may_use(&asked, &writable, None), expected, "{permission}");
-            assert!(!asker.may_use(&asked, &writable, Some(&Policy::closed())));
+            let request = AccessRequest::for_namespace(permission, &photos, Some("a"));
+            assert_eq!(
+                requester.is_allowed_on_bucket(&request, &writable, None),
+                expected,
+                "{permission}"
+            );
+            assert!(!requester.is_allowed_on_bucket(&request, &writable, Some(&Policy::deny_all())));
         }
     }
 
     /// Returns whether `principal` has `permission` on an object with the given ACL.
-    fn may(
+    fn is_allowed(
         principal: Principal,
         permission: Permission,
         (bucket, policy): (&Bucket, Option<&Policy>),
-        of_object: &str,
+        object_acl: &str,
     ) -> bool {
         let context = RequestContext {
             permission: None,
-            values: vec![(ConditionKey::ObjectAcl, of_object.to_owned())],
+            values: vec![(ConditionKey::ObjectAcl, object_acl.to_owned())],
         };
-        let asker = Asker {
+        let requester = Requester {
             principal,
             grant: None,
             context: &context,
@@ -247,32 +251,36 @@ mod tests {
             steps: Cell::new(limits::POLICY_STEPS_MAX),
         };
         let photos = "photos".parse().unwrap();
-        asker.may_use(&Asked::of(permission, &photos, Some("a")), bucket, policy)
+        requester.is_allowed_on_bucket(
+            &AccessRequest::for_namespace(permission, &photos, Some("a")),
+            bucket,
+            policy,
+        )
     }
 
     #[test]
-    fn a_list_lets_in_whom_it_names_to_do_what_it_says() {
+    fn acl_grants_only_listed_rights_to_listed_grantees() {
         use AclRight::{FullControl, Read};
         use Grantee::{Everybody, Key, KeyHolders};
         use Permission::{DeleteBucket, GetObject, PutObject, PutObjectAcl};
-        let (strangers, ada) = (Principal::Stranger, key(1));
-        let [of_ada, of_bob] = [ada, key(2)].map(Principal::Key);
+        let (anonymous, ada) = (Principal::Anonymous, key(1));
+        let [ada_principal, bob_principal] = [ada, key(2)].map(Principal::Key);
         for (right, grantee, principal, permission, expected) in [
-            (Read, Everybody, strangers, GetObject, true),
-            (Read, KeyHolders, strangers, GetObject, false),
-            (Read, KeyHolders, of_bob, GetObject, true),
-            (Read, Key(ada), of_bob, GetObject, false),
-            (Read, Key(ada), of_ada, GetObject, true),
-            (Read, Key(ada), of_ada, PutObjectAcl, false),
-            (FullControl, Key(ada), of_ada, PutObjectAcl, true),
-            (FullControl, Everybody, of_ada, PutObject, false),
-            (FullControl, Everybody, of_ada, DeleteBucket, false),
+            (Read, Everybody, anonymous, GetObject, true),
+            (Read, KeyHolders, anonymous, GetObject, false),
+            (Read, KeyHolders, bob_principal, GetObject, true),
+            (Read, Key(ada), bob_principal, GetObject, false),
+            (Read, Key(ada), ada_principal, GetObject, true),
+            (Read, Key(ada), ada_principal, PutObjectAcl, false),
+            (FullControl, Key(ada), ada_principal, PutObjectAcl, true),
+            (FullControl, Everybody, ada_principal, PutObject, false),
+            (FullControl, Everybody, ada_principal, DeleteBucket, false),
         ] {
-            let list = list(right, grantee);
-            let found = may(principal, permission, (&bucket(&[]), None), &list);
-            assert_eq!(found, expected, "{list} {principal:?} {permission}");
+            let acl_json = acl_json(right, grantee);
+            let found = is_allowed(principal, permission, (&bucket(&[]), None), &acl_json);
+            assert_eq!(found, expected, "{acl_json} {principal:?} {permission}");
         }
-        let shared = list(AclRight::Write, Key(ada));
+        let shared = acl_json(AclRight::Write, Key(ada));
         let shared = bucket(&[(bucket::ACL, &shared)]);
         for (permission, expected) in [
             (PutObject, true),
@@ -281,7 +289,7 @@ mod tests {
             (Permission::ListBucket, false),
         ] {
             assert_eq!(
-                may(of_ada, permission, (&shared, None), "new"),
+                is_allowed(ada_principal, permission, (&shared, None), "new"),
                 expected,
                 "{permission}"
             );
@@ -289,23 +297,23 @@ mod tests {
     }
 
     #[test]
-    fn lists_count_only_where_nothing_speaks_against_them() {
-        let public = list(AclRight::Read, Grantee::Everybody);
-        let may = |bucket: &Bucket, policy: Option<&Policy>| {
-            may(
-                Principal::Stranger,
+    fn policy_and_bucket_settings_override_acls() {
+        let public = acl_json(AclRight::Read, Grantee::Everybody);
+        let is_allowed = |bucket: &Bucket, policy: Option<&Policy>| {
+            is_allowed(
+                Principal::Anonymous,
                 Permission::GetObject,
                 (bucket, policy),
                 &public,
             )
         };
-        assert!(may(&bucket(&[]), None));
-        assert!(!may(&bucket(&[]), Some(&Policy::closed())));
+        assert!(is_allowed(&bucket(&[]), None));
+        assert!(!is_allowed(&bucket(&[]), Some(&Policy::deny_all())));
         for document in [
             (bucket::OWNERSHIP, bucket::BUCKET_OWNER_ENFORCED),
             (bucket::PUBLIC_ACCESS_BLOCK, "BlockPublicAcls IgnorePublicAcls"),
         ] {
-            assert!(!may(&bucket(&[document]), None), "{document:?}");
+            assert!(!is_allowed(&bucket(&[document]), None), "{document:?}");
         }
     }
 }

@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use crate::model::limits;
 use crate::model::network::IpNetwork;
 use crate::model::policy::pattern::{Pattern, lower_case};
-use crate::model::policy::{Permission, Question};
+use crate::model::policy::{Permission, PolicyInput};
 
 /// A request attribute that conditions can test. Variant order is part of the wire format, so only
 /// append new variants.
@@ -108,7 +108,7 @@ pub(super) struct Condition {
     is_negated: bool,
     /// Whether the condition holds when the key is absent (the `IfExists` suffix).
     if_exists: bool,
-    test: Test,
+    test: Comparison,
 }
 
 /// Determines how many of a key's values must match.
@@ -122,7 +122,7 @@ enum Quantifier {
 
 /// The comparison applied to one request value. It succeeds if any listed value matches.
 #[derive(Debug)]
-enum Test {
+enum Comparison {
     /// The `Null` operator. `true` requires the key to be absent, and `false` requires it to be
     /// present.
     Missing(bool),
@@ -130,8 +130,8 @@ enum Test {
         patterns: Vec<Pattern>,
         ignores_case: bool,
     },
-    Amount {
-        amounts: Vec<f64>,
+    Numeric {
+        numbers: Vec<f64>,
         is_time: bool,
         is_met: fn(Ordering) -> bool,
     },
@@ -153,10 +153,10 @@ impl Condition {
         };
         let base = name.strip_suffix("IfExists").unwrap_or(name);
         let if_exists = base.len() < name.len();
-        let (known, operators) =
+        let (condition_key, operators) =
             ConditionKey::parse(key).ok_or_else(|| format!("unknown condition key {key:?}"))?;
         let (is_null, is_plain) = (base == "Null", quantifier == Quantifier::One && !if_exists);
-        if !is_null && !operators.split(' ').any(|begin| base.starts_with(begin)) {
+        if !is_null && !operators.split(' ').any(|prefix| base.starts_with(prefix)) {
             let operators = operators.replace(' ', " or ");
             return Err(format!(
                 "{operator} cannot be used with {key}: use an operator that starts with {operators}"
@@ -165,17 +165,18 @@ impl Condition {
         if is_null && !is_plain {
             return Err(format!("unknown operator {operator:?}: use Null"));
         }
-        if !is_null && quantifier == Quantifier::One && known == ConditionKey::RequestObjectTagKeys {
+        if !is_null && quantifier == Quantifier::One && condition_key == ConditionKey::RequestObjectTagKeys {
             return Err(format!(
                 "{key} is multivalued: use ForAnyValue:{operator} or ForAllValues:{operator}"
             ));
         }
-        if known == ConditionKey::CopySource && values.iter().any(|value| value.starts_with('/')) {
+        if condition_key == ConditionKey::CopySource && values.iter().any(|value| value.starts_with('/')) {
             return Err(format!("{key} must not start with a slash: use BUCKET/KEY"));
         }
-        let test = Test::parse(base, values)?.ok_or_else(|| format!("unknown operator {operator:?}"))?;
+        let test =
+            Comparison::parse(base, values)?.ok_or_else(|| format!("unknown operator {operator:?}"))?;
         Ok(Self {
-            key: known,
+            key: condition_key,
             quantifier,
             is_negated: base.contains("Not"),
             if_exists,
@@ -184,7 +185,7 @@ impl Condition {
     }
 
     /// Returns whether the condition tests a tag of the existing object.
-    pub(super) fn looks_at_tags(&self) -> bool {
+    pub(super) fn checks_existing_tags(&self) -> bool {
         matches!(self.key, ConditionKey::ExistingObjectTag(_))
     }
 
@@ -194,51 +195,51 @@ impl Condition {
 
     /// Returns whether the condition limits access to specific clients, using an attribute that
     /// other clients cannot forge.
-    pub(super) fn tells_who(&self) -> bool {
-        let is_of_some = match &self.test {
+    pub(super) fn restricts_clients(&self) -> bool {
+        let is_specific = match &self.test {
             // As in S3, broader networks count as public.
-            Test::Network(networks) => networks.iter().all(|network| match network.address {
+            Comparison::Network(networks) => networks.iter().all(|network| match network.address {
                 IpAddr::V4(_) => network.prefix_bits >= 8,
                 IpAddr::V6(_) => network.prefix_bits >= 32,
             }),
             // A pattern with wildcards or variables could match every user.
-            Test::Text { patterns, .. } => {
-                self.key == ConditionKey::Username && patterns.iter().all(Pattern::is_fixed)
+            Comparison::Text { patterns, .. } => {
+                self.key == ConditionKey::Username && patterns.iter().all(Pattern::is_literal)
             }
-            Test::Missing(_) | Test::Amount { .. } => false,
+            Comparison::Missing(_) | Comparison::Numeric { .. } => false,
         };
-        is_of_some && !self.is_negated && !self.if_exists && self.quantifier != Quantifier::All
+        is_specific && !self.is_negated && !self.if_exists && self.quantifier != Quantifier::All
     }
 
     /// Evaluates the condition. Returns `None` if a request value cannot be compared, such as a
     /// malformed number.
-    pub(super) fn holds(&self, question: &Question<'_>) -> Option<bool> {
-        let values = question.values(&self.key);
+    pub(super) fn evaluate(&self, input: &PolicyInput<'_>) -> Option<bool> {
+        let values = input.values(&self.key);
         if values.is_empty() {
             return Some(match (&self.test, self.quantifier) {
-                (Test::Missing(is_wanted), _) => *is_wanted,
+                (Comparison::Missing(must_be_absent), _) => *must_be_absent,
                 (_, Quantifier::One) => self.is_negated || self.if_exists,
                 (_, Quantifier::Any) => self.if_exists,
                 (_, Quantifier::All) => true,
             });
         }
-        let mut fitting = 0;
+        let mut match_count = 0;
         for value in &values {
             // `>`: the limit is inclusive.
             if value.len() > limits::POLICY_VALUE_BYTES_MAX {
                 return None;
             }
-            let fits = self.test.fits(value, question)?;
-            fitting += usize::from(fits != self.is_negated);
+            let is_match = self.test.matches(value, input)?;
+            match_count += usize::from(is_match != self.is_negated);
         }
         Some(match self.quantifier {
-            Quantifier::Any => fitting > 0,
-            Quantifier::One | Quantifier::All => fitting == values.len(),
+            Quantifier::Any => match_count > 0,
+            Quantifier::One | Quantifier::All => match_count == values.len(),
         })
     }
 }
 
-impl Test {
+impl Comparison {
     /// Builds the comparison for an operator. Returns `None` if the operator is unknown.
     fn parse(operator: &str, values: &[String]) -> Result<Option<Self>, String> {
         let texts = |has_wildcards: bool, ignores_case: bool| -> Result<Option<Self>, String> {
@@ -252,12 +253,12 @@ impl Test {
                 ignores_case,
             }))
         };
-        let is_truth = |value: &String| matches!(value.as_str(), "true" | "false");
+        let is_boolean = |value: &String| matches!(value.as_str(), "true" | "false");
         match operator {
             "StringEquals" | "StringNotEquals" => texts(false, false),
             "StringEqualsIgnoreCase" | "StringNotEqualsIgnoreCase" => texts(false, true),
             "StringLike" | "StringNotLike" => texts(true, false),
-            "Bool" | "Null" if !values.iter().all(is_truth) => Err(format!(
+            "Bool" | "Null" if !values.iter().all(is_boolean) => Err(format!(
                 "{operator} expects \"true\" or \"false\", but got {values:?}"
             )),
             "Bool" => texts(false, true),
@@ -273,11 +274,11 @@ impl Test {
                 });
                 Ok(Some(Self::Network(networks.collect::<Result<_, _>>()?)))
             }
-            _ => Self::amount(operator, values),
+            _ => Self::parse_numeric(operator, values),
         }
     }
 
-    fn amount(operator: &str, values: &[String]) -> Result<Option<Self>, String> {
+    fn parse_numeric(operator: &str, values: &[String]) -> Result<Option<Self>, String> {
         let (is_time, comparison) = match (operator.strip_prefix("Date"), operator.strip_prefix("Numeric")) {
             (Some(comparison), _) => (true, comparison),
             (_, Some(comparison)) => (false, comparison),
@@ -291,26 +292,26 @@ impl Test {
             "GreaterThanEquals" => Ordering::is_ge,
             _ => return Ok(None),
         };
-        let amounts = values.iter().map(|value| {
-            let wanted = if is_time {
+        let numbers = values.iter().map(|value| {
+            let expected = if is_time {
                 "time: use a value such as 2026-01-31T00:00:00Z"
             } else {
                 "number"
             };
-            read_amount(value, is_time).ok_or_else(|| format!("{value:?} is not a valid {wanted}"))
+            parse_number(value, is_time).ok_or_else(|| format!("{value:?} is not a valid {expected}"))
         });
-        Ok(Some(Self::Amount {
-            amounts: amounts.collect::<Result<_, _>>()?,
+        Ok(Some(Self::Numeric {
+            numbers: numbers.collect::<Result<_, _>>()?,
             is_time,
             is_met,
         }))
     }
 
     /// Returns whether `value` matches, or `None` if it cannot be parsed as the expected type.
-    fn fits(&self, value: &str, question: &Question<'_>) -> Option<bool> {
-        let (username, steps) = (question.username.as_deref(), question.steps);
+    fn matches(&self, value: &str, input: &PolicyInput<'_>) -> Option<bool> {
+        let (username, steps) = (input.username.as_deref(), input.steps);
         Some(match self {
-            Self::Missing(is_wanted) => !is_wanted,
+            Self::Missing(must_be_absent) => !must_be_absent,
             Self::Text {
                 patterns,
                 ignores_case: true,
@@ -320,15 +321,15 @@ impl Test {
             Self::Text { patterns, .. } => patterns
                 .iter()
                 .any(|pattern| pattern.matches(value.chars(), username, steps)),
-            Self::Amount {
-                amounts,
+            Self::Numeric {
+                numbers,
                 is_time,
                 is_met,
             } => {
-                let found = read_amount(value, *is_time)?;
-                amounts
+                let found = parse_number(value, *is_time)?;
+                numbers
                     .iter()
-                    .any(|wanted| found.partial_cmp(wanted).is_some_and(is_met))
+                    .any(|expected| found.partial_cmp(expected).is_some_and(is_met))
             }
             Self::Network(networks) => {
                 let address = value.parse::<IpAddr>().ok()?.to_canonical();
@@ -339,17 +340,17 @@ impl Test {
 }
 
 /// Parses a number, or a time as seconds since the Unix epoch.
-fn read_amount(text: &str, is_time: bool) -> Option<f64> {
+fn parse_number(text: &str, is_time: bool) -> Option<f64> {
     let number = text.parse().ok().filter(|number: &f64| number.is_finite());
-    number.or_else(|| is_time.then(|| seconds(text)).flatten())
+    number.or_else(|| is_time.then(|| parse_epoch_seconds(text)).flatten())
 }
 
 /// Parses a time such as `2026-01-31T00:00:00Z`, or a date such as `2026-01-31`, into seconds since
 /// the Unix epoch.
-fn seconds(text: &str) -> Option<f64> {
+fn parse_epoch_seconds(text: &str) -> Option<f64> {
     let (date, time) = text.split_once('T').unwrap_or((text, "00:00:00Z"));
-    let [year, month, day] = three(date, '-')?;
-    let [hour, minute, second] = three(time.strip_suffix('Z')?, ':')?;
+    let [year, month, day] = split_three_numbers(date, '-')?;
+    let [hour, minute, second] = split_three_numbers(time.strip_suffix('Z')?, ':')?;
     let is_date = (1970..=9999).contains(&year) && (1..=12).contains(&month) && (1..=31).contains(&day);
     if !is_date || hour > 23 || minute > 59 || second > 59 {
         return None;
@@ -368,7 +369,7 @@ fn seconds(text: &str) -> Option<f64> {
     Some(f64::from(days) * 86_400.0 + f64::from(hour * 3600 + minute * 60 + second))
 }
 
-fn three(text: &str, separator: char) -> Option<[u32; 3]> {
+fn split_three_numbers(text: &str, separator: char) -> Option<[u32; 3]> {
     let numbers: Option<Vec<u32>> = text.split(separator).map(|part| part.parse().ok()).collect();
     numbers?.try_into().ok()
 }
@@ -391,18 +392,18 @@ mod tests {
             ("tomorrow", None),
             ("inf", None),
         ] {
-            let found = read_amount(text, true);
+            let found = parse_number(text, true);
             let is_equal = found
                 .zip(expected)
                 .map(|(found, expected)| found.total_cmp(&expected).is_eq());
             assert_eq!(is_equal, expected.map(|_| true), "{text}: {found:?}");
             assert_eq!(found.is_some(), expected.is_some(), "{text}");
         }
-        assert_eq!(read_amount("2026-01-31", false), None);
+        assert_eq!(parse_number("2026-01-31", false), None);
     }
 
     #[test]
-    fn networks_are_compared_by_their_first_bits() {
+    fn networks_match_by_prefix() {
         for (text, address, expected) in [
             ("10.0.0.0/8", "10.255.0.1", true),
             ("10.0.0.0/8", "11.0.0.1", false),

@@ -15,7 +15,7 @@ use crate::model::limits;
 use crate::model::policy::condition::Condition;
 use crate::model::policy::pattern::Pattern;
 use crate::model::policy::permission::PermissionSet;
-use crate::model::policy::{Decision, Named, Policy, Principals, Statement};
+use crate::model::policy::{Decision, Policy, PrincipalPattern, Principals, Statement};
 
 /// An invalid policy document.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -24,11 +24,11 @@ pub enum PolicyError {
     TooLarge(usize),
     #[error("malformed document: {0}")]
     Document(String),
-    #[error("statement {number}: {why}")]
+    #[error("statement {number}: {reason}")]
     Statement {
         /// One-based index of the statement.
         number: usize,
-        why: String,
+        reason: String,
     },
 }
 
@@ -63,14 +63,14 @@ struct StatementDocument<'a> {
     principal: Option<&'a RawValue>,
     #[serde(borrow)]
     not_principal: Option<&'a RawValue>,
-    action: Option<Texts>,
-    not_action: Option<Texts>,
-    resource: Option<Texts>,
-    not_resource: Option<Texts>,
+    action: Option<StringList>,
+    not_action: Option<StringList>,
+    resource: Option<StringList>,
+    not_resource: Option<StringList>,
     /// Conditions by operator and then by key. JSON `null` is rejected, because it would silently
     /// drop an intended condition.
     #[serde(default)]
-    condition: Entries<Entries<Texts>>,
+    condition: Entries<Entries<StringList>>,
 }
 
 /// A principal element of the form `{"AWS": …}`.
@@ -78,7 +78,7 @@ struct StatementDocument<'a> {
 #[serde(deny_unknown_fields)]
 struct NamedPrincipals {
     #[serde(rename = "AWS")]
-    aws: Texts,
+    aws: StringList,
 }
 
 /// Parses a bucket policy, or an access key policy if `bucket` is `None`.
@@ -87,11 +87,11 @@ pub(super) fn parse(text: &str, bucket: Option<&Namespace>) -> Result<Policy, Po
     if text.len() > limits::POLICY_BYTES_MAX {
         return Err(PolicyError::TooLarge(text.len()));
     }
-    let document: Document<'_> = object(text).map_err(PolicyError::Document)?;
+    let document: Document<'_> = parse_object(text).map_err(PolicyError::Document)?;
     // In this version AWS treats variables as literal text, which would never match.
     if document.version == Version::WithoutVariables && text.contains("${") {
-        let why = "policy variables require \"Version\": \"2012-10-17\"";
-        return Err(PolicyError::Document(why.to_owned()));
+        let reason = "policy variables require \"Version\": \"2012-10-17\"";
+        return Err(PolicyError::Document(reason.to_owned()));
     }
     let statement = document.statement;
     let statements: Vec<&RawValue> = match statement.get().starts_with('[') {
@@ -100,11 +100,11 @@ pub(super) fn parse(text: &str, bucket: Option<&Namespace>) -> Result<Policy, Po
         }
         false => vec![statement],
     };
-    let statements = statements.into_iter().enumerate().map(|(place, document)| {
-        parse_statement(document, bucket).map_err(|why| PolicyError::Statement {
-            number: place + 1,
+    let statements = statements.into_iter().enumerate().map(|(index, document)| {
+        parse_statement(document, bucket).map_err(|reason| PolicyError::Statement {
+            number: index + 1,
             // Drop serde's line number, which is relative to the statement and would mislead.
-            why: why.split(" at line ").next().unwrap_or_default().to_owned(),
+            reason: reason.split(" at line ").next().unwrap_or_default().to_owned(),
         })
     });
     let statements: Vec<Statement> = statements.collect::<Result<_, _>>()?;
@@ -120,7 +120,7 @@ pub(super) fn parse(text: &str, bucket: Option<&Namespace>) -> Result<Policy, Po
 }
 
 fn parse_statement(document: &RawValue, bucket: Option<&Namespace>) -> Result<Statement, String> {
-    let document: StatementDocument<'_> = object(document.get())?;
+    let document: StatementDocument<'_> = parse_object(document.get())?;
     let effect = document.effect;
     let principals = match (document.principal, document.not_principal) {
         (None, None) if bucket.is_none() => None,
@@ -143,7 +143,7 @@ fn parse_statement(document: &RawValue, bucket: Option<&Namespace>) -> Result<St
         }
     };
     let (actions, is_excluded) = one_of("Action", document.action, document.not_action)?;
-    let permissions = PermissionSet::named(&actions.0)?;
+    let permissions = PermissionSet::from_names(&actions.0)?;
     let (resources, excludes_resources) = one_of("Resource", document.resource, document.not_resource)?;
     let resources = resources.0.into_iter().map(|name| {
         check_resource(&name, bucket)?;
@@ -183,7 +183,7 @@ fn parse_principals(document: &RawValue, is_excluded: bool) -> Result<Principals
     let names = match document.get() {
         "\"*\"" => vec!["*".to_owned()],
         text => {
-            object::<NamedPrincipals>(text)
+            parse_object::<NamedPrincipals>(text)
                 .map_err(|error| {
                     format!("Principal must be \"*\" or {{\"AWS\": …}} with access keys: {error}")
                 })?
@@ -207,28 +207,28 @@ fn parse_principals(document: &RawValue, is_excluded: bool) -> Result<Principals
 
 /// Parses a principal in AWS syntax. AWS accounts correspond to tenants, and AWS users to access
 /// keys.
-fn parse_principal(name: &str) -> Option<Named> {
+fn parse_principal(name: &str) -> Option<PrincipalPattern> {
     let Some(name) = name.strip_prefix("arn:aws:iam::") else {
         let key = AccessKeyId::parse(name);
-        return (name == "*" || key.is_some()).then_some(Named { tenant: None, key });
+        return (name == "*" || key.is_some()).then_some(PrincipalPattern { tenant: None, key });
     };
-    let (tenant, who) = name.split_once(':')?;
+    let (tenant, identity) = name.split_once(':')?;
     let tenant = match tenant {
         "" => None,
         tenant => Some(tenant.parse::<Tenant>().ok()?),
     };
-    let key = match who.strip_prefix("user/") {
+    let key = match identity.strip_prefix("user/") {
         Some(id) => Some(AccessKeyId::parse(id)?),
         None => None,
     };
-    let is_known = key.is_some() || (who == "root" && tenant.is_some());
-    is_known.then_some(Named { tenant, key })
+    let is_known = key.is_some() || (identity == "root" && tenant.is_some());
+    is_known.then_some(PrincipalPattern { tenant, key })
 }
 
 /// Rejects resource names that can never match.
 fn check_resource(name: &str, bucket: Option<&Namespace>) -> Result<(), String> {
     if let Some(bucket) = bucket {
-        let bucket = bucket.plain_name();
+        let bucket = bucket.unqualified_name();
         let rest = name.strip_prefix("arn:aws:s3:::");
         // A wildcard bucket name refers only to this bucket.
         let rest = rest.and_then(|rest| rest.strip_prefix('*').or_else(|| rest.strip_prefix(bucket)));
@@ -240,8 +240,8 @@ fn check_resource(name: &str, bucket: Option<&Namespace>) -> Result<(), String> 
             )),
         };
     }
-    let begins = ["arn:aws:s3::", "arn:atoll::"];
-    let rest = begins.iter().find_map(|begin| name.strip_prefix(*begin));
+    let prefixes = ["arn:aws:s3::", "arn:atoll::"];
+    let rest = prefixes.iter().find_map(|prefix| name.strip_prefix(*prefix));
     // The tenant is the field between the last two colons.
     let has_tenant = |rest: &str| rest.split('/').next().is_some_and(|first| first.contains(':'));
     if name == "*" || rest.is_some_and(has_tenant) {
@@ -253,7 +253,7 @@ fn check_resource(name: &str, bucket: Option<&Namespace>) -> Result<(), String> 
 }
 
 /// Deserializes a JSON object. By default, serde would also accept an array of the field values.
-fn object<'a, T: Deserialize<'a>>(text: &'a str) -> Result<T, String> {
+fn parse_object<'a, T: Deserialize<'a>>(text: &'a str) -> Result<T, String> {
     if !text.trim_start().starts_with('{') {
         return Err("expected an object".to_owned());
     }
@@ -261,9 +261,9 @@ fn object<'a, T: Deserialize<'a>>(text: &'a str) -> Result<T, String> {
 }
 
 /// A string or a non-empty array of strings. Numbers and Booleans are converted to strings.
-struct Texts(Vec<String>);
+struct StringList(Vec<String>);
 
-impl<'de> Deserialize<'de> for Texts {
+impl<'de> Deserialize<'de> for StringList {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         let text = |value: Value| match value {
             Value::String(text) => Ok(text),

@@ -1,22 +1,22 @@
 //! Tests that invalid policy documents are rejected with helpful messages.
 
-use super::policy_test::{EVERYTHING, policy_text};
+use super::policy_test::{ALLOW_ALL, policy_text};
 use super::*;
 
-const OF_BUCKET: &str =
+const BUCKET_STATEMENT: &str =
     r#"{"Effect": "Allow", "Principal": "*", "Action": "s3:GetObject", "Resource": "arn:aws:s3:::photos/*"}"#;
 
 #[track_caller]
-fn is_refused(statement: &str, bucket: Option<&Namespace>, expected: &str) {
-    let refused = document::parse(&policy_text(statement), bucket);
-    let error = refused.unwrap_err().to_string();
-    let is_told = error.starts_with("statement 1: ") && error.contains(expected);
-    assert!(is_told, "{statement}: {error}");
+fn assert_rejected(statement: &str, bucket: Option<&Namespace>, expected: &str) {
+    let result = document::parse(&policy_text(statement), bucket);
+    let error = result.unwrap_err().to_string();
+    let has_message = error.starts_with("statement 1: ") && error.contains(expected);
+    assert!(has_message, "{statement}: {error}");
 }
 
 #[test]
-fn what_is_not_known_is_refused_with_what_would_be_right() {
-    for (more, expected) in [
+fn invalid_statements_are_rejected_with_hints() {
+    for (extra_field, expected) in [
         (r#""Conditions": {}"#, "unknown field `Conditions`"),
         (r#""Condition": {}"#, "has no effect: remove it"),
         (r#""Condition": null"#, "null"),
@@ -25,8 +25,8 @@ fn what_is_not_known_is_refused_with_what_would_be_right() {
         (r#""Principal": "*""#, "remove Principal"),
         (r#""NotPrincipal": "*""#, "remove Principal"),
     ] {
-        let end = format!(", {more}}}");
-        is_refused(&EVERYTHING.replace('}', &end), None, expected);
+        let end = format!(", {extra_field}}}");
+        assert_rejected(&ALLOW_ALL.replace('}', &end), None, expected);
     }
     for (condition, expected) in [
         (r#""StringEqual": {"s3:prefix": "a"}"#, "unknown operator"),
@@ -69,9 +69,9 @@ fn what_is_not_known_is_refused_with_what_would_be_right() {
         ),
     ] {
         let end = format!(r#", "Condition": {{{condition}}}}}"#);
-        is_refused(&EVERYTHING.replace('}', &end), None, expected);
+        assert_rejected(&ALLOW_ALL.replace('}', &end), None, expected);
     }
-    for (part, other, expected) in [
+    for (part, replacement, expected) in [
         (r#", "Resource": "*""#, "", "either Resource or NotResource"),
         ("Allow", "allow", "unknown variant `allow`"),
         ("Allow", "Silent", "unknown variant `Silent`"),
@@ -88,16 +88,16 @@ fn what_is_not_known_is_refused_with_what_would_be_right() {
             "not a valid resource",
         ),
     ] {
-        assert!(EVERYTHING.contains(part), "{part}");
-        is_refused(&EVERYTHING.replace(part, other), None, expected);
+        assert!(ALLOW_ALL.contains(part), "{part}");
+        assert_rejected(&ALLOW_ALL.replace(part, replacement), None, expected);
     }
 }
 
 #[test]
-fn the_policy_of_a_bucket_is_about_this_bucket_and_says_whom_it_means() {
+fn bucket_policy_requires_principal_and_matching_resource() {
     let photos: Namespace = "photos".parse().unwrap();
     let id = "0".repeat(20);
-    for (part, other) in [
+    for (part, replacement) in [
         ("", ""),
         ("photos/*", "*"),
         (r#"pal": "*""#, r#"pal": {"AWS": "arn:aws:iam::acme:root"}"#),
@@ -106,10 +106,10 @@ fn the_policy_of_a_bucket_is_about_this_bucket_and_says_whom_it_means() {
             &format!(r#"pal": {{"AWS": ["{id}", "arn:aws:iam::acme:user/{id}"]}}"#),
         ),
     ] {
-        let statement = OF_BUCKET.replacen(part, other, 1);
-        Policy::of_bucket(&policy_text(&statement), &photos).unwrap();
+        let statement = BUCKET_STATEMENT.replacen(part, replacement, 1);
+        Policy::for_bucket(&policy_text(&statement), &photos).unwrap();
     }
-    for (part, other, expected) in [
+    for (part, replacement, expected) in [
         (r#""Principal": "*","#, "", "either Principal or NotPrincipal"),
         ("Principal", "NotPrincipal", "everyone else"),
         (
@@ -126,15 +126,19 @@ fn the_policy_of_a_bucket_is_about_this_bucket_and_says_whom_it_means() {
         ("photos/*", "photos2/*", "not a resource in this bucket"),
         ("arn:aws:s3:::photos/*", "*", "not a resource in this bucket"),
     ] {
-        assert!(OF_BUCKET.contains(part), "{part}");
-        is_refused(&OF_BUCKET.replace(part, other), Some(&photos), expected);
+        assert!(BUCKET_STATEMENT.contains(part), "{part}");
+        assert_rejected(
+            &BUCKET_STATEMENT.replace(part, replacement),
+            Some(&photos),
+            expected,
+        );
     }
 }
 
 #[test]
-fn a_document_is_one_object_of_a_known_version() {
-    let one = format!(r#"{{"Statement": {EVERYTHING}}}"#);
-    assert_eq!(Policy::of_key(&one).unwrap().text(), one);
+fn document_must_be_object_with_known_version() {
+    let one = format!(r#"{{"Statement": {ALLOW_ALL}}}"#);
+    assert_eq!(Policy::for_key(&one).unwrap().text(), one);
     for (text, expected) in [
         ("", "an object"),
         ("[]", "an object"),
@@ -161,7 +165,7 @@ fn a_document_is_one_object_of_a_known_version() {
             "exceeds the limit of 20480",
         ),
     ] {
-        let error = Policy::of_key(text).unwrap_err().to_string();
+        let error = Policy::for_key(text).unwrap_err().to_string();
         assert!(error.contains(expected), "{text:.80}: {error}");
     }
 }

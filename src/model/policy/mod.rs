@@ -56,7 +56,7 @@ struct Statement {
 
 #[derive(Debug)]
 struct Principals {
-    named: Vec<Named>,
+    named: Vec<PrincipalPattern>,
     /// Whether the statement applies to all principals except those listed (`NotPrincipal`).
     is_excluded: bool,
 }
@@ -64,7 +64,7 @@ struct Principals {
 /// Matches principals by tenant and access key. With neither set, it matches all clients, including
 /// anonymous clients.
 #[derive(Debug)]
-struct Named {
+struct PrincipalPattern {
     tenant: Option<Tenant>,
     key: Option<AccessKeyId>,
 }
@@ -73,24 +73,24 @@ struct Named {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Deserialize)]
 enum Decision {
     #[serde(skip_deserializing)]
-    Silent,
+    NotApplicable,
     Allow,
     Deny,
 }
 
 /// An action and the resource on which it is to be authorized.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Asked<'a> {
+pub struct AccessRequest<'a> {
     pub permission: Permission,
     pub resource: Resource<'a>,
     /// Key of the record or object, or the key prefix for a record listing.
     pub key: Option<&'a str>,
 }
 
-impl<'a> Asked<'a> {
+impl<'a> AccessRequest<'a> {
     /// Creates a request for an action on a namespace or bucket, or on a key within it.
     #[must_use]
-    pub fn of(permission: Permission, namespace: &'a Namespace, key: Option<&'a str>) -> Self {
+    pub fn for_namespace(permission: Permission, namespace: &'a Namespace, key: Option<&'a str>) -> Self {
         Self {
             permission,
             resource: Resource::Namespace(namespace),
@@ -98,10 +98,10 @@ impl<'a> Asked<'a> {
         }
     }
 
-    /// Returns the resource's ARN as written in a policy of the tenant `writer`. The tenant field
-    /// is empty for that tenant's own resources.
-    fn name_for(&self, writer: Option<&str>) -> String {
-        let service = if self.permission.is_of_s3() {
+    /// Returns the resource's ARN as written in a policy of the tenant `policy_tenant`. The tenant
+    /// field is empty for that tenant's own resources.
+    fn arn_for(&self, policy_tenant: Option<&str>) -> String {
+        let service = if self.permission.is_s3() {
             "arn:aws:s3"
         } else {
             "arn:atoll"
@@ -115,7 +115,11 @@ impl<'a> Asked<'a> {
             None => (None, namespace),
         };
         // `_` denotes a cluster-level resource in a tenant's policy.
-        let owner = if owner == writer { "" } else { owner.unwrap_or("_") };
+        let owner = if owner == policy_tenant {
+            ""
+        } else {
+            owner.unwrap_or("_")
+        };
         let key = self.key.map(|key| format!("/{key}")).unwrap_or_default();
         format!("{service}::{owner}:{name}{key}")
     }
@@ -123,7 +127,7 @@ impl<'a> Asked<'a> {
 
 /// The principal and context for which requests are authorized.
 #[derive(Debug)]
-pub struct Asker<'a> {
+pub struct Requester<'a> {
     pub principal: Principal,
     /// The requester's permissions, independent of bucket policies and ACLs. `None` grants nothing.
     pub grant: Option<&'a Grant>,
@@ -134,45 +138,56 @@ pub struct Asker<'a> {
     pub steps: Cell<u32>,
 }
 
-impl Asker<'_> {
+impl Requester<'_> {
     /// Returns whether the request is allowed by the access key's role and policies, or by the
     /// bucket policy.
     #[must_use]
-    pub fn may(&self, asked: &Asked<'_>, of_bucket: Option<&Policy>) -> bool {
-        self.may_use(asked, &Bucket::default(), of_bucket)
+    pub fn is_allowed(&self, request: &AccessRequest<'_>, bucket_policy: Option<&Policy>) -> bool {
+        self.is_allowed_on_bucket(request, &Bucket::default(), bucket_policy)
     }
 
     /// Returns whether the request is allowed, considering the access key and the bucket's policy,
     /// ACLs and Block Public Access settings.
     #[must_use]
-    pub fn may_use(&self, asked: &Asked<'_>, bucket: &Bucket, policy: Option<&Policy>) -> bool {
-        let by_key = self.by_key(asked);
-        let by_bucket = policy.map_or(Decision::Silent, |policy| self.by_bucket(asked, policy));
+    pub fn is_allowed_on_bucket(
+        &self,
+        request: &AccessRequest<'_>,
+        bucket: &Bucket,
+        policy: Option<&Policy>,
+    ) -> bool {
+        let by_key = self.key_decision(request);
+        let by_bucket = policy.map_or(Decision::NotApplicable, |policy| {
+            self.bucket_decision(request, policy)
+        });
         if by_key.max(by_bucket) == Decision::Deny {
             return false;
         }
         // A bucket policy cannot grant admin actions such as configuring the bucket.
-        let is_let_in = by_bucket == Decision::Allow && asked.permission.role() < Role::Admin;
-        let is_kept_out = || {
+        let is_granted = by_bucket == Decision::Allow && request.permission.role() < Role::Admin;
+        let is_restricted = || {
             let is_public = policy.is_some_and(Policy::is_public);
-            is_public && bucket.has_block(RESTRICT_PUBLIC_BUCKETS) && self.is_outsider(asked)
+            is_public
+                && bucket.has_public_access_block(RESTRICT_PUBLIC_BUCKETS)
+                && self.is_outside_tenant(request)
         };
-        by_key == Decision::Allow || (is_let_in && !is_kept_out()) || self.is_listed(asked.permission, bucket)
+        by_key == Decision::Allow
+            || (is_granted && !is_restricted())
+            || self.is_allowed_by_acl(request.permission, bucket)
     }
 
     /// Returns whether the session policy of temporary credentials allows the request. A bucket can
     /// grant actions that an access key policy omits, but not actions that a session policy omits.
     #[must_use]
-    pub fn is_within(&self, asked: &Asked<'_>, policy: &Policy) -> bool {
+    pub fn is_allowed_by_session_policy(&self, request: &AccessRequest<'_>, policy: &Policy) -> bool {
         let tenant = self.grant.and_then(|grant| grant.tenant);
-        let question = self.question(asked, tenant.as_ref().map(Tenant::as_str));
-        policy.evaluate(&question) == Decision::Allow
+        let input = self.policy_input(request, tenant.as_ref().map(Tenant::as_str));
+        policy.evaluate(&input) == Decision::Allow
     }
 
     /// Returns whether the requester has no access key, or belongs to a tenant that does not own
     /// the bucket.
-    fn is_outsider(&self, asked: &Asked<'_>) -> bool {
-        let (Resource::Namespace(bucket), Principal::Key(_)) = (asked.resource, self.principal) else {
+    fn is_outside_tenant(&self, request: &AccessRequest<'_>) -> bool {
+        let (Resource::Namespace(bucket), Principal::Key(_)) = (request.resource, self.principal) else {
             return true;
         };
         let tenant = self.grant.and_then(|grant| grant.tenant);
@@ -180,64 +195,64 @@ impl Asker<'_> {
     }
 
     /// Evaluates the access key's permissions. The role and every policy must allow the request.
-    fn by_key(&self, asked: &Asked<'_>) -> Decision {
+    fn key_decision(&self, request: &AccessRequest<'_>) -> Decision {
         let Some(grant) = self.grant else {
-            return Decision::Silent;
+            return Decision::NotApplicable;
         };
-        let by_role = match grant.allows(asked.permission.role(), asked.resource) {
+        let by_role = match grant.allows(request.permission.role(), request.resource) {
             true => Decision::Allow,
-            false => Decision::Silent,
+            false => Decision::NotApplicable,
         };
-        let policies: &[Policy] = match asked.resource {
+        let policies: &[Policy] = match request.resource {
             // Tenant-wide listings are filtered to the entries that the requester may access.
             Resource::Tenant => &[],
             Resource::Cluster | Resource::Namespace(_) => &grant.policies,
         };
-        let writer = grant.tenant.as_ref().map(Tenant::as_str);
-        policies.iter().fold(by_role, |decided, policy| {
-            match policy.evaluate(&self.question(asked, writer)) {
+        let policy_tenant = grant.tenant.as_ref().map(Tenant::as_str);
+        policies.iter().fold(by_role, |combined, policy| {
+            match policy.evaluate(&self.policy_input(request, policy_tenant)) {
                 Decision::Deny => Decision::Deny,
-                decision if decided < Decision::Deny => decided.min(decision),
-                _ => decided,
+                decision if combined < Decision::Deny => combined.min(decision),
+                _ => combined,
             }
         })
     }
 
-    fn by_bucket(&self, asked: &Asked<'_>, policy: &Policy) -> Decision {
-        let is_about_policy = matches!(
-            asked.permission,
+    fn bucket_decision(&self, request: &AccessRequest<'_>, policy: &Policy) -> Decision {
+        let is_policy_action = matches!(
+            request.permission,
             Permission::GetBucketPolicy | Permission::PutBucketPolicy | Permission::DeleteBucketPolicy
         );
-        let Resource::Namespace(bucket) = asked.resource else {
-            return Decision::Silent;
+        let Resource::Namespace(bucket) = request.resource else {
+            return Decision::NotApplicable;
         };
         // Otherwise a bucket policy could lock out everyone who can change it.
-        if is_about_policy {
-            return Decision::Silent;
+        if is_policy_action {
+            return Decision::NotApplicable;
         }
         let owner = bucket.as_str().split_once('/').map(|(owner, _)| owner);
-        policy.evaluate(&self.question(asked, owner))
+        policy.evaluate(&self.policy_input(request, owner))
     }
 
-    fn question(&self, asked: &Asked<'_>, writer: Option<&str>) -> Question<'_> {
-        Question {
+    fn policy_input(&self, request: &AccessRequest<'_>, policy_tenant: Option<&str>) -> PolicyInput<'_> {
+        PolicyInput {
             principal: self.principal,
             username: match self.principal {
                 Principal::Key(id) => Some(id.to_string()),
-                Principal::Store | Principal::Stranger | Principal::Operator => None,
+                Principal::Store | Principal::Anonymous | Principal::Operator => None,
             },
             tenant: self.grant.and_then(|grant| grant.tenant),
-            permission: asked.permission,
-            resource: asked.name_for(writer),
+            permission: request.permission,
+            resource: request.arn_for(policy_tenant),
             context: self.context,
-            seconds: (self.now.as_millis() / 1000).to_string(),
+            epoch_seconds: (self.now.as_millis() / 1000).to_string(),
             steps: &self.steps,
         }
     }
 }
 
 /// The inputs for evaluating one policy against one request.
-struct Question<'a> {
+struct PolicyInput<'a> {
     principal: Principal,
     /// The requester's access key ID, which is unique, unlike the key's display name.
     username: Option<String>,
@@ -247,18 +262,22 @@ struct Question<'a> {
     resource: String,
     context: &'a RequestContext,
     /// Current time in seconds since the Unix epoch.
-    seconds: String,
-    /// Remaining evaluation budget, shared with [`Asker::steps`].
+    epoch_seconds: String,
+    /// Remaining evaluation budget, shared with [`Requester::steps`].
     steps: &'a Cell<u32>,
 }
 
-impl Question<'_> {
+impl PolicyInput<'_> {
     fn values(&self, key: &ConditionKey) -> Vec<&str> {
         match key {
-            ConditionKey::CurrentTime | ConditionKey::EpochTime => vec![self.seconds.as_str()],
+            ConditionKey::CurrentTime | ConditionKey::EpochTime => vec![self.epoch_seconds.as_str()],
             ConditionKey::Username => self.username.iter().map(String::as_str).collect(),
             _ => {
-                let values = self.context.values.iter().filter(|(known, _)| known == key);
+                let values = self
+                    .context
+                    .values
+                    .iter()
+                    .filter(|(candidate, _)| candidate == key);
                 values.map(|(_, value)| value.as_str()).collect()
             }
         }
@@ -270,7 +289,7 @@ impl Policy {
     ///
     /// # Errors
     /// Returns [`PolicyError`] if the document is invalid or contains unknown elements.
-    pub fn of_key(text: &str) -> Result<Self, PolicyError> {
+    pub fn for_key(text: &str) -> Result<Self, PolicyError> {
         document::parse(text, None)
     }
 
@@ -278,14 +297,14 @@ impl Policy {
     ///
     /// # Errors
     /// Returns `PolicyError` if the document is invalid or contains unknown elements.
-    pub fn of_bucket(text: &str, bucket: &Namespace) -> Result<Self, PolicyError> {
+    pub fn for_bucket(text: &str, bucket: &Namespace) -> Result<Self, PolicyError> {
         document::parse(text, Some(bucket))
     }
 
     /// Returns a policy that denies everything. Used in place of a bucket policy that cannot be
     /// parsed.
     #[must_use]
-    pub fn closed() -> Self {
+    pub fn deny_all() -> Self {
         let everything = Statement {
             effect: Decision::Deny,
             principals: None,
@@ -309,9 +328,9 @@ impl Policy {
     /// Returns whether a condition tests the tags of an existing object. The tags only need to be
     /// read before evaluation in that case.
     #[must_use]
-    pub fn looks_at_tags(&self) -> bool {
+    pub fn checks_existing_tags(&self) -> bool {
         let mut conditions = self.statements.iter().flat_map(|statement| &statement.conditions);
-        conditions.any(Condition::looks_at_tags)
+        conditions.any(Condition::checks_existing_tags)
     }
 
     /// Returns whether a condition checks the tags or the ACL that a write gives an object.
@@ -324,25 +343,25 @@ impl Policy {
     /// Returns whether the policy allows any action to all clients.
     #[must_use]
     pub fn is_public(&self) -> bool {
-        let is_everybody = |named: &Named| named.tenant.is_none() && named.key.is_none();
+        let is_wildcard = |pattern: &PrincipalPattern| pattern.tenant.is_none() && pattern.key.is_none();
         self.statements.iter().any(|statement| {
             let principals = statement.principals.as_ref();
             statement.effect == Decision::Allow
-                && principals.is_some_and(|principals| principals.named.iter().any(is_everybody))
-                && !statement.conditions.iter().any(Condition::tells_who)
+                && principals.is_some_and(|principals| principals.named.iter().any(is_wildcard))
+                && !statement.conditions.iter().any(Condition::restricts_clients)
         })
     }
 
-    fn evaluate(&self, question: &Question<'_>) -> Decision {
+    fn evaluate(&self, input: &PolicyInput<'_>) -> Decision {
         // Accounts for work that grows with the policy but compares no characters, such as
         // matching principals, networks and numbers.
         let overhead = u32::try_from(self.text.len() / 32).unwrap_or(u32::MAX);
-        question.steps.set(question.steps.get().saturating_sub(overhead));
-        let statements = self.statements.iter().take_while(|_| question.steps.get() > 0);
-        let applying = statements.filter(|statement| statement.applies(question));
+        input.steps.set(input.steps.get().saturating_sub(overhead));
+        let statements = self.statements.iter().take_while(|_| input.steps.get() > 0);
+        let applying = statements.filter(|statement| statement.applies(input));
         let effects = applying.map(|statement| statement.effect);
-        let decision = effects.max().unwrap_or(Decision::Silent);
-        match question.steps.get() {
+        let decision = effects.max().unwrap_or(Decision::NotApplicable);
+        match input.steps.get() {
             // The budget is exhausted, and an unevaluated statement could be a deny.
             0 => Decision::Deny,
             _ => decision,
@@ -351,31 +370,29 @@ impl Policy {
 }
 
 impl Statement {
-    fn applies(&self, question: &Question<'_>) -> bool {
-        let (resource, username) = (question.resource.chars(), question.username.as_deref());
+    fn applies(&self, input: &PolicyInput<'_>) -> bool {
+        let (resource, username) = (input.resource.chars(), input.username.as_deref());
         let mut resources = self.resources.iter();
-        self.permissions.contains(question.permission)
-            && self.means(question)
-            && resources.any(|pattern| pattern.matches(resource.clone(), username, question.steps))
+        self.permissions.contains(input.permission)
+            && self.matches_principal(input)
+            && resources.any(|pattern| pattern.matches(resource.clone(), username, input.steps))
                 != self.excludes_resources
             && self.conditions.iter().all(|condition| {
-                let holds = condition.holds(question);
+                let holds = condition.evaluate(input);
                 holds.unwrap_or(self.effect == Decision::Deny)
             })
     }
 
     /// Returns whether the statement applies to the requesting principal.
-    fn means(&self, question: &Question<'_>) -> bool {
+    fn matches_principal(&self, input: &PolicyInput<'_>) -> bool {
         let Some(principals) = &self.principals else {
             return true;
         };
-        let is_meant = |named: &Named| {
-            named.tenant.is_none_or(|tenant| question.tenant == Some(tenant))
-                && named
-                    .key
-                    .is_none_or(|id| question.principal == Principal::Key(id))
+        let is_match = |pattern: &PrincipalPattern| {
+            pattern.tenant.is_none_or(|tenant| input.tenant == Some(tenant))
+                && pattern.key.is_none_or(|id| input.principal == Principal::Key(id))
         };
-        principals.named.iter().any(is_meant) != principals.is_excluded
+        principals.named.iter().any(is_match) != principals.is_excluded
     }
 }
 
@@ -397,6 +414,6 @@ impl Serialize for Policy {
 impl<'de> Deserialize<'de> for Policy {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         let text = Cow::<'de, str>::deserialize(deserializer)?;
-        Self::of_key(&text).map_err(serde::de::Error::custom)
+        Self::for_key(&text).map_err(serde::de::Error::custom)
     }
 }

@@ -16,7 +16,7 @@ pub(super) struct Pattern {
 
 #[derive(Debug, Clone, Copy)]
 enum Token {
-    Exactly(char),
+    Literal(char),
     One,
     Any,
 }
@@ -40,9 +40,9 @@ impl Pattern {
     }
 
     /// Returns whether the pattern matches exactly one string, regardless of the requester.
-    pub(super) fn is_fixed(&self) -> bool {
+    pub(super) fn is_literal(&self) -> bool {
         let mut tokens = self.tokens(&self.text);
-        !self.text.contains(USERNAME) && tokens.all(|token| matches!(token, Token::Exactly(_)))
+        !self.text.contains(USERNAME) && tokens.all(|token| matches!(token, Token::Literal(_)))
     }
 
     /// Returns whether `text` matches. A pattern with the username variable never matches if
@@ -56,8 +56,8 @@ impl Pattern {
         if !self.text.contains(USERNAME) {
             return is_match(self.tokens(&self.text), text, steps);
         }
-        let named = username.map(|name| self.text.replace(USERNAME, name));
-        named.is_some_and(|named| is_match(self.tokens(&named), text, steps))
+        let expanded = username.map(|name| self.text.replace(USERNAME, name));
+        expanded.is_some_and(|expanded| is_match(self.tokens(&expanded), text, steps))
     }
 
     fn tokens<'a>(&self, mut rest: &'a str) -> impl Iterator<Item = Token> + Clone + use<'a> {
@@ -65,9 +65,9 @@ impl Pattern {
         iter::from_fn(move || {
             // An escape such as `${*}` is a literal character.
             let escaped = rest.strip_prefix("${").and_then(|rest| rest.split_once('}'));
-            if let Some((character, behind)) = escaped {
-                rest = behind;
-                return character.chars().next().map(Token::Exactly);
+            if let Some((character, suffix)) = escaped {
+                rest = suffix;
+                return character.chars().next().map(Token::Literal);
             }
             let mut characters = rest.chars();
             let first = characters.next()?;
@@ -75,7 +75,7 @@ impl Pattern {
             Some(match first {
                 '*' if has_wildcards => Token::Any,
                 '?' if has_wildcards => Token::One,
-                _ => Token::Exactly(first),
+                _ => Token::Literal(first),
             })
         })
     }
@@ -89,30 +89,30 @@ fn is_match(
     steps: &Cell<u32>,
 ) -> bool {
     // The pattern after the most recent `*`, and the text that the `*` has not consumed.
-    let mut behind_any = None;
-    while let Some(fewer) = steps.get().checked_sub(1) {
-        steps.set(fewer);
-        let left = text.clone();
+    let mut backtrack = None;
+    while let Some(remaining_steps) = steps.get().checked_sub(1) {
+        steps.set(remaining_steps);
+        let remaining = text.clone();
         match (pattern.next(), text.next()) {
             (Some(Token::Any), _) => {
-                behind_any = Some((pattern.clone(), left.clone()));
-                text = left;
+                backtrack = Some((pattern.clone(), remaining.clone()));
+                text = remaining;
                 continue;
             }
             (Some(Token::One), Some(_)) => continue,
-            (Some(Token::Exactly(expected)), Some(found)) if expected == found => continue,
+            (Some(Token::Literal(expected)), Some(found)) if expected == found => continue,
             (None, None) => return true,
             // The text is exhausted, so extending the `*` cannot help.
             (Some(_), None) => return false,
             _ => {}
         }
-        let Some((behind, left)) = &mut behind_any else {
+        let Some((suffix, remaining)) = &mut backtrack else {
             return false;
         };
-        if left.next().is_none() {
+        if remaining.next().is_none() {
             return false;
         }
-        (pattern, text) = (behind.clone(), left.clone());
+        (pattern, text) = (suffix.clone(), remaining.clone());
     }
     false
 }
@@ -133,7 +133,7 @@ mod tests {
     }
 
     #[test]
-    fn wildcards_stand_for_all_that_fits() {
+    fn matches_wildcards_variables_and_escapes() {
         for (pattern, text, expected) in [
             ("", "", true),
             ("", "a", false),
@@ -162,14 +162,14 @@ mod tests {
     }
 
     #[test]
-    fn without_wildcards_a_star_is_a_star() {
+    fn star_is_literal_when_wildcards_are_disabled() {
         let pattern = Pattern::new("a*?".to_owned(), false).unwrap();
         let matches = |text: &str| pattern.matches(text.chars(), None, &Cell::new(100));
-        assert!(matches("a*?") && !matches("abc") && pattern.is_fixed());
+        assert!(matches("a*?") && !matches("abc") && pattern.is_literal());
     }
 
     #[test]
-    fn a_pattern_is_fixed_where_nothing_in_it_stands_for_something_else() {
+    fn pattern_without_wildcards_or_variables_is_literal() {
         for (text, expected) in [
             ("ada", true),
             ("a${*}", true),
@@ -178,21 +178,21 @@ mod tests {
             ("${aws:username}", false),
         ] {
             let pattern = Pattern::new(text.to_owned(), true).unwrap();
-            assert_eq!(pattern.is_fixed(), expected, "{text}");
+            assert_eq!(pattern.is_literal(), expected, "{text}");
         }
     }
 
     #[test]
-    fn variables_are_known_and_nobody_has_what_belongs_to_a_name() {
+    fn rejects_unknown_variables_and_requires_username_to_match() {
         for bad in ["${aws:userid}", "${", "a${aws:username", "${aws:username, 'x'}"] {
             assert!(Pattern::new(bad.to_owned(), true).is_err(), "{bad}");
         }
-        let own = Pattern::new("home/${aws:username}*".to_owned(), true).unwrap();
-        assert!(!own.matches("home/".chars(), None, &Cell::new(100)));
+        let pattern = Pattern::new("home/${aws:username}*".to_owned(), true).unwrap();
+        assert!(!pattern.matches("home/".chars(), None, &Cell::new(100)));
     }
 
     #[test]
-    fn a_pattern_made_to_be_slow_is_done_in_time() {
+    fn pathological_pattern_terminates_quickly() {
         let pattern = format!("*{}b", "a".repeat(2000));
         assert!(!matches(&pattern, &"a".repeat(4096)));
         let pattern = "*a?a".repeat(1000);

@@ -45,7 +45,7 @@ permissions! {
 
 /// S3 actions that Atoll does not implement. They are accepted because policies written for AWS may
 /// contain them.
-const ELSEWHERE: &str = "BypassGovernanceRetention GetAccelerateConfiguration GetAnalyticsConfiguration GetBucketLogging \
+const UNSUPPORTED_S3_ACTIONS: &str = "BypassGovernanceRetention GetAccelerateConfiguration GetAnalyticsConfiguration GetBucketLogging \
     GetBucketNotification GetBucketObjectLockConfiguration GetBucketRequestPayment GetBucketWebsite \
     GetEncryptionConfiguration GetIntelligentTieringConfiguration GetInventoryConfiguration GetMetricsConfiguration \
     GetObjectLegalHold GetObjectRetention GetObjectTorrent GetObjectVersionForReplication GetObjectVersionTorrent \
@@ -64,7 +64,7 @@ impl Permission {
 
     /// Returns whether this is an S3 action, to which bucket policies apply.
     #[must_use]
-    pub fn is_of_s3(self) -> bool {
+    pub fn is_s3(self) -> bool {
         ALL[self as usize].1.starts_with("s3:")
     }
 }
@@ -89,28 +89,28 @@ impl PermissionSet {
     /// # Errors
     /// Fails if a name matches no action. A misspelled name could otherwise allow an action that it
     /// was meant to deny.
-    pub(super) fn named(names: &[String]) -> Result<Self, String> {
-        let mut named = 0;
+    pub(super) fn from_names(names: &[String]) -> Result<Self, String> {
+        let mut bits = 0;
         for name in names {
             let pattern = Pattern::new(lower_case(name.chars()).collect(), true)?;
             // Action names are short, so no step budget is needed.
             let steps = Cell::new(u32::MAX);
-            let is_meant = |known: &str| pattern.matches(lower_case(known.chars()), None, &steps);
-            let meant = ALL
+            let is_match = |action: &str| pattern.matches(lower_case(action.chars()), None, &steps);
+            let matched = ALL
                 .iter()
                 .enumerate()
-                .filter(|(_, (_, known, _))| is_meant(known));
-            let meant: u128 = meant.map(|(place, _)| 1_u128 << place).sum();
-            let is_elsewhere = |known: &str| {
-                let known = "s3:".chars().chain(known.chars());
-                pattern.matches(lower_case(known), None, &steps)
+                .filter(|(_, (_, action, _))| is_match(action));
+            let matched: u128 = matched.map(|(index, _)| 1_u128 << index).sum();
+            let matches_unsupported = |action: &str| {
+                let action = "s3:".chars().chain(action.chars());
+                pattern.matches(lower_case(action), None, &steps)
             };
-            if meant == 0 && !ELSEWHERE.split_whitespace().any(is_elsewhere) {
+            if matched == 0 && !UNSUPPORTED_S3_ACTIONS.split_whitespace().any(matches_unsupported) {
                 return Err(format!("unknown action {name:?}"));
             }
-            named |= meant;
+            bits |= matched;
         }
-        Ok(Self(named))
+        Ok(Self(bits))
     }
 
     /// Returns the complement of this set.

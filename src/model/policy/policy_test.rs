@@ -7,7 +7,7 @@ use crate::model::limits;
 /// 2026-01-31T12:00:00Z.
 const NOW: WallTime = WallTime::from_millis(1_769_860_800_000);
 
-pub(super) const EVERYTHING: &str = r#"{"Effect": "Allow", "Action": "*", "Resource": "*"}"#;
+pub(super) const ALLOW_ALL: &str = r#"{"Effect": "Allow", "Action": "*", "Resource": "*"}"#;
 
 fn id(number: u8) -> AccessKeyId {
     AccessKeyId::parse(&format!("{number:020x}")).unwrap()
@@ -20,15 +20,15 @@ pub(super) fn policy_text(statements: &str) -> String {
 /// Builds a grant with `role` and, unless `statements` is empty, a policy.
 fn grant(role: Role, tenant: Option<&str>, statements: &str) -> Grant {
     let policy = Some(statements).filter(|statements| !statements.is_empty());
-    let policy = policy.map(|statements| Policy::of_key(&policy_text(statements)).unwrap());
+    let policy = policy.map(|statements| Policy::for_key(&policy_text(statements)).unwrap());
     Grant {
         tenant: tenant.map(|tenant| tenant.parse().unwrap()),
         policies: policy.into_iter().collect(),
-        ..Grant::of(role)
+        ..Grant::for_role(role)
     }
 }
 
-fn may(grant: &Grant, asked: &Asked<'_>, values: &[(ConditionKey, &str)]) -> bool {
+fn is_allowed(grant: &Grant, request: &AccessRequest<'_>, values: &[(ConditionKey, &str)]) -> bool {
     let values = values.iter();
     let context = RequestContext {
         permission: None,
@@ -36,33 +36,33 @@ fn may(grant: &Grant, asked: &Asked<'_>, values: &[(ConditionKey, &str)]) -> boo
             .map(|(key, value)| (key.clone(), (*value).to_owned()))
             .collect(),
     };
-    let asker = Asker {
+    let requester = Requester {
         principal: Principal::Key(id(1)),
         grant: Some(grant),
         context: &context,
         now: NOW,
         steps: Cell::new(limits::POLICY_STEPS_MAX),
     };
-    asker.may(asked, None)
+    requester.is_allowed(request, None)
 }
 
 #[test]
-fn a_key_may_do_what_its_role_and_its_policy_allow() {
+fn access_requires_both_role_and_policy() {
     let public = r#"{"Sid": "Public", "Effect": "Allow", "Action": ["atoll:getrecord", "atoll:List*"], "Resource": "arn:atoll:::shop/public/*"}"#;
-    let but_secrets = format!(
-        r#"{{"Effect": "Deny", "Action": "atoll:*", "Resource": "arn:atoll:::shop/secret*"}}, {EVERYTHING}"#
+    let except_secrets = format!(
+        r#"{{"Effect": "Deny", "Action": "atoll:*", "Resource": "arn:atoll:::shop/secret*"}}, {ALLOW_ALL}"#
     );
     let all_but_deletes =
         r#"{"Effect": "Allow", "NotAction": "atoll:Delete*", "NotResource": "arn:atoll:::bank*"}"#;
     let home =
         r#"{"Effect": "Allow", "Action": "atoll:*", "Resource": "arn:atoll:::shop/${aws:username}/*"}"#;
-    let own = format!("{}/a", id(1));
+    let home_key = format!("{}/a", id(1));
     for (statements, permission, namespace, key, expected) in [
         ("", Permission::PutRecord, "shop", "a", true),
         ("", Permission::ConfigureNamespace, "shop", "", false),
-        (EVERYTHING, Permission::PutRecord, "shop", "a", true),
+        (ALLOW_ALL, Permission::PutRecord, "shop", "a", true),
         // A policy cannot grant more than the role allows.
-        (EVERYTHING, Permission::ConfigureNamespace, "shop", "", false),
+        (ALLOW_ALL, Permission::ConfigureNamespace, "shop", "", false),
         (public, Permission::GetRecord, "shop", "public/a", true),
         (public, Permission::PutRecord, "shop", "public/a", false),
         (public, Permission::GetRecord, "shop", "secret", false),
@@ -74,63 +74,63 @@ fn a_key_may_do_what_its_role_and_its_policy_allow() {
         (public, Permission::ListRecords, "shop", "public/", true),
         (public, Permission::ListRecords, "shop", "pub", false),
         (public, Permission::GetObject, "shop", "public/a", false),
-        (&but_secrets, Permission::GetRecord, "shop", "a", true),
-        (&but_secrets, Permission::GetRecord, "shop", "secrets/a", false),
-        (&but_secrets, Permission::GetObject, "shop", "secrets/a", true),
+        (&except_secrets, Permission::GetRecord, "shop", "a", true),
+        (&except_secrets, Permission::GetRecord, "shop", "secrets/a", false),
+        (&except_secrets, Permission::GetObject, "shop", "secrets/a", true),
         (all_but_deletes, Permission::PutRecord, "shop", "a", true),
         (all_but_deletes, Permission::DeleteRecord, "shop", "a", false),
         (all_but_deletes, Permission::PutRecord, "bank", "a", false),
-        (home, Permission::PutRecord, "shop", &own, true),
+        (home, Permission::PutRecord, "shop", &home_key, true),
         (home, Permission::PutRecord, "shop", "other/a", false),
         (home, Permission::PutRecord, "shop", "/a", false),
     ] {
         let namespace = namespace.parse().unwrap();
-        let asked = Asked::of(permission, &namespace, Some(key));
-        let found = may(&grant(Role::Writer, None, statements), &asked, &[]);
-        assert_eq!(found, expected, "{statements} {asked:?}");
+        let request = AccessRequest::for_namespace(permission, &namespace, Some(key));
+        let actual = is_allowed(&grant(Role::Writer, None, statements), &request, &[]);
+        assert_eq!(actual, expected, "{statements} {request:?}");
     }
 }
 
 #[test]
-fn a_policy_names_what_its_key_calls_so() {
+fn resources_resolve_relative_to_key_tenant() {
     let shop = r#"{"Effect": "Allow", "Action": "*", "Resource": "arn:atoll:::shop/*"}"#;
-    let of_acme = r#"{"Effect": "Allow", "Action": "*", "Resource": "arn:atoll::acme:shop/*"}"#;
+    let for_acme = r#"{"Effect": "Allow", "Action": "*", "Resource": "arn:atoll::acme:shop/*"}"#;
     for (tenant, statements, namespace, key, expected) in [
         (None, shop, "shop", "a", true),
         (None, shop, "acme/shop", "a", false),
-        (None, of_acme, "acme/shop", "a", true),
-        (None, of_acme, "shop", "a", false),
+        (None, for_acme, "acme/shop", "a", true),
+        (None, for_acme, "shop", "a", false),
         // A tenant can have the same name as a namespace.
         (None, shop, "shop/bank", "a", false),
         (Some("acme"), shop, "acme/shop", "a", true),
         (Some("acme"), shop, "shop", "a", false),
-        (Some("acme"), EVERYTHING, "other/shop", "a", false),
+        (Some("acme"), ALLOW_ALL, "other/shop", "a", false),
     ] {
         let namespace = namespace.parse().unwrap();
-        let asked = Asked::of(Permission::GetRecord, &namespace, Some(key));
-        let found = may(&grant(Role::Reader, tenant, statements), &asked, &[]);
-        assert_eq!(found, expected, "{tenant:?} {statements} {namespace}");
+        let request = AccessRequest::for_namespace(Permission::GetRecord, &namespace, Some(key));
+        let actual = is_allowed(&grant(Role::Reader, tenant, statements), &request, &[]);
+        assert_eq!(actual, expected, "{tenant:?} {statements} {namespace}");
     }
 }
 
 #[test]
-fn all_policies_of_a_key_must_allow_it_and_none_deny_it() {
-    let of = |actions: &str| format!(r#"{{"Effect": "Allow", "Action": "{actions}", "Resource": "*"}}"#);
+fn every_key_policy_must_allow_request() {
+    let allow = |actions: &str| format!(r#"{{"Effect": "Allow", "Action": "{actions}", "Resource": "*"}}"#);
     let shop = "shop".parse().unwrap();
-    let mut both = grant(Role::Writer, None, &of("atoll:*"));
+    let mut both = grant(Role::Writer, None, &allow("atoll:*"));
     both.policies
-        .push(Policy::of_key(&policy_text(&of("atoll:Get*"))).unwrap());
-    let asked = |permission| Asked::of(permission, &shop, Some("a"));
-    assert!(may(&both, &asked(Permission::GetRecord), &[]));
-    assert!(!may(&both, &asked(Permission::PutRecord), &[]));
+        .push(Policy::for_key(&policy_text(&allow("atoll:Get*"))).unwrap());
+    let request = |permission| AccessRequest::for_namespace(permission, &shop, Some("a"));
+    assert!(is_allowed(&both, &request(Permission::GetRecord), &[]));
+    assert!(!is_allowed(&both, &request(Permission::PutRecord), &[]));
 }
 
 #[test]
-fn conditions_hold_as_aws_says_and_what_cannot_be_read_is_denied() {
+fn conditions_follow_aws_semantics_and_fail_closed() {
     use ConditionKey::{
         EpochTime, ExistingObjectTag, MaxKeys, Prefix, RequestObjectTagKeys, SourceIp, UserAgent,
     };
-    let (holds, fails, unclear) = ((true, true), (false, false), (false, true));
+    let (holds, fails, indeterminate) = ((true, true), (false, false), (false, true));
     let tag = |name: &str| ExistingObjectTag(name.to_owned());
     let long = "x".repeat(limits::POLICY_VALUE_BYTES_MAX + 1);
     for (condition, values, expected) in [
@@ -175,7 +175,7 @@ fn conditions_hold_as_aws_says_and_what_cannot_be_read_is_denied() {
         (
             r#""StringLike": {"aws:UserAgent": "*"}"#,
             &[(UserAgent, long.as_str())],
-            unclear,
+            indeterminate,
         ),
         (
             r#""StringEquals": {"aws:username": "${aws:username}"}"#,
@@ -203,7 +203,7 @@ fn conditions_hold_as_aws_says_and_what_cannot_be_read_is_denied() {
         (
             r#""NotIpAddress": {"aws:SourceIp": "10.0.0.0/8"}"#,
             &[(SourceIp, "?")],
-            unclear,
+            indeterminate,
         ),
         (
             r#""NumericLessThanEquals": {"s3:max-keys": 10}"#,
@@ -218,7 +218,7 @@ fn conditions_hold_as_aws_says_and_what_cannot_be_read_is_denied() {
         (
             r#""NumericLessThan": {"s3:max-keys": 10}"#,
             &[(MaxKeys, "many")],
-            unclear,
+            indeterminate,
         ),
         (
             r#""DateGreaterThan": {"aws:CurrentTime": "2026-01-31T11:59:59Z"}"#,
@@ -271,19 +271,19 @@ fn conditions_hold_as_aws_says_and_what_cannot_be_read_is_denied() {
     ] {
         let with = |effect: &str| {
             let end = format!(r#", "Condition": {{{condition}}}}}"#);
-            EVERYTHING.replace("Allow", effect).replace('}', &end)
+            ALLOW_ALL.replace("Allow", effect).replace('}', &end)
         };
         let shop = "shop".parse().unwrap();
-        let asked = Asked::of(Permission::GetObject, &shop, Some("a"));
-        let allowed = may(&grant(Role::Reader, None, &with("Allow")), &asked, values);
-        let denying = format!("{EVERYTHING}, {}", with("Deny"));
-        let denied = !may(&grant(Role::Reader, None, &denying), &asked, values);
+        let request = AccessRequest::for_namespace(Permission::GetObject, &shop, Some("a"));
+        let allowed = is_allowed(&grant(Role::Reader, None, &with("Allow")), &request, values);
+        let denying = format!("{ALLOW_ALL}, {}", with("Deny"));
+        let denied = !is_allowed(&grant(Role::Reader, None, &denying), &request, values);
         assert_eq!((allowed, denied), expected, "{condition} {values:?}");
     }
 }
 
 #[test]
-fn the_policy_of_a_bucket_lets_others_in_and_keeps_all_out() {
+fn bucket_policy_can_allow_or_deny_any_principal() {
     let photos: Namespace = "acme/photos".parse().unwrap();
     let public =
         r#"{"Effect": "Allow", "Principal": "*", "Action": "s3:*", "Resource": "arn:aws:s3:::photos/*"}"#;
@@ -296,15 +296,15 @@ fn the_policy_of_a_bucket_lets_others_in_and_keeps_all_out() {
         r#"{"AWS": "arn:aws:iam::other:root"}, "Action""#,
     );
     let closed = public.replace("Allow", "Deny").replace("photos/*", "photos*");
-    let but_ada = for_ada
+    let except_ada = for_ada
         .replace("Allow", "Deny")
         .replace("Principal", "NotPrincipal");
-    let open_but = |denied: &str| format!("{public}, {denied}");
-    let (closed, but_ada) = (open_but(&closed), open_but(&but_ada));
-    let of_acme = |role| Some(grant(role, Some("acme"), ""));
+    let public_except = |denied: &str| format!("{public}, {denied}");
+    let (closed, except_ada) = (public_except(&closed), public_except(&except_ada));
+    let for_acme = |role| Some(grant(role, Some("acme"), ""));
     let (none, admin, other) = (
         None,
-        of_acme(Role::Admin),
+        for_acme(Role::Admin),
         Some(grant(Role::Admin, Some("other"), "")),
     );
     let limited = Some(grant(
@@ -314,16 +314,22 @@ fn the_policy_of_a_bucket_lets_others_in_and_keeps_all_out() {
     ));
     let (ada, bob) = (Principal::Key(id(1)), Principal::Key(id(2)));
     for (statements, principal, grant, permission, expected) in [
-        (public, Principal::Stranger, &none, Permission::GetObject, true),
-        (public, Principal::Stranger, &none, Permission::PutObject, true),
+        (public, Principal::Anonymous, &none, Permission::GetObject, true),
+        (public, Principal::Anonymous, &none, Permission::PutObject, true),
         (
             public,
-            Principal::Stranger,
+            Principal::Anonymous,
             &none,
             Permission::DeleteBucket,
             false,
         ),
-        (&for_ada, Principal::Stranger, &none, Permission::GetObject, false),
+        (
+            &for_ada,
+            Principal::Anonymous,
+            &none,
+            Permission::GetObject,
+            false,
+        ),
         (&for_ada, bob, &none, Permission::GetObject, false),
         (&for_ada, ada, &none, Permission::GetObject, true),
         // Other tenants get public access too, since they could send the request anonymously.
@@ -333,7 +339,7 @@ fn the_policy_of_a_bucket_lets_others_in_and_keeps_all_out() {
         (&for_others, ada, &none, Permission::GetObject, false),
         (
             &for_others,
-            Principal::Stranger,
+            Principal::Anonymous,
             &none,
             Permission::GetObject,
             false,
@@ -349,29 +355,32 @@ fn the_policy_of_a_bucket_lets_others_in_and_keeps_all_out() {
         ),
         (&closed, ada, &admin, Permission::DeleteBucketPolicy, true),
         (&closed, ada, &none, Permission::DeleteBucketPolicy, false),
-        (&but_ada, ada, &admin, Permission::GetObject, true),
-        (&but_ada, bob, &admin, Permission::GetObject, false),
+        (&except_ada, ada, &admin, Permission::GetObject, true),
+        (&except_ada, bob, &admin, Permission::GetObject, false),
     ] {
-        let policy = Policy::of_bucket(&policy_text(statements), &photos).unwrap();
-        let asker = Asker {
+        let policy = Policy::for_bucket(&policy_text(statements), &photos).unwrap();
+        let requester = Requester {
             principal,
             grant: grant.as_ref(),
             context: &RequestContext::default(),
             now: NOW,
             steps: Cell::new(limits::POLICY_STEPS_MAX),
         };
-        let found = asker.may(&Asked::of(permission, &photos, Some("a")), Some(&policy));
-        assert_eq!(found, expected, "{statements} {principal:?} {permission}");
-        let closed = asker.may(
-            &Asked::of(permission, &photos, Some("a")),
-            Some(&Policy::closed()),
+        let actual = requester.is_allowed(
+            &AccessRequest::for_namespace(permission, &photos, Some("a")),
+            Some(&policy),
+        );
+        assert_eq!(actual, expected, "{statements} {principal:?} {permission}");
+        let closed = requester.is_allowed(
+            &AccessRequest::for_namespace(permission, &photos, Some("a")),
+            Some(&Policy::deny_all()),
         );
         assert_eq!(closed, expected && permission == Permission::DeleteBucketPolicy);
     }
 }
 
 /// Builds a bucket policy that allows `principal` to read the objects in `photos`.
-fn sharing(principal: &str, condition: &str) -> Policy {
+fn read_policy(principal: &str, condition: &str) -> Policy {
     let condition = match condition {
         "" => String::new(),
         condition => format!(r#", "Condition": {{{condition}}}"#),
@@ -379,11 +388,11 @@ fn sharing(principal: &str, condition: &str) -> Policy {
     let statement = format!(
         r#"{{"Effect": "Allow", "Principal": {principal}, "Action": "s3:GetObject", "Resource": "arn:aws:s3:::photos/*"{condition}}}"#
     );
-    Policy::of_bucket(&policy_text(&statement), &"acme/photos".parse().unwrap()).unwrap()
+    Policy::for_bucket(&policy_text(&statement), &"acme/photos".parse().unwrap()).unwrap()
 }
 
 #[test]
-fn a_policy_is_public_where_it_lets_everybody_in_wherever_they_are() {
+fn policy_is_public_unless_principal_or_source_is_restricted() {
     let (all, ada) = (r#""*""#, r#"{"AWS": "00000000000000000001"}"#);
     let tenant = r#"{"AWS": "arn:aws:iam::acme:root"}"#;
     for (principal, condition, expected) in [
@@ -405,13 +414,13 @@ fn a_policy_is_public_where_it_lets_everybody_in_wherever_they_are() {
             true,
         ),
     ] {
-        let found = sharing(principal, condition).is_public();
-        assert_eq!(found, expected, "{principal} {condition}");
+        let actual = read_policy(principal, condition).is_public();
+        assert_eq!(actual, expected, "{principal} {condition}");
     }
 }
 
 #[test]
-fn where_public_buckets_are_restricted_a_public_policy_is_for_their_tenant() {
+fn restrict_public_buckets_limits_policy_to_owning_tenant() {
     let photos: Namespace = "acme/photos".parse().unwrap();
     let block = (PUBLIC_ACCESS_BLOCK.to_owned(), RESTRICT_PUBLIC_BUCKETS.to_owned());
     let restricted = Bucket {
@@ -420,39 +429,39 @@ fn where_public_buckets_are_restricted_a_public_policy_is_for_their_tenant() {
     };
     // The access key's policy only allows listing.
     let lister = r#"{"Effect": "Allow", "Action": "s3:ListBucket", "Resource": "*"}"#;
-    let [own, other] = ["acme", "other"].map(|tenant| grant(Role::Reader, Some(tenant), lister));
+    let [owner, other] = ["acme", "other"].map(|tenant| grant(Role::Reader, Some(tenant), lister));
     for (principal, grant, bucket, expected) in [
-        (Principal::Stranger, None, &Bucket::default(), true),
-        (Principal::Stranger, None, &restricted, false),
-        (Principal::Key(id(1)), Some(&own), &restricted, true),
+        (Principal::Anonymous, None, &Bucket::default(), true),
+        (Principal::Anonymous, None, &restricted, false),
+        (Principal::Key(id(1)), Some(&owner), &restricted, true),
         (Principal::Key(id(1)), Some(&other), &Bucket::default(), true),
         (Principal::Key(id(1)), Some(&other), &restricted, false),
     ] {
-        let asker = Asker {
+        let requester = Requester {
             principal,
             grant,
             context: &RequestContext::default(),
             now: NOW,
             steps: Cell::new(limits::POLICY_STEPS_MAX),
         };
-        let asked = Asked::of(Permission::GetObject, &photos, Some("a"));
-        let found = asker.may_use(&asked, bucket, Some(&sharing(r#""*""#, "")));
-        assert_eq!(found, expected, "{principal:?} {bucket:?}");
+        let request = AccessRequest::for_namespace(Permission::GetObject, &photos, Some("a"));
+        let actual = requester.is_allowed_on_bucket(&request, bucket, Some(&read_policy(r#""*""#, "")));
+        assert_eq!(actual, expected, "{principal:?} {bucket:?}");
     }
 }
 
 #[test]
-fn a_policy_that_is_made_to_be_slow_denies_before_others_have_to_wait() {
+fn policy_exceeding_step_budget_denies() {
     let slow = format!(r#""arn:atoll:::shop/*{}b""#, "a".repeat(500));
     let slow = vec![slow; 10].join(", ");
-    let statements = format!(r#"{EVERYTHING}, {{"Effect": "Deny", "Action": "*", "Resource": [{slow}]}}"#);
+    let statements = format!(r#"{ALLOW_ALL}, {{"Effect": "Deny", "Action": "*", "Resource": [{slow}]}}"#);
     let (grant, shop) = (
         grant(Role::Reader, None, &statements),
         "shop".parse::<Namespace>().unwrap(),
     );
-    let may = |key: &str| {
-        let asked = Asked::of(Permission::GetRecord, &shop, Some(key));
-        may(&grant, &asked, &[])
+    let can_read = |key: &str| {
+        let request = AccessRequest::for_namespace(Permission::GetRecord, &shop, Some(key));
+        is_allowed(&grant, &request, &[])
     };
-    assert!(may("a") && !may(&"a".repeat(4096)));
+    assert!(can_read("a") && !can_read(&"a".repeat(4096)));
 }

@@ -11,31 +11,31 @@ const WINDOW_MS: u64 = 5_000;
 const SPAN_MS_MIN: u64 = 500;
 /// Maximum number of retained samples. Fits one window at four samples per second, plus on-demand
 /// samples.
-const LOOKS_MAX: usize = 64;
+const SAMPLES_MAX: usize = 64;
 
 /// Recent samples of the replication backlog from one peer.
 #[derive(Debug, Default)]
 pub struct CatchUpRate {
-    looks: VecDeque<(Tick, u64)>,
+    samples: VecDeque<(Tick, u64)>,
 }
 
 impl CatchUpRate {
     /// Records the current backlog.
     pub fn observe(&mut self, now: Tick, behind_changes: u64) {
         // Restart the measurement when a new backlog appears, for example after an outage.
-        if self.looks.back().is_none_or(|(_, behind)| *behind == 0) {
-            self.looks.clear();
+        if self.samples.back().is_none_or(|(_, behind)| *behind == 0) {
+            self.samples.clear();
         }
         // `>`: a sample exactly as old as the window is retained.
         while self
-            .looks
+            .samples
             .front()
             .is_some_and(|(at, _)| now.millis_since(*at) > WINDOW_MS)
-            || self.looks.len() >= LOOKS_MAX
+            || self.samples.len() >= SAMPLES_MAX
         {
-            self.looks.pop_front();
+            self.samples.pop_front();
         }
-        self.looks.push_back((now, behind_changes));
+        self.samples.push_back((now, behind_changes));
     }
 
     /// Estimates the time until the backlog is cleared. The rate is net of the peer's new changes.
@@ -43,7 +43,7 @@ impl CatchUpRate {
     /// time.
     #[must_use]
     pub fn remaining_ms(&self, behind_changes: u64) -> Option<u64> {
-        let ((first_at, first), (last_at, last)) = (self.looks.front()?, self.looks.back()?);
+        let ((first_at, first), (last_at, last)) = (self.samples.front()?, self.samples.back()?);
         let span_ms = last_at.millis_since(*first_at);
         let applied = first.checked_sub(*last).filter(|applied| *applied > 0)?;
         if behind_changes == 0 || span_ms < SPAN_MS_MIN {
@@ -63,7 +63,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_missing_is_divided_by_the_pace() {
+    fn estimate_is_backlog_divided_by_rate() {
         let mut rate = CatchUpRate::default();
         rate.observe(at(0), 0);
         for second in 0..=4 {
@@ -74,7 +74,7 @@ mod tests {
     }
 
     #[test]
-    fn who_does_not_come_closer_is_told_nothing() {
+    fn no_estimate_without_progress() {
         let mut rate = CatchUpRate::default();
         assert_eq!(rate.remaining_ms(7), None);
         for second in 0..10 {
@@ -84,7 +84,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pace_is_forgotten_after_some_seconds() {
+    fn old_samples_expire() {
         let mut rate = CatchUpRate::default();
         rate.observe(at(0), 1000);
         rate.observe(at(1000), 500);

@@ -16,7 +16,7 @@ use std::fmt;
 use crate::model::change::EncodedCommit;
 use crate::model::ids::{RegionId, ReplicaId, Seq};
 use crate::model::limits;
-use crate::model::partition::{CommitRefusal, Delivery, delivery};
+use crate::model::partition::{CommitRejection, Delivery, delivery};
 use crate::model::tick::Tick;
 use crate::model::vector::VersionVector;
 
@@ -30,7 +30,7 @@ struct Held {
 
 /// Outcome of offering a commit to the inbox.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Offered {
+pub enum OfferOutcome {
     /// The commit has already been applied and can be acknowledged.
     Duplicate,
     /// The commit is buffered until [`Inbox::take_next`] returns it.
@@ -41,7 +41,7 @@ pub enum Offered {
 
 /// A range of one replica's changes that must be fetched.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Missing {
+pub struct MissingRange {
     pub replica: ReplicaId,
     pub first_seq: Seq,
     /// Last sequence number known to be missing, inclusive.
@@ -51,7 +51,7 @@ pub struct Missing {
     pub holder: RegionId,
 }
 
-impl fmt::Display for Missing {
+impl fmt::Display for MissingRange {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(
             f,
@@ -63,22 +63,22 @@ impl fmt::Display for Missing {
 
 /// A commit removed from the inbox.
 #[derive(Debug, PartialEq, Eq)]
-pub enum Taken {
+pub enum Dequeued {
     /// A commit that is ready to apply, and its source region.
     Next(EncodedCommit, RegionId),
     /// The reason a commit can never be applied, and its source region.
-    Refused(CommitRefusal, RegionId),
+    Rejected(CommitRejection, RegionId),
 }
 
 /// Reorder buffer for the remote commits of one partition.
 #[derive(Debug, Default)]
 pub struct Inbox {
-    held: BTreeMap<(ReplicaId, Seq), Held>,
+    buffered: BTreeMap<(ReplicaId, Seq), Held>,
     /// Buffer usage by origin region.
     loads: BTreeMap<RegionId, Load>,
     /// Last sequence number of each replica's gap-free run of commits. May lag behind the commits
     /// offered, but never exceeds them.
-    reaches: BTreeMap<ReplicaId, Seq>,
+    contiguous_seqs: BTreeMap<ReplicaId, Seq>,
     peers: usize,
 }
 
@@ -108,31 +108,31 @@ impl Inbox {
         offered: EncodedCommit,
         source: RegionId,
         now: Tick,
-    ) -> Result<Offered, CommitRefusal> {
+    ) -> Result<OfferOutcome, CommitRejection> {
         let commit = &offered.commit;
         match delivery(vector, commit) {
-            Delivery::Duplicate => return Ok(Offered::Duplicate),
-            Delivery::Overlapping => return Err(CommitRefusal::overlap(vector, commit)),
+            Delivery::Duplicate => return Ok(OfferOutcome::Duplicate),
+            Delivery::Overlapping => return Err(CommitRejection::overlap(vector, commit)),
             Delivery::Next | Delivery::Early => {}
         }
         let position = (commit.origin, commit.first_seq);
-        if self.held.contains_key(&position) {
-            return Ok(Offered::Held);
+        if self.buffered.contains_key(&position) {
+            return Ok(OfferOutcome::Held);
         }
         let size_bytes = commit.size_bytes();
         // The limits are inclusive. A commit that is ready to apply is always accepted, because a
         // full inbox could otherwise never drain.
-        let leaves_hole = commit.first_seq > self.reach(vector, commit.origin) + 1;
+        let follows_gap = commit.first_seq > self.contiguous_seq(vector, commit.origin) + 1;
         let load = self.loads.entry(commit.origin.region).or_default();
-        let shares = self.peers.max(1) * if leaves_hole { 2 } else { 1 };
+        let shares = self.peers.max(1) * if follows_gap { 2 } else { 1 };
         let is_full = load.commits + 1 > limits::HELD_COMMITS_MAX / shares
             || load.bytes + size_bytes > limits::HELD_BYTES_MAX / shares;
         if is_full && delivery(vector, commit) != Delivery::Next {
-            return Ok(Offered::Full);
+            return Ok(OfferOutcome::Full);
         }
         load.commits += 1;
         load.bytes += size_bytes;
-        self.held.insert(
+        self.buffered.insert(
             position,
             Held {
                 offered,
@@ -141,55 +141,55 @@ impl Inbox {
                 since: now,
             },
         );
-        Ok(Offered::Held)
+        Ok(OfferOutcome::Held)
     }
 
     /// Removes and returns the next commit that can be applied on top of `vector`, dropping
     /// duplicates along the way. A partially applied commit is returned as a rejection.
-    pub fn take_next(&mut self, vector: &VersionVector) -> Option<Taken> {
-        let mut origin = self.held.keys().next()?.0;
+    pub fn take_next(&mut self, vector: &VersionVector) -> Option<Dequeued> {
+        let mut origin = self.buffered.keys().next()?.0;
         loop {
-            let first = self.first_of(origin)?;
-            match delivery(vector, &self.held[&first].offered.commit) {
+            let first = self.first_position(origin)?;
+            match delivery(vector, &self.buffered[&first].offered.commit) {
                 Delivery::Duplicate => {
                     self.remove(first);
                 }
                 Delivery::Overlapping => {
                     let held = self.remove(first);
-                    let refusal = CommitRefusal::overlap(vector, &held.offered.commit);
-                    return Some(Taken::Refused(refusal, held.source));
+                    let rejection = CommitRejection::overlap(vector, &held.offered.commit);
+                    return Some(Dequeued::Rejected(rejection, held.source));
                 }
                 Delivery::Next => {
                     let held = self.remove(first);
-                    return Some(Taken::Next(held.offered, held.source));
+                    return Some(Dequeued::Next(held.offered, held.source));
                 }
                 Delivery::Early => {
                     // An origin's first commit blocks its later commits, so try the next origin.
-                    let later = self.held.range((origin, Seq::MAX)..);
+                    let later = self.buffered.range((origin, Seq::MAX)..);
                     origin = later.map(|(key, _)| key.0).find(|other| *other != origin)?;
                     continue;
                 }
             }
             // A duplicate was dropped. Continue with the same origin if it has more commits, or
             // else with the next origin.
-            origin = self.held.range((origin, 0)..).next()?.0.0;
+            origin = self.buffered.range((origin, 0)..).next()?.0.0;
         }
     }
 
     /// Returns the sequence number up to which the commits of `origin` are applied or buffered
     /// without a gap.
-    fn reach(&mut self, vector: &VersionVector, origin: ReplicaId) -> Seq {
-        let reach = self.reaches.entry(origin).or_default();
-        *reach = vector.get(&origin).max(*reach);
+    fn contiguous_seq(&mut self, vector: &VersionVector, origin: ReplicaId) -> Seq {
+        let contiguous = self.contiguous_seqs.entry(origin).or_default();
+        *contiguous = vector.get(&origin).max(*contiguous);
         // The position only advances, so each buffered commit is visited once.
-        while let Some(held) = self.held.get(&(origin, *reach + 1)) {
-            *reach = held.offered.commit.last_seq();
+        while let Some(held) = self.buffered.get(&(origin, *contiguous + 1)) {
+            *contiguous = held.offered.commit.last_seq();
         }
-        *reach
+        *contiguous
     }
 
-    fn first_of(&self, origin: ReplicaId) -> Option<(ReplicaId, Seq)> {
-        self.held
+    fn first_position(&self, origin: ReplicaId) -> Option<(ReplicaId, Seq)> {
+        self.buffered
             .range((origin, 0)..=(origin, Seq::MAX))
             .next()
             .map(|(key, _)| *key)
@@ -197,7 +197,7 @@ impl Inbox {
 
     fn remove(&mut self, position: (ReplicaId, Seq)) -> Held {
         let held = self
-            .held
+            .buffered
             .remove(&position)
             .expect("the caller passes the position of a buffered commit");
         let load = self
@@ -210,36 +210,38 @@ impl Inbox {
     }
 
     /// Returns the missing changes that block commits buffered for at least `timeout_ms`.
-    pub fn missing(&self, vector: &VersionVector, now: Tick, timeout_ms: u64) -> Vec<Missing> {
-        let mut missing: BTreeMap<ReplicaId, Missing> = BTreeMap::new();
-        let mut note = |replica: ReplicaId, last_seq: Seq, holder: RegionId| {
-            let found = Missing {
+    pub fn missing(&self, vector: &VersionVector, now: Tick, timeout_ms: u64) -> Vec<MissingRange> {
+        let mut missing: BTreeMap<ReplicaId, MissingRange> = BTreeMap::new();
+        let mut record_gap = |replica: ReplicaId, last_seq: Seq, holder: RegionId| {
+            let range = MissingRange {
                 replica,
                 first_seq: vector.get(&replica) + 1,
                 last_seq,
                 holder,
             };
-            let entry = missing.entry(replica).or_insert_with(|| found.clone());
+            let entry = missing.entry(replica).or_insert_with(|| range.clone());
             // Request the longest range, from the region known to have it.
             if last_seq > entry.last_seq {
-                *entry = found;
+                *entry = range;
             }
         };
-        for ((origin, first_seq), held) in &self.held {
+        for ((origin, first_seq), held) in &self.buffered {
             // A commit that has waited exactly `timeout_ms` counts as timed out.
             if now.millis_since(held.since) < timeout_ms {
                 continue;
             }
             // Report a gap only before the origin's first buffered commit.
-            if *first_seq > vector.get(origin) + 1 && self.first_of(*origin) == Some((*origin, *first_seq)) {
-                note(*origin, first_seq - 1, held.source);
+            if *first_seq > vector.get(origin) + 1
+                && self.first_position(*origin) == Some((*origin, *first_seq))
+            {
+                record_gap(*origin, first_seq - 1, held.source);
             }
             for dot in held.offered.commit.deps.iter().filter(|dot| !vector.covers(dot)) {
                 if self
-                    .first_of(dot.replica)
+                    .first_position(dot.replica)
                     .is_none_or(|(_, first)| first > vector.get(&dot.replica) + 1)
                 {
-                    note(dot.replica, dot.seq, held.source);
+                    record_gap(dot.replica, dot.seq, held.source);
                 }
             }
         }
@@ -249,9 +251,9 @@ impl Inbox {
     /// Drops all buffered commits, for example when the partition is reloaded. Sources resend
     /// unacknowledged commits.
     pub fn clear(&mut self) {
-        self.held.clear();
+        self.buffered.clear();
         self.loads.clear();
-        self.reaches.clear();
+        self.contiguous_seqs.clear();
     }
 
     #[cfg(test)]
@@ -260,10 +262,10 @@ impl Inbox {
     }
 
     pub fn len(&self) -> usize {
-        self.held.len()
+        self.buffered.len()
     }
 
     pub fn is_empty(&self) -> bool {
-        self.held.is_empty()
+        self.buffered.is_empty()
     }
 }

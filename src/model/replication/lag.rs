@@ -15,7 +15,7 @@ pub struct LagTracker {
     /// Changes that originated at the peer, in any incarnation, by partition.
     advertised: BTreeMap<PartitionId, VersionVector>,
     /// Arrival time of the peer's latest report.
-    heard_at: Option<Tick>,
+    last_report_at: Option<Tick>,
     /// Arrival time and version vectors of a report that is not yet fully applied. Under continuous
     /// writes, some changes are always missing, so the lag is the age of the last such report to be
     /// fully applied.
@@ -44,7 +44,7 @@ impl LagTracker {
         Self {
             peer,
             advertised: BTreeMap::new(),
-            heard_at: None,
+            last_report_at: None,
             awaited: None,
             caught_up_at: now,
             has_caught_up: false,
@@ -53,15 +53,19 @@ impl LagTracker {
 
     /// Records the version vectors reported by the peer. Changes that originated in other regions
     /// are ignored, because this link does not ship them.
-    pub fn heard<'a>(&mut self, now: Tick, vectors: impl Iterator<Item = (PartitionId, &'a VersionVector)>) {
+    pub fn on_report<'a>(
+        &mut self,
+        now: Tick,
+        vectors: impl Iterator<Item = (PartitionId, &'a VersionVector)>,
+    ) {
         for (partition, vector) in vectors {
-            let own: VersionVector = vector
+            let peer_changes: VersionVector = vector
                 .iter()
                 .filter(|dot| dot.replica.region == self.peer)
                 .collect();
-            self.advertised.entry(partition).or_default().merge(&own);
+            self.advertised.entry(partition).or_default().merge(&peer_changes);
         }
-        self.heard_at = Some(now);
+        self.last_report_at = Some(now);
     }
 
     /// Stops waiting for changes that the peer's leader of a partition no longer has. The peer
@@ -76,33 +80,36 @@ impl LagTracker {
     }
 
     /// Returns the lag at `now`. `missing` counts the changes in a version vector that are not
-    /// applied locally. A peer that has not reported for more than `silence_ms` may have
+    /// applied locally. A peer that has not reported for more than `stale_after_ms` may have
     /// unadvertised changes, so the lag grows.
     pub fn measure(
         &mut self,
         now: Tick,
-        silence_ms: u64,
+        stale_after_ms: u64,
         missing: impl Fn(PartitionId, &VersionVector) -> u64,
     ) -> Lag {
-        let count = |told: &BTreeMap<PartitionId, VersionVector>| {
-            told.iter()
+        let count = |reported: &BTreeMap<PartitionId, VersionVector>| {
+            reported
+                .iter()
                 .map(|(partition, vector)| missing(*partition, vector))
                 .fold(0, Seq::saturating_add)
         };
         let changes = count(&self.advertised);
-        // A report that is exactly `silence_ms` old is still fresh.
-        let is_fresh = self.heard_at.is_some_and(|at| now.millis_since(at) <= silence_ms);
+        // A report that is exactly `stale_after_ms` old is still fresh.
+        let is_fresh = self
+            .last_report_at
+            .is_some_and(|at| now.millis_since(at) <= stale_after_ms);
         if changes == 0 {
             self.awaited = None;
             if is_fresh {
-                self.note_caught_up(now);
+                self.record_caught_up(now);
             }
         } else {
-            if let Some((at, _)) = self.awaited.take_if(|(_, told)| count(told) == 0) {
-                self.note_caught_up(at);
+            if let Some((at, _)) = self.awaited.take_if(|(_, reported)| count(reported) == 0) {
+                self.record_caught_up(at);
             }
             if self.awaited.is_none() {
-                self.awaited = self.heard_at.map(|at| (at, self.advertised.clone()));
+                self.awaited = self.last_report_at.map(|at| (at, self.advertised.clone()));
             }
         }
         Lag {
@@ -112,15 +119,15 @@ impl LagTracker {
         }
     }
 
-    fn note_caught_up(&mut self, at: Tick) {
+    fn record_caught_up(&mut self, at: Tick) {
         self.caught_up_at = self.caught_up_at.max(at);
         self.has_caught_up = true;
     }
 
     /// Returns the arrival time of the peer's latest report.
     #[must_use]
-    pub fn heard_at(&self) -> Option<Tick> {
-        self.heard_at
+    pub fn last_report_at(&self) -> Option<Tick> {
+        self.last_report_at
     }
 }
 
@@ -145,15 +152,15 @@ mod tests {
     }
 
     fn measure(tracker: &mut LagTracker, now_ms: u64, applied: &VersionVector) -> Lag {
-        tracker.measure(at(now_ms), 500, |_, told| told.changes_beyond(applied))
+        tracker.measure(at(now_ms), 500, |_, reported| reported.changes_beyond(applied))
     }
 
     #[test]
-    fn an_idle_peer_that_is_heard_of_has_no_lag() {
+    fn idle_reachable_peer_has_no_lag() {
         let mut tracker = LagTracker::new("b".parse().unwrap(), at(0));
         let applied = vector("b", 7);
         for now in [1000, 1200, 90_000] {
-            tracker.heard(at(now), [(P, &applied)].into_iter());
+            tracker.on_report(at(now), [(P, &applied)].into_iter());
             assert_eq!(
                 measure(&mut tracker, now + 100, &applied),
                 Lag {
@@ -166,12 +173,12 @@ mod tests {
     }
 
     #[test]
-    fn lag_counts_from_when_everything_was_there() {
+    fn lag_counts_from_last_catch_up() {
         let mut tracker = LagTracker::new("b".parse().unwrap(), at(0));
         let applied = vector("b", 7);
-        tracker.heard(at(1000), [(P, &applied)].into_iter());
+        tracker.on_report(at(1000), [(P, &applied)].into_iter());
         measure(&mut tracker, 1000, &applied);
-        tracker.heard(at(1200), [(P, &vector("b", 9))].into_iter());
+        tracker.on_report(at(1200), [(P, &vector("b", 9))].into_iter());
         assert_eq!(
             measure(&mut tracker, 1300, &applied),
             Lag {
@@ -191,12 +198,12 @@ mod tests {
     }
 
     #[test]
-    fn lag_does_not_grow_while_a_peer_writes_all_the_time() {
+    fn lag_is_bounded_under_continuous_writes() {
         let mut tracker = LagTracker::new("b".parse().unwrap(), at(0));
         // One change per millisecond, each applied 500 ms later, so some changes are always
         // missing.
         for now in (1000..60_000).step_by(300) {
-            tracker.heard(at(now), [(P, &vector("b", now))].into_iter());
+            tracker.on_report(at(now), [(P, &vector("b", now))].into_iter());
             let lag = measure(&mut tracker, now, &vector("b", now - 500));
             assert_eq!(lag.changes, 500);
             assert!(
@@ -207,19 +214,19 @@ mod tests {
     }
 
     #[test]
-    fn a_silent_peer_lags_though_nothing_is_known_to_be_missing() {
+    fn lag_grows_while_peer_is_unresponsive() {
         let mut tracker = LagTracker::new("b".parse().unwrap(), at(0));
         let applied = vector("b", 7);
-        tracker.heard(at(1000), [(P, &applied)].into_iter());
+        tracker.on_report(at(1000), [(P, &applied)].into_iter());
         measure(&mut tracker, 1000, &applied);
         assert_eq!(measure(&mut tracker, 9000, &applied).lag_ms, 8000);
     }
 
     #[test]
-    fn an_absurd_claim_does_not_overflow() {
+    fn huge_advertised_seq_does_not_overflow() {
         let mut tracker = LagTracker::new("b".parse().unwrap(), at(0));
         let claim = vector("b", Seq::MAX);
-        tracker.heard(at(1000), [(P, &claim), (PartitionId(1), &claim)].into_iter());
+        tracker.on_report(at(1000), [(P, &claim), (PartitionId(1), &claim)].into_iter());
         assert_eq!(
             measure(&mut tracker, 1000, &VersionVector::new()).changes,
             Seq::MAX
@@ -227,9 +234,9 @@ mod tests {
     }
 
     #[test]
-    fn changes_of_third_regions_are_not_this_peers_lag() {
+    fn ignores_changes_from_other_regions() {
         let mut tracker = LagTracker::new("b".parse().unwrap(), at(0));
-        tracker.heard(at(1000), [(P, &vector("c", 9))].into_iter());
+        tracker.on_report(at(1000), [(P, &vector("c", 9))].into_iter());
         assert_eq!(measure(&mut tracker, 1000, &VersionVector::new()).changes, 0);
     }
 }

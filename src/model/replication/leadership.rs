@@ -15,18 +15,18 @@ use crate::model::vector::VersionVector;
 /// The partitions that a node claims to lead. The variant order is part of the wire format, so only
 /// append.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Leads {
+pub enum LeadershipClaim {
     /// Every partition, because the region has a single node.
     All,
     /// The listed partitions, each with its leadership term.
-    These(BTreeMap<PartitionId, Term>),
+    Partitions(BTreeMap<PartitionId, Term>),
 }
 
-impl Leads {
+impl LeadershipClaim {
     /// Returns an empty claim, for a node that leads no partitions or has not reported yet.
     #[must_use]
-    pub fn nothing() -> Self {
-        Self::These(BTreeMap::new())
+    pub fn empty() -> Self {
+        Self::Partitions(BTreeMap::new())
     }
 
     /// Returns the term in which the node claims to lead `partition`, if any.
@@ -34,7 +34,7 @@ impl Leads {
     pub fn term(&self, partition: PartitionId) -> Option<Term> {
         match self {
             Self::All => Some(Term::default()),
-            Self::These(terms) => terms.get(&partition).copied(),
+            Self::Partitions(terms) => terms.get(&partition).copied(),
         }
     }
 
@@ -45,10 +45,10 @@ impl Leads {
     }
 
     /// Returns the explicitly listed partitions. Empty for `All`.
-    pub fn named(&self) -> impl Iterator<Item = PartitionId> + '_ {
+    pub fn listed_partitions(&self) -> impl Iterator<Item = PartitionId> + '_ {
         let terms = match self {
             Self::All => None,
-            Self::These(terms) => Some(terms),
+            Self::Partitions(terms) => Some(terms),
         };
         terms.into_iter().flat_map(|terms| terms.keys().copied())
     }
@@ -59,8 +59,11 @@ impl Leads {
 /// The claim with the highest term wins. A deposed leader's claim can linger for a while, and a
 /// dead leader's indefinitely, but their successor has a higher term. Returns `None` if no node
 /// claims the partition, in which case changes stay in the log unshipped.
-pub fn leader<'a>(told: impl Iterator<Item = &'a Leads>, partition: PartitionId) -> Option<usize> {
-    let claims = told.enumerate();
+pub fn leader<'a>(
+    reports: impl Iterator<Item = &'a LeadershipClaim>,
+    partition: PartitionId,
+) -> Option<usize> {
+    let claims = reports.enumerate();
     let claims: Vec<(usize, Term)> = claims
         .filter_map(|(node, leads)| Some((node, leads.term(partition)?)))
         .collect();
@@ -75,17 +78,17 @@ pub fn leader<'a>(told: impl Iterator<Item = &'a Leads>, partition: PartitionId)
 /// an authoritative view of the acknowledged changes, so the result is complete once every
 /// partition's leader has responded.
 #[derive(Debug)]
-pub struct RegionAnswers {
-    awaited: BTreeSet<PartitionId>,
+pub struct RegionResponses {
+    pending: BTreeSet<PartitionId>,
     vectors: BTreeMap<PartitionId, VersionVector>,
 }
 
-impl RegionAnswers {
+impl RegionResponses {
     /// Starts collecting responses for the given partitions.
     #[must_use]
-    pub fn new(asked: impl IntoIterator<Item = PartitionId>) -> Self {
+    pub fn new(partitions: impl IntoIterator<Item = PartitionId>) -> Self {
         Self {
-            awaited: asked.into_iter().collect(),
+            pending: partitions.into_iter().collect(),
             vectors: BTreeMap::new(),
         }
     }
@@ -93,19 +96,23 @@ impl RegionAnswers {
     /// Returns whether a leader has responded for every requested partition.
     #[must_use]
     pub fn is_complete(&self) -> bool {
-        self.awaited.is_empty()
+        self.pending.is_empty()
     }
 
     /// Records a node's response for the partitions it leads. An omitted version vector is empty.
     /// If two nodes respond for one partition, leadership moved between the responses. Both report
     /// only committed changes, so their vectors are merged.
-    pub fn take(&mut self, leads: &Leads, vectors: impl IntoIterator<Item = (PartitionId, VersionVector)>) {
+    pub fn record(
+        &mut self,
+        leads: &LeadershipClaim,
+        vectors: impl IntoIterator<Item = (PartitionId, VersionVector)>,
+    ) {
         for (partition, vector) in vectors {
             if leads.contains(partition) {
                 self.vectors.entry(partition).or_default().merge(&vector);
             }
         }
-        self.awaited.retain(|partition| !leads.contains(*partition));
+        self.pending.retain(|partition| !leads.contains(*partition));
     }
 
     /// Returns the region's applied version vector for each partition.
@@ -117,14 +124,14 @@ impl RegionAnswers {
 
 /// Maximum time counted between two consecutive checks. A process that was paused cannot assume
 /// that it remained leader during the pause.
-const LOOK_MS_MAX: u64 = 500;
+const CHECK_GAP_MS_MAX: u64 = 500;
 
 /// Tracks how long changes from the local region have been missing.
 #[derive(Debug)]
-struct Missing {
+struct SuspectedLoss {
     term: Term,
-    looked_at: Tick,
-    lasted_ms: u64,
+    checked_at: Tick,
+    duration_ms: u64,
 }
 
 /// Decides whether this node's disk has lost acknowledged data, when peers report changes from the
@@ -134,9 +141,9 @@ struct Missing {
 /// merely be behind, as may a leader that has not yet detected its replacement. A node that leads
 /// in the same term for longer than a deposed leader takes to step down is neither.
 #[derive(Debug, Default)]
-pub struct LossWatch(BTreeMap<PartitionId, Missing>);
+pub struct LossDetector(BTreeMap<PartitionId, SuspectedLoss>);
 
-impl LossWatch {
+impl LossDetector {
     /// Resets a partition that is missing no local changes or that this node does not lead.
     pub fn clear(&mut self, partition: PartitionId) {
         self.0.remove(&partition);
@@ -146,18 +153,18 @@ impl LossWatch {
     /// Returns whether they have been missing long enough to be considered lost.
     #[must_use]
     pub fn is_lost(&mut self, partition: PartitionId, term: Term, now: Tick) -> bool {
-        let new = || Missing {
+        let new = || SuspectedLoss {
             term,
-            looked_at: now,
-            lasted_ms: 0,
+            checked_at: now,
+            duration_ms: 0,
         };
         let missing = self.0.entry(partition).or_insert_with(new);
         if missing.term != term {
             *missing = new();
         }
-        missing.lasted_ms += now.millis_since(missing.looked_at).min(LOOK_MS_MAX);
-        missing.looked_at = now;
-        missing.lasted_ms >= limits::OWN_LOSS_AFTER_MS
+        missing.duration_ms += now.millis_since(missing.checked_at).min(CHECK_GAP_MS_MAX);
+        missing.checked_at = now;
+        missing.duration_ms >= limits::LOCAL_LOSS_AFTER_MS
     }
 }
 
@@ -170,8 +177,8 @@ mod tests {
     const P: PartitionId = PartitionId(1);
     const Q: PartitionId = PartitionId(2);
 
-    fn leads(terms: &[(PartitionId, u64)]) -> Leads {
-        Leads::These(
+    fn leads(terms: &[(PartitionId, u64)]) -> LeadershipClaim {
+        LeadershipClaim::Partitions(
             terms
                 .iter()
                 .map(|(partition, term)| (*partition, Term(*term)))
@@ -188,23 +195,26 @@ mod tests {
     }
 
     #[test]
-    fn the_latest_term_leads_whoever_else_says_so() {
-        let told = [
+    fn highest_term_claim_wins() {
+        let reports = [
             leads(&[(P, 3), (Q, 7)]),
-            Leads::nothing(),
+            LeadershipClaim::empty(),
             leads(&[(P, 4), (Q, 6)]),
         ];
-        assert_eq!(leader(told.iter(), P), Some(2));
-        assert_eq!(leader(told.iter(), Q), Some(0), "node 2 was deposed");
-        assert_eq!(leader(told.iter(), PartitionId(9)), None);
+        assert_eq!(leader(reports.iter(), P), Some(2));
+        assert_eq!(leader(reports.iter(), Q), Some(0), "node 2 was deposed");
+        assert_eq!(leader(reports.iter(), PartitionId(9)), None);
         assert_eq!(
-            leader([Leads::nothing()].iter(), P),
+            leader([LeadershipClaim::empty()].iter(), P),
             None,
             "a node may lead nothing"
         );
-        assert_eq!(leader([Leads::All].iter(), P), Some(0));
-        assert_eq!(leader([Leads::All, Leads::All].iter(), P), Some(0));
-        let grown = [Leads::All, leads(&[(P, 1)])];
+        assert_eq!(leader([LeadershipClaim::All].iter(), P), Some(0));
+        assert_eq!(
+            leader([LeadershipClaim::All, LeadershipClaim::All].iter(), P),
+            Some(0)
+        );
+        let grown = [LeadershipClaim::All, leads(&[(P, 1)])];
         assert_eq!(
             leader(grown.iter(), P),
             Some(1),
@@ -214,46 +224,49 @@ mod tests {
     }
 
     #[test]
-    fn a_region_has_answered_when_the_leaders_of_all_partitions_have() {
-        let mut answers = RegionAnswers::new([P, Q]);
-        assert!(!answers.is_complete());
+    fn complete_once_all_leaders_respond() {
+        let mut responses = RegionResponses::new([P, Q]);
+        assert!(!responses.is_complete());
         // The node reports both partitions, but lags in the partition it does not lead.
-        answers.take(&leads(&[(P, 1)]), [(P, vector(5)), (Q, vector(1))]);
-        assert!(!answers.is_complete(), "the leader of Q has not responded");
-        answers.take(&Leads::nothing(), []);
-        assert!(!answers.is_complete());
-        answers.take(&leads(&[(Q, 1)]), []);
-        assert!(answers.is_complete());
-        assert_eq!(answers.into_vectors(), [(P, vector(5))].into());
+        responses.record(&leads(&[(P, 1)]), [(P, vector(5)), (Q, vector(1))]);
+        assert!(!responses.is_complete(), "the leader of Q has not responded");
+        responses.record(&LeadershipClaim::empty(), []);
+        assert!(!responses.is_complete());
+        responses.record(&leads(&[(Q, 1)]), []);
+        assert!(responses.is_complete());
+        assert_eq!(responses.into_vectors(), [(P, vector(5))].into());
     }
 
     #[test]
-    fn the_only_node_of_a_region_answers_for_everything() {
-        let mut answers = RegionAnswers::new([P, Q]);
-        answers.take(&Leads::All, [(Q, vector(4)), (PartitionId(9), vector(1))]);
-        assert!(answers.is_complete());
-        assert_eq!(answers.into_vectors().get(&Q), Some(&vector(4)));
+    fn single_node_response_covers_all_partitions() {
+        let mut responses = RegionResponses::new([P, Q]);
+        responses.record(
+            &LeadershipClaim::All,
+            [(Q, vector(4)), (PartitionId(9), vector(1))],
+        );
+        assert!(responses.is_complete());
+        assert_eq!(responses.into_vectors().get(&Q), Some(&vector(4)));
     }
 
     #[test]
-    fn of_two_leaders_that_answer_the_more_advanced_counts() {
-        let mut answers = RegionAnswers::new([P]);
-        answers.take(&leads(&[(P, 2)]), [(P, vector(9))]);
-        answers.take(&leads(&[(P, 1)]), [(P, vector(5))]);
-        assert_eq!(answers.into_vectors(), [(P, vector(9))].into());
+    fn responses_from_two_leaders_are_merged() {
+        let mut responses = RegionResponses::new([P]);
+        responses.record(&leads(&[(P, 2)]), [(P, vector(9))]);
+        responses.record(&leads(&[(P, 1)]), [(P, vector(5))]);
+        assert_eq!(responses.into_vectors(), [(P, vector(9))].into());
     }
 
     /// Checks every 200 ms from `from_ms` to `to_ms` and returns whether the last check detected a
     /// loss.
-    fn watch(watch: &mut LossWatch, term: u64, from_ms: u64, to_ms: u64) -> bool {
-        let looks = (from_ms..=to_ms).step_by(200);
-        looks.fold(false, |_, ms| watch.is_lost(P, Term(term), Tick::from_millis(ms)))
+    fn watch(watch: &mut LossDetector, term: u64, from_ms: u64, to_ms: u64) -> bool {
+        let checks = (from_ms..=to_ms).step_by(200);
+        checks.fold(false, |_, ms| watch.is_lost(P, Term(term), Tick::from_millis(ms)))
     }
 
     #[test]
-    fn a_loss_is_one_only_for_a_leader_that_stays_it() {
-        let mut losses = LossWatch::default();
-        let limit = limits::OWN_LOSS_AFTER_MS;
+    fn loss_requires_stable_leadership() {
+        let mut losses = LossDetector::default();
+        let limit = limits::LOCAL_LOSS_AFTER_MS;
         assert!(!watch(&mut losses, 1, 0, limit - 200));
         // A re-elected leader has applied all earlier entries, so the timer restarts.
         assert!(!watch(&mut losses, 2, limit, 2 * limit - 200));
@@ -268,8 +281,8 @@ mod tests {
     }
 
     #[test]
-    fn a_leader_that_was_frozen_has_not_led_meanwhile() {
-        let mut losses = LossWatch::default();
+    fn paused_time_does_not_count_toward_loss() {
+        let mut losses = LossDetector::default();
         assert!(!watch(&mut losses, 1, 0, 0));
         // Reports queued during the pause are all processed at the same instant.
         for _ in 0..100 {

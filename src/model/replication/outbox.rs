@@ -4,7 +4,7 @@
 //! Invariant 8: a watermark advances only when the peer reports changes as durably applied, and
 //! never regresses during a connection. A new connection starts from the watermark that the peer
 //! then reports, which is lower if the peer has lost data. A watermark never covers changes that do
-//! not exist yet ([`Outbox::bound`]).
+//! not exist yet ([`Outbox::clamp_watermark`]).
 //!
 //! In-flight changes and bytes are limited in total and per partition, so that a stalled partition
 //! cannot block the rest. In-flight commits are also limited per partition, because the peer's
@@ -39,7 +39,7 @@ pub enum Hold {
     /// The next entries that the peer needs appear to be truncated, but its watermark predates this
     /// node shipping to it. The previous leader may have truncated the log based on a newer
     /// watermark, so wait for the peer's next report.
-    Untold,
+    AwaitingReport,
     /// The peer reported that it does not lead the partition. Lifted when it claims leadership
     /// again.
     NotLeader,
@@ -62,17 +62,17 @@ impl Load {
         self.bytes -= flight.size_bytes;
     }
 
-    /// Returns whether the load is below the limits divided by `share`. The next batch may exceed
+    /// Returns whether the load is below the limits divided by `divisor`. The next batch may exceed
     /// the limits by up to its own size.
-    fn is_under(&self, share: usize) -> bool {
-        self.changes < limits::UNACKED_CHANGES_MAX / share as u64
-            && self.bytes < limits::UNACKED_BYTES_MAX / share
+    fn is_under(&self, divisor: usize) -> bool {
+        self.changes < limits::UNACKED_CHANGES_MAX / divisor as u64
+            && self.bytes < limits::UNACKED_BYTES_MAX / divisor
     }
 }
 
 /// Shipping state of one partition.
 #[derive(Debug, Default)]
-struct Share {
+struct PartitionOutbox {
     watermark: VersionVector,
     /// Last change sent for each local replica, if beyond the watermark.
     sent: VersionVector,
@@ -81,33 +81,33 @@ struct Share {
     hold: Option<Hold>,
     /// Whether the partition is not shipped over this link, because this node or the peer does not
     /// lead it.
-    is_elsewhere: bool,
+    is_unrouted: bool,
     /// Whether the peer has reported its watermark since the partition was routed to it.
-    is_told: bool,
+    has_report: bool,
     /// Whether a log gap has been confirmed since the last commit was sent.
-    has_lacked: bool,
+    is_gap_confirmed: bool,
 }
 
-impl Share {
+impl PartitionOutbox {
     /// Returns whether more commits may be in flight. If not, shipping resumes on the next
     /// acknowledgment.
-    fn has_room(&self) -> bool {
+    fn has_capacity(&self) -> bool {
         self.load.is_under(limits::UNACKED_SHARES) && self.in_flight.len() < limits::UNACKED_COMMITS_MAX
     }
 
-    fn may_wait(&self) -> bool {
+    fn counts_as_pending(&self) -> bool {
         let waits_for_peer = matches!(
             self.hold,
-            Some(Hold::Stopped(_) | Hold::Resync | Hold::Untold | Hold::NotLeader)
+            Some(Hold::Stopped(_) | Hold::Resync | Hold::AwaitingReport | Hold::NotLeader)
         );
-        !self.is_elsewhere && !waits_for_peer && self.has_room()
+        !self.is_unrouted && !waits_for_peer && self.has_capacity()
     }
 }
 
 /// Tracks the commits in flight to one peer.
 #[derive(Debug)]
 pub struct Outbox {
-    shares: Vec<Share>,
+    shares: Vec<PartitionOutbox>,
     load: Load,
 }
 
@@ -116,14 +116,14 @@ impl Outbox {
     #[must_use]
     pub fn new(partitions: usize) -> Self {
         let mut shares = Vec::new();
-        shares.resize_with(partitions, Share::default);
+        shares.resize_with(partitions, PartitionOutbox::default);
         Self {
             shares,
             load: Load::default(),
         }
     }
 
-    fn share(&self, partition: PartitionId) -> &Share {
+    fn share(&self, partition: PartitionId) -> &PartitionOutbox {
         &self.shares[usize::from(partition.0)]
     }
 
@@ -133,10 +133,10 @@ impl Outbox {
     pub fn restart(&mut self, watermarks: impl IntoIterator<Item = (PartitionId, VersionVector)>) {
         self.load = Load::default();
         for share in &mut self.shares {
-            *share = Share {
-                is_elsewhere: share.is_elsewhere,
-                is_told: true,
-                ..Share::default()
+            *share = PartitionOutbox {
+                is_unrouted: share.is_unrouted,
+                has_report: true,
+                ..PartitionOutbox::default()
             };
         }
         for (partition, watermark) in watermarks {
@@ -174,7 +174,7 @@ impl Outbox {
     /// Clamps the watermark to `last`, the latest change of a local replica. Otherwise, future
     /// changes would count as acknowledged before they were sent. Returns whether the peer had
     /// claimed more.
-    pub fn bound(&mut self, partition: PartitionId, last: Dot) -> bool {
+    pub fn clamp_watermark(&mut self, partition: PartitionId, last: Dot) -> bool {
         let Some(share) = self.shares.get_mut(usize::from(partition.0)) else {
             return false;
         };
@@ -210,22 +210,22 @@ impl Outbox {
         let Some(share) = self.shares.get_mut(usize::from(partition.0)) else {
             return false;
         };
-        if share.is_elsewhere != is_shipped {
+        if share.is_unrouted != is_shipped {
             return false;
         }
-        share.is_elsewhere = !is_shipped;
-        (share.is_told, share.has_lacked) = (false, false);
+        share.is_unrouted = !is_shipped;
+        (share.has_report, share.is_gap_confirmed) = (false, false);
         self.rewind(partition, None);
         true
     }
 
     /// Lifts the holds that were waiting for the peer's next report. Call this after recording the
     /// leadership and watermarks from the report. Returns whether any hold was lifted.
-    pub fn told_again(&mut self) -> bool {
+    pub fn on_report(&mut self) -> bool {
         let mut was_held = false;
         for share in &mut self.shares {
-            share.is_told = true;
-            if matches!(share.hold, Some(Hold::NotLeader | Hold::Untold)) {
+            share.has_report = true;
+            if matches!(share.hold, Some(Hold::NotLeader | Hold::AwaitingReport)) {
                 share.hold = None;
                 was_held = true;
             }
@@ -235,19 +235,23 @@ impl Outbox {
 
     /// Pauses a partition because the log is missing the next entries that the peer needs. The gap
     /// is rediscovered on every report, so this returns `true` only when it is first confirmed.
-    pub fn lacks(&mut self, partition: PartitionId) -> bool {
+    pub fn on_log_gap(&mut self, partition: PartitionId) -> bool {
         let share = &mut self.shares[usize::from(partition.0)];
-        let is_sure = share.is_told;
-        share.hold = Some(if is_sure { Hold::Resync } else { Hold::Untold });
-        let is_new = is_sure && !share.has_lacked;
-        share.has_lacked |= is_sure;
+        let is_confirmed = share.has_report;
+        share.hold = Some(if is_confirmed {
+            Hold::Resync
+        } else {
+            Hold::AwaitingReport
+        });
+        let is_new = is_confirmed && !share.is_gap_confirmed;
+        share.is_gap_confirmed |= is_confirmed;
         is_new
     }
 
     /// Records a commit as in flight.
     pub fn sent(&mut self, partition: PartitionId, last: Dot, changes: u64, size_bytes: usize) {
         let share = &mut self.shares[usize::from(partition.0)];
-        share.has_lacked = false;
+        share.is_gap_confirmed = false;
         let flight = InFlight {
             last,
             changes,
@@ -270,21 +274,27 @@ impl Outbox {
             .saturating_add(1)
     }
 
-    /// Returns the number of unsent changes from `own_region` in `vector`, or 0 if the partition is
-    /// blocked.
+    /// Returns the number of unsent changes from `local_region` in `vector`, or 0 if the partition
+    /// is blocked.
     #[must_use]
-    pub fn waiting(&self, partition: PartitionId, own_region: RegionId, vector: &VersionVector) -> u64 {
-        if !self.share(partition).may_wait() {
+    pub fn pending_changes(
+        &self,
+        partition: PartitionId,
+        local_region: RegionId,
+        vector: &VersionVector,
+    ) -> u64 {
+        if !self.share(partition).counts_as_pending() {
             return 0;
         }
-        let own = vector.iter().filter(|dot| dot.replica.region == own_region);
-        own.map(|dot| (dot.seq + 1).saturating_sub(self.next_seq(partition, &dot.replica)))
+        let local = vector.iter().filter(|dot| dot.replica.region == local_region);
+        local
+            .map(|dot| (dot.seq + 1).saturating_sub(self.next_seq(partition, &dot.replica)))
             .sum()
     }
 
     /// Returns whether the total in-flight load is below the limits.
     #[must_use]
-    pub fn has_room(&self) -> bool {
+    pub fn has_capacity(&self) -> bool {
         self.load.is_under(1)
     }
 
@@ -300,13 +310,13 @@ impl Outbox {
         if matches!(&share.hold, Some(Hold::Until(at)) if *at <= now) {
             share.hold = None;
         }
-        !share.is_elsewhere && share.hold.is_none() && share.has_room()
+        !share.is_unrouted && share.hold.is_none() && share.has_capacity()
     }
 
     /// Returns how many more commits of a partition the peer can buffer, even if it has applied
     /// none of the commits in flight.
     #[must_use]
-    pub fn places(&self, partition: PartitionId) -> usize {
+    pub fn available_commit_slots(&self, partition: PartitionId) -> usize {
         limits::UNACKED_COMMITS_MAX.saturating_sub(self.share(partition).in_flight.len())
     }
 
@@ -333,7 +343,7 @@ mod tests {
     use crate::model::ids::Incarnation;
 
     const P: PartitionId = PartitionId(1);
-    const BEYOND: PartitionId = PartitionId(9);
+    const OUT_OF_RANGE: PartitionId = PartitionId(9);
 
     fn dot(seq: u64) -> Dot {
         let replica = ReplicaId {
@@ -352,7 +362,7 @@ mod tests {
     }
 
     #[test]
-    fn only_an_acknowledgement_frees_room() {
+    fn only_ack_frees_capacity() {
         let mut outbox = Outbox::new(2);
         outbox.sent(P, dot(2), 2, 100);
         outbox.sent(P, dot(5), 3, 100);
@@ -365,7 +375,7 @@ mod tests {
     }
 
     #[test]
-    fn an_old_acknowledgement_does_not_move_the_watermark_back() {
+    fn stale_ack_does_not_regress_watermark() {
         let mut outbox = Outbox::new(2);
         outbox.acknowledge(P, &vector(5));
         outbox.acknowledge(P, &vector(3));
@@ -373,31 +383,31 @@ mod tests {
     }
 
     #[test]
-    fn what_was_not_made_yet_is_due_though_the_peer_says_that_it_has_it() {
+    fn watermark_is_clamped_to_existing_changes() {
         let mut outbox = Outbox::new(2);
         outbox.acknowledge(P, &vector(1000));
-        outbox.bound(P, dot(5));
+        outbox.clamp_watermark(P, dot(5));
         assert_eq!((outbox.watermark(P), next(&outbox)), (&vector(5), 6));
-        outbox.bound(P, dot(9));
+        outbox.clamp_watermark(P, dot(9));
         assert_eq!(
             outbox.watermark(P),
             &vector(5),
             "clamping must not raise the watermark"
         );
         outbox.acknowledge(P, &vector(1000));
-        outbox.bound(P, dot(0));
+        outbox.clamp_watermark(P, dot(0));
         assert!(outbox.watermark(P).is_empty());
     }
 
     #[test]
-    fn what_is_due_follows_what_was_sent_and_what_was_acknowledged() {
+    fn next_seq_follows_sends_and_acks() {
         let mut outbox = Outbox::new(2);
         assert_eq!(next(&outbox), 1);
         outbox.sent(P, dot(4), 4, 10);
         assert_eq!(next(&outbox), 5);
-        assert_eq!(outbox.waiting(P, "a".parse().unwrap(), &vector(7)), 3);
+        assert_eq!(outbox.pending_changes(P, "a".parse().unwrap(), &vector(7)), 3);
         assert_eq!(
-            outbox.waiting(P, "b".parse().unwrap(), &vector(7)),
+            outbox.pending_changes(P, "b".parse().unwrap(), &vector(7)),
             0,
             "changes from other regions do not count"
         );
@@ -408,13 +418,13 @@ mod tests {
     }
 
     #[test]
-    fn a_new_link_starts_from_what_the_peer_says() {
+    fn reconnect_starts_from_reported_watermarks() {
         let mut outbox = Outbox::new(2);
         outbox.acknowledge(P, &vector(5));
         outbox.sent(P, dot(6), 1, 10);
         outbox.hold(P, Hold::Stopped("poison".into()));
         outbox.acknowledge(PartitionId(0), &vector(7));
-        outbox.restart([(P, vector(4)), (BEYOND, vector(1))]);
+        outbox.restart([(P, vector(4)), (OUT_OF_RANGE, vector(1))]);
         assert_eq!(outbox.watermark(P), &vector(4));
         assert!(
             outbox.watermark(PartitionId(0)).is_empty(),
@@ -426,7 +436,7 @@ mod tests {
     }
 
     #[test]
-    fn a_hold_passes_at_its_time_and_a_stop_does_not() {
+    fn timed_hold_expires_but_stop_does_not() {
         let mut outbox = Outbox::new(2);
         outbox.rewind(P, Some(Hold::Until(Tick::from_millis(10))));
         assert!(!outbox.may_send(P, Tick::from_millis(9)));
@@ -436,7 +446,7 @@ mod tests {
     }
 
     #[test]
-    fn a_resync_is_lifted_when_the_peer_gets_on_by_other_means() {
+    fn resync_hold_lifts_when_watermark_advances() {
         let mut outbox = Outbox::new(2);
         outbox.hold(P, Hold::Resync);
         outbox.acknowledge(P, &VersionVector::new());
@@ -446,36 +456,36 @@ mod tests {
     }
 
     #[test]
-    fn what_the_log_lacks_by_old_news_waits_for_the_next_word_of_the_peer() {
+    fn log_gap_with_stale_watermark_awaits_next_report() {
         let mut outbox = Outbox::new(2);
         outbox.restart([(P, vector(3))]);
-        assert!(outbox.lacks(P), "the watermark is current");
-        assert!(!outbox.lacks(P), "a gap is reported only once");
+        assert!(outbox.on_log_gap(P), "the watermark is current");
+        assert!(!outbox.on_log_gap(P), "a gap is reported only once");
         outbox.route(P, false);
         outbox.route(P, true);
-        assert!(!outbox.lacks(P));
-        assert!(outbox.holds().all(|hold| *hold == Hold::Untold));
+        assert!(!outbox.on_log_gap(P));
+        assert!(outbox.holds().all(|hold| *hold == Hold::AwaitingReport));
         assert!(!outbox.may_send(P, Tick::default()));
-        assert!(outbox.told_again());
-        assert!(outbox.may_send(P, Tick::default()) && outbox.lacks(P));
+        assert!(outbox.on_report());
+        assert!(outbox.may_send(P, Tick::default()) && outbox.on_log_gap(P));
     }
 
     #[test]
-    fn only_what_both_lead_is_sent_and_what_was_on_its_way_to_an_old_leader_goes_to_the_new_one() {
-        let (own, now) = ("a".parse().unwrap(), Tick::default());
+    fn in_flight_commits_are_resent_to_new_leader() {
+        let (local, now) = ("a".parse().unwrap(), Tick::default());
         let (mut old, mut new) = (Outbox::new(2), Outbox::new(2));
         assert!(new.route(P, false));
         assert!(!new.route(P, false), "the routing is unchanged");
-        assert!(!new.may_send(P, now) && new.waiting(P, own, &vector(9)) == 0);
+        assert!(!new.may_send(P, now) && new.pending_changes(P, local, &vector(9)) == 0);
         assert!(new.may_send(PartitionId(0), now), "routing is per partition");
         old.acknowledge(P, &vector(3));
         old.sent(P, dot(7), 4, 100);
         // Both outboxes receive their peer's watermark through heartbeats.
         new.acknowledge(P, &vector(4));
         assert!(old.route(P, false) && new.route(P, true));
-        assert!(old.is_idle() && old.has_room() && !old.may_send(P, now));
+        assert!(old.is_idle() && old.has_capacity() && !old.may_send(P, now));
         assert!(new.may_send(P, now));
-        assert_eq!((next(&new), new.waiting(P, own, &vector(9))), (5, 5));
+        assert_eq!((next(&new), new.pending_changes(P, local, &vector(9))), (5, 5));
         // Leadership returns to the old leader.
         assert!(old.route(P, true));
         assert_eq!(
@@ -486,45 +496,45 @@ mod tests {
     }
 
     #[test]
-    fn a_new_link_does_not_forget_who_leads() {
+    fn reconnect_preserves_routing() {
         let mut outbox = Outbox::new(2);
         outbox.route(P, false);
         outbox.restart([(P, vector(4))]);
         assert!(!outbox.may_send(P, Tick::default()));
-        assert!(!outbox.route(BEYOND, false));
+        assert!(!outbox.route(OUT_OF_RANGE, false));
     }
 
     #[test]
-    fn what_a_node_refuses_for_not_leading_it_waits_until_it_tells_again() {
-        let (own, now) = ("a".parse().unwrap(), Tick::from_millis(1_000_000));
+    fn not_leader_hold_lifts_on_next_report() {
+        let (local, now) = ("a".parse().unwrap(), Tick::from_millis(1_000_000));
         let mut outbox = Outbox::new(2);
         outbox.sent(P, dot(7), 7, 100);
         outbox.rewind(P, Some(Hold::NotLeader));
         outbox.hold(PartitionId(0), Hold::Stopped("poison".into()));
         assert!(outbox.is_idle() && !outbox.may_send(P, now));
-        assert_eq!(outbox.waiting(P, own, &vector(9)), 0);
-        assert!(outbox.told_again() && !outbox.told_again());
+        assert_eq!(outbox.pending_changes(P, local, &vector(9)), 0);
+        assert!(outbox.on_report() && !outbox.on_report());
         assert!(outbox.may_send(P, now) && next(&outbox) == 1);
         assert!(!outbox.may_send(PartitionId(0), now), "other holds stay");
     }
 
     #[test]
-    fn what_is_on_its_way_is_bounded_and_one_partition_does_not_take_it_all() {
+    fn in_flight_bytes_are_bounded_per_partition_and_in_total() {
         let mut outbox = Outbox::new(2);
         outbox.sent(P, dot(1), 1, limits::UNACKED_BYTES_MAX / limits::UNACKED_SHARES);
         assert!(!outbox.may_send(P, Tick::default()));
         assert!(outbox.may_send(PartitionId(0), Tick::default()));
-        assert!(outbox.has_room());
+        assert!(outbox.has_capacity());
         outbox.sent(PartitionId(0), dot(1), 1, limits::UNACKED_BYTES_MAX);
-        assert!(!outbox.has_room());
+        assert!(!outbox.has_capacity());
         outbox.rewind(PartitionId(0), None);
-        assert!(outbox.has_room());
+        assert!(outbox.has_capacity());
     }
 
     #[test]
-    fn no_more_commits_are_on_their_way_than_the_peer_holds_back() {
+    fn in_flight_commits_fit_peer_inbox() {
         let (mut outbox, now) = (Outbox::new(2), Tick::default());
-        let waiting = |outbox: &Outbox| outbox.waiting(P, "a".parse().unwrap(), &vector(1_000_000));
+        let waiting = |outbox: &Outbox| outbox.pending_changes(P, "a".parse().unwrap(), &vector(1_000_000));
         for seq in 1..=limits::UNACKED_COMMITS_MAX as u64 {
             assert!(outbox.may_send(P, now));
             outbox.sent(P, dot(seq), 1, 10);
@@ -537,14 +547,14 @@ mod tests {
         );
         outbox.acknowledge(P, &vector(3));
         assert!(outbox.may_send(P, now) && waiting(&outbox) > 0);
-        assert_eq!(outbox.places(P), 3);
+        assert_eq!(outbox.available_commit_slots(P), 3);
     }
 
     #[test]
     fn partitions_that_do_not_exist_are_ignored() {
         let mut outbox = Outbox::new(2);
-        outbox.acknowledge(BEYOND, &vector(1));
-        outbox.rewind(BEYOND, None);
+        outbox.acknowledge(OUT_OF_RANGE, &vector(1));
+        outbox.rewind(OUT_OF_RANGE, None);
         assert!(outbox.is_idle());
     }
 }

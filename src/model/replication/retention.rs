@@ -9,26 +9,26 @@ use crate::model::mutation::{self, Mutation};
 use crate::model::vector::{Dot, VersionVector};
 
 /// Truncations of at least this size are never deferred.
-const CUT_BYTES_MIN: u64 = 64 * 1024;
-/// Maximum number of partitions per round that may truncate less than `CUT_BYTES_MIN`.
-const SMALL_CUTS_MAX: u16 = 4;
+const TRUNCATION_BYTES_MIN: u64 = 64 * 1024;
+/// Maximum number of partitions per round that may truncate less than `TRUNCATION_BYTES_MIN`.
+const SMALL_TRUNCATIONS_MAX: u16 = 4;
 
 /// Returns the minimum number of bytes worth truncating from a partition's log in `round`, while
 /// the logs are within their size limit.
 ///
 /// Small truncations rotate among the partitions. Each truncation is a write, after which RocksDB
 /// re-sorts all range tombstones in the memtable while readers wait.
-pub fn cut_bytes_min(partition: PartitionId, count: PartitionCount, round: u32) -> u64 {
-    let turns = count.get().div_ceil(SMALL_CUTS_MAX);
-    match u32::from(partition.0 % turns) == round % u32::from(turns) {
+pub fn truncation_bytes_min(partition: PartitionId, count: PartitionCount, round: u32) -> u64 {
+    let period = count.get().div_ceil(SMALL_TRUNCATIONS_MAX);
+    match u32::from(partition.0 % period) == round % u32::from(period) {
         true => 1,
-        false => CUT_BYTES_MIN,
+        false => TRUNCATION_BYTES_MIN,
     }
 }
 
 /// The metadata of a log entry that is needed to plan a truncation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct EntryMark {
+pub struct LogEntryMeta {
     pub index: LogIndex,
     pub first_seq: Seq,
     pub last: Dot,
@@ -38,41 +38,41 @@ pub struct EntryMark {
 /// A log prefix to remove. Replicated through Raft, so the field order is part of the storage
 /// format.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Cut {
+pub struct LogTruncation {
     /// Index of the first removed entry.
     pub from: LogIndex,
     /// Index of the first retained entry.
     pub first_index: LogIndex,
     pub size_bytes: u64,
     /// First removed change of each replica.
-    pub begins: VersionVector,
+    pub first_removed: VersionVector,
     /// Last removed change of each replica.
-    pub forgotten: VersionVector,
+    pub last_removed: VersionVector,
 }
 
 /// Scans log entries, oldest first, to find the prefix that can be truncated.
 #[derive(Debug)]
-pub struct Cutter {
+pub struct TruncationPlanner {
     covered: VersionVector,
     /// Bytes that must be removed even if a peer still needs them.
     excess_bytes: u64,
-    cut: Cut,
+    truncation: LogTruncation,
 }
 
-impl Cutter {
+impl TruncationPlanner {
     /// Creates a planner. `watermarks` must include every peer, with an empty version vector for a
     /// peer that has never reported. `excess_bytes` is the amount by which the log exceeds its
     /// limit.
     pub fn new<'a>(
         first_index: LogIndex,
         watermarks: impl IntoIterator<Item = &'a VersionVector>,
-        own: &VersionVector,
+        applied: &VersionVector,
         excess_bytes: u64,
     ) -> Self {
         // Without peers, every applied entry can be truncated.
-        let mut covered = own.clone();
+        let mut covered = applied.clone();
         for watermark in watermarks {
-            if mutation::is_on(Mutation::CutLogEarly) {
+            if mutation::is_on(Mutation::TruncateLogEarly) {
                 continue;
             }
             covered.intersect(watermark);
@@ -80,35 +80,39 @@ impl Cutter {
         Self {
             covered,
             excess_bytes,
-            cut: Cut {
+            truncation: LogTruncation {
                 from: first_index,
                 first_index,
                 size_bytes: 0,
-                begins: VersionVector::new(),
-                forgotten: VersionVector::new(),
+                first_removed: VersionVector::new(),
+                last_removed: VersionVector::new(),
             },
         }
     }
 
     /// Adds the next entry to the truncation. Returns `false` if this entry, and therefore all
     /// later entries, must be retained.
-    pub fn consider(&mut self, entry: &EntryMark) -> bool {
+    pub fn consider(&mut self, entry: &LogEntryMeta) -> bool {
         // Entries that a peer still needs are removed only until the log is within its limit.
-        if !self.covered.covers(&entry.last) && self.cut.size_bytes >= self.excess_bytes {
+        if !self.covered.covers(&entry.last) && self.truncation.size_bytes >= self.excess_bytes {
             return false;
         }
-        self.cut.first_index = entry.index.next();
-        self.cut.size_bytes += entry.size_bytes;
-        if self.cut.forgotten.get(&entry.last.replica) == 0 {
-            self.cut.begins.advance(entry.last.replica, entry.first_seq);
+        self.truncation.first_index = entry.index.next();
+        self.truncation.size_bytes += entry.size_bytes;
+        if self.truncation.last_removed.get(&entry.last.replica) == 0 {
+            self.truncation
+                .first_removed
+                .advance(entry.last.replica, entry.first_seq);
         }
-        self.cut.forgotten.merge(&[entry.last].into_iter().collect());
+        self.truncation
+            .last_removed
+            .merge(&[entry.last].into_iter().collect());
         true
     }
 
     /// Returns the truncation, or `None` if no entry can be removed.
-    pub fn finish(self) -> Option<Cut> {
-        (self.cut.size_bytes > 0).then_some(self.cut)
+    pub fn finish(self) -> Option<LogTruncation> {
+        (self.truncation.size_bytes > 0).then_some(self.truncation)
     }
 }
 
@@ -121,11 +125,11 @@ mod tests {
         dots.iter().copied().collect()
     }
 
-    fn entries() -> Vec<EntryMark> {
+    fn entries() -> Vec<LogEntryMeta> {
         let last = [dot("a", 1), dot("b", 1), dot("a", 2), dot("a", 3)];
         let marks = last.into_iter().zip(1..);
         marks
-            .map(|(last, index)| EntryMark {
+            .map(|(last, index)| LogEntryMeta {
                 index: LogIndex(index),
                 first_seq: last.seq,
                 last,
@@ -134,65 +138,69 @@ mod tests {
             .collect()
     }
 
-    fn cut(watermarks: &[VersionVector], excess_bytes: u64) -> Option<Cut> {
-        let own = vector(&[dot("a", 3), dot("b", 1)]);
-        let mut cutter = Cutter::new(LogIndex(1), watermarks, &own, excess_bytes);
+    fn truncation(watermarks: &[VersionVector], excess_bytes: u64) -> Option<LogTruncation> {
+        let applied = vector(&[dot("a", 3), dot("b", 1)]);
+        let mut planner = TruncationPlanner::new(LogIndex(1), watermarks, &applied, excess_bytes);
         for entry in entries() {
-            if !cutter.consider(&entry) {
+            if !planner.consider(&entry) {
                 break;
             }
         }
-        cutter.finish()
+        planner.finish()
     }
 
     #[test]
-    fn what_every_peer_has_goes_and_the_rest_stays() {
+    fn truncates_entries_covered_by_all_peers() {
         let watermarks = [
             vector(&[dot("a", 3), dot("b", 1)]),
             vector(&[dot("a", 2), dot("b", 1)]),
         ];
-        let cut = cut(&watermarks, 0).unwrap();
-        assert_eq!(cut.first_index, LogIndex(4));
-        assert_eq!(cut.size_bytes, 30);
-        assert_eq!(cut.begins, vector(&[dot("a", 1), dot("b", 1)]));
-        assert_eq!(cut.forgotten, vector(&[dot("a", 2), dot("b", 1)]));
+        let truncated = truncation(&watermarks, 0).unwrap();
+        assert_eq!(truncated.first_index, LogIndex(4));
+        assert_eq!(truncated.size_bytes, 30);
+        assert_eq!(truncated.first_removed, vector(&[dot("a", 1), dot("b", 1)]));
+        assert_eq!(truncated.last_removed, vector(&[dot("a", 2), dot("b", 1)]));
     }
 
     #[test]
-    fn a_peer_that_was_never_heard_of_keeps_everything() {
+    fn empty_watermark_prevents_truncation() {
         assert_eq!(
-            cut(&[vector(&[dot("a", 3), dot("b", 1)]), VersionVector::new()], 0),
+            truncation(&[vector(&[dot("a", 3), dot("b", 1)]), VersionVector::new()], 0),
             None
         );
     }
 
     #[test]
-    fn over_the_limit_the_oldest_go_though_somebody_needs_them() {
-        let cut = cut(&[VersionVector::new()], 15).unwrap();
+    fn size_limit_truncates_unacknowledged_entries() {
+        let truncated = truncation(&[VersionVector::new()], 15).unwrap();
         assert_eq!(
-            cut.first_index,
+            truncated.first_index,
             LogIndex(3),
             "freeing 15 bytes takes two 10-byte entries"
         );
     }
 
     #[test]
-    fn few_partitions_are_cut_by_a_little_at_a_time_and_each_has_its_turn() {
+    fn small_truncations_rotate_among_partitions() {
         for (count, rounds) in [(1, 1), (4, 1), (8, 2), (64, 16)] {
             let count = PartitionCount::new(count).unwrap();
-            let mut cut = Vec::new();
+            let mut truncated = Vec::new();
             for round in 5..5 + rounds {
-                let before = cut.len();
-                cut.extend(count.ids().filter(|id| cut_bytes_min(*id, count, round) == 1));
-                assert!(cut.len() - before <= 4);
+                let before = truncated.len();
+                truncated.extend(
+                    count
+                        .ids()
+                        .filter(|id| truncation_bytes_min(*id, count, round) == 1),
+                );
+                assert!(truncated.len() - before <= 4);
             }
-            cut.sort();
-            assert_eq!(cut, Vec::from_iter(count.ids()));
+            truncated.sort();
+            assert_eq!(truncated, Vec::from_iter(count.ids()));
         }
     }
 
     #[test]
-    fn without_peers_nothing_is_kept() {
-        assert_eq!(cut(&[], 0).unwrap().first_index, LogIndex(5));
+    fn truncates_everything_without_peers() {
+        assert_eq!(truncation(&[], 0).unwrap().first_index, LogIndex(5));
     }
 }

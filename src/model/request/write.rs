@@ -42,13 +42,13 @@ impl Precondition {
     /// the target does not exist.
     #[must_use]
     pub fn holds(&self, tag: Option<&str>) -> bool {
-        let among = |tags: &[String]| tag.is_some_and(|tag| tags.iter().any(|given| given == tag));
+        let matches_any = |tags: &[String]| tag.is_some_and(|tag| tags.iter().any(|given| given == tag));
         match self {
             Self::None => true,
             Self::Exists => tag.is_some(),
             Self::Absent => tag.is_none(),
-            Self::Matches(tags) => among(tags),
-            Self::DiffersFrom(tags) => !among(tags),
+            Self::Matches(tags) => matches_any(tags),
+            Self::DiffersFrom(tags) => !matches_any(tags),
             // An entity tag cannot prove which version is current.
             Self::CurrentIs(_) => false,
         }
@@ -108,7 +108,7 @@ impl WriteRequest {
                 Permission::DeleteObjectVersion
             }
             Operation::TagObject { .. } => Permission::PutObjectTagging,
-            Operation::ShareObject { .. } => Permission::PutObjectAcl,
+            Operation::SetObjectAcl { .. } => Permission::PutObjectAcl,
         }
     }
 
@@ -247,7 +247,7 @@ pub enum WriteEffect {
 
 /// Reason that a write was rejected.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
-pub enum WriteRefusal {
+pub enum WriteRejection {
     #[error("the precondition does not hold: {}", current_text(.current.as_deref()))]
     PreconditionFailed {
         /// The target's entity tag, or `None` if the target does not exist.
@@ -272,11 +272,11 @@ pub enum WriteRefusal {
 
 /// Rejection of a whole transaction because one of its writes was rejected.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
-#[error("the batch was rejected because operation {position} failed: {refusal}")]
-pub struct BatchRefusal {
+#[error("the batch was rejected because operation {position} failed: {rejection}")]
+pub struct BatchRejection {
     /// Zero-based index of the rejected write.
     pub position: usize,
-    pub refusal: WriteRefusal,
+    pub rejection: WriteRejection,
 }
 
 fn current_text(tag: Option<&str>) -> String {

@@ -16,11 +16,11 @@ use crate::model::rows::Row;
 
 /// A client operation. Each `Index` selects from the items that exist when the operation runs.
 #[derive(Debug, Clone)]
-pub(super) enum Act {
+pub(super) enum Action {
     Put(u8, ConflictPolicy),
     /// Writes a register with a causal context: the siblings that the bit mask selects on the given
     /// replica, which need not be the writer.
-    PutBack(u8, ConflictPolicy, Index, u8),
+    PutWithContext(u8, ConflictPolicy, Index, u8),
     Delete(u8, ConflictPolicy),
     Add(u8, i64),
     /// Resets a counter. Counter 0 is never reset, because it is compared with the reference model.
@@ -39,7 +39,7 @@ pub(super) enum Act {
 /// A simulation step.
 #[derive(Debug, Clone)]
 pub(super) enum Step {
-    Write(Index, Vec<Act>),
+    Write(Index, Vec<Action>),
     /// Delivers one commit. If the flag is set, picks a commit that the target has not applied.
     Deliver(Index, Index, bool),
     /// Delivers every commit that the source has applied to the target.
@@ -57,29 +57,29 @@ pub(super) fn policies() -> impl Strategy<Value = ConflictPolicy> + Clone {
     ]
 }
 
-fn acts(policy: impl Strategy<Value = ConflictPolicy> + Clone + 'static) -> impl Strategy<Value = Act> {
+fn actions(policy: impl Strategy<Value = ConflictPolicy> + Clone + 'static) -> impl Strategy<Value = Action> {
     let parts = || prop::collection::vec(0_u8..3, 0..3);
-    let put_back = (0_u8..2, policy.clone(), any::<Index>(), any::<u8>());
+    let put_with_context = (0_u8..2, policy.clone(), any::<Index>(), any::<u8>());
     prop_oneof![
-        3 => (0_u8..2, policy.clone()).prop_map(|(key, policy)| Act::Put(key, policy)),
-        3 => put_back.prop_map(|(key, policy, reader, mask)| Act::PutBack(key, policy, reader, mask)),
-        2 => (0_u8..2, policy).prop_map(|(key, policy)| Act::Delete(key, policy)),
-        3 => (0_u8..2, -50_i64..50).prop_map(|(key, amount)| Act::Add(key, amount)),
-        1 => Just(Act::Reset(1)),
-        4 => (0_u8..2, parts(), parts()).prop_map(|(key, add, remove)| Act::Set(key, add, remove)),
-        4 => (0_u8..2, parts(), parts()).prop_map(|(key, set, remove)| Act::Map(key, set, remove)),
+        3 => (0_u8..2, policy.clone()).prop_map(|(key, policy)| Action::Put(key, policy)),
+        3 => put_with_context.prop_map(|(key, policy, reader, mask)| Action::PutWithContext(key, policy, reader, mask)),
+        2 => (0_u8..2, policy).prop_map(|(key, policy)| Action::Delete(key, policy)),
+        3 => (0_u8..2, -50_i64..50).prop_map(|(key, amount)| Action::Add(key, amount)),
+        1 => Just(Action::Reset(1)),
+        4 => (0_u8..2, parts(), parts()).prop_map(|(key, add, remove)| Action::Set(key, add, remove)),
+        4 => (0_u8..2, parts(), parts()).prop_map(|(key, set, remove)| Action::Map(key, set, remove)),
         4 => (0_u8..2, prop::bool::weighted(0.2), any::<bool>())
-            .prop_map(|(key, is_marker, keeps)| Act::Object(key, is_marker, keeps)),
+            .prop_map(|(key, is_marker, is_versioned)| Action::Object(key, is_marker, is_versioned)),
         4 => (0_u8..2, prop::bool::weighted(0.7), any::<Index>(), any::<Index>())
-            .prop_map(|(key, goes, reader, which)| Act::Version(key, goes, reader, which)),
-        2 => (0_u8..2, parts(), parts()).prop_map(|(key, set, remove)| Act::Upload(key, set, remove)),
+            .prop_map(|(key, removes, reader, version_index)| Action::Version(key, removes, reader, version_index)),
+        2 => (0_u8..2, parts(), parts()).prop_map(|(key, set, remove)| Action::Upload(key, set, remove)),
     ]
 }
 
 pub(super) fn steps(
     policy: impl Strategy<Value = ConflictPolicy> + Clone + 'static,
 ) -> impl Strategy<Value = Vec<Step>> {
-    let write = (any::<Index>(), prop::collection::vec(acts(policy), 1..4));
+    let write = (any::<Index>(), prop::collection::vec(actions(policy), 1..4));
     let step = prop_oneof![
         10 => write.prop_map(|(replica, acts)| Step::Write(replica, acts)),
         8 => (any::<Index>(), any::<Index>(), prop::bool::weighted(0.8))
@@ -92,63 +92,68 @@ pub(super) fn steps(
 }
 
 /// Callbacks for simulation events, invoked in order.
-pub(super) trait Witness {
+pub(super) trait SimulationObserver {
     /// Called before a replica executes write requests.
-    fn will_write(&mut self, _world: &World, _replica: usize, _requests: &[WriteRequest]) {}
+    fn before_write(&mut self, _world: &World, _replica: usize, _requests: &[WriteRequest]) {}
     /// Called after a write that produced a commit.
-    fn wrote(&mut self, _world: &World, _replica: usize, _commit: usize) {}
+    fn after_write(&mut self, _world: &World, _replica: usize, _commit: usize) {}
     /// Called after each delivery with the remote commits that the replica applied as a result.
-    fn applied(&mut self, _world: &World, _replica: usize, _commits: &[usize]) {}
+    fn after_delivery(&mut self, _world: &World, _replica: usize, _commits: &[usize]) {}
 }
 
-impl Witness for () {}
+impl SimulationObserver for () {}
 
 /// Runs `steps`, then delivers every commit to every replica.
-pub(super) fn run(replicas: usize, steps: &[Step], witness: &mut impl Witness) -> World {
+pub(super) fn run(replicas: usize, steps: &[Step], observer: &mut impl SimulationObserver) -> World {
     let mut world = World::new(replicas);
     for (number, step) in steps.iter().enumerate() {
-        take(&mut world, number, step, witness);
+        run_step(&mut world, number, step, observer);
     }
     for target in 0..replicas {
         for commit in 0..world.commits.len() {
-            deliver(&mut world, target, commit, witness);
+            deliver(&mut world, target, commit, observer);
         }
     }
     world.settle();
     world
 }
 
-fn take(world: &mut World, number: usize, step: &Step, witness: &mut impl Witness) {
+fn run_step(world: &mut World, number: usize, step: &Step, observer: &mut impl SimulationObserver) {
     let count = world.replicas.len();
     match step {
         Step::Write(replica, acts) => {
             let replica = replica.index(count);
             let acts = acts.iter().enumerate();
             let requests: Vec<_> = acts
-                .map(|(i, act)| match number % 4 {
+                .map(|(i, action)| match number % 4 {
                     // Occasionally write identical values.
-                    0 => request(world, act, "same"),
-                    _ => request(world, act, &format!("{number}.{i}")),
+                    0 => request(world, action, "same"),
+                    _ => request(world, action, &format!("{number}.{i}")),
                 })
                 .collect();
-            witness.will_write(world, replica, &requests);
+            observer.before_write(world, replica, &requests);
             if let Some(commit) = world.write(replica, &requests) {
-                witness.wrote(world, replica, commit);
+                observer.after_write(world, replica, commit);
             }
         }
         Step::Deliver(target, commit, is_new) => {
             let target = target.index(count);
             let applied = &world.replicas[target].applied;
-            let choice: Vec<usize> = (0..world.commits.len())
+            let candidates: Vec<usize> = (0..world.commits.len())
                 .filter(|c| !is_new || !applied.contains(c))
                 .collect();
-            if !choice.is_empty() {
-                deliver(world, target, choice[commit.index(choice.len())], witness);
+            if !candidates.is_empty() {
+                deliver(
+                    world,
+                    target,
+                    candidates[commit.index(candidates.len())],
+                    observer,
+                );
             }
         }
         Step::Sync(source, target) => {
             for commit in world.replicas[source.index(count)].applied.clone() {
-                deliver(world, target.index(count), commit, witness);
+                deliver(world, target.index(count), commit, observer);
             }
         }
         Step::Wait(ms) => world.now_ms += ms,
@@ -159,12 +164,12 @@ fn take(world: &mut World, number: usize, step: &Step, witness: &mut impl Witnes
     }
 }
 
-fn deliver(world: &mut World, target: usize, commit: usize, witness: &mut impl Witness) {
+fn deliver(world: &mut World, target: usize, commit: usize, observer: &mut impl SimulationObserver) {
     let applied = world.deliver(target, commit);
-    witness.applied(world, target, &applied);
+    observer.after_delivery(world, target, &applied);
 }
 
-fn request(world: &World, act: &Act, value: &str) -> WriteRequest {
+fn request(world: &World, action: &Action, value: &str) -> WriteRequest {
     let part = |n: &u8| SubKey::new(&format!("part-{n}")).unwrap();
     let parts = |numbers: &[u8]| numbers.iter().map(part).collect::<Vec<_>>();
     let content = || Content {
@@ -173,8 +178,8 @@ fn request(world: &World, act: &Act, value: &str) -> WriteRequest {
         expires_at: None,
     };
     let json = Bytes::from(format!("\"{value}\""));
-    let (key, policy, operation) = match act {
-        Act::Put(key, policy) => (
+    let (key, policy, operation) = match action {
+        Action::Put(key, policy) => (
             *key,
             *policy,
             Operation::PutRegister {
@@ -182,7 +187,7 @@ fn request(world: &World, act: &Act, value: &str) -> WriteRequest {
                 context: None,
             },
         ),
-        Act::PutBack(key, policy, reader, mask) => {
+        Action::PutWithContext(key, policy, reader, mask) => {
             let context = Some(siblings(world, *key, reader, *mask));
             (
                 *key,
@@ -193,45 +198,47 @@ fn request(world: &World, act: &Act, value: &str) -> WriteRequest {
                 },
             )
         }
-        Act::Delete(key, policy) => (*key, *policy, Operation::DeleteRegister { context: None }),
-        Act::Add(key, amount) => (
+        Action::Delete(key, policy) => (*key, *policy, Operation::DeleteRegister { context: None }),
+        Action::Add(key, amount) => (
             *key,
             ConflictPolicy::Lww,
             Operation::AddCounter { amount: *amount },
         ),
-        Act::Reset(key) => (*key, ConflictPolicy::Lww, Operation::ResetCounter),
-        Act::Set(key, add, remove) => {
+        Action::Reset(key) => (*key, ConflictPolicy::Lww, Operation::ResetCounter),
+        Action::Set(key, add, remove) => {
             let (add, remove) = (parts(add), parts(remove));
             (*key, ConflictPolicy::Lww, Operation::UpdateSet { add, remove })
         }
-        Act::Map(key, set, remove) => {
+        Action::Map(key, set, remove) => {
             let set = set.iter().map(|n| (part(n), json.clone())).collect();
             let remove = parts(remove);
             (*key, ConflictPolicy::Lww, Operation::UpdateMap { set, remove })
         }
-        Act::Object(key, is_marker, keeps_versions) => {
+        Action::Object(key, is_marker, keeps_versions) => {
             let operation = Operation::PutObject {
                 version: object(value, *is_marker),
                 keeps_versions: *keeps_versions,
             };
             (*key, ConflictPolicy::Lww, operation)
         }
-        Act::Version(key, goes, reader, which) => {
-            let (id, of) = version(world, *key, reader, which);
+        Action::Version(key, removes, reader, version_index) => {
+            let (id, timestamp) = version(world, *key, reader, version_index);
             let tags = vec![("tag".to_owned(), value.to_owned())];
-            let operation = match of {
-                Some(of) if !goes => Operation::TagObject { id, of, tags },
-                Some(of) if id == null_version() && which.index(2) == 0 => Operation::ExpireVersion {
-                    id,
-                    of,
-                    is_current: true,
-                    keeps_versions: false,
-                },
+            let operation = match timestamp {
+                Some(timestamp) if !removes => Operation::TagObject { id, timestamp, tags },
+                Some(timestamp) if id == null_version() && version_index.index(2) == 0 => {
+                    Operation::ExpireVersion {
+                        id,
+                        timestamp,
+                        is_current: true,
+                        keeps_versions: false,
+                    }
+                }
                 _ => Operation::RemoveObjectVersion { id },
             };
             (*key, ConflictPolicy::Lww, operation)
         }
-        Act::Upload(key, set, remove) => {
+        Action::Upload(key, set, remove) => {
             let set = set.iter().map(|n| (part(n), object(value, false))).collect();
             let remove = parts(remove);
             (*key, ConflictPolicy::Lww, Operation::UpdateUpload { set, remove })
@@ -280,7 +287,7 @@ fn object(value: &str, is_delete_marker: bool) -> Arc<ObjectVersion> {
 
 /// Picks an object version on a replica and returns its ID and timestamp. Falls back to the `null`
 /// version if the replica has no versions.
-fn version(world: &World, key: u8, reader: &Index, which: &Index) -> (SubKey, Option<Version>) {
+fn version(world: &World, key: u8, reader: &Index, version_index: &Index) -> (SubKey, Option<Version>) {
     let reader = &world.replicas[reader.index(world.replicas.len())];
     let record = record(RecordType::Object, key);
     let rows = reader.tables.rows.keys().filter(|id| id.record == record);
@@ -289,10 +296,10 @@ fn version(world: &World, key: u8, reader: &Index, which: &Index) -> (SubKey, Op
     if ids.is_empty() {
         return (null_version(), None);
     }
-    let id = which.get(&ids).clone();
-    let of = match reader.row(&record.sub_row(id.clone())) {
-        Some(Row::Object(row)) => row.shown().map(|shown| shown.version()),
+    let id = version_index.get(&ids).clone();
+    let timestamp = match reader.row(&record.sub_row(id.clone())) {
+        Some(Row::Object(row)) => row.visible().map(|visible| visible.version()),
         _ => None,
     };
-    (id, of)
+    (id, timestamp)
 }

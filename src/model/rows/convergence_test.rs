@@ -30,7 +30,7 @@ fn shuffled(len: usize, mut seed: u64) -> Vec<usize> {
     order
 }
 
-fn all_replicas_hold_the_same(world: &World) {
+fn assert_replicas_converged(world: &World) {
     let first = &world.replicas[0];
     assert_eq!(
         first.digest,
@@ -48,15 +48,15 @@ fn all_replicas_hold_the_same(world: &World) {
     }
 }
 
-fn order_does_not_matter(world: &World, seed: u64) {
-    for turn in 0..4 {
-        let observer = world.observer(&shuffled(world.commits.len(), seed.wrapping_add(turn)));
+fn assert_order_independent(world: &World, seed: u64) {
+    for round in 0..4 {
+        let observer = world.observer(&shuffled(world.commits.len(), seed.wrapping_add(round)));
         assert_eq!(observer.tables, world.replicas[0].tables);
         assert_eq!(observer.digest, world.replicas[0].digest);
     }
 }
 
-fn summaries_are_those_of_the_rows(world: &World) {
+fn assert_summaries_match_rows(world: &World) {
     let tables = &world.replicas[0].tables;
     let mut recomputed: BTreeMap<RecordId, Summary> = BTreeMap::new();
     for (id, bytes) in &tables.rows {
@@ -73,21 +73,21 @@ fn summaries_are_those_of_the_rows(world: &World) {
             Row::Counter(row) if row.entity_tag().is_none() => continue,
             Row::Counter(_) => Summary::Parts { count: 0 },
             Row::Object(row) => {
-                let shown = row.shown().unwrap();
-                let ObjectValue::Version(version) = &shown.value else {
+                let visible = row.visible().unwrap();
+                let ObjectValue::Version(version) = &visible.value else {
                     continue;
                 };
-                let one = ObjectSummary {
+                let candidate = ObjectSummary {
                     id: id.sub_key.clone().unwrap(),
-                    version: shown.version(),
+                    version: visible.version(),
                     is_delete_marker: version.is_delete_marker,
                     size: version.size,
                     etag: version.etag.clone(),
                 };
                 let rank = |summary: &ObjectSummary| (summary.version.hlc, Reverse(summary.version.region));
                 match recomputed.get(&id.record) {
-                    Some(Summary::Object(other)) if rank(other) > rank(&one) => continue,
-                    _ => Summary::Object(one),
+                    Some(Summary::Object(other)) if rank(other) > rank(&candidate) => continue,
+                    _ => Summary::Object(candidate),
                 }
             }
             _ => match recomputed.get(&id.record) {
@@ -107,20 +107,24 @@ fn summaries_are_those_of_the_rows(world: &World) {
 /// Returns the register versions that the specification retains, lowest rank first.
 fn specified_versions(world: &World, events: &[Event<'_>]) -> Vec<(Version, Dot)> {
     let highest = events.iter().map(|e| (e.version, e.dot)).max();
-    let stays = |event: &&Event<'_>| {
+    let survives = |event: &&Event<'_>| {
         let Delta::Register { policy, .. } = event.delta else {
             panic!("expected a register delta")
         };
-        let is_shown = *policy != ConflictPolicy::Lww || Some((event.version, event.dot)) == highest;
-        is_shown && !events.iter().any(|later| replaces(world, later, event))
+        let is_visible = *policy != ConflictPolicy::Lww || Some((event.version, event.dot)) == highest;
+        is_visible && !events.iter().any(|later| replaces(world, later, event))
     };
-    let mut versions: Vec<_> = events.iter().filter(stays).map(|e| (e.version, e.dot)).collect();
+    let mut versions: Vec<_> = events
+        .iter()
+        .filter(survives)
+        .map(|e| (e.version, e.dot))
+        .collect();
     versions.sort();
     versions
 }
 
 fn replaces(world: &World, later: &Event<'_>, earlier: &Event<'_>) -> bool {
-    let names = match later.delta {
+    let is_targeted = match later.delta {
         Delta::Register {
             replaces: Replaces::Seen,
             ..
@@ -131,13 +135,13 @@ fn replaces(world: &World, later: &Event<'_>, earlier: &Event<'_>) -> bool {
         } => dots.contains(&earlier.dot),
         _ => panic!("expected a register delta"),
     };
-    names && world.sees(later, earlier)
+    is_targeted && world.has_observed(later, earlier)
 }
 
 /// Returns the adds or puts that no later change to the same part has observed, in timestamp order.
 fn specified_parts(world: &World, events: &[Event<'_>]) -> Vec<(Version, Dot)> {
-    let stays = |event: &&Event<'_>| {
-        !event.delta.is_removal() && !events.iter().any(|later| world.sees(later, event))
+    let survives = |event: &&Event<'_>| {
+        !event.delta.is_removal() && !events.iter().any(|later| world.has_observed(later, event))
     };
     // The `null` version keeps only its last write. An expiration ranks immediately after the
     // version that it expired.
@@ -154,7 +158,7 @@ fn specified_parts(world: &World, events: &[Event<'_>]) -> Vec<(Version, Dot)> {
     let last = events.iter().filter_map(null_rank).max();
     let live = events
         .iter()
-        .filter(stays)
+        .filter(survives)
         .filter(|event| null_rank(event) == last);
     let mut versions: Vec<_> = live.map(|e| (e.version, e.dot)).collect();
     versions.sort();
@@ -170,24 +174,24 @@ fn specified_value(world: &World, record: &RecordId, events: &[Event<'_>]) -> i1
     };
     let amount_of = |write: &Acknowledged| match write.request.operation {
         Operation::AddCounter { amount } if write.request.record() == *record => {
-            let (position, _) = world.change_of(write);
+            let (position, _) = world.last_change(write);
             let event = events
                 .iter()
                 .find(|e| (e.commit, e.position) == (write.commit, position))
                 .unwrap();
-            (!resets().any(|reset| world.sees(reset, event))).then_some(i128::from(amount))
+            (!resets().any(|reset| world.has_observed(reset, event))).then_some(i128::from(amount))
         }
         _ => None,
     };
     world.acknowledged.iter().filter_map(amount_of).sum()
 }
 
-fn rows_are_what_the_definition_says(world: &World) {
+fn assert_rows_match_specification(world: &World) {
     let replica = &world.replicas[0];
     let mut expected: BTreeSet<RowId> = BTreeSet::new();
     for (id, events) in world.events() {
-        let (is_there, row) = (replica.row(&id).is_some(), replica.row(&id));
-        let should_be_there = match row {
+        let (exists, row) = (replica.row(&id).is_some(), replica.row(&id));
+        let should_exist = match row {
             Some(Row::Register(row)) => {
                 let versions = row.versions().iter().map(|v| (v.version(), v.dot));
                 assert_eq!(
@@ -218,13 +222,13 @@ fn rows_are_what_the_definition_says(world: &World) {
             }
             None => {
                 let record_type = id.record.record_type;
-                let stays = matches!(record_type, RecordType::Register | RecordType::Counter);
-                assert!(!stays, "register and counter rows are never removed: {id:?}");
+                let survives = matches!(record_type, RecordType::Register | RecordType::Counter);
+                assert!(!survives, "register and counter rows are never removed: {id:?}");
                 !specified_parts(world, &events).is_empty()
             }
         };
-        assert_eq!(is_there, should_be_there, "{id:?}");
-        if should_be_there {
+        assert_eq!(exists, should_exist, "{id:?}");
+        if should_exist {
             expected.insert(id);
         }
     }
@@ -234,7 +238,7 @@ fn rows_are_what_the_definition_says(world: &World) {
 
 /// Returns the value written to a register, field or object. Returns `Some(None)` for a register
 /// delete or a delete marker, and `None` for any other delta.
-fn written(delta: &Delta) -> Option<Option<&[u8]>> {
+fn written_value(delta: &Delta) -> Option<Option<&[u8]>> {
     match delta {
         Delta::Register { content, .. } => Some(content.as_ref().map(|content| &content.payload[..])),
         Delta::FieldPut { value, .. } => Some(Some(value)),
@@ -246,18 +250,18 @@ fn written(delta: &Delta) -> Option<Option<&[u8]>> {
     }
 }
 
-fn no_acknowledged_write_is_silently_gone(world: &World) {
+fn assert_no_silent_write_loss(world: &World) {
     let events = world.events();
     for write in &world.acknowledged {
-        let (position, change) = world.change_of(write);
-        if written(&change.delta).is_none() {
+        let (position, change) = world.last_change(write);
+        if written_value(&change.delta).is_none() {
             continue;
         }
-        let id = crate::model::workspace::row_of(change);
-        let shown = match world.replicas[0].row(&id) {
+        let id = crate::model::workspace::target_row(change);
+        let visible = match world.replicas[0].row(&id) {
             Some(Row::Register(row)) => row.versions().iter().any(|v| v.version() == write.version),
-            Some(Row::Field(row)) => row.shown().is_some_and(|v| v.version() == write.version),
-            Some(Row::Object(row)) => row.shown().is_some_and(|v| v.version() == write.version),
+            Some(Row::Field(row)) => row.visible().is_some_and(|v| v.version() == write.version),
+            Some(Row::Object(row)) => row.visible().is_some_and(|v| v.version() == write.version),
             _ => false,
         };
         let events = &events[&id];
@@ -267,38 +271,39 @@ fn no_acknowledged_write_is_silently_gone(world: &World) {
             .unwrap();
         let superseded = events.iter().any(|later| match later.delta {
             Delta::Register { .. } => replaces(world, later, event),
-            _ => world.sees(later, event),
+            _ => world.has_observed(later, event),
         });
-        let mut ledgers = world.replicas.iter().flat_map(|replica| &replica.ledger);
-        let recorded = ledgers.any(|entry| entry.row == id && entry.loser.loser == write.version);
+        let mut conflicts = world.replicas.iter().flat_map(|replica| &replica.conflict_log);
+        let recorded =
+            conflicts.any(|entry| entry.row == id && entry.losing_version.version == write.version);
         // A write is not lost if another write has the same value.
         let mut others = events.iter().filter(|other| other.dot != event.dot);
-        let repeated = others.any(|other| written(other.delta) == written(event.delta));
+        let repeated = others.any(|other| written_value(other.delta) == written_value(event.delta));
         assert!(
-            shown || superseded || recorded || repeated,
+            visible || superseded || recorded || repeated,
             "{:?} was silently lost",
             write.version
         );
     }
 }
 
-fn a_register_version_that_lost_never_comes_back(world: &World) {
-    for entry in world.replicas.iter().flat_map(|replica| &replica.ledger) {
+fn assert_losing_versions_never_reappear(world: &World) {
+    for entry in world.replicas.iter().flat_map(|replica| &replica.conflict_log) {
         // An expiration loses to a write that is older than the expiration itself.
         let may_be_expiration =
-            entry.row.record.record_type == RecordType::Object && entry.loser.value.is_none();
+            entry.row.record.record_type == RecordType::Object && entry.losing_version.value.is_none();
         assert!(
-            may_be_expiration || entry.loser.winner > entry.loser.loser,
+            may_be_expiration || entry.losing_version.winner > entry.losing_version.version,
             "{entry:?}"
         );
         if let Some(Row::Register(row)) = world.replicas[0].row(&entry.row) {
-            let lost = |version: Version| version == entry.loser.loser;
+            let lost = |version: Version| version == entry.losing_version.version;
             assert!(!row.versions().iter().any(|v| lost(v.version())), "{entry:?}");
         }
     }
 }
 
-fn stamps_follow_causality(world: &World) {
+fn assert_timestamps_respect_causality(world: &World) {
     for (commit, seen) in world.commits.iter().zip(&world.seen) {
         for earlier in seen {
             assert!(commit.hlc > world.commits[*earlier].last_hlc());
@@ -308,7 +313,7 @@ fn stamps_follow_causality(world: &World) {
     for commit in &world.commits {
         for position in 0..commit.changes.len() {
             assert!(
-                versions.insert(commit.stamped(position).version()),
+                versions.insert(commit.change_meta(position).version()),
                 "versions are unique"
             );
         }
@@ -317,13 +322,13 @@ fn stamps_follow_causality(world: &World) {
 
 fn check(replicas: usize, steps: &[Step], seed: u64) -> World {
     let world = run(replicas, steps, &mut ());
-    stamps_follow_causality(&world);
-    all_replicas_hold_the_same(&world);
-    order_does_not_matter(&world, seed);
-    summaries_are_those_of_the_rows(&world);
-    rows_are_what_the_definition_says(&world);
-    no_acknowledged_write_is_silently_gone(&world);
-    a_register_version_that_lost_never_comes_back(&world);
+    assert_timestamps_respect_causality(&world);
+    assert_replicas_converged(&world);
+    assert_order_independent(&world, seed);
+    assert_summaries_match_rows(&world);
+    assert_rows_match_specification(&world);
+    assert_no_silent_write_loss(&world);
+    assert_losing_versions_never_reappear(&world);
     world
 }
 
@@ -338,7 +343,7 @@ proptest! {
     }
 
     #[test]
-    fn under_last_write_wins_one_version_remains(
+    fn lww_keeps_single_version(
         replicas in 2_usize..5,
         steps in steps(Just(ConflictPolicy::Lww)),
         seed in any::<u64>(),
@@ -354,7 +359,7 @@ proptest! {
     }
 
     #[test]
-    fn under_siblings_nothing_loses(
+    fn siblings_policy_discards_no_register_version(
         replicas in 2_usize..5,
         steps in steps(Just(ConflictPolicy::Siblings)),
         seed in any::<u64>(),
@@ -362,7 +367,7 @@ proptest! {
         let world = check(replicas, &steps, seed);
         let is_register = |row: &RowId| row.sub_key.is_none();
         for replica in &world.replicas {
-            prop_assert!(!replica.ledger.iter().any(|entry| is_register(&entry.row)));
+            prop_assert!(!replica.conflict_log.iter().any(|entry| is_register(&entry.row)));
         }
     }
 }

@@ -8,13 +8,13 @@
 use crdts::{CmRDT, CvRDT, VClock};
 use serde::{Deserialize, Serialize};
 
-use crate::model::change::Stamped;
+use crate::model::change::ChangeMeta;
 use crate::model::hlc::WallTime;
 use crate::model::ids::ReplicaId;
 use crate::model::mutation::{self, Mutation};
 use crate::model::record::Version;
-use crate::model::request::{WriteEffect, WriteRefusal, WriteRequest};
-use crate::model::rows::{Delta, JoinedVectors, Loser, Operation, Row, RowRules};
+use crate::model::request::{WriteEffect, WriteRejection, WriteRequest};
+use crate::model::rows::{Delta, JoinedVectors, LosingVersion, Operation, Row, RowRules};
 use crate::model::vector::Dot;
 use crate::model::workspace::Summary;
 
@@ -144,19 +144,19 @@ impl CounterRow {
 }
 
 impl RowRules for CounterRow {
-    fn merge(&mut self, delta: &Delta, stamped: &Stamped<'_>) -> Option<Vec<Loser>> {
+    fn merge(&mut self, delta: &Delta, change: &ChangeMeta<'_>) -> Option<Vec<LosingVersion>> {
         match delta {
             Delta::CounterTotals {
                 increments,
                 decrements,
-            } => self.merge_totals(stamped.dot.replica, *increments, *decrements),
+            } => self.merge_totals(change.dot.replica, *increments, *decrements),
             Delta::CounterFloors { floors } => self.merge_floors(floors),
             _ => return None,
         }
         Some(Vec::new())
     }
 
-    fn join(&mut self, source: Row, _: &JoinedVectors<'_>) -> Option<Vec<Loser>> {
+    fn join(&mut self, source: Row, _: &JoinedVectors<'_>) -> Option<Vec<LosingVersion>> {
         let Row::Counter(source) = source else {
             return None;
         };
@@ -168,7 +168,7 @@ impl RowRules for CounterRow {
     }
 
     /// Always returns `false`, because the floors must outlive a reset.
-    fn is_gone(&self) -> bool {
+    fn is_empty(&self) -> bool {
         false
     }
 
@@ -176,7 +176,7 @@ impl RowRules for CounterRow {
         self.entity_tag()
     }
 
-    fn names(&self) -> Vec<Dot> {
+    fn change_dots(&self) -> Vec<Dot> {
         Vec::new()
     }
 
@@ -189,7 +189,7 @@ impl RowRules for CounterRow {
         (!self.is_reset()).then_some(8)
     }
 
-    fn prepare(&self, write: &WriteRequest, origin: ReplicaId) -> Result<Option<Delta>, WriteRefusal> {
+    fn prepare(&self, write: &WriteRequest, origin: ReplicaId) -> Result<Option<Delta>, WriteRejection> {
         Ok(match write.operation {
             Operation::AddCounter { amount } if amount != 0 => {
                 let (increments, decrements) = self.totals_after(origin, amount)?;
@@ -205,7 +205,7 @@ impl RowRules for CounterRow {
         })
     }
 
-    fn told(&self, _: Option<Version>, _: WallTime) -> (Option<String>, WriteEffect) {
+    fn write_result(&self, _: Option<Version>, _: WallTime) -> (Option<String>, WriteEffect) {
         let value = self.value();
         (self.entity_tag(), WriteEffect::Counter { value })
     }
@@ -228,7 +228,7 @@ mod tests {
     }
 
     #[test]
-    fn adding_nothing_leaves_a_canonical_row() {
+    fn adding_zero_keeps_row_canonical() {
         let mut row = CounterRow::default();
         add(&mut row, "a", 0);
         assert_eq!(row, CounterRow::default());
@@ -245,7 +245,7 @@ mod tests {
     }
 
     #[test]
-    fn a_reset_leaves_what_it_did_not_see() {
+    fn reset_preserves_concurrent_additions() {
         let mut seen = CounterRow::default();
         add(&mut seen, "a", 10);
         let floors = seen.floors_for_reset();
@@ -257,7 +257,7 @@ mod tests {
     }
 
     #[test]
-    fn every_change_gives_another_tag_and_a_value_that_comes_back_does_not_give_its_tag_back() {
+    fn entity_tag_never_repeats() {
         let mut row = CounterRow::default();
         assert_eq!(row.entity_tag(), None, "the counter does not exist yet");
         let mut tags = Vec::new();
@@ -277,7 +277,7 @@ mod tests {
     }
 
     #[test]
-    fn the_tag_does_not_depend_on_the_order_of_the_changes() {
+    fn entity_tag_is_order_independent() {
         let (mut one, mut other) = (CounterRow::default(), CounterRow::default());
         one.merge_totals(replica("a"), 3, 1);
         one.merge_totals(replica("b"), 0, 9);
@@ -289,7 +289,7 @@ mod tests {
     }
 
     #[test]
-    fn extremes_are_exact_and_overflow_is_refused() {
+    fn extremes_are_exact_and_overflow_is_rejected() {
         let mut row = CounterRow::default();
         add(&mut row, "a", i64::MIN);
         assert_eq!(row.value(), i128::from(i64::MIN));

@@ -10,25 +10,25 @@
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use crate::model::change::Stamped;
+use crate::model::change::ChangeMeta;
 use crate::model::hlc::{Hlc, WallTime};
 use crate::model::limits;
 use crate::model::mutation::{self, Mutation};
 use crate::model::record::Version;
-use crate::model::rows::{Delta, JoinedVectors, Loser, LossReason, LostValue, Row, RowRules};
+use crate::model::rows::{Delta, JoinedVectors, LosingVersion, LossReason, LostValue, Row, RowRules};
 use crate::model::vector::Dot;
 
 /// Value type of a row with map field semantics. Each record type uses a distinct value type.
 pub trait FieldValue: Clone + PartialEq {
     /// Extracts the value that `delta` writes. Returns `Some(None)` for a remove, and `None` if the
     /// delta is for another record type.
-    fn put_by(delta: &Delta) -> Option<Option<&Self>>;
+    fn from_delta(delta: &Delta) -> Option<Option<&Self>>;
 
     /// Unwraps `row`, or returns `None` if it is of another type.
-    fn row_of(row: Row) -> Option<FieldRow<Self>>;
+    fn downcast_row(row: Row) -> Option<FieldRow<Self>>;
 
     /// Converts the value to its representation in the conflict log.
-    fn lost(&self) -> LostValue;
+    fn to_lost_value(&self) -> LostValue;
 
     /// Returns the size of the client data, or `None` if neither the value nor its key counts
     /// toward [`Row::size_bytes`].
@@ -46,7 +46,7 @@ pub trait FieldValue: Clone + PartialEq {
 }
 
 impl FieldValue for Bytes {
-    fn put_by(delta: &Delta) -> Option<Option<&Self>> {
+    fn from_delta(delta: &Delta) -> Option<Option<&Self>> {
         match delta {
             Delta::FieldPut { value, .. } => Some(Some(value)),
             Delta::FieldRemove { .. } => Some(None),
@@ -54,14 +54,14 @@ impl FieldValue for Bytes {
         }
     }
 
-    fn row_of(row: Row) -> Option<FieldRow> {
+    fn downcast_row(row: Row) -> Option<FieldRow> {
         match row {
             Row::Field(row) => Some(row),
             _ => None,
         }
     }
 
-    fn lost(&self) -> LostValue {
+    fn to_lost_value(&self) -> LostValue {
         self.clone().into()
     }
 
@@ -113,12 +113,12 @@ impl<V: FieldValue> FieldRow<V> {
     /// Writes a value, replacing the values that the write has observed. If concurrent values
     /// remain, returns the newly hidden value unless it equals the winner. A hidden value stays in
     /// the row until a later write observes it.
-    pub fn put(&mut self, value: &V, stamped: &Stamped<'_>) -> Option<Loser> {
-        self.remove(stamped);
-        let shown_before = self.versions.last().map(|version| version.dot);
+    pub fn put(&mut self, value: &V, change: &ChangeMeta<'_>) -> Option<LosingVersion> {
+        self.remove(change);
+        let previously_visible = self.versions.last().map(|version| version.dot);
         let incoming = FieldVersion {
-            dot: stamped.dot,
-            hlc: stamped.hlc,
+            dot: change.dot,
+            hlc: change.hlc,
             value: value.clone(),
         };
         let position = self
@@ -126,25 +126,25 @@ impl<V: FieldValue> FieldRow<V> {
             .partition_point(|version| version.rank() < incoming.rank());
         self.versions.insert(position, incoming);
         let winner = self.versions.last()?;
-        let hidden_dot = match shown_before {
+        let hidden_dot = match previously_visible {
             None => return None,
             // The incoming value ranks highest and hides the previously visible value.
             Some(before) if position == self.versions.len() - 1 => before,
-            Some(_) => stamped.dot,
+            Some(_) => change.dot,
         };
         let hidden = self.versions.iter().find(|version| version.dot == hidden_dot)?;
-        (hidden.value != winner.value).then(|| Loser {
+        (hidden.value != winner.value).then(|| LosingVersion {
             winner: winner.version(),
-            loser: hidden.version(),
-            value: Some(hidden.value.lost()),
+            version: hidden.version(),
+            value: Some(hidden.value.to_lost_value()),
             reason: LossReason::ConcurrentField,
         })
     }
 
     /// Removes the values that the change has observed.
-    pub fn remove(&mut self, stamped: &Stamped<'_>) {
+    pub fn remove(&mut self, change: &ChangeMeta<'_>) {
         if !mutation::is_on(Mutation::KeepRemovedField) {
-            self.versions.retain(|version| !stamped.has_seen(&version.dot));
+            self.versions.retain(|version| !change.has_seen(&version.dot));
         }
     }
 
@@ -163,7 +163,7 @@ impl<V: FieldValue> FieldRow<V> {
 
     /// Returns the highest-ranked value, which is visible to readers.
     #[must_use]
-    pub fn shown(&self) -> Option<&FieldVersion<V>> {
+    pub fn visible(&self) -> Option<&FieldVersion<V>> {
         self.versions.last()
     }
 
@@ -173,8 +173,8 @@ impl<V: FieldValue> FieldRow<V> {
     #[must_use]
     pub fn entity_tag(&self) -> Option<String> {
         let versions = self.versions.iter().enumerate().rev();
-        let versions = versions.filter(|(place, version)| {
-            let mut higher = self.versions[place + 1..].iter();
+        let versions = versions.filter(|(index, version)| {
+            let mut higher = self.versions[index + 1..].iter();
             !higher.any(|higher| higher.value == version.value)
         });
         let versions: Vec<_> = versions
@@ -191,11 +191,11 @@ impl<V: FieldValue> FieldRow<V> {
 }
 
 impl<V: FieldValue> RowRules for FieldRow<V> {
-    fn merge(&mut self, delta: &Delta, stamped: &Stamped<'_>) -> Option<Vec<Loser>> {
-        match V::put_by(delta)? {
-            Some(value) => Some(self.put(value, stamped).into_iter().collect()),
+    fn merge(&mut self, delta: &Delta, change: &ChangeMeta<'_>) -> Option<Vec<LosingVersion>> {
+        match V::from_delta(delta)? {
+            Some(value) => Some(self.put(value, change).into_iter().collect()),
             None => {
-                self.remove(stamped);
+                self.remove(change);
                 Some(Vec::new())
             }
         }
@@ -203,28 +203,29 @@ impl<V: FieldValue> RowRules for FieldRow<V> {
 
     /// Joins the rows and returns the values that were visible on either side and are now hidden by
     /// a different value.
-    fn join(&mut self, source: Row, vectors: &JoinedVectors<'_>) -> Option<Vec<Loser>> {
-        let source = V::row_of(source)?;
-        let shown_before = [self.shown(), source.shown()].map(|version| version.map(|version| version.dot));
+    fn join(&mut self, source: Row, vectors: &JoinedVectors<'_>) -> Option<Vec<LosingVersion>> {
+        let source = V::downcast_row(source)?;
+        let previously_visible =
+            [self.visible(), source.visible()].map(|version| version.map(|version| version.dot));
         let target = std::mem::take(&mut self.versions);
         self.versions = vectors.join(target, source.versions, |version| version.dot);
         self.versions.sort_by_key(FieldVersion::rank);
-        let mut losers = Vec::new();
-        if let Some((shown, hidden)) = self.versions.split_last() {
+        let mut losing_versions = Vec::new();
+        if let Some((visible, hidden)) = self.versions.split_last() {
             let has_lost = |version: &&FieldVersion<V>| {
-                shown_before.contains(&Some(version.dot)) && version.value != shown.value
+                previously_visible.contains(&Some(version.dot)) && version.value != visible.value
             };
-            losers.extend(hidden.iter().filter(has_lost).map(|version| Loser {
-                winner: shown.version(),
-                loser: version.version(),
-                value: Some(version.value.lost()),
+            losing_versions.extend(hidden.iter().filter(has_lost).map(|version| LosingVersion {
+                winner: visible.version(),
+                version: version.version(),
+                value: Some(version.value.to_lost_value()),
                 reason: LossReason::ConcurrentField,
             }));
         }
-        Some(losers)
+        Some(losing_versions)
     }
 
-    fn is_gone(&self) -> bool {
+    fn is_empty(&self) -> bool {
         self.versions.is_empty()
     }
 
@@ -232,7 +233,7 @@ impl<V: FieldValue> RowRules for FieldRow<V> {
         V::entity_tag(self)
     }
 
-    fn names(&self) -> Vec<Dot> {
+    fn change_dots(&self) -> Vec<Dot> {
         self.versions.iter().map(|version| version.dot).collect()
     }
 
@@ -253,7 +254,7 @@ impl<V: FieldValue> RowRules for FieldRow<V> {
     fn values(&self) -> Vec<(Version, Option<LostValue>)> {
         let versions = self.versions.iter();
         versions
-            .map(|version| (version.version(), Some(version.value.lost())))
+            .map(|version| (version.version(), Some(version.value.to_lost_value())))
             .collect()
     }
 }
@@ -268,17 +269,17 @@ mod tests {
     /// hidden.
     fn put(row: &mut FieldRow, region: &str, hlc: u64, seen: &[Dot]) -> Option<(Version, Bytes)> {
         let deps: VersionVector = seen.iter().copied().collect();
-        let stamped = Stamped {
+        let change = ChangeMeta {
             dot: dot(region, hlc),
             hlc: Hlc(hlc),
             deps: &deps,
         };
-        let loser = row.put(&Bytes::from(format!("{region}{hlc}")), &stamped)?;
+        let losing_version = row.put(&Bytes::from(format!("{region}{hlc}")), &change)?;
         assert_eq!(
-            (loser.winner, loser.reason),
-            (row.shown()?.version(), LossReason::ConcurrentField)
+            (losing_version.winner, losing_version.reason),
+            (row.visible()?.version(), LossReason::ConcurrentField)
         );
-        Some((loser.loser, bytes(loser.value?)))
+        Some((losing_version.version, bytes(losing_version.value?)))
     }
 
     fn bytes(value: LostValue) -> Bytes {
@@ -298,7 +299,7 @@ mod tests {
     }
 
     #[test]
-    fn the_ledger_gets_the_value_that_a_put_hides_or_the_put_itself() {
+    fn concurrent_put_reports_hidden_value() {
         let mut row = FieldRow::default();
         assert_eq!(put(&mut row, "b", 5, &[]), None, "the row was empty");
         assert_eq!(
@@ -322,17 +323,19 @@ mod tests {
     }
 
     #[test]
-    fn equal_values_hide_nothing_and_have_one_tag() {
-        let nothing = VersionVector::new();
+    fn equal_values_do_not_conflict_and_share_tag() {
+        let no_deps = VersionVector::new();
         let mut row = FieldRow::default();
         let mut put = |region: &str, hlc: u64, value: &'static [u8]| {
-            let stamped = Stamped {
+            let change = ChangeMeta {
                 dot: dot(region, 1),
                 hlc: Hlc(hlc),
-                deps: &nothing,
+                deps: &no_deps,
             };
-            let loser = row.put(&Bytes::from_static(value), &stamped);
-            let lost = loser.and_then(|loser| loser.value).map(bytes);
+            let losing_version = row.put(&Bytes::from_static(value), &change);
+            let lost = losing_version
+                .and_then(|losing_version| losing_version.value)
+                .map(bytes);
             (lost, row.versions().len(), row.entity_tag().unwrap())
         };
         let (_, _, first) = put("a", 5, b"1");
@@ -350,27 +353,27 @@ mod tests {
     }
 
     #[test]
-    fn equal_values_hide_nothing_when_rows_are_joined() {
-        let [of_a, of_b] = ["a", "b"].map(|region| VersionVector::from_iter([dot(region, 1)]));
-        let losers = |value: &'static [u8]| {
+    fn equal_values_do_not_conflict_on_join() {
+        let [vector_a, vector_b] = ["a", "b"].map(|region| VersionVector::from_iter([dot(region, 1)]));
+        let losing_versions = |value: &'static [u8]| {
             let [mut target, source] = [("a", &b"1"[..]), ("b", value)].map(|(region, value)| {
-                let stamped = Stamped {
+                let change = ChangeMeta {
                     dot: dot(region, 1),
                     hlc: Hlc(5),
                     deps: &VersionVector::new(),
                 };
                 let mut row = FieldRow::default();
-                row.put(&Bytes::from_static(value), &stamped);
+                row.put(&Bytes::from_static(value), &change);
                 row
             });
             let vectors = JoinedVectors {
-                target: &of_a,
-                source: &of_b,
+                target: &vector_a,
+                source: &vector_b,
             };
-            let losers = target.join(Row::Field(source), &vectors).unwrap();
+            let losing_versions = target.join(Row::Field(source), &vectors).unwrap();
             assert_eq!(target.versions().len(), 2);
-            losers.len()
+            losing_versions.len()
         };
-        assert_eq!((losers(b"1"), losers(b"2")), (0, 1));
+        assert_eq!((losing_versions(b"1"), losing_versions(b"2")), (0, 1));
     }
 }

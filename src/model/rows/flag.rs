@@ -7,11 +7,11 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::model::change::Stamped;
+use crate::model::change::ChangeMeta;
 use crate::model::hlc::WallTime;
 use crate::model::ids::ReplicaId;
-use crate::model::request::{WriteRefusal, WriteRequest};
-use crate::model::rows::{Delta, JoinedVectors, Loser, MemberRow, Operation, Row, RowRules};
+use crate::model::request::{WriteRejection, WriteRequest};
+use crate::model::rows::{Delta, JoinedVectors, LosingVersion, MemberRow, Operation, Row, RowRules};
 use crate::model::vector::Dot;
 use crate::model::workspace::Summary;
 
@@ -32,25 +32,25 @@ impl FlagRow {
     /// `None` if the flag is absent.
     #[must_use]
     pub fn entity_tag(&self) -> Option<String> {
-        let writes: Vec<_> = self.names().iter().map(ToString::to_string).collect();
+        let writes: Vec<_> = self.change_dots().iter().map(ToString::to_string).collect();
         (!writes.is_empty()).then(|| writes.join("+"))
     }
 }
 
 impl RowRules for FlagRow {
-    fn merge(&mut self, delta: &Delta, stamped: &Stamped<'_>) -> Option<Vec<Loser>> {
-        self.enables.remove(stamped);
-        self.disables.remove(stamped);
+    fn merge(&mut self, delta: &Delta, change: &ChangeMeta<'_>) -> Option<Vec<LosingVersion>> {
+        self.enables.remove(change);
+        self.disables.remove(change);
         match delta {
-            Delta::FlagPut { enabled: true } => self.enables.add(stamped),
-            Delta::FlagPut { enabled: false } => self.disables.add(stamped),
+            Delta::FlagPut { enabled: true } => self.enables.add(change),
+            Delta::FlagPut { enabled: false } => self.disables.add(change),
             Delta::FlagRemove => {}
             _ => return None,
         }
         Some(Vec::new())
     }
 
-    fn join(&mut self, source: Row, vectors: &JoinedVectors<'_>) -> Option<Vec<Loser>> {
+    fn join(&mut self, source: Row, vectors: &JoinedVectors<'_>) -> Option<Vec<LosingVersion>> {
         let Row::Flag(source) = source else {
             return None;
         };
@@ -58,34 +58,34 @@ impl RowRules for FlagRow {
         self.disables.join(Row::Member(source.disables), vectors)
     }
 
-    fn is_gone(&self) -> bool {
-        self.names().is_empty()
+    fn is_empty(&self) -> bool {
+        self.change_dots().is_empty()
     }
 
     fn tag(&self, _: WallTime) -> Option<String> {
         self.entity_tag()
     }
 
-    fn names(&self) -> Vec<Dot> {
-        let mut names = [self.enables.dots(), self.disables.dots()].concat();
-        names.sort_unstable();
-        names
+    fn change_dots(&self) -> Vec<Dot> {
+        let mut dots = [self.enables.dots(), self.disables.dots()].concat();
+        dots.sort_unstable();
+        dots
     }
 
     fn summary(&self) -> Option<Summary> {
-        (!self.is_gone()).then_some(Summary::Parts { count: 0 })
+        (!self.is_empty()).then_some(Summary::Parts { count: 0 })
     }
 
     fn size_bytes(&self) -> Option<u64> {
         Some(1)
     }
 
-    fn prepare(&self, write: &WriteRequest, _: ReplicaId) -> Result<Option<Delta>, WriteRefusal> {
+    fn prepare(&self, write: &WriteRequest, _: ReplicaId) -> Result<Option<Delta>, WriteRejection> {
         Ok(match write.operation {
             // Emit a delta even if the value is unchanged, because an enable must win over a
             // concurrent disable.
             Operation::PutFlag { enabled } => Some(Delta::FlagPut { enabled }),
-            Operation::DeleteFlag if !self.is_gone() => Some(Delta::FlagRemove),
+            Operation::DeleteFlag if !self.is_empty() => Some(Delta::FlagRemove),
             _ => None,
         })
     }
@@ -114,9 +114,9 @@ mod tests {
     }
 
     /// Returns the value that all replicas converge to, or `None` if the flag is absent.
-    fn settled(mut world: World) -> Option<bool> {
+    fn converged_value(mut world: World) -> Option<bool> {
         // Joining the rows must give the same result as applying the commits.
-        let mut joined = world.replicas[0].copy();
+        let mut joined = world.replicas[0].fork();
         for source in &world.replicas[1..] {
             joined.join(source);
         }
@@ -132,12 +132,12 @@ mod tests {
     }
 
     #[test]
-    fn an_enable_wins_over_a_concurrent_disable_and_over_no_later_one() {
+    fn enable_wins_only_over_concurrent_disable() {
         let (on, off) = (
             Operation::PutFlag { enabled: true },
             Operation::PutFlag { enabled: false },
         );
-        for (before, here, there, expected) in [
+        for (before, local, remote, expected) in [
             (&off, &on, &off, Some(true)),
             (&on, &on, &off, Some(true)),
             (&on, &off, &off, Some(false)),
@@ -148,15 +148,19 @@ mod tests {
             let mut world = World::new(2);
             write(&mut world, 0, before.clone());
             sync(&mut world, 0, 1);
-            write(&mut world, 0, here.clone());
-            write(&mut world, 1, there.clone());
-            assert_eq!(settled(world), expected, "{before:?}: {here:?} and {there:?}");
+            write(&mut world, 0, local.clone());
+            write(&mut world, 1, remote.clone());
+            assert_eq!(
+                converged_value(world),
+                expected,
+                "{before:?}: {local:?} and {remote:?}"
+            );
         }
     }
 
     proptest! {
         #[test]
-        fn it_is_on_while_an_enable_was_seen_by_nobody_who_has_written_later(
+        fn enabled_while_any_enable_is_not_superseded(
             steps in prop::collection::vec((0_usize..3, 0_usize..3, 0_u8..6), 0..20)
         ) {
             let mut world = World::new(3);
@@ -168,13 +172,13 @@ mod tests {
                 }
             }
             let events = world.events().into_values().flatten().collect::<Vec<_>>();
-            let left = events.iter().filter(|event| !events.iter().any(|later| world.sees(later, event)));
+            let left = events.iter().filter(|event| !events.iter().any(|later| world.has_observed(later, event)));
             let left = left.filter_map(|event| match event.delta {
                 Delta::FlagPut { enabled } => Some(*enabled),
                 _ => None,
             });
             let expected = left.max();
-            prop_assert_eq!(settled(world), expected);
+            prop_assert_eq!(converged_value(world), expected);
         }
     }
 }

@@ -8,17 +8,19 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 
 use crate::model::change::{Change, Commit, Delta, EncodedCommit};
-use crate::model::digest::{Digest, RowExchange, RowHasher};
+use crate::model::digest::{Digest, DigestUpdate, RowHasher};
 use crate::model::hlc::{HybridClock, WallTime};
 use crate::model::ids::{PartitionId, RegionId, ReplicaId, SubKey};
 use crate::model::partition::PartitionState;
 use crate::model::record::{RecordId, RowId, Version};
-use crate::model::replication::inbox::{Inbox, Taken};
-use crate::model::request::{Applied, WriteRefusal, WriteRequest};
+use crate::model::replication::inbox::{Dequeued, Inbox};
+use crate::model::request::{Applied, WriteRejection, WriteRequest};
 use crate::model::rows::{JoinedVectors, Row};
 use crate::model::tick::Tick;
 use crate::model::vector::Dot;
-use crate::model::workspace::{Exchange, Overlay, Preparation, RecordedLoser, RowSource, Summary, Workspace};
+use crate::model::workspace::{
+    Overlay, OverlayEntry, Preparation, RowConflict, RowSource, Summary, Workspace,
+};
 use crate::wire::codec::DecodeError;
 use crate::wire::keys::row::RowKey;
 use crate::wire::values;
@@ -63,7 +65,7 @@ impl RowSource for Tables {
 pub(super) struct Replica {
     pub(super) id: ReplicaId,
     pub(super) tables: Tables,
-    pub(super) ledger: Vec<RecordedLoser>,
+    pub(super) conflict_log: Vec<RowConflict>,
     pub(super) state: PartitionState,
     pub(super) digest: Digest,
     /// Applied commits, as indexes into [`World::commits`].
@@ -79,7 +81,7 @@ impl Replica {
         Self {
             id,
             tables: Tables::default(),
-            ledger: Vec::new(),
+            conflict_log: Vec::new(),
             state: PartitionState::new(PARTITION),
             digest: Digest::default(),
             applied: BTreeSet::new(),
@@ -99,12 +101,12 @@ impl Replica {
         let mut digest = Digest::default();
         for (id, bytes) in &self.tables.rows {
             let key = RowKey::encode(PARTITION, id);
-            let row = RowExchange {
+            let row = DigestUpdate {
                 key: &key,
                 before: None,
                 after: Some(bytes),
             };
-            digest.exchange(&self.hasher, &row);
+            digest.update(&self.hasher, &row);
         }
         digest
     }
@@ -114,7 +116,7 @@ impl Replica {
     }
 
     fn store(&mut self, overlay: Overlay) {
-        for (id, Exchange { before, after }) in overlay.rows {
+        for (id, OverlayEntry { before, after }) in overlay.rows {
             let key = RowKey::encode(PARTITION, &id);
             let before = before.map(|row| values::encode_row(&row));
             let after = after.map(|row| values::encode_row(&row));
@@ -123,19 +125,19 @@ impl Replica {
                 before.as_ref(),
                 "stored rows round-trip"
             );
-            let row = RowExchange {
+            let row = DigestUpdate {
                 key: &key,
                 before: before.as_deref(),
                 after: after.as_deref(),
             };
-            self.digest.exchange(&self.hasher, &row);
+            self.digest.update(&self.hasher, &row);
             put(&mut self.tables.rows, id, after);
         }
-        for (id, exchange) in overlay.summaries {
-            let after = exchange.after.map(|summary| values::encode_summary(&summary));
+        for (id, entry) in overlay.summaries {
+            let after = entry.after.map(|summary| values::encode_summary(&summary));
             put(&mut self.tables.summaries, id, after);
         }
-        self.ledger.extend(overlay.losers);
+        self.conflict_log.extend(overlay.losing_versions);
     }
 
     fn apply(&mut self, bytes: &[u8]) {
@@ -151,7 +153,7 @@ impl Replica {
     }
 
     /// Returns a new replica with the same rows and partition state.
-    pub(super) fn copy(&self) -> Self {
+    pub(super) fn fork(&self) -> Self {
         Self {
             tables: self.tables.clone(),
             state: self.state.clone(),
@@ -180,17 +182,17 @@ impl Replica {
         self.applied.extend(&source.applied);
     }
 
-    fn prepare(&mut self, requests: &[WriteRequest], now_ms: u64) -> (Vec<Answer>, Option<Commit>) {
+    fn prepare(&mut self, requests: &[WriteRequest], now_ms: u64) -> (Vec<WriteOutcome>, Option<Commit>) {
         let count: usize = requests
             .iter()
             .map(|request| request.operation.changes_max())
             .sum();
         let wall = self.wall(now_ms);
-        let hlc = self.clock.stamp(wall, count.max(1) as u64);
+        let hlc = self.clock.reserve(wall, count.max(1) as u64);
         let mut preparation = Preparation::begin(self.id, &self.state.vector, hlc, wall);
         let mut workspace = Workspace::new(&self.tables);
-        let answers = requests.iter();
-        let answers = answers
+        let outcomes = requests.iter();
+        let outcomes = outcomes
             .map(|request| preparation.execute(&mut workspace, request).unwrap())
             .collect();
         let prepared = effects(&workspace.into_overlay());
@@ -207,16 +209,16 @@ impl Replica {
             "replaying the commit must reproduce the prepared changes"
         );
         self.store(overlay);
-        (answers, commit)
+        (outcomes, commit)
     }
 }
 
-type Answer = Result<Applied, WriteRefusal>;
+type WriteOutcome = Result<Applied, WriteRejection>;
 
 type Effects = (
     BTreeMap<RowId, Option<Row>>,
     BTreeMap<RecordId, Option<Summary>>,
-    Vec<RecordedLoser>,
+    Vec<RowConflict>,
 );
 
 /// Returns the changes in an overlay, omitting entries that were only read.
@@ -226,7 +228,7 @@ fn effects(overlay: &Overlay) -> Effects {
     (
         rows.map(|(id, e)| (id.clone(), e.after.clone())).collect(),
         summaries.map(|(id, e)| (id.clone(), e.after.clone())).collect(),
-        overlay.losers.clone(),
+        overlay.losing_versions.clone(),
     )
 }
 
@@ -267,10 +269,10 @@ impl World {
     /// Creates the replicas. Their names do not sort in index order, and their clock offsets
     /// include both ties and differences.
     pub(super) fn new(replicas: usize) -> Self {
-        let places = [("m", 0), ("b", 0), ("z", 350), ("a", 350)]
+        let regions = [("m", 0), ("b", 0), ("z", 350), ("a", 350)]
             .into_iter()
             .take(replicas);
-        let replicas = places.map(|(region, skew_ms)| Replica::new(replica_id(region), skew_ms));
+        let replicas = regions.map(|(region, skew_ms)| Replica::new(replica_id(region), skew_ms));
         Self {
             replicas: replicas.collect(),
             commits: Vec::new(),
@@ -285,10 +287,10 @@ impl World {
     pub(super) fn write(&mut self, replica: usize, requests: &[WriteRequest]) -> Option<usize> {
         let now_ms = self.now_ms;
         let origin = &mut self.replicas[replica];
-        let (answers, commit) = origin.prepare(requests, now_ms);
+        let (outcomes, commit) = origin.prepare(requests, now_ms);
         let position = self.commits.len();
-        for (request, answer) in requests.iter().zip(answers) {
-            if let Some(version) = answer.ok().and_then(|answer| answer.version) {
+        for (request, outcome) in requests.iter().zip(outcomes) {
+            if let Some(version) = outcome.ok().and_then(|outcome| outcome.version) {
                 self.acknowledged.push(Acknowledged {
                     request: request.clone(),
                     version,
@@ -336,16 +338,16 @@ impl World {
         let mut events: BTreeMap<RowId, Vec<Event<'_>>> = BTreeMap::new();
         for (number, commit) in self.commits.iter().enumerate() {
             for (position, change) in commit.changes.iter().enumerate() {
-                let stamped = commit.stamped(position);
+                let meta = commit.change_meta(position);
                 let event = Event {
                     commit: number,
                     position,
-                    dot: stamped.dot,
-                    version: stamped.version(),
+                    dot: meta.dot,
+                    version: meta.version(),
                     delta: &change.delta,
                 };
                 events
-                    .entry(crate::model::workspace::row_of(change))
+                    .entry(crate::model::workspace::target_row(change))
                     .or_default()
                     .push(event);
             }
@@ -354,7 +356,7 @@ impl World {
     }
 
     /// Returns whether `earlier` happened before `later`.
-    pub(super) fn sees(&self, later: &Event<'_>, earlier: &Event<'_>) -> bool {
+    pub(super) fn has_observed(&self, later: &Event<'_>, earlier: &Event<'_>) -> bool {
         match later.commit == earlier.commit {
             true => earlier.position < later.position,
             false => self.seen[later.commit].contains(&earlier.commit),
@@ -362,7 +364,7 @@ impl World {
     }
 
     /// Returns the last change made by an acknowledged write, and its position in the commit.
-    pub(super) fn change_of(&self, write: &Acknowledged) -> (usize, &Change) {
+    pub(super) fn last_change(&self, write: &Acknowledged) -> (usize, &Change) {
         let commit = &self.commits[write.commit];
         let position = usize::try_from(write.version.hlc.0 - commit.hlc.0).unwrap();
         (position, &commit.changes[position])
@@ -378,12 +380,12 @@ fn deliver(replica: &mut Replica, commits: &[Commit], commit: usize, now_ms: u64
         .offer(&replica.state.vector, commit.into(), source, tick)
         .expect("no seq is used twice");
     let mut applied = Vec::new();
-    while let Some(Taken::Next(taken, _)) = replica.inbox.take_next(&replica.state.vector) {
-        let EncodedCommit { commit, bytes } = taken;
-        let name = (commit.origin, commit.first_seq);
+    while let Some(Dequeued::Next(next, _)) = replica.inbox.take_next(&replica.state.vector) {
+        let EncodedCommit { commit, bytes } = next;
+        let commit_id = (commit.origin, commit.first_seq);
         let position = commits
             .iter()
-            .position(|c| (c.origin, c.first_seq) == name)
+            .position(|c| (c.origin, c.first_seq) == commit_id)
             .unwrap();
         replica.apply(&bytes);
         assert!(replica.applied.insert(position), "nothing is applied twice");

@@ -8,7 +8,7 @@
 
 use crate::model::mutation::{self, Mutation};
 use crate::model::record::RowId;
-use crate::model::rows::{Loser, Row, TypeMismatch, object};
+use crate::model::rows::{LosingVersion, Row, TypeMismatch, object};
 use crate::model::vector::{Dot, VersionVector};
 
 /// Version vectors of the two sides of a join.
@@ -24,14 +24,16 @@ impl JoinedVectors<'_> {
     /// Returns the versions that survive the join, in unspecified order.
     pub(super) fn join<V>(&self, target: Vec<V>, source: Vec<V>, dot_of: impl Fn(&V) -> Dot) -> Vec<V> {
         let dots = |versions: &[V]| versions.iter().map(&dot_of).collect::<Vec<Dot>>();
-        let (of_target, of_source) = (dots(&target), dots(&source));
+        let (target_dots, source_dots) = (dots(&target), dots(&source));
         let is_unseen = |dot: &Dot| !self.source.covers(dot) && !mutation::is_on(Mutation::JoinUnseen);
         let is_new = |dot: &Dot| !self.target.covers(dot) || mutation::is_on(Mutation::JoinRemoved);
-        let stays = |dot: &Dot| of_source.contains(dot) || is_unseen(dot);
-        let comes = |dot: &Dot| !of_target.contains(dot) && is_new(dot);
-        let staying = target.into_iter().filter(|version| stays(&dot_of(version)));
-        let coming = source.into_iter().filter(|version| comes(&dot_of(version)));
-        staying.chain(coming).collect()
+        let should_retain = |dot: &Dot| source_dots.contains(dot) || is_unseen(dot);
+        let should_add = |dot: &Dot| !target_dots.contains(dot) && is_new(dot);
+        let retained = target
+            .into_iter()
+            .filter(|version| should_retain(&dot_of(version)));
+        let added = source.into_iter().filter(|version| should_add(&dot_of(version)));
+        retained.chain(added).collect()
     }
 }
 
@@ -45,17 +47,18 @@ pub fn join(
     target: Option<Row>,
     source: Option<Row>,
     vectors: &JoinedVectors<'_>,
-) -> Result<(Option<Row>, Vec<Loser>), TypeMismatch> {
+) -> Result<(Option<Row>, Vec<LosingVersion>), TypeMismatch> {
     if target.is_none() && source.is_none() {
         return Ok((None, Vec::new()));
     }
     let record_type = id.record.record_type;
     let or_empty = |row: Option<Row>| row.unwrap_or_else(|| Row::empty(record_type));
     let mut row = or_empty(target);
-    let losers = row.rules_mut().join(or_empty(source), vectors);
-    let losers = losers.ok_or(TypeMismatch(record_type))?;
-    let losers = object::resolve_null_version(id.sub_key.as_ref(), &mut row).unwrap_or(losers);
-    Ok(((!row.rules().is_gone()).then_some(row), losers))
+    let losing_versions = row.rules_mut().join(or_empty(source), vectors);
+    let losing_versions = losing_versions.ok_or(TypeMismatch(record_type))?;
+    let losing_versions =
+        object::resolve_null_version(id.sub_key.as_ref(), &mut row).unwrap_or(losing_versions);
+    Ok(((!row.rules().is_empty()).then_some(row), losing_versions))
 }
 
 #[cfg(test)]

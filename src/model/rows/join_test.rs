@@ -3,19 +3,19 @@
 
 use proptest::prelude::*;
 
-use crate::model::rows::actions_test::{Witness, policies, run, steps};
+use crate::model::rows::actions_test::{SimulationObserver, policies, run, steps};
 use crate::model::rows::harness_test::{Replica, World};
 
 /// Checks one pair of replicas after each step, rotating through all pairs.
-struct Joins {
-    turn: usize,
+struct JoinChecker {
+    round: usize,
 }
 
-impl Joins {
-    fn look(&mut self, world: &World) {
+impl JoinChecker {
+    fn check_next_pair(&mut self, world: &World) {
         let count = world.replicas.len();
-        self.turn += 1;
-        let (target, step) = (self.turn % count, 1 + self.turn / count % (count - 1));
+        self.round += 1;
+        let (target, step) = (self.round % count, 1 + self.round / count % (count - 1));
         check(
             world,
             &world.replicas[target],
@@ -25,7 +25,7 @@ impl Joins {
 }
 
 fn check(world: &World, target: &Replica, source: &Replica) {
-    let mut joined = target.copy();
+    let mut joined = target.fork();
     joined.join(source);
     let commits: Vec<usize> = joined.applied.iter().copied().collect();
     let observer = world.observer(&commits);
@@ -36,30 +36,30 @@ fn check(world: &World, target: &Replica, source: &Replica) {
     );
     assert_eq!(joined.digest, observer.digest);
     assert_eq!(joined.state.vector, observer.state.vector);
-    assert_eq!(joined.state.stamps, observer.state.stamps);
+    assert_eq!(joined.state.timestamps, observer.state.timestamps);
     // After a crash the join is repeated, with the rows already merged but the old version vector.
     joined.state = target.state.clone();
     joined.join(source);
     assert_eq!(joined.tables, observer.tables);
 }
 
-impl Witness for Joins {
-    fn wrote(&mut self, world: &World, _replica: usize, _commit: usize) {
-        self.look(world);
+impl SimulationObserver for JoinChecker {
+    fn after_write(&mut self, world: &World, _replica: usize, _commit: usize) {
+        self.check_next_pair(world);
     }
 
-    fn applied(&mut self, world: &World, _replica: usize, _commits: &[usize]) {
-        self.look(world);
+    fn after_delivery(&mut self, world: &World, _replica: usize, _commits: &[usize]) {
+        self.check_next_pair(world);
     }
 }
 
 proptest! {
     #[test]
-    fn joined_rows_are_those_that_the_missing_commits_would_have_given(
+    fn join_equals_applying_missing_commits(
         replicas in 2_usize..5,
         steps in steps(policies()),
         turn in 0_usize..100,
     ) {
-        run(replicas, &steps, &mut Joins { turn });
+        run(replicas, &steps, &mut JoinChecker { round: turn });
     }
 }

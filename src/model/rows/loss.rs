@@ -10,11 +10,11 @@ use crate::model::rows::Row;
 
 /// A version that conflict resolution discarded or hid.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Loser {
+pub struct LosingVersion {
     /// The version that remains visible.
     pub winner: Version,
     /// The version that lost.
-    pub loser: Version,
+    pub version: Version,
     /// The losing value, or `None` if a delete lost.
     pub value: Option<LostValue>,
     pub reason: LossReason,
@@ -69,14 +69,14 @@ impl LossReason {
 
 /// Outcome of a conflict, as counted in metrics.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Resolved {
+pub enum ConflictOutcome {
     /// One of the concurrent changes lost.
     Lost(LossReason),
     /// The register kept multiple visible versions under this policy.
-    Kept(ConflictPolicy),
+    Retained(ConflictPolicy),
 }
 
-impl Resolved {
+impl ConflictOutcome {
     /// All possible outcomes.
     pub const ALL: [Self; 8] = [
         Self::Lost(LossReason::ConcurrentWrite),
@@ -85,20 +85,20 @@ impl Resolved {
         Self::Lost(LossReason::ConcurrentField),
         Self::Lost(LossReason::Overruled),
         Self::Lost(LossReason::Repaired),
-        Self::Kept(ConflictPolicy::Siblings),
-        Self::Kept(ConflictPolicy::Custom),
+        Self::Retained(ConflictPolicy::Siblings),
+        Self::Retained(ConflictPolicy::Custom),
     ];
 }
 
 /// Returns the versions that are lost when a repair replaces `before` with `after`.
 #[must_use]
-pub fn repaired(before: &Row, after: Option<&Row>) -> Vec<Loser> {
+pub fn lost_in_repair(before: &Row, after: Option<&Row>) -> Vec<LosingVersion> {
     let after = after.map(|row| row.rules().values()).unwrap_or_default();
     let lost = before.rules().values().into_iter();
     let lost = lost.filter(|version| !after.contains(version));
-    lost.map(|(loser, value)| Loser {
-        winner: after.last().map_or(loser, |(version, _)| *version),
-        loser,
+    lost.map(|(losing_version, value)| LosingVersion {
+        winner: after.last().map_or(losing_version, |(version, _)| *version),
+        version: losing_version,
         value,
         reason: LossReason::Repaired,
     })

@@ -6,10 +6,10 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::model::change::Stamped;
+use crate::model::change::ChangeMeta;
 use crate::model::hlc::WallTime;
 use crate::model::mutation::{self, Mutation};
-use crate::model::rows::{Delta, JoinedVectors, Loser, Row, RowRules};
+use crate::model::rows::{Delta, JoinedVectors, LosingVersion, Row, RowRules};
 use crate::model::vector::Dot;
 
 /// Stored state of a set member. The row exists only while the member is in the set.
@@ -22,19 +22,19 @@ pub struct MemberRow {
 impl MemberRow {
     /// Records an add, replacing the adds it has observed. A member therefore has at most one dot
     /// per concurrent writer.
-    pub fn add(&mut self, stamped: &Stamped<'_>) {
-        self.remove(stamped);
+    pub fn add(&mut self, change: &ChangeMeta<'_>) {
+        self.remove(change);
         if mutation::is_on(Mutation::DropDot) {
             self.dots.clear();
         }
-        let position = self.dots.partition_point(|dot| *dot < stamped.dot);
-        self.dots.insert(position, stamped.dot);
+        let position = self.dots.partition_point(|dot| *dot < change.dot);
+        self.dots.insert(position, change.dot);
     }
 
     /// Removes the adds that the change has observed.
-    pub fn remove(&mut self, stamped: &Stamped<'_>) {
-        let takes_all = mutation::is_on(Mutation::RemoveUnseen);
-        self.dots.retain(|dot| !takes_all && !stamped.has_seen(dot));
+    pub fn remove(&mut self, change: &ChangeMeta<'_>) {
+        let removes_all = mutation::is_on(Mutation::RemoveUnseen);
+        self.dots.retain(|dot| !removes_all && !change.has_seen(dot));
     }
 
     /// Returns the unquoted entity tag, which lists the sorted dots, or `None` if the member is
@@ -53,16 +53,16 @@ impl MemberRow {
 }
 
 impl RowRules for MemberRow {
-    fn merge(&mut self, delta: &Delta, stamped: &Stamped<'_>) -> Option<Vec<Loser>> {
+    fn merge(&mut self, delta: &Delta, change: &ChangeMeta<'_>) -> Option<Vec<LosingVersion>> {
         match delta {
-            Delta::MemberAdd { .. } => self.add(stamped),
-            Delta::MemberRemove { .. } => self.remove(stamped),
+            Delta::MemberAdd { .. } => self.add(change),
+            Delta::MemberRemove { .. } => self.remove(change),
             _ => return None,
         }
         Some(Vec::new())
     }
 
-    fn join(&mut self, source: Row, vectors: &JoinedVectors<'_>) -> Option<Vec<Loser>> {
+    fn join(&mut self, source: Row, vectors: &JoinedVectors<'_>) -> Option<Vec<LosingVersion>> {
         let Row::Member(source) = source else {
             return None;
         };
@@ -71,7 +71,7 @@ impl RowRules for MemberRow {
         Some(Vec::new())
     }
 
-    fn is_gone(&self) -> bool {
+    fn is_empty(&self) -> bool {
         self.dots.is_empty()
     }
 
@@ -79,7 +79,7 @@ impl RowRules for MemberRow {
         self.entity_tag()
     }
 
-    fn names(&self) -> Vec<Dot> {
+    fn change_dots(&self) -> Vec<Dot> {
         self.dots.clone()
     }
 

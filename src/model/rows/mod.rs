@@ -29,13 +29,13 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use crate::model::change::Stamped;
+use crate::model::change::ChangeMeta;
 use crate::model::hlc::WallTime;
 use crate::model::ids::ReplicaId;
 use crate::model::limits;
 use crate::model::object::{ObjectValue, ObjectVersion};
 use crate::model::record::{RowId, Version};
-use crate::model::request::{WriteEffect, WriteRefusal, WriteRequest};
+use crate::model::request::{WriteEffect, WriteRejection, WriteRequest};
 use crate::model::vector::Dot;
 use crate::model::workspace::Summary;
 
@@ -44,7 +44,7 @@ pub use delta::Delta;
 pub use field::{FieldRow, FieldValue, FieldVersion};
 pub use flag::FlagRow;
 pub use join::{JoinedVectors, join};
-pub use loss::{Loser, LossReason, LostValue, Resolved, repaired};
+pub use loss::{ConflictOutcome, LosingVersion, LossReason, LostValue, lost_in_repair};
 pub use member::MemberRow;
 pub use object::chunks_of;
 pub use operation::Operation;
@@ -156,20 +156,20 @@ impl RecordType {
 pub(crate) trait RowRules {
     /// Applies a change and returns the losing versions, or `None` if the delta is for another
     /// type.
-    fn merge(&mut self, delta: &Delta, stamped: &Stamped<'_>) -> Option<Vec<Loser>>;
+    fn merge(&mut self, delta: &Delta, change: &ChangeMeta<'_>) -> Option<Vec<LosingVersion>>;
 
     /// Merges another region's row, with the same result as applying the changes that produced it.
     /// Returns the losing versions, or `None` if the row is of another type.
-    fn join(&mut self, source: Row, vectors: &JoinedVectors<'_>) -> Option<Vec<Loser>>;
+    fn join(&mut self, source: Row, vectors: &JoinedVectors<'_>) -> Option<Vec<LosingVersion>>;
 
     /// Returns whether the row has no state left and can be deleted.
-    fn is_gone(&self) -> bool;
+    fn is_empty(&self) -> bool;
 
     /// Implements [`Row::entity_tag`].
     fn tag(&self, now: WallTime) -> Option<String>;
 
     /// Implements [`Row::dots`].
-    fn names(&self) -> Vec<Dot>;
+    fn change_dots(&self) -> Vec<Dot>;
 
     /// Implements [`Row::summary`].
     fn summary(&self) -> Option<Summary> {
@@ -191,13 +191,13 @@ pub(crate) trait RowRules {
 
     /// Converts a client write at `origin` into a delta, or returns `None` for a no-op. Used only
     /// for single-row records.
-    fn prepare(&self, _write: &WriteRequest, _origin: ReplicaId) -> Result<Option<Delta>, WriteRefusal> {
+    fn prepare(&self, _write: &WriteRequest, _origin: ReplicaId) -> Result<Option<Delta>, WriteRejection> {
         Ok(None)
     }
 
     /// Returns the entity tag and effect to report to the client, given the version it wrote, or
     /// `None` if its write was a no-op.
-    fn told(&self, _written: Option<Version>, now: WallTime) -> (Option<String>, WriteEffect) {
+    fn write_result(&self, _written: Option<Version>, now: WallTime) -> (Option<String>, WriteEffect) {
         (self.tag(now), WriteEffect::Written)
     }
 }
@@ -265,7 +265,7 @@ impl Row {
     /// totals.
     #[must_use]
     pub fn dots(&self) -> Vec<Dot> {
-        self.rules().names()
+        self.rules().change_dots()
     }
 
     /// Returns the listing index entry of a single-row record. Returns `None` if no value is
@@ -280,7 +280,7 @@ impl Row {
     #[must_use]
     pub fn size_bytes(&self, id: &RowId) -> u64 {
         let size = self.rules().size_bytes();
-        size.map_or(0, |size| size.saturating_add(name_bytes(id)))
+        size.map_or(0, |size| size.saturating_add(key_bytes(id)))
     }
 
     /// Returns [`Self::size_bytes`] plus the row's overhead. A tombstone has a footprint too, but
@@ -288,7 +288,7 @@ impl Row {
     #[must_use]
     pub fn footprint_bytes(&self, id: &RowId) -> u64 {
         let size = self.rules().size_bytes().unwrap_or(0);
-        size.saturating_add(name_bytes(id) + self.rules().overhead_bytes())
+        size.saturating_add(key_bytes(id) + self.rules().overhead_bytes())
     }
 
     /// Returns the approximate stored size of the row, excluding its key and any object chunks.
@@ -305,7 +305,7 @@ impl Row {
     }
 }
 
-fn name_bytes(id: &RowId) -> u64 {
+fn key_bytes(id: &RowId) -> u64 {
     let part = id.sub_key.as_ref().map_or(0, |part| part.as_str().len());
     (id.record.key.as_str().len() + part) as u64
 }
@@ -324,12 +324,12 @@ pub struct TypeMismatch(pub RecordType);
 pub fn merge(
     row: Option<Row>,
     delta: &Delta,
-    stamped: &Stamped<'_>,
-) -> Result<(Option<Row>, Vec<Loser>), TypeMismatch> {
+    change: &ChangeMeta<'_>,
+) -> Result<(Option<Row>, Vec<LosingVersion>), TypeMismatch> {
     let record_type = delta.record_type();
     let mut row = row.unwrap_or_else(|| Row::empty(record_type));
-    let losers = row.rules_mut().merge(delta, stamped);
-    let losers = losers.ok_or(TypeMismatch(record_type))?;
-    let losers = object::resolve_null_version(delta.part(), &mut row).unwrap_or(losers);
-    Ok(((!row.rules().is_gone()).then_some(row), losers))
+    let losing_versions = row.rules_mut().merge(delta, change);
+    let losing_versions = losing_versions.ok_or(TypeMismatch(record_type))?;
+    let losing_versions = object::resolve_null_version(delta.part(), &mut row).unwrap_or(losing_versions);
+    Ok(((!row.rules().is_empty()).then_some(row), losing_versions))
 }

@@ -10,7 +10,9 @@ use std::sync::Arc;
 use crate::model::ids::SubKey;
 use crate::model::object::{ChunkId, NULL_VERSION, ObjectBytes, ObjectValue, ObjectVersion};
 use crate::model::record::Version;
-use crate::model::rows::{Delta, FieldRow, FieldValue, FieldVersion, Loser, LossReason, LostValue, Row};
+use crate::model::rows::{
+    Delta, FieldRow, FieldValue, FieldVersion, LosingVersion, LossReason, LostValue, Row,
+};
 use crate::model::vector::Dot;
 
 /// Orders the writes of a `null` version. An expiration ranks just above the version that it
@@ -26,32 +28,32 @@ fn rank(written: &FieldVersion<ObjectValue>) -> (Version, bool, Dot) {
 
 /// Reduces the row of a `null` version to its winner after a merge or join, and returns the losing
 /// writes. Returns `None` for any other row.
-pub(super) fn resolve_null_version(part: Option<&SubKey>, row: &mut Row) -> Option<Vec<Loser>> {
+pub(super) fn resolve_null_version(part: Option<&SubKey>, row: &mut Row) -> Option<Vec<LosingVersion>> {
     let (Row::Object(row), NULL_VERSION) = (row, part?.as_str()) else {
         return None;
     };
     let is_tombstone = |value: &ObjectValue| matches!(value, ObjectValue::Tombstone { .. });
-    let beaten = row.keep_highest(rank);
-    let winner = row.shown()?;
-    let losers = beaten.into_iter().filter_map(|lost| {
+    let outranked = row.keep_highest(rank);
+    let winner = row.visible()?;
+    let losing_versions = outranked.into_iter().filter_map(|lost| {
         let reason = match (is_tombstone(&lost.value), is_tombstone(&winner.value)) {
             (true, false) => LossReason::DeleteOverruled,
             (false, true) => LossReason::ConcurrentDelete,
             (false, false) if lost.value != winner.value => LossReason::ConcurrentField,
             _ => return None,
         };
-        Some(Loser {
+        Some(LosingVersion {
             winner: winner.version(),
-            loser: lost.version(),
-            value: (!is_tombstone(&lost.value)).then(|| lost.value.lost()),
+            version: lost.version(),
+            value: (!is_tombstone(&lost.value)).then(|| lost.value.to_lost_value()),
             reason,
         })
     });
-    Some(losers.collect())
+    Some(losing_versions.collect())
 }
 
 impl FieldValue for ObjectValue {
-    fn put_by(delta: &Delta) -> Option<Option<&Self>> {
+    fn from_delta(delta: &Delta) -> Option<Option<&Self>> {
         match delta {
             Delta::ObjectPut { value, .. } => Some(Some(value)),
             Delta::ObjectRemove { .. } => Some(None),
@@ -59,14 +61,14 @@ impl FieldValue for ObjectValue {
         }
     }
 
-    fn row_of(row: Row) -> Option<FieldRow<Self>> {
+    fn downcast_row(row: Row) -> Option<FieldRow<Self>> {
         match row {
             Row::Object(row) => Some(row),
             _ => None,
         }
     }
 
-    fn lost(&self) -> LostValue {
+    fn to_lost_value(&self) -> LostValue {
         LostValue::Object(self.clone())
     }
 
@@ -82,13 +84,13 @@ impl FieldValue for ObjectValue {
 
     /// Returns the entity tag of the visible version. A delete marker counts as absent.
     fn entity_tag(row: &FieldRow<Self>) -> Option<String> {
-        let version = row.shown()?.value.version()?;
+        let version = row.visible()?.value.version()?;
         (!version.is_delete_marker).then(|| version.etag.clone())
     }
 }
 
 impl FieldValue for Arc<ObjectVersion> {
-    fn put_by(delta: &Delta) -> Option<Option<&Self>> {
+    fn from_delta(delta: &Delta) -> Option<Option<&Self>> {
         match delta {
             Delta::UploadPut { value, .. } => Some(Some(value)),
             Delta::UploadRemove { .. } => Some(None),
@@ -96,14 +98,14 @@ impl FieldValue for Arc<ObjectVersion> {
         }
     }
 
-    fn row_of(row: Row) -> Option<FieldRow<Self>> {
+    fn downcast_row(row: Row) -> Option<FieldRow<Self>> {
         match row {
             Row::Upload(row) => Some(row),
             _ => None,
         }
     }
 
-    fn lost(&self) -> LostValue {
+    fn to_lost_value(&self) -> LostValue {
         LostValue::Object(ObjectValue::Version(Self::clone(self)))
     }
 
@@ -123,7 +125,7 @@ impl FieldValue for Arc<ObjectVersion> {
     }
 
     fn entity_tag(row: &FieldRow<Self>) -> Option<String> {
-        Some(row.shown()?.value.etag.clone())
+        Some(row.visible()?.value.etag.clone())
     }
 }
 

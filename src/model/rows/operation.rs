@@ -72,7 +72,7 @@ pub enum Operation {
         /// Version ID.
         id: SubKey,
         /// Expected timestamp of the version.
-        of: Version,
+        timestamp: Version,
         /// The complete new tag set.
         tags: Vec<(String, String)>,
     },
@@ -85,11 +85,11 @@ pub enum Operation {
     },
     /// Replaces the access control list of an object version, with the same semantics as
     /// [`Self::TagObject`].
-    ShareObject {
+    SetObjectAcl {
         /// Version ID.
         id: SubKey,
         /// Expected timestamp of the version.
-        of: Version,
+        timestamp: Version,
         /// The access control list in its stored encoding.
         acl: String,
     },
@@ -102,7 +102,7 @@ pub enum Operation {
         /// Version ID.
         id: SubKey,
         /// Expected timestamp of the version.
-        of: Version,
+        timestamp: Version,
         /// Whether the version was current when the rule was evaluated.
         is_current: bool,
         /// Whether the bucket is versioned.
@@ -139,7 +139,7 @@ impl Operation {
             Self::PutObject { .. }
             | Self::RemoveObjectVersion { .. }
             | Self::TagObject { .. }
-            | Self::ShareObject { .. }
+            | Self::SetObjectAcl { .. }
             | Self::ExpireVersion { .. } => RecordType::Object,
             Self::UpdateUpload { .. } => RecordType::Upload,
         }
@@ -150,12 +150,16 @@ impl Operation {
     #[must_use]
     pub fn only_part(&self) -> Option<&SubKey> {
         match self {
-            Self::UpdateSet { add, remove } => only(add.iter().chain(remove)),
-            Self::UpdateMap { set, remove } => only(set.iter().map(|(field, _)| field).chain(remove)),
-            Self::UpdateUpload { set, remove } => only(set.iter().map(|(part, _)| part).chain(remove)),
+            Self::UpdateSet { add, remove } => single_distinct(add.iter().chain(remove)),
+            Self::UpdateMap { set, remove } => {
+                single_distinct(set.iter().map(|(field, _)| field).chain(remove))
+            }
+            Self::UpdateUpload { set, remove } => {
+                single_distinct(set.iter().map(|(part, _)| part).chain(remove))
+            }
             Self::RemoveObjectVersion { id }
             | Self::TagObject { id, .. }
-            | Self::ShareObject { id, .. }
+            | Self::SetObjectAcl { id, .. }
             | Self::ExpireVersion { id, .. } => Some(id),
             _ => None,
         }
@@ -194,7 +198,7 @@ impl Operation {
             Self::PutObject { version, .. } => version.size_bytes() + 64,
             Self::RemoveObjectVersion { id } | Self::ExpireVersion { id, .. } => 3 * id.as_str().len() + 64,
             Self::TagObject { id, tags, .. } => id.as_str().len() + pair_bytes(tags) + 96,
-            Self::ShareObject { id, acl, .. } => id.as_str().len() + acl.len() + 112,
+            Self::SetObjectAcl { id, acl, .. } => id.as_str().len() + acl.len() + 112,
             Self::UpdateUpload { set, remove } => {
                 set.iter()
                     .map(|(part, version)| part.as_str().len() + version.size_bytes() + 16)
@@ -207,7 +211,7 @@ impl Operation {
 }
 
 /// Returns the first subkey if all subkeys are equal.
-fn only<'a>(mut named: impl Iterator<Item = &'a SubKey>) -> Option<&'a SubKey> {
-    let first = named.next()?;
-    named.all(|part| part == first).then_some(first)
+fn single_distinct<'a>(mut parts: impl Iterator<Item = &'a SubKey>) -> Option<&'a SubKey> {
+    let first = parts.next()?;
+    parts.all(|part| part == first).then_some(first)
 }

@@ -10,7 +10,7 @@ use crdts::ctx::{AddCtx, RmCtx};
 use crdts::{CmRDT, MVReg, Map, Orswot, PNCounter, VClock, map, mvreg, orswot, pncounter};
 use proptest::prelude::*;
 
-use super::actions_test::{Witness, record, run, steps};
+use super::actions_test::{SimulationObserver, record, run, steps};
 use super::harness_test::{Replica, World};
 use crate::model::change::{Change, ConflictPolicy, Delta};
 use crate::model::ids::{ReplicaId, SubKey};
@@ -52,13 +52,13 @@ impl Reference {
                     let set = self.sets.entry(record.clone()).or_default();
                     let context = set.contains(&member).derive_rm_ctx();
                     let op = set.rm(member, context);
-                    self.follow(Effect::Set(record.clone(), op), &mut effects);
+                    self.apply_and_record(Effect::Set(record.clone(), op), &mut effects);
                 }
                 for member in add.iter().map(ToString::to_string) {
                     let set = self.sets.entry(record.clone()).or_default();
                     let context = set.contains(&member).derive_add_ctx(actor);
                     let op = set.add(member, context);
-                    self.follow(Effect::Set(record.clone(), op), &mut effects);
+                    self.apply_and_record(Effect::Set(record.clone(), op), &mut effects);
                 }
             }
             Operation::UpdateMap { set, remove } => {
@@ -76,7 +76,7 @@ impl Reference {
                     0.. => counter.inc_many(actor, step),
                     _ => counter.dec_many(actor, step),
                 };
-                self.follow(Effect::Counter(record, effect), &mut effects);
+                self.apply_and_record(Effect::Counter(record, effect), &mut effects);
             }
             _ => {}
         }
@@ -85,7 +85,7 @@ impl Reference {
 
     /// Mirrors a change to an object or upload. Uses the change instead of the request because the
     /// origin region assigns the version IDs.
-    fn repeat(&mut self, actor: ReplicaId, change: &Change) -> Vec<Effect> {
+    fn mirror_change(&mut self, actor: ReplicaId, change: &Change) -> Vec<Effect> {
         let (record, mut effects) = (&change.record, Vec::new());
         match &change.delta {
             // The `null` version does not behave like a map field. `convergence_test` covers it.
@@ -112,7 +112,7 @@ impl Reference {
             clock: seen.cloned().unwrap_or_default(),
         };
         let op = map.rm(field, context);
-        self.follow(Effect::Map(record.clone(), op), effects);
+        self.apply_and_record(Effect::Map(record.clone(), op), effects);
     }
 
     fn put(
@@ -125,10 +125,10 @@ impl Reference {
         let map = self.maps.entry(record.clone()).or_default();
         let seen = self.fields.get(&(record.clone(), field.to_string()));
         let effect = map_update(map, field.as_str(), value, (seen, actor));
-        self.follow(Effect::Map(record.clone(), effect), effects);
+        self.apply_and_record(Effect::Map(record.clone(), effect), effects);
     }
 
-    fn follow(&mut self, effect: Effect, effects: &mut Vec<Effect>) {
+    fn apply_and_record(&mut self, effect: Effect, effects: &mut Vec<Effect>) {
         self.apply(&effect);
         effects.push(effect);
     }
@@ -182,33 +182,35 @@ fn values<V: FieldValue>(row: &FieldRow<V>, text: impl Fn(&V) -> Bytes) -> BTree
 }
 
 /// Runs a reference model alongside each replica and compares the two.
-struct Beside {
+struct ReferenceChecker {
     references: Vec<Reference>,
     /// Reference effects of each commit.
     effects: BTreeMap<usize, Vec<Effect>>,
-    last: Vec<Effect>,
+    pending_effects: Vec<Effect>,
 }
 
-impl Witness for Beside {
-    fn will_write(&mut self, world: &World, replica: usize, requests: &[WriteRequest]) {
+impl SimulationObserver for ReferenceChecker {
+    fn before_write(&mut self, world: &World, replica: usize, requests: &[WriteRequest]) {
         let actor = world.replicas[replica].id;
         let reference = &mut self.references[replica];
-        self.last = requests
+        self.pending_effects = requests
             .iter()
             .flat_map(|request| reference.execute(actor, request))
             .collect();
     }
 
-    fn wrote(&mut self, world: &World, replica: usize, commit: usize) {
+    fn after_write(&mut self, world: &World, replica: usize, commit: usize) {
         let (actor, reference) = (world.replicas[replica].id, &mut self.references[replica]);
         for change in &world.commits[commit].changes {
-            self.last.extend(reference.repeat(actor, change));
+            self.pending_effects
+                .extend(reference.mirror_change(actor, change));
         }
-        self.effects.insert(commit, std::mem::take(&mut self.last));
+        self.effects
+            .insert(commit, std::mem::take(&mut self.pending_effects));
         self.compare(&world.replicas[replica], replica);
     }
 
-    fn applied(&mut self, world: &World, replica: usize, commits: &[usize]) {
+    fn after_delivery(&mut self, world: &World, replica: usize, commits: &[usize]) {
         for effect in commits.iter().flat_map(|commit| &self.effects[commit]) {
             self.references[replica].apply(effect);
         }
@@ -216,7 +218,7 @@ impl Witness for Beside {
     }
 }
 
-impl Beside {
+impl ReferenceChecker {
     fn compare(&self, replica: &Replica, position: usize) {
         for key in 0..2 {
             self.compare_set(replica, position, &record(RecordType::Set, key));
@@ -277,14 +279,14 @@ impl Beside {
 
 proptest! {
     #[test]
-    fn rows_show_what_the_whole_types_show(
+    fn rows_match_reference_crdts(
         replicas in 2_usize..5,
         steps in steps(Just(ConflictPolicy::Lww)),
     ) {
-        let mut beside = Beside {
+        let mut beside = ReferenceChecker {
             references: vec![Reference::default(); replicas],
             effects: BTreeMap::new(),
-            last: Vec::new(),
+            pending_effects: Vec::new(),
         };
         let world = run(replicas, &steps, &mut beside);
         for (position, replica) in world.replicas.iter().enumerate() {

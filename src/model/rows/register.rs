@@ -13,14 +13,16 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::model::change::{ConflictPolicy, Content, Replaces, Stamped, outlives};
+use crate::model::change::{ChangeMeta, ConflictPolicy, Content, Replaces, outlives};
 use crate::model::hlc::{Hlc, WallTime};
 use crate::model::ids::ReplicaId;
 use crate::model::limits;
 use crate::model::mutation::{self, Mutation};
 use crate::model::record::Version;
-use crate::model::request::{WriteEffect, WriteRefusal, WriteRequest};
-use crate::model::rows::{Delta, JoinedVectors, Loser, LossReason, LostValue, Operation, Row, RowRules};
+use crate::model::request::{WriteEffect, WriteRejection, WriteRequest};
+use crate::model::rows::{
+    Delta, JoinedVectors, LosingVersion, LossReason, LostValue, Operation, Row, RowRules,
+};
 use crate::model::vector::Dot;
 use crate::model::workspace::{ListedVersion, Summary};
 
@@ -52,9 +54,9 @@ impl RegisterVersion {
     }
 
     /// Returns whether keeping this version instead of `other` loses no data.
-    fn makes_up_for(&self, other: &Self) -> bool {
+    fn subsumes(&self, other: &Self) -> bool {
         match (&self.content, &other.content) {
-            (Some(content), Some(other)) => content.makes_up_for(other),
+            (Some(content), Some(other)) => content.subsumes(other),
             (None, None) => true,
             _ => false,
         }
@@ -76,7 +78,7 @@ pub struct RegisterRow {
 impl RegisterRow {
     /// Drops every `lww` version that does not rank highest, and returns the losing versions.
     /// `incoming` is the write just merged, or `None` after a join.
-    fn resolve(&mut self, incoming: Option<&Stamped<'_>>) -> Vec<Loser> {
+    fn resolve(&mut self, incoming: Option<&ChangeMeta<'_>>) -> Vec<LosingVersion> {
         let winner = match incoming {
             Some(incoming) if mutation::is_on(Mutation::LastArrivalWins) => {
                 self.versions.iter().find(|version| version.dot == incoming.dot)
@@ -88,16 +90,16 @@ impl RegisterRow {
         };
         let (winner_dot, winner_version) = (winner.dot, winner.version());
         let winner_deletes = winner.content.is_none();
-        let is_beaten = |version: &mut RegisterVersion| {
+        let is_outranked = |version: &mut RegisterVersion| {
             version.policy == ConflictPolicy::Lww && version.dot != winner_dot
         };
-        let beaten: Vec<_> = self.versions.extract_if(.., is_beaten).collect();
-        let is_missed =
-            |version: &RegisterVersion| !self.versions.iter().any(|left| left.makes_up_for(version));
-        let lost = beaten.into_iter().filter(is_missed);
-        lost.map(|version| Loser {
+        let outranked: Vec<_> = self.versions.extract_if(.., is_outranked).collect();
+        let loses_data =
+            |version: &RegisterVersion| !self.versions.iter().any(|survivor| survivor.subsumes(version));
+        let lost = outranked.into_iter().filter(loses_data);
+        lost.map(|version| LosingVersion {
             winner: winner_version,
-            loser: version.version(),
+            version: version.version(),
             reason: match (&version.content, winner_deletes) {
                 (None, _) => LossReason::DeleteOverruled,
                 // The write observed this version but did not list it as replaced. The write must
@@ -124,14 +126,14 @@ impl RegisterRow {
     /// versions and duplicates of a higher-ranked value.
     pub fn visible(&self, now: WallTime) -> impl Iterator<Item = (&RegisterVersion, &Content)> {
         let versions = self.versions.iter().enumerate().rev();
-        versions.filter_map(move |(place, version)| {
+        versions.filter_map(move |(index, version)| {
             let content = version.content_at(now)?;
-            let mut higher = self.versions[place + 1..].iter();
-            let is_repeated = higher.any(|higher| {
+            let mut higher = self.versions[index + 1..].iter();
+            let is_duplicate = higher.any(|higher| {
                 let higher = higher.content_at(now);
-                higher.is_some_and(|higher| higher.shows_same(content))
+                higher.is_some_and(|higher| higher.has_same_value(content))
             });
-            (!is_repeated).then_some((version, content))
+            (!is_duplicate).then_some((version, content))
         })
     }
 
@@ -148,7 +150,7 @@ impl RegisterRow {
 
 impl RowRules for RegisterRow {
     /// Drops the versions that the write replaces, inserts the write and resolves conflicts.
-    fn merge(&mut self, delta: &Delta, stamped: &Stamped<'_>) -> Option<Vec<Loser>> {
+    fn merge(&mut self, delta: &Delta, change: &ChangeMeta<'_>) -> Option<Vec<LosingVersion>> {
         let Delta::Register {
             policy,
             replaces,
@@ -158,10 +160,10 @@ impl RowRules for RegisterRow {
             return None;
         };
         self.versions
-            .retain(|version| !is_replaced(version, replaces, stamped));
+            .retain(|version| !is_replaced(version, replaces, change));
         let incoming = RegisterVersion {
-            dot: stamped.dot,
-            hlc: stamped.hlc,
+            dot: change.dot,
+            hlc: change.hlc,
             policy: *policy,
             content: content.clone(),
         };
@@ -169,14 +171,14 @@ impl RowRules for RegisterRow {
             .versions
             .partition_point(|version| version.rank() < incoming.rank());
         self.versions.insert(position, incoming);
-        let losers = self.resolve(Some(stamped));
+        let losing_versions = self.resolve(Some(change));
         if mutation::is_on(Mutation::CollectTombstoneEarly) {
             self.versions.retain(|version| version.content.is_some());
         }
-        Some(losers)
+        Some(losing_versions)
     }
 
-    fn join(&mut self, source: Row, vectors: &JoinedVectors<'_>) -> Option<Vec<Loser>> {
+    fn join(&mut self, source: Row, vectors: &JoinedVectors<'_>) -> Option<Vec<LosingVersion>> {
         let Row::Register(source) = source else {
             return None;
         };
@@ -186,7 +188,7 @@ impl RowRules for RegisterRow {
         Some(self.resolve(None))
     }
 
-    fn is_gone(&self) -> bool {
+    fn is_empty(&self) -> bool {
         self.versions.is_empty()
     }
 
@@ -194,7 +196,7 @@ impl RowRules for RegisterRow {
         self.entity_tag(now)
     }
 
-    fn names(&self) -> Vec<Dot> {
+    fn change_dots(&self) -> Vec<Dot> {
         self.versions.iter().map(|version| version.dot).collect()
     }
 
@@ -240,24 +242,24 @@ impl RowRules for RegisterRow {
             .collect()
     }
 
-    fn prepare(&self, write: &WriteRequest, _: ReplicaId) -> Result<Option<Delta>, WriteRefusal> {
+    fn prepare(&self, write: &WriteRequest, _: ReplicaId) -> Result<Option<Delta>, WriteRejection> {
         let (content, context) = match &write.operation {
             Operation::PutRegister { content, context } => (Some(content), context.as_deref()),
             Operation::DeleteRegister { context } => (None, context.as_deref()),
             _ => return Ok(None),
         };
-        let takes = |version: &&RegisterVersion| {
-            let is_named = context.is_none_or(|context| context.contains(&version.version()));
+        let supersedes = |version: &&RegisterVersion| {
+            let is_listed = context.is_none_or(|context| context.contains(&version.version()));
             // Replacing an equal value loses nothing and keeps a retried write from adding a
             // sibling.
-            let is_same = || Some(content?.makes_up_for(version.content.as_ref()?));
-            is_named || is_same() == Some(true)
+            let is_same = || Some(content?.subsumes(version.content.as_ref()?));
+            is_listed || is_same() == Some(true)
         };
         // An `lww` delete ranks highest, so it also removes versions that it does not list.
-        let takes_value = |version: &RegisterVersion| {
-            version.content.is_some() && (write.policy == ConflictPolicy::Lww || takes(&version))
+        let removes_value = |version: &RegisterVersion| {
+            version.content.is_some() && (write.policy == ConflictPolicy::Lww || supersedes(&version))
         };
-        if content.is_none() && !self.versions.iter().any(takes_value) {
+        if content.is_none() && !self.versions.iter().any(removes_value) {
             return Ok(None);
         }
         let replaces = match context {
@@ -265,15 +267,15 @@ impl RowRules for RegisterRow {
             // List only versions in the row. Any other version is already replaced, or has not been
             // observed and must survive.
             Some(_) => {
-                let taken = self.versions.iter().filter(takes);
-                Replaces::Exactly(taken.map(|version| version.dot).collect())
+                let superseded = self.versions.iter().filter(supersedes);
+                Replaces::Exactly(superseded.map(|version| version.dot).collect())
             }
         };
         // The write would add a sibling. The limit also applies under `lww`, because unlisted
         // versions written under another policy survive.
         if replaces == Replaces::Exactly(Vec::new()) && self.versions.len() >= limits::SIBLINGS_MAX {
             let count = self.versions.len();
-            return Err(WriteRefusal::TooManySiblings { count });
+            return Err(WriteRejection::TooManySiblings { count });
         }
         Ok(Some(Delta::Register {
             policy: write.policy,
@@ -282,21 +284,21 @@ impl RowRules for RegisterRow {
         }))
     }
 
-    fn told(&self, written: Option<Version>, now: WallTime) -> (Option<String>, WriteEffect) {
-        let mut shown = self.visible(now).map(|(version, _)| version.version());
+    fn write_result(&self, written: Option<Version>, now: WallTime) -> (Option<String>, WriteEffect) {
+        let mut visible = self.visible(now).map(|(version, _)| version.version());
         // A tag that lists several versions would imply that the client has seen them all.
-        let only = written.filter(|written| shown.next() == Some(*written) && shown.next().is_none());
+        let only = written.filter(|written| visible.next() == Some(*written) && visible.next().is_none());
         (only.map(|version| version.to_string()), WriteEffect::Written)
     }
 }
 
-fn is_replaced(version: &RegisterVersion, replaces: &Replaces, stamped: &Stamped<'_>) -> bool {
+fn is_replaced(version: &RegisterVersion, replaces: &Replaces, change: &ChangeMeta<'_>) -> bool {
     match replaces {
-        Replaces::Seen => stamped.has_seen(&version.dot),
+        Replaces::Seen => change.has_seen(&version.dot),
         // The version must be both listed and observed. A client can list a sibling that it read in
         // another region and that the origin had not applied. That sibling survives wherever it
         // arrives after this write, so it must survive everywhere.
         Replaces::Exactly(_) if mutation::is_on(Mutation::ReplaceUnseenSiblings) => true,
-        Replaces::Exactly(dots) => dots.contains(&version.dot) && stamped.has_seen(&version.dot),
+        Replaces::Exactly(dots) => dots.contains(&version.dot) && change.has_seen(&version.dot),
     }
 }

@@ -12,37 +12,37 @@ use crate::model::workspace::{RowSource, Summary, Workspace};
 impl<S: RowSource> Workspace<'_, S> {
     /// Returns the current version of an object, including pending changes.
     pub(super) fn current_version(&mut self, record: &RecordId) -> Result<Option<ObjectSummary>, S::Error> {
-        let exchange = self.summary(record, |source| source.summary(record))?;
-        Ok(match &exchange.after {
+        let entry = self.summary(record, |source| source.summary(record))?;
+        Ok(match &entry.after {
             Some(Summary::Object(current)) => Some(current.clone()),
             _ => None,
         })
     }
 
     /// Updates an object's summary after one of its rows has changed.
-    pub(super) fn summarise_object(&mut self, id: &RowId, row: Option<&Row>) -> Result<(), S::Error> {
+    pub(super) fn update_object_summary(&mut self, id: &RowId, row: Option<&Row>) -> Result<(), S::Error> {
         // Tag and ACL rows do not affect which version is current.
         let Some(part) = id.sub_key.as_ref().filter(|part| is_version(part)) else {
             return Ok(());
         };
         let current = self.current_version(&id.record)?;
-        let changed = row.and_then(|row| ObjectSummary::of(part, row));
+        let changed = row.and_then(|row| ObjectSummary::from_row(part, row));
         let rest = match &current {
             Some(current) if current.id == *part => {
                 // A row that is at least as new as before is still the newest. Newer versions sort
                 // first.
-                let is_newest = |changed: &ObjectSummary| changed.order() <= current.order();
+                let is_newest = |changed: &ObjectSummary| changed.sort_key() <= current.sort_key();
                 match changed.as_ref().is_some_and(is_newest) {
                     true => None,
-                    false => self.newest_beside(id)?,
+                    false => self.newest_excluding(id)?,
                 }
             }
             other => other.clone(),
         };
         let newest = ObjectSummary::newest(changed.into_iter().chain(rest));
         if newest != current {
-            let exchange = self.summary(&id.record, |source| source.summary(&id.record))?;
-            let before = std::mem::replace(&mut exchange.after, newest.map(Summary::Object));
+            let entry = self.summary(&id.record, |source| source.summary(&id.record))?;
+            let before = std::mem::replace(&mut entry.after, newest.map(Summary::Object));
             if let Some(undo) = &mut self.undo {
                 undo.summaries.push((id.record.clone(), before));
             }
@@ -52,17 +52,17 @@ impl<S: RowSource> Workspace<'_, S> {
 
     /// Returns the newest version of an object other than the version in row `id`, which must have
     /// been the newest.
-    pub(super) fn newest_beside(&self, id: &RowId) -> Result<Option<ObjectSummary>, S::Error> {
+    pub(super) fn newest_excluding(&self, id: &RowId) -> Result<Option<ObjectSummary>, S::Error> {
         let (record, rows) = (&id.record, &self.overlay.rows);
-        let shown = |id: &RowId, row: &Row| ObjectSummary::of(id.sub_key.as_ref()?, row);
+        let summarize = |id: &RowId, row: &Row| ObjectSummary::from_row(id.sub_key.as_ref()?, row);
         let null = record.clone().sub_row(null_version());
         let mut versions = Vec::new();
         if *id != null {
             let row = match rows.get(&null) {
-                Some(exchange) => exchange.after.clone(),
+                Some(entry) => entry.after.clone(),
                 None => self.source.row(&null)?,
             };
-            versions.extend(row.and_then(|row| shown(&null, &row)));
+            versions.extend(row.and_then(|row| summarize(&null, &row)));
         }
         // Versions sort newest first, so start after `id` unless it is the `null` version.
         let mut after = id.sub_key.clone().filter(|_| *id != null);
@@ -71,7 +71,7 @@ impl<S: RowSource> Workspace<'_, S> {
             sub_key: after.clone(),
         };
         let changed = rows.range((Bound::Excluded(first), Bound::Excluded(null.clone())));
-        let mut changed = changed.filter_map(|(id, exchange)| shown(id, exchange.after.as_ref()?));
+        let mut changed = changed.filter_map(|(id, entry)| summarize(id, entry.after.as_ref()?));
         versions.extend(changed.next());
         while let Some((part, row)) = self.source.next_row(record, after.as_ref())? {
             let id = record.clone().sub_row(part);
@@ -83,7 +83,7 @@ impl<S: RowSource> Workspace<'_, S> {
             let stored = if rows.contains_key(&id) {
                 None
             } else {
-                shown(&id, &row)
+                summarize(&id, &row)
             };
             if stored.is_some() {
                 versions.extend(stored);

@@ -11,15 +11,15 @@ use crate::model::idempotency::Outcome;
 use crate::model::ids::{ReplicaId, SubKey};
 use crate::model::mutation::{self, Mutation};
 use crate::model::object::{
-    ACL, ObjectSummary, ObjectTags, ObjectValue, ObjectVersion, acl_of, marker_above, null_version,
-    parse_upload_part, tags_of, upload_part, version_id,
+    ACL, ObjectSummary, ObjectTags, ObjectValue, ObjectVersion, acl_sub_key, delete_marker_id, null_version,
+    parse_upload_part, tags_sub_key, upload_part, version_id,
 };
 use crate::model::record::{RecordId, RecordType, Version};
 use crate::model::request::{
-    Applied, BatchRefusal, Operation, Precondition, WriteEffect, WriteRefusal, WriteRequest,
+    Applied, BatchRejection, Operation, Precondition, WriteEffect, WriteRejection, WriteRequest,
 };
 use crate::model::rows::Row;
-use crate::model::usage::{Growth, UsedUp};
+use crate::model::usage::{Growth, QuotaExceeded};
 use crate::model::vector::VersionVector;
 use crate::model::workspace::{ApplyError, RowSource, Summary, Workspace};
 
@@ -71,7 +71,7 @@ impl Preparation {
 
     /// Executes `writes` in order as consecutive changes, each observing the preceding writes. The
     /// workspace and the commit are rolled back if any write is rejected, or if the combined growth
-    /// violates a quota in `used_up`.
+    /// violates a quota in `exceeded`.
     ///
     /// # Errors
     /// The outer error means that rows could not be read or merged, and the workspace must be
@@ -81,34 +81,37 @@ impl Preparation {
         &mut self,
         workspace: &mut Workspace<'_, S>,
         writes: &[WriteRequest],
-        used_up: &[UsedUp],
-    ) -> Result<Result<Outcome, UsedUp>, ApplyError<S::Error>> {
+        exceeded: &[QuotaExceeded],
+    ) -> Result<Result<Outcome, QuotaExceeded>, ApplyError<S::Error>> {
         // A single write is rejected before it changes anything, so it needs an undo log only if
         // its growth matters.
-        if writes.len() > 1 || !used_up.is_empty() || self.growth.is_some() {
+        if writes.len() > 1 || !exceeded.is_empty() || self.growth.is_some() {
             workspace.begin_batch();
         }
-        self.is_over_quota = !used_up.is_empty();
+        self.is_over_quota = !exceeded.is_empty();
         let changes = self.commit.changes.len();
-        let mut answers = Vec::with_capacity(writes.len());
+        let mut results = Vec::with_capacity(writes.len());
         for (position, write) in writes.iter().enumerate() {
             match self.execute(workspace, write)? {
-                Ok(answer) => answers.push(answer),
-                Err(refusal) => {
-                    self.take_back(workspace, changes);
-                    return Ok(Ok(Err(BatchRefusal { position, refusal })));
+                Ok(applied) => results.push(applied),
+                Err(rejection) => {
+                    self.roll_back(workspace, changes);
+                    return Ok(Ok(Err(BatchRejection { position, rejection })));
                 }
             }
         }
-        if let Some(used_up) = used_up.iter().find(|used_up| used_up.forbids(workspace.grown())) {
-            self.take_back(workspace, changes);
-            return Ok(Err(used_up.clone()));
+        if let Some(exceeded) = exceeded
+            .iter()
+            .find(|exceeded| exceeded.forbids(workspace.batch_growth()))
+        {
+            self.roll_back(workspace, changes);
+            return Ok(Err(exceeded.clone()));
         }
         if let Some(growth) = &mut self.growth {
-            *growth = workspace.grown();
+            *growth = workspace.batch_growth();
         }
         workspace.undo = None;
-        Ok(Ok(Ok(answers)))
+        Ok(Ok(Ok(results)))
     }
 
     /// Makes the next call of [`Self::execute_all`] measure its growth.
@@ -122,9 +125,9 @@ impl Preparation {
     }
 
     /// Rolls back the batch and truncates the commit to its first `changes` changes.
-    fn take_back<S: RowSource>(&mut self, workspace: &mut Workspace<'_, S>, changes: usize) {
-        if !mutation::is_on(Mutation::KeepRefusedBatch) {
-            workspace.take_back();
+    fn roll_back<S: RowSource>(&mut self, workspace: &mut Workspace<'_, S>, changes: usize) {
+        if !mutation::is_on(Mutation::KeepRejectedBatch) {
+            workspace.roll_back();
             self.commit.changes.truncate(changes);
         }
         workspace.undo = None;
@@ -139,10 +142,10 @@ impl Preparation {
         &mut self,
         workspace: &mut Workspace<'_, S>,
         request: &WriteRequest,
-    ) -> Result<Result<Applied, WriteRefusal>, ApplyError<S::Error>> {
+    ) -> Result<Result<Applied, WriteRejection>, ApplyError<S::Error>> {
         // Check the precondition first, because it also applies to no-op writes.
-        if let Some(refusal) = self.unmet_precondition(workspace, request)? {
-            return Ok(Err(refusal));
+        if let Some(rejection) = self.unmet_precondition(workspace, request)? {
+            return Ok(Err(rejection));
         }
         match &request.operation {
             Operation::UpdateSet { add, remove } => {
@@ -167,10 +170,10 @@ impl Preparation {
                 version,
                 keeps_versions,
             } => {
-                let stamped = self.commit.stamped(self.commit.changes.len());
+                let change_context = self.commit.change_meta(self.commit.changes.len());
                 let put = Delta::ObjectPut {
                     part: match keeps_versions {
-                        true => version_id(stamped.version()),
+                        true => version_id(change_context.version()),
                         false => null_version(),
                     },
                     value: ObjectValue::Version(Arc::clone(version)),
@@ -178,20 +181,36 @@ impl Preparation {
                 self.write_parts(workspace, request, std::iter::once(put))
             }
             Operation::RemoveObjectVersion { id } => self.remove_version(workspace, request, id, None),
-            Operation::TagObject { id, of, tags } => {
-                let (of, tags) = (*of, tags.clone());
-                self.tag_version(workspace, request, (id, tags_of(id)), ObjectTags { of, tags })
+            Operation::TagObject { id, timestamp, tags } => {
+                let (timestamp, tags) = (*timestamp, tags.clone());
+                self.tag_version(
+                    workspace,
+                    request,
+                    (id, tags_sub_key(id)),
+                    ObjectTags {
+                        version: timestamp,
+                        tags,
+                    },
+                )
             }
-            Operation::ShareObject { id, of, acl } => {
-                let (of, tags) = (*of, vec![(ACL.to_owned(), acl.clone())]);
-                self.tag_version(workspace, request, (id, acl_of(id)), ObjectTags { of, tags })
+            Operation::SetObjectAcl { id, timestamp, acl } => {
+                let (timestamp, tags) = (*timestamp, vec![(ACL.to_owned(), acl.clone())]);
+                self.tag_version(
+                    workspace,
+                    request,
+                    (id, acl_sub_key(id)),
+                    ObjectTags {
+                        version: timestamp,
+                        tags,
+                    },
+                )
             }
             Operation::ExpireVersion {
                 id,
-                of,
+                timestamp,
                 is_current,
                 keeps_versions,
-            } => self.expire_version(workspace, request, (id, *of, *is_current), *keeps_versions),
+            } => self.expire_version(workspace, request, (id, *timestamp, *is_current), *keeps_versions),
             _ => self.write_row(workspace, request),
         }
     }
@@ -203,12 +222,12 @@ impl Preparation {
         request: &WriteRequest,
         (id, row): (&SubKey, Option<SubKey>),
         tags: ObjectTags,
-    ) -> Result<Result<Applied, WriteRefusal>, ApplyError<S::Error>> {
-        let version = shown_version(workspace, request, id)?;
-        let is_there = version.is_some_and(|version| version.version == tags.of);
+    ) -> Result<Result<Applied, WriteRejection>, ApplyError<S::Error>> {
+        let version = visible_version(workspace, request, id)?;
+        let exists = version.is_some_and(|version| version.version == tags.version);
         let value = ObjectValue::Tags(tags);
         let put = row.map(|part| Delta::ObjectPut { part, value });
-        self.write_parts(workspace, request, put.filter(|_| is_there).into_iter())
+        self.write_parts(workspace, request, put.filter(|_| exists).into_iter())
     }
 
     /// Removes a version. `expired` is the version's timestamp if a lifecycle rule removes it.
@@ -218,8 +237,8 @@ impl Preparation {
         request: &WriteRequest,
         id: &SubKey,
         expired: Option<Version>,
-    ) -> Result<Result<Applied, WriteRefusal>, ApplyError<S::Error>> {
-        let version = shown_version(workspace, request, id)?;
+    ) -> Result<Result<Applied, WriteRejection>, ApplyError<S::Error>> {
+        let version = visible_version(workspace, request, id)?;
         let row = workspace.row(&request.record().sub_row(id.clone()));
         let is_stored = row.map_err(ApplyError::Source)?.is_some();
         let part = id.clone();
@@ -230,7 +249,7 @@ impl Preparation {
         } else {
             Delta::ObjectRemove { part }
         };
-        let attributes = [tags_of(id), acl_of(id)].into_iter().flatten();
+        let attributes = [tags_sub_key(id), acl_sub_key(id)].into_iter().flatten();
         let attributes = attributes.map(|part| Delta::ObjectRemove { part });
         let mut removed = self.write_parts(workspace, request, std::iter::once(removal).chain(attributes))?;
         if let Ok(applied) = &mut removed
@@ -245,34 +264,34 @@ impl Preparation {
         &mut self,
         workspace: &mut Workspace<'_, S>,
         request: &WriteRequest,
-        (id, of, was_current): (&SubKey, Version, bool),
+        (id, timestamp, was_current): (&SubKey, Version, bool),
         keeps_versions: bool,
-    ) -> Result<Result<Applied, WriteRefusal>, ApplyError<S::Error>> {
+    ) -> Result<Result<Applied, WriteRejection>, ApplyError<S::Error>> {
         let record = request.record();
-        let version = shown_version(workspace, request, id)?;
+        let version = visible_version(workspace, request, id)?;
         let newest = workspace.current_version(&record).map_err(ApplyError::Source)?;
         let is_current = newest.is_some_and(|newest| newest.id == *id);
         // A noncurrent version expires even if newer versions keep arriving.
-        let is_same = |version: &ObjectSummary| version.version == of && is_current == was_current;
+        let is_same = |version: &ObjectSummary| version.version == timestamp && is_current == was_current;
         let Some(version) = version.filter(is_same) else {
             return self.write_parts(workspace, request, std::iter::empty());
         };
         let hides_others = is_current && {
-            let beside = workspace.newest_beside(&record.sub_row(id.clone()));
-            beside.map_err(ApplyError::Source)?.is_some()
+            let next_newest = workspace.newest_excluding(&record.sub_row(id.clone()));
+            next_newest.map_err(ApplyError::Source)?.is_some()
         };
         // Without versioning, a delete marker is needed only if removal would expose an older
         // version.
-        let is_kept = keeps_versions || hides_others || *id != null_version();
-        let gets_marker = is_current && !version.is_delete_marker && is_kept;
-        if !gets_marker && !hides_others {
-            return self.remove_version(workspace, request, id, Some(of));
+        let is_retained = keeps_versions || hides_others || *id != null_version();
+        let needs_marker = is_current && !version.is_delete_marker && is_retained;
+        if !needs_marker && !hides_others {
+            return self.remove_version(workspace, request, id, Some(timestamp));
         }
         let marker = Delta::ObjectPut {
-            part: marker_above(of),
+            part: delete_marker_id(timestamp),
             value: ObjectValue::Version(Arc::new(ObjectVersion::delete_marker())),
         };
-        self.write_parts(workspace, request, gets_marker.then_some(marker).into_iter())
+        self.write_parts(workspace, request, needs_marker.then_some(marker).into_iter())
     }
 
     /// Returns a rejection if the precondition does not hold after the preceding writes in the
@@ -281,13 +300,13 @@ impl Preparation {
         &self,
         workspace: &mut Workspace<'_, S>,
         request: &WriteRequest,
-    ) -> Result<Option<WriteRefusal>, ApplyError<S::Error>> {
+    ) -> Result<Option<WriteRejection>, ApplyError<S::Error>> {
         if request.precondition == Precondition::None {
             return Ok(None);
         }
-        let refusal = |current: Option<String>| {
+        let rejection = |current: Option<String>| {
             let holds = request.precondition.holds(current.as_deref());
-            (!holds).then_some(WriteRefusal::PreconditionFailed { current })
+            (!holds).then_some(WriteRejection::PreconditionFailed { current })
         };
         if let Operation::PutObject { .. } = request.operation {
             let record = request.record();
@@ -305,7 +324,7 @@ impl Preparation {
             if current.as_ref().is_some_and(is_unchanged) {
                 return Ok(None);
             }
-            return Ok(refusal(current.map(|current| current.etag)));
+            return Ok(rejection(current.map(|current| current.etag)));
         }
         let mut id = request
             .row()
@@ -323,7 +342,7 @@ impl Preparation {
         } else {
             workspace.row(&id).map_err(ApplyError::Source)?
         };
-        Ok(refusal(row.and_then(|row| row.entity_tag(self.now))))
+        Ok(rejection(row.and_then(|row| row.entity_tag(self.now))))
     }
 
     /// Executes a write to a single-row record.
@@ -331,23 +350,23 @@ impl Preparation {
         &mut self,
         workspace: &mut Workspace<'_, S>,
         request: &WriteRequest,
-    ) -> Result<Result<Applied, WriteRefusal>, ApplyError<S::Error>> {
+    ) -> Result<Result<Applied, WriteRejection>, ApplyError<S::Error>> {
         let record = request.record();
-        let (id, nothing) = (record.clone().row(), Row::empty(record.record_type));
+        let (id, empty_row) = (record.clone().row(), Row::empty(record.record_type));
         let row = match workspace.row(&id).map_err(ApplyError::Source)? {
             Some(row) if row.record_type() == record.record_type => row,
-            _ => &nothing,
+            _ => &empty_row,
         };
         let delta = match row.rules().prepare(request, self.commit.origin) {
             Ok(delta) => delta,
-            Err(refusal) => return Ok(Err(refusal)),
+            Err(rejection) => return Ok(Err(rejection)),
         };
         let version = match delta {
             Some(delta) => Some(self.push(workspace, record, delta)?),
             None => None, // No-op: an absent row stays absent.
         };
         let row = workspace.row(&id).map_err(ApplyError::Source)?;
-        let (tag, effect) = row.unwrap_or(&nothing).rules().told(version, self.now);
+        let (tag, effect) = row.unwrap_or(&empty_row).rules().write_result(version, self.now);
         Ok(Ok(Applied { version, tag, effect }))
     }
 
@@ -358,7 +377,7 @@ impl Preparation {
         workspace: &mut Workspace<'_, S>,
         request: &WriteRequest,
         deltas: impl Iterator<Item = Delta>,
-    ) -> Result<Result<Applied, WriteRefusal>, ApplyError<S::Error>> {
+    ) -> Result<Result<Applied, WriteRejection>, ApplyError<S::Error>> {
         let record = request.record();
         let (mut added, mut removed, mut version) = (0, 0, None);
         for delta in deltas {
@@ -367,13 +386,13 @@ impl Preparation {
                 .expect("every delta of a multi-row record has a part")
                 .clone();
             let id = record.clone().sub_row(part);
-            let is_there = workspace.row(&id).map_err(ApplyError::Source)?.is_some();
+            let exists = workspace.row(&id).map_err(ApplyError::Source)?.is_some();
             if delta.is_removal() {
-                if !is_there {
+                if !exists {
                     continue; // Nothing to remove.
                 }
                 removed += 1;
-            } else if !is_there || record.record_type != RecordType::Set {
+            } else if !exists || record.record_type != RecordType::Set {
                 // Set members count only when new. Other parts count every time they are set.
                 added += 1;
             }
@@ -398,19 +417,19 @@ impl Preparation {
     ) -> Result<Version, ApplyError<S::Error>> {
         self.commit.changes.push(Change { record, delta });
         let position = self.commit.changes.len() - 1;
-        let stamped = self.commit.stamped(position);
-        workspace.apply_change(&self.commit.changes[position], &stamped)?;
-        Ok(stamped.version())
+        let change_context = self.commit.change_meta(position);
+        workspace.apply_change(&self.commit.changes[position], &change_context)?;
+        Ok(change_context.version())
     }
 }
 
 /// Returns the visible value of object version `id`, including the effects of preceding writes.
-fn shown_version<S: RowSource>(
+fn visible_version<S: RowSource>(
     workspace: &mut Workspace<'_, S>,
     request: &WriteRequest,
     id: &SubKey,
 ) -> Result<Option<ObjectSummary>, ApplyError<S::Error>> {
     let row = workspace.row(&request.record().sub_row(id.clone()));
     let row = row.map_err(ApplyError::Source)?;
-    Ok(row.and_then(|row| ObjectSummary::of(id, row)))
+    Ok(row.and_then(|row| ObjectSummary::from_row(id, row)))
 }

@@ -35,7 +35,7 @@ impl<S: RowSource> Workspace<'_, S> {
         let (mut counted, mut bytes) = (BTreeSet::new(), 0);
         for (position, write) in writes.iter().enumerate() {
             for id in limited_rows(write) {
-                let row_bytes = self.exchange(&id)?.before.as_ref().map_or(0, Row::stored_bytes);
+                let row_bytes = self.row_entry(&id)?.before.as_ref().map_or(0, Row::stored_bytes);
                 if counted.insert(id) {
                     bytes += row_bytes;
                 }

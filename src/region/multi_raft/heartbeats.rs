@@ -4,40 +4,41 @@ use std::collections::BTreeMap;
 use std::sync::Weak;
 
 use super::{GroupState, MultiRaft};
-use crate::model::agreement::REGION_GROUP;
+use crate::model::consensus::REGION_GROUP;
 use crate::model::hlc::Hlc;
 use crate::model::ids::{NodeId, PartitionId};
 use crate::model::raft::Term;
 use crate::ports::store::{Durability, Family, WriteSet};
 use crate::wire::heartbeat::{Acknowledgement, NodeHeartbeat};
 use crate::wire::keys::meta;
-use crate::wire::raft::encode_stamp;
+use crate::wire::raft::encode_timestamp;
 
 impl MultiRaft {
-    /// Builds the next heartbeat, except for its number and time. Like [`Self::heard`], this runs
-    /// on the heartbeat task and must not block.
-    pub(in crate::region) fn own_heartbeat(&self) -> NodeHeartbeat {
+    /// Builds the next heartbeat, except for its number and time. Like [`Self::on_heartbeat`], this
+    /// runs on the heartbeat task and must not block.
+    pub(in crate::region) fn build_heartbeat(&self) -> NodeHeartbeat {
         let now = self.now();
-        let is_unreliable = self.look_at_disk(now).is_unreliable();
-        let through = self.context.partitions.own_through();
+        let is_unreliable = self.check_disk(now).is_unreliable();
+        let through = self.context.partitions.max_local_timestamp();
         let mut state = self.lock();
         let trusts = state.liveness.trusted(now);
-        let unfit = is_unreliable.then(|| self.unfit(&state, now));
-        let gives_up = |group: &GroupState| {
-            let unfit = unfit.as_ref();
-            unfit.is_some_and(|unfit| self.can_be_led_by_others(group, unfit))
+        let unhealthy = is_unreliable.then(|| self.unhealthy_members(&state, now));
+        let should_relinquish = |group: &GroupState| {
+            let unhealthy = unhealthy.as_ref();
+            unhealthy.is_some_and(|unhealthy| self.can_be_led_by_others(group, unhealthy))
         };
         // Do not renew leases without a reachable quorum. Grants from a minority are useless and
         // can be harmful: this node may have missed a membership change, and an unknown successor
         // may need the votes that those grants block, including this node's.
-        let gone = state.liveness.suspected(now);
+        let suspected = state.liveness.suspected(now);
         let leads: BTreeMap<PartitionId, u64> = (0..)
             .map(PartitionId)
             .zip(&state.groups)
             .filter_map(|(partition, group)| {
                 let leading = group.leading.as_ref().filter(|leading| !leading.is_yielding)?;
-                let goes_on = !gives_up(group) && state.hears_majority(self.own, partition, &gone);
-                goes_on.then_some((partition, leading.epoch.term))
+                let should_renew = !should_relinquish(group)
+                    && state.has_reachable_quorum(self.local_id, partition, &suspected);
+                should_renew.then_some((partition, leading.epoch.term))
             })
             .collect();
         // A leader also grants the lease to itself, unless it has yielded and no longer relies on
@@ -47,18 +48,19 @@ impl MultiRaft {
             let leading = state.groups[usize::from(partition.0)].leading.as_ref();
             leading.is_some_and(|leading| !leading.has_yielded)
         });
-        let excepted = state.promises.acknowledge(now, self.own, &bound);
+        let excepted = state.promises.acknowledge(now, self.local_id, &bound);
         for partition in bound.keys().filter(|partition| !excepted.contains(partition)) {
             if let Some(leading) = &mut state.groups[usize::from(partition.0)].leading {
-                leading.own_vote_at = Some(now);
+                leading.local_grant_at = Some(now);
             }
         }
         // Incoming voters must store every closed timestamp. Without writes, nothing else would
         // raise their floors that far.
-        let to_keep = state.groups.iter().filter(|group| group.change.voters.is_some());
-        let to_keep = to_keep.filter_map(|group| Some(group.leading.as_ref()?.closed.to_keep()));
-        let through = through.max(to_keep.max().unwrap_or(Hlc::ZERO));
-        let store = state.floor.ask(through);
+        let required_floors = state.groups.iter().filter(|group| group.change.voters.is_some());
+        let required_floors =
+            required_floors.filter_map(|group| Some(group.leading.as_ref()?.closed.required_floor()));
+        let through = through.max(required_floors.max().unwrap_or(Hlc::ZERO));
+        let store = state.floor.request(through);
         drop(state);
         self.store_floor(store);
         NodeHeartbeat {
@@ -77,7 +79,7 @@ impl MultiRaft {
     ///
     /// The grants bind this node immediately, before the acknowledgment is sent. Anything in it
     /// that must survive a crash is already durable.
-    pub(in crate::region) fn heard(
+    pub(in crate::region) fn on_heartbeat(
         &self,
         from: NodeId,
         heartbeat: &NodeHeartbeat,
@@ -96,8 +98,8 @@ impl MultiRaft {
         let groups = leads.keys().copied().collect();
         state
             .liveness
-            .heard(now, sender, groups, heartbeat.trusts.clone());
-        let is_mutual = state.liveness.is_mutual(now, sender);
+            .on_heartbeat(now, sender, groups, heartbeat.trusts.clone());
+        let is_mutual = state.liveness.is_mutually_reachable(now, sender);
         let (mut except, mut store) = (Vec::new(), None);
         let mut through = Hlc::ZERO;
         if is_mutual {
@@ -105,20 +107,20 @@ impl MultiRaft {
                 let group = state.groups.get(usize::from(id.0));
                 group.is_some_and(|group| group.recovery.is_finished)
             };
-            let (promised, recovering): (BTreeMap<_, _>, BTreeMap<_, _>) =
+            let (grantable, recovering): (BTreeMap<_, _>, BTreeMap<_, _>) =
                 leads.into_iter().partition(|(id, _)| is_recovered(id));
-            except = state.promises.acknowledge(now, sender, &promised);
+            except = state.promises.acknowledge(now, sender, &grantable);
             except.extend(recovering.into_keys());
-            store = state.floor.ask(heartbeat.through);
+            store = state.floor.request(heartbeat.through);
             through = state.floor.acknowledged();
         }
         drop(state);
         self.store_floor(store);
-        self.note_given(heartbeat.through);
+        self.observe_issued_timestamp(heartbeat.through);
         // Record the leader even if this node granted no lease because it voted in a later term.
         // Until that term has a leader, requests should still go to the sender.
         for (partition, term) in &heartbeat.leads {
-            self.show_leader(*partition, from, *term);
+            self.publish_leader(*partition, from, *term);
         }
         is_mutual.then(|| Acknowledgement {
             number: heartbeat.number,
@@ -130,16 +132,16 @@ impl MultiRaft {
     /// Records that the region has issued timestamps up to `through`, possibly in partitions that
     /// this node does not hold. Other regions wait for the closed timestamp to pass them in every
     /// partition, including the partitions that this node leads.
-    fn note_given(&self, through: Hlc) {
+    fn observe_issued_timestamp(&self, through: Hlc) {
         let partitions = &self.context.partitions;
         let holds = |partition| self.context.groups.holds(partition);
         // A node that holds every partition observes the timestamps by applying the commits.
-        if through > partitions.own_through() && !partitions.ids().all(holds) {
+        if through > partitions.max_local_timestamp() && !partitions.ids().all(holds) {
             // Advance the clock before publishing, so that all later timestamps are greater.
             self.context.hybrid_clock.observe(through);
-            partitions.note_own_stamp(through);
+            partitions.record_local_timestamp(through);
             // Wake the log shippers to check for a new closed timestamp.
-            partitions.announce(REGION_GROUP);
+            partitions.notify_subscribers(REGION_GROUP);
         }
     }
 
@@ -149,15 +151,15 @@ impl MultiRaft {
         set.put(
             Family::Meta,
             &meta::closed_timestamp_floor(),
-            &encode_stamp(floor),
+            &encode_timestamp(floor),
         );
         let me = Weak::clone(&self.me);
-        let told = Box::new(move |result: Result<(), _>| {
+        let callback = Box::new(move |result: Result<(), _>| {
             // The result is irrelevant after shutdown.
             if let Some(me) = me.upgrade() {
                 me.lock().floor.record(result.is_ok().then_some(floor));
             }
         });
-        self.context.committer.submit(set, Durability::Synced, told);
+        self.context.committer.submit(set, Durability::Synced, callback);
     }
 }

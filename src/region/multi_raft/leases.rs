@@ -1,8 +1,8 @@
 //! Leader leases, closed timestamps, election scheduling and commit index retransmission.
 
 use super::{GroupState, MultiRaft, State};
-use crate::model::agreement::votes::{VOTE_PROMISE_MS, lease_holds};
-use crate::model::agreement::{Epoch, GroupMembers, MemberId};
+use crate::model::consensus::votes::{VOTER_LEASE_MS, lease_holds};
+use crate::model::consensus::{Epoch, GroupMembers, MemberId};
 use crate::model::hlc::Hlc;
 use crate::model::ids::{NodeId, PartitionId};
 use crate::model::mutation::{self, Mutation};
@@ -18,22 +18,22 @@ impl MultiRaft {
         let now = self.now();
         let state = self.lock();
         let group = &state.groups[usize::from(partition.0)];
-        let trusts_itself = mutation::is_on(Mutation::ReadWithoutLease) && group.leading.is_some();
-        trusts_itself || self.has_lease(partition, group, now)
+        let skips_lease_check = mutation::is_on(Mutation::ReadWithoutLease) && group.leading.is_some();
+        skips_lease_check || self.has_lease(partition, group, now)
     }
 
     /// Returns the most preferred leader other than this node.
-    pub(in crate::region) fn next_after_own(&self, partition: PartitionId) -> Option<MemberId> {
+    pub(in crate::region) fn preferred_successor(&self, partition: PartitionId) -> Option<MemberId> {
         let state = self.lock();
         let order = state.groups[usize::from(partition.0)].order(&state.plan);
-        order.into_iter().find(|member| *member != self.own)
+        order.into_iter().find(|member| *member != self.local_id)
     }
 
     /// Returns whether this node still leads a group after a failed leadership transfer.
     pub(in crate::region) fn has_yielded(&self, partition: PartitionId) -> bool {
         let state = self.lock();
         let leading = state.groups[usize::from(partition.0)].leading.as_ref();
-        leading.is_some_and(|leading| leading.has_yielded && !leading.is_handing_over)
+        leading.is_some_and(|leading| leading.has_yielded && !leading.is_transferring)
     }
 
     fn has_lease(&self, partition: PartitionId, group: &GroupState, now: Tick) -> bool {
@@ -42,8 +42,8 @@ impl MultiRaft {
         };
         let term = Term(leading.epoch.term);
         lease_holds(now, &group.voters, |member| {
-            if member == self.own {
-                return leading.own_vote_at;
+            if member == self.local_id {
+                return leading.local_grant_at;
             }
             let acknowledged = self.context.nodes.acknowledged_by(&member)?;
             acknowledged
@@ -54,25 +54,30 @@ impl MultiRaft {
 
     /// Returns whether this node is the region's only member, for example after all others were
     /// removed.
-    fn is_alone(&self) -> bool {
-        self.lock().plan.members().keys().eq([&self.own])
+    fn is_only_member(&self) -> bool {
+        self.lock().plan.members().keys().eq([&self.local_id])
     }
 
     /// Advances the closed timestamps for other regions, based on the floors that members have
     /// stored.
-    fn renew_promises(&self) {
+    fn advance_closed_timestamps(&self) {
         let mut state = self.lock();
-        let own_floor = state.floor.acknowledged();
-        let mut promised = Vec::new();
+        let local_floor = state.floor.acknowledged();
+        let mut closed = Vec::new();
         for (partition, group) in (0..).map(PartitionId).zip(&mut state.groups) {
             let Some(leading) = &mut group.leading else {
                 continue;
             };
             let term = Term(leading.epoch.term);
-            if leading.own_vote_at.is_some() {
-                leading.closed.acknowledged(self.own, own_floor);
+            if leading.local_grant_at.is_some() {
+                leading.closed.acknowledged(self.local_id, local_floor);
             }
-            for member in group.members.nodes.keys().filter(|member| **member != self.own) {
+            for member in group
+                .members
+                .nodes
+                .keys()
+                .filter(|member| **member != self.local_id)
+            {
                 if let Some(acknowledged) = self.context.nodes.acknowledged_by(member)
                     && acknowledged.covers(partition, term)
                 {
@@ -81,21 +86,21 @@ impl MultiRaft {
                 }
             }
             // The leader's local bound is applied later, when the closed timestamp is sent.
-            let through = leading.closed.promise(Hlc(u64::MAX), &group.voters);
-            promised.push((partition, leading.epoch, through));
+            let through = leading.closed.advance(Hlc(u64::MAX), &group.voters);
+            closed.push((partition, leading.epoch, through));
         }
         drop(state);
-        for (partition, epoch, through) in promised {
+        for (partition, epoch, through) in closed {
             self.context.groups.update(partition, |view| {
-                if view.leader == Some((self.own.node, Term(epoch.term))) {
-                    view.promised = through;
+                if view.leader == Some((self.local_id.node, Term(epoch.term))) {
+                    view.closed_timestamp = through;
                 }
             });
         }
     }
 
     /// Resends leadership to partition actors that have restarted.
-    pub(in crate::region) fn lead_again(&self) {
+    pub(in crate::region) fn resume_restarted_partitions(&self) {
         let restarted = (0..).map(PartitionId).take(self.groups.len());
         for partition in restarted.filter(|partition| self.context.groups.view(*partition).has_restarted) {
             self.context
@@ -104,7 +109,7 @@ impl MultiRaft {
             let leading = self.lock().groups[usize::from(partition.0)]
                 .leading
                 .as_ref()
-                .filter(|leading| !leading.is_handing_over)
+                .filter(|leading| !leading.is_transferring)
                 .map(|leading| leading.epoch);
             if let (Some(epoch), Some(group)) = (leading, self.group(partition)) {
                 self.resume(&group, epoch);
@@ -115,26 +120,26 @@ impl MultiRaft {
     /// Returns the groups that this node has led without a lease for a while, each at most once per
     /// second. Their leadership needs confirming, because an idle leader is not notified when it is
     /// deposed.
-    pub(in crate::region) fn to_confirm(&self) -> Vec<Group> {
+    pub(in crate::region) fn groups_to_confirm(&self) -> Vec<Group> {
         let now = self.now();
         // Openraft cannot respond while the disk is stalled.
-        let disk_hangs = self.does_disk_hang();
+        let is_disk_stalled = self.is_disk_stalled();
         let mut state = self.lock();
-        let mut doubtful = Vec::new();
+        let mut unconfirmed = Vec::new();
         for (partition, group) in (0..).map(PartitionId).zip(&mut state.groups) {
             let has_lease = self.has_lease(partition, group, now);
             let Some(leading) = group.leading.as_mut() else {
                 continue;
             };
-            if has_lease || leading.is_handing_over || disk_hangs {
-                leading.sure_at = now;
-            } else if now.millis_since(leading.sure_at) >= VOTE_PROMISE_MS {
-                leading.sure_at = now;
-                doubtful.push(partition);
+            if has_lease || leading.is_transferring || is_disk_stalled {
+                leading.confirmed_at = now;
+            } else if now.millis_since(leading.confirmed_at) >= VOTER_LEASE_MS {
+                leading.confirmed_at = now;
+                unconfirmed.push(partition);
             }
         }
         drop(state);
-        doubtful
+        unconfirmed
             .into_iter()
             .filter_map(|partition| self.group(partition))
             .collect()
@@ -142,19 +147,20 @@ impl MultiRaft {
 
     /// Returns the groups led by this node in which a reachable member may have missed the latest
     /// commit index.
-    pub(in crate::region) fn to_tell_again(&self) -> Vec<Group> {
+    pub(in crate::region) fn groups_needing_commit_resend(&self) -> Vec<Group> {
         let now = self.now();
-        let (led, gone) = {
+        let (led, suspected) = {
             let state = self.lock();
-            let led = state.groups.iter().filter(|group| group.is_led());
+            let led = state.groups.iter().filter(|group| group.is_active_leader());
             let led: Vec<GroupMembers> = led.map(|group| group.members.clone()).collect();
             (led, state.liveness.suspected(now))
         };
         let mut due = Vec::new();
         for members in led {
-            let is_there = |member: &MemberId| members.nodes.contains_key(member) && !gone.contains(member);
+            let is_reachable =
+                |member: &MemberId| members.nodes.contains_key(member) && !suspected.contains(member);
             if let Some(group) = self.group(members.partition)
-                && group.unheard().iter().any(is_there)
+                && group.members_missing_commit().iter().any(is_reachable)
             {
                 due.push(group);
             }
@@ -164,18 +170,18 @@ impl MultiRaft {
 
     /// Returns the groups in which this follower has unapplied entries and has made no progress
     /// since the last check. Each is paired with the leader that should resend its commit index.
-    pub(in crate::region) fn to_ask_again(&self) -> Vec<(PartitionId, NodeId)> {
+    pub(in crate::region) fn stalled_follower_groups(&self) -> Vec<(PartitionId, NodeId)> {
         let all = (0..).map(PartitionId).take(self.groups.len());
         let found: Vec<(PartitionId, Option<RaftIndex>)> = all
             .map(|partition| {
                 let group = self.group(partition);
-                (partition, group.and_then(|group| group.applied_of_more()))
+                (partition, group.and_then(|group| group.applied_if_behind_log()))
             })
             .collect();
         let mut state = self.lock();
         let mut due = Vec::new();
         for ((partition, applied), group) in found.into_iter().zip(&mut state.groups) {
-            let before = std::mem::replace(&mut group.applied_of_more, applied);
+            let before = std::mem::replace(&mut group.applied_at_last_check, applied);
             if applied.is_some() && applied == before && group.leading.is_none() {
                 due.push(partition);
             }
@@ -187,18 +193,18 @@ impl MultiRaft {
 
     /// Advances closed timestamps and returns the groups in which to start an election. Called ten
     /// times per second.
-    pub(in crate::region) fn tend(&self) -> Vec<Group> {
-        if self.is_alone() {
+    pub(in crate::region) fn tick(&self) -> Vec<Group> {
+        if self.is_only_member() {
             // A leader renews its local lease grant when it builds a heartbeat, which nothing else
             // triggers without peers.
-            let _ = self.own_heartbeat();
+            let _ = self.build_heartbeat();
         }
-        self.renew_promises();
+        self.advance_closed_timestamps();
         let now = self.now();
-        let disk = self.look_at_disk(now);
+        let disk = self.check_disk(now);
         // Voting is not allowed for one lease period after startup, and a stalled disk cannot
         // persist a vote.
-        if now.millis_since(self.started) < VOTE_PROMISE_MS || disk.hangs() {
+        if now.millis_since(self.started) < VOTER_LEASE_MS || disk.is_stalled() {
             return Vec::new();
         }
         let mut state = self.lock();
@@ -209,31 +215,31 @@ impl MultiRaft {
             groups,
             ..
         } = &mut *state;
-        let gone = liveness.suspected(now);
+        let suspected = liveness.suspected(now);
         let mut due = Vec::new();
         for (partition, group) in (0..).map(PartitionId).zip(groups.iter_mut()) {
             // Learners and nodes without the group's membership do not campaign.
-            let may_stand = group.members.nodes.contains_key(&self.own);
+            let may_campaign = group.members.nodes.contains_key(&self.local_id);
             if group.leading.is_some() || !liveness.is_leaderless(now, partition, &group.voters) {
-                group.candidacy.led();
+                group.candidacy.on_leader_elected();
                 group.recovery.blocked_since = None;
                 continue;
             }
-            if !may_stand || !group.recovery.is_finished {
+            if !may_campaign || !group.recovery.is_finished {
                 continue;
             }
             let mut order = group.order(plan);
             // A node with an unreliable disk campaigns last, since it would give up leadership
             // again.
-            order.sort_by_key(|member| disk.is_unreliable() && *member == self.own);
+            order.sort_by_key(|member| disk.is_unreliable() && *member == self.local_id);
             let candidate = Epoch {
                 term: group.term + 1,
-                leader: self.own,
+                leader: self.local_id,
             };
             if group
                 .candidacy
-                .is_due(now, self.own, &order, |member| gone.contains(&member))
-                && promises.ask(now, partition, candidate)
+                .is_due(now, self.local_id, &order, |member| suspected.contains(&member))
+                && promises.try_start_vote(now, partition, candidate)
             {
                 due.push(partition);
             }
@@ -243,7 +249,7 @@ impl MultiRaft {
         for partition in due {
             match self.group(partition) {
                 Some(group) => candidates.push(group),
-                None => self.voted(partition, false),
+                None => self.on_vote_finished(partition, false),
             }
         }
         candidates

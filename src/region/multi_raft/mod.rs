@@ -1,15 +1,15 @@
 //! A node's state across all Raft groups in its region: leadership, elections, leases and closed
-//! timestamps. Connects the decision logic in [`crate::model::agreement`] to the clock, the disk
+//! timestamps. Connects the decision logic in [`crate::model::consensus`] to the clock, the disk
 //! and the peers.
 //!
 //! One lock guards the state and is never held while waiting. This module defines the state and
 //! updates it from openraft. Submodules cover [`heartbeats`], [`votes`], [`leases`], partition
-//! [`copies`], [`yielding`] leadership and [`unfit`] nodes.
+//! [`replicas`], [`yielding`] leadership and [`unhealthy`] nodes.
 
-mod copies;
 mod heartbeats;
 mod leases;
-mod unfit;
+mod replicas;
+mod unhealthy;
 mod votes;
 mod yielding;
 
@@ -21,10 +21,10 @@ use parking_lot::{Mutex, MutexGuard, RwLock};
 
 use crate::context::NodeContext;
 use crate::context::group_table::GroupView;
-use crate::context::overview::{GroupJudge, Silence};
-use crate::model::agreement::{
+use crate::context::overview::{GroupLiveness, SuspectedFailures};
+use crate::model::consensus::{
     Candidacy, ClosedTimestamp, ClosedTimestampFloor, Epoch, GroupMembers, Liveness, MemberId, Members,
-    NodeRole, Plan, REGION_GROUP, ReplicationFactor, VotePromises, Voters,
+    NodeRole, Plan, REGION_GROUP, ReplicationFactor, VoterLeases, Voters,
 };
 use crate::model::hlc::Hlc;
 use crate::model::ids::{Incarnation, NodeId, PartitionId, Zone};
@@ -41,19 +41,19 @@ use crate::region::divergence::Divergence;
 use crate::region::recovery::Recovery;
 
 /// State of a group that this node leads.
-struct Leading {
+struct LeaderState {
     epoch: Epoch,
     closed: ClosedTimestamp,
     /// Time at which this leader last granted the lease to itself.
-    own_vote_at: Option<Tick>,
+    local_grant_at: Option<Tick>,
     since: Tick,
     /// Last time that the lease was valid or a leadership confirmation was scheduled.
-    sure_at: Tick,
+    confirmed_at: Tick,
     /// Whether a leadership transfer has been attempted. Members are then released, so this leader
     /// has no lease.
     has_yielded: bool,
     /// Whether a leadership transfer is in progress.
-    is_handing_over: bool,
+    is_transferring: bool,
     /// Whether heartbeats have stopped requesting lease renewals.
     is_yielding: bool,
 }
@@ -68,11 +68,11 @@ pub(super) struct GroupState {
     voters: Voters,
     pub(super) change: MembershipChange,
     candidacy: Candidacy,
-    leading: Option<Leading>,
+    leading: Option<LeaderState>,
     /// Applied index at the last check, if the log had unapplied entries.
-    applied_of_more: Option<RaftIndex>,
+    applied_at_last_check: Option<RaftIndex>,
     /// Closed timestamp floors received with votes for this node, by candidacy.
-    told: Vec<(Epoch, Hlc)>,
+    voter_floors: Vec<(Epoch, Hlc)>,
     /// Whether this node is about to drop its replica.
     pub(super) is_leaving: bool,
     /// Whether this node is neither assigned a replica nor the leader.
@@ -86,7 +86,7 @@ pub(super) struct GroupState {
 #[derive(Default)]
 pub(super) struct MembershipChange {
     /// Whether a task is executing a step.
-    pub(super) is_under_way: bool,
+    pub(super) is_in_flight: bool,
     /// The intended voter set, recorded before the change is proposed.
     pub(super) voters: Option<BTreeSet<MemberId>>,
 }
@@ -94,28 +94,28 @@ pub(super) struct MembershipChange {
 impl GroupState {
     /// Recomputes `voters` after the membership or the intended voters change.
     pub(super) fn update_voters(&mut self) {
-        let now = &self.members.voters;
-        if !now.is_joint() && self.change.voters.as_ref() == Some(now.latest()) {
+        let current = &self.members.voters;
+        if !current.is_joint() && self.change.voters.as_ref() == Some(current.latest()) {
             self.change.voters = None;
         }
         self.voters = match &self.change.voters {
-            Some(next) if mutation::is_on(Mutation::PromiseByNewVoters) => Voters::new(next.clone()),
-            Some(next) => now.and(next),
-            None => now.clone(),
+            Some(next) if mutation::is_on(Mutation::IgnoreOldVoters) => Voters::new(next.clone()),
+            Some(next) => current.joint_with(next),
+            None => current.clone(),
         };
     }
 
     /// Returns whether this node leads the group and is not transferring leadership.
-    pub(super) fn is_led(&self) -> bool {
+    pub(super) fn is_active_leader(&self) -> bool {
         let leading = self.leading.as_ref();
-        leading.is_some_and(|leading| !leading.is_handing_over)
+        leading.is_some_and(|leading| !leading.is_transferring)
     }
 
     /// Returns whether `voters` could replace the current voters without violating this leader's
     /// closed timestamp.
-    pub(super) fn is_promise_kept_by(&self, voters: &BTreeSet<MemberId>) -> bool {
+    pub(super) fn is_closed_timestamp_stored_by(&self, voters: &BTreeSet<MemberId>) -> bool {
         let leading = self.leading.as_ref();
-        leading.is_some_and(|leading| leading.closed.is_kept_by(&Voters::new(voters.clone())))
+        leading.is_some_and(|leading| leading.closed.is_persisted_by(&Voters::new(voters.clone())))
     }
 
     /// Returns the voters in order of leadership preference.
@@ -133,8 +133,8 @@ impl GroupState {
 pub(super) struct State {
     pub(super) plan: Arc<Plan>,
     /// Partitions that the plan assigns to this node.
-    own_copies: PartitionSet,
-    promises: VotePromises,
+    local_replicas: PartitionSet,
+    promises: VoterLeases,
     floor: ClosedTimestampFloor,
     pub(super) liveness: Liveness,
     pub(super) groups: Vec<GroupState>,
@@ -150,7 +150,7 @@ impl State {
 
 /// Dependencies and settings of [`MultiRaft`].
 pub struct MultiRaftParts {
-    pub own: MemberId,
+    pub local_id: MemberId,
     /// Members that bootstrapped the region, including this node. Empty if this node was added
     /// later.
     pub initial_members: BTreeSet<MemberId>,
@@ -171,7 +171,7 @@ pub struct MultiRaftParts {
 
 /// All Raft groups on a node.
 pub struct MultiRaft {
-    pub(super) own: MemberId,
+    pub(super) local_id: MemberId,
     pub(super) initial_members: BTreeSet<MemberId>,
     pub(super) factor: ReplicationFactor,
     pub(super) nodes: BTreeMap<NodeId, Option<Zone>>,
@@ -186,15 +186,15 @@ pub struct MultiRaft {
     pub(super) forces_new_incarnation: bool,
     groups: Vec<RwLock<Option<Group>>>,
     started: Tick,
-    /// Result of the last [`Self::look_at_disk`] call.
-    disk_hangs: AtomicBool,
+    /// Result of the last [`Self::check_disk`] call.
+    disk_stalled: AtomicBool,
     state: Mutex<State>,
     me: Weak<Self>,
 }
 
 impl std::fmt::Debug for MultiRaft {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "MultiRaft({})", self.own)
+        write!(f, "MultiRaft({})", self.local_id)
     }
 }
 
@@ -211,7 +211,7 @@ impl MultiRaft {
         let count = parts.partitions.len();
         // Placeholder until openraft reports the membership: this node is the only voter, but not a
         // member.
-        let voters = Voters::new([parts.own].into());
+        let voters = Voters::new([parts.local_id].into());
         let group = |partition| GroupState {
             term: 0,
             members: GroupMembers {
@@ -223,8 +223,8 @@ impl MultiRaft {
             change: MembershipChange::default(),
             candidacy: Candidacy::default(),
             leading: None,
-            applied_of_more: None,
-            told: Vec::new(),
+            applied_at_last_check: None,
+            voter_floors: Vec::new(),
             is_leaving: false,
             is_spare: false,
             recovery: Recovery::default(),
@@ -234,16 +234,16 @@ impl MultiRaft {
         let peers: Vec<MemberId> = members.keys().copied().collect();
         let plan = Plan::new(partitions, parts.factor, members, &zones(&parts.nodes));
         let state = State {
-            own_copies: copies::copies_of(&plan, parts.own, partitions),
+            local_replicas: replicas::planned_replicas(&plan, parts.local_id, partitions),
             plan: Arc::new(plan),
-            promises: VotePromises::new(now),
+            promises: VoterLeases::new(now),
             floor: ClosedTimestampFloor::new(parts.floor),
-            liveness: Liveness::new(parts.own, peers, now),
+            liveness: Liveness::new(parts.local_id, peers, now),
             groups: partitions.ids().map(|partition| group(partition.0)).collect(),
         };
         Arc::new_cyclic(|me| Self {
             me: Weak::clone(me),
-            own: parts.own,
+            local_id: parts.local_id,
             initial_members: parts.initial_members,
             factor: parts.factor,
             nodes: parts.nodes,
@@ -255,7 +255,7 @@ impl MultiRaft {
             earliest_incarnation: parts.earliest_incarnation,
             forces_new_incarnation: parts.forces_new_incarnation,
             started: now,
-            disk_hangs: AtomicBool::new(false),
+            disk_stalled: AtomicBool::new(false),
             state: Mutex::new(state),
         })
     }
@@ -264,7 +264,7 @@ impl MultiRaft {
     /// effect.
     pub(crate) fn connect(&self, connections: PeerConnections) {
         let _ = self.connections.set(connections);
-        self.context.groups.set_judge(Box::new(Weak::clone(&self.me)));
+        self.context.groups.set_oracle(Box::new(Weak::clone(&self.me)));
     }
 
     /// Returns an `Arc` to `self` for spawning tasks, or `None` during construction or drop.
@@ -288,63 +288,63 @@ impl MultiRaft {
     }
 
     pub(super) fn set_group(&self, partition: PartitionId, group: Option<Group>) {
-        let mut place = self.groups[usize::from(partition.0)].write();
-        *place = group;
+        let mut slot = self.groups[usize::from(partition.0)].write();
+        *slot = group;
     }
 
     // --- Status updates from openraft
 
     /// Handles a change in a group's Raft status.
-    pub(super) fn take_status(&self, group: &Group, status: &RaftStatus) {
+    pub(super) fn on_status_change(&self, group: &Group, status: &RaftStatus) {
         let (partition, now) = (group.partition(), self.now());
         let mut state = self.lock();
         let floor = state.floor.floor();
-        let known = &mut state.groups[usize::from(partition.0)];
-        known.term = status.term;
-        known.members = status.members.clone();
+        let group_state = &mut state.groups[usize::from(partition.0)];
+        group_state.term = status.term;
+        group_state.members = status.members.clone();
         let epoch = status.leader.filter(|_| status.is_leader);
-        let before = known.leading.as_ref().map(|leading| leading.epoch);
+        let before = group_state.leading.as_ref().map(|leading| leading.epoch);
         if epoch != before {
             // An intended voter change carries over to a new epoch only through the log.
-            known.change.voters = None;
+            group_state.change.voters = None;
         }
-        known.update_voters();
+        group_state.update_voters();
         if partition == REGION_GROUP {
-            self.plan_anew(&mut state, now);
+            self.update_plan(&mut state, now);
         }
-        let known = &mut state.groups[usize::from(partition.0)];
+        let group_state = &mut state.groups[usize::from(partition.0)];
         if epoch == before {
             drop(state);
             if let Some(leader) = status.leader.filter(|_| epoch.is_none()) {
-                self.show_leader(partition, leader.leader.node, Term(leader.term));
+                self.publish_leader(partition, leader.leader.node, Term(leader.term));
             }
             return;
         }
-        known.leading = epoch.map(|epoch| Leading {
+        group_state.leading = epoch.map(|epoch| LeaderState {
             epoch,
-            closed: ClosedTimestamp::new(self.own, floor),
-            own_vote_at: None,
+            closed: ClosedTimestamp::new(self.local_id, floor),
+            local_grant_at: None,
             since: now,
-            sure_at: now,
+            confirmed_at: now,
             has_yielded: false,
-            is_handing_over: false,
+            is_transferring: false,
             is_yielding: false,
         });
-        known.candidacy.led();
-        known.recovery.blocked_since = None;
+        group_state.candidacy.on_leader_elected();
+        group_state.recovery.blocked_since = None;
         drop(state);
-        self.show_spare();
-        self.show_leadership(partition, epoch, status);
+        self.publish_spare_replicas();
+        self.publish_leadership(partition, epoch, status);
         let leadership = epoch.map(|epoch| Leadership {
             epoch,
             floor,
             group: group.clone(),
         });
-        self.partitions[usize::from(partition.0)].send(PartitionMessage::Led(leadership));
+        self.partitions[usize::from(partition.0)].send(PartitionMessage::LeadershipChanged(leadership));
     }
 
     /// Recomputes the placement plan if the region's membership has changed.
-    fn plan_anew(&self, state: &mut State, now: Tick) {
+    fn update_plan(&self, state: &mut State, now: Tick) {
         let members = &state.groups[usize::from(REGION_GROUP.0)].members.nodes;
         // The membership is empty until the group's first entry arrives.
         if members.is_empty() || members == state.plan.members() {
@@ -360,34 +360,34 @@ impl MultiRaft {
         tracing::info!(%region, "region membership: {}", listed.join(", "));
         let partitions = self.context.identity.partitions;
         let plan = Plan::new(partitions, self.factor, members, &zones(&self.nodes));
-        state.own_copies = copies::copies_of(&plan, self.own, partitions);
+        state.local_replicas = replicas::planned_replicas(&plan, self.local_id, partitions);
         state.plan = Arc::new(plan);
     }
 
     /// Clears the state of a group that has stopped on this node.
-    pub(super) fn ended(&self, partition: PartitionId) {
+    pub(super) fn on_group_stopped(&self, partition: PartitionId) {
         self.set_group(partition, None);
         let led = self.lock().groups[usize::from(partition.0)].leading.take();
         self.context
             .groups
             .update(partition, |view| *view = GroupView::default());
         if led.is_some() {
-            self.partitions[usize::from(partition.0)].send(PartitionMessage::Led(None));
+            self.partitions[usize::from(partition.0)].send(PartitionMessage::LeadershipChanged(None));
         }
     }
 
     /// Publishes that this node has gained or lost leadership of a group.
-    fn show_leadership(&self, partition: PartitionId, epoch: Option<Epoch>, status: &RaftStatus) {
+    fn publish_leadership(&self, partition: PartitionId, epoch: Option<Epoch>, status: &RaftStatus) {
         let region = self.context.identity.region;
         let leader = match epoch {
             Some(epoch) => {
                 tracing::debug!(%region, %partition, term = epoch.term, "this node leads the partition");
-                self.context.groups.counts.elections_won.note();
+                self.context.groups.counts.elections_won.increment();
                 Some(epoch)
             }
             None => {
                 tracing::debug!(%region, %partition, term = status.term, "this node no longer leads the partition");
-                status.leader.filter(|leader| leader.leader != self.own)
+                status.leader.filter(|leader| leader.leader != self.local_id)
             }
         };
         self.context.groups.update(partition, |view| {
@@ -399,25 +399,25 @@ impl MultiRaft {
     }
 
     /// Publishes another node as the leader, as reported by a heartbeat or by openraft.
-    fn show_leader(&self, partition: PartitionId, leader: NodeId, term: Term) {
-        if leader == self.own.node {
+    fn publish_leader(&self, partition: PartitionId, leader: NodeId, term: Term) {
+        if leader == self.local_id.node {
             return;
         }
-        let (own, disk_hangs) = (self.own.node, self.does_disk_hang());
+        let (local, is_disk_stalled) = (self.local_id.node, self.is_disk_stalled());
         self.context.groups.update(partition, |view| {
-            let is_news = view.leader.is_none_or(|(known, since)| {
-                if known == own {
+            let should_update = view.leader.is_none_or(|(known, since)| {
+                if known == local {
                     // Only openraft may end local leadership: a term can have two successive
                     // leaders, and a heartbeat from the first would permanently stop the second
                     // from serving. The exception is a stalled disk, during which openraft reports
                     // nothing.
-                    disk_hangs && since < term
+                    is_disk_stalled && since < term
                 } else {
                     // Ignore a deposed leader from an earlier term.
                     since <= term
                 }
             });
-            if is_news {
+            if should_update {
                 view.leader = Some((leader, term));
                 view.is_serving = false;
             }
@@ -425,10 +425,10 @@ impl MultiRaft {
     }
 
     /// Returns the epoch in which this node would campaign next.
-    pub(super) fn candidacy(&self, partition: PartitionId) -> Epoch {
+    pub(super) fn next_candidate_epoch(&self, partition: PartitionId) -> Epoch {
         Epoch {
             term: self.lock().groups[usize::from(partition.0)].term + 1,
-            leader: self.own,
+            leader: self.local_id,
         }
     }
 
@@ -436,33 +436,34 @@ impl MultiRaft {
     pub(super) fn lost_majority(&self, partition: PartitionId) -> Option<Vec<NodeId>> {
         let now = self.now();
         let state = self.lock();
-        let gone = state.liveness.suspected(now);
-        let is_heard = state.hears_majority(self.own, partition, &gone);
-        (!is_heard).then(|| gone.iter().map(|member| member.node).collect())
+        let suspected = state.liveness.suspected(now);
+        let has_quorum = state.has_reachable_quorum(self.local_id, partition, &suspected);
+        (!has_quorum).then(|| suspected.iter().map(|member| member.node).collect())
     }
 
     /// Returns the unreachable nodes and the groups that have no quorum without them.
-    fn silence(&self) -> Silence {
+    fn reachability(&self) -> SuspectedFailures {
         let now = self.now();
         let state = self.lock();
-        let gone = state.liveness.suspected(now);
+        let suspected = state.liveness.suspected(now);
         let partitions = self.context.identity.partitions.ids();
-        let missing = partitions.filter(|partition| !state.hears_majority(self.own, *partition, &gone));
-        Silence {
-            without_majority: missing.collect(),
-            suspected: gone.iter().map(|member| member.node).collect(),
+        let missing =
+            partitions.filter(|partition| !state.has_reachable_quorum(self.local_id, *partition, &suspected));
+        SuspectedFailures {
+            without_quorum: missing.collect(),
+            suspected: suspected.iter().map(|member| member.node).collect(),
         }
     }
 }
 
 /// Uses `Weak` to avoid a cycle: `MultiRaft` holds the context, which owns the group table.
-impl GroupJudge for Weak<MultiRaft> {
+impl GroupLiveness for Weak<MultiRaft> {
     fn holds_lease(&self, partition: PartitionId) -> bool {
         self.upgrade().is_some_and(|raft| raft.holds_lease(partition))
     }
 
-    fn silence(&self) -> Silence {
-        self.upgrade().map(|raft| raft.silence()).unwrap_or_default()
+    fn suspected_failures(&self) -> SuspectedFailures {
+        self.upgrade().map(|raft| raft.reachability()).unwrap_or_default()
     }
 }
 

@@ -2,7 +2,7 @@
 
 use super::{GroupState, MultiRaft};
 use crate::context::group_table::GroupView;
-use crate::model::agreement::{Epoch, MemberId};
+use crate::model::consensus::{Epoch, MemberId};
 use crate::model::ids::PartitionId;
 use crate::model::raft::Term;
 use crate::model::tick::Tick;
@@ -14,12 +14,12 @@ use crate::raft::Group;
 const STABLE_MS: u64 = 3_000;
 /// Maximum number of concurrent rebalancing transfers. Each blocks the group's writes for about
 /// half a second.
-const HAND_BACK_MAX: usize = 4;
+const CONCURRENT_TRANSFERS_MAX: usize = 4;
 
 impl MultiRaft {
     /// Returns a limited number of groups to transfer, each with a preferred leader that has
     /// returned or can reach more nodes.
-    pub(in crate::region) fn to_hand_back(&self) -> Vec<(Group, MemberId)> {
+    pub(in crate::region) fn rebalancing_transfers(&self) -> Vec<(Group, MemberId)> {
         let now = self.now();
         let is_stable = |since: Tick| now.millis_since(since) >= STABLE_MS;
         if !is_stable(self.started) {
@@ -27,12 +27,12 @@ impl MultiRaft {
         }
         let state = self.lock();
         // Leadership would flap on a node whose disk is full or stalled.
-        let unfit = self.unfit(&state, now);
+        let unhealthy = self.unhealthy_members(&state, now);
         let is_busy = |group: &GroupState| {
             group
                 .leading
                 .as_ref()
-                .is_some_and(|leading| leading.is_handing_over)
+                .is_some_and(|leading| leading.is_transferring)
         };
         if state.groups.iter().any(is_busy) {
             return Vec::new();
@@ -44,27 +44,27 @@ impl MultiRaft {
         });
         let next = |partition: PartitionId, group: &GroupState| {
             let order = state.plan.order(partition);
-            let next = state.liveness.successor(now, order, &unfit);
+            let next = state.liveness.successor(now, order, &unhealthy);
             next.filter(|next| group.members.voters.contains(*next))
         };
         let wanted: Vec<(PartitionId, MemberId)> = led
-            .filter(|(_, group)| !group.change.is_under_way)
+            .filter(|(_, group)| !group.change.is_in_flight)
             .filter_map(|(partition, group)| Some((partition, next(partition, group)?)))
             .collect();
         drop(state);
         wanted
             .into_iter()
             .filter_map(|(partition, next)| Some((self.group(partition)?, next)))
-            .filter(|(group, next)| group.is_abreast(*next))
-            .take(HAND_BACK_MAX)
+            .filter(|(group, next)| group.is_caught_up(*next))
+            .take(CONCURRENT_TRANSFERS_MAX)
             .collect()
     }
 
     /// Returns the groups to transfer before shutdown, each with its successor.
-    pub(in crate::region) fn to_leave(&self) -> Vec<(Group, MemberId)> {
+    pub(in crate::region) fn shutdown_transfers(&self) -> Vec<(Group, MemberId)> {
         let now = self.now();
         let state = self.lock();
-        let unfit = self.unfit(&state, now);
+        let unhealthy = self.unhealthy_members(&state, now);
         let led = (0..).map(PartitionId).zip(&state.groups);
         let led: Vec<(PartitionId, Vec<MemberId>)> = led
             .filter(|(_, group)| group.leading.is_some())
@@ -75,8 +75,9 @@ impl MultiRaft {
             .filter_map(|(partition, order)| {
                 let group = self.group(partition)?;
                 let mut order = order.into_iter();
-                let next = order
-                    .find(|next| *next != self.own && !unfit.contains(next) && group.is_abreast(*next))?;
+                let next = order.find(|next| {
+                    *next != self.local_id && !unhealthy.contains(next) && group.is_caught_up(*next)
+                })?;
                 Some((group, next))
             })
             .collect()
@@ -84,11 +85,11 @@ impl MultiRaft {
 
     /// Stops accepting new requests as the leader. Returns the epoch, or `None` if this node is not
     /// the leader or is already transferring.
-    pub(in crate::region) fn begin_to_yield(&self, partition: PartitionId) -> Option<Epoch> {
+    pub(in crate::region) fn start_transfer(&self, partition: PartitionId) -> Option<Epoch> {
         let epoch = {
             let mut state = self.lock();
             let leading = state.groups[usize::from(partition.0)].leading.as_mut()?;
-            if std::mem::replace(&mut leading.is_handing_over, true) {
+            if std::mem::replace(&mut leading.is_transferring, true) {
                 return None;
             }
             leading.has_yielded = true;
@@ -97,23 +98,23 @@ impl MultiRaft {
         self.context
             .groups
             .update(partition, |view| *view = GroupView::default());
-        self.partitions[usize::from(partition.0)].send(PartitionMessage::Led(None));
+        self.partitions[usize::from(partition.0)].send(PartitionMessage::LeadershipChanged(None));
         Some(epoch)
     }
 
     /// Releases the lease granted to the leader of `epoch`. On that leader, also stops lease
     /// renewals.
-    pub(in crate::region) fn set_free(&self, partition: PartitionId, epoch: Epoch) {
+    pub(in crate::region) fn release_lease(&self, partition: PartitionId, epoch: Epoch) {
         let now = self.now();
         let mut state = self.lock();
         let group = &mut state.groups[usize::from(partition.0)];
         if let Some(leading) = group.leading.as_mut().filter(|leading| leading.epoch == epoch) {
             leading.is_yielding = true;
-            leading.own_vote_at = None;
+            leading.local_grant_at = None;
         }
         // The successor campaigns immediately, so the other members delay their campaigns.
-        group.candidacy.led();
-        group.candidacy.voted(now);
+        group.candidacy.on_leader_elected();
+        group.candidacy.on_voted(now);
         state.promises.release(partition, epoch);
     }
 
@@ -123,34 +124,38 @@ impl MultiRaft {
         let floor = {
             let mut state = self.lock();
             let floor = state.floor.floor();
-            let known = &mut state.groups[usize::from(partition.0)];
-            let Some(leading) = known.leading.as_mut().filter(|leading| leading.epoch == epoch) else {
+            let group_state = &mut state.groups[usize::from(partition.0)];
+            let Some(leading) = group_state
+                .leading
+                .as_mut()
+                .filter(|leading| leading.epoch == epoch)
+            else {
                 return;
             };
-            (leading.is_handing_over, leading.is_yielding) = (false, false);
+            (leading.is_transferring, leading.is_yielding) = (false, false);
             floor
         };
         self.context.groups.update(partition, |view| {
-            view.leader = Some((self.own.node, Term(epoch.term)));
+            view.leader = Some((self.local_id.node, Term(epoch.term)));
         });
         let leadership = Leadership {
             epoch,
             floor,
             group: group.clone(),
         };
-        self.partitions[usize::from(partition.0)].send(PartitionMessage::Led(Some(leadership)));
+        self.partitions[usize::from(partition.0)].send(PartitionMessage::LeadershipChanged(Some(leadership)));
     }
 
     /// Returns the epoch if this node is the leader and accepts writes, which implies that it has
     /// applied everything committed before it started serving.
-    pub(in crate::region) fn leads_now_in(&self, partition: PartitionId) -> Option<Epoch> {
+    pub(in crate::region) fn serving_epoch(&self, partition: PartitionId) -> Option<Epoch> {
         let epoch = {
             let state = self.lock();
             let leading = state.groups.get(usize::from(partition.0))?.leading.as_ref()?;
             leading.epoch
         };
         let view = self.context.groups.view(partition);
-        let is_serving = view.is_serving && view.leader == Some((self.own.node, Term(epoch.term)));
+        let is_serving = view.is_serving && view.leader == Some((self.local_id.node, Term(epoch.term)));
         is_serving.then_some(epoch)
     }
 

@@ -15,13 +15,13 @@ use crate::context::peer_region::PeerRegion;
 use crate::model::hlc::Hlc;
 use crate::model::ids::PartitionId;
 use crate::model::raft::Term;
-use crate::model::replication::leadership::Leads;
+use crate::model::replication::leadership::LeadershipClaim;
 use crate::model::replication::outbox::Outbox;
-use crate::model::replication::pace::Pace;
+use crate::model::replication::pace::BatchPacer;
 use crate::model::tick::Tick;
 use crate::model::vector::VersionVector;
 use crate::partition::PartitionHandle;
-use crate::ports::blocking::EndedEarly;
+use crate::ports::blocking::BlockingTaskError;
 use crate::replication::shipper::ShipperMessage;
 use crate::wire::batch::Packer;
 
@@ -43,9 +43,9 @@ pub(super) struct Session {
     pub(super) control: mpsc::Sender<Bytes>,
     pub(super) lanes: Vec<mpsc::Sender<Bytes>>,
     /// Last version vector sent in a heartbeat on this connection, per partition.
-    pub(super) told: Vec<VersionVector>,
+    pub(super) sent_vectors: Vec<VersionVector>,
     /// Last set of led partitions sent on this connection.
-    pub(super) told_leads: Option<Leads>,
+    pub(super) sent_leads: Option<LeadershipClaim>,
 }
 
 /// State of a shipper actor.
@@ -62,7 +62,7 @@ pub(crate) struct Shipper {
     pub(super) session: Option<Session>,
     /// Deadline of the earliest scheduled pump.
     pub(super) pump_due: Option<Tick>,
-    pub(super) pace: Pace,
+    pub(super) pace: BatchPacer,
     pub(super) is_growth_announced: Arc<AtomicBool>,
     /// Next lane in the round-robin. `next_turn` selects the lane's first partition.
     pub(super) next_lane: u16,
@@ -71,8 +71,8 @@ pub(crate) struct Shipper {
     pub(super) is_turn_scheduled: bool,
     pub(super) heartbeats: u32,
     /// Last closed timestamp sent to the peer.
-    pub(super) promised: Hlc,
-    pub(super) is_promise_due: bool,
+    pub(super) sent_closed_timestamp: Hlc,
+    pub(super) is_closed_timestamp_scheduled: bool,
 }
 
 impl Actor for ShipperActor {
@@ -105,7 +105,7 @@ impl Actor for ShipperActor {
         let outbox = Outbox::new(usize::from(context.identity.partitions.get()));
         let replication = &context.replication;
         let packer = Arc::new(Mutex::new(Packer::new(replication.compression_level)));
-        let pace = Pace::new(
+        let pace = BatchPacer::new(
             replication.batch_delay,
             replication.lanes.into(),
             replication.batch_changes,
@@ -126,8 +126,8 @@ impl Actor for ShipperActor {
             next_turn: 0,
             is_turn_scheduled: false,
             heartbeats: 0,
-            promised: Hlc::ZERO,
-            is_promise_due: false,
+            sent_closed_timestamp: Hlc::ZERO,
+            is_closed_timestamp_scheduled: false,
         })
     }
 
@@ -147,24 +147,24 @@ impl Shipper {
         &mut self,
         myself: &ActorRef<ShipperMessage>,
         message: ShipperMessage,
-    ) -> Result<(), EndedEarly> {
+    ) -> Result<(), BlockingTaskError> {
         match message {
             ShipperMessage::Connected(connected) => self.connect(myself, connected).await?,
             ShipperMessage::Disconnected => {
                 self.session = None;
-                self.show_resync();
+                self.publish_needs_resync();
             }
             ShipperMessage::LogGrown => {
                 self.is_growth_announced.store(false, Ordering::Release);
-                self.look_at_own_leadership(myself).await?;
+                self.check_local_leadership(myself).await?;
                 self.ship_when_due(myself).await?;
-                self.promise_soon(myself);
+                self.schedule_closed_timestamp(myself);
             }
             ShipperMessage::ShipNow => self.pump(myself).await?,
-            ShipperMessage::Promise => {
-                self.is_promise_due = false;
+            ShipperMessage::SendClosedTimestamp => {
+                self.is_closed_timestamp_scheduled = false;
                 self.heartbeat();
-                self.promise_soon(myself);
+                self.schedule_closed_timestamp(myself);
             }
             ShipperMessage::Pump => {
                 self.pump_due = None;
@@ -177,7 +177,7 @@ impl Shipper {
             ShipperMessage::LeadersChanged => self.route(myself).await?,
             ShipperMessage::Heartbeat => {
                 self.heartbeat();
-                self.look_at_own_leadership(myself).await?;
+                self.check_local_leadership(myself).await?;
             }
         }
         Ok(())

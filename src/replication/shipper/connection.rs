@@ -4,7 +4,7 @@ use ractor::ActorRef;
 
 use crate::model::vector::VersionVector;
 use crate::partition::PartitionMessage;
-use crate::ports::blocking::EndedEarly;
+use crate::ports::blocking::BlockingTaskError;
 use crate::ports::clock::Clock as _;
 use crate::replication::shipper::actor::{Session, Shipper};
 use crate::replication::shipper::{Connected, ShipperMessage};
@@ -15,7 +15,7 @@ impl Shipper {
         &mut self,
         myself: &ActorRef<ShipperMessage>,
         connected: Connected,
-    ) -> Result<(), EndedEarly> {
+    ) -> Result<(), BlockingTaskError> {
         let Connected {
             control,
             lanes,
@@ -25,16 +25,16 @@ impl Shipper {
         self.session = Some(Session {
             control,
             lanes,
-            told: vec![VersionVector::new(); usize::from(count)],
-            told_leads: None,
+            sent_vectors: vec![VersionVector::new(); usize::from(count)],
+            sent_leads: None,
         });
-        self.check_own(&vectors);
+        self.check_for_lost_changes(&vectors);
         // Record the peer's version vectors before its first heartbeat, so that a node that just
         // started can detect missing changes.
-        self.peer.heard(
+        self.peer.on_vectors(
             &self.link,
             self.context.clock.tick(),
-            self.context.silence_ms(),
+            self.context.peer_timeout_ms(),
             &self.context.partitions,
             vectors
                 .iter()
@@ -43,7 +43,7 @@ impl Shipper {
         );
         self.outbox.restart(vectors);
         for partition in self.context.identity.partitions.ids() {
-            self.show_watermark(partition);
+            self.publish_watermark(partition);
         }
         self.heartbeat();
         self.route(myself).await?;
@@ -55,11 +55,11 @@ impl Shipper {
     ///
     /// Skipped in multi-node regions, where the node is more likely just lagging. Heartbeat
     /// processing detects loss there.
-    fn check_own(&self, vectors: &[PartitionVector]) {
-        if !self.context.groups.is_alone() {
+    fn check_for_lost_changes(&self, vectors: &[PartitionVector]) {
+        if !self.context.groups.is_single_node() {
             return;
         }
-        let own = self.context.identity.region;
+        let local = self.context.identity.region;
         for (partition, vector) in vectors {
             let Some(handle) = self.partitions.get(usize::from(partition.0)) else {
                 continue;
@@ -70,7 +70,7 @@ impl Shipper {
                 .read(*partition, |view| view.vector.clone());
             let missing: VersionVector = vector
                 .iter()
-                .filter(|dot| dot.replica.region == own && !applied.covers(dot))
+                .filter(|dot| dot.replica.region == local && !applied.covers(dot))
                 .collect();
             if !missing.is_empty() {
                 handle.send(PartitionMessage::CatchUp {

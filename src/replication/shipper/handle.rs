@@ -26,10 +26,10 @@ impl ShipperHandle {
 
     /// Ships pending commits without waiting for the batch delay.
     pub fn ship_now(&self) {
-        self.tell(ShipperMessage::ShipNow);
+        self.send(ShipperMessage::ShipNow);
     }
 
-    pub(crate) fn tell(&self, message: ShipperMessage) {
+    pub(crate) fn send(&self, message: ShipperMessage) {
         // Fails only if the shipper has stopped, which means that the node is shutting down.
         let _ = self.actor.cast(message);
     }

@@ -28,7 +28,7 @@ pub(crate) enum ShipperMessage {
     /// Sends the periodic heartbeat.
     Heartbeat,
     /// Sends an extra heartbeat because the closed timestamp has advanced.
-    Promise,
+    SendClosedTimestamp,
     /// Skips the batch delay because a request is waiting for the peer's acknowledgment.
     ShipNow,
 }

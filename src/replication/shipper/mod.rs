@@ -21,7 +21,7 @@ use std::time::Duration;
 pub(crate) use actor::{ShipperActor, ShipperArguments};
 pub use handle::ShipperHandle;
 pub(crate) use message::{Connected, ShipperMessage};
-pub(super) use streams::{carry, open_lanes};
+pub(super) use streams::{open_lanes, run_streams};
 
 /// Delay before retrying a partition that the peer rejected or whose log could not be read.
-const RETRY: Duration = Duration::from_secs(1);
+const RETRY_DELAY: Duration = Duration::from_secs(1);

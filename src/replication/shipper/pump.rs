@@ -9,14 +9,14 @@ use crate::context::link::QUARANTINE;
 use crate::model::ids::PartitionId;
 use crate::model::mutation::{self, Mutation};
 use crate::model::replication::outbox::Hold;
-use crate::model::replication::pace::Due;
+use crate::model::replication::pace::ShipTiming;
 use crate::model::tick::Tick;
 use crate::model::vector::Dot;
-use crate::ports::blocking::EndedEarly;
+use crate::ports::blocking::BlockingTaskError;
 use crate::ports::clock::Clock as _;
 use crate::ports::error_chain;
 use crate::replication::shipper::actor::Shipper;
-use crate::replication::shipper::{RETRY, ShipperMessage};
+use crate::replication::shipper::{RETRY_DELAY, ShipperMessage};
 use crate::replication::{leading, shipping};
 use crate::wire::messages::{Heartbeat, Message, PartitionVector, Ping, Rewind, RewindReason};
 
@@ -24,10 +24,10 @@ use crate::wire::messages::{Heartbeat, Message, PartitionVector, Ping, Rewind, R
 const BATCHES_PER_TURN_MAX: usize = 8;
 /// Largest batch compressed inline instead of on another thread. Takes about 0.1 ms at the default
 /// level.
-const BYTES_AT_ONCE_MAX: usize = 32 * 1024;
+const INLINE_COMPRESSION_BYTES_MAX: usize = 32 * 1024;
 /// Delay for coalescing closed timestamp updates, so that a busy region sends about 100 per second
 /// instead of thousands.
-const PROMISE_DELAY: Duration = Duration::from_millis(10);
+const CLOSED_TIMESTAMP_DELAY: Duration = Duration::from_millis(10);
 /// Interval, in heartbeats, at which all version vectors are sent instead of only the changed ones.
 /// This repairs any missed update.
 const HEARTBEATS_PER_FULL: u32 = 25;
@@ -36,19 +36,19 @@ impl Shipper {
     pub(super) async fn ship_when_due(
         &mut self,
         myself: &ActorRef<ShipperMessage>,
-    ) -> Result<(), EndedEarly> {
+    ) -> Result<(), BlockingTaskError> {
         if self.session.is_none() {
             return Ok(());
         }
-        let waiting = shipping::changes_waiting(&self.context, &self.outbox);
+        let unsent = shipping::unsent_changes(&self.context, &self.outbox);
         // New changes wait for the scheduled turn unless they fill a batch.
-        if waiting == 0 || (self.is_turn_scheduled && !self.pace.is_full(waiting)) {
+        if unsent == 0 || (self.is_turn_scheduled && !self.pace.is_full(unsent)) {
             return Ok(());
         }
         let now = self.context.clock.tick();
-        match self.pace.due(waiting, self.outbox.is_idle(), now) {
-            Due::Now => self.pump(myself).await?,
-            Due::Turn(turn) => {
+        match self.pace.due(unsent, self.outbox.is_idle(), now) {
+            ShipTiming::Now => self.pump(myself).await?,
+            ShipTiming::NextLaneAfter(turn) => {
                 self.is_turn_scheduled = true;
                 drop(myself.send_after(turn, || ShipperMessage::PumpLane));
             }
@@ -57,7 +57,10 @@ impl Shipper {
     }
 
     /// Ships one batch from the next lane with pending commits.
-    pub(super) async fn pump_lane(&mut self, myself: &ActorRef<ShipperMessage>) -> Result<(), EndedEarly> {
+    pub(super) async fn pump_lane(
+        &mut self,
+        myself: &ActorRef<ShipperMessage>,
+    ) -> Result<(), BlockingTaskError> {
         self.is_turn_scheduled = false;
         let shipped = self.ship_one().await?;
         match shipped {
@@ -67,7 +70,7 @@ impl Shipper {
             }
             // Any pending commits are on hold until another event releases them.
             Shipped::NothingDue => self.finish_pump(myself),
-            Shipped::NoRoom => self.schedule_pump(myself, self.context.replication.batch_delay),
+            Shipped::NoCapacity => self.schedule_pump(myself, self.context.replication.batch_delay),
         }
         Ok(())
     }
@@ -75,13 +78,13 @@ impl Shipper {
     /// Schedules an early heartbeat if the closed timestamp has advanced. Clients with session
     /// tokens wait for it in other regions, even in unrelated partitions, and should not have to
     /// wait for the next periodic heartbeat.
-    pub(super) fn promise_soon(&mut self, myself: &ActorRef<ShipperMessage>) {
+    pub(super) fn schedule_closed_timestamp(&mut self, myself: &ActorRef<ShipperMessage>) {
         // In a multi-node region, the closed timestamp advances only once a quorum has stored it.
-        let wanted = self.context.partitions.own_through();
-        let is_new = self.context.groups.promise(wanted).through > self.promised;
-        if is_new && self.session.is_some() && !self.is_promise_due {
-            self.is_promise_due = true;
-            drop(myself.send_after(PROMISE_DELAY, || ShipperMessage::Promise));
+        let wanted = self.context.partitions.max_local_timestamp();
+        let is_new = self.context.groups.closed_timestamp(wanted).through > self.sent_closed_timestamp;
+        if is_new && self.session.is_some() && !self.is_closed_timestamp_scheduled {
+            self.is_closed_timestamp_scheduled = true;
+            drop(myself.send_after(CLOSED_TIMESTAMP_DELAY, || ShipperMessage::SendClosedTimestamp));
         }
     }
 
@@ -95,7 +98,7 @@ impl Shipper {
         }
     }
 
-    pub(super) async fn pump(&mut self, myself: &ActorRef<ShipperMessage>) -> Result<(), EndedEarly> {
+    pub(super) async fn pump(&mut self, myself: &ActorRef<ShipperMessage>) -> Result<(), BlockingTaskError> {
         for _ in 0..BATCHES_PER_TURN_MAX {
             let shipped = self.ship_one().await?;
             match shipped {
@@ -106,7 +109,7 @@ impl Shipper {
                 }
                 // Capacity is freed by an acknowledgment or by the lane draining. The timer covers
                 // the second case.
-                Shipped::NoRoom => {
+                Shipped::NoCapacity => {
                     self.schedule_pump(myself, self.context.replication.batch_delay);
                     return Ok(());
                 }
@@ -124,30 +127,30 @@ impl Shipper {
         for hold in self.outbox.holds() {
             match hold {
                 Hold::Until(at) => earliest = Some(earliest.map_or(*at, |other| other.min(*at))),
-                Hold::Resync | Hold::Untold | Hold::Stopped(_) | Hold::NotLeader => {}
+                Hold::Resync | Hold::AwaitingReport | Hold::Stopped(_) | Hold::NotLeader => {}
             }
         }
-        self.show_resync();
+        self.publish_needs_resync();
         if let Some(earliest) = earliest {
-            self.schedule_pump(myself, earliest.after(self.context.clock.tick()));
+            self.schedule_pump(myself, earliest.duration_since(self.context.clock.tick()));
         }
     }
 
     /// Publishes whether the log is missing commits that the peer needs. Cleared while
     /// disconnected, because the peer reports its state on reconnect. `retention` separately
     /// reports the truncation of unacknowledged commits.
-    pub(super) fn show_resync(&self) {
-        let lacks = self.outbox.holds().any(|hold| *hold == Hold::Resync);
-        self.link.set_needs_resync(self.session.is_some() && lacks);
+    pub(super) fn publish_needs_resync(&self) {
+        let needs_resync = self.outbox.holds().any(|hold| *hold == Hold::Resync);
+        self.link.set_needs_resync(self.session.is_some() && needs_resync);
     }
 
     /// Ships one batch from the next lane, in round-robin order, that has commits ready.
-    async fn ship_one(&mut self) -> Result<Shipped, EndedEarly> {
+    async fn ship_one(&mut self) -> Result<Shipped, BlockingTaskError> {
         let Some(session) = &self.session else {
             return Ok(Shipped::NothingDue);
         };
-        if !self.outbox.has_room() {
-            return Ok(Shipped::NoRoom);
+        if !self.outbox.has_capacity() {
+            return Ok(Shipped::NoCapacity);
         }
         let lanes = u16::try_from(session.lanes.len()).expect("the lane count fits in a u8");
         let first = self.next_lane % lanes;
@@ -160,7 +163,7 @@ impl Shipper {
                     self.next_lane = (lane + 1) % lanes;
                     return Ok(Shipped::Batch);
                 }
-                Shipped::NoRoom => outcome = Shipped::NoRoom,
+                Shipped::NoCapacity => outcome = Shipped::NoCapacity,
                 Shipped::NothingDue => {}
             }
         }
@@ -168,25 +171,25 @@ impl Shipper {
     }
 
     /// Ships one batch on `lane`.
-    async fn ship_lane(&mut self, lane: u16) -> Result<Shipped, EndedEarly> {
+    async fn ship_lane(&mut self, lane: u16) -> Result<Shipped, BlockingTaskError> {
         let now = self.context.clock.tick();
         let Some(session) = &self.session else {
             return Ok(Shipped::NothingDue);
         };
         let sender = &session.lanes[usize::from(lane)];
         if sender.capacity() == 0 {
-            return Ok(Shipped::NoRoom);
+            return Ok(Shipped::NoCapacity);
         }
         let (count, turn) = (self.context.identity.partitions.get(), self.next_turn);
         let lanes = u16::try_from(session.lanes.len()).expect("the lane count fits in a u8");
-        let partitions = shipping::of_lane(lane, lanes, count, turn);
-        let collecting = shipping::collect(&self.context, &mut self.outbox, partitions, now, RETRY);
+        let partitions = shipping::lane_partitions(lane, lanes, count, turn);
+        let collecting = shipping::collect(&self.context, &mut self.outbox, partitions, now, RETRY_DELAY);
         let collected = collecting.await?;
         for (partition, error) in collected.failures {
             let error = error_chain(&error);
             tracing::error!(own = %self.context.identity.region, peer = %self.peer.region(), %partition, %error, "reading the log for shipping failed");
             self.link
-                .note_error(format!("partition {partition}: {error}"), false);
+                .record_error(format!("partition {partition}: {error}"), false);
         }
         if collected.commits.parts.is_empty() {
             return Ok(Shipped::NothingDue);
@@ -196,42 +199,42 @@ impl Shipper {
             let packed = packer.lock().pack(commits);
             (packed.plain_bytes(), Message::Batch(packed).encode())
         };
-        let is_large = collected.bytes > BYTES_AT_ONCE_MAX;
-        let (plain_bytes, frame) = self.context.blocking.run_behind_if(is_large, pack).await?;
+        let is_large = collected.bytes > INLINE_COMPRESSION_BYTES_MAX;
+        let (plain_bytes, frame) = self.context.blocking.run_background_if(is_large, pack).await?;
         self.next_turn = (turn + 1) % count;
         // Capacity was checked above, so a send error means that the lane closed and `Disconnected`
         // will follow.
         let bytes = frame.len() as u64;
         let plain_bytes = plain_bytes.map_or(bytes, u64::from);
-        self.link.shipped().note(collected.changes, plain_bytes, bytes);
+        self.link.shipped().record(collected.changes, plain_bytes, bytes);
         // Send the traces only if the batch still fits after them.
         if sender.capacity() > 1 && !collected.traced.is_empty() {
             let _ = sender.try_send(Message::Traced(collected.traced).encode());
         }
         let _ = sender.try_send(frame);
-        self.pace.note_shipped(now);
+        self.pace.record_shipped(now);
         Ok(Shipped::Batch)
     }
 
-    fn note_vectors(&mut self, vectors: &[PartitionVector]) {
+    fn record_vectors(&mut self, vectors: &[PartitionVector]) {
         let count = self.context.identity.partitions.get();
         for (partition, vector) in vectors.iter().filter(|(partition, _)| partition.0 < count) {
             self.outbox.acknowledge(*partition, vector);
-            self.show_watermark(*partition);
+            self.publish_watermark(*partition);
         }
     }
 
     /// Publishes the peer's watermark for a partition, unless it claims more changes than this
     /// region has written. Only the leader can check that reliably.
-    pub(super) fn show_watermark(&mut self, partition: PartitionId) {
+    pub(super) fn publish_watermark(&mut self, partition: PartitionId) {
         // Before the incarnation is confirmed, the peer may be reporting changes lost in a
         // rollback.
-        let is_confirmed = self.context.name.is_confirmed();
+        let is_confirmed = self.context.local_replica.is_confirmed();
         let replica = self.context.replica(partition);
         if is_confirmed
             && self.context.groups.leads_by_lease(partition)
-            && let Some(seq) = self.context.made_by(&replica, partition)
-            && self.outbox.bound(partition, Dot { replica, seq })
+            && let Some(seq) = self.context.origin_seq(&replica, partition)
+            && self.outbox.clamp_watermark(partition, Dot { replica, seq })
         {
             // The peer may hold different changes under the same sequence numbers, so its report
             // must not count toward a quorum.
@@ -247,9 +250,9 @@ impl Shipper {
         &mut self,
         myself: &ActorRef<ShipperMessage>,
         vectors: &[PartitionVector],
-    ) -> Result<(), EndedEarly> {
-        self.note_vectors(vectors);
-        if self.outbox.told_again() {
+    ) -> Result<(), BlockingTaskError> {
+        self.record_vectors(vectors);
+        if self.outbox.on_report() {
             self.route(myself).await?;
         }
         self.handle_vectors(myself, &[]).await
@@ -259,11 +262,11 @@ impl Shipper {
         &mut self,
         myself: &ActorRef<ShipperMessage>,
         vectors: &[PartitionVector],
-    ) -> Result<(), EndedEarly> {
-        self.note_vectors(vectors);
+    ) -> Result<(), BlockingTaskError> {
+        self.record_vectors(vectors);
         // The peer may have caught up from another source, in which case no pump would run to clear
         // the flag.
-        self.show_resync();
+        self.publish_needs_resync();
         self.context.acknowledged.notify_waiters();
         self.ship_when_due(myself).await
     }
@@ -280,10 +283,10 @@ impl Shipper {
         }
         let now = self.context.clock.tick();
         let peer = self.peer.region();
-        self.note_vectors(&[(partition, vector)]);
+        self.record_vectors(&[(partition, vector)]);
         let hold = match reason {
             RewindReason::Full => Hold::Until(now.plus(self.context.replication.batch_delay)),
-            RewindReason::Storage => Hold::Until(now.plus(RETRY)),
+            RewindReason::Storage => Hold::Until(now.plus(RETRY_DELAY)),
             RewindReason::Clock => {
                 if !self.link.is_quarantined(now) {
                     tracing::warn!(own = %self.context.identity.region, %peer, %partition, %detail, "link quarantined: the peer rejects this region's timestamps");
@@ -292,7 +295,7 @@ impl Shipper {
                     now.plus(QUARANTINE),
                     format!("{peer} rejects this region's commits: {detail}"),
                 );
-                Hold::Until(now.plus(RETRY))
+                Hold::Until(now.plus(RETRY_DELAY))
             }
             RewindReason::NotLeader => {
                 tracing::debug!(own = %self.context.identity.region, %peer, node = %self.link.peer().node, %partition, %detail, "the node does not lead the partition");
@@ -301,7 +304,7 @@ impl Shipper {
             RewindReason::Poison => {
                 tracing::error!(own = %self.context.identity.region, %peer, %partition, %detail, "the peer failed to apply a commit: replication of this partition stops; \
                      other partitions continue");
-                self.link.note_error(
+                self.link.record_error(
                     format!("{peer} has stopped partition {partition}: {detail}"),
                     false,
                 );
@@ -322,67 +325,67 @@ impl Shipper {
         let Some(session) = &mut self.session else { return };
         // Read the ping first, so that the heartbeat covers everything this region had acknowledged
         // when the peer sent it.
-        let heard = self.link.heard_ping();
+        let peer_ping = self.link.last_ping();
         // Read this before the partitions, so that any timestamp issued afterward is greater.
-        let mut through = self.context.partitions.own_through();
-        if mutation::is_on(Mutation::PromiseTooMuch) {
+        let mut through = self.context.partitions.max_local_timestamp();
+        if mutation::is_on(Mutation::CloseTimestampEarly) {
             let now = self.context.clock.now();
-            through = self.context.hybrid_clock.stamp(now, 1);
+            through = self.context.hybrid_clock.reserve(now, 1);
         }
         let ids = self.context.identity.partitions.ids();
-        let leading::Promises {
+        let leading::LeaderClaims {
             leads,
             through,
             except,
-        } = leading::promises(&self.context.groups, ids, through);
+        } = leading::leader_claims(&self.context.groups, ids, through);
         self.heartbeats = self.heartbeats.wrapping_add(1);
-        let tells_all = self.heartbeats.is_multiple_of(HEARTBEATS_PER_FULL);
+        let is_full = self.heartbeats.is_multiple_of(HEARTBEATS_PER_FULL);
         let (mut vectors, mut busy, mut sums) = (Vec::new(), Vec::new(), Vec::new());
         for partition in self.context.identity.partitions.ids() {
-            let told = &session.told[usize::from(partition.0)];
+            let sent = &session.sent_vectors[usize::from(partition.0)];
             self.context.partitions.read(partition, |view| {
                 // A dropped replica has an empty version vector, which must not retract an earlier
                 // report.
-                if !view.vector.is_empty() && (view.vector != *told || tells_all) {
+                if !view.vector.is_empty() && (view.vector != *sent || is_full) {
                     vectors.push((partition, view.vector.clone()));
                     sums.push((partition, view.digest_root.short()));
                 }
-                let has_unknown_stamps =
-                    view.has_unknown_stamps && !mutation::is_on(Mutation::PromiseTooMuch);
-                if has_unknown_stamps || except.contains(&partition) {
+                let has_unknown_timestamps =
+                    view.has_pending_timestamps && !mutation::is_on(Mutation::CloseTimestampEarly);
+                if has_unknown_timestamps || except.contains(&partition) {
                     busy.push(partition);
                 }
             });
         }
-        let is_new = tells_all || session.told_leads.as_ref() != Some(&leads);
+        let is_new = is_full || session.sent_leads.as_ref() != Some(&leads);
         let heartbeat = Heartbeat {
-            sent_at: self.context.clock.own_time(),
+            sent_at: self.context.clock.local_time(),
             vectors: vectors.clone(),
             through,
             busy,
-            own: Ping {
+            ping: Ping {
                 boot_id: self.context.boot_id,
                 tick: self.context.clock.tick().as_micros(),
             },
-            heard,
+            echo: peer_ping,
             leads: is_new.then(|| leads.clone()),
-            name: self
+            incarnation: self
                 .context
-                .name
+                .local_replica
                 .confirmed()
-                .filter(|_| self.context.groups.is_alone()),
+                .filter(|_| self.context.groups.is_single_node()),
         };
         let frame = Message::Heartbeat(heartbeat).encode();
         // If the queue is full, earlier heartbeats are still pending, and the next heartbeat will
         // include these updates.
         if session.control.try_send(frame).is_ok() {
-            self.promised = through;
-            session.told_leads = Some(leads);
+            self.sent_closed_timestamp = through;
+            session.sent_leads = Some(leads);
             for (partition, vector) in vectors {
-                session.told[usize::from(partition.0)] = vector;
+                session.sent_vectors[usize::from(partition.0)] = vector;
             }
             // Digests must directly follow their version vectors.
-            if tells_all {
+            if is_full {
                 let _ = session.control.try_send(Message::Digests { sums }.encode());
             }
         }
@@ -392,5 +395,5 @@ impl Shipper {
 enum Shipped {
     Batch,
     NothingDue,
-    NoRoom,
+    NoCapacity,
 }

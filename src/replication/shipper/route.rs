@@ -2,29 +2,29 @@
 
 use ractor::ActorRef;
 
-use crate::ports::blocking::EndedEarly;
+use crate::ports::blocking::BlockingTaskError;
 use crate::replication::shipper::ShipperMessage;
 use crate::replication::shipper::actor::Shipper;
 
 impl Shipper {
     /// Recomputes routing after a possible leadership change in either region. Newly routed
     /// partitions resume from the peer's reported version vector.
-    pub(super) async fn route(&mut self, myself: &ActorRef<ShipperMessage>) -> Result<(), EndedEarly> {
+    pub(super) async fn route(&mut self, myself: &ActorRef<ShipperMessage>) -> Result<(), BlockingTaskError> {
         self.led = self.context.groups.led();
-        let is_alone = self.context.groups.is_alone();
+        let is_alone = self.context.groups.is_single_node();
         let ids = self.context.identity.partitions.ids();
-        let led_there = self
+        let led_by_peer = self
             .peer
             .led_by(&self.link, self.context.identity.partitions.ids());
-        let mut led_there = led_there.into_iter().peekable();
+        let mut led_by_peer = led_by_peer.into_iter().peekable();
         let mut is_new = false;
         for partition in ids {
             // Both iterators are in ascending order.
-            let is_led_there = led_there.next_if_eq(&partition).is_some();
-            let is_led_here = is_alone || self.led.contains_key(&partition);
-            if self.outbox.route(partition, is_led_here && is_led_there) {
+            let is_led_by_peer = led_by_peer.next_if_eq(&partition).is_some();
+            let is_led_locally = is_alone || self.led.contains_key(&partition);
+            if self.outbox.route(partition, is_led_locally && is_led_by_peer) {
                 is_new = true;
-                self.show_watermark(partition);
+                self.publish_watermark(partition);
             }
         }
         if is_new {
@@ -36,12 +36,12 @@ impl Shipper {
     /// Updates routing if local leadership has changed. Shippers are not notified of elections, so
     /// this runs on every heartbeat and whenever a log grows, which includes the start of a new
     /// leadership.
-    pub(super) async fn look_at_own_leadership(
+    pub(super) async fn check_local_leadership(
         &mut self,
         myself: &ActorRef<ShipperMessage>,
-    ) -> Result<(), EndedEarly> {
+    ) -> Result<(), BlockingTaskError> {
         let groups = &self.context.groups;
-        if !groups.is_alone() && groups.led() != self.led {
+        if !groups.is_single_node() && groups.led() != self.led {
             self.route(myself).await?;
         }
         Ok(())

@@ -33,7 +33,7 @@ pub(in crate::replication) async fn open_lanes(
 }
 
 /// Waits for the peer's initial version vectors, then drives all streams until one fails.
-pub(in crate::replication) async fn carry(
+pub(in crate::replication) async fn run_streams(
     shipper: &ShipperHandle,
     mut control: Stream,
     lanes: Vec<Stream>,
@@ -43,18 +43,18 @@ pub(in crate::replication) async fn carry(
         Message::Acknowledge(vectors) => vectors,
         other => return Err(unexpected(&other, "vectors")),
     };
-    let (frames, waiting): (Vec<_>, Vec<_>) = lanes.iter().map(|_| mpsc::channel(FRAMES_MAX)).unzip();
-    let (control_frames, control_waiting) = mpsc::channel(FRAMES_MAX);
-    let streams = std::iter::once((control, control_waiting)).chain(lanes.into_iter().zip(waiting));
-    let running = streams.map(|(stream, waiting)| run(stream, waiting, shipper));
-    let mut carrying: FuturesUnordered<_> = running.collect();
-    shipper.tell(ShipperMessage::Connected(Connected {
+    let (frames, queued): (Vec<_>, Vec<_>) = lanes.iter().map(|_| mpsc::channel(FRAMES_MAX)).unzip();
+    let (control_frames, control_queued) = mpsc::channel(FRAMES_MAX);
+    let streams = std::iter::once((control, control_queued)).chain(lanes.into_iter().zip(queued));
+    let running = streams.map(|(stream, queued)| run(stream, queued, shipper));
+    let mut tasks: FuturesUnordered<_> = running.collect();
+    shipper.send(ShipperMessage::Connected(Connected {
         control: control_frames,
         lanes: frames,
         vectors,
     }));
-    let ended = carrying.next().await;
-    ended.expect("the set includes the control stream")
+    let result = tasks.next().await;
+    result.expect("the set includes the control stream")
 }
 
 async fn run(
@@ -75,17 +75,17 @@ async fn run(
     };
     tokio::select! {
         biased;
-        taken = take_receipts(receiver.as_mut(), shipper) => taken,
+        received = receive_receipts(receiver.as_mut(), shipper) => received,
         sent = send => sent,
     }
 }
 
-async fn take_receipts(
+async fn receive_receipts(
     receiver: &mut dyn FrameReceiver,
     shipper: &ShipperHandle,
 ) -> Result<Infallible, ConnectionError> {
     loop {
-        shipper.tell(match next(receiver, "a receipt").await? {
+        shipper.send(match next(receiver, "a receipt").await? {
             Message::Acknowledge(vectors) => ShipperMessage::Acknowledged(vectors),
             Message::Rewind(rewind) => ShipperMessage::Rewound(rewind),
             other => return Err(unexpected(&other, "a receipt")),

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use super::reader::Reader;
-use super::{FOLDER, recovery};
+use super::{CHUNKS_DIR, recovery};
 use crate::model::hlc::WallTime;
 use crate::model::object::ChunkId;
 use crate::ports::chunks::ChunkError;
@@ -24,8 +24,8 @@ pub(in crate::storage) fn check_chunks(
     store: Arc<dyn Store>,
     mut visit: impl FnMut(ChunkId, WallTime, Result<Option<Bytes>, ChunkError>) -> Result<(), StoreError>,
 ) -> Result<Vec<String>, StoreError> {
-    let folder = data.join(FOLDER);
-    let reader = Reader::new(&folder, recovery::open(&folder, store)?.index);
+    let dir = data.join(CHUNKS_DIR);
+    let reader = Reader::new(&dir, recovery::open(&dir, store)?.index);
     // Chunk count and total bytes per segment.
     let mut found: BTreeMap<SegmentNumber, (u64, u64)> = BTreeMap::new();
     let mut after = None;
@@ -33,14 +33,14 @@ pub(in crate::storage) fn check_chunks(
         let page = reader.index.page(after.as_ref())?;
         let Some((last, _)) = page.last() else { break };
         after = Some(*last);
-        for (id, place) in page {
+        for (id, location) in page {
             match reader.read(&id) {
                 Err(ChunkError::Store(error)) => return Err(error),
-                read => visit(id, place.put_at, read)?,
+                read => visit(id, location.put_at, read)?,
             }
-            let (chunks, bytes) = found.entry(place.segment).or_default();
+            let (chunks, bytes) = found.entry(location.segment).or_default();
             *chunks += 1;
-            *bytes += u64::from(place.len);
+            *bytes += u64::from(location.len);
         }
     }
     let recorded = reader.index.segments().into_iter();
@@ -50,9 +50,9 @@ pub(in crate::storage) fn check_chunks(
     let numbers: BTreeSet<_> = found.keys().chain(recorded.keys()).collect();
     let mut findings = Vec::new();
     for number in numbers {
-        let of =
+        let counts_in =
             |counts: &BTreeMap<SegmentNumber, (u64, u64)>| counts.get(number).copied().unwrap_or_default();
-        let (found, recorded) = (of(&found), of(&recorded));
+        let (found, recorded) = (counts_in(&found), counts_in(&recorded));
         if found != recorded {
             findings.push(format!(
                 "segment {}: found {} chunks of {} bytes, but {} chunks of {} bytes are recorded",

@@ -19,16 +19,16 @@ use crate::ports::clock::Clock;
 
 /// A manually advanced clock.
 #[derive(Default)]
-pub(in crate::storage) struct SetClock(AtomicU64);
+pub(in crate::storage) struct ManualClock(AtomicU64);
 
-impl SetClock {
-    pub(in crate::storage) fn pass(&self, time: Duration) {
+impl ManualClock {
+    pub(in crate::storage) fn advance(&self, time: Duration) {
         let millis = u64::try_from(time.as_millis()).unwrap();
         self.0.fetch_add(millis, Ordering::SeqCst);
     }
 }
 
-impl Clock for SetClock {
+impl Clock for ManualClock {
     fn now(&self) -> WallTime {
         WallTime::from_millis(1_750_000_000_000 + self.0.load(Ordering::SeqCst))
     }
@@ -39,26 +39,26 @@ impl Clock for SetClock {
 }
 
 /// A chunk store under test that can be crashed and reopened.
-pub(super) trait Lab {
+pub(super) trait ChunkStoreHarness {
     fn chunks(&self) -> Arc<dyn ChunkStore>;
-    fn clock(&self) -> &SetClock;
+    fn clock(&self) -> &ManualClock;
     /// Crashes and reopens the store. All other references to the store must be dropped first.
     fn reopen(&mut self);
     /// Corrupts a chunk's stored bytes.
-    fn damage(&self, id: &ChunkId);
+    fn corrupt(&self, id: &ChunkId);
 }
 
 /// Runs each check against a fresh store.
-pub(super) async fn check(new_lab: impl Fn() -> Box<dyn Lab>) {
-    what_was_put_is_got(new_lab().as_mut()).await;
-    a_chunk_that_is_put_again_is_there_once_and_counts_as_put_now(new_lab().as_mut()).await;
-    only_what_nobody_needs_is_removed(new_lab().as_mut()).await;
-    pages_go_over_all_chunks(new_lab().as_mut()).await;
-    damage_is_found_and_repaired_by_another_put(new_lab().as_mut()).await;
-    what_is_referred_to_is_there_whatever_is_removed(new_lab().as_mut()).await;
+pub(super) async fn check(new_harness: impl Fn() -> Box<dyn ChunkStoreHarness>) {
+    put_and_get_round_trip(new_harness().as_mut()).await;
+    repeated_put_deduplicates_and_refreshes_put_time(new_harness().as_mut()).await;
+    remove_skips_pinned_and_referenced_chunks(new_harness().as_mut()).await;
+    pagination_covers_all_chunks(new_harness().as_mut()).await;
+    corruption_is_detected_and_repaired_by_put(new_harness().as_mut()).await;
+    referenced_chunks_survive_concurrent_gc(new_harness().as_mut()).await;
 }
 
-pub(super) fn bytes_of(number: u32, len: usize) -> Bytes {
+pub(super) fn sample_bytes(number: u32, len: usize) -> Bytes {
     let mut bytes = vec![0; len];
     let mut hasher = blake3::Hasher::new();
     hasher.update(&number.to_be_bytes());
@@ -70,40 +70,43 @@ pub(super) fn unused() -> IsUsed {
     Arc::new(|_| Ok(false))
 }
 
-async fn what_was_put_is_got(lab: &mut dyn Lab) {
+async fn put_and_get_round_trip(harness: &mut dyn ChunkStoreHarness) {
     let lengths = [0, 1, 300, 64 * 1024, 64 * 1024 + 1, limits::CHUNK_BYTES_MAX];
     let all: Vec<Bytes> = (0..)
         .zip(lengths)
-        .map(|(number, len)| bytes_of(number, len))
+        .map(|(number, len)| sample_bytes(number, len))
         .collect();
-    let ids: Vec<ChunkId> = all.iter().map(|bytes| ChunkId::of(bytes)).collect();
-    let chunks = lab.chunks();
+    let ids: Vec<ChunkId> = all.iter().map(|bytes| ChunkId::in_default_scope(bytes)).collect();
+    let chunks = harness.chunks();
     assert_eq!(chunks.has(&ids).await.unwrap(), [false; 6]);
     for put in join_all(all.iter().map(|bytes| chunks.put(bytes.clone().into()))).await {
         assert!(ids.contains(&put.unwrap()));
     }
     drop(chunks);
     for _ in 0..3 {
-        let chunks = lab.chunks();
+        let chunks = harness.chunks();
         assert_eq!(chunks.has(&ids).await.unwrap(), [true; 6]);
         for (id, bytes) in ids.iter().zip(&all) {
             assert!(chunks.get(*id).await.unwrap().as_ref() == Some(bytes));
         }
-        assert_eq!(chunks.get(ChunkId::of(b"another")).await.unwrap(), None);
+        assert_eq!(
+            chunks.get(ChunkId::in_default_scope(b"another")).await.unwrap(),
+            None
+        );
         let usage = chunks.usage();
         let bytes: usize = lengths.iter().sum();
         assert_eq!((usage.chunks, usage.bytes), (6, bytes as u64));
         assert!(usage.disk_bytes >= usage.bytes);
         drop(chunks);
-        lab.reopen();
+        harness.reopen();
     }
 }
 
-async fn a_chunk_that_is_put_again_is_there_once_and_counts_as_put_now(lab: &mut dyn Lab) {
+async fn repeated_put_deduplicates_and_refreshes_put_time(harness: &mut dyn ChunkStoreHarness) {
     const HOUR: Duration = Duration::from_secs(3600);
-    let chunks = lab.chunks();
+    let chunks = harness.chunks();
     let id = chunks.put(Bytes::from_static(b"a").into()).await.unwrap();
-    lab.clock().pass(HOUR);
+    harness.clock().advance(HOUR);
     let puts = (0..5).map(|_| chunks.put(Bytes::from_static(b"a").into()));
     for put in join_all(puts).await {
         assert_eq!(put.unwrap(), id);
@@ -111,16 +114,16 @@ async fn a_chunk_that_is_put_again_is_there_once_and_counts_as_put_now(lab: &mut
     assert_eq!(chunks.usage().chunks, 1);
     drop(chunks);
     // The refreshed put time must survive the loss of unsynced index writes.
-    lab.reopen();
-    let chunks = lab.chunks();
+    harness.reopen();
+    let chunks = harness.chunks();
     assert_eq!(chunks.usage().chunks, 1);
     assert_eq!(chunks.remove(&[id], HOUR, unused()).await.unwrap(), 0);
-    lab.clock().pass(HOUR);
+    harness.clock().advance(HOUR);
     assert_eq!(chunks.remove(&[id], HOUR, unused()).await.unwrap(), 1);
 }
 
-async fn only_what_nobody_needs_is_removed(lab: &mut dyn Lab) {
-    let chunks = lab.chunks();
+async fn remove_skips_pinned_and_referenced_chunks(harness: &mut dyn ChunkStoreHarness) {
+    let chunks = harness.chunks();
     let mut ids = Vec::new();
     for bytes in [b"a", b"b", b"c"] {
         ids.push(chunks.put(Bytes::from_static(bytes).into()).await.unwrap());
@@ -146,16 +149,16 @@ async fn only_what_nobody_needs_is_removed(lab: &mut dyn Lab) {
     assert_eq!(chunks.has(&ids).await.unwrap(), [false, true, false]);
     assert_eq!(chunks.put(Bytes::from_static(b"c").into()).await.unwrap(), free);
     drop(chunks);
-    lab.reopen();
-    let chunks = lab.chunks();
+    harness.reopen();
+    let chunks = harness.chunks();
     assert_eq!(chunks.get(free).await.unwrap().unwrap(), "c");
     assert_eq!(chunks.get(used).await.unwrap().unwrap(), "b");
 }
 
-async fn pages_go_over_all_chunks(lab: &mut dyn Lab) {
-    let chunks = lab.chunks();
+async fn pagination_covers_all_chunks(harness: &mut dyn ChunkStoreHarness) {
+    let chunks = harness.chunks();
     let count = u32::try_from(limits::CHUNK_PAGE_MAX).unwrap() + 100;
-    let puts = (0..count).map(|number| chunks.put(bytes_of(number, 10).into()));
+    let puts = (0..count).map(|number| chunks.put(sample_bytes(number, 10).into()));
     let ids: BTreeSet<ChunkId> = join_all(puts).await.into_iter().map(Result::unwrap).collect();
     let (mut listed, mut after) = (Vec::new(), None);
     loop {
@@ -183,19 +186,19 @@ async fn pages_go_over_all_chunks(lab: &mut dyn Lab) {
     assert!(pages >= count / 100, "{pages}");
 }
 
-async fn damage_is_found_and_repaired_by_another_put(lab: &mut dyn Lab) {
-    let chunks = lab.chunks();
-    let (good, bad) = (bytes_of(1, 1000), bytes_of(2, 1000));
+async fn corruption_is_detected_and_repaired_by_put(harness: &mut dyn ChunkStoreHarness) {
+    let chunks = harness.chunks();
+    let (good, bad) = (sample_bytes(1, 1000), sample_bytes(2, 1000));
     let ids = [
         chunks.put(good.clone().into()).await.unwrap(),
         chunks.put(bad.clone().into()).await.unwrap(),
     ];
     for is_read in [true, false] {
-        lab.damage(&ids[1]);
+        harness.corrupt(&ids[1]);
         if is_read {
             let error = chunks.get(ids[1]).await.unwrap_err();
             assert!(
-                matches!(error, ChunkError::Damaged { id, .. } if id == ids[1]),
+                matches!(error, ChunkError::Corrupt { id, .. } if id == ids[1]),
                 "{error}"
             );
         } else {
@@ -211,12 +214,12 @@ async fn damage_is_found_and_repaired_by_another_put(lab: &mut dyn Lab) {
 }
 
 /// Shared state for clients that briefly reference chunks while garbage collection runs.
-struct Race {
+struct GcRace {
     chunks: Arc<dyn ChunkStore>,
     /// Reference count per chunk, standing in for references from rows.
     references: Mutex<BTreeMap<ChunkId, usize>>,
     removed: AtomicU64,
-    is_over: AtomicBool,
+    is_done: AtomicBool,
 }
 
 /// Number of distinct chunks that the clients reference.
@@ -225,12 +228,12 @@ const RACE_CHUNKS: u32 = 11;
 const RACE_REMOVALS: u64 = 100;
 const RACE_ROUNDS_MAX: u32 = 100_000;
 
-impl Race {
+impl GcRace {
     /// References one chunk at a time, following the port's pinning protocol.
-    async fn refer(self: Arc<Self>, client: u32) {
+    async fn run_client(self: Arc<Self>, client: u32) {
         for round in 0..RACE_ROUNDS_MAX {
-            let bytes = bytes_of((client * 3 + round) % RACE_CHUNKS, 200);
-            let id = ChunkId::of(&bytes);
+            let bytes = sample_bytes((client * 3 + round) % RACE_CHUNKS, 200);
+            let id = ChunkId::in_default_scope(&bytes);
             let pin = self.chunks.pin(id);
             // A pinned chunk that is present is guaranteed to stay present.
             if round % 3 == 0 || self.chunks.has(&[id]).await.unwrap() == [false] {
@@ -244,14 +247,14 @@ impl Race {
                 found == Some(bytes),
                 "{id} is missing in round {round} of client {client}"
             );
-            self.forget(&id);
+            self.release(&id);
             if self.removed.load(Ordering::SeqCst) >= RACE_REMOVALS {
                 break;
             }
         }
     }
 
-    fn forget(&self, id: &ChunkId) {
+    fn release(&self, id: &ChunkId) {
         let mut references = self.references.lock();
         let count = references.get_mut(id).unwrap();
         *count -= 1;
@@ -262,11 +265,11 @@ impl Race {
 
     async fn collect_garbage(self: Arc<Self>) {
         let ids: Vec<ChunkId> = (0..RACE_CHUNKS)
-            .map(|number| ChunkId::of(&bytes_of(number, 200)))
+            .map(|number| ChunkId::in_default_scope(&sample_bytes(number, 200)))
             .collect();
         let race = Arc::clone(&self);
         let is_used: IsUsed = Arc::new(move |id| Ok(race.references.lock().contains_key(id)));
-        while !self.is_over.load(Ordering::SeqCst) {
+        while !self.is_done.load(Ordering::SeqCst) {
             let removed = self.chunks.remove(&ids, Duration::ZERO, Arc::clone(&is_used));
             self.removed.fetch_add(removed.await.unwrap(), Ordering::SeqCst);
             tokio::task::yield_now().await;
@@ -274,27 +277,27 @@ impl Race {
     }
 
     async fn compact(self: Arc<Self>) {
-        while !self.is_over.load(Ordering::SeqCst) {
+        while !self.is_done.load(Ordering::SeqCst) {
             self.chunks.compact().await.unwrap();
             tokio::task::yield_now().await;
         }
     }
 }
 
-async fn what_is_referred_to_is_there_whatever_is_removed(lab: &mut dyn Lab) {
-    let race = Arc::new(Race {
-        chunks: lab.chunks(),
+async fn referenced_chunks_survive_concurrent_gc(harness: &mut dyn ChunkStoreHarness) {
+    let race = Arc::new(GcRace {
+        chunks: harness.chunks(),
         references: Mutex::default(),
         removed: AtomicU64::new(0),
-        is_over: AtomicBool::new(false),
+        is_done: AtomicBool::new(false),
     });
     let collecting = [
         tokio::spawn(Arc::clone(&race).collect_garbage()),
         tokio::spawn(Arc::clone(&race).compact()),
     ];
-    let clients = (0..4).map(|client| tokio::spawn(Arc::clone(&race).refer(client)));
+    let clients = (0..4).map(|client| tokio::spawn(Arc::clone(&race).run_client(client)));
     let clients = join_all(clients).await;
-    race.is_over.store(true, Ordering::SeqCst);
+    race.is_done.store(true, Ordering::SeqCst);
     for task in join_all(collecting).await.into_iter().chain(clients) {
         task.unwrap();
     }

@@ -18,24 +18,24 @@ use crate::model::limits;
 use crate::model::object::ChunkId;
 use crate::ports::store::{Durability, Family, Store, StoreError, WriteSet};
 use crate::wire::chunks::{
-    ChunkPlace, RecordHeader, SegmentNumber, SegmentUse, decode_owner_bytes, encode_owner_bytes,
+    ChunkLocation, RecordHeader, SegmentNumber, SegmentUsage, decode_owner_bytes, encode_owner_bytes,
 };
 use crate::wire::codec::DecodeError;
 use crate::wire::keys::chunks as keys;
 use crate::wire::keys::row::KeyRange;
 
 pub(super) struct Index {
-    folder: PathBuf,
+    dir: PathBuf,
     store: Arc<dyn Store>,
     /// In-memory copy of the stored segment usage.
-    segments: Mutex<BTreeMap<SegmentNumber, SegmentUse>>,
+    segments: Mutex<BTreeMap<SegmentNumber, SegmentUsage>>,
 }
 
 impl Index {
     /// Loads the index for the segments in a directory.
-    pub(super) fn load(folder: &Path, store: Arc<dyn Store>) -> Result<Self, StoreError> {
+    pub(super) fn load(dir: &Path, store: Arc<dyn Store>) -> Result<Self, StoreError> {
         let index = Self {
-            folder: folder.to_owned(),
+            dir: dir.to_owned(),
             store,
             segments: Mutex::default(),
         };
@@ -49,7 +49,7 @@ impl Index {
         let mut segments = BTreeMap::new();
         for (key, value) in self.read(&keys::segments(), usize::MAX)? {
             let number = self.decoded(keys::decode_segment(&key))?;
-            segments.insert(number, self.decoded(SegmentUse::decode(&value))?);
+            segments.insert(number, self.decoded(SegmentUsage::decode(&value))?);
         }
         *self.segments.lock() = segments;
         Ok(())
@@ -60,19 +60,19 @@ impl Index {
     }
 
     /// Returns the usage of every indexed segment.
-    pub(super) fn segments(&self) -> BTreeMap<SegmentNumber, SegmentUse> {
+    pub(super) fn segments(&self) -> BTreeMap<SegmentNumber, SegmentUsage> {
         self.segments.lock().clone()
     }
 
     /// Returns compaction candidates: segments that are less than half live, ordered by live bytes.
     /// Segments with corrupt chunks, which cannot be moved, come last. Excludes the newest segment,
     /// which is still growing.
-    pub(super) fn mostly_unused(&self, damaged: &BTreeSet<SegmentNumber>) -> Vec<SegmentNumber> {
+    pub(super) fn mostly_unused(&self, corrupt: &BTreeSet<SegmentNumber>) -> Vec<SegmentNumber> {
         let mut segments = self.segments();
         segments.pop_last();
         segments.retain(|_, used| used.is_mostly_unused());
         let mut unused: Vec<_> = segments.into_iter().collect();
-        unused.sort_by_key(|(number, used)| (damaged.contains(number), used.bytes));
+        unused.sort_by_key(|(number, used)| (corrupt.contains(number), used.bytes));
         unused.truncate(limits::CHUNK_COMPACTION_SEGMENTS_MAX);
         let mut moves = 0;
         unused.retain(|(_, used)| {
@@ -83,10 +83,10 @@ impl Index {
         unused.into_iter().map(|(number, _)| number).collect()
     }
 
-    pub(super) fn place(&self, id: &ChunkId) -> Result<Option<ChunkPlace>, StoreError> {
+    pub(super) fn location(&self, id: &ChunkId) -> Result<Option<ChunkLocation>, StoreError> {
         let value = self.store.get(Family::Chunks, &keys::chunk(id))?;
         value
-            .map(|value| self.decoded(ChunkPlace::decode(&value)))
+            .map(|value| self.decoded(ChunkLocation::decode(&value)))
             .transpose()
     }
 
@@ -97,19 +97,19 @@ impl Index {
     }
 
     /// Returns up to [`limits::CHUNK_PAGE_MAX`] chunks following `after`.
-    pub(super) fn page(&self, after: Option<&ChunkId>) -> Result<Vec<(ChunkId, ChunkPlace)>, StoreError> {
+    pub(super) fn page(&self, after: Option<&ChunkId>) -> Result<Vec<(ChunkId, ChunkLocation)>, StoreError> {
         let entries = self.read(&keys::chunks_after(after), limits::CHUNK_PAGE_MAX)?;
-        let decode = |(key, value): (Bytes, Bytes)| -> Result<(ChunkId, ChunkPlace), StoreError> {
+        let decode = |(key, value): (Bytes, Bytes)| -> Result<(ChunkId, ChunkLocation), StoreError> {
             let id = self.decoded(keys::decode_chunk(&key))?;
-            Ok((id, self.decoded(ChunkPlace::decode(&value))?))
+            Ok((id, self.decoded(ChunkLocation::decode(&value))?))
         };
         entries.into_iter().map(decode).collect()
     }
 
-    pub(super) fn change(&self) -> Changes<'_> {
-        Changes {
+    pub(super) fn batch(&self) -> IndexBatch<'_> {
+        IndexBatch {
             index: self,
-            places: BTreeMap::new(),
+            locations: BTreeMap::new(),
             segments: BTreeMap::new(),
             owners: BTreeMap::new(),
         }
@@ -117,7 +117,7 @@ impl Index {
 
     /// Removes an empty segment from the index. Syncs this and all earlier writes, because the file
     /// is deleted next.
-    pub(super) fn forget(&self, number: SegmentNumber) -> Result<(), StoreError> {
+    pub(super) fn remove_segment(&self, number: SegmentNumber) -> Result<(), StoreError> {
         let mut set = WriteSet::new();
         set.delete(Family::Chunks, &keys::segment(number));
         self.store.write(&[set], Durability::Synced)?;
@@ -142,27 +142,27 @@ impl Index {
 
     fn decoded<T>(&self, decoded: Result<T, DecodeError>) -> Result<T, StoreError> {
         decoded.map_err(|error| StoreError::Corrupted {
-            path: self.folder.clone(),
+            path: self.dir.clone(),
             detail: error.to_string(),
         })
     }
 }
 
 /// An atomic batch of index updates.
-pub(super) struct Changes<'a> {
+pub(super) struct IndexBatch<'a> {
     index: &'a Index,
-    places: BTreeMap<ChunkId, Option<ChunkPlace>>,
-    segments: BTreeMap<SegmentNumber, SegmentUse>,
+    locations: BTreeMap<ChunkId, Option<ChunkLocation>>,
+    segments: BTreeMap<SegmentNumber, SegmentUsage>,
     /// Change in the total size of each owner's chunks, in bytes.
     owners: BTreeMap<ChunkOwner, i64>,
 }
 
-impl Changes<'_> {
+impl IndexBatch<'_> {
     /// Returns a chunk's location, including the updates in this batch.
-    pub(super) fn place(&self, id: &ChunkId) -> Result<Option<ChunkPlace>, StoreError> {
-        match self.places.get(id) {
-            Some(place) => Ok(*place),
-            None => self.index.place(id),
+    pub(super) fn location(&self, id: &ChunkId) -> Result<Option<ChunkLocation>, StoreError> {
+        match self.locations.get(id) {
+            Some(location) => Ok(*location),
+            None => self.index.location(id),
         }
     }
 
@@ -174,44 +174,45 @@ impl Changes<'_> {
         record: &RecordHeader,
     ) -> Result<(), StoreError> {
         self.segment(segment).end = offset + record.record_bytes();
-        let (before, put_at) = (self.place(&record.id)?, record.put_at);
-        let place = match record.len {
-            Some(len) => Some(ChunkPlace {
+        let (before, put_at) = (self.location(&record.id)?, record.put_at);
+        let location = match record.len {
+            Some(len) => Some(ChunkLocation {
                 segment,
                 offset,
                 len,
                 put_at,
             }),
             // A timestamp-only record does not resurrect a removed chunk.
-            None => before.map(|before| ChunkPlace { put_at, ..before }),
+            None => before.map(|before| ChunkLocation { put_at, ..before }),
         };
-        self.move_chunk(record.id, before, place);
+        self.move_chunk(record.id, before, location);
         Ok(())
     }
 
-    /// Removes the chunk stored at `place`.
-    pub(super) fn remove(&mut self, id: ChunkId, place: ChunkPlace) {
-        self.move_chunk(id, Some(place), None);
+    /// Removes the chunk stored at `location`.
+    pub(super) fn remove(&mut self, id: ChunkId, location: ChunkLocation) {
+        self.move_chunk(id, Some(location), None);
     }
 
-    fn move_chunk(&mut self, id: ChunkId, before: Option<ChunkPlace>, after: Option<ChunkPlace>) {
+    fn move_chunk(&mut self, id: ChunkId, before: Option<ChunkLocation>, after: Option<ChunkLocation>) {
         if let Some(before) = before {
-            let left = self.segment(before.segment);
-            left.chunks = left.chunks.saturating_sub(1);
-            left.bytes = left.bytes.saturating_sub(u64::from(before.len));
+            let source = self.segment(before.segment);
+            source.chunks = source.chunks.saturating_sub(1);
+            source.bytes = source.bytes.saturating_sub(u64::from(before.len));
         }
         if let Some(after) = after {
-            let entered = self.segment(after.segment);
-            entered.chunks += 1;
-            entered.bytes += u64::from(after.len);
+            let target = self.segment(after.segment);
+            target.chunks += 1;
+            target.bytes += u64::from(after.len);
         }
-        let charge = |place: ChunkPlace| i64::from(place.len) + limits::CHUNK_OVERHEAD_BYTES.cast_signed();
+        let charge =
+            |location: ChunkLocation| i64::from(location.len) + limits::CHUNK_OVERHEAD_BYTES.cast_signed();
         *self.owners.entry(id.owner()).or_default() += after.map_or(0, charge) - before.map_or(0, charge);
-        self.places.insert(id, after);
+        self.locations.insert(id, after);
     }
 
     /// Returns a segment's usage, including the updates in this batch.
-    pub(super) fn segment(&mut self, number: SegmentNumber) -> &mut SegmentUse {
+    pub(super) fn segment(&mut self, number: SegmentNumber) -> &mut SegmentUsage {
         let index = self.index;
         self.segments
             .entry(number)
@@ -220,9 +221,9 @@ impl Changes<'_> {
 
     pub(super) fn write(self, durability: Durability) -> Result<(), StoreError> {
         let mut set = WriteSet::new();
-        for (id, place) in &self.places {
-            match place {
-                Some(place) => set.put(Family::Chunks, &keys::chunk(id), &place.encode()),
+        for (id, location) in &self.locations {
+            match location {
+                Some(location) => set.put(Family::Chunks, &keys::chunk(id), &location.encode()),
                 None => set.delete(Family::Chunks, &keys::chunk(id)),
             }
         }

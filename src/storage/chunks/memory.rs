@@ -21,17 +21,17 @@ use crate::ports::clock::Clock;
 use crate::ports::store::StoreError;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Damage {
+enum Corruption {
     None,
     /// Corrupt, but not yet detected by a read.
-    Unknown,
-    Known,
+    Undetected,
+    Detected,
 }
 
 struct Stored {
     bytes: Bytes,
     put_at: WallTime,
-    damage: Damage,
+    corruption: Corruption,
 }
 
 #[derive(Default)]
@@ -43,20 +43,20 @@ struct State {
 impl State {
     fn page(&self, after: Option<ChunkId>) -> impl Iterator<Item = (&ChunkId, &Stored)> {
         let from = after.map_or(Bound::Unbounded, Bound::Excluded);
-        let behind = self.chunks.range((from, Bound::Unbounded));
-        behind.take(limits::CHUNK_PAGE_MAX)
+        let remaining = self.chunks.range((from, Bound::Unbounded));
+        remaining.take(limits::CHUNK_PAGE_MAX)
     }
 
     fn read(&mut self, id: ChunkId) -> Result<Option<Bytes>, ChunkError> {
         let Some(stored) = self.chunks.get_mut(&id) else {
             return Ok(None);
         };
-        if stored.damage == Damage::None {
+        if stored.corruption == Corruption::None {
             return Ok(Some(stored.bytes.clone()));
         }
-        stored.damage = Damage::Known;
+        stored.corruption = Corruption::Detected;
         let detail = "injected fault".to_owned();
-        Err(ChunkError::Damaged { id, detail })
+        Err(ChunkError::Corrupt { id, detail })
     }
 }
 
@@ -77,9 +77,9 @@ impl ChunkMemory {
     }
 
     /// Injects corruption into a chunk, if it exists.
-    pub fn damage(&self, id: &ChunkId) {
+    pub fn corrupt(&self, id: &ChunkId) {
         if let Some(stored) = self.0.lock().chunks.get_mut(id) {
-            stored.damage = Damage::Unknown;
+            stored.corruption = Corruption::Undetected;
         }
     }
 }
@@ -121,11 +121,11 @@ impl ChunkStore for MemoryChunks {
         let stored = state.chunks.entry(id).or_insert(Stored {
             bytes,
             put_at,
-            damage: Damage::None,
+            corruption: Corruption::None,
         });
         stored.put_at = put_at;
-        if stored.damage == Damage::Known {
-            stored.damage = Damage::None;
+        if stored.corruption == Corruption::Detected {
+            stored.corruption = Corruption::None;
         }
         Ok(id)
     }
@@ -141,7 +141,7 @@ impl ChunkStore for MemoryChunks {
             state
                 .chunks
                 .get(id)
-                .is_some_and(|stored| stored.damage != Damage::Known)
+                .is_some_and(|stored| stored.corruption != Corruption::Detected)
         };
         Ok(ids.iter().map(has).collect())
     }
@@ -158,7 +158,7 @@ impl ChunkStore for MemoryChunks {
 
     fn owner_bytes(&self, owner: ChunkOwner) -> Result<u64, ChunkError> {
         let state = self.memory.0.lock();
-        let chunks = state.chunks.range(ChunkId::before_all_of(owner)..);
+        let chunks = state.chunks.range(ChunkId::lower_bound(owner)..);
         let owned = chunks.take_while(|(id, _)| id.owner() == owner);
         Ok(owned
             .map(|(_, stored)| stored.bytes.len() as u64 + limits::CHUNK_OVERHEAD_BYTES)
@@ -175,10 +175,10 @@ impl ChunkStore for MemoryChunks {
 
     async fn remove(&self, ids: &[ChunkId], idle: Duration, is_used: IsUsed) -> Result<u64, ChunkError> {
         let mut state = self.memory.0.lock();
-        let free = self.pins.begin_removal(ids);
-        self.pins.end_removal(&free);
+        let unpinned = self.pins.begin_removal(ids);
+        self.pins.end_removal(&unpinned);
         let mut removed = 0;
-        for id in &free {
+        for id in &unpinned {
             let stored = state.chunks.get(id);
             if stored.is_some_and(|stored| self.clock.is_idle(stored.put_at, idle)) && !is_used(id)? {
                 state.chunks.remove(id);
@@ -226,18 +226,18 @@ impl ChunkStore for MemoryChunks {
 
 #[cfg(test)]
 mod tests {
-    use super::super::conformance::{self, Lab, SetClock};
+    use super::super::conformance::{self, ChunkStoreHarness, ManualClock};
     use super::*;
 
-    struct MemoryLab {
+    struct MemoryFixture {
         memory: Arc<ChunkMemory>,
-        clock: Arc<SetClock>,
+        clock: Arc<ManualClock>,
         chunks: Arc<MemoryChunks>,
     }
 
-    impl MemoryLab {
-        fn open(memory: Arc<ChunkMemory>, clock: Arc<SetClock>) -> Self {
-            let chunks = MemoryChunks::open(Arc::clone(&memory), Arc::<SetClock>::clone(&clock));
+    impl MemoryFixture {
+        fn open(memory: Arc<ChunkMemory>, clock: Arc<ManualClock>) -> Self {
+            let chunks = MemoryChunks::open(Arc::clone(&memory), Arc::<ManualClock>::clone(&clock));
             Self {
                 memory,
                 clock,
@@ -246,12 +246,12 @@ mod tests {
         }
     }
 
-    impl Lab for MemoryLab {
+    impl ChunkStoreHarness for MemoryFixture {
         fn chunks(&self) -> Arc<dyn ChunkStore> {
             Arc::<MemoryChunks>::clone(&self.chunks)
         }
 
-        fn clock(&self) -> &SetClock {
+        fn clock(&self) -> &ManualClock {
             &self.clock
         }
 
@@ -259,23 +259,27 @@ mod tests {
             *self = Self::open(Arc::clone(&self.memory), Arc::clone(&self.clock));
         }
 
-        fn damage(&self, id: &ChunkId) {
-            self.memory.damage(id);
+        fn corrupt(&self, id: &ChunkId) {
+            self.memory.corrupt(id);
         }
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-    async fn memory_is_a_chunk_store() {
-        conformance::check(|| Box::new(MemoryLab::open(Arc::default(), Arc::default()))).await;
+    async fn passes_conformance_suite() {
+        conformance::check(|| Box::new(MemoryFixture::open(Arc::default(), Arc::default()))).await;
     }
 
     #[tokio::test]
-    async fn a_full_disk_takes_no_chunk_until_there_is_room() {
-        let lab = MemoryLab::open(Arc::default(), Arc::default());
-        lab.memory.set_full(true);
-        let refused = lab.chunks.put(Bytes::from_static(b"a").into()).await.unwrap_err();
-        assert!(matches!(refused, ChunkError::Store(StoreError::DiskFull { .. })));
-        lab.memory.set_full(false);
-        lab.chunks.put(Bytes::from_static(b"a").into()).await.unwrap();
+    async fn put_fails_while_disk_is_full() {
+        let fixture = MemoryFixture::open(Arc::default(), Arc::default());
+        fixture.memory.set_full(true);
+        let error = fixture
+            .chunks
+            .put(Bytes::from_static(b"a").into())
+            .await
+            .unwrap_err();
+        assert!(matches!(error, ChunkError::Store(StoreError::DiskFull { .. })));
+        fixture.memory.set_full(false);
+        fixture.chunks.put(Bytes::from_static(b"a").into()).await.unwrap();
     }
 }

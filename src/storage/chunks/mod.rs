@@ -43,13 +43,13 @@ use crate::model::object::ChunkId;
 use crate::ports::chunks::{ChunkError, ChunkPage, ChunkPin, ChunkPins, ChunkStore, ChunkUsage, IsUsed};
 use crate::ports::clock::Clock;
 use crate::ports::store::{Store, StoreError};
-use crate::wire::chunks::ChunkPlace;
+use crate::wire::chunks::ChunkLocation;
 
 pub(super) use check::check_chunks;
 pub use memory::{ChunkMemory, MemoryChunks};
 
 /// Subdirectory of the data directory that holds the segments.
-const FOLDER: &str = "chunks";
+const CHUNKS_DIR: &str = "chunks";
 
 /// File-backed chunk store for one data directory. Flushes queued writes on drop.
 pub struct FileChunks {
@@ -57,7 +57,7 @@ pub struct FileChunks {
     queue: Arc<Queue>,
     pins: Arc<ChunkPins>,
     /// Remaining capacity of the write queue, in bytes.
-    room: Arc<Semaphore>,
+    queue_capacity: Arc<Semaphore>,
     reads: Arc<Semaphore>,
     thread: Mutex<Option<JoinHandle<()>>>,
 }
@@ -78,11 +78,11 @@ impl FileChunks {
         clock: Arc<dyn Clock>,
         segment_bytes: u64,
     ) -> Result<Self, StoreError> {
-        let folder = data.join(FOLDER);
+        let dir = data.join(CHUNKS_DIR);
         // Read the generation before the index, so that any later reopen is detected.
         let generation = store.generation();
-        let opened = recovery::open(&folder, store)?;
-        let reader = Arc::new(Reader::new(&folder, opened.index));
+        let opened = recovery::open(&dir, store)?;
+        let reader = Arc::new(Reader::new(&dir, opened.index));
         let (queue, pins) = (Arc::new(Queue::new()), Arc::<ChunkPins>::default());
         let writer = Writer {
             reader: Arc::clone(&reader),
@@ -93,16 +93,16 @@ impl FileChunks {
             newest: opened.newest,
             segment_bytes,
             generation,
-            leaving: Vec::new(),
+            removing: Vec::new(),
         };
         let thread = std::thread::Builder::new().name("chunks".to_owned());
         let thread = thread.spawn(move || writer.run());
-        let thread = thread.map_err(|error| segment::store_error(&folder, &error))?;
+        let thread = thread.map_err(|error| segment::store_error(&dir, &error))?;
         Ok(Self {
             reader,
             queue,
             pins,
-            room: Arc::new(Semaphore::new(limits::CHUNK_QUEUE_BYTES_MAX)),
+            queue_capacity: Arc::new(Semaphore::new(limits::CHUNK_QUEUE_BYTES_MAX)),
             reads: Arc::new(Semaphore::new(limits::CHUNK_READS_MAX)),
             thread: Mutex::new(Some(thread)),
         })
@@ -143,7 +143,7 @@ impl FileChunks {
         let done = reading.await.flatten();
         done.unwrap_or_else(|error| {
             Err(ChunkError::Store(StoreError::Engine {
-                path: self.reader.folder().to_owned(),
+                path: self.reader.dir().to_owned(),
                 detail: error.to_string(),
             }))
         })
@@ -154,22 +154,22 @@ impl FileChunks {
         &self,
         id: ChunkId,
         bytes: Bytes,
-        moved_from: Option<ChunkPlace>,
+        moved_from: Option<ChunkLocation>,
     ) -> Result<(), ChunkError> {
         assert!(
             bytes.len() <= limits::CHUNK_BYTES_MAX,
             "the chunk exceeds the maximum size"
         );
-        let places = bytes.len().max(limits::CHUNK_QUEUE_BYTES_MIN);
-        let places = u32::try_from(places).expect("a chunk is at most one megabyte");
-        let room = Arc::clone(&self.room).acquire_many_owned(places).await;
+        let permits = bytes.len().max(limits::CHUNK_QUEUE_BYTES_MIN);
+        let permits = u32::try_from(permits).expect("a chunk is at most one megabyte");
+        let permit = Arc::clone(&self.queue_capacity).acquire_many_owned(permits).await;
         let (done, written) = oneshot::channel();
         self.queue.put(Put {
             id,
             bytes,
             moved_from,
             done,
-            _room: room.expect("the semaphore is never closed"),
+            _permit: permit.expect("the semaphore is never closed"),
         })?;
         Ok(written.await.unwrap_or(Err(StoreError::Closed))?)
     }
@@ -188,12 +188,12 @@ impl FileChunks {
     }
 
     /// Moves chunks to the newest segment.
-    async fn move_chunks(&self, mut chunks: Vec<(ChunkId, ChunkPlace)>) -> Result<(), ChunkError> {
+    async fn move_chunks(&self, mut chunks: Vec<(ChunkId, ChunkLocation)>) -> Result<(), ChunkError> {
         // Read in disk order.
-        chunks.sort_by_key(|(_, place)| place.offset);
-        for together in chunks.chunks(limits::CHUNK_MOVES_MAX) {
-            let together = together.iter();
-            let moving: Vec<_> = together.map(|(id, from)| self.move_chunk(*id, *from)).collect();
+        chunks.sort_by_key(|(_, location)| location.offset);
+        for batch in chunks.chunks(limits::CHUNK_MOVES_MAX) {
+            let batch = batch.iter();
+            let moving: Vec<_> = batch.map(|(id, from)| self.move_chunk(*id, *from)).collect();
             for moved in join_all(moving).await {
                 moved?;
             }
@@ -203,10 +203,10 @@ impl FileChunks {
 
     /// Moves a chunk if it is still at `from`. A corrupt chunk stays in place until a put repairs
     /// it.
-    async fn move_chunk(&self, id: ChunkId, from: ChunkPlace) -> Result<(), ChunkError> {
+    async fn move_chunk(&self, id: ChunkId, from: ChunkLocation) -> Result<(), ChunkError> {
         match self.read(move |reader| reader.read(&id)).await {
             Ok(Some(bytes)) => self.write(id, bytes, Some(from)).await,
-            Ok(None) | Err(ChunkError::Damaged { .. }) => Ok(()),
+            Ok(None) | Err(ChunkError::Corrupt { .. }) => Ok(()),
             Err(error) => Err(error),
         }
     }
@@ -233,8 +233,9 @@ impl ChunkStore for FileChunks {
         let (ids, pins) = (ids.to_vec(), Arc::clone(&self.pins));
         self.read(move |reader| {
             // Check for a removal first. A removal that starts later observes the caller's pin.
-            let has =
-                |id: &ChunkId| -> Result<bool, ChunkError> { Ok(!pins.is_leaving(id) && reader.has(id)?) };
+            let has = |id: &ChunkId| -> Result<bool, ChunkError> {
+                Ok(!pins.is_being_removed(id) && reader.has(id)?)
+            };
             ids.iter().map(has).collect()
         })
         .await
@@ -275,12 +276,12 @@ impl ChunkStore for FileChunks {
     }
 
     async fn compact(&self) -> Result<u64, ChunkError> {
-        let damaged = self.reader.damaged_segments();
-        let mut segments = self.reader.index.mostly_unused(&damaged);
+        let corrupt = self.reader.corrupt_segments();
+        let mut segments = self.reader.index.mostly_unused(&corrupt);
         // Compact the open segment last, because on a full disk that needs the space freed from the
         // other segments.
-        if segments.is_empty() && self.run(Writer::end_segment_if_mostly_unused).await? {
-            segments = self.reader.index.mostly_unused(&damaged);
+        if segments.is_empty() && self.run(Writer::seal_segment_if_mostly_unused).await? {
+            segments = self.reader.index.mostly_unused(&corrupt);
         }
         let (mut after, mut moves) = (None, BTreeMap::<_, Vec<_>>::new());
         while !segments.is_empty() {
@@ -288,9 +289,9 @@ impl ChunkStore for FileChunks {
             let page = page.await?;
             let Some((last, _)) = page.last() else { break };
             after = Some(*last);
-            for (id, place) in page {
-                if segments.contains(&place.segment) {
-                    moves.entry(place.segment).or_default().push((id, place));
+            for (id, location) in page {
+                if segments.contains(&location.segment) {
+                    moves.entry(location.segment).or_default().push((id, location));
                 }
             }
         }

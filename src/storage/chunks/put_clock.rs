@@ -11,21 +11,22 @@ use crate::ports::clock::Clock;
 /// a recently written chunk appear old.
 pub(super) struct PutClock {
     clock: Arc<dyn Clock>,
-    begun: WallTime,
-    begun_at: Tick,
+    start_time: WallTime,
+    start_tick: Tick,
 }
 
 impl PutClock {
     pub(super) fn new(clock: Arc<dyn Clock>) -> Self {
         Self {
-            begun: clock.now(),
-            begun_at: clock.tick(),
+            start_time: clock.now(),
+            start_tick: clock.tick(),
             clock,
         }
     }
 
     pub(super) fn now(&self) -> WallTime {
-        self.begun.plus(self.clock.tick().after(self.begun_at))
+        self.start_time
+            .plus(self.clock.tick().duration_since(self.start_tick))
     }
 
     /// Returns whether at least `idle` has passed since `put_at`.

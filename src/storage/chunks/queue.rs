@@ -17,46 +17,46 @@ use super::writer::Writer;
 use crate::model::limits;
 use crate::model::object::ChunkId;
 use crate::ports::store::StoreError;
-use crate::wire::chunks::ChunkPlace;
+use crate::wire::chunks::ChunkLocation;
 
 /// Number of batches flushed immediately after a wait that gathered too few puts.
-const HASTY_BATCHES: u32 = 15;
+const IMMEDIATE_BATCHES: u32 = 15;
 
 /// A chunk to be stored.
 pub(super) struct Put {
     pub(super) id: ChunkId,
     pub(super) bytes: Bytes,
     /// Source location for a compaction move, which is skipped if the chunk is no longer there.
-    pub(super) moved_from: Option<ChunkPlace>,
+    pub(super) moved_from: Option<ChunkLocation>,
     pub(super) done: oneshot::Sender<Result<(), StoreError>>,
     /// Queue capacity held by this put, released on drop.
-    pub(super) _room: OwnedSemaphorePermit,
+    pub(super) _permit: OwnedSemaphorePermit,
 }
 
 /// An operation that must run on the writer thread.
 pub(super) type Task = Box<dyn FnOnce(&mut Writer) + Send>;
 
 /// Next unit of work for the writer thread.
-pub(super) enum Turn {
+pub(super) enum WorkItem {
     Task(Task),
     Puts(Vec<Put>),
 }
 
-struct Waiting {
+struct QueueState {
     tasks: VecDeque<Task>,
     puts: VecDeque<Put>,
     is_closed: bool,
     /// Number of puts that the next batch waits for, up to its deadline.
     expected: usize,
-    until: Instant,
+    deadline: Instant,
     /// Number of upcoming batches to flush without waiting.
-    hasty: u32,
+    immediate_batches: u32,
 }
 
-impl Waiting {
+impl QueueState {
     fn is_gathering(&self) -> bool {
         let bytes = || self.puts.iter().map(|put| put.bytes.len()).sum::<usize>();
-        let is_awaiting = self.puts.len() < self.expected && Instant::now() < self.until;
+        let is_awaiting = self.puts.len() < self.expected && Instant::now() < self.deadline;
         // Stop waiting once the batch is full.
         is_awaiting && !self.is_closed && bytes() < limits::CHUNK_BATCH_BYTES_MAX
     }
@@ -64,7 +64,7 @@ impl Waiting {
     fn take_puts(&mut self) -> Vec<Put> {
         // Suspend waiting if fewer than three quarters of the expected puts arrived.
         if self.puts.len() * 4 < self.expected * 3 {
-            self.hasty = HASTY_BATCHES;
+            self.immediate_batches = IMMEDIATE_BATCHES;
         }
         let mut bytes = 0;
         let fits = |put: &&Put| {
@@ -80,20 +80,20 @@ impl Waiting {
 }
 
 pub(super) struct Queue {
-    waiting: Mutex<Waiting>,
+    state: Mutex<QueueState>,
     arrived: Condvar,
 }
 
 impl Queue {
     pub(super) fn new() -> Self {
         Self {
-            waiting: Mutex::new(Waiting {
+            state: Mutex::new(QueueState {
                 tasks: VecDeque::new(),
                 puts: VecDeque::new(),
                 is_closed: false,
                 expected: 0,
-                until: Instant::now(),
-                hasty: 0,
+                deadline: Instant::now(),
+                immediate_batches: 0,
             }),
             arrived: Condvar::new(),
         }
@@ -101,17 +101,17 @@ impl Queue {
 
     /// Queues a put. The queue is bounded by the permit that each put holds.
     pub(super) fn put(&self, put: Put) -> Result<(), StoreError> {
-        let mut waiting = self.waiting.lock();
-        if waiting.is_closed {
+        let mut state = self.state.lock();
+        if state.is_closed {
             return Err(StoreError::Closed);
         }
-        waiting.puts.push_back(put);
-        let count = waiting.puts.len();
+        state.puts.push_back(put);
+        let count = state.puts.len();
         // In all other cases the writer is busy or still gathering, and a wakeup would waste a
         // system call per put.
-        let is_awaited = count == 1 || count >= waiting.expected;
-        drop(waiting);
-        if is_awaited {
+        let should_wake = count == 1 || count >= state.expected;
+        drop(state);
+        if should_wake {
             self.arrived.notify_one();
         }
         Ok(())
@@ -119,67 +119,64 @@ impl Queue {
 
     /// Queues a task ahead of all puts. A caller must wait for its task before queuing another.
     pub(super) fn run(&self, task: Task) -> Result<(), StoreError> {
-        let mut waiting = self.waiting.lock();
-        if waiting.is_closed {
+        let mut state = self.state.lock();
+        if state.is_closed {
             return Err(StoreError::Closed);
         }
-        waiting.tasks.push_back(task);
-        drop(waiting);
+        state.tasks.push_back(task);
+        drop(state);
         self.arrived.notify_one();
         Ok(())
     }
 
     /// Stops accepting work.
     pub(super) fn close(&self) {
-        self.waiting.lock().is_closed = true;
+        self.state.lock().is_closed = true;
         self.arrived.notify_one();
     }
 
     /// Drops all queued work after the writer thread exits, so that waiting callers receive an
     /// error.
     pub(super) fn abandon(&self) {
-        let mut waiting = self.waiting.lock();
-        waiting.is_closed = true;
-        let left = (
-            std::mem::take(&mut waiting.tasks),
-            std::mem::take(&mut waiting.puts),
-        );
-        drop(waiting);
-        drop(left);
+        let mut state = self.state.lock();
+        state.is_closed = true;
+        let remaining = (std::mem::take(&mut state.tasks), std::mem::take(&mut state.puts));
+        drop(state);
+        drop(remaining);
     }
 
     /// Blocks until work is ready. Returns `None` once the queue is closed and empty.
-    pub(super) fn wait(&self) -> Option<Turn> {
-        let mut waiting = self.waiting.lock();
+    pub(super) fn wait(&self) -> Option<WorkItem> {
+        let mut state = self.state.lock();
         loop {
-            if let Some(task) = waiting.tasks.pop_front() {
-                return Some(Turn::Task(task));
+            if let Some(task) = state.tasks.pop_front() {
+                return Some(WorkItem::Task(task));
             }
-            if waiting.puts.is_empty() {
-                if waiting.is_closed {
+            if state.puts.is_empty() {
+                if state.is_closed {
                     return None;
                 }
-                self.arrived.wait(&mut waiting);
-            } else if waiting.is_gathering() {
-                let until = waiting.until;
-                self.arrived.wait_until(&mut waiting, until);
+                self.arrived.wait(&mut state);
+            } else if state.is_gathering() {
+                let deadline = state.deadline;
+                self.arrived.wait_until(&mut state, deadline);
             } else {
-                return Some(Turn::Puts(waiting.take_puts()));
+                return Some(WorkItem::Puts(state.take_puts()));
             }
         }
     }
 
     /// Sets the next batch's target size and deadline after writing `count` puts in `duration`.
     /// Call this before completing those puts.
-    pub(super) fn expect_again(&self, count: usize, duration: Duration) {
-        let patience = (duration / 4).min(Duration::from_micros(limits::CHUNK_GATHERING_US_MAX));
-        let mut waiting = self.waiting.lock();
-        waiting.expected = match waiting.hasty {
-            0 => (waiting.puts.len() + count).min(limits::CHUNK_BATCH_MAX),
+    pub(super) fn on_batch_written(&self, count: usize, duration: Duration) {
+        let max_wait = (duration / 4).min(Duration::from_micros(limits::CHUNK_BATCH_DELAY_US_MAX));
+        let mut state = self.state.lock();
+        state.expected = match state.immediate_batches {
+            0 => (state.puts.len() + count).min(limits::CHUNK_BATCH_MAX),
             _ => 0,
         };
-        waiting.hasty = waiting.hasty.saturating_sub(1);
-        waiting.until = Instant::now() + patience;
+        state.immediate_batches = state.immediate_batches.saturating_sub(1);
+        state.deadline = Instant::now() + max_wait;
     }
 }
 
@@ -192,27 +189,27 @@ mod tests {
     use super::*;
 
     fn put(queue: &Queue, len: usize) {
-        let room = Arc::new(Semaphore::new(1));
+        let semaphore = Arc::new(Semaphore::new(1));
         let added = queue.put(Put {
-            id: ChunkId::of(b""),
+            id: ChunkId::in_default_scope(b""),
             bytes: Bytes::from(vec![0; len]),
             moved_from: None,
             done: oneshot::channel().0,
-            _room: room.try_acquire_owned().unwrap(),
+            _permit: semaphore.try_acquire_owned().unwrap(),
         });
         added.unwrap();
     }
 
     fn next(queue: &Queue) -> usize {
         match queue.wait() {
-            Some(Turn::Puts(puts)) => puts.len(),
-            Some(Turn::Task(_)) => panic!("no task was queued"),
+            Some(WorkItem::Puts(puts)) => puts.len(),
+            Some(WorkItem::Task(_)) => panic!("no task was queued"),
             None => 0,
         }
     }
 
     #[test]
-    fn a_batch_has_so_many_chunks_and_bytes_and_one_at_least() {
+    fn batches_respect_limits_and_are_never_empty() {
         let queue = Queue::new();
         for _ in 0..limits::CHUNK_BATCH_MAX + 1 {
             put(&queue, 1);
@@ -228,36 +225,36 @@ mod tests {
     }
 
     #[test]
-    fn the_next_batch_waits_for_those_who_come_again_but_not_for_long() {
+    fn next_batch_waits_briefly_for_returning_writers() {
         let queue = Queue::new();
         put(&queue, 1);
         // No puts are expected yet.
-        assert!(!queue.waiting.lock().is_gathering());
-        queue.expect_again(2, Duration::from_secs(1));
-        let mut waiting = queue.waiting.lock();
-        let patience = waiting.until.saturating_duration_since(Instant::now());
-        assert!(patience <= Duration::from_micros(limits::CHUNK_GATHERING_US_MAX));
+        assert!(!queue.state.lock().is_gathering());
+        queue.on_batch_written(2, Duration::from_secs(1));
+        let mut state = queue.state.lock();
+        let max_wait = state.deadline.saturating_duration_since(Instant::now());
+        assert!(max_wait <= Duration::from_micros(limits::CHUNK_BATCH_DELAY_US_MAX));
         // Extend the deadline so that scheduling delays cannot affect the test.
-        waiting.until = Instant::now() + Duration::from_secs(3600);
-        assert!(waiting.is_gathering());
-        drop(waiting);
+        state.deadline = Instant::now() + Duration::from_secs(3600);
+        assert!(state.is_gathering());
+        drop(state);
         put(&queue, 1);
-        assert!(queue.waiting.lock().is_gathering());
+        assert!(queue.state.lock().is_gathering());
         put(&queue, 1);
         assert_eq!(next(&queue), 3, "all expected puts have arrived");
     }
 
     #[test]
-    fn after_waiting_in_vain_batches_go_at_once_for_a_while() {
+    fn unsuccessful_wait_suspends_gathering() {
         let queue = Queue::new();
-        queue.expect_again(4, Duration::ZERO);
+        queue.on_batch_written(4, Duration::ZERO);
         put(&queue, 1);
         assert_eq!(next(&queue), 1, "the deadline has passed");
-        for _ in 0..HASTY_BATCHES {
-            queue.expect_again(4, Duration::ZERO);
-            assert_eq!(queue.waiting.lock().expected, 0);
+        for _ in 0..IMMEDIATE_BATCHES {
+            queue.on_batch_written(4, Duration::ZERO);
+            assert_eq!(queue.state.lock().expected, 0);
         }
-        queue.expect_again(4, Duration::ZERO);
-        assert_eq!(queue.waiting.lock().expected, 4);
+        queue.on_batch_written(4, Duration::ZERO);
+        assert_eq!(queue.state.lock().expected, 4);
     }
 }

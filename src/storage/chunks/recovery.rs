@@ -21,12 +21,12 @@ pub(super) struct Opened {
     pub(super) segment: Option<OpenSegment>,
 }
 
-pub(super) fn open(folder: &Path, store: Arc<dyn Store>) -> Result<Opened, StoreError> {
-    let index = Index::load(folder, store)?;
-    let failed = |error: io::Error| segment::store_error(folder, &error);
-    let (known, files) = (index.segments(), segment::numbers(folder).map_err(failed)?);
+pub(super) fn open(dir: &Path, store: Arc<dyn Store>) -> Result<Opened, StoreError> {
+    let index = Index::load(dir, store)?;
+    let failed = |error: io::Error| segment::store_error(dir, &error);
+    let (known, files) = (index.segments(), segment::numbers(dir).map_err(failed)?);
     for missing in known.keys().filter(|number| !files.contains(*number)) {
-        let file = segment::path(folder, *missing);
+        let file = segment::path(dir, *missing);
         tracing::error!(file = %file.display(), "a chunk segment file is missing");
     }
     let last = known.keys().next_back().copied();
@@ -35,10 +35,10 @@ pub(super) fn open(folder: &Path, store: Arc<dyn Store>) -> Result<Opened, Store
         // Unindexed records can only be in the last indexed segment or a later segment.
         let is_complete = last.is_some_and(|last| *number < last);
         if !is_complete {
-            open = complete(&index, folder, *number)?;
+            open = replay_segment(&index, dir, *number)?;
         } else if !known.contains_key(number) {
             // The segment was removed from the index, but a crash prevented deleting the file.
-            fs::remove_file(segment::path(folder, *number)).map_err(failed)?;
+            fs::remove_file(segment::path(dir, *number)).map_err(failed)?;
         }
     }
     Ok(Opened {
@@ -49,9 +49,13 @@ pub(super) fn open(folder: &Path, store: Arc<dyn Store>) -> Result<Opened, Store
 }
 
 /// Indexes the remaining records of a segment and opens it for appending.
-fn complete(index: &Index, folder: &Path, number: SegmentNumber) -> Result<Option<OpenSegment>, StoreError> {
-    let failed = |error: io::Error| segment::store_error(folder, &error);
-    let path = segment::path(folder, number);
+fn replay_segment(
+    index: &Index,
+    dir: &Path,
+    number: SegmentNumber,
+) -> Result<Option<OpenSegment>, StoreError> {
+    let failed = |error: io::Error| segment::store_error(dir, &error);
+    let path = segment::path(dir, number);
     let file = File::open(&path).map_err(failed)?;
     if !segment::has_header(&file, number).map_err(failed)? {
         // Usually caused by a crash while creating the segment. A new segment is used instead.
@@ -61,15 +65,15 @@ fn complete(index: &Index, folder: &Path, number: SegmentNumber) -> Result<Optio
     let known = index.segments().get(&number).copied().unwrap_or_default();
     let mut end = known.end.max(SegmentHeader::BYTES as u64);
     loop {
-        let (begun, mut changes) = (end, index.change());
+        let (start, mut changes) = (end, index.batch());
         for _ in 0..limits::CHUNK_BATCH_MAX {
-            let Some(record) = whole_record(&file, end).map_err(failed)? else {
+            let Some(record) = read_valid_record(&file, end).map_err(failed)? else {
                 break;
             };
             changes.add(number, end, &record)?;
             end += record.record_bytes();
         }
-        if end == begun {
+        if end == start {
             break;
         }
         changes.write(Durability::Deferred)?;
@@ -81,14 +85,14 @@ fn complete(index: &Index, folder: &Path, number: SegmentNumber) -> Result<Optio
             "truncating chunks that were partially written before a crash; they were never acknowledged"
         );
     }
-    OpenSegment::open(folder, number, end).map(Some).map_err(failed)
+    OpenSegment::open(dir, number, end).map(Some).map_err(failed)
 }
 
 /// Returns the header of the record at `offset` if the record is complete and valid.
-fn whole_record(file: &File, offset: u64) -> io::Result<Option<RecordHeader>> {
+fn read_valid_record(file: &File, offset: u64) -> io::Result<Option<RecordHeader>> {
     let Some(header) = segment::read_header(file, offset)? else {
         return Ok(None);
     };
-    let is_whole = header.len.is_none() || segment::read_bytes(file, offset, &header)?.is_some();
-    Ok(is_whole.then_some(header))
+    let is_valid = header.len.is_none() || segment::read_bytes(file, offset, &header)?.is_some();
+    Ok(is_valid.then_some(header))
 }

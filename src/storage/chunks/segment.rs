@@ -19,8 +19,8 @@ const EXTENSION: &str = "segment";
 const COPIED_BYTES_MAX: usize = 64 * 1024;
 
 /// Converts a file system error into a store error.
-pub(super) fn store_error(folder: &Path, error: &io::Error) -> StoreError {
-    let path = folder.to_owned();
+pub(super) fn store_error(dir: &Path, error: &io::Error) -> StoreError {
+    let path = dir.to_owned();
     match error.kind() {
         ErrorKind::StorageFull | ErrorKind::QuotaExceeded => StoreError::DiskFull {
             free_bytes: 0,
@@ -35,13 +35,13 @@ pub(super) fn store_error(folder: &Path, error: &io::Error) -> StoreError {
 }
 
 /// Returns the path of a segment file.
-pub(super) fn path(folder: &Path, number: SegmentNumber) -> PathBuf {
-    folder.join(format!("{:010}.{EXTENSION}", number.0))
+pub(super) fn path(dir: &Path, number: SegmentNumber) -> PathBuf {
+    dir.join(format!("{:010}.{EXTENSION}", number.0))
 }
 
 /// Lists the segments in a directory. Returns an empty set if the directory does not exist.
-pub(super) fn numbers(folder: &Path) -> io::Result<BTreeSet<SegmentNumber>> {
-    let entries = match fs::read_dir(folder) {
+pub(super) fn numbers(dir: &Path) -> io::Result<BTreeSet<SegmentNumber>> {
+    let entries = match fs::read_dir(dir) {
         Ok(entries) => entries,
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(BTreeSet::new()),
         Err(error) => return Err(error),
@@ -70,14 +70,14 @@ pub(super) struct OpenSegment {
 
 impl OpenSegment {
     /// Creates a segment, and the directory if necessary. `number` must not be in use.
-    pub(super) fn create(folder: &Path, number: SegmentNumber) -> io::Result<Self> {
-        fs::create_dir_all(folder)?;
+    pub(super) fn create(dir: &Path, number: SegmentNumber) -> io::Result<Self> {
+        fs::create_dir_all(dir)?;
         // Overwrite any file left by a failed attempt.
-        let file = File::create(path(folder, number))?;
+        let file = File::create(path(dir, number))?;
         file.write_all_at(&SegmentHeader(number).encode(), 0)?;
         file.sync_all()?;
-        for folder in [Some(folder), folder.parent()].into_iter().flatten() {
-            File::open(folder)?.sync_all()?;
+        for dir in [Some(dir), dir.parent()].into_iter().flatten() {
+            File::open(dir)?.sync_all()?;
         }
         Ok(Self {
             number,
@@ -89,10 +89,10 @@ impl OpenSegment {
 
     /// Opens a segment for appending at `end`. The next append truncates any data after that
     /// offset.
-    pub(super) fn open(folder: &Path, number: SegmentNumber, end: u64) -> io::Result<Self> {
+    pub(super) fn open(dir: &Path, number: SegmentNumber, end: u64) -> io::Result<Self> {
         Ok(Self {
             number,
-            file: File::options().write(true).open(path(folder, number))?,
+            file: File::options().write(true).open(path(dir, number))?,
             end,
             is_torn: true,
         })
@@ -133,15 +133,15 @@ impl OpenSegment {
 /// Returns whether the file has a supported segment header with the given number.
 pub(super) fn has_header(file: &File, number: SegmentNumber) -> io::Result<bool> {
     let mut bytes = [0; SegmentHeader::BYTES];
-    let is_whole = read_whole(file, &mut bytes, 0)?;
-    Ok(is_whole && SegmentHeader::decode(bytes) == Ok(SegmentHeader(number)))
+    let is_complete = try_read_exact(file, &mut bytes, 0)?;
+    Ok(is_complete && SegmentHeader::decode(bytes) == Ok(SegmentHeader(number)))
 }
 
 /// Reads the record header at `offset`. Returns `None` if it is missing or corrupt.
 pub(super) fn read_header(file: &File, offset: u64) -> io::Result<Option<RecordHeader>> {
     let mut bytes = [0; RecordHeader::BYTES];
-    let is_whole = read_whole(file, &mut bytes, offset)?;
-    Ok(is_whole.then(|| RecordHeader::decode(&bytes).ok()).flatten())
+    let is_complete = try_read_exact(file, &mut bytes, offset)?;
+    Ok(is_complete.then(|| RecordHeader::decode(&bytes).ok()).flatten())
 }
 
 /// Reads the chunk data of the record at `offset`. Returns `None` if it is truncated or corrupt.
@@ -164,7 +164,7 @@ pub(super) fn read_bytes(file: &File, offset: u64, header: &RecordHeader) -> io:
 }
 
 /// Fills `bytes` from `offset`. Returns `false` if the file ends first.
-fn read_whole(file: &File, bytes: &mut [u8], offset: u64) -> io::Result<bool> {
+fn try_read_exact(file: &File, bytes: &mut [u8], offset: u64) -> io::Result<bool> {
     match file.read_exact_at(bytes, offset) {
         Ok(()) => Ok(true),
         Err(error) if error.kind() == ErrorKind::UnexpectedEof => Ok(false),

@@ -11,20 +11,20 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 
-use super::index::Changes;
+use super::index::IndexBatch;
 use super::put_clock::PutClock;
-use super::queue::{Put, Queue, Turn};
+use super::queue::{Put, Queue, WorkItem};
 use super::reader::Reader;
 use super::segment::{self, OpenSegment};
 use crate::model::hlc::WallTime;
 use crate::model::object::ChunkId;
 use crate::ports::chunks::{ChunkPins, IsUsed};
 use crate::ports::store::{Durability, Store, StoreError};
-use crate::wire::chunks::{ChunkPlace, RecordHeader, SegmentNumber};
+use crate::wire::chunks::{ChunkLocation, RecordHeader, SegmentNumber};
 
 /// The newest segment is sealed early only if compacting it would free at least the size of a full
 /// segment divided by this value.
-const EARLY_END_PARTS: u64 = 16;
+const EARLY_SEAL_DIVISOR: u64 = 16;
 
 pub(super) struct Writer {
     pub(super) reader: Arc<Reader>,
@@ -40,7 +40,7 @@ pub(super) struct Writer {
     /// The store's generation when the index was last loaded.
     pub(super) generation: u64,
     /// Candidates of the last removal. Some of them may have been removed.
-    pub(super) leaving: Vec<ChunkId>,
+    pub(super) removing: Vec<ChunkId>,
 }
 
 impl Drop for Writer {
@@ -52,10 +52,10 @@ impl Drop for Writer {
 
 impl Writer {
     pub(super) fn run(mut self) {
-        while let Some(turn) = self.queue.wait() {
-            match turn {
-                Turn::Task(task) => task(&mut self),
-                Turn::Puts(puts) => self.put(puts),
+        while let Some(work) = self.queue.wait() {
+            match work {
+                WorkItem::Task(task) => task(&mut self),
+                WorkItem::Puts(puts) => self.put(puts),
             }
         }
     }
@@ -64,29 +64,29 @@ impl Writer {
         self.reader.index.store()
     }
 
-    fn failed(&self, error: &io::Error) -> StoreError {
-        segment::store_error(self.reader.folder(), error)
+    fn store_error(&self, error: &io::Error) -> StoreError {
+        segment::store_error(self.reader.dir(), error)
     }
 
     fn put(&mut self, puts: Vec<Put>) {
-        let (begun, count) = (Instant::now(), puts.len());
+        let (started, count) = (Instant::now(), puts.len());
         let new_bytes = puts.iter().filter(|put| put.moved_from.is_none());
         let new_bytes = new_bytes.map(|put| put.bytes.len() as u64).sum();
-        let ready = self.catch_up();
-        let room = ready
+        let ready = self.recover();
+        let space_check = ready
             .clone()
             .and_then(|()| self.store().check_writable(new_bytes));
         // Moves are accepted even on a full disk, because compaction frees space.
-        let is_taken = |put: &Put| room.is_ok() || (ready.is_ok() && put.moved_from.is_some());
-        let (taken, refused): (Vec<_>, Vec<_>) = puts.into_iter().partition(is_taken);
-        let written = self.write(&taken);
-        self.queue.expect_again(count, begun.elapsed());
+        let is_accepted = |put: &Put| space_check.is_ok() || (ready.is_ok() && put.moved_from.is_some());
+        let (accepted, rejected): (Vec<_>, Vec<_>) = puts.into_iter().partition(is_accepted);
+        let written = self.write(&accepted);
+        self.queue.on_batch_written(count, started.elapsed());
         // The receivers may have been dropped.
-        for put in taken {
+        for put in accepted {
             let _ = put.done.send(written.clone());
         }
-        for put in refused {
-            let _ = put.done.send(room.clone());
+        for put in rejected {
+            let _ = put.done.send(space_check.clone());
         }
     }
 
@@ -94,13 +94,13 @@ impl Writer {
         if puts.is_empty() {
             return Ok(());
         }
-        self.begin_segment_if_full()?;
+        self.start_segment_if_full()?;
         let now = self.clock.now();
         let segment = self.segment.as_mut().expect("a segment was opened above");
-        let (mut changes, mut records) = (self.reader.index.change(), Vec::new());
+        let (mut changes, mut records) = (self.reader.index.batch(), Vec::new());
         let mut end = segment.end();
         for put in puts {
-            let Some(header) = header_of(put, &changes, &self.reader, now)? else {
+            let Some(header) = header_for(put, &changes, &self.reader, now)? else {
                 continue;
             };
             changes.add(segment.number, end, &header)?;
@@ -112,53 +112,53 @@ impl Writer {
             return Ok(());
         }
         let appended = segment.append(&records);
-        appended.map_err(|error| self.failed(&error))?;
+        appended.map_err(|error| self.store_error(&error))?;
         changes.write(Durability::Deferred)
     }
 
     /// Recovers the store after a failed index write, whose outcome is unknown until the store is
     /// reopened. Reloads the segment usage if it was reopened, then finishes any pending removal.
-    fn catch_up(&mut self) -> Result<(), StoreError> {
+    fn recover(&mut self) -> Result<(), StoreError> {
         let generation = self.store().recover()?;
         if generation != self.generation {
             self.reader.index.reload()?;
             self.generation = generation;
         }
-        self.pins.end_removal(&std::mem::take(&mut self.leaving));
+        self.pins.end_removal(&std::mem::take(&mut self.removing));
         Ok(())
     }
 
-    fn begin_segment_if_full(&mut self) -> Result<(), StoreError> {
+    fn start_segment_if_full(&mut self) -> Result<(), StoreError> {
         // `<`: a segment that is exactly at the limit is full.
         let has_room = |segment: &OpenSegment| segment.end() < self.segment_bytes;
         if self.segment.as_ref().is_some_and(has_room) {
             return Ok(());
         }
-        self.begin_segment()
+        self.start_segment()
     }
 
     /// Seals the newest segment if it is mostly unused, and returns whether it did.
     ///
     /// The newest segment is never compacted, so an idle node would otherwise not reclaim that
     /// space.
-    pub(super) fn end_segment_if_mostly_unused(&mut self) -> Result<bool, StoreError> {
-        self.catch_up()?;
+    pub(super) fn seal_segment_if_mostly_unused(&mut self) -> Result<bool, StoreError> {
+        self.recover()?;
         let used = self.reader.index.segments().get(&self.newest).copied();
-        let is_worth_it = used.is_some_and(|used| {
+        let should_seal = used.is_some_and(|used| {
             let unused = used.end.saturating_sub(used.record_bytes());
-            used.is_mostly_unused() && unused >= self.segment_bytes / EARLY_END_PARTS
+            used.is_mostly_unused() && unused >= self.segment_bytes / EARLY_SEAL_DIVISOR
         });
-        if is_worth_it {
-            self.begin_segment()?;
+        if should_seal {
+            self.start_segment()?;
         }
-        Ok(is_worth_it)
+        Ok(should_seal)
     }
 
-    fn begin_segment(&mut self) -> Result<(), StoreError> {
+    fn start_segment(&mut self) -> Result<(), StoreError> {
         let number = SegmentNumber(self.newest.0 + 1);
-        let segment = OpenSegment::create(self.reader.folder(), number);
-        let segment = segment.map_err(|error| self.failed(&error))?;
-        let mut changes = self.reader.index.change();
+        let segment = OpenSegment::create(self.reader.dir(), number);
+        let segment = segment.map_err(|error| self.store_error(&error))?;
+        let mut changes = self.reader.index.batch();
         changes.segment(number).end = segment.end();
         // Synced, so that crash recovery has to scan at most one segment.
         changes.write(Durability::Synced)?;
@@ -174,21 +174,21 @@ impl Writer {
         idle: Duration,
         is_used: &IsUsed,
     ) -> Result<u64, StoreError> {
-        self.catch_up()?;
-        self.leaving = self.pins.begin_removal(ids);
-        let removed = self.remove_leaving(idle, is_used);
-        self.catch_up()?;
+        self.recover()?;
+        self.removing = self.pins.begin_removal(ids);
+        let removed = self.remove_candidates(idle, is_used);
+        self.recover()?;
         removed
     }
 
-    fn remove_leaving(&self, idle: Duration, is_used: &IsUsed) -> Result<u64, StoreError> {
-        let (mut changes, mut removed) = (self.reader.index.change(), 0);
-        for id in &self.leaving {
-            let Some(place) = changes.place(id)? else {
+    fn remove_candidates(&self, idle: Duration, is_used: &IsUsed) -> Result<u64, StoreError> {
+        let (mut changes, mut removed) = (self.reader.index.batch(), 0);
+        for id in &self.removing {
+            let Some(location) = changes.location(id)? else {
                 continue;
             };
-            if self.clock.is_idle(place.put_at, idle) && !is_used(id)? {
-                changes.remove(*id, place);
+            if self.clock.is_idle(location.put_at, idle) && !is_used(id)? {
+                changes.remove(*id, location);
                 removed += 1;
             }
         }
@@ -198,17 +198,17 @@ impl Writer {
 
     /// Deletes a sealed segment if it has no live chunks. Returns the number of bytes freed.
     pub(super) fn remove_segment(&mut self, number: SegmentNumber) -> Result<u64, StoreError> {
-        self.catch_up()?;
+        self.recover()?;
         let used = self.reader.index.segments().get(&number).copied();
         if number == self.newest || used.is_none_or(|used| used.chunks > 0) {
             return Ok(0);
         }
-        self.reader.index.forget(number)?;
-        self.reader.forget(number);
-        let path = segment::path(self.reader.folder(), number);
+        self.reader.index.remove_segment(number)?;
+        self.reader.on_segment_removed(number);
+        let path = segment::path(self.reader.dir(), number);
         let bytes = fs::metadata(&path).map_or(0, |metadata| metadata.len());
         match fs::remove_file(&path) {
-            Err(error) if error.kind() != ErrorKind::NotFound => Err(self.failed(&error)),
+            Err(error) if error.kind() != ErrorKind::NotFound => Err(self.store_error(&error)),
             _ => Ok(bytes),
         }
     }
@@ -216,14 +216,14 @@ impl Writer {
 
 /// Returns the header of the record to append for `put`. The record holds either the whole chunk
 /// or, for a duplicate, only the new put time. Returns `None` for an obsolete move.
-fn header_of(
+fn header_for(
     put: &Put,
-    changes: &Changes<'_>,
+    changes: &IndexBatch<'_>,
     reader: &Reader,
     now: WallTime,
 ) -> Result<Option<RecordHeader>, StoreError> {
     let len = u32::try_from(put.bytes.len()).expect("chunks are at most one megabyte");
-    let place = changes.place(&put.id)?;
+    let location = changes.location(&put.id)?;
     let header = |put_at: WallTime, len: Option<u32>| {
         Some(RecordHeader {
             id: put.id,
@@ -231,11 +231,11 @@ fn header_of(
             len,
         })
     };
-    let start = |place: &ChunkPlace| (place.segment, place.offset);
-    Ok(match (&put.moved_from, &place) {
-        (None, Some(place)) if !reader.is_damaged(place) => header(now, None),
+    let start = |location: &ChunkLocation| (location.segment, location.offset);
+    Ok(match (&put.moved_from, &location) {
+        (None, Some(location)) if !reader.is_corrupt(location) => header(now, None),
         (None, _) => header(now, Some(len)),
-        (Some(from), Some(place)) if start(from) == start(place) => header(place.put_at, Some(len)),
+        (Some(from), Some(location)) if start(from) == start(location) => header(location.put_at, Some(len)),
         (Some(_), _) => None,
     })
 }

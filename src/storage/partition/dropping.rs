@@ -14,12 +14,12 @@ use crate::model::ids::{PartitionCount, PartitionId};
 use crate::model::mutation::{self, Mutation};
 use crate::model::raft::RaftIndex;
 use crate::ports::store::{Durability, Family, Store, WriteSet};
-use crate::storage::partition::load::set_filled;
-use crate::storage::partition::references::{decode_referring, refer};
+use crate::storage::partition::load::set_synced;
+use crate::storage::partition::references::{decode_if_has_chunks, update_references};
 use crate::storage::partition::rows::{Pages, ReadError, read_value};
 use crate::storage::partition::snapshot_receiver::{SnapshotError, remove_staged};
 use crate::storage::partition::snapshot_stream::{family_of, range_of};
-use crate::wire::keys::ledger::LedgerKey;
+use crate::wire::keys::conflict_log::ConflictLogKey;
 use crate::wire::keys::names::NameKey;
 use crate::wire::keys::raft::{self, RaftEntryKey};
 use crate::wire::keys::row::RowKey;
@@ -40,16 +40,16 @@ use crate::wire::snapshot::Section;
 pub(super) struct Removal {
     partition: PartitionId,
     rows: Pages,
-    ledger: Pages,
+    conflict_log: Pages,
     is_done: bool,
 }
 
 impl Removal {
-    pub(super) fn of(partition: PartitionId) -> Self {
+    pub(super) fn new(partition: PartitionId) -> Self {
         Self {
             partition,
-            rows: Pages::of(RowKey::partition_range(partition)),
-            ledger: Pages::of(LedgerKey::whole_range()),
+            rows: Pages::new(RowKey::partition_range(partition)),
+            conflict_log: Pages::new(ConflictLogKey::full_range()),
             is_done: false,
         }
     }
@@ -57,11 +57,11 @@ impl Removal {
     /// Returns the next step, or `None` when the removal is complete. Blocks on disk I/O.
     pub(super) fn step(&mut self, store: &dyn Store) -> Result<Option<WriteSet>, SnapshotError> {
         let mut set = WriteSet::new();
-        while let Some(rows) = self.rows.next_stored(store, Family::Rows)? {
+        while let Some(rows) = self.rows.next_from_store(store, Family::Rows)? {
             let mut last = None;
             for (bytes, row) in rows {
                 let key = RowKey::decode(&bytes)?;
-                refer(&mut set, &bytes, decode_referring(&key, &row).as_ref(), None);
+                update_references(&mut set, &bytes, decode_if_has_chunks(&key, &row).as_ref(), None);
                 let record = key.row.record;
                 if last.as_ref() != Some(&record) {
                     for name in NameKey::encode_all(&record) {
@@ -74,10 +74,10 @@ impl Removal {
                 return Ok(Some(set));
             }
         }
-        while let Some(ledger) = self.ledger.next_stored(store, Family::Losers)? {
-            for (key, _) in ledger {
-                if LedgerKey::decode(&key)?.partition == self.partition {
-                    set.delete(Family::Losers, &key);
+        while let Some(conflict_log) = self.conflict_log.next_from_store(store, Family::ConflictLog)? {
+            for (key, _) in conflict_log {
+                if ConflictLogKey::decode(&key)?.partition == self.partition {
+                    set.delete(Family::ConflictLog, &key);
                 }
             }
             if !set.is_empty() {
@@ -89,7 +89,7 @@ impl Removal {
         }
         self.is_done = true;
         let sections = Section::ALL.into_iter();
-        for section in sections.filter(|section| *section != Section::Loser) {
+        for section in sections.filter(|section| *section != Section::ConflictLog) {
             if let Some(range) = range_of(section, self.partition) {
                 set.delete_range(family_of(section), &range.from, &range.to);
             }
@@ -102,25 +102,25 @@ impl Removal {
 
 /// A replica drop in progress. Each step must be written before the next is requested.
 #[derive(Debug)]
-pub struct Dropping {
+pub struct ReplicaDrop {
     partition: PartitionId,
     last: Option<StoredLogId>,
     /// `None` once the drop is complete.
     removal: Option<Removal>,
 }
 
-impl Dropping {
+impl ReplicaDrop {
     /// Starts the drop and returns the first step, which must be synced. From then on the replica
     /// counts as dropped, even though data remains.
     ///
     /// The partition must have no writes in flight. `leader` is the vote of the leader that
     /// reported this node's removal from the group. Blocks on disk I/O.
-    pub fn begin(
+    pub fn start(
         store: &dyn Store,
         partition: PartitionId,
         leader: StoredVote,
     ) -> Result<(Self, WriteSet), SnapshotError> {
-        let mut last = last_had(store, partition)?;
+        let mut last = highest_log_id(store, partition)?;
         let vote = read_value(store, Family::Raft, &raft::vote(partition), decode_vote)?;
         let rank = |vote: &StoredVote| (vote.term, vote.leader, vote.is_committed);
         let vote = vote.filter(|vote| rank(vote) > rank(&leader)).unwrap_or(leader);
@@ -131,23 +131,23 @@ impl Dropping {
         } else {
             set.put(Family::Raft, &raft::vote(partition), &encode_vote(&vote));
         }
-        let mark = StoredDrop {
+        let marker = StoredDrop {
             last,
-            is_under_way: true,
+            is_in_progress: true,
         };
-        set.put(Family::Raft, &raft::dropped(partition), &encode_drop(&mark));
+        set.put(Family::Raft, &raft::dropped(partition), &encode_drop(&marker));
         // Delete any staged snapshot data. This also makes the write a trim, which is accepted on a
         // full disk.
         remove_staged(&mut set, partition, Staged::Snapshot);
-        Ok((Self::go_on(partition, last), set))
+        Ok((Self::resume(partition, last), set))
     }
 
     /// Resumes a drop whose marker has already been written.
-    fn go_on(partition: PartitionId, last: Option<StoredLogId>) -> Self {
+    fn resume(partition: PartitionId, last: Option<StoredLogId>) -> Self {
         Self {
             partition,
             last,
-            removal: Some(Removal::of(partition)),
+            removal: Some(Removal::new(partition)),
         }
     }
 
@@ -165,13 +165,17 @@ impl Dropping {
         let entries = RaftEntryKey::range(self.partition, RaftIndex(0), RaftIndex::END);
         set.delete_range(Family::Raft, &entries.from, &entries.to);
         set.delete(Family::Raft, &raft::purged(self.partition));
-        let mark = StoredDrop {
+        let marker = StoredDrop {
             last: self.last,
-            is_under_way: false,
+            is_in_progress: false,
         };
-        set.put(Family::Raft, &raft::dropped(self.partition), &encode_drop(&mark));
+        set.put(
+            Family::Raft,
+            &raft::dropped(self.partition),
+            &encode_drop(&marker),
+        );
         // A future replica gets this flag from the data it receives.
-        set_filled(&mut set, self.partition, false);
+        set_synced(&mut set, self.partition, false);
         Ok(Some((set, Durability::Synced)))
     }
 }
@@ -180,11 +184,11 @@ impl Dropping {
 /// writers, before reading any data shared between partitions.
 pub fn finish_drops(store: &dyn Store, count: PartitionCount) -> Result<(), SnapshotError> {
     for partition in count.ids() {
-        let Some(mark) = read_drop(store, partition)?.filter(|mark| mark.is_under_way) else {
+        let Some(marker) = read_drop(store, partition)?.filter(|marker| marker.is_in_progress) else {
             continue;
         };
         tracing::info!(%partition, "resuming the interrupted removal of a dropped replica");
-        let mut dropping = Dropping::go_on(partition, mark.last);
+        let mut dropping = ReplicaDrop::resume(partition, marker.last);
         while let Some((set, durability)) = dropping.step(store)? {
             store.write(&[set], durability)?;
         }
@@ -198,7 +202,10 @@ pub fn read_drop(store: &dyn Store, partition: PartitionId) -> Result<Option<Sto
 }
 
 /// Returns the highest Raft log ID that this node has ever stored for the partition.
-pub fn last_had(store: &dyn Store, partition: PartitionId) -> Result<Option<StoredLogId>, SnapshotError> {
+pub fn highest_log_id(
+    store: &dyn Store,
+    partition: PartitionId,
+) -> Result<Option<StoredLogId>, SnapshotError> {
     let entries = RaftEntryKey::range(partition, RaftIndex(0), RaftIndex::END);
     let last = store.last(Family::Raft, &entries.from, &entries.to)?;
     let last = last.map(|(_, value)| decode_entry(&value)).transpose()?;
@@ -209,7 +216,7 @@ pub fn last_had(store: &dyn Store, partition: PartitionId) -> Result<Option<Stor
         last.map(|entry| entry.id),
         purged,
         applied.and_then(|applied| applied.last),
-        before.and_then(|mark| mark.last),
+        before.and_then(|marker| marker.last),
     ];
     Ok(all.into_iter().flatten().max_by_key(StoredLogId::rank))
 }

@@ -11,7 +11,7 @@ use crate::model::raft::{RaftNodeId, Term};
 use crate::ports::store::StoreError;
 use crate::storage::partition::load;
 use crate::storage::partition::snapshot_test_kit::{
-    Keys, PARTITION, copy_of, everything, large, parts_of, place,
+    Keys, PARTITION, clone_store, dump_store, sample_store, split_by_partition, test_partition,
 };
 use crate::storage::stopping_store::StoppingStore;
 use crate::wire::keys::meta;
@@ -38,8 +38,8 @@ fn vote(term: u64, leader: &str, is_committed: bool) -> StoredVote {
 }
 
 /// Builds a replica that takes several steps to remove and has unapplied Raft entries.
-fn copy() -> Arc<dyn Store> {
-    let store = large("n1", &[300_000; 6]);
+fn sample_replica() -> Arc<dyn Store> {
+    let store = sample_store("n1", &[300_000; 6]);
     let mut set = WriteSet::new();
     for index in 20..30 {
         let entry = StoredEntry {
@@ -57,8 +57,8 @@ fn copy() -> Arc<dyn Store> {
     store
 }
 
-fn drop_copy(store: &dyn Store, leader: StoredVote) -> Result<(), StoreError> {
-    let (mut dropping, first) = Dropping::begin(store, PARTITION, leader).unwrap();
+fn drop_replica(store: &dyn Store, leader: StoredVote) -> Result<(), StoreError> {
+    let (mut dropping, first) = ReplicaDrop::start(store, PARTITION, leader).unwrap();
     store.write(&[first], Durability::Synced)?;
     while let Some((set, durability)) = dropping.step(store).unwrap() {
         store.write(&[set], durability)?;
@@ -67,27 +67,30 @@ fn drop_copy(store: &dyn Store, leader: StoredVote) -> Result<(), StoreError> {
 }
 
 /// Returns all keys that belong to neither the partition nor its Raft group.
-fn others(store: &dyn Store) -> Keys {
+fn unrelated_keys(store: &dyn Store) -> Keys {
     let group = raft::group_range(PARTITION);
-    let is_of_group = |key: &[u8]| group.from.as_slice() <= key && key < group.to.as_slice();
-    let mut others = parts_of(store).1;
-    others.retain(|(family, key), _| *family != Family::Raft || !is_of_group(key));
-    others
+    let is_group_key = |key: &[u8]| group.from.as_slice() <= key && key < group.to.as_slice();
+    let mut unrelated = split_by_partition(store).1;
+    unrelated.retain(|(family, key), _| *family != Family::Raft || !is_group_key(key));
+    unrelated
 }
 
-fn check_gone(store: &dyn Store, others_before: &Keys) {
-    let mut left = parts_of(store).0;
+fn assert_dropped(store: &dyn Store, unrelated_before: &Keys) {
+    let mut remaining = split_by_partition(store).0;
     // Ignore the flag that marks the partition as not synced on this node.
-    left.remove(&(Family::Meta, meta::filled(PARTITION).to_vec().into()));
-    assert!(left.is_empty(), "replica data was left behind");
-    assert!(others(store) == *others_before, "unrelated keys changed");
-    let left = read_drop(store, PARTITION).unwrap();
+    remaining.remove(&(Family::Meta, meta::synced(PARTITION).to_vec().into()));
+    assert!(remaining.is_empty(), "replica data was left behind");
+    assert!(
+        unrelated_keys(store) == *unrelated_before,
+        "unrelated keys changed"
+    );
+    let remaining = read_drop(store, PARTITION).unwrap();
     let last = Some(id(3, 29));
     assert_eq!(
-        left,
+        remaining,
         Some(StoredDrop {
             last,
-            is_under_way: false
+            is_in_progress: false
         })
     );
     let entries = RaftEntryKey::range(PARTITION, RaftIndex(0), RaftIndex::END);
@@ -113,25 +116,25 @@ fn stored_vote(store: &dyn Store) -> StoredVote {
 }
 
 /// Crash models that keep none, half or all of the deferred writes.
-const KEPT: [fn(usize) -> usize; 3] = [|_| 0, |all| all / 2, |all| all];
+const SURVIVING_WRITES: [fn(usize) -> usize; 3] = [|_| 0, |all| all / 2, |all| all];
 
 #[test]
-fn a_crash_at_any_write_leaves_the_copy_or_leads_to_none() {
-    let (old, leader) = (copy(), vote(4, "n2", true));
-    let (before, others_before) = (everything(old.as_ref()), others(old.as_ref()));
+fn drop_is_atomic_across_crashes() {
+    let (old, leader) = (sample_replica(), vote(4, "n2", true));
+    let (before, unrelated_before) = (dump_store(old.as_ref()), unrelated_keys(old.as_ref()));
     let (mut writes, mut is_done) = (0, false);
     while !is_done {
-        for kept in KEPT {
-            let memory = copy_of(old.as_ref());
+        for surviving in SURVIVING_WRITES {
+            let memory = clone_store(old.as_ref());
             let target: Arc<dyn Store> = Arc::new(memory.clone());
             let stopping = StoppingStore::after(writes, Arc::clone(&target));
-            is_done = drop_copy(stopping.as_ref(), leader).is_ok();
-            memory.crash(kept(memory.deferred_writes()));
-            finish_drops(target.as_ref(), place().count).unwrap();
+            is_done = drop_replica(stopping.as_ref(), leader).is_ok();
+            memory.crash(surviving(memory.deferred_writes()));
+            finish_drops(target.as_ref(), test_partition().count).unwrap();
             if writes == 0 {
-                assert!(everything(target.as_ref()) == before);
+                assert!(dump_store(target.as_ref()) == before);
             } else {
-                check_gone(target.as_ref(), &others_before);
+                assert_dropped(target.as_ref(), &unrelated_before);
                 assert_eq!(stored_vote(target.as_ref()), leader);
             }
         }
@@ -141,11 +144,11 @@ fn a_crash_at_any_write_leaves_the_copy_or_leads_to_none() {
 }
 
 #[test]
-fn a_copy_that_is_going_is_not_read() {
-    let store = copy();
-    let (_, first) = Dropping::begin(store.as_ref(), PARTITION, vote(4, "n2", true)).unwrap();
+fn replica_being_dropped_loads_as_empty() {
+    let store = sample_replica();
+    let (_, first) = ReplicaDrop::start(store.as_ref(), PARTITION, vote(4, "n2", true)).unwrap();
     store.write(&[first], Durability::Synced).unwrap();
-    let before = everything(store.as_ref());
+    let before = dump_store(store.as_ref());
     let loaded = load(
         store.as_ref(),
         PARTITION,
@@ -154,24 +157,24 @@ fn a_copy_that_is_going_is_not_read() {
     )
     .unwrap();
     assert!(loaded.state.vector.is_empty() && loaded.replayed_entries == 0);
-    assert!(everything(store.as_ref()) == before);
+    assert!(dump_store(store.as_ref()) == before);
 }
 
 #[test]
-fn the_latest_vote_and_the_last_entry_of_all_copies_stay() {
-    let store = copy();
+fn drop_preserves_highest_vote_and_log_id() {
+    let store = sample_replica();
     let mut set = WriteSet::new();
     // A vote for a candidate that was not elected.
     let later = vote(9, "n3", false);
     set.put(Family::Raft, &raft::vote(PARTITION), &encode_vote(&later));
     store.write(&[set], Durability::Synced).unwrap();
-    drop_copy(store.as_ref(), vote(4, "n2", true)).unwrap();
+    drop_replica(store.as_ref(), vote(4, "n2", true)).unwrap();
     assert_eq!(stored_vote(store.as_ref()), later);
     // The second replica's log ends earlier than the first replica's did.
     let mut set = WriteSet::new();
     set.put(Family::Raft, &raft::purged(PARTITION), &encode_log_id(&id(3, 5)));
     store.write(&[set], Durability::Synced).unwrap();
-    drop_copy(store.as_ref(), vote(12, "n2", true)).unwrap();
+    drop_replica(store.as_ref(), vote(12, "n2", true)).unwrap();
     assert_eq!(
         read_drop(store.as_ref(), PARTITION).unwrap().unwrap().last,
         Some(id(3, 29))

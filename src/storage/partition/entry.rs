@@ -10,20 +10,20 @@ use bytes::Bytes;
 
 use crate::model::change::EncodedCommit;
 use crate::model::digest::{Digest, RowHasher};
-use crate::model::entry::{AgedOutcome, Entry, RowsStep};
+use crate::model::entry::{AgedOutcome, Entry, ResyncStep};
 use crate::model::hlc::{Hlc, WallTime};
-use crate::model::idempotency::{Idempotency, NotDecided, Outcome, Remembered, WriteResult};
+use crate::model::idempotency::{Idempotency, IdempotencyRecord, Outcome, TransactionRejection, WriteResult};
 use crate::model::ids::{Namespace, ReplicaId};
 use crate::model::limits;
 use crate::model::mutation::{self, Mutation};
 use crate::model::object::ChunkId;
-use crate::model::partition::{CommitRefusal, PartitionState};
+use crate::model::partition::{CommitRejection, PartitionState};
 use crate::model::record::{RecordId, RowId};
 use crate::model::repair::{Repair, RowRepair};
-use crate::model::replication::retention::Cut;
-use crate::model::request::{BatchRefusal, Transaction, WriteRefusal};
-use crate::model::rows::{JoinedVectors, Resolved, Row};
-use crate::model::usage::{NamespaceUsage, Quota, Usage, UsedUp};
+use crate::model::replication::retention::LogTruncation;
+use crate::model::request::{BatchRejection, Transaction, WriteRejection};
+use crate::model::rows::{ConflictOutcome, JoinedVectors, Row};
+use crate::model::usage::{NamespaceUsage, Quota, QuotaExceeded, Usage};
 use crate::model::workspace::{ApplyError, Preparation, Workspace};
 use crate::ports::store::{Family, WriteSet};
 use crate::storage::partition::joining::put_step;
@@ -31,11 +31,11 @@ use crate::storage::partition::outcomes::Outcomes;
 use crate::storage::partition::row_writer::{Repairs, RowWriter};
 use crate::storage::partition::rows::{ReadError, StoredRows};
 use crate::wire::access_key;
-use crate::wire::keys::ledger::LedgerKey;
+use crate::wire::keys::conflict_log::ConflictLogKey;
 use crate::wire::keys::log::{LogKey, LogSeqKey, encode_log_index};
 use crate::wire::keys::meta;
 use crate::wire::keys::row::RowKey;
-use crate::wire::values::{self, LedgerEntry};
+use crate::wire::values::{self, ConflictLogEntry};
 
 /// An error building an entry. Nothing was written.
 #[derive(Debug, thiserror::Error)]
@@ -44,7 +44,7 @@ pub enum EntryError {
     #[error("applying a commit failed")]
     Apply(#[from] ApplyError<ReadError>),
     #[error(transparent)]
-    Refused(#[from] CommitRefusal),
+    Rejected(#[from] CommitRejection),
 }
 
 impl From<ReadError> for EntryError {
@@ -65,11 +65,11 @@ pub struct BuiltEntry {
     /// The new usage of each namespace whose usage changed.
     pub usage: NamespaceUsage,
     /// Results for the clients, in transaction order.
-    pub results: Vec<Result<WriteResult, NotDecided>>,
+    pub results: Vec<Result<WriteResult, TransactionRejection>>,
     /// Records in the system namespace that the entry changes.
     pub system_records: Vec<RecordId>,
     /// How the entry's concurrent changes were resolved.
-    pub resolved: Vec<Resolved>,
+    pub resolved: Vec<ConflictOutcome>,
     /// Newly referenced chunks, which may be missing on this node.
     pub chunks: Vec<ChunkId>,
 }
@@ -82,7 +82,7 @@ pub struct EntryBuilder<'a> {
     workspace: Workspace<'a, StoredRows<'a>>,
     outcomes: Outcomes<'a>,
     /// Exhausted quotas that prevent each namespace from growing.
-    used_up: BTreeMap<Namespace, Vec<UsedUp>>,
+    exhausted_quotas: BTreeMap<Namespace, Vec<QuotaExceeded>>,
     /// Quotas by holder, with a usage that includes the transactions of this entry so far.
     tracked: BTreeMap<Namespace, (Usage, Quota)>,
     /// Namespaces that may not store more idempotency records, with the allowance they have
@@ -90,7 +90,7 @@ pub struct EntryBuilder<'a> {
     over_allowance: BTreeMap<Namespace, u64>,
     entry: Entry,
     writes: WriteSet,
-    results: Vec<Result<WriteResult, NotDecided>>,
+    results: Vec<Result<WriteResult, TransactionRejection>>,
     read_bytes: Vec<usize>,
     /// Whether a commit was replayed from the log.
     has_replayed: bool,
@@ -98,7 +98,7 @@ pub struct EntryBuilder<'a> {
 }
 
 /// A row ID, the current row and its replacement.
-type Replaced = (RowId, Option<Row>, Option<Row>);
+type RowReplacement = (RowId, Option<Row>, Option<Row>);
 
 impl<'a> EntryBuilder<'a> {
     pub fn new(state: PartitionState, rows: &'a StoredRows<'a>) -> Self {
@@ -107,7 +107,7 @@ impl<'a> EntryBuilder<'a> {
             state,
             workspace: Workspace::new(rows),
             outcomes: Outcomes::new(rows),
-            used_up: BTreeMap::new(),
+            exhausted_quotas: BTreeMap::new(),
             tracked: BTreeMap::new(),
             over_allowance: BTreeMap::new(),
             entry: Entry::default(),
@@ -147,7 +147,7 @@ impl<'a> EntryBuilder<'a> {
         Ok(self.workspace.apply(&commit.commit)?)
     }
 
-    fn log(&mut self, encoded: EncodedCommit) -> Result<(), CommitRefusal> {
+    fn log(&mut self, encoded: EncodedCommit) -> Result<(), CommitRejection> {
         let EncodedCommit { commit, bytes } = &encoded;
         let index = self.state.advance(commit, bytes.len() as u64)?;
         let partition = self.state.partition;
@@ -166,8 +166,8 @@ impl<'a> EntryBuilder<'a> {
 
     /// Rejects subsequent transactions that would grow `namespace`, whose quotas are exhausted.
     /// Replicated commits are never rejected.
-    pub fn refuse_growth(&mut self, namespace: Namespace, used_up: Vec<UsedUp>) {
-        self.used_up.insert(namespace, used_up);
+    pub fn reject_growth(&mut self, namespace: Namespace, exhausted_quotas: Vec<QuotaExceeded>) {
+        self.exhausted_quotas.insert(namespace, exhausted_quotas);
     }
 
     /// Rechecks the quota of a namespace or tenant before each transaction, starting from `usage`.
@@ -218,41 +218,41 @@ impl<'a> EntryBuilder<'a> {
         preparation: &mut Preparation,
         transaction: &Transaction,
         now: WallTime,
-    ) -> Result<Result<WriteResult, NotDecided>, EntryError> {
+    ) -> Result<Result<WriteResult, TransactionRejection>, EntryError> {
         let idempotency = transaction.idempotency.as_ref();
         if let Some(Idempotency { scope, fingerprint }) = idempotency {
-            if let Some(first) = self.outcomes.recall(scope)? {
+            if let Some(first) = self.outcomes.get(scope)? {
                 let (outcome, is_repeat) = (first.outcome, true);
                 return Ok(match first.fingerprint == *fingerprint {
                     true => Ok(WriteResult { outcome, is_repeat }),
-                    false => Err(NotDecided::Reused(scope.key.clone())),
+                    false => Err(TransactionRejection::Reused(scope.key.clone())),
                 });
             }
             if let Some(allowance) = self.over_allowance.get(&scope.namespace) {
-                return Ok(Err(NotDecided::OverAllowance(*allowance)));
+                return Ok(Err(TransactionRejection::OverAllowance(*allowance)));
             }
-            let [all, own] = self.outcomes.tallies(scope)?;
-            if all.is_full_for(&own) {
-                return Ok(Err(NotDecided::Full(own)));
+            let [all, holder_tally] = self.outcomes.tallies(scope)?;
+            if all.is_full_for(&holder_tally) {
+                return Ok(Err(TransactionRejection::Full(holder_tally)));
             }
         }
         // Like every 413, this rejection is not stored under the idempotency key.
         if let Some(position) = self.workspace.find_write_over_read_limit(&transaction.writes)? {
-            let refusal = WriteRefusal::ReadLimitExceeded;
-            let (outcome, is_repeat) = (Err(BatchRefusal { position, refusal }), false);
+            let rejection = WriteRejection::ReadLimitExceeded;
+            let (outcome, is_repeat) = (Err(BatchRejection { position, rejection }), false);
             return Ok(Ok(WriteResult { outcome, is_repeat }));
         }
         let outcome = match self.execute(preparation, transaction)? {
             Ok(outcome) => outcome,
-            Err(used_up) => return Ok(Err(used_up.into())),
+            Err(exhausted) => return Ok(Err(exhausted.into())),
         };
         if let Some(Idempotency { scope, fingerprint }) = idempotency {
-            let remembered = Remembered {
+            let record = IdempotencyRecord {
                 fingerprint: *fingerprint,
                 at: now,
                 outcome: outcome.clone(),
             };
-            self.outcomes.remember(scope.clone(), remembered)?;
+            self.outcomes.insert(scope.clone(), record)?;
         }
         let is_repeat = false;
         Ok(Ok(WriteResult { outcome, is_repeat }))
@@ -262,15 +262,15 @@ impl<'a> EntryBuilder<'a> {
         &mut self,
         preparation: &mut Preparation,
         transaction: &Transaction,
-    ) -> Result<Result<Outcome, UsedUp>, EntryError> {
+    ) -> Result<Result<Outcome, QuotaExceeded>, EntryError> {
         if !mutation::is_on(Mutation::SplitBatch) {
             return self.execute_within_quotas(preparation, transaction);
         }
-        let mut answers = Vec::new();
+        let mut responses = Vec::new();
         for (position, write) in transaction.writes.iter().enumerate() {
             match preparation.execute(&mut self.workspace, write)? {
-                Ok(answer) => answers.push(answer),
-                Err(refusal) => return Ok(Ok(Err(BatchRefusal { position, refusal }))),
+                Ok(response) => responses.push(response),
+                Err(rejection) => return Ok(Ok(Err(BatchRejection { position, rejection }))),
             }
             let next = preparation.restart(&self.state.vector);
             if let Some(commit) = std::mem::replace(preparation, next).finish() {
@@ -278,7 +278,7 @@ impl<'a> EntryBuilder<'a> {
                 *preparation = preparation.restart(&self.state.vector);
             }
         }
-        Ok(Ok(Ok(answers)))
+        Ok(Ok(Ok(responses)))
     }
 
     /// Executes a transaction unless a quota forbids it, and updates the tracked usage.
@@ -286,20 +286,20 @@ impl<'a> EntryBuilder<'a> {
         &mut self,
         preparation: &mut Preparation,
         transaction: &Transaction,
-    ) -> Result<Result<Outcome, UsedUp>, EntryError> {
+    ) -> Result<Result<Outcome, QuotaExceeded>, EntryError> {
         let writes = &transaction.writes;
         let namespace = writes.first().map(|write| &write.namespace);
-        let used_up = namespace.and_then(|namespace| self.used_up.get(namespace));
-        let mut used_up = used_up.cloned().unwrap_or_default();
+        let exhausted_quotas = namespace.and_then(|namespace| self.exhausted_quotas.get(namespace));
+        let mut exhausted_quotas = exhausted_quotas.cloned().unwrap_or_default();
         let mut usages = Vec::new();
         for (holder, (usage, quota)) in &mut self.tracked {
             if namespace.is_some_and(|namespace| holder.covers(namespace)) {
-                used_up.extend(UsedUp::new(holder, *usage, *quota));
+                exhausted_quotas.extend(QuotaExceeded::new(holder, *usage, *quota));
                 usages.push(usage);
                 preparation.measure_growth();
             }
         }
-        let outcome = preparation.execute_all(&mut self.workspace, writes, &used_up)?;
+        let outcome = preparation.execute_all(&mut self.workspace, writes, &exhausted_quotas)?;
         let growth = preparation.take_growth();
         for usage in usages {
             *usage = usage.after(growth);
@@ -308,19 +308,19 @@ impl<'a> EntryBuilder<'a> {
     }
 
     /// Applies an entry that the partition leader built on top of the same rows.
-    pub fn repeat(&mut self, entry: Entry) -> Result<(), EntryError> {
+    pub fn apply_entry(&mut self, entry: Entry) -> Result<(), EntryError> {
         for commit in entry.commits {
             self.add_commit(commit)?;
         }
-        for (scope, remembered) in entry.decided {
-            self.outcomes.remember(scope, remembered)?;
+        for (scope, record) in entry.decided {
+            self.outcomes.insert(scope, record)?;
         }
-        if let Some(cut) = entry.cut {
-            self.cut_log(cut);
+        if let Some(truncation) = entry.truncation {
+            self.truncate_log(truncation);
         }
-        self.forget_outcomes(entry.aged, entry.at)?;
-        self.adopt(entry.adopted)?;
-        self.entry.rows = entry.rows;
+        self.purge_outcomes(entry.aged, entry.at)?;
+        self.adopt(entry.repairs)?;
+        self.entry.resync_step = entry.resync_step;
         Ok(())
     }
 
@@ -329,46 +329,46 @@ impl<'a> EntryBuilder<'a> {
     ///
     /// The staged entries must have no losing versions, which would be logged with the time of
     /// `next`, and no chunks, whose last use `next` could hide.
-    pub fn has_room_for(&self, next: &Entry) -> bool {
+    pub fn can_batch_with(&self, next: &Entry) -> bool {
         let commits = self.entry.commits.iter().chain(&next.commits);
         let bytes: usize = commits.map(|commit| commit.bytes.len()).sum();
-        bytes <= limits::APPLIED_TOGETHER_BYTES_MAX
+        bytes <= limits::APPLY_BATCH_BYTES_MAX
             && next.has_only_commits()
             && !self.is_read_budget_spent()
-            && !self.workspace.has_losers_or_chunks()
+            && !self.workspace.has_losing_versions_or_chunks()
     }
 
     /// Truncates the oldest log entries. Ignores the truncation if another one was applied after it
     /// was planned, because its bytes would be counted twice.
-    pub fn cut_log(&mut self, cut: Cut) {
+    pub fn truncate_log(&mut self, truncation: LogTruncation) {
         let partition = self.state.partition;
-        if cut.from == self.state.first_index {
-            let range = LogKey::range(partition, cut.from, cut.first_index);
+        if truncation.from == self.state.first_index {
+            let range = LogKey::range(partition, truncation.from, truncation.first_index);
             self.writes.delete_range(Family::Log, &range.from, &range.to);
-            for last in cut.forgotten.iter() {
+            for last in truncation.last_removed.iter() {
                 // Do not start at 0: RocksDB's overhead for overlapping range tombstones is
                 // quadratic in their number.
-                let first = cut.begins.get(&last.replica);
+                let first = truncation.first_removed.get(&last.replica);
                 let range = LogSeqKey::range(partition, last.replica, first, last.seq + 1);
                 self.writes.delete_range(Family::LogSeqs, &range.from, &range.to);
             }
-            self.state.first_index = cut.first_index;
-            self.state.log_bytes = self.state.log_bytes.saturating_sub(cut.size_bytes);
+            self.state.first_index = truncation.first_index;
+            self.state.log_bytes = self.state.log_bytes.saturating_sub(truncation.size_bytes);
         }
-        self.entry.cut = Some(cut);
+        self.entry.truncation = Some(truncation);
     }
 
     /// Purges the idempotency records in `aged`, except for any that have not expired.
-    pub fn forget_outcomes(&mut self, aged: Vec<AgedOutcome>, now: WallTime) -> Result<(), EntryError> {
-        self.outcomes.forget(&aged, now)?;
+    pub fn purge_outcomes(&mut self, aged: Vec<AgedOutcome>, now: WallTime) -> Result<(), EntryError> {
+        self.outcomes.purge(&aged, now)?;
         self.entry.aged = aged;
         Ok(())
     }
 
     /// Adds one step of importing another region's rows. The join itself needs several writes,
     /// which [`join_rows`](super::join_rows) performs.
-    pub fn take_rows(&mut self, step: RowsStep) {
-        self.entry.rows = Some(step);
+    pub fn import_rows(&mut self, step: ResyncStep) {
+        self.entry.resync_step = Some(step);
     }
 
     /// Joins a row from another region with the stored row. Must be called at most once per row.
@@ -388,12 +388,12 @@ impl<'a> EntryBuilder<'a> {
         if !rows.is_empty() {
             let hasher = RowHasher::default();
             for row in &rows {
-                if let Some((id, before, after)) = self.replaced(&hasher, row)? {
+                if let Some((id, before, after)) = self.replacement(&hasher, row)? {
                     self.workspace.adopt(id, before, after)?;
                 }
             }
         }
-        self.entry.adopted = rows;
+        self.entry.repairs = rows;
         Ok(())
     }
 
@@ -405,13 +405,13 @@ impl<'a> EntryBuilder<'a> {
             match repair {
                 Repair::Rows(rows) => {
                     for row in &rows {
-                        if let Some((id, before, after)) = self.replaced(&hasher, row)? {
+                        if let Some((id, before, after)) = self.replacement(&hasher, row)? {
                             self.workspace.repair(id.clone(), before, after);
                             self.repairs.rows.insert(id);
                         }
                     }
                 }
-                Repair::Sum(damage) => self.repairs.sums.push(damage),
+                Repair::Sum(corruption) => self.repairs.sums.push(corruption),
             }
         }
         Ok(())
@@ -419,7 +419,11 @@ impl<'a> EntryBuilder<'a> {
 
     /// Returns the current row and its replacement, or `None` if the row has changed since the
     /// repair was planned.
-    fn replaced(&mut self, hasher: &RowHasher, repair: &RowRepair) -> Result<Option<Replaced>, EntryError> {
+    fn replacement(
+        &mut self,
+        hasher: &RowHasher,
+        repair: &RowRepair,
+    ) -> Result<Option<RowReplacement>, EntryError> {
         let key = &repair.key;
         let stored = self.rows.store.get(Family::Rows, key).map_err(ReadError::from)?;
         if stored.as_ref().map(|row| hasher.row(key, row)) != repair.found {
@@ -455,23 +459,23 @@ impl<'a> EntryBuilder<'a> {
         (self.entry.at, self.entry.digest) = (now, digest.root().short());
         let workspace = std::mem::replace(&mut self.workspace, Workspace::new(self.rows));
         let overlay = workspace.into_overlay();
-        let resolved = overlay.resolved();
+        let resolved = overlay.conflict_outcomes();
         let mut rows = RowWriter::new(partition, &mut self.writes);
         let (system_records, chunks) = rows.put_rows(&overlay.rows, &self.repairs, digest, hasher);
         rows.put_names(&overlay.summaries);
         let usage = rows.put_usage(usage);
-        for loser in overlay.losers {
-            if mutation::is_on(Mutation::ForgetLosers) {
+        for losing_version in overlay.losing_versions {
+            if mutation::is_on(Mutation::SkipConflictLog) {
                 break;
             }
-            let key = LedgerKey {
+            let key = ConflictLogKey {
                 lost_at: now,
                 partition,
-                number: self.state.losers_written,
+                number: self.state.losing_versions_written,
             };
-            self.state.losers_written += 1;
-            let entry = values::encode_ledger_entry(&LedgerEntry::from(loser));
-            self.writes.put(Family::Losers, &key.encode(), &entry);
+            self.state.losing_versions_written += 1;
+            let entry = values::encode_conflict_log_entry(&ConflictLogEntry::from(losing_version));
+            self.writes.put(Family::ConflictLog, &key.encode(), &entry);
         }
         self.entry.decided = self.outcomes.write_into(&mut self.writes);
         let has_changed = !self.writes.is_empty() || self.has_replayed;
@@ -480,13 +484,13 @@ impl<'a> EntryBuilder<'a> {
             self.writes
                 .put(Family::Meta, &meta::partition_state(partition), &state);
         }
-        if let Some(step) = &self.entry.rows {
+        if let Some(step) = &self.entry.resync_step {
             put_step(&mut self.writes, partition, step);
         }
         // Access keys must remain revocable while an attacker with a stolen key is filling the
         // disk.
         if system_records.iter().any(access_key::is_key) {
-            self.writes.be_urgent();
+            self.writes.mark_urgent();
         }
         BuiltEntry {
             entry: self.entry,

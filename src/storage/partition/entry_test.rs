@@ -13,7 +13,7 @@ use crate::model::ids::{Incarnation, Key, LogIndex, PartitionId, RegionId, SubKe
 use crate::model::limits;
 use crate::model::object::{ChunkId, ChunkRef, ObjectBytes, ObjectVersion, null_version, version_id};
 use crate::model::record::Version;
-use crate::model::replication::retention::Cutter;
+use crate::model::replication::retention::TruncationPlanner;
 use crate::model::request::{Operation, Precondition, WriteRequest};
 use crate::ports::store::{Durability, Store as _, Update};
 use crate::storage::MemoryStore;
@@ -45,7 +45,7 @@ enum Step {
     /// A sweep for expired idempotency records.
     Sweep(u64),
     /// Truncation of the given number of entries from the start of the log.
-    Cut(u64),
+    Truncate(u64),
 }
 
 impl Node {
@@ -62,13 +62,13 @@ impl Node {
         }
     }
 
-    fn build(&mut self, now: WallTime, fill: impl FnOnce(&mut EntryBuilder<'_>)) -> BuiltEntry {
+    fn build(&mut self, now: WallTime, populate: impl FnOnce(&mut EntryBuilder<'_>)) -> BuiltEntry {
         let rows = StoredRows {
             store: self.store.as_ref(),
             partition: PARTITION,
         };
         let mut builder = EntryBuilder::new(self.state.clone(), &rows);
-        fill(&mut builder);
+        populate(&mut builder);
         let built = builder.finish(&mut self.digest, &RowHasher::default(), now, &self.usage);
         let writes = std::slice::from_ref(&built.writes);
         self.store.write(writes, Durability::Synced).unwrap();
@@ -83,8 +83,8 @@ impl Node {
         remote: Vec<EncodedCommit>,
         transactions: &[Transaction],
     ) -> BuiltEntry {
-        let stamps = remote.iter().map(|commit| commit.commit.last_hlc());
-        let hlc = stamps.fold(self.state.last_hlc, Hlc::max).plus(1);
+        let timestamps = remote.iter().map(|commit| commit.commit.last_hlc());
+        let hlc = timestamps.fold(self.state.last_hlc, Hlc::max).plus(1);
         let replica = self.replica;
         self.build(now, |builder| {
             for commit in remote {
@@ -95,7 +95,7 @@ impl Node {
     }
 
     /// Sets the partition's idempotency record count to the limit.
-    fn is_full_of_outcomes(&self) {
+    fn exhaust_idempotency_capacity(&self) {
         let mut set = WriteSet::new();
         let full = IdempotencyTally {
             records: limits::IDEMPOTENCY_RECORDS_MAX,
@@ -112,12 +112,12 @@ fn part(number: u8) -> SubKey {
 
 fn any_object_operation() -> impl Strategy<Value = Operation> {
     // Timestamps start at 1, like sequence numbers.
-    let version = |stamp| Version {
-        hlc: Hlc(stamp),
+    let version = |timestamp| Version {
+        hlc: Hlc(timestamp),
         region: Node::new("us").replica.region,
     };
     let put = |(number, is_delete_marker, keeps_versions): (u8, bool, bool)| {
-        let id = ChunkId::of(&[number]);
+        let id = ChunkId::in_default_scope(&[number]);
         let version = ObjectVersion {
             is_delete_marker,
             etag: number.to_string(),
@@ -129,20 +129,22 @@ fn any_object_operation() -> impl Strategy<Value = Operation> {
             keeps_versions,
         }
     };
-    let stamp = || proptest::option::of(1..9_u64);
-    let id = move |stamp: Option<u64>| stamp.map_or_else(null_version, |stamp| version_id(version(stamp)));
+    let timestamp = || proptest::option::of(1..9_u64);
+    let id = move |timestamp: Option<u64>| {
+        timestamp.map_or_else(null_version, |timestamp| version_id(version(timestamp)))
+    };
     prop_oneof![
         3 => (0..4_u8, any::<bool>(), any::<bool>()).prop_map(put),
-        2 => stamp().prop_map(move |stamp| Operation::RemoveObjectVersion { id: id(stamp) }),
-        1 => (stamp(), 1..9_u64).prop_map(move |(stamp, of)| Operation::TagObject {
-            id: id(stamp),
-            of: version(of),
+        2 => timestamp().prop_map(move |timestamp| Operation::RemoveObjectVersion { id: id(timestamp) }),
+        1 => (timestamp(), 1..9_u64).prop_map(move |(timestamp, target)| Operation::TagObject {
+            id: id(timestamp),
+            timestamp: version(target),
             tags: vec![("k".to_owned(), "v".to_owned())],
         }),
-        1 => (stamp(), 1..9_u64, any::<bool>(), any::<bool>()).prop_map(
-            move |(stamp, of, is_current, keeps_versions)| Operation::ExpireVersion {
-                id: id(stamp),
-                of: version(stamp.unwrap_or(of)),
+        1 => (timestamp(), 1..9_u64, any::<bool>(), any::<bool>()).prop_map(
+            move |(timestamp, target, is_current, keeps_versions)| Operation::ExpireVersion {
+                id: id(timestamp),
+                timestamp: version(timestamp.unwrap_or(target)),
                 is_current,
                 keeps_versions,
             }
@@ -158,14 +160,16 @@ fn any_operation() -> impl Strategy<Value = (Operation, ConflictPolicy)> {
     };
     let parts = || proptest::collection::vec((0..3_u8).prop_map(part), 0..3);
     // Timestamps start at 1, like sequence numbers.
-    let version = |stamp| Version {
-        hlc: Hlc(stamp),
+    let version = |timestamp| Version {
+        hlc: Hlc(timestamp),
         region: Node::new("us").replica.region,
     };
     let operation = prop_oneof![
-        (0..9_u8, proptest::option::of(1..9_u64)).prop_map(move |(number, stamp)| Operation::PutRegister {
-            content: content(number),
-            context: stamp.map(|stamp| vec![version(stamp)]),
+        (0..9_u8, proptest::option::of(1..9_u64)).prop_map(move |(number, timestamp)| {
+            Operation::PutRegister {
+                content: content(number),
+                context: timestamp.map(|timestamp| vec![version(timestamp)]),
+            }
         }),
         Just(Operation::DeleteRegister { context: None }),
         prop_oneof![Just(1_i64), Just(-7), Just(i64::MAX)]
@@ -228,45 +232,45 @@ fn any_step() -> impl Strategy<Value = Step> {
     let pause = || prop_oneof![Just(1), Just(HOUR), Just(24 * HOUR)];
     prop_oneof![
         4 => (pause(), any_transactions()).prop_map(|(pause, all)| Step::Write(pause, all)),
-        2 => (any_transactions(), any_transactions()).prop_map(|(theirs, ours)| Step::Receive(theirs, ours)),
+        2 => (any_transactions(), any_transactions()).prop_map(|(remote_writes, local_writes)| Step::Receive(remote_writes, local_writes)),
         1 => pause().prop_map(Step::Sweep),
-        1 => (1..4_u64).prop_map(Step::Cut),
+        1 => (1..4_u64).prop_map(Step::Truncate),
     ]
 }
 
 /// Runs a step on the leader.
-fn take(leader: &mut Node, other: &mut Node, now: &mut u64, step: Step) -> BuiltEntry {
+fn run_step(leader: &mut Node, other: &mut Node, now: &mut u64, step: Step) -> BuiltEntry {
     if let Step::Write(pause, _) | Step::Sweep(pause) = &step {
         *now += pause;
     }
     let at = WallTime::from_micros(*now);
     match step {
         Step::Write(_, transactions) => leader.write(at, Vec::new(), &transactions),
-        Step::Receive(theirs, ours) => {
-            let remote = other.write(at, Vec::new(), &theirs).entry.commits;
-            leader.write(at, remote, &ours)
+        Step::Receive(remote_writes, local_writes) => {
+            let remote = other.write(at, Vec::new(), &remote_writes).entry.commits;
+            leader.write(at, remote, &local_writes)
         }
         Step::Sweep(_) => {
-            let aged = expired_outcomes(leader.store.as_ref(), PARTITION, at).unwrap();
-            leader.build(at, |builder| builder.forget_outcomes(aged, at).unwrap())
+            let expired = expired_outcomes(leader.store.as_ref(), PARTITION, at).unwrap();
+            leader.build(at, |builder| builder.purge_outcomes(expired, at).unwrap())
         }
-        Step::Cut(entries) => {
+        Step::Truncate(entries) => {
             let first_index =
                 LogIndex(leader.state.first_index.0 + entries).min(leader.state.applied_index.next());
-            let cut = Cut {
+            let truncation = LogTruncation {
                 from: leader.state.first_index,
                 first_index,
                 size_bytes: entries,
-                begins: Default::default(),
-                forgotten: leader.state.vector.clone(),
+                first_removed: Default::default(),
+                last_removed: leader.state.vector.clone(),
             };
-            leader.build(at, |builder| builder.cut_log(cut))
+            leader.build(at, |builder| builder.truncate_log(truncation))
         }
     }
 }
 
 #[test]
-fn cuts_of_a_log_remove_all_of_it_in_ranges_that_do_not_overlap() {
+fn log_truncations_delete_disjoint_ranges() {
     let (mut node, now) = (Node::new("us"), WallTime::from_micros(HOUR));
     let mut ranges: Vec<(Family, Vec<u8>, Vec<u8>)> = Vec::new();
     for _ in 0..3 {
@@ -277,12 +281,12 @@ fn cuts_of_a_log_remove_all_of_it_in_ranges_that_do_not_overlap() {
             node.write(now, Vec::new(), &[Transaction::single(write)]);
         }
         let first = node.state.first_index;
-        let mut cutter = Cutter::new(first, [], &node.state.vector, 0);
+        let mut planner = TruncationPlanner::new(first, [], &node.state.vector, 0);
         marks_from(node.store.as_ref(), PARTITION, first, |mark| {
-            cutter.consider(&mark)
+            planner.consider(&mark)
         })
         .unwrap();
-        let built = node.build(now, |builder| builder.cut_log(cutter.finish().unwrap()));
+        let built = node.build(now, |builder| builder.truncate_log(planner.finish().unwrap()));
         for (family, update) in built.writes.iter() {
             if let Update::DeleteRange { from, to } = update {
                 ranges.push((family, from.to_vec(), to.to_vec()));
@@ -298,13 +302,13 @@ fn cuts_of_a_log_remove_all_of_it_in_ranges_that_do_not_overlap() {
 }
 
 #[test]
-fn since_when_a_chunk_is_unused_is_forgotten_when_a_row_needs_it_no_more() {
+fn removing_chunk_reference_clears_unused_marker() {
     let mut node = Node::new("us");
     let store = Arc::clone(&node.store);
-    let id = ChunkId::of(b"a");
-    let note = ReferenceKey {
+    let id = ChunkId::in_default_scope(b"a");
+    let unused_marker = ReferenceKey {
         chunk: id,
-        referrer: Referrer::Nobody,
+        referrer: Referrer::Unreferenced,
     };
     let version = ObjectVersion {
         bytes: ObjectBytes::Chunks(vec![ChunkRef { id, len: 1 }]),
@@ -322,14 +326,14 @@ fn since_when_a_chunk_is_unused_is_forgotten_when_a_row_needs_it_no_more() {
     };
     write(put);
     let mut set = WriteSet::new();
-    set.put(Family::References, &note.encode(), b"long ago");
+    set.put(Family::References, &unused_marker.encode(), b"long ago");
     store.write(&[set], Durability::Synced).unwrap();
     write(Operation::RemoveObjectVersion { id: null_version() });
-    assert_eq!(store.get(Family::References, &note.encode()), Ok(None));
+    assert_eq!(store.get(Family::References, &unused_marker.encode()), Ok(None));
 }
 
 #[test]
-fn keys_of_clients_may_change_though_the_disk_is_full_and_what_clients_write_may_not() {
+fn access_key_writes_may_use_disk_reserve_but_client_writes_may_not() {
     let quarters = |record: RecordId| {
         let content = Content {
             content_type: String::new(),
@@ -357,7 +361,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(256))]
 
     #[test]
-    fn whoever_applies_an_entry_writes_what_its_leader_has(
+    fn follower_writes_same_bytes_as_leader(
         is_full in prop::bool::weighted(0.2),
         steps in proptest::collection::vec(any_step(), 1..12),
     ) {
@@ -365,12 +369,12 @@ proptest! {
         let mut now = 25 * HOUR;
         for (count, step) in steps.into_iter().enumerate() {
             if is_full && count == 2 {
-                leader.is_full_of_outcomes();
-                follower.is_full_of_outcomes();
+                leader.exhaust_idempotency_capacity();
+                follower.exhaust_idempotency_capacity();
             }
-            let built = take(&mut leader, &mut other, &mut now, step);
+            let built = run_step(&mut leader, &mut other, &mut now, step);
             let entry = decode_entry(&encode_entry(&built.entry)).unwrap();
-            let repeated = follower.build(entry.at, |builder| builder.repeat(entry).unwrap());
+            let repeated = follower.build(entry.at, |builder| builder.apply_entry(entry).unwrap());
             prop_assert_eq!(repeated.entry, built.entry);
             prop_assert_eq!(repeated.writes, built.writes);
             prop_assert_eq!(repeated.state, built.state);

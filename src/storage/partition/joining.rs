@@ -13,7 +13,7 @@ use std::collections::VecDeque;
 use bytes::Bytes;
 
 use crate::model::digest::RowHasher;
-use crate::model::entry::RowsStep;
+use crate::model::entry::ResyncStep;
 use crate::model::hlc::WallTime;
 use crate::model::ids::PartitionId;
 use crate::model::limits;
@@ -25,12 +25,14 @@ use crate::model::vector::VersionVector;
 use crate::model::workspace::ApplyError;
 use crate::ports::store::{Durability, Family, Store, WriteSet};
 use crate::storage::partition::entry::{EntryBuilder, EntryError};
-use crate::storage::partition::load::{read_digest, read_state, read_usage, set_filled};
+use crate::storage::partition::load::{read_digest, read_state, read_usage, set_synced};
 use crate::storage::partition::rows::{Pages, ReadError, StoredRows, read_value};
 use crate::storage::partition::snapshot_receiver::{
-    ChunksTaken, SnapshotError, StagedRecords, remove_staged,
+    ReceivedChunks, SnapshotError, StagedRecords, remove_staged,
 };
-use crate::storage::partition::snapshot_stream::{Contradiction, Inspection, Place};
+use crate::storage::partition::snapshot_stream::{
+    PartitionPlacement, SnapshotInconsistency, SnapshotValidator,
+};
 use crate::wire::codec::DecodeError;
 use crate::wire::keys::row::RowKey;
 use crate::wire::keys::staging::{self, ChunkKey, Staged};
@@ -61,21 +63,21 @@ impl From<EntryError> for SnapshotError {
 
 /// Validates the snapshot chunks from another region before they are staged.
 #[derive(Debug)]
-pub struct ComingRows {
-    taken: ChunksTaken,
+pub struct IncomingRows {
+    received: ReceivedChunks,
     reader: RecordReader,
-    inspection: Inspection,
+    validator: SnapshotValidator,
     /// The rows under comparison. Initially the local rows, patched with the differences that the
     /// source sends. `None` for a full transfer.
     compared: Option<RowsByHash>,
 }
 
-impl ComingRows {
-    pub fn new(place: Place, snapshot: SnapshotId, compared: Option<RowsByHash>) -> Self {
+impl IncomingRows {
+    pub fn new(placement: PartitionPlacement, snapshot: SnapshotId, compared: Option<RowsByHash>) -> Self {
         Self {
-            taken: ChunksTaken::new(place.partition, snapshot),
+            received: ReceivedChunks::new(placement.partition, snapshot),
             reader: RecordReader::default(),
-            inspection: Inspection::new(place),
+            validator: SnapshotValidator::new(placement),
             compared,
         }
     }
@@ -83,36 +85,36 @@ impl ComingRows {
     /// Validates the next chunk and returns whether it was the last. Together, the chunks form a
     /// point-in-time snapshot of the partition's rows. After an error, all received chunks must be
     /// discarded.
-    pub fn take(&mut self, bytes: &[u8]) -> Result<bool, SnapshotError> {
+    pub fn receive(&mut self, bytes: &[u8]) -> Result<bool, SnapshotError> {
         let chunk = decode_chunk(bytes)?;
-        if !self.taken.is_due(&chunk)? {
+        if !self.received.is_next(&chunk)? {
             let (found, expected) = (chunk.number, chunk.number + 1);
             return Err(SnapshotError::OutOfOrder { found, expected });
         }
-        self.taken.note(&chunk);
+        self.received.record(&chunk);
         match &chunk.content {
             ChunkContent::Records(piece) => {
                 self.reader.feed(piece);
                 while let Some(record) = self.reader.next_record()? {
-                    self.look_at(record)?;
+                    self.validate(record)?;
                 }
             }
             ChunkContent::End(end) => {
                 let compared = self.compared.iter().flat_map(RowsByHash::values);
                 for (key, value) in compared.cloned() {
                     let section = Section::Row;
-                    self.inspection.look_at(&Record { section, key, value })?;
+                    self.validator.validate(&Record { section, key, value })?;
                 }
-                self.inspection.end(end)?;
+                self.validator.finish(end)?;
             }
         }
-        Ok(self.is_whole())
+        Ok(self.is_complete())
     }
 
-    fn look_at(&mut self, record: Record) -> Result<(), Contradiction> {
+    fn validate(&mut self, record: Record) -> Result<(), SnapshotInconsistency> {
         let compared = self.compared.as_mut();
         let Some(rows) = compared.filter(|_| record.section == Section::Row) else {
-            return self.inspection.look_at(&record);
+            return self.validator.validate(&record);
         };
         let Record { key, value, .. } = record;
         match <[u8; 8]>::try_from(&key[..]) {
@@ -127,47 +129,47 @@ impl ComingRows {
     }
 
     /// Returns whether the last chunk has arrived.
-    pub fn is_whole(&self) -> bool {
-        self.taken.end.is_some()
+    pub fn is_complete(&self) -> bool {
+        self.received.end.is_some()
     }
 
     /// Returns the latest HLC timestamp or incarnation start time in the source's state, or the
     /// Unix epoch before the first chunk.
-    pub fn latest_moment(&self) -> WallTime {
-        let state = &self.inspection.state;
+    pub fn latest_time(&self) -> WallTime {
+        let state = &self.validator.state;
         let last = state
-            .stamps
+            .timestamps
             .values()
-            .fold(state.last_hlc, |last, stamp| last.max(*stamp));
-        last.wall().max(state.vector.latest_beginning())
+            .fold(state.last_hlc, |last, timestamp| last.max(*timestamp));
+        last.wall().max(state.vector.latest_incarnation_start())
     }
 
     /// Returns the version vector of the rows, which is empty before the first chunk.
     pub fn vector(&self) -> &VersionVector {
-        &self.inspection.state.vector
+        &self.validator.state.vector
     }
 
     /// Returns the number of records in the snapshot, including rows and digest leaves. Returns 0
     /// until the last chunk has arrived.
     pub fn records(&self) -> u64 {
-        self.taken.end.map_or(0, |end| end.records)
+        self.received.end.map_or(0, |end| end.records)
     }
 
     /// Returns the source's version vector and its version of the compared rows. Valid only after
     /// the last chunk.
     pub fn into_compared(self) -> (VersionVector, EncodedRows) {
         let rows = self.compared.unwrap_or_default();
-        (self.inspection.state.vector, rows.into_values().collect())
+        (self.validator.state.vector, rows.into_values().collect())
     }
 }
 
 /// A row key, the local row and the source's row.
-type Pair = (Bytes, Option<Bytes>, Option<Bytes>);
+type RowPair = (Bytes, Option<Bytes>, Option<Bytes>);
 
 /// Adds the writes for `step`. The final join step adds nothing, because [`join_rows`] performs it.
-pub(super) fn put_step(writes: &mut WriteSet, partition: PartitionId, step: &RowsStep) {
+pub(super) fn put_step(writes: &mut WriteSet, partition: PartitionId, step: &ResyncStep) {
     match step {
-        RowsStep::Stage { number, chunk } => {
+        ResyncStep::Stage { number, chunk } => {
             if *number == 0 {
                 remove_staged(writes, partition, Staged::Rows);
             }
@@ -178,12 +180,12 @@ pub(super) fn put_step(writes: &mut WriteSet, partition: PartitionId, step: &Row
             };
             writes.put(Family::Staging, &key.encode(), chunk);
         }
-        RowsStep::BeginEmpty => {
+        ResyncStep::StartEmpty => {
             remove_staged(writes, partition, Staged::Rows);
-            set_filled(writes, partition, true);
+            set_synced(writes, partition, true);
         }
-        RowsStep::Forget => remove_staged(writes, partition, Staged::Rows),
-        RowsStep::Join => {}
+        ResyncStep::Discard => remove_staged(writes, partition, Staged::Rows),
+        ResyncStep::Join => {}
     }
 }
 
@@ -203,7 +205,7 @@ pub fn join_rows(store: &dyn Store, partition: PartitionId, join: &StoredJoin) -
 
 /// Checks that there is enough disk space to join the staged rows. The join needs twice their size:
 /// once for the write and once for compaction.
-pub fn check_room(store: &dyn Store, partition: PartitionId) -> Result<(), SnapshotError> {
+pub fn check_join_space(store: &dyn Store, partition: PartitionId) -> Result<(), SnapshotError> {
     let staged = ChunkKey::range(partition, Staged::Rows);
     let last = store.last(Family::Staging, &staged.from, &staged.to)?;
     let last = last.map(|(key, _)| ChunkKey::decode(&key)).transpose()?;
@@ -216,8 +218,8 @@ pub fn check_room(store: &dyn Store, partition: PartitionId) -> Result<(), Snaps
 
 /// Restarts a join that was interrupted by a crash.
 pub(super) fn finish_join(store: &dyn Store, partition: PartitionId) -> Result<(), SnapshotError> {
-    let mark = staging::joining(partition);
-    let Some(join) = read_value(store, Family::Staging, &mark, decode_join)? else {
+    let marker_key = staging::joining(partition);
+    let Some(join) = read_value(store, Family::Staging, &marker_key, decode_join)? else {
         return Ok(());
     };
     tracing::info!(%partition, "resuming an interrupted join of rows from another region");
@@ -229,7 +231,7 @@ fn join_staged(store: &dyn Store, partition: PartitionId, join: &StoredJoin) -> 
     let mut state = read_state(store, partition)?;
     let mut digest = read_digest(store, partition)?;
     let mut usage = read_usage(store, partition)?;
-    let mut pairs = Pairs::begin(store, partition)?;
+    let mut pairs = RowPairs::open(store, partition)?;
     let source = pairs.source.clone();
     if mutation::is_on(Mutation::VectorBeforeRows) {
         state.join(&source);
@@ -243,11 +245,11 @@ fn join_staged(store: &dyn Store, partition: PartitionId, join: &StoredJoin) -> 
         let (mut builder, mut bytes, mut is_end) = (EntryBuilder::new(state, &rows), 0, false);
         // `<`: the batch ends as soon as it reaches the limit.
         while !is_end && bytes < limits::SNAPSHOT_CHUNK_BYTES {
-            let Some((key, stored, theirs)) = pairs.next()? else {
+            let Some((key, stored, remote)) = pairs.next()? else {
                 is_end = true;
                 continue;
             };
-            if stored == theirs {
+            if stored == remote {
                 continue;
             }
             let id = RowKey::decode(&key)?.row;
@@ -255,8 +257,8 @@ fn join_staged(store: &dyn Store, partition: PartitionId, join: &StoredJoin) -> 
             let decode =
                 |row: Option<Bytes>| row.map(|row| values::decode_row(record_type, &row)).transpose();
             let length = |row: &Option<Bytes>| row.as_ref().map_or(0, Bytes::len);
-            bytes += key.len() + length(&stored) + length(&theirs);
-            builder.join(id, decode(stored)?, decode(theirs)?, &vectors)?;
+            bytes += key.len() + length(&stored) + length(&remote);
+            builder.join(id, decode(stored)?, decode(remote)?, &vectors)?;
         }
         let mut joined = builder.finish(&mut digest, &hasher, join.at, &usage);
         if is_end {
@@ -276,7 +278,7 @@ fn finish(set: &mut WriteSet, state: &PartitionState, join: &StoredJoin) {
     let partition = state.partition;
     let bytes = values::encode_partition_state(state);
     set.put(Family::Meta, &meta::partition_state(partition), &bytes);
-    set_filled(set, partition, true);
+    set_synced(set, partition, true);
     remove_staged(set, partition, Staged::Rows);
     if let Some(applied) = &join.applied {
         set.put(Family::Raft, &raft::applied(partition), applied);
@@ -284,7 +286,7 @@ fn finish(set: &mut WriteSet, state: &PartitionState, join: &StoredJoin) {
 }
 
 /// Iterates over the local and staged rows together, in key order.
-struct Pairs<'a> {
+struct RowPairs<'a> {
     store: &'a dyn Store,
     source: PartitionState,
     staged: StagedRecords<'a>,
@@ -295,14 +297,14 @@ struct Pairs<'a> {
     page: VecDeque<(Bytes, Bytes)>,
 }
 
-impl<'a> Pairs<'a> {
-    fn begin(store: &'a dyn Store, partition: PartitionId) -> Result<Self, SnapshotError> {
+impl<'a> RowPairs<'a> {
+    fn open(store: &'a dyn Store, partition: PartitionId) -> Result<Self, SnapshotError> {
         let mut pairs = Self {
             store,
             source: PartitionState::new(partition),
             staged: StagedRecords::new(store, partition, Staged::Rows),
             next_staged: None,
-            pages: Pages::of(RowKey::partition_range(partition)),
+            pages: Pages::new(RowKey::partition_range(partition)),
             page: VecDeque::new(),
         };
         // The source's state precedes its rows in the stream, so this call also loads the state.
@@ -325,9 +327,9 @@ impl<'a> Pairs<'a> {
         Ok(())
     }
 
-    fn next(&mut self) -> Result<Option<Pair>, SnapshotError> {
+    fn next(&mut self) -> Result<Option<RowPair>, SnapshotError> {
         if self.page.is_empty() {
-            let page = self.pages.next_stored(self.store, Family::Rows)?;
+            let page = self.pages.next_from_store(self.store, Family::Rows)?;
             self.page.extend(page.into_iter().flatten());
         }
         let order = match (self.page.front(), &self.next_staged) {

@@ -9,7 +9,8 @@ use super::*;
 use crate::model::hlc::WallTime;
 use crate::storage::MemoryStore;
 use crate::storage::partition::snapshot_test_kit::{
-    Keys, PARTITION, SNAPSHOT, Write, Writer, all_chunks, any_write, copy_of, counted, everything, place, put,
+    Keys, PARTITION, SNAPSHOT, Write, Writer, all_chunks, any_write, clone_store, dump_store, put,
+    scan_usage, test_partition,
 };
 use crate::storage::partition::{SnapshotSource, finish_installs, load};
 use crate::storage::stopping_store::StoppingStore;
@@ -17,16 +18,17 @@ use crate::storage::stopping_store::StoppingStore;
 const NOW: WallTime = WallTime::from_millis(5_000);
 
 /// Returns the keys that must be identical in regions that have applied the same changes.
-fn common(store: &dyn Store) -> Keys {
+fn convergent_keys(store: &dyn Store) -> Keys {
     let is_common = |family: Family, key: &[u8]| match family {
         Family::Rows | Family::Names | Family::References => true,
         Family::Meta => key[0] == crate::wire::keys::meta::DIGEST_TAG,
         _ => false,
     };
-    let mut keys = everything(store);
+    let mut keys = dump_store(store);
     // An empty digest leaf can be either absent or stored as zeros.
-    let says = |family: Family, value: &Bytes| family != Family::Meta || value.iter().any(|byte| *byte != 0);
-    keys.retain(|(family, key), value| is_common(*family, key) && says(*family, value));
+    let is_significant =
+        |family: Family, value: &Bytes| family != Family::Meta || value.iter().any(|byte| *byte != 0);
+    keys.retain(|(family, key), value| is_common(*family, key) && is_significant(*family, value));
     keys
 }
 
@@ -36,13 +38,13 @@ fn vector(store: &dyn Store) -> crate::model::vector::VersionVector {
 
 fn join(source: &Arc<dyn Store>, target: &Arc<dyn Store>) -> Result<(), SnapshotError> {
     let snapshot = SnapshotSource::open(source.as_ref(), PARTITION, SNAPSHOT).unwrap();
-    let chunks = all_chunks(&mut snapshot.for_another_region(Default::default()));
-    let mut coming = ComingRows::new(place(), SNAPSHOT, None);
+    let chunks = all_chunks(&mut snapshot.for_remote_region(Default::default()));
+    let mut incoming = IncomingRows::new(test_partition(), SNAPSHOT, None);
     for (number, chunk) in (0..).zip(&chunks) {
-        assert_eq!(coming.take(chunk), Ok(number as usize + 1 == chunks.len()));
+        assert_eq!(incoming.receive(chunk), Ok(number as usize + 1 == chunks.len()));
         let chunk = chunk.clone();
         let mut set = WriteSet::new();
-        put_step(&mut set, PARTITION, &RowsStep::Stage { number, chunk });
+        put_step(&mut set, PARTITION, &ResyncStep::Stage { number, chunk });
         target.write(&[set], Durability::Deferred)?;
     }
     let join = StoredJoin {
@@ -59,25 +61,25 @@ struct Regions {
     both: Arc<dyn Store>,
 }
 
-fn regions(shared: &[Write], of_source: &[Write], of_target: &[Write]) -> Regions {
+fn regions(shared: &[Write], source_writes: &[Write], target_writes: &[Write]) -> Regions {
     let new = || -> Arc<dyn Store> { Arc::new(MemoryStore::new()) };
     let (source, target, both) = (new(), new(), new());
     let writer = |store: &Arc<dyn Store>, region| Writer::new(Arc::clone(store), PARTITION, region);
     let (mut us, mut eu, mut ap) = (writer(&source, "us"), writer(&target, "eu"), writer(&both, "ap"));
     let mut commits = us.write(shared);
     eu.apply(&commits);
-    commits.extend(us.write(of_source));
-    commits.extend(eu.write(of_target));
+    commits.extend(us.write(source_writes));
+    commits.extend(eu.write(target_writes));
     ap.apply(&commits);
     Regions { source, target, both }
 }
 
 fn check(regions: &Regions, target: &dyn Store) {
-    assert!(common(target) == common(regions.both.as_ref()));
+    assert!(convergent_keys(target) == convergent_keys(regions.both.as_ref()));
     assert_eq!(vector(target), vector(regions.both.as_ref()));
     let loaded = load(target, PARTITION, &RowHasher::default(), NOW).unwrap();
     assert_eq!(loaded.replayed_entries, 0);
-    assert_eq!(loaded.usage, counted(target));
+    assert_eq!(loaded.usage, scan_usage(target));
 }
 
 fn any_writes() -> impl Strategy<Value = Vec<Write>> {
@@ -88,7 +90,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(96))]
 
     #[test]
-    fn what_is_joined_is_what_the_commits_would_have_given(
+    fn joining_rows_equals_applying_commits(
         shared in any_writes(),
         of_source in any_writes(),
         of_target in any_writes(),
@@ -100,11 +102,11 @@ proptest! {
 }
 
 #[test]
-fn a_crash_at_any_write_leaves_all_or_is_finished_before_the_partition_is_read() {
+fn join_recovers_from_crash_at_any_write() {
     let large = |records: std::ops::Range<u8>| records.map(|record| put(record, 300_000)).collect::<Vec<_>>();
     let regions = regions(&large(0..2), &large(1..6), &large(4..8));
     for writes in 0.. {
-        let target: Arc<dyn Store> = Arc::new(copy_of(regions.target.as_ref()));
+        let target: Arc<dyn Store> = Arc::new(clone_store(regions.target.as_ref()));
         let before = vector(target.as_ref());
         let stopping = StoppingStore::after(writes, Arc::clone(&target));
         if join(&regions.source, &stopping).is_ok() {
@@ -113,7 +115,7 @@ fn a_crash_at_any_write_leaves_all_or_is_finished_before_the_partition_is_read()
             return;
         }
         assert_eq!(vector(target.as_ref()), before, "the vector must be updated last");
-        finish_installs(target.as_ref(), place().count).unwrap();
+        finish_installs(target.as_ref(), test_partition().count).unwrap();
         if vector(target.as_ref()) == before {
             join(&regions.source, &target).unwrap();
         }

@@ -64,7 +64,7 @@ pub fn load(
         usage: NamespaceUsage::new(),
         replayed_entries: 0,
     };
-    if read_drop(store, partition)?.is_some_and(|dropped| dropped.is_under_way) {
+    if read_drop(store, partition)?.is_some_and(|dropped| dropped.is_in_progress) {
         return Ok(loaded);
     }
     finish_install(store, partition)?;
@@ -72,7 +72,7 @@ pub fn load(
     loaded.state = read_state(store, partition)?;
     loaded.digest = read_digest(store, partition)?;
     loaded.usage = read_usage(store, partition)?;
-    while replay_some(&mut loaded, store, hasher, now)? {}
+    while replay_batch(&mut loaded, store, hasher, now)? {}
     loaded.usage.retain(|_, usage| *usage != Usage::default());
     Ok(loaded)
 }
@@ -106,28 +106,28 @@ pub(super) fn read_usage(store: &dyn Store, partition: PartitionId) -> Result<Na
 /// Returns whether the partition has the data that the other regions held when the data directory
 /// was created (decision 0027). Partitions that never needed a resync have no flag and count as
 /// synced.
-pub fn is_filled(store: &dyn Store, partition: PartitionId) -> Result<bool, ReadError> {
-    let filled = read_value(store, Family::Meta, &meta::filled(partition), meta::decode_filled)?;
-    Ok(filled.unwrap_or(true))
+pub fn is_synced(store: &dyn Store, partition: PartitionId) -> Result<bool, ReadError> {
+    let flag = read_value(store, Family::Meta, &meta::synced(partition), meta::decode_synced)?;
+    Ok(flag.unwrap_or(true))
 }
 
 /// Records whether a partition has completed its initial resync.
-pub fn set_filled(set: &mut WriteSet, partition: PartitionId, is_filled: bool) {
-    let filled = meta::encode_filled(is_filled);
-    set.put(Family::Meta, &meta::filled(partition), &filled);
+pub fn set_synced(set: &mut WriteSet, partition: PartitionId, is_synced: bool) {
+    let flag = meta::encode_synced(is_synced);
+    set.put(Family::Meta, &meta::synced(partition), &flag);
 }
 
 /// Returns a write set that sets or clears the synced flag of every partition.
-pub fn all_filled(count: PartitionCount, is_filled: bool) -> WriteSet {
+pub fn set_all_synced(count: PartitionCount, is_synced: bool) -> WriteSet {
     let mut set = WriteSet::new();
     for partition in count.ids() {
-        set_filled(&mut set, partition, is_filled);
+        set_synced(&mut set, partition, is_synced);
     }
     set
 }
 
 /// Replays up to [`REPLAY_ENTRIES_MAX`] entries. Returns `false` if no entries were left.
-fn replay_some(
+fn replay_batch(
     loaded: &mut LoadedPartition,
     store: &dyn Store,
     hasher: &RowHasher,

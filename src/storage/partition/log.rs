@@ -5,7 +5,7 @@ use std::ops::ControlFlow;
 use bytes::Bytes;
 
 use crate::model::ids::{LogIndex, PartitionId, Seq};
-use crate::model::replication::retention::EntryMark;
+use crate::model::replication::retention::LogEntryMeta;
 use crate::model::vector::Dot;
 use crate::ports::store::{Family, Store};
 use crate::storage::partition::rows::{ReadError, scan};
@@ -15,10 +15,10 @@ use crate::wire::values::{self, CommitHeader};
 /// Number of commits fetched by point lookup before switching to a sequential scan. Most requested
 /// commits are recent, so a lookup finds them in the memtable, whereas a scan has to seek in every
 /// table.
-const LOOKED_UP_MAX: usize = 8;
+const POINT_LOOKUPS_MAX: usize = 8;
 /// Number of consecutive entries from other replicas after which a scan switches back to point
 /// lookups.
-const PASSED_MAX: usize = 16;
+const SKIPPED_ENTRIES_MAX: usize = 16;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LogEntry {
@@ -26,32 +26,32 @@ pub struct LogEntry {
     pub commit: Bytes,
 }
 
-/// Calls `take` with the truncation metadata of each entry starting at `first`, until it returns
+/// Calls `visit` with the truncation metadata of each entry starting at `first`, until it returns
 /// `false` or the log ends.
 pub fn marks_from(
     store: &dyn Store,
     partition: PartitionId,
     first: LogIndex,
-    mut take: impl FnMut(EntryMark) -> bool,
+    mut visit: impl FnMut(LogEntryMeta) -> bool,
 ) -> Result<(), ReadError> {
     let range = LogKey::range(partition, first, LogIndex(u64::MAX));
     scan(store, Family::Log, &range, |key, value| {
         let header = values::peek_commit(value)?;
-        let mark = EntryMark {
+        let mark = LogEntryMeta {
             index: LogKey::decode(key)?.index,
             first_seq: header.first_seq,
             last: header.last(),
             size_bytes: value.len() as u64,
         };
-        Ok(match take(mark) {
+        Ok(match visit(mark) {
             true => ControlFlow::Continue(()),
             false => ControlFlow::Break(()),
         })
     })
 }
 
-/// Calls `take` with one replica's commits in sequence order, starting at or after `first`, until
-/// it breaks or the log ends. Concurrent truncation can leave a gap, which `take` must detect.
+/// Calls `visit` with one replica's commits in sequence order, starting at or after `first`, until
+/// it breaks or the log ends. Concurrent truncation can leave a gap, which `visit` must detect.
 ///
 /// A backlog is scanned sequentially, which costs one iterator step per commit instead of a lookup
 /// in every table. The scan reads few entries from other replicas.
@@ -59,46 +59,46 @@ pub fn commits_from(
     store: &dyn Store,
     partition: PartitionId,
     first: Dot,
-    mut take: impl FnMut(LogEntry) -> ControlFlow<()>,
+    mut visit: impl FnMut(LogEntry) -> ControlFlow<()>,
 ) -> Result<(), ReadError> {
     let mut next = first;
     loop {
-        let (mut looked_up, mut behind) = (0, None);
+        let (mut lookups, mut scan_from) = (0, None);
         let range = LogSeqKey::range(partition, next.replica, next.seq, Seq::MAX);
         scan(store, Family::LogSeqs, &range, |_, index| {
             let index = decode_log_index(index)?;
-            if looked_up == LOOKED_UP_MAX {
-                behind = Some(index);
+            if lookups == POINT_LOOKUPS_MAX {
+                scan_from = Some(index);
                 return Ok(ControlFlow::Break(()));
             }
-            looked_up += 1;
+            lookups += 1;
             let Some(commit) = store.get(Family::Log, &LogKey { partition, index }.encode())? else {
                 // This entry and all earlier ones were truncated after the index was read.
                 return Ok(ControlFlow::Break(()));
             };
             let header = values::peek_commit(&commit)?;
             next.seq = header.last().seq + 1;
-            Ok(take(LogEntry { header, commit }))
+            Ok(visit(LogEntry { header, commit }))
         })?;
-        let Some(index) = behind else { return Ok(()) };
-        let mut passed = 0;
+        let Some(index) = scan_from else { return Ok(()) };
+        let mut skipped = 0;
         let range = LogKey::range(partition, index, LogIndex(u64::MAX));
         scan(store, Family::Log, &range, |_, commit| {
             let header = values::peek_commit(commit)?;
             if header.origin != next.replica {
-                passed += 1;
-                return Ok(match passed < PASSED_MAX {
+                skipped += 1;
+                return Ok(match skipped < SKIPPED_ENTRIES_MAX {
                     true => ControlFlow::Continue(()),
                     false => ControlFlow::Break(()),
                 });
             }
-            passed = 0;
+            skipped = 0;
             next.seq = header.last().seq + 1;
             let commit = Bytes::copy_from_slice(commit);
-            Ok(take(LogEntry { header, commit }))
+            Ok(visit(LogEntry { header, commit }))
         })?;
-        // The log ended or `take` stopped the scan.
-        if passed < PASSED_MAX {
+        // The log ended or `visit` stopped the scan.
+        if skipped < SKIPPED_ENTRIES_MAX {
             return Ok(());
         }
     }
@@ -116,45 +116,45 @@ mod tests {
     /// Builds a log with alternating runs of commits from `us` and `eu`, of the given lengths.
     fn log(runs: &[usize]) -> Arc<dyn Store> {
         let store: Arc<dyn Store> = Arc::new(MemoryStore::new());
-        let mut here = Writer::new(Arc::clone(&store), PARTITION, "ap");
+        let mut local = Writer::new(Arc::clone(&store), PARTITION, "ap");
         let mut writers =
             ["us", "eu"].map(|region| Writer::new(Arc::new(MemoryStore::new()), PARTITION, region));
         let mut sizes = 0..;
         for (turn, run) in runs.iter().enumerate() {
             for bytes in sizes.by_ref().take(*run) {
-                here.apply(&writers[turn % 2].write(&[put(0, bytes)]));
+                local.apply(&writers[turn % 2].write(&[put(0, bytes)]));
             }
         }
         store
     }
 
     #[test]
-    fn commits_of_a_replica_come_once_and_in_order_whatever_lies_between() {
+    fn interleaved_commits_are_read_once_and_in_order() {
         let store = log(&[3, 40, 30, 16, 10, 1, 9, 60, 1, 17, 25, 15, 2]);
         let us = ReplicaId {
             region: "us".parse().unwrap(),
             incarnation: Incarnation::FIRST,
         };
         let mut all = Vec::new();
-        let note = |mark: EntryMark| {
+        let collect = |mark: LogEntryMeta| {
             all.push(mark.last);
             true
         };
-        marks_from(store.as_ref(), PARTITION, LogIndex(0), note).unwrap();
+        marks_from(store.as_ref(), PARTITION, LogIndex(0), collect).unwrap();
         all.retain(|last| last.replica == us);
         assert_eq!(all.len(), 80);
         for (number, first) in all.iter().enumerate() {
-            for wanted in [1, 8, 9, 30, 100] {
+            for limit in [1, 8, 9, 30, 100] {
                 let mut found = Vec::new();
-                let take = |entry: LogEntry| {
+                let visit = |entry: LogEntry| {
                     found.push(entry.header.last());
-                    match found.len() < wanted {
+                    match found.len() < limit {
                         true => ControlFlow::Continue(()),
                         false => ControlFlow::Break(()),
                     }
                 };
-                commits_from(store.as_ref(), PARTITION, *first, take).unwrap();
-                let expected: Vec<Dot> = all.iter().copied().skip(number).take(wanted).collect();
+                commits_from(store.as_ref(), PARTITION, *first, visit).unwrap();
+                let expected: Vec<Dot> = all.iter().copied().skip(number).take(limit).collect();
                 assert_eq!(found, expected);
             }
         }

@@ -16,16 +16,16 @@ mod scrub;
 mod snapshot_install;
 mod snapshot_receiver;
 #[cfg(test)]
-mod snapshot_refusal_test;
+mod snapshot_rejection_test;
 mod snapshot_source;
 mod snapshot_stream;
 #[cfg(test)]
 mod snapshot_test_kit;
 
-pub use dropping::{Dropping, finish_drops, last_had, read_drop};
+pub use dropping::{ReplicaDrop, finish_drops, highest_log_id, read_drop};
 pub use entry::{BuiltEntry, EntryBuilder, EntryError};
-pub use joining::{ComingRows, check_room, join_rows};
-pub use load::{LoadError, LoadedPartition, all_filled, is_filled, load, read_digest, set_filled};
+pub use joining::{IncomingRows, check_join_space, join_rows};
+pub use load::{LoadError, LoadedPartition, is_synced, load, read_digest, set_all_synced, set_synced};
 pub use log::{LogEntry, commits_from, marks_from};
 pub use outcomes::{expired_outcomes, outcome_bytes};
 pub use rows::{ReadError, StoredRows, read_value, scan};
@@ -33,4 +33,4 @@ pub use scrub::{Scrub, counters_in, rows_changed};
 pub use snapshot_install::{finish_install, finish_installs};
 pub use snapshot_receiver::{SnapshotError, SnapshotReceiver};
 pub use snapshot_source::{SentChunk, SnapshotSource, SourceError};
-pub use snapshot_stream::{Contradiction, Place};
+pub use snapshot_stream::{PartitionPlacement, SnapshotInconsistency};

@@ -8,7 +8,7 @@ use std::ops::ControlFlow;
 
 use crate::model::entry::{AgedOutcome, DecidedOutcome};
 use crate::model::hlc::WallTime;
-use crate::model::idempotency::{self, IdempotencyScope, IdempotencyTally, Remembered};
+use crate::model::idempotency::{self, IdempotencyRecord, IdempotencyScope, IdempotencyTally};
 use crate::model::ids::{Namespace, PartitionId};
 use crate::model::limits;
 use crate::model::mutation::{self, Mutation};
@@ -24,7 +24,7 @@ pub(super) struct Outcomes<'a> {
     /// [holder](IdempotencyScope::holder), loaded on demand.
     tallies: BTreeMap<Option<Namespace>, (IdempotencyTally, IdempotencyTally)>,
     /// Records added by this entry.
-    added: BTreeMap<IdempotencyScope, Remembered>,
+    added: BTreeMap<IdempotencyScope, IdempotencyRecord>,
     /// The added records in insertion order.
     decided: Vec<DecidedOutcome>,
     writes: WriteSet,
@@ -44,18 +44,18 @@ impl<'a> Outcomes<'a> {
     /// Returns the outcome of the original request, or `None` if the key is new or has been purged.
     ///
     /// Ignores expiry, because a wrong clock must not cause a request to take effect twice.
-    pub(super) fn recall(&self, scope: &IdempotencyScope) -> Result<Option<Remembered>, ReadError> {
+    pub(super) fn get(&self, scope: &IdempotencyScope) -> Result<Option<IdempotencyRecord>, ReadError> {
         if let Some(added) = self.added.get(scope) {
             return Ok(Some(added.clone()));
         }
-        Ok(self.read(scope)?.map(|(remembered, _)| remembered))
+        Ok(self.read(scope)?.map(|(record, _)| record))
     }
 
     /// Returns the tallies for the whole partition and for the holder of `scope`.
     pub(super) fn tallies(&mut self, scope: &IdempotencyScope) -> Result<[IdempotencyTally; 2], ReadError> {
         let (_, all) = *self.tally(None)?;
-        let (_, own) = *self.tally(Some(scope.holder()))?;
-        Ok([all, own])
+        let (_, holder_tally) = *self.tally(Some(scope.holder()))?;
+        Ok([all, holder_tally])
     }
 
     fn tally(
@@ -63,63 +63,63 @@ impl<'a> Outcomes<'a> {
         holder: Option<Namespace>,
     ) -> Result<&mut (IdempotencyTally, IdempotencyTally), ReadError> {
         match self.tallies.entry(holder) {
-            Entry::Occupied(known) => Ok(known.into_mut()),
-            Entry::Vacant(unknown) => {
-                let key = tally(self.rows.partition, unknown.key().as_ref());
-                let known = read_value(self.rows.store, Family::Idempotency, &key, stored::decode_tally)?;
-                let known = known.unwrap_or_default();
-                Ok(unknown.insert((known, known)))
+            Entry::Occupied(current) => Ok(current.into_mut()),
+            Entry::Vacant(vacant) => {
+                let key = tally(self.rows.partition, vacant.key().as_ref());
+                let current = read_value(self.rows.store, Family::Idempotency, &key, stored::decode_tally)?;
+                let current = current.unwrap_or_default();
+                Ok(vacant.insert((current, current)))
             }
         }
     }
 
-    fn count(
+    fn update_tallies(
         &mut self,
         scope: &IdempotencyScope,
         change: impl Fn(IdempotencyTally) -> IdempotencyTally,
     ) -> Result<(), ReadError> {
         for holder in scope.tallied_under().map(Some).chain([None]) {
-            let (_, now) = self.tally(holder)?;
-            *now = change(*now);
+            let (_, updated) = self.tally(holder)?;
+            *updated = change(*updated);
         }
         Ok(())
     }
 
-    pub(super) fn remember(
+    pub(super) fn insert(
         &mut self,
         scope: IdempotencyScope,
-        remembered: Remembered,
+        record: IdempotencyRecord,
     ) -> Result<(), ReadError> {
         if mutation::is_on(Mutation::ForgetIdempotency) {
             return Ok(());
         }
-        let (key, time_key) = self.keys(&scope, remembered.at);
-        let value = stored::encode_remembered(&remembered);
+        let (key, time_key) = self.keys(&scope, record.at);
+        let value = stored::encode_record(&record);
         let size_bytes = size_of_entry(&key, &time_key, &value);
-        self.count(&scope, |known| IdempotencyTally {
-            records: known.records + 1,
-            bytes: known.bytes + size_bytes,
+        self.update_tallies(&scope, |current| IdempotencyTally {
+            records: current.records + 1,
+            bytes: current.bytes + size_bytes,
         })?;
         self.writes.put(Family::Idempotency, &key, &value);
         self.writes.put(Family::Idempotency, &time_key, &[]);
-        self.added.insert(scope.clone(), remembered.clone());
-        self.decided.push((scope, remembered));
+        self.added.insert(scope.clone(), record.clone());
+        self.decided.push((scope, record));
         Ok(())
     }
 
     /// Purges the records in `aged` that have expired.
-    pub(super) fn forget(&mut self, aged: &[AgedOutcome], now: WallTime) -> Result<(), ReadError> {
+    pub(super) fn purge(&mut self, aged: &[AgedOutcome], now: WallTime) -> Result<(), ReadError> {
         let expired = aged.iter().filter(|(at, _)| idempotency::is_expired(*at, now));
         for (at, scope) in expired {
             let (key, time_key) = self.keys(scope, *at);
-            if let Some((remembered, size_bytes)) = self.read(scope)? {
+            if let Some((record, size_bytes)) = self.read(scope)? {
                 // The record and its time index key have been replaced since the scan.
-                if remembered.at != *at {
+                if record.at != *at {
                     continue;
                 }
-                self.count(scope, |known| IdempotencyTally {
-                    records: known.records.saturating_sub(1),
-                    bytes: known.bytes.saturating_sub(size_bytes),
+                self.update_tallies(scope, |current| IdempotencyTally {
+                    records: current.records.saturating_sub(1),
+                    bytes: current.bytes.saturating_sub(size_bytes),
                 })?;
                 self.writes.delete(Family::Idempotency, &key);
             }
@@ -133,12 +133,12 @@ impl<'a> Outcomes<'a> {
         writes.append(self.writes);
         // Write only changed tallies, because followers do not load tallies that the leader merely
         // read (invariant 18).
-        let changed = self.tallies.iter().filter(|(_, (before, now))| before != now);
-        for (holder, (_, now)) in changed {
+        let changed = self.tallies.iter().filter(|(_, (before, after))| before != after);
+        for (holder, (_, after)) in changed {
             let key = tally(self.rows.partition, holder.as_ref());
-            match *now == IdempotencyTally::default() {
+            match *after == IdempotencyTally::default() {
                 true => writes.delete(Family::Idempotency, &key),
-                false => writes.put(Family::Idempotency, &key, &stored::encode_tally(*now)),
+                false => writes.put(Family::Idempotency, &key, &stored::encode_tally(*after)),
             }
         }
         self.decided
@@ -156,14 +156,14 @@ impl<'a> Outcomes<'a> {
     }
 
     /// Reads a record and its stored size in bytes.
-    fn read(&self, scope: &IdempotencyScope) -> Result<Option<(Remembered, u64)>, ReadError> {
+    fn read(&self, scope: &IdempotencyScope) -> Result<Option<(IdempotencyRecord, u64)>, ReadError> {
         // Times have a fixed-width encoding, so any time yields the right key length.
         let (key, time_key) = self.keys(scope, WallTime::default());
         let Some(value) = self.rows.store.get(Family::Idempotency, &key)? else {
             return Ok(None);
         };
         let size_bytes = size_of_entry(&key, &time_key, &value);
-        Ok(Some((stored::decode_remembered(&value)?, size_bytes)))
+        Ok(Some((stored::decode_record(&value)?, size_bytes)))
     }
 }
 

@@ -6,7 +6,9 @@ use super::*;
 use crate::model::change::ConflictPolicy;
 use crate::model::digest::{Digest, RowHasher};
 use crate::model::hlc::Hlc;
-use crate::model::idempotency::{Fingerprint, Idempotency, IdempotencyKey, NotDecided, WriteResult};
+use crate::model::idempotency::{
+    Fingerprint, Idempotency, IdempotencyKey, TransactionRejection, WriteResult,
+};
 use crate::model::ids::{Incarnation, Key, ReplicaId};
 use crate::model::partition::PartitionState;
 use crate::model::request::{Operation, Precondition, Transaction, WriteEffect, WriteRequest};
@@ -17,7 +19,7 @@ use crate::storage::partition::EntryBuilder;
 const PARTITION: PartitionId = PartitionId(3);
 const DAY: u64 = limits::IDEMPOTENCY_SECONDS * 1_000_000;
 
-type Results = Vec<Result<WriteResult, NotDecided>>;
+type Results = Vec<Result<WriteResult, TransactionRejection>>;
 
 struct Partition {
     store: Arc<MemoryStore>,
@@ -37,13 +39,13 @@ impl Partition {
     }
 
     /// Builds and writes an entry. Returns the client results and the number of store mutations.
-    fn build(&mut self, now: WallTime, fill: impl FnOnce(&mut EntryBuilder<'_>)) -> (Results, usize) {
+    fn build(&mut self, now: WallTime, populate: impl FnOnce(&mut EntryBuilder<'_>)) -> (Results, usize) {
         let rows = StoredRows {
             store: self.store.as_ref(),
             partition: PARTITION,
         };
         let mut builder = EntryBuilder::new(self.state.clone(), &rows);
-        fill(&mut builder);
+        populate(&mut builder);
         let built = builder.finish(
             &mut Digest::default(),
             &RowHasher::default(),
@@ -70,7 +72,7 @@ impl Partition {
     fn sweep(&mut self, now: WallTime) -> usize {
         let expired = expired_outcomes(self.store.as_ref(), PARTITION, now).unwrap();
         let count = expired.len();
-        self.build(now, |builder| builder.forget_outcomes(expired, now).unwrap());
+        self.build(now, |builder| builder.purge_outcomes(expired, now).unwrap());
         count
     }
 
@@ -80,8 +82,8 @@ impl Partition {
             store: self.store.as_ref(),
             partition: PARTITION,
         };
-        let [counted, own] = Outcomes::new(&rows).tallies(&scope("a")).unwrap();
-        assert_eq!(counted, own, "only one namespace has records");
+        let [counted, holder_tally] = Outcomes::new(&rows).tallies(&scope("a")).unwrap();
+        assert_eq!(counted, holder_tally, "only one namespace has records");
         let mut found = IdempotencyTally::default();
         for (range, counts) in [
             (OutcomeKey::range(PARTITION), true),
@@ -125,22 +127,22 @@ fn add(key: &str, amount: i64, fingerprint: u8) -> Transaction {
     }
 }
 
-fn value(result: &Result<WriteResult, NotDecided>) -> (i128, bool) {
+fn value(result: &Result<WriteResult, TransactionRejection>) -> (i128, bool) {
     let Ok(WriteResult {
-        outcome: Ok(answers),
+        outcome: Ok(responses),
         is_repeat,
     }) = result
     else {
         panic!("{result:?}");
     };
-    let WriteEffect::Counter { value } = answers[0].effect else {
-        panic!("{answers:?}");
+    let WriteEffect::Counter { value } = responses[0].effect else {
+        panic!("{responses:?}");
     };
     (value, *is_repeat)
 }
 
 #[test]
-fn a_repeat_in_the_same_entry_and_in_a_later_one_is_told_the_first_outcome() {
+fn retry_returns_original_outcome() {
     let mut partition = Partition::new();
     let (results, _) = partition.submit(at(1), &[add("a", 3, 1), add("a", 3, 1), add("b", 1, 2)]);
     let values: Vec<_> = results.iter().map(value).collect();
@@ -153,17 +155,17 @@ fn a_repeat_in_the_same_entry_and_in_a_later_one_is_told_the_first_outcome() {
 }
 
 #[test]
-fn another_request_under_a_remembered_key_is_told_so_and_not_made() {
+fn reusing_key_for_different_request_is_rejected() {
     let mut partition = Partition::new();
     let (results, _) = partition.submit(at(1), &[add("a", 3, 1), add("a", 4, 2)]);
-    assert!(matches!(&results[1], Err(NotDecided::Reused(key)) if key.as_str() == "a"));
+    assert!(matches!(&results[1], Err(TransactionRejection::Reused(key)) if key.as_str() == "a"));
     let (results, mutations) = partition.submit(at(2), &[add("a", 4, 2)]);
-    assert!(matches!(&results[0], Err(NotDecided::Reused(_))));
+    assert!(matches!(&results[0], Err(TransactionRejection::Reused(_))));
     assert_eq!(mutations, 0);
 }
 
 #[test]
-fn an_outcome_counts_until_it_is_swept_away() {
+fn record_is_valid_until_swept() {
     let mut partition = Partition::new();
     partition.submit(at(10), &[add("a", 1, 1), add("b", 1, 2)]);
     partition.submit(at(20), &[add("c", 1, 3)]);
@@ -193,7 +195,7 @@ fn an_outcome_counts_until_it_is_swept_away() {
 }
 
 #[test]
-fn a_sweep_that_was_planned_before_a_key_was_used_again_leaves_the_new_outcome() {
+fn stale_sweep_keeps_record_of_reused_key() {
     let mut partition = Partition::new();
     partition.submit(at(10), &[add("a", 1, 1)]);
     let now = at(DAY + 10);
@@ -201,7 +203,7 @@ fn a_sweep_that_was_planned_before_a_key_was_used_again_leaves_the_new_outcome()
     // Removal is asynchronous, so two sweeps can find the same record.
     for _ in 0..2 {
         let expired = expired.clone();
-        partition.build(now, |builder| builder.forget_outcomes(expired, now).unwrap());
+        partition.build(now, |builder| builder.purge_outcomes(expired, now).unwrap());
         partition.submit(now, &[add("a", 1, 1)]);
     }
     let (results, _) = partition.submit(now, &[add("a", 1, 1)]);
@@ -211,7 +213,7 @@ fn a_sweep_that_was_planned_before_a_key_was_used_again_leaves_the_new_outcome()
 }
 
 #[test]
-fn who_has_as_much_remembered_as_is_free_hears_so_and_still_gets_repeats_and_others_have_room() {
+fn exhausted_share_rejects_only_that_holders_new_keys() {
     let mut partition = Partition::new();
     partition.submit(at(1), &[add("a", 1, 1)]);
     let half = IdempotencyTally {
@@ -234,7 +236,7 @@ fn who_has_as_much_remembered_as_is_free_hears_so_and_still_gets_repeats_and_oth
     let mut without_key = add("-", 5, 1);
     without_key.idempotency = None;
     let (results, _) = partition.submit(at(2), &[add("b", 1, 1), add("a", 1, 1), without_key]);
-    assert_eq!(results[0], Err(NotDecided::Full(half)));
+    assert_eq!(results[0], Err(TransactionRejection::Full(half)));
     assert_eq!(value(&results[1]), (1, true));
     assert_eq!(value(&results[2]), (6, false));
 }

@@ -3,16 +3,16 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::model::digest::{Digest, DigestSum, RowExchange, RowHasher};
+use crate::model::digest::{Digest, DigestSum, DigestUpdate, RowHasher};
 use crate::model::ids::PartitionId;
 use crate::model::object::ChunkId;
 use crate::model::record::{RecordId, RowId};
-use crate::model::repair::Damage;
+use crate::model::repair::LeafCorruption;
 use crate::model::rows::Row;
 use crate::model::usage::{Growth, NamespaceUsage, Usage, UsageChanges};
-use crate::model::workspace::{Exchange, Summary};
+use crate::model::workspace::{OverlayEntry, Summary};
 use crate::ports::store::{Family, WriteSet};
-use crate::storage::partition::references::refer;
+use crate::storage::partition::references::update_references;
 use crate::wire::keys::digest::{DigestKey, encode_sum};
 use crate::wire::keys::names::NameKey;
 use crate::wire::keys::row::RowKey;
@@ -25,7 +25,7 @@ pub(super) struct Repairs {
     /// Rows that replace corrupt rows. The digest and the usage already account for them.
     pub(super) rows: BTreeSet<RowId>,
     /// Digest leaves with correct rows but an incorrect sum.
-    pub(super) sums: Vec<Damage>,
+    pub(super) sums: Vec<LeafCorruption>,
 }
 
 /// Adds rows and their derived data to an entry's write set.
@@ -48,33 +48,38 @@ impl<'a> RowWriter<'a> {
     /// system records and the newly referenced chunks.
     pub(super) fn put_rows(
         &mut self,
-        rows: &BTreeMap<RowId, Exchange<Row>>,
+        rows: &BTreeMap<RowId, OverlayEntry<Row>>,
         repairs: &Repairs,
         digest: &mut Digest,
         hasher: &RowHasher,
     ) -> (Vec<RecordId>, Vec<ChunkId>) {
         let partition = self.partition;
         let (mut leaves, mut system_records, mut chunks) = (BTreeMap::new(), Vec::new(), Vec::new());
-        for (id, Exchange { before, after }) in rows {
+        for (id, OverlayEntry { before, after }) in rows {
             let is_repaired = repairs.rows.contains(id);
             if before == after && !is_repaired {
                 continue;
             }
             let key = RowKey::encode(partition, id);
             if id.record.record_type.has_chunks() {
-                chunks.extend(refer(self.writes, &key, before.as_ref(), after.as_ref()));
+                chunks.extend(update_references(
+                    self.writes,
+                    &key,
+                    before.as_ref(),
+                    after.as_ref(),
+                ));
             }
             let encoded = after.as_ref().map(values::encode_row);
             if !is_repaired {
-                let growth = Growth::of_row(id, before.as_ref(), after.as_ref());
-                self.usage.note(&id.record.namespace, growth);
+                let growth = Growth::for_row(id, before.as_ref(), after.as_ref());
+                self.usage.record(&id.record.namespace, growth);
                 let before = before.as_ref().map(values::encode_row);
-                let row = RowExchange {
+                let row = DigestUpdate {
                     key: &key,
                     before: before.as_deref(),
                     after: encoded.as_deref(),
                 };
-                let (leaf, sum) = digest.exchange(hasher, &row);
+                let (leaf, sum) = digest.update(hasher, &row);
                 leaves.insert(leaf, sum);
             }
             put_or_delete(self.writes, Family::Rows, &key, encoded);
@@ -82,7 +87,11 @@ impl<'a> RowWriter<'a> {
                 system_records.push(id.record.clone());
             }
         }
-        for Damage { leaf, missing } in &repairs.sums {
+        for LeafCorruption {
+            leaf,
+            difference: missing,
+        } in &repairs.sums
+        {
             let sum = DigestSum(digest.leaf(*leaf).0.wrapping_sub(missing.0));
             digest.restore_leaf(*leaf, sum);
             leaves.insert(*leaf, sum);
@@ -95,18 +104,18 @@ impl<'a> RowWriter<'a> {
     }
 
     /// Writes the changed listing entries, moving them if they become hidden or visible.
-    pub(super) fn put_names(&mut self, summaries: &BTreeMap<RecordId, Exchange<Summary>>) {
-        for (record, Exchange { before, after }) in summaries {
+    pub(super) fn put_names(&mut self, summaries: &BTreeMap<RecordId, OverlayEntry<Summary>>) {
+        for (record, OverlayEntry { before, after }) in summaries {
             if before == after {
                 continue;
             }
-            let growth = Growth::of_record(before.is_some(), after.is_some());
-            self.usage.note(&record.namespace, growth);
-            let takes_place = |before: &Summary| {
-                let is_there = |after: &Summary| after.is_hidden() == before.is_hidden();
-                after.as_ref().is_some_and(is_there)
+            let growth = Growth::for_record(before.is_some(), after.is_some());
+            self.usage.record(&record.namespace, growth);
+            let is_overwritten = |before: &Summary| {
+                let has_same_key = |after: &Summary| after.is_hidden() == before.is_hidden();
+                after.as_ref().is_some_and(has_same_key)
             };
-            if let Some(before) = before.as_ref().filter(|before| !takes_place(before)) {
+            if let Some(before) = before.as_ref().filter(|before| !is_overwritten(before)) {
                 let key = NameKey::encode_for(record, before);
                 self.writes.delete(Family::Names, &key);
             }

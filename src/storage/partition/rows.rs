@@ -54,14 +54,14 @@ pub fn scan(
     failure.map_or(Ok(()), Err)
 }
 
-type Portion = Option<Vec<(Bytes, Bytes)>>;
+type NextPage = Option<Vec<(Bytes, Bytes)>>;
 
 /// A cursor for reading a key range page by page. Holds the unread part of the range.
 #[derive(Debug)]
 pub(super) struct Pages(pub(super) Option<KeyRange>);
 
 impl Pages {
-    pub(super) fn of(range: KeyRange) -> Self {
+    pub(super) fn new(range: KeyRange) -> Self {
         Self(Some(range))
     }
 
@@ -70,12 +70,20 @@ impl Pages {
     }
 
     /// Reads the next page from `view`. Returns `None` once the range is exhausted.
-    pub(super) fn next_of(&mut self, view: &dyn StoreView, family: Family) -> Result<Portion, StoreError> {
+    pub(super) fn next_from_view(
+        &mut self,
+        view: &dyn StoreView,
+        family: Family,
+    ) -> Result<NextPage, StoreError> {
         self.next(|range| view.page(family, &range.from, &range.to, limits::PAGE_BYTES))
     }
 
     /// Reads the next page from the live store. Returns `None` once the range is exhausted.
-    pub(super) fn next_stored(&mut self, store: &dyn Store, family: Family) -> Result<Portion, StoreError> {
+    pub(super) fn next_from_store(
+        &mut self,
+        store: &dyn Store,
+        family: Family,
+    ) -> Result<NextPage, StoreError> {
         self.next(|range| {
             let mut page = PageBuilder::new(limits::PAGE_BYTES);
             store.scan(family, &range.from, &range.to, &mut |key, value| {
@@ -88,7 +96,7 @@ impl Pages {
     fn next(
         &mut self,
         read: impl FnOnce(&KeyRange) -> Result<Page, StoreError>,
-    ) -> Result<Portion, StoreError> {
+    ) -> Result<NextPage, StoreError> {
         let Some(range) = &mut self.0 else { return Ok(None) };
         let page = read(range)?;
         match page.entries.last().filter(|_| !page.is_last) {

@@ -8,12 +8,12 @@ use std::ops::ControlFlow;
 
 use bytes::Bytes;
 
-use crate::model::digest::{Digest, DigestSum, LeafId, RowExchange, RowHasher};
+use crate::model::digest::{Digest, DigestSum, DigestUpdate, LeafId, RowHasher};
 use crate::model::ids::PartitionId;
 use crate::model::record::RecordType;
-use crate::model::repair::{Damage, EncodedRows};
+use crate::model::repair::{EncodedRows, LeafCorruption};
 use crate::model::vector::{Dot, VersionVector};
-use crate::model::workspace::row_of;
+use crate::model::workspace::target_row;
 use crate::ports::store::{Family, Store, StoreView};
 use crate::storage::partition::log::commits_from;
 use crate::storage::partition::rows::{Pages, ReadError};
@@ -31,7 +31,7 @@ pub struct Scrub {
     hasher: RowHasher,
     /// The stored digest, which was updated as rows were written.
     pub digest: Digest,
-    found: Digest,
+    computed: Digest,
     pages: Pages,
     /// Number of rows read so far.
     pub rows: u64,
@@ -47,8 +47,8 @@ impl Scrub {
             .map(|state| values::decode_partition_state(&state))
             .transpose()?;
         let mut digest = Digest::default();
-        let mut leaves = Pages::of(DigestKey::partition_range(partition));
-        while let Some(page) = leaves.next_of(view.as_ref(), Family::Meta)? {
+        let mut leaves = Pages::new(DigestKey::partition_range(partition));
+        while let Some(page) = leaves.next_from_view(view.as_ref(), Family::Meta)? {
             for (key, sum) in page {
                 digest.restore_leaf(DigestKey::decode(&key)?.leaf, decode_sum(&sum)?);
             }
@@ -59,22 +59,22 @@ impl Scrub {
             vector: state.map(|state| state.vector).unwrap_or_default(),
             hasher: RowHasher::default(),
             digest,
-            found: Digest::default(),
-            pages: Pages::of(RowKey::partition_range(partition)),
+            computed: Digest::default(),
+            pages: Pages::new(RowKey::partition_range(partition)),
             rows: 0,
         })
     }
 
     /// Reads one page of rows. Returns `false` when no rows remain.
-    pub fn read_some(&mut self) -> Result<bool, ReadError> {
-        let page = self.pages.next_of(self.view.as_ref(), Family::Rows)?;
+    pub fn read_page(&mut self) -> Result<bool, ReadError> {
+        let page = self.pages.next_from_view(self.view.as_ref(), Family::Rows)?;
         for (key, row) in page.into_iter().flatten() {
-            let exchange = RowExchange {
+            let exchange = DigestUpdate {
                 key: &key,
                 before: None,
                 after: Some(&row),
             };
-            self.found.exchange(&self.hasher, &exchange);
+            self.computed.update(&self.hasher, &exchange);
             self.rows += 1;
         }
         Ok(self.pages.has_more())
@@ -82,20 +82,20 @@ impl Scrub {
 
     /// Returns the leaves whose rows do not match the stored digest. Valid only after all rows have
     /// been read.
-    pub fn damages(&self) -> Vec<Damage> {
-        let differing = self.digest.differing_leaves(&self.found);
-        let damage = |leaf| Damage {
+    pub fn mismatches(&self) -> Vec<LeafCorruption> {
+        let differing = self.digest.differing_leaves(&self.computed);
+        let mismatch = |leaf| LeafCorruption {
             leaf,
-            missing: DigestSum(self.digest.leaf(leaf).0.wrapping_sub(self.found.leaf(leaf).0)),
+            difference: DigestSum(self.digest.leaf(leaf).0.wrapping_sub(self.computed.leaf(leaf).0)),
         };
-        differing.map(damage).collect()
+        differing.map(mismatch).collect()
     }
 
     /// Returns the rows that belong to `leaves`. Rescans the whole partition.
     pub fn rows_in(&self, leaves: &BTreeSet<LeafId>) -> Result<EncodedRows, ReadError> {
-        let mut pages = Pages::of(RowKey::partition_range(self.partition));
+        let mut pages = Pages::new(RowKey::partition_range(self.partition));
         let mut rows = EncodedRows::new();
-        while let Some(page) = pages.next_of(self.view.as_ref(), Family::Rows)? {
+        while let Some(page) = pages.next_from_view(self.view.as_ref(), Family::Rows)? {
             let is_wanted = |row: &(Bytes, Bytes)| leaves.contains(&self.hasher.leaf(&row.0));
             rows.extend(page.into_iter().filter(is_wanted));
         }
@@ -134,7 +134,7 @@ pub fn rows_changed(
             commits_from(store, partition, Dot { replica, seq }, |entry| {
                 match values::decode_commit(&entry.commit) {
                     Ok(commit) if commit.first_seq == seq => {
-                        let rows = commit.changes.iter().map(row_of);
+                        let rows = commit.changes.iter().map(target_row);
                         keys.extend(rows.map(|row| Bytes::from(RowKey::encode(partition, &row))));
                         seq = commit.last_seq() + 1;
                     }

@@ -6,15 +6,15 @@ use super::*;
 use crate::model::hlc::WallTime;
 use crate::model::ids::Key;
 use crate::model::placement::hashed_part;
-use crate::model::repair::{Repair, WantedRows, known_rows, repair};
+use crate::model::repair::{Repair, RowSelection, known_rows, repair};
 use crate::model::request::Operation;
 use crate::model::rows::Row;
 use crate::ports::store::{Durability, WriteSet};
 use crate::storage::MemoryStore;
 use crate::storage::partition::snapshot_test_kit::{
-    PARTITION, SNAPSHOT, Write, Writer, all_chunks, place, put,
+    PARTITION, SNAPSHOT, Write, Writer, all_chunks, put, test_partition,
 };
-use crate::storage::partition::{BuiltEntry, ComingRows, EntryBuilder, SnapshotSource, StoredRows, load};
+use crate::storage::partition::{BuiltEntry, EntryBuilder, IncomingRows, SnapshotSource, StoredRows, load};
 use crate::wire::keys::digest::encode_sum;
 use crate::wire::messages::Message;
 
@@ -31,7 +31,7 @@ fn regions() -> [Arc<dyn Store>; 2] {
 
 fn scrub(store: &dyn Store) -> Scrub {
     let mut scrub = Scrub::open(store, PARTITION).unwrap();
-    while scrub.read_some().unwrap() {}
+    while scrub.read_page().unwrap() {}
     scrub
 }
 
@@ -49,7 +49,7 @@ fn write(store: &dyn Store, key: &[u8], row: Option<&[u8]>) {
 }
 
 /// Builds the entry that applies `repairs`.
-fn repaired(store: &dyn Store, repairs: Vec<Repair>) -> BuiltEntry {
+fn build_repair(store: &dyn Store, repairs: Vec<Repair>) -> BuiltEntry {
     let hasher = RowHasher::default();
     let mut loaded = load(store, PARTITION, &hasher, NOW).unwrap();
     let partition = PARTITION;
@@ -64,51 +64,58 @@ fn repaired(store: &dyn Store, repairs: Vec<Repair>) -> BuiltEntry {
 }
 
 #[test]
-fn rows_that_have_changed_vanished_or_can_not_be_read_are_made_right() {
-    let [good, damaged] = regions();
-    let right = scrub(good.as_ref());
-    assert_eq!((right.rows, right.damages()), (20, Vec::new()));
-    let rows = all_rows(&right);
+fn altered_missing_and_unreadable_rows_are_repaired() {
+    let [good, corrupt] = regions();
+    let baseline = scrub(good.as_ref());
+    assert_eq!((baseline.rows, baseline.mismatches()), (20, Vec::new()));
+    let rows = all_rows(&baseline);
     let mut keys = rows.keys();
     let (first, second, third) = (keys.next().unwrap(), keys.next().unwrap(), keys.next().unwrap());
-    write(damaged.as_ref(), first, rows.get(second).map(|row| &row[..]));
-    write(damaged.as_ref(), second, None);
-    write(damaged.as_ref(), third, Some(b"no row"));
+    write(corrupt.as_ref(), first, rows.get(second).map(|row| &row[..]));
+    write(corrupt.as_ref(), second, None);
+    write(corrupt.as_ref(), third, Some(b"no row"));
 
-    let found = scrub(damaged.as_ref());
-    let damages = found.damages();
-    assert_eq!(damages.len(), 3, "each corrupt row should be in a different leaf");
-    let own = all_rows(&found);
-    let repairs: Vec<Repair> = damages
+    let found = scrub(corrupt.as_ref());
+    let corruptions = found.mismatches();
+    assert_eq!(
+        corruptions.len(),
+        3,
+        "each corrupt row should be in a different leaf"
+    );
+    let local = all_rows(&found);
+    let repairs: Vec<Repair> = corruptions
         .into_iter()
-        .map(|damage| repair(damage, &own, &rows).unwrap())
+        .map(|corruption| repair(corruption, &local, &rows).unwrap())
         .collect();
-    let store = damaged.as_ref();
-    let built = repaired(store, repairs);
+    let store = corrupt.as_ref();
+    let built = build_repair(store, repairs);
     assert_eq!(
         built.resolved.len(),
         1,
         "only the readable row with a different value counts"
     );
     store.write(&[built.writes], Durability::Synced).unwrap();
-    let mended = scrub(store);
-    assert_eq!((mended.damages(), all_rows(&mended)), (Vec::new(), rows));
+    let after_repair = scrub(store);
+    assert_eq!(
+        (after_repair.mismatches(), all_rows(&after_repair)),
+        (Vec::new(), rows)
+    );
 }
 
 #[test]
-fn a_row_that_was_written_anew_since_it_was_found_is_left_alone() {
-    let [good, damaged] = regions();
+fn repair_skips_row_rewritten_since_scrub() {
+    let [good, corrupt] = regions();
     let rows = all_rows(&scrub(good.as_ref()));
     let (key, _) = rows.first_key_value().unwrap();
-    write(damaged.as_ref(), key, Some(b"damaged"));
-    let found = scrub(damaged.as_ref());
-    let repairs = vec![repair(found.damages()[0], &all_rows(&found), &rows).unwrap()];
-    write(damaged.as_ref(), key, Some(b"newer"));
-    assert!(repaired(damaged.as_ref(), repairs).writes.is_empty());
+    write(corrupt.as_ref(), key, Some(b"damaged"));
+    let found = scrub(corrupt.as_ref());
+    let repairs = vec![repair(found.mismatches()[0], &all_rows(&found), &rows).unwrap()];
+    write(corrupt.as_ref(), key, Some(b"newer"));
+    assert!(build_repair(corrupt.as_ref(), repairs).writes.is_empty());
 }
 
 #[test]
-fn of_the_rows_that_are_compared_only_those_travel_that_differ() {
+fn comparison_transfers_only_differing_rows() {
     let stores: [Arc<dyn Store>; 2] = [Arc::new(MemoryStore::new()), Arc::new(MemoryStore::new())];
     let mut us = Writer::new(Arc::clone(&stores[0]), PARTITION, "us");
     let mut eu = Writer::new(Arc::clone(&stores[1]), PARTITION, "eu");
@@ -116,33 +123,33 @@ fn of_the_rows_that_are_compared_only_those_travel_that_differ() {
     us.write(&[put(100, 300)]);
     eu.write(&[put(0, 300), put(101, 300)]);
 
-    let [here, there] = &stores;
-    let known = known_rows(&all_rows(&scrub(here.as_ref())));
-    let wanted = WantedRows {
+    let [local_store, remote_store] = &stores;
+    let known = known_rows(&all_rows(&scrub(local_store.as_ref())));
+    let wanted = RowSelection {
         leaves: (0..1024).map(LeafId).collect(),
         known: known.keys().copied().collect(),
     };
-    let ask = || {
-        let source = SnapshotSource::open(there.as_ref(), PARTITION, SNAPSHOT).unwrap();
-        let chunks = all_chunks(&mut source.for_another_region(wanted.clone()));
-        let mut coming = ComingRows::new(place(), SNAPSHOT, Some(known.clone()));
-        let taken: Result<Vec<bool>, _> = chunks.iter().map(|chunk| coming.take(chunk)).collect();
-        taken.map(|_| (chunks.concat().len(), coming.into_compared().1))
+    let fetch = || {
+        let source = SnapshotSource::open(remote_store.as_ref(), PARTITION, SNAPSHOT).unwrap();
+        let chunks = all_chunks(&mut source.for_remote_region(wanted.clone()));
+        let mut incoming = IncomingRows::new(test_partition(), SNAPSHOT, Some(known.clone()));
+        let received: Result<Vec<bool>, _> = chunks.iter().map(|chunk| incoming.receive(chunk)).collect();
+        received.map(|_| (chunks.concat().len(), incoming.into_compared().1))
     };
-    let theirs = all_rows(&scrub(there.as_ref()));
-    let (bytes, found) = ask().unwrap();
-    assert_eq!(found, theirs);
+    let remote = all_rows(&scrub(remote_store.as_ref()));
+    let (bytes, found) = fetch().unwrap();
+    assert_eq!(found, remote);
     // Two rows plus 30 bytes per leaf.
     assert!(bytes < 5_000, "{bytes}");
 
-    let (key, _) = theirs.last_key_value().unwrap();
-    write(there.as_ref(), key, None);
-    assert!(ask().is_err(), "rows from a corrupt source must be rejected");
+    let (key, _) = remote.last_key_value().unwrap();
+    write(remote_store.as_ref(), key, None);
+    assert!(fetch().is_err(), "rows from a corrupt source must be rejected");
 }
 
 /// Builds one of 64 partitions that together hold a million 256-byte registers. Optionally alters
 /// one row.
-fn share_of_a_million(has_odd_row: bool) -> Arc<dyn Store> {
+fn large_partition(has_divergent_row: bool) -> Arc<dyn Store> {
     let store: Arc<dyn Store> = Arc::new(MemoryStore::new());
     Writer::new(Arc::clone(&store), PARTITION, "us").write(&[put(0, 256)]);
     let first = scrub(store.as_ref());
@@ -153,13 +160,13 @@ fn share_of_a_million(has_odd_row: bool) -> Arc<dyn Store> {
     for number in 0..1_000_000 / 64 {
         id.record.key = Key::new(&format!("{{{tag}}}{number:010}")).unwrap();
         let (key, mut row) = (RowKey::encode(PARTITION, &id), row.to_vec());
-        row[200] ^= u8::from(has_odd_row && number == 0);
-        let exchange = RowExchange {
+        row[200] ^= u8::from(has_divergent_row && number == 0);
+        let exchange = DigestUpdate {
             key: &key,
             before: None,
             after: Some(&row),
         };
-        let (partition, (leaf, sum)) = (PARTITION, digest.exchange(&RowHasher::default(), &exchange));
+        let (partition, (leaf, sum)) = (PARTITION, digest.update(&RowHasher::default(), &exchange));
         set.put(Family::Rows, &key, &row);
         set.put(
             Family::Meta,
@@ -172,40 +179,43 @@ fn share_of_a_million(has_odd_row: bool) -> Arc<dyn Store> {
 }
 
 #[test]
-fn one_odd_row_in_a_million_is_found_with_three_round_trips_of_two_kib_together() {
-    let (here, there) = (share_of_a_million(true), share_of_a_million(false));
-    let [own, theirs] = [&here, &there].map(|store| Scrub::open(store.as_ref(), PARTITION).unwrap());
+fn one_divergent_row_in_a_million_costs_three_round_trips_and_2_kib() {
+    let (local_store, remote_store) = (large_partition(true), large_partition(false));
+    let [local, remote] =
+        [&local_store, &remote_store].map(|store| Scrub::open(store.as_ref(), PARTITION).unwrap());
     let (partition, mut bytes) = (PARTITION, 0);
     let mut leaves: BTreeSet<LeafId> = (0..1024).map(LeafId).collect();
     for has_differed in [false, true] {
-        let sums = own.digest.sums(|leaf| leaves.contains(&leaf));
-        let told = theirs.digest.leaves_beside(&sums);
-        let differing = told.iter().filter(|(leaf, sum)| !own.digest.has(*leaf, *sum));
+        let sums = local.digest.sums(|leaf| leaves.contains(&leaf));
+        let reported = remote.digest.leaves_in_differing_groups(&sums);
+        let differing = reported
+            .iter()
+            .filter(|(leaf, sum)| !local.digest.leaf_matches(*leaf, *sum));
         leaves = differing.map(|(leaf, _)| *leaf).collect();
-        let asked = Message::AskDigest {
+        let request = Message::GetDigest {
             partition,
             sums,
             has_differed,
         };
-        let answer = Message::Digest {
-            vector: theirs.vector.clone(),
-            leaves: told,
+        let response = Message::Digest {
+            vector: remote.vector.clone(),
+            leaves: reported,
         };
-        bytes += asked.encode().len() + answer.encode().len();
+        bytes += request.encode().len() + response.encode().len();
     }
-    let known = known_rows(&own.rows_in(&leaves).unwrap());
-    let wanted = WantedRows {
+    let known = known_rows(&local.rows_in(&leaves).unwrap());
+    let wanted = RowSelection {
         leaves: leaves.clone(),
         known: known.keys().copied().collect(),
     };
-    let source = SnapshotSource::open(there.as_ref(), PARTITION, SNAPSHOT).unwrap();
-    let mut coming = ComingRows::new(place(), SNAPSHOT, Some(known));
-    for chunk in all_chunks(&mut source.for_another_region(wanted.clone())) {
-        coming.take(&chunk).unwrap();
-        bytes += Message::AnswerPart(chunk).encode().len();
+    let source = SnapshotSource::open(remote_store.as_ref(), PARTITION, SNAPSHOT).unwrap();
+    let mut incoming = IncomingRows::new(test_partition(), SNAPSHOT, Some(known));
+    for chunk in all_chunks(&mut source.for_remote_region(wanted.clone())) {
+        incoming.receive(&chunk).unwrap();
+        bytes += Message::ResponsePart(chunk).encode().len();
     }
     let snapshot = SNAPSHOT;
-    bytes += Message::AskRows {
+    bytes += Message::GetRows {
         partition,
         snapshot,
         wanted,
@@ -213,15 +223,15 @@ fn one_odd_row_in_a_million_is_found_with_three_round_trips_of_two_kib_together(
     .encode()
     .len();
     assert_eq!(
-        (leaves.len(), coming.into_compared().1),
-        (1, theirs.rows_in(&leaves).unwrap())
+        (leaves.len(), incoming.into_compared().1),
+        (1, remote.rows_in(&leaves).unwrap())
     );
     println!("{bytes} bytes, including the row");
     assert!(bytes <= 2048, "{bytes}");
 }
 
 #[test]
-fn a_damaged_counter_that_was_added_to_is_the_same_everywhere_and_not_called_right() {
+fn incremented_corrupt_counter_converges_but_is_flagged() {
     let stores: [Arc<dyn Store>; 2] = [Arc::new(MemoryStore::new()), Arc::new(MemoryStore::new())];
     let mut us = Writer::new(Arc::clone(&stores[0]), PARTITION, "us");
     let mut eu = Writer::new(Arc::clone(&stores[1]), PARTITION, "eu");
@@ -238,20 +248,20 @@ fn a_damaged_counter_that_was_added_to_is_the_same_everywhere_and_not_called_rig
         }
     };
     eu.apply(&us.write(&[add(5)]));
-    let (key, mut damaged) = counter(&all_rows(&scrub(stores[0].as_ref())));
-    let (replica, ..) = damaged.floors_for_reset()[0];
-    damaged.merge_totals(replica, 105, 0);
+    let (key, mut corrupt) = counter(&all_rows(&scrub(stores[0].as_ref())));
+    let (replica, ..) = corrupt.floors_for_reset()[0];
+    corrupt.merge_totals(replica, 105, 0);
     write(
         stores[0].as_ref(),
         &key,
-        Some(&values::encode_row(&Row::Counter(damaged))),
+        Some(&values::encode_row(&Row::Counter(corrupt))),
     );
     eu.apply(&us.write(&[add(1)]));
 
     let found = scrub(stores[0].as_ref());
-    let (own, theirs) = (all_rows(&found), all_rows(&scrub(stores[1].as_ref())));
-    assert_eq!(counter(&theirs).1.value(), 106);
-    let damage = found.damages()[0];
-    assert_eq!(repair(damage, &own, &theirs), Some(Repair::Sum(damage)));
-    assert_eq!(counters_in(&own), [(damage.leaf, key)].into());
+    let (local, remote) = (all_rows(&found), all_rows(&scrub(stores[1].as_ref())));
+    assert_eq!(counter(&remote).1.value(), 106);
+    let corruption = found.mismatches()[0];
+    assert_eq!(repair(corruption, &local, &remote), Some(Repair::Sum(corruption)));
+    assert_eq!(counters_in(&local), [(corruption.leaf, key)].into());
 }

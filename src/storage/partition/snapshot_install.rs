@@ -17,7 +17,7 @@ use crate::model::limits;
 use crate::ports::store::{Durability, Store, WriteSet};
 use crate::storage::partition::dropping::Removal;
 use crate::storage::partition::joining::finish_join;
-use crate::storage::partition::references::{decode_referring, refer};
+use crate::storage::partition::references::{decode_if_has_chunks, update_references};
 use crate::storage::partition::snapshot_receiver::{
     SnapshotError, StagedRecords, read_progress, remove_staged,
 };
@@ -49,7 +49,7 @@ pub fn finish_install(store: &dyn Store, partition: PartitionId) -> Result<bool,
 
 /// Runs all installation steps. The installation marker must already be written.
 pub(super) fn install(store: &dyn Store, partition: PartitionId) -> Result<(), SnapshotError> {
-    let mut removal = Removal::of(partition);
+    let mut removal = Removal::new(partition);
     while let Some(set) = removal.step(store)? {
         store.write(&[set], Durability::Deferred)?;
     }
@@ -58,8 +58,8 @@ pub(super) fn install(store: &dyn Store, partition: PartitionId) -> Result<(), S
     while let Some(record) = staged.next_record()? {
         set.put(family_of(record.section), &record.key, &record.value);
         if record.section == Section::Row {
-            let row = decode_referring(&RowKey::decode(&record.key)?, &record.value);
-            refer(&mut set, &record.key, None, row.as_ref());
+            let row = decode_if_has_chunks(&RowKey::decode(&record.key)?, &record.value);
+            update_references(&mut set, &record.key, None, row.as_ref());
         }
         // `>=`: flush as soon as the batch reaches the limit.
         if set.size_bytes() >= limits::SNAPSHOT_CHUNK_BYTES {

@@ -5,7 +5,7 @@
 //! [`BlockingWork`](crate::ports::blocking::BlockingWork).
 //!
 //! Chunks are written without an fsync. A crash preserves a prefix of them, from which
-//! [`SnapshotReceiver::begin`] resumes. After a store error, drop the receiver and create a new
+//! [`SnapshotReceiver::start`] resumes. After a store error, drop the receiver and create a new
 //! one. No staged data is lost.
 
 use std::sync::Arc;
@@ -14,7 +14,9 @@ use crate::model::ids::PartitionId;
 use crate::ports::store::{Durability, Family, Store, StoreError, WriteSet};
 use crate::storage::partition::rows::read_value;
 use crate::storage::partition::snapshot_install::{finish_install, install};
-use crate::storage::partition::snapshot_stream::{Contradiction, Inspection, Place};
+use crate::storage::partition::snapshot_stream::{
+    PartitionPlacement, SnapshotInconsistency, SnapshotValidator,
+};
 use crate::wire::codec::DecodeError;
 use crate::wire::keys::staging::{self, ChunkKey, Staged};
 use crate::wire::snapshot::{
@@ -30,7 +32,7 @@ pub enum SnapshotError {
     #[error(transparent)]
     Decode(#[from] DecodeError),
     #[error("received a chunk of {found:?} for partition {partition}, expected {expected:?}")]
-    Another {
+    WrongSnapshot {
         found: SnapshotId,
         partition: PartitionId,
         expected: SnapshotId,
@@ -40,17 +42,17 @@ pub enum SnapshotError {
     OutOfOrder { found: u32, expected: u32 },
     /// A chunk does not continue the hash chain, so data was altered in transit.
     #[error("chunk {number} does not match the hash chain of the preceding chunks")]
-    Broken { number: u32 },
+    ChainMismatch { number: u32 },
     #[error("the snapshot is incomplete: chunk {expected} is missing")]
     Incomplete { expected: u32 },
     /// All chunks arrived but do not form a valid snapshot of the partition. They were discarded.
     #[error("the snapshot is inconsistent")]
-    Contradiction(#[from] Contradiction),
+    Inconsistent(#[from] SnapshotInconsistency),
 }
 
 /// Tracks the chunks received for one snapshot.
 #[derive(Debug)]
-pub(super) struct ChunksTaken {
+pub(super) struct ReceivedChunks {
     partition: PartitionId,
     snapshot: SnapshotId,
     /// The next expected chunk number.
@@ -60,7 +62,7 @@ pub(super) struct ChunksTaken {
     pub(super) end: Option<SnapshotEnd>,
 }
 
-impl ChunksTaken {
+impl ReceivedChunks {
     pub(super) fn new(partition: PartitionId, snapshot: SnapshotId) -> Self {
         Self {
             partition,
@@ -73,9 +75,9 @@ impl ChunksTaken {
 
     /// Returns `true` for the next expected chunk and `false` for a duplicate. Fails for any other
     /// chunk.
-    pub(super) fn is_due(&self, chunk: &Chunk) -> Result<bool, SnapshotError> {
+    pub(super) fn is_next(&self, chunk: &Chunk) -> Result<bool, SnapshotError> {
         if (chunk.snapshot, chunk.partition) != (self.snapshot, self.partition) {
-            return Err(SnapshotError::Another {
+            return Err(SnapshotError::WrongSnapshot {
                 found: chunk.snapshot,
                 partition: chunk.partition,
                 expected: self.snapshot,
@@ -92,12 +94,12 @@ impl ChunksTaken {
             });
         }
         if self.chain.after(number, &chunk.content) != chunk.chain {
-            return Err(SnapshotError::Broken { number });
+            return Err(SnapshotError::ChainMismatch { number });
         }
         Ok(true)
     }
 
-    pub(super) fn note(&mut self, chunk: &Chunk) {
+    pub(super) fn record(&mut self, chunk: &Chunk) {
         self.next = chunk.number + 1;
         self.chain = chunk.chain;
         if let ChunkContent::End(end) = &chunk.content {
@@ -108,24 +110,28 @@ impl ChunksTaken {
 
 pub struct SnapshotReceiver {
     store: Arc<dyn Store>,
-    place: Place,
-    taken: ChunksTaken,
+    placement: PartitionPlacement,
+    received: ReceivedChunks,
 }
 
 impl SnapshotReceiver {
     /// Starts receiving a snapshot, or resumes if some of its chunks are already staged. First
     /// completes any interrupted installation and discards staged chunks of other snapshots.
-    pub fn begin(store: Arc<dyn Store>, place: Place, snapshot: SnapshotId) -> Result<Self, SnapshotError> {
-        let partition = place.partition;
+    pub fn start(
+        store: Arc<dyn Store>,
+        placement: PartitionPlacement,
+        snapshot: SnapshotId,
+    ) -> Result<Self, SnapshotError> {
+        let partition = placement.partition;
         finish_install(store.as_ref(), partition)?;
         let mut receiver = Self {
             store,
-            place,
-            taken: ChunksTaken::new(partition, snapshot),
+            placement,
+            received: ReceivedChunks::new(partition, snapshot),
         };
         let progress = read_progress(receiver.store.as_ref(), partition)?;
         if progress.is_some_and(|progress| progress.snapshot == snapshot) {
-            receiver.go_on()?;
+            receiver.resume()?;
         } else {
             let mut set = WriteSet::new();
             remove_staged(&mut set, partition, Staged::Snapshot);
@@ -137,43 +143,43 @@ impl SnapshotReceiver {
 
     fn put_progress(&self, set: &mut WriteSet, is_installing: bool) {
         let progress = StoredProgress {
-            snapshot: self.taken.snapshot,
+            snapshot: self.received.snapshot,
             is_installing,
         };
-        let key = staging::progress(self.place.partition);
+        let key = staging::progress(self.placement.partition);
         set.put(Family::Staging, &key, &encode_progress(&progress));
     }
 
-    fn go_on(&mut self) -> Result<(), SnapshotError> {
-        let range = ChunkKey::range(self.place.partition, Staged::Snapshot);
+    fn resume(&mut self) -> Result<(), SnapshotError> {
+        let range = ChunkKey::range(self.placement.partition, Staged::Snapshot);
         if let Some((_, bytes)) = self.store.last(Family::Staging, &range.from, &range.to)? {
-            self.taken.note(&decode_chunk(&bytes)?);
+            self.received.record(&decode_chunk(&bytes)?);
         }
         Ok(())
     }
 
     /// Returns the next expected chunk number, or `None` once all chunks have arrived and
     /// [`Self::finish`] can be called.
-    pub fn due(&self) -> Option<u32> {
-        self.taken.end.is_none().then_some(self.taken.next)
+    pub fn next_expected(&self) -> Option<u32> {
+        self.received.end.is_none().then_some(self.received.next)
     }
 
     /// Stages a chunk and returns the next expected chunk number. Duplicate and rejected chunks
     /// have no effect.
-    pub fn take(&mut self, bytes: &[u8]) -> Result<Option<u32>, SnapshotError> {
+    pub fn receive(&mut self, bytes: &[u8]) -> Result<Option<u32>, SnapshotError> {
         let chunk = decode_chunk(bytes)?;
-        if self.taken.is_due(&chunk)? {
+        if self.received.is_next(&chunk)? {
             let key = ChunkKey {
-                partition: self.place.partition,
+                partition: self.placement.partition,
                 staged: Staged::Snapshot,
                 number: chunk.number,
             };
             let mut set = WriteSet::new();
             set.put(Family::Staging, &key.encode(), bytes);
             self.store.write(&[set], Durability::Deferred)?;
-            self.taken.note(&chunk);
+            self.received.record(&chunk);
         }
-        Ok(self.due())
+        Ok(self.next_expected())
     }
 
     /// Validates the staged snapshot and replaces the partition's contents with it. The result is
@@ -184,19 +190,19 @@ impl SnapshotReceiver {
     /// and the namespace configurations.
     ///
     /// A store error may leave the installation incomplete. The partition must then not be read
-    /// until the next [`SnapshotReceiver::begin`], [`finish_install`] or [`load`](super::load())
+    /// until the next [`SnapshotReceiver::start`], [`finish_install`] or [`load`](super::load())
     /// has completed it.
     pub fn finish(self) -> Result<(), SnapshotError> {
-        let Some(end) = self.taken.end else {
-            let expected = self.taken.next;
+        let Some(end) = self.received.end else {
+            let expected = self.received.next;
             return Err(SnapshotError::Incomplete { expected });
         };
-        let (store, partition) = (self.store.as_ref(), self.place.partition);
+        let (store, partition) = (self.store.as_ref(), self.placement.partition);
         let mut set = WriteSet::new();
-        if let Err(contradiction) = self.inspect(&end)? {
+        if let Err(inconsistency) = self.validate(&end)? {
             remove_staged(&mut set, partition, Staged::Snapshot);
             store.write(&[set], Durability::Deferred)?;
-            return Err(contradiction.into());
+            return Err(inconsistency.into());
         }
         self.put_progress(&mut set, true);
         // No fsync is needed: a crash preserves a prefix of the writes, so no installation step
@@ -207,18 +213,18 @@ impl SnapshotReceiver {
 
     /// Validates the staged records. Only the chunk order and the hash chain were checked on
     /// arrival.
-    fn inspect(&self, end: &SnapshotEnd) -> Result<Result<(), Contradiction>, SnapshotError> {
-        let mut inspection = Inspection::new(self.place);
-        let mut staged = StagedRecords::new(self.store.as_ref(), self.place.partition, Staged::Snapshot);
+    fn validate(&self, end: &SnapshotEnd) -> Result<Result<(), SnapshotInconsistency>, SnapshotError> {
+        let mut validator = SnapshotValidator::new(self.placement);
+        let mut staged = StagedRecords::new(self.store.as_ref(), self.placement.partition, Staged::Snapshot);
         loop {
-            let looked_at = match staged.next_record() {
-                Ok(Some(record)) => inspection.look_at(&record),
-                Ok(None) => return Ok(inspection.end(end)),
+            let result = match staged.next_record() {
+                Ok(Some(record)) => validator.validate(&record),
+                Ok(None) => return Ok(validator.finish(end)),
                 Err(SnapshotError::Decode(error)) => Err(error.into()),
                 Err(error) => return Err(error),
             };
-            if looked_at.is_err() {
-                return Ok(looked_at);
+            if result.is_err() {
+                return Ok(result);
             }
         }
     }

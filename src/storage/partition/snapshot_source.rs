@@ -17,14 +17,14 @@ use crate::model::ids::PartitionId;
 use crate::model::limits;
 use crate::model::mutation::{self, Mutation};
 use crate::model::record::RecordId;
-use crate::model::repair::WantedRows;
+use crate::model::repair::RowSelection;
 use crate::model::vector::VersionVector;
 use crate::ports::store::{Family, Store, StoreView};
 use crate::storage::partition::rows::{Pages, ReadError};
 use crate::storage::partition::snapshot_stream::{family_of, range_of};
 use crate::wire::codec::DecodeError;
+use crate::wire::keys::conflict_log::ConflictLogKey;
 use crate::wire::keys::digest::{DigestKey, decode_sum};
-use crate::wire::keys::ledger::LedgerKey;
 use crate::wire::keys::names::NameKey;
 use crate::wire::keys::row::RowKey;
 use crate::wire::keys::{meta, raft};
@@ -37,11 +37,11 @@ use crate::wire::values::{decode_partition_state, encode_partition_state};
 #[derive(Debug, thiserror::Error)]
 pub enum SourceError {
     /// The partition could not be read. After
-    /// [`StoreError::ViewEnded`](crate::ports::store::StoreError), a new snapshot is required.
+    /// [`StoreError::ViewExpired`](crate::ports::store::StoreError), a new snapshot is required.
     #[error(transparent)]
     Read(#[from] ReadError),
     #[error("chunk {number} was requested, but the snapshot has {chunks} chunks")]
-    BehindEnd { number: u32, chunks: u32 },
+    PastEnd { number: u32, chunks: u32 },
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -52,7 +52,7 @@ pub struct SentChunk {
 
 /// The sections sent to another region: the rows, their digest and the state with their version
 /// vector.
-const SECTIONS_OF_ROWS: [Section; 3] = [Section::State, Section::Digest, Section::Row];
+const CROSS_REGION_SECTIONS: [Section; 3] = [Section::State, Section::Digest, Section::Row];
 
 /// A point-in-time snapshot of a partition, read in chunks.
 pub struct SnapshotSource {
@@ -63,7 +63,7 @@ pub struct SnapshotSource {
     vector: VersionVector,
     /// The sections to send, in order.
     sections: &'static [Section],
-    wanted: WantedRows,
+    wanted: RowSelection,
     hasher: RowHasher,
     /// Maximum number of record bytes per chunk.
     chunk_bytes: usize,
@@ -81,7 +81,7 @@ struct Progress {
     /// The record that the previous row belongs to.
     record: Option<RecordId>,
     /// Hashes of the receiver's rows that were also found locally.
-    met: BTreeSet<u64>,
+    matched: BTreeSet<u64>,
     /// Encoded records that have not been put into a chunk yet.
     stream: BytesMut,
     /// The number of the next chunk.
@@ -95,9 +95,9 @@ impl Progress {
     fn start(partition: PartitionId, id: SnapshotId, sections: &'static [Section]) -> Self {
         Self {
             sections,
-            pages: pages_of(sections, partition),
+            pages: first_section_pages(sections, partition),
             record: None,
-            met: BTreeSet::new(),
+            matched: BTreeSet::new(),
             stream: BytesMut::new(),
             number: 0,
             chain: Chain::start(partition, id),
@@ -109,7 +109,7 @@ impl Progress {
 
 /// Returns a cursor over the first of `sections`. It is empty for listing entries, which are sent
 /// with the rows.
-fn pages_of(sections: &[Section], partition: PartitionId) -> Pages {
+fn first_section_pages(sections: &[Section], partition: PartitionId) -> Pages {
     let first = sections.first();
     Pages(first.and_then(|section| range_of(*section, partition)))
 }
@@ -140,7 +140,7 @@ impl SnapshotSource {
             applied: applied.unwrap_or_default(),
             vector: state.map(|state| state.vector).unwrap_or_default(),
             sections: &Section::ALL,
-            wanted: WantedRows::default(),
+            wanted: RowSelection::default(),
             hasher: RowHasher::default(),
             chunk_bytes,
             progress: Progress::start(partition, id, &Section::ALL),
@@ -155,8 +155,8 @@ impl SnapshotSource {
 
     /// Restricts the snapshot to the data that another region needs. Must be called before the
     /// first chunk is read.
-    pub fn for_another_region(mut self, wanted: WantedRows) -> Self {
-        (self.sections, self.wanted) = (&SECTIONS_OF_ROWS, wanted);
+    pub fn for_remote_region(mut self, wanted: RowSelection) -> Self {
+        (self.sections, self.wanted) = (&CROSS_REGION_SECTIONS, wanted);
         self.progress = Progress::start(self.partition, self.id, self.sections);
         self
     }
@@ -182,7 +182,7 @@ impl SnapshotSource {
         loop {
             let chunks = self.progress.number;
             if self.last.as_ref().is_some_and(|last| last.is_last) {
-                return Err(SourceError::BehindEnd { number, chunks });
+                return Err(SourceError::PastEnd { number, chunks });
             }
             let next = self.read_next()?;
             self.last = Some(next.clone());
@@ -239,17 +239,19 @@ impl SnapshotSource {
 
     fn read_page(&mut self) -> Result<(), ReadError> {
         let progress = &mut self.progress;
-        let Some((section, behind)) = progress.sections.split_first() else {
+        let Some((section, rest)) = progress.sections.split_first() else {
             return Ok(());
         };
-        let page = progress.pages.next_of(self.view.as_ref(), family_of(*section));
+        let page = progress
+            .pages
+            .next_from_view(self.view.as_ref(), family_of(*section));
         let Some(page) = page? else {
             if *section == Section::Row {
-                for hash in self.wanted.known.difference(&progress.met) {
+                for hash in self.wanted.known.difference(&progress.matched) {
                     push_record(&mut progress.stream, Section::Row, &hash.to_be_bytes(), &[]);
                 }
             }
-            (progress.sections, progress.pages) = (behind, pages_of(behind, self.partition));
+            (progress.sections, progress.pages) = (rest, first_section_pages(rest, self.partition));
             return Ok(());
         };
         match section {
@@ -261,7 +263,7 @@ impl SnapshotSource {
     fn push_all(&mut self, section: Section, page: &[(Bytes, Bytes)]) -> Result<(), DecodeError> {
         for (key, value) in page {
             match section {
-                Section::Loser if LedgerKey::decode(key)?.partition != self.partition => continue,
+                Section::ConflictLog if ConflictLogKey::decode(key)?.partition != self.partition => continue,
                 Section::State if mutation::is_on(Mutation::SnapshotWithoutVector) => {
                     let mut state = decode_partition_state(value)?;
                     state.vector = VersionVector::default();
@@ -300,13 +302,13 @@ impl SnapshotSource {
             return false;
         }
         let hash = self.hasher.row(key, row).short();
-        known.contains(&hash) && self.progress.met.insert(hash)
+        known.contains(&hash) && self.progress.matched.insert(hash)
     }
 
     /// Appends rows. The first row of each record is followed by the record's listing entry.
     fn push_rows(&mut self, page: &[(Bytes, Bytes)]) -> Result<(), ReadError> {
         // For each row, the number of candidate keys for its listing entry.
-        let (mut places, mut name_keys) = (Vec::with_capacity(page.len()), Vec::new());
+        let (mut key_counts, mut name_keys) = (Vec::with_capacity(page.len()), Vec::new());
         for (key, _) in page {
             let RowKey { row, .. } = RowKey::decode(key)?;
             let before = name_keys.len();
@@ -314,13 +316,13 @@ impl SnapshotSource {
                 name_keys.extend(NameKey::encode_all(&row.record));
                 self.progress.record = Some(row.record);
             }
-            places.push(name_keys.len() - before);
+            key_counts.push(name_keys.len() - before);
         }
         let names = self.view.get_all(Family::Names, name_keys.clone())?;
         let mut names = name_keys.into_iter().zip(names);
-        for ((key, value), places) in page.iter().zip(places) {
+        for ((key, value), key_counts) in page.iter().zip(key_counts) {
             self.push(Section::Row, key, value);
-            for (name, summary) in names.by_ref().take(places) {
+            for (name, summary) in names.by_ref().take(key_counts) {
                 // A deleted register has a row but no listing entry.
                 if let Some(summary) = summary {
                     self.push(Section::Name, &name, &summary);

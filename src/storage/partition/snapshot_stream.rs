@@ -6,15 +6,15 @@
 //! other partitions' entries and ensures that every listing entry is reachable from a row. The
 //! conflict log is scanned in full and filtered by partition.
 
-use crate::model::digest::{Digest, DigestSum, RowExchange, RowHasher};
+use crate::model::digest::{Digest, DigestSum, DigestUpdate, RowHasher};
 use crate::model::ids::{PartitionCount, PartitionId};
 use crate::model::partition::PartitionState;
 use crate::model::placement::partition_of;
 use crate::model::record::RecordId;
 use crate::ports::store::Family;
 use crate::wire::codec::DecodeError;
+use crate::wire::keys::conflict_log::ConflictLogKey;
 use crate::wire::keys::digest::{DigestKey, decode_sum};
-use crate::wire::keys::ledger::LedgerKey;
 use crate::wire::keys::log::{LogKey, LogSeqKey};
 use crate::wire::keys::names::NameKey;
 use crate::wire::keys::row::{KeyRange, RowKey};
@@ -26,19 +26,19 @@ use crate::wire::snapshot::{Record, Section, SnapshotEnd};
 use crate::wire::values::{self, decode_partition_state};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Place {
+pub struct PartitionPlacement {
     pub partition: PartitionId,
     pub count: PartitionCount,
 }
 
 pub(super) fn family_of(section: Section) -> Family {
     match section {
-        Section::State | Section::Digest | Section::Filled | Section::Usage => Family::Meta,
+        Section::State | Section::Digest | Section::Synced | Section::Usage => Family::Meta,
         Section::Applied => Family::Raft,
         Section::Outcome => Family::Idempotency,
         Section::Log => Family::Log,
         Section::LogSeq => Family::LogSeqs,
-        Section::Loser => Family::Losers,
+        Section::ConflictLog => Family::ConflictLog,
         Section::Row => Family::Rows,
         Section::Name => Family::Names,
         Section::Staged => Family::Staging,
@@ -55,10 +55,10 @@ pub(super) fn range_of(section: Section, partition: PartitionId) -> Option<KeyRa
         Section::Outcome => Some(idempotency::partition_range(partition)),
         Section::Log => Some(LogKey::partition_range(partition)),
         Section::LogSeq => Some(LogSeqKey::partition_range(partition)),
-        Section::Loser => Some(LedgerKey::whole_range()),
+        Section::ConflictLog => Some(ConflictLogKey::full_range()),
         Section::Row => Some(RowKey::partition_range(partition)),
         Section::Name => None,
-        Section::Filled => Some(single(&meta::filled(partition))),
+        Section::Synced => Some(single(&meta::synced(partition))),
         Section::Staged => Some(ChunkKey::range(partition, Staged::Rows)),
         Section::Usage => Some(UsageKey::partition_range(partition)),
     }
@@ -75,14 +75,14 @@ fn single(key: &[u8]) -> KeyRange {
 
 /// The reason a record stream is not a valid snapshot of the partition.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum Contradiction {
+pub enum SnapshotInconsistency {
     #[error(transparent)]
     Decode(#[from] DecodeError),
     #[error("a key in section {section:?} belongs to another partition")]
     Misplaced { section: Section },
     /// A listing entry does not follow a row of its record.
     #[error("a listing entry has no preceding row")]
-    Unlisted,
+    OrphanedListingEntry,
     #[error("the rows have digest {found}, expected {expected}")]
     Digest { found: DigestSum, expected: DigestSum },
     #[error("found {found} records, but {expected} were sent")]
@@ -91,13 +91,13 @@ pub enum Contradiction {
 
 /// Validates all records of a snapshot before any of them becomes visible.
 #[derive(Debug)]
-pub(super) struct Inspection {
-    place: Place,
+pub(super) struct SnapshotValidator {
+    placement: PartitionPlacement,
     hasher: RowHasher,
     /// The digest built from the leaves in the snapshot.
-    told: Digest,
+    declared: Digest,
     /// The digest computed from the rows.
-    found: Digest,
+    computed: Digest,
     /// The record that the previous row belongs to.
     record: Option<RecordId>,
     records: u64,
@@ -105,98 +105,98 @@ pub(super) struct Inspection {
     pub(super) state: PartitionState,
 }
 
-impl Inspection {
-    pub(super) fn new(place: Place) -> Self {
+impl SnapshotValidator {
+    pub(super) fn new(placement: PartitionPlacement) -> Self {
         Self {
-            place,
+            placement,
             hasher: RowHasher::default(),
-            told: Digest::default(),
-            found: Digest::default(),
+            declared: Digest::default(),
+            computed: Digest::default(),
             record: None,
             records: 0,
-            state: PartitionState::new(place.partition),
+            state: PartitionState::new(placement.partition),
         }
     }
 
-    pub(super) fn look_at(&mut self, record: &Record) -> Result<(), Contradiction> {
+    pub(super) fn validate(&mut self, record: &Record) -> Result<(), SnapshotInconsistency> {
         self.records += 1;
         let Record { section, key, value } = record;
-        let own = self.place.partition;
-        let is_in_place = match section {
+        let partition = self.placement.partition;
+        let is_in_partition = match section {
             Section::State => {
                 self.state = decode_partition_state(value)?;
-                *key == meta::partition_state(own)[..] && self.state.partition == own
+                *key == meta::partition_state(partition)[..] && self.state.partition == partition
             }
             Section::Digest => {
-                let place = DigestKey::decode(key)?;
-                self.told.restore_leaf(place.leaf, decode_sum(value)?);
-                place.partition == own
+                let digest_key = DigestKey::decode(key)?;
+                self.declared.restore_leaf(digest_key.leaf, decode_sum(value)?);
+                digest_key.partition == partition
             }
             Section::Applied => {
                 decode_applied(value)?;
-                *key == raft::applied(own)[..]
+                *key == raft::applied(partition)[..]
             }
             Section::Outcome => {
-                let range = idempotency::partition_range(own);
+                let range = idempotency::partition_range(partition);
                 range.from.as_slice() <= key && key < range.to.as_slice()
             }
-            Section::Log => LogKey::decode(key)?.partition == own,
-            Section::LogSeq => LogSeqKey::decode(key)?.partition == own,
-            Section::Loser => LedgerKey::decode(key)?.partition == own,
-            Section::Row => self.look_at_row(key, value)?,
+            Section::Log => LogKey::decode(key)?.partition == partition,
+            Section::LogSeq => LogSeqKey::decode(key)?.partition == partition,
+            Section::ConflictLog => ConflictLogKey::decode(key)?.partition == partition,
+            Section::Row => self.validate_row(key, value)?,
             Section::Name => {
                 let NameKey(id) = NameKey::decode(key)?;
                 if self.record.as_ref() != Some(&id) {
-                    return Err(Contradiction::Unlisted);
+                    return Err(SnapshotInconsistency::OrphanedListingEntry);
                 }
                 true
             }
-            Section::Filled => {
-                meta::decode_filled(value)?;
-                *key == meta::filled(own)[..]
+            Section::Synced => {
+                meta::decode_synced(value)?;
+                *key == meta::synced(partition)[..]
             }
             Section::Staged => {
                 let key = ChunkKey::decode(key)?;
-                (key.partition, key.staged) == (own, Staged::Rows)
+                (key.partition, key.staged) == (partition, Staged::Rows)
             }
             Section::Usage => {
                 values::decode_usage(value)?;
-                UsageKey::decode(key)?.partition == own
+                UsageKey::decode(key)?.partition == partition
             }
         };
         let section = *section;
-        is_in_place
+        is_in_partition
             .then_some(())
-            .ok_or(Contradiction::Misplaced { section })
+            .ok_or(SnapshotInconsistency::Misplaced { section })
     }
 
-    fn look_at_row(&mut self, key: &[u8], value: &[u8]) -> Result<bool, DecodeError> {
+    fn validate_row(&mut self, key: &[u8], value: &[u8]) -> Result<bool, DecodeError> {
         let RowKey { partition, row } = RowKey::decode(key)?;
-        let exchange = RowExchange {
+        let exchange = DigestUpdate {
             key,
             before: None,
             after: Some(value),
         };
         // An undecodable row would make the partition permanently unavailable.
         values::decode_row(row.record.record_type, value)?;
-        self.found.exchange(&self.hasher, &exchange);
-        let home = partition_of(&row.record.namespace, &row.record.key, self.place.count);
+        self.computed.update(&self.hasher, &exchange);
+        let home = partition_of(&row.record.namespace, &row.record.key, self.placement.count);
         self.record = Some(row.record);
-        Ok(partition == self.place.partition && home == partition)
+        Ok(partition == self.placement.partition && home == partition)
     }
 
-    pub(super) fn end(&self, end: &SnapshotEnd) -> Result<(), Contradiction> {
+    pub(super) fn finish(&self, end: &SnapshotEnd) -> Result<(), SnapshotInconsistency> {
         let (found, expected) = (self.records, end.records);
         if found != expected {
-            return Err(Contradiction::Count { found, expected });
+            return Err(SnapshotInconsistency::Count { found, expected });
         }
-        let (found, told) = (self.found.root(), self.told.root());
+        let (found, declared) = (self.computed.root(), self.declared.root());
         // Compare every leaf, because forged or miscomputed sums could still add up to the same
         // root.
-        if self.found == self.told && found == end.root() {
+        if self.computed == self.declared && found == end.root() {
             return Ok(());
         }
-        let expected = if told == found { end.root() } else { told };
-        Err(Contradiction::Digest { found, expected })
+        let expected = if declared == found { end.root() } else { declared };
+        Err(SnapshotInconsistency::Digest { found, expected })
     }
 }

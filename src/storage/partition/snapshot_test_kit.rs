@@ -19,15 +19,15 @@ use crate::model::object::{ChunkId, ChunkRef, ObjectBytes, ObjectVersion, null_v
 use crate::model::partition::PartitionState;
 use crate::model::placement::partition_of;
 use crate::model::raft::{RaftIndex, RaftNodeId, Term};
-use crate::model::replication::retention::Cut;
+use crate::model::replication::retention::LogTruncation;
 use crate::model::request::{Operation, Precondition, Transaction, WriteRequest};
 use crate::model::usage::{Growth, NamespaceUsage, UsageChanges};
 use crate::ports::store::{Durability, Family, Store, WriteSet};
 use crate::storage::MemoryStore;
 use crate::storage::partition::{
-    EntryBuilder, Place, SnapshotError, SnapshotReceiver, SnapshotSource, StoredRows, set_filled,
+    EntryBuilder, PartitionPlacement, SnapshotError, SnapshotReceiver, SnapshotSource, StoredRows, set_synced,
 };
-use crate::wire::keys::ledger::LedgerKey;
+use crate::wire::keys::conflict_log::ConflictLogKey;
 use crate::wire::keys::names::NameKey;
 use crate::wire::keys::raft;
 use crate::wire::keys::references::{ReferenceKey, Referrer};
@@ -38,11 +38,11 @@ use crate::wire::snapshot::SnapshotId;
 use crate::wire::values::decode_row;
 
 pub(super) const PARTITION: PartitionId = PartitionId(3);
-pub(super) const NEIGHBOURS: [PartitionId; 2] = [PartitionId(2), PartitionId(0)];
+pub(super) const NEIGHBORS: [PartitionId; 2] = [PartitionId(2), PartitionId(0)];
 pub(super) const SNAPSHOT: SnapshotId = SnapshotId(7);
 
-pub(super) fn place() -> Place {
-    Place {
+pub(super) fn test_partition() -> PartitionPlacement {
+    PartitionPlacement {
         partition: PARTITION,
         count: PartitionCount::new(4).unwrap(),
     }
@@ -66,7 +66,7 @@ pub(super) enum Step {
     /// Concurrent writes to the same records, replicated from another region.
     Concurrent(Vec<Write>),
     /// Truncation of the given number of entries from the start of the log.
-    Cut(u64),
+    Truncate(u64),
 }
 
 pub(super) fn put(record: u8, bytes: usize) -> Write {
@@ -85,7 +85,7 @@ pub(super) fn put(record: u8, bytes: usize) -> Write {
 
 /// Builds an object version with a single chunk derived from `number`.
 fn version(number: u8) -> Arc<ObjectVersion> {
-    let id = ChunkId::of(&[number]);
+    let id = ChunkId::in_default_scope(&[number]);
     Arc::new(ObjectVersion {
         size: 1,
         etag: number.to_string(),
@@ -149,7 +149,7 @@ fn any_step() -> impl Strategy<Value = Step> {
     prop_oneof![
         4 => writes().prop_map(Step::Write),
         2 => writes().prop_map(Step::Concurrent),
-        1 => (1..4_u64).prop_map(Step::Cut),
+        1 => (1..4_u64).prop_map(Step::Truncate),
     ]
 }
 
@@ -213,24 +213,24 @@ impl Writer {
         }
     }
 
-    fn take(&mut self, other: &mut Self, step: &Step) {
+    fn run_step(&mut self, other: &mut Self, step: &Step) {
         match step {
             Step::Write(writes) => drop(self.write(writes)),
             Step::Concurrent(writes) => {
                 let commits = other.write(writes);
                 self.apply(&commits);
             }
-            Step::Cut(entries) => {
+            Step::Truncate(entries) => {
                 let state = &self.state;
                 let first_index = LogIndex(state.first_index.0 + entries).min(state.applied_index.next());
-                let cut = Cut {
+                let truncation = LogTruncation {
                     from: state.first_index,
                     first_index,
                     size_bytes: 1,
-                    begins: Default::default(),
-                    forgotten: Default::default(),
+                    first_removed: Default::default(),
+                    last_removed: Default::default(),
                 };
-                self.entry(|builder, _| builder.cut_log(cut));
+                self.entry(|builder, _| builder.truncate_log(truncation));
             }
         }
     }
@@ -239,8 +239,8 @@ impl Writer {
 /// Returns a key for `record` that hashes to `partition`.
 fn key_in(namespace: &Namespace, partition: PartitionId, record: u8) -> Key {
     let tagged = (0..).map(|tag| Key::new(&format!("{{{tag}}}k{record}")).unwrap());
-    let mut own = tagged.filter(|key| partition_of(namespace, key, place().count) == partition);
-    own.next().unwrap()
+    let mut matching = tagged.filter(|key| partition_of(namespace, key, test_partition().count) == partition);
+    matching.next().unwrap()
 }
 
 fn transaction(partition: PartitionId, write: &Write) -> Transaction {
@@ -267,11 +267,16 @@ fn transaction(partition: PartitionId, write: &Write) -> Transaction {
 
 /// Runs `steps` on a partition. Also writes its Raft applied state and node-local data that
 /// snapshots must not include.
-pub(super) fn fill(store: &Arc<dyn Store>, partition: PartitionId, steps: &[Step], node: &str) -> Writer {
+pub(super) fn populate_partition(
+    store: &Arc<dyn Store>,
+    partition: PartitionId,
+    steps: &[Step],
+    node: &str,
+) -> Writer {
     let mut writer = Writer::new(Arc::clone(store), partition, "us");
     let mut other = Writer::new(Arc::new(MemoryStore::new()), partition, "eu");
     for step in steps {
-        writer.take(&mut other, step);
+        writer.run_step(&mut other, step);
     }
     let leader = RaftNodeId::new(node.parse().unwrap(), Incarnation(1));
     let id = StoredLogId {
@@ -291,7 +296,7 @@ pub(super) fn fill(store: &Arc<dyn Store>, partition: PartitionId, steps: &[Step
     let mut set = WriteSet::new();
     set.put(Family::Raft, &raft::applied(partition), &encode_applied(&applied));
     set.put(Family::Raft, &raft::vote(partition), &encode_vote(&vote));
-    set_filled(&mut set, partition, steps.len() % 2 == 1);
+    set_synced(&mut set, partition, steps.len() % 2 == 1);
     let key = ChunkKey {
         partition,
         staged: Staged::Rows,
@@ -305,7 +310,7 @@ pub(super) fn fill(store: &Arc<dyn Store>, partition: PartitionId, steps: &[Step
 /// Store contents, keyed by column family and key.
 pub(super) type Keys = BTreeMap<(Family, Bytes), Bytes>;
 
-pub(super) fn everything(store: &dyn Store) -> Keys {
+pub(super) fn dump_store(store: &dyn Store) -> Keys {
     let mut all = Keys::new();
     for family in Family::ALL {
         let mut visit = |key: &[u8], value: &[u8]| {
@@ -320,19 +325,19 @@ pub(super) fn everything(store: &dyn Store) -> Keys {
 
 /// Returns whether a key belongs to the partition. Deliberately independent of the snapshot
 /// implementation.
-fn is_of_partition(family: Family, key: &[u8]) -> bool {
-    let own = PARTITION.0.to_be_bytes();
+fn belongs_to_partition(family: Family, key: &[u8]) -> bool {
+    let prefix = PARTITION.0.to_be_bytes();
     match family {
-        Family::Meta => matches!(key[0], 2 | 3 | 7 | 10) && key[1..3] == own,
-        Family::Log | Family::LogSeqs | Family::Rows | Family::Idempotency => key[..2] == own,
+        Family::Meta => matches!(key[0], 2 | 3 | 7 | 10) && key[1..3] == prefix,
+        Family::Log | Family::LogSeqs | Family::Rows | Family::Idempotency => key[..2] == prefix,
         Family::Names => {
             let NameKey(id) = NameKey::decode(key).unwrap();
-            partition_of(&id.namespace, &id.key, place().count) == PARTITION
+            partition_of(&id.namespace, &id.key, test_partition().count) == PARTITION
         }
-        Family::Losers => LedgerKey::decode(key).unwrap().partition == PARTITION,
+        Family::ConflictLog => ConflictLogKey::decode(key).unwrap().partition == PARTITION,
         Family::Raft => key == raft::applied(PARTITION),
         // Rows staged for a join.
-        Family::Staging => key[..2] == own && key[2] == 3,
+        Family::Staging => key[..2] == prefix && key[2] == 3,
         // Chunks belong to the node rather than to a partition.
         Family::Chunks => false,
         Family::References => {
@@ -343,25 +348,25 @@ fn is_of_partition(family: Family, key: &[u8]) -> bool {
 }
 
 /// Splits a store's contents into the partition's keys and all other keys.
-pub(super) fn parts_of(store: &dyn Store) -> (Keys, Keys) {
-    everything(store)
+pub(super) fn split_by_partition(store: &dyn Store) -> (Keys, Keys) {
+    dump_store(store)
         .into_iter()
-        .partition(|((family, key), _)| is_of_partition(*family, key))
+        .partition(|((family, key), _)| belongs_to_partition(*family, key))
 }
 
 /// Computes the partition's namespace usage by scanning its rows and listing entries.
-pub(super) fn counted(store: &dyn Store) -> NamespaceUsage {
+pub(super) fn scan_usage(store: &dyn Store) -> NamespaceUsage {
     let mut found = UsageChanges::default();
-    for ((family, key), value) in parts_of(store).0 {
+    for ((family, key), value) in split_by_partition(store).0 {
         match family {
             Family::Rows => {
                 let RowKey { row: id, .. } = RowKey::decode(&key).unwrap();
                 let row = decode_row(id.record.record_type, &value).unwrap();
-                found.note(&id.record.namespace, Growth::of_row(&id, None, Some(&row)));
+                found.record(&id.record.namespace, Growth::for_row(&id, None, Some(&row)));
             }
             Family::Names => {
                 let NameKey(id) = NameKey::decode(&key).unwrap();
-                found.note(&id.namespace, Growth::of_record(false, true));
+                found.record(&id.namespace, Growth::for_record(false, true));
             }
             _ => {}
         }
@@ -382,29 +387,29 @@ pub(super) fn all_chunks(source: &mut SnapshotSource) -> Vec<Bytes> {
     }
 }
 
-pub(super) fn chunks_of(store: &dyn Store) -> Vec<Bytes> {
+pub(super) fn snapshot_chunks(store: &dyn Store) -> Vec<Bytes> {
     all_chunks(&mut SnapshotSource::open(store, PARTITION, SNAPSHOT).unwrap())
 }
 
 /// Feeds the remaining chunks to `receiver`, starting with the next one it expects.
-pub(super) fn take_all(receiver: &mut SnapshotReceiver, chunks: &[Bytes]) -> Result<(), SnapshotError> {
-    while let Some(number) = receiver.due() {
-        receiver.take(&chunks[usize::try_from(number).unwrap()])?;
+pub(super) fn receive_all(receiver: &mut SnapshotReceiver, chunks: &[Bytes]) -> Result<(), SnapshotError> {
+    while let Some(number) = receiver.next_expected() {
+        receiver.receive(&chunks[usize::try_from(number).unwrap()])?;
     }
     Ok(())
 }
 
 pub(super) fn install_on(store: &Arc<dyn Store>, chunks: &[Bytes]) -> Result<(), SnapshotError> {
-    let mut receiver = SnapshotReceiver::begin(Arc::clone(store), place(), SNAPSHOT)?;
-    take_all(&mut receiver, chunks)?;
+    let mut receiver = SnapshotReceiver::start(Arc::clone(store), test_partition(), SNAPSHOT)?;
+    receive_all(&mut receiver, chunks)?;
     receiver.finish()
 }
 
 /// Copies a store into a fully synced in-memory store.
-pub(super) fn copy_of(store: &dyn Store) -> MemoryStore {
+pub(super) fn clone_store(store: &dyn Store) -> MemoryStore {
     let copy = MemoryStore::new();
     let mut set = WriteSet::new();
-    for ((family, key), value) in everything(store) {
+    for ((family, key), value) in dump_store(store) {
         set.put(family, &key, &value);
     }
     copy.write(&[set], Durability::Synced).unwrap();
@@ -413,7 +418,7 @@ pub(super) fn copy_of(store: &dyn Store) -> MemoryStore {
 
 /// Builds a store with the test partition and two small neighbors. `sizes` gives the register sizes
 /// in bytes. Large sizes produce rows that span chunks and installs that take several writes.
-pub(super) fn large(node: &str, sizes: &[usize]) -> Arc<dyn Store> {
+pub(super) fn sample_store(node: &str, sizes: &[usize]) -> Arc<dyn Store> {
     let store: Arc<dyn Store> = Arc::new(MemoryStore::new());
     let writes = |sizes: &[usize]| -> Vec<Step> {
         let numbered = sizes.iter().zip(0_u8..);
@@ -426,9 +431,9 @@ pub(super) fn large(node: &str, sizes: &[usize]) -> Arc<dyn Store> {
             })
             .collect()
     };
-    fill(&store, PARTITION, &writes(sizes), node);
-    for neighbour in NEIGHBOURS {
-        fill(&store, neighbour, &writes(&[5, 7]), node);
+    populate_partition(&store, PARTITION, &writes(sizes), node);
+    for neighbor in NEIGHBORS {
+        populate_partition(&store, neighbor, &writes(&[5, 7]), node);
     }
     store
 }

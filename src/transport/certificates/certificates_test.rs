@@ -11,8 +11,8 @@ use crate::model::ids::{ClusterName, NodeId, RegionId};
 use crate::transport::https::test_certificate::TestCertificate;
 
 use super::{
-    Authority, CertificateError, CertificateFolder, NodeCertificates, Overwrite, PemPair, Validity,
-    create_authority, ensure_dev_certificates, identity_of,
+    CertificateAuthority, CertificateDir, CertificateError, NodeCertificates, Overwrite, PemPair, Validity,
+    create_ca, ensure_dev_certificates, identity_of,
 };
 
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);
@@ -29,24 +29,21 @@ fn cluster(name: &str) -> ClusterName {
     name.parse().unwrap()
 }
 
-struct Folder {
+struct TempCertificateDir {
     _guard: tempfile::TempDir,
-    folder: CertificateFolder,
+    dir: CertificateDir,
 }
 
-fn empty_folder() -> Folder {
+fn empty_dir() -> TempCertificateDir {
     let guard = tempfile::tempdir().unwrap();
-    let folder = CertificateFolder::new(guard.path().join("certs"));
-    Folder {
-        _guard: guard,
-        folder,
-    }
+    let dir = CertificateDir::new(guard.path().join("certs"));
+    TempCertificateDir { _guard: guard, dir }
 }
 
-fn dev_folder() -> Folder {
-    let folder = empty_folder();
-    ensure_dev_certificates(&folder.folder, cluster("dev"), [name()], now()).unwrap();
-    folder
+fn dev_dir() -> TempCertificateDir {
+    let dir = empty_dir();
+    ensure_dev_certificates(&dir.dir, cluster("dev"), [name()], now()).unwrap();
+    dir
 }
 
 fn valid(days: u32) -> Validity {
@@ -57,18 +54,18 @@ fn certificate(pair: &PemPair) -> CertificateDer<'static> {
     CertificateDer::from_pem_slice(pair.certificate.as_bytes()).unwrap()
 }
 
-fn authority(name: &str) -> Authority {
-    let pair = create_authority(cluster(name), valid(3650)).unwrap();
+fn new_ca(name: &str) -> CertificateAuthority {
+    let pair = create_ca(cluster(name), valid(3650)).unwrap();
     let key = PrivateKeyDer::from_pem_slice(pair.key.as_bytes()).unwrap();
-    Authority::new("ca.pem", &certificate(&pair), &key).unwrap()
+    CertificateAuthority::new("ca.pem", &certificate(&pair), &key).unwrap()
 }
 
 #[test]
-fn a_certificate_says_who_its_node_is_and_never_outlives_its_authority() {
+fn certificate_identifies_node_and_never_outlives_ca() {
     let longest = "n".repeat(crate::model::limits::LABEL_BYTES_MAX);
     for (cluster, region, node) in [("dev", "us-east", "us-east-1"), (&longest, &longest, &longest)] {
-        let authority = authority(cluster);
-        let pair = authority
+        let ca = new_ca(cluster);
+        let pair = ca
             .issue(region.parse().unwrap(), node.parse().unwrap(), valid(36_500))
             .unwrap();
         let identity = identity_of(&certificate(&pair)).unwrap();
@@ -80,17 +77,17 @@ fn a_certificate_says_who_its_node_is_and_never_outlives_its_authority() {
             ),
             (cluster, region, node)
         );
-        assert_eq!(pair.expires, authority.expires());
+        assert_eq!(pair.expires, ca.expires());
         let left = identity.certificate_expires.duration_since(now()).unwrap();
         assert!(left > DAY * 3649 && left <= DAY * 3650, "{left:?}");
     }
 }
 
 #[test]
-fn what_cannot_be_a_certificate_of_a_node_is_refused() {
-    let issued = authority("dev").issue("us-east".parse().unwrap(), "node-".parse().unwrap(), valid(1));
+fn invalid_node_certificates_are_rejected() {
+    let issued = new_ca("dev").issue("us-east".parse().unwrap(), "node-".parse().unwrap(), valid(1));
     assert!(matches!(issued, Err(CertificateError::NotAHostName { .. })));
-    let pair = create_authority(cluster("dev"), valid(1)).unwrap();
+    let pair = create_ca(cluster("dev"), valid(1)).unwrap();
     for der in [b"garbage".as_slice(), &certificate(&pair)] {
         assert!(matches!(
             identity_of(der),
@@ -104,10 +101,10 @@ fn what_cannot_be_a_certificate_of_a_node_is_refused() {
 }
 
 #[test]
-fn keys_are_for_their_owner_only_and_nothing_is_left_beside_them() {
-    let Folder { _guard, folder } = dev_folder();
+fn keys_are_owner_only_and_no_temp_files_remain() {
+    let TempCertificateDir { _guard, dir } = dev_dir();
     let mut names = Vec::new();
-    for entry in fs::read_dir(folder.path()).unwrap() {
+    for entry in fs::read_dir(dir.path()).unwrap() {
         let entry = entry.unwrap();
         let name = entry.file_name().into_string().unwrap();
         if name.ends_with(".key") {
@@ -124,80 +121,80 @@ fn keys_are_for_their_owner_only_and_nothing_is_left_beside_them() {
 }
 
 #[test]
-fn dev_renews_what_expires_within_a_week_or_is_damaged_and_nothing_else() {
-    let Folder { _guard, folder } = dev_folder();
-    let files = folder.node(name().1);
-    let (authority, first) = (
-        fs::read(&files.authority).unwrap(),
+fn dev_renews_only_expiring_or_corrupt_certificates() {
+    let TempCertificateDir { _guard, dir } = dev_dir();
+    let files = dir.node(name().1);
+    let (ca, first) = (
+        fs::read(&files.ca).unwrap(),
         fs::read(&files.certificate).unwrap(),
     );
-    ensure_dev_certificates(&folder, cluster("dev"), [name()], now() + DAY * 357).unwrap();
+    ensure_dev_certificates(&dir, cluster("dev"), [name()], now() + DAY * 357).unwrap();
     assert_eq!(fs::read(&files.certificate).unwrap(), first);
 
     let later = now() + DAY * 359;
-    let renews = || {
-        ensure_dev_certificates(&folder, cluster("dev"), [name()], later).unwrap();
+    let assert_renews = || {
+        ensure_dev_certificates(&dir, cluster("dev"), [name()], later).unwrap();
         let renewed = NodeCertificates::load(&files, later).unwrap();
         assert!(renewed.identity.certificate_expires > later + DAY * 300);
     };
-    renews();
+    assert_renews();
     fs::write(&files.key, "").unwrap();
-    renews();
+    assert_renews();
     fs::remove_file(&files.certificate).unwrap();
-    renews();
-    assert_eq!(fs::read(&files.authority).unwrap(), authority);
+    assert_renews();
+    assert_eq!(fs::read(&files.ca).unwrap(), ca);
 }
 
 #[test]
-fn dev_issues_anew_when_the_authority_is_new() {
-    let Folder { _guard, folder } = dev_folder();
-    let files = folder.node(name().1);
-    fs::remove_file(&files.authority).unwrap();
-    ensure_dev_certificates(&folder, cluster("dev"), [name()], now()).unwrap();
+fn dev_reissues_certificates_for_new_ca() {
+    let TempCertificateDir { _guard, dir } = dev_dir();
+    let files = dir.node(name().1);
+    fs::remove_file(&files.ca).unwrap();
+    ensure_dev_certificates(&dir, cluster("dev"), [name()], now()).unwrap();
     NodeCertificates::load(&files, now()).unwrap();
 }
 
 #[test]
-fn dev_refuses_a_folder_of_another_cluster() {
-    let Folder { _guard, folder } = dev_folder();
-    let error = ensure_dev_certificates(&folder, cluster("other"), [name()], now()).unwrap_err();
-    assert!(matches!(error, CertificateError::OtherCluster { .. }), "{error}");
+fn dev_rejects_another_clusters_dir() {
+    let TempCertificateDir { _guard, dir } = dev_dir();
+    let error = ensure_dev_certificates(&dir, cluster("other"), [name()], now()).unwrap_err();
+    assert!(
+        matches!(error, CertificateError::ClusterMismatch { .. }),
+        "{error}"
+    );
 }
 
 #[test]
-fn dev_says_when_the_authority_has_expired() {
-    let Folder { _guard, folder } = dev_folder();
-    let error = ensure_dev_certificates(&folder, cluster("dev"), [name()], now() + DAY * 3651).unwrap_err();
+fn dev_reports_expired_ca() {
+    let TempCertificateDir { _guard, dir } = dev_dir();
+    let error = ensure_dev_certificates(&dir, cluster("dev"), [name()], now() + DAY * 3651).unwrap_err();
     assert!(error.to_string().contains("ca.pem expired at"), "{error}");
 }
 
 #[test]
-fn loading_names_the_file_and_the_command() {
-    let Folder { _guard, folder } = dev_folder();
-    let files = folder.node("us-east-2".parse().unwrap());
+fn load_errors_include_file_and_command() {
+    let TempCertificateDir { _guard, dir } = dev_dir();
+    let files = dir.node("us-east-2".parse().unwrap());
     let error = NodeCertificates::load(&files, now()).unwrap_err().to_string();
     assert!(
         error.contains("us-east-2.pem") && error.contains("atoll certs issue"),
         "{error}"
     );
 
-    let files = folder.node(name().1);
+    let files = dir.node(name().1);
     let error = NodeCertificates::load(&files, now() - DAY).unwrap_err();
     assert!(matches!(error, CertificateError::NotYetValid { .. }), "{error}");
 
-    let other = dev_folder();
+    let other = dev_dir();
     let foreign = super::CertificateFiles {
-        authority: other.folder.authority_certificate(),
+        ca: other.dir.ca_certificate(),
         ..files.clone()
     };
     let error = NodeCertificates::load(&foreign, now()).unwrap_err();
-    assert!(
-        matches!(error, CertificateError::NotOfAuthority { .. }),
-        "{error}"
-    );
+    assert!(matches!(error, CertificateError::UnknownIssuer { .. }), "{error}");
 
     let mixed = super::CertificateFiles {
-        key: other.folder.node(name().1).key,
+        key: other.dir.node(name().1).key,
         ..files.clone()
     };
     let error = NodeCertificates::load(&mixed, now()).unwrap_err();
@@ -209,26 +206,22 @@ fn loading_names_the_file_and_the_command() {
 }
 
 #[test]
-fn an_authority_with_the_key_of_another_issues_nothing() {
-    let (Folder { _guard, folder }, other) = (dev_folder(), dev_folder());
-    fs::copy(other.folder.authority_key(), folder.authority_key()).unwrap();
-    let error = folder.load_authority().err().unwrap();
+fn ca_with_mismatched_key_fails_to_load() {
+    let (TempCertificateDir { _guard, dir }, other) = (dev_dir(), dev_dir());
+    fs::copy(other.dir.ca_key(), dir.ca_key()).unwrap();
+    let error = dir.load_ca().err().unwrap();
     assert!(matches!(error, CertificateError::KeyMismatch { .. }), "{error}");
 }
 
 #[test]
-fn keeping_means_that_nothing_is_written() {
-    let Folder { _guard, folder } = dev_folder();
+fn keep_mode_writes_nothing_if_a_file_exists() {
+    let TempCertificateDir { _guard, dir } = dev_dir();
     let (region, node) = name();
-    let files = folder.node(node);
+    let files = dir.node(node);
     fs::remove_file(&files.certificate).unwrap();
     let key = fs::read(&files.key).unwrap();
-    let pair = folder
-        .load_authority()
-        .unwrap()
-        .issue(region, node, valid(1))
-        .unwrap();
-    let error = folder.write_node(node, &pair, Overwrite::Keep).unwrap_err();
+    let pair = dir.load_ca().unwrap().issue(region, node, valid(1)).unwrap();
+    let error = dir.write_node(node, &pair, Overwrite::Keep).unwrap_err();
     assert!(
         matches!(&error, CertificateError::Exists { path } if *path == files.key),
         "{error}"
@@ -238,63 +231,55 @@ fn keeping_means_that_nothing_is_written() {
 }
 
 /// Loads the test node's certificates from disk.
-fn load(folder: &CertificateFolder) -> Result<NodeCertificates, CertificateError> {
-    NodeCertificates::load(&folder.node(name().1), now())
+fn load(dir: &CertificateDir) -> Result<NodeCertificates, CertificateError> {
+    NodeCertificates::load(&dir.node(name().1), now())
 }
 
 #[test]
-fn files_are_understood_as_other_tools_and_people_write_them() {
-    let Folder { _guard, folder } = dev_folder();
-    let files = folder.node(name().1);
-    let own = load(&folder).unwrap();
-    let (other, expired) = (dev_folder(), empty_folder());
+fn common_pem_variations_are_accepted() {
+    let TempCertificateDir { _guard, dir } = dev_dir();
+    let files = dir.node(name().1);
+    let local = load(&dir).unwrap();
+    let (other, expired) = (dev_dir(), empty_dir());
     let past = Validity::days(now() - DAY * 30, 10).unwrap();
-    let pair = create_authority(cluster("dev"), past).unwrap();
-    expired.folder.write_authority(&pair, Overwrite::Keep).unwrap();
+    let pair = create_ca(cluster("dev"), past).unwrap();
+    expired.dir.write_ca(&pair, Overwrite::Keep).unwrap();
     let read = |path| fs::read_to_string(path).unwrap();
-    let authorities =
-        [&expired.folder, &other.folder, &folder].map(|folder| read(folder.authority_certificate()));
-    let [_, _, good] = authorities.clone();
+    let cas = [&expired.dir, &other.dir, &dir].map(|dir| read(dir.ca_certificate()));
+    let [_, _, good] = cas.clone();
     for text in [
         // Concatenated without separating newlines.
-        authorities
-            .clone()
-            .map(|text| text.trim_end().to_owned())
-            .concat(),
-        authorities.concat().replace('\n', "\r\n"),
-        format!("\u{feff}{}", authorities.concat()),
+        cas.clone().map(|text| text.trim_end().to_owned()).concat(),
+        cas.concat().replace('\n', "\r\n"),
+        format!("\u{feff}{}", cas.concat()),
         format!("Certificate:\n    Issuer: O=Caf\u{e9}\n{good}"),
         good.lines().map(|line| format!("    {line}\n")).collect(),
         format!("{good}{good}"),
     ] {
-        fs::write(&files.authority, &text).unwrap();
-        let loaded = load(&folder).unwrap();
-        assert!(loaded.authorities.contains(&own.authorities[0]), "{text}");
+        fs::write(&files.ca, &text).unwrap();
+        let loaded = load(&dir).unwrap();
+        assert!(loaded.cas.contains(&local.cas[0]), "{text}");
         let expected = if text.matches("BEGIN").count() == 3 { 2 } else { 1 };
         assert_eq!(
-            loaded.authorities.len(),
+            loaded.cas.len(),
             expected,
             "each unexpired CA should be loaded once: {text}"
         );
     }
     // Some tools write certificate names in Latin-1.
-    fs::write(&files.authority, [b"Issuer: Caf\xe9\n", good.as_bytes()].concat()).unwrap();
-    load(&folder).unwrap();
+    fs::write(&files.ca, [b"Issuer: Caf\xe9\n", good.as_bytes()].concat()).unwrap();
+    load(&dir).unwrap();
 
     // A corrupt certificate is reported, never skipped.
-    let damaged = authorities.concat().replacen("MII", "M!!", 2);
-    fs::write(&files.authority, damaged).unwrap();
-    let error = load(&folder).unwrap_err().to_string();
+    let corrupt = cas.concat().replacen("MII", "M!!", 2);
+    fs::write(&files.ca, corrupt).unwrap();
+    let error = load(&dir).unwrap_err().to_string();
     assert!(
         error.contains("certificate 1 in") && error.contains("ca.pem"),
         "{error}"
     );
-    fs::write(
-        &files.authority,
-        format!("{good}{}", read(files.certificate.clone())),
-    )
-    .unwrap();
-    let error = load(&folder).unwrap_err().to_string();
+    fs::write(&files.ca, format!("{good}{}", read(files.certificate.clone()))).unwrap();
+    let error = load(&dir).unwrap_err().to_string();
     assert!(
         error.contains("certificate 2 in") && error.contains("not a CA certificate"),
         "{error}"
@@ -302,11 +287,11 @@ fn files_are_understood_as_other_tools_and_people_write_them() {
 }
 
 #[test]
-fn keys_are_taken_in_the_form_of_older_tools() {
+fn sec1_keys_are_accepted() {
     use base64::Engine as _;
-    let Folder { _guard, folder } = dev_folder();
-    let files = folder.node(name().1);
-    let PrivateKeyDer::Pkcs8(key) = load(&folder).unwrap().key else {
+    let TempCertificateDir { _guard, dir } = dev_dir();
+    let files = dir.node(name().1);
+    let PrivateKeyDer::Pkcs8(key) = load(&dir).unwrap().key else {
         panic!("`atoll certs` writes PKCS #8")
     };
     // Extract the SEC 1 key that the PKCS #8 structure wraps.
@@ -319,99 +304,98 @@ fn keys_are_taken_in_the_form_of_older_tools() {
     let parameters = "-----BEGIN EC PARAMETERS-----\nBggqhkjOPQMBBw==\n-----END EC PARAMETERS-----\n";
     let text = format!("{parameters}-----BEGIN EC PRIVATE KEY-----\n{text}\n-----END EC PRIVATE KEY-----\n");
     fs::write(&files.key, text).unwrap();
-    assert!(matches!(load(&folder).unwrap().key, PrivateKeyDer::Sec1(_)));
+    assert!(matches!(load(&dir).unwrap().key, PrivateKeyDer::Sec1(_)));
 }
 
 #[test]
-fn intermediate_authorities_may_stand_in_any_order() {
+fn intermediate_cas_may_appear_in_any_order() {
     use rcgen::{BasicConstraints, CertificateParams, IsCa, Issuer, KeyPair, SanType};
-    let Folder { _guard, folder } = empty_folder();
-    let files = folder.node(name().1);
-    let authority = |name: &str| {
+    let TempCertificateDir { _guard, dir } = empty_dir();
+    let files = dir.node(name().1);
+    let ca = |name: &str| {
         let mut params = CertificateParams::new(Vec::new()).unwrap();
         params.distinguished_name.push(rcgen::DnType::CommonName, name);
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         (params, KeyPair::generate().unwrap())
     };
-    let ((root, root_key), (between, between_key)) =
-        (authority("Example Root"), authority("Example Issuing"));
+    let ((root, root_key), (intermediate, intermediate_key)) = (ca("Example Root"), ca("Example Issuing"));
     let root_certificate = root.self_signed(&root_key).unwrap();
     let root = Issuer::new(root, root_key);
-    let between_certificate = between.signed_by(&between_key, &root).unwrap();
-    let between = Issuer::new(between, between_key);
+    let intermediate_certificate = intermediate.signed_by(&intermediate_key, &root).unwrap();
+    let intermediate = Issuer::new(intermediate, intermediate_key);
     let issue = |names: Vec<SanType>| {
         let mut params = CertificateParams::new(Vec::new()).unwrap();
         params.subject_alt_names = names;
         let key = KeyPair::generate().unwrap();
-        let certificate = params.signed_by(&key, &between).unwrap();
+        let certificate = params.signed_by(&key, &intermediate).unwrap();
         fs::write(&files.key, key.serialize_pem()).unwrap();
         certificate.pem()
     };
-    fs::create_dir(folder.path()).unwrap();
-    fs::write(&files.authority, root_certificate.pem()).unwrap();
+    fs::create_dir(dir.path()).unwrap();
+    fs::write(&files.ca, root_certificate.pem()).unwrap();
     let uri = SanType::URI("atoll://dev/us-east/us-east-1".try_into().unwrap());
     let dns = SanType::DnsName("us-east-1.us-east.dev.atoll".try_into().unwrap());
-    let own = issue(vec![uri.clone(), dns]);
+    let local = issue(vec![uri.clone(), dns]);
     for text in [
-        format!("{own}{}", between_certificate.pem()),
-        format!("{}{own}", between_certificate.pem()),
+        format!("{local}{}", intermediate_certificate.pem()),
+        format!("{}{local}", intermediate_certificate.pem()),
     ] {
         fs::write(&files.certificate, text).unwrap();
-        let loaded = load(&folder).unwrap();
+        let loaded = load(&dir).unwrap();
         assert_eq!(loaded.chain.len(), 2);
         assert_eq!(loaded.identity.node, name().1);
     }
-    fs::write(&files.certificate, &own).unwrap();
+    fs::write(&files.certificate, &local).unwrap();
     assert!(matches!(
-        load(&folder).unwrap_err(),
-        CertificateError::NotOfAuthority { .. }
+        load(&dir).unwrap_err(),
+        CertificateError::UnknownIssuer { .. }
     ));
     // Dialing peers verify the DNS name, so the URI alone is not enough.
-    let nameless = issue(vec![uri]);
+    let without_dns_name = issue(vec![uri]);
     fs::write(
         &files.certificate,
-        format!("{nameless}{}", between_certificate.pem()),
+        format!("{without_dns_name}{}", intermediate_certificate.pem()),
     )
     .unwrap();
     assert!(matches!(
-        load(&folder).unwrap_err(),
-        CertificateError::Refused { .. }
+        load(&dir).unwrap_err(),
+        CertificateError::Rejected { .. }
     ));
 }
 
 #[test]
-fn an_authority_that_is_added_issues_and_the_old_one_goes_when_nobody_needs_it() {
-    let Folder { _guard, folder } = dev_folder();
-    let old = load(&folder).unwrap();
-    let pair = create_authority(cluster("dev"), valid(3650)).unwrap();
-    folder.add_authority(&pair).unwrap();
-    let both = load(&folder).unwrap();
-    assert_eq!((both.authorities.len(), &both.chain), (2, &old.chain));
-    let error = folder.retire_authorities(now()).unwrap_err().to_string();
+fn new_ca_issues_and_old_ca_retires_once_unused() {
+    let TempCertificateDir { _guard, dir } = dev_dir();
+    let old = load(&dir).unwrap();
+    let pair = create_ca(cluster("dev"), valid(3650)).unwrap();
+    dir.add_ca(&pair).unwrap();
+    let both = load(&dir).unwrap();
+    assert_eq!((both.cas.len(), &both.chain), (2, &old.chain));
+    let error = dir.retire_cas(now()).unwrap_err().to_string();
     assert!(
         error.contains("us-east-1.pem") && error.contains("--force"),
         "{error}"
     );
-    let issued = folder.load_authority().unwrap();
+    let issued = dir.load_ca().unwrap();
     let pair = issued.issue(name().0, name().1, valid(1)).unwrap();
-    folder.write_node(name().1, &pair, Overwrite::Replace).unwrap();
-    assert_eq!(folder.retire_authorities(now()).unwrap(), 1);
-    let new = load(&folder).unwrap();
-    assert_eq!(new.authorities, both.authorities[1..]);
+    dir.write_node(name().1, &pair, Overwrite::Replace).unwrap();
+    assert_eq!(dir.retire_cas(now()).unwrap(), 1);
+    let new = load(&dir).unwrap();
+    assert_eq!(new.cas, both.cas[1..]);
     // Retiring again is a no-op.
-    assert_eq!(folder.retire_authorities(now()).unwrap(), 0);
+    assert_eq!(dir.retire_cas(now()).unwrap(), 0);
 }
 
 #[test]
-fn the_certificate_that_clients_see_makes_nobody_a_node() {
-    let Folder { _guard, folder } = dev_folder();
-    let authorities = load(&folder).unwrap().authorities;
+fn https_certificate_cannot_authenticate_a_node() {
+    let TempCertificateDir { _guard, dir } = dev_dir();
+    let cas = load(&dir).unwrap().cas;
     // This holds even if the certificate has a node's DNS name.
     let hosts = ["us-east-1.us-east.dev.atoll".to_owned()];
-    let pair = folder.load_authority().unwrap().issue_https(&hosts, valid(1));
+    let pair = dir.load_ca().unwrap().issue_https(&hosts, valid(1));
     let chain = [certificate(&pair.unwrap())];
-    assert!(super::verify::is_server(&authorities, &chain, now()));
-    assert!(super::anchor(&authorities, &chain, now()).is_none());
+    assert!(super::verify::is_trusted_server(&cas, &chain, now()));
+    assert!(super::anchor(&cas, &chain, now()).is_none());
     assert!(matches!(
         identity_of(&chain[0]),
         Err(CertificateError::Malformed { .. })
@@ -419,48 +403,48 @@ fn the_certificate_that_clients_see_makes_nobody_a_node() {
 }
 
 #[test]
-fn what_clients_see_follows_its_files_unless_they_are_broken() {
+fn https_certificate_reloads_unless_files_are_invalid() {
     let test = TestCertificate::new();
-    let (served, (path, _)) = (test.served(), test.folder.https());
+    let (served, (path, _)) = (test.server_certificate(), test.dir.https());
     let days_left = || (served.expires().duration_since(now()).unwrap() + DAY / 2).as_secs() / DAY.as_secs();
     assert_eq!(days_left(), 1);
     test.issue(valid(20));
-    served.read_files();
+    served.reload();
     assert_eq!(days_left(), 20);
 
     let good = fs::read(&path).unwrap();
     fs::write(&path, &good[..good.len() / 2]).unwrap();
     // The first failure is tolerated because the file may be partially written.
-    served.read_files();
+    served.reload();
     assert!(!served.is_outdated());
-    served.read_files();
+    served.reload();
     assert!(served.is_outdated());
     assert_eq!(days_left(), 20);
     test.issue(Validity::days(now() - DAY * 30, 10).unwrap());
-    served.read_files();
-    served.read_files();
+    served.reload();
+    served.reload();
     assert!(served.is_outdated(), "the new certificate has expired");
     assert_eq!(days_left(), 20);
     test.issue(valid(30));
-    served.read_files();
+    served.reload();
     assert!(!served.is_outdated());
     assert_eq!(days_left(), 30);
 }
 
 #[test]
-fn an_authority_stays_while_clients_need_it() {
+fn ca_cannot_retire_while_https_certificate_uses_it() {
     let test = TestCertificate::new();
-    let other = create_authority(cluster("test"), valid(3650)).unwrap();
-    test.folder.add_authority(&other).unwrap();
-    let error = test.folder.retire_authorities(now()).unwrap_err().to_string();
+    let other = create_ca(cluster("test"), valid(3650)).unwrap();
+    test.dir.add_ca(&other).unwrap();
+    let error = test.dir.retire_cas(now()).unwrap_err().to_string();
     assert!(
         error.contains("https.pem") && error.contains("atoll certs https"),
         "{error}"
     );
     test.issue(valid(1));
-    assert_eq!(test.folder.retire_authorities(now()).unwrap(), 1);
+    assert_eq!(test.dir.retire_cas(now()).unwrap(), 1);
     // An HTTPS certificate from an unrelated CA does not block retirement.
     let foreign = TestCertificate::new();
-    fs::copy(foreign.folder.https().0, test.folder.https().0).unwrap();
-    assert_eq!(test.folder.retire_authorities(now()).unwrap(), 0);
+    fs::copy(foreign.dir.https().0, test.dir.https().0).unwrap();
+    assert_eq!(test.dir.retire_cas(now()).unwrap(), 0);
 }

@@ -4,57 +4,57 @@ use std::time::{Duration, SystemTime};
 
 use crate::model::ids::{ClusterName, NodeId, RegionId};
 
-use super::authority::create_authority;
-use super::{CertificateError, CertificateFolder, NodeCertificates, Overwrite, Validity};
+use super::ca::create_ca;
+use super::{CertificateDir, CertificateError, NodeCertificates, Overwrite, Validity};
 
 /// CA validity, chosen to outlast any development directory.
-const AUTHORITY_VALID_DAYS: u32 = 3650;
+const CA_VALID_DAYS: u32 = 3650;
 
 const NODE_VALID_DAYS: u32 = 365;
 
 /// Node certificates with less remaining validity are renewed, so that a `dev` cluster can run for
 /// days without losing its links.
-const RENEWED_BEFORE_EXPIRY: Duration = Duration::from_secs(7 * 24 * 60 * 60);
+const RENEWAL_WINDOW: Duration = Duration::from_secs(7 * 24 * 60 * 60);
 
-/// Creates the CA in `folder` if it is missing, and issues any node certificates that are missing,
+/// Creates the CA in `dir` if it is missing, and issues any node certificates that are missing,
 /// unusable or expire within 7 days of `now`. Other files are unchanged.
 pub fn ensure_dev_certificates(
-    folder: &CertificateFolder,
+    dir: &CertificateDir,
     cluster: ClusterName,
     nodes: impl IntoIterator<Item = (RegionId, NodeId)>,
     now: SystemTime,
 ) -> Result<(), CertificateError> {
-    if !folder.authority_certificate().exists() {
-        let pair = create_authority(cluster, Validity::days(now, AUTHORITY_VALID_DAYS)?)?;
+    if !dir.ca_certificate().exists() {
+        let pair = create_ca(cluster, Validity::days(now, CA_VALID_DAYS)?)?;
         // A key without a certificate is left over from an interrupted start and can be replaced.
-        folder.write_authority(&pair, Overwrite::Replace)?;
+        dir.write_ca(&pair, Overwrite::Replace)?;
     }
-    folder.check_cluster(cluster)?;
+    dir.check_cluster(cluster)?;
     for (region, node) in nodes {
-        if is_usable(folder, (region, node), now)? {
+        if is_usable(dir, (region, node), now)? {
             continue;
         }
-        let authority = folder.load_authority()?;
-        let pair = authority.issue(region, node, Validity::days(now, NODE_VALID_DAYS)?)?;
-        folder.write_node(node, &pair, Overwrite::Replace)?;
+        let ca = dir.load_ca()?;
+        let pair = ca.issue(region, node, Validity::days(now, NODE_VALID_DAYS)?)?;
+        dir.write_node(node, &pair, Overwrite::Replace)?;
     }
     Ok(())
 }
 
 /// Returns whether a node's certificate is valid and not yet due for renewal.
 fn is_usable(
-    folder: &CertificateFolder,
+    dir: &CertificateDir,
     (region, node): (RegionId, NodeId),
     now: SystemTime,
 ) -> Result<bool, CertificateError> {
-    let files = folder.node(node);
+    let files = dir.node(node);
     match NodeCertificates::load(&files, now) {
         Ok(loaded) => Ok(loaded.identity.region == region
             && loaded.identity.node == node
-            && loaded.identity.certificate_expires >= now + RENEWED_BEFORE_EXPIRY),
+            && loaded.identity.certificate_expires >= now + RENEWAL_WINDOW),
         // The CA is invalid, so a new node certificate would not help.
         Err(error @ (CertificateError::Expired { .. } | CertificateError::NotYetValid { .. }))
-            if is_about(&error, &files.authority) =>
+            if concerns_file(&error, &files.ca) =>
         {
             Err(error)
         }
@@ -65,7 +65,7 @@ fn is_usable(
     }
 }
 
-fn is_about(error: &CertificateError, file: &std::path::Path) -> bool {
+fn concerns_file(error: &CertificateError, file: &std::path::Path) -> bool {
     match error {
         CertificateError::Expired { path, .. } | CertificateError::NotYetValid { path, .. } => path == file,
         _ => false,

@@ -42,7 +42,7 @@ pub enum CertificateError {
          node certificates",
         path = .path.display()
     )]
-    AuthorityExpired {
+    CaExpired {
         path: PathBuf,
         expired: String,
         command: String,
@@ -54,7 +54,7 @@ pub enum CertificateError {
         "{path} was not issued by the CA in {authority}: reissue it with `{command}`",
         path = .path.display(), authority = .authority.display()
     )]
-    NotOfAuthority {
+    UnknownIssuer {
         path: PathBuf,
         authority: PathBuf,
         command: String,
@@ -69,7 +69,7 @@ pub enum CertificateError {
         command: String,
     },
     #[error("{path} belongs to cluster {found}, not {expected}: use a separate directory for each cluster", path = .path.display())]
-    OtherCluster {
+    ClusterMismatch {
         path: PathBuf,
         found: ClusterName,
         expected: ClusterName,
@@ -79,7 +79,7 @@ pub enum CertificateError {
          certificate (create it with `atoll certs issue`), or correct regions.toml",
         path = .path.display()
     )]
-    OtherNode {
+    NodeMismatch {
         path: PathBuf,
         found: Box<NodeName>,
         expected: Box<NodeName>,
@@ -109,11 +109,11 @@ pub enum CertificateError {
          `openssl pkcs8 -topk8 -nocrypt -in {path} -out FILE`",
         path = .path.display()
     )]
-    KeyForm { path: PathBuf },
+    KeyFormat { path: PathBuf },
     #[error("{name:?} is neither a node name nor a SHA-256 certificate fingerprint (64 hex digits)")]
-    NothingToRevoke { name: String },
+    InvalidRevocationTarget { name: String },
     #[error("{path} contains the invalid revocation line {line:?}: correct or remove it", path = .path.display())]
-    RevokedLine { path: PathBuf, line: String },
+    InvalidRevocationLine { path: PathBuf, line: String },
     #[error("other nodes reject {path} because it was revoked in {authority}: reissue it with `{command}`",
         path = .path.display(), authority = .authority.display())]
     Revoked {
@@ -123,10 +123,10 @@ pub enum CertificateError {
     },
     /// Some certificates in the directory were issued by CAs that would be retired.
     #[error("{names} would no longer be trusted: reissue them first, for example with `{command}`")]
-    StillNeeded { names: String, command: String },
+    CaInUse { names: String, command: String },
     /// The certificate fails TLS verification.
     #[error("other nodes would reject {path}: reissue it with `{command}`", path = .path.display())]
-    Refused {
+    Rejected {
         path: PathBuf,
         command: String,
         source: rustls::Error,

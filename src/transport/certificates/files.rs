@@ -19,9 +19,9 @@ use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 
 use crate::model::ids::{ClusterName, NodeId, RegionId};
 
-use super::identity::cluster_of_authority;
-use super::load::place_of_key;
-use super::{Authority, CertificateError, CertificateFiles, PemPair, revoked, verify};
+use super::identity::ca_cluster;
+use super::load::index_matching_key;
+use super::{CertificateAuthority, CertificateError, CertificateFiles, PemPair, revoked, verify};
 
 /// Whether existing files may be replaced.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -34,53 +34,46 @@ pub enum Overwrite {
 
 /// A directory containing one cluster's certificates.
 #[derive(Debug, Clone)]
-pub struct CertificateFolder {
-    folder: PathBuf,
+pub struct CertificateDir {
+    dir: PathBuf,
 }
 
-impl CertificateFolder {
+impl CertificateDir {
     /// Wraps a path. The directory is created when the first file is written.
-    pub fn new(folder: impl Into<PathBuf>) -> Self {
-        Self {
-            folder: folder.into(),
-        }
+    pub fn new(dir: impl Into<PathBuf>) -> Self {
+        Self { dir: dir.into() }
     }
 
     pub fn path(&self) -> &Path {
-        &self.folder
+        &self.dir
     }
 
     /// Returns the path of the CA bundle, which every node needs.
-    pub fn authority_certificate(&self) -> PathBuf {
-        self.folder.join("ca.pem")
+    pub fn ca_certificate(&self) -> PathBuf {
+        self.dir.join("ca.pem")
     }
 
     /// Returns the path of the CA key, which is needed only to issue certificates.
-    pub fn authority_key(&self) -> PathBuf {
-        self.folder.join("ca.key")
+    pub fn ca_key(&self) -> PathBuf {
+        self.dir.join("ca.key")
     }
 
     /// Returns the paths of the files that a node needs.
     pub fn node(&self, node: NodeId) -> CertificateFiles {
         CertificateFiles {
-            authority: self.authority_certificate(),
-            certificate: self.folder.join(format!("{node}.pem")),
-            key: self.folder.join(format!("{node}.key")),
+            ca: self.ca_certificate(),
+            certificate: self.dir.join(format!("{node}.pem")),
+            key: self.dir.join(format!("{node}.key")),
         }
     }
 
     /// Returns the paths of the HTTPS certificate and its key.
     pub fn https(&self) -> (PathBuf, PathBuf) {
-        (self.folder.join("https.pem"), self.folder.join("https.key"))
+        (self.dir.join("https.pem"), self.dir.join("https.key"))
     }
 
-    pub fn write_authority(&self, pair: &PemPair, overwrite: Overwrite) -> Result<(), CertificateError> {
-        self.write_pair(
-            &self.authority_certificate(),
-            &self.authority_key(),
-            pair,
-            overwrite,
-        )
+    pub fn write_ca(&self, pair: &PemPair, overwrite: Overwrite) -> Result<(), CertificateError> {
+        self.write_pair(&self.ca_certificate(), &self.ca_key(), pair, overwrite)
     }
 
     pub fn write_node(
@@ -99,73 +92,71 @@ impl CertificateFolder {
     }
 
     /// Adds a CA to the bundle and makes it the issuing CA.
-    pub fn add_authority(&self, pair: &PemPair) -> Result<(), CertificateError> {
-        let path = self.authority_certificate();
+    pub fn add_ca(&self, pair: &PemPair) -> Result<(), CertificateError> {
+        let path = self.ca_certificate();
         let before = read_certificates(&path, &self.init_command(None))?;
         let mut text = self.revoked_lines()?;
         text.extend(before.iter().map(certificate_pem));
         text.push_str(&pair.certificate);
-        write_file(&self.authority_key(), &pair.key, 0o600, Overwrite::Replace)?;
+        write_file(&self.ca_key(), &pair.key, 0o600, Overwrite::Replace)?;
         write_file(&path, &text, 0o644, Overwrite::Replace)
     }
 
     /// Removes all CAs except the issuing CA from the bundle. Returns the number removed.
-    pub fn retire_authorities(&self, now: SystemTime) -> Result<usize, CertificateError> {
-        let (mut authorities, own, _) = self.read_authority()?;
-        let authority = [authorities.swap_remove(own)];
-        let mut needed = Vec::new();
+    pub fn retire_cas(&self, now: SystemTime) -> Result<usize, CertificateError> {
+        let (mut cas, issuer_index, _) = self.read_ca()?;
+        let ca = [cas.swap_remove(issuer_index)];
+        let mut dependents = Vec::new();
         for path in self.node_certificates()? {
             let chain = read_certificates(&path, "atoll certs issue")?;
             // The HTTPS certificate may come from an unrelated CA.
-            let is_trusted_by =
-                |authorities: &[CertificateDer<'static>]| verify::is_server(authorities, &chain, now);
-            if !is_trusted_by(&authority) && is_trusted_by(&authorities) {
-                needed.push(path);
+            let is_trusted_by = |cas: &[CertificateDer<'static>]| verify::is_trusted_server(cas, &chain, now);
+            if !is_trusted_by(&ca) && is_trusted_by(&cas) {
+                dependents.push(path);
             }
         }
-        if let Some(first) = needed.first() {
+        if let Some(first) = dependents.first() {
             let command = match *first == self.https().0 {
                 true => self.https_command(),
                 false => format!("{} --force", self.issue_command(None)),
             };
-            let names: Vec<_> = needed.iter().map(|path| path.display().to_string()).collect();
+            let names: Vec<_> = dependents.iter().map(|path| path.display().to_string()).collect();
             let names = names.join(", ");
-            return Err(CertificateError::StillNeeded { names, command });
+            return Err(CertificateError::CaInUse { names, command });
         }
-        let [authority] = authority;
-        let text = self.revoked_lines()? + &certificate_pem(&authority);
-        write_file(&self.authority_certificate(), &text, 0o644, Overwrite::Replace)?;
-        Ok(authorities.len())
+        let [ca] = ca;
+        let text = self.revoked_lines()? + &certificate_pem(&ca);
+        write_file(&self.ca_certificate(), &text, 0o644, Overwrite::Replace)?;
+        Ok(cas.len())
     }
 
     /// Adds a revocation to `ca.pem`. A node name revokes all certificates issued to that node so
     /// far. A fingerprint revokes a single certificate.
     pub fn revoke(&self, name: &str, now: SystemTime) -> Result<(), CertificateError> {
         let line = revoked::line_for(name, now);
-        let line = line.ok_or_else(|| CertificateError::NothingToRevoke {
+        let line = line.ok_or_else(|| CertificateError::InvalidRevocationTarget {
             name: name.to_owned(),
         })?;
-        let path = self.authority_certificate();
+        let path = self.ca_certificate();
         let text = line + &read_pem(&path, &self.init_command(None))? + "\n";
         write_file(&path, &text, 0o644, Overwrite::Replace)
     }
 
     fn revoked_lines(&self) -> Result<String, CertificateError> {
-        let text = read_pem(&self.authority_certificate(), &self.init_command(None))?;
+        let text = read_pem(&self.ca_certificate(), &self.init_command(None))?;
         Ok(revoked::lines_in(&text))
     }
 
     /// Returns the sorted paths of all `.pem` files except the CA bundle.
     fn node_certificates(&self) -> Result<Vec<PathBuf>, CertificateError> {
         let read_error = |source| CertificateError::Read {
-            path: self.folder.clone(),
+            path: self.dir.clone(),
             source,
         };
         let mut found = Vec::new();
-        for entry in fs::read_dir(&self.folder).map_err(read_error)? {
+        for entry in fs::read_dir(&self.dir).map_err(read_error)? {
             let path = entry.map_err(read_error)?.path();
-            if path.extension().is_some_and(|ending| ending == "pem") && path != self.authority_certificate()
-            {
+            if path.extension().is_some_and(|extension| extension == "pem") && path != self.ca_certificate() {
                 found.push(path);
             }
         }
@@ -174,29 +165,27 @@ impl CertificateFolder {
     }
 
     /// Loads the issuing CA and its key.
-    pub fn load_authority(&self) -> Result<Authority, CertificateError> {
-        let (authorities, own, key) = self.read_authority()?;
-        let path = self.authority_certificate().display().to_string();
-        Authority::new(&path, &authorities[own], &key).map_err(|error| match error {
-            CertificateError::Create { .. } => CertificateError::KeyForm {
-                path: self.authority_key(),
-            },
+    pub fn load_ca(&self) -> Result<CertificateAuthority, CertificateError> {
+        let (cas, issuer_index, key) = self.read_ca()?;
+        let path = self.ca_certificate().display().to_string();
+        CertificateAuthority::new(&path, &cas[issuer_index], &key).map_err(|error| match error {
+            CertificateError::Create { .. } => CertificateError::KeyFormat { path: self.ca_key() },
             other => other,
         })
     }
 
     /// Returns all CA certificates, the index of the one that matches the CA key, and the key.
-    fn read_authority(
+    fn read_ca(
         &self,
     ) -> Result<(Vec<CertificateDer<'static>>, usize, PrivateKeyDer<'static>), CertificateError> {
         let command = self.init_command(None);
-        let authorities = read_certificates(&self.authority_certificate(), &command)?;
-        let key = read_key(&self.authority_key(), &command)?;
-        match place_of_key(&authorities, &key) {
-            Some(own) => Ok((authorities, own, key)),
+        let cas = read_certificates(&self.ca_certificate(), &command)?;
+        let key = read_key(&self.ca_key(), &command)?;
+        match index_matching_key(&cas, &key) {
+            Some(issuer_index) => Ok((cas, issuer_index, key)),
             None => Err(CertificateError::KeyMismatch {
-                path: self.authority_certificate(),
-                key: self.authority_key(),
+                path: self.ca_certificate(),
+                key: self.ca_key(),
                 command,
             }),
         }
@@ -204,13 +193,13 @@ impl CertificateFolder {
 
     /// Fails if the directory belongs to a different cluster.
     pub fn check_cluster(&self, expected: ClusterName) -> Result<(), CertificateError> {
-        let path = self.authority_certificate();
-        let authorities = read_certificates(&path, &self.init_command(None))?;
-        let found = cluster_of_authority(&path.display().to_string(), &authorities[0])?;
+        let path = self.ca_certificate();
+        let cas = read_certificates(&path, &self.init_command(None))?;
+        let found = ca_cluster(&path.display().to_string(), &cas[0])?;
         if found == expected {
             return Ok(());
         }
-        Err(CertificateError::OtherCluster {
+        Err(CertificateError::ClusterMismatch {
             path,
             found,
             expected,
@@ -222,7 +211,7 @@ impl CertificateFolder {
         let cluster = cluster.map_or_else(|| "NAME".to_owned(), |name| name.to_string());
         format!(
             "atoll certs init --cluster {cluster} --dir {}",
-            self.folder.display()
+            self.dir.display()
         )
     }
 
@@ -234,7 +223,7 @@ impl CertificateFolder {
         };
         format!(
             "atoll certs issue --region {region} --node {node} --dir {}",
-            self.folder.display()
+            self.dir.display()
         )
     }
 
@@ -242,7 +231,7 @@ impl CertificateFolder {
     pub fn https_command(&self) -> String {
         format!(
             "atoll certs https --host HOST --dir {} --force",
-            self.folder.display()
+            self.dir.display()
         )
     }
 
@@ -265,9 +254,9 @@ impl CertificateFolder {
         fs::DirBuilder::new()
             .recursive(true)
             .mode(0o700)
-            .create(&self.folder)
+            .create(&self.dir)
             .map_err(|source| CertificateError::Write {
-                path: self.folder.clone(),
+                path: self.dir.clone(),
                 source,
             })?;
         write_file(key, &pair.key, 0o600, overwrite)?;
@@ -276,7 +265,7 @@ impl CertificateFolder {
 }
 
 fn write_file(path: &Path, text: &str, mode: u32, overwrite: Overwrite) -> Result<(), CertificateError> {
-    write_whole(path, text, mode, overwrite).map_err(|source| match source.kind() {
+    write_atomic(path, text, mode, overwrite).map_err(|source| match source.kind() {
         io::ErrorKind::AlreadyExists => CertificateError::Exists {
             path: path.to_owned(),
         },
@@ -288,7 +277,7 @@ fn write_file(path: &Path, text: &str, mode: u32, overwrite: Overwrite) -> Resul
 }
 
 /// Writes a file atomically by syncing a temporary file and moving it into place.
-pub(crate) fn write_whole(path: &Path, text: &str, mode: u32, overwrite: Overwrite) -> io::Result<()> {
+pub(crate) fn write_atomic(path: &Path, text: &str, mode: u32, overwrite: Overwrite) -> io::Result<()> {
     let mut temporary_name = path.as_os_str().to_owned();
     temporary_name.push(format!(".{}.tmp", std::process::id()));
     let temporary = PathBuf::from(temporary_name);
@@ -386,9 +375,9 @@ pub(super) fn read_key(path: &Path, command: &str) -> Result<PrivateKeyDer<'stat
 }
 
 /// Reads the revocations from the CA bundle. Errors suggest `command` to create the file.
-pub(super) fn read_revoked(path: &Path, command: &str) -> Result<revoked::Revoked, CertificateError> {
+pub(super) fn read_revoked(path: &Path, command: &str) -> Result<revoked::RevocationList, CertificateError> {
     let text = read_pem(path, command)?;
-    revoked::Revoked::parse(&text).map_err(|line| CertificateError::RevokedLine {
+    revoked::RevocationList::parse(&text).map_err(|line| CertificateError::InvalidRevocationLine {
         path: path.to_owned(),
         line: line.to_owned(),
     })

@@ -13,10 +13,10 @@ use rustls::server::{ClientHello, ResolvesServerCert};
 use rustls::sign::CertifiedKey;
 
 use super::files::{read_certificates, read_key};
-use super::followed::{Trouble, follow};
 use super::identity::validity_of;
-use super::load::place_of_key;
-use super::{CertificateError, CertificateFolder, provider};
+use super::load::index_matching_key;
+use super::reload::{ReloadErrors, reload_periodically};
+use super::{CertificateDir, CertificateError, provider};
 use crate::ports::error_chain;
 use crate::transport::config::CERTIFICATES_READ_INTERVAL_DEFAULT;
 
@@ -29,13 +29,13 @@ pub struct HttpsCertificate {
     /// Path of the certificate and any intermediate certificates.
     certificate: PathBuf,
     key: PathBuf,
-    shown: Mutex<Shown>,
-    trouble: Mutex<Trouble>,
+    served: Mutex<ServedCertificate>,
+    reload_errors: Mutex<ReloadErrors>,
 }
 
 /// The certificate chain and key used for client handshakes.
 #[derive(Debug)]
-struct Shown {
+struct ServedCertificate {
     key: Arc<CertifiedKey>,
     /// Start of the period in which every certificate in the chain is valid.
     from: SystemTime,
@@ -45,29 +45,29 @@ struct Shown {
 impl HttpsCertificate {
     /// Loads the certificate chain and its key.
     pub fn load(certificate: PathBuf, key: PathBuf) -> Result<Arc<Self>, CertificateError> {
-        let shown = Shown::read(&certificate, &key)?;
-        if !shown.is_valid() {
+        let served = ServedCertificate::read(&certificate, &key)?;
+        if !served.is_valid() {
             // Start anyway, because other regions also depend on this node.
-            let expires = humantime::format_rfc3339_seconds(shown.until);
+            let expires = humantime::format_rfc3339_seconds(served.until);
             tracing::error!(certificate = %certificate.display(), %expires, "the HTTPS certificate is expired or not yet valid, so clients will reject it; \
                  replace the certificate");
         }
         Ok(Arc::new(Self {
             certificate,
             key,
-            shown: Mutex::new(shown),
-            trouble: Mutex::default(),
+            served: Mutex::new(served),
+            reload_errors: Mutex::default(),
         }))
     }
 
     /// Returns the earliest expiry time in the certificate chain.
     pub fn expires(&self) -> SystemTime {
-        self.shown.lock().until
+        self.served.lock().until
     }
 
     /// Returns whether the files have changed but could not be reloaded.
     pub fn is_outdated(&self) -> bool {
-        self.trouble.lock().error.is_some()
+        self.reload_errors.lock().error.is_some()
     }
 
     /// Returns a TLS server configuration that presents this certificate. Unlike on peer
@@ -84,59 +84,58 @@ impl HttpsCertificate {
     }
 
     /// Spawns a task that periodically reloads the files until the certificate is dropped.
-    pub fn follow_files(self: &Arc<Self>) {
-        let followed = Arc::downgrade(self);
+    pub fn watch_files(self: &Arc<Self>) {
+        let weak = Arc::downgrade(self);
         let read = move || {
-            let certificate = followed.upgrade();
-            certificate
-                .inspect(|certificate| certificate.read_files())
-                .is_some()
+            let certificate = weak.upgrade();
+            certificate.inspect(|certificate| certificate.reload()).is_some()
         };
-        tokio::spawn(follow(CERTIFICATES_READ_INTERVAL_DEFAULT, read));
+        tokio::spawn(reload_periodically(CERTIFICATES_READ_INTERVAL_DEFAULT, read));
     }
 
     /// Reloads the files and switches to the new certificate if it is usable.
-    pub(super) fn read_files(&self) {
-        let changed = self.change();
-        let mut trouble = self.trouble.lock();
+    pub(super) fn reload(&self) {
+        let changed = self.try_reload();
+        let mut reload_errors = self.reload_errors.lock();
         let Err(error) = changed else {
-            *trouble = Trouble::default();
+            *reload_errors = ReloadErrors::default();
             return;
         };
-        if trouble.is_new(&error) {
+        if reload_errors.should_report(&error) {
             tracing::warn!(%error, "cannot reload the HTTPS certificate; still serving the previous certificate");
         }
     }
 
-    fn change(&self) -> Result<(), String> {
-        let read = Shown::read(&self.certificate, &self.key).map_err(|error| error_chain(&error))?;
-        let mut shown = self.shown.lock();
-        if read.key.cert == shown.key.cert {
+    fn try_reload(&self) -> Result<(), String> {
+        let loaded =
+            ServedCertificate::read(&self.certificate, &self.key).map_err(|error| error_chain(&error))?;
+        let mut served = self.served.lock();
+        if loaded.key.cert == served.key.cert {
             return Ok(());
         }
-        let expires = humantime::format_rfc3339_seconds(read.until);
-        if shown.is_valid() && !read.is_valid() {
+        let expires = humantime::format_rfc3339_seconds(loaded.until);
+        if served.is_valid() && !loaded.is_valid() {
             let path = self.certificate.display();
             return Err(format!(
                 "{path} is expired or not yet valid (expiry time: {expires})"
             ));
         }
         tracing::info!(%expires, "reloaded the HTTPS certificate");
-        *shown = read;
+        *served = loaded;
         Ok(())
     }
 }
 
 impl ResolvesServerCert for HttpsCertificate {
     fn resolve(&self, _: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
-        Some(Arc::clone(&self.shown.lock().key))
+        Some(Arc::clone(&self.served.lock().key))
     }
 }
 
-impl Shown {
+impl ServedCertificate {
     fn read(certificate: &Path, key_path: &Path) -> Result<Self, CertificateError> {
-        let folder = CertificateFolder::new(certificate.parent().unwrap_or(Path::new(".")));
-        let command = folder.https_command();
+        let dir = CertificateDir::new(certificate.parent().unwrap_or(Path::new(".")));
+        let command = dir.https_command();
         let mut chain = read_certificates(certificate, &command)?;
         let key = read_key(key_path, &command)?;
         let mismatch = || CertificateError::KeyMismatch {
@@ -145,12 +144,12 @@ impl Shown {
             command: command.clone(),
         };
         // Some tools write the intermediates first, but TLS requires the leaf certificate first.
-        let own = place_of_key(&chain, &key).ok_or_else(mismatch)?;
-        chain[..=own].rotate_right(1);
+        let leaf_index = index_matching_key(&chain, &key).ok_or_else(mismatch)?;
+        chain[..=leaf_index].rotate_right(1);
         let (mut from, mut until) = validity_of(&certificate.display().to_string(), &chain[0])?;
         for issuer in &chain[1..] {
-            let (begins, ends) = validity_of(&certificate.display().to_string(), issuer)?;
-            (from, until) = (from.max(begins), until.min(ends));
+            let (not_before, not_after) = validity_of(&certificate.display().to_string(), issuer)?;
+            (from, until) = (from.max(not_before), until.min(not_after));
         }
         let key = provider().key_provider.load_private_key(key);
         let key = CertifiedKey::new(chain, key.map_err(|_| mismatch())?);

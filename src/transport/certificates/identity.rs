@@ -21,7 +21,7 @@ use super::{CertificateError, CertificateFiles};
 const URI_SCHEME: &str = "atoll://";
 
 /// Prefix of a CA's common name, followed by the cluster name.
-const AUTHORITY_PREFIX: &str = "Atoll cluster ";
+const CA_NAME_PREFIX: &str = "Atoll cluster ";
 
 /// The fully qualified node name in a certificate.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -43,7 +43,7 @@ impl NodeName {
         format!("{URI_SCHEME}{}/{}/{}", self.cluster, self.region, self.node)
     }
 
-    pub fn of(identity: &PeerIdentity) -> Self {
+    pub fn from_identity(identity: &PeerIdentity) -> Self {
         Self {
             cluster: identity.cluster,
             region: identity.region,
@@ -53,11 +53,11 @@ impl NodeName {
 
     /// Checks that the certificate loaded from `files` was issued to this node.
     pub fn check(&self, found: &PeerIdentity, files: &CertificateFiles) -> Result<(), CertificateError> {
-        let found = Self::of(found);
+        let found = Self::from_identity(found);
         if found == *self {
             return Ok(());
         }
-        Err(CertificateError::OtherNode {
+        Err(CertificateError::NodeMismatch {
             path: files.certificate.clone(),
             found: Box::new(found),
             expected: Box::new(*self),
@@ -75,17 +75,17 @@ impl fmt::Display for NodeName {
     }
 }
 
-pub(super) fn authority_common_name(cluster: ClusterName) -> String {
-    format!("{AUTHORITY_PREFIX}{cluster}")
+pub(super) fn ca_common_name(cluster: ClusterName) -> String {
+    format!("{CA_NAME_PREFIX}{cluster}")
 }
 
 /// Parses the identity claimed by a peer's certificate.
 pub fn identity_of(der: &[u8]) -> Result<PeerIdentity, CertificateError> {
-    identity_in("the peer's certificate", der)
+    parse_identity("the peer's certificate", der)
 }
 
 /// Like [`identity_of`], but names the certificate `subject` in errors.
-pub(super) fn identity_in(subject: &str, der: &[u8]) -> Result<PeerIdentity, CertificateError> {
+pub(super) fn parse_identity(subject: &str, der: &[u8]) -> Result<PeerIdentity, CertificateError> {
     let certificate = parse(subject, der)?;
     let names = certificate
         .subject_alternative_name()
@@ -120,16 +120,16 @@ pub(super) fn identity_in(subject: &str, der: &[u8]) -> Result<PeerIdentity, Cer
 }
 
 /// Parses the cluster name from a CA certificate. `subject` names the certificate in errors.
-pub fn cluster_of_authority(subject: &str, der: &[u8]) -> Result<ClusterName, CertificateError> {
+pub fn ca_cluster(subject: &str, der: &[u8]) -> Result<ClusterName, CertificateError> {
     let certificate = parse(subject, der)?;
-    check_is_authority(subject, &certificate)?;
+    check_is_ca(subject, &certificate)?;
     let common_name = certificate
         .subject()
         .iter_common_name()
         .next()
         .and_then(|name| name.as_str().ok());
     common_name
-        .and_then(|name| name.strip_prefix(AUTHORITY_PREFIX))
+        .and_then(|name| name.strip_prefix(CA_NAME_PREFIX))
         .ok_or_else(|| malformed(subject, "its common name is not of the form 'Atoll cluster NAME'"))?
         .parse()
         .map_err(|source| name_error(subject, source))
@@ -137,11 +137,11 @@ pub fn cluster_of_authority(subject: &str, der: &[u8]) -> Result<ClusterName, Ce
 
 /// Checks that `der` is a CA certificate. An external CA may have any name, because the node
 /// certificates identify the cluster.
-pub(super) fn check_authority(subject: &str, der: &[u8]) -> Result<(), CertificateError> {
-    check_is_authority(subject, &parse(subject, der)?)
+pub(super) fn check_ca(subject: &str, der: &[u8]) -> Result<(), CertificateError> {
+    check_is_ca(subject, &parse(subject, der)?)
 }
 
-fn check_is_authority(subject: &str, certificate: &X509Certificate<'_>) -> Result<(), CertificateError> {
+fn check_is_ca(subject: &str, certificate: &X509Certificate<'_>) -> Result<(), CertificateError> {
     if certificate.is_ca() {
         return Ok(());
     }
@@ -150,7 +150,7 @@ fn check_is_authority(subject: &str, certificate: &X509Certificate<'_>) -> Resul
 
 /// Returns a CA's abbreviated fingerprint, for display, and its expiry time. The certificate must
 /// already have been validated.
-pub(in crate::transport) fn authority_of(der: &[u8]) -> (String, SystemTime) {
+pub(in crate::transport) fn ca_summary(der: &[u8]) -> (String, SystemTime) {
     let expires = validity_of("", der).map_or(UNIX_EPOCH, |(_, until)| until);
     (fingerprint_of(der)[..16].to_owned(), expires)
 }

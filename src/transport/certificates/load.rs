@@ -13,14 +13,14 @@ use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use crate::ports::link::PeerIdentity;
 
 use super::files::{read_certificates, read_key, read_revoked};
-use super::identity::{check_authority, identity_in, public_key_of, validity_of};
-use super::{CertificateError, CertificateFolder, NodeName, Revoked, verify};
+use super::identity::{check_ca, parse_identity, public_key_of, validity_of};
+use super::{CertificateDir, CertificateError, NodeName, RevocationList, verify};
 
 /// Paths of a node's TLS files.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct CertificateFiles {
     /// The bundle of trusted CA certificates.
-    pub authority: PathBuf,
+    pub ca: PathBuf,
     /// The node certificate and any intermediate certificates.
     pub certificate: PathBuf,
     pub key: PathBuf,
@@ -31,9 +31,9 @@ pub struct CertificateFiles {
 #[derive(Debug, PartialEq, Eq)]
 pub struct NodeCertificates {
     /// The trusted CAs. Never empty, and contains several during CA rotation.
-    pub authorities: Vec<CertificateDer<'static>>,
+    pub cas: Vec<CertificateDer<'static>>,
     /// Expired CAs from the bundle. They remain trusted only for existing connections.
-    pub expired_authorities: Vec<CertificateDer<'static>>,
+    pub expired_cas: Vec<CertificateDer<'static>>,
     /// The node certificate, followed by any intermediate certificates.
     pub chain: Vec<CertificateDer<'static>>,
     /// The node's private key. Its `Debug` output is redacted.
@@ -44,21 +44,21 @@ pub struct NodeCertificates {
 
 impl CertificateFiles {
     /// Reads the revocation list from the CA bundle.
-    pub(in crate::transport) fn revoked(&self) -> Result<Revoked, CertificateError> {
-        read_revoked(&self.authority, &self.folder().init_command(None))
+    pub(in crate::transport) fn revoked(&self) -> Result<RevocationList, CertificateError> {
+        read_revoked(&self.ca, &self.dir().init_command(None))
     }
 
     /// Returns the directory containing the node certificate, for the commands suggested in errors.
-    fn folder(&self) -> CertificateFolder {
-        CertificateFolder::new(self.certificate.parent().unwrap_or(Path::new(".")))
+    fn dir(&self) -> CertificateDir {
+        CertificateDir::new(self.certificate.parent().unwrap_or(Path::new(".")))
     }
 
     /// Returns the error reporting that this node's certificate was revoked.
-    pub(in crate::transport) fn own_is_revoked(&self, own: &PeerIdentity) -> CertificateError {
-        let command = self.folder().issue_command(Some((own.region, own.node)));
+    pub(in crate::transport) fn revoked_error(&self, identity: &PeerIdentity) -> CertificateError {
+        let command = self.dir().issue_command(Some((identity.region, identity.node)));
         CertificateError::Revoked {
             path: self.certificate.clone(),
-            authority: self.authority.clone(),
+            authority: self.ca.clone(),
             command: format!("{command} --force"),
         }
     }
@@ -67,41 +67,37 @@ impl CertificateFiles {
 impl NodeCertificates {
     /// Loads and checks the files.
     pub fn load(files: &CertificateFiles, now: SystemTime) -> Result<Self, CertificateError> {
-        let folder = files.folder();
-        let (authorities, expired_authorities) = load_authorities(&files.authority, now, &folder)?;
+        let dir = files.dir();
+        let (cas, expired_cas) = load_cas(&files.ca, now, &dir)?;
 
         let subject = files.certificate.display().to_string();
-        let mut chain = read_certificates(&files.certificate, &folder.issue_command(None))?;
-        let named = chain.iter().find_map(|certificate| {
-            let identity = identity_in(&subject, certificate).ok()?;
+        let mut chain = read_certificates(&files.certificate, &dir.issue_command(None))?;
+        let region_and_node = chain.iter().find_map(|certificate| {
+            let identity = parse_identity(&subject, certificate).ok()?;
             Some((identity.region, identity.node))
         });
-        let reissue = || format!("{} --force", folder.issue_command(named));
+        let reissue = || format!("{} --force", dir.issue_command(region_and_node));
         let key = read_key(&files.key, &reissue())?;
         // Some tools write the intermediates first, but TLS requires the leaf certificate first.
-        let Some(own) = place_of_key(&chain, &key) else {
+        let Some(leaf_index) = index_matching_key(&chain, &key) else {
             return Err(CertificateError::KeyMismatch {
                 path: files.certificate.clone(),
                 key: files.key.clone(),
                 command: reissue(),
             });
         };
-        chain[..=own].rotate_right(1);
-        let mut identity = identity_in(&subject, &chain[0])?;
+        chain[..=leaf_index].rotate_right(1);
+        let mut identity = parse_identity(&subject, &chain[0])?;
         check_validity(&files.certificate, &chain[0], now, reissue)?;
-        check_as_peers_do(files, (&authorities, &chain), &identity, now, reissue)?;
-        for issuer in chain
-            .iter()
-            .skip(1)
-            .chain(verify::anchor(&authorities, &chain, now))
-        {
+        verify_as_peer(files, (&cas, &chain), &identity, now, reissue)?;
+        for issuer in chain.iter().skip(1).chain(verify::anchor(&cas, &chain, now)) {
             // The certificate becomes unusable as soon as any of its issuers expires.
             let (_, until) = validity_of(&subject, issuer)?;
             identity.certificate_expires = identity.certificate_expires.min(until);
         }
         Ok(Self {
-            authorities,
-            expired_authorities,
+            cas,
+            expired_cas,
             chain,
             key,
             identity,
@@ -110,28 +106,23 @@ impl NodeCertificates {
 }
 
 /// Loads a CA bundle and returns the currently valid CAs and the rest. Fails if no CA is valid.
-fn load_authorities(
+fn load_cas(
     path: &Path,
     now: SystemTime,
-    folder: &CertificateFolder,
+    dir: &CertificateDir,
 ) -> Result<(Vec<CertificateDer<'static>>, Vec<CertificateDer<'static>>), CertificateError> {
-    let mut authorities = read_certificates(path, &folder.init_command(None))?;
-    for (number, authority) in authorities.iter().enumerate() {
-        check_authority(
-            &format!("certificate {} in {}", number + 1, path.display()),
-            authority,
-        )?;
+    let mut cas = read_certificates(path, &dir.init_command(None))?;
+    for (number, ca) in cas.iter().enumerate() {
+        check_ca(&format!("certificate {} in {}", number + 1, path.display()), ca)?;
     }
-    let renew = || format!("{} --force", folder.init_command(None));
-    let validity = |authority: &CertificateDer<'_>| check_validity(path, authority, now, renew);
+    let renew = || format!("{} --force", dir.init_command(None));
+    let validity = |ca: &CertificateDer<'_>| check_validity(path, ca, now, renew);
     // An expired CA stays in the bundle until an operator removes it, and must not invalidate the
     // other CAs.
-    let first = validity(&authorities[0]);
+    let first = validity(&cas[0]);
     let mut seen = HashSet::new();
-    authorities.retain(|authority| seen.insert(authority.clone()));
-    let (valid, expired): (Vec<_>, Vec<_>) = authorities
-        .into_iter()
-        .partition(|authority| validity(authority).is_ok());
+    cas.retain(|ca| seen.insert(ca.clone()));
+    let (valid, expired): (Vec<_>, Vec<_>) = cas.into_iter().partition(|ca| validity(ca).is_ok());
     if valid.is_empty() {
         first?;
     }
@@ -139,7 +130,10 @@ fn load_authorities(
 }
 
 /// Returns the index of the certificate that matches `key`.
-pub(super) fn place_of_key(certificates: &[CertificateDer<'_>], key: &PrivateKeyDer<'_>) -> Option<usize> {
+pub(super) fn index_matching_key(
+    certificates: &[CertificateDer<'_>],
+    key: &PrivateKeyDer<'_>,
+) -> Option<usize> {
     let public_key = verify::public_key(key)?;
     certificates
         .iter()
@@ -147,25 +141,25 @@ pub(super) fn place_of_key(certificates: &[CertificateDer<'_>], key: &PrivateKey
 }
 
 /// Verifies the node certificate as both a client and a server certificate, as peers will.
-fn check_as_peers_do(
+fn verify_as_peer(
     files: &CertificateFiles,
-    (authorities, chain): (&[CertificateDer<'static>], &[CertificateDer<'static>]),
+    (cas, chain): (&[CertificateDer<'static>], &[CertificateDer<'static>]),
     identity: &PeerIdentity,
     now: SystemTime,
     command: impl Fn() -> String,
 ) -> Result<(), CertificateError> {
-    use rustls::{CertificateError as Refusal, Error};
-    let name = NodeName::of(identity).dns_name();
-    verify::check_node(authorities, chain, &name, now).map_err(|source| match source {
+    use rustls::{CertificateError as TlsError, Error};
+    let name = NodeName::from_identity(identity).dns_name();
+    verify::check_node(cas, chain, &name, now).map_err(|source| match source {
         // A CA with the same name but a different key causes a bad signature.
-        Error::InvalidCertificate(Refusal::UnknownIssuer | Refusal::BadSignature) => {
-            CertificateError::NotOfAuthority {
+        Error::InvalidCertificate(TlsError::UnknownIssuer | TlsError::BadSignature) => {
+            CertificateError::UnknownIssuer {
                 path: files.certificate.clone(),
-                authority: files.authority.clone(),
+                authority: files.ca.clone(),
                 command: command(),
             }
         }
-        source => CertificateError::Refused {
+        source => CertificateError::Rejected {
             path: files.certificate.clone(),
             command: command(),
             source,

@@ -16,28 +16,28 @@
 //!
 //! Private keys are written with mode 0600 and are overwritten only on request.
 
-mod authority;
+mod ca;
 mod dev;
 mod error;
 mod files;
-mod followed;
 mod https;
 mod identity;
 mod load;
+mod reload;
 mod revoked;
 mod verify;
 
-pub use authority::{Authority, PemPair, Validity, create_authority};
+pub use ca::{CertificateAuthority, PemPair, Validity, create_ca};
 pub use dev::ensure_dev_certificates;
 pub use error::CertificateError;
-pub(crate) use files::write_whole;
-pub use files::{CertificateFolder, Overwrite};
-pub(super) use followed::{Trouble, follow};
+pub(crate) use files::write_atomic;
+pub use files::{CertificateDir, Overwrite};
 pub use https::HttpsCertificate;
-pub(super) use identity::authority_of;
-pub use identity::{NodeName, cluster_of_authority, identity_of};
+pub(super) use identity::ca_summary;
+pub use identity::{NodeName, ca_cluster, identity_of};
 pub use load::{CertificateFiles, NodeCertificates};
-pub(super) use revoked::Revoked;
+pub(super) use reload::{ReloadErrors, reload_periodically};
+pub(super) use revoked::RevocationList;
 pub(super) use verify::{anchor, client_verifier, provider, roots};
 
 #[cfg(test)]

@@ -13,7 +13,7 @@ use rustls::pki_types::CertificateDer;
 
 use crate::model::ids::NodeId;
 
-use super::authority::BACKDATED;
+use super::ca::BACKDATED;
 use super::identity::{fingerprint_of, identity_of, validity_of};
 
 /// Prefix of a revocation line.
@@ -23,7 +23,7 @@ const PREFIX: &str = "revoked ";
 const FINGERPRINT_DIGITS: usize = 64;
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(in crate::transport) struct Revoked {
+pub(in crate::transport) struct RevocationList {
     /// Fingerprints of individually revoked certificates.
     certificates: BTreeSet<String>,
     /// Per-node cutoff. Certificates issued before this time are revoked.
@@ -38,7 +38,7 @@ pub(super) fn lines_in(text: &str) -> String {
 
 /// Returns the revocation line for a node name or fingerprint, or `None` if `name` is neither.
 pub(super) fn line_for(name: &str, now: SystemTime) -> Option<String> {
-    if let Some(fingerprint) = fingerprint_in(name) {
+    if let Some(fingerprint) = parse_fingerprint(name) {
         return Some(format!("{PREFIX}{fingerprint}\n"));
     }
     let node: NodeId = name.parse().ok()?;
@@ -48,14 +48,15 @@ pub(super) fn line_for(name: &str, now: SystemTime) -> Option<String> {
 
 /// Parses and normalizes a fingerprint. Accepts uppercase digits, colons and a
 /// `sha256 Fingerprint=` prefix.
-fn fingerprint_in(text: &str) -> Option<String> {
+fn parse_fingerprint(text: &str) -> Option<String> {
     let digits = text.trim().rsplit('=').next()?;
     let digits = digits.replace(':', "").to_ascii_lowercase();
-    let is_one = digits.len() == FINGERPRINT_DIGITS && digits.bytes().all(|digit| digit.is_ascii_hexdigit());
-    is_one.then_some(digits)
+    let is_valid =
+        digits.len() == FINGERPRINT_DIGITS && digits.bytes().all(|digit| digit.is_ascii_hexdigit());
+    is_valid.then_some(digits)
 }
 
-impl Revoked {
+impl RevocationList {
     /// Parses the revocations in the contents of `ca.pem`. The error is the first malformed line.
     pub(super) fn parse(text: &str) -> Result<Self, &str> {
         let mut revoked = Self::default();
@@ -71,12 +72,12 @@ impl Revoked {
         let words: Vec<&str> = entry.split_ascii_whitespace().collect();
         match words[..] {
             [fingerprint] => {
-                self.certificates.insert(fingerprint_in(fingerprint)?);
+                self.certificates.insert(parse_fingerprint(fingerprint)?);
             }
             [node, "before", time] => {
                 let time = humantime::parse_rfc3339(time).ok()?;
-                let last = self.nodes.entry(node.parse().ok()?).or_insert(time);
-                *last = time.max(*last);
+                let cutoff = self.nodes.entry(node.parse().ok()?).or_insert(time);
+                *cutoff = time.max(*cutoff);
             }
             _ => return None,
         }
@@ -88,26 +89,26 @@ impl Revoked {
         let before = self.clone();
         self.certificates.extend(other.certificates);
         for (node, time) in other.nodes {
-            let last = self.nodes.entry(node).or_insert(time);
-            *last = time.max(*last);
+            let cutoff = self.nodes.entry(node).or_insert(time);
+            *cutoff = time.max(*cutoff);
         }
         *self != before
     }
 
     /// Returns whether any certificate in `chain` is revoked.
     pub(in crate::transport) fn covers(&self, chain: &[CertificateDer<'_>]) -> bool {
-        let is_named =
+        let is_listed =
             |certificate: &CertificateDer<'_>| self.certificates.contains(&fingerprint_of(certificate));
-        chain.iter().any(is_named) || chain.first().is_some_and(|own| self.covers_node_of(own))
+        chain.iter().any(is_listed) || chain.first().is_some_and(|leaf| self.covers_node_of(leaf))
     }
 
     fn covers_node_of(&self, certificate: &[u8]) -> bool {
         let identity = identity_of(certificate);
-        let Some(last) = identity.ok().and_then(|identity| self.nodes.get(&identity.node)) else {
+        let Some(cutoff) = identity.ok().and_then(|identity| self.nodes.get(&identity.node)) else {
             return false;
         };
         // `<`: a replacement certificate may be issued in the same second.
-        validity_of("", certificate).is_ok_and(|(from, _)| from + BACKDATED < *last)
+        validity_of("", certificate).is_ok_and(|(from, _)| from + BACKDATED < *cutoff)
     }
 }
 
@@ -118,27 +119,27 @@ mod tests {
     const FINGERPRINT: &str = "9f86d081884c7d659a2feaa0c55ad015a3bf4f1b2b0b822cd15d6c15b0f00a08";
 
     #[test]
-    fn what_is_put_on_the_list_is_found_there_and_all_else_is_named() {
+    fn revocations_round_trip_and_malformed_lines_are_reported() {
         let now = SystemTime::UNIX_EPOCH;
         let with_colons = FINGERPRINT.to_ascii_uppercase().replace("9F", "9F:");
         let with_colons = format!("sha256 Fingerprint={with_colons}");
         let lines = [FINGERPRINT, &with_colons, "us-east-1"].map(|name| line_for(name, now).unwrap());
         let text = format!("text\n{}-----BEGIN", lines.concat());
         assert_eq!(lines_in(&text), lines.concat());
-        let revoked = Revoked::parse(&text).unwrap();
+        let revoked = RevocationList::parse(&text).unwrap();
         assert_eq!((revoked.certificates.len(), revoked.nodes.len()), (1, 1));
         assert_eq!(line_for("US East", now), None);
         for bad in ["revoked ", "revoked us-east-1", "revoked us-east-1 before noon"] {
-            assert_eq!(Revoked::parse(bad), Err(bad));
+            assert_eq!(RevocationList::parse(bad), Err(bad));
         }
     }
 
     #[test]
-    fn a_list_only_grows() {
-        let parse = |text| Revoked::parse(text).unwrap();
+    fn merging_never_removes_revocations() {
+        let parse = |text| RevocationList::parse(text).unwrap();
         let mut revoked = parse("revoked n1 before 2026-11-28T09:47:39Z");
         assert!(!revoked.extend(parse("revoked n1 before 2025-11-28T09:47:39Z")));
         assert!(revoked.extend(parse("revoked n1 before 2027-11-28T09:47:39Z")));
-        assert!(!revoked.extend(Revoked::default()));
+        assert!(!revoked.extend(RevocationList::default()));
     }
 }

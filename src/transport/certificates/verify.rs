@@ -17,76 +17,73 @@ pub(in crate::transport) fn provider() -> Arc<CryptoProvider> {
 }
 
 /// Builds a root store from CA certificates.
-pub(in crate::transport) fn roots(
-    authorities: &[CertificateDer<'static>],
-) -> Result<Arc<RootCertStore>, Error> {
+pub(in crate::transport) fn roots(cas: &[CertificateDer<'static>]) -> Result<Arc<RootCertStore>, Error> {
     let mut roots = RootCertStore::empty();
-    for authority in authorities {
-        roots.add(authority.clone())?;
+    for ca in cas {
+        roots.add(ca.clone())?;
     }
     Ok(Arc::new(roots))
 }
 
 /// Builds the verifier for the certificates of incoming peers.
 pub(in crate::transport) fn client_verifier(
-    authorities: &[CertificateDer<'static>],
+    cas: &[CertificateDer<'static>],
 ) -> Result<Arc<dyn ClientCertVerifier>, Error> {
-    let builder = WebPkiClientVerifier::builder_with_provider(roots(authorities)?, provider());
+    let builder = WebPkiClientVerifier::builder_with_provider(roots(cas)?, provider());
     builder.build().map_err(|error| Error::General(error.to_string()))
 }
 
 /// Returns the CA that `chain` verifies against at time `at`, if any.
 pub(in crate::transport) fn anchor<'a>(
-    authorities: &'a [CertificateDer<'static>],
+    cas: &'a [CertificateDer<'static>],
     chain: &[CertificateDer<'_>],
     at: SystemTime,
 ) -> Option<&'a CertificateDer<'static>> {
-    authorities
-        .iter()
-        .find(|authority| check_client(std::slice::from_ref(*authority), chain, at).is_ok())
+    cas.iter()
+        .find(|ca| check_client(std::slice::from_ref(*ca), chain, at).is_ok())
 }
 
 /// Verifies a node's certificate chain for both client and server authentication.
 pub(super) fn check_node(
-    authorities: &[CertificateDer<'static>],
+    cas: &[CertificateDer<'static>],
     chain: &[CertificateDer<'_>],
     dns_name: &str,
     at: SystemTime,
 ) -> Result<(), Error> {
-    check_client(authorities, chain, at)?;
-    let (own, others) = split(chain)?;
-    let builder = WebPkiServerVerifier::builder_with_provider(roots(authorities)?, provider());
+    check_client(cas, chain, at)?;
+    let (leaf, intermediates) = split(chain)?;
+    let builder = WebPkiServerVerifier::builder_with_provider(roots(cas)?, provider());
     let verifier = builder
         .build()
         .map_err(|error| Error::General(error.to_string()))?;
     let name = ServerName::try_from(dns_name).map_err(|_| CertificateError::NotValidForName)?;
-    verifier.verify_server_cert(own, others, &name, &[], unix(at))?;
+    verifier.verify_server_cert(leaf, intermediates, &name, &[], unix(at))?;
     Ok(())
 }
 
 /// Returns whether `chain` is a valid server chain for the given CAs, without checking the host
 /// name.
-pub(super) fn is_server(
-    authorities: &[CertificateDer<'static>],
+pub(super) fn is_trusted_server(
+    cas: &[CertificateDer<'static>],
     chain: &[CertificateDer<'_>],
     at: SystemTime,
 ) -> bool {
     let check = || {
-        let (own, others) = split(chain)?;
-        let (own, roots) = (ParsedCertificate::try_from(own)?, roots(authorities)?);
+        let (leaf, intermediates) = split(chain)?;
+        let (leaf, roots) = (ParsedCertificate::try_from(leaf)?, roots(cas)?);
         let algorithms = provider().signature_verification_algorithms.all;
-        verify_server_cert_signed_by_trust_anchor(&own, &roots, others, unix(at), algorithms)
+        verify_server_cert_signed_by_trust_anchor(&leaf, &roots, intermediates, unix(at), algorithms)
     };
     check().is_ok()
 }
 
 fn check_client(
-    authorities: &[CertificateDer<'static>],
+    cas: &[CertificateDer<'static>],
     chain: &[CertificateDer<'_>],
     at: SystemTime,
 ) -> Result<(), Error> {
-    let (own, others) = split(chain)?;
-    client_verifier(authorities)?.verify_client_cert(own, others, unix(at))?;
+    let (leaf, intermediates) = split(chain)?;
+    client_verifier(cas)?.verify_client_cert(leaf, intermediates, unix(at))?;
     Ok(())
 }
 

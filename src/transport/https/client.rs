@@ -25,13 +25,13 @@ use crate::transport::certificates::provider;
 
 /// System CA bundle locations for Debian and Alpine, Fedora, openSUSE, and macOS and the BSDs. As
 /// in OpenSSL, `SSL_CERT_FILE` overrides them.
-const SYSTEM_AUTHORITIES: [&str; 4] = [
+const SYSTEM_CA_BUNDLES: [&str; 4] = [
     "/etc/ssl/certs/ca-certificates.crt",
     "/etc/pki/tls/certs/ca-bundle.crt",
     "/etc/ssl/ca-bundle.pem",
     "/etc/ssl/cert.pem",
 ];
-const AUTHORITIES_VARIABLE: &str = "SSL_CERT_FILE";
+const CA_BUNDLE_VARIABLE: &str = "SSL_CERT_FILE";
 
 /// An HTTP client. Request bodies are fully buffered by default. Clones share the connection pool.
 pub type HttpClient<B = Full<Bytes>> = Client<Connector, B>;
@@ -62,8 +62,8 @@ pub enum TrustError {
     Read { path: PathBuf, source: PemError },
     #[error("{path} contains no CA certificate in PEM format", path = .path.display())]
     Empty { path: PathBuf },
-    #[error("no system CA bundle was found: set {AUTHORITIES_VARIABLE} to the path of a CA bundle")]
-    NoSystem,
+    #[error("no system CA bundle was found: set {CA_BUNDLE_VARIABLE} to the path of a CA bundle")]
+    NoSystemBundle,
     #[error("{0} is not a valid TLS server name")]
     Name(String),
 }
@@ -77,13 +77,13 @@ pub struct ClientTls {
 
 impl ClientTls {
     /// Creates settings for the server with the given host name or IP address. Trusts the CAs in
-    /// the file `authorities`, or the system CAs if it is `None`.
-    pub fn new(host: &str, authorities: Option<&Path>) -> Result<Self, TrustError> {
+    /// the file `ca_file`, or the system CAs if it is `None`.
+    pub fn new(host: &str, ca_file: Option<&Path>) -> Result<Self, TrustError> {
         let name = ServerName::try_from(host.to_owned()).map_err(|_| TrustError::Name(host.to_owned()))?;
         let config = ClientConfig::builder_with_provider(provider())
             .with_safe_default_protocol_versions()
             .expect("the provider has cipher suites for both versions")
-            .with_root_certificates(roots(authorities)?)
+            .with_root_certificates(roots(ca_file)?)
             .with_no_client_auth();
         Ok(Self {
             config: Arc::new(config),
@@ -102,17 +102,17 @@ impl ClientTls {
     }
 }
 
-fn roots(authorities: Option<&Path>) -> Result<RootCertStore, TrustError> {
-    let path = match authorities {
+fn roots(ca_file: Option<&Path>) -> Result<RootCertStore, TrustError> {
+    let path = match ca_file {
         Some(path) => path.to_owned(),
-        None => system_authorities().ok_or(TrustError::NoSystem)?,
+        None => system_ca_bundle().ok_or(TrustError::NoSystemBundle)?,
     };
-    let failed = |source| TrustError::Read {
+    let read_error = |source| TrustError::Read {
         path: path.clone(),
         source,
     };
-    let found = CertificateDer::pem_file_iter(&path).map_err(failed)?;
-    let found: Vec<_> = found.collect::<Result<_, _>>().map_err(failed)?;
+    let found = CertificateDer::pem_file_iter(&path).map_err(read_error)?;
+    let found: Vec<_> = found.collect::<Result<_, _>>().map_err(read_error)?;
     let mut roots = RootCertStore::empty();
     // System bundles can contain legacy certificates that cannot be parsed.
     roots.add_parsable_certificates(found);
@@ -122,13 +122,13 @@ fn roots(authorities: Option<&Path>) -> Result<RootCertStore, TrustError> {
     Ok(roots)
 }
 
-fn system_authorities() -> Option<PathBuf> {
-    let named = std::env::var_os(AUTHORITIES_VARIABLE).filter(|path| !path.is_empty());
-    let usual = || {
-        let mut paths = SYSTEM_AUTHORITIES.iter().map(PathBuf::from);
+fn system_ca_bundle() -> Option<PathBuf> {
+    let from_env = std::env::var_os(CA_BUNDLE_VARIABLE).filter(|path| !path.is_empty());
+    let default_path = || {
+        let mut paths = SYSTEM_CA_BUNDLES.iter().map(PathBuf::from);
         paths.find(|path| path.is_file())
     };
-    named.map(PathBuf::from).or_else(usual)
+    from_env.map(PathBuf::from).or_else(default_path)
 }
 
 /// An error establishing a connection. No request was sent.
@@ -142,14 +142,14 @@ pub enum ConnectError {
     #[error("the server does not use TLS: use an http:// address")]
     NoTls,
     #[error("the server's certificate was issued by an untrusted CA")]
-    UnknownAuthority,
+    UnknownCa,
     /// The server presented a CA certificate, which `openssl req -x509` creates by default. Some
     /// other clients accept these.
     #[error(
         "the server presented a CA certificate (CA:TRUE), which is not allowed: create a server \
          certificate with `atoll certs https`, or with basicConstraints=CA:FALSE"
     )]
-    Authority,
+    CaUsedAsLeaf,
     /// Any other certificate or handshake error.
     #[error("{0}")]
     Handshake(io::Error),
@@ -163,10 +163,10 @@ impl From<io::Error> for ConnectError {
         match reason {
             Some(Error::InvalidMessage(InvalidMessage::InvalidContentType)) => Self::NoTls,
             // A CA with the same name but a different key causes a bad signature.
-            Some(Error::InvalidCertificate(UnknownIssuer | BadSignature)) => Self::UnknownAuthority,
+            Some(Error::InvalidCertificate(UnknownIssuer | BadSignature)) => Self::UnknownCa,
             // rustls has no dedicated variant for this error.
             Some(Error::InvalidCertificate(Other(other))) if other.to_string() == "CaUsedAsEndEntity" => {
-                Self::Authority
+                Self::CaUsedAsLeaf
             }
             _ => Self::Handshake(error),
         }

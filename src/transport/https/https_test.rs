@@ -14,7 +14,7 @@ use super::{ClientTls, ConnectError, HttpStream, TrustError};
 /// Accepts one TLS connection on `listener`.
 async fn accept(listener: &TcpListener, test: &TestCertificate) -> std::io::Result<HttpStream> {
     let (stream, _) = listener.accept().await?;
-    HttpStream::accept(stream, test.served().server_config()).await
+    HttpStream::accept(stream, test.server_certificate().server_config()).await
 }
 
 /// Connects to a server that presents the test certificate. Returns the client and server streams.
@@ -26,9 +26,9 @@ async fn connect(test: &TestCertificate, tls: ClientTls) -> Result<(HttpStream, 
 }
 
 #[tokio::test]
-async fn what_both_sides_send_at_once_arrives_and_so_does_the_end() {
+async fn full_duplex_transfer_ends_with_clean_eof() {
     let test = TestCertificate::new();
-    let (client, server) = connect(&test, test.trusted()).await.unwrap();
+    let (client, server) = connect(&test, test.client_tls()).await.unwrap();
     // Larger than all socket and TLS buffers combined.
     let sent: Vec<u8> = (0..32_000_000_u32)
         .map(|number| number.to_le_bytes()[1])
@@ -51,12 +51,12 @@ async fn what_both_sides_send_at_once_arrives_and_so_does_the_end() {
 }
 
 #[tokio::test]
-async fn reading_touches_no_more_of_a_buffer_than_has_come() {
+async fn read_initializes_only_received_bytes() {
     let test = TestCertificate::new();
-    let (mut client, mut server) = connect(&test, test.trusted()).await.unwrap();
+    let (mut client, mut server) = connect(&test, test.client_tls()).await.unwrap();
     server.write_all(b"some bytes").await.unwrap();
-    let mut room = [MaybeUninit::uninit(); 1024];
-    let mut buffer = ReadBuf::uninit(&mut room);
+    let mut storage = [MaybeUninit::uninit(); 1024];
+    let mut buffer = ReadBuf::uninit(&mut storage);
     let reading = std::future::poll_fn(|context| Pin::new(&mut client).poll_read(context, &mut buffer));
     reading.await.unwrap();
     assert_eq!(buffer.filled(), b"some bytes");
@@ -64,19 +64,19 @@ async fn reading_touches_no_more_of_a_buffer_than_has_come() {
 }
 
 #[tokio::test]
-async fn a_connection_that_is_cut_is_no_end() {
+async fn dropped_connection_is_unexpected_eof() {
     let test = TestCertificate::new();
-    let (mut client, mut server) = connect(&test, test.trusted()).await.unwrap();
+    let (mut client, mut server) = connect(&test, test.client_tls()).await.unwrap();
     server.write_all(b"half").await.unwrap();
     drop(server);
     let mut received = Vec::new();
-    let ended = client.read_to_end(&mut received).await;
-    assert_eq!(ended.unwrap_err().kind(), std::io::ErrorKind::UnexpectedEof);
+    let result = client.read_to_end(&mut received).await;
+    assert_eq!(result.unwrap_err().kind(), std::io::ErrorKind::UnexpectedEof);
     assert_eq!(received, b"half");
 }
 
 #[tokio::test]
-async fn who_is_not_trusted_is_told_so() {
+async fn trust_failures_return_specific_errors() {
     let (test, other) = (TestCertificate::new(), TestCertificate::new());
     let connect = async |tls| {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
@@ -85,17 +85,17 @@ async fn who_is_not_trusted_is_told_so() {
         assert!(server.is_err());
         client.unwrap_err()
     };
-    let error = connect(other.trusted()).await;
-    assert!(matches!(error, ConnectError::UnknownAuthority), "{error}");
-    let authority = test.folder.authority_certificate();
-    let error = connect(ClientTls::new("localhost", Some(&authority)).unwrap()).await;
+    let error = connect(other.client_tls()).await;
+    assert!(matches!(error, ConnectError::UnknownCa), "{error}");
+    let ca = test.dir.ca_certificate();
+    let error = connect(ClientTls::new("localhost", Some(&ca)).unwrap()).await;
     assert!(error.to_string().contains("localhost"), "{error}");
 
-    let (certificate, key) = test.folder.https();
-    std::fs::copy(&authority, certificate).unwrap();
-    std::fs::copy(test.folder.authority_key(), &key).unwrap();
-    let error = connect(test.trusted()).await;
-    assert!(matches!(error, ConnectError::Authority), "{error}");
+    let (certificate, key) = test.dir.https();
+    std::fs::copy(&ca, certificate).unwrap();
+    std::fs::copy(test.dir.ca_key(), &key).unwrap();
+    let error = connect(test.client_tls()).await;
+    assert!(matches!(error, ConnectError::CaUsedAsLeaf), "{error}");
 
     let missing = ClientTls::new("a", Some(Path::new("/none.pem"))).unwrap_err();
     assert!(matches!(missing, TrustError::Read { .. }), "{missing}");
@@ -104,7 +104,7 @@ async fn who_is_not_trusted_is_told_so() {
 }
 
 #[tokio::test]
-async fn a_server_without_tls_is_recognised() {
+async fn plaintext_server_is_detected() {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let mut plain = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
     let (stream, _) = listener.accept().await.unwrap();
@@ -112,7 +112,7 @@ async fn a_server_without_tls_is_recognised() {
         .write_all(b"HTTP/1.1 400 Bad Request\r\n\r\n")
         .await
         .unwrap();
-    let connecting = TestCertificate::new().trusted().connect(stream);
+    let connecting = TestCertificate::new().client_tls().connect(stream);
     let error = tokio::time::timeout(Duration::from_secs(60), connecting).await;
     let error = error.unwrap().unwrap_err();
     assert!(error.to_string().contains("http://"), "{error}");

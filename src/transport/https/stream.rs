@@ -28,14 +28,14 @@ pub struct TlsStream {
     session: Connection,
     /// Whether `close_notify` was sent. Later input is ignored, because rustls could no longer send
     /// an alert to reject it.
-    is_ended: bool,
+    is_shut_down: bool,
 }
 
 impl HttpStream {
     /// Performs the server side of the handshake. The caller must apply a timeout.
     pub async fn accept(stream: TcpStream, config: Arc<ServerConfig>) -> io::Result<Self> {
         let session = ServerConnection::new(config).map_err(invalid)?;
-        TlsStream::begin(stream, Connection::Server(session)).await
+        TlsStream::handshake(stream, Connection::Server(session)).await
     }
 
     /// Performs the client side of the handshake, verifying the server against `name`.
@@ -45,7 +45,7 @@ impl HttpStream {
         name: ServerName<'static>,
     ) -> io::Result<Self> {
         let session = ClientConnection::new(config, name).map_err(invalid)?;
-        TlsStream::begin(stream, Connection::Client(session)).await
+        TlsStream::handshake(stream, Connection::Client(session)).await
     }
 
     /// Returns the underlying socket, for draining input after shutdown.
@@ -62,14 +62,14 @@ fn invalid(error: rustls::Error) -> io::Error {
 }
 
 impl TlsStream {
-    async fn begin(stream: TcpStream, session: Connection) -> io::Result<HttpStream> {
-        let mut begun = Box::new(Self {
+    async fn handshake(stream: TcpStream, session: Connection) -> io::Result<HttpStream> {
+        let mut tls = Box::new(Self {
             stream,
             session,
-            is_ended: false,
+            is_shut_down: false,
         });
-        std::future::poll_fn(|context| begun.poll_handshake(context)).await?;
-        Ok(HttpStream::Tls(begun))
+        std::future::poll_fn(|context| tls.poll_handshake(context)).await?;
+        Ok(HttpStream::Tls(tls))
     }
 
     fn poll_handshake(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
@@ -91,7 +91,7 @@ impl TlsStream {
                 stream: &mut self.stream,
                 context,
             };
-            let sent = ready!(waiting(self.session.write_tls(&mut socket)))?;
+            let sent = ready!(into_poll(self.session.write_tls(&mut socket)))?;
             if sent == 0 {
                 return Poll::Ready(Err(ErrorKind::WriteZero.into()));
             }
@@ -105,7 +105,7 @@ impl TlsStream {
             stream: &mut self.stream,
             context,
         };
-        let received = ready!(waiting(self.session.read_tls(&mut socket)))?;
+        let received = ready!(into_poll(self.session.read_tls(&mut socket)))?;
         if let Err(error) = self.session.process_new_packets() {
             // Send the alert to the peer if that is possible without blocking.
             let _ = self.poll_send(context);
@@ -115,11 +115,11 @@ impl TlsStream {
     }
 
     fn poll_read(&mut self, context: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
-        while !self.is_ended {
+        while !self.is_shut_down {
             let mut reader = self.session.reader();
             // Copy from the rustls buffer. Reading directly into `buffer` would require zeroing it
             // on every poll, and it is many times larger than a typical request.
-            if let Poll::Ready(decrypted) = waiting(reader.fill_buf()) {
+            if let Poll::Ready(decrypted) = into_poll(reader.fill_buf()) {
                 let decrypted = decrypted?;
                 let bytes = decrypted.len().min(buffer.remaining());
                 buffer.put_slice(&decrypted[..bytes]);
@@ -139,11 +139,11 @@ impl TlsStream {
     ) -> Poll<io::Result<usize>> {
         // Flush earlier data first, so that the session always has buffer space.
         ready!(self.poll_send(context))?;
-        let taken = write(&mut self.session.writer())?;
+        let written = write(&mut self.session.writer())?;
         // Any remainder is sent by the next write or flush.
         match self.poll_send(context) {
             Poll::Ready(Err(error)) => Poll::Ready(Err(error)),
-            _ => Poll::Ready(Ok(taken)),
+            _ => Poll::Ready(Ok(written)),
         }
     }
 }
@@ -195,7 +195,7 @@ impl AsyncWrite for HttpStream {
         if let Self::Tls(tls) = &mut *self {
             // Repeated calls send only one alert.
             tls.session.send_close_notify();
-            tls.is_ended = true;
+            tls.is_shut_down = true;
             ready!(tls.poll_send(context))?;
         }
         Pin::new(self.socket()).poll_shutdown(context)
@@ -210,14 +210,14 @@ struct Socket<'a, 'b> {
 }
 
 /// Converts `WouldBlock` into `Poll::Pending`.
-fn waiting<T>(result: io::Result<T>) -> Poll<io::Result<T>> {
+fn into_poll<T>(result: io::Result<T>) -> Poll<io::Result<T>> {
     match result {
         Err(error) if error.kind() == ErrorKind::WouldBlock => Poll::Pending,
         result => Poll::Ready(result),
     }
 }
 
-fn blocking<T>(poll: Poll<io::Result<T>>) -> io::Result<T> {
+fn from_poll<T>(poll: Poll<io::Result<T>>) -> io::Result<T> {
     match poll {
         Poll::Ready(result) => result,
         Poll::Pending => Err(ErrorKind::WouldBlock.into()),
@@ -227,18 +227,18 @@ fn blocking<T>(poll: Poll<io::Result<T>>) -> io::Result<T> {
 impl io::Read for Socket<'_, '_> {
     fn read(&mut self, bytes: &mut [u8]) -> io::Result<usize> {
         let mut buffer = ReadBuf::new(bytes);
-        blocking(Pin::new(&mut *self.stream).poll_read(self.context, &mut buffer))?;
+        from_poll(Pin::new(&mut *self.stream).poll_read(self.context, &mut buffer))?;
         Ok(buffer.filled().len())
     }
 }
 
 impl io::Write for Socket<'_, '_> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        blocking(Pin::new(&mut *self.stream).poll_write(self.context, bytes))
+        from_poll(Pin::new(&mut *self.stream).poll_write(self.context, bytes))
     }
 
     fn write_vectored(&mut self, slices: &[IoSlice<'_>]) -> io::Result<usize> {
-        blocking(Pin::new(&mut *self.stream).poll_write_vectored(self.context, slices))
+        from_poll(Pin::new(&mut *self.stream).poll_write_vectored(self.context, slices))
     }
 
     fn flush(&mut self) -> io::Result<()> {

@@ -6,47 +6,40 @@ use std::time::SystemTime;
 use tempfile::TempDir;
 
 use super::ClientTls;
-use crate::transport::certificates::{
-    CertificateFolder, HttpsCertificate, Overwrite, Validity, create_authority,
-};
+use crate::transport::certificates::{CertificateDir, HttpsCertificate, Overwrite, Validity, create_ca};
 
 pub(crate) struct TestCertificate {
     _guard: TempDir,
-    pub(crate) folder: CertificateFolder,
+    pub(crate) dir: CertificateDir,
 }
 
 impl TestCertificate {
     pub(crate) fn new() -> Self {
         let guard = tempfile::tempdir().unwrap();
-        let folder = CertificateFolder::new(guard.path());
-        let authority = create_authority("test".parse().unwrap(), valid(3650)).unwrap();
-        folder.write_authority(&authority, Overwrite::Keep).unwrap();
-        let test = Self {
-            _guard: guard,
-            folder,
-        };
+        let dir = CertificateDir::new(guard.path());
+        let ca = create_ca("test".parse().unwrap(), valid(3650)).unwrap();
+        dir.write_ca(&ca, Overwrite::Keep).unwrap();
+        let test = Self { _guard: guard, dir };
         test.issue(valid(1));
         test
     }
 
     /// Replaces the certificate with a newly issued one.
     pub(crate) fn issue(&self, validity: Validity) {
-        let authority = self.folder.load_authority().unwrap();
-        let pair = authority.issue_https(&["127.0.0.1".to_owned()], validity);
-        self.folder
-            .write_https(&pair.unwrap(), Overwrite::Replace)
-            .unwrap();
+        let ca = self.dir.load_ca().unwrap();
+        let pair = ca.issue_https(&["127.0.0.1".to_owned()], validity);
+        self.dir.write_https(&pair.unwrap(), Overwrite::Replace).unwrap();
     }
 
     /// Loads the certificate for use by a server.
-    pub(crate) fn served(&self) -> Arc<HttpsCertificate> {
-        let (certificate, key) = self.folder.https();
+    pub(crate) fn server_certificate(&self) -> Arc<HttpsCertificate> {
+        let (certificate, key) = self.dir.https();
         HttpsCertificate::load(certificate, key).unwrap()
     }
 
     /// Returns a client configuration that trusts the certificate's CA.
-    pub(crate) fn trusted(&self) -> ClientTls {
-        ClientTls::new("127.0.0.1", Some(&self.folder.authority_certificate())).unwrap()
+    pub(crate) fn client_tls(&self) -> ClientTls {
+        ClientTls::new("127.0.0.1", Some(&self.dir.ca_certificate())).unwrap()
     }
 }
 

@@ -28,7 +28,7 @@ pub fn chunk(id: &ChunkId) -> [u8; 1 + ChunkId::BYTES] {
 /// Returns the range of all chunk keys, or only the keys following `after` if it is set.
 #[must_use]
 pub fn chunks_after(after: Option<&ChunkId>) -> KeyRange {
-    let mut range = KeyRange::of_prefix(vec![CHUNK_TAG]);
+    let mut range = KeyRange::from_prefix(vec![CHUNK_TAG]);
     if let Some(after) = after {
         range.from = chunk(after).to_vec();
         // Appending a zero byte gives the smallest greater key.
@@ -64,7 +64,7 @@ pub fn segment(number: SegmentNumber) -> [u8; 5] {
 /// Returns the range of all segment keys.
 #[must_use]
 pub fn segments() -> KeyRange {
-    KeyRange::of_prefix(vec![SEGMENT_TAG])
+    KeyRange::from_prefix(vec![SEGMENT_TAG])
 }
 
 /// Extracts the segment number from a key.
@@ -86,7 +86,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn keys_come_back_and_are_in_their_ranges() {
+    fn keys_round_trip_and_fall_in_their_ranges() {
         let (first, last) = (
             ChunkId::from_bytes([0; ChunkId::BYTES]),
             ChunkId::from_bytes([0xff; ChunkId::BYTES]),
@@ -96,13 +96,13 @@ mod tests {
             (1, 2),
             "tags must never change"
         );
-        for id in [first, last, ChunkId::of(b"x")] {
+        for id in [first, last, ChunkId::in_default_scope(b"x")] {
             let key = chunk(&id);
             assert_eq!(decode_chunk(&key), Ok(id));
             assert!(decode_segment(&key).is_err() && decode_chunk(&key[..32]).is_err());
-            let (all, behind) = (chunks_after(None), chunks_after(Some(&id)));
+            let (all, following) = (chunks_after(None), chunks_after(Some(&id)));
             assert!(all.from.as_slice() <= &key[..] && &key[..] < all.to.as_slice());
-            assert!(&key[..] < behind.from.as_slice() && behind.to == all.to);
+            assert!(&key[..] < following.from.as_slice() && following.to == all.to);
         }
         for number in [SegmentNumber(0), SegmentNumber(300), SegmentNumber(u32::MAX)] {
             let key = segment(number);

@@ -48,7 +48,7 @@ impl DigestKey {
     pub fn partition_range(partition: PartitionId) -> KeyRange {
         let mut prefix = vec![meta::DIGEST_TAG];
         prefix.extend_from_slice(&partition.0.to_be_bytes());
-        KeyRange::of_prefix(prefix)
+        KeyRange::from_prefix(prefix)
     }
 }
 
@@ -74,7 +74,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn leaves_that_do_not_exist_are_refused() {
+    fn invalid_leaf_keys_are_rejected() {
         let key = |leaf| DigestKey {
             partition: PartitionId(1),
             leaf: LeafId(leaf),
@@ -87,7 +87,7 @@ mod tests {
     }
 
     #[test]
-    fn the_leaves_of_a_partition_are_in_its_range_and_others_are_not() {
+    fn partition_range_contains_only_its_leaves() {
         let range = DigestKey::partition_range(PartitionId(255));
         let inside = |partition, leaf| {
             let key = DigestKey {

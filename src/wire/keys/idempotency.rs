@@ -25,7 +25,7 @@ pub struct OutcomeKey {
 impl OutcomeKey {
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
-        let mut bytes = front(self.partition, OUTCOME_TAG);
+        let mut bytes = key_prefix(self.partition, OUTCOME_TAG);
         push_scope(&mut bytes, &self.scope);
         bytes
     }
@@ -37,15 +37,15 @@ impl OutcomeKey {
     pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
         let mut reader = KeyReader::new("an idempotency record key", bytes);
         Ok(Self {
-            partition: partition_of(&mut reader, OUTCOME_TAG)?,
-            scope: scope_of(reader)?,
+            partition: read_partition(&mut reader, OUTCOME_TAG)?,
+            scope: read_scope(reader)?,
         })
     }
 
     /// Returns the range of a partition's idempotency records.
     #[must_use]
     pub fn range(partition: PartitionId) -> KeyRange {
-        KeyRange::of_prefix(front(partition, OUTCOME_TAG))
+        KeyRange::from_prefix(key_prefix(partition, OUTCOME_TAG))
     }
 }
 
@@ -63,7 +63,7 @@ pub struct OutcomeTimeKey {
 impl OutcomeTimeKey {
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
-        let mut bytes = front(self.partition, TIME_TAG);
+        let mut bytes = key_prefix(self.partition, TIME_TAG);
         bytes.extend_from_slice(&self.at.as_micros().to_be_bytes());
         push_scope(&mut bytes, &self.scope);
         bytes
@@ -76,37 +76,37 @@ impl OutcomeTimeKey {
     pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
         let mut reader = KeyReader::new("an idempotency time index key", bytes);
         Ok(Self {
-            partition: partition_of(&mut reader, TIME_TAG)?,
+            partition: read_partition(&mut reader, TIME_TAG)?,
             at: WallTime::from_micros(reader.u64()?),
-            scope: scope_of(reader)?,
+            scope: read_scope(reader)?,
         })
     }
 
     /// Returns the range of a partition's time index, which sorts oldest first.
     #[must_use]
     pub fn range(partition: PartitionId) -> KeyRange {
-        KeyRange::of_prefix(front(partition, TIME_TAG))
+        KeyRange::from_prefix(key_prefix(partition, TIME_TAG))
     }
 }
 
 /// Returns the range of all idempotency data of a partition.
 #[must_use]
 pub fn partition_range(partition: PartitionId) -> KeyRange {
-    KeyRange::of_prefix(partition.0.to_be_bytes().to_vec())
+    KeyRange::from_prefix(partition.0.to_be_bytes().to_vec())
 }
 
 /// Returns the tally key for one [holder](IdempotencyScope::holder), or for the whole partition if
 /// `holder` is `None`.
 #[must_use]
 pub fn tally(partition: PartitionId, holder: Option<&Namespace>) -> Vec<u8> {
-    let mut bytes = front(partition, TALLY_TAG);
+    let mut bytes = key_prefix(partition, TALLY_TAG);
     if let Some(holder) = holder {
         push_namespace(&mut bytes, holder);
     }
     bytes
 }
 
-fn front(partition: PartitionId, tag: u8) -> Vec<u8> {
+fn key_prefix(partition: PartitionId, tag: u8) -> Vec<u8> {
     let mut bytes = Vec::with_capacity(64);
     bytes.extend_from_slice(&partition.0.to_be_bytes());
     bytes.push(tag);
@@ -118,7 +118,7 @@ fn push_scope(bytes: &mut Vec<u8>, scope: &IdempotencyScope) {
     bytes.extend_from_slice(scope.key.as_str().as_bytes());
 }
 
-fn partition_of(reader: &mut KeyReader<'_>, tag: u8) -> Result<PartitionId, DecodeError> {
+fn read_partition(reader: &mut KeyReader<'_>, tag: u8) -> Result<PartitionId, DecodeError> {
     let partition = PartitionId(reader.u16()?);
     if reader.u8()? != tag {
         return Err(reader.error("unexpected tag"));
@@ -126,7 +126,7 @@ fn partition_of(reader: &mut KeyReader<'_>, tag: u8) -> Result<PartitionId, Deco
     Ok(partition)
 }
 
-fn scope_of(mut reader: KeyReader<'_>) -> Result<IdempotencyScope, DecodeError> {
+fn read_scope(mut reader: KeyReader<'_>) -> Result<IdempotencyScope, DecodeError> {
     let namespace = reader.namespace()?;
     let rest = reader.rest.len();
     let key = IdempotencyKey::new(reader.text(rest)?).map_err(|error| reader.error(&error.to_string()))?;
@@ -145,7 +145,7 @@ mod tests {
     }
 
     #[test]
-    fn times_are_in_order_and_kinds_apart() {
+    fn time_keys_are_ordered_and_kinds_do_not_overlap() {
         let key = |micros| {
             OutcomeTimeKey {
                 partition: PartitionId(1),

@@ -39,7 +39,7 @@ impl LogKey {
     /// Returns the range of a partition's log entries.
     #[must_use]
     pub fn partition_range(partition: PartitionId) -> KeyRange {
-        KeyRange::of_prefix(partition.0.to_be_bytes().to_vec())
+        KeyRange::from_prefix(partition.0.to_be_bytes().to_vec())
     }
 
     /// Returns the range of a partition's entries in `first..end`.
@@ -110,7 +110,7 @@ impl LogSeqKey {
     /// Returns the range of a partition's sequence index.
     #[must_use]
     pub fn partition_range(partition: PartitionId) -> KeyRange {
-        KeyRange::of_prefix(partition.0.to_be_bytes().to_vec())
+        KeyRange::from_prefix(partition.0.to_be_bytes().to_vec())
     }
 
     /// Returns the range of commits from `origin` whose first sequence number is in `first..end`.
@@ -155,7 +155,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ranges_hold_their_first_and_not_their_end() {
+    fn ranges_are_half_open() {
         let (partition, eu) = (PartitionId(3), "eu".parse().unwrap());
         let range = LogKey::range(partition, LogIndex(5), LogIndex(300));
         let inside = |partition, index| {

@@ -49,7 +49,7 @@ pub fn accepted_key(id: AccessKeyId) -> Vec<u8> {
 /// Returns the range of all [`accepted_key`] keys.
 #[must_use]
 pub fn accepted_keys() -> crate::wire::keys::row::KeyRange {
-    crate::wire::keys::row::KeyRange::of_prefix(vec![ACCEPTED_KEY_TAG])
+    crate::wire::keys::row::KeyRange::from_prefix(vec![ACCEPTED_KEY_TAG])
 }
 
 /// Extracts the access key ID from an [`accepted_key`] key.
@@ -67,33 +67,33 @@ pub fn decode_accepted_key(bytes: &[u8]) -> Result<AccessKeyId, DecodeError> {
 }
 
 /// Per-partition flags that record whether the initial resync is complete.
-const FILLED_TAG: u8 = 0x07;
+const SYNCED_TAG: u8 = 0x07;
 
 /// Returns the key of a partition's synced flag, which records whether it has the data that other
 /// regions held when the data directory was created. An absent flag means synced.
 #[must_use]
-pub fn filled(partition: PartitionId) -> [u8; 3] {
+pub fn synced(partition: PartitionId) -> [u8; 3] {
     let [high, low] = partition.0.to_be_bytes();
-    [FILLED_TAG, high, low]
+    [SYNCED_TAG, high, low]
 }
 
-/// Returns whether `key` was produced by [`filled`].
+/// Returns whether `key` was produced by [`synced`].
 #[must_use]
-pub fn is_filled_key(key: &[u8]) -> bool {
-    key.first() == Some(&FILLED_TAG)
+pub fn is_synced_key(key: &[u8]) -> bool {
+    key.first() == Some(&SYNCED_TAG)
 }
 
-/// Encodes the value stored under [`filled`].
+/// Encodes the value stored under [`synced`].
 #[must_use]
-pub fn encode_filled(is_filled: bool) -> [u8; 1] {
-    [u8::from(is_filled)]
+pub fn encode_synced(is_synced: bool) -> [u8; 1] {
+    [u8::from(is_synced)]
 }
 
-/// Decodes the output of [`encode_filled`].
+/// Decodes the output of [`encode_synced`].
 ///
 /// # Errors
 /// [`DecodeError`] if the input is malformed.
-pub fn decode_filled(bytes: &[u8]) -> Result<bool, DecodeError> {
+pub fn decode_synced(bytes: &[u8]) -> Result<bool, DecodeError> {
     match bytes {
         [0] => Ok(false),
         [1] => Ok(true),
@@ -128,7 +128,7 @@ pub fn paused_link(region: &RegionId) -> Vec<u8> {
 /// Returns the range of all [`paused_link`] keys.
 #[must_use]
 pub fn paused_links() -> crate::wire::keys::row::KeyRange {
-    crate::wire::keys::row::KeyRange::of_prefix(vec![PAUSED_LINK_TAG])
+    crate::wire::keys::row::KeyRange::from_prefix(vec![PAUSED_LINK_TAG])
 }
 
 /// Extracts the region from a [`paused_link`] key.
@@ -167,12 +167,12 @@ mod tests {
         assert_eq!(accepted_key(id), b"\x090000000000000000001f");
         assert_eq!(decode_accepted_key(&accepted_key(id)), Ok(id));
         assert!(decode_accepted_key(b"\x09").is_err() && decode_accepted_key(b"\x04eu").is_err());
-        assert_eq!(filled(PartitionId(258)), [7, 1, 2]);
-        assert!(is_filled_key(&filled(PartitionId(1))) && !is_filled_key(&bootstrap()));
-        for is_filled in [false, true] {
-            assert_eq!(decode_filled(&encode_filled(is_filled)), Ok(is_filled));
+        assert_eq!(synced(PartitionId(258)), [7, 1, 2]);
+        assert!(is_synced_key(&synced(PartitionId(1))) && !is_synced_key(&bootstrap()));
+        for is_synced in [false, true] {
+            assert_eq!(decode_synced(&encode_synced(is_synced)), Ok(is_synced));
         }
-        assert!(decode_filled(&[2]).is_err() && decode_filled(&[]).is_err());
+        assert!(decode_synced(&[2]).is_err() && decode_synced(&[]).is_err());
         let range = paused_links();
         assert!(range.from.as_slice() < b"\x04eu".as_slice() && b"\x04zz".as_slice() < range.to.as_slice());
         assert!(range.from.as_slice() > partition_state(PartitionId(u16::MAX)).as_slice());

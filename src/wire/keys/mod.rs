@@ -1,9 +1,9 @@
 //! Typed storage keys, one module per key family. All key encoding and decoding happens here.
 
 pub mod chunks;
+pub mod conflict_log;
 pub mod digest;
 pub mod idempotency;
-pub mod ledger;
 pub mod log;
 pub mod meta;
 pub mod names;
@@ -31,26 +31,26 @@ pub fn end_of_prefix(prefix: &[u8]) -> Vec<u8> {
 
 /// A cursor that reads the fields of a key in order.
 struct KeyReader<'a> {
-    what: &'static str,
+    subject: &'static str,
     rest: &'a [u8],
 }
 
 impl<'a> KeyReader<'a> {
-    fn new(what: &'static str, rest: &'a [u8]) -> Self {
-        Self { what, rest }
+    fn new(subject: &'static str, rest: &'a [u8]) -> Self {
+        Self { subject, rest }
     }
 
     fn error(&self, detail: &str) -> DecodeError {
-        DecodeError::new(self.what, detail)
+        DecodeError::new(self.subject, detail)
     }
 
     fn bytes(&mut self, count: usize) -> Result<&'a [u8], DecodeError> {
-        let (taken, rest) = self
+        let (head, rest) = self
             .rest
             .split_at_checked(count)
             .ok_or_else(|| self.error("it is too short"))?;
         self.rest = rest;
-        Ok(taken)
+        Ok(head)
     }
 
     fn u8(&mut self) -> Result<u8, DecodeError> {
@@ -107,7 +107,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_end_of_a_prefix_is_right_after_it() {
+    fn end_of_prefix_is_smallest_upper_bound() {
         assert_eq!(end_of_prefix(b"ab"), b"ac");
         assert_eq!(end_of_prefix(&[1, 255, 255]), [2]);
         assert!(end_of_prefix(&[255]).is_empty());

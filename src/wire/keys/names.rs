@@ -61,8 +61,8 @@ impl NameKey {
     /// Returns every key under which a record's summary may be stored. At most one of them exists.
     pub fn encode_all(record: &RecordId) -> impl Iterator<Item = Vec<u8>> {
         let hidden = (record.record_type == RecordType::Object).then_some(true);
-        let places = std::iter::once(false).chain(hidden);
-        places.map(|is_hidden| encoded(record, is_hidden))
+        let variants = std::iter::once(false).chain(hidden);
+        variants.map(|is_hidden| encoded(record, is_hidden))
     }
 
     /// Parses an encoded key.
@@ -90,7 +90,7 @@ impl NameKey {
         let base = type_prefix(listing.namespace, listing.record_type, listing.is_hidden);
         let mut prefix = base.clone();
         prefix.extend_from_slice(listing.prefix.as_bytes());
-        let mut range = KeyRange::of_prefix(prefix);
+        let mut range = KeyRange::from_prefix(prefix);
         if let Some(after) = listing.after {
             let mut from = base;
             from.extend_from_slice(after.as_bytes());
@@ -104,12 +104,12 @@ impl NameKey {
         range
     }
 
-    /// Returns the part of a listing's range that follows all keys starting with `passed`.
+    /// Returns the part of a listing's range that follows all keys starting with `skipped_prefix`.
     #[must_use]
-    pub fn range_behind(listing: &Listing<'_>, passed: &str) -> KeyRange {
+    pub fn range_after_prefix(listing: &Listing<'_>, skipped_prefix: &str) -> KeyRange {
         let mut range = Self::range(listing);
         let mut prefix = type_prefix(listing.namespace, listing.record_type, listing.is_hidden);
-        prefix.extend_from_slice(passed.as_bytes());
+        prefix.extend_from_slice(skipped_prefix.as_bytes());
         range.from = range.from.max(end_of_prefix(&prefix));
         // Avoid an inverted range.
         range.to = range.to.max(range.from.clone());
@@ -131,7 +131,7 @@ mod tests {
     }
 
     #[test]
-    fn a_listing_that_goes_on_after_its_end_is_empty_and_not_back_to_front() {
+    fn cursor_past_prefix_gives_empty_range() {
         let namespace = "shop".parse().unwrap();
         let range = NameKey::range(&Listing {
             namespace: &namespace,
@@ -152,7 +152,7 @@ mod tests {
     }
 
     #[test]
-    fn a_listing_holds_what_it_names() {
+    fn range_respects_prefix_and_cursor() {
         let namespace = "shop".parse().unwrap();
         let inside = |prefix: &str, after: Option<&str>, key: &str| {
             let listing = Listing {
@@ -177,14 +177,14 @@ mod tests {
     }
 
     #[test]
-    fn hidden_objects_are_in_a_listing_of_their_own() {
+    fn hidden_objects_are_listed_separately() {
         let (namespace, object) = ("shop".parse().unwrap(), |key: &str| RecordId {
             record_type: RecordType::Object,
             ..record("shop", key)
         });
-        let places: Vec<_> = NameKey::encode_all(&object("a")).collect();
-        for (is_hidden, place) in [false, true].into_iter().zip(&places) {
-            assert_eq!(NameKey::decode(place), Ok(NameKey(object("a"))));
+        let keys: Vec<_> = NameKey::encode_all(&object("a")).collect();
+        for (is_hidden, name_key) in [false, true].into_iter().zip(&keys) {
+            assert_eq!(NameKey::decode(name_key), Ok(NameKey(object("a"))));
             let listing = Listing {
                 namespace: &namespace,
                 record_type: RecordType::Object,
@@ -193,14 +193,12 @@ mod tests {
                 after: None,
             };
             let range = NameKey::range(&listing);
-            let inside = places
-                .iter()
-                .filter(|key| range.from <= **key && **key < range.to);
-            assert!(inside.eq([place]));
-            let behind = NameKey::range_behind(&listing, "a");
-            assert!(*place < behind.from && behind.from <= encoded(&object("b"), is_hidden));
+            let inside = keys.iter().filter(|key| range.from <= **key && **key < range.to);
+            assert!(inside.eq([name_key]));
+            let rest = NameKey::range_after_prefix(&listing, "a");
+            assert!(*name_key < rest.from && rest.from <= encoded(&object("b"), is_hidden));
         }
-        assert_eq!(places[0], NameKey::encode(&object("a")));
+        assert_eq!(keys[0], NameKey::encode(&object("a")));
         assert_eq!(NameKey::encode_all(&record("shop", "a")).count(), 1);
     }
 }

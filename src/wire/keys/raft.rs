@@ -20,33 +20,33 @@ const DROPPED_TAG: u8 = 0x05;
 /// Returns the key of a group's vote.
 #[must_use]
 pub fn vote(partition: PartitionId) -> [u8; 3] {
-    front(partition, VOTE_TAG)
+    key_prefix(partition, VOTE_TAG)
 }
 
 /// Returns the key of the last purged log ID.
 #[must_use]
 pub fn purged(partition: PartitionId) -> [u8; 3] {
-    front(partition, PURGED_TAG)
+    key_prefix(partition, PURGED_TAG)
 }
 
 /// Returns the key of the last applied log ID and the membership at that entry. The value is
 /// written atomically with the rows.
 #[must_use]
 pub fn applied(partition: PartitionId) -> [u8; 3] {
-    front(partition, APPLIED_TAG)
+    key_prefix(partition, APPLIED_TAG)
 }
 
 /// Returns the key of the marker left by a dropped replica. The marker is retained even if the node
 /// hosts the partition again.
 #[must_use]
 pub fn dropped(partition: PartitionId) -> [u8; 3] {
-    front(partition, DROPPED_TAG)
+    key_prefix(partition, DROPPED_TAG)
 }
 
 /// Returns the range of all keys of a group.
 #[must_use]
 pub fn group_range(partition: PartitionId) -> KeyRange {
-    KeyRange::of_prefix(partition.0.to_be_bytes().to_vec())
+    KeyRange::from_prefix(partition.0.to_be_bytes().to_vec())
 }
 
 /// The key of a Raft log entry.
@@ -60,7 +60,7 @@ impl RaftEntryKey {
     #[must_use]
     pub fn encode(self) -> Vec<u8> {
         let mut bytes = Vec::with_capacity(11);
-        bytes.extend_from_slice(&front(self.partition, ENTRY_TAG));
+        bytes.extend_from_slice(&key_prefix(self.partition, ENTRY_TAG));
         bytes.extend_from_slice(&self.index.0.to_be_bytes());
         bytes
     }
@@ -92,7 +92,7 @@ impl RaftEntryKey {
     }
 }
 
-fn front(partition: PartitionId, tag: u8) -> [u8; 3] {
+fn key_prefix(partition: PartitionId, tag: u8) -> [u8; 3] {
     let [high, low] = partition.0.to_be_bytes();
     [high, low, tag]
 }
@@ -112,7 +112,7 @@ mod tests {
     }
 
     #[test]
-    fn a_range_holds_its_first_and_not_its_end_and_none_of_another_group() {
+    fn entry_range_is_half_open_and_excludes_other_groups() {
         let range = RaftEntryKey::range(PARTITION, RaftIndex(5), RaftIndex(300));
         let inside = |key: Vec<u8>| range.from <= key && key < range.to;
         assert!(inside(entry(258, 5)) && inside(entry(258, 299)));
@@ -121,7 +121,7 @@ mod tests {
     }
 
     #[test]
-    fn all_of_a_group_is_one_range_and_its_entries_are_apart_from_the_rest() {
+    fn group_range_is_contiguous_and_separates_entries_from_metadata() {
         let kinds = [vote, purged, applied, dropped].map(|key| key(PARTITION)[2]);
         assert_eq!(kinds, [1, 2, 3, 5], "tags must never change");
         let whole = group_range(PARTITION);

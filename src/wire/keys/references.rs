@@ -1,5 +1,5 @@
 //! Keys of the chunk reference index: (chunk, kind, referrer). The index is node-local and derived
-//! from the node's rows and manifests. Values are empty except for [`Referrer::Nobody`].
+//! from the node's rows and manifests. Values are empty except for [`Referrer::Unreferenced`].
 
 use crate::model::object::ChunkId;
 use crate::wire::codec::DecodeError;
@@ -7,7 +7,7 @@ use crate::wire::keys::KeyReader;
 use crate::wire::keys::row::{KeyRange, RowKey};
 
 /// The unreferenced marker, which sorts before a chunk's references.
-const NOBODY_TAG: u8 = 0x00;
+const UNREFERENCED_TAG: u8 = 0x00;
 const ROW_TAG: u8 = 0x01;
 const MANIFEST_TAG: u8 = 0x02;
 
@@ -19,7 +19,7 @@ pub enum Referrer {
     /// A manifest that lists the chunk. A self-reference only marks the chunk as a manifest.
     Manifest(ChunkId),
     /// Marks a chunk that a scan found unreferenced. The value is the time of that scan.
-    Nobody,
+    Unreferenced,
 }
 
 /// The key of a reference.
@@ -29,23 +29,23 @@ pub struct ReferenceKey {
     pub referrer: Referrer,
 }
 
-fn front(chunk: &ChunkId, tag: u8, referrer: &[u8]) -> Vec<u8> {
+fn encode_parts(chunk: &ChunkId, tag: u8, referrer: &[u8]) -> Vec<u8> {
     [&chunk.to_bytes()[..], &[tag], referrer].concat()
 }
 
 impl ReferenceKey {
     /// Encodes a reference from the row with the encoded key `row_key`.
     #[must_use]
-    pub fn of_row(chunk: &ChunkId, row_key: &[u8]) -> Vec<u8> {
-        front(chunk, ROW_TAG, row_key)
+    pub fn for_row(chunk: &ChunkId, row_key: &[u8]) -> Vec<u8> {
+        encode_parts(chunk, ROW_TAG, row_key)
     }
 
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
         match &self.referrer {
-            Referrer::Row(key) => Self::of_row(&self.chunk, &RowKey::encode(key.partition, &key.row)),
-            Referrer::Manifest(manifest) => front(&self.chunk, MANIFEST_TAG, &manifest.to_bytes()),
-            Referrer::Nobody => front(&self.chunk, NOBODY_TAG, &[]),
+            Referrer::Row(key) => Self::for_row(&self.chunk, &RowKey::encode(key.partition, &key.row)),
+            Referrer::Manifest(manifest) => encode_parts(&self.chunk, MANIFEST_TAG, &manifest.to_bytes()),
+            Referrer::Unreferenced => encode_parts(&self.chunk, UNREFERENCED_TAG, &[]),
         }
     }
 
@@ -55,17 +55,17 @@ impl ReferenceKey {
     /// [`DecodeError`] if the key is malformed.
     pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
         let mut reader = KeyReader::new("a chunk reference", bytes);
-        let chunk = chunk_of(&mut reader)?;
+        let chunk = read_chunk_id(&mut reader)?;
         let referrer = match reader.u8()? {
             ROW_TAG => Referrer::Row(RowKey::decode(reader.rest)?),
             MANIFEST_TAG => {
-                let manifest = chunk_of(&mut reader)?;
+                let manifest = read_chunk_id(&mut reader)?;
                 reader.end()?;
                 Referrer::Manifest(manifest)
             }
-            NOBODY_TAG => {
+            UNREFERENCED_TAG => {
                 reader.end()?;
-                Referrer::Nobody
+                Referrer::Unreferenced
             }
             _ => return Err(reader.error("its tag is unknown")),
         };
@@ -78,13 +78,13 @@ impl ReferenceKey {
         KeyRange {
             from: chunk.to_bytes().to_vec(),
             // Sorts after every tag.
-            to: front(chunk, u8::MAX, &[]),
+            to: encode_parts(chunk, u8::MAX, &[]),
         }
     }
 
     /// Returns the range of the entire index.
     #[must_use]
-    pub fn whole_range() -> KeyRange {
+    pub fn full_range() -> KeyRange {
         KeyRange {
             from: Vec::new(),
             to: vec![u8::MAX; ChunkId::BYTES + 1],
@@ -92,7 +92,7 @@ impl ReferenceKey {
     }
 }
 
-fn chunk_of(reader: &mut KeyReader<'_>) -> Result<ChunkId, DecodeError> {
+fn read_chunk_id(reader: &mut KeyReader<'_>) -> Result<ChunkId, DecodeError> {
     let bytes = reader.bytes(ChunkId::BYTES)?;
     let hash = bytes.try_into().expect("the length was checked");
     Ok(ChunkId::from_bytes(hash))
@@ -120,16 +120,16 @@ mod tests {
         ] {
             let chunk = ChunkId::from_bytes(hash);
             let range = ReferenceKey::range(&chunk);
-            let all = ReferenceKey::whole_range();
-            let manifest = Referrer::Manifest(ChunkId::of(b"m"));
-            for referrer in [Referrer::Row(row.clone()), manifest, Referrer::Nobody] {
+            let all = ReferenceKey::full_range();
+            let manifest = Referrer::Manifest(ChunkId::in_default_scope(b"m"));
+            for referrer in [Referrer::Row(row.clone()), manifest, Referrer::Unreferenced] {
                 let key = ReferenceKey { chunk, referrer };
                 let bytes = key.encode();
                 assert_eq!(ReferenceKey::decode(&bytes), Ok(key));
                 assert!(range.from <= bytes && bytes < range.to);
                 assert!(all.from <= bytes && bytes < all.to);
-                let cut = &bytes[..bytes.len().min(ChunkId::BYTES + 2) - 1];
-                assert!(ReferenceKey::decode(cut).is_err());
+                let truncated = &bytes[..bytes.len().min(ChunkId::BYTES + 2) - 1];
+                assert!(ReferenceKey::decode(truncated).is_err());
             }
         }
     }

@@ -25,7 +25,7 @@ pub struct KeyRange {
 impl KeyRange {
     /// Returns the range of keys that start with `prefix`.
     #[must_use]
-    pub fn of_prefix(prefix: Vec<u8>) -> Self {
+    pub fn from_prefix(prefix: Vec<u8>) -> Self {
         let to = end_of_prefix(&prefix);
         Self { from: prefix, to }
     }
@@ -87,13 +87,13 @@ impl RowKey {
     /// Returns the range of a partition's rows.
     #[must_use]
     pub fn partition_range(partition: PartitionId) -> KeyRange {
-        KeyRange::of_prefix(partition.0.to_be_bytes().to_vec())
+        KeyRange::from_prefix(partition.0.to_be_bytes().to_vec())
     }
 
     /// Returns the range of a record's members or fields, starting just past `after` if it is set.
     #[must_use]
     pub fn parts_range(partition: PartitionId, record: &RecordId, after: Option<&str>) -> KeyRange {
-        let mut range = KeyRange::of_prefix(record_prefix(partition, record));
+        let mut range = KeyRange::from_prefix(record_prefix(partition, record));
         match after {
             // Appending a zero byte gives the smallest greater key.
             Some(after) => {
@@ -133,7 +133,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn keys_of_a_record_are_in_the_order_of_their_sub_keys(a in ".{1,8}", b in ".{1,8}") {
+        fn record_rows_sort_by_sub_key(a in ".{1,8}", b in ".{1,8}") {
             let key = |sub_key: &str| RowKey::encode(PartitionId(1), &row("shop", RecordType::Set, "k", Some(sub_key)));
             prop_assert_eq!(key(&a).cmp(&key(&b)), a.as_bytes().cmp(b.as_bytes()));
         }
@@ -144,10 +144,10 @@ mod tests {
         for record_type in RecordType::ALL {
             for sub_key in [None, Some("m")] {
                 let bytes = RowKey::encode(PartitionId(1), &row("shop", record_type, "k", sub_key));
-                let is_right = record_type.has_parts() == sub_key.is_some();
+                let is_valid = record_type.has_parts() == sub_key.is_some();
                 assert_eq!(
                     RowKey::decode(&bytes).is_ok(),
-                    is_right,
+                    is_valid,
                     "{record_type:?} {sub_key:?}"
                 );
             }
@@ -155,7 +155,7 @@ mod tests {
     }
 
     #[test]
-    fn a_partition_is_one_range_with_nothing_of_others() {
+    fn partition_range_excludes_other_partitions() {
         let range = RowKey::partition_range(PartitionId(255));
         let inside = |partition| {
             let key = RowKey::encode(
@@ -169,7 +169,7 @@ mod tests {
     }
 
     #[test]
-    fn parts_of_a_record_are_in_its_range_and_others_are_not() {
+    fn parts_range_excludes_other_records() {
         let p = PartitionId(1);
         let member = row("shop", RecordType::Set, "k", Some("m"));
         let range = RowKey::parts_range(p, &member.record, None);

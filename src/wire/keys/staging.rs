@@ -39,13 +39,13 @@ impl Staged {
 /// Returns the key of a partition's snapshot progress marker.
 #[must_use]
 pub fn progress(partition: PartitionId) -> [u8; 3] {
-    front(partition, PROGRESS_TAG)
+    key_prefix(partition, PROGRESS_TAG)
 }
 
 /// Returns the key of the marker that exists while staged rows are being joined.
 #[must_use]
 pub fn joining(partition: PartitionId) -> [u8; 3] {
-    front(partition, JOINING_TAG)
+    key_prefix(partition, JOINING_TAG)
 }
 
 /// Returns the range of a transfer's chunks and its marker.
@@ -56,8 +56,8 @@ pub fn staged_range(partition: PartitionId, staged: Staged) -> KeyRange {
         Staged::Rows => (ROWS_TAG, JOINING_TAG + 1),
     };
     KeyRange {
-        from: front(partition, first).to_vec(),
-        to: front(partition, end).to_vec(),
+        from: key_prefix(partition, first).to_vec(),
+        to: key_prefix(partition, end).to_vec(),
     }
 }
 
@@ -74,7 +74,7 @@ impl ChunkKey {
     #[must_use]
     pub fn encode(self) -> Vec<u8> {
         let mut bytes = Vec::with_capacity(7);
-        bytes.extend_from_slice(&front(self.partition, self.staged.tag()));
+        bytes.extend_from_slice(&key_prefix(self.partition, self.staged.tag()));
         bytes.extend_from_slice(&self.number.to_be_bytes());
         bytes
     }
@@ -103,11 +103,11 @@ impl ChunkKey {
     /// Returns the range of a transfer's chunks.
     #[must_use]
     pub fn range(partition: PartitionId, staged: Staged) -> KeyRange {
-        KeyRange::of_prefix(front(partition, staged.tag()).to_vec())
+        KeyRange::from_prefix(key_prefix(partition, staged.tag()).to_vec())
     }
 }
 
-fn front(partition: PartitionId, tag: u8) -> [u8; 3] {
+fn key_prefix(partition: PartitionId, tag: u8) -> [u8; 3] {
     let [high, low] = partition.0.to_be_bytes();
     [high, low, tag]
 }
@@ -127,24 +127,27 @@ mod tests {
     }
 
     #[test]
-    fn a_snapshot_and_rows_of_a_partition_are_ranges_of_their_own() {
-        let own = PartitionId(255);
+    fn snapshot_and_row_ranges_are_disjoint() {
+        let partition = PartitionId(255);
         assert_eq!(
-            (progress(own)[2], joining(own)[2]),
+            (progress(partition)[2], joining(partition)[2]),
             (1, 4),
             "tags must never change"
         );
-        for (staged, mark, other) in [
-            (Staged::Snapshot, progress(own), Staged::Rows),
-            (Staged::Rows, joining(own), Staged::Snapshot),
+        for (staged, marker, other) in [
+            (Staged::Snapshot, progress(partition), Staged::Rows),
+            (Staged::Rows, joining(partition), Staged::Snapshot),
         ] {
-            let (whole, chunks) = (staged_range(own, staged), ChunkKey::range(own, staged));
+            let (whole, chunks) = (
+                staged_range(partition, staged),
+                ChunkKey::range(partition, staged),
+            );
             for key in [chunk(255, staged, 0), chunk(255, staged, u32::MAX)] {
                 assert!(whole.from <= key && key < whole.to);
                 assert!(chunks.from <= key && key < chunks.to);
             }
-            let mark = mark.to_vec();
-            assert!(whole.from <= mark && mark < whole.to);
+            let marker = marker.to_vec();
+            assert!(whole.from <= marker && marker < whole.to);
             for key in [
                 chunk(255, other, 0),
                 chunk(255, other, u32::MAX),

@@ -12,7 +12,7 @@ pub struct UsageKey {
     pub namespace: Namespace,
 }
 
-fn front(partition: PartitionId) -> Vec<u8> {
+fn key_prefix(partition: PartitionId) -> Vec<u8> {
     let mut bytes = Vec::with_capacity(32);
     bytes.push(meta::USAGE_TAG);
     bytes.extend_from_slice(&partition.0.to_be_bytes());
@@ -22,7 +22,7 @@ fn front(partition: PartitionId) -> Vec<u8> {
 impl UsageKey {
     #[must_use]
     pub fn encode(partition: PartitionId, namespace: &Namespace) -> Vec<u8> {
-        let mut bytes = front(partition);
+        let mut bytes = key_prefix(partition);
         push_namespace(&mut bytes, namespace);
         bytes
     }
@@ -45,7 +45,7 @@ impl UsageKey {
     /// Returns the range of a partition's usage keys.
     #[must_use]
     pub fn partition_range(partition: PartitionId) -> KeyRange {
-        KeyRange::of_prefix(front(partition))
+        KeyRange::from_prefix(key_prefix(partition))
     }
 }
 
@@ -57,7 +57,7 @@ mod tests {
     use crate::wire::values::{decode_usage, encode_usage};
 
     #[test]
-    fn golden_bytes_of_what_is_under_them() {
+    fn usage_value_matches_golden_bytes() {
         let usage = Usage {
             records: 300,
             bytes: 70_000,
@@ -68,7 +68,7 @@ mod tests {
     }
 
     #[test]
-    fn keys_are_as_they_were_and_those_of_a_partition_are_one_range() {
+    fn keys_are_stable_and_contiguous_per_partition() {
         let key = |partition, namespace: &str| {
             UsageKey::encode(PartitionId(partition), &namespace.parse().unwrap())
         };

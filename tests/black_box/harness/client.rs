@@ -15,13 +15,13 @@ const TIMEOUT_HEADER: &str = "atoll-timeout-ms";
 
 /// A fully buffered HTTP response.
 #[derive(Debug)]
-pub(crate) struct Answer {
+pub(crate) struct HttpResponse {
     pub(crate) status: u16,
     pub(crate) headers: HeaderMap,
     pub(crate) body: Vec<u8>,
 }
 
-impl Answer {
+impl HttpResponse {
     /// Asserts the status code and returns the response.
     #[track_caller]
     pub(crate) fn expect(self, status: u16) -> Self {
@@ -32,10 +32,10 @@ impl Answer {
     /// Asserts that the response is a problem document with the given status and code.
     #[track_caller]
     pub(crate) fn problem(self, status: u16, code: &str) -> Self {
-        let answer = self.expect(status);
-        assert_eq!(answer.header("content-type"), "application/problem+json");
-        assert_eq!(answer.json()["code"], code, "{}", answer.text());
-        answer
+        let response = self.expect(status);
+        assert_eq!(response.header("content-type"), "application/problem+json");
+        assert_eq!(response.json()["code"], code, "{}", response.text());
+        response
     }
 
     /// Returns a header value, or an empty string if the header is absent.
@@ -68,8 +68,8 @@ impl Node {
         path: &str,
         headers: &[(&str, &str)],
         body: Vec<u8>,
-    ) -> Result<Answer, reqwest::Error> {
-        self.turn().try_call_one(method, path, headers, body).await
+    ) -> Result<HttpResponse, reqwest::Error> {
+        self.next_node().try_call_one(method, path, headers, body).await
     }
 
     pub(super) async fn try_call_one(
@@ -78,26 +78,26 @@ impl Node {
         path: &str,
         headers: &[(&str, &str)],
         body: Vec<u8>,
-    ) -> Result<Answer, reqwest::Error> {
+    ) -> Result<HttpResponse, reqwest::Error> {
         let method = Method::from_bytes(method.as_bytes()).unwrap();
         let mut request = self
             .client
             .request(method, format!("{}{path}", self.url()))
             .body(body);
-        let names_a_time = headers
+        let has_timeout = headers
             .iter()
             .any(|(name, _)| name.eq_ignore_ascii_case(TIMEOUT_HEADER));
         let timeout = [(TIMEOUT_HEADER, TIMEOUT_MS)];
-        let timeout = if names_a_time { &[][..] } else { &timeout };
+        let timeout = if has_timeout { &[][..] } else { &timeout };
         for (name, value) in headers.iter().chain(timeout) {
             request = request.header(*name, *value);
         }
-        let shows_another = headers.iter().any(|(name, _)| *name == "authorization");
-        if let Some(key) = self.key.lock().unwrap().as_ref().filter(|_| !shows_another) {
+        let has_authorization = headers.iter().any(|(name, _)| *name == "authorization");
+        if let Some(key) = self.key.lock().unwrap().as_ref().filter(|_| !has_authorization) {
             request = request.bearer_auth(key);
         }
         let response = request.send().await?;
-        Ok(Answer {
+        Ok(HttpResponse {
             status: response.status().as_u16(),
             headers: response.headers().clone(),
             body: response.bytes().await?.to_vec(),
@@ -111,24 +111,24 @@ impl Node {
         method: &str,
         path: &str,
         body: impl Into<Vec<u8>>,
-    ) -> impl Future<Output = Answer> {
+    ) -> impl Future<Output = HttpResponse> {
         let (caller, body) = (std::panic::Location::caller(), body.into());
         async move {
             match self.try_call(method, path, &[], body).await {
-                Ok(answer) => answer,
+                Ok(response) => response,
                 Err(error) => panic!("{} at {caller}: {method} {path}: {error:?}", self.node()),
             }
         }
     }
 
     /// Writes a register.
-    pub(crate) async fn put(&self, key: &str, value: impl Into<Vec<u8>>) -> Answer {
+    pub(crate) async fn put(&self, key: &str, value: impl Into<Vec<u8>>) -> HttpResponse {
         let path = format!("/v1/data/shop/registers/{}", encoded(key));
         self.call("PUT", &path, value).await.expect(204)
     }
 
     /// Deletes a register.
-    pub(crate) async fn delete(&self, key: &str) -> Answer {
+    pub(crate) async fn delete(&self, key: &str) -> HttpResponse {
         let path = format!("/v1/data/shop/registers/{}", encoded(key));
         self.call("DELETE", &path, "").await.expect(204)
     }
@@ -136,25 +136,25 @@ impl Node {
     /// Reads a register.
     pub(crate) async fn get(&self, key: &str) -> Option<Vec<u8>> {
         let path = format!("/v1/data/shop/registers/{}", encoded(key));
-        let answer = self.call("GET", &path, "").await;
-        match answer.status {
+        let response = self.call("GET", &path, "").await;
+        match response.status {
             404 => None,
-            _ => Some(answer.expect(200).body),
+            _ => Some(response.expect(200).body),
         }
     }
 
     /// Adds to a counter and returns its new value in this region.
     pub(crate) async fn add(&self, key: &str, add: i64) -> i64 {
         let path = format!("/v1/data/shop/counters/{}", encoded(key));
-        let answer = self.call("POST", &path, json!({ "add": add }).to_string()).await;
-        answer.expect(200).json()["value"].as_i64().unwrap()
+        let response = self.call("POST", &path, json!({ "add": add }).to_string()).await;
+        response.expect(200).json()["value"].as_i64().unwrap()
     }
 
     /// Reads a counter.
     pub(crate) async fn count(&self, key: &str) -> i64 {
         let path = format!("/v1/data/shop/counters/{}", encoded(key));
-        let answer = self.call("GET", &path, "").await.expect(200);
-        answer.json()["value"].as_i64().unwrap()
+        let response = self.call("GET", &path, "").await.expect(200);
+        response.json()["value"].as_i64().unwrap()
     }
 
     /// Adds and removes set members.
@@ -241,22 +241,22 @@ impl Node {
 
     /// Returns the node's status document.
     pub(crate) async fn status(&self) -> Value {
-        self.turn().status_one().await
+        self.next_node().status_one().await
     }
 
     pub(super) async fn status_one(&self) -> Value {
-        self.ask_one("/v1/cluster/status").await
+        self.get_json_one("/v1/cluster/status").await
     }
 
-    async fn ask_one(&self, path: &str) -> Value {
-        let answer = self.try_call_one("GET", path, &[], Vec::new()).await;
-        let answer = answer.unwrap_or_else(|error| panic!("{}: {path}: {error:?}", self.node()));
-        answer.expect(200).json()
+    async fn get_json_one(&self, path: &str) -> Value {
+        let response = self.try_call_one("GET", path, &[], Vec::new()).await;
+        let response = response.unwrap_or_else(|error| panic!("{}: {path}: {error:?}", self.node()));
+        response.expect(200).json()
     }
 
     /// Returns the node's status entry for a peer region.
     pub(crate) async fn peer(&self, region: &str) -> Value {
-        self.turn().peer_one(region).await
+        self.next_node().peer_one(region).await
     }
 
     pub(super) async fn peer_one(&self, region: &str) -> Value {
@@ -271,22 +271,22 @@ impl Node {
 
     /// Returns the digest and version vectors.
     pub(crate) async fn digest(&self) -> Value {
-        self.turn().digest_one().await
+        self.next_node().digest_one().await
     }
 
     pub(super) async fn digest_one(&self) -> Value {
-        self.ask_one("/v1/cluster/digest").await
+        self.get_json_one("/v1/cluster/digest").await
     }
 
     /// Returns the digest, or the error text on 503. A node that has just started may not yet reach
     /// the replicas of partitions that it does not hold.
-    pub(super) async fn digest_if_any(&self) -> Result<Value, String> {
+    pub(super) async fn try_digest(&self) -> Result<Value, String> {
         let path = "/v1/cluster/digest";
-        let answer = self.try_call_one("GET", path, &[], Vec::new()).await;
-        let answer = answer.unwrap_or_else(|error| panic!("{}: {path}: {error:?}", self.node()));
-        match answer.status {
-            503 => Err(answer.text()),
-            _ => Ok(answer.expect(200).json()),
+        let response = self.try_call_one("GET", path, &[], Vec::new()).await;
+        let response = response.unwrap_or_else(|error| panic!("{}: {path}: {error:?}", self.node()));
+        match response.status {
+            503 => Err(response.text()),
+            _ => Ok(response.expect(200).json()),
         }
     }
 

@@ -26,7 +26,7 @@ pub(super) const REGIONS: [&str; 3] = ["us-east", "eu-west", "ap-south"];
 const PROCESSES_MAX: usize = 12;
 
 /// One permit per node process.
-static PLACES: Semaphore = Semaphore::const_new(PROCESSES_MAX);
+static PROCESS_PERMITS: Semaphore = Semaphore::const_new(PROCESSES_MAX);
 
 /// Counter for unique cluster names within this process.
 static NEXT_CLUSTER: AtomicU32 = AtomicU32::new(0);
@@ -41,8 +41,8 @@ pub(crate) struct Cluster {
     regions: Vec<Arc<Node>>,
     /// All nodes, grouped by region.
     nodes: Vec<Arc<Node>>,
-    folder: TempDir,
-    _places: SemaphorePermit<'static>,
+    dir: TempDir,
+    _permits: SemaphorePermit<'static>,
 }
 
 /// Configures a test cluster.
@@ -52,7 +52,7 @@ pub(crate) struct ClusterBuilder<'a> {
     /// Nodes per region. If `None`, a single handle represents all nodes of a region.
     nodes: Option<usize>,
     /// If `None`, every node holds every partition.
-    copies: Option<usize>,
+    replication_factor: Option<usize>,
     tables: &'a str,
 }
 
@@ -64,7 +64,7 @@ impl<'a> ClusterBuilder<'a> {
     }
 
     /// Sets the number of nodes per region (default 1). Every node holds every partition unless
-    /// [`Self::copies`] is set.
+    /// [`Self::replication_factor`] is set.
     pub(crate) fn nodes(self, nodes: usize) -> Self {
         assert!(nodes > 0, "a region needs at least one node");
         Self {
@@ -74,9 +74,12 @@ impl<'a> ClusterBuilder<'a> {
     }
 
     /// Sets the number of replicas of each partition.
-    pub(crate) fn copies(self, copies: usize) -> Self {
-        let copies = Some(copies);
-        Self { copies, ..self }
+    pub(crate) fn replication_factor(self, replication_factor: usize) -> Self {
+        let replication_factor = Some(replication_factor);
+        Self {
+            replication_factor,
+            ..self
+        }
     }
 
     /// Sets TOML tables to append to the configuration.
@@ -87,15 +90,15 @@ impl<'a> ClusterBuilder<'a> {
     /// Writes configuration files and certificates without starting any process.
     pub(crate) async fn prepare(self) -> Cluster {
         // A cluster that exceeds the process limit takes all permits.
-        let per_region = self.nodes.unwrap_or_else(usual_nodes);
+        let per_region = self.nodes.unwrap_or_else(default_nodes_per_region);
         let processes = (self.regions * per_region).min(PROCESSES_MAX);
-        let places = PLACES.acquire_many(u32::try_from(processes).unwrap());
-        let places = places.await.unwrap();
-        let folder = TempDir::new().unwrap();
+        let permits = PROCESS_PERMITS.acquire_many(u32::try_from(processes).unwrap());
+        let permits = permits.await.unwrap();
+        let dir = TempDir::new().unwrap();
         let number = NEXT_CLUSTER.fetch_add(1, Ordering::Relaxed);
         let name = format!("bb-{}-{number}", std::process::id());
         let regions = REGIONS.into_iter().take(self.regions);
-        let node = |id, number| Node::new(&name, folder.path(), id, number, free_port());
+        let node = |id, number| Node::new(&name, dir.path(), id, number, free_port());
         let nodes: Vec<_> = match self.nodes {
             Some(nodes) => regions
                 .flat_map(|id| (1..=nodes).map(move |number| (id, number)))
@@ -103,19 +106,22 @@ impl<'a> ClusterBuilder<'a> {
                 .collect(),
             None => regions
                 .map(|id| {
-                    let fellows = (2..=per_region).map(|number| Arc::new(node(id, number)));
-                    Arc::new(node(id, 1).standing_for(fellows.collect()))
+                    let other_nodes = (2..=per_region).map(|number| Arc::new(node(id, number)));
+                    Arc::new(node(id, 1).with_other_nodes(other_nodes.collect()))
                 })
                 .collect(),
         };
         let text = self.config_text(&name, &nodes);
-        let certificates = folder.path().join("certs");
-        let dir = certificates.to_str().unwrap();
-        atoll(&["certs", "init", "--cluster", &name, "--dir", dir]).expect(0);
+        let certificates = dir.path().join("certs");
+        let certs_dir = certificates.to_str().unwrap();
+        atoll(&["certs", "init", "--cluster", &name, "--dir", certs_dir]).expect(0);
         for node in nodes.iter().flat_map(|node| node.all()) {
             std::fs::write(node.config(), &text).unwrap();
             let id = node.node();
-            atoll(&["certs", "issue", "--region", node.id, "--node", &id, "--dir", dir]).expect(0);
+            atoll(&[
+                "certs", "issue", "--region", node.id, "--node", &id, "--dir", certs_dir,
+            ])
+            .expect(0);
             std::fs::create_dir(node.certificates()).unwrap();
             for file in ["ca.pem".to_owned(), format!("{id}.pem"), format!("{id}.key")] {
                 std::fs::copy(certificates.join(&file), node.certificates().join(&file)).unwrap();
@@ -125,8 +131,8 @@ impl<'a> ClusterBuilder<'a> {
             name,
             regions: nodes.iter().step_by(self.nodes.unwrap_or(1)).cloned().collect(),
             nodes,
-            folder,
-            _places: places,
+            dir,
+            _permits: permits,
         }
     }
 
@@ -145,12 +151,15 @@ impl<'a> ClusterBuilder<'a> {
     fn config_text(self, name: &str, nodes: &[Arc<Node>]) -> String {
         // Sixteen partitions exercise the same behavior as the default of 64.
         let mut text = format!("cluster = \"{name}\"\npartitions = 16\n");
-        for region in nodes.chunk_by(|one, next| one.id == next.id) {
+        for region in nodes.chunk_by(|previous, next| previous.id == next.id) {
             let _ = write!(text, "\n[[region]]\nid = \"{}\"\n", region[0].id);
             let nodes: Vec<_> = region.iter().flat_map(|node| node.all()).collect();
             // In regions of up to three nodes, every node holds every partition by default.
-            if let Some(copies) = self.copies.or(Some(nodes.len()).filter(|nodes| *nodes > 3)) {
-                let _ = writeln!(text, "replication_factor = {copies}");
+            if let Some(replication_factor) = self
+                .replication_factor
+                .or(Some(nodes.len()).filter(|nodes| *nodes > 3))
+            {
+                let _ = writeln!(text, "replication_factor = {replication_factor}");
             }
             for node in nodes {
                 let (id, port) = (node.node(), node.port);
@@ -177,7 +186,7 @@ impl Cluster {
         ClusterBuilder {
             regions: REGIONS.len(),
             nodes: None,
-            copies: None,
+            replication_factor: None,
             tables: "",
         }
     }
@@ -193,14 +202,14 @@ impl Cluster {
     }
 
     /// Starts only us-east, for tests of behavior that is local to a region.
-    pub(crate) async fn of_one_region() -> Self {
+    pub(crate) async fn start_one_region() -> Self {
         let cluster = Self::builder().prepare().await;
         // The other regions are down, so us-east cannot check whether they have data.
         let us = cluster.us();
-        us.start_with(&["--begin-empty"]).await;
+        us.start_with(&["--start-empty"]).await;
         wait_until("us-east has started with no data", async || {
-            let answer = us.call("GET", "/health/region", "").await;
-            check(answer.status == 200, answer.text())
+            let response = us.call("GET", "/health/region", "").await;
+            check(response.status == 200, response.text())
         })
         .await;
         cluster
@@ -213,7 +222,7 @@ impl Cluster {
 
     /// Like [`Self::start`], but always with one node per region. For tests of a node's disk,
     /// process or identity.
-    pub(crate) async fn of_single_nodes() -> Self {
+    pub(crate) async fn start_single_node_regions() -> Self {
         Self::builder().nodes(1).start().await
     }
 
@@ -247,7 +256,7 @@ impl Cluster {
 
     /// Returns the nodes of a region.
     pub(crate) fn nodes_of(&self, region: &str) -> &[Arc<Node>] {
-        let mut regions = self.nodes.chunk_by(|one, next| one.id == next.id);
+        let mut regions = self.nodes.chunk_by(|previous, next| previous.id == next.id);
         let found = regions.find(|nodes| nodes[0].id == region);
         found.unwrap_or_else(|| panic!("no region {region}"))
     }
@@ -268,8 +277,8 @@ impl Cluster {
     }
 
     /// Returns the cluster's temporary directory. Its `certs` subdirectory contains the CA.
-    pub(crate) fn folder(&self) -> &Path {
-        self.folder.path()
+    pub(crate) fn dir(&self) -> &Path {
+        self.dir.path()
     }
 
     /// Waits until all links are up on every node and every node has completed its initial exchange
@@ -277,13 +286,13 @@ impl Cluster {
     pub(crate) async fn linked(&self) {
         for node in &self.nodes {
             for peer in self.regions.iter().filter(|peer| peer.id != node.id) {
-                node.waits_for_link(peer.id, "up").await;
+                node.wait_for_link(peer.id, "up").await;
             }
             // The request itself waits for the exchange, but nine nodes on a busy machine can
             // exceed the request timeout.
             wait_until("the node can list namespaces", async || {
-                let answer = node.call("GET", "/v1/data", "").await;
-                check(answer.status == 200, answer.text())
+                let response = node.call("GET", "/v1/data", "").await;
+                check(response.status == 200, response.text())
             })
             .await;
         }
@@ -301,7 +310,7 @@ impl Cluster {
         let digests = wait_until("all nodes have the same commits", async || {
             let mut digests = Vec::new();
             for node in indexes.iter().flat_map(|index| self.nodes[*index].all()) {
-                digests.push(node.digest_if_any().await?);
+                digests.push(node.try_digest().await?);
             }
             let same = digests
                 .iter()
@@ -328,8 +337,15 @@ impl Cluster {
         }
         for node in self.nodes.iter().flat_map(|node| node.all()) {
             let data = node.data();
-            let ran = atoll(&["verify", "--data", data.to_str().unwrap()]);
-            assert_eq!(ran.code, Some(0), "{}: {} {}", node.node(), ran.out, ran.err);
+            let output = atoll(&["verify", "--data", data.to_str().unwrap()]);
+            assert_eq!(
+                output.code,
+                Some(0),
+                "{}: {} {}",
+                node.node(),
+                output.stdout,
+                output.stderr
+            );
         }
     }
 }
@@ -345,7 +361,7 @@ impl Drop for Cluster {
 }
 
 /// Returns the number of nodes per region for tests that do not set it.
-fn usual_nodes() -> usize {
+fn default_nodes_per_region() -> usize {
     let Ok(text) = std::env::var("ATOLL_TEST_NODES") else {
         return 1;
     };
@@ -358,13 +374,13 @@ fn difference(digests: &[Value]) -> String {
     let count = digests[0]["vector"].as_array().unwrap().len();
     let mut text = String::new();
     for partition in 0..count {
-        let of = |name: &str| {
+        let values_of = |name: &str| {
             digests
                 .iter()
                 .map(|digest| &digest[name][partition])
                 .collect::<Vec<_>>()
         };
-        let (vectors, sums) = (of("vector"), of("partitions"));
+        let (vectors, sums) = (values_of("vector"), values_of("partitions"));
         if vectors.iter().any(|vector| *vector != vectors[0]) || sums.iter().any(|sum| *sum != sums[0]) {
             let _ = writeln!(text, "partition {partition}: {vectors:?} {sums:?}");
         }

@@ -7,14 +7,14 @@ use super::client::TIMEOUT_MS;
 
 /// Exit code and output of a finished command.
 #[derive(Debug)]
-pub(crate) struct Ran {
+pub(crate) struct CommandOutput {
     /// Exit code, or `None` if the process was killed by a signal.
     pub(crate) code: Option<i32>,
-    pub(crate) out: String,
-    pub(crate) err: String,
+    pub(crate) stdout: String,
+    pub(crate) stderr: String,
 }
 
-impl Ran {
+impl CommandOutput {
     /// Asserts the exit code and returns the output.
     #[track_caller]
     pub(crate) fn expect(self, code: i32) -> Self {
@@ -22,17 +22,17 @@ impl Ran {
             self.code,
             Some(code),
             "stdout: {}\nstderr: {}",
-            self.out,
-            self.err
+            self.stdout,
+            self.stderr
         );
         self
     }
 
     /// Asserts that standard error contains all of `words`.
     #[track_caller]
-    pub(crate) fn says(self, words: &[&str]) -> Self {
+    pub(crate) fn expect_stderr(self, words: &[&str]) -> Self {
         for word in words {
-            assert!(self.err.contains(word), "no {word:?} in: {}", self.err);
+            assert!(self.stderr.contains(word), "no {word:?} in: {}", self.stderr);
         }
         self
     }
@@ -59,12 +59,12 @@ pub(crate) fn atoll_command() -> Command {
 }
 
 /// Runs the binary to completion.
-pub(crate) fn atoll(arguments: &[&str]) -> Ran {
-    ran(&atoll_command().args(arguments).output().unwrap())
+pub(crate) fn atoll(arguments: &[&str]) -> CommandOutput {
+    command_output(&atoll_command().args(arguments).output().unwrap())
 }
 
 /// Runs the binary to completion with `input` on standard input.
-pub(crate) fn atoll_with_input(arguments: &[&str], input: &[u8]) -> Ran {
+pub(crate) fn atoll_with_input(arguments: &[&str], input: &[u8]) -> CommandOutput {
     let mut child = atoll_command()
         .args(arguments)
         .stdin(Stdio::piped())
@@ -81,21 +81,21 @@ pub(crate) fn atoll_with_input(arguments: &[&str], input: &[u8]) -> Ran {
     });
     let output = child.wait_with_output().unwrap();
     writer.join().unwrap();
-    ran(&output)
+    command_output(&output)
 }
 
 /// Runs the binary to completion with a broken standard output pipe, as after `| head` exits.
-pub(crate) fn atoll_unread(arguments: &[&str]) -> Ran {
+pub(crate) fn atoll_with_closed_stdout(arguments: &[&str]) -> CommandOutput {
     let (reader, writer) = std::io::pipe().unwrap();
     drop(reader);
-    ran(&atoll_command().args(arguments).stdout(writer).output().unwrap())
+    command_output(&atoll_command().args(arguments).stdout(writer).output().unwrap())
 }
 
 /// Decodes the output of a finished process.
-pub(crate) fn ran(output: &std::process::Output) -> Ran {
-    Ran {
+pub(crate) fn command_output(output: &std::process::Output) -> CommandOutput {
+    CommandOutput {
         code: output.status.code(),
-        out: String::from_utf8_lossy(&output.stdout).into_owned(),
-        err: String::from_utf8_lossy(&output.stderr).into_owned(),
+        stdout: String::from_utf8_lossy(&output.stdout).into_owned(),
+        stderr: String::from_utf8_lossy(&output.stderr).into_owned(),
     }
 }

@@ -24,7 +24,7 @@ pub(crate) struct Load {
 #[derive(Default)]
 struct Counts {
     acknowledged: AtomicU64,
-    refused: AtomicU64,
+    rejected: AtomicU64,
 }
 
 /// Write outcomes observed by clients, including unknown outcomes.
@@ -40,7 +40,7 @@ pub(crate) struct Acknowledged {
     /// The last acknowledged value, by map and field.
     fields: BTreeMap<(String, String), u64>,
     /// Set members whose writes were rejected with 503 and must not have been applied.
-    pub(crate) refused: BTreeSet<String>,
+    pub(crate) rejected: BTreeSet<String>,
 }
 
 struct Client {
@@ -53,7 +53,7 @@ struct Client {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Outcome {
     Acknowledged,
-    Refused,
+    Rejected,
     Unknown,
 }
 
@@ -78,7 +78,7 @@ impl Load {
     }
 
     /// Waits until `count` writes have been acknowledged.
-    pub(crate) async fn acknowledged(&self, count: u64) {
+    pub(crate) async fn wait_for_acknowledged(&self, count: u64) {
         wait_for_count("more writes are acknowledged", count, async || {
             self.counts.acknowledged.load(Ordering::Relaxed)
         })
@@ -86,9 +86,9 @@ impl Load {
     }
 
     /// Waits until `count` writes have been rejected.
-    pub(crate) async fn refused(&self, count: u64) {
+    pub(crate) async fn wait_for_rejected(&self, count: u64) {
         wait_for_count("more writes are rejected", count, async || {
-            self.counts.refused.load(Ordering::Relaxed)
+            self.counts.rejected.load(Ordering::Relaxed)
         })
         .await;
     }
@@ -113,15 +113,15 @@ impl Client {
             for outcome in [
                 self.put(number).await,
                 self.add(number).await,
-                self.join(number).await,
+                self.add_member(number).await,
                 self.set(number).await,
             ] {
                 match outcome {
                     Outcome::Acknowledged => {
                         counts.acknowledged.fetch_add(1, Ordering::Relaxed);
                     }
-                    Outcome::Refused => {
-                        counts.refused.fetch_add(1, Ordering::Relaxed);
+                    Outcome::Rejected => {
+                        counts.rejected.fetch_add(1, Ordering::Relaxed);
                     }
                     // The node is down, so further writes would fail.
                     Outcome::Unknown => return self.seen,
@@ -139,7 +139,7 @@ impl Client {
         match outcome {
             Outcome::Acknowledged => entry.0 = Some(number),
             Outcome::Unknown => entry.1 = Some(number),
-            Outcome::Refused => {}
+            Outcome::Rejected => {}
         }
         outcome
     }
@@ -155,12 +155,12 @@ impl Client {
         match outcome {
             Outcome::Acknowledged => *acknowledged += amount,
             Outcome::Unknown => *unknown += amount,
-            Outcome::Refused => {}
+            Outcome::Rejected => {}
         }
         outcome
     }
 
-    async fn join(&mut self, number: u64) -> Outcome {
+    async fn add_member(&mut self, number: u64) -> Outcome {
         let member = format!("{}-{number}", self.name);
         let path = "/v1/data/shop/sets/guests";
         let outcome = self
@@ -171,8 +171,8 @@ impl Client {
                 let members = self.seen.members.entry("guests".to_owned()).or_default();
                 members.insert(member);
             }
-            Outcome::Refused => {
-                self.seen.refused.insert(member);
+            Outcome::Rejected => {
+                self.seen.rejected.insert(member);
             }
             Outcome::Unknown => {}
         }
@@ -192,13 +192,13 @@ impl Client {
 
     async fn write(&self, method: &str, path: &str, body: String) -> Outcome {
         match self.region.try_call(method, path, &[], body.into_bytes()).await {
-            Ok(answer) if answer.status < 300 => Outcome::Acknowledged,
+            Ok(response) if response.status < 300 => Outcome::Acknowledged,
             // `unavailable` and `overloaded` errors report whether the write may have been applied.
-            Ok(answer) if answer.status == 503 && answer.json()["committed_locally"] != "unknown" => {
-                Outcome::Refused
+            Ok(response) if response.status == 503 && response.json()["committed_locally"] != "unknown" => {
+                Outcome::Rejected
             }
-            Ok(answer) if matches!(answer.status, 503 | 504) => Outcome::Unknown,
-            Ok(answer) => panic!("{method} {path}: {} {}", answer.status, answer.text()),
+            Ok(response) if matches!(response.status, 503 | 504) => Outcome::Unknown,
+            Ok(response) => panic!("{method} {path}: {} {}", response.status, response.text()),
             Err(_) => Outcome::Unknown,
         }
     }
@@ -217,7 +217,7 @@ impl Acknowledged {
             self.members.entry(key).or_default().extend(members);
         }
         self.fields.extend(other.fields);
-        self.refused.extend(other.refused);
+        self.rejected.extend(other.rejected);
     }
 
     /// Returns the number of write rounds, counted as acknowledged set members.
@@ -227,8 +227,8 @@ impl Acknowledged {
 
     /// Asserts that a region has every acknowledged write and no counter increments beyond those
     /// sent.
-    pub(crate) async fn is_all_in(&self, region: &Node) {
-        self.survives_in(region).await;
+    pub(crate) async fn assert_matches(&self, region: &Node) {
+        self.assert_present_in(region).await;
         for (key, (acknowledged, unknown)) in &self.counters {
             let found = region.count(key).await;
             assert!(
@@ -240,15 +240,15 @@ impl Acknowledged {
     }
 
     /// Asserts that a region has every acknowledged write. Allows writes from other clients.
-    pub(crate) async fn survives_in(&self, region: &Node) {
+    pub(crate) async fn assert_present_in(&self, region: &Node) {
         for (key, (acknowledged, unknown)) in &self.registers {
             let found = region
                 .get(key)
                 .await
                 .map(|bytes| String::from_utf8(bytes).unwrap().parse().unwrap());
-            let is_right = found == *acknowledged || (unknown.is_some() && found == *unknown);
+            let is_expected = found == *acknowledged || (unknown.is_some() && found == *unknown);
             assert!(
-                is_right,
+                is_expected,
                 "{} {key}: {found:?}, not {acknowledged:?} or {unknown:?}",
                 region.id
             );
@@ -265,10 +265,10 @@ impl Acknowledged {
             let found: BTreeSet<_> = region.members(key).await.into_iter().collect();
             let lost: Vec<_> = members.difference(&found).collect();
             assert!(lost.is_empty(), "{} {key}: lost {lost:?}", region.id);
-            let revived: Vec<_> = self.refused.intersection(&found).collect();
+            let unexpected: Vec<_> = self.rejected.intersection(&found).collect();
             assert!(
-                revived.is_empty(),
-                "{} {key}: rejected but present: {revived:?}",
+                unexpected.is_empty(),
+                "{} {key}: rejected but present: {unexpected:?}",
                 region.id
             );
         }

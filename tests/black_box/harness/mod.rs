@@ -16,9 +16,11 @@ mod wan;
 use std::fmt::Display;
 use std::time::{Duration, Instant};
 
-pub(crate) use client::Answer;
+pub(crate) use client::HttpResponse;
 pub(crate) use cluster::Cluster;
-pub(crate) use command::{Ran, atoll, atoll_command, atoll_unread, atoll_with_input, ran};
+pub(crate) use command::{
+    CommandOutput, atoll, atoll_command, atoll_with_closed_stdout, atoll_with_input, command_output,
+};
 pub(crate) use load::{Acknowledged, Load};
 /// In most tests, one node handle represents a whole region.
 pub(crate) use node::Node as Region;
@@ -31,11 +33,11 @@ pub(crate) use wan::Wan;
 pub(crate) const DEADLINE: Duration = Duration::from_secs(60);
 
 /// Interval between checks of a condition.
-const POLL: Duration = Duration::from_millis(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Retries `attempt` until it succeeds. Panics with the last error after [`DEADLINE`].
 pub(crate) async fn wait_until<T, E: Display>(
-    what: &str,
+    description: &str,
     mut attempt: impl AsyncFnMut() -> Result<T, E>,
 ) -> T {
     let deadline = Instant::now() + DEADLINE;
@@ -45,22 +47,22 @@ pub(crate) async fn wait_until<T, E: Display>(
             // Only gives up once the deadline has passed.
             Err(error) if Instant::now() >= deadline => {
                 panic!(
-                    "timed out after {} s waiting until {what}: {error}",
+                    "timed out after {} s waiting until {description}: {error}",
                     DEADLINE.as_secs()
                 )
             }
-            Err(_) => tokio::time::sleep(POLL).await,
+            Err(_) => tokio::time::sleep(POLL_INTERVAL).await,
         }
     }
 }
 
 /// Waits until a monotonic counter reaches `count`. Throughput depends on the machine, so this
 /// panics only if the counter makes no progress for [`DEADLINE`].
-pub(crate) async fn wait_for_count(what: &str, count: u64, mut so_far: impl AsyncFnMut() -> u64) {
+pub(crate) async fn wait_for_count(description: &str, count: u64, mut current: impl AsyncFnMut() -> u64) {
     let mut seen = 0;
     while seen < count {
-        seen = wait_until(what, async || {
-            let found = so_far().await;
+        seen = wait_until(description, async || {
+            let found = current().await;
             check(found > seen, format!("{found} of {count}")).map(|()| found)
         })
         .await;
@@ -68,6 +70,10 @@ pub(crate) async fn wait_for_count(what: &str, count: u64, mut so_far: impl Asyn
 }
 
 /// Converts a condition and a failure message into a `Result` for [`wait_until`].
-pub(crate) fn check(holds: bool, otherwise: impl Display) -> Result<(), String> {
-    if holds { Ok(()) } else { Err(otherwise.to_string()) }
+pub(crate) fn check(condition: bool, message: impl Display) -> Result<(), String> {
+    if condition {
+        Ok(())
+    } else {
+        Err(message.to_string())
+    }
 }

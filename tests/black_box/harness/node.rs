@@ -12,10 +12,10 @@ use std::time::Instant;
 use rustix::process::{Pid, Signal, kill_process};
 
 use super::command::atoll_command;
-use super::{DEADLINE, POLL, wait_until};
+use super::{DEADLINE, POLL_INTERVAL, wait_until};
 
 /// Number of trailing log bytes to print when a test fails.
-const LOG_SHOWN_BYTES: usize = 6_000;
+const LOG_TAIL_BYTES: usize = 6_000;
 
 /// A node and its process, if running.
 pub(crate) struct Node {
@@ -27,11 +27,11 @@ pub(crate) struct Node {
     pub(crate) port: u16,
     pub(super) client: reqwest::Client,
     cluster: String,
-    folder: PathBuf,
+    dir: PathBuf,
     data: Mutex<PathBuf>,
     process: Mutex<Option<Child>>,
     /// The region's other nodes, if this handle represents the whole region.
-    pub(super) fellows: Vec<Arc<Node>>,
+    pub(super) other_nodes: Vec<Arc<Node>>,
     /// Request counter for round-robin node selection.
     calls: AtomicUsize,
     /// Access key to send with requests, if the cluster requires authentication.
@@ -40,14 +40,14 @@ pub(crate) struct Node {
 
 /// Describes a process that exited during startup.
 #[derive(Debug)]
-pub(crate) struct NotStarted {
+pub(crate) struct StartFailure {
     /// Log output from this startup attempt.
     pub(crate) log: String,
     pub(crate) status: ExitStatus,
 }
 
 impl Node {
-    pub(super) fn new(cluster: &str, folder: &Path, id: &'static str, number: usize, port: u16) -> Self {
+    pub(super) fn new(cluster: &str, dir: &Path, id: &'static str, number: usize, port: u16) -> Self {
         // Disables pooling, because a connection to a killed process would fail the first request
         // after a restart.
         let client = reqwest::Client::builder()
@@ -62,38 +62,38 @@ impl Node {
             port,
             client,
             cluster: cluster.to_owned(),
-            folder: folder.to_owned(),
-            data: Mutex::new(folder.join(format!("{id}-{number}"))),
+            dir: dir.to_owned(),
+            data: Mutex::new(dir.join(format!("{id}-{number}"))),
             process: Mutex::new(None),
-            fellows: Vec::new(),
+            other_nodes: Vec::new(),
             calls: AtomicUsize::new(0),
             key: Mutex::new(None),
         }
     }
 
     /// Sets the access key for subsequent requests.
-    pub(crate) fn show_key(&self, key: &str) {
+    pub(crate) fn set_access_key(&self, key: &str) {
         *self.key.lock().unwrap() = Some(key.to_owned());
     }
 
     /// Makes this handle represent its whole region.
-    pub(super) fn standing_for(mut self, fellows: Vec<Arc<Self>>) -> Self {
-        self.fellows = fellows;
+    pub(super) fn with_other_nodes(mut self, other_nodes: Vec<Arc<Self>>) -> Self {
+        self.other_nodes = other_nodes;
         self
     }
 
     /// Iterates over all nodes behind this handle.
     pub(super) fn all(&self) -> impl Iterator<Item = &Self> {
-        std::iter::once(self).chain(self.fellows.iter().map(|fellow| &**fellow))
+        std::iter::once(self).chain(self.other_nodes.iter().map(|node| &**node))
     }
 
     /// Returns the number of nodes behind this handle.
     pub(crate) fn nodes(&self) -> usize {
-        1 + self.fellows.len()
+        1 + self.other_nodes.len()
     }
 
     /// Returns the next node in round-robin order.
-    pub(super) fn turn(&self) -> &Self {
+    pub(super) fn next_node(&self) -> &Self {
         let count = self.calls.fetch_add(1, Ordering::Relaxed);
         self.all().nth(count % self.nodes()).unwrap_or(self)
     }
@@ -111,7 +111,7 @@ impl Node {
     /// Returns the configuration path. Each node has a separate file so that tests can edit one
     /// node's configuration.
     pub(crate) fn config(&self) -> PathBuf {
-        self.folder.join(format!("{}.toml", self.node()))
+        self.dir.join(format!("{}.toml", self.node()))
     }
 
     /// Edits the configuration, which takes effect on the next start or reload.
@@ -128,14 +128,14 @@ impl Node {
     }
 
     /// Sets the data directory for the next start.
-    pub(crate) fn set_data(&self, folder: &Path) {
-        *self.data.lock().unwrap() = folder.to_owned();
+    pub(crate) fn set_data(&self, dir: &Path) {
+        *self.data.lock().unwrap() = dir.to_owned();
     }
 
     /// Returns the certificate directory. Each node has a separate one so that tests can replace
     /// one node's certificates.
     pub(crate) fn certificates(&self) -> PathBuf {
-        self.folder.join(format!("{}-certs", self.node()))
+        self.dir.join(format!("{}-certs", self.node()))
     }
 
     /// Returns the node's log output across all restarts.
@@ -146,7 +146,7 @@ impl Node {
     }
 
     fn log_path(&self) -> PathBuf {
-        self.folder.join(format!("{}.log", self.node()))
+        self.dir.join(format!("{}.log", self.node()))
     }
 
     /// Spawns the process without waiting for startup.
@@ -196,7 +196,7 @@ impl Node {
                 Ok(()) => return,
                 // A client on this machine may briefly hold the port as an ephemeral port.
                 Err(failed) if failed.log.contains("in use") && Instant::now() < deadline => {
-                    tokio::time::sleep(POLL).await;
+                    tokio::time::sleep(POLL_INTERVAL).await;
                 }
                 Err(failed) => panic!(
                     "{} did not start ({}): {}",
@@ -209,25 +209,29 @@ impl Node {
     }
 
     /// Starts the process and waits until it is serving or has exited.
-    pub(crate) async fn try_start(&self, extra: &[&str]) -> Result<(), NotStarted> {
+    pub(crate) async fn try_start(&self, extra: &[&str]) -> Result<(), StartFailure> {
         let starting = self.all().map(|node| node.try_start_one(extra));
         futures_util::future::try_join_all(starting).await.map(|_| ())
     }
 
-    async fn try_start_one(&self, extra: &[&str]) -> Result<(), NotStarted> {
+    async fn try_start_one(&self, extra: &[&str]) -> Result<(), StartFailure> {
         let before = self.log().len();
         self.spawn_one(extra);
         wait_until(&format!("{} is serving", self.node()), async || {
-            if let Some(status) = self.ended() {
+            if let Some(status) = self.exit_status() {
                 let log = self.log().split_off(before);
-                return Ok(Err(NotStarted { log, status }));
+                return Ok(Err(StartFailure { log, status }));
             }
-            let asked = self.try_call_one("GET", "/v1/cluster/status", &[], Vec::new());
-            match asked.await {
-                Ok(answer) if answer.status == 200 && answer.json()["cluster"] == *self.cluster => Ok(Ok(())),
+            let request = self.try_call_one("GET", "/v1/cluster/status", &[], Vec::new());
+            match request.await {
+                Ok(response) if response.status == 200 && response.json()["cluster"] == *self.cluster => {
+                    Ok(Ok(()))
+                }
                 // The node is up but requires authentication.
-                Ok(answer) if answer.status == 401 && answer.header("atoll-region") == self.id => Ok(Ok(())),
-                Ok(answer) => Err(answer.text()),
+                Ok(response) if response.status == 401 && response.header("atoll-region") == self.id => {
+                    Ok(Ok(()))
+                }
+                Ok(response) => Err(response.text()),
                 Err(error) => Err(format!("{error:?}")),
             }
         })
@@ -235,7 +239,7 @@ impl Node {
     }
 
     /// Returns the exit status if the process has exited.
-    fn ended(&self) -> Option<ExitStatus> {
+    fn exit_status(&self) -> Option<ExitStatus> {
         let mut process = self.lock();
         let status = process.as_mut()?.try_wait().unwrap()?;
         *process = None;
@@ -243,9 +247,9 @@ impl Node {
     }
 
     /// Waits for the process to exit.
-    pub(crate) async fn wait_for_end(&self) -> ExitStatus {
+    pub(crate) async fn wait_for_exit(&self) -> ExitStatus {
         wait_until(&format!("{} exits", self.node()), async || {
-            self.ended().ok_or("still running")
+            self.exit_status().ok_or("still running")
         })
         .await
     }
@@ -300,7 +304,7 @@ impl Node {
     pub(crate) async fn stop(&self) {
         self.signal(Signal::TERM);
         for node in self.all() {
-            let status = node.wait_for_end().await;
+            let status = node.wait_for_exit().await;
             assert_eq!(status.code(), Some(0), "{}: {}", node.node(), node.log());
         }
     }
@@ -311,7 +315,7 @@ impl Node {
 
     fn print_log(&self) {
         let log = self.log();
-        let from = log.floor_char_boundary(log.len().saturating_sub(LOG_SHOWN_BYTES));
+        let from = log.floor_char_boundary(log.len().saturating_sub(LOG_TAIL_BYTES));
         eprintln!(
             "--- log of {} ({} bytes):\n{}",
             self.node(),

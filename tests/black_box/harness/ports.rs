@@ -6,7 +6,7 @@ use std::sync::Mutex;
 /// Ports reserved by this process.
 static PORTS: Mutex<Ports> = Mutex::new(Ports {
     claims: Vec::new(),
-    left: 0..0,
+    remaining: 0..0,
 });
 
 /// Lowest port to allocate. All ports are below the ephemeral range, so a client cannot take the
@@ -25,22 +25,22 @@ const PORT_BLOCKS: u16 = 70;
 struct Ports {
     /// Sockets that reserve each block by binding its first port for the lifetime of the process.
     claims: Vec<UdpSocket>,
-    left: std::ops::Range<u16>,
+    remaining: std::ops::Range<u16>,
 }
 
 impl Ports {
     fn claim(&mut self) {
         // Parallel suites start searching at different blocks.
-        let begin = std::process::id().wrapping_mul(2_654_435_761);
+        let start = std::process::id().wrapping_mul(2_654_435_761);
         let free = (0..u32::from(PORT_BLOCKS)).find_map(|step| {
-            let block = u16::try_from(begin.wrapping_add(step) % u32::from(PORT_BLOCKS)).unwrap();
+            let block = u16::try_from(start.wrapping_add(step) % u32::from(PORT_BLOCKS)).unwrap();
             let first = PORTS_FIRST + block * PORTS_PER_BLOCK;
             let claim = UdpSocket::bind(("127.0.0.1", first)).ok()?;
             Some((claim, first + 1..first + PORTS_PER_BLOCK))
         });
         let (claim, ports) = free.expect("an unreserved port block is available");
         self.claims.push(claim);
-        self.left = ports;
+        self.remaining = ports;
     }
 }
 
@@ -52,7 +52,7 @@ pub(crate) fn free_port() -> u16 {
     };
     let mut ports = PORTS.lock().unwrap();
     loop {
-        if let Some(port) = ports.left.find(is_free) {
+        if let Some(port) = ports.remaining.find(is_free) {
             return port;
         }
         ports.claim();

@@ -159,7 +159,7 @@ impl Tenants {
         let tables = format!("{tables}\n[objects]\nglobal_names = true\n");
         let cluster = Cluster::builder().regions(regions).nodes(nodes);
         let cluster = cluster.tables(&tables).prepare().await;
-        let directory = cluster.folder().join("certs");
+        let directory = cluster.dir().join("certs");
         atoll(&["key", "init", "--dir", directory.to_str().unwrap()]).expect(0);
         let auth_key = directory.join("auth.key");
         let (http, s3) = (cluster.us().port, free_port());
@@ -174,8 +174,8 @@ impl Tenants {
             let command = ["key", "create", name, "--role", "admin", "--endpoint", &url];
             let command = [&command, more, &["--auth-key", auth_key]].concat();
             let output = wait_until("a key is created", async || {
-                let ran = atoll(&command);
-                let key = ran.out.lines().find_map(|line| line.strip_prefix("key "));
+                let result = atoll(&command);
+                let key = result.stdout.lines().find_map(|line| line.strip_prefix("key "));
                 key.map(|key| key.trim().to_owned()).ok_or("no key was printed")
             });
             let output = output.await;
@@ -187,7 +187,7 @@ impl Tenants {
         let attacker = create("attacker", &["--tenant", "attacker"]).await;
         let victim = create("victim", &["--tenant", "victim"]).await;
         for node in cluster.nodes() {
-            node.show_key(&format!("{}.{}", admin.id, admin.secret));
+            node.set_access_key(&format!("{}.{}", admin.id, admin.secret));
             wait_until("the keys are replicated", async || {
                 let stream = connect(node.port).await;
                 let (status, response) = exchange(stream, "GET /v1/data", &victim.bearer(), b"").await;

@@ -47,8 +47,8 @@ impl ClusterBuilder<'_> {
 impl Wan {
     /// Starts a relay for the cluster and waits for it to print its addresses.
     pub(crate) async fn start(cluster: &Cluster) -> Self {
-        let output = cluster.folder().join("wan.out");
-        let log = File::create(cluster.folder().join("wan.log")).unwrap();
+        let output = cluster.dir().join("wan.out");
+        let log = File::create(cluster.dir().join("wan.log")).unwrap();
         // The OS assigns all ports, and the relay prints them on its first line.
         let child = atoll_command()
             .args([
@@ -74,13 +74,13 @@ impl Wan {
             links: Vec::new(),
             client: reqwest::Client::builder().no_proxy().build().unwrap(),
         };
-        let said = wait_until("the relay prints its addresses", async || {
+        let addresses = wait_until("the relay prints its addresses", async || {
             let text = std::fs::read_to_string(&wan.output).unwrap();
             serde_json::from_str::<Value>(&text).map_err(|error| format!("{error}: {text}"))
         })
         .await;
-        wan.control = said["control"].as_str().unwrap().to_owned();
-        wan.links = said["links"].as_array().unwrap().clone();
+        wan.control = addresses["control"].as_str().unwrap().to_owned();
+        wan.links = addresses["links"].as_array().unwrap().clone();
         wan
     }
 
@@ -116,20 +116,25 @@ impl Wan {
 
     async fn change(&self, path: &str, change: Value) {
         let url = format!("{}/links/{path}", self.control);
-        let answer = self
+        let response = self
             .client
             .put(url)
             .body(change.to_string())
             .send()
             .await
             .unwrap();
-        assert_eq!(answer.status().as_u16(), 200, "{}", answer.text().await.unwrap());
+        assert_eq!(
+            response.status().as_u16(),
+            200,
+            "{}",
+            response.text().await.unwrap()
+        );
     }
 
     /// Returns the packet counters for one direction of a link.
     pub(crate) async fn counts(&self, from: &Region, to: &Region) -> Value {
-        let answer = self.client.get(format!("{}/links", self.control)).send().await;
-        let links: Vec<Value> = answer.unwrap().json().await.unwrap();
+        let response = self.client.get(format!("{}/links", self.control)).send().await;
+        let links: Vec<Value> = response.unwrap().json().await.unwrap();
         let mut found = links
             .iter()
             .filter(|link| link["from"] == from.id && link["to"] == to.id);

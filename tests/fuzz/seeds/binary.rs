@@ -5,29 +5,29 @@ use std::time::SystemTime;
 
 use atoll::fuzzing;
 use atoll::model::access::{AccessKey, Grant, KeySecret, Role, SealedSecret};
-use atoll::model::agreement::{BootstrapRecord, BootstrapState, MemberId};
+use atoll::model::consensus::{BootstrapRecord, BootstrapState, MemberId};
 use atoll::model::digest::{DigestSum, LeafId};
-use atoll::model::entry::{Entry, RowsStep};
+use atoll::model::entry::{Entry, ResyncStep};
 use atoll::model::hlc::{Hlc, WallTime};
-use atoll::model::idempotency::{Fingerprint, IdempotencyKey, IdempotencyScope, Remembered};
+use atoll::model::idempotency::{Fingerprint, IdempotencyKey, IdempotencyRecord, IdempotencyScope};
 use atoll::model::ids::{Incarnation, LogIndex, PartitionCount, PartitionId};
 use atoll::model::object::{ChunkId, ObjectSummary, ObjectValue, null_version};
 use atoll::model::partition::PartitionState;
 use atoll::model::policy::Policy;
 use atoll::model::rate_limit::RateLimit;
 use atoll::model::record::RecordType;
-use atoll::model::replication::retention::Cut;
+use atoll::model::replication::retention::LogTruncation;
 use atoll::model::request::{Applied, WriteEffect};
 use atoll::model::rows::LossReason;
 use atoll::model::workspace::{ListedVersion, Summary};
 use atoll::storage::Identity;
-use atoll::transport::certificates::{Authority, Validity, create_authority};
+use atoll::transport::certificates::{CertificateAuthority, Validity, create_ca};
 use atoll::wire::access_key::{self, SignedKey};
 use atoll::wire::bootstrap::encode_bootstrap;
 use atoll::wire::group::encode_entry;
 use atoll::wire::idempotency;
+use atoll::wire::keys::conflict_log::ConflictLogKey;
 use atoll::wire::keys::digest::{DigestKey, encode_sum};
-use atoll::wire::keys::ledger::LedgerKey;
 use atoll::wire::keys::log::{LogKey, LogSeqKey, encode_log_index};
 use atoll::wire::keys::meta;
 use atoll::wire::keys::names::NameKey;
@@ -37,14 +37,14 @@ use atoll::wire::keys::staging::{ChunkKey, Staged};
 use atoll::wire::keys::usage::UsageKey;
 use atoll::wire::namespace::{self, StoredHome, StoredSetting};
 use atoll::wire::snapshot::{self, Chain, Chunk, ChunkContent, Section, SnapshotEnd, SnapshotId};
-use atoll::wire::values::{self, LedgerEntry};
+use atoll::wire::values::{self, ConflictLogEntry};
 use bytes::{Bytes, BytesMut};
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 
 use super::text::POLICIES;
 use super::values as samples;
-use super::{Seed, refused, valid};
+use super::{Seed, rejected, valid};
 
 pub(super) fn member(node: &str) -> MemberId {
     MemberId {
@@ -72,10 +72,10 @@ fn access_key_record(is_revoked: bool) -> Vec<u8> {
                     .map(|name| name.parse().unwrap())
                     .into(),
             ),
-            policies: vec![Policy::of_key(POLICIES[0]).unwrap()],
+            policies: vec![Policy::for_key(POLICIES[0]).unwrap()],
         },
         limit: RateLimit::new(500, 1000),
-        is_limit_kept: true,
+        is_limit_locked: true,
         is_revoked: false,
         revision: 70_000,
         secrets: vec![KeySecret {
@@ -106,7 +106,7 @@ pub(super) fn stored() -> Vec<Seed> {
         "commit",
         each.map(|deltas| values::encode_commit(&samples::commit(deltas))),
     );
-    seeds.extend(refused(
+    seeds.extend(rejected(
         "commit",
         [values::encode_commit(&samples::commit(Vec::new()))],
     ));
@@ -155,13 +155,13 @@ pub(super) fn stored() -> Vec<Seed> {
         first_index: LogIndex(7),
         vector: samples::vector(),
         last_hlc: Hlc(0x6b01_7016_d902_aba0),
-        stamps: [("us-east".parse().unwrap(), Hlc(0x6b01_7016_d902_aba0))].into(),
+        timestamps: [("us-east".parse().unwrap(), Hlc(0x6b01_7016_d902_aba0))].into(),
         log_bytes: 70_000,
-        losers_written: 3,
+        losing_versions_written: 3,
     };
     seeds.extend(valid("partition-state", [values::encode_partition_state(&state)]));
-    let made = |tag: Option<&str>| Remembered {
-        fingerprint: Fingerprint::of_parts(&[b"PUT"]),
+    let success = |tag: Option<&str>| IdempotencyRecord {
+        fingerprint: Fingerprint::from_parts(&[b"PUT"]),
         at: WallTime::from_micros(1_790_000_000_000_000),
         outcome: Ok(vec![Applied {
             version: Some(samples::version()),
@@ -169,10 +169,10 @@ pub(super) fn stored() -> Vec<Seed> {
             effect: WriteEffect::Counter { value: 7 },
         }]),
     };
-    let outcomes = [made(None), made(Some("us-east@1790000000:12"))];
+    let outcomes = [success(None), success(Some("us-east@1790000000:12"))];
     seeds.extend(valid(
         "remembered-outcome",
-        outcomes.iter().map(idempotency::encode_remembered),
+        outcomes.iter().map(idempotency::encode_record),
     ));
     let scope = |key: &str| IdempotencyScope {
         namespace: "shop".parse().unwrap(),
@@ -181,16 +181,16 @@ pub(super) fn stored() -> Vec<Seed> {
     let entry = Entry {
         at: WallTime::from_micros(1_790_000_000_000_000),
         commits: vec![samples::commit(samples::deltas()).into()],
-        decided: vec![(scope("new"), made(None))],
-        cut: Some(Cut {
+        decided: vec![(scope("new"), success(None))],
+        truncation: Some(LogTruncation {
             from: LogIndex(2),
             first_index: LogIndex(7),
             size_bytes: 4096,
-            begins: samples::vector(),
-            forgotten: samples::vector(),
+            first_removed: samples::vector(),
+            last_removed: samples::vector(),
         }),
         aged: vec![(WallTime::from_micros(1), scope("aged"))],
-        rows: Some(RowsStep::Stage {
+        resync_step: Some(ResyncStep::Stage {
             number: 1,
             chunk: Bytes::from_static(b"chunk"),
         }),
@@ -201,12 +201,12 @@ pub(super) fn stored() -> Vec<Seed> {
         commits: vec![samples::commit(Vec::new()).into()],
         ..Entry::default()
     };
-    seeds.extend(refused("entry", [encode_entry(&without_changes)]));
-    let lost = |record_type: RecordType, reason| LedgerEntry {
+    seeds.extend(rejected("entry", [encode_entry(&without_changes)]));
+    let lost = |record_type: RecordType, reason| ConflictLogEntry {
         record: samples::record(record_type),
         field: samples::row_id(record_type).sub_key,
         winner: samples::version(),
-        loser: samples::version(),
+        losing_version: samples::version(),
         value: Some(Bytes::from_static(b"lost")),
         reason,
     };
@@ -216,7 +216,7 @@ pub(super) fn stored() -> Vec<Seed> {
     ];
     seeds.extend(valid(
         "ledger-entry",
-        entries.iter().map(values::encode_ledger_entry),
+        entries.iter().map(values::encode_conflict_log_entry),
     ));
     seeds.extend(valid(
         "namespace-configuration",
@@ -260,7 +260,7 @@ pub(super) fn stored() -> Vec<Seed> {
     ];
     seeds.extend(valid("bootstrap", bootstrap.iter().map(encode_bootstrap)));
     seeds.extend(valid("identity", [fuzzing::identity_bytes(&identity)]));
-    seeds.extend(refused(
+    seeds.extend(rejected(
         "identity",
         [br#"{"format_version":5,"new":[]}"#.to_vec()],
     ));
@@ -287,11 +287,11 @@ pub(super) fn snapshots() -> Vec<Seed> {
     let records = |bytes: &[u8]| ChunkContent::Records(Bytes::copy_from_slice(bytes));
     let end = ChunkContent::End(SnapshotEnd::new(9, DigestSum(7)));
     let mut seeds = valid("snapshot-chunk", [chunk(0, records(&stream)), chunk(70_000, end)]);
-    seeds.extend(refused("snapshot-chunk", [chunk(0, records(b""))]));
+    seeds.extend(rejected("snapshot-chunk", [chunk(0, records(b""))]));
     seeds.extend(valid("snapshot-records", [stream.to_vec()]));
-    let cut_off = stream[..stream.len() - 1].to_vec();
+    let truncated = stream[..stream.len() - 1].to_vec();
     let unknown = [&[u8::MAX], &stream[1..]].concat();
-    seeds.extend(refused("snapshot-records", [cut_off, unknown]));
+    seeds.extend(rejected("snapshot-records", [truncated, unknown]));
     seeds
 }
 
@@ -315,7 +315,7 @@ pub(super) fn keys() -> Vec<Seed> {
             first_seq: 900,
         }
         .encode(),
-        LedgerKey {
+        ConflictLogKey {
             lost_at: WallTime::from_micros(1_790_000_000_000_000),
             partition,
             number: 3,
@@ -333,13 +333,13 @@ pub(super) fn keys() -> Vec<Seed> {
         }
         .encode(),
         ReferenceKey {
-            chunk: ChunkId::of(b"chunk"),
-            referrer: Referrer::Manifest(ChunkId::of(b"manifest")),
+            chunk: ChunkId::in_default_scope(b"chunk"),
+            referrer: Referrer::Manifest(ChunkId::in_default_scope(b"manifest")),
         }
         .encode(),
         ReferenceKey {
-            chunk: ChunkId::of(b"chunk"),
-            referrer: Referrer::Nobody,
+            chunk: ChunkId::in_default_scope(b"chunk"),
+            referrer: Referrer::Unreferenced,
         }
         .encode(),
         UsageKey::encode(partition, &"shop".parse().unwrap()),
@@ -365,28 +365,28 @@ fn record(kind: u8, payload: &[u8]) -> Vec<u8> {
 
 /// Returns intact, torn and corrupt write-ahead logs, and torn-tail markers.
 pub(super) fn logs() -> Vec<Seed> {
-    let whole = [record(1, b"one"), record(5, b"recyclable"), record(9, b"note")].concat();
-    let in_parts = [record(2, b"first"), record(3, b"middle"), record(4, b"last")].concat();
-    let preallocated = [whole.clone(), vec![0; 100]].concat();
-    let torn = in_parts[..in_parts.len() - 3].to_vec();
-    let mut damaged_length = [record(1, b"one"), whole.clone()].concat();
-    damaged_length[5] = 0x70;
-    let mut seeds = valid("write-ahead-log", [whole, in_parts, preallocated]);
-    seeds.extend(refused("write-ahead-log", [torn, damaged_length]));
+    let intact = [record(1, b"one"), record(5, b"recyclable"), record(9, b"note")].concat();
+    let fragmented = [record(2, b"first"), record(3, b"middle"), record(4, b"last")].concat();
+    let preallocated = [intact.clone(), vec![0; 100]].concat();
+    let torn = fragmented[..fragmented.len() - 3].to_vec();
+    let mut corrupt_length = [record(1, b"one"), intact.clone()].concat();
+    corrupt_length[5] = 0x70;
+    let mut seeds = valid("write-ahead-log", [intact, fragmented, preallocated]);
+    seeds.extend(rejected("write-ahead-log", [torn, corrupt_length]));
     seeds.extend(valid("torn-tail-mark", [b"17\n/data/db/000012.log\n".to_vec()]));
-    seeds.extend(refused("torn-tail-mark", [b"17".to_vec(), b"\xff\n".to_vec()]));
+    seeds.extend(rejected("torn-tail-mark", [b"17".to_vec(), b"\xff\n".to_vec()]));
     seeds
 }
 
 /// Returns a CA certificate and a node certificate.
 pub(super) fn certificates() -> Vec<Seed> {
     let validity = Validity::days(SystemTime::now(), 365).unwrap();
-    let pair = create_authority("demo".parse().unwrap(), validity).unwrap();
+    let pair = create_ca("demo".parse().unwrap(), validity).unwrap();
     let der = |pem: &str| CertificateDer::from_pem_slice(pem.as_bytes()).unwrap();
     let certificate = der(&pair.certificate);
     let key = PrivateKeyDer::from_pem_slice(pair.key.as_bytes()).unwrap();
-    let authority = Authority::new("ca.pem", &certificate, &key).unwrap();
-    let node = authority
+    let ca = CertificateAuthority::new("ca.pem", &certificate, &key).unwrap();
+    let node = ca
         .issue("us-east".parse().unwrap(), "us-east-1".parse().unwrap(), validity)
         .unwrap();
     valid(

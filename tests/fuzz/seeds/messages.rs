@@ -2,15 +2,15 @@
 
 use std::sync::Arc;
 
-use atoll::model::agreement::{BootstrapAnswer, BootstrapState};
+use atoll::model::consensus::{BootstrapResponse, BootstrapState};
 use atoll::model::hlc::{Hlc, WallTime};
 use atoll::model::ids::{Incarnation, PartitionCount, PartitionId};
 use atoll::model::raft::Term;
-use atoll::model::replication::leadership::Leads;
+use atoll::model::replication::leadership::LeadershipClaim;
 use atoll::wire::batch::Packer;
 use atoll::wire::heartbeat::{Acknowledgement, HeartbeatNumber, NodeHeartbeat};
 use atoll::wire::messages::{
-    AppliedThere, Batch, CallAnswer, CallId, CallRequest, Commits, Heartbeat, Introduction, Message,
+    AppliedReport, Batch, CallId, CallRequest, CallResponse, Commits, Heartbeat, Introduction, Message,
     PartitionVector, Ping, Rewind, RewindReason,
 };
 use atoll::wire::values;
@@ -18,7 +18,7 @@ use bytes::Bytes;
 
 use super::binary::{bootstrap_record, member};
 use super::values as samples;
-use super::{Seed, refused, valid};
+use super::{Seed, rejected, valid};
 
 fn commits() -> Commits {
     let encoded = |deltas| Bytes::from(values::encode_commit(&samples::commit(deltas)));
@@ -57,7 +57,7 @@ fn vectors() -> Vec<PartitionVector> {
 }
 
 /// Returns the intra-region messages and the messages common to all connections.
-fn messages_inside() -> Vec<Message> {
+fn intra_region_messages() -> Vec<Message> {
     let through = Hlc(0x6b01_7016_d902_aba0);
     let heartbeat = NodeHeartbeat {
         number: HeartbeatNumber(70_000),
@@ -72,7 +72,7 @@ fn messages_inside() -> Vec<Message> {
         timeout_ms: 5000,
         body: Bytes::from_static(body),
     };
-    let answer = |id, result: Result<&'static [u8], &str>| CallAnswer {
+    let response = |id, result: Result<&'static [u8], &str>| CallResponse {
         id: CallId(id),
         result: result.map(Bytes::from_static).map_err(str::to_owned),
     };
@@ -80,18 +80,21 @@ fn messages_inside() -> Vec<Message> {
         Message::Hello(introduction()),
         Message::Welcome(introduction()),
         Message::Requests(vec![request(7, b"append"), request(70_000, b"vote")]),
-        Message::Answers(vec![answer(70_000, Ok(b"granted")), answer(7, Err("it stops"))]),
-        Message::Question(Bytes::from_static(b"who")),
-        Message::AnswerPart(Bytes::from_static(b"value")),
-        Message::AnswerEnd(Ok(())),
+        Message::Responses(vec![
+            response(70_000, Ok(b"granted")),
+            response(7, Err("it stops")),
+        ]),
+        Message::StreamRequest(Bytes::from_static(b"who")),
+        Message::ResponsePart(Bytes::from_static(b"value")),
+        Message::ResponseEnd(Ok(())),
         Message::NodeHeartbeat(Arc::new(heartbeat)),
         Message::AcknowledgeHeartbeat(Acknowledgement {
             number: HeartbeatNumber(70_000),
             through,
             except: [PartitionId(3), PartitionId(63)].into(),
         }),
-        Message::AskBootstrap,
-        Message::Bootstrap(BootstrapAnswer {
+        Message::GetBootstrap,
+        Message::Bootstrap(BootstrapResponse {
             member: member("us-east-1"),
             nodes: bootstrap_record().nodes(),
             state: BootstrapState::Complete(bootstrap_record()),
@@ -101,7 +104,7 @@ fn messages_inside() -> Vec<Message> {
 }
 
 /// Returns the cross-region messages.
-fn messages_between() -> Vec<Message> {
+fn cross_region_messages() -> Vec<Message> {
     let partition = PartitionId(3);
     vec![
         Message::Heartbeat(Heartbeat {
@@ -109,20 +112,20 @@ fn messages_between() -> Vec<Message> {
             vectors: vectors(),
             through: Hlc(0x6b01_7016_d902_aba0),
             busy: vec![partition],
-            own: Ping {
+            ping: Ping {
                 boot_id: 7,
                 tick: 70_000,
             },
-            heard: None,
-            leads: Some(Leads::These([(partition, Term(2))].into())),
-            name: Some(Incarnation(1_790_000_000)),
+            echo: None,
+            leads: Some(LeadershipClaim::Partitions([(partition, Term(2))].into())),
+            incarnation: Some(Incarnation(1_790_000_000)),
         }),
-        Message::AskVectors {
+        Message::GetVectors {
             partitions: vec![partition],
         },
-        Message::Vectors(AppliedThere {
+        Message::Vectors(AppliedReport {
             vectors: vectors(),
-            leads: Leads::All,
+            leads: LeadershipClaim::All,
             missing: [partition].into_iter().collect(),
         }),
         Message::Traced(Vec::new()),
@@ -152,16 +155,16 @@ fn messages_between() -> Vec<Message> {
 
 /// Returns seeds for the message and batch targets.
 pub(super) fn messages() -> Vec<Seed> {
-    let all = [messages_inside(), messages_between()].concat();
+    let all = [intra_region_messages(), cross_region_messages()].concat();
     let mut seeds = valid("message", all.iter().map(|message| message.encode().to_vec()));
     let Batch::Zstd { plain_bytes, bytes } = Packer::new(1).pack(commits()) else {
         panic!("expected a compressed batch")
     };
-    let announced = |plain_bytes: u32| [plain_bytes.to_le_bytes().as_slice(), &bytes].concat();
-    seeds.extend(valid("batch", [announced(plain_bytes)]));
-    seeds.extend(refused(
+    let with_length = |plain_bytes: u32| [plain_bytes.to_le_bytes().as_slice(), &bytes].concat();
+    seeds.extend(valid("batch", [with_length(plain_bytes)]));
+    seeds.extend(rejected(
         "batch",
-        [announced(plain_bytes - 1), announced(u32::MAX)],
+        [with_length(plain_bytes - 1), with_length(u32::MAX)],
     ));
     seeds
 }

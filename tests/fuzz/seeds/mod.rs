@@ -39,7 +39,7 @@ fn valid(target: &'static str, inputs: impl IntoIterator<Item = Vec<u8>>) -> Vec
 }
 
 /// Numbered inputs that must be rejected.
-fn refused(target: &'static str, inputs: impl IntoIterator<Item = Vec<u8>>) -> Vec<Seed> {
+fn rejected(target: &'static str, inputs: impl IntoIterator<Item = Vec<u8>>) -> Vec<Seed> {
     numbered(target, "refused", inputs)
 }
 

@@ -5,11 +5,13 @@ use std::time::Duration;
 
 use atoll::context::errors::{Committed, RegionError};
 use atoll::context::views::{
-    Answer, FieldPage, ListedKey, ListedObject, ListingPage, MemberPage, ObjectEntry, ObjectPage, ObjectView,
-    RegionState, Shedding, UploadPartView, UploadView,
+    FieldPage, ListedKey, ListedObject, ListingPage, MemberPage, ObjectEntry, ObjectPage, ObjectView,
+    QueryResult, RegionState, Shedding, UploadPartView, UploadView,
 };
 use atoll::model::access::{AccessKeyId, Principal};
-use atoll::model::bucket::{BucketChange, Listed, ObjectListing, ObjectPlace, ObjectQuery, Versioning};
+use atoll::model::bucket::{
+    BucketChange, ObjectListing, ObjectListingKind, ObjectPosition, ObjectQuery, Versioning,
+};
 use atoll::model::change::ConflictPolicy;
 use atoll::model::chunk::ChunkScope;
 use atoll::model::digest::DigestSum;
@@ -20,17 +22,17 @@ use atoll::model::object::{ChunkId, ObjectSummary, null_version, upload_part};
 use atoll::model::policy::{ConditionKey, Permission, RequestContext};
 use atoll::model::record::RecordType;
 use atoll::model::request::{
-    Action, Applied, BatchRefusal, Operation, Origin, PageRequest, Precondition, Query, Request, Transaction,
-    WriteEffect, WriteRefusal, WriteRequest,
+    Action, Applied, BatchRejection, Operation, Origin, PageRequest, Precondition, Query, Request,
+    Transaction, WriteEffect, WriteRejection, WriteRequest,
 };
 use atoll::model::session::{Consistency, SessionToken};
 use atoll::model::trace::{SpanId, TraceContext, TraceId};
 use atoll::model::usage::Usage;
-use atoll::wire::requests::{ChunkRequest, PeerRequest, encode_answer};
+use atoll::wire::requests::{ChunkRequest, PeerRequest, encode_response};
 use bytes::Bytes;
 
 use super::values as samples;
-use super::{Seed, refused, valid};
+use super::{Seed, rejected, valid};
 
 fn write(operation: Operation, precondition: Precondition) -> WriteRequest {
     WriteRequest {
@@ -87,15 +89,15 @@ fn writes() -> Vec<WriteRequest> {
         write(
             Operation::TagObject {
                 id: null_version(),
-                of: samples::version(),
+                timestamp: samples::version(),
                 tags: samples::tags().tags,
             },
             Precondition::None,
         ),
         write(
-            Operation::ShareObject {
+            Operation::SetObjectAcl {
                 id: null_version(),
-                of: samples::version(),
+                timestamp: samples::version(),
                 acl: "{}".to_owned(),
             },
             Precondition::None,
@@ -113,7 +115,7 @@ fn writes() -> Vec<WriteRequest> {
         write(
             Operation::ExpireVersion {
                 id: null_version(),
-                of: samples::version(),
+                timestamp: samples::version(),
                 is_current: true,
                 keeps_versions: true,
             },
@@ -122,8 +124,8 @@ fn writes() -> Vec<WriteRequest> {
     ]
 }
 
-fn place() -> ObjectPlace {
-    ObjectPlace {
+fn position() -> ObjectPosition {
+    ObjectPosition {
         name: "a".to_owned(),
         id: Some("b".to_owned()),
     }
@@ -145,7 +147,7 @@ fn queries() -> Vec<Query> {
         Query::Configuration("shop".parse().unwrap()),
         Query::Namespaces(Some("shop".parse().unwrap())),
         Query::Conflicts {
-            namespace: Some(Namespace::all_of("acme".parse().unwrap())),
+            namespace: Some(Namespace::for_tenant("acme".parse().unwrap())),
             from: Bytes::from_static(b"from"),
             limit: 100,
         },
@@ -165,31 +167,31 @@ fn queries() -> Vec<Query> {
             id: "u".to_owned(),
             after: 7,
             limit: 100,
-            whole: 8,
+            inline_part: 8,
         }),
         Query::Objects(ObjectQuery::Listing(ObjectListing {
             bucket: "shop".parse().unwrap(),
-            what: Listed::Versions,
+            kind: ObjectListingKind::Versions,
             prefix: "a".to_owned(),
             delimiter: "/".to_owned(),
-            after: Some(place()),
+            after: Some(position()),
             limit: 100,
         })),
     ]
 }
 
 /// Returns a request with every optional field set.
-fn wordy() -> Request {
+fn full_request() -> Request {
     let seen = samples::version();
     Request {
         consistency: Some(Consistency::Strong),
         session: SessionToken::from_iter([(seen.region, seen.hlc)]),
-        may_answer_elsewhere: true,
+        may_serve_remotely: true,
         staleness_max: Some(Duration::from_secs(1)),
         origin: Origin {
             region: Some(seen.region),
             node: Some("us-east-1".parse().unwrap()),
-            part: Some([PartitionId(3)].into_iter().collect()),
+            partitions: Some([PartitionId(3)].into_iter().collect()),
         },
         trace: Some(TraceContext {
             trace: TraceId(7),
@@ -202,11 +204,11 @@ fn wordy() -> Request {
             permission: Some(Permission::DeleteObject),
             values: vec![(ConditionKey::SourceIp, "10.0.0.7".to_owned())],
         })),
-        ..plain(Action::Read(Query::Namespaces(None)))
+        ..minimal_request(Action::Read(Query::Namespaces(None)))
     }
 }
 
-fn plain(action: Action) -> Request {
+fn minimal_request(action: Action) -> Request {
     Request::new("shop".parse().unwrap(), action)
 }
 
@@ -214,25 +216,25 @@ fn encoded(request: Request) -> Vec<u8> {
     PeerRequest::Execute(Box::new(request)).encode().to_vec()
 }
 
-fn answers() -> Vec<Answer> {
-    let answer = |tag: Option<&str>, effect| Applied {
+fn query_results() -> Vec<QueryResult> {
+    let applied = |tag: Option<&str>, effect| Applied {
         version: Some(samples::version()),
         tag: tag.map(str::to_owned),
         effect,
     };
     let decided = |outcome| {
-        Answer::Written(WriteResult {
+        QueryResult::Written(WriteResult {
             outcome,
             is_repeat: false,
         })
     };
-    let made = vec![
-        answer(None, WriteEffect::Written),
-        answer(Some("us-east@1790000000:12"), WriteEffect::Counter { value: 7 }),
+    let successes = vec![
+        applied(None, WriteEffect::Written),
+        applied(Some("us-east@1790000000:12"), WriteEffect::Counter { value: 7 }),
     ];
-    let refusal = BatchRefusal {
+    let rejection = BatchRejection {
         position: 1,
-        refusal: WriteRefusal::TooManySiblings { count: 64 },
+        rejection: WriteRejection::TooManySiblings { count: 64 },
     };
     let (text, next) = (|| "a".to_owned(), Some("b".to_owned()));
     let usage = Usage {
@@ -247,39 +249,39 @@ fn answers() -> Vec<Answer> {
         version: Some(samples::version()),
     };
     vec![
-        decided(Ok(made)),
-        decided(Err(refusal)),
-        Answer::Row(samples::siblings_row()),
-        Answer::Row(samples::counter_row()),
-        Answer::Members(MemberPage {
+        decided(Ok(successes)),
+        decided(Err(rejection)),
+        QueryResult::Row(samples::siblings_row()),
+        QueryResult::Row(samples::counter_row()),
+        QueryResult::Members(MemberPage {
             members: vec![text()],
             next: next.clone(),
         }),
-        Answer::Fields(FieldPage {
+        QueryResult::Fields(FieldPage {
             fields: vec![(text(), Bytes::from_static(b"[1]"))],
             next: None,
         }),
-        Answer::Keys(ListingPage {
+        QueryResult::Keys(ListingPage {
             keys: vec![listed],
             next,
         }),
-        Answer::Configuration(NamespaceConfiguration::default()),
-        Answer::Namespaces([("shop".parse().unwrap(), usage)].into()),
-        Answer::Conflicts {
+        QueryResult::Configuration(NamespaceConfiguration::default()),
+        QueryResult::Namespaces([("shop".parse().unwrap(), usage)].into()),
+        QueryResult::Conflicts {
             entries: vec![(Bytes::from_static(b"key"), Bytes::from_static(b"lost"))],
-            is_cut: true,
+            is_truncated: true,
         },
-        Answer::Digests(vec![(PartitionId(3), DigestSum(7), samples::vector())]),
-        Answer::Barrier,
-        Answer::Object(Some(ObjectView {
+        QueryResult::Digests(vec![(PartitionId(3), DigestSum(7), samples::vector())]),
+        QueryResult::Barrier,
+        QueryResult::Object(Some(ObjectView {
             id: null_version(),
             written: samples::version(),
             version: samples::object(samples::chunks()),
             tags: samples::tags().tags,
             acl: Some("{}".to_owned()),
         })),
-        Answer::Upload(UploadView {
-            begun: Some((samples::version(), Arc::default())),
+        QueryResult::Upload(UploadView {
+            initiated: Some((samples::version(), Arc::default())),
             parts: vec![UploadPartView {
                 number: 7,
                 written: samples::version(),
@@ -287,7 +289,7 @@ fn answers() -> Vec<Answer> {
             }],
             next: Some(7),
         }),
-        Answer::Objects(objects()),
+        QueryResult::Objects(objects()),
     ]
 }
 
@@ -300,46 +302,46 @@ fn objects() -> ObjectPage {
         size: 0,
         etag: String::new(),
     };
-    let shown = [
+    let listed = [
         ListedObject::CommonPrefix,
         ListedObject::Version {
             summary,
             is_current: true,
         },
-        ListedObject::Upload { begun: None },
+        ListedObject::Upload { initiated: None },
     ];
-    let entries = shown.map(|shown| ObjectEntry {
-        place: place(),
-        shown,
+    let entries = listed.map(|listed| ObjectEntry {
+        position: position(),
+        item: listed,
     });
     ObjectPage {
         entries: entries.into(),
-        next: Some(place()),
+        next: Some(position()),
     }
 }
 
 fn errors() -> Vec<RegionError> {
-    let why = || "why".to_owned();
+    let reason = || "why".to_owned();
     let timed_out = |committed| RegionError::TimedOut {
-        reason: why(),
+        reason: reason(),
         committed,
     };
     vec![
-        RegionError::Invalid(why()),
-        RegionError::NotFound(why()),
-        RegionError::Conflict(why()),
-        RegionError::Overloaded(why()),
+        RegionError::Invalid(reason()),
+        RegionError::NotFound(reason()),
+        RegionError::Conflict(reason()),
+        RegionError::Overloaded(reason()),
         RegionError::Shed(Shedding {
             state: RegionState::Degraded,
             retry_after_seconds: 1,
         }),
         RegionError::Unavailable {
-            reason: why(),
+            reason: reason(),
             outcome_unknown: true,
         },
         timed_out(Committed::No),
         timed_out(Committed::Unknown),
-        timed_out(Committed::Here {
+        timed_out(Committed::Locally {
             version: Some(samples::version()),
             session: "AQ".to_owned(),
         }),
@@ -347,20 +349,20 @@ fn errors() -> Vec<RegionError> {
             leader: Some("us-east-2".parse().unwrap()),
         },
         RegionError::NotHeld(Box::new([PartitionId(3)].into_iter().collect())),
-        RegionError::NotHome(why()),
-        RegionError::Internal(why()),
-        RegionError::NotAllowed(why()),
-        RegionError::QuotaUsedUp(why()),
-        RegionError::KeyNeeded(why()),
+        RegionError::NotHome(reason()),
+        RegionError::Internal(reason()),
+        RegionError::NotAllowed(reason()),
+        RegionError::QuotaExceeded(reason()),
+        RegionError::KeyRequired(reason()),
         RegionError::BucketChanged,
-        RegionError::Unreadable(why()),
+        RegionError::Unreadable(reason()),
     ]
 }
 
 /// Returns seeds for the request and response targets.
 pub(super) fn all() -> Vec<Seed> {
     let each = writes().into_iter().map(Transaction::single);
-    let together = Transaction {
+    let batch = Transaction {
         bucket: Some(samples::bucket().revision()),
         writes: writes(),
         idempotency: Some(Idempotency {
@@ -368,10 +370,10 @@ pub(super) fn all() -> Vec<Seed> {
                 namespace: "shop".parse().unwrap(),
                 key: IdempotencyKey::new("6f9619ff-8b86").unwrap(),
             },
-            fingerprint: Fingerprint::of_parts(&[b"PUT"]),
+            fingerprint: Fingerprint::from_parts(&[b"PUT"]),
         }),
     };
-    let written = each.chain([together]).map(Action::Write);
+    let written = each.chain([batch]).map(Action::Write);
     let read = queries().into_iter().map(Action::Read);
     let others = [
         Action::Get(samples::row_id(RecordType::Map)),
@@ -394,18 +396,18 @@ pub(super) fn all() -> Vec<Seed> {
             None,
         ),
     ];
-    let requests = written.chain(read).chain(others).map(plain);
-    let chunk = ChunkId::of(b"chunk");
+    let requests = written.chain(read).chain(others).map(minimal_request);
+    let chunk = ChunkId::in_default_scope(b"chunk");
     let others = [
         PeerRequest::Status,
         PeerRequest::Digest,
         PeerRequest::ConfirmSettings {
-            change: wordy().session,
+            change: full_request().session,
             timeout: Duration::from_secs(1),
         },
         PeerRequest::Chunks(ChunkRequest::Get(vec![chunk, chunk])),
         PeerRequest::Chunks(ChunkRequest::Has(vec![chunk])),
-        PeerRequest::Chunks(ChunkRequest::Lacks(vec![chunk])),
+        PeerRequest::Chunks(ChunkRequest::Missing(vec![chunk])),
         PeerRequest::Chunks(ChunkRequest::Put(
             ChunkScope::default(),
             Bytes::from_static(b"chunk"),
@@ -413,21 +415,24 @@ pub(super) fn all() -> Vec<Seed> {
         PeerRequest::Chunks(ChunkRequest::InUse(vec![chunk])),
     ]
     .map(|request| request.encode().to_vec());
-    let principals = [Principal::Stranger, Principal::Operator].map(|principal| Request {
+    let principals = [Principal::Anonymous, Principal::Operator].map(|principal| Request {
         principal,
-        ..plain(Action::Read(Query::Namespaces(None)))
+        ..minimal_request(Action::Read(Query::Namespaces(None)))
     });
-    let requests = requests.chain([wordy()]).chain(principals);
+    let requests = requests.chain([full_request()]).chain(principals);
     let requests = requests.map(encoded).chain(others);
     let mut seeds = valid("peer-request", requests);
     let two_members = set(vec![samples::part(), SubKey::new("other").unwrap()], Vec::new());
-    let unclear = Transaction::single(write(two_members, Precondition::Exists));
-    seeds.extend(refused("peer-request", [encoded(plain(Action::Write(unclear)))]));
-    let answers = answers().into_iter().map(Ok);
-    let answers = answers.chain(errors().into_iter().map(Err));
+    let ambiguous = Transaction::single(write(two_members, Precondition::Exists));
+    seeds.extend(rejected(
+        "peer-request",
+        [encoded(minimal_request(Action::Write(ambiguous)))],
+    ));
+    let results = query_results().into_iter().map(Ok);
+    let results = results.chain(errors().into_iter().map(Err));
     seeds.extend(valid(
         "peer-answer",
-        answers.map(|answer: Result<Answer, RegionError>| encode_answer(&answer).to_vec()),
+        results.map(|result: Result<QueryResult, RegionError>| encode_response(&result).to_vec()),
     ));
     seeds
 }

@@ -4,11 +4,11 @@ use atoll::fuzzing;
 use atoll::model::hlc::{Hlc, WallTime};
 use atoll::model::ids::PartitionId;
 use atoll::wire::hex;
-use atoll::wire::keys::ledger::LedgerKey;
+use atoll::wire::keys::conflict_log::ConflictLogKey;
 use atoll::wire::session::TokenCodec;
 
 use super::values as samples;
-use super::{Seed, refused, valid};
+use super::{Seed, rejected, valid};
 
 const NAMES: [&str; 9] = [
     "us-east",
@@ -152,19 +152,19 @@ const REQUESTS: [&str; 32] = [
 ];
 
 fn token(regions: &[&str]) -> Vec<u8> {
-    let stamps = regions
+    let timestamps = regions
         .iter()
         .map(|region| (region.parse().unwrap(), Hlc(0x6b01_7016_d902_aba0)));
-    TokenCodec::new("test".parse().unwrap(), []).encode(&stamps.collect())
+    TokenCodec::new("test".parse().unwrap(), []).encode(&timestamps.collect())
 }
 
 pub(super) fn all() -> Vec<Seed> {
-    let ledger_key = LedgerKey {
+    let conflict_key = ConflictLogKey {
         lost_at: WallTime::from_micros(1_790_000_000_000_000),
         partition: PartitionId(258),
         number: 3,
     };
-    let cursor = hex::encode(&ledger_key.encode());
+    let cursor = hex::encode(&conflict_key.encode());
     let conflicts = format!("GET /v1/cluster/conflicts?namespace=shop&after={cursor}&limit=7");
     [
         valid("name", bytes(&NAMES)),
@@ -174,10 +174,10 @@ pub(super) fn all() -> Vec<Seed> {
                 .map(|seen| fuzzing::context_text(seen).into_bytes()),
         ),
         valid("session-token", [token(&[]), token(&["us-east", "eu-west"])]),
-        refused("session-token", [b"".to_vec(), token(&["moon"])]),
-        refused("context", bytes(&["", "AAAA", "6b017016d902aba0-us-east+"])),
+        rejected("session-token", [b"".to_vec(), token(&["moon"])]),
+        rejected("context", bytes(&["", "AAAA", "6b017016d902aba0-us-east+"])),
         valid("cursor", [cursor.into_bytes()]),
-        refused("cursor", bytes(&["", "00"])),
+        rejected("cursor", bytes(&["", "00"])),
         valid(
             "peer-words",
             bytes(&[
@@ -187,20 +187,20 @@ pub(super) fn all() -> Vec<Seed> {
         ),
         valid("load-lines", bytes(&LOADS)),
         valid("regions-toml", bytes(&CONFIGURATIONS)),
-        refused("regions-toml", bytes(&["cluster = 1\n", "[[regions]\n", ""])),
+        rejected("regions-toml", bytes(&["cluster = 1\n", "[[regions]\n", ""])),
         valid("policy", bytes(&POLICIES)),
-        refused("policy", bytes(&["", &POLICIES[0].replace("Action", "Actions")])),
+        rejected("policy", bytes(&["", &POLICIES[0].replace("Action", "Actions")])),
         valid("path", bytes(&PATHS)),
-        refused("path", bytes(&["/v1/data/a/b/c/d/e", "%"])),
+        rejected("path", bytes(&["/v1/data/a/b/c/d/e", "%"])),
         valid("query", bytes(&QUERIES)),
-        refused("query", bytes(&["limit=0", "limit=1&limit=2", "prefix=%zz"])),
+        rejected("query", bytes(&["limit=0", "limit=1&limit=2", "prefix=%zz"])),
         valid("map-update", bytes(&MAP_UPDATES)),
-        refused("map-update", bytes(&[r#"[{}]"#, r#"{"set":{"a":1,"\u0061":2}}"#])),
+        rejected("map-update", bytes(&[r#"[{}]"#, r#"{"set":{"a":1,"\u0061":2}}"#])),
         valid(
             "request",
             bytes(&REQUESTS).into_iter().chain([conflicts.into_bytes()]),
         ),
-        refused(
+        rejected(
             "request",
             bytes(&[
                 "GET /nothing",

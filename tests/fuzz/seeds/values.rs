@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use atoll::model::bucket::{Bucket, Versioning};
-use atoll::model::change::{Change, Commit, ConflictPolicy, Content, Delta, Replaces, Stamped};
+use atoll::model::change::{Change, ChangeMeta, Commit, ConflictPolicy, Content, Delta, Replaces};
 use atoll::model::hlc::{Hlc, WallTime};
 use atoll::model::ids::{Incarnation, Key, Namespace, ReplicaId, SubKey};
 use atoll::model::object::{
@@ -154,7 +154,7 @@ fn pairs(name: &str) -> Vec<(String, String)> {
 
 pub(crate) fn tags() -> ObjectTags {
     ObjectTags {
-        of: version(),
+        version: version(),
         tags: pairs("tag"),
     }
 }
@@ -162,7 +162,7 @@ pub(crate) fn tags() -> ObjectTags {
 /// Object data stored as two chunks.
 pub(crate) fn chunks() -> ObjectBytes {
     let chunk = |bytes: &[u8], len| ChunkRef {
-        id: ChunkId::of(bytes),
+        id: ChunkId::in_default_scope(bytes),
         len,
     };
     ObjectBytes::Chunks(vec![chunk(b"one", 1024 * 1024), chunk(b"two", 3)])
@@ -170,7 +170,7 @@ pub(crate) fn chunks() -> ObjectBytes {
 
 /// Object data stored through one manifest.
 pub(crate) fn manifests() -> ObjectBytes {
-    let (id, len) = (ChunkId::of(b"manifest"), 5 << 30);
+    let (id, len) = (ChunkId::in_default_scope(b"manifest"), 5 << 30);
     ObjectBytes::Manifests(vec![ManifestRef { id, len }])
 }
 
@@ -219,18 +219,18 @@ pub(crate) fn commit(deltas: Vec<Delta>) -> Commit {
 
 /// Merges concurrent deltas into a row.
 fn row(deltas: &[Delta]) -> Row {
-    let nothing = VersionVector::new();
+    let no_deps = VersionVector::new();
     let mut row = None;
     for (delta, number) in deltas.iter().zip(1_u64..) {
-        let stamped = Stamped {
+        let metadata = ChangeMeta {
             dot: Dot {
                 replica: replica(&format!("r{number}"), 1),
                 seq: 250 + number,
             },
             hlc: Hlc(number << 40),
-            deps: &nothing,
+            deps: &no_deps,
         };
-        row = rows::merge(row, delta, &stamped).unwrap().0;
+        row = rows::merge(row, delta, &metadata).unwrap().0;
     }
     row.unwrap()
 }

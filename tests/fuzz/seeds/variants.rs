@@ -1,16 +1,16 @@
 //! Minimal seeds for the message and value variants that the other seed modules omit, so that the
 //! corpus pins the encoding of every variant.
 
-use atoll::model::agreement::{BootstrapAnswer, BootstrapRecord, BootstrapState, MemberId, NodeRole};
+use atoll::model::consensus::{BootstrapRecord, BootstrapResponse, BootstrapState, MemberId, NodeRole};
 use atoll::model::digest::{DigestSum, LeafId};
-use atoll::model::entry::{Entry, RowsStep};
+use atoll::model::entry::{Entry, ResyncStep};
 use atoll::model::hlc::WallTime;
-use atoll::model::idempotency::{Fingerprint, IdempotencyKey, IdempotencyScope, Remembered};
+use atoll::model::idempotency::{Fingerprint, IdempotencyKey, IdempotencyRecord, IdempotencyScope};
 use atoll::model::ids::{Incarnation, PartitionId};
 use atoll::model::raft::{RaftIndex, RaftNodeId, Term};
 use atoll::model::record::RecordType;
-use atoll::model::repair::{RowRepair, WantedRows};
-use atoll::model::request::{Applied, BatchRefusal, WriteEffect, WriteRefusal};
+use atoll::model::repair::{RowRepair, RowSelection};
+use atoll::model::request::{Applied, BatchRejection, WriteEffect, WriteRejection};
 use atoll::model::rows::LossReason;
 use atoll::model::trace::{SpanId, TraceContext, TraceId};
 use atoll::model::vector::{Dot, VersionVector};
@@ -23,7 +23,7 @@ use atoll::wire::keys::raft::RaftEntryKey;
 use atoll::wire::messages::{Message, Rewind, RewindReason};
 use atoll::wire::raft::{self, StoredEntry, StoredLogId, StoredMembers, StoredPayload};
 use atoll::wire::snapshot::SnapshotId;
-use atoll::wire::values::{self, LedgerEntry};
+use atoll::wire::values::{self, ConflictLogEntry};
 use bytes::Bytes;
 
 use super::values as samples;
@@ -35,7 +35,7 @@ fn valid(target: &'static str, inputs: impl IntoIterator<Item = Vec<u8>>) -> Vec
     numbered(target, "valid-variant", inputs)
 }
 
-fn refused(target: &'static str, inputs: impl IntoIterator<Item = Vec<u8>>) -> Vec<Seed> {
+fn rejected(target: &'static str, inputs: impl IntoIterator<Item = Vec<u8>>) -> Vec<Seed> {
     numbered(target, "refused-variant", inputs)
 }
 
@@ -73,16 +73,16 @@ fn messages() -> Vec<Seed> {
     });
     let others = [
         Message::Traced(vec![(P, dot, vec![trace])]),
-        Message::AskRows {
+        Message::GetRows {
             partition: P,
             snapshot: SnapshotId(7),
-            wanted: WantedRows {
+            wanted: RowSelection {
                 leaves: [LeafId(5)].into(),
                 known: [9].into(),
             },
         },
-        Message::AnswerEnd(Err("why".to_owned())),
-        Message::AskDigest {
+        Message::ResponseEnd(Err("why".to_owned())),
+        Message::GetDigest {
             partition: P,
             sums: vec![Some(7), None],
             has_differed: true,
@@ -94,7 +94,7 @@ fn messages() -> Vec<Seed> {
         Message::Starting,
     ];
     // Two incarnations of the same node cannot both be members.
-    let impossible = Message::Bootstrap(BootstrapAnswer {
+    let invalid = Message::Bootstrap(BootstrapResponse {
         member: member("n1", 1),
         nodes: ["n1".parse().unwrap()].into(),
         state: BootstrapState::Recorded(BootstrapRecord {
@@ -106,17 +106,17 @@ fn messages() -> Vec<Seed> {
     let encode = |message: &Message| message.encode().to_vec();
     [
         valid("message", rewinds.iter().chain(&others).map(encode)),
-        refused("message", [encode(&impossible)]),
+        rejected("message", [encode(&invalid)]),
     ]
     .concat()
 }
 
 fn stored() -> Vec<Seed> {
-    let lost = |reason| LedgerEntry {
+    let lost = |reason| ConflictLogEntry {
         record: samples::record(RecordType::Register),
         field: None,
         winner: samples::version(),
-        loser: samples::version(),
+        losing_version: samples::version(),
         value: None,
         reason,
     };
@@ -137,42 +137,42 @@ fn stored() -> Vec<Seed> {
         tag: None,
         effect: WriteEffect::Parts { added: 0, removed: 2 },
     };
-    let refusal = |position, refusal| Err(BatchRefusal { position, refusal });
+    let rejection = |position, rejection| Err(BatchRejection { position, rejection });
     let current = Some("tag".to_owned());
     let outcomes = [
         Ok(vec![parts]),
-        refusal(1, WriteRefusal::PreconditionFailed { current }),
-        refusal(2, WriteRefusal::TooManySiblings { count: 64 }),
+        rejection(1, WriteRejection::PreconditionFailed { current }),
+        rejection(2, WriteRejection::TooManySiblings { count: 64 }),
     ];
-    let outcomes = outcomes.map(|outcome| Remembered {
-        fingerprint: Fingerprint::of_parts(&[b"PUT"]),
+    let outcomes = outcomes.map(|outcome| IdempotencyRecord {
+        fingerprint: Fingerprint::from_parts(&[b"PUT"]),
         at: WallTime::from_micros(300),
         outcome,
     });
-    let steps = [RowsStep::Join, RowsStep::BeginEmpty, RowsStep::Forget];
+    let steps = [ResyncStep::Join, ResyncStep::StartEmpty, ResyncStep::Discard];
     let entries = steps.map(|step| Entry {
-        adopted: vec![RowRepair {
+        repairs: vec![RowRepair {
             key: Bytes::from_static(b"key"),
             found: Some(DigestSum(9)),
             row: None,
         }],
-        rows: Some(step),
+        resync_step: Some(step),
         digest: 11,
         ..Entry::default()
     });
     [
         valid(
             "ledger-entry",
-            losses.map(|reason| values::encode_ledger_entry(&lost(reason))),
+            losses.map(|reason| values::encode_conflict_log_entry(&lost(reason))),
         ),
         valid("bootstrap", bootstrap.iter().map(encode_bootstrap)),
         valid(
             "remembered-outcome",
-            outcomes.iter().map(idempotency::encode_remembered),
+            outcomes.iter().map(idempotency::encode_record),
         ),
         valid("entry", entries.iter().map(encode_entry)),
         // A register without versions never appears in the listing index.
-        refused(
+        rejected(
             "summary",
             [values::encode_summary(&Summary::Register(Vec::new()))],
         ),
@@ -207,7 +207,7 @@ fn raft_entries() -> Vec<Seed> {
     [
         valid("raft-entry", payloads.map(|payload| entry(772, payload))),
         // The maximum index is invalid because it has no successor.
-        refused("raft-entry", [entry(u64::MAX, StoredPayload::Blank)]),
+        rejected("raft-entry", [entry(u64::MAX, StoredPayload::Blank)]),
     ]
     .concat()
 }

@@ -24,7 +24,7 @@ use crate::judge::input_expands_to;
 /// Checks routing, segment parsing and percent-decoding of a raw path.
 pub(super) fn path(input: &[u8]) -> Verdict {
     let Ok(text) = std::str::from_utf8(input) else {
-        return Verdict::Refused;
+        return Verdict::Rejected;
     };
     if let Some(decoded) = fuzzing::percent_decoded(text) {
         // Any decoder must be able to reverse the encoding that escapes every byte.
@@ -32,21 +32,21 @@ pub(super) fn path(input: &[u8]) -> Verdict {
         assert_eq!(fuzzing::percent_decoded(&encoded), Some(decoded));
     }
     let Some((template, names)) = fuzzing::route(text) else {
-        return Verdict::Refused;
+        return Verdict::Rejected;
     };
     assert!(template.starts_with('/'));
     for raw in names {
         let segment = fuzzing::segment(raw);
         let decoded = fuzzing::percent_decoded(raw);
-        for shown in [
+        for parsed in [
             segment.namespace.map(|name| name.to_string()),
             segment.key.map(|key| key.to_string()),
             segment.sub_key.map(|key| key.to_string()),
             segment.region.map(|region| region.to_string()),
         ] {
             assert!(
-                shown.is_none() || shown == decoded,
-                "{shown:?} was parsed from {decoded:?}"
+                parsed.is_none() || parsed == decoded,
+                "{parsed:?} was parsed from {decoded:?}"
             );
         }
     }
@@ -56,10 +56,10 @@ pub(super) fn path(input: &[u8]) -> Verdict {
 /// Checks that an accepted listing query is within the pagination limits.
 pub(super) fn query(input: &[u8]) -> Verdict {
     let Ok(text) = std::str::from_utf8(input) else {
-        return Verdict::Refused;
+        return Verdict::Rejected;
     };
     let Some((prefix, after, limit)) = fuzzing::listing_query(text) else {
-        return Verdict::Refused;
+        return Verdict::Rejected;
     };
     assert!((1..=atoll::model::limits::LISTING_MAX).contains(&limit));
     for text in [Some(prefix), after].into_iter().flatten() {
@@ -71,7 +71,7 @@ pub(super) fn query(input: &[u8]) -> Verdict {
 /// Checks that the values in a map update remain valid JSON and are preserved byte for byte.
 pub(super) fn map_update(input: &[u8]) -> Verdict {
     let Some(operation) = fuzzing::map_update(&Bytes::copy_from_slice(input)) else {
-        return Verdict::Refused;
+        return Verdict::Rejected;
     };
     let Operation::UpdateMap { set, remove } = operation else {
         panic!("a map update was parsed as {operation:?}");
@@ -91,7 +91,7 @@ pub(super) fn map_update(input: &[u8]) -> Verdict {
 /// and that errors are problem details.
 pub(super) fn request(input: &[u8]) -> Verdict {
     let Some(request) = parse_request(input) else {
-        return Verdict::Refused;
+        return Verdict::Rejected;
     };
     // The server is only put back if it is healthy, so that one input cannot break the next.
     let mut server = match SERVER.take().map(ManuallyDrop::into_inner) {
@@ -99,7 +99,7 @@ pub(super) fn request(input: &[u8]) -> Verdict {
         _ => Server::start(),
     };
     server.requests += 1;
-    let (parts, body) = server.runtime.block_on(answer(&server.node, request));
+    let (parts, body) = server.runtime.block_on(send(&server.node, request));
     assert_ne!(
         parts.status,
         StatusCode::INTERNAL_SERVER_ERROR,
@@ -128,7 +128,7 @@ pub(super) fn request(input: &[u8]) -> Verdict {
     if parts.status != StatusCode::SERVICE_UNAVAILABLE {
         SERVER.set(Some(ManuallyDrop::new(server)));
     }
-    Verdict::of(parts.status.is_success() || parts.status.is_redirection())
+    Verdict::accepted_if(parts.status.is_success() || parts.status.is_redirection())
 }
 
 /// Upper bound on the memory used by a node and its OpenAPI document.
@@ -176,7 +176,7 @@ impl Server {
             let node = fuzzing::node().await;
             for record in RECORDS {
                 let request = parse_request(record.as_bytes()).unwrap();
-                let (parts, body) = answer(&node, request).await;
+                let (parts, body) = send(&node, request).await;
                 assert!(parts.status.is_success(), "{record}: {}", body.escape_ascii());
             }
             node
@@ -189,9 +189,9 @@ impl Server {
     }
 }
 
-async fn answer(node: &Assembly, request: Request<Body>) -> (Parts, Bytes) {
-    let answer = node.surface().oneshot(request).await;
-    let (parts, body) = answer.expect("the HTTP service is infallible").into_parts();
+async fn send(node: &Assembly, request: Request<Body>) -> (Parts, Bytes) {
+    let response = node.surface().oneshot(request).await;
+    let (parts, body) = response.expect("the HTTP service is infallible").into_parts();
     (
         parts,
         body.collect()

@@ -4,9 +4,9 @@
 use std::fmt::Debug;
 
 use atoll::wire::codec::DecodeError;
+use atoll::wire::keys::conflict_log::ConflictLogKey;
 use atoll::wire::keys::digest::{self, DigestKey};
 use atoll::wire::keys::idempotency::{OutcomeKey, OutcomeTimeKey};
-use atoll::wire::keys::ledger::LedgerKey;
 use atoll::wire::keys::log::{self, LogKey, LogSeqKey};
 use atoll::wire::keys::names::NameKey;
 use atoll::wire::keys::raft::RaftEntryKey;
@@ -24,40 +24,44 @@ pub(super) fn key(input: &[u8]) -> Verdict {
     let end = end_of_prefix(input);
     assert!(end.is_empty() || end.as_slice() > input);
     let accepted = [
-        same(input, RowKey::decode(input), |key| {
+        round_trips(input, RowKey::decode(input), |key| {
             RowKey::encode(key.partition, &key.row)
         }),
-        same(input, NameKey::decode(input), |key| {
-            let mut places = NameKey::encode_all(&key.0);
-            places.find(|place| place == input).unwrap_or_default()
+        round_trips(input, NameKey::decode(input), |key| {
+            let mut encodings = NameKey::encode_all(&key.0);
+            encodings.find(|encoding| encoding == input).unwrap_or_default()
         }),
-        same(input, LogKey::decode(input), |key| key.encode()),
-        same(input, LogSeqKey::decode(input), |key| key.encode()),
-        same(input, LedgerKey::decode(input), |key| key.encode()),
-        same(input, OutcomeKey::decode(input), |key| key.encode()),
-        same(input, OutcomeTimeKey::decode(input), |key| key.encode()),
-        same(input, DigestKey::decode(input), |key| key.encode()),
-        same(input, RaftEntryKey::decode(input), |key| key.encode()),
-        same(input, ChunkKey::decode(input), |key| key.encode()),
-        same(input, ReferenceKey::decode(input), |key| key.encode()),
-        same(input, UsageKey::decode(input), |key| {
+        round_trips(input, LogKey::decode(input), |key| key.encode()),
+        round_trips(input, LogSeqKey::decode(input), |key| key.encode()),
+        round_trips(input, ConflictLogKey::decode(input), |key| key.encode()),
+        round_trips(input, OutcomeKey::decode(input), |key| key.encode()),
+        round_trips(input, OutcomeTimeKey::decode(input), |key| key.encode()),
+        round_trips(input, DigestKey::decode(input), |key| key.encode()),
+        round_trips(input, RaftEntryKey::decode(input), |key| key.encode()),
+        round_trips(input, ChunkKey::decode(input), |key| key.encode()),
+        round_trips(input, ReferenceKey::decode(input), |key| key.encode()),
+        round_trips(input, UsageKey::decode(input), |key| {
             UsageKey::encode(key.partition, &key.namespace)
         }),
-        same(input, meta::decode_paused_link(input), meta::paused_link),
-        same(input, meta::decode_accepted_key(input), |id| {
+        round_trips(input, meta::decode_paused_link(input), meta::paused_link),
+        round_trips(input, meta::decode_accepted_key(input), |id| {
             meta::accepted_key(*id)
         }),
-        same(input, digest::decode_sum(input), |sum| {
+        round_trips(input, digest::decode_sum(input), |sum| {
             digest::encode_sum(*sum).to_vec()
         }),
-        same(input, log::decode_log_index(input), |index| {
+        round_trips(input, log::decode_log_index(input), |index| {
             log::encode_log_index(*index).to_vec()
         }),
     ];
-    Verdict::of(accepted.contains(&true))
+    Verdict::accepted_if(accepted.contains(&true))
 }
 
-fn same<T: Debug>(input: &[u8], decoded: Result<T, DecodeError>, encode: impl Fn(&T) -> Vec<u8>) -> bool {
+fn round_trips<T: Debug>(
+    input: &[u8],
+    decoded: Result<T, DecodeError>,
+    encode: impl Fn(&T) -> Vec<u8>,
+) -> bool {
     let Ok(key) = decoded else { return false };
     assert_eq!(encode(&key), input, "{key:?}");
     true

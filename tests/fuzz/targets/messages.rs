@@ -1,14 +1,14 @@
 //! Targets for peer frames and the batches and requests that they contain.
 
 use atoll::context::errors::RegionError;
-use atoll::context::views::Answer;
+use atoll::context::views::QueryResult;
 use atoll::model::ids::PartitionCount;
 use atoll::model::limits;
 use atoll::model::request::{Action, Precondition};
 use atoll::model::vector::VersionVector;
 use atoll::wire::batch::{self, Packer};
-use atoll::wire::messages::{AppliedThere, Batch, Heartbeat, Message, PartitionVector};
-use atoll::wire::requests::{PeerRequest, decode_answer, encode_answer};
+use atoll::wire::messages::{AppliedReport, Batch, Heartbeat, Message, PartitionVector};
+use atoll::wire::requests::{PeerRequest, decode_response, encode_response};
 
 use super::Verdict;
 use crate::judge::input_expands_to;
@@ -16,7 +16,7 @@ use crate::judge::input_expands_to;
 /// Checks that a decoded frame round-trips and that any batch in it unpacks within bounds.
 pub(super) fn message(input: &[u8]) -> Verdict {
     let Ok(message) = Message::decode(input) else {
-        return Verdict::Refused;
+        return Verdict::Rejected;
     };
     assert_eq!(Message::decode(&message.encode()).as_ref(), Ok(&message));
     assert!(!message.name().is_empty());
@@ -25,8 +25,8 @@ pub(super) fn message(input: &[u8]) -> Verdict {
             unpack(batch);
         }
         Message::Heartbeat(Heartbeat { vectors, .. })
-        | Message::Vectors(AppliedThere { vectors, .. })
-        | Message::Acknowledge(vectors) => use_as_a_receiver(&vectors),
+        | Message::Vectors(AppliedReport { vectors, .. })
+        | Message::Acknowledge(vectors) => exercise_vectors(&vectors),
         _ => {}
     }
     Verdict::Accepted
@@ -36,7 +36,7 @@ pub(super) fn message(input: &[u8]) -> Verdict {
 /// and valid for a partition.
 pub(super) fn peer_request(input: &[u8]) -> Verdict {
     let Ok(request) = PeerRequest::decode(input) else {
-        return Verdict::Refused;
+        return Verdict::Rejected;
     };
     assert_eq!(PeerRequest::decode(&request.encode()).as_ref(), Ok(&request));
     let PeerRequest::Execute(request) = request else {
@@ -54,18 +54,18 @@ pub(super) fn peer_request(input: &[u8]) -> Verdict {
 }
 
 /// Checks that a decoded peer response has a stable encoding.
-pub(super) fn peer_answer(input: &[u8]) -> Verdict {
-    let decode = decode_answer::<Result<Answer, RegionError>>;
-    let Ok(answer) = decode(input) else {
-        return Verdict::Refused;
+pub(super) fn peer_response(input: &[u8]) -> Verdict {
+    let decode = decode_response::<Result<QueryResult, RegionError>>;
+    let Ok(response) = decode(input) else {
+        return Verdict::Rejected;
     };
-    let encoded = encode_answer(&answer);
-    assert_eq!(encode_answer(&decode(&encoded).unwrap()), encoded);
+    let encoded = encode_response(&response);
+    assert_eq!(encode_response(&decode(&encoded).unwrap()), encoded);
     Verdict::Accepted
 }
 
 /// Runs the operations that a region performs on a peer's untrusted version vectors.
-fn use_as_a_receiver(vectors: &[PartitionVector]) {
+fn exercise_vectors(vectors: &[PartitionVector]) {
     let mut merged = VersionVector::new();
     let mut common = vectors
         .first()
@@ -82,27 +82,27 @@ fn use_as_a_receiver(vectors: &[PartitionVector]) {
 /// Unpacks a four-byte declared length followed by compressed data. The frame is omitted because
 /// most mutations would only corrupt the framing.
 pub(super) fn batch(input: &[u8]) -> Verdict {
-    let Some((announced, compressed)) = input.split_first_chunk::<4>() else {
-        return Verdict::Refused;
+    let Some((declared, compressed)) = input.split_first_chunk::<4>() else {
+        return Verdict::Rejected;
     };
-    Verdict::of(unpack(Batch::Zstd {
-        plain_bytes: u32::from_le_bytes(*announced),
+    Verdict::accepted_if(unpack(Batch::Zstd {
+        plain_bytes: u32::from_le_bytes(*declared),
         bytes: bytes::Bytes::copy_from_slice(compressed),
     }))
 }
 
 /// Unpacks a batch and checks that the result round-trips and does not exceed the declared size.
 fn unpack(batch: Batch) -> bool {
-    let announced_bytes = match &batch {
+    let declared_bytes = match &batch {
         Batch::Plain(_) => 0,
         Batch::Zstd { plain_bytes, bytes } => {
-            let announced = usize::try_from(*plain_bytes).unwrap();
-            if announced <= limits::FRAME_BYTES_MAX {
+            let declared = usize::try_from(*plain_bytes).unwrap();
+            if declared <= limits::FRAME_BYTES_MAX {
                 // Count the decompressed bytes as input for the budget, since they may be valid.
-                let plain = zstd::bulk::decompress(bytes, announced).map_or(0, |plain| plain.len());
-                input_expands_to(plain + announced / super::CODEC.bytes_per_byte);
+                let plain = zstd::bulk::decompress(bytes, declared).map_or(0, |plain| plain.len());
+                input_expands_to(plain + declared / super::CODEC.bytes_per_byte);
             }
-            announced
+            declared
         }
     };
     let is_compressed = matches!(batch, Batch::Zstd { .. });
@@ -115,7 +115,7 @@ fn unpack(batch: Batch) -> bool {
         .flat_map(|(_, commits)| commits)
         .map(bytes::Bytes::len)
         .sum();
-    assert!(!is_compressed || bytes <= announced_bytes);
+    assert!(!is_compressed || bytes <= declared_bytes);
     assert_eq!(batch::unpack(Packer::new(1).pack(commits.clone())), Ok(commits));
     true
 }

@@ -20,15 +20,15 @@ pub(crate) enum Verdict {
     /// The input was decoded and all properties hold.
     Accepted,
     /// The input was rejected cleanly.
-    Refused,
+    Rejected,
 }
 
 impl Verdict {
-    pub(crate) fn of(is_accepted: bool) -> Self {
+    pub(crate) fn accepted_if(is_accepted: bool) -> Self {
         if is_accepted {
             Self::Accepted
         } else {
-            Self::Refused
+            Self::Rejected
         }
     }
 }
@@ -85,7 +85,7 @@ const REQUEST: Budget = Budget {
 pub(crate) const ALL: &[Target] = &[
     target("message", messages::message, CODEC),
     target("peer-request", messages::peer_request, CODEC),
-    target("peer-answer", messages::peer_answer, CODEC),
+    target("peer-answer", messages::peer_response, CODEC),
     target("batch", messages::batch, CODEC),
     target("commit", stored::commit, CODEC),
     target("register-row", stored::register_row, CODEC),
@@ -98,8 +98,8 @@ pub(crate) const ALL: &[Target] = &[
     target("lost-object", stored::lost_object, CODEC),
     target("summary", stored::summary, CODEC),
     target("partition-state", stored::partition_state, CODEC),
-    target("ledger-entry", stored::ledger_entry, CODEC),
-    target("remembered-outcome", stored::remembered_outcome, CODEC),
+    target("ledger-entry", stored::conflict_log_entry, CODEC),
+    target("remembered-outcome", stored::idempotency_record, CODEC),
     target("entry", stored::entry, CODEC),
     target("raft-entry", stored::raft_entry, CODEC),
     target("snapshot-chunk", stored::snapshot_chunk, CODEC),
@@ -113,7 +113,7 @@ pub(crate) const ALL: &[Target] = &[
     target("context", text::context, CODEC),
     target("session-token", text::session_token, PLAIN),
     target("cursor", text::cursor, PLAIN),
-    target("peer-words", text::peer_words, PLAIN),
+    target("peer-words", text::peer_text, PLAIN),
     target("load-lines", text::load_lines, PLAIN),
     target("regions-toml", text::regions_toml, TREE),
     target("policy", text::policy, TREE),

@@ -43,7 +43,7 @@ pub(super) fn commit(input: &[u8]) -> Verdict {
         assert!(header.last().seq >= header.first_seq);
     }
     let Some(commit) = round_trip(input, values::decode_commit, values::encode_commit) else {
-        return Verdict::Refused;
+        return Verdict::Rejected;
     };
     let header = header.expect("a valid commit has a valid header");
     assert_eq!(
@@ -54,14 +54,14 @@ pub(super) fn commit(input: &[u8]) -> Verdict {
         (&header.deps, header.last().seq),
         (&commit.deps, commit.last_seq())
     );
-    use_as_a_receiver(&commit);
+    exercise_commit(&commit);
     Verdict::Accepted
 }
 
 /// A store without rows.
-struct Nothing;
+struct EmptyStore;
 
-impl RowSource for Nothing {
+impl RowSource for EmptyStore {
     type Error = Infallible;
 
     fn row(&self, _: &RowId) -> Result<Option<Row>, Infallible> {
@@ -77,23 +77,23 @@ impl RowSource for Nothing {
     }
 }
 
-fn use_as_a_receiver(commit: &Commit) {
-    let nothing = VersionVector::new();
+fn exercise_commit(commit: &Commit) {
+    let empty = VersionVector::new();
     let _ = (
-        delivery(&nothing, commit),
+        delivery(&empty, commit),
         commit.size_bytes(),
         commit.last_hlc().wall(),
     );
     let mut inbox = Inbox::default();
     let _ = inbox.offer(
-        &nothing,
+        &empty,
         commit.clone().into(),
         commit.origin.region,
         Tick::default(),
     );
-    let _ = inbox.missing(&nothing, Tick::from_micros(u64::MAX), 1);
-    let _ = inbox.take_next(&nothing);
-    let mut workspace = Workspace::new(&Nothing);
+    let _ = inbox.missing(&empty, Tick::from_micros(u64::MAX), 1);
+    let _ = inbox.take_next(&empty);
+    let mut workspace = Workspace::new(&EmptyStore);
     workspace
         .apply(commit)
         .expect("every change matches its record type");
@@ -116,7 +116,7 @@ fn row(record_type: RecordType, input: &[u8]) -> Option<Row> {
 /// Round-trips a register row and computes its visible versions, entity tag and summary.
 pub(super) fn register_row(input: &[u8]) -> Verdict {
     let Some(Row::Register(row)) = row(RecordType::Register, input) else {
-        return Verdict::Refused;
+        return Verdict::Rejected;
     };
     let summary = Row::Register(row.clone()).summary();
     let now = WallTime::from_micros(1_750_000_000_000_000);
@@ -127,7 +127,7 @@ pub(super) fn register_row(input: &[u8]) -> Verdict {
 /// Round-trips a counter row and computes its value and entity tag.
 pub(super) fn counter_row(input: &[u8]) -> Verdict {
     let Some(Row::Counter(row)) = row(RecordType::Counter, input) else {
-        return Verdict::Refused;
+        return Verdict::Rejected;
     };
     let _ = (row.value(), row.floors_for_reset(), row.entity_tag());
     Verdict::Accepted
@@ -136,7 +136,7 @@ pub(super) fn counter_row(input: &[u8]) -> Verdict {
 /// Round-trips a set member row and computes its entity tag.
 pub(super) fn member_row(input: &[u8]) -> Verdict {
     let Some(Row::Member(row)) = row(RecordType::Set, input) else {
-        return Verdict::Refused;
+        return Verdict::Rejected;
     };
     let _ = row.entity_tag();
     Verdict::Accepted
@@ -145,10 +145,10 @@ pub(super) fn member_row(input: &[u8]) -> Verdict {
 /// Round-trips a map field row and computes its visible version and entity tag.
 pub(super) fn field_row(input: &[u8]) -> Verdict {
     let Some(Row::Field(row)) = row(RecordType::Map, input) else {
-        return Verdict::Refused;
+        return Verdict::Rejected;
     };
     let _ = (
-        row.shown().map(|version| version.version().to_string()),
+        row.visible().map(|version| version.version().to_string()),
         row.entity_tag(),
     );
     Verdict::Accepted
@@ -157,7 +157,7 @@ pub(super) fn field_row(input: &[u8]) -> Verdict {
 /// Round-trips a flag row and computes its value and entity tag.
 pub(super) fn flag_row(input: &[u8]) -> Verdict {
     let Some(Row::Flag(row)) = row(RecordType::Flag, input) else {
-        return Verdict::Refused;
+        return Verdict::Rejected;
     };
     let _ = (row.is_enabled(), row.entity_tag());
     Verdict::Accepted
@@ -166,12 +166,12 @@ pub(super) fn flag_row(input: &[u8]) -> Verdict {
 /// Round-trips an object version or tag row and collects the chunks that it references.
 pub(super) fn object_row(input: &[u8]) -> Verdict {
     let Some(row) = row(RecordType::Object, input) else {
-        return Verdict::Refused;
+        return Verdict::Rejected;
     };
     let _ = (chunks_of(&row), row.entity_tag(WallTime::default()));
     if let Row::Object(row) = &row {
         for version in row.versions() {
-            let fault = version.value.version().map(|version| version.fault());
+            let fault = version.value.version().map(|version| version.validation_error());
             let _ = (fault, version.value.size_bytes());
         }
     }
@@ -181,7 +181,7 @@ pub(super) fn object_row(input: &[u8]) -> Verdict {
 /// Round-trips the row of a multipart upload part.
 pub(super) fn upload_row(input: &[u8]) -> Verdict {
     let Some(row) = row(RecordType::Upload, input) else {
-        return Verdict::Refused;
+        return Verdict::Rejected;
     };
     let _ = (chunks_of(&row), row.entity_tag(WallTime::default()));
     Verdict::Accepted
@@ -189,12 +189,12 @@ pub(super) fn upload_row(input: &[u8]) -> Verdict {
 
 /// Round-trips an object value from the conflict log.
 pub(super) fn lost_object(input: &[u8]) -> Verdict {
-    Verdict::of(round_trip(input, values::decode_lost_object, values::encode_lost_object).is_some())
+    Verdict::accepted_if(round_trip(input, values::decode_lost_object, values::encode_lost_object).is_some())
 }
 
 /// Round-trips a summary from the listing index.
 pub(super) fn summary(input: &[u8]) -> Verdict {
-    Verdict::of(round_trip(input, values::decode_summary, values::encode_summary).is_some())
+    Verdict::accepted_if(round_trip(input, values::decode_summary, values::encode_summary).is_some())
 }
 
 /// Round-trips a partition's state.
@@ -207,97 +207,102 @@ pub(super) fn partition_state(input: &[u8]) -> Verdict {
     if let Some(state) = &state {
         let _ = state.log_entries();
     }
-    Verdict::of(state.is_some())
+    Verdict::accepted_if(state.is_some())
 }
 
 /// Round-trips a conflict log entry.
-pub(super) fn ledger_entry(input: &[u8]) -> Verdict {
-    Verdict::of(round_trip(input, values::decode_ledger_entry, values::encode_ledger_entry).is_some())
+pub(super) fn conflict_log_entry(input: &[u8]) -> Verdict {
+    Verdict::accepted_if(
+        round_trip(
+            input,
+            values::decode_conflict_log_entry,
+            values::encode_conflict_log_entry,
+        )
+        .is_some(),
+    )
 }
 
 /// Round-trips the outcome stored for an idempotency key.
-pub(super) fn remembered_outcome(input: &[u8]) -> Verdict {
-    let remembered = round_trip(
-        input,
-        idempotency::decode_remembered,
-        idempotency::encode_remembered,
-    );
-    Verdict::of(remembered.is_some())
+pub(super) fn idempotency_record(input: &[u8]) -> Verdict {
+    let record = round_trip(input, idempotency::decode_record, idempotency::encode_record);
+    Verdict::accepted_if(record.is_some())
 }
 
 /// Round-trips the payload that a region replicates through Raft.
 pub(super) fn entry(input: &[u8]) -> Verdict {
-    Verdict::of(round_trip(input, group::decode_entry, group::encode_entry).is_some())
+    Verdict::accepted_if(round_trip(input, group::decode_entry, group::encode_entry).is_some())
 }
 
 /// Round-trips a Raft log entry. These entries are also received from other members.
 pub(super) fn raft_entry(input: &[u8]) -> Verdict {
-    Verdict::of(round_trip(input, raft::decode_entry, raft::encode_entry).is_some())
+    Verdict::accepted_if(round_trip(input, raft::decode_entry, raft::encode_entry).is_some())
 }
 
 /// Round-trips a snapshot chunk.
 pub(super) fn snapshot_chunk(input: &[u8]) -> Verdict {
-    Verdict::of(round_trip(input, snapshot::decode_chunk, snapshot::encode_chunk).is_some())
+    Verdict::accepted_if(round_trip(input, snapshot::decode_chunk, snapshot::encode_chunk).is_some())
 }
 
 /// Checks that snapshot records decode identically when the input is split, and re-encode to the
 /// same bytes.
 pub(super) fn snapshot_records(input: &[u8]) -> Verdict {
-    let Some((records, left)) = records_in(input, input.len().max(1)) else {
-        assert!(records_in(input, 3).is_none());
-        return Verdict::Refused;
+    let Some((records, remaining)) = decode_records(input, input.len().max(1)) else {
+        assert!(decode_records(input, 3).is_none());
+        return Verdict::Rejected;
     };
-    assert_eq!(records_in(input, 3), Some((records.clone(), left)));
+    assert_eq!(decode_records(input, 3), Some((records.clone(), remaining)));
     let mut stream = BytesMut::new();
     for record in &records {
         snapshot::push_record(&mut stream, record.section, &record.key, &record.value);
     }
-    assert_eq!(stream, input[..input.len() - left]);
-    Verdict::of(left == 0 && !records.is_empty())
+    assert_eq!(stream, input[..input.len() - remaining]);
+    Verdict::accepted_if(remaining == 0 && !records.is_empty())
 }
 
 /// Decodes `input` in pieces of the given size. Returns the records and the number of unconsumed
 /// bytes.
-fn records_in(input: &[u8], piece: usize) -> Option<(Vec<Record>, usize)> {
-    let (mut reader, mut records, mut taken) = (RecordReader::default(), Vec::new(), 0);
+fn decode_records(input: &[u8], piece: usize) -> Option<(Vec<Record>, usize)> {
+    let (mut reader, mut records, mut consumed) = (RecordReader::default(), Vec::new(), 0);
     for piece in input.chunks(piece) {
         reader.feed(piece);
         while let Some(record) = reader.next_record().ok()? {
-            taken += 9 + record.key.len() + record.value.len();
+            consumed += 9 + record.key.len() + record.value.len();
             records.push(record);
         }
     }
-    assert_eq!(reader.is_empty(), taken == input.len());
-    Some((records, input.len() - taken))
+    assert_eq!(reader.is_empty(), consumed == input.len());
+    Some((records, input.len() - consumed))
 }
 
 /// Round-trips a namespace setting, which is replicated like user data.
 pub(super) fn namespace_configuration(input: &[u8]) -> Verdict {
-    Verdict::of(round_trip(input, namespace::decode, namespace::encode).is_some())
+    Verdict::accepted_if(round_trip(input, namespace::decode, namespace::encode).is_some())
 }
 
 /// Round-trips a signed access key record, which any node can write, and the key that it contains.
 pub(super) fn access_key(input: &[u8]) -> Verdict {
     let Some(signed) = round_trip(input, SignedKey::decode, SignedKey::encode) else {
-        return Verdict::Refused;
+        return Verdict::Rejected;
     };
     let Some(key) = round_trip(&signed.key, access_key::decode, access_key::encode) else {
-        return Verdict::Refused;
+        return Verdict::Rejected;
     };
-    let agreed = AccessKey::agreed([key.clone(), key.clone()]);
-    assert!(agreed.is_some_and(|agreed| agreed.may_follow(&key)));
+    let merged = AccessKey::merge_versions([key.clone(), key.clone()]);
+    assert!(merged.is_some_and(|merged| merged.may_replace(&key)));
     Verdict::Accepted
 }
 
 /// Round-trips the region bootstrap state stored in a data directory.
 pub(super) fn bootstrap(input: &[u8]) -> Verdict {
-    Verdict::of(round_trip(input, bootstrap::decode_bootstrap, bootstrap::encode_bootstrap).is_some())
+    Verdict::accepted_if(
+        round_trip(input, bootstrap::decode_bootstrap, bootstrap::encode_bootstrap).is_some(),
+    )
 }
 
 /// Round-trips the identity of a data directory.
 pub(super) fn identity(input: &[u8]) -> Verdict {
     let Some(identity) = fuzzing::identity(input) else {
-        return Verdict::Refused;
+        return Verdict::Rejected;
     };
     assert_eq!(
         fuzzing::identity(&fuzzing::identity_bytes(&identity)),

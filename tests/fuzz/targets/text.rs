@@ -11,10 +11,10 @@ use atoll::model::access::{Grant, Principal, Role};
 use atoll::model::hlc::WallTime;
 use atoll::model::ids::{ClusterName, Key, Namespace, NodeId, RegionId, SubKey};
 use atoll::model::limits;
-use atoll::model::policy::{Asked, Asker, ConditionKey, Permission, Policy, RequestContext};
+use atoll::model::policy::{AccessRequest, ConditionKey, Permission, Policy, RequestContext, Requester};
 use atoll::model::record::Version;
 use atoll::wire::hex;
-use atoll::wire::keys::ledger::LedgerKey;
+use atoll::wire::keys::conflict_log::ConflictLogKey;
 use atoll::wire::session::TokenCodec;
 
 use super::Verdict;
@@ -22,24 +22,24 @@ use super::Verdict;
 /// Parses the input as every kind of name and checks that accepted names display unchanged.
 pub(super) fn name(input: &[u8]) -> Verdict {
     let Ok(text) = std::str::from_utf8(input) else {
-        return Verdict::Refused;
+        return Verdict::Rejected;
     };
     let key = Key::new(text).inspect(|key| assert_eq!(key.as_str(), text));
     let sub_key = SubKey::new(text).inspect(|key| assert_eq!(key.as_str(), text));
     assert_eq!(key.is_ok(), sub_key.is_ok());
     let accepted = [
         key.is_ok(),
-        shown_alike::<RegionId>(text),
-        shown_alike::<NodeId>(text),
-        shown_alike::<ClusterName>(text),
-        shown_alike::<Namespace>(text),
-        shown_alike::<Version>(text),
+        display_round_trips::<RegionId>(text),
+        display_round_trips::<NodeId>(text),
+        display_round_trips::<ClusterName>(text),
+        display_round_trips::<Namespace>(text),
+        display_round_trips::<Version>(text),
         host_port(text),
     ];
-    Verdict::of(accepted.contains(&true))
+    Verdict::accepted_if(accepted.contains(&true))
 }
 
-fn shown_alike<T: FromStr + Display>(text: &str) -> bool {
+fn display_round_trips<T: FromStr + Display>(text: &str) -> bool {
     let Ok(value) = text.parse::<T>() else {
         return false;
     };
@@ -61,10 +61,10 @@ fn host_port(text: &str) -> bool {
 /// Round-trips an `Atoll-Context` header.
 pub(super) fn context(input: &[u8]) -> Verdict {
     let Ok(text) = std::str::from_utf8(input) else {
-        return Verdict::Refused;
+        return Verdict::Rejected;
     };
     let Some(versions) = fuzzing::context_versions(text) else {
-        return Verdict::Refused;
+        return Verdict::Rejected;
     };
     assert_eq!(
         fuzzing::context_versions(&fuzzing::context_text(&versions)),
@@ -77,25 +77,25 @@ pub(super) fn context(input: &[u8]) -> Verdict {
 /// directly after the cursor.
 pub(super) fn cursor(input: &[u8]) -> Verdict {
     let Ok(text) = std::str::from_utf8(input) else {
-        return Verdict::Refused;
+        return Verdict::Rejected;
     };
-    let Some(start) = fuzzing::ledger_start(text) else {
-        return Verdict::Refused;
+    let Some(start) = fuzzing::conflict_log_start(text) else {
+        return Verdict::Rejected;
     };
     let (zero, key) = start.split_last().expect("the start key ends with a zero byte");
     assert_eq!(*zero, 0);
-    assert!(LedgerKey::decode(key).is_ok());
+    assert!(ConflictLogKey::decode(key).is_ok());
     assert_eq!(hex::encode(key), text);
     Verdict::Accepted
 }
 
 /// Checks that text from a peer is truncated and free of control characters when displayed.
-pub(super) fn peer_words(input: &[u8]) -> Verdict {
-    let shown = fuzzing::peer_words(input);
-    assert!(shown.len() <= atoll::model::limits::CLOSE_REASON_BYTES_MAX);
-    assert!(!shown.contains(char::is_control));
-    let moment = fuzzing::validity_words(&String::from_utf8_lossy(input));
-    Verdict::of(moment.is_some() || !shown.is_empty())
+pub(super) fn peer_text(input: &[u8]) -> Verdict {
+    let displayed = fuzzing::sanitize_peer_text(input);
+    assert!(displayed.len() <= atoll::model::limits::CLOSE_REASON_BYTES_MAX);
+    assert!(!displayed.contains(char::is_control));
+    let moment = fuzzing::describe_validity_error(&String::from_utf8_lossy(input));
+    Verdict::accepted_if(moment.is_some() || !displayed.is_empty())
 }
 
 /// Parses TSV or NDJSON input for `atoll load`. Every record must have a key, and each line yields
@@ -106,27 +106,27 @@ pub(super) fn load_lines(input: &[u8]) -> Verdict {
     for (key, value, content_type) in records.iter().flatten() {
         assert!(!key.as_str().is_empty() && value.len() <= input.len() && !content_type.is_empty());
     }
-    Verdict::of(records.iter().any(Option::is_some))
+    Verdict::accepted_if(records.iter().any(Option::is_some))
 }
 
 /// Checks that `regions.toml` is either accepted, or rejected with the file name and a valid line
 /// number.
 pub(super) fn regions_toml(input: &[u8]) -> Verdict {
     let Ok(text) = std::str::from_utf8(input) else {
-        return Verdict::Refused;
+        return Verdict::Rejected;
     };
     match ClusterConfig::parse("regions.toml", text) {
         Ok(_) => Verdict::Accepted,
         Err(error) => {
-            let shown = error.to_string();
-            let line = shown
+            let displayed = error.to_string();
+            let line = displayed
                 .strip_prefix("regions.toml:")
                 .and_then(|rest| rest.split(':').next());
             let line: usize = line
                 .and_then(|line| line.parse().ok())
                 .expect("the error includes a line number");
-            assert!((1..=text.split('\n').count()).contains(&line), "{shown}");
-            Verdict::Refused
+            assert!((1..=text.split('\n').count()).contains(&line), "{displayed}");
+            Verdict::Rejected
         }
     }
 }
@@ -134,29 +134,34 @@ pub(super) fn regions_toml(input: &[u8]) -> Verdict {
 /// Checks that no access key policy or bucket policy can grant admin-only permissions.
 pub(super) fn policy(input: &[u8]) -> Verdict {
     let Ok(text) = std::str::from_utf8(input) else {
-        return Verdict::Refused;
+        return Verdict::Rejected;
     };
     let bucket: Namespace = "photos".parse().expect("a valid name");
-    let of_bucket = Policy::of_bucket(text, &bucket).ok();
+    let bucket_policy = Policy::for_bucket(text, &bucket).ok();
     let grant = Grant {
-        policies: Policy::of_key(text).into_iter().collect(),
-        ..Grant::of(Role::Writer)
+        policies: Policy::for_key(text).into_iter().collect(),
+        ..Grant::for_role(Role::Writer)
     };
     let context = RequestContext {
         permission: None,
         values: vec![(ConditionKey::Prefix, "home/".to_owned())],
     };
-    let asker = Asker {
-        principal: Principal::Stranger,
+    let caller = Requester {
+        principal: Principal::Anonymous,
         grant: Some(&grant),
         context: &context,
         now: WallTime::default(),
         steps: Cell::new(limits::POLICY_STEPS_MAX),
     };
-    let may = |permission| asker.may(&Asked::of(permission, &bucket, Some("a")), of_bucket.as_ref());
-    assert!(!may(Permission::PutBucketPolicy) && !may(Permission::DeleteBucket));
-    let _ = may(Permission::GetObject);
-    Verdict::of(of_bucket.is_some() || !grant.policies.is_empty())
+    let is_allowed = |permission| {
+        caller.is_allowed(
+            &AccessRequest::for_namespace(permission, &bucket, Some("a")),
+            bucket_policy.as_ref(),
+        )
+    };
+    assert!(!is_allowed(Permission::PutBucketPolicy) && !is_allowed(Permission::DeleteBucket));
+    let _ = is_allowed(Permission::GetObject);
+    Verdict::accepted_if(bucket_policy.is_some() || !grant.policies.is_empty())
 }
 
 /// Round-trips the binary form of a session token.
@@ -164,7 +169,7 @@ pub(super) fn session_token(input: &[u8]) -> Verdict {
     let regions = ["us-east", "eu-west"].map(|name| name.parse::<RegionId>().expect("a valid name"));
     let codec = TokenCodec::new("test".parse().expect("a valid name"), regions);
     let Ok(token) = codec.decode(input) else {
-        return Verdict::Refused;
+        return Verdict::Rejected;
     };
     assert_eq!(codec.decode(&codec.encode(&token)), Ok(token));
     Verdict::Accepted

@@ -7,7 +7,7 @@ use utoipa::ToSchema;
 
 use crate::api::problem::Problem;
 use crate::api::v1::data::errors;
-use crate::api::{Api, answer};
+use crate::api::{Api, responses};
 
 /// The heads of all nodes' audit logs.
 #[derive(Debug, Serialize, ToSchema)]
@@ -19,5 +19,5 @@ pub(crate) struct AuditHeads {
 
 pub(super) async fn heads(api: &Api) -> Result<Response<Body>, Problem> {
     let heads = api.region.audit_heads().await.map_err(errors::problem)?;
-    Ok(answer::json(&AuditHeads { heads }))
+    Ok(responses::json(&AuditHeads { heads }))
 }

@@ -11,17 +11,17 @@ use serde_json::{Value, json};
 use crate::api::test_client::{REGIONS, TestServer};
 use crate::api::v1::cluster::status::Status;
 use crate::context::configuration::FixedConfiguration;
-use crate::context::overview::{Leaderless, NodeReach, RegionNodeStatus};
+use crate::context::overview::{Leaderless, NodeReachability, RegionNodeStatus};
 use crate::context::views::{LinkState, PeerView, StatusView};
 use crate::model::change::{ConflictPolicy, Content};
 use crate::model::health::RegionState;
 use crate::model::ids::PartitionId;
-use crate::node::NodeSurface;
+use crate::node::NodeHooks;
 use crate::node::kit::{ports_on, surface};
-use crate::ports::link::{Credentials, TrustedAuthority};
+use crate::ports::link::{Credentials, TrustedCa};
 
 #[test]
-fn status_has_the_fields_of_the_contract_and_more() {
+fn status_serializes_all_fields() {
     let view = StatusView {
         cluster: "test".parse().unwrap(),
         region: "us-east".parse().unwrap(),
@@ -37,10 +37,10 @@ fn status_has_the_fields_of_the_contract_and_more() {
         missing_bytes: 2048,
         credentials: Credentials {
             expires: UNIX_EPOCH + Duration::from_secs(1 << 60),
-            authorities: vec![TrustedAuthority {
+            authorities: vec![TrustedCa {
                 fingerprint: "0123456789abcdef".to_owned(),
                 expires: UNIX_EPOCH,
-                issued_own: true,
+                issued_local_certificate: true,
                 connections: 4,
             }],
             error: None,
@@ -48,7 +48,7 @@ fn status_has_the_fields_of_the_contract_and_more() {
         },
         nodes: vec![RegionNodeStatus {
             node: "us-east-2".parse().unwrap(),
-            reach: NodeReach::Suspected,
+            reach: NodeReachability::Suspected,
             silent_ms: Some(2_500),
             partitions_led: 0,
             rtt_ms: Some(0.25),
@@ -79,7 +79,7 @@ fn status_has_the_fields_of_the_contract_and_more() {
             "state": "healthy", "state_for_ms": 5, "reasons": [], "partitions": 1, "log_bytes": 7,
             "missing_chunks": 2, "missing_bytes": 2048,
             "certificate_expires": "9999-12-31T23:59:59.000Z", "certificate_error": null,
-            "authorities": [{"authority": "0123456789abcdef", "expires": "1970-01-01T00:00:00.000Z", "issued_own": true, "connections": 4}],
+            "authorities": [{"authority": "0123456789abcdef", "expires": "1970-01-01T00:00:00.000Z", "issued_local_certificate": true, "connections": 4}],
             "nodes": [{
                 "node": "us-east-2", "state": "suspected", "silent_ms": 2500, "partitions_led": 0, "rtt_ms": 0.25,
                 "last_error": "connection lost",
@@ -95,11 +95,11 @@ fn status_has_the_fields_of_the_contract_and_more() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_node_tells_its_state_and_whom_it_does_not_hear() {
+async fn status_reports_state_and_unreachable_peers() {
     let server = TestServer::start().await;
-    let answer = server.call("GET /v1/cluster/status").await.expect(200);
-    assert_eq!(answer.header("cache-control"), "no-store");
-    let status = answer.json();
+    let response = server.call("GET /v1/cluster/status").await.expect(200);
+    assert_eq!(response.header("cache-control"), "no-store");
+    let status = response.json();
     assert_eq!(
         (&status["node"], &status["state"]),
         (&json!("us-east-1"), &json!("healthy"))
@@ -143,22 +143,22 @@ async fn the_digest_is_hexadecimal_with_vectors_by_partition() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn another_region_is_asked_where_it_is_named() {
+async fn region_parameter_forwards_the_request() {
     let server = TestServer::start().await;
     for path in ["/v1/cluster/digest", "/v1/cluster/status"] {
-        let refused = server.call(&format!("GET {path}?region=eu-west")).await;
-        refused.problem_saying(
+        let rejected = server.call(&format!("GET {path}?region=eu-west")).await;
+        rejected.problem_containing(
             503,
             "unavailable",
             "eu-west, the requested region, cannot be reached",
         );
-        let own = server
+        let local = server
             .call(&format!("GET {path}?region=us-east"))
             .await
             .expect(200);
-        assert_eq!(own.json(), server.call(&format!("GET {path}")).await.json());
+        assert_eq!(local.json(), server.call(&format!("GET {path}")).await.json());
         let unknown = server.call(&format!("GET {path}?region=mars")).await;
-        unknown.problem_saying(404, "not_found", "region mars does not exist");
+        unknown.problem_containing(404, "not_found", "region mars does not exist");
     }
 }
 
@@ -179,22 +179,22 @@ async fn links_pause_and_resume() {
         .expect(204);
     assert_eq!(link().await, "down", "the peer is not running");
     for action in ["pause", "resume"] {
-        let answer = server
+        let response = server
             .call(&format!("POST /v1/cluster/links/mars/{action}"))
             .await;
-        answer.problem_saying(404, "not_found", "mars");
-        let answer = server.call(&format!("POST /v1/cluster/links/%zz/{action}")).await;
-        answer.problem(400, "invalid_request");
-        let answer = server.call(&format!("POST /v1/cluster/links/EU/{action}")).await;
-        answer.problem(400, "invalid_request");
+        response.problem_containing(404, "not_found", "mars");
+        let response = server.call(&format!("POST /v1/cluster/links/%zz/{action}")).await;
+        response.problem(400, "invalid_request");
+        let response = server.call(&format!("POST /v1/cluster/links/EU/{action}")).await;
+        response.problem(400, "invalid_request");
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_only_node_of_a_region_is_listed_and_not_changed() {
+async fn single_node_region_rejects_membership_changes() {
     let server = TestServer::start().await;
     let listed = server.json("GET /v1/cluster/nodes", "").await;
-    let incarnation = server.node.context().name.replica().incarnation.0;
+    let incarnation = server.node.context().local_replica.replica().incarnation.0;
     let expected = json!({
         "region": "us-east",
         "replication_factor": 1,
@@ -206,27 +206,27 @@ async fn the_only_node_of_a_region_is_listed_and_not_changed() {
         }],
     });
     assert_eq!(listed, expected);
-    for change in ["add", "drain", "remove", "remove?fewer_copies=true"] {
-        let refused = server
+    for change in ["add", "drain", "remove", "remove?fewer_replicas=true"] {
+        let rejected = server
             .call(&format!("POST /v1/cluster/nodes/us-east-1/{change}"))
             .await;
-        refused.problem_saying(409, "conflict", "add nodes to it in regions.toml");
-        let refused = server.call(&format!("POST /v1/cluster/nodes/EU/{change}")).await;
-        refused.problem(400, "invalid_request");
+        rejected.problem_containing(409, "conflict", "add nodes to it in regions.toml");
+        let rejected = server.call(&format!("POST /v1/cluster/nodes/EU/{change}")).await;
+        rejected.problem(400, "invalid_request");
     }
-    let refused = server
-        .call("POST /v1/cluster/nodes/us-east-1/remove?fewer_copies=yes")
+    let rejected = server
+        .call("POST /v1/cluster/nodes/us-east-1/remove?fewer_replicas=yes")
         .await;
-    refused.problem_saying(400, "invalid_request", "use true or false");
+    rejected.problem_containing(400, "invalid_request", "use true or false");
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_configuration_is_shown_and_one_that_stays_is_not_read_again() {
+async fn fixed_configuration_is_reported_but_not_reloadable() {
     let configuration = FixedConfiguration {
         version: "0123456789ab".to_owned(),
         since: UNIX_EPOCH + Duration::from_millis(1_500),
     };
-    let surface = NodeSurface {
+    let surface = NodeHooks {
         configuration: Arc::new(configuration),
         ..surface()
     };
@@ -237,10 +237,10 @@ async fn the_configuration_is_shown_and_one_that_stays_is_not_read_again() {
         "next": null,
         "error": null,
     });
-    let shown = server.json("GET /v1/cluster/config", "").await;
-    assert_eq!(shown, expected);
-    let refused = server.call("POST /v1/cluster/config/reload").await;
-    refused.problem_saying(409, "conflict", "only at startup");
+    let reported = server.json("GET /v1/cluster/config", "").await;
+    assert_eq!(reported, expected);
+    let rejected = server.call("POST /v1/cluster/config/reload").await;
+    rejected.problem_containing(409, "conflict", "only at startup");
 }
 
 fn content(text: &'static str) -> Option<Content> {
@@ -252,7 +252,7 @@ fn content(text: &'static str) -> Option<Content> {
 }
 
 #[tokio::test(start_paused = true)]
-async fn losers_are_shown_with_their_bytes() {
+async fn conflicts_include_the_losing_value() {
     let server = TestServer::start().await;
     let written = server
         .body("PUT /v1/data/shop/registers/k", "mine")
@@ -284,7 +284,7 @@ async fn losers_are_shown_with_their_bytes() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_ledger_has_pages_and_a_filter() {
+async fn conflict_log_supports_pagination_and_filtering() {
     let server = TestServer::start().await;
     for key in ["a", "b", "c"] {
         server
@@ -311,7 +311,7 @@ async fn the_ledger_has_pages_and_a_filter() {
     let page = server.json("GET /v1/cluster/conflicts?namespace=other", "").await;
     assert_eq!(page, json!({"conflicts": [], "next": null}));
     for bad in ["limit=0", "limit=x", "namespace=A", "after=x", "before=1"] {
-        let answer = server.call(&format!("GET /v1/cluster/conflicts?{bad}")).await;
-        answer.problem(400, "invalid_request");
+        let response = server.call(&format!("GET /v1/cluster/conflicts?{bad}")).await;
+        response.problem(400, "invalid_request");
     }
 }

@@ -7,9 +7,9 @@ use utoipa::ToSchema;
 
 use crate::api::problem::Problem;
 use crate::api::v1::data::errors;
-use crate::api::{Api, answer};
+use crate::api::{Api, responses};
 use crate::context::configuration::ConfigurationView;
-use crate::ports::clock::time_text;
+use crate::ports::clock::format_time;
 
 /// The configuration of a node.
 #[derive(Debug, Serialize, ToSchema)]
@@ -29,7 +29,7 @@ impl From<ConfigurationView> for Configuration {
     fn from(view: ConfigurationView) -> Self {
         Self {
             version: view.version,
-            since: time_text(view.since),
+            since: format_time(view.since),
             next: view.next,
             error: view.error,
         }
@@ -37,12 +37,12 @@ impl From<ConfigurationView> for Configuration {
 }
 
 pub(super) async fn get(api: &Api) -> Result<Response<Body>, Problem> {
-    Ok(answer::json(&Configuration::from(api.region.configuration())))
+    Ok(responses::json(&Configuration::from(api.region.configuration())))
 }
 
 pub(super) async fn reload(api: &Api) -> Result<Response<Body>, Problem> {
     let view = api.region.reload_configuration().map_err(errors::problem)?;
-    Ok(answer::json_with_status(
+    Ok(responses::json_with_status(
         StatusCode::ACCEPTED,
         &Configuration::from(view),
     ))

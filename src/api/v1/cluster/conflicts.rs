@@ -10,12 +10,12 @@ use utoipa::ToSchema;
 use crate::api::http_request::HttpRequest;
 use crate::api::problem::Problem;
 use crate::api::v1::data::errors;
-use crate::api::{Api, answer};
+use crate::api::{Api, responses};
 use crate::context::views::ConflictView;
 use crate::model::access::Grant;
 use crate::model::ids::Namespace;
 use crate::model::limits;
-use crate::ports::clock::wall_time_text;
+use crate::ports::clock::format_wall_time;
 
 /// A page of the conflict log.
 #[derive(Debug, Serialize, ToSchema)]
@@ -55,15 +55,15 @@ struct Conflict {
 impl Conflict {
     /// Converts a conflict, naming the namespace relative to the admin's tenant. Returns `None` if
     /// the admin may not see the namespace.
-    fn shown(view: ConflictView, admin: &Grant) -> Option<Self> {
+    fn from_view(view: ConflictView, admin: &Grant) -> Option<Self> {
         Some(Self {
             namespace: admin.name_of(&view.record.namespace)?.to_owned(),
             r#type: view.record.record_type.name(),
             key: view.record.key.to_string(),
             field: view.field.map(|field| field.to_string()),
             winner: view.winner.to_string(),
-            loser: view.loser.to_string(),
-            lost_at: wall_time_text(view.lost_at),
+            loser: view.losing_version.to_string(),
+            lost_at: format_wall_time(view.lost_at),
             reason: view.reason.name(),
             value_base64: view.value.map(|value| STANDARD.encode(value)),
         })
@@ -72,10 +72,10 @@ impl Conflict {
 
 pub(super) async fn get(api: &Api, http: &HttpRequest<'_>) -> Result<Response<Body>, Problem> {
     let query = http.query;
-    let given = |name| query.text(name).filter(|text| !text.is_empty());
+    let param = |name| query.text(name).filter(|text| !text.is_empty());
     let admin = &http.caller.grant;
-    let namespace = match (given("namespace"), admin.tenant) {
-        (None, tenant) => Ok(tenant.map(Namespace::all_of)),
+    let namespace = match (param("namespace"), admin.tenant) {
+        (None, tenant) => Ok(tenant.map(Namespace::for_tenant)),
         (Some(name), Some(_)) => admin.namespace(name).map(Some),
         // Also accept system namespaces. Clients cannot write to them directly, but the losing
         // versions there are client changes.
@@ -86,14 +86,14 @@ pub(super) async fn get(api: &Api, http: &HttpRequest<'_>) -> Result<Response<Bo
     let limit = query.limit(limits::CONFLICTS_DEFAULT, limits::CONFLICTS_MAX)?;
     let admission = api.region.admit(0, http.caller.usage.as_ref());
     let admission = admission.map_err(errors::problem)?;
-    let reading = api.region.conflicts(namespace, given("after"), limit, &admission);
+    let reading = api.region.conflicts(namespace, param("after"), limit, &admission);
     let page = reading.await.map_err(errors::problem)?;
     let conflicts = page.conflicts.into_iter();
-    let response = answer::json(&Conflicts {
+    let response = responses::json(&Conflicts {
         conflicts: conflicts
-            .filter_map(|view| Conflict::shown(view, admin))
+            .filter_map(|view| Conflict::from_view(view, admin))
             .collect(),
         next: page.next,
     });
-    answer::counted(response, &admission).await
+    responses::counted(response, &admission).await
 }

@@ -9,9 +9,9 @@ use utoipa::ToSchema;
 
 use crate::api::http_request::HttpRequest;
 use crate::api::problem::Problem;
-use crate::api::v1::cluster::elsewhere;
+use crate::api::v1::cluster::remote_region;
 use crate::api::v1::data::errors;
-use crate::api::{Api, answer};
+use crate::api::{Api, responses};
 use crate::context::views::DigestView;
 use crate::model::ids::RegionId;
 use crate::model::vector::VersionVector;
@@ -71,11 +71,11 @@ fn entries(vector: &VersionVector) -> BTreeMap<String, u64> {
 
 /// Returns the digest of the local region, or of the region selected by `?region=`.
 pub(super) async fn get(api: &Api, http: &HttpRequest<'_>) -> Result<Response<Body>, Problem> {
-    let (region, digest) = match elsewhere::ask(api, http, &PeerRequest::Digest).await? {
-        Some(answered) => answered,
+    let (region, digest) = match remote_region::forward(api, http, &PeerRequest::Digest).await? {
+        Some(remote) => remote,
         None => (api.region.region(), api.region.digest().await),
     };
     let digest = digest.map_err(errors::problem)?;
-    let shown = answer::json(&Digest::new(&digest, api.region.cluster().1));
-    Ok(answer::of_region(api, region, shown))
+    let response = responses::json(&Digest::new(&digest, api.region.cluster().1));
+    Ok(responses::with_region(api, region, response))
 }

@@ -9,13 +9,13 @@ use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 use utoipa::ToSchema;
 
-use crate::api::body::{self, given};
+use crate::api::body::{self, double_option};
 use crate::api::headers::{self, ATOLL_SESSION};
 use crate::api::http_request::HttpRequest;
 use crate::api::problem::Problem;
 use crate::api::query::Query;
 use crate::api::v1::data::{self, errors};
-use crate::api::{Api, answer, path};
+use crate::api::{Api, path, responses};
 use crate::coordinator::{AccessKeyView, ChangedAccessKey};
 use crate::model::access::{AccessKeyId, Grant, Role};
 use crate::model::hlc::WallTime;
@@ -23,7 +23,7 @@ use crate::model::ids::{Namespace, Tenant};
 use crate::model::limits;
 use crate::model::policy::Policy;
 use crate::model::rate_limit::RateLimit;
-use crate::ports::clock::wall_time_text;
+use crate::ports::clock::format_wall_time;
 
 /// The access keys of a cluster.
 #[derive(Debug, Serialize, ToSchema)]
@@ -77,9 +77,9 @@ struct UnconfirmedRegion {
 }
 
 /// Converts an access key to its API representation, with names relative to `admin`'s tenant.
-fn shown(view: AccessKeyView, admin: &Grant, now: WallTime) -> AccessKey {
+fn describe_key(view: AccessKeyView, admin: &Grant, now: WallTime) -> AccessKey {
     let (key, unconfirmed) = (view.key, view.unconfirmed.into_iter());
-    let ends = key.secrets.iter().filter_map(|secret| secret.until);
+    let expirations = key.secrets.iter().filter_map(|secret| secret.until);
     let tenant = key.grant.tenant.filter(|_| admin.tenant.is_none());
     let policies = key.grant.policies.iter().map(|policy| policy.text().to_owned());
     let policies = policies.filter_map(|text| RawValue::from_string(text).ok());
@@ -98,12 +98,15 @@ fn shown(view: AccessKeyView, admin: &Grant, now: WallTime) -> AccessKey {
         policies: policies.collect(),
         revoked: key.is_revoked,
         revision: key.revision,
-        rotated_until: ends.max().filter(|end| *end > now).map(wall_time_text),
+        rotated_until: expirations
+            .max()
+            .filter(|expiration| *expiration > now)
+            .map(format_wall_time),
         unconfirmed: unconfirmed
             .map(|region| UnconfirmedRegion {
                 region: region.region.to_string(),
-                reached: region.is_heard,
-                other_auth_key: region.has_other_auth_key,
+                reached: region.is_reachable,
+                other_auth_key: region.has_auth_key_mismatch,
             })
             .collect(),
     }
@@ -115,19 +118,19 @@ fn shown(view: AccessKeyView, admin: &Grant, now: WallTime) -> AccessKey {
 pub(crate) struct KeyPolicy<'a> {
     /// An AWS-style policy without `Principal` that further restricts the key's role. Null grants
     /// the role's full permissions.
-    #[serde(borrow, deserialize_with = "given")]
+    #[serde(borrow, deserialize_with = "double_option")]
     #[schema(value_type = Option<serde_json::Value>)]
     policy: Option<Option<&'a RawValue>>,
 }
 
 /// Parses the policy in a request body. Returns `None` if it is absent and `Some(None)` if it is
 /// null.
-fn policy_in(body: &[u8]) -> Result<Option<Option<Policy>>, Problem> {
+fn parse_policy(body: &[u8]) -> Result<Option<Option<Policy>>, Problem> {
     if body.is_empty() {
         return Ok(None);
     }
     let KeyPolicy { policy } = body::parse_object(body)?;
-    let policy = policy.map(|text| text.map(|text| Policy::of_key(text.get())).transpose());
+    let policy = policy.map(|text| text.map(|text| Policy::for_key(text.get())).transpose());
     let policy = policy.transpose();
     policy.map_err(|error| Problem::invalid(format!("in the body, policy: {error}")))
 }
@@ -145,13 +148,13 @@ pub(crate) struct ChangedKey {
     secret: Option<String>,
 }
 
-fn changed(api: &Api, status: StatusCode, key: ChangedAccessKey) -> Response<Body> {
+fn changed_key_response(api: &Api, status: StatusCode, key: ChangedAccessKey) -> Response<Body> {
     let changed = ChangedKey {
         id: key.id.to_string(),
         revision: key.revision,
         secret: key.secret,
     };
-    let mut response = answer::json_with_status(status, &changed);
+    let mut response = responses::json_with_status(status, &changed);
     let session = data::token_header(api, &key.session);
     response.headers_mut().insert(&ATOLL_SESSION, session);
     // Make the key ID available to the audit log.
@@ -161,21 +164,21 @@ fn changed(api: &Api, status: StatusCode, key: ChangedAccessKey) -> Response<Bod
 
 pub(super) async fn list(api: &Api, http: &HttpRequest<'_>) -> Result<Response<Body>, Problem> {
     let admin = &http.caller.grant;
-    let seen = headers::sessions(api, http.headers)?;
+    let sessions = headers::sessions(api, http.headers)?;
     // Operators bypass admission control so that they are served under any load. Tenants do not,
     // since there can be many tenants, each with megabytes of policies.
     let admission = admin
         .tenant
         .map(|_| api.region.admit(0, http.caller.usage.as_ref()));
     let admission = admission.transpose().map_err(errors::problem)?;
-    let keys = api.region.access_keys(admin, &seen, admission.as_ref()).await;
+    let keys = api.region.access_keys(admin, &sessions, admission.as_ref()).await;
     let keys = keys.into_iter();
     let now = api.settings.clock.now();
-    let keys = keys.map(|key| shown(key, admin, now)).collect();
-    let listed = answer::json(&AccessKeys { keys });
+    let keys = keys.map(|key| describe_key(key, admin, now)).collect();
+    let response = responses::json(&AccessKeys { keys });
     match &admission {
-        Some(admission) => answer::counted(listed, admission).await,
-        None => Ok(listed),
+        Some(admission) => responses::counted(response, admission).await,
+        None => Ok(response),
     }
 }
 
@@ -200,7 +203,7 @@ pub(super) async fn create(api: &Api, http: &HttpRequest<'_>) -> Result<Response
     let admin = &http.caller.grant;
     let mut grant = Grant {
         tenant: tenant(http)?,
-        ..Grant::of(role)
+        ..Grant::for_role(role)
     };
     let names = http.query.text("namespaces");
     grant.namespaces = names.map(|names| namespaces(&grant, names)).transpose()?;
@@ -210,24 +213,24 @@ pub(super) async fn create(api: &Api, http: &HttpRequest<'_>) -> Result<Response
              reader or writer key",
         ));
     }
-    grant.policies = policy_in(http.body)?.flatten().into_iter().collect();
-    let limit = limit_in(http.query)?;
-    let _creating = match http.caller.usage.as_ref().and_then(|usage| usage.tenant()) {
+    grant.policies = parse_policy(http.body)?.flatten().into_iter().collect();
+    let limit = parse_rate_limit(http.query)?;
+    let _creation_guard = match http.caller.usage.as_ref().and_then(|usage| usage.tenant()) {
         Some(tenant) => Some(tenant.key_creation.lock().await),
         None => None,
     };
-    let made = api.region.make_access_key(admin, name.to_owned(), grant, limit);
-    let made = made.await.map_err(errors::problem)?;
-    Ok(changed(api, StatusCode::CREATED, made))
+    let created = api.region.create_access_key(admin, name.to_owned(), grant, limit);
+    let created = created.await.map_err(errors::problem)?;
+    Ok(changed_key_response(api, StatusCode::CREATED, created))
 }
 
 /// Returns the tenant that will own a new key, or `None` for a cluster-level key.
 fn tenant(http: &HttpRequest<'_>) -> Result<Option<Tenant>, Problem> {
-    let own = http.caller.grant.tenant;
+    let caller_tenant = http.caller.grant.tenant;
     let Some(name) = http.query.text("tenant") else {
-        return Ok(own);
+        return Ok(caller_tenant);
     };
-    if own.is_some() {
+    if caller_tenant.is_some() {
         return Err(Problem::invalid(
             "the query parameter \"tenant\" is only for cluster admins: omit it to create a key \
              for your own tenant",
@@ -256,16 +259,16 @@ fn namespaces(grant: &Grant, names: &str) -> Result<BTreeSet<Namespace>, Problem
 }
 
 /// Parses the `rate` and `burst` query parameters. Returns `None` if no rate is set.
-fn limit_in(query: &Query) -> Result<Option<RateLimit>, Problem> {
+fn parse_rate_limit(query: &Query) -> Result<Option<RateLimit>, Problem> {
     let number = |name: &str| -> Result<u32, Problem> {
-        let given = query.number(name)?.unwrap_or_default();
-        let number = u32::try_from(given).ok();
+        let requested = query.number(name)?.unwrap_or_default();
+        let number = u32::try_from(requested).ok();
         // The limit is inclusive.
         let number = number.filter(|number| *number <= limits::REQUEST_RATE_MAX);
         number.ok_or_else(|| {
-            let most = limits::REQUEST_RATE_MAX;
+            let max = limits::REQUEST_RATE_MAX;
             Problem::invalid(format!(
-                "the query parameter {name:?} is {given}: use at most {most}, or omit it"
+                "the query parameter {name:?} is {requested}: use at most {max}, or omit it"
             ))
         })
     };
@@ -279,28 +282,28 @@ fn limit_in(query: &Query) -> Result<Option<RateLimit>, Problem> {
 }
 
 pub(super) async fn limit(api: &Api, http: &HttpRequest<'_>) -> Result<Response<Body>, Problem> {
-    let (admin, limit) = (&http.caller.grant, limit_in(http.query)?);
-    let limiting = api
+    let (admin, limit) = (&http.caller.grant, parse_rate_limit(http.query)?);
+    let update = api
         .region
-        .change_access_key(admin, id(http)?, |key| key.set_limit(limit, admin));
-    let limited = limiting.await.map_err(errors::problem)?;
-    Ok(changed(api, StatusCode::OK, limited))
+        .update_access_key(admin, id(http)?, |key| key.set_limit(limit, admin));
+    let updated = update.await.map_err(errors::problem)?;
+    Ok(changed_key_response(api, StatusCode::OK, updated))
 }
 
 pub(super) async fn set_policy(api: &Api, http: &HttpRequest<'_>) -> Result<Response<Body>, Problem> {
-    let policy = policy_in(http.body)?.ok_or_else(|| {
+    let policy = parse_policy(http.body)?.ok_or_else(|| {
         Problem::invalid(
             "the body has no \"policy\": provide a policy, or null to grant the key the full \
              permissions of its role",
         )
     })?;
     let (admin, id) = (&http.caller.grant, id(http)?);
-    let changing = api.region.change_access_key(admin, id, |key| {
+    let update = api.region.update_access_key(admin, id, |key| {
         key.set_policy(policy);
         Ok(())
     });
-    let done = changing.await.map_err(errors::problem)?;
-    Ok(changed(api, StatusCode::OK, done))
+    let updated = update.await.map_err(errors::problem)?;
+    Ok(changed_key_response(api, StatusCode::OK, updated))
 }
 
 pub(super) async fn rotate(api: &Api, http: &HttpRequest<'_>) -> Result<Response<Body>, Problem> {
@@ -308,8 +311,8 @@ pub(super) async fn rotate(api: &Api, http: &HttpRequest<'_>) -> Result<Response
     let overlap = match http.query.text("overlap_seconds") {
         Some("0") => 0,
         _ => {
-            let given = http.query.number("overlap_seconds")?;
-            given.unwrap_or(limits::KEY_OVERLAP_SECONDS_DEFAULT)
+            let requested = http.query.number("overlap_seconds")?;
+            requested.unwrap_or(limits::KEY_OVERLAP_SECONDS_DEFAULT)
         }
     };
     // The limit is inclusive.
@@ -322,18 +325,18 @@ pub(super) async fn rotate(api: &Api, http: &HttpRequest<'_>) -> Result<Response
     let (admin, overlap) = (&http.caller.grant, Duration::from_secs(overlap));
     let rotated = api.region.rotate_access_key(admin, id, overlap);
     let rotated = rotated.await.map_err(errors::problem)?;
-    Ok(changed(api, StatusCode::OK, rotated))
+    Ok(changed_key_response(api, StatusCode::OK, rotated))
 }
 
 pub(super) async fn revoke(api: &Api, http: &HttpRequest<'_>) -> Result<Response<Body>, Problem> {
     let revoked = api.region.revoke_access_key(&http.caller.grant, id(http)?);
     let revoked = revoked.await.map_err(errors::problem)?;
-    Ok(changed(api, StatusCode::OK, revoked))
+    Ok(changed_key_response(api, StatusCode::OK, revoked))
 }
 
 /// Parses the access key ID in the request path.
 fn id(http: &HttpRequest<'_>) -> Result<AccessKeyId, Problem> {
-    let text = path::decoded("key", http.names[0])?;
+    let text = path::decode_segment("key", http.params[0])?;
     AccessKeyId::parse(&text).ok_or_else(|| {
         // Do not echo the input, which may be a secret pasted by mistake.
         Problem::invalid("in the path: invalid access key ID: expected 20 lowercase hexadecimal digits")

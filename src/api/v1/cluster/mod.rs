@@ -7,9 +7,9 @@ mod audit;
 mod configuration;
 mod conflicts;
 mod digest;
-mod elsewhere;
 mod keys;
 mod nodes;
+mod remote_region;
 mod scrub;
 mod status;
 
@@ -25,8 +25,8 @@ use crate::api::endpoints::{Content, Endpoint, Handler, Parameter, json};
 use crate::api::http_request::HttpRequest;
 use crate::api::problem::Problem;
 use crate::api::v1::data::errors;
-use crate::api::{Api, answer, path};
-use crate::model::agreement::NodeChange;
+use crate::api::{Api, path, responses};
+use crate::model::consensus::NodeChange;
 use crate::model::limits;
 
 pub(in crate::api) const ENDPOINTS: &[Endpoint] = &[
@@ -37,7 +37,7 @@ pub(in crate::api) const ENDPOINTS: &[Endpoint] = &[
         Handler::Operators("cluster.status", |api, http| Box::pin(status::get(api, http))),
     )
     .query(REGION)
-    .answers(200, "The node status", json::<status::Status>()),
+    .responses(200, "The node status", json::<status::Status>()),
     Endpoint::new(
         Get,
         "/v1/cluster/digest",
@@ -45,33 +45,33 @@ pub(in crate::api) const ENDPOINTS: &[Endpoint] = &[
         Handler::Operators("cluster.digest", |api, http| Box::pin(digest::get(api, http))),
     )
     .query(REGION)
-    .answers(200, "The digest", json::<digest::Digest>()),
+    .responses(200, "The digest", json::<digest::Digest>()),
     Endpoint::new(
         Get,
         "/v1/cluster/scrub",
         "Returns the progress of this node's scrub.",
         Handler::Operators("scrub.get", |api, _| Box::pin(scrub::get(api))),
     )
-    .answers(200, "The scrub progress", json::<scrub::Scrub>()),
+    .responses(200, "The scrub progress", json::<scrub::Scrub>()),
     Endpoint::new(
         Post,
         "/v1/cluster/scrub",
         "Starts an unthrottled scrub that reads all of this node's rows and compares them with \
          other regions. The scrub is complete when `is_hurried` is false again.",
-        Handler::Operators("scrub.begin", |api, http| Box::pin(scrub::begin(api, http))),
+        Handler::Operators("scrub.begin", |api, http| Box::pin(scrub::start(api, http))),
     )
     .query(&[Text(
         "trust",
         "The region to treat as authoritative if regions disagree",
     )])
-    .answers(202, "The scrub has started", json::<scrub::Scrub>()),
+    .responses(202, "The scrub has started", json::<scrub::Scrub>()),
     Endpoint::new(
         Get,
         "/v1/cluster/config",
         "Returns this node's active configuration.",
         Handler::Operators("config.get", |api, _| Box::pin(configuration::get(api))),
     )
-    .answers(200, "The configuration", json::<configuration::Configuration>()),
+    .responses(200, "The configuration", json::<configuration::Configuration>()),
     Endpoint::new(
         Post,
         "/v1/cluster/config/reload",
@@ -79,7 +79,7 @@ pub(in crate::api) const ENDPOINTS: &[Endpoint] = &[
          Requests wait while it is being applied.",
         Handler::Operators("config.reload", |api, _| Box::pin(configuration::reload(api))),
     )
-    .answers(
+    .responses(
         202,
         "Any changes are being applied",
         json::<configuration::Configuration>(),
@@ -90,7 +90,7 @@ pub(in crate::api) const ENDPOINTS: &[Endpoint] = &[
         "Lists the nodes of this region.",
         Handler::Operators("node.list", |api, _| Box::pin(nodes::list(api))),
     )
-    .answers(200, "The nodes", json::<nodes::Nodes>()),
+    .responses(200, "The nodes", json::<nodes::Nodes>()),
     Endpoint::new(
         Post,
         "/v1/cluster/nodes/{node}/add",
@@ -100,10 +100,10 @@ pub(in crate::api) const ENDPOINTS: &[Endpoint] = &[
             Box::pin(nodes::change(api, http, NodeChange::Add))
         }),
     )
-    .answers(
+    .responses(
         204,
         "The change is committed, or was already in effect",
-        Content::Nothing,
+        Content::Empty,
     ),
     Endpoint::new(
         Post,
@@ -114,10 +114,10 @@ pub(in crate::api) const ENDPOINTS: &[Endpoint] = &[
             Box::pin(nodes::change(api, http, NodeChange::Drain))
         }),
     )
-    .answers(
+    .responses(
         204,
         "The change is committed, or was already in effect",
-        Content::Nothing,
+        Content::Empty,
     ),
     Endpoint::new(
         Post,
@@ -126,13 +126,13 @@ pub(in crate::api) const ENDPOINTS: &[Endpoint] = &[
         Handler::Operators("node.remove", |api, http| Box::pin(nodes::remove(api, http))),
     )
     .query(&[Text(
-        "fewer_copies",
+        "fewer_replicas",
         "If `true`, removes the node even if that leaves partitions under-replicated",
     )])
-    .answers(
+    .responses(
         204,
         "The change is committed, or was already in effect",
-        Content::Nothing,
+        Content::Empty,
     ),
     Endpoint::new(
         Post,
@@ -141,14 +141,14 @@ pub(in crate::api) const ENDPOINTS: &[Endpoint] = &[
          lost, because both sides retain the pending changes.",
         Handler::Operators("link.pause", |api, http| Box::pin(set_paused(api, http, true))),
     )
-    .answers(204, "Paused, or was already paused", Content::Nothing),
+    .responses(204, "Paused, or was already paused", Content::Empty),
     Endpoint::new(
         Post,
         "/v1/cluster/links/{region}/resume",
         "Resumes replication to and from a region.",
         Handler::Operators("link.resume", |api, http| Box::pin(set_paused(api, http, false))),
     )
-    .answers(204, "Resumed, or was not paused", Content::Nothing),
+    .responses(204, "Resumed, or was not paused", Content::Empty),
     Endpoint::new(
         Get,
         "/v1/cluster/keys",
@@ -160,14 +160,14 @@ pub(in crate::api) const ENDPOINTS: &[Endpoint] = &[
         "The session token returned by a key change. A region that has not received the change \
          lists itself in `unconfirmed`",
     )])
-    .answers(200, "The access keys", json::<keys::AccessKeys>()),
+    .responses(200, "The access keys", json::<keys::AccessKeys>()),
     Endpoint::new(
         Post,
         "/v1/cluster/keys",
         "Creates an access key. The body may contain a policy.",
         Handler::Admins("key.create", |api, http| Box::pin(keys::create(api, http))),
     )
-    .takes("the body", KEY_BODY_BYTES_MAX, json::<keys::KeyPolicy<'_>>())
+    .request_body("the body", KEY_BODY_BYTES_MAX, json::<keys::KeyPolicy<'_>>())
     .query(&[
         Text("name", "Human-readable name"),
         Text("role", "`reader`, `writer` or `admin`"),
@@ -184,7 +184,7 @@ pub(in crate::api) const ENDPOINTS: &[Endpoint] = &[
         RATE,
         BURST,
     ])
-    .answers(
+    .responses(
         201,
         "The access key and its secret, which cannot be retrieved again",
         json::<keys::ChangedKey>(),
@@ -196,15 +196,15 @@ pub(in crate::api) const ENDPOINTS: &[Endpoint] = &[
         Handler::Admins("key.limit", |api, http| Box::pin(keys::limit(api, http))),
     )
     .query(&[RATE, BURST])
-    .answers(200, "Changed", json::<keys::ChangedKey>()),
+    .responses(200, "Changed", json::<keys::ChangedKey>()),
     Endpoint::new(
         Post,
         "/v1/cluster/keys/{id}/policy",
         "Sets the policy that restricts an access key's role.",
         Handler::Admins("key.policy", |api, http| Box::pin(keys::set_policy(api, http))),
     )
-    .takes("the body", KEY_BODY_BYTES_MAX, json::<keys::KeyPolicy<'_>>())
-    .answers(200, "Changed", json::<keys::ChangedKey>()),
+    .request_body("the body", KEY_BODY_BYTES_MAX, json::<keys::KeyPolicy<'_>>())
+    .responses(200, "Changed", json::<keys::ChangedKey>()),
     Endpoint::new(
         Post,
         "/v1/cluster/keys/{id}/rotate",
@@ -216,7 +216,7 @@ pub(in crate::api) const ENDPOINTS: &[Endpoint] = &[
         "overlap_seconds",
         "Number of seconds the previous secret remains valid, from 0 to 7776000. Defaults to 86400",
     )])
-    .answers(
+    .responses(
         200,
         "The new secret, which cannot be retrieved again",
         json::<keys::ChangedKey>(),
@@ -228,7 +228,7 @@ pub(in crate::api) const ENDPOINTS: &[Endpoint] = &[
          other regions once the change is replicated.",
         Handler::Admins("key.revoke", |api, http| Box::pin(keys::revoke(api, http))),
     )
-    .answers(200, "Revoked, or was already revoked", json::<keys::ChangedKey>()),
+    .responses(200, "Revoked, or was already revoked", json::<keys::ChangedKey>()),
     Endpoint::new(
         Get,
         "/v1/cluster/audit",
@@ -236,7 +236,7 @@ pub(in crate::api) const ENDPOINTS: &[Endpoint] = &[
          log against its head.",
         Handler::Operators("audit.heads", |api, _| Box::pin(audit::heads(api))),
     )
-    .answers(200, "The audit log heads", json::<audit::AuditHeads>()),
+    .responses(200, "The audit log heads", json::<audit::AuditHeads>()),
     Endpoint::new(
         Get,
         "/v1/cluster/conflicts",
@@ -259,7 +259,7 @@ pub(in crate::api) const ENDPOINTS: &[Endpoint] = &[
             "Maximum number of results. Defaults to 100 and is capped at 1000",
         ),
     ])
-    .answers(200, "A page of the conflict log", json::<conflicts::Conflicts>()),
+    .responses(200, "A page of the conflict log", json::<conflicts::Conflicts>()),
 ];
 
 const REGION: &[Parameter] = &[Text(
@@ -281,8 +281,8 @@ const BURST: Parameter = Number(
 
 /// Pauses or resumes the link to the region in the request path.
 async fn set_paused(api: &Api, http: &HttpRequest<'_>, is_paused: bool) -> Result<Response<Body>, Problem> {
-    let peer = path::region(http.names[0])?;
+    let peer = path::region(http.params[0])?;
     let paused = api.region.set_paused(&peer, is_paused).await;
     paused.map_err(errors::problem)?;
-    Ok(answer::no_content())
+    Ok(responses::no_content())
 }

@@ -8,9 +8,9 @@ use utoipa::ToSchema;
 use crate::api::http_request::HttpRequest;
 use crate::api::problem::Problem;
 use crate::api::v1::data::errors;
-use crate::api::{Api, answer, path};
+use crate::api::{Api, path, responses};
 use crate::context::views::{NodesView, RegionNodeView};
-use crate::model::agreement::NodeChange;
+use crate::model::consensus::NodeChange;
 
 /// The nodes of a region.
 #[derive(Debug, Serialize, ToSchema)]
@@ -67,8 +67,8 @@ impl From<RegionNodeView> for RegionNode {
             node: view.node.to_string(),
             state: view.state.name(),
             incarnation: view.incarnation.map(|incarnation| incarnation.0),
-            reached: view.is_reached,
-            copies: view.copies,
+            reached: view.is_reachable,
+            copies: view.replicas,
             votes: view.votes,
             leads: view.leads,
         }
@@ -76,12 +76,12 @@ impl From<RegionNodeView> for RegionNode {
 }
 
 pub(super) async fn list(api: &Api) -> Result<Response<Body>, Problem> {
-    Ok(answer::json(&Nodes::from(api.region.nodes().await)))
+    Ok(responses::json(&Nodes::from(api.region.nodes().await)))
 }
 
 pub(super) async fn remove(api: &Api, http: &HttpRequest<'_>) -> Result<Response<Body>, Problem> {
-    let fewer_copies = http.query.is_wanted("fewer_copies")?;
-    change(api, http, NodeChange::Remove { fewer_copies }).await
+    let fewer_replicas = http.query.flag("fewer_replicas")?;
+    change(api, http, NodeChange::Remove { fewer_replicas }).await
 }
 
 /// Applies a membership change to the node in the request path.
@@ -90,8 +90,8 @@ pub(super) async fn change(
     http: &HttpRequest<'_>,
     change: NodeChange,
 ) -> Result<Response<Body>, Problem> {
-    let node = path::node(http.names[0])?;
+    let node = path::node(http.params[0])?;
     let changed = api.region.change_node(node, change).await;
     changed.map_err(errors::problem)?;
-    Ok(answer::no_content())
+    Ok(responses::no_content())
 }

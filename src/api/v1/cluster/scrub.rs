@@ -10,10 +10,10 @@ use utoipa::ToSchema;
 use crate::api::http_request::HttpRequest;
 use crate::api::problem::Problem;
 use crate::api::v1::data::errors;
-use crate::api::{Api, answer, path};
+use crate::api::{Api, path, responses};
 use crate::model::ids::PartitionId;
 use crate::model::repair::ScrubProgress;
-use crate::ports::clock::wall_time_text;
+use crate::ports::clock::format_wall_time;
 
 /// Scrub progress of a node. The scrub periodically reads every row, repairs silent corruption, and
 /// compares the rows with other nodes and regions.
@@ -34,12 +34,12 @@ pub(crate) struct Scrub {
     /// Number of digest leaves (small groups of rows) repaired since the node started.
     repaired: u64,
     /// Partitions that still contain corrupt rows.
-    damaged: Vec<Damaged>,
+    corrupt: Vec<CorruptPartition>,
     /// Partitions whose last scan failed. They are retried shortly.
-    unread: Vec<Unread>,
+    unread: Vec<UnreadablePartition>,
     /// Partitions with rows that differ between regions, with no majority to determine the correct
     /// version.
-    undecided: Vec<Undecided>,
+    undecided: Vec<DivergentPartition>,
     /// Partitions in which this node's rows differ from the leader's.
     differing_from_leader: Vec<u16>,
     /// For each other node in the region, the partitions that the last pass could not compare
@@ -51,7 +51,7 @@ pub(crate) struct Scrub {
 
 /// A partition with corrupt rows.
 #[derive(Debug, Serialize, ToSchema)]
-struct Damaged {
+struct CorruptPartition {
     /// Partition ID.
     partition: u16,
     /// Number of digest leaves that contain corrupt rows.
@@ -60,7 +60,7 @@ struct Damaged {
 
 /// A partition that could not be read.
 #[derive(Debug, Serialize, ToSchema)]
-struct Unread {
+struct UnreadablePartition {
     /// Partition ID.
     partition: u16,
     /// The error that stopped the scan.
@@ -69,16 +69,16 @@ struct Unread {
 
 /// A partition with rows that differ between regions.
 #[derive(Debug, Serialize, ToSchema)]
-struct Undecided {
+struct DivergentPartition {
     /// Partition ID.
     partition: u16,
     /// Number of differing rows.
     rows: usize,
 }
 
-fn by_name(copies: &BTreeMap<PartitionId, Vec<impl ToString>>) -> BTreeMap<String, Vec<u16>> {
+fn partitions_by_name(replicas: &BTreeMap<PartitionId, Vec<impl ToString>>) -> BTreeMap<String, Vec<u16>> {
     let mut partitions = BTreeMap::<_, Vec<_>>::new();
-    for (partition, names) in copies {
+    for (partition, names) in replicas {
         for name in names {
             partitions.entry(name.to_string()).or_default().push(partition.0);
         }
@@ -87,32 +87,32 @@ fn by_name(copies: &BTreeMap<PartitionId, Vec<impl ToString>>) -> BTreeMap<Strin
 }
 
 fn scrub(api: &Api, progress: &ScrubProgress) -> Scrub {
-    let (damaged, undecided) = (progress.damaged.iter(), progress.undecided.iter());
+    let (corrupt, undecided) = (progress.corrupt.iter(), progress.undecided.iter());
     let differing = api.region.context().partitions.differing_from_leaders();
     Scrub {
         differing_from_leader: differing.iter().map(|partition| partition.0).collect(),
-        nodes_not_compared: by_name(&progress.nodes_not_compared),
-        regions_not_compared: by_name(&progress.regions_not_compared),
+        nodes_not_compared: partitions_by_name(&progress.nodes_not_compared),
+        regions_not_compared: partitions_by_name(&progress.regions_not_compared),
         region: api.region.region().to_string(),
         node: api.region.status().node.to_string(),
-        ended: progress.ended_at.map(wall_time_text),
-        is_hurried: progress.is_hurried(),
+        ended: progress.ended_at.map(format_wall_time),
+        is_hurried: progress.is_expedited(),
         rows: progress.rows,
         repaired: progress.repaired,
-        damaged: damaged
-            .map(|(partition, leaves)| Damaged {
+        corrupt: corrupt
+            .map(|(partition, leaves)| CorruptPartition {
                 partition: partition.0,
                 leaves: *leaves,
             })
             .collect(),
-        unread: (progress.unread.iter())
-            .map(|(partition, error)| Unread {
+        unread: (progress.unreadable.iter())
+            .map(|(partition, error)| UnreadablePartition {
                 partition: partition.0,
                 error: error.clone(),
             })
             .collect(),
         undecided: undecided
-            .map(|(partition, found)| Undecided {
+            .map(|(partition, found)| DivergentPartition {
                 partition: partition.0,
                 rows: found.rows,
             })
@@ -121,14 +121,14 @@ fn scrub(api: &Api, progress: &ScrubProgress) -> Scrub {
 }
 
 pub(super) async fn get(api: &Api) -> Result<Response<Body>, Problem> {
-    Ok(answer::json(&scrub(api, &api.region.scrub())))
+    Ok(responses::json(&scrub(api, &api.region.scrub())))
 }
 
-pub(super) async fn begin(api: &Api, http: &HttpRequest<'_>) -> Result<Response<Body>, Problem> {
+pub(super) async fn start(api: &Api, http: &HttpRequest<'_>) -> Result<Response<Body>, Problem> {
     let trusted = http.query.text("trust").map(path::region).transpose()?;
-    let begun = api.region.begin_scrub(trusted).map_err(errors::problem)?;
-    Ok(answer::json_with_status(
+    let progress = api.region.start_scrub(trusted).map_err(errors::problem)?;
+    Ok(responses::json_with_status(
         StatusCode::ACCEPTED,
-        &scrub(api, &begun),
+        &scrub(api, &progress),
     ))
 }

@@ -7,12 +7,12 @@ use utoipa::ToSchema;
 
 use crate::api::http_request::HttpRequest;
 use crate::api::problem::Problem;
-use crate::api::v1::cluster::elsewhere;
-use crate::api::{Api, answer};
+use crate::api::v1::cluster::remote_region;
+use crate::api::{Api, responses};
 use crate::context::overview::{self, RegionNodeStatus};
 use crate::context::views::{PeerView, StatusView};
-use crate::ports::clock::time_text;
-use crate::ports::link::TrustedAuthority;
+use crate::ports::clock::format_time;
+use crate::ports::link::TrustedCa;
 use crate::wire::requests::PeerRequest;
 
 /// The status of a node and its links.
@@ -48,7 +48,7 @@ pub(crate) struct Status {
     /// The error that prevents use of the current certificate files; null if they are in use.
     certificate_error: Option<String>,
     /// Certificate authorities that this node trusts.
-    authorities: Vec<Authority>,
+    authorities: Vec<CaStatus>,
     /// The nodes in this region, as seen by this node.
     nodes: Vec<Node>,
     /// Partitions that have no leader in this region; normally empty.
@@ -59,13 +59,13 @@ pub(crate) struct Status {
 
 /// A certificate authority (CA) that this node trusts.
 #[derive(Debug, Serialize, ToSchema)]
-struct Authority {
+struct CaStatus {
     /// The first 16 hex digits of the CA certificate's SHA-256 fingerprint.
     authority: String,
     /// Expiry time of the CA, which also invalidates every certificate it issued (RFC 3339).
     expires: String,
     /// Whether the CA issued this node's certificate.
-    issued_own: bool,
+    issued_local_certificate: bool,
     /// Number of connections whose peer presented a certificate from this CA. The CA can be removed
     /// once this is 0 on all nodes.
     connections: usize,
@@ -145,13 +145,13 @@ impl From<StatusView> for Status {
             log_bytes: view.log_bytes,
             missing_chunks: view.missing_chunks,
             missing_bytes: view.missing_bytes,
-            certificate_expires: time_text(view.credentials.expires),
+            certificate_expires: format_time(view.credentials.expires),
             certificate_error: view.credentials.error,
             authorities: view
                 .credentials
                 .authorities
                 .into_iter()
-                .map(Authority::from)
+                .map(CaStatus::from)
                 .collect(),
             nodes: view.nodes.into_iter().map(Node::from).collect(),
             leaderless: view.leaderless.into_iter().map(Leaderless::from).collect(),
@@ -160,12 +160,12 @@ impl From<StatusView> for Status {
     }
 }
 
-impl From<TrustedAuthority> for Authority {
-    fn from(trusted: TrustedAuthority) -> Self {
+impl From<TrustedCa> for CaStatus {
+    fn from(trusted: TrustedCa) -> Self {
         Self {
             authority: trusted.fingerprint,
-            expires: time_text(trusted.expires),
-            issued_own: trusted.issued_own,
+            expires: format_time(trusted.expires),
+            issued_local_certificate: trusted.issued_local_certificate,
             connections: trusted.connections,
         }
     }
@@ -206,7 +206,7 @@ impl From<PeerView> for Peer {
             catch_up_ms: view.catch_up_ms,
             backlog_changes: view.backlog_changes,
             phi: view.phi.map(|phi| (phi * 100.0).round() / 100.0),
-            certificate_expires: view.certificate_expires.map(time_text),
+            certificate_expires: view.certificate_expires.map(format_time),
             last_error: view.last_error,
         }
     }
@@ -214,13 +214,13 @@ impl From<PeerView> for Peer {
 
 /// Returns the status of this node, or of a node in the region selected by `?region=`.
 pub(super) async fn get(api: &Api, http: &HttpRequest<'_>) -> Result<Response<Body>, Problem> {
-    let (region, status) = match elsewhere::ask(api, http, &PeerRequest::Status).await? {
-        Some(answered) => answered,
+    let (region, status) = match remote_region::forward(api, http, &PeerRequest::Status).await? {
+        Some(remote) => remote,
         None => (api.region.region(), api.region.status()),
     };
-    Ok(answer::of_region(
+    Ok(responses::with_region(
         api,
         region,
-        answer::json(&Status::from(status)),
+        responses::json(&Status::from(status)),
     ))
 }

@@ -13,15 +13,15 @@ use utoipa::ToSchema;
 use crate::api::endpoints::{Endpoint, Handler, Verb, json};
 use crate::api::http_request::HttpRequest;
 use crate::api::problem::Problem;
-use crate::api::v1::data::counters::text_of_large;
+use crate::api::v1::data::counters::text_if_large;
 use crate::api::v1::data::json_fields::JsonFields;
-use crate::api::v1::data::request::{self, Given, Make};
+use crate::api::v1::data::request::{self, BuildOperation, OperationInput};
 use crate::api::v1::data::{self, preconditions, siblings};
-use crate::api::{answer, body};
+use crate::api::{body, responses};
 use crate::model::hlc::WallTime;
 use crate::model::ids::{Key, Namespace};
 use crate::model::limits;
-use crate::model::placement::{are_together, hashed_part};
+use crate::model::placement::{are_colocated, hashed_part};
 use crate::model::record::RecordType;
 use crate::model::request::{Applied, Operation, Precondition, Transaction, WriteEffect, WriteRequest};
 
@@ -33,12 +33,12 @@ pub(super) const ENDPOINTS: &[Endpoint] = &[Endpoint::new(
      the whole batch is rejected.",
     Handler::Batch,
 )
-.takes(
+.request_body(
     "the body",
     limits::BATCH_BODY_BYTES_MAX,
     json::<BatchRequest<'_>>(),
 )
-.answers(200, "The result of each operation", json::<BatchAnswer>())];
+.responses(200, "The result of each operation", json::<BatchResponse>())];
 
 /// An atomic batch of writes to keys in one group, limited to 1000 changes and 4 MiB.
 #[derive(Debug, Deserialize, ToSchema)]
@@ -77,11 +77,11 @@ struct BatchOperation {
 }
 
 /// The fields of [`BatchOperation`].
-const SHARED: [&str; 6] = ["type", "op", "key", "if_match", "if_none_match", "context"];
+const COMMON_FIELDS: [&str; 6] = ["type", "op", "key", "if_match", "if_none_match", "context"];
 
 /// The response to a batch.
 #[derive(Debug, Serialize, ToSchema)]
-struct BatchAnswer {
+struct BatchResponse {
     /// The result of each operation, in request order.
     results: Vec<OperationResult>,
 }
@@ -122,33 +122,33 @@ pub(super) struct OperationEffect {
 }
 
 impl OperationEffect {
-    pub(super) fn of(operation: &Operation, effect: &WriteEffect) -> Self {
-        let mut told = Self::default();
+    pub(super) fn new(operation: &Operation, effect: &WriteEffect) -> Self {
+        let mut result = Self::default();
         match (effect, operation) {
             (WriteEffect::Counter { value }, Operation::AddCounter { .. }) => {
-                (told.value, told.value_text) = (Some(*value), text_of_large(*value));
+                (result.value, result.value_text) = (Some(*value), text_if_large(*value));
             }
             (WriteEffect::Parts { added, removed }, Operation::UpdateSet { .. }) => {
-                (told.added, told.removed) = (Some(*added), Some(*removed));
+                (result.added, result.removed) = (Some(*added), Some(*removed));
             }
             (WriteEffect::Parts { added, removed }, _) => {
-                (told.set, told.removed) = (Some(*added), Some(*removed));
+                (result.set, result.removed) = (Some(*added), Some(*removed));
             }
             (WriteEffect::Written | WriteEffect::Counter { .. } | WriteEffect::DeleteMarkerRemoved, _) => {}
         }
-        told
+        result
     }
 }
 
 /// Builds the response to a successful batch.
-pub(super) fn answered(transaction: &Transaction, answers: &[Applied]) -> Response<Body> {
-    let results = transaction.writes.iter().zip(answers);
-    let results = results.map(|(write, answer)| OperationResult {
-        version: answer.version.map(|version| version.to_string()),
-        etag: answer.tag.as_deref().map(preconditions::quoted),
-        effect: OperationEffect::of(&write.operation, &answer.effect),
+pub(super) fn render(transaction: &Transaction, applied_writes: &[Applied]) -> Response<Body> {
+    let results = transaction.writes.iter().zip(applied_writes);
+    let results = results.map(|(write, applied)| OperationResult {
+        version: applied.version.map(|version| version.to_string()),
+        etag: applied.tag.as_deref().map(preconditions::quoted),
+        effect: OperationEffect::new(&write.operation, &applied.effect),
     });
-    answer::json(&BatchAnswer {
+    responses::json(&BatchResponse {
         results: results.collect(),
     })
 }
@@ -157,7 +157,7 @@ pub(super) fn answered(transaction: &Transaction, answers: &[Applied]) -> Respon
 ///
 /// # Errors
 /// Returns 400 with the index of an invalid operation, or 413 if a value is too large.
-pub(super) fn writes(
+pub(super) fn parse_writes(
     namespace: &Namespace,
     http: &HttpRequest<'_>,
     now: WallTime,
@@ -171,18 +171,18 @@ pub(super) fn writes(
     request::check_count(batch.operations.len())?;
     let mut writes: Vec<WriteRequest> = Vec::with_capacity(batch.operations.len());
     for (position, entry) in batch.operations.iter().enumerate() {
-        let write = write(namespace, http, entry, now).and_then(|write| {
+        let write = parse_write(namespace, http, entry, now).and_then(|write| {
             let first = writes.first().unwrap_or(&write);
             check_group(&first.key, &write.key)?;
             Ok(write)
         });
-        writes.push(write.map_err(|problem| problem.of_operation(position))?);
+        writes.push(write.map_err(|problem| problem.for_operation(position))?);
     }
     Ok(writes)
 }
 
 fn check_group(first: &Key, key: &Key) -> Result<(), Problem> {
-    if are_together(first, key) {
+    if are_colocated(first, key) {
         return Ok(());
     }
     let (group, first_group) = (hashed_part(key.as_str()), hashed_part(first.as_str()));
@@ -194,18 +194,18 @@ fn check_group(first: &Key, key: &Key) -> Result<(), Problem> {
     )))
 }
 
-fn write(
+fn parse_write(
     namespace: &Namespace,
     http: &HttpRequest<'_>,
     entry: &RawValue,
     now: WallTime,
 ) -> Result<WriteRequest, Problem> {
-    let shared: BatchOperation = parsed(entry, serde_json::from_str(entry.get()))?;
-    let key = Key::new(&shared.key).map_err(|error| Problem::invalid(error.to_string()))?;
-    let (record_type, _, make) = operations()
-        .find(|(record_type, op, _)| record_type.name() == shared.r#type && *op == shared.op)
-        .ok_or_else(|| unknown(&shared.r#type, &shared.op))?;
-    let context = shared.context.as_deref().map(|text| {
+    let common: BatchOperation = check_parsed(entry, serde_json::from_str(entry.get()))?;
+    let key = Key::new(&common.key).map_err(|error| Problem::invalid(error.to_string()))?;
+    let (record_type, _, build) = operations()
+        .find(|(record_type, op, _)| record_type.name() == common.r#type && *op == common.op)
+        .ok_or_else(|| unknown_operation(&common.r#type, &common.op))?;
+    let context = common.context.as_deref().map(|text| {
         let context = siblings::parse_context(text).filter(|_| record_type == RecordType::Register);
         context.ok_or_else(|| {
             Problem::invalid(
@@ -213,15 +213,15 @@ fn write(
             )
         })
     });
-    let operation = make(&Given::entry(http, entry, context.transpose()?, now))?;
+    let operation = build(&OperationInput::entry(http, entry, context.transpose()?, now))?;
     let precondition =
-        preconditions::of_operation(shared.if_match.as_deref(), shared.if_none_match.as_deref())?;
+        preconditions::from_operation(common.if_match.as_deref(), common.if_none_match.as_deref())?;
     let write = WriteRequest::new(namespace.clone(), key, precondition, operation);
     if write.precondition != Precondition::None && write.row().is_none() {
         return Err(Problem::invalid(format!(
             "if_match and if_none_match apply to one member or field of a {}, but the operation \
              targets {}: use a separate operation for each",
-            shared.r#type,
+            common.r#type,
             write.operation.changes_max()
         )));
     }
@@ -229,15 +229,15 @@ fn write(
 }
 
 /// Returns the operations supported in batches.
-fn operations() -> impl Iterator<Item = (RecordType, &'static str, Make)> {
+fn operations() -> impl Iterator<Item = (RecordType, &'static str, BuildOperation)> {
     let endpoints = data::ENDPOINTS.iter().copied().flatten();
     endpoints.filter_map(|endpoint| match endpoint.handler {
-        Handler::Write(record_type, op, make) if !op.is_empty() => Some((record_type, op, make)),
+        Handler::Write(record_type, op, build) if !op.is_empty() => Some((record_type, op, build)),
         _ => None,
     })
 }
 
-fn unknown(name: &str, op: &str) -> Problem {
+fn unknown_operation(name: &str, op: &str) -> Problem {
     let known = operations().filter(|(record_type, ..)| record_type.name() == name);
     let known: Vec<_> = known.map(|(_, op, _)| op).collect();
     Problem::invalid(if known.is_empty() {
@@ -253,23 +253,23 @@ fn unknown(name: &str, op: &str) -> Problem {
 ///
 /// # Errors
 /// Returns 400 if the fields do not match `T`.
-pub(super) fn own_fields<'a, T: Deserialize<'a>>(entry: &'a RawValue) -> Result<T, Problem> {
-    let all: JsonFields<'a> = parsed(entry, serde_json::from_str(entry.get()))?;
-    let own = all.fields().iter();
-    let own = own.filter(|(name, _)| !SHARED.contains(&name.as_str()));
-    let own = own.map(|(name, value)| (name.as_str(), *value));
-    let own: MapDeserializer<'a, _, serde_json::Error> = MapDeserializer::new(own);
-    parsed(entry, T::deserialize(own))
+pub(super) fn parse_specific_fields<'a, T: Deserialize<'a>>(entry: &'a RawValue) -> Result<T, Problem> {
+    let all: JsonFields<'a> = check_parsed(entry, serde_json::from_str(entry.get()))?;
+    let specific = all.fields().iter();
+    let specific = specific.filter(|(name, _)| !COMMON_FIELDS.contains(&name.as_str()));
+    let specific = specific.map(|(name, value)| (name.as_str(), *value));
+    let specific: MapDeserializer<'a, _, serde_json::Error> = MapDeserializer::new(specific);
+    check_parsed(entry, T::deserialize(specific))
 }
 
-fn parsed<T>(entry: &RawValue, parsed: Result<T, serde_json::Error>) -> Result<T, Problem> {
+fn check_parsed<T>(entry: &RawValue, parsed: Result<T, serde_json::Error>) -> Result<T, Problem> {
     if entry.get().starts_with('[') {
         return Err(Problem::invalid("the operation must be an object, not an array"));
     }
     parsed.map_err(|error| {
         // Strip the line and column, which are relative to the operation rather than the body.
-        let said = error.to_string();
-        let said = said.split(" at line ").next().unwrap_or_default();
-        Problem::invalid(format!("unexpected JSON: {said}"))
+        let message = error.to_string();
+        let message = message.split(" at line ").next().unwrap_or_default();
+        Problem::invalid(format!("unexpected JSON: {message}"))
     })
 }

@@ -9,14 +9,14 @@ use crate::model::limits;
 
 const BATCH: &str = "POST /v1/data/shop/batch";
 
-async fn refused(server: &TestServer, operations: impl Display, saying: &str) {
+async fn assert_rejected(server: &TestServer, operations: impl Display, expected: &str) {
     let body = format!("{{\"operations\": {operations}}}");
-    let answer = server.body(BATCH, body).await;
-    answer.problem_saying(400, "invalid_request", saying);
+    let response = server.body(BATCH, body).await;
+    response.problem_containing(400, "invalid_request", expected);
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_batch_does_all_and_tells_what_each_operation_did() {
+async fn batch_applies_all_operations_and_returns_their_results() {
     let server = TestServer::start().await;
     let body = json!({"operations": [
         {"op": "put", "type": "register", "key": "{u}:a", "value": "hello"},
@@ -29,8 +29,8 @@ async fn a_batch_does_all_and_tells_what_each_operation_did() {
         {"op": "delete", "type": "counter", "key": "{u}:o"},
         {"op": "update", "type": "set", "key": "{u}:s", "remove": ["z"]},
     ]});
-    let answer = server.body(BATCH, body.to_string()).await.expect(200);
-    let results = answer.json()["results"].clone();
+    let response = server.body(BATCH, body.to_string()).await.expect(200);
+    let results = response.json()["results"].clone();
     let results = results.as_array().unwrap();
     assert_eq!(results.len(), 9);
     let version = |position: usize| results[position]["version"].as_str().unwrap().to_owned();
@@ -51,11 +51,11 @@ async fn a_batch_does_all_and_tells_what_each_operation_did() {
     ] {
         assert_eq!(results[position][name], count, "{position} {name}");
     }
-    for nothing in &results[6..] {
-        assert_eq!(nothing["version"], Value::Null, "there was nothing to remove");
+    for no_op in &results[6..] {
+        assert_eq!(no_op["version"], Value::Null, "there was nothing to remove");
     }
     assert!(version(0) < version(1) && version(1) < version(2));
-    assert_eq!(answer.header("atoll-version"), version(5));
+    assert_eq!(response.header("atoll-version"), version(5));
     for (path, body, content_type) in [
         ("registers/%7Bu%7D:a", &b"hello"[..], "text/plain; charset=utf-8"),
         ("registers/%7Bu%7D:b", &[0, 1], "image/x"),
@@ -73,7 +73,7 @@ async fn a_batch_does_all_and_tells_what_each_operation_did() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn one_refused_operation_refuses_the_whole_batch_and_is_named() {
+async fn failed_operation_aborts_the_batch_and_is_identified() {
     let server = TestServer::start().await;
     let old = server.body("PUT /v1/data/shop/registers/%7Bu%7D:a", "old").await;
     let operations = json!([
@@ -83,8 +83,8 @@ async fn one_refused_operation_refuses_the_whole_batch_and_is_named() {
         {"op": "put", "type": "register", "key": "{u}:b", "value": "x", "if_match": "*"},
     ]);
     let body = json!({ "operations": operations }).to_string();
-    let answer = server.body(BATCH, body).await;
-    let problem = answer.problem(412, "precondition_failed");
+    let response = server.body(BATCH, body).await;
+    let problem = response.problem(412, "precondition_failed");
     assert_eq!(problem["operation"], 3);
     assert!(problem["detail"].as_str().unwrap().starts_with("operations[3]: "));
     let read = server.call("GET /v1/data/shop/registers/%7Bu%7D:a").await;
@@ -100,7 +100,7 @@ async fn one_refused_operation_refuses_the_whole_batch_and_is_named() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn preconditions_see_what_comes_before_them_in_the_batch() {
+async fn preconditions_observe_earlier_operations() {
     let server = TestServer::start().await;
     let put = |value: &str, condition: &str| {
         let mut put = json!({"op": "put", "type": "register", "key": "k", "value": value});
@@ -110,28 +110,28 @@ async fn preconditions_see_what_comes_before_them_in_the_batch() {
     let body = json!({"operations": [put("1", "if_none_match"), put("2", "if_match")]});
     server.body(BATCH, body.to_string()).await.expect(200);
     let body = json!({"operations": [put("1", "if_match"), put("2", "if_none_match")]});
-    let answer = server.body(BATCH, body.to_string()).await;
-    assert_eq!(answer.problem(412, "precondition_failed")["operation"], 1);
+    let response = server.body(BATCH, body.to_string()).await;
+    assert_eq!(response.problem(412, "precondition_failed")["operation"], 1);
     let read = server.call("GET /v1/data/shop/registers/k").await.expect(200);
     assert_eq!(read.body, "2");
 }
 
 #[tokio::test(start_paused = true)]
-async fn keys_of_several_groups_are_refused_with_the_groups() {
+async fn keys_from_different_groups_are_rejected() {
     let server = TestServer::start().await;
     let add = |key: &str| json!({"op": "add", "type": "counter", "key": key, "add": 1});
     for (one, other) in [("{u}:a", "{v}:a"), ("a", "b"), ("{}a", "{}b"), ("{u}:a", "u}:a")] {
         let operations = json!([add(one), add(one), add(other)]);
-        refused(&server, operations, "operations[2]: key \"").await;
+        assert_rejected(&server, operations, "operations[2]: key \"").await;
     }
     let operations = json!([add("{u42}:a"), add("b")]);
-    refused(&server, operations, "as in {u42}:name").await;
+    assert_rejected(&server, operations, "as in {u42}:name").await;
     let together = json!({"operations": [add("{u}:a"), add("u"), add("x{u}")]});
     server.body(BATCH, together.to_string()).await.expect(200);
 }
 
 /// Invalid operations: the operation and type, additional JSON fields, and the expected error text.
-const WRONG: [(&str, &str, &str); 22] = [
+const INVALID_OPERATIONS: [(&str, &str, &str); 22] = [
     ("incr counter", r#","add":1"#, "for a counter, use add or delete"),
     ("put set", "", "for a set, use update"),
     ("put list", "", "use one of register, counter"),
@@ -177,51 +177,51 @@ const WRONG: [(&str, &str, &str); 22] = [
 ];
 
 #[tokio::test(start_paused = true)]
-async fn a_wrong_operation_is_named_with_what_would_be_right() {
+async fn invalid_operation_is_identified_and_explained() {
     let server = TestServer::start().await;
-    let mut wrong: Vec<(String, &str)> = Vec::new();
-    for (what, own, saying) in WRONG {
-        let (op, kind) = what.split_once(' ').unwrap();
-        wrong.push((
-            format!(r#"{{"op":"{op}","type":"{kind}","key":"k"{own}}}"#),
-            saying,
+    let mut invalid: Vec<(String, &str)> = Vec::new();
+    for (op_and_type, fields, expected) in INVALID_OPERATIONS {
+        let (op, kind) = op_and_type.split_once(' ').unwrap();
+        invalid.push((
+            format!(r#"{{"op":"{op}","type":"{kind}","key":"k"{fields}}}"#),
+            expected,
         ));
     }
-    for (operation, saying) in [
+    for (operation, expected) in [
         (r#"{"op":"add","type":"counter","key":"","add":1}"#, "1 to 1024"),
         (r#"{"op":"add","type":"counter","add":1}"#, "missing field `key`"),
         (r#"["put","register","k"]"#, "must be an object"),
         (r#""put""#, "unexpected JSON"),
     ] {
-        wrong.push((operation.to_owned(), saying));
+        invalid.push((operation.to_owned(), expected));
     }
-    for (operation, saying) in wrong {
+    for (operation, expected) in invalid {
         let operations = format!(r#"[{{"op":"delete","type":"counter","key":"k"}},{operation}]"#);
-        refused(&server, &operations, saying).await;
-        refused(&server, &operations, "operations[1]").await;
+        assert_rejected(&server, &operations, expected).await;
+        assert_rejected(&server, &operations, "operations[1]").await;
     }
-    for (body, saying) in [
+    for (body, expected) in [
         (r#"{"operations":[]}"#, "at least one"),
         (r#"{"operations":[],"more":1}"#, "unknown field `more`"),
         ("[]", "must be an object"),
         ("", "invalid JSON body"),
     ] {
-        let answer = server.body(BATCH, body).await;
-        answer.problem_saying(400, "invalid_request", saying);
+        let response = server.body(BATCH, body).await;
+        response.problem_containing(400, "invalid_request", expected);
     }
     assert!(server.call("GET /v1/data/shop/counters").await.json()["keys"] == json!([]));
 }
 
 #[tokio::test(start_paused = true)]
-async fn batches_over_the_limits_are_refused_before_anything_is_done() {
+async fn batches_over_the_limits_are_rejected() {
     let server = TestServer::start().await;
     let add = json!({"op": "add", "type": "counter", "key": "k", "add": 1});
     let many = |count: usize| Value::from(vec![add.clone(); count]);
     let limit = limits::OPERATIONS_PER_REQUEST_MAX;
-    refused(&server, many(limit + 1), "limit of 1000").await;
+    assert_rejected(&server, many(limit + 1), "limit of 1000").await;
     let members: Vec<String> = (0..limit).map(|number| number.to_string()).collect();
     let set = json!({"op": "update", "type": "set", "key": "k", "add": members});
-    refused(&server, json!([add, set]), "limit of 1000").await;
+    assert_rejected(&server, json!([add, set]), "limit of 1000").await;
     let large = |count: usize| {
         let value = "x".repeat(limits::VALUE_BYTES_MAX - 200);
         Value::from(vec![
@@ -231,13 +231,13 @@ async fn batches_over_the_limits_are_refused_before_anything_is_done() {
     };
     let value = "x".repeat(limits::VALUE_BYTES_MAX + 1);
     let too_large = json!([{"op": "put", "type": "register", "key": "k", "value": value}]);
-    for (operations, saying) in [
+    for (operations, expected) in [
         (large(5), "the data to write"),
         (too_large, "operations[0]: the value"),
     ] {
         let body = json!({ "operations": operations }).to_string();
-        let answer = server.body(BATCH, body).await;
-        answer.problem_saying(413, "too_large", saying);
+        let response = server.body(BATCH, body).await;
+        response.problem_containing(413, "too_large", expected);
     }
     for operations in [large(4), many(limit)] {
         let body = json!({ "operations": operations }).to_string();
@@ -263,14 +263,14 @@ async fn members_fields_and_counters_have_preconditions_and_tags() {
         ]})
         .to_string()
     };
-    let refused = server.body(BATCH, operations("\"other\"")).await;
-    let problem = refused.problem(412, "precondition_failed");
+    let rejected = server.body(BATCH, operations("\"other\"")).await;
+    let problem = rejected.problem(412, "precondition_failed");
     assert_eq!(
         (&problem["operation"], &problem["current_etag"]),
         (&json!(3), &json!(tag))
     );
-    let answer = server.json(BATCH, operations(tag)).await;
-    let etag = |position: usize| answer["results"][position]["etag"].as_str();
+    let response = server.json(BATCH, operations(tag)).await;
+    let etag = |position: usize| response["results"][position]["etag"].as_str();
     assert!(etag(0).is_some());
     assert_eq!(
         (etag(1), etag(4)),

@@ -6,15 +6,15 @@ use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 use utoipa::openapi::schema::{Object, ObjectBuilder, Type};
 
-use crate::api::answer;
 use crate::api::endpoints::Verb::{Delete, Get, Post};
 use crate::api::endpoints::{Content, Endpoint, Handler, json};
 use crate::api::problem::Problem;
+use crate::api::responses;
 use crate::api::v1::data::batch::OperationEffect;
 use crate::api::v1::data::errors;
-use crate::api::v1::data::request::Given;
-use crate::api::v1::data::response::Read;
-use crate::context::views::Answer;
+use crate::api::v1::data::request::OperationInput;
+use crate::api::v1::data::response::ReadContext;
+use crate::context::views::QueryResult;
 use crate::model::limits;
 use crate::model::record::RecordType::Counter;
 use crate::model::request::Operation;
@@ -29,15 +29,15 @@ pub(super) const ENDPOINTS: &[Endpoint] = &[
         "Adds to a counter and returns the new value.",
         Handler::Write(Counter, "add", add),
     )
-    .takes("the body", limits::REQUEST_BODY_BYTES_MAX, json::<Addition>())
-    .answers(200, "The value in this region", json::<OperationEffect>()),
+    .request_body("the body", limits::REQUEST_BODY_BYTES_MAX, json::<Addition>())
+    .responses(200, "The value in this region", json::<OperationEffect>()),
     Endpoint::new(
         Get,
         KEY,
         "Reads a counter. Returns 0 if it does not exist.",
-        Handler::Read(Counter, show),
+        Handler::Read(Counter, render),
     )
-    .answers(200, "The value in this region", json::<CounterValue>()),
+    .responses(200, "The value in this region", json::<CounterValue>()),
     Endpoint::new(
         Delete,
         KEY,
@@ -45,7 +45,7 @@ pub(super) const ENDPOINTS: &[Endpoint] = &[
          additions in other regions are preserved.",
         Handler::Write(Counter, "delete", reset),
     )
-    .answers(204, "Reset", Content::Nothing),
+    .responses(204, "Reset", Content::Empty),
     Endpoint::keys("/v1/data/{namespace}/counters", Counter),
 ];
 
@@ -73,7 +73,7 @@ struct CounterValue {
 ///
 /// JSON parsers that store all numbers as doubles, such as JavaScript and older versions of `jq`,
 /// silently round such values.
-pub(super) fn text_of_large(value: i128) -> Option<String> {
+pub(super) fn text_if_large(value: i128) -> Option<String> {
     const EXACT_MAX: u128 = (1 << 53) - 1;
     (value.unsigned_abs() > EXACT_MAX).then(|| value.to_string())
 }
@@ -88,24 +88,24 @@ fn value_schema() -> Object {
         .build()
 }
 
-fn add(given: &Given<'_>) -> Result<Operation, Problem> {
-    let Addition { add: amount } = given.json()?;
+fn add(input: &OperationInput<'_>) -> Result<Operation, Problem> {
+    let Addition { add: amount } = input.json()?;
     Ok(Operation::AddCounter { amount })
 }
 
-fn reset(given: &Given<'_>) -> Result<Operation, Problem> {
-    given.nothing()?;
+fn reset(input: &OperationInput<'_>) -> Result<Operation, Problem> {
+    input.ensure_no_fields()?;
     Ok(Operation::ResetCounter)
 }
 
-fn show(read: &Read<'_>, answer: Answer) -> Result<Response<Body>, Problem> {
-    let Answer::Row(Row::Counter(row)) = answer else {
-        return Err(errors::mismatched());
+fn render(read: &ReadContext<'_>, result: QueryResult) -> Result<Response<Body>, Problem> {
+    let QueryResult::Row(Row::Counter(row)) = result else {
+        return Err(errors::unexpected_result());
     };
     let value = row.value();
-    let shown = answer::json(&CounterValue {
+    let response = responses::json(&CounterValue {
         value,
-        value_text: text_of_large(value),
+        value_text: text_if_large(value),
     });
-    read.show(row.entity_tag().as_deref(), None, shown)
+    read.respond(row.entity_tag().as_deref(), None, response)
 }

@@ -25,17 +25,17 @@ async fn counters_add_read_and_reset() {
     for _ in 0..2 {
         server.call("DELETE /v1/data/shop/counters/k").await.expect(204);
         assert_eq!(server.json(GET, "").await, json!({"value": 0}));
-        let nothing = json!({"keys": [], "next": null});
+        let empty = json!({"keys": [], "next": null});
         assert_eq!(
             server.json(KEYS, "").await,
-            nothing,
+            empty,
             "a reset counter is not listed"
         );
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn anything_but_a_whole_number_is_refused_with_its_place() {
+async fn non_integer_is_rejected_with_its_position() {
     let server = TestServer::start().await;
     for body in [
         "",
@@ -57,20 +57,20 @@ async fn anything_but_a_whole_number_is_refused_with_its_place() {
         "\u{feff}{\"add\": 1}",
     ] {
         let problem = server.body(POST, body).await.problem(400, "invalid_request");
-        let has_place = problem["line"].is_u64() && problem["column"].is_u64();
-        assert!(has_place, "{problem}");
+        let has_position = problem["line"].is_u64() && problem["column"].is_u64();
+        assert!(has_position, "{problem}");
     }
-    let answer = server.body(POST, vec![0xff, 0xfe]).await;
-    answer.problem(400, "invalid_request");
+    let response = server.body(POST, vec![0xff, 0xfe]).await;
+    response.problem(400, "invalid_request");
     assert_eq!(server.json(GET, "").await, json!({"value": 0}));
 }
 
 #[tokio::test(start_paused = true)]
 async fn an_overflow_is_a_conflict_and_changes_nothing() {
     let server = TestServer::start().await;
-    let most = format!(r#"{{"add": {}}}"#, i64::MAX);
+    let add_max = format!(r#"{{"add": {}}}"#, i64::MAX);
     for status in [200, 200, 409] {
-        server.body(POST, most.clone()).await.expect(status);
+        server.body(POST, add_max.clone()).await.expect(status);
     }
     let read = server.call(GET).await.expect(200);
     let value = u64::MAX - 1;
@@ -90,7 +90,7 @@ async fn an_overflow_is_a_conflict_and_changes_nothing() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn numbers_that_readers_of_json_round_are_there_as_text_too() {
+async fn values_beyond_double_precision_are_also_returned_as_text() {
     let server = TestServer::start().await;
     let exact = (1_i64 << 53) - 1;
     for (add, value, text) in [
@@ -100,9 +100,12 @@ async fn numbers_that_readers_of_json_round_are_there_as_text_too() {
     ] {
         let batch = format!(r#"{{"operations":[{{"op":"add","type":"counter","key":"b","add":{add}}}]}}"#);
         let added = server.json(POST, format!(r#"{{"add":{add}}}"#)).await;
-        let together = server.json("POST /v1/data/shop/batch", batch).await;
-        for answer in [&added, &together["results"][0]] {
-            assert_eq!((&answer["value"], &answer["value_text"]), (&json!(value), &text));
+        let batched = server.json("POST /v1/data/shop/batch", batch).await;
+        for response in [&added, &batched["results"][0]] {
+            assert_eq!(
+                (&response["value"], &response["value_text"]),
+                (&json!(value), &text)
+            );
         }
     }
 }

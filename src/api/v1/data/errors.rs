@@ -9,7 +9,7 @@ use crate::api::redact::internal_details;
 use crate::api::v1::data::preconditions;
 use crate::context::errors::{Committed, RegionError};
 use crate::model::limits;
-use crate::model::request::WriteRefusal;
+use crate::model::request::WriteRejection;
 
 /// Converts a region error to a client-facing problem.
 pub(crate) fn problem(error: RegionError) -> Problem {
@@ -47,8 +47,8 @@ pub(crate) fn problem(error: RegionError) -> Problem {
             .with("committed_locally", Value::from(false))
             .with_header(ATOLL_HOME_MOVED.clone(), HeaderValue::from_static("true")),
         RegionError::NotAllowed(_) => Problem::new(Code::Forbidden, error.to_string()),
-        RegionError::KeyNeeded(_) => Problem::unauthenticated(error.to_string()),
-        RegionError::QuotaUsedUp(detail) => Problem::new(Code::QuotaExceeded, detail),
+        RegionError::KeyRequired(_) => Problem::unauthenticated(error.to_string()),
+        RegionError::QuotaExceeded(detail) => Problem::new(Code::QuotaExceeded, detail),
         RegionError::Internal(detail) | RegionError::Unreadable(detail) => {
             tracing::error!(detail, "a data request failed");
             Problem::internal()
@@ -60,7 +60,7 @@ fn timed_out(reason: String, committed: Committed) -> Problem {
     let (committed, version, session) = match committed {
         Committed::No => (false.into(), Value::Null, Value::Null),
         Committed::Unknown => ("unknown".into(), Value::Null, Value::Null),
-        Committed::Here { version, session } => {
+        Committed::Locally { version, session } => {
             let version = version.map_or(Value::Null, |version| version.to_string().into());
             let session = Some(session).filter(|session| !session.is_empty());
             (true.into(), version, session.into())
@@ -74,20 +74,20 @@ fn timed_out(reason: String, committed: Committed) -> Problem {
 
 /// Returns the internal error for a result that does not match the request type, which indicates a
 /// bug.
-pub(super) fn mismatched() -> Problem {
+pub(super) fn unexpected_result() -> Problem {
     problem(RegionError::unexpected())
 }
 
 /// Converts a write rejection to a client-facing problem.
-pub(crate) fn refused(refusal: &WriteRefusal) -> Problem {
-    match refusal {
-        WriteRefusal::PreconditionFailed { current } => {
-            precondition_failed(current.as_deref(), refusal.to_string())
+pub(crate) fn rejected(rejection: &WriteRejection) -> Problem {
+    match rejection {
+        WriteRejection::PreconditionFailed { current } => {
+            precondition_failed(current.as_deref(), rejection.to_string())
         }
-        WriteRefusal::ReadLimitExceeded => Problem::new(Code::TooLarge, refusal.to_string())
+        WriteRejection::ReadLimitExceeded => Problem::new(Code::TooLarge, rejection.to_string())
             .with("limit_bytes", limits::TRANSACTION_READ_BYTES_MAX.into()),
-        WriteRefusal::CounterOverflow(_) | WriteRefusal::TooManySiblings { .. } => {
-            Problem::new(Code::Conflict, refusal.to_string())
+        WriteRejection::CounterOverflow(_) | WriteRejection::TooManySiblings { .. } => {
+            Problem::new(Code::Conflict, rejection.to_string())
         }
     }
 }
@@ -109,13 +109,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_another_node_does_not_allow_takes_another_key_or_one_at_all() {
-        let why = || "this requires the writer role".to_owned();
-        for (refused, status) in [
-            (RegionError::NotAllowed(why()), 403),
-            (RegionError::KeyNeeded(why()), 401),
+    fn remote_auth_errors_map_to_403_and_401() {
+        let reason = || "this requires the writer role".to_owned();
+        for (error, status) in [
+            (RegionError::NotAllowed(reason()), 403),
+            (RegionError::KeyRequired(reason()), 401),
         ] {
-            assert_eq!(problem(refused).into_parts().0, status);
+            assert_eq!(problem(error).into_parts().0, status);
         }
     }
 }

@@ -5,14 +5,14 @@ use axum::http::Response;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-use crate::api::answer;
 use crate::api::endpoints::Verb::{Delete, Get, Put};
 use crate::api::endpoints::{Content, Endpoint, Handler, json};
 use crate::api::problem::Problem;
+use crate::api::responses;
 use crate::api::v1::data::errors;
-use crate::api::v1::data::request::Given;
-use crate::api::v1::data::response::Read;
-use crate::context::views::Answer;
+use crate::api::v1::data::request::OperationInput;
+use crate::api::v1::data::response::ReadContext;
+use crate::context::views::QueryResult;
 use crate::model::limits;
 use crate::model::record::RecordType::Flag;
 use crate::model::request::Operation;
@@ -27,9 +27,9 @@ pub(super) const ENDPOINTS: &[Endpoint] = &[
         "Enables or disables a flag.",
         Handler::Write(Flag, "put", put),
     )
-    .takes("the body", limits::REQUEST_BODY_BYTES_MAX, json::<State>())
-    .answers(204, "Written", Content::Nothing),
-    Endpoint::new(Get, KEY, "Reads a flag.", Handler::Read(Flag, show)).answers(
+    .request_body("the body", limits::REQUEST_BODY_BYTES_MAX, json::<State>())
+    .responses(204, "Written", Content::Empty),
+    Endpoint::new(Get, KEY, "Reads a flag.", Handler::Read(Flag, render)).responses(
         200,
         "The flag's state in this region",
         json::<State>(),
@@ -40,7 +40,7 @@ pub(super) const ENDPOINTS: &[Endpoint] = &[
         "Deletes a flag. Succeeds even if the flag does not exist.",
         Handler::Write(Flag, "delete", delete),
     )
-    .answers(204, "Deleted, or was absent", Content::Nothing),
+    .responses(204, "Deleted, or was absent", Content::Empty),
     Endpoint::keys("/v1/data/{namespace}/flags", Flag),
 ];
 
@@ -53,25 +53,25 @@ struct State {
     enabled: bool,
 }
 
-fn put(given: &Given<'_>) -> Result<Operation, Problem> {
-    let State { enabled } = given.json()?;
+fn put(input: &OperationInput<'_>) -> Result<Operation, Problem> {
+    let State { enabled } = input.json()?;
     Ok(Operation::PutFlag { enabled })
 }
 
-fn delete(given: &Given<'_>) -> Result<Operation, Problem> {
-    given.nothing()?;
+fn delete(input: &OperationInput<'_>) -> Result<Operation, Problem> {
+    input.ensure_no_fields()?;
     Ok(Operation::DeleteFlag)
 }
 
-fn show(read: &Read<'_>, answer: Answer) -> Result<Response<Body>, Problem> {
-    let Answer::Row(Row::Flag(row)) = answer else {
-        return Err(errors::mismatched());
+fn render(read: &ReadContext<'_>, result: QueryResult) -> Result<Response<Body>, Problem> {
+    let QueryResult::Row(Row::Flag(row)) = result else {
+        return Err(errors::unexpected_result());
     };
     let Some(tag) = row.entity_tag() else {
-        return Err(read.missing());
+        return Err(read.not_found());
     };
     let enabled = row.is_enabled();
-    read.show(Some(&tag), None, answer::json(&State { enabled }))
+    read.respond(Some(&tag), None, responses::json(&State { enabled }))
 }
 
 #[cfg(test)]
@@ -79,7 +79,7 @@ mod tests {
     use serde_json::json;
 
     use crate::api::test_client::TestServer;
-    use crate::api::v1::data::records_test::has_entity_tag;
+    use crate::api::v1::data::records_test::check_entity_tags;
     use crate::model::change::Delta;
 
     const PUT: &str = "PUT /v1/data/shop/flags/k";
@@ -89,7 +89,7 @@ mod tests {
     async fn flags_are_written_read_listed_and_deleted() {
         let server = TestServer::start().await;
         let missing = server.call(GET).await;
-        missing.problem_saying(404, "not_found", "no flag \"k\"");
+        missing.problem_containing(404, "not_found", "no flag \"k\"");
         for enabled in [false, true, true] {
             let state = json!({"enabled": enabled});
             let written = server.body(PUT, state.to_string()).await.expect(204);
@@ -105,11 +105,11 @@ mod tests {
             server.call("DELETE /v1/data/shop/flags/k").await.expect(204);
             server.call(GET).await.problem(404, "not_found");
         }
-        has_entity_tag("PUT", "flags/k", r#"{"enabled": false}"#, 404).await;
+        check_entity_tags("PUT", "flags/k", r#"{"enabled": false}"#, 404).await;
     }
 
     #[tokio::test(start_paused = true)]
-    async fn an_enable_wins_over_a_disable_of_another_region_that_has_not_seen_it() {
+    async fn enable_wins_over_concurrent_disable() {
         let server = TestServer::start().await;
         let both = json!({"operations": [
             {"op": "delete", "type": "flag", "key": "k"},

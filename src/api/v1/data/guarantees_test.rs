@@ -13,23 +13,23 @@ const PUT: &str = "PUT /v1/data/shop/registers/k";
 const GET: &str = "GET /v1/data/shop/registers/k";
 
 #[tokio::test(start_paused = true)]
-async fn answers_carry_a_token_that_the_next_request_may_bring() {
+async fn responses_carry_a_reusable_session_token() {
     let server = TestServer::start().await;
     let written = server.body(PUT, "x").await.expect(204);
-    let given = written.header("atoll-session").to_owned();
-    assert!(!given.is_empty());
+    let session = written.header("atoll-session").to_owned();
+    assert!(!session.is_empty());
     let read = server
-        .send(GET, &[("Atoll-Session", &given)], "")
+        .send(GET, &[("Atoll-Session", &session)], "")
         .await
         .expect(200);
-    assert_eq!(read.header("atoll-session"), given);
+    assert_eq!(read.header("atoll-session"), session);
     // A 404 also carries a token, because the client has observed the absence.
     let missing = server.send("GET /v1/data/shop/registers/other", &[], "").await;
     assert_ne!(missing.expect(404).header("atoll-session"), "");
 }
 
 #[tokio::test(start_paused = true)]
-async fn tokens_that_are_none_or_of_others_are_refused_with_what_to_do() {
+async fn invalid_and_foreign_tokens_are_rejected() {
     let server = TestServer::start().await;
     for (token, expected) in [
         ("x".to_owned(), "not a session token"),
@@ -41,22 +41,22 @@ async fn tokens_that_are_none_or_of_others_are_refused_with_what_to_do() {
         (token("test", "us-east", u64::MAX), "years ahead"),
     ] {
         for target in [PUT, GET, "GET /v1/data/shop/registers"] {
-            let answer = server.send(target, &[("Atoll-Session", &token)], "x").await;
-            answer.problem_saying(400, "invalid_request", expected);
+            let response = server.send(target, &[("Atoll-Session", &token)], "x").await;
+            response.problem_containing(400, "invalid_request", expected);
         }
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_session_whose_changes_do_not_come_ends_in_504_and_nothing_is_done() {
+async fn unmet_session_times_out_without_writing() {
     let server = TestServer::start().await;
-    server.hear(1000);
+    server.advance_peer_watermark(1000);
     let (ahead, behind) = (token("test", "eu-west", 1001), token("test", "eu-west", 1000));
     let headers = [("Atoll-Session", ahead.as_str()), ("Atoll-Timeout-Ms", "30")];
-    let answer = server.send(PUT, &headers, "x").await;
-    answer.problem_saying(504, "timeout", "eu-west");
+    let response = server.send(PUT, &headers, "x").await;
+    response.problem_containing(504, "timeout", "eu-west");
     assert_eq!(
-        serde_json::from_slice::<serde_json::Value>(&answer.body).unwrap()["committed_locally"],
+        serde_json::from_slice::<serde_json::Value>(&response.body).unwrap()["committed_locally"],
         false
     );
     server.call(GET).await.expect(404);
@@ -67,8 +67,8 @@ async fn a_session_whose_changes_do_not_come_ends_in_504_and_nothing_is_done() {
         ("Atoll-Session-Fallback", "forward"),
         ("Atoll-Timeout-Ms", "300"),
     ];
-    let answer = server.send(PUT, &headers_forged, "x").await;
-    answer.problem_saying(504, "timeout", "us-east");
+    let response = server.send(PUT, &headers_forged, "x").await;
+    response.problem_containing(504, "timeout", "us-east");
     server
         .send(GET, &[("Atoll-Session", &behind)], "")
         .await
@@ -78,29 +78,29 @@ async fn a_session_whose_changes_do_not_come_ends_in_504_and_nothing_is_done() {
         ("Atoll-Session", ahead.as_str()),
         ("Atoll-Session-Fallback", "forward"),
     ];
-    let answer = server.send(GET, &headers, "").await;
-    answer.problem_saying(503, "unavailable", "cannot be reached");
+    let response = server.send(GET, &headers, "").await;
+    response.problem_containing(503, "unavailable", "cannot be reached");
 }
 
 #[tokio::test(start_paused = true)]
-async fn who_waits_for_a_session_has_a_place_among_the_admitted() {
+async fn session_wait_holds_an_admission_permit() {
     let server = TestServer::start().await;
     let token = token("test", "eu-west", 1001);
     let headers = [("Atoll-Session", token.as_str())];
     let waiting = server.send("GET /v1/data/shop/registers/k", &headers, "");
     tokio::pin!(waiting);
     assert!(futures_util::poll!(&mut waiting).is_pending());
-    assert_eq!(server.node.requests_under_way(), 1);
+    assert_eq!(server.node.requests_in_flight(), 1);
 }
 
 /// Advances the other region's watermark and then advances the clock by 40 ms.
-async fn heard_40_ms_ago(server: &TestServer) {
-    server.hear(1000);
+async fn make_40_ms_stale(server: &TestServer) {
+    server.advance_peer_watermark(1000);
     tokio::time::advance(Duration::from_millis(40)).await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn reads_say_how_old_they_can_be_and_refuse_what_is_too_old() {
+async fn reads_report_staleness_and_enforce_the_bound() {
     let server = TestServer::start().await;
     server.body(PUT, "x").await.expect(204);
     let unknown = server.call(GET).await.expect(200);
@@ -109,7 +109,7 @@ async fn reads_say_how_old_they_can_be_and_refuse_what_is_too_old() {
         "",
         "no peer has reported yet"
     );
-    heard_40_ms_ago(&server).await;
+    make_40_ms_stale(&server).await;
     let read = server.call(GET).await.expect(200);
     assert_eq!(read.header("atoll-staleness-ms"), "41", "rounded up");
     server
@@ -117,8 +117,8 @@ async fn reads_say_how_old_they_can_be_and_refuse_what_is_too_old() {
         .await
         .expect(200);
     let headers = [("Atoll-Max-Staleness-Ms", "40"), ("Atoll-Timeout-Ms", "20")];
-    let answer = server.send(GET, &headers, "").await;
-    answer.problem_saying(
+    let response = server.send(GET, &headers, "").await;
+    response.problem_containing(
         503,
         "unavailable",
         "staler than the 40 ms allowed by Atoll-Max-Staleness-Ms",
@@ -126,23 +126,23 @@ async fn reads_say_how_old_they_can_be_and_refuse_what_is_too_old() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_region_may_say_how_old_reads_can_be_where_the_client_does_not() {
+async fn configured_staleness_bound_is_the_default() {
     let regions = format!("{REGIONS}\n[http]\nmax_staleness_ms = 40\n");
     let server = TestServer::start_on(&regions, ports_on(&Arc::default()), surface()).await;
     server.body(PUT, "x").await.expect(204);
-    let hurried = [("Atoll-Timeout-Ms", "20")];
-    heard_40_ms_ago(&server).await;
-    let answer = server.send(GET, &hurried, "").await;
-    answer.problem_saying(503, "unavailable", "allowed by this region's max_staleness_ms");
-    heard_40_ms_ago(&server).await;
+    let short_timeout = [("Atoll-Timeout-Ms", "20")];
+    make_40_ms_stale(&server).await;
+    let response = server.send(GET, &short_timeout, "").await;
+    response.problem_containing(503, "unavailable", "allowed by this region's max_staleness_ms");
+    make_40_ms_stale(&server).await;
     let longer = [("Atoll-Max-Staleness-Ms", "41"), ("Atoll-Timeout-Ms", "20")];
     server.send(GET, &longer, "").await.expect(200);
-    server.hear(1000);
-    server.send(GET, &hurried, "").await.expect(200);
+    server.advance_peer_watermark(1000);
+    server.send(GET, &short_timeout, "").await.expect(200);
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_write_that_no_majority_confirms_in_time_says_that_it_is_durable_here() {
+async fn quorum_timeout_reports_the_local_commit() {
     let server = TestServer::start().await;
     let headers = [("Atoll-Consistency", "global_quorum"), ("Atoll-Timeout-Ms", "30")];
     let problem = server.send(PUT, &headers, "x").await.problem(504, "timeout");
@@ -158,7 +158,7 @@ async fn a_write_that_no_majority_confirms_in_time_says_that_it_is_durable_here(
 }
 
 #[tokio::test(start_paused = true)]
-async fn preconditions_at_global_quorum_are_refused_with_an_explanation() {
+async fn preconditions_are_rejected_at_global_quorum() {
     let server = TestServer::start().await;
     for condition in ["If-Match", "If-None-Match"] {
         let headers = [("Atoll-Consistency", "global_quorum"), (condition, "*")];
@@ -168,28 +168,31 @@ async fn preconditions_at_global_quorum_are_refused_with_an_explanation() {
             ("DELETE /v1/data/shop/maps/k/f", ""),
             ("POST /v1/data/shop/counters/k", r#"{"add":1}"#),
         ] {
-            let answer = server.send(target, &headers, body).await;
-            answer.problem_saying(400, "invalid_request", "use strong");
+            let response = server.send(target, &headers, body).await;
+            response.problem_containing(400, "invalid_request", "use strong");
         }
     }
     let body = r#"{"operations":[{"op":"add","type":"counter","key":"k","add":1,"if_match":"*"}]}"#;
     let headers = [("Atoll-Consistency", "global_quorum")];
-    let answer = server.send("POST /v1/data/shop/batch", &headers, body).await;
-    answer.problem_saying(400, "invalid_request", "use strong");
+    let response = server.send("POST /v1/data/shop/batch", &headers, body).await;
+    response.problem_containing(400, "invalid_request", "use strong");
 }
 
 #[tokio::test(start_paused = true)]
-async fn strong_needs_a_home_and_is_met_there() {
+async fn strong_consistency_requires_a_reachable_home_region() {
     let server = TestServer::start().await;
     let strong = [("Atoll-Consistency", "strong")];
     for target in [PUT, GET] {
-        let answer = server.send(target, &strong, "x").await;
-        answer.problem_saying(400, "invalid_request", "no home region");
+        let response = server.send(target, &strong, "x").await;
+        response.problem_containing(400, "invalid_request", "no home region");
     }
-    let at = |home: &str| json!({"home_region": home, "force": true}).to_string();
-    server.body("PUT /v1/data/shop", at("us-east")).await.expect(200);
-    let answer = server.send(PUT, &strong, "x").await.expect(204);
-    assert_eq!(answer.header("atoll-consistency"), "strong");
+    let home_config = |home: &str| json!({"home_region": home, "force": true}).to_string();
+    server
+        .body("PUT /v1/data/shop", home_config("us-east"))
+        .await
+        .expect(200);
+    let response = server.send(PUT, &strong, "x").await.expect(204);
+    assert_eq!(response.header("atoll-consistency"), "strong");
     let create = [strong[0], ("If-None-Match", "*")];
     let member = "PUT /v1/data/shop/sets/k/m";
     server.send(member, &create, "").await.expect(204);
@@ -198,18 +201,21 @@ async fn strong_needs_a_home_and_is_met_there() {
         .await
         .problem(412, "precondition_failed");
     // If the home region is unreachable, the write does not fall back to this region.
-    server.body("PUT /v1/data/shop", at("eu-west")).await.expect(200);
-    let answer = server.send(PUT, &strong, "y").await;
-    answer.problem_saying(503, "unavailable", "eu-west");
+    server
+        .body("PUT /v1/data/shop", home_config("eu-west"))
+        .await
+        .expect(200);
+    let response = server.send(PUT, &strong, "y").await;
+    response.problem_containing(503, "unavailable", "eu-west");
     assert_eq!(
-        serde_json::from_slice::<serde_json::Value>(&answer.body).unwrap()["committed_locally"],
+        serde_json::from_slice::<serde_json::Value>(&response.body).unwrap()["committed_locally"],
         false
     );
     assert_eq!(server.call(GET).await.expect(200).body, "x");
 }
 
 #[tokio::test(start_paused = true)]
-async fn writes_of_a_namespace_written_at_home_are_never_made_elsewhere() {
+async fn home_writes_are_never_executed_in_another_region() {
     let server = TestServer::start().await;
     let body = json!({"home_region": "eu-west", "mode": "home_writes", "force": true}).to_string();
     server.body("PUT /v1/data/shop", body).await.expect(200);
@@ -221,7 +227,7 @@ async fn writes_of_a_namespace_written_at_home_are_never_made_elsewhere() {
         server
             .send(target, &[("Atoll-Consistency", "eventual")], "")
             .await
-            .problem_saying(503, "unavailable", "eu-west");
+            .problem_containing(503, "unavailable", "eu-west");
     }
     server.call(GET).await.expect(404);
 }

@@ -17,19 +17,24 @@ use crate::model::idempotency::{Fingerprint, Idempotency, IdempotencyKey, Idempo
 ///
 /// The request is canonicalized first, because a client, library or proxy may encode a retry
 /// differently from the original.
-pub(super) fn idempotency_of(
+pub(super) fn request_idempotency(
     key: &IdempotencyKey,
     http: &HttpRequest<'_>,
     conditions: &ReadConditions,
 ) -> Result<Idempotency, Problem> {
     let mut parts: Vec<Cow<'_, [u8]>> = vec![http.verb.name().as_bytes().into()];
     for segment in http.path.split('/') {
-        parts.push(path::decoded("name", segment)?.into_owned().into_bytes().into());
+        parts.push(
+            path::decode_segment("name", segment)?
+                .into_owned()
+                .into_bytes()
+                .into(),
+        );
     }
     for (name, value) in http.query.sorted() {
         parts.extend([name.as_bytes().into(), value.as_bytes().into()]);
     }
-    parts.extend(conditions.as_understood().map(|tags| tags.into_bytes().into()));
+    parts.extend(conditions.to_canonical().map(|tags| tags.into_bytes().into()));
     let context = http
         .headers
         .get(&ATOLL_CONTEXT)
@@ -39,7 +44,7 @@ pub(super) fn idempotency_of(
         parts.push(registers::content_type(http.headers)?.into_bytes().into());
         parts.push(http.body.as_ref().into());
     } else {
-        parts.push(json_as_understood(http.body));
+        parts.push(canonical_json(http.body));
     }
     let parts: Vec<&[u8]> = parts.iter().map(AsRef::as_ref).collect();
     Ok(Idempotency {
@@ -47,13 +52,13 @@ pub(super) fn idempotency_of(
             namespace: http.namespace()?.clone(),
             key: key.clone(),
         },
-        fingerprint: Fingerprint::of_parts(&parts),
+        fingerprint: Fingerprint::from_parts(&parts),
     })
 }
 
 /// Canonicalizes JSON by removing whitespace and sorting object keys. Many libraries do not
 /// serialize keys in a stable order.
-fn json_as_understood(text: &[u8]) -> Cow<'_, [u8]> {
+fn canonical_json(text: &[u8]) -> Cow<'_, [u8]> {
     match serde_json::from_slice::<serde_json::Value>(text) {
         Ok(value) if !has_rounded_number(text) => value.to_string().into_bytes().into(),
         // The body is empty or invalid, or `serde_json::Value` cannot represent it exactly.
@@ -64,12 +69,12 @@ fn json_as_understood(text: &[u8]) -> Cow<'_, [u8]> {
 /// Returns whether `serde_json` may round a number in `json`, which could give different requests
 /// the same fingerprint. It preserves 64-bit integers, and other numbers up to 15 digits.
 fn has_rounded_number(json: &[u8]) -> bool {
-    let (mut is_in_text, mut is_escaped) = (false, false);
+    let (mut in_string, mut is_escaped) = (false, false);
     let mut numbers = json.split(|byte| {
-        let is_of_number = !is_in_text && matches!(byte, b'0'..=b'9' | b'-' | b'+' | b'.' | b'e' | b'E');
-        is_in_text ^= *byte == b'"' && !is_escaped;
+        let in_number = !in_string && matches!(byte, b'0'..=b'9' | b'-' | b'+' | b'.' | b'e' | b'E');
+        in_string ^= *byte == b'"' && !is_escaped;
         is_escaped = *byte == b'\\' && !is_escaped;
-        !is_of_number
+        !in_number
     });
     numbers.any(|number| {
         let is_long = number.len() > f64::DIGITS as usize;

@@ -11,7 +11,7 @@ const ADD: &str = "POST /v1/data/shop/counters/k";
 const SET: &str = "POST /v1/data/shop/maps/k";
 
 #[tokio::test(start_paused = true)]
-async fn a_repeat_changes_nothing_and_is_told_the_first_outcome() {
+async fn retry_replays_the_first_outcome() {
     let server = TestServer::start().await;
     let first = server.send(ADD, KEY, r#"{"add":3}"#).await.expect(200);
     assert_eq!(first.header("idempotent-replayed"), "");
@@ -25,7 +25,7 @@ async fn a_repeat_changes_nothing_and_is_told_the_first_outcome() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn every_write_may_be_repeated() {
+async fn every_write_supports_replay() {
     let server = TestServer::start().await;
     let batch = json!({"operations": [{"op": "add", "type": "counter", "key": "k", "add": 1}]}).to_string();
     for (number, (target, body, status)) in [
@@ -58,11 +58,11 @@ async fn every_write_may_be_repeated() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_refusal_is_remembered_too() {
+async fn failed_precondition_is_replayed() {
     let server = TestServer::start().await;
     let headers: Headers<'_> = &[("Idempotency-Key", "one"), ("If-Match", "*")];
-    let refused = server.send(PUT, headers, "x").await;
-    refused.problem(412, "precondition_failed");
+    let rejected = server.send(PUT, headers, "x").await;
+    rejected.problem(412, "precondition_failed");
     server.body(PUT, "y").await.expect(204);
     let again = server.send(PUT, headers, "x").await;
     again.problem(412, "precondition_failed");
@@ -101,7 +101,7 @@ async fn another_request_under_the_same_key_is_a_conflict() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn long_numbers_are_told_apart() {
+async fn high_precision_numbers_are_distinguished() {
     let server = TestServer::start().await;
     let long = r#"{"set":{"a":"\"1","b":0.12345678901234567890}}"#;
     server.send(SET, KEY, long).await.expect(200);
@@ -120,15 +120,15 @@ async fn long_numbers_are_told_apart() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_was_not_decided_is_not_remembered() {
+async fn invalid_request_does_not_consume_the_key() {
     let server = TestServer::start().await;
-    let refused = server.send(ADD, KEY, r#"{"add":"x"}"#).await;
-    refused.problem(400, "invalid_request");
+    let rejected = server.send(ADD, KEY, r#"{"add":"x"}"#).await;
+    rejected.problem(400, "invalid_request");
     server.send(ADD, KEY, r#"{"add":3}"#).await.expect(200);
 }
 
 #[tokio::test(start_paused = true)]
-async fn one_request_may_be_spelt_in_several_ways() {
+async fn equivalent_encodings_count_as_one_request() {
     let server = TestServer::start().await;
     let batch = |operation: &str| format!("{{\"operations\":[{{{operation}}}]}}");
     let add = r#""op":"add","type":"counter","key":"c","add":1"#;
@@ -161,9 +161,9 @@ async fn one_request_may_be_spelt_in_several_ways() {
         let key = format!("spelling-{number}");
         let mut all = vec![("Idempotency-Key", key.as_str())];
         all.extend(headers);
-        let answer = server.send(target, &all, body.to_owned()).await;
+        let response = server.send(target, &all, body.to_owned()).await;
         let expected = if number == last { "true" } else { "" };
-        assert_eq!(answer.header("idempotent-replayed"), expected, "{target}");
+        assert_eq!(response.header("idempotent-replayed"), expected, "{target}");
         last = number;
     }
 }

@@ -65,10 +65,10 @@ pub(crate) fn value_text(body: &Bytes, field: &str, value: &RawValue) -> Result<
     let text = body.slice_ref(value.get().as_bytes());
     // The limit is inclusive.
     if text.len() > limits::VALUE_BYTES_MAX {
-        let what = format!("the value of field {field:?}");
-        return Err(Problem::too_large(&what, limits::VALUE_BYTES_MAX));
+        let subject = format!("the value of field {field:?}");
+        return Err(Problem::too_large(&subject, limits::VALUE_BYTES_MAX));
     }
-    let levels = Levels(limits::JSON_DEPTH_MAX);
+    let levels = DepthLimit(limits::JSON_DEPTH_MAX);
     let read = levels.deserialize(&mut serde_json::Deserializer::from_slice(&text));
     read.map_err(|error| {
         // serde reports a position within the value. Convert it to a position within the body.
@@ -76,10 +76,10 @@ pub(crate) fn value_text(body: &Bytes, field: &str, value: &RawValue) -> Result<
         let line = error.line() + before.iter().filter(|byte| **byte == b'\n').count();
         let indent = before.rsplit(|byte| *byte == b'\n').next().map_or(0, <[u8]>::len);
         let column = error.column() + if error.line() == 1 { indent } else { 0 };
-        let said = error.to_string();
-        let said = said.split(" at line ").next().unwrap_or_default();
+        let message = error.to_string();
+        let message = message.split(" at line ").next().unwrap_or_default();
         let detail = format!(
-            "the value of field {field:?} is not interoperable JSON: {said} at line {line} \
+            "the value of field {field:?} is not interoperable JSON: {message} at line {line} \
              column {column}"
         );
         let problem = Problem::invalid(detail);
@@ -90,12 +90,12 @@ pub(crate) fn value_text(body: &Bytes, field: &str, value: &RawValue) -> Result<
 
 /// A visitor that validates and discards a JSON value. Holds the remaining nesting depth.
 #[derive(Clone, Copy)]
-struct Levels(usize);
+struct DepthLimit(usize);
 
-impl Levels {
-    fn inside<E: serde::de::Error>(self) -> Result<Self, E> {
-        let left = self.0.checked_sub(1).map(Self);
-        left.ok_or_else(|| {
+impl DepthLimit {
+    fn descend<E: serde::de::Error>(self) -> Result<Self, E> {
+        let remaining = self.0.checked_sub(1).map(Self);
+        remaining.ok_or_else(|| {
             E::custom(format_args!(
                 "more than {} nested arrays and objects",
                 limits::JSON_DEPTH_MAX
@@ -104,7 +104,7 @@ impl Levels {
     }
 }
 
-impl<'de> DeserializeSeed<'de> for Levels {
+impl<'de> DeserializeSeed<'de> for DepthLimit {
     type Value = ();
 
     fn deserialize<D: Deserializer<'de>>(self, deserializer: D) -> Result<(), D::Error> {
@@ -112,7 +112,7 @@ impl<'de> DeserializeSeed<'de> for Levels {
     }
 }
 
-impl<'de> Visitor<'de> for Levels {
+impl<'de> Visitor<'de> for DepthLimit {
     type Value = ();
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -144,19 +144,19 @@ impl<'de> Visitor<'de> for Levels {
     }
 
     fn visit_seq<A: SeqAccess<'de>>(self, mut items: A) -> Result<(), A::Error> {
-        let inside = self.inside()?;
-        while items.next_element_seed(inside)?.is_some() {}
+        let nested = self.descend()?;
+        while items.next_element_seed(nested)?.is_some() {}
         Ok(())
     }
 
     fn visit_map<A: MapAccess<'de>>(self, mut members: A) -> Result<(), A::Error> {
-        let inside = self.inside()?;
+        let nested = self.descend()?;
         let mut seen = HashSet::new();
         while let Some(name) = members.next_key::<String>()? {
             if let Some(name) = seen.replace(name) {
                 return Err(A::Error::custom(format_args!("the name {name:?} is given twice")));
             }
-            members.next_value_seed(inside)?;
+            members.next_value_seed(nested)?;
         }
         Ok(())
     }
@@ -166,14 +166,14 @@ impl<'de> Visitor<'de> for Levels {
 mod tests {
     use super::*;
 
-    fn checked(body: &'static str) -> Result<Bytes, Problem> {
+    fn validate(body: &'static str) -> Result<Bytes, Problem> {
         let parsed: JsonFields<'_> = serde_json::from_str(body).unwrap();
         let (name, value) = &parsed.fields()[0];
         value_text(&Bytes::from_static(body.as_bytes()), name, value)
     }
 
     #[test]
-    fn values_stay_as_they_were_sent() {
+    fn values_are_preserved_verbatim() {
         let parsed: JsonFields<'_> =
             serde_json::from_str(r#"{"a": {"z": 1.0,  "b":1e40} , "\u0062":"\u00e9"}"#).unwrap();
         let texts: Vec<_> = parsed
@@ -185,13 +185,13 @@ mod tests {
     }
 
     #[test]
-    fn a_field_that_is_given_twice_is_refused() {
+    fn duplicate_field_is_rejected() {
         let error = serde_json::from_str::<JsonFields<'_>>(r#"{"a":1,"\u0061":2}"#).unwrap_err();
         assert!(error.to_string().contains("\"a\" is given twice"), "{error}");
     }
 
     #[test]
-    fn what_a_strict_parser_refuses_is_refused_with_its_place() {
+    fn non_interoperable_json_is_rejected_with_position() {
         for (body, expected) in [
             ("{\"f\": \"\\ud83d\"}", "\"f\" is not interoperable JSON: "),
             ("{\"f\": \"\\ud83d x\"}", " at line 1 column 1"),
@@ -206,7 +206,7 @@ mod tests {
                 "the name \"a\" is given twice",
             ),
         ] {
-            let problem = checked(body).unwrap_err();
+            let problem = validate(body).unwrap_err();
             assert!(
                 problem.detail().contains(expected),
                 "{body}: {}",
@@ -218,12 +218,12 @@ mod tests {
             "{\"f\": [-0.0, 1e-400, 123456789012345678901234567890, null, true, \"\\u0000\"]}",
             "{\"f\": {\"a\": {\"a\": 1}, \"b\": {\"a\": 1}}}",
         ] {
-            checked(body).unwrap();
+            validate(body).unwrap();
         }
     }
 
     #[test]
-    fn values_are_as_deep_as_the_limit_and_no_deeper() {
+    fn nesting_depth_is_limited() {
         let nested = |levels: usize, open: &str, close: &str| {
             let text = format!("{}0{}", open.repeat(levels), close.repeat(levels));
             let body = Bytes::from(text);
@@ -233,8 +233,8 @@ mod tests {
         for (open, close) in [("[", "]"), ("{\"a\":", "}")] {
             nested(limits::JSON_DEPTH_MAX, open, close).unwrap();
             for levels in [limits::JSON_DEPTH_MAX + 1, 100_000] {
-                let refused = nested(levels, open, close).unwrap_err();
-                assert!(refused.contains("more than 100 nested arrays"), "{refused}");
+                let error = nested(levels, open, close).unwrap_err();
+                assert!(error.contains("more than 100 nested arrays"), "{error}");
             }
         }
     }

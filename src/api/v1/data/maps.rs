@@ -12,11 +12,11 @@ use crate::api::endpoints::{Content, Endpoint, Handler, PAGE, json};
 use crate::api::problem::Problem;
 use crate::api::v1::data::batch::OperationEffect;
 use crate::api::v1::data::json_fields::{self, JsonFields};
-use crate::api::v1::data::request::Given;
-use crate::api::v1::data::response::Read;
+use crate::api::v1::data::request::OperationInput;
+use crate::api::v1::data::response::ReadContext;
 use crate::api::v1::data::{errors, sets};
-use crate::api::{answer, body};
-use crate::context::views::{Answer, FieldPage};
+use crate::api::{body, responses};
+use crate::context::views::{FieldPage, QueryResult};
 use crate::model::ids::SubKey;
 use crate::model::limits;
 use crate::model::record::RecordType::Map;
@@ -34,12 +34,12 @@ pub(super) const ENDPOINTS: &[Endpoint] = &[
          remains in the map.",
         Handler::Write(Map, "update", update),
     )
-    .takes(
+    .request_body(
         "the body",
         limits::REQUEST_BODY_BYTES_MAX,
         json::<MapUpdate<'_>>(),
     )
-    .answers(
+    .responses(
         200,
         "The number of fields set and removed",
         json::<OperationEffect>(),
@@ -49,17 +49,17 @@ pub(super) const ENDPOINTS: &[Endpoint] = &[
         KEY,
         "Lists the fields of a map in byte order. A map that was never written is empty. Pages \
          may be shorter if values are large.",
-        Handler::Read(Map, show),
+        Handler::Read(Map, render),
     )
     .query(PAGE)
-    .answers(200, "A page of fields", json::<Fields>()),
+    .responses(200, "A page of fields", json::<Fields>()),
     Endpoint::new(
         Get,
         FIELD,
         "Reads a field of a map.",
-        Handler::Read(Map, show_field),
+        Handler::Read(Map, render_field),
     )
-    .answers(
+    .responses(
         200,
         "The value, exactly as written",
         Content::Other("application/json"),
@@ -70,19 +70,19 @@ pub(super) const ENDPOINTS: &[Endpoint] = &[
         "Sets a field of a map to a JSON value, at most 100 levels deep.",
         Handler::Write(Map, "", put_field),
     )
-    .takes(
+    .request_body(
         "the value",
         limits::VALUE_BYTES_MAX,
         Content::Other("application/json"),
     )
-    .answers(204, "Set", Content::Nothing),
+    .responses(204, "Set", Content::Empty),
     Endpoint::new(
         Delete,
         FIELD,
         "Removes a field from a map. Succeeds even if the field does not exist.",
         Handler::Write(Map, "", delete_field),
     )
-    .answers(204, "Removed, or was absent", Content::Nothing),
+    .responses(204, "Removed, or was absent", Content::Empty),
     Endpoint::keys("/v1/data/{namespace}/maps", Map),
 ];
 
@@ -113,8 +113,8 @@ struct Fields {
     next: Option<String>,
 }
 
-fn update(given: &Given<'_>) -> Result<Operation, Problem> {
-    operation(&given.json()?, given.http.body)
+fn update(input: &OperationInput<'_>) -> Result<Operation, Problem> {
+    operation(&input.json()?, input.http.body)
 }
 
 /// Parses the body of a standalone (non-batch) map update.
@@ -135,37 +135,41 @@ fn operation(update: &MapUpdate<'_>, body: &Bytes) -> Result<Operation, Problem>
     });
     Ok(Operation::UpdateMap {
         set: set.collect::<Result<_, Problem>>()?,
-        remove: sets::parts("remove", &update.remove)?,
+        remove: sets::parse_sub_keys("remove", &update.remove)?,
     })
 }
 
-fn put_field(given: &Given<'_>) -> Result<Operation, Problem> {
-    let (field, body) = (given.part()?, given.http.body);
+fn put_field(input: &OperationInput<'_>) -> Result<Operation, Problem> {
+    let (field, body) = (input.part()?, input.http.body);
     let value = json_fields::value_text(body, field.as_str(), body::parse_json(body)?)?;
     let (set, remove) = (vec![(field, value)], Vec::new());
     Ok(Operation::UpdateMap { set, remove })
 }
 
-fn delete_field(given: &Given<'_>) -> Result<Operation, Problem> {
-    let (set, remove) = (Vec::new(), vec![given.part()?]);
+fn delete_field(input: &OperationInput<'_>) -> Result<Operation, Problem> {
+    let (set, remove) = (Vec::new(), vec![input.part()?]);
     Ok(Operation::UpdateMap { set, remove })
 }
 
-fn show(_: &Read<'_>, answer: Answer) -> Result<Response<Body>, Problem> {
-    match answer {
-        Answer::Fields(page) => Ok(json_text(page_text(&page))),
-        _ => Err(errors::mismatched()),
+fn render(_: &ReadContext<'_>, result: QueryResult) -> Result<Response<Body>, Problem> {
+    match result {
+        QueryResult::Fields(page) => Ok(json_text(page_text(&page))),
+        _ => Err(errors::unexpected_result()),
     }
 }
 
-fn show_field(read: &Read<'_>, answer: Answer) -> Result<Response<Body>, Problem> {
-    let Answer::Row(Row::Field(row)) = answer else {
-        return Err(errors::mismatched());
+fn render_field(read: &ReadContext<'_>, result: QueryResult) -> Result<Response<Body>, Problem> {
+    let QueryResult::Row(Row::Field(row)) = result else {
+        return Err(errors::unexpected_result());
     };
-    let (Some(shown), Some(tag)) = (row.shown(), row.entity_tag()) else {
-        return Err(read.missing());
+    let (Some(winner), Some(tag)) = (row.visible(), row.entity_tag()) else {
+        return Err(read.not_found());
     };
-    read.show(Some(&tag), Some(shown.version()), json_text(shown.value.clone()))
+    read.respond(
+        Some(&tag),
+        Some(winner.version()),
+        json_text(winner.value.clone()),
+    )
 }
 
 /// Serializes a page as JSON, embedding the values verbatim.
@@ -196,5 +200,5 @@ fn write_json<T: Serialize>(text: &mut Vec<u8>, value: &T) {
 }
 
 fn json_text(text: impl Into<Body>) -> Response<Body> {
-    answer::raw(StatusCode::OK, HeaderValue::from_static("application/json"), text)
+    responses::raw(StatusCode::OK, HeaderValue::from_static("application/json"), text)
 }

@@ -13,7 +13,7 @@ const GET_FIELD: &str = "GET /v1/data/shop/maps/k/f";
 async fn maps_set_remove_and_list() {
     let server = TestServer::start().await;
     assert_eq!(server.json(GET, "").await, json!({"fields": {}, "next": null}));
-    for (update, told, fields) in [
+    for (update, counts, fields) in [
         (
             json!({"set": {"f": {"x": [1, null]}, "g": "a\"b"}, "remove": ["h", "h"]}),
             json!({"set": 2, "removed": 0}),
@@ -26,7 +26,7 @@ async fn maps_set_remove_and_list() {
         ),
         (json!({}), json!({"set": 0, "removed": 0}), json!({"f": 1})),
     ] {
-        assert_eq!(server.json(POST, update.to_string()).await, told);
+        assert_eq!(server.json(POST, update.to_string()).await, counts);
         assert_eq!(server.json(GET, "").await["fields"], fields);
     }
     // A field that is both set and removed remains in the map.
@@ -44,7 +44,7 @@ async fn values_keep_their_text() {
     let server = TestServer::start().await;
     let long = r#"{"b": 1.0, "a": 1e40, "c": 123456789012345678901234567890, "B": "\u00e9"}"#;
     let missing = server.call(GET_FIELD).await;
-    missing.problem_saying(404, "not_found", "no field \"f\"");
+    missing.problem_containing(404, "not_found", "no field \"f\"");
     for text in ["null", "true", "0", "\"\"", "[]", "{}", "-0.5e-7", long] {
         let put = server.body(PUT_FIELD, format!(" {text}\n")).await.expect(204);
         let read = server.call(GET_FIELD).await.expect(200);
@@ -66,17 +66,17 @@ async fn values_keep_their_text() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_is_no_json_is_refused_with_its_place() {
+async fn invalid_json_is_rejected_with_its_position() {
     let server = TestServer::start().await;
     for text in [
         "", "nul", "{", "'a'", "1 2", "{\"a\":}", "[1,]", "NaN", "01", "\"\n\"",
     ] {
-        let answer = server.body(PUT_FIELD, text).await;
-        let problem = answer.problem(400, "invalid_request");
+        let response = server.body(PUT_FIELD, text).await;
+        let problem = response.problem(400, "invalid_request");
         assert!(problem["line"].is_u64(), "{problem}");
     }
-    let answer = server.body(PUT_FIELD, b"\"\xff\"".to_vec()).await;
-    answer.problem(400, "invalid_request");
+    let response = server.body(PUT_FIELD, b"\"\xff\"".to_vec()).await;
+    response.problem(400, "invalid_request");
     for (body, expected) in [
         (r#"{"set": []}"#, "an object of fields"),
         (r#"{"set": {"a": 1, "a": 2}}"#, "given twice"),
@@ -86,14 +86,14 @@ async fn what_is_no_json_is_refused_with_its_place() {
         (r#"{"remove": [""]}"#, "remove[0]"),
         (r#"{"set": {"a": }}"#, "line 1"),
     ] {
-        let answer = server.body(POST, body).await;
-        answer.problem_saying(400, "invalid_request", expected);
+        let response = server.body(POST, body).await;
+        response.problem_containing(400, "invalid_request", expected);
     }
     assert_eq!(server.json(GET, "").await["fields"], json!({}));
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_others_could_not_read_is_refused_with_its_place_wherever_it_is_written() {
+async fn non_interoperable_json_is_rejected_by_every_endpoint() {
     let server = TestServer::start().await;
     let deep = format!("{}{}", "[".repeat(2000), "]".repeat(2000));
     for value in [r#""\ud83d""#, r#"{"a": 1, "a": 2}"#, "-1e999", &deep] {
@@ -105,9 +105,9 @@ async fn what_others_could_not_read_is_refused_with_its_place_wherever_it_is_wri
             (POST, update, 2),
             ("POST /v1/data/shop/batch", batch, 2),
         ] {
-            let answer = server.body(target, body).await;
-            answer.problem_saying(400, "invalid_request", "field \"f\"");
-            let problem = answer.problem(400, "invalid_request");
+            let response = server.body(target, body).await;
+            response.problem_containing(400, "invalid_request", "field \"f\"");
+            let problem = response.problem(400, "invalid_request");
             assert_eq!(problem["line"], line, "{target}: {problem}");
         }
     }

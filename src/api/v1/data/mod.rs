@@ -49,12 +49,12 @@ use crate::api::body::RequestBody;
 use crate::api::endpoints::{Endpoint, Handler};
 use crate::api::http_request::HttpRequest;
 use crate::api::problem::Problem;
-use crate::api::{Api, answer};
+use crate::api::{Api, responses};
 use crate::context::admissions::Admission;
 use write_only::WriteOnly;
 
-pub(in crate::api) use request::Make;
-pub(in crate::api) use response::{Keys, Show, keys, token_header};
+pub(in crate::api) use request::BuildOperation;
+pub(in crate::api) use response::{Keys, RenderRead, keys, token_header};
 
 /// All data endpoints, with the most frequently used first.
 pub(in crate::api) static ENDPOINTS: [&[Endpoint]; 7] = [
@@ -72,7 +72,7 @@ pub(in crate::api) static ENDPOINTS: [&[Endpoint]; 7] = [
 /// `no-cache` forces revalidation, since some caches otherwise reuse a response for minutes.
 /// `no-transform` stops proxies from compressing the body, which would invalidate the entity tag
 /// for `If-Match`.
-const ASK_AGAIN: HeaderValue = HeaderValue::from_static("no-cache, no-transform");
+const CACHE_REVALIDATE: HeaderValue = HeaderValue::from_static("no-cache, no-transform");
 
 /// Handles a data request. The admission is held while the request is received and executed and
 /// while the response is sent.
@@ -101,7 +101,7 @@ pub(crate) async fn handle(
                 // Cannot fail, because the level is set only once per request.
                 let _ = http.level.set(level);
             }
-            response::show(api, http, &request, &conditions, write_only, response)
+            response::render(api, http, &request, &conditions, write_only, response)
         }
     };
     if http.verb.writes() {
@@ -112,8 +112,8 @@ pub(crate) async fn handle(
     response
         .headers_mut()
         .entry(header::CACHE_CONTROL)
-        .or_insert(ASK_AGAIN);
-    answer::counted(response, &admission).await
+        .or_insert(CACHE_REVALIDATE);
+    responses::counted(response, &admission).await
 }
 
 /// Reads the request body. Returns an empty buffer if the endpoint takes no body.
@@ -123,7 +123,7 @@ async fn read_body(
     admission: &Admission,
 ) -> Result<Bytes, Problem> {
     match http.endpoint.payload {
-        Some(payload) => body.read(admission, payload.what, payload.bytes_max).await,
+        Some(payload) => body.read(admission, payload.label, payload.bytes_max).await,
         None => Ok(Bytes::new()),
     }
 }

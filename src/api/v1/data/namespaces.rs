@@ -13,24 +13,24 @@ use serde::{Deserialize, Serialize};
 use tokio::time::timeout;
 use utoipa::ToSchema;
 
-use crate::api::body::{self, given};
+use crate::api::body::{self, double_option};
 use crate::api::endpoints::Verb::{Get, Put};
 use crate::api::endpoints::{Endpoint, Handler, json};
 use crate::api::headers::{ATOLL_CONSISTENCY, ATOLL_SESSION, DataHeaders};
 use crate::api::http_request::HttpRequest;
 use crate::api::problem::Problem;
 use crate::api::v1::data::errors;
-use crate::api::v1::data::idempotency::idempotency_of;
+use crate::api::v1::data::idempotency::request_idempotency;
 use crate::api::v1::data::response::token_header;
-use crate::api::{Api, answer};
+use crate::api::{Api, responses};
 use crate::context::errors::RegionError;
 use crate::context::policies::PolicyBudget;
-use crate::context::views::Answer;
+use crate::context::views::QueryResult;
 use crate::model::change::ConflictPolicy;
 use crate::model::ids::{Namespace, RegionId};
 use crate::model::limits;
 use crate::model::namespace::{NamespaceChange, NamespaceConfiguration};
-use crate::model::policy::{Asked, Permission};
+use crate::model::policy::{AccessRequest, Permission};
 use crate::model::rate_limit::RateLimit;
 use crate::model::request::{Action, Query, Request};
 use crate::model::session::Consistency;
@@ -52,12 +52,12 @@ pub(super) const ENDPOINTS: &[Endpoint] = &[
          change them.",
         Handler::Namespaces("namespace.configure", |api, http| Box::pin(put(api, http))),
     )
-    .takes(
+    .request_body(
         "the body",
         limits::REQUEST_BODY_BYTES_MAX,
         json::<NamespaceSettingsChange>(),
     )
-    .answers(200, "The updated configuration", json::<NamespaceSettings>()),
+    .responses(200, "The updated configuration", json::<NamespaceSettings>()),
     Endpoint::new(
         Get,
         "/v1/data/{namespace}",
@@ -65,7 +65,7 @@ pub(super) const ENDPOINTS: &[Endpoint] = &[
          default settings.",
         Handler::Namespaces("namespace.get", |api, http| Box::pin(get(api, http))),
     )
-    .answers(200, "The configuration", json::<NamespaceSettings>()),
+    .responses(200, "The configuration", json::<NamespaceSettings>()),
     Endpoint::new(
         Get,
         "/v1/data",
@@ -73,7 +73,7 @@ pub(super) const ENDPOINTS: &[Endpoint] = &[
          namespaces that the access key may read are included.",
         Handler::Namespaces("namespace.list", |api, http| Box::pin(list(api, http))),
     )
-    .answers(200, "The namespaces, sorted by name", json::<NamespaceNames>()),
+    .responses(200, "The namespaces, sorted by name", json::<NamespaceNames>()),
 ];
 
 /// The configuration of a namespace.
@@ -151,36 +151,36 @@ struct NamespaceSettingsChange {
     /// Resolution policy for concurrent writes to a register: `lww`, `siblings`, or `custom:`
     /// followed by the name of a registered handler. Null resets it to `lww`.
     #[schema(value_type = Option<String>, pattern = "^(lww|siblings|custom:.+)$")]
-    #[serde(deserialize_with = "given")]
+    #[serde(deserialize_with = "double_option")]
     conflict_policy: Option<Option<String>>,
     /// The region that serves `strong` requests. Null clears the home region.
     #[schema(value_type = Option<String>, example = "us-east")]
-    #[serde(deserialize_with = "given")]
+    #[serde(deserialize_with = "double_option")]
     home_region: Option<Option<String>>,
     /// `home_writes` forwards all writes to the home region. Null lets every region execute writes
     /// locally.
     #[schema(value_type = Option<String>, pattern = "^home_writes$")]
-    #[serde(deserialize_with = "given")]
+    #[serde(deserialize_with = "double_option")]
     mode: Option<Option<String>>,
     /// Consistency level for requests that do not specify one: `eventual`, `local_quorum`,
     /// `global_quorum` or `strong`. Null resets it to `local_quorum`.
     #[schema(value_type = Option<String>)]
-    #[serde(deserialize_with = "given")]
+    #[serde(deserialize_with = "double_option")]
     default_consistency: Option<Option<String>>,
     /// Maximum number of records in each region. Once the quota is reached, writes that add data
     /// fail with 507. Null removes the quota.
     #[schema(value_type = Option<u64>)]
-    #[serde(deserialize_with = "given")]
+    #[serde(deserialize_with = "double_option")]
     quota_records: Option<Option<u64>>,
     /// Maximum number of bytes of keys, members, fields and values in each region. Enforced like
     /// `quota_records`. Null removes the quota.
     #[schema(value_type = Option<u64>)]
-    #[serde(deserialize_with = "given")]
+    #[serde(deserialize_with = "double_option")]
     quota_bytes: Option<Option<u64>>,
     /// Maximum number of requests per second in each region, across all of a tenant's access keys.
     /// Excess requests fail with 429. Null removes the limit.
     #[schema(value_type = Option<u32>)]
-    #[serde(deserialize_with = "given")]
+    #[serde(deserialize_with = "double_option")]
     rate: Option<Option<NonZeroU32>>,
     /// Maximum number of requests in a burst. Defaults to `rate`, and is ignored without it.
     #[schema(value_type = Option<u32>)]
@@ -219,7 +219,7 @@ impl TryFrom<NamespaceSettingsChange> for NamespaceChange {
         let defaults = NamespaceConfiguration::default();
         let conflict_policy = change
             .conflict_policy
-            .map(|name| name.map_or(Ok(defaults.conflict_policy), |name| policy(&name)));
+            .map(|name| name.map_or(Ok(defaults.conflict_policy), |name| parse_conflict_policy(&name)));
         let home_region = change
             .home_region
             .map(|name| name.map(|name| name.parse::<RegionId>()).transpose())
@@ -289,70 +289,72 @@ struct NamespaceUse {
 
 async fn put(api: &Api, http: &HttpRequest<'_>) -> Result<Response<Body>, Problem> {
     let namespace = http.namespace()?.clone();
-    let asked = asked(api, http)?;
+    let data_headers = parse_headers(api, http)?;
     let change: NamespaceSettingsChange = body::parse_object(http.body)?;
     let change: NamespaceChange = change.try_into()?;
-    let idempotency = asked.idempotency_key.as_ref();
-    let idempotency = idempotency.map(|key| idempotency_of(key, http, &asked.conditions));
+    let idempotency = data_headers.idempotency_key.as_ref();
+    let idempotency = idempotency.map(|key| request_idempotency(key, http, &data_headers.conditions));
     let request = Request {
-        session: asked.session.clone(),
-        timeout: asked.timeout.unwrap_or(api.settings.write_timeout),
+        session: data_headers.session.clone(),
+        timeout: data_headers.timeout.unwrap_or(api.settings.write_timeout),
         ..http.request(
             api,
             namespace,
             Action::Configure(change, idempotency.transpose()?),
         )?
     };
-    Ok(execute(api, http, &asked, &request).await)
+    Ok(execute(api, http, &data_headers, &request).await)
 }
 
 async fn get(api: &Api, http: &HttpRequest<'_>) -> Result<Response<Body>, Problem> {
     let namespace = http.namespace()?.clone();
-    let asked = asked(api, http)?;
+    let data_headers = parse_headers(api, http)?;
     let query = Query::Configuration(namespace.clone());
     let request = http.request(api, namespace, Action::Read(query))?;
-    Ok(execute(api, http, &asked, &request).await)
+    Ok(execute(api, http, &data_headers, &request).await)
 }
 
 async fn list(api: &Api, http: &HttpRequest<'_>) -> Result<Response<Body>, Problem> {
-    let asked = asked(api, http)?;
+    let data_headers = parse_headers(api, http)?;
     let query = Query::Namespaces(None);
     let request = http.request(api, Namespace::system(), Action::Read(query))?;
-    Ok(execute(api, http, &asked, &request).await)
+    Ok(execute(api, http, &data_headers, &request).await)
 }
 
 /// Executes a namespace request and renders the response, which may come from another region.
 async fn execute(
     api: &Api,
     http: &HttpRequest<'_>,
-    asked: &DataHeaders,
+    data_headers: &DataHeaders,
     request: &Request,
 ) -> Response<Body> {
     let response = api.region.execute(request, &http.admission()).await;
     let mut usage = None;
     if let Action::Read(Query::Configuration(namespace)) = &request.action {
-        let told = timeout(USAGE_TIMEOUT, api.region.usage(namespace, &http.admission())).await;
-        usage = told.ok().and_then(Result::ok);
+        let result = timeout(USAGE_TIMEOUT, api.region.usage(namespace, &http.admission())).await;
+        usage = result.ok().and_then(Result::ok);
     }
-    let shown = response.result.and_then(|answered| {
-        let mut shown = match answered.answer {
-            Answer::Configuration(_) if !request.is_read() && !may_read(api, http, &request.namespace) => {
-                answer::json(&serde_json::Map::new())
+    let rendered = response.result.and_then(|output| {
+        let mut rendered = match output.value {
+            QueryResult::Configuration(_)
+                if !request.is_read() && !may_read(api, http, &request.namespace) =>
+            {
+                responses::json(&serde_json::Map::new())
             }
-            Answer::Configuration(configuration) => {
-                answer::json(&NamespaceSettings::new(configuration, usage))
+            QueryResult::Configuration(configuration) => {
+                responses::json(&NamespaceSettings::new(configuration, usage))
             }
-            Answer::Namespaces(found) => answer::json(&listed(api, http, &found)?),
+            QueryResult::Namespaces(found) => responses::json(&visible_namespaces(api, http, &found)?),
             _ => return Err(RegionError::unexpected()),
         };
-        let level = asked.level.unwrap_or(Consistency::LocalQuorum);
-        let headers = shown.headers_mut();
+        let level = data_headers.level.unwrap_or(Consistency::LocalQuorum);
+        let headers = rendered.headers_mut();
         headers.insert(&ATOLL_CONSISTENCY, HeaderValue::from_static(level.name()));
-        headers.insert(&ATOLL_SESSION, token_header(api, &answered.session));
-        Ok(shown)
+        headers.insert(&ATOLL_SESSION, token_header(api, &output.session));
+        Ok(rendered)
     });
-    let shown = shown.unwrap_or_else(|error| errors::problem(error).into_response());
-    answer::of_region(api, response.region, shown)
+    let rendered = rendered.unwrap_or_else(|error| errors::problem(error).into_response());
+    responses::with_region(api, response.region, rendered)
 }
 
 /// Whether the caller's policy, if there is one, allows reading the settings of `namespace`.
@@ -362,7 +364,11 @@ fn may_read(api: &Api, http: &HttpRequest<'_>, namespace: &Namespace) -> bool {
 }
 
 /// Lists the namespaces visible to the caller, with names relative to the caller's tenant.
-fn listed(api: &Api, http: &HttpRequest<'_>, found: &NamespaceUsage) -> Result<NamespaceNames, RegionError> {
+fn visible_namespaces(
+    api: &Api,
+    http: &HttpRequest<'_>,
+    found: &NamespaceUsage,
+) -> Result<NamespaceNames, RegionError> {
     let (node, caller) = (api.region.context(), http.caller);
     let visible = found.iter();
     let visible =
@@ -371,10 +377,14 @@ fn listed(api: &Api, http: &HttpRequest<'_>, found: &NamespaceUsage) -> Result<N
         None => visible.collect(),
         // A key with policies sees only the namespaces that it may read.
         Some(context) => {
-            let who = (caller.principal, Some(&caller.grant));
-            node.evaluate(&PolicyBudget::default(), who, context, |asker| {
-                let may_read =
-                    |namespace| node.may(asker, &Asked::of(Permission::GetNamespace, namespace, None));
+            let identity = (caller.principal, Some(&caller.grant));
+            node.evaluate(&PolicyBudget::default(), identity, context, |requester| {
+                let may_read = |namespace| {
+                    node.is_allowed(
+                        requester,
+                        &AccessRequest::for_namespace(Permission::GetNamespace, namespace, None),
+                    )
+                };
                 visible
                     .clone()
                     .filter(|(namespace, _)| may_read(namespace))
@@ -394,7 +404,7 @@ fn listed(api: &Api, http: &HttpRequest<'_>, found: &NamespaceUsage) -> Result<N
         })
     });
     let usage: Vec<NamespaceUse> = usage.collect();
-    let names = usage.iter().map(|shown| &shown.namespace);
+    let names = usage.iter().map(|entry| &entry.namespace);
     Ok(NamespaceNames {
         namespaces: names.filter(|name| !name.ends_with('/')).cloned().collect(),
         usage,
@@ -402,13 +412,13 @@ fn listed(api: &Api, http: &HttpRequest<'_>, found: &NamespaceUsage) -> Result<N
     })
 }
 
-fn asked(api: &Api, http: &HttpRequest<'_>) -> Result<DataHeaders, Problem> {
-    let asked = DataHeaders::parse(api, http)?;
-    asked.check_priority(api)?;
-    Ok(asked)
+fn parse_headers(api: &Api, http: &HttpRequest<'_>) -> Result<DataHeaders, Problem> {
+    let data_headers = DataHeaders::parse(api, http)?;
+    data_headers.check_priority(api)?;
+    Ok(data_headers)
 }
 
-fn policy(name: &str) -> Result<ConflictPolicy, Problem> {
+fn parse_conflict_policy(name: &str) -> Result<ConflictPolicy, Problem> {
     match name {
         "lww" => Ok(ConflictPolicy::Lww),
         "siblings" => Ok(ConflictPolicy::Siblings),

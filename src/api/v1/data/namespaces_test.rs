@@ -19,8 +19,8 @@ use crate::model::namespace::NamespaceChange;
 use crate::model::request::{Action, Request};
 use crate::model::session::SessionToken;
 use crate::node::kit::{ports_on, surface};
-use crate::peers::question;
-use crate::wire::requests::{PeerRequest, decode_answer};
+use crate::peers::query;
+use crate::wire::requests::{PeerRequest, decode_response};
 use crate::wire::session::TokenCodec;
 
 /// Returns the configuration of `shop` without its usage fields.
@@ -41,17 +41,17 @@ async fn a_namespace_that_was_never_configured_has_defaults() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_is_left_out_stays_and_null_sets_it_back() {
+async fn omitted_settings_are_kept_and_null_resets() {
     let server = TestServer::start().await;
     let full =
         json!({"conflict_policy": "siblings", "home_region": "us-east", "default_consistency": "eventual"});
     let mut forced = full.clone();
     forced["force"] = true.into();
-    let answer = server
+    let response = server
         .body("PUT /v1/data/shop", forced.to_string())
         .await
         .expect(200);
-    assert_eq!(answer.json(), full);
+    assert_eq!(response.json(), full);
     assert_eq!(configuration(&server).await, full);
     let read = server.call("GET /v1/data/shop/counters/k").await.expect(200);
     assert_eq!(read.header("atoll-consistency"), "eventual");
@@ -79,14 +79,14 @@ async fn what_is_left_out_stays_and_null_sets_it_back() {
             json!(["lww", null, null, "local_quorum"]),
         ),
     ] {
-        let answer = server.json("PUT /v1/data/shop", change.to_string()).await;
+        let response = server.json("PUT /v1/data/shop", change.to_string()).await;
         let fields = ["conflict_policy", "home_region", "mode", "default_consistency"];
-        assert_eq!(json!(fields.map(|field| &answer[field])), expected, "{change}");
+        assert_eq!(json!(fields.map(|field| &response[field])), expected, "{change}");
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn wrong_configurations_are_refused() {
+async fn invalid_configurations_are_rejected() {
     let server = TestServer::start().await;
     for (body, expected) in [
         ("", "invalid JSON body"),
@@ -105,17 +105,17 @@ async fn wrong_configurations_are_refused() {
             "eventual, local_quorum, global_quorum, strong",
         ),
     ] {
-        let answer = server.body("PUT /v1/data/shop", body).await;
-        answer.problem_saying(400, "invalid_request", expected);
+        let response = server.body("PUT /v1/data/shop", body).await;
+        response.problem_containing(400, "invalid_request", expected);
     }
     for name in ["a", "Shop", "a_b", "-ab", &"n".repeat(64)] {
-        let answer = server.body(&format!("PUT /v1/data/{name}"), "{}").await;
-        answer.problem_saying(400, "invalid_request", "namespace");
+        let response = server.body(&format!("PUT /v1/data/{name}"), "{}").await;
+        response.problem_containing(400, "invalid_request", "namespace");
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_default_level_that_cannot_be_met_is_refused_unless_the_request_names_another() {
+async fn request_can_override_an_unattainable_default_consistency() {
     let server = TestServer::start().await;
     for (level, status, code) in [
         ("global_quorum", 504, "timeout"),
@@ -124,21 +124,21 @@ async fn a_default_level_that_cannot_be_met_is_refused_unless_the_request_names_
         let body = json!({"default_consistency": level}).to_string();
         server.body("PUT /v1/data/shop", body).await.expect(200);
         let headers = [("Atoll-Timeout-Ms", "20")];
-        let answer = server.send("PUT /v1/data/shop/registers/k", &headers, "x").await;
-        answer.problem(status, code);
+        let response = server.send("PUT /v1/data/shop/registers/k", &headers, "x").await;
+        response.problem(status, code);
         let headers = [("Atoll-Consistency", "local_quorum")];
-        let answer = server.send("PUT /v1/data/shop/registers/k", &headers, "x").await;
-        answer.expect(204);
+        let response = server.send("PUT /v1/data/shop/registers/k", &headers, "x").await;
+        response.expect(204);
         // The configuration can still be read and corrected.
         server.call("GET /v1/data/shop").await.expect(200);
     }
-    let back = r#"{"default_consistency": null}"#;
-    server.body("PUT /v1/data/shop", back).await.expect(200);
+    let reset = r#"{"default_consistency": null}"#;
+    server.body("PUT /v1/data/shop", reset).await.expect(200);
     server.call("GET /v1/data/shop/registers/k").await.expect(200);
 }
 
 #[tokio::test(start_paused = true)]
-async fn namespaces_are_listed_without_the_systems_own() {
+async fn listing_excludes_system_namespaces() {
     let server = TestServer::start().await;
     let policy = r#"{"conflict_policy": "lww"}"#;
     server.body("PUT /v1/data/shop", policy).await.expect(200);
@@ -155,7 +155,7 @@ async fn namespaces_are_listed_without_the_systems_own() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn clients_are_told_where_the_node_serves_s3() {
+async fn listing_includes_the_s3_endpoint() {
     for (https, expected) in [("", "http://a:3"), ("[https]", "https://a:3")] {
         let regions = REGIONS.replace(
             "quic = 'a:2'",
@@ -168,7 +168,7 @@ async fn clients_are_told_where_the_node_serves_s3() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_namespace_that_has_used_up_its_quota_takes_what_does_not_add_to_it() {
+async fn exhausted_quota_rejects_only_writes_that_increase_usage() {
     let server = TestServer::start().await;
     let quota = r#"{"quota_records": 2}"#;
     let set = server.body("PUT /v1/data/shop", quota).await.expect(200).json();
@@ -181,9 +181,9 @@ async fn a_namespace_that_has_used_up_its_quota_takes_what_does_not_add_to_it() 
         server.body(&target, "12345").await.expect(204);
     }
     let once = [("Idempotency-Key", "once")];
-    let refused = server.send("PUT /v1/data/shop/registers/c", &once, "12345").await;
-    refused.problem_saying(507, "quota_exceeded", "the namespace has used up its quota");
-    refused.problem_saying(507, "quota_exceeded", "2 of 2 records");
+    let rejected = server.send("PUT /v1/data/shop/registers/c", &once, "12345").await;
+    rejected.problem_containing(507, "quota_exceeded", "the namespace has used up its quota");
+    rejected.problem_containing(507, "quota_exceeded", "2 of 2 records");
     let batch = r#"{"operations": [{"type": "counter", "op": "add", "key": "n", "add": 1}]}"#;
     server
         .body("POST /v1/data/shop/batch", batch)
@@ -209,7 +209,7 @@ async fn a_namespace_that_has_used_up_its_quota_takes_what_does_not_add_to_it() 
         .await
         .expect(200);
     let grow = server.body("PUT /v1/data/shop/registers/b", "123456").await;
-    grow.problem_saying(507, "quota_exceeded", "of 20 bytes");
+    grow.problem_containing(507, "quota_exceeded", "of 20 bytes");
     server
         .body("PUT /v1/data/shop/registers/b", "54321")
         .await
@@ -226,9 +226,9 @@ async fn a_namespace_that_has_used_up_its_quota_takes_what_does_not_add_to_it() 
         let target = format!("DELETE /v1/data/shop/registers/{key}");
         server.call(&target).await.expect(204);
     }
-    let left = server.json("GET /v1/data/shop", "").await;
+    let remaining = server.json("GET /v1/data/shop", "").await;
     assert_eq!(
-        (&left["used_records"], &left["used_bytes"]),
+        (&remaining["used_records"], &remaining["used_bytes"]),
         (&json!(0), &json!(0))
     );
     // The quota rejection was not stored under the idempotency key.
@@ -237,38 +237,40 @@ async fn a_namespace_that_has_used_up_its_quota_takes_what_does_not_add_to_it() 
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_namespace_written_at_home_needs_a_home() {
+async fn home_writes_mode_requires_a_home_region() {
     let server = TestServer::start().await;
-    let answer = server.body("PUT /v1/data/shop", r#"{"mode": "all"}"#).await;
-    answer.problem_saying(400, "invalid_request", "home_writes");
-    let answer = server
+    let response = server.body("PUT /v1/data/shop", r#"{"mode": "all"}"#).await;
+    response.problem_containing(400, "invalid_request", "home_writes");
+    let response = server
         .body("PUT /v1/data/shop", r#"{"mode": "home_writes"}"#)
         .await;
-    answer.problem_saying(400, "invalid_request", "needs a home_region");
+    response.problem_containing(400, "invalid_request", "needs a home_region");
     let body = r#"{"mode": "home_writes", "home_region": "us-east", "force": true}"#;
-    let answer = server.body("PUT /v1/data/shop", body).await.expect(200);
-    assert_eq!(answer.json()["mode"], "home_writes");
+    let response = server.body("PUT /v1/data/shop", body).await.expect(200);
+    assert_eq!(response.json()["mode"], "home_writes");
 }
 
 const FIRST_HOME: &str = r#"{"home_region":"us-east"}"#;
 
 #[tokio::test(start_paused = true)]
-async fn what_another_region_has_configured_is_known_here_before_the_answer() {
+async fn forwarded_configuration_change_waits_for_replication() {
     let server = TestServer::start().await;
-    server.hear(1000);
+    server.advance_peer_watermark(1000);
     let (api, other) = (server.node.surface().0, "eu-west".parse().unwrap());
     let configure = Action::Configure(NamespaceChange::default(), None);
     let request = Request::new("shop".parse().unwrap(), configure);
     // Simulates the other region's response to a change with this timestamp.
-    let known = async |stamp: u64| {
-        let session = SessionToken::from_iter([(other, Hlc(stamp))]);
+    let wait_for = async |timestamp: u64| {
+        let session = SessionToken::from_iter([(other, Hlc(timestamp))]);
         let deadline = Instant::now() + Duration::from_millis(30);
-        let waiting = api.region.wait_until_known(&request, other, &session, deadline);
+        let waiting = api
+            .region
+            .wait_for_configuration(&request, other, &session, deadline);
         waiting.await
     };
-    assert_eq!(known(1000).await, Ok(()));
+    assert_eq!(wait_for(1000).await, Ok(()));
     // A change that does not reach this region is not reported as successful.
-    let problem = errors::problem(known(1001).await.unwrap_err());
+    let problem = errors::problem(wait_for(1001).await.unwrap_err());
     let (status, text, _) = problem.into_parts();
     let problem: Value = serde_json::from_str(&text).unwrap();
     assert_eq!(
@@ -284,16 +286,16 @@ async fn what_another_region_has_configured_is_known_here_before_the_answer() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_first_home_whose_decider_cannot_be_reached_is_not_set_but_by_force() {
+async fn first_home_requires_force_if_the_deciding_region_is_unreachable() {
     let server = TestServer::start().await;
-    let answer = server.body("PUT /v1/data/shop", FIRST_HOME).await;
-    answer.problem_saying(
+    let response = server.body("PUT /v1/data/shop", FIRST_HOME).await;
+    response.problem_containing(
         503,
         "unavailable",
         "eu-west, the first region of this cluster by name",
     );
-    answer.problem_saying(503, "unavailable", "\"force\": true");
-    assert_eq!(answer.problem(503, "unavailable")["committed_locally"], false);
+    response.problem_containing(503, "unavailable", "\"force\": true");
+    assert_eq!(response.problem(503, "unavailable")["committed_locally"], false);
     let unset = server.call("GET /v1/data/shop").await.json();
     assert_eq!(unset["home_region"], json!(null));
     // Without a home region, other settings are changed locally.
@@ -308,20 +310,20 @@ async fn a_first_home_whose_decider_cannot_be_reached_is_not_set_but_by_force() 
         .body("PUT /v1/data/shop", r#"{"home_region":"eu-west"}"#)
         .await
         .expect(200);
-    let answer = server.body("PUT /v1/data/shop", FIRST_HOME).await;
-    answer.problem_saying(503, "unavailable", "eu-west, the namespace's home region");
-    answer.problem_saying(503, "unavailable", "\"force\": true");
+    let response = server.body("PUT /v1/data/shop", FIRST_HOME).await;
+    response.problem_containing(503, "unavailable", "eu-west, the namespace's home region");
+    response.problem_containing(503, "unavailable", "\"force\": true");
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_configuration_that_was_passed_on_is_not_passed_on_again() {
+async fn configuration_change_is_forwarded_only_once() {
     let server = TestServer::start().await;
     let first_home = NamespaceChange {
         home_region: Some(Some("us-east".parse().unwrap())),
         ..NamespaceChange::default()
     };
     let request = Request {
-        principal: Principal::Stranger,
+        principal: Principal::Anonymous,
         ..Request::new("shop".parse().unwrap(), Action::Configure(first_home, None))
     };
     let request = PeerRequest::Execute(Box::new(request)).encode();
@@ -329,8 +331,8 @@ async fn a_configuration_that_was_passed_on_is_not_passed_on_again() {
         region: "eu-west".parse().unwrap(),
         node: "eu-west-1".parse().unwrap(),
     };
-    let answer = question::execute(server.node.context(), from, &request).await;
-    let response: Response = decode_answer(&answer.unwrap()).unwrap();
+    let encoded = query::execute(server.node.context(), from, &request).await;
+    let response: Response = decode_response(&encoded.unwrap()).unwrap();
     let error = response.result.unwrap_err().to_string();
     assert!(
         error.contains("first home region: send the request there"),
@@ -339,18 +341,18 @@ async fn a_configuration_that_was_passed_on_is_not_passed_on_again() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_answer_to_a_configuration_has_a_token_that_covers_it_and_what_the_client_had_seen() {
+async fn configuration_response_extends_the_session_token() {
     let server = TestServer::start().await;
     let seen = token("test", "eu-west", 7);
     let headers = [("Atoll-Session", seen.as_str())];
-    let answer = server.send("PUT /v1/data/shop", &headers, "{}").await.expect(200);
-    let bytes = URL_SAFE_NO_PAD.decode(answer.header("atoll-session")).unwrap();
+    let response = server.send("PUT /v1/data/shop", &headers, "{}").await.expect(200);
+    let bytes = URL_SAFE_NO_PAD.decode(response.header("atoll-session")).unwrap();
     let regions = ["us-east", "eu-west"].map(|name| name.parse().unwrap());
     let codec = TokenCodec::new("test".parse().unwrap(), regions);
     let token = codec.decode(&bytes).unwrap();
-    assert_eq!(token.stamp(regions[1]), Hlc(7));
-    let answer = server
+    assert_eq!(token.timestamp(regions[1]), Hlc(7));
+    let response = server
         .send("PUT /v1/data/shop", &[("Atoll-Session", "x")], "{}")
         .await;
-    answer.problem_saying(400, "invalid_request", "not a session token");
+    response.problem_containing(400, "invalid_request", "not a session token");
 }

@@ -12,7 +12,7 @@ use crate::api::headers;
 use crate::api::http_request::HttpRequest;
 use crate::api::problem::{Code, Problem};
 use crate::api::v1::data::errors;
-use crate::model::request::{Precondition, WriteRefusal};
+use crate::model::request::{Precondition, WriteRejection};
 
 /// The preconditions of a read, in evaluation order.
 #[derive(Debug, Default)]
@@ -29,14 +29,18 @@ impl ReadConditions {
     ///
     /// # Errors
     /// Returns 412 if `If-Match` fails.
-    pub(crate) fn answer(&self, tag: Option<&str>, shown: Response<Body>) -> Result<Response<Body>, Problem> {
+    pub(crate) fn evaluate(
+        &self,
+        tag: Option<&str>,
+        rendered: Response<Body>,
+    ) -> Result<Response<Body>, Problem> {
         if !self.matches.holds(tag) {
             let current = tag.map(str::to_owned);
-            return Err(errors::refused(&WriteRefusal::PreconditionFailed { current }));
+            return Err(errors::rejected(&WriteRejection::PreconditionFailed { current }));
         }
         // The tag covers all siblings, so 304 is also correct for a register with several versions.
         let mut response = if self.none_matches.holds(tag) {
-            shown
+            rendered
         } else {
             let mut response = Response::new(Body::empty());
             *response.status_mut() = StatusCode::NOT_MODIFIED;
@@ -49,15 +53,15 @@ impl ReadConditions {
     }
 
     /// Rejects a write that sets both conditions, since that has no known use.
-    fn check_one(&self, both: &str) -> Result<(), Problem> {
+    fn check_exclusive(&self, names: &str) -> Result<(), Problem> {
         if self.matches == Precondition::None || self.none_matches == Precondition::None {
             return Ok(());
         }
-        Err(Problem::invalid(format!("{both} are both given: use only one")))
+        Err(Problem::invalid(format!("{names} are both given: use only one")))
     }
 
     /// Returns the single precondition of a write.
-    pub(crate) fn into_one(self) -> Precondition {
+    pub(crate) fn into_precondition(self) -> Precondition {
         match self.matches {
             Precondition::None => self.none_matches,
             matches => matches,
@@ -65,7 +69,7 @@ impl ReadConditions {
     }
 
     /// Returns the canonical forms of `If-Match` and `If-None-Match`, in that order.
-    pub(crate) fn as_understood(&self) -> [String; 2] {
+    pub(crate) fn to_canonical(&self) -> [String; 2] {
         [&self.matches, &self.none_matches].map(|condition| match condition {
             Precondition::None => String::new(),
             Precondition::CurrentIs(version) => version.to_string(),
@@ -94,20 +98,20 @@ pub(crate) fn quoted(tag: &str) -> String {
 /// # Errors
 /// Returns 400 if a tag list is malformed, a write sets both headers, or the resource has no entity
 /// tag. Conditions are never silently ignored.
-pub(crate) fn of_request(http: &HttpRequest<'_>) -> Result<ReadConditions, Problem> {
-    if let Some(right) = untagged(http.endpoint) {
+pub(crate) fn from_request(http: &HttpRequest<'_>) -> Result<ReadConditions, Problem> {
+    if let Some(hint) = missing_etag_hint(http.endpoint) {
         return Err(Problem::invalid(format!(
-            "the headers If-Match and If-None-Match do not apply here: {right}"
+            "the headers If-Match and If-None-Match do not apply here: {hint}"
         )));
     }
-    let conditions = of_headers(http.headers)?;
+    let conditions = from_headers(http.headers)?;
     if http.verb.writes() {
-        conditions.check_one("the headers If-Match and If-None-Match")?;
+        conditions.check_exclusive("the headers If-Match and If-None-Match")?;
     }
     Ok(conditions)
 }
 
-fn of_headers(headers: &HeaderMap) -> Result<ReadConditions, Problem> {
+fn from_headers(headers: &HeaderMap) -> Result<ReadConditions, Problem> {
     Ok(ReadConditions {
         matches: matching(header_tags(headers, &header::IF_MATCH)?),
         none_matches: not_matching(header_tags(headers, &header::IF_NONE_MATCH)?),
@@ -115,10 +119,10 @@ fn of_headers(headers: &HeaderMap) -> Result<ReadConditions, Problem> {
 }
 
 /// Returns advice for an error message if the endpoint has no entity tag, or `None` if it has one.
-fn untagged(endpoint: &Endpoint) -> Option<String> {
+fn missing_etag_hint(endpoint: &Endpoint) -> Option<String> {
     Some(match endpoint.handler {
         _ if endpoint.has_entity_tag() => return None,
-        Handler::Read(record_type, _) | Handler::Write(record_type, ..) if endpoint.names > 1 => {
+        Handler::Read(record_type, _) | Handler::Write(record_type, ..) if endpoint.param_count > 1 => {
             let part = record_type.part_name().unwrap_or_default();
             format!(
                 "each {part} has an entity tag, but the record as a whole does not; address one \
@@ -139,28 +143,28 @@ fn untagged(endpoint: &Endpoint) -> Option<String> {
 ///
 /// # Errors
 /// Returns 400 if a tag list is malformed or both fields are set.
-pub(crate) fn of_operation(
+pub(crate) fn from_operation(
     if_match: Option<&str>,
     if_none_match: Option<&str>,
 ) -> Result<Precondition, Problem> {
-    let listed = |name, text: Option<&str>| text.map(|text| tags(name, [Ok(text)])).transpose();
+    let parse = |name, text: Option<&str>| text.map(|text| tags(name, [Ok(text)])).transpose();
     let conditions = ReadConditions {
-        matches: matching(listed("if_match", if_match)?),
-        none_matches: not_matching(listed("if_none_match", if_none_match)?),
+        matches: matching(parse("if_match", if_match)?),
+        none_matches: not_matching(parse("if_none_match", if_none_match)?),
     };
-    conditions.check_one("if_match and if_none_match")?;
-    Ok(conditions.into_one())
+    conditions.check_exclusive("if_match and if_none_match")?;
+    Ok(conditions.into_precondition())
 }
 
 /// Adds a hint to a 412 problem if `If-Match` contains a weak tag. Compressing proxies such as
 /// nginx convert strong tags to weak ones.
-pub(crate) fn explained(problem: Problem, headers: &HeaderMap) -> Problem {
+pub(crate) fn with_weak_tag_hint(problem: Problem, headers: &HeaderMap) -> Problem {
     let is_weak = |value: &HeaderValue| value.as_bytes().windows(2).any(|two| two == b"W/");
     let has_weak = || headers.get_all(header::IF_MATCH).iter().any(is_weak);
     if problem.code() != Code::PreconditionFailed || !has_weak() {
         return problem;
     }
-    problem.and(
+    problem.append_detail(
         "a weak tag never satisfies If-Match; if a compressing proxy added the W/ prefix, send \
          the tag without it",
     )
@@ -204,8 +208,8 @@ fn header_tags(headers: &HeaderMap, name: &HeaderName) -> Result<Option<Tags>, P
         .get_all(name)
         .iter()
         .map(|value| headers::text(name, value));
-    let shown = format!("the header {}", headers::shown_name(name));
-    tags(&shown, lines).map(Some)
+    let label = format!("the header {}", headers::display_name(name));
+    tags(&label, lines).map(Some)
 }
 
 /// Parses the tags in `lines`. `name` identifies the header or field in error messages.
@@ -279,7 +283,7 @@ mod tests {
     }
 
     #[test]
-    fn lists_stars_and_weak_tags_are_understood() {
+    fn parses_lists_wildcards_and_weak_tags() {
         for (lines, expected) in [
             (vec![], Precondition::None),
             (vec![("if-match", "*")], Precondition::Exists),
@@ -300,7 +304,7 @@ mod tests {
             (vec![("if-match", "\"\"")], Precondition::Matches(texts(&[""]))),
         ] {
             assert_eq!(
-                of_headers(&headers(&lines)).unwrap().into_one(),
+                from_headers(&headers(&lines)).unwrap().into_precondition(),
                 expected,
                 "{lines:?}"
             );
@@ -308,7 +312,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_list_of_tags_is_refused() {
+    fn malformed_tag_list_is_rejected() {
         for value in [
             "",
             ",",
@@ -324,7 +328,7 @@ mod tests {
             "\"a b\"",
             "* *",
         ] {
-            let problem = of_headers(&headers(&[("if-match", value)])).unwrap_err();
+            let problem = from_headers(&headers(&[("if-match", value)])).unwrap_err();
             assert!(problem.detail().contains("If-Match"), "{value}");
         }
     }

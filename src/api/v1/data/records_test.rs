@@ -8,24 +8,28 @@ use crate::model::limits;
 
 /// Checks entity tags and preconditions on `path`. `write` is the HTTP method that writes the
 /// resource, and `absent` is the status of a read while it does not exist.
-pub(super) async fn has_entity_tag(write: &str, path: &str, body: &'static str, absent: u16) {
+pub(super) async fn check_entity_tags(write: &str, path: &str, body: &'static str, absent: u16) {
     let server = TestServer::start().await;
     let send = async |method: &str, name: &str, value: &str| {
         let body = if method == write { body } else { "" };
         let target = format!("{method} /v1/data/shop/{path}");
         server.send(&target, &[(name, value)], body).await
     };
-    let refused = async |method: &str, name: &str, value: &str, tag: Option<&str>| {
-        let answer = send(method, name, value).await;
-        let problem = answer.problem(412, "precondition_failed");
+    let assert_rejected = async |method: &str, name: &str, value: &str, tag: Option<&str>| {
+        let response = send(method, name, value).await;
+        let problem = response.problem(412, "precondition_failed");
         assert_eq!(problem["current_etag"].as_str(), tag, "{method} {name}: {value}");
-        assert_eq!(answer.header("etag"), tag.unwrap_or_default());
-        let says_why = problem["detail"].as_str().unwrap().contains("weak tag");
-        assert_eq!(says_why, name == "If-Match" && value.starts_with("W/"), "{value}");
+        assert_eq!(response.header("etag"), tag.unwrap_or_default());
+        let mentions_weak_tag = problem["detail"].as_str().unwrap().contains("weak tag");
+        assert_eq!(
+            mentions_weak_tag,
+            name == "If-Match" && value.starts_with("W/"),
+            "{value}"
+        );
     };
     for method in [write, "DELETE"] {
-        refused(method, "If-Match", "*", None).await;
-        refused(method, "If-Match", "\"x\"", None).await;
+        assert_rejected(method, "If-Match", "*", None).await;
+        assert_rejected(method, "If-Match", "\"x\"", None).await;
     }
     let missing = send("GET", "If-None-Match", "*").await.expect(absent);
     assert_eq!(missing.header("etag"), "");
@@ -42,10 +46,10 @@ pub(super) async fn has_entity_tag(write: &str, path: &str, body: &'static str, 
         ("If-Match", &weak),
     ] {
         for method in [write, "DELETE"] {
-            refused(method, name, value, Some(tag)).await;
+            assert_rejected(method, name, value, Some(tag)).await;
         }
     }
-    refused("GET", "If-Match", "\"x\"", Some(tag)).await;
+    assert_rejected("GET", "If-Match", "\"x\"", Some(tag)).await;
     let read = send("GET", "If-None-Match", "\"x\"").await.expect(200);
     assert_eq!(read.header("etag"), tag);
     send("GET", "If-Match", tag).await.expect(200);
@@ -62,7 +66,7 @@ pub(super) async fn has_entity_tag(write: &str, path: &str, body: &'static str, 
     assert!(changed.status.is_success(), "{changed:?}");
     let tag = changed.header("etag");
     assert_ne!(tag, created.header("etag"));
-    refused("DELETE", "If-Match", created.header("etag"), Some(tag)).await;
+    assert_rejected("DELETE", "If-Match", created.header("etag"), Some(tag)).await;
     let deleted = send("DELETE", "If-Match", tag).await.expect(204);
     assert_eq!(deleted.header("etag"), "");
     send("GET", "If-None-Match", "*").await.expect(absent);
@@ -70,17 +74,17 @@ pub(super) async fn has_entity_tag(write: &str, path: &str, body: &'static str, 
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_is_written_has_an_entity_tag() {
-    has_entity_tag("PUT", "registers/k", "x", 404).await;
-    has_entity_tag("POST", "counters/k", r#"{"add": 2}"#, 200).await;
-    has_entity_tag("PUT", "sets/k/m", "", 404).await;
-    has_entity_tag("PUT", "maps/k/f", "1", 404).await;
+async fn every_record_type_supports_entity_tags() {
+    check_entity_tags("PUT", "registers/k", "x", 404).await;
+    check_entity_tags("POST", "counters/k", r#"{"add": 2}"#, 200).await;
+    check_entity_tags("PUT", "sets/k/m", "", 404).await;
+    check_entity_tags("PUT", "maps/k/f", "1", 404).await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn where_there_is_no_tag_preconditions_are_refused_with_what_would_be_right() {
+async fn preconditions_on_untagged_resources_are_rejected_with_advice() {
     let server = TestServer::start().await;
-    for (target, right) in [
+    for (target, advice) in [
         ("GET /v1/data", "omit the header"),
         ("PUT /v1/data/shop", "omit the header"),
         ("GET /v1/data/shop/registers", "omit the header"),
@@ -93,9 +97,9 @@ async fn where_there_is_no_tag_preconditions_are_refused_with_what_would_be_righ
         ),
     ] {
         for name in ["If-Match", "If-None-Match"] {
-            let answer = server.send(target, &[(name, "*")], "{}").await;
-            answer.problem_saying(400, "invalid_request", name);
-            answer.problem_saying(400, "invalid_request", right);
+            let response = server.send(target, &[(name, "*")], "{}").await;
+            response.problem_containing(400, "invalid_request", name);
+            response.problem_containing(400, "invalid_request", advice);
         }
     }
 }
@@ -137,13 +141,15 @@ async fn listings_page_in_byte_order() {
 #[tokio::test(start_paused = true)]
 async fn requests_have_limits() {
     let server = TestServer::start().await;
-    let most = limits::OPERATIONS_PER_REQUEST_MAX;
+    let max_operations = limits::OPERATIONS_PER_REQUEST_MAX;
     // Members and a key of maximum length still fit in one commit.
-    let names: Vec<_> = (0..most).map(|number| format!("{number:0>1024}")).collect();
+    let names: Vec<_> = (0..max_operations)
+        .map(|number| format!("{number:0>1024}"))
+        .collect();
     let key = "k".repeat(1024);
     let add = json!({"add": names}).to_string();
     let added = server.body(&format!("POST /v1/data/shop/sets/{key}"), add).await;
-    assert_eq!(added.expect(200).json()["added"], most);
+    assert_eq!(added.expect(200).json()["added"], max_operations);
     let values: serde_json::Map<_, _> = names
         .iter()
         .map(|name| (name.clone(), json!("x".repeat(900))))
@@ -152,27 +158,27 @@ async fn requests_have_limits() {
     assert!(set.len() <= limits::REQUEST_BODY_BYTES_MAX);
     let set = server.body(&format!("POST /v1/data/shop/maps/{key}"), set).await;
     set.expect(200);
-    let more = json!({"add": names, "remove": ["x"]}).to_string();
-    let answer = server.body("POST /v1/data/shop/sets/k", more).await;
-    answer.problem_saying(400, "invalid_request", "limit of 1000");
+    let too_many = json!({"add": names, "remove": ["x"]}).to_string();
+    let response = server.body("POST /v1/data/shop/sets/k", too_many).await;
+    response.problem_containing(400, "invalid_request", "limit of 1000");
     let long = " ".repeat(limits::REQUEST_BODY_BYTES_MAX + 1);
-    let answer = server.body("POST /v1/data/shop/sets/k", long).await;
-    answer.problem(413, "too_large");
+    let response = server.body("POST /v1/data/shop/sets/k", long).await;
+    response.problem(413, "too_large");
 
     let text = |bytes: usize| format!("\"{}\"", "x".repeat(bytes - 2));
     for (bytes, status) in [(limits::VALUE_BYTES_MAX, 204), (limits::VALUE_BYTES_MAX + 1, 413)] {
         for path in ["registers/k", "maps/k/f"] {
             let target = format!("PUT /v1/data/shop/{path}");
-            let answer = server.body(&target, text(bytes)).await.expect(status);
+            let response = server.body(&target, text(bytes)).await.expect(status);
             if status == 413 {
                 assert_eq!(
-                    answer.problem(413, "too_large")["limit_bytes"],
+                    response.problem(413, "too_large")["limit_bytes"],
                     limits::VALUE_BYTES_MAX
                 );
             }
         }
         let set = format!(r#"{{"set": {{"g": {}}}}}"#, text(bytes));
-        let answer = server.body("POST /v1/data/shop/maps/k", set).await;
-        assert_eq!(answer.status.is_success(), status == 204, "{bytes}");
+        let response = server.body("POST /v1/data/shop/maps/k", set).await;
+        assert_eq!(response.status.is_success(), status == 204, "{bytes}");
     }
 }

@@ -10,17 +10,17 @@ use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use serde::Deserialize;
 
-use crate::api::answer;
 use crate::api::endpoints::Parameter::{Number, Text};
 use crate::api::endpoints::Verb::{Delete, Get, Put};
 use crate::api::endpoints::{Content, Endpoint, Handler, Parameter, json};
 use crate::api::headers::{self, ATOLL_CONTEXT};
 use crate::api::problem::Problem;
+use crate::api::responses;
 use crate::api::v1::data::errors;
-use crate::api::v1::data::request::Given;
-use crate::api::v1::data::response::Read;
+use crate::api::v1::data::request::OperationInput;
+use crate::api::v1::data::response::ReadContext;
 use crate::api::v1::data::siblings::{self, Siblings};
-use crate::context::views::Answer;
+use crate::context::views::QueryResult;
 use crate::model::change::{self, ConflictPolicy};
 use crate::model::hlc::WallTime;
 use crate::model::limits;
@@ -36,7 +36,7 @@ const CONTEXT: Parameter = Text(
 );
 
 /// Content type of a register written without `Content-Type`.
-const BYTES: &str = "application/octet-stream";
+const DEFAULT_CONTENT_TYPE: &str = "application/octet-stream";
 
 pub(super) const ENDPOINTS: &[Endpoint] = &[
     Endpoint::new(
@@ -58,17 +58,21 @@ pub(super) const ENDPOINTS: &[Endpoint] = &[
         ),
         CONTEXT,
     ])
-    .takes("the value", limits::VALUE_BYTES_MAX, Content::Other(BYTES))
-    .answers(204, "Written", Content::Nothing),
+    .request_body(
+        "the value",
+        limits::VALUE_BYTES_MAX,
+        Content::Other(DEFAULT_CONTENT_TYPE),
+    )
+    .responses(204, "Written", Content::Empty),
     Endpoint::new(
         Get,
         KEY,
         "Reads a register.\n\nIf concurrent writes left several versions (`siblings` policy), \
          returns all of them along with a context for the write that resolves the conflict.",
-        Handler::Read(Register, show),
+        Handler::Read(Register, render),
     )
-    .answers(200, "The value", Content::Other(BYTES))
-    .answers(300, "Several versions are in conflict", json::<Siblings>()),
+    .responses(200, "The value", Content::Other(DEFAULT_CONTENT_TYPE))
+    .responses(300, "Several versions are in conflict", json::<Siblings>()),
     Endpoint::new(
         Delete,
         KEY,
@@ -76,7 +80,7 @@ pub(super) const ENDPOINTS: &[Endpoint] = &[
         Handler::Write(Register, "delete", delete),
     )
     .headers(&[CONTEXT])
-    .answers(204, "Deleted, or was absent", Content::Nothing),
+    .responses(204, "Deleted, or was absent", Content::Empty),
     Endpoint::keys("/v1/data/{namespace}/registers", Register),
 ];
 
@@ -91,35 +95,35 @@ struct Entry {
     ttl_seconds: Option<u64>,
 }
 
-fn put(given: &Given<'_>) -> Result<Operation, Problem> {
-    let content = if given.entry.is_some() {
-        content_of(given.json()?, given.now)?
+fn put(input: &OperationInput<'_>) -> Result<Operation, Problem> {
+    let content = if input.entry.is_some() {
+        content_from_entry(input.json()?, input.now)?
     } else {
-        let http = given.http;
+        let http = input.http;
         change::Content {
             content_type: content_type(http.headers)?,
             payload: http.body.clone(),
-            expires_at: expiry(http.query.number("ttl_seconds")?, given.now)?,
+            expires_at: expiry(http.query.number("ttl_seconds")?, input.now)?,
         }
     };
-    let context = given.context.clone();
+    let context = input.context.clone();
     Ok(Operation::PutRegister { content, context })
 }
 
-fn delete(given: &Given<'_>) -> Result<Operation, Problem> {
-    given.nothing()?;
-    let context = given.context.clone();
+fn delete(input: &OperationInput<'_>) -> Result<Operation, Problem> {
+    input.ensure_no_fields()?;
+    let context = input.context.clone();
     Ok(Operation::DeleteRegister { context })
 }
 
-fn content_of(entry: Entry, now: WallTime) -> Result<change::Content, Problem> {
+fn content_from_entry(entry: Entry, now: WallTime) -> Result<change::Content, Problem> {
     let (payload, default_type) = match (entry.value, entry.value_base64) {
         (Some(text), None) => (Bytes::from(text), "text/plain; charset=utf-8"),
         (None, Some(text)) => {
             let bytes = STANDARD.decode(&text).map_err(|error| {
                 Problem::invalid(format!("value_base64 is not valid base64 (RFC 4648): {error}"))
             })?;
-            (Bytes::from(bytes), BYTES)
+            (Bytes::from(bytes), DEFAULT_CONTENT_TYPE)
         }
         _ => {
             return Err(Problem::invalid(
@@ -132,8 +136,8 @@ fn content_of(entry: Entry, now: WallTime) -> Result<change::Content, Problem> {
         return Err(Problem::too_large("the value", limits::VALUE_BYTES_MAX));
     }
     let content_type = entry.content_type.unwrap_or_else(|| default_type.to_owned());
-    let is_header = HeaderValue::from_str(&content_type).is_ok() && content_type.is_ascii();
-    if content_type.is_empty() || content_type.len() > limits::CONTENT_TYPE_BYTES_MAX || !is_header {
+    let is_valid_header = HeaderValue::from_str(&content_type).is_ok() && content_type.is_ascii();
+    if content_type.is_empty() || content_type.len() > limits::CONTENT_TYPE_BYTES_MAX || !is_valid_header {
         return Err(Problem::invalid(format!(
             "content_type must be 1 to {} bytes of visible ASCII",
             limits::CONTENT_TYPE_BYTES_MAX
@@ -163,9 +167,9 @@ fn expiry(ttl_seconds: Option<u64>, now: WallTime) -> Result<Option<WallTime>, P
 /// # Errors
 /// Returns 400 if the header is repeated, too long or not visible ASCII.
 pub(super) fn content_type(headers: &HeaderMap) -> Result<String, Problem> {
-    let given = headers::single(headers, &header::CONTENT_TYPE)?;
-    let Some(value) = given.filter(|value| !value.is_empty()) else {
-        return Ok(BYTES.to_owned());
+    let provided = headers::single(headers, &header::CONTENT_TYPE)?;
+    let Some(value) = provided.filter(|value| !value.is_empty()) else {
+        return Ok(DEFAULT_CONTENT_TYPE.to_owned());
     };
     if value.len() > limits::CONTENT_TYPE_BYTES_MAX {
         return Err(Problem::invalid(format!(
@@ -177,29 +181,29 @@ pub(super) fn content_type(headers: &HeaderMap) -> Result<String, Problem> {
     Ok(headers::text(&header::CONTENT_TYPE, value)?.to_owned())
 }
 
-fn show(read: &Read<'_>, answer: Answer) -> Result<Response<Body>, Problem> {
-    let Answer::Row(Row::Register(row)) = answer else {
-        return Err(errors::mismatched());
+fn render(read: &ReadContext<'_>, result: QueryResult) -> Result<Response<Body>, Problem> {
+    let QueryResult::Row(Row::Register(row)) = result else {
+        return Err(errors::unexpected_result());
     };
     let now = read.now();
     let visible: Vec<_> = row.visible(now).collect();
     // Siblings can remain after the policy has been changed to `lww`.
     let has_context = visible.len() > 1 || read.policy != ConflictPolicy::Lww;
-    let context = has_context.then(|| siblings::context_header(siblings::context_of(&row)));
+    let context = has_context.then(|| siblings::context_header(siblings::row_context(&row)));
     let Some((version, content)) = visible.first() else {
-        let problem = read.missing();
+        let problem = read.not_found();
         return Err(match context {
             Some(context) => problem.with_header(ATOLL_CONTEXT.clone(), context),
             None => problem,
         });
     };
-    let shown = if visible.len() > 1 {
-        answer::json_with_status(StatusCode::MULTIPLE_CHOICES, &Siblings::of(&row, &visible))
+    let rendered = if visible.len() > 1 {
+        responses::json_with_status(StatusCode::MULTIPLE_CHOICES, &Siblings::from_row(&row, &visible))
     } else {
         value(content)
     };
     let tag = row.entity_tag(now);
-    let mut response = read.show(tag.as_deref(), Some(version.version()), shown)?;
+    let mut response = read.respond(tag.as_deref(), Some(version.version()), rendered)?;
     if let Some(context) = context {
         response.headers_mut().insert(&ATOLL_CONTEXT, context);
     }
@@ -208,7 +212,7 @@ fn show(read: &Read<'_>, answer: Answer) -> Result<Response<Body>, Problem> {
 
 fn value(content: &change::Content) -> Response<Body> {
     // Another region may have accepted a content type that this node's HTTP library cannot send.
-    let content_type =
-        HeaderValue::from_str(&content.content_type).unwrap_or(HeaderValue::from_static(BYTES));
-    answer::raw(StatusCode::OK, content_type, content.payload.clone())
+    let content_type = HeaderValue::from_str(&content.content_type)
+        .unwrap_or(HeaderValue::from_static(DEFAULT_CONTENT_TYPE));
+    responses::raw(StatusCode::OK, content_type, content.payload.clone())
 }

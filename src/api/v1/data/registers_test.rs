@@ -16,7 +16,7 @@ const HEAD: &str = "HEAD /v1/data/shop/registers/k";
 const DELETE: &str = "DELETE /v1/data/shop/registers/k";
 
 #[tokio::test(start_paused = true)]
-async fn a_register_is_read_as_it_was_written() {
+async fn register_round_trips() {
     let server = TestServer::start().await;
     let headers = [("Content-Type", "text/plain; charset=utf-8")];
     let written = server.send(PUT, &headers, "héllo").await.expect(204);
@@ -48,7 +48,7 @@ async fn a_register_is_read_as_it_was_written() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn keys_are_told_apart_by_their_decoded_text() {
+async fn keys_are_compared_after_percent_decoding() {
     let server = TestServer::start().await;
     let long = "k".repeat(1024);
     let keys = [
@@ -83,42 +83,42 @@ async fn content_types_are_kept_within_limits() {
     let server = TestServer::start().await;
     let longest = "x".repeat(256);
     let given = [("Content-Type", longest.as_str())];
-    for (headers, kept) in [
+    for (headers, stored) in [
         (&given[..0], "application/octet-stream"),
         (&given[..], longest.as_str()),
     ] {
         server.send(PUT, headers, "").await.expect(204);
         let read = server.call(GET).await.expect(200);
-        assert_eq!(read.header("content-type"), kept);
+        assert_eq!(read.header("content-type"), stored);
         assert!(read.body.is_empty());
     }
     for (value, expected) in [("x".repeat(257), "257 bytes"), ("é".to_owned(), "Content-Type")] {
-        let answer = server.send(PUT, &[("Content-Type", &value)], "").await;
-        answer.problem_saying(400, "invalid_request", expected);
+        let response = server.send(PUT, &[("Content-Type", &value)], "").await;
+        response.problem_containing(400, "invalid_request", expected);
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn registers_with_a_life_disappear_after_it() {
+async fn registers_expire_after_their_ttl() {
     let server = TestServer::start().await;
-    let with = |life: &str| format!("{PUT}?ttl_seconds={life}");
-    server.body(&with("10"), "x").await.expect(204);
+    let with_ttl = |ttl: &str| format!("{PUT}?ttl_seconds={ttl}");
+    server.body(&with_ttl("10"), "x").await.expect(204);
     tokio::time::advance(Duration::from_millis(9_999)).await;
     server.call(GET).await.expect(200);
     tokio::time::advance(Duration::from_millis(1)).await;
     server.call(GET).await.expect(404);
     let created = server
-        .send(&with("315360000"), &[("If-None-Match", "*")], "y")
+        .send(&with_ttl("315360000"), &[("If-None-Match", "*")], "y")
         .await;
     created.expect(204);
     for bad in ["0", "315360001", "-1", "1.5", "", "x"] {
-        let answer = server.body(&with(bad), "x").await;
-        answer.problem_saying(400, "invalid_request", "ttl_seconds");
+        let response = server.body(&with_ttl(bad), "x").await;
+        response.problem_containing(400, "invalid_request", "ttl_seconds");
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_write_that_is_not_answered_in_time_may_still_be_made() {
+async fn timed_out_write_has_an_unknown_outcome() {
     // Nothing drains this queue, so commits never complete.
     let ports = NodePorts {
         committer: Arc::new(CommitQueue::default()),
@@ -130,8 +130,8 @@ async fn a_write_that_is_not_answered_in_time_may_still_be_made() {
         (DELETE, ""),
         ("POST /v1/data/shop/counters/k", r#"{"add":1}"#),
     ] {
-        let answer = server.send(target, &[("Atoll-Timeout-Ms", "20")], body).await;
-        let problem = answer.problem(504, "timeout");
+        let response = server.send(target, &[("Atoll-Timeout-Ms", "20")], body).await;
+        let problem = response.problem(504, "timeout");
         assert_eq!(problem["committed_locally"], "unknown");
         assert_eq!(
             (&problem["version"], &problem["session"]),

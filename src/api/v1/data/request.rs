@@ -8,7 +8,7 @@ use crate::api::endpoints::Handler;
 use crate::api::headers::DataHeaders;
 use crate::api::http_request::HttpRequest;
 use crate::api::problem::Problem;
-use crate::api::v1::data::idempotency::idempotency_of;
+use crate::api::v1::data::idempotency::request_idempotency;
 use crate::api::v1::data::preconditions::ReadConditions;
 use crate::api::v1::data::{batch, read_body};
 use crate::api::{Api, body, path};
@@ -20,10 +20,10 @@ use crate::model::record::{RecordId, RecordType, RowId, Version};
 use crate::model::request::{Action, Operation, Query, Request, Transaction, WriteRequest};
 
 /// A function that builds an operation from its input.
-pub(crate) type Make = fn(&Given<'_>) -> Result<Operation, Problem>;
+pub(crate) type BuildOperation = fn(&OperationInput<'_>) -> Result<Operation, Problem>;
 
 /// The input for building an operation: a standalone request or a batch entry.
-pub(crate) struct Given<'a> {
+pub(crate) struct OperationInput<'a> {
     pub(crate) http: &'a HttpRequest<'a>,
     /// The batch entry, or `None` for a standalone request.
     pub(crate) entry: Option<&'a RawValue>,
@@ -34,7 +34,7 @@ pub(crate) struct Given<'a> {
     pub(crate) now: WallTime,
 }
 
-impl<'a> Given<'a> {
+impl<'a> OperationInput<'a> {
     /// Creates the input for a batch entry.
     pub(super) fn entry(
         http: &'a HttpRequest<'a>,
@@ -58,7 +58,7 @@ impl<'a> Given<'a> {
     pub(crate) fn json<T: Deserialize<'a>>(&self) -> Result<T, Problem> {
         match self.entry {
             None => body::parse_object(self.http.body),
-            Some(entry) => batch::own_fields(entry),
+            Some(entry) => batch::parse_specific_fields(entry),
         }
     }
 
@@ -66,7 +66,7 @@ impl<'a> Given<'a> {
     ///
     /// # Errors
     /// Returns 400 if a batch entry has type-specific fields.
-    pub(crate) fn nothing(&self) -> Result<(), Problem> {
+    pub(crate) fn ensure_no_fields(&self) -> Result<(), Problem> {
         #[derive(Deserialize)]
         #[serde(deny_unknown_fields)]
         struct Nothing {}
@@ -99,45 +99,45 @@ pub(super) async fn read(
 ) -> Result<(Request, ReadConditions), Problem> {
     // Validate the path and headers first, so that errors are reported before the body is uploaded.
     let namespace = http.namespace()?;
-    let named = named(http, namespace)?;
-    let mut asked = DataHeaders::parse(api, http)?;
-    asked.check_priority(api)?;
+    let target = target_row(http, namespace)?;
+    let mut data_headers = DataHeaders::parse(api, http)?;
+    data_headers.check_priority(api)?;
     // Read the whole body before starting the request timeout or waiting on anything else.
     let body = read_body(http, body, admission).await?;
     let http = &HttpRequest { body: &body, ..*http };
     let action = match http.endpoint.handler {
-        Handler::Read(record_type, _) => reading(http, namespace, record_type, named)?,
+        Handler::Read(record_type, _) => read_action(http, namespace, record_type, target)?,
         _ => {
-            let transaction = transaction(api, http, namespace, named, &mut asked)?;
-            check(&transaction)?;
+            let transaction = transaction(api, http, namespace, target, &mut data_headers)?;
+            check_limits(&transaction)?;
             Action::Write(transaction)
         }
     };
     let request = Request {
-        consistency: asked.level,
-        session: asked.session,
-        may_answer_elsewhere: asked.may_answer_elsewhere,
-        staleness_max: asked.staleness_max,
-        timeout: asked.timeout.unwrap_or(api.settings.write_timeout),
+        consistency: data_headers.level,
+        session: data_headers.session,
+        may_serve_remotely: data_headers.may_forward,
+        staleness_max: data_headers.staleness_max,
+        timeout: data_headers.timeout.unwrap_or(api.settings.write_timeout),
         trace: http.trace.copied(),
-        is_low_priority: asked.is_low_priority == Some(true),
+        is_low_priority: data_headers.is_low_priority == Some(true),
         ..http.request(api, namespace.clone(), action)?
     };
-    Ok((request, asked.conditions))
+    Ok((request, data_headers.conditions))
 }
 
 /// Returns the row addressed by the path, or `None` for key listings and batches.
-fn named(http: &HttpRequest<'_>, namespace: &Namespace) -> Result<Option<RowId>, Problem> {
+fn target_row(http: &HttpRequest<'_>, namespace: &Namespace) -> Result<Option<RowId>, Problem> {
     let endpoint = http.endpoint;
     let (Handler::Read(record_type, _) | Handler::Write(record_type, ..)) = endpoint.handler else {
         return Ok(None);
     };
-    if endpoint.names == 1 {
+    if endpoint.param_count == 1 {
         return Ok(None);
     }
-    let key = path::key(http.names[1])?;
-    let part = record_type.part_name().filter(|_| endpoint.names > 2);
-    let part = part.map(|part| path::sub_key(part, http.names[2]));
+    let key = path::key(http.params[1])?;
+    let part = record_type.part_name().filter(|_| endpoint.param_count > 2);
+    let part = part.map(|part| path::sub_key(part, http.params[2]));
     Ok(Some(RowId {
         record: RecordId::new(namespace.clone(), record_type, key),
         sub_key: part.transpose()?,
@@ -149,30 +149,31 @@ fn transaction(
     api: &Api,
     http: &HttpRequest<'_>,
     namespace: &Namespace,
-    named: Option<RowId>,
-    asked: &mut DataHeaders,
+    target: Option<RowId>,
+    data_headers: &mut DataHeaders,
 ) -> Result<Transaction, Problem> {
     let now = api.settings.clock.now();
-    let idempotency = match &asked.idempotency_key {
-        Some(key) => Some(idempotency_of(key, http, &asked.conditions)?),
+    let idempotency = match &data_headers.idempotency_key {
+        Some(key) => Some(request_idempotency(key, http, &data_headers.conditions)?),
         None => None,
     };
-    let (Handler::Write(_, _, make), Some(RowId { record, sub_key })) = (http.endpoint.handler, named) else {
-        let writes = batch::writes(namespace, http, now)?;
+    let (Handler::Write(_, _, build), Some(RowId { record, sub_key })) = (http.endpoint.handler, target)
+    else {
+        let writes = batch::parse_writes(namespace, http, now)?;
         return Ok(Transaction {
             writes,
             idempotency,
             bucket: None,
         });
     };
-    let operation = make(&Given {
+    let operation = build(&OperationInput {
         http,
         entry: None,
-        context: asked.context.take(),
+        context: data_headers.context.take(),
         part: sub_key,
         now,
     })?;
-    let precondition = std::mem::take(&mut asked.conditions).into_one();
+    let precondition = std::mem::take(&mut data_headers.conditions).into_precondition();
     let write = WriteRequest::new(record.namespace, record.key, precondition, operation);
     let writes = vec![write];
     Ok(Transaction {
@@ -183,7 +184,7 @@ fn transaction(
 }
 
 /// Rejects a transaction that exceeds the commit limits.
-fn check(transaction: &Transaction) -> Result<(), Problem> {
+fn check_limits(transaction: &Transaction) -> Result<(), Problem> {
     check_count(transaction.changes_max())?;
     // The limit is inclusive.
     if transaction.size_bytes() > limits::COMMIT_BYTES_MAX {
@@ -212,13 +213,13 @@ pub(super) fn check_count(changes: usize) -> Result<(), Problem> {
 }
 
 /// Builds the action for reading a row or a listing.
-fn reading(
+fn read_action(
     http: &HttpRequest<'_>,
     namespace: &Namespace,
     record_type: RecordType,
-    named: Option<RowId>,
+    target: Option<RowId>,
 ) -> Result<Action, Problem> {
-    Ok(Action::Read(match named {
+    Ok(Action::Read(match target {
         // The path has no member or field, so list them.
         Some(row) if record_type.has_parts() && row.sub_key.is_none() => {
             Query::Parts(row.record, http.query.page()?)

@@ -17,8 +17,8 @@ use crate::api::v1::data::batch::{self, OperationEffect};
 use crate::api::v1::data::preconditions::{self, ReadConditions};
 use crate::api::v1::data::write_only::WriteOnly;
 use crate::api::v1::data::{errors, siblings};
-use crate::api::{Api, answer};
-use crate::context::views::{Answer, ListedKey};
+use crate::api::{Api, responses};
+use crate::context::views::{ListedKey, QueryResult};
 use crate::coordinator;
 use crate::model::change::ConflictPolicy;
 use crate::model::hlc::WallTime;
@@ -29,10 +29,10 @@ use crate::model::request::{Action, Request, Transaction};
 use crate::model::session::SessionToken;
 
 /// A function that renders the result of a read.
-pub(crate) type Show = fn(&Read<'_>, Answer) -> Result<Response<Body>, Problem>;
+pub(crate) type RenderRead = fn(&ReadContext<'_>, QueryResult) -> Result<Response<Body>, Problem>;
 
 /// Renders the coordinator's response, which may come from another node.
-pub(super) fn show(
+pub(super) fn render(
     api: &Api,
     http: &HttpRequest<'_>,
     request: &Request,
@@ -52,22 +52,22 @@ pub(super) fn show(
     } = response;
     let mut response = match result {
         Err(error) => errors::problem(error).into_response(),
-        Ok(answered) => {
-            let read = Read {
+        Ok(output) => {
+            let read = ReadContext {
                 api,
                 request,
                 conditions,
-                policy: answered.policy,
+                policy: output.policy,
             };
-            let shown = shown(http, &read, write_only, answered.answer);
-            let problem = |problem| preconditions::explained(problem, http.headers).into_response();
-            let mut response = shown.unwrap_or_else(problem);
+            let rendered = render_result(http, &read, write_only, output.value);
+            let problem = |problem| preconditions::with_weak_tag_hint(problem, http.headers).into_response();
+            let mut response = rendered.unwrap_or_else(problem);
             let status = response.status();
             let headers = response.headers_mut();
             if !write_only.is_some_and(WriteOnly::hides_session) {
-                headers.insert(&ATOLL_SESSION, token_header(api, &answered.session));
+                headers.insert(&ATOLL_SESSION, token_header(api, &output.session));
             }
-            if let Some(ms) = answered.staleness_ms {
+            if let Some(ms) = output.staleness_ms {
                 headers.insert(&ATOLL_STALENESS_MS, HeaderValue::from(ms));
             }
             // A 404 is also a result obtained at this consistency level.
@@ -84,31 +84,31 @@ pub(super) fn show(
         let leader = leader.expect("a node's name has only letters, digits and hyphens");
         response.headers_mut().insert(&ATOLL_LEADER, leader);
     }
-    answer::of_region(api, region, response)
+    responses::with_region(api, region, response)
 }
 
-fn shown(
+fn render_result(
     http: &HttpRequest<'_>,
-    read: &Read<'_>,
+    read: &ReadContext<'_>,
     write_only: Option<WriteOnly>,
-    answer: Answer,
+    query_result: QueryResult,
 ) -> Result<Response<Body>, Problem> {
-    match (http.endpoint.handler, &read.request.action, answer) {
-        (Handler::Read(_, show), _, answer) => show(read, answer),
-        (_, Action::Write(transaction), Answer::Written(result)) => {
-            written(http, transaction, result, read.policy, write_only)
+    match (http.endpoint.handler, &read.request.action, query_result) {
+        (Handler::Read(_, render_read), _, query_result) => render_read(read, query_result),
+        (_, Action::Write(transaction), QueryResult::Written(result)) => {
+            render_write(http, transaction, result, read.policy, write_only)
         }
-        _ => Err(errors::mismatched()),
+        _ => Err(errors::unexpected_result()),
     }
 }
 
 /// Encodes a session token as a header value.
 pub(crate) fn token_header(api: &Api, token: &SessionToken) -> HeaderValue {
-    HeaderValue::try_from(api.region.session_text(token)).expect("base64 is visible ASCII")
+    HeaderValue::try_from(api.region.encode_session(token)).expect("base64 is visible ASCII")
 }
 
 /// Renders the result of a write.
-fn written(
+fn render_write(
     http: &HttpRequest<'_>,
     transaction: &Transaction,
     result: WriteResult,
@@ -117,22 +117,25 @@ fn written(
 ) -> Result<Response<Body>, Problem> {
     let is_batch = matches!(http.endpoint.handler, Handler::Batch);
     let version = result.version();
-    let WriteResult { outcome, is_repeat } = result;
-    let answers = outcome.map_err(|refused| {
+    let WriteResult {
+        outcome,
+        is_repeat: is_replay,
+    } = result;
+    let applied = outcome.map_err(|rejected| {
         let mut problem = match write_only {
-            Some(write_only) => write_only.rejection(&refused.refusal),
-            None => errors::refused(&refused.refusal),
+            Some(write_only) => write_only.rejection(&rejected.rejection),
+            None => errors::rejected(&rejected.rejection),
         };
         if is_batch {
-            problem = problem.of_operation(refused.position);
+            problem = problem.for_operation(rejected.position);
         }
-        problem.replayed(is_repeat)
+        problem.replayed(is_replay)
     })?;
-    let (write, first) = (&transaction.writes[0], &answers[0]);
+    let (write, first) = (&transaction.writes[0], &applied[0]);
     let mut response = match http.verb {
-        _ if is_batch => batch::answered(transaction, &answers),
-        Verb::Post => answer::json(&OperationEffect::of(&write.operation, &first.effect)),
-        _ => answer::no_content(),
+        _ if is_batch => batch::render(transaction, &applied),
+        Verb::Post => responses::json(&OperationEffect::new(&write.operation, &first.effect)),
+        _ => responses::no_content(),
     };
     let headers = response.headers_mut();
     if let Some(tag) = first.tag.as_deref().filter(|_| http.endpoint.has_entity_tag()) {
@@ -141,12 +144,12 @@ fn written(
     if let Some(version) = version {
         headers.insert(&ATOLL_VERSION, version_header(version));
     }
-    if is_repeat {
+    if is_replay {
         headers.insert(&IDEMPOTENT_REPLAYED, HeaderValue::from_static("true"));
     }
     // The context covers only the version just written, not any siblings.
     if http.endpoint.is_register() && policy != ConflictPolicy::Lww {
-        let context = siblings::text_of(first.version);
+        let context = siblings::encode_context(first.version);
         headers.insert(&ATOLL_CONTEXT, siblings::context_header(context));
     }
     Ok(response)
@@ -157,7 +160,7 @@ fn version_header(version: Version) -> HeaderValue {
 }
 
 /// The request and preconditions needed to render the result of a read.
-pub(crate) struct Read<'a> {
+pub(crate) struct ReadContext<'a> {
     api: &'a Api,
     request: &'a Request,
     conditions: &'a ReadConditions,
@@ -165,7 +168,7 @@ pub(crate) struct Read<'a> {
     pub(crate) policy: ConflictPolicy,
 }
 
-impl Read<'_> {
+impl ReadContext<'_> {
     /// Returns the current time, used to hide expired values.
     pub(crate) fn now(&self) -> WallTime {
         self.api.settings.clock.now()
@@ -176,13 +179,13 @@ impl Read<'_> {
     ///
     /// # Errors
     /// Returns 412 if `If-Match` fails.
-    pub(crate) fn show(
+    pub(crate) fn respond(
         &self,
         tag: Option<&str>,
         version: Option<Version>,
-        shown: Response<Body>,
+        rendered: Response<Body>,
     ) -> Result<Response<Body>, Problem> {
-        let mut response = self.conditions.answer(tag, shown)?;
+        let mut response = self.conditions.evaluate(tag, rendered)?;
         if let Some(version) = version {
             let headers = response.headers_mut();
             headers.insert(&ATOLL_VERSION, version_header(version));
@@ -199,14 +202,14 @@ impl Read<'_> {
     }
 
     /// Returns a 404 problem for the requested row.
-    pub(crate) fn missing(&self) -> Problem {
+    pub(crate) fn not_found(&self) -> Problem {
         let Action::Get(row) = &self.request.action else {
-            return errors::mismatched();
+            return errors::unexpected_result();
         };
         let (kind, key) = (row.record.record_type.name(), row.record.key.as_str());
         Problem::not_found(match (row.record.record_type.part_name(), self.part()) {
-            (Some(what), Some(part)) => {
-                format!("the {kind} {key:?} has no {what} {part:?}")
+            (Some(part_name), Some(part)) => {
+                format!("the {kind} {key:?} has no {part_name} {part:?}")
             }
             _ => format!("there is no {kind} {key:?} in this namespace"),
         })
@@ -239,9 +242,9 @@ struct ListedRecord {
 }
 
 /// Renders a page of keys.
-pub(crate) fn keys(_: &Read<'_>, answer: Answer) -> Result<Response<Body>, Problem> {
-    let Answer::Keys(page) = answer else {
-        return Err(errors::mismatched());
+pub(crate) fn keys(_: &ReadContext<'_>, query_result: QueryResult) -> Result<Response<Body>, Problem> {
+    let QueryResult::Keys(page) = query_result else {
+        return Err(errors::unexpected_result());
     };
     let listed = |listed: ListedKey| ListedRecord {
         key: listed.key,
@@ -249,7 +252,7 @@ pub(crate) fn keys(_: &Read<'_>, answer: Answer) -> Result<Response<Body>, Probl
         content_type: listed.content_type,
         version: listed.version.map(|version| version.to_string()),
     };
-    Ok(answer::json(&Keys {
+    Ok(responses::json(&Keys {
         keys: page.keys.into_iter().map(listed).collect(),
         next: page.next,
     }))

@@ -8,15 +8,15 @@ use axum::http::Response;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-use crate::api::answer;
 use crate::api::endpoints::Verb::{Delete, Get, Post, Put};
 use crate::api::endpoints::{Content, Endpoint, Handler, PAGE, json};
 use crate::api::problem::Problem;
+use crate::api::responses;
 use crate::api::v1::data::batch::OperationEffect;
 use crate::api::v1::data::errors;
-use crate::api::v1::data::request::Given;
-use crate::api::v1::data::response::Read;
-use crate::context::views::Answer;
+use crate::api::v1::data::request::OperationInput;
+use crate::api::v1::data::response::ReadContext;
+use crate::context::views::QueryResult;
 use crate::model::ids::SubKey;
 use crate::model::limits;
 use crate::model::record::RecordType::Set;
@@ -34,8 +34,8 @@ pub(super) const ENDPOINTS: &[Endpoint] = &[
          remains in the set.",
         Handler::Write(Set, "update", update),
     )
-    .takes("the body", limits::REQUEST_BODY_BYTES_MAX, json::<SetUpdate>())
-    .answers(
+    .request_body("the body", limits::REQUEST_BODY_BYTES_MAX, json::<SetUpdate>())
+    .responses(
         200,
         "The number of members added and removed",
         json::<OperationEffect>(),
@@ -44,31 +44,31 @@ pub(super) const ENDPOINTS: &[Endpoint] = &[
         Get,
         KEY,
         "Lists the members of a set in byte order. A set that was never written is empty.",
-        Handler::Read(Set, show),
+        Handler::Read(Set, render),
     )
     .query(PAGE)
-    .answers(200, "A page of members", json::<Members>()),
+    .responses(200, "A page of members", json::<Members>()),
     Endpoint::new(
         Get,
         MEMBER,
         "Checks whether a member is in a set.",
-        Handler::Read(Set, show_member),
+        Handler::Read(Set, render_member),
     )
-    .answers(200, "The member is in the set", json::<Member<'_>>()),
+    .responses(200, "The member is in the set", json::<Member<'_>>()),
     Endpoint::new(
         Put,
         MEMBER,
         "Adds a member to a set. Succeeds even if the member already exists.",
         Handler::Write(Set, "", put_member),
     )
-    .answers(204, "Added, or was already present", Content::Nothing),
+    .responses(204, "Added, or was already present", Content::Empty),
     Endpoint::new(
         Delete,
         MEMBER,
         "Removes a member from a set. Succeeds even if the member does not exist.",
         Handler::Write(Set, "", delete_member),
     )
-    .answers(204, "Removed, or was absent", Content::Nothing),
+    .responses(204, "Removed, or was absent", Content::Empty),
     Endpoint::keys("/v1/data/{namespace}/sets", Set),
 ];
 
@@ -106,51 +106,51 @@ struct Member<'a> {
 ///
 /// # Errors
 /// Returns 400 with the index of an item whose length is invalid.
-pub(super) fn parts(list: &str, texts: &[String]) -> Result<Vec<SubKey>, Problem> {
+pub(super) fn parse_sub_keys(list: &str, texts: &[String]) -> Result<Vec<SubKey>, Problem> {
     let mut seen = HashSet::with_capacity(texts.len());
     let texts = texts.iter().enumerate();
-    let once = texts.filter(|(_, text)| seen.insert(text.as_str()));
-    let parts = once.map(|(position, text)| {
+    let unique = texts.filter(|(_, text)| seen.insert(text.as_str()));
+    let parts = unique.map(|(position, text)| {
         SubKey::new(text)
             .map_err(|error| Problem::invalid(format!("in the body, {list}[{position}]: {error}")))
     });
     parts.collect()
 }
 
-fn update(given: &Given<'_>) -> Result<Operation, Problem> {
-    let update: SetUpdate = given.json()?;
+fn update(input: &OperationInput<'_>) -> Result<Operation, Problem> {
+    let update: SetUpdate = input.json()?;
     Ok(Operation::UpdateSet {
-        add: parts("add", &update.add)?,
-        remove: parts("remove", &update.remove)?,
+        add: parse_sub_keys("add", &update.add)?,
+        remove: parse_sub_keys("remove", &update.remove)?,
     })
 }
 
-fn put_member(given: &Given<'_>) -> Result<Operation, Problem> {
-    let (add, remove) = (vec![given.part()?], Vec::new());
+fn put_member(input: &OperationInput<'_>) -> Result<Operation, Problem> {
+    let (add, remove) = (vec![input.part()?], Vec::new());
     Ok(Operation::UpdateSet { add, remove })
 }
 
-fn delete_member(given: &Given<'_>) -> Result<Operation, Problem> {
-    let (add, remove) = (Vec::new(), vec![given.part()?]);
+fn delete_member(input: &OperationInput<'_>) -> Result<Operation, Problem> {
+    let (add, remove) = (Vec::new(), vec![input.part()?]);
     Ok(Operation::UpdateSet { add, remove })
 }
 
-fn show(_: &Read<'_>, answer: Answer) -> Result<Response<Body>, Problem> {
-    let Answer::Members(page) = answer else {
-        return Err(errors::mismatched());
+fn render(_: &ReadContext<'_>, result: QueryResult) -> Result<Response<Body>, Problem> {
+    let QueryResult::Members(page) = result else {
+        return Err(errors::unexpected_result());
     };
-    Ok(answer::json(&Members {
+    Ok(responses::json(&Members {
         members: page.members,
         next: page.next,
     }))
 }
 
-fn show_member(read: &Read<'_>, answer: Answer) -> Result<Response<Body>, Problem> {
-    let Answer::Row(Row::Member(row)) = answer else {
-        return Err(errors::mismatched());
+fn render_member(read: &ReadContext<'_>, result: QueryResult) -> Result<Response<Body>, Problem> {
+    let QueryResult::Row(Row::Member(row)) = result else {
+        return Err(errors::unexpected_result());
     };
     let (Some(tag), Some(member)) = (row.entity_tag(), read.part()) else {
-        return Err(read.missing());
+        return Err(read.not_found());
     };
-    read.show(Some(&tag), None, answer::json(&Member { member }))
+    read.respond(Some(&tag), None, responses::json(&Member { member }))
 }

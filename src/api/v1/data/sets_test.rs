@@ -11,7 +11,7 @@ const GET: &str = "GET /v1/data/shop/sets/k";
 async fn sets_add_remove_and_list() {
     let server = TestServer::start().await;
     assert_eq!(server.json(GET, "").await, json!({"members": [], "next": null}));
-    for (update, told, members) in [
+    for (update, counts, members) in [
         (
             json!({"add": ["b", "a", "b", "é"], "remove": ["x"]}),
             json!({"added": 3, "removed": 0}),
@@ -28,7 +28,7 @@ async fn sets_add_remove_and_list() {
             json!(["a", "c", "é"]),
         ),
     ] {
-        assert_eq!(server.json(POST, update.to_string()).await, told);
+        assert_eq!(server.json(POST, update.to_string()).await, counts);
         assert_eq!(server.json(GET, "").await["members"], members);
     }
     // A member that is both added and removed ends up in the set, even if it was absent before.
@@ -40,8 +40,8 @@ async fn sets_add_remove_and_list() {
     assert_eq!(listed, json!({"keys": [{"key": "k", "size": 4}], "next": null}));
     let page = server.json(&format!("{GET}?limit=1&after=a"), "").await;
     assert_eq!(page, json!({"members": ["c"], "next": "c"}));
-    let answer = server.call(&format!("{GET}?prefix=a")).await;
-    answer.problem(400, "invalid_request");
+    let response = server.call(&format!("{GET}?prefix=a")).await;
+    response.problem(400, "invalid_request");
 }
 
 #[tokio::test(start_paused = true)]
@@ -52,7 +52,7 @@ async fn single_members_are_put_read_and_deleted() {
         server.call(&target).await
     };
     let missing = call("GET").await;
-    missing.problem_saying(404, "not_found", "\"k\" has no member \"a/b\"");
+    missing.problem_containing(404, "not_found", "\"k\" has no member \"a/b\"");
     for _ in 0..2 {
         let put = call("PUT").await.expect(204);
         assert!(put.header("atoll-version").ends_with("-us-east"));
@@ -67,7 +67,7 @@ async fn single_members_are_put_read_and_deleted() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn wrong_bodies_are_refused() {
+async fn invalid_bodies_are_rejected() {
     let server = TestServer::start().await;
     let long = json!({"remove": ["m".repeat(1025)]}).to_string();
     for (body, expected) in [
@@ -80,7 +80,7 @@ async fn wrong_bodies_are_refused() {
         ("[]", "invalid JSON body"),
         ("", "invalid JSON body"),
     ] {
-        let answer = server.body(POST, body.to_owned()).await;
-        answer.problem_saying(400, "invalid_request", expected);
+        let response = server.body(POST, body.to_owned()).await;
+        response.problem_containing(400, "invalid_request", expected);
     }
 }

@@ -16,7 +16,7 @@ use crate::model::record::Version;
 use crate::model::rows::{RegisterRow, RegisterVersion};
 
 /// The context of an empty register. Not all HTTP implementations support empty header values.
-const NOTHING: &str = "-";
+const EMPTY_CONTEXT: &str = "-";
 
 /// The versions of a register that are in conflict.
 #[derive(Debug, Serialize, ToSchema)]
@@ -44,9 +44,9 @@ struct Sibling {
 
 impl Siblings {
     /// Builds the response body for the `visible` versions of `row`.
-    pub(crate) fn of(row: &RegisterRow, visible: &[(&RegisterVersion, &Content)]) -> Self {
+    pub(crate) fn from_row(row: &RegisterRow, visible: &[(&RegisterVersion, &Content)]) -> Self {
         Self {
-            context: context_of(row),
+            context: row_context(row),
             siblings: visible
                 .iter()
                 .map(|(version, content)| Sibling {
@@ -61,20 +61,24 @@ impl Siblings {
 }
 
 /// Returns the context that covers every version of a register.
-pub(crate) fn context_of(row: &RegisterRow) -> String {
-    text_of(row.versions().iter().map(RegisterVersion::version))
+pub(crate) fn row_context(row: &RegisterRow) -> String {
+    encode_context(row.versions().iter().map(RegisterVersion::version))
 }
 
 /// Encodes `versions` as a context.
-pub(crate) fn text_of(versions: impl IntoIterator<Item = Version>) -> String {
+pub(crate) fn encode_context(versions: impl IntoIterator<Item = Version>) -> String {
     let versions = versions.into_iter().map(|version| version.to_string());
     let text = versions.collect::<Vec<_>>().join("+");
-    if text.is_empty() { NOTHING.to_owned() } else { text }
+    if text.is_empty() {
+        EMPTY_CONTEXT.to_owned()
+    } else {
+        text
+    }
 }
 
 /// Decodes a context. Returns `None` if it is malformed or has too many versions.
 pub(crate) fn parse_context(text: &str) -> Option<Vec<Version>> {
-    if text == NOTHING {
+    if text == EMPTY_CONTEXT {
         return Some(Vec::new());
     }
     let versions = text.split('+').take(limits::CONTEXT_VERSIONS_MAX + 1);
@@ -102,19 +106,22 @@ mod tests {
     }
 
     #[test]
-    fn a_context_is_what_was_given_out() {
+    fn context_round_trips() {
         for count in [0, 1, 2, limits::CONTEXT_VERSIONS_MAX] {
-            assert_eq!(parse_context(&text_of(versions(count))), Some(versions(count)));
+            assert_eq!(
+                parse_context(&encode_context(versions(count))),
+                Some(versions(count))
+            );
         }
         assert_eq!(
-            text_of(versions(2)),
+            encode_context(versions(2)),
             "0000000000000001-us-east+0000000000000002-us-east"
         );
     }
 
     #[test]
-    fn anything_else_is_no_context() {
-        let one = text_of(versions(1));
+    fn malformed_context_is_rejected() {
+        let one = encode_context(versions(1));
         for bad in [
             String::new(),
             "*".to_owned(),
@@ -122,7 +129,7 @@ mod tests {
             format!("{one}+"),
             format!("\"{one}\""),
             format!("{one}+-"),
-            text_of(versions(limits::CONTEXT_VERSIONS_MAX + 1)),
+            encode_context(versions(limits::CONTEXT_VERSIONS_MAX + 1)),
         ] {
             assert_eq!(parse_context(&bad), None, "{bad}");
         }

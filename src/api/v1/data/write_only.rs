@@ -7,15 +7,15 @@ use crate::api::problem::{Code, Problem};
 use crate::api::v1::data::errors;
 use crate::context::errors::{Committed, RegionError};
 use crate::context::policies::PolicyBudget;
-use crate::context::views::Answer;
+use crate::context::views::QueryResult;
 use crate::coordinator::Response;
 use crate::model::access::Principal;
 use crate::model::idempotency::Fingerprint;
 use crate::model::limits;
-use crate::model::policy::{Asked, Permission};
+use crate::model::policy::{AccessRequest, Permission};
 use crate::model::record::RecordType;
 use crate::model::request::{
-    Action, Operation, Precondition, Request, Transaction, WriteEffect, WriteRefusal, WriteRequest,
+    Action, Operation, Precondition, Request, Transaction, WriteEffect, WriteRejection, WriteRequest,
 };
 
 /// Marks a write whose caller may not read all of the records that it changes.
@@ -40,21 +40,25 @@ impl WriteOnly {
         let (Some(context), Action::Write(transaction)) = (http.context, &mut request.action) else {
             return Ok(None);
         };
-        let who = (http.caller.principal, Some(&http.caller.grant));
-        let unreadable = api
-            .region
-            .context()
-            .evaluate(&PolicyBudget::default(), who, context, |asker| {
-                let is_unreadable = |write: &&WriteRequest| {
-                    let read = Asked::of(Permission::GetRecord, &write.namespace, Some(write.key.as_str()));
-                    !asker.may(&read, None)
-                };
-                transaction
-                    .writes
-                    .iter()
-                    .filter(is_unreadable)
-                    .collect::<Vec<_>>()
-            });
+        let identity = (http.caller.principal, Some(&http.caller.grant));
+        let unreadable =
+            api.region
+                .context()
+                .evaluate(&PolicyBudget::default(), identity, context, |requester| {
+                    let is_unreadable = |write: &&WriteRequest| {
+                        let read = AccessRequest::for_namespace(
+                            Permission::GetRecord,
+                            &write.namespace,
+                            Some(write.key.as_str()),
+                        );
+                        !requester.is_allowed(&read, None)
+                    };
+                    transaction
+                        .writes
+                        .iter()
+                        .filter(is_unreadable)
+                        .collect::<Vec<_>>()
+                });
         let unreadable = unreadable.map_err(errors::problem)?;
         if unreadable.is_empty() {
             return Ok(None);
@@ -69,8 +73,8 @@ impl WriteOnly {
     /// also covers results that are replayed for an idempotency key.
     pub(super) fn redact(self, response: &mut Response) {
         match &mut response.result {
-            Ok(answered) => {
-                if let Answer::Written(written) = &mut answered.answer {
+            Ok(output) => {
+                if let QueryResult::Written(written) = &mut output.value {
                     for result in written.outcome.iter_mut().flatten() {
                         (result.tag, result.effect) = (None, WriteEffect::Written);
                         result.version = result.version.filter(|_| !self.hides_version);
@@ -78,7 +82,7 @@ impl WriteOnly {
                 }
             }
             Err(RegionError::TimedOut {
-                committed: Committed::Here { version, session },
+                committed: Committed::Locally { version, session },
                 ..
             }) if self.hides_version => (*version, *session) = (None, String::new()),
             Err(_) => {}
@@ -86,12 +90,12 @@ impl WriteOnly {
     }
 
     /// Describes a rejected write without the current entity tag.
-    pub(super) fn rejection(self, rejection: &WriteRefusal) -> Problem {
+    pub(super) fn rejection(self, rejection: &WriteRejection) -> Problem {
         match rejection {
-            WriteRefusal::PreconditionFailed { .. } => {
+            WriteRejection::PreconditionFailed { .. } => {
                 Problem::new(Code::PreconditionFailed, "the precondition does not hold")
             }
-            _ => errors::refused(rejection),
+            _ => errors::rejected(rejection),
         }
     }
 
@@ -138,6 +142,6 @@ fn removes(operation: &Operation) -> bool {
 fn bind_to_caller(transaction: &mut Transaction, http: &HttpRequest<'_>) {
     if let (Some(idempotency), Principal::Key(id)) = (&mut transaction.idempotency, http.caller.principal) {
         let id = id.to_string();
-        idempotency.fingerprint = Fingerprint::of_parts(&[&idempotency.fingerprint.0, id.as_bytes()]);
+        idempotency.fingerprint = Fingerprint::from_parts(&[&idempotency.fingerprint.0, id.as_bytes()]);
     }
 }

@@ -1,9 +1,9 @@
 //! A typed client for the subset of S3 that the CLI uses: buckets, objects and multipart
 //! [`uploads`].
 
-mod answers;
 pub(crate) mod signature;
 mod uploads;
+mod xml;
 
 use std::fmt;
 use std::ops::Range;
@@ -17,21 +17,24 @@ use hyper::header::{CONTENT_TYPE, ETAG, HOST, HeaderMap, HeaderName, IF_MATCH, I
 use hyper::{Method, StatusCode};
 use serde::de::DeserializeOwned;
 
-use super::{Answer, Client, ClientError, Problem, Request, RequestPath, What, insert_header, retry_after};
+use super::{
+    BufferedResponse, Client, ClientError, DescribeOperation, Problem, Request, RequestPath, insert_header,
+    retry_after,
+};
 use crate::cli::connection::RequestOptions;
-use crate::cli::credentials::{self, ShownKey};
+use crate::cli::credentials::{self, BearerKey};
 use crate::cli::endpoints::BaseUrl;
 use crate::cli::limits;
 use crate::model::ids::RegionId;
-use answers::{Buckets, Refusal, Versioning};
+use xml::{Buckets, ErrorDocument, Versioning};
 
-pub(crate) use answers::{Bucket, ObjectsPage, Part};
+pub(crate) use xml::{Bucket, ObjectsPage, Part};
 
 /// Checksum header sent with all uploads. CRC-64/NVME is also the S3 default.
 pub(crate) const CHECKSUM: HeaderName = HeaderName::from_static("x-amz-checksum-crc64nvme");
 
 /// Optional counter of bytes transferred, for progress reporting.
-pub(crate) type Passed = Option<Arc<AtomicU64>>;
+pub(crate) type TransferCounter = Option<Arc<AtomicU64>>;
 
 /// An object or key prefix, written as `BUCKET/KEY`.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -82,12 +85,12 @@ pub(crate) struct ObjectHead {
 pub(crate) struct ObjectOptions {
     pub(crate) content_type: Option<String>,
     /// Write only if the object does not exist in any region.
-    pub(crate) is_new: bool,
+    pub(crate) if_absent: bool,
 }
 
 impl ObjectOptions {
     fn insert_condition(&self, headers: &mut HeaderMap) -> Result<(), ClientError> {
-        insert_header(headers, IF_NONE_MATCH, self.is_new.then_some("*"))
+        insert_header(headers, IF_NONE_MATCH, self.if_absent.then_some("*"))
     }
 }
 
@@ -95,12 +98,12 @@ impl ObjectOptions {
 #[derive(Debug, Clone)]
 pub(crate) struct S3Client {
     client: Client,
-    key: ShownKey,
+    key: BearerKey,
 }
 
 impl S3Client {
-    pub(crate) fn new(base: BaseUrl, options: &RequestOptions, key: ShownKey) -> Result<Self, ClientError> {
-        if key != ShownKey::stranger() {
+    pub(crate) fn new(base: BaseUrl, options: &RequestOptions, key: BearerKey) -> Result<Self, ClientError> {
+        if key != BearerKey::anonymous() {
             credentials::warn_if_plaintext(&base);
         }
         let client = Client::without_key(base, options, limits::OBJECT_TIMEOUT)?;
@@ -108,40 +111,42 @@ impl S3Client {
     }
 
     pub(crate) async fn buckets(&self) -> Result<Vec<Bucket>, ClientError> {
-        let request = Request::new(Method::GET, RequestPath::of_object("", ""));
-        let told: Buckets = self.ask(request, &|| "list the buckets".to_owned()).await?;
-        Ok(told.buckets.bucket)
+        let request = Request::new(Method::GET, RequestPath::for_object("", ""));
+        let listing: Buckets = self
+            .request_xml(request, &|| "list the buckets".to_owned())
+            .await?;
+        Ok(listing.buckets.bucket)
     }
 
     /// Creates a bucket. `home` is the region that executes conditional writes, and defaults to the
     /// region that receives this request.
     pub(crate) async fn create_bucket(&self, name: &str, home: Option<RegionId>) -> Result<(), ClientError> {
-        let mut request = Request::new(Method::PUT, RequestPath::of_object(name, ""));
-        request.body = home.map_or_else(String::new, answers::location).into();
+        let mut request = Request::new(Method::PUT, RequestPath::for_object(name, ""));
+        request.body = home.map_or_else(String::new, xml::location).into();
         self.send(request, 0, &|| format!("create bucket {name}")).await?;
         Ok(())
     }
 
     pub(crate) async fn delete_bucket(&self, name: &str) -> Result<(), ClientError> {
-        let request = Request::new(Method::DELETE, RequestPath::of_object(name, ""));
+        let request = Request::new(Method::DELETE, RequestPath::for_object(name, ""));
         self.send(request, 0, &|| format!("delete bucket {name}")).await?;
         Ok(())
     }
 
     /// Returns the versioning state of a bucket, or `None` if it was never configured.
     pub(crate) async fn versioning(&self, bucket: &str) -> Result<Option<String>, ClientError> {
-        let path = RequestPath::of_object(bucket, "").query("versioning", "");
+        let path = RequestPath::for_object(bucket, "").query("versioning", "");
         let request = Request::new(Method::GET, path);
-        let what = || format!("get the versioning state of {bucket}");
-        Ok(self.ask::<Versioning>(request, &what).await?.status)
+        let operation = || format!("get the versioning state of {bucket}");
+        Ok(self.request_xml::<Versioning>(request, &operation).await?.status)
     }
 
     pub(crate) async fn set_versioning(&self, bucket: &str, is_enabled: bool) -> Result<(), ClientError> {
-        let path = RequestPath::of_object(bucket, "").query("versioning", "");
+        let path = RequestPath::for_object(bucket, "").query("versioning", "");
         let mut request = Request::new(Method::PUT, path);
-        request.body = answers::versioning(is_enabled).into();
-        let what = || format!("set the versioning state of {bucket}");
-        self.send(request, 0, &what).await?;
+        request.body = xml::versioning(is_enabled).into();
+        let operation = || format!("set the versioning state of {bucket}");
+        self.send(request, 0, &operation).await?;
         Ok(())
     }
 
@@ -149,45 +154,49 @@ impl S3Client {
     /// prefix are grouped into common prefixes.
     pub(crate) async fn objects_page(
         &self,
-        place: &ObjectName,
+        prefix: &ObjectName,
         delimiter: Option<&str>,
         after: Option<&str>,
     ) -> Result<ObjectsPage, ClientError> {
-        let path = RequestPath::of_object(&place.bucket, "")
+        let path = RequestPath::for_object(&prefix.bucket, "")
             .query("list-type", "2")
             .query("encoding-type", "url")
-            .query("prefix", &place.key)
+            .query("prefix", &prefix.key)
             .query_optional("delimiter", delimiter)
             .query_optional("continuation-token", after);
-        let what = || format!("list {place}");
-        let page: ObjectsPage = self.ask(Request::new(Method::GET, path), &what).await?;
+        let operation = || format!("list {prefix}");
+        let page: ObjectsPage = self
+            .request_xml(Request::new(Method::GET, path), &operation)
+            .await?;
         if page.next().is_some() && page.next() == after {
             let detail = "the same page was returned twice, so the listing would not end".to_owned();
-            return Err(self.client.contract_error(detail, &what));
+            return Err(self.client.invalid_response(detail, &operation));
         }
         Ok(page)
     }
 
     /// Returns an object's metadata, or `None` if it does not exist.
     pub(crate) async fn head(&self, object: &ObjectName) -> Result<Option<ObjectHead>, ClientError> {
-        let path = RequestPath::of_object(&object.bucket, &object.key);
+        let path = RequestPath::for_object(&object.bucket, &object.key);
         let mut request = Request::new(Method::HEAD, path);
         let mode = HeaderName::from_static("x-amz-checksum-mode");
         insert_header(&mut request.headers, mode, Some("ENABLED"))?;
-        let what = || format!("get the metadata of {object}");
-        let answer = match self.send(request, 0, &what).await {
-            Err(ClientError::Refused { problem, .. }) if problem.status == 404 => return Ok(None),
-            answered => answered?,
+        let operation = || format!("get the metadata of {object}");
+        let response = match self.send(request, 0, &operation).await {
+            Err(ClientError::Rejected { problem, .. }) if problem.status == 404 => return Ok(None),
+            result => result?,
         };
-        let size = answer.header("content-length").and_then(|size| size.parse().ok());
-        let (Some(size), Some(etag)) = (size, answer.header("etag")) else {
+        let size = response
+            .header("content-length")
+            .and_then(|size| size.parse().ok());
+        let (Some(size), Some(etag)) = (size, response.header("etag")) else {
             let detail = "an object without a size or an entity tag".to_owned();
-            return Err(self.client.contract_error(detail, &what));
+            return Err(self.client.invalid_response(detail, &operation));
         };
         Ok(Some(ObjectHead {
             size,
             etag,
-            headers: answer.headers,
+            headers: response.headers,
         }))
     }
 
@@ -197,21 +206,21 @@ impl S3Client {
         object: &ObjectName,
         etag: &str,
         range: Range<u64>,
-        passed: Passed,
+        transferred: TransferCounter,
     ) -> Result<Bytes, ClientError> {
-        let path = RequestPath::of_object(&object.bucket, &object.key);
+        let path = RequestPath::for_object(&object.bucket, &object.key);
         let mut request = Request::new(Method::GET, path);
-        let shown = format!("bytes={}-{}", range.start, range.end - 1);
-        insert_header(&mut request.headers, RANGE, Some(&shown))?;
+        let range_header = format!("bytes={}-{}", range.start, range.end - 1);
+        insert_header(&mut request.headers, RANGE, Some(&range_header))?;
         insert_header(&mut request.headers, IF_MATCH, Some(etag))?;
-        request.passed = passed;
-        let (what, size) = (|| format!("get {object}"), range.end - range.start);
-        let answer = self.send(request, size, &what).await?;
-        if answer.body.len() as u64 != size {
-            let detail = format!("{} bytes instead of {size}", answer.body.len());
-            return Err(self.client.contract_error(detail, &what));
+        request.transferred = transferred;
+        let (operation, size) = (|| format!("get {object}"), range.end - range.start);
+        let response = self.send(request, size, &operation).await?;
+        if response.body.len() as u64 != size {
+            let detail = format!("{} bytes instead of {size}", response.body.len());
+            return Err(self.client.invalid_response(detail, &operation));
         }
-        Ok(answer.body)
+        Ok(response.body)
     }
 
     /// Writes an object and returns its entity tag.
@@ -221,9 +230,9 @@ impl S3Client {
         body: Bytes,
         checksum: &str,
         options: &ObjectOptions,
-        passed: Passed,
+        transferred: TransferCounter,
     ) -> Result<String, ClientError> {
-        let path = RequestPath::of_object(&object.bucket, &object.key);
+        let path = RequestPath::for_object(&object.bucket, &object.key);
         let mut request = Request::new(Method::PUT, path);
         options.insert_condition(&mut request.headers)?;
         insert_header(
@@ -232,15 +241,15 @@ impl S3Client {
             options.content_type.as_deref(),
         )?;
         insert_header(&mut request.headers, CHECKSUM, Some(checksum))?;
-        (request.body, request.passed) = (body, passed);
-        let answer = self.send(request, 0, &|| format!("put {object}")).await?;
-        Ok(answer.header(ETAG.as_str()).unwrap_or_default())
+        (request.body, request.transferred) = (body, transferred);
+        let response = self.send(request, 0, &|| format!("put {object}")).await?;
+        Ok(response.header(ETAG.as_str()).unwrap_or_default())
     }
 
     /// Copies an object on the server side.
     pub(crate) async fn copy(&self, from: &ObjectName, to: &ObjectName) -> Result<(), ClientError> {
-        let mut request = Request::new(Method::PUT, RequestPath::of_object(&to.bucket, &to.key));
-        let source = RequestPath::of_object(&from.bucket, &from.key).to_string();
+        let mut request = Request::new(Method::PUT, RequestPath::for_object(&to.bucket, &to.key));
+        let source = RequestPath::for_object(&from.bucket, &from.key).to_string();
         let name = HeaderName::from_static("x-amz-copy-source");
         insert_header(&mut request.headers, name, Some(&source))?;
         self.send(request, 0, &|| format!("copy {from} to {to}")).await?;
@@ -248,21 +257,30 @@ impl S3Client {
     }
 
     pub(crate) async fn delete(&self, object: &ObjectName) -> Result<(), ClientError> {
-        let path = RequestPath::of_object(&object.bucket, &object.key);
+        let path = RequestPath::for_object(&object.bucket, &object.key);
         let request = Request::new(Method::DELETE, path);
         self.send(request, 0, &|| format!("delete {object}")).await?;
         Ok(())
     }
 
     /// Sends a request and parses the XML response.
-    async fn ask<T: DeserializeOwned>(&self, request: Request, what: What<'_>) -> Result<T, ClientError> {
-        let answer = self.send(request, 0, what).await?;
-        parse(&answer.body).map_err(|error| self.client.contract_error(error, what))
+    async fn request_xml<T: DeserializeOwned>(
+        &self,
+        request: Request,
+        operation: DescribeOperation<'_>,
+    ) -> Result<T, ClientError> {
+        let response = self.send(request, 0, operation).await?;
+        parse(&response.body).map_err(|error| self.client.invalid_response(error, operation))
     }
 
     /// Signs and sends a request. `size` is the expected size of a large response, which extends
     /// the timeout.
-    async fn send(&self, mut request: Request, size: u64, what: What<'_>) -> Result<Answer, ClientError> {
+    async fn send(
+        &self,
+        mut request: Request,
+        size: u64,
+        operation: DescribeOperation<'_>,
+    ) -> Result<BufferedResponse, ClientError> {
         let base = &self.client.base;
         insert_header(&mut request.headers, HOST, Some(&base.authority()))?;
         let payload = match base.is_https() {
@@ -276,17 +294,17 @@ impl S3Client {
         let seconds = (request.body.len() as u64 + size) / limits::OBJECT_BYTES_PER_SECOND_MIN;
         request.timeout = Some(limits::OBJECT_TIMEOUT + Duration::from_secs(seconds));
         let is_read = request.method == Method::GET;
-        let answer = self.client.exchange(request, what).await?;
+        let response = self.client.exchange(request, operation).await?;
         // Long-running operations send 200 early to avoid timeouts, and report failures in the
         // body.
-        let has_failed_late = || !is_read && answer.body.windows(7).any(|window| window == b"<Error>");
-        if answer.status.is_success() && !has_failed_late() {
-            return Ok(answer);
+        let has_failed_late = || !is_read && response.body.windows(7).any(|window| window == b"<Error>");
+        if response.status.is_success() && !has_failed_late() {
+            return Ok(response);
         }
-        Err(ClientError::Refused {
-            what: what(),
-            problem: problem(answer.status, &answer.body),
-            retry_after: retry_after(&answer.headers),
+        Err(ClientError::Rejected {
+            operation: operation(),
+            problem: problem(response.status, &response.body),
+            retry_after: retry_after(&response.headers),
         })
     }
 }
@@ -298,8 +316,8 @@ fn parse<T: DeserializeOwned>(body: &[u8]) -> Result<T, String> {
 
 /// Parses an S3 error response. Responses to HEAD have only a status.
 fn problem(status: StatusCode, body: &[u8]) -> Problem {
-    match parse::<Refusal>(body) {
-        Ok(refusal) => Problem::new(status.as_u16(), refusal.code, refusal.message),
+    match parse::<ErrorDocument>(body) {
+        Ok(document) => Problem::new(status.as_u16(), document.code, document.message),
         Err(_) if body.is_empty() => {
             let reason = status.canonical_reason().unwrap_or_default();
             Problem::new(status.as_u16(), reason.to_owned(), String::new())
@@ -329,14 +347,14 @@ mod tests {
     }
 
     #[test]
-    fn refusals_say_what_s3_says() {
+    fn s3_errors_show_code_and_message() {
         let body = b"<?xml version=\"1.0\"?>\n<Error><Code>NoSuchKey</Code><Message>there is none</Message><Key>k</Key></Error>";
-        let shown = |status, body| problem(status, body).to_string();
+        let message = |status, body| problem(status, body).to_string();
         assert_eq!(
-            shown(StatusCode::NOT_FOUND, body),
+            message(StatusCode::NOT_FOUND, body),
             "there is none (NoSuchKey, HTTP 404)"
         );
-        assert_eq!(shown(StatusCode::FORBIDDEN, b""), "(Forbidden, HTTP 403)");
-        assert!(shown(StatusCode::BAD_GATEWAY, b"<html>nginx</html>").contains("nginx"));
+        assert_eq!(message(StatusCode::FORBIDDEN, b""), "(Forbidden, HTTP 403)");
+        assert!(message(StatusCode::BAD_GATEWAY, b"<html>nginx</html>").contains("nginx"));
     }
 }

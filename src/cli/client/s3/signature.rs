@@ -60,14 +60,14 @@ pub(crate) fn sign(
     let first = format!("AWS4{secret}").into_bytes();
     let key = scope
         .split('/')
-        .fold(first, |key, part| code(&key, part.as_bytes()));
-    let shown = format!(
+        .fold(first, |key, part| hmac_sha256(&key, part.as_bytes()));
+    let authorization = format!(
         "AWS4-HMAC-SHA256 Credential={id}/{scope}, SignedHeaders={names}, Signature={}",
-        hex::encode(&code(&key, text.as_bytes()))
+        hex::encode(&hmac_sha256(&key, text.as_bytes()))
     );
-    let mut shown = HeaderValue::from_str(&shown).expect("a key has only visible ASCII");
-    shown.set_sensitive(true);
-    headers.insert(AUTHORIZATION, shown);
+    let mut authorization = HeaderValue::from_str(&authorization).expect("a key has only visible ASCII");
+    authorization.set_sensitive(true);
+    headers.insert(AUTHORIZATION, authorization);
 }
 
 /// Returns the hex-encoded SHA-256 of `bytes`.
@@ -75,7 +75,7 @@ pub(super) fn hash(bytes: &[u8]) -> String {
     hex::encode(digest::digest(&digest::SHA256, bytes).as_ref())
 }
 
-fn code(key: &[u8], text: &[u8]) -> Vec<u8> {
+fn hmac_sha256(key: &[u8], text: &[u8]) -> Vec<u8> {
     let key = hmac::Key::new(hmac::HMAC_SHA256, key);
     hmac::sign(&key, text).as_ref().to_vec()
 }
@@ -91,12 +91,12 @@ mod tests {
 
     /// Uses the examples from the AWS documentation.
     #[test]
-    fn signatures_are_those_that_the_documentation_has() {
+    fn signatures_match_aws_examples() {
         let key = ("AKIAIOSFODNN7EXAMPLE", "wJalrXUtnFEMI/K7MDENG/bPxRfiCYEXAMPLEKEY");
-        let root = || RequestPath::of_object("", "");
+        let root = || RequestPath::for_object("", "");
         for (path, range, signature) in [
             (
-                RequestPath::of_object("test.txt", ""),
+                RequestPath::for_object("test.txt", ""),
                 Some("bytes=0-9"),
                 "f0e8bdb87c964420e857bd35b5d6ed310bd44f0170aba48dd91039c6036bdb41",
             ),
@@ -120,8 +120,8 @@ mod tests {
             // 2013-05-24T00:00:00Z.
             let now = UNIX_EPOCH + Duration::from_secs(1_369_353_600);
             sign(("GET", &path.to_string()), &mut headers, key, &hash(b""), now);
-            let shown = headers[AUTHORIZATION].to_str().unwrap();
-            assert!(shown.ends_with(signature), "{shown}");
+            let authorization = headers[AUTHORIZATION].to_str().unwrap();
+            assert!(authorization.ends_with(signature), "{authorization}");
         }
     }
 }

@@ -4,8 +4,8 @@ use bytes::Bytes;
 use hyper::Method;
 use hyper::header::{CONTENT_TYPE, ETAG, HeaderName};
 
-use super::answers::{self, BegunUpload, Part, PartsPage, Uploads};
-use super::{CHECKSUM, ObjectName, ObjectOptions, Passed, S3Client};
+use super::xml::{self, CreatedUpload, Part, PartsPage, Uploads};
+use super::{CHECKSUM, ObjectName, ObjectOptions, S3Client, TransferCounter};
 use crate::cli::client::{ClientError, Request, RequestPath, insert_header};
 use crate::model::limits::UPLOAD_PARTS_MAX;
 
@@ -14,22 +14,27 @@ const CHECKSUM_TYPE: HeaderName = HeaderName::from_static("x-amz-checksum-type")
 impl S3Client {
     /// Returns the IDs of an object's incomplete multipart uploads.
     pub(crate) async fn uploads(&self, object: &ObjectName) -> Result<Vec<String>, ClientError> {
-        let path = RequestPath::of_object(&object.bucket, "")
+        let path = RequestPath::for_object(&object.bucket, "")
             .query("uploads", "")
             .query("encoding-type", "url")
             .query("prefix", &object.key);
-        let what = || format!("list the uploads of {object}");
-        let told: Uploads = self.ask(Request::new(Method::GET, path), &what).await?;
-        let uploads = told.upload.into_iter().filter(|upload| upload.key == object.key);
+        let operation = || format!("list the uploads of {object}");
+        let listing: Uploads = self
+            .request_xml(Request::new(Method::GET, path), &operation)
+            .await?;
+        let uploads = listing
+            .upload
+            .into_iter()
+            .filter(|upload| upload.key == object.key);
         Ok(uploads.map(|upload| upload.upload_id).collect())
     }
 
-    pub(crate) async fn begin_upload(
+    pub(crate) async fn create_upload(
         &self,
         object: &ObjectName,
         options: &ObjectOptions,
     ) -> Result<String, ClientError> {
-        let path = RequestPath::of_object(&object.bucket, &object.key).query("uploads", "");
+        let path = RequestPath::for_object(&object.bucket, &object.key).query("uploads", "");
         let mut request = Request::new(Method::POST, path);
         insert_header(
             &mut request.headers,
@@ -39,8 +44,11 @@ impl S3Client {
         let algorithm = HeaderName::from_static("x-amz-checksum-algorithm");
         insert_header(&mut request.headers, algorithm, Some("CRC64NVME"))?;
         insert_header(&mut request.headers, CHECKSUM_TYPE, Some("FULL_OBJECT"))?;
-        let what = || format!("start the upload of {object}");
-        Ok(self.ask::<BegunUpload>(request, &what).await?.upload_id)
+        let operation = || format!("start the upload of {object}");
+        Ok(self
+            .request_xml::<CreatedUpload>(request, &operation)
+            .await?
+            .upload_id)
     }
 
     /// Lists the parts uploaded so far.
@@ -48,11 +56,13 @@ impl S3Client {
         let mut parts: Vec<Part> = Vec::new();
         loop {
             let last = parts.last().map(|part| part.number.to_string());
-            let path = RequestPath::of_object(&object.bucket, &object.key)
+            let path = RequestPath::for_object(&object.bucket, &object.key)
                 .query("uploadId", upload)
                 .query_optional("part-number-marker", last.as_deref());
-            let what = || format!("list the parts of {object}");
-            let page: PartsPage = self.ask(Request::new(Method::GET, path), &what).await?;
+            let operation = || format!("list the parts of {object}");
+            let page: PartsPage = self
+                .request_xml(Request::new(Method::GET, path), &operation)
+                .await?;
             // Treat an empty page as the last one, even if it is marked as truncated.
             let is_last = !page.is_truncated || page.part.is_empty();
             parts.extend(page.part);
@@ -69,19 +79,19 @@ impl S3Client {
         (upload, number): (&str, u32),
         body: Bytes,
         checksum: &str,
-        passed: Passed,
+        transferred: TransferCounter,
     ) -> Result<String, ClientError> {
-        let path = RequestPath::of_object(&object.bucket, &object.key)
+        let path = RequestPath::for_object(&object.bucket, &object.key)
             .query("partNumber", &number.to_string())
             .query("uploadId", upload);
         let mut request = Request::new(Method::PUT, path);
         insert_header(&mut request.headers, CHECKSUM, Some(checksum))?;
-        (request.body, request.passed) = (body, passed);
-        let what = || format!("put part {number} of {object}");
-        let answer = self.send(request, 0, &what).await?;
-        answer.header(ETAG.as_str()).ok_or_else(|| {
+        (request.body, request.transferred) = (body, transferred);
+        let operation = || format!("put part {number} of {object}");
+        let response = self.send(request, 0, &operation).await?;
+        response.header(ETAG.as_str()).ok_or_else(|| {
             self.client
-                .contract_error("a part without an entity tag".to_owned(), &what)
+                .invalid_response("a part without an entity tag".to_owned(), &operation)
         })
     }
 
@@ -94,14 +104,14 @@ impl S3Client {
         checksum: &str,
         options: &ObjectOptions,
     ) -> Result<(), ClientError> {
-        let path = RequestPath::of_object(&object.bucket, &object.key).query("uploadId", upload);
+        let path = RequestPath::for_object(&object.bucket, &object.key).query("uploadId", upload);
         let mut request = Request::new(Method::POST, path);
         options.insert_condition(&mut request.headers)?;
         insert_header(&mut request.headers, CHECKSUM, Some(checksum))?;
         insert_header(&mut request.headers, CHECKSUM_TYPE, Some("FULL_OBJECT"))?;
-        request.body = answers::completion(parts).into();
-        let what = || format!("complete the upload of {object}");
-        self.send(request, 0, &what).await?;
+        request.body = xml::completion(parts).into();
+        let operation = || format!("complete the upload of {object}");
+        self.send(request, 0, &operation).await?;
         Ok(())
     }
 }

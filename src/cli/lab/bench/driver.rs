@@ -17,10 +17,10 @@ use rustix::buffer::spare_capacity;
 use rustix::event::{PollFd, PollFlags, Timespec, epoll, poll};
 use rustix::fd::OwnedFd;
 
-use super::answer::Receiver;
 use super::request::{Pool, Request};
+use super::response::Receiver;
+use super::stats::BenchStats;
 use super::stream::{Stream, Target};
-use super::tally::Tally;
 use super::workload::Workload;
 use crate::cli::error::CliError;
 
@@ -58,22 +58,26 @@ pub(super) struct Driver<'a> {
     events: OwnedFd,
     connections: Vec<Connection>,
     idle: VecDeque<usize>,
-    begun: u64,
-    tally: Tally,
+    started: u64,
+    tally: BenchStats,
     /// Number of responses so far, shared with the progress display.
-    answered: &'a AtomicU64,
+    completed: &'a AtomicU64,
 }
 
-fn failed(action: &str) -> impl FnOnce(std::io::Error) -> CliError {
+fn io_error(action: &str) -> impl FnOnce(std::io::Error) -> CliError {
     let action = action.to_owned();
     move |source| CliError::Io { action, source }
 }
 
 impl<'a> Driver<'a> {
     /// Opens the connections.
-    pub(super) fn connect(plan: Plan, workload: Workload, answered: &'a AtomicU64) -> Result<Self, CliError> {
+    pub(super) fn connect(
+        plan: Plan,
+        workload: Workload,
+        completed: &'a AtomicU64,
+    ) -> Result<Self, CliError> {
         let created = epoll::create(epoll::CreateFlags::CLOEXEC);
-        let events = created.map_err(|error| failed("create the epoll instance")(error.into()))?;
+        let events = created.map_err(|error| io_error("create the epoll instance")(error.into()))?;
         let mut connections = Vec::new();
         let endpoints = plan.endpoints.iter().cycle();
         for (number, endpoint) in (0..u64::from(plan.connections)).zip(endpoints) {
@@ -86,7 +90,7 @@ impl<'a> Driver<'a> {
                 Ok(stream)
             };
             connections.push(Connection {
-                stream: open().map_err(failed(&format!("connect to {}", endpoint.address)))?,
+                stream: open().map_err(io_error(&format!("connect to {}", endpoint.address)))?,
                 receiver: Receiver::new(),
                 request: Request::default(),
                 due: Instant::now(),
@@ -94,28 +98,28 @@ impl<'a> Driver<'a> {
         }
         Ok(Self {
             idle: (0..connections.len()).collect(),
-            tally: Tally::new(workload.may_miss()),
+            tally: BenchStats::new(workload.may_miss()),
             plan,
             workload,
             events,
             connections,
-            begun: 0,
-            answered,
+            started: 0,
+            completed,
         })
     }
 
     /// Sends and receives until the plan is done.
-    pub(super) fn run(mut self) -> Result<Tally, CliError> {
+    pub(super) fn run(mut self) -> Result<BenchStats, CliError> {
         let start = Instant::now();
         let counted_from = start + self.plan.warm_up;
         let end = counted_from + self.plan.duration;
         let mut pace = Pace::new(start, self.plan.rate);
-        self.tally.begin(counted_from);
+        self.tally.start(counted_from);
         let mut events = Vec::with_capacity(self.connections.len());
         loop {
             let now = Instant::now();
             self.send_due(&mut pace, now, end)?;
-            let is_over = now >= end || self.begun >= self.plan.requests_max;
+            let is_over = now >= end || self.started >= self.plan.requests_max;
             if is_over && (self.idle.len() == self.connections.len() || now >= end + GRACE) {
                 break;
             }
@@ -133,14 +137,14 @@ impl<'a> Driver<'a> {
                     self.send_due(&mut pace, Instant::now(), end)?;
                 }
             }
-            self.answered.store(self.tally.answered(), Ordering::Relaxed);
+            self.completed.store(self.tally.responses(), Ordering::Relaxed);
         }
-        let unanswered = self.connections.len() - self.idle.len();
-        self.tally.end(unanswered as u64);
+        let outstanding = self.connections.len() - self.idle.len();
+        self.tally.finish(outstanding as u64);
         // In an open loop, requests that were due but never sent have waited at least until the
         // end.
-        while let Some(due) = pace.take_overdue(end, self.begun, self.plan.requests_max) {
-            self.begun += 1;
+        while let Some(due) = pace.take_overdue(end, self.started, self.plan.requests_max) {
+            self.started += 1;
             self.tally.record_unsent(due, end);
         }
         Ok(self.tally)
@@ -154,36 +158,36 @@ impl<'a> Driver<'a> {
             let timeout = Timespec::try_from(time).expect("the run duration is bounded");
             let mut readable = [PollFd::new(&self.events, PollFlags::IN)];
             poll(&mut readable, Some(&timeout)).and_then(|ready| {
-                let at_once = Timespec::default();
+                let no_wait = Timespec::default();
                 match ready {
                     0 => Ok(0),
-                    _ => epoll::wait(&self.events, spare_capacity(events), Some(&at_once)),
+                    _ => epoll::wait(&self.events, spare_capacity(events), Some(&no_wait)),
                 }
             })
         } else {
-            let whole = time.as_millis().saturating_add(1);
-            let timeout = Duration::from_millis(u64::try_from(whole).unwrap_or(u64::MAX));
+            let millis = time.as_millis().saturating_add(1);
+            let timeout = Duration::from_millis(u64::try_from(millis).unwrap_or(u64::MAX));
             let timeout = Timespec::try_from(timeout).expect("the run duration is bounded");
             epoll::wait(&self.events, spare_capacity(events), Some(&timeout))
         };
         match waited {
             Ok(_) | Err(rustix::io::Errno::INTR) => Ok(()),
-            Err(error) => Err(failed("wait for responses")(error.into())),
+            Err(error) => Err(io_error("wait for responses")(error.into())),
         }
     }
 
     /// Starts due requests on idle connections.
     fn send_due(&mut self, pace: &mut Pace, now: Instant, end: Instant) -> Result<(), CliError> {
-        while !self.idle.is_empty() && now < end && self.begun < self.plan.requests_max {
+        while !self.idle.is_empty() && now < end && self.started < self.plan.requests_max {
             let Some(due) = pace.take(now) else { break };
             let number = self.idle.pop_front().expect("the idle queue is not empty");
-            self.begun += 1;
+            self.started += 1;
             let connection = &mut self.connections[number];
             self.workload.write_next(&mut connection.request);
             connection.due = due;
             connection
                 .send(&self.workload.pool)
-                .map_err(failed("send a request"))?;
+                .map_err(io_error("send a request"))?;
         }
         Ok(())
     }
@@ -193,21 +197,21 @@ impl<'a> Driver<'a> {
         let connection = &mut self.connections[number];
         connection
             .send(&self.workload.pool)
-            .map_err(failed("send a request"))?;
+            .map_err(io_error("send a request"))?;
         let mut is_done = false;
         loop {
-            let room = connection.receiver.room();
-            let room_bytes = room.len();
-            let bytes = match connection.stream.read(room) {
+            let buffer = connection.receiver.read_buffer();
+            let capacity = buffer.len();
+            let bytes = match connection.stream.read(buffer) {
                 Ok(0) => {
                     let closed =
                         std::io::Error::new(ErrorKind::UnexpectedEof, "the node closed the connection");
-                    return Err(failed("read a response")(closed));
+                    return Err(io_error("read a response")(closed));
                 }
                 Ok(bytes) => bytes,
                 Err(error) if error.kind() == ErrorKind::WouldBlock => break,
                 Err(error) if error.kind() == ErrorKind::Interrupted => continue,
-                Err(error) => return Err(failed("read a response")(error)),
+                Err(error) => return Err(io_error("read a response")(error)),
             };
             let received = connection.receiver.received(bytes);
             if let Some(status) = received.map_err(|error| CliError::Input(error.to_string()))? {
@@ -224,7 +228,7 @@ impl<'a> Driver<'a> {
             }
             // The socket is drained. Reading until `WouldBlock` would cost an extra system call per
             // response.
-            if bytes < room_bytes && connection.stream.is_drained() {
+            if bytes < capacity && connection.stream.is_drained() {
                 break;
             }
         }
@@ -236,7 +240,7 @@ impl Connection {
     /// Writes as much of the request as the socket accepts.
     fn send(&mut self, pool: &Pool) -> std::io::Result<()> {
         while !self.request.is_sent() {
-            let rest = self.request.rest(pool).map(IoSlice::new);
+            let rest = self.request.unsent(pool).map(IoSlice::new);
             let written = self.stream.write_vectored(&rest);
             match written {
                 Ok(bytes) => self.request.sent += bytes,
@@ -284,8 +288,8 @@ impl Pace {
     }
 
     /// Returns the scheduled time of the next request that was due before `end` but never started.
-    fn take_overdue(&mut self, end: Instant, begun: u64, requests_max: u64) -> Option<Instant> {
-        let is_open = self.interval.is_some() && begun < requests_max && self.next < end;
+    fn take_overdue(&mut self, end: Instant, started: u64, requests_max: u64) -> Option<Instant> {
+        let is_open = self.interval.is_some() && started < requests_max && self.next < end;
         if is_open { self.take(end) } else { None }
     }
 }

@@ -10,8 +10,8 @@ use axum::extract::DefaultBodyLimit;
 use axum::http::{Method, StatusCode};
 
 use super::super::keys::Distribution;
-use super::super::tally::{Summary, What};
-use super::super::workload::{Choice, Mix};
+use super::super::stats::{BenchParams, Summary};
+use super::super::workload::{Mix, WorkloadConfig};
 use super::*;
 use crate::cli::fake_node;
 use crate::transport::https::test_certificate::TestCertificate;
@@ -30,13 +30,13 @@ async fn load_over(
     pause: Duration,
     plan: Plan,
 ) -> (Summary, u64) {
-    let (taken, requests) = (Arc::new(AtomicU64::new(0)), Arc::new(AtomicU64::new(0)));
-    let (counted, numbered) = (Arc::clone(&taken), Arc::clone(&requests));
+    let (received_bytes, requests) = (Arc::new(AtomicU64::new(0)), Arc::new(AtomicU64::new(0)));
+    let (byte_counter, request_counter) = (Arc::clone(&received_bytes), Arc::clone(&requests));
     let router = Router::new().fallback(move |method: Method, body: Bytes| {
-        let (counted, numbered) = (Arc::clone(&counted), Arc::clone(&numbered));
+        let (byte_counter, request_counter) = (Arc::clone(&byte_counter), Arc::clone(&request_counter));
         async move {
-            counted.fetch_add(body.len() as u64, Ordering::Relaxed);
-            if numbered.fetch_add(1, Ordering::Relaxed) == 9 {
+            byte_counter.fetch_add(body.len() as u64, Ordering::Relaxed);
+            if request_counter.fetch_add(1, Ordering::Relaxed) == 9 {
                 tokio::time::sleep(pause).await;
             }
             let is_read = method == Method::GET;
@@ -56,9 +56,9 @@ async fn load_over(
     };
     let target = Target {
         address: url.address().to_string().parse().unwrap(),
-        tls: certificate.map(TestCertificate::trusted),
+        tls: certificate.map(TestCertificate::client_tls),
     };
-    let what = What {
+    let description = BenchParams {
         mix: mix.name(),
         connections: plan.connections,
         value_bytes,
@@ -66,13 +66,13 @@ async fn load_over(
     };
     let driving = tokio::task::spawn_blocking(move || {
         let tally = drive(target, mix, value_bytes, &plan).unwrap();
-        tally.summarise(what, None)
+        tally.summarize(description, None)
     });
-    (driving.await.unwrap(), taken.load(Ordering::Relaxed))
+    (driving.await.unwrap(), received_bytes.load(Ordering::Relaxed))
 }
 
-fn drive(target: Target, mix: Mix, value_bytes: usize, plan: &Plan) -> Result<Tally, CliError> {
-    let workload = Workload::new(Choice {
+fn drive(target: Target, mix: Mix, value_bytes: usize, plan: &Plan) -> Result<BenchStats, CliError> {
+    let workload = Workload::new(WorkloadConfig {
         mix,
         namespace: "bench".parse().unwrap(),
         value_bytes,
@@ -83,8 +83,8 @@ fn drive(target: Target, mix: Mix, value_bytes: usize, plan: &Plan) -> Result<Ta
         seed: 1,
     });
     let endpoints = vec![target];
-    let answered = AtomicU64::new(0);
-    Driver::connect(Plan { endpoints, ..*plan }, workload, &answered)?.run()
+    let completed = AtomicU64::new(0);
+    Driver::connect(Plan { endpoints, ..*plan }, workload, &completed)?.run()
 }
 
 fn plan(rate: Option<f64>, requests_max: u64) -> Plan {
@@ -99,20 +99,21 @@ fn plan(rate: Option<f64>, requests_max: u64) -> Plan {
 }
 
 #[tokio::test]
-async fn every_request_arrives_once_also_when_it_is_larger_than_what_a_socket_takes() {
+async fn requests_of_any_size_arrive_exactly_once() {
     for value_bytes in [0, 256, 1024 * 1024, 2_500_000] {
-        let (summary, taken) = load(Mix::PutObject, value_bytes, Duration::ZERO, plan(None, 50)).await;
+        let (summary, received_bytes) =
+            load(Mix::PutObject, value_bytes, Duration::ZERO, plan(None, 50)).await;
         let summary = serde_json::to_value(&summary).unwrap();
         assert_eq!(
             (&summary["requests"], &summary["failed"]),
             (&50.into(), &0.into())
         );
-        assert_eq!(taken, 50 * value_bytes as u64);
+        assert_eq!(received_bytes, 50 * value_bytes as u64);
     }
 }
 
 #[tokio::test]
-async fn long_answers_are_read_to_their_end() {
+async fn large_responses_are_read_completely() {
     let (summary, _) = load(Mix::Get, 0, Duration::ZERO, plan(None, 50)).await;
     let summary = serde_json::to_value(&summary).unwrap();
     assert_eq!(
@@ -122,13 +123,13 @@ async fn long_answers_are_read_to_their_end() {
 }
 
 #[test]
-fn an_answer_before_the_end_of_a_request_is_shown() {
+fn early_response_is_reported() {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = listener.local_addr().unwrap();
     let node = std::thread::spawn(move || {
         let (mut client, _) = listener.accept().unwrap();
-        let answer = b"HTTP/1.1 507 Full\r\nContent-Length: 8\r\n\r\nno space";
-        client.write_all(answer).unwrap();
+        let response = b"HTTP/1.1 507 Full\r\nContent-Length: 8\r\n\r\nno space";
+        client.write_all(response).unwrap();
         client
     });
     let one = Plan {
@@ -143,22 +144,23 @@ fn an_answer_before_the_end_of_a_request_is_shown() {
 }
 
 #[tokio::test]
-async fn requests_and_answers_of_all_sizes_go_over_https_too() {
+async fn https_handles_small_and_large_messages() {
     let certificate = TestCertificate::new();
     for (mix, value_bytes) in [(Mix::Put, 256), (Mix::Put, 300_000), (Mix::Get, 0)] {
         let plan = plan(None, 50);
-        let (summary, taken) = load_over(Some(&certificate), mix, value_bytes, Duration::ZERO, plan).await;
+        let (summary, received_bytes) =
+            load_over(Some(&certificate), mix, value_bytes, Duration::ZERO, plan).await;
         let summary = serde_json::to_value(&summary).unwrap();
         assert_eq!(
             (&summary["requests"], &summary["failed"]),
             (&50.into(), &0.into())
         );
-        assert_eq!(taken, 50 * value_bytes as u64);
+        assert_eq!(received_bytes, 50 * value_bytes as u64);
     }
 }
 
 #[tokio::test]
-async fn a_pause_is_charged_for_all_that_was_due_meanwhile() {
+async fn open_loop_avoids_coordinated_omission() {
     let one = Plan {
         connections: 1,
         ..plan(Some(200.0), 100)

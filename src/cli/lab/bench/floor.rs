@@ -80,7 +80,7 @@ pub(super) async fn run(floor: Floor, context: &mut Context) -> Result<Outcome, 
         }
         Floor::Pauses { seconds } => {
             let time = Duration::from_secs(seconds);
-            let sleeping = tokio::task::spawn_blocking(move || sleep_for(time));
+            let sleeping = tokio::task::spawn_blocking(move || measure_pauses(time));
             let pauses = sleeping.await.map_err(super::panicked)?;
             let line = format!(
                 "late by {:.2} ms (p99), {:.2} ms at most",
@@ -92,7 +92,7 @@ pub(super) async fn run(floor: Floor, context: &mut Context) -> Result<Outcome, 
     Ok(Outcome::Success)
 }
 
-async fn take(_: Bytes) -> StatusCode {
+async fn discard_body(_: Bytes) -> StatusCode {
     StatusCode::NO_CONTENT
 }
 
@@ -104,7 +104,7 @@ async fn serve(listen: &str) -> Result<(), CliError> {
     let listener = TcpListener::bind(listen).await.map_err(failed)?;
     // Match the node's socket options.
     let listener = listener.tap_io(|stream| drop(stream.set_nodelay(true)));
-    let router = Router::new().fallback(take);
+    let router = Router::new().fallback(discard_body);
     axum::serve(listener, router).await.map_err(failed)
 }
 
@@ -131,8 +131,8 @@ fn commit(data: &Path, group: u64, value_bytes: usize, time: Duration) -> Result
     let value: Vec<u8> = (0..value_bytes)
         .map(|_| random.next_u64().to_le_bytes()[0])
         .collect();
-    let (begun, mut groups) = (Instant::now(), 0);
-    while begun.elapsed() < time {
+    let (started, mut groups) = (Instant::now(), 0);
+    while started.elapsed() < time {
         let sets: Vec<WriteSet> = (0..group)
             .map(|number| {
                 let partition = PartitionId(u16::try_from(number % 64).expect("the value is below 64"));
@@ -148,7 +148,7 @@ fn commit(data: &Path, group: u64, value_bytes: usize, time: Duration) -> Result
         store.write(&sets, Durability::Synced).map_err(failed)?;
         groups += 1;
     }
-    let groups_per_second = groups as f64 / begun.elapsed().as_secs_f64();
+    let groups_per_second = groups as f64 / started.elapsed().as_secs_f64();
     Ok(Rates {
         rate_per_second: groups_per_second * group as f64,
         groups_per_second,
@@ -163,33 +163,33 @@ struct Pauses {
     max_ms: f64,
 }
 
-fn sleep_for(time: Duration) -> Pauses {
-    let begun = Instant::now();
+fn measure_pauses(time: Duration) -> Pauses {
+    let started = Instant::now();
     let mut late = Vec::new();
-    while begun.elapsed() < time {
+    while started.elapsed() < time {
         let due = Instant::now() + SLEEP;
         std::thread::sleep(SLEEP);
         late.push(due.elapsed());
     }
-    Pauses::of(late)
+    Pauses::from_delays(late)
 }
 
 impl Pauses {
-    fn of(late: Vec<Duration>) -> Self {
-        let mut moments: Vec<Duration> = Vec::new();
-        for mut left in late {
+    fn from_delays(late: Vec<Duration>) -> Self {
+        let mut samples: Vec<Duration> = Vec::new();
+        for mut remaining in late {
             // Correct for coordinated omission: add a sample for each sleep displaced by the pause.
-            moments.push(left);
-            while left > SLEEP {
-                left -= SLEEP;
-                moments.push(left);
+            samples.push(remaining);
+            while remaining > SLEEP {
+                remaining -= SLEEP;
+                samples.push(remaining);
             }
         }
-        moments.sort_unstable();
-        let at = |index: usize| moments.get(index).map_or(0.0, |late| late.as_secs_f64() * 1000.0);
+        samples.sort_unstable();
+        let at = |index: usize| samples.get(index).map_or(0.0, |late| late.as_secs_f64() * 1000.0);
         Self {
-            p99_ms: at(moments.len() * 99 / 100),
-            max_ms: at(moments.len().saturating_sub(1)),
+            p99_ms: at(samples.len() * 99 / 100),
+            max_ms: at(samples.len().saturating_sub(1)),
         }
     }
 }
@@ -199,17 +199,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_long_pause_counts_for_all_that_was_due_meanwhile() {
+    fn long_pause_is_corrected_for_coordinated_omission() {
         let mut late = vec![Duration::ZERO; 980];
         late.push(Duration::from_millis(20));
-        let pauses = Pauses::of(late);
+        let pauses = Pauses::from_delays(late);
         assert_eq!((pauses.p99_ms, pauses.max_ms), (11.0, 20.0));
     }
 
     #[test]
     fn groups_are_written_and_counted() {
-        let folder = tempfile::tempdir().unwrap();
-        let data = folder.path().join("data");
+        let dir = tempfile::tempdir().unwrap();
+        let data = dir.path().join("data");
         let rates = commit(&data, 4, 10, Duration::from_millis(50)).unwrap();
         assert!(rates.groups_per_second > 0.0);
         assert!((rates.rate_per_second - 4.0 * rates.groups_per_second).abs() < 1.0);

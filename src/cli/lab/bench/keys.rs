@@ -111,7 +111,7 @@ mod tests {
     }
 
     #[test]
-    fn popular_keys_come_as_often_as_zipf_says() {
+    fn key_frequencies_follow_zipf() {
         let drawn = drawn(Distribution::Zipfian, 1000, 100_000);
         let share = |rank| drawn.iter().filter(|key| **key == rank).count() as f64 / 100_000.0;
         let zeta = Zipf::new(1000).zeta;

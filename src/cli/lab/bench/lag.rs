@@ -11,9 +11,9 @@ use std::time::{Duration, Instant};
 use hdrhistogram::Histogram;
 use serde::Serialize;
 
-use super::answer::head;
+use super::response::parse_head;
 use super::stream::{Stream, Target};
-use super::workload::in_path;
+use super::workload::encode_namespace;
 use crate::cli::error::CliError;
 use crate::model::ids::Namespace;
 
@@ -51,24 +51,24 @@ pub(super) fn measure(
     pause: Duration,
 ) -> Result<Lags, CliError> {
     let (mut source, mut target) = (Node::connect(from)?, Node::connect(to)?);
-    let namespace = in_path(namespace);
+    let namespace = encode_namespace(namespace);
     let lags = Histogram::<u64>::new_with_bounds(1, LAG_US_MAX, 3);
     let mut lags = lags.expect("the histogram bounds are valid");
     for number in 0..samples {
         let path = format!("/v1/data/{namespace}/registers/lag-{number}");
         let write = format!("PUT {path} HTTP/1.1\r\n{}Content-Length: 1\r\n\r\nx", headers[0]);
-        let answer = source.ask(&write)?;
-        let answered = Instant::now();
-        let session = answer
+        let response = source.send(&write)?;
+        let acknowledged_at = Instant::now();
+        let session = response
             .lines()
             .find_map(|line| line.strip_prefix("atoll-session: "));
         let session =
             session.ok_or_else(|| CliError::Input("the node returned no session token".to_owned()))?;
-        target.ask(&format!(
+        target.send(&format!(
             "GET {path} HTTP/1.1\r\n{}Atoll-Session: {session}\r\n\r\n",
             headers[1]
         ))?;
-        lags.saturating_record(u64::try_from(answered.elapsed().as_micros()).unwrap_or(u64::MAX));
+        lags.saturating_record(u64::try_from(acknowledged_at.elapsed().as_micros()).unwrap_or(u64::MAX));
         std::thread::sleep(pause);
     }
     let ms = |quantile| lags.value_at_quantile(quantile) as f64 / 1000.0;
@@ -102,7 +102,7 @@ impl Node {
     }
 
     /// Sends a request and returns the response, which must be a 2xx of at most 8 KiB.
-    fn ask(&mut self, request: &str) -> Result<String, CliError> {
+    fn send(&mut self, request: &str) -> Result<String, CliError> {
         let failed = |source| CliError::Io {
             action: format!("send a request to {}", self.address),
             source,
@@ -115,7 +115,7 @@ impl Node {
                 return Err(failed(ErrorKind::UnexpectedEof.into()));
             }
             filled += bytes;
-            let head = head(&buffer[..filled]).map_err(|error| CliError::Input(error.to_string()))?;
+            let head = parse_head(&buffer[..filled]).map_err(|error| CliError::Input(error.to_string()))?;
             if let Some((status, length)) = head
                 && length <= filled
             {
@@ -143,15 +143,15 @@ mod tests {
     use crate::cli::fake_node;
 
     #[tokio::test]
-    async fn the_other_node_is_asked_with_the_token_of_the_write() {
+    async fn read_uses_session_token_of_write() {
         let seen = Arc::new(Mutex::new(Vec::new()));
-        let noted = Arc::clone(&seen);
+        let recorded = Arc::clone(&seen);
         let router = Router::new().fallback(move |method: Method, headers: HeaderMap| {
-            let noted = Arc::clone(&noted);
+            let recorded = Arc::clone(&recorded);
             async move {
                 if method == Method::GET {
                     tokio::time::sleep(Duration::from_millis(20)).await;
-                    noted.lock().unwrap().push(headers["atoll-session"].clone());
+                    recorded.lock().unwrap().push(headers["atoll-session"].clone());
                 }
                 ([("atoll-session", "token")], "value")
             }

@@ -2,14 +2,14 @@
 //!
 //! See docs/performance.md for how to check that the client is not the bottleneck.
 
-mod answer;
 mod driver;
 mod floor;
 mod keys;
 mod lag;
 mod request;
+mod response;
+mod stats;
 mod stream;
-mod tally;
 mod workload;
 
 use std::net::ToSocketAddrs as _;
@@ -28,9 +28,9 @@ use crate::model::ids::Namespace;
 use crate::model::limits::VALUE_BYTES_MAX;
 use driver::{Driver, Plan};
 use keys::Distribution;
+use stats::{BenchParams, Summary};
 use stream::Target;
-use tally::{Summary, What};
-use workload::{Choice, Mix, Workload, common_headers};
+use workload::{Mix, Workload, WorkloadConfig, common_headers};
 
 /// Interval between progress reports.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
@@ -127,27 +127,27 @@ pub(crate) async fn run(mut args: BenchArgs, context: &mut Context) -> Result<Ou
         None => {}
     }
     let plan = args.plan(context)?;
-    let what = What {
+    let parameters = BenchParams {
         mix: args.mix.name(),
         connections: args.connections,
         value_bytes: args.value_bytes as usize,
         rate_wanted: plan.rate,
     };
-    let choice = Choice {
+    let choice = WorkloadConfig {
         mix: args.mix,
         namespace: args.namespace,
-        value_bytes: what.value_bytes,
+        value_bytes: parameters.value_bytes,
         keys: args.keys,
         distribution: args.distribution,
         consistency: context.connection.options.consistency,
         key: credentials::key_to_send(&context.connection.nodes(), &context.connection.options)?,
         seed: args.seed,
     };
-    let answered = Arc::new(AtomicU64::new(0));
-    let progress = tokio::spawn(show_progress(Arc::clone(&answered)));
+    let completed = Arc::new(AtomicU64::new(0));
+    let progress = tokio::spawn(show_progress(Arc::clone(&completed)));
     // Run the driver on a dedicated thread.
-    let driving = tokio::task::spawn_blocking(move || drive(plan, choice, what, &answered));
-    let summary = driving.await;
+    let task = tokio::task::spawn_blocking(move || drive(plan, choice, parameters, &completed));
+    let summary = task.await;
     progress.abort();
     let summary = summary.map_err(panicked)??;
     context.show(&summary, &summary.lines().join("\n"))?;
@@ -156,9 +156,9 @@ pub(crate) async fn run(mut args: BenchArgs, context: &mut Context) -> Result<Ou
 
 impl BenchArgs {
     fn plan(&self, context: &Context) -> Result<Plan, CliError> {
-        if self.value_bytes as usize > VALUE_BYTES_MAX && !self.mix.is_over_s3() {
-            let wrong = format!("--value-bytes may be at most {VALUE_BYTES_MAX}, except for objects");
-            return Err(CliError::Usage(wrong));
+        if self.value_bytes as usize > VALUE_BYTES_MAX && !self.mix.uses_s3() {
+            let message = format!("--value-bytes may be at most {VALUE_BYTES_MAX}, except for objects");
+            return Err(CliError::Usage(message));
         }
         Ok(Plan {
             endpoints: targets(context)?,
@@ -177,8 +177,8 @@ async fn lag(
     samples: u64,
     pause: Duration,
 ) -> Result<Outcome, CliError> {
-    let ends: Result<[Target; 2], _> = targets(context)?.try_into();
-    let ends = ends.map_err(|_| {
+    let endpoints: Result<[Target; 2], _> = targets(context)?.try_into();
+    let endpoints = endpoints.map_err(|_| {
         CliError::Usage(
             "specify two nodes with --endpoint: the first for writes and the second for reads".to_owned(),
         )
@@ -188,7 +188,7 @@ async fn lag(
         let key = credentials::key_to_send(&[node], &context.connection.options)?;
         headers.push(common_headers(key.as_ref()));
     }
-    let measuring = move || lag::measure(&ends, &headers, &namespace, samples, pause);
+    let measuring = move || lag::measure(&endpoints, &headers, &namespace, samples, pause);
     let measuring = tokio::task::spawn_blocking(measuring);
     let lags = measuring.await.map_err(panicked)??;
     context.show(&lags, &lags.line())?;
@@ -223,27 +223,32 @@ fn target(url: &BaseUrl, options: &RequestOptions) -> Result<Target, CliError> {
     })
 }
 
-fn drive(plan: Plan, choice: Choice, what: What, answered: &AtomicU64) -> Result<Summary, CliError> {
-    let driver = Driver::connect(plan, Workload::new(choice), answered)?;
-    let before = processor_us();
+fn drive(
+    plan: Plan,
+    choice: WorkloadConfig,
+    parameters: BenchParams,
+    completed: &AtomicU64,
+) -> Result<Summary, CliError> {
+    let driver = Driver::connect(plan, Workload::new(choice), completed)?;
+    let before = cpu_time_us();
     let tally = driver.run()?;
-    let used = processor_us().zip(before).map(|(after, before)| after - before);
-    Ok(tally.summarise(what, used))
+    let used = cpu_time_us().zip(before).map(|(after, before)| after - before);
+    Ok(tally.summarize(parameters, used))
 }
 
 /// Returns this thread's CPU time in microseconds, or `None` if it is unavailable.
-fn processor_us() -> Option<f64> {
+fn cpu_time_us() -> Option<f64> {
     let text = std::fs::read_to_string("/proc/thread-self/schedstat").ok()?;
     let nanoseconds: u64 = text.split(' ').next()?.parse().ok()?;
     Some(nanoseconds as f64 / 1000.0)
 }
 
 /// Prints progress to stderr without blocking the driver thread.
-async fn show_progress(answered: Arc<AtomicU64>) {
+async fn show_progress(completed: Arc<AtomicU64>) {
     let mut before = 0;
     loop {
         tokio::time::sleep(PROGRESS_INTERVAL).await;
-        let now = answered.load(Ordering::Relaxed);
+        let now = completed.load(Ordering::Relaxed);
         let rate = (now - before) as f64 / PROGRESS_INTERVAL.as_secs_f64();
         note(&format!("{} completed, {rate:.0}/s", text::count(now)));
         before = now;

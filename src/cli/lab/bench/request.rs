@@ -7,7 +7,7 @@ use crate::ports::entropy::SeededEntropy;
 
 /// Number of pool offsets at which a value or chunk can start. Nodes deduplicate identical chunks,
 /// so a large number ensures that nearly every chunk is written.
-const STARTS: usize = 1024 * 1024;
+const START_OFFSETS: usize = 1024 * 1024;
 
 /// Pregenerated random bytes from which all values are sliced.
 #[derive(Debug)]
@@ -25,7 +25,7 @@ pub(super) struct Value {
 
 impl Pool {
     pub(super) fn new(value_bytes: usize, byte: impl FnMut() -> u8) -> Self {
-        let count = STARTS + value_bytes.min(CHUNK_BYTES_MAX);
+        let count = START_OFFSETS + value_bytes.min(CHUNK_BYTES_MAX);
         Self {
             bytes: std::iter::repeat_with(byte).take(count).collect(),
             value_bytes,
@@ -34,7 +34,7 @@ impl Pool {
 
     pub(super) fn draw(&self, random: &SeededEntropy) -> Value {
         Value {
-            start: usize::try_from(below(random, STARTS as u64)).expect("the pool is in memory"),
+            start: usize::try_from(below(random, START_OFFSETS as u64)).expect("the pool is in memory"),
             bytes: self.value_bytes,
         }
     }
@@ -43,7 +43,7 @@ impl Pool {
     pub(super) fn piece(&self, value: Value, sent: usize) -> &[u8] {
         let (chunk, within) = (sent / CHUNK_BYTES_MAX, sent % CHUNK_BYTES_MAX);
         // Each chunk starts one byte after the previous one in the pool, so the chunks differ.
-        let start = (value.start + chunk) % STARTS + within;
+        let start = (value.start + chunk) % START_OFFSETS + within;
         let length = (value.bytes - sent).min(CHUNK_BYTES_MAX - within);
         &self.bytes[start..start + length]
     }
@@ -68,9 +68,12 @@ impl Request {
 
     /// Returns the next unsent slices of the text and the value. Both are empty once the request is
     /// sent.
-    pub(super) fn rest<'a>(&'a self, pool: &'a Pool) -> [&'a [u8]; 2] {
-        let of_text = self.sent.min(self.text.len());
-        [&self.text[of_text..], pool.piece(self.value, self.sent - of_text)]
+    pub(super) fn unsent<'a>(&'a self, pool: &'a Pool) -> [&'a [u8]; 2] {
+        let text_sent = self.sent.min(self.text.len());
+        [
+            &self.text[text_sent..],
+            pool.piece(self.value, self.sent - text_sent),
+        ]
     }
 
     pub(super) fn is_sent(&self) -> bool {
@@ -83,9 +86,9 @@ mod tests {
     use super::*;
     use crate::ports::entropy::Entropy as _;
 
-    /// Returns the value bytes transmitted through a socket that accepts `at_a_time` bytes per
+    /// Returns the value bytes transmitted through a socket that accepts `write_size` bytes per
     /// write.
-    fn arrived(pool: &Pool, value: Value, at_a_time: usize) -> Vec<u8> {
+    fn transmit(pool: &Pool, value: Value, write_size: usize) -> Vec<u8> {
         let mut request = Request {
             text: b"head".to_vec(),
             value,
@@ -93,28 +96,28 @@ mod tests {
         };
         let mut arrived = Vec::new();
         while !request.is_sent() {
-            let mut rest = request.rest(pool).concat();
-            rest.truncate(at_a_time);
+            let mut rest = request.unsent(pool).concat();
+            rest.truncate(write_size);
             request.sent += rest.len();
             arrived.extend_from_slice(&rest);
         }
-        assert_eq!(request.rest(pool), [b"", b""]);
+        assert_eq!(request.unsent(pool), [b"", b""]);
         arrived.split_off(4)
     }
 
     #[test]
-    fn a_value_is_the_same_however_it_is_sent_and_its_chunks_differ() {
+    fn value_is_independent_of_write_size_and_chunks_differ() {
         let random = SeededEntropy::new(1);
         let pool = Pool::new(2 * CHUNK_BYTES_MAX + 5, || random.next_u64().to_le_bytes()[0]);
         // The last offset must also stay within the pool.
-        for start in [0, 77, STARTS - 1] {
+        for start in [0, 77, START_OFFSETS - 1] {
             let value = Value {
                 start,
                 bytes: pool.value_bytes,
             };
-            let whole = arrived(&pool, value, usize::MAX);
+            let whole = transmit(&pool, value, usize::MAX);
             assert_eq!(whole.len(), pool.value_bytes);
-            assert!(whole == arrived(&pool, value, 300_001));
+            assert!(whole == transmit(&pool, value, 300_001));
             assert!(whole[..CHUNK_BYTES_MAX] != whole[CHUNK_BYTES_MAX..2 * CHUNK_BYTES_MAX]);
         }
     }

@@ -49,7 +49,7 @@ impl Stream {
         Ok(Self::Tls(Box::new(stream)))
     }
 
-    fn carrier(&self) -> &Socket {
+    fn transport(&self) -> &Socket {
         match self {
             Self::Plain(socket) => socket,
             Self::Tls(stream) => &stream.sock,
@@ -57,14 +57,14 @@ impl Stream {
     }
 
     pub(super) fn socket(&self) -> &TcpStream {
-        &self.carrier().stream
+        &self.transport().stream
     }
 
     /// Returns whether the last read drained the socket, so that new data will trigger another
     /// readiness event. If so, a short read from this stream has returned all available data, even
     /// with TLS.
     pub(super) fn is_drained(&self) -> bool {
-        self.carrier().is_drained
+        self.transport().is_drained
     }
 }
 
@@ -133,7 +133,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_socket_is_read_again_only_when_it_may_have_more() {
+    fn short_read_marks_socket_as_drained() {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let target = Target {
             address: listener.local_addr().unwrap(),
@@ -142,8 +142,14 @@ mod tests {
         let mut stream = Stream::connect(&target).unwrap();
         let (mut node, _) = listener.accept().unwrap();
         node.write_all(b"answer").unwrap();
-        let mut room = [0; 4];
-        assert_eq!((stream.read(&mut room).unwrap(), stream.is_drained()), (4, false));
-        assert_eq!((stream.read(&mut room).unwrap(), stream.is_drained()), (2, true));
+        let mut buffer = [0; 4];
+        assert_eq!(
+            (stream.read(&mut buffer).unwrap(), stream.is_drained()),
+            (4, false)
+        );
+        assert_eq!(
+            (stream.read(&mut buffer).unwrap(), stream.is_drained()),
+            (2, true)
+        );
     }
 }

@@ -10,7 +10,7 @@ use super::keys::{Distribution, Keys, below};
 use super::request::{Pool, Request};
 use crate::cli::client::s3::signature::{UNSIGNED, sign};
 use crate::cli::connection::Consistency;
-use crate::cli::credentials::ShownKey;
+use crate::cli::credentials::BearerKey;
 use crate::model::ids::Namespace;
 use crate::ports::entropy::{Entropy as _, SeededEntropy};
 
@@ -56,7 +56,7 @@ impl Mix {
         }
     }
 
-    pub(super) fn is_over_s3(self) -> bool {
+    pub(super) fn uses_s3(self) -> bool {
         matches!(self, Self::PutObject | Self::GetObject | Self::ListObjects)
     }
 
@@ -71,17 +71,17 @@ impl Mix {
 /// keeping latency within milliseconds.
 const BATCH_WRITES: u64 = 100;
 /// Alphabet for batch values, which are embedded in JSON without escaping.
-const LETTERS: &[u8; 64] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789-_";
+const ALPHABET: &[u8; 64] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789-_";
 
 #[derive(Debug, Clone)]
-pub(super) struct Choice {
+pub(super) struct WorkloadConfig {
     pub(super) mix: Mix,
     pub(super) namespace: Namespace,
     pub(super) value_bytes: usize,
     pub(super) keys: u64,
     pub(super) distribution: Distribution,
     pub(super) consistency: Option<Consistency>,
-    pub(super) key: Option<ShownKey>,
+    pub(super) key: Option<BearerKey>,
     pub(super) seed: u64,
 }
 
@@ -89,20 +89,20 @@ pub(super) struct Choice {
 const HOST_NAME: &str = "localhost";
 
 /// Returns the headers sent with every request.
-pub(super) fn common_headers(key: Option<&ShownKey>) -> String {
-    let shown = key.map(|key| format!("Authorization: {}\r\n", key.authorization()));
-    format!("Host: {HOST_NAME}\r\n{}", shown.unwrap_or_default())
+pub(super) fn common_headers(key: Option<&BearerKey>) -> String {
+    let authorization = key.map(|key| format!("Authorization: {}\r\n", key.authorization()));
+    format!("Host: {HOST_NAME}\r\n{}", authorization.unwrap_or_default())
 }
 
 /// Percent-encodes a namespace for use in a URL path.
-pub(super) fn in_path(namespace: &Namespace) -> String {
+pub(super) fn encode_namespace(namespace: &Namespace) -> String {
     namespace.as_str().replace('/', "%2F")
 }
 
 /// Generates the requests of a benchmark.
 #[derive(Debug)]
 pub(super) struct Workload {
-    choice: Choice,
+    config: WorkloadConfig,
     /// The namespace, percent-encoded for URL paths.
     namespace: String,
     keys: Keys,
@@ -115,43 +115,43 @@ pub(super) struct Workload {
 }
 
 impl Workload {
-    pub(super) fn new(choice: Choice) -> Self {
-        let random = SeededEntropy::new(choice.seed);
-        let is_text = choice.mix == Mix::Batch;
+    pub(super) fn new(config: WorkloadConfig) -> Self {
+        let random = SeededEntropy::new(config.seed);
+        let is_text = config.mix == Mix::Batch;
         let byte = || {
             let [byte, ..] = random.next_u64().to_le_bytes();
             if is_text {
-                LETTERS[usize::from(byte % 64)]
+                ALPHABET[usize::from(byte % 64)]
             } else {
                 byte
             }
         };
-        let pool = Pool::new(choice.value_bytes, byte);
-        let shown = choice.key.as_ref().filter(|_| !choice.mix.is_over_s3());
-        let mut headers = format!(" HTTP/1.1\r\n{}", common_headers(shown));
-        if let Some(level) = choice.consistency {
+        let pool = Pool::new(config.value_bytes, byte);
+        let bearer_key = config.key.as_ref().filter(|_| !config.mix.uses_s3());
+        let mut headers = format!(" HTTP/1.1\r\n{}", common_headers(bearer_key));
+        if let Some(level) = config.consistency {
             headers.push_str(&format!("Atoll-Consistency: {}\r\n", level.as_str()));
         }
         Self {
-            keys: Keys::new(choice.keys, choice.distribution),
+            keys: Keys::new(config.keys, config.distribution),
             random,
             headers,
             pool,
             body: Vec::new(),
-            namespace: in_path(&choice.namespace),
-            choice,
+            namespace: encode_namespace(&config.namespace),
+            config,
         }
     }
 
     pub(super) fn may_miss(&self) -> bool {
-        self.choice.mix.may_miss()
+        self.config.mix.may_miss()
     }
 
     /// Overwrites `request` with the next request.
     pub(super) fn write_next(&mut self, request: &mut Request) {
         request.clear();
         let key = self.keys.next(&self.random);
-        let is_read = match self.choice.mix {
+        let is_read = match self.config.mix {
             Mix::Get | Mix::List | Mix::GetObject | Mix::ListObjects => true,
             Mix::Mixed => below(&self.random, 2) == 0,
             Mix::Put | Mix::Counter | Mix::Set | Mix::Batch | Mix::PutObject => false,
@@ -165,13 +165,13 @@ impl Workload {
             return;
         }
         self.body.clear();
-        match self.choice.mix {
+        match self.config.mix {
             Mix::Counter => self.body.extend_from_slice(br#"{"add":1}"#),
             Mix::Set => {}
             Mix::Batch => self.write_batch(key),
             _ => request.value = self.pool.draw(&self.random),
         }
-        let content_type = match self.choice.mix {
+        let content_type = match self.config.mix {
             Mix::Counter | Mix::Batch => "Content-Type: application/json\r\n",
             _ => "",
         };
@@ -187,7 +187,7 @@ impl Workload {
     /// Returns the S3 signature headers for the method and target in `line`. The payload is
     /// unsigned, as with most HTTPS clients.
     fn signature(&self, line: &[u8]) -> Vec<u8> {
-        let Some(key) = self.choice.key.as_ref().filter(|_| self.choice.mix.is_over_s3()) else {
+        let Some(key) = self.config.key.as_ref().filter(|_| self.config.mix.uses_s3()) else {
             return Vec::new();
         };
         let line = String::from_utf8_lossy(line);
@@ -204,7 +204,7 @@ impl Workload {
     fn write_target(&self, text: &mut Vec<u8>, is_read: bool, key: u64) {
         let namespace = &self.namespace;
         let verb = if is_read { "GET" } else { "PUT" };
-        let _ = match self.choice.mix {
+        let _ = match self.config.mix {
             Mix::Put | Mix::Get | Mix::Mixed => {
                 write!(text, "{verb} /v1/data/{namespace}/registers/key-{key:010}")
             }
@@ -246,23 +246,23 @@ mod tests {
     use super::*;
 
     fn request(mix: Mix) -> String {
-        let mut workload = Workload::new(Choice {
+        let mut workload = Workload::new(WorkloadConfig {
             mix,
             namespace: "bench".parse().unwrap(),
             value_bytes: 5,
             keys: 10,
             distribution: Distribution::Sequence,
             consistency: Some(Consistency::Eventual),
-            key: ShownKey::parse("id.secret"),
+            key: BearerKey::parse("id.secret"),
             seed: 1,
         });
         let mut request = Request::default();
         workload.write_next(&mut request);
-        String::from_utf8_lossy(&request.rest(&workload.pool).concat()).into_owned()
+        String::from_utf8_lossy(&request.unsent(&workload.pool).concat()).into_owned()
     }
 
     #[test]
-    fn requests_are_whole() {
+    fn requests_are_well_formed() {
         let put = request(Mix::Put);
         let (head, _) = put.split_once("\r\n\r\n").unwrap();
         assert_eq!(
@@ -273,7 +273,7 @@ mod tests {
     }
 
     #[test]
-    fn objects_are_in_buckets_and_the_same_that_are_written_are_read() {
+    fn s3_reads_and_writes_use_same_object_paths() {
         let path = |mix| request(mix).split(' ').nth(1).unwrap().to_owned();
         assert_eq!(path(Mix::PutObject), "/bench/key-0000000000");
         assert_eq!(path(Mix::GetObject), "/bench/key-0000000000");
@@ -285,7 +285,7 @@ mod tests {
     }
 
     #[test]
-    fn batches_are_json_of_one_group() {
+    fn batch_is_json_with_shared_hash_tag() {
         let batch = request(Mix::Batch);
         let (head, body) = batch.split_once("\r\n\r\n").unwrap();
         assert!(head.ends_with(&format!("Content-Length: {}", body.len())));

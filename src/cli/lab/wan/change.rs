@@ -4,7 +4,7 @@ use serde::Serialize;
 use serde_json::json;
 
 use super::table::table_with_counts;
-use super::{ControlArgs, EndsArgs, WanCommand};
+use super::{ControlArgs, LinkEndpointArgs, WanCommand};
 use crate::cli::client::{Client, ClientError};
 use crate::cli::client_command::Context;
 use crate::cli::connection::ConnectionArgs;
@@ -17,7 +17,7 @@ impl WanCommand {
         let links = match self {
             Self::Show { control } => {
                 let links = control.client(connection)?.wan_links().await;
-                links.map_err(|error| control.explained(error))?
+                links.map_err(|error| control.with_relay_hint(error))?
             }
             Self::Set { ends, shape } => ends.change(connection, &shape).await?,
             Self::Cut { ends } => ends.change(connection, &json!({ "cut": true })).await?,
@@ -35,7 +35,7 @@ impl ControlArgs {
     }
 
     /// Replaces the client's connection advice, which refers to nodes, with advice for the relay.
-    fn explained(&self, error: ClientError) -> CliError {
+    fn with_relay_hint(&self, error: ClientError) -> CliError {
         match error {
             ClientError::Unreachable { reason, .. } => CliError::Input(format!(
                 "cannot reach a relay at {}: {reason}; start one with `atoll wan` or `atoll dev \
@@ -47,7 +47,7 @@ impl ControlArgs {
     }
 }
 
-impl EndsArgs {
+impl LinkEndpointArgs {
     async fn change(
         &self,
         connection: &ConnectionArgs,
@@ -57,6 +57,6 @@ impl EndsArgs {
         let changed = client
             .change_wan_link(self.from, self.to, !self.one_way, change)
             .await;
-        changed.map_err(|error| self.control.explained(error))
+        changed.map_err(|error| self.control.with_relay_hint(error))
     }
 }

@@ -50,7 +50,7 @@ async fn change(
     body: Result<Bytes, BytesRejection>,
 ) -> Result<Json<Vec<LinkDocument>>, Problem> {
     let direction = direction(&links, &from, &to)?;
-    let is_both = match query.as_deref() {
+    let both_directions = match query.as_deref() {
         None | Some("" | "both=false") => false,
         Some("both=true") => true,
         Some(other) => {
@@ -66,15 +66,16 @@ async fn change(
             error.body_text()
         ))
     })?;
-    let is_meant = |other: Direction| other == direction || (is_both && other == direction.reversed());
-    links.change(is_meant, &change);
-    Ok(Json(links.documents(is_meant)))
+    let is_selected =
+        |other: Direction| other == direction || (both_directions && other == direction.reversed());
+    links.change(is_selected, &change);
+    Ok(Json(links.documents(is_selected)))
 }
 
 fn direction(links: &Links, from: &str, to: &str) -> Result<Direction, Problem> {
     if let (Ok(from), Ok(to)) = (from.parse(), to.parse()) {
         let direction = Direction { from, to };
-        if links.has(direction) {
+        if links.contains(direction) {
             return Ok(direction);
         }
     }

@@ -55,7 +55,7 @@ pub(crate) struct Dropped {
 impl LinkDocument {
     /// Returns the name of a path's target for `atoll serve --peer`: the region name for a
     /// single-node region, otherwise the node name.
-    pub(crate) fn dialled(&self, path: &PathDocument) -> String {
+    pub(crate) fn peer_name(&self, path: &PathDocument) -> String {
         if self.paths.len() == 1 {
             self.to.to_string()
         } else {

@@ -13,26 +13,26 @@ use crate::model::limits;
 /// Per-sender state with least-recently-used eviction.
 #[derive(Debug)]
 pub(super) struct Flows<T> {
-    known: BTreeMap<SocketAddr, Flow<T>>,
+    by_sender: BTreeMap<SocketAddr, Flow<T>>,
 }
 
 #[derive(Debug)]
 struct Flow<T> {
     content: T,
-    heard: Instant,
+    last_seen: Instant,
 }
 
 impl<T> Flows<T> {
     pub(super) fn new() -> Self {
         Self {
-            known: BTreeMap::new(),
+            by_sender: BTreeMap::new(),
         }
     }
 
     /// Marks the sender's flow as active and returns its state.
-    pub(super) fn heard(&mut self, sender: SocketAddr, now: Instant) -> Option<&T> {
-        let flow = self.known.get_mut(&sender)?;
-        flow.heard = now;
+    pub(super) fn touch(&mut self, sender: SocketAddr, now: Instant) -> Option<&T> {
+        let flow = self.by_sender.get_mut(&sender)?;
+        flow.last_seen = now;
         Some(&flow.content)
     }
 
@@ -41,17 +41,20 @@ impl<T> Flows<T> {
     pub(super) fn insert(&mut self, sender: SocketAddr, content: T, now: Instant) -> &T {
         let idle_max = Duration::from_millis(limits::WAN_FLOW_IDLE_MS_MAX);
         // `<=`: a flow that has been idle for exactly the limit is kept.
-        self.known
-            .retain(|_, flow| now.saturating_duration_since(flow.heard) <= idle_max);
-        while self.known.len() >= limits::WAN_FLOWS_MAX {
-            let silent = self.known.iter().min_by_key(|(_, flow)| flow.heard);
-            let Some(silent) = silent.map(|(sender, _)| *sender) else {
+        self.by_sender
+            .retain(|_, flow| now.saturating_duration_since(flow.last_seen) <= idle_max);
+        while self.by_sender.len() >= limits::WAN_FLOWS_MAX {
+            let oldest = self.by_sender.iter().min_by_key(|(_, flow)| flow.last_seen);
+            let Some(oldest) = oldest.map(|(sender, _)| *sender) else {
                 break;
             };
-            self.known.remove(&silent);
+            self.by_sender.remove(&oldest);
         }
-        let flow = Flow { content, heard: now };
-        &self.known.entry(sender).insert_entry(flow).into_mut().content
+        let flow = Flow {
+            content,
+            last_seen: now,
+        };
+        &self.by_sender.entry(sender).insert_entry(flow).into_mut().content
     }
 }
 
@@ -64,37 +67,37 @@ mod tests {
     }
 
     #[test]
-    fn a_sender_keeps_what_belongs_to_it() {
+    fn flow_is_found_by_sender() {
         let (mut flows, now) = (Flows::new(), Instant::now());
-        assert_eq!(flows.heard(sender(1), now), None);
+        assert_eq!(flows.touch(sender(1), now), None);
         assert_eq!(flows.insert(sender(1), 'a', now), &'a');
         assert_eq!(flows.insert(sender(2), 'b', now), &'b');
-        assert_eq!(flows.heard(sender(1), now), Some(&'a'));
+        assert_eq!(flows.touch(sender(1), now), Some(&'a'));
     }
 
     #[test]
-    fn the_one_that_was_silent_for_longest_makes_room() {
+    fn full_table_evicts_least_recently_used_flow() {
         let (mut flows, now) = (Flows::new(), Instant::now());
         let count = u16::try_from(limits::WAN_FLOWS_MAX).unwrap();
         for port in 1..=count {
             flows.insert(sender(port), port, now + Duration::from_millis(port.into()));
         }
         let later = now + Duration::from_secs(1);
-        flows.heard(sender(1), later);
+        flows.touch(sender(1), later);
         flows.insert(sender(count + 1), 0, later);
-        assert_eq!(flows.heard(sender(2), later), None);
-        assert_eq!(flows.heard(sender(1), later), Some(&1));
-        assert_eq!(flows.known.len(), limits::WAN_FLOWS_MAX);
+        assert_eq!(flows.touch(sender(2), later), None);
+        assert_eq!(flows.touch(sender(1), later), Some(&1));
+        assert_eq!(flows.by_sender.len(), limits::WAN_FLOWS_MAX);
     }
 
     #[test]
-    fn those_that_are_silent_for_long_are_forgotten_when_another_comes() {
+    fn insert_expires_idle_flows() {
         let (mut flows, now) = (Flows::new(), Instant::now());
         let idle = Duration::from_millis(limits::WAN_FLOW_IDLE_MS_MAX);
         flows.insert(sender(1), 'a', now);
         flows.insert(sender(2), 'b', now + Duration::from_millis(1));
         flows.insert(sender(3), 'c', now + Duration::from_millis(1) + idle);
-        assert_eq!(flows.heard(sender(1), now), None);
-        assert_eq!(flows.heard(sender(2), now), Some(&'b'));
+        assert_eq!(flows.touch(sender(1), now), None);
+        assert_eq!(flows.touch(sender(2), now), Some(&'b'));
     }
 }

@@ -15,17 +15,17 @@ use tokio::net::UdpSocket;
 use tokio::sync::Notify;
 
 use super::document::Counts;
-use super::link::{Chance, DropReason, Fate, Link};
+use super::link::{DropReason, Link, PacketOutcome, RandomSamples};
 use crate::config::LinkShape;
 use crate::config::link::LinkChange;
 use crate::model::limits;
 use crate::ports::entropy::Entropy;
 
 /// Delays the packets that travel in one direction between two regions.
-pub(super) struct Line {
+pub(super) struct DelayLine {
     state: Mutex<State>,
     /// Notified when a new packet is due before all other in-flight packets.
-    sooner: Notify,
+    new_earliest: Notify,
     entropy: Box<dyn Entropy>,
 }
 
@@ -41,24 +41,24 @@ pub(super) enum Outlet {
 struct State {
     link: Link,
     /// In-flight packets by arrival time. The sequence number breaks ties in insertion order.
-    held: BTreeMap<(Instant, u64), Held>,
+    held: BTreeMap<(Instant, u64), DelayedPacket>,
     held_bytes: usize,
     next_number: u64,
     counts: Counts,
 }
 
-struct Held {
+struct DelayedPacket {
     packet: Bytes,
     outlet: Outlet,
 }
 
 /// The next step of the delivery task.
-enum Next {
-    Send(Held),
+enum DeliveryAction {
+    Send(DelayedPacket),
     Wait(Option<Instant>),
 }
 
-impl Line {
+impl DelayLine {
     pub(super) fn new(shape: LinkShape, entropy: Box<dyn Entropy>) -> Self {
         let state = State {
             link: Link::new(shape, Instant::now()),
@@ -69,7 +69,7 @@ impl Line {
         };
         Self {
             state: Mutex::new(state),
-            sooner: Notify::new(),
+            new_earliest: Notify::new(),
             entropy,
         }
     }
@@ -95,15 +95,15 @@ impl Line {
 
     /// Schedules a packet for delivery or drops it, according to the link conditions.
     pub(super) fn offer(&self, packet: Bytes, outlet: Outlet) {
-        let chance = Chance::draw(self.entropy.as_ref());
-        let held = Held { packet, outlet };
+        let chance = RandomSamples::draw(self.entropy.as_ref());
+        let held = DelayedPacket { packet, outlet };
         if self.state.lock().offer(held, Instant::now(), chance) {
-            self.sooner.notify_one();
+            self.new_earliest.notify_one();
         }
     }
 
     /// Counts a packet that was dropped before reaching the delay line.
-    pub(super) fn not_sent(&self) {
+    pub(super) fn record_send_failure(&self) {
         self.state.lock().counts.drop(DropReason::Send);
     }
 
@@ -112,15 +112,15 @@ impl Line {
         loop {
             let next = self.state.lock().next(Instant::now());
             match next {
-                Next::Send(held) => {
+                DeliveryAction::Send(held) => {
                     let is_sent = held.outlet.send(&held.packet).await;
-                    self.state.lock().counts.sent(held.packet.len(), is_sent);
+                    self.state.lock().counts.record_send(held.packet.len(), is_sent);
                 }
-                Next::Wait(None) => self.sooner.notified().await,
-                Next::Wait(Some(at)) => {
+                DeliveryAction::Wait(None) => self.new_earliest.notified().await,
+                DeliveryAction::Wait(Some(at)) => {
                     tokio::select! {
                         () = tokio::time::sleep_until(at.into()) => {}
-                        () = self.sooner.notified() => {}
+                        () = self.new_earliest.notified() => {}
                     }
                 }
             }
@@ -130,10 +130,10 @@ impl Line {
 
 impl State {
     /// Enqueues or drops a packet. Returns `true` if it is now the earliest in-flight packet.
-    fn offer(&mut self, held: Held, now: Instant, chance: Chance) -> bool {
+    fn offer(&mut self, held: DelayedPacket, now: Instant, chance: RandomSamples) -> bool {
         let at = match self.link.offer(held.packet.len(), now, chance) {
-            Fate::Arrives(at) => at,
-            Fate::Dropped(reason) => {
+            PacketOutcome::Arrives(at) => at,
+            PacketOutcome::Dropped(reason) => {
                 self.counts.drop(reason);
                 return false;
             }
@@ -152,21 +152,21 @@ impl State {
             .is_some_and(|(first, _)| *first == key)
     }
 
-    fn next(&mut self, now: Instant) -> Next {
+    fn next(&mut self, now: Instant) -> DeliveryAction {
         match self.held.first_entry() {
-            None => Next::Wait(None),
+            None => DeliveryAction::Wait(None),
             // `>`: a packet that is due exactly now is sent.
-            Some(entry) if entry.key().0 > now => Next::Wait(Some(entry.key().0)),
+            Some(entry) if entry.key().0 > now => DeliveryAction::Wait(Some(entry.key().0)),
             Some(entry) => {
                 let held = entry.remove();
                 self.held_bytes -= held.size_bytes();
-                Next::Send(held)
+                DeliveryAction::Send(held)
             }
         }
     }
 }
 
-impl Held {
+impl DelayedPacket {
     fn size_bytes(&self) -> usize {
         self.packet.len() + limits::WAN_HELD_PACKET_BYTES
     }
@@ -185,7 +185,7 @@ impl Counts {
         *count += 1;
     }
 
-    fn sent(&mut self, payload_bytes: usize, is_sent: bool) {
+    fn record_send(&mut self, payload_bytes: usize, is_sent: bool) {
         if is_sent {
             self.packets += 1;
             self.bytes += payload_bytes as u64;
@@ -213,18 +213,18 @@ mod tests {
     use super::*;
     use crate::ports::entropy::SeededEntropy;
 
-    const SOON: Duration = Duration::from_secs(10);
+    const TIMEOUT: Duration = Duration::from_secs(10);
 
     async fn socket() -> Arc<UdpSocket> {
         Arc::new(UdpSocket::bind("127.0.0.1:0").await.unwrap())
     }
 
-    fn line(round_trip_ms: f64) -> Line {
+    fn line(round_trip_ms: f64) -> DelayLine {
         let shape = LinkShape {
             round_trip_ms: round_trip_ms.try_into().unwrap(),
             ..LinkShape::default()
         };
-        Line::new(shape, Box::new(SeededEntropy::new(1)))
+        DelayLine::new(shape, Box::new(SeededEntropy::new(1)))
     }
 
     #[tokio::test]
@@ -232,31 +232,31 @@ mod tests {
         let (sender, receiver) = (socket().await, socket().await);
         let line = Arc::new(line(60.0));
         let delivery = tokio::spawn(Arc::clone(&line).deliver());
-        let begun = Instant::now();
+        let started = Instant::now();
         for number in 0..20_u8 {
             let outlet = Outlet::Sender(Arc::clone(&sender), receiver.local_addr().unwrap());
             line.offer(Bytes::from(vec![number; 100]), outlet);
         }
         let mut buffer = [0; 200];
         for number in 0..20_u8 {
-            let received = tokio::time::timeout(SOON, receiver.recv(&mut buffer)).await;
+            let received = tokio::time::timeout(TIMEOUT, receiver.recv(&mut buffer)).await;
             assert_eq!(received.unwrap().unwrap(), 100);
             assert_eq!(buffer[0], number);
         }
-        assert!(begun.elapsed() >= Duration::from_millis(30));
+        assert!(started.elapsed() >= Duration::from_millis(30));
         let counted = async {
             while line.counts().packets < 20 {
                 tokio::task::yield_now().await;
             }
         };
-        tokio::time::timeout(SOON, counted).await.unwrap();
+        tokio::time::timeout(TIMEOUT, counted).await.unwrap();
         let counts = line.counts();
         assert_eq!((counts.bytes, counts.held_packets), (2000, 0));
         delivery.abort();
     }
 
     #[tokio::test]
-    async fn what_is_on_its_way_is_bounded() {
+    async fn in_flight_bytes_are_bounded() {
         let (line, outlet) = (line(10_000.0), Outlet::Target(socket().await));
         let size_bytes = 60_000;
         let fits = limits::WAN_HELD_BYTES_MAX / (size_bytes + limits::WAN_HELD_PACKET_BYTES);

@@ -14,11 +14,11 @@ use crate::ports::entropy::Entropy;
 const HEADER_BYTES: usize = 28;
 
 /// Minimum extra delay of a reordered packet. Longer than the gap between packets in a burst.
-const OVERTAKEN_FOR_MIN: Duration = Duration::from_millis(5);
+const REORDER_DELAY_MIN: Duration = Duration::from_millis(5);
 
 /// A reordered packet is held back by the one-way delay divided by this value, because alternative
 /// routes differ more on long paths.
-const OVERTAKEN_FOR_PART: u32 = 4;
+const REORDER_DELAY_DIVISOR: u32 = 4;
 
 /// One direction of a link.
 pub(super) struct Link {
@@ -31,7 +31,7 @@ pub(super) struct Link {
 
 /// Uniformly distributed `u64` samples that determine the outcome for one packet.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Chance {
+pub(super) struct RandomSamples {
     pub(super) loss: u64,
     pub(super) jitter: u64,
     pub(super) reorder: u64,
@@ -39,7 +39,7 @@ pub(super) struct Chance {
 
 /// Result of offering a packet to a link.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Fate {
+pub(super) enum PacketOutcome {
     /// The packet arrives at the given time.
     Arrives(Instant),
     Dropped(DropReason),
@@ -59,7 +59,7 @@ pub(super) enum DropReason {
     Send,
 }
 
-impl Chance {
+impl RandomSamples {
     /// Always draws three samples, so that losing one packet does not shift the samples for the
     /// next.
     pub(super) fn draw(entropy: &dyn Entropy) -> Self {
@@ -93,43 +93,51 @@ impl Link {
     }
 
     /// Decides whether a packet is dropped and, if not, when it arrives.
-    pub(super) fn offer(&mut self, payload_bytes: usize, now: Instant, chance: Chance) -> Fate {
+    pub(super) fn offer(
+        &mut self,
+        payload_bytes: usize,
+        now: Instant,
+        samples: RandomSamples,
+    ) -> PacketOutcome {
         let shape = self.shape;
         if shape.cut {
-            return Fate::Dropped(DropReason::Cut);
+            return PacketOutcome::Dropped(DropReason::Cut);
         }
-        if shape.loss_percent.holds(chance.loss) {
-            return Fate::Dropped(DropReason::Loss);
+        if shape.loss_percent.includes(samples.loss) {
+            return PacketOutcome::Dropped(DropReason::Loss);
         }
         let size_bytes = payload_bytes + HEADER_BYTES;
-        let waits = self.busy_until.saturating_duration_since(now);
-        if self.is_full(waits, size_bytes) {
-            return Fate::Dropped(DropReason::Queue);
+        let queue_delay = self.busy_until.saturating_duration_since(now);
+        if self.is_full(queue_delay, size_bytes) {
+            return PacketOutcome::Dropped(DropReason::Queue);
         }
-        let sent = now + waits + shape.bandwidth_mbit.transmission_time(size_bytes);
+        let sent = now + queue_delay + shape.bandwidth_mbit.transmission_time(size_bytes);
         self.busy_until = sent;
-        let in_order = (sent + shape.one_way() + part_of(shape.jitter_ms.duration(), chance.jitter))
+        let in_order = (sent + shape.one_way() + scale_duration(shape.jitter_ms.duration(), samples.jitter))
             .max(self.last_arrival);
-        if shape.reorder_percent.holds(chance.reorder) {
-            return Fate::Arrives(in_order + OVERTAKEN_FOR_MIN.max(shape.one_way() / OVERTAKEN_FOR_PART));
+        if shape.reorder_percent.includes(samples.reorder) {
+            return PacketOutcome::Arrives(
+                in_order + REORDER_DELAY_MIN.max(shape.one_way() / REORDER_DELAY_DIVISOR),
+            );
         }
         self.last_arrival = in_order;
-        Fate::Arrives(in_order)
+        PacketOutcome::Arrives(in_order)
     }
 
     /// Returns whether the queue is too full for `size_bytes` more. An idle transmitter accepts a
     /// packet of any size.
-    fn is_full(&self, waits: Duration, size_bytes: usize) -> bool {
-        let queued_bytes = self.shape.bandwidth_mbit.bytes_in(waits).unwrap_or(0);
+    fn is_full(&self, queue_delay: Duration, size_bytes: usize) -> bool {
+        let queued_bytes = self.shape.bandwidth_mbit.bytes_in(queue_delay).unwrap_or(0);
         // `>` in both: exactly full is allowed.
         let is_over_bytes = queued_bytes + size_bytes as u64 > limits::WAN_QUEUE_BYTES_MAX;
-        waits > Duration::ZERO && (is_over_bytes || waits > Duration::from_millis(limits::WAN_QUEUE_MS_MAX))
+        queue_delay > Duration::ZERO
+            && (is_over_bytes || queue_delay > Duration::from_millis(limits::WAN_QUEUE_MS_MAX))
     }
 }
 
 /// Scales `duration` by `drawn / 2^64`, a fraction in `[0, 1)`.
-fn part_of(duration: Duration, drawn: u64) -> Duration {
+fn scale_duration(duration: Duration, sample: u64) -> Duration {
     // Jitter is limited to seconds, far below 2^64 ns, so the product fits in 128 bits and its high
     // half in 64.
-    Duration::from_nanos(((duration.as_nanos() * u128::from(drawn)) >> 64) as u64)
+    Duration::from_nanos(((duration.as_nanos() * u128::from(sample)) >> 64) as u64)
 }

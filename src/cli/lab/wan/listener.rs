@@ -13,7 +13,7 @@ use tokio::net::UdpSocket;
 use tokio_util::task::AbortOnDropHandle;
 
 use super::flows::Flows;
-use super::line::{Line, Outlet};
+use super::line::{DelayLine, Outlet};
 use crate::config::HostPort;
 use crate::model::limits;
 
@@ -21,7 +21,7 @@ use crate::model::limits;
 const PACKET_BYTES_MAX: usize = 65_536;
 
 /// Delay after a receive error, so that a persistently failing socket does not cause a busy loop.
-const RECEIVE_FAILED_PAUSE: Duration = Duration::from_millis(10);
+const RECEIVE_ERROR_BACKOFF: Duration = Duration::from_millis(10);
 
 /// Receives packets for one target in one direction.
 #[derive(Clone)]
@@ -30,15 +30,15 @@ pub(super) struct Listener {
     /// Resolved again for each new sender, because DNS records may change.
     pub(super) target: HostPort,
     /// Delay line toward the target.
-    pub(super) forth: Arc<Line>,
+    pub(super) forward: Arc<DelayLine>,
     /// Delay line for responses from the target.
-    pub(super) back: Arc<Line>,
+    pub(super) reverse: Arc<DelayLine>,
 }
 
 /// Upstream socket and response task for one sender.
 struct Path {
     socket: Arc<UdpSocket>,
-    _answers: AbortOnDropHandle<()>,
+    _response_task: AbortOnDropHandle<()>,
 }
 
 impl Listener {
@@ -51,24 +51,24 @@ impl Listener {
                 Ok(received) => received,
                 Err(error) => {
                     tracing::debug!(%error, target = %self.target, "relay failed to receive a packet");
-                    tokio::time::sleep(RECEIVE_FAILED_PAUSE).await;
+                    tokio::time::sleep(RECEIVE_ERROR_BACKOFF).await;
                     continue;
                 }
             };
             let now = Instant::now();
-            let path: &Path = match flows.heard(sender, now) {
+            let path: &Path = match flows.touch(sender, now) {
                 Some(path) => path,
                 None => match self.open(sender).await {
                     Ok(path) => flows.insert(sender, path, now),
                     Err(error) => {
                         tracing::debug!(%error, target = %self.target, "relay failed to open a socket to the target");
-                        self.forth.not_sent();
+                        self.forward.record_send_failure();
                         continue;
                     }
                 },
             };
             let outlet = Outlet::Target(Arc::clone(&path.socket));
-            self.forth.offer(Bytes::copy_from_slice(&buffer[..len]), outlet);
+            self.forward.offer(Bytes::copy_from_slice(&buffer[..len]), outlet);
         }
     }
 
@@ -81,10 +81,10 @@ impl Listener {
         let socket = UdpSocket::bind(any).await?;
         socket.connect(target).await?;
         let socket = Arc::new(socket);
-        let answers = self.clone().take_answers(Arc::clone(&socket), sender);
+        let responses = self.clone().relay_responses(Arc::clone(&socket), sender);
         Ok(Path {
             socket,
-            _answers: AbortOnDropHandle::new(tokio::spawn(answers)),
+            _response_task: AbortOnDropHandle::new(tokio::spawn(responses)),
         })
     }
 
@@ -92,9 +92,9 @@ impl Listener {
         if let Some(address) = self.target.as_socket_addr() {
             return Ok(address);
         }
-        let looking = tokio::net::lookup_host((self.target.host(), self.target.port()));
+        let lookup = tokio::net::lookup_host((self.target.host(), self.target.port()));
         let timeout = Duration::from_millis(limits::WAN_RESOLVE_MS_MAX);
-        let mut found = tokio::time::timeout(timeout, looking).await??;
+        let mut found = tokio::time::timeout(timeout, lookup).await??;
         found.next().ok_or_else(|| {
             std::io::Error::new(
                 std::io::ErrorKind::NotFound,
@@ -103,19 +103,19 @@ impl Listener {
         })
     }
 
-    async fn take_answers(self, socket: Arc<UdpSocket>, sender: SocketAddr) {
+    async fn relay_responses(self, socket: Arc<UdpSocket>, sender: SocketAddr) {
         let mut buffer = vec![0; PACKET_BYTES_MAX];
         loop {
             match socket.recv(&mut buffer).await {
                 Ok(len) => {
                     let outlet = Outlet::Sender(Arc::clone(&self.socket), sender);
-                    self.back.offer(Bytes::copy_from_slice(&buffer[..len]), outlet);
+                    self.reverse.offer(Bytes::copy_from_slice(&buffer[..len]), outlet);
                 }
                 // This usually means that the target port is closed. The target may restart, so
                 // retry.
                 Err(error) => {
                     tracing::trace!(%error, target = %self.target, "relay target is unreachable");
-                    tokio::time::sleep(RECEIVE_FAILED_PAUSE).await;
+                    tokio::time::sleep(RECEIVE_ERROR_BACKOFF).await;
                 }
             }
         }

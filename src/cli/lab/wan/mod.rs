@@ -41,7 +41,7 @@ use crate::cli::endpoints::BaseUrl;
 use crate::model::ids::RegionId;
 
 pub(crate) use relay::{Relay, RelayOptions};
-pub(crate) use run::how_to_change;
+pub(crate) use run::control_instructions;
 pub(crate) use table::table_with_addresses;
 
 /// Default address of the control API, adjacent to the default relay ports.
@@ -91,19 +91,19 @@ enum WanCommand {
     /// Change the conditions of a link; omitted settings are unchanged
     Set {
         #[command(flatten)]
-        ends: EndsArgs,
+        ends: LinkEndpointArgs,
         #[command(flatten)]
         shape: ShapeArgs,
     },
     /// Drop all packets on a link
     Cut {
         #[command(flatten)]
-        ends: EndsArgs,
+        ends: LinkEndpointArgs,
     },
     /// Restore a link to the conditions it had before `cut`
     Heal {
         #[command(flatten)]
-        ends: EndsArgs,
+        ends: LinkEndpointArgs,
     },
 }
 
@@ -117,7 +117,7 @@ struct ControlArgs {
 
 /// Selects a link.
 #[derive(Debug, Args)]
-struct EndsArgs {
+struct LinkEndpointArgs {
     /// Source region
     from: RegionId,
     /// Destination region

@@ -10,7 +10,7 @@ use tokio::net::{TcpListener, UdpSocket};
 use tokio::task::JoinSet;
 
 use super::document::{LinkDocument, PathDocument};
-use super::line::Line;
+use super::line::DelayLine;
 use super::listener::Listener;
 use super::{DEFAULT_CONTROL, control};
 use crate::config::link::LinkChange;
@@ -79,23 +79,23 @@ struct RelayedLink {
     direction: Direction,
     /// One path for each node in the destination region.
     paths: Vec<PathDocument>,
-    line: Arc<Line>,
+    line: Arc<DelayLine>,
 }
 
 impl Relay {
     /// Binds all sockets and starts relaying.
     pub(crate) async fn start(cluster: &ClusterConfig, options: &RelayOptions) -> Result<Self, RelayError> {
         let directions: Vec<Direction> = cluster.directions().collect();
-        let mut ends = Vec::new();
+        let mut targets = Vec::new();
         for direction in &directions {
-            ends.push((*direction, cluster.region(&direction.to)?.nodes()));
+            targets.push((*direction, cluster.region(&direction.to)?.nodes()));
         }
-        let needed = ends.iter().map(|(_, nodes)| nodes.len()).sum();
+        let needed = targets.iter().map(|(_, nodes)| nodes.len()).sum();
         let mut ports = ports(options.first_port, needed)?.into_iter();
         let lines = lines(cluster, &directions, options.seed);
         let (mut links, mut listeners) = (Vec::new(), Vec::new());
-        for (direction, nodes) in ends {
-            let (forth, back) = (&lines[&direction], &lines[&direction.reversed()]);
+        for (direction, nodes) in targets {
+            let (forward, reverse) = (&lines[&direction], &lines[&direction.reversed()]);
             let mut paths = Vec::new();
             for (node, port) in nodes.iter().zip(&mut ports) {
                 let address = SocketAddr::new(options.listen, port);
@@ -103,15 +103,15 @@ impl Relay {
                 listeners.push(Listener {
                     socket: Arc::new(socket),
                     target: node.quic.clone(),
-                    forth: Arc::clone(forth),
-                    back: Arc::clone(back),
+                    forward: Arc::clone(forward),
+                    reverse: Arc::clone(reverse),
                 });
                 paths.push(path);
             }
             links.push(RelayedLink {
                 direction,
                 paths,
-                line: Arc::clone(forth),
+                line: Arc::clone(forward),
             });
         }
         let failed = |source| RelayError::Control {
@@ -146,38 +146,42 @@ impl Relay {
         self.links.documents(|_| true)
     }
 
-    /// Returns a configuration in which the nodes of region `own` dial all other regions through
-    /// this relay.
+    /// Returns a configuration in which the nodes of region `local_region` dial all other regions
+    /// through this relay.
     pub(crate) fn configure(
         &self,
         cluster: &ClusterConfig,
-        own: &RegionId,
+        local_region: &RegionId,
     ) -> Result<ClusterConfig, ConfigError> {
         let mut cluster = cluster.clone();
-        let from_here = self.links.0.iter().filter(|link| link.direction.from == *own);
-        for path in from_here.flat_map(|link| &link.paths) {
-            cluster.dial_node_at(own, &path.node, &path.listen.into())?;
+        let outgoing = self
+            .links
+            .0
+            .iter()
+            .filter(|link| link.direction.from == *local_region);
+        for path in outgoing.flat_map(|link| &link.paths) {
+            cluster.override_node_address(local_region, &path.node, &path.listen.into())?;
         }
         Ok(cluster)
     }
 }
 
 impl Links {
-    pub(super) fn has(&self, direction: Direction) -> bool {
+    pub(super) fn contains(&self, direction: Direction) -> bool {
         self.0.iter().any(|link| link.direction == direction)
     }
 
     /// Applies `change` to the selected directions.
-    pub(super) fn change(&self, is_asked: impl Fn(Direction) -> bool, change: &LinkChange) {
-        for link in self.0.iter().filter(|link| is_asked(link.direction)) {
+    pub(super) fn change(&self, is_selected: impl Fn(Direction) -> bool, change: &LinkChange) {
+        for link in self.0.iter().filter(|link| is_selected(link.direction)) {
             link.line.change(change);
         }
     }
 
     /// Returns the API representation of the selected directions.
-    pub(super) fn documents(&self, is_asked: impl Fn(Direction) -> bool) -> Vec<LinkDocument> {
-        let asked = self.0.iter().filter(|link| is_asked(link.direction));
-        asked
+    pub(super) fn documents(&self, is_selected: impl Fn(Direction) -> bool) -> Vec<LinkDocument> {
+        let selected = self.0.iter().filter(|link| is_selected(link.direction));
+        selected
             .map(|link| LinkDocument {
                 from: link.direction.from,
                 to: link.direction.to,
@@ -229,14 +233,14 @@ fn lines(
     cluster: &ClusterConfig,
     directions: &[Direction],
     seed: Option<u64>,
-) -> BTreeMap<Direction, Arc<Line>> {
+) -> BTreeMap<Direction, Arc<DelayLine>> {
     let seeds = seed.map(SeededEntropy::new);
     let line = |direction: &Direction| {
         let entropy: Box<dyn Entropy> = match &seeds {
             Some(seeds) => Box::new(SeededEntropy::new(seeds.next_u64())),
             None => Box::new(SystemEntropy),
         };
-        let line = Line::new(cluster.link(*direction), entropy);
+        let line = DelayLine::new(cluster.link(*direction), entropy);
         (*direction, Arc::new(line))
     };
     directions.iter().map(line).collect()

@@ -10,7 +10,7 @@ use tokio::time::timeout;
 use super::relay::{Relay, RelayError, RelayOptions};
 use crate::config::ClusterConfig;
 
-const SOON: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A relay between two regions, and a socket that acts as the node in `west`.
 struct World {
@@ -57,11 +57,11 @@ fn options() -> RelayOptions {
 impl World {
     /// Returns a socket in `east` that is connected to `west` through the relay.
     async fn east(&self) -> UdpSocket {
-        let own = self
+        let local_config = self
             .relay
             .configure(&self.config, &"east".parse().unwrap())
             .unwrap();
-        let west = own.single_node(&"west".parse().unwrap()).unwrap();
+        let west = local_config.single_node(&"west".parse().unwrap()).unwrap();
         let socket = UdpSocket::bind("127.0.0.1:0").await.unwrap();
         socket.connect(west.quic.as_socket_addr().unwrap()).await.unwrap();
         socket
@@ -70,30 +70,30 @@ impl World {
     async fn put(&self, path: &str, change: Value) -> (u16, Value) {
         let url = format!("http://{}/links/{path}", self.relay.control_address());
         let client = reqwest::Client::builder().no_proxy().build().unwrap();
-        let answer = client.put(url).body(change.to_string()).send().await.unwrap();
-        (answer.status().as_u16(), answer.json().await.unwrap())
+        let response = client.put(url).body(change.to_string()).send().await.unwrap();
+        (response.status().as_u16(), response.json().await.unwrap())
     }
 
     /// Returns the status of the link that originates in `from`.
-    fn shown(&self, from: &str) -> Value {
+    fn link_status(&self, from: &str) -> Value {
         let links = serde_json::to_value(self.relay.links()).unwrap();
         let mut links = links.as_array().unwrap().iter();
         links.find(|link| link["from"] == from).unwrap().clone()
     }
 }
 
-async fn eventually(holds: impl Fn() -> bool) {
+async fn eventually(condition: impl Fn() -> bool) {
     let polling = async {
-        while !holds() {
+        while !condition() {
             tokio::task::yield_now().await;
         }
     };
-    timeout(SOON, polling).await.unwrap();
+    timeout(TIMEOUT, polling).await.unwrap();
 }
 
 async fn received(socket: &UdpSocket) -> (Vec<u8>, SocketAddr) {
     let mut buffer = vec![0; 2000];
-    let (len, sender) = timeout(SOON, socket.recv_from(&mut buffer))
+    let (len, sender) = timeout(TIMEOUT, socket.recv_from(&mut buffer))
         .await
         .unwrap()
         .unwrap();
@@ -102,10 +102,10 @@ async fn received(socket: &UdpSocket) -> (Vec<u8>, SocketAddr) {
 }
 
 #[tokio::test]
-async fn packets_pass_and_answers_find_their_way_back_to_each_sender() {
+async fn forwards_packets_and_routes_replies_to_each_sender() {
     let world = world("[[link]]\nbetween = [\"east\", \"west\"]\nround_trip_ms = 40").await;
     let (first, second) = (world.east().await, world.east().await);
-    let begun = Instant::now();
+    let started = Instant::now();
     first.send(b"first").await.unwrap();
     let (packet, first_path) = received(&world.west).await;
     assert_eq!(packet, b"first");
@@ -117,24 +117,24 @@ async fn packets_pass_and_answers_find_their_way_back_to_each_sender() {
     assert_eq!(received(&first).await.0, b"to first");
     assert_eq!(received(&second).await.0, b"to second");
     // Two sequential one-way trips and a return trip, at 20 ms each.
-    assert!(begun.elapsed() >= Duration::from_millis(60));
-    eventually(|| world.shown("west")["counts"]["packets"] == 2).await;
-    assert_eq!(world.shown("west")["counts"]["bytes"], 17);
+    assert!(started.elapsed() >= Duration::from_millis(60));
+    eventually(|| world.link_status("west")["counts"]["packets"] == 2).await;
+    assert_eq!(world.link_status("west")["counts"]["bytes"], 17);
 }
 
 #[tokio::test]
-async fn nodes_of_a_region_have_addresses_of_their_own_and_share_the_link() {
+async fn nodes_in_a_region_have_separate_addresses_on_one_link() {
     let second = UdpSocket::bind("127.0.0.1:0").await.unwrap();
     let port = second.local_addr().unwrap().port();
     // Appending this table adds a second node to `west`.
     let node =
         format!("[[region.node]]\nid = \"west-2\"\nhttp = \"127.0.0.1:{port}\"\nquic = \"127.0.0.1:{port}\"");
     let world = world(&node).await;
-    let own = world.relay.configure(&world.config, &"east".parse().unwrap());
-    let own = own.unwrap();
+    let local_config = world.relay.configure(&world.config, &"east".parse().unwrap());
+    let local_config = local_config.unwrap();
     let east = UdpSocket::bind("127.0.0.1:0").await.unwrap();
     for (name, target) in [("west-1", &world.west), ("west-2", &second)] {
-        let (_, node) = own.node(&name.parse().unwrap()).unwrap();
+        let (_, node) = local_config.node(&name.parse().unwrap()).unwrap();
         let listen = node.quic.as_socket_addr().unwrap();
         east.send_to(name.as_bytes(), listen).await.unwrap();
         let (packet, path) = received(target).await;
@@ -142,7 +142,7 @@ async fn nodes_of_a_region_have_addresses_of_their_own_and_share_the_link() {
         target.send_to(b"answer", path).await.unwrap();
         assert_eq!(received(&east).await, (b"answer".to_vec(), listen));
     }
-    eventually(|| world.shown("east")["counts"]["packets"] == 2).await;
+    eventually(|| world.link_status("east")["counts"]["packets"] == 2).await;
     let (_, changed) = world.put("east/west", json!({ "cut": true })).await;
     let paths = changed[0]["paths"].as_array().unwrap();
     let nodes: Vec<_> = paths.iter().map(|path| path["node"].as_str().unwrap()).collect();
@@ -151,14 +151,14 @@ async fn nodes_of_a_region_have_addresses_of_their_own_and_share_the_link() {
         (1, vec!["west-1", "west-2"])
     );
     // The nodes in `west` share the path to the only node in `east`.
-    assert_eq!(world.shown("west")["paths"].as_array().unwrap().len(), 1);
+    assert_eq!(world.link_status("west")["paths"].as_array().unwrap().len(), 1);
 }
 
 #[tokio::test]
-async fn what_the_control_cannot_do_changes_nothing_and_says_why() {
+async fn invalid_control_requests_are_rejected_without_effect() {
     let world = world("").await;
     let before = world.relay.links();
-    for (path, change, status, words) in [
+    for (path, change, status, expected) in [
         ("east/mars", json!({ "cut": true }), 404, "GET /links"),
         ("east/east", json!({ "cut": true }), 404, "GET /links"),
         ("east/west", json!({ "lost": 1 }), 400, "`loss_percent`"),
@@ -174,16 +174,16 @@ async fn what_the_control_cannot_do_changes_nothing_and_says_why() {
     ] {
         let (found, problem) = world.put(path, change).await;
         let detail = problem["detail"].as_str().unwrap();
-        assert!(found == status && detail.contains(words), "{path}: {problem}");
+        assert!(found == status && detail.contains(expected), "{path}: {problem}");
     }
     assert_eq!(world.relay.links(), before);
 }
 
 #[tokio::test]
-async fn ports_that_are_taken_or_do_not_exist_are_named() {
+async fn unavailable_ports_are_reported() {
     let world = world("").await;
     let taken = world.relay.links()[0].paths[0].listen;
-    for (options, words) in [
+    for (options, expected) in [
         (
             RelayOptions {
                 first_port: taken.port(),
@@ -207,6 +207,6 @@ async fn ports_that_are_taken_or_do_not_exist_are_named() {
         ),
     ] {
         let error: RelayError = Relay::start(&world.config, &options).await.err().unwrap();
-        assert!(error.to_string().contains(&words), "{error}");
+        assert!(error.to_string().contains(&expected), "{error}");
     }
 }

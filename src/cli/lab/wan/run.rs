@@ -28,17 +28,17 @@ impl RelayArgs {
             let control = format!("http://{}", relay.control_address());
             json!({ "control": control, "links": relay.links() }).to_string()
         } else {
-            welcome(&relay)
+            startup_banner(&relay)
         };
         // Keep the relay running even if stdout is closed.
         let _ = writeln!(std::io::stdout(), "{text}");
-        signals.end_of_foreground().await;
+        signals.wait_for_foreground_shutdown().await;
         Ok(())
     }
 }
 
 /// Returns instructions for changing the links of a running relay.
-pub(crate) fn how_to_change(relay: &Relay) -> String {
+pub(crate) fn control_instructions(relay: &Relay) -> String {
     let control = relay.control_address();
     let links = relay.links();
     let Some(first) = links.first() else {
@@ -50,22 +50,22 @@ pub(crate) fn how_to_change(relay: &Relay) -> String {
     } else {
         ""
     };
-    let elsewhere = if control.to_string() == super::DEFAULT_CONTROL {
+    let control_flag = if control.to_string() == super::DEFAULT_CONTROL {
         String::new()
     } else {
         format!(" --control {control}")
     };
     format!(
         "{advice}Change the links at runtime:\n\n  atoll wan set {from} {to} --rtt 180 --loss \
-         1{elsewhere}\n  atoll wan cut {from} {to}{elsewhere}\n  atoll wan heal {from} \
-         {to}{elsewhere}\n  curl http://{control}/links\n  curl -X PUT \
+         1{control_flag}\n  atoll wan cut {from} {to}{control_flag}\n  atoll wan heal {from} \
+         {to}{control_flag}\n  curl http://{control}/links\n  curl -X PUT \
          'http://{control}/links/{from}/{to}?both=true' -d '{{\"round_trip_ms\": 180, \
          \"loss_percent\": 1}}'\n  curl -X PUT http://{control}/links/{from}/{to} -d '{{\"cut\": \
          true}}'"
     )
 }
 
-fn welcome(relay: &Relay) -> String {
+fn startup_banner(relay: &Relay) -> String {
     let links = relay.links();
     let mut text = format!(
         "\nThe relay is forwarding packets between regions. Its control API is at http://{}.\n\n{}\n",
@@ -80,10 +80,10 @@ fn welcome(relay: &Relay) -> String {
             let _ = write!(text, "{}  atoll serve --region {} …", line_end(&text), link.from);
         }
         for path in &link.paths {
-            let _ = write!(text, " --peer {}={}", link.dialled(path), path.listen);
+            let _ = write!(text, " --peer {}={}", link.peer_name(path), path.listen);
         }
     }
-    let _ = write!(text, "\n\n{}\n\nStop with Ctrl-C.\n", how_to_change(relay));
+    let _ = write!(text, "\n\n{}\n\nStop with Ctrl-C.\n", control_instructions(relay));
     text
 }
 

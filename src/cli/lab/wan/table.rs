@@ -14,7 +14,7 @@ const COUNTS_HEADER: [&str; 4] = ["forwarded", "in flight", "lost", "dropped"];
 pub(crate) fn table_with_addresses(links: &[LinkDocument]) -> String {
     let rows = links.iter().flat_map(|link| {
         let row = |path: &PathDocument| {
-            let ends = vec![link.from.to_string(), link.dialled(path)];
+            let ends = vec![link.from.to_string(), link.peer_name(path)];
             let addresses = vec![path.listen.to_string(), path.target.clone()];
             [ends, addresses, shape_cells(link)].concat()
         };
@@ -36,8 +36,8 @@ pub(super) fn table_with_counts(links: &[LinkDocument]) -> String {
 fn render(header: &[&str], rows: impl Iterator<Item = Vec<String>>) -> String {
     let header = [&["from", "to"], header].concat();
     // All columns from `rtt` onward are numeric.
-    let quantities = header.iter().position(|name| *name == "rtt").unwrap_or(0)..header.len();
-    let mut table = text::table(&header, quantities);
+    let numeric_columns = header.iter().position(|name| *name == "rtt").unwrap_or(0)..header.len();
+    let mut table = text::table(&header, numeric_columns);
     for row in rows {
         table.add_row(row.iter().map(|cell| text::escape(cell)));
     }
@@ -81,7 +81,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_link_is_a_line_with_its_shape_and_counts() {
+    fn link_row_shows_shape_and_counts() {
         let path = |number: u16| {
             json!({ "node": format!("eu-west-{number}"), "listen": format!("127.0.0.1:720{number}"),
                     "target": format!("eu-{number}:7002") })
@@ -95,8 +95,8 @@ mod tests {
             });
             serde_json::from_value(link).unwrap()
         };
-        let last = |shown: String| {
-            let words = shown.lines().last().unwrap().split_whitespace();
+        let last = |output: String| {
+            let words = output.lines().last().unwrap().split_whitespace();
             words.collect::<Vec<_>>().join(" ")
         };
         let shape = "open 80.5 ms 0 ms 0 % 0 % 100 Mbit/s";

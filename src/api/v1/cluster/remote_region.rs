@@ -1,0 +1,48 @@
+//! Forwards status and digest requests to the region selected by `?region=`.
+//!
+//! This lets an operator inspect the whole cluster through one node, even if the other regions are
+//! not directly reachable, for example through a tunnel or from outside a container network.
+
+use serde::de::DeserializeOwned;
+
+use crate::api::Api;
+use crate::api::headers::DataHeaders;
+use crate::api::http_request::HttpRequest;
+use crate::api::problem::Problem;
+use crate::api::v1::data::errors;
+use crate::coordinator::RegionRoute;
+use crate::model::ids::RegionId;
+use crate::wire::requests::PeerRequest;
+
+/// Sends `request` to the region selected by `?region=` and returns the region and its response.
+/// Returns `None` if the parameter is absent or selects the local region.
+///
+/// # Errors
+/// Returns 404 for an unknown region, 503 if the region is unreachable, and 504 on timeout.
+pub(super) async fn forward<T: DeserializeOwned>(
+    api: &Api,
+    http: &HttpRequest<'_>,
+    request: &PeerRequest,
+) -> Result<Option<(RegionId, T)>, Problem> {
+    let Some(name) = http.query.text("region") else {
+        return Ok(None);
+    };
+    let region: RegionId = name
+        .parse()
+        .map_err(|error| Problem::invalid(format!("in the query: {error}")))?;
+    if region == api.region.region() {
+        return Ok(None);
+    }
+    let (cluster, regions) = api.region.cluster();
+    if !regions.contains(&region) {
+        return Err(Problem::not_found(format!(
+            "region {region} does not exist in {cluster}: see the peers in /v1/cluster/status"
+        )));
+    }
+    let timeout = DataHeaders::parse(api, http)?.timeout;
+    let timeout = timeout.unwrap_or(api.settings.write_timeout);
+    let route = RegionRoute::new(region, "the requested region")
+        .with_advice("send the request directly to one of its nodes");
+    let response = api.region.call_region(&route, request, timeout).await;
+    Ok(Some((region, response.map_err(errors::problem)?)))
+}

@@ -1,0 +1,102 @@
+//! Maps between files in local directories and object keys.
+
+use std::path::{Path, PathBuf};
+
+use crate::cli::client::s3::ObjectName;
+use crate::cli::error::CliError;
+use crate::cli::object::put::LocalFile;
+
+/// Recursively lists the files in a directory with their object names. Follows symlinks to files,
+/// but not symlinks to directories, which could form a cycle.
+pub(super) fn files_in(dir: &Path, base: &ObjectName) -> Result<Vec<LocalFile>, CliError> {
+    let (mut files, mut pending_dirs) = (Vec::new(), vec![(dir.to_owned(), base.key.clone())]);
+    while let Some((dir, prefix)) = pending_dirs.pop() {
+        let failed = |source| CliError::Io {
+            action: format!("read {}", dir.display()),
+            source,
+        };
+        for entry in dir.read_dir().map_err(failed)? {
+            let entry = entry.map_err(failed)?;
+            let (path, name) = (entry.path(), entry.file_name());
+            let name = name.to_str().ok_or_else(|| {
+                CliError::Input(format!(
+                    "{} cannot be used as a key: the file name is not valid UTF-8",
+                    path.display()
+                ))
+            })?;
+            let key = format!("{prefix}{name}");
+            if entry.file_type().map_err(failed)?.is_dir() {
+                pending_dirs.push((path, format!("{key}/")));
+                continue;
+            }
+            let metadata = path.metadata().map_err(|source| CliError::Io {
+                action: format!("read {}", path.display()),
+                source,
+            })?;
+            if metadata.is_file() {
+                files.push(LocalFile {
+                    path,
+                    size: metadata.len(),
+                    object: ObjectName {
+                        bucket: base.bucket.clone(),
+                        key,
+                    },
+                });
+            }
+        }
+    }
+    Ok(files)
+}
+
+/// Returns the path for an object within a directory, or `None` if the key would escape the
+/// directory or alias the path of another key.
+pub(super) fn path_for_key(dir: &Path, prefix: &str, key: &str) -> Option<PathBuf> {
+    let rest = key.strip_prefix(prefix)?;
+    let is_name = |part: &str| !matches!(part, "" | "." | "..") && !part.contains('\0');
+    rest.split('/').all(is_name).then(|| dir.join(rest))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn relative_paths_become_keys() {
+        let dir = tempfile::tempdir().unwrap();
+        std::fs::create_dir_all(dir.path().join("a/b")).unwrap();
+        for name in ["x", "a/y", "a/b/z"] {
+            std::fs::write(dir.path().join(name), name).unwrap();
+        }
+        std::os::unix::fs::symlink(dir.path(), dir.path().join("a/circle")).unwrap();
+        let found = files_in(dir.path(), &"photos/2026/".parse().unwrap()).unwrap();
+        let mut found: Vec<_> = found
+            .iter()
+            .map(|file| (file.object.to_string(), file.size))
+            .collect();
+        found.sort();
+        let expected = [
+            ("photos/2026/a/b/z", 5),
+            ("photos/2026/a/y", 3),
+            ("photos/2026/x", 1),
+        ];
+        assert_eq!(found, expected.map(|(name, size)| (name.to_owned(), size)));
+    }
+
+    #[test]
+    fn keys_cannot_escape_directory() {
+        let path = |key| path_for_key(Path::new("to"), "2026/", key);
+        assert_eq!(path("2026/a/b"), Some("to/a/b".into()));
+        for key in [
+            "2026/../x",
+            "2026/a/../../x",
+            "2026//etc/passwd",
+            "2026/a//b",
+            "2026/.",
+            "2026/",
+            "x",
+            "2026/\0",
+        ] {
+            assert_eq!(path(key), None, "{key}");
+        }
+    }
+}

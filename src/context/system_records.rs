@@ -1,0 +1,58 @@
+//! Loads the system records that every node caches in memory: namespace configurations and access
+//! keys.
+//!
+//! System records are registers in partition 0, which is replicated to every node. Code that
+//! changes them must reload them before sending a response.
+
+use std::ops::ControlFlow;
+
+use crate::model::ids::Namespace;
+use crate::model::placement::SYSTEM_PARTITION;
+use crate::model::record::{RecordId, RecordType};
+use crate::model::rows::{RegisterRow, Row};
+use crate::model::workspace::RowSource as _;
+use crate::ports::store::{Family, Store};
+use crate::storage::partition::{ReadError, StoredRows, scan};
+use crate::wire::codec::DecodeError;
+use crate::wire::keys::names::{Listing, NameKey};
+
+/// An in-memory cache of the records in one system namespace.
+pub(super) trait Catalog {
+    /// Returns the system namespace that this catalog caches.
+    fn namespace(&self) -> Namespace;
+
+    /// Updates the cache with a record's current value. On error, the previous value stays in
+    /// effect.
+    fn apply_record(&self, record: &RecordId, row: &RegisterRow) -> Result<(), DecodeError>;
+}
+
+/// Loads one record into a catalog.
+///
+/// An undecodable record is logged and skipped. It must not prevent startup, because any node in
+/// any region can write one, as can an attacker with a stolen node key.
+pub(super) fn read(catalog: &dyn Catalog, store: &dyn Store, record: &RecordId) -> Result<(), ReadError> {
+    let partition = SYSTEM_PARTITION;
+    if let Some(Row::Register(row)) = (StoredRows { store, partition }).row(&record.clone().row())?
+        && let Err(error) = catalog.apply_record(record, &row)
+    {
+        tracing::error!(key = %record.key, %error, "failed to decode system record; the previous value stays in effect");
+    }
+    Ok(())
+}
+
+/// Loads all of a catalog's records.
+pub(super) fn read_all(catalog: &dyn Catalog, store: &dyn Store) -> Result<(), ReadError> {
+    let range = NameKey::range(&Listing {
+        namespace: &catalog.namespace(),
+        record_type: RecordType::Register,
+        is_hidden: false,
+        prefix: "",
+        after: None,
+    });
+    let mut records = Vec::new();
+    scan(store, Family::Names, &range, |key, _| {
+        records.push(NameKey::decode(key)?.0);
+        Ok(ControlFlow::Continue(()))
+    })?;
+    records.iter().try_for_each(|record| read(catalog, store, record))
+}

@@ -1,0 +1,89 @@
+//! Decides when this node starts an election in a leaderless Raft group.
+//!
+//! Voters campaign at staggered times in the order of [`super::placement`], which balances leaders
+//! across nodes. Two candidates overlap only if the first is slow, so randomized timeouts are
+//! unnecessary.
+
+use crate::model::consensus::member::MemberId;
+use crate::model::tick::Tick;
+
+/// Delay between consecutive candidates: three heartbeat intervals.
+///
+/// Nodes can differ by one interval in detecting the leader's failure, and by another in polling.
+/// The election and the new leader's first heartbeat fit in the third.
+pub const CANDIDATE_STEP_MS: u64 = 300;
+
+/// A node's election timer for one Raft group.
+#[derive(Debug, Default)]
+pub struct Candidacy {
+    /// Time at which the group was first seen without a leader.
+    leaderless_at: Option<Tick>,
+    /// Time at which this node last campaigned or voted for another candidate.
+    voted_at: Option<Tick>,
+    /// Whether other voters have entries that this node is missing, so that it cannot win while
+    /// they are up.
+    rejected_for_stale_log: bool,
+}
+
+/// Number of rounds that a candidate with a stale log waits. If it kept campaigning in ever higher
+/// terms, it would reject viable candidates for having an old term.
+const STALE_LOG_BACKOFF_ROUNDS: usize = 3;
+
+impl Candidacy {
+    /// Resets the timer because the group has a leader.
+    pub fn on_leader_elected(&mut self) {
+        *self = Self::default();
+    }
+
+    /// Records a vote for another candidate, which postpones this node's own campaign.
+    pub fn on_voted(&mut self, now: Tick) {
+        self.voted_at = Some(now);
+    }
+
+    /// Records that a voter rejected this candidate because its log is behind.
+    pub fn on_rejected_for_stale_log(&mut self) {
+        self.rejected_for_stale_log = true;
+    }
+
+    /// Returns whether this node should start an election now.
+    ///
+    /// `order` lists the voters by priority, and voters for which `is_down` is true are skipped. If
+    /// the election fails, this node is due again after all other voters have had their turn.
+    pub fn is_due(
+        &mut self,
+        now: Tick,
+        local: MemberId,
+        order: &[MemberId],
+        is_down: impl Fn(MemberId) -> bool,
+    ) -> bool {
+        let Some(rank) = order.iter().position(|voter| *voter == local) else {
+            // Learners do not campaign.
+            return false;
+        };
+        let since = *self.leaderless_at.get_or_insert(now);
+        let steps = |count: usize| CANDIDATE_STEP_MS.saturating_mul(u64::try_from(count).unwrap_or(u64::MAX));
+        let before = order[..rank].iter().filter(|voter| !is_down(**voter)).count();
+        let due_at = match self.voted_at {
+            None => since.plus_millis(steps(before)),
+            // Each voter keeps its own offset. Otherwise nodes that voted at the same time would
+            // collide in every round.
+            Some(at) => {
+                let rounds = if self.rejected_for_stale_log {
+                    STALE_LOG_BACKOFF_ROUNDS
+                } else {
+                    1
+                };
+                at.plus_millis(steps(rounds * order.len() + before))
+            }
+        };
+        let is_due = now >= due_at;
+        if is_due {
+            self.voted_at = Some(now);
+        }
+        is_due
+    }
+}
+
+#[cfg(test)]
+#[path = "candidacy_test.rs"]
+mod tests;

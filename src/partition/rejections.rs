@@ -1,0 +1,106 @@
+//! Handles entries that cannot be built or written, and notifies their waiters.
+
+use crate::context::errors::RegionError;
+use crate::model::workspace::ApplyError;
+use crate::partition::engine::{Command, InFlight, PartitionEngine, Waiters};
+use crate::partition::maintenance::notify_done;
+use crate::ports::clock::Clock as _;
+use crate::ports::error_chain;
+use crate::ports::store::StoreError;
+use crate::storage::partition::{EntryError, ReadError};
+use crate::wire::messages::RewindReason;
+
+impl PartitionEngine {
+    pub(super) fn fail(&mut self, entry: InFlight, error: &StoreError) {
+        let is_rejected = matches!(
+            error,
+            StoreError::DiskFull { .. } | StoreError::Overloaded { .. } | StoreError::Recovering { .. }
+        );
+        // Other nodes may have applied a committed entry.
+        let nothing_written = is_rejected && entry.committed.is_empty();
+        let rejection = RegionError::Unavailable {
+            reason: error.to_string(),
+            outcome_unknown: !nothing_written,
+        };
+        self.reject(
+            entry.waiters,
+            &rejection,
+            RewindReason::Storage,
+            &error.to_string(),
+        );
+        if nothing_written {
+            self.roll_back();
+        } else {
+            tracing::error!(region = %self.context.identity.region, partition = %self.partition, %error, "a write failed");
+            self.wait_for_store(error.to_string(), is_rejected);
+        }
+        for committed in entry.committed.into_iter().rev() {
+            // Apply the entry again after the store recovers.
+            self.member().apply_queue.push_front(committed);
+        }
+    }
+
+    /// Rejects an entry that could not be built because rows were unreadable or a commit did not
+    /// match them. Nothing has been written. Waits for the store after a transient error, such as a
+    /// failure to open a file, and otherwise stops the partition.
+    pub(super) fn reject_entry(&mut self, waiters: Waiters, error: &EntryError) -> Command {
+        let text = error_chain(error);
+        let may_recover = matches!(
+            error,
+            EntryError::Apply(ApplyError::Source(ReadError::Store(cause)))
+                if !matches!(cause, StoreError::Corrupted { .. })
+        );
+        let reason = match may_recover {
+            true => RewindReason::Storage,
+            false => RewindReason::Poison,
+        };
+        let is_unreadable = matches!(error, EntryError::Apply(ApplyError::Source(_)));
+        let rejection = if is_unreadable && self.replication.is_replicated() {
+            // The node gives up its leadership, and the next leader can serve a retry.
+            self.context.health.on_unreadable(self.context.clock.tick());
+            RegionError::unavailable(
+                "the partition leader cannot read its disk: nothing was changed; retry in a few \
+                 seconds, when another node has taken over",
+            )
+        } else {
+            RegionError::Internal(text.clone())
+        };
+        self.reject(waiters, &rejection, reason, &text);
+        if may_recover {
+            tracing::error!(region = %self.context.identity.region, partition = %self.partition, error = %text, "failed to read rows");
+            self.wait_for_store(text, false);
+        } else {
+            self.stop(text);
+        }
+        Command::Continue
+    }
+
+    /// Sends `error` to all waiters of an entry that failed or has an unknown outcome. Source
+    /// regions must resend their commits.
+    pub(super) fn reject(&self, waiters: Waiters, error: &RegionError, reason: RewindReason, detail: &str) {
+        for write in waiters.writes {
+            let _ = write.reply.send(Err(error.clone()));
+        }
+        notify_done(waiters.done, Err(error.to_string()));
+        self.rewind(&waiters.sources, reason, detail);
+    }
+
+    /// Rejects all queued writes and replicated maintenance with `error`.
+    pub(super) fn reject_all(&mut self, error: &RegionError) -> Command {
+        self.maintenance.reject(error);
+        self.dequeued_writes += self.pending.len() as u64;
+        for write in self.pending.drain(..) {
+            let _ = write.reply.send(Err(error.clone()));
+        }
+        self.notify_drained();
+        Command::Wait
+    }
+
+    /// Returns the error for a write that reaches a node other than the leader.
+    pub(super) fn not_leader(&self) -> RegionError {
+        let leader = self.context.groups.leader(self.partition);
+        RegionError::NotLeader {
+            leader: leader.filter(|leader| *leader != self.context.identity.node),
+        }
+    }
+}

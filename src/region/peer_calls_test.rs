@@ -1,0 +1,127 @@
+//! Tests that a hung node, such as a frozen process, does not block requests that another node can
+//! serve.
+
+use std::sync::Arc;
+
+use super::*;
+use crate::model::consensus::ReplicationFactor;
+use crate::model::ids::Incarnation;
+use crate::model::raft::Term;
+use crate::peers::PeerService as _;
+use crate::peers::kit_test::{RemoteEnd, connect_to, introduction};
+use crate::region::MultiRaftParts;
+use crate::region::peers::RegionPeers;
+use crate::replication::kit_test::{P, TestNode, next_message};
+use crate::wire::messages::{CallRequest, CallResponse, Message};
+
+/// The first of three nodes, with the remote ends of its peer connections.
+struct CallingNode {
+    node: TestNode,
+    raft: Arc<MultiRaft>,
+    peers: Vec<RemoteEnd>,
+}
+
+impl CallingNode {
+    async fn start() -> Self {
+        let node = TestNode::start(3, &[]).await;
+        let members = ["us-1", "us-2", "us-3"].map(|name| MemberId {
+            node: name.parse().unwrap(),
+            incarnation: Incarnation(1),
+        });
+        let raft = MultiRaft::new(MultiRaftParts {
+            earliest_incarnation: crate::model::ids::Incarnation::FIRST,
+            forces_new_incarnation: false,
+            local_id: members[0],
+            initial_members: members.into(),
+            factor: ReplicationFactor::for_region(None, members.len()).unwrap(),
+            nodes: members.iter().map(|member| (member.node, None)).collect(),
+            context: Arc::clone(&node.context),
+            partitions: Arc::clone(&node.links.partitions),
+            floor: Hlc::ZERO,
+        });
+        let region = node.context.identity.region;
+        let peers = members[1..].iter().map(|member| PeerNode {
+            region,
+            node: member.node,
+        });
+        let (connections, peers) = connect_to(&peers.collect::<Vec<_>>()).await;
+        raft.connect(connections);
+        Self { node, raft, peers }
+    }
+
+    fn set_leader(&self, leader: &str, term: u64) {
+        let leader = Some((leader.parse().unwrap(), Term(term)));
+        let groups = &self.node.context.groups;
+        groups.update(P, |view| view.leader = leader);
+    }
+}
+
+/// Receives the next small request sent to a node. Panics if none arrives promptly.
+async fn next_request(node: &mut RemoteEnd) -> CallRequest {
+    match next_message(&mut node.calls).await {
+        Some(Message::Requests(mut requests)) => requests.remove(0),
+        message => panic!("expected a request, got {message:?}"),
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn read_fails_over_to_new_leader_when_old_leader_hangs() {
+    let mut caller = CallingNode::start().await;
+    caller.set_leader("us-2", 1);
+    let raft = Arc::clone(&caller.raft);
+    let reading = tokio::spawn(async move { raft.catch_up_with_leader(P).await });
+    next_request(&mut caller.peers[0]).await;
+    caller.set_leader("us-3", 2);
+    let next = &mut caller.peers[1];
+    let id = next_request(next).await.id;
+    let result = Ok(GroupResponse::ReadAt(RaftIndex(0)).encode());
+    let responses = Message::Responses(vec![CallResponse { id, result }]);
+    next.calls.sender.send(responses.encode()).await.unwrap();
+    reading.await.unwrap().unwrap();
+}
+
+#[tokio::test(start_paused = true)]
+async fn call_to_holder_fails_when_it_becomes_unreachable() {
+    let mut caller = CallingNode::start().await;
+    let (raft, holder) = (Arc::clone(&caller.raft), caller.raft.reachable_peers()[0]);
+    let request = tokio::spawn(async move {
+        let timeout = Duration::from_secs(3600);
+        raft.call(holder, CallKind::AnyReplica, Bytes::new(), timeout)
+            .await
+    });
+    let _pending = caller.peers[0].queries.recv().await.unwrap();
+    caller.node.clock.set_ms(10_000);
+    let error = request.await.unwrap().unwrap_err();
+    assert_eq!(error.reason, "us-2 is no longer reachable");
+}
+
+#[tokio::test(start_paused = true)]
+async fn restarting_leader_reports_request_as_not_executed() {
+    let mut caller = CallingNode::start().await;
+    caller.set_leader("us-2", 1);
+    let (leader, context) = (caller.raft.reachable_peers()[0], &caller.node.context);
+    let (clock, nodes) = (Arc::clone(&context.clock), Arc::clone(&context.nodes));
+    let (starting, _queries) = RegionPeers::open(clock, nodes, context.identity.partitions);
+    let (local, peer) = (introduction("us-1"), &mut caller.peers[0]);
+    let responder = async {
+        let CallRequest { id, body, .. } = next_request(peer).await;
+        let result = Ok(starting.handle_call(local.node, P, body).await.unwrap());
+        let responses = Message::Responses(vec![CallResponse { id, result }]);
+        peer.calls.sender.send(responses.encode()).await.unwrap();
+        let mut stream = peer.queries.recv().await.unwrap();
+        let query = next_message(&mut stream).await.unwrap();
+        starting.serve(&local, query, stream).await.unwrap();
+    };
+    let request = async {
+        for kind in [CallKind::Write(P), CallKind::Leader(P)] {
+            let call = caller
+                .raft
+                .call(leader, kind, Bytes::new(), Duration::from_secs(5));
+            assert_eq!(
+                call.await,
+                Err(CallError::new("node us-2 is starting".to_owned(), false))
+            );
+        }
+    };
+    tokio::join!(responder, request);
+}

@@ -1,0 +1,139 @@
+//! Collects per-partition version vectors from all other regions, as input for the decisions in
+//! [`filling`](crate::model::replication::resync).
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::StreamExt as _;
+use futures_util::stream::FuturesUnordered;
+use tokio::time::timeout;
+
+use crate::context::NodeContext;
+use crate::context::violations::Violation;
+use crate::model::hlc::check_time;
+use crate::model::ids::{PartitionId, RegionId};
+use crate::model::limits;
+use crate::model::partition_set::PartitionSet;
+use crate::model::replication::leadership::LeadershipClaim;
+use crate::model::replication::resync::PeerReport;
+use crate::model::vector::{Dot, VersionVector};
+use crate::peers::query::fetch_vectors;
+use crate::ports::clock::Clock as _;
+use crate::ports::link::Connection;
+
+/// One node's report on the partitions it leads.
+struct SurveyResponse {
+    region: RegionId,
+    connection: Arc<dyn Connection>,
+    leads: LeadershipClaim,
+    vectors: BTreeMap<PartitionId, VersionVector>,
+    /// Partitions for which the node's region also has no data yet.
+    missing: PartitionSet,
+}
+
+/// Reports collected from all other regions.
+pub(super) struct RegionSurvey {
+    /// Responses in arrival order, which puts the lowest latency first.
+    responses: Vec<SurveyResponse>,
+    /// All other regions.
+    regions: Vec<RegionId>,
+}
+
+impl RegionSurvey {
+    /// Queries every connected node in the other regions for the partitions it leads and their
+    /// version vectors.
+    pub(super) async fn collect(context: &NodeContext) -> Self {
+        let links = context.peers.iter().flat_map(|peer| peer.links());
+        let limit = Duration::from_millis(limits::RESYNC_QUERY_TIMEOUT_MS);
+        let mut requests: FuturesUnordered<_> = links
+            .filter_map(|link| {
+                let connection = link.outbound()?;
+                let region = link.peer().region;
+                Some(async move {
+                    let result = timeout(limit, fetch_vectors(connection.as_ref(), Vec::new())).await;
+                    let report = result.ok()?.ok()?;
+                    Some(SurveyResponse {
+                        region,
+                        connection,
+                        leads: report.leads,
+                        vectors: report.vectors.into_iter().collect(),
+                        missing: report.missing,
+                    })
+                })
+            })
+            .collect();
+        let mut responses = Vec::new();
+        while let Some(response) = requests.next().await {
+            responses.extend(response.map(|response| response.without_future_incarnations(context)));
+        }
+        let regions = context.peers.iter().map(|peer| peer.region());
+        Self {
+            responses,
+            regions: regions.collect(),
+        }
+    }
+
+    fn responses_from(&self, region: RegionId) -> impl Iterator<Item = &SurveyResponse> {
+        self.responses
+            .iter()
+            .filter(move |response| response.region == region)
+    }
+
+    /// Returns each region's report on `partition`, lowest latency first.
+    pub(super) fn reports(&self, partition: PartitionId) -> Vec<(RegionId, PeerReport)> {
+        let latency_rank = |region| {
+            self.responses
+                .iter()
+                .position(|response| response.region == region)
+        };
+        let mut regions = self.regions.clone();
+        regions.sort_by_key(|region| latency_rank(*region).unwrap_or(usize::MAX));
+        let report = regions.into_iter().map(|region| {
+            let leader = self
+                .responses_from(region)
+                .find(|response| response.leads.contains(partition));
+            let report = match leader {
+                Some(leader) => {
+                    PeerReport::Vector(leader.vectors.get(&partition).cloned().unwrap_or_default())
+                }
+                None if self
+                    .responses_from(region)
+                    .any(|response| response.missing.contains(partition)) =>
+                {
+                    PeerReport::NeedsResync
+                }
+                // Another node in that region may lead the partition, or be about to.
+                None => PeerReport::NoResponse,
+            };
+            (region, report)
+        });
+        report.collect()
+    }
+
+    /// Returns the connection to the leader of `partition` in `region`.
+    pub(super) fn connection(&self, region: RegionId, partition: PartitionId) -> Option<Arc<dyn Connection>> {
+        let leader = self
+            .responses_from(region)
+            .find(|response| response.leads.contains(partition))?;
+        Some(Arc::clone(&leader.connection))
+    }
+}
+
+impl SurveyResponse {
+    /// Removes incarnations that start in the future. If this region chose an incarnation after one
+    /// of them, all other regions would reject it.
+    fn without_future_incarnations(mut self, context: &NodeContext) -> Self {
+        let now = context.clock.now();
+        let has_started = |dot: &Dot| check_time(now, dot.replica.incarnation.started_at()).is_ok();
+        for vector in self.vectors.values_mut() {
+            if let Err(drift) = check_time(now, vector.latest_incarnation_start()) {
+                context
+                    .violations
+                    .record(Violation::FarFuture, &self.region, &drift);
+                *vector = vector.iter().filter(has_started).collect();
+            }
+        }
+        self
+    }
+}

@@ -1,13 +1,17 @@
-# Three regions as three failure domains on one machine. docs/operations/containers.md has a tour.
+# Runs three regions as separate failure domains on one machine. See docs/operations/containers.md.
 #
 #   scripts/image && scripts/secrets && docker-compose up -d      (or: docker compose up -d)
 #
-# clients ── balancer ──┬── balancer-us-east ── us-east-1       networks: edge      balancers, published ports
-#                       ├── balancer-eu-west ── eu-west-1                 us-east … a region's nodes and balancer
-#                       └── balancer-ap-south ─ ap-south-1                world     nodes of all regions, for QUIC
+# clients ── balancer ──┬── balancer-us-east ── us-east-1
+#                       ├── balancer-eu-west ── eu-west-1
+#                       └── balancer-ap-south ─ ap-south-1
 #
-# All is published on 127.0.0.1 only. Clients speak HTTPS and need a key: docs/security.md. The environment or a file .env changes
-# ports (0: any that is free), images and limits; COMPOSE_PROJECT_NAME lets several clusters run at once.
+# The `edge` network connects the load balancers and has the published ports. Each region has a
+# network for its nodes and load balancer. The `world` network carries QUIC traffic between regions.
+#
+# Ports are published on 127.0.0.1 only. Clients need HTTPS and an access key (docs/guides/security.md).
+# Use environment variables or a .env file to override images, resource limits and ports (0 selects
+# a free port). Set COMPOSE_PROJECT_NAME to run several clusters at once.
 services:
   us-east-1:
     extends: {file: deploy/compose/node.yml, service: node}
@@ -30,7 +34,7 @@ services:
     secrets: [ca.pem, auth.key, ap-south-1.pem, ap-south-1.key, https.pem, https.key]
     volumes: ["ap-south-1:/var/lib/atoll"]
 
-  # The entry of each region: clients and tools that want this region and no other. Clients of S3 have a port of their own.
+  # Regional load balancers, for clients that need a specific region. S3 uses a separate port.
   # Port 8201 trusts PROXY protocol headers from the global load balancer and must stay unpublished.
   balancer-us-east:
     extends: {file: deploy/compose/node.yml, service: balancer}
@@ -53,7 +57,7 @@ services:
     secrets: [ca.pem, https.pem, {source: https.key, target: https.pem.key}]
     ports: ["127.0.0.1:${ATOLL_AP_SOUTH_PORT:-8103}:8101", "127.0.0.1:${ATOLL_AP_SOUTH_S3_PORT:-9103}:9101"]
 
-  # The entry for all: sends a client to its region, or to the next nearest while that one should get no traffic.
+  # Global load balancer. Routes each client to its region, with failover to the next nearest.
   balancer:
     extends: {file: deploy/compose/node.yml, service: balancer}
     command: [haproxy, -W, -db, -f, /usr/local/etc/haproxy/global.cfg]
@@ -87,7 +91,7 @@ services:
       - ./deploy/prometheus/nodes/one-node.yml:/etc/atoll-nodes.yml:ro
       - prometheus:/prometheus
     healthcheck:
-      # Of what the image holds this comes nearest: one query, answered.
+      # Runs a trivial query, because the image has no dedicated health check tool.
       test: ["CMD", "promtool", "query", "instant", "http://127.0.0.1:9090", "vector(1)"]
       interval: 10s
       timeout: 5s
@@ -98,7 +102,7 @@ services:
       options: {max-size: "10m", max-file: "3"}
 
 networks:
-  # Internal: nodes reach their region and the other regions, and nothing else.
+  # Internal networks have no outbound access, so nodes can reach only the cluster.
   us-east: {internal: true}
   eu-west: {internal: true}
   ap-south: {internal: true}
@@ -111,8 +115,9 @@ volumes:
   ap-south-1: {}
   prometheus: {}
 
-# Made by scripts/secrets. A node sees its own key and no other; the authority's key is mounted nowhere. What clients see is the same
-# for all nodes and balancers: each of them may answer for the others. HAProxy looks for a key beside its certificate.
+# Created by scripts/secrets. Each node mounts only its own node key, and the CA key is never
+# mounted. All nodes and load balancers share one HTTPS certificate, because any of them may serve a
+# request. HAProxy expects the key next to the certificate.
 secrets:
   ca.pem: {file: "${ATOLL_SECRETS:-./deploy/secrets}/ca.pem"}
   auth.key: {file: "${ATOLL_SECRETS:-./deploy/secrets}/auth.key"}

@@ -1,7 +1,8 @@
-# The image of Atoll for people with a registry:
+# Builds the Atoll image. Requires access to a container registry:
 #   docker build -f deploy/Dockerfile --build-arg REVISION=$(git rev-parse HEAD) -t atoll:local .
-# Where none can be reached, scripts/image makes an equal one from the locally compiled program
-# (docs/decisions/0019-images-without-a-registry.md). RocksDB is compiled here, and Atoll twice: some 35 minutes on two cores.
+# Without a registry, scripts/image builds an equivalent image from a locally compiled binary
+# (docs/decisions/0019-container-images-build-without-a-registry.md). This build compiles RocksDB once and Atoll
+# twice, which takes about 35 minutes on two cores.
 
 FROM rust:1.95-bookworm AS builder
 RUN apt-get update \
@@ -9,16 +10,16 @@ RUN apt-get update \
     && rm -rf /var/lib/apt/lists/*
 WORKDIR /src
 COPY . .
-# Where one of these two fails the image has the program without what it gains: it works, and needs more processor time.
+# If PGO or BOLT fails, the build skips that optimization. The binary then uses more CPU time.
 RUN scripts/pgo /linked \
     || { cargo rustc --locked --release --bin atoll -- -C link-arg=-Wl,--emit-relocs && cp target/release/atoll /linked; }
 RUN scripts/bolt /linked /atoll || strip --strip-all -o /atoll /linked
 RUN mkdir /data
 
-# Holds glibc, libgcc and libstdc++, which the program loads, and nothing that could be run but it.
+# Provides glibc, libgcc and libstdc++, but no shell or other tools.
 FROM gcr.io/distroless/cc-debian12
 COPY --from=builder /atoll /usr/bin/atoll
-# Fixed and the same as in scripts/image, since volumes keep it.
+# Volumes persist file ownership, so the UID must stay fixed and match scripts/image.
 COPY --from=builder --chown=10001:10001 /data /var/lib/atoll
 ENV ATOLL_ENDPOINT=http://127.0.0.1:8101 PATH=/usr/bin
 EXPOSE 8101/tcp 9101/tcp 7101/udp

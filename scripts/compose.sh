@@ -1,10 +1,10 @@
-# Shared by scripts/test-compose and scripts/drill, which source it after lib.sh: a cluster of docker-compose.yml of their
-# own, what can be done to it, and clients that write down what they saw.
+# Helpers for scripts/test-compose and scripts/drill: an isolated docker-compose.yml cluster, fault
+# injection, and clients that record every response. Source this file after lib.sh.
 # shellcheck shell=bash
 
 regions=(us-east eu-west ap-south)
 
-# Compose as a plugin of Docker, or the older program of its own.
+# Runs the Docker Compose plugin, falling back to the standalone docker-compose.
 compose() {
   if docker compose version >/dev/null 2>&1; then
     docker compose "${compose_files[@]}" "$@"
@@ -13,31 +13,31 @@ compose() {
   fi
 }
 
-# Leaves the script, as a success, where no Docker engine answers: that is said, and only then. What fails where one does
-# is a failure.
+# Reports a skip and exits successfully if no Docker engine is available. If Docker is available, a
+# missing Compose is an error.
 require_docker() {
-  local why=
+  local reason=
   if ! command -v docker >/dev/null; then
-    why="there is no docker command"
+    reason="the docker command was not found"
   elif ! docker version >/dev/null 2>&1; then
-    why="no Docker engine answers"
+    reason="the Docker engine is unreachable"
   fi
-  if [ -n "$why" ]; then
-    echo "$(basename "$0"): SKIPPED, since $why"
+  if [ -n "$reason" ]; then
+    echo "$(basename "$0"): SKIPPED because $reason"
     exit 0
   fi
   if ! docker compose version >/dev/null 2>&1 && ! command -v docker-compose >/dev/null; then
-    # CI gets all that it needs by itself; nobody else's machine is changed.
+    # Install packages only in CI, never on a developer's machine.
     if [ "${CI:-}" = true ] && [ "$(id -u)" -eq 0 ] && command -v apt-get >/dev/null; then
       apt-get update -qq && DEBIAN_FRONTEND=noninteractive apt-get install -qq -y --no-install-recommends docker-compose >/dev/null && return 0
     fi
-    echo "$(basename "$0"): Docker is here, and neither docker compose nor docker-compose is: install one" >&2
+    echo "$(basename "$0"): Docker Compose is missing: install the Compose plugin or docker-compose" >&2
     exit 1
   fi
 }
 
-# use_cluster PROJECT [OVERRIDE...]: the names of the cluster that the rest is about. Nothing is started. Ports are any
-# that are free, so that several such clusters, and one that somebody works with, may run at once.
+# use_cluster PROJECT [OVERRIDE...]: selects the cluster that the other helpers operate on, without
+# starting it. Uses ephemeral ports, so several clusters can run at the same time.
 use_cluster() {
   export COMPOSE_PROJECT_NAME=$1
   local override
@@ -55,16 +55,17 @@ use_cluster() {
   done
 }
 
-# nodes_of REGION: the services that are its nodes.
+# nodes_of REGION: prints the service names of the region's nodes.
 nodes_of() { seq --format "$1-%g" "$nodes"; }
 
-# container SERVICE: the id of its container, running or not.
+# container SERVICE: prints the service's container ID, even if the container is stopped.
 container() {
   docker ps --all --quiet --filter "label=com.docker.compose.project=$COMPOSE_PROJECT_NAME" \
     --filter "label=com.docker.compose.service=$1" --filter label=com.docker.compose.oneoff=False
 }
 
-# url SERVICE PORT: where the port of the container is published. What is for clients is HTTPS, numbers are not.
+# url SERVICE PORT: prints the URL of a published port. Client ports use HTTPS and monitoring ports
+# use HTTP.
 url() {
   local published scheme=https
   published=$(docker port "$(container "$1")" "$2/tcp" | head -n 1)
@@ -72,12 +73,13 @@ url() {
   echo "$scheme://${published:?$1 does not publish $2}"
 }
 
-# curl, as whoever trusts the cluster's authority.
+# Runs curl with the cluster CA as the trust root.
 curl() { command curl --cacert "$ATOLL_SECRETS/ca.pem" "$@"; }
 
-# entry REGION: the balancer of that region. clients_of REGION: the global one, as clients of that region reach it.
-entry() { url "balancer-$1" 8101; }
-clients_of() {
+# region_url REGION: prints the URL of the region's load balancer.
+# client_url REGION: prints the global load balancer URL that the region's clients use.
+region_url() { url "balancer-$1" 8101; }
+client_url() {
   case $1 in
     us-east) url balancer 8111 ;;
     eu-west) url balancer 8112 ;;
@@ -85,20 +87,21 @@ clients_of() {
   esac
 }
 
-# in_node SERVICE COMMAND...: the program in the container of a node, which asks that node.
+# in_node SERVICE COMMAND...: runs an atoll command against a node, from inside its container.
 in_node() {
   local service=$1
   shift
   docker exec -i "$(container "$service")" atoll "$@"
 }
 
-# cut_off REGION, mend REGION: takes its nodes from the network between the regions, and puts them back. Compose gives a
-# container the name of its service on each network; who puts it back must, too, or the others do not find it.
-cut_off() {
+# partition_region REGION, heal_region REGION: disconnect the region's nodes from the inter-region
+# network, and reconnect them. Reconnecting must restore the service name alias that Compose
+# assigned, or peers cannot resolve the nodes.
+partition_region() {
   local node
   for node in $(nodes_of "$1"); do docker network disconnect "${COMPOSE_PROJECT_NAME}_world" "$(container "$node")"; done
 }
-mend() {
+heal_region() {
   local node
   for node in $(nodes_of "$1"); do
     docker network connect --alias "$node" "${COMPOSE_PROJECT_NAME}_world" "$(container "$node")"
@@ -107,158 +110,159 @@ mend() {
 
 now() { echo "$EPOCHREALTIME"; }
 
-# since TIME: seconds from then on, with one decimal.
+# since TIME: prints the seconds elapsed since TIME, to one decimal place.
 since() { awk "BEGIN { printf \"%.1f\", $EPOCHREALTIME - $1 }"; }
 
-# within SECONDS COMMAND...: repeats the command until it succeeds. Its output is thrown away.
+# within SECONDS COMMAND...: retries the command until it succeeds or times out. Discards output.
 within() {
-  local patience=$1 until
+  local timeout=$1 deadline
   shift
-  until=$(awk "BEGIN { print int($EPOCHREALTIME + $patience) }")
+  deadline=$(awk "BEGIN { print int($EPOCHREALTIME + $timeout) }")
   until "$@" >/dev/null 2>&1; do
-    if [ "${EPOCHREALTIME%.*}" -ge "$until" ]; then return 1; fi
+    if [ "${EPOCHREALTIME%.*}" -ge "$deadline" ]; then return 1; fi
     sleep 0.2
   done
 }
 
-# answers URL [STATUS]: whether it answers so; 200 without one.
-answers() {
+# has_status URL [STATUS]: succeeds if the URL responds with STATUS (default: 200).
+has_status() {
   [ "$(curl -s -o /dev/null -m 3 -w '%{http_code}' "$1")" = "${2:-200}" ]
 }
 
-# is_healthy SERVICE: whether Docker's own check of the container passes.
+# is_healthy SERVICE: succeeds if the container passes its Docker health check.
 is_healthy() {
   [ "$(docker inspect -f '{{.State.Health.Status}}' "$(container "$1")")" = healthy ]
 }
 
-# all_serve: whether every region says that it should get traffic, and the global balancer has noticed.
-all_serve() {
+# Succeeds if every region is healthy and the global load balancer routes its clients to it.
+all_regions_serving() {
   local region
   for region in "${regions[@]}"; do
-    answers "$(entry "$region")/health/region" || return 1
-    [ "$(answered_by "$(clients_of "$region")")" = "$region" ] || return 1
+    has_status "$(region_url "$region")/health/region" || return 1
+    [ "$(serving_region "$(client_url "$region")")" = "$region" ] || return 1
   done
 }
 
-# answered_by URL: the region that answers there.
-answered_by() { # URL [ARGUMENT...]
+# Prints the region that serves requests sent to the URL.
+serving_region() { # URL [ARGUMENT...]
   local address=$1
   shift
   curl -s -o /dev/null -m 3 -w '%header{atoll-region}' "$@" "$address/v1/data"
 }
-is_answered_by() { # REGION URL [ARGUMENT...]
+is_served_by() { # REGION URL [ARGUMENT...]
   local region=$1
   shift
-  [ "$(answered_by "$@")" = "$region" ]
+  [ "$(serving_region "$@")" = "$region" ]
 }
 
-# as_client COMMAND...: the program where it reaches the balancers.
+# as_client COMMAND...: runs an atoll command in a container on the load balancers' network.
 as_client() {
   docker run --rm --interactive --network "${COMPOSE_PROJECT_NAME}_edge" --read-only --env ATOLL_KEY --env ATOLL_CA=/ca.pem \
     --volume "$(realpath "$ATOLL_SECRETS")/ca.pem:/ca.pem:ro" "${ATOLL_IMAGE:-atoll:local}" "$@"
 }
 
-# are_equal SECONDS: whether all regions come to hold the same data within that time.
-are_equal() {
+# wait_for_convergence SECONDS: succeeds if all regions have the same data within the timeout.
+wait_for_convergence() {
   local endpoints=() region
   for region in "${regions[@]}"; do endpoints+=(--endpoint "https://balancer-$region:8101"); done
   as_client digest --wait "$1" "${endpoints[@]}" </dev/null
 }
 
-# prepare_cluster: images and certificates, where they are missing.
+# Creates any missing images and certificates.
 prepare_cluster() {
-  make_image atoll "${ATOLL_IMAGE:-atoll:local}" && make_image haproxy "${ATOLL_HAPROXY_IMAGE:-atoll-haproxy:local}" &&
-    make_image prometheus "${ATOLL_PROMETHEUS_IMAGE:-atoll-prometheus:local}" || return
+  ensure_image atoll "${ATOLL_IMAGE:-atoll:local}" && ensure_image haproxy "${ATOLL_HAPROXY_IMAGE:-atoll-haproxy:local}" &&
+    ensure_image prometheus "${ATOLL_PROMETHEUS_IMAGE:-atoll-prometheus:local}" || return
   export ATOLL_SECRETS=${ATOLL_SECRETS:-$scratch/secrets}
   local regions_file=deploy/regions/one-node.toml
   [ "$nodes" -eq 1 ] || regions_file=deploy/regions/three-nodes.toml
   scripts/secrets --regions $regions_file "$ATOLL_SECRETS"
 }
 
-make_image() { # NAME IMAGE
+ensure_image() { # NAME IMAGE
   docker image inspect "$2" >/dev/null 2>&1 || scripts/image --only "$1"
 }
 
-# start_cluster: brings it up, waits until every region gets its clients' requests, and logs in.
+# Starts the cluster, waits until every region receives traffic, and logs in.
 start_cluster() {
   compose up --detach --quiet-pull >"$scratch/compose.log" 2>&1 || { cat "$scratch/compose.log"; return 1; }
-  if ! within 180 all_serve; then
-    echo "the cluster does not serve after three minutes:"
-    show_trouble
+  if ! within 180 all_regions_serving; then
+    echo "the cluster is not serving after three minutes:"
+    show_diagnostics
     return 1
   fi
   log_in
 }
 
-# log_in: makes a key of an admin. All that curl and containers ask from here on shows it.
+# Creates an admin access key, which all later curl and as_client requests use.
 log_in() {
   local region
   ATOLL_KEY=$(in_node us-east-1 key create tests --role admin | awk '$1 == "key" { print $2 }')
   [ -n "$ATOLL_KEY" ] || return
   export ATOLL_KEY CURL_HOME=$scratch
   (umask 077 && echo "header = \"Authorization: Bearer $ATOLL_KEY\"" >"$scratch/.curlrc")
-  for region in "${regions[@]}"; do within 60 answers "$(entry "$region")/v1/data" || return; done
+  for region in "${regions[@]}"; do within 60 has_status "$(region_url "$region")/v1/data" || return; done
 }
 
-# show_trouble: what somebody looks at first.
-show_trouble() {
+# Prints the container status and recent node logs.
+show_diagnostics() {
   compose ps
   compose logs --no-color --tail 15 us-east-1 eu-west-1 ap-south-1
 }
 
-# remove_cluster: containers, networks and data.
+# Removes the cluster's containers, networks and volumes.
 remove_cluster() {
   compose down --volumes --timeout 5 --remove-orphans >/dev/null 2>&1 || true
 }
 
-# ---- Clients. Each keeps at most one request under way and begins so many in a second; while one waits, no other begins.
-# What it saw goes into a file, one line for each request:
-#   time of the answer, status (000: none), seconds, region that answered, staleness in ms, key
-# (- where there is none).
+# ---- Clients. Each client is rate-limited, has at most one request in flight, and writes one line
+# per request to a file, with `-` for missing values:
+#   response time, status (000: no response), latency in s, serving region, staleness in ms, key
 
 client_pids=()
 start_client() { # FILE URL ARGUMENT...
   local file=$1 address=$2
   shift 2
-  # By way of standard error, which is not held back until a buffer is full. No function, so that it can be ended by its number.
+  # Results go to stderr because it is unbuffered. Bypass the curl function so that $! is curl's
+  # PID.
   command curl --cacert "$ATOLL_SECRETS/ca.pem" --silent --output /dev/null --max-time 6 --rate "${client_rate:-20}/s" "$@" \
     --write-out '%{stderr}%{http_code}|%{time_total}|%header{atoll-region}|%header{atoll-staleness-ms}|%{url_effective}\n' \
-    "$address" 2> >(write_down >"$file") >/dev/null &
+    "$address" 2> >(record_responses >"$file") >/dev/null &
   client_pids+=($!)
 }
-write_down() {
+record_responses() {
   local status seconds region staleness address
   while IFS='|' read -r status seconds region staleness address; do
     echo "$EPOCHREALTIME $status $seconds ${region:--} ${staleness:--} ${address##*/}"
   done
 }
 
-# start_writer FILE URL PREFIX: puts keys that nobody else does. start_reader FILE URL: reads one key again and again.
+# start_writer FILE URL PREFIX: writes unique keys.
+# start_reader FILE URL: reads one key repeatedly.
 start_writer() {
   start_client "$1" "$2/v1/data/drill/registers/$3-[100001-999999]" --request PUT --data x
 }
 start_reader() {
-  # What follows # is not sent: it makes curl ask again.
+  # The URL fragment is never sent. Its range only makes curl repeat the request.
   start_client "$1" "$2/v1/data/drill/registers/read#[100001-999999]"
 }
 
-# stop_clients: ends all that were started. What is under way then counts as not acknowledged.
+# Stops all clients. In-flight requests count as unacknowledged.
 stop_clients() {
   if [ ${#client_pids[@]} -gt 0 ]; then
     kill "${client_pids[@]}" 2>/dev/null || true
     wait "${client_pids[@]}" 2>/dev/null || true
   fi
   client_pids=()
-  sleep 0.2 # the last lines
+  sleep 0.2 # let the last lines reach the files
 }
 
-# acknowledged FILE...: the keys of which the clients were told that they are written.
+# acknowledged FILE...: prints the keys of all acknowledged writes.
 acknowledged() {
   awk '$2 ~ /^2/ { print $6 }' "$@" | LC_ALL=C sort
 }
 
-# lost_in REGION FILE...: acknowledged keys that the region does not have.
-lost_in() {
+# missing_writes REGION FILE...: prints the acknowledged keys that are missing from the region.
+missing_writes() {
   local region=$1
   shift
   LC_ALL=C comm -23 <(acknowledged "$@") <(in_node "$region-1" keys drill | LC_ALL=C sort)

@@ -1,17 +1,17 @@
-# Shared by the scripts, which source it first: where the project is, where it is built, and steps with their times.
-# Leaves the caller in the project's root folder.
+# Common setup that the scripts source first: project paths, the build directory and timed steps.
+# Changes the working directory to the project root.
 # shellcheck shell=bash
 
 root=$(cd "$(dirname "${BASH_SOURCE[0]}")/.." && pwd)
 cd "$root"
 
-# A toolchain that rustup put into its usual place works without a line in the shell's profile.
+# Use a default rustup installation even if it is not on PATH.
 if ! command -v cargo >/dev/null && [ -x "${CARGO_HOME:-$HOME/.cargo}/bin/cargo" ]; then
   PATH="${CARGO_HOME:-$HOME/.cargo}/bin:$PATH"
 fi
 
-# RocksDB takes many minutes to compile, so what is built outlives the clone: in CI always, elsewhere once somebody
-# has made that folder. All scripts use one folder, and so compile RocksDB once.
+# RocksDB is slow to compile, so all scripts share one build directory. It is outside the clone in
+# CI, and on any machine where the shared directory already exists.
 shared_target="${XDG_CACHE_HOME:-$HOME/.cache}/atoll/target"
 if [ -z "${CARGO_TARGET_DIR:-}" ]; then
   if [ "${CI:-}" = true ] || [ -d "$shared_target" ]; then
@@ -22,7 +22,7 @@ if [ -z "${CARGO_TARGET_DIR:-}" ]; then
 fi
 export CARGO_TARGET_DIR
 
-# By PATH and not by CC and CXX: cargo rebuilds what C++ made when those variables change.
+# Uses PATH instead of CC and CXX, because Cargo rebuilds C++ code when those variables change.
 use_ccache() {
   if [ -d /usr/lib/ccache ] && [[ ":$PATH:" != *":/usr/lib/ccache:"* ]]; then
     PATH="/usr/lib/ccache:$PATH"
@@ -31,22 +31,24 @@ use_ccache() {
 }
 use_ccache
 
-# What scripts/rocksdb makes, by version, is linked unless somebody has chosen another RocksDB, or has another system, where Cargo
-# compiles it.
+# On Linux, link the library built by scripts/rocksdb unless ROCKSDB_LIB_DIR is already set. On
+# other systems, Cargo compiles RocksDB.
 rocksdb_version=$(sed -n '/^name = "librocksdb-sys"/ { n; s/.*"\(.*\)"/\1/p }' Cargo.lock)
-made_rocksdb=${XDG_CACHE_HOME:-$HOME/.cache}/atoll/rocksdb-$rocksdb_version
+rocksdb_dir=${XDG_CACHE_HOME:-$HOME/.cache}/atoll/rocksdb-$rocksdb_version
 if [ -z "${ROCKSDB_LIB_DIR:-}" ] && [ "$(uname -s)" = Linux ]; then
-  export ROCKSDB_LIB_DIR=$made_rocksdb ROCKSDB_STATIC=1
+  export ROCKSDB_LIB_DIR=$rocksdb_dir ROCKSDB_STATIC=1
 fi
 
-# build_release ARGUMENT...: the arguments are for the last call of the compiler, which links; all else is compiled without them.
+# build_release ARGUMENT...: builds the release binary. The arguments apply only to the final
+# compiler invocation, which links the binary.
 build_release() {
   scripts/setup
   cargo rustc --locked --release --bin atoll -- "$@"
 }
 
-# llvm_tool NAME PACKAGE: where a program of LLVM really is, since some look for their libraries beside their own name. Installs its
-# package on Debian when this runs as root: the one without a number in its name is too old there.
+# llvm_tool NAME PACKAGE: prints the resolved path of an LLVM tool, because some tools locate their
+# libraries relative to that path. When run as root on Debian, installs PACKAGE if necessary.
+# Debian's unversioned packages are too old.
 llvm_tool() {
   local found
   if ! command -v "$1-19" >/dev/null && [ "$(id -u)" -eq 0 ] && command -v apt-get >/dev/null; then
@@ -59,13 +61,13 @@ llvm_tool() {
   realpath "$found"
 }
 
-# Prints the comment at the top of the calling script, which is its help.
+# Prints the calling script's header comment as its help text.
 print_help() {
   sed -n '2,/^[^#]/{/^#/!d; s/^# \{0,1\}//; p}' "$root/scripts/$(basename "$0")"
 }
 
-# step NAME COMMAND...: runs the command, prints its time, and remembers for end_steps what failed or was skipped.
-# A command skips by returning $skipped, after it has said why.
+# step NAME COMMAND...: runs the command, prints its duration and records the outcome for end_steps.
+# To skip a step, the command prints the reason and returns $skipped.
 skipped=75
 failed_steps=()
 skipped_steps=()
@@ -84,7 +86,7 @@ step() {
   printf '   %s: %s (%d s)\n' "$outcome" "$name" $((SECONDS - started))
 }
 
-# Ends the script: says which steps failed, if any did, and which were skipped.
+# Prints a summary of failed and skipped steps. Fails if any step failed.
 end_steps() {
   local name outcome='all ok'
   for name in "${skipped_steps[@]}"; do outcome="ok, skipped: $name"; done

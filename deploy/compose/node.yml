@@ -1,13 +1,14 @@
-# What all nodes have in common; docker-compose.yml and three-nodes.yml extend it. Nothing runs by this file alone.
+# Base services that docker-compose.yml and three-nodes.yml extend. Do not run this file directly.
 services:
   node:
     image: ${ATOLL_IMAGE:-atoll:local}
-    # Used only where that image is missing, and needs a registry then; scripts/image makes it without one.
+    # Used only if the image is missing. Unlike scripts/image, this build needs a registry.
     build:
       context: ../..
       dockerfile: deploy/Dockerfile
     restart: unless-stopped
-    # Balancers get 2 s to notice, requests under way 6 s ([http] drain_ms, shutdown_grace_ms), then the store is closed.
+    # Allows 2 s for draining and 6 s for in-flight requests ([http] drain_ms and
+    # shutdown_grace_ms), plus time to close the store.
     stop_grace_period: 20s
     user: "10001:10001"
     read_only: true
@@ -17,19 +18,21 @@ services:
     cpus: ${ATOLL_CPUS:-1.0}
     pids_limit: 512
     environment:
-      # For commands in the container, as in the health check.
+      # Used by CLI commands in the container, including the health check.
       ATOLL_ENDPOINT: https://127.0.0.1:8101
       ATOLL_CA: /run/secrets/ca.pem
-      # Whoever may run a command here is an admin: `docker-compose exec us-east-1 atoll status` needs no login.
+      # Grants admin access to anyone who can run commands in the container, so `docker-compose exec
+      # us-east-1 atoll status` needs no login.
       ATOLL_AUTH_KEY: /run/secrets/auth.key
-    # A name that does not exist, as that of a node that is away, is asked for outside, where nothing answers in an internal
-    # network: so nobody waits long for it.
+    # Docker forwards lookups of unknown names, such as a stopped node, to external DNS servers. An
+    # internal network cannot reach those servers, so keep the timeout short.
     dns_opt: ["timeout:1", "attempts:1"]
     volumes:
-      # The folder and not the file: an editor replaces a file, and a mount would go on showing the old one.
+      # Mount the directory, because a file mount keeps the old content when an editor replaces the
+      # file.
       - ${ATOLL_REGIONS:-../regions}:/etc/atoll:ro
     healthcheck:
-      # Whether the process answers. Whether it may get traffic the balancers ask.
+      # Checks liveness only. The load balancers check readiness.
       test: ["CMD", "atoll", "health", "live"]
       interval: 5s
       timeout: 3s
@@ -43,7 +46,7 @@ services:
     image: ${ATOLL_HAPROXY_IMAGE:-atoll-haproxy:local}
     command: [haproxy, -W, -db, -f, /usr/local/etc/haproxy/region.cfg]
     restart: unless-stopped
-    # Finishes the requests under way, which `hard-stop-after` bounds.
+    # Graceful stop: finishes in-flight requests, up to the `hard-stop-after` limit.
     stop_signal: SIGUSR1
     stop_grace_period: 15s
     read_only: true

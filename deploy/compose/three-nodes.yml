@@ -2,9 +2,11 @@
 #
 #   docker-compose -f docker-compose.yml -f deploy/compose/three-nodes.yml up -d
 #
-# Nodes of a region find each other by the names NODE.inside, which only its own network has: a region that is cut off stays one.
+# Nodes within a region connect through NODE.inside aliases on the region's network, so they stay
+# connected when the region is partitioned from the other regions.
 #
-# A region whose one node has data gets others by `atoll node add`; start with empty volumes to found it with three.
+# Start with empty volumes to bootstrap three-node regions. To expand a single-node region that
+# already has data, use `atoll node add`.
 services:
   us-east-1:
     command: serve --config /etc/atoll/three-nodes.toml --region us-east --node us-east-1 --data /var/lib/atoll --certs /run/secrets

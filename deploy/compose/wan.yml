@@ -1,13 +1,15 @@
-# Puts the relay `atoll wan` between the regions, with the distances of deploy/regions/one-node.toml, for drills:
+# Routes cross-region traffic through the `atoll wan` relay for failure drills, using the latencies
+# in deploy/regions/one-node.toml:
 #
 #   docker-compose -f docker-compose.yml -f deploy/compose/wan.yml up -d
 #   docker-compose -f docker-compose.yml -f deploy/compose/wan.yml exec wan atoll wan show
 #
-# The ports of the relay follow from the order of the regions: 7201 us-east to eu-west, 7202 us-east to ap-south, …
+# Relay ports are assigned in region order: 7201 is us-east to eu-west, 7202 is us-east to ap-south,
+# and so on.
 services:
   wan:
     extends: {file: deploy/compose/node.yml, service: node}
-    # Its control has no authentication, so it stays inside this container: `exec wan atoll wan …` reaches it.
+    # The control API is unauthenticated, so it listens on loopback. Use `exec wan atoll wan …`.
     command: wan --config /etc/atoll/one-node.toml --listen 0.0.0.0 --first-port 7201 --control 127.0.0.1:7200
     networks: [world]
     healthcheck:

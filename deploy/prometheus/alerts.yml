@@ -1,7 +1,9 @@
-# When somebody should look. Severity `page`: clients get errors or data are at risk now; `ticket`: within days.
-# Thresholds are for the defaults of regions.toml; who changes [health], [storage], [replication] or [auth] there changes them here.
-# docs/operations/alerts.md says for each why it has this threshold and what to do. `runbook_url` is a path in this project: put
-# the address in front at which your people read it.
+# Alerting rules. Severity `page` means that requests are failing or data is at risk. Severity
+# `ticket` needs attention within days.
+#
+# Thresholds assume the defaults in regions.toml. Update them if you change [health], [storage],
+# [replication] or [auth]. docs/operations/alerts.md has a runbook for each alert. Each
+# `runbook_url` is a repository path, so prefix it with the URL where you host the documentation.
 groups:
   - name: atoll
     rules:
@@ -10,7 +12,7 @@ groups:
         for: 30s
         labels: {severity: page}
         annotations:
-          summary: "{{ $labels.instance }} of {{ $labels.region }} does not answer"
+          summary: "{{ $labels.instance }} in {{ $labels.region }} is down"
           runbook_url: docs/operations/alerts.md#atollnodedown
 
       - alert: AtollRegionUnhealthy
@@ -18,7 +20,7 @@ groups:
         for: 10s
         labels: {severity: page}
         annotations:
-          summary: "{{ $labels.node }} says that {{ $labels.region }} is unhealthy; /health/region says why"
+          summary: "{{ $labels.node }} reports that {{ $labels.region }} is unhealthy; see /health/region for the cause"
           runbook_url: docs/operations/alerts.md#atollregionunhealthy
 
       - alert: AtollRegionNotHealthy
@@ -26,14 +28,14 @@ groups:
         for: 5m
         labels: {severity: ticket}
         annotations:
-          summary: "{{ $labels.region }} is not healthy for five minutes"
+          summary: "{{ $labels.region }} has not been healthy for five minutes"
           runbook_url: docs/operations/alerts.md#atollregionnothealthy
 
       - alert: AtollRegionFlapping
         expr: increase(atoll_region_state_changes_total[10m]) > 10
         labels: {severity: ticket}
         annotations:
-          summary: "{{ $labels.region }} has changed its state {{ $value | humanize }} times in ten minutes"
+          summary: "{{ $labels.region }} changed health state {{ $value | humanize }} times in ten minutes"
           runbook_url: docs/operations/alerts.md#atollregionflapping
 
       - alert: AtollLinkDown
@@ -41,7 +43,7 @@ groups:
         for: 2m
         labels: {severity: ticket}
         annotations:
-          summary: "no changes flow between {{ $labels.region }} and {{ $labels.peer }} for two minutes"
+          summary: "Replication between {{ $labels.region }} and {{ $labels.peer }} has been down for two minutes"
           runbook_url: docs/operations/alerts.md#atolllinkdown
 
       - alert: AtollAccessKeysStale
@@ -50,19 +52,19 @@ groups:
         for: 1m
         labels: {severity: page}
         annotations:
-          summary: "{{ $labels.node }} gets nothing from other regions, and refuses all keys of clients in {{ $value | humanizeDuration }}"
+          summary: "{{ $labels.node }} is isolated from other regions and will reject all access keys in {{ $value | humanizeDuration }}"
           runbook_url: docs/operations/alerts.md#atollaccesskeysstale
 
       - alert: AtollProtocolViolations
-        # An honest node never tries, so one attempt is enough.
+        # A correct node never violates the protocol, so alert on the first violation.
         expr: increase(atoll_protocol_violations_total[1h]) > 0
         labels: {severity: page}
         annotations:
-          summary: "{{ $labels.node }} has refused what no node may do ({{ $labels.kind }}); its log names who has tried"
+          summary: "{{ $labels.node }} detected a protocol violation ({{ $labels.kind }}); its log identifies the peer"
           runbook_url: docs/operations/alerts.md#atollprotocolviolations
 
       - alert: AtollLagging
-        # A peer that is away has a lag that grows; AtollLinkDown is for that.
+        # Excludes unreachable peers, which AtollLinkDown covers.
         expr: (atoll_link_lag_seconds > 10) and (atoll_link_up == 1)
         for: 1m
         labels: {severity: ticket}
@@ -76,7 +78,7 @@ groups:
         for: 1m
         labels: {severity: page}
         annotations:
-          summary: "{{ $labels.node }} keeps {{ $value | humanize1024 }}B of log for a region that is away; over 8 GiB it must be cut"
+          summary: "{{ $labels.node }} is retaining {{ $value | humanize1024 }}B of log for a lagging region; the log is truncated above 8 GiB"
           runbook_url: docs/operations/alerts.md#atolllognearlyfull
 
       - alert: AtollHeldCommits
@@ -84,23 +86,23 @@ groups:
         for: 3m
         labels: {severity: ticket}
         annotations:
-          summary: "{{ $labels.node }} has changes that wait for others which nobody sends"
+          summary: "{{ $labels.node }} has commits that are blocked on missing causal dependencies"
           runbook_url: docs/operations/alerts.md#atollheldcommits
 
       - alert: AtollDiskNearlyFull
-        # Four times [storage] disk_reserve_bytes, under which writes are refused.
+        # Four times [storage] disk_reserve_bytes, below which writes are rejected.
         expr: atoll_disk_free_bytes < 1073741824
         for: 1m
         labels: {severity: page}
         annotations:
-          summary: "{{ $labels.node }} has {{ $value | humanize1024 }}B free; under 256 MiB it refuses writes"
+          summary: "{{ $labels.node }} has {{ $value | humanize1024 }}B of free disk space; writes are rejected below 256 MiB"
           runbook_url: docs/operations/alerts.md#atolldisknearlyfull
 
       - alert: AtollWritesFail
         expr: increase(atoll_commit_group_failures_total[5m]) > 0
         labels: {severity: page}
         annotations:
-          summary: "the disk of {{ $labels.node }} refuses or fails writes"
+          summary: "Disk writes are failing on {{ $labels.node }}"
           runbook_url: docs/operations/alerts.md#atollwritesfail
 
       - alert: AtollDiskSlow
@@ -108,7 +110,7 @@ groups:
         for: 1m
         labels: {severity: ticket}
         annotations:
-          summary: "group commits of {{ $labels.node }} take {{ $value | humanizeDuration }}"
+          summary: "Group commits on {{ $labels.node }} are taking {{ $value | humanizeDuration }}"
           runbook_url: docs/operations/alerts.md#atolldiskslow
 
       - alert: AtollWriteStalls
@@ -116,23 +118,23 @@ groups:
         for: 30s
         labels: {severity: ticket}
         annotations:
-          summary: "RocksDB of {{ $labels.node }} holds writes back: the disk does not keep up with compaction"
+          summary: "RocksDB on {{ $labels.node }} has stalled writes because compaction cannot keep up"
           runbook_url: docs/operations/alerts.md#atollwritestalls
 
       - alert: AtollClockSkew
-        # Of max_clock_drift_ms = 500.
+        # Half of [clock] max_clock_drift_ms.
         expr: atoll_clock_error_seconds > 0.25 or atoll_clock_error_seconds < -0.25
         for: 1m
         labels: {severity: ticket}
         annotations:
-          summary: "the clock of {{ $labels.node }} is {{ $value | humanizeDuration }} off: its writes win or lose ties that they should not"
+          summary: "The clock on {{ $labels.node }} is off by {{ $value | humanizeDuration }}; conflict resolution may pick the wrong winner"
           runbook_url: docs/operations/alerts.md#atollclockskew
 
       - alert: AtollPartitionsRestart
         expr: increase(atoll_partition_restarts_total[10m]) > 0 or increase(atoll_group_restarts_total[10m]) > 0
         labels: {severity: ticket}
         annotations:
-          summary: "a partition of {{ $labels.node }} has failed and was started again; report its log"
+          summary: "A partition on {{ $labels.node }} failed and was restarted; file a bug report with the node's log"
           runbook_url: docs/operations/alerts.md#atollpartitionsrestart
 
       - alert: AtollPartitionsLeaderless
@@ -140,7 +142,7 @@ groups:
         for: 30s
         labels: {severity: page}
         annotations:
-          summary: "{{ $value }} partitions of {{ $labels.region }} have no leader, as {{ $labels.node }} sees it"
+          summary: "{{ $value }} partitions in {{ $labels.region }} have no leader, according to {{ $labels.node }}"
           runbook_url: docs/operations/alerts.md#atollpartitionsleaderless
 
       - alert: AtollServerErrors
@@ -150,7 +152,7 @@ groups:
         for: 2m
         labels: {severity: page}
         annotations:
-          summary: "{{ $value | humanizePercentage }} of the requests to {{ $labels.region }} fail"
+          summary: "{{ $value | humanizePercentage }} of requests to {{ $labels.region }} are failing"
           runbook_url: docs/operations/alerts.md#atollservererrors
 
       - alert: AtollQuotaNearlyUsed
@@ -158,7 +160,7 @@ groups:
         for: 1m
         labels: {severity: ticket}
         annotations:
-          summary: "a namespace or tenant has used {{ $value | humanizePercentage }} of its quota in {{ $labels.region }}"
+          summary: "A namespace or tenant has used {{ $value | humanizePercentage }} of its quota in {{ $labels.region }}"
           runbook_url: docs/operations/alerts.md#atollquotanearlyused
 
       - alert: AtollDataDiverged
@@ -166,7 +168,7 @@ groups:
         for: 1m
         labels: {severity: page}
         annotations:
-          summary: "{{ $value }} partitions of {{ $labels.region }} and {{ $labels.peer }} hold different data though both have the same changes"
+          summary: "{{ $value }} partitions differ between {{ $labels.region }} and {{ $labels.peer }} although both applied the same changes"
           runbook_url: docs/operations/alerts.md#atolldatadiverged
 
       - alert: AtollRowsCorrupt
@@ -174,61 +176,61 @@ groups:
         for: 1m
         labels: {severity: page}
         annotations:
-          summary: "{{ $labels.node }} has rows in {{ $value }} partitions that have changed on the disk, and no region could repair them"
+          summary: "{{ $labels.node }} has corrupt rows in {{ $value }} partitions that could not be repaired from any region"
           runbook_url: docs/operations/alerts.md#atollrowscorrupt
 
       - alert: AtollRowsRepaired
         expr: increase(atoll_repaired_leaves_total[1d]) > 0
         labels: {severity: ticket}
         annotations:
-          summary: "rows of {{ $labels.node }} had changed on the disk and were repaired: look at its disk and its memory"
+          summary: "Corrupt rows on {{ $labels.node }} were repaired; check its disk and memory"
           runbook_url: docs/operations/alerts.md#atollrowsrepaired
 
       - alert: AtollChunksMissing
-        # Chunks that were written a moment ago are missing in other regions for seconds.
+        # New chunks normally take a few seconds to reach other regions.
         expr: atoll_chunks_missing_seconds > 900
         for: 1m
         labels: {severity: ticket}
         annotations:
-          summary: "{{ $labels.node }} lacks bytes of objects for {{ $value | humanizeDuration }}, which no node that it reaches has"
+          summary: "{{ $labels.node }} has been missing object chunks for {{ $value | humanizeDuration }}, and no reachable node has them"
           runbook_url: docs/operations/alerts.md#atollchunksmissing
 
       - alert: AtollRequestsRejected
-        # `stopping` and `expelled` are of nodes that an operator takes away.
+        # Excludes `stopping` and `expelled`, which result from operator actions.
         expr: sum by (region, node, reason) (rate(atoll_admission_rejections_total{reason=~"requests|bytes"}[1m])) > 1
         for: 2m
         labels: {severity: page}
         annotations:
-          summary: "{{ $labels.node }} refuses {{ $value | humanize }} requests a second: too many are under way ({{ $labels.reason }})"
+          summary: "{{ $labels.node }} is rejecting {{ $value | humanize }} requests per second at its in-flight limit ({{ $labels.reason }})"
           runbook_url: docs/operations/alerts.md#atollrequestsrejected
 
       - alert: AtollCertificateExpires
         expr: atoll_certificate_expiry_timestamp_seconds - time() < 30 * 86400
         labels: {severity: ticket}
         annotations:
-          summary: "the certificate of {{ $labels.node }} ends in {{ $value | humanizeDuration }}"
+          summary: "The node certificate for {{ $labels.node }} expires in {{ $value | humanizeDuration }}"
           runbook_url: docs/operations/alerts.md#atollcertificateexpires
 
       - alert: AtollCertificateExpires
         expr: atoll_certificate_expiry_timestamp_seconds - time() < 3 * 86400
         labels: {severity: page}
         annotations:
-          summary: "the certificate of {{ $labels.node }} ends in {{ $value | humanizeDuration }}; no region takes its changes then"
+          summary: "The node certificate for {{ $labels.node }} expires in {{ $value | humanizeDuration }}; replication will then stop"
           runbook_url: docs/operations/alerts.md#atollcertificateexpires
 
-      # Who renews by a timer does so with a third of the time left, which is more.
+      # Automatic renewal normally runs earlier, when a third of the lifetime remains.
       - alert: AtollHttpsCertificateExpires
         expr: atoll_https_certificate_expiry_timestamp_seconds - time() < 7 * 86400
         labels: {severity: ticket}
         annotations:
-          summary: "the certificate that clients of {{ $labels.node }} see ends in {{ $value | humanizeDuration }}"
+          summary: "The HTTPS certificate on {{ $labels.node }} expires in {{ $value | humanizeDuration }}"
           runbook_url: docs/operations/alerts.md#atollhttpscertificateexpires
 
       - alert: AtollHttpsCertificateExpires
         expr: atoll_https_certificate_expiry_timestamp_seconds - time() < 86400
         labels: {severity: page}
         annotations:
-          summary: "the certificate that clients of {{ $labels.node }} see ends in {{ $value | humanizeDuration }}; they refuse it then"
+          summary: "The HTTPS certificate on {{ $labels.node }} expires in {{ $value | humanizeDuration }}; clients will then reject it"
           runbook_url: docs/operations/alerts.md#atollhttpscertificateexpires
 
       - alert: AtollHttpsCertificateOutdated
@@ -236,28 +238,28 @@ groups:
         for: 10m
         labels: {severity: ticket}
         annotations:
-          summary: "{{ $labels.node }} cannot use the new certificate for its clients, and shows the old one"
+          summary: "{{ $labels.node }} cannot load its new HTTPS certificate and is still serving the old certificate"
           runbook_url: docs/operations/alerts.md#atollhttpscertificateoutdated
 
       - alert: AtollCaExpires
         expr: min by (authority) (atoll_ca_expiry_timestamp_seconds) - time() < 90 * 86400
         labels: {severity: ticket}
         annotations:
-          summary: "the authority {{ $labels.authority }} ends in {{ $value | humanizeDuration }}, and all certificates of it"
+          summary: "CA {{ $labels.authority }} expires in {{ $value | humanizeDuration }}, which invalidates all certificates that it issued"
           runbook_url: docs/operations/alerts.md#atollcaexpires
 
       - alert: AtollAuditFails
         expr: increase(atoll_audit_failures_total[10m]) > 0
         labels: {severity: ticket}
         annotations:
-          summary: "{{ $labels.node }} cannot write its audit log, and lets admins change nothing, or has lost lines of it"
+          summary: "The audit log on {{ $labels.node }} has lost entries, or is unwritable and blocking admin changes"
           runbook_url: docs/operations/alerts.md#atollauditfails
 
       - alert: AtollAuditLinesDropped
         expr: increase(atoll_audit_dropped_lines_total[10m]) > 0
         labels: {severity: ticket}
         annotations:
-          summary: "{{ $labels.node }} has left lines out of its audit log"
+          summary: "{{ $labels.node }} dropped audit log entries"
           runbook_url: docs/operations/alerts.md#atollauditlinesdropped
 
       - alert: AtollVersionsDiffer
@@ -265,7 +267,7 @@ groups:
         for: 1h
         labels: {severity: ticket}
         annotations:
-          summary: "nodes have run {{ $value }} versions for an hour"
+          summary: "Nodes have been running {{ $value }} different versions for an hour"
           runbook_url: docs/operations/alerts.md#atollversionsdiffer
 
   - name: balancers
@@ -275,7 +277,7 @@ groups:
         for: 30s
         labels: {severity: page}
         annotations:
-          summary: "{{ $labels.instance }} does not answer"
+          summary: "Load balancer {{ $labels.instance }} is down"
           runbook_url: docs/operations/alerts.md#atollloadbalancerdown
 
       - alert: AtollRegionOutOfRotation
@@ -283,5 +285,5 @@ groups:
         for: 1m
         labels: {severity: page}
         annotations:
-          summary: "the global balancer sends clients of {{ $labels.server }} to other regions"
+          summary: "The global load balancer is routing {{ $labels.server }} clients to other regions"
           runbook_url: docs/operations/alerts.md#atollregionoutofrotation

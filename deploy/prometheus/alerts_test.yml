@@ -5,7 +5,7 @@ evaluation_interval: 5s
 tests:
   - interval: 5s
     input_series:
-      # Away for 35 s, from 10 s on.
+      # Goes down at 10 s and recovers at 50 s.
       - series: up{job="atoll", instance="us-east-1:8101", region="us-east"}
         values: "1 1 0x7 1x10"
       - series: up{job="atoll", instance="eu-west-1:8101", region="eu-west"}
@@ -17,7 +17,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: page, job: atoll, instance: "us-east-1:8101", region: us-east}
             exp_annotations:
-              summary: us-east-1:8101 of us-east does not answer
+              summary: us-east-1:8101 in us-east is down
               runbook_url: docs/operations/alerts.md#atollnodedown
       - {eval_time: 60s, alertname: AtollNodeDown, exp_alerts: []}
 
@@ -27,31 +27,31 @@ tests:
         values: "-0.3x30"
       - series: atoll_clock_error_seconds{region="eu-west", node="eu-west-1"}
         values: "0.1x30"
-      # Far behind because it is away: that is for AtollLinkDown.
+      # Lag behind an unreachable peer triggers only AtollLinkDown.
       - series: atoll_link_lag_seconds{region="us-east", node="us-east-1", peer="ap-south"}
         values: "0+10x30"
       - series: atoll_link_up{region="us-east", node="us-east-1", peer="ap-south"}
         values: "0x30"
-      # 2 % of the requests fail.
+      # 2% of requests fail.
       - series: atoll_requests_total{region="us-east", node="us-east-1", route="/v1/data", method="GET", status="200"}
         values: "0+98x60"
       - series: atoll_requests_total{region="us-east", node="us-east-1", route="/v1/data", method="GET", status="503"}
         values: "0+2x60"
-      # 1970 is the beginning of these tests: one certificate ends after two days, one after ten, one after a year.
+      # Test time starts at the Unix epoch. Node certificates expire in 2, 10 and 365 days.
       - series: atoll_certificate_expiry_timestamp_seconds{region="us-east", node="us-east-1"}
         values: "172800x30"
       - series: atoll_certificate_expiry_timestamp_seconds{region="eu-west", node="eu-west-1"}
         values: "864000x30"
       - series: atoll_certificate_expiry_timestamp_seconds{region="ap-south", node="ap-south-1"}
         values: "31536000x30"
-      # What clients see: one ends after half a day, one after five days, and one node speaks plain HTTP.
+      # HTTPS certificates expire in 12 hours and 5 days. The third node serves plain HTTP.
       - series: atoll_https_certificate_expiry_timestamp_seconds{region="us-east", node="us-east-1"}
         values: "43200x30"
       - series: atoll_https_certificate_expiry_timestamp_seconds{region="eu-west", node="eu-west-1"}
         values: "432000x30"
       - series: atoll_https_certificate_expiry_timestamp_seconds{region="ap-south", node="ap-south-1"}
         values: "NaN"
-      # Trusted by two nodes: one alert. Another lives for long.
+      # An expiring CA that two nodes trust triggers one alert. The second CA is long-lived.
       - series: atoll_ca_expiry_timestamp_seconds{region="us-east", node="us-east-1", authority="3f2a"}
         values: "864000x30"
       - series: atoll_ca_expiry_timestamp_seconds{region="eu-west", node="eu-west-1", authority="3f2a"}
@@ -66,7 +66,7 @@ tests:
         values: "1800x30"
       - series: atoll_chunks_missing_seconds{region="eu-west", node="eu-west-1"}
         values: "2x30"
-      # Cut off for 20 hours, and for one; and where nobody has a key.
+      # Two nodes have been isolated for 20 hours and 1 hour. The third has no access keys.
       - series: atoll_iam_validity_remaining_seconds{region="us-east", node="us-east-1"}
         values: "14400x30"
       - series: atoll_iam_validity_remaining_seconds{region="eu-west", node="eu-west-1"}
@@ -77,14 +77,14 @@ tests:
         values: "0x30"
       - series: atoll_protocol_violations_total{region="us-east", node="us-east-1", kind="impersonation"}
         values: "0x10 1x20"
-      # Two nodes say the same: one alert.
+      # Two nodes that report the same usage trigger one alert.
       - series: atoll_quota_used_ratio{region="us-east", node="us-east-1"}
         values: "0.95x30"
       - series: atoll_quota_used_ratio{region="us-east", node="us-east-2"}
         values: "0.95x30"
       - series: atoll_quota_used_ratio{region="eu-west", node="eu-west-1"}
         values: "0.9x30"
-      # A node that stops refuses everything, which nobody needs to know.
+      # Rejections during shutdown must not trigger an alert.
       - series: atoll_admission_rejections_total{region="us-east", node="us-east-1", reason="stopping"}
         values: "0+100x30"
       - series: atoll_admission_rejections_total{region="us-east", node="us-east-1", reason="requests"}
@@ -95,7 +95,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: ticket, region: us-east}
             exp_annotations:
-              summary: a namespace or tenant has used 95% of its quota in us-east
+              summary: A namespace or tenant has used 95% of its quota in us-east
               runbook_url: docs/operations/alerts.md#atollquotanearlyused
       - {eval_time: 1m, alertname: AtollDataDiverged, exp_alerts: []}
       - eval_time: 4m
@@ -103,65 +103,65 @@ tests:
         exp_alerts:
           - exp_labels: {severity: page, region: us-east, node: us-east-1, peer: eu-west}
             exp_annotations:
-              summary: 3 partitions of us-east and eu-west hold different data though both have the same changes
+              summary: 3 partitions differ between us-east and eu-west although both applied the same changes
               runbook_url: docs/operations/alerts.md#atolldatadiverged
       - eval_time: 4m
         alertname: AtollRowsCorrupt
         exp_alerts:
           - exp_labels: {severity: page, region: us-east, node: us-east-1}
             exp_annotations:
-              summary: us-east-1 has rows in 2 partitions that have changed on the disk, and no region could repair them
+              summary: us-east-1 has corrupt rows in 2 partitions that could not be repaired from any region
               runbook_url: docs/operations/alerts.md#atollrowscorrupt
       - eval_time: 2m
         alertname: AtollChunksMissing
         exp_alerts:
           - exp_labels: {severity: ticket, region: us-east, node: us-east-1}
             exp_annotations:
-              summary: us-east-1 lacks bytes of objects for 30m 0s, which no node that it reaches has
+              summary: us-east-1 has been missing object chunks for 30m 0s, and no reachable node has them
               runbook_url: docs/operations/alerts.md#atollchunksmissing
       - eval_time: 4m
         alertname: AtollRequestsRejected
         exp_alerts:
           - exp_labels: {severity: page, region: us-east, node: us-east-1, reason: requests}
             exp_annotations:
-              summary: "us-east-1 refuses 5 requests a second: too many are under way (requests)"
+              summary: us-east-1 is rejecting 5 requests per second at its in-flight limit (requests)
               runbook_url: docs/operations/alerts.md#atollrequestsrejected
       - eval_time: 0s
         alertname: AtollCertificateExpires
         exp_alerts:
           - exp_labels: {severity: ticket, region: us-east, node: us-east-1}
             exp_annotations:
-              summary: the certificate of us-east-1 ends in 2d 0h 0m 0s
+              summary: The node certificate for us-east-1 expires in 2d 0h 0m 0s
               runbook_url: docs/operations/alerts.md#atollcertificateexpires
           - exp_labels: {severity: page, region: us-east, node: us-east-1}
             exp_annotations:
-              summary: the certificate of us-east-1 ends in 2d 0h 0m 0s; no region takes its changes then
+              summary: The node certificate for us-east-1 expires in 2d 0h 0m 0s; replication will then stop
               runbook_url: docs/operations/alerts.md#atollcertificateexpires
           - exp_labels: {severity: ticket, region: eu-west, node: eu-west-1}
             exp_annotations:
-              summary: the certificate of eu-west-1 ends in 10d 0h 0m 0s
+              summary: The node certificate for eu-west-1 expires in 10d 0h 0m 0s
               runbook_url: docs/operations/alerts.md#atollcertificateexpires
       - eval_time: 0s
         alertname: AtollHttpsCertificateExpires
         exp_alerts:
           - exp_labels: {severity: ticket, region: us-east, node: us-east-1}
             exp_annotations:
-              summary: the certificate that clients of us-east-1 see ends in 12h 0m 0s
+              summary: The HTTPS certificate on us-east-1 expires in 12h 0m 0s
               runbook_url: docs/operations/alerts.md#atollhttpscertificateexpires
           - exp_labels: {severity: page, region: us-east, node: us-east-1}
             exp_annotations:
-              summary: the certificate that clients of us-east-1 see ends in 12h 0m 0s; they refuse it then
+              summary: The HTTPS certificate on us-east-1 expires in 12h 0m 0s; clients will then reject it
               runbook_url: docs/operations/alerts.md#atollhttpscertificateexpires
           - exp_labels: {severity: ticket, region: eu-west, node: eu-west-1}
             exp_annotations:
-              summary: the certificate that clients of eu-west-1 see ends in 5d 0h 0m 0s
+              summary: The HTTPS certificate on eu-west-1 expires in 5d 0h 0m 0s
               runbook_url: docs/operations/alerts.md#atollhttpscertificateexpires
       - eval_time: 0s
         alertname: AtollCaExpires
         exp_alerts:
           - exp_labels: {severity: ticket, authority: 3f2a}
             exp_annotations:
-              summary: the authority 3f2a ends in 10d 0h 0m 0s, and all certificates of it
+              summary: CA 3f2a expires in 10d 0h 0m 0s, which invalidates all certificates that it issued
               runbook_url: docs/operations/alerts.md#atollcaexpires
       - {eval_time: 1m, alertname: AtollProtocolViolations, exp_alerts: []}
       - eval_time: 4m
@@ -169,21 +169,21 @@ tests:
         exp_alerts:
           - exp_labels: {severity: page, region: us-east, node: us-east-1, kind: other_name}
             exp_annotations:
-              summary: us-east-1 has refused what no node may do (other_name); its log names who has tried
+              summary: us-east-1 detected a protocol violation (other_name); its log identifies the peer
               runbook_url: docs/operations/alerts.md#atollprotocolviolations
       - eval_time: 2m
         alertname: AtollAccessKeysStale
         exp_alerts:
           - exp_labels: {severity: page, region: us-east, node: us-east-1}
             exp_annotations:
-              summary: us-east-1 gets nothing from other regions, and refuses all keys of clients in 4h 0m 0s
+              summary: us-east-1 is isolated from other regions and will reject all access keys in 4h 0m 0s
               runbook_url: docs/operations/alerts.md#atollaccesskeysstale
       - eval_time: 2m
         alertname: AtollClockSkew
         exp_alerts:
           - exp_labels: {severity: ticket, region: us-east, node: us-east-1}
             exp_annotations:
-              summary: "the clock of us-east-1 is -300ms off: its writes win or lose ties that they should not"
+              summary: The clock on us-east-1 is off by -300ms; conflict resolution may pick the wrong winner
               runbook_url: docs/operations/alerts.md#atollclockskew
       - {eval_time: 4m, alertname: AtollLagging, exp_alerts: []}
       - eval_time: 4m
@@ -191,12 +191,12 @@ tests:
         exp_alerts:
           - exp_labels: {severity: ticket, region: us-east, node: us-east-1, peer: ap-south}
             exp_annotations:
-              summary: no changes flow between us-east and ap-south for two minutes
+              summary: Replication between us-east and ap-south has been down for two minutes
               runbook_url: docs/operations/alerts.md#atolllinkdown
       - eval_time: 4m
         alertname: AtollServerErrors
         exp_alerts:
           - exp_labels: {severity: page, region: us-east}
             exp_annotations:
-              summary: 2% of the requests to us-east fail
+              summary: 2% of requests to us-east are failing
               runbook_url: docs/operations/alerts.md#atollservererrors

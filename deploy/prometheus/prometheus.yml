@@ -1,4 +1,4 @@
-# What Prometheus asks, and by which rules it warns. Times and names are those that docs/operations/ recommends.
+# Prometheus configuration for the Compose cluster. Intervals and job names follow docs/operations/.
 global:
   scrape_interval: 5s
   scrape_timeout: 4s
@@ -7,7 +7,7 @@ global:
 rule_files: [alerts.yml]
 
 scrape_configs:
-  # The nodes put region and node on each metric themselves; those of this file are for `up`, when they do not answer.
+  # Nodes add `region` and `node` labels to their metrics. Target labels are needed only for `up`.
   - job_name: atoll
     honor_labels: true
     scheme: https

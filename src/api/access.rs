@@ -197,7 +197,7 @@ pub(crate) fn check_policies(
 const CREDENTIALS_HINT: &str = "send `Authorization: Bearer ID.SECRET`, or use `atoll login`";
 const AUTH_KEY_MISSING: &str = "this cluster uses access keys, but this node has no auth.key to verify them: copy auth.key \
      from another node into this node's certificate directory and restart, or set \
-     `auth.anonymous` in regions.toml to allow anonymous access (docs/security.md)";
+     `auth.anonymous` in regions.toml to allow anonymous access (docs/guides/security.md)";
 
 /// Parses an `Authorization` header of the form `Bearer ID.SECRET`.
 pub(super) fn bearer(value: &HeaderValue) -> Option<(&str, &str)> {
@@ -330,7 +330,7 @@ fn check_proxy(is_private: bool, headers: &HeaderMap) -> Result<(), Problem> {
     let detail = format!(
         "the {name} header indicates a proxy, which could expose this unauthenticated node to \
          anyone: connect without the proxy, or configure [auth] in regions.toml \
-         (docs/security.md)"
+         (docs/guides/security.md)"
     );
     Err(Problem::new(Code::Forbidden, detail))
 }
@@ -363,7 +363,7 @@ fn cross_site_error(name: &str, value: &[u8]) -> Problem {
     let value = String::from_utf8_lossy(value);
     let detail = format!(
         "the {name} header is {value:?}, which suggests a cross-site request from a web page: \
-         use the node's address from regions.toml, or send an access key (docs/security.md)"
+         use the node's address from regions.toml, or send an access key (docs/guides/security.md)"
     );
     Problem::new(Code::Forbidden, detail)
 }

@@ -1,5 +1,5 @@
 //! Tests of HTTP API authorization, including a check of every route against the table in
-//! docs/security.md.
+//! docs/reference/permissions.md.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
@@ -191,13 +191,13 @@ pub(super) fn id_of(key: &str) -> AccessKeyId {
 /// Returns each route's documented role (`None` for public routes) and whether tenant admins may
 /// call it.
 fn documented_roles() -> BTreeMap<String, (Option<Role>, bool)> {
-    let text = include_str!("../../docs/security.md");
+    let text = include_str!("../../docs/reference/permissions.md");
     let (_, table) = text.split_once("| request | role | tenant's admin |\n").unwrap();
     let rows = table.lines().skip(1);
     let rows = rows.map_while(|line| line.strip_prefix("| `")?.strip_suffix(" |")?.split_once("` | "));
     let rows = rows.map(|(route, needed)| {
         let (role, is_for_tenants) = needed.split_once(" | ").unwrap();
-        let is_role = role == "everybody" || Role::parse(role).is_some();
+        let is_role = role == "public" || Role::parse(role).is_some();
         let is_yes_or_no = ["yes", "no"].contains(&is_for_tenants);
         assert!(is_role && is_yes_or_no, "{route}: {needed}");
         (route.to_owned(), (Role::parse(role), is_for_tenants == "yes"))
@@ -233,9 +233,9 @@ async fn every_route_requires_its_documented_role() {
             let route = format!("{} {path}", verb.to_uppercase());
             // HEAD is allowed where GET is.
             let row = route.replace("HEAD ", "GET ");
-            let (needed, is_for_tenants) = *documented
-                .get(&row)
-                .unwrap_or_else(|| panic!("docs/security.md does not list the role for {route}"));
+            let (needed, is_for_tenants) = *documented.get(&row).unwrap_or_else(|| {
+                panic!("docs/reference/permissions.md does not list the role for {route}")
+            });
             tested.insert(row);
             let target = [
                 ("{namespace}", "shop"),

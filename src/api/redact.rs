@@ -65,8 +65,8 @@ mod tests {
                 "lost ([redacted]) and [redacted].",
             ),
             (
-                "partition 7: I/O error (docs/s3.md)",
-                "partition 7: I/O error (docs/s3.md)",
+                "partition 7: I/O error (docs/reference/s3.md)",
+                "partition 7: I/O error (docs/reference/s3.md)",
             ),
         ] {
             assert_eq!(internal_details(message), expected);

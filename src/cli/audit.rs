@@ -23,7 +23,7 @@ pub(crate) enum AuditCommand {
 
 Prints one line per request. Admin changes have an additional `requested` line,
 written before the change is executed. --json prints the lines as stored.
-See docs/security.md for all fields.")]
+See docs/guides/audit-log.md for all fields.")]
     Show {
         #[command(flatten)]
         log: LogArgs,

@@ -93,7 +93,7 @@ pub(crate) fn warn_if_plaintext(url: &BaseUrl) {
     if !url.is_https() && !is_local && WARNED.lock().insert(url.to_string()) {
         note(&format!(
             "warning: sending credentials to {url} in plaintext, where others on the network can \
-             read and reuse them; set up TLS and use an https:// endpoint (docs/security.md)"
+             read and reuse them; set up TLS and use an https:// endpoint (docs/guides/security.md)"
         ));
     }
 }

@@ -200,7 +200,7 @@ impl KeyUsage {
             tracing::warn!(
                 key,
                 reason,
-                "rejecting requests because this key has exceeded its limit: see docs/security.md"
+                "rejecting requests because this key has exceeded its limit: see docs/guides/tenants.md"
             );
         }
     }

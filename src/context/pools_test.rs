@@ -1,4 +1,4 @@
-//! Tests every pool against the table in `docs/security.md`.
+//! Tests every pool against the table in `docs/reference/resource-limits.md`.
 
 use std::collections::BTreeMap;
 use std::iter::from_fn;
@@ -16,16 +16,18 @@ fn documented() -> BTreeMap<&'static str, [usize; 3]> {
         Some(number) => Some(number.parse::<usize>().ok()? * MIB),
         None => cell.parse().ok(),
     };
-    let rows = include_str!("../../docs/security.md").lines().filter_map(|line| {
-        let cells: Vec<_> = line.strip_prefix("| `")?.split(" | ").collect();
-        let [name, node, tenant, anonymous, ..] = cells[..] else {
-            return None;
-        };
-        Some((
-            name.strip_suffix('`')?,
-            [size(node)?, size(tenant)?, size(anonymous)?],
-        ))
-    });
+    let rows = include_str!("../../docs/reference/resource-limits.md")
+        .lines()
+        .filter_map(|line| {
+            let cells: Vec<_> = line.strip_prefix("| `")?.split(" | ").collect();
+            let [name, node, tenant, anonymous, ..] = cells[..] else {
+                return None;
+            };
+            Some((
+                name.strip_suffix('`')?,
+                [size(node)?, size(tenant)?, size(anonymous)?],
+            ))
+        });
     rows.collect()
 }
 

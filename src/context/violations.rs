@@ -61,7 +61,7 @@ impl Violations {
         // Log the first, second, fourth occurrence and so on.
         if count.is_power_of_two() {
             let violation = violation.name();
-            tracing::warn!(%by, violation, %detail, count, "rejected a protocol violation: see docs/security.md, and revoke the node's \
+            tracing::warn!(%by, violation, %detail, count, "rejected a protocol violation: see docs/guides/security.md, and revoke the node's \
                  certificate if it was stolen");
         }
     }

@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use crate::model::hlc::Hlc;
 use crate::model::ids::RegionId;
 
-/// Consistency level of a request (docs/consistency.md).
+/// Consistency level of a request (docs/concepts/consistency.md).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Consistency {
     /// Reads use this node's applied state. Writes are committed within the region.

@@ -1,6 +1,6 @@
 //! Messages between nodes, within and across regions. Each message is one frame.
 //!
-//! The tables in docs/internals.md list each message's sender, receiver, meaning and durability
+//! The tables in docs/internals/replication.md list each message's sender, receiver, meaning and durability
 //! requirements. Variant order is part of the wire format, so only append new variants.
 
 use std::sync::Arc;

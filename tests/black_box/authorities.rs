@@ -1,5 +1,5 @@
 //! Certificate changes on a live cluster: CA rotation without failed requests
-//! (docs/operations/trouble.md) and certificate revocation (docs/security.md).
+//! (docs/operations/troubleshooting.md) and certificate revocation (docs/guides/security.md).
 
 use std::path::Path;
 use std::sync::Arc;

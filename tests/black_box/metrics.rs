@@ -1,4 +1,4 @@
-//! `/metrics` exposes exactly the metrics in docs/metrics.md, and their values reflect activity.
+//! `/metrics` exposes exactly the metrics in docs/reference/metrics.md, and their values reflect activity.
 
 use std::collections::BTreeSet;
 
@@ -14,10 +14,10 @@ fn exposed_names(metrics: &str) -> BTreeSet<String> {
     names.collect()
 }
 
-/// Returns the metric names in the first column of the tables in docs/metrics.md.
+/// Returns the metric names in the first column of the tables in docs/reference/metrics.md.
 fn documented_names() -> BTreeSet<String> {
     // Cargo runs tests from the package root.
-    let text = std::fs::read_to_string("docs/metrics.md").unwrap();
+    let text = std::fs::read_to_string("docs/reference/metrics.md").unwrap();
     let cells = text
         .lines()
         .filter_map(|line| line.strip_prefix("| ")?.split(" | ").next());

@@ -118,7 +118,7 @@ async fn a_partition_under_load_heals() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "takes over a minute; see docs/testing.md for when to run it"]
+#[ignore = "takes over a minute; see docs/internals/testing.md for when to run it"]
 async fn a_partition_of_one_minute_under_load_heals() {
     partition_and_heal(Duration::from_secs(60)).await;
 }

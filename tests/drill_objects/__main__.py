@@ -1,4 +1,4 @@
-"""Runs the parts of scripts/drill-objects, whose help says what they are, and prints a line for each."""
+"""Runs the drills described in `scripts/drill-objects --help` and prints one result line each."""
 
 import argparse
 import os
@@ -11,7 +11,7 @@ import clients
 import faults
 from cluster import Failed, Skipped
 
-PARTS = {
+DRILLS = {
     "kills": faults.kills,
     "garbage": faults.garbage,
     "cut": faults.cut,
@@ -22,12 +22,12 @@ PARTS = {
     "delta": clients.delta,
 }
 
-# What somebody has set for other stores and clusters.
-FOREIGN = ("ATOLL_", "AWS_", "OTEL_", "RCLONE_", "RESTIC_", "RUST_LOG")
+# Inherited variables with these prefixes could point clients at another store or cluster.
+CLEARED_ENV_PREFIXES = ("ATOLL_", "AWS_", "OTEL_", "RCLONE_", "RESTIC_", "RUST_LOG")
 
 
 def prepare_environment():
-    for name in [name for name in os.environ if name.startswith(FOREIGN)]:
+    for name in [name for name in os.environ if name.startswith(CLEARED_ENV_PREFIXES)]:
         del os.environ[name]
     os.environ.update(
         AWS_ACCESS_KEY_ID="anonymous",
@@ -42,15 +42,15 @@ def prepare_environment():
 
 
 def run(name, options):
-    """Whether the part has not failed."""
+    """Runs one drill. Returns True if it passed or was skipped."""
     started = time.monotonic()
     try:
-        outcome, text = "ok", PARTS[name](options)
-    except Skipped as why:
-        outcome, text = "skipped", why
-    except Failed as why:
-        outcome, text = "FAILED", why
-    except Exception as error:  # Whatever a client or library says: the other parts can still run.
+        outcome, text = "ok", DRILLS[name](options)
+    except Skipped as reason:
+        outcome, text = "skipped", reason
+    except Failed as reason:
+        outcome, text = "FAILED", reason
+    except Exception as error:  # A client error must not stop the remaining drills.
         traceback.print_exc()
         outcome, text = "FAILED", f"{type(error).__name__}: {error}"
     print(f"{outcome:<7} {name:<7} {text} ({time.monotonic() - started:.0f} s)", flush=True)
@@ -65,10 +65,10 @@ def main():
     parser.add_argument("--rounds", type=int, required=True)
     parser.add_argument("--gigabytes", type=float, required=True)
     parser.add_argument("--keep", action="store_true")
-    parser.add_argument("parts", choices=PARTS, nargs="+")
+    parser.add_argument("parts", choices=DRILLS, nargs="+")
     options = parser.parse_args()
     prepare_environment()
-    # As an exception, so that the nodes are ended on the way out.
+    # Convert SIGTERM to an exception so that cleanup handlers stop the nodes.
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(128 + signal.SIGTERM))
     try:
         passed = [run(name, options) for name in options.parts]

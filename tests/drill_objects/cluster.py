@@ -1,4 +1,4 @@
-"""A cluster of three regions on this machine, each node a process of its own, with a relay between the regions where one is wanted."""
+"""A local three-region cluster with one process per node and an optional WAN relay."""
 
 import contextlib
 import http.client
@@ -22,43 +22,43 @@ from botocore.exceptions import BotoCoreError, ClientError
 
 REGIONS = ("us-east", "eu-west", "ap-south")
 
-# How long something may take that takes a moment on an idle machine.
-PATIENCE_SECONDS = 120
+# Generous timeout, so that the drills also pass on a busy machine.
+TIMEOUT_SECONDS = 120
 
-# The shortest that a node takes.
+# Minimum grace period that a node accepts.
 GARBAGE_GRACE_MS = 600_000
 
-# Below the ports that systems give to clients: one of these could take that of a node that was killed.
+# Below the ephemeral port range, so that a client socket cannot take a killed node's port.
 FIRST_PORT, LAST_PORT = 18800, 32000
 
 
 class Failed(Exception):
-    """Something is not as it must be. The text says what."""
+    """A drill check failed."""
 
 
 class Skipped(Exception):
-    """A part cannot run here. The text says why."""
+    """A drill cannot run in this environment."""
 
 
-def until(what, look):
-    """Waits until `look` gives something true, and gives that."""
-    deadline = time.monotonic() + PATIENCE_SECONDS
+def until(description, check):
+    """Polls `check` until it returns a truthy value, and returns that value."""
+    deadline = time.monotonic() + TIMEOUT_SECONDS
     while True:
         try:
-            found = look()
+            found = check()
             if found:
                 return found
-            why = repr(found)
+            reason = repr(found)
         except (OSError, ValueError, http.client.HTTPException, BotoCoreError, ClientError) as error:
-            why = error
+            reason = error
         if time.monotonic() > deadline:
-            raise Failed(f"waited {PATIENCE_SECONDS} s until {what}: {why}")
+            raise Failed(f"timed out after {TIMEOUT_SECONDS} s waiting until {description}: {reason}")
         time.sleep(0.1)
 
 
 def command(*arguments, **environment):
-    """Runs a program to its end, and gives its output."""
-    ran = subprocess.run(
+    """Runs a command and returns its stdout. Raises Failed on a nonzero exit status."""
+    result = subprocess.run(
         [str(argument) for argument in arguments],
         env={**os.environ, **environment},
         stdin=subprocess.DEVNULL,
@@ -66,15 +66,15 @@ def command(*arguments, **environment):
         text=True,
         check=False,
     )
-    if ran.returncode:
-        said = (ran.stdout + ran.stderr).strip().splitlines()[-12:]
+    if result.returncode:
+        output = (result.stdout + result.stderr).strip().splitlines()[-12:]
         program = Path(arguments[0]).name
-        raise Failed("\n  ".join([f"{program} {arguments[1]} ended with status {ran.returncode}:", *said]))
-    return ran.stdout
+        raise Failed("\n  ".join([f"{program} {arguments[1]} exited with status {result.returncode}:", *output]))
+    return result.stdout
 
 
 def client(url, attempts):
-    """A client of S3 that tries so often."""
+    """Returns an S3 client that tries each request at most `attempts` times."""
     config = Config(
         signature_version="s3v4",
         s3={"addressing_style": "path"},
@@ -87,31 +87,31 @@ def client(url, attempts):
 
 
 class Node:
-    def __init__(self, region, number, port, folder):
+    def __init__(self, region, number, port, directory):
         self.region = region
         self.name = f"{region}-{number}"
         self.port = port
         self.url = f"http://127.0.0.1:{port}"
         self.s3_url = f"http://127.0.0.1:{port + 1}"
-        self.data = folder / self.name
-        self.log = folder / f"{self.name}.log"
+        self.data = directory / self.name
+        self.log = directory / f"{self.name}.log"
         self.process = None
         self.s3 = client(self.s3_url, attempts=10)
-        # For those who must know what has become of each request.
+        # Client without retries, for callers that track the outcome of each request.
         self.s3_once = client(self.s3_url, attempts=1)
 
     def get(self, path):
-        with urllib.request.urlopen(self.url + path, timeout=10) as answer:
-            return json.load(answer)
+        with urllib.request.urlopen(self.url + path, timeout=10) as response:
+            return json.load(response)
 
-    def serves(self):
+    def is_ready(self):
         if self.process.poll() is not None:
-            raise Failed(f"{self.name} ended with status {self.process.returncode}")
+            raise Failed(f"{self.name} exited with status {self.process.returncode}")
         return self.get("/health/ready")
 
-    def is_linked(self):
-        """Whether it serves, is connected to the other regions, and knows what data they have."""
-        return self.serves() and self.get("/v1/data") and all(peer["link"] == "up" for peer in self.status()["peers"])
+    def is_connected(self):
+        """Checks that the node is ready, serves data requests and is connected to all regions."""
+        return self.is_ready() and self.get("/v1/data") and all(peer["link"] == "up" for peer in self.status()["peers"])
 
     def status(self):
         return self.get("/v1/cluster/status")
@@ -123,12 +123,12 @@ class Node:
 
 
 class Cluster:
-    def __init__(self, atoll, nodes, folder):
-        self.atoll, self.folder = atoll, folder
-        self.config, self.certificates = folder / "regions.toml", folder / "certs"
+    def __init__(self, atoll, nodes, directory):
+        self.atoll, self.directory = atoll, directory
+        self.config, self.certificates = directory / "regions.toml", directory / "certs"
         numbers = list(itertools.product(REGIONS, range(1, nodes + 1)))
         ports = free_ports(2 * len(numbers))
-        self.nodes = [Node(*number, port, folder) for number, port in zip(numbers, ports[::2])]
+        self.nodes = [Node(*number, port, directory) for number, port in zip(numbers, ports[::2])]
         self.relay = None
         self.control = None
         self.peers = {region: [] for region in REGIONS}
@@ -137,7 +137,7 @@ class Cluster:
         return [node for node in self.nodes if node.region == region]
 
     def run(self, *arguments):
-        """A command of Atoll."""
+        """Runs an atoll command."""
         return command(self.atoll, *arguments)
 
     def start(self, over_relay):
@@ -160,18 +160,18 @@ class Cluster:
         for node in self.nodes:
             self.start_node(node)
         for node in self.nodes:
-            until(f"{node.name} serves and is linked", node.is_linked)
+            until(f"{node.name} is ready and connected", node.is_connected)
 
     def start_relay(self):
         arguments = ["wan", "--json", "--first-port", "0", "--control", "127.0.0.1:0", "--config", self.config]
-        with open(self.folder / "relay.log", "ab") as log:
+        with open(self.directory / "relay.log", "ab") as log:
             self.relay = subprocess.Popen([self.atoll, *arguments], stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=log)
-        said = self.relay.stdout.readline()
-        if not said:
-            raise Failed(f"the relay does not start: {(self.folder / 'relay.log').read_text()}")
-        said = json.loads(said)
-        self.control = said["control"]
-        for link in said["links"]:
+        output = self.relay.stdout.readline()
+        if not output:
+            raise Failed(f"the relay did not start: {(self.directory / 'relay.log').read_text()}")
+        output = json.loads(output)
+        self.control = output["control"]
+        for link in output["links"]:
             for path in link["paths"]:
                 self.peers[link["from"]] += ["--peer", f"{path['node']}={path['listen']}"]
 
@@ -181,49 +181,52 @@ class Cluster:
         with open(node.log, "ab") as log:
             node.process = subprocess.Popen([self.atoll, *arguments], stdin=subprocess.DEVNULL, stdout=log, stderr=log)
 
-    def make_bucket(self, name, versions=False):
-        """A bucket that all nodes know."""
+    def create_bucket(self, name, versions=False):
+        """Creates a bucket and waits until it is visible on every node."""
         first = self.nodes[0].s3
         first.create_bucket(Bucket=name)
         if versions:
             first.put_bucket_versioning(Bucket=name, VersioningConfiguration={"Status": "Enabled"})
         for node in self.nodes:
             until(
-                f"{node.name} knows the bucket {name}",
+                f"{node.name} has bucket {name}",
                 lambda node=node: versions == (node.s3.get_bucket_versioning(Bucket=name).get("Status") == "Enabled"),
             )
 
     def converge(self):
-        """Waits until all regions have the same data, and all nodes the bytes of all objects."""
-        self.run("digest", "--config", self.config, "--wait", PATIENCE_SECONDS)
-        left = math.inf
-        while left > 0:
-            # However long it takes, while it goes on.
-            until(f"fewer than {left} chunks are missing", lambda most=left: self.missing_chunks() < most)
-            left = self.missing_chunks()
+        """Waits until all regions have converged and no node is missing object chunks."""
+        self.run("digest", "--config", self.config, "--wait", TIMEOUT_SECONDS)
+        remaining = math.inf
+        while remaining > 0:
+            # The timeout restarts whenever there is progress.
+            until(f"fewer than {remaining} chunks are missing", lambda limit=remaining: self.missing_chunks() < limit)
+            remaining = self.missing_chunks()
 
     def missing_chunks(self):
         return sum(node.status()["missing_chunks"] for node in self.nodes)
 
     def stop_and_verify(self):
-        """Ends all nodes in order, and has their folders checked. They have converged: none may lack a chunk. Gives the reports."""
+        """Stops all nodes gracefully, verifies their data directories and returns the reports.
+
+        The cluster must have converged, because a missing chunk is an error.
+        """
         for node in self.nodes:
             node.process.send_signal(signal.SIGTERM)
         for node in self.nodes:
             try:
-                status = node.process.wait(PATIENCE_SECONDS)
+                status = node.process.wait(TIMEOUT_SECONDS)
             except subprocess.TimeoutExpired:
-                raise Failed(f"{node.name} does not end {PATIENCE_SECONDS} s after SIGTERM") from None
+                raise Failed(f"{node.name} is still running {TIMEOUT_SECONDS} s after SIGTERM") from None
             if status:
-                raise Failed(f"{node.name} ended with status {status} after SIGTERM")
+                raise Failed(f"{node.name} exited with status {status} after SIGTERM")
         verify = ("verify", "--json", "--strict", "--garbage-grace-ms", GARBAGE_GRACE_MS)
         return [json.loads(self.run(*verify, "--data", node.data)) for node in self.nodes]
 
     def chunk_mib(self):
-        """What the files of chunks take on all nodes."""
+        """Returns the total size of the chunk files on all nodes, in MiB."""
         return sum(file.stat().st_size for node in self.nodes for file in (node.data / "chunks").iterdir()) >> 20
 
-    def end(self):
+    def kill_all(self):
         for node in self.nodes:
             node.kill()
         if self.relay:
@@ -231,7 +234,7 @@ class Cluster:
             self.relay.communicate()
 
     def print_errors(self):
-        """The last errors that each node has logged."""
+        """Prints the most recent errors in each node's log."""
         for node in self.nodes:
             lines = node.log.read_text(errors="replace").splitlines() if node.log.exists() else []
             lines = [line for line in lines if "ERROR" in line or "panicked" in line or line.startswith("error")]
@@ -240,35 +243,35 @@ class Cluster:
 
 
 def free_ports(count):
-    """So many ports in a row that nobody uses."""
+    """Returns `count` consecutive free ports."""
     for first in range(FIRST_PORT, LAST_PORT - count, count):
         ports = range(first, first + count)
         with contextlib.ExitStack() as held, contextlib.suppress(OSError):
             for port, kind in itertools.product(ports, (socket.SOCK_STREAM, socket.SOCK_DGRAM)):
                 held.enter_context(socket.socket(type=kind)).bind(("127.0.0.1", port))
             return ports
-    raise Failed(f"there are no {count} free ports in a row from {FIRST_PORT} to {LAST_PORT}")
+    raise Failed(f"cannot find {count} consecutive free ports between {FIRST_PORT} and {LAST_PORT}")
 
 
 @contextlib.contextmanager
 def running(options, over_relay=False):
-    """A cluster that serves, and ends with all of its files."""
-    folder = Path(tempfile.mkdtemp(prefix="atoll-drill-"))
-    is_kept = False
+    """Yields a running cluster, then stops it and deletes its files."""
+    directory = Path(tempfile.mkdtemp(prefix="atoll-drill-"))
+    keep_files = False
     cluster = None
     try:
-        cluster = Cluster(options.atoll, options.nodes, folder)
+        cluster = Cluster(options.atoll, options.nodes, directory)
         cluster.start(over_relay)
         yield cluster
     except Exception:
         if cluster:
             cluster.print_errors()
-        is_kept = options.keep
+        keep_files = options.keep
         raise
     finally:
         if cluster:
-            cluster.end()
-        if is_kept:
-            print(f"data and logs are in {folder}", file=sys.stderr)
+            cluster.kill_all()
+        if keep_files:
+            print(f"data and logs are in {directory}", file=sys.stderr)
         else:
-            shutil.rmtree(folder, ignore_errors=True)
+            shutil.rmtree(directory, ignore_errors=True)

@@ -1,6 +1,7 @@
-"""Clients that write objects and remember what must be there, and the comparison of that with what all regions have.
+"""Writers that track the expected state of each object, and checks of that state in all regions.
 
-The content of an object is remembered as pieces, each made from a seed. Some pieces are in many objects, so that these share chunks.
+Object contents are represented as pieces generated from seeds. Some pieces appear in many objects,
+so that those objects share chunks.
 """
 
 import contextlib
@@ -19,17 +20,17 @@ MIB = 1 << 20
 SHARED_PIECES = 8
 WRITERS_PER_REGION = 2
 
-# Larger objects are uploaded in parts, which have 5 MiB or more.
-IN_PARTS = TransferConfig(multipart_threshold=5 * MIB, multipart_chunksize=5 * MIB, use_threads=False)
+# Objects of 5 MiB or more use multipart uploads.
+MULTIPART = TransferConfig(multipart_threshold=5 * MIB, multipart_chunksize=5 * MIB, use_threads=False)
 
-# What nobody has written.
-WRONG = object()
+# Sentinel for an object that matches none of its expected states.
+MISMATCH = object()
 
 
-def make_content(chance, shared):
-    """So many pieces that others have, too, and one of its own from 1 byte to 1 MiB, with small ones as often as large ones."""
-    own = (SHARED_PIECES + chance.getrandbits(64), int(MIB ** chance.random()))
-    return (*((chance.randrange(SHARED_PIECES), MIB) for _ in range(shared)), own)
+def random_content(rng, shared):
+    """Returns `shared` common pieces plus a unique piece of 1 byte to 1 MiB (log-uniform)."""
+    unique = (SHARED_PIECES + rng.getrandbits(64), int(MIB ** rng.random()))
+    return (*((rng.randrange(SHARED_PIECES), MIB) for _ in range(shared)), unique)
 
 
 @functools.lru_cache(maxsize=2 * SHARED_PIECES)
@@ -42,54 +43,54 @@ def bytes_of(content):
 
 
 class Writer(threading.Thread):
-    """A client of one region with keys of its own."""
+    """A client that writes to one region, using keys that no other writer uses."""
 
     def __init__(self, name, nodes, bucket, stop):
         super().__init__(name=name, daemon=True)
         self.nodes, self.bucket, self.stop = nodes, bucket, stop
-        self.chance = random.Random(name)
-        # By key the contents that may be there; none is an object that is not there.
+        self.rng = random.Random(name)
+        # Possible contents for each key. None means that the object does not exist.
         self.possible = {}
         self.acknowledged = 0
-        self.surprises = []
+        self.unexpected_errors = []
 
     def run(self):
-        # The pause leaves the processor to the nodes.
+        # Pause between writes to leave CPU time for the nodes.
         while not self.stop.wait(0.1):
             self.write()
 
     def write(self):
-        chance = self.chance
-        # What was not answered may still be done later, so its key is left alone.
+        rng = self.rng
+        # A write with an unknown outcome may still be applied later, so do not reuse its key.
         settled = [key for key, contents in self.possible.items() if len(contents) == 1]
-        is_new = not settled or chance.random() < 0.6
-        key = f"{self.name}/{len(self.possible)}" if is_new else chance.choice(settled)
+        is_new = not settled or rng.random() < 0.6
+        key = f"{self.name}/{len(self.possible)}" if is_new else rng.choice(settled)
         before = self.possible.get(key, [None])
         after = None
-        if before == [None] or chance.random() < 0.7:
-            after = make_content(chance, shared=chance.choices((0, 1, 2, 5), (80, 12, 5, 3))[0])
+        if before == [None] or rng.random() < 0.7:
+            after = random_content(rng, shared=rng.choices((0, 1, 2, 5), (80, 12, 5, 3))[0])
         self.possible[key] = [*before, after]
-        s3 = chance.choice(self.nodes).s3_once
+        s3 = rng.choice(self.nodes).s3_once
         try:
             if after is None:
                 s3.delete_object(Bucket=self.bucket, Key=key)
             else:
-                s3.upload_fileobj(io.BytesIO(bytes_of(after)), self.bucket, key, Config=IN_PARTS)
+                s3.upload_fileobj(io.BytesIO(bytes_of(after)), self.bucket, key, Config=MULTIPART)
             self.possible[key] = [after]
             self.acknowledged += 1
         except (EndpointConnectionError, ConnectTimeoutError):
-            # Nobody has got it.
+            # The request never reached a node.
             self.possible[key] = before
         except ClientError as error:
             if error.response["ResponseMetadata"]["HTTPStatusCode"] != 503:
-                self.surprises.append(f"{key}: {error}")
+                self.unexpected_errors.append(f"{key}: {error}")
         except BotoCoreError:
-            pass  # The node was killed meanwhile.
+            pass  # The node was killed during the request.
 
 
 @contextlib.contextmanager
 def writing(cluster, bucket):
-    """Writers in all regions, until this is left."""
+    """Runs writers in all regions until the context exits."""
     stop = threading.Event()
     writers = [
         Writer(f"{region}/{number}", cluster.nodes_of(region), bucket, stop)
@@ -107,7 +108,8 @@ def writing(cluster, bucket):
 
 
 def read_everywhere(cluster, bucket, possible):
-    """Reads all objects in all regions, and gives their contents: by key one of those that are possible, the same in all regions."""
+    """Checks that all regions agree on a possible content for each key, and returns the
+    contents."""
     for region in REGIONS:
         possible = {key: [content] for key, content in read_region(cluster.nodes_of(region), bucket, possible).items()}
     return {key: content for key, (content,) in possible.items()}
@@ -122,11 +124,11 @@ def read_region(nodes, bucket, possible):
         key, body = keys[number], None
         if key in listed:
             body = nodes[number % len(nodes)].s3.get_object(Bucket=bucket, Key=key)["Body"].read()
-        return next((content for content in possible.get(key, []) if body == (content and bytes_of(content))), WRONG)
+        return next((content for content in possible.get(key, []) if body == (content and bytes_of(content))), MISMATCH)
 
     with ThreadPoolExecutor(8) as pool:
         found = dict(zip(keys, pool.map(find, range(len(keys)))))
-    wrong = [f"{key} ({'other bytes' if key in listed else 'missing'})" for key in keys if found[key] is WRONG]
+    wrong = [f"{key} ({'content differs' if key in listed else 'missing'})" for key in keys if found[key] is MISMATCH]
     if wrong:
-        raise Failed(f"{nodes[0].region} has {len(wrong)} of {len(keys)} objects of {bucket} otherwise than written: {', '.join(wrong[:5])}")
+        raise Failed(f"{nodes[0].region}: {len(wrong)} of {len(keys)} objects in {bucket} do not match the writes: {', '.join(wrong[:5])}")
     return found

@@ -2,7 +2,7 @@
 //!
 //! A target must terminate without panicking, use memory and steps in proportion to its input, and
 //! uphold the properties in its doc comment. `cargo test` replays the checked-in corpus and runs a
-//! fixed number of inputs from a fixed seed. `scripts/fuzz` runs for longer. See docs/testing.md
+//! fixed number of inputs from a fixed seed. `scripts/fuzz` runs for longer. See docs/internals/testing.md
 //! for how to investigate a failure.
 //!
 //! ```text

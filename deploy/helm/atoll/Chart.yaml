@@ -1,9 +1,9 @@
 apiVersion: v2
 name: atoll
-description: A multi-region active-active store. One StatefulSet for each region that runs here.
+description: An active-active, multi-region, S3-compatible store. Deploys a StatefulSet per region.
 type: application
 version: 0.1.0
-# The version of the image, too, unless image.tag says another.
+# Also the default for image.tag.
 appVersion: "0.1.0"
-# Ordinals that begin at 1, and a sleep before containers stop.
+# Required for StatefulSet start ordinals and the preStop sleep action.
 kubeVersion: ">=1.31.0-0"

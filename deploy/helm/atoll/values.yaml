@@ -1,73 +1,82 @@
-# docs/operations/kubernetes.md has a tour. values.schema.json refuses what is not here.
+# See docs/operations/kubernetes.md. values.schema.json rejects unknown keys.
 
 image:
-  # No public registry has the image: push what scripts/image or deploy/Dockerfile makes to yours.
+  # There is no public image. Build with scripts/image or deploy/Dockerfile and push to your
+  # registry.
   repository: atoll
   # Default: the chart's appVersion.
   tag: ""
   pullPolicy: IfNotPresent
 imagePullSecrets: []
 
-# regions.toml is made of what follows: the same for all releases of one cluster. cluster and partitions are fixed for ever
-# once there is data.
+# The following values generate regions.toml, which must be identical across all releases of an
+# Atoll cluster. `cluster` and `partitions` cannot be changed once the cluster contains data.
 cluster: atoll
 partitions: 64
 regions:
-  # The name of the region's StatefulSet and Service, and with a number that of its nodes and their pods: us-east-1.
+  # Also names the region's StatefulSet and Service. Nodes and pods append a number: us-east-1.
   - id: us-east
-    # 1, or 3 and more: two nodes lose nothing with one of them, but take no writes until it is back.
+    # Use 1, or at least 3. With 2 nodes, a node failure loses no data but blocks writes.
     nodes: 3
-    # Nodes that vote for each partition: 1, 3, 5 or 7. Default: 3, or all if fewer.
+    # Voting replicas per partition: 1, 3, 5 or 7. Default: 3, or the node count if lower.
     # replicationFactor: 3
-    # false: it runs elsewhere, by another release, and needs a host.
+    # Set to false if another release deploys this region.
     # here: true
-    # The name by which others dial a node, where {node} is its name; default: that inside this Kubernetes cluster. Needed
-    # as soon as one region runs elsewhere.
+    # Host name that peers use to reach a node. {node} expands to the node ID. Defaults to the
+    # in-cluster DNS name. Required for every region if any region has `here: false`.
     # host: "{node}.atoll.example.org"
-    # Default: <id>-certificates, with ca.pem, auth.key, and NODE.pem and NODE.key of each node.
+    # Secret that contains ca.pem, auth.key, and each node's NODE.pem and NODE.key.
+    # Default: <id>-certificates.
     # certificates: us-east-certificates
-    # Where its pods may run, such as topology.kubernetes.io/region: us-east-1.
+    # Node selector for the region's pods, such as topology.kubernetes.io/region: us-east-1.
     # nodeSelector: {}
   - id: eu-west
     nodes: 3
   - id: ap-south
     nodes: 3
 
-# HTTPS for clients, and no plain HTTP: for all regions of the cluster or none.
+# Serves HTTPS instead of plain HTTP. Enable it in all regions or in none.
 https:
-  # A secret of the type kubernetes.io/tls, such as cert-manager makes. Its certificate has the names of all Services and nodes, as us-east,
-  # us-east.store and *.us-east-nodes.store.svc of a region in namespace store. Nodes use a new one within minutes, without a restart.
+  # Name of a kubernetes.io/tls Secret, for example from cert-manager. The certificate must cover
+  # all Services and nodes: for region us-east in namespace store, these are us-east, us-east.store
+  # and *.us-east-nodes.store.svc. Nodes load a renewed certificate within minutes, without a
+  # restart.
   secret: ""
-  # What in that secret is the certificate of its authority; empty where all systems trust that.
+  # Key of the CA certificate in the Secret. Leave empty for a publicly trusted CA.
   authority: ca.crt
 
 # Addresses and networks of the load balancers or ingress controllers that report client addresses
 # with the PROXY protocol or X-Forwarded-For. Any pod in these ranges can claim any address.
 trustedProxies: []
 
-# More of regions.toml, as TOML: [replication], [clock], [storage], [http], [health], [auth], [audit], [objects].
+# Additional TOML to append to regions.toml: [replication], [clock], [storage], [http], [health],
+# [auth], [audit] or [objects].
 options: ""
 
 storage:
-  # Beside the data a region that is away costs up to log_retention_bytes (8 GiB), and the last 256 MiB take no writes. To change
-  # it later: docs/operations/kubernetes.md, "Larger volumes".
+  # Volume size per node. Allow for the data, up to log_retention_bytes (8 GiB) of log for
+  # unreachable regions, and a 256 MiB reserve. To resize volumes, see
+  # docs/operations/kubernetes.md.
   size: 32Gi
-  # Default: the cluster's default class. Every write waits for an fsync: use a local or fast one.
+  # Empty selects the default StorageClass. Every write waits for an fsync, so use fast storage.
   className: ""
 
-# Requests equal limits, so that a busy neighbour does not take a node's memory away. [storage] says how much RocksDB uses.
+# The memory request equals the limit, so that other pods cannot take a node's memory. The [storage]
+# options control how much memory RocksDB uses.
 resources:
   requests: {cpu: "1", memory: 1Gi}
   limits: {memory: 1Gi}
 
-# Nodes of a region stand on different machines and, where there are zones, are spread evenly over them. required: a pod waits
-# where that cannot be; preferred: it stands elsewhere then. A machine that has two of three nodes takes a majority with it.
+# Places a region's nodes on separate machines and spreads them evenly across zones. If that is
+# impossible, `required` leaves the pod pending and `preferred` schedules it anyway. A region loses
+# its quorum if a machine that runs two of its three nodes fails.
 spread:
   machines: required
   zones: preferred
 
-# How long the DNS of this Kubernetes cluster may tell a pod's old address: 30 s by default in CoreDNS. In a region of several
-# nodes a new pod is not ready earlier. With too little an update takes the region's majority away for some seconds.
+# Maximum time that cluster DNS caches a pod's old address (30 s by default in CoreDNS). In a
+# multi-node region, a new pod waits this long before it becomes ready. If the value is too low, the
+# region briefly loses its quorum during rolling updates.
 dnsTtlSeconds: 30
 
 # Pauses rolling updates while another pod of the same region is not ready. The guard is a
@@ -76,29 +85,29 @@ dnsTtlSeconds: 30
 updateGuard:
   enabled: true
 
-# For regions that run elsewhere: a Service for each node that publishes its QUIC port (UDP), and not HTTP.
+# Per-node Services that expose only the QUIC port (UDP) to regions in other Kubernetes clusters.
 nodeServices:
   enabled: false
   type: LoadBalancer
-  # {node} is the name of the node.
+  # {node} expands to the node ID.
   annotations: {}
   #   external-dns.alpha.kubernetes.io/hostname: "{node}.atoll.example.org"
 
-# For clients inside this Kubernetes cluster: one Service for each region, with its name. S3 has port 9101.
+# Client Service for each region, named after the region. HTTP uses port 8101 and S3 uses 9101.
 service:
   type: ClusterIP
   # For NodePort and LoadBalancer: Local preserves the source address, and Cluster replaces it.
   externalTrafficPolicy: Cluster
   annotations: {}
 
-# Clients show keys, but metrics and health are open to whoever reaches the HTTP port. Enabled: only these reach it and that of S3, and
-# Prometheus needs to be one of them.
+# Restricts the HTTP and S3 ports to this release's pods and to `clients`, which must include
+# Prometheus. The metrics and health endpoints are unauthenticated.
 networkPolicy:
   enabled: false
   clients: []
   #  - namespaceSelector: {matchLabels: {kubernetes.io/metadata.name: shop}}
 
-# Both need the Prometheus operator.
+# serviceMonitor and prometheusRule require the Prometheus Operator.
 serviceMonitor:
   enabled: false
   interval: 15s
@@ -107,7 +116,7 @@ prometheusRule:
   enabled: false
   labels: {}
 
-# RUST_LOG. Logs are JSON, one line for each event.
+# Log filter (RUST_LOG). Logs are written as JSON, one event per line.
 log: warn,atoll=info
 extraArgs: []
 podAnnotations: {}

@@ -1,4 +1,4 @@
-# Everything that is off by default, and one region of three elsewhere.
+# Enables every optional feature, and includes a region that another release deploys.
 image: {repository: registry.example.org/atoll, tag: 0.1.0, pullPolicy: Always}
 imagePullSecrets: [{name: registry}]
 regions:
@@ -9,7 +9,7 @@ regions:
     certificates: atoll-us-east
     nodeSelector: {topology.kubernetes.io/region: us-east-1}
   - {id: eu-west, nodes: 1, host: "{node}.atoll.example.org"}
-  # Norway: a word that YAML takes for something else where it has no quotes.
+  # Tests quoting: YAML parses an unquoted `no` as a boolean.
   - {id: "no", nodes: 1, host: "{node}.atoll.example.org", certificates: "1e3"}
   - {id: ap-south, nodes: 3, here: false, host: "{node}.atoll.example.org"}
 options: |

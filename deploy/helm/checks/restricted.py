@@ -1,4 +1,4 @@
-"""Says where pods do not meet the restricted Pod Security Standard of Kubernetes: restricted.py MANIFESTS...
+"""Reports violations of the restricted Pod Security Standard: restricted.py MANIFESTS...
 
 https://kubernetes.io/docs/concepts/security/pod-security-standards/#restricted
 """
@@ -11,14 +11,14 @@ VOLUMES = {"configMap", "csi", "downwardAPI", "emptyDir", "ephemeral", "persiste
 
 
 def violations(spec):
-    """What a pod may not do there, or does not rule out."""
+    """Yields the settings in a pod spec that violate the standard."""
     pod = spec.get("securityContext", {})
     for field in ("hostNetwork", "hostPID", "hostIPC"):
         if spec.get(field):
             yield field
     for volume in spec.get("volumes", []):
         if not (set(volume) - {"name"}) <= VOLUMES:
-            yield f"the kind of volume {volume['name']}"
+            yield f"the type of volume {volume['name']}"
     for container in spec["containers"] + spec.get("initContainers", []):
         own = container.get("securityContext", {})
         both = {**pod, **own}
@@ -44,7 +44,7 @@ def main(files):
             spec = item.get("spec", {})
             spec = spec if item["kind"] == "Pod" else spec.get("template", {}).get("spec")
             for field in violations(spec) if spec else ():
-                print(f"{item['kind']} {item['metadata']['name']} is not restricted: {field}")
+                print(f"{item['kind']} {item['metadata']['name']} violates the restricted standard: {field}")
                 bad = True
     return bad
 

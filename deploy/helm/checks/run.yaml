@@ -1,4 +1,4 @@
-# For scripts/check-chart --run: a region that agrees with itself, and one of a single node.
+# Values for scripts/check-chart --run: a three-node region and a single-node region.
 regions:
   - {id: us-east, nodes: 3}
   - {id: eu-west, nodes: 1}

@@ -1,8 +1,9 @@
-"""Runs the pods of rendered manifests as containers, as a kubelet would as far as Docker can: run_pods.py MANIFESTS
+"""Runs the pods in rendered manifests as Docker containers: run_pods.py MANIFESTS
 
-Arguments, environment, mounts, user, rights and names in the network are those of the pods. Passes when all probes do, the
-pods of `helm test` succeed, and all end in order when they are told to. Certificates are made with the image. What Kubernetes
-does beyond that (scheduling, volumes that stay, rolling updates, budgets, policies) is not imitated.
+Containers use the pods' arguments, environment, mounts, user, privileges and DNS names.
+Certificates are generated with the Atoll image. The check passes if all probes and `helm test` pods
+succeed and every node shuts down cleanly. Scheduling, persistent volumes, rolling updates,
+disruption budgets and policies are not emulated.
 """
 
 import json
@@ -19,7 +20,7 @@ import urllib.request
 
 import yaml
 
-PATIENCE_SECONDS = 120
+TIMEOUT_SECONDS = 120
 
 
 def docker(*arguments, check=True):
@@ -30,10 +31,10 @@ def docker(*arguments, check=True):
 
 
 class Cluster:
-    """What the manifests describe, and the containers made of it."""
+    """The Kubernetes objects in the manifests and the containers started from them."""
 
-    def __init__(self, objects, folder):
-        self.folder = folder
+    def __init__(self, objects, directory):
+        self.directory = directory
         self.name = f"atoll-chart-{os.getpid()}"
         self.objects = objects
         self.containers = []
@@ -42,7 +43,7 @@ class Cluster:
         return [item for item in self.objects if item["kind"] == kind]
 
     def pods(self):
-        """Name, service and specification of each pod of each StatefulSet."""
+        """Yields the name, StatefulSet and labels of each pod."""
         for item in self.of_kind("StatefulSet"):
             first = item["spec"].get("ordinals", {}).get("start", 0)
             for ordinal in range(first, first + item["spec"]["replicas"]):
@@ -50,8 +51,8 @@ class Cluster:
                 yield f"{item['metadata']['name']}-{ordinal}", item, labels
 
     def write_certificates(self, image):
-        """What people put into secrets: the authority's certificate, auth.key, certificate and key of each node, and those that clients see."""
-        secrets = os.path.join(self.folder, "secrets")
+        """Creates the CA, auth.key, and node and HTTPS certificates. Returns their directory."""
+        secrets = os.path.join(self.directory, "secrets")
         os.mkdir(secrets)
         atoll = ["run", "--rm", "--network=none", f"--user={os.getuid()}:{os.getgid()}", f"--volume={secrets}:/secrets", image]
         regions = self.of_kind("ConfigMap")[0]["data"]["regions.toml"]
@@ -68,8 +69,8 @@ class Cluster:
         return secrets
 
     def volume(self, volume, secrets):
-        """The folder with the files of a ConfigMap or Secret."""
-        folder = os.path.join(self.folder, f"{len(os.listdir(self.folder))}-{volume['name']}")
+        """Writes the files of a ConfigMap or Secret to a new directory and returns its path."""
+        directory = os.path.join(self.directory, f"{len(os.listdir(self.directory))}-{volume['name']}")
         if "configMap" in volume:
             data = next(item["data"] for item in self.of_kind("ConfigMap") if item["metadata"]["name"] == volume["configMap"]["name"])
             files = {name: text.encode() for name, text in data.items()}
@@ -79,12 +80,12 @@ class Cluster:
                 with open(os.path.join(secrets, entry["key"]), "rb") as file:
                     files[entry["path"]] = file.read()
         for name, content in files.items():
-            os.makedirs(os.path.dirname(os.path.join(folder, name)), exist_ok=True)
-            with open(os.path.join(folder, name), "wb") as file:
+            os.makedirs(os.path.dirname(os.path.join(directory, name)), exist_ok=True)
+            with open(os.path.join(directory, name), "wb") as file:
                 file.write(content)
-        # As with fsGroup: the pod's user may read, whoever owns it.
-        subprocess.run(["chmod", "-R", "u=rwX,go=rX", folder], check=True)
-        return folder
+        # Emulate fsGroup: the pod's user can read the files regardless of their owner.
+        subprocess.run(["chmod", "-R", "u=rwX,go=rX", directory], check=True)
+        return directory
 
     def start(self, pod, specification, aliases, secrets, *extra):
         container = specification["containers"][0]
@@ -113,7 +114,7 @@ class Cluster:
         return docker(*arguments, container["image"], *[expand(text) for text in container["args"]], check=False)
 
     def aliases(self, pod, item, labels):
-        """The names by which Kubernetes' DNS knows a pod, itself and behind services."""
+        """Yields the pod's DNS name and the names of the Services that select it."""
         yield f"{pod}.{item['spec']['serviceName']}.store.svc"
         for service in self.of_kind("Service"):
             selector = service["spec"]["selector"]
@@ -121,22 +122,22 @@ class Cluster:
                 yield service["metadata"]["name"]
 
     def probe(self, pod, container, name):
-        """Whether one probe passes within the time that a test waits."""
+        """Returns whether the probe succeeds within TIMEOUT_SECONDS."""
         address = json.loads(docker("inspect", f"{self.name}-{pod}").stdout)[0]["NetworkSettings"]["Networks"][self.name]["IPAddress"]
         request = container[name]["httpGet"]
         port = next(port["containerPort"] for port in container["ports"] if port["name"] == request["port"])
         url = f"{request['scheme'].lower()}://{address}:{port}{request['path']}"
-        # As a kubelet, which checks no certificate.
-        trusting = ssl._create_unverified_context()
-        until = time.monotonic() + PATIENCE_SECONDS
+        # Like the kubelet, skip certificate verification.
+        unverified = ssl._create_unverified_context()
+        until = time.monotonic() + TIMEOUT_SECONDS
         while time.monotonic() < until:
             try:
-                with urllib.request.urlopen(url, timeout=2, context=trusting) as answer:
-                    if answer.status == 200:
+                with urllib.request.urlopen(url, timeout=2, context=unverified) as response:
+                    if response.status == 200:
                         return True
             except (urllib.error.URLError, OSError):
                 time.sleep(0.2)
-        print(f"{pod}: {name} does not pass")
+        print(f"{pod}: {name} failed")
         print(docker("logs", "--tail=20", f"{self.name}-{pod}").stderr)
         return False
 
@@ -168,16 +169,16 @@ def run(cluster):
     names = [f"{cluster.name}-{pod}" for pod, _, _ in pods]
     docker("stop", f"--time={grace}", *names)
     codes = docker("inspect", "--format={{.State.ExitCode}}", *names).stdout.split()
-    print(f"{len(pods)} pods passed their probes and ended with {' '.join(codes)}" if good else "FAILED")
+    print(f"{len(pods)} pods passed their probes and exited with codes {' '.join(codes)}" if good else "FAILED")
     return good and set(codes) == {"0"}
 
 
 def main(file):
     with open(file, encoding="utf-8") as text:
         objects = [item for item in yaml.safe_load_all(text) if item]
-    with tempfile.TemporaryDirectory() as folder:
-        os.chmod(folder, 0o755)
-        cluster = Cluster(objects, folder)
+    with tempfile.TemporaryDirectory() as directory:
+        os.chmod(directory, 0o755)
+        cluster = Cluster(objects, directory)
         try:
             return run(cluster)
         finally:

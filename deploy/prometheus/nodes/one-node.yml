@@ -1,4 +1,4 @@
-# The nodes that Prometheus asks.
+# Scrape targets for single-node regions.
 - targets: [us-east-1:8101]
   labels: {region: us-east}
 - targets: [eu-west-1:8101]

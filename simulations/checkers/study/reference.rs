@@ -1,6 +1,6 @@
 //! Reference model that computes a row's final state from the unordered set of its changes. A
 //! change survives unless an overwrite or removal observed it. This follows the definitions in
-//! docs/consistency.md and decision 0004, independently of the merge algorithm.
+//! docs/concepts/consistency.md and decision 0004, independently of the merge algorithm.
 
 use std::collections::{HashMap, HashSet};
 

@@ -1,5 +1,5 @@
 //! `atoll object`: transfers and manages objects over S3, for interactive use. Applications should
-//! use an S3 SDK; see docs/s3.md.
+//! use an S3 SDK; see docs/reference/s3.md.
 
 mod checksum;
 mod directory;

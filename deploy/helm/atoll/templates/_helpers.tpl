@@ -1,4 +1,4 @@
-{{/* The labels of everything. */}}
+{{/* Common labels for all resources. */}}
 {{- define "atoll.labels" -}}
 app.kubernetes.io/name: atoll
 app.kubernetes.io/instance: {{ .Release.Name | quote }}
@@ -7,7 +7,7 @@ app.kubernetes.io/managed-by: {{ .Release.Service }}
 helm.sh/chart: {{ printf "%s-%s" .Chart.Name .Chart.Version }}
 {{- end }}
 
-{{/* What selects the pods of a region. Called with the root as .root and the region as .region. */}}
+{{/* Selector labels for a region's pods. Takes a dict with .root and .region. */}}
 {{- define "atoll.selector" -}}
 app.kubernetes.io/name: atoll
 app.kubernetes.io/instance: {{ .root.Release.Name | quote }}
@@ -18,22 +18,22 @@ atoll/region: {{ .region.id | quote }}
 {{ .Values.image.repository }}:{{ .Values.image.tag | default .Chart.AppVersion }}
 {{- end }}
 
-{{/* Whether a region runs here; empty if not. */}}
+{{/* Returns "yes" if this release deploys the region, or an empty string otherwise. */}}
 {{- define "atoll.here" -}}
 {{- if ne (toString .here) "false" }}yes{{ end -}}
 {{- end }}
 
-{{/* What URLs of nodes begin with. */}}
+{{/* URL scheme of the client endpoints. */}}
 {{- define "atoll.scheme" -}}
 {{ if .Values.https.secret }}https{{ else }}http{{ end }}
 {{- end }}
 
-{{/* Where commands in a pod find the authority of nodes; empty where they need none. */}}
+{{/* Path to the HTTPS CA certificate in a pod, or an empty string if none is needed. */}}
 {{- define "atoll.authority" -}}
 {{ if and .Values.https.secret .Values.https.authority }}/run/secrets/https/{{ .Values.https.authority }}{{ end }}
 {{- end }}
 
-{{/* regions.toml. Every node of every region has to read the same. */}}
+{{/* Renders regions.toml, which must be identical on all nodes in all regions. */}}
 {{- define "atoll.regions" -}}
 cluster = {{ .Values.cluster | quote }}
 partitions = {{ .Values.partitions }}
@@ -41,7 +41,7 @@ partitions = {{ .Values.partitions }}
 {{- range .Values.regions }}{{ if not (include "atoll.here" .) }}{{ $elsewhere = .id }}{{ end }}{{ end }}
 {{- range $region := .Values.regions }}
 {{- if and $elsewhere (not $region.host) }}
-{{- fail (printf "region %s runs elsewhere, so the nodes of %s need names that can be dialled from there: set its host, such as {node}.example.org" $elsewhere $region.id) }}
+{{- fail (printf "region %s runs outside this release, so the nodes of %s need externally reachable host names: set `host` for their region, for example {node}.example.org" $elsewhere $region.id) }}
 {{- end }}
 
 [[region]]

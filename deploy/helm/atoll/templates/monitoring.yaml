@@ -9,13 +9,13 @@ metadata:
     {{- toYaml . | nindent 4 }}
     {{- end }}
 spec:
-  # job="atoll", as in the alert rules.
+  # Sets job="atoll", which the alerting rules expect.
   jobLabel: app.kubernetes.io/name
   selector:
     matchLabels:
       app.kubernetes.io/name: atoll
       app.kubernetes.io/instance: {{ .Release.Name | quote }}
-      # The headless services: they have also the nodes that are not ready.
+      # Select the headless Services, which include unready nodes.
       atoll/role: nodes
   endpoints:
     - port: http
@@ -23,13 +23,14 @@ spec:
       {{- if .Values.https.secret }}
       scheme: https
       tlsConfig:
-        # Nodes are asked by their IP addresses, which no certificate has: so by the name of a region, which each has.
+        # Prometheus scrapes by IP address, which the certificate does not cover. Verify a region
+        # name instead.
         serverName: {{ (index .Values.regions 0).id | quote }}
         {{- with .Values.https.authority }}
         ca: {secret: {name: {{ $.Values.https.secret | quote }}, key: {{ . | quote }}}}
         {{- end }}
       {{- end }}
-      # Nodes put region and node on each metric themselves; this one is for `up`, when they do not answer.
+      # Nodes add `region` and `node` labels to their metrics. Relabeling is needed only for `up`.
       honorLabels: true
       relabelings:
         - {sourceLabels: [__meta_kubernetes_service_label_atoll_region], targetLabel: region}

@@ -11,7 +11,7 @@ spec:
       app.kubernetes.io/instance: {{ .Release.Name | quote }}
   policyTypes: [Ingress]
   ingress:
-    # Nodes of all regions, wherever they are: their certificates are checked.
+    # Allow QUIC from any address. Peers authenticate with mutual TLS.
     - ports: [{port: quic, protocol: UDP}]
     - ports: [{port: http, protocol: TCP}, {port: s3, protocol: TCP}]
       from:

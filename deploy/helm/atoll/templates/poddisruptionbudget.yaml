@@ -1,7 +1,7 @@
 {{- range $region := .Values.regions }}
 {{- if include "atoll.here" $region }}
 ---
-# Machines are emptied one node of a region after the other: with two away, a region of three takes no writes.
+# Evict one pod per region at a time. A three-node region cannot accept writes with two nodes down.
 apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata:

@@ -2,7 +2,7 @@
 {{- if include "atoll.here" $region }}
 {{- $selector := include "atoll.selector" (dict "root" $ "region" $region) }}
 ---
-# Names for the nodes, also for those that do not serve yet: they find each other before they do.
+# Headless Service for node DNS names. Includes unready pods, which must connect to become ready.
 apiVersion: v1
 kind: Service
 metadata:
@@ -20,7 +20,7 @@ spec:
     - {name: s3, port: 9101, targetPort: s3, protocol: TCP}
     - {name: quic, port: 7101, targetPort: quic, protocol: UDP}
 ---
-# For clients: the nodes that are ready.
+# Client Service. Routes to ready nodes only.
 apiVersion: v1
 kind: Service
 metadata:
@@ -44,7 +44,7 @@ spec:
 {{- range $number := untilStep 1 (int (add $region.nodes 1)) 1 }}
 {{- $node := printf "%s-%d" $region.id $number }}
 ---
-# For the other regions: this node alone, and nothing but QUIC, where both sides show certificates.
+# Per-node Service for other regions. Exposes only QUIC, which uses mutual TLS.
 apiVersion: v1
 kind: Service
 metadata:
@@ -57,7 +57,7 @@ metadata:
   {{- end }}
 spec:
   type: {{ $.Values.nodeServices.type }}
-  # The others of its region dial it there, too, before it serves.
+  # Peers must be able to connect before the node is ready.
   publishNotReadyAddresses: true
   selector:
     {{- $selector | nindent 4 }}

@@ -13,7 +13,7 @@ spec:
   serviceName: {{ printf "%s-nodes" $region.id | quote }}
   replicas: {{ $region.nodes }}
   ordinals: {start: 1}
-  # The nodes of a region found it together, so none can wait for the one before. Updates go one by one all the same.
+  # Nodes bootstrap a region together, so they must start in parallel. Updates remain sequential.
   podManagementPolicy: Parallel
   # The explicit partition makes a recreated pod use the new revision, so an operator can repair a
   # broken pod by deleting it while updateguard.yaml holds the update.
@@ -26,7 +26,7 @@ spec:
         {{- include "atoll.labels" $ | nindent 8 }}
         atoll/region: {{ $region.id | quote }}
       annotations:
-        # Nodes read regions.toml when they start, so another one restarts them, one by one.
+        # Nodes read regions.toml at startup, so a change must trigger a rolling restart.
         atoll/regions: {{ include "atoll.regions" $ | sha256sum }}
         {{- with $.Values.podAnnotations }}
         {{- toYaml . | nindent 8 }}
@@ -40,8 +40,8 @@ spec:
       {{- with $.Values.priorityClassName }}
       priorityClassName: {{ . | quote }}
       {{- end }}
-      # 5 and 2 s until nobody sends requests any more (preStop, [http] drain_ms), 6 s for those under way ([http]
-      # shutdown_grace_ms), then the store is closed.
+      # Allows 5 s for preStop, 2 s for draining and 6 s for in-flight requests ([http] drain_ms and
+      # shutdown_grace_ms), plus time to close the store.
       terminationGracePeriodSeconds: 40
       securityContext:
         runAsNonRoot: true
@@ -86,7 +86,7 @@ spec:
             - --config=/etc/atoll/regions.toml
             - --region={{ $region.id }}
             - --node=$(NODE)
-            # A folder of its own: the root of a volume may hold files of the file system.
+            # Use a subdirectory, because the volume root may contain entries such as lost+found.
             - --data=/var/lib/atoll/data
             - --certs=/run/secrets/atoll
             - --log-format=json
@@ -99,7 +99,7 @@ spec:
             - name: RUST_LOG
               value: {{ $.Values.log | quote }}
             {{- if $.Values.https.secret }}
-            # For commands in the pod: by a name that the certificate has.
+            # CLI commands in the pod must use a host name that the certificate covers.
             - name: ATOLL_ENDPOINT
               value: {{ printf "https://$(NODE).%s-nodes.%s.svc:8101" $region.id $.Release.Namespace | quote }}
             {{- end }}
@@ -107,19 +107,21 @@ spec:
             - name: ATOLL_CA
               value: {{ . | quote }}
             {{- end }}
-            # Whoever may run a command here is an admin: `kubectl exec us-east-1 -- atoll status` needs no login.
+            # Grants admin access to anyone who can run commands in the pod, so `kubectl exec
+            # us-east-1 -- atoll status` needs no login.
             - name: ATOLL_AUTH_KEY
               value: /run/secrets/atoll/auth.key
           ports:
             - {name: http, containerPort: 8101, protocol: TCP}
             - {name: s3, containerPort: 9101, protocol: TCP}
             - {name: quic, containerPort: 7101, protocol: UDP}
-          # A node that waits for the others of its region, or to be added to it, answers nothing yet. That may take hours and
-          # is no reason to restart it.
+          # A node does not respond while it waits to bootstrap or join its region. This can take
+          # hours and must not cause a restart.
           startupProbe:
             {{- if gt (int $region.nodes) 1 }}
-            # An update stops the next pod as soon as this one is ready: minReadySeconds does not count for pods that start
-            # together. So this one waits until the others can find its new address, and it agrees with them again.
+            # A rolling update stops the next pod as soon as this pod is ready, because parallel pod
+            # management ignores minReadySeconds. Delay readiness until peers can resolve the new
+            # address and the node has rejoined its Raft groups.
             httpGet: {path: /health/region, port: http, scheme: {{ include "atoll.scheme" $ | upper }}}
             initialDelaySeconds: {{ $.Values.dnsTtlSeconds }}
             {{- else }}
@@ -139,7 +141,7 @@ spec:
             timeoutSeconds: 2
             failureThreshold: 2
           lifecycle:
-            # Until all have heard that this pod gets no more requests.
+            # Allow time for the pod's removal from Service endpoints to propagate.
             preStop: {sleep: {seconds: 5}}
           resources: {{- toYaml $.Values.resources | nindent 12 }}
           securityContext:
@@ -149,10 +151,10 @@ spec:
           volumeMounts:
             - {name: data, mountPath: /var/lib/atoll}
             - {name: regions, mountPath: /etc/atoll, readOnly: true}
-            # Its own part: a node sees its own key and no other, and auth.key, which is that of the cluster.
+            # The subpath exposes this node's key and the shared auth.key, but no other node's key.
             - {name: certificates, mountPath: /run/secrets/atoll, subPathExpr: $(NODE), readOnly: true}
             {{- if $.Values.https.secret }}
-            # Whole, so that it shows what is renewed.
+            # Mounted without a subpath so that certificate renewals reach the pod.
             - {name: https, mountPath: /run/secrets/https, readOnly: true}
             {{- end }}
       volumes:
@@ -184,7 +186,7 @@ spec:
               - {key: {{ $node }}.pem, path: {{ $node }}/{{ $node }}.pem}
               - {key: {{ $node }}.key, path: {{ $node }}/{{ $node }}.key}
               {{- end }}
-  # Volumes stay when the release goes or gets fewer nodes: what is on them may be the only copy.
+  # Retain volumes on uninstall and scale-down, because they may hold the only copy of the data.
   persistentVolumeClaimRetentionPolicy: {whenDeleted: Retain, whenScaled: Retain}
   volumeClaimTemplates:
     - metadata:

@@ -1,6 +1,6 @@
 //! `atoll bench`: measures a node's throughput and latency with minimal client overhead.
 //!
-//! See docs/performance.md for how to check that the client is not the bottleneck.
+//! See docs/reference/performance.md for how to check that the client is not the bottleneck.
 
 mod driver;
 mod floor;

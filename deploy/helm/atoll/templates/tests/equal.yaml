@@ -1,4 +1,4 @@
-{{- /* `helm test`: the regions that run here come to hold the same data. */}}
+{{- /* `helm test` checks that the regions in this release converge. */}}
 {{- $endpoints := list }}
 {{- $secret := "" }}
 {{- range .Values.regions }}

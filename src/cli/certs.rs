@@ -126,9 +126,9 @@ fn init(args: &InitArgs, now: SystemTime) -> Result<String, CertificateError> {
         cert_dir.add_ca(&pair)?;
         return Ok(format!(
             "added a new CA for cluster {cluster} to {certificate}, valid until {expires}, and \
-             wrote its key to {key}\nnext: copy {certificate} to all nodes; then reissue all node \
-             certificates with --force and copy them; then run atoll certs retire --dir \
-             {cert_dir}\n",
+             wrote its key to {key}\n\
+             next: copy {certificate} to all nodes; then reissue all node certificates with --force \
+             and copy them; then run atoll certs retire --dir {cert_dir}\n",
             certificate = cert_dir.ca_certificate().display(),
             key = cert_dir.ca_key().display(),
             cert_dir = cert_dir.path().display(),
@@ -139,9 +139,10 @@ fn init(args: &InitArgs, now: SystemTime) -> Result<String, CertificateError> {
     cert_dir.write_ca(&pair, overwrite(args.force))?;
     Ok(format!(
         "wrote {certificate}: the CA certificate of cluster {cluster}, valid until {expires}; \
-         every node needs it\nwrote {key}: the CA private key; anyone with this key can join the \
-         cluster, so keep it off the nodes\nnext, for each node: atoll certs issue --region \
-         REGION --node NODE --dir {cert_dir}\n",
+         every node needs it\n\
+         wrote {key}: the CA private key; anyone with this key can join the cluster, so keep it off \
+         the nodes\n\
+         next, for each node: atoll certs issue --region REGION --node NODE --dir {cert_dir}\n",
         certificate = cert_dir.ca_certificate().display(),
         key = cert_dir.ca_key().display(),
         cert_dir = cert_dir.path().display(),
@@ -178,10 +179,10 @@ fn https(args: &HttpsArgs, now: SystemTime) -> Result<String, CertificateError> 
     cert_dir.write_https(&pair, overwrite(args.force))?;
     let (certificate, key) = cert_dir.https();
     Ok(format!(
-        "wrote {certificate}: the HTTPS certificate for {hosts}, valid until {expires}\nwrote \
-         {key}: its private key; share it only with nodes and their load balancers\nnext: copy \
-         both to each node's certificate directory and add [https] to regions.toml; clients trust \
-         it with --ca {ca}\n",
+        "wrote {certificate}: the HTTPS certificate for {hosts}, valid until {expires}\n\
+         wrote {key}: its private key; share it only with nodes and their load balancers\n\
+         next: copy both to each node's certificate directory and add [https] to regions.toml; \
+         clients trust it with --ca {ca}\n",
         certificate = certificate.display(),
         key = key.display(),
         hosts = args.hosts.join(", "),
@@ -210,8 +211,8 @@ fn retire(args: &RetireArgs, now: SystemTime) -> Result<String, CertificateError
     let cert_dir = CertificateDir::new(&args.dir);
     let retired = cert_dir.retire_cas(now)?;
     Ok(format!(
-        "removed {retired} CA certificates from {certificate}; kept the one that matches \
-         {key}\nnext: copy {certificate} to all nodes\n",
+        "removed {retired} CA certificates from {certificate}; kept the one that matches {key}\n\
+         next: copy {certificate} to all nodes\n",
         certificate = cert_dir.ca_certificate().display(),
         key = cert_dir.ca_key().display(),
     ))
@@ -221,9 +222,9 @@ fn revoke(args: &RevokeArgs, now: SystemTime) -> Result<String, CertificateError
     let cert_dir = CertificateDir::new(&args.dir);
     cert_dir.revoke(&args.name, now)?;
     Ok(format!(
-        "recorded in {certificate} that {name} is revoked\nnext: copy {certificate} to all \
-         nodes, which reject the certificate and close its connections within 10 s; then issue \
-         the node a new certificate: {command} --force\n",
+        "recorded in {certificate} that {name} is revoked\n\
+         next: copy {certificate} to all nodes, which reject the certificate and close its \
+         connections within 10 s; then issue the node a new certificate: {command} --force\n",
         certificate = cert_dir.ca_certificate().display(),
         name = args.name,
         command = cert_dir.issue_command(None),

@@ -108,10 +108,10 @@ mod tests {
 
     #[test]
     fn probe_uses_listen_address() {
-        let text = "cluster = 'c'\nregion = [{ id = 'us', node = [\
-            { id = 'us-1', http = 'a:80', quic = 'a:1', http_listen = '0.0.0.0:8101' },\
-            { id = 'us-2', http = 'b:80', quic = 'b:1', http_listen = '[::]:8102' },\
-            { id = 'us-3', http = 'c:80', quic = 'c:1' }] }]";
+        let text = "cluster = 'c'\n\
+            region = [{ id = 'us', node = [{ id = 'us-1', http = 'a:80', quic = 'a:1', http_listen \
+            = '0.0.0.0:8101' },{ id = 'us-2', http = 'b:80', quic = 'b:1', http_listen = \
+            '[::]:8102' },{ id = 'us-3', http = 'c:80', quic = 'c:1' }] }]";
         let config = ClusterConfig::parse("regions.toml", text).unwrap();
         let url = |node: &str| local_url(&config, &node.parse().unwrap()).map(|url| url.to_string());
         assert_eq!(url("us-1").unwrap(), "http://127.0.0.1:8101");

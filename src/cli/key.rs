@@ -220,9 +220,9 @@ fn init(path: &Path, add: bool, context: &mut Context) -> Result<Outcome, CliErr
     };
     let written = written.map_err(|error| CliError::Input(error_chain(&error)))?;
     context.output.line(&format!(
-        "{written}: anyone with this file is an admin of the cluster\nnext: copy it to the \
-         certificate directory of every node in every region, and start each node or run `atoll \
-         config reload` on it; then run atoll login --auth-key {display_path}"
+        "{written}: anyone with this file is an admin of the cluster\n\
+         next: copy it to the certificate directory of every node in every region, and start each \
+         node or run `atoll config reload` on it; then run atoll login --auth-key {display_path}"
     ))?;
     Ok(Outcome::Success)
 }

@@ -309,8 +309,10 @@ fn startup_banner(nodes: &[Node], config: &ClusterConfig, data: &Path) -> String
     };
     let (write_url, read_url) = (first.url(), last.url());
     text.push_str(&format!(
-        "\nWrite in {}, read in {}:\n\n\
-         \x20 curl -X PUT {write_url}/v1/data/demo/registers/greeting -H 'Content-Type: text/plain' -d 'hello'\n\
+        "\n\
+         Write in {}, read in {}:\n\n\
+         \x20 curl -X PUT {write_url}/v1/data/demo/registers/greeting -H 'Content-Type: text/plain' \
+         -d 'hello'\n\
          \x20 curl {read_url}/v1/data/demo/registers/greeting\n\
          \x20 curl -X POST {write_url}/v1/data/demo/counters/visits -d '{{\"add\": 1}}'\n\
          \x20 curl {read_url}/v1/data/demo/counters/visits\n\
@@ -327,14 +329,16 @@ fn startup_banner(nodes: &[Node], config: &ClusterConfig, data: &Path) -> String
 
 fn s3_text(write_url: &str, read_url: &str) -> String {
     format!(
-        "\nStore objects over S3 (clients require credentials even for anonymous \
-         access):\n\n\x20 export AWS_ACCESS_KEY_ID={ANONYMOUS_ID} \
-         AWS_SECRET_ACCESS_KEY={ANONYMOUS_SECRET} AWS_DEFAULT_REGION=us-east-1\n\x20 aws \
-         --endpoint-url {write_url} s3 mb s3://photos\n\x20 aws --endpoint-url {write_url} s3 cp \
-         regions.toml s3://photos/\n\x20 aws --endpoint-url {read_url} s3 ls s3://photos\n\x20 \
-         python3 -c 'import boto3; print(boto3.client(\"s3\", \
-         endpoint_url=\"{read_url}\").list_buckets()[\"Buckets\"])'\n\x20 atoll object list \
-         photos\n"
+        "\n\
+         Store objects over S3 (clients require credentials even for anonymous access):\n\n\
+         \x20 export AWS_ACCESS_KEY_ID={ANONYMOUS_ID} AWS_SECRET_ACCESS_KEY={ANONYMOUS_SECRET} \
+         AWS_DEFAULT_REGION=us-east-1\n\
+         \x20 aws --endpoint-url {write_url} s3 mb s3://photos\n\
+         \x20 aws --endpoint-url {write_url} s3 cp regions.toml s3://photos/\n\
+         \x20 aws --endpoint-url {read_url} s3 ls s3://photos\n\
+         \x20 python3 -c 'import boto3; print(boto3.client(\"s3\", \
+         endpoint_url=\"{read_url}\").list_buckets()[\"Buckets\"])'\n\
+         \x20 atoll object list photos\n"
     )
 }
 

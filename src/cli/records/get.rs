@@ -79,8 +79,8 @@ pub(crate) async fn run(args: GetArgs, context: &mut Context) -> Result<Outcome,
 
 fn describe_siblings(key: &str, siblings: &Siblings) -> String {
     format!(
-        "atoll: register \"{key}\" has {} concurrent versions\nhint: show them with --json; \
-         resolve them with `atoll put … --context {}`",
+        "atoll: register \"{key}\" has {} concurrent versions\n\
+         hint: show them with --json; resolve them with `atoll put … --context {}`",
         siblings.siblings.len(),
         text::escape(&siblings.context)
     )

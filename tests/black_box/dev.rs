@@ -141,6 +141,7 @@ async fn dev_does_not_delete_unrelated_directory() {
     let data = cluster.dir().join("precious");
     std::fs::create_dir(&data).unwrap();
     std::fs::write(data.join("thesis.tex"), "years of work").unwrap();
+    Dev::start(&cluster, &data, &[]).await.stop(Signal::INT).await;
     let config = cluster.us().config();
     let output = atoll(&[
         "dev",

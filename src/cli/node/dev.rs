@@ -278,6 +278,10 @@ fn prepare_dir(path: &Path, fresh: bool) -> Result<(), DevError> {
         std::fs::remove_dir_all(path).map_err(failed)?;
     }
     std::fs::create_dir_all(path).map_err(failed)?;
+    // A marker in a directory with unrelated files would let a later `--fresh` delete them.
+    if std::fs::read_dir(path).map_err(failed)?.next().is_some() {
+        return Ok(());
+    }
     std::fs::write(
         marker,
         "Created by `atoll dev`; `atoll dev --fresh` removes this directory.\n",

@@ -51,9 +51,9 @@ const ROLLBACK_MUTATIONS: [Mutation; 3] = [
 /// Mutations tested in both single-node and multi-node regions, which use different code paths.
 const ANY_TOPOLOGY_MUTATIONS: [Mutation; 1] = [Mutation::HandOverWithoutDrain];
 
-/// Mutations tested only on request (docs/internals/testing.md). Detection takes impractically long: a leader
-/// with a slow clock must be elected within milliseconds of the publication of a closed timestamp
-/// that it has not applied.
+/// Mutations tested only on request (docs/internals/testing.md). Detection takes impractically
+/// long: a leader with a slow clock must be elected within milliseconds of the publication of a
+/// closed timestamp that it has not applied.
 const ELUSIVE: [Mutation; 2] = [Mutation::IgnoreVoterFloors, Mutation::IgnoreOldVoters];
 
 /// Returns the seed's run configuration, biased toward the conditions that expose `bug`. Raft

@@ -2,7 +2,8 @@
 //! disks and a set of invariant checkers.
 //!
 //! ```text
-//! main ──> campaign ──> run ──> world (driver, network, disks, clocks), workload (clients), chaos (faults)
+//! main ──> campaign ──> run ──> world (driver, network, disks, clocks), workload (clients),
+//!                        │      chaos (faults)
 //!                        └────> checkers ──> evidence
 //! ```
 

@@ -135,7 +135,7 @@ impl OperationCheck<'_> {
         PreconditionState::from_row(&self.study.journal, self.operation.record.record_type, state)
     }
 
-    /// Evaluates the operation's precondition against `precondition_state`. Returns `None` if the
+    /// Evaluates the operation's precondition against `held`. Returns `None` if the
     /// result cannot be determined.
     fn meets(&self, held: &PreconditionState) -> Option<bool> {
         held.meets(self.operation, self.observed_tags)

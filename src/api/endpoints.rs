@@ -260,7 +260,7 @@ impl Endpoint {
     /// Returns the required role and its scope (cluster or tenant), or `None` for public endpoints.
     ///
     /// The match is exhaustive so that every new handler kind must declare a role. A test compares
-    /// the result with the route table in docs/guides/security.md.
+    /// the result with the route table in docs/reference/permissions.md.
     pub(crate) fn required_role(&self) -> Option<(Role, Resource<'static>)> {
         match self.handler {
             Handler::Read(..) => Some((Role::Reader, Resource::Tenant)),

@@ -1,5 +1,5 @@
 //! The replica ID under which this region writes, and whether it has been confirmed as safe to use.
-//! See [`naming`](crate::model::replication::incarnation).
+//! See [`incarnation`](crate::model::replication::incarnation).
 
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 

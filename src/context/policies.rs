@@ -89,8 +89,8 @@ impl NodeContext {
     /// received the request from the client must therefore have authenticated it.
     ///
     /// # Errors
-    /// [`RegionError::NotAllowed`] or [`RegionError::KeyRequired`] if the request is denied, and the
-    /// errors of [`Self::evaluate`].
+    /// [`RegionError::NotAllowed`] or [`RegionError::KeyRequired`] if the request is denied, and
+    /// the errors of [`Self::evaluate`].
     pub fn authorize(&self, request: &Request, budget: &PolicyBudget) -> Result<(), RegionError> {
         let principal = request.principal;
         let grant = match principal {

@@ -46,8 +46,8 @@ pub(super) struct Guard<'a> {
     execution: &'a Execution<'a>,
     /// Permission to act as the namespace's home region, if the request needs it.
     home: Option<HomeClaim>,
-    /// Value of [`holding`](crate::coordinator::LocalRegion::replica_generation) on entry, used to
-    /// detect that the local replica was dropped.
+    /// Value of [`replica_generation`](crate::coordinator::LocalRegion::replica_generation) on
+    /// entry, used to detect that the local replica was dropped.
     replica_generation: u64,
     /// Upper bound on the staleness of the read, and the time at which it was measured.
     staleness: Option<(Duration, Instant)>,

@@ -67,7 +67,7 @@ pub struct Grant {
     /// different regions.
     ///
     /// [`Self::allows`] ignores policies. They are evaluated by
-    /// [`Asker`](crate::model::policy::Requester).
+    /// [`Requester`](crate::model::policy::Requester).
     pub policies: Vec<Policy>,
 }
 

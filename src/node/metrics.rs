@@ -1,6 +1,6 @@
 //! Node metrics, either recorded as events occur or read from node state at scrape time. Metrics
-//! are per node because one process can run several nodes. A test checks that docs/reference/metrics.md lists
-//! them all.
+//! are per node because one process can run several nodes. A test checks that
+//! docs/reference/metrics.md lists them all.
 
 use std::collections::BTreeMap;
 use std::time::SystemTime;

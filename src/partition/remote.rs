@@ -153,8 +153,8 @@ impl PartitionEngine {
     /// Handles a report that `holder` has changes from the local replica that are missing here.
     ///
     /// A single report is not trusted: anyone with a node certificate of that region could forge
-    /// it, and no peer reported such changes at startup (`model/replication/incarnation.rs`). Only a
-    /// report from a second region shows that the local disk has lost acknowledged writes, and
+    /// it, and no peer reported such changes at startup (`model/replication/incarnation.rs`). Only
+    /// a report from a second region shows that the local disk has lost acknowledged writes, and
     /// stops the partition.
     fn on_loss_reported(&mut self, holder: RegionId, last: Dot) {
         let vector = &self.state.vector;

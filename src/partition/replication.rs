@@ -188,7 +188,7 @@ impl Replication {
     }
 
     /// Replicates an entry within the region. Returns `Continue` if the entry can be written now,
-    /// or `InjectedBug` with the proposal to submit first.
+    /// or `Break` with the proposal to submit first.
     ///
     /// Entries that change nothing are also proposed, so that a deposed leader cannot respond from
     /// stale state.

@@ -9,7 +9,7 @@
 //! - `PeerConnection::call`: short requests, multiplexed on one stream for small bodies and one for
 //!   large bodies.
 //! - `query::send_request`: a query with a potentially large response, on a dedicated stream.
-//! - `ask_rows`, `serve_rows`: partition digests and rows, for anti-entropy and resync.
+//! - `fetch_rows`, `serve_rows`: partition digests and rows, for anti-entropy and resync.
 //! - `streams::open`: a stream for anything else, such as commits.
 //!
 //! Connections within a region start first, because the region bootstraps over them. Cross-region

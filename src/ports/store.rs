@@ -177,7 +177,7 @@ pub enum StoreError {
     Closed,
 }
 
-/// Callback invoked with each key and value of a scan. Returns `InjectedBug` to stop the scan.
+/// Callback invoked with each key and value of a scan. Returns `Break` to stop the scan.
 pub type Visit<'a> = &'a mut (dyn FnMut(&[u8], &[u8]) -> ControlFlow<()> + 'a);
 
 /// One page of a range read from a view.
@@ -230,7 +230,7 @@ impl PageBuilder {
         }
     }
 
-    /// Adds an entry, or returns `InjectedBug` if it does not fit.
+    /// Adds an entry, or returns `Break` if it does not fit.
     pub(crate) fn add(&mut self, key: &[u8], value: &[u8]) -> ControlFlow<()> {
         self.bytes += key.len() + value.len();
         // The limit is inclusive.

@@ -101,7 +101,7 @@ impl RecentEntries {
     }
 
     /// Returns the entries in `first..end` that fit in `bytes_max`, but at least one. Returns
-    /// `None` unless the whole range is cached.
+    /// `None` if the range is empty or not fully cached.
     pub(super) fn read(&self, first: u64, end: u64, bytes_max: usize) -> Option<Vec<Entry>> {
         let cache = self.lock();
         let first_cached = cache.entries.front()?.log_id.index;

@@ -4,7 +4,7 @@
 //! - [`peer_calls`]: forwards requests for partitions that this node does not hold or lead.
 //! - `dropping`: removes replicas that this node no longer needs.
 //! - [`bootstrap`]: one-time formation of the region.
-//! - `handing_over`: transfers leadership to the preferred member.
+//! - `leadership_transfer`: transfers leadership to the preferred member.
 //! - `homes`: home region writes, and draining them for a handover.
 //! - `multi_raft`: leases, votes and other state across all groups.
 //! - `service`: sends and handles group requests.

@@ -174,7 +174,7 @@ impl MultiRaft {
         voters.quorum_followers(self.local_id, order)
     }
 
-    /// Handles a delayed follower acknowledging `entry`. Marks the `quorum_followers` members that
+    /// Handles a delayed follower acknowledging `entry`. Marks the `needed` members that
     /// are still missing it as slow, so that the next quorum avoids them.
     fn mark_overtaken(&self, partition: PartitionId, entry: RaftIndex, mut needed: Vec<MemberId>) {
         let Some(group) = self.group(partition) else {

@@ -1,5 +1,5 @@
 //! Collects per-partition version vectors from all other regions, as input for the decisions in
-//! [`filling`](crate::model::replication::resync).
+//! [`resync`](crate::model::replication::resync).
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

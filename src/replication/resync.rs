@@ -1,8 +1,8 @@
 //! Resyncs partitions that log shipping cannot bring up to date, either because the data directory
 //! is empty or because peers have truncated the log entries this region needs. Also determines the
 //! region's replica ID after startup. The decisions are made in
-//! [`filling`](crate::model::replication::resync) and
-//! [`naming`](crate::model::replication::incarnation).
+//! [`resync`](crate::model::replication::resync) and
+//! [`incarnation`](crate::model::replication::incarnation).
 //!
 //! Rows are staged as they arrive. When the transfer completes, they are merged into the partition
 //! in one step with its version vector. In a multi-node region, the leader fetches the rows for all

@@ -236,7 +236,7 @@ fn read_partition(
     Ok(ReadOutcome::Commits(commits))
 }
 
-/// Reads as much of `unsent_spans` as fits in the batch. Returns `false` if the log is missing the
+/// Reads as much of `wanted` as fits in the batch. Returns `false` if the log is missing the
 /// next change.
 fn read_replica(
     store: &dyn Store,

@@ -1,7 +1,7 @@
 //! Messages between nodes, within and across regions. Each message is one frame.
 //!
-//! The tables in docs/internals/replication.md list each message's sender, receiver, meaning and durability
-//! requirements. Variant order is part of the wire format, so only append new variants.
+//! The tables in docs/internals/replication.md list each message's response, stream and
+//! purpose. Variant order is part of the wire format, so only append new variants.
 
 use std::sync::Arc;
 
@@ -318,7 +318,8 @@ pub enum Message {
         /// The leaves of the groups that differ, truncated to 64 bits.
         leaves: Vec<(LeafId, u64)>,
     },
-    /// Response to a `Question` while the node's partitions have not started. Nothing was changed.
+    /// Response to a `StreamRequest` while the node's partitions have not started. Nothing was
+    /// changed.
     Starting,
 }
 

@@ -1,4 +1,5 @@
-//! `/metrics` exposes exactly the metrics in docs/reference/metrics.md, and their values reflect activity.
+//! `/metrics` exposes exactly the metrics in docs/reference/metrics.md, and their values reflect
+//! activity.
 
 use std::collections::BTreeSet;
 

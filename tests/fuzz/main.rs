@@ -2,8 +2,8 @@
 //!
 //! A target must terminate without panicking, use memory and steps in proportion to its input, and
 //! uphold the properties in its doc comment. `cargo test` replays the checked-in corpus and runs a
-//! fixed number of inputs from a fixed seed. `scripts/fuzz` runs for longer. See docs/internals/testing.md
-//! for how to investigate a failure.
+//! fixed number of inputs from a fixed seed. `scripts/fuzz` runs for longer. See
+//! docs/internals/testing.md for how to investigate a failure.
 //!
 //! ```text
 //! main ──> engine ──> mutate, judge (counting_allocator), minimise, watchdog ──> targets

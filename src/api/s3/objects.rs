@@ -122,7 +122,7 @@ pub(super) fn check_version(version: &ObjectVersion) -> Result<(), S3Error> {
     })
 }
 
-/// Writes a new current version, atomically with the operations in `replication_barrier`.
+/// Writes a new current version, atomically with the operations in `before`.
 pub(super) async fn write_version(
     call: &Call,
     bucket: &OpenBucket,

@@ -139,7 +139,8 @@ pub type Members = BTreeMap<MemberId, NodeRole>;
 pub enum LearnerPolicy {
     /// Every node holds a replica.
     Everywhere,
-    /// Only drained nodes that would be voters if they were active.
+    /// Drained nodes that would be voters if they were active. The region group is an exception:
+    /// every node that is not leaving holds a replica.
     Placed,
 }
 

@@ -8,7 +8,7 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use crate::model::ids::NameError;
 use crate::model::limits;
 
-/// A short lowercase label stored inline, so that IDs are `ReplicaStatus` and version vectors need
+/// A short lowercase label stored inline, so that IDs are `Copy` and version vectors need
 /// no allocation per entry.
 ///
 /// Unused bytes are zero, so the derived order is the lexicographic order of the text.

@@ -5,8 +5,8 @@
 //! get, has ─────> reader ──────────────────────> index, then segment
 //! ```
 //!
-//! Invariant 23 (docs/internals/architecture.md): once a put returns, the chunk stays intact until a removal
-//! that starts later. This module must not depend on how chunks are referenced.
+//! Invariant 23 (docs/internals/architecture.md): once a put returns, the chunk stays intact until
+//! a removal that starts later. This module must not depend on how chunks are referenced.
 
 mod check;
 mod index;

@@ -12,7 +12,7 @@ use crate::model::limits::UPLOAD_PARTS_MAX;
 const CHECKSUM_TYPE: HeaderName = HeaderName::from_static("x-amz-checksum-type");
 
 impl S3Client {
-    /// Returns the IDs of an object's incomplete multipart uploads.
+    /// Returns the IDs of an object's incomplete multipart uploads, from the first page only.
     pub(crate) async fn uploads(&self, object: &ObjectName) -> Result<Vec<String>, ClientError> {
         let path = RequestPath::for_object(&object.bucket, "")
             .query("uploads", "")

@@ -72,7 +72,7 @@ impl BenchStats {
     }
 
     /// Records a scheduled request that could not be sent before the run ended. The time until
-    /// `finish` is a lower bound on its latency.
+    /// `end` is a lower bound on its latency.
     pub(super) fn record_unsent(&mut self, due: Instant, end: Instant) {
         self.unsent += 1;
         self.record_latency(due, end);

@@ -2,8 +2,8 @@
 //! in-memory node.
 //!
 //! The fuzzer measures allocations with its own global allocator, so it must be a separate binary
-//! and can only call public items. This module wraps each private parser the way its layer calls
-//! it. It is hidden from the documentation, and no other code may use it.
+//! and can only call public items. Each public wrapper calls a private parser in the same way as
+//! production code. This module is hidden from the documentation, and only the fuzzer may use it.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -38,7 +38,7 @@ pub fn route(path: &str) -> Option<(&'static str, [&str; 3])> {
     endpoints::find(None, path).map(|found| (found.endpoint.path, found.params))
 }
 
-/// A path segment parsed as each kind of path parameter.
+/// The results of parsing one URL path segment as a namespace, key, subkey and region.
 #[derive(Debug)]
 pub struct Segment {
     pub namespace: Option<Namespace>,
@@ -150,14 +150,14 @@ pub fn read_logs(database: &Path) -> io::Result<WalInspection> {
     })
 }
 
-/// Computes the checksum over the type and payload of a RocksDB write-ahead log record, for
-/// building valid logs.
+/// Computes the checksum over the type and payload of a RocksDB write-ahead log record. The fuzzer
+/// uses it to build valid logs.
 #[must_use]
 pub fn log_checksum(covered: &[u8]) -> u32 {
     storage::crc32c::masked_checksum(covered)
 }
 
-/// Reads the torn log tail marker from a data directory.
+/// Reads the marker that records a torn write at the end of a data directory's write-ahead log.
 #[must_use]
 pub fn torn_tail_mark(dir: &Path) -> Option<TruncatedTail> {
     storage::torn_tail::read_marker(dir).ok().flatten()

@@ -1,6 +1,7 @@
 //! The `atoll` binary, a thin wrapper around [`atoll::cli`].
 
-/// Also used by RocksDB, through the `override` feature of the `mimalloc` crate.
+/// The global memory allocator. RocksDB also uses it, through the `override` feature of the
+/// `mimalloc` crate.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 

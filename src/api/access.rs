@@ -34,11 +34,12 @@ use crate::ports::clock::Clock as _;
 pub(crate) struct Caller {
     pub(crate) principal: Principal,
     pub(crate) grant: Grant,
-    /// The accounting of the access key or of anonymous clients. `None` for operators and probes.
+    /// Usage counters of the access key, or those shared by all anonymous clients. `None` for
+    /// operators and probes.
     pub(crate) usage: Option<Arc<KeyUsage>>,
 }
 
-/// Returns the owner that a client's connections count against.
+/// Returns the identity under which a client's connections count toward the connection limits.
 pub(crate) fn connection_owner(principal: Principal, usage: Option<&Arc<KeyUsage>>) -> Owner {
     match (principal, usage.and_then(|usage| usage.share())) {
         (Principal::Key(_), Some(share)) => Owner(Arc::as_ptr(share).addr()),
@@ -144,9 +145,10 @@ pub(crate) fn policy_context(headers: &HeaderMap, extensions: &Extensions) -> Re
     }
 }
 
-/// Checks the policies of the caller's access key and returns their evaluation context, or `None`
-/// if the key has no policies. Access to records and namespaces is checked later, once the request
-/// is parsed.
+/// Checks an administrative request against the policies of the caller's access key. Access to
+/// records and namespaces is checked later, once the request is parsed.
+///
+/// Returns the policy evaluation context, or `None` if the key has no policies.
 ///
 /// # Errors
 /// 403 if the policies deny an administrative request.
@@ -338,8 +340,8 @@ fn check_proxy(is_private: bool, headers: &HeaderMap) -> Result<(), Problem> {
 /// Rejects cross-site browser requests.
 ///
 /// If `names` is set, `Host` must also be one of those names, `localhost` or a loopback address.
-/// This prevents DNS rebinding: a page can point its domain at this machine, but cannot forge
-/// `Host`.
+/// This prevents DNS rebinding: an attacker can point a domain at this machine, but a web page
+/// cannot forge the `Host` header.
 fn check_cross_site(names: Option<&[String]>, headers: &HeaderMap) -> Result<(), Problem> {
     let host = headers.get(header::HOST).map(HeaderValue::as_bytes).map(host_of);
     let is_local = |host: &[u8]| names.is_some_and(|names| is_local_host(names, host));

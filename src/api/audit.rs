@@ -21,7 +21,7 @@ use crate::model::limits;
 use crate::model::trace::{TraceContext, TraceId};
 use crate::ports::clock::Clock as _;
 
-/// The outcome recorded when a client disconnects before the response, as in nginx.
+/// Status code logged when a client disconnects before the response. nginx uses the same code.
 const DISCONNECTED: u16 = 499;
 
 /// A request that is recorded in the audit log.
@@ -32,16 +32,18 @@ pub(crate) struct AuditedRequest {
     requires_admin: bool,
     /// Whether this is a write that requires the admin role.
     is_change: bool,
-    /// Usage of the caller's tenant. Set only for requests that require the admin role.
+    /// Usage counters of the caller's tenant, used to rate-limit audited requests. Set only for
+    /// requests that require the admin role.
     tenant: Option<Arc<TenantUsage>>,
-    /// Whether the request was authorized and admitted to the log. If so, an administrative change
-    /// already has its `requested` line.
+    /// Whether the request was authorized and can be logged without throttling. For an
+    /// administrative change, this also means that the `requested` line has been written to the
+    /// audit log.
     is_admitted: bool,
 }
 
 impl AuditedRequest {
-    /// Starts auditing a request, or returns `None` if requests that require this role are not
-    /// logged. `describe` supplies the action and resource.
+    /// Starts auditing a request. Returns `None` if the audit log is disabled, or if this is a data
+    /// request and `audit.data` is off. `describe` supplies the action and resource to log.
     pub(crate) fn new(
         api: &Api,
         (headers, address): (&HeaderMap, Option<IpAddr>),
@@ -56,8 +58,8 @@ impl AuditedRequest {
         Self::security_event(api, (headers, address), principal, (required, writes), describe)
     }
 
-    /// Like [`Self::new`], but also records data requests when `audit.data` is off. Those lines are
-    /// rate-limited.
+    /// Like [`Self::new`], but audits a data request even if `audit.data` is off. In that case,
+    /// logging is rate-limited.
     pub(crate) fn security_event(
         api: &Api,
         (headers, address): (&HeaderMap, Option<IpAddr>),
@@ -102,8 +104,8 @@ impl AuditedRequest {
         }))
     }
 
-    /// Records the parameters of a request that is about to execute. An administrative change is in
-    /// the log by the time this returns.
+    /// Records the parameters of a request that is about to execute. If the request is an
+    /// administrative change, writes it to the audit log before returning.
     ///
     /// # Errors
     /// 503 if the log cannot be written, or 429 if the tenant exceeds its rate limit for audited
@@ -154,8 +156,8 @@ impl AuditedRequest {
         self.call.error = code;
     }
 
-    /// Logs one step of the request on a separate line with the same request ID. Does nothing
-    /// unless the request was admitted.
+    /// Logs one step of the request as a separate audit line with the same request ID. Does nothing
+    /// if the request was not authorized or its logging is throttled.
     pub(crate) fn log_step(
         &self,
         api: &Api,
@@ -219,8 +221,8 @@ impl AuditedRequest {
 
 /// The audit state of one request to the record or cluster API.
 ///
-/// A client could hide a write or a guessed secret by disconnecting before the response. Dropping
-/// an unfinished trail therefore logs the request.
+/// The request is logged even if this value is dropped before the response is ready. Otherwise a
+/// client could hide a write, or an attempt to guess a secret, by disconnecting early.
 pub(crate) struct AuditTrail<'a> {
     api: &'a Api,
     route: Option<RouteMatch<'a>>,
@@ -320,8 +322,8 @@ fn describe_call(api: &Api, route: &RouteMatch<'_>, parts: &Parts, trace: Option
     }
 }
 
-/// Joins the path parameters with slashes, in canonical encoding. An invalid access key ID is
-/// redacted because it may be a secret pasted by mistake.
+/// Builds the resource name for the audit log by joining the canonically encoded path parameters
+/// with slashes. An invalid access key ID is redacted because it may be a secret pasted by mistake.
 fn resource(route: &RouteMatch<'_>) -> String {
     let is_key_path = route.endpoint.path.starts_with("/v1/cluster/keys/");
     let names = route.params.iter().take(route.endpoint.param_count).copied();

@@ -25,20 +25,22 @@ const BUFFER_GROWTH_FACTOR: usize = 8;
 pub(crate) struct RequestBody {
     stream: Body,
     declared_bytes: Option<u64>,
-    /// How much longer the client may keep the server waiting. Received bytes add to it.
+    /// Remaining time to wait for body data before timing out. Each received byte extends this
+    /// time.
     credit: Duration,
     /// Total time spent waiting for the client.
     waited: Duration,
     received_bytes: u64,
-    /// Whether a read has timed out. Draining a stalled body would only wait again.
+    /// Whether a read has timed out. If so, the body is not drained, because draining would stall
+    /// too.
     stalled: bool,
     /// Whether the stream has ended or failed.
     finished: bool,
 }
 
 impl RequestBody {
-    /// Wraps a body stream. The client gets `timeout` to send the body, and earns more time by
-    /// sustaining [`limits::CLIENT_BYTES_PER_SECOND_MIN`].
+    /// Wraps a body stream with an initial read timeout of `timeout`. The timeout is extended by
+    /// one second for every [`limits::CLIENT_BYTES_PER_SECOND_MIN`] bytes received.
     pub(crate) fn new(stream: Body, timeout: Duration) -> Self {
         Self {
             declared_bytes: stream.size_hint().exact(),
@@ -125,7 +127,8 @@ impl RequestBody {
         let data = data?;
         let bytes = data.as_ref().map_or(0, Bytes::len) as u64;
         self.received_bytes += bytes;
-        // The cap keeps a fast start from paying for a long stall.
+        // Cap the credit so that a client cannot send quickly at first and then stall for a long
+        // time.
         let earned = Duration::from_micros(bytes * 1_000_000 / limits::CLIENT_BYTES_PER_SECOND_MIN);
         let credit = self.credit.saturating_sub(waited) + earned;
         self.credit = credit.min(Duration::from_millis(limits::BODY_READ_MS_MAX));

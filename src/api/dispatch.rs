@@ -91,8 +91,9 @@ pub(crate) async fn dispatch(api: Arc<Api>, request: Request) -> Result<Response
     Ok(response)
 }
 
-/// Keeps a browser from running a response as a page. Clients choose the content and the type of a
-/// register, and this origin also serves the admin API.
+/// Adds headers that prevent a browser from running scripts in the response. Clients choose a
+/// register's value and content type, so a stored web page could otherwise call the admin API,
+/// which has the same origin.
 fn sandbox(headers: &mut HeaderMap) {
     headers.insert(
         header::CONTENT_SECURITY_POLICY,
@@ -200,8 +201,8 @@ async fn run(
     }
 }
 
-/// Reads the body of an administrative request, if it has one. Only tenants need an admission for
-/// it, so that administrators of the cluster are served under any load.
+/// Reads the body of an administrative request, if it has one. Admission control applies only to
+/// callers that belong to a tenant. Cluster administrators are exempt from load shedding.
 async fn read_admin_body(
     api: &Api,
     http: &HttpRequest<'_>,

@@ -77,15 +77,16 @@ pub(crate) enum Handler {
     Write(RecordType, &'static str, BuildOperation),
     /// A batch of writes.
     Batch,
-    /// A namespace request, with its audit action name. Like record requests, it is rejected under
-    /// overload, low-priority requests first (`Atoll-Priority`).
+    /// A namespace request, with its audit action name. Subject to load shedding, like record
+    /// requests. Low-priority requests (`Atoll-Priority`) are shed first.
     Namespaces(&'static str, HandlerFn),
-    /// A cluster administration request, with its audit action name. Served under any load and
-    /// never cached.
+    /// A cluster administration request, with its audit action name. Exempt from load shedding. The
+    /// response is never cached.
     Operators(&'static str, HandlerFn),
     /// Like `Operators`, but for per-tenant resources. Tenant admins see only their tenant.
     Admins(&'static str, HandlerFn),
-    /// A probe that accepts any caller and query. Served under any load and never cached.
+    /// A probe, such as a health check, that accepts any caller and any query string. Exempt from
+    /// load shedding. The response is never cached.
     Probe(HandlerFn),
 }
 
@@ -152,7 +153,8 @@ pub(crate) struct Endpoint {
     pub(crate) verb: Verb,
     /// Path template, with parameters in braces.
     pub(crate) path: &'static str,
-    /// Number of path parameters. `literals` holds the text around them.
+    /// Number of parameters in the path template. `literals` holds the fixed text around the
+    /// parameters.
     pub(crate) param_count: usize,
     pub(crate) literals: [&'static str; 4],
     pub(crate) handler: Handler,
@@ -353,8 +355,8 @@ pub(crate) struct RouteMatch<'a> {
     pub(crate) params: [&'a str; 3],
 }
 
-/// Finds the endpoint for a method and raw path. If the path does not support the method, returns
-/// another endpoint with that path.
+/// Finds the endpoint for a method and raw path. If the path exists but does not support the
+/// method, returns an endpoint for another method so that the caller can respond with 405.
 pub(crate) fn find(verb: Option<Verb>, path: &str) -> Option<RouteMatch<'_>> {
     let verb = match verb {
         Some(Verb::Head) => Some(Verb::Get),

@@ -1,7 +1,7 @@
 //! API header names, and parsing of the headers of data requests.
 //!
-//! Unsupported consistency levels and guarantees are rejected explicitly. Ignoring the header would
-//! return a 2xx without providing the guarantee.
+//! A request for an unsupported consistency level or guarantee is rejected. If such a header were
+//! ignored, the client would get a 2xx response without the guarantee that it requested.
 
 use std::time::Duration;
 
@@ -27,7 +27,7 @@ pub(crate) static ATOLL_SESSION: HeaderName = HeaderName::from_static("atoll-ses
 pub(crate) static ATOLL_HOME_MOVED: HeaderName = HeaderName::from_static("atoll-home-moved");
 /// Upper bound on the staleness of a read, in milliseconds.
 pub(crate) static ATOLL_STALENESS_MS: HeaderName = HeaderName::from_static("atoll-staleness-ms");
-/// Marks a response as a replay of the outcome of an earlier attempt.
+/// Marks the response to a retried idempotent request, which repeats the original outcome.
 pub(crate) static IDEMPOTENT_REPLAYED: HeaderName = HeaderName::from_static("idempotent-replayed");
 /// The versions of a register that the client has seen.
 pub(crate) static ATOLL_CONTEXT: HeaderName = HeaderName::from_static("atoll-context");
@@ -154,8 +154,9 @@ impl DataHeaders {
     }
 }
 
-/// Splits a header line that a proxy may have joined from several lines (RFC 9110, section 5.3).
-/// Empty elements are skipped. A line with no elements is returned whole, and fails to parse.
+/// Splits a header value at commas, because a proxy may have merged repeated headers (RFC 9110,
+/// section 5.3). Empty elements are skipped. If all elements are empty, yields the whole value so
+/// that the caller rejects it as invalid.
 fn elements<'a>(name: &HeaderName, value: &'a HeaderValue) -> Result<impl Iterator<Item = &'a str>, Problem> {
     let line = text(name, value)?;
     let mut elements = line
@@ -180,8 +181,9 @@ pub(crate) fn sessions(api: &Api, headers: &HeaderMap) -> Result<SessionToken, P
     Ok(merged)
 }
 
-/// Stores a single-valued header and rejects conflicting values. A proxy may have added one of
-/// them, and picking either could weaken the requested guarantee.
+/// Stores the value of a single-valued header in `slot`, or fails if `slot` holds a different
+/// value. A proxy may have added one of the two values, so picking either could weaken the
+/// guarantee that the client requested.
 fn set_once<T: PartialEq>(slot: &mut Option<T>, value: T, name: &HeaderName) -> Result<(), Problem> {
     if slot.as_ref().is_some_and(|previous| *previous != value) {
         return Err(conflicting_values(name));
@@ -230,7 +232,8 @@ fn milliseconds(name: &HeaderName, raw: &str, ms_max: u64) -> Result<Duration, P
 /// Decodes and validates a session token.
 ///
 /// # Errors
-/// 400 if the token is not valid for this cluster, or is too far in the future to wait for.
+/// 400 if the token is not valid for this cluster, or has a timestamp far ahead of this region's
+/// clock.
 fn session(api: &Api, raw: &str) -> Result<SessionToken, Problem> {
     let token = api.region.decode_session(raw);
     let token = token.map_err(|error| Problem::invalid(format!("the header Atoll-Session {error}")))?;

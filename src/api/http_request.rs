@@ -23,7 +23,8 @@ use crate::model::trace::TraceContext;
 #[derive(Clone, Copy)]
 pub(crate) struct HttpRequest<'a> {
     pub(crate) endpoint: &'static Endpoint,
-    /// The endpoint's method, or HEAD.
+    /// The request method. Matches the endpoint's method, except that GET endpoints also serve
+    /// HEAD.
     pub(crate) verb: Verb,
     /// Raw path and query.
     pub(crate) target: &'a str,
@@ -39,14 +40,14 @@ pub(crate) struct HttpRequest<'a> {
     pub(crate) level: &'a OnceLock<Consistency>,
     /// The request's span, if it is traced.
     pub(crate) trace: Option<&'a TraceContext>,
-    /// The caller, which has passed the role check. Handlers must still filter out data that it may
-    /// not read.
+    /// The caller, which has passed the role check. Handlers must still filter out data that the
+    /// caller may not read.
     pub(crate) caller: &'a Caller,
     /// Policy evaluation context. `None` if the caller's access key has no policies.
     pub(crate) context: Option<&'a RequestContext>,
     /// The request body. Empty unless the endpoint declares a payload.
     pub(crate) body: &'a Bytes,
-    /// The admission permit. `None` for endpoints that are served under any load.
+    /// The admission permit. `None` for endpoints that are exempt from load shedding.
     pub(crate) admission: Option<&'a Admission>,
 }
 

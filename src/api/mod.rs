@@ -167,9 +167,10 @@ impl ApiService {
     }
 }
 
-/// Uses no external router, which would add a lookup to every request. Paths are matched before
-/// decoding, because `%2F` in a key is not a separator and malformed percent-encoding must be
-/// distinguished from an unknown path.
+/// Routes requests without a router library, which would add a lookup to every request.
+///
+/// Paths are matched before percent-decoding, so `%2F` in a key is not treated as a separator. This
+/// also distinguishes malformed percent-encoding from an unknown path.
 impl Service<Request> for ApiService {
     type Response = Response<Body>;
     type Error = Infallible;

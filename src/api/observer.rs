@@ -1,4 +1,4 @@
-//! The hook through which `node` counts requests.
+//! The observer interface that the `node` module uses to collect request metrics.
 
 use std::time::Duration;
 
@@ -7,8 +7,8 @@ use axum::http::StatusCode;
 use crate::api::endpoints::{self, Verb};
 use crate::model::session::Consistency;
 
-/// The metric labels of a request: endpoint, method and consistency level. Each combination has a
-/// dense index, so counting needs no map lookup.
+/// The metric labels of a request: endpoint, method and consistency level. Each combination maps to
+/// an array index, so updating a counter needs no map lookup.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct RequestKind {
     /// Index in the endpoint table.
@@ -35,14 +35,14 @@ impl RequestKind {
         Self::new(Some(endpoints::all().count()), verb, None)
     }
 
-    /// Returns the number of distinct kinds.
+    /// Returns the number of possible label combinations.
     #[must_use]
     pub fn count() -> usize {
         // One extra slot for unmatched paths and one for S3.
         (endpoints::all().count() + 2) * VERBS * LEVELS
     }
 
-    /// Returns the kind with the given index, which must be less than [`Self::count`].
+    /// Returns the label combination with the given index, which must be less than [`Self::count`].
     #[must_use]
     pub fn from_index(index: usize) -> Self {
         Self {
@@ -52,7 +52,7 @@ impl RequestKind {
         }
     }
 
-    /// Returns the dense index of this kind.
+    /// Returns the array index of this label combination.
     #[must_use]
     pub fn index(self) -> usize {
         let endpoint = self.endpoint.map_or(0, |endpoint| endpoint + 1);

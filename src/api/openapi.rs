@@ -27,7 +27,7 @@ pub(crate) fn reference<T: ToSchema>(schemas: &mut Schemas) -> Value {
     json!({"$ref": format!("#/components/schemas/{}", T::name())})
 }
 
-/// The serialized document, shared by all nodes in the process.
+/// The serialized OpenAPI document, shared by all nodes in the process.
 pub(crate) static DOCUMENT: LazyLock<Bytes> = LazyLock::new(|| Bytes::from(document().to_string()));
 
 fn document() -> Value {

@@ -1,7 +1,7 @@
 //! Percent-decoding and parsing of path parameters.
 //!
-//! Decoding is strict. Malformed input is rejected with its position, because a key that decodes
-//! differently on read than on write would lose data.
+//! Malformed input is rejected with an error that gives its position. Lenient decoding could lose
+//! data if a key decoded differently on read than on write.
 
 use std::borrow::Cow;
 

@@ -14,7 +14,7 @@ use crate::api::headers::IDEMPOTENT_REPLAYED;
 /// The media type of problem details.
 pub(crate) const PROBLEM_MEDIA_TYPE: &str = "application/problem+json";
 
-/// The stable codes, each with its status and title.
+/// Stable API error codes. Each code has an HTTP status and a title.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Code {
     /// The request is malformed.
@@ -39,13 +39,14 @@ pub(crate) enum Code {
     TooLarge,
     UriTooLong,
     HeadersTooLarge,
-    /// This node failed.
+    /// An internal error occurred on this node.
     Internal,
     /// The node is at capacity.
     Overloaded,
-    /// A guarantee cannot be met.
+    /// The request cannot currently be served with the required guarantee, such as its consistency
+    /// level.
     Unavailable,
-    /// The outcome was not known in time.
+    /// The request timed out before its outcome was known.
     Timeout,
     /// The namespace or tenant has reached its storage quota.
     QuotaExceeded,
@@ -186,7 +187,7 @@ impl Problem {
         .with("limit_bytes", bytes_max.into())
     }
 
-    /// Creates a generic 500 problem. The cause belongs in the node's log.
+    /// Creates a 500 problem with a generic message. The caller should log the cause.
     pub(crate) fn internal() -> Self {
         Self::new(
             Code::Internal,
@@ -194,7 +195,8 @@ impl Problem {
         )
     }
 
-    /// Creates a 503 problem for a guarantee that cannot be met.
+    /// Creates a 503 problem for a request that cannot currently be served with the required
+    /// guarantee.
     pub(crate) fn unavailable(detail: impl Into<String>) -> Self {
         Self::new(Code::Unavailable, detail)
     }
@@ -227,7 +229,8 @@ impl Problem {
         self.with("operation", position.into())
     }
 
-    /// Adds `Idempotent-Replayed: true` if the problem is the outcome of an earlier attempt.
+    /// Adds `Idempotent-Replayed: true` if this error is the stored outcome of an earlier request
+    /// with the same idempotency key.
     pub(crate) fn replayed(self, is_replay: bool) -> Self {
         if !is_replay {
             return self;

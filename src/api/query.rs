@@ -84,7 +84,8 @@ impl Query {
         }
     }
 
-    /// Returns the `limit` parameter, capped at `max`. Clients detect further entries from `next`.
+    /// Returns the `limit` parameter, silently capped at `max`. The `next` cursor in the response
+    /// shows clients whether more entries remain.
     ///
     /// # Errors
     /// Same as [`Query::number`].
@@ -105,7 +106,8 @@ impl Query {
         Ok(PageRequest { after, limit })
     }
 
-    /// Returns a parameter that is compared with keys. An empty value is treated as absent.
+    /// Returns a query parameter that holds a key or key prefix, such as `after`. An empty value is
+    /// treated as absent.
     ///
     /// # Errors
     /// 400 if the value exceeds the maximum key length.

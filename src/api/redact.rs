@@ -20,8 +20,8 @@ pub(crate) fn internal_details(message: &str) -> String {
     words.collect::<Vec<_>>().join(" ")
 }
 
-/// Redacts a reason for an unauthenticated health probe. The cause of a crashed task is a panic
-/// message, which can contain keys or values, so it is dropped entirely.
+/// Redacts the description of a health problem for an unauthenticated probe. The panic message of a
+/// crashed task is removed entirely, because it can contain keys or values.
 pub(crate) fn health_reason(reason: &str) -> String {
     let markers = ["has failed: ", "is restarting: ", "most recently with: "];
     let end = markers

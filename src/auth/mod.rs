@@ -1,8 +1,9 @@
 //! The cluster secret, `auth.key`, which is shared by all nodes in all regions.
 //!
-//! It encrypts access key secrets at rest and signs access key records, which any node can write
-//! but must not be able to forge. It also signs admin logins, so possession of the file grants
-//! admin access. See [`temporary`] for temporary credentials and [`audit`] for the audit log.
+//! The cluster secret encrypts access key secrets at rest. It signs access key records to prevent
+//! forgery, since any node can write those records. It also signs admin logins, so possession of
+//! the file grants admin access. See [`temporary`] for temporary credentials and [`audit`] for the
+//! audit log.
 //!
 //! To support rotation, the file holds numbered versions, one per line. The newest version protects
 //! new data, and older versions are kept to read existing data. Errors and debug output never
@@ -35,8 +36,8 @@ const SECRET_BYTES: usize = 32;
 /// Prefix that distinguishes a login name from an access key ID.
 const LOGIN_PREFIX: &str = "admin-";
 
-/// Access key ID for anonymous S3 clients, which insist on signing requests even if the node has no
-/// access keys.
+/// Access key ID for anonymous S3 access. S3 clients require credentials to sign requests, even if
+/// the node has no access keys.
 pub const ANONYMOUS_ID: &str = "anonymous";
 /// The publicly known secret for [`ANONYMOUS_ID`].
 pub const ANONYMOUS_SECRET: &str = "anonymous";
@@ -61,7 +62,8 @@ pub enum LoginError {
 /// An error verifying or decoding an access key record.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum RecordError {
-    /// The record cannot be verified. It may be genuine and may even revoke the key.
+    /// The record was signed with a version of `auth.key` that this node does not have. The record
+    /// may still be genuine, and may even revoke the access key.
     #[error(
         "the record was signed with version {0} of auth.key, which this node does not have: copy \
          the same file to all nodes"
@@ -190,8 +192,8 @@ impl AuthKey {
         self.versions().map(fingerprint).collect()
     }
 
-    /// Returns the fingerprint of the newest version. Any node with that version can read data
-    /// protected by it.
+    /// Returns the fingerprint of the newest version of the cluster secret. Any node that has the
+    /// same version can read the data encrypted or signed with it.
     pub fn fingerprint(&self) -> [u8; 32] {
         // The newest version comes first.
         self.fingerprints()[0]
@@ -219,8 +221,8 @@ impl AuthKey {
         }
     }
 
-    /// Decrypts an access key secret and returns its fingerprint. Returns `None` if authentication
-    /// fails or the key version is unknown.
+    /// Decrypts an access key secret and returns its fingerprint. Returns `None` if the ciphertext
+    /// fails authentication or was encrypted with an unknown version of `auth.key`.
     pub fn open(&self, id: AccessKeyId, sealed: &SealedSecret) -> Option<SecretFingerprint> {
         let fingerprint =
             |secret: &str| SecretFingerprint(hmac::sign(&self.newest.fingerprint_key, secret.as_bytes()));
@@ -287,8 +289,8 @@ impl AuthKey {
         format!("{}:{}", self.newest.number, URL_SAFE_NO_PAD.encode(proof))
     }
 
-    /// Verifies the proof of an audit log line. Returns `None` if it does not name a known key
-    /// version.
+    /// Verifies the proof (HMAC) of an audit log line. Returns `None` if the proof does not refer
+    /// to a known version of `auth.key`.
     pub fn verify_audit_line(&self, line: &str, proof: &str) -> Option<bool> {
         let (number, proof) = proof.split_once(':')?;
         let version = self.version(number.parse().ok()?)?;
@@ -296,10 +298,10 @@ impl AuthKey {
         Some(hmac::verify(&version.audit_key, line.as_bytes(), &proof).is_ok())
     }
 
-    /// Creates an admin login of the form `name.proof`, valid for [`limits::LOGIN_SECONDS`].
+    /// Creates an admin login token of the form `name.proof`, valid for [`limits::LOGIN_SECONDS`].
     ///
-    /// Signs with the oldest version, so that nodes that have not loaded newer versions yet still
-    /// accept the login and can be instructed to reload.
+    /// The token is signed with the oldest version of `auth.key`. An admin can therefore log in to
+    /// a node that has not loaded the newer versions yet, and trigger a reload.
     pub fn log_in(&self, now: SystemTime) -> String {
         let version = self.oldest();
         let now = now.duration_since(UNIX_EPOCH).unwrap_or_default();

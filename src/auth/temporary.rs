@@ -1,8 +1,8 @@
 //! Stateless temporary credentials (decision 0044).
 //!
-//! The session token carries all attributes, and the access key ID and secret are derived from the
-//! token and `auth.key`, so every node accepts new credentials immediately. The token is signed but
-//! not encrypted, and must not contain secrets.
+//! The session token carries all attributes of the credentials. The access key ID and secret are
+//! derived from the token and `auth.key`. Nothing has to be replicated, so every node accepts new
+//! credentials immediately. The token is signed but not encrypted, and must not contain secrets.
 
 use std::sync::LazyLock;
 
@@ -23,21 +23,22 @@ use crate::wire::{codec, hex};
 pub const ID_PREFIX: &str = "temp";
 const FORMAT: u8 = 1;
 
-/// Publicly known substitute for `auth.key` on nodes that have none. Tokens signed with it grant
-/// only anonymous access. Key files never contain version 0.
+/// Publicly known signing key for nodes without an `auth.key`. Tokens signed with this key grant
+/// only anonymous access. Its version number is 0, which never occurs in a key file.
 static ANONYMOUS_VERSION: LazyLock<Version> = LazyLock::new(|| Version::new(0, ANONYMOUS_SECRET.as_bytes()));
 
-/// The contents of a session token. The token grants no permissions of its own: each request is
-/// checked against the parent key's current permissions.
+/// The contents of a session token. The token grants no permissions of its own. Each request is
+/// checked against the current permissions of the access key that issued the token.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TemporaryKey {
-    /// `None` if issued to an anonymous client by a node without access keys.
+    /// The access key that issued the credentials. `None` if a node without access keys issued them
+    /// to an anonymous client.
     pub parent: Option<Parent>,
     /// Session name recorded in the audit log.
     pub session: String,
     /// Expiry time (exclusive).
     pub until: WallTime,
-    /// Session policy that further restricts the parent's permissions.
+    /// Session policy that further restricts the permissions of the issuing access key.
     pub policy: Option<Policy>,
 }
 
@@ -45,8 +46,8 @@ pub struct TemporaryKey {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Parent {
     pub id: AccessKeyId,
-    /// Hash of the secret used, so that rotating a stolen secret also invalidates credentials
-    /// issued with it.
+    /// Hash of the access key secret that was used to request the temporary credentials. Ensures
+    /// that rotating a stolen secret also invalidates the credentials obtained with it.
     secret_hash: [u8; 32],
 }
 
@@ -79,8 +80,8 @@ pub enum TokenError {
 }
 
 impl TemporaryKey {
-    /// Issues credentials. Signs with the oldest version of `auth.key`, so that nodes that have not
-    /// loaded newer versions yet accept them.
+    /// Issues temporary credentials. The token is signed with the oldest version of `auth.key`,
+    /// because some nodes may not have loaded the newer versions yet.
     pub fn issue(&self, auth_key: Option<&AuthKey>) -> Credentials {
         let version = auth_key.map_or(&*ANONYMOUS_VERSION, AuthKey::oldest);
         let key = codec::encode_versioned(FORMAT, self);
@@ -97,8 +98,8 @@ impl TemporaryKey {
         }
     }
 
-    /// Verifies an ID and token, and returns the token's contents and the derived secret. Does not
-    /// check that the parent key is still valid.
+    /// Verifies a temporary access key ID and its session token. Returns the token's contents and
+    /// the secret access key. Does not check that the issuing access key is still valid.
     pub fn read(
         auth_key: Option<&AuthKey>,
         (id, token): (&str, &str),
@@ -126,8 +127,9 @@ impl TemporaryKey {
 }
 
 impl Parent {
-    /// Identifies an access key and one of its secrets. The secret has 256 random bits, so its hash
-    /// is safe to expose.
+    /// Creates a reference to the issuing access key from its ID and one of its secrets. Only a
+    /// hash of the secret is kept. The hash is safe to expose, because the secret has 256 random
+    /// bits.
     pub fn new(id: AccessKeyId, secret: &str) -> Self {
         let secret_hash = blake3::derive_key("atoll names the secret of a parent key", secret.as_bytes());
         Self { id, secret_hash }

@@ -48,12 +48,13 @@ pub(crate) fn parse_sub_key(text: &str) -> Result<SubKey, NameError> {
 /// The source of a value argument.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum ValueSource {
-    /// `-`. Stdin is never implied: in a shell loop that reads a file, an empty variable would
-    /// otherwise consume the rest of the file as the value.
+    /// Standard input, selected by `-`. An omitted value does not default to stdin. If it did, an
+    /// empty variable in a `while read` shell loop would make the command consume the rest of the
+    /// loop's input.
     Stdin,
-    /// `@FILE`.
+    /// A file, selected by `@FILE`.
     File(OsString),
-    /// The argument itself.
+    /// A value given directly on the command line.
     Literal(Bytes),
 }
 

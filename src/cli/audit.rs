@@ -135,8 +135,8 @@ fn describe(line: &Line) -> String {
 }
 
 async fn check(log: &LogArgs, context: &mut Context) -> Result<Outcome, CliError> {
-    // Fetch the heads before reading the files. The log keeps growing, so a later head could be
-    // mistaken for truncation.
+    // Fetch the published heads before reading the files. Otherwise, a head could be newer than the
+    // lines that were read, and the log would appear truncated.
     let heads = match context.connection.client() {
         Ok(client) => client.audit_heads().await,
         Err(error) => Err(error),

@@ -5,12 +5,14 @@ use std::time::Duration;
 use crate::cli::limits;
 use crate::ports::entropy::{Entropy as _, SystemEntropy};
 
-/// Returns the delay before the zero-based attempt `retry`.
+/// Returns the delay before retry number `retry`, counting from zero.
 ///
-/// The backoff doubles from [`limits::RETRY_DELAY_MIN`] to [`limits::RETRY_DELAY_MAX`]. The node's
-/// `Retry-After`, capped at `RETRY_AFTER_MAX`, is a lower bound. `jitter`, in `0..1`, keeps
-/// connections that failed together from retrying together: it shortens the backoff and extends
-/// `Retry-After`, each by up to half.
+/// The backoff doubles with each retry, from [`limits::RETRY_DELAY_MIN`] to
+/// [`limits::RETRY_DELAY_MAX`]. The delay is at least the node's `Retry-After` value, which is
+/// capped at `RETRY_AFTER_MAX`.
+///
+/// `jitter` is a random number in `0..1` that spreads out the retries of connections that failed
+/// together. It shortens the backoff by up to half and extends `Retry-After` by up to half.
 pub(crate) fn delay(retry: u32, retry_after: Option<Duration>, jitter: f64) -> Duration {
     debug_assert!((0.0..1.0).contains(&jitter));
     let backoff = limits::RETRY_DELAY_MIN

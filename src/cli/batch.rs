@@ -1,4 +1,4 @@
-//! `atoll batch`: atomically applies a JSON batch of writes to keys in one group.
+//! `atoll batch`: atomically applies a JSON batch of writes to keys that share the same `{tag}`.
 
 use std::path::PathBuf;
 

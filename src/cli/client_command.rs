@@ -1,5 +1,5 @@
-//! Dispatches the commands that connect to running nodes, with a shared runtime, output and error
-//! reporting.
+//! Dispatches the CLI commands that connect to running nodes. Provides their async runtime, output
+//! handling and error reporting.
 
 use std::process::ExitCode;
 

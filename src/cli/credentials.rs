@@ -41,8 +41,8 @@ impl BearerKey {
         format!("Bearer {}", self.0)
     }
 
-    /// Extracts a key from `text`, ignoring quotes, byte order marks and words such as `Bearer`
-    /// that are often pasted with it. Returns `None` unless there is exactly one key.
+    /// Extracts an `ID.SECRET` key from pasted text. Ignores surrounding quotes, byte order marks
+    /// and words such as `Bearer`. Returns `None` unless the text contains exactly one key.
     pub(crate) fn parse(text: &str) -> Option<Self> {
         let is_key_char = |letter: char| letter.is_ascii_alphanumeric() || "-_.".contains(letter);
         let words = text.split(|letter: char| !is_key_char(letter));
@@ -60,8 +60,9 @@ impl fmt::Debug for BearerKey {
 
 /// Environment variable that holds an access key.
 const KEY_VARIABLE: &str = "ATOLL_KEY";
-/// Environment variable with the path of `auth.key`, used as a last resort. Intended for node
-/// containers, whose owner already has admin access.
+/// Environment variable that holds the path of `auth.key`. The file is used to log in only if no
+/// other credentials are available. Intended for commands run inside a node's container, where the
+/// user already has admin access.
 const AUTH_KEY_VARIABLE: &str = "ATOLL_AUTH_KEY";
 
 /// A login saved for one endpoint.
@@ -69,11 +70,12 @@ const AUTH_KEY_VARIABLE: &str = "ATOLL_AUTH_KEY";
 struct SavedLogin {
     url: String,
     key: BearerKey,
-    /// Name of the saved copy of the CA file, in the same directory as the logins.
+    /// File name of the saved CA certificate, which is stored next to the login file.
     ca: Option<String>,
 }
 
-/// Returns the key to send to all of `urls`, after warning about each plaintext connection.
+/// Returns the credential to send to the endpoints in `urls`. Prints a warning for each remote
+/// endpoint that would receive the credential unencrypted.
 pub(crate) fn key_to_send(
     urls: &[BaseUrl],
     options: &RequestOptions,
@@ -126,7 +128,7 @@ fn saved_login(url: &BaseUrl) -> Result<Option<SavedLogin>, ClientError> {
     Ok(logins.into_iter().find(|login| login.url == url.to_string()))
 }
 
-/// Returns the key that is valid for all of `urls`, or `None` for anonymous access.
+/// Selects one credential to use for all endpoints in `urls`. Returns `None` for anonymous access.
 pub(crate) fn key_for(urls: &[BaseUrl], options: &RequestOptions) -> Result<Option<BearerKey>, ClientError> {
     if let Some(key) = &options.key {
         return Ok(Some(key.clone()));
@@ -156,7 +158,8 @@ pub(crate) fn key_for(urls: &[BaseUrl], options: &RequestOptions) -> Result<Opti
     auth_key_file(options).map(|path| log_in(&path)).transpose()
 }
 
-/// Returns the path of `auth.key` from `--auth-key`, or from the environment if that file exists.
+/// Returns the path of `auth.key` given by `--auth-key`. Falls back to `ATOLL_AUTH_KEY` if that
+/// variable points to an existing file.
 pub(crate) fn auth_key_file(options: &RequestOptions) -> Option<PathBuf> {
     let variable = || std::env::var_os(AUTH_KEY_VARIABLE).filter(|value| !value.is_empty());
     let from_env = || variable().map(PathBuf::from).filter(|path| path.exists());
@@ -234,8 +237,8 @@ fn login_file() -> Option<PathBuf> {
 /// Reads the login file, which has one line `URL KEY [CA]` per endpoint.
 fn read(file: &Path) -> io::Result<Vec<SavedLogin>> {
     let text = match fs::read_to_string(file) {
-        // Also covers a HOME that belongs to another user or is not a directory, as with services
-        // and `sudo -u`.
+        // Treat a missing file as empty. The file also appears missing if HOME belongs to another
+        // user or is not a directory, which happens in services and under `sudo -u`.
         Err(_) if !file.exists() => return Ok(Vec::new()),
         read => read?,
     };

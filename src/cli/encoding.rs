@@ -19,8 +19,8 @@ pub(crate) enum NotText {
     CarriageReturns,
 }
 
-/// Strips a UTF-8 byte order mark, and rejects UTF-16 and compressed input. `start` may be a prefix
-/// of the input.
+/// Strips a UTF-8 byte order mark, and rejects UTF-16 and compressed input. `start` can be the
+/// whole input or only its first bytes.
 pub(crate) fn strip_bom(start: &[u8]) -> Result<&[u8], NotText> {
     match start {
         [0xef, 0xbb, 0xbf, text @ ..] => Ok(text),

@@ -43,8 +43,8 @@ impl BaseUrl {
         DEFAULT_NODE.parse().expect("the default endpoint is valid")
     }
 
-    /// Returns the URL of a configured node at `address`. TLS always verifies the node's advertised
-    /// host name, regardless of the address.
+    /// Returns a URL that connects to `node` at `address`. The TLS certificate is always verified
+    /// against the node's advertised host name, even if `address` has a different host.
     pub(crate) fn for_node(config: &ClusterConfig, node: &NodeConfig, address: HostPort) -> Self {
         Self {
             is_https: config.https.is_some(),
@@ -54,7 +54,8 @@ impl BaseUrl {
         }
     }
 
-    /// Returns the URL under which clients know the node, if this URL uses its listen address.
+    /// Returns this URL with its host replaced by the node's advertised host name. The two differ
+    /// if this URL uses the node's listen address.
     pub(crate) fn advertised(&self) -> Self {
         let named = self
             .server_name
@@ -139,7 +140,8 @@ pub(crate) struct Endpoint {
 }
 
 impl Endpoint {
-    /// Returns the display name to use until the node reports its region.
+    /// Returns a display name for the endpoint: its configured region, or else its URL. Used until
+    /// the node reports its region.
     pub(crate) fn name(&self) -> String {
         self.region.clone().unwrap_or_else(|| self.url.to_string())
     }

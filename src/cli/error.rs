@@ -14,9 +14,10 @@ use crate::config::ConfigError;
 /// The result of a command that completed without an error.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Outcome {
-    /// The command succeeded with a positive result.
+    /// The command succeeded (exit code 0).
     Success,
-    /// A negative result, such as not found or not equal, that has already been printed.
+    /// The command completed with a negative result, such as "not found" or "not equal" (exit code
+    /// 1). The result has already been printed.
     Negative,
 }
 
@@ -54,7 +55,7 @@ pub(crate) enum CliError {
         #[source]
         source: io::Error,
     },
-    /// An input has invalid contents.
+    /// Input data, such as a file or a response, is invalid.
     #[error("{0}")]
     Input(String),
     /// The output pipe was closed, as in `atoll keys … | head`. Not treated as a failure.

@@ -242,7 +242,8 @@ fn secret_text(changed: &ChangedKey) -> String {
     format!("id      {id}\nsecret  {secret}\nkey     {id}.{secret}")
 }
 
-/// Waits until all reachable regions have applied a key change, and reports the remaining regions.
+/// Waits until all reachable regions have applied an access key change. Prints a note about regions
+/// that are unreachable or have a different `auth.key`.
 async fn wait_for_regions(client: &Client, changed: &ChangedKey) -> Result<(), CliError> {
     let mut reported = Vec::new();
     loop {

@@ -7,16 +7,17 @@ use crate::model::limits;
 /// TCP connect timeout. A node that takes more than three seconds for a handshake is unusable.
 pub(crate) const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Extra time that the client waits beyond the node's deadline, so that it receives the node's 504
-/// response, which reports what was committed.
+/// Extra time that the client waits beyond the server-side timeout. This allows the node's 504
+/// response to arrive, which reports whether the write was committed.
 pub(crate) const TIMEOUT_GRACE: Duration = Duration::from_secs(2);
 
 /// Per-request timeout when `status` and `digest` query all nodes, so that one unreachable region
 /// does not hold up the whole report.
 pub(crate) const SURVEY_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// The part of [`SURVEY_TIMEOUT`] that a node may spend querying another region. The remainder lets
-/// its error response reach the client in time.
+/// Server-side timeout for a `status` or `digest` query that a node forwards to another region. It
+/// is shorter than [`SURVEY_TIMEOUT`], so that the node's error response arrives before the client
+/// times out.
 pub(crate) const SURVEY_NODE_TIMEOUT_MS: u64 = 2_500;
 
 /// Timeout for `health`. Probes are served from memory and run every few seconds, so they should
@@ -30,12 +31,12 @@ pub(crate) const RESPONSE_BYTES_MAX: usize = 8 * limits::LISTING_BYTES_MAX;
 /// expand text sixfold, and the body must fit in [`limits::REQUEST_BODY_BYTES_MAX`].
 pub(crate) const MEMBER_BATCH_BYTES_MAX: usize = limits::REQUEST_BODY_BYTES_MAX / 8;
 
-/// Maximum number of connections for `load`. More do not improve throughput against one node and
-/// would hit the usual open file limit.
+/// Maximum number of connections for `atoll load`. Additional connections would not improve
+/// throughput against one node, and would hit the usual open file limit.
 pub(crate) const CONNECTIONS_MAX: u16 = 512;
 
-/// Maximum input line length: a maximum-size key and value with every byte written as a six-byte
-/// JSON escape.
+/// Maximum length of an input line. Large enough for a maximum-size key and value, even if every
+/// byte is written as a six-byte JSON escape.
 pub(crate) const LINE_BYTES_MAX: usize = 6 * (limits::VALUE_BYTES_MAX + limits::KEY_BYTES_MAX) + 4096;
 
 /// Maximum number of records queued per `load` connection. Enough to keep one connection busy while
@@ -46,11 +47,14 @@ pub(crate) const QUEUED_RECORDS_MAX: usize = 16;
 /// lines.
 pub(crate) const IN_FLIGHT_BYTES_MAX: usize = 64 * 1024 * 1024;
 
-/// Default number of retries per record in `load`. With [`RETRY_DELAY_MAX`] this spans about 20
-/// seconds, longer than a node restart.
+/// Default number of retries per record in `atoll load`. With the backoff capped at
+/// [`RETRY_DELAY_MAX`], the retries take about 20 seconds in total, which outlasts a node restart.
 pub(crate) const RETRIES_DEFAULT: u32 = 10;
-/// Maximum configurable number of retries, which spans over an hour at [`RETRY_DELAY_MAX`]. A
-/// rate-limited record always gets this many retries, which span at least 15 minutes.
+/// Maximum configurable number of retries. At [`RETRY_DELAY_MAX`] per retry, they take over an hour
+/// in total.
+///
+/// Rate-limited writes may always be retried this many times, regardless of `--retries`. Those
+/// retries take at least 15 minutes in total.
 pub(crate) const RETRIES_MAX: u32 = 1000;
 /// Delay before the first retry. Doubles with each retry.
 pub(crate) const RETRY_DELAY_MIN: Duration = Duration::from_millis(50);
@@ -62,8 +66,8 @@ pub(crate) const RETRY_AFTER_MAX: Duration = Duration::from_secs(30);
 /// Maximum number of errors that `load` prints. Further errors are only counted, so that loading
 /// the wrong file does not flood the terminal.
 pub(crate) const ERRORS_PRINTED_MAX: u64 = 20;
-/// Default number of errors after which `load` stops. This many suggest the wrong file or the wrong
-/// node.
+/// Default number of errors after which `atoll load` stops. Reaching this limit suggests that the
+/// user specified the wrong file or node.
 pub(crate) const ERRORS_DEFAULT: u64 = 1000;
 
 /// Object bytes transferred per request. Above the S3 minimum part size of 5 MiB, but small enough
@@ -71,13 +75,13 @@ pub(crate) const ERRORS_DEFAULT: u64 = 1000;
 pub(crate) const OBJECT_PART_BYTES: u64 = 8 * 1024 * 1024;
 /// Default number of concurrent object requests. Enough to saturate an intercontinental link.
 pub(crate) const OBJECT_REQUESTS_DEFAULT: u16 = 8;
-/// Maximum number of concurrent object requests. Each buffers a part, so more would only use
-/// memory.
+/// Maximum number of concurrent object requests. Each request buffers one part, so a higher limit
+/// would use more memory without improving throughput.
 pub(crate) const OBJECT_REQUESTS_MAX: u16 = 64;
 /// Base timeout of an object request, excluding the transfer time.
 pub(crate) const OBJECT_TIMEOUT: Duration = Duration::from_secs(60);
-/// Minimum transfer rate assumed for object timeouts. Nodes disconnect slow clients at the same
-/// rate.
+/// Minimum transfer rate assumed when computing the timeout of an object request. Nodes also
+/// disconnect clients that are slower than this rate.
 pub(crate) const OBJECT_BYTES_PER_SECOND_MIN: u64 = 8 * 1024;
 
 /// Time allowed for in-flight requests to finish after Ctrl-C.

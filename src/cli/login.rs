@@ -41,8 +41,8 @@ pub(crate) async fn run(args: LoginArgs, context: &mut Context) -> Result<Outcom
     };
     options.key = Some(key.clone());
     // Validate the key now instead of on the next command. Any key may list namespaces, but that
-    // fails on a node that is waiting for a resync. Admins must be able to diagnose such a node, so
-    // they read the configuration instead.
+    // request fails on a node that is waiting for a resync. Admins must be able to log in to
+    // diagnose such a node, so their logins are validated by reading the configuration instead.
     let client = Client::new(nodes[0].clone(), options)?;
     match options.auth_key {
         Some(_) => drop(client.configuration().await?),

@@ -83,7 +83,8 @@ pub(crate) async fn run(command: NodeCommand, context: &mut Context) -> Result<O
     Ok(Outcome::Success)
 }
 
-/// Waits until the node and all partitions reach their target state, printing progress.
+/// Waits until a membership change has completed for the node and for all partitions. Prints
+/// progress while waiting.
 async fn wait(
     client: &Client,
     change: &ChangeArgs,

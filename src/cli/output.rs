@@ -16,7 +16,8 @@ use serde::Serialize;
 use crate::cli::error::CliError;
 use crate::cli::text;
 
-/// The output of one command. Call [`Output::flush`] at the end, since dropping hides errors.
+/// Buffered standard output of a command. Call [`Output::flush`] at the end, because write errors
+/// are ignored when the buffer is dropped.
 pub(crate) struct Output {
     writer: BufWriter<Box<dyn Write>>,
     terminal: bool,
@@ -58,8 +59,8 @@ impl Output {
         self.raw_line(&text::json_line(&json))
     }
 
-    /// Writes a register value verbatim. On a terminal, escapes text and replaces binary data with
-    /// a notice.
+    /// Writes a register value to stdout. Files and pipes receive the exact bytes. On a terminal,
+    /// control characters are escaped and binary data is replaced with a notice.
     pub(crate) fn value(&mut self, bytes: &[u8]) -> Result<(), CliError> {
         if !self.terminal {
             return self.bytes(bytes);
@@ -85,8 +86,8 @@ pub(crate) fn print_line(text: &str) -> Result<(), CliError> {
     output.flush()
 }
 
-/// Returns the options for writing a temporary file that will replace `path`. The new file is no
-/// more accessible than the existing file.
+/// Returns the options for creating a temporary file that will replace `path`. The new file grants
+/// other users no more permissions than the existing file does.
 pub(crate) fn replacement_options(path: &Path) -> OpenOptions {
     let mode = path
         .metadata()

@@ -1,6 +1,7 @@
 //! Pagination state for listings. Performs no I/O.
 //!
-//! Invariant: a listing terminates, because a cursor that does not advance is an error.
+//! A cursor that does not advance is treated as an error, which prevents a listing from looping
+//! forever.
 
 use crate::cli::client::types::PageQuery;
 use crate::cli::error::CliError;
@@ -15,7 +16,8 @@ pub(crate) struct Pages {
 }
 
 impl Pages {
-    /// Starts after `after`, if given, and ends after `limit` entries, if given.
+    /// Creates the pagination state for a listing. `after` is an optional cursor to start after,
+    /// and `limit` is an optional maximum number of entries.
     pub(crate) fn new(after: Option<String>, limit: Option<u64>) -> Self {
         Self {
             after,
@@ -40,7 +42,8 @@ impl Pages {
         })
     }
 
-    /// Advances past a received page. Fails if the cursor did not change.
+    /// Records a page of `received` entries and moves the cursor to `next`. Fails if the cursor did
+    /// not change.
     pub(crate) fn advance(&mut self, received: usize, next: Option<String>) -> Result<(), CliError> {
         if let Some(remaining) = &mut self.remaining {
             *remaining = remaining.saturating_sub(received as u64);

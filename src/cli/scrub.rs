@@ -74,8 +74,8 @@ pub(crate) async fn repair(args: RepairArgs, context: &mut Context) -> Result<Ou
 async fn scrub_now(nodes: &[SurveyTarget], trusted: Option<&str>) -> Vec<Report> {
     let start = async |client: &Client, _: Option<&str>| client.start_scrub(trusted).await;
     let mut reports = survey::query_all(nodes, start).await;
-    // Keep the error of a node that failed to start. Polling it would return an earlier scrub's
-    // result and hide the failure.
+    // If a node failed to start the scrub, keep its error. Polling that node would return an
+    // earlier scrub's result and hide the failure.
     let started: Vec<bool> = reports.iter().map(|report| report.result.is_ok()).collect();
     let is_busy = |report: &Report| matches!(&report.result, Ok((_, scrub)) if scrub.is_hurried);
     while reports.iter().any(is_busy) {
@@ -89,8 +89,8 @@ async fn scrub_now(nodes: &[SurveyTarget], trusted: Option<&str>) -> Vec<Report>
     reports
 }
 
-/// Prints the reports. If `require_completed` is set, each node must report a completed scrub,
-/// which is not the case if it restarted in the meantime.
+/// Prints the scrub reports. If `require_completed` is set, a node without a completed scrub counts
+/// as a failure. This happens if the node restarted during the scrub.
 fn show(reports: &[Report], require_completed: bool, context: &mut Context) -> Result<Outcome, CliError> {
     let json: Vec<Value> = reports.iter().map(|report| report.to_json("scrub")).collect();
     let lines: Vec<String> = reports.iter().map(format_report).collect();

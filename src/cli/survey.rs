@@ -1,8 +1,8 @@
-//! Queries all regions of a cluster concurrently, so that an unreachable node costs only its own
-//! timeout.
+//! Queries all regions of a cluster. The queries run concurrently, so an unreachable node does not
+//! delay the queries to other nodes.
 //!
-//! One endpoint is enough to reach all regions: the node reports the other regions and forwards the
-//! query to them. Their addresses may not be reachable from the client.
+//! One endpoint is enough, even if the client cannot reach the other regions directly. That node
+//! lists the other regions and forwards the query to them.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -16,7 +16,7 @@ use crate::cli::endpoints::{Endpoint, SurveyArgs};
 use crate::cli::error::CliError;
 use crate::cli::{credentials, limits};
 
-/// A node to query, with a client that is reused across rounds.
+/// A node to query, with an HTTP client that is reused for repeated queries.
 pub(crate) struct SurveyTarget {
     endpoint: Endpoint,
     client: Client,
@@ -25,7 +25,8 @@ pub(crate) struct SurveyTarget {
 /// Response or error from one node.
 pub(crate) struct SurveyResult<T> {
     pub(crate) endpoint: Endpoint,
-    /// Whether the node was only used to forward the query to `endpoint.region`.
+    /// Whether the result is for a query that the contacted node forwarded to another region,
+    /// `endpoint.region`.
     pub(crate) is_forwarded: bool,
     pub(crate) result: Result<T, ClientError>,
 }
@@ -68,7 +69,8 @@ pub(crate) fn prepare(args: &SurveyArgs, context: &Context) -> Result<Vec<Survey
         ..options.clone()
     };
     let endpoints = args.endpoints(&context.connection.endpoints)?;
-    // The nodes of one configuration share a CA, even if the login covers only one of them.
+    // All nodes in a configuration file share a CA, so a CA saved with the login for one node also
+    // applies to the other nodes.
     let ca_of = |endpoint: &Endpoint| credentials::ca_for(&endpoint.url, &options);
     let configured = endpoints.iter().filter(|endpoint| endpoint.region.is_some());
     let cluster_ca = configured.map(ca_of).find(Option::is_some).flatten();
@@ -84,11 +86,12 @@ pub(crate) fn prepare(args: &SurveyArgs, context: &Context) -> Result<Vec<Survey
     endpoints.into_iter().map(prepare).collect()
 }
 
-/// Queries all nodes concurrently, then queries the remaining regions through them.
+/// Queries all `nodes` concurrently. Any region without a node in `nodes` is then queried through a
+/// node that responded.
 ///
-/// `query` receives the target region, or `None` for the node's local region. Results are in node
-/// order, followed by the forwarded results in region order. The configuration bounds the number of
-/// both.
+/// `query` receives the target region, or `None` for the node's local region. Direct results come
+/// first, in node order, followed by forwarded results in region order. The number of queries is
+/// bounded by the number of configured nodes and regions.
 pub(crate) async fn query_all<T: RegionInfo>(
     nodes: &[SurveyTarget],
     query: impl AsyncFn(&Client, Option<&str>) -> Result<T, ClientError>,

@@ -9,8 +9,8 @@ use std::ops::Range;
 
 use comfy_table::{CellAlignment, Table, TableComponent, presets};
 
-/// Escapes control characters (`\n`, `\t`, `\u{1b}`, …) and the backslash, so that the result is
-/// one line and can be turned back into the original.
+/// Escapes backslashes and control characters (`\n`, `\t`, `\u{1b}`, …). The result is a single
+/// line, and the escaping is reversible.
 pub(crate) fn escape(text: &str) -> Cow<'_, str> {
     let is_escaped = |c: char| c == '\\' || needs_escape(c);
     replace_chars(text, is_escaped, |c, output| output.extend(c.escape_default()))

@@ -21,7 +21,7 @@ pub enum ConfigError {
     Invalid {
         file: String,
         line: usize,
-        /// Full path of the offending field, such as `replication.lanes`.
+        /// Full path of the invalid field, such as `replication.lanes`.
         field: String,
         reason: FieldError,
     },
@@ -59,7 +59,7 @@ pub enum ConfigError {
         "node {node} cannot share a machine with node {other}: {field} {address} is taken; give each its own port"
     )]
     ListenConflict {
-        /// `http_listen`, `quic_listen` or `s3_listen`.
+        /// Name of the conflicting field: `http_listen`, `quic_listen` or `s3_listen`.
         field: &'static str,
         node: NodeId,
         address: HostPort,
@@ -76,13 +76,13 @@ pub enum DeriveNodeError {
     NameTaken(NodeId),
     #[error("the port of {field} would be {port}, above the maximum of 65535")]
     Port {
-        /// `http`, `quic`, `s3`, or one of these with `_listen`.
+        /// Name of the address field whose port is out of range, such as `http` or `quic_listen`.
         field: &'static str,
         port: usize,
     },
     #[error("{field} {address} is already used by node {other}")]
     AddressTaken {
-        /// `http`, `quic` or `s3`.
+        /// Name of the conflicting address field: `http`, `quic` or `s3`.
         field: &'static str,
         address: HostPort,
         other: NodeId,
@@ -137,8 +137,8 @@ pub enum FieldError {
     Domain(String),
     #[error("{kind} {value} is already used on line {first_line}: each must be unique in the cluster")]
     Duplicate {
-        /// `region`, `node`, `HTTP address (TCP)`, `QUIC address (UDP)`, `S3 address (TCP)` or
-        /// `link`.
+        /// Kind of value that is duplicated, such as `region`, `node`, `HTTP address (TCP)`,
+        /// `QUIC address (UDP)`, `S3 address (TCP)` or `link`.
         kind: &'static str,
         value: String,
         first_line: usize,

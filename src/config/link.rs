@@ -1,8 +1,8 @@
 //! `[[link]]`: simulated network conditions between regions, used only by `atoll wan` and
 //! `atoll dev --wan`.
 //!
-//! Nodes ignore these settings, so files that differ only here describe the same cluster. The types
-//! also define the JSON format of the relay's control API.
+//! Nodes ignore these settings, so configuration files that differ only in their links describe the
+//! same cluster. The types also define the JSON format of the WAN relay's control API.
 
 use std::fmt;
 use std::time::Duration;
@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::model::ids::RegionId;
 
-/// One of the two directions between two regions.
+/// A direction of traffic, from one region to another.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Direction {
     /// Sending region.
@@ -31,14 +31,14 @@ pub struct Quantity<const MAX: u32>(u64);
 pub type Milliseconds = Quantity<10_000>;
 /// A percentage of packets.
 pub type Percent = Quantity<100>;
-/// Bandwidth in Mbit/s, where 0 means unlimited. The maximum of 100 Gbit/s exceeds the relay's
-/// capacity.
+/// Bandwidth in Mbit/s, where 0 means unlimited. The maximum is 100 Gbit/s, which is more than the
+/// WAN relay can forward.
 pub type Bandwidth = Quantity<100_000>;
 
 /// Network conditions in one direction. The default forwards every packet immediately.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct LinkShape {
-    /// Added round-trip time. Each direction delays packets by half of its value.
+    /// Simulated round-trip time. Packets in this direction are delayed by half of this value.
     pub round_trip_ms: Milliseconds,
     /// Maximum additional delay per packet, uniformly distributed. Jitter preserves packet order,
     /// as on a single network path.
@@ -149,10 +149,11 @@ impl Milliseconds {
 }
 
 impl Percent {
-    /// Returns whether a uniformly distributed `u64` sample falls within this percentage.
+    /// Returns `true` for this percentage of all `u64` values. Pass a uniformly random `sample` to
+    /// trigger an event with this probability.
     pub fn includes(self, sample: u64) -> bool {
-        // The high bits of the product are the number scaled down to 0..100 000. `<`: 0 % never,
-        // 100 % always.
+        // The high bits of the product scale the sample to 0..100,000. The comparison is strict, so
+        // 0% never matches and 100% always does.
         let scaled = (u128::from(sample) * 100_000) >> 64;
         scaled < u128::from(self.0)
     }

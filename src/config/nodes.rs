@@ -53,7 +53,8 @@ impl ClusterConfig {
         Ok(expanded)
     }
 
-    /// Derives the node with the one-based position `number` from the first node of its region.
+    /// Derives the configuration of an additional node from the first node of its region. `number`
+    /// is the new node's position in the region, starting at 1.
     fn derive_node(&self, first: &NodeConfig, number: usize) -> Result<NodeConfig, DeriveNodeError> {
         let id = derived_name(first.id, number)?;
         let derive = |field, address: &Option<HostPort>| {

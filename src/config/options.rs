@@ -30,15 +30,16 @@ pub struct ReplicationOptions {
     /// needless lag.
     pub batch_delay: Duration,
     /// `batch_changes`, default 100, 1 to 10,000: number of changes at which a batch is sent
-    /// without further delay. The maximum is a sixth of a peer's limit on unacknowledged changes,
-    /// so several batches can still be in flight.
+    /// without further delay. Even at the maximum, six batches fit within the limit on
+    /// unacknowledged changes per peer.
     pub batch_changes: usize,
     /// `lanes`, default 4, 1 to 16: number of QUIC streams to each peer. Partitions are spread
     /// across lanes, so a lost packet or an entry that cannot be applied blocks only one lane. More
     /// than 16 would only fragment batches.
     pub lanes: u8,
     /// `heartbeat_interval_ms`, default 300, 10 to 10,000: interval at which an idle link sends its
-    /// version vectors. Bounds how outdated lag, staleness and failure detection can be.
+    /// version vectors. Lag measurements, staleness estimates and failure detection are updated at
+    /// least this often.
     pub heartbeat_interval: Duration,
     /// `compression_level`, default 1, 1 to 19: zstd level for batches. Level 1 is faster than
     /// almost any network, and higher levels pay off on low-bandwidth links. Levels above 19 need
@@ -75,8 +76,9 @@ impl Default for ReplicationOptions {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ClockOptions {
     /// `max_clock_drift_ms`, default 500, 1 to 60,000: maximum disagreement between nodes about
-    /// when data expires. A node whose clock differs from the cluster median by more than half this
-    /// value uses the median. NTP keeps clocks within a few milliseconds.
+    /// when data expires. If a node's clock differs from the cluster's median time by more than
+    /// half this value, the node uses the median time instead. For comparison, NTP keeps clocks
+    /// within a few milliseconds.
     pub max_clock_drift: Duration,
 }
 
@@ -96,8 +98,9 @@ pub struct StorageOptions {
     pub disk_reserve_bytes: u64,
     /// `block_cache_bytes`, default 64 MiB, 1 MiB to 1 TiB: memory for blocks read from disk.
     pub block_cache_bytes: u64,
-    /// `memtable_bytes`, default 64 MiB, 1 MiB to 16 GiB: memory for writes that are not yet in
-    /// sorted files, all column families together. It also bounds how much log a restart replays.
+    /// `memtable_bytes`, default 64 MiB, 1 MiB to 16 GiB: total memory, across all column families,
+    /// for writes that have not been flushed to SST files. This also limits how much of the
+    /// write-ahead log is replayed on restart.
     pub memtable_bytes: u64,
     /// `scrub_interval_ms`, default 3,600,000 (one hour), 1000 to 2,592,000,000 (30 days): period
     /// in which a node reads all its rows once to detect silent corruption. If the rows do not fit
@@ -125,8 +128,8 @@ impl Default for StorageOptions {
 /// `[http]`: client request and connection settings.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct HttpOptions {
-    /// `request_timeout_ms`, default 5000, 1 to 600 000: the deadline of a request that sends no
-    /// `Atoll-Timeout-Ms`.
+    /// `request_timeout_ms`, default 5000, 1 to 600,000: timeout for requests that have no
+    /// `Atoll-Timeout-Ms` header.
     pub request_timeout: Duration,
     /// `drain_ms`, default 2000, 0 to 600,000: time that a node keeps serving after SIGTERM while
     /// its probes return 503. The default suits a load balancer that probes every 500 ms and reacts
@@ -145,12 +148,12 @@ pub struct HttpOptions {
     pub max_staleness: Duration,
     /// `max_connections`, default 8192, 16 to 1,000,000: maximum client connections per node,
     /// reduced if the open file limit is too low ([`limits::NODE_FILES`]). Each connection carries
-    /// one request at a time, so connections beyond [`limits::ADMITTED_REQUESTS_MAX`] could only be
-    /// idle.
+    /// one request at a time, so at most [`limits::ADMITTED_REQUESTS_MAX`] connections can be
+    /// active at once.
     pub max_connections: usize,
     /// `max_connections_per_address`, default 6144, 1 to 1,000,000: maximum connections per client
-    /// address (per /64 network for IPv6). The default is high because a load balancer that is not
-    /// in `[proxy] trusted` counts as one address.
+    /// address (per /64 network for IPv6). The default is high because all clients behind a load
+    /// balancer count as one address, unless the load balancer is listed in `[proxy] trusted`.
     pub max_connections_per_address: usize,
     /// `idle_timeout_ms`, default 75,000, 1000 to 3,600,000: time after which an idle connection is
     /// closed. The default exceeds the common load balancer timeout of 60 s, so that the node does
@@ -192,7 +195,7 @@ pub struct HttpsOptions {
     /// `certificate`, default `https.pem`: the server certificate, followed by any intermediate
     /// certificates.
     pub certificate: PathBuf,
-    /// `key`, default `https.key`.
+    /// `key`, default `https.key`: the private key of the server certificate.
     pub key: PathBuf,
 }
 
@@ -220,8 +223,8 @@ pub struct AuthOptions {
     /// `anonymous`: role of requests without an access key, one of `admin`, `writer`, `reader` or
     /// `none`.
     ///
-    /// If unset, a node with an `auth.key` denies anonymous access. A node without one allows
-    /// everything if it is reachable only from its own machine, and otherwise fails to start.
+    /// If this option is unset, a node with an `auth.key` denies anonymous access. A node without
+    /// an `auth.key` grants full access, but fails to start if it is reachable from other machines.
     pub anonymous: Option<Option<Role>>,
     /// `anonymous_rate` and `anonymous_burst`, default 0, 0 to 1,000,000: requests per second and
     /// burst size for all anonymous clients of a region combined. A rate of 0 means unlimited, and
@@ -271,8 +274,9 @@ pub struct ObjectsOptions {
     /// `garbage_grace_ms`, default 86,400,000 (one day), 600,000 (ten minutes) to 2,592,000,000 (30
     /// days): time that unreferenced chunks are kept before their disk space is reclaimed.
     ///
-    /// The delay protects other regions and nodes that have an object's record but not yet its
-    /// data. In a multi-node region, an upload may take at most half of this time.
+    /// Other regions and nodes may receive an object's record before its data, and the delay gives
+    /// them time to fetch the data. In a multi-node region, an upload must finish within half of
+    /// this period.
     pub garbage_grace: Duration,
 }
 
@@ -326,7 +330,7 @@ pub(super) fn read_health(table: &mut Table<'_>) -> Result<HealthThresholds, Con
     })
 }
 
-/// Returns the options for an empty table.
+/// Returns the default options by calling `read` on an empty TOML table.
 fn defaults<T>(read: fn(&mut Table<'_>) -> Result<T, ConfigError>) -> T {
     let source = Source {
         file_name: "",

@@ -39,8 +39,8 @@ impl ClusterConfig {
         };
         let mut bytes = Vec::new();
         let file = fs::File::open(path).map_err(cannot_read)?;
-        // Read one byte past the limit to detect an oversized file without reading a device
-        // endlessly.
+        // Read only one byte past the limit. That detects an oversized file, and terminates even if
+        // the path is an endless device such as `/dev/zero`.
         file.take(limits::CONFIG_BYTES_MAX + 1)
             .read_to_end(&mut bytes)
             .map_err(cannot_read)?;
@@ -68,7 +68,7 @@ impl ClusterConfig {
     }
 }
 
-/// Line number of the first use of each value that must be unique.
+/// Tracks the line on which each name and address first appears, for reporting duplicates.
 #[derive(Default)]
 struct FirstUses {
     regions: BTreeMap<String, usize>,
@@ -76,7 +76,8 @@ struct FirstUses {
     /// HTTP and S3 addresses.
     tcp: BTreeMap<String, usize>,
     quic: BTreeMap<String, usize>,
-    /// Reset for each region, because regions may reuse private addresses.
+    /// QUIC addresses used within the current region. Cleared for each region, because regions may
+    /// reuse private addresses.
     quic_inside: BTreeMap<String, usize>,
 }
 

@@ -14,7 +14,7 @@ use super::source::Source;
 use super::types::{RegionConfig, list};
 use crate::model::ids::RegionId;
 
-/// The directions to which an entry applies.
+/// Whether a `[[link]]` entry applies to both directions or only one.
 enum LinkScope {
     Both(Direction),
     One(Direction),

@@ -20,7 +20,8 @@ pub(super) type RawTable = BTreeMap<Spanned<String>, Spanned<i64>>;
 pub(super) struct RawCluster {
     pub(super) cluster: Spanned<String>,
     pub(super) partitions: Option<Spanned<i64>>,
-    /// Defaults to empty, so that a missing list and an empty list produce the same error.
+    /// The `[[region]]` entries. Defaults to empty, so that a missing list and an empty list
+    /// produce the same error.
     #[serde(default)]
     pub(super) region: Vec<Spanned<RawRegion>>,
     #[serde(default)]
@@ -46,7 +47,7 @@ pub(super) struct RawCluster {
     pub(super) objects: RawObjects,
 }
 
-/// `[auth]`.
+/// Unvalidated contents of the `[auth]` table.
 #[derive(Debug, Default, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(super) struct RawAuth {
@@ -56,7 +57,7 @@ pub(super) struct RawAuth {
     pub(super) max_iam_age_ms: Option<Spanned<i64>>,
 }
 
-/// `[audit]`.
+/// Unvalidated contents of the `[audit]` table.
 #[derive(Debug, Default, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(super) struct RawAudit {
@@ -65,7 +66,7 @@ pub(super) struct RawAudit {
     pub(super) keep_days: Option<Spanned<i64>>,
 }
 
-/// `[objects]`.
+/// Unvalidated contents of the `[objects]` table.
 #[derive(Debug, Default, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(super) struct RawObjects {
@@ -77,18 +78,19 @@ pub(super) struct RawObjects {
     pub(super) garbage_grace_ms: Option<Spanned<i64>>,
 }
 
-/// `[[region]]`.
+/// Unvalidated contents of a `[[region]]` entry.
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(super) struct RawRegion {
     pub(super) id: Spanned<String>,
     pub(super) replication_factor: Option<Spanned<i64>>,
-    /// Defaults to empty, so that a missing list and an empty list produce the same error.
+    /// The `[[region.node]]` entries. Defaults to empty, so that a missing list and an empty list
+    /// produce the same error.
     #[serde(default)]
     pub(super) node: Vec<Spanned<RawNode>>,
 }
 
-/// `[[region.node]]`.
+/// Unvalidated contents of a `[[region.node]]` entry.
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(super) struct RawNode {
@@ -103,7 +105,7 @@ pub(super) struct RawNode {
     pub(super) zone: Option<Spanned<String>>,
 }
 
-/// `[[link]]`.
+/// Unvalidated contents of a `[[link]]` entry.
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(super) struct RawLink {

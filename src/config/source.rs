@@ -12,8 +12,8 @@ use toml::Spanned;
 use super::error::{ConfigError, FieldError};
 use super::raw::RawTable;
 
-/// Maximum length of the source excerpt in a syntax error. Long enough to identify the line, but
-/// short in case the file is binary.
+/// Maximum length of the source excerpt in a syntax error. The limit is high enough to identify the
+/// line, and keeps the message short if the file is binary.
 const EXCERPT_CHARS_MAX: usize = 60;
 
 /// The text of a configuration file, and its name for error messages.
@@ -23,7 +23,7 @@ pub(super) struct Source<'a> {
 }
 
 impl Source<'_> {
-    /// Reads an optional table of numbers.
+    /// Parses an optional TOML table of numeric settings with `read`, and rejects unknown fields.
     pub(super) fn table<T>(
         &self,
         name: &'static str,

@@ -22,34 +22,36 @@ use crate::model::ids::{ClusterName, NodeId, PartitionCount, RegionId, Zone};
 /// [`ClusterConfig::load`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ClusterConfig {
-    /// Cluster name, which certificates, data directories and links must match.
+    /// Cluster name. Certificates, data directories and connecting peers must all have the same
+    /// cluster name.
     pub cluster: ClusterName,
     /// Number of partitions in the keyspace. Cannot change once the cluster has data.
     pub partitions: PartitionCount,
-    /// `[replication]`.
+    /// Log shipping settings from the `[replication]` table.
     pub replication: ReplicationOptions,
-    /// `[clock]`.
+    /// Clock skew tolerance from the `[clock]` table.
     pub clock: ClockOptions,
-    /// `[storage]`.
+    /// Disk and memory settings from the `[storage]` table.
     pub storage: StorageOptions,
-    /// `[http]`.
+    /// Client request and connection settings from the `[http]` table.
     pub http: HttpOptions,
-    /// `[https]`, or `None` to serve plain HTTP.
+    /// TLS settings from the `[https]` table, or `None` to serve plain HTTP.
     pub https: Option<HttpsOptions>,
-    /// `[proxy]`.
+    /// Trusted load balancers from the `[proxy]` table.
     pub proxy: ProxyOptions,
-    /// `[health]`.
+    /// Health check thresholds from the `[health]` table.
     pub health: HealthThresholds,
-    /// `[auth]`.
+    /// Client authentication settings from the `[auth]` table.
     pub auth: AuthOptions,
-    /// `[audit]`.
+    /// Audit log settings from the `[audit]` table.
     pub audit: AuditOptions,
-    /// `[objects]`.
+    /// Object storage settings from the `[objects]` table.
     pub objects: ObjectsOptions,
-    /// Never empty. Private so that lookups can rely on the parser's validation.
+    /// The cluster's regions, never empty. The field is private so that lookups can rely on the
+    /// parser's validation.
     pub(super) regions: Vec<RegionConfig>,
-    /// `[[link]]` conditions for the configured directions. Used only by the `atoll wan` relay and
-    /// not part of the cluster's identity.
+    /// Simulated network conditions from the `[[link]]` entries, by direction. Only the `atoll wan`
+    /// relay uses them, and they are not part of the cluster's identity.
     pub(super) links: BTreeMap<Direction, LinkShape>,
 }
 
@@ -58,9 +60,11 @@ pub struct ClusterConfig {
 pub struct RegionConfig {
     /// Region name, unique in the cluster.
     pub id: RegionId,
-    /// At most the number of nodes. Private to preserve that invariant.
+    /// Number of voting replicas per partition. It never exceeds the number of nodes, and the field
+    /// is private to preserve that invariant.
     pub(super) replication_factor: ReplicationFactor,
-    /// Never empty. Private so that lookups can rely on the parser's validation.
+    /// The region's nodes, never empty. The field is private so that lookups can rely on the
+    /// parser's validation.
     pub(super) nodes: Vec<NodeConfig>,
 }
 
@@ -140,7 +144,8 @@ impl ClusterConfig {
         self.regions.iter().filter(move |region| region.id != id)
     }
 
-    /// Returns the configured conditions for a direction, or the default of an ideal link.
+    /// Returns the simulated network conditions for a direction. If none are configured, the link
+    /// has no delay, loss or bandwidth limit.
     pub fn link(&self, direction: Direction) -> LinkShape {
         self.links.get(&direction).copied().unwrap_or_default()
     }
@@ -244,8 +249,8 @@ impl NodeConfig {
 
 const QUIC_LISTEN: &str = "quic_listen";
 
-/// Returns whether a listen field is for UDP. Only QUIC is, so it cannot conflict with the TCP
-/// listeners.
+/// Returns whether the named listen address uses UDP. Only QUIC uses UDP, so its port cannot
+/// conflict with the TCP listeners.
 fn is_udp(field: &str) -> bool {
     field == QUIC_LISTEN
 }

@@ -35,14 +35,15 @@ pub struct AccessRules {
     pub anonymous_role: Option<Role>,
     /// Combined rate limit for all anonymous clients.
     pub anonymous_limit: Option<RateLimit>,
-    /// Host names accepted in addition to the loopback names, to prevent DNS rebinding. Set only if
-    /// the node skips authentication because it is reachable only from its own machine.
+    /// Host names that requests may use in addition to the loopback names. Other names are rejected
+    /// to prevent DNS rebinding. Set only on a node that is reachable only from its own machine and
+    /// therefore skips authentication.
     pub allowed_hosts: Option<Vec<String>>,
     /// Cluster key that decrypts the secrets of access keys. Without it, the node neither loads nor
     /// checks access keys.
     pub auth_key: Option<Arc<AuthKey>>,
-    /// Time for which access keys stay valid without contact with another region, which may have
-    /// revoked them. Zero means no limit.
+    /// How long access keys stay valid without contact with another region. The limit exists
+    /// because keys may have been revoked elsewhere in the meantime. Zero means no limit.
     pub max_iam_age: Duration,
 }
 
@@ -70,8 +71,8 @@ impl AccessRules {
 #[derive(Clone)]
 pub struct KnownKey {
     pub key: AccessKey,
-    /// Dots of the key's current versions. A region that has applied them also has this state of
-    /// the key.
+    /// IDs (dots) of the changes that wrote the key's current versions. A region that has applied
+    /// these changes is up to date for this key.
     pub changes: Vec<Dot>,
     /// Whether the record was modified without `auth.key` and must be rewritten.
     needs_rewrite: bool,
@@ -105,10 +106,11 @@ pub struct KeyHolder {
     pub usage: Arc<KeyUsage>,
 }
 
-/// Results of reading key records that have yet to be persisted or logged.
+/// Work left over from loading access key records: key states to persist and errors to log.
 #[derive(Default)]
 struct PendingKeyUpdates {
-    /// New or changed keys whose accepted state is not yet on this node's disk.
+    /// New or changed access keys that this node has verified but has not yet saved to its local
+    /// metadata.
     accepted: BTreeSet<AccessKeyId>,
     /// Keys that are fully or partly rejected because this node cannot read the record or some of
     /// its secrets.
@@ -130,7 +132,8 @@ pub struct AccessCatalog {
     /// Resource accounting for every tenant that has ever had a key.
     tenants: Mutex<BTreeMap<Tenant, Arc<TenantUsage>>>,
     pending: Arc<Mutex<PendingKeyUpdates>>,
-    /// Set if the node would skip authentication although its cluster has access keys.
+    /// Set if the cluster has access keys but this node has no `auth.key`. The node then denies
+    /// access instead of skipping authentication.
     is_missing_auth_key: AtomicBool,
 }
 
@@ -158,8 +161,10 @@ impl AccessCatalog {
         Ok(catalog)
     }
 
-    /// Loads the last state of each key that this node accepted. The key's record may since have
-    /// been rolled back, and the other nodes that had the newer state may also have restarted.
+    /// Loads this node's saved copy of the last verified state of each access key.
+    ///
+    /// The copy protects against a rollback of the key's replicated record. Other nodes cannot be
+    /// relied on to have the newer state in memory, because they may have restarted too.
     fn load_accepted_keys(&self, store: &dyn Store) -> Result<(), ReadError> {
         let Some(auth_key) = &self.rules.auth_key else {
             return Ok(());
@@ -183,8 +188,8 @@ impl AccessCatalog {
         })
     }
 
-    /// Persists newly accepted keys and logs unreadable keys. The accepted state reaches the disk
-    /// before any later write.
+    /// Saves newly verified access keys to local metadata, and logs a warning about unreadable
+    /// keys. The saved keys reach the disk before any later write does.
     pub(super) fn flush_pending(&self, committer: &dyn Committer) {
         let PendingKeyUpdates { accepted, unreadable } = std::mem::take(&mut *self.pending.lock());
         if let Some(auth_key) = self.rules.auth_key.as_ref().filter(|_| !accepted.is_empty()) {
@@ -196,7 +201,7 @@ impl AccessCatalog {
             drop(keys);
             let pending = Arc::clone(&self.pending);
             let written = move |written: Result<(), StoreError>| {
-                // Retry with the next system record. One is written every minute.
+                // Retry the next time a system record changes, which happens every minute.
                 if written.is_err() {
                     pending.lock().accepted.extend(accepted);
                 }
@@ -211,8 +216,9 @@ impl AccessCatalog {
 
     /// Returns the role of anonymous clients, or `None` if they have no access.
     ///
-    /// A node that is open only by default denies anonymous access once its cluster has access
-    /// keys, because this means that the node's `auth.key` was lost.
+    /// A node without `auth.key` may allow anonymous access by default. That default no longer
+    /// applies once the cluster has access keys, because the node's `auth.key` must then have been
+    /// lost.
     pub fn anonymous_role(&self) -> Option<Role> {
         self.rules.anonymous_role.filter(|_| !self.is_missing_auth_key())
     }
@@ -294,8 +300,11 @@ impl AccessCatalog {
         known.holder().filter(|_| is_authenticated)
     }
 
-    /// Returns the claimed signer of a request and the result of `read` for each of the key's valid
-    /// secrets, newest first. Returns `None` if the key is unknown or has no valid secret.
+    /// Looks up an access key in order to verify a request signature.
+    ///
+    /// Calls `read` on each of the key's valid secrets, newest first, and returns the results with
+    /// the key's permissions and limits. Returns `None` if the key is unknown or has no valid
+    /// secret.
     pub fn signer<T>(
         &self,
         id: AccessKeyId,
@@ -317,8 +326,9 @@ impl AccessCatalog {
         Some((holder, secrets))
     }
 
-    /// Returns the accounting for a principal, or `None` for operators and the store itself. A key
-    /// that this node does not know yet counts as anonymous.
+    /// Returns the usage counters that a principal's requests are charged to, or `None` for
+    /// operators and internal requests. An access key that has not reached this node yet is treated
+    /// as anonymous.
     pub fn usage(&self, principal: Principal) -> Option<Arc<KeyUsage>> {
         let key_usage = match principal {
             Principal::Store | Principal::Operator => return None,
@@ -335,7 +345,7 @@ impl AccessCatalog {
         }
     }
 
-    /// Returns the accounting shared by all keys of a tenant, creating it if needed.
+    /// Returns the usage counters shared by all access keys of a tenant, creating them if needed.
     fn tenant_usage(&self, tenant: Tenant) -> Arc<TenantUsage> {
         let mut tenants = self.tenants.lock();
         let usage = tenants.entry(tenant);
@@ -383,8 +393,10 @@ impl Catalog for AccessCatalog {
         Namespace::iam()
     }
 
-    /// Applies a key record. An unreadable record grants no access but is not an error: a newer
-    /// version may have written it, and the node must keep serving other keys.
+    /// Updates the catalog from an access key's record.
+    ///
+    /// An unreadable record grants no access but is not an error. A newer Atoll version may have
+    /// written it, and the other keys must keep working.
     fn apply_record(&self, record: &RecordId, row: &RegisterRow) -> Result<(), DecodeError> {
         let Some(id) = access_key::id_of(record) else {
             return Ok(());

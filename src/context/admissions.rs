@@ -18,9 +18,9 @@ use crate::model::tick::Tick;
 pub enum NotAdmitted {
     /// The node has reached its limit on in-flight requests.
     Requests,
-    /// The budget for buffered request bodies is exhausted.
+    /// The memory limit for buffered request bodies has been reached.
     Bytes,
-    /// The budget for responses that clients have not yet read is exhausted.
+    /// The memory limit for responses that clients have not yet read has been reached.
     Responses,
     Stopping,
     /// The node was removed from its region.
@@ -77,8 +77,8 @@ impl AdmissionState {
         RegionError::unavailable(reason)
     }
 
-    /// Takes from a budget, first from the client's share and then from the node. `held` is the
-    /// amount that the request already holds.
+    /// Reserves `amount` of a resource, first against the client's limit and then against the
+    /// node-wide limit. `held` is the amount that the request has already reserved.
     fn take(
         &self,
         client: Option<&Share>,
@@ -126,7 +126,8 @@ impl AdmissionState {
 #[derive(Debug, Clone)]
 pub struct Admission {
     slot: Arc<RequestSlot>,
-    /// Trace of the write, if it is traced. Stored here so that it travels with the write.
+    /// Tracing state, if the request is a sampled write. It is stored here because the admission
+    /// permit is passed along with the write.
     pub(crate) trace: Option<Box<WriteTrace>>,
 }
 
@@ -134,7 +135,8 @@ pub struct Admission {
 struct RequestSlot {
     state: Arc<AdmissionState>,
     body_bytes: AtomicUsize,
-    /// `None` for the node's own work and for operators, which only the node's limits apply to.
+    /// The client's share of the node's resources. `None` for internal work and operator requests,
+    /// which are subject only to the node-wide limits.
     share: Option<Arc<Share>>,
 }
 
@@ -147,10 +149,10 @@ impl Drop for RequestSlot {
 }
 
 impl Admission {
-    /// Counts memory that the request holds until it ends, such as body bytes that have arrived.
+    /// Charges `bytes` of memory to the request until it ends, for example for received body data.
     ///
     /// # Errors
-    /// [`RegionError::Overloaded`] if the client's share or the node's budget is exhausted.
+    /// [`RegionError::Overloaded`] if the client's or the node's memory limit would be exceeded.
     pub fn count_body(&self, bytes: usize) -> Result<(), RegionError> {
         let slot = &*self.slot;
         let held = slot.body_bytes.load(Ordering::Relaxed);
@@ -160,18 +162,18 @@ impl Admission {
         Ok(())
     }
 
-    /// Whether the request was made with the key of a tenant.
+    /// Returns whether the request was made with an access key that belongs to a tenant.
     pub fn is_tenant_request(&self) -> bool {
         let share = self.slot.share.as_ref();
         share.is_some_and(|share| share.kind() == ShareKind::Tenant)
     }
 
-    /// Waits for one permit of a queue. The caller sets the timeout.
+    /// Waits for one permit from `queue`. The caller must apply a timeout.
     pub async fn acquire(&self, queue: Queue) -> Permit {
         self.acquire_many(queue, 1).await
     }
 
-    /// Waits for `count` permits of a queue. The caller sets the timeout.
+    /// Waits for `count` permits from `queue`. The caller must apply a timeout.
     pub async fn acquire_many(&self, queue: Queue, count: usize) -> Permit {
         let client = match &self.slot.share {
             Some(share) => Some(share.acquire(queue, count).await),
@@ -183,7 +185,7 @@ impl Admission {
         }
     }
 
-    /// Returns a permit of a queue if one is available now.
+    /// Acquires a permit from `queue` without waiting, or returns `None` if none is available.
     pub fn try_acquire(&self, queue: Queue) -> Option<Permit> {
         let client = match &self.slot.share {
             Some(share) => Some(share.try_acquire(queue)?),
@@ -195,7 +197,8 @@ impl Admission {
         })
     }
 
-    /// Returns a permit for optional work, if half of the queue remains available afterward.
+    /// Acquires a permit for optional work without waiting. Succeeds only if at least half of the
+    /// queue's permits remain free, both for the client and for the node.
     pub fn try_acquire_spare(&self, queue: Queue) -> Option<Permit> {
         let permit = self.try_acquire(queue)?;
         let mut shares = self
@@ -207,7 +210,8 @@ impl Admission {
         shares.all(|share| share.is_half_free(queue)).then_some(permit)
     }
 
-    /// Calls [`Share::throttle`] if the client has a share.
+    /// Yields to other tasks before expensive work, using [`Share::throttle`]. Does nothing if the
+    /// request is not subject to per-client limits.
     pub async fn throttle(&self) {
         if let Some(share) = &self.slot.share {
             // Boxed to keep the futures of ordinary requests small.
@@ -218,7 +222,8 @@ impl Admission {
     /// Checks that the client may start another write.
     ///
     /// # Errors
-    /// [`RegionError::Overloaded`] if its recent writes have read too much stored data.
+    /// [`RegionError::Overloaded`] if the client's recent writes have read too much stored data in
+    /// order to replace or check it.
     pub fn check_read_credit(&self, now: Tick) -> Result<(), RegionError> {
         match &self.slot.share {
             Some(share) if !share.has_read_credit(now) => Err(RegionError::Overloaded(
@@ -230,17 +235,18 @@ impl Admission {
         }
     }
 
-    /// Charges the client for stored bytes that one of its writes has read.
+    /// Charges the client for `bytes` of stored data that were read to execute one of its writes.
     pub fn charge_read_bytes(&self, bytes: usize, now: Tick) {
         if let Some(share) = &self.slot.share {
             share.charge_read_bytes(bytes, now);
         }
     }
 
-    /// Counts a response until the returned bytes are dropped.
+    /// Counts a response against the memory limit for unread responses until the returned buffer is
+    /// dropped.
     ///
     /// # Errors
-    /// [`RegionError::Overloaded`] if the client's share or the node's budget is exhausted.
+    /// [`RegionError::Overloaded`] if the client's or the node's limit would be exceeded.
     pub fn count_response(&self, bytes: Bytes) -> Result<Bytes, RegionError> {
         let RequestSlot { state, share, .. } = &*self.slot;
         state.take(share.as_deref(), Budget::ResponseBytes, bytes.len(), 0)?;
@@ -252,8 +258,8 @@ impl Admission {
     }
 }
 
-/// A buffered response that counts against the response budget. Its request no longer counts as in
-/// flight, so shutdown does not wait for slow readers.
+/// A buffered response that counts against the memory limit for unread responses. Its request no
+/// longer counts as in flight, so shutdown does not wait for slow readers.
 struct CountedResponse {
     bytes: Bytes,
     state: Arc<AdmissionState>,
@@ -274,13 +280,16 @@ impl Drop for CountedResponse {
 }
 
 impl Admissions {
-    /// Admits a request that counts only against the node's limits, not against a client's share.
+    /// Admits a request that is subject only to the node-wide limits, with no per-client limit.
     pub fn admit(&self, body_bytes: usize, expelled: Option<String>) -> Result<Admission, RegionError> {
         self.admit_to_share(None, body_bytes, expelled)
     }
 
-    /// Admits a request of which `body_bytes` have arrived, unless the node is `expelled` from its
-    /// region. Everything that the request holds counts against `share`.
+    /// Admits a request and charges its resources to the client's `share`. `body_bytes` is the size
+    /// of the body received so far.
+    ///
+    /// `expelled` is set if the node was removed from its region. The request is then rejected with
+    /// that message.
     pub fn admit_to_share(
         &self,
         share: Option<&Arc<Share>>,
@@ -330,8 +339,8 @@ impl Admissions {
         self.is_stopping.load(Ordering::Acquire)
     }
 
-    /// Waits until the stopping node has received no requests for `quiet`. The caller sets the
-    /// timeout.
+    /// Waits during shutdown until no request has arrived for the duration `quiet`. The caller must
+    /// apply a timeout.
     pub async fn wait_until_quiet(&self, quiet: Duration) {
         loop {
             let before = self.rejected(NotAdmitted::Stopping);

@@ -1,5 +1,6 @@
-//! Shared state of sweeps, which collect an owner's unreferenced chunks before the grace period
-//! ends (decision 0049). `objects/sweep.rs` runs the sweeps.
+//! Shared state of chunk sweeps. A sweep garbage-collects the unreferenced chunks of one tenant or
+//! namespace without waiting for the usual grace period (decision 0049). `objects/sweep.rs` runs
+//! the sweeps.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -24,25 +25,30 @@ pub struct InDoubt {
 /// The sweep state of one node.
 #[derive(Debug, Default)]
 pub struct ChunkSweeps {
-    /// Owners to check, and whether an upload is waiting for room.
+    /// Chunk owners whose disk usage must be checked. The value is `true` if an upload is waiting
+    /// for free space.
     requested: Mutex<BTreeMap<ChunkOwner, bool>>,
     changed: Notify,
-    /// Chunks that a running sweep may remove, with a pin if they were used since it started.
+    /// Chunks that a running sweep may remove. A chunk that is used during the sweep gets a pin,
+    /// which prevents its removal.
     candidates: Mutex<BTreeMap<ChunkId, Option<ChunkPin>>>,
-    /// For each chunk in doubt, the time after which its write can no longer start.
+    /// Chunks of writes whose outcome is unknown, each with the deadline by which its write must
+    /// start.
     in_doubt: Mutex<BTreeMap<InDoubt, Tick>>,
     /// Number of chunks that sweeps have removed.
     pub removed: Counter,
 }
 
 impl ChunkSweeps {
-    /// Requests a check of an owner's budget. A forced request sweeps even below the threshold.
+    /// Requests a check of a chunk owner's disk usage. A sweep runs if the usage exceeds the sweep
+    /// threshold or if `is_forced` is set.
     pub fn request(&self, owner: ChunkOwner, is_forced: bool) {
         *self.requested.lock().entry(owner).or_default() |= is_forced;
         self.changed.notify_one();
     }
 
-    /// Waits for requests and takes all of them. Cancel safe.
+    /// Waits until a sweep is requested, then removes and returns all pending requests. Cancel
+    /// safe.
     pub async fn requests(&self) -> BTreeMap<ChunkOwner, bool> {
         loop {
             let requested = std::mem::take(&mut *self.requested.lock());
@@ -59,8 +65,8 @@ impl ChunkSweeps {
         Candidates { sweeps: self, ids }
     }
 
-    /// Keeps the running sweeps from removing these chunks. Must be called before this node
-    /// confirms to an uploader that it has them.
+    /// Keeps the running sweeps from removing the given chunks. Must be called before this node
+    /// confirms to an uploader that the chunks are stored.
     pub fn protect(&self, store: &dyn ChunkStore, ids: &[ChunkId]) {
         let mut candidates = self.candidates.lock();
         for id in ids {
@@ -70,14 +76,16 @@ impl ChunkSweeps {
         }
     }
 
-    /// Records chunks of a write that may start until `deadline`.
+    /// Records the chunks of a write whose outcome is unknown. `deadline` is the latest time at
+    /// which the write can still start.
     pub fn add_in_doubt(&self, chunks: impl IntoIterator<Item = InDoubt>, deadline: Tick) {
         self.in_doubt
             .lock()
             .extend(chunks.into_iter().map(|chunk| (chunk, deadline)));
     }
 
-    /// Drops the entries for which `is_settled` returns true, and returns the remaining chunks.
+    /// Returns the chunks of writes whose outcome is still unknown. Entries for which `is_settled`
+    /// returns `true` are removed first.
     pub fn in_doubt(&self, is_settled: impl Fn(&InDoubt, Tick) -> bool) -> BTreeSet<ChunkId> {
         let mut in_doubt = self.in_doubt.lock();
         in_doubt.retain(|entry, deadline| !is_settled(entry, *deadline));

@@ -7,7 +7,8 @@ use crate::context::errors::RegionError;
 /// Status of a node's configuration.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ConfigurationView {
-    /// Identifies the contents of the active file. Nodes with equal files have equal versions.
+    /// Identifies the contents of the active configuration file. Nodes with identical files report
+    /// the same version.
     pub version: String,
     /// Time at which the active configuration took effect.
     pub since: SystemTime,

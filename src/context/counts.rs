@@ -43,7 +43,7 @@ pub struct GroupCounts {
 pub struct ConflictCounts([Counter; ConflictOutcome::ALL.len()]);
 
 impl ConflictCounts {
-    /// Counts the conflicts that an entry resolved.
+    /// Counts the conflicts that were resolved while applying a log entry.
     pub fn record(&self, resolved: &[ConflictOutcome]) {
         for resolution in resolved {
             let index = ConflictOutcome::ALL.iter().position(|other| other == resolution);

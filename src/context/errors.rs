@@ -8,8 +8,8 @@ use crate::model::ids::NodeId;
 use crate::model::partition_set::PartitionSet;
 use crate::model::record::Version;
 
-/// Reason why a request failed. Messages suggest a next step. They omit the namespace, because
-/// tenants refer to it by a different name.
+/// Reason why a request failed. Error messages suggest a next step. They omit the namespace,
+/// because its internal name differs from the name that tenants use.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
 pub enum RegionError {
     /// The request is invalid for this cluster.
@@ -32,15 +32,16 @@ pub enum RegionError {
         .0.retry_after_seconds
     )]
     Shed(Shedding),
-    /// A guarantee cannot be met now.
+    /// The request cannot currently be served with the guarantees that it requires.
     #[error("{reason}")]
     Unavailable {
         /// Describes the guarantee and why it cannot be met.
         reason: String,
-        /// Whether the write may have been applied anyway. Only a read can determine that.
+        /// Whether the write may have been applied despite the error. The client must read the data
+        /// to find out.
         outcome_unknown: bool,
     },
-    /// A guarantee was not met in time.
+    /// The request timed out before its consistency or durability guarantee was met.
     #[error("{reason}")]
     TimedOut {
         /// Describes the guarantee and why it was not met.
@@ -58,8 +59,10 @@ pub enum RegionError {
         /// The current leader, if known.
         leader: Option<NodeId>,
     },
-    /// No replica of these partitions is available. Nothing was changed. Between nodes, the error
-    /// refers to the responding node. For clients, it refers to all reachable nodes.
+    /// No replica of these partitions is available. Nothing was changed.
+    ///
+    /// In a response to another node, this means that the responding node has no replica. In a
+    /// response to a client, it means that no reachable node has one.
     #[error(
         "no reachable node holds partition {}: start the nodes that do (`atoll node list` shows \
          which are unreachable), or use another region",
@@ -74,7 +77,8 @@ pub enum RegionError {
     /// The store or another component of this node failed.
     #[error("{0}")]
     Internal(String),
-    /// The client is not authorized, which the forwarding node did not detect. Nothing was changed.
+    /// The client is not authorized to make the request, even if a forwarding node accepted it.
+    /// Nothing was changed.
     #[error("{0}: nothing was changed")]
     NotAllowed(String),
     /// The write would grow a namespace or tenant that has exhausted its quota. Nothing was
@@ -110,7 +114,7 @@ pub enum Committed {
 }
 
 impl RegionError {
-    /// Returns the error for a guarantee that cannot be met now, when nothing was changed.
+    /// Builds an `Unavailable` error for a request that is known to have changed nothing.
     pub fn unavailable(reason: impl Into<String>) -> Self {
         Self::Unavailable {
             reason: reason.into(),
@@ -118,7 +122,8 @@ impl RegionError {
         }
     }
 
-    /// Returns the error for an upload that fits its quota but not its owner's chunk budget.
+    /// Builds the error for an upload that is within quota but must wait for disk space. The space
+    /// is taken by the owner's other uploads or by deleted data that has not been reclaimed yet.
     pub fn no_room_for_upload() -> Self {
         Self::Overloaded(
             "the space that the quota allows is taken by other uploads in flight or by deleted data that is being \

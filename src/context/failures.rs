@@ -13,7 +13,8 @@ use crate::context::counts::Counter;
 
 /// Maximum number of failures retained. The earliest are the most informative.
 const FAILURES_MAX: usize = 16;
-/// Delay before restarting work that panicked, in case it panics every time.
+/// Delay before restarting a task that panicked. Prevents a busy loop if the task panics every
+/// time.
 const RESTART_DELAY: Duration = Duration::from_secs(1);
 
 /// Runs long-lived work and restarts it after a panic, without affecting other futures in the same

@@ -28,8 +28,8 @@ pub struct GroupView {
     /// Closed timestamp of a partition that this node leads. No later leader assigns a timestamp at
     /// or below it.
     pub closed_timestamp: Hlc,
-    /// Whether the partition's actor has restarted and must be notified again if this node is the
-    /// leader.
+    /// Whether the partition's actor has restarted and lost its leadership state. If this node is
+    /// the leader, the actor must be notified of that again.
     pub has_restarted: bool,
 }
 
@@ -38,17 +38,17 @@ pub struct GroupView {
 pub struct ClosedTimestampScope {
     /// All timestamps assigned from now on are greater than this value.
     pub through: Hlc,
-    /// Partitions to which `through` does not apply.
+    /// Partitions that are excluded from the closed timestamp in `through`.
     pub except: BTreeSet<PartitionId>,
 }
 
-/// State of a local replica. The replica is held if it is complete, resynced, assigned to this node
-/// and not being dropped.
+/// State of a local replica. The replica counts as "held", and can serve reads, if it is complete,
+/// resynced, assigned to this node and not being dropped.
 #[derive(Debug, Clone, Copy)]
 struct ReplicaStatus {
     is_present: bool,
-    /// Whether the region has the data that other regions had when it started. Until then, even a
-    /// complete replica must not be read.
+    /// Whether this region has received the data that already existed in other regions when this
+    /// region started. Until then, even a complete replica must not be read.
     is_resynced: bool,
     is_dropping: bool,
     is_unassigned: bool,
@@ -59,8 +59,8 @@ pub struct GroupTable {
     local_node: NodeId,
     /// `None` in a single-node region.
     groups: Option<Mutex<Vec<GroupView>>>,
-    /// Per-partition generation, incremented whenever the replica starts or stops being held. An
-    /// even value means held.
+    /// Per-partition counter that is incremented whenever the local replica becomes available or
+    /// unavailable for reads. An even value means that the replica is available.
     replica_generations: Vec<AtomicU64>,
     /// Per-partition replica state. The lock also serializes updates to `replica_generations`.
     replicas: Mutex<Vec<ReplicaStatus>>,
@@ -154,20 +154,20 @@ impl GroupTable {
         self.update_replica(partition, |replica| replica.is_present = is_held);
     }
 
-    /// Sets whether the region has resynced the partition, meaning that it has the data that other
-    /// regions had when it started.
+    /// Sets whether this region has resynced the partition. A resynced partition has all data that
+    /// already existed in other regions when this region started.
     pub fn set_resynced(&self, partition: PartitionId, is_resynced: bool) {
         self.update_replica(partition, |replica| replica.is_resynced = is_resynced);
     }
 
-    /// Returns the flag set by [`Self::set_resynced`], or `true` if this node has no replica and
-    /// cannot determine it.
+    /// Returns whether this region has resynced the partition (see [`Self::set_resynced`]).
+    /// Defaults to `true` if this node has no replica to check.
     pub fn is_resynced(&self, partition: PartitionId) -> bool {
         self.replica(partition).is_none_or(|replica| replica.is_resynced)
     }
 
-    /// Sets whether the replica is about to be dropped. While set, the replica is not held
-    /// regardless of the other flags.
+    /// Sets whether the replica is about to be dropped. While this flag is set, the replica cannot
+    /// serve reads.
     pub(crate) fn set_dropping(&self, partition: PartitionId, is_dropping: bool) {
         self.update_replica(partition, |replica| replica.is_dropping = is_dropping);
     }
@@ -178,7 +178,8 @@ impl GroupTable {
         self.update_replica(partition, |replica| replica.is_unassigned = is_unassigned);
     }
 
-    /// Returns whether the replica's data is complete, even if the replica is not held.
+    /// Returns whether the local replica's data is complete, even if the replica cannot currently
+    /// serve reads.
     pub(crate) fn has_replica(&self, partition: PartitionId) -> bool {
         self.replica(partition).is_none_or(|replica| replica.is_present)
     }
@@ -221,7 +222,7 @@ impl GroupTable {
         })
     }
 
-    /// See [`Self::expelled`].
+    /// Sets whether this node has been removed from its region. See [`Self::expelled`].
     pub(crate) fn set_expelled(&self, is_expelled: bool) {
         self.is_expelled.store(is_expelled, Ordering::Release);
     }
@@ -231,7 +232,7 @@ impl GroupTable {
         self.merged.lock().insert(partition);
     }
 
-    /// Returns and clears the set of partitions in which rows were merged.
+    /// Returns and clears the set of partitions into which another region's rows were merged.
     pub(crate) fn take_merged(&self) -> PartitionSet {
         std::mem::take(&mut *self.merged.lock())
     }
@@ -260,8 +261,8 @@ impl GroupTable {
     }
 
     /// Returns whether this node leads a partition under a valid lease. If so, no other node can
-    /// have become leader, and the applied state includes every acknowledged write. Call this after
-    /// reading the state.
+    /// have become leader, and the local replica includes every acknowledged write. To validate a
+    /// read, call this after reading the data.
     pub fn leads_by_lease(&self, partition: PartitionId) -> bool {
         self.leads(partition) && self.holds_lease(partition)
     }
@@ -308,8 +309,8 @@ impl GroupTable {
             .collect()
     }
 
-    /// Returns the closed timestamp to announce to other regions. `target` is the timestamp that
-    /// this node has closed locally, which bounds the result.
+    /// Returns the closed timestamp to announce to other regions. The result never exceeds
+    /// `target`, the timestamp that this node has closed locally.
     pub fn closed_timestamp(&self, target: Hlc) -> ClosedTimestampScope {
         let Some(groups) = self.lock() else {
             return ClosedTimestampScope {
@@ -331,8 +332,9 @@ impl GroupTable {
         }
     }
 
-    /// Records that a partition's actor failed and lost its leadership state. The actor is notified
-    /// again once `has_restarted` is set. Does nothing in a single-node region.
+    /// Records that a partition's actor failed and lost its leadership state. Once `has_restarted`
+    /// is set, the actor is notified again if this node is the leader. Does nothing in a
+    /// single-node region.
     pub fn on_actor_failure(&self, partition: PartitionId, has_restarted: bool) {
         if !self.is_single_node() {
             self.update(partition, |group| {

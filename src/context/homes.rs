@@ -52,9 +52,10 @@ pub struct Homes {
 }
 
 impl Homes {
-    /// Registers an in-flight request until the returned guard is dropped. Call this only for
-    /// namespaces homed in this region, which bounds the map by the number of configured
-    /// namespaces.
+    /// Registers an in-flight request until the returned guard is dropped.
+    ///
+    /// Call this only for namespaces whose home is this region. Map entries are never removed, so
+    /// this restriction limits the map to one entry per configured namespace.
     pub(crate) fn enter(&self, namespace: &Namespace) -> Arc<()> {
         Arc::clone(self.requests.lock().entry(namespace.clone()).or_default())
     }
@@ -98,8 +99,8 @@ impl Drop for HomeWriteGuard<'_> {
     }
 }
 
-/// Checks that this region is the namespace's home region according to this node, and that it has
-/// all the writes it needs for that role.
+/// Checks that this region can act as the namespace's home region. This node's configuration must
+/// name the region as the home, and no writes may be missing after a takeover or rollback.
 pub(crate) fn check_home(
     context: &NodeContext,
     namespace: &Namespace,

@@ -28,7 +28,8 @@ pub struct KeyUsage {
     tenant: Option<Arc<TenantUsage>>,
     /// Time at which the token bucket is full again. See [`RateLimit::take`].
     full_at: AtomicU64,
-    /// The pool share that requests count against. All keys of a tenant have the same one.
+    /// The share of the node's resource pools that requests are charged to. All access keys of a
+    /// tenant use the same share.
     share: Option<Arc<Share>>,
     /// Further rejections are not logged until this time.
     log_suppressed_until_ms: AtomicU64,
@@ -40,10 +41,11 @@ pub struct TenantUsage {
     /// The tenant-wide namespace, whose configuration holds the tenant's rate limit.
     namespace: Namespace,
     usage: KeyUsage,
-    /// Token buckets for audited admin requests, as the times at which they are full again. Index 0
-    /// is for reads, index 1 for changes.
+    /// Token buckets that rate-limit audited admin requests. Each bucket is stored as the time at
+    /// which it will be full again. Index 0 is for reads, and index 1 is for changes.
     audit_full_at: [AtomicU64; 2],
-    /// Held from the check of [`limits::TENANT_KEYS_MAX`] until the new key is stored.
+    /// Serializes access key creation. The lock is held from the check of
+    /// [`limits::TENANT_KEYS_MAX`] until the new key is stored.
     pub(crate) key_creation: Mutex<()>,
 }
 
@@ -63,11 +65,11 @@ impl TenantUsage {
         }
     }
 
-    /// Rate-limits an audited read or change by a tenant admin, because the audit log retains these
-    /// entries for a long time.
+    /// Counts a tenant admin's request against the rate limit for audited requests. The limit
+    /// exists because each such request adds a long-lived entry to the audit log.
     ///
     /// # Errors
-    /// Fails if the tenant has exceeded its rate of audited requests.
+    /// Fails if the tenant has exceeded the limit.
     pub fn count_audited(&self, context: &NodeContext, is_change: bool) -> Result<(), TooManyRequests> {
         let now = context.clock.tick();
         let interval = limits::TENANT_CHANGE_INTERVAL_MS * 1_000_000;
@@ -121,7 +123,7 @@ pub struct TooManyRequests {
 }
 
 impl KeyUsage {
-    /// Creates the accounting for an access key.
+    /// Creates the admission control state for an access key.
     pub fn for_key(id: AccessKeyId, name: &str, tenant: Option<Arc<TenantUsage>>) -> Self {
         let share = match &tenant {
             Some(tenant) => tenant.usage.share.clone(),
@@ -135,8 +137,8 @@ impl KeyUsage {
         }
     }
 
-    /// Returns the accounting for anonymous clients. On a node without access keys they are the
-    /// only clients, so they are not confined to a share.
+    /// Creates the admission control state for anonymous clients. On a node without access keys,
+    /// all clients are anonymous and may use the node's full capacity.
     pub fn for_anonymous(node_has_keys: bool) -> Self {
         Self {
             share: node_has_keys.then(|| Arc::new(Share::new(ShareKind::Anonymous))),
@@ -144,12 +146,13 @@ impl KeyUsage {
         }
     }
 
-    /// Returns the pool share that the requests count against.
+    /// Returns the share of the node's resource pools that this client's requests are charged to.
     pub fn share(&self) -> Option<&Arc<Share>> {
         self.share.as_ref()
     }
 
-    /// Returns the tenant-wide accounting, or `None` if the key does not belong to a tenant.
+    /// Returns the tenant's admission control state, or `None` if the key does not belong to a
+    /// tenant.
     pub fn tenant(&self) -> Option<&Arc<TenantUsage>> {
         self.tenant.as_ref()
     }
@@ -164,8 +167,8 @@ impl KeyUsage {
             .is_ok()
     }
 
-    /// Counts a request against `limit`. The tuple supplies the subject and the advice for the
-    /// error message.
+    /// Counts a request against the rate limit `limit`. If the limit is exceeded, the error message
+    /// names the client as `subject` and ends with `advice`.
     fn count(
         &self,
         context: &NodeContext,

@@ -28,8 +28,8 @@ pub(crate) const QUARANTINE: Duration = Duration::from_secs(3);
 const AUTH_KEY_MISMATCH: &str = "the peer's auth.key differs from this node's, so access keys created on one node may not \
      work on the other: copy the same file to all nodes and run `atoll config reload`";
 
-/// Histogram bounds for changes per batch. By default a batch is full at 100 changes, which its
-/// last commit may exceed.
+/// Histogram bounds for changes per batch. By default a batch is full at 100 changes, but the last
+/// commit added to a batch can push it past that size.
 const BATCH_CHANGES_BOUNDS: [u64; 11] = exponential_bounds(1, 2);
 /// Histogram bounds for bytes per batch, up to the frame size.
 const BATCH_BYTES_BOUNDS: [u64; 10] = exponential_bounds(256, 4);
@@ -89,7 +89,8 @@ struct Inner {
     watermarks: Vec<VersionVector>,
     /// The partitions that the peer last reported leading in its region.
     leads: Arc<LeadershipClaim>,
-    /// The incarnation under which the peer's region writes, as last reported.
+    /// The incarnation number that the peer's region uses for new writes, as last reported by the
+    /// peer.
     incarnation: Option<Incarnation>,
     /// Whether the peer's `auth.key` differs from the local one.
     has_auth_key_mismatch: bool,
@@ -251,10 +252,12 @@ impl Link {
         Some(id)
     }
 
-    /// Unregisters an inbound connection and returns whether the peer's known leadership changed.
+    /// Unregisters an inbound connection. Returns whether this changed the set of partitions that
+    /// the peer is believed to lead.
     ///
-    /// Removing the last connection resets the reported leadership. Otherwise a node that never
-    /// returns would remain the leader forever if its region were rebuilt with lower terms.
+    /// Removing the last connection discards the peer's leadership claims. Otherwise, if its region
+    /// were rebuilt with lower Raft terms, a permanently failed node would be treated as the leader
+    /// forever.
     pub fn remove_inbound(&self, id: u64) -> bool {
         let mut inner = self.inner.lock();
         if let Some(index) = inner.inbound.iter().position(|(other, _)| *other == id) {
@@ -273,12 +276,14 @@ impl Link {
         self.inner.lock().set_leads(leads)
     }
 
-    /// Records the incarnation under which the peer's region writes. `None` means unconfirmed.
+    /// Records the incarnation number that the peer's region uses for new writes. `None` means that
+    /// the region has not confirmed its incarnation.
     pub fn set_incarnation(&self, incarnation: Option<Incarnation>) {
         self.inner.lock().incarnation = incarnation;
     }
 
-    /// Returns the incarnation under which the peer's region writes, as last reported.
+    /// Returns the incarnation number that the peer's region uses for new writes, as last reported
+    /// by the peer.
     pub fn incarnation(&self) -> Option<Incarnation> {
         self.inner.lock().incarnation
     }
@@ -362,8 +367,8 @@ impl Link {
         self.inner.lock().clock.offset_ms()
     }
 
-    /// Excludes a pause of the local process from failure detection, so that it does not count
-    /// against the peer.
+    /// Excludes time during which this process was paused from failure detection, so that the peer
+    /// is not wrongly suspected.
     pub fn discount_pause(&self, pause_ms: u64, now: Tick) {
         self.inner.lock().suspicion.discount_pause(pause_ms, now);
     }
@@ -393,8 +398,8 @@ impl Link {
         traffic
     }
 
-    /// Records the result of comparing a partition's digest with the peer's at equal version
-    /// vectors. Returns whether the result changed.
+    /// Records whether a partition's digest matched the peer's when both had applied the same
+    /// changes. Returns whether the result differs from the previous comparison.
     pub fn record_comparison(&self, partition: PartitionId, is_equal: bool) -> bool {
         let mut inner = self.inner.lock();
         if is_equal {
@@ -441,8 +446,8 @@ impl Inner {
             .filter(|quarantine| quarantine.until > now)
     }
 
-    /// Returns the error that explains the link's state. Reconnecting clears a connection error but
-    /// not a quarantine, whose reason takes precedence until it expires.
+    /// Returns the error that explains the link's state. During a quarantine, this is the reason
+    /// for the quarantine. Reconnecting clears a connection error but does not end a quarantine.
     fn last_error(&self, now: Tick) -> Option<&str> {
         let quarantine = self.quarantine(now);
         quarantine

@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 
 use crate::model::ids::{Incarnation, RegionId, ReplicaId};
 
-/// The replica ID in this region's dots.
+/// The replica ID that identifies this region as the origin of its changes.
 #[derive(Debug)]
 pub struct LocalReplicaId {
     region: RegionId,

@@ -1,5 +1,5 @@
-//! Storage usage per namespace, for each local replica as of its last entry and for the whole
-//! region.
+//! Tracks storage usage per namespace, both for each local replica and for the whole region. A
+//! replica's usage reflects its last applied log entry.
 //!
 //! Locks are held briefly and never across an await.
 
@@ -19,7 +19,8 @@ struct NamespaceCounts {
     with_data: usize,
 }
 
-/// Usage summed over partitions, with running namespace counts so that a write needs no scan.
+/// Storage usage summed over partitions. Also keeps a count of each tenant's namespaces, so that
+/// writes can check the namespace limit without a scan.
 #[derive(Default)]
 struct Totals {
     usage: NamespaceUsage,
@@ -75,7 +76,7 @@ impl UsageTable {
         }
     }
 
-    /// Locks and returns a partition's usage as of its last entry.
+    /// Locks and returns a partition's storage usage as of its last applied log entry.
     pub fn partition(&self, partition: PartitionId) -> MutexGuard<'_, NamespaceUsage> {
         self.partitions[usize::from(partition.0)].lock()
     }
@@ -122,7 +123,8 @@ impl UsageTable {
         self.region.read().local.usage.clone()
     }
 
-    /// Sums the usage over the given local partitions, restricted to the namespace `only` if set.
+    /// Sums the storage usage of the given local partitions. If `only` is set, the result includes
+    /// only that namespace.
     pub fn sum_over(
         &self,
         partitions: impl Iterator<Item = PartitionId>,
@@ -150,8 +152,8 @@ impl UsageTable {
         sums.get(namespace)
     }
 
-    /// Returns whether the namespace is empty and its tenant has already reached a namespace count
-    /// limit.
+    /// Returns whether a write to `namespace` would exceed the tenant's limit on the number of
+    /// namespaces. This can happen only if the namespace is currently empty.
     pub fn exceeds_namespace_limit(&self, namespace: &Namespace, tenant: &Namespace) -> bool {
         let region = self.region.read();
         let sums = region.gathered.as_ref().unwrap_or(&region.local);

@@ -1,6 +1,7 @@
 //! This node's cache of namespace configurations.
 //!
-//! Writes take their conflict policy from the cache. The apply path never reads it (design rule 8).
+//! New writes take their conflict policy from the cache. The code that applies committed changes
+//! never reads the cache (design rule 8).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -34,7 +35,8 @@ pub struct NamespaceCatalog {
     configured: RwLock<BTreeMap<Namespace, CatalogEntry>>,
     /// Buckets and their creation times, indexed by name without the tenant prefix.
     buckets: RwLock<BTreeMap<Box<str>, BTreeMap<Namespace, WallTime>>>,
-    /// Reverse lookup for the tenants and namespaces that have a byte quota, or once had one.
+    /// Maps each chunk owner ID back to its tenant or namespace. Contains only owners that have, or
+    /// once had, a byte quota.
     chunk_owners: RwLock<BTreeMap<ChunkOwner, Namespace>>,
     /// Deleted buckets that have not been checked for unfinished multipart uploads yet.
     deleted_buckets: RwLock<BTreeSet<Namespace>>,
@@ -153,8 +155,8 @@ impl NamespaceCatalog {
             .collect()
     }
 
-    /// Returns the owner that is charged for new chunks of a bucket: the tenant, unless only the
-    /// bucket has a byte quota.
+    /// Returns the owner that is charged for a bucket's new chunks. This is normally the tenant. If
+    /// the bucket has a byte quota and the tenant does not, the bucket itself is charged.
     pub fn chunk_owner(&self, bucket: &Namespace) -> ChunkOwner {
         let widest = self.byte_quotas(bucket).pop().map(|(holder, _)| holder);
         let holder = widest.or_else(|| bucket.whole_tenant());
@@ -264,8 +266,8 @@ impl Catalog for NamespaceCatalog {
     }
 }
 
-/// Parses a bucket's policy. An unparsable policy, such as one accepted by a newer version, could
-/// contain any denial and therefore denies all access.
+/// Parses a bucket's policy. A policy that cannot be parsed denies all access, because it might
+/// contain deny rules. This can happen if a newer Atoll version stored the policy.
 fn parse_bucket_policy(namespace: &Namespace, bucket: &Bucket) -> Option<Policy> {
     let text = bucket.documents.get(bucket::POLICY)?;
     let policy = Policy::for_bucket(text, namespace);

@@ -12,8 +12,9 @@ use crate::model::object::ChunkId;
 pub enum NewReferences {
     /// These chunks have gained a reference.
     Chunks(Vec<ChunkId>),
-    /// The additions are unknown, so the consumer must scan the whole index. Returned on the first
-    /// poll, after an overflow, and after rows changed outside the log.
+    /// The new references were not tracked, so the consumer must scan the whole reference index.
+    /// Returned on the first poll, after the queue overflows, and after row changes that bypassed
+    /// the log.
     Unknown,
 }
 
@@ -44,7 +45,8 @@ impl ReferenceQueue {
         self.changed.notify_one();
     }
 
-    /// Requests a full index scan because rows may have changed outside the log.
+    /// Requests a full scan of the chunk reference index. Call this when rows may have changed
+    /// without going through the log.
     pub fn request_rescan(&self) {
         let mut pending = self.pending.lock();
         if pending.is_some() {

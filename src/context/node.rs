@@ -71,7 +71,7 @@ pub struct NodeIdentity {
 /// State shared by all actors of a node.
 pub struct NodeContext {
     pub identity: NodeIdentity,
-    /// The replica ID in this region's dots.
+    /// The replica ID that identifies this region as the origin of its changes.
     pub local_replica: LocalReplicaId,
     pub clock: Arc<ClusterClock>,
     /// Source of randomness for jitter.
@@ -82,7 +82,7 @@ pub struct NodeContext {
     pub hybrid_clock: HybridClock,
     /// Storage for rows and logs.
     pub store: Arc<dyn Store>,
-    /// The store's only writer.
+    /// Commits writes to the store. No other component writes to the store directly.
     pub committer: Arc<dyn Committer>,
     /// Storage for object data.
     pub chunks: NodeChunks,
@@ -132,14 +132,14 @@ pub struct NodeContext {
     pub acknowledged: Notify,
     /// Newly referenced chunks.
     pub new_references: ReferenceQueue,
-    /// State of the early collection of unreferenced chunks.
+    /// State of the sweeps that remove unreferenced chunks before their grace period ends.
     pub sweeps: ChunkSweeps,
     /// Referenced chunks that are missing on this node.
     pub missing_chunks: Mutex<MissingChunks>,
     /// Counts of items expired by bucket lifecycle rules, in the order of [`ExpiredKind::ALL`].
     pub lifecycle_expirations: [Counter; ExpiredKind::ALL.len()],
-    /// Random ID chosen at startup, used to ignore values that peers echo from an earlier run of
-    /// this node.
+    /// Random ID chosen at startup. When a peer echoes a value back, this ID lets the node ignore
+    /// values that it sent before a restart.
     pub boot_id: u64,
     /// Observed state of the other nodes in the region.
     pub nodes: Arc<NodeTable>,
@@ -193,11 +193,12 @@ impl NodeContext {
         self.peer(&peer.region)?.link(&peer.node)
     }
 
-    /// Returns how many changes a replica has made in a partition according to its own region,
-    /// which is authoritative (decision 0034).
+    /// Returns the number of changes that `replica` has made in a partition. The count comes from
+    /// the replica's own region, which is authoritative (decision 0034).
     ///
-    /// Returns `None` if that region has no current report, and for earlier incarnations, because
-    /// the region may have lost some of their changes.
+    /// Returns `None` if there is no recent report from that region. Also returns `None` if
+    /// `replica` is an earlier incarnation, because the region may have lost some of that
+    /// incarnation's changes.
     pub fn origin_seq(&self, replica: &ReplicaId, partition: PartitionId) -> Option<Seq> {
         if replica.region != self.identity.region {
             let (now, timeout_ms) = (self.clock.tick(), self.peer_timeout_ms());
@@ -208,8 +209,8 @@ impl NodeContext {
         (*replica == self.replica(partition)).then(local_seq)
     }
 
-    /// Returns the replica ID under which this region writes to a partition. In a multi-node region
-    /// it depends on the term of the last leader known to this node.
+    /// Returns the replica ID that this region uses for writes to a partition. In a multi-node
+    /// region, the ID depends on the Raft term of the last known leader.
     pub fn replica(&self, partition: PartitionId) -> ReplicaId {
         let replica = self.local_replica.replica();
         match self.groups.view(partition).leader {
@@ -221,8 +222,9 @@ impl NodeContext {
         }
     }
 
-    /// Returns whether this node is missing changes that its region lost in a rollback and that a
-    /// peer still has. Also true at startup, until the peers have responded or timed out.
+    /// Returns whether this node still has to recover changes from a peer because this region lost
+    /// them in a rollback. Also returns `true` at startup, until the peers have responded or timed
+    /// out.
     pub fn is_missing_local_changes(&self, partition: PartitionId) -> bool {
         if !self.local_replica.is_confirmed() {
             return true;
@@ -241,7 +243,8 @@ impl NodeContext {
     /// Returns whether writes to a partition should wait for changes that were lost in a rollback.
     /// A delete or a precondition would otherwise miss data that is about to be recovered.
     pub fn delays_writes(&self, partition: PartitionId) -> bool {
-        /// Limits the outage if recovery is slow or its source fails.
+        /// Maximum time after startup for which writes wait for lost changes to be recovered.
+        /// Limits the outage if recovery is slow or the peer that has the changes fails.
         const RECOVERY_WAIT_MAX: Duration = Duration::from_secs(15);
         self.clock.tick().duration_since(self.access.started_at) < RECOVERY_WAIT_MAX
             && self.is_missing_local_changes(partition)
@@ -262,9 +265,10 @@ impl NodeContext {
         partition_of(&record.namespace, &record.key, self.identity.partitions)
     }
 
-    /// Returns the exhausted limits that keep a namespace from growing in this region, based on
-    /// this node's usage data: the namespace quota, the tenant quota and the tenant's namespace
-    /// count.
+    /// Returns the exhausted quotas that keep a namespace from growing in this region.
+    ///
+    /// Checks the namespace quota, the tenant quota and the tenant's namespace count against this
+    /// node's usage data.
     pub fn exhausted_quotas(&self, namespace: &Namespace) -> Vec<QuotaExceeded> {
         let tenant = namespace.whole_tenant();
         let holders = std::iter::once(namespace).chain(&tenant);
@@ -283,7 +287,8 @@ impl NodeContext {
             .collect()
     }
 
-    /// Returns the limits for an owner's chunks on this node, or `None` without a byte quota.
+    /// Returns the disk space limits for an owner's chunks on this node, or `None` if the owner has
+    /// no byte quota.
     pub fn chunk_budget(&self, owner: ChunkOwner) -> Option<ChunkBudget> {
         let (holder, quota_bytes) = self.namespaces.quota_of_owner(owner)?;
         Some(ChunkBudget::new(self.usage.in_region(&holder), quota_bytes))
@@ -320,8 +325,9 @@ impl NodeContext {
         Ok(())
     }
 
-    /// Returns whether this node can validate access keys. It must hold all keys and have recently
-    /// caught up with another region, which may have revoked some.
+    /// Returns whether this node can validate access keys. The node must have a replica of all key
+    /// records. It must also have caught up with another region recently, because keys may have
+    /// been revoked there.
     pub fn can_validate_keys(&self) -> bool {
         self.groups.holds(SYSTEM_PARTITION) && self.keys_valid_for() != Some(Duration::ZERO)
     }

@@ -23,11 +23,11 @@ use crate::wire::codec::DecodeError;
 use crate::wire::heartbeat::{Acknowledgement, HeartbeatNumber, NodeHeartbeat};
 use crate::wire::messages::Introduction;
 
-/// A local heartbeat that another node has acknowledged.
+/// A heartbeat that this node sent and another node has acknowledged.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct AcknowledgedHeartbeat {
-    /// Local time just before the heartbeat was sent, and thus a lower bound for the start of the
-    /// lease that the peer granted.
+    /// Local time just before the heartbeat was sent. The lease that the peer granted cannot have
+    /// started before this time.
     pub sent_at: Tick,
     pub heartbeat: Arc<NodeHeartbeat>,
     /// The peer's lease grant.
@@ -63,7 +63,7 @@ pub struct NodeView {
     /// How far the node's clock is ahead of the local monotonic clock, estimated from recent
     /// heartbeats.
     pub clock_offset_ms: Option<i64>,
-    /// The latest local heartbeat that the node has acknowledged.
+    /// The latest heartbeat from this node that the other node has acknowledged.
     pub acknowledged: Option<Arc<AcknowledgedHeartbeat>>,
 }
 
@@ -183,8 +183,8 @@ impl NodeTable {
         views.collect()
     }
 
-    /// Returns the latest local heartbeat that `member` has acknowledged. Lease checks use this
-    /// because it is cheaper than a full view.
+    /// Returns the latest heartbeat from this node that `member` has acknowledged. Lease checks use
+    /// this method because it is cheaper than building a `NodeView`.
     pub fn acknowledged_by(&self, member: &MemberId) -> Option<Arc<AcknowledgedHeartbeat>> {
         let inner = self.lock(&member.node)?;
         let is_member = inner.incarnation == Some(member.incarnation);
@@ -197,8 +197,8 @@ impl NodeTable {
         self.lock(node)?.incarnation
     }
 
-    /// Excludes a pause of the local process that ended at `now` from failure detection, so that it
-    /// does not count against other nodes.
+    /// Excludes time during which this process was paused from failure detection, so that other
+    /// nodes are not wrongly suspected. The pause lasted `pause_ms` and ended at `now`.
     pub fn discount_pause(&self, pause_ms: u64, now: Tick) {
         for node in self.nodes.keys() {
             self.update(node, |inner| inner.suspicion.discount_pause(pause_ms, now));
@@ -275,8 +275,8 @@ impl NodeTable {
         sent.unwrap_or_default().next()
     }
 
-    /// Records an outgoing heartbeat. Call this before sending, so that a delay can only shorten
-    /// the resulting lease.
+    /// Records an outgoing heartbeat. Call this before sending. The lease is measured from
+    /// `sent_at`, so a delay in sending can then shorten the lease but never extend it.
     pub(crate) fn record_send(&self, node: &NodeId, sent_at: Tick, heartbeat: Arc<NodeHeartbeat>) {
         if let Some(mut inner) = self.lock(node) {
             inner.sent = heartbeat.number;

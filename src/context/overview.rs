@@ -65,7 +65,7 @@ pub struct RegionNodeStatus {
     pub last_error: Option<String>,
 }
 
-/// Partitions that have no leader for the same reason.
+/// A group of leaderless partitions and their common cause.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Leaderless {
     pub reason: String,

@@ -14,7 +14,7 @@ impl PartitionQueue {
         self.messages.store(messages, Ordering::Relaxed);
     }
 
-    /// Sets the number of writes queued behind the in-flight entry.
+    /// Sets the number of writes that are waiting for the current log entry to be committed.
     pub(crate) fn set_writes(&self, writes: usize) {
         self.writes.store(writes, Ordering::Relaxed);
     }

@@ -29,11 +29,12 @@ pub struct PartitionView {
     pub timestamps: BTreeMap<RegionId, Hlc>,
     /// Freshness of this replica, derived from the reports of other regions.
     pub coverage: Coverage,
-    /// Whether there may be local commits whose timestamps are not yet published: either a commit
-    /// is being written, or committed Raft entries are waiting to be applied. No closed timestamp
-    /// is sent to other regions while this is set.
+    /// Whether there may be local commits whose timestamps are not yet in this view. That happens
+    /// while a commit is being written or committed Raft entries are waiting to be applied. No
+    /// closed timestamp is sent to other regions while this flag is set.
     pub has_pending_timestamps: bool,
-    /// Whether an entry is being written. Reads may observe its changes before this view does.
+    /// Whether a log entry is being written to the store. Reads may see the entry's changes before
+    /// this view is updated.
     pub is_writing: bool,
     pub digest_root: DigestSum,
     pub applied_index: LogIndex,
@@ -57,9 +58,11 @@ pub struct PartitionView {
     /// Whether the partition is held by other nodes in the region and this node has no complete
     /// replica.
     pub is_elsewhere: bool,
-    /// Regions that reported changes of the current incarnation which this region never made. They
-    /// discard new changes with those sequence numbers as duplicates, so their acknowledgments do
-    /// not count until the node restarts.
+    /// Regions whose copy of this region's history has forked: they reported changes from the
+    /// current incarnation that this region has no record of.
+    ///
+    /// These regions discard new changes with the same sequence numbers as duplicates. Their
+    /// acknowledgments are therefore ignored until this node restarts.
     pub forked_from: BTreeSet<RegionId>,
 }
 
@@ -180,8 +183,8 @@ impl PartitionTable {
         }
     }
 
-    /// Marks that a local commit is about to be assigned timestamps. This must be called first,
-    /// because the closed timestamps sent to other regions depend on it.
+    /// Marks that a local commit is about to be assigned timestamps. Call this before assigning
+    /// them, so that no closed timestamp is sent to other regions while the commit is in flight.
     pub fn mark_timestamps_pending(&self, partition: PartitionId) {
         self.lock(partition).has_pending_timestamps = true;
     }

@@ -1,5 +1,6 @@
 //! Persists operator decisions to pause or resume the links to a region, and applies them to this
-//! node's links. In a multi-node region, the `region` module propagates them to the other nodes.
+//! node's links. In a multi-node region, the `region` module propagates the decisions to the other
+//! nodes.
 
 use parking_lot::Mutex;
 use tokio::sync::{oneshot, watch};
@@ -21,7 +22,8 @@ pub struct PauseTable {
 }
 
 impl PauseTable {
-    /// Creates the table from the stored decisions, with which the links were already initialized.
+    /// Creates the table from the stored pause and resume decisions. The caller must already have
+    /// applied them to the links.
     pub fn new(decisions: LinkPauses) -> Self {
         Self {
             decisions: Mutex::new(decisions),
@@ -29,7 +31,7 @@ impl PauseTable {
         }
     }
 
-    /// Returns all known decisions, for propagation to other nodes.
+    /// Returns all known pause and resume decisions, for propagation to other nodes.
     pub fn all(&self) -> Vec<(RegionId, LinkPause)> {
         self.decisions.lock().all()
     }
@@ -39,8 +41,8 @@ impl PauseTable {
         self.changed.subscribe()
     }
 
-    /// Applies an operator's decision immediately. The returned channel resolves once the decision
-    /// is durable.
+    /// Immediately pauses or resumes the links to `region` on behalf of an operator. The returned
+    /// channel resolves once the setting is durable.
     pub fn decide(
         &self,
         context: &NodeContext,
@@ -53,12 +55,13 @@ impl PauseTable {
         self.apply(context, region, pause)
     }
 
-    /// Merges decisions from another node of the region. New decisions take effect immediately.
-    /// There is no wait for durability, because a lost decision would be received again.
+    /// Merges pause and resume decisions from another node of the region. New decisions take effect
+    /// immediately. This does not wait for the disk write, because a decision lost in a crash would
+    /// be received again.
     pub fn merge(&self, context: &NodeContext, received: Vec<(RegionId, LinkPause)>) {
         let mut decisions = self.decisions.lock();
         for (region, pause) in received {
-            // No operator could override a decision with a far-future timestamp.
+            // Reject far-future timestamps, because no later decision could override them.
             if let Err(drift) = check_time(context.clock.now(), pause.timestamp.at) {
                 context
                     .violations

@@ -43,8 +43,8 @@ pub struct LinkSettings {
 }
 
 struct Inner {
-    /// Whether the log was truncated past entries that the region has not acknowledged, shipped or
-    /// not.
+    /// Whether log truncation has removed entries that the peer region has not acknowledged. This
+    /// includes entries that were already sent.
     has_log_gap: bool,
     lag: LagTracker,
     catch_up: CatchUpRate,
@@ -111,8 +111,8 @@ impl PeerRegion {
         self.links.iter().find(|link| link.peer().node == *node)
     }
 
-    /// Filters `partitions` down to the ones led by the peer of `link`, according to the reports of
-    /// the region's nodes.
+    /// Returns the subset of `partitions` led by the node at the other end of `link`. Leadership is
+    /// determined from the reports of all nodes in the peer region.
     pub fn led_by(&self, link: &Link, partitions: impl Iterator<Item = PartitionId>) -> Vec<PartitionId> {
         let reported: Vec<Arc<LeadershipClaim>> = self.links.iter().map(|link| link.leads()).collect();
         let is_led = |partition: &PartitionId| {
@@ -127,8 +127,8 @@ impl PeerRegion {
         self.shared.is_paused.load(Ordering::Acquire)
     }
 
-    /// Returns whether either side has paused the links. Traffic is not relayed around paused links
-    /// unless other changes depend on it.
+    /// Returns whether either side has paused the links. While they are paused, changes are not
+    /// relayed through a third region either, unless other changes depend on them.
     pub fn is_paused_at_either_end(&self) -> bool {
         self.is_paused() || self.links.iter().any(|link| link.is_paused_by_peer())
     }
@@ -158,11 +158,12 @@ impl PeerRegion {
         merged
     }
 
-    /// Returns how many changes one of this region's replica IDs has made in a partition.
+    /// Returns the number of changes that the peer region has made in a partition under the ID
+    /// `replica`.
     ///
-    /// Returns `None` if the partition's leader is unreachable or the region now writes under a
-    /// different incarnation. The count uses the merged watermark, because followers may be ahead
-    /// of a leader with a slow disk.
+    /// Returns `None` if the partition's leader is unreachable or the region now uses a different
+    /// incarnation. The count is the highest that any of its nodes reported, because followers may
+    /// be ahead of a leader with a slow disk.
     pub fn origin_seq(
         &self,
         replica: &ReplicaId,
@@ -187,9 +188,10 @@ impl PeerRegion {
 
     /// Returns how far the region's clocks are ahead of the local monotonic clock.
     ///
-    /// This is the median over the reachable nodes, so that each region has one vote regardless of
-    /// size. If no node is reachable, the last known offsets are used. Otherwise a wrong clock
-    /// would win whenever a correct one was partitioned away.
+    /// The result is the median over the reachable nodes, so each region has equal weight in the
+    /// cluster time regardless of its size. If no node is reachable, the last known offsets are
+    /// used. Without this fallback, a wrong clock could determine the cluster time while a correct
+    /// clock was unreachable.
     pub fn clock_offset_ms(&self, now: Tick, timeout_ms: u64) -> Option<i64> {
         let reachable = self
             .links
@@ -211,9 +213,9 @@ impl PeerRegion {
         self.ranked(now, timeout_ms, |link| link.watermark(partition).covers(wanted))
     }
 
-    /// Returns the connections to the region's nodes, best first, for requests that any node can
-    /// serve or forward to the leader. Nodes that lead no partition rank lower, because they may
-    /// have been removed.
+    /// Returns the connections to the region's nodes in order of preference, for requests that any
+    /// node can handle. Nodes that lead no partition rank lower, because they may have been removed
+    /// from the region.
     pub fn connections(&self, now: Tick, timeout_ms: u64) -> Vec<Arc<dyn Connection>> {
         self.ranked(now, timeout_ms, |link| *link.leads() != LeadershipClaim::empty())
     }
@@ -271,8 +273,9 @@ impl PeerRegion {
         self.inner.lock().has_log_gap = has_log_gap;
     }
 
-    /// Records the version vectors that a node reported on `link`. Lag is also measured beforehand,
-    /// to capture the progress made up to this point.
+    /// Records the version vectors that a node reported on `link` and updates the replication lag.
+    /// Lag is also measured before the update, to capture the progress made since the previous
+    /// report.
     pub fn on_vectors<'a>(
         &self,
         link: &Link,
@@ -295,8 +298,8 @@ impl PeerRegion {
         vectors.for_each(|(partition, vector)| inner.lag.truncate(partition, vector));
     }
 
-    /// Excludes a pause of the local process from failure detection, so that it does not count
-    /// against the region.
+    /// Excludes time during which this process was paused from failure detection, so that the peer
+    /// region is not wrongly suspected.
     pub fn discount_pause(&self, pause_ms: u64, now: Tick) {
         for link in &self.links {
             link.discount_pause(pause_ms, now);
@@ -317,15 +320,15 @@ impl PeerRegion {
         &self.shared.shipped
     }
 
-    /// Returns the number of diverged partitions, whose digest differed from that of a peer node at
-    /// equal version vectors.
+    /// Returns the number of partitions that have diverged from the peer region. A partition has
+    /// diverged if the digests differ although the version vectors are equal.
     pub fn differing_partitions(&self) -> usize {
         let differing = self.links.iter().flat_map(|link| link.differing());
         differing.collect::<BTreeSet<PartitionId>>().len()
     }
 
-    /// Samples this peer's inputs to the local health check. `quarantine_ms` is how long a
-    /// quarantine lasts after its cause.
+    /// Collects this peer's link state and lag for the local health check. `quarantine_ms` is how
+    /// long a link stays quarantined after a rejected timestamp.
     pub fn health_input(
         &self,
         partitions: &PartitionTable,
@@ -338,7 +341,7 @@ impl PeerRegion {
         let mut inner = self.inner.lock();
         let lag = inner.measure(now, timeout_ms, partitions);
         inner.catch_up.observe(now, lag.changes);
-        // The latest end time corresponds to the most recent cause.
+        // The quarantine that ends last was caused by the most recently rejected timestamp.
         let quarantined_until = views.iter().filter_map(|view| view.quarantined_until).max();
         PeerInput {
             region: self.region,

@@ -12,16 +12,17 @@ use crate::model::policy::{AccessRequest, RequestContext, Requester};
 use crate::model::request::Request;
 use crate::ports::clock::Clock as _;
 
-/// Policy evaluation steps that one request has used. All checks of a request share one budget of
-/// [`limits::POLICY_STEPS_MAX`], and policies deny everything once it is used up.
+/// Counts the policy evaluation steps used by one request. All checks for the request share a limit
+/// of [`limits::POLICY_STEPS_MAX`] steps. Once the limit is reached, policies deny every action.
 #[derive(Debug, Default)]
 pub struct PolicyBudget(AtomicU32);
 
 impl NodeContext {
-    /// Runs policy checks for a principal within the budget of a request. `check` may run twice.
+    /// Runs the policy checks in `check` for a principal, and counts the evaluation steps against
+    /// the request's `budget`. An expensive `check` may run twice.
     ///
-    /// `grant` is the grant of the access key or of anonymous clients. Without one, only the policy
-    /// of a bucket can allow anything.
+    /// `grant` holds the permissions of the access key or of anonymous clients. If it is `None`,
+    /// only a bucket policy can allow access.
     ///
     /// # Errors
     /// [`RegionError::Overloaded`] if the checks are expensive and the client has used up its share
@@ -85,12 +86,12 @@ impl NodeContext {
 
     /// Checks that the principal of a local or forwarded request is allowed to make it.
     ///
-    /// A key that this node does not know is accepted, because it may be new. The node that
-    /// received the request from the client must therefore have authenticated it.
+    /// An unknown access key is accepted, because a new key may not have reached this node yet. The
+    /// node that received the request from the client must therefore have authenticated the key.
     ///
     /// # Errors
-    /// [`RegionError::NotAllowed`] or [`RegionError::KeyRequired`] if the request is denied, and
-    /// the errors of [`Self::evaluate`].
+    /// Returns [`RegionError::NotAllowed`] or [`RegionError::KeyRequired`] if the request is
+    /// denied. Also propagates errors from [`Self::evaluate`].
     pub fn authorize(&self, request: &Request, budget: &PolicyBudget) -> Result<(), RegionError> {
         let principal = request.principal;
         let grant = match principal {

@@ -1,8 +1,8 @@
-//! Resource pools that client requests draw from, and the share of each pool that one client may
-//! hold (decision 0047).
+//! Resource pools for client requests, with a limit on how much of each pool one client may use
+//! (decision 0047).
 //!
-//! A request takes from its client's [`Share`] first and from the node's second. A client that has
-//! exhausted its share therefore never queues in front of other clients.
+//! A request reserves capacity from its client's [`Share`] first, and then from the node-wide pool.
+//! A client that has exhausted its share therefore never queues in front of other clients.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
@@ -13,7 +13,7 @@ use crate::context::errors::RegionError;
 use crate::model::limits;
 use crate::model::tick::Tick;
 
-/// A pool that rejects a request when it is exhausted.
+/// A resource pool without a wait queue. Requests are rejected while the pool is exhausted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Budget {
     Requests,
@@ -24,7 +24,7 @@ pub enum Budget {
 impl Budget {
     pub const ALL: [Self; 3] = [Self::Requests, Self::BodyBytes, Self::ResponseBytes];
 
-    /// Returns the name in metrics and documentation, and the capacity of a node.
+    /// Returns the pool's name, as used in metrics and documentation, and its capacity per node.
     pub const fn definition(self) -> (&'static str, usize) {
         match self {
             Self::Requests => ("requests", limits::ADMITTED_REQUESTS_MAX),
@@ -37,13 +37,13 @@ impl Budget {
 /// A pool in which requests wait for permits in FIFO order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Queue {
-    /// Uploads that buffer a chunk.
+    /// Uploads that are buffering a chunk in memory.
     Uploads,
     /// Chunks that are being written to the disks of the region.
     StoredChunks,
     /// Local chunks that are being sent to clients.
     ReadChunks,
-    /// The first chunk of a download, when `ReadChunks` is exhausted.
+    /// Reserve capacity for the first chunk of a download, used when `ReadChunks` is exhausted.
     FirstChunks,
     /// Chunks that are fetched from other nodes.
     FetchedChunks,
@@ -51,11 +51,13 @@ pub enum Queue {
     Scans,
     /// Listings that merge pages from several nodes.
     Gathers,
-    /// Reads that query the leaders of many partitions for their read index, one call for each.
+    /// Reads that span many partitions and request a read index from the leader of each partition.
     CatchUps,
-    /// Requests to other nodes that each occupy a QUIC stream and may wait there.
+    /// Requests forwarded to other nodes. Each occupies a QUIC stream, including while it waits on
+    /// the remote node.
     ForwardedRequests,
-    /// Writes forwarded to a leader, which share call slots with Raft. One permit is one slot.
+    /// Writes forwarded to a partition leader. They share a limited number of RPC slots with Raft
+    /// traffic, and each permit represents one slot.
     ForwardedWrites,
 }
 
@@ -73,7 +75,8 @@ impl Queue {
         Self::ForwardedWrites,
     ];
 
-    /// Returns the name in metrics and documentation, and the capacity of a node.
+    /// Returns the queue's name, as used in metrics and documentation, and its number of permits
+    /// per node.
     pub const fn definition(self) -> (&'static str, usize) {
         match self {
             Self::Uploads => ("uploads", limits::UPLOADS_MAX),
@@ -99,7 +102,7 @@ impl Queue {
     }
 }
 
-/// The kind of client that a [`Share`] belongs to, which determines its size.
+/// The kind of client that a [`Share`] belongs to. The kind determines the size of the share.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum ShareKind {
     /// The whole node.
@@ -114,7 +117,7 @@ pub enum ShareKind {
 }
 
 impl ShareKind {
-    /// Returns the size of this share of a pool.
+    /// Returns how much of a pool's total `capacity` this kind of client may use.
     pub fn of(self, capacity: usize) -> usize {
         match self {
             Self::Node => capacity,
@@ -133,12 +136,12 @@ pub struct Share {
     /// Lets one request at a time through [`Self::throttle`].
     throttle: Semaphore,
     policy_debt: Debt,
-    /// Stored bytes that this client's writes have read.
+    /// Rate limiter for the stored bytes that are read to execute this client's writes.
     read_debt: Debt,
 }
 
-/// A token bucket for work whose cost is known only afterward. Holds the tick, in microseconds, at
-/// which all work so far has been paid for.
+/// A token bucket that is charged after the work is done, when the cost is known. Stores the
+/// monotonic time, in microseconds, at which the bucket will be full again.
 #[derive(Debug, Default)]
 struct Debt(AtomicU64);
 
@@ -176,10 +179,12 @@ impl Share {
         self.kind
     }
 
-    /// Takes `amount` for a request that already holds `held`. Returns false if it does not fit.
+    /// Reserves `amount` from a pool for a request that has already reserved `held`. Returns
+    /// `false` if there is not enough capacity.
     ///
-    /// Large allocations leave the last quarter to small ones. A request that is alone in a
-    /// client's share may exceed it, so that every valid request can succeed.
+    /// The last quarter of the capacity is available only to small allocations. A request may
+    /// exceed its client's share if no other request is using the share, so that even the largest
+    /// valid request can succeed.
     pub(super) fn take(&self, budget: Budget, amount: usize, held: usize) -> bool {
         let size = self.kind.of(budget.definition().1);
         let is_large = match budget {
@@ -214,7 +219,8 @@ impl Share {
         self.kind.of(queue.definition().1) - self.queues[queue as usize].available_permits()
     }
 
-    /// Waits for `count` permits, or for the whole share if it is smaller than that.
+    /// Waits for `count` permits from `queue`. The count is capped at the total number of permits
+    /// in this share.
     pub(super) async fn acquire(&self, queue: Queue, count: usize) -> OwnedSemaphorePermit {
         let count = count.min(self.kind.of(queue.definition().1));
         let count = u32::try_from(count).expect("queue capacities fit in 32 bits");
@@ -231,10 +237,11 @@ impl Share {
         self.permits_used(queue) <= self.kind.of(queue.definition().1) / 2
     }
 
-    /// Lets other runnable tasks go first. Call it before a millisecond or more of computation.
+    /// Yields to other runnable tasks. Call this before a computation that takes a millisecond or
+    /// more.
     ///
-    /// One request of this share passes per scheduler round, so thousands of expensive requests
-    /// delay other clients no more than one does.
+    /// Only one of this client's requests proceeds per scheduler round. Thousands of expensive
+    /// requests therefore delay other clients no more than a single request does.
     pub async fn throttle(&self) {
         let _permit = self.throttle.acquire().await;
         tokio::task::yield_now().await;
@@ -260,7 +267,8 @@ impl Share {
     }
 }
 
-/// Permits of a [`Queue`], from the client's share and from the node. Released on drop.
+/// Holds [`Queue`] permits from both the client's share and the node-wide pool. The permits are
+/// released on drop.
 #[derive(Debug)]
 pub struct Permit {
     pub(super) _client: Option<OwnedSemaphorePermit>,

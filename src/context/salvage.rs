@@ -1,5 +1,5 @@
-//! Diverged replicas in this region whose rows this node, as their leader, still has to merge
-//! (decision 0046).
+//! Tracks salvage requests. A diverged replica in this region sends such a request to have the
+//! partition leader merge its rows (decision 0046).
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -11,10 +11,11 @@ use crate::model::tick::Tick;
 use crate::model::vector::VersionVector;
 use crate::ports::link::Connection;
 
-/// Lifetime of a request. A diverged node repeats its request every second until it is merged.
+/// Time after which a salvage request expires. A diverged node repeats its request every second
+/// until the leader has merged its rows.
 const REQUEST_LIFETIME_MS: u64 = 5000;
 
-/// A diverged replica that holds changes which the leader is missing.
+/// A request to merge the rows of a diverged replica, which has changes that the leader is missing.
 #[derive(Clone)]
 pub struct SalvageRequest {
     /// Version vector of the replica.
@@ -29,7 +30,7 @@ pub struct SalvageRequest {
 pub struct SalvageRequests(Mutex<BTreeMap<PartitionId, SalvageRequest>>);
 
 impl SalvageRequests {
-    /// Records a request, replacing any earlier request for the partition.
+    /// Records a salvage request, replacing any earlier request for the partition.
     pub fn request(
         &self,
         partition: PartitionId,
@@ -45,7 +46,7 @@ impl SalvageRequests {
         self.0.lock().insert(partition, request);
     }
 
-    /// Returns the unexpired request for a partition.
+    /// Returns the salvage request for a partition, or `None` if there is none or it has expired.
     pub fn get(&self, partition: PartitionId, now: Tick) -> Option<SalvageRequest> {
         let mut requests = self.0.lock();
         requests.retain(|_, request| now.millis_since(request.received_at) < REQUEST_LIFETIME_MS);

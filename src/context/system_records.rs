@@ -28,8 +28,8 @@ pub(super) trait Catalog {
 
 /// Loads one record into a catalog.
 ///
-/// An undecodable record is logged and skipped. It must not prevent startup, because any node in
-/// any region can write one, as can an attacker with a stolen node key.
+/// An undecodable record is logged and skipped, so that it cannot prevent startup. Any node in any
+/// region could write such a record, and so could an attacker with a stolen node key.
 pub(super) fn read(catalog: &dyn Catalog, store: &dyn Store, record: &RecordId) -> Result<(), ReadError> {
     let partition = SYSTEM_PARTITION;
     if let Some(Row::Register(row)) = (StoredRows { store, partition }).row(&record.clone().row())?

@@ -46,7 +46,7 @@ pub struct RequestTrace {
 pub struct WriteTrace {
     request: TraceContext,
     submitted_at: WallTime,
-    /// Time at which the write's entry was built. `None` while the write is queued.
+    /// Time at which the log entry for the write was built. `None` while the write is queued.
     started_at: Option<WallTime>,
 }
 
@@ -133,8 +133,8 @@ impl Tracer {
         })
     }
 
-    /// Decides whether to sample the next request. Selects exactly the configured number per
-    /// million, evenly spaced.
+    /// Decides whether to trace the next request. Out of every million requests, exactly
+    /// `sampled_per_million` are selected, at even intervals.
     fn is_next_sampled(&self) -> bool {
         let per_million = self.options.sampled_per_million.min(MILLION);
         if per_million == 0 || self.options.sink.is_none() {
@@ -208,8 +208,8 @@ impl Tracer {
         self.new_span_context(write.request.trace)
     }
 
-    /// Emits the wait and commit spans for a durable write. `last` is the last dot of its commit,
-    /// or `None` if the write changed nothing.
+    /// Emits the wait and commit spans for a durable write. `last` identifies the last change in
+    /// the commit, or is `None` if the write changed nothing.
     pub fn committed(&self, partition: PartitionId, last: Option<Dot>, write: &WriteTrace) {
         let now = self.clock.now();
         let started_at = write.started_at.unwrap_or(now);

@@ -53,7 +53,8 @@ pub enum QueryResult {
     Upload(UploadView),
     /// A page of a bucket listing.
     Objects(ObjectPage),
-    /// A barrier was reached. The response's session token is the result.
+    /// A barrier request completed. It returns no data other than the session token in the
+    /// response.
     Barrier,
 }
 
@@ -75,8 +76,8 @@ pub struct ObjectView {
 /// A multipart upload.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct UploadView {
-    /// The write that started the upload, and the metadata of the future object. `None` if the
-    /// upload does not exist or has ended, even if parts remain.
+    /// The timestamp and origin of the upload's start, and the metadata for the object being
+    /// uploaded. `None` if the upload does not exist or has ended, even if parts remain.
     pub initiated: Option<(Version, Arc<ObjectVersion>)>,
     /// Parts sorted by number.
     pub parts: Vec<UploadPartView>,
@@ -124,8 +125,8 @@ pub enum ListedObject {
     },
     /// A multipart upload. Its ID is part of the entry's position.
     Upload {
-        /// Timestamp and origin of the upload's start. `None` for an ended upload that is listed so
-        /// that its leftover parts can be cleaned up.
+        /// Timestamp and origin of the upload's start, or `None` if the upload has ended. Ended
+        /// uploads are listed so that their leftover parts can be cleaned up.
         initiated: Option<Version>,
     },
 }
@@ -204,7 +205,8 @@ pub enum LinkState {
     Down,
     /// An operator has paused the link on either side.
     Paused,
-    /// Timestamps are too far in the future. No changes are accepted until the clocks agree again.
+    /// One side sent timestamps that are too far in the future. No changes are accepted until the
+    /// clocks agree again.
     Quarantined,
     /// The peer needs a resync because the entries it is missing are no longer in the log.
     Resync,
@@ -321,7 +323,8 @@ pub struct HealthView {
 /// The membership state of a node in its region.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum NodeState {
-    /// The node votes in and may lead the partitions placed on it.
+    /// The node is a full member. It is a voter for its assigned partitions and may become their
+    /// leader.
     Active,
     /// The node leads no partitions.
     Drained,

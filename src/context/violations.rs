@@ -11,17 +11,17 @@ use crate::context::counts::Counter;
 /// A kind of protocol violation by another node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Violation {
-    /// Sending another region's changes unsolicited.
+    /// The node sent changes that originated in another region, although they were not requested.
     ForeignChanges,
-    /// Reporting changes that their origin region never made.
+    /// The node reported changes that the supposed origin region never made.
     NonexistentChanges,
-    /// Sending a timestamp that is years in the future.
+    /// The node sent a timestamp that is years in the future.
     FarFuture,
-    /// Sending another region a request that is reserved for that region's operators.
+    /// A node in another region sent a request that only this region's operators may make.
     Administration,
-    /// Claiming the identity of another node.
+    /// The node claimed the identity of another node.
     Impersonation,
-    /// Creating or changing an access key without the cluster's `auth.key`.
+    /// The node created or changed an access key without the cluster's `auth.key`.
     ForgedKey,
 }
 

@@ -29,7 +29,7 @@ use crate::model::session::{Consistency, SessionToken};
 use crate::ports::clock::Clock as _;
 use crate::wire::access_key;
 
-/// Interval between checks for key records that must be restored.
+/// Interval between checks for access key records that were tampered with and must be restored.
 const RESTORE_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum wait for the changes covered by the caller's session token.
 const SESSION_TIMEOUT: Duration = Duration::from_millis(200);
@@ -58,8 +58,8 @@ pub(crate) struct ChangedAccessKey {
     pub(crate) revision: u64,
     /// The new secret, if any. It is returned only once.
     pub(crate) secret: Option<String>,
-    /// Session token that covers the change. The revision alone cannot distinguish it from a
-    /// concurrent change in another region.
+    /// Session token that covers the change. The token is needed because a concurrent change in
+    /// another region can have the same revision number.
     pub(crate) session: SessionToken,
 }
 
@@ -81,8 +81,9 @@ impl LocalRegion {
         }
     }
 
-    /// Lists the keys that `admin` manages, from this node's cache. If the node has not caught up
-    /// with the caller's session token, the local region is reported as unconfirmed.
+    /// Lists the access keys that `admin` manages, from this node's cache. If the node has not
+    /// caught up with the caller's session token, each key's `unconfirmed` list includes the local
+    /// region.
     pub(crate) async fn access_keys(
         &self,
         admin: &Grant,
@@ -334,8 +335,9 @@ impl LocalRegion {
         }
     }
 
-    /// Executes an action on `_iam`, bypassing admission limits. Keys must remain manageable under
-    /// overload, which a stolen key may be causing.
+    /// Executes an action on the `_iam` namespace, bypassing admission limits. Admins must be able
+    /// to manage access keys under overload, for example to revoke a stolen key that is causing the
+    /// load.
     pub(super) async fn execute_iam(&self, action: Action) -> Result<QueryResult, RegionError> {
         let admission = Admissions::default().admit(0, self.context().groups.expelled())?;
         let request = Request {

@@ -115,8 +115,8 @@ impl LocalRegion {
     }
 }
 
-/// Returns the lines stored in a head record. There are several if regions wrote the record
-/// concurrently.
+/// Returns the audit log lines stored in a node's audit head record. There is more than one line
+/// only if the record was written concurrently in several regions.
 fn lines_in(row: &RegisterRow) -> Vec<String> {
     let contents = row
         .versions()

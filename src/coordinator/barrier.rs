@@ -1,5 +1,6 @@
-//! Barriers: reads that return no data. A barrier finds out what a region has acknowledged, or
-//! waits until a region has applied what a session token covers (decision 0053).
+//! Barriers are reads that return a session token but no data. A barrier either captures the writes
+//! that a region has acknowledged, or waits until a region has applied the writes covered by a
+//! given token (decision 0053).
 
 use std::time::Duration;
 
@@ -30,8 +31,9 @@ pub(super) fn barrier(namespace: &Namespace, key: Option<&Key>, timeout: Duratio
 }
 
 impl LocalRegion {
-    /// Executes a barrier in this region. The returned token covers every write that any node of
-    /// the region had acknowledged or shown in the barrier's partitions.
+    /// Executes a barrier in this region and returns a session token for the barrier's partitions.
+    /// The token covers every write that any node of the region had already acknowledged or
+    /// returned to a reader.
     pub(super) fn pass_barrier<'a>(
         &'a self,
         mut barrier: Request,

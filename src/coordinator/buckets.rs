@@ -1,9 +1,9 @@
 //! Bucket listing and deletion. Only a bucket's home region creates, configures and deletes it.
 //!
-//! A bucket can be deleted only if every region confirms that it is empty. Because an object may
-//! arrive in between, the check is repeated after all regions have applied the deletion. If that
-//! check fails, the bucket is restored, unless it has been re-created. A write that is still in
-//! flight when the bucket is deleted is rejected (decision 0054).
+//! A bucket can be deleted only if it is empty in every region. An object may be written between
+//! the check and the deletion, so the check is repeated after all regions have applied the
+//! deletion. If the second check fails, the bucket is restored, unless it has been re-created. A
+//! write that is still in flight when the bucket is deleted is rejected (decision 0054).
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -103,7 +103,7 @@ impl LocalRegion {
         result
     }
 
-    /// Rejects a bucket in which any region has acknowledged an object.
+    /// Checks that a bucket is empty, taking into account the writes acknowledged by every region.
     async fn check_empty(
         &self,
         bucket: &Namespace,

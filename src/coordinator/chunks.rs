@@ -35,11 +35,11 @@ use crate::region::peer_calls::FailedAttempts;
 use crate::wire::requests::{ChunkRequest, PeerRequest, decode_response, encode_response};
 
 const TIMEOUT: Duration = Duration::from_millis(limits::CHUNK_TIMEOUT_MS);
-/// Maximum number of nodes to try per remote region. The partition leader comes first, because the
-/// other nodes may still be fetching the chunk from it.
+/// Maximum number of nodes to try per remote region when fetching a chunk. The partition leader is
+/// tried first, because the other nodes may not have received the chunk from the leader yet.
 const SOURCES_PER_REGION_MAX: usize = 3;
-/// Extra time for the remaining nodes once a majority has stored a chunk. A slower node fetches the
-/// chunk later, so that it does not block uploads waiting for the permit.
+/// How long to wait for the remaining nodes once a majority has stored a chunk. After this time,
+/// the write's permit is released for other uploads, and slower nodes fetch the chunk later.
 const STRAGGLER_GRACE_PERIOD: Duration = Duration::from_secs(1);
 
 /// A node from which chunks can be fetched.
@@ -64,7 +64,8 @@ fn decode<T: DeserializeOwned>(response: Result<Bytes, CallError>) -> Result<T, 
     decode_response::<Result<T, RegionError>>(&response.map_err(call_failed)?)?
 }
 
-/// Waits until a majority of `nodes` nodes report storing the same chunk, and returns its ID.
+/// Waits until a majority of nodes report storing the same chunk, and returns the chunk's ID.
+/// `nodes` is the number of nodes that the chunk was sent to.
 async fn stored_by_majority(
     nodes: usize,
     mut stored: mpsc::Receiver<Result<ChunkId, RegionError>>,
@@ -95,10 +96,11 @@ impl LocalRegion {
         }
     }
 
-    /// Returns the sources for a partition's chunks in order of preference.
+    /// Returns the nodes from which to fetch a partition's chunks, in order of preference.
     ///
-    /// The partition's replicas come first, followed by the region's other nodes, which may have
-    /// held it earlier. If `include_remote` is set, other regions follow, nearest first.
+    /// The partition's replicas come first. The region's other nodes are next, because they may
+    /// have held the partition earlier. If `include_remote` is set, other regions follow, nearest
+    /// first.
     pub(crate) fn chunk_sources(&self, partition: PartitionId, include_remote: bool) -> Vec<ChunkSource> {
         let context = &self.parts.context;
         let groups = self.parts.groups.as_ref();
@@ -151,8 +153,8 @@ impl LocalRegion {
     }
 
     /// Fetches and verifies chunks from another node. Results are in the order of `ids`, with
-    /// `None` for chunks that the node does not have. They may cover only a non-empty prefix of
-    /// `ids`.
+    /// `None` for chunks that the node does not have. The list may end early, but always has at
+    /// least one entry.
     pub(crate) async fn get_chunks(
         &self,
         source: &ChunkSource,
@@ -194,7 +196,8 @@ impl LocalRegion {
         self.send_chunk_request(source, request).await
     }
 
-    /// Returns which of the chunks this node has. No running sweep removes them afterwards.
+    /// Returns, for each chunk, whether this node has it. Also protects the chunks from removal by
+    /// any garbage collection sweep that is already running.
     async fn has_chunks(&self, ids: &[ChunkId]) -> Result<Vec<bool>, RegionError> {
         let context = &self.parts.context;
         let stored = context.chunks.stored();
@@ -209,16 +212,17 @@ impl LocalRegion {
         self.claimed_by_others(ids, ChunkRequest::Missing).await
     }
 
-    /// Returns those of the chunks that a row, a reader or an unfinished write needs on this node
-    /// or on another reachable node of the region.
+    /// Returns the chunks among `ids` that are in use on any reachable node of the region,
+    /// including this node. A chunk is in use if a row, a reader or an unfinished write refers to
+    /// it.
     pub(crate) async fn in_use_in_region(&self, ids: &[ChunkId]) -> Result<BTreeSet<ChunkId>, RegionError> {
         let mut in_use = self.claimed_by_others(ids, ChunkRequest::InUse).await;
         in_use.extend(self.in_use_locally(ids.to_vec()).await?);
         Ok(in_use)
     }
 
-    /// Sends a query about chunks to the other reachable nodes of the region and returns the union
-    /// of the responses. A node that fails to respond claims all chunks.
+    /// Queries the other reachable nodes of the region for the chunks that they need, and returns
+    /// the union of the responses. A node that fails to respond is assumed to need all of `ids`.
     async fn claimed_by_others(
         &self,
         ids: &[ChunkId],
@@ -239,8 +243,8 @@ impl LocalRegion {
 
     async fn in_use_locally(&self, ids: Vec<ChunkId>) -> Result<Vec<ChunkId>, RegionError> {
         let chunks = &self.parts.context.chunks;
-        // A write hands its chunks from a pin to the in-doubt list or to a row, so check in that
-        // order.
+        // A write's chunks are protected first by a pin, and later by the in-doubt list or a row.
+        // Check in the same order, so that a chunk is not missed during the transition.
         let (mut in_use, rest): (Vec<_>, Vec<_>) =
             ids.into_iter().partition(|id| chunks.stored().is_pinned(id));
         let in_doubt = self.chunks_in_doubt();
@@ -254,15 +258,16 @@ impl LocalRegion {
         Ok(in_use)
     }
 
-    /// Returns the chunks of writes with an unknown outcome that may still commit, and drops the
-    /// entries of all other writes.
+    /// Returns the chunks of writes whose outcome is unknown and that may still commit. Also stops
+    /// tracking writes that can no longer commit.
     pub(crate) fn chunks_in_doubt(&self) -> BTreeSet<ChunkId> {
         let context = &self.parts.context;
         context.sweeps.in_doubt(|write: &InDoubt, deadline: Tick| {
             if context.peer(&write.region).is_none() {
                 return context.clock.tick() >= deadline;
             }
-            // Every node has the system partition, which stands in for one that it does not hold.
+            // If this node does not hold the write's partition, use the replication progress of the
+            // system partition, which every node holds.
             let partition = match context.groups.holds(write.partition) {
                 true => write.partition,
                 false => SYSTEM_PARTITION,
@@ -325,7 +330,8 @@ impl LocalRegion {
         }
     }
 
-    /// Stores a chunk of an upload on this node, unless its owner is far over budget here.
+    /// Stores an uploaded chunk on this node. Fails if the chunk's owner is far over its disk space
+    /// limit on this node.
     async fn store_uploaded_chunk(&self, chunk: Chunk) -> Result<ChunkId, RegionError> {
         let (context, owner) = (&self.parts.context, chunk.id().owner());
         if let Some(budget) = context.chunk_budget(owner) {

@@ -18,13 +18,14 @@ use crate::model::request::{Action, Query};
 use crate::model::session::Consistency;
 use crate::region::WriteRequirement;
 
-/// Maximum wait for a session's changes before falling back to another region, if the request
-/// allows that.
+/// Maximum wait for the changes covered by a session token. After this time, the request is
+/// forwarded to another region if it allows remote execution.
 const FALLBACK_TIMEOUT: Duration = Duration::from_millis(250);
 /// Maximum wait for the region's latest namespace configuration before a request is forwarded to
 /// the cached home region.
 const CONFIG_REFRESH_TIMEOUT: Duration = Duration::from_millis(250);
-/// Interval between checks while staleness exceeds its bound.
+/// Polling interval while a read waits for the local data to become fresh enough for its staleness
+/// bound.
 const STALENESS_POLL: Duration = Duration::from_millis(5);
 
 /// The routing decision for a request.
@@ -41,13 +42,13 @@ enum Home {
     Remote(RegionId),
 }
 
-/// Held while a request runs on this node.
+/// Tracks a request's consistency guarantees while the request runs on this node.
 pub(super) struct Guard<'a> {
     execution: &'a Execution<'a>,
     /// Permission to act as the namespace's home region, if the request needs it.
     home: Option<HomeClaim>,
-    /// Value of [`replica_generation`](crate::coordinator::LocalRegion::replica_generation) on
-    /// entry, used to detect that the local replica was dropped.
+    /// Value of [`replica_generation`](crate::coordinator::LocalRegion::replica_generation) when
+    /// the guard was created. A later change in the value means that the local replica was dropped.
     replica_generation: u64,
     /// Upper bound on the staleness of the read, and the time at which it was measured.
     staleness: Option<(Duration, Instant)>,
@@ -120,8 +121,8 @@ impl<'a> Guard<'a> {
         }
     }
 
-    /// Routes a write to its partition leader. All waits are complete, so the leader can execute it
-    /// immediately.
+    /// Routes a write to its partition leader. This node has already waited for the write's
+    /// consistency requirements, so the leader can execute the write immediately.
     fn route_to_leader(self) -> Result<RoutingDecision<'a>, RegionError> {
         let context = self.execution.region.context();
         let leader = context.groups.leader(self.execution.scope.single_partition());
@@ -134,8 +135,8 @@ impl<'a> Guard<'a> {
         }
     }
 
-    /// Returns whether the request's writes depend on this region being the home region or only on
-    /// the partition.
+    /// Returns the condition for committing the request's writes. Either partition leadership is
+    /// sufficient, or this region must also be the namespace's home region.
     pub(super) fn reliance(&self) -> WriteRequirement {
         match self.home {
             Some(_) => WriteRequirement::Home,
@@ -144,7 +145,7 @@ impl<'a> Guard<'a> {
     }
 
     /// Waits until the session token, consistency level and staleness bound are satisfied. Returns
-    /// `Some` if that region should serve the request instead.
+    /// `Some(region)` if the request should be forwarded to another region instead.
     async fn wait(&mut self) -> Result<Option<RegionId>, RegionError> {
         let (execution, request) = (self.execution, self.execution.request);
         let (region, scope, deadline) = (execution.region, execution.scope, execution.deadline);
@@ -289,7 +290,8 @@ impl<'a> Guard<'a> {
     }
 
     /// Returns the staleness bound and the name of the setting that imposes it. The region's
-    /// default bound does not apply to the stronger levels, which consult other regions.
+    /// default bound does not apply to `global_quorum` and `strong` reads, which consult other
+    /// regions.
     fn staleness_bound(&self) -> Option<(Duration, &'static str)> {
         let request = self.execution.request;
         if let Action::Read(Query::Barrier { .. }) = request.action {
@@ -413,7 +415,8 @@ impl Execution<'_> {
     /// Waits for the resync of the request's partitions, or returns a region that can serve the
     /// request instead.
     ///
-    /// An empty region must not report that a record is absent or accept a write as the first one.
+    /// Until the resync completes, this region may be missing existing records. It could wrongly
+    /// report a record as absent, or treat an overwrite as the record's first write.
     async fn wait_for_resync(&self) -> Result<Option<RegionId>, RegionError> {
         let scope = match self.request.action {
             // Moving the home region involves the data in all partitions.
@@ -454,14 +457,14 @@ impl Execution<'_> {
                 NotHome::Elsewhere(_) | NotHome::None if request.origin.region.is_some() => {
                     return Err(moved(&error));
                 }
-                // A lost home may have been replaced by a forced takeover known only within this
-                // region, so refresh the configuration. If that fails, the cached home may still be
-                // reachable.
+                // The cached home region may have failed and been replaced by a forced takeover
+                // that only this region has seen, so refresh the configuration. If the refresh
+                // fails, try the cached home, which may still be reachable.
                 NotHome::Elsewhere(home) => {
                     if !(may_refresh && self.try_refresh_configuration().await) {
-                        // Part of a listing cannot be forwarded on its own. Neither can a write
-                        // from another node, which withheld the session token that the home must
-                        // wait for.
+                        // Part of a listing cannot be forwarded on its own. A write from another
+                        // node cannot be forwarded either, because that node removed the session
+                        // token that the home region needs.
                         let is_forwarded_write = request.is_write() && request.origin.node.is_some();
                         if is_forwarded_write || request.origin.partitions.is_some() {
                             return Err(moved(&error));

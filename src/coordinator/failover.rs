@@ -59,8 +59,8 @@ impl<'a> Execution<'a> {
         }
     }
 
-    /// Whether a read should try other nodes first. A stopped replica falls further and further
-    /// behind, so even `eventual` reads use it only as a last resort.
+    /// Returns whether a read should try other nodes first because a local replica has stopped. A
+    /// stopped replica keeps falling behind, so even `eventual` reads use it only as a last resort.
     pub(super) fn prefers_other_nodes(&self) -> bool {
         !self.region.context().groups.is_single_node()
             && self.request.is_read()
@@ -69,8 +69,8 @@ impl<'a> Execution<'a> {
             && !self.stopped_replicas().is_empty()
     }
 
-    /// Whether `response` is a failed read that this node should retry on other replicas. A request
-    /// that another node of the region forwarded is retried by that node.
+    /// Returns whether `response` is a failed read that this node should retry on other replicas.
+    /// If another node of the region forwarded the read, that node is responsible for retrying.
     pub(super) fn needs_failover(&self, response: &Response) -> bool {
         is_replica_failure(response)
             && self.request.is_read()
@@ -80,7 +80,8 @@ impl<'a> Execution<'a> {
             && !self.remaining().is_zero()
     }
 
-    /// Retries a read on other replicas. Returns `failed` if no replica can serve the read.
+    /// Retries a read on other replicas. Returns the original response, `failed`, if no replica can
+    /// serve the read.
     pub(super) fn fail_over(&self, failed: Response) -> BoxFuture<'_, Response> {
         Box::pin(async move {
             let mut served = self.read_from_other_nodes().await;
@@ -100,7 +101,8 @@ impl<'a> Execution<'a> {
         })
     }
 
-    /// Lets other nodes of the region serve a read. Returns `None` if none of them can.
+    /// Forwards a read to other nodes of the region. Returns `None` if none of them can serve the
+    /// read.
     pub(super) fn read_from_other_nodes(&self) -> BoxFuture<'_, Option<Response>> {
         Box::pin(async move { self.query_nodes().await.inspect(|_| self.count_failover()) })
     }
@@ -179,7 +181,7 @@ impl<'a> Execution<'a> {
         regions.sort();
         let _permit = self.acquire(Queue::ForwardedRequests, 1).await.ok()?;
         for (tried, (_, region)) in regions.iter().enumerate() {
-            // A lagging region must not use up the time of the remaining regions.
+            // Split the remaining time evenly, so that one lagging region cannot use all of it.
             request.timeout = self.remaining() / u32::try_from(regions.len() - tried).ok()?;
             let route = RegionRoute::new(*region, "a region with another replica");
             let response = self.region.execute_in(&route, &request, request.timeout).await;

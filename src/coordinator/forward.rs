@@ -30,17 +30,19 @@ use crate::wire::requests::{PeerRequest, decode_response};
 /// Part of the client's timeout that is reserved for the forwarding round trip.
 const ROUND_TRIP_MARGIN: Duration = Duration::from_millis(5);
 
-/// Longest optional wait for a forwarded write to be replicated back: well above the batch delay.
+/// Maximum best-effort wait for a forwarded write to be replicated back to this region. The value
+/// is well above the replication batch delay.
 const WRITE_BACK_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The destination of a forwarded request.
 pub(super) enum Target {
     /// Another region.
     Region(RegionRoute),
-    /// The region that alone decides: the namespace's home, or the region of a multipart upload.
+    /// The only region that may execute the request: either the namespace's home region or the
+    /// region that owns a multipart upload.
     Authority(RegionRoute),
-    /// The leader of the written partition in this region. The forwarding node has already waited
-    /// for the session's changes.
+    /// The node in this region that leads the write's partition. The forwarding node has already
+    /// waited for the changes covered by the session token.
     Leader,
     /// The nodes in this region that lead or hold the requested partitions.
     Nodes,
@@ -145,8 +147,8 @@ impl LocalRegion {
 
     /// Executes a request in another region within `timeout`.
     ///
-    /// If a node is shutting down, removed or unreachable, tries the region's next node, unless a
-    /// write may already have been applied.
+    /// If a node is shutting down, removed or unreachable, the request is retried on the region's
+    /// next node. A write that may already have been applied is never retried.
     pub(crate) async fn execute_in(
         &self,
         route: &RegionRoute,
@@ -185,8 +187,8 @@ impl Execution<'_> {
     /// must be routed again, because the home region moved or this node became the leader.
     pub(super) fn forward(&self, target: Target) -> BoxFuture<'_, Result<Option<Response>, RegionError>> {
         Box::pin(async move {
-            // A fallback for a resyncing region would return `NotHome` every time, so that error is
-            // not retried.
+            // While this region resyncs, a retry would go to the same fallback region and fail in
+            // the same way, so `NotHome` is not retried.
             let is_fallback = self.region.pending_resync(self.scope).is_some();
             let is_ready = matches!(target, Target::Leader);
             let result = match (target, self.scope) {
@@ -262,14 +264,17 @@ impl Execution<'_> {
         Ok(response)
     }
 
-    /// Forwards a request so that it is ordered with the other requests in this region. The
-    /// authority first waits for everything that this region has acknowledged (decision 0053).
+    /// Forwards a request to the home region, or to the region that owns a multipart upload.
+    ///
+    /// The destination first waits for all writes that this region has acknowledged. This orders
+    /// the request after earlier requests in this region (decision 0053).
     async fn forward_to_authority(&self, route: &RegionRoute) -> Result<Response, RegionError> {
         let key = self.request.partition_key().map(|(_, key)| key);
         let local = barrier(&self.request.namespace, key, self.remaining());
         let acknowledged = self.region.pass_barrier(local, self.admission).await?;
-        // Across partitions, a timestamp is covered only by heartbeats of its region. A listing
-        // therefore waits for this region alone, and does not depend on a third region being up.
+        // Only a region's own heartbeats can confirm its timestamp for all partitions. A listing
+        // therefore waits only for this region's writes, to avoid depending on a third region being
+        // up.
         let is_needed = |region| region != route.region && (key.is_some() || region == self.region.region());
         let permit = self.acquire(Queue::ForwardedRequests, 1).await?;
         let mut forwarded = self.forwarded_request();
@@ -289,11 +294,11 @@ impl Execution<'_> {
         matches!(&self.request.action, Action::Write(transaction) if transaction.is_for_objects())
     }
 
-    /// Waits until this region shows the outcome of a write that another region has decided.
+    /// Waits until the outcome of a write that ran in another region is visible in this region.
     ///
     /// # Errors
-    /// Only for a successful object write, because its chunks are kept only if the row arrives.
-    /// In all other cases the response is valid without the wait.
+    /// A failed wait is an error only after a successful object write, because this region keeps
+    /// the object's chunks only if its row arrives. For all other writes, the wait is best-effort.
     async fn wait_for_write_back(&self, response: &Response) -> Result<(), RegionError> {
         let Ok(QueryOutput {
             value: QueryResult::Written(written),
@@ -338,7 +343,9 @@ impl Execution<'_> {
         self.region.parts.groups.as_deref().ok_or_else(not_held)
     }
 
-    /// Waits for a stream or for call slots to another node of the region.
+    /// Waits for a permit to forward the request to another node of the region. Depending on
+    /// `call_kind`, the permit covers either one QUIC stream or enough RPC slots for the write's
+    /// size.
     async fn acquire_forwarding_permit(&self, call_kind: CallKind) -> Result<Permit, RegionError> {
         let (queue, count) = match (call_kind, &self.request.action) {
             (CallKind::Write(_), Action::Write(transaction)) => (
@@ -395,8 +402,8 @@ impl Execution<'_> {
     /// Forwards the request to the partition leader, or to any replica for an `eventual` read.
     /// Returns `None` if this node has become the leader.
     ///
-    /// `is_ready` means that this node has already waited for the session, as for
-    /// [`Target::Leader`].
+    /// `is_ready` means that this node has already waited for the changes covered by the session
+    /// token. It is set when the target is [`Target::Leader`].
     async fn forward_to_replica(
         &self,
         partition: PartitionId,

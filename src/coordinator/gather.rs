@@ -26,7 +26,7 @@ use crate::region::peer_calls::{CallKind, FailedAttempts};
 
 impl Execution<'_> {
     /// Queries all partitions and merges the results. Each node enforces the consistency
-    /// requirements for its own part.
+    /// requirements for the partitions that it serves.
     pub(super) async fn gather(&self) -> Result<Response, RegionError> {
         let (region, groups) = (self.region, self.groups()?);
         let _permit = self.acquire(Queue::Gathers, 1).await?;
@@ -54,7 +54,8 @@ impl Execution<'_> {
                             merged = Some(self.merge_results(merged, partial)?);
                             continue;
                         }
-                        // Any other error is final, and another region responds for all partitions.
+                        // Any other error is final. A response from another region is also final,
+                        // because it covers all partitions.
                         result => return Ok(Response { result, ..response }),
                     },
                     Err(error) => {
@@ -85,7 +86,8 @@ impl Execution<'_> {
         }
     }
 
-    /// Assigns to this node the partitions among `wanted` that it can serve, if there are any.
+    /// Returns a map from this node's ID to the partitions in `wanted` that can be read locally.
+    /// The map is empty if there are no such partitions.
     fn local_part(&self, wanted: PartitionSet) -> BTreeMap<NodeId, PartitionSet> {
         let held = wanted.difference(&self.region.not_held(self.scope));
         let usable = held.difference(&self.stopped_replicas());
@@ -115,7 +117,8 @@ impl Execution<'_> {
         Ok(local.respond().await)
     }
 
-    /// Merges a partial result into the accumulated result, which is as stale as its stalest part.
+    /// Merges a partial result into the accumulated result. The merged result reports the greater
+    /// of the two staleness values.
     fn merge_results(
         &self,
         merged: Option<QueryOutput>,
@@ -194,10 +197,10 @@ fn join(left: QueryResult, right: QueryResult, limit: usize) -> Option<QueryResu
     })
 }
 
-/// Merges two sorted pages and returns whether more entries follow.
+/// Merges two sorted pages. Returns the merged entries and whether more entries follow.
 ///
-/// A truncated page may be missing any key after its last entry, so later entries from the other
-/// page are left for the next page.
+/// If an input page is truncated, the result ends no later than that page's last key. Going further
+/// could skip keys that the truncated page omitted.
 fn merge<T, K: Ord + Clone>(
     pages: [(Vec<T>, bool); 2],
     limit: usize,

@@ -116,8 +116,8 @@ impl LocalRegion {
         responses
     }
 
-    /// Waits until a partition covers the version vectors in `holders`, fetching any changes that
-    /// log shipping does not deliver in time.
+    /// Waits until the local partition has applied all changes in the version vectors in `holders`.
+    /// Fetches any changes that log shipping does not deliver in time.
     async fn catch_up(&self, partition: PartitionId, holders: &BTreeMap<RegionId, VersionVector>) {
         let context = &self.parts.context;
         let mut wanted = VersionVector::new();

@@ -46,10 +46,11 @@ use crate::wire::namespace::{self, Setting, StoredSetting};
 
 /// Interval between checks for unfinished handovers, such as those interrupted by a crash.
 const HANDOVER_POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// Time spent on one unfinished handover before moving to the next.
+/// Timeout for one attempt to finish a home region handover. After it, recovery moves on to the
+/// next namespace.
 const HANDOVER_ATTEMPT_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Entity tags indexed by setting. `None` for a setting that was never written.
+/// The current ETag of each namespace setting, or `None` for a setting that was never written.
 type SettingTags = [Option<String>; Setting::ALL.len()];
 
 impl LocalRegion {
@@ -98,9 +99,10 @@ impl LocalRegion {
         })
     }
 
-    /// Configures a namespace; the configuration replicates like data.
+    /// Applies a change to a namespace's configuration, which is then replicated like ordinary
+    /// data.
     ///
-    /// Returns `None` if a change to a bucket lost a race with another change and must be repeated.
+    /// Returns `None` if a bucket change conflicted with a concurrent change and must be retried.
     pub(super) async fn configure_namespace(
         &self,
         namespace: &Namespace,
@@ -130,8 +132,8 @@ impl LocalRegion {
                 self.check_takeover_complete(takeover).await?;
             }
         }
-        // A forced change does not silently replace settings that another region decided or still
-        // relies on. They lose a conflict and appear in the conflict log.
+        // A forced change must not silently replace settings that another region wrote or still
+        // relies on. The replaced settings are recorded in the conflict log as losing versions.
         let overrides = change.is_forced && (is_moving || remote_decider.is_some());
         proposed.takeover = self.takeover_after(namespace, &current, &proposed, change.is_forced)?;
         // Write the home setting only if it changed, to preserve a concurrent change from another
@@ -144,7 +146,7 @@ impl LocalRegion {
             writes.push(self.claim_global_name(namespace).await?);
         }
         if !writes.is_empty() {
-            // An idempotency key would replay the conflict.
+            // A retry with the same idempotency key would only return the recorded conflict again.
             let can_repeat = change.bucket.is_some() && idempotency.is_none();
             match self.store_settings(writes, idempotency, admission).await {
                 Err(RegionError::Conflict(_)) if can_repeat => return Ok(None),
@@ -165,7 +167,8 @@ impl LocalRegion {
         Ok(Some(self.parts.context.namespaces.get(namespace)))
     }
 
-    /// Returns the state of the home's handover after a change from `current` to `proposed`.
+    /// Returns the home region handover state to store when the configuration changes from
+    /// `current` to `proposed`.
     fn takeover_after(
         &self,
         namespace: &Namespace,
@@ -214,8 +217,9 @@ impl LocalRegion {
         Ok(system_write(record, b"{}".to_vec(), tag, None))
     }
 
-    /// Checks that the region has all of the previous home's writes, including partitions that this
-    /// node does not hold. The next home will wait only for the writes present in this region.
+    /// Checks that this region has all writes from the previous home region, even in partitions
+    /// that this node does not hold. This is required before the home moves again, because the next
+    /// home waits only for the writes present in this region.
     async fn check_takeover_complete(&self, takeover: &Takeover) -> Result<(), RegionError> {
         let context = &self.parts.context;
         let mut missing: Vec<_> = takeover.needs.iter().flatten().collect();
@@ -308,10 +312,11 @@ impl LocalRegion {
         self.check_bucket(namespace, current, proposed, admission).await
     }
 
-    /// Builds a write of a setting, conditional on its entity tag in `tags`.
+    /// Builds a conditional write of a namespace setting. The write succeeds only if the setting
+    /// still has the ETag given in `tags`.
     ///
-    /// With an empty `context`, the write supersedes no version, so every region records the
-    /// overridden value in its conflict log.
+    /// If `context` is an empty list, the write is treated as concurrent with the existing value.
+    /// Every region then records the overridden value in its conflict log.
     pub(super) fn setting_write(
         namespace: &Namespace,
         setting: &StoredSetting,
@@ -397,8 +402,8 @@ impl LocalRegion {
         Ok(context.partitions.vectors())
     }
 
-    /// Waits until every write received by a partition leader of this region has ended, and until
-    /// this node has applied the committed ones.
+    /// Waits until all writes already received by this region's partition leaders have committed or
+    /// failed. Then waits until this node has applied the committed writes.
     pub(crate) async fn settle_writes(&self) -> Result<(), RegionError> {
         let Some(groups) = &self.parts.groups else {
             return self.drain().await.map_err(RegionError::unavailable);
@@ -409,8 +414,8 @@ impl LocalRegion {
         self.catch_up_with_region(PartitionScope::All).await
     }
 
-    /// Waits for all pending writes, which complete even if their clients have disconnected. The
-    /// error explains why the outcome of some writes is unknown.
+    /// Waits for all pending writes to finish, including writes whose clients have disconnected.
+    /// Returns an error message if the outcome of any write is unknown.
     async fn drain(&self) -> Result<(), String> {
         for partition in self.parts.partitions.iter() {
             partition.drain().await.map_err(|error| error.to_string())?;
@@ -423,14 +428,16 @@ impl LocalRegion {
         failure.map_or(Ok(()), Err)
     }
 
-    /// Returns the entity tags of a namespace's settings. Waits until the catalog, which lags
-    /// slightly behind the store, is at least as new as the tags.
+    /// Returns the ETags of a namespace's settings from the store. The in-memory catalog lags
+    /// slightly behind the store, so this also waits until the catalog has caught up with these
+    /// versions.
     pub(super) async fn configuration_tags(&self, namespace: &Namespace) -> Result<SettingTags, RegionError> {
         let records = Setting::ALL.map(|setting| namespace::record_of(namespace, setting));
         self.system_tags(&records).await
     }
 
-    /// Returns the entity tags of system records, once the catalog is at least as new as the tags.
+    /// Returns the ETags of system records from the store. Waits until the in-memory catalog has
+    /// caught up with these versions.
     async fn system_tags<const N: usize>(
         &self,
         records: &[RecordId; N],
@@ -493,7 +500,8 @@ impl LocalRegion {
     }
 }
 
-/// Builds a write of a system record that succeeds only if the record still has `tag`.
+/// Builds a conditional write of a system record. The write succeeds only if the record's ETag
+/// still equals `tag`, where `None` means that the record must not exist.
 fn system_write(
     record: RecordId,
     payload: Vec<u8>,

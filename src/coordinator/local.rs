@@ -1,5 +1,5 @@
-//! A node's interface to its region. Reads use the applied state, and writes go through the
-//! partitions.
+//! A node's interface to its region. Reads go directly to the local store, and writes go through
+//! the partition actors.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -26,7 +26,8 @@ use crate::replication::shipper::ShipperHandle;
 use crate::wire::keys::names::Listing;
 use crate::wire::session::TokenCodec;
 
-/// Renders the node's metrics; node-level code owns the registry.
+/// Callback that renders the node's metrics. A callback is needed because the metrics registry
+/// belongs to the `node` layer.
 pub type RenderMetrics = Box<dyn Fn(&NodeContext) -> String + Send + Sync>;
 
 /// The components of a [`LocalRegion`].
@@ -138,8 +139,8 @@ impl LocalRegion {
         self.parts.context.identity.region
     }
 
-    /// Admits a request with `body_bytes` of buffered body. If `usage` is given, the request also
-    /// counts against that client's share.
+    /// Admits a request whose buffered body is `body_bytes` long. If `usage` is given, the request
+    /// also counts against that client's resource limits.
     pub fn admit(&self, body_bytes: usize, usage: Option<&Arc<KeyUsage>>) -> Result<Admission, RegionError> {
         let context = &self.parts.context;
         let (share, expelled) = (usage.and_then(|usage| usage.share()), context.groups.expelled());
@@ -159,8 +160,8 @@ impl LocalRegion {
         self.parts.context.health.shed_low_priority()
     }
 
-    /// Runs a multi-row [`read`] on a blocking thread once a scan permit is available. The
-    /// admission is held until the scan ends, even if the client disconnects.
+    /// Runs a multi-row [`read`] on a blocking thread once a scan permit is available. The request
+    /// counts as in flight until the scan ends, even if the client disconnects.
     pub(super) async fn scan(
         &self,
         query: Query,
@@ -194,8 +195,8 @@ impl LocalRegion {
         self.parts.context.scrub().clone()
     }
 
-    /// Starts a scrub immediately. If `trusted` is set, that region's rows win wherever regions
-    /// differ.
+    /// Starts a scrub immediately. If `trusted` names a region, differences between regions are
+    /// resolved in favor of that region's rows.
     pub fn start_scrub(&self, trusted: Option<RegionId>) -> Result<ScrubProgress, RegionError> {
         let context = &self.parts.context;
         if let Some(trusted) = trusted.filter(|trusted| *trusted != context.identity.region) {

@@ -35,10 +35,11 @@ pub(super) struct ResyncPending {
 /// Permission to act as a namespace's home region.
 #[derive(Debug)]
 pub(super) enum HomeClaim {
-    /// A guard that is valid while held, because a handover waits until all guards are dropped.
-    /// Used in single-node regions.
+    /// A claim backed by a guard, used in single-node regions. The claim stays valid while the
+    /// guard is held, because a handover waits until all guards are dropped.
     Held { _guard: Arc<()> },
-    /// Based on this version of the home setting in the node's cache. Used in multi-node regions.
+    /// An optimistic claim, used in multi-node regions. Holds the cached version of the home region
+    /// setting at the time of the claim.
     ///
     /// The cache can be stale, so the partition leader rechecks writes
     /// ([`WriteRequirement::Home`](crate::region::WriteRequirement::Home)), and reads are rechecked
@@ -149,8 +150,9 @@ impl LocalRegion {
         Ok(())
     }
 
-    /// Runs [`Self::catch_up_with_region`] for a client, whose share limits how many requests may
-    /// query the leaders of several partitions at a time.
+    /// Runs [`Self::catch_up_with_region`] on behalf of a client. If `scope` spans several
+    /// partitions, first acquires a permit to limit how many such requests the client runs
+    /// concurrently.
     pub(super) async fn catch_up_for_client(
         &self,
         scope: PartitionScope,
@@ -194,8 +196,8 @@ impl LocalRegion {
     }
 
     /// Returns whether this region has been the namespace's home without interruption since `claim`
-    /// was acquired, which validates reads made in that period. Even after `false`, the region may
-    /// be the home again.
+    /// was acquired. If so, reads made in that period are valid. Returns `false` if the home moved
+    /// away, even if it has since moved back.
     pub(super) async fn is_still_home(
         &self,
         namespace: &Namespace,

@@ -132,9 +132,11 @@ impl LocalRegion {
         execution.respond()
     }
 
-    /// Returns whether a write at `level` is acknowledged only when a majority of regions has it.
+    /// Returns whether a write at `level` must reach a majority of regions before it is
+    /// acknowledged.
     ///
-    /// A conditional object write runs at `strong`, but keeps the durability of its bucket's level.
+    /// This applies to `global_quorum` writes. It also applies to conditional object writes in a
+    /// bucket that defaults to `global_quorum`, even though those writes run at `strong`.
     pub(crate) fn needs_majority(&self, request: &Request, level: Option<Consistency>) -> bool {
         let Action::Write(transaction) = &request.action else {
             return false;
@@ -232,7 +234,8 @@ impl Execution<'_> {
                     let result = match &self.request.action {
                         Action::Write(transaction) => self.write(transaction, guard.reliance()).await,
                         Action::Get(id) => {
-                            // Throttle before reading, so that waiting requests hold no siblings.
+                            // Throttle before reading, so that waiting requests do not keep sibling
+                            // values in memory.
                             if id.record.record_type == RecordType::Register
                                 && self.policy() != ConflictPolicy::Lww
                             {
@@ -289,7 +292,7 @@ impl Execution<'_> {
         Ok(())
     }
 
-    /// Waits for `count` permits of a queue until the deadline.
+    /// Waits for `count` permits from `queue`. Fails if the request's deadline passes first.
     async fn acquire(&self, queue: Queue, count: usize) -> Result<Permit, RegionError> {
         let permit = timeout_at(self.deadline, self.admission.acquire_many(queue, count)).await;
         permit.map_err(|_| queue.exhausted())
@@ -301,8 +304,8 @@ impl Execution<'_> {
 
     /// Returns the namespace's conflict policy.
     ///
-    /// A write forwarded within the region uses the forwarding node's policy, so that a client's
-    /// configuration change applies to its next write through the same node.
+    /// A write forwarded within the region uses the forwarding node's policy. A client that changes
+    /// the policy can therefore rely on the new policy for its next write through the same node.
     fn policy(&self) -> ConflictPolicy {
         if let Action::Write(transaction) = &self.request.action
             && self.request.origin.node.is_some()
@@ -313,8 +316,8 @@ impl Execution<'_> {
         namespaces.read(&self.request.namespace, |namespace| namespace.conflict_policy)
     }
 
-    /// Builds the error for a guarantee that was not met in time, with nothing written. `cause` is
-    /// followed by "within N ms".
+    /// Builds the error for a request that timed out without writing anything. The message starts
+    /// with `cause`, followed by "within N ms".
     fn timeout_error(&self, cause: &str) -> RegionError {
         RegionError::TimedOut {
             reason: format!(
@@ -340,7 +343,8 @@ impl Execution<'_> {
     }
 
     /// Atomically commits a transaction to a partition that this node leads. Returns once the
-    /// writes are durable and visible in this region. The admission is held until they complete.
+    /// writes are durable and visible in this region. The request keeps its admission permit until
+    /// the writes complete.
     async fn write(
         &self,
         transaction: &Transaction,

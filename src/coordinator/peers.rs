@@ -90,9 +90,9 @@ impl PeerRequestHandler for LocalRegion {
     }
 }
 
-/// Returns whether a request may be forwarded between regions, which is true only for client
-/// requests on records and namespaces. Operators address a region directly, and each region reads
-/// and writes system records itself.
+/// Returns whether this is a client request for records or namespaces. Only such requests may be
+/// forwarded between regions. Operators connect to a region directly, and each region reads and
+/// writes system records itself.
 pub(super) fn is_client_request(request: &Request) -> bool {
     let is_client_resource = |access: AccessRequest<'_>| match access.resource {
         Resource::Namespace(namespace) => !namespace.is_system(),

@@ -57,7 +57,8 @@ impl LocalRegion {
         // Local changes are now present, unless the token is forged or comes from an incarnation
         // whose last changes were lost.
         self.wait_for_local_timestamp(local_timestamp, admission).await;
-        // After a rollback, a newer write can pass that check before the session's write is back.
+        // After a rollback, a newer write can satisfy the timestamp check above before the
+        // session's own write has been recovered.
         let is_recovering = |partition| context.is_missing_local_changes(partition);
         while local_timestamp > Hlc::ZERO && self.partitions_of(scope).any(is_recovering) {
             tokio::time::sleep(SHIPMENT_TIMEOUT).await;
@@ -90,11 +91,11 @@ impl LocalRegion {
         }
     }
 
-    /// Waits until this region is known to have issued a timestamp of at least `local_timestamp`,
-    /// so that the changes up to it exist in the region.
+    /// Waits until this region is known to have issued a timestamp of at least `local_timestamp`.
+    /// This confirms that the changes up to that timestamp exist in the region.
     ///
-    /// Also queries other nodes, because this node never sees the timestamps of partitions that it
-    /// does not hold, and sees those of partitions that it follows with a delay.
+    /// Also queries the region's other nodes. This node sees timestamps only for the partitions
+    /// that it holds, and sees them late if it is a follower.
     async fn wait_for_local_timestamp(&self, local_timestamp: Hlc, admission: Option<&Admission>) {
         let confirmed_locally = self
             .parts
@@ -144,8 +145,8 @@ impl LocalRegion {
             .collect()
     }
 
-    /// Returns a token that covers any local read made before the call. Set `has_written` if the
-    /// client only wrote.
+    /// Returns a session token that covers any local read made before the call. Set `has_written`
+    /// for write-only requests, which lets this method skip a lookup in the store.
     pub fn current_session(
         &self,
         scope: PartitionScope,

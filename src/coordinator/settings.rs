@@ -27,12 +27,14 @@ use crate::wire::requests::{PeerRequest, decode_response};
 
 const SYSTEM: PartitionScope = PartitionScope::Partition(SYSTEM_PARTITION);
 
-/// Longest wait for regions whose confirmation is optional: several intercontinental round trips.
+/// Maximum wait for regions to confirm a settings change when confirmation is optional. Allows for
+/// several intercontinental round trips.
 const BEST_EFFORT_TIMEOUT: Duration = Duration::from_secs(3);
-/// Wait for one node of this region. Short, so that a failed node is skipped once it is suspected.
+/// Timeout for one node of this region to confirm a settings change. It is short so that a retry
+/// can skip a failed node soon after the failure detector suspects that node.
 const NODE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Returns the time at which the given fraction of the time until `deadline` has passed.
+/// Returns an earlier deadline that allows only `fraction` of the time remaining until `deadline`.
 fn fraction_of(deadline: Instant, fraction: f32) -> Instant {
     let now = Instant::now();
     now + deadline.saturating_duration_since(now).mul_f32(fraction)
@@ -67,7 +69,8 @@ async fn retry_until<F: Future<Output = Result<(), ()>>>(
 }
 
 impl LocalRegion {
-    /// Applies a change, and returns when it has propagated as far as [`Propagation`] requires.
+    /// Changes a namespace's settings, then waits for confirmation from the regions that the
+    /// change's [`Propagation`] mode requires.
     pub(super) async fn change_settings(
         &self,
         namespace: &Namespace,
@@ -206,7 +209,8 @@ impl LocalRegion {
         timeout_at(deadline, enforcing).await.map_err(drop)?
     }
 
-    /// Waits until every live node of this region enforces `change`.
+    /// Waits until every live node of this region enforces the settings covered by the token
+    /// `change`.
     async fn enforce_in_region(&self, change: &SessionToken, deadline: Instant) -> Result<(), ()> {
         self.enforce_on_node(change).await?;
         let Some(groups) = &self.parts.groups else {
@@ -221,8 +225,8 @@ impl LocalRegion {
         try_join_all(confirming).await.map(drop)
     }
 
-    /// Waits until this node has applied `change` and has finished the writes that it accepted
-    /// under the previous settings.
+    /// Waits until this node has applied the settings covered by the token `change`. Then waits for
+    /// writes that were accepted under the previous settings to finish.
     async fn enforce_on_node(&self, change: &SessionToken) -> Result<(), ()> {
         self.wait_for_session(SYSTEM, change, None).await;
         let groups = &self.context().groups;

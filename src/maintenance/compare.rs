@@ -38,8 +38,8 @@ const ADOPTED_ROWS_MAX: usize = 16;
 
 /// Identifies a replica in a comparison: a region, or a node within this region.
 pub(super) trait ComparisonId: Copy + Ord + Display + Send + Sync + 'static {
-    /// Whether the comparison is between regions, so that adopted rows apply to all nodes of this
-    /// region.
+    /// Whether the comparison is between regions. If so, the resulting row repairs apply to every
+    /// node of this region.
     const IS_REGION: bool;
 }
 
@@ -59,7 +59,8 @@ pub(super) struct PeerReplica<Id> {
     has_differed: bool,
 }
 
-/// The replicas that vote on a partition's rows.
+/// The replicas of a partition that take part in a comparison. Where their rows differ, the
+/// majority decides which rows are correct.
 pub(super) struct ReplicaSet<Id> {
     local: Id,
     pub(super) others: Vec<PeerReplica<Id>>,
@@ -141,7 +142,8 @@ impl Scrubber {
                 .scrub()
                 .nodes_not_compared
                 .insert(partition, found.inconclusive);
-            // Otherwise the flag would stay stale until the next entry, which may never come.
+            // Refresh `differs_from_leader` now. It is otherwise only updated by the next Raft
+            // entry, which may never come.
             if let Some(leader) = context.groups.leader(partition)
                 && found.conclusive.contains(&leader)
             {
@@ -219,8 +221,9 @@ impl Scrubber {
         })
     }
 
-    /// Returns, for each replica, the selected digest leaves that differ from the local ones. Skips
-    /// replicas that are far ahead or behind, because replication must catch up first.
+    /// Returns, for each replica, the digest leaves that match `is_wanted` and differ from the
+    /// local leaves. Skips replicas that are far ahead or behind, because replication must catch up
+    /// first.
     async fn differing_leaves<Id: ComparisonId>(
         &self,
         partition: PartitionId,
@@ -304,8 +307,8 @@ impl Scrubber {
         Ok(found)
     }
 
-    /// Replaces incorrect local rows, which were read at version vector `read_vector`, with the
-    /// reconciled rows.
+    /// Replaces incorrect local rows with the rows that the comparison chose. `read_vector` is the
+    /// version vector at which the local rows were read.
     async fn apply_reconciliation<Id: ComparisonId>(
         &self,
         partition: PartitionId,

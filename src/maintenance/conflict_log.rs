@@ -1,7 +1,9 @@
-//! Trims the conflict log. A namespace or tenant with a byte quota keeps as many of its newest
-//! entries as fit into its allowance. When the log as a whole has too many entries, those with the
-//! most entries lose their oldest ones, so one tenant cannot evict the entries of another (decision
-//! 0049).
+//! Trims the conflict log. A namespace or tenant with a byte quota keeps its newest entries, up to
+//! a size limit derived from that quota.
+//!
+//! When the whole log has too many entries, the oldest entries of the tenants or namespaces with
+//! the highest counts are evicted. One tenant therefore cannot push out the entries of another
+//! (decision 0049).
 
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
@@ -21,13 +23,16 @@ use crate::wire::keys::conflict_log::ConflictLogKey;
 use crate::wire::namespace::namespace_of;
 use crate::wire::values::decode_conflict_log_entry;
 
-/// Minimum pause between two scans on a node without quotas, where only the entry count is limited.
+/// Minimum pause between conflict log scans when no quotas are configured. In that case only the
+/// number of entries is limited.
 const PAUSE_WITHOUT_QUOTAS: Duration = Duration::from_secs(30);
-/// The pause after a scan is at least this multiple of its duration, which bounds the CPU share.
+/// Minimum ratio of the pause after a conflict log scan to the duration of that scan. Limits the
+/// CPU time spent on scanning.
 const PAUSE_FACTOR: u32 = 4;
 /// Minimum interval between two warnings about evicted entries.
 const WARNING_INTERVAL: Duration = Duration::from_secs(60);
-/// Deletions per write set. The set stays small enough to be accepted on a full disk.
+/// Maximum number of conflict log entries deleted in one write. Keeps the write small enough to be
+/// accepted on a full disk.
 const DELETIONS_PER_WRITE: usize = 256;
 
 /// Decides when the conflict log is scanned, and deletes the entries that are over a limit.
@@ -40,7 +45,7 @@ pub(super) struct ConflictLogTrimmer {
 }
 
 impl ConflictLogTrimmer {
-    /// Trims the log if it has new entries and the pause after the last scan is over.
+    /// Trims the conflict log if it has new entries and enough time has passed since the last scan.
     pub(super) async fn trim_if_due(&mut self, context: &Arc<NodeContext>) {
         let (partitions, started) = (&context.partitions, context.clock.tick());
         let counts = partitions
@@ -70,7 +75,8 @@ impl ConflictLogTrimmer {
     }
 }
 
-/// Deletes the entries that are over a limit and returns their number.
+/// Deletes the conflict log entries that exceed a count or size limit, and returns how many were
+/// deleted.
 async fn trim(context: &Arc<NodeContext>) -> Result<usize, StoreError> {
     let node = Arc::clone(context);
     let planning = context.blocking.run(move || {
@@ -91,7 +97,7 @@ async fn trim(context: &Arc<NodeContext>) -> Result<usize, StoreError> {
     Ok(evicted.len())
 }
 
-/// The entries of one namespace or tenant.
+/// The conflict log usage and limits of one namespace or tenant.
 #[derive(Debug, Default)]
 struct Share {
     entries: u64,
@@ -101,7 +107,8 @@ struct Share {
 }
 
 impl Share {
-    /// The newest entry is kept whatever its size.
+    /// Returns whether usage exceeds the count or size limit. The size limit does not apply if only
+    /// one entry remains.
     fn is_over(&self) -> bool {
         self.entries > self.entries_max || (self.bytes > self.bytes_max && self.entries > 1)
     }
@@ -154,14 +161,15 @@ fn plan(
     Ok(evicted)
 }
 
-/// Visits the entries oldest first, each with its key, the names it is charged to, and its size.
+/// Scans the conflict log from oldest to newest. Calls `visit` with each entry's key, the tenant
+/// and namespace that the entry counts against, and its size in bytes.
 fn scan(
     store: &dyn Store,
     mut visit: impl FnMut(&[u8], &[Namespace], u64) -> ControlFlow<()>,
 ) -> Result<(), StoreError> {
     let all = ConflictLogKey::full_range();
     store.scan(Family::ConflictLog, &all.from, &all.to, &mut |key, value| {
-        // A losing setting is charged to the namespace that it configures.
+        // A losing version of a namespace's configuration counts against that namespace.
         let namespace = decode_conflict_log_entry(value).map_or_else(
             |_| Namespace::system(),
             |entry| namespace_of(&entry.record).unwrap_or(entry.record.namespace),
@@ -172,7 +180,8 @@ fn scan(
     })
 }
 
-/// Returns the largest per-holder cap under which all `counts` fit into `total` (max-min fairness).
+/// Returns the largest limit such that `counts`, each capped at that limit, add up to at most
+/// `total` (max-min fairness).
 fn fair_share(mut counts: Vec<u64>, mut total: u64) -> u64 {
     counts.sort_unstable();
     for (position, count) in counts.iter().enumerate() {

@@ -137,8 +137,8 @@ impl Retention {
     /// Flags the peers that need a resync because they are missing truncated changes.
     ///
     /// The flag is set immediately, even for unreachable peers, and is cleared once a peer has
-    /// obtained the changes elsewhere. The shipper detects a gap only when it reaches entries that
-    /// it has not shipped.
+    /// obtained the changes elsewhere. The log shipper alone would not detect the gap until it
+    /// tried to read the unsent entries.
     fn flag_log_gaps(&mut self) {
         let peers = &self.context.peers;
         for peer in peers {
@@ -153,7 +153,8 @@ impl Retention {
         });
     }
 
-    /// Sends each partition a batch of expired idempotency outcomes, which it purges when idle.
+    /// Finds expired idempotency records and sends each partition a batch of them. The partition
+    /// purges the records when it is idle.
     async fn purge_expired_outcomes(&self) {
         let context = Arc::clone(&self.context);
         let plan = self.context.blocking.run(move || {
@@ -181,7 +182,8 @@ impl Retention {
         }
     }
 
-    /// Logs once when the logs exceed their size limit, and once when they are back within it.
+    /// Emits one message when the partition logs exceed their size limit, and another when they
+    /// drop back within the limit.
     fn log_limit_transition(&mut self) {
         let (bytes, limit) = (
             self.context.partitions.log_bytes(),
@@ -233,8 +235,8 @@ fn plan_truncation(
         .filter(|truncation| truncation.size_bytes >= bytes_min))
 }
 
-/// Returns a partition's proportional share of the bytes to truncate when the logs exceed their
-/// total limit.
+/// Returns how many bytes to truncate from one partition's log when all logs together exceed their
+/// size limit. Each partition contributes in proportion to the size of its log.
 fn excess_bytes(context: &NodeContext, log_bytes: u64) -> u64 {
     let (total, limit) = (
         context.partitions.log_bytes(),

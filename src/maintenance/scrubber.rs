@@ -108,8 +108,8 @@ impl Scrubber {
         }
     }
 
-    /// Verifies a partition's local rows and then compares it with other replicas. This order keeps
-    /// corrupt rows from voting.
+    /// Verifies a partition's local rows, then compares them with other replicas. Verifying first
+    /// keeps corrupt rows from counting toward a majority in the comparison.
     async fn scrub(&self, partition: PartitionId) {
         let scrubbing = async {
             self.verify_and_repair(partition).await?;
@@ -176,8 +176,8 @@ impl Scrubber {
         }
     }
 
-    /// Scans a partition and repairs corrupt rows. A repair counts only after another scan confirms
-    /// it.
+    /// Scans a partition and repairs corrupt rows. A repair is reported as successful only after
+    /// another scan confirms it.
     async fn verify_and_repair(&self, partition: PartitionId) -> Result<(), ScrubError> {
         let (context, region) = (&self.context, self.context.identity.region);
         let mut written: BTreeSet<LeafId> = BTreeSet::new();
@@ -247,8 +247,8 @@ impl Scrubber {
         }
     }
 
-    /// Repairs corrupt leaves with rows from this region's nodes, falling back to other regions.
-    /// Adds the rewritten leaves to `written`.
+    /// Repairs the rows of corrupt digest leaves by fetching them from other nodes in this region,
+    /// or else from other regions. Adds the rewritten leaves to `written`.
     async fn repair(
         &self,
         partition: PartitionId,

@@ -14,11 +14,12 @@ use crate::ports::clock::Clock as _;
 const INTERVAL_MIN: Duration = Duration::from_millis(250);
 /// Maximum interval between health checks, used when heartbeats are infrequent.
 const INTERVAL_MAX: Duration = Duration::from_secs(1);
-/// Interval between lag samples, chosen so that histogram counts equal seconds.
+/// Interval between replication lag samples. With one sample per second, a histogram count can be
+/// read as a number of seconds.
 const LAG_INTERVAL_MS: u64 = 1000;
 
-/// Receives the replication lag behind each peer once per second, for metrics. Implementations must
-/// not block.
+/// Receives this region's replication lag relative to each peer, once per second, for use in
+/// metrics. Implementations must not block.
 pub trait LagObserver: Send + Sync + 'static {
     /// Records that this region lags `lag_ms` behind `peer`.
     fn lag_observed(&self, peer: RegionId, lag_ms: u64);

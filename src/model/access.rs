@@ -63,8 +63,8 @@ pub struct Grant {
     pub tenant: Option<Tenant>,
     /// Restricts the grant to the data in these namespaces. `None` covers all namespaces.
     pub namespaces: Option<BTreeSet<Namespace>>,
-    /// Policies that must all allow an action. There are several after concurrent updates in
-    /// different regions.
+    /// Policies that must all allow an action. A grant has more than one policy if different
+    /// regions updated its access key concurrently.
     ///
     /// [`Self::allows`] ignores policies. They are evaluated by
     /// [`Requester`](crate::model::policy::Requester).
@@ -113,8 +113,9 @@ impl Grant {
         }
     }
 
-    /// Resolves the name of a namespace or of a tenant's settings. Cluster keys address a tenant as
-    /// `acme/`, and a tenant addresses itself as `/`.
+    /// Resolves the name in a settings request, which refers to either a namespace or a whole
+    /// tenant. Cluster-level access keys write a tenant as `acme/`, and a tenant's own keys write
+    /// `/`.
     ///
     /// # Errors
     /// Returns [`NameError`] if the name is invalid.
@@ -139,7 +140,8 @@ impl Grant {
         name.filter(|_| is_covered)
     }
 
-    /// Returns whether an admin with this grant may view and change keys with the grant `other`.
+    /// Returns whether an admin who holds this grant may view and change an access key whose grant
+    /// is `other`.
     #[must_use]
     pub fn manages(&self, other: &Self) -> bool {
         self.tenant.is_none() || self.tenant == other.tenant

@@ -40,8 +40,8 @@ pub const BLOCK_PUBLIC_ACLS: &str = "BlockPublicAcls";
 pub const IGNORE_PUBLIC_ACLS: &str = "IgnorePublicAcls";
 /// Block Public Access setting that rejects public bucket policies.
 pub const BLOCK_PUBLIC_POLICY: &str = "BlockPublicPolicy";
-/// Block Public Access setting that restricts a public policy to access keys of the tenant that
-/// owns the bucket.
+/// Block Public Access setting under which a public bucket policy grants no access to anonymous
+/// clients or to other tenants.
 pub const RESTRICT_PUBLIC_BUCKETS: &str = "RestrictPublicBuckets";
 /// Name of the document that holds the bucket's lifecycle rules. See
 /// [`Rule`](crate::model::lifecycle::Rule).
@@ -64,7 +64,7 @@ pub struct Bucket {
     pub documents: BTreeMap<String, String>,
 }
 
-/// Identifies one state of the settings of one bucket (decision 0054).
+/// Identifies a bucket and a revision of its settings (decision 0054).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BucketRevision {
     id: u64,
@@ -72,7 +72,8 @@ pub struct BucketRevision {
 }
 
 impl BucketRevision {
-    /// Returns whether `known` is a different bucket, no bucket, or a later revision.
+    /// Returns whether this revision is outdated according to `known`: the bucket has been deleted,
+    /// recreated or reconfigured.
     #[must_use]
     pub fn is_superseded_by(self, known: Option<&Bucket>) -> bool {
         known.is_none_or(|known| known.id != self.id || known.changes > self.changes)
@@ -193,8 +194,8 @@ pub enum ObjectQuery {
         after: u32,
         /// Maximum number of parts to return.
         limit: usize,
-        /// Number of the part whose inline data is included, or 0 for no part. The inline data of
-        /// all parts would not fit in a page.
+        /// The one part whose inline data is returned, by part number, or 0 for none. Returning the
+        /// inline data of every part would make the page too large.
         inline_part: u32,
     },
     Listing(ObjectListing),
@@ -256,8 +257,8 @@ pub struct ObjectListing {
     pub kind: ObjectListingKind,
     /// Restricts the listing to keys with this prefix.
     pub prefix: String,
-    /// Keys that contain this delimiter after the prefix are grouped into a common prefix, which
-    /// ends with its first occurrence. An empty string disables grouping.
+    /// Delimiter for grouping keys. Keys that contain it after `prefix` are listed as a common
+    /// prefix, which runs through the first such delimiter. An empty string disables grouping.
     pub delimiter: String,
     /// Exclusive start position. If it is a common prefix of this listing, all keys under that
     /// prefix are skipped too.
@@ -285,8 +286,8 @@ impl ObjectListing {
 pub struct ObjectPosition {
     /// The key or common prefix.
     pub name: String,
-    /// Opaque ID of a version or upload of the key. `None` sorts after all IDs. For the `null`
-    /// version, the ID encodes its position.
+    /// Opaque ID of a version or upload of the key. `None` sorts after all IDs. The `null` version
+    /// is represented by an ID that encodes its position among the key's versions.
     pub id: Option<String>,
 }
 

@@ -35,7 +35,8 @@ pub struct Content {
     /// Content type supplied by the writer.
     pub content_type: String,
     pub payload: Bytes,
-    /// Time from which reads hide the content. It remains stored until its region deletes it.
+    /// Expiration time, from which reads no longer return the content. Expired content remains
+    /// stored until its region deletes it.
     pub expires_at: Option<WallTime>,
 }
 
@@ -135,8 +136,8 @@ impl Commit {
         self.hlc.plus(self.changes.len() as u64 - 1)
     }
 
-    /// Returns the latest wall time in the commit: its last timestamp, or the start of an
-    /// incarnation that it references.
+    /// Returns the latest wall time that appears in the commit. Considers both the timestamp of the
+    /// last change and the start times of all incarnations that the commit references.
     #[must_use]
     pub fn latest_wall_time(&self) -> WallTime {
         let started_at = self

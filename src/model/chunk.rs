@@ -11,8 +11,8 @@ use crate::model::ids::{Namespace, Tenant};
 const OWNER_CONTEXT: &str = "atoll 2026 chunk owner v1";
 const GUEST_CONTEXT: &str = "atoll 2026 chunk guest v1";
 
-/// Identifies the tenant or bucket that is charged for a chunk. The default value stands for all
-/// buckets that have neither a tenant nor a byte quota.
+/// Identifies the tenant or bucket whose storage usage includes a chunk. Buckets with neither a
+/// tenant nor a byte quota all share the default value.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct ChunkOwner(pub [u8; 12]);
 
@@ -29,8 +29,9 @@ impl ChunkOwner {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct ChunkScope {
     owner: ChunkOwner,
-    /// Zero for the bucket's own tenant. Other writers get a separate domain, because otherwise
-    /// their upload times would reveal which content the owner stores.
+    /// Identifies a writer from outside the bucket's tenant, or is zero for that tenant's own
+    /// writes. Outside writers are deduplicated separately. Otherwise they could time their uploads
+    /// to discover which content the owner stores.
     guest: [u8; 4],
 }
 
@@ -48,8 +49,8 @@ impl ChunkScope {
     }
 }
 
-/// The address of a chunk: its scope, followed by a BLAKE3 hash of its bytes that is keyed with the
-/// scope. Addresses sort by owner first.
+/// The address of a chunk: its deduplication scope, followed by a keyed BLAKE3 hash of its bytes.
+/// The scope serves as the hash key. Addresses sort by owner first.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct ChunkId {
     scope: ChunkScope,
@@ -76,7 +77,7 @@ impl ChunkId {
         Self::new(ChunkScope::default(), bytes)
     }
 
-    /// Returns an address that sorts before all chunks of `owner` and after those of lower owners.
+    /// Returns the lowest possible address for a chunk of `owner`.
     #[must_use]
     pub fn lower_bound(owner: ChunkOwner) -> Self {
         let scope = ChunkScope { owner, guest: [0; 4] };
@@ -139,7 +140,8 @@ impl fmt::Debug for ChunkId {
     }
 }
 
-/// The bytes of a chunk together with their address, so that they are hashed only once per node.
+/// A chunk's data and its content address. Keeping them together lets each node hash the data only
+/// once.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Chunk {
     id: ChunkId,
@@ -147,7 +149,7 @@ pub struct Chunk {
 }
 
 impl Chunk {
-    /// Hashes `bytes`, which takes about 0.3 ms per MiB.
+    /// Creates a chunk and computes its address. Hashing takes about 0.3 ms per MiB.
     #[must_use]
     pub fn new(scope: ChunkScope, bytes: Bytes) -> Self {
         let id = ChunkId::new(scope, &bytes);

@@ -1,6 +1,6 @@
-//! Tracks how current a partition is relative to each other region: the timestamp through which all
-//! changes are applied, and the local time as of which that holds. Session tokens wait on the
-//! former, and bounded-staleness reads on the latter.
+//! Tracks how up to date a partition is relative to each other region. Session tokens wait on the
+//! timestamp through which all of that region's changes have been applied. Bounded-staleness reads
+//! wait on the local time as of which the partition is known to be up to date.
 //!
 //! Each heartbeat carries the sender's version vector, its closed timestamp, and the last local
 //! tick that it received from this node. A report stays pending until its version vector has been
@@ -21,27 +21,29 @@ use crate::model::vector::{Dot, VersionVector};
 /// (decision 0018).
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct CoverageReport {
-    /// The sending region's own changes that it had applied.
+    /// Version vector of the changes that originated in the sending region and had been applied
+    /// there.
     pub vector: VersionVector,
     /// Closed timestamp: the region's later commits have greater timestamps. `None` if a commit was
     /// being written to disk.
     pub through: Option<Hlc>,
-    /// A local tick that precedes the report. `None` until the sender has received a tick from this
-    /// node.
+    /// A reading of this node's monotonic clock, echoed back by the sender. The report was created
+    /// after this time. `None` until the sender has received a reading.
     pub after: Option<Tick>,
 }
 
 impl CoverageReport {
-    /// Returns whether the region has moved to another incarnation without all the changes of an
-    /// earlier heartbeat. These changes were lost in a rollback and may never arrive.
+    /// Returns whether this report comes from a new incarnation of the region that is missing
+    /// changes listed in `earlier`. Such changes were lost in a rollback and may never arrive.
     fn abandons(&self, earlier: &Self) -> bool {
         let is_new = |dot: Dot| earlier.vector.get(&dot.replica) == 0;
         !self.vector.covers_all(&earlier.vector) && self.vector.iter().any(is_new)
     }
 }
 
-/// Maximum number of pending reports per peer. The newest is kept, and so is the oldest, so that a
-/// busy partition still makes progress.
+/// Maximum number of progress reports per peer that wait for their changes to be applied. The
+/// oldest report is kept along with the newest, because a busy partition might never catch up with
+/// the newest.
 const PENDING_REPORTS_MAX: usize = 2;
 
 #[derive(Debug, Clone, Default)]
@@ -92,7 +94,8 @@ impl Coverage {
         peer.pending.push_back(report);
     }
 
-    /// Applies the pending reports that `applied` now covers.
+    /// Processes the pending progress reports whose changes are all included in the version vector
+    /// `applied`.
     pub fn advance(&mut self, applied: &VersionVector) {
         for peer in self.0.values_mut() {
             peer.advance(applied);
@@ -106,8 +109,9 @@ impl Coverage {
         self.0.get(&region).map(|peer| peer.through).unwrap_or_default()
     }
 
-    /// Returns a local tick such that every write that `region` had acknowledged by then has been
-    /// applied. Returns `None` if no such report has been applied since startup.
+    /// Returns the local time as of which this partition is up to date with `region`. Every write
+    /// that `region` had acknowledged by then has been applied here. Returns `None` if no such time
+    /// has been established since startup.
     #[must_use]
     pub fn as_of(&self, region: RegionId) -> Option<Tick> {
         self.0.get(&region).and_then(|peer| peer.after)

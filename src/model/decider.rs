@@ -6,21 +6,22 @@ use std::fmt;
 
 use crate::model::ids::RegionId;
 
-/// The region responsible for a namespace configuration change that is not forced.
+/// The region that must carry out a change to a namespace's configuration, unless the change is
+/// forced.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Decider {
     /// Any region that receives the request, because no home region is involved.
     Anyone,
     /// The namespace's current home region.
     Home(RegionId),
-    /// The first region by name, which assigns a home region to a namespace that has none. The
-    /// choice is arbitrary, but all regions reach it without coordination.
+    /// The region whose name sorts first. It assigns a home region to namespaces that have none.
+    /// The rule is arbitrary, but lets all regions agree without coordination.
     Arbiter(RegionId),
 }
 
 impl Decider {
-    /// Returns the decider for changing the home region from `current` to `requested`. `regions`
-    /// must list every region in the cluster.
+    /// Returns which region may change a namespace's home region from `current` to `requested`.
+    /// `regions` must list every region in the cluster.
     #[must_use]
     pub fn for_change(
         current: Option<RegionId>,
@@ -60,7 +61,8 @@ impl fmt::Display for Decider {
     }
 }
 
-/// Advice included in errors when the deciding region is unavailable.
+/// Troubleshooting hint for errors that occur when the region responsible for a configuration
+/// change is unavailable.
 pub const UNAVAILABLE_HINT: &str = "try again, or use \"force\": true if the region is permanently lost";
 
 #[cfg(test)]

@@ -60,7 +60,8 @@ impl fmt::Debug for DigestSum {
 type SharedHasher = LocalKey<RefCell<blake3::Hasher>>;
 
 thread_local! {
-    /// Reused because creating or cloning a hasher costs more than hashing a key.
+    /// Per-thread row hasher. It is reused because creating or cloning a hasher costs more than
+    /// hashing a key.
     static ROW: RefCell<blake3::Hasher> = RefCell::new(blake3::Hasher::new_derive_key(ROW_CONTEXT));
     static LEAF: RefCell<blake3::Hasher> = RefCell::new(blake3::Hasher::new_derive_key(LEAF_CONTEXT));
 }

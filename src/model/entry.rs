@@ -13,7 +13,7 @@ use crate::model::replication::retention::LogTruncation;
 /// The outcome of an idempotent request, with the scope under which it is stored.
 pub type DecidedOutcome = (IdempotencyScope, IdempotencyRecord);
 
-/// The decision time and scope of a stored outcome that may have expired.
+/// Identifies an idempotency record that may have expired, by its creation time and scope.
 pub type AgedOutcome = (WallTime, IdempotencyScope);
 
 /// A partition entry. Applying it depends only on the entry and the stored rows, never on a clock
@@ -24,11 +24,11 @@ pub struct Entry {
     pub at: WallTime,
     /// Commits to append to the partition log, in order: remote commits first, then local commits.
     pub commits: Vec<EncodedCommit>,
-    /// Outcomes of writes with idempotency keys, in decision order.
+    /// Outcomes of writes with idempotency keys, in the order in which the writes were evaluated.
     pub decided: Vec<DecidedOutcome>,
     /// The point up to which the log is truncated.
     pub truncation: Option<LogTruncation>,
-    /// Outcomes to purge if they have expired as of `at`.
+    /// Idempotency records to purge if they have expired as of `at`.
     pub aged: Vec<AgedOutcome>,
     /// Repairs that replace divergent rows with the versions held by most regions. An entry with
     /// repairs does nothing else.

@@ -182,8 +182,9 @@ impl Default for HybridClock {
 }
 
 impl HybridClock {
-    /// Advances the clock so that all later timestamps exceed `last`, no matter how far ahead it
-    /// is. Used for remote timestamps, closed timestamps and timestamps issued before a restart.
+    /// Advances the clock so that all later timestamps exceed `last`, even if `last` is far in the
+    /// future. Used for remote timestamps, closed timestamps and timestamps issued before a
+    /// restart.
     pub fn observe(&self, last: Hlc) {
         self.with(NTP64(last.0), |clock| {
             let accepted = clock.update_with_timestamp(&uhlc::Timestamp::new(NTP64(last.0), *clock.get_id()));

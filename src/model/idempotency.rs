@@ -82,7 +82,7 @@ impl Fingerprint {
 /// The idempotency parameters of a request.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Idempotency {
-    /// The scope under which the outcome is stored.
+    /// The namespace and idempotency key under which the request's outcome is stored.
     pub scope: IdempotencyScope,
     /// Hash of the request's contents.
     pub fingerprint: Fingerprint,
@@ -91,24 +91,24 @@ pub struct Idempotency {
 /// Identifies a stored outcome within a partition. Idempotency keys are scoped to a namespace.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct IdempotencyScope {
-    /// The namespace named in the request. This also applies to settings changes, although they are
-    /// written to system records.
+    /// The namespace named in the request. For a settings change, this is the namespace being
+    /// configured, not the system namespace that stores the settings.
     pub namespace: Namespace,
     /// The key that the client chose for this request.
     pub key: IdempotencyKey,
 }
 
 impl IdempotencyScope {
-    /// Returns the name whose share of idempotency storage is charged: the whole tenant, or the
-    /// namespace if it has no tenant.
+    /// Returns the tenant whose idempotency storage limit this record counts against. Returns the
+    /// namespace itself if it has no tenant.
     #[must_use]
     pub fn holder(&self) -> Namespace {
         let tenant = self.namespace.whole_tenant();
         tenant.unwrap_or_else(|| self.namespace.clone())
     }
 
-    /// Returns the names under which the outcome is tallied: the holder and, if it differs, the
-    /// namespace.
+    /// Returns the tenant, if any, and the namespace whose usage totals include this idempotency
+    /// record.
     pub fn tallied_under(&self) -> impl Iterator<Item = Namespace> + use<> {
         let holder = self.holder();
         let namespace = (self.namespace != holder).then(|| self.namespace.clone());
@@ -147,12 +147,12 @@ pub struct IdempotencyTally {
 }
 
 impl IdempotencyTally {
-    /// Returns whether a holder with usage `usage` must wait for records to expire before storing
-    /// more. `self` is the partition total.
+    /// Returns whether a tenant or namespace must wait for idempotency records to expire before
+    /// storing more. `usage` is its own usage, and `self` is the partition total.
     ///
-    /// Each holder may use as much capacity as remains free (dynamic thresholds, Choudhury and
-    /// Hahne 1998). A single holder gets half and two get a third each, so there is always room for
-    /// a new holder.
+    /// Each tenant may use as much capacity as remains free (dynamic thresholds, Choudhury and
+    /// Hahne 1998). A single tenant gets half and two get a third each, so there is always room for
+    /// another.
     #[must_use]
     pub fn is_full_for(&self, usage: &Self) -> bool {
         // `>=`: one more record would exceed the limit.
@@ -161,8 +161,8 @@ impl IdempotencyTally {
     }
 }
 
-/// The reason a transaction was rejected before evaluation. It changed nothing and no outcome was
-/// stored, so it can be retried.
+/// The reason a transaction was rejected before evaluation. The transaction changed nothing and
+/// left no idempotency record, so it can be retried.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum TransactionRejection {
     /// The idempotency key was already used for a different request.
@@ -181,7 +181,8 @@ pub enum TransactionRejection {
         .0.records, .0.bytes
     )]
     Full(IdempotencyTally),
-    /// The idempotency records of the namespace or its tenant have reached the quota's allowance.
+    /// The idempotency records of the namespace or its tenant have reached the size limit derived
+    /// from its quota. Contains that limit in bytes.
     #[error(
         "the idempotency records of the namespace or its tenant have reached the {0} bytes that \
          its quota allows, so nothing was changed; send the request without Idempotency-Key, \

@@ -76,12 +76,12 @@ impl Incarnation {
         Self(seconds.max(minimum))
     }
 
-    /// Returns the last incarnation that a new one must follow, given that `self` is the latest
-    /// known to be in use and `clock` is the incarnation that would start now.
+    /// Returns the value that a new incarnation must exceed. `self` is the latest incarnation known
+    /// to be in use, and `clock` is the incarnation derived from the current time.
     ///
-    /// Uniqueness after a rollback normally comes from the clock. If the clock is far behind
-    /// `self`, every restore of the same snapshot would continue at `self + 1`, so `random` picks a
-    /// gap.
+    /// The clock normally keeps incarnations unique after a rollback. If the clock is far behind
+    /// `self`, however, every restore of the same snapshot would continue at `self + 1`. In that
+    /// case an offset derived from `random` is added to `self`.
     #[must_use]
     pub fn skip_if_ahead_of(self, clock: Self, random: u64) -> Self {
         const CLOCK_ERROR_SECONDS: u32 = 10;
@@ -124,7 +124,7 @@ impl fmt::Debug for ReplicaId {
     }
 }
 
-/// A hash slice of the keyspace, `0..partition_count`.
+/// Identifies one hash partition of the keyspace, in the range `0..partition_count`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct PartitionId(pub u16);
 
@@ -248,7 +248,7 @@ macro_rules! key_type {
 }
 
 key_type!(
-    /// The key of a record in its namespace and type.
+    /// The key of a record, unique within its namespace and record type.
     Key,
     "key"
 );

@@ -30,7 +30,7 @@ impl Expiration {
 /// Expiration of noncurrent object versions.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct NoncurrentExpiration {
-    /// Number of days after a version becomes noncurrent.
+    /// Number of days between a version becoming noncurrent and its expiration.
     pub days: u32,
     /// Number of newest noncurrent versions to retain, not counting delete markers.
     pub retained: usize,
@@ -88,7 +88,7 @@ impl ExpiredKind {
     }
 }
 
-/// Summary of the versions of the current key that a listing has returned so far.
+/// State carried from one version of an object to the next while scanning a version listing.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct VersionScanState {
     key: String,

@@ -79,16 +79,19 @@ pub const COMMIT_CHANGES_MAX: usize = 1024;
 /// batching. Queues and frames hold whole commits, so this also bounds their size.
 pub const COMMIT_BYTES_MAX: usize = 4 * 1024 * 1024;
 
-/// Maximum stored bytes of the rows that one transaction touches, unless it touches only one row.
-/// Four times [`COMMIT_BYTES_MAX`], so a batch can replace what several regions wrote concurrently.
+/// Maximum total size of the stored rows that one transaction accesses. Single-row transactions are
+/// exempt. At four times [`COMMIT_BYTES_MAX`], it lets a batch overwrite values that several
+/// regions wrote concurrently.
 pub const TRANSACTION_READ_BYTES_MAX: usize = 4 * COMMIT_BYTES_MAX;
 
-/// Stored bytes that an entry reads before further transactions and commits wait for the next
-/// entry. The rows stay in memory until the entry is built.
+/// Limit on the bytes of stored rows read while building one partition entry, because those rows
+/// stay in memory until the entry is built. At the limit, further transactions and commits are
+/// deferred to the next entry.
 pub const ENTRY_READ_BUDGET_BYTES: usize = TRANSACTION_READ_BYTES_MAX;
 
-/// Stored bytes per second that one client's writes may read beyond their own size. Reading and
-/// decoding this much takes a fraction of a CPU core.
+/// Per-client rate limit on the existing data that is read in order to execute writes. Only bytes
+/// in excess of a write's own size count. Reading and decoding at this rate takes a fraction of a
+/// CPU core.
 pub const WRITE_READ_BYTES_PER_SECOND: u64 = 256 * 1024 * 1024;
 
 /// Burst allowance for [`WRITE_READ_BYTES_PER_SECOND`], short enough that the writes queued behind
@@ -123,8 +126,8 @@ pub const SIBLINGS_MAX: usize = 64;
 /// region rejects local writes at [`SIBLINGS_MAX`].
 pub const CONTEXT_VERSIONS_MAX: usize = REGIONS_MAX * SIBLINGS_MAX;
 
-/// Maximum number of conflict log entries per node. Above this number, the tenants with the most
-/// entries lose their oldest ones.
+/// Maximum number of conflict log entries per node. Above this limit, entries are evicted oldest
+/// first from the tenants that have the most.
 pub const CONFLICT_LOG_ENTRIES_MAX: u64 = 1_000_000;
 
 /// Base-2 logarithm of the number of digest leaves per partition. With 10 million rows in 64

@@ -18,8 +18,9 @@ const BACKOFF_MS_MAX: u64 = 60_000;
 /// Period during which only the partition leader pulls a chunk from other regions, while followers
 /// pull it from the leader. Each chunk then crosses regions only once.
 const LEADER_GRACE_PERIOD_MS: u64 = 10_000;
-/// Delay before rescanning after missing chunks were evicted to free capacity. A region that has
-/// since recovered may hold them.
+/// Delay before chunk references are rescanned after the list of missing chunks overflowed. The
+/// rescan finds the evicted chunks again, because a region that has since recovered may now supply
+/// them.
 const RESCAN_DELAY_MS: u64 = 3_600_000;
 
 #[derive(Debug, Clone, Copy)]
@@ -37,7 +38,7 @@ struct Scan {
     /// Time at which the scan resumes.
     due: Tick,
     cursor: Option<ChunkId>,
-    /// Missing chunks found in the scope of `cursor`.
+    /// Number of missing chunks found so far in the deduplication scope that contains `cursor`.
     found: u64,
 }
 
@@ -45,8 +46,8 @@ struct Scan {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct DueChunk {
     pub id: ChunkId,
-    /// Whether the leader's grace period has elapsed, so that any node may pull the chunk from
-    /// another region.
+    /// Whether any node may now pull the chunk from another region. During an initial grace period,
+    /// only the partition leader may do so.
     pub is_overdue: bool,
 }
 
@@ -59,7 +60,8 @@ pub struct MissingChunks {
     scan: Option<Scan>,
     /// Number of tracked chunks with at least one failed pull.
     failed: usize,
-    /// Number of failed chunks evicted since the scan started.
+    /// Number of chunks that were dropped from tracking after a failed pull, since the scan
+    /// started.
     evicted: u64,
     /// Number of chunks pulled from other nodes.
     pub pulled: u64,
@@ -77,9 +79,9 @@ impl MissingChunks {
         self.chunks.len()
     }
 
-    /// Estimates the number of missing chunks, even during a scan. Hashes are uniform within a
-    /// scope, so the scanned part of the current scope predicts the rest of it. Later scopes are
-    /// not included.
+    /// Estimates the number of missing chunks, even while a scan is in progress. Hashes are
+    /// uniformly distributed, so the count for the current deduplication scope is extrapolated from
+    /// the part already scanned. Scopes that the scan has not reached are excluded.
     #[must_use]
     pub fn estimated_count(&self) -> u64 {
         let known = self.chunks.len() as u64 + self.evicted;

@@ -27,7 +27,7 @@ pub enum Mutation {
     DropDot,
     /// A remove also deletes concurrent additions that it has not observed.
     RemoveUnseen,
-    /// Removing a field leaves its observed versions in place.
+    /// Removing a map field fails to delete the versions that the remove operation observed.
     KeepRemovedField,
     /// A counter's totals from other regions are added, not merged.
     AddTotals,
@@ -63,7 +63,7 @@ pub enum Mutation {
     SkipReadQuorum,
     /// A region always reports its data as fresh.
     UnderstateStaleness,
-    /// Every region serves `strong`.
+    /// Every region serves `strong` requests, even if it is not the home region.
     StrongAnywhere,
     /// A new home region starts serving before it has the previous home region's writes.
     StartUnprepared,
@@ -116,7 +116,8 @@ pub enum Mutation {
     JoinRemoved,
     /// A resync removes data that the source region has never observed.
     JoinUnseen,
-    /// A partition adopts another region's version vector before it has the rows.
+    /// A partition adopts another region's version vector before it has received that region's
+    /// rows.
     VectorBeforeRows,
     /// Row comparison between regions does not account for in-flight changes.
     CompareWithoutMask,
@@ -128,7 +129,8 @@ pub enum Mutation {
     RespondBeforeChunkSync,
     /// An upload leaves its chunks unpinned while no row references them yet.
     ForgetPins,
-    /// A restarted node rejoins its Raft groups with the state on its disk.
+    /// A restarted node skips recovery and rejoins its Raft groups with whatever state is on its
+    /// disk.
     SkipRecovery,
     /// A follower accepts entries from a leader that is missing entries the follower has committed.
     IgnoreDivergence,

@@ -41,10 +41,11 @@ pub struct NamespaceChange {
     pub limit: Option<Option<RateLimit>>,
     /// Change to [`NamespaceConfiguration::bucket`]. Boxed to keep other changes small.
     pub bucket: Option<Box<BucketChange>>,
-    /// Forces a failover without the current home region, for use when it is permanently lost. The
-    /// new home region does not see `strong` writes that were acknowledged but not yet shipped.
+    /// Whether to fail over without involving the current home region. Use this when that region is
+    /// permanently lost. The new home region does not see `strong` writes that were acknowledged
+    /// but not yet replicated.
     pub is_forced: bool,
-    /// The new bucket's name must be unique among all tenants.
+    /// Whether the new bucket's name must be unique across all tenants.
     pub claims_global_name: bool,
 }
 
@@ -53,16 +54,18 @@ pub struct NamespaceChange {
 pub enum Propagation {
     /// Best effort: unreachable regions receive the change later.
     Reachable,
-    /// All regions. If a region is unreachable, the request fails but the change stays in force
-    /// in the other regions, so that access can be restricted during an outage.
+    /// All regions must confirm the change. If a region is unreachable, the request fails but the
+    /// change stays in effect in the other regions. This makes it possible to restrict access
+    /// during an outage.
     All,
-    /// All regions, and nothing changes unless all are reachable. For settings that promise
-    /// clients that data is retained.
+    /// All regions must confirm the change, and it is not applied anywhere unless all are
+    /// reachable. Used for settings that guarantee data retention, such as versioning.
     AllOrNothing,
 }
 
 impl NamespaceChange {
-    /// Returns how far this change must propagate, given the `current` configuration.
+    /// Returns which regions must enforce this change before it is acknowledged, given the
+    /// `current` configuration.
     #[must_use]
     pub fn propagation(&self, current: &NamespaceConfiguration) -> Propagation {
         let (sets_versioning, sets_rules) = match self.bucket.as_deref() {
@@ -75,7 +78,8 @@ impl NamespaceChange {
             ),
             _ => (false, false),
         };
-        // A repeated `siblings` counts, because the first attempt may have been left unconfirmed.
+        // Setting `siblings` again counts as a change, because some regions may not have confirmed
+        // the first attempt.
         let sets_policy = self
             .conflict_policy
             .is_some_and(|policy| policy != current.conflict_policy || policy == ConflictPolicy::Siblings);
@@ -137,8 +141,8 @@ pub struct NamespaceConfiguration {
     pub default_consistency: String,
     /// Storage quota, enforced per region.
     pub quota: Quota,
-    /// Per-region request rate limit shared by all access keys of a tenant. Only applies to
-    /// whole-tenant names.
+    /// Per-region request rate limit shared by all access keys of a tenant. Only applies in the
+    /// configuration of a whole tenant, such as `acme/`.
     pub limit: Option<RateLimit>,
     /// Bucket settings, if the namespace is a bucket. A bucket always has a home region.
     pub bucket: Option<Arc<Bucket>>,

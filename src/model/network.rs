@@ -12,7 +12,7 @@ pub struct IpNetwork {
     pub prefix_bits: u32,
 }
 
-/// A text that is neither an IP address nor a network.
+/// Error for a string that is neither an IP address nor a CIDR network.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{0:?} is not an IP address or a network such as 10.0.0.0/8")]
 pub struct InvalidNetwork(String);
@@ -31,7 +31,8 @@ impl IpNetwork {
         (prefix_bits <= max_bits).then_some(Self { address, prefix_bits })
     }
 
-    /// Returns whether `address` is in this network. Addresses of the other family never are.
+    /// Returns whether `address` is in this network. An IPv4 address never matches an IPv6 network,
+    /// and vice versa.
     #[must_use]
     pub fn contains(&self, address: IpAddr) -> bool {
         let difference = match (address, self.address) {

@@ -189,8 +189,8 @@ pub fn pair_bytes(pairs: &[(String, String)]) -> usize {
 /// Tags or an [`ACL`] set after a version was written.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ObjectTags {
-    /// Timestamp of the version that the tags belong to. They only apply while the version's row
-    /// has this timestamp, because the `null` version can be overwritten.
+    /// Timestamp of the object version that the tags belong to. The tags are ignored if that
+    /// version's timestamp changes, which happens when the `null` version is overwritten.
     pub version: Version,
     pub tags: Vec<(String, String)>,
 }
@@ -200,7 +200,8 @@ pub struct ObjectTags {
 pub enum ObjectValue {
     Version(Arc<ObjectVersion>),
     Tags(ObjectTags),
-    /// The `null` version was deleted. Beats older concurrent writes (decision 0055).
+    /// Marks the `null` version as deleted. The tombstone wins over concurrent writes with older
+    /// timestamps (decision 0055).
     Tombstone {
         /// Timestamp of the version that a lifecycle rule expired, or `None` for a client's delete.
         expired: Option<Version>,
@@ -208,7 +209,7 @@ pub enum ObjectValue {
 }
 
 impl ObjectValue {
-    /// Returns `None` for tags and tombstones.
+    /// Returns the object version, or `None` if this value holds tags or a tombstone.
     #[must_use]
     pub fn version(&self) -> Option<&Arc<ObjectVersion>> {
         match self {
@@ -256,8 +257,8 @@ impl ObjectSummary {
         })
     }
 
-    /// Returns a key that sorts an object's versions newest first. This is the version ID, or for
-    /// the `null` version the ID derived from its timestamp.
+    /// Returns a key that sorts an object's versions newest first. The key is normally the version
+    /// ID. For the `null` version, it is derived from the write timestamp.
     #[must_use]
     pub fn sort_key(&self) -> SubKey {
         match self.id.as_str() {
@@ -287,8 +288,8 @@ pub fn version_from_id(id: &SubKey) -> Option<Version> {
     Some(Version { hlc, ..inverted })
 }
 
-/// Returns the ID of a delete marker that hides `version` but no later version, including versions
-/// not yet replicated from other regions.
+/// Returns the ID for a delete marker that is only just newer than `version`. The marker hides
+/// `version` but never a later version, even one that has not yet arrived from another region.
 #[must_use]
 pub fn delete_marker_id(version: Version) -> SubKey {
     let hlc = version.hlc.plus(1);
@@ -328,7 +329,7 @@ pub fn acl_sub_key(id: &SubKey) -> Option<SubKey> {
 }
 
 /// Returns the sub-key of an upload part, or `None` if the upload ID is too long. Part 0 holds the
-/// metadata of the future object.
+/// metadata of the object being uploaded.
 #[must_use]
 pub fn upload_part(upload: &str, number: u32) -> Option<SubKey> {
     SubKey::new(&format!("{upload}/{number:05}")).ok()
@@ -342,7 +343,8 @@ pub fn parse_upload_part(part: &SubKey) -> Option<(&str, u32)> {
     Some((upload, number.parse().ok()?))
 }
 
-/// Builds an upload ID that sorts by creation time and names the bucket's ID and the region.
+/// Builds a multipart upload ID that embeds the bucket ID and the region. Upload IDs sort by
+/// creation time.
 #[must_use]
 pub fn upload_id(now_ms: u64, random: u64, bucket: u64, region: RegionId) -> String {
     format!("{now_ms:012x}{random:016x}{bucket:016x}-{region}")
@@ -361,7 +363,8 @@ pub fn upload_region(upload: &str) -> Option<RegionId> {
     upload.split_once('-')?.1.parse().ok()
 }
 
-/// Returns a sub-key that sorts after all rows of an upload, whose sub-keys end in digits.
+/// Returns a sub-key that sorts after all rows of a multipart upload. It ends in `~`, which sorts
+/// after the digits of any part number.
 #[must_use]
 pub fn upload_upper_bound(upload: &str) -> Option<SubKey> {
     SubKey::new(&format!("{upload}/~")).ok()

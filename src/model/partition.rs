@@ -23,7 +23,7 @@ use crate::model::vector::{Dot, VersionVector};
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PartitionState {
     pub partition: PartitionId,
-    /// The last log entry whose changes are in the rows.
+    /// The last log entry that has been applied to the stored rows.
     pub applied_index: LogIndex,
     /// The first retained log entry, or `applied_index + 1` if the log is empty.
     pub first_index: LogIndex,
@@ -53,9 +53,9 @@ pub enum CommitRejection {
         .first.replica
     )]
     Overlap { first: Dot, last_seq: Seq, applied: Seq },
-    /// A peer sent changes from the local replica that the local replica has no record of. It has
-    /// lost part of its log, for example in a restore from backup, and would reuse their sequence
-    /// numbers (lesson 5).
+    /// A peer sent changes that originated in the local replica but are unknown locally. The local
+    /// replica has lost part of its log, for example in a restore from backup, and would reuse the
+    /// sequence numbers of those changes (lesson 5).
     #[error(
         "commit {first} originated in this region, but the local history ends at seq {applied}: \
          data was lost; re-admit {} as a new incarnation",
@@ -119,8 +119,9 @@ impl PartitionState {
     ) -> Result<(), CommitRejection> {
         let (origin, first) = (commit.origin, commit.change_meta(0).dot);
         let applied = self.vector.get(&origin);
-        // A restored region recovers the changes of its other incarnations from its peers. They can
-        // be later than the current incarnation if the clock was restored along with the disk.
+        // A restored region recovers the changes of its other incarnations from its peers. Those
+        // incarnations can be later than the current one if the clock was restored along with the
+        // disk.
         if origin == local && commit.last_seq() > applied {
             return Err(CommitRejection::LocalReplica { first, applied });
         }
@@ -162,8 +163,8 @@ impl PartitionState {
         Ok(self.applied_index)
     }
 
-    /// Merges the state of a source region after all its rows were merged by a resync. The merged
-    /// changes are not in the local log.
+    /// Merges the source region's version vector and timestamps at the end of a resync, once all
+    /// its rows have been merged. Changes obtained through a resync are not in the local log.
     pub fn join(&mut self, source: &Self) {
         self.vector.merge(&source.vector);
         self.last_hlc = self.last_hlc.max(source.last_hlc);

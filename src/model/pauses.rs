@@ -15,9 +15,10 @@ use crate::model::ids::{NodeId, RegionId};
 /// The time and origin of a pause or resume decision.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct PauseTimestamp {
-    /// Wall time on the deciding node, advanced past the previous decision if necessary.
+    /// Wall time on the node that paused or resumed the link. If necessary, it is advanced to be
+    /// later than the previous pause or resume.
     pub at: WallTime,
-    /// The deciding node, which breaks ties between equal times.
+    /// The node that paused or resumed the link. Its ID breaks ties between equal times.
     pub node: NodeId,
 }
 
@@ -53,7 +54,8 @@ impl LinkPauses {
         self.0.iter().map(|(region, pause)| (*region, *pause)).collect()
     }
 
-    /// Records a decision that an operator made on this node, and returns it.
+    /// Records that an operator paused or resumed the links to `region` through this node. Returns
+    /// the timestamped decision.
     pub fn decide(&mut self, region: RegionId, is_paused: bool, now: WallTime, local: NodeId) -> LinkPause {
         let known = self.0.get(&region).map(|pause| pause.timestamp.at);
         let after = known.map_or(now, |known| now.max(WallTime::from_micros(known.as_micros() + 1)));

@@ -8,12 +8,13 @@ use crate::model::ids::{Key, Namespace, PartitionCount, PartitionId};
 const CONTEXT: &str = "atoll 2026 partition placement v1";
 
 thread_local! {
-    /// Reused because creating a hasher costs more than hashing a key.
+    /// Per-thread hasher. It is reused because creating a hasher costs more than hashing a key.
     static HASHER: RefCell<blake3::Hasher> = RefCell::new(blake3::Hasher::new_derive_key(CONTEXT));
 }
 
 /// Returns the part of a key that determines its partition. As in Redis Cluster, this is the hash
-/// tag between the first `{` and the next `}` if it is not empty, and otherwise the whole key.
+/// tag: the text between the first `{` and the next `}`. If the tag is missing or empty, the whole
+/// key is used.
 #[must_use]
 pub fn hashed_part(key: &str) -> &str {
     let Some(open) = key.find('{') else { return key };
@@ -25,8 +26,8 @@ pub fn hashed_part(key: &str) -> &str {
     }
 }
 
-/// Returns whether two keys have the same hashed part. Such keys share a partition for any
-/// partition count, so one batch may write both.
+/// Returns whether two keys are partitioned by the same text, such as a shared hash tag. Such keys
+/// share a partition for any partition count, so one batch may write both.
 #[must_use]
 pub fn are_colocated(one: &Key, other: &Key) -> bool {
     hashed_part(one.as_str()) == hashed_part(other.as_str())

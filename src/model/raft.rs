@@ -10,8 +10,8 @@ use serde::{Deserialize, Serialize};
 use crate::model::consensus::MemberId;
 use crate::model::ids::{Incarnation, NodeId};
 
-/// A member ID with the default value that openraft requires. The default identifies no member,
-/// sorts before all other IDs, and is the initial vote of a group.
+/// A member ID that also has a default value, which openraft requires. The default identifies no
+/// member and sorts before all other IDs. A Raft group uses the default in its initial vote.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize)]
 pub struct RaftNodeId(Option<MemberId>);
 

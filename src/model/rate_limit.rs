@@ -55,12 +55,12 @@ impl RateLimit {
         }
     }
 
-    /// Takes a token for a request that arrives at `now` on one of `nodes` nodes that share the
-    /// limit.
+    /// Takes a token from the token bucket for a request that arrives at `now`. The limit is split
+    /// evenly among `nodes` nodes.
     ///
-    /// `full_at` is the time at which the bucket is full again, in nanoseconds on the same clock,
-    /// and is initially 0. Returns the new `full_at` and, if no token was available, the time until
-    /// the next token.
+    /// `full_at` is the time at which the bucket will be full again, in nanoseconds on the same
+    /// clock as `now`. It is initially 0. Returns the new `full_at` and, if no token was available,
+    /// the time until the next token.
     #[must_use]
     pub fn take(self, full_at: u64, now: Tick, nodes: u64) -> (u64, Option<Duration>) {
         let rate = NonZeroU64::from(self.rate);

@@ -17,8 +17,8 @@ use crate::model::repair::{EncodedRows, RowRepair};
 pub struct ReplicaRows<Id> {
     pub id: Id,
     pub rows: EncodedRows,
-    /// Keys of rows with a change that only one of the two replicas has applied. These rows may
-    /// legitimately differ.
+    /// Keys of rows affected by a change that either this replica or the local replica has not
+    /// applied yet. These rows may legitimately differ.
     pub changed: BTreeSet<Bytes>,
 }
 
@@ -94,8 +94,8 @@ pub fn reconcile<Id: Copy + Ord>(
 
 type Vote<'a, Id> = (Id, Option<&'a Bytes>);
 
-/// Returns a vote whose value is held by a majority of all replicas. Unreachable replicas count
-/// toward the total.
+/// Returns the value of a row that a majority of all replicas agree on, together with one of those
+/// replicas. Unreachable replicas count toward the total.
 fn majority<'a, 'b, Id>(votes: &'b [Vote<'a, Id>], replica_count: usize) -> Option<&'b Vote<'a, Id>> {
     let mut counts: BTreeMap<Option<&Bytes>, usize> = BTreeMap::new();
     for (_, row) in votes {

@@ -21,8 +21,9 @@ pub type EncodedRows = BTreeMap<Bytes, Bytes>;
 /// Encoded keys and rows, indexed by 64-bit row hash.
 pub type RowsByHash = BTreeMap<u64, (Bytes, Bytes)>;
 
-/// Indexes the local rows whose hashes are sent to another region for comparison, up to the number
-/// that fits in a frame. The peer returns any further rows even if they are identical.
+/// Indexes local rows by hash, for comparison with another region. Includes only as many rows as
+/// there is room for hashes in one frame. The peer sends its version of every omitted row, even if
+/// that version is identical.
 #[must_use]
 pub fn known_rows(rows: &EncodedRows) -> RowsByHash {
     let hasher = RowHasher::default();
@@ -35,8 +36,9 @@ pub fn known_rows(rows: &EncodedRows) -> RowsByHash {
 pub struct RowSelection {
     /// The digest leaves to include. An empty set selects all leaves.
     pub leaves: BTreeSet<LeafId>,
-    /// 64-bit hashes of the requester's rows in these leaves. The source reports the hashes that it
-    /// does not have, and sends only rows that are not listed.
+    /// 64-bit hashes of the requester's rows in the selected digest leaves. The responding region
+    /// sends only rows whose hashes are not listed. It also reports the listed hashes that match
+    /// none of its rows.
     pub known: BTreeSet<u64>,
 }
 
@@ -52,8 +54,8 @@ pub struct LeafCorruption {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Repair {
     Rows(Vec<RowRepair>),
-    /// The rows are correct, so the difference is subtracted from the stored sum. This happens when
-    /// a corrupt row was overwritten before detection.
+    /// Corrects the digest leaf's stored sum and leaves the rows unchanged. This is needed when a
+    /// corrupt row was overwritten before the corruption was detected.
     Sum(LeafCorruption),
 }
 
@@ -61,8 +63,8 @@ pub enum Repair {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RowRepair {
     pub key: Bytes,
-    /// Hash of the row at detection time, or `None` if it was absent. The repair is skipped if the
-    /// row has changed since.
+    /// Hash of the row when the corruption was detected, or `None` if the row was absent. The
+    /// repair is skipped if the row has changed since.
     pub found: Option<DigestSum>,
     /// The correct value, or `None` to delete the row.
     pub row: Option<Bytes>,
@@ -117,7 +119,7 @@ pub struct ScrubProgress {
     pub ended_at: Option<WallTime>,
     pub rows: u64,
     pub repaired: u64,
-    /// Number of leaves per partition that the last scrub could not repair.
+    /// Number of corrupt digest leaves in each partition that the last scrub could not repair.
     pub corrupt: BTreeMap<PartitionId, usize>,
     /// Partitions that the last scrub could not read completely, with the error.
     pub unreadable: BTreeMap<PartitionId, String>,
@@ -128,25 +130,26 @@ pub struct ScrubProgress {
     pub nodes_not_compared: BTreeMap<PartitionId, Vec<NodeId>>,
     /// Regions that the last scrub could not compare, for the partitions that this node leads.
     pub regions_not_compared: BTreeMap<PartitionId, Vec<RegionId>>,
-    /// Partitions to scrub soon, because another node has different rows or rejected the local
-    /// rows, or because they were not read.
+    /// Partitions to scrub soon. A partition is added if another node has different rows, if
+    /// another node rejected the local rows, or if the partition was not read.
     pub suspect: BTreeSet<PartitionId>,
-    /// The region that an operator has declared authoritative, until the expedited rounds finish.
+    /// The region that an operator has declared authoritative for rows that differ between regions.
+    /// Cleared when the expedited scrub rounds finish.
     pub trusted: Option<RegionId>,
-    /// Number of remaining rounds to run without pauses.
+    /// Number of remaining scrub rounds to run without pausing between partitions.
     expedited_rounds: u8,
 }
 
 impl ScrubProgress {
-    /// Runs the current round and the next round without pauses. If `trusted` is set, that region's
-    /// rows win wherever regions differ.
+    /// Makes the current and the next scrub round run without pausing between partitions. If
+    /// `trusted` is set, that region's rows win wherever regions differ.
     pub fn expedite(&mut self, trusted: Option<RegionId>) {
         self.expedited_rounds = 2;
         // A plain scrub request must not cancel a repair that an operator started.
         self.trusted = trusted.or(self.trusted);
     }
 
-    /// Returns whether the pause before the next partition is skipped.
+    /// Returns whether the scrub skips its usual pause before the next partition.
     pub fn is_expedited(&self) -> bool {
         self.expedited_rounds > 0
     }
@@ -167,8 +170,8 @@ impl ScrubProgress {
         }
     }
 
-    /// Records a comparison with the regions in `compared`. An earlier difference is only cleared
-    /// if all of its regions were compared.
+    /// Records the result of comparing a partition with the regions in `compared`. A previously
+    /// recorded divergence is cleared only if every region involved in it was compared again.
     pub fn record_comparison(
         &mut self,
         partition: PartitionId,

@@ -38,8 +38,9 @@ pub struct Request {
     pub session: SessionToken,
     /// Whether the request may be forwarded to a region that has caught up with the session.
     pub may_serve_remotely: bool,
-    /// The only region that stores the records, as for a multipart upload. `None` for replicated
-    /// records. Not serialized, because the receiver of a forwarded request serves it.
+    /// The region that must serve the request because no other region stores its records, such as
+    /// the records of a multipart upload. `None` for replicated records. Not serialized, because a
+    /// forwarded request is served by the region that receives it.
     #[serde(skip)]
     pub region: Option<RegionId>,
     /// Maximum staleness of a read. `None` means unbounded.
@@ -49,7 +50,8 @@ pub struct Request {
     pub origin: Origin,
     /// Trace context, if the request is traced.
     pub trace: Option<TraceContext>,
-    /// Whether a degraded region sheds this request first.
+    /// Whether this request is among the first to be rejected by load shedding when the region is
+    /// degraded.
     pub is_low_priority: bool,
     /// Identity of the caller.
     pub principal: Principal,
@@ -78,7 +80,8 @@ impl Request {
         }
     }
 
-    /// Returns a copy with the timeout reduced, and expiration times postponed, by `waited`.
+    /// Returns a copy of the request adjusted for time spent waiting. Subtracts `waited` from the
+    /// timeout and adds it to the expiration times of written values.
     pub fn after(&self, waited: Duration) -> Self {
         let mut later = self.clone();
         later.timeout = self.timeout.saturating_sub(waited);
@@ -98,8 +101,9 @@ impl Request {
         matches!(self.action, Action::Get(_) | Action::Read(_))
     }
 
-    /// Returns whether the request accesses records, for which the client's session may be ahead of
-    /// this region. Returns `false` for administrative requests.
+    /// Returns whether the request reads or writes records. For such a request, the client's
+    /// session token may include changes that this region has not applied yet. Returns `false` for
+    /// administrative requests.
     pub fn accesses_records(&self) -> bool {
         match &self.action {
             Action::Write(_) | Action::Get(_) => true,
@@ -184,8 +188,9 @@ impl Request {
         read.into_iter().chain(writes)
     }
 
-    /// Returns the more specific S3 permission from the request context, or else `base`. The
-    /// context may come from another node and is not trusted to lower the required role.
+    /// Returns the specific S3 permission named in the request context, or `base` if there is none.
+    /// A permission that requires a lower role than `base` is ignored, because the context may come
+    /// from another node and is not trusted.
     fn effective_permission(&self, base: Permission) -> Permission {
         let requested = self.context.as_ref().and_then(|context| context.permission);
         requested
@@ -193,7 +198,8 @@ impl Request {
             .unwrap_or(base)
     }
 
-    /// Returns the namespace and key that select the partition, if the request has a single one.
+    /// Returns the namespace and key that determine the request's partition, or `None` if the
+    /// request is not routed by a key.
     #[must_use]
     pub fn partition_key(&self) -> Option<(&Namespace, &Key)> {
         match &self.action {
@@ -217,7 +223,7 @@ impl Request {
         }
     }
 
-    /// Returns the partitions that the request touches, out of `count`.
+    /// Returns the partitions that the request accesses. `count` is the total number of partitions.
     #[must_use]
     pub fn scope(&self, count: PartitionCount) -> PartitionScope {
         if let Action::Configure(..) | Action::Read(Query::Configuration(_)) = self.action {
@@ -265,7 +271,8 @@ pub enum Query {
     Namespaces(Option<Namespace>),
     /// The conflict log.
     Conflicts {
-        /// Restricts the listing to the namespaces that this name covers.
+        /// Restricts the listing to this namespace. A name that denotes a whole tenant selects all
+        /// of that tenant's namespaces.
         namespace: Option<Namespace>,
         /// Storage key at which the listing starts, inclusive.
         from: Bytes,
@@ -276,11 +283,13 @@ pub enum Query {
     Digests,
     /// Objects of a bucket.
     Objects(ObjectQuery),
-    /// Reads no data, but waits like any other read and returns a session token.
+    /// A read barrier. Waits for the same consistency guarantees as any other read, then returns a
+    /// session token without reading data.
     Barrier {
         /// Namespace of `key`.
         namespace: Namespace,
-        /// Selects one partition. `None` selects all partitions.
+        /// A key whose partition the barrier applies to. If `None`, the barrier applies to all
+        /// partitions.
         key: Option<Key>,
     },
 }

@@ -9,7 +9,8 @@ use crate::model::tick::Tick;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum RestartDecision {
     Restart,
-    /// Leave the component stopped. Contains the number of failures within the window.
+    /// Leave the component stopped. Contains the number of recent failures that counted toward the
+    /// restart limit.
     Stop(usize),
 }
 

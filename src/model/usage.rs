@@ -21,10 +21,11 @@ use crate::model::rows::Row;
 /// Storage used by a namespace in a set of partitions or in a region.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Usage {
-    /// Number of listed records, plus objects hidden by a delete marker.
+    /// Number of records that appear in listings, plus objects hidden by a delete marker.
     pub records: u64,
-    /// Size of the client data. Objects from other regions can claim any size, so this is wide
-    /// enough never to saturate, and deleting them restores the exact previous total.
+    /// Size of the client data in bytes. Objects from other regions can claim any size, so the
+    /// total uses 128 bits and never saturates. Deleting such objects therefore restores the exact
+    /// previous total.
     pub bytes: u128,
     /// [`Self::bytes`] plus tombstones, delete markers, metadata, tags and a fixed charge per row.
     pub footprint: u128,
@@ -35,8 +36,8 @@ pub struct Usage {
 pub type NamespaceUsage = BTreeMap<Namespace, Usage>;
 
 impl Usage {
-    /// Applies `growth`, saturating at zero. A row that was corrupted on disk can be larger when
-    /// removed than it was when added.
+    /// Returns the usage after adding the signed change `growth`. The result saturates at zero,
+    /// because a row that was corrupted on disk can be larger when removed than it was when added.
     #[must_use]
     pub fn after(self, growth: Growth) -> Self {
         Self {
@@ -61,21 +62,23 @@ impl Usage {
         self.records > 0 || self.bytes > 0
     }
 
-    /// Returns the part of the footprint that is not client data.
+    /// Returns the bytes used by everything other than client data, such as tombstones and
+    /// metadata.
     #[must_use]
     pub fn overhead_bytes(self) -> u128 {
         self.footprint.saturating_sub(self.bytes)
     }
 
-    /// Returns the limit for [`Self::overhead_bytes`]: the allowance plus the unused part of the
-    /// quota.
+    /// Returns the limit for [`Self::overhead_bytes`]. The limit is the quota's bookkeeping
+    /// allowance plus any part of the quota that client data does not use.
     fn overhead_bytes_max(self, quota_bytes: u64) -> u128 {
         u128::from(allowance(quota_bytes)) + u128::from(quota_bytes).saturating_sub(self.bytes)
     }
 }
 
 impl AddAssign for Usage {
-    /// Saturates, because other nodes can report arbitrary values.
+    /// Adds `other` with saturating arithmetic, because other nodes can report arbitrarily large
+    /// usage.
     fn add_assign(&mut self, other: Self) {
         self.records = self.records.saturating_add(other.records);
         self.bytes = self.bytes.saturating_add(other.bytes);
@@ -92,7 +95,7 @@ pub struct Growth {
 }
 
 impl Growth {
-    /// Returns the growth from replacing the row `before` with `after`.
+    /// Returns the change in usage when the row `before` is replaced with `after`.
     #[must_use]
     pub fn for_row(id: &RowId, before: Option<&Row>, after: Option<&Row>) -> Self {
         let size = |row: Option<&Row>| i128::from(row.map_or(0, |row| row.size_bytes(id)));
@@ -104,7 +107,7 @@ impl Growth {
         }
     }
 
-    /// Returns the growth from a record entering or leaving the listing index.
+    /// Returns the change in usage when a record is added to or removed from the listing index.
     #[must_use]
     pub fn for_record(was_listed: bool, is_listed: bool) -> Self {
         Self {
@@ -122,7 +125,7 @@ impl AddAssign for Growth {
     }
 }
 
-/// Per-namespace growth caused by one entry.
+/// Changes in each namespace's storage usage caused by one log entry.
 #[derive(Debug, Default)]
 pub struct UsageChanges(BTreeMap<Namespace, Growth>);
 
@@ -159,7 +162,8 @@ pub struct Quota {
 }
 
 impl Quota {
-    /// Returns the highest utilization among records, bytes and overhead, where 1.0 is the limit.
+    /// Returns the fraction of the quota in use, where 1.0 means full. Records, bytes and overhead
+    /// have separate limits, and the highest of the three fractions is returned.
     #[must_use]
     pub fn used_ratio(self, usage: Usage) -> f64 {
         let ratio = |used: u128, allowed: Option<u64>| Some(used as f64 / allowed?.max(1) as f64);
@@ -173,26 +177,30 @@ impl Quota {
     }
 }
 
-/// Returns the room that a byte quota grants to each kind of bookkeeping: row overhead, idempotency
-/// records and conflict log entries.
+/// Returns the number of bytes allowed for bookkeeping data under a quota of `quota_bytes`. The
+/// allowance applies separately to row overhead, idempotency records and conflict log entries.
 #[must_use]
 pub fn allowance(quota_bytes: u64) -> u64 {
     quota_bytes.saturating_add(limits::ALLOWANCE_BYTES_MIN)
 }
 
-/// Thresholds for the total size of one owner's chunks on a node, referenced or not.
+/// Limits on the total size of the chunks that one namespace or tenant stores on a node.
+/// Unreferenced chunks count toward the total.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ChunkBudget {
     /// Above this size, unreferenced chunks are collected without waiting for the grace period.
     pub collect_above: u64,
-    /// An upload waits if it would take the total above this size.
+    /// An upload waits if it would raise the total size of its owner's chunks above this many
+    /// bytes.
     pub wait_above: u64,
-    /// Above this size, the node rejects chunks even of uploads that another node has admitted.
+    /// Above this total size, the node rejects new chunks, even if another node has already
+    /// admitted their upload.
     pub reject_above: u64,
 }
 
 impl ChunkBudget {
-    /// Returns a budget with room for all live data and for one upload that replaces all of it.
+    /// Computes the chunk size limits for a byte quota. The limits leave room for all live data,
+    /// plus one upload large enough to replace that data.
     #[must_use]
     pub fn new(usage: Usage, quota_bytes: u64) -> Self {
         // Usage can exceed the quota, for example after the quota was lowered.
@@ -207,7 +215,7 @@ impl ChunkBudget {
     }
 }
 
-/// Reason that a namespace may not grow.
+/// Reason for rejecting writes that would increase a namespace's storage usage.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum QuotaExceeded {
     /// The namespace or its tenant has reached its quota.

@@ -75,12 +75,14 @@ impl VersionVector {
         self.0.apply(crdts::Dot::new(replica, seq));
     }
 
-    /// Takes the maximum of each entry.
+    /// Merges `other` into this version vector, keeping the higher sequence number for each
+    /// replica.
     pub fn merge(&mut self, other: &Self) {
         self.0.merge(other.0.clone());
     }
 
-    /// Takes the minimum of each entry, leaving the changes that both vectors cover.
+    /// Keeps the lower of the two sequence numbers for each replica. The result includes only the
+    /// changes that both version vectors cover.
     pub fn intersect(&mut self, other: &Self) {
         self.0.glb(&other.0);
     }

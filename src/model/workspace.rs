@@ -30,7 +30,8 @@ pub struct ListedVersion {
     pub size_bytes: u64,
     pub content_type: String,
     pub version: Version,
-    /// Time from which the version is hidden.
+    /// Expiration time, after which the version no longer appears in listings. `None` if the
+    /// version never expires.
     pub expires_at: Option<WallTime>,
 }
 
@@ -44,8 +45,8 @@ impl ListedVersion {
 /// storage format, so only append.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Summary {
-    /// A register that has a value. Lists the highest-ranked version, followed by each version that
-    /// ranks highest once the preceding versions expire. Never empty.
+    /// A register that has a value. The newest version comes first, followed by the older versions
+    /// that take its place as newer versions expire. Never empty.
     Register(Vec<ListedVersion>),
     /// An existing record other than a register or object.
     Parts {
@@ -128,7 +129,7 @@ pub struct Overlay {
     pub rows: BTreeMap<RowId, OverlayEntry<Row>>,
     /// Summaries that were read or modified.
     pub summaries: BTreeMap<RecordId, OverlayEntry<Summary>>,
-    /// Losing versions, in the order they lost.
+    /// Versions that lost a conflict, in the order in which the conflicts were resolved.
     pub losing_versions: Vec<RowConflict>,
     /// Conflict policy of each register write that left multiple visible versions.
     pub sibling_policies: Vec<ConflictPolicy>,
@@ -149,8 +150,9 @@ impl Overlay {
     }
 }
 
-/// Values overwritten by a batch, in order, for rolling back if a later write is rejected. Rows
-/// that were only read stay in the overlay, because they match the store and cause no writes.
+/// The values that a batch has overwritten, in write order. Used to roll back the batch if one of
+/// its later writes is rejected. A rollback leaves rows that were only read in the overlay, because
+/// they match the store and cause no writes.
 #[derive(Debug)]
 struct UndoLog {
     rows: Vec<(RowId, Option<Row>)>,
@@ -163,7 +165,7 @@ struct UndoLog {
 pub struct Workspace<'a, S> {
     source: &'a S,
     overlay: Overlay,
-    /// `None` unless a batch is in progress.
+    /// Undo log of the batch in progress, or `None` outside a batch.
     undo: Option<UndoLog>,
     /// Total [`Row::stored_bytes`] of the rows loaded into the overlay.
     read_bytes: usize,
@@ -342,8 +344,8 @@ impl<'a, S: RowSource> Workspace<'a, S> {
         Ok(())
     }
 
-    /// Replaces a corrupt row. `before` is the corrupt row, if it is readable. The summary is left
-    /// unchanged because it was derived from the intact row.
+    /// Replaces a corrupt row. `before` is the corrupt row, if it is readable. The record's listing
+    /// summary is left unchanged, because it was computed before the row became corrupt.
     pub fn repair(&mut self, id: RowId, before: Option<Row>, after: Option<Row>) {
         if let Some(before) = &before {
             self.record_losing_versions(&id, rows::lost_in_repair(before, after.as_ref()));
@@ -361,7 +363,7 @@ impl<'a, S: RowSource> Workspace<'a, S> {
         });
     }
 
-    /// Returns the namespace's growth since the batch started.
+    /// Returns the change in the namespace's storage usage since the batch started.
     fn batch_growth(&self) -> Growth {
         let mut growth = Growth::default();
         let Some(undo) = &self.undo else { return growth };

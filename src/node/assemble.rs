@@ -65,8 +65,8 @@ use crate::storage::{Identity, NodeChunks};
 const ACTORS_TIMEOUT: Duration = Duration::from_secs(5);
 /// Generous estimate of the round-trip time to the farthest region.
 const REGION_ROUND_TRIP: Duration = Duration::from_millis(500);
-/// Time without requests after which a stopping node assumes that peers no longer forward to it.
-/// Rejected requests are retried every 20 ms.
+/// Time that a stopping node must receive no requests before it assumes that peers have stopped
+/// forwarding to it. For comparison, peers retry rejected requests every 20 ms.
 const QUIET_PERIOD: Duration = Duration::from_millis(200);
 /// Maximum time that a stopping node waits for requests to cease. Long enough for an election if a
 /// leadership transfer failed.
@@ -119,14 +119,15 @@ pub struct NodeHooks {
     pub configuration: Arc<dyn Configuration>,
 }
 
-/// A running node without its HTTP listener. The owner serves [`Assembly::surface`].
+/// A running node without its HTTP listener. The caller is responsible for passing HTTP requests to
+/// the service returned by [`Assembly::surface`].
 pub struct Assembly {
     context: Arc<NodeContext>,
     region: Arc<LocalRegion>,
     partitions: Arc<[PartitionHandle]>,
     network: Arc<dyn Network>,
     peers: Peers,
-    /// `None` in a single-node region.
+    /// Background tasks of the Raft groups. `None` in a single-node region.
     groups: Option<GroupTasks>,
     root: ActorCell,
     maintenance: JoinHandle<()>,

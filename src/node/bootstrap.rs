@@ -39,7 +39,7 @@ pub(super) struct Joined {
     pub(super) nodes: Arc<NodeTable>,
     /// Handles messages exchanged with the region's other nodes.
     pub(super) service: Arc<RegionPeers>,
-    /// Replica ID used in the region's dots.
+    /// Replica ID that identifies this region as the origin of its changes.
     pub(super) replica: ReplicaId,
     /// This node's Raft membership. `None` in a single-node region, which has no Raft groups.
     pub(super) membership: Option<LocalMembership>,
@@ -168,8 +168,8 @@ fn check_members(cluster: &ClusterConfig, local: &Identity, store: &dyn Store) -
 }
 
 /// Converts a single-node region so that nodes can be added. Each partition gets a Raft group with
-/// this node as its only member. Its log starts after an entry that is marked as purged, so every
-/// new member receives a full snapshot.
+/// this node as its only member. The first entry of each Raft log is marked as purged, which forces
+/// every new member to receive a full snapshot.
 async fn convert_to_multi_node(identity: &Identity, ports: &NodePorts) -> Result<BootstrapState, StartError> {
     for partition in identity.partitions.ids() {
         if !is_synced(ports.store.as_ref(), partition)? {

@@ -22,8 +22,8 @@ pub type LoadConfig = Box<dyn Fn() -> Result<ClusterConfig, ConfigError> + Send 
 struct State {
     config: ClusterConfig,
     version: String,
-    /// Certificates that the node's connections started with. Certificates loaded in the meantime
-    /// apply only to new connections.
+    /// Certificates in effect when the node started or last reloaded its configuration.
+    /// Certificates loaded since then apply only to new connections.
     certificates: Option<NodeCertificates>,
     /// Fingerprints of the versions in `auth.key`, or `None` if the file does not exist.
     auth_key: Option<Vec<[u8; 32]>>,
@@ -136,8 +136,8 @@ impl ConfigFile {
         let auth_key = auth_key.map(|auth_key| auth_key.fingerprints());
         let mut state = self.state.lock();
         if auth_key.is_none() && state.auth_key.is_some() {
-            // The file may be missing only while it is being replaced, so running without it
-            // requires a restart.
+            // The file may be missing just briefly, while it is being replaced. To avoid dropping
+            // the key by accident, require a restart to run without it.
             let path = self.auth_key.display();
             return Err(format!(
                 "{path} is missing: restore the file, or restart the node to run without it"

@@ -13,7 +13,8 @@ use crate::ports::store::{
 /// A committer that forwards write sets until it is closed.
 pub struct Fence {
     inner: Arc<dyn Committer>,
-    /// Read-locked while a write set is forwarded, so that no write can slip in after closing.
+    /// Whether the fence is closed. The read lock is held while a write set is forwarded, so that
+    /// no write can slip in after closing.
     is_closed: RwLock<bool>,
 }
 

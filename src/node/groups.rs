@@ -45,7 +45,8 @@ pub(super) fn build_groups(
         context: Arc::clone(context),
         partitions: Arc::clone(partitions),
         floor: floor.unwrap_or(Hlc::ZERO),
-        // The current second may have been used just before the restart.
+        // Start at the next second, because the current second may have been used as an incarnation
+        // just before the restart.
         earliest_incarnation: membership.replica.max(Incarnation(started.0.saturating_add(1))),
         forces_new_incarnation,
     })))

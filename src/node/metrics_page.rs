@@ -1,5 +1,5 @@
-//! OpenMetrics text encoder. Metrics are written directly from node state, which a registry would
-//! only duplicate.
+//! OpenMetrics text encoder. Metrics are written directly from node state. There is no metrics
+//! registry, because it would only duplicate that state.
 
 use std::fmt::{Display, Write as _};
 

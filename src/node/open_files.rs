@@ -8,8 +8,9 @@ use crate::api::server::ConnectionLimits;
 use crate::config::{ClusterConfig, HttpOptions};
 use crate::model::limits;
 
-/// Returns the configured connection limits, capped by the open file limit divided among `nodes`.
-/// First raises the soft limit to the hard limit set by the operator.
+/// Returns the configured connection limits, reduced if necessary to fit an equal share of the open
+/// file limit for each of `nodes` nodes. First raises the process's soft open file limit to the
+/// hard limit set by the operator.
 pub(super) fn connection_limits(cluster: &ClusterConfig, nodes: usize) -> ConnectionLimits {
     let http = &cluster.http;
     let limit = getrlimit(Resource::Nofile);
@@ -40,16 +41,18 @@ pub(super) fn connection_limits(cluster: &ClusterConfig, nodes: usize) -> Connec
     }
 }
 
-/// Returns the file descriptors left after the store's reservation. Connections get at least a
-/// quarter of `files`, because a small store needs few.
+/// Returns the number of file descriptors available for client connections after reserving some for
+/// the store. The result is at least a quarter of `files`, because a small store needs few
+/// descriptors.
 fn connection_budget(files: u64) -> usize {
     let left = files.saturating_sub(limits::NODE_FILES).max(files / 4);
     usize::try_from(left).unwrap_or(usize::MAX)
 }
 
-/// Scales the configured limits down to `connections`, preserving the per-address proportion.
+/// Reduces the configured connection limits to fit a total of `connections`. The per-address limit
+/// shrinks in the same proportion as the overall limit.
 fn capped_limits(http: &HttpOptions, connections: usize) -> ConnectionLimits {
-    // An eighth is reserved for the overflow area.
+    // Reserve an eighth for overflow connections, which are accepted beyond the regular limit.
     let all = http.max_connections.min(connections - connections / 8);
     let per_address = http.max_connections_per_address.min(http.max_connections);
     ConnectionLimits {

@@ -32,7 +32,8 @@ pub struct ReloadableServer<I = ApiService> {
     /// Wakes queued requests in arrival order. A `watch` channel randomizes the order, which would
     /// make simulations nondeterministic.
     opened: Notify,
-    /// Limits queued requests to the same number as admitted requests.
+    /// Limits the number of requests queued during a reload. The limit equals the admission control
+    /// limit on in-flight requests.
     queue_permits: Semaphore,
 }
 
@@ -54,8 +55,8 @@ where
     }
 
     /// Starts queuing new requests, and waits until in-flight requests complete or `deadline`
-    /// passes. The inner service cannot do this itself, because a request that has just arrived is
-    /// not yet admitted.
+    /// passes. The inner service cannot do this waiting itself, because it does not count a new
+    /// request until that request has passed admission control.
     pub async fn close(&self, deadline: Instant) {
         let Some(inner) = self.inner.write().take() else {
             return;

@@ -8,8 +8,9 @@ use crate::api::{ObservedRequest, RequestKind};
 use crate::context::counts::{Counter, Histogram};
 use crate::node::metrics_page::{Page, label};
 
-/// Latency buckets in microseconds, from an in-memory read to the maximum request timeout. The
-/// default 5 s timeout is a bucket boundary, so timed-out requests fall into the next bucket.
+/// Latency histogram buckets in microseconds. They range from the duration of an in-memory read to
+/// the maximum request timeout. The default 5 s timeout is a bucket boundary, so timed-out requests
+/// fall into the next bucket.
 const LATENCIES: [u64; 18] = [
     100, 250, 500, 1_000, 2_500, 5_000, 10_000, 25_000, 50_000, 100_000, 250_000, 500_000, 1_000_000,
     2_500_000, 5_000_000, 10_000_000, 30_000_000, 60_000_000,

@@ -59,8 +59,9 @@ pub struct NodeOptions {
 /// Resources that survive a configuration reload.
 struct NodeResources {
     options: NodeOptions,
-    /// Whether the region's replica ID is confirmed. The store stays open during a reload, so no
-    /// rollback can invalidate the confirmation.
+    /// Whether the region has confirmed that its replica ID is safe to write under. The
+    /// confirmation survives a reload, because the store stays open and the disk cannot be rolled
+    /// back in the meantime.
     is_replica_id_confirmed: bool,
     store: Arc<RocksStore>,
     chunks: Arc<FileChunks>,
@@ -73,7 +74,8 @@ struct NodeResources {
     https: Option<Arc<HttpsCertificate>>,
 }
 
-/// The components that a reload rebuilds, and their write fence.
+/// The node components that a configuration reload rebuilds, and the fence that blocks their writes
+/// once they are stopped.
 struct Components {
     assembly: Assembly,
     fence: Arc<Fence>,
@@ -84,10 +86,10 @@ pub struct Node {
     region: RegionId,
     http_address: SocketAddr,
     resources: NodeResources,
-    /// `None` only during a reload or after a failed reload.
+    /// The running components. `None` only during a configuration reload or after a failed reload.
     components: Option<Components>,
-    /// Fence of the previous components, retained until their pending writes are known to be
-    /// durable.
+    /// Write fence of the components that a reload has stopped. Retained until their pending writes
+    /// are known to be durable.
     unflushed: Option<Arc<Fence>>,
     server: Arc<ReloadableServer>,
     servers: Servers,
@@ -326,8 +328,8 @@ impl NodeResources {
     }
 }
 
-/// Opens the audit log for appending. Optional entries are dropped while the disk is too full to
-/// accept writes.
+/// Opens the audit log for appending. While the disk is too full for the store to accept writes,
+/// best-effort audit entries, such as the record of a SIGHUP reload, are dropped.
 fn audit_log(options: &NodeOptions, store: &Arc<RocksStore>) -> std::io::Result<AuditLog> {
     let store = Arc::downgrade(store);
     let has_space = move || {

@@ -1,7 +1,7 @@
 //! Logging to standard error, as text or JSON.
 //!
-//! A dedicated thread writes the logs. If the reader stalls or exits, lines are dropped and the
-//! node is otherwise unaffected.
+//! A dedicated thread writes the logs. If the process that reads standard error stalls or exits,
+//! log lines are dropped and the node is otherwise unaffected.
 
 use std::io::IsTerminal as _;
 

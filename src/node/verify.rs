@@ -48,9 +48,10 @@ pub struct VerifyReport {
     pub identity: Identity,
     /// Rows read.
     pub rows: u64,
-    /// Number of listing index entries expected from the rows.
+    /// Number of entries that the listing index should have, computed from the scanned rows.
     pub records: u64,
-    /// Number of chunk references expected from the rows.
+    /// Number of chunk references that the reference index should have, computed from the scanned
+    /// rows.
     pub references: u64,
     /// Log entries read.
     pub log_entries: u64,
@@ -83,8 +84,8 @@ pub enum VerifyError {
     Drop(#[from] SnapshotError),
 }
 
-/// Verifies the data directory of a stopped node that retains unreferenced chunks for
-/// `garbage_grace`. Calls `progress` after each partition.
+/// Verifies the data directory of a stopped node. `garbage_grace` is the node's configured
+/// retention time for unreferenced chunks. Calls `progress` after each partition.
 pub fn verify(
     dir: &Path,
     garbage_grace: Duration,
@@ -306,8 +307,8 @@ fn decode_row(key: &[u8], bytes: &[u8]) -> Result<(RowKey, Row), DecodeError> {
     Ok((key, row))
 }
 
-/// Checks that the idempotency record counts are correct, and that every record has the time index
-/// entry it needs to expire.
+/// Checks that the stored counts of idempotency records are correct. Also checks that every record
+/// has an entry in the time index, without which the record would never expire.
 fn verify_outcomes(
     store: &dyn Store,
     partition: PartitionId,
@@ -415,8 +416,8 @@ fn verify_names_count(store: &dyn Store, report: &mut VerifyReport) -> Result<()
     Ok(())
 }
 
-/// Checks the number of chunk references from rows. References from manifests are verified with the
-/// chunks.
+/// Checks that the reference index has as many row-to-chunk references as the scanned rows contain.
+/// References from manifests are checked separately, during chunk verification.
 fn verify_references_count(store: &dyn Store, report: &mut VerifyReport) -> Result<(), VerifyError> {
     let (mut references, all) = (0, ReferenceKey::full_range());
     store.scan(Family::References, &all.from, &all.to, &mut |key, _| {

@@ -17,9 +17,11 @@ use crate::model::limits;
 use crate::model::object::ChunkId;
 use crate::objects::Objects;
 
-/// Time that the nodes of this region get to respond before other regions are queried as well.
+/// Time to wait for this region's nodes to report whether they have an object's chunks, before
+/// other regions are queried as well.
 const REGION_TIMEOUT: Duration = Duration::from_millis(500);
-/// Time after which an unresponsive node counts as not having the chunks.
+/// Timeout for querying all regions for an object's chunks. A node that has not responded by then
+/// is assumed not to have the chunks.
 const CLUSTER_TIMEOUT: Duration = Duration::from_millis(limits::REQUEST_TIMEOUT_MS_DEFAULT);
 
 pub(super) fn chunks_unavailable() -> RegionError {

@@ -25,11 +25,13 @@ use crate::ports::clock::Clock as _;
 /// Interval between checks for whether another region has received an object's chunks.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Maximum time after its timeout that a write can still reach a partition leader.
+/// Maximum time for which a write that has already timed out may still arrive at a partition
+/// leader.
 const DELIVERY_TIME_MAX: Duration = Duration::from_secs(5);
 
-/// Keeps sweeps from removing the chunks of a write if it is dropped before the outcome is known,
-/// for example because the client has disconnected.
+/// Guard for the chunks of an in-flight write. If the guard is dropped before the write's outcome
+/// is known, it protects the chunks from garbage collection sweeps. This can happen when the client
+/// disconnects, for example.
 struct PendingChunks<'a> {
     objects: &'a Objects,
     chunks: Vec<InDoubt>,
@@ -41,7 +43,8 @@ impl Drop for PendingChunks<'_> {
         if self.chunks.is_empty() {
             return;
         }
-        // Purges the entries of earlier writes that have settled.
+        // Called for its side effect: purges the in-doubt entries of earlier writes that have since
+        // settled.
         self.objects.region.chunks_in_doubt();
         let context = self.objects.context();
         let deadline = context.clock.tick().plus(self.timeout + DELIVERY_TIME_MAX);
@@ -74,7 +77,8 @@ impl Objects {
         }
     }
 
-    /// Returns the object version or part that a request writes, if sweeps can remove its chunks.
+    /// Returns the object version or upload part that a request writes, if its chunks are subject
+    /// to a quota. Sweeps can garbage-collect such chunks before the grace period ends.
     fn sweepable_version(&self, request: &Request) -> Option<(Key, Arc<ObjectVersion>)> {
         let Action::Write(transaction) = &request.action else {
             return None;
@@ -94,11 +98,13 @@ impl Objects {
         })
     }
 
-    /// Writes a row whose chunks the grace period does not protect (decision 0049).
+    /// Writes an object or upload row whose chunks may be garbage-collected before the grace period
+    /// ends (decision 0049).
     ///
-    /// A node that considers this one unreachable sweeps without regard to its pins. The first
-    /// check avoids writing a row without data. The second ensures that no such row is
-    /// acknowledged.
+    /// A node that cannot reach this node ignores this node's chunk pins when it sweeps. This
+    /// function therefore checks twice that a majority of replicas has the chunks. The check before
+    /// the write avoids writing a row whose data is gone. The check after the write ensures that
+    /// such a row is never acknowledged.
     async fn write_sweepable(
         &self,
         request: Request,
@@ -195,8 +201,8 @@ impl Objects {
         waiting.await.map_err(RegionError::unavailable)
     }
 
-    /// Waits until a majority of regions has the data of a version whose record is already
-    /// replicated.
+    /// Waits until a majority of regions has the chunks of an object version. The version's
+    /// metadata record must already be replicated.
     async fn wait_for_replication(
         &self,
         partition: PartitionId,

@@ -11,8 +11,8 @@ use crate::objects::Objects;
 use crate::ports::chunks::ChunkError;
 use crate::ports::clock::Clock as _;
 
-/// Number of garbage collection passes per grace period. Garbage is removed at most two passes
-/// late. A pass takes a few microseconds per chunk.
+/// Number of garbage collection passes per grace period. An unreferenced chunk is removed within
+/// two passes after its grace period ends. A pass takes a few microseconds per chunk.
 pub(crate) const GC_PASSES_PER_GRACE_PERIOD: u32 = 8;
 /// Maximum delay before the first pass, so that a node that restarts frequently still collects
 /// garbage.

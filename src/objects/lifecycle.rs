@@ -41,11 +41,12 @@ const INTERVAL: Duration = Duration::from_millis(limits::LIFECYCLE_INTERVAL_MS);
 /// holds the upload's metadata.
 const REMOVED_PARTS_MAX: usize = limits::OPERATIONS_PER_REQUEST_MAX - 1;
 
-/// Minimum time between the deletion of a bucket and the abort of its uploads. A deletion that
-/// finds a concurrent object restores the bucket within this time.
+/// Minimum delay between deleting a bucket and aborting its multipart uploads. If an object was
+/// written concurrently with the deletion, the bucket is restored within this delay.
 const ORPHANED_UPLOAD_DELAY: Duration = Duration::from_millis(limits::REQUEST_TIMEOUT_MS_DEFAULT);
 
-/// Time that other regions get to deliver their latest writes before a page is read.
+/// Maximum time that a lifecycle scan waits for the latest writes of other regions before it lists
+/// the next page of objects.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_millis(limits::REQUEST_TIMEOUT_MS_DEFAULT);
 
 /// Parses a bucket's lifecycle rules from their protocol-specific format. Returns `None` if they
@@ -94,11 +95,11 @@ impl Walk {
     }
 }
 
-/// Inputs to the expiration decisions for one page.
+/// Inputs for deciding which entries in one page of a bucket listing have expired.
 #[derive(Clone, Copy)]
 struct ExpiryContext<'a> {
     rules: &'a [Rule],
-    /// Settings that the rules come from. `None` if the bucket was deleted.
+    /// The bucket settings that contain the lifecycle rules. `None` if the bucket was deleted.
     settings: Option<&'a Bucket>,
     /// Whether the page reflects the writes of all regions, including changed tags and restored
     /// versions.
@@ -116,14 +117,16 @@ impl Objects {
         ))
         .await;
         loop {
-            // Use the earlier time, so that a wrong clock can only delay expiration.
+            // Use the earlier estimate of the current time, so that a wrong clock can only delay
+            // expiration.
             self.expire_all(parse_rules, context.clock.earlier_time()).await;
             sleep(INTERVAL).await;
         }
     }
 
-    /// Aborts the multipart uploads of deleted buckets, which count against the quota although no
-    /// client can list or abort them. Runs forever; the hourly pass covers failures and restarts.
+    /// Aborts the multipart uploads of deleted buckets. These uploads count against the quota,
+    /// although no client can list or abort them. Runs forever. The hourly lifecycle pass cleans up
+    /// any uploads missed because of a failure or restart.
     pub(super) async fn abort_orphaned_uploads(&self, parse_rules: ParseRules) {
         let context = self.context();
         loop {
@@ -143,7 +146,8 @@ impl Objects {
             .await;
     }
 
-    /// Processes one page of each bucket in turn, so that a large bucket does not delay the others.
+    /// Runs the lifecycle scans of several buckets round-robin, one listing page at a time, so that
+    /// a large bucket does not delay the other buckets.
     async fn run_walks(&self, mut walks: VecDeque<Walk>, parse_rules: ParseRules, now: WallTime) {
         let (context, region) = (self.context(), self.region.region());
         while let Some(mut walk) = walks.pop_front() {
@@ -167,8 +171,8 @@ impl Objects {
         }
     }
 
-    /// Processes the next page of a bucket in the partitions that this node leads. Returns whether
-    /// more pages remain.
+    /// Applies lifecycle rules to the next page of a bucket's listing. Covers only the partitions
+    /// that this node leads. Returns whether more pages remain.
     async fn scan_next_page(
         &self,
         walk: &mut Walk,
@@ -227,7 +231,8 @@ impl Objects {
         Ok(has_more)
     }
 
-    /// Returns whether this region has received everything that the other regions acknowledged.
+    /// Waits for this region to receive all writes that other regions have acknowledged. Returns
+    /// `false` if the wait fails or times out.
     async fn catch_up(&self, bucket: &Namespace) -> bool {
         let Ok(admission) = self.region.admit(0, None) else {
             return false;
@@ -291,8 +296,9 @@ impl Objects {
         region.or(config.home_region) == Some(self.region.region())
     }
 
-    /// Returns whether every region's writes up to `version` are applied, so that removing the
-    /// version cannot expose an older version that arrives later.
+    /// Returns whether the writes of every region are applied up to the timestamp of `version`. If
+    /// so, the version is safe to remove, because no older version can still arrive and become
+    /// visible.
     fn is_settled(&self, bucket: &Namespace, key: &Key, version: Version) -> bool {
         let (context, partition) = (self.context(), self.partition(bucket, key));
         let local = context.identity.region;
@@ -303,9 +309,10 @@ impl Objects {
             .read(partition, |view| view.covers(&earlier, local))
     }
 
-    /// Expires a version and returns the kind of expiration. Returns `None` if the version is
-    /// retained, for example because its tags do not match, it has changed, or it is a delete
-    /// marker that may still need to hide a version.
+    /// Expires an object version and returns the kind of expiration, or `None` if the version is
+    /// retained. For example, a version is retained if its tags match no lifecycle rule, or if it
+    /// has changed since the scan. A delete marker is retained while it may still need to hide an
+    /// older version.
     async fn expire_version(
         &self,
         bucket: &Namespace,
@@ -425,8 +432,9 @@ impl Objects {
         }
     }
 
-    /// Executes a request without forwarding it to another region. At `strong`, this region must be
-    /// the bucket's home. If `partitions` is set, lists only those partitions on this node.
+    /// Executes a request without forwarding it to another region. For `strong` consistency, this
+    /// region must be the bucket's home region. If `partitions` is set, a listing runs on this node
+    /// and covers only those partitions.
     async fn execute_locally(
         &self,
         bucket: &Namespace,

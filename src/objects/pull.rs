@@ -22,12 +22,14 @@ use crate::ports::clock::Clock as _;
 
 /// Delay before retrying after a store error.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
-/// Ratio of pause time to work time while client requests are in flight.
+/// Ratio of pause time to work time for background chunk fetching. Applies only while client
+/// requests are in flight.
 const THROTTLE_FACTOR: u32 = 3;
-/// Maximum throttling pause. On slow links, most of the measured work time is already spent
-/// waiting.
+/// Maximum pause when throttling background chunk fetches. The pause is proportional to the
+/// duration of a fetch, which on a slow link is already mostly idle time.
 const THROTTLE_PAUSE_MAX: Duration = Duration::from_millis(50);
-/// Maximum wait for new references while no chunks are missing.
+/// Maximum time that the background fetch task waits for new chunk references while no chunks are
+/// missing.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(3600);
 
 impl Objects {

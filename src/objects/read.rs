@@ -1,5 +1,6 @@
-//! Streams object data to readers. A missing chunk is fetched from another node once for all
-//! concurrent readers, and is stored if this node has a replica of the partition.
+//! Streams object data to readers. If a chunk is missing locally, concurrent readers share a single
+//! fetch from another node. The fetched chunk is stored if this node has a replica of the
+//! partition.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -28,7 +29,8 @@ use crate::objects::availability::chunks_unavailable;
 use crate::ports::chunks::ChunkPin;
 use crate::wire::manifest;
 
-/// Maximum wait for the permit of a download's first chunk. S3 clients time out after a minute.
+/// Maximum time that a download waits for a permit to read its first chunk. S3 clients time out
+/// after a minute.
 const FIRST_CHUNK_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// An ordered stream of object data. Items after an error must be ignored.
@@ -53,8 +55,8 @@ impl Stream for ObjectReader {
 /// A byte range within a chunk.
 type Piece = (ChunkRef, Range<u64>);
 
-/// Splits `range` across consecutive items with the given lengths. Returns each overlapping item
-/// and the overlap relative to the item's start.
+/// Maps a byte range onto items of the given lengths that are laid out end to end. Returns each
+/// item that overlaps `range`, with the overlapping bytes as offsets within that item.
 fn split_range<T>(items: impl IntoIterator<Item = (T, u64)>, range: &Range<u64>) -> Vec<(T, Range<u64>)> {
     let (mut start, mut found) = (0_u64, Vec::new());
     for (item, len) in items {
@@ -80,7 +82,8 @@ fn slice_clamped(bytes: &Bytes, range: &Range<u64>) -> Bytes {
     bytes.slice(from.min(to)..to)
 }
 
-/// A buffer that holds its permit until it has been sent.
+/// Downloaded bytes together with their admission permit. The permit is released once the bytes
+/// have been sent.
 struct BytesWithPermit {
     bytes: Bytes,
     _permit: Permit,
@@ -99,10 +102,11 @@ fn chunk_list_bytes(manifests: &[ManifestRef], range: &Range<u64>) -> usize {
     (manifests.len() + chunks) * 2 * size_of::<Piece>()
 }
 
-/// Acquires the permits for one chunk of a download.
+/// Acquires the admission permits for one chunk of a download.
 ///
-/// A chunk is read ahead only while permits are plentiful. Otherwise it queues after the previous
-/// chunk has been read, so a download never holds a permit that its own earlier chunk waits for.
+/// A chunk is read ahead only if spare permits are available. Otherwise, the chunk does not queue
+/// for a permit until the previous chunk has been read. This prevents a later chunk from holding a
+/// permit that an earlier chunk of the same download is waiting for.
 struct ChunkPermits {
     admission: Admission,
     is_first: bool,

@@ -24,12 +24,13 @@ use crate::model::session::Consistency;
 use crate::model::usage::Growth;
 use crate::objects::Objects;
 
-/// How long an upload waits for other uploads to finish or for a sweep to make room.
+/// Maximum time that an upload waits for space under its quota. Space can become available when
+/// other uploads finish or unreferenced chunks are collected.
 const WAIT: Duration = Duration::from_secs(15);
 /// Interval between checks while an upload waits.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// The row that an upload will write.
+/// Whether an upload writes a whole object or one part of a multipart upload.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum UploadKind {
     /// An object version, which replaces the `null` version unless the bucket keeps versions.
@@ -51,13 +52,14 @@ pub(crate) struct Destination<'a> {
 /// Space reserved by in-flight uploads, in bytes.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 struct Reserved {
-    /// Expected growth of the usage.
+    /// Number of bytes that the uploads are expected to add to the quota usage.
     growth: u64,
     /// Bytes that are not stored as chunks yet.
     unwritten: u64,
 }
 
-/// The reservations on this node, by quota holder.
+/// Space reserved by in-flight uploads on this node, for each namespace or tenant that has a byte
+/// quota.
 #[derive(Debug, Default)]
 pub(super) struct Reservations(Mutex<BTreeMap<Namespace, Reserved>>);
 
@@ -65,15 +67,17 @@ pub(super) struct Reservations(Mutex<BTreeMap<Namespace, Reserved>>);
 #[derive(Debug)]
 pub(super) struct Reservation {
     table: Arc<Reservations>,
-    /// The byte quotas that apply. The last holder owns the chunks.
+    /// The byte quotas that apply to the upload, each with its namespace or tenant. The last
+    /// namespace or tenant in the list owns the upload's chunks.
     quotas: Vec<(Namespace, u64)>,
-    /// The upload size that was admitted so far.
+    /// Number of bytes of the upload that have passed the quota check so far.
     size: u64,
     reserved: Reserved,
 }
 
 impl Reservation {
-    /// Records that a chunk is stored, and therefore counted by the chunk store.
+    /// Records that a chunk of `bytes` bytes has been stored. The chunk store now accounts for
+    /// these bytes, so the reservation stops counting them as unwritten.
     pub(super) fn on_written(&mut self, bytes: u64) {
         let unwritten = self.reserved.unwritten.saturating_sub(bytes);
         self.set(Reserved {
@@ -107,7 +111,8 @@ impl Drop for Reservation {
 }
 
 impl Objects {
-    /// Returns the scope of the chunks that are uploaded to a destination.
+    /// Returns the `ChunkScope` for an upload's chunks, which is derived from their owner, the
+    /// bucket and the client's tenant.
     pub(super) fn scope(&self, to: &Destination<'_>) -> ChunkScope {
         let owner = self.context().namespaces.chunk_owner(to.bucket);
         ChunkScope::new(owner, to.bucket, to.writer)
@@ -123,11 +128,12 @@ impl Objects {
         }
     }
 
-    /// Extends a reservation to an upload of `size` bytes, waiting for room if necessary.
+    /// Grows a reservation to cover an upload of `size` bytes in total, waiting for space if
+    /// necessary.
     ///
     /// # Errors
-    /// [`RegionError::QuotaExceeded`] if the upload does not fit a quota, and
-    /// [`RegionError::Overloaded`] if there is no room in time.
+    /// Returns [`RegionError::QuotaExceeded`] if the upload would exceed a quota. Returns
+    /// [`RegionError::Overloaded`] if the wait for space times out.
     pub(super) async fn reserve(
         &self,
         reservation: &mut Reservation,
@@ -164,7 +170,7 @@ impl Objects {
         }
     }
 
-    /// Returns a lower bound for the growth that an upload causes.
+    /// Returns a lower bound on how much an upload will increase the bucket's storage usage.
     async fn growth(
         &self,
         to: &Destination<'_>,
@@ -230,7 +236,8 @@ impl Objects {
             }
             let others = table.get(holder).map_or(0, |all| all.growth) - reservation.reserved.growth;
             let expected = used + u128::from(others);
-            // Uploads of unknown length would deadlock if they waited for each other halfway.
+            // An upload that has started does not wait for other reservations. Otherwise, partly
+            // finished uploads of unknown length could deadlock.
             let is_started = reservation.size > 0;
             has_room &=
                 is_started || others == 0 || (expected < quota && expected + u128::from(growth) <= limit);

@@ -1,6 +1,7 @@
-//! Collects the unreferenced chunks of an owner that is over its chunk budget, without waiting for
-//! the grace period. An explicit check with the other nodes replaces the protection that the grace
-//! period provides (decision 0049).
+//! Sweeps: early garbage collection for a namespace or tenant whose chunks exceed its chunk budget.
+//!
+//! A sweep removes unreferenced chunks without waiting for the grace period. To stay safe, it first
+//! checks with the other nodes that the chunks are not in use (decision 0049).
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -18,12 +19,13 @@ use crate::ports::chunks::ChunkError;
 use crate::ports::clock::Clock as _;
 use crate::storage::Garbage;
 
-/// How long a chunk must have been unreferenced. This gives a reader that has just found the row
-/// time to pin the chunk. The safety of writes does not depend on it.
+/// Minimum time that a chunk must be unreferenced before a sweep removes it. The delay gives a
+/// reader that has just looked up the object time to pin the chunk. Writes are safe regardless of
+/// this delay.
 const UNREFERENCED_MIN: Duration = Duration::from_secs(1);
-/// Minimum pause before each sweep of an owner.
+/// Minimum pause before each garbage collection sweep over the chunks of a namespace or tenant.
 const PAUSE: Duration = Duration::from_millis(250);
-/// Growth of the dead space in segment files that triggers a compaction.
+/// Segment files are compacted once their dead space has grown by this many bytes.
 const COMPACTION_BYTES: u64 = 8 * 1024 * 1024;
 
 #[derive(Debug, thiserror::Error)]
@@ -35,8 +37,8 @@ enum SweepError {
 }
 
 impl Objects {
-    /// Serves sweep requests forever. Owners are swept concurrently, so that a large one does not
-    /// delay the others.
+    /// Handles requests for garbage collection sweeps forever. Chunk owners are swept concurrently,
+    /// so that an owner with many chunks does not delay the other owners.
     pub(super) async fn sweep_on_request(&self) {
         let clock = &self.context().clock;
         // Use monotonic time, so that setting the clock does not age chunks.
@@ -61,7 +63,8 @@ impl Objects {
         }
     }
 
-    /// Sweeps until the owner is below its threshold, and then returns the owner.
+    /// Repeatedly removes the unreferenced chunks of `owner` until its total chunk size no longer
+    /// exceeds `ChunkBudget::collect_above`. Returns `owner` to identify the finished sweep.
     async fn enforce_budget(
         &self,
         owner: ChunkOwner,
@@ -96,7 +99,8 @@ impl Objects {
         }
     }
 
-    /// Checks all chunks of an owner once.
+    /// Scans all chunks of `owner` once and removes the chunks that are unreferenced and not in
+    /// use.
     async fn sweep(&self, owner: ChunkOwner, now: WallTime) -> Result<(), SweepError> {
         let chunks = &self.context().chunks;
         let mut after = Some(ChunkId::lower_bound(owner));
@@ -115,7 +119,8 @@ impl Objects {
     /// Removes the chunks that no write or read in the region needs.
     async fn remove_if_unused(&self, mut garbage: Vec<Garbage>) -> Result<(), SweepError> {
         let context = self.context();
-        // An upload that sends one of these chunks from here on protects it on arrival.
+        // From now on, if an upload sends one of these chunks again, the chunk is protected from
+        // removal as soon as it arrives.
         let candidates = context
             .sweeps
             .watch(garbage.iter().map(|chunk| chunk.id).collect());
@@ -125,15 +130,18 @@ impl Objects {
         if garbage.is_empty() {
             return Ok(());
         }
-        // After this barrier, such a write has a row here, and `remove` checks for rows.
+        // After this barrier, the rows of those submitted writes are on this node, and `remove`
+        // skips the chunks that they reference.
         self.region.settle_writes().await?;
         let removed = context.chunks.remove(garbage, Duration::ZERO).await?;
         context.sweeps.removed.add(removed);
         Ok(())
     }
 
-    /// Compacts segments if their dead space has grown since compaction last had nothing to do.
-    /// Dead space also grows without removals, because a deduplicated put appends a record.
+    /// Compacts segment files if their dead space exceeds `baseline` by at least
+    /// `COMPACTION_BYTES`. The baseline is reset whenever compaction finds nothing to reclaim. Dead
+    /// space can grow even if no chunk is removed, because storing a duplicate chunk still appends
+    /// a record.
     async fn compact_if_due(&self, baseline: &Mutex<u64>) -> Result<(), ChunkError> {
         let (store, mut baseline) = (self.context().chunks.stored(), baseline.lock().await);
         let usage = store.usage();

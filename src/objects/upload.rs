@@ -72,8 +72,8 @@ impl Objects {
     /// Stores a request body, passing its bytes to `on_data` in order. Dropping the future leaves
     /// only unreferenced chunks behind.
     ///
-    /// The quota is checked against `declared_size` before the body is read, and again whenever the
-    /// body outgrows the admitted size.
+    /// The quota is checked against `declared_size` before the body is read. It is checked again
+    /// whenever the body grows beyond the size already checked.
     pub(crate) async fn store<S, E>(
         &self,
         to: &Destination<'_>,
@@ -218,7 +218,8 @@ impl Objects {
             .await
     }
 
-    /// Copies each chunk to the holders unless a majority of them already has it.
+    /// Ensures that a majority of the nodes in `holders` stores each chunk in `needed`. Copies only
+    /// the chunks that are on too few nodes.
     async fn replicate_to_majority(
         &self,
         partition: PartitionId,
@@ -284,7 +285,8 @@ struct Upload<'a> {
     reservation: Reservation,
     extents: Vec<Extent>,
     pins: Vec<ChunkPin>,
-    /// In-flight chunk writes with their lengths, in object order after the entries of `extents`.
+    /// In-flight chunk writes and their lengths, in the order of the object's data. These chunks
+    /// follow the completed chunks in `extents`.
     in_flight: VecDeque<(u32, BoxFuture<'static, Result<ChunkId, RegionError>>)>,
 }
 
@@ -362,16 +364,17 @@ impl<'a> Upload<'a> {
         }
     }
 
-    /// Creates a chunk and pins it. The pin must exist before any node receives the chunk, because
-    /// that node's sweeps rely on it.
+    /// Creates a chunk and pins it against garbage collection. The pin must exist before the chunk
+    /// is sent to any node, because a sweep on that node could otherwise remove the chunk.
     fn pinned(&mut self, bytes: Bytes) -> Chunk {
         let chunk = Chunk::new(self.scope, bytes);
         self.pin(chunk.id());
         chunk
     }
 
-    /// Fails if the upload took more than half of the grace period. Other nodes retain unreferenced
-    /// chunks only for that period, and the second half is reserved for writing the row.
+    /// Fails if the upload took more than half of the garbage collection grace period. Other nodes
+    /// retain unreferenced chunks only for that period. The second half is reserved for writing the
+    /// row that references the chunks.
     fn check_time(&self, elapsed: Duration) -> Result<(), RegionError> {
         let local = self.objects.context().identity.node;
         if self.holders == [local] || elapsed <= self.objects.grace / 2 {

@@ -1,5 +1,6 @@
 //! The I/O shell around the partition engine: receives messages, submits writes and sets timers.
-//! The actor handles the messages that senders may not process inline (see `mailbox`).
+//! Cheap messages are processed inline on the sender's thread (see `mailbox`), and the actor
+//! handles the rest.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,8 +21,8 @@ use crate::partition::message::PartitionMessage;
 use crate::ports::clock::Clock as _;
 use crate::ports::error_chain;
 
-/// Maximum number of client writes or changes completed inline on the committer thread. Each takes
-/// about a microsecond.
+/// Maximum number of client writes or changes in an entry for the committer thread to complete that
+/// entry inline. Completing each write or change takes about a microsecond.
 const INLINE_CHANGES_MAX: usize = 16;
 
 pub(super) struct PartitionActor;
@@ -93,8 +94,9 @@ impl Actor for PartitionActor {
     }
 }
 
-/// Returns whether an entry is small, is awaited by clients or a Raft group, and changes no system
-/// records that would need reloading.
+/// Returns whether the committer thread may complete a written entry itself instead of waking the
+/// actor. The entry must be small, and clients or a Raft group must be waiting for it. It must not
+/// change system records, because those would need reloading.
 fn can_complete_inline(entry: &InFlight) -> bool {
     let (built, writes) = (&entry.built, entry.waiters.writes.len());
     let commits = built.entry.commits.iter().take(INLINE_CHANGES_MAX + 1);
@@ -104,8 +106,9 @@ fn can_complete_inline(entry: &InFlight) -> bool {
 }
 
 impl PartitionShell {
-    /// Returns whether the sender may process `message` inline, because that takes only
-    /// microseconds or the sender would otherwise be idle.
+    /// Returns whether `message` may be processed on the sender's thread instead of by the actor.
+    /// This is allowed if processing takes only microseconds, or if the sender would otherwise be
+    /// idle.
     pub(super) fn can_process_inline(&self, message: &PartitionMessage) -> bool {
         let engine = &self.engine;
         match message {

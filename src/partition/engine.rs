@@ -44,7 +44,7 @@ use crate::wire::messages::RewindReason;
 /// are rare and always checked.
 const ENTRIES_PER_CHECK: u64 = 8;
 
-/// An action for the shell to execute.
+/// An action that the partition engine returns for its I/O layer, `PartitionShell`, to execute.
 pub(super) enum Command {
     /// Wait for the next message.
     Wait,
@@ -101,26 +101,29 @@ pub(super) struct PartitionEngine {
     pub(super) replication: Replication,
     pub(super) blocked: Option<BlockReason>,
     pub(super) inbox: Inbox,
-    /// Receipt sink for each region's replication lane.
+    /// For each peer region, the sink that sends acknowledgments and resend requests back over its
+    /// replication lane.
     pub(super) lanes: BTreeMap<RegionId, Arc<dyn Receipts>>,
-    /// Latest change from the local region that each peer reports having and that is missing
-    /// locally.
+    /// For each peer, the latest change that originated in this region but is missing locally,
+    /// although the peer reports having it.
     pub(super) reported_lost: BTreeMap<RegionId, Dot>,
     pub(super) pending: VecDeque<PendingWrite>,
-    /// Whether remote commits crowded the first pending write out of the last entry. If so, writes
-    /// take priority in the next entry.
+    /// Whether remote commits left no room for any pending client write in the previous entry. If
+    /// so, client writes take priority in the next entry.
     pub(super) is_write_due: bool,
     pub(super) maintenance: MaintenanceQueue,
     pub(super) in_flight: Option<InFlight>,
-    /// Waiters for the in-progress join of another region's rows.
+    /// Callers to notify when the in-progress merge of another region's rows finishes.
     pub(super) joining: Option<Waiters>,
     /// Whether this node has a complete replica, which is readable once the initial resync is done.
     pub(super) is_complete: bool,
     /// Whether the region has completed its initial resync of this partition.
     pub(super) is_synced: bool,
-    /// Position of the front of `pending` in the sequence of all writes.
+    /// Running count of the writes removed from the `pending` queue. Used to determine when a drain
+    /// has finished.
     pub(super) dequeued_writes: u64,
-    /// Drain requests, each with the number of writes that must have been dequeued and completed.
+    /// Pending drain requests, each with a target for `dequeued_writes`. A drain finishes once that
+    /// many writes have been dequeued and completed.
     pub(super) drain_waiters: Vec<(u64, oneshot::Sender<DrainResult>)>,
 }
 
@@ -221,7 +224,8 @@ impl PartitionEngine {
         }
     }
 
-    /// Publishes the inbox state and completes drains before going idle.
+    /// Publishes the number of buffered remote commits and responds to finished drain requests,
+    /// then returns `Command::Wait`.
     fn go_idle(&mut self) -> Command {
         self.publish_buffered_count();
         // Writes may have been dequeued and discarded without producing an entry.
@@ -252,8 +256,8 @@ impl PartitionEngine {
     }
 
     /// Checks invariant 18: replaying an entry on the same rows produces the same writes as
-    /// building it. Runs only if `digest`, the digest before the entry, is given, which happens in
-    /// simulation.
+    /// building it. `digest` is the partition digest from before the entry. It is provided only in
+    /// simulation, and the check is skipped without it.
     fn check_determinism(&self, built: BuiltEntry, digest: Option<Digest>) -> Result<BuiltEntry, EntryError> {
         if let Some(mut digest) = digest {
             let (store, partition) = (self.context.store.as_ref(), self.partition);
@@ -270,9 +274,9 @@ impl PartitionEngine {
         Ok(built)
     }
 
-    /// Adds ready remote commits to the entry and returns their size in bytes. Leaves room for a
-    /// maximum-size commit before taking each one, because the entry must be replicated in a single
-    /// message ([`CALL_BODY_BYTES_MAX`](limits::CALL_BODY_BYTES_MAX)).
+    /// Adds the remote commits that are ready to apply to the entry, and returns their size in
+    /// bytes. Stops when a maximum-size commit might no longer fit, because the entry must be
+    /// replicated in a single message ([`CALL_BODY_BYTES_MAX`](limits::CALL_BODY_BYTES_MAX)).
     fn take_commits(
         &mut self,
         builder: &mut EntryBuilder<'_>,
@@ -355,7 +359,8 @@ impl PartitionEngine {
         let hlc = self.context.hybrid_clock.reserve(now, changes_max.max(1) as u64);
         builder.add_writes(self.replica(), hlc, now, transactions)?;
         for (write, read) in waiters.writes.iter().zip(builder.read_bytes()) {
-            // The request pools already limit reads that are no larger than the request.
+            // Charge only the bytes read beyond the request's own size. Admission control already
+            // accounts for that size.
             let excess = read.saturating_sub(write.transaction.size_bytes());
             write.admission.charge_read_bytes(excess, tick);
         }
@@ -363,7 +368,8 @@ impl PartitionEngine {
         Ok(())
     }
 
-    /// Checks the conditions that may have changed while a write was queued.
+    /// Rechecks the conditions that may have changed while a write was queued: the leadership
+    /// epoch, the bucket settings and the client's limit on bytes read.
     fn check_write(&self, write: &PendingWrite, now: Tick) -> Result<(), RegionError> {
         if write
             .required_epoch
@@ -402,7 +408,8 @@ impl PartitionEngine {
             if !exceeded.is_empty() {
                 builder.reject_growth(write.namespace.clone(), exceeded);
             }
-            // The size of an entry bounds the growth from records, but not from chunk references.
+            // The entry size limit bounds how much ordinary records can add to usage. It does not
+            // bound object data stored in chunks, so track those quotas within the entry.
             if write.operation.record_type().has_chunks() {
                 for (holder, bytes) in self.context.namespaces.byte_quotas(&write.namespace) {
                     let usage = self.context.usage.in_region(&holder);
@@ -416,7 +423,8 @@ impl PartitionEngine {
         }
     }
 
-    /// Rejects new idempotency keys of namespaces whose records on this node fill their allowance.
+    /// Rejects new idempotency keys for a namespace if its idempotency records on this node have
+    /// used up the space that the byte quota allows for them.
     fn limit_outcomes(
         &self,
         builder: &mut EntryBuilder<'_>,
@@ -430,7 +438,8 @@ impl PartitionEngine {
         for namespace in namespaces {
             for (holder, quota_bytes) in self.context.namespaces.byte_quotas(namespace) {
                 let bytes_max = allowance(quota_bytes);
-                // A partition may always use its even share, which saves reading the other tallies.
+                // A partition may always use an equal share of the allowance. Below that share, the
+                // totals of the other partitions need not be read.
                 if outcome_bytes(store, self.partition, &holder)? < bytes_max / u64::from(partitions.get()) {
                     continue;
                 }
@@ -533,7 +542,8 @@ impl PartitionEngine {
         self.context.partitions.notify_subscribers(self.partition);
     }
 
-    /// Records that a traced write is durable as of the latest local commit.
+    /// Reports to the tracer that a traced write is durable, and associates the trace with the
+    /// latest local commit.
     fn trace_committed(&self, write: &WriteTrace) {
         let replica = self.replica();
         let seq = self.state.vector.get(&replica);

@@ -45,9 +45,9 @@ enum FetchError {
 /// Fetches the `missing` commits from the first remote node that has them, leader or not, and
 /// offers them to the partition.
 ///
-/// Returns `false` if no node could supply them. A timeout does not count, because the slow node
-/// may have them. Does nothing unless this node leads the partition, because followers receive
-/// commits from their leader.
+/// Returns `false` if no node could supply the commits. Returns `true` if any attempt timed out,
+/// because the slow node may still have them. Does nothing unless this node leads the partition,
+/// because followers receive commits from their leader.
 pub async fn fetch(context: &NodeContext, partition: &PartitionHandle, missing: &MissingRange) -> bool {
     // The semaphore is never closed.
     let _permit = context.fetch_permits.acquire().await;
@@ -91,7 +91,8 @@ pub async fn fetch(context: &NodeContext, partition: &PartitionHandle, missing: 
     any_timed_out
 }
 
-/// Returns the part of `missing` that did not arrive by another path while waiting for a permit.
+/// Returns the part of `missing` that is still not applied, if any. Some commits may have arrived
+/// by another path while the fetch was waiting for a permit.
 fn still_missing(
     context: &NodeContext,
     partition: PartitionId,

@@ -34,8 +34,8 @@ const NOT_LEADER: &str = "another node leads the partition";
 pub(super) struct StoredReplica {
     /// Index of the last Raft entry applied to the rows.
     pub(super) applied: Option<RaftIndex>,
-    /// Whether the rows are up to date at least to the point at which this node joined the Raft
-    /// group.
+    /// Whether this replica has applied all Raft entries up to the point at which this node joined
+    /// the Raft group.
     pub(super) is_complete: bool,
     /// Whether the region has completed its initial resync of this partition.
     pub(super) is_synced: bool,
@@ -205,8 +205,9 @@ impl PartitionEngine {
     /// Replays an entry built by the leader. `first` is `None` for a Raft entry that is empty or
     /// has no effect.
     ///
-    /// Subsequent committed entries are batched with it where possible and appended to `to_apply`,
-    /// so that the state, usage and applied index are written once.
+    /// Where possible, subsequent committed entries are replayed in the same batch and appended to
+    /// `to_apply`. The partition state, usage and applied index are then written only once for the
+    /// batch.
     fn replay(
         &mut self,
         first: Option<Entry>,
@@ -238,7 +239,8 @@ impl PartitionEngine {
         }
     }
 
-    /// Records whether the local digest differs from the leader's digest before the same entry.
+    /// Records whether this replica has diverged from the leader, meaning that their digests differ
+    /// at the same log position.
     fn record_divergence(&self, differs: bool) {
         let (region, partition) = (self.context.identity.region, self.partition);
         let partitions = &self.context.partitions;

@@ -24,7 +24,8 @@ use crate::partition::message::PartitionMessage;
 pub(super) enum ActorMessage {
     /// Process the queued messages and return the partition to the mailbox.
     Work(Box<PartitionShell>),
-    /// Inline processing panicked with this payload. Resume the panic to notify the supervisor.
+    /// A message panicked with this payload while being processed on the sender's thread. The actor
+    /// resumes the panic to notify the supervisor.
     Fail(Box<dyn Any + Send>),
 }
 

@@ -21,7 +21,8 @@ use crate::storage::partition::{EntryBuilder, EntryError, check_join_space, join
 use crate::wire::raft::encode_applied;
 use crate::wire::snapshot::StoredJoin;
 
-/// An internal operation that occupies a whole entry.
+/// An internal maintenance operation on a partition. Each operation gets its own entry and is never
+/// batched with other work.
 #[derive(Debug)]
 pub enum Maintenance {
     /// Runs one step of a resync from another region. The next step is sent after this step
@@ -32,11 +33,11 @@ pub enum Maintenance {
     TruncateLog(LogTruncation),
     /// Purges these idempotency records if they have expired.
     PurgeOutcomes(Vec<AgedOutcome>),
-    /// Adopts the rows that a majority of regions had at the given version vector, except for rows
-    /// that have changed since.
+    /// Replaces divergent rows with the values that a majority of regions had at the given version
+    /// vector. Skips rows that have changed since.
     Adopt(Vec<RowRepair>, VersionVector),
-    /// Adopts, on this node only, the rows that a majority of the region's nodes had at the given
-    /// version vector.
+    /// Replaces divergent rows with the values that a majority of this region's nodes had at the
+    /// given version vector. Affects only this node.
     AdoptLocally(Vec<RowRepair>, VersionVector),
     /// Repairs corrupt rows on this node.
     Repair(Vec<Repair>),
@@ -77,8 +78,8 @@ pub(super) struct MaintenanceQueue {
 }
 
 impl MaintenanceQueue {
-    /// Queues an operation, replacing any queued operation of the same kind, whose caller has
-    /// stopped waiting.
+    /// Queues a maintenance operation. An already queued operation of the same kind is replaced,
+    /// because the caller of that older operation has stopped waiting.
     pub(super) fn add(&mut self, maintenance: Maintenance, done: Option<MaintenanceReply>) {
         if let Maintenance::Repair(_) | Maintenance::AdoptLocally(..) = maintenance {
             self.repair = Some((maintenance, done));
@@ -144,8 +145,8 @@ impl MaintenanceQueue {
 }
 
 impl PartitionEngine {
-    /// Starts a pending repair, which is local to this node and needs no consensus. Runs only while
-    /// no entry that could depend on the corrupt rows is in flight.
+    /// Starts a pending repair, which is local to this node and needs no consensus. The repair is
+    /// deferred while an entry is in flight, because that entry could depend on the corrupt rows.
     pub(super) fn next_repair(&mut self, now: WallTime) -> Option<Command> {
         let closed_reason = self.closed_reason();
         if closed_reason.is_none() && (self.blocked.is_some() || !self.is_idle()) {
@@ -174,7 +175,8 @@ impl PartitionEngine {
         }
     }
 
-    /// Joins the fully staged rows of another region into the partition, using multiple writes.
+    /// Merges another region's rows into the partition, once a resync has received and staged all
+    /// of them. The merge takes multiple store writes.
     pub(super) fn join(&mut self, mut entry: InFlight) -> Command {
         // A join entry is never batched with other entries.
         let applied = entry.committed.pop().map(|committed| {
@@ -192,14 +194,16 @@ impl PartitionEngine {
         }))
     }
 
-    /// Marks the partition as unreadable until the install completes and the state is reloaded.
+    /// Marks the partition as unreadable while a snapshot or another region's rows are installed.
+    /// The partition stays unreadable until its state is reloaded afterward.
     pub(super) fn begin_install(&mut self) {
         self.blocked = Some(BlockReason::Installing);
         self.context.partitions.mark_writing(self.partition);
         self.publish_replica_status(false, self.is_synced);
     }
 
-    /// Records the completion of a single-write resync step.
+    /// Updates the resync state after a step has been written. Not used for the final join step,
+    /// which takes multiple writes.
     pub(super) fn on_resync_step(&mut self, step: &ResyncStep) {
         self.maintenance.staged = match step {
             ResyncStep::Stage { number, .. } => number + 1,

@@ -21,7 +21,8 @@ use crate::raft::CommittedEntry;
 use crate::storage::partition::SnapshotReceiver;
 use crate::wire::messages::RewindReason;
 
-/// Sink for responses to remote commits. Implementations must only record or send the response.
+/// Sink for the acknowledgments and resend requests that a partition returns to the sender of
+/// remote commits. Implementations must do no work beyond recording or sending the response.
 pub trait Receipts: Send + Sync + 'static {
     /// Acknowledges that all changes covered by `vector` are durably applied.
     fn applied(&self, partition: PartitionId, vector: VersionVector);
@@ -57,7 +58,8 @@ pub struct PendingWrite {
     pub transaction: Transaction,
     /// If set, the write may execute only in this leadership epoch.
     pub required_epoch: Option<Epoch>,
-    /// Held until the response is sent, which bounds the queue.
+    /// The request's admission permit. Holding it until the response is sent limits the number of
+    /// queued writes.
     pub admission: Admission,
     /// Reply channel. The receiver may have been dropped.
     pub reply: oneshot::Sender<Result<WriteResult, RegionError>>,
@@ -75,12 +77,12 @@ pub enum PartitionMessage {
     },
     /// Result of writing the in-flight entry.
     Written(Result<(), StoreError>),
-    /// Fetches the missing dependencies of buffered commits that have timed out.
+    /// Fetches the missing changes that buffered remote commits have been waiting on for too long.
     CheckMissing,
     /// A fetch has finished. Contains the range that no region could supply, if any.
     FetchEnded(Option<MissingRange>),
-    /// Fetches the changes in `vector` that `holder` has and that the direct link from their origin
-    /// is not delivering.
+    /// Fetches the missing changes in `vector`, which the region `holder` is known to have. Used
+    /// when the direct link from their origin region is not delivering them.
     CatchUp { holder: RegionId, vector: VersionVector },
     /// Runs maintenance once no entry is in flight, and notifies the caller, if any.
     Maintain(Maintenance, Option<MaintenanceReply>),

@@ -81,7 +81,8 @@ fn visible_value(
     })
 }
 
-/// Returns the tags or ACL that were set in the separate row `part` after the version was written.
+/// Returns the updated tags or ACL of an object version, or `None` if they have not been set since
+/// the version was written. Updates are stored in a separate row with the subkey `part`.
 fn updated_attributes(
     rows: &StoredRows<'_>,
     record: &RecordId,

@@ -109,7 +109,8 @@ impl Reader<'_> {
     }
 }
 
-/// Restricts a scan of data that is not stored by partition to a subset of the partitions.
+/// Restricts a scan to a subset of the partitions. Used for data that is not keyed by partition,
+/// such as the listing index.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct PartitionFilter {
     pub(crate) partitions: PartitionSet,

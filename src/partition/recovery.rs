@@ -111,9 +111,9 @@ impl PartitionEngine {
         self.finish_reload(read);
     }
 
-    /// Rolls back an entry that was not and never will be written. Building the entry changed only
-    /// the digest, so only the digest is reloaded. This must be cheap, because it happens on every
-    /// write while the disk is full.
+    /// Rolls back an entry that was built but will never be written. Building the entry changed
+    /// only the digest, so only the digest is reloaded. The rollback must be cheap, because it
+    /// happens on every write while the disk is full.
     pub(super) fn roll_back(&mut self) {
         let read = self.read_digest();
         self.finish_reload(read);
@@ -138,7 +138,8 @@ impl PartitionEngine {
         }
     }
 
-    /// Resumes if the reload succeeded, and otherwise waits for the store.
+    /// Unblocks the partition if its state was reloaded successfully. Otherwise, rejects writes
+    /// until the store recovers.
     fn finish_reload(&mut self, read: Result<(), LoadError>) {
         if let Err(error) = read {
             let error = error_chain(&error);

@@ -40,9 +40,11 @@ impl PartitionEngine {
         }
     }
 
-    /// Rejects an entry that could not be built because rows were unreadable or a commit did not
-    /// match them. Nothing has been written. Waits for the store after a transient error, such as a
-    /// failure to open a file, and otherwise stops the partition.
+    /// Rejects an entry that could not be built, either because the stored rows were unreadable or
+    /// because a commit did not match them. Nothing has been written.
+    ///
+    /// After a transient error, such as a failure to open a file, the partition waits for the store
+    /// to recover. Any other error stops the partition.
     pub(super) fn reject_entry(&mut self, waiters: Waiters, error: &EntryError) -> Command {
         let text = error_chain(error);
         let may_recover = matches!(
@@ -75,8 +77,8 @@ impl PartitionEngine {
         Command::Continue
     }
 
-    /// Sends `error` to all waiters of an entry that failed or has an unknown outcome. Source
-    /// regions must resend their commits.
+    /// Sends `error` to all waiters of an entry that failed or has an unknown outcome. If the entry
+    /// contained commits from other regions, requests that those regions resend them.
     pub(super) fn reject(&self, waiters: Waiters, error: &RegionError, reason: RewindReason, detail: &str) {
         for write in waiters.writes {
             let _ = write.reply.send(Err(error.clone()));

@@ -95,8 +95,8 @@ impl PartitionEngine {
         }
     }
 
-    /// Notifies the sender that a commit was rejected. Only logs the rejection for a fetched
-    /// commit.
+    /// Notifies the sending region that its commit was rejected. If this node fetched the commit
+    /// itself, the rejection is only logged.
     fn reject_commit(&self, origin: &Origin, reason: RewindReason, detail: &str) {
         let (region, partition) = (self.context.identity.region, self.partition);
         match &origin.receipts {
@@ -115,7 +115,8 @@ impl PartitionEngine {
         }
     }
 
-    /// Returns the ranges to fetch from `holder`, given its version vector.
+    /// Compares the version vector of region `holder` with the local one, and returns the ranges of
+    /// changes to fetch from that region.
     pub(super) fn catch_up(&mut self, holder: RegionId, vector: &VersionVector) -> Vec<MissingRange> {
         let local = self.replica();
         let mut missing = Vec::new();
@@ -150,12 +151,13 @@ impl PartitionEngine {
         missing
     }
 
-    /// Handles a report that `holder` has changes from the local replica that are missing here.
+    /// Handles a report that region `holder` has changes that were written under the local replica
+    /// ID but are missing on this node.
     ///
     /// A single report is not trusted: anyone with a node certificate of that region could forge
-    /// it, and no peer reported such changes at startup (`model/replication/incarnation.rs`). Only
-    /// a report from a second region shows that the local disk has lost acknowledged writes, and
-    /// stops the partition.
+    /// it, and no peer reported such changes at startup (`model/replication/incarnation.rs`). A
+    /// report from a second region confirms that the local disk has lost acknowledged writes, and
+    /// the partition then stops.
     fn on_loss_reported(&mut self, holder: RegionId, last: Dot) {
         let vector = &self.state.vector;
         self.reported_lost.retain(|_, reported| !vector.covers(reported));
@@ -187,8 +189,8 @@ impl PartitionEngine {
         }
     }
 
-    /// Returns the ranges to fetch from other regions. Empty while an in-flight entry might close
-    /// the gaps, or while the partition cannot accept commits.
+    /// Returns the ranges of missing changes to fetch from other regions. The list is empty while
+    /// an in-flight entry might supply those changes, or while the partition cannot accept commits.
     pub(super) fn missing(&self, now: Tick) -> Vec<MissingRange> {
         if !self.is_idle() || self.blocked.is_some() {
             return Vec::new();
@@ -211,8 +213,9 @@ impl PartitionEngine {
         seqs.fold(0, u64::saturating_add)
     }
 
-    /// Publishes a range that no other region's log contains, for `status`, until part of it is
-    /// applied. Ignores a range that arrived by another route during the fetch.
+    /// Records a range of missing changes that could not be found in any other region's log.
+    /// `status` shows the range until part of it is applied. The range is ignored if its changes
+    /// arrived by another route during the fetch.
     pub(super) fn publish_missing(&self, missing: Option<MissingRange>) {
         let state = self.pending_state();
         // Only the leader reports the group's missing changes.
@@ -239,7 +242,8 @@ impl PartitionEngine {
     }
 }
 
-/// Returns `missing` unless part of it has arrived, in which case the rest will be fetched again.
+/// Returns the range `missing` if none of its changes have been applied. Otherwise returns `None`,
+/// and any remaining changes will be fetched again.
 pub(super) fn still_missing(missing: Option<MissingRange>, state: &PartitionState) -> Option<MissingRange> {
     missing.filter(|missing| {
         state.vector.get(&missing.replica) < missing.first_seq || mutation::is_on(Mutation::KeepMissing)

@@ -1,10 +1,11 @@
-//! Makes entries durable within a region. A single node writes them directly, while multiple nodes
-//! first commit them through the partition's Raft group (decision 0018). The rest of the partition
-//! code is independent of the mode.
+//! Makes entries durable within a region. A single-node region writes entries directly. A
+//! multi-node region first commits them through the partition's Raft group (decision 0018). The
+//! rest of the partition code is independent of the mode.
 //!
 //! At most one proposal is pending at a time, and no other entry is built until it resolves.
-//! Entries proposed by other nodes are still applied: they can only follow the state that the
-//! pending proposal was built on if that proposal never takes effect.
+//! Entries proposed by other nodes are still applied in the meantime. This is safe: if such an
+//! entry changes the state that the pending proposal was built on, that proposal never takes
+//! effect.
 
 use std::collections::VecDeque;
 use std::ops::ControlFlow;
@@ -85,8 +86,8 @@ pub(super) struct RaftMember {
 
 /// The effect of a committed entry on this node.
 pub(super) struct Committed {
-    /// Whether the entry is already applied, which happens when a write with an unknown outcome
-    /// succeeded.
+    /// Whether the entry has already been applied. This happens when a store write reported an
+    /// unknown outcome but actually succeeded.
     pub(super) is_applied: bool,
     /// Whether the entry starts this node's leadership.
     pub(super) is_barrier: bool,
@@ -144,8 +145,8 @@ impl Replication {
         }
     }
 
-    /// Returns whether this node is the serving leader. In single-node mode, that only requires a
-    /// complete partition.
+    /// Returns whether this node leads the partition and is ready to serve requests. In single-node
+    /// mode, it is enough that the partition's data is complete.
     pub(super) fn is_serving_leader(&self, is_complete: bool) -> bool {
         match self {
             Self::Solo => is_complete,
@@ -177,8 +178,9 @@ impl Replication {
         matches!(self, Self::Raft(member) if is_writing || member.is_behind())
     }
 
-    /// Returns whether other nodes may have committed entries that this node never received. In
-    /// single-node mode, the local rows are authoritative.
+    /// Returns whether the partition is replicated through Raft. If so, other nodes may have
+    /// committed entries that this node never received. In single-node mode, the local rows are
+    /// authoritative.
     pub(super) fn is_replicated(&self) -> bool {
         matches!(self, Self::Raft(_))
     }
@@ -207,10 +209,10 @@ impl Replication {
 
     /// Returns the durability required to write `entry`.
     ///
-    /// Committed Raft entries are durable in the logs of a majority and are replayed after a crash,
-    /// so their rows need no sync. Raft log truncations follow the rows in the same write-ahead log
-    /// and cannot survive a crash without them. Staged rows need no sync either, because they are
-    /// fetched again after a crash.
+    /// The rows of a committed Raft entry need no fsync, because the entry is durable in a majority
+    /// of the logs and is replayed after a crash. A Raft log truncation is written after the rows
+    /// to the same write-ahead log, so it survives a crash only if the rows do. Rows staged by a
+    /// resync need no fsync either, because they are fetched again after a crash.
     pub(super) fn durability(&self, entry: &Entry) -> Durability {
         match self {
             Self::Solo if !matches!(entry.resync_step, Some(ResyncStep::Stage { .. })) => Durability::Synced,
@@ -290,10 +292,10 @@ impl RaftMember {
         next
     }
 
-    /// Pops the next committed entry if it passes `is_wanted` and can be batched with the previous
-    /// entry. That requires an entry from another node that affects neither a local proposal nor
-    /// local leadership. All other entries, including undecodable ones, are left for
-    /// [`Self::classify_committed`].
+    /// Pops the next committed entry if it passes `is_wanted` and can be applied in the same batch
+    /// as the previous entry. An entry can be batched only if another node proposed it and it
+    /// affects neither a local proposal nor local leadership. All other entries, including
+    /// undecodable ones, are left for [`Self::classify_committed`].
     pub(super) fn take_next_batchable(
         &mut self,
         previous: RaftIndex,
@@ -383,7 +385,8 @@ fn epoch_of(entry: &StoredEntry) -> Option<Epoch> {
     Some(Epoch { term, leader })
 }
 
-/// Returns the proposal in `entry`, if it takes effect.
+/// Decodes the proposal in a Raft log entry. Returns `None` if the entry contains no proposal, or
+/// if the proposal is not valid in the epoch in which it was logged.
 fn proposal_of(entry: &StoredEntry, log_epoch: Option<Epoch>) -> Result<Option<Proposal>, String> {
     let StoredPayload::Proposal(bytes) = &entry.payload else {
         return Ok(None);

@@ -34,10 +34,10 @@ pub(super) fn permits_for(body_bytes: usize) -> u32 {
 }
 
 /// Yields so that runnable tasks can add their messages to the next frame. Under load, this halves
-/// the number of frames, and with it packets, wakeups and acknowledgments.
+/// the number of frames, and therefore also the number of packets, wakeups and acknowledgments.
 ///
-/// Do not use this for a lone message: a worker thread that goes idle and then resumes wakes
-/// another worker.
+/// Do not call this when no other messages are expected. The worker thread would go idle and then
+/// resume, which needlessly wakes another worker.
 pub(super) async fn yield_for_batching() {
     tokio::task::yield_now().await;
 }
@@ -46,7 +46,7 @@ type CallResult = Result<Bytes, CallError>;
 
 /// Connection to a node in the local region or a remote region.
 pub(crate) struct PeerConnection {
-    /// Queue for requests that need only one permit.
+    /// Queue for small requests, which take only one permit from the in-flight request limit.
     small: CallQueue,
     large: CallQueue,
 }
@@ -132,7 +132,7 @@ struct Inner {
 struct CallQueue {
     node: NodeId,
     inner: Mutex<Inner>,
-    /// Permits shared by all queues to the peer, which enforces a single limit across them.
+    /// Limits the requests in flight to the peer. All queues to the same peer share this semaphore.
     permits: Arc<Semaphore>,
     /// Number of permits reserved for other queues.
     reserved_permits: usize,
@@ -147,8 +147,8 @@ struct CallGuard<'a> {
 }
 
 impl CallGuard<'_> {
-    /// Removes the call. Returns whether it may have been sent, or `None` if it was already
-    /// removed.
+    /// Removes the call from the table of pending calls. Returns whether its request may have been
+    /// sent, or `None` if the call was already removed.
     fn cancel(&self) -> Option<bool> {
         let call = self.queue.lock().calls.remove(&self.id)?;
         Some(call.unsent.is_none())

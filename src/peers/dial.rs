@@ -1,10 +1,11 @@
 //! Maintains the outbound connection to one node, reconnecting when it is lost.
 //!
 //! When a restarted peer dials this node, this node dials back immediately. Otherwise the peer
-//! could not count toward a quorum for several seconds, because of backoff or the retransmission
-//! timers of an attempt that started while it was down. A stale connection would cause the same
-//! delay: a killed process does not close its connections, and the transport takes seconds to time
-//! out.
+//! could not count toward a quorum for several seconds, for any of these reasons:
+//!
+//! - The dialer is backing off.
+//! - A dial attempt that started while the peer was down is waiting to retransmit.
+//! - The old connection has not timed out yet. A killed process does not close its connections.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,7 +22,7 @@ use crate::ports::error_chain;
 use crate::ports::link::{Connection, DialTarget, LinkError, Stream};
 use crate::wire::messages::Introduction;
 
-/// Connection lifetime after which the backoff resets.
+/// Time that a connection must stay up before the reconnect backoff resets.
 const BACKOFF_RESET_MS: u64 = 10_000;
 /// Initial backoff. Short, because a restarting node returns within seconds and its peers are
 /// waiting for it.
@@ -30,14 +31,15 @@ const BACKOFF_MS_MIN: u64 = 100;
 const BACKOFF_MS_MAX: u64 = 1000;
 /// Maximum backoff between regions.
 const CROSS_REGION_BACKOFF_MS_MAX: u64 = 5000;
-/// Minimum age of a dial attempt before it can be restarted. Prevents nodes that start together
-/// from aborting each other's attempts.
+/// Minimum time that a dial attempt runs before it can be aborted and retried because the peer has
+/// restarted. Prevents nodes that start together from aborting each other's attempts.
 const DIAL_GRACE_PERIOD: Duration = Duration::from_millis(100);
-/// Minimum age of a cross-region dial attempt before it can be restarted.
+/// Minimum time that a cross-region dial attempt runs before it can be aborted and retried because
+/// the peer has restarted.
 const CROSS_REGION_DIAL_GRACE_PERIOD: Duration = Duration::from_millis(500);
 /// Delay before redialing a peer that has paused the link.
 const REMOTE_PAUSE_RETRY_INTERVAL: Duration = Duration::from_secs(1);
-/// Interval between checks of a locally paused link.
+/// Interval between checks of whether a link paused by the local region has been resumed.
 const LOCAL_PAUSE_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Dials one node.

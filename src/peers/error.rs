@@ -32,8 +32,8 @@ pub(crate) enum ConnectionError {
     /// The peer closed a stream before sending an expected message.
     #[error("the stream ended while waiting for {0}")]
     Ended(&'static str),
-    /// A handshake message did not arrive within the timeout, which allows for a peer that is busy
-    /// starting.
+    /// A handshake message did not arrive in time. The timeout is long enough for a peer that is
+    /// busy starting up.
     #[error("no {0} within {seconds} s", seconds = HANDSHAKE_TIMEOUT.as_secs())]
     TimedOut(&'static str),
     /// The peer responded with an error.
@@ -64,7 +64,8 @@ impl ConnectionError {
         }
     }
 
-    /// Returns whether this node closed the connection deliberately, so that no warning is needed.
+    /// Returns whether this node closed the connection deliberately, in which case no warning needs
+    /// to be logged.
     pub(crate) fn is_local_close(&self) -> bool {
         matches!(
             self,
@@ -80,8 +81,9 @@ impl ConnectionError {
         *code == CloseCode::Paused
     }
 
-    /// Replaces a stream error with the connection's close reason, if available, which identifies
-    /// the root cause.
+    /// Replaces a stream error with the reason that the connection was closed, if one is available.
+    /// The stream error is usually only a symptom, while the close reason identifies the root
+    /// cause.
     pub(super) async fn with_close_reason(self, connection: &dyn Connection) -> Self {
         let is_symptom = match &self {
             Self::Link(error) => !matches!(error, LinkError::FrameTooLarge { .. }),
@@ -126,8 +128,9 @@ impl CallError {
         }
     }
 
-    /// Creates the error for a node that is still starting, which peers may still treat as the
-    /// leader. The request was not executed, so it is safe to retry on another node.
+    /// Creates the error for a request that reached a node during its startup. This can happen
+    /// because peers may still treat a restarted node as the leader. The request was not executed,
+    /// so it is safe to retry on another node.
     pub(crate) fn starting(node: NodeId) -> Self {
         Self::new(format!("node {node} is starting"), false)
     }

@@ -29,7 +29,8 @@ use crate::wire::snapshot::SnapshotId;
 
 /// Timeout for a digest request, and stall timeout for a row transfer.
 const TIMEOUT: Duration = Duration::from_millis(limits::RESYNC_TIMEOUT_MS);
-/// Interval between checks for changes that their origin region has not yet reported.
+/// Polling interval while waiting for origin regions to confirm that they wrote the changes in the
+/// fetched rows.
 const CONFIRMATION_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Error from fetching rows or a digest.
@@ -49,9 +50,11 @@ pub(crate) enum FetchRowsError {
     Unconfirmed(Dot),
 }
 
-/// Compares digests with a peer. Returns the peer's version vector and its leaves, truncated to 64
-/// bits, under each sum that differs from `sums`. `has_differed` indicates that the previous
-/// comparison found differing rows.
+/// Compares a partition's digest with a peer's. `sums` contains the local checksum of each group of
+/// digest leaves. `has_differed` indicates that the previous comparison found differing rows.
+///
+/// Returns the peer's version vector and the peer's leaf hashes, truncated to 64 bits, for every
+/// group whose checksum differs.
 pub(crate) async fn fetch_digest(
     connection: &Arc<dyn Connection>,
     partition: PartitionId,
@@ -147,7 +150,7 @@ pub(crate) async fn wait_for_origin_confirmation(
 /// An in-progress transfer of rows from a peer.
 pub(crate) struct RowFetch {
     stream: Stream,
-    /// `None` after an error.
+    /// Validator for the received rows. `None` after an error.
     incoming: Option<Box<IncomingRows>>,
 }
 

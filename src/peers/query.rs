@@ -1,5 +1,5 @@
-//! Request-response exchanges on dedicated streams, so that a large or slow response does not block
-//! other requests.
+//! Request-response exchanges that each use a dedicated stream, so that a large or slow response
+//! does not block other requests.
 
 use std::sync::Weak;
 use std::time::Duration;
@@ -32,8 +32,8 @@ pub(crate) async fn send_request(
     request_with_timeout(connection, request, timeout, None).await
 }
 
-/// Sends a request for a large response. The transfer may stall for up to `stall_timeout` and take
-/// up to [`DOWNLOAD_MS_MAX`](limits::DOWNLOAD_MS_MAX) in total.
+/// Sends a request that expects a large response. Fails if the transfer stalls for `stall_timeout`
+/// or takes longer than [`DOWNLOAD_MS_MAX`](limits::DOWNLOAD_MS_MAX) in total.
 pub(crate) async fn download(
     connection: &dyn Connection,
     request: Bytes,
@@ -125,8 +125,8 @@ async fn send_response(
     sender.send(Message::ResponseEnd(end).encode()).await
 }
 
-/// Executes a [`PeerRequest`](crate::wire::requests::PeerRequest) like a client request, regardless
-/// of how it arrived.
+/// Executes an encoded [`PeerRequest`](crate::wire::requests::PeerRequest) from another node in the
+/// same way as a client request. Used for requests on both multiplexed and dedicated streams.
 pub(crate) async fn execute(
     context: &NodeContext,
     from: PeerNode,

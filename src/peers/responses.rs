@@ -131,7 +131,8 @@ impl Drop for PendingResponse {
     }
 }
 
-/// Replaces an oversized response with an error, so that it fails only its own request.
+/// Replaces an oversized response with an error, so that other requests on the same stream are
+/// unaffected.
 fn limit_response_size(result: Result<Bytes, HandlerError>) -> Result<Bytes, String> {
     let (body, max) = (
         result.map_err(HandlerError::into_message)?,

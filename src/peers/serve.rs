@@ -84,8 +84,8 @@ impl Shared {
         }
     }
 
-    /// Records the reason for rejecting `node`. Returns `false` if the reason is unchanged, so that
-    /// retries do not flood the log.
+    /// Records the reason for rejecting `node` and returns whether it differs from the previous
+    /// reason. The caller logs only new reasons, so that retries do not flood the log.
     fn record_rejection(&self, node: NodeId, reason: &str) -> bool {
         let mut rejections = self.lock_rejections();
         if rejections.get(&node).is_some_and(|previous| previous == reason) {

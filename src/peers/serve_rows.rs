@@ -15,11 +15,12 @@ use crate::storage::partition::{ReadError, Scrub, SnapshotSource, SourceError};
 use crate::wire::messages::Message;
 use crate::wire::snapshot::SnapshotId;
 
-/// Maximum delay between chunks.
+/// Maximum throttling delay between two chunks of a row transfer.
 ///
-/// While client requests are in flight, the sender sleeps for as long as the last read took, to
-/// share disk bandwidth. Clients already get most of the CPU because the read runs at low priority.
-/// The delay is capped because, under CPU contention, little of the elapsed time was spent reading.
+/// While client requests are in flight, the sender sleeps for as long as the last read took, which
+/// leaves disk bandwidth for clients. Clients already get most of the CPU because the read runs at
+/// low priority. The delay is capped because, under CPU contention, a read spends most of its time
+/// waiting for the CPU instead of using the disk.
 const THROTTLE_DELAY_MAX: Duration = Duration::from_millis(50);
 
 #[derive(Debug, thiserror::Error)]
@@ -79,8 +80,9 @@ pub(crate) async fn serve(context: &NodeContext, requester: RegionId, request: M
         .await;
 }
 
-/// Checks that this node may serve the partition. Only the leader serves remote regions, because
-/// followers may lag. Any replica serves the local region.
+/// Checks that this node may send the partition's data to a node in region `requester`. Requests
+/// from other regions must go to the leader, because followers may lag. Any replica may serve
+/// requests from the local region.
 fn check_source(
     context: &NodeContext,
     requester: RegionId,
@@ -95,7 +97,8 @@ fn check_source(
     }
 }
 
-/// Sends the digest leaves under each local sum that differs from `sums`.
+/// Compares `sums`, the requester's checksum for each group of digest leaves, with the local
+/// checksums. Sends the local leaves of every group that differs.
 async fn send_digest(
     context: &NodeContext,
     stream: &mut Stream,

@@ -62,8 +62,8 @@ pub(crate) trait PeerService: Send + Sync + 'static {
     /// Called when an inbound connection is rejected or fails.
     fn on_inbound_error(&self, _: &PeerNode, _: &str) {}
 
-    /// Serves an additional stream of an inbound connection, based on its first message. An error
-    /// closes the connection.
+    /// Serves a stream other than the control stream on an inbound connection. The first message
+    /// determines the stream's purpose. Returning an error closes the connection.
     async fn serve(
         &self,
         remote: &Introduction,

@@ -1,9 +1,9 @@
 //! Port for work that may block on disk I/O. Runs the work on dedicated threads, or inline when
 //! execution must be deterministic.
 
-/// Nice increment for background work. Under CPU contention, a background thread gets about a third
-/// of the CPU time of a normal thread. Clients take priority, but a fully loaded region still ships
-/// its writes.
+/// Amount added to the Unix nice value of background threads. Under CPU contention, a background
+/// thread gets about a third of the CPU time of a normal thread. Clients take priority, but a fully
+/// loaded region still replicates its writes.
 const NICENESS: i32 = 5;
 
 /// Execution strategy for work that may block on disk I/O.
@@ -74,8 +74,9 @@ impl BlockingWork {
     }
 }
 
-/// Runs `work` on a temporary thread, because an unprivileged thread cannot raise its priority
-/// again. Blocks the caller, and therefore runtime shutdown, until it finishes.
+/// Runs `work` on a temporary low-priority thread. An existing thread cannot be used, because an
+/// unprivileged thread cannot raise its priority after lowering it. Blocks the caller, and
+/// therefore runtime shutdown, until `work` finishes.
 fn with_low_priority<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
     let thread = std::thread::spawn(move || {
         lower_thread_priority();

@@ -34,8 +34,8 @@ pub enum ChunkError {
     Store(#[from] StoreError),
 }
 
-/// Callback that returns whether a chunk is referenced. It may read the store, but must not call
-/// the chunk store, which is blocked on the result.
+/// Callback that returns whether a chunk is referenced. It may read the key-value store. It must
+/// not call the chunk store, which is blocked until the callback returns.
 pub type IsUsed = Arc<dyn Fn(&ChunkId) -> Result<bool, StoreError> + Send + Sync>;
 
 /// A page of chunk IDs in ascending order.
@@ -60,8 +60,8 @@ pub struct ChunkUsage {
 #[async_trait]
 pub trait ChunkStore: Send + Sync + 'static {
     /// Durably stores a chunk of up to [`CHUNK_BYTES_MAX`](crate::model::limits::CHUNK_BYTES_MAX)
-    /// bytes. An existing chunk only has its last put time refreshed, unless it is known to be
-    /// corrupt, in which case it is rewritten.
+    /// bytes. If the chunk already exists, only the timestamp of its last `put` is updated. A chunk
+    /// that is known to be corrupt is rewritten.
     ///
     /// # Errors
     /// Returns [`ChunkError::Store`] if the write fails.
@@ -100,8 +100,8 @@ pub trait ChunkStore: Send + Sync + 'static {
     /// Returns [`ChunkError::Store`] if the scan fails.
     async fn list(&self, after: Option<ChunkId>) -> Result<ChunkPage, ChunkError>;
 
-    /// Removes the given chunks if they are unpinned, unreferenced and have not been put for
-    /// `idle`. Returns the number removed. Works on a full disk.
+    /// Removes each given chunk that is unpinned and unreferenced, provided that its last `put` was
+    /// at least `idle` ago. Returns the number of chunks removed. Works on a full disk.
     ///
     /// `is_used` is checked last, and no put or pin can intervene between that check and the
     /// removal.
@@ -153,7 +153,8 @@ impl Drop for ChunkPin {
 struct PinTable {
     /// Pin count per chunk.
     pinned: BTreeMap<ChunkId, usize>,
-    /// Chunks being removed. They appear missing to callers that pin them now.
+    /// Chunks whose removal has started. They are reported as missing, even if a caller pins them
+    /// afterward.
     removing: BTreeSet<ChunkId>,
 }
 
@@ -195,8 +196,9 @@ impl ChunkPins {
         }
     }
 
-    /// Returns whether a chunk is being removed. Call this before the chunk lookup: a removal that
-    /// starts later will observe the pin.
+    /// Returns whether a chunk is being removed. Call this after pinning the chunk and before
+    /// checking that it exists. A removal that starts later will observe the pin and skip the
+    /// chunk.
     #[must_use]
     pub fn is_being_removed(&self, id: &ChunkId) -> bool {
         self.0.lock().removing.contains(id)

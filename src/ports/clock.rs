@@ -87,7 +87,8 @@ impl Clock for SystemClock {
 /// effect until it has been compared with the peers' clocks.
 pub struct ClusterClock {
     local: Arc<dyn Clock>,
-    /// Maximum deviation from the median at which the local clock is still used.
+    /// Maximum difference between the local clock and the median of the cluster's clocks. Beyond
+    /// this difference, the median is used instead of the local clock.
     tolerance_ms: u64,
     /// Offset of cluster time from monotonic time.
     offset_micros: AtomicI64,
@@ -100,8 +101,9 @@ impl fmt::Debug for ClusterClock {
 }
 
 impl ClusterClock {
-    /// Creates a cluster clock initialized from the local clock. Each node stays within half of
-    /// `max_drift` of the median, so any two nodes differ by at most `max_drift`.
+    /// Creates a cluster clock initialized from the local clock. Each node's cluster time stays
+    /// within half of `max_drift` of the median of all clocks, so any two nodes differ by at most
+    /// `max_drift`.
     #[must_use]
     pub fn new(local: Arc<dyn Clock>, max_drift: Duration) -> Self {
         let clock = Self {
@@ -125,9 +127,11 @@ impl ClusterClock {
         self.now().min(self.local_time())
     }
 
-    /// Recomputes cluster time from the clocks of the region's other nodes and of the other
-    /// regions, given as offsets from monotonic time. Each region has one vote. Returns how far the
-    /// local clock is ahead of the median, in milliseconds.
+    /// Recomputes cluster time from the clocks of the region's other nodes (`nodes_ms`) and of the
+    /// other regions (`regions_ms`). Each clock is given as an offset from local monotonic time.
+    /// Every region counts once toward the median, regardless of its size.
+    ///
+    /// Returns how far the local clock is ahead of the median, in milliseconds.
     pub fn synchronize(
         &self,
         nodes_ms: impl IntoIterator<Item = i64>,

@@ -176,8 +176,9 @@ pub trait FrameReceiver: Send {
     /// stream or connection is lost.
     async fn receive(&mut self) -> Result<Option<Bytes>, LinkError>;
 
-    /// Returns the number of bytes of the next frame buffered by a canceled `receive`. Zero for
-    /// transports that deliver whole frames.
+    /// Returns how many bytes of an incomplete frame have arrived so far. These bytes remain
+    /// buffered when a `receive` call is canceled. Always zero for transports that deliver whole
+    /// frames.
     fn partial_bytes(&self) -> usize {
         0
     }

@@ -1,5 +1,5 @@
-//! Stall detection for large responses, which time out when they stop making progress, not when
-//! they are slow.
+//! Stall detection for large responses. A transfer times out only if it stops making progress, not
+//! because it is slow.
 //!
 //! Concurrent transfers share the bandwidth of a link. With an overall deadline on a slow link,
 //! they could all time out just before completing and then start over.
@@ -30,11 +30,11 @@ pub(crate) fn detect_stall(stream: Stream, period: Duration) -> Stream {
 struct StallDetector {
     receiver: Box<dyn FrameReceiver>,
     period: Duration,
-    /// Time left in the current period. Only time spent in `receive` counts.
+    /// Time left until the transfer counts as stalled. Only time spent in `receive` is deducted.
     remaining: Duration,
     /// Total size of the complete frames received.
     completed_bytes: usize,
-    /// Cumulative byte count at which the next period starts.
+    /// Total number of bytes that must have been received for the stall timer to reset.
     target_bytes: usize,
 }
 

@@ -72,8 +72,8 @@ impl WriteSet {
         self.delete_range(family, key, &[key, &[0]].concat());
     }
 
-    /// Allows this set, if small, to be written to a nearly full disk. Intended for changes that
-    /// operators must still be able to make.
+    /// Allows this write set to be written to a nearly full disk, provided that it is small.
+    /// Intended for changes that operators must be able to make even when disk space is low.
     pub fn mark_urgent(&mut self) {
         self.is_urgent = true;
     }
@@ -142,12 +142,12 @@ impl WriteSet {
         self.buffer.len()
     }
 
-    /// Returns whether this set frees space: it is small, and either deletes a range or touches
-    /// only chunks, chunk references and the conflict log. On a full disk, the chunk store rejects
-    /// new chunks itself and only removes or relocates existing chunks.
+    /// Returns whether this write set counts as freeing disk space. Such a set may use up to half
+    /// of the disk reserve, since a full disk could otherwise never be cleaned up.
     ///
-    /// Such a set may use up to half of the disk reserve. Otherwise a full disk could never be
-    /// cleaned up.
+    /// The set must be small. It must also either delete a range or touch only chunks, chunk
+    /// references and the conflict log. Chunk updates qualify because, on a full disk, the chunk
+    /// store rejects new chunks and only removes or relocates existing ones.
     #[must_use]
     pub fn is_trim(&self) -> bool {
         // A set that touches nothing but the conflict log only deletes from it.
@@ -161,16 +161,17 @@ impl WriteSet {
             && (self.removes_range() || (!self.is_empty() && self.operations.iter().all(is_cleanup)))
     }
 
-    /// Returns how many quarters of the disk reserve this set may use: two if it frees space, one
-    /// if it is small and urgent, and zero otherwise.
+    /// Returns the share of the reserved disk space that this write set may use, in quarters. A set
+    /// that frees space may use two quarters, a small urgent set one, and any other set none.
     #[must_use]
     pub fn reserve_quarters(&self) -> u64 {
         let is_urgent = self.is_urgent && self.size_bytes() <= limits::TRIM_BYTES_MAX;
         if self.is_trim() { 2 } else { u64::from(is_urgent) }
     }
 
-    /// Returns whether this set deletes a range, whose space
-    /// [`Store::reclaim`](crate::ports::store::Store::reclaim) can free.
+    /// Returns whether this write set contains a range deletion.
+    /// [`Store::reclaim`](crate::ports::store::Store::reclaim) can free the space of deleted
+    /// ranges.
     #[must_use]
     pub fn removes_range(&self) -> bool {
         let mut kinds = self.operations.iter().map(|operation| operation.kind);

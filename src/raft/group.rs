@@ -30,8 +30,9 @@ use crate::wire::group::{Appended, CommittedUpto, GroupRequest, GroupResponse, P
 use crate::wire::raft::{StoredApplied, StoredEntry, StoredLogId, StoredVote};
 use crate::wire::snapshot::SnapshotId;
 
-/// Very long, because openraft wakes a task per group at about this interval even with heartbeats
-/// disabled. Openraft also uses it as the append timeout, which `network.rs` enforces instead.
+/// Heartbeat interval passed to openraft. It is very long because openraft wakes one task per group
+/// at about this interval, even with heartbeats disabled. Openraft also uses the value as its
+/// append timeout, so `network.rs` enforces a separate timeout.
 const HEARTBEAT_INTERVAL_MS: u64 = 24 * 60 * 60 * 1000;
 /// Time that a candidate waits for a vote. Openraft also rejects candidates for this long after
 /// contact with a leader.
@@ -63,7 +64,7 @@ pub struct GroupParts {
     pub network: Arc<dyn GroupNetwork>,
     /// State machine that applies committed entries.
     pub machine: Arc<dyn GroupMachine>,
-    /// Restricts voting based on the leases that this node has granted.
+    /// Policy that decides whether this node may vote, based on the leader leases it has granted.
     pub policy: Arc<dyn VotePolicy>,
     /// Number of applied entries retained in the log. The log is truncated when it reaches twice
     /// this number.
@@ -111,8 +112,8 @@ pub struct Group {
     machine: Arc<dyn GroupMachine>,
     commit_tracker: Arc<CommitTracker>,
     sizes: EntrySizes,
-    /// Last log ID of the replicas that this node has dropped. Entries up to it may have counted
-    /// toward a quorum.
+    /// Highest log ID held by any earlier replica of this partition that this node has dropped. The
+    /// node's acknowledgments of entries up to this ID may have counted toward a quorum.
     pub(super) dropped_last_log: Option<LogId>,
 }
 
@@ -122,8 +123,9 @@ impl std::fmt::Debug for Group {
     }
 }
 
-/// Builds the openraft configuration. Skips validation, which requires the election timeout to
-/// exceed the heartbeat interval, because both timers are disabled.
+/// Builds the openraft configuration without validating it. Validation would require the election
+/// timeout to exceed the heartbeat interval, which is irrelevant here because both timers are
+/// disabled.
 fn config(retained_entries: u64) -> Config {
     Config {
         enable_tick: false,
@@ -179,7 +181,8 @@ impl Group {
         let vote = log.read_vote().await.map_err(|error| failed(&error))?;
         let leader_vote =
             vote.filter(|vote| vote.committed && vote.leader_id.node_id == parts.local_id.into());
-        // Openraft would resume the leadership, and reuse log IDs if the disk was rolled back.
+        // After a restart, openraft would resume as the leader. If the disk was rolled back, it
+        // would then reuse log IDs.
         if let Some(vote) = leader_vote.filter(|_| !parts.policy.is_recovered(partition)) {
             let candidacy = Vote::new(vote.leader_id.term, vote.leader_id.node_id);
             log.save_vote(&candidacy).await.map_err(|error| failed(&error))?;
@@ -222,8 +225,8 @@ impl Group {
     #[must_use]
     pub fn propose(&self, proposal: &Proposal) -> bool {
         let written = self.raft.client_write_ff(EncodedProposal(proposal.encode()));
-        // The queue is unbounded. The future is only pending if the group has stopped, while it
-        // waits for the cause.
+        // Openraft's queue is unbounded, so the future normally completes immediately. It is
+        // pending only if the group has stopped and openraft is waiting to report the cause.
         matches!(written.now_or_never(), Some(Ok(_)))
     }
 
@@ -276,8 +279,8 @@ impl Group {
             .record_response(member, Some(upto.0), is_accepted);
     }
 
-    /// Handles a commit index notification from the leader. Returns whether it was accepted, which
-    /// requires that this member has the entry and has seen no newer leader.
+    /// Handles a commit index notification from the leader and returns whether it was accepted. It
+    /// is accepted only if this member has the entry at that index and has seen no newer leader.
     pub async fn handle_commit_notice(&self, committed: CommittedUpto) -> bool {
         let upto = Some(committed.upto);
         let request = GroupRequest::Append {
@@ -292,10 +295,11 @@ impl Group {
         )
     }
 
-    /// Returns the last applied index if the log contains later entries.
+    /// Returns the last applied index if the log contains unapplied entries, or `None` otherwise.
     ///
-    /// The commit index is not persisted. A restarted member resumes from its applied index and
-    /// receives no update until the leader appends a new entry.
+    /// Entries can remain unapplied after a restart, because the commit index is not persisted. The
+    /// member resumes from its applied index and receives no new commit index until the leader
+    /// appends another entry.
     #[must_use]
     pub fn applied_if_behind_log(&self) -> Option<RaftIndex> {
         let metrics = self.raft.data_metrics().borrow().clone();
@@ -317,8 +321,9 @@ impl Group {
         self.truncate_log_through(u64::MAX).await;
     }
 
-    /// Returns the last index to purge if the log has outgrown the partition. A log is useful only
-    /// while replaying it is cheaper than sending a snapshot.
+    /// Returns the index through which to purge the Raft log if the log has grown too large
+    /// relative to the partition's data. A log is useful only while replaying it is cheaper than
+    /// sending a snapshot.
     #[must_use]
     pub fn oversized_through(&self, partition_bytes: impl FnOnce() -> u64) -> Option<u64> {
         self.sizes.last_over(limits::RAFT_LOG_BYTES_MIN)?;
@@ -335,7 +340,7 @@ impl Group {
         Some(wanted.min(slowest.unwrap_or(wanted)).max(forced.unwrap_or(0)))
     }
 
-    /// Purges the log up to and including `index`, but no entry that is not applied yet.
+    /// Purges the log up to and including `index`. Entries that have not been applied yet are kept.
     pub async fn truncate_log_through(&self, index: u64) {
         let Some(applied) = self.raft.data_metrics().borrow().last_applied else {
             return;
@@ -357,8 +362,9 @@ impl Group {
     /// stored, so the caller must notify [`VotePolicy::on_vote_finished`].
     ///
     /// # Errors
-    /// Returns [`GroupFailure`] if the group has stopped, the log may be missing acknowledged
-    /// entries, or this member is the leader, which openraft does not allow to campaign.
+    /// Returns [`GroupFailure`] if the group has stopped or the log may be missing acknowledged
+    /// entries. Also fails if this member is already the leader, because openraft does not allow a
+    /// leader to campaign.
     pub async fn campaign(&self) -> Result<(), GroupFailure> {
         let failed = |reason: String| GroupFailure {
             partition: self.partition,
@@ -386,8 +392,8 @@ impl Group {
     /// Steps down by casting an unsolicited vote for `next` in the next term. Any eligible member,
     /// including this node, can then be elected. Returns whether the vote was granted.
     ///
-    /// Used by a leader that no longer holds any leases, because openraft does not allow a leader
-    /// to campaign.
+    /// A leader that no longer holds any leases uses this to force a new election. It cannot start
+    /// the election directly, because openraft does not allow a leader to campaign.
     pub async fn step_down(&self, next: MemberId) -> bool {
         let term = self.status().term;
         let vote = Vote::new(term + 1, RaftNodeId::from(next));
@@ -455,7 +461,7 @@ impl Group {
         }
     }
 
-    /// Handles an AppendEntries request from the leader with `vote`.
+    /// Handles an AppendEntries request. `vote` identifies the sending leader and its term.
     async fn append(
         &self,
         vote: StoredVote,

@@ -66,12 +66,14 @@ pub struct GroupLogReader {
     store: Arc<dyn Store>,
     blocking: BlockingWork,
     recent: RecentEntries,
-    /// The candidacy that was current when this reader was created.
+    /// Detects whether this node's vote has moved to another candidate or term since this reader
+    /// was created.
     candidacy: Candidacy,
 }
 
-/// A period during which this node supports one candidate or leader. Openraft tasks can outlive the
-/// leadership that started them, so they must check whether it has ended.
+/// A period during which this node's vote stays with the same candidate or leader in the same term.
+/// Openraft tasks can outlive the leadership that started them, so they must check whether this
+/// period has ended.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Candidacy {
     /// Number of times that this node's vote has moved to a different candidate or term.
@@ -158,9 +160,9 @@ impl GroupLogReader {
 }
 
 impl RaftLogReader<GroupTypes> for GroupLogReader {
-    /// Returns the whole range, because openraft treats a short read as a gap. Openraft only
-    /// requests recently written entries, which are in the cache or in the store's memory, and
-    /// batches of 64 at startup.
+    /// Returns all entries in the range without a size limit, because openraft treats a short read
+    /// as a gap in the log. These reads are cheap: apart from batches of 64 at startup, openraft
+    /// only requests recently written entries, which are in the cache or in the store's memory.
     async fn try_get_log_entries<R: RangeBounds<u64> + Clone + Debug + OptionalSend>(
         &mut self,
         range: R,
@@ -266,8 +268,8 @@ impl GroupLog {
         self.write(set, Durability::Synced).await.map_err(write_logs)
     }
 
-    /// Notifies the policy before a vote is stored. If this node won the election, adds any new
-    /// closed timestamp floor to `set` and returns it.
+    /// Notifies the vote policy that a vote is about to be stored. If this node won the election
+    /// and must adopt a new closed timestamp floor, adds that floor to `set` and returns the floor.
     fn before_save_vote(&self, vote: &Vote, set: &mut WriteSet) -> Option<Hlc> {
         let (local_id, policy) = self.policy.as_ref()?;
         let epoch = epoch_of(vote)?;
@@ -408,8 +410,8 @@ impl RaftLogStorage<GroupTypes> for GroupLog {
         self.write(set, Durability::Deferred).await.map_err(write_logs)
     }
 
-    /// Removes the entries through `upto` and stores the purge marker. The write counts as a trim,
-    /// so it is allowed on a full disk.
+    /// Removes the entries through `upto` and stores the purge marker. The write frees space, so it
+    /// is allowed on a full disk.
     async fn purge(&mut self, upto: LogId) -> Result<(), StorageError> {
         let purged = self.reader.purged().map_err(read_logs)?;
         // Repeating a purge is a no-op, and the marker never moves backward.
@@ -442,7 +444,8 @@ fn decode_at(key: &[u8], value: &[u8]) -> Result<StoredEntry, DecodeError> {
     }
 }
 
-/// Waits for the committer's result. A completion is only dropped uncalled during shutdown.
+/// Waits for the result of a write submitted to the committer. Returns `StoreError::Closed` if the
+/// committer drops the callback without calling it, which happens only during shutdown.
 async fn outcome(written: oneshot::Receiver<Result<(), StoreError>>) -> Result<(), StoreError> {
     written.await.unwrap_or(Err(StoreError::Closed))
 }

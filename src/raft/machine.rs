@@ -25,9 +25,9 @@ pub(super) struct StateMachine {
     partition: PartitionId,
     store: Arc<dyn Store>,
     machine: Arc<dyn GroupMachine>,
-    /// Applied state as reported to openraft. The store may be ahead, because a snapshot is
-    /// installed before openraft is notified, and the notification is skipped if the sender
-    /// disconnects in between.
+    /// Last applied log ID and membership, as reported to openraft. The store may be ahead of this
+    /// value, because a snapshot is installed before openraft is notified. If the snapshot's sender
+    /// disconnects between those steps, openraft is not notified at all.
     applied: StoredApplied,
 }
 

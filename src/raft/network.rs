@@ -26,23 +26,24 @@ use crate::wire::raft::StoredEntry;
 
 type RpcError = RPCError<RaftNodeId, NodeRole, RaftError<RaftNodeId>>;
 
-/// Timeout for sending entries or a snapshot chunk, set to the maximum allowed.
+/// Timeout for sending entries or a snapshot chunk, set to the maximum allowed for a peer call.
 ///
-/// A connection loses data only when it closes, which fails the request immediately. A slow request
-/// is therefore still in transit, and each retry would queue behind it and take even longer.
+/// Retrying sooner would not help. A connection loses data only when it closes, which fails the
+/// request immediately. A slow request is therefore still in transit, and each retry would queue
+/// behind it and take even longer.
 pub(super) const TRANSFER_TIMEOUT: Duration = Duration::from_millis(limits::CALL_TIMEOUT_MS_MAX);
-/// Timeout for an append without entries. Short, because every read without a lease sends one and
-/// they must not accumulate.
+/// Timeout for an append request without entries. A leader without a lease sends such a request for
+/// every read, so the timeout is short to keep them from accumulating.
 const HEARTBEAT_TIMEOUT: Duration = Duration::from_millis(600);
 
-/// Commit index sent to and acknowledged by one member, each stored as a count of committed
-/// entries.
+/// The highest commit index sent to one member, and the highest that the member has acknowledged.
+/// Both are stored as counts of committed entries (the index plus one).
 #[derive(Debug, Default)]
 struct CommitProgress {
     sent: u64,
     acknowledged: u64,
-    /// Whether the last notification was not accepted. If so, openraft must send a real append to
-    /// discover the cause.
+    /// Whether the last commit index notification to the member failed or was rejected. If so,
+    /// openraft must send a regular append request to discover the cause.
     has_rejected: bool,
 }
 
@@ -59,7 +60,8 @@ fn committed_count(committed: Option<u64>) -> u64 {
 }
 
 impl CommitTracker {
-    /// Raises the highest announced commit index. Call before sending it.
+    /// Updates the highest commit index announced to any member. Call this before sending the
+    /// index.
     pub(super) fn advance(&self, last: Option<u64>) {
         self.last.fetch_max(last.unwrap_or_default(), Ordering::AcqRel);
     }
@@ -167,12 +169,13 @@ impl RaftPeer {
         })
     }
 
-    /// Tries to send the commit index separately from the append request, and returns whether it
-    /// did. Batching notifications across groups is much cheaper and lets the follower apply
-    /// several entries at once.
+    /// Tries to send the commit index in a separate notification instead of in the append request,
+    /// and returns whether it did. Notifications are much cheaper because they are batched across
+    /// groups. They also let the follower apply several entries at once.
     ///
-    /// This only applies if the response would give openraft no new information: the follower must
-    /// have all preceding entries and must have accepted the previous notification.
+    /// A notification is used only if the follower's response would give openraft no new
+    /// information. The follower must have all preceding entries and must have accepted the
+    /// previous notification.
     fn try_notify_commit(&self, member: MemberId, rpc: &AppendEntriesRequest<GroupTypes>) -> bool {
         let Some(upto) = rpc.leader_commit.min(self.matching) else {
             return false;

@@ -63,11 +63,11 @@ pub trait GroupMachine: Send + Sync + 'static {
     /// Returns [`RaftApplyError`] on failure. Some entries may have been applied.
     async fn apply(&self, entries: Vec<CommittedEntry>) -> Result<(), RaftApplyError>;
 
-    /// Stages a snapshot chunk, or nothing if `chunk` is empty. Returns the number of the next
-    /// expected chunk, or `None` if the snapshot is complete.
+    /// Stores a snapshot chunk for later installation. An empty `chunk` only queries the progress.
+    /// Returns the number of the next expected chunk, or `None` if the snapshot is complete.
     ///
     /// # Errors
-    /// Returns [`RaftApplyError`] if the chunk was not staged.
+    /// Returns [`RaftApplyError`] if the chunk was not stored.
     async fn stage(&self, id: SnapshotId, chunk: Bytes) -> Result<Option<u32>, RaftApplyError>;
 
     /// Durably replaces the partition with a staged snapshot that covers the entries through
@@ -91,7 +91,8 @@ pub trait VotePolicy: Send + Sync + 'static {
     /// [`Self::on_vote_finished`].
     fn may_vote(&self, partition: PartitionId, candidate: Epoch) -> bool;
 
-    /// Records whether an allowed vote was durably granted.
+    /// Records the outcome of a vote that `may_vote` allowed. `is_granted` is true if the vote was
+    /// granted and durably stored.
     fn on_vote_finished(&self, partition: PartitionId, is_granted: bool);
 
     /// Records that a voter rejected this candidate because its log is behind.
@@ -103,32 +104,37 @@ pub trait VotePolicy: Send + Sync + 'static {
     /// Records the closed timestamp floor sent by a voter that voted for this node.
     fn on_voter_floor(&self, partition: PartitionId, candidate: Epoch, floor: Hlc);
 
-    /// Called when this node wins an election. Returns the floor, if any, to store with the vote,
-    /// in which case [`Self::on_floor_adopted`] is called next.
+    /// Called when this node wins an election. Returns the closed timestamp floor to store with the
+    /// vote, if any. If a floor is returned, [`Self::on_floor_adopted`] is called with the result
+    /// of the write.
     fn adopt_floor(&self, partition: PartitionId, epoch: Epoch) -> Option<Hlc>;
 
-    /// Records the result of storing an adopted floor. If `is_durable` is false, the outcome is
-    /// unknown.
+    /// Records the result of storing the closed timestamp floor returned by `adopt_floor`. If
+    /// `is_durable` is false, the floor may or may not have been stored.
     fn on_floor_adopted(&self, floor: Hlc, is_durable: bool);
 
     /// Returns whether this node has finished [recovery](crate::model::consensus::recovery) in the
     /// group. Before that, it must not lead, vote or accept entries.
     fn is_recovered(&self, partition: PartitionId) -> bool;
 
-    /// Returns the end of the longest log that was reported during recovery.
+    /// Returns the position that a candidate's log must reach to get this node's vote. This is the
+    /// end of the longest log reported during recovery.
     fn required_log(&self, partition: PartitionId) -> Option<LogPosition>;
 
-    /// Records that [`Self::required_log`] has blocked a vote, for this node or for another.
+    /// Records that this node could not campaign or grant a vote because the candidate's log ends
+    /// before [`Self::required_log`].
     fn on_vote_blocked(&self, partition: PartitionId);
 
     /// Records that the log of `leader` conflicts with an entry that this node has committed.
     fn on_diverged(&self, partition: PartitionId, leader: StoredVote);
 }
 
-/// Guard that reports the outcome of an allowed vote to the policy, even if the request is
-/// canceled, for example by a lost connection. Otherwise this node could never vote again. If
-/// openraft still stores the vote after that, the policy [observes](VotePolicy::observe_epoch) it
-/// first.
+/// Guard that reports the outcome of a vote to the vote policy when dropped. The policy allows no
+/// further votes until it has the outcome, so the report must be made even if the request is
+/// canceled, for example by a lost connection.
+///
+/// Openraft may still store the vote after a cancellation. The policy then
+/// [observes](VotePolicy::observe_epoch) the vote before it is stored.
 pub(super) struct AllowedVote<'a> {
     pub(super) policy: &'a dyn VotePolicy,
     pub(super) partition: PartitionId,

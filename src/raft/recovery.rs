@@ -28,12 +28,13 @@ fn rank(vote: &Vote) -> (Term, RaftNodeId) {
 }
 
 impl Group {
-    /// Returns the replica's state, which includes every vote and entry that it has acknowledged.
-    /// Returns `None` if the group has stopped.
+    /// Returns this replica's Raft state for the recovery protocol. The report accounts for every
+    /// vote and entry that the replica has acknowledged. Returns `None` if the group has stopped.
     pub async fn report(&self) -> Option<ReplicaReport> {
-        // Read first: a replica must not be reported as recovered with its earlier vote.
+        // Read this flag before the vote. Otherwise the report could mark the replica as recovered
+        // but contain its vote from before the recovery.
         let is_recovered = self.policy.is_recovered(self.partition);
-        // From the store, because openraft's metrics can lag behind its acknowledgments.
+        // Read from the store, because openraft's metrics can lag behind its acknowledgments.
         let stored = highest_log_id(self.store.as_ref(), self.partition).ok()?;
         let required_log = self.policy.required_log(self.partition);
         let required_log = required_log.max(stored.map(|id| id.rank()));
@@ -55,8 +56,8 @@ impl Group {
         self.raft.with_raft_state(report).await.ok()
     }
 
-    /// Durably raises this node's vote to at least `(term, candidate)`, which must not name this
-    /// node unless it is the current vote.
+    /// Durably raises this node's vote to at least `(term, candidate)`. `candidate` may be this
+    /// node only if that pair is already the current vote.
     ///
     /// Returns false if the group has stopped, or if openraft rejects the vote because a leader was
     /// active within [`VOTE_TIMEOUT_MS`](super::VOTE_TIMEOUT_MS). The call can then be retried.
@@ -77,8 +78,9 @@ impl Group {
         is_raised
     }
 
-    /// Returns the position that a candidate's log must reach for this node to support it, if a log
-    /// that ends at `last` does not. Covers entries that this node has dropped or may have lost.
+    /// Checks whether a candidate's log, which ends at `last`, covers the entries that this node
+    /// has dropped or may have lost. Returns `None` if it does. Otherwise returns the position that
+    /// the log must reach to get this node's vote.
     pub(super) fn longer_log_than(&self, last: Option<LogId>) -> Option<StoredLogId> {
         if last < self.dropped_last_log {
             return self.dropped_last_log.map(Into::into);
@@ -132,8 +134,9 @@ impl Group {
         let Some(committed) = committed.map(position).max(stored.last.map(|id| id.rank())) else {
             return Ok(());
         };
-        // A snapshot that is ahead of this replica has no log ID to compare. On the same branch, it
-        // would contain every change of the replica.
+        // If the snapshot is ahead of this replica, the two have no log ID in common to compare.
+        // Compare version vectors instead: a snapshot with the same history contains all of the
+        // replica's changes.
         let drops_changes = snapshot
             .zip(vector)
             .is_some_and(|(snapshot, local)| !snapshot.covers_all(&local));

@@ -12,7 +12,8 @@ use parking_lot::Mutex;
 pub(super) struct EntrySizes(Arc<Mutex<VecDeque<(u64, u64)>>>);
 
 impl EntrySizes {
-    /// Records an entry, which replaces any truncated entries at or after its index.
+    /// Records the size of the entry at `index`. Discards any sizes previously recorded at or after
+    /// that index, since those entries were truncated.
     pub(super) fn append(&self, index: u64, bytes: u64) {
         let mut sizes = self.0.lock();
         let kept = sizes.partition_point(|(known, _)| *known < index);
@@ -27,7 +28,8 @@ impl EntrySizes {
         sizes.drain(..purged);
     }
 
-    /// Returns the last index that must be purged for the rest to fit into `bytes_max`, if any.
+    /// Returns the index through which the log must be purged to fit in `bytes_max`, or `None` if
+    /// it already fits.
     pub(super) fn last_over(&self, bytes_max: u64) -> Option<u64> {
         let (sizes, mut total) = (self.0.lock(), 0);
         let over = sizes.iter().rev().find(|(_, bytes)| {

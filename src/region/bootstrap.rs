@@ -27,8 +27,8 @@ use crate::wire::bootstrap::encode_bootstrap;
 use crate::wire::keys::meta;
 use crate::wire::messages::Message;
 
-/// Timeout for a bootstrap query, which may need an fsync. A later response would be too stale to
-/// use.
+/// Timeout for a bootstrap query, including any fsync that the peer needs before responding. A
+/// response that takes longer would be too stale to use.
 const TIMEOUT: Duration = Duration::from_millis(limits::BOOTSTRAP_RESPONSE_AGE_MS_MAX);
 
 /// Inputs and dependencies of the bootstrap.
@@ -80,8 +80,9 @@ impl BootstrapHandle {
         )
     }
 
-    /// Returns the response to a peer's query, or `None` if this node is shutting down or was
-    /// rejected. The future is dropped if the peer stops waiting.
+    /// Returns the response to a peer's bootstrap query. Returns `None` if this node is shutting
+    /// down or the bootstrap protocol has rejected it. The future is dropped if the peer stops
+    /// waiting.
     pub(super) async fn handle_query(&self, from: MemberId) -> Option<BootstrapResponse> {
         if let Some(response) = self.final_response.get() {
             return Some(response.clone());

@@ -1,10 +1,10 @@
 //! Batches commit index notifications to followers, and delays entries for followers that are not
 //! needed for a quorum.
 //!
-//! At most one notification per node is in flight, followed by a pause. Updates in the meantime are
-//! coalesced to the latest index per group. An idle node is therefore notified immediately, while a
-//! busy node receives one message for many groups. Entries that a request on the follower is
-//! waiting for are sent immediately.
+//! Each node has at most one notification in flight, and the sender pauses after each notification.
+//! Updates in the meantime are coalesced to the latest index per group. An idle node is therefore
+//! notified immediately, while a busy node receives one message for many groups. If a request on a
+//! follower is waiting for an entry, that entry is sent immediately.
 
 use std::collections::BTreeMap;
 use std::pin::pin;
@@ -24,18 +24,19 @@ use crate::raft::GroupNetwork as _;
 use crate::region::multi_raft::MultiRaft;
 use crate::wire::group::{CommittedUpto, GroupRequest, GroupResponse};
 
-/// Timeout for a notification. After a timeout, openraft contacts the node separately for each
-/// group.
+/// Timeout for a batched commit index notification. After a timeout, openraft contacts the follower
+/// separately for each group.
 const TIMEOUT: Duration = Duration::from_millis(600);
 
-/// Pause between notifications to a node.
+/// Pause between commit index notifications to a node.
 ///
-/// Unless a request is waiting, followers apply entries up to this much later, or twice as much for
-/// delayed entries. The lag is visible to `eventual` reads and to clients waiting on a follower for
-/// a change from another region.
+/// Unless a request is waiting, followers apply entries up to one interval late, or two intervals
+/// if the append was also delayed. This lag affects `eventual` reads, and clients that wait on a
+/// follower for a change from another region.
 ///
-/// A notification costs as much as an append, and three nodes form six directed pairs. At 20 ms, a
-/// single client caused nearly one notification per write.
+/// A shorter interval is expensive: a notification costs as much as an append, and each of three
+/// nodes notifies the other two. At 20 ms, a single client caused nearly one notification per
+/// write.
 const BATCH_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Commit indexes queued for one member.
@@ -48,11 +49,14 @@ struct PendingBatch {
 
 #[derive(Debug, Default)]
 struct QueueState {
-    /// Contains a member exactly while its sender task is running.
+    /// Queued notifications per member. A member has an entry if and only if its sender task is
+    /// running.
     pending: BTreeMap<MemberId, PendingBatch>,
-    /// Indexes that a node is waiting for and has not yet been notified of.
+    /// Commit index that each node is waiting for, per partition. An entry is removed once a
+    /// notification for that index is queued.
     awaited: BTreeMap<(NodeId, PartitionId), RaftIndex>,
-    /// Delayed appends. Dropping a sender releases its append.
+    /// One channel per delayed append request. Dropping the channel's sender lets the request
+    /// proceed.
     held: BTreeMap<(NodeId, PartitionId), oneshot::Sender<()>>,
     /// Deadline at which all remaining delayed appends are released.
     held_until: Option<Instant>,
@@ -90,9 +94,9 @@ impl CommitIndexQueue {
         needs_sender
     }
 
-    /// Expedites the entry that `node` is waiting for. If its notification was already sent,
-    /// expedites the next one instead, since a client reading the partition on that node is likely
-    /// to read it again.
+    /// Skips the batching delays for the entry at `index`, which `node` is waiting for. If the
+    /// entry's commit notification was already sent, the next notification skips the delay instead,
+    /// since a client reading the partition on that node is likely to read it again.
     fn expedite(&self, node: NodeId, partition: PartitionId, index: RaftIndex) {
         let mut state = self.state.lock();
         state.held.remove(&(node, partition));
@@ -112,9 +116,10 @@ impl CommitIndexQueue {
         self.changed.notify_waiters();
     }
 
-    /// Delays an append by up to [`BATCH_INTERVAL`], unless the node is waiting for an entry. All
-    /// groups are released together, so that they share a message and an fsync. Entries appended in
-    /// the meantime are batched into the next request.
+    /// Delays an append request to `node` by up to [`BATCH_INTERVAL`], unless the node is waiting
+    /// for an entry. The delayed requests of all groups proceed at the same time, so that they
+    /// share a message and an fsync. Entries appended in the meantime are batched into the next
+    /// request.
     pub(super) async fn hold(&self, node: NodeId, partition: PartitionId) {
         let (release, released) = oneshot::channel();
         let until = {
@@ -160,14 +165,14 @@ impl CommitIndexQueue {
 }
 
 impl MultiRaft {
-    /// Expedites replication of an entry that `node` is about to wait for, in a group that this
-    /// node leads.
+    /// Replicates the entry at `index` to `node` without batching delays, because that node is
+    /// about to wait for it. Called on the group's leader.
     pub fn expedite(&self, node: NodeId, partition: PartitionId, index: RaftIndex) {
         self.commit_indexes.expedite(node, partition, index);
     }
 
-    /// Expedites the next entry for a node that forwarded a write and will wait for it to be
-    /// applied.
+    /// Replicates the partition's next entry to `node` without batching delays. Used when that node
+    /// has forwarded a write and will wait until it has applied the write locally.
     pub(super) fn expedite_next_entry(&self, node: NodeId, partition: PartitionId) {
         let applied = self.context.partitions.read(partition, |view| view.raft_applied);
         let next = RaftIndex(applied.0 + 1);

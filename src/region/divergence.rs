@@ -16,8 +16,8 @@ use crate::region::multi_raft::MultiRaft;
 use crate::wire::group::{GroupRequest, GroupResponse, SalvageProgress};
 use crate::wire::raft::StoredVote;
 
-/// Maximum time to keep a diverged replica while the leader cannot commit without it. The group
-/// accepts no writes during that time.
+/// Maximum time to keep a diverged replica when the group has no quorum without that replica. The
+/// group accepts no writes during this time. Afterward, the replica is discarded.
 const SALVAGE_TIMEOUT_MS: u64 = 30_000;
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
@@ -44,7 +44,8 @@ impl Divergence {
 }
 
 impl MultiRaft {
-    /// Offers each diverged replica to its leader, and schedules resolved replicas to be dropped.
+    /// Requests that the leader merge the rows of each diverged local replica. Schedules a replica
+    /// to be dropped once the merge has finished or has been abandoned.
     pub(super) async fn resolve_divergences(&self) {
         let diverged: Vec<_> = {
             let state = self.lock();
@@ -97,7 +98,9 @@ impl MultiRaft {
         group.is_leaving = true;
     }
 
-    /// Responds to a node whose replica, at `vector`, has diverged from this leader.
+    /// Handles a follower's request to merge the rows of its diverged replica into this leader's
+    /// replica, and returns the progress of the merge. `vector` is the diverged replica's version
+    /// vector.
     pub(super) fn handle_salvage(
         &self,
         from: NodeId,

@@ -33,7 +33,8 @@ use crate::wire::raft::{StoredVote, decode_vote};
 const INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum number of replicas dropped concurrently. Each drop stops a group and causes disk load.
 const DROPPING_MAX: usize = 4;
-/// Maximum attempts at the second membership check, since the leader may have changed.
+/// Maximum number of attempts to reconfirm with the leader that this node has left a group, before
+/// the replica is deleted. Retries are needed because the leader may have changed.
 const CONFIRM_ATTEMPTS_MAX: usize = 20;
 /// Delay between retries while dropping a replica.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
@@ -72,8 +73,8 @@ impl MultiRaft {
         unplanned.iter().filter(has_data).collect()
     }
 
-    /// Marks a limited number of groups for leaving, after their leaders confirm that this node is
-    /// no longer a member.
+    /// Marks surplus replicas to be dropped once their leaders confirm that this node is no longer
+    /// a member. At most `DROPPING_MAX` replicas are dropped at a time.
     async fn leave_unwanted(&self) {
         let surplus = self.surplus();
         if surplus.is_empty() {
@@ -103,8 +104,8 @@ impl MultiRaft {
         self.lock().groups[usize::from(partition.0)].is_leaving
     }
 
-    /// Returns the vote of the leader that confirms the replica can be dropped. Returns `None` if
-    /// the replica is still needed or no leader responds.
+    /// Confirms with the group's leader that the local replica can be dropped, and returns that
+    /// leader's Raft vote. Returns `None` if the replica is still needed or no leader responds.
     async fn confirm_drop(&self, partition: PartitionId) -> Option<StoredVote> {
         // A diverged replica is dropped although the node stays a member.
         let divergence = self.lock().groups[usize::from(partition.0)].divergence.take();
@@ -196,7 +197,8 @@ async fn remove(
     }
 }
 
-/// Writes through the committer, which can be fenced when the node's components are recreated.
+/// Writes `set` through the committer instead of directly to the store. Unlike the store, the
+/// committer can be fenced to block stale writes when the node's components are recreated.
 async fn write(context: &NodeContext, set: WriteSet, durability: Durability) -> Result<(), StoreError> {
     let (done, written) = oneshot::channel();
     let callback = Box::new(move |result| drop(done.send(result)));

@@ -77,7 +77,7 @@ impl MultiRaft {
         reports.len() == others.len() && !reports.iter().any(has_member)
     }
 
-    /// Returns the region's member nodes according to the local plan.
+    /// Returns the region's member nodes according to this node's placement plan.
     #[must_use]
     pub fn region_nodes(&self) -> Vec<NodeId> {
         let state = self.lock();

@@ -26,15 +26,15 @@ use crate::region::multi_raft::MultiRaft;
 use crate::region::requests::LEADER_RETRY_DELAY;
 use crate::wire::group::{GroupRequest, GroupResponse};
 
-/// Timeout for checking that this region is the home region, after which the caller must retry.
-/// Limits how long a blocked write counts as in flight. Electing a new leader for the configuration
-/// partition takes only slightly longer.
+/// Timeout for checking that this region is a namespace's home region. After a timeout, the caller
+/// must retry the write. This limits how long a blocked write counts as in flight and can delay a
+/// handover. The timeout is slightly shorter than a leader election in the configuration partition.
 const HOME_CHECK_TIMEOUT: Duration = Duration::from_secs(1);
-/// Timeout for one drain request. The request is then retried, since the leader may have been
-/// deposed without noticing.
+/// Timeout for one request to drain a partition's in-flight home region writes. After a timeout the
+/// request is retried, since the contacted leader may have been deposed without noticing.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
-/// Total time spent retrying one partition's drain before reporting what blocks it. Longer than an
-/// election.
+/// Total time spent retrying to drain one partition's writes before an error with the cause is
+/// returned. Long enough for a leader election to complete.
 const DRAIN_RETRY_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl MultiRaft {
@@ -70,8 +70,8 @@ impl MultiRaft {
             .await
     }
 
-    /// Checks that this region is the namespace's home region, observing everything committed
-    /// before the call.
+    /// Checks that this region is the namespace's home region. The check reflects every
+    /// configuration change committed before the call.
     async fn confirm_home(&self, namespace: &Namespace, scope: PartitionScope) -> Result<(), RegionError> {
         if !mutation::is_on(Mutation::CheckHomeLocally) {
             let configuration = self.context.home_partition(namespace);
@@ -87,12 +87,13 @@ impl MultiRaft {
         }
     }
 
-    /// Drains this region's in-flight home writes and returns each partition's resulting version
-    /// vector. The region must already have committed giving up the home role.
+    /// Waits for the in-flight writes that this region accepted as a home region, and then returns
+    /// each partition's version vector. The change that gives up the home role must already be
+    /// committed.
     ///
     /// # Errors
-    /// Reports what is blocking the drain: immediately if a group has no reachable quorum,
-    /// otherwise after a few seconds.
+    /// Fails immediately if a group has no reachable quorum, or after a few seconds if the drain is
+    /// blocked for another reason. The error describes the cause.
     pub async fn drained_vectors(
         &self,
         partitions: Vec<PartitionId>,
@@ -153,8 +154,8 @@ impl MultiRaft {
         }
     }
 
-    /// Waits for the home writes currently in flight, for any namespace, in a partition that this
-    /// node leads. Returns the partition's version vector.
+    /// Waits for a partition's in-flight home region writes to finish, across all namespaces, and
+    /// then returns the partition's version vector. This node must lead the partition.
     async fn drain_home(&self, partition: PartitionId) -> Result<VersionVector, RegionError> {
         let epoch = self.serving_epoch(partition);
         let epoch = epoch.ok_or_else(|| self.not_leader(partition))?;

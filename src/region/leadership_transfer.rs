@@ -1,9 +1,9 @@
-//! Transfers group leadership before this node shuts down, or when a preferred member returns or
-//! can reach nodes that this node cannot.
+//! Transfers the leadership of a Raft group. A transfer happens before this node shuts down, when a
+//! preferred member comes back online, or when that member can reach nodes that this node cannot.
 //!
-//! The leader stops accepting requests, waits for openraft's vote timeout, releases all members
-//! from their leases and has the successor start an election. Whatever the outcome, it never relies
-//! on a lease again in this epoch.
+//! The leader stops accepting requests and waits for openraft's vote timeout. It then releases all
+//! members from the leases they granted, and the successor starts an election. Whatever the
+//! outcome, the old leader never relies on a lease again in this epoch.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,8 +20,8 @@ const YIELD_TIMEOUT: Duration = Duration::from_millis(300);
 const ELECTION_TIMEOUT: Duration = Duration::from_secs(1);
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-/// Transfers leadership to `next`. If `next` is not elected, any member may be, including this
-/// node.
+/// Transfers leadership to `next`. If `next` does not win the election, a regular election follows,
+/// which any member can win, including this node.
 pub(super) async fn transfer_leadership(raft: Arc<MultiRaft>, group: Group, next: MemberId) {
     let partition = group.partition();
     let Some(epoch) = raft.start_transfer(partition) else {
@@ -64,7 +64,8 @@ async fn send_yield(raft: &MultiRaft, member: MemberId, partition: PartitionId, 
 }
 
 impl MultiRaft {
-    /// Handles a leader yielding a group. Campaigns if this node is the successor.
+    /// Handles a leader's notification that it is giving up leadership of a group. Releases the
+    /// lease granted to that leader, and starts an election if this node is the successor.
     pub(super) async fn handle_yield(
         &self,
         partition: PartitionId,

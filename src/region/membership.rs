@@ -103,9 +103,11 @@ impl MultiRaft {
         }
     }
 
-    /// Makes this leader's closed timestamps and lease also require a quorum of `voters`. Returns
-    /// whether that quorum has stored all previously closed timestamps, which is required before it
-    /// replaces the current voters.
+    /// Prepares to make `voters` the group's voter set. From now on, this leader's lease and closed
+    /// timestamps need a quorum of both the current and the new voters.
+    ///
+    /// Returns whether a quorum of the new voters has stored all previously closed timestamps. The
+    /// voter change must wait until it has.
     fn prepare_voter_change(&self, partition: PartitionId, voters: &BTreeSet<MemberId>) -> bool {
         self.set_intended_voters(partition, Some(voters.clone()));
         self.lock().groups[usize::from(partition.0)].is_closed_timestamp_stored_by(voters)
@@ -192,9 +194,9 @@ impl MultiRaft {
         GroupResponse::Members(members)
     }
 
-    /// Checks whether this node is still a member of the region. A node removed while offline is
-    /// never notified. Its known peers may also have left, so every configured node is tried,
-    /// starting with the last known leader.
+    /// Checks whether this node is still a member of the region. The check is needed because a node
+    /// that is removed while offline is never notified. The members it last knew of may also have
+    /// left, so every configured node is tried, starting with the last known leader.
     pub(super) async fn check_membership(&self) {
         let leader = self.context.groups.leader(REGION_GROUP);
         if leader == Some(self.local_id.node) {
@@ -227,8 +229,8 @@ impl MultiRaft {
         }
     }
 
-    /// Persists whether this node was removed, because after a restart no known peer may be left to
-    /// query.
+    /// Persists whether this node was removed from the region. After a restart, the node may be
+    /// unable to find this out again, because all of its known peers may have left.
     fn persist_removal_status(&self, is_removed: bool) {
         let key = meta::expelled();
         let stored = self.context.store.get(Family::Meta, &key);

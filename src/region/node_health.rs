@@ -17,7 +17,7 @@ use crate::wire::group::{GroupRequest, GroupResponse};
 const INTERVAL: Duration = Duration::from_secs(1);
 /// Timeout for a health request. The node's previous report applies in the meantime.
 const TIMEOUT: Duration = Duration::from_secs(1);
-/// Placeholder, since health requests do not concern a partition.
+/// Placeholder partition ID for health requests, which are not specific to a partition.
 const ANY_PARTITION: PartitionId = PartitionId(0);
 
 /// Periodically polls all peers. Never returns.

@@ -1,6 +1,6 @@
-//! Propagates operator link pauses and resumes within the region (decision 0018). The state is
-//! exchanged on every new connection and after every change, so a node that was offline catches up
-//! from the first peer it connects to.
+//! Propagates the pause state of cross-region links, as set by an operator, to all nodes in the
+//! region (decision 0018). Nodes exchange the state on every new connection and after every change.
+//! A node that was offline therefore catches up from the first peer it connects to.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -15,9 +15,9 @@ use crate::wire::group::{GroupRequest, GroupResponse};
 
 /// Interval for detecting new connections and retrying failed exchanges.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// Timeout for one exchange.
+/// Timeout for exchanging the link pause state with one node.
 const TIMEOUT: Duration = Duration::from_secs(2);
-/// Placeholder, since pause requests do not concern a partition.
+/// Placeholder partition ID for pause requests, which are not specific to a partition.
 const ANY_PARTITION: PartitionId = PartitionId(0);
 
 /// Connection number and pause state version of the last successful exchange with a node.

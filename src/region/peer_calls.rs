@@ -23,8 +23,9 @@ use crate::ports::link::Connection;
 use crate::region::multi_raft::MultiRaft;
 use crate::wire::group::{Appended, GroupRequest, GroupResponse};
 
-/// A member counts as slow if it is still missing an entry that another member has acknowledged,
-/// despite a head start of at least this long.
+/// Threshold for detecting slow followers. A follower counts as slow if it was sent an entry at
+/// least this long ago and still has not acknowledged it, although a follower with delayed
+/// replication has.
 const HEAD_START: Duration = Duration::from_millis(10);
 
 /// Time allowed for a deposed leader to report the outcome of an in-flight request.
@@ -36,8 +37,9 @@ pub type FailedAttempts = BTreeSet<(NodeId, PartitionId)>;
 /// Kind of a forwarded request, which determines its transport and when it is abandoned.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum CallKind {
-    /// A write to a partition that the target leads. It shares permits with Raft traffic, so it
-    /// must finish quickly and wait for nothing but the write.
+    /// A write to a partition that the target node leads. It counts toward the same in-flight
+    /// request limit as Raft traffic. Its handler must therefore finish quickly and wait for
+    /// nothing except the write itself.
     Write(PartitionId),
     /// A request that only the partition's leader can serve.
     Leader(PartitionId),
@@ -54,10 +56,11 @@ fn decode_response(node: NodeId, response: &[u8]) -> Result<GroupResponse, CallE
 
 impl MultiRaft {
     /// Returns the reachable nodes to try for a partition that has no local replica, excluding
-    /// failed attempts. The leader comes first, followed by the planned replicas in order.
+    /// nodes that have already failed. The leader comes first, followed by the replicas in the
+    /// order of the placement plan.
     ///
-    /// If none of them remain, returns all other reachable nodes, which may still have a replica
-    /// during a membership change.
+    /// If none of those nodes remain, returns all other reachable nodes. During a membership
+    /// change, one of them may still have a replica.
     pub fn remaining_candidates(
         &self,
         partition: PartitionId,
@@ -76,8 +79,8 @@ impl MultiRaft {
         found
     }
 
-    /// Returns the planned voters of a partition. Data stored on a majority of them is as durable
-    /// as the partition.
+    /// Returns the nodes that the placement plan assigns as the partition's voters. Data stored on
+    /// a majority of them is as durable as the partition.
     pub(crate) fn planned_voters(&self, partition: PartitionId) -> Vec<NodeId> {
         let state = self.lock();
         let voters = state.plan.order(partition).iter();
@@ -131,9 +134,9 @@ impl MultiRaft {
         decode_response(node, &connections.call(node, partition, body, timeout).await?)
     }
 
-    /// Replicates the entries through `last` to a follower. They are first
-    /// [delayed](super::commit_index::CommitIndexQueue::hold) if the follower is not needed for a
-    /// quorum and no request on it is waiting for them.
+    /// Replicates the entries through `last` to a follower. If the follower is not needed for a
+    /// quorum, the entries are [delayed](super::commit_index::CommitIndexQueue::hold) for batching,
+    /// unless a request on the follower is waiting for them.
     pub(super) async fn send_entries(
         &self,
         member: MemberId,
@@ -165,7 +168,8 @@ impl MultiRaft {
         Ok(response)
     }
 
-    /// Returns the fastest followers that complete a quorum, or `None` if all are needed.
+    /// Returns the fastest followers that form a quorum together with this node, or `None` if a
+    /// quorum needs every follower.
     fn quorum_followers(&self, partition: PartitionId) -> Option<Vec<MemberId>> {
         let now = self.now();
         let state = self.lock();
@@ -174,8 +178,9 @@ impl MultiRaft {
         voters.quorum_followers(self.local_id, order)
     }
 
-    /// Handles a delayed follower acknowledging `entry`. Marks the `needed` members that
-    /// are still missing it as slow, so that the next quorum avoids them.
+    /// Marks each member in `needed` as slow if it has not acknowledged `entry` yet. Called when a
+    /// follower whose append was deliberately delayed has acknowledged the entry. Slow members are
+    /// avoided when the next quorum is selected.
     fn mark_overtaken(&self, partition: PartitionId, entry: RaftIndex, mut needed: Vec<MemberId>) {
         let Some(group) = self.group(partition) else {
             return;
@@ -213,9 +218,9 @@ impl MultiRaft {
         }
     }
 
-    /// Like [`Self::query_node`], but gives up early to allow failover. A call to a leader is
-    /// abandoned shortly after leadership changes, and a call to a replica when the node becomes
-    /// unreachable.
+    /// Like [`Self::query_node`], but gives up early to allow failover. A call that needs the
+    /// leader is abandoned shortly after leadership changes. A call that any replica can serve is
+    /// abandoned when the target node becomes unreachable.
     pub(crate) async fn call(
         &self,
         node: NodeId,
@@ -255,7 +260,8 @@ impl MultiRaft {
             })
     }
 
-    /// Returns the highest timestamp of this region's commits on any other reachable node.
+    /// Queries the other reachable nodes in the region and returns the highest timestamp among
+    /// their commits that originated in this region.
     pub async fn max_local_timestamp_on_peers(&self) -> Hlc {
         let timeout = Duration::from_millis(limits::REQUEST_TIMEOUT_MS_DEFAULT);
         let calls = self.reachable_peers().into_iter().map(|node| async move {

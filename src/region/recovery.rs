@@ -20,16 +20,18 @@ use crate::raft::Group;
 use crate::region::multi_raft::MultiRaft;
 use crate::wire::group::{GroupRequest, GroupResponse, NodeReport};
 
-/// Interval between surveys while any group is still recovering.
+/// Interval between requests for the other nodes' Raft state while any group is still recovering.
 const SURVEY_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Timeout of one survey request. An unresponsive node delays every round by this much.
+/// Timeout for requesting one node's Raft state during recovery. An unresponsive node delays every
+/// round of requests by this much.
 const SURVEY_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The recovery state of one group on this node.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct Recovery {
-    /// Until this is set, the node does not vote, accept entries or grant leases in the group.
+    /// Whether recovery has finished. Until it has, the node does not vote, accept entries or grant
+    /// leases in the group.
     pub(super) is_finished: bool,
     /// The node rejects candidates whose log ends before this position.
     pub(super) required_log: Option<LogPosition>,
@@ -40,11 +42,11 @@ pub(super) struct Recovery {
 /// A group that is still recovering.
 struct Pending {
     survey: Survey,
-    /// When a majority of the voters had first reported.
+    /// Time at which reports from a majority of the voters first became available.
     quorum_at: Option<Tick>,
 }
 
-/// Surveys the other nodes until every group on this node has recovered.
+/// Polls the other nodes for their Raft state until every group on this node has recovered.
 pub(super) async fn recover(raft: Arc<MultiRaft>) {
     let new = |partition| {
         let (survey, quorum_at) = (Survey::new(raft.local_id), None);
@@ -86,8 +88,9 @@ pub(super) async fn recover(raft: Arc<MultiRaft>) {
     }
 }
 
-/// Stops waiting for a reported log that no candidate has. Committed entries may be lost with that
-/// log, so the group moves to a new incarnation.
+/// Drops the requirement that a candidate must have the longest log reported during recovery,
+/// because no such candidate has been elected. Committed entries in that log may be lost, so the
+/// group moves to a new incarnation.
 pub(super) async fn abandon_required_log(raft: Arc<MultiRaft>, group: Group) {
     let partition = group.partition();
     let Some(report) = raft.replica_report(partition).await else {
@@ -171,7 +174,8 @@ impl MultiRaft {
         true
     }
 
-    /// Returns the groups that have been leaderless for too long because of a required log.
+    /// Returns the groups that have been leaderless for too long because no candidate's log reaches
+    /// the position required by recovery.
     pub(super) fn blocked_groups(&self) -> Vec<Group> {
         let now = self.now();
         let is_overdue = |since: &mut Tick| now.millis_since(*since) >= REQUIRED_LOG_TIMEOUT_MS;
@@ -185,7 +189,8 @@ impl MultiRaft {
         blocked.into_iter().filter_map(|id| self.group(id)).collect()
     }
 
-    /// Responds to the survey of a node that has restarted.
+    /// Reports this node's Raft state for `partitions` to a node that is recovering after a
+    /// restart.
     pub(super) async fn handle_survey(&self, from: NodeId, partitions: PartitionSet) -> GroupResponse {
         // The node may have lost entries that it acknowledged. Marking it as not up to date makes
         // the leader probe its log even if the group is idle.
@@ -208,7 +213,8 @@ impl MultiRaft {
         }
     }
 
-    /// Returns `None` if the group is not running on this node.
+    /// Returns the local replica's state for the recovery protocol, or `None` if the group is not
+    /// running on this node.
     async fn replica_report(&self, partition: PartitionId) -> Option<ReplicaReport> {
         let mut report = self.group(partition)?.report().await?;
         let (region, partitions) = (self.context.identity.region, &self.context.partitions);

@@ -93,11 +93,11 @@ impl MultiRaft {
         }
     }
 
-    /// Waits until `index` is applied locally or this node no longer holds the replica. Readers
-    /// must check for the replica before and after reading.
+    /// Waits until `index` is applied locally or this node no longer holds the replica. Callers
+    /// must therefore check that the replica exists, both before and after reading from it.
     ///
-    /// For the region group, always waits for the entry, because every node needs that replica and
-    /// readers do not check for it.
+    /// For the region group, always waits until `index` is applied. Every node needs that replica,
+    /// so its readers do not check that it exists.
     pub async fn wait_applied(&self, partition: PartitionId, index: RaftIndex) {
         let is_droppable = partition != REGION_GROUP;
         let is_applied = |view: &crate::context::partition_table::PartitionView| {
@@ -139,11 +139,12 @@ impl MultiRaft {
         }
     }
 
-    /// Returns the highest index that any node in the region can have applied, after confirming
-    /// leadership by lease or quorum. Fails if this node is not the leader.
+    /// Returns the index that must be applied before serving a linearizable read: the highest index
+    /// that any node in the region may have applied. Confirms leadership by lease or quorum, and
+    /// fails if this node is not the leader.
     ///
-    /// Includes commit indexes sent to followers, which may expose those entries before the
-    /// leader's disk catches up.
+    /// The result accounts for commit indexes sent to followers, because a follower may expose
+    /// those entries to clients before the leader has applied them.
     pub(super) async fn read_index(&self, partition: PartitionId) -> Result<RaftIndex, GroupRpcError> {
         let is_serving = self.context.groups.leads_group(partition);
         let group = self.group(partition).filter(|_| is_serving);

@@ -28,15 +28,18 @@ const RESTART_BACKOFF_MIN: Duration = Duration::from_millis(250);
 /// Upper limit of the backoff that starts at [`RESTART_BACKOFF_MIN`].
 const RESTART_BACKOFF_MAX: Duration = Duration::from_secs(30);
 
-/// Rounds between membership reconciliation passes.
+/// Number of maintenance loop iterations between membership reconciliation passes.
 const STEP_ROUNDS: u64 = 3;
-/// Rounds between resends of unacknowledged commit indexes: one second.
+/// Number of maintenance loop iterations between resends of unacknowledged commit indexes (one
+/// second).
 const COMMIT_RESEND_ROUNDS: u64 = 10;
-/// Rounds without progress after which a follower requests the commit index from its leader.
+/// Number of maintenance loop iterations without progress after which a follower requests the
+/// commit index from its leader.
 const COMMIT_REQUEST_ROUNDS: u64 = 10;
-/// Rounds between two checks of the log sizes: one second.
+/// Number of maintenance loop iterations between checks of the Raft log sizes (one second).
 const TRUNCATE_ROUNDS: u64 = 10;
-/// Rounds between checks that this node is still a member: five seconds.
+/// Number of maintenance loop iterations between checks that this node is still a member of the
+/// region (five seconds).
 const MEMBERSHIP_ROUNDS: u64 = 50;
 
 /// Timeout for a commit index request, and retry delay for the initial configuration sync.
@@ -69,7 +72,8 @@ impl GroupTasks {
         }
     }
 
-    /// Transfers leadership until `deadline` at the latest, then stops all groups.
+    /// Transfers the leadership of this node's groups to other nodes, then stops all groups. Waits
+    /// for the transfers only until `deadline`.
     pub async fn stop(mut self, deadline: tokio::time::Instant) {
         let mut transfers = JoinSet::new();
         for (group, next) in self.raft.shutdown_transfers() {
@@ -146,7 +150,7 @@ async fn maintenance_loop(raft: Arc<MultiRaft>) {
     }
 }
 
-/// Starts truncating the Raft logs that have outgrown their partitions.
+/// Starts truncating each Raft log that has grown too large relative to its partition's data.
 fn truncate_large_logs(raft: &MultiRaft) {
     let partitions = raft.context.partitions.ids();
     for group in partitions.filter_map(|partition| raft.group(partition)) {
@@ -157,8 +161,8 @@ fn truncate_large_logs(raft: &MultiRaft) {
     }
 }
 
-/// Catches up on namespace configurations eagerly, before clients need them and while the region
-/// group has a quorum.
+/// Brings the local namespace configurations up to date at startup. Waiting until a client needs
+/// them would be risky, because the region group may have lost its quorum by then.
 async fn sync_configurations(raft: Arc<MultiRaft>) {
     while raft.catch_up_with_leader(REGION_GROUP).await.is_err() {
         tokio::time::sleep(REQUEST_TIMEOUT).await;
@@ -178,9 +182,9 @@ async fn campaign(raft: Arc<MultiRaft>, group: Group) {
     }
 }
 
-/// Confirms leadership when there is no lease. The leader is deposed if a member has a higher vote.
-/// If it gave up its lease in a failed transfer, it steps down so that a new leader can acquire
-/// one.
+/// Checks with the other members that this node still leads a group for which it has no lease. The
+/// node is deposed if a member has a higher vote. If the node gave up its lease in a failed
+/// leadership transfer, it steps down so that a newly elected leader can acquire a lease.
 async fn confirm_leadership(raft: Arc<MultiRaft>, group: Group) {
     let partition = group.partition();
     // A read index only waits for the first quorum. The lease may also need the slowest member, if

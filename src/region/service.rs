@@ -27,7 +27,7 @@ use crate::wire::raft::StoredVote;
 use crate::wire::snapshot::SnapshotId;
 
 impl MultiRaft {
-    /// Returns the region's members according to the local plan.
+    /// Returns the region's members according to this node's placement plan.
     pub(super) fn members(&self) -> BTreeSet<MemberId> {
         self.lock().plan.members().keys().copied().collect()
     }
@@ -203,7 +203,8 @@ impl VotePolicy for MultiRaft {
 pub(super) struct PartitionMachine {
     pub(super) context: Arc<NodeContext>,
     pub(super) handle: PartitionHandle,
-    /// Read-locked while sending, so that no message is sent after `close` returns.
+    /// Whether forwarding to the partition has stopped. The read lock is held while sending, so
+    /// that no message is sent after `close` returns.
     is_closed: RwLock<bool>,
     /// Receiver of the incoming snapshot, stored between chunks.
     receiving: Mutex<Option<(SnapshotId, SnapshotReceiver)>>,

@@ -124,13 +124,13 @@ impl Links {
         }
     }
 
-    /// Records a heartbeat's closed timestamp for every partition that its sender leads, changed or
-    /// not. This is the only place where a node's closed timestamp becomes its region's.
+    /// Records a heartbeat's closed timestamp for every partition that the sender leads, whether or
+    /// not the partition has changed. This is the only place where one node's closed timestamp is
+    /// accepted on behalf of its whole region.
     ///
-    /// Only the leader's closed timestamp counts for a partition. Another node may be missing
-    /// commits that the leader has already acknowledged. Its timestamp and send time therefore do
-    /// not bound the commits still to arrive, and relying on them would break session tokens and
-    /// bounded staleness.
+    /// Only the leader's closed timestamp counts for a partition. A follower may be missing commits
+    /// that the leader has already acknowledged, so its timestamp and send time do not bound the
+    /// commits still to arrive. Relying on them would break session tokens and bounded staleness.
     ///
     /// Voters preserve closed timestamps across elections (decision 0018), so a late heartbeat from
     /// a deposed leader is harmless. The sender must ensure that it had every commit when it sent
@@ -171,9 +171,10 @@ impl Links {
         }
     }
 
-    /// Triggers fetches from this peer for changes from unreachable regions, and for the peer
-    /// region's changes when its lanes are stuck. Also uses the peer's view of this region's
-    /// changes to detect local data loss.
+    /// Starts fetching missing changes from region `holder`. Changes from a third region are
+    /// fetched if that region is unreachable. The holder's own changes are fetched if its log
+    /// shipping is stuck. Also detects local data loss by checking which of this region's changes
+    /// the holder has.
     ///
     /// Only covers partitions that this node leads, since followers receive changes from their
     /// leader.
@@ -233,9 +234,12 @@ impl Links {
         }
     }
 
-    /// Filters the local replica's changes out of `missing`, unless this node is alone in its
-    /// region or its leadership is certain. A partition stops for data loss when two regions report
-    /// local changes that it does not have, and a deposed leader would trigger that falsely.
+    /// Removes changes written under the local replica ID from `missing`, unless this node is alone
+    /// in its region or is certain to be the leader.
+    ///
+    /// A partition assumes data loss and stops when two regions report local changes that it does
+    /// not have. Without this filter, a deposed leader would mistake its successor's writes for
+    /// lost data.
     fn without_unconfirmed_losses(
         &self,
         partition: PartitionId,

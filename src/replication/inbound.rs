@@ -1,5 +1,5 @@
-//! Receives commits from other regions on lanes, routes them to their partitions and sends back
-//! receipts.
+//! Receives commits from other regions on lanes (replication streams) and routes them to their
+//! partitions. Responds with acknowledgments or retransmission requests.
 
 use std::sync::Arc;
 

@@ -1,5 +1,6 @@
-//! Receipts sent back by the receiving end of a lane. Receipts are keyed by partition, which
-//! coalesces acknowledgments and bounds memory by the partition count.
+//! Receipts are the acknowledgments and retransmission requests that the receiver of a lane (a
+//! replication stream) sends back. Pending receipts are keyed by partition, which coalesces
+//! acknowledgments and bounds memory by the partition count.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -25,7 +26,8 @@ struct PendingReceipts {
     rewinds: BTreeMap<PartitionId, Rewind>,
 }
 
-/// Receipts of one lane.
+/// Queues and sends the acknowledgments and retransmission requests for one lane (replication
+/// stream).
 pub(super) struct LaneReceipts {
     context: Arc<NodeContext>,
     link: Arc<Link>,
@@ -50,7 +52,7 @@ impl LaneReceipts {
         self.pending.lock()
     }
 
-    /// Sends receipts until the lane fails.
+    /// Sends queued acknowledgments and retransmission requests until the stream fails.
     pub(super) async fn run(&self, sender: &mut dyn FrameSender) -> Result<(), LinkError> {
         loop {
             self.changed.notified().await;

@@ -24,8 +24,8 @@ pub(super) fn term(groups: &GroupTable, partition: PartitionId) -> Option<Term> 
     term_and_closed_timestamp(groups, partition).map(|(term, _)| term)
 }
 
-/// Returns the term and the quorum-stored closed timestamp if this node leads `partition` with a
-/// valid lease.
+/// Returns the current term and the closed timestamp that a quorum has stored. Returns `None`
+/// unless this node leads `partition` with a valid lease.
 fn term_and_closed_timestamp(groups: &GroupTable, partition: PartitionId) -> Option<(Term, Hlc)> {
     let view = groups.view(partition);
     let (_, term) = view.leader.filter(|_| groups.leads_by_lease(partition))?;
@@ -75,7 +75,8 @@ pub(super) fn applied(context: &NodeContext, partitions: &[PartitionId]) -> Appl
     }
 }
 
-/// Returns the leadership of a single-node region, whose node leads every partition it holds.
+/// Returns the leadership claim to report for a single-node region. The node leads every partition
+/// that it holds.
 fn single_node_leads(groups: &GroupTable, requested: impl Iterator<Item = PartitionId>) -> LeadershipClaim {
     let (led, missing): (BTreeSet<_>, BTreeSet<_>) =
         requested.partition(|partition| groups.leads(*partition));
@@ -89,8 +90,8 @@ fn single_node_leads(groups: &GroupTable, requested: impl Iterator<Item = Partit
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct LeaderClaims {
     pub(super) leads: LeadershipClaim,
-    /// Closed timestamp. The region's later commits in the partitions led by this node have greater
-    /// timestamps.
+    /// Closed timestamp for the partitions that this node leads. Every future commit by this region
+    /// in those partitions has a greater timestamp.
     pub(super) through: Hlc,
     /// Partitions to which `through` does not apply.
     pub(super) except: BTreeSet<PartitionId>,
@@ -99,8 +100,8 @@ pub(super) struct LeaderClaims {
 /// Returns the partitions that this node leads and their closed timestamp. `wanted` is the lower
 /// bound on this node's future timestamps.
 ///
-/// Call this before reading the accompanying version vectors, so that they include everything
-/// committed until then.
+/// Call this before reading the version vectors for the same heartbeat, so that the vectors include
+/// everything committed before this call.
 pub(super) fn leader_claims(
     groups: &GroupTable,
     partitions: impl Iterator<Item = PartitionId>,

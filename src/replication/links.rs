@@ -31,7 +31,8 @@ pub(crate) struct Links {
     pub(crate) context: Arc<NodeContext>,
     /// Partition handles, indexed by partition ID.
     pub(crate) partitions: Arc<[PartitionHandle]>,
-    /// One shipper per remote node. Shippers also take watermarks from that node's heartbeats.
+    /// One shipper per remote node. Each shipper also receives the replication progress reported in
+    /// its node's heartbeats.
     pub(crate) shippers: Arc<[ShipperHandle]>,
 }
 

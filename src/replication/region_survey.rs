@@ -28,7 +28,7 @@ struct SurveyResponse {
     connection: Arc<dyn Connection>,
     leads: LeadershipClaim,
     vectors: BTreeMap<PartitionId, VersionVector>,
-    /// Partitions for which the node's region also has no data yet.
+    /// Partitions for which the responding region has no data yet and needs a resync itself.
     missing: PartitionSet,
 }
 
@@ -121,8 +121,9 @@ impl RegionSurvey {
 }
 
 impl SurveyResponse {
-    /// Removes incarnations that start in the future. If this region chose an incarnation after one
-    /// of them, all other regions would reject it.
+    /// Removes incarnations whose start time is in the future from the reported version vectors.
+    /// Otherwise this region might choose an even later incarnation, which all other regions would
+    /// reject.
     fn without_future_incarnations(mut self, context: &NodeContext) -> Self {
         let now = context.clock.now();
         let has_started = |dot: &Dot| check_time(now, dot.replica.incarnation.started_at()).is_ok();

@@ -46,7 +46,8 @@ use crate::wire::keys::staging::{ChunkKey, Staged};
 const RESYNC_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Interval between checks for staged rows left by interrupted resyncs.
 const CLEANUP_INTERVAL_MS: u64 = 60_000;
-/// Polling interval while clients are blocked on the initial resync or the replica ID.
+/// Polling interval while clients are waiting for the initial resync to finish or for the replica
+/// ID to be confirmed.
 const FAST_POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Time after startup during which fast polling is allowed.
 const FAST_POLL_WINDOW_MS: u64 = 10_000;
@@ -88,7 +89,8 @@ impl Failure {
 pub(crate) struct Resyncer {
     context: Arc<NodeContext>,
     partitions: Arc<[PartitionHandle]>,
-    /// Time since which each partition has been missing changes that no peer's log contains.
+    /// For each partition, the time at which it was first found to need changes that are no longer
+    /// in any peer's log.
     missing_since: BTreeMap<PartitionId, Tick>,
     failures: BTreeMap<PartitionId, Failure>,
     /// Whether an operator has declared that no region has any data.
@@ -169,7 +171,8 @@ impl Resyncer {
             IncarnationDecision::Wait => return,
             IncarnationDecision::Keep => local.incarnation,
             IncarnationDecision::StartNew { after, reason } => {
-                // Recovered changes can be of a later incarnation than the stored one.
+                // Recovered changes may belong to a later incarnation than the one stored in the
+                // data directory.
                 let last = |id| {
                     context
                         .partitions
@@ -200,9 +203,9 @@ impl Resyncer {
         }
     }
 
-    /// Returns the partitions that need a resync, in ID order, so that the partition with the
-    /// namespace configurations comes first. Each is paired with its missing changes, or `None` if
-    /// it has no data yet.
+    /// Returns the partitions that need a resync. Each is paired with a version vector of its
+    /// missing changes, or with `None` if the partition has no data yet. The list is in ID order,
+    /// which puts the partition with the namespace configurations first.
     fn pending_resyncs(&mut self) -> Vec<(PartitionId, Option<VersionVector>)> {
         let (context, now) = (&self.context, self.context.clock.tick());
         let mut due = Vec::new();
@@ -241,7 +244,8 @@ impl Resyncer {
         due
     }
 
-    /// Returns the diverged replica in this region whose rows the partition still has to merge.
+    /// Returns the pending request to merge rows from a diverged replica in this region. Returns
+    /// `None` if there is nothing left to merge or this node does not lead the partition.
     fn salvage_request(&self, partition: PartitionId) -> Option<SalvageRequest> {
         let context = &self.context;
         let request = context.salvage.get(partition, context.clock.tick())?;
@@ -260,8 +264,8 @@ impl Resyncer {
             .update(empty + behind, usize::from(count), empty > 0, now);
     }
 
-    /// Selects an action for each partition and publishes the regions that the resync is waiting
-    /// for.
+    /// Decides how to resync each partition in `due`. Also updates the resync progress with the
+    /// regions that have yet to respond.
     fn plan(&mut self, due: Vec<(PartitionId, Option<VersionVector>)>, survey: &RegionSurvey) -> ResyncPlan {
         let (mut plan, mut waits_for) = (ResyncPlan::default(), Vec::new());
         let (mut empty_count, mut lagging_count) = (0, 0);
@@ -323,7 +327,7 @@ impl Resyncer {
         self.publish_progress(empty_count, lagging_count);
         let mut progress = self.context.resync_progress();
         progress.waiting_for = waits_for;
-        // Clients are directed to this region during the resync.
+        // Clients are directed to the source region during the resync.
         let mut sources = plan.sources.iter().map(|(_, source, _)| *source);
         progress.source = sources.find(|source| *source != region).or(backoff_source);
         drop(progress);

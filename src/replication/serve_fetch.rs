@@ -37,8 +37,8 @@ pub(super) struct FetchSpan {
     pub(super) last_seq: Seq,
 }
 
-/// Sends the longest contiguous prefix of `span` that the log contains, then reports whether that
-/// completed the span.
+/// Sends the commits in `span` from the log, stopping at the first gap. A final message reports
+/// whether the whole span was sent.
 pub(super) async fn serve(
     context: &NodeContext,
     stream: &mut Stream,

@@ -19,9 +19,9 @@ use crate::ports::store::Store;
 use crate::storage::partition::{ReadError, commits_from};
 use crate::wire::messages::{Commits, TracedCommit};
 
-/// Maximum number of changes read inline, which takes a few tenths of a millisecond. Normal batches
-/// are smaller. A backlog is read on another thread, because its consecutive batches would delay
-/// clients.
+/// Maximum number of changes to read directly on the async task. Reading this many takes a few
+/// tenths of a millisecond, and normal batches are smaller. A larger backlog is read on another
+/// thread, because reading batch after batch inline would delay client requests.
 const INLINE_READ_CHANGES_MAX: u64 = 32;
 
 /// An encoded commit ready to ship.
@@ -73,10 +73,12 @@ pub(super) struct Collected {
     pub(super) failures: Vec<(PartitionId, ReadError)>,
 }
 
-/// Returns a lane's partitions, rotated so that a busy partition cannot starve the rest.
+/// Returns the partitions assigned to a lane, in rotating order so that a busy partition cannot
+/// starve the rest.
 ///
-/// `turn` increases with each batch on any lane, so the rotation advances once per full round of
-/// lanes. Otherwise a lane would always start with the same few partitions.
+/// `turn` counts the batches sent on all lanes. It is divided by the lane count, so the rotation
+/// advances by one partition per full round of lanes. Without the division, a lane would always
+/// start with the same few partitions.
 pub(super) fn lane_partitions(
     lane: u16,
     lanes: u16,

@@ -17,7 +17,8 @@ pub(super) fn reference_key(chunk: ChunkId, referrer: Referrer) -> Vec<u8> {
     ReferenceKey { chunk, referrer }.encode()
 }
 
-/// Visits a chunk's index entries in order: the unreferenced marker, then rows, then manifests.
+/// Visits a chunk's entries in the reference index. The marker for an unreferenced chunk comes
+/// first, followed by references from rows and then references from manifests.
 fn visit_referrers(
     store: &dyn Store,
     chunk: &ChunkId,
@@ -38,7 +39,8 @@ pub(super) struct ReferenceStatus {
     pub(super) has_owner: bool,
     /// Whether the chunk is a manifest that lists other chunks.
     pub(super) is_manifest: bool,
-    /// Time at which the chunk was found to have no owner.
+    /// Time at which the chunk was found to be unreferenced by any row, directly or through a
+    /// manifest.
     pub(super) unused_since: Option<WallTime>,
 }
 
@@ -65,7 +67,8 @@ impl ReferenceStatus {
         Ok(status)
     }
 
-    /// Returns whether the chunk has had no owner for at least `time`.
+    /// Returns whether at least `time` has passed without any row referencing the chunk, directly
+    /// or through a manifest.
     pub(super) fn is_unused_for(&self, time: Duration, now: WallTime) -> bool {
         !self.has_owner && self.unused_since.is_some_and(|since| since.plus(time) <= now)
     }

@@ -24,8 +24,8 @@ struct QueueState {
     submitted: VecDeque<QueuedSet>,
     bytes: usize,
     closed: bool,
-    /// Whether the committer thread is asleep. A wakeup costs a system call, so it is skipped
-    /// otherwise.
+    /// Whether the committer thread is asleep. Submitters notify the thread only while this is set,
+    /// because a wakeup costs a system call.
     idle: bool,
     /// Number of batches dequeued so far.
     batches: u64,
@@ -162,7 +162,7 @@ impl Committer for CommitQueue {
 #[derive(Default)]
 pub struct CommitBatch {
     sets: Vec<WriteSet>,
-    /// One element per write set, in the same order.
+    /// The pending completion of each write set, in the same order as `sets`.
     completions: Vec<PendingCompletion>,
 }
 
@@ -201,7 +201,7 @@ impl CommitBatch {
         write(store, &self.sets, self.durability())
     }
 
-    /// Calls the completions with the outcome of [`CommitBatch::write`].
+    /// Calls each write set's completion callback with the result of [`CommitBatch::write`].
     pub fn complete(self, store: &dyn Store, result: &Result<(), StoreError>) {
         let full = matches!(result, Err(StoreError::DiskFull { .. }));
         let retry_alone = full && self.sets.len() > 1;

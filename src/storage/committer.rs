@@ -76,8 +76,9 @@ impl CommitterThread {
         })
     }
 
-    /// Stops accepting write sets, flushes the queue and waits until all completions have run. If
-    /// called from a completion, returns immediately and the flush happens afterward.
+    /// Stops accepting write sets, flushes the queue and waits until all completion callbacks have
+    /// run. If called from a completion callback, returns immediately and the flush happens
+    /// afterward.
     pub fn close(&self) {
         self.queue.close();
         let thread = self.thread.lock().unwrap_or_else(PoisonError::into_inner).take();

@@ -33,8 +33,8 @@ pub(super) fn checksum(bytes: &[u8]) -> u32 {
     })
 }
 
-/// Returns the checksum in RocksDB's stored form. It is rotated and offset so that checksums remain
-/// effective over data with embedded checksums.
+/// Returns the masked CRC-32C that RocksDB stores. Masking rotates the checksum and adds a
+/// constant, because a plain CRC is weak over data that itself contains CRCs.
 pub(crate) fn masked_checksum(bytes: &[u8]) -> u32 {
     checksum(bytes).rotate_right(15).wrapping_add(0xa282_ead8)
 }

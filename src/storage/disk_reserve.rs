@@ -18,8 +18,8 @@ use crate::ports::store::{StoreError, WriteSet};
 struct Reading {
     taken_at: Instant,
     free_bytes: u64,
-    /// Bytes written by this store since the reading. Estimates how much of `free_bytes` has been
-    /// used.
+    /// Bytes written by this store since the free space was measured. Used to estimate how much of
+    /// `free_bytes` remains.
     written_bytes: u64,
 }
 
@@ -96,7 +96,7 @@ impl DiskReserve {
         Ok(())
     }
 
-    /// Checks whether a write of size `bytes` would be admitted.
+    /// Checks that a write of size `bytes` would leave the disk reserve free.
     pub(super) fn check(&self, bytes: u64) -> Result<(), StoreError> {
         if bytes == 0 {
             return self.admit(&[]);
@@ -114,8 +114,11 @@ impl DiskReserve {
         Ok(())
     }
 
-    /// Checks that there is enough space to reopen the store after a failure, which may write
-    /// `bytes`. The reserve exists for such cases, so only half of it must be free, as for a trim.
+    /// Checks that there is enough disk space to reopen the store after a failure. `bytes` is the
+    /// amount that reopening may write.
+    ///
+    /// The disk reserve exists for such cases, so only half of the reserve must be free. Log trims
+    /// use the same threshold.
     pub(super) fn admit_recovery(&self, bytes: u64) -> Result<(), StoreError> {
         let free_bytes = self.free_bytes()?;
         let needed_bytes = bytes.max(self.reserve_bytes() / 2);
@@ -129,7 +132,7 @@ impl DiskReserve {
         Ok(())
     }
 
-    /// Discards the cached reading so that the next write queries the volume.
+    /// Discards the cached free-space reading so that the next write measures the free space again.
     pub(super) fn invalidate_reading(&self) {
         *self.reading.lock().unwrap_or_else(PoisonError::into_inner) = None;
     }

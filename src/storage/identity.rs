@@ -35,7 +35,7 @@ pub struct Identity {
     pub node: NodeId,
     /// Number of partitions, fixed when the cluster is created.
     pub partitions: PartitionCount,
-    /// The region incarnation that writes from this directory.
+    /// The incarnation that the region uses for writes originating from this data directory.
     pub incarnation: Incarnation,
 }
 
@@ -178,8 +178,9 @@ pub fn read(store: &dyn Store, dir: &Path) -> Result<Option<Identity>, IdentityE
     bytes.map(|bytes| decode(dir, &bytes)).transpose()
 }
 
-/// Durably starts a new incarnation for a region that was restored from a backup or readmitted. The
-/// new incarnation is later than both the stored one and `known`, the one reported by peers.
+/// Starts and persists a new incarnation for a region that was restored from a backup or
+/// readmitted. `known` is the incarnation that peers report for the region. The new incarnation is
+/// later than both `known` and the stored incarnation.
 ///
 /// # Errors
 /// See [`read`]. Returns [`IdentityError::Missing`] if the directory has no identity.

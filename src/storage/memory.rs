@@ -21,7 +21,8 @@ type Rows = BTreeMap<Bytes, Bytes>;
 /// The previous values of the keys that a write changed, in the order it changed them.
 type UndoRecord = Vec<(Family, Bytes, Option<Bytes>)>;
 
-/// One map per family. The maps are shared copy-on-write with views and running scans.
+/// The store's data, with one ordered map per column family. The maps are shared copy-on-write with
+/// views and running scans.
 #[derive(Debug, Default, Clone)]
 struct Tables([Arc<Rows>; Family::ALL.len()]);
 
@@ -73,8 +74,8 @@ impl Tables {
     }
 }
 
-/// The actual outcome of a write hit by an injected failure. The writer gets
-/// [`StoreError::OutcomeUnknown`] in both cases.
+/// The actual outcome of a write that fails because of an injected fault. The caller receives
+/// [`StoreError::OutcomeUnknown`] whether or not the write was persisted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum FailedWrite {
     /// The write is absent after the store is reopened.
@@ -160,12 +161,13 @@ impl MemoryStore {
         self.state().failures = vec![outcome; count];
     }
 
-    /// Makes opening a view fail with `error` until it is cleared.
+    /// Makes every attempt to open a view fail with `error`. Pass `None` to clear the fault.
     pub fn set_view_error(&self, error: Option<StoreError>) {
         self.state().view_error = error;
     }
 
-    /// Makes reads of rows and of the listing index fail with `error` until it is cleared.
+    /// Makes reads of rows and of the listing index fail with `error`. Pass `None` to clear the
+    /// fault.
     pub fn set_read_error(&self, error: Option<StoreError>) {
         self.state().read_error = error;
     }

@@ -1,13 +1,13 @@
 //! Tracks references to a node's chunks in order to find missing chunks and collect garbage.
 //!
 //! Chunks are referenced by rows and by manifests, which are chunks that list other chunks. The
-//! reference index records both kinds, as well as the time since which no row has needed a chunk. A
-//! manifest's references are written before the manifest and deleted after it, so a stored manifest
-//! always has them.
+//! reference index records both kinds of reference. It also records when a chunk was found to be
+//! unused. A manifest's references are written before the manifest and deleted after it, so the
+//! index always contains the references of every stored manifest.
 //!
-//! A chunk is deleted once no manifest lists it and it has been neither put nor needed by a row for
-//! the grace period. A writer can therefore reference a recently put or referenced chunk without
-//! coordination (decision 0039).
+//! A chunk is deleted once no manifest lists it and a full grace period has passed since it was
+//! last put or needed by a row. A writer can therefore reference a recently put or referenced chunk
+//! without coordinating with garbage collection (decision 0039).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -35,8 +35,8 @@ const CHANGES_PER_WRITE: usize = 128;
 /// An index key and its new value. `None` deletes the key.
 type Change = (Vec<u8>, Option<Vec<u8>>);
 
-/// A chunk that no row on this node has needed for the grace period. A put, a pin or a manifest may
-/// still keep it alive.
+/// A candidate for garbage collection: no row on this node has needed the chunk for the whole grace
+/// period. The chunk is still kept if it is pinned, was put recently or is listed in a manifest.
 #[derive(Debug)]
 pub struct Garbage {
     pub id: ChunkId,
@@ -87,7 +87,8 @@ pub struct NodeChunks {
 }
 
 impl NodeChunks {
-    /// Wraps `chunks`. `store` holds the rows that reference them.
+    /// Adds reference tracking to the chunk store `chunks`. `store` holds the rows that reference
+    /// the chunks.
     #[must_use]
     pub fn new(
         chunks: Arc<dyn ChunkStore>,
@@ -145,8 +146,8 @@ impl NodeChunks {
         Ok((put?, listed))
     }
 
-    /// Returns the subset of `chunks` that rows need but that is missing locally, grouped by the
-    /// partition of a referencing row.
+    /// Filters `chunks` down to the chunks that are needed by a row but missing on this node. The
+    /// result is grouped by the partition of a referencing row.
     ///
     /// # Errors
     /// [`ChunkError::Store`].
@@ -172,7 +173,8 @@ impl NodeChunks {
         Ok(self.read_index(read).await?)
     }
 
-    /// Returns those of the chunks that a row on this node needs, directly or through a manifest.
+    /// Returns the subset of `chunks` that rows on this node reference, directly or through a
+    /// manifest.
     ///
     /// # Errors
     /// [`ChunkError::Store`].
@@ -222,8 +224,8 @@ impl NodeChunks {
         })
     }
 
-    /// Deletes the references held by manifests that are both absent and unused. Returns those
-    /// manifests.
+    /// Deletes the chunk references of manifests that are neither stored on this node nor in use.
+    /// Returns the IDs of those manifests.
     async fn purge_manifest_references(
         &self,
         referenced: &BTreeMap<ChunkId, Referrers>,
@@ -262,8 +264,8 @@ impl NodeChunks {
         Ok(gone)
     }
 
-    /// Scans one page of chunks following `after`. Returns the garbage and the cursor for the next
-    /// page.
+    /// Scans one page of stored chunks, starting past the cursor `after`. Returns the candidates
+    /// for garbage collection and the cursor for the next page.
     ///
     /// # Errors
     /// [`ChunkError::Store`].
@@ -276,7 +278,7 @@ impl NodeChunks {
         self.garbage_in(self.chunks.list(after).await?, grace, now).await
     }
 
-    /// Like [`Self::garbage_after`], but skips the chunks of other owners.
+    /// Like [`Self::garbage_after`], but considers only chunks that belong to `owner`.
     ///
     /// # Errors
     /// [`ChunkError::Store`].
@@ -304,7 +306,8 @@ impl NodeChunks {
         Ok((garbage, next))
     }
 
-    /// Removes the chunks that are still garbage and returns how many were removed.
+    /// Rechecks the candidates in `garbage` and removes the chunks that are still unused. Returns
+    /// the number of chunks removed.
     ///
     /// # Errors
     /// [`ChunkError::Store`]. Some chunks may already have been removed.
@@ -348,7 +351,8 @@ impl NodeChunks {
         Ok(removed)
     }
 
-    /// Returns the liveness check that the chunk store runs just before removing a chunk.
+    /// Returns a callback that checks whether a chunk is still in use. The chunk store calls it
+    /// just before removing the chunk.
     fn is_used(&self) -> IsUsed {
         let store = Arc::clone(&self.store);
         Arc::new(move |chunk: &ChunkId| Ok(ReferenceStatus::read(store.as_ref(), chunk)?.is_used))

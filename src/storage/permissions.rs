@@ -11,11 +11,12 @@ use rustix::process::{geteuid, umask};
 /// Permission bits for the group and for other users.
 const SHARED: u32 = 0o077;
 const STICKY: u32 = 0o1000;
-/// The entries that Atoll creates. A data directory can also be a mount point with other entries.
+/// The files and subdirectories that Atoll creates in a data directory. The directory may also
+/// contain unrelated entries, for example if it is a mount point.
 const ENTRIES: [&str; 4] = ["db", "chunks", "audit", "torn-tail"];
 
-/// Makes all files and directories that this process creates from now on private. RocksDB has no
-/// option for file modes, so this changes the umask of the process.
+/// Sets the process umask so that new files and directories are accessible only to their owner. The
+/// umask is used because RocksDB has no option for file modes.
 pub fn create_private_files() {
     umask(Mode::from_raw_mode(SHARED as _));
 }
@@ -58,8 +59,8 @@ fn restrict_one(path: &Path, metadata: &Metadata) -> io::Result<()> {
     fs::set_permissions(path, Permissions::from_mode(metadata.mode() & !SHARED))
 }
 
-/// Checks that the current user owns the database in `directory`. Opening a database creates files,
-/// and the node could not read private files of another user.
+/// Checks that the current user owns the database in `directory`. Opening the database as a
+/// different user would create private files that the node cannot read later.
 ///
 /// # Errors
 /// [`io::ErrorKind::PermissionDenied`] if another user owns the database.

@@ -35,11 +35,11 @@ const SLOWDOWN_FILES: u32 = 20;
 /// Families that receive range deletions from log truncation and snapshot installation.
 const TRIMMED_FAMILIES: [Family; 4] = [Family::Log, Family::LogSeqs, Family::Raft, Family::Staging];
 
-/// Findings from opening the store.
+/// Reports whether opening the store created a new database or found a torn write.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct OpenReport {
-    /// A torn final write that was discarded by this open, or by an earlier one since the last
-    /// [`RocksStore::clear_torn_tail`].
+    /// The torn write that was discarded from the end of the WAL, if any. It is reported again on
+    /// every open until [`RocksStore::clear_torn_tail`] is called.
     pub truncated_tail: Option<TruncatedTail>,
     /// Whether the store is new.
     pub created: bool,
@@ -77,8 +77,8 @@ pub struct RocksStore {
     dir: PathBuf,
     resources: Resources,
     reserve: DiskReserve,
-    /// `None` only while reopening or after a failed reopen. Readers hold the lock just long enough
-    /// to clone the `Arc`. Reopening holds it exclusively.
+    /// The open database, or `None` during a reopen or after a failed reopen. Readers hold the lock
+    /// just long enough to clone the `Arc`. A reopen holds the lock exclusively.
     engine: RwLock<Option<Arc<DB>>>,
     /// Set when a write fails partway. The database must be reopened before the next write.
     needs_reopen: AtomicBool,
@@ -134,8 +134,8 @@ impl RocksStore {
         &self.dir
     }
 
-    /// Clears the torn WAL tail marker. The caller must first have durably handled the possible
-    /// data loss.
+    /// Removes the marker file that records a torn write at the end of the WAL. The caller must
+    /// first handle the possible data loss and persist the result.
     ///
     /// # Errors
     /// Fails if the data directory is not writable.
@@ -444,8 +444,8 @@ impl Store for RocksStore {
 }
 
 impl Drop for RocksStore {
-    /// Makes deferred writes durable. After a failed write, skips the sync and leaves recovery to
-    /// the next open.
+    /// Syncs the WAL to make deferred writes durable. If a write has failed, skips the sync and
+    /// leaves recovery to the next open.
     fn drop(&mut self) {
         let slot = self.engine.get_mut().unwrap_or_else(PoisonError::into_inner);
         let Some(db) = slot.take() else { return };

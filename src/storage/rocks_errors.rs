@@ -10,7 +10,8 @@ use rocksdb::ErrorKind;
 use super::wal_tail;
 use crate::ports::store::StoreError;
 
-/// Maps a read error. Also the fallback for other operations.
+/// Converts a RocksDB read error into a store error. Also used for errors from other operations
+/// that need no special handling.
 pub(super) fn from_read(dir: &Path, error: &rocksdb::Error) -> StoreError {
     let detail = error.as_ref().to_owned();
     match error.kind() {
@@ -26,8 +27,8 @@ pub(super) fn from_read(dir: &Path, error: &rocksdb::Error) -> StoreError {
     }
 }
 
-/// Maps a write error. The outcome is known only if RocksDB rejected the batch before writing to
-/// the WAL.
+/// Converts a RocksDB write error into a store error. The write's outcome is reported as unknown
+/// unless RocksDB rejected the batch before writing to the WAL.
 pub(super) fn from_write(dir: &Path, error: &rocksdb::Error) -> StoreError {
     match error.kind() {
         // Once a compaction or read has found corruption, RocksDB rejects all writes and reopening
@@ -40,7 +41,8 @@ pub(super) fn from_write(dir: &Path, error: &rocksdb::Error) -> StoreError {
     }
 }
 
-/// Maps a failure to open `database`, which is inside `dir`.
+/// Converts a RocksDB open error into a store error. `database` is the RocksDB directory inside the
+/// data directory `dir`.
 pub(super) fn from_open(dir: &Path, database: &Path, free_bytes: u64, error: &rocksdb::Error) -> StoreError {
     let text = error.as_ref();
     if is_lock_held(text) {
@@ -66,8 +68,8 @@ pub(super) fn from_open(dir: &Path, database: &Path, free_bytes: u64, error: &ro
     from_read(dir, error)
 }
 
-/// Appends the location of the WAL corruption if the message names no file. RocksDB reports WAL
-/// corruption only as `checksum mismatch`.
+/// Adds the corrupt WAL file and offset to a RocksDB error message that names no file. RocksDB
+/// itself reports WAL corruption only as `checksum mismatch`.
 fn with_file(database: &Path, text: &str) -> String {
     if [".sst", ".log", "MANIFEST-", "CURRENT", "OPTIONS-"]
         .iter()

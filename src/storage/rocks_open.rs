@@ -19,8 +19,8 @@ pub(super) fn database_dir(dir: &Path) -> PathBuf {
     dir.join("db")
 }
 
-/// Creates the directories durably. RocksDB syncs the contents of its own directory, but not the
-/// parent directories.
+/// Creates the data directory and the database directory, and fsyncs their parents. RocksDB syncs
+/// the contents of its own directory, but not the parent directories.
 fn create_dirs(dir: &Path, database: &Path) -> Result<(), StoreError> {
     if database.is_dir() {
         return Ok(());
@@ -43,8 +43,8 @@ fn create_dirs(dir: &Path, database: &Path) -> Result<(), StoreError> {
     Ok(())
 }
 
-/// Fails if a directory without `CURRENT` contains data files. RocksDB would treat it as new and
-/// delete the tables as obsolete.
+/// Fails if a database directory has data files but no `CURRENT` file. RocksDB would treat the
+/// directory as a new database and delete the SST files as obsolete.
 fn reject_orphaned_data(dir: &Path, database: &Path) -> Result<(), StoreError> {
     let entries = fs::read_dir(database).map_err(|error| StoreError::Engine {
         path: dir.to_owned(),
@@ -68,7 +68,7 @@ fn reject_orphaned_data(dir: &Path, database: &Path) -> Result<(), StoreError> {
     }
 }
 
-/// An open database and the findings from opening it.
+/// An open database, along with whether it was just created and any torn write found in its WAL.
 pub(super) struct OpenedDatabase {
     pub(super) engine: DB,
     pub(super) truncated_tail: Option<TruncatedTail>,

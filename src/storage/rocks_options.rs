@@ -25,8 +25,9 @@ pub struct RocksConfig {
     pub disk_reserve_bytes: u64,
 }
 
-/// Returns the prefix length in bytes for families whose keys are written sequentially within a
-/// prefix, such as a partition's log entries.
+/// Returns the length in bytes of the key prefix used for memtable insert hints. Hints apply only
+/// to column families that are written sequentially within each prefix, such as a partition's log
+/// entries.
 fn insert_hint_prefix_len(family: Family) -> Option<usize> {
     match family {
         // The prefix is the partition.
@@ -46,15 +47,17 @@ fn with_option_string(options: &mut Options, text: String) -> Options {
         .expect("RocksDB supports this option")
 }
 
-/// Makes each memtable insert start at the previous insert with the same prefix. A full search
-/// costs about twenty cache misses, and each write needs several searches.
+/// Enables memtable insert hints, so that each insert starts searching at the position of the
+/// previous insert with the same key prefix. Without hints, a search costs about twenty cache
+/// misses, and each write needs several searches.
 fn with_insert_hints(options: &mut Options, prefix_bytes: usize) -> Options {
     let hints = format!("memtable_insert_with_hint_prefix_extractor=rocksdb.FixedPrefix.{prefix_bytes}");
     with_option_string(options, hints)
 }
 
-/// Flushes a memtable, regardless of its size, once it reaches the range tombstone limit. The first
-/// read after each new tombstone sorts all of them.
+/// Configures RocksDB to flush a memtable of any size once it holds too many range tombstones.
+/// Tombstones slow down reads, because the first read after each new tombstone sorts all tombstones
+/// in the memtable.
 fn with_tombstone_limit(options: &mut Options) -> Options {
     let max = limits::STORE_RANGE_TOMBSTONES_MAX;
     with_option_string(options, format!("memtable_max_range_deletions={max}"))

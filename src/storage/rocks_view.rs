@@ -4,8 +4,8 @@
 //! thread keeps both on its stack and receives reads over a channel.
 //!
 //! A snapshot pins data that compaction would drop, so a view expires after being idle for
-//! [`limits::STORE_VIEW_MS_MAX`]. Views are also closed when the database is reopened or closed,
-//! which they would otherwise block.
+//! [`limits::STORE_VIEW_MS_MAX`]. An open view would also block closing or reopening the database,
+//! so all views are closed first.
 
 use std::path::{Path, PathBuf};
 use std::sync::mpsc::{self, Receiver, Sender};
@@ -30,8 +30,8 @@ enum Request {
     Close,
 }
 
-/// A handle to a view, which is open as long as its thread holds the strong reference behind
-/// `alive`.
+/// A handle to a view's thread. The view is open as long as `alive` can be upgraded, because the
+/// thread holds the only strong reference.
 struct OpenView {
     alive: Weak<()>,
     requests: Sender<Request>,

@@ -1,7 +1,9 @@
-//! A marker file that records a torn WAL tail until the node has handled it.
+//! A marker file that records a torn write at the end of the WAL until the node has handled the
+//! possible data loss.
 //!
-//! RocksDB discards the tail on the first open. Without the marker, a verification run or a node
-//! that immediately crashes again would erase the evidence.
+//! RocksDB discards the torn write the first time the database is opened. Without the marker, the
+//! evidence would be lost if `atoll verify` opened the database first, or if the node crashed again
+//! right after startup.
 
 use std::fs::{self, File};
 use std::io::{ErrorKind, Write as _};

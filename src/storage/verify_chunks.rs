@@ -14,10 +14,11 @@ use crate::wire::keys::chunks as keys;
 use crate::wire::keys::references::Referrer;
 use crate::wire::manifest;
 
-/// Maximum number of examples per finding. Further occurrences usually have the same cause.
+/// Maximum number of example chunks reported for each kind of problem. Further occurrences usually
+/// have the same cause.
 const EXAMPLES_MAX: usize = 10;
 
-/// The number of chunks affected by a finding, with details for the first few.
+/// The number of chunks affected by one kind of problem, with details for the first few chunks.
 #[derive(Debug, Default, PartialEq, Eq, Serialize)]
 pub struct ChunkExamples {
     pub count: u64,
@@ -40,8 +41,9 @@ pub struct VerifiedChunks {
     pub stored: u64,
     /// Stored chunks whose contents are corrupt.
     pub corrupt: ChunkExamples,
-    /// Chunks that rows need but that are not stored. Rows replicate ahead of their data and
-    /// arrivals are not recorded, so a pending chunk is indistinguishable from a lost one.
+    /// Chunks that rows reference but that are not stored on this node. They may be lost or may not
+    /// have arrived yet, because rows replicate ahead of their chunks. Chunk arrivals are not
+    /// recorded, so the two cases cannot be distinguished.
     pub missing: ChunkExamples,
     /// Number of stored chunks that no row needs, including recently unreferenced chunks.
     pub without_owner: u64,
@@ -49,8 +51,8 @@ pub struct VerifiedChunks {
     pub unused: ChunkExamples,
 }
 
-/// Verifies all chunks and chunk references in a data directory. Passes problems that the result
-/// does not cover to `report`.
+/// Verifies all chunks and chunk references in a data directory. Returns a summary of the corrupt,
+/// missing and unused chunks, and calls `report` for any other problem.
 ///
 /// # Errors
 /// Fails if the directory cannot be read or the chunk index cannot be recovered after a crash.

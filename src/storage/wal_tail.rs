@@ -127,8 +127,8 @@ enum Checksums {
 enum Stop {
     /// The file ends after a complete record, possibly followed by zeros.
     Clean,
-    /// The file ends inside a record, or has zeros followed by more data. Recovery silently
-    /// tolerates both.
+    /// The file ends in the middle of a record, or contains a run of zeros followed by more data.
+    /// RocksDB's recovery reports no error in either case.
     Incomplete { at: u64, dropped_bytes: u64 },
     /// A record is invalid, which makes recovery fail.
     Corrupt { at: u64 },
@@ -140,8 +140,9 @@ enum Part {
     First,
     Middle,
     Last,
-    /// Compression, timestamp size and predecessor records, and types that newer versions mark as
-    /// ignorable.
+    /// A record that carries WAL metadata: the compression type, the timestamp size or information
+    /// about the previous WAL file. Also covers record types that newer RocksDB versions mark as
+    /// safe to ignore.
     Metadata,
 }
 
@@ -213,15 +214,15 @@ impl Log {
         })
     }
 
-    /// Returns the result for a log that breaks off at `at`, inside a physical record or an
-    /// unfinished logical record.
+    /// Builds a `Stop::Incomplete` for a log whose readable data ends at offset `at`. `unfinished`
+    /// is the start offset of a partially written logical record, if any.
     fn incomplete_at(&self, at: u64, unfinished: Option<u64>) -> Stop {
         let dropped_bytes = self.size - unfinished.unwrap_or(at);
         Stop::Incomplete { at, dropped_bytes }
     }
 
-    /// Classifies zeros at `at`: preallocated space if they extend to the end of the file, and a
-    /// hole otherwise.
+    /// Classifies a run of zero bytes that starts at offset `at`. Zeros that extend to the end of
+    /// the file are preallocated space. Zeros followed by more data are a hole in the log.
     fn stop_at_zeros(&mut self, at: u64, unfinished: Option<u64>) -> io::Result<Stop> {
         if !self.is_zero_from(at)? {
             return Ok(self.incomplete_at(at, unfinished));
@@ -235,9 +236,9 @@ impl Log {
         })
     }
 
-    /// Returns whether a run of intact records starts after `at` and reaches the end of the file. A
-    /// torn write may contain bytes that resemble a record, but they are unlikely to end exactly
-    /// where the file does.
+    /// Returns whether a run of intact records starts after offset `at` and reaches the end of the
+    /// file. Bytes in a torn write may resemble a record by chance, but such a false match is
+    /// unlikely to end exactly at the end of the file.
     fn has_intact_records_after(&mut self, at: u64) -> io::Result<bool> {
         let mut offset = at + 1;
         while offset < self.size {
@@ -286,7 +287,8 @@ impl Log {
     }
 }
 
-/// Parses the physical record at the start of `bytes`. The slice must end where the block does.
+/// Parses the physical record at the start of `bytes`. The slice must end at the end of the current
+/// WAL block.
 fn parse(bytes: &[u8], checksums: Checksums) -> Parsed {
     let [c0, c1, c2, c3, l0, l1, kind, ..] = *bytes else {
         return Parsed::TooLong;

@@ -1,5 +1,5 @@
-//! QUIC endpoint configuration: caller settings and the transport parameters derived from the
-//! limits.
+//! QUIC endpoint configuration: settings chosen by the caller, and transport parameters derived
+//! from the constants in `limits`.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -13,22 +13,24 @@ use crate::model::limits;
 use super::BindError;
 use super::certificates::CertificateFiles;
 
-/// Keep-alives detect unresponsive peers and keep NAT and firewall state open. At this rate their
-/// cost is negligible, and five must be lost before the link times out.
+/// Default interval between keep-alives, which detect unresponsive peers and keep NAT and firewall
+/// mappings open. At this rate their cost is negligible, and five must be lost before the link
+/// times out.
 const KEEP_ALIVE_INTERVAL_DEFAULT: Duration = Duration::from_secs(1);
 
 /// Time without incoming packets after which a connection is considered lost.
 const IDLE_TIMEOUT_DEFAULT: Duration = Duration::from_secs(5);
 
-/// Allows two round trips and two lost packets at 300 ms between regions, with some margin.
+/// Default timeout for establishing a connection. Allows for two round trips and two lost packets
+/// at an inter-region latency of 300 ms, with some margin.
 const DIAL_TIMEOUT_DEFAULT: Duration = Duration::from_secs(5);
 
-/// Kubernetes and renewal tools replace certificate files without notice. Polling three small files
-/// is cheap.
+/// Default interval between certificate reloads. The files are polled because Kubernetes and
+/// renewal tools replace them without notifying the node. Reading three small files is cheap.
 pub(super) const CERTIFICATES_READ_INTERVAL_DEFAULT: Duration = Duration::from_secs(10);
 
-/// Buffer limit per incoming connection whose handshake has not started. Handshakes start
-/// immediately, so this only matters during a flood.
+/// Maximum number of bytes buffered for an incoming connection before its handshake starts.
+/// Handshakes normally start immediately, so the limit only matters during a connection flood.
 const INCOMING_BUFFER_BYTES: u64 = 64 * 1024;
 
 /// Settings for a QUIC endpoint.

@@ -14,11 +14,11 @@ use super::reasons::{link_error, truncate_reason};
 use super::stream::{QuicReceiver, QuicSender};
 use super::trust::Trust;
 
-/// A connection and its local close reason. Shared with its streams so that they can close it on a
-/// protocol violation.
+/// A QUIC connection and, if this node closed it, the reason. Streams share this handle so that
+/// they can close the connection on a protocol violation.
 pub(super) struct Link {
     connection: quinn::Connection,
-    /// Set once, by the first call of `close`.
+    /// The reason this node closed the connection. Set by the first call to `close`.
     close_reason: OnceLock<String>,
 }
 

@@ -27,7 +27,8 @@ pub(super) struct Dialer {
     pub(super) cluster: ClusterName,
     /// Timeout for the whole dial, including name resolution.
     pub(super) timeout: Duration,
-    /// Permits for incoming handshakes. Dialing a node reserves some for its addresses.
+    /// Permits for incoming handshakes. Dialing a node reserves permits for handshakes from that
+    /// node's IP addresses.
     pub(super) permits: Arc<HandshakePermits>,
 }
 

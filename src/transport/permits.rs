@@ -1,8 +1,9 @@
-//! Permits for incoming handshakes. In addition to a shared pool, each node that this node dials
-//! has reserved permits, matched by IP address. A flood therefore cannot lock out cluster members.
+//! Limits concurrent incoming handshakes. All peers share one pool of permits. Each peer that this
+//! node dials also has reserved permits, matched by IP address. A connection flood therefore cannot
+//! lock out cluster members.
 //!
-//! Reserved permits are only safe for validated addresses, so [`accept`](super::accept) enforces
-//! address validation before the shared pool runs out.
+//! An attacker could take reserved permits by spoofing an address, so [`accept`](super::accept)
+//! enforces address validation before the shared pool runs out.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -36,7 +37,8 @@ impl Default for HandshakePermits {
 }
 
 impl HandshakePermits {
-    /// Reserves permits for a configured node, replacing its previous addresses.
+    /// Reserves handshake permits for connections from `node` at the given IP addresses. Replaces
+    /// any addresses previously recorded for the node.
     pub(super) fn reserve_for(&self, node: NodeId, addresses: impl Iterator<Item = IpAddr>) {
         let mut reserved = self.reserved.lock();
         let reserved = reserved.entry(node).or_insert_with(|| Reservation {

@@ -27,7 +27,8 @@ use super::rejections::HandshakeRejections;
 use super::trust::Trust;
 use super::{HandshakeRejection, QuicConfig};
 
-/// Maximum time that shutdown waits to notify peers, so that an unreachable peer cannot block it.
+/// Maximum time to wait for peers to be notified of a shutdown. Prevents an unreachable peer from
+/// blocking the shutdown.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// An error opening an endpoint.
@@ -53,7 +54,7 @@ pub enum BindError {
         keep_alive_interval: Duration,
         idle_timeout: Duration,
     },
-    /// The TLS library did not accept the certificates although they passed all checks.
+    /// The TLS library rejected the certificates even though they passed Atoll's own checks.
     #[error("the TLS library does not accept this node's certificates")]
     Tls(#[from] rustls::Error),
     /// The TLS library does not provide QUIC's initial cipher suite.
@@ -64,8 +65,8 @@ pub enum BindError {
     NoRuntime,
 }
 
-/// Implements [`Network`] over QUIC. Dropping it closes all connections, as `shutdown` does,
-/// without waiting.
+/// Implements [`Network`] over QUIC. Dropping it closes all connections but, unlike `shutdown`,
+/// does not wait for peers to be notified.
 pub struct QuicNetwork {
     dialer: Dialer,
     local_address: SocketAddr,

@@ -82,7 +82,7 @@ pub(crate) fn sanitize_peer_text(bytes: &[u8]) -> String {
     truncate_reason(&printable).to_owned()
 }
 
-/// Truncates `text` to the close reason limit, at a character boundary.
+/// Truncates `text` to the maximum length of a connection close reason, at a character boundary.
 pub(super) fn truncate_reason(text: &str) -> &str {
     &text[..text.floor_char_boundary(limits::CLOSE_REASON_BYTES_MAX)]
 }
@@ -109,7 +109,8 @@ fn tls_message(error: &ConnectionError) -> Option<String> {
     Some(with_detail(&alert_message(side, alert), detail.as_bytes()))
 }
 
-/// Extracts the validity bound from a rustls error message and describes it with an RFC 3339 date.
+/// Extracts a certificate's expiry or start time from a rustls error message. Returns a phrase such
+/// as `it expired at TIME`, with the time in RFC 3339 format.
 pub(crate) fn describe_validity(text: &str) -> Option<String> {
     [
         ("not valid after ", "expired at"),

@@ -1,7 +1,7 @@
 //! Records failed incoming handshakes for status output and logs them at a limited rate.
 //!
-//! Misconfigured peers and port scanners retry indefinitely and must not flood the log. Logging is
-//! limited both per host and reason, and overall.
+//! Misconfigured peers and port scanners retry indefinitely and must not flood the log. One rate
+//! limit applies to each combination of host and failure reason, and another applies to the total.
 
 use std::collections::VecDeque;
 use std::net::{IpAddr, SocketAddr};
@@ -33,7 +33,7 @@ pub struct HandshakeRejection {
     pub count: u64,
 }
 
-/// The recent rejections of an endpoint.
+/// The incoming handshakes that recently failed on an endpoint.
 #[derive(Default)]
 pub(super) struct HandshakeRejections {
     state: Mutex<State>,
@@ -41,7 +41,7 @@ pub(super) struct HandshakeRejections {
 
 #[derive(Default)]
 struct State {
-    /// Oldest first; at most [`limits::RECENT_REJECTIONS_MAX`].
+    /// Recent rejections, oldest first. Holds at most [`limits::RECENT_REJECTIONS_MAX`] entries.
     entries: VecDeque<RejectionEntry>,
     period: Option<(Instant, u32)>,
     /// Number of rejections suppressed since the last log line.
@@ -54,7 +54,8 @@ struct RejectionEntry {
 }
 
 impl HandshakeRejections {
-    /// Records a rejection and logs it, unless it was logged recently or the log budget is spent.
+    /// Records a rejection. Also logs it, unless the same host and reason were logged recently or
+    /// the overall log rate limit has been reached.
     pub(super) fn record(&self, address: SocketAddr, reason: &str) {
         let line = self
             .state
@@ -77,8 +78,8 @@ impl HandshakeRejections {
 }
 
 impl State {
-    /// Records a rejection. If it should be logged, returns the number suppressed since the last
-    /// log line.
+    /// Records a rejection. Returns `None` if it should not be logged. Otherwise, returns the
+    /// number of rejections suppressed since the last log line.
     fn record(&mut self, address: SocketAddr, reason: &str, now: Instant, at: SystemTime) -> Option<u64> {
         let mut entry = self.take(address.ip(), reason).unwrap_or_else(|| RejectionEntry {
             rejection: HandshakeRejection {
@@ -118,7 +119,8 @@ impl State {
         self.entries.remove(index)
     }
 
-    /// Consumes one line of the log budget. Returns `false` if the budget is spent.
+    /// Counts one line against the overall log rate limit. Returns `false` if the limit has already
+    /// been reached.
     fn spend(&mut self, now: Instant) -> bool {
         let spent = match self.period {
             Some((started, spent)) if now.duration_since(started) < BUDGET_PERIOD => spent,

@@ -1,8 +1,9 @@
 //! Length-prefixed framing on a QUIC stream: a little-endian `u32` followed by the payload.
 //!
-//! Both directions are cancel safe. A dropped `receive` loses no data. A partially completed `send`
-//! is finished by the next one; otherwise the stream ends mid-frame, which the peer reports. The
-//! receiver allocates as bytes arrive, never based on the declared length.
+//! Both directions are cancel safe. A canceled `receive` loses no data. If a `send` is canceled
+//! partway, the next `send` finishes the frame. If no `send` follows, the stream ends mid-frame and
+//! the peer reports an error. The receiver allocates memory as bytes arrive, never based on the
+//! declared length.
 
 use std::sync::Arc;
 

@@ -16,9 +16,9 @@ const FORMAT: u8 = 1;
 /// The contents of an access key record, or of the session token of temporary credentials.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SignedKey {
-    /// The version of `auth.key` used for the proof.
+    /// The version of the cluster secret `auth.key` that was used to compute `proof`.
     pub version: u32,
-    /// Authenticates `key` with `auth.key`.
+    /// Proof that the `key` field was written by a holder of the cluster secret `auth.key`.
     pub proof: [u8; 32],
     /// The serialized key. In a record, this is the output of [`encode`].
     pub key: Bytes,

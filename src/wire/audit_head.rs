@@ -1,5 +1,6 @@
 //! Stores the last line of each node's audit log as a register in the `_iam` namespace. The
-//! register is replicated to all nodes, so a log that is missing this line has been truncated.
+//! register is replicated to all nodes, which makes truncation detectable: an intact log must
+//! contain the stored line.
 
 use crate::model::ids::{Key, Namespace, NodeId};
 use crate::model::record::{RecordId, RecordType};
@@ -7,7 +8,7 @@ use crate::model::record::{RecordId, RecordType};
 /// Key prefix of audit head records.
 pub const PREFIX: &str = "audit:";
 
-/// Returns the ID of a node's audit head record.
+/// Returns the ID of the record that stores the last line of a node's audit log.
 #[must_use]
 pub fn record_of(node: NodeId) -> RecordId {
     let key = Key::new(&format!("{PREFIX}{node}")).expect("node IDs form valid record keys");

@@ -10,8 +10,8 @@ use crate::wire::messages::{Batch, Commits};
 /// Batches smaller than this are not worth compressing.
 const COMPRESS_BYTES_MIN: usize = 128;
 
-/// Packs commits into batches. Reuses its zstd context, which takes longer to create than a small
-/// batch takes to compress.
+/// Packs commits into batches. Reuses one zstd context, because creating a context takes longer
+/// than compressing a small batch.
 pub struct Packer(zstd::bulk::Compressor<'static>);
 
 impl std::fmt::Debug for Packer {
@@ -31,7 +31,7 @@ impl Packer {
         Self(compressor.expect("zstd accepts any level"))
     }
 
-    /// Packs a batch.
+    /// Packs commits into a batch, compressing them if that is worthwhile.
     #[must_use]
     pub fn pack(&mut self, commits: Commits) -> Batch {
         let plain = codec::encode(&commits);

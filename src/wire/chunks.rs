@@ -53,8 +53,8 @@ impl SegmentHeader {
 pub struct RecordHeader {
     pub id: ChunkId,
     pub put_at: WallTime,
-    /// Length of the chunk data that follows. `None` if the record only refreshes the put time of
-    /// an existing chunk.
+    /// Length of the chunk data that follows the header. `None` if the record has no data and only
+    /// updates the `put_at` time of a chunk that is already stored.
     pub len: Option<u32>,
 }
 

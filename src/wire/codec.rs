@@ -4,18 +4,20 @@
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-/// Decoded-size limit for the largest inputs. A full frame of one-byte integers could exceed it
-/// (see [`CLAIMED_BYTES_PER_BYTE_MAX`]), but real frames do not.
+/// Limit on the decoded size of inputs in the largest size class. In theory, a maximum-size frame
+/// of one-byte integers could exceed this limit (see [`CLAIMED_BYTES_PER_BYTE_MAX`]), but real
+/// frames do not.
 const CLAIMED_BYTES_MAX: usize = 64 * 1024 * 1024;
 
-/// Maximum ratio of decoded to encoded size. bincode charges an integer at its full width, and a
-/// 128-bit integer can be encoded in one byte.
+/// Maximum ratio of decoded to encoded size. The worst case is a 128-bit integer encoded in one
+/// byte, which bincode counts as 16 bytes against its size limit.
 const CLAIMED_BYTES_PER_BYTE_MAX: usize = 16;
 
-/// Upper bound of the smallest input size class, which covers contexts and small rows.
+/// Maximum input size in the smallest size class, which covers causal contexts and small rows.
 ///
-/// Each class has its own decoded-size limit and is 16 times larger than the previous one. Beyond
-/// the smallest class, a length prefix can therefore claim at most 256 times the input size.
+/// The decoder groups inputs into size classes, each with its own allocation limit. Each class is
+/// 16 times larger than the previous class. Except in the smallest class, a forged length prefix
+/// can therefore allocate at most 256 times the input size.
 const SMALL_BYTES_MAX: usize = 1024;
 /// Upper bound of the size class for typical commits. See [`SMALL_BYTES_MAX`].
 const MEDIUM_BYTES_MAX: usize = 16 * SMALL_BYTES_MAX;

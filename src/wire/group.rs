@@ -1,5 +1,5 @@
-//! RPCs between the members of a partition's Raft group, carried inside
-//! [`messages`](crate::wire::messages) requests, and leader proposals.
+//! Wire formats for a partition's Raft group: RPCs between members, and the leader's proposals. The
+//! RPCs are carried inside [`messages`](crate::wire::messages) requests.
 //!
 //! Variant order is part of the wire format, so only append new variants.
 
@@ -45,12 +45,13 @@ pub enum GroupRequest {
         /// The candidate's last log ID.
         last: Option<StoredLogId>,
     },
-    /// To the leader: requests the index that must be applied for a read to observe all previously
-    /// acknowledged writes.
+    /// Requests the read index from the leader. Once a replica has applied that index, its reads
+    /// observe all previously acknowledged writes.
     ReadIndex,
     /// To the leader: execute a client write, encoded by [`crate::wire::requests`].
     Execute(Bytes),
-    /// From the leader: it is stepping down and releases its lease, so that `next` can take over.
+    /// Announces that the leader is stepping down and releasing its lease, so that the node `next`
+    /// can take over.
     Yield {
         /// The epoch that is ending.
         epoch: Epoch,
@@ -74,29 +75,33 @@ pub enum GroupRequest {
         /// Version vector of the snapshot.
         vector: VersionVector,
     },
-    /// To the leader of the region's group: change a node's role.
+    /// Requests a change to a node's role. Sent to the leader of the Raft group that manages the
+    /// region's membership.
     ChangeNode { node: NodeId, change: NodeChange },
-    /// To the leader of the region's group: requests the region's members.
+    /// Requests the list of the region's members. Sent to the leader of the Raft group that manages
+    /// the region's membership.
     Members,
-    /// To any node, independent of partitions: the sender's view of the links that operators have
-    /// paused and resumed.
+    /// Shares the sender's view of which links operators have paused or resumed. Can be sent to any
+    /// node and is not tied to a partition.
     Pauses(Vec<(RegionId, LinkPause)>),
-    /// From a node that leads several partitions: the commit position of each group, limited to
-    /// entries that the receiver has.
+    /// Announces the commit positions of several groups that the sender leads. Each position covers
+    /// only entries that the receiver already has.
     Committed(Vec<CommittedUpto>),
-    /// To the leader, during a home region handover: wait for all operations started as the home
-    /// region of any namespace, then return the version vector that the new home region must reach.
+    /// Sent to the leader during a home region handover. The leader waits for all in-flight
+    /// operations that it started as the home region of any namespace. It then returns the version
+    /// vector that the new home region must reach.
     DrainHome,
     /// To the leader: rebroadcast the commit position, because the sender has entries whose commit
     /// status is unknown.
     ResendCommitted,
-    /// To any node, independent of partitions: requests the membership of each listed group that
-    /// the receiver leads.
+    /// Requests the membership of the listed Raft groups. The receiver reports only the groups that
+    /// it leads. Can be sent to any node and is not tied to a partition.
     Groups(PartitionSet),
-    /// To any node, independent of partitions: requests the node's health.
+    /// Requests the receiver's health status. Can be sent to any node and is not tied to a
+    /// partition.
     Health,
-    /// To any node, independent of partitions: requests the highest timestamp among the local
-    /// region's commits on that node.
+    /// Requests the highest timestamp among the receiver's commits that originated in the local
+    /// region. Can be sent to any node and is not tied to a partition.
     LocalThrough,
     /// From a restarted node to any node: report the Raft state of these partitions.
     Survey(PartitionSet),
@@ -135,7 +140,7 @@ pub enum SalvageProgress {
     },
 }
 
-/// A leader's view of its group.
+/// The state of a Raft group as reported by its leader.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LedGroup {
     pub partition: PartitionId,
@@ -190,7 +195,8 @@ pub enum GroupResponse {
         /// The voter's last log ID.
         last: Option<StoredLogId>,
         voter: MemberId,
-        /// The voter's closed timestamp floor. Later leaders must only assign timestamps above it.
+        /// The voter's closed timestamp floor. Every timestamp that a future leader assigns must be
+        /// greater than this value.
         floor: Hlc,
     },
     /// Response to `ReadIndex`.
@@ -211,23 +217,25 @@ pub enum GroupResponse {
     NodeChanged(Result<(), ChangeNodeError>),
     /// Response to `Members`.
     Members(Members),
-    /// Response to `Pauses`: the responder's view, merged with the request.
+    /// Response to `Pauses`: the responder's link pause states, after merging in the states from
+    /// the request.
     Pauses(Vec<(RegionId, LinkPause)>),
-    /// Response to `Committed`: the groups that rejected the update because they are not running,
-    /// have a newer leader or are missing the entry.
+    /// Response to `Committed`: the groups that rejected the commit position. A group rejects the
+    /// position if the group is not running, has a newer leader or is missing the committed entry.
     CommittedRejected(Vec<PartitionId>),
     /// Response to `DrainHome`: the partition's version vector.
     HomeDrained(VersionVector),
     /// Response to `ResendCommitted`.
     CommittedResent,
-    /// Response to `Groups`: the requested groups for which the responder's leadership is
-    /// confirmed.
+    /// Response to `Groups`. Includes only the requested groups in which the responder is the
+    /// confirmed leader.
     Groups(Vec<LedGroup>),
     /// Response to `Health`.
     Health(NodeHealth),
     /// Response to `LocalThrough`.
     LocalThrough(Hlc),
-    /// Response to any request while the node's groups have not started. Nothing was changed.
+    /// The request was not executed because the node's Raft groups have not started yet. Any
+    /// request can receive this response.
     Starting,
     /// Response to `Survey`.
     Surveyed(NodeReport),

@@ -31,21 +31,23 @@ pub struct NodeHeartbeat {
     /// The closed timestamp that the sender intends to announce to other regions for the partitions
     /// it leads.
     pub through: Hlc,
-    /// The partitions, with their terms, in which the sender is the leader, can reach a majority
-    /// and is not stepping down.
+    /// The partitions that the sender leads, each with its Raft term. Excludes partitions in which
+    /// the sender is stepping down or cannot reach a majority.
     pub leads: BTreeMap<PartitionId, Term>,
-    /// The known region members that the sender can reach. It suspects all other members.
+    /// The region members that the sender can reach. The sender suspects that all other members
+    /// have failed.
     pub trusts: BTreeSet<MemberId>,
 }
 
-/// The response to a heartbeat, which grants a lease. The lease is measured from when the heartbeat
-/// was sent, the only time that the sender can be sure precedes the grant.
+/// Acknowledges a heartbeat and grants its sender a leader lease. The leader measures the lease
+/// from when it sent the heartbeat, because only that time is certain to precede the grant.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Acknowledgement {
     /// The heartbeat being acknowledged.
     pub number: HeartbeatNumber,
-    /// The responder's durable timestamp floor. In the heartbeat's partitions other than `except`,
-    /// the responder assigns only higher timestamps and votes for no other node during the lease.
+    /// The responder's durable timestamp floor. The responder guarantees that it will assign only
+    /// higher timestamps, and that it will not vote for another node during the lease. Both
+    /// guarantees cover the partitions listed in the heartbeat, minus the partitions in `except`.
     pub through: Hlc,
     /// Partitions for which no lease is granted, because the responder has voted for another node.
     pub except: BTreeSet<PartitionId>,

@@ -1,4 +1,5 @@
-//! Storage encoding of idempotency records and their tallies. Each has its own format number.
+//! Storage encoding of idempotency records and of their tallies (record count and total size). Each
+//! encoding has its own format number.
 
 use crate::model::idempotency::{IdempotencyRecord, IdempotencyTally};
 use crate::wire::codec::{self, DecodeError};

@@ -14,7 +14,8 @@ const MAGIC: [u8; 16] = *b"\0atoll-manifest\x01";
 /// Size of one entry: a chunk ID and the chunk's length.
 const ENTRY_BYTES: usize = ChunkId::BYTES + 4;
 
-/// Returns whether `bytes` starts with the manifest prefix. If it does, `bytes[1..]` does not.
+/// Returns whether `bytes` starts with the manifest's magic prefix. Removing the first byte from
+/// matching data always yields data that does not match.
 #[must_use]
 pub fn has_manifest_prefix(bytes: &[u8]) -> bool {
     bytes.starts_with(&MAGIC)

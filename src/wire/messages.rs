@@ -28,8 +28,8 @@ pub const PROTOCOL_VERSION: u16 = 10;
 /// The oldest supported protocol version. A peer is never sent messages that are newer than the
 /// version it supports.
 pub const PROTOCOL_VERSION_MIN: u16 = 10;
-/// A commit, identified by its partition and last dot, with the trace contexts of the requests that
-/// it completed.
+/// Links a commit to the trace contexts of the requests that produced it. The commit is identified
+/// by its partition and the dot (replica ID and sequence number) of its last change.
 pub type TracedCommit = (PartitionId, Dot, Vec<TraceContext>);
 
 const FRAME_FORMAT: u8 = 2;
@@ -59,8 +59,8 @@ pub struct Introduction {
     /// Random ID chosen at process start. Connections to the same node with another boot ID are
     /// stale.
     pub boot_id: u64,
-    /// Fingerprint of the node's `auth.key`, if it has one. Nodes with different keys do not accept
-    /// the same access keys.
+    /// Fingerprint of the node's `auth.key` secret, if configured. Nodes with different secrets
+    /// disagree on which access keys are valid.
     pub auth_key: Option<[u8; 32]>,
 }
 
@@ -92,7 +92,7 @@ pub struct CallRequest {
     /// Echoed in the response.
     pub id: CallId,
     pub partition: PartitionId,
-    /// How long the sender waits, in milliseconds.
+    /// How long the sender waits for the response, in milliseconds.
     pub timeout_ms: u32,
     /// The opaque request payload.
     pub body: Bytes,
@@ -124,11 +124,12 @@ pub struct Ping {
 pub enum RewindReason {
     /// The receiver's queue of commits waiting for dependencies is full.
     Full,
-    /// A timestamp is too far in the future. The link is quarantined while that remains true.
+    /// A commit's timestamp is too far ahead of the receiver's clock. The link is quarantined until
+    /// the timestamp is back within the allowed range.
     Clock,
     /// The receiver's disk is full or its store failed.
     Storage,
-    /// An entry cannot be applied, so the partition's lane stops.
+    /// An entry cannot be applied, so the replication lane that carries the partition stops.
     Poison,
     /// The receiver does not lead the partition. Shipping resumes once a node in its region
     /// announces leadership.
@@ -172,11 +173,12 @@ impl Batch {
 pub struct Heartbeat {
     /// The sender's physical time.
     pub sent_at: WallTime,
-    /// The sender's durably applied version vectors that changed since the last heartbeat on this
-    /// connection.
+    /// Version vectors of the changes that the sender has durably applied. Includes only the
+    /// vectors that changed since the last heartbeat on this connection.
     pub vectors: Vec<PartitionVector>,
-    /// The closed timestamp. In the partitions that the sender leads, except for `busy`, all future
-    /// commits from its region have greater timestamps.
+    /// The closed timestamp: all future commits from the sender's region will have greater
+    /// timestamps. Applies to the partitions that the sender leads, except for the partitions in
+    /// `busy`.
     pub through: Hlc,
     /// Partitions that the closed timestamp does not cover, because commits are still being written
     /// or a future leader could assign lower timestamps.
@@ -185,15 +187,16 @@ pub struct Heartbeat {
     pub ping: Ping,
     /// The last ping that the sender received from this peer, if any.
     pub echo: Option<Ping>,
-    /// The partitions that the sender leads, which are the only ones it can close timestamps for.
-    /// Always set in a connection's first heartbeat, and `None` if unchanged.
+    /// The partitions that the sender leads. The closed timestamp applies only to these partitions.
+    /// Always set in a connection's first heartbeat, and `None` in later heartbeats if unchanged.
     pub leads: Option<LeadershipClaim>,
-    /// The incarnation of a single-node region, once it is confirmed. A multi-node region sends
-    /// `None`, because the terms in `leads` contain its incarnations.
+    /// The incarnation of the sender's region, sent only by a single-node region whose incarnation
+    /// is confirmed. A multi-node region sends `None`, because its incarnations are part of the
+    /// Raft terms in `leads`.
     pub incarnation: Option<Incarnation>,
 }
 
-/// A receiver's request to resend a partition's commits after a version vector.
+/// A receiver's request to resend the commits of a partition that are not covered by `vector`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Rewind {
     pub partition: PartitionId,
@@ -207,13 +210,13 @@ pub struct Rewind {
 /// A node's report of the changes that its region has applied.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AppliedReport {
-    /// The durably applied version vectors of the partitions that the sender leads, as of sending.
-    /// Omits partitions without changes.
+    /// Version vectors of the changes that the sender had durably applied when it sent the report.
+    /// Covers the partitions that the sender leads, and omits partitions that have no changes.
     pub vectors: Vec<PartitionVector>,
     /// The requested partitions that the sender leads. The report covers no other partitions.
     pub leads: LeadershipClaim,
-    /// Partitions that the sender would lead but that have not completed their initial resync
-    /// (decision 0027).
+    /// Partitions that the sender cannot lead yet because they have not completed their initial
+    /// resync (decision 0027).
     pub missing: PartitionSet,
 }
 
@@ -240,23 +243,26 @@ pub enum Message {
     /// Response to `NodeHeartbeat`, on the control stream.
     AcknowledgeHeartbeat(Acknowledgement),
     /// Requests the bootstrap record of a node in the same region. Sent on its own request stream.
-    /// A negative response to the region's first node, by name, is binding.
+    /// If the requester is the node whose name sorts first in the region, a response of "no record"
+    /// is binding on the responder.
     GetBootstrap,
     /// The bootstrap state returned for a bootstrap record request.
     Bootstrap(BootstrapResponse),
     /// Periodic heartbeat on the control stream between regions.
     Heartbeat(Heartbeat),
-    /// The first message on a lane.
+    /// Opens a lane, which is a stream that replicates commits to another region. Always the first
+    /// message on that stream.
     OpenLane {
         /// The lane number.
         lane: u8,
     },
     /// Commits from the sender's region, sent on a lane.
     Batch(Batch),
-    /// The receiver's durably applied version vectors, returned on a lane. Also the first reply on
-    /// the control stream, where it covers every partition with applied changes.
+    /// Acknowledges commits on a replication lane by reporting the version vectors that the
+    /// receiver has durably applied. Also sent as the first reply on the control stream, where it
+    /// covers every partition with applied changes.
     Acknowledge(Vec<PartitionVector>),
-    /// A retransmission request, returned on a lane.
+    /// Requests retransmission of commits. Sent by the receiving side of a replication lane.
     Rewind(Rewind),
     /// Requests commits that the sender is missing. Sent on its own request stream.
     Fetch {
@@ -283,8 +289,8 @@ pub enum Message {
     },
     /// Response to `GetVectors`.
     Vectors(AppliedReport),
-    /// The digests at the version vectors of the preceding heartbeat. Sent on the control stream
-    /// directly after a heartbeat that carries all vectors.
+    /// The sender's partition digests, taken at the version vectors in the preceding heartbeat.
+    /// Sent on the control stream directly after a heartbeat that carries all version vectors.
     Digests {
         /// Each partition's digest, truncated to 64 bits.
         sums: Vec<(PartitionId, u64)>,
@@ -301,25 +307,26 @@ pub enum Message {
         /// Selects the rows to send.
         wanted: RowSelection,
     },
-    /// Requests the differences between the receiver's digest of a partition and `sums`. Sent on
-    /// its own request stream.
+    /// Requests that the receiver compare its digest of a partition with `sums` and return the
+    /// parts that differ. Sent on its own request stream.
     GetDigest {
         partition: PartitionId,
-        /// Sums over groups of adjacent leaves, truncated to 64 bits. `None` skips a group.
+        /// The requester's digest, as one sum per group of adjacent leaves, truncated to 64 bits.
+        /// `None` excludes a group from the comparison.
         sums: Vec<Option<u64>>,
-        /// Whether the requester has already found differing rows. The receiver may be the corrupt
-        /// side, so it runs a comparison too.
+        /// Whether the requester has already found rows that differ. If so, the receiver starts its
+        /// own comparison, because its rows may be the corrupt copy.
         has_differed: bool,
     },
     /// Successful response to `GetDigest`.
     Digest {
         /// The version vector at which the digest was taken.
         vector: VersionVector,
-        /// The leaves of the groups that differ, truncated to 64 bits.
+        /// The responder's digest leaves in each group whose sum did not match the request. Leaf
+        /// sums are truncated to 64 bits.
         leaves: Vec<(LeafId, u64)>,
     },
-    /// Response to a `StreamRequest` while the node's partitions have not started. Nothing was
-    /// changed.
+    /// A `StreamRequest` was not executed because the node's partitions have not started yet.
     Starting,
 }
 

@@ -64,43 +64,45 @@ impl Setting {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(untagged)]
 pub enum StoredSetting {
-    /// [`Setting::ConflictPolicy`].
+    /// The value of [`Setting::ConflictPolicy`].
     ConflictPolicy {
         /// `lww`, `siblings` or `custom`.
         conflict_policy: String,
     },
-    /// [`Setting::DefaultConsistency`].
+    /// The value of [`Setting::DefaultConsistency`].
     DefaultConsistency {
         /// `eventual`, `local_quorum`, `global_quorum` or `strong`.
         default_consistency: String,
     },
-    /// [`Setting::QuotaRecords`].
+    /// The value of [`Setting::QuotaRecords`].
     QuotaRecords {
-        /// `None` means unlimited. Serialized even then, because the field identifies the variant.
+        /// Maximum number of records, or `None` for unlimited. Always serialized, because the field
+        /// name identifies the enum variant.
         #[serde(deserialize_with = "Option::deserialize")]
         quota_records: Option<u64>,
     },
-    /// [`Setting::QuotaBytes`].
+    /// The value of [`Setting::QuotaBytes`].
     QuotaBytes {
-        /// `None` means unlimited. Serialized even then, because the field identifies the variant.
+        /// Maximum number of bytes, or `None` for unlimited. Always serialized, because the field
+        /// name identifies the enum variant.
         #[serde(deserialize_with = "Option::deserialize")]
         quota_bytes: Option<u64>,
     },
-    /// [`Setting::Bucket`].
+    /// The value of [`Setting::Bucket`].
     Bucket {
-        /// `None` if the bucket was deleted. Serialized even then, because the field identifies the
-        /// variant.
+        /// The bucket metadata, or `None` if the bucket was deleted. Always serialized, because the
+        /// field name identifies the enum variant.
         #[serde(deserialize_with = "Option::deserialize")]
         bucket: Option<Arc<Bucket>>,
     },
-    /// [`Setting::Limit`].
+    /// The value of [`Setting::Limit`].
     Limit {
-        /// `None` if no limit is set. Serialized even then, because the field identifies the
-        /// variant.
+        /// The request rate limit, or `None` for unlimited. Always serialized, because the field
+        /// name identifies the enum variant.
         #[serde(deserialize_with = "Option::deserialize")]
         limit: Option<RateLimit>,
     },
-    /// [`Setting::Home`].
+    /// The value of [`Setting::Home`].
     Home(StoredHome),
 }
 
@@ -120,7 +122,8 @@ impl StoredSetting {
     }
 }
 
-/// Returns the system record that serializes the creation of buckets with one global name.
+/// Returns the ID of the system record used to claim a global bucket name. Concurrent attempts to
+/// create a bucket with that name are ordered through this record.
 #[must_use]
 pub fn name_claim_of(bucket: &Namespace) -> RecordId {
     // The leading colon keeps the key from being read as a setting of a namespace.
@@ -132,11 +135,11 @@ pub fn name_claim_of(bucket: &Namespace) -> RecordId {
 /// A namespace's home region settings.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StoredHome {
-    /// Serialized even if `None`, because the field distinguishes this setting from the other
-    /// settings.
+    /// The namespace's home region, if any. Always serialized, because the field name distinguishes
+    /// this setting from the other settings.
     #[serde(deserialize_with = "Option::deserialize")]
     pub home_region: Option<RegionId>,
-    /// [`HOME_WRITES`], or `None` for the default mode.
+    /// The namespace's write mode: [`HOME_WRITES`], or `None` for the default mode.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub mode: Option<String>,
     /// Set if the home region is taking over from another region.
@@ -152,8 +155,9 @@ pub const HOME_WRITES: &str = "home_writes";
 pub struct StoredTakeover {
     /// The previous home region.
     pub from: RegionId,
-    /// The version vectors that the previous home region had applied when it stopped. `None` until
-    /// it has stopped.
+    /// The version vector that the new home region must reach in each partition. These are the
+    /// vectors that the previous home region had applied when it gave up the role. `None` until
+    /// then.
     pub needs: Option<Vec<(PartitionId, Vec<StoredDot>)>>,
 }
 

@@ -32,7 +32,8 @@ pub struct StoredLogId {
 }
 
 impl StoredLogId {
-    /// Returns whether the index has a successor. Readers rely on being able to increment it.
+    /// Returns whether the log index is below the maximum. Code that reads a log ID relies on being
+    /// able to increment the index.
     fn is_in_range(&self) -> bool {
         self.index < RaftIndex::END
     }
@@ -58,11 +59,12 @@ pub struct StoredVote {
 /// The membership of a Raft group.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StoredMembers {
-    /// The voter sets. A commit needs a majority of each. Joint consensus uses two sets during a
-    /// membership change.
+    /// The sets of voting members. Committing an entry requires a majority in each set. There are
+    /// two sets during a membership change (joint consensus).
     pub voters: Vec<BTreeSet<RaftNodeId>>,
-    /// All members. Members outside every voter set are learners. Roles are meaningful only in the
-    /// group that defines the region's membership; other groups use the default role.
+    /// All members and their roles. A member that is not in any voter set is a learner. Roles are
+    /// meaningful only in the group that defines the region's membership; other groups use the
+    /// default role.
     pub nodes: BTreeMap<RaftNodeId, NodeRole>,
 }
 
@@ -98,10 +100,12 @@ pub struct StoredApplied {
 /// The marker that remains after a node drops its replica of a partition.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StoredDrop {
-    /// The highest log ID that any replica on this node has held. It may have counted toward a
-    /// quorum, so the node does not vote for candidates that are behind it.
+    /// The highest log ID that this node has ever stored for the partition. The node's copy of that
+    /// entry may have counted toward a quorum, so the node does not vote for candidates with an
+    /// older log.
     pub last: Option<StoredLogId>,
-    /// Whether replica data may remain. It must be deleted before the partition is read.
+    /// Whether the drop is unfinished. If so, the replica's remaining data must be deleted before
+    /// the partition is read.
     pub is_in_progress: bool,
 }
 

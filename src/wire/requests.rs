@@ -41,11 +41,12 @@ pub enum PeerRequest {
     Digest,
     /// Reads, stores or checks object chunks.
     Chunks(ChunkRequest),
-    /// Responds when the receiver enforces all namespace settings that a token covers.
+    /// Waits until the receiver enforces all namespace settings up to the change identified by the
+    /// token `change`.
     ConfirmSettings {
-        /// Covers the change in the system partition.
+        /// A session token that covers the settings change in the system partition.
         change: SessionToken,
-        /// How long the receiver may wait.
+        /// How long the receiver may wait for the settings to take effect.
         timeout: Duration,
     },
 }
@@ -53,7 +54,7 @@ pub enum PeerRequest {
 /// A request concerning the chunks stored on the receiving node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ChunkRequest {
-    /// Returns the chunks, or the longest prefix of the list that fits in a response.
+    /// Fetches the listed chunks in order, returning as many as fit in one response.
     Get(Vec<ChunkId>),
     /// Reports which of the chunks the node stores.
     Has(Vec<ChunkId>),
@@ -61,7 +62,8 @@ pub enum ChunkRequest {
     Put(ChunkScope, Bytes),
     /// Reports which of the chunks are needed by the node's rows but missing from its disk.
     Missing(Vec<ChunkId>),
-    /// Returns those of the chunks that a row, a reader or an unfinished write on the node needs.
+    /// Reports which of the listed chunks are in use on the node by a row, a reader or an
+    /// unfinished write.
     InUse(Vec<ChunkId>),
 }
 
@@ -83,7 +85,8 @@ impl PeerRequest {
     }
 }
 
-/// Encodes a response. Its type is implied by the request.
+/// Encodes a response to a peer request. The encoding has no type tag, because the request
+/// determines the response type.
 #[must_use]
 pub fn encode_response<T: Serialize>(response: &T) -> Bytes {
     codec::encode_versioned(RESPONSE_FORMAT, response).into()
@@ -174,8 +177,8 @@ fn check_object(version: &ObjectVersion) -> Result<(), DecodeError> {
     version.validation_error().map_or(Ok(()), reject)
 }
 
-/// Checks the size of a causal context. An empty context is valid: it has observed nothing and
-/// overrides everything, as a forced namespace change does.
+/// Checks the size of a causal context. An empty context is valid and makes the write override all
+/// existing versions without having observed them. Forced namespace changes rely on this.
 fn check_context(context: Option<&[Version]>) -> Result<(), DecodeError> {
     if context.is_some_and(|versions| versions.len() > limits::CONTEXT_VERSIONS_MAX) {
         return reject("its causal context has too many versions");
@@ -222,7 +225,8 @@ fn check_read(is_valid: bool) -> Result<(), DecodeError> {
     reject("it contains an invalid read")
 }
 
-/// Checks the default consistency level. The region that applies the change validates the rest.
+/// Validates the default consistency level in a namespace change. The other fields are validated by
+/// the region that applies the change.
 fn check_change(change: &NamespaceChange) -> Result<(), DecodeError> {
     let level = change.default_consistency.as_deref();
     if level.is_some_and(|level| Consistency::parse(level).is_none()) {

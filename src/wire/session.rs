@@ -6,9 +6,12 @@ use crate::model::ids::{ClusterName, RegionId};
 use crate::model::session::SessionToken;
 
 const VERSION: u8 = 1;
-/// Size of cluster tags, region tags and the checksum, which are all truncated hashes. Two region
-/// tags collide in about one of eight million maximum-size clusters. Both then decode as the same
-/// region, which can lengthen a wait.
+/// Size in bytes of the truncated hashes in a token: the cluster tag, the region tags and the
+/// checksum.
+///
+/// In a cluster with the maximum number of regions, the chance that two region tags collide is
+/// about one in eight million. Colliding tags decode as the same region, which can make a request
+/// wait longer for replication.
 const TAG_BYTES: usize = 4;
 const TIMESTAMP_BYTES: usize = 8;
 const ENTRY_BYTES: usize = TAG_BYTES + TIMESTAMP_BYTES;
@@ -50,8 +53,9 @@ fn tag_for_region(region: &RegionId) -> Tag {
     name_tag("region", region.as_str())
 }
 
-/// Encodes and decodes a cluster's session tokens. Caches the cluster and region tags, because
-/// every response carries a token and hashing them would dominate its cost.
+/// Encodes and decodes a cluster's session tokens. Caches the hashes of the cluster and region
+/// names, because every response carries a token and hashing the names would dominate the encoding
+/// cost.
 #[derive(Debug)]
 pub struct TokenCodec {
     cluster: ClusterName,

@@ -34,7 +34,7 @@ pub enum Section {
     Digest = 2,
     /// The Raft group's applied state.
     Applied = 3,
-    /// An idempotency record, its time index entry, or a tally.
+    /// An idempotency record, its time index entry, or the count and total size of such records.
     Outcome = 4,
     /// A log entry.
     Log = 5,
@@ -43,7 +43,8 @@ pub enum Section {
     /// A conflict log entry.
     ConflictLog = 7,
     Row = 8,
-    /// The listing entry of the record whose first row directly precedes it.
+    /// A record's entry in the listing index. It directly follows the record's first row in the
+    /// stream.
     Name = 9,
     /// The flag that records whether the initial resync is complete.
     Synced = 10,
@@ -204,7 +205,7 @@ impl std::fmt::Debug for Chain {
 }
 
 impl Chain {
-    /// Returns the initial value, before the first chunk.
+    /// Returns the initial hash chain value for a snapshot, before any chunk is added.
     #[must_use]
     pub fn start(partition: PartitionId, snapshot: SnapshotId) -> Self {
         let mut hasher = blake3::Hasher::new_derive_key(CHAIN_CONTEXT);
@@ -271,7 +272,8 @@ pub fn decode_chunk(bytes: &[u8]) -> Result<Chunk, DecodeError> {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StoredProgress {
     pub snapshot: SnapshotId,
-    /// Whether the snapshot is complete and validated, so that installation has started.
+    /// Whether installation has started. Set once the snapshot has been fully received and
+    /// validated.
     pub is_installing: bool,
 }
 
@@ -288,11 +290,11 @@ pub fn decode_progress(bytes: &[u8]) -> Result<StoredProgress, DecodeError> {
     codec::decode_versioned("a snapshot progress marker", PROGRESS_FORMAT, bytes)
 }
 
-/// The parameters of an in-progress join of another region's rows, persisted so that it can be
-/// redone after a crash.
+/// The parameters of an in-progress join, which merges another region's rows into a partition. They
+/// are persisted so that the join can be restarted after a crash.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StoredJoin {
-    /// The time recorded for the join.
+    /// The wall-clock time of the join, recorded in any conflict log entries that the join creates.
     pub at: WallTime,
     /// In a multi-node region, the encoded Raft applied state to store when the join completes.
     pub applied: Option<Bytes>,

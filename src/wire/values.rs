@@ -146,8 +146,8 @@ impl TryFrom<Bytes> for EncodedCommit {
     }
 }
 
-/// The leading fields of an encoded [`Commit`], readable without decoding the changes. The field
-/// order must match.
+/// The leading fields of an encoded [`Commit`], which can be read without decoding the changes. The
+/// fields must be declared in the same order as in `Commit`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CommitHeader {
     /// The replica that created the commit.
@@ -163,7 +163,7 @@ pub struct CommitHeader {
 }
 
 impl CommitHeader {
-    /// Returns the dot of the last change.
+    /// Returns the dot (replica ID and sequence number) of the commit's last change.
     #[must_use]
     pub fn last(&self) -> Dot {
         Dot {
@@ -231,8 +231,8 @@ pub struct ConflictLogEntry {
     pub winner: Version,
     /// The version that lost the conflict.
     pub losing_version: Version,
-    /// The losing value, or `None` if a delete lost. Objects are encoded with
-    /// [`encode_lost_object`].
+    /// The value that lost the conflict, or `None` if the losing write was a delete. Objects are
+    /// encoded with [`encode_lost_object`].
     pub value: Option<Bytes>,
     pub reason: LossReason,
 }
@@ -257,8 +257,8 @@ impl From<RowConflict> for ConflictLogEntry {
     }
 }
 
-/// Encodes a losing object version. It refers to the object's chunks, which are retained for a
-/// limited time.
+/// Encodes an object version that lost a conflict. The encoded value refers to the object's chunks,
+/// which are retained only for a limited time.
 #[must_use]
 pub fn encode_lost_object(value: &ObjectValue) -> Vec<u8> {
     codec::encode_versioned(LOST_OBJECT_FORMAT, value)

@@ -12,7 +12,7 @@ use crate::api::{Api, responses};
 /// Media type of the classic text format, which all scrapers support.
 const TEXT: &str = "text/plain; version=0.0.4; charset=utf-8";
 
-/// Media type of OpenMetrics, which is served on request.
+/// Media type of the OpenMetrics format, which scrapers select with the `Accept` header.
 const OPEN_METRICS: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
 
 pub(super) async fn get(api: &Api, headers: &HeaderMap) -> Result<Response<Body>, Problem> {
@@ -49,10 +49,11 @@ fn prefers_open_metrics(headers: &HeaderMap) -> bool {
     open_metrics > 0.0 && open_metrics >= text
 }
 
-/// Converts OpenMetrics to the classic text format.
+/// Converts OpenMetrics to the classic Prometheus text format.
 ///
-/// Families take the name of their samples, info metrics become gauges, and the EOF marker is
-/// dropped. Classic parsers reject the whole scrape if it contains an unknown type.
+/// Adds the `_total` or `_info` suffix to metric family names and drops the EOF marker. Info
+/// metrics become gauges, because classic parsers reject the whole scrape if it contains an unknown
+/// type.
 fn to_classic_format(open_metrics: &str) -> String {
     let mut text = String::with_capacity(open_metrics.len());
     let mut help = None;

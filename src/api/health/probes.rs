@@ -1,9 +1,8 @@
 //! Health probes for load balancers, DNS failover and process supervisors. A 503 carries a regular
 //! health body, not a problem document.
 //!
-//! A draining node can return a different status than a failed node. HAProxy lets in-flight
-//! requests finish only on 404 (`http-check disable-on-404`), and aborts them on any other failure
-//! status.
+//! With `leaving=404`, a draining node returns 404 instead of 503. HAProxy lets in-flight requests
+//! finish only on 404 (`http-check disable-on-404`), and aborts them on any other failure status.
 
 use axum::body::Body;
 use axum::http::{Response, StatusCode};
@@ -34,7 +33,7 @@ pub(super) async fn live() -> Result<Response<Body>, Problem> {
     }))
 }
 
-/// Returns the node's health, with status 200 if it satisfies `passes`.
+/// Responds with the node's health. The status is 200 only if `passes` returns `true`.
 pub(super) async fn probe(
     api: &Api,
     http: &HttpRequest<'_>,

@@ -1,8 +1,9 @@
 //! Authorization of S3 requests.
 //!
 //! Each request is authorized once, after its signature is verified and before its body is read.
-//! Roles and policies apply as for every protocol (`context/policies.rs`). Session policies of
-//! temporary credentials are evaluated only here, because other nodes see only the parent key.
+//! Roles and policies work the same way in every protocol (`context/policies.rs`). Session policies
+//! of temporary credentials are evaluated only here, because other nodes see only the access key
+//! that issued the credentials.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -94,8 +95,9 @@ impl Call {
         self.evaluate_policies(attempt, caller, admission).await
     }
 
-    /// Requires permission to read an object before a write may compare its entity tag, size or
-    /// modification time. The entity tag is a hash of the content, so a comparison tests a guess.
+    /// Checks that the caller may read an object, which is required for writes that are conditional
+    /// on its entity tag, size or modification time. The entity tag is a content hash, so a
+    /// conditional write could be used to confirm a guess about the content.
     pub(super) async fn authorize_comparison(
         &self,
         bucket: &Namespace,
@@ -168,11 +170,12 @@ impl Call {
         self.require(permission, (bucket, Some(key)), &context)
     }
 
-    /// Rejects a write to a multipart upload whose tags or ACL the caller may not set. The first
-    /// check can miss an upload that has not been replicated to this region yet.
+    /// Checks that the caller may set the tags and ACL of the multipart upload that it is writing
+    /// to. The initial access check misses these attributes if the upload has not been replicated
+    /// to this region yet.
     ///
     /// # Errors
-    /// 403.
+    /// 403 if access is denied.
     pub(super) fn check_upload(
         &self,
         bucket: &OpenBucket,
@@ -184,10 +187,11 @@ impl Call {
         self.require(Permission::PutObject, (&bucket.name, Some(key)), &context)
     }
 
-    /// Checks a permission against condition values that have already been collected.
+    /// Checks that the caller has `permission`, using the policy condition values already in
+    /// `context`.
     ///
     /// # Errors
-    /// 403.
+    /// 403 if access is denied.
     pub(super) fn require(
         &self,
         permission: Permission,
@@ -202,9 +206,10 @@ impl Call {
         }
     }
 
-    /// Builds the error for a denied request. As in S3, a missing resource is reported as such only
-    /// if the caller may learn that: for a bucket if names are cluster-wide, and for an object if
-    /// the caller can list it.
+    /// Builds the error for a denied request, which is normally `AccessDenied`.
+    ///
+    /// As in S3, there are two exceptions. A missing bucket gives `NoSuchBucket` if bucket names
+    /// are cluster-wide. Reading a missing object gives `NoSuchKey` if the caller may list its key.
     async fn denial_error(
         &self,
         attempt: &AccessAttempt<'_>,
@@ -256,8 +261,9 @@ impl Call {
         }
     }
 
-    /// Returns the attributes that the upload of an attempt was created with. They come from the
-    /// finished object if the client retries a completion.
+    /// Returns the initial attributes, such as tags and ACL, of the multipart upload that `attempt`
+    /// writes to. If the client is retrying a completed upload, the attributes come from the
+    /// finished object.
     async fn upload_for_policy(
         &self,
         attempt: &AccessAttempt<'_>,
@@ -287,7 +293,8 @@ impl Call {
             .filter(|version| version.headers.contains(&origin)))
     }
 
-    /// Reads from this region with system privileges, before the caller is authorized.
+    /// Runs a query in this region to fetch data for policy evaluation. Uses system privileges,
+    /// because the caller is not authorized yet.
     async fn read_for_policy(
         &self,
         query: ObjectQuery,
@@ -309,7 +316,7 @@ impl Call {
         Ok(caller)
     }
 
-    /// Counts the connection for the client. Fails with 503 if it is above the connection limit.
+    /// Attributes the connection to the client. Fails with 503 if the connection limit is exceeded.
     pub(super) fn claim_connection(
         &self,
         principal: Principal,
@@ -498,7 +505,8 @@ impl S3Access for Access {
         }
         call.trail.lock().audited = audited;
         audit_result.map_err(|problem| from_problem(&problem))?;
-        // First, so that a policy that requires encryption does not hide that it is unsupported.
+        // Check features before reporting a denial. A policy that requires encryption would
+        // otherwise hide the fact that encryption is unsupported.
         guard::check_features(&call.head.headers)?;
         let authorized = decision?;
         guard::check_subresource(&requested.operation, &call.head)?;
@@ -524,8 +532,8 @@ impl S3Access for Access {
     }
 }
 
-/// Reads a document body and verifies its integrity. Returns a replacement body if s3s cannot parse
-/// the original.
+/// Reads a request body that holds an XML or JSON document, and verifies its integrity. Returns a
+/// replacement body if s3s cannot parse the original.
 async fn check_document(
     call: &Call,
     admission: &Admission,
@@ -568,12 +576,13 @@ async fn check_document(
         };
         documents::read_initial_tags(call, text)?;
     }
-    // s3s cannot parse a framed document. It verifies the chunk signatures in `rewriting`.
+    // s3s cannot parse an `aws-chunked` document, so return the decoded body. s3s still verifies
+    // the chunk signatures in `rewriting`.
     Ok((!readable.is_empty()).then(|| Bytes::from(readable)).or(decoded))
 }
 
-/// Verifies every digest that a request supplies for its document. s3s verifies only the payload
-/// hash, and reports a mismatch as an internal error.
+/// Verifies a buffered request body against every digest that the client sent. s3s verifies only
+/// the payload hash, and reports a mismatch as an internal error.
 fn verify_document(
     call: &Call,
     operation: &str,

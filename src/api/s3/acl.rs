@@ -173,14 +173,16 @@ fn check_block(settings: &Bucket, acl: &Acl) -> Result<(), S3Error> {
     }
 }
 
-/// Rejects a multipart upload with a public ACL if public ACLs were blocked after its creation.
+/// Rejects a multipart upload with a public ACL if the bucket has blocked public ACLs since the
+/// upload was created.
 pub(super) fn check_upload(settings: &Bucket, upload: &ObjectVersion) -> Result<(), S3Error> {
     let acl = upload.headers.iter().find(|(name, _)| name == ACL);
     check_block(settings, &stored(settings, acl.map(|(_, acl)| acl)))
 }
 
-/// Checks `permission` as if `x-amz-acl` named the canned ACL that is as public as `acl`.
-/// Otherwise a client could bypass a denial of `public-read` by listing the same grants.
+/// Checks `permission` as if each public grant in `acl` had been requested as the equivalent canned
+/// ACL in `x-amz-acl`. Otherwise a client could bypass a policy that denies `public-read` by
+/// listing the same grants explicitly.
 fn check_as_canned(
     call: &Call,
     acl: &Acl,

@@ -1,5 +1,5 @@
-//! Records S3 requests in the audit log. The decision is made from the final response, so it covers
-//! requests that are rejected at any stage, including inside the signature library.
+//! Records S3 requests in the audit log. Logging is based on the final response, so it covers
+//! requests that are rejected at any stage, including signature verification in s3s.
 
 use std::net::IpAddr;
 
@@ -18,7 +18,7 @@ use crate::model::access::{Principal, Role};
 /// The audit state of one S3 request.
 #[derive(Default)]
 pub(super) struct Trail {
-    /// The line to complete when the response is ready.
+    /// The pending audit log entry, which is completed when the response is ready.
     pub(super) audited: Option<Box<AuditedRequest>>,
     /// The operation and its caller, known once the signature has been verified.
     pub(super) identified: Option<(RequestedOperation, Principal)>,
@@ -35,7 +35,8 @@ fn resource<'a>(names: impl IntoIterator<Item = &'a str>) -> String {
 }
 
 impl Call {
-    /// Starts the line for an authenticated request. Returns `None` if the request is not logged.
+    /// Starts the audit log entry for an authenticated request. Returns `None` if the request is
+    /// not logged.
     pub(super) fn audited(
         &self,
         requested: &RequestedOperation,
@@ -60,7 +61,8 @@ impl Call {
         }
     }
 
-    /// Logs access to an object that the request path does not name, if `audit.data` is on.
+    /// Logs access to an object that is not in the request path, such as the source of a copy. Does
+    /// nothing unless `audit.data` is on.
     pub(super) fn audit_object(
         &self,
         action: &str,
@@ -103,7 +105,8 @@ impl Call {
         }
     }
 
-    /// Starts the line for a request that was rejected before its operation was determined.
+    /// Starts the audit log entry for a request that was rejected before its S3 operation was
+    /// determined.
     fn unauthenticated(&self, claimed_key: Option<String>) -> Option<Box<AuditedRequest>> {
         let describe = || {
             let host = header_text(&self.head.headers, header::HOST);

@@ -22,7 +22,7 @@ use crate::context::access::KeyHolder;
 use crate::model::access::AccessKeyId;
 use crate::ports::clock::Clock as _;
 
-/// The claimed signer of a request.
+/// The access key that a request claims to be signed with, and the state of signature verification.
 #[derive(Default)]
 pub(super) struct Signer {
     /// The claimed access key. `None` for unsigned requests and for [`ANONYMOUS_ID`]. Consumed by
@@ -35,8 +35,8 @@ pub(super) struct Signer {
 }
 
 impl Signer {
-    /// Advances to the next secret. Returns `true` if the last secret did not match and another one
-    /// remains.
+    /// Advances to the access key's next secret. Returns `true` if signature verification failed
+    /// with the current secret and there is another secret to try.
     pub(super) fn try_next(&mut self) -> bool {
         let is_mismatch = self.holder.take().is_some();
         self.attempt += 1;
@@ -111,8 +111,9 @@ async fn find<T>(
     })
 }
 
-/// Returns the session token. The token need not be signed, because the secret is derived from it.
-/// Some clients send an empty token, which is treated as absent.
+/// Returns the session token of temporary credentials. The signature need not cover the token,
+/// because the signing secret is derived from the token. Some clients send an empty token, which is
+/// treated as absent.
 fn token(call: &Call) -> Option<Cow<'_, str>> {
     let in_form = call.form.get().and_then(|form| form.get(guard::TOKEN_HEADER));
     let token = in_form.or_else(|| header_text(&call.head.headers, guard::TOKEN_HEADER));
@@ -122,8 +123,8 @@ fn token(call: &Call) -> Option<Cow<'_, str>> {
     token.filter(|token| !token.is_empty())
 }
 
-/// Returns the secret of temporary credentials, provided that the parent secret that issued them is
-/// still valid.
+/// Returns the signing secret of temporary credentials. Fails if the credentials were issued with
+/// an access key secret that is no longer valid.
 async fn temporary_secret(call: &Call, id: &str, token: &str) -> S3Result<SecretKey> {
     let context = call.api.region.context();
     let auth_key = context.access.rules.auth_key.as_deref();

@@ -1,7 +1,7 @@
 //! The body of an S3 request, shared between the stages that read it.
 //!
-//! The access check reads documents, s3s reads object data, and the dispatcher drains the
-//! remainder. A reader takes the source out of the shared state while it reads.
+//! The access check reads XML and JSON documents, s3s reads object data, and the dispatcher drains
+//! the remainder. Each stage takes ownership of the underlying stream for the duration of a read.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -19,8 +19,9 @@ use crate::api::s3::{errors, forms};
 use crate::context::admissions::Admission;
 use crate::model::limits;
 
-/// Maximum size of a buffered piece passed to s3s. For forms, s3s rescans all fields before the
-/// file on every piece, and rejects pieces larger than the size limit for those fields.
+/// Maximum number of buffered bytes passed to s3s at a time. In a form upload, s3s rescans the
+/// fields that precede the file each time it receives data. It also rejects any piece larger than
+/// the size limit for those fields.
 const PIECE_BYTES: usize = limits::S3_FORM_FIELDS_BYTES_MAX / 8;
 
 /// Returns how to handle the body's `aws-chunked` framing, or `None` if the body is not framed.
@@ -50,7 +51,7 @@ pub(super) fn decode_chunks(
         return Ok(None);
     }
     let (mut reframer, mut content) = (Reframer::new(Framing::Removed), Vec::new());
-    // Small pieces bound the list of chunks, however short each chunk is.
+    // Decode 4 KiB at a time to keep `chunks` short, even if the client sends tiny chunks.
     for piece in body.chunks(4096) {
         let mut chunks = Vec::new();
         reframer.feed(body.slice_ref(piece), &mut chunks)?;
@@ -68,19 +69,22 @@ enum Source {
 
 #[derive(Default)]
 struct Shared {
-    /// `None` while a read is in progress, and after a read was canceled.
+    /// The unread part of the body. `None` while a read is in progress, and after a read was
+    /// canceled.
     source: Option<Source>,
-    /// Pieces that were read and put back. They precede `source`.
+    /// Data that was read ahead and put back. Reads return this data before continuing with
+    /// `source`.
     put_back: VecDeque<Bytes>,
-    /// Counts the file of a form until the request ends.
+    /// Admission permit that accounts for the file in a form upload. Held until the request ends.
     form_admission: Option<Admission>,
     /// Whether no read has started yet.
     is_untouched: bool,
-    /// The admission charged for bytes that s3s buffers, and the number of bytes charged so far.
+    /// The admission permit that accounts for data buffered by s3s, and the bytes charged to it so
+    /// far.
     buffer_charge: Option<(Admission, usize)>,
     /// The read error, saved here because s3s does not propagate it.
     failure: Option<S3Error>,
-    /// Trailers of a body whose framing was removed here rather than by s3s.
+    /// Trailers of an `aws-chunked` body. Set only if Atoll decoded the body instead of s3s.
     trailers: Option<HeaderMap>,
 }
 
@@ -102,7 +106,8 @@ impl SharedBody {
         self.0.lock().buffer_charge = Some((admission, 0));
     }
 
-    /// Raises the charge for buffered data to `bytes` if that is a new peak.
+    /// Reports to admission control that s3s has buffered `bytes`. Only the increase over the
+    /// previous peak is charged.
     fn count_buffered(&self, bytes: usize) -> Result<(), S3Error> {
         if let Some((admission, counted)) = &mut self.0.lock().buffer_charge
             && bytes > *counted
@@ -126,7 +131,7 @@ impl SharedBody {
         self.0.lock().failure.take()
     }
 
-    /// Takes the trailers of a body whose framing was removed here rather than by s3s.
+    /// Takes the trailers of an `aws-chunked` body, if Atoll decoded the body instead of s3s.
     pub(super) fn take_trailers(&self) -> Option<HeaderMap> {
         self.0.lock().trailers.take()
     }
@@ -161,18 +166,19 @@ impl SharedBody {
         Ok(bytes)
     }
 
-    /// Makes the fields of a form and the start of its file the next pieces to be read.
+    /// Puts a form's fields and the start of its file back into the body, to be returned by the
+    /// next reads.
     pub(super) fn put_back(&self, fields: Bytes, file: Bytes) {
         let pieces = [fields, file].into_iter().filter(|piece| !piece.is_empty());
         self.0.lock().put_back.extend(pieces);
     }
 
-    /// Returns the admission under which the file of a form has been read.
+    /// Returns the admission permit that accounts for the file in a form upload, if any.
     pub(super) fn form_admission(&self) -> Option<Admission> {
         self.0.lock().form_admission.clone()
     }
 
-    /// Counts bytes of a form's file against the share of its sender.
+    /// Charges `bytes` of the file in a form upload to the sender's admission control limits.
     fn count_form_file(&self, call: &Call, bytes: usize) -> Result<(), S3Error> {
         let mut shared = self.0.lock();
         let admission = match &mut shared.form_admission {
@@ -208,9 +214,10 @@ impl SharedBody {
         piece
     }
 
-    /// Returns a lazy body stream for s3s.
+    /// Returns a stream from which s3s reads the body on demand.
     ///
-    /// `form` is the request if its body is a form whose fields have been put back.
+    /// For a form upload, pass the request as `form`. Its fields must already have been restored
+    /// with `put_back`.
     pub(super) fn stream(&self, headers: &HeaderMap, form: Option<Arc<Call>>) -> s3s::Body {
         let is_empty = matches!(&self.0.lock().source, Some(Source::Client(body)) if !body.is_unread());
         // s3s needs a known body length, and most requests have no body.
@@ -278,8 +285,8 @@ impl BodyReader {
                 }
                 return Ok(None);
             };
-            // Pieces that s3s buffers are copied, because a tiny slice would keep a whole socket
-            // buffer alive without being counted for it.
+            // Copy pieces that s3s will buffer. A tiny slice would keep a whole socket buffer
+            // alive, while admission control would count only the slice.
             if let Some(call) = &self.form {
                 self.body
                     .count_form_file(call, piece.len() + size_of::<Bytes>())?;

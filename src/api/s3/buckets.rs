@@ -1,8 +1,8 @@
 //! Bucket operations: create, delete, list, location and versioning.
 //!
-//! Each bucket is a namespace whose home region decides conditional writes. The home region is the
-//! location constraint if the cluster has such a region, and otherwise the region that received the
-//! create request.
+//! Each bucket is a namespace with a home region, which evaluates conditional writes. If the
+//! bucket's location constraint names a region of the cluster, that region is the home region.
+//! Otherwise it is the region that received the create request.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -34,7 +34,7 @@ use crate::ports::clock::Clock as _;
 const LOCATION: &str = "location";
 /// Location of buckets created without a constraint, as in S3.
 const LOCATION_DEFAULT: &str = "us-east-1";
-/// Far longer than the name of any region, and short enough for a header.
+/// Maximum length of a location constraint. Allows any region name and still fits in a header.
 const LOCATION_BYTES_MAX: usize = 255;
 
 /// Returns the owner ID for buckets created by `principal`.
@@ -46,8 +46,8 @@ pub(super) fn owner_of(principal: Principal) -> String {
     }
 }
 
-/// Builds the `Owner` element of a response. Some clients require a display name, and the ID is
-/// used because key names are not unique.
+/// Builds the `Owner` element of a response. Some clients require a display name. The owner ID
+/// serves as the display name, because access key names are not unique.
 pub(super) fn owner(id: &str) -> Owner {
     Owner {
         display_name: Some(id.to_owned()),
@@ -220,8 +220,8 @@ pub(super) async fn location(call: &Call) -> S3Result<S3Response<GetBucketLocati
     }))
 }
 
-/// Lists the buckets that the caller may list, named relative to its tenant. As in S3, bucket
-/// policies do not affect the result.
+/// Lists the buckets visible to the caller, with names relative to the caller's tenant. As in S3,
+/// bucket policies do not affect the result.
 pub(super) async fn list(call: &Call, input: ListBucketsInput) -> S3Result<S3Response<ListBucketsOutput>> {
     let Authorized {
         caller,

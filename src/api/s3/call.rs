@@ -41,7 +41,8 @@ use crate::model::session::{Consistency, SessionToken};
 use crate::model::trace::TraceContext;
 use crate::objects::{Destination, UploadKind};
 
-/// Pause before a write is repeated, so that changed bucket settings can reach this node.
+/// Delay before retrying a write that used outdated bucket settings. Gives the new settings time to
+/// reach this node.
 const SETTINGS_RETRY_DELAY: Duration = Duration::from_millis(20);
 
 /// State of a request that has passed the access check.
@@ -74,9 +75,11 @@ pub(super) struct Call {
     /// The tags of a CreateBucket request as a `Tagging` document. s3s does not parse them.
     pub(super) bucket_tags: OnceLock<String>,
     pub(super) trail: Mutex<Trail>,
-    /// Shared by all access checks of the request, including those for each key of a bulk delete.
+    /// Limits the policy evaluation work for the request. Shared by all of its access checks,
+    /// including the check for each key of a bulk delete.
     pub(super) policy_budget: PolicyBudget,
-    /// Shared by the repeated checks in [`Self::execute`], which cost as much as the first ones.
+    /// Limits the policy evaluation work when [`Self::execute`] rechecks access. Separate from
+    /// `policy_budget`, because rechecks cost as much as the initial checks.
     recheck_budget: PolicyBudget,
 }
 
@@ -90,9 +93,11 @@ pub(super) struct OpenBucket {
     pub(super) context: RequestContext,
     /// The region that must execute requests, if any. See [`Request::region`].
     pub(super) region: Option<RegionId>,
-    /// Writes that the serving region must have applied.
+    /// Session token for the writes that a region must apply before it serves requests for this
+    /// handle.
     pub(super) session: SessionToken,
-    /// Requests run in the bucket's home region, whatever the bucket's consistency level.
+    /// Whether requests run in the bucket's home region, regardless of the bucket's consistency
+    /// level.
     pub(super) at_home: bool,
 }
 
@@ -171,8 +176,9 @@ impl Call {
         }
     }
 
-    /// Resolves a bucket name. Returns `tenant_bucket` unless that bucket does not exist, names are
-    /// cluster-wide, and another tenant has a bucket with this name.
+    /// Resolves a bucket name to a namespace, normally `tenant_bucket`. If that bucket does not
+    /// exist and bucket names are cluster-wide, returns another tenant's bucket with this name, if
+    /// any.
     pub(super) fn resolve_bucket(&self, tenant_bucket: Namespace, name: &str) -> Namespace {
         let namespaces = &self.api.region.context().namespaces;
         if !self.api.settings.s3_global_names
@@ -236,7 +242,8 @@ impl Call {
                 .read(&name, |config| config.bucket.clone())
         };
         let mut settings = lookup();
-        // Only reads at `eventual` must work without the other nodes of the region.
+        // Reads at `eventual` must work even if the region's other nodes are unreachable. All other
+        // requests may depend on those nodes.
         let needs_other_nodes = || {
             !self.head.method.is_safe()
                 || region.namespace(&name).default_consistency != Consistency::Eventual.name()
@@ -343,7 +350,8 @@ impl Call {
         Ok(self.write_with_versioning(bucket, key, writes).await?.0)
     }
 
-    /// Requires read permission for conditions that compare an entity tag, since they test a guess.
+    /// Checks that the caller may read the object if any precondition compares its entity tag. Such
+    /// a precondition could be used to confirm a guess about the object's content.
     async fn authorize_conditions(
         &self,
         bucket: &OpenBucket,
@@ -367,10 +375,12 @@ impl Call {
         Ok(())
     }
 
-    /// Like [`Self::write`], and also returns the versioning state that the writes were made under.
+    /// Like [`Self::write`], but also returns the bucket's versioning state at the time of the
+    /// write.
     ///
-    /// The settings in `bucket` may be outdated, because a request body can take hours. The writes
-    /// use the current settings, and are repeated if the partition has newer settings.
+    /// The settings in `bucket` may be outdated, because receiving a request body can take hours.
+    /// The writes therefore use this node's current bucket settings, and are retried if the
+    /// partition has newer ones.
     pub(super) async fn write_with_versioning(
         &self,
         bucket: &OpenBucket,
@@ -451,9 +461,9 @@ const LAST_SECOND: u64 = 253_402_300_799;
 
 /// Converts a time to an S3 timestamp.
 ///
-/// Truncates to whole seconds, because headers have no finer precision and clients compare them
-/// with documents. Clamps to the year 9999, because lifecycle rules can expire objects millions of
-/// years from now.
+/// Truncates to whole seconds, the precision of HTTP headers, because clients compare times in
+/// headers with times in XML responses. Clamps to the year 9999, because lifecycle rules can expire
+/// objects millions of years from now.
 pub(super) fn time(at: WallTime) -> Timestamp {
     let seconds = (at.as_micros() / 1_000_000).min(LAST_SECOND);
     (UNIX_EPOCH + Duration::from_secs(seconds)).into()

@@ -18,14 +18,15 @@ use crate::api::s3::guard::HASH_HEADER;
 use crate::api::s3::headers::header_text;
 use crate::wire::hex;
 
-/// Name of the entry that stores the checksum type.
+/// Key under which an object's checksum metadata stores the checksum type.
 pub(super) const TYPE: &str = "type";
 /// Type of a checksum computed over all bytes of the object.
 pub(super) const FULL_OBJECT: &str = "FULL_OBJECT";
 /// Type of a checksum computed over the part checksums.
 pub(super) const COMPOSITE: &str = "COMPOSITE";
 
-/// Name of the entry that stores the concatenated, fixed-length part checksums.
+/// Key under which an object's checksum metadata stores the concatenated, fixed-length part
+/// checksums.
 pub(super) const PARTS: &str = "parts";
 
 const HEADER: &str = "x-amz-checksum-";
@@ -121,11 +122,11 @@ pub(super) struct ExpectedDigests {
 }
 
 impl ExpectedDigests {
-    /// Reads `Content-MD5` only, for requests whose checksum headers describe the object and not
-    /// the body.
+    /// Parses only `Content-MD5`. Used when the `x-amz-checksum-*` headers describe the whole
+    /// object rather than the request body.
     ///
     /// # Errors
-    /// 400 for an invalid digest, and for a checksum algorithm that is not supported.
+    /// 400 if the digest is invalid or a checksum algorithm is not supported.
     pub(super) fn without_checksum(headers: &HeaderMap) -> Result<Self, S3Error> {
         for name in headers
             .keys()
@@ -151,10 +152,11 @@ impl ExpectedDigests {
         })
     }
 
-    /// Reads `Content-MD5` and the checksum that a header supplies or announces as a trailer.
+    /// Parses `Content-MD5` and the client's checksum. The checksum is either sent in a header or
+    /// declared in `x-amz-trailer`.
     ///
     /// # Errors
-    /// 400 for a checksum that is invalid or not supported, and for more than one.
+    /// 400 if a checksum is invalid or unsupported, or if the request has more than one checksum.
     pub(super) fn from_headers(headers: &HeaderMap) -> Result<Self, S3Error> {
         let mut supplied = Vec::new();
         for algorithm in Algorithm::ALL {
@@ -179,7 +181,7 @@ impl ExpectedDigests {
         })
     }
 
-    /// Also verifies `x-amz-content-sha256`, if that header holds a hash.
+    /// Adds `x-amz-content-sha256` to the digests to verify, if that header holds a hash.
     pub(super) fn with_payload_hash(self, headers: &HeaderMap) -> Self {
         let hash = header_text(headers, HASH_HEADER).filter(|hash| hash.len() == 64);
         Self {
@@ -251,7 +253,8 @@ impl ExpectedDigests {
     }
 }
 
-/// Parses the name of an algorithm. A checksum that cannot be verified must not be ignored.
+/// Parses a checksum algorithm name. Rejects unsupported algorithms, because their checksums would
+/// otherwise go unverified.
 fn supported(name: &str) -> Result<Algorithm, S3Error> {
     Algorithm::parse(name).ok_or_else(|| {
         let detail = format!(
@@ -261,8 +264,8 @@ fn supported(name: &str) -> Result<Algorithm, S3Error> {
     })
 }
 
-/// Rejects content whose length differs from `x-amz-decoded-content-length` or, without that
-/// header, from `length`.
+/// Checks that the number of bytes received matches `x-amz-decoded-content-length`. If that header
+/// is absent, compares with `length` instead.
 pub(super) fn check_length(headers: &HeaderMap, length: Option<i64>, received: u64) -> Result<(), S3Error> {
     if declared_length(headers, length).is_some_and(|length| u64::try_from(length) != Ok(received)) {
         let detail = "you did not provide the number of bytes specified by the Content-Length HTTP header";
@@ -337,14 +340,14 @@ impl BodyDigests {
         format!("{:032x}", u128::from_be_bytes(self.md5))
     }
 
-    /// Takes the checksum for `algorithm` in its stored form.
+    /// Removes the checksum for `algorithm` and returns it as name-value pairs for object metadata.
     pub(super) fn take_stored(&mut self, algorithm: Algorithm) -> Vec<(String, String)> {
         let sum = algorithm.field_mut(&mut self.checksums).take();
         sum.map_or_else(Vec::new, |sum| to_stored(algorithm, sum, FULL_OBJECT))
     }
 }
 
-/// Builds the stored form of a checksum and its type.
+/// Converts a checksum and its type to the name-value pairs stored in object metadata.
 pub(super) fn to_stored(algorithm: Algorithm, sum: String, checksum_type: &str) -> Vec<(String, String)> {
     vec![
         (algorithm.name().to_owned(), sum),
@@ -366,8 +369,8 @@ pub(super) fn stored(checksums: &[(String, String)]) -> Option<(Algorithm, &str,
     ))
 }
 
-/// Returns the checksum of part `number` in stored form. The result is empty if the object has no
-/// checksum for that part.
+/// Returns the checksum of part `number` as metadata name-value pairs. The result is empty if the
+/// object has no checksum for that part.
 pub(super) fn for_part(checksums: &[(String, String)], number: i32) -> Vec<(String, String)> {
     let found = stored(checksums).and_then(|(algorithm, _, checksum_type)| {
         let (_, sums) = checksums.iter().find(|(name, _)| name == PARTS)?;

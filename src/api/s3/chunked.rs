@@ -78,7 +78,8 @@ pub(super) struct Reframer {
     line: Vec<u8>,
     /// Buffered trailers. Used only if the framing is removed.
     trailers: Vec<u8>,
-    /// Bytes received of the current signed chunk, including per-piece overhead.
+    /// Memory used by the current signed chunk so far: the bytes received plus the overhead of each
+    /// buffer.
     chunk_bytes: usize,
     peak_buffered_bytes: usize,
 }

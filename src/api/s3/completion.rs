@@ -1,10 +1,10 @@
-//! `CompleteMultipartUpload`: joins the parts into an object without rereading their data. Writing
-//! the object and removing the upload are atomic.
+//! `CompleteMultipartUpload`: joins the parts into an object without rereading their data. One
+//! atomic write creates the object and removes the upload.
 //!
-//! An upload is completed by the region that initiated it or, for conditional requests, by the
-//! bucket's home region. If both did so concurrently, they would create two versions. The upload is
-//! therefore marked before the request goes to the home region, and from then on only the home
-//! region can complete it.
+//! Normally the region that initiated an upload completes it, but conditional requests go to the
+//! bucket's home region. If both regions completed the upload concurrently, they would create two
+//! versions. The upload is therefore marked as home-only before a request goes to the home region.
+//! From then on, no other region can complete it.
 
 use std::sync::Arc;
 
@@ -246,7 +246,8 @@ pub(super) struct UploadFinalizer<'a> {
 }
 
 impl UploadFinalizer<'_> {
-    /// Removes the upload in the region that could complete it, so that a completion cannot race.
+    /// Aborts the upload. The removal runs in the region responsible for completing the upload,
+    /// which prevents a race with a concurrent completion.
     pub(super) async fn abort(
         mut self,
         call: &Call,
@@ -283,9 +284,11 @@ impl UploadFinalizer<'_> {
         write_version(call, bucket, key, version, condition, self.removal()?).await
     }
 
-    /// Hands the upload over to the bucket's home region. Marks the upload unless it was initiated
-    /// there, then routes `bucket` to the home region with a session that covers the mark and all
-    /// parts.
+    /// Makes the bucket's home region responsible for completing the upload.
+    ///
+    /// If another region initiated the upload, marks it as home-only. Then routes requests on
+    /// `bucket` to the home region, with a session token that makes them wait until the mark and
+    /// all parts have replicated there.
     async fn hand_over_to_home(
         &mut self,
         call: &Call,
@@ -314,8 +317,9 @@ impl UploadFinalizer<'_> {
         Ok(())
     }
 
-    /// Returns the writes that remove the upload. They fail if the upload was concurrently removed
-    /// or marked, so an upload yields at most one object.
+    /// Returns the writes that remove the upload. They fail if a concurrent request removed the
+    /// upload or handed it over to the home region. This ensures that an upload yields at most one
+    /// object.
     fn removal(&self) -> Result<[(Precondition, Operation); 2], S3Error> {
         let head = row(self.id, 0)?;
         let others = self.rows.iter().filter(|row| **row != head).cloned().collect();
@@ -328,8 +332,8 @@ impl UploadFinalizer<'_> {
     }
 }
 
-/// Converts a failed precondition into a retryable error. The client set no condition, so a
-/// concurrent request must have marked the upload.
+/// Converts a failed precondition into a retryable error. The precondition is internal, and its
+/// failure means that a concurrent request handed the upload over to the home region.
 fn map_concurrent_mark(err: S3Error) -> S3Error {
     match *err.code() == S3ErrorCode::PreconditionFailed {
         true => from_region_error(RegionError::unavailable(
@@ -364,8 +368,9 @@ fn completion_response(
     })
 }
 
-/// Handles a completion that is retried after a lost response. Returns the response if the current
-/// object was created from this upload with the same parts.
+/// Handles a retry of a `CompleteMultipartUpload` request whose response was lost. Returns a
+/// success response if the current object was created from this upload with the same parts, and
+/// `None` otherwise.
 async fn replay_completion(
     call: &Call,
     bucket: &OpenBucket,

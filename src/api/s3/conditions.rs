@@ -1,7 +1,8 @@
 //! Conditional and range requests (RFC 9110, sections 13 and 14).
 //!
-//! These headers are parsed here and not by s3s, which accepts only one entity tag, one date format
-//! and one range. `rewriting` withholds the values that s3s would reject.
+//! This module parses the `If-*` and `Range` headers, because s3s accepts only one entity tag, one
+//! date format and one range. `rewriting` strips these headers from the request passed to s3s if
+//! s3s would reject them.
 
 use axum::http::{HeaderMap, header};
 use s3s::S3Error;
@@ -14,8 +15,8 @@ use crate::context::views::ObjectView;
 use crate::model::ids::{Key, SubKey};
 use crate::model::request::Precondition;
 
-/// The preconditions of a request. A date is dropped if the request also has the corresponding
-/// entity tag header, or if it is not a valid HTTP date.
+/// The preconditions of a request. `If-Match` overrides `If-Unmodified-Since`, and `If-None-Match`
+/// overrides `If-Modified-Since`. Invalid HTTP dates are ignored.
 pub(super) struct Conditions {
     if_match: Precondition,
     if_none_match: Precondition,
@@ -86,14 +87,15 @@ impl Conditions {
         Ok(())
     }
 
-    /// Returns the single precondition under which the store applies a write to the version `id`,
-    /// or to the current version.
+    /// Reduces the request's conditions to one precondition that the store can check on write. The
+    /// conditions apply to version `id`, or to the current version if `id` is `None`.
     ///
-    /// The store compares only entity tags. Other conditions are evaluated here, and the write is
-    /// then made conditional on the entity tag that was found (decision record 0052).
+    /// The store compares only entity tags. For other conditions, this method reads the object and
+    /// evaluates them itself. The write is then conditional on the entity tag that was read
+    /// (decision record 0052).
     ///
     /// # Errors
-    /// 412 if a condition is false, and 404 if `If-Match` names an object that does not exist.
+    /// 412 if a condition is false, or 404 if `If-Match` is set and the object does not exist.
     pub(super) async fn for_write(
         mut self,
         call: &Call,
@@ -135,8 +137,8 @@ impl Conditions {
     }
 }
 
-/// Splits a list of entity tags into pairs of a weakness flag and the opaque tag. Like S3, this
-/// accepts tags without quotes. A malformed member matches no object.
+/// Parses a list of entity tags into `(is_weak, tag)` pairs. Like S3, accepts tags without quotes.
+/// A malformed tag matches no object.
 fn entity_tags(list: &str) -> impl Iterator<Item = (bool, String)> {
     let mut is_quoted = false;
     let members = list.split(move |character| {
@@ -170,8 +172,8 @@ fn if_none_match(list: &str) -> Precondition {
     }
 }
 
-/// Returns the requested range, or `None` if the whole object is sent: `Range` is missing, invalid
-/// or lists several ranges, or `If-Range` does not match.
+/// Returns the requested byte range, or `None` to send the whole object. The `Range` header is
+/// ignored if it is invalid or lists several ranges, or if `If-Range` does not match.
 pub(super) fn range(call: &Call, view: &ObjectView) -> Option<Range> {
     let headers = &call.head.headers;
     let range = parse_range(header_text(headers, header::RANGE)?)?;
@@ -209,7 +211,8 @@ pub(super) struct DeleteConditions {
 }
 
 impl DeleteConditions {
-    /// Returns whether the size and modification time match. The store evaluates `condition`.
+    /// Returns whether the object has the expected size and modification time. The `condition`
+    /// field is checked separately, by the store.
     pub(super) fn hold_for(&self, found: &ObjectView) -> bool {
         let size_matches = |size: i64| u64::try_from(size) == Ok(found.version.size);
         let modified = time(found.written.hlc.wall());

@@ -138,10 +138,11 @@ struct CopyOverrides {
     description: Option<CopyMetadata>,
     tags: Option<Vec<(String, String)>>,
     algorithm: Option<Algorithm>,
-    /// The website redirect. It comes from the request, whatever the metadata directive is.
+    /// The website redirect location. Always taken from the request, regardless of the metadata
+    /// directive.
     redirect: Option<String>,
-    /// Whether the request specifies a storage class. This counts as a change even though only one
-    /// class exists.
+    /// Whether the request specifies a storage class. This counts as the change required to copy an
+    /// object onto itself, even though only one storage class exists.
     sets_storage_class: bool,
 }
 
@@ -213,8 +214,8 @@ impl CopyOverrides {
     }
 }
 
-/// Authorizes writing the copy with the tags that it will have. Copying the source's tags also
-/// requires permission to read them.
+/// Opens the destination bucket after checking that the caller may write the copy and set its tags.
+/// Copying the source's tags also requires permission to read them.
 async fn open_destination(
     call: &Call,
     source: &Source,

@@ -11,17 +11,18 @@ use crate::api::s3::listing::NAME_ENCODE_SET;
 use crate::api::s3::sts;
 use crate::model::policy::Permission;
 
-/// The error that s3s returns when a form violates its POST policy. S3 returns `AccessDenied`
-/// instead.
+/// XML fragment that identifies the s3s error for a form that violates its POST policy. S3 returns
+/// `AccessDenied` in this case.
 const POLICY_ERROR: &str = "<Code>InvalidPolicyDocument</Code><Message>";
 /// Start of the s3s error message when the POST policy itself is malformed.
 const PARSE_ERROR_PREFIX: &str = "failed to parse";
 
-/// Response extension with a document that replaces the one that s3s serialized.
+/// Response extension that holds an XML body to send instead of the body that s3s serialized.
 #[derive(Clone)]
 pub(super) struct XmlBody(pub(super) Bytes);
 
-/// Corrects a response, and returns its S3 error code if it has one.
+/// Patches an s3s response to match S3's behavior. Returns the S3 error code if the response is an
+/// error.
 pub(super) async fn correct(call: &Call, response: &mut Response<Body>) -> Option<String> {
     let status = response.status();
     if status == StatusCode::SEE_OTHER {

@@ -16,7 +16,8 @@ use crate::model::bucket::Bucket;
 use crate::model::ids::Namespace;
 use crate::model::limits;
 
-/// Rules above this size are parsed and matched only after other tasks have run.
+/// Size of a CORS configuration above which a request yields to other tasks before parsing and
+/// matching the rules.
 const THROTTLED_RULES_BYTES_MIN: usize = 4 * 1024;
 
 /// Request headers that determine the CORS headers of a response.

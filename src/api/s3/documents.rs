@@ -19,10 +19,12 @@ use crate::api::s3::{acl, lifecycle, tags};
 use crate::model::policy::Policy;
 use crate::model::{bucket, limits};
 
-/// Name of the document that stores the minimum object size for storage class transitions. Objects
-/// never transition, but Terraform polls until it reads back the value that it set.
+/// Name of the bucket document that stores the minimum object size for storage class transitions.
+/// Atoll does not support transitions. The value is stored only because Terraform polls until it
+/// can read the setting back.
 const TRANSITION_SIZE: &str = "transition_size";
-/// Stored documents above this size are parsed only after other tasks have run.
+/// Size of a bucket configuration document above which a request yields to other tasks before
+/// parsing the document.
 const THROTTLED_BYTES_MIN: usize = 4096;
 
 /// A kind of bucket configuration document.

@@ -86,7 +86,8 @@ pub(super) fn from_problem(problem: &Problem) -> S3Error {
     error(code, detail)
 }
 
-/// Converts an error from reading a request body. The only invalid body is one that ends early.
+/// Converts a failure to read the request body to an S3 error. `InvalidRequest` becomes
+/// `IncompleteBody`, because it can only mean that the body was truncated.
 pub(super) fn from_body_error(problem: &Problem) -> S3Error {
     match problem.code() {
         Code::InvalidRequest => error(S3ErrorCode::IncompleteBody, problem.detail()),
@@ -116,7 +117,7 @@ fn quota_exceeded(detail: impl Into<String>) -> S3Error {
     custom_error("QuotaExceeded", StatusCode::FORBIDDEN, detail)
 }
 
-/// Creates a generic internal error. The cause belongs in the node's log.
+/// Creates an internal error with a generic message. The caller should log the cause.
 pub(super) fn internal() -> S3Error {
     error(
         S3ErrorCode::InternalError,

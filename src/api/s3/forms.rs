@@ -3,9 +3,9 @@
 //! s3s converts a form into a PUT whose headers are the form fields. This module preprocesses the
 //! form and handles the fields that s3s ignores.
 //!
-//! Both parse the fields, but only s3s checks them against the POST policy. s3s therefore receives
-//! a canonical re-encoding, because a field that the two parsers read differently would bypass the
-//! policy.
+//! This module and s3s both parse the fields, but only s3s checks them against the POST policy. A
+//! field that the two parsers read differently could bypass the policy, so the fields are
+//! re-encoded in canonical form for s3s.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -42,9 +42,9 @@ pub(super) fn is_form(head: &Parts) -> bool {
     head.method == Method::POST && kind.is_some_and(|kind| kind.eq_ignore_ascii_case(KIND))
 }
 
-/// Rejects header signatures, query signatures and chunked encoding on a form, which is signed only
-/// by its fields. Other signatures expire sooner than a form's, so such requests must not be
-/// treated as forms.
+/// Rejects a form upload that uses `aws-chunked` encoding or is signed in its headers or query. A
+/// form must carry its signature in its fields. Otherwise a header or query signature would gain
+/// the longer lifetime that is allowed for form signatures.
 fn check_head(head: &Parts) -> Result<(), S3Error> {
     let headers = [
         "authorization",
@@ -69,8 +69,8 @@ fn malformed() -> S3Error {
 
 /// Reads the fields of a form. The file is read later, after s3s has verified the signature.
 ///
-/// Like a request head, the fields count against the connection and against no share. Anonymous
-/// clients that have exhausted their share therefore cannot block signed forms.
+/// Like request headers, the fields are charged to the connection and not to any client's admission
+/// limits. Signed forms therefore still work when anonymous clients have reached their limits.
 pub(super) async fn read(call: &Call) -> S3Result<()> {
     check_head(&call.head)?;
     let length = header_text(&call.head.headers, header::CONTENT_LENGTH);
@@ -109,10 +109,11 @@ pub(super) async fn read(call: &Call) -> S3Result<()> {
     }
 }
 
-/// Admits the file of a form, which s3s buffers before it checks access.
+/// Acquires an admission permit for the file in a form upload. s3s buffers the file before it
+/// checks access.
 ///
-/// s3s verifies the signature between looking up the key and reading the file. A key that is
-/// recorded in the signer at this point has therefore been authenticated.
+/// s3s verifies the signature before it reads the file, so any access key in `call.signer` has been
+/// authenticated by this point.
 pub(super) fn admit_file(call: &Call) -> S3Result<Admission> {
     let signer = call.signer.lock();
     let (principal, usage) = match &signer.holder {
@@ -126,8 +127,8 @@ pub(super) fn admit_file(call: &Call) -> S3Result<Admission> {
     call.api.region.admit(0, Some(usage)).map_err(from_region_error)
 }
 
-/// The fields of a form as s3s checks them against its policy: names are in lowercase, the file
-/// name is substituted, and the last of several values counts.
+/// The fields of a form upload, normalized to match what s3s checks against the POST policy. Names
+/// are in lowercase and `${filename}` is expanded. If a field is repeated, the last value wins.
 pub(super) struct FormFields(BTreeMap<String, String>);
 
 impl FormFields {
@@ -139,7 +140,7 @@ impl FormFields {
             .filter(|value| !value.is_empty())
     }
 
-    /// Applies the rules for form policies that s3s does not implement.
+    /// Performs the POST policy checks that s3s omits.
     fn check_policy(&self) -> Result<(), S3Error> {
         // s3s has already rejected a policy that cannot be parsed.
         let Some(Ok(policy)) = self.get("policy").map(PostPolicy::from_base64) else {
@@ -282,8 +283,8 @@ impl<'a> Fields<'a> {
         self.encode().ok_or_else(malformed)
     }
 
-    /// Encodes everything before the file content unambiguously, with the file name substituted.
-    /// Returns `None` if the substitution would inject a boundary.
+    /// Re-encodes the form in canonical format up to the start of the file content, expanding
+    /// `${filename}`. Returns `None` if the expansion would inject a multipart boundary.
     fn encode(&self) -> Option<String> {
         let boundary = self.boundary;
         let (head, delimiter) = (
@@ -300,8 +301,8 @@ impl<'a> Fields<'a> {
     }
 }
 
-/// Returns whether a policy's expiration has a format that S3 rejects. s3s accepts a space in place
-/// of the `T`, but rejects otherwise malformed policies itself.
+/// Returns whether a POST policy's expiration has no `T` between the date and the time. s3s accepts
+/// a space there, but S3 does not. All other policy validation is left to s3s.
 fn has_invalid_expiration(policy: &str) -> bool {
     let policy = STANDARD.decode(policy).unwrap_or_default();
     let policy: Value = serde_json::from_slice(&policy).unwrap_or_default();

@@ -23,7 +23,8 @@ use crate::model::limits;
 const ALGORITHM: &str = "AWS4-HMAC-SHA256 ";
 /// Maximum lifetime of a presigned URL: one week, as in S3.
 pub(super) const PRESIGNED_SECONDS_MAX: u32 = 7 * 24 * 60 * 60;
-/// Header with the payload hash. It only describes the body, which is verified against it.
+/// Header with the SHA-256 hash of the request body. Its only effect is that the body is verified
+/// against the hash.
 pub(super) const HASH_HEADER: &str = "x-amz-content-sha256";
 /// Header with the signing time.
 pub(super) const DATE_HEADER: &str = "x-amz-date";
@@ -45,14 +46,15 @@ const NON_HEADER_PARAMETERS: [&str; 10] = [
     "x-amz-trailer",
 ];
 
-/// Returns the headers that some SDKs move into the query of a presigned URL. The checksum of an
-/// empty body is left out, because SDKs add it when they sign a URL without knowing the body.
+/// Returns the `x-amz-*` headers that some SDKs move into the query of a presigned URL. Skips a
+/// checksum that matches an empty body, because SDKs add it as a placeholder when the body is
+/// unknown at signing time.
 fn headers_in_query(parts: &Parts) -> Vec<(String, String)> {
     if parameter(parts, "X-Amz-Signature").is_none() {
         return Vec::new();
     }
     let pairs = parts.uri.query().unwrap_or_default().split('&');
-    // `check` rejects a request that has more.
+    // `check` rejects requests that exceed this parameter limit.
     let pairs = pairs.take(limits::S3_PARAMETERS_MAX).map(|pair| {
         let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
         (
@@ -178,8 +180,8 @@ fn check_utf8(headers: &HeaderMap) -> Result<(), S3Error> {
     })
 }
 
-/// Rejects a repeated header that has a single value, so that a check and an operation cannot read
-/// different lines. Lists have already been joined into one line.
+/// Rejects a request that repeats a single-valued header. Otherwise a security check and the
+/// handler could read different values. List-valued headers have already been merged at this point.
 fn check_repeated(headers: &HeaderMap) -> Result<(), S3Error> {
     let is_single = |name: &str| match name {
         "content-disposition" | "content-md5" | "content-type" | "expires" | "host" => true,
@@ -195,11 +197,11 @@ fn check_repeated(headers: &HeaderMap) -> Result<(), S3Error> {
     })
 }
 
-/// Rejects a request for a subresource that s3s has routed to the bucket or object itself. Without
-/// this check, `DELETE /bucket?metadataConfiguration` would delete the bucket.
+/// Rejects a subresource request that s3s has mistaken for a plain bucket or object operation.
+/// Without this check, `DELETE /bucket?metadataConfiguration` would delete the bucket.
 ///
 /// # Errors
-/// 400 for a part without its upload ID or number, and 501 for other subresources.
+/// 400 if a part upload is missing its upload ID or part number, and 501 for other subresources.
 pub(super) fn check_subresource(operation: &str, parts: &Parts) -> Result<(), S3Error> {
     const SUBRESOURCES: &str = "abac accelerate acl analytics annotation attributes cors delete encryption \
         intelligent-tiering inventory legal-hold lifecycle location logging metadataAnnotationTable \
@@ -250,7 +252,8 @@ fn signed_by_header(auth_header: &[u8]) -> Result<Option<Cow<'_, str>>, S3Error>
     let Some(signed) = lists.next().and_then(|rest| rest.split(',').next()) else {
         return Ok(None);
     };
-    // A decoy in the credential scope would be checked here, while s3s used the real list.
+    // A decoy `SignedHeaders` in the credential scope would make this module check a different list
+    // than the one that s3s uses.
     if lists.next().is_some() {
         let detail = "the Authorization header contains SignedHeaders more than once";
         return Err(error(S3ErrorCode::AuthorizationHeaderMalformed, detail));
@@ -259,10 +262,11 @@ fn signed_by_header(auth_header: &[u8]) -> Result<Option<Cow<'_, str>>, S3Error>
     Ok(Some(Cow::Borrowed(signed)))
 }
 
-/// Rejects a list of signed headers that repeats a name or is longer than any request.
+/// Rejects a `SignedHeaders` list that has duplicates or exceeds the maximum number of request
+/// headers.
 ///
-/// s3s copies a header's value into the canonical request once per mention, before it verifies the
-/// signature.
+/// This bounds memory use. Before it verifies the signature, s3s copies a header's value into the
+/// canonical request each time the header is listed.
 fn check_header_list(signed: &str) -> Result<(), S3Error> {
     let mut names: Vec<&str> = signed.split(';').take(limits::HEADERS_MAX + 1).collect();
     names.sort_unstable();
@@ -303,7 +307,8 @@ fn check_signed(headers: &HeaderMap, signed: &str) -> Result<(), S3Error> {
     })
 }
 
-/// Derives `x-amz-date`, which s3s requires, for a signed request that has only `Date`.
+/// Builds an `x-amz-date` value from the `Date` header if a signed request has no `x-amz-date`,
+/// which s3s requires.
 pub(super) fn signing_time(headers: &HeaderMap) -> Option<HeaderValue> {
     if headers.contains_key(DATE_HEADER) || !headers.contains_key(header::AUTHORIZATION) {
         return None;
@@ -347,7 +352,8 @@ pub(super) fn check_features(headers: &HeaderMap) -> Result<(), S3Error> {
     check_storage_class(header_text(headers, "x-amz-storage-class"))
 }
 
-/// Accepts `STANDARD`, the only storage class, and treats `REDUCED_REDUNDANCY` the same.
+/// Validates the requested storage class. Atoll has only `STANDARD`, and accepts
+/// `REDUCED_REDUNDANCY` as an alias.
 ///
 /// # Errors
 /// 501 for any other class.

@@ -20,8 +20,9 @@ use crate::model::lifecycle::{Expiration, NoncurrentExpiration, Rule, earliest_e
 
 /// Maximum length of a rule ID, as in S3.
 const ID_CHARACTERS_MAX: usize = 255;
-/// Largest lifecycle document for which `x-amz-expiration` is computed. The document is parsed on
-/// every object read and write. This size holds about 20 rules, which take about 20 microseconds.
+/// Maximum size of a lifecycle document for which `x-amz-expiration` is computed, because the
+/// document is parsed on every object read and write. The limit allows about 20 rules, which take
+/// about 20 microseconds to parse.
 const EXPIRATION_HEADER_RULES_BYTES_MAX: usize = 4096;
 const DAY_SECONDS: u64 = 24 * 60 * 60;
 
@@ -33,8 +34,8 @@ pub(crate) fn rules(document: &str) -> Option<Vec<Rule>> {
     enabled.map(|rule| parse_rule(rule).ok()).collect()
 }
 
-/// Returns the `x-amz-expiration` value for a current version with the given key, size and tags.
-/// Returns `None` if no rule expires it or the lifecycle document is too large.
+/// Returns the `x-amz-expiration` value for the current version of an object, given its key, size
+/// and tags. Returns `None` if no rule expires the object or the lifecycle document is too large.
 pub(super) fn expiration_header(
     bucket: &OpenBucket,
     object: (&str, u64, &[(String, String)]),
@@ -76,7 +77,8 @@ fn check(rule: &LifecycleRule) -> Result<(), S3Error> {
         && filter.and.is_some()
         && (filter.object_size_greater_than.is_some() || filter.object_size_less_than.is_some())
     {
-        // Only one of two bounds would apply, so the rule could expire more objects than intended.
+        // If a size bound were set both inside and outside `And`, only one would apply. The rule
+        // could then expire more objects than intended.
         return Err(malformed(
             "a Filter with And must specify object sizes inside And",
         ));

@@ -1,7 +1,7 @@
 //! `ListObjects`, `ListObjectsV2` and `ListObjectVersions`.
 //!
-//! A truncated page always includes the next marker, even if a client could use the last key,
-//! because entries after that key may have been skipped.
+//! A truncated page always includes an explicit marker for the next page. The marker can be past
+//! the last returned key, because the scan may have skipped entries after that key.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
@@ -130,8 +130,9 @@ pub(super) async fn read(
     }
 }
 
-/// Returns the marker for the next page of versions or uploads. Includes the last entry's ID even
-/// if its key has no more entries, because clients expect both markers.
+/// Returns the position at which a listing of versions or uploads continues. Clients expect both a
+/// key marker and an ID marker, so the last entry's ID is included even if its key has no more
+/// entries.
 pub(super) fn next_cursor(page: &ObjectPage) -> Option<ObjectPosition> {
     let next = page.next.as_ref()?;
     let last = page.entries.last().map(|last| &last.position);
@@ -313,8 +314,9 @@ pub(super) async fn versions(
     Ok(response)
 }
 
-/// Writes versions and delete markers as one sequence, by key and newest first. s3s would group
-/// them by element name, but clients rely on the order to reconstruct an object's history.
+/// Serializes versions and delete markers interleaved, sorted by key and then newest first. s3s
+/// would list the two kinds separately, but clients rely on the combined order to reconstruct an
+/// object's history.
 fn write_versions(
     xml: &mut Serializer<&mut Vec<u8>>,
     page: ObjectPage,

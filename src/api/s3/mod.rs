@@ -188,7 +188,7 @@ async fn respond(call: &Arc<Call>) -> Response<Body> {
     }
 }
 
-/// Rejects requests that s3s must not see, and reads the fields of a form.
+/// Rejects unsafe requests before they reach s3s. For a form upload, also reads the form fields.
 async fn prepare(call: &Call) -> S3Result<()> {
     guard::check(&call.head)?;
     match forms::is_form(&call.head) {
@@ -197,8 +197,10 @@ async fn prepare(call: &Call) -> S3Result<()> {
     }
 }
 
-/// Returns the corrected response and its S3 error code. A large response to a read is counted
-/// against the client's share afterward, because a correction can replace the body.
+/// Patches an s3s response to match S3, and returns it with its S3 error code, if any.
+///
+/// Also charges a large GET response to the client's admission limits. This happens last, because
+/// patching can replace the body.
 async fn correct_and_count(call: &Call, mut response: Response<Body>) -> (Response<Body>, Option<String>) {
     let code = corrections::correct(call, &mut response).await;
     let Some(authorized) = call.authorized.get().filter(|_| call.head.method == Method::GET) else {
@@ -281,10 +283,11 @@ async fn finish(call: &Call, response: &mut Response<Body>) {
     }
 }
 
-/// Returns whether the client expects `100 Continue` for an empty body, which hyper never sends.
+/// Returns whether the client expects `100 Continue` for an empty body. hyper does not send
+/// `100 Continue` in that case.
 ///
 /// Many botocore releases then reuse the final status line for the next upload on the connection,
-/// and hang (boto/botocore#3755). Closing the connection resets that state.
+/// and hang (boto/botocore#3755). Closing the connection avoids the hang.
 fn skips_continue(headers: &HeaderMap) -> bool {
     headers.contains_key(header::EXPECT)
         && headers
@@ -292,15 +295,16 @@ fn skips_continue(headers: &HeaderMap) -> bool {
             .is_some_and(|length| length == "0")
 }
 
-/// Makes a browser run a stored page in an opaque origin. A node cannot detect whether a proxy
-/// serves the admin API under the same host name, so this applies to every response (decision
-/// record 0051).
+/// Adds headers that make browsers sandbox a stored web page in an opaque origin. Applies to every
+/// response, because a node cannot detect whether a proxy serves the admin API under the same host
+/// name (decision record 0051).
 fn sandbox(headers: &mut HeaderMap) {
     headers.insert(
         header::X_CONTENT_TYPE_OPTIONS,
         HeaderValue::from_static("nosniff"),
     );
-    // Some browsers do not display a sandboxed PDF, and their viewers run in a separate origin.
+    // Exempt PDFs, which some browsers do not display in a sandbox. PDF viewers already run in a
+    // separate origin.
     if headers
         .get(header::CONTENT_TYPE)
         .is_none_or(|content_type| content_type != "application/pdf")
@@ -323,8 +327,10 @@ impl S3Host for Domain {
 }
 
 /// Extracts the bucket from a virtual host: `photos` from `photos.s3.example.org:9101` if the
-/// domain is `s3.example.org`. Ignores case and a trailing dot, because the first path segment
-/// would otherwise be mistaken for the bucket.
+/// domain is `s3.example.org`.
+///
+/// Ignores case and a trailing dot. Otherwise such requests would fall back to path-style
+/// addressing, and the first path segment would be mistaken for the bucket.
 fn bucket_in_host<'a>(host: &'a str, domain: &str) -> Option<&'a str> {
     let name = host.rsplit_once(':').map_or(host, |(name, _)| name);
     let name = name.strip_suffix('.').unwrap_or(name);

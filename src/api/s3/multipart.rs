@@ -1,10 +1,10 @@
-//! Multipart uploads: creating an upload, uploading parts and aborting. The upload's metadata and
-//! each part are rows of one record under the object's key.
+//! Multipart uploads: creating an upload, uploading parts and aborting. One record under the
+//! object's key holds a head row with the upload's metadata, and a row for each part.
 //!
-//! An upload ID encodes the region that initiated the upload. Only that region reads and writes the
-//! upload's records, whichever region receives the request, so every call observes all earlier
-//! calls. Part data stays in the region that received it until other regions fetch the data that
-//! their rows refer to.
+//! An upload ID encodes the region that initiated the upload. All reads and writes of the upload's
+//! rows are routed to that region, so every call observes all earlier calls. Part data is stored in
+//! the region that received it. Other regions fetch the data once they have a row that refers to
+//! it.
 
 use std::sync::Arc;
 
@@ -36,19 +36,22 @@ use crate::model::request::{Operation, Precondition};
 use crate::objects::{Destination, Stored, UploadKind};
 use crate::ports::clock::Clock as _;
 
-/// Maximum number of rows removed per write, leaving room to write the object as well.
+/// Maximum number of multipart upload rows removed per write. Leaves room to store the completed
+/// object in the same write.
 const ROWS_PER_REMOVAL_MAX: usize = limits::OPERATIONS_PER_REQUEST_MAX - 2;
 
 const UPLOAD_MISSING: &str = "the specified upload does not exist: it may have been completed or aborted";
 
-/// An upload's head row: its write version and the metadata of the future object.
+/// The metadata row of a multipart upload: the row's version and the metadata of the object to
+/// create.
 pub(super) type UploadHead = (Version, Arc<ObjectVersion>);
 
 fn no_such_upload(detail: &str) -> S3Error {
     error(S3ErrorCode::NoSuchUpload, detail)
 }
 
-/// Reports a failed precondition on an upload's first row as a missing upload.
+/// Converts `NoSuchKey` to `NoSuchUpload`. A conditional write to an upload fails with `NoSuchKey`
+/// if the upload's head row no longer exists.
 fn map_missing_upload(err: S3Error) -> S3Error {
     match err.code() {
         S3ErrorCode::NoSuchKey => no_such_upload(UPLOAD_MISSING),
@@ -62,13 +65,14 @@ fn new_id(call: &Call, bucket: &OpenBucket) -> String {
     upload_id(now, random, bucket.settings.id, context.identity.region)
 }
 
-/// Returns the row key of a part. Number 0 is the upload's head row.
+/// Returns the row key of a part. Part number 0 addresses the head row, which holds the upload's
+/// metadata.
 pub(super) fn row(id: &str, number: u32) -> Result<SubKey, S3Error> {
     upload_part(id, number).ok_or_else(|| no_such_upload("the specified upload does not exist"))
 }
 
-/// Opens an upload's bucket, routed to the region that initiated the upload. If that region has
-/// left the cluster, any region can serve the upload.
+/// Opens the bucket of a multipart upload, and routes its requests to the region that initiated the
+/// upload. If that region has left the cluster, any region can serve the upload.
 pub(super) async fn upload_bucket(call: &Call, id: &str) -> Result<OpenBucket, S3Error> {
     Ok(OpenBucket {
         region: call.api.region.upload_region(id),
@@ -176,7 +180,7 @@ struct PartWriter {
     key: Key,
     row: SubKey,
     algorithm: Algorithm,
-    /// Size of the part that already has this number, or zero.
+    /// Size of the existing part that this write replaces, or zero if the part number is new.
     replaced_bytes: u64,
 }
 
@@ -212,9 +216,11 @@ impl PartWriter {
         }
     }
 
-    /// Records a part and returns its entity tag and checksums. If the client `supplied` a checksum
-    /// with another algorithm than the upload's, the part keeps both, because the client may list
-    /// either when it completes the upload.
+    /// Records a part and returns its entity tag and checksums.
+    ///
+    /// `supplied` is the checksum algorithm that the client used for this part. If it differs from
+    /// the upload's algorithm, both checksums are stored, because the client may send either one to
+    /// complete the upload.
     async fn commit(
         self,
         call: &Call,
@@ -321,8 +327,8 @@ pub(super) async fn upload_copy(
 }
 
 /// Reads an upload's head row and all of its parts, including the data of part number
-/// `part_with_data`. The result counts against admission like a request body, because thousands of
-/// parts take several megabytes.
+/// `part_with_data`. Admission control counts the result like a request body, because the metadata
+/// of thousands of parts takes several megabytes.
 pub(super) async fn all_parts(
     call: &Call,
     bucket: &OpenBucket,

@@ -18,7 +18,8 @@ fn standard() -> Option<StorageClass> {
     Some(StorageClass::from_static(StorageClass::STANDARD))
 }
 
-/// Uploads do not record who created them, but some SDKs fail if this element is missing.
+/// Builds the `Initiator` element from the bucket's owner. Uploads do not record who created them,
+/// but some SDKs fail if the element is missing.
 fn initiator(bucket: &OpenBucket) -> Initiator {
     let owner = owner(&bucket.settings.owner);
     Initiator {

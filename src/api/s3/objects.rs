@@ -91,8 +91,8 @@ pub(super) async fn store<T>(
     Ok((stored, digests, chosen))
 }
 
-/// Returns the error for a body that s3s rejected without a reason. Either the client signed
-/// different data, or the body was altered in transit.
+/// Returns the signature or hash mismatch error for a body that s3s rejected. s3s does not report
+/// the cause: either the client signed different data, or the body was altered in transit.
 pub(super) fn body_signature_error(headers: &HeaderMap) -> S3Error {
     let hash = headers.get("x-amz-content-sha256").map(HeaderValue::as_bytes);
     if hash.is_some_and(|hash| hash.starts_with(b"STREAMING-")) {
@@ -233,13 +233,13 @@ pub(super) async fn put(
 /// The result of deleting an object.
 #[derive(Default)]
 struct Deleted {
-    /// The version that was removed, or the marker that was written.
+    /// ID of the version that was removed, or of the delete marker that was written.
     id: Option<String>,
     is_marker: bool,
 }
 
-/// Returns a session token that waits for version `id` to replicate from the region that wrote it.
-/// Returns `None` if the version cannot have come from another region.
+/// Returns a session token that makes a request wait until version `id` has replicated from the
+/// region that wrote it. Returns `None` if the version cannot have come from another region.
 fn replication_barrier(call: &Call, id: &SubKey) -> Option<SessionToken> {
     let (written, region) = (object::version_from_id(id)?, &call.api.region);
     let session: SessionToken = [(written.region, written.hlc)].into_iter().collect();

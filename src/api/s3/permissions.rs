@@ -66,8 +66,8 @@ pub(super) fn permission(operation: &str, has_version_id: bool) -> Permission {
     };
     let versioned = has_version_id.then(|| name.replace("Object", "ObjectVersion"));
     let versioned = versioned.and_then(|name| parse_permission(&name));
-    // Operations without a permission are not implemented. Callers that may read or change the
-    // bucket's settings get that error instead of a denial.
+    // Unimplemented operations have no permission of their own. Fall back to a permission on bucket
+    // settings, so callers that have it get `NotImplemented` instead of `AccessDenied`.
     let is_read = ["Get", "Head", "List"].iter().any(|verb| name.starts_with(verb));
     let other = if is_read {
         Permission::GetBucketVersioning
@@ -77,8 +77,8 @@ pub(super) fn permission(operation: &str, has_version_id: bool) -> Permission {
     versioned.or_else(|| parse_permission(name)).unwrap_or(other)
 }
 
-/// Returns the copy source normalized to `BUCKET/KEY`, so that an alternative spelling cannot
-/// bypass a condition.
+/// Returns the copy source normalized to `BUCKET/KEY`. This prevents a client from bypassing a
+/// policy condition by spelling the source differently.
 fn normalized_copy_source(headers: &HeaderMap) -> Option<String> {
     let raw = headers.get("x-amz-copy-source")?;
     Some(match headers::copy_source(headers) {
@@ -105,11 +105,12 @@ impl<'a> AccessAttempt<'a> {
         permission(self.operation, self.version.is_some())
     }
 
-    /// Returns the condition values that come from the request.
+    /// Collects the request's values for evaluating policy conditions.
     ///
-    /// A header or parameter is included only for the operations that use it, because a client
-    /// could otherwise satisfy a condition with a value that has no effect (decision record 0051).
-    /// `s3:x-amz-server-side-encryption` never has a value, because nothing is encrypted.
+    /// A header or parameter is included only if the operation uses it. Otherwise a client could
+    /// satisfy a condition by sending a value that has no effect (decision record 0051).
+    /// `s3:x-amz-server-side-encryption` is never set, because server-side encryption is not
+    /// supported.
     pub(super) fn context(&self, head: &Parts) -> RequestContext {
         use ConditionKey::{Acl, Delimiter, MaxKeys, MetadataDirective, Prefix};
         let used: &[ConditionKey] = match self.operation {
@@ -163,8 +164,8 @@ fn tag_values(tags: &[(String, String)]) -> impl Iterator<Item = (ConditionKey, 
     })
 }
 
-/// Replaces the tag and canned ACL condition values with the values that a multipart upload was
-/// created with.
+/// Replaces the tags and canned ACL in a policy context with those specified when the multipart
+/// upload was created.
 pub(super) fn set_upload_values(context: &mut RequestContext, upload: &ObjectVersion) {
     context.values.retain(|(key, _)| !key.describes_new_object());
     let acl = upload.headers.iter().filter(|(name, _)| name == CANNED_ACL);

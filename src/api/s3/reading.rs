@@ -110,7 +110,8 @@ fn metadata(version: &ObjectVersion) -> (Option<Metadata>, Option<i32>) {
 /// Evaluates the preconditions of a read.
 ///
 /// # Errors
-/// 412, or 304 with the validators and caching headers from `headers` (RFC 9110, section 15.4.5).
+/// 412 if a precondition fails, or 304 if the object was not modified. A 304 includes the
+/// validators and caching headers from `headers` (RFC 9110, section 15.4.5).
 pub(super) fn check_conditions(call: &Call, view: &ObjectView, headers: &HeaderMap) -> Result<(), S3Error> {
     let checked = Conditions::for_target(call, &call.head.headers).check(view);
     checked.map_err(|unmet| match unmet {

@@ -22,8 +22,9 @@ use crate::model::limits;
 /// Returns whether s3s can parse a value.
 type IsParsed = fn(&str) -> bool;
 
-/// Headers for which s3s rejects values that S3 accepts. Operations read them from the original
-/// request, so they can be withheld from s3s.
+/// Headers that s3s parses more strictly than S3, each with a test for whether s3s accepts a value.
+/// Removing them from a rewritten request is safe, because handlers read them from the original
+/// request.
 const WITHHELD: [(&str, IsParsed); 12] = [
     ("content-disposition", |_| true),
     ("expires", is_date),
@@ -38,7 +39,8 @@ const WITHHELD: [(&str, IsParsed); 12] = [
     ("x-amz-copy-source-if-unmodified-since", is_date),
     ("x-amz-if-match-last-modified-time", is_date),
 ];
-/// A query parameter that is withheld from s3s, which rejects values that S3 accepts.
+/// Query parameter that overrides the `Expires` response header. It is removed from rewritten
+/// requests, because s3s parses it more strictly than S3.
 pub(super) const EXPIRES_PARAMETER: &str = "response-expires";
 const CDATA_START: &str = "<![CDATA[";
 

@@ -35,7 +35,8 @@ const XMLNS: &str = "https://sts.amazonaws.com/doc/2011-06-15/";
 /// access key identifies the caller.
 const IGNORED: [&str; 3] = ["Version", "RoleArn", "ExternalId"];
 
-/// Returns whether this is an STS request. S3 has no POST operation without a bucket.
+/// Returns whether this is an STS request, recognized as a POST that names no bucket. No S3
+/// operation has that form.
 pub(super) fn is_sts_request(call: &Call) -> bool {
     let head = &call.head;
     let bucket = || {
@@ -218,8 +219,8 @@ fn policy(text: &str) -> S3Result<Policy> {
     })
 }
 
-/// Logs the request. Any reader can request credentials, so the lines are rate-limited unless
-/// `audit.data` is on.
+/// Records an `AssumeRole` request in the audit log. Any key with the reader role can request
+/// credentials, so logging is rate-limited unless `audit.data` is on.
 async fn audit(call: &Call, principal: Principal, key: Option<&TemporaryKey>) -> S3Result<()> {
     let from = (&call.head.headers, call.head.extensions.get::<IpAddr>().copied());
     let mut audited =

@@ -96,10 +96,11 @@ pub(super) fn check_new(
     )
 }
 
-/// Checks that the caller may read the tags of a version that it has already been allowed to read.
+/// Checks that the caller may read the tags of an object version. Read access to the version itself
+/// must already be authorized.
 ///
 /// # Errors
-/// 403.
+/// 403 if access is denied.
 pub(super) fn check_readable(
     call: &Call,
     (bucket, key): (&OpenBucket, &Key),

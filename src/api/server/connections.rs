@@ -1,8 +1,9 @@
 //! Connection limits of one port, shared fairly between clients (decision 0047).
 //!
 //! A connection's owner is unknown until a request on it is authenticated. Connections above the
-//! limit are therefore accepted into an overflow area. After authentication, such a connection
-//! either displaces one of the client that holds the most, or its request is rejected.
+//! limit are therefore accepted into an overflow area. After authentication, the server tries to
+//! make room by evicting a connection from the client with the most connections. If it cannot, the
+//! request is rejected.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::IpAddr;
@@ -18,25 +19,29 @@ use crate::api::server::proxy;
 use crate::model::limits;
 use crate::model::network::IpNetwork;
 
-/// Weight of an anonymous connection relative to an authenticated one when choosing which to close.
+/// Each anonymous connection counts as this many authenticated connections when the server chooses
+/// a connection to evict.
 const ANONYMOUS_WEIGHT: usize = 4;
 
 /// Connection settings of one port.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ConnectionLimits {
-    /// Maximum number of connections that are served.
+    /// Maximum number of connections on the port, excluding overflow connections.
     pub all: usize,
-    /// Maximum number of served connections per client address.
+    /// Maximum number of connections per client address, excluding overflow connections.
     pub per_address: usize,
-    /// Maximum number of further connections that wait for their first request.
+    /// Maximum number of connections accepted above the limits. These overflow connections are held
+    /// until their first request identifies the client.
     pub overflow: usize,
-    /// Time after which a connection without a request is closed.
+    /// Time after which an idle connection is closed.
     pub idle: Duration,
-    /// Peers that may report the client's address. `per_address` applies to their clients instead.
+    /// Proxies that are trusted to report the client's address. `per_address` applies to the
+    /// reported address instead of the proxy's address.
     pub trusted_proxies: Arc<[IpNetwork]>,
 }
 
-/// Identifies the tenant or access key that a connection is counted for.
+/// Identifies the tenant or access key that owns a connection, for fair sharing of the connection
+/// limits.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Owner(pub(crate) usize);
 
@@ -56,10 +61,10 @@ impl Owner {
     }
 }
 
-/// The connections that one limit applies to: those of a client network, or all if `None`.
+/// The scope of a connection limit: one client network, or the whole port if `None`.
 type Scope = Option<IpAddr>;
 
-/// Number of served connections in a [`Scope`].
+/// Number of connections in a [`Scope`], excluding overflow connections.
 #[derive(Debug, Default)]
 struct Counts {
     total: usize,
@@ -70,27 +75,29 @@ struct Counts {
 struct Entry {
     progress: Arc<Progress>,
     task: Option<AbortHandle>,
-    /// `None` for a trusted proxy whose client is not known.
+    /// The client's network, for the per-address limit. `None` if the peer is a trusted proxy and
+    /// the client's address is not known.
     network: Option<IpAddr>,
     owner: Owner,
-    /// Memory that the client holds outside every pool. See [`Connection::hold_buffer`].
+    /// Bytes buffered for this connection that admission control does not track. See
+    /// [`Connection::hold_buffer`].
     buffered_bytes: usize,
 }
 
 #[derive(Debug)]
 struct Table {
     limits: ConnectionLimits,
-    /// All open connections by number, oldest first.
+    /// All open connections, keyed by sequence number and therefore oldest first.
     entries: BTreeMap<u64, Entry>,
     last_number: u64,
     counts: HashMap<Scope, Counts>,
     /// Connections above the limit. They are not included in `counts`.
     overflow: BTreeSet<u64>,
-    /// Connections with `buffered_bytes`, and the sum of those bytes.
+    /// Connections with nonzero `buffered_bytes`. The table's `buffered_bytes` holds their total.
     buffering: BTreeSet<u64>,
     buffered_bytes: usize,
     has_logged_full: bool,
-    /// Set during shutdown: the next response on each connection is its last.
+    /// Whether the server is shutting down. If so, each connection closes after its next response.
     is_draining: bool,
 }
 
@@ -112,13 +119,15 @@ impl Table {
         })
     }
 
-    /// Returns whether more than three quarters of either limit are in use.
+    /// Returns whether the connection count exceeds three quarters of the port's limit or of the
+    /// per-address limit for `network`.
     fn is_crowded(&self, network: Option<IpAddr>) -> bool {
         let mut usage = scopes(network).map(|scope| self.usage(scope));
         usage.any(|(count, limit)| count > limit - limit / 4)
     }
 
-    /// Adds a connection to the served ones if it `fits`, and to the overflow area otherwise.
+    /// Adds a connection to the table. It counts toward the limits if `fits` is true, and goes to
+    /// the overflow area otherwise.
     fn insert(&mut self, number: u64, entry: Entry, fits: bool) {
         entry.progress.set_overflow(!fits);
         if fits {
@@ -182,8 +191,9 @@ impl Table {
         }
     }
 
-    /// Closes a connection in `scope` of the owner with the highest load, unless `owner` would
-    /// reach that load. Returns whether a connection was closed.
+    /// Makes room for `owner` by evicting a connection from the owner with the highest weighted
+    /// connection count in `scope`. Does nothing if one more connection would give `owner` an equal
+    /// or higher count. Returns whether a connection was closed.
     fn displace(&mut self, scope: Scope, owner: Owner) -> bool {
         let Some(Counts { by_owner, .. }) = self.counts.get(&scope) else {
             return false;
@@ -198,8 +208,8 @@ impl Table {
                 && (scope.is_none() || entry.network == scope)
                 && !self.overflow.contains(number)
         });
-        // Idle connections go first. Anonymous ones go strictly by age, because a new idle
-        // connection may be about to authenticate.
+        // Evict idle connections first. Anonymous connections are evicted strictly oldest first,
+        // because a new idle connection may be about to authenticate.
         let is_spared = |entry: &Entry| heaviest != Owner::ANONYMOUS && entry.progress.is_in_flight();
         let chosen = candidates
             .map(|(number, entry)| (is_spared(entry), *number))
@@ -210,8 +220,9 @@ impl Table {
         })
     }
 
-    /// Closes connections other than `spared` until their buffers fit the limit, oldest first
-    /// among those of the owner that buffers the most.
+    /// Closes connections until total buffer memory is within the limit. Each round picks the owner
+    /// that buffers the most and closes its oldest buffering connection. Never closes connection
+    /// `spared`.
     fn shed_buffers(&mut self, spared: u64) {
         while self.buffered_bytes > limits::CONNECTION_BUFFER_BYTES_MAX {
             let mut by_owner = BTreeMap::new();
@@ -290,7 +301,7 @@ impl Connections {
         self.0.lock().limits = limits;
     }
 
-    /// Makes the next response on every connection its last.
+    /// Marks every connection to close after its next response.
     pub(super) fn drain(&self) {
         let mut table = self.0.lock();
         table.is_draining = true;
@@ -313,16 +324,18 @@ pub(crate) struct Connection {
     port: Arc<Connections>,
     number: u64,
     pub(super) progress: Arc<Progress>,
-    /// The list of trusted proxies, if the peer is on it.
+    /// The list of trusted proxies. `None` unless this connection comes from one of them.
     pub(super) trusted_proxies: Option<Arc<[IpNetwork]>>,
-    /// Copies of table state, so that a typical request does not lock the table.
+    /// The connection's owner. This field and the two flags after it cache state from the
+    /// connection table, so a typical request does not need the table lock.
     owner: AtomicUsize,
     has_buffer: AtomicBool,
     has_temporary_client: AtomicBool,
 }
 
 impl Connection {
-    /// Stores the handle with which the connection is closed when it is displaced.
+    /// Stores the abort handle of the connection's task, which is used to close the connection on
+    /// eviction.
     pub(super) fn set_task(&self, task: AbortHandle) {
         match self.port.0.lock().entries.get_mut(&self.number) {
             Some(entry) => entry.task = Some(task),
@@ -330,8 +343,8 @@ impl Connection {
         }
     }
 
-    /// Counts the connection for `owner`. Returns false if it is above the limit and cannot
-    /// displace another connection, in which case the request must be rejected.
+    /// Attributes the connection to `owner`. Returns `false` if the connection limit is exceeded
+    /// and no other connection can be evicted. The request must then be rejected.
     pub(crate) fn claim(&self, owner: Owner) -> bool {
         if self.owner.load(Ordering::Relaxed) == owner.0 && !self.progress.is_overflow() {
             return true;
@@ -347,8 +360,9 @@ impl Connection {
         fits
     }
 
-    /// Counts the connection for a client address that a trusted proxy has reported. A temporary
-    /// client is forgotten after the response, because the proxy reuses the connection for others.
+    /// Attributes the connection to the client address that a trusted proxy reported. If
+    /// `is_temporary` is set, the address is cleared after the response, because the proxy reuses
+    /// the connection for other clients.
     pub(super) fn set_client(&self, address: Option<IpAddr>, is_temporary: bool) {
         self.has_temporary_client.store(is_temporary, Ordering::Relaxed);
         let mut table = self.port.0.lock();
@@ -363,8 +377,8 @@ impl Connection {
         }
     }
 
-    /// Records that the client keeps `bytes` in memory that no pool accounts for. When such
-    /// buffers exceed [`limits::CONNECTION_BUFFER_BYTES_MAX`], other connections are closed.
+    /// Records that this connection buffers `bytes` that admission control does not track. If the
+    /// port's total exceeds [`limits::CONNECTION_BUFFER_BYTES_MAX`], other connections are closed.
     pub(super) fn hold_buffer(&self, bytes: usize) {
         self.has_buffer.store(true, Ordering::Relaxed);
         let mut table = self.port.0.lock();
@@ -389,7 +403,8 @@ impl Connection {
         }
     }
 
-    /// Returns the current idle timeout, which is short when the port is nearly full.
+    /// Returns the current idle timeout. The timeout is shortened when a connection limit is nearly
+    /// reached.
     pub(super) fn idle_max(&self) -> Duration {
         let table = self.port.0.lock();
         let network = table.entries.get(&self.number).and_then(|entry| entry.network);
@@ -411,7 +426,8 @@ impl Drop for Connection {
     }
 }
 
-/// Returns the network that an address is counted for. An IPv6 client usually controls a /64.
+/// Maps a client address to its key for the per-address connection limit. IPv6 addresses are
+/// grouped by /64 prefix, because one client usually controls a whole /64.
 fn network_of(address: IpAddr) -> IpAddr {
     match address.to_canonical() {
         IpAddr::V6(address) => IpAddr::V6((address.to_bits() & (u128::MAX << 64)).into()),

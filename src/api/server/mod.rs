@@ -139,7 +139,8 @@ async fn serve<A, F>(
                 let serving = connection(stream, address, Arc::clone(&conn), tls.clone(), handler.clone());
                 conn.set_task(served.spawn(serving));
                 if conn.progress.is_overflow() {
-                    // Lets new connections send their request before later ones push them out.
+                    // Yield so that overflow connections can send a request before newer
+                    // connections evict them.
                     tokio::task::yield_now().await;
                 }
             }
@@ -214,7 +215,8 @@ async fn connection<A, F>(
 #[derive(Clone, Copy)]
 struct Peer {
     client: Client,
-    /// Whether it is a trusted HTTP proxy, which reports the client of each request in headers.
+    /// Whether the peer is a trusted HTTP proxy, which reports the client of each request in
+    /// headers.
     forwards_requests: bool,
 }
 
@@ -228,7 +230,8 @@ async fn identify_proxy(stream: &mut TcpStream, proxy: Client, conn: &Connection
     }
     Ok(Peer {
         client: reported.unwrap_or(proxy),
-        // A proxy that uses the PROXY protocol forwards the client's own HTTP headers.
+        // A proxy that uses the PROXY protocol forwards the client's HTTP headers unchanged, so
+        // they cannot be trusted.
         forwards_requests: reported.is_none(),
     })
 }
@@ -251,8 +254,8 @@ fn add_extensions(request: &mut Request<Body>, peer: Peer, conn: &Arc<Connection
     Ok(())
 }
 
-/// Counts the connection of an authenticated request for its owner. Health checks and metrics skip
-/// this step, so they are served above the connection limit.
+/// Attributes an authenticated request's connection to `owner` and enforces the connection limit.
+/// Health checks and metrics skip this step, so they are exempt from the limit.
 ///
 /// # Errors
 /// 503 if the connection is above the limit and no other owner holds more connections.
@@ -263,14 +266,15 @@ pub(crate) fn claim_connection(extensions: &Extensions, owner: Owner) -> Result<
     }
 }
 
-/// Marks a response whose body is counted against its client's share.
+/// Response extension indicating that admission control already accounts for the body's memory.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct CountedResponse;
 
 /// A stream that is ready for HTTP, after any TLS handshake.
 struct AcceptedStream {
     stream: HttpStream,
-    /// Whether the client sent plain HTTP to an HTTPS port. It receives only an error.
+    /// Whether the client sent plain HTTP to an HTTPS port. Such a client receives only an error
+    /// response.
     is_misdirected: bool,
 }
 

@@ -1,7 +1,7 @@
-//! Tracks each connection's stage and enforces its timeouts.
+//! Tracks each connection's stage in the request cycle and enforces its timeouts.
 //!
-//! The state is updated on every request, so updates never read the clock. A periodic check records
-//! when it first observed each change.
+//! Stages change on every request, so transitions avoid the cost of reading the clock. Instead, a
+//! periodic check measures timeouts from when it first observes a transition.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -38,7 +38,8 @@ impl Stage {
     }
 }
 
-/// State of one connection. Only its own task writes it, except for `is_last`.
+/// Tracks one connection's progress through the request cycle. All fields except `is_last` are
+/// written only by the connection's task.
 #[derive(Debug, Default)]
 pub(super) struct Progress {
     /// The stage in the low bits and a transition counter in the rest, so every transition changes
@@ -52,13 +53,14 @@ pub(super) struct Progress {
     has_clean_request_line: AtomicBool,
     /// Whether any data received on this connection contained a `#`.
     has_fragment: AtomicBool,
-    /// The connection is above the limit, so it is closed after the response.
+    /// Whether the connection exceeds the connection limit. If so, it is closed after the response.
     is_overflow: AtomicBool,
-    /// A request head was completed since the last read.
+    /// Whether a complete request head was dispatched since the last socket read.
     is_dispatched: AtomicBool,
-    /// The socket did not accept the last write.
+    /// Whether the last write to the socket would have blocked.
     is_blocked: AtomicBool,
-    /// Size of the current response, if it is large and no pool accounts for it.
+    /// Size of the current response if it is large and not tracked by admission control, and zero
+    /// otherwise.
     uncounted_bytes: AtomicUsize,
 }
 
@@ -92,9 +94,11 @@ impl Progress {
         self.has_fragment.store(true, Ordering::Relaxed);
     }
 
-    /// Records that a request head is complete. Returns whether the target may have had a fragment,
-    /// which hyper discards. The request line of a pipelined request is not inspected, so any `#`
-    /// on the connection counts.
+    /// Records that a request head is complete. Returns whether hyper may have discarded a `#`
+    /// fragment from the request target.
+    ///
+    /// The request line of a pipelined request cannot be checked separately. For such a request,
+    /// returns `true` if any data on the connection contained a `#`.
     pub(super) fn start_request(&self) -> bool {
         self.enter(Stage::Handling);
         self.is_dispatched.store(true, Ordering::Relaxed);
@@ -129,7 +133,9 @@ impl Progress {
         self.uncounted_bytes.store(bytes, Ordering::Relaxed);
     }
 
-    /// Records that the client is not reading. Returns the uncounted size of the response, once.
+    /// Records that a write blocked because the client is not reading. Returns the number of
+    /// response bytes that admission control does not track. Later calls for the same response
+    /// return zero.
     pub(super) fn note_blocked(&self) -> usize {
         self.is_blocked.store(true, Ordering::Relaxed);
         self.uncounted_bytes.swap(0, Ordering::Relaxed)
@@ -140,7 +146,8 @@ impl Progress {
         self.is_dispatched.swap(false, Ordering::Relaxed)
     }
 
-    /// Returns whether the connection is between a request's head and its response.
+    /// Returns whether incoming bytes may belong to a request body. This is the case from the end
+    /// of the request head until the response starts.
     pub(super) fn may_read_body(&self) -> bool {
         self.stage() == Stage::Handling
     }

@@ -13,12 +13,12 @@ use tokio::net::TcpStream;
 use crate::model::limits;
 use crate::model::network::IpNetwork;
 
-/// The first bytes of a version 1 and a version 2 header.
+/// Signatures that start a PROXY protocol header, for versions 1 and 2.
 const SIGNATURES: [&[u8]; 2] = [b"PROXY ", b"\r\n\r\n\0\r\nQUIT\n"];
 /// Pause before peeking again at a header that has only partly arrived.
 const PARTIAL_HEADER_PAUSE: Duration = Duration::from_millis(10);
 
-/// The client of a request, as policies, limits and the audit log see it.
+/// The originating client of a request, used for policies, connection limits and the audit log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Client {
     pub(super) address: IpAddr,
@@ -62,11 +62,11 @@ pub(super) async fn read_header(stream: &mut TcpStream, peer: Client) -> io::Res
     }
 }
 
-/// Returns the client of a request that the trusted proxy `peer` has forwarded, or `None` if the
-/// proxy has reported something that is not an address.
+/// Returns the originating client of a request forwarded by the trusted proxy `peer`. Returns
+/// `None` if the proxy reported an invalid address.
 ///
-/// Each proxy appends to `X-Forwarded-For`, so the list is read from the right. Entries to the left
-/// of the first untrusted address were chosen by the client.
+/// Each proxy appends to `X-Forwarded-For`, so the client is the rightmost address that is not a
+/// trusted proxy. Entries further left are ignored, because the client could have forged them.
 pub(super) fn forwarded_client(trusted: &[IpNetwork], peer: Client, headers: &HeaderMap) -> Option<Client> {
     let entries = |name| {
         let lines = headers.get_all(name).iter().rev();

@@ -28,7 +28,7 @@ pub(super) struct Socket {
     first_line_bytes: Option<usize>,
     /// Unwritten remainder of the response to a malformed request.
     rejection: Option<Bytes>,
-    /// Remaining number of bytes to drain at shutdown.
+    /// Maximum number of further input bytes to read and discard when closing the connection.
     drain_budget: usize,
 }
 
@@ -141,7 +141,8 @@ impl AsyncRead for Socket {
         context: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        // hyper dispatches a complete head before it reads again. Any other head is unfinished.
+        // hyper dispatches a complete request head before it reads again. If nothing was
+        // dispatched, the current head is still incomplete.
         if self.connection.progress.take_dispatched() {
             self.head_bytes = 0;
         } else if self.head_bytes > limits::CONNECTION_FREE_BYTES && !self.has_large_head {

@@ -31,7 +31,8 @@ pub(super) fn files(dir: &Path) -> io::Result<Vec<(u64, PathBuf)>> {
     Ok(files)
 }
 
-/// Lists the files whose lines are all older than `time`, with their last sequence numbers.
+/// Lists the audit log files that contain only lines older than `time`. Each path is paired with
+/// the sequence number of the file's last line.
 pub(super) fn expired_files(dir: &Path, time: &str) -> io::Result<Vec<(u64, PathBuf)>> {
     let files = files(dir)?;
     let mut expired = Vec::new();
@@ -63,7 +64,8 @@ pub(super) struct LogFile {
     last: Option<Vec<u8>>,
     /// Buffered lines that have not been written yet.
     unwritten: Vec<u8>,
-    /// Size of the partial line left by a crash and truncated on open.
+    /// Size of the incomplete last line that was removed when the log was opened. A crash can leave
+    /// such a line.
     pub(super) torn_bytes: u64,
     /// Key used to authenticate lines.
     pub(super) auth_key: Option<Arc<AuthKey>>,
@@ -183,8 +185,9 @@ impl LogFile {
         Ok(())
     }
 
-    /// Preallocates disk space for future lines. This is best effort: if the file system is full or
-    /// does not support preallocation, only the existing reservation remains.
+    /// Preallocates disk space for future lines on a best-effort basis. If the file system is full
+    /// or does not support preallocation, the error is ignored and any space preallocated earlier
+    /// remains available.
     fn reserve(&mut self) {
         // Half of the reservation is more than enough for one batch of admin events.
         if self.reserved_bytes >= self.bytes + limits::AUDIT_RESERVE_BYTES / 2 {

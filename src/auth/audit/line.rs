@@ -14,7 +14,8 @@ use crate::auth::AuthKey;
 use crate::model::ids::{NodeId, Tenant};
 use crate::wire::hex;
 
-/// The text that precedes the proof, which is always the last field.
+/// The JSON text that precedes a line's proof (its MAC). The proof is always the last field of the
+/// line.
 const PROOF_PREFIX: &str = ",\"proof\":\"";
 
 /// A protocol-independent description of a request. Never contains values, secrets or tokens.
@@ -26,11 +27,12 @@ pub struct Call {
     /// Human-readable name of the access key.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub name: Option<String>,
-    /// The tenant that owns the access key, if any. All other names are then relative to this
-    /// tenant.
+    /// The tenant that owns the access key, if any. If set, other names in the event, such as
+    /// namespaces, are relative to this tenant.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub tenant: Option<Tenant>,
-    /// Session name of temporary credentials. `who` is then the access key that issued them.
+    /// Session name, if the request used temporary credentials. In that case, `who` is the access
+    /// key that issued the credentials.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub session: Option<String>,
     /// The access key ID in a request that failed authentication. Any client can claim any ID.
@@ -42,12 +44,13 @@ pub struct Call {
     /// Address of the client, or of the load balancer that forwarded the request.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub address: Option<IpAddr>,
-    /// The origin addresses claimed by the request. Clients can forge this value.
+    /// The client and proxy addresses listed in the request's forwarding header. Clients can forge
+    /// this value.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub forwarded_for: Option<String>,
     /// Stable action name that does not depend on the URL path, such as `key.create`.
     pub action: String,
-    /// Target of the action. Empty if the action implies it.
+    /// Target of the action. Empty if the action name alone identifies the target.
     pub resource: String,
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub parameters: BTreeMap<String, String>,
@@ -57,7 +60,8 @@ pub struct Call {
 }
 
 impl Call {
-    /// Creates an event about the log itself, with `count` as its resource.
+    /// Creates an event about the audit log itself, such as `audit.dropped`. `count` is stored in
+    /// the `resource` field.
     pub(super) fn internal_event(action: &str, count: u64) -> Self {
         Self {
             who: "node".to_owned(),
@@ -67,8 +71,8 @@ impl Call {
         }
     }
 
-    /// Truncates the fields that untrusted clients control. All parameters share one limit, because
-    /// S3 clients can send any number of them.
+    /// Truncates each client-controlled field to `bytes_max`. For request parameters, the limit
+    /// applies to their combined size, because S3 clients can send any number of parameters.
     pub(super) fn truncate_fields(&mut self, bytes_max: usize) {
         for text in [&mut self.resource].into_iter().chain(&mut self.session) {
             truncate_text(text, bytes_max);
@@ -102,7 +106,7 @@ fn truncate_text(text: &mut String, bytes_max: usize) {
     }
 }
 
-/// An audit log line, without its proof.
+/// An audit log line, excluding the proof (MAC) that authenticates it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Line {
     /// Sequence number, starting at 1 and without gaps.
@@ -112,15 +116,15 @@ pub struct Line {
     pub node: NodeId,
     #[serde(flatten)]
     pub call: Call,
-    /// `requested` before execution, the HTTP status afterwards, or `noted` for events about the
-    /// log itself.
+    /// Outcome of the event: `requested` if the request has not been executed yet, the HTTP status
+    /// of a completed request, or `noted` for an event about the log itself.
     pub outcome: String,
     /// SHA-256 of the previous line as stored, excluding the newline. Empty for the first line.
     pub previous: String,
 }
 
 impl Line {
-    /// Serializes the line, appending a proof if `auth_key` is available.
+    /// Serializes the line as JSON, appending a proof (MAC) if `auth_key` is available.
     pub(super) fn seal(&self, auth_key: Option<&AuthKey>) -> String {
         let mut text = serde_json::to_string(self).expect("a line is plain data with text keys");
         if let Some(auth_key) = auth_key {
@@ -136,7 +140,8 @@ impl Line {
 /// Splits a line into the authenticated text and its proof. Returns `None` if there is no proof.
 pub(super) fn split_proof(text: &str) -> Option<(String, &str)> {
     let (payload, proof) = text.strip_suffix("\"}")?.rsplit_once(PROOF_PREFIX)?;
-    // A quote means that the match was a request parameter named `proof`.
+    // If the text contains a quote, the prefix matched a request parameter named `proof`, not the
+    // line's proof.
     (!proof.contains('"')).then(|| (format!("{payload}}}"), proof))
 }
 

@@ -39,10 +39,12 @@ pub use verify::{AuditReport, read_files, verify};
 
 /// Name of the audit log directory within the data directory.
 const AUDIT_DIR: &str = "audit";
-/// Time after which the disk is considered hung and the client should try another node.
+/// Timeout for audit log writes. When it expires, the disk is considered hung and the client should
+/// try another node.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Callback that returns whether the disk has enough space for optional events.
+/// Callback that returns whether there is enough free disk space to log best-effort audit events.
+/// Admin changes are logged regardless.
 pub type DiskSpaceCheck = Box<dyn Fn() -> bool + Send>;
 
 /// An error writing or reading the audit log.
@@ -75,11 +77,13 @@ struct Shared {
     logs_data: AtomicBool,
     /// Number of lines that should have been logged but were dropped.
     dropped: AtomicU64,
-    /// Number of rejected requests that were not logged. Only a few are logged per minute.
+    /// Number of rejected requests that were left out of the audit log. Logging of rejections is
+    /// rate limited to a few per minute.
     skipped: AtomicU64,
-    /// Time of the latest throttled request that no `audit.dropped` line covers yet.
+    /// Time at which the rate limit last suppressed an audit event. Cleared when the writer reports
+    /// the suppressed events while handling a request for the log's head.
     throttled_at: Mutex<Option<WallTime>>,
-    /// Number of write failures and detected losses of lines.
+    /// Number of times that a write failed or that lines were found to be missing from the log.
     failures: AtomicU64,
 }
 
@@ -160,7 +164,8 @@ impl AuditLog {
         self.shared.dropped.load(Ordering::Relaxed)
     }
 
-    /// Returns the number of write failures and detected losses of lines.
+    /// Returns the number of times that a write failed or that lines were found to be missing from
+    /// the log.
     pub fn failures(&self) -> u64 {
         self.shared.failures.load(Ordering::Relaxed)
     }
@@ -195,9 +200,9 @@ impl AuditLog {
         self.try_send(entry(now, call, status.to_string(), AuditPriority::Optional));
     }
 
-    /// Records a rejected request, or another event that clients can cause at will, unless its
-    /// source has exceeded the rate limit. The limit applies before the queue, so a flood cannot
-    /// displace other lines.
+    /// Records a rejected request, or another event that clients can trigger at will. The event is
+    /// skipped if its source has exceeded the rate limit. The limit is checked before the event is
+    /// queued, so a flood of rejections cannot crowd out other events.
     pub fn record_rejection(&self, now: WallTime, call: Call, source: Source) {
         if self.throttle.lock().admit(now, source) {
             self.try_send(entry(
@@ -220,8 +225,8 @@ impl AuditLog {
         receiver.await.ok().flatten()
     }
 
-    /// Returns the sequence number of `head`, a previously published head, if that line is missing
-    /// from the log. Blocks on disk I/O.
+    /// Checks that the log still contains `head`, a line that this node previously published as its
+    /// last line. Returns the line's sequence number if the line is missing. Blocks on disk I/O.
     ///
     /// # Errors
     /// Fails if the files cannot be read.
@@ -248,7 +253,8 @@ impl AuditLog {
         Ok((!has_line).then_some(line.sequence))
     }
 
-    /// Records that the log has lost lines, at least up to `sequence`.
+    /// Records an `audit.lost` event, which reports that lines are missing from the log. `sequence`
+    /// is the last line known to be missing.
     pub async fn record_lost(&self, now: WallTime, sequence: u64) {
         self.shared.failures.fetch_add(1, Ordering::Relaxed);
         let call = Call::internal_event("audit.lost", sequence);

@@ -1,8 +1,8 @@
 //! Rate limits for audit events that clients can cause at will, such as failed authentication.
 //!
-//! A single limit would let one noisy client suppress the events of all other clients. Each source
-//! therefore has its own limit, and sources share a second limit only with sources of the same kind
-//! and tenant (decision 0056).
+//! A single limit would let one noisy client suppress the events of all other clients, so each
+//! source has its own limit. Sources are also grouped by authentication status and tenant, and each
+//! group has a combined limit (decision 0056).
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv6Addr};
@@ -14,18 +14,20 @@ use crate::model::limits;
 
 const WINDOW_MS: u64 = 60_000;
 
-/// The client that an event is counted against.
+/// Identifies a client for the purpose of rate limiting its audit events.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Client {
-    /// A client that named no existing access key, identified by its address.
+    /// A client that did not present the ID of an existing access key. The client is identified by
+    /// its IP address.
     Anonymous(Option<IpAddr>),
-    /// A client that named an existing access key but failed to authenticate.
+    /// A client that presented the ID of an existing access key but failed to authenticate.
     Claiming(AccessKeyId, Option<Tenant>),
     /// An authenticated client. Logins made from `auth.key` have no access key.
     Authenticated(Option<AccessKeyId>, Option<Tenant>),
 }
 
-/// Identifies the events that share the per-source limit.
+/// Rate limiting key for audit events. Events with the same client, request category and response
+/// status share one limit.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Source {
     pub client: Client,
@@ -42,7 +44,8 @@ enum Group {
     Authenticated(Option<Tenant>),
 }
 
-/// Counts the events logged in the current minute. Only logged events take up memory.
+/// Rate limiter that counts the audit events logged in the current minute. Suppressed events use no
+/// memory.
 #[derive(Debug, Default)]
 pub(super) struct Throttle {
     window_start: WallTime,
@@ -52,7 +55,7 @@ pub(super) struct Throttle {
 impl Throttle {
     /// Returns whether an event may be logged, and counts the event if so.
     pub(super) fn admit(&mut self, now: WallTime, mut source: Source) -> bool {
-        // The clock can also be set back.
+        // Use the absolute difference, because the clock can be set back.
         if now.as_millis().abs_diff(self.window_start.as_millis()) >= WINDOW_MS {
             self.window_start = now;
             self.groups.clear();

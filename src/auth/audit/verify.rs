@@ -20,7 +20,8 @@ pub struct AuditReport {
     pub times: Option<(String, String)>,
     /// Integrity violations in the order found. Empty if the log is intact.
     pub findings: Vec<String>,
-    /// Observations that have a legitimate explanation but are worth reporting.
+    /// Irregularities that are worth reporting but can occur without tampering, such as lines
+    /// dropped under load.
     pub notes: Vec<String>,
 }
 
@@ -72,25 +73,27 @@ pub fn verify(
     Ok(verifier.finish())
 }
 
-/// Returns whether a line's proof is valid for `auth.key`. Returns `None` if the line has no proof,
-/// or if the proof was created with a different version of the key.
+/// Returns whether the proof (MAC) of an audit log line is valid. Returns `None` if the line has no
+/// proof, or if the proof uses a key version that `auth_key` does not contain.
 pub(super) fn verify_proof(auth_key: &AuthKey, text: &str) -> Option<bool> {
     let (payload, proof) = split_proof(text)?;
     auth_key.verify_audit_line(&payload, proof)
 }
 
-/// Incremental verification state.
+/// Verifies an audit log one line at a time.
 struct LogVerifier<'a> {
     auth_key: Option<&'a AuthKey>,
     heads: BTreeMap<(NodeId, u64), &'a str>,
     /// Sequence number and contents of the last line.
     last: Option<(u64, Vec<u8>)>,
-    /// Number of lines before the first valid proof.
+    /// Number of unverifiable lines at the start of the log, before the first line with a valid
+    /// proof (MAC).
     unverified: u64,
     has_proof: bool,
     /// Sequence number of the first line.
     first: u64,
-    /// Last sequence number that the log records as deleted by retention.
+    /// Sequence number of the last line deleted by the retention policy, according to the log's
+    /// `audit.expired` events.
     expired: u64,
     report: AuditReport,
 }
@@ -159,8 +162,8 @@ impl<'a> LogVerifier<'a> {
         Ok(())
     }
 
-    /// Verifies a line's proof. Lines written before the node had this `auth.key` are unverifiable,
-    /// and must not follow a verified line.
+    /// Verifies a line's proof (MAC). Lines written before the node had this `auth.key` cannot be
+    /// verified. Such lines are accepted only before the first verified line.
     fn check_proof(&mut self, sequence: u64, text: &str) -> Result<(), String> {
         let Some(auth_key) = self.auth_key else {
             return Ok(());

@@ -1,5 +1,7 @@
-//! The audit log writer thread. Writes queued lines in batches, with a single fsync if any line
-//! must be durable, and drops optional lines when disk space is low.
+//! The audit log writer thread.
+//!
+//! Queued lines are written in batches, with one fsync per batch if any line must be durable. When
+//! disk space is low, best-effort events such as data requests and rejections are dropped.
 
 use std::io;
 use std::path::PathBuf;
@@ -38,11 +40,12 @@ pub(super) struct Entry {
 /// Determines whether a line may be dropped under overload or when disk space is low.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum AuditPriority {
-    /// Always written and synced.
+    /// The line is always written and synced to disk.
     Required,
-    /// May be dropped.
+    /// The line may be dropped under overload or when disk space is low.
     Optional,
-    /// May be dropped, and is also rate limited because clients can cause any number of rejections.
+    /// The line records a rejected request and may be dropped. These lines are also rate limited,
+    /// because clients can cause any number of rejections.
     Rejection,
 }
 
@@ -50,9 +53,11 @@ pub(super) struct Writer {
     shared: Arc<Shared>,
     file_bytes_max: u64,
     has_space: DiskSpaceCheck,
-    /// `None` after a failure, because the file's state is unknown until it is reopened.
+    /// The open log file. `None` after a failure, because the file's state is unknown until it is
+    /// reopened.
     log: Option<LogFile>,
-    /// Whether the current run of failures has already been reported.
+    /// Whether the last attempt to open or write the log failed. Used to report only the first of
+    /// consecutive failures.
     is_failing: bool,
     /// Time of the last periodic maintenance.
     maintained_at: WallTime,
@@ -129,8 +134,8 @@ impl Writer {
         let (mut omitted, mut expired) = (Vec::new(), Vec::new());
         for message in batch {
             let Message::Line(entry, _) = message else {
-                // The head is requested every minute and at shutdown, so the end of a flood is
-                // reported even if no other line follows.
+                // Report events suppressed by the rate limit. The head is requested every minute
+                // and at shutdown, so they are reported even if no other line follows.
                 let throttled_at = self.shared.throttled_at.lock().take_if(|_| has_space);
                 if let Some(time) = throttled_at {
                     self.report_dropped(&mut log, time);
@@ -174,10 +179,11 @@ impl Writer {
         }
     }
 
-    /// Logs events about the log itself and returns the expired files for the caller to delete.
+    /// Logs events about the audit log itself and returns the expired files for the caller to
+    /// delete.
     ///
-    /// A torn line is reported immediately, dropped lines at most once a minute, and expired files
-    /// once a day.
+    /// An incomplete line left by a crash is reported immediately. Dropped lines are reported at
+    /// most once a minute. The check for expired files runs once a day.
     fn run_maintenance(&mut self, log: &mut LogFile, now: WallTime, retention: Duration) -> Vec<PathBuf> {
         let torn_bytes = std::mem::take(&mut log.torn_bytes);
         if torn_bytes > 0 {

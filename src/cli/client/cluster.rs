@@ -40,7 +40,7 @@ pub(crate) struct NodeStatus {
     pub(crate) peers: Vec<PeerStatus>,
 }
 
-/// A node of the region in a [`NodeStatus`].
+/// The status of one node in the responding node's region, as listed in a [`NodeStatus`].
 #[derive(Debug, Clone, Deserialize)]
 pub(crate) struct RegionNodeStatus {
     pub(crate) node: String,
@@ -89,11 +89,12 @@ pub(crate) struct NodeScrub {
     pub(crate) ended: Option<String>,
     /// Whether an unthrottled, on-demand scrub is in progress.
     pub(crate) is_hurried: bool,
-    /// Number of digest leaves repaired.
+    /// Number of digest leaves (small groups of rows) that the scrub has repaired.
     pub(crate) repaired: u64,
     pub(crate) corrupt: Vec<CorruptPartition>,
     pub(crate) unread: Vec<UnreadablePartition>,
-    /// Partitions whose rows differ between regions, with no majority.
+    /// Partitions whose rows differ between regions, with no majority to determine the correct
+    /// version.
     pub(crate) undecided: Vec<CorruptPartition>,
     /// Partitions in which the node's rows differ from the leader's.
     pub(crate) differing_from_leader: Vec<usize>,
@@ -118,7 +119,7 @@ pub(crate) struct UnreadablePartition {
 /// The response to a health probe.
 #[derive(Debug, Clone, Deserialize)]
 pub(crate) struct Health {
-    /// The state of the region, or `live`.
+    /// The health state of the region, or `live` in response to a liveness probe.
     pub(crate) state: String,
     /// Reasons why the state is not healthy.
     pub(crate) reasons: Vec<String>,
@@ -130,7 +131,7 @@ pub(crate) struct NodeConfiguration {
     /// Identifies the contents of the active configuration file.
     pub(crate) version: String,
     pub(crate) since: String,
-    /// The version currently being applied.
+    /// The configuration version being applied, if a reload is in progress.
     pub(crate) next: Option<String>,
     /// The error that prevented the last reload from taking effect.
     pub(crate) error: Option<String>,
@@ -148,7 +149,7 @@ pub(crate) struct RegionNodes {
     pub(crate) nodes: Vec<RegionNode>,
 }
 
-/// A node of [`RegionNodes`].
+/// The membership state and replica counts of one node in [`RegionNodes`].
 #[derive(Debug, Clone, Deserialize)]
 pub(crate) struct RegionNode {
     pub(crate) node: String,
@@ -164,7 +165,7 @@ pub(crate) struct RegionNode {
     pub(crate) leads: u16,
 }
 
-/// The digest of a region. Regions with the same root hold the same data.
+/// Hashes of a region's data. Regions with the same root hash hold the same data.
 #[derive(Debug, Clone, Deserialize)]
 pub(crate) struct RegionDigest {
     /// Root hash over all partitions.
@@ -190,9 +191,11 @@ pub(crate) struct AccessKey {
     pub(crate) id: String,
     pub(crate) name: String,
     pub(crate) role: String,
-    /// `None` for cluster-level keys, or if the caller belongs to the same tenant.
+    /// The tenant that owns the access key. `None` for cluster-level keys, or if the key belongs to
+    /// the caller's tenant.
     pub(crate) tenant: Option<String>,
-    /// `None` if the key may access all namespaces.
+    /// The namespaces that the access key is restricted to, or `None` if it may access all
+    /// namespaces.
     pub(crate) namespaces: Option<Vec<String>>,
     /// Requests per second, or `None` if unlimited.
     pub(crate) rate: Option<u32>,
@@ -200,7 +203,7 @@ pub(crate) struct AccessKey {
     #[serde(default)]
     pub(crate) policies: Vec<IgnoredAny>,
     pub(crate) revoked: bool,
-    /// Expiry time of the previous secret.
+    /// Time at which the previous secret expires after a rotation.
     pub(crate) rotated_until: Option<String>,
     pub(crate) unconfirmed: Vec<UnconfirmedRegion>,
 }
@@ -223,7 +226,8 @@ impl KeyLimit {
 /// Request body for creating an access key or setting its policy.
 #[derive(Serialize)]
 struct KeyPolicy<'a> {
-    /// `None` grants the role's full permissions.
+    /// The policy that restricts the access key. `None` grants the full permissions of the key's
+    /// role.
     policy: Option<&'a RawValue>,
 }
 
@@ -243,7 +247,8 @@ pub(crate) struct ChangedKey {
     pub(crate) id: String,
     /// The new secret, if one was generated.
     pub(crate) secret: Option<String>,
-    /// Session token that covers the change, for [`Client::access_keys`].
+    /// Session token for this key change. Pass it to [`Client::access_keys`] to detect whether the
+    /// responding region has applied the change.
     #[serde(skip)]
     pub(crate) session: Option<String>,
 }
@@ -277,7 +282,8 @@ impl RegionInfo for WithRawJson<NodeScrub> {
         Some(&self.1.region)
     }
 
-    /// Returns no regions, because a node reports only the scrub of its own disk.
+    /// Returns an empty iterator. A node reports scrub progress only for its own disk, so other
+    /// regions cannot be queried through it.
     fn regions(&self) -> impl Iterator<Item = &str> {
         std::iter::empty()
     }
@@ -362,8 +368,8 @@ impl Client {
         self.request_json(Method::POST, path, "start a scrub").await
     }
 
-    /// Returns the responding region's name, if reported, and its digest. `region` defaults to the
-    /// connected node's region.
+    /// Fetches the digest of `region`, which defaults to the connected node's region. Also returns
+    /// the name of the responding region, if the response includes it.
     pub(crate) async fn digest(
         &self,
         region: Option<&str>,
@@ -387,8 +393,8 @@ impl Client {
         Ok(())
     }
 
-    /// Lists access keys. A region that has not caught up with `session` reports itself as
-    /// unconfirmed.
+    /// Lists access keys. `session` is the session token from an earlier key change. If the
+    /// responding region has not applied that change, it lists itself as unconfirmed.
     pub(crate) async fn access_keys(
         &self,
         session: Option<&str>,

@@ -92,7 +92,7 @@ impl Client {
         absent_as_none(self.send_json(Request::new(Method::GET, path), &operation).await)
     }
 
-    /// Fetches one page of members or fields.
+    /// Fetches one page of a set's members or a map's fields.
     pub(crate) async fn parts_page<T: DeserializeOwned>(
         &self,
         action: &str,

@@ -1,4 +1,5 @@
-//! Client errors, with messages that identify the operation, the node and the next step.
+//! Client errors. The messages identify the failed operation and the node, and suggest what the
+//! user can do.
 
 use std::error::Error;
 use std::io;
@@ -53,7 +54,8 @@ pub(crate) enum ClientError {
 }
 
 impl ClientError {
-    /// Returns advice for the user, unless the message already includes it.
+    /// Returns a troubleshooting hint to print after the error message, or `None` if the message
+    /// needs no further advice.
     pub(crate) fn hint(&self) -> Option<String> {
         match self {
             Self::Rejected { problem, .. } => problem.hint(),
@@ -107,7 +109,8 @@ impl ClientError {
         matches!(self, Self::Rejected { problem, .. } if problem.is_not_found())
     }
 
-    /// Returns a short reason for use in tables, without the operation or advice.
+    /// Returns a short description of the error for use in tables. Omits the operation name and the
+    /// troubleshooting hint.
     pub(crate) fn reason(&self) -> String {
         match self {
             Self::Unreachable { reason, .. }

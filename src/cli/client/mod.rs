@@ -98,7 +98,7 @@ impl BufferedResponse {
     }
 }
 
-/// A response as untyped JSON, for `--json`, along with its parsed form.
+/// A response in two forms: untyped JSON for `--json` output, and the parsed value.
 pub(crate) type WithRawJson<T> = (serde_json::Value, T);
 
 /// Lazily describes an operation for error messages.
@@ -143,8 +143,8 @@ impl Client {
         })
     }
 
-    /// Checks that the endpoint responds to requests, to detect a wrong address before work starts.
-    /// Error responses other than `invalid_request` count as success.
+    /// Checks that the endpoint is reachable, so that a wrong address is detected before a command
+    /// starts its work. Any HTTP response counts as success, except an `invalid_request` error.
     pub(crate) async fn probe(&self) -> Result<(), ClientError> {
         let request = Request::new(Method::GET, RequestPath::new("/health/live"));
         match self

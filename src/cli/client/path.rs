@@ -42,8 +42,8 @@ impl RequestPath {
         }
     }
 
-    /// Creates the S3 path of an object. An empty `key` addresses the bucket, and an empty `bucket`
-    /// as well addresses the service root.
+    /// Creates the S3 path of an object. If `key` is empty, the path refers to the bucket. If
+    /// `bucket` is also empty, the path is the service root, `/`.
     pub(super) fn for_object(bucket: &str, key: &str) -> Self {
         let mut text = format!("/{}", utf8_percent_encode(bucket, RESERVED));
         if !key.is_empty() {

@@ -25,7 +25,8 @@ pub(crate) struct Problem {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Committed {
     Yes,
-    /// Not committed, or not reported, as for reads.
+    /// The write was not committed, or the response has no commit status. Responses to reads, for
+    /// example, may omit it.
     No,
     Unknown,
 }
@@ -91,13 +92,13 @@ impl Problem {
         matches!(self.status, 429 | 502 | 503 | 504)
     }
 
-    /// Returns whether the request may have taken effect. A proxy may have timed out on a request
-    /// that the node executed.
+    /// Returns whether the request may have taken effect despite the error. This includes transient
+    /// errors from a proxy, which may have timed out while the node executed the request.
     pub(crate) fn may_have_run(&self) -> bool {
         self.committed != Committed::No || (self.code.is_empty() && self.is_temporary())
     }
 
-    /// Returns advice that the node's own message does not include, if any.
+    /// Returns a troubleshooting hint to print after the server's error message, if one applies.
     pub(crate) fn hint(&self) -> Option<String> {
         let hint = match self.code.as_str() {
             "unavailable" => "see `atoll status`",
@@ -129,7 +130,8 @@ impl fmt::Display for Problem {
     }
 }
 
-/// Returns an escaped excerpt of a body that is not a problem document.
+/// Returns the start of a response body, escaped for display. Used for error responses that are not
+/// in the `application/problem+json` format.
 fn excerpt(body: &[u8]) -> String {
     let start: String = String::from_utf8_lossy(body)
         .trim()

@@ -34,20 +34,21 @@ impl RecordName<'_> {
 /// Options for writing a register.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct PutOptions<'a> {
-    /// Stored with the value and returned on reads.
+    /// Content type to store with the value and return on reads.
     pub(crate) content_type: Option<&'a str>,
     /// Number of seconds until the value expires.
     pub(crate) ttl_seconds: Option<u64>,
-    /// The context of siblings that this write replaces.
+    /// Causal context from an earlier read. It identifies the versions that this write replaces.
     pub(crate) context: Option<&'a str>,
 }
 
-/// Response metadata that later requests can refer to.
+/// Metadata from response headers, such as the version and session token, for use in later
+/// requests.
 #[derive(Debug, Serialize)]
 pub(crate) struct Receipt {
     /// The version written.
     pub(crate) version: Option<String>,
-    /// A session token that covers the version.
+    /// Session token that guarantees that a later request sees at least this version.
     pub(crate) session: Option<String>,
     /// The register's causal context, if the namespace keeps siblings.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -68,7 +69,7 @@ impl From<&BufferedResponse> for Receipt {
     }
 }
 
-/// A register's visible value.
+/// The current value of a register, with its metadata.
 #[derive(Debug)]
 pub(crate) struct RegisterValue {
     pub(crate) bytes: Bytes,
@@ -80,9 +81,10 @@ pub(crate) struct RegisterValue {
 /// The result of reading a register.
 #[derive(Debug)]
 pub(crate) enum RegisterResponse {
-    /// One version.
+    /// The register has a single version.
     Value(RegisterValue),
-    /// Several concurrent versions, as the node's JSON.
+    /// The register has several concurrent versions. Each is kept as the JSON that the node
+    /// returned.
     Siblings(Siblings),
 }
 
@@ -139,7 +141,8 @@ pub(crate) struct NamespaceUse {
     pub(crate) quota_bytes: Option<u64>,
 }
 
-/// Returns the collection path for a record type.
+/// Returns the URL path for all records of one type in a namespace, such as
+/// `/v1/data/shop/counters`.
 pub(super) fn collection(namespace: &Namespace, kind: RecordKind) -> Result<RequestPath, ClientError> {
     Ok(RequestPath::new("/v1/data")
         .segment(namespace.as_str())?

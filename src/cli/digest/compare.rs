@@ -15,20 +15,20 @@ pub(super) enum Verdict {
     Unknown,
 }
 
-/// The verdict and the partitions that differ.
+/// The result of comparing region digests: the overall verdict and the partitions that differ.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Comparison {
     pub(super) verdict: Verdict,
     /// Partitions that differ because the regions have not yet applied the same changes.
     pub(super) catching_up: Vec<usize>,
-    /// Partitions that differ between regions that have applied the same changes.
+    /// Partitions whose data differs even though the regions have applied the same changes.
     pub(super) diverged: Vec<usize>,
     /// Whether the partition counts differ, which means the regions belong to different clusters.
     pub(super) partition_counts_differ: bool,
 }
 
 /// Compares the digests of the regions that responded. `missing` is the number of regions that did
-/// not.
+/// not respond.
 pub(super) fn compare(digests: &BTreeMap<String, RegionDigest>, missing: usize) -> Comparison {
     let digests: Vec<&RegionDigest> = digests.values().collect();
     let partitions = digests

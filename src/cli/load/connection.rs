@@ -1,4 +1,5 @@
-//! A connection of `atoll load`. Sends its records sequentially and retries transient failures.
+//! Worker for one connection of `atoll load`. Each worker sends its records sequentially and
+//! retries transient failures.
 //!
 //! Retries are safe because writing a register is idempotent.
 
@@ -21,7 +22,8 @@ pub(crate) struct Job {
     /// Line number in the input.
     pub(crate) line: u64,
     pub(crate) record: Record,
-    /// The record's share of the memory budget, released when the job is dropped.
+    /// Permit that counts this record toward the limit on buffered bytes. Released when the job is
+    /// dropped.
     #[expect(dead_code, reason = "releases the permit on drop")]
     pub(crate) memory: OwnedSemaphorePermit,
 }
@@ -44,8 +46,8 @@ impl Connection {
         }
     }
 
-    /// Processes jobs until the queue is closed. After the load is stopped, remaining jobs are
-    /// counted as unconfirmed.
+    /// Writes queued records until the queue is closed. If the bulk load is stopped early, the
+    /// remaining records are counted as unconfirmed.
     pub(crate) async fn run(self, mut jobs: mpsc::Receiver<Job>) {
         let shared = &self.shared;
         while let Some(job) = jobs.recv().await {
@@ -66,7 +68,8 @@ impl Connection {
         }
     }
 
-    /// Writes a record with retries. Returns `None` if the load is stopped first.
+    /// Writes a record with retries. Returns `None` if the bulk load is stopped before the write
+    /// completes.
     async fn put_with_retries(&self, record: &Record) -> Option<Result<(), ClientError>> {
         let (shared, mut failures, mut rate_limited) = (&self.shared, 0, 0);
         while !shared.stop.initialized() {
@@ -91,8 +94,8 @@ impl Connection {
         None
     }
 
-    /// Makes one attempt. Returns `None` if the load is stopped and no response arrives within the
-    /// grace period.
+    /// Makes one attempt to write a record. If the bulk load is stopped during the attempt, waits
+    /// up to `STOP_GRACE` for the response and returns `None` if it does not arrive.
     async fn put_unless_stopped(&self, record: &Record) -> Option<Result<(), ClientError>> {
         let grace_over = async {
             self.shared.stop.wait().await;
@@ -122,7 +125,7 @@ impl Connection {
             .as_ref()
             .ok()
             .and_then(|receipt| receipt.leader.as_deref());
-        // A failure clears the cached leader until another node reports it again.
+        // A failed write clears the partition's cached leader. A later response sets it again.
         self.nodes.update_leader(name, leader);
         written.map(drop)
     }

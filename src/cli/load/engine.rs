@@ -42,13 +42,13 @@ pub(crate) struct Plan {
     pub(crate) errors_max: u64,
 }
 
-/// State shared by all connections of a load.
+/// State shared by all connections of a bulk load.
 pub(crate) struct Shared {
     pub(crate) plan: Plan,
     pub(crate) stats: Mutex<LoadStats>,
     pub(crate) progress: Progress,
-    /// Set to stop the load early. Only the first reason is kept, because later ones follow from
-    /// it.
+    /// Setting this value stops the bulk load early. Only the first reason is kept, because later
+    /// failures are consequences of the first.
     pub(crate) stop: SetOnce<StopReason>,
 }
 
@@ -77,8 +77,8 @@ impl Shared {
     }
 }
 
-/// Loads `input` until it is exhausted or the load is stopped. Connections are spread across the
-/// nodes.
+/// Writes the records in `input` to the cluster until the input ends or the bulk load is stopped.
+/// Connections are spread across the nodes.
 pub(crate) async fn load(input: impl AsyncBufRead + Unpin, nodes: Nodes, shared: &Arc<Shared>) -> Summary {
     let started = Instant::now();
     tokio::select! {

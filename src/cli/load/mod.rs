@@ -102,7 +102,8 @@ pub(crate) async fn run(args: LoadArgs, context: &mut Context) -> Result<Outcome
     Ok(Outcome::from(summary.is_complete()))
 }
 
-/// Stops the load with a summary on the first Ctrl-C, and exits the process on the second.
+/// Handles Ctrl-C. The first press stops the bulk load gracefully, so the summary is still printed.
+/// The second press exits the process immediately.
 async fn stop_on_interrupt(shared: Arc<Shared>) {
     // If the handler cannot be installed, Ctrl-C terminates the process and only the summary is
     // lost.

@@ -1,8 +1,8 @@
-//! Routes each record to the leader of its partition, as reported in earlier responses, to avoid
-//! forwarding.
+//! Sends each record directly to the leader of its partition, which saves a forwarding hop. Leaders
+//! are cached from earlier responses.
 //!
-//! This is only an optimization. Every node accepts every record, so the cached leader may be
-//! stale. If the leader is unknown, the record goes to its connection's default node.
+//! This is only an optimization. Every node accepts every record, so a stale cache entry is
+//! harmless. If the leader is unknown, the record goes to its connection's default node.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 
@@ -11,15 +11,17 @@ use crate::cli::client::{Client, ClientError};
 use crate::model::ids::PartitionCount;
 use crate::model::placement::partition_of;
 
-/// Sentinel for a partition that none of the target nodes is known to lead.
+/// Sentinel in the leader cache. The partition's leader is either unknown or not one of the target
+/// nodes.
 const UNKNOWN: usize = usize::MAX;
 
-/// The target nodes of a load.
+/// The nodes that a bulk load writes to.
 #[derive(Debug)]
 pub(crate) struct Nodes {
-    /// Never empty.
+    /// One client per target node. Never empty.
     clients: Vec<Client>,
-    /// Leader cache, or `None` if leader routing is unnecessary or unavailable.
+    /// Cache of partition leaders. `None` if there is only one target node, the nodes span several
+    /// regions, or a node's status is unavailable.
     leaders: Option<Leaders>,
 }
 
@@ -28,12 +30,12 @@ struct Leaders {
     /// Node names, in the same order as the clients.
     names: Vec<String>,
     partitions: PartitionCount,
-    /// Client index of each partition's leader.
+    /// For each partition, the index of its leader in the list of clients.
     leader_indexes: Vec<AtomicUsize>,
 }
 
 impl Nodes {
-    /// Creates a node set without leader routing.
+    /// Creates a set of target nodes that does not route records to partition leaders.
     pub(crate) fn new(clients: Vec<Client>) -> Self {
         assert!(!clients.is_empty(), "a load needs at least one node");
         Self {
@@ -42,8 +44,8 @@ impl Nodes {
         }
     }
 
-    /// Probes the nodes and sets up leader routing. A wrong address fails here instead of once per
-    /// line.
+    /// Checks that all nodes are reachable and sets up routing to partition leaders. A wrong
+    /// address therefore causes one error at startup instead of an error for every input line.
     pub(crate) async fn connect(clients: Vec<Client>) -> Result<Self, ClientError> {
         for client in &clients {
             client.probe().await?;
@@ -76,8 +78,9 @@ impl Nodes {
 }
 
 impl Leaders {
-    /// Queries the status of each node. Returns `None` if a status is unavailable or the nodes span
-    /// several regions, because each region has its own leaders.
+    /// Creates an empty leader cache from the status of each node. Returns `None` if a status is
+    /// unavailable. Also returns `None` if the nodes span several regions, because each region has
+    /// its own leaders.
     async fn discover(clients: &[Client]) -> Option<Self> {
         let (mut names, mut regions, mut partitions) = (Vec::new(), Vec::new(), None);
         for client in clients {

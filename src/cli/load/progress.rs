@@ -15,12 +15,13 @@ use crate::cli::{limits, text};
 /// Refresh interval of the progress bar, short enough to appear responsive.
 const BAR_INTERVAL: Duration = Duration::from_millis(200);
 
-/// Interval between progress lines without a terminal. A one-hour load logs 360 lines.
+/// Interval between progress messages when stderr is not a terminal. A one-hour bulk load prints
+/// 360 lines.
 const LINE_INTERVAL: Duration = Duration::from_secs(10);
 
-/// Prints the progress and errors of a load.
+/// Prints the progress and errors of a bulk load.
 pub(crate) struct Progress {
-    /// `None` if stderr is not a terminal.
+    /// The progress bar, or `None` if stderr is not a terminal.
     bar: Option<ProgressBar>,
     input_size_bytes: Option<u64>,
     errors_printed: AtomicU64,

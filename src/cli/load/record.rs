@@ -25,8 +25,9 @@ pub(crate) enum Format {
 }
 
 impl Format {
-    /// Detects the format from the first non-blank line. `{` followed by a quote or `}` means
-    /// NDJSON, so a key such as `{tag}name` is not mistaken for JSON.
+    /// Detects the input format from the first non-blank line. The line is NDJSON only if it starts
+    /// with `{` followed by a quote or `}`. A TSV key such as `{tag}name` is therefore not mistaken
+    /// for JSON.
     pub(crate) fn detect(line: &[u8]) -> Self {
         let object = line
             .trim_ascii_start()
@@ -117,7 +118,7 @@ pub(crate) enum RecordError {
 }
 
 impl Record {
-    /// Checks that the record can be written.
+    /// Checks that the key is usable in a URL path and that the value is within the size limit.
     fn validated(self) -> Result<Self, RecordError> {
         if matches!(self.key.as_str(), "." | "..") {
             return Err(RecordError::DotKey(self.key.as_str().to_owned()));
@@ -134,7 +135,7 @@ fn parse_tsv(line: Vec<u8>) -> Result<Record, RecordError> {
         .iter()
         .position(|byte| *byte == b'\t')
         .ok_or(RecordError::NoTab)?;
-    // Shares the line's memory.
+    // The value is a slice of the line's buffer, so it is not copied.
     let line = Bytes::from(line);
     record(&line[..tab], line.slice(tab + 1..))
 }

@@ -1,4 +1,4 @@
-//! Running statistics and final summary of a load.
+//! Running statistics and final summary of a bulk load.
 
 use std::time::Duration;
 
@@ -25,7 +25,7 @@ pub(crate) struct Counts {
     pub(crate) value_bytes: u64,
 }
 
-/// Statistics of a running load.
+/// Statistics of a bulk load in progress.
 pub(crate) struct LoadStats {
     pub(crate) counts: Counts,
     pub(crate) input_bytes: u64,
@@ -36,7 +36,7 @@ pub(crate) struct LoadStats {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum StopReason {
-    /// Ctrl-C.
+    /// The user pressed Ctrl-C.
     Interrupted,
     TooManyErrors,
     /// A node was still unreachable after all retries of a record, so later records would also

@@ -28,12 +28,13 @@ use crate::node::{Node, NodeOptions, StartError, version_of};
 use crate::ports::error_chain;
 use crate::transport::certificates::{CertificateDir, ensure_dev_certificates};
 
-/// Name of the file that marks a directory as managed by `atoll dev`, which allows `--fresh` to
-/// delete it.
+/// Name of the marker file in directories created by `atoll dev`. `--fresh` deletes a directory
+/// only if it contains this file.
 const MARKER: &str = "atoll-dev";
 
-/// After a node fails to start, the time allowed for other nodes to finish starting so that they
-/// can shut down gracefully. Nodes that take longer may be blocked on the failed node.
+/// Time to wait for the remaining nodes to finish starting after one node has failed to start.
+/// Nodes that start in time are shut down gracefully. The wait is limited because a node may be
+/// blocked on the failed node.
 const STARTUP_GRACE: Duration = Duration::from_secs(5);
 
 /// Arguments of `atoll dev`.
@@ -220,9 +221,10 @@ async fn start(
     Ok(started.map_err(failed)?)
 }
 
-/// Waits for all nodes to start and returns them in order. If one fails, stops the started nodes
-/// and returns the first error, without waiting indefinitely for nodes that depend on the failed
-/// one.
+/// Waits for all nodes to start and returns them in order.
+///
+/// If a node fails to start, stops the running nodes and returns the first error. Nodes that are
+/// still starting get only a limited time to finish, because they may depend on the failed node.
 async fn join_startups(
     starting: impl Iterator<Item = impl Future<Output = Result<Node, Box<dyn Error>>>>,
 ) -> Result<Vec<Node>, Box<dyn Error>> {
@@ -262,7 +264,8 @@ async fn stop_all(nodes: Vec<Node>) {
     join_all(nodes.into_iter().map(Node::stop)).await;
 }
 
-/// Creates the data directory. With `fresh`, first deletes it if it contains the marker file.
+/// Creates the data directory. If `fresh` is set, first deletes the existing directory, or fails if
+/// `atoll dev` did not create that directory.
 fn prepare_dir(path: &Path, fresh: bool) -> Result<(), DevError> {
     let failed = |source| DevError::PrepareDir {
         path: path.to_owned(),
@@ -278,7 +281,7 @@ fn prepare_dir(path: &Path, fresh: bool) -> Result<(), DevError> {
         std::fs::remove_dir_all(path).map_err(failed)?;
     }
     std::fs::create_dir_all(path).map_err(failed)?;
-    // A marker in a directory with unrelated files would let a later `--fresh` delete them.
+    // Mark only an empty directory. Otherwise, a later `--fresh` could delete unrelated files.
     if std::fs::read_dir(path).map_err(failed)?.next().is_some() {
         return Ok(());
     }

@@ -25,7 +25,8 @@ pub(crate) struct Signals {
     interrupt: Signal,
     terminate: Signal,
     hang_up: Signal,
-    /// Whether output went to a terminal at startup. `nohup` and supervisors redirect it.
+    /// Whether stdout or stderr was a terminal at startup. False under `nohup` or a process
+    /// supervisor, which redirect the output.
     has_terminal: bool,
 }
 

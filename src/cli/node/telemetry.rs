@@ -87,10 +87,11 @@ impl TelemetryArgs {
         })
     }
 
-    /// Returns the collector endpoint from the command line or the environment.
+    /// Returns the OpenTelemetry collector endpoint from the command line or the environment.
     ///
-    /// Other programs share the environment variable, so an unusable value does not prevent
-    /// startup. An empty value counts as unset, as the OpenTelemetry specification requires.
+    /// An invalid value in the environment variable causes only a warning, because the value may be
+    /// meant for another program. An empty value counts as unset, as the OpenTelemetry
+    /// specification requires.
     fn collector(&self) -> Option<BaseUrl> {
         if let Some(configured) = &self.otlp_endpoint {
             return Some(configured.clone());

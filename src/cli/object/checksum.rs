@@ -1,5 +1,5 @@
-//! Object checksums that are combined from part checksums, so that parts can be transferred and
-//! verified in any order.
+//! Object checksums. The checksum of a whole object is computed by combining the checksums of its
+//! parts, so parts can be transferred and verified in any order.
 
 use std::fs::File;
 use std::io::{self, Read as _};
@@ -20,14 +20,15 @@ pub(super) struct Kind {
     size_bytes: usize,
 }
 
-/// The algorithm that this client uses for uploads: [`CHECKSUM`](crate::cli::client::s3::CHECKSUM).
+/// The checksum algorithm that this client uses for uploads. The checksum is sent in the
+/// [`CHECKSUM`](crate::cli::client::s3::CHECKSUM) header.
 pub(super) const CRC64NVME: Kind = Kind {
     header: "x-amz-checksum-crc64nvme",
     algorithm: CrcAlgorithm::Crc64Nvme,
     size_bytes: 8,
 };
 
-/// Algorithms that other clients may have used.
+/// Additional checksum algorithms, supported for verifying objects that other S3 clients uploaded.
 const OTHER_KINDS: [Kind; 2] = [
     Kind {
         header: "x-amz-checksum-crc32c",
@@ -73,7 +74,8 @@ impl Checksum {
         }
     }
 
-    /// Returns the checksum of this data followed by the data of `next`.
+    /// Combines the checksums of two consecutive byte ranges, `self` and then `next`, into the
+    /// checksum of their concatenation.
     pub(super) fn combine(self, next: Self) -> Self {
         Self {
             value: checksum_combine(self.kind.algorithm, self.value, next.value, next.bytes),
@@ -82,7 +84,7 @@ impl Checksum {
         }
     }
 
-    /// Returns the number of bytes covered.
+    /// Returns the length of the checksummed data, in bytes.
     pub(super) fn bytes(&self) -> u64 {
         self.bytes
     }

@@ -6,8 +6,8 @@ use crate::cli::client::s3::ObjectName;
 use crate::cli::error::CliError;
 use crate::cli::object::put::LocalFile;
 
-/// Recursively lists the files in a directory with their object names. Follows symlinks to files,
-/// but not symlinks to directories, which could form a cycle.
+/// Recursively lists the files in a directory and assigns each an object name under `base`. Follows
+/// symlinks to files. Skips symlinks to directories, because they could form a cycle.
 pub(super) fn files_in(dir: &Path, base: &ObjectName) -> Result<Vec<LocalFile>, CliError> {
     let (mut files, mut pending_dirs) = (Vec::new(), vec![(dir.to_owned(), base.key.clone())]);
     while let Some((dir, prefix)) = pending_dirs.pop() {
@@ -48,8 +48,8 @@ pub(super) fn files_in(dir: &Path, base: &ObjectName) -> Result<Vec<LocalFile>, 
     Ok(files)
 }
 
-/// Returns the path for an object within a directory, or `None` if the key would escape the
-/// directory or alias the path of another key.
+/// Maps an object key to a file path under `dir`. Returns `None` if the path would be outside
+/// `dir`, or could collide with the path of another key.
 pub(super) fn path_for_key(dir: &Path, prefix: &str, key: &str) -> Option<PathBuf> {
     let rest = key.strip_prefix(prefix)?;
     let is_name = |part: &str| !matches!(part, "" | "." | "..") && !part.contains('\0');

@@ -174,8 +174,9 @@ impl Transfer<'_> {
         Ok(TransferredObject::new(from, head.size))
     }
 
-    /// Passes the rest of an object to `write` in order and verifies the whole object. `downloaded`
-    /// is the checksum of the prefix that was already downloaded.
+    /// Downloads the remaining bytes of an object and passes them to `write` in order. Then
+    /// verifies the checksum of the whole object. `downloaded` holds the checksum and length of the
+    /// data from earlier attempts.
     async fn fetch(
         &self,
         from: &ObjectName,
@@ -216,8 +217,8 @@ fn checksum_kind(head: &ObjectHead) -> Kind {
     checksum::from_headers(&head.headers).map_or(CRC64NVME, |(kind, _)| kind)
 }
 
-/// Returns the path of the partial file. The name includes the ETag, so a download never resumes
-/// from another object's data.
+/// Returns the path of the temporary file that holds an incomplete download. The name includes the
+/// ETag, so a download never resumes from another object's data.
 fn partial_path(path: &Path, etag: &str) -> PathBuf {
     let etag: String = etag.chars().filter(char::is_ascii_alphanumeric).collect();
     let mut name = path.file_name().map(ToOwned::to_owned).unwrap_or_default();

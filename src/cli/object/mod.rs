@@ -273,7 +273,8 @@ fn require_key(name: &ObjectName) -> Result<&ObjectName, CliError> {
     Ok(name)
 }
 
-/// Converts a name to a directory prefix by ending a non-empty key with a slash.
+/// Converts an object name to a directory prefix. Appends a slash to the key unless the key is
+/// empty or already ends with one.
 fn into_prefix(mut name: ObjectName) -> ObjectName {
     if !name.key.is_empty() && !name.key.ends_with('/') {
         name.key.push('/');

@@ -17,16 +17,17 @@ const SPINNER_TEMPLATE: &str = "{spinner} {elapsed}  {bytes}, {bytes_per_sec}";
 /// Progress of an object transfer.
 pub(super) struct Progress {
     bar: ProgressBar,
-    /// Bytes completed.
+    /// Number of bytes transferred by completed requests, or skipped because the destination
+    /// already had them.
     done: AtomicU64,
-    /// Byte counters of in-flight requests. A failed request drops its counter, so its bytes no
-    /// longer count.
+    /// Byte counters of in-flight requests. When a request fails, its counter is dropped and its
+    /// bytes are removed from the displayed progress.
     in_flight: Mutex<Vec<Weak<AtomicU64>>>,
 }
 
 impl Progress {
-    /// Creates a bar whose total comes from [`Self::add_expected`] if `has_sizes` is set, otherwise
-    /// a spinner.
+    /// Creates a progress bar if `has_sizes` is set, and a spinner otherwise. Use
+    /// [`Self::add_expected`] to increase the bar's total.
     pub(super) fn new(has_sizes: bool) -> Self {
         let bar = match (io::stderr().is_terminal(), has_sizes) {
             (false, _) => ProgressBar::hidden(),
@@ -48,7 +49,8 @@ impl Progress {
         self.bar.inc_length(bytes);
     }
 
-    /// Counts `bytes` as transferred or already present.
+    /// Advances the progress by `bytes`, for data that was transferred or that the destination
+    /// already had.
     pub(super) fn add(&self, bytes: u64) {
         self.done.fetch_add(bytes, Ordering::Relaxed);
     }

@@ -210,10 +210,12 @@ struct Upload<'a> {
 }
 
 impl<'a> Upload<'a> {
-    /// Resumes an upload with the same first part, or starts a new upload.
+    /// Resumes an incomplete multipart upload of the object if its first part matches `first`.
+    /// Otherwise starts a new upload.
     ///
-    /// A client that concurrently uploads the same file sends identical parts. A client whose file
-    /// only starts the same way gets an error that a part has changed.
+    /// Two concurrent clients can therefore share an upload. If their files are identical, they
+    /// send identical parts. If the files differ after the first part, a client gets an error
+    /// reporting that a part has changed.
     async fn start_or_resume(
         transfer: &'a Transfer<'a>,
         object: &'a ObjectName,
@@ -274,8 +276,8 @@ fn part_matches(part: &Part, number: u32, checksum: &str) -> bool {
     part.number == number && part.checksum.as_deref() == Some(checksum)
 }
 
-/// Returns the part size for an object of `size` bytes. It is a whole number of MiB and is the same
-/// on every attempt.
+/// Returns the multipart upload part size for an object of `size` bytes. The part size is a whole
+/// number of MiB and does not change when an upload is resumed.
 fn part_bytes(size: u64) -> usize {
     const MIB: u64 = 1024 * 1024;
     let min_bytes = size.div_ceil(UPLOAD_PARTS_MAX as u64).next_multiple_of(MIB);

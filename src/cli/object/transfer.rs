@@ -42,7 +42,7 @@ impl TransferredObject {
     }
 }
 
-/// Totals over all objects.
+/// Object and byte counts for all transfers of one command.
 #[derive(Debug, Default)]
 struct TransferTotals {
     objects: u64,
@@ -74,8 +74,8 @@ pub(super) struct Transfer<'a> {
     /// Maximum number of concurrent requests.
     pub(super) requests: u16,
     permits: Semaphore,
-    /// Whether any request has succeeded. Failures are retried only after that, so a wrong address
-    /// is reported immediately.
+    /// Whether any request has succeeded. Retries are disabled until the first success, so that a
+    /// wrong address is reported immediately.
     has_succeeded: AtomicBool,
 }
 
@@ -90,9 +90,9 @@ impl<'a> Transfer<'a> {
         }
     }
 
-    /// Waits for a permit to transfer an object. A multipart object takes all permits because it
-    /// issues concurrent requests itself. This keeps the number of buffered parts within the
-    /// request limit.
+    /// Waits for a permit to transfer an object. A multipart transfer takes all permits, because it
+    /// sends concurrent requests itself. As a result, at most `requests` parts are buffered at a
+    /// time.
     pub(super) async fn acquire_permit(&self, bytes: Option<u64>) -> SemaphorePermit<'_> {
         let is_small = bytes.is_some_and(|bytes| bytes <= limits::OBJECT_PART_BYTES);
         let permits = if is_small { 1 } else { self.requests };

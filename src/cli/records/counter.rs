@@ -42,10 +42,11 @@ Examples:
 /// A counter value, kept as raw JSON because it may exceed the native integer types.
 #[derive(Debug, Serialize, Deserialize)]
 struct CounterValue {
-    /// Absent if the access key may write the counter but not read it.
+    /// The counter's value. Absent if the access key may write the counter but not read it.
     #[serde(skip_serializing_if = "Option::is_none")]
     value: Option<Box<RawValue>>,
-    /// The value as a string, present if many JSON parsers would round the number.
+    /// The value as a string. Present only if the number is so large that many JSON parsers would
+    /// round it.
     #[serde(skip_serializing_if = "Option::is_none")]
     value_text: Option<String>,
 }

@@ -80,12 +80,13 @@ struct MapChange<'a> {
     remove: &'a [SubKey],
 }
 
-/// Numbers of changed fields. They are absent if the access key may not read the map.
+/// The numbers of fields that a map update set and removed. The counts are absent if the access key
+/// is not allowed to read the map.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 struct MapChanged {
-    /// Fields written.
+    /// Number of fields written.
     set: Option<u64>,
-    /// Existing fields that were removed.
+    /// Number of existing fields that were removed.
     removed: Option<u64>,
 }
 

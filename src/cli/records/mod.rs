@@ -1,5 +1,6 @@
 //! Commands that read and write each record type, and the type names for `atoll keys --type`. To
-//! add a type, extend both enums and implement its command in a new submodule.
+//! add a type, extend `RecordCommand` and `RecordKind`, and implement the command in a new
+//! submodule.
 
 mod counter;
 mod delete;

@@ -82,12 +82,13 @@ struct SetChange<'a> {
     remove: &'a [SubKey],
 }
 
-/// Numbers of changed members. They are absent if the access key may not read the set.
+/// The numbers of members that a set update added and removed. The counts are absent if the access
+/// key is not allowed to read the set.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 struct SetChanged {
-    /// New members that were added.
+    /// Number of new members that were added.
     added: Option<u64>,
-    /// Existing members that were removed.
+    /// Number of existing members that were removed.
     removed: Option<u64>,
 }
 
@@ -178,7 +179,7 @@ async fn change(args: ChangeArgs, direction: Direction, context: &mut Context) -
     result.map(|()| Outcome::Success)
 }
 
-/// Sends members in batches that fit a request.
+/// Adds or removes set members in batches, each small enough for one request.
 struct MemberBatcher<'a> {
     client: Client,
     record: &'a RecordArgs,

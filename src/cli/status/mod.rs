@@ -118,7 +118,8 @@ async fn fetch_reports(nodes: &[SurveyTarget]) -> Vec<NodeReport> {
     deduplicate(survey::query_all(nodes, async |client, region| client.status(region).await).await)
 }
 
-/// Removes duplicate reports from a node that was named twice, such as `localhost` and `127.0.0.1`.
+/// Keeps one status report per node. Duplicates occur if a node was specified under two addresses,
+/// such as `localhost` and `127.0.0.1`.
 fn deduplicate(mut reports: Vec<NodeReport>) -> Vec<NodeReport> {
     let mut seen = BTreeSet::new();
     reports.retain(|report| match &report.result {

@@ -22,8 +22,8 @@ const HEADER: [&str; 10] = [
 /// Number of leading columns that describe the node. The rest describe a peer.
 const NODE_COLUMNS: usize = 4;
 
-/// Minimum terminal width for the error column. On narrower terminals, errors are printed below the
-/// table.
+/// Minimum terminal width at which the table includes the error column. On narrower terminals,
+/// errors are printed below the table.
 const WIDTH_WITH_ERRORS_MIN: u16 = 130;
 
 /// Renders the table, in color on a terminal.

@@ -111,7 +111,8 @@ fn leaderless(region: &RegionOverview) -> Option<String> {
     (!reasons.is_empty()).then(|| reasons.join("; "))
 }
 
-/// Describes a peer that holds changes of this incarnation which this region has no record of.
+/// Returns a warning if this region's history has forked. A fork is detected when a peer reports
+/// changes from this region's current incarnation, but this region has no record of them.
 fn forked(context: &NodeContext) -> Option<String> {
     let table = &context.partitions;
     let peer = table
@@ -124,8 +125,8 @@ fn forked(context: &NodeContext) -> Option<String> {
     ))
 }
 
-/// Describes the peer region whose data differs most from this region's despite having the same
-/// changes.
+/// Returns a warning if a peer region has applied the same changes as this region but has different
+/// data. The warning names the peer with the most differing partitions.
 fn diverged(context: &NodeContext) -> Option<String> {
     let peers = context.peers.iter();
     let differing = peers.map(|peer| (peer.region(), peer.differing_partitions()));
@@ -138,7 +139,8 @@ fn diverged(context: &NodeContext) -> Option<String> {
     })
 }
 
-/// Describes unrepaired rows that are corrupt or differ from the leader's.
+/// Returns a warning if this node has unrepaired rows that are corrupt or differ from the partition
+/// leader's rows.
 fn corruption(context: &NodeContext) -> Option<String> {
     let corrupt = context.scrub().corrupt.len();
     if corrupt > 0 {

@@ -19,10 +19,11 @@ use crate::model::tick::Tick;
 use crate::ports::clock::Clock as _;
 use crate::ports::store::Committer;
 
-/// Gap between checks that indicates that the process or machine was paused. Checks normally run at
-/// least once per second. Paused time is not counted against peers or the disk.
+/// A gap between health checks longer than this means that the process or machine was paused.
+/// Checks normally run at least once per second. The pause is excluded from peer failure detection
+/// and commit latency.
 const PROCESS_PAUSE_THRESHOLD_MS: u64 = 2_000;
-/// Lifetime of another node's health report. Several times the polling interval.
+/// How long another node's health report remains valid. The value spans several polling intervals.
 const NODE_REPORT_TTL_MS: u64 = 5_000;
 /// Number of state transitions retained. Covers a day of intermittent faults with little memory.
 const TRANSITION_HISTORY_MAX: usize = 256;
@@ -99,7 +100,7 @@ impl HealthMonitor {
         self.commits.lock().finished(partition, now);
     }
 
-    /// Records that a write failed because the rows that it changes could not be read.
+    /// Records that a write failed because the existing rows could not be read from storage.
     pub fn on_unreadable(&self, now: Tick) {
         self.commits.lock().on_unreadable(now);
     }
@@ -142,8 +143,8 @@ impl HealthMonitor {
         }
     }
 
-    /// Returns whether the peer at the given index was suspected by the failure detector at the
-    /// last check, or has never responded.
+    /// Returns whether the peer region at `index` was unresponsive at the last health check. A peer
+    /// is unresponsive if the failure detector suspects it or if it has never responded.
     pub fn is_unresponsive(&self, index: usize) -> bool {
         self.inner.lock().machine.is_unreachable(index)
     }

@@ -70,7 +70,7 @@ pub struct KeySecret {
 /// A secret encrypted with the cluster's `auth.key`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SealedSecret {
-    /// The version of `auth.key`.
+    /// Version of the `auth.key` that encrypted this secret.
     pub version: u32,
     /// Random nonce, unique to this secret.
     pub nonce: [u8; 12],
@@ -150,8 +150,8 @@ impl AccessKey {
         self.grant.policies = policy.into_iter().collect();
     }
 
-    /// Revokes the key. Its secrets and policies are dropped, because every node keeps all keys in
-    /// memory permanently.
+    /// Revokes the key and drops its secrets and policies. Dropping them saves memory, because
+    /// every node keeps revoked keys in memory permanently.
     pub fn revoke(&mut self) {
         self.revision += 1;
         self.is_revoked = true;

@@ -65,7 +65,8 @@ pub struct BootstrapRecord {
 }
 
 impl BootstrapRecord {
-    /// Returns the member that created the record, whose node ID sorts first.
+    /// Returns the member that created the bootstrap record. This is always the member with the
+    /// lowest node ID.
     #[must_use]
     pub fn initiator(&self) -> Option<MemberId> {
         self.members.first().copied()
@@ -111,15 +112,15 @@ pub struct LocalMembership {
 /// so only append variants.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum BootstrapState {
-    /// No record yet. Holds the initiator incarnation that this node has made a promise to, if any.
-    /// Records from other incarnations are then rejected.
+    /// This node has no bootstrap record yet. If a member ID is present, the node has promised to
+    /// accept a record only from that incarnation of the initiator.
     NoRecord(Option<MemberId>),
     /// A record that some nodes may not have stored yet.
     Recorded(BootstrapRecord),
     /// A record that all nodes of the region have stored.
     Complete(BootstrapRecord),
-    /// A member without a record. The node either joined a running region or was originally its
-    /// only node.
+    /// This node is a member of the region but has no bootstrap record. It either joined a running
+    /// region or was originally the region's only node.
     Member {
         /// The incarnation of the region.
         replica: Incarnation,
@@ -251,17 +252,17 @@ impl Bootstrap {
             .expect("a bootstrapping region has at least two nodes")
     }
 
-    /// Handles a query from another node. The response is valid only for that incarnation of the
-    /// node.
+    /// Handles a bootstrap query from another node. The response is valid only for the incarnation
+    /// that sent the query.
     ///
-    /// A "no record" response to the initiator is a promise, and must be persisted before it is
-    /// sent.
+    /// A "no record" response to the initiator is a promise to reject records from its other
+    /// incarnations. The promise must be persisted before the response is sent.
     #[must_use]
     pub fn on_query(&mut self, sender: MemberId) -> Reply {
         if let BootstrapState::NoRecord(promised) = &self.state
             && sender.node == self.initiator()
-            // Never make a promise to an older incarnation of the initiator. Its response names the
-            // newer incarnation instead.
+            // Never make a promise to an older incarnation of the initiator. The response instead
+            // names the newer incarnation that already holds this node's promise.
             && promised.is_none_or(|promised| promised < sender)
         {
             return Reply::StoreFirst(BootstrapState::NoRecord(Some(sender)));
@@ -408,8 +409,7 @@ impl Bootstrap {
         Some(Step::Wait(waiting.collect()))
     }
 
-    /// Returns the reason why `node` blocks the bootstrap from this node's point of view, if it
-    /// does.
+    /// Returns why this node must wait for `node` during bootstrap, or `None` if it need not wait.
     fn blocking_reason(&self, node: NodeId, now: Tick) -> Option<BootstrapWaitReason> {
         let Some((queried_at, response)) = self.responses.get(&node) else {
             return Some(BootstrapWaitReason::NoResponse);

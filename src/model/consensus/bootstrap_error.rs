@@ -45,8 +45,8 @@ pub enum BootstrapError {
         /// The members in the record.
         members: BTreeSet<MemberId>,
     },
-    /// The record comes from a different incarnation of the initiator than the one this node made
-    /// its promise to.
+    /// This node promised to accept a bootstrap record from only one incarnation of the initiator,
+    /// but found a record from a different incarnation.
     #[error(
         "node {source_node} has a bootstrap record with the members {}, but this node only \
          accepts a record from {promised}, whose disk was replaced during the bootstrap; nothing \
@@ -58,7 +58,7 @@ pub enum BootstrapError {
         source_node: NodeId,
         /// The members in the record.
         members: BTreeSet<MemberId>,
-        /// The initiator incarnation to which this node made its promise.
+        /// The only incarnation of the initiator from which this node accepts a bootstrap record.
         promised: MemberId,
     },
     /// The region has two different bootstrap records.
@@ -87,7 +87,8 @@ pub enum BootstrapWaitReason {
     RecordNotCreated,
     /// The peer has not stored the record yet.
     RecordNotStored,
-    /// The peer made its promise to a higher incarnation of this initiator.
+    /// This node is the initiator, but the peer has promised to accept a bootstrap record only from
+    /// a higher incarnation of this node.
     InitiatorMismatch(MemberId),
     /// The peer's disk was replaced after the record was created.
     MemberMismatch(MemberId),

@@ -7,10 +7,10 @@
 use crate::model::consensus::member::MemberId;
 use crate::model::tick::Tick;
 
-/// Delay between consecutive candidates: three heartbeat intervals.
+/// Delay between the election attempts of consecutive candidates: three heartbeat intervals.
 ///
-/// Nodes can differ by one interval in detecting the leader's failure, and by another in polling.
-/// The election and the new leader's first heartbeat fit in the third.
+/// One interval allows for nodes detecting the leader's failure at different times, and another for
+/// polling delay. The third covers the election and the new leader's first heartbeat.
 pub const CANDIDATE_STEP_MS: u64 = 300;
 
 /// A node's election timer for one Raft group.
@@ -20,13 +20,14 @@ pub struct Candidacy {
     leaderless_at: Option<Tick>,
     /// Time at which this node last campaigned or voted for another candidate.
     voted_at: Option<Tick>,
-    /// Whether other voters have entries that this node is missing, so that it cannot win while
-    /// they are up.
+    /// Whether a voter rejected this node because its log is behind. The node cannot win an
+    /// election while the voters with newer entries are running.
     rejected_for_stale_log: bool,
 }
 
-/// Number of rounds that a candidate with a stale log waits. If it kept campaigning in ever higher
-/// terms, it would reject viable candidates for having an old term.
+/// Number of election rounds that a candidate with a stale log waits before trying again. Without
+/// this wait it would keep raising its term, and then reject candidates that could win because
+/// their terms are lower.
 const STALE_LOG_BACKOFF_ROUNDS: usize = 3;
 
 impl Candidacy {

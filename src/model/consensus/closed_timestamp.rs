@@ -31,16 +31,17 @@ use crate::model::consensus::member::MemberId;
 use crate::model::consensus::voters::Voters;
 use crate::model::hlc::Hlc;
 
-/// Distance by which the persisted floor runs ahead of the requested timestamp. A larger value
-/// means fewer disk writes, but after a leader change timestamps can be this far ahead of wall time
-/// and win conflicts as a result.
+/// How far ahead of the requested closed timestamp the persisted floor is set. A larger value means
+/// fewer disk writes. However, a new leader's timestamps can be this far ahead of wall time, which
+/// favors its writes in conflicts.
 pub const FLOOR_AHEAD_MS: u64 = 300;
-/// Headroom below which the floor is advanced again. With 100 ms heartbeats the floor is written on
-/// every second heartbeat, one heartbeat before it is needed, so closing a timestamp does not wait
-/// for the disk.
+/// The persisted floor is raised once it is less than this far ahead of the requested closed
+/// timestamp. With 100 ms heartbeats, the floor is written on every second heartbeat, one heartbeat
+/// before it is needed. Closing a timestamp therefore does not wait for the disk.
 const FLOOR_RESERVE_MS: u64 = 150;
 
-/// Exclusive lower bound on the timestamps that this node issues in any future leadership.
+/// Exclusive lower bound on the timestamps that this node may issue whenever it next becomes a
+/// leader.
 #[derive(Debug)]
 pub struct ClosedTimestampFloor {
     /// The durable floor.
@@ -76,10 +77,11 @@ impl ClosedTimestampFloor {
         self.store(ahead(FLOOR_AHEAD_MS))
     }
 
-    /// Adopts the floors that voters reported in an election that this node won.
+    /// Raises the timestamp floor to the highest value that voters reported in an election that
+    /// this node won.
     ///
-    /// Returns the floor to persist before, or together with, the committed vote, because that vote
-    /// lets the node resume leading after a restart without an election.
+    /// Returns the new floor to persist, if any. It must be durable no later than the committed
+    /// vote, which lets the node resume leading after a restart without an election.
     #[must_use]
     pub fn adopt(&mut self, reported: impl IntoIterator<Item = Hlc>) -> Option<Hlc> {
         self.store(reported.into_iter().max().unwrap_or(Hlc::ZERO))
@@ -109,31 +111,31 @@ impl ClosedTimestampFloor {
         self.stored
     }
 
-    /// Returns the floor that is sent with votes and that this node's timestamps exceed when it
-    /// becomes leader. Includes writes that are not yet durable, because they may be acknowledged
-    /// after the vote.
+    /// Returns the current timestamp floor. The node sends this value with its votes, and issues
+    /// only greater timestamps once it becomes leader. A floor that is still being written is
+    /// included, because it may be acknowledged after the vote.
     #[must_use]
     pub fn floor(&self) -> Hlc {
         self.floor
     }
 }
 
-/// Tracks the closed timestamp of one group during one leadership.
+/// Tracks a Raft group's closed timestamp during one of this node's terms as leader.
 #[derive(Debug)]
 pub struct ClosedTimestamp {
     local: MemberId,
-    /// This node's floor at the start of the leadership. Earlier leaders may have closed timestamps
-    /// up to this value.
+    /// This node's timestamp floor when it became leader. Earlier leaders may have closed
+    /// timestamps up to this value.
     floor: Hlc,
-    /// The highest timestamp closed during this leadership.
+    /// The highest timestamp that this node has closed since it became leader.
     closed: Hlc,
     acknowledged: BTreeMap<MemberId, Hlc>,
 }
 
 impl ClosedTimestamp {
-    /// Starts a leadership, either after a restart or after an election whose floors were
-    /// [adopted](ClosedTimestampFloor::adopt). `floor` is this node's
-    /// [`ClosedTimestampFloor::floor`].
+    /// Creates the state when this node starts leading, after a restart or an election. After an
+    /// election, the voters' floors must be [adopted](ClosedTimestampFloor::adopt) first. `floor`
+    /// is this node's [`ClosedTimestampFloor::floor`].
     #[must_use]
     pub fn new(local: MemberId, floor: Hlc) -> Self {
         Self {
@@ -144,14 +146,14 @@ impl ClosedTimestamp {
         }
     }
 
-    /// Returns the exclusive lower bound on all timestamps of this leadership.
+    /// Returns the exclusive lower bound on all timestamps that this leader issues.
     #[must_use]
     pub fn floor(&self) -> Hlc {
         self.floor
     }
 
-    /// Records that a voter, or this node, has persisted a floor of `timestamp`. The acknowledgment
-    /// must belong to this leadership.
+    /// Records that a voter, or this node, has persisted `timestamp` as its floor. The
+    /// acknowledgment must be for this node's current term as leader.
     pub fn acknowledged(&mut self, from: MemberId, timestamp: Hlc) {
         let known = self.acknowledged.entry(from).or_default();
         *known = (*known).max(timestamp);

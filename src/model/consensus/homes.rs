@@ -14,7 +14,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use crate::model::consensus::member::Epoch;
 use crate::model::ids::PartitionId;
 
-/// The in-flight home region writes of one node.
+/// Tracks a node's in-flight writes that may only run in their namespace's home region.
 #[derive(Debug, Default)]
 pub struct HomeWrites {
     /// Total number of writes started, which is also the number of the next write.
@@ -53,8 +53,8 @@ impl HomeWrites {
         }
     }
 
-    /// Unregisters a write that was applied, rejected, or left with its partition after the client
-    /// disconnected.
+    /// Stops tracking a write. Called when the write is applied or rejected, or when the client
+    /// disconnects while the partition still holds the write.
     pub fn finish(&mut self, write: &HomeWrite) {
         let key = (write.partition, write.epoch);
         if let Some(numbers) = self.in_flight.get_mut(&key) {

@@ -26,12 +26,13 @@ pub const HEARTBEAT_INTERVAL_MS: u64 = 100;
 /// Phi threshold for suspecting a node, equivalent to a probability of 10^-8. Matters when
 /// heartbeats are so irregular that a one-second timeout is too short.
 const PHI_SUSPECT: f64 = 8.0;
-/// Time for which a member that replicated slowly is ranked last. The member is then tried again.
-/// If it is still slow, this delays one write per minute by a few milliseconds.
+/// How long a slow follower is ranked last when choosing where to send entries first. Afterward it
+/// regains its normal rank. A follower that is still slow delays one write per minute by a few
+/// milliseconds.
 const SLOW_PEER_PENALTY_MS: u64 = 60_000;
-/// Time for which another node must be better connected before leadership is transferred to it.
-/// Connectivity differs briefly whenever a node fails or returns, because peers detect the change
-/// at different times and reconnecting can take three seconds.
+/// How long another node must be able to reach more nodes than the leader before leadership is
+/// transferred to it. Brief differences are normal when a node fails or returns: peers detect the
+/// change at different times, and reconnecting can take three seconds.
 const BETTER_CONNECTED_MS: u64 = 5_000;
 /// Backoff after a failed leadership transfer to a member. The member may have a slow disk, and
 /// each attempt blocks the group's writes for a second or more.
@@ -50,11 +51,11 @@ struct Peer {
     suspicion: FailureDetector,
     last_heartbeat_at: Tick,
     leads: BTreeSet<PartitionId>,
-    /// The members that the peer trusts. `None` before its first heartbeat, which counts as
-    /// suspecting no member.
+    /// The members that the peer considers reachable. `None` before the peer's first heartbeat, in
+    /// which case it is assumed to reach every member.
     trusts: Option<BTreeSet<MemberId>>,
-    /// Last time another member replicated entries first, although they were sent to this peer
-    /// earlier.
+    /// When this peer was last found to be slow: entries were sent to it first, but another member
+    /// replicated them sooner.
     overtaken_at: Option<Tick>,
     /// Time since which the peer has been connected to more nodes than the local node.
     better_connected_since: Option<Tick>,
@@ -141,10 +142,10 @@ impl Liveness {
         self.peers.get(&member).filter(|peer| !peer.is_unreachable(now))
     }
 
-    /// Returns the known peers that this node does not suspect, for inclusion in heartbeats.
+    /// Returns the peers that this node considers reachable, for inclusion in heartbeats.
     ///
-    /// A list of suspects would not work. A node that is unaware of a new leader could not list it,
-    /// and would never count toward the majority that deposes it.
+    /// Listing unreachable peers instead would not work. A node could not list a new leader that it
+    /// is unaware of, so it would never count toward the majority needed to depose that leader.
     #[must_use]
     pub fn trusted(&self, now: Tick) -> BTreeSet<MemberId> {
         let reachable = self.peers.iter().filter(|(_, peer)| !peer.is_unreachable(now));
@@ -244,17 +245,16 @@ impl Liveness {
         members.next().filter(is_suitable)
     }
 
-    /// Records that `member` is still missing entries that another member has replicated, although
-    /// they were sent to `member` first. Heartbeats cannot reveal this, because they do not wait
-    /// for the disk.
+    /// Marks `member` as slow: entries were sent to it first, but another member replicated them
+    /// sooner. Heartbeats cannot reveal a slow disk, because they involve no disk I/O.
     pub fn on_overtaken(&mut self, now: Tick, member: MemberId) {
         if let Some(peer) = self.peers.get_mut(&member) {
             peer.overtaken_at = Some(now);
         }
     }
 
-    /// Returns the members of `order` that are reachable in both directions. Recently overtaken
-    /// members come last, ordered from least to most recently overtaken.
+    /// Returns the members of `order` that are reachable in both directions. Members that were
+    /// recently marked as slow move to the end, with the most recently marked member last.
     #[must_use]
     pub fn fastest_first(&self, now: Tick, order: &[MemberId]) -> Vec<MemberId> {
         let reachable = order.iter().copied();

@@ -28,8 +28,8 @@ impl fmt::Debug for MemberId {
     }
 }
 
-/// Identifies a leadership by term and leader. Epochs are ordered like openraft's votes and log
-/// IDs, so a later epoch compares greater.
+/// Identifies a period of leadership by its Raft term and leader. Epochs are ordered like
+/// openraft's votes and log IDs, so a later epoch compares greater.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Epoch {
     /// The term of the vote.

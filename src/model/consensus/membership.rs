@@ -32,7 +32,7 @@ pub const REGION_GROUP: PartitionId = PartitionId(0);
 /// The role of a node in its region. The variant order is persisted, so only append new variants.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize)]
 pub enum NodeRole {
-    /// Votes and leads according to placement.
+    /// The node acts as a voter or leader for the partitions assigned to it.
     #[default]
     Active,
     /// Keeps its replicas but does not lead. Votes only if there are too few active nodes.
@@ -139,12 +139,13 @@ pub type Members = BTreeMap<MemberId, NodeRole>;
 pub enum LearnerPolicy {
     /// Every node holds a replica.
     Everywhere,
-    /// Drained nodes that would be voters if they were active. The region group is an exception:
-    /// every node that is not leaving holds a replica.
+    /// A drained node keeps a non-voting replica of each partition for which it would be a voter if
+    /// active. Partition 0 (the region group) is an exception: it is replicated to every node that
+    /// is not leaving.
     Placed,
 }
 
-/// The learner policy used by this version.
+/// The policy that this version of Atoll uses to place non-voting replicas.
 pub const LEARNER_POLICY: LearnerPolicy = LearnerPolicy::Placed;
 
 /// The target membership of every group in a region.
@@ -222,8 +223,8 @@ impl Plan {
         self.order(partition).iter().chain(learners).copied().collect()
     }
 
-    /// Returns the next step for the group's leader. `is_caught_up` reports whether a learner has
-    /// caught up with the leader.
+    /// Returns the next membership change that the group's leader should make to match this plan.
+    /// `is_caught_up` reports whether a learner has caught up with the leader.
     #[must_use]
     pub fn next_step(
         &self,
@@ -319,9 +320,9 @@ fn remaining_members(members: &Members) -> Vec<MemberId> {
     remaining.map(|(member, _)| *member).collect()
 }
 
-/// Returns, per partition, the members that hold a replica even without a vote. In the region group
-/// these are all remaining members. Elsewhere they are the drained nodes that would hold the
-/// partition if they were active.
+/// Returns, for each partition, the members that keep a replica even if they are not voters. For
+/// partition 0 (the region group), these are all members that are not leaving. For any other
+/// partition, they are the drained nodes that would hold it if they were active.
 fn learners(
     partitions: PartitionCount,
     factor: ReplicationFactor,
@@ -341,8 +342,8 @@ fn learners(
     learners
 }
 
-/// Returns the members to use for placement, and the drained members needed in addition to reach
-/// the replication factor.
+/// Returns two lists: the members on which partitions are placed, and any drained members that must
+/// also vote to reach the replication factor.
 fn placement_members(members: &Members, factor: usize) -> (Vec<MemberId>, Vec<MemberId>) {
     let with_role = |target: NodeRole| {
         let found = members.iter().filter(move |(_, role)| **role == target);

@@ -84,9 +84,9 @@ impl<T> OpenProposal<T> {
     /// Stops waiting for the proposal, because it will never be applied or this node cannot
     /// determine the outcome.
     ///
-    /// This is the case once the first entry of this process's new leadership is applied. Any
-    /// proposal submitted during an earlier run of the group either precedes that entry or is not
-    /// in the log.
+    /// Waiting is pointless once this process has become leader again and applied its first new
+    /// entry. Any proposal submitted during an earlier run of the Raft group either precedes that
+    /// entry or is not in the log.
     pub fn close(&mut self) -> Option<T> {
         self.0.take().map(|(.., state)| state)
     }

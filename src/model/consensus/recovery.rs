@@ -21,14 +21,17 @@ use crate::model::consensus::member::MemberId;
 use crate::model::ids::Incarnation;
 use crate::model::raft::{RaftIndex, RaftNodeId, Term};
 
-/// Maximum time to wait for reports from reachable voters once a majority has reported.
+/// Maximum time that a recovering node waits for the remaining reachable voters to report their
+/// Raft state, once a majority has reported.
 pub const REPORT_TIMEOUT_MS: u64 = 5000;
 
-/// Maximum time that a group stays leaderless because this node insists on a longer log. The node
-/// that reported the log may have failed since.
+/// Maximum time that this node keeps a group leaderless by rejecting candidates whose logs are
+/// shorter than a log reported during recovery. The limit is needed because the node with the
+/// longer log may have failed since.
 pub const REQUIRED_LOG_TIMEOUT_MS: u64 = 5000;
 
-/// A Raft log ID, ordered as Raft compares the ends of two logs.
+/// A Raft log ID. The ordering matches Raft's rule for deciding which of two logs is more up to
+/// date.
 pub type LogPosition = (Term, RaftNodeId, RaftIndex);
 
 /// The Raft state of one replica, as reported to a recovering node.
@@ -38,26 +41,28 @@ pub struct ReplicaReport {
     pub vote: (Term, RaftNodeId),
     /// End of the replica's log.
     pub last_log: Option<LogPosition>,
-    /// The shortest log for which the replica would vote.
+    /// The position that a candidate's log must reach to receive this replica's vote.
     pub required_log: Option<LogPosition>,
     /// The voter set, or both sets during a membership change. Empty if the log is empty.
     pub voters: Vec<BTreeSet<MemberId>>,
     /// The region's latest incarnation that appears in the replica's log or version vector.
     pub last_incarnation: Incarnation,
-    /// Whether the replica has finished its own recovery, so that it has forgotten nothing.
+    /// Whether the replica has finished its own recovery. If so, this report accounts for all of
+    /// its earlier votes and log entries.
     pub is_recovered: bool,
 }
 
 /// The state that a node adopts to finish its recovery.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Rejoin {
-    /// The node rejects leaders and candidates below this vote.
+    /// The vote to adopt. The node rejects leaders and candidates whose term and ID compare lower.
     pub vote: (Term, RaftNodeId),
     /// The node rejects candidates whose log ends before this position.
     pub required_log: Option<LogPosition>,
 }
 
-/// The reports that one recovering node has collected for one group, including its own.
+/// The Raft state that a recovering node has collected from the replicas of one group, including
+/// its own replica.
 #[derive(Debug)]
 pub struct Survey {
     local: MemberId,
@@ -77,7 +82,7 @@ impl Survey {
         self.reports.insert(member, report);
     }
 
-    /// Returns the voter sets of the longest reported log.
+    /// Returns the voter sets reported by the replica with the most up-to-date log.
     fn voters(&self) -> &[BTreeSet<MemberId>] {
         let longest = self.reports.values().max_by_key(|report| report.last_log);
         longest.map_or(&[], |report| &report.voters)
@@ -93,7 +98,8 @@ impl Survey {
         logs.max().flatten()
     }
 
-    /// Returns whether a majority of the voters has reported. No leader can be elected before.
+    /// Returns whether a majority of the voters has reported its Raft state. No leader can be
+    /// elected until then.
     #[must_use]
     pub fn has_quorum(&self) -> bool {
         let has_majority = |voters: &BTreeSet<MemberId>| {
@@ -109,8 +115,9 @@ impl Survey {
         voters.filter(|voter| !self.reports.contains_key(voter))
     }
 
-    /// Returns how to rejoin the current incarnation, or `None` if the reports do not cover
-    /// everything that this node could have forgotten.
+    /// Returns the state that this node must adopt to rejoin the group in the current incarnation.
+    /// Returns `None` if the reports do not cover every vote and log entry that the node could have
+    /// lost.
     #[must_use]
     pub fn rejoin(&self) -> Option<Rejoin> {
         let local_vote = self.reports.get(&self.local)?.vote;
@@ -134,8 +141,9 @@ impl Survey {
         Some(Rejoin { vote, required_log })
     }
 
-    /// Returns how to rejoin in a new incarnation. `earliest` must be later than every incarnation
-    /// that was in use before this node started. `random` is used if the clock is behind.
+    /// Returns the state that this node must adopt to rejoin the group in a new incarnation.
+    /// `earliest` must be later than every incarnation that was in use before this node started. If
+    /// the clock is behind, `random` determines how many incarnation numbers to skip.
     #[must_use]
     pub fn start_incarnation(&self, earliest: Incarnation, random: u64) -> Rejoin {
         let used = self.reports.values().map(|report| report.last_incarnation).max();
@@ -145,7 +153,7 @@ impl Survey {
         let unused = Incarnation(used.0.saturating_add(1));
         let first = (Term::first_of(earliest.max(unused)), RaftNodeId::default());
         let (term, _) = self.highest_vote();
-        // Nodes that restart together choose the same term, and then nothing needs to be added.
+        // Nodes that restart together choose the same term, which then need not be incremented.
         let vote = match self.highest_vote() <= first {
             true => first,
             false => (Term(term.0.saturating_add(1)), RaftNodeId::default()),
@@ -155,8 +163,8 @@ impl Survey {
     }
 }
 
-/// Returns whether two entries cannot belong to the same log, because terms never decrease along a
-/// log.
+/// Returns whether two entries must come from divergent Raft logs. Terms never decrease within one
+/// log, so the entry from the later leader must also have the higher index.
 #[must_use]
 pub fn are_on_different_branches(one: LogPosition, other: LogPosition) -> bool {
     let by_leader = (one.0, one.1).cmp(&(other.0, other.1));

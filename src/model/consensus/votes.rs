@@ -79,8 +79,9 @@ impl VoterLeases {
     /// Initializes a group from its persisted vote, at startup or when the group restarts after a
     /// failure. Must be called before the first heartbeat is acknowledged.
     ///
-    /// A vote whose write was lost is discarded. Otherwise this node would never acknowledge the
-    /// current leader, even if that is the node itself. A granted lease remains in effect.
+    /// A vote that never reached the disk is discarded. Keeping it would stop this node from ever
+    /// acknowledging the current leader, even when the node itself leads. A lease that was already
+    /// granted remains in effect.
     pub fn start_group(&mut self, group: PartitionId, stored: Option<Epoch>) {
         let group = self.groups.entry(group).or_default();
         group.latest = stored.max(group.acknowledged);
@@ -94,8 +95,9 @@ impl VoterLeases {
         group.latest = group.latest.max(Some(epoch));
     }
 
-    /// Acknowledges a heartbeat whose sender leads the given groups in the given terms. Returns the
-    /// groups that the acknowledgment must exclude, and grants a lease in all the others.
+    /// Acknowledges a heartbeat and grants its sender a lease in the groups that it leads. `leads`
+    /// maps those groups to their terms. Returns the groups that must be excluded from the
+    /// acknowledgment because this node has seen a later epoch.
     ///
     /// Do not acknowledge a sender that reports this node as unreachable. The lease would block
     /// this node's vote without benefiting the sender.
@@ -126,7 +128,7 @@ impl VoterLeases {
         excluded
     }
 
-    /// Releases the lease of a leader that has given up the group and will not rely on the lease
+    /// Releases the lease of a leader that has stepped down. That leader must not rely on the lease
     /// again in `epoch`.
     pub fn release(&mut self, group: PartitionId, epoch: Epoch) {
         let group = self.groups.entry(group).or_default();

@@ -23,8 +23,8 @@ pub struct CommitDelay {
     pub oldest_ms: u64,
     /// Time spent writing the committer's current batch, or 0 if the committer is idle.
     pub batch_ms: u64,
-    /// Number of batches that have [stalled](Self::is_stalled) since the disk was last healthy for
-    /// [`limits::DISK_STABILIZATION_MS`].
+    /// Number of commit batches that have [stalled](Self::is_stalled) recently. Resets to zero
+    /// after [`limits::DISK_STABILIZATION_MS`] without a stall.
     pub stalled_batches: u64,
     /// Whether a write failed on unreadable rows within the last [`limits::DISK_STABILIZATION_MS`].
     pub is_unreadable: bool,
@@ -58,7 +58,8 @@ struct SecondBucket {
 #[derive(Debug, Default)]
 pub struct CommitDelays {
     started: BTreeMap<PartitionId, Tick>,
-    /// Number of the batch in progress at the last poll, and when it was first observed.
+    /// Sequence number of the commit batch that was being written at the last poll, and the time at
+    /// which that batch was first observed.
     batch: Option<(u64, Tick)>,
     /// Number of the last stalled batch, and when the stall was last observed.
     last_stall: Option<(u64, Tick)>,
@@ -98,8 +99,8 @@ impl CommitDelays {
         self.unreadable_at = Some(now);
     }
 
-    /// Discounts a process pause of `pause_ms` that ended at `now`, so that it is not attributed to
-    /// the disk.
+    /// Subtracts a process pause from the age of pending commits, so that the pause is not mistaken
+    /// for a slow disk. The pause lasted `pause_ms` and ended at `now`.
     pub fn discount_pause(&mut self, pause_ms: u64, now: Tick) {
         let batch = self.batch.iter_mut().map(|(_, started_at)| started_at);
         for started_at in self.started.values_mut().chain(batch) {

@@ -17,9 +17,9 @@ pub struct Findings {
     pub blocking: Vec<String>,
     /// Problems that make the region degraded.
     pub degrading: Vec<String>,
-    /// Time since the most recent degrading event, or 0 if one is ongoing. A link stays quarantined
-    /// for a while after the last rejected timestamp, and that time counts toward the stabilization
-    /// period.
+    /// Time since the last event that degraded the region, or 0 if a problem is ongoing. For a
+    /// quarantined link, the event is the last rejected timestamp. The rest of the quarantine
+    /// therefore counts toward the stabilization period.
     pub degraded_ago_ms: u64,
 }
 
@@ -86,7 +86,8 @@ impl Signals {
         }
     }
 
-    /// Collects link states and data differences, which degrade the region without a grace period.
+    /// Reports links that are quarantined or need a resync, and data that is missing or has
+    /// diverged. These problems degrade the region immediately, without a grace period.
     fn check_links(&self, inputs: &HealthInputs, degrading: &mut Vec<String>, ages_ms: &mut Vec<u64>) {
         for peer in inputs.peers.iter().filter(|peer| !peer.is_paused) {
             let region = peer.region;

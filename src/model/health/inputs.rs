@@ -18,8 +18,8 @@ pub struct HealthInputs {
     pub commit: CommitDelay,
     /// Description of changes that could not be obtained from any other region.
     pub missing: Option<String>,
-    /// Description of rows that differ from a region with the same changes, or from the data
-    /// written locally.
+    /// Description of diverged or corrupt rows. Diverged rows differ between regions that have
+    /// applied the same changes. Corrupt rows differ from the data that this node originally wrote.
     pub diverged: Option<String>,
     /// Description of partitions that have no leader although enough of their replicas are
     /// reachable.
@@ -36,7 +36,8 @@ pub struct HealthInputs {
 #[derive(Debug, Clone)]
 pub struct PeerInput {
     pub region: RegionId,
-    /// Whether an operator has paused the link at either end, so that no heartbeats are expected.
+    /// Whether an operator has paused the link at either end. No heartbeats are expected on a
+    /// paused link.
     pub is_paused: bool,
     /// Time since a timestamp was last rejected, if the link is quarantined.
     pub quarantined_for_ms: Option<u64>,
@@ -53,8 +54,8 @@ pub struct PeerInput {
 }
 
 impl PeerInput {
-    /// Returns whether the link is neither paused nor quarantined, so that the peer is worth
-    /// waiting for.
+    /// Returns whether the link is neither paused nor quarantined. A recovering region only waits
+    /// for peers whose links are open.
     #[must_use]
     pub fn is_open(&self) -> bool {
         !self.is_paused && self.quarantined_for_ms.is_none()

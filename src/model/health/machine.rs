@@ -35,8 +35,8 @@ pub struct HealthMachine {
     started: Tick,
     /// Whether the region was empty at startup. `None` before the first check.
     started_empty: Option<bool>,
-    /// Whether a region that started empty has returned to recovery after finding that it is
-    /// behind. This happens at most once.
+    /// Whether the region started empty and then went back to the recovering state because a peer
+    /// had changes that it was missing. This happens at most once.
     has_joined: bool,
     signals: Signals,
     /// Last time a problem that makes the region unhealthy was observed.
@@ -53,7 +53,7 @@ pub struct HealthMachine {
 struct CatchUp {
     /// The smallest backlog observed for each peer, in changes.
     min_backlog: BTreeMap<RegionId, u64>,
-    /// Last time a backlog reached a new minimum.
+    /// When the number of changes missing from any peer last reached a new low.
     progressed_at: Tick,
 }
 
@@ -201,7 +201,8 @@ impl HealthMachine {
     /// reports changes, the region's disk was replaced or it joined late, and it must catch up like
     /// any other starting region.
     fn detect_late_join(&mut self, now: Tick, inputs: &HealthInputs) -> bool {
-        // `<`: use the same period for which a non-empty region waits for peers.
+        // `<`: a late join is only detected for as long as a non-empty region would wait for its
+        // peers.
         let is_early = now.millis_since(self.started) < self.thresholds.recovering_silence_ms;
         let is_ahead = |peer: &PeerInput| peer.is_open() && peer.behind_changes > 0 && !peer.has_caught_up;
         let is_late_join = is_early

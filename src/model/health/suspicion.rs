@@ -13,8 +13,8 @@ use crate::model::tick::Tick;
 const WINDOW: usize = 100;
 /// Upper bound on phi. Exceeds every valid threshold and keeps the value readable.
 const PHI_MAX: f64 = 40.0;
-/// Longest gap that is sampled, in heartbeat intervals. A longer gap is an outage and does not
-/// predict the next heartbeat.
+/// Longest gap between heartbeats that is included in the statistics, in heartbeat intervals. A
+/// longer gap is an outage and does not help predict the next heartbeat.
 const GAP_INTERVALS_MAX: u64 = 10;
 
 /// A phi accrual failure detector for one peer.
@@ -53,8 +53,8 @@ impl FailureDetector {
         self.last_heartbeat_at = Some(now);
     }
 
-    /// Discounts a local process pause of `pause_ms` that ended at `now`, so that it is not
-    /// attributed to the peer.
+    /// Subtracts a local process pause from the time since the last heartbeat, so that the pause is
+    /// not mistaken for a peer failure. The pause lasted `pause_ms` and ended at `now`.
     pub fn discount_pause(&mut self, pause_ms: u64, now: Tick) {
         self.last_heartbeat_at = self.last_heartbeat_at.map(|at| at.plus_millis(pause_ms).min(now));
     }

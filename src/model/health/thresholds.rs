@@ -18,14 +18,14 @@ pub struct HealthThresholds {
     /// Age of a pending commit at which the region is unhealthy. Default 5000; range 10 to 600,000.
     /// The default equals the default request timeout, after which all writes time out.
     pub commit_stalled_ms: u64,
-    /// Replication lag behind a reachable peer at which the region is degraded. Default 10,000;
-    /// range 100 to 3,600,000.
+    /// The region is degraded when its replication lag behind any reachable peer reaches this
+    /// value. Default 10,000; range 100 to 3,600,000.
     pub lag_degraded_ms: u64,
     /// Log size, as a percentage of `log_retention_bytes`, at which the region is degraded. Default
     /// 50; range 1 to 100. The default warns halfway to the point where a peer needs a resync.
     pub log_degraded_percent: u64,
-    /// Skew from the median clock of all regions at which the region is degraded. Default 400;
-    /// range 1 to 60,000.
+    /// The region is degraded when the local clock differs by this much from the median clock of
+    /// all regions. Default 400; range 1 to 60,000.
     pub clock_error_ms: u64,
     /// Grace period for which a measurement must stay at or above its threshold to take effect.
     /// Default 1000; range 0 to 60,000.

@@ -88,14 +88,15 @@ impl Namespace {
         self.0.ends_with('/')
     }
 
-    /// Returns whether this name equals `other` or is the whole-tenant name that contains it.
+    /// Returns whether this name equals `other`, or is a whole-tenant name such as `acme/` and
+    /// `other` belongs to that tenant.
     #[must_use]
     pub fn covers(&self, other: &Self) -> bool {
         self == other || (self.is_whole_tenant() && other.0.starts_with(&*self.0))
     }
 
-    /// Returns the name relative to `tenant`, which is `/` for the whole-tenant name. Returns
-    /// `None` if the namespace does not belong to `tenant`.
+    /// Returns the name without the prefix of `tenant`. A whole-tenant name such as `acme/` becomes
+    /// `/`. Returns `None` if the namespace does not belong to `tenant`.
     #[must_use]
     pub fn name_in(&self, tenant: Tenant) -> Option<&str> {
         match self.0.strip_prefix(tenant.as_str())? {

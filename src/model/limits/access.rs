@@ -11,8 +11,8 @@ pub const UNKNOWN_KEY_WAIT_MS_MAX: u64 = 1_000;
 /// Maximum number of unrevoked access keys. Every node holds all keys in memory, at a few hundred
 /// bytes each.
 pub const ACCESS_KEYS_MAX: usize = 10_000;
-/// Maximum number of access keys that a tenant's admins may create. Revoked keys count because they
-/// stay in memory, which no single tenant may exhaust.
+/// Maximum number of access keys that a tenant's admins may create. Keeps one tenant from
+/// exhausting a node's memory. Revoked keys count too, because they stay in memory.
 pub const TENANT_KEYS_MAX: usize = 1_000;
 /// Maximum memory per node for one tenant's namespace settings. Fits 100,000 namespaces at
 /// [`SETTINGS_BYTES`] each, plus bucket documents. Settings outlive deleted buckets, and some
@@ -23,23 +23,26 @@ pub const SETTINGS_BYTES: usize = 512;
 /// Maximum number of namespaces with data per tenant. Each node tracks their usage per partition,
 /// which takes 6 MB with 64 partitions.
 pub const TENANT_NAMESPACES_MAX: usize = 1_000;
-/// Namespaces of a tenant that hold any rows, including those with nothing but tombstones. Each
-/// node keeps their usage in memory. The number is close to how many namespaces a tenant may
-/// configure.
+/// Maximum number of a tenant's namespaces that contain any rows, even if only tombstones. Each
+/// node tracks the usage of these namespaces in memory. The limit is close to the number of
+/// namespaces that a tenant may configure.
 pub const TENANT_USAGE_ENTRIES_MAX: usize = 100_000;
-/// Maximum number of character comparisons in policy evaluation for one request. This takes at most
-/// 100 ms and allows a batch of 1000 records against 300 names. Crafted patterns could otherwise
-/// block a thread a thousand times longer.
+/// Maximum number of character comparisons when evaluating policies for one request. This many take
+/// at most 100 ms, and are enough to check a batch of 1000 records against 300 names in a policy.
+/// Without a limit, crafted patterns could block a thread a thousand times longer.
 pub const POLICY_STEPS_MAX: u32 = 10_000_000;
-/// Steps per request that are not charged to the client: 0.2 ms, enough for one check against any
-/// ordinary policy of the maximum size.
+/// Number of policy evaluation steps per request that are exempt from rate limiting. They take 0.2
+/// ms, and are enough to evaluate any ordinary policy once, even at the maximum policy size.
 pub const POLICY_FREE_STEPS: u32 = 20_000;
-/// Steps per second that one tenant may use beyond the free ones: a quarter of a CPU core.
+/// Per-tenant rate limit on policy evaluation steps, excluding the `POLICY_FREE_STEPS` of each
+/// request. Equivalent to a quarter of a CPU core.
 pub const POLICY_STEPS_PER_SECOND: u64 = 25_000_000;
-/// How far a tenant may run ahead of [`POLICY_STEPS_PER_SECOND`].
+/// Burst allowance for a tenant's policy evaluation, expressed as time at the rate of
+/// [`POLICY_STEPS_PER_SECOND`].
 pub const POLICY_BURST_MS: u64 = 1_000;
-/// Maximum sum of counter changes in one request by a caller who may not read the counters. With
-/// larger changes, a binary search for the overflow error would reveal a counter's total.
+/// Maximum total amount by which one request may change counters if the caller has no permission to
+/// read them. With larger amounts, the caller could discover a counter's value by a binary search
+/// for the amount that causes an overflow error.
 pub const WRITE_ONLY_COUNTER_CHANGE_MAX: u64 = 1 << 48;
 /// Maximum length of an access key's display name. Each node holds all keys in memory and lists
 /// them in one response.
@@ -53,12 +56,12 @@ pub const POLICY_BYTES_MAX: usize = 20 * 1024;
 /// Approximate worst-case memory of a parsed policy per byte of its text. Each two-byte entry of a
 /// list such as `[1,1,1]` becomes a pattern with its own allocation.
 pub const POLICY_MEMORY_FACTOR: usize = 32;
-/// Maximum length of a request value, such as a header, that a policy evaluates. Fits any object
-/// key or copy source. Matching cost can reach the product of the pattern and value lengths, so a
-/// longer value is treated as unreadable.
+/// Maximum length of a request value, such as a header, that a policy condition evaluates. Fits any
+/// object key or copy source. Conditions fail closed on longer values, because the cost of matching
+/// can reach the pattern length times the value length.
 pub const POLICY_VALUE_BYTES_MAX: usize = 4 * 1024;
 /// Maximum number of request values available to policy conditions. Fits ten existing and ten new
-/// object tags with their names, plus one of every other value.
+/// object tags with their names, plus one value for every other condition key.
 pub const POLICY_VALUES_MAX: usize = 64;
 /// Maximum configurable request rate per second or burst size. Exceeds the capacity of any region.
 pub const REQUEST_RATE_MAX: u32 = 1_000_000;
@@ -89,27 +92,33 @@ pub const AUDIT_FILE_BYTES_MAX: u64 = 64 * 1024 * 1024;
 /// Disk space preallocated for the current audit log file. On a full disk, admins can still perform
 /// a few thousand operations, including ones that free space.
 pub const AUDIT_RESERVE_BYTES: u64 = 1024 * 1024;
-/// Capacity of the audit writer thread's queue, in lines. Optional lines are dropped when it is
-/// full. This is a few megabytes, or one second of activity on a busy node.
+/// Capacity of the audit writer thread's queue, in lines. When the queue is full, lines that are
+/// logged on a best-effort basis are dropped. A full queue takes a few megabytes and holds one
+/// second of activity on a busy node.
 pub const AUDIT_LINES_QUEUED_MAX: usize = 8192;
 /// Maximum number of audit lines written with one fsync: a few hundred kilobytes.
 pub const AUDIT_BATCH_LINES_MAX: usize = 1024;
 /// Maximum number of rejected requests that the audit log records per minute for one source.
 pub const AUDIT_REJECTIONS_PER_MINUTE: u32 = 10;
-/// Maximum number of rejected requests recorded per minute for a group of sources, such as all
-/// anonymous clients. A flood that never stops writes about 25 MB per day with typical lines.
+/// Maximum number of rejected requests that the audit log records per minute for a group of
+/// sources, such as all anonymous clients. At this rate, a continuous flood typically adds about 25
+/// MB to the log per day.
 pub const AUDIT_GROUP_REJECTIONS_PER_MINUTE: u32 = 40;
-/// Maximum length in bytes of each client-supplied text in the line of a rejected request.
+/// Maximum length in bytes of each client-supplied string in the audit log entry for a rejected
+/// request.
 pub const AUDIT_REJECTION_TEXT_BYTES_MAX: usize = 256;
 /// Maximum length of an unverified access key ID in the audit log. Secrets are longer, so a secret
 /// that was pasted in place of the ID is never recorded.
 pub const AUDIT_CLAIMED_KEY_BYTES_MAX: usize = 24;
-/// Burst allowance for administrative changes by one tenant on one node, all of which are audited.
-/// Test suites create and delete thousands of buckets per hour. Together with
-/// [`TENANT_CHANGE_INTERVAL_MS`], this bounds a tenant's audit lines to a few gigabytes over the
-/// one-year retention period. Audit lines for reads have an equal allowance.
+/// Maximum burst of administrative changes by one tenant on one node. Allows for test suites, which
+/// create and delete thousands of buckets per hour.
+///
+/// Every change is audited. Together with [`TENANT_CHANGE_INTERVAL_MS`], this limit bounds a
+/// tenant's audit lines to a few gigabytes over the one-year retention period. Audit lines for
+/// reads have a limit of the same size.
 pub const TENANT_CHANGES_MAX: u64 = 10_000;
-/// Interval at which a tenant's allowance of administrative changes refills by one.
+/// Refill interval of the rate limit on a tenant's administrative changes. Each interval permits
+/// one more change.
 pub const TENANT_CHANGE_INTERVAL_MS: u64 = 10_000;
 /// Maximum length of one request-derived field in the audit log. Fits maximum-length tenant,
 /// namespace, key and member names. All parameters together count as one field.

@@ -16,28 +16,31 @@ pub const BATCH_BODY_BYTES_MAX: usize = 6 * 1024 * 1024;
 pub const ADMITTED_REQUESTS_MAX: usize = 8192;
 /// Maximum total size of the buffered bodies of admitted requests.
 pub const ADMITTED_BYTES_MAX: usize = 256 * 1024 * 1024;
-/// Bodies up to this size may use the last quarter of [`ADMITTED_BYTES_MAX`], which larger bodies
-/// cannot. Most values are smaller than this, and [`ADMITTED_REQUESTS_MAX`] bounds their number.
+/// Maximum size of a request body that counts as small. The last quarter of [`ADMITTED_BYTES_MAX`]
+/// is reserved for small bodies, and [`ADMITTED_REQUESTS_MAX`] bounds their number. Most values fit
+/// in a small body.
 pub const SMALL_BODY_BYTES_MAX: usize = 64 * 1024;
 /// Maximum total size of responses that clients have not read yet. Above it, requests for large
 /// responses are rejected with `Retry-After`. Equals the request body budget, and fits twelve full
 /// pages of map fields plus many single values.
 pub const RESPONSE_BYTES_MAX: usize = ADMITTED_BYTES_MAX;
-/// Responses up to this size may use the last quarter of [`RESPONSE_BYTES_MAX`]. Any single value
-/// fits, even as JSON. Without this reserve, a dozen clients that read pages slowly would block all
-/// value reads.
+/// Maximum size of a response that may use the reserved last quarter of [`RESPONSE_BYTES_MAX`]. Any
+/// single value fits, even as JSON. Without the reserve, a dozen clients that download listing
+/// pages slowly would block all reads of single values.
 pub const VALUE_RESPONSE_BYTES_MAX: usize = 2 * VALUE_BYTES_MAX;
-/// Responses up to this size are not counted against [`RESPONSE_BYTES_MAX`], so small reads succeed
-/// when it is exhausted. Unread ones count against [`CONNECTION_BUFFER_BYTES_MAX`].
+/// Responses up to this size are exempt from [`RESPONSE_BYTES_MAX`], so small reads still succeed
+/// at that limit. They count against [`CONNECTION_BUFFER_BYTES_MAX`] instead until the client reads
+/// them.
 pub const SMALL_RESPONSE_BYTES_MAX: usize = 64 * 1024;
-/// Maximum number of multi-row responses built concurrently. Further scans wait. Each uses up to
-/// about 60 MiB before it is accounted for, and more scans would only compete for CPU and disk.
+/// Maximum number of scans that build multi-row responses concurrently. Further scans wait. Each
+/// scan uses up to about 60 MiB before its response counts against the memory limit. More
+/// concurrency would only add contention for CPU and disk.
 pub const SCANS_MAX: usize = 4;
 /// Maximum number of concurrent listings that merge pages from several nodes. Each buffers the
 /// pages it has received.
 pub const GATHERS_MAX: usize = 32;
-/// Bodies above this size are parsed only after other tasks have run. It is about a millisecond of
-/// parsing.
+/// Request body size above which a handler yields to other tasks before parsing. Parsing a body of
+/// this size takes about a millisecond.
 pub const THROTTLED_BODY_BYTES_MIN: usize = 64 * 1024;
 
 /// Default number of entries in a listing page.
@@ -84,29 +87,36 @@ pub const HEAD_BYTES_MAX: usize = 128 * 1024;
 /// [`CLIENT_BYTES_PER_SECOND_MIN`]. Longer than for request bodies, because the kernel accepts data
 /// in increments of up to a megabyte.
 pub const RESPONSE_WRITE_MS_MAX: u64 = 60_000;
-/// Interval between timeout checks on each connection, and therefore the most by which a timeout is
-/// overrun. With 8192 connections this causes 4000 wakeups per second, of about a microsecond each.
+/// Interval between timeout checks on each connection. A timeout can fire late by up to this
+/// interval. With 8192 connections, the checks cause 4000 wakeups per second of about a microsecond
+/// each.
 pub const CONNECTION_CHECK_INTERVAL_MS: u64 = 2_000;
 /// Idle timeout that applies once three quarters of the connection limit is in use. Long enough for
 /// a client that sends requests back to back.
 pub const IDLE_UNDER_PRESSURE_MS_MAX: u64 = 5_000;
-/// Connections above the limit that are kept until their first request is authenticated. An
-/// attacker must open this many during another client's handshake to push that client out.
+/// Maximum number of connections accepted provisionally above the connection limit, pending
+/// authentication of their first request. To evict another client, an attacker must open this many
+/// connections during that client's handshake.
 pub const OVERFLOW_CONNECTIONS_MAX: usize = 1024;
-/// Lower bound of [`OVERFLOW_CONNECTIONS_MAX`] when few file descriptors are available.
+/// The lowest value to which [`OVERFLOW_CONNECTIONS_MAX`] is reduced when few file descriptors are
+/// available.
 pub const OVERFLOW_CONNECTIONS_MIN: usize = 32;
-/// Bytes of a request head or an unread response that a connection may hold without being counted.
-/// It is twice the header size that common proxies accept.
+/// Bytes of request head or unread response that each connection may buffer without counting
+/// against `CONNECTION_BUFFER_BYTES_MAX`. The value is twice the header size that common proxies
+/// accept.
 pub const CONNECTION_FREE_BYTES: usize = 16 * 1024;
-/// Bytes that the connections of one port may hold in large heads and in unread responses that no
-/// pool accounts for. It fits 256 heads of [`HEAD_BYTES_MAX`].
+/// Maximum total bytes that the connections of one port may buffer for large request heads and
+/// unread responses. Responses that count against another memory limit are excluded. Fits 256 heads
+/// of [`HEAD_BYTES_MAX`].
 pub const CONNECTION_BUFFER_BYTES_MAX: usize = 32 * 1024 * 1024;
-/// Bytes per read from a client socket. hyper doubles its buffer whenever a read fills it, up to
-/// 400 KiB per connection, so this is one byte less than a buffer size.
+/// Maximum bytes per read from a client socket. hyper doubles its buffer whenever a read fills it,
+/// up to 400 KiB per connection. Reading one byte less than 32 KiB stops that growth.
 pub const SOCKET_READ_BYTES_MAX: u64 = 32 * 1024 - 1;
-/// Length of a PROXY protocol header. Cloud load balancers add up to about 200 bytes of TLVs.
+/// Maximum length of a PROXY protocol header. Cloud load balancers add up to about 200 bytes of
+/// extension fields (TLVs).
 pub const PROXY_HEADER_BYTES_MAX: usize = 2048;
-/// Headers of a request, as limited by hyper. Also bounds lists of header names within a request.
+/// Maximum number of headers in a request, matching hyper's limit. Also applies to any list of
+/// header names within a request.
 pub const HEADERS_MAX: usize = 100;
 /// Delay before accepting the next connection after running out of file descriptors.
 pub const ACCEPT_PAUSE_MS: u64 = 100;

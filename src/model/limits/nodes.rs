@@ -9,12 +9,12 @@ pub const FRAME_BYTES_MAX: usize = 8 * 1024 * 1024;
 /// Number of recent intra-region heartbeats for which an acknowledgment is accepted, covering 1.6
 /// s. A lease based on an older heartbeat would already have expired.
 pub const HEARTBEATS_UNACKNOWLEDGED_MAX: usize = 16;
-/// Number of slots for queued and in-flight calls to another node in the region, and for in-flight
-/// calls on each incoming connection. Allows a few calls for each of 1024 partitions. At the limit,
-/// the sender rejects new calls and the receiver stops reading.
+/// Capacity, in slots, for queued and in-flight RPC calls to another node in the region. The same
+/// limit applies to in-flight calls on each incoming connection. Allows a few calls for each of
+/// 1024 partitions. At the limit, the sender rejects new calls and the receiver stops reading.
 pub const CALL_SLOTS_MAX: usize = 4096;
-/// Call slots reserved for single-slot requests. Allows one vote per partition even when large
-/// entries occupy all other slots.
+/// Number of RPC call slots reserved for requests that fit in one slot. Leaves room for one Raft
+/// vote request per partition even when large entries occupy all other slots.
 pub const SMALL_CALL_RESERVED_SLOTS: usize = CALL_SLOTS_MAX / 4;
 /// Request bytes per call slot. A request's size is rounded up to whole slots, and all slots
 /// together hold 64 MiB.
@@ -46,46 +46,48 @@ pub const BOOTSTRAP_LOG_INTERVAL_MS: u64 = 5000;
 /// Maximum number of queued bootstrap requests from other nodes. Each node sends one at a time.
 pub const BOOTSTRAP_REQUESTS_MAX: usize = NODES_PER_REGION_MAX;
 
-/// Maximum bytes of commits in one batch, unless a single commit is larger. Two batches fill a
-/// typical window at 100 ms and 160 Mbit/s.
+/// Maximum bytes of commits in one replication batch, unless a single commit is larger. Two batches
+/// in flight saturate a typical 160 Mbit/s link with a 100 ms round trip.
 pub const BATCH_BYTES_MAX: usize = 1024 * 1024;
 
 /// Maximum number of commits that a partition buffers while waiting for their dependencies. Beyond
-/// this the sender must rewind, because retransmission closes such a large gap faster than
-/// buffering. The limit is split evenly among regions, so that interdependent regions advance
-/// together.
+/// this limit the sender must rewind and retransmit, which closes a large gap faster than
+/// buffering. Each region gets an equal share of the buffer, so regions whose commits depend on
+/// each other can all make progress.
 pub const HELD_COMMITS_MAX: usize = 4096;
 /// Maximum size of the commits that a partition buffers while waiting for their dependencies. Each
 /// is held both encoded and decoded, so 64 waiting partitions use at most 2 GiB.
 pub const HELD_BYTES_MAX: usize = 16 * 1024 * 1024;
 
-/// Maximum number of unacknowledged changes in flight to one peer. 100,000 changes per second at a
-/// 300 ms round trip need 30,000.
+/// Maximum number of unacknowledged changes in flight to one peer. Sustaining 100,000 changes per
+/// second over a 300 ms round trip requires 30,000 in flight.
 pub const UNACKED_CHANGES_MAX: u64 = 65_536;
 /// Maximum unacknowledged bytes in flight to one peer: the bandwidth-delay product of 2 Gbit/s at
 /// 250 ms.
 pub const UNACKED_BYTES_MAX: usize = 64 * 1024 * 1024;
 
 /// Receive window of a connection, across all its streams. Fits all unacknowledged data plus one
-/// frame, so control frames get through when the lanes are full.
+/// frame, so control frames get through even when the replication streams are full.
 pub const CONNECTION_WINDOW_BYTES: usize = UNACKED_BYTES_MAX + FRAME_BYTES_MAX;
-/// Receive window of one stream. Half of [`UNACKED_BYTES_MAX`], so a stalled lane cannot starve the
-/// others. Allows 1 Gbit/s at 250 ms on a single lane.
+/// Receive window of one stream. Half of [`UNACKED_BYTES_MAX`], so one stalled replication stream
+/// cannot starve the others. Allows a single stream 1 Gbit/s over a 250 ms round trip.
 pub const STREAM_WINDOW_BYTES: usize = UNACKED_BYTES_MAX / 2;
 /// Maximum number of client requests that a node forwards concurrently on dedicated streams. With a
 /// round trip of 80 ms, one tenant's share allows 6400 requests per second.
 pub const FORWARDED_REQUESTS_MAX: usize = 2048;
-/// Listings that query the read index of every partition at a time. Each takes a call slot per
-/// partition for one round trip, and Raft needs the same slots.
+/// Maximum number of listings that may concurrently query the Raft read index of every partition.
+/// Each listing occupies one RPC call slot per partition for a round trip, and competes with Raft
+/// traffic for those slots.
 pub const CATCH_UPS_MAX: usize = 16;
-/// Call slots that forwarded writes may occupy. The other half is left to Raft.
+/// Maximum number of RPC call slots that forwarded writes may occupy. Leaves half of all slots for
+/// Raft traffic.
 pub const FORWARDED_WRITE_SLOTS_MAX: usize = CALL_SLOTS_MAX / 2;
-/// Streams that a peer may have open on one connection: [`FORWARDED_REQUESTS_MAX`], and 512 for
-/// lanes, control messages and chunks.
+/// Maximum number of streams that a peer may have open on one connection:
+/// [`FORWARDED_REQUESTS_MAX`], plus 512 for replication, control messages and chunk transfers.
 pub const STREAMS_PER_CONNECTION_MAX: u32 = FORWARDED_REQUESTS_MAX as u32 + 512;
 /// Maximum number of concurrent incoming handshakes. Lets all nodes of a large cluster reconnect
-/// within a few round trips after an outage. Above the limit, peers must retry. From half the
-/// limit, address validation is required.
+/// within a few round trips after an outage. Above the limit, peers must retry. Once half of the
+/// limit is in use, new connections must pass address validation.
 pub const HANDSHAKES_MAX: usize = 64;
 /// Additional handshake slots reserved for each configured node and unavailable to unknown clients:
 /// one for the current attempt and one for an abandoned attempt.
@@ -100,17 +102,16 @@ pub const CLOSE_REASON_BYTES_MAX: usize = 200;
 /// Number of recent rejected handshakes retained for the node's status.
 pub const RECENT_REJECTIONS_MAX: usize = 32;
 
-/// Divisor that gives one partition's maximum share of the unacknowledged window, so that a stalled
-/// partition leaves room for the others.
+/// One partition may use at most `1 / UNACKED_SHARES` of the limit on unacknowledged data sent to a
+/// peer. A stalled partition therefore cannot block the others.
 pub const UNACKED_SHARES: usize = 4;
-/// Maximum number of one partition's commits in flight to one peer. Equals the peer's per-region
-/// share of its dependency buffer with four other regions. The peer buffers commits before applying
-/// them and would reject any excess, forcing retransmission of those commits and all later ones in
-/// flight.
+/// Maximum number of one partition's commits in flight to one peer. Equals the number of commits
+/// that the peer can buffer per sending region in a five-region cluster. The peer would reject any
+/// excess commits, which would then have to be resent along with all later commits in flight.
 pub const UNACKED_COMMITS_MAX: usize = HELD_COMMITS_MAX / 4;
 
-/// Maximum number of remote commits queued at a partition per peer before backpressure is applied
-/// to the peer's lane.
+/// Maximum number of commits from one peer that may be queued at a partition. Beyond this,
+/// backpressure is applied to the peer's replication stream.
 pub const REMOTE_COMMITS_QUEUED_MAX: usize = 1024;
 
 /// Maximum response size of a forwarded request. Exceeds a page of [`LISTING_BYTES_MAX`] because a
@@ -119,8 +120,9 @@ pub const FORWARDED_RESPONSE_BYTES_MAX: usize = 4 * LISTING_BYTES_MAX;
 /// Frame size for forwarded responses. Small enough to avoid starving other streams.
 pub const RESPONSE_PART_BYTES: usize = 256 * 1024;
 
-/// Time that a commit waits for its dependencies before they are fetched. Longer than the usual
-/// skew between lanes or links, but barely noticeable to users.
+/// Time that a commit waits for its missing dependencies to arrive before they are fetched. Longer
+/// than the usual difference in delay between replication streams or links, but barely noticeable
+/// to users.
 pub const GAP_TIMEOUT_MS: u64 = 200;
 
 /// Minimum bytes of a large response that must arrive per timeout period for the transfer to
@@ -137,8 +139,8 @@ pub const FETCH_TIMEOUT_MS: u64 = 10_000;
 /// commits, and the source must still serve its own clients.
 pub const FETCHES_MAX: usize = 8;
 
-/// Maximum number of changes requested in one fetch. Half of a partition's dependency buffer, so
-/// that the response is not discarded.
+/// Maximum number of changes requested in one fetch. Uses at most half of the partition's buffer
+/// for commits that await dependencies, so the response fits and is not discarded.
 pub const FETCH_CHANGES_MAX: u64 = HELD_COMMITS_MAX as u64 / 2;
 
 /// Maximum backoff between a partition's fetches when they return nothing.
@@ -148,47 +150,49 @@ pub const FETCH_BACKOFF_MS_MAX: u64 = 10_000;
 /// downloads. More would take CPU time from nearby clients and pin more storage snapshots at the
 /// source.
 pub const RESYNCS_MAX: usize = 2;
-/// Maximum number of a partition's changes by which a nearby region may trail a distant region and
-/// still be chosen as the resync source. Log shipping delivers the difference quickly.
+/// A nearby region is preferred as the resync source if it is at most this many changes behind a
+/// more distant region in that partition. Log shipping quickly delivers the remaining changes.
 pub const RESYNC_SOURCE_LAG_CHANGES_MAX: u64 = 10_000;
 /// Time without progress after which a resync transfer fails. Allows for disk I/O at both ends.
 pub const RESYNC_TIMEOUT_MS: u64 = 10_000;
 /// Timeout for fetching the rows for a repair, which scans the whole partition. Allows for 25 GB at
 /// 200 MB/s while clients are also served.
 pub const REPAIR_TIMEOUT_MS: u64 = 500_000;
-/// Maximum number of digest leaves whose rows are compared with other regions at once. Holds one
-/// sixteenth of a partition in memory.
+/// Maximum number of digest leaves whose rows are compared with other regions at once. These rows,
+/// one sixteenth of the partition, are held in memory.
 pub const COMPARED_LEAVES_MAX: usize = 64;
 /// Maximum number of local row hashes sent to another region in a comparison. At 9 bytes each, they
 /// fill half a frame.
 pub const KNOWN_ROWS_MAX: usize = 500_000;
-/// Maximum number of a partition's changes by which two regions may differ and still be compared.
-/// The differing changes are read from the log.
+/// Two regions compare a partition's rows only if they are at most this many changes apart. The
+/// comparison must read those changes from the log.
 pub const COMPARED_CHANGES_MAX: u64 = 10_000;
 /// Timeout for querying the state of the other regions before a resync.
 pub const RESYNC_QUERY_TIMEOUT_MS: u64 = 1_000;
-/// Time for which a partition's missing changes must be unavailable from every log before a resync
-/// starts. A region that could not supply the changes may be about to receive them.
+/// Delay before a resync starts when no region's log can supply a partition's missing changes.
+/// Waiting can avoid the resync, because one of those regions may be about to receive the changes.
 pub const RESYNC_AFTER_MS: u64 = 2_000;
 
 /// Maximum time that writes wait at startup for all other regions to report which of this region's
 /// changes they have. Links connect within a second or two, and clients time out after five.
 pub const INCARNATION_CHECK_TIMEOUT_MS: u64 = 2_000;
 
-/// Time after which changes that a peer originated and announced in heartbeats are fetched if still
-/// missing. The lanes normally deliver them much sooner.
+/// Time to wait for a peer's own changes after its heartbeat announces them. Changes that are still
+/// missing are then fetched. Log shipping normally delivers them much sooner.
 pub const STUCK_AFTER_MS: u64 = 2_000;
-/// Maximum delay before fetching a peer's announced changes while changes of other partitions keep
-/// arriving. The missing changes may just be queued behind those, and in-flight data drains within
-/// a few seconds.
+/// Maximum time to postpone fetching a partition's missing changes while the peer is still
+/// delivering changes for other partitions. The missing changes may just be queued behind that
+/// traffic, which drains within a few seconds.
 pub const STUCK_AFTER_MS_MAX: u64 = 20_000;
 
-/// Maximum number of partition leaders queried concurrently for the writes that a new home region
-/// needs. Each leader waits for its in-flight writes, which is usually quick.
+/// Maximum number of partition leaders queried concurrently during a home region handover. Each
+/// leader reports which writes the new home region needs. It first waits for its in-flight writes,
+/// which is usually quick.
 pub const DRAINING_PARTITIONS_MAX: usize = 64;
-/// Time for which peers must report local-region changes that a leader in a multi-node region is
-/// missing before this counts as local data loss. Twice the timeout after which a deposed leader is
-/// suspected and steps down (decision 0018).
+/// Grace period before a leader in a multi-node region concludes that local data was lost.
+/// Throughout this period, peers must report changes from this region that the leader does not
+/// have. The value is twice the time that a deposed leader takes to be suspected and step down
+/// (decision 0018).
 pub const LOCAL_LOSS_AFTER_MS: u64 = 2_000;
 
 /// Maximum bytes of Raft entries in one message to a follower, unless a single entry is larger.
@@ -198,14 +202,14 @@ pub const RAFT_READ_BYTES_MAX: usize = BATCH_BYTES_MAX;
 /// Number of applied entries retained in a group's log. The log is truncated once it holds twice as
 /// many. A follower that is further behind receives a snapshot of the partition.
 pub const RAFT_ENTRIES_RETAINED: u64 = 512;
-/// A group's log is also truncated when it is larger than its partition, but not below this size.
-/// It holds twice [`RAFT_ENTRIES_RETAINED`] entries of small writes.
+/// Minimum size at which a Raft log is truncated for being larger than its partition's data. With
+/// small writes, this size fits twice [`RAFT_ENTRIES_RETAINED`] entries.
 pub const RAFT_LOG_BYTES_MIN: u64 = 1024 * 1024;
-/// Size at which a group's log is truncated however large its partition is: 4 GiB for 64
-/// partitions.
+/// Size at which a Raft log is truncated regardless of its partition's size. Limits the logs of 64
+/// partitions to 4 GiB in total.
 pub const RAFT_LOG_BYTES_MAX: u64 = 64 * 1024 * 1024;
-/// Bytes that a leader keeps in any case for a lagging follower, so that a follower that is a few
-/// large entries behind does not need a snapshot.
+/// Bytes of Raft log that a leader retains for a lagging follower regardless of other limits. A
+/// follower that is a few large entries behind can then catch up without a snapshot.
 pub const RAFT_LAGGING_BYTES_MAX: u64 = 8 * 1024 * 1024;
 /// Number of recent entries cached per group, so that replicating and applying them needs no
 /// storage reads. Healthy followers are at most a few entries behind.

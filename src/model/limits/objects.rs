@@ -59,12 +59,14 @@ pub const UPLOAD_DAYS_DEFAULT: u32 = 7;
 /// Maximum size of an object uploaded through a browser POST form, which is buffered in memory.
 /// Fits a high-resolution photo. Larger objects can use a presigned PUT.
 pub const S3_FORM_BYTES_MAX: usize = 32 * 1024 * 1024;
-/// Query parameters of an S3 request. Presigned URLs can carry headers as parameters.
+/// Maximum number of query parameters in an S3 request. Leaves room for presigned URLs, which can
+/// carry headers as parameters.
 pub const S3_PARAMETERS_MAX: usize = 256;
-/// Documents with more tags are processed only after other tasks have run. A multi-object delete
-/// of this size names 250 objects, and denying all of them takes about a millisecond.
+/// Number of XML tags above which an S3 request yields to other tasks before its document is
+/// processed. A multi-object delete with this many tags lists 250 objects. Denying access to all of
+/// them takes about a millisecond.
 pub const S3_THROTTLED_TAGS_MIN: usize = 1000;
-/// Memory that one element of an S3 document can take after parsing.
+/// Maximum memory that one XML element of an S3 request document occupies after parsing.
 pub const S3_ELEMENT_BYTES: usize = 160;
 /// Maximum total size of a POST form's fields other than the file. Fits a policy and a few headers.
 pub const S3_FORM_FIELDS_BYTES_MAX: usize = 64 * 1024;
@@ -105,12 +107,13 @@ pub const CHUNK_TIMEOUT_MS: u64 = 10_000;
 /// Maximum number of missing chunks that a node tracks, using 8 MiB. The node scans for the rest
 /// once these have been fetched or found to be unavailable.
 pub const MISSING_CHUNKS_MAX: usize = 64 * 1024;
-/// Maximum number of chunks pulled before checking for new references. Takes a few seconds over a
-/// slow link.
+/// Maximum number of missing chunks that a node downloads before it checks for newly referenced
+/// chunks. A batch of this size takes a few seconds over a slow link.
 pub const PULLED_CHUNKS_MAX: usize = 256;
-/// Maximum number of chunks per pull request. Small chunks all arrive in one response, so a region
-/// can keep up with a distant region that writes thousands per second.
+/// Maximum number of chunks requested from another node in one request. Small chunks all arrive in
+/// one response, so a region can keep up with a distant region that writes thousands of chunks per
+/// second.
 pub const PULL_CHUNKS_MAX: usize = 16;
-/// Maximum number of concurrent chunk pulls. Their 16 MiB saturates a 1 Gbit/s link with a 100 ms
-/// round trip.
+/// Maximum number of concurrent chunk downloads from other nodes. Together they keep 16 MiB in
+/// flight, which saturates a 1 Gbit/s link with a 100 ms round trip.
 pub const PULLS_MAX: usize = 16;

@@ -27,20 +27,22 @@ pub const COMMIT_QUEUE_BYTES_MAX: usize = 256 * 1024 * 1024;
 /// which limits how long large values delay small writes.
 pub const COMMIT_BATCH_BYTES_MAX: usize = 16 * 1024 * 1024;
 
-/// Time spent writing one batch after which a node in a multi-node region gives up its leaderships.
-/// A batch normally takes 1 to 20 ms, or a second or two under I/O contention. Equals the default
-/// request timeout. New leaders take over about two seconds later.
+/// A node in a multi-node region steps down as leader when writing one batch to disk takes this
+/// long. A batch normally takes 1 to 20 ms, or a second or two under I/O contention. The value
+/// equals the default request timeout. New leaders take over about two seconds later.
 pub const DISK_STALL_MS: u64 = 5_000;
-/// Time without a disk stall before a node regains its leaderships. A disk that takes seconds per
-/// batch stalls and recovers constantly, which would otherwise make leadership flap.
+/// Time that must pass without a disk stall before a node may lead partitions again. A disk that
+/// takes seconds per batch stalls and recovers constantly, which would otherwise make leadership
+/// flap.
 pub const DISK_STABILIZATION_MS: u64 = 30_000;
 
-/// Maximum size of a write set that counts as a trim of old data and may use half of the disk
-/// reserve. Fits a range deletion and a few cursors, but not a batch of commits.
+/// Maximum size of a write set that is treated as cleanup of old data. Cleanup writes may use half
+/// of the reserved disk space. The limit fits a range deletion and a few cursor updates, but not a
+/// batch of commits.
 pub const TRIM_BYTES_MAX: usize = 16 * 1024;
 
-/// Time for which a free disk space reading is cached. Too short for writes to fill a one-gigabyte
-/// reserve.
+/// How long a measurement of free disk space is cached. Short enough that writes cannot use up a
+/// one-gigabyte disk reserve between checks.
 pub const DISK_CHECK_INTERVAL_MS: u64 = 100;
 /// Bytes written by this store after which free disk space is checked again.
 pub const DISK_CHECK_BYTES: u64 = 4 * 1024 * 1024;
@@ -50,8 +52,8 @@ pub const DISK_CHECK_BYTES: u64 = 4 * 1024 * 1024;
 pub const PARTITION_FAILURES_MAX: usize = 5;
 /// Window over which failures count toward [`PARTITION_FAILURES_MAX`].
 pub const PARTITION_FAILURES_WINDOW_MS: u64 = 60_000;
-/// Delay before restarting a failed partition. Short for clients, but long enough to avoid a busy
-/// loop.
+/// Delay before restarting a failed partition. Short enough that clients barely notice, but long
+/// enough to avoid a busy loop.
 pub const PARTITION_RESTART_DELAY_MS: u64 = 100;
 
 /// Interval between attempts to reopen the store after a failed write. Each attempt replays the
@@ -64,15 +66,15 @@ pub const STORE_REOPEN_WAIT_MS: u64 = 2000;
 /// Maximum number of open store views. Each view uses a thread and pins deleted data on disk.
 /// Enough to serve each lagging node a few partitions at a time.
 pub const STORE_VIEWS_MAX: usize = 16;
-/// Idle timeout of a store view. Much longer than the transfer of one chunk of a partition may
-/// take.
+/// Idle timeout of a store view. It far exceeds the time allowed for transferring one chunk of a
+/// partition.
 pub const STORE_VIEW_MS_MAX: u64 = 2 * 60 * 1000;
 
 /// Maximum number of commits whose traces are retained until shipping. A busy node creates a few
 /// hundred commits per second, and 1% of requests are traced.
 pub const TRACED_COMMITS_MAX: usize = 1024;
-/// Maximum number of traces retained per commit. Any number of no-op writes can be attributed to
-/// the latest commit.
+/// Maximum number of request traces retained per commit. A limit is needed because any number of
+/// no-op writes can attach their traces to the latest commit.
 pub const TRACES_PER_COMMIT_MAX: usize = 16;
 
 /// Write-ahead log size at which the oldest column family is flushed. Crash recovery replays the
@@ -98,8 +100,8 @@ pub const CHUNK_BYTES_MAX: usize = 1024 * 1024;
 /// Size at which a new segment file is started. A terabyte takes 4000 segments. Compacting a
 /// segment copies at most 128 MiB, which fits in the reserve of a full disk.
 pub const CHUNK_SEGMENT_BYTES: u64 = 256 * 1024 * 1024;
-/// Maximum bytes of chunks queued for writing. Further writers wait. This is several times what
-/// saturates a disk with 1 GB/s throughput and 10 ms fsyncs.
+/// Maximum bytes of chunks queued for writing. Further writers wait. The limit is several times the
+/// amount needed to saturate a disk with 1 GB/s throughput and 10 ms fsyncs.
 pub const CHUNK_QUEUE_BYTES_MAX: usize = 64 * 1024 * 1024;
 /// Minimum size charged for a queued chunk. Accounts for per-chunk memory overhead and limits the
 /// queue to 16,384 chunks.
@@ -127,11 +129,11 @@ pub const CHUNK_COMPACTION_SEGMENTS_MAX: usize = 8;
 /// Maximum number of chunks that one compaction moves. Their locations take 5 MB of memory. The
 /// limit is rarely reached, because only the last chunk of an object is small.
 pub const CHUNK_COMPACTION_MOVES_MAX: u64 = 65_536;
-/// Maximum number of in-flight chunk moves during compaction. They share an fsync and leave most of
-/// each batch to clients.
+/// Maximum number of chunks that compaction moves concurrently. The moves share an fsync and leave
+/// most of each write batch free for client uploads.
 pub const CHUNK_MOVES_MAX: usize = 16;
-/// Maximum number of corrupt chunk locations that are tracked. Beyond this, a corrupt chunk counts
-/// as present until it is read again.
+/// Maximum number of corrupt chunk locations that are tracked. Any further corrupt chunk is assumed
+/// to be intact until it is read again.
 pub const CORRUPT_CHUNKS_MAX: usize = 65_536;
 
 /// Maximum number of log lines queued for standard error. Further lines are dropped. A node with
@@ -146,18 +148,20 @@ pub const STORE_LOG_FILES_MAX: usize = 4;
 /// Bytes charged to the owner of a chunk in addition to its length, for the record header and the
 /// index entries. Without this charge, tiny chunks would be almost free.
 pub const CHUNK_OVERHEAD_BYTES: u64 = 256;
-/// Bytes charged for each version in a row in addition to its key and value: the dot, the timestamp
-/// and the fixed parts of the storage key.
+/// Storage overhead charged for each version in a row, in addition to its key and value. Accounts
+/// for the dot, the timestamp and the fixed parts of the storage key.
 pub const ROW_OVERHEAD_BYTES: u64 = 64;
-/// Added to a byte quota to get its [allowance](crate::model::usage::allowance), so that even a
-/// tiny quota leaves room for some thousand tombstones or idempotency records.
+/// Bytes added to a quota to compute its [allowance](crate::model::usage::allowance) for
+/// bookkeeping data. Even a tiny quota then leaves room for a few thousand tombstones or
+/// idempotency records.
 pub const ALLOWANCE_BYTES_MIN: u64 = 1024 * 1024;
-/// Bytes by which one upload may take a namespace over its quota, the same as for one register
-/// write.
+/// Maximum bytes by which one upload may exceed a namespace's quota. A single register write can
+/// exceed the quota by the same amount.
 pub const UPLOAD_OVERSHOOT_BYTES_MAX: u64 = VALUE_BYTES_MAX as u64;
-/// Added to every chunk budget, so that even a tiny quota has room for an overshooting upload.
+/// Headroom added to the chunk storage limit of each tenant or bucket. Even with a tiny quota,
+/// there is then room for an upload that exceeds the quota by the permitted amount.
 pub const CHUNK_HEADROOM_BYTES: u64 = 4 * 1024 * 1024;
-/// Upper bound of the extra room for unreferenced chunks. Early collection frees this room about
-/// once every two seconds, so an owner with a quota of 10 MiB can overwrite roughly 20 MiB per
-/// second.
+/// Maximum extra storage that a tenant or bucket may use for unreferenced chunks. Early garbage
+/// collection frees this space about every two seconds, so an owner with a 10 MiB quota can
+/// overwrite roughly 20 MiB per second.
 pub const CHUNK_SLACK_BYTES_MAX: u64 = 32 * 1024 * 1024;

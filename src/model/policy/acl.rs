@@ -47,8 +47,8 @@ pub enum Grantee {
     Everybody,
     /// Any client with an access key, from any tenant.
     KeyHolders,
-    /// The bucket owner. This grant is informational, because the owner's access keys determine its
-    /// permissions.
+    /// The bucket owner. A grant to the owner has no effect on authorization, because the owner's
+    /// permissions come from its access keys.
     BucketOwner,
     Key(AccessKeyId),
 }
@@ -112,7 +112,8 @@ enum AclTarget {
     Object,
 }
 
-/// Returns the ACL and right that grant `permission`, or `None` if ACLs cannot grant it.
+/// Returns which ACL (bucket or object) can grant `permission`, and the right that it must contain.
+/// Returns `None` if no ACL can grant the permission.
 fn required_right(permission: Permission) -> Option<(AclTarget, AclRight)> {
     Some(match permission {
         Permission::ListBucket | Permission::ListBucketVersions | Permission::ListBucketMultipartUploads => {
@@ -142,8 +143,8 @@ impl Permission {
 }
 
 impl Requester<'_> {
-    /// Returns whether an ACL grants `permission` to the requester. An object's ACL is passed in
-    /// the request context, like its tags.
+    /// Returns whether an ACL grants `permission` to the requester. Object ACLs are read from the
+    /// request context, which also carries the object's tags.
     pub(super) fn is_allowed_by_acl(&self, permission: Permission, bucket: &Bucket) -> bool {
         let permission = match (permission, self.context.permission) {
             // Write access through the bucket ACL includes setting the object's ACL and tags during

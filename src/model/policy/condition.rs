@@ -48,7 +48,8 @@ pub enum ConditionKey {
 }
 
 impl ConditionKey {
-    /// Returns whether the key describes the tags or the ACL that a write gives an object.
+    /// Returns whether this condition key refers to the tags or ACL that the request sets on an
+    /// object.
     #[must_use]
     pub fn describes_new_object(&self) -> bool {
         matches!(
@@ -57,8 +58,9 @@ impl ConditionKey {
         )
     }
 
-    /// Parses a case-insensitive condition key. Also returns the space-separated prefixes of the
-    /// operators that apply to the key, because any other operator could never match.
+    /// Parses a case-insensitive condition key. Also returns the operator families that are valid
+    /// for the key, as space-separated name prefixes such as `Date Numeric`. Other operators could
+    /// never match.
     fn parse(name: &str) -> Option<(Self, &'static str)> {
         const TAG: &str = "String Numeric Date Bool";
         let (service, rest) = name.split_once('/').unwrap_or((name, ""));
@@ -93,8 +95,8 @@ impl ConditionKey {
 /// principal, resource and time.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RequestContext {
-    /// The action of the originating S3 request. An internal request may be only one step of it.
-    /// For example, deleting an object starts by reading it.
+    /// The action of the client's original S3 request, which may involve several internal requests.
+    /// For example, deleting an object starts with an internal read.
     pub permission: Option<Permission>,
     /// Values by condition key. A multivalued key has one entry per value.
     pub values: Vec<(ConditionKey, String)>,
@@ -120,7 +122,8 @@ enum Quantifier {
     All,
 }
 
-/// The comparison applied to one request value. It succeeds if any listed value matches.
+/// The test that a condition applies to one value from the request. It succeeds if that value
+/// matches any of the values listed in the policy.
 #[derive(Debug)]
 enum Comparison {
     /// The `Null` operator. `true` requires the key to be absent, and `false` requires it to be

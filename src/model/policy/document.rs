@@ -88,7 +88,7 @@ pub(super) fn parse(text: &str, bucket: Option<&Namespace>) -> Result<Policy, Po
         return Err(PolicyError::TooLarge(text.len()));
     }
     let document: Document<'_> = parse_object(text).map_err(PolicyError::Document)?;
-    // In this version AWS treats variables as literal text, which would never match.
+    // In policy version 2008-10-17, AWS treats variables as literal text, which would never match.
     if document.version == Version::WithoutVariables && text.contains("${") {
         let reason = "policy variables require \"Version\": \"2012-10-17\"";
         return Err(PolicyError::Document(reason.to_owned()));
@@ -281,8 +281,8 @@ impl<'de> Deserialize<'de> for StringList {
     }
 }
 
-/// The members of a non-empty JSON object. Rejects duplicate names, where serde would keep the last
-/// value.
+/// The members of a non-empty JSON object. Duplicate names are rejected, whereas serde would by
+/// default keep the last value.
 struct Entries<T>(Vec<(String, T)>);
 
 impl<T> Default for Entries<T> {

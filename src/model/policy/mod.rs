@@ -69,7 +69,8 @@ struct PrincipalPattern {
     key: Option<AccessKeyId>,
 }
 
-/// The result of evaluating a policy. When results are combined, the greatest variant wins.
+/// The result of evaluating a policy. When results are combined, `Deny` overrides `Allow`, which
+/// overrides `NotApplicable`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Deserialize)]
 enum Decision {
     #[serde(skip_deserializing)]
@@ -98,8 +99,8 @@ impl<'a> AccessRequest<'a> {
         }
     }
 
-    /// Returns the resource's ARN as written in a policy of the tenant `policy_tenant`. The tenant
-    /// field is empty for that tenant's own resources.
+    /// Returns the resource's ARN as it would appear in a policy owned by `policy_tenant`. The
+    /// ARN's tenant field is empty if the resource belongs to that tenant.
     fn arn_for(&self, policy_tenant: Option<&str>) -> String {
         let service = if self.permission.is_s3() {
             "arn:aws:s3"
@@ -133,7 +134,7 @@ pub struct Requester<'a> {
     pub grant: Option<&'a Grant>,
     pub context: &'a RequestContext,
     pub now: WallTime,
-    /// Remaining evaluation budget, initially
+    /// Number of policy evaluation steps left for this request, initially
     /// [`POLICY_STEPS_MAX`](crate::model::limits::POLICY_STEPS_MAX).
     pub steps: Cell<u32>,
 }
@@ -175,8 +176,9 @@ impl Requester<'_> {
             || self.is_allowed_by_acl(request.permission, bucket)
     }
 
-    /// Returns whether the session policy of temporary credentials allows the request. A bucket can
-    /// grant actions that an access key policy omits, but not actions that a session policy omits.
+    /// Returns whether the session policy of temporary credentials allows the request. Unlike an
+    /// access key policy, a session policy is a strict upper bound: a bucket policy or ACL cannot
+    /// grant actions beyond it.
     #[must_use]
     pub fn is_allowed_by_session_policy(&self, request: &AccessRequest<'_>, policy: &Policy) -> bool {
         let tenant = self.grant.and_then(|grant| grant.tenant);
@@ -254,7 +256,8 @@ impl Requester<'_> {
 /// The inputs for evaluating one policy against one request.
 struct PolicyInput<'a> {
     principal: Principal,
-    /// The requester's access key ID, which is unique, unlike the key's display name.
+    /// The value of `aws:username`: the requester's access key ID. The key's display name is not
+    /// used, because it is not unique.
     username: Option<String>,
     /// The tenant of the requester's access key, if any.
     tenant: Option<Tenant>,
@@ -263,7 +266,7 @@ struct PolicyInput<'a> {
     context: &'a RequestContext,
     /// Current time in seconds since the Unix epoch.
     epoch_seconds: String,
-    /// Remaining evaluation budget, shared with [`Requester::steps`].
+    /// Number of policy evaluation steps left for this request, shared with [`Requester::steps`].
     steps: &'a Cell<u32>,
 }
 
@@ -333,14 +336,15 @@ impl Policy {
         conditions.any(Condition::checks_existing_tags)
     }
 
-    /// Returns whether a condition checks the tags or the ACL that a write gives an object.
+    /// Returns whether any condition tests the tags or ACL that a request sets on an object.
     #[must_use]
     pub fn checks_new_object(&self) -> bool {
         let mut conditions = self.statements.iter().flat_map(|statement| &statement.conditions);
         conditions.any(Condition::checks_new_object)
     }
 
-    /// Returns whether the policy allows any action to all clients.
+    /// Returns whether the policy is public, meaning that it allows at least one action for all
+    /// clients.
     #[must_use]
     pub fn is_public(&self) -> bool {
         let is_wildcard = |pattern: &PrincipalPattern| pattern.tenant.is_none() && pattern.key.is_none();

@@ -46,7 +46,8 @@ impl Pattern {
     }
 
     /// Returns whether `text` matches. A pattern with the username variable never matches if
-    /// `username` is `None`. Consumes the `steps` budget, and returns `false` once it is exhausted.
+    /// `username` is `None`. Each character comparison decrements `steps`, and the match fails when
+    /// no steps remain.
     pub(super) fn matches(
         &self,
         text: impl Iterator<Item = char> + Clone,

@@ -4,10 +4,11 @@ use std::collections::VecDeque;
 
 use crate::model::tick::Tick;
 
-/// Window over which the rate is measured. A shorter window would jump with every batch, and a
-/// longer window would reveal stalls late.
+/// Time window over which the catch-up rate is measured. With a shorter window, the rate would
+/// fluctuate with every batch. With a longer window, stalls would take longer to show.
 const WINDOW_MS: u64 = 5_000;
-/// Minimum time span of the samples for a meaningful rate.
+/// Minimum time between the oldest and the newest backlog sample before a catch-up rate is
+/// estimated.
 const SPAN_MS_MIN: u64 = 500;
 /// Maximum number of retained samples. Fits one window at four samples per second, plus on-demand
 /// samples.
@@ -38,9 +39,9 @@ impl CatchUpRate {
         self.samples.push_back((now, behind_changes));
     }
 
-    /// Estimates the time until the backlog is cleared. The rate is net of the peer's new changes.
-    /// Returns `None` if there is no backlog, it is not shrinking, or the samples span too little
-    /// time.
+    /// Estimates the time until the backlog is cleared, allowing for the new changes that the peer
+    /// keeps adding. Returns `None` if there is no backlog, the backlog is not shrinking, or the
+    /// samples span too little time.
     #[must_use]
     pub fn remaining_ms(&self, behind_changes: u64) -> Option<u64> {
         let ((first_at, first), (last_at, last)) = (self.samples.front()?, self.samples.back()?);

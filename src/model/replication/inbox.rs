@@ -46,8 +46,8 @@ pub struct MissingRange {
     pub first_seq: Seq,
     /// Last sequence number known to be missing, inclusive.
     pub last_seq: Seq,
-    /// Region that sent a commit depending on these changes, and therefore has them (design rule
-    /// 9).
+    /// A region known to have the missing changes, because it sent a commit that depends on them
+    /// (design rule 9).
     pub holder: RegionId,
 }
 
@@ -76,8 +76,8 @@ pub struct Inbox {
     buffered: BTreeMap<(ReplicaId, Seq), Held>,
     /// Buffer usage by origin region.
     loads: BTreeMap<RegionId, Load>,
-    /// Last sequence number of each replica's gap-free run of commits. May lag behind the commits
-    /// offered, but never exceeds them.
+    /// For each replica, the sequence number up to which its commits have arrived without a gap.
+    /// This cached value may be too low, but is never too high.
     contiguous_seqs: BTreeMap<ReplicaId, Seq>,
     peers: usize,
 }
@@ -101,7 +101,8 @@ impl Inbox {
     /// Buffers a commit, unless it is a duplicate or the inbox is full.
     ///
     /// # Errors
-    /// Fails if the commit is already partially applied. The lane from its origin must then stop.
+    /// Fails if the commit is already partially applied. The replication lane from the commit's
+    /// origin region must then stop.
     pub fn offer(
         &mut self,
         vector: &VersionVector,
@@ -209,7 +210,8 @@ impl Inbox {
         held
     }
 
-    /// Returns the missing changes that block commits buffered for at least `timeout_ms`.
+    /// Returns the ranges of missing changes that buffered commits are waiting for. Considers only
+    /// commits that have waited at least `timeout_ms`.
     pub fn missing(&self, vector: &VersionVector, now: Tick, timeout_ms: u64) -> Vec<MissingRange> {
         let mut missing: BTreeMap<ReplicaId, MissingRange> = BTreeMap::new();
         let mut record_gap = |replica: ReplicaId, last_seq: Seq, holder: RegionId| {

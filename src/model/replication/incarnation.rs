@@ -17,7 +17,8 @@ use crate::model::replication::resync::PeerReport;
 /// Whether to keep the current replica ID.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum IncarnationDecision {
-    /// No peer has changes from this replica that are missing on disk.
+    /// Keep the replica ID. The local disk has every change that the peers have received from this
+    /// replica.
     Keep,
     /// Start a new incarnation.
     StartNew {
@@ -39,7 +40,8 @@ pub struct LocalProgress {
     pub reports: Vec<(RegionId, PeerReport)>,
 }
 
-/// Decides whether to keep the replica ID `local`, `waited_ms` after startup.
+/// Decides whether the region can keep its replica ID `local` or must start a new incarnation.
+/// `waited_ms` is the time spent waiting for peer reports since startup.
 #[must_use]
 pub fn decide(local: ReplicaId, partitions: &[LocalProgress], waited_ms: u64) -> IncarnationDecision {
     let reported = partitions.iter().flat_map(|changes| &changes.reports);

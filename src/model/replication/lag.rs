@@ -16,11 +16,12 @@ pub struct LagTracker {
     advertised: BTreeMap<PartitionId, VersionVector>,
     /// Arrival time of the peer's latest report.
     last_report_at: Option<Tick>,
-    /// Arrival time and version vectors of a report that is not yet fully applied. Under continuous
-    /// writes, some changes are always missing, so the lag is the age of the last such report to be
-    /// fully applied.
+    /// Arrival time and version vectors of a peer report whose changes are not all applied yet.
+    /// Once they are applied, the lag is measured from this arrival time. This keeps the lag
+    /// meaningful under continuous writes, when some changes are always missing.
     awaited: Option<(Tick, BTreeMap<PartitionId, VersionVector>)>,
-    /// Latest time for which all advertised changes are applied.
+    /// The time from which lag is measured. All changes that the peer had advertised by then are
+    /// applied.
     caught_up_at: Tick,
     /// Whether this region has caught up at least once.
     has_caught_up: bool,
@@ -38,7 +39,8 @@ pub struct Lag {
 }
 
 impl LagTracker {
-    /// Creates a tracker that measures lag from `now` until it first catches up.
+    /// Creates a lag tracker for `peer`. Until this region first catches up with the peer, lag is
+    /// measured from `now`.
     #[must_use]
     pub fn new(peer: RegionId, now: Tick) -> Self {
         Self {
@@ -68,8 +70,8 @@ impl LagTracker {
         self.last_report_at = Some(now);
     }
 
-    /// Stops waiting for changes that the peer's leader of a partition no longer has. The peer
-    /// advertised them, and lost them in a rollback before they were shipped.
+    /// Stops waiting for changes that the peer advertised but lost in a rollback before shipping
+    /// them. `leader` is the current version vector of the partition's leader in the peer region.
     pub fn truncate(&mut self, partition: PartitionId, leader: &VersionVector) {
         let awaited = self.awaited.as_mut().map(|(_, vectors)| vectors);
         for vectors in std::iter::once(&mut self.advertised).chain(awaited) {

@@ -122,8 +122,9 @@ impl RegionResponses {
     }
 }
 
-/// Maximum time counted between two consecutive checks. A process that was paused cannot assume
-/// that it remained leader during the pause.
+/// Maximum time that one interval between checks contributes to the data loss timeout. A longer
+/// interval may mean that the process was paused, and the node may have lost leadership during the
+/// pause.
 const CHECK_GAP_MS_MAX: u64 = 500;
 
 /// Tracks how long changes from the local region have been missing.
@@ -134,17 +135,19 @@ struct SuspectedLoss {
     duration_ms: u64,
 }
 
-/// Decides whether this node's disk has lost acknowledged data, when peers report changes from the
-/// local region that the node does not have.
+/// Decides whether this node's disk has lost acknowledged data. Loss is suspected when peers report
+/// changes that originated in this region but are missing on this node.
 ///
-/// In a single-node region, the loss is certain immediately. With several nodes, a follower may
-/// merely be behind, as may a leader that has not yet detected its replacement. A node that leads
-/// in the same term for longer than a deposed leader takes to step down is neither.
+/// In a single-node region, the loss is certain immediately. With several nodes, this node may
+/// merely be behind, either as a follower or as a leader that has not yet detected its replacement.
+/// Both cases are ruled out once the node has led in the same term for longer than a deposed leader
+/// takes to step down.
 #[derive(Debug, Default)]
 pub struct LossDetector(BTreeMap<PartitionId, SuspectedLoss>);
 
 impl LossDetector {
-    /// Resets a partition that is missing no local changes or that this node does not lead.
+    /// Clears the suspicion of data loss for a partition. Call this when no local changes are
+    /// missing, or when this node does not lead the partition.
     pub fn clear(&mut self, partition: PartitionId) {
         self.0.remove(&partition);
     }

@@ -33,15 +33,15 @@ pub enum Hold {
     /// The peer cannot apply an entry. Only this partition stops, until the link reconnects (lesson
     /// 12).
     Stopped(String),
-    /// The next entries that the peer needs have been truncated. Lifted when the peer obtains them
-    /// elsewhere.
+    /// The next log entries that the peer needs have been truncated. Shipping resumes when the peer
+    /// obtains those changes elsewhere.
     Resync,
-    /// The next entries that the peer needs appear to be truncated, but its watermark predates this
-    /// node shipping to it. The previous leader may have truncated the log based on a newer
-    /// watermark, so wait for the peer's next report.
+    /// Shipping waits for the peer's next report to confirm a log gap. The entries that the peer
+    /// needs appear to be truncated, but the peer's watermark dates from before this node took over
+    /// shipping. The previous leader may have truncated the log based on a newer watermark.
     AwaitingReport,
-    /// The peer reported that it does not lead the partition. Lifted when it claims leadership
-    /// again.
+    /// The peer reported that it does not lead the partition. Shipping resumes when the peer claims
+    /// leadership again.
     NotLeader,
 }
 
@@ -62,8 +62,8 @@ impl Load {
         self.bytes -= flight.size_bytes;
     }
 
-    /// Returns whether the load is below the limits divided by `divisor`. The next batch may exceed
-    /// the limits by up to its own size.
+    /// Returns whether the unacknowledged changes and bytes are both below their limits divided by
+    /// `divisor`. The next batch may exceed the limits by up to its own size.
     fn is_under(&self, divisor: usize) -> bool {
         self.changes < limits::UNACKED_CHANGES_MAX / divisor as u64
             && self.bytes < limits::UNACKED_BYTES_MAX / divisor
@@ -82,7 +82,8 @@ struct PartitionOutbox {
     /// Whether the partition is not shipped over this link, because this node or the peer does not
     /// lead it.
     is_unrouted: bool,
-    /// Whether the peer has reported its watermark since the partition was routed to it.
+    /// Whether the peer has reported its watermark since this node started shipping the partition
+    /// to that peer.
     has_report: bool,
     /// Whether a log gap has been confirmed since the last commit was sent.
     is_gap_confirmed: bool,
@@ -128,8 +129,9 @@ impl Outbox {
     }
 
     /// Resets the outbox to the watermarks that the peer reported on a new connection, so
-    /// unacknowledged commits are resent. Only the routing is preserved. A peer that has lost a
-    /// partition omits its watermark and is sent the changes again.
+    /// unacknowledged commits are resent. Only the choice of partitions to ship to this peer is
+    /// preserved. If the peer has lost a partition, it reports no watermark for that partition and
+    /// receives the changes again.
     pub fn restart(&mut self, watermarks: impl IntoIterator<Item = (PartitionId, VersionVector)>) {
         self.load = Load::default();
         for share in &mut self.shares {
@@ -200,12 +202,12 @@ impl Outbox {
         share.hold = hold;
     }
 
-    /// Sets whether a partition is shipped to the peer, which requires both nodes to lead it in
-    /// their regions. Returns whether the routing changed.
+    /// Sets whether a partition is shipped to the peer. Shipping requires both nodes to lead the
+    /// partition in their regions. Returns whether the setting changed.
     ///
-    /// Any change discards the in-flight state, because no acknowledgment will follow. Shipping to
-    /// the next leader starts from that leader's watermark. A new leader has everything its
-    /// predecessors applied, so the watermark covers everything its region acknowledged.
+    /// Changing the setting discards the in-flight state, because no acknowledgment will follow.
+    /// Shipping to the next leader starts from that leader's watermark. A new leader has everything
+    /// its predecessors applied, so the watermark covers everything its region acknowledged.
     pub fn route(&mut self, partition: PartitionId, is_shipped: bool) -> bool {
         let Some(share) = self.shares.get_mut(usize::from(partition.0)) else {
             return false;
@@ -219,8 +221,9 @@ impl Outbox {
         true
     }
 
-    /// Lifts the holds that were waiting for the peer's next report. Call this after recording the
-    /// leadership and watermarks from the report. Returns whether any hold was lifted.
+    /// Resumes shipping of the partitions that were paused until the peer's next report. Call this
+    /// after recording the leadership and watermarks from the report. Returns whether any partition
+    /// was resumed.
     pub fn on_report(&mut self) -> bool {
         let mut was_held = false;
         for share in &mut self.shares {
@@ -292,7 +295,8 @@ impl Outbox {
             .sum()
     }
 
-    /// Returns whether the total in-flight load is below the limits.
+    /// Returns whether the unacknowledged changes and bytes across all partitions are below their
+    /// limits.
     #[must_use]
     pub fn has_capacity(&self) -> bool {
         self.load.is_under(1)
@@ -304,7 +308,8 @@ impl Outbox {
         self.load.changes == 0
     }
 
-    /// Returns whether a partition may be sent at `now`, and lifts its hold if it has expired.
+    /// Returns whether a partition's commits may be sent at `now`. Also clears a timed pause that
+    /// has expired.
     pub fn may_send(&mut self, partition: PartitionId, now: Tick) -> bool {
         let share = &mut self.shares[usize::from(partition.0)];
         if matches!(&share.hold, Some(Hold::Until(at)) if *at <= now) {
@@ -331,7 +336,7 @@ impl Outbox {
         &self.share(partition).watermark
     }
 
-    /// Returns the holds of all paused partitions.
+    /// Returns the reason for the pause of each partition whose shipping is paused.
     pub fn holds(&self) -> impl Iterator<Item = &Hold> {
         self.shares.iter().filter_map(|share| share.hold.as_ref())
     }

@@ -10,8 +10,9 @@ use crate::model::tick::Tick;
 pub enum ShipTiming {
     /// Ship all pending changes immediately.
     Now,
-    /// Ship one lane after this delay. Shipping all lanes at once would take the same number of
-    /// batches, but would cause a burst of work on both sides that delays local requests.
+    /// Ship the pending changes of one replication lane after this delay. Shipping all lanes at
+    /// once would take the same number of batches, but would cause a burst of work on both nodes
+    /// that delays local requests.
     NextLaneAfter(Duration),
 }
 

@@ -24,7 +24,7 @@ pub enum PeerReport {
 /// The decision on how to initialize a partition.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ResyncDecision {
-    /// Merge the rows of this region.
+    /// Resync the partition by merging in the rows of the given region.
     From(RegionId),
     /// Start empty, because no region has any changes.
     Empty,
@@ -73,8 +73,9 @@ pub fn catch_up_source(reported: &[(RegionId, PeerReport)], missing: &VersionVec
     best_source(reported, |vector| vector.covers_all(missing))
 }
 
-/// Returns the eligible region with the least lag behind the union of all reported version vectors.
-/// If the lag is similar, the nearest region wins.
+/// Returns the most up-to-date region that satisfies `is_eligible`. Each region's lag is measured
+/// against the union of all reported version vectors. Among regions with similar lag, the nearest
+/// wins.
 fn best_source(
     reported: &[(RegionId, PeerReport)],
     is_eligible: impl Fn(&VersionVector) -> bool,
@@ -100,7 +101,7 @@ pub struct ResyncProgress {
     pub missing: usize,
     /// Total number of partitions.
     partitions: usize,
-    /// Whether some partitions have no data yet, so that this region cannot serve them.
+    /// Whether some partitions have no data yet. This region cannot serve those partitions.
     pub is_new: bool,
     /// The current source region.
     pub source: Option<RegionId>,

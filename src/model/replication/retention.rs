@@ -13,11 +13,12 @@ const TRUNCATION_BYTES_MIN: u64 = 64 * 1024;
 /// Maximum number of partitions per round that may truncate less than `TRUNCATION_BYTES_MIN`.
 const SMALL_TRUNCATIONS_MAX: u16 = 4;
 
-/// Returns the minimum number of bytes worth truncating from a partition's log in `round`, while
-/// the logs are within their size limit.
+/// Returns the minimum number of bytes worth truncating from a partition's log in `round`. Applies
+/// only while the logs are within their size limit.
 ///
-/// Small truncations rotate among the partitions. Each truncation is a write, after which RocksDB
-/// re-sorts all range tombstones in the memtable while readers wait.
+/// Only a few partitions per round may make a small truncation, in round-robin order. Truncations
+/// are costly: each is a write, after which RocksDB re-sorts all range tombstones in the memtable
+/// while readers wait.
 pub fn truncation_bytes_min(partition: PartitionId, count: PartitionCount, round: u32) -> u64 {
     let period = count.get().div_ceil(SMALL_TRUNCATIONS_MAX);
     match u32::from(partition.0 % period) == round % u32::from(period) {

@@ -19,8 +19,8 @@ pub struct Totals {
 }
 
 impl Totals {
-    /// Adds one partition, given the version vector advertised by `peer` and the locally applied
-    /// vector.
+    /// Adds one partition's applied and missing changes to the totals. The counts come from
+    /// comparing the version vector advertised by `peer` with the locally applied version vector.
     pub fn add(&mut self, peer: RegionId, advertised: &VersionVector, applied: &VersionVector) {
         for dot in advertised.iter().filter(|dot| dot.replica.region == peer) {
             let applied_seq = applied.get(&dot.replica);
@@ -36,7 +36,8 @@ struct Stall {
     since: Tick,
     /// The peer's changes that were applied when the stall started.
     seen: VersionVector,
-    /// Total applied count at which the backlog ahead of the missing changes has drained.
+    /// The value that `Totals::applied` will reach once the backlog queued ahead of this
+    /// partition's missing changes has been applied.
     drained_at_count: u64,
 }
 
@@ -50,8 +51,8 @@ pub struct StallDetector {
 }
 
 impl StallDetector {
-    /// Updates the totals. Call this before checking each partition with
-    /// [`StallDetector::is_stuck`].
+    /// Records the latest counts of applied and missing changes from the peer. Call this before
+    /// checking each partition with [`StallDetector::is_stuck`].
     pub fn update(&mut self, totals: Totals, now: Tick) {
         if totals.applied < self.totals.applied {
             // This node leads fewer partitions than before, so the earlier counts are no longer
@@ -64,7 +65,8 @@ impl StallDetector {
         self.totals = totals;
     }
 
-    /// Resets a partition that is missing no changes or that this node does not lead.
+    /// Clears the recorded stall of a partition. Call this when no changes are missing, or when
+    /// this node does not lead the partition.
     pub fn clear(&mut self, partition: PartitionId) {
         self.partitions.remove(&partition);
     }

@@ -32,8 +32,9 @@ pub enum Precondition {
     Absent,
     /// `If-None-Match`: the target does not exist or has none of these entity tags.
     DiffersFrom(Vec<String>),
-    /// The current version of an object has this timestamp in the region that executes the write.
-    /// Guards a read-modify-write operation without involving the home region.
+    /// Requires the object's current version to have this timestamp. The region that executes the
+    /// write checks this locally, which guards a read-modify-write operation without contacting the
+    /// home region.
     CurrentIs(Version),
 }
 
@@ -63,7 +64,8 @@ pub struct WriteRequest {
     /// The namespace's conflict policy at the time of the write. Set by the executing region and
     /// replicated with the change.
     pub policy: ConflictPolicy,
-    /// Applies only if [`Self::has_entity_tag`] returns `true`.
+    /// Condition that must hold for the write to execute. Applies only if [`Self::has_entity_tag`]
+    /// returns `true`.
     pub precondition: Precondition,
     pub operation: Operation,
 }
@@ -146,8 +148,8 @@ pub struct Transaction {
     pub writes: Vec<WriteRequest>,
     /// Idempotency key that makes retries safe.
     pub idempotency: Option<Idempotency>,
-    /// Bucket settings that the writes are based on. The partition rejects the transaction if the
-    /// settings have changed since.
+    /// Revision of the bucket settings in effect when the writes were prepared. The partition
+    /// rejects the transaction if the settings have changed since.
     pub bucket: Option<BucketRevision>,
 }
 
@@ -236,7 +238,7 @@ pub enum WriteEffect {
     },
     /// A set or map was updated.
     Parts {
-        /// Number of new members, or of fields that were set.
+        /// Number of members newly added to a set, or number of map fields written.
         added: usize,
         /// Number of existing members or fields that were removed.
         removed: usize,

@@ -1,9 +1,9 @@
-//! Resettable PN-counter. Stores each replica's increment and decrement totals, and the floors up
-//! to which those totals have been reset.
+//! Resettable PN-counter. Stores each replica's increment and decrement totals. Each total also has
+//! a floor, which is the amount that resets have canceled.
 //!
-//! All four are grow-only counters, so a merge takes the per-replica maximum and is idempotent.
-//! They use `crdts::VClock` directly because `crdts::PNCounter`, which wraps it, does not expose
-//! its entries.
+//! The totals and floors are all grow-only counters, so a merge takes the per-replica maximum and
+//! is idempotent. They use `crdts::VClock` directly because `crdts::PNCounter`, which wraps it,
+//! does not expose its entries.
 
 use crdts::{CmRDT, CvRDT, VClock};
 use serde::{Deserialize, Serialize};
@@ -53,8 +53,8 @@ impl CounterRow {
         above(&self.increments, &self.increment_floors) - above(&self.decrements, &self.decrement_floors)
     }
 
-    /// Returns whether every addition, if any, has been reset. Such a counter is treated as absent,
-    /// and another reset is a no-op.
+    /// Returns whether the counter has no additions left, because none were made or all were reset.
+    /// Such a counter is treated as absent, and resetting it is a no-op.
     #[must_use]
     pub fn is_reset(&self) -> bool {
         let is_under = |totals: &VClock<ReplicaId>, floors: &VClock<ReplicaId>| {
@@ -64,8 +64,9 @@ impl CounterRow {
             && is_under(&self.decrements, &self.decrement_floors)
     }
 
-    /// Returns the unquoted entity tag, a hash of all totals and floors, or `None` if the counter
-    /// is absent. Totals only grow, so returning to an earlier value yields a new tag.
+    /// Returns the unquoted entity tag, or `None` if the counter is absent. The tag is a hash of
+    /// the counter's entire state. The per-replica totals only grow, so a counter that returns to
+    /// an earlier value still gets a new tag.
     #[must_use]
     pub fn entity_tag(&self) -> Option<String> {
         if self.is_reset() {
@@ -104,7 +105,8 @@ impl CounterRow {
         }
     }
 
-    /// Returns the floors that reset the locally observed value to 0.
+    /// Returns each replica's current increment and decrement totals. A reset stores them as
+    /// floors, which are subtracted from the totals to bring the locally observed value to 0.
     #[must_use]
     pub fn floors_for_reset(&self) -> Vec<(ReplicaId, u64, u64)> {
         let mut replicas: Vec<ReplicaId> = self
@@ -131,7 +133,8 @@ impl CounterRow {
         raise(&mut self.decrements, replica, decrements);
     }
 
-    /// Raises the floors to at least the given values.
+    /// Applies a reset by raising each replica's floors to at least the given values. A floor is
+    /// the part of a total that no longer counts toward the counter's value.
     pub fn merge_floors(&mut self, floors: &[(ReplicaId, u64, u64)]) {
         for (replica, increments, decrements) in floors {
             if mutation::is_on(Mutation::ResetUnseen) {
@@ -167,7 +170,8 @@ impl RowRules for CounterRow {
         Some(Vec::new())
     }
 
-    /// Always returns `false`, because the floors must outlive a reset.
+    /// Always returns `false`. The row must be kept after a reset, because it records which
+    /// additions the reset canceled.
     fn is_empty(&self) -> bool {
         false
     }

@@ -23,21 +23,24 @@ pub enum Delta {
         /// New content, or `None` for a delete.
         content: Option<Content>,
     },
-    /// The origin's counter totals after an addition. Sending totals makes the delta idempotent.
+    /// The origin replica's cumulative counter totals after an addition. Sending totals instead of
+    /// the added amount makes the delta idempotent.
     CounterTotals {
         /// Sum of all increments by the origin.
         increments: u64,
         /// Sum of all decrements by the origin.
         decrements: u64,
     },
-    /// Resets a counter by discounting the per-replica totals that the origin had observed.
+    /// Resets a counter by canceling the additions that the origin region had observed from each
+    /// replica.
     CounterFloors {
         /// `(replica, increments, decrements)` tuples, sorted by replica.
         floors: Vec<(ReplicaId, u64, u64)>,
     },
     /// Adds a member to a set.
     MemberAdd { member: SubKey },
-    /// Removes the adds of a set member that the origin had observed.
+    /// Removes a member from a set. Cancels only the additions of that member that the origin
+    /// region had observed.
     MemberRemove { member: SubKey },
     /// Sets a map field.
     FieldPut {

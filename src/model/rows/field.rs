@@ -34,7 +34,8 @@ pub trait FieldValue: Clone + PartialEq {
     /// toward [`Row::size_bytes`].
     fn counted_bytes(&self) -> Option<u64>;
 
-    /// Returns the bytes that the value stores besides [`Self::counted_bytes`].
+    /// Returns the value's storage overhead in bytes, which is not included in
+    /// [`Self::counted_bytes`].
     fn overhead_bytes(&self) -> u64 {
         limits::ROW_OVERHEAD_BYTES
     }
@@ -98,7 +99,7 @@ impl<V> FieldVersion<V> {
 /// Stored state of a field. The row exists only while the field is in the map.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FieldRow<V = Bytes> {
-    /// Concurrent values in ascending rank order.
+    /// Concurrent values, sorted from lowest to highest timestamp.
     versions: Vec<FieldVersion<V>>,
 }
 
@@ -110,9 +111,11 @@ impl<V> Default for FieldRow<V> {
 }
 
 impl<V: FieldValue> FieldRow<V> {
-    /// Writes a value, replacing the values that the write has observed. If concurrent values
-    /// remain, returns the newly hidden value unless it equals the winner. A hidden value stays in
-    /// the row until a later write observes it.
+    /// Writes a value, replacing the values that the write has observed.
+    ///
+    /// If concurrent values remain, the highest timestamp wins and the other values are hidden from
+    /// readers. Returns the value that became hidden, unless it equals the winner. A hidden value
+    /// stays in the row until a later write observes it.
     pub fn put(&mut self, value: &V, change: &ChangeMeta<'_>) -> Option<LosingVersion> {
         self.remove(change);
         let previously_visible = self.versions.last().map(|version| version.dot);
@@ -161,7 +164,7 @@ impl<V: FieldValue> FieldRow<V> {
             .collect()
     }
 
-    /// Returns the highest-ranked value, which is visible to readers.
+    /// Returns the value that readers see, which is the value with the highest timestamp.
     #[must_use]
     pub fn visible(&self) -> Option<&FieldVersion<V>> {
         self.versions.last()
@@ -183,7 +186,7 @@ impl<V: FieldValue> FieldRow<V> {
         (!versions.is_empty()).then(|| versions.join("+"))
     }
 
-    /// Returns all values in ascending rank order.
+    /// Returns all concurrent values, sorted from lowest to highest timestamp.
     #[must_use]
     pub fn versions(&self) -> &[FieldVersion<V>] {
         &self.versions
@@ -201,8 +204,8 @@ impl<V: FieldValue> RowRules for FieldRow<V> {
         }
     }
 
-    /// Joins the rows and returns the values that were visible on either side and are now hidden by
-    /// a different value.
+    /// Merges another region's row into this row. Returns the values that lost: each was visible in
+    /// one of the two rows and is now hidden by a different value.
     fn join(&mut self, source: Row, vectors: &JoinedVectors<'_>) -> Option<Vec<LosingVersion>> {
         let source = V::downcast_row(source)?;
         let previously_visible =

@@ -11,7 +11,7 @@ use crate::model::record::RowId;
 use crate::model::rows::{LosingVersion, Row, TypeMismatch, object};
 use crate::model::vector::{Dot, VersionVector};
 
-/// Version vectors of the two sides of a join.
+/// Version vectors of the two replicas whose rows are being joined (merged by state).
 #[derive(Debug, Clone, Copy)]
 pub struct JoinedVectors<'a> {
     /// Changes reflected in the rows being updated.

@@ -11,7 +11,7 @@ use crate::model::rows::Row;
 /// A version that conflict resolution discarded or hid.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LosingVersion {
-    /// The version that remains visible.
+    /// The version that won the conflict and remains visible.
     pub winner: Version,
     /// The version that lost.
     pub version: Version,
@@ -46,7 +46,8 @@ pub enum LossReason {
     DeleteOverruled,
     /// A concurrent value of the same map field has a higher timestamp.
     ConcurrentField,
-    /// A causally later register write overwrote the version without listing it as replaced.
+    /// A causally later register write overwrote this version, but the client did not list it among
+    /// the versions to replace.
     Overruled,
     /// The row was corrupt on disk, and a repair replaced the version.
     Repaired,

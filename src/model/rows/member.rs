@@ -1,4 +1,4 @@
-//! Set member, stored as the dots of the adds that no remove has observed.
+//! Set member CRDT. Stores the dot (change ID) of each add operation that no remove has canceled.
 //!
 //! Sets are observed-remove sets without tombstones (Bieniusa et al., 2012), split into one row per
 //! member. The partition's version vector is the causal context. An add wins over a concurrent
@@ -15,13 +15,13 @@ use crate::model::vector::Dot;
 /// Stored state of a set member. The row exists only while the member is in the set.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct MemberRow {
-    /// Dots of the current adds, sorted.
+    /// Sorted dots (change IDs) of the add operations that keep the member in the set.
     dots: Vec<Dot>,
 }
 
 impl MemberRow {
-    /// Records an add, replacing the adds it has observed. A member therefore has at most one dot
-    /// per concurrent writer.
+    /// Records an add operation for this member, replacing the earlier add operations that `change`
+    /// has observed. A member therefore has at most one dot per concurrent writer.
     pub fn add(&mut self, change: &ChangeMeta<'_>) {
         self.remove(change);
         if mutation::is_on(Mutation::DropDot) {
@@ -31,7 +31,8 @@ impl MemberRow {
         self.dots.insert(position, change.dot);
     }
 
-    /// Removes the adds that the change has observed.
+    /// Cancels the add operations that `change` has observed. Concurrent add operations remain and
+    /// keep the member in the set.
     pub fn remove(&mut self, change: &ChangeMeta<'_>) {
         let removes_all = mutation::is_on(Mutation::RemoveUnseen);
         self.dots.retain(|dot| !removes_all && !change.has_seen(dot));

@@ -58,9 +58,9 @@ pub use register::{RegisterRow, RegisterVersion};
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[repr(u8)]
 pub enum RecordType {
-    /// A value that writes replace.
+    /// A single value that each write overwrites.
     Register = 1,
-    /// A number that writes add to.
+    /// An integer that clients increment or decrement.
     Counter = 2,
     /// A set with one row per member.
     Set = 3,
@@ -127,7 +127,8 @@ impl RecordType {
         }
     }
 
-    /// Returns the term for one row of a multi-row record, or `None` for single-row types.
+    /// Returns the noun for one row of this record type, such as "member" for a set. Returns `None`
+    /// for single-row types.
     #[must_use]
     pub fn part_name(self) -> Option<&'static str> {
         match self {
@@ -179,12 +180,13 @@ pub(crate) trait RowRules {
     /// Returns the size of the client data, or `None` if the row only records a deletion.
     fn size_bytes(&self) -> Option<u64>;
 
-    /// Returns the bytes that the row stores besides its key and [`Self::size_bytes`].
+    /// Returns the row's storage overhead in bytes, which excludes its key and
+    /// [`Self::size_bytes`].
     fn overhead_bytes(&self) -> u64 {
         limits::ROW_OVERHEAD_BYTES
     }
 
-    /// Returns the row's versions and values in ascending rank order.
+    /// Returns the row's versions and their values, sorted from lowest to highest timestamp.
     fn values(&self) -> Vec<(Version, Option<LostValue>)> {
         Vec::new()
     }
@@ -195,8 +197,8 @@ pub(crate) trait RowRules {
         Ok(None)
     }
 
-    /// Returns the entity tag and effect to report to the client, given the version it wrote, or
-    /// `None` if its write was a no-op.
+    /// Returns the entity tag and effect to report to the client after a write. `_written` is the
+    /// version that the write created, or `None` if the write was a no-op.
     fn write_result(&self, _written: Option<Version>, now: WallTime) -> (Option<String>, WriteEffect) {
         (self.tag(now), WriteEffect::Written)
     }
@@ -268,8 +270,9 @@ impl Row {
         self.rules().change_dots()
     }
 
-    /// Returns the listing index entry of a single-row record. Returns `None` if no value is
-    /// visible, and for sets and maps, whose entries count their rows.
+    /// Returns the listing index entry of a single-row record, or `None` if no value is visible.
+    /// Always returns `None` for sets and maps, because their index entries hold a row count that
+    /// one row cannot provide.
     #[must_use]
     pub fn summary(&self) -> Option<Summary> {
         self.rules().summary()
@@ -283,8 +286,9 @@ impl Row {
         size.map_or(0, |size| size.saturating_add(key_bytes(id)))
     }
 
-    /// Returns [`Self::size_bytes`] plus the row's overhead. A tombstone has a footprint too, but
-    /// never a larger one than the value it replaces, so a quota never prevents a delete.
+    /// Returns the row's footprint, which is [`Self::size_bytes`] plus storage overhead. A
+    /// tombstone also has a footprint, but it never exceeds the footprint of the deleted value. A
+    /// quota therefore never prevents a delete.
     #[must_use]
     pub fn footprint_bytes(&self, id: &RowId) -> u64 {
         let size = self.rules().size_bytes().unwrap_or(0);

@@ -15,8 +15,9 @@ use crate::model::rows::{
 };
 use crate::model::vector::Dot;
 
-/// Orders the writes of a `null` version. An expiration ranks just above the version that it
-/// expired, so that every newer write survives it.
+/// Returns the last-writer-wins sort key for a write to an object's `null` version. A lifecycle
+/// expiration sorts just above the version that it expired, so that every newer write wins over the
+/// expiration.
 fn rank(written: &FieldVersion<ObjectValue>) -> (Version, bool, Dot) {
     match written.value {
         ObjectValue::Tombstone {
@@ -26,8 +27,9 @@ fn rank(written: &FieldVersion<ObjectValue>) -> (Version, bool, Dot) {
     }
 }
 
-/// Reduces the row of a `null` version to its winner after a merge or join, and returns the losing
-/// writes. Returns `None` for any other row.
+/// Resolves concurrent writes to an object's `null` version after a merge or join. Keeps only the
+/// winning write in the row and returns the losing writes. Returns `None` if the row is not a
+/// `null` version.
 pub(super) fn resolve_null_version(part: Option<&SubKey>, row: &mut Row) -> Option<Vec<LosingVersion>> {
     let (Row::Object(row), NULL_VERSION) = (row, part?.as_str()) else {
         return None;
@@ -72,7 +74,8 @@ impl FieldValue for ObjectValue {
         LostValue::Object(self.clone())
     }
 
-    /// Tags count as overhead, whether they come with a version or later.
+    /// Returns the size of the object data, if any. Object tags count as overhead instead, whether
+    /// they were set at upload or later.
     fn counted_bytes(&self) -> Option<u64> {
         self.version()?.counted_bytes()
     }
@@ -115,7 +118,8 @@ impl FieldValue for Arc<ObjectVersion> {
         (!self.is_delete_marker).then_some(self.size)
     }
 
-    /// Excludes the entity tag, which changes when an upload is marked for completion.
+    /// Returns the size of the version's metadata. The entity tag is excluded, because it changes
+    /// when a multipart upload is marked for completion.
     fn overhead_bytes(&self) -> u64 {
         let inline = match &self.bytes {
             ObjectBytes::Inline(bytes) => bytes.len(),

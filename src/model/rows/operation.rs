@@ -19,9 +19,9 @@ pub enum Operation {
     /// Writes a register.
     PutRegister {
         content: Content,
-        /// Versions that the client has observed and replaces. `None` replaces all versions applied
-        /// in the region. Applied `lww` versions that are not listed lose to this write and go to
-        /// the conflict log.
+        /// Versions that the client has read and wants to replace. `None` replaces all versions
+        /// applied in the region. If an applied version was written under `lww` and is not listed,
+        /// it loses to this write and is recorded in the conflict log.
         context: Option<Vec<Version>>,
     },
     /// Deletes a register. Succeeds even if the register is absent.
@@ -35,7 +35,8 @@ pub enum Operation {
         /// Amount to add. May be negative.
         amount: i64,
     },
-    /// Resets the counter additions that the region has observed.
+    /// Resets a counter to zero. Additions that this region has not yet observed still count when
+    /// they arrive.
     ResetCounter,
     /// Adds and removes members of a set.
     UpdateSet {
@@ -54,8 +55,8 @@ pub enum Operation {
     PutFlag { enabled: bool },
     /// Deletes a flag. Succeeds even if the flag is absent.
     DeleteFlag,
-    /// Writes a new current version of an object. A precondition applies to the previous current
-    /// version.
+    /// Writes a new current version of an object. Any precondition is checked against the version
+    /// that was current before the write.
     PutObject {
         version: Arc<ObjectVersion>,
         /// Whether to add a version instead of replacing the `null` version.

@@ -53,7 +53,8 @@ impl RegisterVersion {
         self.content.as_ref().filter(|content| !content.is_expired(now))
     }
 
-    /// Returns whether keeping this version instead of `other` loses no data.
+    /// Returns whether this version makes `other` redundant, meaning that `other` can be discarded
+    /// without losing data.
     fn subsumes(&self, other: &Self) -> bool {
         match (&self.content, &other.content) {
             (Some(content), Some(other)) => content.subsumes(other),
@@ -69,15 +70,17 @@ impl RegisterVersion {
     }
 }
 
-/// The current versions of a register in ascending rank order. Never empty once written.
+/// The current versions of a register, sorted from lowest to highest timestamp. Never empty once
+/// the register has been written.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct RegisterRow {
     versions: Vec<RegisterVersion>,
 }
 
 impl RegisterRow {
-    /// Drops every `lww` version that does not rank highest, and returns the losing versions.
-    /// `incoming` is the write just merged, or `None` after a join.
+    /// Resolves last-writer-wins conflicts and returns the losing versions. An `lww` version is
+    /// dropped unless it has the highest timestamp in the row. `incoming` is the write just merged,
+    /// or `None` after a join.
     fn resolve(&mut self, incoming: Option<&ChangeMeta<'_>>) -> Vec<LosingVersion> {
         let winner = match incoming {
             Some(incoming) if mutation::is_on(Mutation::LastArrivalWins) => {
@@ -116,14 +119,14 @@ impl RegisterRow {
         .collect()
     }
 
-    /// Returns all versions, including tombstones, in ascending rank order.
+    /// Returns all versions, including tombstones, sorted from lowest to highest timestamp.
     #[must_use]
     pub fn versions(&self) -> &[RegisterVersion] {
         &self.versions
     }
 
-    /// Returns the versions visible at `now` in descending rank order. Skips tombstones, expired
-    /// versions and duplicates of a higher-ranked value.
+    /// Returns the versions visible at `now`, newest first. Skips tombstones, expired versions, and
+    /// versions with the same value as a newer visible version.
     pub fn visible(&self, now: WallTime) -> impl Iterator<Item = (&RegisterVersion, &Content)> {
         let versions = self.versions.iter().enumerate().rev();
         versions.filter_map(move |(index, version)| {
@@ -200,8 +203,9 @@ impl RowRules for RegisterRow {
         self.versions.iter().map(|version| version.dot).collect()
     }
 
-    /// Lists the highest-ranked value and the values that succeed it as versions expire. Expiration
-    /// is evaluated at read time.
+    /// Returns the register's listing index entry. The entry holds the newest value, followed by
+    /// the older values that take its place as newer values expire. Expiration is evaluated at read
+    /// time.
     fn summary(&self) -> Option<Summary> {
         let mut listed: Vec<ListedVersion> = Vec::new();
         for version in self.versions.iter().rev() {
@@ -226,8 +230,9 @@ impl RowRules for RegisterRow {
         sizes.reduce(|all, size| all + size)
     }
 
-    /// Ordinary content types are part of the fixed charge, so changing one does not count as
-    /// growth.
+    /// Returns the storage overhead of all versions. Each version counts as `ROW_OVERHEAD_BYTES` or
+    /// the length of its content type, whichever is greater. Switching between content types of
+    /// ordinary length therefore does not increase usage.
     fn overhead_bytes(&self) -> u64 {
         let contents = self.versions.iter().map(|version| version.content.as_ref());
         let types = contents.map(|content| content.map_or(0, |content| content.content_type.len() as u64));

@@ -50,8 +50,8 @@ impl<S: RowSource> Workspace<'_, S> {
         Ok(())
     }
 
-    /// Returns the newest version of an object other than the version in row `id`, which must have
-    /// been the newest.
+    /// Returns the newest version of an object, ignoring row `id`. That row must have held the
+    /// object's newest version until now.
     pub(super) fn newest_excluding(&self, id: &RowId) -> Result<Option<ObjectSummary>, S::Error> {
         let (record, rows) = (&id.record, &self.overlay.rows);
         let summarize = |id: &RowId, row: &Row| ObjectSummary::from_row(id.sub_key.as_ref()?, row);

@@ -30,7 +30,8 @@ pub struct Preparation {
     now: WallTime,
     /// Whether the current transaction's namespace has reached a quota.
     is_over_quota: bool,
-    /// Growth of the current transaction, if it is being measured.
+    /// Change in storage usage caused by the current transaction, or `None` if it is not being
+    /// measured.
     growth: Option<Growth>,
 }
 
@@ -55,8 +56,8 @@ impl Preparation {
         }
     }
 
-    /// Starts a new commit whose timestamps follow this commit's. `vector` may cover this commit's
-    /// changes.
+    /// Starts a new commit whose timestamps continue after the timestamps of this commit. The new
+    /// commit depends on `vector`, which may already include this commit's changes.
     #[must_use]
     pub fn restart(&self, vector: &VersionVector) -> Self {
         let hlc = self.commit.hlc.plus(self.commit.changes.len() as u64);
@@ -69,14 +70,14 @@ impl Preparation {
         (!self.commit.changes.is_empty()).then_some(self.commit)
     }
 
-    /// Executes `writes` in order as consecutive changes, each observing the preceding writes. The
-    /// workspace and the commit are rolled back if any write is rejected, or if the combined growth
-    /// violates a quota in `exceeded`.
+    /// Executes `writes` in order, each observing the effects of the preceding writes. The
+    /// workspace and the commit are rolled back if any write is rejected, or if the combined
+    /// increase in usage violates a quota in `exceeded`.
     ///
     /// # Errors
     /// The outer error means that rows could not be read or merged, and the workspace must be
-    /// discarded. The inner error means that a quota prevented the transaction from reaching an
-    /// outcome.
+    /// discarded. The inner error means that the transaction was rolled back because of a quota and
+    /// has no `Outcome`.
     pub fn execute_all<S: RowSource>(
         &mut self,
         workspace: &mut Workspace<'_, S>,
@@ -114,12 +115,14 @@ impl Preparation {
         Ok(Ok(Ok(results)))
     }
 
-    /// Makes the next call of [`Self::execute_all`] measure its growth.
+    /// Makes the next call of [`Self::execute_all`] measure how much its writes change storage
+    /// usage.
     pub fn measure_growth(&mut self) {
         self.growth = Some(Growth::default());
     }
 
-    /// Stops measuring and returns the growth, which is zero for a rejected transaction.
+    /// Returns the measured change in storage usage and stops measuring. The change is zero for a
+    /// rejected transaction.
     pub fn take_growth(&mut self) -> Growth {
         self.growth.take().unwrap_or_default()
     }
@@ -242,7 +245,8 @@ impl Preparation {
         let row = workspace.row(&request.record().sub_row(id.clone()));
         let is_stored = row.map_err(ApplyError::Source)?.is_some();
         let part = id.clone();
-        // A delete must succeed at the quota, so an unknown key gets no tombstone then.
+        // A delete must succeed even when the quota is exhausted. In that case, skip the tombstone
+        // for a key that is not stored, because it would increase usage.
         let removal = if part == null_version() && (is_stored || !self.is_over_quota) {
             let value = ObjectValue::Tombstone { expired };
             Delta::ObjectPut { part, value }
@@ -370,8 +374,9 @@ impl Preparation {
         Ok(Ok(Applied { version, tag, effect }))
     }
 
-    /// Executes a write to a multi-row record. Removals must come first in `deltas`, so that a part
-    /// that is both removed and added remains, as the API documents.
+    /// Executes a write to a multi-row record. Removals must come first in `deltas`. If a write
+    /// both removes and adds the same member, field or part, the addition then wins, as the API
+    /// documents.
     fn write_parts<S: RowSource>(
         &mut self,
         workspace: &mut Workspace<'_, S>,

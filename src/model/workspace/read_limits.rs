@@ -20,11 +20,12 @@ impl<S: RowSource> Workspace<'_, S> {
         self.read_bytes >= limits::ENTRY_READ_BUDGET_BYTES
     }
 
-    /// Loads the rows of a transaction until they exceed [`limits::TRANSACTION_READ_BYTES_MAX`],
-    /// and returns the position of the write that exceeded the limit. A single row always passes.
+    /// Loads the rows of a transaction until their total size exceeds
+    /// [`limits::TRANSACTION_READ_BYTES_MAX`]. Returns the index of the write that exceeded the
+    /// limit, if any. A transaction that reads only one row is exempt.
     ///
     /// Rows that are already loaded count too, so the result does not depend on which other
-    /// transactions share the entry.
+    /// transactions share the log entry.
     ///
     /// # Errors
     /// Fails if a row cannot be read.
@@ -48,8 +49,9 @@ impl<S: RowSource> Workspace<'_, S> {
     }
 }
 
-/// Returns the registers and map fields that a write touches. Other rows are exempt: counters,
-/// flags and set members are small, and clients cannot split object or upload operations.
+/// Returns the rows of a write that count toward the transaction read limit: registers and map
+/// fields. Counters, flags and set members are exempt because they are small. Objects and uploads
+/// are exempt because clients cannot split those operations.
 fn limited_rows(write: &WriteRequest) -> Vec<RowId> {
     match &write.operation {
         Operation::PutRegister { .. } | Operation::DeleteRegister { .. } => vec![write.record().row()],

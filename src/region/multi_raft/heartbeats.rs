@@ -28,8 +28,8 @@ impl MultiRaft {
             unhealthy.is_some_and(|unhealthy| self.can_be_led_by_others(group, unhealthy))
         };
         // Do not renew leases without a reachable quorum. Grants from a minority are useless and
-        // can be harmful: this node may have missed a membership change, and an unknown successor
-        // may need the votes that those grants block, including this node's.
+        // can be harmful, because each grant blocks its member from voting, including this node. If
+        // this node has missed a membership change, an unknown successor may need those votes.
         let suspected = state.liveness.suspected(now);
         let leads: BTreeMap<PartitionId, u64> = (0..)
             .map(PartitionId)
@@ -74,11 +74,11 @@ impl MultiRaft {
         }
     }
 
-    /// Handles a heartbeat and returns the acknowledgment, or `None` if nothing is granted to the
-    /// sender.
+    /// Handles a heartbeat and returns the acknowledgment, which grants leader leases to the
+    /// sender. Returns `None` if nothing is granted.
     ///
-    /// The grants bind this node immediately, before the acknowledgment is sent. Anything in it
-    /// that must survive a crash is already durable.
+    /// The leases restrict this node's votes immediately, even before the acknowledgment is sent.
+    /// Any acknowledged state that must survive a crash is already durable.
     pub(in crate::region) fn on_heartbeat(
         &self,
         from: NodeId,
@@ -130,8 +130,9 @@ impl MultiRaft {
     }
 
     /// Records that the region has issued timestamps up to `through`, possibly in partitions that
-    /// this node does not hold. Other regions wait for the closed timestamp to pass them in every
-    /// partition, including the partitions that this node leads.
+    /// this node does not hold. This node must still advance its closed timestamps that far,
+    /// because other regions wait for the closed timestamp of every partition to pass the issued
+    /// timestamps.
     fn observe_issued_timestamp(&self, through: Hlc) {
         let partitions = &self.context.partitions;
         let holds = |partition| self.context.groups.holds(partition);

@@ -22,7 +22,7 @@ impl MultiRaft {
         skips_lease_check || self.has_lease(partition, group, now)
     }
 
-    /// Returns the most preferred leader other than this node.
+    /// Returns the first voter in the group's leadership preference order, excluding this node.
     pub(in crate::region) fn preferred_successor(&self, partition: PartitionId) -> Option<MemberId> {
         let state = self.lock();
         let order = state.groups[usize::from(partition.0)].order(&state.plan);
@@ -58,8 +58,9 @@ impl MultiRaft {
         self.lock().plan.members().keys().eq([&self.local_id])
     }
 
-    /// Advances the closed timestamps for other regions, based on the floors that members have
-    /// stored.
+    /// Advances the closed timestamp of each group that this node leads, based on the timestamp
+    /// floors that the group's members have stored. The closed timestamps are later sent to other
+    /// regions.
     fn advance_closed_timestamps(&self) {
         let mut state = self.lock();
         let local_floor = state.floor.acknowledged();
@@ -99,7 +100,7 @@ impl MultiRaft {
         }
     }
 
-    /// Resends leadership to partition actors that have restarted.
+    /// Notifies each restarted partition actor if this node is still the partition's leader.
     pub(in crate::region) fn resume_restarted_partitions(&self) {
         let restarted = (0..).map(PartitionId).take(self.groups.len());
         for partition in restarted.filter(|partition| self.context.groups.view(*partition).has_restarted) {
@@ -117,9 +118,9 @@ impl MultiRaft {
         }
     }
 
-    /// Returns the groups that this node has led without a lease for a while, each at most once per
-    /// second. Their leadership needs confirming, because an idle leader is not notified when it is
-    /// deposed.
+    /// Returns the groups whose leadership this node must confirm because it has had no lease for a
+    /// while. Each group is returned at most once per second. The check is needed because an idle
+    /// leader is not notified when it is deposed.
     pub(in crate::region) fn groups_to_confirm(&self) -> Vec<Group> {
         let now = self.now();
         // Openraft cannot respond while the disk is stalled.
@@ -145,8 +146,8 @@ impl MultiRaft {
             .collect()
     }
 
-    /// Returns the groups led by this node in which a reachable member may have missed the latest
-    /// commit index.
+    /// Returns the groups that need their commit index resent because a reachable member may have
+    /// missed it. Only includes groups that this node leads.
     pub(in crate::region) fn groups_needing_commit_resend(&self) -> Vec<Group> {
         let now = self.now();
         let (led, suspected) = {
@@ -195,8 +196,8 @@ impl MultiRaft {
     /// times per second.
     pub(in crate::region) fn tick(&self) -> Vec<Group> {
         if self.is_only_member() {
-            // A leader renews its local lease grant when it builds a heartbeat, which nothing else
-            // triggers without peers.
+            // A leader renews its own lease grant when it builds a heartbeat. Without peers no
+            // heartbeats are sent, so build one here.
             let _ = self.build_heartbeat();
         }
         self.advance_closed_timestamps();

@@ -49,8 +49,8 @@ struct LeaderState {
     since: Tick,
     /// Last time that the lease was valid or a leadership confirmation was scheduled.
     confirmed_at: Tick,
-    /// Whether a leadership transfer has been attempted. Members are then released, so this leader
-    /// has no lease.
+    /// Whether a leadership transfer has been attempted in this epoch. A transfer releases the
+    /// members from the leases they granted, so this leader can no longer rely on a lease.
     has_yielded: bool,
     /// Whether a leadership transfer is in progress.
     is_transferring: bool,
@@ -69,13 +69,16 @@ pub(super) struct GroupState {
     pub(super) change: MembershipChange,
     candidacy: Candidacy,
     leading: Option<LeaderState>,
-    /// Applied index at the last check, if the log had unapplied entries.
+    /// Applied index at the last check for stalled followers. `None` if the log had no unapplied
+    /// entries at that time.
     applied_at_last_check: Option<RaftIndex>,
-    /// Closed timestamp floors received with votes for this node, by candidacy.
+    /// Closed timestamp floors that voters sent with their votes for this node, each paired with
+    /// the epoch of the election.
     voter_floors: Vec<(Epoch, Hlc)>,
     /// Whether this node is about to drop its replica.
     pub(super) is_leaving: bool,
-    /// Whether this node is neither assigned a replica nor the leader.
+    /// Whether the local replica is surplus: the placement plan does not assign the partition to
+    /// this node, and this node is not its leader.
     is_spare: bool,
     pub(super) recovery: Recovery,
     /// Set while this node's replica conflicts with the leader's log.
@@ -111,8 +114,8 @@ impl GroupState {
         leading.is_some_and(|leading| !leading.is_transferring)
     }
 
-    /// Returns whether `voters` could replace the current voters without violating this leader's
-    /// closed timestamp.
+    /// Returns whether a quorum of `voters` has stored this leader's closed timestamp. Only then
+    /// can they safely replace the current voters.
     pub(super) fn is_closed_timestamp_stored_by(&self, voters: &BTreeSet<MemberId>) -> bool {
         let leading = self.leading.as_ref();
         leading.is_some_and(|leading| leading.closed.is_persisted_by(&Voters::new(voters.clone())))
@@ -163,9 +166,11 @@ pub struct MultiRaftParts {
     pub partitions: Arc<[PartitionHandle]>,
     /// Persisted closed timestamp floor.
     pub floor: Hlc,
-    /// The lowest incarnation that cannot have been in use before this node started.
+    /// Lower bound for a new incarnation number. Lower numbers may have been used before this node
+    /// started.
     pub earliest_incarnation: Incarnation,
-    /// Starts a new incarnation even if the other nodes confirm this node's state.
+    /// Whether to start a new incarnation even if the other nodes confirm that this node's state is
+    /// current.
     pub forces_new_incarnation: bool,
 }
 
@@ -177,8 +182,8 @@ pub struct MultiRaft {
     pub(super) nodes: BTreeMap<NodeId, Option<Zone>>,
     pub(super) context: Arc<NodeContext>,
     pub(super) partitions: Arc<[PartitionHandle]>,
-    /// Connections to the other nodes. Set after construction, because the connection tasks need
-    /// this value first.
+    /// Connections to the other nodes. Set after construction, because the `MultiRaft` must exist
+    /// before the connection tasks can use it.
     pub(super) connections: OnceLock<PeerConnections>,
     /// Pending commit index notifications for the groups that this node leads.
     pub(super) commit_indexes: CommitIndexQueue,
@@ -186,7 +191,7 @@ pub struct MultiRaft {
     pub(super) forces_new_incarnation: bool,
     groups: Vec<RwLock<Option<Group>>>,
     started: Tick,
-    /// Result of the last [`Self::check_disk`] call.
+    /// Whether the disk was stalled at the last [`Self::check_disk`] call.
     disk_stalled: AtomicBool,
     state: Mutex<State>,
     me: Weak<Self>,

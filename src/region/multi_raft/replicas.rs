@@ -45,9 +45,9 @@ impl State {
 }
 
 impl MultiRaft {
-    /// Marks unassigned replicas as spare, unless this node leads them, so that their reads go to
-    /// other nodes. A node is not notified when it is removed from a group, so such a replica can
-    /// silently become stale.
+    /// Marks each local replica as spare if it is neither assigned to this node nor led by it.
+    /// Reads of a spare replica are routed to other nodes. Such a replica can silently become
+    /// stale, because a node is not notified when it is removed from a group.
     pub(in crate::region) fn publish_spare_replicas(&self) {
         let mut state = self.lock();
         let State {

@@ -5,8 +5,9 @@
 //! block their writes. It therefore omits those groups from its heartbeats. Its leases expire, and
 //! the other members elect a new leader.
 //!
-//! After repeated stalls, this continues for a stabilization period. Otherwise a disk that takes 6
-//! s per batch would lose its leases on every batch while its node remained the leader.
+//! After repeated stalls, the node keeps omitting the groups for a stabilization period. Otherwise
+//! a node whose disk takes six seconds per batch would lose its leases during every batch but
+//! remain the leader.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
@@ -18,7 +19,8 @@ use crate::model::limits;
 use crate::model::tick::Tick;
 
 impl MultiRaft {
-    /// Checks whether the local disk is stalled or was recently, and logs transitions.
+    /// Checks whether the local disk is stalled or has stalled recently. Logs when a stall starts
+    /// or ends.
     pub(super) fn check_disk(&self, now: Tick) -> CommitDelay {
         let (context, region) = (&self.context, self.context.identity.region);
         let delay = context.health.commit_delay(context.committer.as_ref(), now);
@@ -44,8 +46,9 @@ impl MultiRaft {
         self.disk_stalled.load(Ordering::Relaxed)
     }
 
-    /// Returns the health to report to peers. A recent disk stall overrides the configured
-    /// thresholds, so that no leadership is transferred to this node.
+    /// Returns this node's health for reporting to peers. After a recent disk stall, the node is
+    /// reported as unhealthy regardless of the configured thresholds. This keeps peers from
+    /// transferring leadership to it.
     pub(in crate::region) fn local_health(&self) -> NodeHealth {
         let mut health = self.context.health.local_health();
         let disk = self.check_disk(self.now());
@@ -68,8 +71,8 @@ impl MultiRaft {
         unhealthy
     }
 
-    /// Returns whether the group has a healthy quorum without this node. If not, giving up
-    /// leadership would only disable lease reads.
+    /// Returns whether the group has a healthy quorum without this node. If not, no other node
+    /// could take over, and giving up leadership would only disable lease-based reads.
     pub(super) fn can_be_led_by_others(&self, group: &GroupState, unhealthy: &BTreeSet<MemberId>) -> bool {
         group
             .voters

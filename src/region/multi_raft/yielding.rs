@@ -9,16 +9,17 @@ use crate::model::tick::Tick;
 use crate::partition::{Leadership, PartitionMessage};
 use crate::raft::Group;
 
-/// Minimum node uptime and leadership duration before a group is transferred to its preferred
-/// leader.
+/// Minimum time that this node must have been running, and leading a group, before it transfers the
+/// group to its preferred leader.
 const STABLE_MS: u64 = 3_000;
 /// Maximum number of concurrent rebalancing transfers. Each blocks the group's writes for about
 /// half a second.
 const CONCURRENT_TRANSFERS_MAX: usize = 4;
 
 impl MultiRaft {
-    /// Returns a limited number of groups to transfer, each with a preferred leader that has
-    /// returned or can reach more nodes.
+    /// Returns up to `CONCURRENT_TRANSFERS_MAX` groups whose leadership should be transferred, each
+    /// with its successor. The successor is a preferred member that has come back online or can
+    /// reach more nodes than this node.
     pub(in crate::region) fn rebalancing_transfers(&self) -> Vec<(Group, MemberId)> {
         let now = self.now();
         let is_stable = |since: Tick| now.millis_since(since) >= STABLE_MS;
@@ -146,8 +147,8 @@ impl MultiRaft {
         self.partitions[usize::from(partition.0)].send(PartitionMessage::LeadershipChanged(Some(leadership)));
     }
 
-    /// Returns the epoch if this node is the leader and accepts writes, which implies that it has
-    /// applied everything committed before it started serving.
+    /// Returns the current epoch if this node leads the partition and accepts writes. Such a leader
+    /// has applied every entry that was committed before it started serving.
     pub(in crate::region) fn serving_epoch(&self, partition: PartitionId) -> Option<Epoch> {
         let epoch = {
             let state = self.lock();

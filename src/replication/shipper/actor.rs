@@ -44,7 +44,7 @@ pub(super) struct Session {
     pub(super) lanes: Vec<mpsc::Sender<Bytes>>,
     /// Last version vector sent in a heartbeat on this connection, per partition.
     pub(super) sent_vectors: Vec<VersionVector>,
-    /// Last set of led partitions sent on this connection.
+    /// The partitions that this node leads, as last reported to the peer on this connection.
     pub(super) sent_leads: Option<LeadershipClaim>,
 }
 
@@ -55,19 +55,21 @@ pub(crate) struct Shipper {
     pub(super) link: Arc<Link>,
     pub(super) partitions: Arc<[PartitionHandle]>,
     pub(super) outbox: Outbox,
-    /// Shared with the thread that packs a large batch.
+    /// Encodes and compresses batches. Shared because large batches are compressed on another
+    /// thread.
     pub(super) packer: Arc<Mutex<Packer>>,
     /// Partitions that this node led at the last routing update. Only used in multi-node regions.
     pub(super) led: BTreeMap<PartitionId, Term>,
     pub(super) session: Option<Session>,
-    /// Deadline of the earliest scheduled pump.
+    /// Time at which the earliest scheduled `Pump` message will trigger shipping.
     pub(super) pump_due: Option<Tick>,
     pub(super) pace: BatchPacer,
     pub(super) is_growth_announced: Arc<AtomicBool>,
-    /// Next lane in the round-robin. `next_turn` selects the lane's first partition.
+    /// Next lane to ship from, in round-robin order. `next_turn` determines which of the lane's
+    /// partitions is read first.
     pub(super) next_lane: u16,
     pub(super) next_turn: u16,
-    /// Whether the next lane's turn is already scheduled.
+    /// Whether a `PumpLane` message is already scheduled to ship the next lane's batch.
     pub(super) is_turn_scheduled: bool,
     pub(super) heartbeats: u32,
     /// Last closed timestamp sent to the peer.

@@ -50,11 +50,11 @@ impl Shipper {
         self.pump(myself).await
     }
 
-    /// Reports changes from this region that the peer has but this node lost, before the partition
-    /// reuses their sequence numbers.
+    /// Detects changes that this region wrote and the peer still has, but that this node has lost.
+    /// Notifies the affected partition before it reuses their sequence numbers.
     ///
-    /// Skipped in multi-node regions, where the node is more likely just lagging. Heartbeat
-    /// processing detects loss there.
+    /// The check is skipped in multi-node regions, where the node is more likely just lagging.
+    /// Those regions detect data loss when they process heartbeats.
     fn check_for_lost_changes(&self, vectors: &[PartitionVector]) {
         if !self.context.groups.is_single_node() {
             return;

@@ -13,9 +13,10 @@ pub(crate) enum ShipperMessage {
     Disconnected,
     /// Commits were appended to a partition log.
     LogGrown,
-    /// The batch delay has elapsed, or more batches are ready.
+    /// Ships pending commits, because the batch delay has elapsed or more batches are ready.
     Pump,
-    /// The next lane's share of the batch delay has passed.
+    /// Ships one batch from the next lane. The lanes take turns at intervals spread over the batch
+    /// delay.
     PumpLane,
     /// The peer has durably applied these version vectors.
     Acknowledged(Vec<PartitionVector>),

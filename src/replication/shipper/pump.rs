@@ -75,9 +75,9 @@ impl Shipper {
         Ok(())
     }
 
-    /// Schedules an early heartbeat if the closed timestamp has advanced. Clients with session
-    /// tokens wait for it in other regions, even in unrelated partitions, and should not have to
-    /// wait for the next periodic heartbeat.
+    /// Schedules an early heartbeat if the closed timestamp has advanced. In other regions,
+    /// requests with a session token wait for the closed timestamp, even if they read unrelated
+    /// partitions. The early heartbeat saves them from waiting for the next periodic one.
     pub(super) fn schedule_closed_timestamp(&mut self, myself: &ActorRef<ShipperMessage>) {
         // In a multi-node region, the closed timestamp advances only once a quorum has stored it.
         let wanted = self.context.partitions.max_local_timestamp();
@@ -136,9 +136,10 @@ impl Shipper {
         }
     }
 
-    /// Publishes whether the log is missing commits that the peer needs. Cleared while
-    /// disconnected, because the peer reports its state on reconnect. `retention` separately
-    /// reports the truncation of unacknowledged commits.
+    /// Publishes whether the peer needs a resync because the log no longer has the commits it
+    /// needs. The flag is cleared while the peer is disconnected, because the peer reports its
+    /// state again when it reconnects. `retention` separately reports the truncation of
+    /// unacknowledged commits.
     pub(super) fn publish_needs_resync(&self) {
         let needs_resync = self.outbox.holds().any(|hold| *hold == Hold::Resync);
         self.link.set_needs_resync(self.session.is_some() && needs_resync);
@@ -207,7 +208,7 @@ impl Shipper {
         let bytes = frame.len() as u64;
         let plain_bytes = plain_bytes.map_or(bytes, u64::from);
         self.link.shipped().record(collected.changes, plain_bytes, bytes);
-        // Send the traces only if the batch still fits after them.
+        // Send the traces only if the channel has room for both the traces and the batch.
         if sender.capacity() > 1 && !collected.traced.is_empty() {
             let _ = sender.try_send(Message::Traced(collected.traced).encode());
         }
@@ -224,8 +225,9 @@ impl Shipper {
         }
     }
 
-    /// Publishes the peer's watermark for a partition, unless it claims more changes than this
-    /// region has written. Only the leader can check that reliably.
+    /// Publishes the peer's watermark, which is its acknowledged replication progress in a
+    /// partition. The update is skipped if the peer claims more changes than this region has
+    /// written. Only the partition's leader can detect such a claim reliably.
     pub(super) fn publish_watermark(&mut self, partition: PartitionId) {
         // Before the incarnation is confirmed, the peer may be reporting changes lost in a
         // rollback.
@@ -326,7 +328,8 @@ impl Shipper {
         // Read the ping first, so that the heartbeat covers everything this region had acknowledged
         // when the peer sent it.
         let peer_ping = self.link.last_ping();
-        // Read this before the partitions, so that any timestamp issued afterward is greater.
+        // Read the highest local timestamp before the partition states, so that any timestamp
+        // issued afterward is greater.
         let mut through = self.context.partitions.max_local_timestamp();
         if mutation::is_on(Mutation::CloseTimestampEarly) {
             let now = self.context.clock.now();

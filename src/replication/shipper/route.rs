@@ -33,9 +33,9 @@ impl Shipper {
         Ok(())
     }
 
-    /// Updates routing if local leadership has changed. Shippers are not notified of elections, so
-    /// this runs on every heartbeat and whenever a log grows, which includes the start of a new
-    /// leadership.
+    /// Updates the set of partitions shipped to the peer if this node has gained or lost
+    /// leadership. Shippers are not notified of elections, so this check runs on every heartbeat
+    /// and every `LogGrown` message. That message is also sent when this node becomes a leader.
     pub(super) async fn check_local_leadership(
         &mut self,
         myself: &ActorRef<ShipperMessage>,

@@ -14,8 +14,8 @@ use crate::ports::chunks::ChunkError;
 use crate::ports::store::{Store, StoreError};
 use crate::wire::chunks::SegmentNumber;
 
-/// Reads every chunk in a data directory and passes its last put time and data to `visit`. Returns
-/// a description of each segment whose usage counters are wrong.
+/// Reads every chunk in a data directory and calls `visit` with the chunk's ID, the time of its
+/// last `put`, and its data. Returns a description of each segment whose usage counters are wrong.
 ///
 /// # Errors
 /// Fails if the directory cannot be read, index recovery fails or `visit` fails.

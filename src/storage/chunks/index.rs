@@ -1,9 +1,9 @@
-//! Index of chunk locations and segment usage, kept in the store.
+//! Index of chunk locations and segment usage, kept in the key-value store.
 //!
-//! The index is updated after the segments, without an fsync. Each write set contains chunk
-//! locations and the offset up to which the newest segment is indexed. A crash loses only a suffix
-//! of these sets, leaving a consistent earlier index and the offset from which to replay the
-//! segment (`recovery.rs`). Only the writer thread modifies the index.
+//! The index is updated after the segment files are written, without an fsync. Each update contains
+//! chunk locations and the offset up to which the newest segment has been indexed. A crash loses
+//! only the most recent updates, so the remaining index is consistent. Recovery replays the segment
+//! from the stored offset (`recovery.rs`). Only the writer thread modifies the index.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
@@ -64,9 +64,10 @@ impl Index {
         self.segments.lock().clone()
     }
 
-    /// Returns compaction candidates: segments that are less than half live, ordered by live bytes.
-    /// Segments with corrupt chunks, which cannot be moved, come last. Excludes the newest segment,
-    /// which is still growing.
+    /// Returns the segments to compact, which are those with less than half of their space in use.
+    /// Segments with the fewest live bytes come first. Segments with corrupt chunks come last,
+    /// because those chunks cannot be moved. The newest segment is excluded because it is still
+    /// growing.
     pub(super) fn mostly_unused(&self, corrupt: &BTreeSet<SegmentNumber>) -> Vec<SegmentNumber> {
         let mut segments = self.segments();
         segments.pop_last();
@@ -115,8 +116,8 @@ impl Index {
         }
     }
 
-    /// Removes an empty segment from the index. Syncs this and all earlier writes, because the file
-    /// is deleted next.
+    /// Removes an empty segment from the index. Makes the removal and all earlier index updates
+    /// durable, because the caller deletes the segment file next.
     pub(super) fn remove_segment(&self, number: SegmentNumber) -> Result<(), StoreError> {
         let mut set = WriteSet::new();
         set.delete(Family::Chunks, &keys::segment(number));
@@ -166,7 +167,8 @@ impl IndexBatch<'_> {
         }
     }
 
-    /// Indexes a record and advances the segment's indexed offset past it.
+    /// Adds a segment record to the index and marks the segment as indexed up to the end of that
+    /// record.
     pub(super) fn add(
         &mut self,
         segment: SegmentNumber,

@@ -1,5 +1,6 @@
-//! In-memory chunk store for simulation and for testing users of the port. Every completed put
-//! survives a crash, which is the only crash behavior observable through the port.
+//! In-memory chunk store for simulation and for testing code that uses `ChunkStore`. Every
+//! completed `put` survives a crash. No other crash behavior is simulated, because none is
+//! observable through the trait.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;

@@ -110,8 +110,8 @@ impl FileChunks {
 
     /// Stops accepting writes and waits for the queue to drain.
     ///
-    /// On the writer thread, returns immediately and lets the queue drain afterward. That happens
-    /// when an `is_used` callback holds the last reference to the store.
+    /// If called on the writer thread itself, returns immediately, and the queue drains afterward.
+    /// This happens when an `is_used` callback drops the last reference to the chunk store.
     pub fn close(&self) {
         self.queue.close();
         let thread = self.thread.lock().take();
@@ -123,8 +123,9 @@ impl FileChunks {
         }
     }
 
-    /// Runs a blocking read in a separate task. A caller that prefetches for a slow client stops
-    /// polling, and would otherwise hold its read permit for that whole time.
+    /// Runs a blocking read in a separate task, which releases its read permit even if the caller
+    /// stops polling. Otherwise a caller that prefetches for a slow client would hold the permit
+    /// for as long as it waits for that client.
     async fn read<T: Send + 'static>(
         &self,
         work: impl FnOnce(&Reader) -> Result<T, ChunkError> + Send + 'static,

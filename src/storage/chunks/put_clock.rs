@@ -1,4 +1,4 @@
-//! Clock for chunk put times and idle checks.
+//! Clock that timestamps chunk writes and measures how long a chunk has been idle.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -7,8 +7,8 @@ use crate::model::hlc::WallTime;
 use crate::model::tick::Tick;
 use crate::ports::clock::Clock;
 
-/// Starts at the wall time and then advances monotonically, so that a clock adjustment cannot make
-/// a recently written chunk appear old.
+/// A clock that starts at the current wall time and then advances monotonically. Adjusting the
+/// system clock therefore cannot make a recently written chunk appear old.
 pub(super) struct PutClock {
     clock: Arc<dyn Clock>,
     start_time: WallTime,

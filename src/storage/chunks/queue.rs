@@ -1,10 +1,10 @@
 //! Work queue and group commit for the chunk writer thread.
 //!
-//! Each batch costs an fsync. Its writers usually submit again soon, while other writers are
-//! already queued. Flushing immediately would split the writers into two alternating groups, with
-//! each fsync serving only half of them. The next batch therefore waits briefly for the previous
-//! batch's writers. A lone writer never waits, and waiting is suspended for a while if the writers
-//! do not return in time.
+//! Each batch costs an fsync. The callers in a finished batch usually submit again soon, while
+//! other callers are already queued. Flushing immediately would split the callers into two
+//! alternating groups, with each fsync serving only half of them. The next batch therefore waits
+//! briefly for the previous batch's callers to submit again. If they do not submit in time, the
+//! next few batches skip the wait. A lone caller never waits.
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
@@ -19,14 +19,15 @@ use crate::model::object::ChunkId;
 use crate::ports::store::StoreError;
 use crate::wire::chunks::ChunkLocation;
 
-/// Number of batches flushed immediately after a wait that gathered too few puts.
+/// Number of batches that skip the group commit delay after a delay has collected too few puts.
 const IMMEDIATE_BATCHES: u32 = 15;
 
 /// A chunk to be stored.
 pub(super) struct Put {
     pub(super) id: ChunkId,
     pub(super) bytes: Bytes,
-    /// Source location for a compaction move, which is skipped if the chunk is no longer there.
+    /// The chunk's old location, if compaction is moving the chunk. The move is skipped if the
+    /// chunk is no longer at that location.
     pub(super) moved_from: Option<ChunkLocation>,
     pub(super) done: oneshot::Sender<Result<(), StoreError>>,
     /// Queue capacity held by this put, released on drop.
@@ -46,7 +47,8 @@ struct QueueState {
     tasks: VecDeque<Task>,
     puts: VecDeque<Put>,
     is_closed: bool,
-    /// Number of puts that the next batch waits for, up to its deadline.
+    /// Target number of puts in the next batch. The batch is delayed until this many puts are
+    /// queued or the deadline passes.
     expected: usize,
     deadline: Instant,
     /// Number of upcoming batches to flush without waiting.
@@ -99,7 +101,7 @@ impl Queue {
         }
     }
 
-    /// Queues a put. The queue is bounded by the permit that each put holds.
+    /// Queues a put. Each put holds a semaphore permit, which bounds the size of the queue.
     pub(super) fn put(&self, put: Put) -> Result<(), StoreError> {
         let mut state = self.state.lock();
         if state.is_closed {
@@ -166,8 +168,8 @@ impl Queue {
         }
     }
 
-    /// Sets the next batch's target size and deadline after writing `count` puts in `duration`.
-    /// Call this before completing those puts.
+    /// Records that a batch of `count` puts took `duration` to write, and sets the next batch's
+    /// target size and deadline. Must be called before the written puts are acknowledged.
     pub(super) fn on_batch_written(&self, count: usize, duration: Duration) {
         let max_wait = (duration / 4).min(Duration::from_micros(limits::CHUNK_BATCH_DELAY_US_MAX));
         let mut state = self.state.lock();

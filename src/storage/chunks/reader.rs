@@ -59,8 +59,8 @@ impl Reader {
         Ok(location.is_some_and(|location| !self.is_corrupt(&location)))
     }
 
-    /// Verifies about `bytes_max` bytes of the chunks following `after`, and returns the IDs of
-    /// corrupt chunks.
+    /// Verifies the chunks whose IDs sort after `after`, and returns the IDs of corrupt chunks.
+    /// Stops after reading about `bytes_max` bytes.
     pub(super) fn verify(&self, after: Option<ChunkId>, bytes_max: u64) -> Result<ChunkPage, ChunkError> {
         let (mut ids, mut next, mut bytes) = (Vec::new(), None, 0);
         for (id, location) in self.index.page(after.as_ref())? {

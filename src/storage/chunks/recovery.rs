@@ -48,7 +48,7 @@ pub(super) fn open(dir: &Path, store: Arc<dyn Store>) -> Result<Opened, StoreErr
     })
 }
 
-/// Indexes the remaining records of a segment and opens it for appending.
+/// Adds a segment's unindexed records to the index and opens the segment for appending.
 fn replay_segment(
     index: &Index,
     dir: &Path,

@@ -22,8 +22,8 @@ use crate::ports::chunks::{ChunkPins, IsUsed};
 use crate::ports::store::{Durability, Store, StoreError};
 use crate::wire::chunks::{ChunkLocation, RecordHeader, SegmentNumber};
 
-/// The newest segment is sealed early only if compacting it would free at least the size of a full
-/// segment divided by this value.
+/// Sets the threshold for sealing the newest segment before it is full. Compacting the segment must
+/// free at least `1 / EARLY_SEAL_DIVISOR` of the size of a full segment.
 const EARLY_SEAL_DIVISOR: u64 = 16;
 
 pub(super) struct Writer {
@@ -37,14 +37,16 @@ pub(super) struct Writer {
     pub(super) newest: SegmentNumber,
     /// Segment size at which a new segment is started.
     pub(super) segment_bytes: u64,
-    /// The store's generation when the index was last loaded.
+    /// The store's generation when the index was last loaded. A different generation means that the
+    /// store has been reopened since.
     pub(super) generation: u64,
-    /// Candidates of the last removal. Some of them may have been removed.
+    /// Chunks selected for the most recent removal. Some of them may already have been deleted.
     pub(super) removing: Vec<ChunkId>,
 }
 
 impl Drop for Writer {
-    /// Abandons the queue when the thread exits, including after a panic.
+    /// Closes the queue and fails all queued work when the writer thread exits, including after a
+    /// panic.
     fn drop(&mut self) {
         self.queue.abandon();
     }
@@ -116,8 +118,9 @@ impl Writer {
         changes.write(Durability::Deferred)
     }
 
-    /// Recovers the store after a failed index write, whose outcome is unknown until the store is
-    /// reopened. Reloads the segment usage if it was reopened, then finishes any pending removal.
+    /// Recovers the store if an index write has failed. The outcome of such a write is unknown
+    /// until the store is reopened, so the segment usage is reloaded after a reopen. Also finishes
+    /// any pending chunk removal.
     fn recover(&mut self) -> Result<(), StoreError> {
         let generation = self.store().recover()?;
         if generation != self.generation {
@@ -137,10 +140,11 @@ impl Writer {
         self.start_segment()
     }
 
-    /// Seals the newest segment if it is mostly unused, and returns whether it did.
+    /// Seals the newest segment if most of its space is unused. Returns `true` if the segment was
+    /// sealed.
     ///
-    /// The newest segment is never compacted, so an idle node would otherwise not reclaim that
-    /// space.
+    /// The newest segment is never compacted. Without early sealing, an idle node would never
+    /// reclaim the unused space in that segment.
     pub(super) fn seal_segment_if_mostly_unused(&mut self) -> Result<bool, StoreError> {
         self.recover()?;
         let used = self.reader.index.segments().get(&self.newest).copied();
@@ -214,8 +218,9 @@ impl Writer {
     }
 }
 
-/// Returns the header of the record to append for `put`. The record holds either the whole chunk
-/// or, for a duplicate, only the new put time. Returns `None` for an obsolete move.
+/// Returns the header of the record to append for `put`. If the chunk is already stored, the record
+/// holds only the new put time instead of the chunk data. Returns `None` for a compaction move
+/// whose chunk is no longer at the source location.
 fn header_for(
     put: &Put,
     changes: &IndexBatch<'_>,

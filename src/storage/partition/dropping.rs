@@ -4,11 +4,11 @@
 //! fsynced. The partition must not be read in between. After a crash, all steps are repeated before
 //! any read.
 //!
-//! **Retained state.** Entries may have been committed on the strength of this node's
-//! acknowledgment, so the node must not help elect a candidate that is missing them (Raft's
-//! election restriction; Ongaro and Ousterhout 2014, 5.4.1). The ID of the last entry therefore
-//! outlives this replica and all later ones. So does the vote, which is raised to that of the
-//! leader that reported the node's removal.
+//! **Retained state.** This node's acknowledgments may have counted toward committing entries. The
+//! node must therefore not vote for a candidate that is missing those entries (Raft's election
+//! restriction; Ongaro and Ousterhout 2014, 5.4.1). To enforce this, the node keeps its last log ID
+//! permanently, even if it hosts the partition again. It also keeps its Raft vote. If the leader
+//! that reported the node's removal has a higher vote, the node stores that vote instead.
 
 use crate::model::ids::{PartitionCount, PartitionId};
 use crate::model::mutation::{self, Mutation};
@@ -100,20 +100,22 @@ impl Removal {
     }
 }
 
-/// A replica drop in progress. Each step must be written before the next is requested.
+/// An in-progress deletion of this node's replica of a partition. The caller must write each step
+/// to the store before requesting the next step.
 #[derive(Debug)]
 pub struct ReplicaDrop {
     partition: PartitionId,
     last: Option<StoredLogId>,
-    /// `None` once the drop is complete.
+    /// Progress of deleting the partition's data. `None` once the drop is complete.
     removal: Option<Removal>,
 }
 
 impl ReplicaDrop {
-    /// Starts the drop and returns the first step, which must be synced. From then on the replica
-    /// counts as dropped, even though data remains.
+    /// Starts dropping the replica and returns the first write set, which the caller must write
+    /// with an fsync. After that write, the replica counts as dropped even though its data is still
+    /// on disk.
     ///
-    /// The partition must have no writes in flight. `leader` is the vote of the leader that
+    /// The partition must have no writes in flight. `leader` is the Raft vote of the leader that
     /// reported this node's removal from the group. Blocks on disk I/O.
     pub fn start(
         store: &dyn Store,

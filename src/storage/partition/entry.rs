@@ -81,12 +81,13 @@ pub struct EntryBuilder<'a> {
     state: PartitionState,
     workspace: Workspace<'a, StoredRows<'a>>,
     outcomes: Outcomes<'a>,
-    /// Exhausted quotas that prevent each namespace from growing.
+    /// The exhausted quotas of each namespace. Writes that would exceed them further are rejected.
     exhausted_quotas: BTreeMap<Namespace, Vec<QuotaExceeded>>,
-    /// Quotas by holder, with a usage that includes the transactions of this entry so far.
+    /// The usage and quota of each tracked namespace or tenant. The usage includes the transactions
+    /// added to this entry so far.
     tracked: BTreeMap<Namespace, (Usage, Quota)>,
-    /// Namespaces that may not store more idempotency records, with the allowance they have
-    /// reached.
+    /// Namespaces that have used up their storage allowance for idempotency records, each mapped to
+    /// the size of its allowance.
     over_allowance: BTreeMap<Namespace, u64>,
     entry: Entry,
     writes: WriteSet,
@@ -124,17 +125,20 @@ impl<'a> EntryBuilder<'a> {
         &self.state
     }
 
-    /// Returns whether further transactions and commits should wait for the next entry.
+    /// Returns whether this entry has reached its limit on bytes read from storage. If so, further
+    /// transactions and commits should wait for the next entry.
     pub fn is_read_budget_spent(&self) -> bool {
         self.workspace.is_read_budget_spent()
     }
 
-    /// Returns the stored bytes read by each transaction that [`Self::add_writes`] has processed.
+    /// Returns the number of bytes that each transaction read from storage. Includes only the
+    /// transactions that [`Self::add_writes`] has processed.
     pub fn read_bytes(&self) -> &[usize] {
         &self.read_bytes
     }
 
-    /// Applies a commit created elsewhere and appends it to the log verbatim.
+    /// Applies a commit replicated from another node or region, and appends it to the log
+    /// unchanged.
     pub fn add_commit(&mut self, commit: EncodedCommit) -> Result<(), EntryError> {
         self.workspace.apply(&commit.commit)?;
         Ok(self.log(commit)?)
@@ -170,20 +174,23 @@ impl<'a> EntryBuilder<'a> {
         self.exhausted_quotas.insert(namespace, exhausted_quotas);
     }
 
-    /// Rechecks the quota of a namespace or tenant before each transaction, starting from `usage`.
+    /// Enables a quota check before each transaction of `holder`, which is a namespace or tenant.
+    /// `usage` is the initial usage and is updated as transactions execute.
     pub fn track_quota(&mut self, holder: Namespace, usage: Usage, quota: Quota) {
         self.tracked.insert(holder, (usage, quota));
     }
 
-    /// Rejects new idempotency keys of a namespace from here on. Repeats still get their outcome.
+    /// Rejects subsequent transactions in `namespace` that use a new idempotency key. Retries with
+    /// an existing key still return the stored outcome.
     pub fn reject_outcomes(&mut self, namespace: Namespace, allowance: u64) {
         self.over_allowance.insert(namespace, allowance);
     }
 
     /// Combines transactions into one commit from `origin`, with timestamps starting at `hlc`.
     ///
-    /// Stops after the transaction that spends the read budget. The caller must requeue the
-    /// transactions that [`Self::read_bytes`] does not list.
+    /// Stops early once the entry reaches its limit on bytes read from storage.
+    /// [`Self::read_bytes`] has one element per processed transaction, and the caller must requeue
+    /// the remaining transactions.
     pub fn add_writes<'s>(
         &mut self,
         origin: ReplicaId,
@@ -236,7 +243,8 @@ impl<'a> EntryBuilder<'a> {
                 return Ok(Err(TransactionRejection::Full(holder_tally)));
             }
         }
-        // Like every 413, this rejection is not stored under the idempotency key.
+        // This rejection becomes an HTTP 413, and those responses are never stored under the
+        // idempotency key.
         if let Some(position) = self.workspace.find_write_over_read_limit(&transaction.writes)? {
             let rejection = WriteRejection::ReadLimitExceeded;
             let (outcome, is_repeat) = (Err(BatchRejection { position, rejection }), false);
@@ -307,7 +315,8 @@ impl<'a> EntryBuilder<'a> {
         Ok(outcome)
     }
 
-    /// Applies an entry that the partition leader built on top of the same rows.
+    /// Applies an entry built by the partition leader. The local rows must match the rows that the
+    /// leader had when it built the entry.
     pub fn apply_entry(&mut self, entry: Entry) -> Result<(), EntryError> {
         for commit in entry.commits {
             self.add_commit(commit)?;
@@ -324,11 +333,12 @@ impl<'a> EntryBuilder<'a> {
         Ok(())
     }
 
-    /// Returns whether `next` can be batched with the commit-only entries staged so far, with the
-    /// same result as separate writes.
+    /// Returns whether `next` can share a write with the entries staged so far without changing the
+    /// result. All of the entries must contain only commits.
     ///
-    /// The staged entries must have no losing versions, which would be logged with the time of
-    /// `next`, and no chunks, whose last use `next` could hide.
+    /// The staged entries must have no losing versions, because the conflict log would record them
+    /// with the time of `next`. They must also reference no chunks, because `next` could remove a
+    /// reference before the chunk's use is recorded.
     pub fn can_batch_with(&self, next: &Entry) -> bool {
         let commits = self.entry.commits.iter().chain(&next.commits);
         let bytes: usize = commits.map(|commit| commit.bytes.len()).sum();
@@ -338,8 +348,8 @@ impl<'a> EntryBuilder<'a> {
             && !self.workspace.has_losing_versions_or_chunks()
     }
 
-    /// Truncates the oldest log entries. Ignores the truncation if another one was applied after it
-    /// was planned, because its bytes would be counted twice.
+    /// Truncates the oldest log entries. Leaves the log unchanged if the start of the log has moved
+    /// since `truncation` was planned, because the removed bytes would otherwise be counted twice.
     pub fn truncate_log(&mut self, truncation: LogTruncation) {
         let partition = self.state.partition;
         if truncation.from == self.state.first_index {
@@ -365,13 +375,14 @@ impl<'a> EntryBuilder<'a> {
         Ok(())
     }
 
-    /// Adds one step of importing another region's rows. The join itself needs several writes,
-    /// which [`join_rows`](super::join_rows) performs.
+    /// Adds one step of a resync, which imports another region's rows. Merging the imported rows
+    /// takes several writes, so [`join_rows`](super::join_rows) performs the merge separately.
     pub fn import_rows(&mut self, step: ResyncStep) {
         self.entry.resync_step = Some(step);
     }
 
-    /// Joins a row from another region with the stored row. Must be called at most once per row.
+    /// Merges a row from another region into the locally stored row. Must be called at most once
+    /// per row.
     pub(super) fn join(
         &mut self,
         id: RowId,
@@ -446,8 +457,8 @@ impl<'a> EntryBuilder<'a> {
 
     /// Combines all staged changes into one write set.
     ///
-    /// Updates `digest` in advance, so the caller must reload it if the write fails. `usage` is the
-    /// namespace usage before this entry.
+    /// `digest` is updated before the write set is written, so the caller must reload the digest if
+    /// the write fails. `usage` is the namespace usage before this entry.
     pub fn finish(
         mut self,
         digest: &mut Digest,

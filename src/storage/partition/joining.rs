@@ -1,11 +1,12 @@
 //! Imports another region's rows into a partition. The rows are staged chunk by chunk and then
-//! joined with the local rows. In a multi-node region, every node performs the same steps, driven
-//! by the partition's Raft log.
+//! joined (merged) with the local rows. In a multi-node region, every node performs the same steps,
+//! driven by the partition's Raft log.
 //!
-//! A join takes several writes, so a crash can interrupt it. The partition's version vector
-//! advances atomically with the last write, because a vector that is ahead of its rows would make
-//! the next region that joins them delete data. Until then the join can be restarted, since joining
-//! a row is idempotent. The partition must not be read during a join.
+//! A join takes several writes, so a crash can interrupt it. An interrupted join can be restarted,
+//! because joining a row is idempotent. The partition must not be read during a join.
+//!
+//! The partition's version vector advances atomically with the last write. If the vector were ahead
+//! of the rows, another region that imports those rows would treat the missing data as deleted.
 
 use std::cmp::Ordering;
 use std::collections::VecDeque;
@@ -67,8 +68,8 @@ pub struct IncomingRows {
     received: ReceivedChunks,
     reader: RecordReader,
     validator: SnapshotValidator,
-    /// The rows under comparison. Initially the local rows, patched with the differences that the
-    /// source sends. `None` for a full transfer.
+    /// The source region's rows, reconstructed for a comparison. Starts as a copy of the local rows
+    /// and is patched with the differences that the source sends. `None` for a full transfer.
     compared: Option<RowsByHash>,
 }
 
@@ -133,8 +134,9 @@ impl IncomingRows {
         self.received.end.is_some()
     }
 
-    /// Returns the latest HLC timestamp or incarnation start time in the source's state, or the
-    /// Unix epoch before the first chunk.
+    /// Returns the latest time in the source region's partition state, considering both HLC
+    /// timestamps and incarnation start times. Returns the Unix epoch until the first chunk has
+    /// arrived.
     pub fn latest_time(&self) -> WallTime {
         let state = &self.validator.state;
         let last = state
@@ -144,7 +146,8 @@ impl IncomingRows {
         last.wall().max(state.vector.latest_incarnation_start())
     }
 
-    /// Returns the version vector of the rows, which is empty before the first chunk.
+    /// Returns the version vector of the incoming rows. The vector is empty until the first chunk
+    /// has arrived.
     pub fn vector(&self) -> &VersionVector {
         &self.validator.state.vector
     }
@@ -155,18 +158,19 @@ impl IncomingRows {
         self.received.end.map_or(0, |end| end.records)
     }
 
-    /// Returns the source's version vector and its version of the compared rows. Valid only after
-    /// the last chunk.
+    /// Returns the source region's version vector and its copy of the rows being compared. Valid
+    /// only after the last chunk has arrived.
     pub fn into_compared(self) -> (VersionVector, EncodedRows) {
         let rows = self.compared.unwrap_or_default();
         (self.validator.state.vector, rows.into_values().collect())
     }
 }
 
-/// A row key, the local row and the source's row.
+/// A row key, the local row and the source region's row with the same key.
 type RowPair = (Bytes, Option<Bytes>, Option<Bytes>);
 
-/// Adds the writes for `step`. The final join step adds nothing, because [`join_rows`] performs it.
+/// Adds the writes for one resync step to `writes`. The final `Join` step adds no writes, because
+/// [`join_rows`] performs the join.
 pub(super) fn put_step(writes: &mut WriteSet, partition: PartitionId, step: &ResyncStep) {
     match step {
         ResyncStep::Stage { number, chunk } => {
@@ -291,8 +295,8 @@ struct RowPairs<'a> {
     source: PartitionState,
     staged: StagedRecords<'a>,
     next_staged: Option<(Bytes, Bytes)>,
-    /// Local rows are paged from the live store. This is safe because the join only changes rows
-    /// that it has already read.
+    /// Cursor over the local rows, which reads the live store instead of a snapshot. This is safe
+    /// because the join only changes rows that the cursor has already passed.
     pages: Pages,
     page: VecDeque<(Bytes, Bytes)>,
 }

@@ -103,9 +103,9 @@ pub(super) fn read_usage(store: &dyn Store, partition: PartitionId) -> Result<Na
     Ok(usage)
 }
 
-/// Returns whether the partition has the data that the other regions held when the data directory
-/// was created (decision 0027). Partitions that never needed a resync have no flag and count as
-/// synced.
+/// Returns whether the partition has completed its initial resync (decision 0027). That resync
+/// copies the data that other regions held when this data directory was created. A partition that
+/// never needed a resync has no stored flag and counts as synced.
 pub fn is_synced(store: &dyn Store, partition: PartitionId) -> Result<bool, ReadError> {
     let flag = read_value(store, Family::Meta, &meta::synced(partition), meta::decode_synced)?;
     Ok(flag.unwrap_or(true))

@@ -16,8 +16,8 @@ use crate::wire::values::{self, CommitHeader};
 /// commits are recent, so a lookup finds them in the memtable, whereas a scan has to seek in every
 /// table.
 const POINT_LOOKUPS_MAX: usize = 8;
-/// Number of consecutive entries from other replicas after which a scan switches back to point
-/// lookups.
+/// Maximum number of consecutive entries from other replicas to skip while scanning the log for one
+/// replica's commits. At this limit, the scan switches back to point lookups.
 const SKIPPED_ENTRIES_MAX: usize = 16;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -26,8 +26,8 @@ pub struct LogEntry {
     pub commit: Bytes,
 }
 
-/// Calls `visit` with the truncation metadata of each entry starting at `first`, until it returns
-/// `false` or the log ends.
+/// Calls `visit` for each log entry starting at `first`, passing the metadata needed to plan a log
+/// truncation. Stops when `visit` returns `false` or the log ends.
 pub fn marks_from(
     store: &dyn Store,
     partition: PartitionId,
@@ -50,11 +50,13 @@ pub fn marks_from(
     })
 }
 
-/// Calls `visit` with one replica's commits in sequence order, starting at or after `first`, until
-/// it breaks or the log ends. Concurrent truncation can leave a gap, which `visit` must detect.
+/// Calls `visit` with one replica's commits in sequence order, starting at or after `first`. Stops
+/// when `visit` returns `Break` or the log ends. Concurrent log truncation can leave a gap in the
+/// sequence, which `visit` must detect.
 ///
-/// A backlog is scanned sequentially, which costs one iterator step per commit instead of a lookup
-/// in every table. The scan reads few entries from other replicas.
+/// A long backlog is scanned sequentially, which costs one iterator step per commit instead of a
+/// lookup in every SST file. Long runs of entries from other replicas are skipped using the
+/// sequence index.
 pub fn commits_from(
     store: &dyn Store,
     partition: PartitionId,

@@ -20,8 +20,8 @@ use crate::wire::keys::idempotency::{OutcomeKey, OutcomeTimeKey, tally};
 /// A partition's idempotency records, including the pending changes of one entry.
 pub(super) struct Outcomes<'a> {
     rows: &'a StoredRows<'a>,
-    /// The stored and updated tallies for the whole partition (`None`) and for each
-    /// [holder](IdempotencyScope::holder), loaded on demand.
+    /// Count and total size of the idempotency records before and after this entry, loaded on
+    /// demand. Keyed by [holder](IdempotencyScope::holder), with `None` for the whole partition.
     tallies: BTreeMap<Option<Namespace>, (IdempotencyTally, IdempotencyTally)>,
     /// Records added by this entry.
     added: BTreeMap<IdempotencyScope, IdempotencyRecord>,
@@ -41,9 +41,11 @@ impl<'a> Outcomes<'a> {
         }
     }
 
-    /// Returns the outcome of the original request, or `None` if the key is new or has been purged.
+    /// Returns the stored outcome for an idempotency key, or `None` if the key is new or has been
+    /// purged.
     ///
-    /// Ignores expiry, because a wrong clock must not cause a request to take effect twice.
+    /// Expired records are still returned, because a wrong clock must not cause a request to take
+    /// effect twice.
     pub(super) fn get(&self, scope: &IdempotencyScope) -> Result<Option<IdempotencyRecord>, ReadError> {
         if let Some(added) = self.added.get(scope) {
             return Ok(Some(added.clone()));
@@ -51,7 +53,8 @@ impl<'a> Outcomes<'a> {
         Ok(self.read(scope)?.map(|(record, _)| record))
     }
 
-    /// Returns the tallies for the whole partition and for the holder of `scope`.
+    /// Returns the count and total size of the idempotency records, first for the whole partition
+    /// and then for the namespace or tenant that `scope` is charged to.
     pub(super) fn tallies(&mut self, scope: &IdempotencyScope) -> Result<[IdempotencyTally; 2], ReadError> {
         let (_, all) = *self.tally(None)?;
         let (_, holder_tally) = *self.tally(Some(scope.holder()))?;

@@ -24,7 +24,7 @@ use crate::wire::values;
 pub(super) struct Repairs {
     /// Rows that replace corrupt rows. The digest and the usage already account for them.
     pub(super) rows: BTreeSet<RowId>,
-    /// Digest leaves with correct rows but an incorrect sum.
+    /// Digest leaves whose stored sum is wrong even though their rows are intact.
     pub(super) sums: Vec<LeafCorruption>,
 }
 
@@ -103,7 +103,8 @@ impl<'a> RowWriter<'a> {
         (system_records, chunks)
     }
 
-    /// Writes the changed listing entries, moving them if they become hidden or visible.
+    /// Writes the changed entries of the listing index. An entry moves to a different key when its
+    /// object becomes hidden or visible.
     pub(super) fn put_names(&mut self, summaries: &BTreeMap<RecordId, OverlayEntry<Summary>>) {
         for (record, OverlayEntry { before, after }) in summaries {
             if before == after {

@@ -91,7 +91,7 @@ impl Scrub {
         differing.map(mismatch).collect()
     }
 
-    /// Returns the rows that belong to `leaves`. Rescans the whole partition.
+    /// Returns the rows covered by the given digest leaves. Rescans the whole partition.
     pub fn rows_in(&self, leaves: &BTreeSet<LeafId>) -> Result<EncodedRows, ReadError> {
         let mut pages = Pages::new(RowKey::partition_range(self.partition));
         let mut rows = EncodedRows::new();
@@ -103,10 +103,11 @@ impl Scrub {
     }
 }
 
-/// Returns the key of one counter row for each leaf that contains a counter.
+/// Returns the key of one counter row for each digest leaf that contains a counter.
 ///
-/// An increment writes a total based on the row it read, and all regions adopt that total. Matching
-/// values across regions therefore do not prove that the row was intact at the time.
+/// A corrupt counter can spread: an increment computes a new total from the stored row, and all
+/// regions adopt that total. A counter can therefore be wrong even if all regions agree on its
+/// value.
 pub fn counters_in(rows: &EncodedRows) -> BTreeMap<LeafId, Bytes> {
     let hasher = RowHasher::default();
     let is_counter = |key: &&Bytes| {

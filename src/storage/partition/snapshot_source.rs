@@ -50,8 +50,8 @@ pub struct SentChunk {
     pub is_last: bool,
 }
 
-/// The sections sent to another region: the rows, their digest and the state with their version
-/// vector.
+/// The snapshot sections sent to another region: the partition state (which includes the version
+/// vector), the digest and the rows.
 const CROSS_REGION_SECTIONS: [Section; 3] = [Section::State, Section::Digest, Section::Row];
 
 /// A point-in-time snapshot of a partition, read in chunks.
@@ -72,7 +72,8 @@ pub struct SnapshotSource {
     last: Option<SentChunk>,
 }
 
-/// The read position. Fully determined by the view and the number of chunks produced.
+/// The sender's read position in a snapshot. It depends only on the store view and the number of
+/// chunks produced so far.
 struct Progress {
     /// The remaining sections, in order.
     sections: &'static [Section],
@@ -107,8 +108,8 @@ impl Progress {
     }
 }
 
-/// Returns a cursor over the first of `sections`. It is empty for listing entries, which are sent
-/// with the rows.
+/// Returns a cursor over the keys of the first section in `sections`. The cursor is empty for the
+/// listing section, because listing entries are sent with the rows.
 fn first_section_pages(sections: &[Section], partition: PartitionId) -> Pages {
     let first = sections.first();
     Pages(first.and_then(|section| range_of(*section, partition)))
@@ -166,8 +167,8 @@ impl SnapshotSource {
         &self.applied
     }
 
-    /// Returns chunk `number`. The next chunk and the most recent chunk are cheap. Any other chunk
-    /// requires reading all chunks before it.
+    /// Returns the chunk with the given number. Reading the next chunk or repeating the most recent
+    /// chunk is cheap. Any other chunk requires reading all chunks before it.
     pub fn chunk(&mut self, number: u32) -> Result<SentChunk, SourceError> {
         if let Some(last) = &self.last
             && number < self.progress.number
@@ -192,8 +193,8 @@ impl SnapshotSource {
         }
     }
 
-    /// Performs one step of reading and returns the next chunk once it is complete. This lets the
-    /// caller yield between steps.
+    /// Reads at most one page from the store. Returns the next chunk if it is ready, or `None` if
+    /// another call is needed. The caller can yield between calls.
     pub fn advance(&mut self) -> Result<Option<SentChunk>, SourceError> {
         match self.read_ahead()? {
             true => Ok(None),
@@ -201,7 +202,8 @@ impl SnapshotSource {
         }
     }
 
-    /// Reads a page if the next chunk needs more data. Returns whether it did.
+    /// Reads a page from the store if the next chunk needs more data. Returns `true` if more data
+    /// was needed.
     fn read_ahead(&mut self) -> Result<bool, ReadError> {
         let is_full = self.progress.stream.len() >= self.chunk_bytes;
         if is_full || self.progress.sections.is_empty() {
@@ -305,7 +307,8 @@ impl SnapshotSource {
         known.contains(&hash) && self.progress.matched.insert(hash)
     }
 
-    /// Appends rows. The first row of each record is followed by the record's listing entry.
+    /// Appends a page of rows to the snapshot stream. The first row of each record is followed by
+    /// the record's listing entry.
     fn push_rows(&mut self, page: &[(Bytes, Bytes)]) -> Result<(), ReadError> {
         // For each row, the number of candidate keys for its listing entry.
         let (mut key_counts, mut name_keys) = (Vec::with_capacity(page.len()), Vec::new());

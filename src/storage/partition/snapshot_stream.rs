@@ -94,7 +94,7 @@ pub enum SnapshotInconsistency {
 pub(super) struct SnapshotValidator {
     placement: PartitionPlacement,
     hasher: RowHasher,
-    /// The digest built from the leaves in the snapshot.
+    /// The expected digest, built from the digest leaves that the sender included in the snapshot.
     declared: Digest,
     /// The digest computed from the rows.
     computed: Digest,

@@ -7,13 +7,13 @@ use crate::model::ids::{ClusterName, NodeId, RegionId};
 use super::ca::create_ca;
 use super::{CertificateDir, CertificateError, NodeCertificates, Overwrite, Validity};
 
-/// CA validity, chosen to outlast any development directory.
+/// CA validity in days, long enough that the CA of a development cluster never needs renewal.
 const CA_VALID_DAYS: u32 = 3650;
 
 const NODE_VALID_DAYS: u32 = 365;
 
-/// Node certificates with less remaining validity are renewed, so that a `dev` cluster can run for
-/// days without losing its links.
+/// Node certificates that expire within this period are renewed. This lets an `atoll dev` cluster
+/// run for days without an expired certificate breaking its links.
 const RENEWAL_WINDOW: Duration = Duration::from_secs(7 * 24 * 60 * 60);
 
 /// Creates the CA in `dir` if it is missing, and issues any node certificates that are missing,

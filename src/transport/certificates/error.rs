@@ -7,8 +7,8 @@ use crate::model::ids::{ClusterName, NameError};
 
 use super::NodeName;
 
-/// An error creating, reading, writing or validating a certificate or key. `subject` is a path or
-/// `the peer's certificate`.
+/// An error creating, reading, writing or validating a certificate or key. The `subject` fields
+/// identify the certificate, either by its path or as `the peer's certificate`.
 #[derive(Debug, thiserror::Error)]
 pub enum CertificateError {
     #[error("{path} does not exist: create it with `{command}`", path = .path.display())]
@@ -47,7 +47,8 @@ pub enum CertificateError {
         expired: String,
         command: String,
     },
-    /// The local clock is behind, or the issuing machine's clock was ahead.
+    /// The certificate is not valid yet. Either the local clock is behind, or the issuing machine's
+    /// clock was ahead.
     #[error("{path} is not valid until {from}: check this machine's clock", path = .path.display())]
     NotYetValid { path: PathBuf, from: String },
     #[error(
@@ -84,7 +85,7 @@ pub enum CertificateError {
         found: Box<NodeName>,
         expected: Box<NodeName>,
     },
-    /// The name is not a valid host name or DNS label, as certificates require.
+    /// The name cannot be used in a certificate because it is not a valid host name or DNS label.
     #[error(
         "{name:?} cannot be used in a certificate: it must be a valid host name, and no label \
          may end with '-'"
@@ -121,7 +122,7 @@ pub enum CertificateError {
         authority: PathBuf,
         command: String,
     },
-    /// Some certificates in the directory were issued by CAs that would be retired.
+    /// The old CAs cannot be retired because certificates in the directory still depend on them.
     #[error("{names} would no longer be trusted: reissue them first, for example with `{command}`")]
     CaInUse { names: String, command: String },
     /// The certificate fails TLS verification.

@@ -39,7 +39,8 @@ pub struct CertificateDir {
 }
 
 impl CertificateDir {
-    /// Wraps a path. The directory is created when the first file is written.
+    /// Creates a handle for the certificate directory `dir`. The directory itself is created when
+    /// the first file is written.
     pub fn new(dir: impl Into<PathBuf>) -> Self {
         Self { dir: dir.into() }
     }
@@ -174,7 +175,8 @@ impl CertificateDir {
         })
     }
 
-    /// Returns all CA certificates, the index of the one that matches the CA key, and the key.
+    /// Reads the CA bundle and the CA key. Returns all CA certificates, the index of the issuing CA
+    /// among them, and the private key.
     fn read_ca(
         &self,
     ) -> Result<(Vec<CertificateDer<'static>>, usize, PrivateKeyDer<'static>), CertificateError> {
@@ -307,8 +309,8 @@ fn write_new(temporary: &Path, text: &str, mode: u32) -> io::Result<()> {
     file.sync_all()
 }
 
-/// Moves a file using a hard link, which fails if the target exists. A rename would overwrite a
-/// concurrently created file.
+/// Moves a file, and fails if the target already exists. Uses a hard link, because a rename would
+/// overwrite a concurrently created target.
 fn move_without_replacing(temporary: &Path, path: &Path) -> io::Result<()> {
     match fs::hard_link(temporary, path) {
         Ok(()) => fs::remove_file(temporary),
@@ -333,8 +335,8 @@ fn certificate_pem(certificate: &CertificateDer<'_>) -> String {
     text
 }
 
-/// Reads all certificates from a PEM file, and fails if it has no certificate. Errors suggest
-/// `command` to create the file.
+/// Reads all certificates from a PEM file, and fails if the file contains none. `command` is the
+/// shell command that error messages suggest for creating the file.
 pub(super) fn read_certificates(
     path: &Path,
     command: &str,
@@ -359,7 +361,8 @@ pub(super) fn read_certificates(
     Ok(certificates)
 }
 
-/// Reads the private key from a PEM file. Errors suggest `command` to create the file.
+/// Reads the private key from a PEM file. `command` is the shell command that error messages
+/// suggest for creating the file.
 pub(super) fn read_key(path: &Path, command: &str) -> Result<PrivateKeyDer<'static>, CertificateError> {
     let text = read_pem(path, command)?;
     if text.contains("ENCRYPTED") {
@@ -374,7 +377,8 @@ pub(super) fn read_key(path: &Path, command: &str) -> Result<PrivateKeyDer<'stat
     })
 }
 
-/// Reads the revocations from the CA bundle. Errors suggest `command` to create the file.
+/// Reads the revocation list from the CA bundle. `command` is the shell command that error messages
+/// suggest for creating the file.
 pub(super) fn read_revoked(path: &Path, command: &str) -> Result<revoked::RevocationList, CertificateError> {
     let text = read_pem(path, command)?;
     revoked::RevocationList::parse(&text).map_err(|line| CertificateError::InvalidRevocationLine {

@@ -70,9 +70,10 @@ impl HttpsCertificate {
         self.reload_errors.lock().error.is_some()
     }
 
-    /// Returns a TLS server configuration that presents this certificate. Unlike on peer
-    /// connections, session resumption is enabled, because no client certificate is involved that
-    /// could expire.
+    /// Returns a TLS server configuration that presents this certificate.
+    ///
+    /// Session resumption is enabled, unlike on peer connections. Resumption is safe here because
+    /// HTTPS clients present no certificate that could expire between sessions.
     pub fn server_config(self: &Arc<Self>) -> Arc<ServerConfig> {
         let mut config = ServerConfig::builder_with_provider(provider())
             .with_safe_default_protocol_versions()

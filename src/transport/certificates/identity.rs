@@ -84,7 +84,7 @@ pub fn identity_of(der: &[u8]) -> Result<PeerIdentity, CertificateError> {
     parse_identity("the peer's certificate", der)
 }
 
-/// Like [`identity_of`], but names the certificate `subject` in errors.
+/// Like [`identity_of`], but error messages refer to the certificate as `subject`.
 pub(super) fn parse_identity(subject: &str, der: &[u8]) -> Result<PeerIdentity, CertificateError> {
     let certificate = parse(subject, der)?;
     let names = certificate
@@ -135,8 +135,8 @@ pub fn ca_cluster(subject: &str, der: &[u8]) -> Result<ClusterName, CertificateE
         .map_err(|source| name_error(subject, source))
 }
 
-/// Checks that `der` is a CA certificate. An external CA may have any name, because the node
-/// certificates identify the cluster.
+/// Checks that `der` is a CA certificate. The CA's name is not checked, because node certificates
+/// already identify the cluster. An external CA may therefore have any name.
 pub(super) fn check_ca(subject: &str, der: &[u8]) -> Result<(), CertificateError> {
     check_is_ca(subject, &parse(subject, der)?)
 }
@@ -195,8 +195,8 @@ fn name_error(subject: &str, source: NameError) -> CertificateError {
     }
 }
 
-/// Converts a Unix time, clamping it to the epoch. Earlier times are equivalent for validity
-/// checks.
+/// Converts Unix seconds to a `SystemTime`. Times before 1970 are clamped to the Unix epoch, which
+/// does not affect certificate validity checks.
 fn system_time(unix_seconds: i64) -> SystemTime {
     UNIX_EPOCH + Duration::from_secs(u64::try_from(unix_seconds).unwrap_or(0))
 }

@@ -48,7 +48,8 @@ impl CertificateFiles {
         read_revoked(&self.ca, &self.dir().init_command(None))
     }
 
-    /// Returns the directory containing the node certificate, for the commands suggested in errors.
+    /// Returns the directory containing the node certificate. Used to build the commands that error
+    /// messages suggest.
     fn dir(&self) -> CertificateDir {
         CertificateDir::new(self.certificate.parent().unwrap_or(Path::new(".")))
     }
@@ -65,7 +66,7 @@ impl CertificateFiles {
 }
 
 impl NodeCertificates {
-    /// Loads and checks the files.
+    /// Loads and validates the node's certificate, private key and CA bundle.
     pub fn load(files: &CertificateFiles, now: SystemTime) -> Result<Self, CertificateError> {
         let dir = files.dir();
         let (cas, expired_cas) = load_cas(&files.ca, now, &dir)?;
@@ -105,7 +106,8 @@ impl NodeCertificates {
     }
 }
 
-/// Loads a CA bundle and returns the currently valid CAs and the rest. Fails if no CA is valid.
+/// Loads a CA bundle and returns two lists: the currently valid CAs, and the CAs that are expired
+/// or not yet valid. Fails if no CA is valid.
 fn load_cas(
     path: &Path,
     now: SystemTime,
@@ -140,7 +142,8 @@ pub(super) fn index_matching_key(
         .position(|certificate| public_key_of(certificate).as_ref() == Some(&public_key))
 }
 
-/// Verifies the node certificate as both a client and a server certificate, as peers will.
+/// Verifies the node certificate for both client and server authentication, using the same checks
+/// that peers apply during a handshake.
 fn verify_as_peer(
     files: &CertificateFiles,
     (cas, chain): (&[CertificateDer<'static>], &[CertificateDer<'static>]),

@@ -27,15 +27,16 @@ pub(in crate::transport) async fn reload_periodically(
 /// Tracks and debounces certificate reload errors.
 #[derive(Debug, Default)]
 pub(in crate::transport) struct ReloadErrors {
-    /// The reason the current file contents are not in use.
+    /// The reported error that prevents the certificate files on disk from being loaded, if any.
     pub(in crate::transport) error: Option<String>,
     /// The error from the most recent reload.
     last_error: Option<String>,
 }
 
 impl ReloadErrors {
-    /// Records an error and returns whether to log it. An error is logged once, after it occurs
-    /// twice in a row, because files that are copied one at a time are briefly inconsistent.
+    /// Records a reload error and returns whether to log it. Each error is logged only once, on its
+    /// second consecutive occurrence. A single failure is ignored because the files are briefly
+    /// inconsistent while they are replaced one at a time.
     pub(in crate::transport) fn should_report(&mut self, error: &str) -> bool {
         let is_repeated = self.last_error.replace(error.to_owned()).as_deref() == Some(error);
         let is_new = is_repeated && self.error.as_deref() != Some(error);

@@ -57,7 +57,8 @@ fn parse_fingerprint(text: &str) -> Option<String> {
 }
 
 impl RevocationList {
-    /// Parses the revocations in the contents of `ca.pem`. The error is the first malformed line.
+    /// Parses the revocations in the contents of `ca.pem`. On failure, returns the first malformed
+    /// line.
     pub(super) fn parse(text: &str) -> Result<Self, &str> {
         let mut revoked = Self::default();
         for line in text.lines() {

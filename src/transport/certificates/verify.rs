@@ -1,4 +1,4 @@
-//! Certificate verification with the rules of a TLS handshake, also usable outside of a handshake.
+//! Certificate verification that applies the same rules as a TLS handshake but needs no connection.
 
 use std::sync::Arc;
 use std::time::{SystemTime, UNIX_EPOCH};
@@ -33,7 +33,8 @@ pub(in crate::transport) fn client_verifier(
     builder.build().map_err(|error| Error::General(error.to_string()))
 }
 
-/// Returns the CA that `chain` verifies against at time `at`, if any.
+/// Returns the CA in `cas` that is the trust anchor for `chain`, or `None` if the chain is not
+/// trusted at time `at`.
 pub(in crate::transport) fn anchor<'a>(
     cas: &'a [CertificateDer<'static>],
     chain: &[CertificateDer<'_>],

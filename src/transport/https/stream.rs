@@ -26,8 +26,8 @@ pub enum HttpStream {
 pub struct TlsStream {
     stream: TcpStream,
     session: Connection,
-    /// Whether `close_notify` was sent. Later input is ignored, because rustls could no longer send
-    /// an alert to reject it.
+    /// Whether this side has sent `close_notify`. Data received afterward is ignored, because
+    /// rustls can no longer send an alert if the data is invalid.
     is_shut_down: bool,
 }
 

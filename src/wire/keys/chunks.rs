@@ -11,7 +11,7 @@ const CHUNK_TAG: u8 = 0x01;
 const SEGMENT_TAG: u8 = 0x02;
 const OWNER_TAG: u8 = 0x03;
 
-/// Returns the key of the total size of an owner's chunks.
+/// Returns the key that stores the total size of the chunks belonging to `owner`.
 #[must_use]
 pub fn owner(owner: ChunkOwner) -> Vec<u8> {
     [&[OWNER_TAG][..], &owner.0].concat()

@@ -1,6 +1,9 @@
-//! Keys of idempotency records: (partition, kind, …), so each partition is one contiguous range.
-//! The three kinds are records by namespace and idempotency key, a time index for expiry, and
-//! tallies.
+//! Keys of idempotency data. Each key starts with (partition, kind), so each partition is one
+//! contiguous range. There are three kinds:
+//!
+//! - Records, keyed by namespace and idempotency key.
+//! - A time index, used to find expired records.
+//! - Tallies of the record count and total size.
 
 use crate::model::hlc::WallTime;
 use crate::model::idempotency::{IdempotencyKey, IdempotencyScope};
@@ -95,8 +98,8 @@ pub fn partition_range(partition: PartitionId) -> KeyRange {
     KeyRange::from_prefix(partition.0.to_be_bytes().to_vec())
 }
 
-/// Returns the tally key for one [holder](IdempotencyScope::holder), or for the whole partition if
-/// `holder` is `None`.
+/// Returns the key that stores the count and total size of a [holder](IdempotencyScope::holder)'s
+/// idempotency records. If `holder` is `None`, returns the key for the whole partition's totals.
 #[must_use]
 pub fn tally(partition: PartitionId, holder: Option<&Namespace>) -> Vec<u8> {
     let mut bytes = key_prefix(partition, TALLY_TAG);

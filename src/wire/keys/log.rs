@@ -1,5 +1,5 @@
-//! Log keys: (partition, index) for entries, and (partition, replica, seq) → index to find a
-//! replica's changes.
+//! Keys of the partition log. Entries are keyed by (partition, index). A secondary index maps
+//! (partition, replica, sequence number) to a log index and is used to find one replica's changes.
 
 use crate::model::ids::{Incarnation, LogIndex, PartitionId, ReplicaId, Seq};
 use crate::wire::codec::DecodeError;

@@ -6,15 +6,15 @@ use crate::model::ids::{PartitionId, RegionId};
 use crate::wire::codec::DecodeError;
 use crate::wire::keys::KeyReader;
 
-/// Partition states.
+/// Key tag for partition states.
 const PARTITION_TAG: u8 = 0x02;
-/// Digest leaves: see [`crate::wire::keys::digest`].
+/// Key tag for digest leaves. See [`crate::wire::keys::digest`].
 pub(crate) const DIGEST_TAG: u8 = 0x03;
-/// Link pause states set by operators.
+/// Key tag for the link pause states set by operators.
 const PAUSED_LINK_TAG: u8 = 0x04;
-/// Bootstrap state of a multi-node region.
+/// Key tag for the bootstrap state of a multi-node region.
 const BOOTSTRAP_TAG: u8 = 0x05;
-/// Namespace usage: see [`crate::wire::keys::usage`].
+/// Key tag for namespace usage. See [`crate::wire::keys::usage`].
 pub(crate) const USAGE_TAG: u8 = 0x0a;
 
 const CLOSED_TIMESTAMP_FLOOR_TAG: u8 = 0x06;
@@ -34,11 +34,11 @@ pub fn expelled() -> [u8; 1] {
     [EXPELLED_TAG]
 }
 
-/// Access key versions accepted by this node.
+/// Key tag for this node's most recently accepted version of each access key.
 const ACCEPTED_KEY_TAG: u8 = 0x09;
 
-/// Returns the storage key for the last version of an access key that this node accepted. The value
-/// is signed like the access key's record.
+/// Returns the storage key for this node's most recently accepted version of access key `id`. The
+/// stored value is signed in the same way as the replicated access key record.
 #[must_use]
 pub fn accepted_key(id: AccessKeyId) -> Vec<u8> {
     let mut bytes = vec![ACCEPTED_KEY_TAG];
@@ -66,11 +66,12 @@ pub fn decode_accepted_key(bytes: &[u8]) -> Result<AccessKeyId, DecodeError> {
     id.ok_or_else(|| reader.error("its access key ID is not valid"))
 }
 
-/// Per-partition flags that record whether the initial resync is complete.
+/// Key tag for the per-partition flags that record whether the initial resync is complete.
 const SYNCED_TAG: u8 = 0x07;
 
-/// Returns the key of a partition's synced flag, which records whether it has the data that other
-/// regions held when the data directory was created. An absent flag means synced.
+/// Returns the key of the flag that records whether a partition has completed its initial resync.
+/// That resync copies the data that other regions held when this data directory was created. A
+/// partition without the flag counts as synced.
 #[must_use]
 pub fn synced(partition: PartitionId) -> [u8; 3] {
     let [high, low] = partition.0.to_be_bytes();

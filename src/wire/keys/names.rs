@@ -9,7 +9,7 @@ use crate::wire::codec::DecodeError;
 use crate::wire::keys::row::KeyRange;
 use crate::wire::keys::{KeyReader, end_of_prefix, push_namespace};
 
-/// Type tag for hidden objects. No [`RecordType`] uses this value.
+/// Type tag for objects hidden by an S3 delete marker. No [`RecordType`] uses this value.
 const HIDDEN_OBJECT_TAG: u8 = 8;
 
 /// The key of a listing entry.
@@ -21,7 +21,7 @@ pub struct NameKey(pub RecordId);
 pub struct Listing<'a> {
     pub namespace: &'a Namespace,
     pub record_type: RecordType,
-    /// Lists hidden objects instead of visible objects.
+    /// Whether to list objects hidden by an S3 delete marker instead of visible objects.
     pub is_hidden: bool,
     /// Only keys with this prefix are listed.
     pub prefix: &'a str,
@@ -52,7 +52,8 @@ impl NameKey {
         encoded(record, false)
     }
 
-    /// Encodes the key under which `summary` is stored, which depends on whether it is hidden.
+    /// Encodes the listing key under which `summary` is stored. Objects hidden by an S3 delete
+    /// marker use a different key than visible objects.
     #[must_use]
     pub fn encode_for(record: &RecordId, summary: &Summary) -> Vec<u8> {
         encoded(record, summary.is_hidden())
@@ -104,7 +105,8 @@ impl NameKey {
         range
     }
 
-    /// Returns the part of a listing's range that follows all keys starting with `skipped_prefix`.
+    /// Returns the key range for continuing a listing past all keys that start with
+    /// `skipped_prefix`.
     #[must_use]
     pub fn range_after_prefix(listing: &Listing<'_>, skipped_prefix: &str) -> KeyRange {
         let mut range = Self::range(listing);

@@ -9,12 +9,12 @@ use crate::wire::keys::KeyReader;
 use crate::wire::keys::row::KeyRange;
 
 const VOTE_TAG: u8 = 0x01;
-/// The last purged log ID.
+/// Key tag for the last purged log ID.
 const PURGED_TAG: u8 = 0x02;
-/// The last applied log ID and the membership.
+/// Key tag for the last applied log ID and the membership.
 const APPLIED_TAG: u8 = 0x03;
 const ENTRY_TAG: u8 = 0x04;
-/// The marker left by a dropped replica.
+/// Key tag for the marker left by a dropped replica.
 const DROPPED_TAG: u8 = 0x05;
 
 /// Returns the key of a group's vote.

@@ -6,7 +6,8 @@ use crate::wire::codec::DecodeError;
 use crate::wire::keys::KeyReader;
 use crate::wire::keys::row::{KeyRange, RowKey};
 
-/// The unreferenced marker, which sorts before a chunk's references.
+/// Key tag for the marker on an unreferenced chunk. The marker sorts before any references to the
+/// chunk.
 const UNREFERENCED_TAG: u8 = 0x00;
 const ROW_TAG: u8 = 0x01;
 const MANIFEST_TAG: u8 = 0x02;
@@ -16,7 +17,8 @@ const MANIFEST_TAG: u8 = 0x02;
 pub enum Referrer {
     /// An object version or a multipart upload part.
     Row(RowKey),
-    /// A manifest that lists the chunk. A self-reference only marks the chunk as a manifest.
+    /// A manifest that lists the chunk. Each manifest also has a reference to itself, whose only
+    /// purpose is to identify it as a manifest.
     Manifest(ChunkId),
     /// Marks a chunk that a scan found unreferenced. The value is the time of that scan.
     Unreferenced,

@@ -90,7 +90,8 @@ impl RowKey {
         KeyRange::from_prefix(partition.0.to_be_bytes().to_vec())
     }
 
-    /// Returns the range of a record's members or fields, starting just past `after` if it is set.
+    /// Returns the key range of a record's set members or map fields. If `after` is given, the
+    /// range starts just past that member or field.
     #[must_use]
     pub fn parts_range(partition: PartitionId, record: &RecordId, after: Option<&str>) -> KeyRange {
         let mut range = KeyRange::from_prefix(record_prefix(partition, record));

@@ -53,8 +53,8 @@ struct Conflict {
 }
 
 impl Conflict {
-    /// Converts a conflict, naming the namespace relative to the admin's tenant. Returns `None` if
-    /// the admin may not see the namespace.
+    /// Converts a conflict to its API representation, with the namespace name relative to the
+    /// admin's tenant. Returns `None` if the admin may not see the namespace.
     fn from_view(view: ConflictView, admin: &Grant) -> Option<Self> {
         Some(Self {
             namespace: admin.name_of(&view.record.namespace)?.to_owned(),

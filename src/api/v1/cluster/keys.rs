@@ -165,8 +165,8 @@ fn changed_key_response(api: &Api, status: StatusCode, key: ChangedAccessKey) ->
 pub(super) async fn list(api: &Api, http: &HttpRequest<'_>) -> Result<Response<Body>, Problem> {
     let admin = &http.caller.grant;
     let sessions = headers::sessions(api, http.headers)?;
-    // Operators bypass admission control so that they are served under any load. Tenants do not,
-    // since there can be many tenants, each with megabytes of policies.
+    // Operators are exempt from load shedding. Tenants go through admission control, since there
+    // can be many tenants, each with megabytes of policies.
     let admission = admin
         .tenant
         .map(|_| api.region.admit(0, http.caller.usage.as_ref()));

@@ -1,7 +1,7 @@
 //! Cluster administration endpoints (`/v1/cluster`).
 //!
-//! Operators can inspect status and digests and control links. Tenant admins can manage their own
-//! tenant's access keys and read its conflict log.
+//! Operators can inspect node status and data digests, and pause or resume replication links.
+//! Tenant admins can manage their tenant's access keys and read the tenant's conflict log.
 
 mod audit;
 mod configuration;
@@ -279,7 +279,7 @@ const BURST: Parameter = Number(
     "Maximum number of requests in a burst. Defaults to `rate`",
 );
 
-/// Pauses or resumes the link to the region in the request path.
+/// Pauses or resumes replication with the region named in the request path.
 async fn set_paused(api: &Api, http: &HttpRequest<'_>, is_paused: bool) -> Result<Response<Body>, Problem> {
     let peer = path::region(http.params[0])?;
     let paused = api.region.set_paused(&peer, is_paused).await;

@@ -84,7 +84,7 @@ pub(super) async fn remove(api: &Api, http: &HttpRequest<'_>) -> Result<Response
     change(api, http, NodeChange::Remove { fewer_replicas }).await
 }
 
-/// Applies a membership change to the node in the request path.
+/// Adds, drains or removes the node named in the request path.
 pub(super) async fn change(
     api: &Api,
     http: &HttpRequest<'_>,

@@ -1,4 +1,4 @@
-//! Status endpoint for a node and its links.
+//! Endpoint that reports the status of a node and its replication links.
 
 use axum::body::Body;
 use axum::http::Response;

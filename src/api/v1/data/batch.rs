@@ -1,7 +1,9 @@
-//! Atomic batches of writes to keys in one group. No reader in any region observes a partial batch.
+//! Atomic batches of writes. All keys in a batch must be in one group, meaning that they share the
+//! same `{tag}`. No reader in any region observes a partial batch.
 //!
 //! The whole body is validated before execution, and errors report the index of the offending
-//! operation. This module parses the common fields. Each record type's module parses the rest.
+//! operation. This module parses the fields common to all operations. The module for each record
+//! type parses the type-specific fields.
 
 use axum::body::Body;
 use axum::http::Response;
@@ -76,7 +78,7 @@ struct BatchOperation {
     context: Option<String>,
 }
 
-/// The fields of [`BatchOperation`].
+/// Names of the JSON fields that every batch operation accepts, as defined by [`BatchOperation`].
 const COMMON_FIELDS: [&str; 6] = ["type", "op", "key", "if_match", "if_none_match", "context"];
 
 /// The response to a batch.

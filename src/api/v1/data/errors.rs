@@ -32,7 +32,8 @@ pub(crate) fn problem(error: RegionError) -> Problem {
             } else {
                 Value::from(false)
             };
-            // Disk checks and attempts to reopen the store run once per second.
+            // Suggest a retry after one second, because the node checks its disk and tries to
+            // reopen the store once per second.
             Problem::unavailable(internal_details(&reason))
                 .with("committed_locally", committed)
                 .with_header(header::RETRY_AFTER, HeaderValue::from_static("1"))
@@ -72,8 +73,8 @@ fn timed_out(reason: String, committed: Committed) -> Problem {
         .with("session", session)
 }
 
-/// Returns the internal error for a result that does not match the request type, which indicates a
-/// bug.
+/// Returns a 500 error for use when the coordinator's result does not match the type of the
+/// request. Such a mismatch indicates a bug.
 pub(super) fn unexpected_result() -> Problem {
     problem(RegionError::unexpected())
 }

@@ -13,7 +13,8 @@ use crate::api::v1::data::preconditions::ReadConditions;
 use crate::api::v1::data::registers;
 use crate::model::idempotency::{Fingerprint, Idempotency, IdempotencyKey, IdempotencyScope};
 
-/// Returns the idempotency scope and fingerprint of a request.
+/// Returns the data needed to recognize a retry of this request: the idempotency key, scoped to the
+/// namespace, and a fingerprint of the request.
 ///
 /// The request is canonicalized first, because a client, library or proxy may encode a retry
 /// differently from the original.
@@ -66,8 +67,9 @@ fn canonical_json(text: &[u8]) -> Cow<'_, [u8]> {
     }
 }
 
-/// Returns whether `serde_json` may round a number in `json`, which could give different requests
-/// the same fingerprint. It preserves 64-bit integers, and other numbers up to 15 digits.
+/// Returns whether `serde_json` may round a number when it parses `json`. Rounding could give
+/// different requests the same fingerprint. Parsing is exact for 64-bit integers and for other
+/// numbers of up to 15 digits.
 fn has_rounded_number(json: &[u8]) -> bool {
     let (mut in_string, mut is_escaped) = (false, false);
     let mut numbers = json.split(|byte| {

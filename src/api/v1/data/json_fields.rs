@@ -56,11 +56,12 @@ impl<'de> Visitor<'de> for FieldsVisitor {
     }
 }
 
-/// Validates a field value and returns its raw text. `value` must borrow from `body`.
+/// Validates the JSON value of a map field and returns its raw text. `value` must borrow from
+/// `body`.
 ///
 /// # Errors
 /// Returns 413 if the value is too large, or 400 with a line and column if it is not interoperable
-/// JSON.
+/// JSON (RFC 7493) or is nested too deeply.
 pub(crate) fn value_text(body: &Bytes, field: &str, value: &RawValue) -> Result<Bytes, Problem> {
     let text = body.slice_ref(value.get().as_bytes());
     // The limit is inclusive.
@@ -88,7 +89,8 @@ pub(crate) fn value_text(body: &Bytes, field: &str, value: &RawValue) -> Result<
     Ok(text)
 }
 
-/// A visitor that validates and discards a JSON value. Holds the remaining nesting depth.
+/// A serde visitor that validates and discards a JSON value. The field is the number of further
+/// nesting levels allowed.
 #[derive(Clone, Copy)]
 struct DepthLimit(usize);
 

@@ -125,7 +125,7 @@ pub(crate) fn parse_update(body: &Bytes) -> Result<Operation, Problem> {
     operation(&body::parse_object(body)?, body)
 }
 
-/// Converts `update`, whose values borrow from `body`, to an operation.
+/// Converts a parsed map update to an operation. The values in `update` must borrow from `body`.
 fn operation(update: &MapUpdate<'_>, body: &Bytes) -> Result<Operation, Problem> {
     let fields = update.set.fields().iter();
     let set = fields.map(|(name, value)| {

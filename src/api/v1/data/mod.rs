@@ -74,8 +74,8 @@ pub(in crate::api) static ENDPOINTS: [&[Endpoint]; 7] = [
 /// for `If-Match`.
 const CACHE_REVALIDATE: HeaderValue = HeaderValue::from_static("no-cache, no-transform");
 
-/// Handles a data request. The admission is held while the request is received and executed and
-/// while the response is sent.
+/// Handles a data request. The request holds its admission control permit while it is received and
+/// executed, and while the response is sent.
 pub(crate) async fn handle(
     api: &Api,
     http: &HttpRequest<'_>,

@@ -1,7 +1,7 @@
 //! Endpoints for configuring and listing namespaces.
 //!
-//! These endpoints ignore the namespace's default consistency level, so that a configuration with a
-//! level that this version cannot serve can still be read and fixed.
+//! These endpoints ignore the namespace's default consistency level. A configuration can therefore
+//! be read and fixed even if this version of Atoll does not support its default level.
 
 use std::num::NonZeroU32;
 use std::time::Duration;
@@ -37,8 +37,8 @@ use crate::model::session::Consistency;
 use crate::model::usage::{NamespaceUsage, Quota, Usage};
 use crate::wire::namespace;
 
-/// Maximum time a configuration read waits for usage statistics, which may depend on unreachable
-/// nodes.
+/// Maximum time to wait for usage statistics when reading a namespace's configuration. The
+/// statistics may have to come from nodes that are unreachable.
 const USAGE_TIMEOUT: Duration = Duration::from_secs(1);
 
 pub(super) const ENDPOINTS: &[Endpoint] = &[
@@ -392,7 +392,7 @@ fn visible_namespaces(
             })?
         }
     };
-    // Tombstones alone do not make a namespace exist.
+    // Omit unconfigured namespaces that contain only tombstones.
     let found = found.into_iter().filter(|(namespace, usage)| {
         usage.has_data() || usage.footprint == 0 || node.namespaces.is_configured(namespace)
     });

@@ -24,8 +24,8 @@ pub(crate) struct ReadConditions {
 }
 
 impl ReadConditions {
-    /// Evaluates the conditions against `tag`. Returns the rendered response with its `ETag`, or
-    /// 304 if `If-None-Match` fails.
+    /// Evaluates the read preconditions against the current entity tag, `tag`. Returns `rendered`
+    /// with an `ETag` header added, or a 304 response if `If-None-Match` fails.
     ///
     /// # Errors
     /// Returns 412 if `If-Match` fails.
@@ -52,7 +52,8 @@ impl ReadConditions {
         Ok(response)
     }
 
-    /// Rejects a write that sets both conditions, since that has no known use.
+    /// Rejects a write that sets both `If-Match` and `If-None-Match`. The combination has no known
+    /// use.
     fn check_exclusive(&self, names: &str) -> Result<(), Problem> {
         if self.matches == Precondition::None || self.none_matches == Precondition::None {
             return Ok(());
@@ -60,7 +61,8 @@ impl ReadConditions {
         Err(Problem::invalid(format!("{names} are both given: use only one")))
     }
 
-    /// Returns the single precondition of a write.
+    /// Returns whichever of the `If-Match` and `If-None-Match` conditions is set. A write has at
+    /// most one of them.
     pub(crate) fn into_precondition(self) -> Precondition {
         match self.matches {
             Precondition::None => self.none_matches,
@@ -118,7 +120,8 @@ fn from_headers(headers: &HeaderMap) -> Result<ReadConditions, Problem> {
     })
 }
 
-/// Returns advice for an error message if the endpoint has no entity tag, or `None` if it has one.
+/// Returns a hint for a client that sent conditional headers to an endpoint without entity tags.
+/// Returns `None` if the endpoint supports entity tags.
 fn missing_etag_hint(endpoint: &Endpoint) -> Option<String> {
     Some(match endpoint.handler {
         _ if endpoint.has_entity_tag() => return None,
@@ -138,8 +141,8 @@ fn missing_etag_hint(endpoint: &Endpoint) -> Option<String> {
     })
 }
 
-/// Parses the `if_match` and `if_none_match` fields of a batch operation, which use the header
-/// syntax.
+/// Parses the `if_match` and `if_none_match` fields of a batch operation. They have the same syntax
+/// as the corresponding HTTP headers.
 ///
 /// # Errors
 /// Returns 400 if a tag list is malformed or both fields are set.
@@ -212,7 +215,8 @@ fn header_tags(headers: &HeaderMap, name: &HeaderName) -> Result<Option<Tags>, P
     tags(&label, lines).map(Some)
 }
 
-/// Parses the tags in `lines`. `name` identifies the header or field in error messages.
+/// Parses the comma-separated entity tags in `lines`. `name` identifies the header or JSON field in
+/// error messages.
 fn tags<'a>(name: &str, lines: impl IntoIterator<Item = Result<&'a str, Problem>>) -> Result<Tags, Problem> {
     let mut is_any = false;
     let mut listed = Vec::new();

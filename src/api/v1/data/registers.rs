@@ -84,8 +84,8 @@ pub(super) const ENDPOINTS: &[Endpoint] = &[
     Endpoint::keys("/v1/data/{namespace}/registers", Register),
 ];
 
-/// Fields of a register `put` in a batch. They replace the body, headers and query of a standalone
-/// request.
+/// JSON fields of a register `put` in a batch. A standalone request carries the same information in
+/// its body, headers and query string.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 struct Entry {

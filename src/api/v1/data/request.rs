@@ -1,4 +1,5 @@
-//! Converts HTTP record requests to model requests, parsing each path segment and header once.
+//! Converts HTTP requests for records to the protocol-independent `Request` type. Each path segment
+//! and header is parsed once.
 
 use serde::Deserialize;
 use serde_json::value::RawValue;
@@ -19,7 +20,7 @@ use crate::model::limits;
 use crate::model::record::{RecordId, RecordType, RowId, Version};
 use crate::model::request::{Action, Operation, Query, Request, Transaction, WriteRequest};
 
-/// A function that builds an operation from its input.
+/// A function that builds a write operation from an HTTP request or a batch entry.
 pub(crate) type BuildOperation = fn(&OperationInput<'_>) -> Result<Operation, Problem>;
 
 /// The input for building an operation: a standalone request or a batch entry.
@@ -29,7 +30,7 @@ pub(crate) struct OperationInput<'a> {
     pub(crate) entry: Option<&'a RawValue>,
     /// The versions of a register that the client has read.
     pub(crate) context: Option<Vec<Version>>,
-    /// The member or field in the path.
+    /// The set member or map field named in the URL path, if any.
     part: Option<SubKey>,
     pub(crate) now: WallTime,
 }
@@ -77,20 +78,21 @@ impl<'a> OperationInput<'a> {
         Ok(())
     }
 
-    /// Returns the member or field in the path.
+    /// Returns the set member or map field named in the URL path.
     ///
     /// # Errors
-    /// Returns 500 if the path has neither, which the endpoint table rules out.
+    /// Returns 500 if the path names neither. This cannot happen if the endpoint table is correct.
     pub(crate) fn part(&self) -> Result<SubKey, Problem> {
         self.part.clone().ok_or_else(Problem::internal)
     }
 }
 
-/// Parses a record request and its read preconditions.
+/// Parses an HTTP request that reads or writes records. Also returns the preconditions to evaluate
+/// against the result of a read.
 ///
 /// # Errors
-/// Returns 400 if the request is invalid, 413 if it does not fit in one commit, or 503 if it is
-/// shed because it has low priority and the region is not healthy.
+/// Returns 400 if the request is invalid, or 413 if it does not fit in one commit. Returns 503 for
+/// a low-priority request that is shed while the region is not healthy.
 pub(super) async fn read(
     api: &Api,
     http: &HttpRequest<'_>,
@@ -183,7 +185,7 @@ fn transaction(
     })
 }
 
-/// Rejects a transaction that exceeds the commit limits.
+/// Rejects a transaction that has too many changes or too many bytes for one commit.
 fn check_limits(transaction: &Transaction) -> Result<(), Problem> {
     check_count(transaction.changes_max())?;
     // The limit is inclusive.
@@ -220,7 +222,7 @@ fn read_action(
     target: Option<RowId>,
 ) -> Result<Action, Problem> {
     Ok(Action::Read(match target {
-        // The path has no member or field, so list them.
+        // The path names a whole set or map, so list its members or fields.
         Some(row) if record_type.has_parts() && row.sub_key.is_none() => {
             Query::Parts(row.record, http.query.page()?)
         }

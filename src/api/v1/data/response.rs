@@ -70,7 +70,7 @@ pub(super) fn render(
             if let Some(ms) = output.staleness_ms {
                 headers.insert(&ATOLL_STALENESS_MS, HeaderValue::from(ms));
             }
-            // A 404 is also a result obtained at this consistency level.
+            // Report the consistency level for a 404 too, since "not found" is a valid read result.
             let is_met = status.is_success() || status.is_redirection() || status == StatusCode::NOT_FOUND;
             if let Some(level) = level.filter(|_| is_met) {
                 headers.insert(&ATOLL_CONSISTENCY, HeaderValue::from_static(level.name()));

@@ -15,7 +15,8 @@ use crate::model::limits;
 use crate::model::record::Version;
 use crate::model::rows::{RegisterRow, RegisterVersion};
 
-/// The context of an empty register. Not all HTTP implementations support empty header values.
+/// Placeholder for the causal context of a register with no versions. It is needed because not all
+/// HTTP implementations support empty header values.
 const EMPTY_CONTEXT: &str = "-";
 
 /// The versions of a register that are in conflict.
@@ -60,12 +61,12 @@ impl Siblings {
     }
 }
 
-/// Returns the context that covers every version of a register.
+/// Returns an encoded causal context that lists every version of a register.
 pub(crate) fn row_context(row: &RegisterRow) -> String {
     encode_context(row.versions().iter().map(RegisterVersion::version))
 }
 
-/// Encodes `versions` as a context.
+/// Encodes `versions` as a causal context string for clients.
 pub(crate) fn encode_context(versions: impl IntoIterator<Item = Version>) -> String {
     let versions = versions.into_iter().map(|version| version.to_string());
     let text = versions.collect::<Vec<_>>().join("+");
@@ -86,7 +87,7 @@ pub(crate) fn parse_context(text: &str) -> Option<Vec<Version>> {
     (versions.len() <= limits::CONTEXT_VERSIONS_MAX).then_some(versions)
 }
 
-/// Converts a context to a header value.
+/// Converts an encoded causal context to an `Atoll-Context` header value.
 pub(crate) fn context_header(context: String) -> HeaderValue {
     HeaderValue::try_from(context).expect("versions are hexadecimal digits and region names")
 }

@@ -1,5 +1,5 @@
-//! Keeps stored values out of the responses to callers whose policy allows writing a record but not
-//! reading it (decision 0056).
+//! Redacts responses for write-only callers. If a caller's policy allows writing a record but not
+//! reading it, the response must not reveal the stored value (decision 0056).
 
 use crate::api::Api;
 use crate::api::http_request::HttpRequest;
@@ -18,19 +18,21 @@ use crate::model::request::{
     Action, Operation, Precondition, Request, Transaction, WriteEffect, WriteRejection, WriteRequest,
 };
 
-/// Marks a write whose caller may not read all of the records that it changes.
+/// Marks a write whose response must be redacted, because the caller has no read permission for at
+/// least one of the affected records.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct WriteOnly {
-    /// Whether the write changes nothing for some stored values, as a removal does. Its version and
-    /// session token would then show whether anything was stored.
+    /// Whether to omit the version and session token from the response. Set for writes that can be
+    /// no-ops, such as removals, where these fields would reveal whether a value was stored.
     hides_version: bool,
 }
 
 impl WriteOnly {
-    /// Restricts `request` if it is a write by a caller who may not read the affected records.
+    /// Applies the write-only restrictions if `request` writes a record that the caller is not
+    /// allowed to read. Returns `None` for all other requests.
     ///
     /// # Errors
-    /// 403 if the success of the write would reveal a stored value.
+    /// Returns 403 if the success of the write would reveal a stored value.
     pub(super) fn restrict(
         api: &Api,
         http: &HttpRequest<'_>,
@@ -69,8 +71,8 @@ impl WriteOnly {
         Ok(Some(Self { hides_version }))
     }
 
-    /// Removes everything that depends on stored values from the result of a successful write. This
-    /// also covers results that are replayed for an idempotency key.
+    /// Redacts the result of a successful write by removing all fields that depend on stored
+    /// values. Results that are replayed for an idempotency key are redacted too.
     pub(super) fn redact(self, response: &mut Response) {
         match &mut response.result {
             Ok(output) => {
@@ -89,7 +91,8 @@ impl WriteOnly {
         }
     }
 
-    /// Describes a rejected write without the current entity tag.
+    /// Builds the error response for a rejected write without revealing the record's current entity
+    /// tag.
     pub(super) fn rejection(self, rejection: &WriteRejection) -> Problem {
         match rejection {
             WriteRejection::PreconditionFailed { .. } => {
@@ -138,7 +141,9 @@ fn removes(operation: &Operation) -> bool {
     }
 }
 
-/// Prevents the replay of another client's request, which would confirm the value that it wrote.
+/// Includes the caller's access key ID in the idempotency fingerprint. Otherwise, a caller could
+/// test a guess about another client's write by sending the same request and checking for a
+/// replayed response.
 fn bind_to_caller(transaction: &mut Transaction, http: &HttpRequest<'_>) {
     if let (Some(idempotency), Principal::Key(id)) = (&mut transaction.idempotency, http.caller.principal) {
         let id = id.to_string();

@@ -273,8 +273,8 @@ impl S3Client {
         parse(&response.body).map_err(|error| self.client.invalid_response(error, operation))
     }
 
-    /// Signs and sends a request. `size` is the expected size of a large response, which extends
-    /// the timeout.
+    /// Signs and sends an S3 request. `size` is the expected response size in bytes, or 0 for a
+    /// small response. The timeout grows with the sizes of the request and the response.
     async fn send(
         &self,
         mut request: Request,

@@ -12,7 +12,8 @@ use crate::model::limits::UPLOAD_PARTS_MAX;
 const CHECKSUM_TYPE: HeaderName = HeaderName::from_static("x-amz-checksum-type");
 
 impl S3Client {
-    /// Returns the IDs of an object's incomplete multipart uploads, from the first page only.
+    /// Returns the IDs of an object's incomplete multipart uploads. Only the first page of the
+    /// upload listing is fetched.
     pub(crate) async fn uploads(&self, object: &ObjectName) -> Result<Vec<String>, ClientError> {
         let path = RequestPath::for_object(&object.bucket, "")
             .query("uploads", "")

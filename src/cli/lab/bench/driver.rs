@@ -1,12 +1,13 @@
 //! Schedules benchmark requests across connections.
 //!
-//! A single thread drives non-blocking sockets with one `epoll` instance. Each request costs two
-//! system calls plus a share of a third, which keeps client overhead out of the results.
+//! A single thread drives non-blocking sockets with one `epoll` instance. Each request costs one
+//! write and one read system call, and several requests share each `epoll` wait. This keeps client
+//! overhead out of the results.
 //!
 //! In a closed loop, each connection sends its next request as soon as it receives a response. In
 //! an open loop, requests are scheduled at a fixed rate and latency is measured from the scheduled
-//! time. A server pause therefore counts against every request due during it, which avoids
-//! coordinated omission.
+//! time. A server pause therefore adds to the latency of every request scheduled during the pause,
+//! which avoids coordinated omission.
 
 use std::collections::VecDeque;
 use std::io::{ErrorKind, IoSlice, Read as _, Write as _};
@@ -33,7 +34,8 @@ pub(super) struct Plan {
     /// Target nodes. Connections are distributed round-robin.
     pub(super) endpoints: Vec<Target>,
     pub(super) connections: u16,
-    /// Requests per second, or `None` for a closed loop.
+    /// Target rate in requests per second. If `None`, each connection sends its next request as
+    /// soon as it receives a response (closed loop).
     pub(super) rate: Option<f64>,
     /// Initial period whose requests are excluded from the results.
     pub(super) warm_up: Duration,
@@ -51,7 +53,7 @@ struct Connection {
     due: Instant,
 }
 
-/// Sends a workload.
+/// Sends benchmark requests over a set of connections and records the responses.
 pub(super) struct Driver<'a> {
     plan: Plan,
     workload: Workload,
@@ -108,7 +110,8 @@ impl<'a> Driver<'a> {
         })
     }
 
-    /// Sends and receives until the plan is done.
+    /// Runs the benchmark until its duration or request limit is reached, and returns the
+    /// statistics.
     pub(super) fn run(mut self) -> Result<BenchStats, CliError> {
         let start = Instant::now();
         let counted_from = start + self.plan.warm_up;
@@ -141,8 +144,8 @@ impl<'a> Driver<'a> {
         }
         let outstanding = self.connections.len() - self.idle.len();
         self.tally.finish(outstanding as u64);
-        // In an open loop, requests that were due but never sent have waited at least until the
-        // end.
+        // In an open loop, record the requests that were scheduled but never sent. Their latency is
+        // at least the time until the end of the run.
         while let Some(due) = pace.take_overdue(end, self.started, self.plan.requests_max) {
             self.started += 1;
             self.tally.record_unsent(due, end);
@@ -176,7 +179,8 @@ impl<'a> Driver<'a> {
         }
     }
 
-    /// Starts due requests on idle connections.
+    /// Sends the requests whose scheduled time has arrived, as long as idle connections are
+    /// available.
     fn send_due(&mut self, pace: &mut Pace, now: Instant, end: Instant) -> Result<(), CliError> {
         while !self.idle.is_empty() && now < end && self.started < self.plan.requests_max {
             let Some(due) = pace.take(now) else { break };
@@ -192,7 +196,8 @@ impl<'a> Driver<'a> {
         Ok(())
     }
 
-    /// Handles a readiness event. Returns whether the connection completed a response.
+    /// Handles a socket readiness event. Returns whether the connection received a complete
+    /// response.
     fn handle(&mut self, number: usize) -> Result<bool, CliError> {
         let connection = &mut self.connections[number];
         connection
@@ -256,7 +261,8 @@ impl Connection {
 /// The request schedule.
 struct Pace {
     next: Instant,
-    /// `None` in a closed loop, where a request is due whenever a connection is idle.
+    /// Time between scheduled requests. `None` in a closed-loop run, which sends a request whenever
+    /// a connection is idle.
     interval: Option<Duration>,
 }
 
@@ -273,8 +279,8 @@ impl Pace {
         self.interval.map(|_| self.next)
     }
 
-    /// Advances the schedule if a request is due, and returns the time its latency is measured
-    /// from.
+    /// Takes the next request from the schedule and returns the start time for its latency
+    /// measurement. Returns `None` if no request is due yet.
     fn take(&mut self, now: Instant) -> Option<Instant> {
         let Some(interval) = self.interval else {
             return Some(now);

@@ -1,5 +1,5 @@
-//! Baselines that bound Atoll's performance on this machine: HTTP without storage, storage without
-//! HTTP, and scheduling pauses.
+//! Baseline benchmarks that show the best performance Atoll could reach on this machine. They
+//! measure HTTP without storage, storage without HTTP, and OS scheduling pauses.
 
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
@@ -115,8 +115,8 @@ struct Rates {
     groups_per_second: f64,
 }
 
-/// Measures commit throughput with the minimum that a replicated store must write: one log entry
-/// and one row per write.
+/// Measures the commit throughput of the storage engine. Each write stores one log entry and one
+/// row, which is the minimum for a replicated store.
 fn commit(data: &Path, group: u64, value_bytes: usize, time: Duration) -> Result<Rates, CliError> {
     if data.exists() {
         return Err(CliError::Usage(format!(
@@ -158,7 +158,8 @@ fn commit(data: &Path, group: u64, value_bytes: usize, time: Duration) -> Result
 /// Wake-up latency of an otherwise idle thread.
 #[derive(Debug, Serialize)]
 struct Pauses {
-    /// Weighted by time rather than by sleep count, since a long pause displaces many sleeps.
+    /// 99th percentile of the wake-up delay. Samples are weighted by time, because one long pause
+    /// takes the place of many short sleeps.
     p99_ms: f64,
     max_ms: f64,
 }

@@ -17,7 +17,8 @@ use super::workload::encode_namespace;
 use crate::cli::error::CliError;
 use crate::model::ids::Namespace;
 
-/// Response timeout. Longer than a node waits to catch up with a session token.
+/// Response timeout. It exceeds the time that a node waits for replication when a read carries a
+/// session token.
 const TIMEOUT: Duration = Duration::from_secs(20);
 /// Upper bound of the lag histogram, in microseconds. Exceeds [`TIMEOUT`].
 const LAG_US_MAX: u64 = 60_000_000;
@@ -41,8 +42,9 @@ impl Lags {
     }
 }
 
-/// Measures `samples` writes to `from` that are read at `to`, sleeping for `pause` after each.
-/// `headers` holds the request headers for each of the two nodes.
+/// Measures replication lag by writing to node `from` and reading the value from node `to`. Takes
+/// `samples` measurements and sleeps for `pause` after each. `headers` holds the request headers
+/// for each of the two nodes.
 pub(super) fn measure(
     [from, to]: &[Target; 2],
     headers: &[String],

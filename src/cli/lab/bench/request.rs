@@ -1,12 +1,13 @@
-//! In-flight benchmark requests. The head is built per request, and the value is sent from a shared
-//! pool without copying.
+//! In-flight benchmark requests. The request line and headers are built for each request. The value
+//! is sent without copying from a shared pool of random bytes.
 
 use super::keys::below;
 use crate::model::limits::CHUNK_BYTES_MAX;
 use crate::ports::entropy::SeededEntropy;
 
-/// Number of pool offsets at which a value or chunk can start. Nodes deduplicate identical chunks,
-/// so a large number ensures that nearly every chunk is written.
+/// Number of distinct offsets in the random byte pool at which a value or chunk can start. The
+/// number is large so that nearly all chunks differ, because nodes deduplicate identical chunks
+/// instead of writing them.
 const START_OFFSETS: usize = 1024 * 1024;
 
 /// Pregenerated random bytes from which all values are sliced.
@@ -16,7 +17,7 @@ pub(super) struct Pool {
     value_bytes: usize,
 }
 
-/// A value, identified by its offset in the pool and its length.
+/// A benchmark value, represented as an offset into the random byte pool and a length.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct Value {
     start: usize,
@@ -52,9 +53,10 @@ impl Pool {
 /// A request being sent on a connection.
 #[derive(Debug, Default)]
 pub(super) struct Request {
-    /// The request head, plus any body that does not come from the pool.
+    /// The request line and headers, followed by the body unless the body is sent from the random
+    /// byte pool.
     pub(super) text: Vec<u8>,
-    /// The pooled value that follows `text`.
+    /// The slice of the random byte pool to send as the body after `text`.
     pub(super) value: Value,
     pub(super) sent: usize,
 }
@@ -66,8 +68,8 @@ impl Request {
         (self.value, self.sent) = (Value::default(), 0);
     }
 
-    /// Returns the next unsent slices of the text and the value. Both are empty once the request is
-    /// sent.
+    /// Returns the next two slices to write: the unsent part of `text` and the next piece of
+    /// `value`. Both are empty once the request is sent.
     pub(super) fn unsent<'a>(&'a self, pool: &'a Pool) -> [&'a [u8]; 2] {
         let text_sent = self.sent.min(self.text.len());
         [

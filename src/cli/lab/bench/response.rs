@@ -2,8 +2,8 @@
 
 /// Maximum number of response headers. Atoll sends about ten.
 const HEADERS_MAX: usize = 48;
-/// Read buffer size, which also limits the response head. Large enough to read long responses in
-/// few system calls, and small enough to stay in the CPU cache.
+/// Read buffer size, which is also the maximum size of a response's headers. Large enough to read
+/// long responses in few system calls, and small enough to stay in the CPU cache.
 const BUFFER_BYTES: usize = 64 * 1024;
 
 /// A response error that makes the connection unusable.
@@ -17,7 +17,7 @@ pub(super) enum ResponseParseError {
     MissingLength,
 }
 
-/// Receive state of one connection.
+/// Read buffer and response parser state of one connection.
 #[derive(Debug)]
 pub(super) struct Receiver {
     buffer: Vec<u8>,
@@ -47,7 +47,8 @@ impl Receiver {
         &mut self.buffer[self.filled..]
     }
 
-    /// Processes `bytes` newly read bytes. Returns the status if they complete a response.
+    /// Processes data that was just read into the buffer. `bytes` is its length. Returns the HTTP
+    /// status once the response is complete.
     pub(super) fn received(&mut self, bytes: usize) -> Result<Option<u16>, ResponseParseError> {
         if let Some((status, remaining)) = self.pending_body {
             let remaining = remaining.checked_sub(bytes).ok_or_else(excess_data_error)?;
@@ -69,7 +70,8 @@ impl Receiver {
         Ok((remaining == 0).then_some(status))
     }
 
-    /// Returns the start of a short response's body, as received with its head, for error messages.
+    /// Returns the start of the response body, for error messages. Only valid for short responses,
+    /// whose body arrived together with the headers.
     pub(super) fn text(&self) -> String {
         let text = String::from_utf8_lossy(&self.buffer[..self.head_bytes]);
         let body = text.split_once("\r\n\r\n").map_or("", |(_, body)| body);

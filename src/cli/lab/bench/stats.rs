@@ -136,7 +136,8 @@ pub(super) struct BenchParams {
     pub(super) mix: &'static str,
     pub(super) connections: u16,
     pub(super) value_bytes: usize,
-    /// Target rate of an open-loop run, which measures latency from the scheduled send time.
+    /// Target requests per second for an open-loop run, or `None` for a closed-loop run. Open-loop
+    /// runs measure latency from the scheduled send time.
     pub(super) rate_wanted: Option<f64>,
 }
 

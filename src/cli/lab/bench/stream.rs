@@ -60,9 +60,9 @@ impl Stream {
         &self.transport().stream
     }
 
-    /// Returns whether the last read drained the socket, so that new data will trigger another
-    /// readiness event. If so, a short read from this stream has returned all available data, even
-    /// with TLS.
+    /// Returns whether the last read emptied the socket's receive buffer. If so, a short read from
+    /// this stream has returned all available data, even with TLS. Any new data will trigger
+    /// another readiness event.
     pub(super) fn is_drained(&self) -> bool {
         self.transport().is_drained
     }

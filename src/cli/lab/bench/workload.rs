@@ -60,8 +60,8 @@ impl Mix {
         matches!(self, Self::PutObject | Self::GetObject | Self::ListObjects)
     }
 
-    /// Returns whether 404 is an expected response. For other mixes it indicates an error such as a
-    /// missing bucket or a wrong address.
+    /// Returns whether 404 is an expected response for this workload. If it is not, a 404 indicates
+    /// an error such as a missing bucket or a wrong address.
     pub(super) fn may_miss(self) -> bool {
         matches!(self, Self::Get | Self::Mixed)
     }
@@ -110,7 +110,7 @@ pub(super) struct Workload {
     /// The HTTP version and the fixed headers that follow the path.
     headers: String,
     pub(super) pool: Pool,
-    /// Buffer for JSON bodies. Raw values are sent directly from the pool.
+    /// Buffer for JSON request bodies. Other bodies are sent directly from the random byte pool.
     body: Vec<u8>,
 }
 
@@ -184,8 +184,8 @@ impl Workload {
         request.text.extend_from_slice(&self.body);
     }
 
-    /// Returns the S3 signature headers for the method and target in `line`. The payload is
-    /// unsigned, as with most HTTPS clients.
+    /// Returns the S3 signature headers for the HTTP method and URL path in `line`. The payload is
+    /// left unsigned, which matches what most S3 clients do over HTTPS.
     fn signature(&self, line: &[u8]) -> Vec<u8> {
         let Some(key) = self.config.key.as_ref().filter(|_| self.config.mix.uses_s3()) else {
             return Vec::new();

@@ -34,7 +34,8 @@ impl ControlArgs {
         Client::without_key(self.control.clone(), &connection.options, timeout)
     }
 
-    /// Replaces the client's connection advice, which refers to nodes, with advice for the relay.
+    /// Adds a hint about starting the relay to a connection error. The default hint would wrongly
+    /// suggest starting a node.
     fn with_relay_hint(&self, error: ClientError) -> CliError {
         match error {
             ClientError::Unreachable { reason, .. } => CliError::Input(format!(

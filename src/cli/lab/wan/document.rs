@@ -7,19 +7,21 @@ use serde::{Deserialize, Serialize};
 use crate::config::LinkShape;
 use crate::model::ids::{NodeId, RegionId};
 
-/// One direction of a link.
+/// The addresses, simulated conditions and packet counters for one direction of a link between two
+/// regions.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub(crate) struct LinkDocument {
     pub(crate) from: RegionId,
     pub(crate) to: RegionId,
-    /// One path for each node in `to`. All paths share the same simulated link.
+    /// The relay addresses for each node in the destination region. Traffic to all of these nodes
+    /// shares one simulated link.
     pub(crate) paths: Vec<PathDocument>,
     #[serde(flatten)]
     pub(crate) shape: LinkShape,
     pub(crate) counts: Counts,
 }
 
-/// The relay path to one node of a region.
+/// The relay's listen address and forwarding address for one destination node.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub(crate) struct PathDocument {
     pub(crate) node: NodeId,
@@ -42,7 +44,7 @@ pub(crate) struct Counts {
     pub(crate) dropped: Dropped,
 }
 
-/// One count for each [`DropReason`](super::link::DropReason).
+/// Number of dropped packets for each [`DropReason`](super::link::DropReason).
 #[derive(Debug, Clone, Copy, Default, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Dropped {
     pub(crate) cut: u64,
@@ -53,8 +55,8 @@ pub(crate) struct Dropped {
 }
 
 impl LinkDocument {
-    /// Returns the name of a path's target for `atoll serve --peer`: the region name for a
-    /// single-node region, otherwise the node name.
+    /// Returns the name that identifies the destination of `path` in `atoll serve --peer`. This is
+    /// the region name for a single-node region, and the node name otherwise.
     pub(crate) fn peer_name(&self, path: &PathDocument) -> String {
         if self.paths.len() == 1 {
             self.to.to_string()

@@ -1,8 +1,9 @@
-//! Delay line for one direction of a link: in-flight packets ordered by arrival time, and counters.
+//! Delay line for one direction of a link. Holds in-flight packets until their simulated arrival
+//! time, and maintains packet counters. All flows between two regions share the delay line, just as
+//! they would share a real network path.
 //!
-//! Invariants: in-flight data is bounded by [`limits::WAN_HELD_BYTES_MAX`], and every offered
-//! packet is counted exactly once, as in flight, forwarded or dropped. All flows between two
-//! regions share the delay line, as they would share a network path.
+//! Invariants: in-flight data is bounded by [`limits::WAN_HELD_BYTES_MAX`]. Every packet is counted
+//! in exactly one category: in flight, forwarded or dropped.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -32,9 +33,10 @@ pub(super) struct DelayLine {
 /// The socket through which a packet leaves the relay.
 #[derive(Clone)]
 pub(super) enum Outlet {
-    /// Forwards to the target through the sender's upstream socket.
+    /// Forwards the packet to the destination node, through the socket that the relay opened for
+    /// the packet's sender.
     Target(Arc<UdpSocket>),
-    /// Replies to a sender through the listening socket.
+    /// Returns a response packet to the original sender, through the relay's listening socket.
     Sender(Arc<UdpSocket>, SocketAddr),
 }
 

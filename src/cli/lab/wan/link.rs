@@ -16,8 +16,9 @@ const HEADER_BYTES: usize = 28;
 /// Minimum extra delay of a reordered packet. Longer than the gap between packets in a burst.
 const REORDER_DELAY_MIN: Duration = Duration::from_millis(5);
 
-/// A reordered packet is held back by the one-way delay divided by this value, because alternative
-/// routes differ more on long paths.
+/// Divisor applied to the link's one-way delay to get the extra delay of a reordered packet. The
+/// extra delay is proportional because the latencies of alternative routes differ more over long
+/// distances.
 const REORDER_DELAY_DIVISOR: u32 = 4;
 
 /// One direction of a link.
@@ -29,7 +30,8 @@ pub(super) struct Link {
     last_arrival: Instant,
 }
 
-/// Uniformly distributed `u64` samples that determine the outcome for one packet.
+/// Uniformly distributed random numbers that determine the loss, jitter and reordering of one
+/// packet.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct RandomSamples {
     pub(super) loss: u64,
@@ -37,7 +39,7 @@ pub(super) struct RandomSamples {
     pub(super) reorder: u64,
 }
 
-/// Result of offering a packet to a link.
+/// The simulated outcome for a packet: either its arrival time or the reason it is dropped.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum PacketOutcome {
     /// The packet arrives at the given time.
@@ -60,8 +62,8 @@ pub(super) enum DropReason {
 }
 
 impl RandomSamples {
-    /// Always draws three samples, so that losing one packet does not shift the samples for the
-    /// next.
+    /// Draws the random numbers for one packet. All three are always drawn, so that dropping a
+    /// packet does not change the numbers that later packets get.
     pub(super) fn draw(entropy: &dyn Entropy) -> Self {
         Self {
             loss: entropy.next_u64(),
@@ -84,8 +86,8 @@ impl Link {
         self.shape
     }
 
-    /// Sets the conditions for subsequent packets. In-flight packets keep their arrival times. The
-    /// queue state is reset, so new packets may overtake them.
+    /// Sets the link conditions for subsequent packets. In-flight packets keep their arrival times.
+    /// The transmit queue is reset, so new packets may overtake the in-flight packets.
     pub(super) fn set_shape(&mut self, shape: LinkShape, now: Instant) {
         self.shape = shape;
         self.busy_until = now;
@@ -124,8 +126,8 @@ impl Link {
         PacketOutcome::Arrives(in_order)
     }
 
-    /// Returns whether the queue is too full for `size_bytes` more. An idle transmitter accepts a
-    /// packet of any size.
+    /// Returns whether the transmit queue has no room for a packet of `size_bytes` bytes. An empty
+    /// queue accepts a packet of any size.
     fn is_full(&self, queue_delay: Duration, size_bytes: usize) -> bool {
         let queued_bytes = self.shape.bandwidth_mbit.bytes_in(queue_delay).unwrap_or(0);
         // `>` in both: exactly full is allowed.
@@ -135,7 +137,7 @@ impl Link {
     }
 }
 
-/// Scales `duration` by `drawn / 2^64`, a fraction in `[0, 1)`.
+/// Scales `duration` by `sample / 2^64`, a fraction in `[0, 1)`.
 fn scale_duration(duration: Duration, sample: u64) -> Duration {
     // Jitter is limited to seconds, far below 2^64 ns, so the product fits in 128 bits and its high
     // half in 64.

@@ -1,5 +1,6 @@
-//! Sockets for one direction: a listening socket for the nodes of a region, and one upstream socket
-//! per sender, which also receives the target's responses.
+//! Relay sockets for traffic from one region to a target node. A listening socket receives packets
+//! from the nodes of the source region. Each sender gets its own upstream socket, which forwards
+//! its packets and receives the target's responses.
 //!
 //! Packets from a sender pass through the delay line to the target's region. Responses pass through
 //! the delay line of the reverse direction.
@@ -23,11 +24,12 @@ const PACKET_BYTES_MAX: usize = 65_536;
 /// Delay after a receive error, so that a persistently failing socket does not cause a busy loop.
 const RECEIVE_ERROR_BACKOFF: Duration = Duration::from_millis(10);
 
-/// Receives packets for one target in one direction.
+/// Receives packets from one source region and relays them to one destination node.
 #[derive(Clone)]
 pub(super) struct Listener {
     pub(super) socket: Arc<UdpSocket>,
-    /// Resolved again for each new sender, because DNS records may change.
+    /// Address of the destination node. It is resolved again for each new sender, because DNS
+    /// records may change.
     pub(super) target: HostPort,
     /// Delay line toward the target.
     pub(super) forward: Arc<DelayLine>,
@@ -35,7 +37,8 @@ pub(super) struct Listener {
     pub(super) reverse: Arc<DelayLine>,
 }
 
-/// Upstream socket and response task for one sender.
+/// Relay state for one sender: the socket that forwards its packets, and the task that relays
+/// responses back.
 struct Path {
     socket: Arc<UdpSocket>,
     _response_task: AbortOnDropHandle<()>,

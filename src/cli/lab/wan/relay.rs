@@ -72,12 +72,12 @@ pub(crate) struct Relay {
     _tasks: JoinSet<()>,
 }
 
-/// All link directions of a relay, in configuration file order.
+/// The relay's simulated links, one per direction between two regions, in configuration file order.
 pub(super) struct Links(Vec<RelayedLink>);
 
 struct RelayedLink {
     direction: Direction,
-    /// One path for each node in the destination region.
+    /// The relay addresses for each node in the destination region.
     paths: Vec<PathDocument>,
     line: Arc<DelayLine>,
 }
@@ -141,7 +141,7 @@ impl Relay {
         self.control
     }
 
-    /// Returns the conditions and counters of all directions.
+    /// Returns the simulated conditions and packet counters for each direction of every link.
     pub(crate) fn links(&self) -> Vec<LinkDocument> {
         self.links.documents(|_| true)
     }
@@ -171,14 +171,15 @@ impl Links {
         self.0.iter().any(|link| link.direction == direction)
     }
 
-    /// Applies `change` to the selected directions.
+    /// Applies `change` to each link direction for which `is_selected` returns true.
     pub(super) fn change(&self, is_selected: impl Fn(Direction) -> bool, change: &LinkChange) {
         for link in self.0.iter().filter(|link| is_selected(link.direction)) {
             link.line.change(change);
         }
     }
 
-    /// Returns the API representation of the selected directions.
+    /// Returns the control API representation of each link direction for which `is_selected`
+    /// returns true.
     pub(super) fn documents(&self, is_selected: impl Fn(Direction) -> bool) -> Vec<LinkDocument> {
         let selected = self.0.iter().filter(|link| is_selected(link.direction));
         selected
@@ -193,7 +194,8 @@ impl Links {
     }
 }
 
-/// Binds the socket that nodes in the source region of `direction` dial to reach `node`.
+/// Binds the relay's UDP socket for traffic to `node`. Nodes in the source region of `direction`
+/// connect to this socket instead of to `node`.
 async fn listen(
     address: SocketAddr,
     direction: Direction,
@@ -214,8 +216,8 @@ async fn listen(
     Ok((path, socket))
 }
 
-/// Returns `needed` consecutive ports, one per direction and node, or all zeros if `first_port`
-/// is 0.
+/// Returns `needed` consecutive ports, one per link direction and destination node. If `first_port`
+/// is 0, returns zeros so that the OS picks free ports.
 fn ports(first_port: u16, needed: usize) -> Result<Vec<u16>, RelayError> {
     if first_port == 0 {
         return Ok(vec![0; needed]);
@@ -227,8 +229,8 @@ fn ports(first_port: u16, needed: usize) -> Result<Vec<u16>, RelayError> {
     Ok(ports)
 }
 
-/// Creates a delay line for each direction. Each has its own random stream, so traffic in one
-/// direction does not affect another.
+/// Creates a delay line for each link direction. Each has its own random number generator, so
+/// traffic in one direction does not change the loss or jitter in another.
 fn lines(
     cluster: &ClusterConfig,
     directions: &[Direction],

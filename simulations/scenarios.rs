@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use atoll::model::limits;
 
 use crate::campaign::{fault_mix, on_all_cores, run_and_trace_failure, show_failure};
-use crate::mix::{DEFAULT_REPLICAS, Faults, Isolation, Mix};
+use crate::mix::{ChurnKind, DEFAULT_REPLICAS, Faults, Isolation, Mix};
 use crate::workload::Workload;
 
 /// A named run.
@@ -145,7 +145,7 @@ const SCENARIOS: [Scenario; 26] = [
         name: "leader-with-stale-membership",
         description: "seed 610, three nodes: a former leader cannot reach any known member, and a new \
              node needs its vote",
-        mix: || fault_mix(610, 3),
+        mix: || with_wiped_disks(610),
         must_reach: &["wiped node readmitted"],
     },
     Scenario {
@@ -271,6 +271,15 @@ fn with_three_replicas(seed: u64) -> Mix {
         ..Mix::draw_with_nodes(seed, 3)
     };
     mix.faults.split = 0;
+    mix
+}
+
+/// Returns a three-node run in which membership changes wipe a node's disk and readmit the node.
+fn with_wiped_disks(seed: u64) -> Mix {
+    let mut mix = fault_mix(seed, 3);
+    if let Some(churn) = &mut mix.churn {
+        churn.only = Some(ChurnKind::WipeDisk);
+    }
     mix
 }
 

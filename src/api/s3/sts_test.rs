@@ -542,7 +542,7 @@ async fn every_kind_of_failed_s3_authentication_is_audited() {
     expect_logged(
         send(node, "GET /photos/a", &[], "").await,
         "who",
-        "stranger.wrong-secret",
+        "anonymous.wrong-secret",
     )
     .await;
 

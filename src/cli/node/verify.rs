@@ -163,11 +163,11 @@ mod tests {
         let fetched = "chunks still to be fetched: 12, such as\n  object photos/a needs b\n";
         let text = describe(&report, false);
         assert!(
-            text.ends_with(&format!("objects\n{fetched}verification passed")),
+            text.ends_with(&format!("object chunks\n{fetched}verification passed")),
             "{text}"
         );
         let text = describe(&report, true);
-        let expected = format!("objects\nERROR: {fetched}verification FAILED");
+        let expected = format!("object chunks\nERROR: {fetched}verification FAILED");
         assert!(text.ends_with(&expected), "{text}");
         report.chunks.missing = ChunkExamples::default();
         report.chunks.unused = some("c");

@@ -211,7 +211,7 @@ fn retire(args: &RetireArgs, now: SystemTime) -> Result<String, CertificateError
     let cert_dir = CertificateDir::new(&args.dir);
     let retired = cert_dir.retire_cas(now)?;
     Ok(format!(
-        "removed {retired} CA certificates from {certificate}; kept the one that matches {key}\n\
+        "removed {retired} old CA(s) from {certificate}; kept the one that matches {key}\n\
          next: copy {certificate} to all nodes\n",
         certificate = cert_dir.ca_certificate().display(),
         key = cert_dir.ca_key().display(),

@@ -132,7 +132,7 @@ fn table(nodes: &RegionNodes) -> String {
         format!("{} of {} partitions are settled", nodes.settled, nodes.partitions)
     };
     format!(
-        "{}\nregion {}, {} voting replicas per partition; {settled}",
+        "{}\nregion {}, replication factor {}; {settled}",
         table.trim_fmt(),
         nodes.region,
         nodes.replication_factor

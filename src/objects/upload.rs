@@ -382,7 +382,7 @@ impl<'a> Upload<'a> {
         }
         Err(RegionError::TimedOut {
             reason: "the upload took longer than half of [objects] garbage_grace_ms, the retention \
-                 time of uncommitted data: nothing was written; use a multipart upload"
+                 time of uncommitted data: nothing was written; upload in smaller parts"
                 .to_owned(),
             committed: Committed::No,
         })

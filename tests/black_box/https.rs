@@ -87,7 +87,7 @@ async fn https_clients_are_served_and_misconfigured_clients_get_errors() {
 
     atoll(&["get", "shop", "k", "--endpoint", &url])
         .expect(1)
-        .expect_stderr(&["cannot trust", "--ca"]);
+        .expect_stderr(&["cannot establish a TLS connection", "--ca"]);
     atoll(&["get", "shop", "k", "--endpoint", &us.url()])
         .expect(1)
         .expect_stderr(&["https://"]);

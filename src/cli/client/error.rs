@@ -18,7 +18,7 @@ pub(crate) enum ClientError {
     )]
     Unreachable { endpoint: String, reason: String },
     /// The node's identity could not be verified. Nothing was sent.
-    #[error("cannot trust {endpoint}: {reason}")]
+    #[error("cannot establish a TLS connection to {endpoint}: {reason}")]
     Untrusted { endpoint: String, reason: String },
     /// The connection was lost. The outcome of the request is unknown.
     #[error("cannot {operation}: the connection to {endpoint} was lost: {reason}")]
@@ -49,7 +49,7 @@ pub(crate) enum ClientError {
     },
     #[error(transparent)]
     Path(#[from] DotSegment),
-    #[error("cannot set up the HTTP client: {0}")]
+    #[error("invalid client configuration: {0}")]
     Setup(String),
 }
 

@@ -101,6 +101,8 @@ impl Problem {
     /// Returns a troubleshooting hint to print after the server's error message, if one applies.
     pub(crate) fn hint(&self) -> Option<String> {
         let hint = match self.code.as_str() {
+            "InvalidBucketName" => "use 3 to 63 lowercase letters, digits, hyphens and dots",
+            "unavailable" if self.detail.contains("\"force\": true") => "on the command line, use --force",
             "unavailable" => "see `atoll status`",
             "timeout" if self.committed == Committed::Yes => {
                 "the write is durable in the region that received it and will replicate to the \
@@ -110,7 +112,10 @@ impl Problem {
             "" if self.status == 404 => {
                 "this may not be an Atoll node, or it may run a different version: check --endpoint"
             }
-            "" => "the response did not come from an Atoll node; check --endpoint and any proxy in between",
+            "" => {
+                "the response did not come from Atoll's HTTP API; check that --endpoint is not the \
+                 S3 port, and check any proxy"
+            }
             _ => return None,
         };
         Some(hint.to_owned())

@@ -17,7 +17,11 @@ pub enum CertificateError {
     Read { path: PathBuf, source: io::Error },
     #[error("cannot write {path}", path = .path.display())]
     Write { path: PathBuf, source: io::Error },
-    #[error("{path} already exists: pass --force to replace it", path = .path.display())]
+    #[error(
+        "{path} already exists: pass --force to replace it (replacing a CA invalidates its \
+         certificates; rotate it with --add instead)",
+        path = .path.display()
+    )]
     Exists { path: PathBuf },
     #[error("{path} contains no {expected} in PEM format: replace it with `{command}`", path = .path.display())]
     NotPem {

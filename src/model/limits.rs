@@ -89,7 +89,7 @@ pub const TRANSACTION_READ_BYTES_MAX: usize = 4 * COMMIT_BYTES_MAX;
 /// deferred to the next entry.
 pub const ENTRY_READ_BUDGET_BYTES: usize = TRANSACTION_READ_BYTES_MAX;
 
-/// Per-client rate limit on the existing data that is read in order to execute writes. Only bytes
+/// Per-tenant rate limit on the existing data that is read in order to execute writes. Only bytes
 /// in excess of a write's own size count. Reading and decoding at this rate takes a fraction of a
 /// CPU core.
 pub const WRITE_READ_BYTES_PER_SECOND: u64 = 256 * 1024 * 1024;

@@ -36,7 +36,8 @@ impl RecordId {
         }
     }
 
-    /// Returns the ID of the row for one set member or map field.
+    /// Returns the ID of one of the record's sub-rows, such as a set member, map field or object
+    /// version.
     #[must_use]
     pub fn sub_row(self, sub_key: SubKey) -> RowId {
         RowId {

@@ -177,8 +177,9 @@ fn check_object(version: &ObjectVersion) -> Result<(), DecodeError> {
     version.validation_error().map_or(Ok(()), reject)
 }
 
-/// Checks the size of a causal context. An empty context is valid and makes the write override all
-/// existing versions without having observed them. Forced namespace changes rely on this.
+/// Checks the size of a causal context. An empty context is valid and lists no versions to replace.
+/// Under last-writer-wins, the write still overrules older versions. Forced namespace changes rely
+/// on this.
 fn check_context(context: Option<&[Version]>) -> Result<(), DecodeError> {
     if context.is_some_and(|versions| versions.len() > limits::CONTEXT_VERSIONS_MAX) {
         return reject("its causal context has too many versions");

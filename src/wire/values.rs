@@ -225,7 +225,7 @@ pub fn decode_partition_state(bytes: &[u8]) -> Result<PartitionState, DecodeErro
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ConflictLogEntry {
     pub record: crate::model::record::RecordId,
-    /// The map field, if the conflict was in a map.
+    /// Subkey of the conflicting row, such as a map field or object version. `None` for a register.
     pub field: Option<crate::model::ids::SubKey>,
     /// The version that remains visible.
     pub winner: Version,

@@ -100,8 +100,8 @@ impl<'a> Transfer<'a> {
         permit.expect("the semaphore is never closed")
     }
 
-    /// Runs a request that transfers `bytes` bytes, retrying transient failures. The request must
-    /// be idempotent.
+    /// Runs a request that transfers `bytes` bytes. Transient failures are retried only after some
+    /// request has succeeded. The request must be idempotent.
     pub(super) async fn with_retries<T>(
         &self,
         bytes: u64,

@@ -110,8 +110,8 @@ pub const UNACKED_SHARES: usize = 4;
 /// excess commits, which would then have to be resent along with all later commits in flight.
 pub const UNACKED_COMMITS_MAX: usize = HELD_COMMITS_MAX / 4;
 
-/// Maximum number of commits from one peer that may be queued at a partition. Beyond this,
-/// backpressure is applied to the peer's replication stream.
+/// Maximum number of commits from one replication stream that may be queued, across all of its
+/// partitions. Beyond this, backpressure is applied to the stream.
 pub const REMOTE_COMMITS_QUEUED_MAX: usize = 1024;
 
 /// Maximum response size of a forwarded request. Exceeds a page of [`LISTING_BYTES_MAX`] because a
@@ -150,8 +150,8 @@ pub const FETCH_BACKOFF_MS_MAX: u64 = 10_000;
 /// downloads. More would take CPU time from nearby clients and pin more storage snapshots at the
 /// source.
 pub const RESYNCS_MAX: usize = 2;
-/// A nearby region is preferred as the resync source if it is at most this many changes behind a
-/// more distant region in that partition. Log shipping quickly delivers the remaining changes.
+/// Granularity, in changes, at which the lag of resync sources is compared. The nearest region wins
+/// a tie. Log shipping quickly delivers the remaining changes.
 pub const RESYNC_SOURCE_LAG_CHANGES_MAX: u64 = 10_000;
 /// Time without progress after which a resync transfer fails. Allows for disk I/O at both ends.
 pub const RESYNC_TIMEOUT_MS: u64 = 10_000;

@@ -31,9 +31,9 @@ pub const COMMIT_BATCH_BYTES_MAX: usize = 16 * 1024 * 1024;
 /// long. A batch normally takes 1 to 20 ms, or a second or two under I/O contention. The value
 /// equals the default request timeout. New leaders take over about two seconds later.
 pub const DISK_STALL_MS: u64 = 5_000;
-/// Time that must pass without a disk stall before a node may lead partitions again. A disk that
-/// takes seconds per batch stalls and recovers constantly, which would otherwise make leadership
-/// flap.
+/// Time without further disk faults before a node may lead partitions again after repeated stalls
+/// or an unreadable row. A disk that takes seconds per batch stalls and recovers constantly, which
+/// would otherwise make leadership flap.
 pub const DISK_STABILIZATION_MS: u64 = 30_000;
 
 /// Maximum size of a write set that is treated as cleanup of old data. Cleanup writes may use half
@@ -161,7 +161,8 @@ pub const UPLOAD_OVERSHOOT_BYTES_MAX: u64 = VALUE_BYTES_MAX as u64;
 /// Headroom added to the chunk storage limit of each tenant or bucket. Even with a tiny quota,
 /// there is then room for an upload that exceeds the quota by the permitted amount.
 pub const CHUNK_HEADROOM_BYTES: u64 = 4 * 1024 * 1024;
-/// Maximum extra storage that a tenant or bucket may use for unreferenced chunks. Early garbage
+/// Cap on the slack in a tenant's or bucket's allowance for unreferenced chunks. The allowance is
+/// the quota (or the usage, if higher) plus a slack of three times that amount. Early garbage
 /// collection frees this space about every two seconds, so an owner with a 10 MiB quota can
 /// overwrite roughly 20 MiB per second.
 pub const CHUNK_SLACK_BYTES_MAX: u64 = 32 * 1024 * 1024;

@@ -58,7 +58,8 @@ pub(super) fn request_idempotency(
 }
 
 /// Canonicalizes JSON by removing whitespace and sorting object keys. Many libraries do not
-/// serialize keys in a stable order.
+/// serialize keys in a stable order. Returns the text unchanged if it is invalid or if parsing
+/// could round a number.
 fn canonical_json(text: &[u8]) -> Cow<'_, [u8]> {
     match serde_json::from_slice::<serde_json::Value>(text) {
         Ok(value) if !has_rounded_number(text) => value.to_string().into_bytes().into(),

@@ -184,7 +184,7 @@ impl AuditedRequest {
             (true, true) => {}
             (true, false) => {
                 self.log
-                    .record_optional(api.region.context().clock.now(), self.call, DISCONNECTED)
+                    .record_optional(api.region.context().clock.now(), self.call, DISCONNECTED);
             }
             (false, _) => self.log_throttled(api, DISCONNECTED),
         }

@@ -142,14 +142,7 @@ async fn run(
              percent-encoded, for example 'é' as '%C3%A9'"
         )));
     }
-    let Some(
-        route @ RouteMatch {
-            endpoint,
-            params: names,
-            ..
-        },
-    ) = routed.route
-    else {
+    let Some(route @ RouteMatch { endpoint, params, .. }) = routed.route else {
         return Err(Problem::not_found(format!(
             "no endpoint matches {:?}: see /openapi.json for the available endpoints, and encode \
              '/' in a key as '%2F'",
@@ -181,7 +174,7 @@ async fn run(
         target,
         path: parts.uri.path(),
         query: &query,
-        params: names,
+        params,
         namespace: namespace.as_ref(),
         headers: &parts.headers,
         level: routed.level,

@@ -266,11 +266,9 @@ fn response_headers(endpoint: &Endpoint) -> Value {
             );
         }
     };
-    let (is_admitted, writes, has_tag) = (
-        is_admitted(endpoint),
-        endpoint.verb.writes(),
-        endpoint.has_entity_tag(),
-    );
+    let is_admitted = is_admitted(endpoint);
+    let writes = endpoint.verb.writes();
+    let has_tag = endpoint.has_entity_tag();
     // Sessions do not cover namespace configuration.
     let is_record_request = is_admitted && !matches!(endpoint.handler, Handler::Namespaces(..));
     let is_key_change = writes && matches!(endpoint.handler, Handler::Admins(..));

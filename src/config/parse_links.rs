@@ -52,7 +52,7 @@ impl Source<'_> {
             };
             match scope {
                 LinkScope::Both(direction) => {
-                    two_way.extend([(direction, change), (direction.reversed(), change)])
+                    two_way.extend([(direction, change), (direction.reversed(), change)]);
                 }
                 LinkScope::One(direction) => one_way.push((direction, change)),
             }

@@ -278,15 +278,8 @@ impl Scrubber {
             .collect::<Vec<_>>()
         {
             let source = connection.peer().node;
-            let (vector, peer_rows) = match fetch_differing_rows(
-                context,
-                &connection,
-                partition,
-                &leaves,
-                &local_rows,
-            )
-            .await
-            {
+            let fetched = fetch_differing_rows(context, &connection, partition, &leaves, &local_rows).await;
+            let (vector, peer_rows) = match fetched {
                 Ok(peer_rows) => peer_rows,
                 Err(error) => {
                     let error = error_chain(&error);

@@ -127,12 +127,8 @@ impl Request {
                 Some(AccessRequest::for_namespace(permission, &self.namespace, None))
             }
             Action::Get(RowId { record, .. }) | Action::Read(Query::Parts(record, _)) => {
-                let key = record.key.as_str();
-                Some(AccessRequest::for_namespace(
-                    Permission::GetRecord,
-                    &record.namespace,
-                    Some(key),
-                ))
+                let (permission, key) = (Permission::GetRecord, Some(record.key.as_str()));
+                Some(AccessRequest::for_namespace(permission, &record.namespace, key))
             }
             Action::Read(Query::Keys {
                 namespace, prefix, ..
@@ -154,11 +150,8 @@ impl Request {
                     Some(key) => (Permission::GetObject, Some(key.as_str())),
                     None => (Permission::ListBucket, None),
                 };
-                Some(AccessRequest::for_namespace(
-                    self.effective_permission(permission),
-                    query.bucket(),
-                    key,
-                ))
+                let permission = self.effective_permission(permission);
+                Some(AccessRequest::for_namespace(permission, query.bucket(), key))
             }
             // Lists all namespaces. The caller filters the result to the namespaces that its client
             // may access.

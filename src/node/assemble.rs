@@ -322,6 +322,7 @@ fn connect_regions(
     });
 }
 
+#[expect(clippy::too_many_lines, reason = "a table with one line per field")]
 fn build_context(
     cluster: &ClusterConfig,
     identity: &Identity,

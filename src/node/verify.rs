@@ -128,7 +128,7 @@ pub fn verify(
     let unused_for = garbage_grace + garbage_grace / GC_PASSES_PER_GRACE_PERIOD * 2;
     let now = SystemClock::default().now();
     report.chunks = verify_chunks(dir, &store, unused_for, now, |finding| {
-        report.add_finding(finding)
+        report.add_finding(finding);
     })?;
     Ok(report)
 }

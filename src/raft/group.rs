@@ -193,15 +193,10 @@ impl Group {
         let (commit_tracker, store) = (Arc::new(CommitTracker::default()), Arc::clone(&parts.store));
         let (peers, sizes) = (parts.peers(&commit_tracker, &log), log.sizes.clone());
         let machine = StateMachine::new(partition, Arc::clone(&store), Arc::clone(&parts.machine), applied);
-        let raft = Raft::new(
-            RaftNodeId::from(parts.local_id),
-            Arc::new(config(parts.retained_entries)),
-            peers,
-            log,
-            machine,
-        )
-        .await
-        .map_err(|error| failed(&error))?;
+        let config = Arc::new(config(parts.retained_entries));
+        let raft = Raft::new(RaftNodeId::from(parts.local_id), config, peers, log, machine)
+            .await
+            .map_err(|error| failed(&error))?;
         Ok(Self {
             partition,
             local_id: parts.local_id,

@@ -192,15 +192,8 @@ pub(super) async fn complete(
         .await?;
     let selected = select_parts(&requested, &parts, &initiated.1)?;
     let mut version = build_version(&initiated.1, &selected, &input)?;
-    let joined = call
-        .api
-        .objects
-        .join(
-            &call.destination(&bucket, &key),
-            &selected,
-            &call.authorized().admission,
-        )
-        .await;
+    let (destination, admission) = (call.destination(&bucket, &key), &call.authorized().admission);
+    let joined = call.api.objects.join(&destination, &selected, admission).await;
     let stored = joined.map_err(from_region_error)?;
     version.bytes = stored.bytes.clone();
     let (etag, sums) = (version.etag.clone(), checksums::to_dto(&version.checksums));

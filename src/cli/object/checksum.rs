@@ -90,7 +90,7 @@ impl Checksum {
     }
 
     /// Returns the Base64 encoding used in headers.
-    pub(super) fn to_base64(&self) -> String {
+    pub(super) fn to_base64(self) -> String {
         let bytes = self.value.to_be_bytes();
         STANDARD.encode(&bytes[bytes.len() - self.kind.size_bytes..])
     }

@@ -185,28 +185,14 @@ impl Preparation {
             }
             Operation::RemoveObjectVersion { id } => self.remove_version(workspace, request, id, None),
             Operation::TagObject { id, timestamp, tags } => {
-                let (timestamp, tags) = (*timestamp, tags.clone());
-                self.tag_version(
-                    workspace,
-                    request,
-                    (id, tags_sub_key(id)),
-                    ObjectTags {
-                        version: timestamp,
-                        tags,
-                    },
-                )
+                let (version, tags) = (*timestamp, tags.clone());
+                let target = (id, tags_sub_key(id));
+                self.tag_version(workspace, request, target, ObjectTags { version, tags })
             }
             Operation::SetObjectAcl { id, timestamp, acl } => {
-                let (timestamp, tags) = (*timestamp, vec![(ACL.to_owned(), acl.clone())]);
-                self.tag_version(
-                    workspace,
-                    request,
-                    (id, acl_sub_key(id)),
-                    ObjectTags {
-                        version: timestamp,
-                        tags,
-                    },
-                )
+                let (version, tags) = (*timestamp, vec![(ACL.to_owned(), acl.clone())]);
+                let target = (id, acl_sub_key(id));
+                self.tag_version(workspace, request, target, ObjectTags { version, tags })
             }
             Operation::ExpireVersion {
                 id,

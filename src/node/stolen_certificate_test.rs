@@ -335,7 +335,7 @@ async fn attacker_cannot_force_future_incarnation() {
     };
     let claim = async {
         let mut accepted = fixture.accept().await;
-        let (_, mut stream) = accepted.wait_for_request("ask-vectors").await;
+        let (_, mut stream) = accepted.wait_for_request("get-vectors").await;
         let report = AppliedReport {
             vectors: vec![(
                 partition(),
@@ -407,7 +407,7 @@ async fn attacker_cannot_act_as_member_or_operator_of_other_region() {
 
     let _bootstrap = open(connection, &Message::GetBootstrap).await;
     session
-        .assert_closed_with("protocol violation: expected a lane or a query, got ask-bootstrap")
+        .assert_closed_with("protocol violation: expected a lane or a query, got get-bootstrap")
         .await;
     session = fixture.dial().await;
     let heartbeat = Message::NodeHeartbeat(Arc::new(NodeHeartbeat::default()));

@@ -204,7 +204,7 @@ async fn protocol_violation_closes_only_offending_connection() {
     let (connection, mut control) = complete_handshake(&region, &two).await;
     let wrong = Message::GetBootstrap.encode();
     within(control.sender.send(wrong)).await.unwrap();
-    assert_protocol_violation(&connection, "expected no message, got ask-bootstrap").await;
+    assert_protocol_violation(&connection, "expected no message, got get-bootstrap").await;
 
     assert_eq!(three.call(one.id, 5, "b").await.unwrap(), "5 b");
 }

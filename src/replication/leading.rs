@@ -3,7 +3,7 @@
 //! Three conclusions require confirmed leadership:
 //! - Bounded staleness: this node had all of its region's acknowledged writes when it received a
 //!   peer's ping.
-//! - `global_quorum`: its response to `ask-vectors` covers those writes.
+//! - `global_quorum`: its response to `get-vectors` covers those writes.
 //! - Loss detection: missing local changes mean that its disk has lost them.
 //!
 //! A deposed leader that has not yet noticed would get all three wrong, so every such leadership

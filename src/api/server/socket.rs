@@ -116,7 +116,7 @@ fn with_problem_body(rejection: &[u8]) -> Bytes {
         ),
         Some("414") => Problem::new(
             Code::UriTooLong,
-            "the request target is longer than any valid key or cursor requires",
+            "the request target is too long for a valid key or cursor",
         ),
         Some("431") => Problem::new(
             Code::HeadersTooLarge,

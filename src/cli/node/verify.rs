@@ -71,7 +71,7 @@ fn show(report: &VerifyReport, is_strict: bool, as_json: bool) -> ExitCode {
         serde_json::json!({
             "region": identity.region, "node": identity.node,
             "rows": report.rows, "records": report.records, "log_entries": report.log_entries, "chunks": chunks.stored,
-            "damaged_chunks": chunks.corrupt, "missing_chunks": chunks.missing, "unused_chunks": chunks.unused,
+            "corrupt_chunks": chunks.corrupt, "missing_chunks": chunks.missing, "unused_chunks": chunks.unused,
             "chunks_without_owner": chunks.without_owner,
             "ok": passed, "findings": report.findings,
         })

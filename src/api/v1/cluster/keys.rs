@@ -339,6 +339,6 @@ fn id(http: &HttpRequest<'_>) -> Result<AccessKeyId, Problem> {
     let text = path::decode_segment("key", http.params[0])?;
     AccessKeyId::parse(&text).ok_or_else(|| {
         // Do not echo the input, which may be a secret pasted by mistake.
-        Problem::invalid("in the path: invalid access key ID: expected 20 lowercase hexadecimal digits")
+        Problem::invalid("invalid access key ID in the path: expected 20 lowercase hexadecimal digits")
     })
 }

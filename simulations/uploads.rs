@@ -347,9 +347,9 @@ mod tests {
     fn only_whole_contents_are_recognized() {
         let bytes = content(17);
         assert!(bytes.len() > OBJECT_INLINE_BYTES_MAX);
-        assert_eq!(number_of(&bytes), Some(17));
-        assert_eq!(number_of(&bytes[8..]), None);
-        assert_eq!(number_of(&[&bytes[8..], &content(18)[..8]].concat()), None);
-        assert_eq!(number_of(b""), None);
+        assert_eq!(content_number(&bytes), Some(17));
+        assert_eq!(content_number(&bytes[8..]), None);
+        assert_eq!(content_number(&[&bytes[8..], &content(18)[..8]].concat()), None);
+        assert_eq!(content_number(b""), None);
     }
 }

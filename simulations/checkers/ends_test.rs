@@ -45,7 +45,7 @@ fn detects_each_kind_of_divergence() {
             final_region_mut(evidence, "ap").names.pop_first();
         }),
         ("vectors differ", |evidence| {
-            final_region_mut(evidence, "us").vectors.clear()
+            final_region_mut(evidence, "us").vectors.clear();
         }),
         ("digest roots differ", |evidence| {
             final_region_mut(evidence, "us").digest_root = "other".to_owned();

@@ -453,7 +453,7 @@ mod tests {
         let site = Site {
             region: "eu".parse().unwrap(),
             node: "eu-1".parse().unwrap(),
-            is_alone: true,
+            is_single_node: true,
         };
         let dice = Dice::new(seed, "disk");
         SimDisk::new(site, speed, dice, Recorder::new(Events::Dropped))

@@ -34,7 +34,7 @@ fn conflicts_are_counted_by_kind() {
     );
     assert_eq!(
         concurrent("register/a", put("before"), put("one"), delete()),
-        [("delete against concurrent put", 1), conflict_log]
+        [conflict_log, ("delete against concurrent put", 1)]
     );
     assert_eq!(
         concurrent("siblings/a", put("before"), put("one"), put("two")),
@@ -82,8 +82,8 @@ fn groups_preconditions_and_unknown_outcomes_are_counted() {
         found,
         [
             ("commit of several changes", 1),
-            ("precondition met", 1),
             ("precondition failed", 1),
+            ("precondition met", 1),
             ("preconditions raced", 1),
             ("write found nothing to change", 1),
             ("write of unknown outcome", 2),

@@ -10,7 +10,7 @@
 //! - [`thresholds`]: configurable thresholds and their defaults.
 //! - [`inputs`], [`findings`]: the observations of a health check, and their evaluation.
 //! - [`machine`]: state transitions.
-//! - [`aggregate`](mod@together): aggregation across the nodes of a region.
+//! - [`aggregate`](mod@aggregate): aggregation across the nodes of a region.
 //! - [`suspicion`], [`commit_delay`], [`clock_error`]: failure detection, commit latency and clock
 //!   skew.
 

@@ -167,9 +167,9 @@ tests:
       - eval_time: 4m
         alertname: AtollProtocolViolations
         exp_alerts:
-          - exp_labels: {severity: page, region: us-east, node: us-east-1, kind: other_name}
+          - exp_labels: {severity: page, region: us-east, node: us-east-1, kind: impersonation}
             exp_annotations:
-              summary: us-east-1 detected a protocol violation (other_name); its log identifies the peer
+              summary: us-east-1 detected a protocol violation (impersonation); its log identifies the peer
               runbook_url: docs/operations/alerts.md#atollprotocolviolations
       - eval_time: 2m
         alertname: AtollAccessKeysStale

@@ -31,15 +31,16 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::Notify;
 use tokio::task::{JoinHandle, JoinSet};
 use tokio::time::{Instant, MissedTickBehavior, interval_at, timeout, timeout_at};
+use tokio_rustls::TlsAcceptor;
+use tokio_util::either::Either;
 
 use crate::api::access::Encrypted;
 use crate::api::problem::{Code, Problem};
 use crate::model::limits;
-use crate::transport::https::HttpStream;
 use connections::Connections;
 use progress::ConnectionTimeout;
 use proxy::Client;
-use socket::Socket;
+use socket::{HttpStream, Socket};
 
 pub use connections::ConnectionLimits;
 pub(crate) use connections::{Connection, Owner};
@@ -201,7 +202,7 @@ async fn connection<A, F>(
         // Boxed so that plaintext connections do not allocate handshake state.
         Some(tls) => Box::pin(accept_tls(stream, tls)).await,
         None => Ok(AcceptedStream {
-            stream: HttpStream::Plain(stream),
+            stream: Either::Left(stream),
             is_misdirected: false,
         }),
     };
@@ -286,8 +287,8 @@ async fn accept_tls(stream: TcpStream, tls: Arc<ServerConfig>) -> io::Result<Acc
         stream.peek(&mut first).await?;
         let is_misdirected = first[0].is_ascii_alphabetic();
         let stream = match is_misdirected {
-            true => HttpStream::Plain(stream),
-            false => HttpStream::accept(stream, tls).await?,
+            true => Either::Left(stream),
+            false => Either::Right(Box::new(TlsAcceptor::from(tls).accept(stream).await?)),
         };
         Ok::<_, io::Error>(AcceptedStream {
             stream,

@@ -15,13 +15,14 @@ use serde_json::Value;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::time::Instant;
+use tokio_util::either::Either;
 
 use crate::api::access::Encrypted;
 use crate::api::server::{ConnectionLimits, Owner, Server, claim_connection};
 use crate::model::limits;
 use crate::model::network::IpNetwork;
+use crate::transport::https::http_client;
 use crate::transport::https::test_certificate::TestCertificate;
-use crate::transport::https::{HttpStream, http_client};
 
 /// Starts a server that responds with the request path. `/slow` responds after a delay, and `/echo`
 /// returns the request body.
@@ -303,8 +304,8 @@ async fn a_proxy_header_is_read_in_pieces_before_http_or_tls() {
                 tokio::task::yield_now().await;
             }
             let mut stream = match tls {
-                None => HttpStream::Plain(stream),
-                Some(_) => certificate.client_tls().connect(stream).await.unwrap(),
+                None => Either::Left(stream),
+                Some(_) => Either::Right(certificate.client_tls().connect(stream).await.unwrap()),
             };
             let request = b"PUT / HTTP/1.1\r\nConnection: close\r\n\r\n";
             stream.write_all(request).await.unwrap();

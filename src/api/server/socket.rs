@@ -11,11 +11,16 @@ use std::task::{Context, Poll, ready};
 
 use bytes::{Buf as _, Bytes};
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, ReadBuf};
+use tokio::net::TcpStream;
+use tokio_rustls::server::TlsStream;
+use tokio_util::either::Either;
 
 use crate::api::problem::{Code, PROBLEM_MEDIA_TYPE, Problem};
 use crate::api::server::Connection;
 use crate::model::limits;
-use crate::transport::https::HttpStream;
+
+/// A plaintext or TLS connection. The TLS state is boxed to keep plaintext connections small.
+pub(super) type HttpStream = Either<TcpStream, Box<TlsStream<TcpStream>>>;
 
 #[derive(Debug)]
 pub(super) struct Socket {
@@ -30,6 +35,9 @@ pub(super) struct Socket {
     rejection: Option<Bytes>,
     /// Maximum number of further input bytes to read and discard when closing the connection.
     drain_budget: usize,
+    /// Whether TLS shutdown has started. Later input is drained without decrypting it, because
+    /// rustls cannot send an alert after `close_notify`.
+    is_tls_closed: bool,
 }
 
 impl Socket {
@@ -42,6 +50,7 @@ impl Socket {
             first_line_bytes: None,
             rejection: None,
             drain_budget: limits::DISCARDED_BODY_BYTES_MAX,
+            is_tls_closed: false,
         }
     }
 
@@ -141,6 +150,9 @@ impl AsyncRead for Socket {
         context: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
+        if self.is_tls_closed {
+            return Poll::Ready(Ok(()));
+        }
         // hyper dispatches a complete request head before it reads again. If nothing was
         // dispatched, the current head is still incomplete.
         if self.connection.progress.take_dispatched() {
@@ -203,13 +215,18 @@ impl AsyncWrite for Socket {
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        self.is_tls_closed = matches!(self.stream, Either::Right(_));
         ready!(Pin::new(&mut self.stream).poll_shutdown(context))?;
         // Drain the input, or a client that is still sending would get a reset instead of the
         // response.
         while self.drain_budget > 0 {
             let mut discarded = [0; 4096];
             let mut buffer = ReadBuf::new(&mut discarded);
-            let read = ready!(Pin::new(self.stream.socket()).poll_read(context, &mut buffer));
+            let tcp = match &mut self.stream {
+                Either::Left(tcp) => tcp,
+                Either::Right(tls) => tls.get_mut().0,
+            };
+            let read = ready!(Pin::new(tcp).poll_read(context, &mut buffer));
             if read.is_err() || buffer.filled().is_empty() {
                 break;
             }

@@ -7,20 +7,20 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures_util::future::BoxFuture;
+use futures_util::future::{BoxFuture, FutureExt as _};
 use http_body_util::Full;
 use hyper::Uri;
 use hyper::body::Body;
-use hyper_util::client::legacy::connect::{Connected, Connection, HttpConnector};
+use hyper_rustls::{FixedServerNameResolver, HttpsConnector, MaybeHttpsStream};
+use hyper_util::client::legacy::connect::HttpConnector;
 use hyper_util::client::legacy::{Builder, Client};
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use rustls::pki_types::pem::{Error as PemError, PemObject as _};
 use rustls::pki_types::{CertificateDer, ServerName};
 use rustls::{CertificateError, ClientConfig, ClientConnection, Error, InvalidMessage, RootCertStore};
 use tokio::net::TcpStream;
-use tower::Service;
+use tower::{BoxError, Service};
 
-use super::HttpStream;
 use crate::transport::certificates::provider;
 
 /// System CA bundle locations for Debian and Alpine, Fedora, openSUSE, and macOS and the BSDs. As
@@ -36,7 +36,8 @@ const CA_BUNDLE_VARIABLE: &str = "SSL_CERT_FILE";
 /// An HTTP client. Request bodies are fully buffered by default. Clones share the connection pool.
 pub type HttpClient<B = Full<Bytes>> = Client<Connector, B>;
 
-/// Creates a client for a single server. `connect_timeout` includes the TLS handshake.
+/// Creates a client for a single server. `connect_timeout` includes the TLS handshake. Request URLs
+/// must use `https://` if `tls` is set, and `http://` otherwise.
 pub fn http_client<B>(tls: Option<ClientTls>, connect_timeout: Duration) -> HttpClient<B>
 where
     B: Body + Send,
@@ -45,9 +46,20 @@ where
     let mut tcp = HttpConnector::new();
     tcp.enforce_http(false);
     tcp.set_nodelay(true);
+    let https = match tls {
+        Some(ClientTls { config, name }) => {
+            let force_https = true;
+            HttpsConnector::new(
+                tcp,
+                config,
+                force_https,
+                Arc::new(FixedServerNameResolver::new(name)),
+            )
+        }
+        None => HttpsConnector::from((tcp, client_config(RootCertStore::empty()))),
+    };
     let connector = Connector {
-        tcp,
-        tls,
+        https,
         timeout: connect_timeout,
     };
     Builder::new(TokioExecutor::new())
@@ -80,26 +92,29 @@ impl ClientTls {
     /// the file `ca_file`, or the system CAs if it is `None`.
     pub fn new(host: &str, ca_file: Option<&Path>) -> Result<Self, TrustError> {
         let name = ServerName::try_from(host.to_owned()).map_err(|_| TrustError::Name(host.to_owned()))?;
-        let config = ClientConfig::builder_with_provider(provider())
-            .with_safe_default_protocol_versions()
-            .expect("the provider has cipher suites for both versions")
-            .with_root_certificates(roots(ca_file)?)
-            .with_no_client_auth();
-        Ok(Self {
-            config: Arc::new(config),
-            name,
-        })
+        let config = client_config(roots(ca_file)?);
+        Ok(Self { config, name })
     }
 
     /// Performs the TLS handshake on `stream`.
-    pub async fn connect(self, stream: TcpStream) -> Result<HttpStream, ConnectError> {
-        Ok(HttpStream::connect(stream, self.config, self.name).await?)
+    #[cfg(test)]
+    pub(crate) fn connect(self, stream: TcpStream) -> tokio_rustls::Connect<TcpStream> {
+        tokio_rustls::TlsConnector::from(self.config).connect(self.name, stream)
     }
 
     /// Creates a TLS session for callers that perform the I/O themselves.
     pub fn session(&self) -> Result<ClientConnection, Error> {
         ClientConnection::new(Arc::clone(&self.config), self.name.clone())
     }
+}
+
+fn client_config(roots: RootCertStore) -> Arc<ClientConfig> {
+    let config = ClientConfig::builder_with_provider(provider())
+        .with_safe_default_protocol_versions()
+        .expect("the provider has cipher suites for both versions")
+        .with_root_certificates(roots)
+        .with_no_client_auth();
+    Arc::new(config)
 }
 
 fn roots(ca_file: Option<&Path>) -> Result<RootCertStore, TrustError> {
@@ -138,7 +153,7 @@ pub enum ConnectError {
     TimedOut(Duration),
     /// The TCP connection failed. The source is boxed because its type cannot be named.
     #[error("the server cannot be reached")]
-    Unreachable(#[source] Box<dyn std::error::Error + Send + Sync>),
+    Unreachable(#[source] BoxError),
     #[error("the server does not use TLS: use an http:// address")]
     NoTls,
     #[error("the server's certificate was issued by an untrusted CA")]
@@ -155,10 +170,16 @@ pub enum ConnectError {
     Handshake(io::Error),
 }
 
-impl From<io::Error> for ConnectError {
-    /// Classifies a handshake error.
-    fn from(error: io::Error) -> Self {
+impl ConnectError {
+    /// Classifies an error from [`HttpsConnector`], which passes TCP errors through and wraps
+    /// handshake errors in a second `io::Error`.
+    fn classify(error: BoxError) -> Self {
         use CertificateError::{BadSignature, Other, UnknownIssuer};
+        let wrapper = match error.downcast::<io::Error>() {
+            Ok(wrapper) => *wrapper,
+            Err(error) => return Self::Unreachable(error),
+        };
+        let (Ok(error) | Err(error)) = wrapper.downcast::<io::Error>();
         let reason = error.get_ref().and_then(|inner| inner.downcast_ref::<Error>());
         match reason {
             Some(Error::InvalidMessage(InvalidMessage::InvalidContentType)) => Self::NoTls,
@@ -173,44 +194,28 @@ impl From<io::Error> for ConnectError {
     }
 }
 
-/// Opens connections to one server.
+/// Adds a timeout and typed errors to [`HttpsConnector`].
 #[derive(Debug, Clone)]
 pub struct Connector {
-    tcp: HttpConnector,
-    tls: Option<ClientTls>,
+    https: HttpsConnector<HttpConnector>,
     timeout: Duration,
 }
 
 impl Service<Uri> for Connector {
-    type Response = TokioIo<HttpStream>;
+    type Response = MaybeHttpsStream<TokioIo<TcpStream>>;
     type Error = ConnectError;
     type Future = BoxFuture<'static, Result<Self::Response, ConnectError>>;
 
-    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), ConnectError>> {
-        Poll::Ready(Ok(()))
+    fn poll_ready(&mut self, context: &mut Context<'_>) -> Poll<Result<(), ConnectError>> {
+        self.https.poll_ready(context).map_err(ConnectError::Unreachable)
     }
 
     fn call(&mut self, url: Uri) -> Self::Future {
-        let (connecting, tls, timeout) = (self.tcp.call(url), self.tls.clone(), self.timeout);
-        Box::pin(async move {
-            let opening = async move {
-                let connected = connecting.await;
-                let connected = connected.map_err(|error| ConnectError::Unreachable(error.into()))?;
-                let stream = connected.into_inner();
-                match tls {
-                    Some(tls) => tls.connect(stream).await,
-                    None => Ok(HttpStream::Plain(stream)),
-                }
-            };
-            let opened = tokio::time::timeout(timeout, opening).await;
-            let stream = opened.map_err(|_| ConnectError::TimedOut(timeout))??;
-            Ok(TokioIo::new(stream))
-        })
-    }
-}
-
-impl Connection for HttpStream {
-    fn connected(&self) -> Connected {
-        Connected::new()
+        let limit = self.timeout;
+        let connecting = tokio::time::timeout(limit, self.https.call(url));
+        Box::pin(connecting.map(move |outcome| match outcome {
+            Ok(connected) => connected.map_err(ConnectError::classify),
+            Err(_) => Err(ConnectError::TimedOut(limit)),
+        }))
     }
 }

@@ -1,39 +1,58 @@
 //! Tests for the TLS layer beneath HTTPS: data transfer and certificate errors.
 
+use std::error::Error as _;
 use std::mem::MaybeUninit;
 use std::path::Path;
 use std::pin::Pin;
 use std::time::Duration;
 
+use hyper_util::client::legacy::Error;
 use tokio::io::{AsyncRead as _, AsyncReadExt as _, AsyncWriteExt as _, ReadBuf};
 use tokio::net::{TcpListener, TcpStream};
+use tokio_rustls::TlsAcceptor;
 
 use super::test_certificate::TestCertificate;
-use super::{ClientTls, ConnectError, HttpStream, TrustError};
+use super::{ClientTls, ConnectError, HttpClient, TrustError, http_client};
+
+type TlsStream = tokio_rustls::TlsStream<TcpStream>;
+
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Accepts one TLS connection on `listener`.
-async fn accept(listener: &TcpListener, test: &TestCertificate) -> std::io::Result<HttpStream> {
+async fn accept(listener: &TcpListener, test: &TestCertificate) -> std::io::Result<TlsStream> {
     let (stream, _) = listener.accept().await?;
-    HttpStream::accept(stream, test.server_certificate().server_config()).await
+    let acceptor = TlsAcceptor::from(test.server_certificate().server_config());
+    Ok(acceptor.accept(stream).await?.into())
 }
 
 /// Connects to a server that presents the test certificate. Returns the client and server streams.
-async fn connect(test: &TestCertificate, tls: ClientTls) -> Result<(HttpStream, HttpStream), ConnectError> {
+async fn connect(test: &TestCertificate) -> (TlsStream, TlsStream) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let stream = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
-    let (client, server) = tokio::join!(tls.connect(stream), accept(&listener, test));
-    Ok((client?, server.unwrap()))
+    let (client, server) = tokio::join!(test.client_tls().connect(stream), accept(&listener, test));
+    (client.unwrap().into(), server.unwrap())
+}
+
+/// Sends an HTTPS request that must fail, and returns its error.
+async fn request_error(listener: &TcpListener, tls: ClientTls, timeout: Duration) -> Error {
+    let client: HttpClient = http_client(Some(tls), timeout);
+    let url = format!("https://{}", listener.local_addr().unwrap());
+    client.get(url.parse().unwrap()).await.unwrap_err()
+}
+
+fn cause(error: &Error) -> &ConnectError {
+    error.source().unwrap().downcast_ref().unwrap()
 }
 
 #[tokio::test]
 async fn full_duplex_transfer_ends_with_clean_eof() {
     let test = TestCertificate::new();
-    let (client, server) = connect(&test, test.client_tls()).await.unwrap();
+    let (client, server) = connect(&test).await;
     // Larger than all socket and TLS buffers combined.
     let sent: Vec<u8> = (0..32_000_000_u32)
         .map(|number| number.to_le_bytes()[1])
         .collect();
-    let exchange = async |stream: HttpStream| {
+    let exchange = async |stream: TlsStream| {
         let (mut read, mut write) = tokio::io::split(stream);
         let mut received = vec![0; sent.len()];
         let send = async {
@@ -53,7 +72,7 @@ async fn full_duplex_transfer_ends_with_clean_eof() {
 #[tokio::test]
 async fn read_initializes_only_received_bytes() {
     let test = TestCertificate::new();
-    let (mut client, mut server) = connect(&test, test.client_tls()).await.unwrap();
+    let (mut client, mut server) = connect(&test).await;
     server.write_all(b"some bytes").await.unwrap();
     let mut storage = [MaybeUninit::uninit(); 1024];
     let mut buffer = ReadBuf::uninit(&mut storage);
@@ -66,7 +85,7 @@ async fn read_initializes_only_received_bytes() {
 #[tokio::test]
 async fn dropped_connection_is_unexpected_eof() {
     let test = TestCertificate::new();
-    let (mut client, mut server) = connect(&test, test.client_tls()).await.unwrap();
+    let (mut client, mut server) = connect(&test).await;
     server.write_all(b"half").await.unwrap();
     drop(server);
     let mut received = Vec::new();
@@ -80,22 +99,21 @@ async fn trust_failures_return_specific_errors() {
     let (test, other) = (TestCertificate::new(), TestCertificate::new());
     let connect = async |tls| {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let stream = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
-        let (client, server) = tokio::join!(ClientTls::connect(tls, stream), accept(&listener, &test));
+        let (error, server) = tokio::join!(request_error(&listener, tls, TIMEOUT), accept(&listener, &test));
         assert!(server.is_err());
-        client.unwrap_err()
+        error
     };
     let error = connect(other.client_tls()).await;
-    assert!(matches!(error, ConnectError::UnknownCa), "{error}");
+    assert!(matches!(cause(&error), ConnectError::UnknownCa), "{error:?}");
     let ca = test.dir.ca_certificate();
     let error = connect(ClientTls::new("localhost", Some(&ca)).unwrap()).await;
-    assert!(error.to_string().contains("localhost"), "{error}");
+    assert!(cause(&error).to_string().contains("localhost"), "{error:?}");
 
     let (certificate, key) = test.dir.https();
     std::fs::copy(&ca, certificate).unwrap();
     std::fs::copy(test.dir.ca_key(), &key).unwrap();
     let error = connect(test.client_tls()).await;
-    assert!(matches!(error, ConnectError::CaUsedAsLeaf), "{error}");
+    assert!(matches!(cause(&error), ConnectError::CaUsedAsLeaf), "{error:?}");
 
     let missing = ClientTls::new("a", Some(Path::new("/none.pem"))).unwrap_err();
     assert!(matches!(missing, TrustError::Read { .. }), "{missing}");
@@ -106,14 +124,23 @@ async fn trust_failures_return_specific_errors() {
 #[tokio::test]
 async fn plaintext_server_is_detected() {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let mut plain = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
-    let (stream, _) = listener.accept().await.unwrap();
-    plain
-        .write_all(b"HTTP/1.1 400 Bad Request\r\n\r\n")
-        .await
-        .unwrap();
-    let connecting = TestCertificate::new().client_tls().connect(stream);
-    let error = tokio::time::timeout(Duration::from_secs(60), connecting).await;
-    let error = error.unwrap().unwrap_err();
-    assert!(error.to_string().contains("http://"), "{error}");
+    let respond = async {
+        let (mut stream, _) = listener.accept().await.unwrap();
+        stream
+            .write_all(b"HTTP/1.1 400 Bad Request\r\n\r\n")
+            .await
+            .unwrap();
+        stream
+    };
+    let tls = TestCertificate::new().client_tls();
+    let (error, _stream) = tokio::join!(request_error(&listener, tls, TIMEOUT), respond);
+    assert!(cause(&error).to_string().contains("http://"), "{error:?}");
+}
+
+#[tokio::test]
+async fn connect_timeout_includes_handshake() {
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let tls = TestCertificate::new().client_tls();
+    let error = request_error(&listener, tls, Duration::from_millis(50)).await;
+    assert!(matches!(cause(&error), ConnectError::TimedOut(_)), "{error:?}");
 }

@@ -11,13 +11,13 @@ use atoll::model::record::RecordId;
 use atoll::model::rows::LossReason;
 use atoll::model::vector::VersionVector;
 use atoll::ports::store::{Family, Store as _};
-use atoll::wire::hex;
 use atoll::wire::keys::conflict_log::ConflictLogKey;
 use atoll::wire::keys::meta;
 use atoll::wire::keys::names::NameKey;
 use atoll::wire::keys::row::RowKey;
 use atoll::wire::values::{ConflictLogEntry, decode_conflict_log_entry, decode_partition_state};
 use bytes::Bytes;
+use data_encoding::HEXLOWER;
 
 use crate::evidence::{FinalRegion, Observed};
 use crate::world::World;
@@ -139,7 +139,7 @@ fn combine_replicas(
             .extend(replica.vector.map(|vector| (partition, vector)));
     }
     found.conflict_log = conflict_log.into_values().collect();
-    found.digest_root = hex::encode(&combined_root(&roots));
+    found.digest_root = HEXLOWER.encode(&combined_root(&roots));
     found
 }
 

@@ -154,7 +154,7 @@ pub fn read_logs(database: &Path) -> io::Result<WalInspection> {
 /// uses it to build valid logs.
 #[must_use]
 pub fn log_checksum(covered: &[u8]) -> u32 {
-    storage::crc32c::masked_checksum(covered)
+    storage::wal_tail::masked_checksum(covered)
 }
 
 /// Reads the marker that records a torn write at the end of a data directory's write-ahead log.

@@ -2,7 +2,7 @@
 //! the root digest matches the partition digests.
 
 use atoll::model::digest::{DigestSum, combined_root};
-use atoll::wire::hex;
+use data_encoding::HEXLOWER;
 
 use super::report::Report;
 use super::study::Study;
@@ -25,7 +25,7 @@ pub(crate) fn check(study: &Study<'_>, report: &mut Report) {
             )),
             Ok(sums) if sums.is_empty() => {}
             Ok(sums) => {
-                let root = hex::encode(&combined_root(&sums));
+                let root = HEXLOWER.encode(&combined_root(&sums));
                 if root != final_region.digest_root {
                     report.add(format!(
                         "{region} reports root digest {}; its partition digests combine to {root}",

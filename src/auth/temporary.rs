@@ -8,6 +8,7 @@ use std::sync::LazyLock;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use data_encoding::HEXLOWER;
 use ring::hmac;
 use serde::{Deserialize, Serialize};
 
@@ -17,7 +18,7 @@ use crate::model::hlc::WallTime;
 use crate::model::limits;
 use crate::model::policy::Policy;
 use crate::wire::access_key::SignedKey;
-use crate::wire::{codec, hex};
+use crate::wire::codec;
 
 /// Access key ID prefix reserved for temporary credentials.
 pub const ID_PREFIX: &str = "temp";
@@ -138,7 +139,7 @@ impl Parent {
 
 /// Derives the access key ID, which has the same length as a permanent ID.
 fn derive_id(signed: &SignedKey) -> String {
-    format!("{ID_PREFIX}{}", hex::encode(&signed.proof[..8]))
+    format!("{ID_PREFIX}{}", HEXLOWER.encode(&signed.proof[..8]))
 }
 
 fn derive_secret(version: &Version, signed: &SignedKey) -> String {

@@ -4,6 +4,7 @@
 use std::fmt;
 
 use bytes::Bytes;
+use data_encoding::HEXLOWER;
 use serde::{Deserialize, Serialize};
 
 use crate::model::ids::{Namespace, Tenant};
@@ -128,9 +129,7 @@ impl ChunkId {
 
 impl fmt::Display for ChunkId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.to_bytes()
-            .iter()
-            .try_for_each(|byte| write!(f, "{byte:02x}"))
+        HEXLOWER.encode_write(&self.to_bytes(), f)
     }
 }
 

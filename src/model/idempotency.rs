@@ -213,8 +213,9 @@ impl WriteResult {
 
 #[cfg(test)]
 mod tests {
+    use data_encoding::HEXLOWER;
+
     use super::*;
-    use crate::wire::hex;
 
     #[test]
     fn keys_have_1_to_128_bytes_of_visible_ascii() {
@@ -240,7 +241,7 @@ mod tests {
     #[test]
     fn golden_fingerprint() {
         let Fingerprint(hash) = Fingerprint::from_parts(&[b"PUT", b"/v1/data/shop/registers/k", b"x"]);
-        assert_eq!(hex::encode(&hash[..8]), "890af6ac8b9494ce");
+        assert_eq!(HEXLOWER.encode(&hash[..8]), "890af6ac8b9494ce");
     }
 
     #[test]

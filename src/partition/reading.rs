@@ -4,6 +4,7 @@
 use std::ops::ControlFlow;
 
 use bytes::Bytes;
+use data_encoding::HEXLOWER;
 
 use crate::context::errors::RegionError;
 use crate::context::views::{ConflictPage, ConflictView, FieldPage, ListedKey, ListingPage, MemberPage};
@@ -20,7 +21,6 @@ use crate::ports::error_chain;
 use crate::ports::store::{Family, Store, StoreError};
 use crate::storage::partition::{ReadError, scan};
 use crate::wire::codec::DecodeError;
-use crate::wire::hex;
 use crate::wire::keys::conflict_log::ConflictLogKey;
 use crate::wire::keys::names::{Listing, NameKey};
 use crate::wire::keys::row::{KeyRange, RowKey};
@@ -220,7 +220,9 @@ impl RawConflictPage {
                 value: entry.value,
             });
         }
-        let next = last.filter(|_| self.is_truncated).map(|key| hex::encode(&key));
+        let next = last
+            .filter(|_| self.is_truncated)
+            .map(|key| HEXLOWER.encode(&key));
         Ok(ConflictPage { conflicts, next })
     }
 }
@@ -232,7 +234,7 @@ pub(crate) fn start_after(cursor: &str) -> Result<Vec<u8>, RegionError> {
             "after: invalid cursor for this listing; pass the `next` value from the previous page".to_owned(),
         )
     };
-    let mut key = hex::decode(cursor).ok_or_else(invalid)?;
+    let mut key = HEXLOWER.decode(cursor.as_bytes()).map_err(|_| invalid())?;
     ConflictLogKey::decode(&key).map_err(|_| invalid())?;
     key.push(0);
     Ok(key)

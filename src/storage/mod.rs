@@ -9,7 +9,6 @@ mod chunk_references;
 mod chunks;
 mod commit_queue;
 mod committer;
-pub(crate) mod crc32c;
 mod disk_reserve;
 mod identity;
 mod memory;

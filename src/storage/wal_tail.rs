@@ -20,7 +20,7 @@ use std::fs::File;
 use std::io::{self, Read, Seek, SeekFrom};
 use std::path::{Path, PathBuf};
 
-use super::crc32c;
+use crc_fast::CrcAlgorithm;
 
 const BLOCK_SIZE: usize = 32 * 1024;
 const HEADER_SIZE: usize = 7;
@@ -316,10 +316,17 @@ fn parse(bytes: &[u8], checksums: Checksums) -> Parsed {
         _ => return Parsed::Invalid,
     };
     // The checksum covers the type, the log number if any, and the payload.
-    if checksums == Checksums::Verify && stored != crc32c::masked_checksum(&bytes[6..size]) {
+    if checksums == Checksums::Verify && stored != masked_checksum(&bytes[6..size]) {
         return Parsed::Invalid;
     }
     Parsed::Record(Record { part, size })
+}
+
+/// Returns the masked CRC-32C that RocksDB stores. Masking rotates the checksum and adds a
+/// constant, because a plain CRC is weak over data that itself contains CRCs.
+pub(crate) fn masked_checksum(bytes: &[u8]) -> u32 {
+    let checksum = crc_fast::checksum(CrcAlgorithm::Crc32Iscsi, bytes) as u32;
+    checksum.rotate_right(15).wrapping_add(0xa282_ead8)
 }
 
 #[cfg(test)]

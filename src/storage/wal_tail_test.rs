@@ -9,7 +9,7 @@ fn physical(kind: u8, payload: &[u8]) -> Vec<u8> {
         covered.extend_from_slice(&7u32.to_le_bytes());
     }
     covered.extend_from_slice(payload);
-    let mut record = crc32c::masked_checksum(&covered).to_le_bytes().to_vec();
+    let mut record = masked_checksum(&covered).to_le_bytes().to_vec();
     record.extend_from_slice(&u16::try_from(payload.len()).unwrap().to_le_bytes());
     record.extend_from_slice(&covered);
     record
@@ -120,4 +120,12 @@ fn flipped_byte_is_reported_with_file_and_offset() {
     let corruption = find_corruption(dir.path()).unwrap();
     assert!(corruption.file.ends_with("000012.log"));
     assert_eq!(corruption.offset, second as u64);
+}
+
+#[test]
+fn checksum_matches_published_crc32c_vectors() {
+    let unmasked = |bytes: &[u8]| masked_checksum(bytes).wrapping_sub(0xa282_ead8).rotate_left(15);
+    assert_eq!(unmasked(b"123456789"), 0xe306_9283);
+    assert_eq!(unmasked(b""), 0);
+    assert_eq!(unmasked(&[0; 32]), 0x8a91_36aa);
 }

@@ -75,12 +75,13 @@ pub fn decode(bytes: &[u8]) -> Result<AccessKey, DecodeError> {
 
 #[cfg(test)]
 mod tests {
+    use data_encoding::HEXLOWER;
+
     use super::*;
     use crate::model::access::{Grant, KeySecret, Role, SealedSecret};
     use crate::model::hlc::WallTime;
     use crate::model::policy::Policy;
     use crate::model::rate_limit::RateLimit;
-    use crate::wire::hex;
 
     #[test]
     fn matches_golden_bytes_and_round_trips() {
@@ -110,9 +111,9 @@ mod tests {
         };
         let (name, limit, nonce) = ("03776562", "010509", "02".repeat(12));
         let grant = "01010461636d6501010961636d652f73686f70";
-        let policies = format!("01{:02x}{}", policy.len(), hex::encode(policy.as_bytes()));
+        let policies = format!("01{:02x}{}", policy.len(), HEXLOWER.encode(policy.as_bytes()));
         let expected = format!("01{name}{grant}{policies}{limit}01000701010901{nonce}020304");
-        assert_eq!(hex::encode(&encode(&key)), expected);
+        assert_eq!(HEXLOWER.encode(&encode(&key)), expected);
         assert_eq!(decode(&encode(&key)), Ok(key));
 
         let signed = SignedKey {
@@ -121,7 +122,7 @@ mod tests {
             key: Bytes::from_static(b"ab"),
         };
         assert_eq!(
-            hex::encode(&signed.encode()),
+            HEXLOWER.encode(&signed.encode()),
             format!("05{}026162", "06".repeat(32))
         );
         assert_eq!(SignedKey::decode(&signed.encode()), Ok(signed));

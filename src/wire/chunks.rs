@@ -189,8 +189,9 @@ pub fn decode_owner_bytes(bytes: &[u8]) -> Result<u64, DecodeError> {
 
 #[cfg(test)]
 mod tests {
+    use data_encoding::HEXLOWER;
+
     use super::*;
-    use crate::wire::hex;
 
     fn headers() -> [RecordHeader; 2] {
         [Some(0x0102), None].map(|len| RecordHeader {
@@ -208,14 +209,14 @@ mod tests {
             len: 70_000,
             put_at: WallTime::from_micros(5),
         };
-        assert_eq!(hex::encode(&location.encode()), "0103fb2c01fc7011010005");
+        assert_eq!(HEXLOWER.encode(&location.encode()), "0103fb2c01fc7011010005");
         assert_eq!(ChunkLocation::decode(&location.encode()), Ok(location));
         let usage = SegmentUsage {
             end: 300,
             chunks: 2,
             bytes: 70_000,
         };
-        assert_eq!(hex::encode(&usage.encode()), "01fb2c0102fc70110100");
+        assert_eq!(HEXLOWER.encode(&usage.encode()), "01fb2c0102fc70110100");
         assert_eq!(SegmentUsage::decode(&usage.encode()), Ok(usage));
     }
 
@@ -229,7 +230,10 @@ mod tests {
         let id = "07".repeat(ChunkId::BYTES);
         for (header, rest) in headers().into_iter().zip(["0201000001", "0000000000"]) {
             let bytes = header.encode();
-            assert_eq!(hex::encode(&bytes[8..]), format!("{id}2c01000000000000{rest}"));
+            assert_eq!(
+                HEXLOWER.encode(&bytes[8..]),
+                format!("{id}2c01000000000000{rest}")
+            );
             assert_eq!(RecordHeader::decode(&bytes), Ok(header));
         }
     }

@@ -38,8 +38,9 @@ pub fn decode_tally(bytes: &[u8]) -> Result<IdempotencyTally, DecodeError> {
 
 #[cfg(test)]
 mod tests {
+    use data_encoding::HEXLOWER;
+
     use super::*;
-    use crate::wire::hex;
 
     #[test]
     fn golden_bytes_of_a_tally() {
@@ -47,7 +48,7 @@ mod tests {
             records: 300,
             bytes: 70_000,
         };
-        assert_eq!(hex::encode(&encode_tally(tally)), "01fb2c01fc70110100");
+        assert_eq!(HEXLOWER.encode(&encode_tally(tally)), "01fb2c01fc70110100");
         assert_eq!(decode_tally(&encode_tally(tally)), Ok(tally));
         assert!(decode_tally(&[2, 0, 0]).is_err());
     }

@@ -9,7 +9,6 @@
 //! - [`requests`]: requests between nodes on behalf of clients and operators.
 //! - [`namespace`], [`access_key`], [`audit_head`]: system records.
 //! - [`codec`]: the bincode wrapper.
-//! - [`hex`]: hexadecimal encoding.
 
 pub mod access_key;
 pub mod audit_head;
@@ -20,7 +19,6 @@ pub mod chunks;
 pub mod codec;
 pub mod group;
 pub mod heartbeat;
-pub mod hex;
 pub mod idempotency;
 pub mod keys;
 pub mod manifest;

@@ -1,9 +1,10 @@
 //! Golden encodings of Raft metadata, and validation of log IDs. The fuzzer's corpus pins the
 //! encoding of entries.
 
+use data_encoding::HEXLOWER;
+
 use super::*;
 use crate::model::ids::Incarnation;
-use crate::wire::hex;
 
 fn node(name: &str) -> RaftNodeId {
     RaftNodeId::new(name.parse().unwrap(), Incarnation(300))
@@ -52,28 +53,31 @@ fn vote_encoding_is_stable() {
         leader: node("n2"),
         is_committed: true,
     };
-    assert_eq!(hex::encode(&encode_vote(&vote)), format!("01fb2c01{N2}01"));
+    assert_eq!(HEXLOWER.encode(&encode_vote(&vote)), format!("01fb2c01{N2}01"));
     assert_eq!(decode_vote(&encode_vote(&vote)), Ok(vote));
     let none = StoredVote {
         term: Term(0),
         leader: RaftNodeId::default(),
         is_committed: false,
     };
-    assert_eq!(hex::encode(&encode_vote(&none)), "01000000");
+    assert_eq!(HEXLOWER.encode(&encode_vote(&none)), "01000000");
     assert_eq!(decode_vote(&encode_vote(&none)), Ok(none));
 }
 
 #[test]
 fn log_id_and_applied_state_encodings_are_stable() {
-    assert_eq!(hex::encode(&encode_log_id(&id(772))), format!("0107{N1}fb0403"));
+    assert_eq!(
+        HEXLOWER.encode(&encode_log_id(&id(772))),
+        format!("0107{N1}fb0403")
+    );
     assert_eq!(decode_log_id(&encode_log_id(&id(772))), Ok(id(772)));
     assert_eq!(
-        hex::encode(&encode_applied(&applied())),
+        HEXLOWER.encode(&encode_applied(&applied())),
         format!("010107{N1}fb04030107{N1}09{}", golden_members())
     );
     assert_eq!(decode_applied(&encode_applied(&applied())), Ok(applied()));
     let empty = StoredApplied::default();
-    assert_eq!(hex::encode(&encode_applied(&empty)), "0100000000");
+    assert_eq!(HEXLOWER.encode(&encode_applied(&empty)), "0100000000");
     assert_eq!(decode_applied(&encode_applied(&empty)), Ok(empty));
 }
 
@@ -85,7 +89,7 @@ fn drop_marker_encoding_is_stable() {
     ] {
         let dropped = StoredDrop { last, is_in_progress };
         assert_eq!(
-            hex::encode(&encode_drop(&dropped)),
+            HEXLOWER.encode(&encode_drop(&dropped)),
             bytes,
             "the persisted bytes have changed"
         );

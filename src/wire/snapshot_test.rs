@@ -1,8 +1,9 @@
 //! Tests snapshot validation and the golden bytes of snapshot metadata. The fuzz corpus pins the
 //! chunk encoding.
 
+use data_encoding::HEXLOWER;
+
 use super::*;
-use crate::wire::hex;
 
 const PARTITION: PartitionId = PartitionId(258);
 const SNAPSHOT: SnapshotId = SnapshotId(772);
@@ -28,13 +29,13 @@ fn golden_bytes() {
         snapshot: SNAPSHOT,
         is_installing: true,
     };
-    assert_eq!(hex::encode(&encode_progress(&progress)), "01fb040301");
+    assert_eq!(HEXLOWER.encode(&encode_progress(&progress)), "01fb040301");
     assert_eq!(decode_progress(&encode_progress(&progress)), Ok(progress));
     let join = StoredJoin {
         at: WallTime::from_micros(300),
         applied: Some(Bytes::from_static(b"applied")),
     };
-    assert_eq!(hex::encode(&encode_join(&join)), "01fb2c0101076170706c696564");
+    assert_eq!(HEXLOWER.encode(&encode_join(&join)), "01fb2c0101076170706c696564");
     assert_eq!(decode_join(&encode_join(&join)), Ok(join));
 }
 

@@ -3,10 +3,10 @@
 
 use std::sync::{Arc, Mutex};
 
-use atoll::wire::hex;
 use axum::Router;
 use axum::routing::post;
 use bytes::Bytes;
+use data_encoding::HEXLOWER;
 use opentelemetry_proto::tonic::collector::trace::v1::ExportTraceServiceRequest;
 use opentelemetry_proto::tonic::common::v1::any_value::Value;
 use opentelemetry_proto::tonic::trace::v1::Span;
@@ -84,7 +84,7 @@ async fn write_is_traced_into_every_region() {
     })
     .await;
     assert!(
-        found.iter().all(|span| hex::encode(&span.trace_id) == TRACE),
+        found.iter().all(|span| HEXLOWER.encode(&span.trace_id) == TRACE),
         "{found:?}"
     );
     let named = |name: &str| found.iter().filter(|span| span.name == name).collect::<Vec<_>>();
@@ -92,7 +92,7 @@ async fn write_is_traced_into_every_region() {
     assert!(
         requests
             .iter()
-            .all(|span| hex::encode(&span.parent_span_id) == "00f067aa0ba902b7")
+            .all(|span| HEXLOWER.encode(&span.parent_span_id) == "00f067aa0ba902b7")
     );
     let commits = named("commit");
     assert_eq!(commits.len(), 1);

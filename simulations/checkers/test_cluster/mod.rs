@@ -21,10 +21,10 @@ use atoll::model::placement::partition_of;
 use atoll::model::record::RecordId;
 use atoll::model::request::WriteRequest;
 use atoll::model::workspace::{Preparation, Workspace};
-use atoll::wire::hex;
 use atoll::wire::keys::names::NameKey;
 use atoll::wire::keys::row::RowKey;
 use atoll::wire::values::{encode_row, encode_summary};
+use data_encoding::HEXLOWER;
 
 use crate::evidence::{
     Action, Advertised, BatchId, ClientId, Condition, Evidence, FinalRegion, Guarantee, Logged, Moment,
@@ -350,7 +350,7 @@ impl Cluster {
         let roots: Vec<_> = digests.iter().map(Digest::root).collect();
         final_region.digests = roots.iter().map(ToString::to_string).collect();
         final_region.scanned_digests = final_region.digests.clone();
-        final_region.digest_root = hex::encode(&combined_root(&roots));
+        final_region.digest_root = HEXLOWER.encode(&combined_root(&roots));
         for operation in &self.evidence.operations {
             let observed = region.read_record(&operation.record);
             final_region.reads.insert(operation.record.clone(), observed);

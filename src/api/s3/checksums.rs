@@ -8,6 +8,7 @@
 use axum::http::{HeaderMap, HeaderValue, StatusCode};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use data_encoding::HEXLOWER;
 use s3s::checksum::ChecksumHasher;
 use s3s::crypto::{Checksum as _, Crc32, Crc32c, Crc64Nvme, Md5, Sha1, Sha256};
 use s3s::dto::{Checksum, ChecksumAlgorithm, CompletedPart};
@@ -16,7 +17,6 @@ use s3s::{S3Error, S3ErrorCode};
 use crate::api::s3::errors::{custom_error, error, payload_hash_mismatch};
 use crate::api::s3::guard::HASH_HEADER;
 use crate::api::s3::headers::header_text;
-use crate::wire::hex;
 
 /// Key under which an object's checksum metadata stores the checksum type.
 pub(super) const TYPE: &str = "type";
@@ -208,7 +208,7 @@ impl ExpectedDigests {
         if let Some(expected) = &self.payload_hash {
             let computed = sums.checksums.checksum_sha256.as_ref();
             let computed = computed.and_then(|sum| STANDARD.decode(sum).ok());
-            if computed.is_none_or(|computed| hex::encode(&computed) != *expected) {
+            if computed.is_none_or(|computed| HEXLOWER.encode(&computed) != *expected) {
                 return Err(payload_hash_mismatch());
             }
         }
@@ -337,7 +337,7 @@ impl BodyHasher {
 impl BodyDigests {
     /// Returns the MD5 in hexadecimal, as used in entity tags.
     pub(super) fn etag(&self) -> String {
-        format!("{:032x}", u128::from_be_bytes(self.md5))
+        HEXLOWER.encode(&self.md5)
     }
 
     /// Removes the checksum for `algorithm` and returns it as name-value pairs for object metadata.

@@ -5,6 +5,7 @@ use std::time::SystemTime;
 
 use axum::body::{Body, HttpBody as _};
 use axum::http::Request;
+use data_encoding::HEXLOWER;
 use ring::{digest, hmac};
 
 use crate::api::s3::S3Port;
@@ -16,7 +17,6 @@ use crate::node::kit::{ports_on, start, surface};
 use crate::node::{Assembly, NodePorts};
 use crate::objects::Objects;
 use crate::ports::clock::format_time;
-use crate::wire::hex;
 
 /// A single-region cluster, so that conditional writes are decided locally.
 const REGIONS: &str = "
@@ -66,7 +66,7 @@ pub(super) fn timestamp_and_scope(at: SystemTime) -> (String, String) {
 pub(super) fn sign(secret: &str, scope: &str, text: &str) -> String {
     let key = format!("AWS4{secret}").into_bytes();
     let key = scope.split('/').fold(key, |key, part| mac(&key, part));
-    hex::encode(&mac(&key, text))
+    HEXLOWER.encode(&mac(&key, text))
 }
 
 /// Returns the signature of a canonical request.
@@ -74,7 +74,7 @@ pub(super) fn signature(secret: &str, (now, scope): (&str, &str), request: &str)
     let request = digest::digest(&digest::SHA256, request.as_bytes());
     let text = format!(
         "AWS4-HMAC-SHA256\n{now}\n{scope}\n{}",
-        hex::encode(request.as_ref())
+        HEXLOWER.encode(request.as_ref())
     );
     sign(secret, scope, &text)
 }

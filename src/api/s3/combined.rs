@@ -6,6 +6,7 @@ use std::sync::Arc;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use crc_fast::{CrcAlgorithm, checksum_combine};
+use data_encoding::HEXLOWER;
 use s3s::crypto::{Checksum as _, Crc32, Crc32c, Crc64Nvme, Md5, Sha1, Sha256};
 
 use crate::api::s3::checksums::{Algorithm, COMPOSITE, stored};
@@ -21,7 +22,7 @@ pub(super) fn etag<'a>(parts: impl IntoIterator<Item = &'a str>) -> Option<Strin
         md5.update(&sum.to_be_bytes());
         count += 1;
     }
-    Some(format!("{:032x}-{count}", u128::from_be_bytes(md5.finalize())))
+    Some(format!("{}-{count}", HEXLOWER.encode_display(&md5.finalize())))
 }
 
 /// Returns the full-object or composite checksum of `parts`. Returns `None` if a part has no

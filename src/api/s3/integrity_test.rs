@@ -6,13 +6,13 @@ use axum::body::Body;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
+use data_encoding::HEXLOWER;
 use futures_util::stream;
 use s3s::crypto::{Checksum as _, Crc32, Sha256};
 
 use crate::api::s3::client_test::{Client, assert_s3_error, presigned, texts};
 use crate::api::test_client::{Headers, TestResponse};
 use crate::auth::{ANONYMOUS_ID, ANONYMOUS_SECRET};
-use crate::wire::hex;
 
 /// CRC32 of `hello`.
 const HELLO_CRC32: &str = "NhCmhg==";
@@ -22,7 +22,7 @@ const WRONG_MD5: &str = "AQIDBAUGBwgJCgsMDQ4PEA==";
 const UNSIGNED_CHUNKS: &str = "STREAMING-UNSIGNED-PAYLOAD-TRAILER";
 
 fn sha256(text: &str) -> String {
-    hex::encode(&Sha256::checksum(text.as_bytes()))
+    HEXLOWER.encode(&Sha256::checksum(text.as_bytes()))
 }
 
 /// Starts an upload with one part, `hello`. Returns the completion target and the part response.

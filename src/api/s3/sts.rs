@@ -12,6 +12,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 use axum::http::{Extensions, HeaderMap, HeaderValue, Method, Response, StatusCode, Uri, header};
 use bytes::Bytes;
+use data_encoding::HEXLOWER;
 use ring::digest::{SHA256, digest};
 use s3s::route::S3Route;
 use s3s::{Body, HttpRequest, S3Error, S3ErrorCode, S3Request, S3Response, S3Result};
@@ -28,7 +29,6 @@ use crate::model::access::{Principal, Role};
 use crate::model::limits;
 use crate::model::policy::Policy;
 use crate::ports::clock::{Clock as _, format_wall_time};
-use crate::wire::hex;
 
 const XMLNS: &str = "https://sts.amazonaws.com/doc/2011-06-15/";
 /// Parameters that clients always send but Atoll ignores. There are no roles to assume, because the
@@ -90,7 +90,10 @@ async fn signed_body(call: &Call) -> S3Result<Bytes> {
         S3ErrorCode::EntityTooLarge => policy_too_large(),
         _ => err,
     })?;
-    let (headers, hash) = (&call.head.headers, hex::encode(digest(&SHA256, &body).as_ref()));
+    let (headers, hash) = (
+        &call.head.headers,
+        HEXLOWER.encode(digest(&SHA256, &body).as_ref()),
+    );
     // Without this header, s3s hashes the body itself to verify the signature.
     let is_covered = headers
         .get(guard::HASH_HEADER)

@@ -2,6 +2,7 @@
 
 use std::time::{Duration, SystemTime};
 
+use data_encoding::HEXLOWER;
 use percent_encoding::utf8_percent_encode;
 use ring::digest::{SHA256, digest};
 use serde_json::{Value, json};
@@ -20,13 +21,12 @@ use crate::config::options::AuditOptions;
 use crate::model::access::Role;
 use crate::model::limits;
 use crate::node::Assembly;
-use crate::wire::hex;
 
 const ASSUME: &str = "Action=AssumeRole&Version=2011-06-15&RoleArn=any";
 const ANONYMOUS_KEY: &str = "anonymous.anonymous";
 
 fn hash(text: &str) -> String {
-    hex::encode(digest(&SHA256, text.as_bytes()).as_ref())
+    HEXLOWER.encode(digest(&SHA256, text.as_bytes()).as_ref())
 }
 
 /// Sends an STS request that, like those from SDKs, omits the signed payload hash.

@@ -7,12 +7,12 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
+use data_encoding::HEXLOWER;
 use ring::digest::{SHA256, digest};
 use serde::{Deserialize, Serialize};
 
 use crate::auth::AuthKey;
 use crate::model::ids::{NodeId, Tenant};
-use crate::wire::hex;
 
 /// The JSON text that precedes a line's proof (its MAC). The proof is always the last field of the
 /// line.
@@ -147,5 +147,5 @@ pub(super) fn split_proof(text: &str) -> Option<(String, &str)> {
 
 /// Returns the hash that the next line stores in its `previous` field.
 pub(super) fn hash(line: &[u8]) -> String {
-    hex::encode(digest(&SHA256, line).as_ref())
+    HEXLOWER.encode(digest(&SHA256, line).as_ref())
 }

@@ -6,6 +6,7 @@
 use std::fmt;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use data_encoding::HEXLOWER;
 use rustls::pki_types::SubjectPublicKeyInfoDer;
 use x509_parser::certificate::X509Certificate;
 use x509_parser::extensions::GeneralName;
@@ -13,7 +14,6 @@ use x509_parser::prelude::FromDer;
 
 use crate::model::ids::{ClusterName, NameError, NodeId, RegionId};
 use crate::ports::link::PeerIdentity;
-use crate::wire::hex;
 
 use super::{CertificateError, CertificateFiles};
 
@@ -157,7 +157,7 @@ pub(in crate::transport) fn ca_summary(der: &[u8]) -> (String, SystemTime) {
 
 /// Returns a certificate's SHA-256 fingerprint as 64 hex digits.
 pub(super) fn fingerprint_of(der: &[u8]) -> String {
-    hex::encode(ring::digest::digest(&ring::digest::SHA256, der).as_ref())
+    HEXLOWER.encode(ring::digest::digest(&ring::digest::SHA256, der).as_ref())
 }
 
 /// Returns a certificate's public key, including the algorithm identifier.

@@ -51,9 +51,10 @@ impl UsageKey {
 
 #[cfg(test)]
 mod tests {
+    use data_encoding::HEXLOWER;
+
     use super::*;
     use crate::model::usage::Usage;
-    use crate::wire::hex;
     use crate::wire::values::{decode_usage, encode_usage};
 
     #[test]
@@ -63,7 +64,10 @@ mod tests {
             bytes: 70_000,
             footprint: 70_000,
         };
-        assert_eq!(hex::encode(&encode_usage(&usage)), "01fb2c01fc70110100fc70110100");
+        assert_eq!(
+            HEXLOWER.encode(&encode_usage(&usage)),
+            "01fb2c01fc70110100fc70110100"
+        );
         assert_eq!(decode_usage(&encode_usage(&usage)), Ok(usage));
     }
 

@@ -1,10 +1,10 @@
 //! A cluster with authentication, S3 ports and two tenants, and a raw client for both APIs.
 
-use std::fmt::Write as _;
 use std::time::SystemTime;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use data_encoding::HEXLOWER;
 use futures_util::future::join_all;
 use ring::{digest, hmac};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
@@ -20,13 +20,6 @@ use crate::harness::{Cluster, DEADLINE, atoll, check, free_port, wait_until};
 pub(crate) struct Key {
     pub(crate) id: String,
     secret: String,
-}
-
-fn hex(bytes: &[u8]) -> String {
-    bytes.iter().fold(String::new(), |mut text, byte| {
-        let _ = write!(text, "{byte:02x}");
-        text
-    })
 }
 
 /// Returns the current time in SigV4 format and the matching credential scope.
@@ -49,7 +42,7 @@ impl Key {
             hmac::sign(&key, text.as_bytes()).as_ref().to_vec()
         };
         let key = scope.split('/').fold(format!("AWS4{}", self.secret).into(), mac);
-        hex(&mac(key, text))
+        HEXLOWER.encode(&mac(key, text))
     }
 
     /// Presigns `target`, which is a method and a path with at most one `name=value` parameter.
@@ -64,7 +57,7 @@ impl Key {
         );
         let query = query.trim_end_matches('&');
         let canonical = format!("{method}\n{path}\n{query}\nhost:localhost\n\nhost\nUNSIGNED-PAYLOAD");
-        let hash = hex(digest::digest(&digest::SHA256, canonical.as_bytes()).as_ref());
+        let hash = HEXLOWER.encode(digest::digest(&digest::SHA256, canonical.as_bytes()).as_ref());
         let signature = self.sign(&scope, &format!("AWS4-HMAC-SHA256\n{now}\n{scope}\n{hash}"));
         format!("{method} {path}?{query}&X-Amz-Signature={signature}")
     }

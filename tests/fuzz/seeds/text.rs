@@ -3,9 +3,9 @@
 use atoll::fuzzing;
 use atoll::model::hlc::{Hlc, WallTime};
 use atoll::model::ids::PartitionId;
-use atoll::wire::hex;
 use atoll::wire::keys::conflict_log::ConflictLogKey;
 use atoll::wire::session::TokenCodec;
+use data_encoding::HEXLOWER;
 
 use super::values as samples;
 use super::{Seed, rejected, valid};
@@ -164,7 +164,7 @@ pub(super) fn all() -> Vec<Seed> {
         partition: PartitionId(258),
         number: 3,
     };
-    let cursor = hex::encode(&conflict_key.encode());
+    let cursor = HEXLOWER.encode(&conflict_key.encode());
     let conflicts = format!("GET /v1/cluster/conflicts?namespace=shop&after={cursor}&limit=7");
     [
         valid("name", bytes(&NAMES)),

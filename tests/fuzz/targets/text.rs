@@ -13,9 +13,9 @@ use atoll::model::ids::{ClusterName, Key, Namespace, NodeId, RegionId, SubKey};
 use atoll::model::limits;
 use atoll::model::policy::{AccessRequest, ConditionKey, Permission, Policy, RequestContext, Requester};
 use atoll::model::record::Version;
-use atoll::wire::hex;
 use atoll::wire::keys::conflict_log::ConflictLogKey;
 use atoll::wire::session::TokenCodec;
+use data_encoding::HEXLOWER;
 
 use super::Verdict;
 
@@ -85,7 +85,7 @@ pub(super) fn cursor(input: &[u8]) -> Verdict {
     let (zero, key) = start.split_last().expect("the start key ends with a zero byte");
     assert_eq!(*zero, 0);
     assert!(ConflictLogKey::decode(key).is_ok());
-    assert_eq!(hex::encode(key), text);
+    assert_eq!(HEXLOWER.encode(key), text);
     Verdict::Accepted
 }
 

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use axum::body::Body;
 use axum::http::Response;
+use data_encoding::HEXLOWER;
 use serde::Serialize;
 use utoipa::ToSchema;
 
@@ -15,7 +16,6 @@ use crate::api::{Api, responses};
 use crate::context::views::DigestView;
 use crate::model::ids::RegionId;
 use crate::model::vector::VersionVector;
-use crate::wire::hex;
 use crate::wire::requests::PeerRequest;
 
 /// The digest of a region.
@@ -39,7 +39,7 @@ impl Digest {
     fn new(view: &DigestView, mut regions: Vec<RegionId>) -> Self {
         regions.sort_unstable();
         Self {
-            root: hex::encode(&view.root),
+            root: HEXLOWER.encode(&view.root),
             partitions: view.partitions.iter().map(|(sum, _)| sum.to_string()).collect(),
             vector: view
                 .partitions

@@ -6,10 +6,9 @@
 use std::collections::BTreeMap;
 use std::time::SystemTime;
 
+use data_encoding::HEXLOWER;
 use hyper::header::{AUTHORIZATION, HeaderMap, HeaderName, HeaderValue};
 use ring::{digest, hmac};
-
-use crate::wire::hex;
 
 /// The signing region. The protocol requires one, but nodes accept any value.
 const REGION: &str = "us-east-1";
@@ -63,7 +62,7 @@ pub(crate) fn sign(
         .fold(first, |key, part| hmac_sha256(&key, part.as_bytes()));
     let authorization = format!(
         "AWS4-HMAC-SHA256 Credential={id}/{scope}, SignedHeaders={names}, Signature={}",
-        hex::encode(&hmac_sha256(&key, text.as_bytes()))
+        HEXLOWER.encode(&hmac_sha256(&key, text.as_bytes()))
     );
     let mut authorization = HeaderValue::from_str(&authorization).expect("a key has only visible ASCII");
     authorization.set_sensitive(true);
@@ -72,7 +71,7 @@ pub(crate) fn sign(
 
 /// Returns the hex-encoded SHA-256 of `bytes`.
 pub(super) fn hash(bytes: &[u8]) -> String {
-    hex::encode(digest::digest(&digest::SHA256, bytes).as_ref())
+    HEXLOWER.encode(digest::digest(&digest::SHA256, bytes).as_ref())
 }
 
 fn hmac_sha256(key: &[u8], text: &[u8]) -> Vec<u8> {

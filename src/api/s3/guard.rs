@@ -53,15 +53,10 @@ fn headers_in_query(parts: &Parts) -> Vec<(String, String)> {
     if parameter(parts, "X-Amz-Signature").is_none() {
         return Vec::new();
     }
-    let pairs = parts.uri.query().unwrap_or_default().split('&');
+    let pairs = form_urlencoded::parse(parts.uri.query().unwrap_or_default().as_bytes());
     // `check` rejects requests that exceed this parameter limit.
-    let pairs = pairs.take(limits::S3_PARAMETERS_MAX).map(|pair| {
-        let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
-        (
-            form_decode(name).to_ascii_lowercase(),
-            form_decode(value).into_owned(),
-        )
-    });
+    let pairs = pairs.take(limits::S3_PARAMETERS_MAX);
+    let pairs = pairs.map(|(name, value)| (name.to_ascii_lowercase(), value.into_owned()));
     let is_placeholder = |name: &str, value: &str| {
         let algorithm = name.strip_prefix("x-amz-checksum-").and_then(Algorithm::parse);
         algorithm.is_some_and(|algorithm| combined::checksum_base64(algorithm, &[]) == value)

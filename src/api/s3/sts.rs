@@ -192,14 +192,8 @@ fn requested_key(call: &Call, parent: Option<Parent>, body: &[u8]) -> S3Result<T
 
 /// Merges the query and body parameters. Both are signed, and a policy in either must be enforced.
 fn parameters(query: &str, body: &[u8]) -> S3Result<BTreeMap<String, String>> {
-    let (body, mut parameters) = (String::from_utf8_lossy(body), BTreeMap::new());
-    for pair in query
-        .split('&')
-        .chain(body.split('&'))
-        .filter(|pair| !pair.is_empty())
-    {
-        let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
-        let (name, value) = (guard::form_decode(name), guard::form_decode(value));
+    let mut parameters = BTreeMap::new();
+    for (name, value) in form_urlencoded::parse(query.as_bytes()).chain(form_urlencoded::parse(body)) {
         if parameters.insert(name.to_string(), value.into_owned()).is_some() {
             return Err(invalid(format!(
                 "the parameter {name:?} appears twice: send it once"

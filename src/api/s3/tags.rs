@@ -8,7 +8,6 @@ use s3s::{S3Error, S3ErrorCode, S3Response, S3Result};
 
 use crate::api::s3::call::{Call, OpenBucket, key, no_such_key, version_id};
 use crate::api::s3::errors::error;
-use crate::api::s3::guard::form_decode;
 use crate::api::s3::permissions::{AccessAttempt, permission};
 use crate::api::s3::reading;
 use crate::context::views::ObjectView;
@@ -63,16 +62,10 @@ pub(super) fn validate(tags: TagSet, max: usize) -> Result<Vec<(String, String)>
 /// # Errors
 /// 400 if the tags are invalid.
 pub(super) fn from_header(text: Option<&str>) -> Result<Vec<(String, String)>, S3Error> {
-    let pairs = text
-        .unwrap_or_default()
-        .split('&')
-        .filter(|pair| !pair.is_empty());
-    let tags = pairs.map(|pair| {
-        let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
-        Tag {
-            key: Some(form_decode(name).into_owned()),
-            value: Some(form_decode(value).into_owned()),
-        }
+    let pairs = form_urlencoded::parse(text.unwrap_or_default().as_bytes());
+    let tags = pairs.map(|(name, value)| Tag {
+        key: Some(name.into_owned()),
+        value: Some(value.into_owned()),
     });
     validate(tags.collect(), OBJECT_TAGS_MAX)
 }

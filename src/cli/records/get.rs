@@ -107,19 +107,12 @@ pub(crate) fn write_file(path: &Path, bytes: &[u8]) -> Result<(), CliError> {
     if path.metadata().is_ok_and(|metadata| !metadata.is_file()) {
         return std::fs::write(path, bytes).map_err(failed);
     }
-    let mut name = path.file_name().map(ToOwned::to_owned).unwrap_or_default();
-    name.push(format!(".{}.part", std::process::id()));
-    let partial = path.with_file_name(name);
-    let written = replacement_options(path)
-        .create_new(true)
-        .open(&partial)
-        .and_then(|mut file| file.write_all(bytes))
-        .and_then(|()| std::fs::rename(&partial, path));
-    written.map_err(|source| {
-        // Cleanup is best effort. Report the original error.
-        let _ = std::fs::remove_file(&partial);
-        failed(source)
-    })
+    let create = |name: &Path| replacement_options(path).create_new(true).open(name);
+    let dir = path.parent().unwrap_or(path);
+    let mut partial = tempfile::Builder::new().make_in(dir, create).map_err(failed)?;
+    partial.as_file_mut().write_all(bytes).map_err(failed)?;
+    partial.persist(path).map_err(|failure| failed(failure.error))?;
+    Ok(())
 }
 
 #[cfg(test)]

@@ -12,8 +12,7 @@ use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
-use base64::Engine as _;
-use base64::prelude::BASE64_STANDARD;
+use pem::{EncodeConfig, LineEnding, Pem};
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 
@@ -280,59 +279,29 @@ fn write_file(path: &Path, text: &str, mode: u32, overwrite: Overwrite) -> Resul
 
 /// Writes a file atomically by syncing a temporary file and moving it into place.
 pub(crate) fn write_atomic(path: &Path, text: &str, mode: u32, overwrite: Overwrite) -> io::Result<()> {
-    let mut temporary_name = path.as_os_str().to_owned();
-    temporary_name.push(format!(".{}.tmp", std::process::id()));
-    let temporary = PathBuf::from(temporary_name);
-    let moved = write_new(&temporary, text, mode).and_then(|()| match overwrite {
-        Overwrite::Replace => fs::rename(&temporary, path),
-        Overwrite::Keep => move_without_replacing(&temporary, path),
-    });
-    if moved.is_err() {
-        // Best-effort cleanup. The original error is the one reported.
-        let _ = fs::remove_file(&temporary);
-    }
-    moved
-}
-
-fn write_new(temporary: &Path, text: &str, mode: u32) -> io::Result<()> {
-    // A crashed process with the same PID may have left this file behind with a different mode.
-    match fs::remove_file(temporary) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
-        _ => {}
-    }
-    let mut file = fs::OpenOptions::new()
-        .write(true)
-        .create_new(true)
-        .mode(mode)
-        .open(temporary)?;
-    file.write_all(text.as_bytes())?;
-    file.sync_all()
-}
-
-/// Moves a file, and fails if the target already exists. Uses a hard link, because a rename would
-/// overwrite a concurrently created target.
-fn move_without_replacing(temporary: &Path, path: &Path) -> io::Result<()> {
-    match fs::hard_link(temporary, path) {
-        Ok(()) => fs::remove_file(temporary),
-        Err(error) if error.kind() == io::ErrorKind::AlreadyExists => Err(error),
-        // Some file systems do not support hard links. The caller has already checked that the
-        // target does not exist.
-        Err(_) => fs::rename(temporary, path),
-    }
+    let mut options = fs::OpenOptions::new();
+    options.write(true).create_new(true).mode(mode);
+    let dir = path.parent().unwrap_or(path);
+    let mut temporary = tempfile::Builder::new().make_in(dir, |name| options.open(name))?;
+    temporary.as_file_mut().write_all(text.as_bytes())?;
+    temporary.as_file().sync_all()?;
+    match overwrite {
+        Overwrite::Replace => temporary.persist(path)?,
+        Overwrite::Keep => match temporary.persist_noclobber(path) {
+            // Some file systems support neither exclusive renames nor hard links. The caller has
+            // already checked that the target does not exist.
+            Err(failed) if failed.error.kind() != io::ErrorKind::AlreadyExists => {
+                failed.file.persist(path)?
+            }
+            persisted => persisted?,
+        },
+    };
+    Ok(())
 }
 
 fn certificate_pem(certificate: &CertificateDer<'_>) -> String {
-    let mut text = "-----BEGIN CERTIFICATE-----\n".to_owned();
-    let mut rest = BASE64_STANDARD.encode(certificate);
-    while !rest.is_empty() {
-        // Lines of 64 characters (RFC 7468).
-        let after = rest.split_off(rest.len().min(64));
-        text.push_str(&rest);
-        text.push('\n');
-        rest = after;
-    }
-    text.push_str("-----END CERTIFICATE-----\n");
-    text
+    let config = EncodeConfig::new().set_line_ending(LineEnding::LF);
+    pem::encode_config(&Pem::new("CERTIFICATE", certificate.to_vec()), config)
 }
 
 /// Reads all certificates from a PEM file, and fails if the file contains none. `command` is the

@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use atoll::model::mutation::Mutation;
+use strum::IntoEnumIterator as _;
 
 use crate::campaign::{on_all_cores, run_and_trace_failure, show_failure};
 use crate::mix::{Churn, ChurnKind, DEFAULT_REPLICAS, Faults, Mix};
@@ -21,7 +22,7 @@ const SEEDS_MAX: u64 = 400;
 
 /// Looks up a mutation by name.
 pub fn mutation_by_name(name: &str) -> Option<Mutation> {
-    Mutation::ALL.into_iter().find(|bug| format!("{bug:?}") == name)
+    Mutation::iter().find(|bug| format!("{bug:?}") == name)
 }
 
 /// Mutations that only affect the Raft groups of multi-node regions.
@@ -309,7 +310,7 @@ pub fn check(only: Option<Mutation>, nodes: u64) -> bool {
     let bugs: Vec<(Mutation, u64)> = match only {
         Some(bug) => vec![(bug, nodes)],
         None => {
-            let all = Mutation::ALL.into_iter().filter(|bug| !ELUSIVE.contains(bug));
+            let all = Mutation::iter().filter(|bug| !ELUSIVE.contains(bug));
             let multi_node = ANY_TOPOLOGY_MUTATIONS.into_iter().map(|bug| (bug, 3));
             all.map(|bug| (bug, 1)).chain(multi_node).collect()
         }

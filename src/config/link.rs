@@ -7,12 +7,14 @@
 use std::fmt;
 use std::time::Duration;
 
+use derive_more::derive::Display;
 use serde::{Deserialize, Serialize};
 
 use crate::model::ids::RegionId;
 
 /// A direction of traffic, from one region to another.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Display)]
+#[display("{from} to {to}")]
 pub struct Direction {
     /// Sending region.
     pub from: RegionId,
@@ -71,12 +73,6 @@ pub(crate) struct LinkChange {
 pub struct QuantityError {
     given: String,
     maximum: u32,
-}
-
-impl fmt::Display for Direction {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} to {}", self.from, self.to)
-    }
 }
 
 impl Direction {

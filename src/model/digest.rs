@@ -12,6 +12,7 @@ use std::cell::RefCell;
 use std::fmt;
 use std::thread::LocalKey;
 
+use derive_more::derive::Display;
 use serde::{Deserialize, Serialize};
 
 use crate::model::limits::DIGEST_LEAF_BITS;
@@ -31,7 +32,8 @@ const LEAVES_PER_SUM: usize = 16;
 pub struct LeafId(pub u16);
 
 /// A sum of row hashes.
-#[derive(Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[derive(Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize, Display)]
+#[display("{_0:032x}")]
 pub struct DigestSum(pub u128);
 
 impl DigestSum {
@@ -42,12 +44,6 @@ impl DigestSum {
         let (low, high) = halves.split_at(8);
         let half = |bytes: &[u8]| u64::from_le_bytes(bytes.try_into().expect("a half has 8 bytes"));
         half(low) ^ half(high)
-    }
-}
-
-impl fmt::Display for DigestSum {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{:032x}", self.0)
     }
 }
 

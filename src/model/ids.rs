@@ -7,6 +7,7 @@ mod namespace;
 
 use std::fmt;
 
+use derive_more::derive::Display;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use crate::model::hlc::WallTime;
@@ -105,17 +106,11 @@ impl Incarnation {
 /// Identifies the writer in a dot: one incarnation of a region.
 ///
 /// Ordered by region name first, as required by the last-writer-wins tiebreak.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, Display)]
+#[display("{region}@{}", incarnation.0)]
 pub struct ReplicaId {
     pub region: RegionId,
     pub incarnation: Incarnation,
-}
-
-impl fmt::Display for ReplicaId {
-    /// Formats the ID as region and incarnation, for example `us-east@1790000000`.
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}@{}", self.region, self.incarnation.0)
-    }
 }
 
 impl fmt::Debug for ReplicaId {
@@ -125,14 +120,8 @@ impl fmt::Debug for ReplicaId {
 }
 
 /// Identifies one hash partition of the keyspace, in the range `0..partition_count`.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, Display)]
 pub struct PartitionId(pub u16);
-
-impl fmt::Display for PartitionId {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.0.fmt(f)
-    }
-}
 
 /// Number of partitions in the cluster. It is a power of two, is the same in all regions, and never
 /// changes.
@@ -185,19 +174,15 @@ pub type Seq = u64;
 
 /// Index of an entry in a region's partition log. Starts at 1 and has no gaps. 0 means no entries
 /// yet.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, Default)]
+#[derive(
+    Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, Default, Display,
+)]
 pub struct LogIndex(pub u64);
 
 impl LogIndex {
     #[must_use]
     pub fn next(self) -> Self {
         Self(self.0 + 1)
-    }
-}
-
-impl fmt::Display for LogIndex {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.0.fmt(f)
     }
 }
 

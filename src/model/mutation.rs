@@ -3,7 +3,7 @@
 //! compiled out.
 
 /// An injectable bug. Each is a plausible mistake, or one that a similar system has shipped.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, strum::EnumIter)]
 pub enum Mutation {
     /// Writes are acknowledged when submitted to the disk, before they are durable.
     RespondBeforeSync,
@@ -136,73 +136,6 @@ pub enum Mutation {
     IgnoreDivergence,
     /// A single-node region keeps its incarnation when a peer region is unreachable at startup.
     TrustDiskWithoutPeers,
-}
-
-impl Mutation {
-    /// All mutations.
-    pub const ALL: [Self; 61] = [
-        Self::RespondBeforeSync,
-        Self::AcknowledgeOnArrival,
-        Self::SkipDependencies,
-        Self::SkipGap,
-        Self::ApplyTwice,
-        Self::RestampOnMerge,
-        Self::LastArrivalWins,
-        Self::SkipConflictLog,
-        Self::CollectTombstoneEarly,
-        Self::DropDot,
-        Self::RemoveUnseen,
-        Self::KeepRemovedField,
-        Self::AddTotals,
-        Self::ResetUnseen,
-        Self::StalePrecondition,
-        Self::ReplaceUnseenSiblings,
-        Self::ForgetLastTimestamp,
-        Self::ForgetVector,
-        Self::DigestKeepsOldRow,
-        Self::TruncateLogEarly,
-        Self::TrustLocalClock,
-        Self::RewindAcknowledges,
-        Self::IgnoreSession,
-        Self::TokenFromTable,
-        Self::CloseTimestampEarly,
-        Self::RespondBeforeMajority,
-        Self::SkipReadQuorum,
-        Self::UnderstateStaleness,
-        Self::StrongAnywhere,
-        Self::StartUnprepared,
-        Self::HandOverWithoutDrain,
-        Self::CheckHomeLocally,
-        Self::SplitBatch,
-        Self::KeepRejectedBatch,
-        Self::ForgetIdempotency,
-        Self::FlapHealth,
-        Self::KeepMissing,
-        Self::RestartWithoutDrain,
-        Self::ForgetVote,
-        Self::AppendBeforeSync,
-        Self::SnapshotWithoutVector,
-        Self::ReadWithoutLease,
-        Self::SkipBarrier,
-        Self::IgnoreVoterFloors,
-        Self::PromoteBeforeCatchUp,
-        Self::ReuseNodeIncarnation,
-        Self::IgnoreOldVoters,
-        Self::ServeRemoved,
-        Self::DropReplicaUnconfirmed,
-        Self::VoteAfterDropping,
-        Self::JoinRemoved,
-        Self::JoinUnseen,
-        Self::VectorBeforeRows,
-        Self::CompareWithoutMask,
-        Self::SkipRepairVerification,
-        Self::ForgetReferences,
-        Self::RespondBeforeChunkSync,
-        Self::ForgetPins,
-        Self::SkipRecovery,
-        Self::IgnoreDivergence,
-        Self::TrustDiskWithoutPeers,
-    ];
 }
 
 #[cfg(feature = "simulation")]

@@ -5,6 +5,7 @@
 
 use std::fmt;
 
+use derive_more::derive::Display;
 use serde::{Deserialize, Serialize};
 
 use crate::model::consensus::MemberId;
@@ -83,18 +84,14 @@ impl Term {
 /// Index of an entry in a group's Raft log. Starts at 0 and has no gaps. Distinct from the
 /// [`LogIndex`](crate::model::ids::LogIndex) of the partition log, which retains commits for
 /// longer.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize)]
+#[derive(
+    Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize, Display,
+)]
 pub struct RaftIndex(pub u64);
 
 impl RaftIndex {
     /// Exclusive upper bound of all indexes. No entry uses it, so every entry has a next index.
     pub const END: Self = Self(u64::MAX);
-}
-
-impl fmt::Display for RaftIndex {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.0.fmt(f)
-    }
 }
 
 #[cfg(test)]

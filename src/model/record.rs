@@ -2,6 +2,7 @@
 
 use std::fmt;
 
+use derive_more::derive::Display;
 use serde::{Deserialize, Serialize};
 
 use crate::model::hlc::Hlc;
@@ -10,7 +11,8 @@ use crate::model::ids::{Key, Namespace, RegionId, SubKey};
 pub use crate::model::rows::RecordType;
 
 /// Identifies a record by namespace, type and key.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, Display)]
+#[display("{} {namespace}/{key}", record_type.name())]
 pub struct RecordId {
     pub namespace: Namespace,
     pub record_type: RecordType,
@@ -47,13 +49,6 @@ impl RecordId {
     }
 }
 
-impl fmt::Display for RecordId {
-    /// Formats the ID as type, namespace and key, for example `object photos/cat.jpg`.
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} {}/{}", self.record_type.name(), self.namespace, self.key)
-    }
-}
-
 /// Identifies a row, such as a register, a counter, a set member or a map field.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct RowId {
@@ -64,18 +59,13 @@ pub struct RowId {
 
 /// A client-visible version, totally ordered by timestamp and then by region. Its text form sorts
 /// in the same order.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, Display)]
+#[display("{hlc}-{region}")]
 pub struct Version {
     /// HLC timestamp of the write.
     pub hlc: Hlc,
     /// The region that performed the write.
     pub region: RegionId,
-}
-
-impl fmt::Display for Version {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}-{}", self.hlc, self.region)
-    }
 }
 
 impl fmt::Debug for Version {

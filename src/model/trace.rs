@@ -4,14 +4,17 @@
 use std::fmt;
 use std::str::FromStr;
 
+use derive_more::derive::Display;
 use serde::{Deserialize, Serialize};
 
 /// Identifies a trace. Never 0.
-#[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize, Display)]
+#[display("{_0:032x}")]
 pub struct TraceId(pub u128);
 
 /// Identifies a span within a trace. Never 0.
-#[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize, Display)]
+#[display("{_0:016x}")]
 pub struct SpanId(pub u64);
 
 /// Identifies the parent span for new spans in a trace.
@@ -33,21 +36,9 @@ const SAMPLED: u8 = 1;
 /// Length of a version 00 `traceparent`. Later versions may append fields.
 const LEN: usize = 55;
 
-impl fmt::Display for TraceId {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{:032x}", self.0)
-    }
-}
-
 impl fmt::Debug for TraceId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         fmt::Display::fmt(self, f)
-    }
-}
-
-impl fmt::Display for SpanId {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{:016x}", self.0)
     }
 }
 

@@ -7,23 +7,18 @@
 use std::fmt;
 
 use crdts::{CmRDT, CvRDT, VClock};
+use derive_more::derive::Display;
 use serde::{Deserialize, Serialize};
 
 use crate::model::hlc::WallTime;
 use crate::model::ids::{Incarnation, RegionId, ReplicaId, Seq};
 
 /// Identifies a change within a partition by its origin replica and sequence number.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, Display)]
+#[display("{replica}:{seq}")]
 pub struct Dot {
     pub replica: ReplicaId,
     pub seq: Seq,
-}
-
-impl fmt::Display for Dot {
-    /// Formats the dot as `replica:seq`, for example `us-east@1790000000:12`.
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}:{}", self.replica, self.seq)
-    }
 }
 
 impl fmt::Debug for Dot {

@@ -3,8 +3,7 @@
 //! Concurrent versions of a key merge to the most restrictive result, so a revocation wins over any
 //! concurrent change.
 
-use std::fmt;
-
+use derive_more::derive::Display;
 use serde::{Deserialize, Serialize};
 
 use crate::model::access::Grant;
@@ -13,7 +12,8 @@ use crate::model::policy::Policy;
 use crate::model::rate_limit::RateLimit;
 
 /// The public identifier of an access key: 80 random bits, enough to avoid collisions.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, Display)]
+#[display("{_0:020x}")]
 pub struct AccessKeyId(u128);
 
 impl AccessKeyId {
@@ -31,12 +31,6 @@ impl AccessKeyId {
         let is_id = text.len() == 20 && text.bytes().all(is_digit);
         let number = u128::from_str_radix(text, 16).ok()?;
         is_id.then_some(Self(number))
-    }
-}
-
-impl fmt::Display for AccessKeyId {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{:020x}", self.0)
     }
 }
 

@@ -2,24 +2,19 @@
 
 use std::fmt;
 
+use derive_more::derive::Display;
 use serde::{Deserialize, Serialize};
 
 use crate::model::ids::{Incarnation, NodeId};
 
 /// Identifies a member of a Raft group. A node that loses its data returns as a different member,
 /// so it cannot vote twice under the same identity.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, Display)]
+#[display("{node}@{}", incarnation.0)]
 pub struct MemberId {
     pub node: NodeId,
     /// Incarnation of the node's data directory.
     pub incarnation: Incarnation,
-}
-
-impl fmt::Display for MemberId {
-    /// Formats the ID as node and incarnation, for example `us-east-1@1790000000`.
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}@{}", self.node, self.incarnation.0)
-    }
 }
 
 impl fmt::Debug for MemberId {

@@ -11,7 +11,8 @@
 //! its dependencies are covered.
 
 use std::collections::BTreeMap;
-use std::fmt;
+
+use derive_more::derive::Display;
 
 use crate::model::change::EncodedCommit;
 use crate::model::ids::{RegionId, ReplicaId, Seq};
@@ -40,7 +41,8 @@ pub enum OfferOutcome {
 }
 
 /// A range of one replica's changes that must be fetched.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Display)]
+#[display("changes {first_seq} to {last_seq} of {replica}")]
 pub struct MissingRange {
     pub replica: ReplicaId,
     pub first_seq: Seq,
@@ -49,16 +51,6 @@ pub struct MissingRange {
     /// A region known to have the missing changes, because it sent a commit that depends on them
     /// (design rule 9).
     pub holder: RegionId,
-}
-
-impl fmt::Display for MissingRange {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(
-            f,
-            "changes {} to {} of {}",
-            self.first_seq, self.last_seq, self.replica
-        )
-    }
 }
 
 /// A commit removed from the inbox.

@@ -7,6 +7,7 @@ use std::fmt;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use data_encoding::HEXLOWER;
+use derive_more::derive::Display;
 use rustls::pki_types::SubjectPublicKeyInfoDer;
 use x509_parser::certificate::X509Certificate;
 use x509_parser::extensions::GeneralName;
@@ -24,7 +25,8 @@ const URI_SCHEME: &str = "atoll://";
 const CA_NAME_PREFIX: &str = "Atoll cluster ";
 
 /// The fully qualified node name in a certificate.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Display)]
+#[display("node {node} of region {region} in cluster {cluster}")]
 pub struct NodeName {
     pub cluster: ClusterName,
     pub region: RegionId,
@@ -62,16 +64,6 @@ impl NodeName {
             found: Box::new(found),
             expected: Box::new(*self),
         })
-    }
-}
-
-impl fmt::Display for NodeName {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(
-            f,
-            "node {} of region {} in cluster {}",
-            self.node, self.region, self.cluster
-        )
     }
 }
 

@@ -5,7 +5,6 @@ pub(crate) mod signature;
 mod uploads;
 mod xml;
 
-use std::fmt;
 use std::ops::Range;
 use std::str::FromStr;
 use std::sync::Arc;
@@ -13,6 +12,7 @@ use std::sync::atomic::AtomicU64;
 use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
+use derive_more::derive::Display;
 use hyper::header::{CONTENT_TYPE, ETAG, HOST, HeaderMap, HeaderName, IF_MATCH, IF_NONE_MATCH, RANGE};
 use hyper::{Method, StatusCode};
 use serde::de::DeserializeOwned;
@@ -37,7 +37,8 @@ pub(crate) const CHECKSUM: HeaderName = HeaderName::from_static("x-amz-checksum-
 pub(crate) type TransferCounter = Option<Arc<AtomicU64>>;
 
 /// An object or key prefix, written as `BUCKET/KEY`.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Display)]
+#[display("{bucket}/{key}")]
 pub(crate) struct ObjectName {
     pub(crate) bucket: String,
     /// Empty if the name refers to the whole bucket.
@@ -63,12 +64,6 @@ impl FromStr for ObjectName {
             bucket: bucket.to_owned(),
             key: key.to_owned(),
         })
-    }
-}
-
-impl fmt::Display for ObjectName {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}/{}", self.bucket, self.key)
     }
 }
 

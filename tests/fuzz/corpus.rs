@@ -22,7 +22,7 @@ pub(crate) fn root() -> PathBuf {
     PathBuf::from("tests/fuzz/corpus")
 }
 
-/// Loads a target's inputs, sorted by name so that every machine mutates them in the same order.
+/// Loads a target's inputs, sorted by name so that every machine replays them in the same order.
 pub(crate) fn for_target(target: &Target) -> Vec<Entry> {
     let mut entries: Vec<_> = fs::read_dir(root().join(target.name))
         .into_iter()
@@ -40,14 +40,6 @@ pub(crate) fn for_target(target: &Target) -> Vec<Entry> {
         .collect();
     entries.sort_by(|a, b| a.name.cmp(&b.name));
     entries
-}
-
-/// Saves a failing input and returns its path relative to the package root.
-pub(crate) fn save_crash(target: &Target, input: &[u8]) -> String {
-    let hash = blake3::hash(input).to_hex();
-    let name = format!("crash-{}", &hash[..12]);
-    write(target.name, &name, input);
-    format!("tests/fuzz/corpus/{}/{name}", target.name)
 }
 
 /// Writes an input to a target's corpus.

@@ -7,13 +7,17 @@ use std::panic::{self, AssertUnwindSafe};
 use std::sync::Once;
 use std::time::{Duration, Instant};
 
-use counting_allocator::Meter;
+use counting_allocator::{CountingAllocator, Meter};
 
 use crate::targets::{Target, Verdict};
 
+#[global_allocator]
+static ALLOCATOR: CountingAllocator = CountingAllocator;
+
 /// Wall-clock time limit per input. It is far above normal run times even on a busy machine, and
-/// exists to catch runaway loops. The allocation limit catches most of those sooner.
-const INPUT_TIME_MAX: Duration = Duration::from_secs(5);
+/// exists to catch runaway loops. The allocation limit catches most of those sooner. Coverage
+/// instrumentation makes targets several times slower.
+const INPUT_TIME_MAX: Duration = Duration::from_secs(if cfg!(feature = "fuzzer") { 30 } else { 5 });
 
 /// A target's resource limits for one input.
 #[derive(Debug, Clone, Copy)]
@@ -34,14 +38,6 @@ const FIXED_ALLOCATIONS: u64 = 2_000;
 /// Description of a failure, prefixed with its kind.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Failure(pub(crate) String);
-
-impl Failure {
-    /// Returns the failure kind. Minimization must preserve it so that one bug is not mistaken for
-    /// another.
-    pub(crate) fn kind(&self) -> &str {
-        self.0.split(':').next().unwrap_or_default()
-    }
-}
 
 thread_local! {
     /// Extra bytes that count toward the input size, such as decompressed data.

@@ -1,14 +1,8 @@
-//! A seeded mutation fuzzer for every parser of input from peers, clients and disks.
+//! Replays the fuzz corpus and checks that it matches the current encodings.
 //!
 //! A target must terminate without panicking, use memory and steps in proportion to its input, and
-//! uphold the properties in its doc comment. `cargo test` replays the checked-in corpus and runs a
-//! fixed number of inputs from a fixed seed. `scripts/fuzz` runs for longer. See
-//! docs/internals/testing.md for how to investigate a failure.
-//!
-//! ```text
-//! main ──> engine ──> mutate, judge (counting_allocator), minimise, watchdog ──> targets
-//!      └─> corpus, seeds
-//! ```
+//! uphold the properties in its doc comment. `scripts/fuzz` searches for new failures by running
+//! the same targets in `fuzzer.rs`. See docs/internals/testing.md for how to investigate a failure.
 #![allow(
     clippy::unwrap_used,
     reason = "test helpers may panic, like the tests that call them"
@@ -16,31 +10,14 @@
 #![allow(clippy::too_many_lines, reason = "a test reads best as one scenario")]
 
 mod corpus;
-mod engine;
 mod judge;
-mod long_run;
-mod minimise;
-mod mutate;
-mod planted;
-mod random;
+mod judge_test;
 mod seeds;
 mod targets;
-mod watchdog;
 
 use std::collections::BTreeSet;
-use std::sync::atomic::{AtomicUsize, Ordering};
 
-use crate::engine::Limit;
-use crate::targets::{Target, Verdict};
-
-#[global_allocator]
-static ALLOCATOR: counting_allocator::CountingAllocator = counting_allocator::CountingAllocator;
-
-/// Fixed seed that makes `cargo test` deterministic.
-const SEED: u64 = 1;
-
-/// Inputs per target in `cargo test`. All targets together take a few seconds on two cores.
-const INPUTS_PER_TARGET: u64 = 20_000;
+use crate::targets::Verdict;
 
 /// Maximum size of the checked-in corpus, about a thousand typical inputs.
 const CORPUS_BYTES_MAX: usize = 200_000;
@@ -106,40 +83,15 @@ fn corpus_matches_current_encoding() {
 }
 
 #[test]
-fn targets_survive_mutated_inputs() {
-    let next = AtomicUsize::new(0);
-    let workers = std::thread::available_parallelism().map_or(1, usize::from).min(4);
-    let work = || {
-        let mut failures = Vec::new();
-        while let Some(target) = targets::ALL.get(next.fetch_add(1, Ordering::Relaxed)) {
-            failures.extend(short_run(target).err());
+#[ignore = "writes the corpus: scripts/fuzz --write-corpus"]
+fn write_corpus() {
+    for (target, name, bytes) in seeds::all() {
+        corpus::write(target, &name, &bytes);
+    }
+    // Keeps existing certificates, because each run generates new keys.
+    for (target, name, bytes) in seeds::certificates() {
+        if !corpus::root().join(target).join(&name).exists() {
+            corpus::write(target, &name, &bytes);
         }
-        failures
-    };
-    let failures: Vec<_> = std::thread::scope(|scope| {
-        let workers: Vec<_> = (0..workers).map(|_| scope.spawn(work)).collect();
-        workers
-            .into_iter()
-            .flat_map(|worker| worker.join().unwrap())
-            .collect()
-    });
-    assert!(failures.is_empty(), "{}", failures.join("\n"));
-}
-
-fn short_run(target: &Target) -> Result<(), String> {
-    let corpus: Vec<_> = corpus::for_target(target)
-        .into_iter()
-        .map(|entry| entry.bytes)
-        .collect();
-    match engine::run(target, &corpus, SEED, Limit::Inputs(INPUTS_PER_TARGET)) {
-        Ok(report) if report.accepted == 0 => Err(format!("{}: no input was accepted", target.name)),
-        Ok(report) => {
-            println!(
-                "{:24} {:6} inputs, {:6} accepted",
-                target.name, report.inputs, report.accepted
-            );
-            Ok(())
-        }
-        Err(found) => Err(long_run::report(target, &found)),
     }
 }

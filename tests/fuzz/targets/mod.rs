@@ -2,8 +2,8 @@
 //! properties.
 //!
 //! A target panics when a property is violated, and must depend only on its input. The exception is
-//! the HTTP request target, which also sees the writes of a few earlier inputs. Those are the same
-//! in every run.
+//! the HTTP request target, which also sees the writes of a few earlier inputs. A failure that
+//! depends on those writes does not reproduce from the saved input alone.
 
 mod files;
 mod http;

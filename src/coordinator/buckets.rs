@@ -148,19 +148,12 @@ impl LocalRegion {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::config::ClusterConfig;
     use crate::model::bucket::BucketChange;
     use crate::model::ids::Key;
     use crate::model::namespace::NamespaceChange;
     use crate::model::object::ObjectVersion;
     use crate::model::request::{Operation, Precondition, Transaction, WriteRequest};
-    use crate::node::kit::{ports_on, start, surface};
-
-    const REGIONS: &str = "
-    cluster = 'test'
-    partitions = 4
-    region = [{ id = 'us', node = [{ id = 'us-1', http = '127.0.0.1:1', quic = '127.0.0.1:2' }] }]
-    ";
+    use crate::node::test_cluster::TestCluster;
 
     fn bucket_owned_by(owner: &str) -> Bucket {
         Bucket {
@@ -171,8 +164,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn delete_rollback_preserves_recreated_bucket() {
-        let cluster = ClusterConfig::parse("regions.toml", REGIONS).unwrap();
-        let node = start(&cluster, "us-1", ports_on(&Arc::default()), surface()).await;
+        let node = TestCluster::single_node().start_isolated().await;
         let (region, photos) = (node.region(), Namespace::bucket(None, "photos").unwrap());
         let create = NamespaceChange {
             home_region: Some(Some(region.region())),

@@ -1,34 +1,25 @@
 //! Tests bootstrapping a three-node region over QUIC, including disk loss, initiator crashes and
 //! configuration changes.
 
-use std::path::Path;
 use std::time::Duration;
 
 use super::*;
 use crate::model::consensus::BootstrapRecord;
 use crate::model::hlc::WallTime;
 use crate::model::ids::{Incarnation, PartitionId};
-use crate::node::partial_test::quic_ports;
-use crate::peers::kit_test::Addresses;
-use crate::ports::link::Network as _;
+use crate::node::test_cluster::{ClusterBuilder, Disk, TestCluster};
+use crate::ports::link::Network;
 use crate::ports::link_conformance::within;
-use crate::storage::{ExpectedIdentity, MemoryStore, check_or_create};
-use crate::transport::QuicNetwork;
-use crate::transport::test_cluster::Cluster;
 
-const THREE_NODES: &str = "
-cluster = 'dev'
-partitions = 4
-[[region]]
-id = 'eu'
-node = [{ id = 'n1', http = 'a:1', quic = 'a:2' }, { id = 'n2', http = 'b:1', quic = 'b:2' }, { id = 'n3', http = 'c:1', quic = 'c:2' }]
-";
+const NODES: [&str; 3] = ["eu-1", "eu-2", "eu-3"];
 
-const ONE_NODE: &str = "
-cluster = 'dev'
-partitions = 4
-region = [{ id = 'eu', node = [{ id = 'n1', http = 'a:1', quic = 'a:2' }] }]
-";
+fn region_with(nodes: usize) -> ClusterBuilder {
+    TestCluster::builder().region("eu", nodes)
+}
+
+fn at(second: u64) -> WallTime {
+    WallTime::from_micros(second * 1_000_000)
+}
 
 fn member(node: &str, incarnation: u32) -> MemberId {
     MemberId {
@@ -37,69 +28,29 @@ fn member(node: &str, incarnation: u32) -> MemberId {
     }
 }
 
-fn write(store: &MemoryStore, key: &[u8], value: &[u8]) {
+fn write(disk: &Disk, key: &[u8], value: &[u8]) {
     let mut set = WriteSet::new();
     set.put(Family::Meta, key, value);
-    store.write(&[set], Durability::Synced).unwrap();
-}
-
-struct World {
-    certificates: Cluster,
-    addresses: Addresses,
-    config: ClusterConfig,
+    disk.store.write(&[set], Durability::Synced).unwrap();
 }
 
 /// A node that is joining its region.
 struct StartingNode {
     joining: tokio::task::JoinHandle<Result<Joined, StartError>>,
-    quic: Arc<QuicNetwork>,
+    quic: Arc<dyn Network>,
 }
 
-impl World {
-    fn new(regions: &str) -> Self {
-        Self {
-            certificates: Cluster::new("dev"),
-            addresses: Addresses::default(),
-            config: ClusterConfig::parse("regions.toml", regions).unwrap(),
-        }
-    }
-
-    /// Reads the node's identity from `disk`, or creates it at wall time `second` if the disk is
-    /// empty.
-    fn identify(&self, node: &str, disk: &MemoryStore, second: u64) -> Identity {
-        let expected = ExpectedIdentity {
-            cluster: self.config.cluster,
-            region: "eu".parse().unwrap(),
-            node: node.parse().unwrap(),
-            partitions: self.config.partitions,
-            now: WallTime::from_micros(second * 1_000_000),
-        };
-        check_or_create(disk, Path::new("memory"), &expected).unwrap()
-    }
-
-    /// Starts a node on `disk`. If the disk is empty, its identity is created at wall time
-    /// `second`.
-    fn start(&self, node: &str, disk: &Arc<MemoryStore>, second: u64) -> StartingNode {
-        let quic = self.certificates.bind("eu", node);
-        let identity = self.identify(node, disk, second);
-        let address = quic.local_address().to_string();
-        self.addresses.lock().unwrap().insert(identity.node, address);
-        let ports = quic_ports(disk, &quic, &self.addresses);
-        let config = self.config.clone();
-        let joining = tokio::spawn(async move { join_region(&config, &identity, &ports).await });
-        StartingNode { joining, quic }
-    }
-
-    fn start_all(&self, disks: &[Arc<MemoryStore>; 3]) -> [StartingNode; 3] {
-        ["n1", "n2", "n3"].map(|node| {
-            let disk = &disks[usize::from(node.as_bytes()[1] - b'1')];
-            self.start(node, disk, 900)
-        })
-    }
+/// Runs only the startup step that joins the region. If the node's disk is empty, its identity is
+/// created at wall time `second`.
+fn start(cluster: &TestCluster, node: &str, second: u64) -> StartingNode {
+    let (identity, ports) = (cluster.identify(node, at(second)), cluster.open_ports(node));
+    let (config, quic) = (cluster.config.clone(), Arc::clone(&ports.network));
+    let joining = tokio::spawn(async move { join_region(&config, &identity, &ports).await });
+    StartingNode { joining, quic }
 }
 
 impl StartingNode {
-    async fn joined(self) -> (Joined, Arc<QuicNetwork>) {
+    async fn joined(self) -> (Joined, Arc<dyn Network>) {
         (within(self.joining).await.unwrap().unwrap(), self.quic)
     }
 
@@ -121,12 +72,8 @@ impl StartingNode {
     }
 }
 
-fn disks() -> [Arc<MemoryStore>; 3] {
-    [1, 2, 3].map(|_| Arc::new(MemoryStore::new()))
-}
-
 /// Waits for all three nodes to join and asserts that they have the same bootstrap record.
-async fn all_joined(starting: [StartingNode; 3]) -> (Vec<(Joined, Arc<QuicNetwork>)>, BootstrapRecord) {
+async fn all_joined(starting: [StartingNode; 3]) -> (Vec<(Joined, Arc<dyn Network>)>, BootstrapRecord) {
     let mut joined = Vec::new();
     for node in starting {
         joined.push(node.joined().await);
@@ -140,7 +87,7 @@ async fn all_joined(starting: [StartingNode; 3]) -> (Vec<(Joined, Arc<QuicNetwor
     (joined, first)
 }
 
-async fn stop(nodes: Vec<(Joined, Arc<QuicNetwork>)>) {
+async fn stop(nodes: Vec<(Joined, Arc<dyn Network>)>) {
     for (joined, quic) in nodes {
         joined.peers.stop().await;
         quic.shutdown().await;
@@ -149,27 +96,28 @@ async fn stop(nodes: Vec<(Joined, Arc<QuicNetwork>)>) {
 
 #[tokio::test]
 async fn bootstrapped_nodes_share_record_and_restart_independently() {
-    let (world, disks) = (World::new(THREE_NODES), disks());
-    let mut first = world.start("n1", &disks[0], 101);
+    let mut cluster = region_with(3).prepare();
+    let mut first = start(&cluster, "eu-1", 101);
     first.assert_waiting().await;
-    let second = world.start("n2", &disks[1], 102);
-    let third = world.start("n3", &disks[2], 103);
+    let second = start(&cluster, "eu-2", 102);
+    let third = start(&cluster, "eu-3", 103);
     let (nodes, record) = all_joined([first, second, third]).await;
-    let members = [member("n1", 101), member("n2", 102), member("n3", 103)];
+    let members = [member("eu-1", 101), member("eu-2", 102), member("eu-3", 103)];
     assert_eq!(record.members, members.into());
     assert!(record.replica > Incarnation(103));
-    assert_eq!(nodes[2].0.membership.as_ref().unwrap().local, member("n3", 103));
+    assert_eq!(nodes[2].0.membership.as_ref().unwrap().local, member("eu-3", 103));
     stop(nodes).await;
 
-    let alone = world.start("n2", &disks[1], 900).joined().await;
+    let alone = start(&cluster, "eu-2", 900).joined().await;
     assert_eq!(alone.0.replica.incarnation, record.replica);
     assert_eq!(
         alone.0.membership.as_ref().unwrap().initial_members,
         record.members
     );
     // A node with a replaced disk waits to be added, even if it was the initiator.
-    for (node, incarnation) in [("n3", 901), ("n1", 902)] {
-        let mut wiped = world.start(node, &Arc::new(MemoryStore::new()), incarnation);
+    for (node, incarnation) in [("eu-3", 901), ("eu-1", 902)] {
+        cluster.replace_disk(node, Disk::default());
+        let mut wiped = start(&cluster, node, incarnation);
         wiped.assert_waiting().await;
         wiped.kill().await;
     }
@@ -178,75 +126,87 @@ async fn bootstrapped_nodes_share_record_and_restart_independently() {
 
 #[tokio::test]
 async fn restarted_initiator_resumes_with_stored_record() {
-    let (world, disks) = (World::new(THREE_NODES), disks());
+    let cluster = region_with(3).prepare();
     let record = BootstrapRecord {
         replica: Incarnation(777),
-        members: [member("n1", 101), member("n2", 102), member("n3", 103)].into(),
+        members: [member("eu-1", 101), member("eu-2", 102), member("eu-3", 103)].into(),
     };
-    for (number, disk) in (1..).zip(&disks) {
-        world.identify(&format!("n{number}"), disk, 100 + number);
+    for (second, node) in (101..).zip(NODES) {
+        cluster.identify(node, at(second));
     }
     // The other nodes have accepted the initiator but have not received its record.
-    for disk in &disks[1..] {
-        let promise = BootstrapState::NoRecord(Some(member("n1", 101)));
-        write(disk, &meta::bootstrap(), &encode_bootstrap(&promise));
+    for node in &NODES[1..] {
+        let promise = BootstrapState::NoRecord(Some(member("eu-1", 101)));
+        write(
+            cluster.disk(node),
+            &meta::bootstrap(),
+            &encode_bootstrap(&promise),
+        );
     }
     let recorded = BootstrapState::Recorded(record.clone());
-    write(&disks[0], &meta::bootstrap(), &encode_bootstrap(&recorded));
-    let mut initiator = world.start("n1", &disks[0], 101);
+    write(
+        cluster.disk("eu-1"),
+        &meta::bootstrap(),
+        &encode_bootstrap(&recorded),
+    );
+    let mut initiator = start(&cluster, "eu-1", 101);
     initiator.assert_waiting().await;
     initiator.kill().await;
-    let (nodes, bootstrapped) = all_joined(world.start_all(&disks)).await;
+    let (nodes, bootstrapped) = all_joined(NODES.map(|node| start(&cluster, node, 900))).await;
     assert_eq!(bootstrapped, record);
     stop(nodes).await;
 }
 
 #[tokio::test]
 async fn bootstrap_restarts_if_initiator_is_wiped_before_record_exists() {
-    let (world, disks) = (World::new(THREE_NODES), disks());
-    let mut initiator = world.start("n1", &disks[0], 101);
-    let second = world.start("n2", &disks[1], 102);
-    // Gives n2 time to accept this incarnation of the initiator.
+    let mut cluster = region_with(3).prepare();
+    let mut initiator = start(&cluster, "eu-1", 101);
+    let second = start(&cluster, "eu-2", 102);
+    // Gives eu-2 time to accept this incarnation of the initiator.
     initiator.assert_waiting().await;
     initiator.kill().await;
-    let initiator = world.start("n1", &Arc::new(MemoryStore::new()), 104);
-    let third = world.start("n3", &disks[2], 103);
+    cluster.replace_disk("eu-1", Disk::default());
+    let initiator = start(&cluster, "eu-1", 104);
+    let third = start(&cluster, "eu-3", 103);
     let (nodes, record) = all_joined([initiator, second, third]).await;
-    let members = [member("n1", 104), member("n2", 102), member("n3", 103)];
+    let members = [member("eu-1", 104), member("eu-2", 102), member("eu-3", 103)];
     assert_eq!(record.members, members.into());
     stop(nodes).await;
 }
 
 #[tokio::test]
 async fn single_node_data_dir_converts_to_multi_node() {
-    let (one, three) = (World::new(ONE_NODE), World::new(THREE_NODES));
-    let disk = Arc::new(MemoryStore::new());
-    let (joined, _quic) = one.start("n1", &disk, 101).joined().await;
+    let mut cluster = region_with(3).prepare();
+    let disk = cluster.disk("eu-1").clone();
+    cluster.config = region_with(1).config();
+    let (joined, _quic) = start(&cluster, "eu-1", 101).joined().await;
     assert_eq!(joined.replica.incarnation, Incarnation(101));
     assert!(joined.membership.is_none());
     // An unused data directory can still join either a single-node or a multi-node region.
-    let mut waiting = three.start("n1", &disk, 101);
+    cluster.config = region_with(3).config();
+    let mut waiting = start(&cluster, "eu-1", 101);
     waiting.assert_waiting().await;
     waiting.kill().await;
     // Simulate a single-node region that has started and written data.
-    let resynced = set_all_synced(one.config.partitions, true);
-    disk.write(&[resynced], Durability::Synced).unwrap();
+    let resynced = set_all_synced(cluster.config.partitions, true);
+    disk.store.write(&[resynced], Durability::Synced).unwrap();
     write(&disk, &meta::partition_state(PartitionId(3)), b"state");
     let expected = LocalMembership {
-        local: member("n1", 101),
+        local: member("eu-1", 101),
         replica: Incarnation(101),
         initial_members: BTreeSet::new(),
     };
     // The node joins without contacting peers, and keeps its membership if they are removed from
     // the configuration.
-    for world in [&three, &one, &three] {
-        let (joined, quic) = world.start("n1", &disk, 101).joined().await;
+    for nodes in [3, 1, 3] {
+        cluster.config = region_with(nodes).config();
+        let (joined, quic) = start(&cluster, "eu-1", 101).joined().await;
         assert_eq!(joined.membership.as_ref(), Some(&expected));
         stop(vec![(joined, quic)]).await;
     }
     // A new node waits until it is added.
-    let first = three.start("n1", &disk, 101).joined().await;
-    let mut second = three.start("n2", &Arc::new(MemoryStore::new()), 102);
+    let first = start(&cluster, "eu-1", 101).joined().await;
+    let mut second = start(&cluster, "eu-2", 102);
     second.assert_waiting().await;
     second.kill().await;
     stop(vec![first]).await;
@@ -254,16 +214,16 @@ async fn single_node_data_dir_converts_to_multi_node() {
 
 #[tokio::test]
 async fn config_without_majority_of_voters_is_rejected() {
-    let (one, three) = (World::new(ONE_NODE), World::new(THREE_NODES));
-    let disk = Arc::new(MemoryStore::new());
-    one.identify("n1", &disk, 101);
+    let mut cluster = region_with(3).prepare();
+    let disk = cluster.disk("eu-1").clone();
+    cluster.identify("eu-1", at(101));
     write(&disk, &meta::partition_state(PartitionId(3)), b"state");
     let complete = BootstrapState::Complete(BootstrapRecord {
         replica: Incarnation(777),
-        members: [member("n1", 101), member("n2", 102)].into(),
+        members: [member("eu-1", 101), member("eu-2", 102)].into(),
     });
     write(&disk, &meta::bootstrap(), &encode_bootstrap(&complete));
-    let voters: BTreeSet<RaftNodeId> = [member("n1", 101).into(), member("n2", 102).into()].into();
+    let voters: BTreeSet<RaftNodeId> = [member("eu-1", 101).into(), member("eu-2", 102).into()].into();
     let applied = StoredApplied {
         members: StoredMembers {
             nodes: voters.iter().map(|voter| (*voter, NodeRole::Active)).collect(),
@@ -277,11 +237,13 @@ async fn config_without_majority_of_voters_is_rejected() {
         &raft::applied(REGION_GROUP),
         &encode_applied(&applied),
     );
-    disk.write(&[set], Durability::Synced).unwrap();
-    let error = one.start("n1", &disk, 101).expect_error().await;
+    disk.store.write(&[set], Durability::Synced).unwrap();
+    cluster.config = region_with(1).config();
+    let error = start(&cluster, "eu-1", 101).expect_error().await;
     assert!(
-        error.contains("regions.toml is missing voting members of this region (n2)"),
+        error.contains("regions.toml is missing voting members of this region (eu-2)"),
         "{error}"
     );
-    stop(vec![three.start("n1", &disk, 101).joined().await]).await;
+    cluster.config = region_with(3).config();
+    stop(vec![start(&cluster, "eu-1", 101).joined().await]).await;
 }

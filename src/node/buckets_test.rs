@@ -2,11 +2,7 @@
 
 use std::sync::Arc;
 
-use bytes::Bytes;
-
 use crate::api::s3::client_test::{assert_s3_error, send, texts};
-use crate::config::ClusterConfig;
-use crate::context::access::AccessRules;
 use crate::context::errors::RegionError;
 use crate::context::policies::PolicyBudget;
 use crate::context::views::QueryResult;
@@ -18,18 +14,7 @@ use crate::model::namespace::NamespaceChange;
 use crate::model::object::{ObjectVersion, null_version};
 use crate::model::policy::{Permission, RequestContext};
 use crate::model::request::{Action, Operation, Precondition, Query, Request, Transaction, WriteRequest};
-use crate::node::NodePorts;
-use crate::node::kit::{ports_on, start, surface};
-use crate::node::objects_test_kit::{
-    ObjectNode, TIMEOUT, send_with_retry, stop, two_of_three_regions, two_regions,
-};
-use crate::transport::test_cluster::Cluster;
-
-const REGIONS: &str = "
-cluster = 'test'
-partitions = 4
-region = [{ id = 'us', node = [{ id = 'us-1', http = '127.0.0.1:1', quic = '127.0.0.1:2' }] }]
-";
+use crate::node::test_cluster::{ClusterNode, DEADLINE, TestCluster};
 
 fn photos() -> Namespace {
     Namespace::bucket(None, "my.photos").unwrap()
@@ -65,8 +50,7 @@ async fn write(region: &LocalRegion, operation: Operation) {
 
 #[tokio::test(start_paused = true)]
 async fn bucket_is_created_once_and_deleted_only_when_empty() {
-    let cluster = ClusterConfig::parse("regions.toml", REGIONS).unwrap();
-    let node = start(&cluster, "us-1", ports_on(&Arc::default()), surface()).await;
+    let node = TestCluster::single_node().start_isolated().await;
     let region = node.region();
     let create = || BucketChange::Create(Bucket::default());
     let without_home = configure(region, None, create()).await;
@@ -102,11 +86,10 @@ async fn bucket_is_created_once_and_deleted_only_when_empty() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn only_one_of_several_concurrent_tenants_gets_a_global_name() {
-    let certificates = Cluster::new("dev");
-    let sites = two_regions(&certificates).await;
-    let creating = sites.iter().enumerate().map(async |(tenant, site)| {
+    let cluster = TestCluster::two_regions().start_with_bucket().await;
+    let creating = cluster.nodes().iter().enumerate().map(async |(tenant, site)| {
         let change = NamespaceChange {
-            home_region: Some(Some(site.node.region().region())),
+            home_region: Some(Some(site.region().region())),
             bucket: Some(Box::new(BucketChange::Create(Bucket::default()))),
             claims_global_name: true,
             ..NamespaceChange::default()
@@ -114,57 +97,55 @@ async fn only_one_of_several_concurrent_tenants_gets_a_global_name() {
         let bucket = format!("tenant{tenant}/shared").parse().unwrap();
         let request = Request {
             principal: Principal::Operator,
-            timeout: TIMEOUT,
+            timeout: DEADLINE,
             ..Request::new(bucket, Action::Configure(change, None))
         };
-        site.node.region().execute_direct(&request).await
+        site.region().execute_direct(&request).await
     });
     let results = futures_util::future::join_all(creating).await;
     let created = results.iter().filter(|result| result.is_ok());
     assert_eq!(created.count(), 1, "{results:?}");
-    stop(sites).await;
+    cluster.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn delete_bucket_fails_if_another_region_has_objects() {
-    let certificates = Cluster::new("dev");
-    let sites = two_regions(&certificates).await;
-    let [eu @ .., us] = &sites[..] else { unreachable!() };
-    let call =
-        async |site: &ObjectNode, target: &str| send_with_retry(site, target, &[], &Bytes::new()).await;
+    let cluster = TestCluster::two_regions().start_with_bucket().await;
+    let (eu, us) = (cluster.nodes_of("eu"), cluster.node("us-1"));
+    let call = async |site: &ClusterNode, target: &str| site.s3(target, &[], "").await;
     call(&eu[0], "PUT /photos/k").await.expect(200);
     assert_s3_error(&call(us, "DELETE /photos").await, 409, "BucketNotEmpty");
     call(&eu[1], "DELETE /photos/k").await.expect(204);
     call(us, "DELETE /photos").await.expect(204);
     assert_s3_error(&call(us, "GET /photos").await, 404, "NoSuchBucket");
-    stop(sites).await;
+    cluster.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn delete_bucket_fails_if_region_is_unreachable() {
-    let certificates = Cluster::new("dev");
-    let sites = two_of_three_regions(&certificates).await;
-    let us = &sites[3].node;
+    let mut cluster = TestCluster::builder()
+        .region("za", 1)
+        .region("eu", 3)
+        .region("us", 1)
+        .prepare();
+    cluster.start_nodes(&["eu-1", "eu-2", "eu-3", "us-1"]).await;
+    cluster.create_bucket().await;
+    let us = cluster.node("us-1");
     let deleted = send(us, "DELETE /photos", &[], "").await;
     assert_s3_error(&deleted, 503, "ServiceUnavailable");
     let message = texts(&deleted, "Message")[0];
     assert!(message.contains("za, which may have objects"), "{message}");
     send(us, "GET /photos", &[], "").await.expect(200);
-    stop(sites).await;
+    cluster.stop().await;
 }
 
 #[tokio::test(start_paused = true)]
 async fn public_bucket_policy_allows_anonymous_access() {
-    let cluster = ClusterConfig::parse("regions.toml", REGIONS).unwrap();
-    let access = AccessRules {
-        anonymous_role: None,
-        ..AccessRules::default()
-    };
-    let ports = NodePorts {
-        access,
-        ..ports_on(&Arc::default())
-    };
-    let node = start(&cluster, "us-1", ports, surface()).await;
+    let builder = TestCluster::single_node().ports(|_, mut ports| {
+        ports.access.anonymous_role = None;
+        ports
+    });
+    let node = builder.start_isolated().await;
     let create = BucketChange::Create(Bucket::default());
     configure(node.region(), Some("us"), create).await.unwrap();
     let is_denied = |permission| {

@@ -23,8 +23,6 @@ mod metrics_page;
 mod object_metrics;
 #[cfg(test)]
 mod objects_test;
-#[cfg(test)]
-pub(crate) mod objects_test_kit;
 mod open;
 mod open_files;
 mod otlp;
@@ -47,6 +45,8 @@ mod start_error;
 #[cfg(test)]
 mod stolen_certificate_test;
 mod telemetry;
+#[cfg(test)]
+pub(crate) mod test_cluster;
 #[cfg(test)]
 mod uploads_test;
 pub mod verify;

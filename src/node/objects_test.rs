@@ -11,7 +11,6 @@ use tokio::time::{sleep, timeout};
 
 use crate::config::ObjectsOptions;
 use crate::context::errors::RegionError;
-use crate::context::peer_node::PeerNode;
 use crate::model::chunk::ChunkScope;
 use crate::model::ids::PartitionId;
 use crate::model::limits::{CHUNK_BYTES_MAX, OBJECT_CHUNKS_MAX, OBJECT_INLINE_BYTES_MAX, READ_CHUNKS_MAX};
@@ -19,18 +18,22 @@ use crate::model::object::{ChunkId, ChunkRef, ObjectBytes, null_version};
 use crate::model::record::{RecordId, RecordType};
 use crate::model::request::Precondition;
 use crate::model::session::Consistency;
-use crate::node::objects_test_kit::{
-    GRACE, ObjectNode, TIMEOUT, content, destination, key, photos, stop, two_regions, until, version_of,
-};
+use crate::node::test_cluster::objects::{content, destination, key, photos, version_of};
+use crate::node::test_cluster::{ClusterNode, DEADLINE, TestCluster, until};
 use crate::objects::{Objects, StoreFailure};
-use crate::peers::query;
-use crate::ports::clock::Clock as _;
-use crate::ports::store::{Durability, Family, WriteSet};
-use crate::transport::test_cluster::Cluster;
+use crate::ports::store::{Durability, Family, Store as _, WriteSet};
 use crate::wire::keys::references::ReferenceKey;
 use crate::wire::keys::row::RowKey;
 use crate::wire::manifest;
-use crate::wire::requests::{ChunkRequest, PeerRequest, decode_response};
+use crate::wire::requests::{ChunkRequest, PeerRequest};
+
+/// Retention time of unreferenced chunks in the single-node tests.
+const GRACE: Duration = Duration::from_secs(600);
+
+async fn start_node() -> ClusterNode {
+    let tables = format!("[objects]\ngarbage_grace_ms = {}", GRACE.as_millis());
+    TestCluster::single_node().tables(&tables).start_isolated().await
+}
 
 /// Returns the storage layout and its number of inline bytes, chunks or manifests.
 fn layout(bytes: &ObjectBytes) -> (&'static str, usize) {
@@ -43,7 +46,7 @@ fn layout(bytes: &ObjectBytes) -> (&'static str, usize) {
 
 #[tokio::test(start_paused = true)]
 async fn object_data_round_trips() {
-    let site = ObjectNode::single_node().await;
+    let site = start_node().await;
     for (len, expected) in [
         (0, ("inline", 0)),
         (OBJECT_INLINE_BYTES_MAX, ("inline", OBJECT_INLINE_BYTES_MAX)),
@@ -52,14 +55,14 @@ async fn object_data_round_trips() {
         (CHUNK_BYTES_MAX * OBJECT_CHUNKS_MAX + 1, ("manifests", 1)),
     ] {
         let bytes = content("a", len);
-        let stored = site.store("a", &bytes).await;
+        let stored = site.store_object("a", &bytes).await;
         assert_eq!(layout(&stored.bytes), expected);
         let version = version_of(&stored);
         assert_eq!(version.validation_error(), None);
         // The last range crosses a chunk boundary if the object is large enough.
         let (from, to) = (len.min(CHUNK_BYTES_MAX - 1), len.min(CHUNK_BYTES_MAX + 1));
         for range in [0..len, len / 2..len, from..to] {
-            let read = site.read("a", &version, range.clone()).await.unwrap();
+            let read = site.read_object("a", &version, range.clone()).await.unwrap();
             assert!(read == bytes[range.clone()], "{range:?} of {len}");
         }
     }
@@ -67,46 +70,46 @@ async fn object_data_round_trips() {
 
 #[tokio::test(start_paused = true)]
 async fn slow_downloads_do_not_block_new_reads() {
-    let site = ObjectNode::single_node().await;
+    let site = start_node().await;
     let bytes = content("a", CHUNK_BYTES_MAX * 2);
-    let version = version_of(&site.store("a", &bytes).await);
+    let version = version_of(&site.store_object("a", &bytes).await);
     let (bucket, key, mut slow) = (photos(), key("a"), Vec::new());
-    let admission = site.node.region().admit(0, None).unwrap();
+    let admission = site.region().admit(0, None).unwrap();
     // Each download holds at least the chunk that its client is receiving.
     for _ in 0..READ_CHUNKS_MAX / 2 + READ_CHUNKS_MAX / 4 + 9 {
         let opening = site
             .objects
             .open(&bucket, &key, &version, 0..version.size, &admission);
-        let opened = timeout(TIMEOUT, Box::pin(opening)).await;
+        let opened = timeout(DEADLINE, Box::pin(opening)).await;
         slow.push(opened.expect("a read permit is available").unwrap());
     }
-    let read = timeout(TIMEOUT, site.read("a", &version, 0..5)).await;
+    let read = timeout(DEADLINE, site.read_object("a", &version, 0..5)).await;
     assert!(read.expect("a read permit is available").unwrap() == bytes[..5]);
 }
 
 #[tokio::test(start_paused = true)]
 async fn client_data_is_never_interpreted_as_manifest() {
-    let site = ObjectNode::single_node().await;
+    let site = start_node().await;
     let referenced = ChunkRef {
         id: ChunkId::in_default_scope(b"of somebody else"),
         len: 1,
     };
     let bytes = manifest::encode(&[referenced; 1000]);
-    let stored = site.store("a", &bytes).await;
+    let stored = site.store_object("a", &bytes).await;
     let ObjectBytes::Chunks(chunks) = &stored.bytes else {
         panic!("{:?}", stored.bytes);
     };
     assert_eq!(chunks[0].len, 1);
-    let second = site.node.context().chunks.stored().get(chunks[1].id).await;
+    let second = site.chunks().stored().get(chunks[1].id).await;
     assert!(!manifest::has_manifest_prefix(&second.unwrap().unwrap()));
-    let read = site.read("a", &version_of(&stored), 0..bytes.len()).await;
+    let read = site.read_object("a", &version_of(&stored), 0..bytes.len()).await;
     assert!(read.unwrap() == bytes);
 }
 
 #[tokio::test(start_paused = true)]
 async fn interrupted_body_stores_no_object() {
-    let site = ObjectNode::single_node().await;
-    let admission = site.node.region().admit(0, None).unwrap();
+    let site = start_node().await;
+    let admission = site.region().admit(0, None).unwrap();
     let body = stream::iter([Ok(content("a", CHUNK_BYTES_MAX)), Err("client disconnected")]);
     let (bucket, key) = (photos(), key("a"));
     let to = destination(&bucket, &key);
@@ -117,7 +120,7 @@ async fn interrupted_body_stores_no_object() {
 
 #[tokio::test(start_paused = true)]
 async fn parts_become_one_object() {
-    let site = ObjectNode::single_node().await;
+    let site = start_node().await;
     let (mut parts, mut whole) = (Vec::new(), Vec::new());
     for (name, len) in [
         ("a", CHUNK_BYTES_MAX * 2 + 5),
@@ -125,17 +128,17 @@ async fn parts_become_one_object() {
         ("c", CHUNK_BYTES_MAX * 17),
     ] {
         let bytes = content(name, len);
-        parts.push(Arc::new(version_of(&site.store("a", &bytes).await)));
+        parts.push(Arc::new(version_of(&site.store_object("a", &bytes).await)));
         whole.extend_from_slice(&bytes);
     }
-    let admission = site.node.region().admit(0, None).unwrap();
+    let admission = site.region().admit(0, None).unwrap();
     let joined = site
         .objects
         .join(&destination(&photos(), &key("a")), &parts, &admission)
         .await
         .unwrap();
     assert_eq!(layout(&joined.bytes), ("manifests", 2));
-    let read = site.read("a", &version_of(&joined), 0..whole.len()).await;
+    let read = site.read_object("a", &version_of(&joined), 0..whole.len()).await;
     assert!(read.unwrap() == whole);
     let small = [Arc::clone(&parts[1]), Arc::clone(&parts[1])];
     let joined = site
@@ -148,119 +151,110 @@ async fn parts_become_one_object() {
 
 #[tokio::test(start_paused = true)]
 async fn unreferenced_chunks_are_collected_after_grace_period() {
-    let site = ObjectNode::single_node().await;
+    let site = start_node().await;
     let mut versions = Vec::new();
     for name in ["old", "new", "never written"] {
-        let stored = site.store("a", &content(name, CHUNK_BYTES_MAX * 17)).await;
+        let stored = site.store_object("a", &content(name, CHUNK_BYTES_MAX * 17)).await;
         if name != "never written" {
-            let written = site.put("a", &stored, Consistency::LocalQuorum, Precondition::None);
+            let written = site.put_object("a", &stored, Consistency::LocalQuorum, Precondition::None);
             assert!(written.await.unwrap());
         }
         versions.push(version_of(&stored));
     }
     sleep(GRACE / 2).await;
-    let chunks = || site.node.context().chunks.stored().usage().chunks;
+    let chunks = || site.chunks().stored().usage().chunks;
     assert_eq!(chunks(), 3 * 18);
     // Brings the total to 1.25 times the grace period.
     sleep(GRACE * 3 / 4).await;
     assert_eq!(chunks(), 18);
-    let read = site.read("a", &versions[1], 0..CHUNK_BYTES_MAX * 17).await;
+    let read = site.read_object("a", &versions[1], 0..CHUNK_BYTES_MAX * 17).await;
     assert!(read.unwrap() == content("new", CHUNK_BYTES_MAX * 17));
 }
 
 #[tokio::test(start_paused = true)]
 async fn lost_chunk_is_missing_until_uploaded_again() {
-    let site = ObjectNode::single_node().await;
+    let site = start_node().await;
     let bytes = content("a", CHUNK_BYTES_MAX + 5);
-    let stored = site.store("a", &bytes).await;
-    let written = site.put("a", &stored, Consistency::LocalQuorum, Precondition::None);
+    let stored = site.store_object("a", &bytes).await;
+    let written = site.put_object("a", &stored, Consistency::LocalQuorum, Precondition::None);
     assert!(written.await.unwrap());
     let version = version_of(&stored);
-    site.disk.corrupt(&version.chunks()[1]);
+    site.disk.chunks.corrupt(&version.chunks()[1]);
     // The first chunk is intact.
-    assert!(site.read("a", &version, 0..5).await.is_ok());
+    assert!(site.read_object("a", &version, 0..5).await.is_ok());
     let lost = site
-        .read("a", &version, CHUNK_BYTES_MAX..CHUNK_BYTES_MAX + 5)
+        .read_object("a", &version, CHUNK_BYTES_MAX..CHUNK_BYTES_MAX + 5)
         .await;
     let error = lost.unwrap_err();
     assert!(matches!(error, RegionError::Unavailable { .. }), "{error}");
     sleep(Duration::from_secs(1)).await;
-    assert_eq!(site.missing(), 1);
-    let _again = site.store("a", &bytes).await;
-    assert!(site.read("a", &version, 0..bytes.len()).await.unwrap() == bytes);
+    assert_eq!(site.missing_chunk_count(), 1);
+    let _again = site.store_object("a", &bytes).await;
+    assert!(site.read_object("a", &version, 0..bytes.len()).await.unwrap() == bytes);
     sleep(Duration::from_secs(120)).await;
-    assert_eq!(site.missing(), 0);
+    assert_eq!(site.missing_chunk_count(), 0);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn chunks_replicate_in_background_and_are_fetched_on_read() {
-    let certificates = Cluster::new("dev");
-    let sites = two_regions(&certificates).await;
-    let [eu @ .., us] = &sites[..] else { unreachable!() };
+    let cluster = TestCluster::two_regions().start_with_bucket().await;
+    let (eu, us) = (cluster.nodes_of("eu"), cluster.node("us-1"));
     let bytes = content("a", 3 * CHUNK_BYTES_MAX);
     // With full disks, the `eu` nodes can only read the chunks remotely.
-    eu.iter().for_each(|site| site.disk.set_full(true));
-    let stored = us.store("a", &bytes).await;
-    let written = us.put("a", &stored, Consistency::LocalQuorum, Precondition::None);
+    eu.iter().for_each(|site| site.disk.chunks.set_full(true));
+    let stored = us.store_object("a", &bytes).await;
+    let written = us.put_object("a", &stored, Consistency::LocalQuorum, Precondition::None);
     assert!(written.await.unwrap());
-    until(async || eu[0].find("a").await.is_some()).await;
-    let version = eu[0].find("a").await.unwrap();
+    until(async || eu[0].find_object("a").await.is_some()).await;
+    let version = eu[0].find_object("a").await.unwrap();
     until(async || {
         // This node may not be connected to the other region yet.
-        let read = eu[0].read("a", &version, 0..bytes.len()).await;
+        let read = eu[0].read_object("a", &version, 0..bytes.len()).await;
         read.is_ok_and(|read| read == bytes)
     })
     .await;
     assert!(!eu[0].has_chunks(&version).await);
-    eu.iter().for_each(|site| site.disk.set_full(false));
+    eu.iter().for_each(|site| site.disk.chunks.set_full(false));
     for site in eu {
         until(async || site.has_chunks(&version).await).await;
     }
     // A corrupt chunk is repaired.
     let lost = version.chunks()[1];
-    eu[2].disk.corrupt(&lost);
-    assert!(eu[2].read("a", &version, 0..bytes.len()).await.unwrap() == bytes);
+    eu[2].disk.chunks.corrupt(&lost);
+    assert!(eu[2].read_object("a", &version, 0..bytes.len()).await.unwrap() == bytes);
     until(async || eu[2].has_chunks(&version).await).await;
 
     // Other regions may read chunks but not write them.
-    let (attacker, foreign) = (&us.node.context().identity, Bytes::from_static(b"foreign"));
-    let from = PeerNode {
-        region: attacker.region,
-        node: attacker.node,
-    };
-    let request = PeerRequest::Chunks(ChunkRequest::Put(ChunkScope::default(), foreign.clone())).encode();
-    let response = query::execute(eu[0].node.context(), from, &request)
-        .await
-        .unwrap();
-    let result: Result<ChunkId, RegionError> = decode_response(&response).unwrap();
+    let foreign = Bytes::from_static(b"foreign");
+    let request = PeerRequest::Chunks(ChunkRequest::Put(ChunkScope::default(), foreign.clone()));
+    let result: Result<ChunkId, RegionError> = eu[0].request_from(us, &request).await;
     assert!(matches!(result, Err(RegionError::Invalid(_))), "{result:?}");
-    let chunks = eu[0].node.context().chunks.stored();
+    let chunks = eu[0].chunks().stored();
     assert_eq!(
         chunks.has(&[ChunkId::in_default_scope(&foreign)]).await.unwrap(),
         [false]
     );
-    stop(sites).await;
+    cluster.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn acknowledged_object_meets_consistency_level() {
-    let certificates = Cluster::new("dev");
-    let sites = two_regions(&certificates).await;
-    let [eu @ .., us] = &sites[..] else { unreachable!() };
-    let stored = eu[1].store("a", &content("a", CHUNK_BYTES_MAX * 17)).await;
+    let cluster = TestCluster::two_regions().start_with_bucket().await;
+    let (eu, us) = (cluster.nodes_of("eu"), cluster.node("us-1"));
+    let stored = eu[1].store_object("a", &content("a", CHUNK_BYTES_MAX * 17)).await;
     let version = version_of(&stored);
     let has_chunks = join_all(eu.iter().map(|site| site.has_chunks(&version))).await;
     assert!(
         has_chunks.iter().filter(|has| **has).count() >= 2,
         "{has_chunks:?}"
     );
-    let written = eu[1].put("a", &stored, Consistency::GlobalQuorum, Precondition::None);
+    let written = eu[1].put_object("a", &stored, Consistency::GlobalQuorum, Precondition::None);
     assert!(written.await.unwrap());
     assert!(us.has_chunks(&version).await, "two regions are a majority");
     let ObjectBytes::Manifests(manifests) = &version.bytes else {
         panic!("{version:?}");
     };
-    let chunks = us.node.context().chunks.stored();
+    let chunks = us.chunks().stored();
     let referenced = chunks.get(manifests[0].id).await.unwrap().unwrap();
     let referenced: Vec<ChunkId> = manifest::decode(&referenced)
         .unwrap()
@@ -270,26 +264,25 @@ async fn acknowledged_object_meets_consistency_level() {
     assert_eq!(chunks.has(&referenced).await.unwrap(), [true; 17]);
 
     // The home region executes the conditional write, and the result is visible locally.
-    let small = eu[2].store("a", &content("b", 5)).await;
+    let small = eu[2].store_object("a", &content("b", 5)).await;
     // Retry until `us` is allowed to act as the home region.
     let replace = async || {
-        let replaced = eu[2].put("a", &small, Consistency::LocalQuorum, Precondition::Exists);
+        let replaced = eu[2].put_object("a", &small, Consistency::LocalQuorum, Precondition::Exists);
         replaced.await.unwrap_or(false)
     };
     until(replace).await;
-    assert_eq!(eu[2].find("a").await.unwrap().size, 5);
-    let rejected = eu[0].put("a", &small, Consistency::LocalQuorum, Precondition::Absent);
+    assert_eq!(eu[2].find_object("a").await.unwrap().size, 5);
+    let rejected = eu[0].put_object("a", &small, Consistency::LocalQuorum, Precondition::Absent);
     assert!(!rejected.await.unwrap());
-    stop(sites).await;
+    cluster.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn chunk_needed_by_another_node_is_not_collected() {
-    let certificates = Cluster::new("dev");
-    let sites = two_regions(&certificates).await;
-    let (old, new) = (&sites[0], &sites[1]);
-    new.disk.set_full(true);
-    let chunks = &old.node.context().chunks;
+    let cluster = TestCluster::two_regions().start_with_bucket().await;
+    let (old, new) = (&cluster[0], &cluster[1]);
+    new.disk.chunks.set_full(true);
+    let chunks = old.chunks();
     let (id, _) = chunks.put(Bytes::from_static(b"a").into()).await.unwrap();
     // Simulates a partition that moved to a node with no disk space for its chunks.
     let record = RecordId::new(photos(), RecordType::Object, key("a"));
@@ -300,7 +293,7 @@ async fn chunk_needed_by_another_node_is_not_collected() {
             true => set.put(Family::References, &reference, &[]),
             false => set.delete(Family::References, &reference),
         }
-        let written = new.node.context().store.write(&[set], Durability::Deferred);
+        let written = new.disk.store.write(&[set], Durability::Deferred);
         written.unwrap();
     };
     set_needed(true);
@@ -308,13 +301,13 @@ async fn chunk_needed_by_another_node_is_not_collected() {
         garbage_grace: Duration::ZERO,
         ..ObjectsOptions::default()
     };
-    let collector = Objects::new(Arc::clone(old.node.region()), &options);
-    let now = old.node.context().clock.now();
+    let collector = Objects::new(Arc::clone(old.region()), &options);
+    let now = old.now();
     // The first pass finds that the chunk is unreferenced on this node.
     for _ in 0..3 {
         assert_eq!(collector.collect_once(now).await.unwrap(), 0);
     }
     set_needed(false);
     until(async || collector.collect_once(now).await.unwrap() == 1).await;
-    stop(sites).await;
+    cluster.stop().await;
 }

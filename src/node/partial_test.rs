@@ -2,19 +2,13 @@
 //! the other nodes of their region.
 
 use std::ops::ControlFlow;
-use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::future::join_all;
 use serde_json::{Value, json};
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{sleep, timeout};
 
-use crate::api::test_client::{Headers, TestResponse, send, token};
-use crate::config::ClusterConfig;
-use crate::context::NodeContext;
+use crate::api::test_client::{TestResponse, token};
 use crate::context::errors::RegionError;
-use crate::context::partition_table::PartitionView;
-use crate::context::peer_node::PeerNode;
 use crate::coordinator::Response;
 use crate::model::change::ConflictPolicy;
 use crate::model::consensus::REGION_GROUP;
@@ -27,43 +21,13 @@ use crate::model::record::RecordType;
 use crate::model::request::{
     Action, Operation, PageRequest, Precondition, Query, Request, Transaction, WriteRequest,
 };
-use crate::node::assemble::{Assembly, NodePorts};
-use crate::node::kit::{ports_on, start, surface};
-use crate::peers::kit_test::{Addresses, ResolvingNetwork};
-use crate::peers::query;
-use crate::ports::blocking::BlockingWork;
-use crate::ports::clock::{Clock as _, SystemClock};
+use crate::node::test_cluster::{ClusterNode, DEADLINE, LEVELS, TestCluster, check, until, wait_until};
 use crate::ports::store::{Durability, Family, Store as _, WriteSet};
-use crate::storage::{CommitterThread, MemoryStore, NoopCommitObserver};
-use crate::transport::QuicNetwork;
-use crate::transport::test_cluster::Cluster;
 use crate::wire::keys::names::NameKey;
 use crate::wire::keys::row::RowKey;
-use crate::wire::requests::{PeerRequest, decode_response};
+use crate::wire::requests::PeerRequest;
 
 const KEYS: usize = 24;
-const LEVELS: [&str; 4] = ["eventual", "local_quorum", "global_quorum", "strong"];
-/// Generous enough for a heavily loaded machine.
-const TIMEOUT: Duration = Duration::from_secs(60);
-
-/// Returns the ports for a node that communicates with its peers over QUIC.
-pub(super) fn quic_ports(
-    disk: &Arc<MemoryStore>,
-    quic: &Arc<QuicNetwork>,
-    addresses: &Addresses,
-) -> NodePorts {
-    let committer = CommitterThread::start(Arc::<MemoryStore>::clone(disk), Arc::new(NoopCommitObserver));
-    NodePorts {
-        clock: Arc::new(SystemClock::default()),
-        committer: Arc::new(committer.unwrap()),
-        network: Arc::new(ResolvingNetwork {
-            quic: Arc::clone(quic),
-            addresses: Arc::clone(addresses),
-        }),
-        blocking: BlockingWork::Threads,
-        ..ports_on(disk)
-    }
-}
 
 #[track_caller]
 fn assert_response(response: &TestResponse, status: u16, expected: &str) {
@@ -74,212 +38,123 @@ fn assert_response(response: &TestResponse, status: u16, expected: &str) {
     );
 }
 
-/// The nodes of a region, `n1` and so on.
-pub(super) struct World {
-    pub(super) certificates: Cluster,
-    pub(super) addresses: Addresses,
-    config: ClusterConfig,
-    disks: Vec<Arc<MemoryStore>>,
-    nodes: Vec<Assembly>,
+async fn start_region(nodes: usize) -> TestCluster {
+    TestCluster::builder()
+        .region("eu", nodes)
+        .partitions(8)
+        .start()
+        .await
 }
 
-impl World {
-    pub(super) async fn start(count: usize) -> Self {
-        let names: Vec<String> = (1..=count).map(|number| format!("n{number}")).collect();
-        let node = |name: &String| format!("{{ id = '{name}', http = '{name}:1', quic = '{name}:2' }}");
-        let listed: Vec<String> = names.iter().map(node).collect();
-        let region = format!("[[region]]\nid = 'eu'\nnode = [{}]", listed.join(", "));
-        let text = format!("cluster = 'dev'\npartitions = 8\n{region}");
-        let config = ClusterConfig::parse("regions.toml", &text).unwrap();
-        let (certificates, addresses) = (Cluster::new("dev"), Addresses::default());
-        let disks: Vec<Arc<MemoryStore>> = names.iter().map(|_| Arc::default()).collect();
-        let starting = names.iter().zip(&disks).map(|(name, disk)| {
-            let quic = certificates.bind("eu", name);
-            let address = quic.local_address().to_string();
-            addresses.lock().unwrap().insert(name.parse().unwrap(), address);
-            start(&config, name, quic_ports(disk, &quic, &addresses), surface())
-        });
-        let nodes = timeout(TIMEOUT, join_all(starting)).await.unwrap();
-        Self {
-            certificates,
-            addresses,
-            config,
-            disks,
-            nodes,
+/// Starts four nodes. The last node leads no partition and holds only the region group's partition.
+async fn start_with_empty_node() -> TestCluster {
+    let cluster = start_region(4).await;
+    wait_until("eu-4 is drained", async || {
+        let drained = cluster[0]
+            .request("POST /v1/cluster/nodes/eu-4/drain", &[], "")
+            .await;
+        let nodes = cluster[0].get("local_quorum", "/v1/cluster/nodes").await;
+        let nodes: Value = serde_json::from_slice(&nodes.body).unwrap();
+        let last = &nodes["nodes"][3];
+        let is_drained = last["votes"] == 0 && last["leads"] == 0 && last["state"] == "drained";
+        let is_settled = nodes["settled"] == nodes["partitions"];
+        check(is_drained && is_settled, format!("{drained:?} {nodes:#}"))
+    })
+    .await;
+    for partition in cluster.config.partitions.ids().skip(1) {
+        cluster[3].hide_replica(partition);
+    }
+    cluster
+}
+
+/// Executes `request` as if another node in the region had forwarded it.
+async fn execute_forwarded(cluster: &TestCluster, index: usize, request: Request) -> Response {
+    let request = PeerRequest::Execute(Box::new(request));
+    cluster[index].request_from(&cluster[1], &request).await
+}
+
+/// Waits until a node holds the lease of the region group, which requires recently acknowledged
+/// heartbeats.
+async fn wait_for_lease(cluster: &TestCluster) {
+    let leads = |node: &ClusterNode| node.context().groups.leads_by_lease(REGION_GROUP);
+    until(async || cluster.nodes().iter().any(leads)).await;
+}
+
+/// Deletes from each node's store the partitions that the node does not hold.
+fn wipe_unheld_partitions(cluster: &TestCluster) {
+    for node in cluster.nodes() {
+        let disk = &node.disk.store;
+        let is_lost = |id: &PartitionId| !node.holds(*id);
+        let mut set = WriteSet::new();
+        for partition in cluster.config.partitions.ids().filter(is_lost) {
+            let range = RowKey::partition_range(partition);
+            set.delete_range(Family::Rows, &range.from, &range.to);
         }
+        disk.scan(Family::Names, &[], &[u8::MAX], &mut |key, _| {
+            let record = NameKey::decode(key).unwrap().0;
+            let partition = partition_of(&record.namespace, &record.key, cluster.config.partitions);
+            if is_lost(&partition) {
+                set.delete(Family::Names, key);
+            }
+            ControlFlow::Continue(())
+        })
+        .unwrap();
+        disk.write(&[set], Durability::Synced).unwrap();
     }
+}
 
-    async fn request(&self, index: usize, target: &str, headers: Headers<'_>, body: &str) -> TestResponse {
-        let defaults = [
-            ("atoll-timeout-ms", "30000"),
-            ("content-type", "application/json"),
-        ];
-        let is_unset = |(name, _): &(&str, &str)| headers.iter().all(|(given, _)| given != name);
-        let defaults = defaults.into_iter().filter(is_unset);
-        let headers: Vec<_> = headers.iter().copied().chain(defaults).collect();
-        send(&self.nodes[index], target, &headers, body.to_owned()).await
-    }
-
-    async fn get(&self, index: usize, level: &str, path: &str) -> TestResponse {
-        let headers = [("atoll-consistency", level)];
-        self.request(index, &format!("GET {path}"), &headers, "").await
-    }
-
-    pub(super) async fn request_ok(&self, index: usize, target: &str, body: &str) -> TestResponse {
-        let response = self.request(index, target, &[], body).await;
-        assert!(response.status.is_success(), "{response:?}");
-        response
-    }
-
-    /// Executes `request` as if another node in the region had forwarded it.
-    async fn execute_forwarded(&self, index: usize, request: Request) -> Response {
-        let request = PeerRequest::Execute(Box::new(request)).encode();
-        let from = PeerNode {
-            region: "eu".parse().unwrap(),
-            node: "n2".parse().unwrap(),
-        };
-        let response = query::execute(self.context(index), from, &request).await;
-        decode_response(&response.unwrap()).unwrap()
-    }
-
-    pub(super) fn context(&self, index: usize) -> &Arc<NodeContext> {
-        self.nodes[index].context()
-    }
-
-    /// Starts four nodes. The last node leads no partition and holds only the region group's
-    /// partition.
-    async fn with_empty_node() -> Self {
-        let world = Self::start(4).await;
-        let deadline = Instant::now() + TIMEOUT;
+/// Asserts that a listing returns every key, with large and small pages.
+async fn list_all(cluster: &TestCluster, index: usize, level: &str) {
+    let expected: Vec<String> = (0..KEYS).map(|key| format!("r{key:02}")).collect();
+    for limit in [1000, 5] {
+        let (mut found, mut after) = (Vec::new(), String::new());
         loop {
-            let drained = world.request(0, "POST /v1/cluster/nodes/n4/drain", &[], "").await;
-            let nodes = world.get(0, "local_quorum", "/v1/cluster/nodes").await;
-            let nodes: Value = serde_json::from_slice(&nodes.body).unwrap();
-            let last = &nodes["nodes"][3];
-            let is_drained =
-                (&last["votes"], &last["leads"], &last["state"]) == (&0.into(), &0.into(), &"drained".into());
-            if is_drained && nodes["settled"] == nodes["partitions"] {
-                break;
-            }
-            assert!(Instant::now() < deadline, "{drained:?} {nodes:#}");
-            sleep(Duration::from_millis(50)).await;
-        }
-        for partition in world.config.partitions.ids().skip(1) {
-            world.context(3).groups.set_held(partition, false);
-        }
-        world
-    }
-
-    /// Waits until all replicas of each partition have the same rows.
-    pub(super) async fn converge(&self) {
-        let deadline = Instant::now() + TIMEOUT;
-        let is_same = |id: PartitionId| {
-            let holders = self.nodes.iter().map(Assembly::context);
-            let holders = holders.filter(|context| context.groups.holds(id));
-            let state = |view: &PartitionView| (view.digest_root, view.vector.clone());
-            let states: Vec<_> = holders
-                .map(|context| context.partitions.read(id, state))
-                .collect();
-            states.windows(2).all(|pair| pair[0] == pair[1])
-        };
-        while !self.config.partitions.ids().all(is_same) {
-            assert!(Instant::now() < deadline, "the nodes did not converge");
-            sleep(Duration::from_millis(20)).await;
-        }
-    }
-
-    /// Waits until a node holds the lease of the region group, which requires recently acknowledged
-    /// heartbeats.
-    async fn wait_for_lease(&self) {
-        let deadline = Instant::now() + TIMEOUT;
-        let leads = |node: &Assembly| node.context().groups.leads_by_lease(REGION_GROUP);
-        while !self.nodes.iter().any(leads) {
-            assert!(Instant::now() < deadline, "no node holds the lease");
-            sleep(Duration::from_millis(20)).await;
-        }
-    }
-
-    /// Deletes from each node's store the partitions that the node does not hold.
-    fn wipe_unheld_partitions(&self) {
-        for (node, disk) in self.nodes.iter().zip(&self.disks) {
-            let is_lost = |id: &PartitionId| !node.context().groups.holds(*id);
-            let mut set = WriteSet::new();
-            for partition in self.config.partitions.ids().filter(is_lost) {
-                let range = RowKey::partition_range(partition);
-                set.delete_range(Family::Rows, &range.from, &range.to);
-            }
-            disk.scan(Family::Names, &[], &[u8::MAX], &mut |key, _| {
-                let record = NameKey::decode(key).unwrap().0;
-                let partition = partition_of(&record.namespace, &record.key, self.config.partitions);
-                if is_lost(&partition) {
-                    set.delete(Family::Names, key);
-                }
-                ControlFlow::Continue(())
-            })
-            .unwrap();
-            disk.write(&[set], Durability::Synced).unwrap();
-        }
-    }
-
-    /// Asserts that a listing returns every key, with large and small pages.
-    async fn list_all(&self, index: usize, level: &str) {
-        let expected: Vec<String> = (0..KEYS).map(|key| format!("r{key:02}")).collect();
-        for limit in [1000, 5] {
-            let (mut found, mut after) = (Vec::new(), String::new());
-            loop {
-                let path = format!("/v1/data/shop/registers?prefix=r&limit={limit}{after}");
-                let response = self.get(index, level, &path).await.expect(200);
-                assert_eq!(response.header("atoll-consistency"), level);
-                assert!(!response.header("atoll-session").is_empty());
-                assert_eq!(
-                    response.header("atoll-leader"),
-                    "",
-                    "a listing has no single leader"
-                );
-                let page = response.json();
-                let keys = page["keys"].as_array().unwrap();
-                assert!(keys.len() <= limit);
-                found.extend(keys.iter().map(|key| key["key"].as_str().unwrap().to_owned()));
-                match page["next"].as_str() {
-                    Some(next) => after = format!("&after={next}"),
-                    None => break,
-                }
-            }
-            assert_eq!(found, expected, "{level} on node {index} with limit {limit}");
-        }
-    }
-
-    /// Asserts that requests spanning all partitions give the same result on every node.
-    async fn assert_same_on_all_nodes(&self) {
-        let mut digests = Vec::new();
-        for index in 0..self.nodes.len() {
-            let get_json = async |path: &str| self.get(index, "local_quorum", path).await.json();
+            let path = format!("/v1/data/shop/registers?prefix=r&limit={limit}{after}");
+            let response = cluster[index].get(level, &path).await.expect(200);
+            assert_eq!(response.header("atoll-consistency"), level);
+            assert!(!response.header("atoll-session").is_empty());
             assert_eq!(
-                get_json("/v1/data").await["namespaces"],
-                json!(["shop"]),
-                "at {index}"
+                response.header("atoll-leader"),
+                "",
+                "a listing has no single leader"
             );
-            assert_eq!(get_json("/v1/cluster/conflicts").await["conflicts"], json!([]));
-            digests.push(get_json("/v1/cluster/digest").await);
-            // The conflict policy cannot change while any node has data in the namespace.
-            let policy = r#"{"home_region": "eu", "conflict_policy": "siblings"}"#;
-            self.request(index, "PUT /v1/data/shop", &[], policy)
-                .await
-                .expect(409);
+            let page = response.json();
+            let keys = page["keys"].as_array().unwrap();
+            assert!(keys.len() <= limit);
+            found.extend(keys.iter().map(|key| key["key"].as_str().unwrap().to_owned()));
+            match page["next"].as_str() {
+                Some(next) => after = format!("&after={next}"),
+                None => break,
+            }
         }
-        assert!(digests.windows(2).all(|pair| pair[0] == pair[1]), "{digests:#?}");
+        assert_eq!(found, expected, "{level} on node {index} with limit {limit}");
     }
+}
 
-    pub(super) async fn stop(self) {
-        // The last nodes to stop have no quorum, so keep the deadline short.
-        for node in self.nodes {
-            node.stop(Instant::now() + Duration::from_secs(2)).await;
-        }
+/// Asserts that requests spanning all partitions give the same result on every node.
+async fn assert_same_on_all_nodes(cluster: &TestCluster) {
+    let mut digests = Vec::new();
+    for index in 0..cluster.nodes().len() {
+        let get_json = async |path: &str| cluster[index].get("local_quorum", path).await.json();
+        assert_eq!(
+            get_json("/v1/data").await["namespaces"],
+            json!(["shop"]),
+            "at {index}"
+        );
+        assert_eq!(get_json("/v1/cluster/conflicts").await["conflicts"], json!([]));
+        digests.push(get_json("/v1/cluster/digest").await);
+        // The conflict policy cannot change while any node has data in the namespace.
+        let policy = r#"{"home_region": "eu", "conflict_policy": "siblings"}"#;
+        cluster[index]
+            .request("PUT /v1/data/shop", &[], policy)
+            .await
+            .expect(409);
     }
+    assert!(digests.windows(2).all(|pair| pair[0] == pair[1]), "{digests:#?}");
 }
 
 /// Writes records of each type through the node that holds no partitions.
-async fn write_all_record_types(world: &World) {
+async fn write_all_record_types(cluster: &TestCluster) {
     for key in 0..KEYS {
         let batch = json!({"operations": [
             {"op": "put", "type": "register", "key": format!("{{b{key:02}}}:one"), "value": "1"},
@@ -291,33 +166,37 @@ async fn write_all_record_types(world: &World) {
             ("POST /v1/data/shop/sets/s", r#"{"add": ["a", "b"]}"#),
             ("POST /v1/data/shop/maps/m", r#"{"set": {"f": 1}}"#),
         ] {
-            world.request_ok(3, &format!("{target}{key:02}"), body).await;
+            cluster[3].request_ok(&format!("{target}{key:02}"), body).await;
         }
         let member = format!("PUT /v1/data/shop/sets/s{key:02}/c");
-        world.request_ok(3, &member, "").await;
+        cluster[3].request_ok(&member, "").await;
         let target = "POST /v1/data/shop/batch";
-        world.request_ok(3, target, &batch.to_string()).await;
+        cluster[3].request_ok(target, &batch.to_string()).await;
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn node_without_replicas_serves_all_requests() {
-    let world = World::with_empty_node().await;
-    world
-        .request_ok(3, "PUT /v1/data/shop", r#"{"home_region": "eu"}"#)
+    let cluster = start_with_empty_node().await;
+    cluster[3]
+        .request_ok("PUT /v1/data/shop", r#"{"home_region": "eu"}"#)
         .await;
-    write_all_record_types(&world).await;
+    write_all_record_types(&cluster).await;
     let created = [("if-none-match", "*"), ("atoll-consistency", "strong")];
     let target = "PUT /v1/data/shop/registers/r05";
-    let response = world.request(3, target, &created, "again").await;
+    let response = cluster[3].request(target, &created, "again").await;
     let problem = response.problem(412, "precondition_failed");
     assert_eq!(problem["current_etag"], response.header("etag"));
-    let missing = world.get(3, "local_quorum", "/v1/data/shop/registers/none").await;
+    let missing = cluster[3]
+        .get("local_quorum", "/v1/data/shop/registers/none")
+        .await;
     for response in [response, missing.expect(404)] {
-        assert_ne!(response.header("atoll-leader"), "n4", "n4 is drained");
+        assert_ne!(response.header("atoll-leader"), "eu-4", "eu-4 is drained");
         assert!(!response.header("atoll-leader").is_empty());
     }
-    let response = world.request_ok(3, "HEAD /v1/data/shop/registers/r05", "").await;
+    let response = cluster[3]
+        .request_ok("HEAD /v1/data/shop/registers/r05", "")
+        .await;
     assert_eq!(
         (response.header("content-length"), &*response.body),
         ("1", &b""[..])
@@ -325,15 +204,15 @@ async fn node_without_replicas_serves_all_requests() {
     for is_repeat in [false, true] {
         let once = [("idempotency-key", "once")];
         let target = "POST /v1/data/shop/counters/once";
-        let response = world.request(3, target, &once, r#"{"add": 3}"#).await;
+        let response = cluster[3].request(target, &once, r#"{"add": 3}"#).await;
         assert_eq!(response.json()["value"], 3);
         assert_eq!(response.headers.contains_key("idempotent-replayed"), is_repeat);
     }
-    world.converge().await;
-    world.wipe_unheld_partitions();
+    cluster.converge().await;
+    wipe_unheld_partitions(&cluster);
 
     for level in LEVELS {
-        let get = async |path: String| world.get(3, level, &format!("/v1/data/shop/{path}")).await;
+        let get = async |path: String| cluster[3].get(level, &format!("/v1/data/shop/{path}")).await;
         for key in 0..KEYS {
             let register = get(format!("registers/r{key:02}")).await.expect(200);
             assert_eq!(register.body, key.to_string(), "{level}");
@@ -346,71 +225,71 @@ async fn node_without_replicas_serves_all_requests() {
             assert_eq!(counter["value"], 2);
             get(format!("sets/s{key:02}/x")).await.expect(404);
         }
-        world.list_all(3, level).await;
+        list_all(&cluster, 3, level).await;
     }
-    world.assert_same_on_all_nodes().await;
-    world.stop().await;
+    assert_same_on_all_nodes(&cluster).await;
+    cluster.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn results_are_merged_across_nodes() {
-    let world = World::start(3).await;
-    world.wait_for_lease().await;
+    let cluster = start_region(3).await;
+    wait_for_lease(&cluster).await;
     sleep(Duration::from_millis(2 * LEASE_MS)).await;
-    world.wait_for_lease().await;
+    wait_for_lease(&cluster).await;
     for key in 0..KEYS {
         let target = format!("PUT /v1/data/shop/registers/r{key:02}");
-        world.request_ok(0, &target, &key.to_string()).await;
+        cluster[0].request_ok(&target, &key.to_string()).await;
     }
-    world.converge().await;
+    cluster.converge().await;
     for number in 0..3 {
-        let not_held = world.config.partitions.ids().skip(1);
+        let not_held = cluster.config.partitions.ids().skip(1);
         for partition in not_held.filter(|partition| usize::from(partition.0) % 3 != number) {
-            world.context(number).groups.set_held(partition, false);
+            cluster[number].hide_replica(partition);
         }
     }
-    world.wipe_unheld_partitions();
+    wipe_unheld_partitions(&cluster);
     for index in 0..3 {
-        world.list_all(index, "eventual").await;
+        list_all(&cluster, index, "eventual").await;
         for key in 0..KEYS {
             let path = format!("/v1/data/shop/registers/r{key:02}");
-            let read = world.get(index, "eventual", &path).await.expect(200);
+            let read = cluster[index].get("eventual", &path).await.expect(200);
             assert_eq!(read.body, key.to_string());
         }
     }
-    world.assert_same_on_all_nodes().await;
+    assert_same_on_all_nodes(&cluster).await;
     // A rejection by any node fails the whole listing.
-    let admissions = &world.context(1).admissions;
+    let admissions = &cluster[1].context().admissions;
     let permits: Vec<_> = std::iter::from_fn(|| admissions.admit(0, None).ok()).collect();
-    let rejected = world.get(0, "eventual", "/v1/data/shop/registers").await;
+    let rejected = cluster[0].get("eventual", "/v1/data/shop/registers").await;
     assert_response(&rejected, 503, "overloaded");
     drop(permits);
-    world.stop().await;
+    cluster.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn session_token_does_not_block_other_partitions() {
-    let world = World::with_empty_node().await;
+    let cluster = start_with_empty_node().await;
     for level in ["eventual", "local_quorum"] {
         for key in 0..8 {
             let path = format!("/v1/data/shop/registers/{level}-{key}");
-            let written = world.request_ok(3, &format!("PUT {path}"), level).await;
+            let written = cluster[3].request_ok(&format!("PUT {path}"), level).await;
             let session = written.header("atoll-session");
             let headers = [("atoll-consistency", level), ("atoll-session", session)];
             for (path, status) in [(&*path, 200), ("/v1/data/shop/registers/none", 404)] {
                 for index in 0..4 {
-                    let read = world.request(index, &format!("GET {path}"), &headers, "").await;
+                    let read = cluster[index].request(&format!("GET {path}"), &headers, "").await;
                     read.expect(status);
                 }
             }
         }
     }
-    world.stop().await;
+    cluster.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn forwarded_write_keeps_its_conflict_policy() {
-    let world = World::start(3).await;
+    let cluster = start_region(3).await;
     let (shop, key): (Namespace, _) = ("shop".parse().unwrap(), Key::new("k").unwrap());
     let write = WriteRequest {
         policy: ConflictPolicy::Siblings,
@@ -418,55 +297,58 @@ async fn forwarded_write_keeps_its_conflict_policy() {
     };
     let request = Request::new(shop, Action::Write(Transaction::single(write)));
     // No node has this policy configured, not even the partition leader.
-    let outcome = timeout(TIMEOUT, async {
-        loop {
-            for index in 0..3 {
-                if let Ok(outcome) = world.execute_forwarded(index, request.clone()).await.result {
-                    return outcome;
-                }
+    let outcome = wait_until("a node executes the write", async || {
+        for index in 0..3 {
+            if let Ok(outcome) = execute_forwarded(&cluster, index, request.clone()).await.result {
+                return Ok(outcome);
             }
-            sleep(Duration::from_millis(20)).await;
         }
+        Err("every node rejected it")
     });
-    assert_eq!(outcome.await.unwrap().policy, ConflictPolicy::Siblings);
-    world.stop().await;
+    let outcome = timeout(DEADLINE, outcome).await.unwrap();
+    assert_eq!(outcome.policy, ConflictPolicy::Siblings);
+    cluster.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn error_names_partition_without_replicas() {
-    let world = World::start(3).await;
+    let cluster = start_region(3).await;
     // The listing waits until all partitions have started.
     for index in 0..3 {
-        let listed = world.get(index, "local_quorum", "/v1/data/shop/registers").await;
+        let listed = cluster[index]
+            .get("local_quorum", "/v1/data/shop/registers")
+            .await;
         listed.expect(200);
     }
     // A timeout response also names the leader.
-    let in_an_hour = world.context(0).clock.now().as_micros() + 3_600_000_000;
+    let in_an_hour = cluster[0].now().as_micros() + 3_600_000_000;
     let ahead = token("dev", "eu", Hlc::from_wall(WallTime::from_micros(in_an_hour)).0);
     let late = [("atoll-session", &*ahead), ("atoll-timeout-ms", "100")];
-    let late = world.request(0, "GET /v1/data/shop/registers/k", &late, "").await;
+    let late = cluster[0]
+        .request("GET /v1/data/shop/registers/k", &late, "")
+        .await;
     assert!(!late.expect(504).header("atoll-leader").is_empty());
 
     for number in 0..3 {
-        world.context(number).groups.set_held(PartitionId(5), false);
+        cluster[number].hide_replica(PartitionId(5));
     }
-    let listed = world.get(0, "local_quorum", "/v1/data/shop/registers").await;
+    let listed = cluster[0].get("local_quorum", "/v1/data/shop/registers").await;
     assert!(listed.status.is_server_error(), "{listed:?}");
     assert_response(&listed, listed.status.as_u16(), "partition 5");
-    let digest = world.get(1, "local_quorum", "/v1/cluster/digest").await;
+    let digest = cluster[1].get("local_quorum", "/v1/cluster/digest").await;
     assert_response(&digest, 503, "partition 5");
     // A single-record read waits, because the leader could regain its replica at any time.
     let shop = "shop".parse().unwrap();
-    let is_in_partition = |key: &Key| partition_of(&shop, key, world.config.partitions) == PartitionId(5);
+    let is_in_partition = |key: &Key| partition_of(&shop, key, cluster.config.partitions) == PartitionId(5);
     let mut keys = (0..).map(|number| Key::new(&format!("k{number}")).unwrap());
     let target = format!(
         "GET /v1/data/shop/registers/{}",
         keys.find(is_in_partition).unwrap()
     );
-    let leads = |index: &usize| world.context(*index).groups.leads(PartitionId(5));
+    let leads = |index: &usize| cluster[*index].leads(PartitionId(5));
     let index = (0..3).find(|index| !leads(index)).unwrap();
-    let timed_out = world
-        .request(index, &target, &[("atoll-timeout-ms", "300")], "")
+    let timed_out = cluster[index]
+        .request(&target, &[("atoll-timeout-ms", "300")], "")
         .await;
     assert_response(&timed_out, 504, "this node does not hold or lead partition 5");
     // A forwarded request is not forwarded again.
@@ -480,12 +362,12 @@ async fn error_names_partition_without_replicas() {
         },
     };
     let mut request = Request::new(shop, Action::Read(keys));
-    request.origin.partitions = Some(PartitionSet::all(world.config.partitions));
-    let response = world.execute_forwarded(0, request).await;
+    request.origin.partitions = Some(PartitionSet::all(cluster.config.partitions));
+    let response = execute_forwarded(&cluster, 0, request).await;
     let not_held = [PartitionId(5)].into_iter().collect();
     assert_eq!(
         response.result.unwrap_err(),
         RegionError::NotHeld(Box::new(not_held))
     );
-    world.stop().await;
+    cluster.stop().await;
 }

@@ -1,18 +1,9 @@
 //! Tests that a scrub never reports an unreadable partition as healthy.
 
-use std::sync::Arc;
 use std::time::Duration;
 
-use crate::config::ClusterConfig;
-use crate::node::kit::{ports_on, start, surface};
+use crate::node::test_cluster::TestCluster;
 use crate::ports::store::StoreError;
-use crate::storage::MemoryStore;
-
-const REGIONS: &str = "
-cluster = 'test'
-partitions = 4
-region = [{ id = 'us', node = [{ id = 'us-1', http = '127.0.0.1:1', quic = '127.0.0.1:2' }] }]
-";
 
 #[tokio::test(start_paused = true)]
 async fn read_errors_are_reported_and_disk_errors_count_as_corruption() {
@@ -21,10 +12,8 @@ async fn read_errors_are_reported_and_disk_errors_count_as_corruption() {
         detail: "Input/output error".to_owned(),
     };
     for (error, corrupt) in [(bad_sector, 4), (StoreError::TooManyViews { open: 16 }, 0)] {
-        let store = Arc::new(MemoryStore::new());
-        let cluster = ClusterConfig::parse("regions.toml", REGIONS).unwrap();
-        let node = start(&cluster, "us-1", ports_on(&store), surface()).await;
-        store.set_view_error(Some(error.clone()));
+        let node = TestCluster::single_node().start_isolated().await;
+        node.disk.store.set_view_error(Some(error.clone()));
         node.region().start_scrub(None).unwrap();
         tokio::time::sleep(Duration::from_secs(10)).await;
         let report = node.region().scrub();
@@ -41,7 +30,7 @@ async fn read_errors_are_reported_and_disk_errors_count_as_corruption() {
         );
 
         // The retry happens long before the next scheduled scrub.
-        store.set_view_error(None);
+        node.disk.store.set_view_error(None);
         tokio::time::sleep(Duration::from_secs(30)).await;
         let report = node.region().scrub();
         assert_eq!((report.unreadable.len(), report.corrupt.len()), (0, 0), "{error}");

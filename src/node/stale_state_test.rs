@@ -11,63 +11,45 @@ use bytes::Bytes;
 use futures_util::future::join_all;
 use futures_util::stream;
 use tokio::sync::oneshot;
-use tokio::time::{Instant, sleep};
+use tokio::time::Instant;
 
 use crate::api::s3::client_test::{assert_s3_error, send, texts};
 use crate::api::s3::lifecycle;
 use crate::api::test_client::{self, Headers, TestResponse};
 use crate::model::limits;
 use crate::model::rows::LossReason;
-use crate::node::objects_test_kit::{
-    ObjectNode, TIMEOUT, content, photos, send_with_retry, stop, two_lagging_regions, two_regions, until,
-};
+use crate::node::test_cluster::objects::{content, photos};
+use crate::node::test_cluster::{ClusterBuilder, ClusterNode, TestCluster, until};
 use crate::ports::clock::Clock as _;
-use crate::transport::test_cluster::Cluster;
 
 const IF_ABSENT: Headers<'_> = &[("if-none-match", "*")];
 const STRONG: Headers<'_> = &[("atoll-consistency", "strong")];
 const ENABLED: &str = "<VersioningConfiguration><Status>Enabled</Status></VersioningConfiguration>";
 const SUSPENDED: &str = "<VersioningConfiguration><Status>Suspended</Status></VersioningConfiguration>";
 
-/// Sends an S3 request, retrying on 503.
-async fn s3(site: &ObjectNode, target: &str, headers: Headers<'_>, body: &str) -> TestResponse {
-    send_with_retry(site, target, headers, &Bytes::copy_from_slice(body.as_bytes())).await
+/// Returns a cluster in which a busy link delays commits, so forwarded requests overtake them. `eu`
+/// has four nodes, which means that its nodes do not hold every partition.
+fn lagging_regions() -> ClusterBuilder {
+    let regions = TestCluster::builder().region("eu", 4).region("us", 1);
+    regions.tables("[replication]\nbatch_delay_ms = 150")
 }
 
-async fn call(site: &ObjectNode, target: &str) -> TestResponse {
-    s3(site, target, &[], "").await
+async fn call(site: &ClusterNode, target: &str) -> TestResponse {
+    site.s3(target, &[], "").await
 }
 
-async fn put(site: &ObjectNode, path: &str, body: &str) -> TestResponse {
-    s3(site, &format!("PUT {path}"), &[], body).await.expect(200)
-}
-
-/// Sends a record API request, retrying on 503 and 504.
-async fn api(site: &ObjectNode, target: &str, headers: Headers<'_>, body: &str) -> TestResponse {
-    let deadline = Instant::now() + TIMEOUT;
-    loop {
-        let response = test_client::send(&site.node, target, headers, body.to_owned()).await;
-        if !matches!(response.status.as_u16(), 503 | 504) || Instant::now() > deadline {
-            return response;
-        }
-        sleep(Duration::from_millis(20)).await;
-    }
-}
-
-async fn set_partitioned(us: &ObjectNode, is_partitioned: bool) {
-    let eu = "eu".parse().unwrap();
-    us.node.region().set_paused(&eu, is_partitioned).await.unwrap();
-    until(async || us.node.context().connections(&eu).is_empty() == is_partitioned).await;
+async fn put(site: &ClusterNode, path: &str, body: &str) -> TestResponse {
+    site.s3(&format!("PUT {path}"), &[], body).await.expect(200)
 }
 
 /// Waits until two regions have the same rows and have applied the same commits.
-async fn converge(one: &ObjectNode, other: &ObjectNode) {
-    let state = async |site: &ObjectNode| Some(site.node.region().digest().await.ok()?.partitions);
+async fn converge(one: &ClusterNode, other: &ClusterNode) {
+    let state = async |site: &ClusterNode| Some(site.region().digest().await.ok()?.partitions);
     until(async || state(one).await.is_some() && state(one).await == state(other).await).await;
 }
 
 /// Sends a PUT whose body arrives only after `meanwhile` has finished.
-async fn slow_put(site: &ObjectNode, path: &str, meanwhile: impl Future<Output = ()>) -> TestResponse {
+async fn slow_put(site: &ClusterNode, path: &str, meanwhile: impl Future<Output = ()>) -> TestResponse {
     let ((reading, is_reading), (done, is_done)) = (oneshot::channel(), oneshot::channel());
     let body = Body::from_stream(stream::once(async move {
         reading.send(()).unwrap();
@@ -80,11 +62,11 @@ async fn slow_put(site: &ObjectNode, path: &str, meanwhile: impl Future<Output =
         done.send(()).unwrap();
     };
     let target = format!("PUT {path}");
-    let sending = send(&site.node, &target, &[("content-length", "4")], body);
+    let sending = send(site, &target, &[("content-length", "4")], body);
     tokio::join!(sending, interfering).0
 }
 
-async fn create_upload(site: &ObjectNode, key: &str) -> String {
+async fn create_upload(site: &ClusterNode, key: &str) -> String {
     let created = call(site, &format!("POST /photos/{key}?uploads")).await;
     format!(
         "/photos/{key}?uploadId={}",
@@ -93,77 +75,75 @@ async fn create_upload(site: &ObjectNode, key: &str) -> String {
 }
 
 /// Writes an object twice. The second write finds the link busy, so its commit is delayed.
-async fn put_delayed(site: &ObjectNode, path: &str) -> String {
+async fn put_delayed(site: &ClusterNode, path: &str) -> String {
     put(site, path, "first").await;
     put(site, path, "second").await.header("etag").to_owned()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn conditional_writes_observe_writes_acknowledged_by_forwarding_region() {
-    let certificates = Cluster::new("dev");
-    let sites = two_lagging_regions(&certificates).await;
-    let [eu @ .., us] = &sites[..] else { unreachable!() };
+    let cluster = lagging_regions().start_with_bucket().await;
+    let (eu, us) = (cluster.nodes_of("eu"), cluster.node("us-1"));
     put(&eu[0], "/homed-in-eu", "").await;
-    until(async || us.node.region().buckets().len() == 2).await;
+    until(async || us.region().buckets().len() == 2).await;
     let from_eu = (0..eu.len()).map(|node| (&eu[node], &eu[(node + 1) % eu.len()], "photos"));
     let rounds = from_eu.chain([(us, us, "homed-in-eu")]).enumerate();
     let rounds = rounds.map(async |(round, (writer, site, bucket))| {
         let path = format!("/{bucket}/k{round}");
         let [put_target, delete_target] = ["PUT", "DELETE"].map(|method| format!("{method} {path}"));
         put_delayed(writer, &path).await;
-        s3(site, &put_target, IF_ABSENT, "third").await.expect(412);
+        site.s3(&put_target, IF_ABSENT, "third").await.expect(412);
         put_delayed(writer, &path).await;
         call(writer, &delete_target).await.expect(204);
-        s3(site, &put_target, IF_ABSENT, "third").await.expect(200);
+        site.s3(&put_target, IF_ABSENT, "third").await.expect(200);
         let etag = put_delayed(writer, &path).await;
-        s3(site, &delete_target, &[("if-match", &etag)], "")
+        site.s3(&delete_target, &[("if-match", &etag)], "")
             .await
             .expect(204);
     });
     join_all(rounds).await;
-    stop(sites).await;
+    cluster.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn strong_and_weaker_record_operations_in_one_region_see_each_other() {
-    let certificates = Cluster::new("dev");
-    let sites = two_lagging_regions(&certificates).await;
-    let [eu @ .., _] = &sites[..] else { unreachable!() };
+    let cluster = lagging_regions().start_with_bucket().await;
+    let eu = cluster.nodes_of("eu");
     let rounds = (0..eu.len()).map(async |node| {
         let (writer, site) = (&eu[node], &eu[(node + 1) % eu.len()]);
         let path = format!("/v1/data/photos/registers/k{node}");
         let [put_target, get_target] = ["PUT", "GET"].map(|method| format!("{method} {path}"));
         for value in ["first", "second"] {
-            api(writer, &put_target, &[], value).await.expect(204);
+            writer.api(&put_target, &[], value).await.expect(204);
         }
-        assert_eq!(api(site, &get_target, STRONG, "").await.body, "second");
-        api(writer, &format!("{put_target}-new"), &[], "")
+        assert_eq!(site.api(&get_target, STRONG, "").await.body, "second");
+        writer
+            .api(&format!("{put_target}-new"), &[], "")
             .await
             .expect(204);
-        let listed = api(site, "GET /v1/data/photos/registers", STRONG, "").await;
+        let listed = site.api("GET /v1/data/photos/registers", STRONG, "").await;
         assert!(listed.json().to_string().contains(&format!("k{node}-new")));
-        let written = api(writer, &put_target, &[], "third").await.expect(204);
+        let written = writer.api(&put_target, &[], "third").await.expect(204);
         let if_match = [STRONG[0], ("if-match", written.header("etag"))];
-        api(site, &put_target, &if_match, "fourth").await.expect(204);
+        site.api(&put_target, &if_match, "fourth").await.expect(204);
     });
     join_all(rounds).await;
     for value in ["first", "second"] {
-        let written = api(&eu[0], "PUT /v1/data/photos/registers/k", STRONG, value).await;
+        let written = eu[0].api("PUT /v1/data/photos/registers/k", STRONG, value).await;
         written.expect(204);
     }
-    let read = api(&eu[1], "GET /v1/data/photos/registers/k", &[], "").await;
+    let read = eu[1].api("GET /v1/data/photos/registers/k", &[], "").await;
     assert_eq!(read.body, "second");
-    stop(sites).await;
+    cluster.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn conditions_that_need_a_read_are_not_evaluated_in_a_partitioned_region() {
-    let certificates = Cluster::new("dev");
-    let sites = two_regions(&certificates).await;
-    let [eu @ .., us] = &sites[..] else { unreachable!() };
+    let cluster = TestCluster::two_regions().start_with_bucket().await;
+    let (eu, us) = (cluster.nodes_of("eu"), cluster.node("us-1"));
     let old = put(us, "/photos/copied", "old").await;
     converge(&eu[0], us).await;
-    set_partitioned(us, true).await;
+    us.set_partitioned("eu", true).await;
     put(us, "/photos/copied", "new").await;
     put(us, "/photos/unseen", "new").await;
     let copy = [
@@ -173,10 +153,10 @@ async fn conditions_that_need_a_read_are_not_evaluated_in_a_partitioned_region()
     ];
     let unmodified = [("if-unmodified-since", "Sun, 06 Nov 1994 08:49:37 GMT")];
     let responses = tokio::join!(
-        send(&eu[0].node, "PUT /photos/copied", &unmodified, ""),
-        send(&eu[0].node, "PUT /photos/copied", &copy, ""),
+        send(&eu[0], "PUT /photos/copied", &unmodified, ""),
+        send(&eu[0], "PUT /photos/copied", &copy, ""),
         send(
-            &eu[0].node,
+            &eu[0],
             "DELETE /photos/unseen",
             &[("x-amz-if-match-size", "3")],
             ""
@@ -186,24 +166,22 @@ async fn conditions_that_need_a_read_are_not_evaluated_in_a_partitioned_region()
         [responses.0.status, responses.1.status, responses.2.status],
         [503; 3]
     );
-    stop(sites).await;
+    cluster.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_copy_onto_itself_never_undoes_a_concurrent_delete() {
-    let site = ObjectNode::single_node().await;
+    let site = TestCluster::single_node().start_isolated().await;
     put(&site, "/photos", "").await;
     let bytes = content("a", 4 * limits::CHUNK_BYTES_MAX);
-    send_with_retry(&site, "PUT /photos/k", &[], &bytes)
-        .await
-        .expect(200);
+    site.s3("PUT /photos/k", &[], &bytes).await.expect(200);
     // A new checksum makes the copy read every chunk, which gives the delete time to finish.
     let copy = [
         ("x-amz-copy-source", "/photos/k"),
         ("x-amz-checksum-algorithm", "SHA256"),
     ];
     let (_, deleted) = tokio::join!(
-        s3(&site, "PUT /photos/k", &copy, ""),
+        site.s3("PUT /photos/k", &copy, ""),
         call(&site, "DELETE /photos/k")
     );
     deleted.expect(204);
@@ -212,23 +190,21 @@ async fn a_copy_onto_itself_never_undoes_a_concurrent_delete() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_conditional_write_to_a_global_quorum_bucket_needs_a_majority() {
-    let certificates = Cluster::new("dev");
-    let sites = two_regions(&certificates).await;
-    let [eu @ .., us] = &sites[..] else { unreachable!() };
+    let cluster = TestCluster::two_regions().start_with_bucket().await;
+    let (eu, us) = (cluster.nodes_of("eu"), cluster.node("us-1"));
     let level = r#"{"default_consistency": "global_quorum"}"#;
-    api(us, "PUT /v1/data/photos", &[], level).await.expect(200);
-    s3(&eu[0], "PUT /photos/a", IF_ABSENT, "a").await.expect(200);
-    set_partitioned(us, true).await;
-    send(&us.node, "PUT /photos/b", IF_ABSENT, "b").await.expect(503);
-    stop(sites).await;
+    us.api("PUT /v1/data/photos", &[], level).await.expect(200);
+    eu[0].s3("PUT /photos/a", IF_ABSENT, "a").await.expect(200);
+    us.set_partitioned("eu", true).await;
+    send(us, "PUT /photos/b", IF_ABSENT, "b").await.expect(503);
+    cluster.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn protective_settings_are_not_acknowledged_while_a_region_is_partitioned() {
-    let certificates = Cluster::new("dev");
-    let sites = two_regions(&certificates).await;
-    let [eu @ .., us] = &sites[..] else { unreachable!() };
-    set_partitioned(us, true).await;
+    let cluster = TestCluster::two_regions().start_with_bucket().await;
+    let (eu, us) = (cluster.nodes_of("eu"), cluster.node("us-1"));
+    us.set_partitioned("eu", true).await;
     let block = "<PublicAccessBlockConfiguration><BlockPublicAcls>true</BlockPublicAcls>\
                  </PublicAccessBlockConfiguration>";
     let changes = [
@@ -239,8 +215,8 @@ async fn protective_settings_are_not_acknowledged_while_a_region_is_partitioned(
     ];
     let siblings = r#"{"conflict_policy": "siblings"}"#;
     let (responses, siblings_response) = tokio::join!(
-        join_all(changes.map(|(target, body)| send(&us.node, target, &[], body))),
-        test_client::send(&us.node, "PUT /v1/data/carts", &[], siblings),
+        join_all(changes.map(|(target, body)| send(us, target, &[], body))),
+        test_client::send(us, "PUT /v1/data/carts", &[], siblings),
     );
     let statuses: Vec<u16> = responses
         .iter()
@@ -251,43 +227,42 @@ async fn protective_settings_are_not_acknowledged_while_a_region_is_partitioned(
     assert!(texts(&call(us, "GET /photos?versioning").await, "Status").is_empty());
     call(us, "GET /photos?publicAccessBlock").await.expect(200);
 
-    api(&eu[0], "PUT /v1/data/carts/registers/k", &[], "")
+    eu[0]
+        .api("PUT /v1/data/carts/registers/k", &[], "")
         .await
         .expect(204);
-    set_partitioned(us, false).await;
-    api(us, "PUT /v1/data/carts", &[], siblings).await.expect(409);
-    stop(sites).await;
+    us.set_partitioned("eu", false).await;
+    us.api("PUT /v1/data/carts", &[], siblings).await.expect(409);
+    cluster.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn acknowledged_versioning_is_in_force_on_every_node() {
-    let certificates = Cluster::new("dev");
-    let sites = two_lagging_regions(&certificates).await;
-    let [eu @ .., us] = &sites[..] else { unreachable!() };
+    let cluster = lagging_regions().start_with_bucket().await;
+    let (eu, us) = (cluster.nodes_of("eu"), cluster.node("us-1"));
     for (node, site) in eu.iter().enumerate() {
         put(site, &format!("/photos/k{node}"), "original").await;
     }
     put(us, "/photos?versioning", SUSPENDED).await;
     put(us, "/photos?versioning", ENABLED).await;
-    set_partitioned(us, true).await;
+    us.set_partitioned("eu", true).await;
     for (node, site) in eu.iter().enumerate() {
         put(site, &format!("/photos/k{node}"), "overwritten").await;
         call(site, &format!("DELETE /photos/k{node}")).await.expect(204);
         let original = call(site, &format!("GET /photos/k{node}?versionId=null")).await;
         assert_eq!(original.body, "original");
     }
-    stop(sites).await;
+    cluster.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_new_bucket_is_usable_in_every_reachable_region() {
-    let certificates = Cluster::new("dev");
-    let sites = two_lagging_regions(&certificates).await;
-    let [eu @ .., us] = &sites[..] else { unreachable!() };
-    let reaches_us = |site: &ObjectNode| {
-        let context = site.node.context();
+    let cluster = lagging_regions().start_with_bucket().await;
+    let (eu, us) = (cluster.nodes_of("eu"), cluster.node("us-1"));
+    let reaches_us = |site: &ClusterNode| {
+        let context = site.context();
         let (peer, now) = (&context.peers[0], context.clock.tick());
-        peer.is_reachable(now, context.peer_timeout_ms()) && !context.connections(&peer.region()).is_empty()
+        peer.is_reachable(now, context.peer_timeout_ms()) && !site.connections_to("us").is_empty()
     };
     converge(&eu[0], us).await;
     let mut buckets = (0..20).map(|number| format!("/new-{number}"));
@@ -303,13 +278,12 @@ async fn a_new_bucket_is_usable_in_every_reachable_region() {
         };
         put(us, &format!("{bucket}/k"), "").await;
     }
-    stop(sites).await;
+    cluster.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn concurrent_changes_to_different_bucket_settings_all_succeed() {
-    let certificates = Cluster::new("dev");
-    let sites = two_regions(&certificates).await;
+    let cluster = TestCluster::two_regions().start_with_bucket().await;
     let changes = [
         ("versioning", ENABLED),
         (
@@ -322,23 +296,26 @@ async fn concurrent_changes_to_different_bucket_settings_all_succeed() {
              <AllowedOrigin>*</AllowedOrigin></CORSRule></CORSConfiguration>",
         ),
     ];
-    put(&sites[0], "/homed-in-eu", "").await;
-    let changing = changes.iter().zip(&sites).map(async |((name, body), site)| {
-        let changed = s3(site, &format!("PUT /homed-in-eu?{name}"), &[], body).await;
-        assert!(changed.status.is_success(), "{changed:?}");
-    });
+    put(&cluster[0], "/homed-in-eu", "").await;
+    let changing = changes
+        .iter()
+        .zip(cluster.nodes())
+        .map(async |((name, body), site)| {
+            let changed = site.s3(&format!("PUT /homed-in-eu?{name}"), &[], body).await;
+            assert!(changed.status.is_success(), "{changed:?}");
+        });
     join_all(changing).await;
     for (name, _) in changes {
-        call(&sites[0], &format!("GET /homed-in-eu?{name}"))
+        call(&cluster[0], &format!("GET /homed-in-eu?{name}"))
             .await
             .expect(200);
     }
-    stop(sites).await;
+    cluster.stop().await;
 }
 
 #[tokio::test(start_paused = true)]
 async fn an_upload_in_flight_keeps_the_original_once_versioning_is_enabled() {
-    let site = ObjectNode::single_node().await;
+    let site = TestCluster::single_node().start_isolated().await;
     put(&site, "/photos", "").await;
     put(&site, "/photos/k", "original").await;
     let enabling = async { drop(put(&site, "/photos?versioning", ENABLED).await) };
@@ -349,7 +326,7 @@ async fn an_upload_in_flight_keeps_the_original_once_versioning_is_enabled() {
 
 #[tokio::test(start_paused = true)]
 async fn an_upload_in_flight_does_not_reach_a_recreated_bucket() {
-    let site = ObjectNode::single_node().await;
+    let site = TestCluster::single_node().start_isolated().await;
     put(&site, "/photos", "").await;
     let recreating = async {
         call(&site, "DELETE /photos").await.expect(204);
@@ -365,7 +342,7 @@ async fn an_upload_in_flight_does_not_reach_a_recreated_bucket() {
 
 #[tokio::test(start_paused = true)]
 async fn multipart_uploads_do_not_survive_their_bucket() {
-    let site = ObjectNode::single_node().await;
+    let site = TestCluster::single_node().start_isolated().await;
     put(&site, "/photos", "").await;
     let upload = create_upload(&site, "k").await;
     put(&site, &format!("{upload}&partNumber=1"), "part").await;
@@ -373,15 +350,15 @@ async fn multipart_uploads_do_not_survive_their_bucket() {
     put(&site, "/photos", "").await;
     assert!(texts(&call(&site, "GET /photos?uploads").await, "UploadId").is_empty());
     assert_s3_error(&call(&site, &format!("GET {upload}")).await, 404, "NoSuchUpload");
-    let now = site.node.context().clock.now();
+    let now = site.now();
     site.objects.expire_all(lifecycle::rules, now).await;
-    let usage = api(&site, "GET /v1/data/photos", &[], "").await.json();
+    let usage = site.api("GET /v1/data/photos", &[], "").await.json();
     assert_eq!(usage["used_bytes"], 0);
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_part_in_flight_is_rejected_once_its_upload_is_aborted() {
-    let site = ObjectNode::single_node().await;
+    let site = TestCluster::single_node().start_isolated().await;
     put(&site, "/photos", "").await;
     let upload = create_upload(&site, "k").await;
     let aborting = async { drop(call(&site, &format!("DELETE {upload}")).await.expect(204)) };
@@ -391,9 +368,8 @@ async fn a_part_in_flight_is_rejected_once_its_upload_is_aborted() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_upload_is_either_completed_or_aborted() {
-    let certificates = Cluster::new("dev");
-    let sites = two_lagging_regions(&certificates).await;
-    let [eu @ .., us] = &sites[..] else { unreachable!() };
+    let cluster = lagging_regions().start_with_bucket().await;
+    let (eu, us) = (cluster.nodes_of("eu"), cluster.node("us-1"));
     let upload = create_upload(&eu[0], "k").await;
     let part = put(&eu[0], &format!("{upload}&partNumber=1"), "part").await;
     let parts = format!(
@@ -403,22 +379,21 @@ async fn an_upload_is_either_completed_or_aborted() {
     );
     // The failed attempt hands the upload over to the home region.
     let complete = format!("POST {upload}");
-    s3(us, &complete, &[("if-match", "*")], &parts).await.expect(404);
+    us.s3(&complete, &[("if-match", "*")], &parts).await.expect(404);
     put_delayed(us, "/photos/k").await;
-    s3(us, &complete, &[], &parts).await.expect(200);
+    us.s3(&complete, &[], &parts).await.expect(200);
     assert_s3_error(
         &call(&eu[0], &format!("DELETE {upload}")).await,
         404,
         "NoSuchUpload",
     );
-    stop(sites).await;
+    cluster.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn lifecycle_rules_wait_for_changes_that_a_partitioned_region_may_have() {
-    let certificates = Cluster::new("dev");
-    let sites = two_regions(&certificates).await;
-    let [eu @ .., us] = &sites[..] else { unreachable!() };
+    let cluster = TestCluster::two_regions().start_with_bucket().await;
+    let (eu, us) = (cluster.nodes_of("eu"), cluster.node("us-1"));
     let rules = "<LifecycleConfiguration><Rule><Status>Enabled</Status><Filter><Tag><Key>tmp</Key>\
         <Value>1</Value></Tag></Filter><Expiration><Days>1</Days></Expiration></Rule>\
         <Rule><Status>Enabled</Status><Filter/><NoncurrentVersionExpiration>\
@@ -426,15 +401,13 @@ async fn lifecycle_rules_wait_for_changes_that_a_partitioned_region_may_have() {
     put(us, "/photos?versioning", ENABLED).await;
     put(us, "/photos?lifecycle", rules).await;
     for target in ["PUT /photos/untagged", "PUT /photos/expired"] {
-        s3(us, target, &[("x-amz-tagging", "tmp=1")], "")
-            .await
-            .expect(200);
+        us.s3(target, &[("x-amz-tagging", "tmp=1")], "").await.expect(200);
     }
     put(us, "/photos/restored", "").await;
     let marker = call(us, "DELETE /photos/restored").await.expect(204);
     converge(&eu[0], us).await;
 
-    set_partitioned(us, true).await;
+    us.set_partitioned("eu", true).await;
     let restore = format!(
         "DELETE /photos/restored?versionId={}",
         marker.header("x-amz-version-id")
@@ -442,14 +415,9 @@ async fn lifecycle_rules_wait_for_changes_that_a_partitioned_region_may_have() {
     for target in [restore.as_str(), "DELETE /photos/untagged?tagging"] {
         call(&eu[0], target).await.expect(204);
     }
-    let later = us
-        .node
-        .context()
-        .clock
-        .now()
-        .plus(Duration::from_secs(3 * 24 * 3600));
+    let later = us.now().plus(Duration::from_secs(3 * 24 * 3600));
     us.objects.expire_all(lifecycle::rules, later).await;
-    set_partitioned(us, false).await;
+    us.set_partitioned("eu", false).await;
     converge(&eu[0], us).await;
     until(async || {
         us.objects.expire_all(lifecycle::rules, later).await;
@@ -460,19 +428,18 @@ async fn lifecycle_rules_wait_for_changes_that_a_partitioned_region_may_have() {
         texts(&call(us, "GET /photos").await, "Key"),
         ["restored", "untagged"]
     );
-    stop(sites).await;
+    cluster.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_delete_wins_over_an_older_concurrent_put() {
-    let certificates = Cluster::new("dev");
-    let sites = two_regions(&certificates).await;
-    let [eu @ .., us] = &sites[..] else { unreachable!() };
+    let cluster = TestCluster::two_regions().start_with_bucket().await;
+    let (eu, us) = (cluster.nodes_of("eu"), cluster.node("us-1"));
     for key in ["known", "batch", "by-id", "rewritten"] {
         put(us, &format!("/photos/{key}"), "original").await;
     }
     converge(&eu[0], us).await;
-    set_partitioned(us, true).await;
+    us.set_partitioned("eu", true).await;
     for key in ["known", "batch", "by-id", "unseen"] {
         put(us, &format!("/photos/{key}"), "older").await;
     }
@@ -480,16 +447,16 @@ async fn a_delete_wins_over_an_older_concurrent_put() {
         call(&eu[0], &format!("DELETE /photos/{key}")).await.expect(204);
     }
     let batch = "<Delete><Object><Key>batch</Key></Object></Delete>";
-    s3(&eu[1], "POST /photos?delete", &[], batch).await.expect(200);
+    eu[1].s3("POST /photos?delete", &[], batch).await.expect(200);
     put(us, "/photos/rewritten", "newer").await;
-    set_partitioned(us, false).await;
+    us.set_partitioned("eu", false).await;
     converge(&eu[0], us).await;
 
     for site in [&eu[2], us] {
         for listing in ["GET /photos", "GET /photos?versions"] {
             assert_eq!(texts(&call(site, listing).await, "Key"), ["rewritten"]);
         }
-        let region = site.node.region();
+        let region = site.region();
         let admission = region.admit(0, None).unwrap();
         let log = region
             .conflicts(None, None, 100, &admission)
@@ -504,7 +471,7 @@ async fn a_delete_wins_over_an_older_concurrent_put() {
         assert_eq!(lost, ["batch", "by-id", "known", "unseen"]);
     }
     call(us, "DELETE /photos/rewritten").await.expect(204);
-    let (region, bucket) = (us.node.region(), photos());
+    let (region, bucket) = (us.region(), photos());
     let usage = region
         .usage(&bucket, &region.admit(0, None).unwrap())
         .await
@@ -514,28 +481,25 @@ async fn a_delete_wins_over_an_older_concurrent_put() {
         "only tombstones are charged"
     );
     call(us, "DELETE /photos").await.expect(204);
-    stop(sites).await;
+    cluster.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_read_fails_before_the_status_line_when_a_later_chunk_is_unavailable() {
-    let certificates = Cluster::new("dev");
-    let sites = two_regions(&certificates).await;
-    let [eu @ .., us] = &sites[..] else { unreachable!() };
+    let cluster = TestCluster::two_regions().start_with_bucket().await;
+    let (eu, us) = (cluster.nodes_of("eu"), cluster.node("us-1"));
     let chunk = limits::CHUNK_BYTES_MAX;
     let bytes = content("a", 3 * chunk);
-    us.disk.set_full(true);
-    send_with_retry(&eu[0], "PUT /photos/k", &[], &bytes)
-        .await
-        .expect(200);
+    us.disk.chunks.set_full(true);
+    eu[0].s3("PUT /photos/k", &[], &bytes).await.expect(200);
     converge(&eu[0], us).await;
     assert!(
         call(us, "GET /photos/k").await.body == bytes,
         "another region has the chunks"
     );
-    set_partitioned(us, true).await;
-    us.disk.set_full(false);
-    us.store("k", &bytes.slice(..chunk)).await;
+    us.set_partitioned("eu", true).await;
+    us.disk.chunks.set_full(false);
+    us.store_object("k", &bytes.slice(..chunk)).await;
 
     let upload = create_upload(us, "copy").await;
     let copy_part = format!("PUT {upload}&partNumber=1");
@@ -549,7 +513,7 @@ async fn a_read_fails_before_the_status_line_when_a_later_chunk_is_unavailable()
         ("PUT /photos/copy", &[source], 503),
         (copy_part.as_str(), &[source], 503),
     ] {
-        send(&us.node, target, headers, "").await.expect(status);
+        send(us, target, headers, "").await.expect(status);
     }
-    stop(sites).await;
+    cluster.stop().await;
 }

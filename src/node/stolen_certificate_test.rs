@@ -8,8 +8,6 @@ use bytes::Bytes;
 use tokio::sync::mpsc;
 
 use crate::api::test_client::send;
-use crate::config::ClusterConfig;
-use crate::context::NodeContext;
 use crate::context::violations::Violation;
 use crate::coordinator::Response;
 use crate::model::access::{AccessKeyId, Principal};
@@ -22,10 +20,8 @@ use crate::model::raft::{RaftNodeId, Term};
 use crate::model::replication::leadership::LeadershipClaim;
 use crate::model::request::{Action, Query, Request};
 use crate::model::vector::{Dot, VersionVector};
-use crate::node::assemble::{Assembly, NodePorts};
-use crate::node::kit::{start, surface};
-use crate::node::partial_test::{World, quic_ports};
-use crate::peers::kit_test::{Addresses, introduction};
+use crate::node::test_cluster::{ClusterNode, TestCluster, until};
+use crate::peers::kit_test::introduction;
 use crate::peers::query;
 use crate::peers::streams::{next, open};
 use crate::ports::clock::{Clock as _, SystemClock};
@@ -33,7 +29,6 @@ use crate::ports::link::{Connection, DialTarget, Network as _, Stream};
 use crate::ports::link_conformance::within;
 use crate::replication::kit_test::{commit, dot, vector};
 use crate::transport::QuicNetwork;
-use crate::transport::test_cluster::Cluster;
 use crate::wire::access_key;
 use crate::wire::group::GroupRequest;
 use crate::wire::heartbeat::NodeHeartbeat;
@@ -42,16 +37,6 @@ use crate::wire::messages::{
 };
 use crate::wire::raft::StoredVote;
 use crate::wire::requests::{PeerRequest, decode_response};
-
-const REGIONS: &str = "
-cluster = 'dev'
-partitions = 2
-region = [
-    { id = 'us', node = [{ id = 'us-1', http = 'a:1', quic = 'a:2' }] },
-    { id = 'eu', node = [{ id = 'eu-1', http = 'b:1', quic = 'b:2' }] },
-    { id = 'ap', node = [{ id = 'ap-1', http = 'c:1', quic = 'c:2' }] },
-]
-";
 
 /// The partition of the set that tests write to.
 fn partition() -> PartitionId {
@@ -72,21 +57,10 @@ fn hello(node: &str, partitions: u32) -> Introduction {
     }
 }
 
-async fn until(mut condition: impl FnMut() -> bool) {
-    within(async {
-        while !condition() {
-            tokio::time::sleep(Duration::from_millis(5)).await;
-        }
-    })
-    .await;
-}
-
 /// The `us` node and an attacker with the stolen certificate of the `eu` node. Region `ap` is not
 /// running.
 struct Fixture {
-    _certificates: Cluster,
-    node: Assembly,
-    target: DialTarget,
+    cluster: TestCluster,
     attacker: Arc<QuicNetwork>,
 }
 
@@ -104,43 +78,36 @@ impl Fixture {
     /// Starts the fixture. If `is_replica_id_confirmed` is `false`, the node must first confirm its
     /// replica ID with the other regions.
     async fn start_with(is_replica_id_confirmed: bool) -> Self {
-        let config = ClusterConfig::parse("regions.toml", REGIONS).unwrap();
-        let (certificates, addresses) = (Cluster::new("dev"), Addresses::default());
-        let quic = certificates.bind("us", "us-1");
-        let attacker = certificates.bind("eu", "eu-1");
-        let address = attacker.local_address().to_string();
-        addresses.lock().unwrap().insert("eu-1".parse().unwrap(), address);
-        let ports = NodePorts {
-            is_replica_id_confirmed,
-            ..quic_ports(&Arc::default(), &quic, &addresses)
-        };
-        Self {
-            _certificates: certificates,
-            node: start(&config, "us-1", ports, surface()).await,
-            target: DialTarget {
-                region: "us".parse().unwrap(),
-                node: "us-1".parse().unwrap(),
-                address: quic.local_address().to_string(),
-            },
-            attacker,
-        }
+        let regions = TestCluster::builder()
+            .region("us", 1)
+            .region("eu", 1)
+            .region("ap", 1);
+        let builder = regions.partitions(2).ports(move |_, mut ports| {
+            ports.is_replica_id_confirmed = is_replica_id_confirmed;
+            ports
+        });
+        let mut cluster = builder.prepare();
+        let attacker = cluster.network.listen("eu", "eu-1");
+        cluster.start_nodes(&["us-1"]).await;
+        Self { cluster, attacker }
     }
 
-    fn context(&self) -> &Arc<NodeContext> {
-        self.node.context()
+    fn node(&self) -> &ClusterNode {
+        self.cluster.node("us-1")
     }
 
     fn violations(&self, kind: Violation) -> u64 {
-        let mut all = self.context().violations.all();
+        let mut all = self.node().context().violations.all();
         all.find(|(violation, _)| *violation == kind).unwrap().1
     }
 
     fn applied(&self) -> VersionVector {
-        self.context().partitions.view(partition()).vector
+        self.node().partition_view(partition()).vector
     }
 
     async fn dial(&self) -> Session {
-        let connection = within(self.attacker.dial(&self.target)).await.unwrap();
+        let target = self.cluster.network.target("us", "us-1");
+        let connection = within(self.attacker.dial(&target)).await.unwrap();
         let hello = Message::Hello(hello("eu-1", 2));
         let mut control = open(connection.as_ref(), &hello).await.unwrap();
         // The node responds with a welcome and its version vectors.
@@ -183,7 +150,7 @@ impl Fixture {
     async fn add(&self, member: &str) {
         let body = format!(r#"{{"add": ["{member}"]}}"#);
         let headers = [("content-type", "application/json")];
-        let reply = send(&self.node, "POST /v1/data/shop/sets/s", &headers, body).await;
+        let reply = send(self.node(), "POST /v1/data/shop/sets/s", &headers, body).await;
         reply.expect(200);
     }
 }
@@ -274,7 +241,7 @@ async fn attacker_can_relay_only_requested_commits() {
     );
     let unsolicited = Message::Fetched(batch(commit(dot("ap", 2))));
     stream.sender.send(unsolicited.encode()).await.unwrap();
-    until(|| fixture.violations(Violation::ForeignChanges) == 1).await;
+    until(async || fixture.violations(Violation::ForeignChanges) == 1).await;
     assert_eq!(fixture.applied(), VersionVector::new());
     // The node fetches from the attacker again because the origin region is down.
     let (_, mut stream) = within(accepted.wait_for_request("fetch")).await;
@@ -285,7 +252,7 @@ async fn attacker_can_relay_only_requested_commits() {
         stream.sender.send(reply.encode()).await.unwrap();
     }
     let both = vector(&[dot("ap", 1), dot("eu", 1)]);
-    until(|| fixture.applied() == both).await;
+    until(async || fixture.applied() == both).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -293,7 +260,7 @@ async fn forged_watermark_neither_stops_writes_nor_skips_changes() {
     let fixture = Fixture::start().await;
     fixture.add("before").await;
     let mut session = fixture.dial().await;
-    let (context, local) = (fixture.context(), fixture.context().local_replica.replica());
+    let (context, local) = (fixture.node().context(), fixture.node().replica_id());
     let claim = vector(&[Dot {
         replica: local,
         seq: 1_000_000,
@@ -311,12 +278,12 @@ async fn forged_watermark_neither_stops_writes_nor_skips_changes() {
     session.control.sender.send(heartbeat.encode()).await.unwrap();
     let eu = context.peer(&"eu".parse().unwrap()).unwrap();
     let acknowledged = || eu.watermark(partition()).get(&local);
-    until(|| fixture.violations(Violation::NonexistentChanges) > 0).await;
+    until(async || fixture.violations(Violation::NonexistentChanges) > 0).await;
     for member in ["after", "later"] {
         fixture.add(member).await;
     }
-    assert_eq!(context.local_replica.replica(), local);
-    let view = context.partitions.view(partition());
+    assert_eq!(fixture.node().replica_id(), local);
+    let view = fixture.node().partition_view(partition());
     assert_eq!((view.stopped, view.vector.get(&local)), (None, 3));
     assert_eq!(acknowledged(), 0, "the claim must not count toward a quorum");
     assert_eq!(view.forked_from, [eu.region()].into());
@@ -327,7 +294,7 @@ async fn forged_watermark_neither_stops_writes_nor_skips_changes() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn attacker_cannot_force_future_incarnation() {
     let fixture = Fixture::start_with(false).await;
-    let name = &fixture.context().local_replica;
+    let name = &fixture.node().context().local_replica;
     let local = name.replica();
     let later = ReplicaId {
         incarnation: Incarnation(u32::MAX),
@@ -356,7 +323,7 @@ async fn attacker_cannot_force_future_incarnation() {
     };
     tokio::select! {
         () = claim => {}
-        () = until(|| name.is_confirmed()) => {}
+        () = until(async || name.is_confirmed()) => {}
     }
     let started_at = name.replica().incarnation.started_at();
     assert_eq!(check_time(SystemClock::default().now(), started_at), Ok(()));
@@ -417,16 +384,16 @@ async fn attacker_cannot_act_as_member_or_operator_of_other_region() {
         .await;
 }
 
-/// Uses the certificate of `n3` to request a vote for `n2`, and returns the target's error. Returns
-/// `None` if the real `n3` displaced the connection.
+/// Uses the certificate of `eu-3` to request a vote for `eu-2`, and returns the target's error.
+/// Returns `None` if the real `eu-3` displaced the connection.
 async fn request_forged_vote(attacker: &QuicNetwork, target: &DialTarget) -> Option<String> {
     let connection = attacker.dial(target).await.ok()?;
-    let hello = Message::Hello(hello("n3", 8));
+    let hello = Message::Hello(hello("eu-3", 8));
     let mut control = open(connection.as_ref(), &hello).await.ok()?;
     next(control.receiver.as_mut(), "a welcome").await.ok()?;
     let vote = StoredVote {
         term: Term(1 << 40),
-        leader: RaftNodeId::new("n2".parse().unwrap(), Incarnation(7)),
+        leader: RaftNodeId::new("eu-2".parse().unwrap(), Incarnation(7)),
         is_committed: false,
     };
     let request = CallRequest {
@@ -445,14 +412,9 @@ async fn request_forged_vote(attacker: &QuicNetwork, target: &DialTarget) -> Opt
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn attacker_cannot_campaign_as_another_node() {
-    let world = World::start(3).await;
-    let attacker = world.certificates.bind("eu", "n3");
-    let node = "n1".parse().unwrap();
-    let target = DialTarget {
-        region: "eu".parse().unwrap(),
-        node,
-        address: world.addresses.lock().unwrap()[&node].clone(),
-    };
+    let cluster = TestCluster::builder().region("eu", 3).partitions(8).start().await;
+    let attacker = cluster.network.bind("eu", "eu-3");
+    let target = cluster.network.target("eu", "eu-1");
     let rejected = within(async {
         loop {
             if let Some(rejected) = request_forged_vote(&attacker, &target).await {
@@ -461,6 +423,6 @@ async fn attacker_cannot_campaign_as_another_node() {
         }
     })
     .await;
-    assert!(rejected.contains("it claims to be n2@7"), "{rejected}");
-    world.stop().await;
+    assert!(rejected.contains("it claims to be eu-2@7"), "{rejected}");
+    cluster.stop().await;
 }

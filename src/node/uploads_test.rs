@@ -13,23 +13,20 @@ use crate::model::limits;
 use crate::model::namespace::NamespaceChange;
 use crate::model::request::Action;
 use crate::model::session::Consistency;
-use crate::node::objects_test_kit::{ObjectNode, content, photos, send_with_retry, stop, two_regions, until};
-use crate::ports::clock::Clock as _;
-use crate::transport::test_cluster::Cluster;
+use crate::node::test_cluster::objects::{content, photos};
+use crate::node::test_cluster::{ClusterNode, TestCluster, until};
 
 /// Creates an upload and returns its path and query string.
-async fn create_upload(site: &ObjectNode, key: &str) -> String {
+async fn create_upload(site: &ClusterNode, key: &str) -> String {
     let target = format!("POST /photos/{key}?uploads");
-    let created = send_with_retry(site, &target, &[], &Bytes::new())
-        .await
-        .expect(200);
+    let created = site.s3(&target, &[], "").await.expect(200);
     format!("/photos/{key}?uploadId={}", texts(&created, "UploadId")[0])
 }
 
 /// Uploads a part and returns its entity tag.
-async fn put_part(site: &ObjectNode, upload: &str, number: u32, bytes: &Bytes) -> String {
+async fn put_part(site: &ClusterNode, upload: &str, number: u32, bytes: &Bytes) -> String {
     let target = format!("PUT {upload}&partNumber={number}");
-    let sent = send_with_retry(site, &target, &[], bytes).await.expect(200);
+    let sent = site.s3(&target, &[], bytes).await.expect(200);
     sent.header("etag").to_owned()
 }
 
@@ -42,20 +39,20 @@ fn completion_body(etags: &[&str]) -> Bytes {
     format!("<CompleteMultipartUpload>{parts}</CompleteMultipartUpload>").into()
 }
 
-async fn complete(site: &ObjectNode, upload: &str, headers: Headers<'_>, etags: &[&str]) -> TestResponse {
-    send_with_retry(site, &format!("POST {upload}"), headers, &completion_body(etags)).await
+async fn complete(site: &ClusterNode, upload: &str, headers: Headers<'_>, etags: &[&str]) -> TestResponse {
+    site.s3(&format!("POST {upload}"), headers, &completion_body(etags))
+        .await
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn upload_continues_and_completes_in_any_region() {
-    let certificates = Cluster::new("dev");
-    let mut sites = two_regions(&certificates).await;
-    let [eu @ .., us] = &sites[..] else { unreachable!() };
+    let mut cluster = TestCluster::two_regions().start_with_bucket().await;
+    let (eu, us) = (cluster.nodes_of("eu"), cluster.node("us-1"));
     let upload = create_upload(us, "k").await;
     let large = content("a", usize::try_from(limits::UPLOAD_PART_BYTES_MIN).unwrap());
     let first = put_part(&eu[1], &upload, 1, &large).await;
     let last = put_part(us, &upload, 2, &Bytes::from_static(b"end")).await;
-    let listed = send_with_retry(&eu[2], &format!("GET {upload}"), &[], &Bytes::new()).await;
+    let listed = eu[2].s3(&format!("GET {upload}"), &[], "").await;
     assert_eq!(texts(&listed, "PartNumber"), ["1", "2"], "{listed:?}");
 
     // A client that loses its connection retries, possibly in another region.
@@ -64,32 +61,29 @@ async fn upload_continues_and_completes_in_any_region() {
         assert!(texts(&done, "ETag")[0].contains("-2"), "{done:?}");
     }
     for site in [&eu[0], us] {
-        let read = send_with_retry(site, "GET /photos/k", &[], &Bytes::new())
-            .await
-            .expect(200);
+        let read = site.s3("GET /photos/k", &[], "").await.expect(200);
         assert!(read.body == [&large[..], b"end"].concat());
     }
-    let late = send_with_retry(&eu[0], &format!("PUT {upload}&partNumber=3"), &[], &large).await;
+    let late = eu[0].s3(&format!("PUT {upload}&partNumber=3"), &[], &large).await;
     assert_s3_error(&late, 404, "NoSuchUpload");
 
     let upload = create_upload(us, "k").await;
-    stop(sites.split_off(3)).await;
+    cluster.stop_node("us-1").await;
     let target = format!("PUT {upload}&partNumber=1");
-    let unavailable = send(&sites[0].node, &target, &[], "a").await;
+    let unavailable = send(&cluster[0], &target, &[], "a").await;
     assert_s3_error(&unavailable, 503, "ServiceUnavailable");
     let message = texts(&unavailable, "Message")[0];
     assert!(
         message.contains("us, which owns the multipart upload"),
         "{message}"
     );
-    stop(sites).await;
+    cluster.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn concurrent_completions_create_one_object() {
-    let certificates = Cluster::new("dev");
-    let sites = two_regions(&certificates).await;
-    let [eu @ .., us] = &sites[..] else { unreachable!() };
+    let cluster = TestCluster::two_regions().start_with_bucket().await;
+    let (eu, us) = (cluster.nodes_of("eu"), cluster.node("us-1"));
     let (if_absent, bytes) = ([("if-none-match", "*")], Bytes::from_static(b"mine"));
     let upload = create_upload(&eu[0], "lock").await;
     let etag = put_part(&eu[1], &upload, 1, &bytes).await;
@@ -104,21 +98,18 @@ async fn concurrent_completions_create_one_object() {
     let etag = put_part(&eu[1], &upload, 1, &bytes).await;
     let late = complete(&eu[0], &upload, &if_absent, &[&etag]).await;
     assert_s3_error(&late, 412, "PreconditionFailed");
-    stop(sites).await;
+    cluster.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn upload_handed_to_home_region_cannot_complete_elsewhere() {
-    let certificates = Cluster::new("dev");
-    let mut sites = two_regions(&certificates).await;
+    let mut cluster = TestCluster::two_regions().start_with_bucket().await;
     let (if_absent, bytes) = ([("if-none-match", "*")], Bytes::from_static(b"mine"));
     // Without versioning, a duplicate object would overwrite the first and go unnoticed.
     let versioning = "<VersioningConfiguration><Status>Enabled</Status></VersioningConfiguration>";
     let target = "PUT /photos?versioning";
-    send_with_retry(&sites[3], target, &[], &versioning.into())
-        .await
-        .expect(200);
-    let [eu @ .., us] = &sites[..] else { unreachable!() };
+    cluster[3].s3(target, &[], versioning).await.expect(200);
+    let (eu, us) = (cluster.nodes_of("eu"), cluster.node("us-1"));
     for round in 0..5 {
         let upload = create_upload(&eu[0], &format!("k{round}")).await;
         let etag = put_part(&eu[0], &upload, 1, &bytes).await;
@@ -129,31 +120,30 @@ async fn upload_handed_to_home_region_cannot_complete_elsewhere() {
         );
         assert_eq!(texts(&one.expect(200), "ETag"), texts(&other.expect(200), "ETag"));
         let target = format!("GET /photos?versions&prefix=k{round}");
-        let listed = send_with_retry(us, &target, &[], &Bytes::new()).await.expect(200);
+        let listed = us.s3(&target, &[], "").await.expect(200);
         assert_eq!(texts(&listed, "VersionId").len(), 1, "{listed:?}");
     }
 
     let upload = create_upload(&eu[0], "late").await;
     let etag = put_part(&eu[0], &upload, 1, &bytes).await;
-    stop(sites.split_off(3)).await;
+    cluster.stop_node("us-1").await;
     let target = format!("POST {upload}");
     for headers in [&if_absent[..], &[]] {
-        let unavailable = send(&sites[0].node, &target, headers, completion_body(&[&etag])).await;
+        let unavailable = send(&cluster[0], &target, headers, completion_body(&[&etag])).await;
         assert_s3_error(&unavailable, 503, "ServiceUnavailable");
     }
-    stop(sites).await;
+    cluster.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn repeated_completion_waits_for_chunk_quorum() {
-    let certificates = Cluster::new("dev");
-    let sites = two_regions(&certificates).await;
-    let [eu @ .., us] = &sites[..] else { unreachable!() };
-    us.disk.set_full(true);
+    let cluster = TestCluster::two_regions().start_with_bucket().await;
+    let (eu, us) = (cluster.nodes_of("eu"), cluster.node("us-1"));
+    us.disk.chunks.set_full(true);
     let upload = create_upload(&eu[0], "k").await;
     let etag = put_part(&eu[0], &upload, 1, &content("a", limits::CHUNK_BYTES_MAX)).await;
     complete(&eu[0], &upload, &[], &[&etag]).await.expect(200);
-    let version = eu[0].find("k").await.unwrap();
+    let version = eu[0].find_object("k").await.unwrap();
 
     let quorum = Consistency::GlobalQuorum.name();
     let change = NamespaceChange {
@@ -162,8 +152,7 @@ async fn repeated_completion_waits_for_chunk_quorum() {
     };
     let configured = us.execute(Consistency::LocalQuorum, Action::Configure(change, None));
     configured.await.unwrap();
-    let has_config =
-        |site: &ObjectNode| site.node.region().namespace(&photos()).default_consistency == quorum;
+    let has_config = |site: &ClusterNode| site.region().namespace(&photos()).default_consistency == quorum;
     until(async || eu.iter().all(has_config)).await;
     let completing = async {
         complete(&eu[0], &upload, &[], &[&etag]).await.expect(200);
@@ -172,24 +161,23 @@ async fn repeated_completion_waits_for_chunk_quorum() {
     let freeing_space = async {
         // Long enough for the request to finish if it wrongly skipped the quorum wait.
         sleep(Duration::from_millis(200)).await;
-        us.disk.set_full(false);
+        us.disk.chunks.set_full(false);
     };
     tokio::join!(completing, freeing_space);
-    stop(sites).await;
+    cluster.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn abandoned_upload_is_expired_by_origin_region() {
-    let certificates = Cluster::new("dev");
-    let sites = two_regions(&certificates).await;
-    let [eu @ .., us] = &sites[..] else { unreachable!() };
+    let cluster = TestCluster::two_regions().start_with_bucket().await;
+    let (eu, us) = (cluster.nodes_of("eu"), cluster.node("us-1"));
     create_upload(&eu[0], "k").await;
     let is_listed = async || {
-        let listed = send_with_retry(us, "GET /photos?uploads", &[], &Bytes::new()).await;
+        let listed = us.s3("GET /photos?uploads", &[], "").await;
         !texts(&listed.expect(200), "UploadId").is_empty()
     };
-    let run_lifecycle = async |site: &ObjectNode| {
-        let now = site.node.context().clock.now();
+    let run_lifecycle = async |site: &ClusterNode| {
+        let now = site.now();
         let later = now.plus(Duration::from_secs(9 * 24 * 60 * 60));
         site.objects.expire_all(lifecycle::rules, later).await;
     };
@@ -206,5 +194,5 @@ async fn abandoned_upload_is_expired_by_origin_region() {
         !is_listed().await
     })
     .await;
-    stop(sites).await;
+    cluster.stop().await;
 }

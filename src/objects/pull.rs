@@ -184,29 +184,18 @@ impl Objects {
 
 #[cfg(test)]
 mod tests {
-    use std::sync::Arc;
-
     use futures_util::FutureExt as _;
 
     use super::*;
-    use crate::config::ClusterConfig;
-    use crate::node::kit::{ports_on, start, surface};
-
-    const REGIONS: &str = "
-cluster = 'test'
-partitions = 4
-region = [{ id = 'us', node = [{ id = 'us-1', http = 'a:1', quic = 'a:2' }] }]
-";
+    use crate::node::test_cluster::TestCluster;
 
     #[tokio::test(start_paused = true)]
     async fn restart_rescans_all_references() {
-        let cluster = ClusterConfig::parse("regions.toml", REGIONS).unwrap();
-        let node = start(&cluster, "us-1", ports_on(&Arc::default()), surface()).await;
+        let node = TestCluster::single_node().start_isolated().await;
         sleep(Duration::from_secs(1)).await;
         let next_due = || node.context().missing_chunks().next_due();
         assert_eq!(next_due(), None, "the initial scan has finished");
-        let objects = Objects::new(Arc::clone(node.region()), &cluster.objects);
-        assert!(Box::pin(objects.pull()).now_or_never().is_none());
+        assert!(Box::pin(node.objects.pull()).now_or_never().is_none());
         assert!(next_due().is_some());
     }
 }

@@ -26,8 +26,7 @@ use crate::ports::link::{
     CloseCode, Connection, DialTarget, FrameReceiver, FrameSender, LinkError, Network, PeerIdentity, Stream,
 };
 use crate::ports::link_conformance::within;
-use crate::transport::QuicNetwork;
-use crate::transport::test_cluster::Cluster;
+use crate::transport::test_network::TestNetwork;
 use crate::wire::messages::{Introduction, Message, PROTOCOL_VERSION};
 
 pub(super) const REGION: &str = "eu";
@@ -196,43 +195,9 @@ impl PeerService for TestService {
     }
 }
 
-/// Current address of each test node. A restarted node listens on a different port.
-pub(crate) type Addresses = Arc<Mutex<BTreeMap<NodeId, String>>>;
-
-/// A QUIC network that resolves node addresses at dial time.
-pub(crate) struct ResolvingNetwork {
-    pub(crate) quic: Arc<QuicNetwork>,
-    pub(crate) addresses: Addresses,
-}
-
-#[async_trait]
-impl Network for ResolvingNetwork {
-    async fn dial(&self, target: &DialTarget) -> Result<Arc<dyn Connection>, LinkError> {
-        let address = self.addresses.lock().unwrap().get(&target.node).cloned();
-        let address = address.ok_or_else(|| LinkError::Unreachable {
-            address: target.node.to_string(),
-            detail: "no address is registered for the node".to_owned(),
-        })?;
-        let target = DialTarget {
-            address,
-            ..target.clone()
-        };
-        self.quic.dial(&target).await
-    }
-
-    async fn accept(&self) -> Option<Arc<dyn Connection>> {
-        self.quic.accept().await
-    }
-
-    async fn shutdown(&self) {
-        self.quic.shutdown().await;
-    }
-}
-
 /// A region under test.
 pub(super) struct Region {
-    cluster: Cluster,
-    pub(super) addresses: Addresses,
+    pub(super) network: TestNetwork,
 }
 
 /// A node in the test region.
@@ -240,32 +205,19 @@ pub(super) struct TestNode {
     pub(super) id: NodeId,
     pub(super) peers: Peers,
     pub(super) service: Arc<TestService>,
-    pub(super) quic: Arc<QuicNetwork>,
+    network: Arc<dyn Network>,
 }
 
 impl Region {
     pub(super) fn new() -> Self {
         Self {
-            cluster: Cluster::new("dev"),
-            addresses: Addresses::default(),
+            network: TestNetwork::new("dev"),
         }
-    }
-
-    /// Binds a node's socket and registers its address so that peers can dial it.
-    pub(super) fn bind(&self, node: &str) -> Arc<QuicNetwork> {
-        let quic = self.cluster.bind(REGION, node);
-        let address = quic.local_address().to_string();
-        self.addresses.lock().unwrap().insert(node_id(node), address);
-        quic
     }
 
     /// Starts a node that is configured with the given peers.
     pub(super) fn start(&self, node: &str, known: &[&str]) -> TestNode {
-        let quic = self.bind(node);
-        let network = Arc::new(ResolvingNetwork {
-            quic: Arc::clone(&quic),
-            addresses: Arc::clone(&self.addresses),
-        });
+        let network = self.network.join(REGION, node);
         let service = TestService::new();
         let targets = known.iter().map(|node| DialTarget {
             region: REGION.parse().unwrap(),
@@ -284,7 +236,7 @@ impl Region {
             },
             clock,
             Arc::new(SystemEntropy),
-            network,
+            Arc::clone(&network),
             local_peers,
         );
         // No spawned task has run yet.
@@ -294,7 +246,7 @@ impl Region {
             id: node_id(node),
             peers,
             service,
-            quic,
+            network,
         }
     }
 
@@ -339,7 +291,7 @@ impl TestNode {
     /// Shuts down the node and its socket, as a process exit would.
     pub(super) async fn stop(self) {
         self.peers.stop().await;
-        self.quic.shutdown().await;
+        self.network.shutdown().await;
     }
 }
 

@@ -1,7 +1,7 @@
 //! Tests for peer connections over QUIC: requests, rejected peers, protocol violations and
 //! restarts.
 
-use super::kit_test::{LONG_TIMEOUT, REGION, Region, TestNode, eventually, introduction, node_id};
+use super::kit_test::{LONG_TIMEOUT, REGION, Region, TestNode, eventually, introduction};
 use super::*;
 use crate::model::limits;
 use crate::ports::link::{CloseCode, LinkError, Stream};
@@ -88,7 +88,7 @@ async fn inbound_connection_triggers_redial_despite_hung_attempt() {
     // This socket never responds.
     let unresponsive = tokio::net::UdpSocket::bind("127.0.0.1:0").await.unwrap();
     let address = unresponsive.local_addr().unwrap().to_string();
-    region.addresses.lock().unwrap().insert(node_id("n2"), address);
+    region.network.set_address("n2", address);
     let one = region.start("n1", &["n2"]);
     within(unresponsive.recv(&mut [0; 2000])).await.unwrap();
     let two = region.start("n2", &["n1"]);
@@ -154,11 +154,7 @@ async fn paused_peer_is_neither_accepted_nor_dialed() {
 
 /// Completes a handshake from n2 to n1 and returns the connection and its control stream.
 async fn complete_handshake(region: &Region, from: &QuicNetwork) -> (Arc<dyn Connection>, Stream) {
-    let target = DialTarget {
-        region: REGION.parse().unwrap(),
-        node: node_id("n1"),
-        address: region.addresses.lock().unwrap()[&node_id("n1")].clone(),
-    };
+    let target = region.network.target(REGION, "n1");
     let connection = within(from.dial(&target)).await.unwrap();
     let hello = Message::Hello(introduction("n2"));
     let mut control = within(streams::open(connection.as_ref(), &hello)).await.unwrap();
@@ -183,7 +179,7 @@ async fn protocol_violation_closes_only_offending_connection() {
     let one = region.start("n1", &["n2", "n3"]);
     let three = region.start("n3", &["n1"]);
     three.wait_connected(one.id).await;
-    let two = region.bind("n2");
+    let two = region.network.listen(REGION, "n2");
 
     // Send garbage on a request stream.
     let (connection, _control) = complete_handshake(&region, &two).await;

@@ -10,7 +10,7 @@ use crate::ports::link::LinkError;
 use crate::ports::link_conformance::{dial_error, target};
 
 use super::certificates::{CertificateError, NodeCertificates};
-use super::test_cluster::{Cluster, DAY, cluster, dial_target, last_rejection_reason, test_node};
+use super::test_network::{DAY, TestNetwork, cluster, dial_target, last_rejection_reason, test_node};
 use super::{BindError, QuicNetwork};
 
 /// Asserts that the handshake fails and that each side's error contains the expected fragments.
@@ -39,7 +39,7 @@ async fn assert_rejected(
 
 #[tokio::test]
 async fn foreign_ca_is_rejected_despite_same_cluster_name() {
-    let (trusted, foreign) = (Cluster::new("dev"), Cluster::new("dev"));
+    let (trusted, foreign) = (TestNetwork::new("dev"), TestNetwork::new("dev"));
     let acceptor = trusted.bind("eu-west", "eu-west-1");
     let dialer = foreign.bind("us-east", "us-east-1");
     assert_rejected(
@@ -58,7 +58,7 @@ async fn foreign_ca_is_rejected_despite_same_cluster_name() {
 async fn acceptor_rejects_certificate_from_foreign_ca() {
     // The dialer trusts the acceptor's CA but presents a certificate from another CA, so only the
     // acceptor's verification fails.
-    let (trusted, foreign) = (Cluster::new("dev"), Cluster::new("dev"));
+    let (trusted, foreign) = (TestNetwork::new("dev"), TestNetwork::new("dev"));
     let acceptor = trusted.bind("eu-west", "eu-west-1");
     foreign.issue("us-east", "us-east-1", 365);
     let mut config = foreign.config("us-east-1");
@@ -94,7 +94,7 @@ impl TimeProvider for SkewedClock {
 }
 
 /// Binds a node with a one-year certificate and a clock that is 30 days ahead.
-fn bind_ahead(cluster: &Cluster, region: &str, node: &str) -> Arc<QuicNetwork> {
+fn bind_ahead(cluster: &TestNetwork, region: &str, node: &str) -> Arc<QuicNetwork> {
     cluster.issue(region, node, 365);
     let mut config = cluster.config(node);
     config.time = Arc::new(SkewedClock(DAY * 30));

@@ -34,6 +34,6 @@ mod handshake_test;
 #[cfg(test)]
 mod quic_test;
 #[cfg(test)]
-pub(crate) mod test_cluster;
+pub(crate) mod test_network;
 #[cfg(test)]
 mod trust_test;

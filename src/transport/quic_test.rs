@@ -11,7 +11,7 @@ use crate::ports::link::{CloseCode, Connection, LinkError, Network};
 use crate::ports::link_conformance::{self as conformance, target, within};
 
 use super::connection::QuicConnection;
-use super::test_cluster::{Cluster, LOOPBACK, cluster, dial_target, last_rejection_reason};
+use super::test_network::{LOOPBACK, TestNetwork, cluster, dial_target, last_rejection_reason};
 use super::{BindError, QuicNetwork};
 
 #[tokio::test]
@@ -176,7 +176,7 @@ async fn stalled_handshakes_do_not_block_others() {
 /// Returns both networks and both ends of a connection. The dialer's end exposes the raw QUIC
 /// connection.
 async fn raw_pair(
-    cluster: &Cluster,
+    cluster: &TestNetwork,
 ) -> (
     Arc<QuicNetwork>,
     Arc<QuicNetwork>,

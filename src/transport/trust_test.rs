@@ -12,7 +12,7 @@ use crate::ports::link_conformance::within;
 
 use super::QuicNetwork;
 use super::certificates::{Validity, create_ca};
-use super::test_cluster::{Cluster, DAY, cluster, dial_target, last_rejection_reason};
+use super::test_network::{DAY, TestNetwork, cluster, dial_target, last_rejection_reason};
 
 /// A clock that runs ahead by an adjustable number of days.
 #[derive(Debug, Default)]
@@ -27,11 +27,11 @@ impl TimeProvider for DaysAhead {
 }
 
 /// Binds a node that reloads its certificate files every 5 ms.
-fn bind(cluster: &Cluster, region: &str, node: &str) -> Arc<QuicNetwork> {
+fn bind(cluster: &TestNetwork, region: &str, node: &str) -> Arc<QuicNetwork> {
     bind_at(&Arc::default(), cluster, region, node)
 }
 
-fn bind_at(time: &Arc<DaysAhead>, cluster: &Cluster, region: &str, node: &str) -> Arc<QuicNetwork> {
+fn bind_at(time: &Arc<DaysAhead>, cluster: &TestNetwork, region: &str, node: &str) -> Arc<QuicNetwork> {
     cluster.issue(region, node, 365);
     let mut config = cluster.config(node);
     config.certificates_read_interval = Duration::from_millis(5);
@@ -63,7 +63,7 @@ async fn connect(from: &QuicNetwork, to: &QuicNetwork) -> (Arc<dyn Connection>, 
     (dialed.unwrap(), accepted.unwrap())
 }
 
-fn add_ca(cluster: &Cluster, days: u32) {
+fn add_ca(cluster: &TestNetwork, days: u32) {
     let validity = Validity::days(SystemTime::now(), days).unwrap();
     let pair = create_ca("dev".parse().unwrap(), validity).unwrap();
     cluster.certificates.add_ca(&pair).unwrap();

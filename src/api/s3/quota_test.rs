@@ -18,7 +18,7 @@ use crate::api::s3::client_test::{UNSIGNED, assert_s3_error, send, send_signed, 
 use crate::api::test_client::{Headers, TestResponse};
 use crate::model::access::Principal;
 use crate::node::kit::ports_on;
-use crate::node::objects_test_kit::content;
+use crate::node::test_cluster::objects::content;
 use crate::ports::store::Family;
 
 const CLUSTER: &str = "

@@ -1,11 +1,15 @@
-//! A test cluster with a CA in a temporary directory and nodes on the loopback interface.
+//! The network of a test cluster: a CA in a temporary directory and QUIC endpoints on the loopback
+//! interface.
 
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, SystemTime};
 
+use async_trait::async_trait;
+
 use crate::model::ids::NodeId;
-use crate::ports::link::{DialTarget, Network};
+use crate::ports::link::{Connection, DialTarget, LinkError, Network};
 use crate::ports::link_conformance::{Harness, TestNode, within};
 
 use super::certificates::{CertificateDir, Overwrite, Validity, create_ca};
@@ -16,15 +20,49 @@ pub(super) const LOOPBACK: SocketAddr =
 
 pub(super) const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 
-/// An isolated cluster with its own CA.
-pub(crate) struct Cluster {
+/// Current address of each test node. A restarted node listens on a different port.
+type Addresses = Arc<Mutex<BTreeMap<NodeId, String>>>;
+
+/// A QUIC network that resolves node addresses at dial time.
+struct ResolvingNetwork {
+    quic: Arc<QuicNetwork>,
+    addresses: Addresses,
+}
+
+#[async_trait]
+impl Network for ResolvingNetwork {
+    async fn dial(&self, target: &DialTarget) -> Result<Arc<dyn Connection>, LinkError> {
+        let address = self.addresses.lock().unwrap().get(&target.node).cloned();
+        let address = address.ok_or_else(|| LinkError::Unreachable {
+            address: target.node.to_string(),
+            detail: "no address is registered for the node".to_owned(),
+        })?;
+        let target = DialTarget {
+            address,
+            ..target.clone()
+        };
+        self.quic.dial(&target).await
+    }
+
+    async fn accept(&self) -> Option<Arc<dyn Connection>> {
+        self.quic.accept().await
+    }
+
+    async fn shutdown(&self) {
+        self.quic.shutdown().await;
+    }
+}
+
+/// Creates QUIC endpoints whose certificates share a private CA.
+pub(crate) struct TestNetwork {
     _dir: tempfile::TempDir,
     pub(super) certificates: CertificateDir,
+    addresses: Addresses,
     /// Longer than in production, so that valid dials succeed even on a busy machine.
     dial_timeout: Duration,
 }
 
-impl Cluster {
+impl TestNetwork {
     pub(crate) fn new(name: &str) -> Self {
         let dir = tempfile::tempdir().unwrap();
         let certificates = CertificateDir::new(dir.path());
@@ -34,6 +72,7 @@ impl Cluster {
         Self {
             _dir: dir,
             certificates,
+            addresses: Addresses::default(),
             dial_timeout: Duration::from_secs(30),
         }
     }
@@ -66,13 +105,48 @@ impl Cluster {
         config
     }
 
+    /// Issues a certificate and binds an endpoint, without registering its address.
     pub(crate) fn bind(&self, region: &str, node: &str) -> Arc<QuicNetwork> {
         self.issue(region, node, 365);
         Arc::new(QuicNetwork::bind(&self.config(node)).unwrap())
     }
+
+    /// Binds an endpoint and registers its address, so that peers can dial it.
+    pub(crate) fn listen(&self, region: &str, node: &str) -> Arc<QuicNetwork> {
+        let quic = self.bind(region, node);
+        self.set_address(node, quic.local_address().to_string());
+        quic
+    }
+
+    /// Like [`Self::listen`], but the endpoint dials registered addresses instead of configured
+    /// addresses.
+    pub(crate) fn join(&self, region: &str, node: &str) -> Arc<dyn Network> {
+        Arc::new(ResolvingNetwork {
+            quic: self.listen(region, node),
+            addresses: Arc::clone(&self.addresses),
+        })
+    }
+
+    /// Registers the address at which peers dial `node`.
+    pub(crate) fn set_address(&self, node: &str, address: String) {
+        self.addresses
+            .lock()
+            .unwrap()
+            .insert(node.parse().unwrap(), address);
+    }
+
+    /// Returns the dial target of a registered node.
+    pub(crate) fn target(&self, region: &str, node: &str) -> DialTarget {
+        let node: NodeId = node.parse().unwrap();
+        DialTarget {
+            region: region.parse().unwrap(),
+            node,
+            address: self.addresses.lock().unwrap()[&node].clone(),
+        }
+    }
 }
 
-impl Harness for Cluster {
+impl Harness for TestNetwork {
     async fn node(&self, region: &str, node: &str) -> TestNode {
         test_node(&self.bind(region, node))
     }
@@ -99,8 +173,8 @@ pub(super) fn dial_target(network: &QuicNetwork) -> DialTarget {
     }
 }
 
-pub(super) fn cluster() -> Cluster {
-    Cluster::new("dev")
+pub(super) fn cluster() -> TestNetwork {
+    TestNetwork::new("dev")
 }
 
 /// Waits until `acceptor` has rejected a handshake and returns the latest reason.

@@ -1,0 +1,50 @@
+//! The in-memory disk of a test node.
+
+use std::sync::Arc;
+
+use crate::node::NodePorts;
+use crate::node::kit::ports_on;
+use crate::ports::clock::Clock;
+use crate::ports::store::{Durability, Family, Store as _, WriteSet};
+use crate::storage::{ChunkMemory, MemoryChunks, MemoryStore};
+
+/// A node's stored data, which survives restarts. Clones share the data. Both fields have methods
+/// that inject faults, such as `set_full`.
+#[derive(Clone, Default)]
+pub(crate) struct Disk {
+    /// Rows, logs and metadata.
+    pub(crate) store: Arc<MemoryStore>,
+    /// Object data.
+    pub(crate) chunks: Arc<ChunkMemory>,
+}
+
+impl Disk {
+    /// Returns a disk with a point-in-time copy of the store. Both disks share the object data.
+    pub(crate) fn snapshot(&self) -> Self {
+        let (view, mut image) = (self.store.view().unwrap(), WriteSet::new());
+        for family in Family::ALL {
+            // 64 bytes of 0xff sort after every key.
+            for (key, value) in view.page(family, &[], &[0xff; 64], usize::MAX).unwrap().entries {
+                image.put(family, &key, &value);
+            }
+        }
+        let store = Arc::new(MemoryStore::new());
+        store.write(&[image], Durability::Synced).unwrap();
+        Self {
+            store,
+            chunks: Arc::clone(&self.chunks),
+        }
+    }
+
+    /// Returns the ports of an isolated node on this disk. The default `clock` follows Tokio's
+    /// time.
+    pub(super) fn ports(&self, clock: Option<Arc<dyn Clock>>) -> NodePorts {
+        let mut ports = ports_on(&self.store);
+        if let Some(clock) = clock {
+            ports.clock = clock;
+        }
+        let chunks = MemoryChunks::open(Arc::clone(&self.chunks), Arc::clone(&ports.clock));
+        ports.chunks = Arc::new(chunks);
+        ports
+    }
+}

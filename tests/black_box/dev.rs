@@ -2,16 +2,15 @@
 
 use std::fs::File;
 use std::path::{Path, PathBuf};
-use std::process::Child;
 
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::process::Signal;
 use serde_json::Value;
 
-use crate::harness::{Cluster, atoll, atoll_command, wait_until};
+use crate::harness::{Cluster, Process, atoll, atoll_command, wait_until};
 
 /// A running `atoll dev`, killed when dropped.
 struct Dev {
-    child: Child,
+    process: Process,
     output: PathBuf,
 }
 
@@ -29,7 +28,10 @@ impl Dev {
             .stderr(file)
             .spawn()
             .unwrap();
-        let dev = Self { child, output };
+        let dev = Self {
+            process: Process(child),
+            output,
+        };
         wait_until("all regions are serving", async || {
             let log = dev.read_output();
             if log.contains("3 regions are serving") {
@@ -49,22 +51,13 @@ impl Dev {
     }
 
     async fn stop(mut self, signal: Signal) -> String {
-        let id = Pid::from_raw(i32::try_from(self.child.id()).unwrap()).unwrap();
-        kill_process(id, signal).unwrap();
+        self.process.signal(signal);
         let status = wait_until("the process exits", async || {
-            self.child.try_wait().unwrap().ok_or("still running")
+            self.process.0.try_wait().unwrap().ok_or("still running")
         })
         .await;
         assert_eq!(status.code(), Some(0), "{}", self.read_output());
         self.read_output()
-    }
-}
-
-impl Drop for Dev {
-    fn drop(&mut self) {
-        // An error means that the process has already exited.
-        let _ = self.child.kill();
-        let _ = self.child.wait();
     }
 }
 

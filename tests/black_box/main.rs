@@ -28,6 +28,7 @@ mod dev;
 mod disks;
 mod garbage;
 mod health;
+mod histories;
 mod homes;
 mod https;
 mod isolation;
@@ -54,3 +55,6 @@ mod scripts;
 mod supervised;
 mod traces;
 mod wan;
+
+// The modules that `histories` shares with the simulation import these from the crate root.
+use histories::{dice, evidence, world};

@@ -1,47 +1,17 @@
 //! Behavior under process supervisors: signals, unread log pipes and empty environment variables.
 
 use std::os::unix::fs::PermissionsExt as _;
-use std::process::{Child, Stdio};
+use std::process::Stdio;
 
 use rustix::fs::{CWD, Mode, OFlags, mkfifoat, open};
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::process::Signal;
 
-use crate::harness::{Cluster, Region, atoll_command, check, wait_until};
-
-/// A node process started outside the harness, killed when dropped.
-struct Process(Child);
-
-impl Process {
-    fn signal(&self, signal: Signal) {
-        let id = Pid::from_raw(i32::try_from(self.0.id()).unwrap()).unwrap();
-        kill_process(id, signal).unwrap();
-    }
-}
-
-impl Drop for Process {
-    fn drop(&mut self) {
-        // An error means that the process has already exited.
-        let _ = self.0.kill();
-        let _ = self.0.wait();
-    }
-}
+use crate::harness::{Cluster, Process, Region, atoll_command, check, wait_until};
 
 /// Starts a node that logs to a pipe.
 fn spawn_with_pipe(region: &Region, variables: &[(&str, &str)]) -> Process {
-    let child = atoll_command()
-        .args([
-            "serve",
-            "--region",
-            region.id,
-            "--node",
-            &region.node(),
-            "--config",
-        ])
-        .arg(region.config())
-        .arg("--data")
-        .arg(region.data())
-        .arg("--certs")
-        .arg(region.certificates())
+    let child = region
+        .serve_command()
         .arg("--start-empty")
         .envs(variables.iter().copied())
         .stdout(Stdio::null())

@@ -4,15 +4,15 @@
 
 use std::fs::{File, OpenOptions};
 use std::path::{Path, PathBuf};
-use std::process::{Child, ExitStatus};
+use std::process::{Command, ExitStatus};
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Instant;
 
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::process::Signal;
 
-use super::command::atoll_command;
-use super::{DEADLINE, POLL_INTERVAL, wait_until};
+use super::command::{Process, atoll_command};
+use super::poll::{DEADLINE, POLL_INTERVAL, wait_until};
 
 /// Number of trailing log bytes to print when a test fails.
 const LOG_TAIL_BYTES: usize = 6_000;
@@ -29,7 +29,7 @@ pub(crate) struct Node {
     cluster: String,
     dir: PathBuf,
     data: Mutex<PathBuf>,
-    process: Mutex<Option<Child>>,
+    process: Mutex<Option<Process>>,
     /// The region's other nodes, if this handle represents the whole region.
     pub(super) other_nodes: Vec<Arc<Node>>,
     /// Request counter for round-robin node selection.
@@ -149,6 +149,19 @@ impl Node {
         self.dir.join(format!("{}.log", self.node()))
     }
 
+    /// Returns the `atoll serve` command for this node.
+    pub(crate) fn serve_command(&self) -> Command {
+        let mut command = atoll_command();
+        command
+            .args(["serve", "--region", self.id, "--node", &self.node(), "--config"])
+            .arg(self.config())
+            .arg("--data")
+            .arg(self.data())
+            .arg("--certs")
+            .arg(self.certificates());
+        command
+    }
+
     /// Spawns the process without waiting for startup.
     pub(crate) fn spawn(&self, extra: &[&str]) {
         for node in self.all() {
@@ -164,19 +177,14 @@ impl Node {
             .append(true)
             .open(self.log_path())
             .unwrap();
-        let child = atoll_command()
-            .args(["serve", "--region", self.id, "--node", &self.node(), "--config"])
-            .arg(self.config())
-            .arg("--data")
-            .arg(self.data())
-            .arg("--certs")
-            .arg(self.certificates())
+        let child = self
+            .serve_command()
             .args(extra)
             .stdout(log.try_clone().unwrap())
             .stderr(log)
             .spawn()
             .unwrap();
-        *process = Some(child);
+        *process = Some(Process(child));
     }
 
     /// Starts the process and waits until it is serving.
@@ -241,7 +249,7 @@ impl Node {
     /// Returns the exit status if the process has exited.
     fn exit_status(&self) -> Option<ExitStatus> {
         let mut process = self.lock();
-        let status = process.as_mut()?.try_wait().unwrap()?;
+        let status = process.as_mut()?.0.try_wait().unwrap()?;
         *process = None;
         Some(status)
     }
@@ -265,7 +273,7 @@ impl Node {
     }
 
     fn status_bytes(&self, field: &str) -> u64 {
-        let id = self.lock().as_ref().expect("the process is running").id();
+        let id = self.lock().as_ref().expect("the process is running").0.id();
         let status = std::fs::read_to_string(format!("/proc/{id}/status")).unwrap();
         let resident = status.lines().find_map(|line| line.strip_prefix(field)).unwrap();
         resident.trim().trim_end_matches(" kB").parse::<u64>().unwrap() * 1024
@@ -279,10 +287,10 @@ impl Node {
     }
 
     fn signal_one(&self, signal: Signal) {
-        let process = self.lock();
-        let child = process.as_ref().expect("the process is running");
-        let id = Pid::from_raw(i32::try_from(child.id()).unwrap()).unwrap();
-        kill_process(id, signal).unwrap();
+        self.lock()
+            .as_ref()
+            .expect("the process is running")
+            .signal(signal);
     }
 
     /// Kills the process with SIGKILL.
@@ -291,12 +299,12 @@ impl Node {
             .all()
             .map(|node| node.lock().take().expect("the process is running"));
         // Kills every process before waiting for any, so that the whole region fails at once.
-        let mut children: Vec<Child> = children.collect();
+        let mut children: Vec<Process> = children.collect();
         for child in &mut children {
-            child.kill().unwrap();
+            child.0.kill().unwrap();
         }
         for child in &mut children {
-            child.wait().unwrap();
+            child.0.wait().unwrap();
         }
     }
 
@@ -324,17 +332,7 @@ impl Node {
         );
     }
 
-    fn lock(&self) -> std::sync::MutexGuard<'_, Option<Child>> {
+    fn lock(&self) -> std::sync::MutexGuard<'_, Option<Process>> {
         self.process.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-}
-
-impl Drop for Node {
-    fn drop(&mut self) {
-        if let Some(mut child) = self.lock().take() {
-            // An error means that the process has already exited.
-            let _ = child.kill();
-            let _ = child.wait();
-        }
     }
 }

@@ -2,12 +2,11 @@
 
 use std::fs::File;
 use std::path::PathBuf;
-use std::process::Child;
 
 use serde_json::{Value, json};
 
 use super::cluster::ClusterBuilder;
-use super::command::atoll_command;
+use super::command::{Process, atoll_command};
 use super::{Cluster, Region, wait_until};
 
 /// Fixed seed that makes the relay's random decisions reproducible.
@@ -15,7 +14,7 @@ const SEED: &str = "7";
 
 /// A running relay, killed when dropped.
 pub(crate) struct Wan {
-    child: Child,
+    _process: Process,
     output: PathBuf,
     control: String,
     links: Vec<Value>,
@@ -68,7 +67,7 @@ impl Wan {
             .spawn()
             .unwrap();
         let mut wan = Self {
-            child,
+            _process: Process(child),
             output,
             control: String::new(),
             links: Vec::new(),
@@ -139,13 +138,5 @@ impl Wan {
             .iter()
             .filter(|link| link["from"] == from.id && link["to"] == to.id);
         found.next().unwrap()["counts"].clone()
-    }
-}
-
-impl Drop for Wan {
-    fn drop(&mut self) {
-        // An error means that the process has already exited.
-        let _ = self.child.kill();
-        let _ = self.child.wait();
     }
 }

@@ -4,32 +4,25 @@
 //! The clients, evidence types and checkers are shared with the simulation, and only the
 //! environment differs. The checkers' unit tests also run here.
 #![allow(
-    clippy::unwrap_used,
-    reason = "test helpers may panic, like the tests that call them"
-)]
-#![allow(
     unreachable_pub,
     reason = "a test binary exports nothing, so `pub` only marks items used by other modules"
 )]
 
-#[path = "../../simulations/checkers/mod.rs"]
+#[path = "../../../simulations/checkers/mod.rs"]
 mod checkers;
-#[path = "../../simulations/dice.rs"]
+#[path = "../../../simulations/dice.rs"]
 #[allow(dead_code, reason = "some methods are only used by the simulated network")]
-mod dice;
-#[path = "../../simulations/evidence/mod.rs"]
-mod evidence;
-#[path = "../black_box/harness/mod.rs"]
-#[allow(dead_code, unused_imports, reason = "the harness is shared with other tests")]
-mod harness;
-#[path = "../../simulations/workload/mod.rs"]
+pub(crate) mod dice;
+#[path = "../../../simulations/evidence/mod.rs"]
+pub(crate) mod evidence;
+#[path = "../../../simulations/workload/mod.rs"]
 #[allow(
     dead_code,
     unused_imports,
     reason = "these tests use a fixed workload instead of a generated one"
 )]
 mod workload;
-mod world;
+pub(crate) mod world;
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -45,9 +38,9 @@ use rustix::process::Signal;
 use serde_json::Value;
 use tokio::task::JoinSet;
 
+use crate::harness::{Cluster, Region};
 use dice::Dice;
 use evidence::{ClientId, Evidence, FinalRegion, Outcome, Settled};
-use harness::{Cluster, Region};
 use workload::{
     Client, HOME_NAMESPACE, History, SIBLINGS_NAMESPACE, Workload, configure, read_all, read_at_home,
 };
@@ -99,8 +92,7 @@ struct HistoryTest {
 impl HistoryTest {
     /// Starts a cluster and its clients.
     async fn start(seed: u64) -> Self {
-        let cluster = Cluster::start().await;
-        cluster.linked().await;
+        let cluster = Cluster::start_single_node_regions().await;
         let (gateway, recorder) = (Gateway::new(cluster.regions()), Recorder::default());
         let mut test = Self {
             history: History::new(recorder.clone()),

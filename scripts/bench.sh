@@ -137,7 +137,7 @@ measure_writes() {
   start_one
   start_secure
   ! $has_redis || start_redis
-  "$atoll" bench floor http --listen "${floor#http://}" &
+  "$atoll_testing" floor http --listen "${floor#http://}" &
   pids+=($!)
   requests=$((seconds * 40000))
   for ((round = 0; round < rounds; round++)); do
@@ -150,7 +150,7 @@ measure_writes() {
       field rate_per_second >>"$work_dir/secure.rates"
     bench put --endpoint "$floor" --seconds "$seconds" | field rate_per_second >>"$work_dir/http.rates"
     rm -rf "$work_dir/commit"
-    "$atoll" bench floor commit --data "$work_dir/commit" --seconds "$seconds" --json | field rate_per_second >>"$work_dir/commit.rates"
+    "$atoll_testing" floor commit --data "$work_dir/commit" --seconds "$seconds" | field rate_per_second >>"$work_dir/commit.rates"
     progress "atoll $(tail -n 1 "$work_dir/atoll.rates"), redis $(tail -qn 1 "$work_dir/redis.rates" 2>/dev/null || echo none)," \
       "authenticated HTTPS $(tail -n 1 "$work_dir/secure.rates")," \
       "empty handler $(tail -n 1 "$work_dir/http.rates"), commits $(tail -n 1 "$work_dir/commit.rates")"
@@ -197,7 +197,7 @@ bytes_sent() { "$atoll" wan show --control "$control" --json | tr '{' '\n' | awk
 
 # Records host scheduling stalls during another measurement. Requires root.
 record_pauses() {
-  chrt -f 50 "$atoll" bench floor pauses --seconds "$seconds" --json 2>/dev/null | field p99_ms >>"$work_dir/pauses"
+  chrt -f 50 "$atoll_testing" floor pauses --seconds "$seconds" 2>/dev/null | field p99_ms >>"$work_dir/pauses"
 }
 
 # compare_latencies METRIC RATE ARGUMENT...: compares the p99 latency of a fixed-rate workload at

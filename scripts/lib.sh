@@ -46,6 +46,19 @@ build_release() {
   cargo rustc --locked --release --bin atoll -- "$@"
 }
 
+# cargo_test ARGUMENT...: runs `cargo test` with the profile and features that all test scripts
+# share. Any other combination would compile Atoll again. Atoll compiles four times faster without
+# optimization, and dependencies are still optimized.
+cargo_test() {
+  CARGO_PROFILE_DEV_OPT_LEVEL=0 cargo test --features simulation "$@"
+}
+
+# Builds atoll, atoll-testing and simulate in $CARGO_TARGET_DIR/debug. Cargo builds all binaries for
+# an integration test, whereas `cargo build` would select different features of the dependencies.
+build_test_binaries() {
+  scripts/setup && use_ccache && cargo_test --no-run --test black_box
+}
+
 # llvm_tool NAME PACKAGE: prints the resolved path of an LLVM tool, because some tools locate their
 # libraries relative to that path. When run as root on Debian, installs PACKAGE if necessary.
 # Debian's unversioned packages are too old.

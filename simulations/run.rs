@@ -93,7 +93,7 @@ fn install_panic_hook() {
 /// Runs a simulation, optionally with a deliberate bug enabled.
 pub fn run(mix: &Mix, bug: Option<Mutation>, events: Events) -> Report {
     install_panic_hook();
-    mutation::set_active(bug);
+    mutation::start_simulation(bug);
     let paths = network_paths(mix);
     let mut world = World::new(mix, &paths, events);
     let history = History::new(world.recorder().clone());

@@ -4,6 +4,7 @@
 //! row do not import each other. `scripts/check` verifies every import against this table:
 //!
 //! ```text
+//! lab
 //! cli
 //! node
 //! api
@@ -23,7 +24,7 @@
 //! [`model`] contains the core logic and performs no I/O. [`wire`] defines all storage and network
 //! formats. [`config`] parses `regions.toml` once into validated types. These three compile on
 //! their own (`cargo check --no-default-features --lib`). Everything else requires the `node`
-//! feature.
+//! feature. `Cargo.toml` describes the features that add development tools and test support.
 #![cfg_attr(
     test,
     allow(clippy::too_many_lines, reason = "a test reads best as one scenario")
@@ -43,9 +44,11 @@ pub mod cli;
 pub mod context;
 #[cfg(feature = "node")]
 pub mod coordinator;
-#[cfg(feature = "node")]
+#[cfg(feature = "testing")]
 #[doc(hidden)]
 pub mod fuzzing;
+#[cfg(feature = "lab")]
+pub mod lab;
 #[cfg(feature = "node")]
 pub mod maintenance;
 #[cfg(feature = "node")]

@@ -1,4 +1,9 @@
-//! The `atoll` binary, a thin wrapper around [`atoll::cli`].
+//! The `atoll` binary, a thin wrapper around the library's command-line interface.
+
+#[cfg(not(feature = "lab"))]
+use atoll::cli::main as run;
+#[cfg(feature = "lab")]
+use atoll::lab::main as run;
 
 /// The global memory allocator. RocksDB also uses it, through the `override` feature of the
 /// `mimalloc` crate.
@@ -6,5 +11,5 @@
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 fn main() -> std::process::ExitCode {
-    atoll::cli::main()
+    run()
 }

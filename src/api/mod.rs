@@ -77,7 +77,9 @@ use crate::objects::Objects;
 use crate::ports::clock::Clock;
 
 // The parsers of the data API that the fuzzer calls.
+#[cfg(feature = "testing")]
 pub(crate) use v1::data::maps::parse_update;
+#[cfg(feature = "testing")]
 pub(crate) use v1::data::siblings::{encode_context, parse_context};
 
 pub use observer::{IgnoreRequests, ObservedRequest, RequestKind, RequestObserver};

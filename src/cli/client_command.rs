@@ -8,7 +8,6 @@ use serde::Serialize;
 
 use crate::cli::connection::ConnectionArgs;
 use crate::cli::error::{CliError, Outcome};
-use crate::cli::lab::bench;
 use crate::cli::output::Output;
 use crate::cli::records::RecordCommand;
 use crate::cli::{
@@ -34,8 +33,6 @@ pub(crate) enum ClientCommand {
     Bucket(bucket::BucketArgs),
     /// Load records from a file or a pipe into registers
     Load(load::LoadArgs),
-    /// Measure a node's throughput and latency
-    Bench(bench::BenchArgs),
     /// Show regions, nodes, links, lag and backlog
     Status(status::StatusArgs),
     /// Check the health of the local node; prints one line and sets the exit code
@@ -128,7 +125,6 @@ impl ClientCommand {
             Self::Object(args) => object::run(args, context).await,
             Self::Bucket(args) => bucket::run(args, context).await,
             Self::Load(args) => load::run(args, context).await,
-            Self::Bench(args) => bench::run(args, context).await,
             Self::Status(args) => status::run(args, context).await,
             Self::Health(args) => health::run(args, context).await,
             Self::Digest(args) => digest::run(args, context).await,

@@ -21,6 +21,7 @@ pub(crate) async fn start(router: Router) -> BaseUrl {
 }
 
 /// Serves `router` over HTTPS, using the same server as a real node.
+#[cfg_attr(not(feature = "lab"), allow(dead_code, reason = "only `lab` calls this"))]
 pub(crate) async fn start_https(router: Router, certificate: &TestCertificate) -> BaseUrl {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let url = format!("https://{}", listener.local_addr().unwrap())

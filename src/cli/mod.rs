@@ -8,19 +8,19 @@
 mod args;
 mod backoff;
 mod certs;
-mod client;
-mod client_command;
-mod connection;
-mod credentials;
+pub(crate) mod client;
+pub(crate) mod client_command;
+pub(crate) mod connection;
+pub(crate) mod credentials;
 mod encoding;
-mod endpoints;
-mod error;
-mod limits;
+pub(crate) mod endpoints;
+pub(crate) mod error;
+pub(crate) mod limits;
 pub(crate) mod lines;
-mod output;
+pub(crate) mod output;
 mod pages;
 mod survey;
-mod text;
+pub(crate) mod text;
 
 // One file for each client command.
 mod audit;
@@ -32,12 +32,11 @@ mod digest;
 mod health;
 mod key;
 mod keys;
-mod lab;
 mod link;
 pub(crate) mod load;
 mod login;
 mod namespace;
-mod node;
+pub(crate) mod node;
 mod nodes;
 mod object;
 mod records;
@@ -45,7 +44,7 @@ mod scrub;
 mod status;
 
 #[cfg(test)]
-mod fake_node;
+pub(crate) mod fake_node;
 
 use std::process::ExitCode;
 
@@ -60,12 +59,12 @@ use crate::cli::connection::ConnectionArgs;
 /// proves it.
 #[derive(Debug, Parser)]
 #[command(name = "atoll", version, max_term_width = 110, after_help = EXAMPLES)]
-struct Cli {
+pub(crate) struct Cli<C: Subcommand> {
     #[command(flatten)]
     connection: ConnectionArgs,
 
     #[command(subcommand)]
-    command: Command,
+    command: C,
 }
 
 const EXAMPLES: &str = "Examples:
@@ -80,9 +79,7 @@ const EXAMPLES: &str = "Examples:
 Exit codes: 0 success; 1 failure, not found or not equal; 2 usage error.";
 
 #[derive(Debug, Subcommand)]
-enum Command {
-    /// Run all regions of a regions.toml in one process, for development
-    Dev(node::DevArgs),
+pub(crate) enum Command {
     /// Run a single node, for production
     Serve(node::ServeArgs),
     /// Create the certificates for a cluster
@@ -90,20 +87,20 @@ enum Command {
     Certs(certs::CertsCommand),
     /// Check the data directory of a stopped node
     Verify(node::VerifyArgs),
-    /// Run or control a relay that simulates latency, packet loss and partitions between regions
-    Wan(lab::wan::WanArgs),
-    /// Corrupt registers in the data directory of a stopped node, for failure drills
-    #[command(hide = true)]
-    Damage(lab::damage::DamageArgs),
     // Clients of running nodes.
     #[command(flatten)]
     Client(ClientCommand),
 }
 
-/// Entry point of the binary. Parses the arguments, runs the command and returns the exit code.
+/// Entry point of a binary without the `lab` feature. Runs a command and returns its exit code.
 pub fn main() -> ExitCode {
-    match Cli::try_parse() {
-        Ok(cli) => run(cli),
+    parse_and_run(Command::run)
+}
+
+/// Parses the process arguments as a command of type `C` and passes the command to `run`.
+pub(crate) fn parse_and_run<C: Subcommand>(run: impl FnOnce(C, ConnectionArgs) -> ExitCode) -> ExitCode {
+    match Cli::<C>::try_parse() {
+        Ok(cli) => run(cli.command, cli.connection),
         Err(error) => {
             // Print the help text or usage error. A closed stdout (`--help | head`) is not a
             // failure.
@@ -119,21 +116,20 @@ pub fn main() -> ExitCode {
     }
 }
 
-fn run(cli: Cli) -> ExitCode {
-    match cli.command {
-        Command::Dev(args) => args.run(),
-        Command::Serve(args) => args.run(),
-        Command::Certs(command) => match command.run() {
-            Ok(text) => output::print_line(text.trim_end())
-                .map_or_else(|error| error.report(), |()| ExitCode::SUCCESS),
-            Err(error) => node::fail(&error),
-        },
-        Command::Verify(args) => args.run(cli.connection.json),
-        Command::Wan(args) => args.run(cli.connection),
-        Command::Damage(args) => args.run(),
-        Command::Client(command) => client_command::run(cli.connection, async |context| {
-            Box::pin(command.run(context)).await
-        }),
+impl Command {
+    pub(crate) fn run(self, connection: ConnectionArgs) -> ExitCode {
+        match self {
+            Self::Serve(args) => args.run(),
+            Self::Certs(command) => match command.run() {
+                Ok(text) => output::print_line(text.trim_end())
+                    .map_or_else(|error| error.report(), |()| ExitCode::SUCCESS),
+                Err(error) => node::fail(&error),
+            },
+            Self::Verify(args) => args.run(connection.json),
+            Self::Client(command) => {
+                client_command::run(connection, async |context| Box::pin(command.run(context)).await)
+            }
+        }
     }
 }
 
@@ -142,6 +138,8 @@ mod tests {
     use clap::CommandFactory as _;
 
     use super::*;
+
+    type Cli = super::Cli<Command>;
 
     #[test]
     fn cli_definition_is_valid() {

@@ -137,7 +137,7 @@ impl LocalRegion {
     }
 
     /// Admits and executes a request without a protocol layer, for simulated clients and tests.
-    #[cfg(any(test, feature = "simulation"))]
+    #[cfg(any(test, feature = "testing"))]
     pub async fn execute_direct(&self, request: &Request) -> Result<QueryResult, RegionError> {
         let admission = self.admit(0, None)?;
         let response = self.execute(request, &admission).await;

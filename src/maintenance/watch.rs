@@ -26,9 +26,11 @@ pub trait LagObserver: Send + Sync + 'static {
 }
 
 /// A lag observer that discards all samples.
+#[cfg(any(test, feature = "testing"))]
 #[derive(Debug, Clone, Copy, Default)]
 pub struct IgnoreLag;
 
+#[cfg(any(test, feature = "testing"))]
 impl LagObserver for IgnoreLag {
     fn lag_observed(&self, _: RegionId, _: u64) {}
 }

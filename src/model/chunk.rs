@@ -72,6 +72,7 @@ impl ChunkId {
     }
 
     /// Computes the address of `bytes` in the default scope.
+    #[cfg(any(test, feature = "testing"))]
     #[must_use]
     pub fn in_default_scope(bytes: &[u8]) -> Self {
         Self::new(ChunkScope::default(), bytes)

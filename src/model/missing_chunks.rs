@@ -74,6 +74,7 @@ pub struct MissingChunks {
 
 impl MissingChunks {
     /// Returns the number of tracked missing chunks.
+    #[cfg(test)]
     #[must_use]
     pub fn tracked_count(&self) -> usize {
         self.chunks.len()

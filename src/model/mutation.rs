@@ -208,6 +208,23 @@ impl Mutation {
 #[cfg(feature = "simulation")]
 thread_local! {
     static ACTIVE: std::cell::Cell<Option<Mutation>> = const { std::cell::Cell::new(None) };
+    static IS_SIMULATING: std::cell::Cell<bool> = const { std::cell::Cell::new(false) };
+}
+
+/// Returns whether this thread runs a simulation, which enables expensive invariant checks. Other
+/// tests share the simulation build and must behave like production code.
+#[cfg(feature = "simulation")]
+#[must_use]
+pub fn is_simulating() -> bool {
+    IS_SIMULATING.get()
+}
+
+/// Always returns `false`, because this build cannot run simulations.
+#[cfg(not(feature = "simulation"))]
+#[must_use]
+#[inline(always)]
+pub fn is_simulating() -> bool {
+    false
 }
 
 /// Returns whether `mutation` is enabled on this thread. A simulated cluster runs on a single
@@ -226,8 +243,9 @@ pub fn is_on(_mutation: Mutation) -> bool {
     false
 }
 
-/// Enables one mutation on this thread, or disables all mutations if `None`.
+/// Marks this thread as running a simulation, with at most one mutation enabled.
 #[cfg(feature = "simulation")]
-pub fn set_active(mutation: Option<Mutation>) {
+pub fn start_simulation(mutation: Option<Mutation>) {
+    IS_SIMULATING.set(true);
     ACTIVE.set(mutation);
 }

@@ -17,6 +17,7 @@ mod forward_test;
 mod groups;
 #[cfg(test)]
 mod hung_disk_test;
+#[cfg(any(test, feature = "testing"))]
 pub(crate) mod kit;
 mod metrics;
 mod metrics_page;

@@ -198,7 +198,7 @@ impl PartitionEngine {
         let is_maintenance = maintenance.is_some();
         let mut waiters = Waiters::default();
         let is_due = is_maintenance || self.state.applied_index.0.is_multiple_of(ENTRIES_PER_CHECK);
-        let digest = (cfg!(feature = "simulation") && is_due).then(|| self.digest.clone());
+        let digest = (is_due && mutation::is_simulating()).then(|| self.digest.clone());
         let built = match maintenance {
             Some((maintenance, done)) => {
                 waiters.done = done;

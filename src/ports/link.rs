@@ -37,6 +37,7 @@ pub struct Credentials {
 
 impl Credentials {
     /// Creates credentials for a network without certificate authorities.
+    #[cfg(any(test, feature = "testing"))]
     #[must_use]
     pub fn expiring_at(expires: SystemTime) -> Self {
         Self {

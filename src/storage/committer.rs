@@ -42,9 +42,11 @@ pub trait CommitObserver: Send + Sync + 'static {
 }
 
 /// An observer that does nothing.
+#[cfg(any(test, feature = "testing"))]
 #[derive(Debug, Clone, Copy, Default)]
 pub struct NoopCommitObserver;
 
+#[cfg(any(test, feature = "testing"))]
 impl CommitObserver for NoopCommitObserver {
     fn batch_finished(&self, _report: &CommitReport) {}
 }

@@ -50,6 +50,7 @@ impl DiskReserve {
         self.reserve_bytes.load(Ordering::Relaxed)
     }
 
+    #[cfg(test)]
     pub(super) fn set_reserve_bytes(&self, reserve_bytes: u64) {
         self.reserve_bytes.store(reserve_bytes, Ordering::Relaxed);
     }

@@ -12,6 +12,7 @@ mod committer;
 pub(crate) mod crc32c;
 mod disk_reserve;
 mod identity;
+#[cfg(any(test, feature = "testing"))]
 mod memory;
 mod node_chunks;
 pub mod partition;
@@ -32,14 +33,20 @@ pub(crate) mod rocks_test_kit;
 #[cfg(test)]
 mod stopping_store;
 
-pub use chunks::{ChunkMemory, FileChunks, MemoryChunks};
+pub use chunks::FileChunks;
+#[cfg(any(test, feature = "testing"))]
+pub use chunks::{ChunkMemory, MemoryChunks};
 pub use commit_queue::{CommitBatch, CommitQueue};
-pub use committer::{CommitObserver, CommitReport, CommitterThread, NoopCommitObserver};
+#[cfg(any(test, feature = "testing"))]
+pub use committer::NoopCommitObserver;
+pub use committer::{CommitObserver, CommitReport, CommitterThread};
 pub use identity::{
     ExpectedIdentity, FORMAT_VERSION, IDENTITY_KEY, Identity, IdentityError, bump_incarnation,
     check_or_create, read,
 };
+#[cfg(feature = "testing")]
 pub(crate) use identity::{decode as decode_identity, encode as encode_identity};
+#[cfg(any(test, feature = "testing"))]
 pub use memory::{FailedWrite, MemoryStore};
 pub use node_chunks::{Garbage, NodeChunks};
 pub use rocks::{EngineStats, OpenReport, RocksStore};

@@ -144,6 +144,7 @@ impl RocksStore {
     }
 
     /// Changes how much of the volume is kept free, in bytes.
+    #[cfg(test)]
     pub fn set_disk_reserve_bytes(&self, bytes: u64) {
         self.reserve.set_reserve_bytes(bytes);
         self.reserve.invalidate_reading();

@@ -5,6 +5,7 @@ use std::fs;
 use std::ops::ControlFlow;
 use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
+use std::process::Command;
 
 use atoll::model::rows::Row;
 use atoll::ports::store::{Durability, Family, Store as _, WriteSet};
@@ -12,7 +13,7 @@ use atoll::storage::{RocksConfig, RocksStore};
 use atoll::wire::keys::row::RowKey;
 use atoll::wire::values::{decode_row, encode_row};
 
-use crate::harness::{Cluster, Load, Region, atoll, check, wait_until};
+use crate::harness::{Cluster, Load, Region, atoll, check, command_output, wait_until};
 use crate::metrics::{metrics, value};
 use crate::nodes::run_until_success;
 
@@ -231,14 +232,20 @@ async fn verify_detects_tampered_rows() {
     verify().expect(0);
 }
 
+/// Runs `atoll-testing damage` on the `shop` namespace of a stopped node.
+fn damage(data: &Path, arguments: &[&str]) {
+    let mut command = Command::new(env!("CARGO_BIN_EXE_atoll-testing"));
+    command.args(["damage", "--data", data.to_str().unwrap(), "shop"]);
+    command_output(&command.args(arguments).output().unwrap()).expect(0);
+}
+
 /// Corrupts the first `count` of the registers `k0` to `k49` on a stopped node. If `update_digest`
 /// is set, also updates the partition digests to match.
 fn corrupt_registers(data: &Path, count: usize, update_digest: bool) {
     let keys: Vec<String> = (0..count).map(|number| format!("k{number}")).collect();
-    let mut arguments = vec!["damage", "--data", data.to_str().unwrap(), "shop"];
-    arguments.extend(keys.iter().map(String::as_str));
+    let mut arguments: Vec<&str> = keys.iter().map(String::as_str).collect();
     arguments.extend(update_digest.then_some("--with-digest"));
-    atoll(&arguments).expect(0);
+    damage(data, &arguments);
 }
 
 /// Increases the only counter in a stopped node's store.
@@ -428,7 +435,7 @@ async fn corrupt_resync_sources_repair_themselves_immediately() {
     // Corrupts the same partition in both regions, so that neither can serve as a resync source.
     for (region, key) in [us, eu].into_iter().zip(&keys) {
         region.stop().await;
-        atoll(&["damage", "--data", region.data().to_str().unwrap(), "shop", key]).expect(0);
+        damage(&region.data(), &[key.as_str()]);
         region.start().await;
     }
     ap.start().await;

@@ -1,5 +1,4 @@
-//! Typed clients for a node's HTTP API ([`data`] and [`cluster`]), the WAN relay (`wan`) and a
-//! subset of S3 ([`s3`]).
+//! Typed clients for a node's HTTP API ([`data`] and [`cluster`]) and a subset of S3 ([`s3`]).
 //!
 //! Each call sends one request and never retries implicitly. Only `load` retries, and only
 //! idempotent writes. Response bodies are limited in size, and every failure becomes a
@@ -13,7 +12,6 @@ mod path;
 mod problem;
 pub(crate) mod s3;
 pub(crate) mod types;
-mod wan;
 
 use std::error::Error;
 use std::sync::Arc;
@@ -36,7 +34,7 @@ use crate::transport::https::{ConnectError, HttpClient, http_client};
 pub(crate) use error::ClientError;
 use error::root_reason;
 use outgoing::Outgoing;
-use path::RequestPath;
+pub(crate) use path::RequestPath;
 use problem::Problem;
 
 /// A client for one node. Cheap to clone; clones share connections.
@@ -49,7 +47,7 @@ pub(crate) struct Client {
     timeout: Duration,
 }
 
-struct Request {
+pub(crate) struct Request {
     method: Method,
     path: RequestPath,
     headers: HeaderMap,
@@ -61,7 +59,7 @@ struct Request {
 }
 
 impl Request {
-    fn new(method: Method, path: RequestPath) -> Self {
+    pub(crate) fn new(method: Method, path: RequestPath) -> Self {
         Self {
             method,
             path,
@@ -72,7 +70,7 @@ impl Request {
         }
     }
 
-    fn json(method: Method, path: RequestPath, body: &impl Serialize) -> Self {
+    pub(crate) fn json(method: Method, path: RequestPath, body: &impl Serialize) -> Self {
         let body = serde_json::to_vec(body)
             .expect("requests are plain structs with string keys and always serialize");
         let mut request = Self::new(method, path);
@@ -210,7 +208,7 @@ impl Client {
     }
 
     /// Sends a request and parses the JSON response.
-    async fn send_json<T: DeserializeOwned>(
+    pub(crate) async fn send_json<T: DeserializeOwned>(
         &self,
         request: Request,
         operation: DescribeOperation<'_>,

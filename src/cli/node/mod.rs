@@ -1,15 +1,13 @@
 //! Commands that run nodes or inspect their data directories.
 
-mod dev;
 mod serve;
-pub(super) mod signals;
-mod telemetry;
+pub(crate) mod signals;
+pub(crate) mod telemetry;
 mod verify;
 
 use std::error::Error;
 use std::process::ExitCode;
 
-pub(super) use dev::DevArgs;
 pub(super) use serve::ServeArgs;
 pub(super) use verify::VerifyArgs;
 
@@ -27,7 +25,7 @@ pub(super) fn fail(error: &dyn Error) -> ExitCode {
 
 /// Runs a server to completion. Signal handlers are installed before anything else is started, so
 /// that signals during startup are deferred instead of killing the process.
-pub(super) fn run<F: Future<Output = Result<(), Box<dyn Error>>>>(
+pub(crate) fn run<F: Future<Output = Result<(), Box<dyn Error>>>>(
     start_logs: impl FnOnce() -> LogGuard,
     server: impl FnOnce(Signals) -> F,
 ) -> ExitCode {

@@ -58,6 +58,7 @@ impl Signals {
     }
 
     /// Waits for SIGINT or SIGTERM, or for the terminal to close.
+    #[cfg_attr(not(feature = "lab"), allow(dead_code, reason = "only `lab` calls this"))]
     pub(crate) async fn wait_for_foreground_shutdown(&mut self) {
         while self.next().await == ServerSignal::HangUp && !self.has_terminal {}
     }

@@ -359,7 +359,7 @@ async fn full_disk_rejects_puts_but_allows_removal_and_compaction() {
 }
 
 #[tokio::test]
-async fn recovers_from_disk_filling_up_mid_chunk() {
+async fn recovers_from_full_disk_mid_chunk() {
     let Some(volume) = SmallVolume::mount(8) else {
         println!("skipped: mounting a small volume is not allowed here");
         return;

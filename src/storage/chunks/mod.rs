@@ -10,6 +10,7 @@
 
 mod check;
 mod index;
+#[cfg(any(test, feature = "testing"))]
 mod memory;
 mod put_clock;
 mod queue;
@@ -46,6 +47,7 @@ use crate::ports::store::{Store, StoreError};
 use crate::wire::chunks::ChunkLocation;
 
 pub(super) use check::check_chunks;
+#[cfg(any(test, feature = "testing"))]
 pub use memory::{ChunkMemory, MemoryChunks};
 
 /// Subdirectory of the data directory that holds the segments.

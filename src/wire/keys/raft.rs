@@ -44,6 +44,7 @@ pub fn dropped(partition: PartitionId) -> [u8; 3] {
 }
 
 /// Returns the range of all keys of a group.
+#[cfg(test)]
 #[must_use]
 pub fn group_range(partition: PartitionId) -> KeyRange {
     KeyRange::from_prefix(partition.0.to_be_bytes().to_vec())

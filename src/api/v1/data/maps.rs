@@ -121,6 +121,7 @@ fn update(input: &OperationInput<'_>) -> Result<Operation, Problem> {
 ///
 /// # Errors
 /// Returns 400 if the body is invalid, or 413 if a value is too large.
+#[cfg(feature = "testing")]
 pub(crate) fn parse_update(body: &Bytes) -> Result<Operation, Problem> {
     operation(&body::parse_object(body)?, body)
 }

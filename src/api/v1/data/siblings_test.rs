@@ -4,8 +4,8 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 
-use crate::api::parse_context;
 use crate::api::test_client::{TestResponse, TestServer};
+use crate::api::v1::data::siblings::parse_context;
 use crate::model::change::{ConflictPolicy, Content};
 use crate::model::limits;
 

@@ -9,10 +9,10 @@ use serde_json::json;
 
 use super::RelayArgs;
 use super::table::table_with_addresses;
-use crate::cli::lab::wan::Relay;
 use crate::cli::node;
 use crate::cli::node::signals::Signals;
 use crate::config::{ClusterConfig, LinkShape};
+use crate::lab::wan::Relay;
 use crate::node::init_telemetry;
 
 impl RelayArgs {

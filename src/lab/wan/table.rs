@@ -1,8 +1,8 @@
 //! Renders relay links as tables. Performs no I/O.
 
-use crate::cli::lab::wan::document::{Counts, LinkDocument, PathDocument};
 use crate::cli::text;
 use crate::config::link::Bandwidth;
+use crate::lab::wan::document::{Counts, LinkDocument, PathDocument};
 
 const ADDRESS_HEADER: [&str; 2] = ["listen", "target"];
 

@@ -9,7 +9,7 @@ use crate::cli::client::{Client, ClientError};
 use crate::cli::client_command::Context;
 use crate::cli::connection::ConnectionArgs;
 use crate::cli::error::{CliError, Outcome};
-use crate::cli::lab::wan::document::LinkDocument;
+use crate::lab::wan::document::LinkDocument;
 
 impl WanCommand {
     pub(super) async fn run(self, context: &mut Context) -> Result<Outcome, CliError> {

@@ -3,13 +3,13 @@
 use hyper::Method;
 use serde::Serialize;
 
-use super::{Client, ClientError, Request, RequestPath};
-use crate::cli::lab::wan::document::LinkDocument;
+use crate::cli::client::{Client, ClientError, Request, RequestPath};
+use crate::lab::wan::document::LinkDocument;
 use crate::model::ids::RegionId;
 
 impl Client {
     /// Lists the relay's links, one per direction.
-    pub(crate) async fn wan_links(&self) -> Result<Vec<LinkDocument>, ClientError> {
+    pub(super) async fn wan_links(&self) -> Result<Vec<LinkDocument>, ClientError> {
         let request = Request::new(Method::GET, RequestPath::new("/links"));
         self.send_json(request, &|| "list the links of the relay".to_owned())
             .await
@@ -17,7 +17,7 @@ impl Client {
 
     /// Updates the link from one region to another, optionally in both directions, and returns the
     /// updated links.
-    pub(crate) async fn change_wan_link(
+    pub(super) async fn change_wan_link(
         &self,
         from: RegionId,
         to: RegionId,

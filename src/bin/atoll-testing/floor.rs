@@ -1,9 +1,17 @@
 //! Baseline benchmarks that show the best performance Atoll could reach on this machine. They
 //! measure HTTP without storage, storage without HTTP, and OS scheduling pauses.
 
+use std::error::Error;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
+use atoll::model::ids::{Key, LogIndex, Namespace, PartitionId};
+use atoll::model::record::{RecordId, RecordType};
+use atoll::ports::entropy::{Entropy as _, SeededEntropy};
+use atoll::ports::store::{Durability, Family, Store as _, WriteSet};
+use atoll::storage::{RocksConfig, RocksStore};
+use atoll::wire::keys::log::LogKey;
+use atoll::wire::keys::row::RowKey;
 use axum::Router;
 use axum::body::Bytes;
 use axum::http::StatusCode;
@@ -11,17 +19,6 @@ use axum::serve::ListenerExt as _;
 use clap::Subcommand;
 use serde::Serialize;
 use tokio::net::TcpListener;
-
-use super::keys::below;
-use crate::cli::client_command::Context;
-use crate::cli::error::{CliError, Outcome};
-use crate::model::ids::{Key, LogIndex, Namespace, PartitionId};
-use crate::model::record::{RecordId, RecordType};
-use crate::ports::entropy::{Entropy as _, SeededEntropy};
-use crate::ports::store::{Durability, Family, Store as _, WriteSet};
-use crate::storage::{RocksConfig, RocksStore};
-use crate::wire::keys::log::LogKey;
-use crate::wire::keys::row::RowKey;
 
 /// Duration of each sleep when measuring pauses.
 const SLEEP: Duration = Duration::from_millis(1);
@@ -59,53 +56,35 @@ pub(super) enum Floor {
     },
 }
 
-/// Runs a baseline benchmark.
-pub(super) async fn run(floor: Floor, context: &mut Context) -> Result<Outcome, CliError> {
-    match floor {
-        Floor::Http { listen } => serve(&listen).await?,
-        Floor::Commit {
-            data,
-            group,
-            value_bytes,
-            seconds,
-        } => {
-            let time = Duration::from_secs(seconds);
-            let committing = tokio::task::spawn_blocking(move || commit(&data, group, value_bytes, time));
-            let rates = committing.await.map_err(super::panicked)??;
-            let line = format!(
-                "{:.0} writes/s in {:.0} groups/s",
-                rates.rate_per_second, rates.groups_per_second
-            );
-            context.show(&rates, &line)?;
-        }
-        Floor::Pauses { seconds } => {
-            let time = Duration::from_secs(seconds);
-            let sleeping = tokio::task::spawn_blocking(move || measure_pauses(time));
-            let pauses = sleeping.await.map_err(super::panicked)?;
-            let line = format!(
-                "late by {:.2} ms (p99), {:.2} ms at most",
-                pauses.p99_ms, pauses.max_ms
-            );
-            context.show(&pauses, &line)?;
-        }
+impl Floor {
+    /// Runs the benchmark and prints its result as JSON.
+    pub(super) fn run(self) -> Result<(), Box<dyn Error>> {
+        let result = match self {
+            Self::Http { listen } => return tokio::runtime::Runtime::new()?.block_on(serve(&listen)),
+            Self::Commit {
+                data,
+                group,
+                value_bytes,
+                seconds,
+            } => serde_json::to_string(&commit(&data, group, value_bytes, Duration::from_secs(seconds))?)?,
+            Self::Pauses { seconds } => serde_json::to_string(&measure_pauses(Duration::from_secs(seconds)))?,
+        };
+        println!("{result}");
+        Ok(())
     }
-    Ok(Outcome::Success)
 }
 
 async fn discard_body(_: Bytes) -> StatusCode {
     StatusCode::NO_CONTENT
 }
 
-async fn serve(listen: &str) -> Result<(), CliError> {
-    let failed = |source| CliError::Io {
-        action: format!("listen on {listen}"),
-        source,
-    };
-    let listener = TcpListener::bind(listen).await.map_err(failed)?;
+async fn serve(listen: &str) -> Result<(), Box<dyn Error>> {
+    let listener = TcpListener::bind(listen).await;
+    let listener = listener.map_err(|error| format!("cannot listen on {listen}: {error}"))?;
     // Match the node's socket options.
     let listener = listener.tap_io(|stream| drop(stream.set_nodelay(true)));
     let router = Router::new().fallback(discard_body);
-    axum::serve(listener, router).await.map_err(failed)
+    Ok(axum::serve(listener, router).await?)
 }
 
 /// Measured commit throughput.
@@ -117,15 +96,11 @@ struct Rates {
 
 /// Measures the commit throughput of the storage engine. Each write stores one log entry and one
 /// row, which is the minimum for a replicated store.
-fn commit(data: &Path, group: u64, value_bytes: usize, time: Duration) -> Result<Rates, CliError> {
+fn commit(data: &Path, group: u64, value_bytes: usize, time: Duration) -> Result<Rates, Box<dyn Error>> {
     if data.exists() {
-        return Err(CliError::Usage(format!(
-            "{} already exists: specify a new directory",
-            data.display()
-        )));
+        return Err(format!("{} already exists: specify a new directory", data.display()).into());
     }
-    let failed = |error: crate::ports::store::StoreError| CliError::Input(error.to_string());
-    let (store, _) = RocksStore::open(data, RocksConfig::default()).map_err(failed)?;
+    let (store, _) = RocksStore::open(data, RocksConfig::default())?;
     let namespace: Namespace = "bench".parse().expect("a valid name");
     let random = SeededEntropy::new(1);
     let value: Vec<u8> = (0..value_bytes)
@@ -136,7 +111,8 @@ fn commit(data: &Path, group: u64, value_bytes: usize, time: Duration) -> Result
         let sets: Vec<WriteSet> = (0..group)
             .map(|number| {
                 let partition = PartitionId(u16::try_from(number % 64).expect("the value is below 64"));
-                let key = Key::new(&format!("key-{:010}", below(&random, 1_000_000))).expect("a valid key");
+                let key =
+                    Key::new(&format!("key-{:010}", random.next_u64() % 1_000_000)).expect("a valid key");
                 let row = RecordId::new(namespace.clone(), RecordType::Register, key).row();
                 let index = LogIndex(groups * group + number);
                 let mut set = WriteSet::new();
@@ -145,7 +121,7 @@ fn commit(data: &Path, group: u64, value_bytes: usize, time: Duration) -> Result
                 set
             })
             .collect();
-        store.write(&sets, Durability::Synced).map_err(failed)?;
+        store.write(&sets, Durability::Synced)?;
         groups += 1;
     }
     let groups_per_second = groups as f64 / started.elapsed().as_secs_f64();

@@ -3,7 +3,6 @@
 //! See docs/reference/performance.md for how to check that the client is not the bottleneck.
 
 mod driver;
-mod floor;
 mod keys;
 mod lag;
 mod request;
@@ -110,21 +109,17 @@ enum OtherCommand {
         #[arg(long, value_name = "N", default_value_t = 20)]
         pause_ms: u64,
     },
-    /// Measure machine baselines for `scripts/bench`
-    #[command(subcommand, hide = true)]
-    Floor(floor::Floor),
 }
 
 /// Runs `bench`.
 pub(crate) async fn run(mut args: BenchArgs, context: &mut Context) -> Result<Outcome, CliError> {
-    match args.other.take() {
-        Some(OtherCommand::Floor(floor)) => return floor::run(floor, context).await,
-        Some(OtherCommand::Lag {
-            namespace,
-            samples,
-            pause_ms,
-        }) => return lag(context, namespace, samples, Duration::from_millis(pause_ms)).await,
-        None => {}
+    if let Some(OtherCommand::Lag {
+        namespace,
+        samples,
+        pause_ms,
+    }) = args.other.take()
+    {
+        return lag(context, namespace, samples, Duration::from_millis(pause_ms)).await;
     }
     let plan = args.plan(context)?;
     let parameters = BenchParams {

@@ -16,12 +16,13 @@ use futures_util::stream::FuturesUnordered;
 
 use crate::auth::{ANONYMOUS_ID, ANONYMOUS_SECRET};
 use crate::cli::error::note;
-use crate::cli::lab::wan::{self, DEFAULT_CONTROL, Relay, RelayOptions};
+use crate::cli::node;
 use crate::cli::node::signals::Signals;
 use crate::cli::node::telemetry::{TelemetryArgs, Traces};
 use crate::cli::output::print_line;
 use crate::config::{ClusterConfig, ConfigError};
 use crate::context::configuration::FixedConfiguration;
+use crate::lab::wan::{self, DEFAULT_CONTROL, Relay, RelayOptions};
 use crate::model::ids::{NodeId, RegionId};
 use crate::model::limits;
 use crate::node::{Node, NodeOptions, StartError, version_of};
@@ -116,7 +117,7 @@ impl DevArgs {
     /// Runs all regions until a signal arrives.
     pub(crate) fn run(self) -> ExitCode {
         let telemetry = self.telemetry.clone();
-        super::run(|| telemetry.start_logs(), |signals| self.dev(signals))
+        node::run(|| telemetry.start_logs(), |signals| self.dev(signals))
     }
 
     async fn dev(self, mut signals: Signals) -> Result<(), Box<dyn Error>> {

@@ -1,32 +1,28 @@
-//! `atoll damage`: corrupts rows of a stopped node to simulate a memory fault. Used in failure
-//! drills and scrub tests.
+//! `atoll-testing damage`: corrupts rows of a stopped node to simulate a memory fault. Used in
+//! failure drills and scrub tests.
 
 use std::error::Error;
 use std::path::PathBuf;
-use std::process::ExitCode;
 
+use atoll::model::digest::{DigestSum, RowHasher};
+use atoll::model::ids::{Key, Namespace, PartitionId};
+use atoll::model::placement::partition_of;
+use atoll::model::record::{RecordId, RecordType};
+use atoll::model::rows::Row;
+use atoll::ports::store::{Durability, Family, Store, WriteSet};
+use atoll::storage::{RocksConfig, RocksStore, permissions, read};
+use atoll::wire::keys::digest::{DigestKey, decode_sum, encode_sum};
+use atoll::wire::keys::row::RowKey;
+use atoll::wire::values::decode_row;
 use clap::Args;
 
-use crate::cli::args::parse_key;
-use crate::cli::node::fail;
-use crate::model::digest::{DigestSum, RowHasher};
-use crate::model::ids::{Key, Namespace, PartitionId};
-use crate::model::placement::partition_of;
-use crate::model::record::{RecordId, RecordType};
-use crate::model::rows::Row;
-use crate::ports::store::{Durability, Family, Store, WriteSet};
-use crate::storage::{RocksConfig, RocksStore, permissions, read};
-use crate::wire::keys::digest::{DigestKey, decode_sum, encode_sum};
-use crate::wire::keys::row::RowKey;
-use crate::wire::values::decode_row;
-
-/// Arguments of `atoll damage`.
+/// Arguments of `atoll-testing damage`.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Flips one bit of the first byte of each value, so that `right` becomes `Right`. Never use it on data that you need.
 
 Example:
-  atoll damage --data .atoll/ap-south-1 demo greeting")]
+  atoll-testing damage --data .atoll/ap-south-1 demo greeting")]
 pub(crate) struct DamageArgs {
     /// Data directory of a stopped node
     #[arg(long, value_name = "DIR")]
@@ -38,17 +34,12 @@ pub(crate) struct DamageArgs {
     /// Namespace of the registers
     namespace: Namespace,
     /// Keys of the registers to corrupt
-    #[arg(required = true, value_parser = parse_key)]
+    #[arg(required = true, value_parser = |text: &str| Key::new(text))]
     keys: Vec<Key>,
 }
 
 impl DamageArgs {
-    pub(crate) fn run(self) -> ExitCode {
-        self.damage()
-            .map_or_else(|error| fail(&*error), |()| ExitCode::SUCCESS)
-    }
-
-    fn damage(&self) -> Result<(), Box<dyn Error>> {
+    pub(crate) fn run(&self) -> Result<(), Box<dyn Error>> {
         permissions::create_private_files();
         permissions::check_owner(&self.data)?;
         let not_a_data_dir = || {

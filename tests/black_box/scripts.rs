@@ -113,7 +113,8 @@ async fn large_numbers_keep_full_precision() {
         "{\"value\":18446744073709551614,\"value_text\":\"18446744073709551614\"}\n"
     );
     let overflow = add().expect(1).expect_stderr(&["2^64"]);
-    assert!(!overflow.stderr.contains("someone else"), "{}", overflow.stderr);
+    // An overflow is permanent, so the client must not suggest a retry.
+    assert!(!overflow.stderr.contains("hint:"), "{}", overflow.stderr);
     let number = "123456789012345678901234567890.10";
     atoll(&["map", "set", "shop", "m", "n", number, "--endpoint", &url]).expect(0);
     for arguments in [

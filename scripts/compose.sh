@@ -13,7 +13,7 @@ compose() {
   fi
 }
 
-# Reports a skip and exits successfully if no Docker engine is available. If Docker is available, a
+# Reports a skip and exits with $skipped if no Docker engine is available. If Docker is available, a
 # missing Compose is an error.
 require_docker() {
   local reason=
@@ -24,7 +24,7 @@ require_docker() {
   fi
   if [ -n "$reason" ]; then
     echo "$(basename "$0"): SKIPPED because $reason"
-    exit 0
+    exit "$skipped"
   fi
   if ! docker compose version >/dev/null 2>&1 && ! command -v docker-compose >/dev/null; then
     # Install packages only in CI, never on a developer's machine.

@@ -59,6 +59,15 @@ build_test_binaries() {
   scripts/setup && use_ccache && cargo_test --no-run --test black_box
 }
 
+# check_without_warnings ARGUMENT...: runs `cargo check` and fails on warnings. Denying warnings
+# through RUSTFLAGS would check all dependencies again, and Clippy is slower.
+check_without_warnings() {
+  local output status=0
+  output=$(cargo check --locked --color never --message-format short "$@" 2>&1) || status=$?
+  printf '%s\n' "$output"
+  [ "$status" -eq 0 ] && [[ $output != *': warning'* ]]
+}
+
 # llvm_tool NAME PACKAGE: prints the resolved path of an LLVM tool, because some tools locate their
 # libraries relative to that path. When run as root on Debian, installs PACKAGE if necessary.
 # Debian's unversioned packages are too old.
@@ -80,7 +89,7 @@ print_help() {
 }
 
 # step NAME COMMAND...: runs the command, prints its duration and records the outcome for end_steps.
-# To skip a step, the command prints the reason and returns $skipped.
+# A command that skips some or all of its work prints the reason and returns $skipped.
 skipped=75
 failed_steps=()
 skipped_steps=()
@@ -102,7 +111,11 @@ step() {
 # Prints a summary of failed and skipped steps. Fails if any step failed.
 end_steps() {
   local name outcome='all ok'
-  for name in "${skipped_steps[@]}"; do outcome="ok, skipped: $name"; done
+  for name in "${skipped_steps[@]}"; do
+    # The prefix shows the line in the summary of a GitHub Actions run.
+    printf '%sskipped, fully or in part: %s\n' "${GITHUB_ACTIONS:+::warning::}" "$name"
+    outcome="ok, ${#skipped_steps[@]} skipped"
+  done
   for name in "${failed_steps[@]}"; do printf 'failed: %s\n' "$name"; outcome=FAILED; done
   printf 'scripts/%s: %s (%d s)\n' "$(basename "$0")" "$outcome" "$SECONDS"
   [ "$outcome" != FAILED ]

@@ -353,7 +353,13 @@ pub fn show_failure(report: &Report) {
         nodes => format!(" --nodes {nodes}"),
     };
     let seed = report.seed;
-    println!("--- reproduce with: scripts/simulate{nodes} --seed {seed}");
+    // A failed debug assertion does not reproduce in the optimized build.
+    let build = if cfg!(debug_assertions) {
+        " --unoptimized"
+    } else {
+        ""
+    };
+    println!("--- reproduce with: scripts/simulate{build}{nodes} --seed {seed}");
 }
 
 fn show_situations(situations: &BTreeMap<&'static str, u64>) {

@@ -1,0 +1,53 @@
+# Runs each part of `scripts/test --full` as a separate job. See docs/internals/testing.md.
+name: Long suite
+
+on:
+  schedule:
+    - cron: "17 2 * * *"
+  workflow_dispatch:
+
+permissions:
+  contents: read
+
+concurrency:
+  group: long-suite-${{ github.ref }}
+
+jobs:
+  part:
+    name: ${{ matrix.part }}
+    runs-on: ubuntu-24.04
+    timeout-minutes: 120
+    strategy:
+      fail-fast: false
+      matrix:
+        include:
+          - { part: gate, cache: test }
+          - { part: simulation, cache: simulation }
+          - { part: mutations, cache: simulation }
+          - { part: fuzz, cache: test }
+          - { part: ignored, cache: test }
+          - { part: three-nodes, cache: test }
+          - { part: instructions, cache: test }
+          - { part: compose, cache: test }
+          - { part: chart, cache: check }
+          - { part: s3, cache: s3 }
+          - { part: minimal, cache: check }
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - uses: ./.github/actions/setup
+        with:
+          cache: ${{ matrix.cache }}
+          # Only the job that a cache is named after updates it.
+          save-cache: ${{ matrix.cache == matrix.part }}
+      - name: Install Valgrind
+        if: matrix.part == 'instructions'
+        run: sudo apt-get update && sudo apt-get install -y --no-install-recommends valgrind
+      - run: scripts/test --full ${{ matrix.part }}
+      - name: Upload the failing inputs
+        if: failure() && matrix.part == 'fuzz'
+        uses: actions/upload-artifact@v4
+        with:
+          name: fuzz-failures
+          path: tests/fuzz/corpus/*/crash-*

@@ -96,12 +96,6 @@ impl Hlc {
     pub fn plus(self, count: u64) -> Self {
         Self(self.0.saturating_add(count))
     }
-
-    /// Returns the immediately preceding timestamp, saturating at zero.
-    #[must_use]
-    pub fn before(self) -> Self {
-        Self(self.0.saturating_sub(1))
-    }
 }
 
 impl fmt::Debug for Hlc {

@@ -125,12 +125,6 @@ impl LagTracker {
         self.caught_up_at = self.caught_up_at.max(at);
         self.has_caught_up = true;
     }
-
-    /// Returns the arrival time of the peer's latest report.
-    #[must_use]
-    pub fn last_report_at(&self) -> Option<Tick> {
-        self.last_report_at
-    }
 }
 
 #[cfg(test)]

@@ -5,10 +5,10 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::PathBuf;
 use std::time::Duration;
 
-use clap::{Args, ValueEnum};
+use clap::Args;
 
 use crate::cli::client::Client;
-use crate::cli::client::cluster::Health;
+use crate::cli::client::cluster::{Health, Probe};
 use crate::cli::client_command::Context;
 use crate::cli::endpoints::BaseUrl;
 use crate::cli::error::{CliError, Outcome};
@@ -34,28 +34,6 @@ pub(crate) struct HealthArgs {
     /// Cluster configuration that contains the node's listen address
     #[arg(long, value_name = "FILE", default_value = "regions.toml", requires = "node")]
     config: PathBuf,
-}
-
-/// A health probe.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-pub(crate) enum Probe {
-    /// Check that the node can serve requests
-    Ready,
-    /// Check that the process responds; use this to trigger restarts
-    Live,
-    /// Check that the node's region should receive traffic
-    Region,
-}
-
-impl Probe {
-    /// Returns the probe's URL path segment.
-    pub(crate) fn name(self) -> &'static str {
-        match self {
-            Self::Ready => "ready",
-            Self::Live => "live",
-            Self::Region => "region",
-        }
-    }
 }
 
 /// Runs `health`.

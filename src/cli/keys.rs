@@ -3,11 +3,10 @@
 use clap::Args;
 use serde::Deserialize;
 
-use crate::cli::client::types::PageQuery;
+use crate::cli::client::types::{PageQuery, RecordKind};
 use crate::cli::client_command::Context;
 use crate::cli::error::{CliError, Outcome};
 use crate::cli::pages::Pages;
-use crate::cli::records::RecordKind;
 use crate::cli::text;
 use crate::model::ids::Namespace;
 

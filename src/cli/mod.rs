@@ -1,7 +1,7 @@
 //! The command-line interface. Turns arguments into requests, and responses into text and exit
 //! codes.
 //!
-//! `Command` has two kinds of commands: clients of running nodes (`client_command`), which depend
+//! `Command` has two kinds of commands: clients of running nodes (`ClientCommand`), which depend
 //! only on the HTTP API, and commands that run or set up nodes. This module contains no storage or
 //! replication logic.
 
@@ -51,8 +51,11 @@ use std::process::ExitCode;
 
 use clap::{Parser, Subcommand};
 
-use crate::cli::client_command::ClientCommand;
+use crate::cli::client_command::Context;
 use crate::cli::connection::ConnectionArgs;
+use crate::cli::error::{CliError, Outcome};
+use crate::cli::lab::bench;
+use crate::cli::records::RecordCommand;
 
 /// Atoll: an active-active, multi-region store
 ///
@@ -98,6 +101,84 @@ enum Command {
     // Clients of running nodes.
     #[command(flatten)]
     Client(ClientCommand),
+}
+
+/// Commands that connect to running nodes.
+#[derive(Debug, Subcommand)]
+enum ClientCommand {
+    #[command(flatten)]
+    Record(RecordCommand),
+    /// Apply several writes to keys in one group atomically
+    Batch(batch::BatchArgs),
+    /// List keys in byte order
+    Keys(keys::KeysArgs),
+    /// Configure or list namespaces
+    #[command(subcommand)]
+    Namespace(namespace::NamespaceCommand),
+    /// Transfer and manage objects or whole directories over S3: put, get, list, stat, rm, cp
+    Object(object::ObjectArgs),
+    /// Create, list and delete buckets, and configure versioning
+    Bucket(bucket::BucketArgs),
+    /// Load records from a file or a pipe into registers
+    Load(load::LoadArgs),
+    /// Measure a node's throughput and latency
+    Bench(bench::BenchArgs),
+    /// Show regions, nodes, links, lag and backlog
+    Status(status::StatusArgs),
+    /// Check the health of the local node; prints one line and sets the exit code
+    Health(health::HealthArgs),
+    /// Check whether all regions hold the same data
+    Digest(digest::DigestArgs),
+    /// Check stored rows for silent corruption
+    Scrub(scrub::ScrubArgs),
+    /// Repair rows that differ between regions, using one region as the source of truth
+    Repair(scrub::RepairArgs),
+    /// Show the versions that lost a conflict, with their values
+    Conflicts(conflicts::ConflictsArgs),
+    /// Pause or resume the link to another region
+    #[command(subcommand)]
+    Link(link::LinkCommand),
+    /// Show, add, drain or remove nodes of the region
+    #[command(subcommand)]
+    Node(nodes::NodeCommand),
+    /// Create, manage and revoke access keys
+    #[command(subcommand)]
+    Key(key::KeyCommand),
+    /// Show or verify a node's audit log
+    #[command(subcommand)]
+    Audit(audit::AuditCommand),
+    /// Save an access key for later commands
+    Login(login::LoginArgs),
+    /// Show a node's configuration, or reload regions.toml
+    #[command(subcommand)]
+    Config(config::ConfigCommand),
+}
+
+impl ClientCommand {
+    async fn run(self, context: &mut Context) -> Result<Outcome, CliError> {
+        match self {
+            Self::Record(command) => command.run(context).await,
+            Self::Batch(args) => batch::run(args, context).await,
+            Self::Keys(args) => keys::run(args, context).await,
+            Self::Namespace(command) => namespace::run(command, context).await,
+            Self::Object(args) => object::run(args, context).await,
+            Self::Bucket(args) => bucket::run(args, context).await,
+            Self::Load(args) => load::run(args, context).await,
+            Self::Bench(args) => bench::run(args, context).await,
+            Self::Status(args) => status::run(args, context).await,
+            Self::Health(args) => health::run(args, context).await,
+            Self::Digest(args) => digest::run(args, context).await,
+            Self::Scrub(args) => scrub::run(args, context).await,
+            Self::Repair(args) => scrub::repair(args, context).await,
+            Self::Conflicts(args) => conflicts::run(args, context).await,
+            Self::Link(command) => link::run(command, context).await,
+            Self::Node(command) => nodes::run(command, context).await,
+            Self::Key(command) => key::run(command, context).await,
+            Self::Audit(command) => audit::run(command, context).await,
+            Self::Login(args) => login::run(args, context).await,
+            Self::Config(command) => config::run(command, context).await,
+        }
+    }
 }
 
 /// Entry point of the binary. Parses the arguments, runs the command and returns the exit code.

@@ -9,6 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use futures_util::future::join_all;
 use serde_json::{Value, json};
 
+use crate::cli::client::cluster::{NodeScrub, NodeStatus, RegionDigest};
 use crate::cli::client::{Client, ClientError, WithRawJson};
 use crate::cli::client_command::Context;
 use crate::cli::connection::RequestOptions;
@@ -58,6 +59,38 @@ where
                 "error": error.reason(),
             }),
         }
+    }
+}
+
+impl RegionInfo for WithRawJson<NodeStatus> {
+    fn region(&self) -> Option<&str> {
+        Some(&self.1.region)
+    }
+
+    fn regions(&self) -> impl Iterator<Item = &str> {
+        self.1.peers.iter().map(|peer| peer.region.as_str())
+    }
+}
+
+impl RegionInfo for WithRawJson<NodeScrub> {
+    fn region(&self) -> Option<&str> {
+        Some(&self.1.region)
+    }
+
+    /// Returns an empty iterator. A node reports scrub progress only for its own disk, so other
+    /// regions cannot be queried through it.
+    fn regions(&self) -> impl Iterator<Item = &str> {
+        std::iter::empty()
+    }
+}
+
+impl RegionInfo for (Option<String>, RegionDigest) {
+    fn region(&self) -> Option<&str> {
+        self.0.as_deref()
+    }
+
+    fn regions(&self) -> impl Iterator<Item = &str> {
+        self.1.regions.iter().map(String::as_str)
     }
 }
 

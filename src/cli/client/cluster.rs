@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use clap::ValueEnum;
 use hyper::Method;
 use hyper::header::HeaderName;
 use serde::de::IgnoredAny;
@@ -10,8 +11,6 @@ use serde_json::value::RawValue;
 
 use super::types::PageQuery;
 use super::{Client, ClientError, Request, RequestPath, WithRawJson, insert_header};
-use crate::cli::health::Probe;
-use crate::cli::survey::RegionInfo;
 use crate::model::ids::{Namespace, NodeId, RegionId, Tenant};
 
 const ATOLL_SESSION: &str = "atoll-session";
@@ -114,6 +113,28 @@ pub(crate) struct CorruptPartition {
 pub(crate) struct UnreadablePartition {
     pub(crate) partition: usize,
     pub(crate) error: String,
+}
+
+/// A health probe.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+pub(crate) enum Probe {
+    /// Check that the node can serve requests
+    Ready,
+    /// Check that the process responds; use this to trigger restarts
+    Live,
+    /// Check that the node's region should receive traffic
+    Region,
+}
+
+impl Probe {
+    /// Returns the probe's URL path segment.
+    pub(crate) fn name(self) -> &'static str {
+        match self {
+            Self::Ready => "ready",
+            Self::Live => "live",
+            Self::Region => "region",
+        }
+    }
 }
 
 /// The response to a health probe.
@@ -265,38 +286,6 @@ pub(crate) struct ConflictsPage {
     pub(crate) conflicts: Vec<serde_json::Value>,
     /// Cursor for the next page.
     pub(crate) next: Option<String>,
-}
-
-impl RegionInfo for WithRawJson<NodeStatus> {
-    fn region(&self) -> Option<&str> {
-        Some(&self.1.region)
-    }
-
-    fn regions(&self) -> impl Iterator<Item = &str> {
-        self.1.peers.iter().map(|peer| peer.region.as_str())
-    }
-}
-
-impl RegionInfo for WithRawJson<NodeScrub> {
-    fn region(&self) -> Option<&str> {
-        Some(&self.1.region)
-    }
-
-    /// Returns an empty iterator. A node reports scrub progress only for its own disk, so other
-    /// regions cannot be queried through it.
-    fn regions(&self) -> impl Iterator<Item = &str> {
-        std::iter::empty()
-    }
-}
-
-impl RegionInfo for (Option<String>, RegionDigest) {
-    fn region(&self) -> Option<&str> {
-        self.0.as_deref()
-    }
-
-    fn regions(&self) -> impl Iterator<Item = &str> {
-        self.1.regions.iter().map(String::as_str)
-    }
 }
 
 impl Client {

@@ -9,11 +9,10 @@ use serde_json::value::RawValue;
 use serde_json::{Map, Value};
 
 use super::types::{
-    KeysPage, NamespaceUse, Namespaces, PageQuery, PutOptions, Receipt, RecordName, RegisterResponse,
-    RegisterValue, collection,
+    KeysPage, NamespaceUse, Namespaces, PageQuery, PutOptions, Receipt, RecordKind, RecordName,
+    RegisterResponse, RegisterValue, collection,
 };
 use super::{Client, ClientError, Request, RequestPath, absent_as_none, insert_header};
-use crate::cli::records::RecordKind;
 use crate::model::ids::{Namespace, SubKey};
 
 impl Client {

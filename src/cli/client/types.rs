@@ -1,13 +1,36 @@
 //! Request and response types for [`super::data`].
 
 use bytes::Bytes;
+use clap::ValueEnum;
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 
 use super::{BufferedResponse, ClientError, RequestPath};
-use crate::cli::records::RecordKind;
 use crate::cli::text;
 use crate::model::ids::{Key, Namespace};
+
+/// The types of records.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+pub(crate) enum RecordKind {
+    /// Raw bytes.
+    Registers,
+    /// Numbers.
+    Counters,
+    /// Sets of strings.
+    Sets,
+    /// Maps with JSON values.
+    Maps,
+    /// Boolean flags.
+    Flags,
+}
+
+impl RecordKind {
+    /// Returns the plural name used in URL paths.
+    pub(crate) fn plural(self) -> String {
+        let name = self.to_possible_value().expect("no type is hidden");
+        name.get_name().to_owned()
+    }
+}
 
 /// The namespace and key of a record, without its type.
 #[derive(Debug, Clone, Copy)]

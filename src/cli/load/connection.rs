@@ -8,9 +8,9 @@ use std::time::Instant;
 
 use tokio::sync::{OwnedSemaphorePermit, mpsc};
 
-use super::engine::Shared;
 use super::nodes::Nodes;
 use super::record::Record;
+use super::shared::Shared;
 use super::stats::StopReason;
 use crate::cli::backoff;
 use crate::cli::client::ClientError;

@@ -12,8 +12,9 @@ use axum::http::{HeaderMap, StatusCode};
 use axum::response::{IntoResponse, Response};
 use axum::routing::put;
 
-use super::engine::{self, Plan, Shared};
+use super::engine;
 use super::nodes::Nodes;
+use super::shared::{Plan, Shared};
 use super::stats::{StopReason, Summary};
 use crate::cli::client::Client;
 use crate::cli::connection::RequestOptions;

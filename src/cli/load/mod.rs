@@ -8,6 +8,7 @@ mod load_test;
 mod nodes;
 mod progress;
 pub(crate) mod record;
+mod shared;
 mod stats;
 
 use std::path::PathBuf;
@@ -23,9 +24,9 @@ use crate::cli::client_command::Context;
 use crate::cli::error::{CliError, Outcome};
 use crate::cli::limits;
 use crate::model::ids::Namespace;
-use engine::{Plan, Shared};
 use nodes::Nodes;
 use record::Format;
+use shared::{Plan, Shared};
 use stats::StopReason;
 
 /// Read buffer size, large enough to need only a few system calls per MiB.

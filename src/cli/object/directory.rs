@@ -4,7 +4,13 @@ use std::path::{Path, PathBuf};
 
 use crate::cli::client::s3::ObjectName;
 use crate::cli::error::CliError;
-use crate::cli::object::put::LocalFile;
+
+/// A local file and its destination object.
+pub(super) struct LocalFile {
+    pub(super) path: PathBuf,
+    pub(super) size: u64,
+    pub(super) object: ObjectName,
+}
 
 /// Recursively lists the files in a directory and assigns each an object name under `base`. Follows
 /// symlinks to files. Skips symlinks to directories, because they could form a cycle.

@@ -12,7 +12,7 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 
 use super::checksum::{CRC64NVME, Checksum};
-use super::put::LocalFile;
+use super::directory::LocalFile;
 use super::transfer::Transfer;
 use crate::cli::client::s3::{ObjectName, ObjectOptions, S3Client};
 use crate::cli::connection::RequestOptions;

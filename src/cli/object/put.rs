@@ -19,7 +19,7 @@ use crate::cli::client_command::Context;
 use crate::cli::error::{CliError, Outcome};
 use crate::cli::limits;
 use crate::cli::object::checksum::{self, CRC64NVME, Checksum};
-use crate::cli::object::directory::files_in;
+use crate::cli::object::directory::{LocalFile, files_in};
 use crate::cli::object::transfer::{Transfer, TransferredObject};
 use crate::cli::object::{RequestsArg, checksum_of_file, into_prefix};
 use crate::model::limits::UPLOAD_PARTS_MAX;
@@ -49,13 +49,6 @@ pub(crate) struct PutArgs {
     new: bool,
     #[command(flatten)]
     requests: RequestsArg,
-}
-
-/// A local file and its destination object.
-pub(super) struct LocalFile {
-    pub(super) path: PathBuf,
-    pub(super) size: u64,
-    pub(super) object: ObjectName,
 }
 
 /// Runs `object put`.

@@ -6,9 +6,9 @@ use serde_json::json;
 use serde_json::value::RawValue;
 
 use crate::cli::args::{self, IdempotencyArgs, RecordArgs};
+use crate::cli::client::types::RecordKind::Counters;
 use crate::cli::client_command::Context;
 use crate::cli::error::{CliError, Outcome};
-use crate::cli::records::RecordKind::Counters;
 
 /// Subcommands of `counter`.
 #[derive(Debug, Subcommand)]

@@ -3,9 +3,9 @@
 use clap::Args;
 
 use crate::cli::args::RecordArgs;
+use crate::cli::client::types::RecordKind::Registers;
 use crate::cli::client_command::Context;
 use crate::cli::error::{CliError, Outcome};
-use crate::cli::records::RecordKind::Registers;
 
 /// Arguments of `delete`.
 #[derive(Debug, Args)]

@@ -5,9 +5,9 @@ use serde::{Deserialize, Serialize};
 use serde_json::json;
 
 use crate::cli::args::RecordArgs;
+use crate::cli::client::types::RecordKind::Flags;
 use crate::cli::client_command::Context;
 use crate::cli::error::{CliError, Outcome, note};
-use crate::cli::records::RecordKind::Flags;
 use crate::cli::text;
 
 /// Subcommands of `flag`.

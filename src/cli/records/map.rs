@@ -8,10 +8,10 @@ use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 
 use crate::cli::args::{RecordArgs, ValueSource, parse_sub_key};
+use crate::cli::client::types::RecordKind::Maps;
 use crate::cli::client_command::Context;
 use crate::cli::error::{CliError, Outcome, note};
 use crate::cli::pages::Pages;
-use crate::cli::records::RecordKind::Maps;
 use crate::cli::text;
 use crate::model::ids::SubKey;
 use crate::model::limits;

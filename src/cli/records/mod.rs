@@ -1,6 +1,5 @@
-//! Commands that read and write each record type, and the type names for `atoll keys --type`. To
-//! add a type, extend `RecordCommand` and `RecordKind`, and implement the command in a new
-//! submodule.
+//! Commands that read and write each record type. To add a type, extend `RecordCommand` and the
+//! client's `RecordKind`, and implement the command in a new submodule.
 
 mod counter;
 mod delete;
@@ -10,7 +9,7 @@ mod map;
 mod put;
 mod set;
 
-use clap::{Subcommand, ValueEnum};
+use clap::Subcommand;
 
 use crate::cli::client_command::Context;
 use crate::cli::error::{CliError, Outcome};
@@ -49,28 +48,5 @@ impl RecordCommand {
             Self::Map(command) => map::run(command, context).await,
             Self::Flag(command) => flag::run(command, context).await,
         }
-    }
-}
-
-/// The types of records.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-pub(crate) enum RecordKind {
-    /// Raw bytes.
-    Registers,
-    /// Numbers.
-    Counters,
-    /// Sets of strings.
-    Sets,
-    /// Maps with JSON values.
-    Maps,
-    /// Boolean flags.
-    Flags,
-}
-
-impl RecordKind {
-    /// Returns the plural name used in URL paths.
-    pub(crate) fn plural(self) -> String {
-        let name = self.to_possible_value().expect("no type is hidden");
-        name.get_name().to_owned()
     }
 }

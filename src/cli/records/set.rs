@@ -7,12 +7,12 @@ use tokio::io::BufReader;
 
 use crate::cli::args::{RecordArgs, hint_if_terminal, parse_sub_key};
 use crate::cli::client::Client;
+use crate::cli::client::types::RecordKind::Sets;
 use crate::cli::client_command::Context;
 use crate::cli::error::{CliError, Outcome};
 use crate::cli::limits::MEMBER_BATCH_BYTES_MAX;
 use crate::cli::lines::LineReader;
 use crate::cli::pages::Pages;
-use crate::cli::records::RecordKind::Sets;
 use crate::cli::text;
 use crate::model::ids::SubKey;
 use crate::model::limits::OPERATIONS_PER_REQUEST_MAX;

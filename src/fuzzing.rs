@@ -12,7 +12,8 @@ use std::sync::Arc;
 use bytes::Bytes;
 use futures_util::FutureExt as _;
 
-use crate::api::{self, endpoints, path, query::Query};
+use crate::api::query::Query;
+use crate::api::{self, endpoints, path, routes};
 use crate::cli::lines::LineReader;
 use crate::cli::load::record::RecordReader;
 use crate::config::ClusterConfig;
@@ -35,7 +36,7 @@ pub fn percent_decoded(text: &str) -> Option<String> {
 /// Returns the route template that matches a raw path, and the raw path parameters.
 #[must_use]
 pub fn route(path: &str) -> Option<(&'static str, [&str; 3])> {
-    endpoints::find(None, path).map(|found| (found.endpoint.path, found.params))
+    routes::find(None, path).map(|found| (found.endpoint.path, found.params))
 }
 
 /// The results of parsing one URL path segment as a namespace, key, subkey and region.

@@ -7,11 +7,10 @@ use std::collections::BTreeMap;
 
 use atoll::model::change::{Content, Delta};
 use atoll::model::ids::{RegionId, SubKey};
-use atoll::model::object::{ObjectSummary, ObjectValue};
+use atoll::model::object::ObjectValue;
 use atoll::model::record::{RecordType, RowId, Version};
-use atoll::model::rows::Row;
+use atoll::model::rows::{ListedVersion, ObjectSummary, Row, Summary};
 use atoll::model::vector::Dot;
-use atoll::model::workspace::{ListedVersion, Summary};
 use atoll::wire::keys::names::NameKey;
 use atoll::wire::keys::row::RowKey;
 use atoll::wire::values::{decode_row, decode_summary};

@@ -16,9 +16,8 @@ use tokio::time::{Instant, timeout_at};
 
 use crate::api::endpoints::{Endpoint, Handler, RouteMatch};
 use crate::api::problem::{Code, Problem};
-use crate::api::server::Owner;
-use crate::api::v1::data::errors;
-use crate::api::{Api, headers, path};
+use crate::api::server::{Encrypted, Owner};
+use crate::api::{Api, errors, headers, path};
 use crate::auth::AuthKey;
 use crate::context::NodeContext;
 use crate::context::key_usage::{KeyUsage, TooManyRequests, count_request};
@@ -117,10 +116,6 @@ pub(crate) async fn check(
     );
     Err(Problem::new(Code::Forbidden, detail))
 }
-
-/// Request extension that marks a request as received over TLS.
-#[derive(Debug, Clone, Copy)]
-pub(crate) struct Encrypted;
 
 /// Returns the policy condition values that are available for every request.
 pub(crate) fn policy_context(headers: &HeaderMap, extensions: &Extensions) -> RequestContext {

@@ -13,8 +13,8 @@ use http_body_util::BodyExt as _;
 use serde::{Deserialize, Deserializer};
 use tokio::time::{Instant, timeout_at};
 
+use crate::api::errors;
 use crate::api::problem::{Code, Problem};
-use crate::api::v1::data::errors;
 use crate::context::admissions::Admission;
 use crate::model::limits;
 

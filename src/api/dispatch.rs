@@ -22,13 +22,13 @@ use tracing::Instrument as _;
 
 use crate::api::audit::AuditTrail;
 use crate::api::body::RequestBody;
-use crate::api::endpoints::{self, Handler, RouteMatch, Verb};
+use crate::api::endpoints::{Handler, RouteMatch, Verb};
 use crate::api::headers::ATOLL_REGION;
 use crate::api::http_request::{self, HttpRequest};
 use crate::api::problem::{Code, Problem};
 use crate::api::query::Query;
-use crate::api::v1::data::{self, errors};
-use crate::api::{Api, ObservedRequest, RequestKind, access, responses, server, traces};
+use crate::api::v1::data;
+use crate::api::{Api, ObservedRequest, RequestKind, access, errors, responses, routes, server, traces};
 use crate::context::admissions::{Admission, Admissions};
 use crate::model::access::{AccessKeyId, Principal};
 use crate::model::session::Consistency;
@@ -41,7 +41,7 @@ pub(crate) async fn dispatch(api: Arc<Api>, request: Request) -> Result<Response
     let (parts, stream) = request.into_parts();
     let mut body = RequestBody::new(stream, api.settings.body_timeout);
     let (verb, level) = (Verb::from_method(&parts.method), OnceLock::new());
-    let route = endpoints::find(verb, parts.uri.path());
+    let route = routes::find(verb, parts.uri.path());
     let trace = traces::start(api, &parts.headers);
     let routed = Routed {
         route,
@@ -214,9 +214,7 @@ async fn read_admin_body(
 }
 
 fn method_not_allowed(method: &Method, path: &str) -> Problem {
-    let matching: Vec<_> = endpoints::all()
-        .filter(|endpoint| endpoint.path == path)
-        .collect();
+    let matching: Vec<_> = routes::all().filter(|endpoint| endpoint.path == path).collect();
     let verbs = Verb::ALL.into_iter();
     let verbs = verbs.filter(|verb| matching.iter().any(|endpoint| endpoint.accepts(*verb)));
     let verbs: Vec<_> = verbs.map(Verb::name).collect();

@@ -1,22 +1,19 @@
-//! The endpoint table.
+//! Entries of the endpoint table, which `routes` assembles.
 //!
 //! Each entry holds the method, path, handler, accepted parameters and OpenAPI documentation.
 //! Entries are defined next to their handlers, with one file per record type.
-//!
-//! Paths are matched before percent-decoding. Literals must match exactly. A path parameter matches
-//! any segment, even an empty one, so that the handler can return a specific error.
 
 use axum::body::Body;
 use axum::http::{Method, Response};
 use futures_util::future::BoxFuture;
+use serde_json::Value;
 use utoipa::ToSchema;
+use utoipa::openapi::{RefOr, Schema};
 
+use crate::api::Api;
 use crate::api::http_request::HttpRequest;
-use crate::api::openapi::{self, SchemaFn};
 use crate::api::problem::Problem;
-use crate::api::v1::cluster;
-use crate::api::v1::data::{self, BuildOperation, RenderRead};
-use crate::api::{Api, health};
+use crate::api::v1::data::{BuildOperation, RenderRead};
 use crate::model::access::{Resource, Role};
 use crate::model::record::RecordType;
 
@@ -90,6 +87,19 @@ pub(crate) enum Handler {
     Probe(HandlerFn),
 }
 
+/// Named schemas of request and response bodies.
+pub(crate) type Schemas = Vec<(String, RefOr<Schema>)>;
+
+/// A function that registers a type's schema and its dependencies, and returns a `$ref` to it.
+pub(crate) type SchemaFn = fn(&mut Schemas) -> Value;
+
+/// Registers the schema of `T` and its dependencies, and returns a `$ref` to it.
+pub(crate) fn reference<T: ToSchema>(schemas: &mut Schemas) -> Value {
+    schemas.push((T::name().into_owned(), T::schema()));
+    T::schemas(schemas);
+    serde_json::json!({"$ref": format!("#/components/schemas/{}", T::name())})
+}
+
 /// The content type of a request or response body.
 #[derive(Clone, Copy)]
 pub(crate) enum Content {
@@ -100,7 +110,7 @@ pub(crate) enum Content {
 }
 
 pub(crate) const fn json<T: ToSchema>() -> Content {
-    Content::Json(openapi::reference::<T>)
+    Content::Json(reference::<T>)
 }
 
 /// Describes a request body: its label in error messages, size limit and content type.
@@ -201,19 +211,6 @@ impl Endpoint {
             payload: None,
             responses: [None; 3],
         }
-    }
-
-    /// Creates the endpoint that lists the keys of a record type.
-    pub(crate) const fn keys(path: &'static str, record_type: RecordType) -> Self {
-        let handler = Handler::Read(record_type, data::keys);
-        Self::new(
-            Verb::Get,
-            path,
-            "Lists the keys of this record type, in byte order.",
-            handler,
-        )
-        .query(KEYS)
-        .responses(200, "A page of keys", json::<data::Keys>())
     }
 
     pub(crate) const fn query(mut self, query: &'static [Parameter]) -> Self {
@@ -321,7 +318,7 @@ impl Endpoint {
     }
 
     /// Returns the raw path parameters, or `None` if `path` does not match the template.
-    fn match_path<'a>(&self, path: &'a str) -> Option<[&'a str; 3]> {
+    pub(super) fn match_path<'a>(&self, path: &'a str) -> Option<[&'a str; 3]> {
         let mut params = [""; 3];
         let mut rest = path.strip_prefix(self.literals[0])?;
         for (name, literal) in params.iter_mut().zip(&self.literals[1..]).take(self.param_count) {
@@ -333,18 +330,6 @@ impl Endpoint {
     }
 }
 
-/// Returns the sections of the endpoint table. Record endpoints come first because they are
-/// requested most often.
-fn sections() -> impl Iterator<Item = &'static [Endpoint]> {
-    let others = [cluster::ENDPOINTS, health::ENDPOINTS];
-    data::ENDPOINTS.iter().copied().chain(others)
-}
-
-/// Iterates over all endpoints.
-pub(crate) fn all() -> impl Iterator<Item = &'static Endpoint> {
-    sections().flatten()
-}
-
 /// The result of routing a request.
 #[derive(Clone, Copy)]
 pub(crate) struct RouteMatch<'a> {
@@ -353,53 +338,4 @@ pub(crate) struct RouteMatch<'a> {
     pub(crate) index: usize,
     /// Raw path parameters, in order. Unused slots are empty.
     pub(crate) params: [&'a str; 3],
-}
-
-/// Finds the endpoint for a method and raw path. If the path exists but does not support the
-/// method, returns an endpoint for another method so that the caller can respond with 405.
-pub(crate) fn find(verb: Option<Verb>, path: &str) -> Option<RouteMatch<'_>> {
-    let verb = match verb {
-        Some(Verb::Head) => Some(Verb::Get),
-        other => other,
-    };
-    search(path, |endpoint| Some(endpoint.verb) == verb).or_else(|| search(path, |_| true))
-}
-
-fn search(path: &str, predicate: impl Fn(&Endpoint) -> bool) -> Option<RouteMatch<'_>> {
-    let mut index = 0;
-    for section in sections() {
-        for endpoint in section {
-            if predicate(endpoint)
-                && let Some(params) = endpoint.match_path(path)
-            {
-                return Some(RouteMatch {
-                    endpoint,
-                    index,
-                    params,
-                });
-            }
-            index += 1;
-        }
-    }
-    None
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn every_path_routes_to_its_endpoint() {
-        for endpoint in all() {
-            let found = find(Some(endpoint.verb), endpoint.path).unwrap();
-            let expected = (endpoint.verb, endpoint.path);
-            assert_eq!((found.endpoint.verb, found.endpoint.path), expected);
-            let params = endpoint
-                .path
-                .split('/')
-                .filter(|segment| segment.starts_with('{'));
-            let found = found.params.into_iter().filter(|name| !name.is_empty());
-            assert!(params.eq(found), "{}", endpoint.path);
-        }
-    }
 }

@@ -5,12 +5,11 @@ use std::sync::OnceLock;
 use axum::http::HeaderMap;
 use bytes::Bytes;
 
-use crate::api::Api;
 use crate::api::access::Caller;
 use crate::api::endpoints::{Endpoint, Verb};
 use crate::api::problem::Problem;
 use crate::api::query::Query;
-use crate::api::v1::data::errors;
+use crate::api::{Api, errors};
 use crate::context::admissions::Admission;
 use crate::context::policies::PolicyBudget;
 use crate::model::ids::Namespace;

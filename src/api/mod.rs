@@ -4,12 +4,12 @@
 //! Each API has a directory: `v1` (with `data` and `cluster`), `health`, and `s3`, which uses a
 //! separate protocol and port. The other modules are shared:
 //!
-//! - `endpoints`: the endpoint table
+//! - `endpoints` and `routes`: the endpoint table
 //! - `dispatch`: the request pipeline
 //! - `access`: authentication and authorization
 //! - `audit`: audit logging
 //! - `path`, `query`, `headers` and `body`: request parsing
-//! - `problem`: RFC 9457 error responses
+//! - `problem` and `errors`: RFC 9457 error responses
 //! - `openapi`: the OpenAPI document
 //! - `server`: listeners and connections
 //!
@@ -27,6 +27,7 @@ mod body;
 mod disclosure_test;
 mod dispatch;
 pub(crate) mod endpoints;
+mod errors;
 mod headers;
 #[cfg(test)]
 mod headers_test;
@@ -45,6 +46,7 @@ pub(crate) mod problem;
 pub(crate) mod query;
 mod redact;
 mod responses;
+pub(crate) mod routes;
 pub mod s3;
 pub mod server;
 #[cfg(test)]

@@ -4,7 +4,8 @@ use std::time::Duration;
 
 use axum::http::StatusCode;
 
-use crate::api::endpoints::{self, Verb};
+use crate::api::endpoints::Verb;
+use crate::api::routes;
 use crate::model::session::Consistency;
 
 /// The metric labels of a request: endpoint, method and consistency level. Each combination maps to
@@ -32,14 +33,14 @@ impl RequestKind {
 
     /// Returns the kind of an S3 request. S3 operations are not in the endpoint table.
     pub(crate) fn for_s3(verb: Option<Verb>) -> Self {
-        Self::new(Some(endpoints::all().count()), verb, None)
+        Self::new(Some(routes::all().count()), verb, None)
     }
 
     /// Returns the number of possible label combinations.
     #[must_use]
     pub fn count() -> usize {
         // One extra slot for unmatched paths and one for S3.
-        (endpoints::all().count() + 2) * VERBS * LEVELS
+        (routes::all().count() + 2) * VERBS * LEVELS
     }
 
     /// Returns the label combination with the given index, which must be less than [`Self::count`].
@@ -67,7 +68,7 @@ impl RequestKind {
         let Some(index) = self.endpoint else {
             return "unmatched";
         };
-        let endpoint = endpoints::all().nth(index);
+        let endpoint = routes::all().nth(index);
         endpoint.map_or("s3", |endpoint| endpoint.path)
     }
 

@@ -5,34 +5,20 @@ use std::sync::LazyLock;
 
 use bytes::Bytes;
 use serde_json::{Map, Value, json};
-use utoipa::ToSchema;
-use utoipa::openapi::{RefOr, Schema};
 
 use crate::api::endpoints::Parameter::{Choice, Number, Text};
-use crate::api::endpoints::{self, Content, Endpoint, Handler, Parameter, Verb};
+use crate::api::endpoints::{Content, Endpoint, Handler, Parameter, Schemas, Verb, reference};
 use crate::api::problem::{Code, PROBLEM_MEDIA_TYPE, ProblemSchema};
+use crate::api::routes;
 use crate::model::access::Resource;
 use crate::model::record::RecordType;
-
-/// Named schemas of request and response bodies.
-pub(crate) type Schemas = Vec<(String, RefOr<Schema>)>;
-
-/// A function that registers a type's schema and its dependencies, and returns a `$ref` to it.
-pub(crate) type SchemaFn = fn(&mut Schemas) -> Value;
-
-/// Registers the schema of `T` and its dependencies, and returns a `$ref` to it.
-pub(crate) fn reference<T: ToSchema>(schemas: &mut Schemas) -> Value {
-    schemas.push((T::name().into_owned(), T::schema()));
-    T::schemas(schemas);
-    json!({"$ref": format!("#/components/schemas/{}", T::name())})
-}
 
 /// The serialized OpenAPI document, shared by all nodes in the process.
 pub(crate) static DOCUMENT: LazyLock<Bytes> = LazyLock::new(|| Bytes::from(document().to_string()));
 
 fn document() -> Value {
     let (mut paths, mut schemas) = (Map::new(), Schemas::new());
-    for endpoint in endpoints::all() {
+    for endpoint in routes::all() {
         let operations = paths.entry(endpoint.path).or_insert_with(|| json!({}));
         operations[endpoint.verb.name().to_lowercase()] = operation(endpoint, &mut schemas);
         if endpoint.verb == Verb::Get && endpoint.has_entity_tag() {

@@ -5,11 +5,10 @@ use axum::body::HttpBody as _;
 use axum::http::{HeaderValue, Response, StatusCode, header};
 use serde::Serialize;
 
-use crate::api::Api;
 use crate::api::headers::ATOLL_REGION;
 use crate::api::problem::Problem;
 use crate::api::server::CountedResponse;
-use crate::api::v1::data::errors;
+use crate::api::{Api, errors};
 use crate::context::admissions::Admission;
 use crate::model::ids::RegionId;
 use crate::model::limits;

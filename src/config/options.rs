@@ -9,8 +9,7 @@ use std::time::Duration;
 use serde::Deserialize;
 
 use super::error::ConfigError;
-use super::raw::RawTable;
-use super::source::{Source, Table};
+use super::source::{RawTable, Source, Table};
 use crate::model::access::Role;
 use crate::model::health::HealthThresholds;
 use crate::model::limits;

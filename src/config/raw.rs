@@ -3,16 +3,12 @@
 //! Numbers are read as `i64`, so that -1 is reported as out of range instead of as a type error.
 //! These types are private to `config`.
 
-use std::collections::BTreeMap;
-
 use serde::Deserialize;
 use toml::Spanned;
 
 use super::link::{Bandwidth, Milliseconds, Percent};
 use super::options::{HttpsOptions, ProxyOptions};
-
-/// A table of integers. Field names are validated when the table is read.
-pub(super) type RawTable = BTreeMap<Spanned<String>, Spanned<i64>>;
+use super::source::RawTable;
 
 /// The top-level table.
 #[derive(Debug, Deserialize)]

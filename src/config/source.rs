@@ -10,11 +10,13 @@ use std::time::Duration;
 use toml::Spanned;
 
 use super::error::{ConfigError, FieldError};
-use super::raw::RawTable;
 
 /// Maximum length of the source excerpt in a syntax error. The limit is high enough to identify the
 /// line, and keeps the message short if the file is binary.
 const EXCERPT_CHARS_MAX: usize = 60;
+
+/// A table of integers. Field names are validated when the table is read.
+pub(super) type RawTable = BTreeMap<Spanned<String>, Spanned<i64>>;
 
 /// The text of a configuration file, and its name for error messages.
 pub(super) struct Source<'a> {

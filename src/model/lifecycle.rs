@@ -4,7 +4,7 @@
 
 use crate::model::hlc::WallTime;
 use crate::model::limits;
-use crate::model::object::ObjectSummary;
+use crate::model::rows::ObjectSummary;
 
 const DAY_MICROS: u64 = 24 * 60 * 60 * 1_000_000;
 

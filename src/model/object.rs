@@ -25,7 +25,6 @@ use crate::model::hlc::Hlc;
 use crate::model::ids::{RegionId, SubKey};
 use crate::model::limits;
 use crate::model::record::Version;
-use crate::model::rows::Row;
 
 /// Version ID of objects in an unversioned bucket.
 pub const NULL_VERSION: &str = "null";
@@ -229,50 +228,6 @@ impl ObjectValue {
     }
 }
 
-/// The fields of an object version that appear in listings.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ObjectSummary {
-    pub id: SubKey,
-    /// Timestamp and region of the write.
-    pub version: Version,
-    pub is_delete_marker: bool,
-    pub size: u64,
-    pub etag: String,
-}
-
-impl ObjectSummary {
-    /// Summarizes the visible value of an object row. Returns `None` if that value is not a
-    /// version.
-    #[must_use]
-    pub fn from_row(id: &SubKey, row: &Row) -> Option<Self> {
-        let Row::Object(row) = row else { return None };
-        let visible = row.visible().filter(|_| is_version(id))?;
-        let version = visible.value.version()?;
-        Some(Self {
-            id: id.clone(),
-            version: visible.version(),
-            is_delete_marker: version.is_delete_marker,
-            size: version.size,
-            etag: version.etag.clone(),
-        })
-    }
-
-    /// Returns a key that sorts an object's versions newest first. The key is normally the version
-    /// ID. For the `null` version, it is derived from the write timestamp.
-    #[must_use]
-    pub fn sort_key(&self) -> SubKey {
-        match self.id.as_str() {
-            NULL_VERSION => version_id(self.version),
-            _ => self.id.clone(),
-        }
-    }
-
-    #[must_use]
-    pub fn newest(versions: impl IntoIterator<Item = Self>) -> Option<Self> {
-        versions.into_iter().min_by_key(Self::sort_key)
-    }
-}
-
 /// Returns the object version ID for a write with the given timestamp and region.
 #[must_use]
 pub fn version_id(version: Version) -> SubKey {
@@ -373,6 +328,7 @@ pub fn upload_upper_bound(upload: &str) -> Option<SubKey> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::model::rows::ObjectSummary;
 
     fn version(hlc: u64, region: &str) -> Version {
         Version {

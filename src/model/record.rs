@@ -7,7 +7,92 @@ use serde::{Deserialize, Serialize};
 use crate::model::hlc::Hlc;
 use crate::model::ids::{Key, Namespace, RegionId, SubKey};
 
-pub use crate::model::rows::RecordType;
+/// The type of a record. The type is part of the record ID, so regions can never disagree on a
+/// key's type.
+///
+/// The discriminants are persisted in row keys and must not change. The listing index reserves 8
+/// for hidden objects (`wire/keys/names.rs`).
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[repr(u8)]
+pub enum RecordType {
+    /// A single value that each write overwrites.
+    Register = 1,
+    /// An integer that clients increment or decrement.
+    Counter = 2,
+    /// A set with one row per member.
+    Set = 3,
+    /// A map of JSON values with one row per field.
+    Map = 4,
+    /// A boolean for which an enable wins over a concurrent disable.
+    Flag = 5,
+    /// An [`object`](crate::model::object) with one row per version.
+    Object = 6,
+    /// The multipart uploads of an object, with one row per part.
+    Upload = 7,
+}
+
+impl RecordType {
+    pub const ALL: [Self; 7] = [
+        Self::Register,
+        Self::Counter,
+        Self::Set,
+        Self::Map,
+        Self::Flag,
+        Self::Object,
+        Self::Upload,
+    ];
+
+    /// Returns the persisted discriminant.
+    #[must_use]
+    pub fn tag(self) -> u8 {
+        self as u8
+    }
+
+    /// Returns the type with the given persisted discriminant.
+    #[must_use]
+    pub fn from_tag(tag: u8) -> Option<Self> {
+        Self::ALL.into_iter().find(|record_type| record_type.tag() == tag)
+    }
+
+    /// Returns the name used in API responses.
+    #[must_use]
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Register => "register",
+            Self::Counter => "counter",
+            Self::Set => "set",
+            Self::Map => "map",
+            Self::Flag => "flag",
+            Self::Object => "object",
+            Self::Upload => "upload",
+        }
+    }
+
+    /// Returns the noun for one row of this record type, such as "member" for a set. Returns `None`
+    /// for single-row types.
+    #[must_use]
+    pub fn part_name(self) -> Option<&'static str> {
+        match self {
+            Self::Set => Some("member"),
+            Self::Map => Some("field"),
+            Self::Object => Some("version"),
+            Self::Upload => Some("part"),
+            _ => None,
+        }
+    }
+
+    /// Returns whether rows of this type can reference chunks.
+    #[must_use]
+    pub fn has_chunks(self) -> bool {
+        matches!(self, Self::Object | Self::Upload)
+    }
+
+    /// Returns whether records of this type store each part in a separate row.
+    #[must_use]
+    pub fn has_parts(self) -> bool {
+        self.part_name().is_some()
+    }
+}
 
 /// Identifies a record by namespace, type and key.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]

@@ -11,78 +11,15 @@ mod read_limits;
 
 use std::collections::BTreeMap;
 
-use serde::{Deserialize, Serialize};
-
-use crate::model::change::{Change, ChangeMeta, Commit, ConflictPolicy, Delta, has_expired};
+use crate::model::change::{Change, ChangeMeta, Commit, ConflictPolicy, Delta};
 use crate::model::hlc::WallTime;
 use crate::model::ids::SubKey;
 use crate::model::mutation::{self, Mutation};
-use crate::model::object::ObjectSummary;
-use crate::model::record::{RecordId, RecordType, RowId, Version};
-use crate::model::rows::{self, ConflictOutcome, LosingVersion, Row, TypeMismatch};
+use crate::model::record::{RecordId, RecordType, RowId};
+use crate::model::rows::{self, ConflictOutcome, LosingVersion, Row, Summary, TypeMismatch};
 use crate::model::usage::Growth;
 
 pub use preparation::Preparation;
-
-/// Listing metadata of a register version.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ListedVersion {
-    pub size_bytes: u64,
-    pub content_type: String,
-    pub version: Version,
-    /// Expiration time, after which the version no longer appears in listings. `None` if the
-    /// version never expires.
-    pub expires_at: Option<WallTime>,
-}
-
-impl ListedVersion {
-    pub fn is_expired(&self, now: WallTime) -> bool {
-        has_expired(self.expires_at, now)
-    }
-}
-
-/// A record's entry in the listing index, derived from its rows. The variant order is part of the
-/// storage format, so only append.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Summary {
-    /// A register that has a value. The newest version comes first, followed by the older versions
-    /// that take its place as newer versions expire. Never empty.
-    Register(Vec<ListedVersion>),
-    /// An existing record other than a register or object.
-    Parts {
-        /// Number of set members, map fields or upload parts. 0 for single-row records.
-        count: u64,
-    },
-    /// The current version of an object.
-    Object(ObjectSummary),
-}
-
-impl Summary {
-    /// Returns whether a delete marker hides the record from ordinary listings.
-    #[must_use]
-    pub fn is_hidden(&self) -> bool {
-        matches!(self, Self::Object(current) if current.is_delete_marker)
-    }
-
-    /// Folds one row into `summary`, to rebuild a summary while scanning all rows of a record.
-    #[must_use]
-    pub fn with_row(summary: Option<Self>, id: &RowId, row: &Row) -> Option<Self> {
-        let Some(part) = &id.sub_key else {
-            return row.summary();
-        };
-        match summary {
-            Some(Self::Object(current)) => {
-                let versions = ObjectSummary::from_row(part, row).into_iter().chain([current]);
-                ObjectSummary::newest(versions).map(Self::Object)
-            }
-            _ if id.record.record_type == RecordType::Object => {
-                ObjectSummary::from_row(part, row).map(Self::Object)
-            }
-            Some(Self::Parts { count }) => Some(Self::Parts { count: count + 1 }),
-            _ => Some(Self::Parts { count: 1 }),
-        }
-    }
-}
 
 /// Read access to the decoded rows and summaries in the store.
 pub trait RowSource {

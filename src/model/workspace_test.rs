@@ -13,7 +13,7 @@ use crate::model::hlc::Hlc;
 use crate::model::ids::{Key, SubKey};
 use crate::model::limits;
 use crate::model::object::null_version;
-use crate::model::record::RecordType;
+use crate::model::record::{RecordType, Version};
 use crate::model::request::{Applied, Operation, Precondition, WriteEffect, WriteRejection, WriteRequest};
 use crate::model::rows::counter::CounterOverflow;
 use crate::model::rows::{LossReason, LostValue, RegisterRow, RegisterVersion};

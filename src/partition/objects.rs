@@ -9,13 +9,13 @@ use crate::context::views::{
 use crate::model::bucket::{ObjectListing, ObjectListingKind, ObjectPosition, ObjectQuery};
 use crate::model::ids::{Key, PartitionCount, SubKey};
 use crate::model::object::{
-    ACL, NULL_VERSION, ObjectBytes, ObjectSummary, ObjectValue, acl_sub_key, null_version, parse_upload_part,
-    tags_sub_key, upload_part, upload_upper_bound,
+    ACL, NULL_VERSION, ObjectBytes, ObjectValue, acl_sub_key, null_version, parse_upload_part, tags_sub_key,
+    upload_part, upload_upper_bound,
 };
 use crate::model::placement::partition_of;
 use crate::model::record::{RecordId, RecordType, Version};
-use crate::model::rows::Row;
-use crate::model::workspace::{RowSource as _, Summary};
+use crate::model::rows::{ObjectSummary, Row, Summary};
+use crate::model::workspace::RowSource as _;
 use crate::partition::reading::PartitionFilter;
 use crate::ports::store::{Family, Store};
 use crate::storage::partition::{ReadError, StoredRows, scan};

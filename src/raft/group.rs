@@ -10,9 +10,10 @@ use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse, VoteRequest};
 use openraft::storage::RaftLogStorage;
 use openraft::{CommittedLeaderId, Config, Raft, RaftMetrics, Snapshot, SnapshotPolicy};
 
+use super::commit_tracker::CommitTracker;
 use super::log::GroupLog;
 use super::machine::{StateMachine, snapshot_meta, stored_applied};
-use super::network::{CommitTracker, RaftPeers};
+use super::network::RaftPeers;
 use super::ports::{AllowedVote, GroupMachine, GroupNetwork, GroupRpcError, RaftApplyError, VotePolicy};
 use super::sizes::EntrySizes;
 use super::snapshot_sender::SnapshotSender;

@@ -5,6 +5,7 @@
 //! its storage.
 
 mod changes;
+mod commit_tracker;
 mod group;
 mod log;
 #[expect(

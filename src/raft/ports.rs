@@ -9,10 +9,18 @@ use crate::model::consensus::recovery::LogPosition;
 use crate::model::consensus::{Epoch, MemberId};
 use crate::model::hlc::Hlc;
 use crate::model::ids::PartitionId;
+use crate::model::limits;
 use crate::model::raft::RaftIndex;
 use crate::wire::group::{CommittedUpto, GroupRequest, GroupResponse};
 use crate::wire::raft::{StoredApplied, StoredEntry, StoredVote};
 use crate::wire::snapshot::SnapshotId;
+
+/// Timeout for sending entries or a snapshot chunk, set to the maximum allowed for a peer call.
+///
+/// Retrying sooner would not help. A connection loses data only when it closes, which fails the
+/// request immediately. A slow request is therefore still in transit, and each retry would queue
+/// behind it and take even longer.
+pub(super) const TRANSFER_TIMEOUT: Duration = Duration::from_millis(limits::CALL_TIMEOUT_MS_MAX);
 
 /// Error from a request to a Raft group member.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]

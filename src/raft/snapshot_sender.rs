@@ -4,8 +4,8 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::network::{CommitTracker, TRANSFER_TIMEOUT};
-use super::ports::{GroupNetwork, GroupRpcError};
+use super::commit_tracker::CommitTracker;
+use super::ports::{GroupNetwork, GroupRpcError, TRANSFER_TIMEOUT};
 use crate::model::consensus::MemberId;
 use crate::model::ids::PartitionId;
 use crate::ports::blocking::BlockingWork;

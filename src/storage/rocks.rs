@@ -17,11 +17,11 @@ use std::sync::{Arc, Mutex, PoisonError, RwLock};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use rocksdb::{ColumnFamily, CompactOptions, DB, DBRawIterator, ReadOptions, WriteBatch, WriteOptions};
+use rocksdb::{CompactOptions, DB, DBRawIterator, ReadOptions, WriteBatch, WriteOptions};
 
 use super::disk_reserve::DiskReserve;
 use super::rocks_errors;
-use super::rocks_open::{self, OpenedDatabase};
+use super::rocks_open::{self, OpenedDatabase, handle};
 use super::rocks_options::{Resources, RocksConfig};
 use super::rocks_view::Views;
 use super::torn_tail;
@@ -50,8 +50,6 @@ pub struct OpenReport {
 pub struct EngineStats {
     /// Total size of the memtables.
     pub memtable_bytes: u64,
-    /// Memory used by indexes and filters outside the block cache.
-    pub table_readers_bytes: u64,
     /// Current block cache usage.
     pub block_cache_bytes: u64,
     /// Estimated amount of data that compactions still have to rewrite.
@@ -186,7 +184,6 @@ impl RocksStore {
         }
         Ok(EngineStats {
             memtable_bytes: sum("rocksdb.size-all-mem-tables")?,
-            table_readers_bytes: sum("rocksdb.estimate-table-readers-mem")?,
             block_cache_bytes: self.resources.cache.get_usage() as u64,
             pending_compaction_bytes: sum("rocksdb.estimate-pending-compaction-bytes")?,
             table_files_bytes: sum("rocksdb.total-sst-files-size")?,
@@ -458,11 +455,6 @@ impl Drop for RocksStore {
         // Release the database lock before returning, so that the directory can be reopened.
         drop(wait_until_unshared(db));
     }
-}
-
-pub(super) fn handle(db: &DB, family: Family) -> &ColumnFamily {
-    db.cf_handle(family.name())
-        .expect("all families are opened or created with the database")
 }
 
 /// Extracts a count from RocksDB statistics of the form `name: count, …`.

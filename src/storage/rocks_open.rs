@@ -7,13 +7,13 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use rocksdb::DB;
+use rocksdb::{ColumnFamily, DB};
 
 use super::disk_reserve::DiskReserve;
 use super::rocks_errors;
 use super::rocks_options::Resources;
 use super::wal_tail::{self, TruncatedTail, WalTail};
-use crate::ports::store::StoreError;
+use crate::ports::store::{Family, StoreError};
 
 pub(super) fn database_dir(dir: &Path) -> PathBuf {
     dir.join("db")
@@ -166,4 +166,9 @@ fn inspect_log(dir: &Path, database: &Path) -> Result<Option<TruncatedTail>, Sto
             ),
         }),
     }
+}
+
+pub(super) fn handle(db: &DB, family: Family) -> &ColumnFamily {
+    db.cf_handle(family.name())
+        .expect("all families are opened or created with the database")
 }

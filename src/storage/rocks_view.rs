@@ -15,8 +15,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use rocksdb::{DB, ReadOptions, Snapshot};
 
-use super::rocks::handle;
 use super::rocks_errors;
+use super::rocks_open::handle;
 use crate::model::limits;
 use crate::ports::blocking::lower_thread_priority;
 use crate::ports::store::{Family, Page, PageBuilder, StoreError, StoreView};

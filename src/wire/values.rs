@@ -10,10 +10,10 @@ use crate::model::ids::{ReplicaId, Seq};
 use crate::model::object::ObjectValue;
 use crate::model::partition::PartitionState;
 use crate::model::record::{RecordType, RowId, Version};
-use crate::model::rows::{LossReason, LostValue, Row};
+use crate::model::rows::{LossReason, LostValue, Row, Summary};
 use crate::model::usage::Usage;
 use crate::model::vector::{Dot, VersionVector};
-use crate::model::workspace::{RowConflict, Summary};
+use crate::model::workspace::RowConflict;
 use crate::wire::codec::{self, DecodeError};
 
 const ROW_FORMAT: u8 = 1;

@@ -10,9 +10,9 @@ use atoll::model::hlc::{Hlc, WallTime};
 use atoll::model::ids::{PartitionId, ReplicaId, SubKey};
 use atoll::model::record::{RecordId, RecordType, RowId};
 use atoll::model::request::{self, Applied, Precondition, WriteEffect, WriteRejection, WriteRequest};
-use atoll::model::rows::{RegisterRow, Row};
+use atoll::model::rows::{RegisterRow, Row, Summary};
 use atoll::model::vector::VersionVector;
-use atoll::model::workspace::{Overlay, RowSource, Summary};
+use atoll::model::workspace::{Overlay, RowSource};
 use atoll::wire::values::ConflictLogEntry;
 use bytes::Bytes;
 

@@ -21,8 +21,8 @@ use crate::api::s3::call::{Authorized, Call, OpenBucket, key, no_such_bucket, no
 use crate::api::s3::checksums::{BodyHasher, ExpectedDigests, check_length};
 use crate::api::s3::errors::{error, from_name_error, from_problem, from_region_error};
 use crate::api::s3::headers::header_text;
-use crate::api::s3::permissions::{AccessAttempt, permission, set_upload_values};
-use crate::api::s3::{documents, guard, rewriting, tags};
+use crate::api::s3::permissions::{AccessAttempt, RequestedOperation, permission, set_upload_values};
+use crate::api::s3::{documents, guard, tags, xml};
 use crate::api::server;
 use crate::auth::audit::Call as AuditedCall;
 use crate::context::admissions::Admission;
@@ -465,14 +465,6 @@ fn object_condition_values(object: &ObjectView) -> impl Iterator<Item = (Conditi
     tags.chain(object.acl.clone().map(|acl| (ConditionKey::ObjectAcl, acl)))
 }
 
-/// The operation, bucket and key of a request to authorize.
-#[derive(Clone)]
-pub(super) struct RequestedOperation {
-    pub(super) operation: String,
-    pub(super) bucket: Option<String>,
-    pub(super) key: Option<String>,
-}
-
 /// The authorization hook for s3s.
 pub(super) struct Access(pub(super) Arc<Call>);
 
@@ -550,7 +542,7 @@ async fn check_document(
         return Err(error(S3ErrorCode::MalformedXML, detail));
     }
     let document = std::str::from_utf8(&body).ok();
-    let readable = document.and_then(rewriting::normalize_xml).unwrap_or_default();
+    let readable = document.and_then(xml::normalize_xml).unwrap_or_default();
     // Escaping can grow text fivefold, and only the received bytes have been counted so far. The
     // limit is inclusive.
     if readable.len() > limits::S3_DOCUMENT_BYTES_MAX {

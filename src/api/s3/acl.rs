@@ -4,10 +4,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use axum::http::HeaderMap;
-use s3s::dto::{self, ObjectOwnership};
+use s3s::dto::{self, ObjectOwnership, Owner};
 use s3s::{S3Error, S3ErrorCode, S3Response, S3Result};
 
-use crate::api::s3::buckets::owner;
 use crate::api::s3::call::{Call, OpenBucket};
 use crate::api::s3::documents::Document;
 use crate::api::s3::errors::error;
@@ -300,8 +299,17 @@ pub(super) fn init_bucket(
     Ok(())
 }
 
+/// Builds the `Owner` element of a response. Some clients require a display name. The owner ID
+/// serves as the display name, because access key names are not unique.
+pub(super) fn owner(id: &str) -> Owner {
+    Owner {
+        display_name: Some(id.to_owned()),
+        id: Some(id.to_owned()),
+    }
+}
+
 /// Converts an ACL to its response representation.
-fn to_dto(settings: &Bucket, acl: &Acl) -> (dto::Owner, Vec<dto::Grant>) {
+fn to_dto(settings: &Bucket, acl: &Acl) -> (Owner, Vec<dto::Grant>) {
     let grants = acl.grants.iter().map(|(right, grantee)| {
         let (kind, id, uri) = match grantee {
             Grantee::Everybody => (dto::Type::GROUP, None, Some(ALL_USERS_URI)),

@@ -10,7 +10,8 @@ use s3s::{S3Response, S3Result};
 use crate::api::s3::call::{Call, key, time, version_id};
 use crate::api::s3::checksums;
 use crate::api::s3::permissions::AccessAttempt;
-use crate::api::s3::reading::{check_conditions, require_present, visible_version_id};
+use crate::api::s3::reading::check_conditions;
+use crate::api::s3::versions::{require_present, visible_version_id};
 use crate::model::limits;
 use crate::model::object::ObjectVersion;
 

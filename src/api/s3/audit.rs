@@ -7,10 +7,9 @@ use axum::http::{StatusCode, header};
 
 use crate::api::audit::AuditedRequest;
 use crate::api::endpoints::Verb;
-use crate::api::s3::access::RequestedOperation;
 use crate::api::s3::call::Call;
 use crate::api::s3::headers::header_text;
-use crate::api::s3::permissions::permission;
+use crate::api::s3::permissions::{RequestedOperation, permission};
 use crate::api::s3::{bucket_in_host, guard, sts};
 use crate::auth::audit::Call as AuditedCall;
 use crate::model::access::{Principal, Role};

@@ -10,12 +10,13 @@ use std::sync::Arc;
 use s3s::dto::{
     Bucket as ListedBucket, BucketVersioningStatus, CreateBucketConfiguration, CreateBucketInput,
     CreateBucketOutput, DeleteBucketOutput, GetBucketLocationOutput, GetBucketVersioningOutput,
-    HeadBucketOutput, ListBucketsInput, ListBucketsOutput, Owner, PutBucketVersioningInput,
+    HeadBucketOutput, ListBucketsInput, ListBucketsOutput, PutBucketVersioningInput,
     PutBucketVersioningOutput,
 };
 use s3s::{S3Error, S3ErrorCode, S3Response, S3Result};
 
 use crate::api::s3::acl;
+use crate::api::s3::acl::owner;
 use crate::api::s3::call::{Authorized, Call, OpenBucket, time};
 use crate::api::s3::errors::{error, from_name_error, from_region_error, not_implemented};
 use crate::auth::ANONYMOUS_ID;
@@ -43,15 +44,6 @@ pub(super) fn owner_of(principal: Principal) -> String {
         Principal::Key(id) => id.to_string(),
         Principal::Operator => "operator".to_owned(),
         Principal::Anonymous | Principal::Store => ANONYMOUS_ID.to_owned(),
-    }
-}
-
-/// Builds the `Owner` element of a response. Some clients require a display name. The owner ID
-/// serves as the display name, because access key names are not unique.
-pub(super) fn owner(id: &str) -> Owner {
-    Owner {
-        display_name: Some(id.to_owned()),
-        id: Some(id.to_owned()),
     }
 }
 

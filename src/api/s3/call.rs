@@ -13,7 +13,7 @@ use s3s::{S3Error, S3ErrorCode};
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::api::Api;
-use crate::api::access::{Caller, Encrypted};
+use crate::api::access::Caller;
 use crate::api::body::RequestBody;
 use crate::api::s3::audit::Trail;
 use crate::api::s3::auth::Signer;
@@ -23,6 +23,7 @@ use crate::api::s3::forms::FormFields;
 use crate::api::s3::guard;
 use crate::api::s3::headers::{header_text, join_repeated};
 use crate::api::s3::permissions::AccessAttempt;
+use crate::api::server::Encrypted;
 use crate::auth::temporary::TemporaryKey;
 use crate::context::admissions::Admission;
 use crate::context::errors::RegionError;
@@ -40,6 +41,7 @@ use crate::model::request::{
 use crate::model::session::{Consistency, SessionToken};
 use crate::model::trace::TraceContext;
 use crate::objects::{Destination, UploadKind};
+use crate::ports::clock::Clock as _;
 
 /// Delay before retrying a write that used outdated bucket settings. Gives the new settings time to
 /// reach this node.
@@ -155,6 +157,11 @@ impl Call {
     pub(super) fn authorized(&self) -> &Authorized {
         let authorized = self.authorized.get();
         authorized.expect("s3s checks access before it calls an operation")
+    }
+
+    /// Returns the node's current wall-clock time.
+    pub(super) fn now(&self) -> WallTime {
+        self.api.region.context().clock.now()
     }
 
     /// Returns the absolute URL of the request, without its query.

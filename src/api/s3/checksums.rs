@@ -14,7 +14,6 @@ use s3s::dto::{Checksum, ChecksumAlgorithm, CompletedPart};
 use s3s::{S3Error, S3ErrorCode};
 
 use crate::api::s3::errors::{custom_error, error, payload_hash_mismatch};
-use crate::api::s3::guard::HASH_HEADER;
 use crate::api::s3::headers::header_text;
 use crate::wire::hex;
 
@@ -30,6 +29,10 @@ pub(super) const COMPOSITE: &str = "COMPOSITE";
 pub(super) const PARTS: &str = "parts";
 
 const HEADER: &str = "x-amz-checksum-";
+
+/// Header with the SHA-256 hash of the request body. Its only effect is that the body is verified
+/// against the hash.
+pub(super) const HASH_HEADER: &str = "x-amz-content-sha256";
 
 /// A checksum algorithm.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -1,5 +1,5 @@
-//! `CompleteMultipartUpload`: joins the parts into an object without rereading their data. One
-//! atomic write creates the object and removes the upload.
+//! Completes and aborts multipart uploads. Completion joins the parts into an object without
+//! rereading their data. One atomic write creates the object and removes the upload.
 //!
 //! Normally the region that initiated an upload completes it, but conditional requests go to the
 //! bucket's home region. If both regions completed the upload concurrently, they would create two
@@ -8,16 +8,21 @@
 
 use std::sync::Arc;
 
-use s3s::dto::{Checksum, CompleteMultipartUploadInput, CompleteMultipartUploadOutput, CompletedPart, ETag};
+use s3s::dto::{
+    AbortMultipartUploadInput, AbortMultipartUploadOutput, Checksum, CompleteMultipartUploadInput,
+    CompleteMultipartUploadOutput, CompletedPart, ETag,
+};
 use s3s::{S3Error, S3ErrorCode, S3Response, S3Result};
 
 use crate::api::s3::call::{Call, OpenBucket, key};
 use crate::api::s3::checksums::{self, Algorithm, COMPOSITE, to_stored};
 use crate::api::s3::conditions::Conditions;
 use crate::api::s3::errors::{error, from_region_error};
-use crate::api::s3::multipart::{UploadHead, all_parts, row, rows, upload_bucket, write_parts};
+use crate::api::s3::multipart::{
+    UploadHead, all_parts, map_missing_upload, row, rows, upload_bucket, write_parts,
+};
 use crate::api::s3::objects::{Written, write_version};
-use crate::api::s3::{acl, combined, copy, lifecycle};
+use crate::api::s3::{acl, combined, lifecycle};
 use crate::context::errors::RegionError;
 use crate::context::views::{ObjectView, UploadPartView};
 use crate::model::ids::{Key, SubKey};
@@ -198,7 +203,7 @@ pub(super) async fn complete(
     version.bytes = stored.bytes.clone();
     let (etag, sums) = (version.etag.clone(), checksums::to_dto(&version.checksums));
     let object = (key.as_str(), version.size, &version.tags[..]);
-    let expiration = lifecycle::expiration_header(&bucket, object, copy::now(call));
+    let expiration = lifecycle::expiration_header(&bucket, object, call.now());
     let mut rows = rows(&id, &parts)?.into_iter();
     let finalizer = UploadFinalizer {
         id: &id,
@@ -229,24 +234,43 @@ pub(super) async fn complete(
     ))
 }
 
+pub(super) async fn abort(
+    call: &Call,
+    input: AbortMultipartUploadInput,
+) -> S3Result<S3Response<AbortMultipartUploadOutput>> {
+    let id = input.upload_id.as_str();
+    let (mut bucket, key) = (upload_bucket(call, id).await?, key(&input.key)?);
+    let (upload, parts) = all_parts(call, &bucket, &key, id, 0).await?;
+    let mut rows = rows(id, &parts)?.into_iter();
+    let finalizer = UploadFinalizer {
+        id,
+        upload,
+        parts: &parts,
+        rows: rows.next().unwrap_or_default(),
+    };
+    finalizer
+        .abort(call, &mut bucket, &key)
+        .await
+        .map_err(map_missing_upload)?;
+    for remove in rows {
+        write_parts(call, &bucket, &key, Vec::new(), remove).await?;
+    }
+    Ok(S3Response::new(AbortMultipartUploadOutput::default()))
+}
+
 /// An upload that is about to be completed or aborted.
-pub(super) struct UploadFinalizer<'a> {
-    pub(super) id: &'a str,
-    pub(super) upload: UploadHead,
-    pub(super) parts: &'a [UploadPartView],
+struct UploadFinalizer<'a> {
+    id: &'a str,
+    upload: UploadHead,
+    parts: &'a [UploadPartView],
     /// Rows to remove together with the upload, as many as fit in one write.
-    pub(super) rows: Vec<SubKey>,
+    rows: Vec<SubKey>,
 }
 
 impl UploadFinalizer<'_> {
     /// Aborts the upload. The removal runs in the region responsible for completing the upload,
     /// which prevents a race with a concurrent completion.
-    pub(super) async fn abort(
-        mut self,
-        call: &Call,
-        bucket: &mut OpenBucket,
-        key: &Key,
-    ) -> Result<(), S3Error> {
+    async fn abort(mut self, call: &Call, bucket: &mut OpenBucket, key: &Key) -> Result<(), S3Error> {
         if self.upload.1.etag == HOME_ONLY_ETAG {
             self.hand_over_to_home(call, bucket, key).await?;
             bucket.at_home = true;

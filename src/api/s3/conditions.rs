@@ -9,7 +9,6 @@ use s3s::S3Error;
 use s3s::dto::{Range, Timestamp};
 
 use crate::api::s3::call::{Call, OpenBucket, no_such_key, precondition_failed, time};
-use crate::api::s3::copy;
 use crate::api::s3::headers::{header_text, parse_date};
 use crate::context::views::ObjectView;
 use crate::model::ids::{Key, SubKey};
@@ -53,7 +52,7 @@ impl Conditions {
             let value = value.filter(|value| !value.is_empty())?;
             Some(String::from_utf8_lossy(value.as_bytes()))
         };
-        let date = |name: &str| parse_date(&value(name)?, copy::now(call));
+        let date = |name: &str| parse_date(&value(name)?, call.now());
         let if_match = value("if-match").map_or(Precondition::None, |list| if_match(&list));
         let if_none_match = value("if-none-match").map_or(Precondition::None, |list| if_none_match(&list));
         Self {
@@ -182,7 +181,7 @@ pub(super) fn range(call: &Call, view: &ObjectView) -> Option<Range> {
     };
     let validator = validator.to_str().ok()?;
     let is_current = validator.trim_matches('"') == view.version.etag
-        || parse_date(validator, copy::now(call)) == Some(time(view.written.hlc.wall()));
+        || parse_date(validator, call.now()) == Some(time(view.written.hlc.wall()));
     is_current.then_some(range)
 }
 

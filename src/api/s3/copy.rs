@@ -23,15 +23,13 @@ use crate::api::s3::errors::{error, from_name_error, from_region_error, not_impl
 use crate::api::s3::headers::{REDIRECT, copy_source, header_text, stored_headers, stored_metadata};
 use crate::api::s3::objects::write_version;
 use crate::api::s3::permissions::AccessAttempt;
-use crate::api::s3::{acl, checksums, lifecycle, reading, tags};
+use crate::api::s3::{acl, checksums, lifecycle, tags, versions};
 use crate::context::views::ObjectView;
-use crate::model::hlc::WallTime;
 use crate::model::ids::{Key, SubKey};
 use crate::model::limits;
 use crate::model::object::{ObjectBytes, ObjectVersion};
 use crate::model::request::Precondition;
 use crate::objects::{Destination, StoreFailure, Stored};
-use crate::ports::clock::Clock as _;
 
 /// The source object of a copy.
 pub(super) struct Source {
@@ -45,7 +43,7 @@ pub(super) struct Source {
 impl Source {
     /// Returns the source version ID as reported in responses.
     pub(super) fn id(&self) -> Option<String> {
-        reading::visible_version_id(&self.bucket, &self.view.id)
+        versions::visible_version_id(&self.bucket, &self.view.id)
     }
 
     /// Returns whether the source has this bucket and key.
@@ -86,7 +84,7 @@ pub(super) async fn source(call: &Call) -> Result<Source, S3Error> {
         let detail = "the copy source is a delete marker: specify another version";
         return Err(error(S3ErrorCode::InvalidRequest, detail));
     }
-    let view = reading::require_present(&bucket, found, id.is_some())?;
+    let view = versions::require_present(&bucket, found, id.is_some())?;
     let checked = Conditions::for_copy_source(call).check(&view);
     // A copy never returns 304, so every failed condition is a 412.
     checked.map_err(|_| precondition_failed())?;
@@ -318,7 +316,7 @@ pub(super) async fn copy(
     let expiration = lifecycle::expiration_header(
         &bucket,
         (key.as_str(), version.size, &version.tags[..]),
-        now(call),
+        call.now(),
     );
     let written = write_version(call, &bucket, &key, version, condition, None).await?;
     // The data must stay pinned until the record refers to it.
@@ -339,9 +337,4 @@ pub(super) async fn copy(
         version_id: written.id,
         ..CopyObjectOutput::default()
     }))
-}
-
-/// Returns the node's current wall-clock time.
-pub(super) fn now(call: &Call) -> WallTime {
-    call.api.region.context().clock.now()
 }

@@ -2,13 +2,13 @@
 
 use axum::body::{Body, to_bytes};
 use axum::http::{HeaderMap, HeaderValue, Response, StatusCode, header};
-use bytes::Bytes;
 use percent_encoding::utf8_percent_encode;
 use quick_xml::escape::escape;
 
 use crate::api::s3::call::Call;
 use crate::api::s3::listing::NAME_ENCODE_SET;
 use crate::api::s3::sts;
+use crate::api::s3::xml::XmlBody;
 use crate::model::policy::Permission;
 
 /// XML fragment that identifies the s3s error for a form that violates its POST policy. S3 returns
@@ -16,10 +16,6 @@ use crate::model::policy::Permission;
 const POLICY_ERROR: &str = "<Code>InvalidPolicyDocument</Code><Message>";
 /// Start of the s3s error message when the POST policy itself is malformed.
 const PARSE_ERROR_PREFIX: &str = "failed to parse";
-
-/// Response extension that holds an XML body to send instead of the body that s3s serialized.
-#[derive(Clone)]
-pub(super) struct XmlBody(pub(super) Bytes);
 
 /// Patches an s3s response to match S3's behavior. Returns the S3 error code if the response is an
 /// error.

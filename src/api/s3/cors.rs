@@ -10,7 +10,7 @@ use s3s::{S3Error, S3ErrorCode};
 use crate::api::s3::call::Call;
 use crate::api::s3::errors::{custom_error, error};
 use crate::api::s3::headers::header_text;
-use crate::api::s3::{bucket_in_host, documents, guard};
+use crate::api::s3::{bucket_in_host, guard, xml};
 use crate::model::access::AccessKeyId;
 use crate::model::bucket::Bucket;
 use crate::model::ids::Namespace;
@@ -125,7 +125,7 @@ impl Call {
                 None => self.api.region.context().access.throttle_anonymous().await,
             }
         }
-        documents::from_xml(document).ok()
+        xml::from_xml(document).ok()
     }
 }
 

@@ -1,22 +1,21 @@
-//! Bucket configuration: tags, CORS, policy and lifecycle. Each is stored as a named document in
-//! its S3 wire format. ACLs are in `acl`.
+//! Bucket configuration: tags, CORS and lifecycle. Each is stored as a named document in its S3
+//! wire format, as are bucket policies (`policy`). ACLs are in `acl`.
 
 use std::collections::BTreeMap;
 
-use axum::http::{HeaderMap, HeaderValue, StatusCode, header};
+use axum::http::StatusCode;
 use s3s::dto::{
     BucketLifecycleConfiguration, CORSConfiguration, GetBucketCorsOutput,
-    GetBucketLifecycleConfigurationOutput, GetBucketPolicyOutput, GetBucketPolicyStatusOutput,
-    GetBucketTaggingOutput, PolicyStatus, PutBucketLifecycleConfigurationInput,
+    GetBucketLifecycleConfigurationOutput, GetBucketTaggingOutput, PutBucketLifecycleConfigurationInput,
     PutBucketLifecycleConfigurationOutput, Tag, Tagging, TransitionDefaultMinimumObjectSize,
 };
-use s3s::xml::{Deserialize, Deserializer, Serialize, Serializer};
+use s3s::xml::Deserializer;
 use s3s::{S3Error, S3ErrorCode, S3Response, S3Result};
 
 use crate::api::s3::call::{Call, OpenBucket};
-use crate::api::s3::errors::{custom_error, error, internal};
-use crate::api::s3::{acl, lifecycle, tags};
-use crate::model::policy::Policy;
+use crate::api::s3::errors::{custom_error, error};
+use crate::api::s3::xml::{from_xml, to_xml};
+use crate::api::s3::{lifecycle, tags};
 use crate::model::{bucket, limits};
 
 /// Name of the bucket document that stores the minimum object size for storage class transitions.
@@ -61,24 +60,6 @@ impl Document {
         };
         custom_error(code, StatusCode::NOT_FOUND, format!("the bucket has no {label}"))
     }
-}
-
-/// Parses a stored XML document.
-pub(super) fn from_xml<T>(text: &str) -> Result<T, S3Error>
-where
-    T: for<'xml> Deserialize<'xml>,
-{
-    T::deserialize(&mut Deserializer::new(text.as_bytes())).map_err(|err| {
-        tracing::error!(error = %err, "failed to parse a stored bucket configuration document");
-        internal()
-    })
-}
-
-fn to_xml<T: Serialize>(value: &T) -> Result<String, S3Error> {
-    let mut text = Vec::new();
-    let written = value.serialize(&mut Serializer::new(&mut text));
-    let text = written.ok().and_then(|()| String::from_utf8(text).ok());
-    text.ok_or_else(internal)
 }
 
 impl Call {
@@ -222,45 +203,6 @@ pub(super) fn read_initial_tags(call: &Call, configuration: &str) -> Result<(), 
         let _ = call.bucket_tags.set(to_xml(&Tagging { tag_set })?);
     }
     Ok(())
-}
-
-pub(super) async fn bucket_policy(call: &Call) -> S3Result<S3Response<GetBucketPolicyOutput>> {
-    let policy = call.document(Document::Policy).await?;
-    let mut headers = HeaderMap::new();
-    headers.insert(header::CONTENT_TYPE, HeaderValue::from_static("application/json"));
-    let output = GetBucketPolicyOutput { policy: Some(policy) };
-    Ok(S3Response::with_headers(output, headers))
-}
-
-pub(super) async fn set_policy<T: Default>(call: &Call, policy: String) -> S3Result<S3Response<T>> {
-    let bucket = call.bucket().await?;
-    let parsed_policy = Policy::for_bucket(&policy, &bucket.name);
-    let parsed_policy = parsed_policy.map_err(|err| {
-        let detail = format!("invalid bucket policy: {err}");
-        error(S3ErrorCode::MalformedPolicy, detail)
-    })?;
-    if parsed_policy.is_public()
-        && bucket
-            .settings
-            .has_public_access_block(bucket::BLOCK_PUBLIC_POLICY)
-    {
-        return Err(acl::blocked("policies"));
-    }
-    call.set_document(Document::Policy, Some(policy)).await?;
-    Ok(S3Response::new(T::default()))
-}
-
-/// Reports whether the bucket's policy or ACL grants public access. A bucket with neither is
-/// private.
-pub(super) async fn policy_status(call: &Call) -> S3Result<S3Response<GetBucketPolicyStatusOutput>> {
-    let bucket = call.bucket().await?;
-    let policy = call.api.region.context().namespaces.policy(&bucket.name);
-    let is_public = policy.is_some_and(|policy| policy.is_public()) || acl::bucket_acl(&bucket).is_public();
-    Ok(S3Response::new(GetBucketPolicyStatusOutput {
-        policy_status: Some(PolicyStatus {
-            is_public: Some(is_public),
-        }),
-    }))
 }
 
 /// Returns the `GetBucketEncryption` error. Atoll does not implement server-side encryption.

@@ -95,6 +95,17 @@ pub(super) fn from_body_error(problem: &Problem) -> S3Error {
     }
 }
 
+/// Returns the signature or hash mismatch error for a body that s3s rejected. s3s does not report
+/// the cause: either the client signed different data, or the body was altered in transit.
+pub(super) fn body_signature_error(headers: &HeaderMap) -> S3Error {
+    let hash = headers.get("x-amz-content-sha256").map(HeaderValue::as_bytes);
+    if hash.is_some_and(|hash| hash.starts_with(b"STREAMING-")) {
+        let detail = "a chunk of the body does not match its signature";
+        return error(S3ErrorCode::SignatureDoesNotMatch, detail);
+    }
+    payload_hash_mismatch()
+}
+
 /// The error for a body that does not match `x-amz-content-sha256`.
 pub(super) fn payload_hash_mismatch() -> S3Error {
     let detail = "the provided 'x-amz-content-sha256' header does not match what was computed";

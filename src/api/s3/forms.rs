@@ -15,16 +15,14 @@ use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, header};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use bytes::BytesMut;
-use s3s::dto::Tagging;
 use s3s::post_policy::{PostPolicy, PostPolicyCondition};
-use s3s::xml::{Deserialize as _, Deserializer};
 use s3s::{S3Error, S3ErrorCode, S3Result};
 use serde_json::Value;
 
 use crate::api::s3::call::Call;
 use crate::api::s3::errors::{error, from_region_error};
+use crate::api::s3::guard;
 use crate::api::s3::headers::{STORED_HEADERS, header_text};
-use crate::api::s3::{guard, rewriting, tags};
 use crate::api::server::Connection;
 use crate::context::admissions::Admission;
 use crate::model::access::Principal;
@@ -341,26 +339,6 @@ fn next_parameter(text: &str) -> Option<(&str, &str, &str)> {
         None => rest.split_at(rest.find(';').unwrap_or(rest.len())),
     };
     Some((name.trim(), value, rest))
-}
-
-/// Returns the tags for a new object, from a form's XML `tagging` field or else from the tagging
-/// header.
-///
-/// # Errors
-/// 400 if the tags are invalid.
-pub(super) fn object_tags(call: &Call, in_header: Option<&str>) -> Result<Vec<(String, String)>, S3Error> {
-    let Some(text) = call.form.get().and_then(|form| form.get("tagging")) else {
-        return tags::from_header(in_header);
-    };
-    let readable = rewriting::normalize_xml(text);
-    let text = readable.as_deref().unwrap_or(text);
-    let tagging = Tagging::deserialize(&mut Deserializer::new(text.as_bytes()));
-    let tagging = tagging.map_err(|_| {
-        let detail =
-            "the tagging field must contain a document such as <Tagging><TagSet>…</TagSet></Tagging>";
-        error(S3ErrorCode::MalformedXML, detail)
-    })?;
-    tags::validate(tagging.tag_set, tags::OBJECT_TAGS_MAX)
 }
 
 #[cfg(test)]

@@ -12,7 +12,7 @@ use percent_encoding::percent_decode_str;
 use s3s::dto::{StorageClass, Timestamp, TimestampFormat};
 use s3s::{S3Error, S3ErrorCode};
 
-use crate::api::s3::checksums::Algorithm;
+use crate::api::s3::checksums::{Algorithm, HASH_HEADER};
 use crate::api::s3::combined;
 use crate::api::s3::errors::{error, not_implemented};
 use crate::api::s3::headers::{format_time, header_text, pad_day};
@@ -23,9 +23,6 @@ use crate::model::limits;
 const ALGORITHM: &str = "AWS4-HMAC-SHA256 ";
 /// Maximum lifetime of a presigned URL: one week, as in S3.
 pub(super) const PRESIGNED_SECONDS_MAX: u32 = 7 * 24 * 60 * 60;
-/// Header with the SHA-256 hash of the request body. Its only effect is that the body is verified
-/// against the hash.
-pub(super) const HASH_HEADER: &str = "x-amz-content-sha256";
 /// Header with the signing time.
 pub(super) const DATE_HEADER: &str = "x-amz-date";
 /// Header or form field with the session token of temporary credentials.

@@ -17,6 +17,12 @@ pub(super) fn header_text(headers: &HeaderMap, name: impl AsHeaderName) -> Optio
     headers.get(name)?.to_str().ok()
 }
 
+pub(super) fn add_header(headers: &mut HeaderMap, name: &'static str, value: Option<&str>) {
+    if let Some(value) = value.and_then(|value| HeaderValue::from_str(value).ok()) {
+        headers.insert(name, value);
+    }
+}
+
 /// Parses `x-amz-copy-source`, or returns `None` if it is missing or invalid. Unlike s3s, decodes
 /// `+` as a space.
 pub(super) fn copy_source(headers: &HeaderMap) -> Option<CopySource> {

@@ -14,15 +14,15 @@ use s3s::dto::{
 use s3s::xml::{SerResult, SerializeContent as _, Serializer};
 use s3s::{S3Error, S3ErrorCode, S3Response, S3Result};
 
-use crate::api::s3::buckets::owner;
+use crate::api::s3::acl::owner;
 use crate::api::s3::call::{Call, OpenBucket, time};
-use crate::api::s3::corrections::XmlBody;
 use crate::api::s3::errors::{error, from_region_error, internal};
+use crate::api::s3::xml::XmlBody;
 use crate::context::errors::RegionError;
 use crate::context::views::{ListedObject, ObjectPage, QueryResult};
 use crate::model::bucket::{ObjectListing, ObjectListingKind, ObjectPosition, ObjectQuery};
 use crate::model::limits;
-use crate::model::object::ObjectSummary;
+use crate::model::rows::ObjectSummary;
 
 const XMLNS: &str = "http://s3.amazonaws.com/doc/2006-03-01/";
 

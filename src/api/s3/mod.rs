@@ -43,10 +43,13 @@ mod multipart_listing;
 mod objects;
 mod operations;
 mod permissions;
+mod policy;
 mod reading;
 mod rewriting;
 mod sts;
 mod tags;
+mod versions;
+mod xml;
 
 #[cfg(test)]
 mod acl_test;

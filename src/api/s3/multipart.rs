@@ -1,5 +1,5 @@
-//! Multipart uploads: creating an upload, uploading parts and aborting. One record under the
-//! object's key holds a head row with the upload's metadata, and a row for each part.
+//! Multipart uploads: creating an upload and uploading parts. One record under the object's key
+//! holds a head row with the upload's metadata, and a row for each part.
 //!
 //! An upload ID encodes the region that initiated the upload. All reads and writes of the upload's
 //! rows are routed to that region, so every call observes all earlier calls. Part data is stored in
@@ -10,9 +10,8 @@ use std::sync::Arc;
 
 use axum::http::{HeaderMap, StatusCode};
 use s3s::dto::{
-    AbortMultipartUploadInput, AbortMultipartUploadOutput, CopyPartResult, CreateMultipartUploadInput,
-    CreateMultipartUploadOutput, ETag, Range, UploadPartCopyInput, UploadPartCopyOutput, UploadPartInput,
-    UploadPartOutput,
+    CopyPartResult, CreateMultipartUploadInput, CreateMultipartUploadOutput, ETag, Range,
+    UploadPartCopyInput, UploadPartCopyOutput, UploadPartInput, UploadPartOutput,
 };
 use s3s::{S3Error, S3ErrorCode, S3Request, S3Response, S3Result};
 
@@ -20,7 +19,6 @@ use crate::api::s3::call::{Call, OpenBucket, key, time};
 use crate::api::s3::checksums::{
     self, Algorithm, BodyDigests, BodyHasher, COMPOSITE, ExpectedDigests, FULL_OBJECT, add_headers, to_stored,
 };
-use crate::api::s3::completion::UploadFinalizer;
 use crate::api::s3::errors::{custom_error, error, from_region_error};
 use crate::api::s3::headers::{stored_headers, stored_metadata};
 use crate::api::s3::objects::{Upload, check_version, store};
@@ -52,7 +50,7 @@ fn no_such_upload(detail: &str) -> S3Error {
 
 /// Converts `NoSuchKey` to `NoSuchUpload`. A conditional write to an upload fails with `NoSuchKey`
 /// if the upload's head row no longer exists.
-fn map_missing_upload(err: S3Error) -> S3Error {
+pub(super) fn map_missing_upload(err: S3Error) -> S3Error {
     match err.code() {
         S3ErrorCode::NoSuchKey => no_such_upload(UPLOAD_MISSING),
         _ => err,
@@ -319,7 +317,7 @@ pub(super) async fn upload_copy(
             checksum_sha1: sums.checksum_sha1,
             checksum_sha256: sums.checksum_sha256,
             e_tag: Some(etag),
-            last_modified: Some(time(copy::now(call))),
+            last_modified: Some(time(call.now())),
         }),
         copy_source_version_id: source.id(),
         ..UploadPartCopyOutput::default()
@@ -360,28 +358,4 @@ pub(super) fn rows(id: &str, parts: &[UploadPartView]) -> Result<Vec<Vec<SubKey>
         .chunks(ROWS_PER_REMOVAL_MAX)
         .map(<[SubKey]>::to_vec)
         .collect())
-}
-
-pub(super) async fn abort(
-    call: &Call,
-    input: AbortMultipartUploadInput,
-) -> S3Result<S3Response<AbortMultipartUploadOutput>> {
-    let id = input.upload_id.as_str();
-    let (mut bucket, key) = (upload_bucket(call, id).await?, key(&input.key)?);
-    let (upload, parts) = all_parts(call, &bucket, &key, id, 0).await?;
-    let mut rows = rows(id, &parts)?.into_iter();
-    let finalizer = UploadFinalizer {
-        id,
-        upload,
-        parts: &parts,
-        rows: rows.next().unwrap_or_default(),
-    };
-    finalizer
-        .abort(call, &mut bucket, &key)
-        .await
-        .map_err(map_missing_upload)?;
-    for remove in rows {
-        write_parts(call, &bucket, &key, Vec::new(), remove).await?;
-    }
-    Ok(S3Response::new(AbortMultipartUploadOutput::default()))
 }

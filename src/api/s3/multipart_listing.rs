@@ -6,7 +6,7 @@ use s3s::dto::{
 };
 use s3s::{S3Response, S3Result};
 
-use crate::api::s3::buckets::owner;
+use crate::api::s3::acl::owner;
 use crate::api::s3::call::{Call, OpenBucket, key, time};
 use crate::api::s3::checksums;
 use crate::api::s3::listing::{self, NameEncoder, PageParams, cursor_after};

@@ -15,10 +15,10 @@ use crate::api::s3::checksums::{
     Algorithm, BodyDigests, BodyHasher, ExpectedDigests, add_headers, check_length, declared_length,
 };
 use crate::api::s3::conditions::{Conditions, DeleteConditions};
-use crate::api::s3::errors::{error, from_region_error, payload_hash_mismatch};
+use crate::api::s3::errors::{body_signature_error, error, from_region_error};
 use crate::api::s3::headers::{parse_date, stored_headers, stored_metadata};
 use crate::api::s3::permissions::AccessAttempt;
-use crate::api::s3::{acl, copy, forms, lifecycle, reading, tags};
+use crate::api::s3::{acl, lifecycle, tags, versions};
 use crate::model::bucket::Versioning;
 use crate::model::hlc::WallTime;
 use crate::model::ids::{Key, SubKey};
@@ -91,17 +91,6 @@ pub(super) async fn store<T>(
     Ok((stored, digests, chosen))
 }
 
-/// Returns the signature or hash mismatch error for a body that s3s rejected. s3s does not report
-/// the cause: either the client signed different data, or the body was altered in transit.
-pub(super) fn body_signature_error(headers: &HeaderMap) -> S3Error {
-    let hash = headers.get("x-amz-content-sha256").map(HeaderValue::as_bytes);
-    if hash.is_some_and(|hash| hash.starts_with(b"STREAMING-")) {
-        let detail = "a chunk of the body does not match its signature";
-        return error(S3ErrorCode::SignatureDoesNotMatch, detail);
-    }
-    payload_hash_mismatch()
-}
-
 /// The result of writing an object version.
 pub(super) struct Written {
     /// The version ID. As in S3, it is reported only if versioning is enabled.
@@ -144,7 +133,7 @@ pub(super) async fn write_version(
         .map(object::version_id);
     Ok(Written {
         id: id.map(|id| id.to_string()),
-        at: written.map_or_else(|| copy::now(call), |written| written.hlc.wall()),
+        at: written.map_or_else(|| call.now(), |written| written.hlc.wall()),
         versioning,
     })
 }
@@ -173,7 +162,7 @@ pub(super) async fn put(
 ) -> S3Result<S3Response<PutObjectOutput>> {
     let body = request.input.body.take();
     let key = key(&request.input.key)?;
-    let tags = forms::object_tags(call, request.input.tagging.as_deref())?;
+    let tags = tags::object_tags(call, request.input.tagging.as_deref())?;
     let bucket = if let Some(form) = call.form.get() {
         request.headers = form.headers()?;
         open_for_form(call, &key, &tags, &request.headers).await?
@@ -212,7 +201,7 @@ pub(super) async fn put(
     let mut response_headers = HeaderMap::new();
     add_headers(&version.checksums, &mut response_headers);
     let object = (key.as_str(), version.size, &version.tags[..]);
-    let expiration = lifecycle::expiration_header(&bucket, object, copy::now(call));
+    let expiration = lifecycle::expiration_header(&bucket, object, call.now());
     let etag = ETag::Strong(version.etag.clone());
     let written = write_version(call, &bucket, &key, version, condition, None).await?;
     // The data must stay pinned until the record refers to it.
@@ -294,7 +283,7 @@ async fn delete_one(
         .iter()
         .any(|applied| applied.effect == WriteEffect::DeleteMarkerRemoved);
     Ok(Deleted {
-        id: reading::visible_version_id(&bucket, &removed),
+        id: versions::visible_version_id(&bucket, &removed),
         is_marker,
     })
 }
@@ -318,7 +307,7 @@ pub(super) async fn delete(
                 format!("{MODIFIED_HEADER} is not an HTTP date"),
             )
         };
-        parse_date(date, copy::now(call)).ok_or_else(invalid)
+        parse_date(date, call.now()).ok_or_else(invalid)
     });
     let conditions = Conditions::for_target(call, &call.head.headers);
     let expected = DeleteConditions {

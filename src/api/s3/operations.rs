@@ -11,7 +11,8 @@ use crate::api::s3::call::Call;
 use crate::api::s3::documents::{self, Document};
 use crate::api::s3::errors::error;
 use crate::api::s3::{
-    acl, attributes, buckets, completion, copy, listing, multipart, multipart_listing, objects, reading, tags,
+    acl, attributes, buckets, completion, copy, listing, multipart, multipart_listing, objects, policy,
+    reading, tags,
 };
 
 type Req<T> = S3Request<T>;
@@ -117,14 +118,14 @@ impl S3 for Operations {
     }
 
     async fn get_bucket_policy(&self, _: Req<dto::GetBucketPolicyInput>) -> Resp<dto::GetBucketPolicyOutput> {
-        documents::bucket_policy(&self.0).await
+        policy::bucket_policy(&self.0).await
     }
 
     async fn put_bucket_policy(
         &self,
         request: Req<dto::PutBucketPolicyInput>,
     ) -> Resp<dto::PutBucketPolicyOutput> {
-        documents::set_policy(&self.0, request.input.policy).await
+        policy::set_policy(&self.0, request.input.policy).await
     }
 
     async fn delete_bucket_policy(
@@ -138,7 +139,7 @@ impl S3 for Operations {
         &self,
         _: Req<dto::GetBucketPolicyStatusInput>,
     ) -> Resp<dto::GetBucketPolicyStatusOutput> {
-        documents::policy_status(&self.0).await
+        policy::policy_status(&self.0).await
     }
 
     async fn get_bucket_ownership_controls(
@@ -332,7 +333,7 @@ impl S3 for Operations {
         &self,
         request: Req<dto::AbortMultipartUploadInput>,
     ) -> Resp<dto::AbortMultipartUploadOutput> {
-        multipart::abort(&self.0, request.input).await
+        completion::abort(&self.0, request.input).await
     }
 
     async fn list_parts(&self, request: Req<dto::ListPartsInput>) -> Resp<dto::ListPartsOutput> {

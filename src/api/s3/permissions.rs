@@ -16,6 +16,14 @@ use crate::model::ids::Namespace;
 use crate::model::object::{CANNED_ACL, ObjectVersion};
 use crate::model::policy::{ConditionKey, Permission, RequestContext};
 
+/// The operation, bucket and key of a request to authorize.
+#[derive(Clone)]
+pub(super) struct RequestedOperation {
+    pub(super) operation: String,
+    pub(super) bucket: Option<String>,
+    pub(super) key: Option<String>,
+}
+
 /// An operation to authorize, with its target and attributes.
 #[derive(Clone, Copy)]
 pub(super) struct AccessAttempt<'a> {

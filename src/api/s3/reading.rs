@@ -9,68 +9,19 @@ use s3s::dto::{
 };
 use s3s::{S3Error, S3ErrorCode, S3Response, S3Result};
 
-use crate::api::s3::call::{Call, OpenBucket, key, no_such_key, precondition_failed, time, version_id};
+use crate::api::s3::call::{Call, OpenBucket, key, precondition_failed, time, version_id};
 use crate::api::s3::conditions::{Conditions, Unmet};
 use crate::api::s3::errors::{custom_error, error, from_region_error};
-use crate::api::s3::headers::{http_date, is_valid_header_name, parse_date};
+use crate::api::s3::headers::{add_header, http_date, is_valid_header_name, parse_date};
 use crate::api::s3::rewriting::EXPIRES_PARAMETER;
-use crate::api::s3::{checksums, conditions, copy, guard, lifecycle, tags};
+use crate::api::s3::versions::{require_present, visible_version_id};
+use crate::api::s3::{checksums, conditions, guard, lifecycle, tags};
 use crate::context::views::ObjectView;
-use crate::model::bucket::Versioning;
-use crate::model::ids::{Key, SubKey};
+use crate::model::ids::Key;
 use crate::model::object::ObjectVersion;
 
 /// Content type of objects uploaded without one, as in S3.
 const CONTENT_TYPE_DEFAULT: &str = "binary/octet-stream";
-
-/// Returns the version ID to report to clients, or `None` if versioning was never enabled on the
-/// bucket.
-pub(super) fn visible_version_id(bucket: &OpenBucket, id: &SubKey) -> Option<String> {
-    (bucket.settings.versioning != Versioning::Off).then(|| id.to_string())
-}
-
-/// Returns the version if it exists and is not a delete marker.
-///
-/// # Errors
-/// 405 for a delete marker requested by version ID, and 404 otherwise.
-pub(super) fn require_present(
-    bucket: &OpenBucket,
-    found: Option<ObjectView>,
-    has_version_id: bool,
-) -> Result<ObjectView, S3Error> {
-    let Some(view) = found else {
-        return Err(match has_version_id {
-            true => error(S3ErrorCode::NoSuchVersion, "the specified version does not exist"),
-            false => no_such_key(),
-        });
-    };
-    if !view.version.is_delete_marker {
-        return Ok(view);
-    }
-    let mut headers = HeaderMap::new();
-    headers.insert("x-amz-delete-marker", HeaderValue::from_static("true"));
-    add(
-        &mut headers,
-        "x-amz-version-id",
-        visible_version_id(bucket, &view.id).as_deref(),
-    );
-    let mut err = no_such_key();
-    if has_version_id {
-        headers.insert(header::ALLOW, HeaderValue::from_static("DELETE"));
-        let modified = http_date(&time(view.written.hlc.wall()));
-        add(&mut headers, "last-modified", modified.as_deref());
-        let detail = "the specified method is not allowed against a delete marker";
-        err = error(S3ErrorCode::MethodNotAllowed, detail);
-    }
-    err.set_headers(headers);
-    Err(err)
-}
-
-fn add(headers: &mut HeaderMap, name: &'static str, value: Option<&str>) {
-    if let Some(value) = value.and_then(|value| HeaderValue::from_str(value).ok()) {
-        headers.insert(name, value);
-    }
-}
 
 /// A resolved read: the object version, byte range and response headers.
 struct ObjectRead {
@@ -135,13 +86,13 @@ async fn read(call: &Call, mut input: GetObjectInput) -> Result<ObjectRead, S3Er
     let view = require_present(&bucket, found, id.is_some())?;
     let (version, written) = (&view.version, view.written.hlc.wall());
     let mut headers = HeaderMap::new();
-    add(&mut headers, "etag", Some(&format!("\"{}\"", version.etag)));
-    add(
+    add_header(&mut headers, "etag", Some(&format!("\"{}\"", version.etag)));
+    add_header(
         &mut headers,
         "last-modified",
         http_date(&time(written)).as_deref(),
     );
-    add(
+    add_header(
         &mut headers,
         "x-amz-version-id",
         visible_version_id(&bucket, &view.id).as_deref(),
@@ -154,7 +105,7 @@ async fn read(call: &Call, mut input: GetObjectInput) -> Result<ObjectRead, S3Er
         && !range.is_empty()
     {
         let text = format!("bytes {}-{}/{}", range.start, range.end - 1, version.size);
-        add(&mut headers, "content-range", Some(&text));
+        add_header(&mut headers, "content-range", Some(&text));
     }
     add_checksum(version, &input, &mut headers);
     let range = range.unwrap_or(0..version.size);
@@ -210,7 +161,7 @@ fn add_object_headers(
         }
     }
     let expires = guard::parameter(&call.head, EXPIRES_PARAMETER).map(|text| {
-        let date = parse_date(&text, copy::now(call));
+        let date = parse_date(&text, call.now());
         date.as_ref()
             .and_then(http_date)
             .unwrap_or_else(|| text.into_owned())
@@ -251,7 +202,7 @@ fn requested_range(version: &ObjectVersion, input: &GetObjectInput) -> Result<Op
         }
         (Some(range), None) => range.check(version.size).map(Some).map_err(|_| {
             let mut headers = HeaderMap::new();
-            add(
+            add_header(
                 &mut headers,
                 "content-range",
                 Some(&format!("bytes */{}", version.size)),

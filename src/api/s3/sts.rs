@@ -20,7 +20,7 @@ use crate::api::audit::AuditedRequest;
 use crate::api::s3::call::Call;
 use crate::api::s3::errors::{self, error, from_problem, from_region_error};
 use crate::api::s3::headers::header_text;
-use crate::api::s3::{bucket_in_host, forms, guard, service_builder};
+use crate::api::s3::{bucket_in_host, checksums, forms, guard, service_builder};
 use crate::auth::audit::Call as AuditedCall;
 use crate::auth::temporary::{Parent, TemporaryKey};
 use crate::context::admissions::Admissions;
@@ -93,7 +93,7 @@ async fn signed_body(call: &Call) -> S3Result<Bytes> {
     let (headers, hash) = (&call.head.headers, hex::encode(digest(&SHA256, &body).as_ref()));
     // Without this header, s3s hashes the body itself to verify the signature.
     let is_covered = headers
-        .get(guard::HASH_HEADER)
+        .get(checksums::HASH_HEADER)
         .is_none_or(|declared| declared.as_bytes() == hash.as_bytes());
     if !is_covered || !headers.contains_key(header::AUTHORIZATION) {
         return Err(not_signed());

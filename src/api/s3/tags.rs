@@ -2,15 +2,16 @@
 
 use s3s::dto::{
     DeleteObjectTaggingInput, DeleteObjectTaggingOutput, GetObjectTaggingInput, GetObjectTaggingOutput,
-    PutObjectTaggingInput, PutObjectTaggingOutput, Tag, TagSet,
+    PutObjectTaggingInput, PutObjectTaggingOutput, Tag, TagSet, Tagging,
 };
+use s3s::xml::{Deserialize as _, Deserializer};
 use s3s::{S3Error, S3ErrorCode, S3Response, S3Result};
 
 use crate::api::s3::call::{Call, OpenBucket, key, no_such_key, version_id};
 use crate::api::s3::errors::error;
 use crate::api::s3::guard::form_decode;
 use crate::api::s3::permissions::{AccessAttempt, permission};
-use crate::api::s3::reading;
+use crate::api::s3::{versions, xml};
 use crate::context::views::ObjectView;
 use crate::model::ids::Key;
 use crate::model::policy::Permission;
@@ -56,6 +57,26 @@ pub(super) fn validate(tags: TagSet, max: usize) -> Result<Vec<(String, String)>
         }
     }
     Ok(tags)
+}
+
+/// Returns the tags for a new object, from a form's XML `tagging` field or else from the tagging
+/// header.
+///
+/// # Errors
+/// 400 if the tags are invalid.
+pub(super) fn object_tags(call: &Call, in_header: Option<&str>) -> Result<Vec<(String, String)>, S3Error> {
+    let Some(text) = call.form.get().and_then(|form| form.get("tagging")) else {
+        return from_header(in_header);
+    };
+    let readable = xml::normalize_xml(text);
+    let text = readable.as_deref().unwrap_or(text);
+    let tagging = Tagging::deserialize(&mut Deserializer::new(text.as_bytes()));
+    let tagging = tagging.map_err(|_| {
+        let detail =
+            "the tagging field must contain a document such as <Tagging><TagSet>…</TagSet></Tagging>";
+        error(S3ErrorCode::MalformedXML, detail)
+    })?;
+    validate(tagging.tag_set, OBJECT_TAGS_MAX)
 }
 
 /// Parses the form-encoded tags of an `x-amz-tagging` header.
@@ -121,7 +142,7 @@ pub(super) async fn resolve_version(
 ) -> Result<(Key, ObjectView), S3Error> {
     let (key, id) = (key(name)?, version_id(id)?);
     let view = call.version(bucket, &key, id.clone()).await?;
-    let view = reading::require_present(bucket, view, id.is_some())?;
+    let view = versions::require_present(bucket, view, id.is_some())?;
     Ok((key, view))
 }
 
@@ -157,7 +178,7 @@ async fn set(
         tags,
     };
     update_version(call, bucket, &key, tagging).await?;
-    Ok(reading::visible_version_id(bucket, &view.id))
+    Ok(versions::visible_version_id(bucket, &view.id))
 }
 
 pub(super) async fn get(
@@ -172,7 +193,7 @@ pub(super) async fn get(
     });
     Ok(S3Response::new(GetObjectTaggingOutput {
         tag_set: tags.collect(),
-        version_id: reading::visible_version_id(&bucket, &view.id),
+        version_id: versions::visible_version_id(&bucket, &view.id),
     }))
 }
 

@@ -32,7 +32,6 @@ use tokio::sync::Notify;
 use tokio::task::{JoinHandle, JoinSet};
 use tokio::time::{Instant, MissedTickBehavior, interval_at, timeout, timeout_at};
 
-use crate::api::access::Encrypted;
 use crate::api::problem::{Code, Problem};
 use crate::model::limits;
 use crate::transport::https::HttpStream;
@@ -235,6 +234,10 @@ async fn identify_proxy(stream: &mut TcpStream, proxy: Client, conn: &Connection
         forwards_requests: reported.is_none(),
     })
 }
+
+/// Request extension that marks a request as received over TLS.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Encrypted;
 
 /// Adds the client and the connection to the extensions of a request.
 fn add_extensions(request: &mut Request<Body>, peer: Peer, conn: &Arc<Connection>) -> Result<(), Problem> {

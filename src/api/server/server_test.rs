@@ -16,8 +16,7 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::time::Instant;
 
-use crate::api::access::Encrypted;
-use crate::api::server::{ConnectionLimits, Owner, Server, claim_connection};
+use crate::api::server::{ConnectionLimits, Encrypted, Owner, Server, claim_connection};
 use crate::model::limits;
 use crate::model::network::IpNetwork;
 use crate::transport::https::test_certificate::TestCertificate;

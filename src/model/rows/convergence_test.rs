@@ -10,12 +10,11 @@ use super::actions_test::{Step, policies, run, steps};
 use super::harness_test::{Acknowledged, Event, World};
 use crate::model::change::{ConflictPolicy, Delta, Replaces};
 use crate::model::hlc::WallTime;
-use crate::model::object::{ObjectSummary, ObjectValue, null_version};
+use crate::model::object::{ObjectValue, null_version};
 use crate::model::record::{RecordId, RecordType, RowId, Version};
 use crate::model::request::Operation;
-use crate::model::rows::Row;
+use crate::model::rows::{ListedVersion, ObjectSummary, Row, Summary};
 use crate::model::vector::Dot;
-use crate::model::workspace::{ListedVersion, Summary};
 use crate::wire::values;
 
 /// A permutation of `0..len`.

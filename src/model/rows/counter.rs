@@ -14,9 +14,8 @@ use crate::model::ids::ReplicaId;
 use crate::model::mutation::{self, Mutation};
 use crate::model::record::Version;
 use crate::model::request::{WriteEffect, WriteRejection, WriteRequest};
-use crate::model::rows::{Delta, JoinedVectors, LosingVersion, Operation, Row, RowRules};
+use crate::model::rows::{Delta, JoinedVectors, LosingVersion, Operation, Row, RowRules, Summary};
 use crate::model::vector::Dot;
-use crate::model::workspace::Summary;
 
 /// Stored state of a counter.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]

@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use crate::model::change::{ConflictPolicy, Content, DOT_BYTES, Replaces};
 use crate::model::ids::{ReplicaId, SubKey};
 use crate::model::object::{ObjectValue, ObjectVersion};
-use crate::model::rows::RecordType;
+use crate::model::record::RecordType;
 
 /// A change to one row of a record.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

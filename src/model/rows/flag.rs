@@ -11,9 +11,8 @@ use crate::model::change::ChangeMeta;
 use crate::model::hlc::WallTime;
 use crate::model::ids::ReplicaId;
 use crate::model::request::{WriteRejection, WriteRequest};
-use crate::model::rows::{Delta, JoinedVectors, LosingVersion, MemberRow, Operation, Row, RowRules};
+use crate::model::rows::{Delta, JoinedVectors, LosingVersion, MemberRow, Operation, Row, RowRules, Summary};
 use crate::model::vector::Dot;
-use crate::model::workspace::Summary;
 
 /// Stored state of a flag. The row exists from the first write until a delete.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]

@@ -15,12 +15,10 @@ use crate::model::partition::PartitionState;
 use crate::model::record::{RecordId, RowId, Version};
 use crate::model::replication::inbox::{Dequeued, Inbox};
 use crate::model::request::{Applied, WriteRejection, WriteRequest};
-use crate::model::rows::{JoinedVectors, Row};
+use crate::model::rows::{JoinedVectors, Row, Summary};
 use crate::model::tick::Tick;
 use crate::model::vector::Dot;
-use crate::model::workspace::{
-    Overlay, OverlayEntry, Preparation, RowConflict, RowSource, Summary, Workspace,
-};
+use crate::model::workspace::{Overlay, OverlayEntry, Preparation, RowConflict, RowSource, Workspace};
 use crate::wire::codec::DecodeError;
 use crate::wire::keys::row::RowKey;
 use crate::wire::values;

@@ -1,5 +1,6 @@
 //! CRDT record types: client operations ([`Operation`]), replicated changes ([`Delta`]) and stored
-//! state ([`Row`]). To add a type, extend these enums and implement `RowRules` in a submodule.
+//! state ([`Row`]). To add a type, extend these enums and [`RecordType`], and implement `RowRules`
+//! in a submodule.
 //!
 //! Merge rules are pure functions of the row and the change (design rule 8). Rows are canonical:
 //! the same changes produce the same bytes in any causal order. The variant order of every enum is
@@ -15,6 +16,7 @@ pub mod member;
 mod object;
 mod operation;
 pub mod register;
+mod summary;
 
 #[cfg(test)]
 mod actions_test;
@@ -34,10 +36,9 @@ use crate::model::hlc::WallTime;
 use crate::model::ids::ReplicaId;
 use crate::model::limits;
 use crate::model::object::{ObjectValue, ObjectVersion};
-use crate::model::record::{RowId, Version};
+use crate::model::record::{RecordType, RowId, Version};
 use crate::model::request::{WriteEffect, WriteRejection, WriteRequest};
 use crate::model::vector::Dot;
-use crate::model::workspace::Summary;
 
 pub use counter::CounterRow;
 pub use delta::Delta;
@@ -49,30 +50,7 @@ pub use member::MemberRow;
 pub use object::chunks_of;
 pub use operation::Operation;
 pub use register::{RegisterRow, RegisterVersion};
-
-/// The type of a record. The type is part of the record ID, so regions can never disagree on a
-/// key's type.
-///
-/// The discriminants are persisted in row keys and must not change. The listing index reserves 8
-/// for hidden objects (`wire/keys/names.rs`).
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-#[repr(u8)]
-pub enum RecordType {
-    /// A single value that each write overwrites.
-    Register = 1,
-    /// An integer that clients increment or decrement.
-    Counter = 2,
-    /// A set with one row per member.
-    Set = 3,
-    /// A map of JSON values with one row per field.
-    Map = 4,
-    /// A boolean for which an enable wins over a concurrent disable.
-    Flag = 5,
-    /// An [`object`](crate::model::object) with one row per version.
-    Object = 6,
-    /// The multipart uploads of an object, with one row per part.
-    Upload = 7,
-}
+pub use summary::{ListedVersion, ObjectSummary, Summary};
 
 /// The stored CRDT state of a row.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -88,69 +66,6 @@ pub enum Row {
     Object(FieldRow<ObjectValue>),
     /// A part of a multipart upload.
     Upload(FieldRow<Arc<ObjectVersion>>),
-}
-
-impl RecordType {
-    pub const ALL: [Self; 7] = [
-        Self::Register,
-        Self::Counter,
-        Self::Set,
-        Self::Map,
-        Self::Flag,
-        Self::Object,
-        Self::Upload,
-    ];
-
-    /// Returns the persisted discriminant.
-    #[must_use]
-    pub fn tag(self) -> u8 {
-        self as u8
-    }
-
-    /// Returns the type with the given persisted discriminant.
-    #[must_use]
-    pub fn from_tag(tag: u8) -> Option<Self> {
-        Self::ALL.into_iter().find(|record_type| record_type.tag() == tag)
-    }
-
-    /// Returns the name used in API responses.
-    #[must_use]
-    pub fn name(self) -> &'static str {
-        match self {
-            Self::Register => "register",
-            Self::Counter => "counter",
-            Self::Set => "set",
-            Self::Map => "map",
-            Self::Flag => "flag",
-            Self::Object => "object",
-            Self::Upload => "upload",
-        }
-    }
-
-    /// Returns the noun for one row of this record type, such as "member" for a set. Returns `None`
-    /// for single-row types.
-    #[must_use]
-    pub fn part_name(self) -> Option<&'static str> {
-        match self {
-            Self::Set => Some("member"),
-            Self::Map => Some("field"),
-            Self::Object => Some("version"),
-            Self::Upload => Some("part"),
-            _ => None,
-        }
-    }
-
-    /// Returns whether rows of this type can reference chunks ([`chunks_of`]).
-    #[must_use]
-    pub fn has_chunks(self) -> bool {
-        matches!(self, Self::Object | Self::Upload)
-    }
-
-    /// Returns whether records of this type store each part in a separate row.
-    #[must_use]
-    pub fn has_parts(self) -> bool {
-        self.part_name().is_some()
-    }
 }
 
 /// Type-specific CRDT behavior of a row.

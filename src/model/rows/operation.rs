@@ -10,8 +10,7 @@ use crate::model::bucket::Versioning;
 use crate::model::change::{Content, DOT_BYTES};
 use crate::model::ids::SubKey;
 use crate::model::object::{ObjectVersion, null_version, pair_bytes};
-use crate::model::record::Version;
-use crate::model::rows::RecordType;
+use crate::model::record::{RecordType, Version};
 
 /// An operation on one record.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

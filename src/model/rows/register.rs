@@ -21,10 +21,10 @@ use crate::model::mutation::{self, Mutation};
 use crate::model::record::Version;
 use crate::model::request::{WriteEffect, WriteRejection, WriteRequest};
 use crate::model::rows::{
-    Delta, JoinedVectors, LosingVersion, LossReason, LostValue, Operation, Row, RowRules,
+    Delta, JoinedVectors, ListedVersion, LosingVersion, LossReason, LostValue, Operation, Row, RowRules,
+    Summary,
 };
 use crate::model::vector::Dot;
-use crate::model::workspace::{ListedVersion, Summary};
 
 /// One version of a register.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -4,10 +4,10 @@
 
 use std::ops::Bound;
 
-use crate::model::object::{ObjectSummary, is_version, null_version};
+use crate::model::object::{is_version, null_version};
 use crate::model::record::{RecordId, RowId};
-use crate::model::rows::Row;
-use crate::model::workspace::{RowSource, Summary, Workspace};
+use crate::model::rows::{ObjectSummary, Row, Summary};
+use crate::model::workspace::{RowSource, Workspace};
 
 impl<S: RowSource> Workspace<'_, S> {
     /// Returns the current version of an object, including pending changes.

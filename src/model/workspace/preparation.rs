@@ -11,17 +11,17 @@ use crate::model::idempotency::Outcome;
 use crate::model::ids::{ReplicaId, SubKey};
 use crate::model::mutation::{self, Mutation};
 use crate::model::object::{
-    ACL, ObjectSummary, ObjectTags, ObjectValue, ObjectVersion, acl_sub_key, delete_marker_id, null_version,
+    ACL, ObjectTags, ObjectValue, ObjectVersion, acl_sub_key, delete_marker_id, null_version,
     parse_upload_part, tags_sub_key, upload_part, version_id,
 };
 use crate::model::record::{RecordId, RecordType, Version};
 use crate::model::request::{
     Applied, BatchRejection, Operation, Precondition, WriteEffect, WriteRejection, WriteRequest,
 };
-use crate::model::rows::Row;
+use crate::model::rows::{ObjectSummary, Row, Summary};
 use crate::model::usage::{Growth, QuotaExceeded};
 use crate::model::vector::VersionVector;
-use crate::model::workspace::{ApplyError, RowSource, Summary, Workspace};
+use crate::model::workspace::{ApplyError, RowSource, Workspace};
 
 /// A local commit under construction.
 #[derive(Debug)]

@@ -14,7 +14,6 @@ use std::collections::VecDeque;
 use bytes::Bytes;
 
 use crate::model::digest::RowHasher;
-use crate::model::entry::ResyncStep;
 use crate::model::hlc::WallTime;
 use crate::model::ids::PartitionId;
 use crate::model::limits;
@@ -26,14 +25,12 @@ use crate::model::vector::VersionVector;
 use crate::model::workspace::ApplyError;
 use crate::ports::store::{Durability, Family, Store, WriteSet};
 use crate::storage::partition::entry::{EntryBuilder, EntryError};
-use crate::storage::partition::load::{read_digest, read_state, read_usage, set_synced};
+use crate::storage::partition::metadata::{read_digest, read_state, read_usage, set_synced};
 use crate::storage::partition::rows::{Pages, ReadError, StoredRows, read_value};
-use crate::storage::partition::snapshot_receiver::{
-    ReceivedChunks, SnapshotError, StagedRecords, remove_staged,
-};
 use crate::storage::partition::snapshot_stream::{
     PartitionPlacement, SnapshotInconsistency, SnapshotValidator,
 };
+use crate::storage::partition::staged::{ReceivedChunks, SnapshotError, StagedRecords, remove_staged};
 use crate::wire::codec::DecodeError;
 use crate::wire::keys::row::RowKey;
 use crate::wire::keys::staging::{self, ChunkKey, Staged};
@@ -168,30 +165,6 @@ impl IncomingRows {
 
 /// A row key, the local row and the source region's row with the same key.
 type RowPair = (Bytes, Option<Bytes>, Option<Bytes>);
-
-/// Adds the writes for one resync step to `writes`. The final `Join` step adds no writes, because
-/// [`join_rows`] performs the join.
-pub(super) fn put_step(writes: &mut WriteSet, partition: PartitionId, step: &ResyncStep) {
-    match step {
-        ResyncStep::Stage { number, chunk } => {
-            if *number == 0 {
-                remove_staged(writes, partition, Staged::Rows);
-            }
-            let key = ChunkKey {
-                partition,
-                staged: Staged::Rows,
-                number: *number,
-            };
-            writes.put(Family::Staging, &key.encode(), chunk);
-        }
-        ResyncStep::StartEmpty => {
-            remove_staged(writes, partition, Staged::Rows);
-            set_synced(writes, partition, true);
-        }
-        ResyncStep::Discard => remove_staged(writes, partition, Staged::Rows),
-        ResyncStep::Join => {}
-    }
-}
 
 /// Joins the staged rows into the partition. The result is durable on return.
 ///

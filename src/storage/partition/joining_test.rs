@@ -6,12 +6,14 @@ use std::sync::Arc;
 use proptest::prelude::*;
 
 use super::*;
+use crate::model::entry::ResyncStep;
 use crate::model::hlc::WallTime;
 use crate::storage::MemoryStore;
 use crate::storage::partition::snapshot_test_kit::{
     Keys, PARTITION, SNAPSHOT, Write, Writer, all_chunks, any_write, clone_store, dump_store, put,
     scan_usage, test_partition,
 };
+use crate::storage::partition::staged::put_step;
 use crate::storage::partition::{SnapshotSource, finish_installs, load};
 use crate::storage::stopping_store::StoppingStore;
 

@@ -8,21 +8,18 @@ use bytes::Bytes;
 use crate::model::change::EncodedCommit;
 use crate::model::digest::{Digest, RowHasher};
 use crate::model::hlc::WallTime;
-use crate::model::ids::{LogIndex, PartitionCount, PartitionId};
+use crate::model::ids::{LogIndex, PartitionId};
 use crate::model::partition::PartitionState;
 use crate::model::usage::{NamespaceUsage, Usage};
-use crate::ports::store::{Durability, Family, Store, StoreError, WriteSet};
+use crate::ports::store::{Durability, Family, Store, StoreError};
 use crate::storage::partition::dropping::read_drop;
 use crate::storage::partition::entry::{EntryBuilder, EntryError};
 use crate::storage::partition::joining::finish_join;
-use crate::storage::partition::rows::{ReadError, StoredRows, read_value, scan};
+use crate::storage::partition::metadata::{read_digest, read_state, read_usage};
+use crate::storage::partition::rows::{ReadError, StoredRows, scan};
 use crate::storage::partition::snapshot_install::finish_install;
-use crate::storage::partition::snapshot_receiver::SnapshotError;
-use crate::wire::keys::digest::{DigestKey, decode_sum};
+use crate::storage::partition::staged::SnapshotError;
 use crate::wire::keys::log::LogKey;
-use crate::wire::keys::meta;
-use crate::wire::keys::usage::UsageKey;
-use crate::wire::values;
 
 /// Maximum number of log entries replayed per write.
 const REPLAY_ENTRIES_MAX: usize = 256;
@@ -75,55 +72,6 @@ pub fn load(
     while replay_batch(&mut loaded, store, hasher, now)? {}
     loaded.usage.retain(|_, usage| *usage != Usage::default());
     Ok(loaded)
-}
-
-pub(super) fn read_state(store: &dyn Store, partition: PartitionId) -> Result<PartitionState, ReadError> {
-    let key = meta::partition_state(partition);
-    let state = read_value(store, Family::Meta, &key, values::decode_partition_state)?;
-    Ok(state.unwrap_or_else(|| PartitionState::new(partition)))
-}
-
-pub fn read_digest(store: &dyn Store, partition: PartitionId) -> Result<Digest, ReadError> {
-    let mut digest = Digest::default();
-    let range = DigestKey::partition_range(partition);
-    scan(store, Family::Meta, &range, |key, sum| {
-        digest.restore_leaf(DigestKey::decode(key)?.leaf, decode_sum(sum)?);
-        Ok(ControlFlow::Continue(()))
-    })?;
-    Ok(digest)
-}
-
-pub(super) fn read_usage(store: &dyn Store, partition: PartitionId) -> Result<NamespaceUsage, ReadError> {
-    let mut usage = NamespaceUsage::new();
-    let range = UsageKey::partition_range(partition);
-    scan(store, Family::Meta, &range, |key, value| {
-        usage.insert(UsageKey::decode(key)?.namespace, values::decode_usage(value)?);
-        Ok(ControlFlow::Continue(()))
-    })?;
-    Ok(usage)
-}
-
-/// Returns whether the partition has completed its initial resync (decision 0027). That resync
-/// copies the data that other regions held when this data directory was created. A partition that
-/// never needed a resync has no stored flag and counts as synced.
-pub fn is_synced(store: &dyn Store, partition: PartitionId) -> Result<bool, ReadError> {
-    let flag = read_value(store, Family::Meta, &meta::synced(partition), meta::decode_synced)?;
-    Ok(flag.unwrap_or(true))
-}
-
-/// Records whether a partition has completed its initial resync.
-pub fn set_synced(set: &mut WriteSet, partition: PartitionId, is_synced: bool) {
-    let flag = meta::encode_synced(is_synced);
-    set.put(Family::Meta, &meta::synced(partition), &flag);
-}
-
-/// Returns a write set that sets or clears the synced flag of every partition.
-pub fn set_all_synced(count: PartitionCount, is_synced: bool) -> WriteSet {
-    let mut set = WriteSet::new();
-    for partition in count.ids() {
-        set_synced(&mut set, partition, is_synced);
-    }
-    set
 }
 
 /// Replays up to [`REPLAY_ENTRIES_MAX`] entries. Returns `false` if no entries were left.

@@ -18,10 +18,8 @@ use crate::ports::store::{Durability, Store, WriteSet};
 use crate::storage::partition::dropping::Removal;
 use crate::storage::partition::joining::finish_join;
 use crate::storage::partition::references::{decode_if_has_chunks, update_references};
-use crate::storage::partition::snapshot_receiver::{
-    SnapshotError, StagedRecords, read_progress, remove_staged,
-};
 use crate::storage::partition::snapshot_stream::family_of;
+use crate::storage::partition::staged::{SnapshotError, StagedRecords, read_progress, remove_staged};
 use crate::wire::keys::row::RowKey;
 use crate::wire::keys::staging::Staged;
 use crate::wire::snapshot::Section;

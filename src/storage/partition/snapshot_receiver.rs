@@ -10,103 +10,16 @@
 
 use std::sync::Arc;
 
-use crate::model::ids::PartitionId;
-use crate::ports::store::{Durability, Family, Store, StoreError, WriteSet};
-use crate::storage::partition::rows::read_value;
+use crate::ports::store::{Durability, Family, Store, WriteSet};
 use crate::storage::partition::snapshot_install::{finish_install, install};
 use crate::storage::partition::snapshot_stream::{
     PartitionPlacement, SnapshotInconsistency, SnapshotValidator,
 };
-use crate::wire::codec::DecodeError;
-use crate::wire::keys::staging::{self, ChunkKey, Staged};
-use crate::wire::snapshot::{
-    Chain, Chunk, ChunkContent, Record, RecordReader, SnapshotEnd, SnapshotId, StoredProgress, decode_chunk,
-    decode_progress, encode_progress,
+use crate::storage::partition::staged::{
+    ReceivedChunks, SnapshotError, StagedRecords, read_progress, remove_staged,
 };
-
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum SnapshotError {
-    #[error(transparent)]
-    Store(#[from] StoreError),
-    /// A received chunk is malformed, or staged data is corrupt.
-    #[error(transparent)]
-    Decode(#[from] DecodeError),
-    #[error("received a chunk of {found:?} for partition {partition}, expected {expected:?}")]
-    WrongSnapshot {
-        found: SnapshotId,
-        partition: PartitionId,
-        expected: SnapshotId,
-    },
-    /// An earlier chunk is missing, or the snapshot has already ended.
-    #[error("received chunk {found}, expected chunk {expected}")]
-    OutOfOrder { found: u32, expected: u32 },
-    /// A chunk does not continue the hash chain, so data was altered in transit.
-    #[error("chunk {number} does not match the hash chain of the preceding chunks")]
-    ChainMismatch { number: u32 },
-    #[error("the snapshot is incomplete: chunk {expected} is missing")]
-    Incomplete { expected: u32 },
-    /// All chunks arrived but do not form a valid snapshot of the partition. They were discarded.
-    #[error("the snapshot is inconsistent")]
-    Inconsistent(#[from] SnapshotInconsistency),
-}
-
-/// Tracks the chunks received for one snapshot.
-#[derive(Debug)]
-pub(super) struct ReceivedChunks {
-    partition: PartitionId,
-    snapshot: SnapshotId,
-    /// The next expected chunk number.
-    next: u32,
-    /// The hash chain over the chunks received so far.
-    chain: Chain,
-    pub(super) end: Option<SnapshotEnd>,
-}
-
-impl ReceivedChunks {
-    pub(super) fn new(partition: PartitionId, snapshot: SnapshotId) -> Self {
-        Self {
-            partition,
-            snapshot,
-            next: 0,
-            chain: Chain::start(partition, snapshot),
-            end: None,
-        }
-    }
-
-    /// Returns `true` for the next expected chunk and `false` for a duplicate. Fails for any other
-    /// chunk.
-    pub(super) fn is_next(&self, chunk: &Chunk) -> Result<bool, SnapshotError> {
-        if (chunk.snapshot, chunk.partition) != (self.snapshot, self.partition) {
-            return Err(SnapshotError::WrongSnapshot {
-                found: chunk.snapshot,
-                partition: chunk.partition,
-                expected: self.snapshot,
-            });
-        }
-        let number = chunk.number;
-        if number < self.next {
-            return Ok(false);
-        }
-        if number > self.next || self.end.is_some() {
-            return Err(SnapshotError::OutOfOrder {
-                found: number,
-                expected: self.next,
-            });
-        }
-        if self.chain.after(number, &chunk.content) != chunk.chain {
-            return Err(SnapshotError::ChainMismatch { number });
-        }
-        Ok(true)
-    }
-
-    pub(super) fn record(&mut self, chunk: &Chunk) {
-        self.next = chunk.number + 1;
-        self.chain = chunk.chain;
-        if let ChunkContent::End(end) = &chunk.content {
-            self.end = Some(*end);
-        }
-    }
-}
+use crate::wire::keys::staging::{self, ChunkKey, Staged};
+use crate::wire::snapshot::{SnapshotEnd, SnapshotId, StoredProgress, decode_chunk, encode_progress};
 
 pub struct SnapshotReceiver {
     store: Arc<dyn Store>,
@@ -226,61 +139,6 @@ impl SnapshotReceiver {
             if result.is_err() {
                 return Ok(result);
             }
-        }
-    }
-}
-
-pub(super) fn read_progress(
-    store: &dyn Store,
-    partition: PartitionId,
-) -> Result<Option<StoredProgress>, SnapshotError> {
-    let key = staging::progress(partition);
-    Ok(read_value(store, Family::Staging, &key, decode_progress)?)
-}
-
-/// Deletes a partition's staged snapshot or staged rows, including the progress marker.
-pub(super) fn remove_staged(set: &mut WriteSet, partition: PartitionId, staged: Staged) {
-    let range = staging::staged_range(partition, staged);
-    set.delete_range(Family::Staging, &range.from, &range.to);
-}
-
-/// Iterates over the records in a partition's staged chunks.
-pub(super) struct StagedRecords<'a> {
-    store: &'a dyn Store,
-    next: ChunkKey,
-    reader: RecordReader,
-}
-
-impl<'a> StagedRecords<'a> {
-    pub(super) fn new(store: &'a dyn Store, partition: PartitionId, staged: Staged) -> Self {
-        Self {
-            store,
-            next: ChunkKey {
-                partition,
-                staged,
-                number: 0,
-            },
-            reader: RecordReader::default(),
-        }
-    }
-
-    pub(super) fn next_record(&mut self) -> Result<Option<Record>, SnapshotError> {
-        loop {
-            if let Some(record) = self.reader.next_record()? {
-                return Ok(Some(record));
-            }
-            let expected = self.next.number;
-            let bytes = self.store.get(Family::Staging, &self.next.encode())?;
-            let chunk = decode_chunk(&bytes.ok_or(SnapshotError::Incomplete { expected })?)?;
-            match chunk.content {
-                ChunkContent::Records(piece) => self.reader.feed(&piece),
-                ChunkContent::End(_) if self.reader.is_empty() => return Ok(None),
-                ChunkContent::End(_) => {
-                    let detail = "the snapshot ends in the middle of the record";
-                    return Err(DecodeError::new("a snapshot record", detail).into());
-                }
-            }
-            self.next.number += 1;
         }
     }
 }

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use proptest::prelude::*;
 
 use super::*;
+use crate::ports::store::WriteSet;
 use crate::storage::MemoryStore;
 use crate::storage::partition::snapshot_test_kit::{
     PARTITION, Step, any_steps, dump_store, populate_partition, scan_usage,

@@ -4,7 +4,7 @@
 
 use crate::model::ids::{Key, Namespace};
 use crate::model::record::{RecordId, RecordType};
-use crate::model::workspace::Summary;
+use crate::model::rows::Summary;
 use crate::wire::codec::DecodeError;
 use crate::wire::keys::row::KeyRange;
 use crate::wire::keys::{KeyReader, end_of_prefix, push_namespace};

@@ -18,13 +18,14 @@ use atoll::model::digest::DigestSum;
 use atoll::model::idempotency::{Fingerprint, Idempotency, IdempotencyKey, IdempotencyScope, WriteResult};
 use atoll::model::ids::{Key, Namespace, PartitionId, SubKey};
 use atoll::model::namespace::{NamespaceChange, NamespaceConfiguration};
-use atoll::model::object::{ChunkId, ObjectSummary, null_version, upload_part};
+use atoll::model::object::{ChunkId, null_version, upload_part};
 use atoll::model::policy::{ConditionKey, Permission, RequestContext};
 use atoll::model::record::RecordType;
 use atoll::model::request::{
     Action, Applied, BatchRejection, Operation, Origin, PageRequest, Precondition, Query, Request,
     Transaction, WriteEffect, WriteRejection, WriteRequest,
 };
+use atoll::model::rows::ObjectSummary;
 use atoll::model::session::{Consistency, SessionToken};
 use atoll::model::trace::{SpanId, TraceContext, TraceId};
 use atoll::model::usage::Usage;

@@ -6,8 +6,7 @@ use serde::Serialize;
 use utoipa::ToSchema;
 
 use crate::api::problem::Problem;
-use crate::api::v1::data::errors;
-use crate::api::{Api, responses};
+use crate::api::{Api, errors, responses};
 
 /// The heads of all nodes' audit logs.
 #[derive(Debug, Serialize, ToSchema)]

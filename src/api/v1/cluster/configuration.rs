@@ -6,8 +6,7 @@ use serde::Serialize;
 use utoipa::ToSchema;
 
 use crate::api::problem::Problem;
-use crate::api::v1::data::errors;
-use crate::api::{Api, responses};
+use crate::api::{Api, errors, responses};
 use crate::context::configuration::ConfigurationView;
 use crate::ports::clock::format_time;
 

@@ -9,8 +9,7 @@ use utoipa::ToSchema;
 
 use crate::api::http_request::HttpRequest;
 use crate::api::problem::Problem;
-use crate::api::v1::data::errors;
-use crate::api::{Api, responses};
+use crate::api::{Api, errors, responses};
 use crate::context::views::ConflictView;
 use crate::model::access::Grant;
 use crate::model::ids::Namespace;

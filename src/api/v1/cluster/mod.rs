@@ -24,8 +24,7 @@ use crate::api::endpoints::Verb::{Get, Post};
 use crate::api::endpoints::{Content, Endpoint, Handler, Parameter, json};
 use crate::api::http_request::HttpRequest;
 use crate::api::problem::Problem;
-use crate::api::v1::data::errors;
-use crate::api::{Api, path, responses};
+use crate::api::{Api, errors, path, responses};
 use crate::model::consensus::NodeChange;
 use crate::model::limits;
 

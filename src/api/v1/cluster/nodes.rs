@@ -7,8 +7,7 @@ use utoipa::ToSchema;
 
 use crate::api::http_request::HttpRequest;
 use crate::api::problem::Problem;
-use crate::api::v1::data::errors;
-use crate::api::{Api, path, responses};
+use crate::api::{Api, errors, path, responses};
 use crate::context::views::{NodesView, RegionNodeView};
 use crate::model::consensus::NodeChange;
 

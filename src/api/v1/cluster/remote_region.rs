@@ -5,11 +5,10 @@
 
 use serde::de::DeserializeOwned;
 
-use crate::api::Api;
-use crate::api::headers::DataHeaders;
 use crate::api::http_request::HttpRequest;
 use crate::api::problem::Problem;
-use crate::api::v1::data::errors;
+use crate::api::v1::data::data_headers::DataHeaders;
+use crate::api::{Api, errors};
 use crate::coordinator::RegionRoute;
 use crate::model::ids::RegionId;
 use crate::wire::requests::PeerRequest;

@@ -9,8 +9,7 @@ use utoipa::ToSchema;
 
 use crate::api::http_request::HttpRequest;
 use crate::api::problem::Problem;
-use crate::api::v1::data::errors;
-use crate::api::{Api, path, responses};
+use crate::api::{Api, errors, path, responses};
 use crate::model::ids::PartitionId;
 use crate::model::repair::ScrubProgress;
 use crate::ports::clock::format_wall_time;

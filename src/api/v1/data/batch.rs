@@ -7,7 +7,6 @@
 
 use axum::body::Body;
 use axum::http::Response;
-use serde::de::value::MapDeserializer;
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 use utoipa::ToSchema;
@@ -15,11 +14,9 @@ use utoipa::ToSchema;
 use crate::api::endpoints::{Endpoint, Handler, Verb, json};
 use crate::api::http_request::HttpRequest;
 use crate::api::problem::Problem;
-use crate::api::v1::data::counters::text_if_large;
-use crate::api::v1::data::json_fields::JsonFields;
-use crate::api::v1::data::request::{self, BuildOperation, OperationInput};
+use crate::api::v1::data::operation_input::{BuildOperation, OperationInput, check_parsed};
 use crate::api::v1::data::{self, preconditions, siblings};
-use crate::api::{body, responses};
+use crate::api::{body, headers, responses};
 use crate::model::hlc::WallTime;
 use crate::model::ids::{Key, Namespace};
 use crate::model::limits;
@@ -77,9 +74,6 @@ struct BatchOperation {
     /// The `version` of a result is also accepted.
     context: Option<String>,
 }
-
-/// Names of the JSON fields that every batch operation accepts, as defined by [`BatchOperation`].
-const COMMON_FIELDS: [&str; 6] = ["type", "op", "key", "if_match", "if_none_match", "context"];
 
 /// The response to a batch.
 #[derive(Debug, Serialize, ToSchema)]
@@ -142,12 +136,21 @@ impl OperationEffect {
     }
 }
 
+/// Returns `value` as a decimal string if its magnitude exceeds 2^53 - 1.
+///
+/// JSON parsers that store all numbers as doubles, such as JavaScript and older versions of `jq`,
+/// silently round such values.
+pub(super) fn text_if_large(value: i128) -> Option<String> {
+    const EXACT_MAX: u128 = (1 << 53) - 1;
+    (value.unsigned_abs() > EXACT_MAX).then(|| value.to_string())
+}
+
 /// Builds the response to a successful batch.
 pub(super) fn render(transaction: &Transaction, applied_writes: &[Applied]) -> Response<Body> {
     let results = transaction.writes.iter().zip(applied_writes);
     let results = results.map(|(write, applied)| OperationResult {
         version: applied.version.map(|version| version.to_string()),
-        etag: applied.tag.as_deref().map(preconditions::quoted),
+        etag: applied.tag.as_deref().map(headers::quoted),
         effect: OperationEffect::new(&write.operation, &applied.effect),
     });
     responses::json(&BatchResponse {
@@ -170,7 +173,7 @@ pub(super) fn parse_writes(
             "in the body, operations is empty: a batch requires at least one operation",
         ));
     }
-    request::check_count(batch.operations.len())?;
+    check_count(batch.operations.len())?;
     let mut writes: Vec<WriteRequest> = Vec::with_capacity(batch.operations.len());
     for (position, entry) in batch.operations.iter().enumerate() {
         let write = parse_write(namespace, http, entry, now).and_then(|write| {
@@ -181,6 +184,22 @@ pub(super) fn parse_writes(
         writes.push(write.map_err(|problem| problem.for_operation(position))?);
     }
     Ok(writes)
+}
+
+/// Checks that the number of changes fits in one commit.
+///
+/// # Errors
+/// Returns 400, stating the limit, if there are too many changes.
+pub(super) fn check_count(changes: usize) -> Result<(), Problem> {
+    // The limit is inclusive.
+    if changes > limits::OPERATIONS_PER_REQUEST_MAX {
+        return Err(Problem::invalid(format!(
+            "the request makes {changes} changes, more than the limit of {}: split it into \
+             smaller requests; atomicity applies only within a request",
+            limits::OPERATIONS_PER_REQUEST_MAX
+        )));
+    }
+    Ok(())
 }
 
 fn check_group(first: &Key, key: &Key) -> Result<(), Problem> {
@@ -248,30 +267,5 @@ fn unknown_operation(name: &str, op: &str) -> Problem {
         format!("type is {name:?}: use one of {}", types.join(", "))
     } else {
         format!("op is {op:?}: for a {name}, use {}", known.join(" or "))
-    })
-}
-
-/// Deserializes the type-specific fields of a batch operation.
-///
-/// # Errors
-/// Returns 400 if the fields do not match `T`.
-pub(super) fn parse_specific_fields<'a, T: Deserialize<'a>>(entry: &'a RawValue) -> Result<T, Problem> {
-    let all: JsonFields<'a> = check_parsed(entry, serde_json::from_str(entry.get()))?;
-    let specific = all.fields().iter();
-    let specific = specific.filter(|(name, _)| !COMMON_FIELDS.contains(&name.as_str()));
-    let specific = specific.map(|(name, value)| (name.as_str(), *value));
-    let specific: MapDeserializer<'a, _, serde_json::Error> = MapDeserializer::new(specific);
-    check_parsed(entry, T::deserialize(specific))
-}
-
-fn check_parsed<T>(entry: &RawValue, parsed: Result<T, serde_json::Error>) -> Result<T, Problem> {
-    if entry.get().starts_with('[') {
-        return Err(Problem::invalid("the operation must be an object, not an array"));
-    }
-    parsed.map_err(|error| {
-        // Strip the line and column, which are relative to the operation rather than the body.
-        let message = error.to_string();
-        let message = message.split(" at line ").next().unwrap_or_default();
-        Problem::invalid(format!("unexpected JSON: {message}"))
     })
 }

@@ -9,11 +9,10 @@ use utoipa::openapi::schema::{Object, ObjectBuilder, Type};
 use crate::api::endpoints::Verb::{Delete, Get, Post};
 use crate::api::endpoints::{Content, Endpoint, Handler, json};
 use crate::api::problem::Problem;
-use crate::api::responses;
-use crate::api::v1::data::batch::OperationEffect;
-use crate::api::v1::data::errors;
-use crate::api::v1::data::request::OperationInput;
-use crate::api::v1::data::response::ReadContext;
+use crate::api::v1::data::batch::{OperationEffect, text_if_large};
+use crate::api::v1::data::operation_input::OperationInput;
+use crate::api::v1::data::response::{ReadContext, keys_endpoint};
+use crate::api::{errors, responses};
 use crate::context::views::QueryResult;
 use crate::model::limits;
 use crate::model::record::RecordType::Counter;
@@ -46,7 +45,7 @@ pub(super) const ENDPOINTS: &[Endpoint] = &[
         Handler::Write(Counter, "delete", reset),
     )
     .responses(204, "Reset", Content::Empty),
-    Endpoint::keys("/v1/data/{namespace}/counters", Counter),
+    keys_endpoint("/v1/data/{namespace}/counters", Counter),
 ];
 
 /// An addition to a counter.
@@ -67,15 +66,6 @@ struct CounterValue {
     /// The value as a string. Present beyond ±(2^53 - 1), where many JSON parsers lose precision.
     #[serde(skip_serializing_if = "Option::is_none")]
     value_text: Option<String>,
-}
-
-/// Returns `value` as a decimal string if its magnitude exceeds 2^53 - 1.
-///
-/// JSON parsers that store all numbers as doubles, such as JavaScript and older versions of `jq`,
-/// silently round such values.
-pub(super) fn text_if_large(value: i128) -> Option<String> {
-    const EXACT_MAX: u128 = (1 << 53) - 1;
-    (value.unsigned_abs() > EXACT_MAX).then(|| value.to_string())
 }
 
 fn value_schema() -> Object {

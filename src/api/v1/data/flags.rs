@@ -8,10 +8,9 @@ use utoipa::ToSchema;
 use crate::api::endpoints::Verb::{Delete, Get, Put};
 use crate::api::endpoints::{Content, Endpoint, Handler, json};
 use crate::api::problem::Problem;
-use crate::api::responses;
-use crate::api::v1::data::errors;
-use crate::api::v1::data::request::OperationInput;
-use crate::api::v1::data::response::ReadContext;
+use crate::api::v1::data::operation_input::OperationInput;
+use crate::api::v1::data::response::{ReadContext, keys_endpoint};
+use crate::api::{errors, responses};
 use crate::context::views::QueryResult;
 use crate::model::limits;
 use crate::model::record::RecordType::Flag;
@@ -41,7 +40,7 @@ pub(super) const ENDPOINTS: &[Endpoint] = &[
         Handler::Write(Flag, "delete", delete),
     )
     .responses(204, "Deleted, or was absent", Content::Empty),
-    Endpoint::keys("/v1/data/{namespace}/flags", Flag),
+    keys_endpoint("/v1/data/{namespace}/flags", Flag),
 ];
 
 /// A flag.

@@ -12,10 +12,10 @@ use crate::api::endpoints::{Content, Endpoint, Handler, PAGE, json};
 use crate::api::problem::Problem;
 use crate::api::v1::data::batch::OperationEffect;
 use crate::api::v1::data::json_fields::{self, JsonFields};
-use crate::api::v1::data::request::OperationInput;
-use crate::api::v1::data::response::ReadContext;
-use crate::api::v1::data::{errors, sets};
-use crate::api::{body, responses};
+use crate::api::v1::data::operation_input::OperationInput;
+use crate::api::v1::data::response::{ReadContext, keys_endpoint};
+use crate::api::v1::data::sets;
+use crate::api::{body, errors, responses};
 use crate::context::views::{FieldPage, QueryResult};
 use crate::model::ids::SubKey;
 use crate::model::limits;
@@ -83,7 +83,7 @@ pub(super) const ENDPOINTS: &[Endpoint] = &[
         Handler::Write(Map, "", delete_field),
     )
     .responses(204, "Removed, or was absent", Content::Empty),
-    Endpoint::keys("/v1/data/{namespace}/maps", Map),
+    keys_endpoint("/v1/data/{namespace}/maps", Map),
 ];
 
 /// A map update of at most 1000 operations.

@@ -6,13 +6,14 @@
 
 mod batch;
 mod counters;
-pub(in crate::api) mod errors;
+pub(super) mod data_headers;
 mod flags;
 mod idempotency;
 mod json_fields;
 pub(in crate::api) mod maps;
 mod namespaces;
-pub(in crate::api) mod preconditions;
+mod operation_input;
+mod preconditions;
 mod registers;
 mod request;
 mod response;
@@ -49,12 +50,12 @@ use crate::api::body::RequestBody;
 use crate::api::endpoints::{Endpoint, Handler};
 use crate::api::http_request::HttpRequest;
 use crate::api::problem::Problem;
-use crate::api::{Api, responses};
+use crate::api::{Api, errors, responses};
 use crate::context::admissions::Admission;
 use write_only::WriteOnly;
 
-pub(in crate::api) use request::BuildOperation;
-pub(in crate::api) use response::{Keys, RenderRead, keys, token_header};
+pub(in crate::api) use operation_input::BuildOperation;
+pub(in crate::api) use response::{RenderRead, token_header};
 
 /// All data endpoints, with the most frequently used first.
 pub(in crate::api) static ENDPOINTS: [&[Endpoint]; 7] = [

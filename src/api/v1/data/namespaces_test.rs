@@ -8,8 +8,8 @@ use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use serde_json::{Value, json};
 use tokio::time::Instant;
 
+use crate::api::errors;
 use crate::api::test_client::{REGIONS, TestServer, token};
-use crate::api::v1::data::errors;
 use crate::context::peer_node::PeerNode;
 use crate::coordinator::Response;
 use crate::model::access::Principal;

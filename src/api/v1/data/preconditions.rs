@@ -8,10 +8,10 @@ use axum::body::Body;
 use axum::http::{HeaderMap, HeaderName, HeaderValue, Response, StatusCode, header};
 
 use crate::api::endpoints::{Endpoint, Handler};
-use crate::api::headers;
+use crate::api::headers::quoted;
 use crate::api::http_request::HttpRequest;
 use crate::api::problem::{Code, Problem};
-use crate::api::v1::data::errors;
+use crate::api::{errors, headers};
 use crate::model::request::{Precondition, WriteRejection};
 
 /// The preconditions of a read, in evaluation order.
@@ -88,11 +88,6 @@ impl ReadConditions {
 /// Formats a tag as an `ETag` header value.
 pub(crate) fn entity_tag(tag: &str) -> HeaderValue {
     HeaderValue::try_from(quoted(tag)).expect("tags are versions, dots or digits, joined by '+'")
-}
-
-/// Wraps a tag in the quotes that HTTP requires.
-pub(crate) fn quoted(tag: &str) -> String {
-    format!("\"{tag}\"")
 }
 
 /// Parses the conditional headers of a request.

@@ -13,12 +13,12 @@ use serde::Deserialize;
 use crate::api::endpoints::Parameter::{Number, Text};
 use crate::api::endpoints::Verb::{Delete, Get, Put};
 use crate::api::endpoints::{Content, Endpoint, Handler, Parameter, json};
+use crate::api::errors;
 use crate::api::headers::{self, ATOLL_CONTEXT};
 use crate::api::problem::Problem;
 use crate::api::responses;
-use crate::api::v1::data::errors;
-use crate::api::v1::data::request::OperationInput;
-use crate::api::v1::data::response::ReadContext;
+use crate::api::v1::data::operation_input::OperationInput;
+use crate::api::v1::data::response::{ReadContext, keys_endpoint};
 use crate::api::v1::data::siblings::{self, Siblings};
 use crate::context::views::QueryResult;
 use crate::model::change::{self, ConflictPolicy};
@@ -81,7 +81,7 @@ pub(super) const ENDPOINTS: &[Endpoint] = &[
     )
     .headers(&[CONTEXT])
     .responses(204, "Deleted, or was absent", Content::Empty),
-    Endpoint::keys("/v1/data/{namespace}/registers", Register),
+    keys_endpoint("/v1/data/{namespace}/registers", Register),
 ];
 
 /// JSON fields of a register `put` in a batch. A standalone request carries the same information in

@@ -1,91 +1,21 @@
 //! Converts HTTP requests for records to the protocol-independent `Request` type. Each path segment
 //! and header is parsed once.
 
-use serde::Deserialize;
-use serde_json::value::RawValue;
-
 use crate::api::body::RequestBody;
 use crate::api::endpoints::Handler;
-use crate::api::headers::DataHeaders;
 use crate::api::http_request::HttpRequest;
 use crate::api::problem::Problem;
+use crate::api::v1::data::data_headers::DataHeaders;
 use crate::api::v1::data::idempotency::request_idempotency;
+use crate::api::v1::data::operation_input::OperationInput;
 use crate::api::v1::data::preconditions::ReadConditions;
 use crate::api::v1::data::{batch, read_body};
-use crate::api::{Api, body, path};
+use crate::api::{Api, path};
 use crate::context::admissions::Admission;
-use crate::model::hlc::WallTime;
-use crate::model::ids::{Namespace, SubKey};
+use crate::model::ids::Namespace;
 use crate::model::limits;
-use crate::model::record::{RecordId, RecordType, RowId, Version};
-use crate::model::request::{Action, Operation, Query, Request, Transaction, WriteRequest};
-
-/// A function that builds a write operation from an HTTP request or a batch entry.
-pub(crate) type BuildOperation = fn(&OperationInput<'_>) -> Result<Operation, Problem>;
-
-/// The input for building an operation: a standalone request or a batch entry.
-pub(crate) struct OperationInput<'a> {
-    pub(crate) http: &'a HttpRequest<'a>,
-    /// The batch entry, or `None` for a standalone request.
-    pub(crate) entry: Option<&'a RawValue>,
-    /// The versions of a register that the client has read.
-    pub(crate) context: Option<Vec<Version>>,
-    /// The set member or map field named in the URL path, if any.
-    part: Option<SubKey>,
-    pub(crate) now: WallTime,
-}
-
-impl<'a> OperationInput<'a> {
-    /// Creates the input for a batch entry.
-    pub(super) fn entry(
-        http: &'a HttpRequest<'a>,
-        entry: &'a RawValue,
-        context: Option<Vec<Version>>,
-        now: WallTime,
-    ) -> Self {
-        Self {
-            http,
-            entry: Some(entry),
-            context,
-            part: None,
-            now,
-        }
-    }
-
-    /// Deserializes the request body, or the type-specific fields of the batch entry.
-    ///
-    /// # Errors
-    /// Returns 400 if the JSON does not match `T`.
-    pub(crate) fn json<T: Deserialize<'a>>(&self) -> Result<T, Problem> {
-        match self.entry {
-            None => body::parse_object(self.http.body),
-            Some(entry) => batch::parse_specific_fields(entry),
-        }
-    }
-
-    /// Validates the input of an operation that takes no arguments.
-    ///
-    /// # Errors
-    /// Returns 400 if a batch entry has type-specific fields.
-    pub(crate) fn ensure_no_fields(&self) -> Result<(), Problem> {
-        #[derive(Deserialize)]
-        #[serde(deny_unknown_fields)]
-        struct Nothing {}
-
-        if self.entry.is_some() {
-            let Nothing {} = self.json()?;
-        }
-        Ok(())
-    }
-
-    /// Returns the set member or map field named in the URL path.
-    ///
-    /// # Errors
-    /// Returns 500 if the path names neither. This cannot happen if the endpoint table is correct.
-    pub(crate) fn part(&self) -> Result<SubKey, Problem> {
-        self.part.clone().ok_or_else(Problem::internal)
-    }
-}
+use crate::model::record::{RecordId, RecordType, RowId};
+use crate::model::request::{Action, Query, Request, Transaction, WriteRequest};
 
 /// Parses an HTTP request that reads or writes records. Also returns the preconditions to evaluate
 /// against the result of a read.
@@ -187,29 +117,13 @@ fn transaction(
 
 /// Rejects a transaction that has too many changes or too many bytes for one commit.
 fn check_limits(transaction: &Transaction) -> Result<(), Problem> {
-    check_count(transaction.changes_max())?;
+    batch::check_count(transaction.changes_max())?;
     // The limit is inclusive.
     if transaction.size_bytes() > limits::COMMIT_BYTES_MAX {
         return Err(Problem::too_large(
             "the data to write, keys included,",
             limits::COMMIT_BYTES_MAX,
         ));
-    }
-    Ok(())
-}
-
-/// Checks that the number of changes fits in one commit.
-///
-/// # Errors
-/// Returns 400, stating the limit, if there are too many changes.
-pub(super) fn check_count(changes: usize) -> Result<(), Problem> {
-    // The limit is inclusive.
-    if changes > limits::OPERATIONS_PER_REQUEST_MAX {
-        return Err(Problem::invalid(format!(
-            "the request makes {changes} changes, more than the limit of {}: split it into \
-             smaller requests; atomicity applies only within a request",
-            limits::OPERATIONS_PER_REQUEST_MAX
-        )));
     }
     Ok(())
 }

@@ -6,7 +6,7 @@ use axum::response::IntoResponse as _;
 use serde::Serialize;
 use utoipa::ToSchema;
 
-use crate::api::endpoints::{Handler, Verb};
+use crate::api::endpoints::{Endpoint, Handler, KEYS, Verb, json};
 use crate::api::headers::{
     ATOLL_CONSISTENCY, ATOLL_CONTEXT, ATOLL_LEADER, ATOLL_SESSION, ATOLL_STALENESS_MS, ATOLL_VERSION,
     IDEMPOTENT_REPLAYED,
@@ -15,16 +15,16 @@ use crate::api::http_request::HttpRequest;
 use crate::api::problem::Problem;
 use crate::api::v1::data::batch::{self, OperationEffect};
 use crate::api::v1::data::preconditions::{self, ReadConditions};
+use crate::api::v1::data::siblings;
 use crate::api::v1::data::write_only::WriteOnly;
-use crate::api::v1::data::{errors, siblings};
-use crate::api::{Api, responses};
+use crate::api::{Api, errors, responses};
 use crate::context::views::{ListedKey, QueryResult};
 use crate::coordinator;
 use crate::model::change::ConflictPolicy;
 use crate::model::hlc::WallTime;
 use crate::model::idempotency::WriteResult;
 use crate::model::ids::SubKey;
-use crate::model::record::Version;
+use crate::model::record::{RecordType, Version};
 use crate::model::request::{Action, Request, Transaction};
 use crate::model::session::SessionToken;
 
@@ -241,8 +241,21 @@ struct ListedRecord {
     version: Option<String>,
 }
 
+/// Creates the endpoint that lists the keys of a record type.
+pub(super) const fn keys_endpoint(path: &'static str, record_type: RecordType) -> Endpoint {
+    let handler = Handler::Read(record_type, keys);
+    Endpoint::new(
+        Verb::Get,
+        path,
+        "Lists the keys of this record type, in byte order.",
+        handler,
+    )
+    .query(KEYS)
+    .responses(200, "A page of keys", json::<Keys>())
+}
+
 /// Renders a page of keys.
-pub(crate) fn keys(_: &ReadContext<'_>, query_result: QueryResult) -> Result<Response<Body>, Problem> {
+fn keys(_: &ReadContext<'_>, query_result: QueryResult) -> Result<Response<Body>, Problem> {
     let QueryResult::Keys(page) = query_result else {
         return Err(errors::unexpected_result());
     };

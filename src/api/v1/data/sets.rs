@@ -11,11 +11,10 @@ use utoipa::ToSchema;
 use crate::api::endpoints::Verb::{Delete, Get, Post, Put};
 use crate::api::endpoints::{Content, Endpoint, Handler, PAGE, json};
 use crate::api::problem::Problem;
-use crate::api::responses;
 use crate::api::v1::data::batch::OperationEffect;
-use crate::api::v1::data::errors;
-use crate::api::v1::data::request::OperationInput;
-use crate::api::v1::data::response::ReadContext;
+use crate::api::v1::data::operation_input::OperationInput;
+use crate::api::v1::data::response::{ReadContext, keys_endpoint};
+use crate::api::{errors, responses};
 use crate::context::views::QueryResult;
 use crate::model::ids::SubKey;
 use crate::model::limits;
@@ -69,7 +68,7 @@ pub(super) const ENDPOINTS: &[Endpoint] = &[
         Handler::Write(Set, "", delete_member),
     )
     .responses(204, "Removed, or was absent", Content::Empty),
-    Endpoint::keys("/v1/data/{namespace}/sets", Set),
+    keys_endpoint("/v1/data/{namespace}/sets", Set),
 ];
 
 /// A set update of at most 1000 operations.

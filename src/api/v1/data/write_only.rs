@@ -1,10 +1,9 @@
 //! Redacts responses for write-only callers. If a caller's policy allows writing a record but not
 //! reading it, the response must not reveal the stored value (decision 0056).
 
-use crate::api::Api;
 use crate::api::http_request::HttpRequest;
 use crate::api::problem::{Code, Problem};
-use crate::api::v1::data::errors;
+use crate::api::{Api, errors};
 use crate::context::errors::{Committed, RegionError};
 use crate::context::policies::PolicyBudget;
 use crate::context::views::QueryResult;

@@ -3,10 +3,9 @@
 use axum::http::{HeaderValue, header};
 use serde_json::Value;
 
-use crate::api::headers::ATOLL_HOME_MOVED;
+use crate::api::headers::{ATOLL_HOME_MOVED, quoted};
 use crate::api::problem::{Code, Problem};
 use crate::api::redact::internal_details;
-use crate::api::v1::data::preconditions;
 use crate::context::errors::{Committed, RegionError};
 use crate::model::limits;
 use crate::model::request::WriteRejection;
@@ -95,7 +94,7 @@ pub(crate) fn rejected(rejection: &WriteRejection) -> Problem {
 
 /// Returns a 412 problem that includes the current entity tag, if any.
 fn precondition_failed(current: Option<&str>, detail: String) -> Problem {
-    let quoted = current.map(preconditions::quoted);
+    let quoted = current.map(quoted);
     let header = quoted.as_deref().and_then(|tag| HeaderValue::from_str(tag).ok());
     let problem = Problem::new(Code::PreconditionFailed, detail)
         .with("current_etag", quoted.map_or(Value::Null, Value::from));

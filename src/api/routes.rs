@@ -1,0 +1,69 @@
+//! The endpoint table, assembled from the entries that are defined next to their handlers.
+//!
+//! Paths are matched before percent-decoding. Literals must match exactly. A path parameter matches
+//! any segment, even an empty one, so that the handler can return a specific error.
+
+use crate::api::endpoints::{Endpoint, RouteMatch, Verb};
+use crate::api::health;
+use crate::api::v1::{cluster, data};
+
+/// Returns the sections of the endpoint table. Record endpoints come first because they are
+/// requested most often.
+fn sections() -> impl Iterator<Item = &'static [Endpoint]> {
+    let others = [cluster::ENDPOINTS, health::ENDPOINTS];
+    data::ENDPOINTS.iter().copied().chain(others)
+}
+
+/// Iterates over all endpoints.
+pub(crate) fn all() -> impl Iterator<Item = &'static Endpoint> {
+    sections().flatten()
+}
+
+/// Finds the endpoint for a method and raw path. If the path exists but does not support the
+/// method, returns an endpoint for another method so that the caller can respond with 405.
+pub(crate) fn find(verb: Option<Verb>, path: &str) -> Option<RouteMatch<'_>> {
+    let verb = match verb {
+        Some(Verb::Head) => Some(Verb::Get),
+        other => other,
+    };
+    search(path, |endpoint| Some(endpoint.verb) == verb).or_else(|| search(path, |_| true))
+}
+
+fn search(path: &str, predicate: impl Fn(&Endpoint) -> bool) -> Option<RouteMatch<'_>> {
+    let mut index = 0;
+    for section in sections() {
+        for endpoint in section {
+            if predicate(endpoint)
+                && let Some(params) = endpoint.match_path(path)
+            {
+                return Some(RouteMatch {
+                    endpoint,
+                    index,
+                    params,
+                });
+            }
+            index += 1;
+        }
+    }
+    None
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_path_routes_to_its_endpoint() {
+        for endpoint in all() {
+            let found = find(Some(endpoint.verb), endpoint.path).unwrap();
+            let expected = (endpoint.verb, endpoint.path);
+            assert_eq!((found.endpoint.verb, found.endpoint.path), expected);
+            let params = endpoint
+                .path
+                .split('/')
+                .filter(|segment| segment.starts_with('{'));
+            let found = found.params.into_iter().filter(|name| !name.is_empty());
+            assert!(params.eq(found), "{}", endpoint.path);
+        }
+    }
+}

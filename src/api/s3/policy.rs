@@ -1,0 +1,51 @@
+//! Bucket policy operations. Policy evaluation is in `model/policy`.
+
+use axum::http::{HeaderMap, HeaderValue, header};
+use s3s::dto::{GetBucketPolicyOutput, GetBucketPolicyStatusOutput, PolicyStatus};
+use s3s::{S3ErrorCode, S3Response, S3Result};
+
+use crate::api::s3::acl;
+use crate::api::s3::call::Call;
+use crate::api::s3::documents::Document;
+use crate::api::s3::errors::error;
+use crate::model::bucket;
+use crate::model::policy::Policy;
+
+pub(super) async fn bucket_policy(call: &Call) -> S3Result<S3Response<GetBucketPolicyOutput>> {
+    let policy = call.document(Document::Policy).await?;
+    let mut headers = HeaderMap::new();
+    headers.insert(header::CONTENT_TYPE, HeaderValue::from_static("application/json"));
+    let output = GetBucketPolicyOutput { policy: Some(policy) };
+    Ok(S3Response::with_headers(output, headers))
+}
+
+pub(super) async fn set_policy<T: Default>(call: &Call, policy: String) -> S3Result<S3Response<T>> {
+    let bucket = call.bucket().await?;
+    let parsed_policy = Policy::for_bucket(&policy, &bucket.name);
+    let parsed_policy = parsed_policy.map_err(|err| {
+        let detail = format!("invalid bucket policy: {err}");
+        error(S3ErrorCode::MalformedPolicy, detail)
+    })?;
+    if parsed_policy.is_public()
+        && bucket
+            .settings
+            .has_public_access_block(bucket::BLOCK_PUBLIC_POLICY)
+    {
+        return Err(acl::blocked("policies"));
+    }
+    call.set_document(Document::Policy, Some(policy)).await?;
+    Ok(S3Response::new(T::default()))
+}
+
+/// Reports whether the bucket's policy or ACL grants public access. A bucket with neither is
+/// private.
+pub(super) async fn policy_status(call: &Call) -> S3Result<S3Response<GetBucketPolicyStatusOutput>> {
+    let bucket = call.bucket().await?;
+    let policy = call.api.region.context().namespaces.policy(&bucket.name);
+    let is_public = policy.is_some_and(|policy| policy.is_public()) || acl::bucket_acl(&bucket).is_public();
+    Ok(S3Response::new(GetBucketPolicyStatusOutput {
+        policy_status: Some(PolicyStatus {
+            is_public: Some(is_public),
+        }),
+    }))
+}

@@ -1,0 +1,54 @@
+//! Reports version IDs, missing versions and delete markers to clients.
+
+use axum::http::{HeaderMap, HeaderValue, header};
+use s3s::{S3Error, S3ErrorCode};
+
+use crate::api::s3::call::{OpenBucket, no_such_key, time};
+use crate::api::s3::errors::error;
+use crate::api::s3::headers::{add_header, http_date};
+use crate::context::views::ObjectView;
+use crate::model::bucket::Versioning;
+use crate::model::ids::SubKey;
+
+/// Returns the version ID to report to clients, or `None` if versioning was never enabled on the
+/// bucket.
+pub(super) fn visible_version_id(bucket: &OpenBucket, id: &SubKey) -> Option<String> {
+    (bucket.settings.versioning != Versioning::Off).then(|| id.to_string())
+}
+
+/// Returns the version if it exists and is not a delete marker.
+///
+/// # Errors
+/// 405 for a delete marker requested by version ID, and 404 otherwise.
+pub(super) fn require_present(
+    bucket: &OpenBucket,
+    found: Option<ObjectView>,
+    has_version_id: bool,
+) -> Result<ObjectView, S3Error> {
+    let Some(view) = found else {
+        return Err(match has_version_id {
+            true => error(S3ErrorCode::NoSuchVersion, "the specified version does not exist"),
+            false => no_such_key(),
+        });
+    };
+    if !view.version.is_delete_marker {
+        return Ok(view);
+    }
+    let mut headers = HeaderMap::new();
+    headers.insert("x-amz-delete-marker", HeaderValue::from_static("true"));
+    add_header(
+        &mut headers,
+        "x-amz-version-id",
+        visible_version_id(bucket, &view.id).as_deref(),
+    );
+    let mut err = no_such_key();
+    if has_version_id {
+        headers.insert(header::ALLOW, HeaderValue::from_static("DELETE"));
+        let modified = http_date(&time(view.written.hlc.wall()));
+        add_header(&mut headers, "last-modified", modified.as_deref());
+        let detail = "the specified method is not allowed against a delete marker";
+        err = error(S3ErrorCode::MethodNotAllowed, detail);
+    }
+    err.set_headers(headers);
+    Err(err)
+}

@@ -1,0 +1,114 @@
+//! Entries of the listing index, which are derived from a record's rows.
+
+use serde::{Deserialize, Serialize};
+
+use crate::model::change::has_expired;
+use crate::model::hlc::WallTime;
+use crate::model::ids::SubKey;
+use crate::model::object::{NULL_VERSION, is_version, version_id};
+use crate::model::record::{RecordType, RowId, Version};
+use crate::model::rows::Row;
+
+/// Listing metadata of a register version.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ListedVersion {
+    pub size_bytes: u64,
+    pub content_type: String,
+    pub version: Version,
+    /// Expiration time, after which the version no longer appears in listings. `None` if the
+    /// version never expires.
+    pub expires_at: Option<WallTime>,
+}
+
+impl ListedVersion {
+    pub fn is_expired(&self, now: WallTime) -> bool {
+        has_expired(self.expires_at, now)
+    }
+}
+
+/// A record's entry in the listing index, derived from its rows. The variant order is part of the
+/// storage format, so only append.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Summary {
+    /// A register that has a value. The newest version comes first, followed by the older versions
+    /// that take its place as newer versions expire. Never empty.
+    Register(Vec<ListedVersion>),
+    /// An existing record other than a register or object.
+    Parts {
+        /// Number of set members, map fields or upload parts. 0 for single-row records.
+        count: u64,
+    },
+    /// The current version of an object.
+    Object(ObjectSummary),
+}
+
+impl Summary {
+    /// Returns whether a delete marker hides the record from ordinary listings.
+    #[must_use]
+    pub fn is_hidden(&self) -> bool {
+        matches!(self, Self::Object(current) if current.is_delete_marker)
+    }
+
+    /// Folds one row into `summary`, to rebuild a summary while scanning all rows of a record.
+    #[must_use]
+    pub fn with_row(summary: Option<Self>, id: &RowId, row: &Row) -> Option<Self> {
+        let Some(part) = &id.sub_key else {
+            return row.summary();
+        };
+        match summary {
+            Some(Self::Object(current)) => {
+                let versions = ObjectSummary::from_row(part, row).into_iter().chain([current]);
+                ObjectSummary::newest(versions).map(Self::Object)
+            }
+            _ if id.record.record_type == RecordType::Object => {
+                ObjectSummary::from_row(part, row).map(Self::Object)
+            }
+            Some(Self::Parts { count }) => Some(Self::Parts { count: count + 1 }),
+            _ => Some(Self::Parts { count: 1 }),
+        }
+    }
+}
+
+/// The fields of an object version that appear in listings.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ObjectSummary {
+    pub id: SubKey,
+    /// Timestamp and region of the write.
+    pub version: Version,
+    pub is_delete_marker: bool,
+    pub size: u64,
+    pub etag: String,
+}
+
+impl ObjectSummary {
+    /// Summarizes the visible value of an object row. Returns `None` if that value is not a
+    /// version.
+    #[must_use]
+    pub fn from_row(id: &SubKey, row: &Row) -> Option<Self> {
+        let Row::Object(row) = row else { return None };
+        let visible = row.visible().filter(|_| is_version(id))?;
+        let version = visible.value.version()?;
+        Some(Self {
+            id: id.clone(),
+            version: visible.version(),
+            is_delete_marker: version.is_delete_marker,
+            size: version.size,
+            etag: version.etag.clone(),
+        })
+    }
+
+    /// Returns a key that sorts an object's versions newest first. The key is normally the version
+    /// ID. For the `null` version, it is derived from the write timestamp.
+    #[must_use]
+    pub fn sort_key(&self) -> SubKey {
+        match self.id.as_str() {
+            NULL_VERSION => version_id(self.version),
+            _ => self.id.clone(),
+        }
+    }
+
+    #[must_use]
+    pub fn newest(versions: impl IntoIterator<Item = Self>) -> Option<Self> {
+        versions.into_iter().min_by_key(Self::sort_key)
+    }
+}

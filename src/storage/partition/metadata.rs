@@ -1,0 +1,63 @@
+//! Access to a partition's stored state, digest, usage and synced flag.
+
+use std::ops::ControlFlow;
+
+use crate::model::digest::Digest;
+use crate::model::ids::{PartitionCount, PartitionId};
+use crate::model::partition::PartitionState;
+use crate::model::usage::NamespaceUsage;
+use crate::ports::store::{Family, Store, WriteSet};
+use crate::storage::partition::rows::{ReadError, read_value, scan};
+use crate::wire::keys::digest::{DigestKey, decode_sum};
+use crate::wire::keys::meta;
+use crate::wire::keys::usage::UsageKey;
+use crate::wire::values;
+
+pub(super) fn read_state(store: &dyn Store, partition: PartitionId) -> Result<PartitionState, ReadError> {
+    let key = meta::partition_state(partition);
+    let state = read_value(store, Family::Meta, &key, values::decode_partition_state)?;
+    Ok(state.unwrap_or_else(|| PartitionState::new(partition)))
+}
+
+pub fn read_digest(store: &dyn Store, partition: PartitionId) -> Result<Digest, ReadError> {
+    let mut digest = Digest::default();
+    let range = DigestKey::partition_range(partition);
+    scan(store, Family::Meta, &range, |key, sum| {
+        digest.restore_leaf(DigestKey::decode(key)?.leaf, decode_sum(sum)?);
+        Ok(ControlFlow::Continue(()))
+    })?;
+    Ok(digest)
+}
+
+pub(super) fn read_usage(store: &dyn Store, partition: PartitionId) -> Result<NamespaceUsage, ReadError> {
+    let mut usage = NamespaceUsage::new();
+    let range = UsageKey::partition_range(partition);
+    scan(store, Family::Meta, &range, |key, value| {
+        usage.insert(UsageKey::decode(key)?.namespace, values::decode_usage(value)?);
+        Ok(ControlFlow::Continue(()))
+    })?;
+    Ok(usage)
+}
+
+/// Returns whether the partition has completed its initial resync (decision 0027). That resync
+/// copies the data that other regions held when this data directory was created. A partition that
+/// never needed a resync has no stored flag and counts as synced.
+pub fn is_synced(store: &dyn Store, partition: PartitionId) -> Result<bool, ReadError> {
+    let flag = read_value(store, Family::Meta, &meta::synced(partition), meta::decode_synced)?;
+    Ok(flag.unwrap_or(true))
+}
+
+/// Records whether a partition has completed its initial resync.
+pub fn set_synced(set: &mut WriteSet, partition: PartitionId, is_synced: bool) {
+    let flag = meta::encode_synced(is_synced);
+    set.put(Family::Meta, &meta::synced(partition), &flag);
+}
+
+/// Returns a write set that sets or clears the synced flag of every partition.
+pub fn set_all_synced(count: PartitionCount, is_synced: bool) -> WriteSet {
+    let mut set = WriteSet::new();
+    for partition in count.ids() {
+        set_synced(&mut set, partition, is_synced);
+    }
+    set
+}

@@ -6,7 +6,7 @@ use percent_encoding::utf8_percent_encode;
 use quick_xml::escape::escape;
 
 use crate::api::s3::call::Call;
-use crate::api::s3::listing::NAME_ENCODE_SET;
+use crate::api::s3::headers::NAME_ENCODE_SET;
 use crate::api::s3::sts;
 use crate::api::s3::xml::XmlBody;
 use crate::model::policy::Permission;

@@ -5,12 +5,21 @@ use std::borrow::Cow;
 
 use axum::http::header::AsHeaderName;
 use axum::http::{HeaderMap, HeaderName, HeaderValue, header};
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC};
 use s3s::dto::{CopySource, Metadata, Timestamp, TimestampFormat};
 use s3s::{S3Error, S3ErrorCode};
 
 use crate::api::s3::errors::error;
 use crate::model::hlc::WallTime;
 use crate::model::limits;
+
+/// Characters to percent-encode in names: everything except unreserved characters and `/`.
+pub(super) const NAME_ENCODE_SET: &AsciiSet = &NON_ALPHANUMERIC
+    .remove(b'-')
+    .remove(b'_')
+    .remove(b'.')
+    .remove(b'~')
+    .remove(b'/');
 
 /// Returns a header as a string, or `None` if it is absent or not visible ASCII.
 pub(super) fn header_text(headers: &HeaderMap, name: impl AsHeaderName) -> Option<&str> {

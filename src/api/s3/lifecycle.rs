@@ -10,8 +10,7 @@ use s3s::{S3Error, S3ErrorCode};
 
 use crate::api::s3::call::{OpenBucket, time};
 use crate::api::s3::errors::{error, not_implemented};
-use crate::api::s3::headers::{format_time, http_date};
-use crate::api::s3::listing::NAME_ENCODE_SET;
+use crate::api::s3::headers::{NAME_ENCODE_SET, format_time, http_date};
 use crate::api::s3::tags;
 use crate::api::s3::xml::from_xml;
 use crate::model::bucket;

@@ -5,7 +5,7 @@
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
-use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
+use percent_encoding::utf8_percent_encode;
 use s3s::dto::{
     CommonPrefix, DeleteMarkerEntry, ETag, EncodingType, ListObjectVersionsInput, ListObjectVersionsOutput,
     ListObjectsInput, ListObjectsOutput, ListObjectsV2Input, ListObjectsV2Output, Object, ObjectStorageClass,
@@ -17,6 +17,7 @@ use s3s::{S3Error, S3ErrorCode, S3Response, S3Result};
 use crate::api::s3::acl::owner;
 use crate::api::s3::call::{Call, OpenBucket, time};
 use crate::api::s3::errors::{error, from_region_error, internal};
+use crate::api::s3::headers::NAME_ENCODE_SET;
 use crate::api::s3::xml::XmlBody;
 use crate::context::errors::RegionError;
 use crate::context::views::{ListedObject, ObjectPage, QueryResult};
@@ -25,14 +26,6 @@ use crate::model::limits;
 use crate::model::rows::ObjectSummary;
 
 const XMLNS: &str = "http://s3.amazonaws.com/doc/2006-03-01/";
-
-/// Characters to percent-encode in names: everything except unreserved characters and `/`.
-pub(super) const NAME_ENCODE_SET: &AsciiSet = &NON_ALPHANUMERIC
-    .remove(b'-')
-    .remove(b'_')
-    .remove(b'.')
-    .remove(b'~')
-    .remove(b'/');
 
 /// Encodes names in a listing according to `encoding-type`.
 #[derive(Clone, Copy)]

@@ -13,7 +13,7 @@ use crate::api::s3::client_test::{
     HOST, UNSIGNED, assert_s3_error, presigned, send, send_signed, signature, texts, timestamp_and_scope,
 };
 use crate::api::s3::guard::TOKEN_HEADER;
-use crate::api::s3::listing::NAME_ENCODE_SET;
+use crate::api::s3::headers::NAME_ENCODE_SET;
 use crate::api::s3::signatures_test::signed_form;
 use crate::api::test_client::{Headers, TestResponse, TestServer};
 use crate::config::options::AuditOptions;

@@ -89,12 +89,6 @@ impl CommitterThread {
             tracing::error!("the committer thread panicked; queued writes were not applied");
         }
     }
-
-    /// Returns the number of queued write sets and their total size in bytes.
-    #[must_use]
-    pub fn waiting(&self) -> (usize, usize) {
-        self.queue.waiting()
-    }
 }
 
 impl Committer for CommitterThread {

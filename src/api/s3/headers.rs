@@ -5,6 +5,7 @@ use std::borrow::Cow;
 
 use axum::http::header::AsHeaderName;
 use axum::http::{HeaderMap, HeaderName, HeaderValue, header};
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC};
 use s3s::dto::{CopySource, Metadata, Timestamp, TimestampFormat};
 use s3s::{S3Error, S3ErrorCode};
 
@@ -12,9 +13,23 @@ use crate::api::s3::errors::error;
 use crate::model::hlc::WallTime;
 use crate::model::limits;
 
+/// Characters to percent-encode in names: everything except unreserved characters and `/`.
+pub(super) const NAME_ENCODE_SET: &AsciiSet = &NON_ALPHANUMERIC
+    .remove(b'-')
+    .remove(b'_')
+    .remove(b'.')
+    .remove(b'~')
+    .remove(b'/');
+
 /// Returns a header as a string, or `None` if it is absent or not visible ASCII.
 pub(super) fn header_text(headers: &HeaderMap, name: impl AsHeaderName) -> Option<&str> {
     headers.get(name)?.to_str().ok()
+}
+
+pub(super) fn add_header(headers: &mut HeaderMap, name: &'static str, value: Option<&str>) {
+    if let Some(value) = value.and_then(|value| HeaderValue::from_str(value).ok()) {
+        headers.insert(name, value);
+    }
 }
 
 /// Parses `x-amz-copy-source`, or returns `None` if it is missing or invalid. Unlike s3s, decodes

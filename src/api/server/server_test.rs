@@ -17,8 +17,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::time::Instant;
 use tokio_util::either::Either;
 
-use crate::api::access::Encrypted;
-use crate::api::server::{ConnectionLimits, Owner, Server, claim_connection};
+use crate::api::server::{ConnectionLimits, Encrypted, Owner, Server, claim_connection};
 use crate::model::limits;
 use crate::model::network::IpNetwork;
 use crate::transport::https::http_client;

@@ -7,8 +7,8 @@ use clap::{Args, Subcommand};
 use serde_json::json;
 
 use crate::auth::audit::{AuditError, AuditReport, Line, read_files, verify};
+use crate::cli::client::credentials;
 use crate::cli::client_command::Context;
-use crate::cli::credentials;
 use crate::cli::error::{CliError, Outcome, note};
 use crate::cli::text;
 use crate::ports::clock::format_time;

@@ -333,7 +333,7 @@ mod tests {
     use serde_json::{Value, json};
 
     use super::*;
-    use crate::cli::connection::RequestOptions;
+    use crate::cli::client::options::RequestOptions;
     use crate::cli::fake_node;
 
     #[tokio::test]

@@ -1,13 +1,15 @@
 //! `atoll login`: saves an access key for later commands.
 
 use std::io::{self, BufRead as _, IsTerminal as _, Read as _};
+use std::path::PathBuf;
 
 use clap::Args;
 use rustix::termios::{LocalModes, OptionalActions, tcgetattr, tcsetattr};
 
 use crate::cli::client::Client;
+use crate::cli::client::credentials::{self, KEY_VARIABLE};
+use crate::cli::client::options::BearerKey;
 use crate::cli::client_command::Context;
-use crate::cli::credentials::{self, BearerKey};
 use crate::cli::endpoints::{BaseUrl, SurveyArgs};
 use crate::cli::error::{CliError, Outcome, note};
 
@@ -51,7 +53,7 @@ pub(crate) async fn run(args: LoginArgs, context: &mut Context) -> Result<Outcom
     let with_ca = nodes
         .iter()
         .map(|node| (node.clone(), credentials::ca_for(node, options)));
-    let file = credentials::save_login(&with_ca.collect::<Vec<_>>(), &key)?;
+    let file = save_login(&with_ca.collect::<Vec<_>>(), &key)?;
     let nodes: Vec<String> = nodes.iter().map(ToString::to_string).collect();
     note(&format!("saved in {} for {}", file.display(), nodes.join(", ")));
     let default_endpoint = context.connection.nodes().swap_remove(0).to_string();
@@ -63,6 +65,21 @@ pub(crate) async fn run(args: LoginArgs, context: &mut Context) -> Result<Outcom
         ));
     }
     Ok(Outcome::Success)
+}
+
+/// Saves a key and a copy of the CA file for each node, and returns the path of the login file.
+fn save_login(nodes: &[(BaseUrl, Option<PathBuf>)], key: &BearerKey) -> Result<PathBuf, CliError> {
+    let file = credentials::login_file().ok_or_else(|| {
+        CliError::Usage(format!(
+            "there is no directory to save the key in: set HOME or XDG_CONFIG_HOME, or pass the \
+             key in {KEY_VARIABLE}"
+        ))
+    })?;
+    credentials::save_login_to(&file, nodes, key).map_err(|source| CliError::Io {
+        action: format!("save the key in {}", file.display()),
+        source,
+    })?;
+    Ok(file)
 }
 
 fn read_key() -> Result<BearerKey, CliError> {

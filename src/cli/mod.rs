@@ -11,7 +11,6 @@ mod certs;
 pub(crate) mod client;
 pub(crate) mod client_command;
 pub(crate) mod connection;
-pub(crate) mod credentials;
 mod encoding;
 pub(crate) mod endpoints;
 pub(crate) mod error;

@@ -3,9 +3,9 @@
 use clap::{Args, Subcommand};
 use serde_json::{Map, Value};
 
+use crate::cli::client::options::Consistency;
 use crate::cli::client::types::NamespaceUse;
 use crate::cli::client_command::Context;
-use crate::cli::connection::Consistency;
 use crate::cli::error::{CliError, Outcome};
 use crate::cli::text;
 use crate::model::ids::{NameError, Namespace, RegionId};

@@ -10,12 +10,12 @@ use futures_util::future::join_all;
 use serde_json::{Value, json};
 
 use crate::cli::client::cluster::{NodeScrub, NodeStatus, RegionDigest};
-use crate::cli::client::{Client, ClientError, WithRawJson};
+use crate::cli::client::options::RequestOptions;
+use crate::cli::client::{Client, ClientError, WithRawJson, credentials};
 use crate::cli::client_command::Context;
-use crate::cli::connection::RequestOptions;
 use crate::cli::endpoints::{Endpoint, SurveyArgs};
 use crate::cli::error::CliError;
-use crate::cli::{credentials, limits};
+use crate::cli::limits;
 
 /// A node to query, with an HTTP client that is reused for repeated queries.
 pub(crate) struct SurveyTarget {

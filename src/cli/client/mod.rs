@@ -5,8 +5,10 @@
 //! [`ClientError`] that names the operation.
 
 pub(crate) mod cluster;
+pub(crate) mod credentials;
 mod data;
 mod error;
+pub(crate) mod options;
 mod outgoing;
 mod path;
 mod problem;
@@ -26,13 +28,13 @@ use hyper::{Method, StatusCode, Uri};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use crate::cli::connection::RequestOptions;
 use crate::cli::endpoints::BaseUrl;
-use crate::cli::{credentials, limits};
+use crate::cli::limits;
 use crate::transport::https::{ConnectError, HttpClient, http_client};
 
 pub(crate) use error::ClientError;
 use error::root_reason;
+use options::RequestOptions;
 use outgoing::Outgoing;
 pub(crate) use path::RequestPath;
 use problem::Problem;

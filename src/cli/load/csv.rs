@@ -5,8 +5,15 @@
 
 use csv_core::{ReadFieldResult, ReaderBuilder, Terminator};
 
-use super::record::RecordError;
 use crate::cli::limits;
+
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum CsvError {
+    #[error("expected two columns, key and value; found {0}")]
+    Columns(usize),
+    #[error("a quoted field is never closed")]
+    QuoteNotClosed,
+}
 
 /// Assembles CSV records from lines.
 #[derive(Debug)]
@@ -42,13 +49,13 @@ impl CsvReader {
 
     /// Consumes a line and returns the key and value once a record is complete. Skips a leading
     /// `key,value` header row.
-    pub(super) fn read(&mut self, mut line: Vec<u8>) -> Option<Result<[Vec<u8>; 2], RecordError>> {
+    pub(super) fn read(&mut self, mut line: Vec<u8>) -> Option<Result<[Vec<u8>; 2], CsvError>> {
         line.push(b'\n');
         self.buffered_bytes += line.len();
         // `>`: a record may be exactly as long as the maximum line length.
         if self.buffered_bytes > limits::LINE_BYTES_MAX {
             *self = Self::new(b"");
-            return Some(Err(RecordError::QuoteNotClosed));
+            return Some(Err(CsvError::QuoteNotClosed));
         }
         let mut rest = line.as_slice();
         let mut part = [0; 4096];
@@ -73,7 +80,7 @@ impl CsvReader {
                         None
                     }
                     Ok(record) => Some(Ok(record)),
-                    Err(fields) => Some(Err(RecordError::Columns(fields.len()))),
+                    Err(fields) => Some(Err(CsvError::Columns(fields.len()))),
                 };
             }
         }

@@ -17,7 +17,7 @@ use super::nodes::Nodes;
 use super::shared::{Plan, Shared};
 use super::stats::{StopReason, Summary};
 use crate::cli::client::Client;
-use crate::cli::connection::RequestOptions;
+use crate::cli::client::options::RequestOptions;
 use crate::cli::endpoints::BaseUrl;
 use crate::cli::fake_node::{self, unreachable_url};
 

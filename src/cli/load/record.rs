@@ -5,7 +5,7 @@ use clap::ValueEnum;
 use serde::Deserialize;
 use serde_json::value::RawValue;
 
-use super::csv::CsvReader;
+use super::csv::{CsvError, CsvReader};
 use crate::model::ids::{Key, NameError};
 use crate::model::limits;
 
@@ -70,6 +70,7 @@ impl RecordReader {
             Format::Csv => {
                 let csv = self.csv.get_or_insert_with(|| CsvReader::new(&line));
                 csv.read(line)?
+                    .map_err(RecordError::Csv)
                     .and_then(|[key, value]| record(&key, value.into()))
             }
         };
@@ -79,7 +80,7 @@ impl RecordReader {
     /// Returns an error if the input ended in the middle of a record.
     pub(crate) fn finish(&self) -> Option<RecordError> {
         let has_partial_record = self.csv.as_ref().is_some_and(CsvReader::has_partial_record);
-        has_partial_record.then_some(RecordError::QuoteNotClosed)
+        has_partial_record.then_some(RecordError::Csv(CsvError::QuoteNotClosed))
     }
 }
 
@@ -109,10 +110,8 @@ pub(crate) enum RecordError {
     Json(serde_json::Error),
     #[error("the value has {0} bytes: at most {max} are allowed", max = limits::VALUE_BYTES_MAX)]
     ValueTooLarge(usize),
-    #[error("expected two columns, key and value; found {0}")]
-    Columns(usize),
-    #[error("a quoted field is never closed")]
-    QuoteNotClosed,
+    #[error(transparent)]
+    Csv(#[from] CsvError),
     #[error("the line exceeds the maximum record length")]
     LineTooLong,
 }

@@ -17,10 +17,11 @@ use futures_util::{Stream, StreamExt as _, TryStreamExt as _, stream};
 use serde_json::{Map, Value};
 
 use crate::cli::client::ClientError;
+use crate::cli::client::credentials::{ca_for, key_for};
+use crate::cli::client::options::BearerKey;
 use crate::cli::client::s3::{ObjectHead, ObjectName, ObjectsPage, S3Client};
 use crate::cli::client_command::Context;
 use crate::cli::connection::ConnectionArgs;
-use crate::cli::credentials::{BearerKey, ca_for, key_for};
 use crate::cli::endpoints::BaseUrl;
 use crate::cli::error::{CliError, Outcome, note};
 use crate::cli::{limits, text};

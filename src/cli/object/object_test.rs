@@ -14,9 +14,8 @@ use parking_lot::Mutex;
 use super::checksum::{CRC64NVME, Checksum};
 use super::directory::LocalFile;
 use super::transfer::Transfer;
+use crate::cli::client::options::{BearerKey, RequestOptions};
 use crate::cli::client::s3::{ObjectName, ObjectOptions, S3Client};
-use crate::cli::connection::RequestOptions;
-use crate::cli::credentials::BearerKey;
 use crate::cli::fake_node;
 
 const MIB: usize = 1024 * 1024;

@@ -18,11 +18,12 @@ use std::time::Duration;
 
 use clap::{Args, Subcommand};
 
+use crate::cli::client::credentials;
+use crate::cli::client::options::RequestOptions;
 use crate::cli::client_command::Context;
-use crate::cli::connection::RequestOptions;
 use crate::cli::endpoints::BaseUrl;
 use crate::cli::error::{CliError, Outcome, note};
-use crate::cli::{credentials, limits, text};
+use crate::cli::{limits, text};
 use crate::model::ids::Namespace;
 use crate::model::limits::VALUE_BYTES_MAX;
 use driver::{Driver, Plan};

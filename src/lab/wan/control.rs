@@ -13,14 +13,52 @@ use axum::{Json, Router};
 use bytes::Bytes;
 use tokio::net::TcpListener;
 
-use super::document::LinkDocument;
-use super::relay::Links;
+use super::document::{LinkDocument, PathDocument};
+use super::line::DelayLine;
 use crate::api::problem::{Code, Problem};
 use crate::config::Direction;
 use crate::config::link::LinkChange;
 use crate::model::limits;
 
 const ROUTES: &str = "the relay supports GET /links and PUT /links/{from}/{to}";
+
+/// The relay's simulated links, one per direction between two regions, in configuration file order.
+pub(super) struct Links(pub(super) Vec<RelayedLink>);
+
+pub(super) struct RelayedLink {
+    pub(super) direction: Direction,
+    /// The relay addresses for each node in the destination region.
+    pub(super) paths: Vec<PathDocument>,
+    pub(super) line: Arc<DelayLine>,
+}
+
+impl Links {
+    pub(super) fn contains(&self, direction: Direction) -> bool {
+        self.0.iter().any(|link| link.direction == direction)
+    }
+
+    /// Applies `change` to each link direction for which `is_selected` returns true.
+    pub(super) fn change(&self, is_selected: impl Fn(Direction) -> bool, change: &LinkChange) {
+        for link in self.0.iter().filter(|link| is_selected(link.direction)) {
+            link.line.change(change);
+        }
+    }
+
+    /// Returns the control API representation of each link direction for which `is_selected`
+    /// returns true.
+    pub(super) fn documents(&self, is_selected: impl Fn(Direction) -> bool) -> Vec<LinkDocument> {
+        let selected = self.0.iter().filter(|link| is_selected(link.direction));
+        selected
+            .map(|link| LinkDocument {
+                from: link.direction.from,
+                to: link.direction.to,
+                paths: link.paths.clone(),
+                shape: link.line.shape(),
+                counts: link.line.counts(),
+            })
+            .collect()
+    }
+}
 
 /// Serves the control API until the task is aborted.
 pub(super) async fn serve(listener: TcpListener, links: Arc<Links>) {

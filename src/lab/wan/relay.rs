@@ -9,11 +9,11 @@ use clap::Args;
 use tokio::net::{TcpListener, UdpSocket};
 use tokio::task::JoinSet;
 
+use super::DEFAULT_CONTROL;
+use super::control::{self, Links, RelayedLink};
 use super::document::{LinkDocument, PathDocument};
 use super::line::DelayLine;
 use super::listener::Listener;
-use super::{DEFAULT_CONTROL, control};
-use crate::config::link::LinkChange;
 use crate::config::{ClusterConfig, ConfigError, Direction, NodeConfig};
 use crate::model::ids::{NodeId, RegionId};
 use crate::ports::entropy::{Entropy, SeededEntropy, SystemEntropy};
@@ -70,16 +70,6 @@ pub(crate) struct Relay {
     links: Arc<Links>,
     control: SocketAddr,
     _tasks: JoinSet<()>,
-}
-
-/// The relay's simulated links, one per direction between two regions, in configuration file order.
-pub(super) struct Links(Vec<RelayedLink>);
-
-struct RelayedLink {
-    direction: Direction,
-    /// The relay addresses for each node in the destination region.
-    paths: Vec<PathDocument>,
-    line: Arc<DelayLine>,
 }
 
 impl Relay {
@@ -163,34 +153,6 @@ impl Relay {
             cluster.override_node_address(local_region, &path.node, &path.listen.into())?;
         }
         Ok(cluster)
-    }
-}
-
-impl Links {
-    pub(super) fn contains(&self, direction: Direction) -> bool {
-        self.0.iter().any(|link| link.direction == direction)
-    }
-
-    /// Applies `change` to each link direction for which `is_selected` returns true.
-    pub(super) fn change(&self, is_selected: impl Fn(Direction) -> bool, change: &LinkChange) {
-        for link in self.0.iter().filter(|link| is_selected(link.direction)) {
-            link.line.change(change);
-        }
-    }
-
-    /// Returns the control API representation of each link direction for which `is_selected`
-    /// returns true.
-    pub(super) fn documents(&self, is_selected: impl Fn(Direction) -> bool) -> Vec<LinkDocument> {
-        let selected = self.0.iter().filter(|link| is_selected(link.direction));
-        selected
-            .map(|link| LinkDocument {
-                from: link.direction.from,
-                to: link.direction.to,
-                paths: link.paths.clone(),
-                shape: link.line.shape(),
-                counts: link.line.counts(),
-            })
-            .collect()
     }
 }
 

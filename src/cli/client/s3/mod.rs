@@ -21,8 +21,8 @@ use super::{
     BufferedResponse, Client, ClientError, DescribeOperation, Problem, Request, RequestPath, insert_header,
     retry_after,
 };
-use crate::cli::connection::RequestOptions;
-use crate::cli::credentials::{self, BearerKey};
+use crate::cli::client::credentials;
+use crate::cli::client::options::{BearerKey, RequestOptions};
 use crate::cli::endpoints::BaseUrl;
 use crate::cli::limits;
 use crate::model::ids::RegionId;

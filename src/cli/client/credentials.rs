@@ -3,63 +3,24 @@
 //! saved for.
 
 use std::collections::BTreeSet;
-use std::fmt;
 use std::fs;
-use std::io;
+use std::io::{self, Write as _};
 use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
 use parking_lot::Mutex;
 
-use crate::auth::{ANONYMOUS_ID, ANONYMOUS_SECRET, AuthKey, AuthKeyError};
+use crate::auth::{AuthKey, AuthKeyError};
 use crate::cli::client::ClientError;
-use crate::cli::connection::RequestOptions;
+use crate::cli::client::options::{BearerKey, RequestOptions};
 use crate::cli::endpoints::BaseUrl;
-use crate::cli::error::{CliError, note};
 use crate::ports::error_chain;
 use crate::transport::certificates::{Overwrite, write_atomic};
 use crate::transport::https::ClientTls;
 
-/// A credential of the form `ID.SECRET`. Redacted in debug output.
-#[derive(Clone, PartialEq, Eq)]
-pub(crate) struct BearerKey(String);
-
-impl BearerKey {
-    /// Returns the well-known credential for anonymous S3 requests.
-    pub(crate) fn anonymous() -> Self {
-        Self(format!("{ANONYMOUS_ID}.{ANONYMOUS_SECRET}"))
-    }
-
-    /// Returns the ID and the secret.
-    pub(crate) fn parts(&self) -> (&str, &str) {
-        self.0.split_once('.').expect("a key always contains a dot")
-    }
-
-    /// Returns the value of the `Authorization` header.
-    pub(crate) fn authorization(&self) -> String {
-        format!("Bearer {}", self.0)
-    }
-
-    /// Extracts an `ID.SECRET` key from pasted text. Ignores surrounding quotes, byte order marks
-    /// and words such as `Bearer`. Returns `None` unless the text contains exactly one key.
-    pub(crate) fn parse(text: &str) -> Option<Self> {
-        let is_key_char = |letter: char| letter.is_ascii_alphanumeric() || "-_.".contains(letter);
-        let words = text.split(|letter: char| !is_key_char(letter));
-        let mut keys = words.filter(|word| word.contains('.'));
-        let key = keys.next()?;
-        keys.next().is_none().then(|| Self(key.to_owned()))
-    }
-}
-
-impl fmt::Debug for BearerKey {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("BearerKey")
-    }
-}
-
 /// Environment variable that holds an access key.
-const KEY_VARIABLE: &str = "ATOLL_KEY";
+pub(crate) const KEY_VARIABLE: &str = "ATOLL_KEY";
 /// Environment variable that holds the path of `auth.key`. The file is used to log in only if no
 /// other credentials are available. Intended for commands run inside a node's container, where the
 /// user already has admin access.
@@ -93,10 +54,11 @@ pub(crate) fn warn_if_plaintext(url: &BaseUrl) {
     let address = url.address();
     let is_local = address.is_loopback() || address.ip().is_some_and(|ip| ip.is_unspecified());
     if !url.is_https() && !is_local && WARNED.lock().insert(url.to_string()) {
-        note(&format!(
+        let _ = writeln!(
+            io::stderr(),
             "warning: sending credentials to {url} in plaintext, where others on the network can \
              read and reuse them; set up TLS and use an https:// endpoint (docs/guides/security.md)"
-        ));
+        );
     }
 }
 
@@ -179,22 +141,12 @@ pub(crate) fn log_in(path: &Path) -> Result<BearerKey, ClientError> {
     Ok(BearerKey(load_auth_key(path)?.log_in(SystemTime::now())))
 }
 
-/// Saves a key and a copy of the CA file for each node, and returns the path of the login file.
-pub(crate) fn save_login(nodes: &[(BaseUrl, Option<PathBuf>)], key: &BearerKey) -> Result<PathBuf, CliError> {
-    let file = login_file().ok_or_else(|| {
-        CliError::Usage(format!(
-            "there is no directory to save the key in: set HOME or XDG_CONFIG_HOME, or pass the \
-             key in {KEY_VARIABLE}"
-        ))
-    })?;
-    save_login_to(&file, nodes, key).map_err(|source| CliError::Io {
-        action: format!("save the key in {}", file.display()),
-        source,
-    })?;
-    Ok(file)
-}
-
-fn save_login_to(file: &Path, nodes: &[(BaseUrl, Option<PathBuf>)], key: &BearerKey) -> io::Result<()> {
+/// Saves the key for each node in `file`, and copies the CA files next to it.
+pub(crate) fn save_login_to(
+    file: &Path,
+    nodes: &[(BaseUrl, Option<PathBuf>)],
+    key: &BearerKey,
+) -> io::Result<()> {
     if let Some(dir) = file.parent() {
         fs::DirBuilder::new().recursive(true).mode(0o700).create(dir)?;
     }
@@ -224,7 +176,7 @@ fn save_ca(file: &Path, ca: &Path) -> io::Result<String> {
 }
 
 /// Returns the path of `atoll/keys` in the user's configuration directory.
-fn login_file() -> Option<PathBuf> {
+pub(crate) fn login_file() -> Option<PathBuf> {
     let dir = |name| {
         std::env::var_os(name)
             .filter(|value| !value.is_empty())
@@ -283,24 +235,5 @@ mod tests {
         assert_eq!((mode(&file), mode(file.parent().unwrap())), (0o600, 0o700));
         // Simulates `HOME=/dev/null`.
         assert!(read(&file.join("atoll").join("keys")).unwrap().is_empty());
-    }
-
-    #[test]
-    fn key_is_extracted_from_pasted_text() {
-        for text in [
-            "id.se-cr_et",
-            " id.se-cr_et\r\n",
-            "\u{feff}id.se-cr_et",
-            "\"id.se-cr_et\"",
-            "Bearer id.se-cr_et",
-            "key     id.se-cr_et",
-            "ATOLL_KEY='id.se-cr_et'",
-        ] {
-            let key = BearerKey::parse(text).expect(text);
-            assert_eq!(key.authorization(), "Bearer id.se-cr_et");
-        }
-        for text in ["", "id", "id secret", "id.secret other.secret"] {
-            assert!(BearerKey::parse(text).is_none(), "{text}");
-        }
     }
 }

@@ -1,0 +1,166 @@
+//! Options that apply to every request of a client.
+
+use std::ffi::OsString;
+use std::fmt;
+use std::path::{Path, PathBuf};
+
+use clap::builder::OsStringValueParser;
+use clap::{Args, ValueEnum};
+
+use crate::auth::{ANONYMOUS_ID, ANONYMOUS_SECRET};
+use crate::model::limits::REQUEST_TIMEOUT_MS_MAX;
+
+/// Consistency, timeout, authentication and TLS options for requests.
+#[derive(Debug, Clone, Args)]
+pub(crate) struct RequestOptions {
+    /// Consistency level for reads and writes [default: the namespace's default level]
+    #[arg(long, value_name = "LEVEL", global = true, help_heading = "Connection")]
+    pub(crate) consistency: Option<Consistency>,
+
+    /// Session token from an earlier response (shown by `--json`); guarantees that this request
+    /// sees at least the same state
+    #[arg(long, value_name = "TOKEN", global = true, help_heading = "Connection")]
+    pub(crate) session: Option<String>,
+
+    /// Log in as an admin with the cluster's auth.key [default: the key in ATOLL_KEY, or the key
+    /// saved by `atoll login`]
+    #[arg(long, value_name = "FILE", global = true, help_heading = "Connection")]
+    pub(crate) auth_key: Option<PathBuf>,
+
+    /// A key that takes precedence over all other credential sources.
+    #[arg(skip)]
+    pub(crate) key: Option<BearerKey>,
+
+    /// Server-side timeout for each request, in milliseconds
+    #[arg(
+        long,
+        value_name = "N",
+        default_value_t = 5000,
+        value_parser = clap::value_parser!(u64).range(1..=REQUEST_TIMEOUT_MS_MAX),
+        global = true,
+        help_heading = "Connection"
+    )]
+    pub(crate) timeout_ms: u64,
+
+    /// CA certificates for https:// endpoints, such as the cluster's ca.pem [default: the CA saved
+    /// by `atoll login`, or else the system's CAs]
+    #[arg(
+        long = "ca",
+        env = "ATOLL_CA",
+        value_name = "FILE",
+        value_parser = OsStringValueParser::new(),
+        global = true,
+        help_heading = "Connection"
+    )]
+    pub(crate) ca: Option<OsString>,
+}
+
+impl RequestOptions {
+    /// Returns the CA file, if set. An empty value, as from a blank environment variable, counts as
+    /// unset.
+    pub(crate) fn ca_file(&self) -> Option<&Path> {
+        self.ca.as_deref().filter(|path| !path.is_empty()).map(Path::new)
+    }
+}
+
+/// The consistency levels of the HTTP API.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+#[value(rename_all = "snake_case")]
+pub(crate) enum Consistency {
+    /// This node's applied state, which may be stale
+    Eventual,
+    /// A majority of the region's nodes
+    LocalQuorum,
+    /// A majority of all regions
+    GlobalQuorum,
+    /// The namespace's home region
+    Strong,
+}
+
+impl Consistency {
+    /// Returns the name used in HTTP headers.
+    pub(crate) fn as_str(self) -> &'static str {
+        match self {
+            Self::Eventual => "eventual",
+            Self::LocalQuorum => "local_quorum",
+            Self::GlobalQuorum => "global_quorum",
+            Self::Strong => "strong",
+        }
+    }
+}
+
+/// A credential of the form `ID.SECRET`. Redacted in debug output.
+#[derive(Clone, PartialEq, Eq)]
+pub(crate) struct BearerKey(pub(super) String);
+
+impl BearerKey {
+    /// Returns the well-known credential for anonymous S3 requests.
+    pub(crate) fn anonymous() -> Self {
+        Self(format!("{ANONYMOUS_ID}.{ANONYMOUS_SECRET}"))
+    }
+
+    /// Returns the ID and the secret.
+    pub(crate) fn parts(&self) -> (&str, &str) {
+        self.0.split_once('.').expect("a key always contains a dot")
+    }
+
+    /// Returns the value of the `Authorization` header.
+    pub(crate) fn authorization(&self) -> String {
+        format!("Bearer {}", self.0)
+    }
+
+    /// Extracts an `ID.SECRET` key from pasted text. Ignores surrounding quotes, byte order marks
+    /// and words such as `Bearer`. Returns `None` unless the text contains exactly one key.
+    pub(crate) fn parse(text: &str) -> Option<Self> {
+        let is_key_char = |letter: char| letter.is_ascii_alphanumeric() || "-_.".contains(letter);
+        let words = text.split(|letter: char| !is_key_char(letter));
+        let mut keys = words.filter(|word| word.contains('.'));
+        let key = keys.next()?;
+        keys.next().is_none().then(|| Self(key.to_owned()))
+    }
+}
+
+impl fmt::Debug for BearerKey {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("BearerKey")
+    }
+}
+
+#[cfg(test)]
+impl RequestOptions {
+    /// Returns the default options.
+    pub(crate) fn for_test() -> Self {
+        Self {
+            consistency: None,
+            session: None,
+            auth_key: None,
+            key: None,
+            timeout_ms: 5000,
+            ca: None,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn key_is_extracted_from_pasted_text() {
+        for text in [
+            "id.se-cr_et",
+            " id.se-cr_et\r\n",
+            "\u{feff}id.se-cr_et",
+            "\"id.se-cr_et\"",
+            "Bearer id.se-cr_et",
+            "key     id.se-cr_et",
+            "ATOLL_KEY='id.se-cr_et'",
+        ] {
+            let key = BearerKey::parse(text).expect(text);
+            assert_eq!(key.authorization(), "Bearer id.se-cr_et");
+        }
+        for text in ["", "id", "id secret", "id.secret other.secret"] {
+            assert!(BearerKey::parse(text).is_none(), "{text}");
+        }
+    }
+}

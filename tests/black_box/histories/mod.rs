@@ -2,7 +2,7 @@
 //! regions are killed, suspended and partitioned.
 //!
 //! The clients, evidence types and checkers are shared with the simulation, and only the
-//! environment differs. The checkers' unit tests also run here.
+//! environment differs. The gate runs their unit tests only in the `simulate` binary.
 #![allow(
     unreachable_pub,
     reason = "a test binary exports nothing, so `pub` only marks items used by other modules"

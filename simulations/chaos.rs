@@ -382,7 +382,7 @@ fn command(world: &World, site: Site, peer: RegionId, verb: &'static str) {
 /// corrupted, which would mask the cause of a divergence.
 pub fn check_repairs(world: &World, site: Site, context: &NodeContext) {
     let (repaired, removed) = (
-        context.scrub().repaired,
+        context.scrub.progress().repaired,
         world.machine(site).disk.stray_rows_removed(),
     );
     if repaired > removed {

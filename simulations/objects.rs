@@ -8,14 +8,14 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use atoll::context::errors::RegionError;
-use atoll::context::views::{ObjectEntry, QueryResult};
 use atoll::model::access::Principal;
 use atoll::model::bucket::{ObjectListing, ObjectListingKind, ObjectQuery};
+use atoll::model::errors::RegionError;
 use atoll::model::ids::{Key, Namespace, RegionId, SubKey};
 use atoll::model::object::{ObjectBytes, ObjectVersion, null_version, upload_part, version_id};
 use atoll::model::record::Version;
 use atoll::model::request::{self, Action, Operation, Precondition, Query, Transaction, WriteRequest};
+use atoll::model::results::{ObjectEntry, QueryResult};
 use axum::body::Body;
 use axum::http::Request;
 

@@ -12,9 +12,11 @@
 //! maintenance
 //! replication region
 //! partition peers
-//! raft context
-//! auth
+//! context
+//! raft health catalog
+//! admission topology auth
 //! storage transport
+//! telemetry
 //! ports
 //! wire config
 //! model
@@ -34,9 +36,13 @@ pub mod model;
 pub mod wire;
 
 #[cfg(feature = "node")]
+pub mod admission;
+#[cfg(feature = "node")]
 pub mod api;
 #[cfg(feature = "node")]
 pub mod auth;
+#[cfg(feature = "node")]
+pub mod catalog;
 #[cfg(feature = "node")]
 pub mod cli;
 #[cfg(feature = "node")]
@@ -46,6 +52,8 @@ pub mod coordinator;
 #[cfg(feature = "node")]
 #[doc(hidden)]
 pub mod fuzzing;
+#[cfg(feature = "node")]
+pub mod health;
 #[cfg(feature = "node")]
 pub mod maintenance;
 #[cfg(feature = "node")]
@@ -66,5 +74,9 @@ pub mod region;
 pub mod replication;
 #[cfg(feature = "node")]
 pub mod storage;
+#[cfg(feature = "node")]
+pub mod telemetry;
+#[cfg(feature = "node")]
+pub mod topology;
 #[cfg(feature = "node")]
 pub mod transport;

@@ -1,7 +1,7 @@
 //! Authentication, namespace resolution and role checks for `/v1` requests.
 //!
 //! These checks run before the request is read or executed. Policies on records are evaluated after
-//! the request is parsed (`context/policies.rs`). The S3 equivalent is `s3/access.rs`.
+//! the request is parsed (`catalog/authorizer.rs`). The S3 equivalent is `s3/access.rs`.
 //!
 //! Clients send access keys as `Authorization: Bearer ID.SECRET`. Secrets are compared in constant
 //! time, and errors never echo the supplied credentials.
@@ -20,9 +20,9 @@ use crate::api::server::Owner;
 use crate::api::v1::data::errors;
 use crate::api::{Api, headers, path};
 use crate::auth::AuthKey;
+use crate::catalog::authorizer::PolicyBudget;
+use crate::catalog::key_usage::{KeyUsage, TooManyRequests};
 use crate::context::NodeContext;
-use crate::context::key_usage::{KeyUsage, TooManyRequests, count_request};
-use crate::context::policies::PolicyBudget;
 use crate::model::access::{AccessKeyId, Grant, Principal, Resource, Role};
 use crate::model::ids::Namespace;
 use crate::model::limits;
@@ -185,9 +185,11 @@ pub(crate) fn check_policies(
         key: None,
     };
     let (node, identity) = (api.region.context(), (caller.principal, Some(&caller.grant)));
-    let allowed = node.evaluate(&PolicyBudget::default(), identity, &context, |requester| {
-        node.is_allowed(requester, &access_request)
-    });
+    let allowed = node
+        .authorizer
+        .evaluate(&PolicyBudget::default(), identity, &context, |requester| {
+            node.authorizer.is_allowed(requester, &access_request)
+        });
     if allowed.map_err(errors::problem)? {
         return Ok(Some(context));
     }
@@ -232,7 +234,7 @@ async fn authenticate(
             usage: None,
         });
     };
-    if !context.can_validate_keys() {
+    if !context.authorizer.can_validate_keys() {
         return Err(Problem::unavailable(
             "this node cannot verify the access key because it is still syncing from other \
              regions, or has received nothing from them for longer than [auth] max_iam_age_ms: \
@@ -254,7 +256,10 @@ async fn authenticate(
         )
     })?;
     *principal = Principal::Key(id);
-    count_request(context, holder.limit, &holder.usage).map_err(too_many_requests)?;
+    context
+        .rate_limiter
+        .count_request(holder.limit, &holder.usage)
+        .map_err(too_many_requests)?;
     Ok(Caller {
         principal: *principal,
         grant: holder.grant,
@@ -313,7 +318,10 @@ pub(super) fn admit_anonymous(api: &Api, headers: &HeaderMap) -> Result<Caller, 
     })?;
     check_proxy(rules.allowed_hosts.is_some(), headers)?;
     check_cross_site(rules.allowed_hosts.as_deref(), headers)?;
-    count_request(context, rules.anonymous_limit, &access.anonymous_usage).map_err(too_many_requests)?;
+    context
+        .rate_limiter
+        .count_request(rules.anonymous_limit, &access.anonymous_usage)
+        .map_err(too_many_requests)?;
     Ok(Caller {
         principal: Principal::Anonymous,
         grant: Grant::for_role(role),

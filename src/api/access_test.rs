@@ -11,22 +11,21 @@ use serde_json::json;
 
 use crate::api::test_client::{Headers, REGIONS, TestResponse, TestServer};
 use crate::auth::{self, AuthKey};
-use crate::context::access::AccessRules;
-use crate::context::errors::RegionError;
-use crate::context::peer_node::PeerNode;
+use crate::catalog::access::AccessRules;
 use crate::coordinator::Response;
 use crate::model::access::{AccessKeyId, Principal, Role};
 use crate::model::change::{ConflictPolicy, Content, Delta, Replaces};
+use crate::model::errors::RegionError;
 use crate::model::placement::SYSTEM_PARTITION;
 use crate::model::request::{Action, Query, Request};
 use crate::model::rows::Row;
 use crate::model::workspace::RowSource as _;
 use crate::node::NodePorts;
 use crate::node::kit::{ports_on, surface};
-use crate::peers::query;
 use crate::ports::store::{Durability, Family, Store as _, WriteSet};
 use crate::storage::MemoryStore;
 use crate::storage::partition::StoredRows;
+use crate::topology::peer_node::PeerNode;
 use crate::wire::access_key;
 use crate::wire::requests::{PeerRequest, decode_response};
 
@@ -80,7 +79,11 @@ impl AuthServer {
                 ControlFlow::Continue(())
             };
             let end = [u8::MAX; 32];
-            context.store.scan(family, &[], &end, &mut visit).unwrap();
+            context
+                .database
+                .store
+                .scan(family, &[], &end, &mut visit)
+                .unwrap();
         }
         copy.write(&[all], Durability::Synced).unwrap();
         let ports = NodePorts {
@@ -121,7 +124,13 @@ impl AuthServer {
             node: "eu-west-1".parse().unwrap(),
         };
         let request = PeerRequest::Execute(Box::new(request)).encode();
-        let encoded = query::execute(self.server.node.context(), from, &request).await;
+        let encoded = self
+            .server
+            .node
+            .context()
+            .peer_handler
+            .execute(from, &request)
+            .await;
         let response: Response = decode_response(&encoded.unwrap()).unwrap();
         response.result.map(|_| ())
     }
@@ -148,7 +157,10 @@ impl AuthServer {
 
     /// Returns the stored record of an access key, which must have exactly one version.
     pub(super) fn record(&self, id: AccessKeyId) -> Bytes {
-        let (store, partition) = (self.server.node.context().store.as_ref(), SYSTEM_PARTITION);
+        let (store, partition) = (
+            self.server.node.context().database.store.as_ref(),
+            SYSTEM_PARTITION,
+        );
         let row = StoredRows { store, partition }.row(&access_key::record_of(id).row());
         let Some(Row::Register(row)) = row.unwrap() else {
             panic!("expected a register")

@@ -15,7 +15,7 @@ use crate::api::problem::Problem;
 use crate::api::query::Query;
 use crate::api::{Api, access, path, traces};
 use crate::auth::audit::{AuditLog, Call, Client, Source};
-use crate::context::key_usage::TenantUsage;
+use crate::catalog::key_usage::TenantUsage;
 use crate::model::access::{AccessKeyId, Principal, Role};
 use crate::model::limits;
 use crate::model::trace::{TraceContext, TraceId};
@@ -116,7 +116,7 @@ impl AuditedRequest {
         self.call.parameters = parameters.collect();
         let context = api.region.context();
         if let Some(tenant) = &self.tenant
-            && let Err(rejection) = tenant.count_audited(context, self.is_change)
+            && let Err(rejection) = context.rate_limiter.count_audited(tenant, self.is_change)
         {
             return match self.is_change {
                 true => Err(access::too_many_requests(rejection)),

@@ -153,7 +153,7 @@ async fn tenant_admins_cannot_flood_audit_log() {
     let usage = context.access.usage(Principal::Key(id)).unwrap();
     let tenant = usage.tenant().unwrap();
     for is_change in [true, false] {
-        let counted = (0..).take_while(|_| tenant.count_audited(context, is_change).is_ok());
+        let counted = (0..).take_while(|_| context.rate_limiter.count_audited(tenant, is_change).is_ok());
         assert_eq!(counted.count() as u64, limits::TENANT_CHANGES_MAX);
     }
     let change = "PUT /v1/data/shop";

@@ -13,9 +13,9 @@ use http_body_util::BodyExt as _;
 use serde::{Deserialize, Deserializer};
 use tokio::time::{Instant, timeout_at};
 
+use crate::admission::Admission;
 use crate::api::problem::{Code, Problem};
 use crate::api::v1::data::errors;
-use crate::context::admissions::Admission;
 use crate::model::limits;
 
 /// Maximum buffer reservation as a multiple of the bytes received so far. Prevents a client from
@@ -231,7 +231,7 @@ pub(crate) fn double_option<'de, T: Deserialize<'de>, D: Deserializer<'de>>(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::context::admissions::Admissions;
+    use crate::admission::Admissions;
 
     fn body(stream: Body) -> RequestBody {
         RequestBody::new(stream, Duration::from_secs(1))

@@ -20,6 +20,7 @@ use bytes::Bytes;
 use futures_util::FutureExt as _;
 use tracing::Instrument as _;
 
+use crate::admission::{Admission, Admissions};
 use crate::api::audit::AuditTrail;
 use crate::api::body::RequestBody;
 use crate::api::endpoints::{self, Handler, RouteMatch, Verb};
@@ -29,7 +30,6 @@ use crate::api::problem::{Code, Problem};
 use crate::api::query::Query;
 use crate::api::v1::data::{self, errors};
 use crate::api::{Api, ObservedRequest, RequestKind, access, responses, server, traces};
-use crate::context::admissions::{Admission, Admissions};
 use crate::model::access::{AccessKeyId, Principal};
 use crate::model::session::Consistency;
 use crate::model::trace::TraceContext;

@@ -12,7 +12,7 @@ use crate::api::http_request::HttpRequest;
 use crate::api::problem::Problem;
 use crate::api::v1::data::preconditions::{self, ReadConditions};
 use crate::api::v1::data::{errors, siblings};
-use crate::context::errors::RegionError;
+use crate::model::errors::RegionError;
 use crate::model::idempotency::IdempotencyKey;
 use crate::model::limits;
 use crate::model::record::Version;

@@ -5,14 +5,14 @@ use std::sync::OnceLock;
 use axum::http::HeaderMap;
 use bytes::Bytes;
 
+use crate::admission::Admission;
 use crate::api::Api;
 use crate::api::access::Caller;
 use crate::api::endpoints::{Endpoint, Verb};
 use crate::api::problem::Problem;
 use crate::api::query::Query;
 use crate::api::v1::data::errors;
-use crate::context::admissions::Admission;
-use crate::context::policies::PolicyBudget;
+use crate::catalog::authorizer::PolicyBudget;
 use crate::model::ids::Namespace;
 use crate::model::policy::RequestContext;
 use crate::model::request::{Action, Request};
@@ -72,7 +72,11 @@ impl<'a> HttpRequest<'a> {
         };
         // The role was checked before the request was read, so only policies remain.
         if self.context.is_some() {
-            let authorized = api.region.context().authorize(&request, &PolicyBudget::default());
+            let authorized = api
+                .region
+                .context()
+                .authorizer
+                .authorize(&request, &PolicyBudget::default());
             authorized.map_err(errors::problem)?;
         }
         Ok(request)

@@ -9,11 +9,11 @@ use tokio::time::Instant;
 use crate::api::access_test::{AuthServer, MAX_IAM_AGE, id_of, start_with};
 use crate::api::test_client::{REGIONS, TestServer, token};
 use crate::auth;
-use crate::context::access::AccessRules;
-use crate::context::violations::Violation;
+use crate::catalog::access::AccessRules;
 use crate::model::access::{Grant, KeySecret, Role};
 use crate::model::limits;
 use crate::model::samples_test::access_key;
+use crate::telemetry::violations::Violation;
 use crate::wire::access_key::{self, SignedKey};
 
 #[tokio::test(start_paused = true)]
@@ -164,7 +164,7 @@ async fn isolated_region_rejects_keys_after_max_iam_age() {
     let node = AuthServer::start(None).await;
     let key = node.key("role=reader").await;
     node.send(&key, "GET /v1/data").await.expect(200);
-    let keys_good_for = || node.server.node.context().keys_valid_for().unwrap();
+    let keys_good_for = || node.server.node.context().authorizer.keys_valid_for().unwrap();
     tokio::time::advance(MAX_IAM_AGE / 2).await;
     assert!((MAX_IAM_AGE / 3..=MAX_IAM_AGE / 2).contains(&keys_good_for()));
     tokio::time::advance(MAX_IAM_AGE / 2 + Duration::from_secs(1)).await;
@@ -186,7 +186,7 @@ async fn single_region_ignores_max_iam_age() {
     };
     let server = start_with(single_region, access).await;
     tokio::time::advance(MAX_IAM_AGE * 2).await;
-    assert!(server.node.context().can_validate_keys());
+    assert!(server.node.context().authorizer.can_validate_keys());
 }
 
 #[tokio::test(start_paused = true)]

@@ -5,13 +5,13 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 
+use crate::admission::NotAdmitted;
+use crate::admission::pools::{Queue, ShareKind};
 use crate::api::access_test::{AuthServer, id_of};
 use crate::api::test_client::{REGIONS, TestServer};
-use crate::context::access::AccessRules;
-use crate::context::admissions::NotAdmitted;
-use crate::context::errors::RegionError;
-use crate::context::pools::{Queue, ShareKind};
+use crate::catalog::access::AccessRules;
 use crate::model::access::{Principal, Role};
+use crate::model::errors::RegionError;
 use crate::model::ids::Namespace;
 use crate::model::limits;
 use crate::model::rate_limit::RateLimit;

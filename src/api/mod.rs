@@ -70,11 +70,11 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use tower::Service;
 
-use crate::context::tracer::Tracer;
 use crate::coordinator::LocalRegion;
 use crate::model::limits;
 use crate::objects::Objects;
 use crate::ports::clock::Clock;
+use crate::telemetry::tracer::Tracer;
 
 // The parsers of the data API that the fuzzer calls.
 pub(crate) use v1::data::maps::parse_update;

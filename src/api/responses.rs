@@ -5,12 +5,12 @@ use axum::body::HttpBody as _;
 use axum::http::{HeaderValue, Response, StatusCode, header};
 use serde::Serialize;
 
+use crate::admission::Admission;
 use crate::api::Api;
 use crate::api::headers::ATOLL_REGION;
 use crate::api::problem::Problem;
 use crate::api::server::CountedResponse;
 use crate::api::v1::data::errors;
-use crate::context::admissions::Admission;
 use crate::model::ids::RegionId;
 use crate::model::limits;
 

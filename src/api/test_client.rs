@@ -75,7 +75,7 @@ impl TestServer {
         let cluster = ClusterConfig::parse("regions.toml", regions).unwrap();
         let node = kit::start(&cluster, "us-east-1", ports, surface).await;
         // A newly started region is not healthy until its first health check.
-        node.context().health.check(node.context());
+        node.context().health_checker.check();
         Self { node, observed }
     }
 

@@ -7,9 +7,9 @@ use serde_json::{Map, Value};
 use crate::api::headers::TRACEPARENT;
 use crate::api::problem::PROBLEM_MEDIA_TYPE;
 use crate::api::{Api, RequestKind};
-use crate::context::tracer::RequestTrace;
 use crate::model::limits;
 use crate::model::trace::{TraceContext, TraceId};
+use crate::telemetry::tracer::RequestTrace;
 
 /// Parses `traceparent`. As W3C Trace Context requires, an invalid or repeated header is ignored
 /// and never fails the request.

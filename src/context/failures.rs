@@ -9,7 +9,7 @@ use std::time::Duration;
 use futures_util::FutureExt as _;
 use parking_lot::Mutex;
 
-use crate::context::counts::Counter;
+use crate::telemetry::counts::Counter;
 
 /// Maximum number of failures retained. The earliest are the most informative.
 const FAILURES_MAX: usize = 16;

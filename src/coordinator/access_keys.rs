@@ -8,13 +8,12 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::time::timeout;
 
+use crate::admission::{Admission, Admissions};
 use crate::auth::{AuthKey, new_key_id, new_secret};
-use crate::context::admissions::{Admission, Admissions};
-use crate::context::errors::RegionError;
-use crate::context::views::QueryResult;
 use crate::coordinator::LocalRegion;
 use crate::model::access::{AccessKey, AccessKeyId, Grant, KeySecret, LimitLocked, Role};
 use crate::model::change::Content;
+use crate::model::errors::RegionError;
 use crate::model::ids::{Namespace, RegionId};
 use crate::model::limits;
 use crate::model::partition_set::PartitionScope;
@@ -24,6 +23,7 @@ use crate::model::record::RecordId;
 use crate::model::request::{
     Action, Operation, Precondition, Request, Transaction, WriteRejection, WriteRequest,
 };
+use crate::model::results::QueryResult;
 use crate::model::rows::{RegisterRow, RegisterVersion, Row};
 use crate::model::session::{Consistency, SessionToken};
 use crate::ports::clock::Clock as _;
@@ -102,7 +102,7 @@ impl LocalRegion {
         if let Some(admission) = admission {
             admission.throttle().await;
         }
-        let (now, timeout_ms) = (context.clock.tick(), context.peer_timeout_ms());
+        let (now, timeout_ms) = (context.clock.tick(), context.peers.timeout_ms());
         let peers = context.peers.iter();
         let peers: Vec<_> = peers
             .map(|peer| (peer, peer.watermark(SYSTEM_PARTITION)))

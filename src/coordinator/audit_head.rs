@@ -5,15 +5,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::auth::audit::AuditLog;
-use crate::context::errors::RegionError;
-use crate::context::views::QueryResult;
 use crate::coordinator::LocalRegion;
+use crate::model::errors::RegionError;
 use crate::model::ids::{Key, Namespace};
 use crate::model::limits;
 use crate::model::partition_set::PartitionScope;
 use crate::model::placement::SYSTEM_PARTITION;
 use crate::model::record::{RecordId, RecordType};
 use crate::model::request::Action;
+use crate::model::results::QueryResult;
 use crate::model::rows::{RegisterRow, Row};
 use crate::model::workspace::RowSource as _;
 use crate::partition::reading;
@@ -32,7 +32,7 @@ impl LocalRegion {
         let _ = self
             .catch_up_with_region(PartitionScope::Partition(partition))
             .await;
-        let (store, namespace) = (context.store.as_ref(), Namespace::iam());
+        let (store, namespace) = (context.database.store.as_ref(), Namespace::iam());
         let listing = Listing {
             namespace: &namespace,
             record_type: RecordType::Register,
@@ -96,6 +96,7 @@ impl LocalRegion {
         for published in published {
             let reader = Arc::clone(log);
             let result = context
+                .database
                 .blocking
                 .run(move || reader.find_missing_head(&published))
                 .await;

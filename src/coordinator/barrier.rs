@@ -6,11 +6,11 @@ use std::time::Duration;
 
 use futures_util::future::{BoxFuture, try_join_all};
 
-use crate::context::admissions::Admission;
-use crate::context::errors::RegionError;
-use crate::context::pools::Queue;
+use crate::admission::Admission;
+use crate::admission::pools::Queue;
 use crate::coordinator::{LocalRegion, RegionRoute};
 use crate::model::access::Principal;
+use crate::model::errors::RegionError;
 use crate::model::ids::{Key, Namespace};
 use crate::model::request::{Action, Query, Request};
 use crate::model::session::{Consistency, SessionToken};

@@ -10,16 +10,16 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use crate::context::admissions::Admission;
-use crate::context::errors::RegionError;
-use crate::context::views::QueryResult;
+use crate::admission::Admission;
 use crate::coordinator::LocalRegion;
 use crate::model::bucket::{Bucket, BucketRejection, ObjectListing, ObjectListingKind, ObjectQuery};
+use crate::model::errors::RegionError;
 use crate::model::ids::{Namespace, RegionId};
 use crate::model::limits;
 use crate::model::namespace::NamespaceConfiguration;
 use crate::model::object;
 use crate::model::request::{Action, Query, Request};
+use crate::model::results::QueryResult;
 use crate::model::session::Consistency;
 use crate::wire::namespace::StoredSetting;
 

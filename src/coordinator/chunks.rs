@@ -14,13 +14,10 @@ use serde::de::DeserializeOwned;
 use tokio::sync::mpsc;
 use tokio::time::sleep;
 
-use crate::context::chunk_sweeps::InDoubt;
-use crate::context::errors::RegionError;
-use crate::context::peer_node::PeerNode;
-use crate::context::pools::Permit;
-use crate::context::violations::Violation;
+use crate::admission::pools::Permit;
 use crate::coordinator::LocalRegion;
 use crate::model::chunk::Chunk;
+use crate::model::errors::RegionError;
 use crate::model::ids::{NodeId, PartitionId};
 use crate::model::limits;
 use crate::model::mutation::{self, Mutation};
@@ -32,6 +29,9 @@ use crate::ports::chunks::ChunkError;
 use crate::ports::clock::Clock as _;
 use crate::ports::link::Connection;
 use crate::region::peer_calls::FailedAttempts;
+use crate::storage::chunk_sweeps::InDoubt;
+use crate::telemetry::violations::Violation;
+use crate::topology::peer_node::PeerNode;
 use crate::wire::requests::{ChunkRequest, PeerRequest, decode_response, encode_response};
 
 const TIMEOUT: Duration = Duration::from_millis(limits::CHUNK_TIMEOUT_MS);
@@ -115,7 +115,7 @@ impl LocalRegion {
             return sources;
         }
         let mut regions = Vec::new();
-        for peer in &context.peers {
+        for peer in context.peers.iter() {
             let links = peer.links().iter();
             let mut links: Vec<(bool, Arc<dyn Connection>)> = links
                 .filter_map(|link| Some((link.leads().contains(partition), link.outbound()?)))
@@ -176,7 +176,7 @@ impl LocalRegion {
             let verified: Option<Vec<_>> = ids.into_iter().zip(chunks).map(verify).collect();
             verified.filter(|_| is_valid_count)
         };
-        let checked = self.parts.context.blocking.run(check).await;
+        let checked = self.parts.context.database.blocking.run(check).await;
         let mismatch =
             || RegionError::unavailable("another node returned chunks that do not match the request");
         checked.ok().flatten().ok_or_else(mismatch)
@@ -201,7 +201,7 @@ impl LocalRegion {
     async fn has_chunks(&self, ids: &[ChunkId]) -> Result<Vec<bool>, RegionError> {
         let context = &self.parts.context;
         let stored = context.chunks.stored();
-        context.sweeps.protect(stored, ids);
+        context.chunks.sweeps.protect(stored, ids);
         stored.has(ids).await.map_err(|error| unavailable(&error))
     }
 
@@ -262,8 +262,8 @@ impl LocalRegion {
     /// tracking writes that can no longer commit.
     pub(crate) fn chunks_in_doubt(&self) -> BTreeSet<ChunkId> {
         let context = &self.parts.context;
-        context.sweeps.in_doubt(|write: &InDoubt, deadline: Tick| {
-            if context.peer(&write.region).is_none() {
+        context.chunks.sweeps.in_doubt(|write: &InDoubt, deadline: Tick| {
+            if context.peers.region(&write.region).is_none() {
                 return context.clock.tick() >= deadline;
             }
             // If this node does not hold the write's partition, use the replication progress of the
@@ -334,10 +334,10 @@ impl LocalRegion {
     /// limit on this node.
     async fn store_uploaded_chunk(&self, chunk: Chunk) -> Result<ChunkId, RegionError> {
         let (context, owner) = (&self.parts.context, chunk.id().owner());
-        if let Some(budget) = context.chunk_budget(owner) {
+        if let Some(budget) = context.quotas.chunk_budget(owner) {
             let stored = context.chunks.stored().owner_bytes(owner);
             if stored.map_err(|error| unavailable(&error))? > budget.reject_above {
-                context.sweeps.request(owner, false);
+                context.chunks.sweeps.request(owner, false);
                 return Err(RegionError::no_room_for_upload());
             }
         }
@@ -352,12 +352,15 @@ impl LocalRegion {
         // Spawned to survive cancellation by the sender. Once a manifest is stored, its references
         // must be indexed and the referenced chunks fetched.
         let task = tokio::spawn(async move {
-            context.sweeps.protect(context.chunks.stored(), &[chunk.id()]);
+            context
+                .chunks
+                .sweeps
+                .protect(context.chunks.stored(), &[chunk.id()]);
             let (id, referenced) = context.chunks.put(chunk).await?;
-            if context.chunk_budget(id.owner()).is_some() {
-                context.sweeps.request(id.owner(), false);
+            if context.quotas.chunk_budget(id.owner()).is_some() {
+                context.chunks.sweeps.request(id.owner(), false);
             }
-            context.new_references.push(referenced);
+            context.chunks.new_references.push(referenced);
             Ok::<_, ChunkError>(id)
         });
         if let Some(id) = unsynced {
@@ -378,8 +381,8 @@ impl LocalRegion {
             Err(error) => {
                 tracing::error!(region = %context.identity.region, %error, "failed to read object chunk; falling back to other nodes");
                 if matches!(error, ChunkError::Corrupt { .. }) {
-                    context.missing_chunks().corrupt += 1;
-                    context.new_references.push(vec![id]);
+                    context.chunks.backlog().corrupt += 1;
+                    context.chunks.new_references.push(vec![id]);
                 }
                 None
             }

@@ -5,16 +5,16 @@ use std::time::Duration;
 
 use tokio::time::{Instant, sleep, timeout_at};
 
-use crate::context::errors::{Committed, RegionError};
-use crate::context::homes::NotHome;
-use crate::context::pools::Queue;
-use crate::context::views::QueryResult;
+use crate::admission::pools::Queue;
+use crate::catalog::homes::NotHome;
 use crate::coordinator::forward::{RegionRoute, Target};
 use crate::coordinator::local_guarantees::{HomeClaim, ResyncPending};
 use crate::coordinator::{Execution, POLL_INTERVAL, QueryOutput};
+use crate::model::errors::{Committed, RegionError};
 use crate::model::ids::RegionId;
 use crate::model::partition_set::PartitionScope;
 use crate::model::request::{Action, Query};
+use crate::model::results::QueryResult;
 use crate::model::session::Consistency;
 use crate::region::WriteRequirement;
 
@@ -162,7 +162,11 @@ impl<'a> Guard<'a> {
             }
         }
         if let Action::Write(transaction) = &request.action {
-            if region.context().delays_writes(scope.single_partition()) {
+            if region
+                .context()
+                .local_replica
+                .delays_writes(scope.single_partition())
+            {
                 Box::pin(self.wait_for_recovery()).await?;
             }
             // The condition must see every write that was acknowledged at `global_quorum`.
@@ -192,6 +196,7 @@ impl<'a> Guard<'a> {
             while execution
                 .region
                 .context()
+                .local_replica
                 .delays_writes(execution.scope.single_partition())
             {
                 sleep(POLL_INTERVAL).await;

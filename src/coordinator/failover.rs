@@ -8,12 +8,12 @@ use std::time::Duration;
 use futures_util::future::BoxFuture;
 use tokio::time::{sleep, timeout_at};
 
-use crate::context::errors::RegionError;
-use crate::context::pools::Queue;
+use crate::admission::pools::Queue;
 use crate::coordinator::consistency::{Guard, RoutingDecision};
 use crate::coordinator::forward::RegionRoute;
 use crate::coordinator::peers::is_client_request;
 use crate::coordinator::{Execution, Response};
+use crate::model::errors::RegionError;
 use crate::model::partition_set::{PartitionScope, PartitionSet};
 use crate::model::request::Request;
 use crate::model::session::Consistency;
@@ -108,7 +108,7 @@ impl<'a> Execution<'a> {
     }
 
     fn count_failover(&self) {
-        self.region.context().read_failovers.increment();
+        self.region.context().counters.read_failovers.increment();
     }
 
     async fn query_nodes(&self) -> Option<Response> {
@@ -174,7 +174,7 @@ impl<'a> Execution<'a> {
     async fn query_regions(&self, mut request: Request) -> Option<Response> {
         let context = self.region.context();
         let reachable = context.peers.iter().filter_map(|peer| {
-            let round_trip = context.connections(&peer.region()).first()?.round_trip();
+            let round_trip = context.peers.connections(&peer.region()).first()?.round_trip();
             Some((round_trip, peer.region()))
         });
         let mut regions: Vec<_> = reachable.collect();

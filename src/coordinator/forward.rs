@@ -10,21 +10,21 @@ use futures_util::future::BoxFuture;
 use serde::de::DeserializeOwned;
 use tokio::time::{Instant, sleep, timeout_at};
 
-use crate::context::errors::{Committed, RegionError};
-use crate::context::pools::{Permit, Queue};
-use crate::context::tracer::WriteTrace;
-use crate::context::views::QueryResult;
+use crate::admission::pools::{Permit, Queue};
 use crate::coordinator::barrier::barrier;
 use crate::coordinator::{Execution, LocalRegion, POLL_INTERVAL, QueryOutput, Response};
+use crate::model::errors::{Committed, RegionError};
 use crate::model::ids::{NodeId, PartitionId, RegionId};
 use crate::model::limits;
 use crate::model::partition_set::{PartitionScope, PartitionSet};
 use crate::model::request::{Action, Request};
+use crate::model::results::QueryResult;
 use crate::model::session::{Consistency, SessionToken};
 use crate::peers::{CallError, query};
 use crate::ports::link::Connection;
 use crate::region::MultiRaft;
 use crate::region::peer_calls::{CallKind, FailedAttempts};
+use crate::telemetry::tracer::WriteTrace;
 use crate::wire::requests::{PeerRequest, decode_response};
 
 /// Part of the client's timeout that is reserved for the forwarding round trip.
@@ -140,7 +140,7 @@ impl LocalRegion {
         request: &PeerRequest,
         timeout: Duration,
     ) -> Result<T, RegionError> {
-        let connections = self.context().connections(&route.region);
+        let connections = self.context().peers.connections(&route.region);
         let best = connections.first().ok_or_else(|| route.unreachable())?;
         route.call(best.as_ref(), request, timeout).await
     }
@@ -156,7 +156,7 @@ impl LocalRegion {
         timeout: Duration,
     ) -> Result<Response, RegionError> {
         let (started_at, mut last_error) = (Instant::now(), None);
-        for connection in self.context().connections(&route.region) {
+        for connection in self.context().peers.connections(&route.region) {
             let waited = started_at.elapsed();
             let peer_request = PeerRequest::Execute(Box::new(request.after(waited)));
             match route

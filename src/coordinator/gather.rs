@@ -9,16 +9,16 @@ use std::collections::BTreeMap;
 use futures_util::future::{BoxFuture, join_all};
 use tokio::time::sleep;
 
-use crate::context::admissions::{Admission, Admissions};
-use crate::context::errors::RegionError;
-use crate::context::pools::Queue;
-use crate::context::views::{ConflictPage, DigestView, ListingPage, QueryResult};
+use crate::admission::pools::Queue;
+use crate::admission::{Admission, Admissions};
 use crate::coordinator::{Execution, LocalRegion, POLL_INTERVAL, QueryOutput, Response};
 use crate::model::bucket::ObjectQuery;
 use crate::model::digest::combined_root;
+use crate::model::errors::RegionError;
 use crate::model::ids::{Namespace, NodeId};
 use crate::model::partition_set::{PartitionScope, PartitionSet};
 use crate::model::request::{Action, Query, Request};
+use crate::model::results::{ConflictPage, DigestView, ListingPage, QueryResult};
 use crate::partition::{objects, reading};
 use crate::peers::CallError;
 use crate::region::MultiRaft;
@@ -303,7 +303,7 @@ impl LocalRegion {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::context::views::ListedKey;
+    use crate::model::results::ListedKey;
 
     fn merge_results(left: (&str, bool), right: (&str, bool), limit: usize) -> (String, Option<String>) {
         let listed = |key: char| ListedKey {

@@ -8,8 +8,6 @@ use std::time::Duration;
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
 
-use crate::context::link::Link;
-use crate::context::peer_region::{self, PeerRegion};
 use crate::coordinator::local::LocalRegion;
 use crate::coordinator::local_guarantees::SHIPMENT_TIMEOUT;
 use crate::model::ids::{PartitionId, RegionId};
@@ -19,6 +17,8 @@ use crate::model::replication::leadership::RegionResponses;
 use crate::model::vector::{Dot, VersionVector};
 use crate::partition::PartitionMessage;
 use crate::peers::query::fetch_vectors;
+use crate::topology::link::Link;
+use crate::topology::peer_region::{self, PeerRegion};
 
 impl LocalRegion {
     /// Waits until a majority of regions has durably applied every change that this region
@@ -38,7 +38,7 @@ impl LocalRegion {
                 view.vector.iter().filter(is_local).collect()
             });
             loop {
-                let mut acknowledged = std::pin::pin!(context.acknowledged.notified());
+                let mut acknowledged = std::pin::pin!(context.peers.acknowledged.notified());
                 // Register before checking, so that no acknowledgment is missed.
                 acknowledged.as_mut().enable();
                 let forked = context
@@ -51,7 +51,7 @@ impl LocalRegion {
                         .filter(|peer| !forked.contains(&peer.region()))
                 };
                 let count = |change| 1 + peer_region::count_regions_with(peers(), partition, change);
-                let majority = peer_region::majority(&context.peers);
+                let majority = context.peers.majority();
                 if last.iter().all(|change| count(change) >= majority) {
                     break;
                 }
@@ -90,7 +90,7 @@ impl LocalRegion {
             PartitionScope::All => Vec::new(),
             PartitionScope::Subset(part) => part.iter().collect(),
         };
-        let wanted = peer_region::majority(&self.parts.context.peers) - 1;
+        let wanted = self.parts.context.peers.majority() - 1;
         let context = &self.parts.context;
         let mut queries: FuturesUnordered<_> = context
             .peers

@@ -7,7 +7,7 @@
 //! second records the version vectors that the new home must apply before it starts. After a crash
 //! in between, the old home resumes with the second write.
 //!
-//! A single-node region tracks its in-flight operations in [`Homes`](crate::context::homes::Homes).
+//! A single-node region tracks its in-flight operations in [`Homes`](crate::catalog::homes::Homes).
 //! A multi-node region drains them at the partition leaders, which handle every write
 //! (`region/homes.rs`).
 
@@ -16,16 +16,15 @@ use std::time::Duration;
 
 use tokio::time::{Instant, timeout_at};
 
-use crate::context::admissions::Admission;
-use crate::context::errors::{Committed, RegionError};
-use crate::context::homes::{DRAIN_POLL, NotHome, check_home};
-use crate::context::namespaces;
-use crate::context::views::QueryResult;
+use crate::admission::Admission;
+use crate::catalog::homes::{DRAIN_POLL, NotHome};
+use crate::catalog::namespaces;
 use crate::coordinator::buckets::bucket_error;
 use crate::coordinator::forward::RegionRoute;
 use crate::coordinator::local::LocalRegion;
 use crate::model::change::{ConflictPolicy, Content};
 use crate::model::decider::{Decider, UNAVAILABLE_HINT};
+use crate::model::errors::{Committed, RegionError};
 use crate::model::idempotency::Idempotency;
 use crate::model::ids::{Namespace, PartitionId, RegionId};
 use crate::model::limits;
@@ -37,6 +36,7 @@ use crate::model::record::{RecordId, Version};
 use crate::model::request::{
     Action, Operation, Precondition, Request, Transaction, WriteRejection, WriteRequest,
 };
+use crate::model::results::QueryResult;
 use crate::model::session::{Consistency, SessionToken};
 use crate::model::vector::VersionVector;
 use crate::model::workspace::RowSource as _;
@@ -126,7 +126,10 @@ impl LocalRegion {
         let is_moving = current.home_region != proposed.home_region;
         if current.home_region == Some(local) && !change.is_forced {
             // A region that is still taking over may be missing the previous home's last changes.
-            check_home(&self.parts.context, namespace, PartitionScope::All)
+            self.parts
+                .context
+                .homes
+                .check(namespace, PartitionScope::All)
                 .map_err(|error| RegionError::Conflict(error.to_string()))?;
             if let Some(takeover) = current.takeover.as_ref().filter(|_| is_moving) {
                 self.check_takeover_complete(takeover).await?;
@@ -281,7 +284,7 @@ impl LocalRegion {
             ));
         }
         if let Some(home) = &proposed.home_region {
-            let is_known = *home == context.identity.region || context.peer(home).is_some();
+            let is_known = *home == context.identity.region || context.peers.region(home).is_some();
             if !is_known {
                 return Err(RegionError::Invalid(format!(
                     "home_region {home:?} is not a region of this cluster; use a region from \
@@ -446,7 +449,7 @@ impl LocalRegion {
         // Another node of this region may have changed the records.
         self.catch_up_with_region(PartitionScope::Partition(partition))
             .await?;
-        let store = self.parts.context.store.as_ref();
+        let store = self.parts.context.database.store.as_ref();
         let rows = StoredRows { store, partition };
         let tags_now = || -> Result<[Option<String>; N], RegionError> {
             let mut tags = [const { None }; N];
@@ -480,7 +483,7 @@ impl LocalRegion {
             for namespace in context.namespaces.configured() {
                 let takeover = context.namespaces.get(&namespace).takeover;
                 let is_pending = takeover.is_some_and(|takeover| self.is_pending_handover(&takeover));
-                if !is_pending || !context.groups.leads(context.home_partition(&namespace)) {
+                if !is_pending || !context.groups.leads(context.homes.setting_partition(&namespace)) {
                     continue;
                 }
                 // A stuck handover must not block the others.

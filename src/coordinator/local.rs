@@ -4,20 +4,21 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::context::admissions::{Admission, NotAdmitted};
-use crate::context::configuration::{Configuration, ConfigurationView};
-use crate::context::errors::RegionError;
+use crate::admission::pools::{Budget, Queue};
+use crate::admission::{Admission, NotAdmitted};
+use crate::catalog::key_usage::KeyUsage;
+use crate::context::NodeContext;
 use crate::context::failures::restart_on_panic;
-use crate::context::key_usage::KeyUsage;
-use crate::context::pools::{Budget, Queue};
-use crate::context::views::{HealthView, QueryResult, Shedding, StatusView};
-use crate::context::{NodeContext, status};
+use crate::coordinator::configuration::{Configuration, ConfigurationView};
+use crate::health::status::{HealthView, StatusView};
+use crate::model::errors::{RegionError, Shedding};
 use crate::model::ids::{Namespace, RegionId};
 use crate::model::namespace::NamespaceConfiguration;
 use crate::model::partition_set::{PartitionScope, PartitionSet};
 use crate::model::record::RecordType;
 use crate::model::repair::ScrubProgress;
 use crate::model::request::Query;
+use crate::model::results::QueryResult;
 use crate::partition::{PartitionHandle, objects, reading};
 use crate::ports::clock::Clock as _;
 use crate::ports::link::CredentialsFn;
@@ -106,7 +107,7 @@ impl LocalRegion {
 
     fn check_peer(&self, peer: &RegionId) -> Result<(), RegionError> {
         let context = &self.parts.context;
-        if context.peer(peer).is_some() {
+        if context.peers.region(peer).is_some() {
             return Ok(());
         }
         let peers = context.peers.iter().map(|peer| peer.region().to_string());
@@ -122,7 +123,7 @@ impl LocalRegion {
     pub async fn set_paused(&self, peer: &RegionId, is_paused: bool) -> Result<(), RegionError> {
         let context = &self.parts.context;
         self.check_peer(peer)?;
-        let written = context.pauses.decide(context, *peer, is_paused);
+        let written = context.pauses.decide(*peer, is_paused);
         let unavailable = |reason: String| RegionError::Unavailable {
             reason,
             outcome_unknown: true,
@@ -170,7 +171,7 @@ impl LocalRegion {
     ) -> Result<QueryResult, RegionError> {
         let context = Arc::clone(&self.parts.context);
         let permit = admission.acquire(Queue::Scans).await;
-        let reading = self.parts.context.blocking.run(move || {
+        let reading = self.parts.context.database.blocking.run(move || {
             let result = read(&context, &query, scope);
             drop((admission, permit));
             result
@@ -187,12 +188,12 @@ impl LocalRegion {
 
     /// Returns the status of this node and its links.
     pub fn status(&self) -> StatusView {
-        status::status(&self.parts.context, (self.parts.credentials)())
+        self.parts.context.status.status((self.parts.credentials)())
     }
 
     /// Returns this node's scrub progress.
     pub fn scrub(&self) -> ScrubProgress {
-        self.parts.context.scrub().clone()
+        self.parts.context.scrub.progress().clone()
     }
 
     /// Starts a scrub immediately. If `trusted` names a region, differences between regions are
@@ -202,15 +203,15 @@ impl LocalRegion {
         if let Some(trusted) = trusted.filter(|trusted| *trusted != context.identity.region) {
             self.check_peer(&trusted)?;
             let is_up = context
-                .peer(&trusted)
+                .peers
+                .region(&trusted)
                 .is_some_and(|peer| peer.links().iter().any(|link| link.outbound().is_some()));
             if !is_up {
                 let reason = format!("the link to {trusted} is down, so its rows cannot be fetched");
                 return Err(RegionError::unavailable(reason));
             }
         }
-        context.scrub().expedite(trusted);
-        context.scrub_requested.notify_one();
+        context.scrub.request(trusted);
         Ok(self.scrub())
     }
 
@@ -231,7 +232,7 @@ impl LocalRegion {
 
     /// Reports whether this node is serving and whether the region should receive traffic.
     pub fn health(&self) -> HealthView {
-        status::health(&self.parts.context)
+        self.parts.context.status.health()
     }
 
     /// Renders the metrics in Prometheus text format.
@@ -248,7 +249,7 @@ pub(super) fn read(
     query: &Query,
     scope: PartitionScope,
 ) -> Result<QueryResult, RegionError> {
-    let (store, count) = (context.store.as_ref(), context.identity.partitions);
+    let (store, count) = (context.database.store.as_ref(), context.identity.partitions);
     let within = match scope {
         PartitionScope::Subset(part) if part != PartitionSet::all(count) => Some(reading::PartitionFilter {
             partitions: part,
@@ -285,8 +286,11 @@ pub(super) fn read(
         Query::Configuration(namespace) => QueryResult::Configuration(context.namespaces.get(namespace)),
         Query::Namespaces(only) => {
             let mut found = match (scope, only) {
-                (PartitionScope::All, None) => context.usage.local_totals(),
-                _ => context.usage.sum_over(scope.partitions(count), only.as_ref()),
+                (PartitionScope::All, None) => context.quotas.usage.local_totals(),
+                _ => context
+                    .quotas
+                    .usage
+                    .sum_over(scope.partitions(count), only.as_ref()),
             };
             if only.is_none() {
                 for namespace in context.namespaces.configured() {

@@ -7,12 +7,12 @@ use std::time::Duration;
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
 
-use crate::context::admissions::Admission;
-use crate::context::errors::RegionError;
-use crate::context::homes::{NotHome, check_home};
-use crate::context::pools::Queue;
+use crate::admission::Admission;
+use crate::admission::pools::Queue;
+use crate::catalog::homes::NotHome;
 use crate::coordinator::local::LocalRegion;
 use crate::model::consensus::REGION_GROUP;
+use crate::model::errors::RegionError;
 use crate::model::ids::{ClusterName, Namespace, PartitionId, RegionId};
 use crate::model::mutation::{self, Mutation};
 use crate::model::partition_set::{PartitionScope, PartitionSet};
@@ -92,7 +92,7 @@ impl LocalRegion {
         if all_synced && !groups.is_single_node() {
             return None;
         }
-        let progress = context.resync_progress();
+        let progress = context.resync_progress.lock();
         let reason = progress.describe(context.clock.tick());
         Some(ResyncPending {
             fallback: progress.source.filter(|_| progress.is_new),
@@ -112,7 +112,7 @@ impl LocalRegion {
         }
         let mut oldest = now;
         for partition in self.partitions_of(scope) {
-            for peer in &context.peers {
+            for peer in context.peers.iter() {
                 let as_of = context
                     .partitions
                     .read(partition, |view| view.coverage.as_of(peer.region()))?;
@@ -176,21 +176,21 @@ impl LocalRegion {
         if self.parts.groups.is_some() {
             // Read the version first, so that the later recheck detects a concurrent change.
             let version = context.namespaces.home_version(namespace);
-            check_home(context, namespace, scope)?;
+            context.homes.check(namespace, scope)?;
             return Ok(HomeClaim::Versioned(version));
         }
-        check_home(context, namespace, scope)?;
+        context.homes.check(namespace, scope)?;
         let guard = context.homes.enter(namespace);
         // Check again while holding the guard. Any handover that starts after this check waits for
         // the guard.
-        check_home(context, namespace, scope)?;
+        context.homes.check(namespace, scope)?;
         Ok(HomeClaim::Held { _guard: guard })
     }
 
     /// Runs [`Self::catch_up_with_region`] for the partition that stores a namespace's
     /// configuration.
     pub async fn catch_up_with_configuration(&self, namespace: &Namespace) -> Result<(), RegionError> {
-        let partition = self.parts.context.home_partition(namespace);
+        let partition = self.parts.context.homes.setting_partition(namespace);
         self.catch_up_with_region(PartitionScope::Partition(partition))
             .await
     }

@@ -20,6 +20,7 @@ mod audit_head;
 mod barrier;
 mod buckets;
 mod chunks;
+pub mod configuration;
 mod consistency;
 mod failover;
 mod forward;
@@ -39,13 +40,11 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep, timeout_at};
 
-use crate::context::admissions::Admission;
-use crate::context::errors::{Committed, RegionError};
-use crate::context::pools::{Permit, Queue};
-use crate::context::tracer::WriteTrace;
-use crate::context::views::QueryResult;
+use crate::admission::Admission;
+use crate::admission::pools::{Permit, Queue};
 use crate::model::bucket::ObjectQuery;
 use crate::model::change::ConflictPolicy;
+use crate::model::errors::{Committed, RegionError};
 use crate::model::idempotency::Idempotency;
 use crate::model::ids::{NodeId, RegionId};
 use crate::model::namespace::NamespaceChange;
@@ -53,12 +52,14 @@ use crate::model::partition_set::PartitionScope;
 use crate::model::raft::RaftIndex;
 use crate::model::record::RecordType;
 use crate::model::request::{Action, Query, Request, Transaction};
+use crate::model::results::QueryResult;
 use crate::model::rows::Row;
 use crate::model::session::{Consistency, SessionToken};
 use crate::model::workspace::RowSource as _;
 use crate::ports::clock::Clock as _;
 use crate::region::WriteRequirement;
 use crate::storage::partition::StoredRows;
+use crate::telemetry::tracer::WriteTrace;
 
 use consistency::RoutingDecision;
 
@@ -241,7 +242,8 @@ impl Execution<'_> {
                             {
                                 self.admission.throttle().await;
                             }
-                            let (store, partition) = (context.store.as_ref(), self.scope.single_partition());
+                            let (store, partition) =
+                                (context.database.store.as_ref(), self.scope.single_partition());
                             let row = StoredRows { store, partition }.row(id);
                             let row = row.map(|row| row.unwrap_or_else(|| Row::empty(id.record.record_type)));
                             row.map(QueryResult::Row).map_err(RegionError::from)

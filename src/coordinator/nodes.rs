@@ -1,10 +1,10 @@
 //! Operator commands for listing and changing the region's nodes.
 
-use crate::context::errors::RegionError;
-use crate::context::views::{NodeState, NodesView, RegionNodeView};
 use crate::coordinator::LocalRegion;
 use crate::model::consensus::{ChangeNodeError, NodeChange};
+use crate::model::errors::RegionError;
 use crate::model::ids::NodeId;
+use crate::region::nodes_view::{NodeState, NodesView, RegionNodeView};
 
 impl LocalRegion {
     /// Returns the region's nodes and their membership state, as reported by the partition leaders.

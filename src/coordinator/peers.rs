@@ -5,17 +5,18 @@ use std::time::Duration;
 use async_trait::async_trait;
 use bytes::Bytes;
 
-use crate::context::admissions::Admission;
-use crate::context::errors::RegionError;
-use crate::context::peer_node::{PeerNode, PeerRequestHandler};
-use crate::context::policies::PolicyBudget;
-use crate::context::violations::Violation;
+use crate::admission::Admission;
+use crate::catalog::authorizer::PolicyBudget;
 use crate::coordinator::{LocalRegion, Response};
 use crate::model::access::{Principal, Resource};
+use crate::model::errors::RegionError;
 use crate::model::limits;
 use crate::model::policy::AccessRequest;
 use crate::model::raft::RaftIndex;
 use crate::model::request::{Action, Origin, Request};
+use crate::peers::request_handler::PeerRequestHandler;
+use crate::telemetry::violations::Violation;
+use crate::topology::peer_node::PeerNode;
 use crate::wire::codec::DecodeError;
 use crate::wire::requests::{PeerRequest, encode_response};
 
@@ -61,7 +62,8 @@ impl PeerRequestHandler for LocalRegion {
         }
         // Authorize again, because the forwarding node may have missed a key revocation or may
         // allow more anonymous access. Forwarding never grants more than the local rules allow.
-        if let Err(error) = self.context().authorize(&request, &PolicyBudget::default()) {
+        let authorizer = &self.context().authorizer;
+        if let Err(error) = authorizer.authorize(&request, &PolicyBudget::default()) {
             return reject(error);
         }
         let admission = match self.admit_for_peer(&request) {

@@ -9,12 +9,11 @@ use std::collections::BTreeMap;
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 
-use crate::context::admissions::Admission;
-use crate::context::errors::RegionError;
-use crate::context::partition_table::PartitionView;
+use crate::admission::Admission;
 use crate::coordinator::local::LocalRegion;
 use crate::coordinator::local_guarantees::SHIPMENT_TIMEOUT;
 use crate::model::consensus::REGION_GROUP;
+use crate::model::errors::RegionError;
 use crate::model::hlc::{Hlc, check_timestamp};
 use crate::model::ids::RegionId;
 use crate::model::mutation::{self, Mutation};
@@ -22,6 +21,7 @@ use crate::model::partition_set::PartitionScope;
 use crate::model::session::SessionToken;
 use crate::ports::clock::Clock as _;
 use crate::ports::store::Family;
+use crate::topology::partition_table::PartitionView;
 use crate::wire::keys::meta;
 use crate::wire::session::TokenError;
 use crate::wire::values;
@@ -59,7 +59,7 @@ impl LocalRegion {
         self.wait_for_local_timestamp(local_timestamp, admission).await;
         // After a rollback, a newer write can satisfy the timestamp check above before the
         // session's own write has been recovered.
-        let is_recovering = |partition| context.is_missing_local_changes(partition);
+        let is_recovering = |partition| context.local_replica.is_missing_local_changes(partition);
         while local_timestamp > Hlc::ZERO && self.partitions_of(scope).any(is_recovering) {
             tokio::time::sleep(SHIPMENT_TIMEOUT).await;
         }
@@ -137,7 +137,9 @@ impl LocalRegion {
             .filter(|(region, timestamp)| match *region == context.identity.region {
                 true => {
                     *timestamp > context.partitions.max_local_timestamp()
-                        || partitions.iter().any(|id| context.is_missing_local_changes(*id))
+                        || partitions
+                            .iter()
+                            .any(|id| context.local_replica.is_missing_local_changes(*id))
                 }
                 false => is_missing(*region, *timestamp),
             })
@@ -166,6 +168,7 @@ impl LocalRegion {
                 continue;
             }
             if let Some(stored) = context
+                .database
                 .store
                 .get(Family::Meta, &meta::partition_state(partition))?
             {

@@ -6,13 +6,11 @@ use std::time::Duration;
 use futures_util::future::{join_all, select_ok, try_join_all};
 use tokio::time::{Instant, sleep, timeout_at};
 
-use crate::context::admissions::Admission;
-use crate::context::errors::RegionError;
-use crate::context::peer_node::PeerNode;
-use crate::context::peer_region::PeerRegion;
-use crate::context::pools::Queue;
+use crate::admission::Admission;
+use crate::admission::pools::Queue;
 use crate::coordinator::buckets::bucket_error;
 use crate::coordinator::{LocalRegion, POLL_INTERVAL};
+use crate::model::errors::RegionError;
 use crate::model::idempotency::Idempotency;
 use crate::model::ids::{Namespace, RegionId};
 use crate::model::limits;
@@ -23,6 +21,8 @@ use crate::model::session::SessionToken;
 use crate::peers::query;
 use crate::ports::clock::Clock as _;
 use crate::ports::link::Connection;
+use crate::topology::peer_node::PeerNode;
+use crate::topology::peer_region::PeerRegion;
 use crate::wire::requests::{PeerRequest, decode_response};
 
 const SYSTEM: PartitionScope = PartitionScope::Partition(SYSTEM_PARTITION);
@@ -164,11 +164,14 @@ impl LocalRegion {
         let _permit = timeout_at(deadline, admission.acquire(Queue::ForwardedRequests)).await;
         let (context, change) = (self.context(), &self.settings_token());
         let is_reachable = |peer: &PeerRegion| {
-            peer.is_reachable(context.clock.tick(), context.peer_timeout_ms())
-                && !context.connections(&peer.region()).is_empty()
+            peer.is_reachable(context.clock.tick(), context.peers.timeout_ms())
+                && !context.peers.connections(&peer.region()).is_empty()
         };
         let confirming = self.cluster().1.into_iter().map(|region| async move {
-            while context.peer(&region).is_none_or(|peer| is_reachable(peer))
+            while context
+                .peers
+                .region(&region)
+                .is_none_or(|peer| is_reachable(peer))
                 && self.confirm_in(region, change, deadline).await.is_err()
             {
                 sleep(POLL_INTERVAL).await;
@@ -181,7 +184,7 @@ impl LocalRegion {
         if region == self.region() {
             return self.enforce_in_region(change, deadline).await;
         }
-        let connections = self.context().connections(&region);
+        let connections = self.context().peers.connections(&region);
         if connections.is_empty() {
             return Err(());
         }

@@ -7,13 +7,13 @@ use std::time::Duration;
 
 use tokio::time::sleep;
 
-use crate::context::admissions::{Admission, Admissions};
-use crate::context::errors::RegionError;
-use crate::context::views::QueryResult;
+use crate::admission::{Admission, Admissions};
 use crate::coordinator::LocalRegion;
+use crate::model::errors::RegionError;
 use crate::model::ids::Namespace;
 use crate::model::partition_set::PartitionScope;
 use crate::model::request::Query;
+use crate::model::results::QueryResult;
 use crate::model::usage::{NamespaceUsage, Usage};
 
 /// Interval between usage queries to other nodes.
@@ -48,7 +48,7 @@ impl LocalRegion {
             sleep(REFRESH_INTERVAL).await;
             let has_all = self.not_held(PartitionScope::All).is_empty();
             if has_all || context.namespaces.quotas().is_empty() {
-                context.usage.set_gathered(None);
+                context.quotas.usage.set_gathered(None);
                 continue;
             }
             let gathering = async {
@@ -57,7 +57,7 @@ impl LocalRegion {
                 self.gather_usage(None, &admission).await
             };
             match gathering.await {
-                Ok(found) => context.usage.set_gathered(Some(found)),
+                Ok(found) => context.quotas.usage.set_gathered(Some(found)),
                 // Keep using the last gathered values.
                 Err(error) => tracing::debug!(%error, "failed to gather namespace usage from other nodes"),
             }

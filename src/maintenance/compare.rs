@@ -126,7 +126,7 @@ impl Scrubber {
             local: context.identity.region,
             others,
             expected: context.peers.iter().map(|peer| peer.region()).collect(),
-            trusted: context.scrub().trusted,
+            trusted: context.scrub.progress().trusted,
         }
     }
 
@@ -139,7 +139,8 @@ impl Scrubber {
                 .compare_with(partition, &self.node_replicas(partition))
                 .await?;
             context
-                .scrub()
+                .scrub
+                .progress()
                 .nodes_not_compared
                 .insert(partition, found.inconclusive);
             // Refresh `differs_from_leader` now. It is otherwise only updated by the next Raft
@@ -152,13 +153,13 @@ impl Scrubber {
                 partitions.update(partition, |view| view.differs_from_leader = differs);
             }
         } else {
-            context.scrub().nodes_not_compared.remove(&partition);
+            context.scrub.progress().nodes_not_compared.remove(&partition);
         }
-        let links = || context.peers.iter().flat_map(|peer| peer.links());
+        let links = || context.peers.links();
         if !context.groups.leads(partition) {
             // The leader reports differences between regions.
-            context.scrub().undecided.remove(&partition);
-            context.scrub().regions_not_compared.remove(&partition);
+            context.scrub.progress().undecided.remove(&partition);
+            context.scrub.progress().regions_not_compared.remove(&partition);
             for link in links() {
                 link.record_comparison(partition, true);
             }
@@ -168,7 +169,8 @@ impl Scrubber {
             .compare_with(partition, &self.region_replicas(partition))
             .await?;
         context
-            .scrub()
+            .scrub
+            .progress()
             .regions_not_compared
             .insert(partition, found.inconclusive);
         for link in links() {
@@ -182,7 +184,8 @@ impl Scrubber {
             regions: found.differing,
         };
         context
-            .scrub()
+            .scrub
+            .progress()
             .record_comparison(partition, &found.conclusive, undecided);
         Ok(())
     }
@@ -234,9 +237,9 @@ impl Scrubber {
         if replicas.others.is_empty() {
             return Ok(found);
         }
-        let store = Arc::clone(&self.context.store);
+        let store = Arc::clone(&self.context.database.store);
         let read = move || Scrub::open(store.as_ref(), partition).map(|local| (local.vector, local.digest));
-        let (local, digest) = self.context.blocking.run(read).await??;
+        let (local, digest) = self.context.database.blocking.run(read).await??;
         for other in &replicas.others {
             let sums = digest.sums(|leaf| is_wanted(other.id, leaf));
             match fetch_digest(&other.connection, partition, sums, other.has_differed).await {
@@ -267,13 +270,13 @@ impl Scrubber {
         let (context, local, trusted) = (&self.context, replicas.local, replicas.trusted);
         let count = replicas.expected.len() + 1;
         let generation = context.groups.replica_generation(partition);
-        let (store, wanted) = (Arc::clone(&context.store), leaves.clone());
+        let (store, wanted) = (Arc::clone(&context.database.store), leaves.clone());
         let read = move || -> Result<_, ReadError> {
             let local = Scrub::open(store.as_ref(), partition)?;
             let rows = local.rows_in(&wanted)?;
             Ok((local.vector, Arc::new(rows)))
         };
-        let (read_vector, rows) = context.blocking.run(read).await??;
+        let (read_vector, rows) = context.database.blocking.run(read).await??;
         let mut responses = Vec::new();
         for other in &replicas.others {
             match fetch_differing_rows(context, &other.connection, partition, &leaves, &rows).await {
@@ -286,7 +289,7 @@ impl Scrubber {
         }
         // Wait for in-flight changes to reach the local log, which identifies the rows to exclude.
         tokio::time::sleep(SETTLE_DELAY).await;
-        let (store, local_vector) = (Arc::clone(&context.store), read_vector.clone());
+        let (store, local_vector) = (Arc::clone(&context.database.store), read_vector.clone());
         let compare = move || -> Result<Reconciliation<Id>, ReadError> {
             let mut others = Vec::new();
             for (id, vector, rows) in responses {
@@ -296,7 +299,7 @@ impl Scrubber {
             }
             Ok(reconcile(local, &rows, &others, count, trusted))
         };
-        let mut found = context.blocking.run(compare).await??;
+        let mut found = context.database.blocking.run(compare).await??;
         // The result is invalid if the replica was being installed or replaced during the
         // comparison.
         if generation.is_none() || context.groups.replica_generation(partition) != generation {
@@ -346,10 +349,10 @@ impl Scrubber {
                 .extend(unwritten.iter().map(|row| row.key.clone()));
             let written = &found.repairs[..rows - unwritten.len()];
             replaced = self.read_back(written.to_vec()).await?;
-            self.context.scrub().record_repaired(replaced);
+            self.context.scrub.progress().record_repaired(replaced);
             if replaced < written.len() {
                 // Either clients overwrote the rows concurrently, or the disk did not store them.
-                self.context.scrub().suspect.insert(partition);
+                self.context.scrub.progress().suspect.insert(partition);
             }
         }
         if replaced < wrong_rows {
@@ -394,7 +397,7 @@ impl Scrubber {
 
     /// Reads repaired rows back and returns how many have the expected value.
     async fn read_back(&self, rows: Vec<RowRepair>) -> Result<usize, ScrubError> {
-        let store = Arc::clone(&self.context.store);
+        let store = Arc::clone(&self.context.database.store);
         let read = move || -> Result<usize, ReadError> {
             let mut correct = 0;
             for RowRepair { key, row, .. } in rows {
@@ -403,7 +406,7 @@ impl Scrubber {
             }
             Ok(correct)
         };
-        Ok(self.context.blocking.run(read).await??)
+        Ok(self.context.database.blocking.run(read).await??)
     }
 }
 

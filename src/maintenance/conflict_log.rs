@@ -78,10 +78,10 @@ impl ConflictLogTrimmer {
 /// Deletes the conflict log entries that exceed a count or size limit, and returns how many were
 /// deleted.
 async fn trim(context: &Arc<NodeContext>) -> Result<usize, StoreError> {
-    let node = Arc::clone(context);
-    let planning = context.blocking.run(move || {
-        let quota_of = |holder: &Namespace| node.namespaces.read(holder, |config| config.quota.bytes);
-        plan(node.store.as_ref(), limits::CONFLICT_LOG_ENTRIES_MAX, quota_of)
+    let namespaces = Arc::clone(&context.namespaces);
+    let planning = context.database.run(move |store| {
+        let quota_of = |holder: &Namespace| namespaces.read(holder, |config| config.quota.bytes);
+        plan(store, limits::CONFLICT_LOG_ENTRIES_MAX, quota_of)
     });
     let evicted = planning.await.unwrap_or(Err(StoreError::Closed))?;
     for keys in evicted.chunks(DELETIONS_PER_WRITE) {
@@ -91,7 +91,10 @@ async fn trim(context: &Arc<NodeContext>) -> Result<usize, StoreError> {
         }
         let (done, written) = oneshot::channel();
         let completion = Box::new(move |result| drop(done.send(result)));
-        context.committer.submit(set, Durability::Deferred, completion);
+        context
+            .database
+            .committer
+            .submit(set, Durability::Deferred, completion);
         written.await.unwrap_or(Err(StoreError::Closed))?;
     }
     Ok(evicted.len())

@@ -18,9 +18,9 @@ const BACKOFF_MAX: Duration = Duration::from_secs(600);
 pub(crate) async fn reclaim(context: Arc<NodeContext>) {
     let mut delay = POLL_INTERVAL;
     loop {
-        let store = Arc::clone(&context.store);
+        let store = Arc::clone(&context.database.store);
         // Compactions may take minutes.
-        let reclaiming = context.blocking.run(move || store.reclaim());
+        let reclaiming = context.database.blocking.run(move || store.reclaim());
         let Ok(reclaimed) = reclaiming.await else { return }; // The runtime is shutting down.
         delay = match reclaimed {
             Ok(()) => POLL_INTERVAL,

@@ -96,7 +96,7 @@ impl Retention {
         self.log_limit_transition();
         let (context, pass) = (Arc::clone(&self.context), self.pass);
         // Scans may block on disk I/O.
-        let plan = self.context.blocking.run(move || {
+        let plan = self.context.database.blocking.run(move || {
             let ids = context.identity.partitions.ids();
             ids.map(|partition| (partition, plan_truncation(&context, partition, pass)))
                 .collect::<Vec<_>>()
@@ -141,7 +141,7 @@ impl Retention {
     /// tried to read the unsent entries.
     fn flag_log_gaps(&mut self) {
         let peers = &self.context.peers;
-        for peer in peers {
+        for peer in peers.iter() {
             let is_acknowledged = |(partition, vector): (&PartitionId, &VersionVector)| {
                 peer.watermark(*partition).covers_all(vector)
             };
@@ -157,11 +157,11 @@ impl Retention {
     /// purges the records when it is idle.
     async fn purge_expired_outcomes(&self) {
         let context = Arc::clone(&self.context);
-        let plan = self.context.blocking.run(move || {
+        let plan = self.context.database.blocking.run(move || {
             let now = context.clock.earlier_time();
             let ids = context.identity.partitions.ids();
             ids.map(|partition| {
-                let expired = expired_outcomes(context.store.as_ref(), partition, now);
+                let expired = expired_outcomes(context.database.store.as_ref(), partition, now);
                 (partition, expired)
             })
             .collect::<Vec<_>>()
@@ -225,11 +225,16 @@ fn plan_truncation(
         .collect();
     let mut planner = TruncationPlanner::new(view.first_index, &watermarks, &view.vector, excess_bytes);
     let mut scanned = 0;
-    marks_from(context.store.as_ref(), partition, view.first_index, |mark| {
-        scanned += 1;
-        // Never truncate entries that are not applied locally, even if all peers have them.
-        mark.index <= view.applied_index && scanned <= ENTRIES_PER_PASS_MAX && planner.consider(&mark)
-    })?;
+    marks_from(
+        context.database.store.as_ref(),
+        partition,
+        view.first_index,
+        |mark| {
+            scanned += 1;
+            // Never truncate entries that are not applied locally, even if all peers have them.
+            mark.index <= view.applied_index && scanned <= ENTRIES_PER_PASS_MAX && planner.consider(&mark)
+        },
+    )?;
     Ok(planner
         .finish()
         .filter(|truncation| truncation.size_bytes >= bytes_min))

@@ -104,7 +104,7 @@ impl Scrubber {
                 self.wait_for_next_partition(pause, &mut comparisons).await;
                 self.scrub(partition).await;
             }
-            self.context.scrub().end_round(self.context.clock.now());
+            self.context.scrub.progress().end_round(self.context.clock.now());
         }
     }
 
@@ -116,12 +116,12 @@ impl Scrubber {
             self.compare(partition).await
         };
         let Err(error) = Box::pin(scrubbing).await else {
-            self.context.scrub().unreadable.remove(&partition);
+            self.context.scrub.progress().unreadable.remove(&partition);
             return;
         };
         let (region, reason) = (self.context.identity.region, error_chain(&error));
         tracing::warn!(%region, %partition, error = %reason, "failed to read a partition during scrub; retrying shortly");
-        let mut progress = self.context.scrub();
+        let mut progress = self.context.scrub.progress();
         if error.is_corruption() {
             progress.record_corrupt(partition, 1);
         }
@@ -141,18 +141,14 @@ impl Scrubber {
         let due = context.clock.tick().plus(pause);
         loop {
             let remaining = due.duration_since(context.clock.tick());
-            if remaining.is_zero() || context.scrub().is_expedited() {
+            if remaining.is_zero() || context.scrub.progress().is_expedited() {
                 return;
             }
-            let _ = timeout(
-                remaining.min(DIVERGENCE_POLL_INTERVAL),
-                context.scrub_requested.notified(),
-            )
-            .await;
-            let links = context.peers.iter().flat_map(|peer| peer.links());
+            let _ = timeout(remaining.min(DIVERGENCE_POLL_INTERVAL), context.scrub.requested()).await;
+            let links = context.peers.links();
             let links = links.filter(|link| link.outbound().is_some());
             let mut differing: BTreeSet<PartitionId> = links.flat_map(|link| link.differing()).collect();
-            differing.extend(&context.scrub().suspect);
+            differing.extend(&context.scrub.progress().suspect);
             differing.extend(context.partitions.differing_from_leaders());
             let now = context.clock.tick();
             // Keep the backoff for a full round, because a divergence that recurs within it was not
@@ -169,7 +165,7 @@ impl Scrubber {
                             self.interval.max(DIVERGENCE_POLL_INTERVAL),
                         ),
                     };
-                    context.scrub().suspect.remove(&partition);
+                    context.scrub.progress().suspect.remove(&partition);
                     self.scrub(partition).await;
                 }
             }
@@ -187,7 +183,7 @@ impl Scrubber {
             };
             let corruptions = scrub.mismatches();
             if repairs == 0 {
-                context.scrub().record_rows(scrub.rows);
+                context.scrub.progress().record_rows(scrub.rows);
             }
             if !mutation::is_on(Mutation::SkipRepairVerification) {
                 written.retain(|leaf| corruptions.iter().all(|corruption| corruption.leaf != *leaf));
@@ -195,7 +191,7 @@ impl Scrubber {
             if !written.is_empty() {
                 let leaves = std::mem::take(&mut written).len();
                 tracing::warn!(%region, %partition, leaves, "corrupt rows were repaired; the previous values are in the conflict log");
-                context.scrub().record_repaired(leaves);
+                context.scrub.progress().record_repaired(leaves);
             }
             if !corruptions.is_empty() && repairs < REPAIRS_MAX {
                 let leaves = corruptions.len();
@@ -207,7 +203,10 @@ impl Scrubber {
                 }
             }
             if written.is_empty() {
-                context.scrub().record_corrupt(partition, corruptions.len());
+                context
+                    .scrub
+                    .progress()
+                    .record_corrupt(partition, corruptions.len());
                 break;
             }
         }
@@ -220,12 +219,12 @@ impl Scrubber {
         let generation = context.groups.replica_generation(partition);
         if generation.is_none() {
             // The replica may have moved to another node.
-            context.scrub().record_corrupt(partition, 0);
+            context.scrub.progress().record_corrupt(partition, 0);
             return Ok(None);
         }
-        let store = Arc::clone(&context.store);
+        let store = Arc::clone(&context.database.store);
         let open = move || Scrub::open(store.as_ref(), partition);
-        let mut scrub = context.blocking.run(open).await??;
+        let mut scrub = context.database.blocking.run(open).await??;
         // The rows of a replica that is being installed do not match its digest yet.
         if context.groups.replica_generation(partition) != generation {
             return Ok(None);
@@ -237,7 +236,7 @@ impl Scrubber {
                 (scrub, has_more)
             };
             let has_more;
-            (scrub, has_more) = context.blocking.run(read).await?;
+            (scrub, has_more) = context.database.blocking.run(read).await?;
             if !has_more? {
                 return Ok(Some(scrub));
             }
@@ -258,13 +257,13 @@ impl Scrubber {
     ) -> Result<Scrub, ScrubError> {
         let (context, region) = (&self.context, self.context.identity.region);
         let leaves: BTreeSet<LeafId> = corruptions.iter().map(|corruption| corruption.leaf).collect();
-        let has_trusted_region = context.scrub().trusted.is_some();
+        let has_trusted_region = context.scrub.progress().trusted.is_some();
         let wanted = leaves.clone();
         let read = move || {
             let rows = scrub.rows_in(&wanted);
             (scrub, rows)
         };
-        let (scrub, local_rows) = context.blocking.run(read).await?;
+        let (scrub, local_rows) = context.database.blocking.run(read).await?;
         let local_rows = Arc::new(local_rows?);
         let counters = counters_in(&local_rows);
         let nodes = self

@@ -42,7 +42,7 @@ pub async fn watch(context: Arc<NodeContext>, observer: Arc<dyn LagObserver>) {
     let mut observed_at = context.clock.tick();
     loop {
         ticker.tick().await;
-        let report = context.health.check(&context);
+        let report = context.health_checker.check();
         let now = context.clock.tick();
         if now.millis_since(observed_at) >= LAG_INTERVAL_MS {
             observed_at = now;

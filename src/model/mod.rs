@@ -9,6 +9,7 @@ pub mod coverage;
 pub mod decider;
 pub mod digest;
 pub mod entry;
+pub mod errors;
 pub mod health;
 pub mod hlc;
 pub mod idempotency;
@@ -33,6 +34,7 @@ pub mod repair;
 pub mod replication;
 pub mod request;
 pub mod restart_budget;
+pub mod results;
 pub mod rows;
 #[cfg(test)]
 pub(crate) mod samples_test;

@@ -5,8 +5,8 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use crate::auth::{self, AuthKey};
+use crate::catalog::access::AccessRules;
 use crate::config::{ClusterConfig, HostPort, NodeConfig};
-use crate::context::access::AccessRules;
 use crate::model::access::Role;
 use crate::node::start::NodeOptions;
 use crate::node::start_error::StartError;
@@ -71,7 +71,7 @@ fn exposed_address(node: &NodeConfig, http: SocketAddr) -> Option<HostPort> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::context::tracer::TraceOptions;
+    use crate::telemetry::tracer::TraceOptions;
 
     fn rules(http: &str, address: &str, tables: &str, has_key: bool) -> Result<AccessRules, StartError> {
         let dir = tempfile::tempdir().unwrap();

@@ -36,7 +36,7 @@ pub(super) async fn spawn_shippers(
     root: &ActorCell,
 ) -> Result<Arc<[ShipperHandle]>, StartError> {
     let mut handles = Vec::new();
-    for peer in &context.peers {
+    for peer in context.peers.iter() {
         for link in peer.links() {
             let arguments = ShipperArguments {
                 context: Arc::clone(context),

@@ -1,46 +1,25 @@
 //! Assembles a node's components on top of abstract ports. [`Node`](crate::node::Node) supplies the
 //! real ports, and the simulator supplies simulated ports.
 
-use std::sync::{Arc, OnceLock, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use parking_lot::Mutex;
 use ractor::ActorCell;
-use tokio::sync::{Notify, Semaphore};
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep_until, timeout_at};
 
 use crate::api::s3::lifecycle;
 use crate::api::{ApiService, ApiSettings, RequestObserver};
 use crate::auth::audit::AuditLog;
+use crate::catalog::access::AccessRules;
 use crate::config::ClusterConfig;
-use crate::context::access::{AccessCatalog, AccessRules};
-use crate::context::admissions::Admissions;
-use crate::context::chunk_sweeps::ChunkSweeps;
-use crate::context::configuration::{Configuration, ConfigurationView};
-use crate::context::counts::{ConflictCounts, Counter};
-use crate::context::errors::RegionError;
-use crate::context::failures::Failures;
-use crate::context::group_table::GroupTable;
-use crate::context::health::HealthMonitor;
-use crate::context::homes::Homes;
-use crate::context::local_replica::LocalReplicaId;
-use crate::context::namespace_usage::UsageTable;
-use crate::context::namespaces::NamespaceCatalog;
-use crate::context::new_references::ReferenceQueue;
-use crate::context::partition_table::PartitionTable;
-use crate::context::pauses::PauseTable;
-use crate::context::peer_node::PeerRequestHandler;
-use crate::context::salvage::SalvageRequests;
-use crate::context::tracer::{TraceOptions, Tracer};
-use crate::context::violations::Violations;
-use crate::context::{NodeContext, NodeIdentity};
+use crate::context::{ContextParts, NodeContext, build_context};
+use crate::coordinator::configuration::{Configuration, ConfigurationView};
 use crate::coordinator::{LocalParts, LocalRegion, RenderMetrics};
 use crate::maintenance::reclaim::reclaim;
 use crate::maintenance::scrubber::Scrubber;
 use crate::maintenance::watch::{self, LagObserver};
-use crate::model::hlc::HybridClock;
-use crate::model::limits;
+use crate::model::errors::RegionError;
 use crate::node::actors::{spawn_partitions, spawn_retention, spawn_shippers};
 use crate::node::bootstrap::{Joined, join_region};
 use crate::node::groups::build_groups;
@@ -48,6 +27,7 @@ use crate::node::peers::{peer_regions, stored_pauses};
 use crate::node::start_error::StartError;
 use crate::objects::Objects;
 use crate::partition::PartitionHandle;
+use crate::peers::request_handler::PeerRequestHandler;
 use crate::peers::{PeerSet, Peers};
 use crate::ports::blocking::BlockingWork;
 use crate::ports::chunks::ChunkStore;
@@ -59,7 +39,10 @@ use crate::region::GroupTasks;
 use crate::replication::shipper::ShipperHandle;
 use crate::replication::{Links, Resyncer};
 use crate::storage::partition::{finish_drops, finish_installs};
-use crate::storage::{Identity, NodeChunks};
+use crate::storage::{Database, Identity};
+use crate::telemetry::tracer::TraceOptions;
+use crate::topology::group_table::GroupTable;
+use crate::topology::identity::NodeIdentity;
 
 /// Time allowed for actors to finish their current message and stop.
 const ACTORS_TIMEOUT: Duration = Duration::from_secs(5);
@@ -151,7 +134,7 @@ impl Assembly {
         let (network, start_empty) = (Arc::clone(&ports.network), ports.start_empty);
         let new_incarnation = ports.new_incarnation;
         let joined = join_region(cluster, identity, &ports).await?;
-        let context = Arc::new(build_context(cluster, identity, ports, &joined)?);
+        let context = Arc::new(load_context(cluster, identity, ports, &joined)?);
         let (root, partitions) = spawn_partitions(&context).await?;
         let shippers = spawn_shippers(&context, &partitions, &root).await?;
         spawn_retention(&context, &partitions, &root).await?;
@@ -170,8 +153,7 @@ impl Assembly {
         let objects = Objects::new(Arc::clone(&region), &cluster.objects);
         let served = build_surface(cluster, &region, objects.clone(), hooks.requests);
         let peer_handler: Weak<dyn PeerRequestHandler> = Arc::<LocalRegion>::downgrade(&region);
-        // Cannot fail, because this is the only place that sets the cell.
-        let _ = context.peer_handler.set(peer_handler);
+        context.peer_handler.set(peer_handler);
         let peers = joined.peers;
         let mut tasks = None;
         if let Some(groups) = &groups {
@@ -310,7 +292,7 @@ fn connect_regions(
     partitions: &Arc<[PartitionHandle]>,
     shippers: Arc<[ShipperHandle]>,
 ) {
-    let nodes = context.peers.iter().flat_map(|peer| peer.links());
+    let nodes = context.peers.links();
     let links = Links {
         context: Arc::clone(context),
         partitions: Arc::clone(partitions),
@@ -322,8 +304,7 @@ fn connect_regions(
     });
 }
 
-#[expect(clippy::too_many_lines, reason = "a table with one line per field")]
-fn build_context(
+fn load_context(
     cluster: &ClusterConfig,
     identity: &Identity,
     ports: NodePorts,
@@ -336,71 +317,39 @@ fn build_context(
     finish_drops(ports.store.as_ref(), cluster.partitions)?;
     let paused = stored_pauses(ports.store.as_ref(), identity.node)?;
     let peers = peer_regions(cluster, &identity.region, &paused, started_at);
-    let (tracer_clock, entropy) = (Arc::<ClusterClock>::clone(&clock), Arc::clone(&ports.entropy));
-    let violations = Arc::new(Violations::default());
-    let tracer = Tracer::new(
-        ports.tracing,
-        (identity.region, identity.node),
-        tracer_clock,
-        entropy,
-    );
-    let (rows, committer) = (Arc::clone(&ports.store), Arc::clone(&ports.committer));
     // A multi-node region takes its incarnation from the Raft term instead (decision 0046).
     let is_confirmed = joined.membership.is_some() || peers.is_empty() || ports.is_replica_id_confirmed;
-    Ok(NodeContext {
+    Ok(build_context(ContextParts {
         identity: NodeIdentity {
             cluster: cluster.cluster,
             region: identity.region,
             node: identity.node,
             partitions: cluster.partitions,
             incarnation: joined.replica.incarnation,
+            boot_id: joined.boot_id,
         },
-        local_replica: LocalReplicaId::new(joined.replica, is_confirmed),
-        hybrid_clock: HybridClock::default(),
-        namespaces: NamespaceCatalog::load(ports.store.as_ref())?,
-        access: AccessCatalog::load(
-            ports.store.as_ref(),
-            ports.access,
-            started_at,
-            Arc::clone(&violations),
-        )?,
-        audit: ports.audit,
         clock,
+        started_at,
+        database: Database {
+            store: ports.store,
+            committer: ports.committer,
+            blocking: ports.blocking,
+        },
         entropy: ports.entropy,
-        store: ports.store,
-        committer: ports.committer,
-        chunks: NodeChunks::new(ports.chunks, rows, committer, ports.blocking),
-        blocking: ports.blocking,
-        replication: cluster.replication.clone(),
+        chunks: ports.chunks,
         peers,
-        pauses: PauseTable::new(paused),
-        failures: Failures::default(),
-        health: HealthMonitor::new(cluster.health.clone(), started_at),
-        partitions: PartitionTable::new(cluster.partitions),
-        usage: UsageTable::new(cluster.partitions),
-        admissions: Admissions::default(),
-        conflicts: ConflictCounts::default(),
-        read_failovers: Counter::default(),
-        violations,
-        tracer: Arc::new(tracer),
-        peer_handler: OnceLock::new(),
-        homes: Homes::default(),
-        fetch_permits: Semaphore::new(limits::FETCHES_MAX),
-        resync_progress: Mutex::default(),
-        salvage: SalvageRequests::default(),
-        scrub: Mutex::default(),
-        scrub_requested: Notify::new(),
-        acknowledged: Notify::new(),
-        sweeps: ChunkSweeps::default(),
-        new_references: ReferenceQueue::default(),
-        missing_chunks: Mutex::default(),
-        lifecycle_expirations: Default::default(),
-        boot_id: joined.boot_id,
+        pauses: paused,
+        is_replica_id_confirmed: is_confirmed,
+        replication: cluster.replication.clone(),
+        health: cluster.health.clone(),
+        tracing: ports.tracing,
+        access: ports.access,
+        audit: ports.audit,
         raft_entries_retained: ports.raft_entries_kept,
         nodes: Arc::clone(&joined.nodes),
         membership: joined.membership.clone(),
         groups: Arc::new(group_table(cluster, identity, joined)),
-    })
+    })?)
 }
 
 fn group_table(cluster: &ClusterConfig, identity: &Identity, joined: &Joined) -> GroupTable {

@@ -11,7 +11,6 @@ use std::ops::ControlFlow;
 use std::sync::Arc;
 
 use crate::config::ClusterConfig;
-use crate::context::node_table::NodeTable;
 use crate::model::consensus::{BootstrapState, LocalMembership, MemberId, NodeRole, REGION_GROUP};
 use crate::model::ids::{NodeId, ReplicaId};
 use crate::model::raft::{RaftIndex, RaftNodeId, Term};
@@ -24,6 +23,7 @@ use crate::region::bootstrap::{BootstrapParts, bootstrap_region};
 use crate::region::peers::RegionPeers;
 use crate::storage::partition::{ReadError, is_synced, set_all_synced};
 use crate::storage::{IDENTITY_KEY, Identity};
+use crate::topology::node_table::NodeTable;
 use crate::wire::bootstrap::{decode_bootstrap, encode_bootstrap};
 use crate::wire::keys::{meta, raft};
 use crate::wire::messages::{Introduction, PROTOCOL_VERSION, PROTOCOL_VERSION_MIN};

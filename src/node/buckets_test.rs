@@ -5,19 +5,19 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use crate::api::s3::client_test::{assert_s3_error, send, texts};
+use crate::catalog::access::AccessRules;
+use crate::catalog::authorizer::PolicyBudget;
 use crate::config::ClusterConfig;
-use crate::context::access::AccessRules;
-use crate::context::errors::RegionError;
-use crate::context::policies::PolicyBudget;
-use crate::context::views::QueryResult;
 use crate::coordinator::LocalRegion;
 use crate::model::access::Principal;
 use crate::model::bucket::{Bucket, BucketChange, ObjectQuery};
+use crate::model::errors::RegionError;
 use crate::model::ids::{Key, Namespace};
 use crate::model::namespace::NamespaceChange;
 use crate::model::object::{ObjectVersion, null_version};
 use crate::model::policy::{Permission, RequestContext};
 use crate::model::request::{Action, Operation, Precondition, Query, Request, Transaction, WriteRequest};
+use crate::model::results::QueryResult;
 use crate::node::NodePorts;
 use crate::node::kit::{ports_on, start, surface};
 use crate::node::objects_test_kit::{
@@ -183,6 +183,7 @@ async fn public_bucket_policy_allows_anonymous_access() {
             ..Request::new(photos(), Action::Read(Query::Objects(query)))
         };
         node.context()
+            .authorizer
             .authorize(&request, &PolicyBudget::default())
             .is_err()
     };

@@ -10,8 +10,8 @@ use tokio::sync::Notify;
 
 use crate::auth::{self, AuthKey};
 use crate::config::{ClusterConfig, ConfigError};
-use crate::context::configuration::{Configuration, ConfigurationView};
-use crate::context::errors::RegionError;
+use crate::coordinator::configuration::{Configuration, ConfigurationView};
+use crate::model::errors::RegionError;
 use crate::model::ids::{NodeId, RegionId};
 use crate::ports::error_chain;
 use crate::transport::certificates::{CertificateDir, CertificateFiles, NodeCertificates, NodeName};

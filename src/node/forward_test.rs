@@ -64,7 +64,7 @@ async fn forwarding_skips_stopping_nodes() {
         let holds = nodes
             .iter()
             .all(|node| node.context().groups.holds(PartitionId(0)));
-        holds && us.context().connections(&eu).len() == 3
+        holds && us.context().peers.connections(&eu).len() == 3
     };
     within(async {
         while !is_connected() {
@@ -75,7 +75,7 @@ async fn forwarding_skips_stopping_nodes() {
 
     let (route, read) = (RegionRoute::new(eu, "the home"), read());
     // Stop the nodes in the order in which they are tried.
-    for connection in us.context().connections(&eu) {
+    for connection in us.context().peers.connections(&eu) {
         let response = us.region().execute_in(&route, &read, read.timeout).await.unwrap();
         assert!(response.result.is_ok() && response.region == eu, "{response:?}");
         let mut all = nodes.iter();

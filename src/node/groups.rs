@@ -28,10 +28,18 @@ pub(super) fn build_groups(
     };
     let region = cluster.region(&context.identity.region)?;
     let nodes = region.nodes().iter().map(|node| (node.id, node.zone));
-    let floor = context.store.get(Family::Meta, &meta::closed_timestamp_floor())?;
+    let floor = context
+        .database
+        .store
+        .get(Family::Meta, &meta::closed_timestamp_floor())?;
     let floor = floor.map(|bytes| decode_timestamp(&bytes)).transpose();
     let floor = floor.map_err(ReadError::from)?;
-    if context.store.get(Family::Meta, &meta::expelled())?.is_some() {
+    if context
+        .database
+        .store
+        .get(Family::Meta, &meta::expelled())?
+        .is_some()
+    {
         context.groups.set_expelled(true);
         let member = membership.local;
         tracing::error!(region = %context.identity.region, %member, "this node was removed from its region and rejects all requests");

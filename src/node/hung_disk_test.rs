@@ -47,7 +47,7 @@ async fn node_with_hung_disk_loses_leadership_and_later_catches_up() {
     let hang = move |_| {
         let _ = blocked.recv();
     };
-    let committer = &context.committer;
+    let committer = &context.database.committer;
     committer.submit(WriteSet::new(), Durability::Synced, Box::new(hang));
     for partition in led {
         leader_among(&world, &others, partition).await;
@@ -55,7 +55,7 @@ async fn node_with_hung_disk_loses_leadership_and_later_catches_up() {
     world
         .request_ok(others[0], "PUT /v1/data/shop/registers/k", "after")
         .await;
-    assert_eq!(context.health.check(context).state, RegionState::Unhealthy);
+    assert_eq!(context.health_checker.check().state, RegionState::Unhealthy);
     // The node must find the new leader even though its local Raft group is stalled.
     let local = context.identity.node;
     let is_deposed = context.groups.wait_until(partition, |view| {

@@ -12,10 +12,9 @@ use async_trait::async_trait;
 use tokio::time::Instant;
 
 use crate::api::IgnoreRequests;
+use crate::catalog::access::AccessRules;
 use crate::config::ClusterConfig;
-use crate::context::access::AccessRules;
-use crate::context::configuration::FixedConfiguration;
-use crate::context::tracer::TraceOptions;
+use crate::coordinator::configuration::FixedConfiguration;
 use crate::maintenance::watch::IgnoreLag;
 use crate::model::hlc::WallTime;
 use crate::model::ids::NodeId;
@@ -29,6 +28,7 @@ use crate::ports::link::{Connection, Credentials, DialTarget, LinkError, Network
 use crate::ports::store::{Committer, Completion, Durability, Store, WriteSet};
 use crate::storage::partition::set_all_synced;
 use crate::storage::{ExpectedIdentity, MemoryChunks, MemoryStore, check_or_create, read};
+use crate::telemetry::tracer::TraceOptions;
 
 /// A clock driven by Tokio's time, starting in June 2025.
 struct RuntimeClock(Instant);

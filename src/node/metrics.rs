@@ -7,13 +7,10 @@ use std::time::SystemTime;
 
 use parking_lot::Mutex;
 
+use crate::admission::NotAdmitted;
 use crate::api::{ObservedRequest, RequestObserver};
 use crate::context::NodeContext;
-use crate::context::admissions::NotAdmitted;
-use crate::context::counts::{Counter, Histogram, exponential_bounds};
-use crate::context::overview::{NodeReachability, overview};
-use crate::context::status::peers;
-use crate::context::views::{LinkState, PeerView};
+use crate::health::overview::NodeReachability;
 use crate::maintenance::watch::LagObserver;
 use crate::model::health::RegionState;
 use crate::model::ids::RegionId;
@@ -25,6 +22,8 @@ use crate::ports::clock::Clock as _;
 use crate::ports::link::Credentials;
 use crate::ports::store::Durability;
 use crate::storage::{CommitObserver, CommitReport, RocksStore};
+use crate::telemetry::counts::{Counter, Histogram, exponential_bounds};
+use crate::topology::peer_view::{LinkState, PeerView};
 use crate::transport::certificates::HttpsCertificate;
 use crate::wire::namespace::policy_name;
 
@@ -165,7 +164,7 @@ fn seconds(ms: u64) -> f64 {
 }
 
 fn render_links(page: &mut Page, context: &NodeContext) {
-    let peers = peers(context);
+    let peers = context.status.peers();
     let mut emit = |help, name, value: &dyn Fn(&PeerView) -> f64| {
         let samples = peers.iter().map(|peer| (peer_label(peer.region), value(peer)));
         page.help(help).gauges(name, samples);
@@ -245,7 +244,7 @@ fn render_batches(page: &mut Page, context: &NodeContext) {
 
 /// Runs a health check and renders its results.
 fn render_health(page: &mut Page, context: &NodeContext) {
-    let report = context.health.check(context);
+    let report = context.health_checker.check();
     let states =
         RegionState::ALL.map(|state| (label("state", state.name()), u8::from(state == report.state)));
     page.help("1 for the region's current state, 0 for all other states")
@@ -264,14 +263,14 @@ fn render_health(page: &mut Page, context: &NodeContext) {
 }
 
 fn render_repairs(page: &mut Page, context: &NodeContext) {
-    let resync = context.resync_progress().clone();
+    let resync = context.resync_progress.lock().clone();
     page.help("Partitions that need a resync because log shipping cannot bring them up to date")
         .gauge("partitions_incomplete", resync.missing);
     page.help("Rows received from other regions during resync")
         .counter("resync_rows", resync.rows);
     page.help("Bytes received from other regions during resync")
         .counter("resync_bytes", resync.bytes);
-    let scrub = context.scrub().clone();
+    let scrub = context.scrub.progress().clone();
     page.help("Rows checked for corruption by the scrubber")
         .counter("scrubbed_rows", scrub.rows);
     page.help("Digest leaves whose corrupt rows were repaired")
@@ -292,11 +291,11 @@ fn render_work(page: &mut Page, context: &NodeContext) {
     page.help("Fraction of each resource pool that is in use")
         .gauges("pool_usage_ratio", pools);
     page.help("Reads that were sent to another replica because a replica was unreadable or stopped")
-        .counter("read_failovers", context.read_failovers.get());
+        .counter("read_failovers", context.counters.read_failovers.get());
     let rejected = NotAdmitted::ALL.map(|cause| (label("reason", cause.name()), admissions.rejected(cause)));
     page.help("Requests rejected by admission control")
         .counters("admission_rejections", rejected);
-    let conflicts = context.conflicts.all().map(|(resolved, count)| {
+    let conflicts = context.counters.conflicts.all().map(|(resolved, count)| {
         let (policy, reason) = match resolved {
             // Map fields have no conflict policy. Their CRDT determines the outcome.
             ConflictOutcome::Lost(reason @ LossReason::ConcurrentField) => ("merge", reason.name()),
@@ -316,7 +315,7 @@ fn render_work(page: &mut Page, context: &NodeContext) {
 /// access keys and reports NaN.
 fn render_keys(page: &mut Page, context: &NodeContext) {
     let auth_key = context.access.rules.auth_key.as_ref();
-    let valid_for = auth_key.and_then(|_| context.keys_valid_for());
+    let valid_for = auth_key.and_then(|_| context.authorizer.keys_valid_for());
     let valid_for = valid_for.map_or(f64::NAN, |left| left.as_secs_f64());
     page.help(
         "Time until access keys are rejected if all other regions become unreachable; NaN if unlimited",
@@ -369,14 +368,15 @@ fn render_partitions(page: &mut Page, context: &NodeContext) {
 /// Renders only the highest quota utilization, because metrics must not reveal namespace names.
 fn render_quotas(page: &mut Page, context: &NodeContext) {
     let quotas = context.namespaces.quotas().into_iter();
-    let ratios = quotas.map(|(namespace, quota)| quota.used_ratio(context.usage.in_region(&namespace)));
+    let ratios =
+        quotas.map(|(namespace, quota)| quota.used_ratio(context.quotas.usage.in_region(&namespace)));
     page.help("Highest utilization of any record or byte quota, where 1 is the limit")
         .gauge("quota_used_ratio", ratios.fold(0.0, f64::max));
 }
 
 /// Renders metrics for the region's nodes and Raft groups.
 fn render_groups(page: &mut Page, context: &NodeContext) {
-    let (region, local) = (overview(context), context.identity.node);
+    let (region, local) = (context.health_checker.overview(), context.identity.node);
     let held = context.groups.held(context.identity.partitions.ids());
     page.help("Partitions with a replica on this node")
         .gauge("partitions_held", held.len());

@@ -3,7 +3,7 @@
 
 use std::fmt::{Display, Write as _};
 
-use crate::context::counts::Histogram;
+use crate::telemetry::counts::Histogram;
 
 /// Builder for a node's OpenMetrics output.
 pub(super) struct Page {

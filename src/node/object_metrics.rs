@@ -14,8 +14,8 @@ pub(super) fn render_objects(page: &mut Page, context: &NodeContext) {
     page.help("Disk space used by chunks, including removed chunks that are not yet reclaimed")
         .gauge("chunks_disk_bytes", stored.disk_bytes);
     page.help("Unreferenced chunks removed before the end of the grace period because of a quota")
-        .counter("chunks_swept", context.sweeps.removed.get());
-    let missing = context.missing_chunks();
+        .counter("chunks_swept", context.chunks.sweeps.removed.get());
+    let missing = context.chunks.backlog();
     page.help("Estimated number of referenced chunks that are missing on this node")
         .gauge("chunks_missing", missing.estimated_count());
     let longest_ms = missing.oldest_age_ms(context.clock.tick());
@@ -29,7 +29,9 @@ pub(super) fn render_objects(page: &mut Page, context: &NodeContext) {
         .counter("chunks_pull_failures", missing.failures);
     page.help("Chunks found to be corrupt when read")
         .counter("chunks_corrupt", missing.corrupt);
-    let expired = ExpiredKind::ALL.into_iter().zip(&context.lifecycle_expirations);
+    let expired = ExpiredKind::ALL
+        .into_iter()
+        .zip(&context.counters.lifecycle_expirations);
     let expired = expired.map(|(kind, count)| (label("kind", kind.name()), count.get()));
     page.help("Expirations by bucket lifecycle rules, and cleanups of abandoned uploads")
         .counters("lifecycle_expirations", expired);

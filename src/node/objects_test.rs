@@ -10,9 +10,8 @@ use futures_util::stream;
 use tokio::time::{sleep, timeout};
 
 use crate::config::ObjectsOptions;
-use crate::context::errors::RegionError;
-use crate::context::peer_node::PeerNode;
 use crate::model::chunk::ChunkScope;
+use crate::model::errors::RegionError;
 use crate::model::ids::PartitionId;
 use crate::model::limits::{CHUNK_BYTES_MAX, OBJECT_CHUNKS_MAX, OBJECT_INLINE_BYTES_MAX, READ_CHUNKS_MAX};
 use crate::model::object::{ChunkId, ChunkRef, ObjectBytes, null_version};
@@ -23,9 +22,9 @@ use crate::node::objects_test_kit::{
     GRACE, ObjectNode, TIMEOUT, content, destination, key, photos, stop, two_regions, until, version_of,
 };
 use crate::objects::{Objects, StoreFailure};
-use crate::peers::query;
 use crate::ports::clock::Clock as _;
 use crate::ports::store::{Durability, Family, WriteSet};
+use crate::topology::peer_node::PeerNode;
 use crate::transport::test_cluster::Cluster;
 use crate::wire::keys::references::ReferenceKey;
 use crate::wire::keys::row::RowKey;
@@ -229,7 +228,11 @@ async fn chunks_replicate_in_background_and_are_fetched_on_read() {
         node: attacker.node,
     };
     let request = PeerRequest::Chunks(ChunkRequest::Put(ChunkScope::default(), foreign.clone())).encode();
-    let response = query::execute(eu[0].node.context(), from, &request)
+    let response = eu[0]
+        .node
+        .context()
+        .peer_handler
+        .execute(from, &request)
         .await
         .unwrap();
     let result: Result<ChunkId, RegionError> = decode_response(&response).unwrap();
@@ -300,7 +303,12 @@ async fn chunk_needed_by_another_node_is_not_collected() {
             true => set.put(Family::References, &reference, &[]),
             false => set.delete(Family::References, &reference),
         }
-        let written = new.node.context().store.write(&[set], Durability::Deferred);
+        let written = new
+            .node
+            .context()
+            .database
+            .store
+            .write(&[set], Durability::Deferred);
         written.unwrap();
     };
     set_needed(true);

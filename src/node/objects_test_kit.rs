@@ -14,14 +14,14 @@ use tokio::time::{Instant, sleep, timeout};
 use crate::api::s3::client_test::send;
 use crate::api::test_client::{Headers, TestResponse};
 use crate::config::ClusterConfig;
-use crate::context::errors::RegionError;
-use crate::context::views::QueryResult;
 use crate::model::access::Principal;
 use crate::model::bucket::{Bucket, BucketChange, ObjectQuery};
+use crate::model::errors::RegionError;
 use crate::model::ids::{Key, Namespace};
 use crate::model::namespace::NamespaceChange;
 use crate::model::object::ObjectVersion;
 use crate::model::request::{Action, Operation, Precondition, Query, Request, Transaction, WriteRequest};
+use crate::model::results::QueryResult;
 use crate::model::session::Consistency;
 use crate::node::assemble::{Assembly, NodePorts};
 use crate::node::kit::{ports_on, start, surface};
@@ -217,7 +217,7 @@ impl ObjectNode {
     }
 
     pub(super) fn missing(&self) -> usize {
-        self.node.context().missing_chunks().tracked_count()
+        self.node.context().chunks.backlog().tracked_count()
     }
 }
 

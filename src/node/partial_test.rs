@@ -12,13 +12,11 @@ use tokio::time::{Instant, sleep, timeout};
 use crate::api::test_client::{Headers, TestResponse, send, token};
 use crate::config::ClusterConfig;
 use crate::context::NodeContext;
-use crate::context::errors::RegionError;
-use crate::context::partition_table::PartitionView;
-use crate::context::peer_node::PeerNode;
 use crate::coordinator::Response;
 use crate::model::change::ConflictPolicy;
 use crate::model::consensus::REGION_GROUP;
 use crate::model::consensus::votes::LEASE_MS;
+use crate::model::errors::RegionError;
 use crate::model::hlc::{Hlc, WallTime};
 use crate::model::ids::{Key, Namespace, PartitionId};
 use crate::model::partition_set::PartitionSet;
@@ -30,11 +28,12 @@ use crate::model::request::{
 use crate::node::assemble::{Assembly, NodePorts};
 use crate::node::kit::{ports_on, start, surface};
 use crate::peers::kit_test::{Addresses, ResolvingNetwork};
-use crate::peers::query;
 use crate::ports::blocking::BlockingWork;
 use crate::ports::clock::{Clock as _, SystemClock};
 use crate::ports::store::{Durability, Family, Store as _, WriteSet};
 use crate::storage::{CommitterThread, MemoryStore, NoopCommitObserver};
+use crate::topology::partition_table::PartitionView;
+use crate::topology::peer_node::PeerNode;
 use crate::transport::QuicNetwork;
 use crate::transport::test_cluster::Cluster;
 use crate::wire::keys::names::NameKey;
@@ -138,7 +137,7 @@ impl World {
             region: "eu".parse().unwrap(),
             node: "n2".parse().unwrap(),
         };
-        let response = query::execute(self.context(index), from, &request).await;
+        let response = self.context(index).peer_handler.execute(from, &request).await;
         decode_response(&response.unwrap()).unwrap()
     }
 

@@ -5,7 +5,6 @@ use std::ops::ControlFlow;
 use std::sync::Arc;
 
 use crate::config::{ClusterConfig, NodeConfig, RegionConfig};
-use crate::context::peer_region::{LinkSettings, PeerRegion};
 use crate::model::ids::{NodeId, RegionId};
 use crate::model::pauses::{LinkPause, LinkPauses};
 use crate::model::tick::Tick;
@@ -13,6 +12,7 @@ use crate::node::start_error::StartError;
 use crate::ports::link::DialTarget;
 use crate::ports::store::{Family, Store};
 use crate::storage::partition::ReadError;
+use crate::topology::peer_region::{LinkSettings, PeerRegion};
 use crate::wire::keys::meta;
 use crate::wire::pauses::decode_pause;
 

@@ -8,7 +8,6 @@ use futures_util::future::join_all;
 use tokio::time::sleep;
 
 use crate::api::test_client::{TestServer, send};
-use crate::context::chunk_sweeps::InDoubt;
 use crate::model::chunk::ChunkId;
 use crate::model::ids::PartitionId;
 use crate::model::namespace::NamespaceChange;
@@ -19,6 +18,7 @@ use crate::node::objects_test_kit::{
 };
 use crate::ports::clock::Clock as _;
 use crate::ports::store::Family;
+use crate::storage::chunk_sweeps::InDoubt;
 use crate::transport::test_cluster::Cluster;
 
 const MIB: usize = 1024 * 1024;
@@ -100,7 +100,7 @@ async fn raft_logs_are_truncated_by_size() {
             bytes += value.len();
             ControlFlow::Continue(())
         };
-        let store = &site.node.context().store;
+        let store = &site.node.context().database.store;
         store.scan(Family::Raft, &[], &[u8::MAX], &mut add).unwrap();
         bytes
     };
@@ -118,7 +118,7 @@ async fn chunks_stay_in_use_until_a_write_with_unknown_outcome_can_no_longer_com
         region: region.parse().unwrap(),
     });
     let deadline = context.clock.tick().plus(Duration::from_secs(10));
-    context.sweeps.add_in_doubt([local, remote], deadline);
+    context.chunks.sweeps.add_in_doubt([local, remote], deadline);
     let both = [local.chunk, remote.chunk];
     let in_use = async || server.node.region().in_use_in_region(&both).await.unwrap();
 

@@ -5,8 +5,8 @@
 use std::sync::OnceLock;
 
 use crate::api::{ObservedRequest, RequestKind};
-use crate::context::counts::{Counter, Histogram};
 use crate::node::metrics_page::{Page, label};
+use crate::telemetry::counts::{Counter, Histogram};
 
 /// Latency histogram buckets in microseconds. They range from the duration of an in-memory read to
 /// the maximum request timeout. The default 5 s timeout is a bucket boundary, so timed-out requests

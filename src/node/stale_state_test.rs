@@ -57,7 +57,7 @@ async fn api(site: &ObjectNode, target: &str, headers: Headers<'_>, body: &str) 
 async fn set_partitioned(us: &ObjectNode, is_partitioned: bool) {
     let eu = "eu".parse().unwrap();
     us.node.region().set_paused(&eu, is_partitioned).await.unwrap();
-    until(async || us.node.context().connections(&eu).is_empty() == is_partitioned).await;
+    until(async || us.node.context().peers.connections(&eu).is_empty() == is_partitioned).await;
 }
 
 /// Waits until two regions have the same rows and have applied the same commits.
@@ -287,7 +287,8 @@ async fn a_new_bucket_is_usable_in_every_reachable_region() {
     let reaches_us = |site: &ObjectNode| {
         let context = site.node.context();
         let (peer, now) = (&context.peers[0], context.clock.tick());
-        peer.is_reachable(now, context.peer_timeout_ms()) && !context.connections(&peer.region()).is_empty()
+        peer.is_reachable(now, context.peers.timeout_ms())
+            && !context.peers.connections(&peer.region()).is_empty()
     };
     converge(&eu[0], us).await;
     let mut buckets = (0..20).map(|number| format!("/new-{number}"));

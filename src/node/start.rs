@@ -6,10 +6,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::auth::audit::{AuditLog, Call};
+use crate::catalog::access::AccessRules;
 use crate::config::ClusterConfig;
-use crate::context::access::AccessRules;
-use crate::context::configuration::Configuration;
-use crate::context::tracer::TraceOptions;
+use crate::coordinator::configuration::Configuration;
 use crate::model::ids::{NodeId, RegionId};
 use crate::model::limits;
 use crate::node::access::access_rules;
@@ -27,6 +26,7 @@ use crate::ports::error_chain;
 use crate::ports::link::Network as _;
 use crate::ports::store::{Store, StoreError};
 use crate::storage::{CommitterThread, FileChunks, Identity, RocksStore, permissions, read as read_identity};
+use crate::telemetry::tracer::TraceOptions;
 use crate::transport::certificates::{CertificateDir, HttpsCertificate, NodeName};
 use crate::transport::{BindError, QuicConfig, QuicNetwork};
 

@@ -10,7 +10,6 @@ use tokio::sync::mpsc;
 use crate::api::test_client::send;
 use crate::config::ClusterConfig;
 use crate::context::NodeContext;
-use crate::context::violations::Violation;
 use crate::coordinator::Response;
 use crate::model::access::{AccessKeyId, Principal};
 use crate::model::change::{Commit, EncodedCommit};
@@ -32,6 +31,7 @@ use crate::ports::clock::{Clock as _, SystemClock};
 use crate::ports::link::{Connection, DialTarget, Network as _, Stream};
 use crate::ports::link_conformance::within;
 use crate::replication::kit_test::{commit, dot, vector};
+use crate::telemetry::violations::Violation;
 use crate::transport::QuicNetwork;
 use crate::transport::test_cluster::Cluster;
 use crate::wire::access_key;
@@ -309,7 +309,7 @@ async fn forged_watermark_neither_stops_writes_nor_skips_changes() {
         incarnation: Some(Incarnation(1)),
     });
     session.control.sender.send(heartbeat.encode()).await.unwrap();
-    let eu = context.peer(&"eu".parse().unwrap()).unwrap();
+    let eu = context.peers.region(&"eu".parse().unwrap()).unwrap();
     let acknowledged = || eu.watermark(partition()).get(&local);
     until(|| fixture.violations(Violation::NonexistentChanges) > 0).await;
     for member in ["after", "later"] {
@@ -320,7 +320,7 @@ async fn forged_watermark_neither_stops_writes_nor_skips_changes() {
     assert_eq!((view.stopped, view.vector.get(&local)), (None, 3));
     assert_eq!(acknowledged(), 0, "the claim must not count toward a quorum");
     assert_eq!(view.forked_from, [eu.region()].into());
-    let reasons = context.health.check(context).reasons.join("; ");
+    let reasons = context.health_checker.check().reasons.join("; ");
     assert!(reasons.contains("--new-incarnation"), "{reasons}");
 }
 

@@ -8,10 +8,10 @@ use futures_util::stream::FuturesUnordered;
 use futures_util::{Stream, StreamExt as _};
 use tokio::time::timeout;
 
-use crate::context::admissions::Admission;
-use crate::context::errors::RegionError;
-use crate::context::pools::Queue;
+use crate::admission::Admission;
+use crate::admission::pools::Queue;
 use crate::coordinator::ChunkSource;
+use crate::model::errors::RegionError;
 use crate::model::ids::PartitionId;
 use crate::model::limits;
 use crate::model::object::ChunkId;

@@ -8,19 +8,19 @@ use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
 use tokio::time::{Instant, sleep, timeout_at};
 
-use crate::context::admissions::Admission;
-use crate::context::chunk_sweeps::InDoubt;
-use crate::context::errors::{Committed, RegionError};
-use crate::context::peer_region::{PeerRegion, majority};
-use crate::context::views::QueryResult;
+use crate::admission::Admission;
 use crate::coordinator::ChunkSource;
+use crate::model::errors::{Committed, RegionError};
 use crate::model::ids::{Key, Namespace, PartitionId};
 use crate::model::limits;
 use crate::model::object::{ChunkId, ObjectVersion};
 use crate::model::request::{Action, Operation, Request};
+use crate::model::results::QueryResult;
 use crate::model::session::Consistency;
 use crate::objects::Objects;
 use crate::ports::clock::Clock as _;
+use crate::storage::chunk_sweeps::InDoubt;
+use crate::topology::peer_region::PeerRegion;
 
 /// Interval between checks for whether another region has received an object's chunks.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -48,7 +48,10 @@ impl Drop for PendingChunks<'_> {
         self.objects.region.chunks_in_doubt();
         let context = self.objects.context();
         let deadline = context.clock.tick().plus(self.timeout + DELIVERY_TIME_MAX);
-        context.sweeps.add_in_doubt(self.chunks.drain(..), deadline);
+        context
+            .chunks
+            .sweeps
+            .add_in_doubt(self.chunks.drain(..), deadline);
     }
 }
 
@@ -89,7 +92,7 @@ impl Objects {
                 Operation::UpdateUpload { set, .. } => &set.first()?.1,
                 _ => return None,
             };
-            let has_budget = |id: &ChunkId| self.context().chunk_budget(id.owner()).is_some();
+            let has_budget = |id: &ChunkId| self.context().quotas.chunk_budget(id.owner()).is_some();
             version
                 .chunks()
                 .iter()
@@ -226,7 +229,7 @@ impl Objects {
             .map(|peer| self.wait_for_region(peer, partition, chunks));
         let mut waits: FuturesUnordered<_> = waits.collect();
         // The local region counts toward the majority.
-        for _ in 1..majority(peers) {
+        for _ in 1..peers.majority() {
             waits.next().await;
         }
     }

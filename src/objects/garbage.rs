@@ -91,8 +91,8 @@ impl Objects {
                     if corrupt > 0 {
                         tracing::error!(region = %context.identity.region, corrupt, "found chunks corrupted by the disk or another process; fetching \
                              them from other nodes");
-                        context.missing_chunks().corrupt += corrupt as u64;
-                        context.new_references.push(page.ids);
+                        context.chunks.backlog().corrupt += corrupt as u64;
+                        context.chunks.new_references.push(page.ids);
                     }
                 }
                 Err(error) => {

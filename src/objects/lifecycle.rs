@@ -15,11 +15,10 @@ use futures_util::future::BoxFuture;
 use futures_util::{FutureExt as _, StreamExt as _, stream};
 use tokio::time::sleep;
 
-use crate::context::errors::RegionError;
-use crate::context::views::{ListedObject, ObjectPage, QueryResult};
 use crate::model::bucket::{
     self, Bucket, ObjectListing, ObjectListingKind, ObjectPosition, ObjectQuery, Versioning,
 };
+use crate::model::errors::RegionError;
 use crate::model::hlc::WallTime;
 use crate::model::ids::{Key, Namespace};
 use crate::model::lifecycle::{
@@ -32,6 +31,7 @@ use crate::model::record::Version;
 use crate::model::request::{
     Action, Operation, Origin, Precondition, Query, Request, Transaction, WriteRequest,
 };
+use crate::model::results::{ListedObject, ObjectPage, QueryResult};
 use crate::model::session::{Consistency, SessionToken};
 use crate::objects::Objects;
 use crate::ports::clock::Clock as _;
@@ -113,7 +113,7 @@ impl Objects {
         let context = self.context();
         // Add jitter, so that nodes that start together do not scan together.
         sleep(Duration::from_millis(
-            context.boot_id % limits::LIFECYCLE_INTERVAL_MS,
+            context.identity.boot_id % limits::LIFECYCLE_INTERVAL_MS,
         ))
         .await;
         loop {
@@ -281,7 +281,7 @@ impl Objects {
         while let Some(expired) = expiring.next().await {
             if let Some(expired) = expired? {
                 walk.expired_counts[expired as usize] += 1;
-                self.context().lifecycle_expirations[expired as usize].increment();
+                self.context().counters.lifecycle_expirations[expired as usize].increment();
             }
         }
         Ok(())

@@ -11,7 +11,6 @@ use std::time::Duration;
 use futures_util::{StreamExt as _, stream};
 use tokio::time::{sleep, timeout};
 
-use crate::context::new_references::NewReferences;
 use crate::model::ids::PartitionId;
 use crate::model::limits;
 use crate::model::object::ChunkId;
@@ -19,6 +18,7 @@ use crate::model::tick::Tick;
 use crate::objects::Objects;
 use crate::ports::chunks::ChunkError;
 use crate::ports::clock::Clock as _;
+use crate::storage::new_references::NewReferences;
 
 /// Delay before retrying after a store error.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
@@ -37,18 +37,21 @@ impl Objects {
     pub(super) async fn pull(&self) {
         let context = self.context();
         // Force a full scan, because notifications consumed before a panic are not redelivered.
-        context.new_references.request_rescan();
+        context.chunks.new_references.request_rescan();
         loop {
-            let writable = context.store.check_writable(limits::CHUNK_BYTES_MAX as u64);
-            let due = context.missing_chunks().next_due();
+            let writable = context
+                .database
+                .store
+                .check_writable(limits::CHUNK_BYTES_MAX as u64);
+            let due = context.chunks.backlog().next_due();
             let wait = match &writable {
                 Ok(()) => due.map_or(IDLE_TIMEOUT, |due| due.duration_since(context.clock.tick())),
                 Err(_) => RETRY_DELAY,
             };
-            let new_references = timeout(wait, context.new_references.next()).await;
+            let new_references = timeout(wait, context.chunks.new_references.next()).await;
             if let Err(error) = self.pull_missing(new_references.ok(), writable.is_ok()).await {
                 tracing::warn!(region = %context.identity.region, %error, "failed to scan for missing chunks; retrying");
-                context.missing_chunks().start_scan();
+                context.chunks.backlog().start_scan();
                 sleep(RETRY_DELAY).await;
             }
         }
@@ -63,22 +66,22 @@ impl Objects {
         let context = self.context();
         match new_references {
             None => {}
-            Some(NewReferences::Unknown) => context.missing_chunks().start_scan(),
+            Some(NewReferences::Unknown) => context.chunks.backlog().start_scan(),
             Some(NewReferences::Chunks(chunks)) => {
                 let missing = context.chunks.missing(chunks).await?;
                 let missing = missing.into_values().flatten();
-                context.missing_chunks().insert(missing, context.clock.tick());
+                context.chunks.backlog().insert(missing, context.clock.tick());
             }
         }
         if is_writable {
             self.pull_due().await?;
         }
-        let after = context.missing_chunks().scan_cursor(context.clock.tick());
+        let after = context.chunks.backlog().scan_cursor(context.clock.tick());
         if let Some(after) = after {
             let started_at = context.clock.tick();
             let found = context.chunks.missing_after(after).await?;
             let now = context.clock.tick();
-            context.missing_chunks().on_scan_page(found.ids, found.next, now);
+            context.chunks.backlog().on_scan_page(found.ids, found.next, now);
             self.throttle(started_at).await;
         }
         Ok(())
@@ -87,7 +90,7 @@ impl Objects {
     /// Fetches the chunks whose next attempt is due.
     async fn pull_due(&self) -> Result<(), ChunkError> {
         let context = self.context();
-        let due = context.missing_chunks().due(context.clock.tick());
+        let due = context.chunks.backlog().due(context.clock.tick());
         if due.is_empty() {
             return Ok(());
         }
@@ -100,7 +103,7 @@ impl Objects {
         let overdue: BTreeSet<ChunkId> = overdue.map(|due| due.id).collect();
         // Drop chunks that a read has already fetched or that are no longer referenced.
         for obsolete in due.iter().filter(|due| !wanted.contains(&due.id)) {
-            context.missing_chunks().remove(&obsolete.id);
+            context.chunks.backlog().remove(&obsolete.id);
         }
         let mut pulls = Vec::new();
         for (partition, chunks) in missing {
@@ -147,7 +150,7 @@ impl Objects {
                     };
                     let len = chunk.bytes().len();
                     match self.region.store_local_chunk(chunk).await {
-                        Ok(_) => context.missing_chunks().record_pull(&id, len),
+                        Ok(_) => context.chunks.backlog().record_pull(&id, len),
                         Err(error) => {
                             tracing::warn!(region = %context.identity.region, %error, "failed to store a fetched chunk; retrying");
                             self.schedule_retry(&[id]);
@@ -168,7 +171,7 @@ impl Objects {
     /// Records a failed attempt, so that the chunks are retried later.
     fn schedule_retry(&self, chunks: &[ChunkId]) {
         let now = self.context().clock.tick();
-        let mut missing = self.context().missing_chunks();
+        let mut missing = self.context().chunks.backlog();
         chunks.iter().for_each(|chunk| missing.record_failure(chunk, now));
     }
 
@@ -203,7 +206,7 @@ region = [{ id = 'us', node = [{ id = 'us-1', http = 'a:1', quic = 'a:2' }] }]
         let cluster = ClusterConfig::parse("regions.toml", REGIONS).unwrap();
         let node = start(&cluster, "us-1", ports_on(&Arc::default()), surface()).await;
         sleep(Duration::from_secs(1)).await;
-        let next_due = || node.context().missing_chunks().next_due();
+        let next_due = || node.context().chunks.backlog().next_due();
         assert_eq!(next_due(), None, "the initial scan has finished");
         let objects = Objects::new(Arc::clone(node.region()), &cluster.objects);
         assert!(Box::pin(objects.pull()).now_or_never().is_none());

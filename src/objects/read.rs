@@ -17,10 +17,10 @@ use parking_lot::Mutex;
 use tokio::sync::oneshot;
 use tokio::time::timeout;
 
-use crate::context::admissions::Admission;
-use crate::context::errors::RegionError;
-use crate::context::pools::{Permit, Queue};
+use crate::admission::Admission;
+use crate::admission::pools::{Permit, Queue};
 use crate::coordinator::LocalRegion;
+use crate::model::errors::RegionError;
 use crate::model::ids::{Key, Namespace, PartitionId};
 use crate::model::limits;
 use crate::model::object::{ChunkId, ChunkRef, ManifestRef, ObjectBytes, ObjectVersion};

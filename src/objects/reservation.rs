@@ -11,15 +11,15 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 
-use crate::context::admissions::Admission;
-use crate::context::errors::RegionError;
-use crate::context::views::QueryResult;
+use crate::admission::Admission;
 use crate::model::bucket::ObjectQuery;
 use crate::model::chunk::{ChunkOwner, ChunkScope};
+use crate::model::errors::RegionError;
 use crate::model::ids::{Key, Namespace, Tenant};
 use crate::model::limits;
 use crate::model::object::null_version;
 use crate::model::request::{Action, Query, Request};
+use crate::model::results::QueryResult;
 use crate::model::session::Consistency;
 use crate::model::usage::Growth;
 use crate::objects::Objects;
@@ -143,7 +143,7 @@ impl Objects {
     ) -> Result<(), RegionError> {
         let context = self.context();
         if size <= reservation.size
-            || (reservation.quotas.is_empty() && context.exhausted_quotas(to.bucket).is_empty())
+            || (reservation.quotas.is_empty() && context.quotas.exhausted(to.bucket).is_empty())
         {
             return Ok(());
         }
@@ -154,7 +154,8 @@ impl Objects {
             // written.
             let growth = growth.unwrap_or_default();
             if let Some(exceeded) = context
-                .exhausted_quotas(to.bucket)
+                .quotas
+                .exhausted(to.bucket)
                 .iter()
                 .find(|exceeded| exceeded.forbids(growth))
             {
@@ -220,7 +221,10 @@ impl Objects {
         let (additional, mut table) = (size - reservation.size, self.reservations.0.lock());
         let mut has_room = true;
         for (holder, quota_bytes) in reservation.quotas.iter().filter(|_| growth > 0) {
-            let (used, quota) = (context.usage.in_region(holder).bytes, u128::from(*quota_bytes));
+            let (used, quota) = (
+                context.quotas.usage.in_region(holder).bytes,
+                u128::from(*quota_bytes),
+            );
             let limit = quota + u128::from(limits::UPLOAD_OVERSHOOT_BYTES_MAX);
             if used.saturating_add(growth.into()) > limit {
                 let holder_kind = if holder.is_whole_tenant() {
@@ -248,10 +252,11 @@ impl Objects {
             let stored = stored.map_err(|error| RegionError::unavailable(error.to_string()))?;
             let wanted = stored + table.get(holder).map_or(0, |all| all.unwritten) + additional;
             if context
+                .quotas
                 .chunk_budget(owner)
                 .is_some_and(|budget| wanted > budget.wait_above)
             {
-                context.sweeps.request(owner, true);
+                context.chunks.sweeps.request(owner, true);
                 has_room = false;
             }
         }

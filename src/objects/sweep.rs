@@ -11,8 +11,8 @@ use futures_util::stream::FuturesUnordered;
 use tokio::sync::Mutex;
 use tokio::time::sleep;
 
-use crate::context::errors::RegionError;
 use crate::model::chunk::{ChunkId, ChunkOwner};
+use crate::model::errors::RegionError;
 use crate::model::hlc::WallTime;
 use crate::objects::Objects;
 use crate::ports::chunks::ChunkError;
@@ -52,7 +52,7 @@ impl Objects {
                 Some(owner) = running.next() => {
                     active.remove(&owner);
                 }
-                requests = self.context().sweeps.requests() => {
+                requests = self.context().chunks.sweeps.requests() => {
                     for (owner, is_forced) in requests {
                         if active.insert(owner) {
                             running.push(self.enforce_budget(owner, is_forced, &now, &dead_bytes));
@@ -76,6 +76,7 @@ impl Objects {
         let is_over = || {
             let stored = context.chunks.stored().owner_bytes(owner).unwrap_or(0);
             context
+                .quotas
                 .chunk_budget(owner)
                 .is_some_and(|budget| stored > budget.collect_above)
         };
@@ -122,6 +123,7 @@ impl Objects {
         // From now on, if an upload sends one of these chunks again, the chunk is protected from
         // removal as soon as it arrives.
         let candidates = context
+            .chunks
             .sweeps
             .watch(garbage.iter().map(|chunk| chunk.id).collect());
         // An earlier upload either still pins the chunk, or has already submitted its write.
@@ -134,7 +136,7 @@ impl Objects {
         // skips the chunks that they reference.
         self.region.settle_writes().await?;
         let removed = context.chunks.remove(garbage, Duration::ZERO).await?;
-        context.sweeps.removed.add(removed);
+        context.chunks.sweeps.removed.add(removed);
         Ok(())
     }
 

@@ -12,11 +12,11 @@ use futures_util::{FutureExt as _, Stream, StreamExt as _, stream};
 use tokio::task::yield_now;
 use tokio::time::{Instant, timeout};
 
-use crate::context::admissions::Admission;
-use crate::context::errors::{Committed, RegionError};
-use crate::context::pools::Queue;
+use crate::admission::Admission;
+use crate::admission::pools::Queue;
 use crate::coordinator::ChunkSource;
 use crate::model::chunk::{Chunk, ChunkScope};
+use crate::model::errors::{Committed, RegionError};
 use crate::model::ids::{NodeId, PartitionId};
 use crate::model::limits;
 use crate::model::mutation::{self, Mutation};

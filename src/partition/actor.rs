@@ -218,7 +218,7 @@ impl PartitionShell {
                 });
                 context.health.on_commit_started(partition, context.clock.tick());
                 context.partitions.mark_writing(partition);
-                context.committer.submit(writes, durability, done);
+                context.database.committer.submit(writes, durability, done);
                 return false;
             }
             Command::Propose(proposal, group) => {
@@ -229,7 +229,7 @@ impl PartitionShell {
                 return false;
             }
             Command::Install(install) => {
-                let (sender, blocking) = (Arc::clone(mailbox), context.blocking);
+                let (sender, blocking) = (Arc::clone(mailbox), context.database.blocking);
                 tokio::spawn(async move {
                     let installed = match blocking.run(install).await {
                         Ok(installed) => installed.map_err(|error| error_chain(&error)),
@@ -260,8 +260,11 @@ impl PartitionShell {
     /// state.
     fn recover(&mut self, mailbox: &Arc<Mailbox>) {
         self.is_recovering = true;
-        let (sender, store) = (Arc::clone(mailbox), Arc::clone(&self.engine.context.store));
-        let blocking = self.engine.context.blocking;
+        let (sender, store) = (
+            Arc::clone(mailbox),
+            Arc::clone(&self.engine.context.database.store),
+        );
+        let blocking = self.engine.context.database.blocking;
         tokio::spawn(async move {
             loop {
                 tokio::time::sleep(Duration::from_millis(limits::STORE_REOPEN_INTERVAL_MS)).await;
@@ -296,7 +299,7 @@ impl PartitionShell {
         // Request only changes that the origin is known to have made. A peer could otherwise forge
         // future changes, which would block the real changes.
         for missing in &mut missing {
-            if let Some(origin_seq) = context.origin_seq(&missing.replica, partition) {
+            if let Some(origin_seq) = context.local_replica.origin_seq(&missing.replica, partition) {
                 missing.last_seq = missing.last_seq.min(origin_seq);
             }
         }

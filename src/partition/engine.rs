@@ -12,10 +12,9 @@ use std::sync::Arc;
 use tokio::sync::oneshot;
 
 use crate::context::NodeContext;
-use crate::context::errors::RegionError;
-use crate::context::tracer::WriteTrace;
 use crate::model::digest::{Digest, RowHasher};
 use crate::model::entry::ResyncStep;
+use crate::model::errors::RegionError;
 use crate::model::hlc::WallTime;
 use crate::model::idempotency::{TransactionRejection, WriteResult};
 use crate::model::ids::{PartitionId, RegionId, ReplicaId};
@@ -37,6 +36,7 @@ use crate::raft::{CommittedEntry, Group};
 use crate::storage::partition::{
     BuiltEntry, EntryBuilder, EntryError, SnapshotError, StoredRows, outcome_bytes,
 };
+use crate::telemetry::tracer::WriteTrace;
 use crate::wire::group::Proposal;
 use crate::wire::messages::RewindReason;
 
@@ -187,7 +187,9 @@ impl PartitionEngine {
             Readiness::Ready if self.blocked.is_none() => {}
             Readiness::Ready | Readiness::Busy => return Command::Wait,
         }
-        let maintenance = self.maintenance.next(self.context.store.as_ref(), &self.state);
+        let maintenance = self
+            .maintenance
+            .next(self.context.database.store.as_ref(), &self.state);
         let is_resyncing = matches!(maintenance, Some((Maintenance::Resync(_), _)));
         if !self.is_synced && !is_resyncing {
             let error = RegionError::unavailable(
@@ -239,7 +241,7 @@ impl PartitionEngine {
         now: WallTime,
         populate: impl FnOnce(&mut Self, &mut EntryBuilder<'_>) -> Result<(), EntryError>,
     ) -> Result<BuiltEntry, EntryError> {
-        let (store, partition) = (Arc::clone(&self.context.store), self.partition);
+        let (store, partition) = (Arc::clone(&self.context.database.store), self.partition);
         let store = store.as_ref();
         let rows = StoredRows { store, partition };
         let mut builder = EntryBuilder::new(self.state.clone(), &rows);
@@ -248,10 +250,10 @@ impl PartitionEngine {
     }
 
     pub(super) fn finish(&mut self, builder: EntryBuilder<'_>, now: WallTime) -> BuiltEntry {
-        let usage = self.context.usage.partition(self.partition);
+        let usage = self.context.quotas.usage.partition(self.partition);
         let built = builder.finish(&mut self.digest, &self.hasher, now, &usage);
         drop(usage);
-        self.context.conflicts.record(&built.resolved);
+        self.context.counters.conflicts.record(&built.resolved);
         built
     }
 
@@ -260,11 +262,11 @@ impl PartitionEngine {
     /// simulation, and the check is skipped without it.
     fn check_determinism(&self, built: BuiltEntry, digest: Option<Digest>) -> Result<BuiltEntry, EntryError> {
         if let Some(mut digest) = digest {
-            let (store, partition) = (self.context.store.as_ref(), self.partition);
+            let (store, partition) = (self.context.database.store.as_ref(), self.partition);
             let rows = StoredRows { store, partition };
             let mut builder = EntryBuilder::new(self.state.clone(), &rows);
             builder.apply_entry(built.entry.clone())?;
-            let usage = self.context.usage.partition(partition);
+            let usage = self.context.quotas.usage.partition(partition);
             let repeated = builder.finish(&mut digest, &self.hasher, built.entry.at, &usage);
             assert!(
                 repeated.writes == built.writes && repeated.state == built.state && digest == self.digest,
@@ -404,7 +406,7 @@ impl PartitionEngine {
     /// exempt, because all regions must converge.
     fn enforce_quotas(&self, builder: &mut EntryBuilder<'_>, writes: &[PendingWrite]) {
         for write in writes.iter().filter_map(|write| write.transaction.writes.first()) {
-            let exceeded = self.context.exhausted_quotas(&write.namespace);
+            let exceeded = self.context.quotas.exhausted(&write.namespace);
             if !exceeded.is_empty() {
                 builder.reject_growth(write.namespace.clone(), exceeded);
             }
@@ -412,7 +414,7 @@ impl PartitionEngine {
             // bound object data stored in chunks, so track those quotas within the entry.
             if write.operation.record_type().has_chunks() {
                 for (holder, bytes) in self.context.namespaces.byte_quotas(&write.namespace) {
-                    let usage = self.context.usage.in_region(&holder);
+                    let usage = self.context.quotas.usage.in_region(&holder);
                     let quota = Quota {
                         records: None,
                         bytes: Some(bytes),
@@ -434,7 +436,10 @@ impl PartitionEngine {
             .iter()
             .filter_map(|write| write.transaction.idempotency.as_ref());
         let namespaces: BTreeSet<_> = keyed.map(|keyed| &keyed.scope.namespace).collect();
-        let (store, partitions) = (self.context.store.as_ref(), self.context.identity.partitions);
+        let (store, partitions) = (
+            self.context.database.store.as_ref(),
+            self.context.identity.partitions,
+        );
         for namespace in namespaces {
             for (holder, quota_bytes) in self.context.namespaces.byte_quotas(namespace) {
                 let bytes_max = allowance(quota_bytes);
@@ -515,15 +520,15 @@ impl PartitionEngine {
         self.state = built.state;
         // Refresh before publishing state or responding, so that a namespace change or key
         // revocation is in effect as soon as it is observable.
-        self.context.refresh(&built.system_records);
-        self.context.usage.update(self.partition, built.usage);
+        self.context.catalog_loader.refresh(&built.system_records);
+        self.context.quotas.usage.update(self.partition, built.usage);
         if let Some(last) = committed.last() {
             self.on_applied(last, is_barrier);
         }
         if let Some(step) = &built.entry.resync_step {
             self.on_resync_step(step);
         }
-        self.context.new_references.push(built.chunks);
+        self.context.chunks.new_references.push(built.chunks);
         notify_done(waiters.done, Ok(()));
         // Record traces before publishing state. Otherwise, the commit could be shipped without
         // them.

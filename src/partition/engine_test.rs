@@ -5,8 +5,7 @@ use std::path::PathBuf;
 use futures_util::FutureExt as _;
 
 use super::*;
-use crate::context::new_references::NewReferences;
-use crate::context::pools::{Share, ShareKind};
+use crate::admission::pools::{Share, ShareKind};
 use crate::model::change::{Change, Commit, ConflictPolicy, Content, Delta, EncodedCommit, Replaces};
 use crate::model::hlc::Hlc;
 use crate::model::ids::{Key, SubKey};
@@ -16,6 +15,7 @@ use crate::model::request::{Operation, Precondition, Transaction, WriteRejection
 use crate::model::vector::VersionVector;
 use crate::partition::message::Origin;
 use crate::replication::kit_test::{P, TestNode, dot};
+use crate::storage::new_references::NewReferences;
 use crate::wire::group::encode_entry;
 
 /// Returns a value of just under a quarter of the maximum commit size.
@@ -109,7 +109,11 @@ async fn entries_fit_one_message_and_remote_commits_do_not_starve_writes() {
         assert!(encode_entry(entry).len() <= limits::CALL_BODY_BYTES_MAX);
         let regions = entry.commits.iter().map(|encoded| encoded.commit.origin.region);
         entries.push(regions.map(|region| region.to_string()).collect::<Vec<_>>());
-        context.store.write(&[writes], Durability::Synced).unwrap();
+        context
+            .database
+            .store
+            .write(&[writes], Durability::Synced)
+            .unwrap();
         engine.on_written(Ok(()));
     }
     assert_eq!(entries, [vec!["eu", "eu"], vec!["us"], vec!["eu"]]);
@@ -136,7 +140,7 @@ async fn only_unknown_write_outcome_triggers_reference_rescan() {
     let mut engine = PartitionEngine::load(Arc::clone(&context), P).unwrap();
     let (record, now, before) = (test_record(&context), context.clock.now(), engine.digest.clone());
     // Consume the initial notification, as the chunk fetcher does for its first full scan.
-    assert_eq!(context.new_references.next().await, NewReferences::Unknown);
+    assert_eq!(context.chunks.new_references.next().await, NewReferences::Unknown);
     let mut fail = |error| {
         let mut response = submit(&mut engine, &record, 1);
         assert!(matches!(engine.next(now), Command::Write(..)));
@@ -148,7 +152,7 @@ async fn only_unknown_write_outcome_triggers_reference_rescan() {
         assert!(engine.blocked.is_none() && engine.digest == before);
         (
             response.unwrap_err(),
-            context.new_references.next().now_or_never(),
+            context.chunks.new_references.next().now_or_never(),
         )
     };
     let (rejected, notification) = fail(StoreError::Overloaded {
@@ -192,7 +196,12 @@ fn submit_removal(engine: &mut PartitionEngine, fields: impl IntoIterator<Item =
 fn run_entry(engine: &mut PartitionEngine) {
     let now = engine.context.clock.now();
     if let Command::Write(writes, _) = engine.next(now) {
-        engine.context.store.write(&[writes], Durability::Synced).unwrap();
+        engine
+            .context
+            .database
+            .store
+            .write(&[writes], Durability::Synced)
+            .unwrap();
         engine.on_written(Ok(()));
     }
 }

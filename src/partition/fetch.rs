@@ -11,7 +11,6 @@ use std::time::Duration;
 use tokio::time::timeout;
 
 use crate::context::NodeContext;
-use crate::context::violations::Violation;
 use crate::model::change::EncodedCommit;
 use crate::model::ids::{PartitionId, RegionId};
 use crate::model::limits;
@@ -22,6 +21,7 @@ use crate::ports::clock::Clock as _;
 use crate::ports::error_chain;
 use crate::ports::link::{Connection, LinkError};
 use crate::ports::stall::detect_stall;
+use crate::telemetry::violations::Violation;
 use crate::wire::batch;
 use crate::wire::codec::DecodeError;
 use crate::wire::messages::{Batch, Message};
@@ -124,11 +124,11 @@ fn candidates(
     let mut seen = BTreeSet::from([context.identity.region]);
     let regions: Vec<RegionId> = all.filter(|region| seen.insert(*region)).collect();
     regions.into_iter().flat_map(move |region| {
-        let peer = context.peer(&region);
+        let peer = context.peers.region(&region);
         let connections = peer.map(|peer| {
             peer.connections_with(
                 context.clock.tick(),
-                context.peer_timeout_ms(),
+                context.peers.timeout_ms(),
                 partition,
                 &wanted,
             )

@@ -6,8 +6,8 @@ use std::sync::Arc;
 use tokio::sync::oneshot;
 
 use crate::context::NodeContext;
-use crate::context::errors::RegionError;
 use crate::model::entry::Entry;
+use crate::model::errors::RegionError;
 use crate::model::ids::PartitionId;
 use crate::model::mutation::{self, Mutation};
 use crate::model::raft::{RaftIndex, RaftNodeId, Term};
@@ -47,7 +47,7 @@ pub(super) fn read_replica(
     context: &NodeContext,
     partition: PartitionId,
 ) -> Result<StoredReplica, ReadError> {
-    let store = context.store.as_ref();
+    let store = context.database.store.as_ref();
     let dropped = read_drop(store, partition)?;
     if dropped.is_some_and(|dropped| dropped.is_in_progress) {
         return Ok(StoredReplica {
@@ -93,7 +93,9 @@ impl PartitionEngine {
         (self.is_complete, self.is_synced) = (is_complete, is_synced);
         self.context.groups.set_held(self.partition, is_complete);
         self.context.groups.set_resynced(self.partition, is_synced);
-        self.context.publish_residency(self.partition);
+        self.context
+            .partitions
+            .publish_residency(self.partition, &self.context.groups);
     }
 
     /// Handles gaining or losing leadership. Returns the first command that a new leader must
@@ -219,7 +221,7 @@ impl PartitionEngine {
             self.record_divergence(first.repairs.is_empty() && self.digest.root().short() != first.digest);
         }
         let can_batch = first.as_ref().is_some_and(Entry::has_only_commits);
-        let (store, partition) = (Arc::clone(&self.context.store), self.partition);
+        let (store, partition) = (Arc::clone(&self.context.database.store), self.partition);
         let store = store.as_ref();
         let rows = StoredRows { store, partition };
         let mut builder = EntryBuilder::new(self.state.clone(), &rows);

@@ -95,7 +95,7 @@ async fn apply(batch_size: usize) -> (Vec<usize>, Vec<(Vec<u8>, Vec<u8>)>) {
                 }));
                 engine.on_store_recovered();
             } else {
-                engine.on_written(context.store.write(&[writes], durability));
+                engine.on_written(context.database.store.write(&[writes], durability));
             }
         }
         assert_eq!(applied.try_recv(), Ok(Ok(())));
@@ -106,7 +106,11 @@ async fn apply(batch_size: usize) -> (Vec<usize>, Vec<(Vec<u8>, Vec<u8>)>) {
             stored.push((key.to_vec(), value.to_vec()));
             ControlFlow::Continue(())
         };
-        context.store.scan(family, &[], &[u8::MAX], &mut visit).unwrap();
+        context
+            .database
+            .store
+            .scan(family, &[], &[u8::MAX], &mut visit)
+            .unwrap();
     }
     (written, stored)
 }

@@ -7,10 +7,10 @@ use parking_lot::RwLock;
 use ractor::{Actor as _, ActorCell, ActorId, SpawnErr};
 use tokio::sync::oneshot;
 
+use crate::admission::Admission;
 use crate::context::NodeContext;
-use crate::context::admissions::Admission;
-use crate::context::errors::RegionError;
 use crate::model::consensus::Epoch;
+use crate::model::errors::RegionError;
 use crate::model::idempotency::WriteResult;
 use crate::model::ids::PartitionId;
 use crate::model::request::Transaction;

@@ -16,9 +16,9 @@ use std::sync::{Arc, OnceLock};
 use parking_lot::Mutex;
 use ractor::{ActorId, ActorRef};
 
-use crate::context::partition_queue::PartitionQueue;
 use crate::partition::actor::PartitionShell;
 use crate::partition::message::PartitionMessage;
+use crate::topology::partition_queue::PartitionQueue;
 
 /// A message to the partition's actor.
 pub(super) enum ActorMessage {

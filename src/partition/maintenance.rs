@@ -153,7 +153,7 @@ impl PartitionEngine {
             return None;
         }
         let (mut repair, done) = self.maintenance.repair.take()?;
-        let store = self.context.store.as_ref();
+        let store = self.context.database.store.as_ref();
         let checked =
             closed_reason.map_or_else(|| self.maintenance.check(&mut repair, store, &self.state), Err);
         let built = checked.and_then(|()| {
@@ -188,7 +188,7 @@ impl PartitionEngine {
         self.joining = Some(entry.waiters);
         self.begin_install();
         let at = entry.built.entry.at;
-        let (store, partition) = (Arc::clone(&self.context.store), self.partition);
+        let (store, partition) = (Arc::clone(&self.context.database.store), self.partition);
         Command::Install(Box::new(move || {
             join_rows(store.as_ref(), partition, &StoredJoin { at, applied })
         }))
@@ -259,7 +259,7 @@ mod tests {
     async fn adopt_requires_log_since_comparison() {
         let node = TestNode::start(1, &[]).await;
         node.write(P, (1..=3).map(|seq| dot("us", seq)));
-        let store = node.context.store.as_ref();
+        let store = node.context.database.store.as_ref();
         let state = PartitionState {
             vector: vector(&[dot("us", 3)]),
             ..PartitionState::new(P)

@@ -4,10 +4,10 @@ use std::sync::Arc;
 
 use tokio::sync::oneshot;
 
-use crate::context::admissions::Admission;
-use crate::context::errors::RegionError;
+use crate::admission::Admission;
 use crate::model::change::EncodedCommit;
 use crate::model::consensus::Epoch;
+use crate::model::errors::RegionError;
 use crate::model::idempotency::WriteResult;
 use crate::model::ids::{PartitionId, RegionId};
 use crate::model::raft::RaftIndex;

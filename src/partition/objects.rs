@@ -3,9 +3,6 @@
 use std::ops::ControlFlow;
 use std::sync::Arc;
 
-use crate::context::views::{
-    ListedObject, ObjectEntry, ObjectPage, ObjectView, QueryResult, UploadPartView, UploadView,
-};
 use crate::model::bucket::{ObjectListing, ObjectListingKind, ObjectPosition, ObjectQuery};
 use crate::model::ids::{Key, PartitionCount, SubKey};
 use crate::model::object::{
@@ -14,6 +11,9 @@ use crate::model::object::{
 };
 use crate::model::placement::partition_of;
 use crate::model::record::{RecordId, RecordType, Version};
+use crate::model::results::{
+    ListedObject, ObjectEntry, ObjectPage, ObjectView, QueryResult, UploadPartView, UploadView,
+};
 use crate::model::rows::Row;
 use crate::model::workspace::{RowSource as _, Summary};
 use crate::partition::reading::PartitionFilter;

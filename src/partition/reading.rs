@@ -5,8 +5,7 @@ use std::ops::ControlFlow;
 
 use bytes::Bytes;
 
-use crate::context::errors::RegionError;
-use crate::context::views::{ConflictPage, ConflictView, FieldPage, ListedKey, ListingPage, MemberPage};
+use crate::model::errors::RegionError;
 use crate::model::hlc::WallTime;
 use crate::model::ids::{Namespace, PartitionCount, PartitionId};
 use crate::model::limits;
@@ -14,6 +13,7 @@ use crate::model::partition_set::PartitionSet;
 use crate::model::placement::partition_of;
 use crate::model::record::{RecordId, RecordType};
 use crate::model::request::PageRequest;
+use crate::model::results::{ConflictPage, ConflictView, FieldPage, ListedKey, ListingPage, MemberPage};
 use crate::model::rows::Row;
 use crate::model::workspace::Summary;
 use crate::ports::error_chain;

@@ -68,7 +68,7 @@ impl PartitionEngine {
     fn read(&mut self) -> Result<(), LoadError> {
         let (context, partition) = (Arc::clone(&self.context), self.partition);
         let loaded = load(
-            context.store.as_ref(),
+            context.database.store.as_ref(),
             partition,
             &self.hasher,
             context.clock.now(),
@@ -82,11 +82,11 @@ impl PartitionEngine {
         let replica = read_replica(&context, partition)?;
         // Do this before publishing the state. Waiters use the configuration immediately, and
         // closed timestamps start after the published timestamps.
-        context.refresh_partition(partition)?;
+        context.catalog_loader.refresh_partition(partition)?;
         if !mutation::is_on(Mutation::ForgetLastTimestamp) {
             context.hybrid_clock.observe(loaded.state.last_hlc);
         }
-        context.usage.replace(partition, loaded.usage);
+        context.quotas.usage.replace(partition, loaded.usage);
         (self.state, self.digest) = (loaded.state, loaded.digest);
         self.replication.on_state_reloaded(replica.applied);
         self.publish_state();
@@ -101,7 +101,7 @@ impl PartitionEngine {
         self.publish_replica_status(replica.is_complete, replica.is_synced);
         // A write with an unknown outcome, possibly by a failed actor, may have added chunk
         // references.
-        context.new_references.request_rescan();
+        context.chunks.new_references.request_rescan();
         Ok(())
     }
 
@@ -120,7 +120,7 @@ impl PartitionEngine {
     }
 
     fn read_digest(&mut self) -> Result<(), LoadError> {
-        self.digest = read_digest(self.context.store.as_ref(), self.partition)?;
+        self.digest = read_digest(self.context.database.store.as_ref(), self.partition)?;
         self.replication.on_digest_reloaded();
         self.publish_state();
         let partitions = &self.context.partitions;

@@ -1,6 +1,6 @@
 //! Handles entries that cannot be built or written, and notifies their waiters.
 
-use crate::context::errors::RegionError;
+use crate::model::errors::RegionError;
 use crate::model::workspace::ApplyError;
 use crate::partition::engine::{Command, InFlight, PartitionEngine, Waiters};
 use crate::partition::maintenance::notify_done;

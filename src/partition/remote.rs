@@ -4,7 +4,6 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use crate::context::violations::Violation;
 use crate::model::change::EncodedCommit;
 use crate::model::hlc::{WallTime, check_time};
 use crate::model::ids::RegionId;
@@ -17,6 +16,7 @@ use crate::model::vector::{Dot, VersionVector};
 use crate::partition::engine::PartitionEngine;
 use crate::partition::message::Origin;
 use crate::partition::recovery::BlockReason;
+use crate::telemetry::violations::Violation;
 use crate::wire::messages::RewindReason;
 
 impl PartitionEngine {

@@ -110,7 +110,7 @@ impl Replication {
     pub(super) fn for_member(local_id: MemberId, context: &NodeContext) -> Self {
         Self::Raft(Box::new(RaftMember {
             local_id,
-            boot_id: context.boot_id,
+            boot_id: context.identity.boot_id,
             leadership: None,
             barrier: None,
             is_serving: false,

@@ -11,7 +11,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use ractor::{Actor, ActorCell, ActorProcessingErr, ActorRef, SupervisionEvent};
-use tokio::sync::oneshot;
 
 use crate::context::NodeContext;
 use crate::model::ids::PartitionId;
@@ -21,7 +20,6 @@ use crate::model::restart_budget::{RestartBudget, RestartDecision};
 use crate::partition::PartitionHandle;
 use crate::ports::clock::Clock as _;
 use crate::ports::error_chain;
-use crate::ports::store::{Durability, StoreError, WriteSet};
 
 #[derive(Debug)]
 pub struct Supervisor;
@@ -126,7 +124,7 @@ impl Supervision {
         tokio::spawn(async move {
             while !mutation::is_on(Mutation::RestartWithoutDrain) {
                 tokio::time::sleep(Duration::from_millis(limits::PARTITION_RESTART_DELAY_MS)).await;
-                match flush(&context).await {
+                match context.database.flush().await {
                     Ok(()) => break,
                     Err(error) => {
                         let (region, error) = (context.identity.region, error_chain(&error));
@@ -160,32 +158,5 @@ impl Supervision {
         let region = self.context.identity.region;
         tracing::error!(%region, %partition, %error, "failed to load the partition; retrying");
         self.schedule_restart(myself, partition, error);
-    }
-}
-
-/// Waits until every write previously submitted to the committer has either succeeded or definitely
-/// failed.
-///
-/// # Errors
-/// Fails if the outcome of those writes cannot be determined yet.
-pub(crate) async fn flush(context: &NodeContext) -> Result<(), StoreError> {
-    let (done, done_rx) = oneshot::channel();
-    let callback = Box::new(move |result| {
-        let _ = done.send(result);
-    });
-    // An empty write set acts as a barrier behind earlier submissions. Its result is irrelevant,
-    // unless it was never queued.
-    context
-        .committer
-        .submit(WriteSet::new(), Durability::Synced, callback);
-    if let Ok(Err(error @ StoreError::Overloaded { .. })) = done_rx.await {
-        return Err(error);
-    }
-    // A write reported as failed may have reached the disk, which only becomes visible after
-    // reopening the store.
-    let store = Arc::clone(&context.store);
-    match context.blocking.run(move || store.recover()).await {
-        Ok(recovered) => recovered.map(drop),
-        Err(_) => Err(StoreError::Closed), // The runtime is shutting down.
     }
 }

@@ -5,9 +5,9 @@ use std::pin::pin;
 use futures_util::FutureExt as _;
 
 use super::*;
-use crate::context::peer_node::PeerNode;
 use crate::peers::kit_test::{MemoryConnection, REGION, connect_to, memory_stream, node_id};
 use crate::ports::link_conformance::within;
+use crate::topology::peer_node::PeerNode;
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 

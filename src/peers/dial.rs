@@ -13,13 +13,13 @@ use std::time::Duration;
 use futures_util::future::join;
 use tokio::time::{sleep, timeout};
 
-use crate::context::peer_node::PeerNode;
 use crate::peers::connection::PeerConnection;
 use crate::peers::error::ConnectionError;
 use crate::peers::service::PeerService;
 use crate::peers::{Shared, handshake};
 use crate::ports::error_chain;
 use crate::ports::link::{Connection, DialTarget, LinkError, Stream};
+use crate::topology::peer_node::PeerNode;
 use crate::wire::messages::Introduction;
 
 /// Time that a connection must stay up before the reconnect backoff resets.

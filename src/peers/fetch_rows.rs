@@ -8,8 +8,6 @@ use bytes::Bytes;
 use tokio::time::timeout;
 
 use crate::context::NodeContext;
-use crate::context::peer_node::PeerNode;
-use crate::context::violations::Violation;
 use crate::model::digest::LeafId;
 use crate::model::hlc::{DriftError, check_time};
 use crate::model::ids::PartitionId;
@@ -24,6 +22,8 @@ use crate::ports::clock::Clock as _;
 use crate::ports::link::{Connection, Stream};
 use crate::ports::stall::detect_stall;
 use crate::storage::partition::{IncomingRows, PartitionPlacement, SnapshotError};
+use crate::telemetry::violations::Violation;
+use crate::topology::peer_node::PeerNode;
 use crate::wire::messages::Message;
 use crate::wire::snapshot::SnapshotId;
 
@@ -104,7 +104,7 @@ pub(crate) async fn fetch_differing_rows(
     local: &Arc<EncodedRows>,
 ) -> Result<(VersionVector, EncodedRows), FetchRowsError> {
     let local = Arc::clone(local);
-    let known = context.blocking.run(move || known_rows(&local)).await?;
+    let known = context.database.blocking.run(move || known_rows(&local)).await?;
     let wanted = RowSelection {
         leaves: leaves.clone(),
         known: known.keys().copied().collect(),
@@ -127,7 +127,7 @@ pub(crate) async fn wait_for_origin_confirmation(
     vector: &VersionVector,
 ) -> Result<(), FetchRowsError> {
     let is_unconfirmed = |last: &Dot| {
-        let confirmed_seq = context.origin_seq(&last.replica, partition);
+        let confirmed_seq = context.local_replica.origin_seq(&last.replica, partition);
         confirmed_seq.is_some_and(|confirmed_seq| confirmed_seq < last.seq)
     };
     let started = context.clock.tick();
@@ -208,7 +208,7 @@ impl RowFetch {
             let result = incoming.receive(&bytes);
             (incoming, result)
         };
-        let (incoming, result) = context.blocking.run(validate).await?;
+        let (incoming, result) = context.database.blocking.run(validate).await?;
         result?;
         check_time(context.clock.now(), incoming.latest_time())?;
         self.incoming = Some(incoming);

@@ -3,12 +3,12 @@
 
 use tokio::time::timeout;
 
-use crate::context::peer_node::PeerNode;
 use crate::model::ids::{ClusterName, NodeId, RegionId};
 use crate::peers::HANDSHAKE_TIMEOUT;
 use crate::peers::error::ConnectionError;
 use crate::peers::streams::{next, open, unexpected};
 use crate::ports::link::{Connection, DialTarget, PeerIdentity, Stream};
+use crate::topology::peer_node::PeerNode;
 use crate::wire::messages::{Introduction, Message, PROTOCOL_VERSION, PROTOCOL_VERSION_MIN};
 
 /// Reason for rejecting a peer.

@@ -11,7 +11,6 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use tokio::sync::{Semaphore, mpsc};
 
-use crate::context::peer_node::PeerNode;
 use crate::model::ids::{Incarnation, NodeId, PartitionCount, PartitionId};
 use crate::model::limits;
 use crate::peers::connection::PeerConnection;
@@ -26,6 +25,7 @@ use crate::ports::link::{
     CloseCode, Connection, DialTarget, FrameReceiver, FrameSender, LinkError, Network, PeerIdentity, Stream,
 };
 use crate::ports::link_conformance::within;
+use crate::topology::peer_node::PeerNode;
 use crate::transport::QuicNetwork;
 use crate::transport::test_cluster::Cluster;
 use crate::wire::messages::{Introduction, Message, PROTOCOL_VERSION};

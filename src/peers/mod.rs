@@ -21,6 +21,7 @@ pub(crate) mod error;
 pub(crate) mod fetch_rows;
 mod handshake;
 pub(crate) mod query;
+pub mod request_handler;
 mod responses;
 mod serve;
 pub(crate) mod serve_rows;
@@ -42,13 +43,13 @@ use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 use tokio::task::JoinSet;
 
-use crate::context::peer_node::PeerNode;
 use crate::model::ids::{NodeId, PartitionId, RegionId};
 use crate::peers::connection::PeerConnection;
 use crate::peers::dial::Dialer;
 use crate::ports::clock::Clock;
 use crate::ports::entropy::Entropy;
 use crate::ports::link::{Connection, DialTarget, Network};
+use crate::topology::peer_node::PeerNode;
 use crate::wire::messages::Introduction;
 
 pub(crate) use error::CallError;

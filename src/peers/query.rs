@@ -1,14 +1,11 @@
 //! Request-response exchanges that each use a dedicated stream, so that a large or slow response
 //! does not block other requests.
 
-use std::sync::Weak;
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use tokio::time::{Instant, timeout_at};
 
-use crate::context::NodeContext;
-use crate::context::peer_node::PeerNode;
 use crate::model::ids::PartitionId;
 use crate::model::limits;
 use crate::peers::connection::check_length;
@@ -123,19 +120,6 @@ async fn send_response(
         Err(cause) => Err(cause.into_message()),
     };
     sender.send(Message::ResponseEnd(end).encode()).await
-}
-
-/// Executes an encoded [`PeerRequest`](crate::wire::requests::PeerRequest) from another node in the
-/// same way as a client request. Used for requests on both multiplexed and dedicated streams.
-pub(crate) async fn execute(
-    context: &NodeContext,
-    from: PeerNode,
-    request: &[u8],
-) -> Result<Bytes, HandlerError> {
-    let service = context.peer_handler.get().and_then(Weak::upgrade);
-    let service = service.ok_or_else(|| HandlerError("this node is starting or shutting down".to_owned()))?;
-    let result = service.handle_peer_request(from, request).await;
-    result.map_err(|error| HandlerError(error_chain(&error)))
 }
 
 /// Fetches the durably applied version vectors of `partitions` from a node in another region. An

@@ -6,7 +6,6 @@ use std::sync::Arc;
 use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 
-use crate::context::peer_node::PeerNode;
 use crate::model::ids::NodeId;
 use crate::model::limits;
 use crate::peers::error::ConnectionError;
@@ -14,6 +13,7 @@ use crate::peers::responses::Responder;
 use crate::peers::{PeerSet, Shared, handshake};
 use crate::ports::error_chain;
 use crate::ports::link::{CloseCode, Connection, LinkError, Stream};
+use crate::topology::peer_node::PeerNode;
 use crate::wire::messages::{Introduction, Message};
 
 impl Shared {

@@ -61,7 +61,7 @@ pub(crate) async fn serve(context: &NodeContext, requester: RegionId, request: M
             } => {
                 check_source(context, requester, partition)?;
                 if has_differed {
-                    context.scrub().suspect.insert(partition);
+                    context.scrub.progress().suspect.insert(partition);
                 }
                 send_digest(context, stream, partition, sums).await
             }
@@ -105,14 +105,14 @@ async fn send_digest(
     partition: PartitionId,
     sums: Vec<Option<u64>>,
 ) -> Result<(), ServeError> {
-    let store = Arc::clone(&context.store);
+    let store = Arc::clone(&context.database.store);
     let read = move || -> Result<Message, ReadError> {
         let local = Scrub::open(store.as_ref(), partition)?;
         let leaves = local.digest.leaves_in_differing_groups(&sums);
         let vector = local.vector;
         Ok(Message::Digest { vector, leaves })
     };
-    let digest = context.blocking.run(read).await??;
+    let digest = context.database.blocking.run(read).await??;
     Ok(stream.sender.send(digest.encode()).await?)
 }
 
@@ -123,10 +123,15 @@ async fn send_rows(
     snapshot: SnapshotId,
     wanted: RowSelection,
 ) -> Result<(), ServeError> {
-    let store = Arc::clone(&context.store);
+    let store = Arc::clone(&context.database.store);
     let open = move || SnapshotSource::open(store.as_ref(), partition, snapshot);
     let held = context.groups.replica_generation(partition);
-    let mut source = context.blocking.run(open).await??.for_remote_region(wanted);
+    let mut source = context
+        .database
+        .blocking
+        .run(open)
+        .await??
+        .for_remote_region(wanted);
     // Between the steps of a merge, the rows are ahead of their version vector.
     if held.is_none() || context.groups.replica_generation(partition) != held {
         return Err(ServeError::Closed);
@@ -140,7 +145,7 @@ async fn send_rows(
             (source, frame)
         };
         let frame;
-        (source, frame) = context.blocking.run_background(read).await?;
+        (source, frame) = context.database.blocking.run_background(read).await?;
         // Exclude the time spent sending.
         let elapsed = context.clock.tick().duration_since(started);
         if let Some((frame, is_last)) = frame? {

@@ -6,11 +6,11 @@ use std::sync::Arc;
 use async_trait::async_trait;
 use bytes::Bytes;
 
-use crate::context::peer_node::PeerNode;
 use crate::model::ids::{NodeId, PartitionId};
 use crate::model::limits;
 use crate::peers::error::ConnectionError;
 use crate::ports::link::{Connection, Stream};
+use crate::topology::peer_node::PeerNode;
 use crate::wire::messages::{Introduction, Message};
 
 /// Human-readable error returned to the peer when its request fails.

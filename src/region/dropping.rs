@@ -21,7 +21,6 @@ use crate::model::ids::PartitionId;
 use crate::model::limits;
 use crate::model::mutation::{self, Mutation};
 use crate::model::partition_set::PartitionSet;
-use crate::partition::supervisor::flush;
 use crate::ports::store::{Durability, Family, StoreError, WriteSet};
 use crate::raft::Group;
 use crate::region::multi_raft::MultiRaft;
@@ -67,7 +66,11 @@ impl MultiRaft {
             state.unplanned()
         };
         let has_data = |partition: &PartitionId| {
-            let applied = self.context.store.get(Family::Raft, &raft::applied(*partition));
+            let applied = self
+                .context
+                .database
+                .store
+                .get(Family::Raft, &raft::applied(*partition));
             self.context.groups.has_replica(*partition) || applied.is_ok_and(|applied| applied.is_some())
         };
         unplanned.iter().filter(has_data).collect()
@@ -113,7 +116,11 @@ impl MultiRaft {
             return Some(divergence.leader);
         }
         if mutation::is_on(Mutation::DropReplicaUnconfirmed) {
-            let vote = self.context.store.get(Family::Raft, &raft::vote(partition));
+            let vote = self
+                .context
+                .database
+                .store
+                .get(Family::Raft, &raft::vote(partition));
             return decode_vote(&vote.ok()??).ok();
         }
         for _ in 0..CONFIRM_ATTEMPTS_MAX {
@@ -132,7 +139,7 @@ pub(super) async fn drop_replica(raft: &MultiRaft, partition: PartitionId) {
     let (context, region) = (&raft.context, raft.context.identity.region);
     context.groups.set_dropping(partition, true);
     // Wake requests waiting on this replica so that they retry on another node.
-    context.publish_residency(partition);
+    context.partitions.publish_residency(partition, &context.groups);
     let handle = &raft.partitions[usize::from(partition.0)];
     // A permanently failed actor has also stopped writing.
     while !handle.leave().await && !handle.is_abandoned() {
@@ -155,13 +162,13 @@ pub(super) async fn drop_replica(raft: &MultiRaft, partition: PartitionId) {
         context.groups.set_held(partition, false);
     }
     context.groups.set_dropping(partition, false);
-    context.publish_residency(partition);
+    context.partitions.publish_residency(partition, &context.groups);
     raft.lock().groups[usize::from(partition.0)].is_leaving = false;
 }
 
 /// Waits until every write submitted to the committer has succeeded or definitely failed.
 async fn wait_for_store(context: &NodeContext, partition: PartitionId) {
-    while let Err(error) = flush(context).await {
+    while let Err(error) = context.database.flush().await {
         let region = context.identity.region;
         tracing::warn!(%region, %partition, %error, "replica removal is waiting for the store to recover");
         tokio::time::sleep(Duration::from_millis(limits::STORE_REOPEN_INTERVAL_MS)).await;
@@ -176,15 +183,16 @@ async fn remove(
 ) -> Result<(), SnapshotError> {
     // The runtime is shutting down.
     let closed = |_| SnapshotError::from(StoreError::Closed);
-    let store = Arc::clone(&context.store);
+    let store = Arc::clone(&context.database.store);
     let start = context
+        .database
         .blocking
         .run(move || ReplicaDrop::start(store.as_ref(), partition, leader));
     let (mut dropping, first) = start.await.map_err(closed)??;
     write(context, first, Durability::Synced).await?;
     loop {
-        let store = Arc::clone(&context.store);
-        let next_step = context.blocking.run(move || {
+        let store = Arc::clone(&context.database.store);
+        let next_step = context.database.blocking.run(move || {
             let step = dropping.step(store.as_ref());
             (dropping, step)
         });
@@ -202,6 +210,6 @@ async fn remove(
 async fn write(context: &NodeContext, set: WriteSet, durability: Durability) -> Result<(), StoreError> {
     let (done, written) = oneshot::channel();
     let callback = Box::new(move |result| drop(done.send(result)));
-    context.committer.submit(set, durability, callback);
+    context.database.committer.submit(set, durability, callback);
     written.await.unwrap_or(Err(StoreError::Closed))
 }

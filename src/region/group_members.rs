@@ -7,12 +7,12 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 
-use crate::context::views::{NodeState, NodesView, RegionNodeView};
 use crate::model::consensus::{GroupMembers, MemberId, Members, NodeRole, REGION_GROUP, Voters};
 use crate::model::ids::NodeId;
 use crate::model::partition_set::PartitionSet;
 use crate::model::raft::RaftNodeId;
 use crate::region::multi_raft::MultiRaft;
+use crate::region::nodes_view::{NodeState, NodesView, RegionNodeView};
 use crate::wire::group::{GroupRequest, GroupResponse, LedGroup};
 
 /// Timeout for querying the memberships of the groups that a node leads.

@@ -11,9 +11,8 @@ use std::time::Duration;
 use futures_util::future::try_join_all;
 use tokio::time::{sleep, timeout};
 
-use crate::context::admissions::Admission;
-use crate::context::errors::RegionError;
-use crate::context::homes::check_home;
+use crate::admission::Admission;
+use crate::model::errors::RegionError;
 use crate::model::idempotency::WriteResult;
 use crate::model::ids::{Namespace, NodeId, PartitionId};
 use crate::model::limits;
@@ -74,10 +73,13 @@ impl MultiRaft {
     /// configuration change committed before the call.
     async fn confirm_home(&self, namespace: &Namespace, scope: PartitionScope) -> Result<(), RegionError> {
         if !mutation::is_on(Mutation::CheckHomeLocally) {
-            let configuration = self.context.home_partition(namespace);
+            let configuration = self.context.homes.setting_partition(namespace);
             self.catch_up_with_leader(configuration).await?;
         }
-        check_home(&self.context, namespace, scope).map_err(|error| RegionError::NotHome(error.to_string()))
+        self.context
+            .homes
+            .check(namespace, scope)
+            .map_err(|error| RegionError::NotHome(error.to_string()))
     }
 
     pub(super) fn not_leader(&self, partition: PartitionId) -> RegionError {

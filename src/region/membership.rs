@@ -233,7 +233,7 @@ impl MultiRaft {
     /// unable to find this out again, because all of its known peers may have left.
     fn persist_removal_status(&self, is_removed: bool) {
         let key = meta::expelled();
-        let stored = self.context.store.get(Family::Meta, &key);
+        let stored = self.context.database.store.get(Family::Meta, &key);
         if stored.is_ok_and(|stored| stored.is_some() != is_removed) {
             let mut set = WriteSet::new();
             if is_removed {
@@ -245,7 +245,10 @@ impl MultiRaft {
             }
             // The next membership check retries the write if it failed.
             let done = Box::new(|_: Result<(), StoreError>| ());
-            self.context.committer.submit(set, Durability::Synced, done);
+            self.context
+                .database
+                .committer
+                .submit(set, Durability::Synced, done);
         }
     }
 
@@ -253,7 +256,11 @@ impl MultiRaft {
     /// replicas in the background and forwards requests until then.
     pub async fn catch_up(&self) {
         let region = self.context.identity.region;
-        let applied = self.context.store.get(Family::Raft, &raft::applied(REGION_GROUP));
+        let applied = self
+            .context
+            .database
+            .store
+            .get(Family::Raft, &raft::applied(REGION_GROUP));
         if !self.initial_members.is_empty() || applied.is_ok_and(|applied| applied.is_some()) {
             return;
         }

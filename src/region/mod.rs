@@ -31,6 +31,7 @@ mod leadership_transfer;
 mod membership;
 mod multi_raft;
 mod node_health;
+pub mod nodes_view;
 mod pauses;
 pub mod peer_calls;
 pub(crate) mod peers;

@@ -57,7 +57,7 @@ async fn exchange(raft: &MultiRaft, node: NodeId) -> bool {
     let request = GroupRequest::Pauses(raft.context.pauses.all());
     match raft.send_rpc(member, ANY_PARTITION, request, TIMEOUT).await {
         Ok(GroupResponse::Pauses(known)) => {
-            raft.context.pauses.merge(&raft.context, known);
+            raft.context.pauses.merge(known);
             true
         }
         Ok(_) | Err(_) => false,
@@ -70,7 +70,7 @@ impl MultiRaft {
         &self,
         pauses: Vec<(crate::model::ids::RegionId, LinkPause)>,
     ) -> GroupResponse {
-        self.context.pauses.merge(&self.context, pauses);
+        self.context.pauses.merge(pauses);
         GroupResponse::Pauses(self.context.pauses.all())
     }
 }

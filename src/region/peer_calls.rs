@@ -8,7 +8,6 @@ use bytes::Bytes;
 use futures_util::future::join_all;
 use tokio::time::{Instant, sleep};
 
-use crate::context::peer_node::PeerNode;
 use crate::model::consensus::cover::cover;
 use crate::model::consensus::liveness::HEARTBEAT_INTERVAL_MS;
 use crate::model::consensus::{MemberId, REGION_GROUP};
@@ -18,9 +17,10 @@ use crate::model::limits;
 use crate::model::partition_set::PartitionSet;
 use crate::model::raft::RaftIndex;
 use crate::peers::service::HandlerError;
-use crate::peers::{CallError, PeerConnections, query};
+use crate::peers::{CallError, PeerConnections};
 use crate::ports::link::Connection;
 use crate::region::multi_raft::MultiRaft;
+use crate::topology::peer_node::PeerNode;
 use crate::wire::group::{Appended, GroupRequest, GroupResponse};
 
 /// Threshold for detecting slow followers. A follower counts as slow if it was sent an entry at
@@ -281,7 +281,10 @@ impl MultiRaft {
         request: &[u8],
     ) -> Result<Bytes, HandlerError> {
         let region = self.context.identity.region;
-        query::execute(&self.context, PeerNode { region, node: from }, request).await
+        self.context
+            .peer_handler
+            .execute(PeerNode { region, node: from }, request)
+            .await
     }
 }
 

@@ -12,8 +12,6 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use tokio::time::{MissedTickBehavior, interval};
 
-use crate::context::node_table::NodeTable;
-use crate::context::peer_node::PeerNode;
 use crate::model::consensus::liveness::HEARTBEAT_INTERVAL_MS;
 use crate::model::ids::{NodeId, PartitionCount, PartitionId};
 use crate::peers::error::ConnectionError;
@@ -25,6 +23,8 @@ use crate::ports::error_chain;
 use crate::ports::link::{Connection, FrameReceiver, FrameSender, Stream};
 use crate::region::bootstrap::{BootstrapHandle, BootstrapQueries};
 use crate::region::multi_raft::MultiRaft;
+use crate::topology::node_table::NodeTable;
+use crate::topology::peer_node::PeerNode;
 use crate::wire::group::GroupResponse;
 use crate::wire::heartbeat::NodeHeartbeat;
 use crate::wire::messages::{Introduction, Message};

@@ -145,7 +145,7 @@ impl MultiRaft {
 
     fn start_incarnation(&self, survey: &Survey) -> Rejoin {
         // One value per process, so that all groups choose the same incarnation.
-        survey.start_incarnation(self.earliest_incarnation, self.context.boot_id)
+        survey.start_incarnation(self.earliest_incarnation, self.context.identity.boot_id)
     }
 
     /// Stores the vote of `rejoin` and lets the node take part in the group. Returns false if the

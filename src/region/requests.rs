@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use crate::context::admissions::Admission;
-use crate::context::errors::RegionError;
+use crate::admission::Admission;
 use crate::model::consensus::REGION_GROUP;
+use crate::model::errors::RegionError;
 use crate::model::idempotency::WriteResult;
 use crate::model::ids::{NodeId, PartitionId};
 use crate::model::limits;
@@ -100,7 +100,7 @@ impl MultiRaft {
     /// so its readers do not check that it exists.
     pub async fn wait_applied(&self, partition: PartitionId, index: RaftIndex) {
         let is_droppable = partition != REGION_GROUP;
-        let is_applied = |view: &crate::context::partition_table::PartitionView| {
+        let is_applied = |view: &crate::topology::partition_table::PartitionView| {
             view.raft_applied >= index || (is_droppable && !self.context.groups.holds(partition))
         };
         self.context.partitions.wait_until(partition, is_applied).await;

@@ -10,7 +10,6 @@ use crate::model::consensus::REGION_GROUP;
 use crate::model::consensus::liveness::HEARTBEAT_INTERVAL_MS;
 use crate::model::ids::{NodeId, PartitionId};
 use crate::model::limits;
-use crate::partition::supervisor::flush;
 use crate::ports::error_chain;
 use crate::raft::{Group, GroupNetwork, GroupParts};
 use crate::region::dropping::{drop_replica, drop_surplus_replicas};
@@ -154,7 +153,7 @@ async fn maintenance_loop(raft: Arc<MultiRaft>) {
 fn truncate_large_logs(raft: &MultiRaft) {
     let partitions = raft.context.partitions.ids();
     for group in partitions.filter_map(|partition| raft.group(partition)) {
-        let partition_bytes = || raft.context.usage.footprint(group.partition());
+        let partition_bytes = || raft.context.quotas.usage.footprint(group.partition());
         if let Some(index) = group.oversized_through(partition_bytes) {
             tokio::spawn(async move { group.truncate_log_through(index).await });
         }
@@ -234,7 +233,7 @@ async fn run(raft: Arc<MultiRaft>, partition: PartitionId) {
         backoff = (backoff * 2).min(RESTART_BACKOFF_MAX);
         // Openraft must not read the log while a write with an unknown outcome could still appear
         // in it, or it would reuse a log ID.
-        while let Err(error) = flush(&raft.context).await {
+        while let Err(error) = raft.context.database.flush().await {
             let error = error_chain(&error);
             tracing::warn!(%region, %partition, %error, "Raft group restart is waiting for the store to recover");
             tokio::time::sleep(Duration::from_millis(limits::STORE_REOPEN_INTERVAL_MS)).await;
@@ -260,9 +259,9 @@ fn parts(raft: &Arc<MultiRaft>, partition: PartitionId, machine: &Arc<PartitionM
         partition,
         local_id: raft.local_id,
         initial_members: raft.initial_members.clone(),
-        store: Arc::clone(&context.store),
-        committer: Arc::clone(&context.committer),
-        blocking: context.blocking,
+        store: Arc::clone(&context.database.store),
+        committer: Arc::clone(&context.database.committer),
+        blocking: context.database.blocking,
         entropy: Arc::clone(&context.entropy),
         network: Arc::<MultiRaft>::clone(raft) as Arc<dyn GroupNetwork>,
         machine: Arc::<PartitionMachine>::clone(machine),

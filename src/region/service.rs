@@ -9,7 +9,6 @@ use bytes::Bytes;
 use parking_lot::{Mutex, RwLock};
 
 use crate::context::NodeContext;
-use crate::context::violations::Violation;
 use crate::model::consensus::recovery::LogPosition;
 use crate::model::consensus::{Epoch, MemberId};
 use crate::model::hlc::Hlc;
@@ -22,6 +21,7 @@ use crate::raft::{CommittedEntry, GroupMachine, GroupNetwork, GroupRpcError, Raf
 use crate::region::divergence::Divergence;
 use crate::region::multi_raft::MultiRaft;
 use crate::storage::partition::{PartitionPlacement, SnapshotError, SnapshotReceiver};
+use crate::telemetry::violations::Violation;
 use crate::wire::group::{CommittedUpto, GroupRequest, GroupResponse};
 use crate::wire::raft::StoredVote;
 use crate::wire::snapshot::SnapshotId;
@@ -123,7 +123,7 @@ impl GroupNetwork for MultiRaft {
         };
         if response.is_err() && matches!(request, GroupRequest::Install { .. }) {
             // If the local rows are corrupt, every snapshot is rejected until a scrub finds them.
-            self.context.scrub().suspect.insert(partition);
+            self.context.scrub.progress().suspect.insert(partition);
         }
         let response = response.map_err(|error| GroupRpcError(error.reason))?;
         if matches!(response, GroupResponse::Installed(_)) {
@@ -268,7 +268,7 @@ impl GroupMachine for PartitionMachine {
             partition: self.handle.partition(),
             count: self.context.identity.partitions,
         };
-        let store = Arc::clone(&self.context.store);
+        let store = Arc::clone(&self.context.database.store);
         let work = move || {
             let mut receiver = match receiver {
                 Some(receiver) => receiver,
@@ -282,7 +282,7 @@ impl GroupMachine for PartitionMachine {
             Ok::<_, SnapshotError>((receiver, next_chunk))
         };
         let not_applied = |error: &dyn std::error::Error| RaftApplyError(error_chain(error));
-        let staged = self.context.blocking.run(work).await;
+        let staged = self.context.database.blocking.run(work).await;
         let staged = staged.map_err(|error| not_applied(&error))?;
         let (receiver, next_chunk) = staged.map_err(|error| not_applied(&error))?;
         self.put_receiver(id, receiver);

@@ -4,7 +4,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use crate::context::peer_region::PeerRegion;
 use crate::model::coverage::CoverageReport;
 use crate::model::ids::PartitionId;
 use crate::model::limits;
@@ -19,6 +18,7 @@ use crate::ports::clock::Clock as _;
 use crate::replication::leading;
 use crate::replication::links::{Links, Peer};
 use crate::replication::shipper::ShipperMessage;
+use crate::topology::peer_region::PeerRegion;
 use crate::wire::codec::DecodeError;
 use crate::wire::messages::{Heartbeat, Ping};
 
@@ -84,7 +84,7 @@ impl Links {
         peer.region.on_vectors(
             &peer.link,
             self.context.clock.tick(),
-            self.context.peer_timeout_ms(),
+            self.context.peers.timeout_ms(),
             &self.context.partitions,
             vectors.iter().map(|(partition, vector)| (*partition, vector)),
         );
@@ -145,7 +145,7 @@ impl Links {
     ) {
         // The peer's list may contain duplicates.
         let busy: BTreeSet<PartitionId> = heartbeat.busy.into_iter().collect();
-        let is_ours = |ping: &Ping| ping.boot_id == self.context.boot_id;
+        let is_ours = |ping: &Ping| ping.boot_id == self.context.identity.boot_id;
         let after = heartbeat
             .echo
             .filter(is_ours)
@@ -188,11 +188,15 @@ impl Links {
             dot.replica.region == self.context.identity.region
                 || (is_steady
                     && dot.replica.region != peer
-                    && self.context.peer(&dot.replica.region).is_none_or(|origin| {
-                        !origin.is_paused_at_either_end()
-                            && !origin.is_quarantined(now)
-                            && !origin.is_reachable(now, self.context.peer_timeout_ms())
-                    }))
+                    && self
+                        .context
+                        .peers
+                        .region(&dot.replica.region)
+                        .is_none_or(|origin| {
+                            !origin.is_paused_at_either_end()
+                                && !origin.is_quarantined(now)
+                                && !origin.is_reachable(now, self.context.peers.timeout_ms())
+                        }))
         };
         let is_quarantined = holder.is_quarantined(now);
         let (mut totals, mut led) = (Totals::default(), Vec::new());
@@ -247,7 +251,7 @@ impl Links {
         missing: VersionVector,
         losses: &mut LossDetector,
     ) -> VersionVector {
-        let local = self.context.replica(partition);
+        let local = self.context.local_replica.replica_for(partition);
         let is_local = |dot: &Dot| dot.replica == local;
         if self.context.groups.is_single_node() {
             return missing;

@@ -3,36 +3,20 @@
 
 use std::collections::BTreeMap;
 use std::marker::PhantomData;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use ractor::{Actor, ActorProcessingErr, ActorRef};
-use tokio::sync::{Notify, Semaphore, mpsc};
+use tokio::sync::mpsc;
 
+use crate::catalog::access::AccessRules;
 use crate::config::ReplicationOptions;
-use crate::context::access::{AccessCatalog, AccessRules};
-use crate::context::admissions::Admissions;
-use crate::context::chunk_sweeps::ChunkSweeps;
-use crate::context::counts::{ConflictCounts, Counter};
-use crate::context::failures::Failures;
-use crate::context::group_table::{GroupTable, GroupView};
-use crate::context::health::HealthMonitor;
-use crate::context::homes::Homes;
-use crate::context::local_replica::LocalReplicaId;
-use crate::context::namespace_usage::UsageTable;
-use crate::context::namespaces::NamespaceCatalog;
-use crate::context::new_references::ReferenceQueue;
-use crate::context::node_table::NodeTable;
-use crate::context::partition_table::PartitionTable;
-use crate::context::pauses::PauseTable;
-use crate::context::peer_region::{LinkSettings, PeerRegion};
-use crate::context::tracer::{TraceOptions, Tracer};
-use crate::context::{NodeContext, NodeIdentity};
+use crate::context::{ContextParts, NodeContext, build_context};
 use crate::model::change::{Change, Commit, Delta};
 use crate::model::digest::RowHasher;
 use crate::model::health::HealthThresholds;
-use crate::model::hlc::{Hlc, HybridClock, WallTime};
+use crate::model::hlc::{Hlc, WallTime};
 use crate::model::ids::{Key, LogIndex, NodeId, PartitionCount, PartitionId, RegionId, SubKey};
 use crate::model::limits;
 use crate::model::pauses::LinkPauses;
@@ -52,7 +36,12 @@ use crate::ports::store::{Committer, Completion, Durability, WriteSet};
 use crate::replication::links::{Links, Peer};
 use crate::replication::shipper::{ShipperHandle, ShipperMessage};
 use crate::storage::partition::{EntryBuilder, StoredRows, load};
-use crate::storage::{MemoryChunks, MemoryStore, NodeChunks};
+use crate::storage::{Database, MemoryChunks, MemoryStore};
+use crate::telemetry::tracer::TraceOptions;
+use crate::topology::group_table::{GroupTable, GroupView};
+use crate::topology::identity::NodeIdentity;
+use crate::topology::node_table::NodeTable;
+use crate::topology::peer_region::{LinkSettings, PeerRegion};
 use crate::wire::messages::Message;
 
 pub(crate) use crate::model::samples_test::dot;
@@ -197,6 +186,7 @@ impl TestNode {
             node: "us-1".parse().unwrap(),
             partitions,
             incarnation: dot.replica.incarnation,
+            boot_id: 7,
         };
         let groups = match nodes {
             1 => GroupTable::single_node(identity.node, partitions),
@@ -205,46 +195,26 @@ impl TestNode {
         let store = Arc::new(MemoryStore::new());
         let clock = Arc::new(ManualClock::default());
         let chunks = MemoryChunks::open(Arc::default(), Arc::<ManualClock>::clone(&clock));
-        let rows = Arc::<MemoryStore>::clone(&store);
-        let chunks = NodeChunks::new(
-            Arc::new(chunks),
-            rows,
-            Arc::new(NoopCommitter),
-            BlockingWork::Inline,
-        );
         let peers = peer_regions.iter();
         let peers = peers.map(|(region, nodes)| peer_region(region.parse().unwrap(), *nodes, partitions));
-        let local = (identity.region, identity.node);
-        let entropy = Arc::new(SeededEntropy::new(1));
-        let tracer = Tracer::new(
-            TraceOptions::default(),
-            local,
-            Arc::<ManualClock>::clone(&clock),
-            entropy,
-        );
-        let context = Arc::new(NodeContext {
-            salvage: Default::default(),
+        let parts = ContextParts {
             identity,
-            local_replica: LocalReplicaId::new(dot.replica, true),
-            hybrid_clock: HybridClock::default(),
-            namespaces: NamespaceCatalog::load(store.as_ref()).unwrap(),
-            access: AccessCatalog::load(
-                store.as_ref(),
-                AccessRules::default(),
-                Tick::default(),
-                Arc::default(),
-            )
-            .unwrap(),
+            started_at: Tick::default(),
+            is_replica_id_confirmed: true,
+            tracing: TraceOptions::default(),
+            access: AccessRules::default(),
             audit: None,
             clock: Arc::new(ClusterClock::new(
                 Arc::<ManualClock>::clone(&clock),
                 Duration::ZERO,
             )),
             entropy: Arc::new(SeededEntropy::new(1)),
-            store,
-            committer: Arc::new(NoopCommitter),
-            chunks,
-            blocking: BlockingWork::Inline,
+            database: Database {
+                store,
+                committer: Arc::new(NoopCommitter),
+                blocking: BlockingWork::Inline,
+            },
+            chunks: Arc::new(chunks),
             replication: ReplicationOptions {
                 batch_delay: Duration::from_millis(10),
                 batch_changes: 100,
@@ -255,33 +225,14 @@ impl TestNode {
                 log_retention_bytes: u64::MAX,
             },
             peers: peers.collect(),
-            pauses: PauseTable::new(LinkPauses::default()),
-            failures: Failures::default(),
-            health: HealthMonitor::new(HealthThresholds::default(), Tick::default()),
-            partitions: PartitionTable::new(partitions),
-            usage: UsageTable::new(partitions),
-            admissions: Admissions::default(),
-            conflicts: ConflictCounts::default(),
-            read_failovers: Counter::default(),
-            violations: Arc::default(),
-            tracer: Arc::new(tracer),
-            peer_handler: OnceLock::new(),
-            homes: Homes::default(),
-            fetch_permits: Semaphore::new(limits::FETCHES_MAX),
-            resync_progress: parking_lot::Mutex::default(),
-            scrub: parking_lot::Mutex::default(),
-            scrub_requested: Notify::new(),
-            acknowledged: Notify::new(),
-            sweeps: ChunkSweeps::default(),
-            new_references: ReferenceQueue::default(),
-            missing_chunks: parking_lot::Mutex::default(),
-            lifecycle_expirations: Default::default(),
-            boot_id: 7,
+            pauses: LinkPauses::default(),
+            health: HealthThresholds::default(),
             nodes: Arc::new(NodeTable::new([])),
             membership: None,
             raft_entries_retained: limits::RAFT_ENTRIES_RETAINED,
             groups: Arc::new(groups),
-        });
+        };
+        let context = Arc::new(build_context(parts).unwrap());
         let queues = partitions
             .ids()
             .map(|partition| context.partitions.queue(partition));
@@ -291,7 +242,7 @@ impl TestNode {
             handles.map(|(partition, mailbox)| PartitionHandle::new(partition, Arc::clone(mailbox)));
         let handles: Vec<_> = handles.collect();
         let (mut shippers, mut shipping) = (Vec::new(), BTreeMap::new());
-        for link in context.peers.iter().flat_map(|peer| peer.links()) {
+        for link in context.peers.links() {
             let (actor, recorded) = probe().await;
             shippers.push(ShipperHandle::new(link.peer(), actor));
             shipping.insert(link.peer().node, recorded);
@@ -384,7 +335,7 @@ impl TestNode {
     }
 
     fn change(&self, partition: PartitionId, change: impl FnOnce(&mut EntryBuilder<'_>)) {
-        let (store, hasher) = (self.context.store.as_ref(), RowHasher::default());
+        let (store, hasher) = (self.context.database.store.as_ref(), RowHasher::default());
         let mut loaded = load(store, partition, &hasher, self.context.clock.now()).unwrap();
         let rows = StoredRows { store, partition };
         let mut builder = EntryBuilder::new(loaded.state, &rows);

@@ -9,8 +9,6 @@ use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 
 use crate::context::NodeContext;
-use crate::context::link::{Link, QUARANTINE};
-use crate::context::peer_node::PeerNode;
 use crate::model::hlc::WallTime;
 use crate::model::ids::PartitionId;
 use crate::model::limits;
@@ -18,6 +16,8 @@ use crate::model::vector::VersionVector;
 use crate::partition::Receipts;
 use crate::ports::clock::Clock as _;
 use crate::ports::link::{FrameSender, LinkError};
+use crate::topology::link::{Link, QUARANTINE};
+use crate::topology::peer_node::PeerNode;
 use crate::wire::messages::{Message, Rewind, RewindReason, TracedCommit};
 
 #[derive(Default)]

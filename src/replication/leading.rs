@@ -12,11 +12,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::context::NodeContext;
-use crate::context::group_table::GroupTable;
 use crate::model::hlc::Hlc;
 use crate::model::ids::PartitionId;
 use crate::model::raft::Term;
 use crate::model::replication::leadership::LeadershipClaim;
+use crate::topology::group_table::GroupTable;
 use crate::wire::messages::AppliedReport;
 
 /// Returns the term if this node leads `partition` with a valid lease.
@@ -139,8 +139,8 @@ pub(super) fn leader_claims(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::context::group_table::GroupView;
     use crate::model::ids::{NodeId, PartitionCount};
+    use crate::topology::group_table::GroupView;
 
     const P: PartitionId = PartitionId(0);
     const Q: PartitionId = PartitionId(1);

@@ -8,14 +8,10 @@ use std::sync::Arc;
 use async_trait::async_trait;
 
 use crate::context::NodeContext;
-use crate::context::link::Link;
-use crate::context::peer_node::PeerNode;
-use crate::context::peer_region::PeerRegion;
 use crate::partition::PartitionHandle;
 use crate::peers::error::ConnectionError;
-use crate::peers::serve_rows;
 use crate::peers::streams::{next, unexpected};
-use crate::peers::{PeerService, query};
+use crate::peers::{PeerService, query, serve_rows};
 use crate::ports::clock::Clock as _;
 use crate::ports::error_chain;
 use crate::ports::link::{Connection, Stream};
@@ -23,6 +19,9 @@ use crate::replication::heartbeats::ReportedState;
 use crate::replication::leading;
 use crate::replication::serve_fetch::{self, FetchSpan};
 use crate::replication::shipper::{self, ShipperHandle, ShipperMessage};
+use crate::topology::link::Link;
+use crate::topology::peer_node::PeerNode;
+use crate::topology::peer_region::PeerRegion;
 use crate::wire::messages::{Introduction, Message};
 
 /// Peer service for nodes in other regions.
@@ -59,7 +58,7 @@ impl Drop for InboundGuard<'_> {
 
 impl Links {
     fn peer(&self, remote: &Introduction) -> Peer {
-        let region = self.context.peer(&remote.region);
+        let region = self.context.peers.region(&remote.region);
         let known = region.and_then(|region| Some((region, region.link(&remote.node)?)));
         let (region, link) = known.expect("the handshake has checked that region and node are known");
         Peer {
@@ -87,7 +86,7 @@ impl Links {
 #[async_trait]
 impl PeerService for Links {
     fn is_paused(&self, node: &PeerNode) -> bool {
-        let region = self.context.peer(&node.region);
+        let region = self.context.peers.region(&node.region);
         region.is_some_and(|region| region.is_paused())
     }
 
@@ -111,7 +110,7 @@ impl PeerService for Links {
     }
 
     fn on_outbound_error(&self, node: &PeerNode, reason: &ConnectionError) {
-        if let Some(link) = self.context.link(node) {
+        if let Some(link) = self.context.peers.link(node) {
             link.set_outbound(None);
             if !reason.is_local_close() {
                 link.record_error(error_chain(reason), reason.is_paused_by_peer());
@@ -150,9 +149,9 @@ impl PeerService for Links {
     }
 
     fn on_inbound_error(&self, node: &PeerNode, reason: &str) {
-        if let Some(link) = self.context.link(node) {
+        if let Some(link) = self.context.peers.link(node) {
             link.record_error(reason.to_owned(), false);
-        } else if let Some(region) = self.context.peer(&node.region) {
+        } else if let Some(region) = self.context.peers.region(&node.region) {
             region.record_error(reason);
         }
     }
@@ -190,7 +189,7 @@ impl PeerService for Links {
             }
             Message::StreamRequest(request) => {
                 let from = self.peer(remote).link.peer();
-                query::respond(query::execute(context, from, &request), stream).await;
+                query::respond(context.peer_handler.execute(from, &request), stream).await;
             }
             request @ (Message::GetRows { .. } | Message::GetDigest { .. }) => {
                 serve_rows::serve(context, remote.region, request, &mut stream).await;

@@ -3,8 +3,8 @@
 //! connections (`links`, `inbound`). If no log has the required commits, the partition is resynced
 //! from rows (decision 0027).
 //!
-//! [`Link`](crate::context::link::Link) holds the state for one pair of nodes, and
-//! [`PeerRegion`](crate::context::peer_region::PeerRegion) the state for a whole region. Decisions
+//! [`Link`](crate::topology::link::Link) holds the state for one pair of nodes, and
+//! [`PeerRegion`](crate::topology::peer_region::PeerRegion) the state for a whole region. Decisions
 //! about what to fetch from which region belong in `model/replication`.
 
 mod digest_alarm;

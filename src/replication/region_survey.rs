@@ -10,7 +10,6 @@ use futures_util::stream::FuturesUnordered;
 use tokio::time::timeout;
 
 use crate::context::NodeContext;
-use crate::context::violations::Violation;
 use crate::model::hlc::check_time;
 use crate::model::ids::{PartitionId, RegionId};
 use crate::model::limits;
@@ -21,6 +20,7 @@ use crate::model::vector::{Dot, VersionVector};
 use crate::peers::query::fetch_vectors;
 use crate::ports::clock::Clock as _;
 use crate::ports::link::Connection;
+use crate::telemetry::violations::Violation;
 
 /// One node's report on the partitions it leads.
 struct SurveyResponse {
@@ -44,7 +44,7 @@ impl RegionSurvey {
     /// Queries every connected node in the other regions for the partitions it leads and their
     /// version vectors.
     pub(super) async fn collect(context: &NodeContext) -> Self {
-        let links = context.peers.iter().flat_map(|peer| peer.links());
+        let links = context.peers.links();
         let limit = Duration::from_millis(limits::RESYNC_QUERY_TIMEOUT_MS);
         let mut requests: FuturesUnordered<_> = links
             .filter_map(|link| {

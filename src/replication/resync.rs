@@ -21,8 +21,6 @@ use tokio::sync::oneshot;
 use tokio::time::timeout;
 
 use crate::context::NodeContext;
-use crate::context::peer_node::PeerNode;
-use crate::context::salvage::SalvageRequest;
 use crate::model::entry::ResyncStep;
 use crate::model::ids::{Incarnation, PartitionId, RegionId};
 use crate::model::limits;
@@ -40,6 +38,8 @@ use crate::ports::store::Family;
 use crate::replication::region_survey::RegionSurvey;
 use crate::storage::bump_incarnation;
 use crate::storage::partition::SnapshotError;
+use crate::topology::peer_node::PeerNode;
+use crate::topology::salvage::SalvageRequest;
 use crate::wire::keys::staging::{ChunkKey, Staged};
 
 /// Interval between checks for partitions that need a resync.
@@ -179,11 +179,12 @@ impl Resyncer {
                         .read(id, |view| view.vector.last_incarnation(local.region))
                 };
                 let after = context.partitions.ids().filter_map(last).fold(after, Ord::max);
-                let (store, now) = (Arc::clone(&context.store), context.clock.now());
-                let after = after.skip_if_ahead_of(Incarnation::starting_at(now, None), context.boot_id);
+                let (store, now) = (Arc::clone(&context.database.store), context.clock.now());
+                let after =
+                    after.skip_if_ahead_of(Incarnation::starting_at(now, None), context.identity.boot_id);
                 let bump =
                     move || bump_incarnation(store.as_ref(), Path::new("of this node"), now, Some(after));
-                let result = context.blocking.run(bump).await;
+                let result = context.database.blocking.run(bump).await;
                 let identity = match result {
                     Ok(Ok(identity)) => identity,
                     Ok(Err(error)) => {
@@ -260,7 +261,8 @@ impl Resyncer {
         let context = &self.context;
         let (count, now) = (context.identity.partitions.get(), context.clock.tick());
         context
-            .resync_progress()
+            .resync_progress
+            .lock()
             .update(empty + behind, usize::from(count), empty > 0, now);
     }
 
@@ -325,7 +327,7 @@ impl Resyncer {
             }
         }
         self.publish_progress(empty_count, lagging_count);
-        let mut progress = self.context.resync_progress();
+        let mut progress = self.context.resync_progress.lock();
         progress.waiting_for = waits_for;
         // Clients are directed to the source region during the resync.
         let mut sources = plan.sources.iter().map(|(_, source, _)| *source);
@@ -387,7 +389,11 @@ impl Resyncer {
     async fn discard_staged_rows(&self) {
         for partition in self.context.partitions.ids() {
             let staged = ChunkKey::range(partition, Staged::Rows);
-            let last = self.context.store.last(Family::Staging, &staged.from, &staged.to);
+            let last = self
+                .context
+                .database
+                .store
+                .last(Family::Staging, &staged.from, &staged.to);
             if self.context.groups.leads_group(partition) && last.is_ok_and(|last| last.is_some()) {
                 // A failure is retried in a minute.
                 let _ = self.apply_step(partition, ResyncStep::Discard).await;
@@ -410,14 +416,14 @@ impl Resyncer {
         let region = self.context.identity.region;
         match &outcome {
             Ok(rows) => {
-                self.context.resync_progress().record_completed(*rows);
-                self.context.resync_progress().last_error = None;
+                self.context.resync_progress.lock().record_completed(*rows);
+                self.context.resync_progress.lock().last_error = None;
                 tracing::info!(%region, %partition, %source, rows, "resynced a partition");
             }
             Err(error) => {
                 let error = error_chain(error);
                 tracing::warn!(%region, %partition, %source, %error, "partition resync failed; retrying");
-                self.context.resync_progress().last_error = Some(error);
+                self.context.resync_progress.lock().last_error = Some(error);
             }
         }
         (partition, outcome.map(drop).map_err(|_| source))
@@ -459,7 +465,7 @@ impl Resyncer {
         let mut rows = RowFetch::request_all(&self.context, connection, partition).await?;
         let (mut number, mut next) = (0, rows.next(&self.context).await?);
         while let Some(chunk) = next {
-            self.context.resync_progress().bytes += chunk.len() as u64;
+            self.context.resync_progress.lock().bytes += chunk.len() as u64;
             // Receive the next chunk while this chunk is written.
             let staged = self.apply_step(partition, ResyncStep::Stage { number, chunk });
             let (staged, received) = join(staged, rows.next(&self.context)).await;

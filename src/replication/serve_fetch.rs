@@ -50,7 +50,7 @@ pub(super) async fn serve(
     let mut packer = Packer::new(context.replication.compression_level);
     let mut next = span.first_seq;
     while next <= span.last_seq {
-        let (store, span) = (Arc::clone(&context.store), *span);
+        let (store, span) = (Arc::clone(&context.database.store), *span);
         // Offload the work, since reading may block and compressing a large batch is slow.
         let read = move || -> Result<Option<(Packer, Bytes, Seq)>, ReadError> {
             let commits = read_batch(store.as_ref(), span, next)?;
@@ -63,7 +63,7 @@ pub(super) async fn serve(
             });
             Ok(Some((packer, Message::Fetched(packed).encode(), last)))
         };
-        let read = match context.blocking.run_background(read).await {
+        let read = match context.database.blocking.run_background(read).await {
             Ok(read) => read?,
             Err(_) => break, // The runtime is shutting down.
         };

@@ -117,10 +117,14 @@ pub(super) async fn collect(
         changes: context.replication.batch_changes as u64,
         bytes: limits::BATCH_BYTES_MAX,
     };
-    let store = Arc::clone(&context.store);
+    let store = Arc::clone(&context.database.store);
     let read = move || read_parts(store.as_ref(), parts, budget);
     let is_backlog = unsent > INLINE_READ_CHANGES_MAX;
-    let read = context.blocking.run_background_if(is_backlog, read).await?;
+    let read = context
+        .database
+        .blocking
+        .run_background_if(is_backlog, read)
+        .await?;
     Ok(assemble_batch(context, outbox, read, now.plus(retry)))
 }
 

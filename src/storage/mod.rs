@@ -6,13 +6,16 @@
 //! [`NodeChunks`] and [`verify_chunks`](fn@verify_chunks), which track chunk references.
 
 mod chunk_references;
+pub mod chunk_sweeps;
 mod chunks;
 mod commit_queue;
 mod committer;
 pub(crate) mod crc32c;
+mod database;
 mod disk_reserve;
 mod identity;
 mod memory;
+pub mod new_references;
 mod node_chunks;
 pub mod partition;
 pub mod permissions;
@@ -35,6 +38,7 @@ mod stopping_store;
 pub use chunks::{ChunkMemory, FileChunks, MemoryChunks};
 pub use commit_queue::{CommitBatch, CommitQueue};
 pub use committer::{CommitObserver, CommitReport, CommitterThread, NoopCommitObserver};
+pub use database::Database;
 pub use identity::{
     ExpectedIdentity, FORMAT_VERSION, IDENTITY_KEY, Identity, IdentityError, bump_incarnation,
     check_or_create, read,

@@ -13,18 +13,22 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::sync::{RwLock, oneshot};
+use parking_lot::{Mutex, MutexGuard};
+use tokio::sync::RwLock;
 
 use crate::model::chunk::{Chunk, ChunkOwner};
 use crate::model::hlc::WallTime;
 use crate::model::ids::PartitionId;
+use crate::model::missing_chunks::MissingChunks;
 use crate::model::object::ChunkId;
-use crate::ports::blocking::BlockingWork;
 use crate::ports::chunks::{ChunkError, ChunkPage, ChunkStore, IsUsed};
-use crate::ports::store::{Committer, Durability, Family, Store, StoreError, WriteSet};
+use crate::ports::store::{Durability, Family, Store, StoreError, WriteSet};
 use crate::storage::chunk_references::{
     ReferenceStatus, Referrers, needed_by, reference_key, referenced_after,
 };
+use crate::storage::chunk_sweeps::ChunkSweeps;
+use crate::storage::database::Database;
+use crate::storage::new_references::ReferenceQueue;
 use crate::wire::keys::references::Referrer;
 use crate::wire::manifest;
 use crate::wire::values::encode_unused_since;
@@ -79,30 +83,34 @@ impl GarbageScan {
 /// A node's chunks and their reference index. All puts and removals must go through this type.
 pub struct NodeChunks {
     chunks: Arc<dyn ChunkStore>,
-    store: Arc<dyn Store>,
-    committer: Arc<dyn Committer>,
-    blocking: BlockingWork,
+    database: Database,
     /// Held shared while storing a manifest, and exclusively while deleting manifest references.
     manifests: RwLock<()>,
+    /// Newly referenced chunks, which this node may have to fetch.
+    pub new_references: ReferenceQueue,
+    /// State of the sweeps that remove unreferenced chunks before their grace period ends.
+    pub sweeps: ChunkSweeps,
+    backlog: Mutex<MissingChunks>,
 }
 
 impl NodeChunks {
-    /// Adds reference tracking to the chunk store `chunks`. `store` holds the rows that reference
-    /// the chunks.
+    /// Adds reference tracking to the chunk store `chunks`. `database` holds the rows that
+    /// reference the chunks.
     #[must_use]
-    pub fn new(
-        chunks: Arc<dyn ChunkStore>,
-        store: Arc<dyn Store>,
-        committer: Arc<dyn Committer>,
-        blocking: BlockingWork,
-    ) -> Self {
+    pub fn new(chunks: Arc<dyn ChunkStore>, database: Database) -> Self {
         Self {
             chunks,
-            store,
-            committer,
-            blocking,
+            database,
             manifests: RwLock::new(()),
+            new_references: ReferenceQueue::default(),
+            sweeps: ChunkSweeps::default(),
+            backlog: Mutex::default(),
         }
+    }
+
+    /// Locks the missing chunks that this node has yet to fetch. Hold the guard only briefly.
+    pub fn backlog(&self) -> MutexGuard<'_, MissingChunks> {
+        self.backlog.lock()
     }
 
     /// Returns the underlying chunk store, for reading and pinning.
@@ -354,7 +362,7 @@ impl NodeChunks {
     /// Returns a callback that checks whether a chunk is still in use. The chunk store calls it
     /// just before removing the chunk.
     fn is_used(&self) -> IsUsed {
-        let store = Arc::clone(&self.store);
+        let store = Arc::clone(&self.database.store);
         Arc::new(move |chunk: &ChunkId| Ok(ReferenceStatus::read(store.as_ref(), chunk)?.is_used))
     }
 
@@ -363,8 +371,7 @@ impl NodeChunks {
         &self,
         read: impl FnOnce(&dyn Store) -> Result<T, StoreError> + Send + 'static,
     ) -> Result<T, StoreError> {
-        let store = Arc::clone(&self.store);
-        let result = self.blocking.run(move || read(store.as_ref())).await;
+        let result = self.database.run(read).await;
         // The result is missing only if the runtime is shutting down.
         result.unwrap_or(Err(StoreError::Closed))
     }
@@ -384,9 +391,7 @@ impl NodeChunks {
     }
 
     async fn write(&self, set: WriteSet, durability: Durability) -> Result<(), StoreError> {
-        let (done, written) = oneshot::channel();
-        let on_complete = Box::new(move |result| drop(done.send(result)));
-        self.committer.submit(set, durability, on_complete);
+        let written = self.database.submit(set, durability);
         written.await.unwrap_or(Err(StoreError::Closed))
     }
 }

@@ -12,8 +12,9 @@ use super::*;
 use crate::model::ids::Key;
 use crate::model::object::{ChunkRef, null_version};
 use crate::model::record::{RecordId, RecordType};
+use crate::ports::blocking::BlockingWork;
 use crate::ports::clock::Clock as _;
-use crate::ports::store::Completion;
+use crate::ports::store::{Committer, Completion};
 use crate::storage::chunks::conformance::ManualClock;
 use crate::storage::{ChunkMemory, FailedWrite, FileChunks, MemoryChunks, MemoryStore, verify_chunks};
 use crate::wire::keys::references::ReferenceKey;
@@ -21,6 +22,14 @@ use crate::wire::keys::row::RowKey;
 
 const GRACE: Duration = Duration::from_secs(3600);
 const P: PartitionId = PartitionId(5);
+
+fn database(store: Arc<dyn Store>, committer: Arc<dyn Committer>) -> Database {
+    Database {
+        store,
+        committer,
+        blocking: BlockingWork::Inline,
+    }
+}
 
 struct InlineCommitter(Arc<MemoryStore>);
 
@@ -57,7 +66,7 @@ impl Fixture {
         let committer = Arc::new(InlineCommitter(Arc::clone(&store)));
         let rows: Arc<dyn Store> = Arc::<MemoryStore>::clone(&store);
         Self {
-            chunks: NodeChunks::new(Arc::new(chunks), rows, committer, BlockingWork::Inline),
+            chunks: NodeChunks::new(Arc::new(chunks), database(rows, committer)),
             memory,
             store,
             clock,
@@ -254,7 +263,7 @@ async fn manifest_stored_by_failed_write_keeps_its_references() {
     let files = FileChunks::open(data.path(), rows, clock).unwrap();
     let committer = Arc::new(FailAfterReferences(Arc::clone(&fixture.store)));
     let rows = Arc::<MemoryStore>::clone(&fixture.store);
-    let chunks = NodeChunks::new(Arc::new(files), rows, committer, BlockingWork::Inline);
+    let chunks = NodeChunks::new(Arc::new(files), database(rows, committer));
     // This put creates the segment file.
     let (chunk, _) = chunks.put(Bytes::from_static(b"a").into()).await.unwrap();
     let manifest = encode_manifest(&[chunk]);
@@ -344,12 +353,7 @@ async fn verify_reports_missing_corrupt_and_unused_chunks() {
     let clock = Arc::<ManualClock>::clone(&fixture.clock);
     let files = FileChunks::open(data.path(), Arc::clone(&rows), clock).unwrap();
     let committer = Arc::new(InlineCommitter(Arc::clone(&fixture.store)));
-    let chunks = NodeChunks::new(
-        Arc::new(files),
-        Arc::clone(&rows),
-        committer,
-        BlockingWork::Inline,
-    );
+    let chunks = NodeChunks::new(Arc::new(files), database(Arc::clone(&rows), committer));
     let fixture = Fixture { chunks, ..fixture };
     let unused = fixture.put(b"unused").await;
     fixture.clock.advance(GRACE);

@@ -12,7 +12,7 @@ use utoipa::ToSchema;
 use crate::api::http_request::HttpRequest;
 use crate::api::problem::Problem;
 use crate::api::{Api, redact, responses};
-use crate::context::views::HealthView;
+use crate::health::status::HealthView;
 
 /// Query parameter that makes a draining node return 404 instead of 503.
 const LEAVING_BY_404: &str = "leaving=404";

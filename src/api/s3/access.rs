@@ -1,9 +1,9 @@
 //! Authorization of S3 requests.
 //!
 //! Each request is authorized once, after its signature is verified and before its body is read.
-//! Roles and policies work the same way in every protocol (`context/policies.rs`). Session policies
-//! of temporary credentials are evaluated only here, because other nodes see only the access key
-//! that issued the credentials.
+//! Roles and policies work the same way in every protocol (`catalog/authorizer.rs`). Session
+//! policies of temporary credentials are evaluated only here, because other nodes see only the
+//! access key that issued the credentials.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -14,6 +14,7 @@ use bytes::Bytes;
 use s3s::access::{S3Access, S3AccessContext};
 use s3s::{S3Error, S3ErrorCode, S3Result};
 
+use crate::admission::Admission;
 use crate::api::access::{self, Caller};
 use crate::api::problem::Code;
 use crate::api::s3::body::decode_chunks;
@@ -25,17 +26,16 @@ use crate::api::s3::permissions::{AccessAttempt, permission, set_upload_values};
 use crate::api::s3::{documents, guard, rewriting, tags};
 use crate::api::server;
 use crate::auth::audit::Call as AuditedCall;
-use crate::context::admissions::Admission;
-use crate::context::errors::RegionError;
-use crate::context::key_usage::{KeyUsage, count_request};
-use crate::context::views::{ObjectView, QueryResult};
+use crate::catalog::key_usage::KeyUsage;
 use crate::model::access::{Grant, Principal, Role};
 use crate::model::bucket::ObjectQuery;
+use crate::model::errors::RegionError;
 use crate::model::ids::{Key, Namespace};
 use crate::model::limits;
 use crate::model::object::{ObjectVersion, UPLOAD};
 use crate::model::policy::{self, ConditionKey, Permission, Policy, RequestContext};
 use crate::model::request::{Action, Query, Request};
+use crate::model::results::{ObjectView, QueryResult};
 use crate::model::session::Consistency;
 
 /// Operations that can be authorized only after more of the request is parsed. Their handlers call
@@ -55,10 +55,13 @@ impl Call {
         context: &RequestContext,
     ) -> Result<bool, S3Error> {
         let (node, identity) = (self.api.region.context(), (caller.principal, Some(&caller.grant)));
-        let allowed = node.evaluate(&self.policy_budget, identity, context, |requester| {
-            let is_within = |policy| requester.is_allowed_by_session_policy(access_request, policy);
-            node.is_allowed(requester, access_request) && self.session_policy().is_none_or(is_within)
-        });
+        let allowed = node
+            .authorizer
+            .evaluate(&self.policy_budget, identity, context, |requester| {
+                let is_within = |policy| requester.is_allowed_by_session_policy(access_request, policy);
+                node.authorizer.is_allowed(requester, access_request)
+                    && self.session_policy().is_none_or(is_within)
+            });
         allowed.map_err(from_region_error)
     }
 
@@ -332,7 +335,12 @@ impl Call {
             return self.admit_anonymous();
         };
         *principal = Principal::Key(id);
-        let counted = count_request(self.api.region.context(), holder.limit, &holder.usage);
+        let counted = self
+            .api
+            .region
+            .context()
+            .rate_limiter
+            .count_request(holder.limit, &holder.usage);
         counted.map_err(|rejection| from_problem(&access::too_many_requests(rejection)))?;
         Ok(Caller {
             principal: *principal,
@@ -353,11 +361,9 @@ impl Call {
         }
         let context = self.api.region.context();
         let access_state = &context.access;
-        let counted = count_request(
-            context,
-            access_state.rules.anonymous_limit,
-            &access_state.anonymous_usage,
-        );
+        let counted = context
+            .rate_limiter
+            .count_request(access_state.rules.anonymous_limit, &access_state.anonymous_usage);
         counted.map_err(|rejection| from_problem(&access::too_many_requests(rejection)))?;
         Ok(Caller {
             principal: Principal::Anonymous,

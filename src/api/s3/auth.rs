@@ -17,8 +17,8 @@ use crate::api::s3::headers::header_text;
 use crate::api::s3::{errors, guard};
 use crate::auth::temporary::{self, Parent, TemporaryKey, TokenError};
 use crate::auth::{ANONYMOUS_ID, ANONYMOUS_SECRET};
+use crate::catalog::access::KeyHolder;
 use crate::context::NodeContext;
-use crate::context::access::KeyHolder;
 use crate::model::access::AccessKeyId;
 use crate::ports::clock::Clock as _;
 
@@ -98,7 +98,7 @@ async fn find<T>(
     id: AccessKeyId,
     lookup: impl Fn() -> Option<T>,
 ) -> S3Result<Option<T>> {
-    if !context.can_validate_keys() {
+    if !context.authorizer.can_validate_keys() {
         return Err(errors::error(
             S3ErrorCode::ServiceUnavailable,
             "this node cannot verify the access key because it is still syncing from other \

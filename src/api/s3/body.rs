@@ -12,11 +12,11 @@ use futures_util::stream;
 use parking_lot::Mutex;
 use s3s::S3Error;
 
+use crate::admission::Admission;
 use crate::api::body::RequestBody;
 use crate::api::s3::call::Call;
 use crate::api::s3::chunked::{Framing, Reframer};
 use crate::api::s3::{errors, forms};
-use crate::context::admissions::Admission;
 use crate::model::limits;
 
 /// Maximum number of buffered bytes passed to s3s at a time. In a form upload, s3s rescans the
@@ -316,7 +316,7 @@ mod tests {
     use futures_util::StreamExt as _;
 
     use super::*;
-    use crate::context::admissions::Admissions;
+    use crate::admission::Admissions;
 
     #[tokio::test]
     async fn a_buffered_piece_of_a_signed_chunk_does_not_keep_the_socket_buffer_alive() {

@@ -19,9 +19,9 @@ use crate::api::s3::acl;
 use crate::api::s3::call::{Authorized, Call, OpenBucket, time};
 use crate::api::s3::errors::{error, from_name_error, from_region_error, not_implemented};
 use crate::auth::ANONYMOUS_ID;
-use crate::context::errors::RegionError;
 use crate::model::access::Principal;
 use crate::model::bucket::{ACL, Bucket, BucketChange, TAGS, Versioning};
+use crate::model::errors::RegionError;
 use crate::model::ids::{Namespace, RegionId};
 use crate::model::limits;
 use crate::model::namespace::NamespaceChange;
@@ -146,8 +146,9 @@ pub(super) async fn create(
     let requested = location
         .as_ref()
         .and_then(|location| location.parse::<RegionId>().ok());
-    let is_known =
-        |requested: &RegionId| *requested == region.region() || region.context().peer(requested).is_some();
+    let is_known = |requested: &RegionId| {
+        *requested == region.region() || region.context().peers.region(requested).is_some()
+    };
     let home = requested.filter(is_known).unwrap_or(region.region());
     let mut bucket = Bucket {
         id: region.context().entropy.next_u64(),
@@ -254,12 +255,14 @@ pub(super) async fn list(call: &Call, input: ListBucketsInput) -> S3Result<S3Res
         })
     };
     let (node, identity) = (call.api.region.context(), (caller.principal, Some(&caller.grant)));
-    let buckets = node.evaluate(&call.policy_budget, identity, context, |requester| {
-        buckets
-            .iter()
-            .filter_map(|bucket| to_entry(requester, bucket))
-            .collect()
-    });
+    let buckets = node
+        .authorizer
+        .evaluate(&call.policy_budget, identity, context, |requester| {
+            buckets
+                .iter()
+                .filter_map(|bucket| to_entry(requester, bucket))
+                .collect()
+        });
     let mut buckets: Vec<ListedBucket> = buckets.map_err(from_region_error)?;
     // A page that is exactly full is not truncated.
     let is_truncated = buckets.len() > max_buckets;

@@ -12,6 +12,7 @@ use s3s::dto::Timestamp;
 use s3s::{S3Error, S3ErrorCode};
 use tokio::time::{Instant, sleep, timeout};
 
+use crate::admission::Admission;
 use crate::api::Api;
 use crate::api::access::{Caller, Encrypted};
 use crate::api::body::RequestBody;
@@ -24,11 +25,9 @@ use crate::api::s3::guard;
 use crate::api::s3::headers::{header_text, join_repeated};
 use crate::api::s3::permissions::AccessAttempt;
 use crate::auth::temporary::TemporaryKey;
-use crate::context::admissions::Admission;
-use crate::context::errors::RegionError;
-use crate::context::policies::PolicyBudget;
-use crate::context::views::{ObjectView, QueryResult};
+use crate::catalog::authorizer::PolicyBudget;
 use crate::model::bucket::{Bucket, ObjectQuery, Versioning};
+use crate::model::errors::RegionError;
 use crate::model::hlc::WallTime;
 use crate::model::ids::{Key, Namespace, RegionId, SubKey};
 use crate::model::object::parse_version_id;
@@ -37,6 +36,7 @@ use crate::model::record::RecordType;
 use crate::model::request::{
     Action, Applied, Operation, Precondition, Query, Request, Transaction, WriteRejection, WriteRequest,
 };
+use crate::model::results::{ObjectView, QueryResult};
 use crate::model::session::{Consistency, SessionToken};
 use crate::model::trace::TraceContext;
 use crate::objects::{Destination, UploadKind};
@@ -295,6 +295,7 @@ impl Call {
         self.api
             .region
             .context()
+            .authorizer
             .authorize(&request, &self.recheck_budget)?;
         // Boxed because this large future would be embedded in the future of every operation.
         Box::pin(self.api.objects.execute(request, &authorized.admission)).await

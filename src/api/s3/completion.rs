@@ -18,12 +18,12 @@ use crate::api::s3::errors::{error, from_region_error};
 use crate::api::s3::multipart::{UploadHead, all_parts, row, rows, upload_bucket, write_parts};
 use crate::api::s3::objects::{Written, write_version};
 use crate::api::s3::{acl, combined, copy, lifecycle};
-use crate::context::errors::RegionError;
-use crate::context::views::{ObjectView, UploadPartView};
+use crate::model::errors::RegionError;
 use crate::model::ids::{Key, SubKey};
 use crate::model::limits;
 use crate::model::object::{NULL_VERSION, ObjectVersion, UPLOAD, pair_bytes};
 use crate::model::request::{Operation, Precondition};
+use crate::model::results::{ObjectView, UploadPartView};
 
 /// Sentinel entity tag for an upload that only the bucket's home region may complete.
 const HOME_ONLY_ETAG: &str = "home";

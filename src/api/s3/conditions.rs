@@ -11,9 +11,9 @@ use s3s::dto::{Range, Timestamp};
 use crate::api::s3::call::{Call, OpenBucket, no_such_key, precondition_failed, time};
 use crate::api::s3::copy;
 use crate::api::s3::headers::{header_text, parse_date};
-use crate::context::views::ObjectView;
 use crate::model::ids::{Key, SubKey};
 use crate::model::request::Precondition;
+use crate::model::results::ObjectView;
 
 /// The preconditions of a request. `If-Match` overrides `If-Unmodified-Since`, and `If-None-Match`
 /// overrides `If-Modified-Since`. Invalid HTTP dates are ignored.

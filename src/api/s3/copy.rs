@@ -24,12 +24,12 @@ use crate::api::s3::headers::{REDIRECT, copy_source, header_text, stored_headers
 use crate::api::s3::objects::write_version;
 use crate::api::s3::permissions::AccessAttempt;
 use crate::api::s3::{acl, checksums, lifecycle, reading, tags};
-use crate::context::views::ObjectView;
 use crate::model::hlc::WallTime;
 use crate::model::ids::{Key, SubKey};
 use crate::model::limits;
 use crate::model::object::{ObjectBytes, ObjectVersion};
 use crate::model::request::Precondition;
+use crate::model::results::ObjectView;
 use crate::objects::{Destination, StoreFailure, Stored};
 use crate::ports::clock::Clock as _;
 

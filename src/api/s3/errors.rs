@@ -6,7 +6,7 @@ use s3s::{S3Error, S3ErrorCode};
 
 use crate::api::problem::{Code, Problem};
 use crate::api::redact::internal_details;
-use crate::context::errors::RegionError;
+use crate::model::errors::RegionError;
 use crate::model::ids::NameError;
 
 /// Creates an S3 error. `detail` should state what failed, on which resource, and what to do next.
@@ -144,8 +144,8 @@ pub(super) fn response(error: S3Error) -> Response<Body> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::context::errors::Committed;
-    use crate::context::key_usage::TooManyRequests;
+    use crate::catalog::key_usage::TooManyRequests;
+    use crate::model::errors::Committed;
 
     #[test]
     fn errors_map_to_standard_codes_and_statuses() {

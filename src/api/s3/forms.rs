@@ -21,12 +21,12 @@ use s3s::xml::{Deserialize as _, Deserializer};
 use s3s::{S3Error, S3ErrorCode, S3Result};
 use serde_json::Value;
 
+use crate::admission::Admission;
 use crate::api::s3::call::Call;
 use crate::api::s3::errors::{error, from_region_error};
 use crate::api::s3::headers::{STORED_HEADERS, header_text};
 use crate::api::s3::{guard, rewriting, tags};
 use crate::api::server::Connection;
-use crate::context::admissions::Admission;
 use crate::model::access::Principal;
 use crate::model::limits;
 

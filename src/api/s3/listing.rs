@@ -18,11 +18,11 @@ use crate::api::s3::buckets::owner;
 use crate::api::s3::call::{Call, OpenBucket, time};
 use crate::api::s3::corrections::XmlBody;
 use crate::api::s3::errors::{error, from_region_error, internal};
-use crate::context::errors::RegionError;
-use crate::context::views::{ListedObject, ObjectPage, QueryResult};
 use crate::model::bucket::{ObjectListing, ObjectListingKind, ObjectPosition, ObjectQuery};
+use crate::model::errors::RegionError;
 use crate::model::limits;
 use crate::model::object::ObjectSummary;
+use crate::model::results::{ListedObject, ObjectPage, QueryResult};
 
 const XMLNS: &str = "http://s3.amazonaws.com/doc/2006-03-01/";
 

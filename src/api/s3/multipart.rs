@@ -25,14 +25,14 @@ use crate::api::s3::errors::{custom_error, error, from_region_error};
 use crate::api::s3::headers::{stored_headers, stored_metadata};
 use crate::api::s3::objects::{Upload, check_version, store};
 use crate::api::s3::{acl, copy, tags};
-use crate::context::errors::RegionError;
-use crate::context::views::{QueryResult, UploadPartView, UploadView};
 use crate::model::bucket::ObjectQuery;
+use crate::model::errors::RegionError;
 use crate::model::ids::{Key, SubKey};
 use crate::model::limits;
 use crate::model::object::{CANNED_ACL, ObjectVersion, UPLOAD, upload_id, upload_part};
 use crate::model::record::Version;
 use crate::model::request::{Operation, Precondition};
+use crate::model::results::{QueryResult, UploadPartView, UploadView};
 use crate::objects::{Destination, Stored, UploadKind};
 use crate::ports::clock::Clock as _;
 

@@ -11,8 +11,8 @@ use crate::api::s3::call::{Call, OpenBucket, key, time};
 use crate::api::s3::checksums;
 use crate::api::s3::listing::{self, NameEncoder, PageParams, cursor_after};
 use crate::api::s3::multipart::{open, upload_bucket};
-use crate::context::views::{ListedObject, UploadPartView};
 use crate::model::bucket::ObjectListingKind;
+use crate::model::results::{ListedObject, UploadPartView};
 
 fn standard() -> Option<StorageClass> {
     Some(StorageClass::from_static(StorageClass::STANDARD))

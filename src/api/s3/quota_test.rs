@@ -97,7 +97,7 @@ impl Lab {
     /// Returns the size of all column families after background maintenance has run.
     async fn database_bytes(&self) -> usize {
         sleep(Duration::from_secs(35)).await;
-        let (store, mut bytes) = (&self.node.server.node.context().store, 0);
+        let (store, mut bytes) = (&self.node.server.node.context().database.store, 0);
         for family in Family::ALL {
             let mut add = |key: &[u8], value: &[u8]| {
                 bytes += key.len() + value.len();

@@ -15,10 +15,10 @@ use crate::api::s3::errors::{custom_error, error, from_region_error};
 use crate::api::s3::headers::{http_date, is_valid_header_name, parse_date};
 use crate::api::s3::rewriting::EXPIRES_PARAMETER;
 use crate::api::s3::{checksums, conditions, copy, guard, lifecycle, tags};
-use crate::context::views::ObjectView;
 use crate::model::bucket::Versioning;
 use crate::model::ids::{Key, SubKey};
 use crate::model::object::ObjectVersion;
+use crate::model::results::ObjectView;
 
 /// Content type of objects uploaded without one, as in S3.
 const CONTENT_TYPE_DEFAULT: &str = "binary/octet-stream";

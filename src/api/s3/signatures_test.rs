@@ -16,7 +16,7 @@ use crate::api::s3::client_test::{
 use crate::api::s3::guard::TOKEN_HEADER;
 use crate::api::test_client::{REGIONS, TestServer};
 use crate::auth::{ANONYMOUS_ID, ANONYMOUS_SECRET};
-use crate::context::access::AccessRules;
+use crate::catalog::access::AccessRules;
 use crate::model::access::Role;
 use crate::model::rate_limit::RateLimit;
 use crate::node::NodePorts;

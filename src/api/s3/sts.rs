@@ -16,6 +16,7 @@ use ring::digest::{SHA256, digest};
 use s3s::route::S3Route;
 use s3s::{Body, HttpRequest, S3Error, S3ErrorCode, S3Request, S3Response, S3Result};
 
+use crate::admission::Admissions;
 use crate::api::audit::AuditedRequest;
 use crate::api::s3::call::Call;
 use crate::api::s3::errors::{self, error, from_problem, from_region_error};
@@ -23,7 +24,6 @@ use crate::api::s3::headers::header_text;
 use crate::api::s3::{bucket_in_host, forms, guard, service_builder};
 use crate::auth::audit::Call as AuditedCall;
 use crate::auth::temporary::{Parent, TemporaryKey};
-use crate::context::admissions::Admissions;
 use crate::model::access::{Principal, Role};
 use crate::model::limits;
 use crate::model::policy::Policy;

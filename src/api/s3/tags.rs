@@ -11,10 +11,10 @@ use crate::api::s3::errors::error;
 use crate::api::s3::guard::form_decode;
 use crate::api::s3::permissions::{AccessAttempt, permission};
 use crate::api::s3::reading;
-use crate::context::views::ObjectView;
 use crate::model::ids::Key;
 use crate::model::policy::Permission;
 use crate::model::request::{Operation, Precondition};
+use crate::model::results::ObjectView;
 
 /// Maximum number of tags per object, as in S3.
 pub(super) const OBJECT_TAGS_MAX: usize = 10;

@@ -21,7 +21,7 @@ use crate::cli::node::signals::Signals;
 use crate::cli::node::telemetry::{TelemetryArgs, Traces};
 use crate::cli::output::print_line;
 use crate::config::{ClusterConfig, ConfigError};
-use crate::context::configuration::FixedConfiguration;
+use crate::coordinator::configuration::FixedConfiguration;
 use crate::model::ids::{NodeId, RegionId};
 use crate::model::limits;
 use crate::node::{Node, NodeOptions, StartError, version_of};

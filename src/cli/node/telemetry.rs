@@ -5,10 +5,10 @@ use std::sync::Arc;
 use clap::{Args, ValueEnum};
 
 use crate::cli::endpoints::BaseUrl;
-use crate::context::tracer::TraceOptions;
 use crate::node::{LogGuard, OtlpError, OtlpSink, init_telemetry};
 use crate::ports::error_chain;
 use crate::ports::spans::SpanSink;
+use crate::telemetry::tracer::TraceOptions;
 
 /// Standard environment variable for the OpenTelemetry collector endpoint.
 const COLLECTOR_VARIABLE: &str = "OTEL_EXPORTER_OTLP_ENDPOINT";

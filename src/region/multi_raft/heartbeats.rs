@@ -161,6 +161,9 @@ impl MultiRaft {
                 me.lock().floor.record(result.is_ok().then_some(floor));
             }
         });
-        self.context.committer.submit(set, Durability::Synced, callback);
+        self.context
+            .database
+            .committer
+            .submit(set, Durability::Synced, callback);
     }
 }

@@ -20,8 +20,6 @@ use std::sync::{Arc, OnceLock, Weak};
 use parking_lot::{Mutex, MutexGuard, RwLock};
 
 use crate::context::NodeContext;
-use crate::context::group_table::GroupView;
-use crate::context::overview::{GroupLiveness, SuspectedFailures};
 use crate::model::consensus::{
     Candidacy, ClosedTimestamp, ClosedTimestampFloor, Epoch, GroupMembers, Liveness, MemberId, Members,
     NodeRole, Plan, REGION_GROUP, ReplicationFactor, VoterLeases, Voters,
@@ -39,6 +37,7 @@ use crate::raft::{Group, RaftStatus};
 use crate::region::commit_index::CommitIndexQueue;
 use crate::region::divergence::Divergence;
 use crate::region::recovery::Recovery;
+use crate::topology::group_table::{GroupLiveness, GroupView, SuspectedFailures};
 
 /// State of a group that this node leads.
 struct LeaderState {

@@ -66,7 +66,9 @@ impl MultiRaft {
                 partition != REGION_GROUP && group.leading.is_none() && !local_replicas.contains(partition);
             if std::mem::replace(&mut group.is_spare, is_spare) != is_spare {
                 self.context.groups.set_unassigned(partition, is_spare);
-                self.context.publish_residency(partition);
+                self.context
+                    .partitions
+                    .publish_residency(partition, &self.context.groups);
             }
         }
     }

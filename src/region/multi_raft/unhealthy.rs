@@ -23,7 +23,9 @@ impl MultiRaft {
     /// or ends.
     pub(super) fn check_disk(&self, now: Tick) -> CommitDelay {
         let (context, region) = (&self.context, self.context.identity.region);
-        let delay = context.health.commit_delay(context.committer.as_ref(), now);
+        let delay = context
+            .health
+            .commit_delay(context.database.committer.as_ref(), now);
         let is_stalled = delay.is_stalled();
         match (self.disk_stalled.swap(is_stalled, Ordering::Relaxed), is_stalled) {
             (false, true) => {

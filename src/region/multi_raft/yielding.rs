@@ -1,13 +1,13 @@
 //! Successor selection and local state transitions for leadership transfers.
 
 use super::{GroupState, MultiRaft};
-use crate::context::group_table::GroupView;
 use crate::model::consensus::{Epoch, MemberId};
 use crate::model::ids::PartitionId;
 use crate::model::raft::Term;
 use crate::model::tick::Tick;
 use crate::partition::{Leadership, PartitionMessage};
 use crate::raft::Group;
+use crate::topology::group_table::GroupView;
 
 /// Minimum time that this node must have been running, and leading a group, before it transfers the
 /// group to its preferred leader.

@@ -10,8 +10,6 @@ use ractor::{Actor, ActorProcessingErr, ActorRef};
 use tokio::sync::mpsc;
 
 use crate::context::NodeContext;
-use crate::context::link::Link;
-use crate::context::peer_region::PeerRegion;
 use crate::model::hlc::Hlc;
 use crate::model::ids::PartitionId;
 use crate::model::raft::Term;
@@ -23,6 +21,8 @@ use crate::model::vector::VersionVector;
 use crate::partition::PartitionHandle;
 use crate::ports::blocking::BlockingTaskError;
 use crate::replication::shipper::ShipperMessage;
+use crate::topology::link::Link;
+use crate::topology::peer_region::PeerRegion;
 use crate::wire::batch::Packer;
 
 /// Startup arguments of a shipper.

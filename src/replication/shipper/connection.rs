@@ -34,7 +34,7 @@ impl Shipper {
         self.peer.on_vectors(
             &self.link,
             self.context.clock.tick(),
-            self.context.peer_timeout_ms(),
+            self.context.peers.timeout_ms(),
             &self.context.partitions,
             vectors
                 .iter()

@@ -2,8 +2,8 @@
 
 use ractor::ActorRef;
 
-use crate::context::peer_node::PeerNode;
 use crate::replication::shipper::ShipperMessage;
+use crate::topology::peer_node::PeerNode;
 
 /// Handle to a running shipper.
 #[derive(Debug, Clone)]

@@ -5,7 +5,6 @@ use std::time::Duration;
 
 use ractor::ActorRef;
 
-use crate::context::link::QUARANTINE;
 use crate::model::ids::PartitionId;
 use crate::model::mutation::{self, Mutation};
 use crate::model::replication::outbox::Hold;
@@ -18,6 +17,7 @@ use crate::ports::error_chain;
 use crate::replication::shipper::actor::Shipper;
 use crate::replication::shipper::{RETRY_DELAY, ShipperMessage};
 use crate::replication::{leading, shipping};
+use crate::topology::link::QUARANTINE;
 use crate::wire::messages::{Heartbeat, Message, PartitionVector, Ping, Rewind, RewindReason};
 
 /// Maximum number of batches shipped per actor message, which keeps the actor responsive.
@@ -201,7 +201,12 @@ impl Shipper {
             (packed.plain_bytes(), Message::Batch(packed).encode())
         };
         let is_large = collected.bytes > INLINE_COMPRESSION_BYTES_MAX;
-        let (plain_bytes, frame) = self.context.blocking.run_background_if(is_large, pack).await?;
+        let (plain_bytes, frame) = self
+            .context
+            .database
+            .blocking
+            .run_background_if(is_large, pack)
+            .await?;
         self.next_turn = (turn + 1) % count;
         // Capacity was checked above, so a send error means that the lane closed and `Disconnected`
         // will follow.
@@ -232,10 +237,10 @@ impl Shipper {
         // Before the incarnation is confirmed, the peer may be reporting changes lost in a
         // rollback.
         let is_confirmed = self.context.local_replica.is_confirmed();
-        let replica = self.context.replica(partition);
+        let replica = self.context.local_replica.replica_for(partition);
         if is_confirmed
             && self.context.groups.leads_by_lease(partition)
-            && let Some(seq) = self.context.origin_seq(&replica, partition)
+            && let Some(seq) = self.context.local_replica.origin_seq(&replica, partition)
             && self.outbox.clamp_watermark(partition, Dot { replica, seq })
         {
             // The peer may hold different changes under the same sequence numbers, so its report
@@ -269,7 +274,7 @@ impl Shipper {
         // The peer may have caught up from another source, in which case no pump would run to clear
         // the flag.
         self.publish_needs_resync();
-        self.context.acknowledged.notify_waiters();
+        self.context.peers.acknowledged.notify_waiters();
         self.ship_when_due(myself).await
     }
 
@@ -367,7 +372,7 @@ impl Shipper {
             through,
             busy,
             ping: Ping {
-                boot_id: self.context.boot_id,
+                boot_id: self.context.identity.boot_id,
                 tick: self.context.clock.tick().as_micros(),
             },
             echo: peer_ping,

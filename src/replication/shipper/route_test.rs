@@ -9,7 +9,6 @@ use ractor::Actor as _;
 use tokio::sync::mpsc;
 
 use super::*;
-use crate::context::peer_region::PeerRegion;
 use crate::model::hlc::Hlc;
 use crate::model::ids::{LogIndex, PartitionId, Seq};
 use crate::model::replication::leadership::LeadershipClaim;
@@ -17,6 +16,7 @@ use crate::model::vector::Dot;
 use crate::partition::PartitionMessage;
 use crate::replication::kit_test::{P, Q, TestNode, dot, leads, run_all_tasks, vector};
 use crate::replication::shipper::{Connected, ShipperActor, ShipperArguments};
+use crate::topology::peer_region::PeerRegion;
 use crate::wire::messages::{Heartbeat, Message, PartitionVector, Rewind, RewindReason};
 use crate::wire::{batch, values};
 

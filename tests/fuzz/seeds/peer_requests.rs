@@ -3,11 +3,6 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use atoll::context::errors::{Committed, RegionError};
-use atoll::context::views::{
-    FieldPage, ListedKey, ListedObject, ListingPage, MemberPage, ObjectEntry, ObjectPage, ObjectView,
-    QueryResult, RegionState, Shedding, UploadPartView, UploadView,
-};
 use atoll::model::access::{AccessKeyId, Principal};
 use atoll::model::bucket::{
     BucketChange, ObjectListing, ObjectListingKind, ObjectPosition, ObjectQuery, Versioning,
@@ -15,6 +10,8 @@ use atoll::model::bucket::{
 use atoll::model::change::ConflictPolicy;
 use atoll::model::chunk::ChunkScope;
 use atoll::model::digest::DigestSum;
+use atoll::model::errors::{Committed, RegionError, Shedding};
+use atoll::model::health::RegionState;
 use atoll::model::idempotency::{Fingerprint, Idempotency, IdempotencyKey, IdempotencyScope, WriteResult};
 use atoll::model::ids::{Key, Namespace, PartitionId, SubKey};
 use atoll::model::namespace::{NamespaceChange, NamespaceConfiguration};
@@ -24,6 +21,10 @@ use atoll::model::record::RecordType;
 use atoll::model::request::{
     Action, Applied, BatchRejection, Operation, Origin, PageRequest, Precondition, Query, Request,
     Transaction, WriteEffect, WriteRejection, WriteRequest,
+};
+use atoll::model::results::{
+    FieldPage, ListedKey, ListedObject, ListingPage, MemberPage, ObjectEntry, ObjectPage, ObjectView,
+    QueryResult, UploadPartView, UploadView,
 };
 use atoll::model::session::{Consistency, SessionToken};
 use atoll::model::trace::{SpanId, TraceContext, TraceId};

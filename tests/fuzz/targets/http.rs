@@ -118,7 +118,12 @@ pub(super) fn request(input: &[u8]) -> Verdict {
     }
     // Peers must accept every commit that a client can produce.
     let log = LogKey::partition_range(PartitionId(0));
-    let newest = server.node.context().store.last(Family::Log, &log.from, &log.to);
+    let newest = server
+        .node
+        .context()
+        .database
+        .store
+        .last(Family::Log, &log.from, &log.to);
     if let Some((_, commit)) = newest.unwrap() {
         assert_eq!(
             values::encode_commit(&values::decode_commit(&commit).unwrap()),

@@ -1,10 +1,10 @@
 //! Targets for peer frames and the batches and requests that they contain.
 
-use atoll::context::errors::RegionError;
-use atoll::context::views::QueryResult;
+use atoll::model::errors::RegionError;
 use atoll::model::ids::PartitionCount;
 use atoll::model::limits;
 use atoll::model::request::{Action, Precondition};
+use atoll::model::results::QueryResult;
 use atoll::model::vector::VersionVector;
 use atoll::wire::batch::{self, Packer};
 use atoll::wire::messages::{AppliedReport, Batch, Heartbeat, Message, PartitionVector};

@@ -10,15 +10,16 @@ use serde_json::{Value, json};
 
 use crate::api::test_client::{REGIONS, TestServer};
 use crate::api::v1::cluster::status::Status;
-use crate::context::configuration::FixedConfiguration;
-use crate::context::overview::{Leaderless, NodeReachability, RegionNodeStatus};
-use crate::context::views::{LinkState, PeerView, StatusView};
+use crate::coordinator::configuration::FixedConfiguration;
+use crate::health::overview::{Leaderless, NodeReachability, RegionNodeStatus};
+use crate::health::status::StatusView;
 use crate::model::change::{ConflictPolicy, Content};
 use crate::model::health::RegionState;
 use crate::model::ids::PartitionId;
 use crate::node::NodeHooks;
 use crate::node::kit::{ports_on, surface};
 use crate::ports::link::{Credentials, TrustedCa};
+use crate::topology::peer_view::{LinkState, PeerView};
 
 #[test]
 fn status_serializes_all_fields() {

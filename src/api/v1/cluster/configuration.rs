@@ -8,7 +8,7 @@ use utoipa::ToSchema;
 use crate::api::problem::Problem;
 use crate::api::v1::data::errors;
 use crate::api::{Api, responses};
-use crate::context::configuration::ConfigurationView;
+use crate::coordinator::configuration::ConfigurationView;
 use crate::ports::clock::format_time;
 
 /// The configuration of a node.

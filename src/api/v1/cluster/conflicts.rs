@@ -11,10 +11,10 @@ use crate::api::http_request::HttpRequest;
 use crate::api::problem::Problem;
 use crate::api::v1::data::errors;
 use crate::api::{Api, responses};
-use crate::context::views::ConflictView;
 use crate::model::access::Grant;
 use crate::model::ids::Namespace;
 use crate::model::limits;
+use crate::model::results::ConflictView;
 use crate::ports::clock::format_wall_time;
 
 /// A page of the conflict log.

@@ -9,8 +9,8 @@ use crate::api::http_request::HttpRequest;
 use crate::api::problem::Problem;
 use crate::api::v1::data::errors;
 use crate::api::{Api, path, responses};
-use crate::context::views::{NodesView, RegionNodeView};
 use crate::model::consensus::NodeChange;
+use crate::region::nodes_view::{NodesView, RegionNodeView};
 
 /// The nodes of a region.
 #[derive(Debug, Serialize, ToSchema)]

@@ -9,10 +9,11 @@ use crate::api::http_request::HttpRequest;
 use crate::api::problem::Problem;
 use crate::api::v1::cluster::remote_region;
 use crate::api::{Api, responses};
-use crate::context::overview::{self, RegionNodeStatus};
-use crate::context::views::{PeerView, StatusView};
+use crate::health::overview::{self, RegionNodeStatus};
+use crate::health::status::StatusView;
 use crate::ports::clock::format_time;
 use crate::ports::link::TrustedCa;
+use crate::topology::peer_view::PeerView;
 use crate::wire::requests::PeerRequest;
 
 /// The status of a node and its links.

@@ -7,7 +7,7 @@ use crate::api::headers::ATOLL_HOME_MOVED;
 use crate::api::problem::{Code, Problem};
 use crate::api::redact::internal_details;
 use crate::api::v1::data::preconditions;
-use crate::context::errors::{Committed, RegionError};
+use crate::model::errors::{Committed, RegionError};
 use crate::model::limits;
 use crate::model::request::WriteRejection;
 

@@ -12,10 +12,10 @@ use crate::api::responses;
 use crate::api::v1::data::errors;
 use crate::api::v1::data::request::OperationInput;
 use crate::api::v1::data::response::ReadContext;
-use crate::context::views::QueryResult;
 use crate::model::limits;
 use crate::model::record::RecordType::Flag;
 use crate::model::request::Operation;
+use crate::model::results::QueryResult;
 use crate::model::rows::Row;
 
 const KEY: &str = "/v1/data/{namespace}/flags/{key}";

@@ -16,11 +16,11 @@ use crate::api::v1::data::request::OperationInput;
 use crate::api::v1::data::response::ReadContext;
 use crate::api::v1::data::{errors, sets};
 use crate::api::{body, responses};
-use crate::context::views::{FieldPage, QueryResult};
 use crate::model::ids::SubKey;
 use crate::model::limits;
 use crate::model::record::RecordType::Map;
 use crate::model::request::Operation;
+use crate::model::results::{FieldPage, QueryResult};
 use crate::model::rows::Row;
 
 const KEY: &str = "/v1/data/{namespace}/maps/{key}";

@@ -45,12 +45,12 @@ use axum::body::Body;
 use axum::http::{HeaderValue, Response, header};
 use bytes::Bytes;
 
+use crate::admission::Admission;
 use crate::api::body::RequestBody;
 use crate::api::endpoints::{Endpoint, Handler};
 use crate::api::http_request::HttpRequest;
 use crate::api::problem::Problem;
 use crate::api::{Api, responses};
-use crate::context::admissions::Admission;
 use write_only::WriteOnly;
 
 pub(in crate::api) use request::BuildOperation;

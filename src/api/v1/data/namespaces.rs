@@ -23,16 +23,16 @@ use crate::api::v1::data::errors;
 use crate::api::v1::data::idempotency::request_idempotency;
 use crate::api::v1::data::response::token_header;
 use crate::api::{Api, responses};
-use crate::context::errors::RegionError;
-use crate::context::policies::PolicyBudget;
-use crate::context::views::QueryResult;
+use crate::catalog::authorizer::PolicyBudget;
 use crate::model::change::ConflictPolicy;
+use crate::model::errors::RegionError;
 use crate::model::ids::{Namespace, RegionId};
 use crate::model::limits;
 use crate::model::namespace::{NamespaceChange, NamespaceConfiguration};
 use crate::model::policy::{AccessRequest, Permission};
 use crate::model::rate_limit::RateLimit;
 use crate::model::request::{Action, Query, Request};
+use crate::model::results::QueryResult;
 use crate::model::session::Consistency;
 use crate::model::usage::{NamespaceUsage, Quota, Usage};
 use crate::wire::namespace;
@@ -378,18 +378,19 @@ fn visible_namespaces(
         // A key with policies sees only the namespaces that it may read.
         Some(context) => {
             let identity = (caller.principal, Some(&caller.grant));
-            node.evaluate(&PolicyBudget::default(), identity, context, |requester| {
-                let may_read = |namespace| {
-                    node.is_allowed(
-                        requester,
-                        &AccessRequest::for_namespace(Permission::GetNamespace, namespace, None),
-                    )
-                };
-                visible
-                    .clone()
-                    .filter(|(namespace, _)| may_read(namespace))
-                    .collect()
-            })?
+            node.authorizer
+                .evaluate(&PolicyBudget::default(), identity, context, |requester| {
+                    let may_read = |namespace| {
+                        node.authorizer.is_allowed(
+                            requester,
+                            &AccessRequest::for_namespace(Permission::GetNamespace, namespace, None),
+                        )
+                    };
+                    visible
+                        .clone()
+                        .filter(|(namespace, _)| may_read(namespace))
+                        .collect()
+                })?
         }
     };
     // Omit unconfigured namespaces that contain only tombstones.

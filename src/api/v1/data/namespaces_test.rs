@@ -10,7 +10,6 @@ use tokio::time::Instant;
 
 use crate::api::test_client::{REGIONS, TestServer, token};
 use crate::api::v1::data::errors;
-use crate::context::peer_node::PeerNode;
 use crate::coordinator::Response;
 use crate::model::access::Principal;
 use crate::model::change::{ConflictPolicy, Content};
@@ -19,7 +18,7 @@ use crate::model::namespace::NamespaceChange;
 use crate::model::request::{Action, Request};
 use crate::model::session::SessionToken;
 use crate::node::kit::{ports_on, surface};
-use crate::peers::query;
+use crate::topology::peer_node::PeerNode;
 use crate::wire::requests::{PeerRequest, decode_response};
 use crate::wire::session::TokenCodec;
 
@@ -331,7 +330,7 @@ async fn configuration_change_is_forwarded_only_once() {
         region: "eu-west".parse().unwrap(),
         node: "eu-west-1".parse().unwrap(),
     };
-    let encoded = query::execute(server.node.context(), from, &request).await;
+    let encoded = server.node.context().peer_handler.execute(from, &request).await;
     let response: Response = decode_response(&encoded.unwrap()).unwrap();
     let error = response.result.unwrap_err().to_string();
     assert!(

@@ -20,12 +20,12 @@ use crate::api::v1::data::errors;
 use crate::api::v1::data::request::OperationInput;
 use crate::api::v1::data::response::ReadContext;
 use crate::api::v1::data::siblings::{self, Siblings};
-use crate::context::views::QueryResult;
 use crate::model::change::{self, ConflictPolicy};
 use crate::model::hlc::WallTime;
 use crate::model::limits;
 use crate::model::record::RecordType::Register;
 use crate::model::request::Operation;
+use crate::model::results::QueryResult;
 use crate::model::rows::Row;
 
 const KEY: &str = "/v1/data/{namespace}/registers/{key}";

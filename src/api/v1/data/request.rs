@@ -4,6 +4,7 @@
 use serde::Deserialize;
 use serde_json::value::RawValue;
 
+use crate::admission::Admission;
 use crate::api::body::RequestBody;
 use crate::api::endpoints::Handler;
 use crate::api::headers::DataHeaders;
@@ -13,7 +14,6 @@ use crate::api::v1::data::idempotency::request_idempotency;
 use crate::api::v1::data::preconditions::ReadConditions;
 use crate::api::v1::data::{batch, read_body};
 use crate::api::{Api, body, path};
-use crate::context::admissions::Admission;
 use crate::model::hlc::WallTime;
 use crate::model::ids::{Namespace, SubKey};
 use crate::model::limits;

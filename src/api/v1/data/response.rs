@@ -18,7 +18,6 @@ use crate::api::v1::data::preconditions::{self, ReadConditions};
 use crate::api::v1::data::write_only::WriteOnly;
 use crate::api::v1::data::{errors, siblings};
 use crate::api::{Api, responses};
-use crate::context::views::{ListedKey, QueryResult};
 use crate::coordinator;
 use crate::model::change::ConflictPolicy;
 use crate::model::hlc::WallTime;
@@ -26,6 +25,7 @@ use crate::model::idempotency::WriteResult;
 use crate::model::ids::SubKey;
 use crate::model::record::Version;
 use crate::model::request::{Action, Request, Transaction};
+use crate::model::results::{ListedKey, QueryResult};
 use crate::model::session::SessionToken;
 
 /// A function that renders the result of a read.

@@ -5,11 +5,10 @@ use crate::api::Api;
 use crate::api::http_request::HttpRequest;
 use crate::api::problem::{Code, Problem};
 use crate::api::v1::data::errors;
-use crate::context::errors::{Committed, RegionError};
-use crate::context::policies::PolicyBudget;
-use crate::context::views::QueryResult;
+use crate::catalog::authorizer::PolicyBudget;
 use crate::coordinator::Response;
 use crate::model::access::Principal;
+use crate::model::errors::{Committed, RegionError};
 use crate::model::idempotency::Fingerprint;
 use crate::model::limits;
 use crate::model::policy::{AccessRequest, Permission};
@@ -17,6 +16,7 @@ use crate::model::record::RecordType;
 use crate::model::request::{
     Action, Operation, Precondition, Request, Transaction, WriteEffect, WriteRejection, WriteRequest,
 };
+use crate::model::results::QueryResult;
 
 /// Marks a write whose response must be redacted, because the caller has no read permission for at
 /// least one of the affected records.
@@ -43,24 +43,26 @@ impl WriteOnly {
             return Ok(None);
         };
         let identity = (http.caller.principal, Some(&http.caller.grant));
-        let unreadable =
-            api.region
-                .context()
-                .evaluate(&PolicyBudget::default(), identity, context, |requester| {
-                    let is_unreadable = |write: &&WriteRequest| {
-                        let read = AccessRequest::for_namespace(
-                            Permission::GetRecord,
-                            &write.namespace,
-                            Some(write.key.as_str()),
-                        );
-                        !requester.is_allowed(&read, None)
-                    };
-                    transaction
-                        .writes
-                        .iter()
-                        .filter(is_unreadable)
-                        .collect::<Vec<_>>()
-                });
+        let unreadable = api.region.context().authorizer.evaluate(
+            &PolicyBudget::default(),
+            identity,
+            context,
+            |requester| {
+                let is_unreadable = |write: &&WriteRequest| {
+                    let read = AccessRequest::for_namespace(
+                        Permission::GetRecord,
+                        &write.namespace,
+                        Some(write.key.as_str()),
+                    );
+                    !requester.is_allowed(&read, None)
+                };
+                transaction
+                    .writes
+                    .iter()
+                    .filter(is_unreadable)
+                    .collect::<Vec<_>>()
+            },
+        );
         let unreadable = unreadable.map_err(errors::problem)?;
         if unreadable.is_empty() {
             return Ok(None);

@@ -1,0 +1,173 @@
+//! Protocol-independent authorization, based on this node's cached roles, key policies, bucket
+//! policies and access control lists.
+
+use std::cell::Cell;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU32, Ordering};
+use std::time::Duration;
+
+use crate::catalog::access::AccessCatalog;
+use crate::catalog::namespaces::NamespaceCatalog;
+use crate::model::access::{Grant, Principal, Resource};
+use crate::model::errors::RegionError;
+use crate::model::limits;
+use crate::model::placement::SYSTEM_PARTITION;
+use crate::model::policy::{AccessRequest, RequestContext, Requester};
+use crate::model::request::Request;
+use crate::ports::clock::{Clock as _, ClusterClock};
+use crate::topology::group_table::GroupTable;
+use crate::topology::partition_table::PartitionTable;
+use crate::topology::peer_regions::PeerRegions;
+
+/// Counts the policy evaluation steps used by one request. All checks for the request share a limit
+/// of [`limits::POLICY_STEPS_MAX`] steps. Once the limit is reached, policies deny every action.
+#[derive(Debug, Default)]
+pub struct PolicyBudget(AtomicU32);
+
+/// Decides whether a request is allowed, and whether the cached access keys are recent enough to
+/// use.
+pub struct Authorizer {
+    pub(crate) namespaces: Arc<NamespaceCatalog>,
+    pub(crate) access: Arc<AccessCatalog>,
+    pub(crate) clock: Arc<ClusterClock>,
+    pub(crate) peers: Arc<PeerRegions>,
+    pub(crate) groups: Arc<GroupTable>,
+    pub(crate) partitions: Arc<PartitionTable>,
+}
+
+impl Authorizer {
+    /// Runs the policy checks in `check` for a principal, and counts the evaluation steps against
+    /// the request's `budget`. An expensive `check` may run twice.
+    ///
+    /// `grant` holds the permissions of the access key or of anonymous clients. If it is `None`,
+    /// only a bucket policy can allow access.
+    ///
+    /// # Errors
+    /// [`RegionError::Overloaded`] if the checks are expensive and the client has used up its share
+    /// of CPU time for policies.
+    pub fn evaluate<T>(
+        &self,
+        budget: &PolicyBudget,
+        (principal, grant): (Principal, Option<&Grant>),
+        context: &RequestContext,
+        check: impl Fn(&Requester<'_>) -> T,
+    ) -> Result<T, RegionError> {
+        let used = budget.0.load(Ordering::Relaxed);
+        let run = |limit: u32| {
+            let allowed = limit.saturating_sub(used);
+            let requester = Requester {
+                principal,
+                grant,
+                context,
+                now: self.clock.now(),
+                steps: Cell::new(allowed),
+            };
+            let result = check(&requester);
+            budget
+                .0
+                .store(used + allowed - requester.steps.get(), Ordering::Relaxed);
+            result
+        };
+        let total = || budget.0.load(Ordering::Relaxed);
+        if used < limits::POLICY_FREE_STEPS {
+            let result = run(limits::POLICY_FREE_STEPS);
+            if total() < limits::POLICY_FREE_STEPS {
+                return Ok(result);
+            }
+        }
+        let usage = self.access.usage(principal);
+        let share = usage.as_ref().and_then(|usage| usage.share());
+        if share.is_some_and(|share| !share.has_policy_credit(self.clock.tick())) {
+            return Err(RegionError::Overloaded(
+                "your requests have used up their share of CPU time for policies; retry in a second, \
+                 or simplify the policies"
+                    .to_owned(),
+            ));
+        }
+        let result = run(limits::POLICY_STEPS_MAX);
+        if let Some(share) = share {
+            share.charge_policy_steps(total() - used, self.clock.tick());
+        }
+        Ok(result)
+    }
+
+    /// Returns whether the role, the policies and the access control lists allow an action.
+    pub fn is_allowed(&self, requester: &Requester<'_>, access: &AccessRequest<'_>) -> bool {
+        let bucket = match access.resource {
+            Resource::Namespace(bucket) if access.permission.is_s3() => bucket,
+            _ => return requester.is_allowed(access, None),
+        };
+        let settings = self.namespaces.read(bucket, |config| config.bucket.clone());
+        let policy = self.namespaces.policy(bucket);
+        requester.is_allowed_on_bucket(access, &settings.unwrap_or_default(), policy.as_ref())
+    }
+
+    /// Checks that the principal of a local or forwarded request is allowed to make it.
+    ///
+    /// An unknown access key is accepted, because a new key may not have reached this node yet. The
+    /// node that received the request from the client must therefore have authenticated the key.
+    ///
+    /// # Errors
+    /// Returns [`RegionError::NotAllowed`] or [`RegionError::KeyRequired`] if the request is
+    /// denied. Also propagates errors from [`Self::evaluate`].
+    pub fn authorize(&self, request: &Request, budget: &PolicyBudget) -> Result<(), RegionError> {
+        let principal = request.principal;
+        let grant = match principal {
+            Principal::Store | Principal::Operator => return Ok(()),
+            Principal::Anonymous => self.access.anonymous_role().map(Grant::for_role),
+            Principal::Key(id) if self.access.is_revoked(id) => {
+                return Err(RegionError::NotAllowed(format!(
+                    "access key {id} was revoked: use another key"
+                )));
+            }
+            Principal::Key(id) => match self.access.grant_of(id) {
+                None => return Ok(()),
+                grant => grant,
+            },
+        };
+        let empty_context = RequestContext::default();
+        let context = request.context.as_deref().unwrap_or(&empty_context);
+        let denied = self.evaluate(budget, (principal, grant.as_ref()), context, |requester| {
+            request
+                .required_permissions()
+                .find(|access| !self.is_allowed(requester, access))
+        })?;
+        let Some(AccessRequest { permission, .. }) = denied else {
+            return Ok(());
+        };
+        let role = permission.role().name();
+        Err(match principal {
+            Principal::Key(id) => RegionError::NotAllowed(format!(
+                "access key {id} does not allow {permission} on this resource: it requires the \
+                 role {role} and, if the key has a policy, a statement that allows it"
+            )),
+            _ => RegionError::KeyRequired(format!(
+                "this request requires the role {role}, which anonymous clients do not have"
+            )),
+        })
+    }
+
+    /// Returns whether this node can validate access keys. The node must have a replica of all key
+    /// records. It must also have caught up with another region recently, because keys may have
+    /// been revoked there.
+    pub fn can_validate_keys(&self) -> bool {
+        self.groups.holds(SYSTEM_PARTITION) && self.keys_valid_for() != Some(Duration::ZERO)
+    }
+
+    /// Returns how long access keys remain usable without further updates from other regions, or
+    /// `None` if there is no limit. A link that is up but delivers nothing does not extend this
+    /// time.
+    pub fn keys_valid_for(&self) -> Option<Duration> {
+        let max_age = self.access.rules.max_iam_age;
+        if max_age.is_zero() || self.peers.is_empty() {
+            return None;
+        }
+        let synced_at = self.partitions.read(SYSTEM_PARTITION, |view| {
+            let peers = self.peers.iter();
+            let synced_at = peers.filter_map(|peer| view.coverage.as_of(peer.region()));
+            // Count from startup if no peer has reported yet.
+            synced_at.fold(self.access.started_at, Ord::max)
+        });
+        Some(synced_at.plus(max_age).duration_since(self.clock.tick()))
+    }
+}

@@ -1,0 +1,231 @@
+//! Collects health inputs from a node's store, partitions, failures, logs and peers.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use parking_lot::Mutex;
+
+use crate::context::failures::Failures;
+use crate::health::monitor::{HealthMonitor, HealthReport};
+use crate::health::overview::{Leaderless, RegionOverview, join_node_names, overview};
+use crate::health::scrub::ScrubState;
+use crate::model::health::HealthInputs;
+use crate::model::replication::resync::ResyncProgress;
+use crate::model::tick::Tick;
+use crate::ports::clock::{Clock as _, ClusterClock};
+use crate::storage::Database;
+use crate::topology::group_table::{GroupTable, SuspectedFailures};
+use crate::topology::identity::NodeIdentity;
+use crate::topology::link::QUARANTINE;
+use crate::topology::node_table::NodeTable;
+use crate::topology::partition_table::PartitionTable;
+use crate::topology::peer_region::PeerRegion;
+use crate::topology::peer_regions::PeerRegions;
+
+/// Samples the node and passes the result to the [`HealthMonitor`].
+pub struct HealthChecker {
+    pub(crate) identity: NodeIdentity,
+    pub(crate) clock: Arc<ClusterClock>,
+    pub(crate) database: Database,
+    pub(crate) monitor: Arc<HealthMonitor>,
+    pub(crate) peers: Arc<PeerRegions>,
+    pub(crate) nodes: Arc<NodeTable>,
+    pub(crate) groups: Arc<GroupTable>,
+    pub(crate) partitions: Arc<PartitionTable>,
+    pub(crate) scrub: Arc<ScrubState>,
+    pub(crate) failures: Arc<Failures>,
+    pub(crate) resync_progress: Arc<Mutex<ResyncProgress>>,
+    /// Limit on the total size of the partition logs.
+    pub(crate) log_retention_bytes: u64,
+}
+
+impl HealthChecker {
+    /// Samples the node, steps the state machine and returns the result.
+    pub fn check(&self) -> HealthReport {
+        let now = self.clock.tick();
+        self.monitor.observe(self.identity.region, now, |pause_ms| {
+            if let Some(pause_ms) = pause_ms {
+                for peer in self.peers.iter() {
+                    peer.discount_pause(pause_ms, now);
+                }
+                self.nodes.discount_pause(pause_ms, now);
+            }
+            self.gather(now)
+        })
+    }
+
+    /// Returns the current state of the region's nodes and Raft groups.
+    pub fn overview(&self) -> RegionOverview {
+        overview(&self.identity, &self.groups, &self.nodes, self.clock.tick())
+    }
+
+    /// Returns the inputs for the health state machine, and the clock's offset from the cluster
+    /// median in milliseconds.
+    fn gather(&self, now: Tick) -> (HealthInputs, i64) {
+        let commit = self.monitor.commit_delay(self.database.committer.as_ref(), now);
+        let silence_ms = self.peers.timeout_ms();
+        let quarantine_ms = u64::try_from(QUARANTINE.as_millis()).unwrap_or(u64::MAX);
+        let sample_peer =
+            |peer: &Arc<PeerRegion>| peer.health_input(&self.partitions, now, silence_ms, quarantine_ms);
+        let mut nodes = self.nodes.views(now);
+        nodes.retain(|node| {
+            node.last_seen_at
+                .is_some_and(|at| now.millis_since(at) <= silence_ms)
+        });
+        self.nodes.set_reachable_count(nodes.len());
+        let clock_error_ms = self.clock.synchronize(
+            nodes.iter().filter_map(|node| node.clock_offset_ms),
+            self.peers
+                .iter()
+                .filter_map(|peer| peer.clock_offset_ms(now, silence_ms)),
+        );
+        let limit = u128::from(self.log_retention_bytes).max(1);
+        let log_percent = u128::from(self.partitions.log_bytes()) * 100 / limit;
+        let is_empty = self
+            .partitions
+            .ids()
+            .all(|partition| self.partitions.read(partition, |view| view.vector.is_empty()));
+        let region = self.overview();
+        let mut blockers = self.local_blockers();
+        blockers.extend(lost_majority(&region.failures));
+        let inputs = HealthInputs {
+            is_empty,
+            blockers,
+            commit,
+            missing: self.missing_changes(),
+            diverged: self
+                .forked()
+                .or_else(|| self.diverged())
+                .or_else(|| self.corruption()),
+            resync_progress: self.resync_progress.lock().describe(now),
+            leaderless: leaderless(&region),
+            log_percent: u64::try_from(log_percent).unwrap_or(u64::MAX),
+            clock_error_ms: clock_error_ms.unsigned_abs(),
+            peers: self.peers.iter().map(sample_peer).collect(),
+        };
+        (inputs, clock_error_ms)
+    }
+
+    /// Returns the local failures that keep this node from serving all requests.
+    fn local_blockers(&self) -> Vec<String> {
+        let mut reasons = BTreeSet::new();
+        if let Err(error) = self.database.store.check_writable(0) {
+            reasons.insert(format!("writes are rejected, but reads continue: {error}"));
+        }
+        for partition in self.partitions.ids() {
+            self.partitions.read(partition, |view| {
+                if let Some(reason) = &view.stopped {
+                    reasons.insert(format!("partition {partition} has stopped: {reason}"));
+                } else if let Some(reason) = &view.write_failure {
+                    reasons.insert(format!("writes are failing: {reason}"));
+                }
+            });
+        }
+        reasons.extend(
+            self.failures
+                .all()
+                .into_iter()
+                .map(|failure| format!("a component of this node has failed: {failure}")),
+        );
+        reasons.into_iter().collect()
+    }
+
+    /// Returns a warning if this region's history has forked. A fork is detected when a peer
+    /// reports changes from this region's current incarnation, but this region has no record of
+    /// them.
+    fn forked(&self) -> Option<String> {
+        let table = &self.partitions;
+        let peer = table
+            .ids()
+            .find_map(|id| table.read(id, |view| view.forked_from.first().copied()))?;
+        Some(format!(
+            "{peer} reports changes from this region that this node has no record of, as happens when a virtual \
+             machine resumes from a memory snapshot; {peer} may discard new writes as duplicates. Restart this node \
+             with --new-incarnation, then run `atoll scrub --now`"
+        ))
+    }
+
+    /// Returns a warning if a peer region has applied the same changes as this region but has
+    /// different data. The warning names the peer with the most differing partitions.
+    fn diverged(&self) -> Option<String> {
+        let peers = self.peers.iter();
+        let differing = peers.map(|peer| (peer.region(), peer.differing_partitions()));
+        let (region, count) = differing.max_by_key(|(_, count)| *count)?;
+        (count > 0).then(|| {
+            format!(
+                "{count} partitions differ from {region} although both regions have the same \
+                 changes: the data has diverged; see `atoll scrub`"
+            )
+        })
+    }
+
+    /// Returns a warning if this node has unrepaired rows that are corrupt or differ from the
+    /// partition leader's rows.
+    fn corruption(&self) -> Option<String> {
+        let corrupt = self.scrub.progress().corrupt.len();
+        if corrupt > 0 {
+            return Some(format!(
+                "{corrupt} partitions have unreadable or corrupt rows that no reachable node has \
+                 repaired: see `atoll scrub`"
+            ));
+        }
+        let differing = self.partitions.differing_from_leaders().len();
+        (differing > 0).then(|| {
+            format!(
+                "{differing} partitions on this node differ from their leaders, and no majority of \
+                 the region has resolved the difference yet: see `atoll scrub`"
+            )
+        })
+    }
+
+    /// Describes changes that this region is missing and cannot fetch. The region cannot converge
+    /// without them.
+    fn missing_changes(&self) -> Option<String> {
+        let mut missing = Vec::new();
+        for partition in self.partitions.ids() {
+            self.partitions.read(partition, |view| {
+                missing.extend(
+                    view.missing
+                        .as_ref()
+                        .map(|changes| format!("partition {partition} is missing {changes}")),
+                );
+            });
+        }
+        let example = missing.first()?;
+        let count = missing.len();
+        Some(format!(
+            "{count} partitions are missing changes that are not in the log of any reachable region \
+             ({example}): this region differs from the others until it receives them"
+        ))
+    }
+}
+
+/// Describes the unreachable nodes if they leave any partition without a quorum.
+fn lost_majority(silence: &SuspectedFailures) -> Option<String> {
+    let count = silence.without_quorum.len();
+    (count > 0).then(|| {
+        format!(
+            "this node cannot reach {}: {count} partitions have lost quorum, so they reject \
+             writes and serve only eventual reads",
+            join_node_names(&silence.suspected)
+        )
+    })
+}
+
+/// Describes the partitions that have a quorum but no leader.
+fn leaderless(region: &RegionOverview) -> Option<String> {
+    let is_electing = |group: &&Leaderless| {
+        let has_quorum = |partition| !region.failures.without_quorum.contains(partition);
+        group.partitions.iter().all(has_quorum)
+    };
+    let reasons: Vec<String> = region
+        .leaderless
+        .iter()
+        .filter(is_electing)
+        .map(|group| {
+            let count = group.partitions.len();
+            format!("{count} partitions have no leader: {}", group.reason)
+        })
+        .collect();
+    (!reasons.is_empty()).then(|| reasons.join("; "))
+}

@@ -1,0 +1,152 @@
+//! Builds a node's status and health reports from its state tables.
+
+use std::sync::Arc;
+
+use serde::{Deserialize, Serialize};
+
+use crate::admission::Admissions;
+use crate::health::checker::HealthChecker;
+use crate::health::overview::{Leaderless, RegionNodeStatus};
+use crate::model::health::RegionState;
+use crate::model::ids::{ClusterName, NodeId, RegionId};
+use crate::model::limits;
+use crate::model::placement::SYSTEM_PARTITION;
+use crate::ports::clock::Clock as _;
+use crate::ports::link::Credentials;
+use crate::storage::NodeChunks;
+use crate::topology::local_replica::LocalReplica;
+use crate::topology::peer_region::PeerRegion;
+use crate::topology::peer_view::{LinkState, PeerView};
+
+/// The state of a node and its links.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub struct StatusView {
+    pub cluster: ClusterName,
+    pub region: RegionId,
+    /// The region's incarnation.
+    pub incarnation: u32,
+    pub node: NodeId,
+    /// The node's software version.
+    pub version: String,
+    /// The region's health state.
+    pub state: RegionState,
+    /// Time spent in the current state.
+    pub state_for_ms: u64,
+    /// Reasons why the region is not healthy.
+    pub reasons: Vec<String>,
+    /// Number of partitions in the cluster.
+    pub partitions: u16,
+    /// Total size of the partition logs.
+    pub log_bytes: u64,
+    /// Estimated number of referenced chunks that are missing on this node.
+    pub missing_chunks: u64,
+    /// Estimated total size of the missing chunks.
+    pub missing_bytes: u64,
+    /// This node's certificate and trusted CAs.
+    pub credentials: Credentials,
+    /// The nodes of this region, as observed by this node.
+    pub nodes: Vec<RegionNodeStatus>,
+    /// Partitions without a leader in this region.
+    pub leaderless: Vec<Leaderless>,
+    /// The other regions.
+    pub peers: Vec<PeerView>,
+}
+
+/// Health report for probes.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct HealthView {
+    /// Whether this node is serving requests.
+    pub ready: bool,
+    /// Whether this region should receive traffic.
+    pub region_serves: bool,
+    /// Whether this node is about to shut down. It completes in-flight requests but should receive
+    /// no new ones.
+    pub is_leaving: bool,
+    /// The region's state.
+    pub state: RegionState,
+    /// Reasons why service is unavailable or degraded.
+    pub reasons: Vec<String>,
+}
+
+/// Builds the reports for `status`, health probes and metrics.
+pub struct StatusReporter {
+    pub(crate) checker: Arc<HealthChecker>,
+    pub(crate) admissions: Arc<Admissions>,
+    pub(crate) chunks: Arc<NodeChunks>,
+    pub(crate) local_replica: Arc<LocalReplica>,
+}
+
+impl StatusReporter {
+    /// Returns the status of this node and its links.
+    pub(crate) fn status(&self, credentials: Credentials) -> StatusView {
+        let checker = &self.checker;
+        let report = checker.check();
+        let region = checker.overview();
+        let health = checker.monitor.region_health(&report, checker.clock.tick());
+        let missing_chunks = self.chunks.backlog().estimated_count();
+        let stored = self.chunks.stored().usage();
+        // Assume that missing chunks have the same average size as stored ones.
+        let chunk_bytes = stored.bytes.checked_div(stored.chunks);
+        let chunk_bytes = chunk_bytes.unwrap_or(limits::CHUNK_BYTES_MAX as u64);
+        StatusView {
+            cluster: checker.identity.cluster,
+            region: checker.identity.region,
+            incarnation: self.local_replica.replica_for(SYSTEM_PARTITION).incarnation.0,
+            node: checker.identity.node,
+            version: env!("CARGO_PKG_VERSION").to_owned(),
+            state: health.state,
+            state_for_ms: report.state_for_ms,
+            reasons: health.reasons,
+            partitions: checker.identity.partitions.get(),
+            log_bytes: checker.partitions.log_bytes(),
+            missing_chunks,
+            missing_bytes: missing_chunks.saturating_mul(chunk_bytes),
+            credentials,
+            nodes: region.nodes,
+            leaderless: region.leaderless,
+            peers: self.peers(),
+        }
+    }
+
+    /// Returns the state of the other regions as observed by this node.
+    pub(crate) fn peers(&self) -> Vec<PeerView> {
+        let checker = &self.checker;
+        let now = checker.clock.tick();
+        let timeout_ms = checker.peers.timeout_ms();
+        let local_region = checker.identity.region;
+        let view = |(index, peer): (usize, &Arc<PeerRegion>)| {
+            let mut view = peer.view(local_region, &checker.partitions, now, timeout_ms);
+            // A connection can stay open for a while after its peer has failed.
+            if view.link == LinkState::Up && checker.monitor.is_unresponsive(index) {
+                view.state = RegionState::Unhealthy;
+            }
+            view
+        };
+        checker.peers.iter().enumerate().map(view).collect()
+    }
+
+    /// Returns the health report for probes. A degraded region should still receive traffic. A
+    /// recovering region should not, but serves any requests that arrive.
+    pub(crate) fn health(&self) -> HealthView {
+        let checker = &self.checker;
+        let report = checker.check();
+        let (is_leaving, is_stopping) = (self.admissions.is_draining(), self.admissions.is_stopping());
+        let region = checker.monitor.region_health(&report, checker.clock.tick());
+        let mut reasons = region.reasons;
+        if is_stopping {
+            reasons.push("this node is shutting down".to_owned());
+        } else if is_leaving {
+            reasons.push("this node is about to shut down: stop sending requests to it".to_owned());
+        }
+        let expelled = checker.groups.expelled();
+        let is_serving = !is_leaving && !is_stopping && expelled.is_none();
+        reasons.extend(expelled);
+        HealthView {
+            ready: is_serving,
+            region_serves: is_serving && region.state.accepts_traffic(),
+            is_leaving: is_leaving || is_stopping,
+            state: region.state,
+            reasons,
+        }
+    }
+}

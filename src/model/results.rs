@@ -1,0 +1,202 @@
+//! Protocol-independent results of requests, as returned to the API and to other nodes.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+
+use crate::model::bucket::ObjectPosition;
+use crate::model::digest::DigestSum;
+use crate::model::hlc::WallTime;
+use crate::model::idempotency::WriteResult;
+use crate::model::ids::{PartitionId, SubKey};
+use crate::model::namespace::NamespaceConfiguration;
+use crate::model::object::{ObjectSummary, ObjectVersion};
+use crate::model::record::{RecordId, Version};
+use crate::model::rows::{LossReason, Row};
+use crate::model::usage::NamespaceUsage;
+use crate::model::vector::VersionVector;
+
+/// The protocol-independent result of a request.
+#[derive(Debug, Serialize, Deserialize)]
+pub enum QueryResult {
+    /// The outcome of the request's writes.
+    Written(WriteResult),
+    /// A register, counter, set member or map field.
+    Row(Row),
+    /// Members of a set.
+    Members(MemberPage),
+    /// Fields of a map.
+    Fields(FieldPage),
+    /// Keys of one record type.
+    Keys(ListingPage),
+    /// A namespace's configuration.
+    Configuration(NamespaceConfiguration),
+    /// Storage usage of every namespace that is configured or holds data.
+    Namespaces(NamespaceUsage),
+    /// Conflict log entries, oldest first.
+    Conflicts {
+        /// Keys and values in their stored encoding.
+        entries: Vec<(Bytes, Bytes)>,
+        /// Whether more entries follow.
+        is_truncated: bool,
+    },
+    /// The digest and version vector of each partition.
+    Digests(Vec<(PartitionId, DigestSum, VersionVector)>),
+    /// An object version, which may be a delete marker. `None` if it does not exist.
+    Object(Option<ObjectView>),
+    /// A multipart upload with a page of its parts.
+    Upload(UploadView),
+    /// A page of a bucket listing.
+    Objects(ObjectPage),
+    /// A barrier request completed. It returns no data other than the session token in the
+    /// response.
+    Barrier,
+}
+
+/// A version of an object.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ObjectView {
+    /// The version ID, which may be `null`.
+    pub id: SubKey,
+    /// Timestamp and origin of the write.
+    pub written: Version,
+    /// The object version as it was written.
+    pub version: Arc<ObjectVersion>,
+    /// The current tags.
+    pub tags: Vec<(String, String)>,
+    /// The current access control list, or `None` if it was never set.
+    pub acl: Option<String>,
+}
+
+/// A multipart upload.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct UploadView {
+    /// The timestamp and origin of the upload's start, and the metadata for the object being
+    /// uploaded. `None` if the upload does not exist or has ended, even if parts remain.
+    pub initiated: Option<(Version, Arc<ObjectVersion>)>,
+    /// Parts sorted by number.
+    pub parts: Vec<UploadPartView>,
+    /// Part number after which the next page starts. `None` on the last page.
+    pub next: Option<u32>,
+}
+
+/// A part of a multipart upload.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct UploadPartView {
+    /// Part number, starting at 1.
+    pub number: u32,
+    /// Timestamp and origin of the write.
+    pub written: Version,
+    pub part: Arc<ObjectVersion>,
+}
+
+/// A page of a bucket listing.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ObjectPage {
+    /// Entries sorted by name, with the versions of each key newest first.
+    pub entries: Vec<ObjectEntry>,
+    /// Cursor for the next page. `None` on the last page.
+    pub next: Option<ObjectPosition>,
+}
+
+/// An entry in a bucket listing.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ObjectEntry {
+    /// Position in the listing, which includes the key or common prefix.
+    pub position: ObjectPosition,
+    pub item: ListedObject,
+}
+
+/// The content of a bucket listing entry.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum ListedObject {
+    /// A group of keys that share a prefix.
+    CommonPrefix,
+    /// A version of an object.
+    Version {
+        summary: ObjectSummary,
+        /// Whether this is the object's current version.
+        is_current: bool,
+    },
+    /// A multipart upload. Its ID is part of the entry's position.
+    Upload {
+        /// Timestamp and origin of the upload's start, or `None` if the upload has ended. Ended
+        /// uploads are listed so that their leftover parts can be cleaned up.
+        initiated: Option<Version>,
+    },
+}
+
+/// A page of set members.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct MemberPage {
+    /// Members in byte order.
+    pub members: Vec<String>,
+    /// Cursor for the next page. `None` on the last page.
+    pub next: Option<String>,
+}
+
+/// A page of map fields.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FieldPage {
+    /// Field names and their JSON-encoded values, in byte order of the names.
+    pub fields: Vec<(String, Bytes)>,
+    /// Cursor for the next page. `None` on the last page.
+    pub next: Option<String>,
+}
+
+/// A key in a listing.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ListedKey {
+    pub key: String,
+    /// Value size in bytes for a register, element count for a set or map, and 0 for a counter.
+    pub size: u64,
+    /// A register's content type.
+    pub content_type: Option<String>,
+    /// A register's version.
+    pub version: Option<Version>,
+}
+
+/// A page of keys of one record type in a namespace.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ListingPage {
+    /// Keys in byte order.
+    pub keys: Vec<ListedKey>,
+    /// Cursor for the next page. `None` on the last page.
+    pub next: Option<String>,
+}
+
+/// An entry in the conflict log.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ConflictView {
+    pub record: RecordId,
+    /// The affected field, if the record is a map.
+    pub field: Option<SubKey>,
+    /// The version that won the conflict.
+    pub winner: Version,
+    /// The version that was superseded.
+    pub losing_version: Version,
+    /// Time at which this region resolved the conflict.
+    pub lost_at: WallTime,
+    pub reason: LossReason,
+    /// The losing value, or `None` if the losing write was a delete.
+    pub value: Option<Bytes>,
+}
+
+/// A page of the conflict log.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ConflictPage {
+    /// Entries, oldest first.
+    pub conflicts: Vec<ConflictView>,
+    /// Opaque cursor for the next page. `None` on the last page.
+    pub next: Option<String>,
+}
+
+/// The digest of a region.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DigestView {
+    /// Root hash over all partitions.
+    pub root: [u8; 32],
+    /// The digest and version vector of each partition.
+    pub partitions: Vec<(DigestSum, VersionVector)>,
+}

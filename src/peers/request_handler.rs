@@ -1,0 +1,41 @@
+//! Passes requests from other nodes up to the coordinator.
+
+use std::sync::{OnceLock, Weak};
+
+use async_trait::async_trait;
+use bytes::Bytes;
+
+use crate::peers::service::HandlerError;
+use crate::ports::error_chain;
+use crate::topology::peer_node::PeerNode;
+use crate::wire::codec::DecodeError;
+
+/// Handles requests from nodes of any region in the same way as client requests.
+#[async_trait]
+pub trait PeerRequestHandler: Send + Sync + 'static {
+    /// Executes an encoded [`PeerRequest`](crate::wire::requests::PeerRequest) within its timeout
+    /// and returns the encoded response. Dropping the future does not undo its writes.
+    async fn handle_peer_request(&self, from: PeerNode, request: &[u8]) -> Result<Bytes, DecodeError>;
+}
+
+/// Holds the node's [`PeerRequestHandler`] once the node is serving. The reference is weak because
+/// the handler owns components that own this slot.
+#[derive(Default)]
+pub struct RequestHandlerSlot(OnceLock<Weak<dyn PeerRequestHandler>>);
+
+impl RequestHandlerSlot {
+    /// Installs the handler. Only the first call has an effect.
+    pub(crate) fn set(&self, handler: Weak<dyn PeerRequestHandler>) {
+        let _ = self.0.set(handler);
+    }
+
+    /// Passes an encoded request to the handler. Used for requests on both multiplexed and
+    /// dedicated streams.
+    pub(crate) async fn execute(&self, from: PeerNode, request: &[u8]) -> Result<Bytes, HandlerError> {
+        let handler = self.0.get().and_then(Weak::upgrade);
+        let handler =
+            handler.ok_or_else(|| HandlerError("this node is starting or shutting down".to_owned()))?;
+        let result = handler.handle_peer_request(from, request).await;
+        result.map_err(|error| HandlerError(error_chain(&error)))
+    }
+}

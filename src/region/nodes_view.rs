@@ -1,0 +1,60 @@
+//! Summary of a region's members, as reported by `atoll node list`.
+
+use crate::model::ids::{Incarnation, NodeId, RegionId};
+
+/// The membership state of a node in its region.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum NodeState {
+    /// The node is a full member. It is a voter for its assigned partitions and may become their
+    /// leader.
+    Active,
+    /// The node leads no partitions.
+    Drained,
+    /// The node is being removed.
+    Leaving,
+    /// The node is configured but has not been added to the region.
+    NotAdded,
+}
+
+impl NodeState {
+    /// Returns the name used in API responses.
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Active => "active",
+            Self::Drained => "drained",
+            Self::Leaving => "leaving",
+            Self::NotAdded => "not_added",
+        }
+    }
+}
+
+/// A node's membership state and partition counts.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct RegionNodeView {
+    pub node: NodeId,
+    pub state: NodeState,
+    /// Incarnation of the member's data directory, or `None` if the node is not a member.
+    pub incarnation: Option<Incarnation>,
+    /// Whether the node is reachable from the responding node.
+    pub is_reachable: bool,
+    /// Number of partitions that the node holds or is receiving.
+    pub replicas: u16,
+    /// Number of partitions in which the node is a voter.
+    pub votes: u16,
+    /// Number of partitions that the node leads, according to the responding node.
+    pub leads: u16,
+}
+
+/// The nodes of a region.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct NodesView {
+    pub region: RegionId,
+    /// Target number of voters per partition.
+    pub replication_factor: usize,
+    /// Number of partitions in the cluster.
+    pub partitions: u16,
+    /// Number of partitions whose membership matches the target placement.
+    pub settled: u16,
+    /// Nodes sorted by ID.
+    pub nodes: Vec<RegionNodeView>,
+}

@@ -1,0 +1,62 @@
+//! A node's handle to its store of rows and logs.
+
+use std::sync::Arc;
+
+use tokio::sync::oneshot;
+
+use crate::ports::blocking::{BlockingTaskError, BlockingWork};
+use crate::ports::store::{Committer, Durability, Store, StoreError, WriteSet};
+
+/// A store, its single writer and the executor for slow reads. Cheap to clone. The store stays open
+/// until all clones are dropped.
+#[derive(Clone)]
+pub struct Database {
+    pub store: Arc<dyn Store>,
+    /// Commits writes to the store. No other component writes to the store directly.
+    pub committer: Arc<dyn Committer>,
+    /// Runs work that may block on disk I/O.
+    pub blocking: BlockingWork,
+}
+
+impl Database {
+    /// Runs `work` on the store without blocking other tasks.
+    ///
+    /// # Errors
+    /// Fails if `work` panics or the runtime shuts down.
+    pub async fn run<T: Send + 'static>(
+        &self,
+        work: impl FnOnce(&dyn Store) -> T + Send + 'static,
+    ) -> Result<T, BlockingTaskError> {
+        let store = Arc::clone(&self.store);
+        self.blocking.run(move || work(store.as_ref())).await
+    }
+
+    /// Queues a write set immediately and returns a channel for its result. Dropping the channel
+    /// does not cancel the write.
+    pub fn submit(&self, set: WriteSet, durability: Durability) -> oneshot::Receiver<Result<(), StoreError>> {
+        let (done, written) = oneshot::channel();
+        let on_written = Box::new(move |result| drop(done.send(result)));
+        self.committer.submit(set, durability, on_written);
+        written
+    }
+
+    /// Waits until every write previously submitted to the committer has either succeeded or
+    /// definitely failed.
+    ///
+    /// # Errors
+    /// Fails if the outcome of those writes cannot be determined yet.
+    pub async fn flush(&self) -> Result<(), StoreError> {
+        // An empty write set acts as a barrier behind earlier submissions. Its result is
+        // irrelevant, unless it was never queued.
+        let barrier = self.submit(WriteSet::new(), Durability::Synced);
+        if let Ok(Err(error @ StoreError::Overloaded { .. })) = barrier.await {
+            return Err(error);
+        }
+        // A write reported as failed may have reached the disk, which only becomes visible after
+        // reopening the store.
+        match self.run(|store| store.recover()).await {
+            Ok(recovered) => recovered.map(drop),
+            Err(_) => Err(StoreError::Closed), // The runtime is shutting down.
+        }
+    }
+}

@@ -1,0 +1,138 @@
+//! Lock-free counters and histograms for metrics. They start at zero when the node's components are
+//! created.
+
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use crate::model::lifecycle::ExpiredKind;
+use crate::model::rows::ConflictOutcome;
+
+/// A monotonically increasing counter.
+#[derive(Debug, Default)]
+pub struct Counter(AtomicU64);
+
+impl Counter {
+    pub fn increment(&self) {
+        self.add(1);
+    }
+
+    pub fn add(&self, count: u64) {
+        self.0.fetch_add(count, Ordering::Relaxed);
+    }
+
+    pub fn get(&self) -> u64 {
+        self.0.load(Ordering::Relaxed)
+    }
+}
+
+/// Node-wide event counters that only metrics read.
+#[derive(Debug, Default)]
+pub struct NodeCounters {
+    pub conflicts: ConflictCounts,
+    /// Number of reads that were sent to another replica because a replica failed.
+    pub read_failovers: Counter,
+    /// Counts of items expired by bucket lifecycle rules, in the order of [`ExpiredKind::ALL`].
+    pub lifecycle_expirations: [Counter; ExpiredKind::ALL.len()],
+}
+
+/// Event counters for the Raft groups of a region's partitions.
+#[derive(Debug, Default)]
+pub struct GroupCounts {
+    /// Number of times this node became the leader of a partition.
+    pub elections_won: Counter,
+    /// Number of times a group stopped and was restarted.
+    pub restarts: Counter,
+    /// Partition snapshots sent to other nodes.
+    pub snapshots_sent: Counter,
+    /// Partition snapshots received from other nodes.
+    pub snapshots_received: Counter,
+    /// Diverged replicas that were dropped before the leader could merge their changes.
+    pub discarded_replicas: Counter,
+}
+
+/// Conflict counters by type of resolution.
+#[derive(Debug, Default)]
+pub struct ConflictCounts([Counter; ConflictOutcome::ALL.len()]);
+
+impl ConflictCounts {
+    /// Counts the conflicts that were resolved while applying a log entry.
+    pub fn record(&self, resolved: &[ConflictOutcome]) {
+        for resolution in resolved {
+            let index = ConflictOutcome::ALL.iter().position(|other| other == resolution);
+            self.0[index.expect("every resolution type is listed")].increment();
+        }
+    }
+
+    /// Returns the count for each type of resolution.
+    pub fn all(&self) -> impl Iterator<Item = (ConflictOutcome, u64)> + '_ {
+        ConflictOutcome::ALL
+            .into_iter()
+            .zip(self.0.iter().map(Counter::get))
+    }
+}
+
+/// A histogram with fixed buckets. Recording a value costs two atomic additions.
+#[derive(Debug)]
+pub struct Histogram {
+    /// Inclusive upper bounds in ascending order. Larger values go into an overflow bucket.
+    bounds: &'static [u64],
+    counts: Box<[Counter]>,
+    sum: Counter,
+}
+
+/// Returns `N` bucket bounds that start at `first` and grow by `factor`.
+pub const fn exponential_bounds<const N: usize>(first: u64, factor: u64) -> [u64; N] {
+    let mut bounds = [first; N];
+    let mut index = 1;
+    while index < N {
+        bounds[index] = bounds[index - 1] * factor;
+        index += 1;
+    }
+    bounds
+}
+
+impl Histogram {
+    pub fn new(bounds: &'static [u64]) -> Self {
+        debug_assert!(bounds.is_sorted(), "bucket bounds must be sorted");
+        Self {
+            bounds,
+            counts: (0..=bounds.len()).map(|_| Counter::default()).collect(),
+            sum: Counter::default(),
+        }
+    }
+
+    pub fn observe(&self, value: u64) {
+        // `<`: upper bounds are inclusive, as in Prometheus.
+        let index = self.bounds.partition_point(|bound| *bound < value);
+        self.counts[index].increment();
+        self.sum.add(value);
+    }
+
+    /// Returns the upper bound and non-cumulative count of each bucket. The bound of the overflow
+    /// bucket is `None`.
+    pub fn buckets(&self) -> impl Iterator<Item = (Option<u64>, u64)> + '_ {
+        let bounds = self.bounds.iter().copied().map(Some).chain([None]);
+        bounds.zip(self.counts.iter().map(Counter::get))
+    }
+
+    /// Returns the sum of all recorded values.
+    pub fn sum(&self) -> u64 {
+        self.sum.get()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn bucket_upper_bounds_are_inclusive() {
+        const BOUNDS: [u64; 2] = exponential_bounds(10, 10);
+        let histogram = Histogram::new(&BOUNDS);
+        for value in [0, 10, 11, 100, 101, 5000] {
+            histogram.observe(value);
+        }
+        let buckets: Vec<_> = histogram.buckets().collect();
+        assert_eq!(buckets, [(Some(10), 2), (Some(100), 2), (None, 2)]);
+        assert_eq!(histogram.sum(), 5222);
+    }
+}

@@ -1,0 +1,133 @@
+//! The replica ID under which this region writes, and whether it has been confirmed as safe to use.
+//! See [`incarnation`](crate::model::replication::incarnation).
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
+use std::time::Duration;
+
+use crate::model::ids::{Incarnation, PartitionId, RegionId, ReplicaId, Seq};
+use crate::model::tick::Tick;
+use crate::ports::clock::{Clock as _, ClusterClock};
+use crate::topology::group_table::GroupTable;
+use crate::topology::partition_table::PartitionTable;
+use crate::topology::peer_region::PeerRegion;
+use crate::topology::peer_regions::PeerRegions;
+
+/// This region as the origin of changes. Tracks the region's replica ID and detects local changes
+/// that were lost in a rollback.
+pub struct LocalReplica {
+    region: RegionId,
+    incarnation: AtomicU32,
+    is_confirmed: AtomicBool,
+    started_at: Tick,
+    clock: Arc<ClusterClock>,
+    peers: Arc<PeerRegions>,
+    groups: Arc<GroupTable>,
+    partitions: Arc<PartitionTable>,
+}
+
+impl LocalReplica {
+    /// Wraps the replica ID stored in the data directory. Writes cannot use the ID until it is
+    /// confirmed.
+    pub fn new(
+        replica: ReplicaId,
+        is_confirmed: bool,
+        started_at: Tick,
+        clock: Arc<ClusterClock>,
+        peers: Arc<PeerRegions>,
+        groups: Arc<GroupTable>,
+        partitions: Arc<PartitionTable>,
+    ) -> Self {
+        Self {
+            region: replica.region,
+            incarnation: AtomicU32::new(replica.incarnation.0),
+            is_confirmed: AtomicBool::new(is_confirmed),
+            started_at,
+            clock,
+            peers,
+            groups,
+            partitions,
+        }
+    }
+
+    /// Returns the replica ID, which never changes once confirmed.
+    pub fn replica(&self) -> ReplicaId {
+        ReplicaId {
+            region: self.region,
+            incarnation: Incarnation(self.incarnation.load(Ordering::Acquire)),
+        }
+    }
+
+    /// Returns whether writes may use the replica ID.
+    pub fn is_confirmed(&self) -> bool {
+        self.is_confirmed.load(Ordering::Acquire)
+    }
+
+    /// Returns the incarnation used for writes, or `None` until it is confirmed.
+    pub fn confirmed(&self) -> Option<Incarnation> {
+        self.is_confirmed().then(|| self.replica().incarnation)
+    }
+
+    /// Enables writes under `incarnation`, which must already be persisted.
+    pub fn confirm(&self, incarnation: Incarnation) {
+        self.incarnation.store(incarnation.0, Ordering::Release);
+        self.is_confirmed.store(true, Ordering::Release);
+    }
+
+    /// Returns the replica ID that this region uses for writes to a partition. In a multi-node
+    /// region, the ID depends on the Raft term of the last known leader.
+    pub fn replica_for(&self, partition: PartitionId) -> ReplicaId {
+        let replica = self.replica();
+        match self.groups.view(partition).leader {
+            Some((_, term)) if !self.groups.is_single_node() => ReplicaId {
+                incarnation: term.incarnation(),
+                ..replica
+            },
+            _ => replica,
+        }
+    }
+
+    /// Returns the number of changes that `replica` has made in a partition. The count comes from
+    /// the replica's own region, which is authoritative (decision 0034).
+    ///
+    /// Returns `None` if there is no recent report from that region. Also returns `None` if
+    /// `replica` is an earlier incarnation, because the region may have lost some of that
+    /// incarnation's changes.
+    pub fn origin_seq(&self, replica: &ReplicaId, partition: PartitionId) -> Option<Seq> {
+        if replica.region != self.region {
+            let (now, timeout_ms) = (self.clock.tick(), self.peers.timeout_ms());
+            let region = self.peers.region(&replica.region)?;
+            return region.origin_seq(replica, partition, now, timeout_ms);
+        }
+        let local_seq = || self.partitions.read(partition, |view| view.vector.get(replica));
+        (*replica == self.replica_for(partition)).then(local_seq)
+    }
+
+    /// Returns whether this node still has to recover changes from a peer because this region lost
+    /// them in a rollback. Also returns `true` at startup, until the peers have responded or timed
+    /// out.
+    pub fn is_missing_local_changes(&self, partition: PartitionId) -> bool {
+        if !self.is_confirmed() {
+            return true;
+        }
+        let local = self.replica_for(partition);
+        let is_missing = |peer: &Arc<PeerRegion>| {
+            let watermark = peer.watermark(partition);
+            let mut earlier = watermark
+                .iter()
+                .filter(|dot| dot.replica.region == local.region && dot.replica != local);
+            earlier.any(|dot| self.partitions.read(partition, |view| !view.vector.covers(&dot)))
+        };
+        self.groups.holds(partition) && self.peers.iter().any(is_missing)
+    }
+
+    /// Returns whether writes to a partition should wait for changes that were lost in a rollback.
+    /// A delete or a precondition would otherwise miss data that is about to be recovered.
+    pub fn delays_writes(&self, partition: PartitionId) -> bool {
+        /// Maximum time after startup for which writes wait for lost changes to be recovered.
+        /// Limits the outage if recovery is slow or the peer that has the changes fails.
+        const RECOVERY_WAIT_MAX: Duration = Duration::from_secs(15);
+        self.clock.tick().duration_since(self.started_at) < RECOVERY_WAIT_MAX
+            && self.is_missing_local_changes(partition)
+    }
+}

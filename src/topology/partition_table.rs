@@ -1,0 +1,312 @@
+//! State published by partitions: version vectors, digests and log bounds.
+//!
+//! Each partition updates its view once an entry is durable. Shippers, heartbeats, `status` and
+//! metrics read the views. Locks are held only to copy values, never across an await.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use parking_lot::{Mutex, MutexGuard, RwLock};
+use tokio::sync::Notify;
+
+use crate::model::coverage::Coverage;
+use crate::model::digest::DigestSum;
+use crate::model::hlc::Hlc;
+use crate::model::ids::{LogIndex, PartitionCount, PartitionId, RegionId};
+use crate::model::partition::PartitionState;
+use crate::model::raft::RaftIndex;
+use crate::model::replication::inbox::MissingRange;
+use crate::model::session::SessionToken;
+use crate::model::vector::VersionVector;
+use crate::topology::group_table::GroupTable;
+use crate::topology::partition_queue::PartitionQueue;
+
+/// The state of a partition as of its last durable entry.
+#[derive(Debug, Clone, Default)]
+pub struct PartitionView {
+    pub vector: VersionVector,
+    /// The highest applied timestamp from each region.
+    pub timestamps: BTreeMap<RegionId, Hlc>,
+    /// Freshness of this replica, derived from the reports of other regions.
+    pub coverage: Coverage,
+    /// Whether there may be local commits whose timestamps are not yet in this view. That happens
+    /// while a commit is being written or committed Raft entries are waiting to be applied. No
+    /// closed timestamp is sent to other regions while this flag is set.
+    pub has_pending_timestamps: bool,
+    /// Whether a log entry is being written to the store. Reads may see the entry's changes before
+    /// this view is updated.
+    pub is_writing: bool,
+    pub digest_root: DigestSum,
+    pub applied_index: LogIndex,
+    /// Index of the oldest retained log entry.
+    pub first_index: LogIndex,
+    pub log_bytes: u64,
+    /// Total number of entries ever written to the conflict log.
+    pub losing_versions_written: u64,
+    /// Number of remote commits waiting for their dependencies.
+    pub held_commits: usize,
+    /// Missing changes that could not be fetched from any other region.
+    pub missing: Option<MissingRange>,
+    /// The reason why the partition has stopped, if it has.
+    pub stopped: Option<String>,
+    /// The reason why the partition is temporarily rejecting writes, if it is.
+    pub write_failure: Option<String>,
+    /// Index of the last Raft entry applied to the rows. Zero in a single-node region.
+    pub raft_applied: RaftIndex,
+    /// Whether this replica's rows differed from the leader's at the last applied entry.
+    pub differs_from_leader: bool,
+    /// Whether the partition is held by other nodes in the region and this node has no complete
+    /// replica.
+    pub is_elsewhere: bool,
+    /// Regions whose copy of this region's history has forked: they reported changes from the
+    /// current incarnation that this region has no record of.
+    ///
+    /// These regions discard new changes with the same sequence numbers as duplicates. Their
+    /// acknowledgments are therefore ignored until this node restarts.
+    pub forked_from: BTreeSet<RegionId>,
+}
+
+impl PartitionView {
+    pub fn update(&mut self, state: &PartitionState, digest_root: DigestSum) {
+        // The replica was dropped or is being rebuilt. Keeping the old coverage would make stale
+        // rows appear fresh.
+        if !state.vector.covers_all(&self.vector) {
+            self.coverage = Coverage::default();
+        }
+        self.vector.clone_from(&state.vector);
+        self.timestamps.clone_from(&state.timestamps);
+        self.coverage.advance(&self.vector);
+        self.has_pending_timestamps = false;
+        self.is_writing = false;
+        self.digest_root = digest_root;
+        self.applied_index = state.applied_index;
+        self.first_index = state.first_index;
+        self.log_bytes = state.log_bytes;
+        self.losing_versions_written = state.losing_versions_written;
+    }
+
+    /// Returns the timestamp up to which all changes from `region` have been applied. Not needed
+    /// for the local region, whose changes are always applied.
+    pub fn applied_through(&self, region: RegionId) -> Hlc {
+        let applied = self.timestamps.get(&region).copied().unwrap_or_default();
+        applied.max(self.coverage.through(region))
+    }
+
+    /// Returns whether all changes covered by a client's session token have been applied.
+    pub fn covers(&self, token: &SessionToken, local_region: RegionId) -> bool {
+        // The bound is inclusive.
+        token
+            .iter()
+            .all(|(region, timestamp)| region == local_region || timestamp <= self.applied_through(region))
+    }
+}
+
+/// Callback invoked after a partition appends to its log. It must do no more than send a message.
+pub type Subscriber = Box<dyn Fn(PartitionId) + Send + Sync>;
+
+pub struct PartitionTable {
+    views: Vec<Mutex<PartitionView>>,
+    /// Per-partition notification that the view has changed.
+    changed: Vec<Notify>,
+    /// Per-partition queue depths.
+    queues: Vec<Arc<PartitionQueue>>,
+    /// The highest timestamp of any durable local commit.
+    max_local_timestamp: AtomicU64,
+    /// Notified when `max_local_timestamp` advances.
+    local_timestamp_advanced: Notify,
+    subscribers: RwLock<Vec<Subscriber>>,
+}
+
+impl PartitionTable {
+    pub fn new(count: PartitionCount) -> Self {
+        let views = count
+            .ids()
+            .map(|_| Mutex::new(PartitionView::default()))
+            .collect();
+        let changed = count.ids().map(|_| Notify::new()).collect();
+        let queues = count.ids().map(|_| Arc::default()).collect();
+        Self {
+            views,
+            changed,
+            queues,
+            max_local_timestamp: AtomicU64::new(0),
+            local_timestamp_advanced: Notify::new(),
+            subscribers: RwLock::new(Vec::new()),
+        }
+    }
+
+    fn lock(&self, partition: PartitionId) -> MutexGuard<'_, PartitionView> {
+        self.views[usize::from(partition.0)].lock()
+    }
+
+    /// Returns a clone of a partition's view.
+    pub fn view(&self, partition: PartitionId) -> PartitionView {
+        self.lock(partition).clone()
+    }
+
+    /// Calls `read` with a partition's view, under its lock.
+    pub fn read<T>(&self, partition: PartitionId, read: impl FnOnce(&PartitionView) -> T) -> T {
+        read(&self.lock(partition))
+    }
+
+    /// Returns a partition's queue depths.
+    pub fn queue(&self, partition: PartitionId) -> &Arc<PartitionQueue> {
+        &self.queues[usize::from(partition.0)]
+    }
+
+    /// Modifies a partition's view and wakes its waiters.
+    pub fn update(&self, partition: PartitionId, change: impl FnOnce(&mut PartitionView)) {
+        change(&mut self.lock(partition));
+        self.changed[usize::from(partition.0)].notify_waiters();
+    }
+
+    /// Publishes whether this node holds a partition, and wakes waiters.
+    /// Call this whenever the node gains or loses the partition.
+    pub fn publish_residency(&self, partition: PartitionId, groups: &GroupTable) {
+        // Read under the view's lock, so that the later of two concurrent changes wins.
+        self.update(partition, |view| {
+            view.is_elsewhere = !groups.holds(partition);
+        });
+    }
+
+    /// Returns the partitions whose local rows differ from those of their leader in this region.
+    pub fn differing_from_leaders(&self) -> Vec<PartitionId> {
+        let differs = |partition: &PartitionId| self.read(*partition, |view| view.differs_from_leader);
+        self.ids().filter(differs).collect()
+    }
+
+    /// Waits until a partition's view satisfies `predicate`. The caller must apply a timeout.
+    pub async fn wait_until(
+        &self,
+        partition: PartitionId,
+        mut predicate: impl FnMut(&PartitionView) -> bool,
+    ) {
+        loop {
+            let mut changed = std::pin::pin!(self.changed[usize::from(partition.0)].notified());
+            // Register before checking, so that no update is missed.
+            changed.as_mut().enable();
+            if self.read(partition, &mut predicate) {
+                return;
+            }
+            changed.await;
+        }
+    }
+
+    /// Marks that a local commit is about to be assigned timestamps. Call this before assigning
+    /// them, so that no closed timestamp is sent to other regions while the commit is in flight.
+    pub fn mark_timestamps_pending(&self, partition: PartitionId) {
+        self.lock(partition).has_pending_timestamps = true;
+    }
+
+    /// Marks that a partition is about to write to the store. This must be called before the write.
+    /// The next state update clears the mark.
+    pub fn mark_writing(&self, partition: PartitionId) {
+        self.lock(partition).is_writing = true;
+    }
+
+    /// Records the timestamp of a durable local commit.
+    pub fn record_local_timestamp(&self, timestamp: Hlc) {
+        let before = self.max_local_timestamp.fetch_max(timestamp.0, Ordering::AcqRel);
+        if before < timestamp.0 {
+            self.local_timestamp_advanced.notify_waiters();
+        }
+    }
+
+    /// Waits until a local commit with a timestamp of at least `timestamp` is durable. The caller
+    /// must apply a timeout.
+    pub async fn wait_for_local_timestamp(&self, timestamp: Hlc) {
+        loop {
+            let mut advanced = std::pin::pin!(self.local_timestamp_advanced.notified());
+            // Register before checking, so that no update is missed.
+            advanced.as_mut().enable();
+            if timestamp <= self.max_local_timestamp() {
+                return;
+            }
+            advanced.await;
+        }
+    }
+
+    /// Returns the highest timestamp of any durable local commit.
+    ///
+    /// All timestamps issued from now on are greater, even after a restart. Commits already in
+    /// flight may have lower ones.
+    pub fn max_local_timestamp(&self) -> Hlc {
+        Hlc(self.max_local_timestamp.load(Ordering::Acquire))
+    }
+
+    /// Notifies subscribers that a partition has appended to its log.
+    pub fn notify_subscribers(&self, partition: PartitionId) {
+        for subscriber in self.subscribers.read().iter() {
+            subscriber(partition);
+        }
+    }
+
+    /// Registers a subscriber permanently.
+    pub fn subscribe(&self, subscriber: Subscriber) {
+        self.subscribers.write().push(subscriber);
+    }
+
+    pub fn ids(&self) -> impl Iterator<Item = PartitionId> + use<> {
+        (0..u16::try_from(self.views.len()).expect("at most 1024 partitions")).map(PartitionId)
+    }
+
+    /// Returns the version vectors of all partitions, omitting empty vectors.
+    pub fn vectors(&self) -> Vec<(PartitionId, VersionVector)> {
+        let all = self
+            .ids()
+            .map(|partition| (partition, self.read(partition, |view| view.vector.clone())));
+        all.filter(|(_, vector)| !vector.is_empty()).collect()
+    }
+
+    /// Returns the number of changes in `vector` that a partition has not applied, or 0 if this
+    /// node does not hold the partition.
+    pub fn missing(&self, partition: PartitionId, vector: &VersionVector) -> u64 {
+        self.read(partition, |view| match view.is_elsewhere {
+            true => 0,
+            false => vector.changes_beyond(&view.vector),
+        })
+    }
+
+    pub fn log_bytes(&self) -> u64 {
+        self.ids()
+            .map(|partition| self.read(partition, |view| view.log_bytes))
+            .sum()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::model::coverage::CoverageReport;
+    use crate::model::ids::{Incarnation, ReplicaId};
+    use crate::model::tick::Tick;
+    use crate::model::vector::Dot;
+
+    #[test]
+    fn rebuilding_replica_resets_freshness() {
+        let region: RegionId = "eu".parse().unwrap();
+        let replica = ReplicaId {
+            region,
+            incarnation: Incarnation::FIRST,
+        };
+        let state_at = |seq| PartitionState {
+            vector: [Dot { replica, seq }].into_iter().collect(),
+            ..PartitionState::new(PartitionId(0))
+        };
+        let mut view = PartitionView::default();
+        view.update(&state_at(5), view.digest_root);
+        let report = CoverageReport {
+            vector: view.vector.clone(),
+            through: Some(Hlc(7)),
+            after: Some(Tick::from_millis(9)),
+        };
+        view.coverage.on_report(region, report, &view.vector);
+        let mut freshness_at = |seq| {
+            view.update(&state_at(seq), view.digest_root);
+            (view.applied_through(region), view.coverage.as_of(region))
+        };
+        assert_eq!(freshness_at(6), (Hlc(7), Some(Tick::from_millis(9))));
+        assert_eq!(freshness_at(2), (Hlc::ZERO, None));
+    }
+}

@@ -13,9 +13,11 @@
 //! maintenance
 //! replication region
 //! partition peers
-//! raft context
-//! auth
+//! context
+//! raft health catalog
+//! admission topology auth
 //! storage transport
+//! telemetry
 //! ports
 //! wire config
 //! model
@@ -35,9 +37,13 @@ pub mod model;
 pub mod wire;
 
 #[cfg(feature = "node")]
+pub mod admission;
+#[cfg(feature = "node")]
 pub mod api;
 #[cfg(feature = "node")]
 pub mod auth;
+#[cfg(feature = "node")]
+pub mod catalog;
 #[cfg(feature = "node")]
 pub mod cli;
 #[cfg(feature = "node")]
@@ -47,6 +53,8 @@ pub mod coordinator;
 #[cfg(feature = "testing")]
 #[doc(hidden)]
 pub mod fuzzing;
+#[cfg(feature = "node")]
+pub mod health;
 #[cfg(feature = "lab")]
 pub mod lab;
 #[cfg(feature = "node")]
@@ -69,5 +77,9 @@ pub mod region;
 pub mod replication;
 #[cfg(feature = "node")]
 pub mod storage;
+#[cfg(feature = "node")]
+pub mod telemetry;
+#[cfg(feature = "node")]
+pub mod topology;
 #[cfg(feature = "node")]
 pub mod transport;

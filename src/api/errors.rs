@@ -6,7 +6,7 @@ use serde_json::Value;
 use crate::api::headers::{ATOLL_HOME_MOVED, quoted};
 use crate::api::problem::{Code, Problem};
 use crate::api::redact::internal_details;
-use crate::context::errors::{Committed, RegionError};
+use crate::model::errors::{Committed, RegionError};
 use crate::model::limits;
 use crate::model::request::WriteRejection;
 

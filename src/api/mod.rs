@@ -72,11 +72,11 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use tower::Service;
 
-use crate::context::tracer::Tracer;
 use crate::coordinator::LocalRegion;
 use crate::model::limits;
 use crate::objects::Objects;
 use crate::ports::clock::Clock;
+use crate::telemetry::tracer::Tracer;
 
 // The parsers of the data API that the fuzzer calls.
 #[cfg(feature = "testing")]

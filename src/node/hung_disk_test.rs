@@ -33,7 +33,7 @@ async fn node_with_hung_disk_loses_leadership_and_later_catches_up() {
     cluster[others[0]]
         .request_ok("PUT /v1/data/shop/registers/k", "after")
         .await;
-    assert_eq!(context.health.check(context).state, RegionState::Unhealthy);
+    assert_eq!(context.health_checker.check().state, RegionState::Unhealthy);
     // The node must find the new leader even though its local Raft group is stalled.
     let local = cluster[hung].id;
     let is_deposed = context.groups.wait_until(partition, |view| {

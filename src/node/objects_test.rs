@@ -10,8 +10,8 @@ use futures_util::stream;
 use tokio::time::{sleep, timeout};
 
 use crate::config::ObjectsOptions;
-use crate::context::errors::RegionError;
 use crate::model::chunk::ChunkScope;
+use crate::model::errors::RegionError;
 use crate::model::ids::PartitionId;
 use crate::model::limits::{CHUNK_BYTES_MAX, OBJECT_CHUNKS_MAX, OBJECT_INLINE_BYTES_MAX, READ_CHUNKS_MAX};
 use crate::model::object::{ChunkId, ChunkRef, ObjectBytes, null_version};

@@ -8,11 +8,11 @@ use serde_json::{Value, json};
 use tokio::time::{sleep, timeout};
 
 use crate::api::test_client::{TestResponse, token};
-use crate::context::errors::RegionError;
 use crate::coordinator::Response;
 use crate::model::change::ConflictPolicy;
 use crate::model::consensus::REGION_GROUP;
 use crate::model::consensus::votes::LEASE_MS;
+use crate::model::errors::RegionError;
 use crate::model::hlc::{Hlc, WallTime};
 use crate::model::ids::{Key, Namespace, PartitionId};
 use crate::model::partition_set::PartitionSet;

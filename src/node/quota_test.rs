@@ -8,7 +8,6 @@ use futures_util::future::join_all;
 use tokio::time::sleep;
 
 use crate::api::test_client::{TestServer, send};
-use crate::context::chunk_sweeps::InDoubt;
 use crate::model::chunk::ChunkId;
 use crate::model::ids::PartitionId;
 use crate::model::namespace::NamespaceChange;
@@ -18,6 +17,7 @@ use crate::node::test_cluster::objects::{content, photos, version_of};
 use crate::node::test_cluster::{ClusterNode, TestCluster, until};
 use crate::ports::clock::Clock as _;
 use crate::ports::store::{Family, Store as _};
+use crate::storage::chunk_sweeps::InDoubt;
 
 const MIB: usize = 1024 * 1024;
 
@@ -106,7 +106,7 @@ async fn chunks_stay_in_use_until_a_write_with_unknown_outcome_can_no_longer_com
         region: region.parse().unwrap(),
     });
     let deadline = context.clock.tick().plus(Duration::from_secs(10));
-    context.sweeps.add_in_doubt([local, remote], deadline);
+    context.chunks.sweeps.add_in_doubt([local, remote], deadline);
     let both = [local.chunk, remote.chunk];
     let in_use = async || server.node.region().in_use_in_region(&both).await.unwrap();
 

@@ -262,7 +262,7 @@ async fn a_new_bucket_is_usable_in_every_reachable_region() {
     let reaches_us = |site: &ClusterNode| {
         let context = site.context();
         let (peer, now) = (&context.peers[0], context.clock.tick());
-        peer.is_reachable(now, context.peer_timeout_ms()) && !site.connections_to("us").is_empty()
+        peer.is_reachable(now, context.peers.timeout_ms()) && !site.connections_to("us").is_empty()
     };
     converge(&eu[0], us).await;
     let mut buckets = (0..20).map(|number| format!("/new-{number}"));

@@ -6,8 +6,7 @@ use std::ops::ControlFlow;
 use bytes::Bytes;
 use data_encoding::HEXLOWER;
 
-use crate::context::errors::RegionError;
-use crate::context::views::{ConflictPage, ConflictView, FieldPage, ListedKey, ListingPage, MemberPage};
+use crate::model::errors::RegionError;
 use crate::model::hlc::WallTime;
 use crate::model::ids::{Namespace, PartitionCount, PartitionId};
 use crate::model::limits;
@@ -15,6 +14,7 @@ use crate::model::partition_set::PartitionSet;
 use crate::model::placement::partition_of;
 use crate::model::record::{RecordId, RecordType};
 use crate::model::request::PageRequest;
+use crate::model::results::{ConflictPage, ConflictView, FieldPage, ListedKey, ListingPage, MemberPage};
 use crate::model::rows::{Row, Summary};
 use crate::ports::error_chain;
 use crate::ports::store::{Family, Store, StoreError};

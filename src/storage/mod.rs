@@ -6,13 +6,16 @@
 //! [`NodeChunks`] and [`verify_chunks`](fn@verify_chunks), which track chunk references.
 
 mod chunk_references;
+pub mod chunk_sweeps;
 mod chunks;
 mod commit_queue;
 mod committer;
+mod database;
 mod disk_reserve;
 mod identity;
 #[cfg(any(test, feature = "testing"))]
 mod memory;
+pub mod new_references;
 mod node_chunks;
 pub mod partition;
 pub mod permissions;
@@ -39,6 +42,7 @@ pub use commit_queue::{CommitBatch, CommitQueue};
 #[cfg(any(test, feature = "testing"))]
 pub use committer::NoopCommitObserver;
 pub use committer::{CommitObserver, CommitReport, CommitterThread};
+pub use database::Database;
 pub use identity::{
     ExpectedIdentity, FORMAT_VERSION, IDENTITY_KEY, Identity, IdentityError, bump_incarnation,
     check_or_create, read,

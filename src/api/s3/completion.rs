@@ -23,12 +23,12 @@ use crate::api::s3::multipart::{
 };
 use crate::api::s3::objects::{Written, write_version};
 use crate::api::s3::{acl, combined, lifecycle};
-use crate::context::errors::RegionError;
-use crate::context::views::{ObjectView, UploadPartView};
+use crate::model::errors::RegionError;
 use crate::model::ids::{Key, SubKey};
 use crate::model::limits;
 use crate::model::object::{NULL_VERSION, ObjectVersion, UPLOAD, pair_bytes};
 use crate::model::request::{Operation, Precondition};
+use crate::model::results::{ObjectView, UploadPartView};
 
 /// Sentinel entity tag for an upload that only the bucket's home region may complete.
 const HOME_ONLY_ETAG: &str = "home";

@@ -24,11 +24,11 @@ use crate::api::s3::headers::{REDIRECT, copy_source, header_text, stored_headers
 use crate::api::s3::objects::write_version;
 use crate::api::s3::permissions::AccessAttempt;
 use crate::api::s3::{acl, checksums, lifecycle, tags, versions};
-use crate::context::views::ObjectView;
 use crate::model::ids::{Key, SubKey};
 use crate::model::limits;
 use crate::model::object::{ObjectBytes, ObjectVersion};
 use crate::model::request::Precondition;
+use crate::model::results::ObjectView;
 use crate::objects::{Destination, StoreFailure, Stored};
 
 /// The source object of a copy.

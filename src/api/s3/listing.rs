@@ -19,10 +19,10 @@ use crate::api::s3::call::{Call, OpenBucket, time};
 use crate::api::s3::errors::{error, from_region_error, internal};
 use crate::api::s3::headers::NAME_ENCODE_SET;
 use crate::api::s3::xml::XmlBody;
-use crate::context::errors::RegionError;
-use crate::context::views::{ListedObject, ObjectPage, QueryResult};
 use crate::model::bucket::{ObjectListing, ObjectListingKind, ObjectPosition, ObjectQuery};
+use crate::model::errors::RegionError;
 use crate::model::limits;
+use crate::model::results::{ListedObject, ObjectPage, QueryResult};
 use crate::model::rows::ObjectSummary;
 
 const XMLNS: &str = "http://s3.amazonaws.com/doc/2006-03-01/";

@@ -16,9 +16,9 @@ use crate::api::s3::headers::{add_header, http_date, is_valid_header_name, parse
 use crate::api::s3::rewriting::EXPIRES_PARAMETER;
 use crate::api::s3::versions::{require_present, visible_version_id};
 use crate::api::s3::{checksums, conditions, guard, lifecycle, tags};
-use crate::context::views::ObjectView;
 use crate::model::ids::Key;
 use crate::model::object::ObjectVersion;
+use crate::model::results::ObjectView;
 
 /// Content type of objects uploaded without one, as in S3.
 const CONTENT_TYPE_DEFAULT: &str = "binary/octet-stream";

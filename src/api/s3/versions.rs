@@ -6,9 +6,9 @@ use s3s::{S3Error, S3ErrorCode};
 use crate::api::s3::call::{OpenBucket, no_such_key, time};
 use crate::api::s3::errors::error;
 use crate::api::s3::headers::{add_header, http_date};
-use crate::context::views::ObjectView;
 use crate::model::bucket::Versioning;
 use crate::model::ids::SubKey;
+use crate::model::results::ObjectView;
 
 /// Returns the version ID to report to clients, or `None` if versioning was never enabled on the
 /// bucket.

@@ -12,19 +12,18 @@ use super::{Disk, until, wait_until};
 use crate::api::s3::client_test as s3;
 use crate::api::test_client::{Headers, TestResponse, send};
 use crate::config::ClusterConfig;
-use crate::context::partition_table::PartitionView;
-use crate::context::peer_node::PeerNode;
 use crate::model::hlc::WallTime;
 use crate::model::ids::{Key, NodeId, PartitionId, ReplicaId};
 use crate::model::placement::partition_of;
 use crate::node::{Assembly, Fence, NodePorts, kit};
 use crate::objects::Objects;
-use crate::peers::query;
 use crate::ports::clock::Clock as _;
 use crate::ports::link::Connection;
 use crate::ports::link_conformance::within;
 use crate::ports::store::Committer;
 use crate::storage::NodeChunks;
+use crate::topology::partition_table::PartitionView;
+use crate::topology::peer_node::PeerNode;
 use crate::wire::requests::{PeerRequest, decode_response};
 
 /// Time allowed for a graceful stop. It is short because the last nodes to stop have no quorum.
@@ -151,7 +150,7 @@ impl ClusterNode {
             region: from.context().identity.region,
             node: from.id,
         };
-        let response = query::execute(self.context(), from, &request.encode()).await;
+        let response = self.context().peer_handler.execute(from, &request.encode()).await;
         decode_response(&response.unwrap()).unwrap()
     }
 
@@ -165,7 +164,7 @@ impl ClusterNode {
 
     /// Returns the open connections to `region`, in the order in which forwarding tries them.
     pub(crate) fn connections_to(&self, region: &str) -> Vec<Arc<dyn Connection>> {
-        self.context().connections(&region.parse().unwrap())
+        self.context().peers.connections(&region.parse().unwrap())
     }
 
     pub(crate) fn now(&self) -> WallTime {

@@ -8,14 +8,14 @@ use bytes::Bytes;
 use futures_util::{StreamExt as _, stream};
 
 use super::{ClusterBuilder, ClusterNode, DEADLINE, TestCluster, until};
-use crate::context::errors::RegionError;
-use crate::context::views::QueryResult;
 use crate::model::access::Principal;
 use crate::model::bucket::{Bucket, BucketChange, ObjectQuery};
+use crate::model::errors::RegionError;
 use crate::model::ids::{Key, Namespace};
 use crate::model::namespace::NamespaceChange;
 use crate::model::object::ObjectVersion;
 use crate::model::request::{Action, Operation, Precondition, Query, Request, Transaction, WriteRequest};
+use crate::model::results::QueryResult;
 use crate::model::session::Consistency;
 use crate::objects::{Destination, Stored, UploadKind};
 
@@ -145,7 +145,7 @@ impl ClusterNode {
     }
 
     pub(crate) fn missing_chunk_count(&self) -> usize {
-        self.context().missing_chunks().tracked_count()
+        self.context().chunks.backlog().tracked_count()
     }
 }
 

@@ -10,10 +10,10 @@ use utoipa::ToSchema;
 use crate::api::http_request::HttpRequest;
 use crate::api::problem::Problem;
 use crate::api::{Api, errors, responses};
-use crate::context::views::ConflictView;
 use crate::model::access::Grant;
 use crate::model::ids::Namespace;
 use crate::model::limits;
+use crate::model::results::ConflictView;
 use crate::ports::clock::format_wall_time;
 
 /// A page of the conflict log.

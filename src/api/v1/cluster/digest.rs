@@ -12,8 +12,8 @@ use crate::api::http_request::HttpRequest;
 use crate::api::problem::Problem;
 use crate::api::v1::cluster::remote_region;
 use crate::api::{Api, errors, responses};
-use crate::context::views::DigestView;
 use crate::model::ids::RegionId;
+use crate::model::results::DigestView;
 use crate::model::vector::VersionVector;
 use crate::wire::requests::PeerRequest;
 

@@ -8,8 +8,8 @@ use utoipa::ToSchema;
 use crate::api::http_request::HttpRequest;
 use crate::api::problem::Problem;
 use crate::api::{Api, errors, path, responses};
-use crate::context::views::{NodesView, RegionNodeView};
 use crate::model::consensus::NodeChange;
+use crate::region::nodes_view::{NodesView, RegionNodeView};
 
 /// The nodes of a region.
 #[derive(Debug, Serialize, ToSchema)]

@@ -13,10 +13,10 @@ use crate::api::v1::data::batch::{OperationEffect, text_if_large};
 use crate::api::v1::data::operation_input::OperationInput;
 use crate::api::v1::data::response::{ReadContext, keys_endpoint};
 use crate::api::{errors, responses};
-use crate::context::views::QueryResult;
 use crate::model::limits;
 use crate::model::record::RecordType::Counter;
 use crate::model::request::Operation;
+use crate::model::results::QueryResult;
 use crate::model::rows::Row;
 
 const KEY: &str = "/v1/data/{namespace}/counters/{key}";

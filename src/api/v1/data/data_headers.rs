@@ -13,7 +13,7 @@ use crate::api::problem::Problem;
 use crate::api::v1::data::preconditions::ReadConditions;
 use crate::api::v1::data::{preconditions, siblings};
 use crate::api::{Api, errors};
-use crate::context::errors::RegionError;
+use crate::model::errors::RegionError;
 use crate::model::idempotency::IdempotencyKey;
 use crate::model::limits;
 use crate::model::record::Version;

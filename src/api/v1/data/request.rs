@@ -1,6 +1,7 @@
 //! Converts HTTP requests for records to the protocol-independent `Request` type. Each path segment
 //! and header is parsed once.
 
+use crate::admission::Admission;
 use crate::api::body::RequestBody;
 use crate::api::endpoints::Handler;
 use crate::api::http_request::HttpRequest;
@@ -11,7 +12,6 @@ use crate::api::v1::data::operation_input::OperationInput;
 use crate::api::v1::data::preconditions::ReadConditions;
 use crate::api::v1::data::{batch, read_body};
 use crate::api::{Api, path};
-use crate::context::admissions::Admission;
 use crate::model::ids::Namespace;
 use crate::model::limits;
 use crate::model::record::{RecordId, RecordType, RowId};

@@ -15,6 +15,7 @@
 //! raft context
 //! auth
 //! storage transport
+//! supervision
 //! ports
 //! wire config
 //! model
@@ -66,5 +67,7 @@ pub mod region;
 pub mod replication;
 #[cfg(feature = "node")]
 pub mod storage;
+#[cfg(feature = "node")]
+pub mod supervision;
 #[cfg(feature = "node")]
 pub mod transport;

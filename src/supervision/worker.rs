@@ -1,0 +1,186 @@
+//! Scheduling, retries and throttling for periodic jobs.
+
+use std::time::Duration;
+
+use tokio::task::coop::consume_budget;
+use tokio::time::{Instant, sleep, sleep_until, timeout_at};
+
+use crate::supervision::activity::Activity;
+use crate::supervision::policy::{Backoff, Failure};
+use crate::supervision::status::ActivityState;
+
+/// Maximum delay between runs. Ten years is effectively forever, but cannot overflow an `Instant`.
+const DELAY_MAX: Duration = Duration::from_secs(10 * 365 * 24 * 3600);
+
+/// A periodic job. Runs never overlap, and shutdown cancels a run at its current `await`.
+///
+/// A worker keeps its state after an error. After a panic, a new worker is created and runs as soon
+/// as the restart backoff has elapsed.
+pub trait Worker: Send + 'static {
+    /// Performs one run. An error is recorded, logged and retried according to the [`Schedule`].
+    fn run(&mut self, activity: &Activity) -> impl Future<Output = Result<Next, Failure>> + Send;
+
+    /// Completes when the next run should start early. Polled only between runs.
+    ///
+    /// # Cancel safety
+    /// The future is dropped when the next run is due, which must not lose a notification.
+    fn notified(&mut self) -> impl Future<Output = ()> + Send {
+        std::future::pending()
+    }
+}
+
+/// The timing of the run that follows a successful run.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Next {
+    /// Follows the [`Schedule`].
+    Scheduled,
+    /// Overrides the schedule once.
+    After(Duration),
+    /// Finishes the worker.
+    Never,
+}
+
+/// The timing of a worker's runs.
+#[derive(Debug, Clone, Copy)]
+#[must_use]
+pub struct Schedule {
+    interval: Duration,
+    first_delay: Duration,
+    is_fixed_rate: bool,
+    retry: Option<Backoff>,
+}
+
+impl Schedule {
+    /// Waits for `interval` before the first run and after each run, whether or not it succeeds.
+    pub const fn every(interval: Duration) -> Self {
+        Self {
+            interval,
+            first_delay: interval,
+            is_fixed_rate: false,
+            retry: None,
+        }
+    }
+
+    /// Sets the delay before the first run.
+    pub const fn first_after(mut self, delay: Duration) -> Self {
+        self.first_delay = delay;
+        self
+    }
+
+    /// Measures the interval between the starts of runs. Missed runs are skipped.
+    pub const fn fixed_rate(mut self) -> Self {
+        self.is_fixed_rate = true;
+        self
+    }
+
+    /// Waits for `backoff` instead of the interval after an error. Notifications do not shorten the
+    /// backoff.
+    pub const fn retry(mut self, backoff: Backoff) -> Self {
+        self.retry = Some(backoff);
+        self
+    }
+
+    /// Returns the time of the next regular run, given when the last run was due and started.
+    fn next_due(self, due: Instant, started: Instant) -> Instant {
+        if !self.is_fixed_rate {
+            return after(self.interval);
+        }
+        // Counting from `due` keeps timer latency from accumulating. After a stall it would cause a
+        // burst of runs.
+        let is_on_time = started >= due && started - due < self.interval / 10;
+        (if is_on_time { due } else { started }) + self.interval.min(DELAY_MAX)
+    }
+
+    /// Runs `worker` until it returns [`Next::Never`].
+    pub(super) async fn drive(self, mut worker: impl Worker, activity: Activity) -> Result<(), Failure> {
+        let mut due = after(if activity.is_restart() {
+            Duration::ZERO
+        } else {
+            self.first_delay
+        });
+        let mut errors = 0_u32;
+        loop {
+            activity.leaf.record.lock().enter(ActivityState::Idle);
+            if let Some(backoff) = self.retry.filter(|_| errors > 0) {
+                due = after(backoff.delay(errors));
+                sleep_until(due).await;
+            }
+            let _ = timeout_at(due, worker.notified()).await;
+            // Yield eventually, even if the worker is always ready.
+            consume_budget().await;
+            activity.leaf.record.lock().enter(ActivityState::Running);
+            let started = Instant::now();
+            let result = worker.run(&activity).await;
+            match &result {
+                Ok(_) => activity.record_success(),
+                Err(failure) => activity.record_error(failure),
+            }
+            errors = if result.is_ok() {
+                0
+            } else {
+                errors.saturating_add(1)
+            };
+            due = match result {
+                Ok(Next::Scheduled) | Err(_) => self.next_due(due, started),
+                Ok(Next::After(delay)) => after(delay),
+                Ok(Next::Never) => return Ok(()),
+            };
+        }
+    }
+}
+
+fn after(delay: Duration) -> Instant {
+    Instant::now() + delay.min(DELAY_MAX)
+}
+
+/// A stateless worker that calls a function with a clone of its argument.
+pub(super) struct Periodic<T, F>(pub(super) T, pub(super) fn(T, Activity) -> F);
+
+impl<T, F> Worker for Periodic<T, F>
+where
+    T: Clone + Send + 'static,
+    F: Future<Output = Result<(), Failure>> + Send + 'static,
+{
+    async fn run(&mut self, activity: &Activity) -> Result<Next, Failure> {
+        self.1(self.0.clone(), activity.clone()).await?;
+        Ok(Next::Scheduled)
+    }
+}
+
+/// Limits the duty cycle of background work by pausing in proportion to the duration of each step.
+/// The work therefore slows down when clients keep the disk or the CPU busy.
+#[derive(Debug, Clone, Copy)]
+#[must_use]
+pub struct Throttle {
+    factor: u32,
+    pause_max: Duration,
+}
+
+impl Throttle {
+    /// Limits the duty cycle to 50%.
+    pub const HALF: Self = Self::new(1);
+
+    /// Pauses for `factor` times the duration of each step.
+    pub const fn new(factor: u32) -> Self {
+        Self {
+            factor,
+            pause_max: Duration::MAX,
+        }
+    }
+
+    /// Limits the length of each pause.
+    pub const fn at_most(mut self, pause: Duration) -> Self {
+        self.pause_max = pause;
+        self
+    }
+
+    /// Returns the pause for a step that has been running since `started`.
+    pub fn delay(self, started: Instant) -> Duration {
+        started.elapsed().saturating_mul(self.factor).min(self.pause_max)
+    }
+
+    /// Sleeps for [`Self::delay`].
+    pub async fn pause(self, started: Instant) {
+        sleep(self.delay(started)).await;
+    }
+}

@@ -17,6 +17,7 @@
 //! raft health catalog
 //! admission topology auth
 //! storage transport
+//! supervision
 //! telemetry
 //! ports
 //! wire config
@@ -77,6 +78,8 @@ pub mod region;
 pub mod replication;
 #[cfg(feature = "node")]
 pub mod storage;
+#[cfg(feature = "node")]
+pub mod supervision;
 #[cfg(feature = "node")]
 pub mod telemetry;
 #[cfg(feature = "node")]

@@ -22,6 +22,7 @@ use atoll::ports::entropy::Entropy;
 use atoll::ports::link::Credentials;
 use atoll::ports::store::Committer;
 use atoll::storage::{ExpectedIdentity, Identity, bump_incarnation, check_or_create};
+use atoll::supervision::Supervisor;
 use atoll::telemetry::tracer::TraceOptions;
 use axum::body::Body;
 use axum::http::{Request, Response};
@@ -108,12 +109,13 @@ impl Boot {
         mut stopping: oneshot::Receiver<()>,
         mut reloads: mpsc::UnboundedReceiver<Arc<ClusterConfig>>,
     ) {
+        let supervisor = Arc::new(Supervisor::root(self.machine.site.node));
         let committer = Arc::new(SimCommitter::new(Arc::clone(&self.machine.disk)));
         let started = tokio::select! {
             biased;
             // Allow a node to be stopped while it waits to join its region.
             _ = &mut stopping, if self.machine.is_reconfigurable => return self.exit(ExitReason::Stopped).await,
-            started = self.start(&committer) => started,
+            started = self.start(&committer, &supervisor) => started,
         };
         let mut components = match started {
             Ok(components) => components,
@@ -137,7 +139,7 @@ impl Boot {
                         continue;
                     }
                     server.close(Instant::now() + Duration::from_secs(2)).await;
-                    components = match self.reload(cluster, components, &committer).await {
+                    components = match self.reload(cluster, components, &committer, &supervisor).await {
                         Ok(components) => components,
                         Err(detail) => return self.fail(&detail).await,
                     };
@@ -148,6 +150,7 @@ impl Boot {
         }
         stop_gracefully(components.assembly).await;
         serving.abort();
+        supervisor.stop().await;
         self.log_event("stopped");
         self.exit(ExitReason::Stopped).await;
     }
@@ -201,6 +204,7 @@ impl Boot {
         cluster: Arc<ClusterConfig>,
         components: Components,
         committer: &Arc<SimCommitter>,
+        supervisor: &Arc<Supervisor>,
     ) -> Result<Components, String> {
         self.log_event("is reloading its configuration");
         self.status.lock().components = None;
@@ -215,19 +219,23 @@ impl Boot {
             status.cluster = cluster;
             status.reloads += 1;
         }
-        let components = self.assemble(committer).await?;
+        let components = self.assemble(committer, supervisor).await?;
         self.machine.fabric.recorder.reached("configuration reloaded");
         Ok(components)
     }
 
-    async fn start(&self, committer: &Arc<SimCommitter>) -> Result<Components, String> {
+    async fn start(
+        &self,
+        committer: &Arc<SimCommitter>,
+        supervisor: &Arc<Supervisor>,
+    ) -> Result<Components, String> {
         if self.machine.has_torn_tail {
             self.identity()?;
             let (disk, now) = (self.machine.disk.as_ref(), self.clock().now());
             bump_incarnation(disk, Path::new("simulated"), now, None).map_err(|error| error.to_string())?;
         }
         tokio::spawn(Arc::clone(committer).run());
-        self.assemble(committer).await
+        self.assemble(committer, supervisor).await
     }
 
     fn clock(&self) -> ProcessClock {
@@ -250,11 +258,16 @@ impl Boot {
         identity.map_err(|error| error.to_string())
     }
 
-    async fn assemble(&self, committer: &Arc<SimCommitter>) -> Result<Components, String> {
+    async fn assemble(
+        &self,
+        committer: &Arc<SimCommitter>,
+        supervisor: &Arc<Supervisor>,
+    ) -> Result<Components, String> {
         let (identity, cluster) = (self.identity()?, self.cluster());
         let committer: Arc<dyn Committer> = Arc::<SimCommitter>::clone(committer);
         let fence = Fence::new(committer);
         let ports = NodePorts {
+            supervisor: Arc::clone(supervisor),
             clock: Arc::new(self.clock()),
             entropy: Arc::clone(&self.entropy),
             store: Arc::<SimDisk>::clone(&self.machine.disk),

@@ -34,6 +34,7 @@ use crate::ports::clock::ClusterClock;
 use crate::ports::entropy::Entropy;
 use crate::storage::partition::ReadError;
 use crate::storage::{Database, NodeChunks};
+use crate::supervision::Registry;
 use crate::telemetry::counts::NodeCounters;
 use crate::telemetry::tracer::{TraceOptions, Tracer};
 use crate::telemetry::violations::Violations;
@@ -81,6 +82,8 @@ pub struct NodeContext {
     pub entropy: Arc<dyn Entropy>,
     pub replication: ReplicationOptions,
     pub resync_progress: Arc<Mutex<ResyncProgress>>,
+    /// Status of the activities in the node's supervision tree.
+    pub workers: Registry,
     /// The audit log, or `None` if auditing is disabled.
     pub audit: Option<Arc<AuditLog>>,
     /// Limits concurrent fetches of missing changes.
@@ -119,6 +122,7 @@ pub(crate) struct ContextParts {
     pub(crate) tracing: TraceOptions,
     pub(crate) access: AccessRules,
     pub(crate) audit: Option<Arc<AuditLog>>,
+    pub(crate) workers: Registry,
     pub(crate) raft_entries_retained: u64,
 }
 
@@ -244,6 +248,7 @@ pub(crate) fn build_context(parts: ContextParts) -> Result<NodeContext, ReadErro
         entropy: parts.entropy,
         replication: parts.replication,
         audit: parts.audit,
+        workers: parts.workers,
         membership: parts.membership.map(Arc::new),
         raft_entries_retained: parts.raft_entries_retained,
     })

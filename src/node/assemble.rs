@@ -40,6 +40,7 @@ use crate::replication::shipper::ShipperHandle;
 use crate::replication::{Links, Resyncer};
 use crate::storage::partition::{finish_drops, finish_installs};
 use crate::storage::{Database, Identity};
+use crate::supervision::Supervisor;
 use crate::telemetry::tracer::TraceOptions;
 use crate::topology::group_table::GroupTable;
 use crate::topology::identity::NodeIdentity;
@@ -57,6 +58,8 @@ const LINGER_MAX: Duration = Duration::from_secs(3);
 
 /// External dependencies and startup options of a node.
 pub struct NodePorts {
+    /// Root of the node's supervision tree, which survives configuration reloads.
+    pub supervisor: Arc<Supervisor>,
     pub clock: Arc<dyn Clock>,
     pub entropy: Arc<dyn Entropy>,
     /// This node's open store of rows and logs.
@@ -102,9 +105,36 @@ pub struct NodeHooks {
     pub configuration: Arc<dyn Configuration>,
 }
 
+/// The supervision subtrees that an [`Assembly`] owns. Dropping them cancels their activities.
+struct Subtrees {
+    partitions: Supervisor,
+    replication: Supervisor,
+    coordinator: Supervisor,
+    health: Supervisor,
+    maintenance: Supervisor,
+    objects: Supervisor,
+    /// Keeps the tree running if the caller retains no reference to the root.
+    _root: Arc<Supervisor>,
+}
+
+impl Subtrees {
+    fn new(root: &Arc<Supervisor>) -> Self {
+        Self {
+            partitions: root.subtree("partitions"),
+            replication: root.subtree("replication"),
+            coordinator: root.subtree("coordinator"),
+            health: root.subtree("health"),
+            maintenance: root.subtree("maintenance"),
+            objects: root.subtree("objects"),
+            _root: Arc::clone(root),
+        }
+    }
+}
+
 /// A running node without its HTTP listener. The caller is responsible for passing HTTP requests to
 /// the service returned by [`Assembly::surface`].
 pub struct Assembly {
+    subtrees: Subtrees,
     context: Arc<NodeContext>,
     region: Arc<LocalRegion>,
     partitions: Arc<[PartitionHandle]>,
@@ -133,6 +163,7 @@ impl Assembly {
     ) -> Result<Self, StartError> {
         let (network, start_empty) = (Arc::clone(&ports.network), ports.start_empty);
         let new_incarnation = ports.new_incarnation;
+        let subtrees = Subtrees::new(&ports.supervisor);
         let joined = join_region(cluster, identity, &ports).await?;
         let context = Arc::new(load_context(cluster, identity, ports, &joined)?);
         let (root, partitions) = spawn_partitions(&context).await?;
@@ -173,6 +204,7 @@ impl Assembly {
         let scrubber = tokio::spawn(scrubber.run());
         let objects = tokio::spawn(objects.run_maintenance(interval, lifecycle::rules));
         Ok(Self {
+            subtrees,
             context,
             region,
             partitions,
@@ -242,6 +274,8 @@ impl Assembly {
         self.reclaimer.abort();
         self.scrubber.abort();
         self.objects.abort();
+        self.subtrees.maintenance.stop().await;
+        self.subtrees.objects.stop().await;
         if let Some(groups) = self.groups {
             let peers_notified_at =
                 Instant::now() + self.context.replication.heartbeat_interval + REGION_ROUND_TRIP;
@@ -259,8 +293,12 @@ impl Assembly {
         }
         self.peers.stop().await;
         self.network.shutdown().await;
+        self.subtrees.replication.stop().await;
+        self.subtrees.partitions.stop().await;
         self.root.stop_children_and_wait(None, Some(ACTORS_TIMEOUT)).await;
         self.root.stop(None);
+        self.subtrees.coordinator.stop().await;
+        self.subtrees.health.stop().await;
         self.maintenance.abort();
         self.watch.abort();
         // A cancellation error is expected.
@@ -345,6 +383,7 @@ fn load_context(
         tracing: ports.tracing,
         access: ports.access,
         audit: ports.audit,
+        workers: ports.supervisor.registry().clone(),
         raft_entries_retained: ports.raft_entries_kept,
         nodes: Arc::clone(&joined.nodes),
         membership: joined.membership.clone(),

@@ -28,6 +28,7 @@ use crate::ports::link::{Connection, Credentials, DialTarget, LinkError, Network
 use crate::ports::store::{Committer, Completion, Durability, Store, WriteSet};
 use crate::storage::partition::set_all_synced;
 use crate::storage::{ExpectedIdentity, MemoryChunks, MemoryStore, check_or_create, read};
+use crate::supervision::Supervisor;
 use crate::telemetry::tracer::TraceOptions;
 
 /// A clock driven by Tokio's time, starting in June 2025.
@@ -73,6 +74,7 @@ impl Network for NullNetwork {
 pub(crate) fn ports_on(store: &Arc<MemoryStore>) -> NodePorts {
     let clock = Arc::new(RuntimeClock(Instant::now()));
     NodePorts {
+        supervisor: Arc::new(Supervisor::root("test")),
         chunks: Arc::new(MemoryChunks::open(
             Arc::default(),
             Arc::<RuntimeClock>::clone(&clock),

@@ -26,6 +26,7 @@ use crate::ports::error_chain;
 use crate::ports::link::Network as _;
 use crate::ports::store::{Store, StoreError};
 use crate::storage::{CommitterThread, FileChunks, Identity, RocksStore, permissions, read as read_identity};
+use crate::supervision::Supervisor;
 use crate::telemetry::tracer::TraceOptions;
 use crate::transport::certificates::{CertificateDir, HttpsCertificate, NodeName};
 use crate::transport::{BindError, QuicConfig, QuicNetwork};
@@ -59,6 +60,8 @@ pub struct NodeOptions {
 /// Resources that survive a configuration reload.
 struct NodeResources {
     options: NodeOptions,
+    /// Root of the node's supervision tree.
+    supervisor: Arc<Supervisor>,
     /// Whether the region has confirmed that its replica ID is safe to write under. The
     /// confirmation survives a reload, because the store stays open and the disk cannot be rolled
     /// back in the meantime.
@@ -116,6 +119,7 @@ impl Node {
                 given: options.region,
             });
         }
+        let supervisor = Arc::new(Supervisor::root(node.id));
         // Bind first, to fail before opening the store if a port is unavailable.
         let listeners = Listeners::bind(node).await?;
         let http_address = listeners.http_address()?;
@@ -138,6 +142,7 @@ impl Node {
         let region = options.region;
         let resources = NodeResources {
             options,
+            supervisor,
             is_replica_id_confirmed: false,
             store: opened.store,
             chunks: opened.chunks,
@@ -260,6 +265,7 @@ impl Node {
         self.servers.finish(deadline).await;
         // Flush the last audit log entries.
         let _ = self.resources.audit.head().await;
+        self.resources.supervisor.stop().await;
         let (committer, store) = (
             Arc::clone(&self.resources.committer),
             Arc::clone(&self.resources.store),
@@ -286,6 +292,7 @@ impl NodeResources {
         let fence = Fence::new(Arc::<CommitterThread>::clone(&self.committer));
         self.audit.configure(&cluster.audit, access.auth_key.clone());
         let ports = NodePorts {
+            supervisor: Arc::clone(&self.supervisor),
             clock: Arc::new(SystemClock::with_offset_ms(self.options.clock_offset_ms)),
             entropy: Arc::new(SystemEntropy),
             store: fence.store(Arc::<RocksStore>::clone(&self.store)),

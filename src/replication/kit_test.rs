@@ -37,6 +37,7 @@ use crate::replication::links::{Links, Peer};
 use crate::replication::shipper::{ShipperHandle, ShipperMessage};
 use crate::storage::partition::{EntryBuilder, StoredRows, load};
 use crate::storage::{Database, MemoryChunks, MemoryStore};
+use crate::supervision::Registry;
 use crate::telemetry::tracer::TraceOptions;
 use crate::topology::group_table::{GroupTable, GroupView};
 use crate::topology::identity::NodeIdentity;
@@ -204,6 +205,7 @@ impl TestNode {
             tracing: TraceOptions::default(),
             access: AccessRules::default(),
             audit: None,
+            workers: Registry::default(),
             clock: Arc::new(ClusterClock::new(
                 Arc::<ManualClock>::clone(&clock),
                 Duration::ZERO,

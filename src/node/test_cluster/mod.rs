@@ -38,6 +38,7 @@ use crate::ports::blocking::BlockingWork;
 use crate::ports::clock::SystemClock;
 use crate::ports::link_conformance::within;
 use crate::storage::{CommitterThread, ExpectedIdentity, Identity, NoopCommitObserver, check_or_create};
+use crate::supervision::Supervisor;
 use crate::transport::test_network::TestNetwork;
 
 pub(crate) use disk::Disk;
@@ -241,6 +242,7 @@ impl TestCluster {
         let ports = self.disk(name).ports(Some(Arc::new(SystemClock::default())));
         let committer = CommitterThread::start(Arc::clone(&ports.store), Arc::new(NoopCommitObserver));
         let ports = NodePorts {
+            supervisor: Arc::new(Supervisor::root(name)),
             committer: Arc::new(committer.unwrap()),
             network: self.network.join(self.region_of(name).as_str(), name),
             blocking: BlockingWork::Threads,

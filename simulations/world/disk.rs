@@ -413,7 +413,7 @@ impl SimCommitter {
     pub async fn run(self: Arc<Self>) {
         let disk = self.disk.as_ref();
         loop {
-            let Some(batch) = self.queue.take() else {
+            let Some(mut batch) = self.queue.take() else {
                 self.arrived.notified().await;
                 continue;
             };

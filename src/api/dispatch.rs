@@ -3,7 +3,6 @@
 //! Routes and authorizes the request, runs the handler, converts errors and panics to problem
 //! responses, drains the body and notifies the observer. Also records the request in the audit log.
 
-use std::any::Any;
 use std::convert::Infallible;
 use std::panic::AssertUnwindSafe;
 use std::pin::pin;
@@ -33,6 +32,7 @@ use crate::api::{Api, ObservedRequest, RequestKind, access, errors, responses, r
 use crate::model::access::{AccessKeyId, Principal};
 use crate::model::session::Consistency;
 use crate::model::trace::TraceContext;
+use crate::supervision::panic_text;
 
 /// Handles one request from routing to response.
 pub(crate) async fn dispatch(api: Arc<Api>, request: Request) -> Result<Response<Body>, Infallible> {
@@ -231,12 +231,4 @@ fn without_body(response: Response<Body>) -> Response<Body> {
         parts.headers.insert(header::CONTENT_LENGTH, length.into());
     }
     Response::from_parts(parts, Body::empty())
-}
-
-pub(super) fn panic_text(panic: &(dyn Any + Send)) -> &str {
-    panic
-        .downcast_ref::<&'static str>()
-        .copied()
-        .or_else(|| panic.downcast_ref::<String>().map(String::as_str))
-        .unwrap_or("no panic message")
 }

@@ -58,7 +58,7 @@ async fn entry_is_readable_after_write_and_acknowledged_after_sync() {
 
     let mut append = Box::pin(log.blocking_append(entries(1, 0..2)));
     assert!((&mut append).now_or_never().is_none());
-    let group = queue.take().unwrap();
+    let mut group = queue.take().unwrap();
     assert_eq!(group.durability(), Durability::Synced);
     assert!(all_entries(&mut reader).await.is_empty());
     assert!((&mut append).now_or_never().is_none());

@@ -12,6 +12,7 @@ use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
 
 use crate::model::limits;
 use crate::ports::store::{Committer, Completion, Durability, Store, StoreError, WriteSet};
+use crate::supervision::panic_text;
 
 struct QueuedSet {
     set: WriteSet,
@@ -23,7 +24,8 @@ struct QueuedSet {
 struct QueueState {
     submitted: VecDeque<QueuedSet>,
     bytes: usize,
-    closed: bool,
+    /// The error for new submissions, once the queue is closed.
+    closed: Option<StoreError>,
     /// Whether the committer thread is asleep. Submitters notify the thread only while this is set,
     /// because a wakeup costs a system call.
     idle: bool,
@@ -62,8 +64,23 @@ impl CommitQueue {
 
     /// Stops accepting write sets.
     pub fn close(&self) {
-        self.lock().closed = true;
+        self.lock().closed.get_or_insert(StoreError::Closed);
         self.arrived.notify_all();
+    }
+
+    /// Fails the remaining write sets of `in_flight`, all queued sets and all later submissions,
+    /// after the committer thread has panicked.
+    pub(super) fn abandon(&self, in_flight: CommitBatch) {
+        let closed = QueueState {
+            closed: Some(StoreError::CommitterCrashed),
+            ..QueueState::default()
+        };
+        // Callbacks may submit again, so they must run without the lock.
+        let queued = std::mem::replace(&mut *self.lock(), closed).submitted;
+        let in_flight = in_flight.completions.into_iter().map(|pending| pending.done);
+        for done in in_flight.chain(queued.into_iter().map(|set| set.done)) {
+            complete(done, Err(StoreError::CommitterCrashed));
+        }
     }
 
     /// Dequeues the next batch, if any, and marks the previous batch as finished.
@@ -78,7 +95,7 @@ impl CommitQueue {
             if let Some(batch) = Self::gather(&mut waiting) {
                 return Some(batch);
             }
-            if waiting.closed {
+            if waiting.closed.is_some() {
                 return None;
             }
             waiting.idle = true;
@@ -99,7 +116,7 @@ impl CommitQueue {
             bytes += next.set.size_bytes();
             let next = waiting.submitted.pop_front().expect("the queue is not empty");
             batch.sets.push(next.set);
-            batch.completions.push(PendingCompletion {
+            batch.completions.push_back(PendingCompletion {
                 durability: next.durability,
                 done: next.done,
             });
@@ -112,8 +129,8 @@ impl CommitQueue {
 
     fn enqueue(&self, submitted: QueuedSet) -> Result<(), (Completion, StoreError)> {
         let mut waiting = self.lock();
-        if waiting.closed {
-            return Err((submitted.done, StoreError::Closed));
+        if let Some(error) = &waiting.closed {
+            return Err((submitted.done, error.clone()));
         }
         let (waiting_sets, waiting_bytes) = (waiting.submitted.len(), waiting.bytes);
         let bytes = waiting_bytes + submitted.set.size_bytes();
@@ -163,7 +180,7 @@ impl Committer for CommitQueue {
 pub struct CommitBatch {
     sets: Vec<WriteSet>,
     /// The pending completion of each write set, in the same order as `sets`.
-    completions: Vec<PendingCompletion>,
+    completions: VecDeque<PendingCompletion>,
 }
 
 /// The requested durability and the completion callback of a write set.
@@ -201,18 +218,20 @@ impl CommitBatch {
         write(store, &self.sets, self.durability())
     }
 
-    /// Calls each write set's completion callback with the result of [`CommitBatch::write`].
-    pub fn complete(self, store: &dyn Store, result: &Result<(), StoreError>) {
+    /// Calls each write set's completion callback with the result of [`CommitBatch::write`], and
+    /// leaves the batch empty. After a panic, the batch retains the callbacks that were not called.
+    pub fn complete(&mut self, store: &dyn Store, result: &Result<(), StoreError>) {
         let full = matches!(result, Err(StoreError::DiskFull { .. }));
         let retry_alone = full && self.sets.len() > 1;
-        for (set, completion) in self.sets.iter().zip(self.completions) {
+        for set in &std::mem::take(&mut self.sets) {
             // A set that may use the disk reserve must not fail because it was batched with sets
             // that may not.
             let result = if retry_alone && set.reserve_quarters() > 0 {
-                write(store, std::slice::from_ref(set), completion.durability)
+                write(store, std::slice::from_ref(set), self.completions[0].durability)
             } else {
                 result.clone()
             };
+            let completion = self.completions.pop_front().expect("each set has a completion");
             complete(completion.done, result);
         }
     }
@@ -240,12 +259,6 @@ fn complete(done: Completion, result: Result<(), StoreError>) {
             "a write completion callback panicked"
         );
     }
-}
-
-pub(super) fn panic_text(panic: &(dyn std::any::Any + Send)) -> &str {
-    let text = panic.downcast_ref::<&str>().copied();
-    text.or_else(|| panic.downcast_ref::<String>().map(String::as_str))
-        .unwrap_or("no message")
 }
 
 #[cfg(test)]

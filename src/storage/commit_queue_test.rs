@@ -81,7 +81,7 @@ fn batch_is_in_flight_until_next_take() {
 
 /// Writes the queued sets as one batch, as a committer would.
 fn write_batch(queue: &CommitQueue, store: &MemoryStore) -> Durability {
-    let batch = queue.take().unwrap();
+    let mut batch = queue.take().unwrap();
     let durability = batch.durability();
     let result = batch.write(store);
     batch.complete(store, &result);

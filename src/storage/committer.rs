@@ -9,13 +9,14 @@
 //! The thread waits only for the disk. The next batch accumulates while the current one is being
 //! synced, so a lone write is never delayed.
 
-use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use crate::ports::store::{Committer, Completion, Durability, Store, WriteSet};
-use crate::storage::commit_queue::{CommitBatch, CommitQueue, panic_text};
+use crate::storage::commit_queue::{CommitBatch, CommitQueue};
+use crate::supervision::{ThreadExit, panic_text, spawn_thread};
 
 /// Statistics for one batch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -55,6 +56,7 @@ impl CommitObserver for NoopCommitObserver {
 pub struct CommitterThread {
     queue: Arc<CommitQueue>,
     thread: Mutex<Option<JoinHandle<()>>>,
+    exit: ThreadExit,
 }
 
 impl CommitterThread {
@@ -69,13 +71,17 @@ impl CommitterThread {
             store,
             observer,
         };
-        let thread = std::thread::Builder::new()
-            .name("committer".to_owned())
-            .spawn(move || worker.run())?;
+        let (thread, exit) = spawn_thread("committer", move || worker.run())?;
         Ok(Self {
             queue,
             thread: Mutex::new(Some(thread)),
+            exit,
         })
+    }
+
+    /// Returns the signal through which a supervisor watches the thread.
+    pub fn thread_exit(&self) -> ThreadExit {
+        self.exit.clone()
     }
 
     /// Stops accepting write sets, flushes the queue and waits until all completion callbacks have
@@ -116,11 +122,23 @@ struct Worker {
 }
 
 impl Worker {
+    /// Runs until the queue is closed. Panics in the store, the observer and the completions are
+    /// caught where they occur. Any other panic may have skipped a write set, so continuing could
+    /// violate the submission order. The thread then fails all writes and exits.
     fn run(&self) {
-        while let Some(batch) = self.queue.wait() {
+        let mut in_flight = CommitBatch::default();
+        if let Err(panic) = catch_unwind(AssertUnwindSafe(|| self.commit_batches(&mut in_flight))) {
+            self.queue.abandon(in_flight);
+            resume_unwind(panic);
+        }
+    }
+
+    fn commit_batches(&self, batch: &mut CommitBatch) {
+        while let Some(next) = self.queue.wait() {
+            *batch = next;
             let started = Instant::now();
             let result = batch.write(self.store.as_ref());
-            self.report(&batch, started.elapsed(), result.is_ok());
+            self.report(batch, started.elapsed(), result.is_ok());
             batch.complete(self.store.as_ref(), &result);
         }
     }

@@ -4,8 +4,10 @@
 use std::sync::mpsc;
 
 use super::*;
+use crate::ports::link_conformance::within;
 use crate::ports::store::{Family, StoreError};
 use crate::storage::MemoryStore;
+use crate::supervision::{ActivityState, Spec, Supervisor};
 
 #[derive(Default)]
 struct Reports(Mutex<Vec<CommitReport>>);
@@ -76,4 +78,51 @@ fn completion_can_submit_and_drop_committer() {
     committer.submit(put(), Durability::Synced, Box::new(first));
     drop(committer);
     assert_eq!(outcomes.recv().unwrap(), Ok(()));
+}
+
+/// A panic payload that escapes `catch_unwind` by panicking again when it is dropped.
+struct FatalPanic;
+
+impl Drop for FatalPanic {
+    fn drop(&mut self) {
+        panic!("injected panic in the committer");
+    }
+}
+
+#[tokio::test]
+async fn crash_fails_in_flight_queued_and_later_writes() {
+    let (committer, supervisor) = (Arc::new(start_committer()), Supervisor::root("test"));
+    supervisor.watch_thread(Spec::new("committer"), committer.thread_exit());
+    let (sender, outcomes) = mpsc::channel();
+    let [in_flight, queued, later] = ["in flight", "queued", "later"].map(|name| {
+        let sender = sender.clone();
+        Box::new(move |result| sender.send((name, result)).unwrap()) as Completion
+    });
+    let submitter = || {
+        let committer = Arc::clone(&committer);
+        move |done: Completion| committer.submit(put(), Durability::Synced, done)
+    };
+    let submit = submitter();
+    let crash: Completion = Box::new(move |_| {
+        submit(queued);
+        std::panic::panic_any(FatalPanic);
+    });
+    // Sets that are submitted from one completion share the next batch.
+    let submit = submitter();
+    let first: Completion = Box::new(move |_| {
+        submit(crash);
+        submit(in_flight);
+    });
+    committer.submit(put(), Durability::Synced, first);
+    within(async {
+        while supervisor.registry().snapshot()[0].state != ActivityState::Failed {
+            tokio::time::sleep(Duration::from_millis(5)).await;
+        }
+    })
+    .await;
+    committer.submit(put(), Durability::Synced, later);
+    for name in ["in flight", "queued", "later"] {
+        assert_eq!(outcomes.try_recv(), Ok((name, Err(StoreError::CommitterCrashed))));
+    }
+    assert_eq!(committer.batch_in_flight(), None);
 }

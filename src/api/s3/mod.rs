@@ -102,8 +102,9 @@ use s3s::service::S3ServiceBuilder;
 use tracing::Instrument as _;
 
 use crate::api::endpoints::Verb;
-use crate::api::{Api, ObservedRequest, RequestKind, dispatch, traces};
+use crate::api::{Api, ObservedRequest, RequestKind, traces};
 use crate::model::limits;
+use crate::supervision::panic_text;
 use access::Access;
 use auth::SecretProvider;
 use call::Call;
@@ -142,7 +143,7 @@ pub(super) async fn handle(api: Arc<Api>, request: Request) -> Result<Response<B
     let responding = AssertUnwindSafe(Box::pin(respond(&call))).catch_unwind();
     let result = responding.instrument(span.clone()).await;
     let response = result.unwrap_or_else(|panic| {
-        let panic = dispatch::panic_text(&*panic);
+        let panic = panic_text(&*panic);
         span.in_scope(|| tracing::error!(panic, "an S3 request handler panicked"));
         errors::response(errors::internal())
     });

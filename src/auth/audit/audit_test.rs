@@ -318,3 +318,21 @@ fn line_format_matches_golden_text() {
         "{remaining}"
     );
 }
+
+#[tokio::test]
+async fn panic_fails_one_batch_and_keeps_the_log_intact() {
+    let (fixture, batches) = (Fixture::new(u64::MAX), AtomicU64::new(0));
+    let has_room = Box::new(move || {
+        assert_ne!(batches.fetch_add(1, Ordering::Relaxed), 1, "injected panic");
+        true
+    });
+    let log = AuditLog::start(fixture.dir.path(), "us-east-1".parse().unwrap(), has_room).unwrap();
+    log.configure(&AuditOptions::default(), Some(Arc::clone(&fixture.auth_key)));
+    log.record_intent(NOON, &call("key.create", "ada")).await.unwrap();
+    let rejected = log.record_intent(NOON, &call("key.create", "bob")).await;
+    assert!(matches!(rejected, Err(AuditError::Write { .. })), "{rejected:?}");
+    log.record_intent(NOON, &call("key.create", "eve")).await.unwrap();
+    assert_eq!((log.failures(), log.dropped()), (1, 1));
+    let report = fixture.verify(&[log.head().await.unwrap()]);
+    assert_eq!((report.lines, report.findings.len()), (2, 0), "{report:?}");
+}

@@ -30,6 +30,7 @@ use crate::config::options::AuditOptions;
 use crate::model::hlc::WallTime;
 use crate::model::ids::NodeId;
 use crate::model::limits;
+use crate::supervision::{ThreadExit, spawn_thread};
 use throttle::Throttle;
 use writer::{AuditPriority, Entry, Message, Writer};
 
@@ -67,6 +68,7 @@ pub struct AuditLog {
     shared: Arc<Shared>,
     messages: mpsc::Sender<Message>,
     throttle: Mutex<Throttle>,
+    exit: ThreadExit,
 }
 
 /// State shared with the writer thread.
@@ -134,14 +136,18 @@ impl AuditLog {
         });
         let (messages, receiver) = mpsc::channel(limits::AUDIT_LINES_QUEUED_MAX);
         let writer = Writer::new(Arc::clone(&shared), file_bytes_max, has_space);
-        std::thread::Builder::new()
-            .name("audit".to_owned())
-            .spawn(move || writer.run(receiver))?;
+        let (_, exit) = spawn_thread("audit", move || writer.run(receiver))?;
         Ok(Self {
             shared,
             messages,
             throttle: Mutex::default(),
+            exit,
         })
+    }
+
+    /// Returns the signal through which a supervisor watches the writer thread.
+    pub fn thread_exit(&self) -> ThreadExit {
+        self.exit.clone()
     }
 
     /// Updates the options and the key used to authenticate subsequent lines.

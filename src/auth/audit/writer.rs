@@ -4,6 +4,7 @@
 //! disk space is low, best-effort events such as data requests and rejections are dropped.
 
 use std::io;
+use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -17,6 +18,7 @@ use crate::auth::audit::{AuditError, DiskSpaceCheck, Shared};
 use crate::model::hlc::WallTime;
 use crate::model::limits;
 use crate::ports::clock::format_wall_time;
+use crate::supervision::panic_text;
 
 const MINUTE_MS: u64 = 60_000;
 const DAY_MS: u64 = 24 * 60 * MINUTE_MS;
@@ -82,14 +84,14 @@ impl Writer {
     pub(super) fn run(mut self, mut messages: mpsc::Receiver<Message>) {
         // Open eagerly so that problems surface at startup rather than during an urgent admin
         // change.
-        match LogFile::open(&self.shared.dir, self.shared.node) {
+        match catch_panic(|| LogFile::open(&self.shared.dir, self.shared.node)) {
             Ok(log) => self.log = Some(log),
             Err(source) => drop(self.fail(source)),
         }
         let mut batch = Vec::new();
         while messages.blocking_recv_many(&mut batch, limits::AUDIT_BATCH_LINES_MAX) > 0 {
             let dropped_reported = self.dropped_reported;
-            let written = self.write(&mut batch);
+            let written = catch_panic(|| self.write(&mut batch));
             self.is_failing &= written.is_err();
             let written = written.map_err(|source| {
                 self.dropped_reported = dropped_reported;
@@ -211,4 +213,13 @@ impl Writer {
         }
         expired.into_iter().map(|(_, path)| path).collect()
     }
+}
+
+/// Converts a panic into an I/O error. The writer can safely continue, because a failed step drops
+/// the open file, and reopening the log performs the same recovery as after a crash.
+fn catch_panic<T>(step: impl FnOnce() -> io::Result<T>) -> io::Result<T> {
+    catch_unwind(AssertUnwindSafe(step)).unwrap_or_else(|panic| {
+        let message = format!("the writer panicked: {}", panic_text(&*panic));
+        Err(io::Error::other(message))
+    })
 }

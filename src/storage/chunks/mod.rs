@@ -44,6 +44,7 @@ use crate::model::object::ChunkId;
 use crate::ports::chunks::{ChunkError, ChunkPage, ChunkPin, ChunkPins, ChunkStore, ChunkUsage, IsUsed};
 use crate::ports::clock::Clock;
 use crate::ports::store::{Store, StoreError};
+use crate::supervision::{ThreadExit, spawn_thread};
 use crate::wire::chunks::ChunkLocation;
 
 pub(super) use check::check_chunks;
@@ -62,6 +63,7 @@ pub struct FileChunks {
     queue_capacity: Arc<Semaphore>,
     reads: Arc<Semaphore>,
     thread: Mutex<Option<JoinHandle<()>>>,
+    exit: ThreadExit,
 }
 
 impl FileChunks {
@@ -97,9 +99,8 @@ impl FileChunks {
             generation,
             removing: Vec::new(),
         };
-        let thread = std::thread::Builder::new().name("chunks".to_owned());
-        let thread = thread.spawn(move || writer.run());
-        let thread = thread.map_err(|error| segment::store_error(&dir, &error))?;
+        let spawned = spawn_thread("chunks", move || writer.run());
+        let (thread, exit) = spawned.map_err(|error| segment::store_error(&dir, &error))?;
         Ok(Self {
             reader,
             queue,
@@ -107,7 +108,13 @@ impl FileChunks {
             queue_capacity: Arc::new(Semaphore::new(limits::CHUNK_QUEUE_BYTES_MAX)),
             reads: Arc::new(Semaphore::new(limits::CHUNK_READS_MAX)),
             thread: Mutex::new(Some(thread)),
+            exit,
         })
+    }
+
+    /// Returns the signal through which a supervisor watches the writer thread.
+    pub fn thread_exit(&self) -> ThreadExit {
+        self.exit.clone()
     }
 
     /// Stops accepting writes and waits for the queue to drain.

@@ -6,6 +6,7 @@ use tower::ServiceExt as _;
 use crate::api::server::{ConnectionLimits, Server};
 use crate::api::test_client::TestServer;
 use crate::model::limits;
+use crate::supervision::Supervisor;
 
 const MIB: usize = limits::VALUE_BYTES_MAX;
 
@@ -13,9 +14,10 @@ const MIB: usize = limits::VALUE_BYTES_MAX;
 async fn over_a_socket(request: &[&[u8]]) -> String {
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
-    let surface = TestServer::start().await.node.surface();
+    let api = TestServer::start().await;
+    let (surface, supervisor) = (api.node.surface(), Supervisor::root("test"));
     let limits = ConnectionLimits::for_test(10);
-    let _server = Server::start(listener, limits, None, move |request| {
+    let _server = Server::start(listener, limits, None, supervisor, "http", move |request| {
         let responding = surface.clone().oneshot(request);
         async move { responding.await.unwrap_or_else(|never| match never {}) }
     });

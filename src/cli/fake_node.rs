@@ -8,6 +8,7 @@ use tower::ServiceExt as _;
 
 use crate::api::server::{ConnectionLimits, Server};
 use crate::cli::endpoints::BaseUrl;
+use crate::supervision::Supervisor;
 use crate::transport::https::test_certificate::TestCertificate;
 
 /// Serves `router` until the test's runtime shuts down.
@@ -29,10 +30,15 @@ pub(crate) async fn start_https(router: Router, certificate: &TestCertificate) -
         .unwrap();
     let limits = ConnectionLimits::for_test(100);
     let tls = Some(certificate.server_certificate().server_config());
-    // The server keeps running after its handle is dropped.
-    Server::start(listener, limits, tls, move |request: Request<Body>| {
+    let handler = move |request: Request<Body>| {
         let responding = router.clone().oneshot(request);
         async move { responding.await.unwrap() }
+    };
+    let server = Server::start(listener, limits, tls, Supervisor::root("test"), "http", handler);
+    // Keep the server until the test's runtime shuts down.
+    tokio::spawn(async move {
+        std::future::pending::<()>().await;
+        drop(server);
     });
     url
 }

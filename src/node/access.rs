@@ -8,7 +8,7 @@ use crate::auth::{self, AuthKey};
 use crate::catalog::access::AccessRules;
 use crate::config::{ClusterConfig, HostPort, NodeConfig};
 use crate::model::access::Role;
-use crate::node::start::NodeOptions;
+use crate::node::options::NodeOptions;
 use crate::node::start_error::StartError;
 
 /// Builds the access rules for a node that serves HTTP on `address`.

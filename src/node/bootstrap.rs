@@ -83,7 +83,8 @@ pub(super) async fn join_region(
         targets,
         service: Arc::<RegionPeers>::clone(&service),
     };
-    let peers = Peers::start(local, clock, entropy, Arc::clone(&ports.network), intra_region);
+    let (network, supervisor) = (Arc::clone(&ports.network), ports.supervisor.subtree("peers"));
+    let peers = Peers::start(local, clock, entropy, network, intra_region, supervisor);
     let (mut incarnation, mut membership) = (identity.incarnation, None);
     if !is_single_node {
         peers.accept();

@@ -8,7 +8,6 @@ use crate::model::consensus::BootstrapRecord;
 use crate::model::hlc::WallTime;
 use crate::model::ids::{Incarnation, PartitionId};
 use crate::node::test_cluster::{ClusterBuilder, Disk, TestCluster};
-use crate::ports::link::Network;
 use crate::ports::link_conformance::within;
 
 const NODES: [&str; 3] = ["eu-1", "eu-2", "eu-3"];
@@ -37,21 +36,23 @@ fn write(disk: &Disk, key: &[u8], value: &[u8]) {
 /// A node that is joining its region.
 struct StartingNode {
     joining: tokio::task::JoinHandle<Result<Joined, StartError>>,
-    quic: Arc<dyn Network>,
+    /// Holds the root supervisor, which keeps the peer connections open after the node has joined.
+    ports: Arc<NodePorts>,
 }
 
 /// Runs only the startup step that joins the region. If the node's disk is empty, its identity is
 /// created at wall time `second`.
 fn start(cluster: &TestCluster, node: &str, second: u64) -> StartingNode {
-    let (identity, ports) = (cluster.identify(node, at(second)), cluster.open_ports(node));
-    let (config, quic) = (cluster.config.clone(), Arc::clone(&ports.network));
-    let joining = tokio::spawn(async move { join_region(&config, &identity, &ports).await });
-    StartingNode { joining, quic }
+    let (identity, config) = (cluster.identify(node, at(second)), cluster.config.clone());
+    let ports = Arc::new(cluster.open_ports(node));
+    let task_ports = Arc::clone(&ports);
+    let joining = tokio::spawn(async move { join_region(&config, &identity, &task_ports).await });
+    StartingNode { joining, ports }
 }
 
 impl StartingNode {
-    async fn joined(self) -> (Joined, Arc<dyn Network>) {
-        (within(self.joining).await.unwrap().unwrap(), self.quic)
+    async fn joined(self) -> (Joined, Arc<NodePorts>) {
+        (within(self.joining).await.unwrap().unwrap(), self.ports)
     }
 
     async fn expect_error(self) -> String {
@@ -68,12 +69,12 @@ impl StartingNode {
     async fn kill(self) {
         self.joining.abort();
         assert!(within(self.joining).await.is_err());
-        self.quic.shutdown().await;
+        self.ports.network.shutdown().await;
     }
 }
 
 /// Waits for all three nodes to join and asserts that they have the same bootstrap record.
-async fn all_joined(starting: [StartingNode; 3]) -> (Vec<(Joined, Arc<dyn Network>)>, BootstrapRecord) {
+async fn all_joined(starting: [StartingNode; 3]) -> (Vec<(Joined, Arc<NodePorts>)>, BootstrapRecord) {
     let mut joined = Vec::new();
     for node in starting {
         joined.push(node.joined().await);
@@ -87,10 +88,10 @@ async fn all_joined(starting: [StartingNode; 3]) -> (Vec<(Joined, Arc<dyn Networ
     (joined, first)
 }
 
-async fn stop(nodes: Vec<(Joined, Arc<dyn Network>)>) {
-    for (joined, quic) in nodes {
+async fn stop(nodes: Vec<(Joined, Arc<NodePorts>)>) {
+    for (joined, ports) in nodes {
         joined.peers.stop().await;
-        quic.shutdown().await;
+        ports.network.shutdown().await;
     }
 }
 
@@ -179,7 +180,7 @@ async fn single_node_data_dir_converts_to_multi_node() {
     let mut cluster = region_with(3).prepare();
     let disk = cluster.disk("eu-1").clone();
     cluster.config = region_with(1).config();
-    let (joined, _quic) = start(&cluster, "eu-1", 101).joined().await;
+    let (joined, _ports) = start(&cluster, "eu-1", 101).joined().await;
     assert_eq!(joined.replica.incarnation, Incarnation(101));
     assert!(joined.membership.is_none());
     // An unused data directory can still join either a single-node or a multi-node region.
@@ -200,9 +201,9 @@ async fn single_node_data_dir_converts_to_multi_node() {
     // the configuration.
     for nodes in [3, 1, 3] {
         cluster.config = region_with(nodes).config();
-        let (joined, quic) = start(&cluster, "eu-1", 101).joined().await;
+        let (joined, ports) = start(&cluster, "eu-1", 101).joined().await;
         assert_eq!(joined.membership.as_ref(), Some(&expected));
-        stop(vec![(joined, quic)]).await;
+        stop(vec![(joined, ports)]).await;
     }
     // A new node waits until it is added.
     let first = start(&cluster, "eu-1", 101).joined().await;

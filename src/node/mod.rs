@@ -26,6 +26,7 @@ mod object_metrics;
 mod objects_test;
 mod open;
 mod open_files;
+mod options;
 mod otlp;
 #[cfg(test)]
 mod partial_test;
@@ -51,12 +52,14 @@ pub(crate) mod test_cluster;
 #[cfg(test)]
 mod uploads_test;
 pub mod verify;
+mod wiring;
 
 pub use assemble::{Assembly, NodeHooks, NodePorts};
 pub use configuration::{ConfigFile, LoadConfig, version_of};
 pub use fence::Fence;
+pub use options::NodeOptions;
 pub use otlp::{OtlpError, OtlpSink};
 pub use reloadable_server::ReloadableServer;
-pub use start::{Node, NodeOptions};
+pub use start::Node;
 pub use start_error::StartError;
 pub use telemetry::{LogGuard, init_telemetry};

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use crate::config::ClusterConfig;
 use crate::node::bootstrap::stored_bootstrap;
-use crate::node::start::NodeOptions;
+use crate::node::options::NodeOptions;
 use crate::node::start_error::{StartError, with_component};
 use crate::ports::clock::{Clock, SystemClock};
 use crate::storage::{

@@ -4,7 +4,7 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use rustls::ServerConfig;
+use axum::extract::Request;
 use tokio::net::TcpListener;
 use tokio::time::Instant;
 
@@ -15,6 +15,8 @@ use crate::model::ids::NodeId;
 use crate::node::open_files::connection_limits;
 use crate::node::reloadable_server::ReloadableServer;
 use crate::node::start_error::{StartError, with_component};
+use crate::supervision::Supervisor;
+use crate::transport::certificates::HttpsCertificate;
 
 /// Listeners that are bound but not yet serving.
 pub(super) struct Listeners {
@@ -51,21 +53,25 @@ pub(super) struct Servers(Vec<Server>);
 impl Servers {
     pub(super) fn start(
         listeners: Listeners,
-        limits: ConnectionLimits,
-        tls: Option<Arc<ServerConfig>>,
+        limits: &ConnectionLimits,
+        https: Option<&Arc<HttpsCertificate>>,
         inner: &Arc<ReloadableServer>,
+        root: &Supervisor,
     ) -> Self {
-        let serving = Arc::clone(inner);
-        let http = Server::start(listeners.http, limits.clone(), tls.clone(), move |request| {
-            ReloadableServer::forward(Arc::clone(&serving), request)
-        });
-        let s3 = listeners.s3.map(|listener| {
-            let serving = Arc::clone(inner);
-            Server::start(listener, limits, tls, move |mut request| {
-                request.extensions_mut().insert(S3Port);
-                ReloadableServer::forward(Arc::clone(&serving), request)
-            })
-        });
+        let tls = https.map(HttpsCertificate::server_config);
+        let start = |listener, is_s3: bool| {
+            let inner = Arc::clone(inner);
+            let handler = move |mut request: Request| {
+                if is_s3 {
+                    request.extensions_mut().insert(S3Port);
+                }
+                ReloadableServer::forward(Arc::clone(&inner), request)
+            };
+            let (api, protocol) = (root.subtree("api"), if is_s3 { "s3" } else { "http" });
+            Server::start(listener, limits.clone(), tls.clone(), api, protocol, handler)
+        };
+        let http = start(listeners.http, false);
+        let s3 = listeners.s3.map(|listener| start(listener, true));
         Self(std::iter::once(http).chain(s3).collect())
     }
 

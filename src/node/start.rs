@@ -1,7 +1,6 @@
 //! Starting and stopping a node.
 
 use std::net::SocketAddr;
-use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -16,9 +15,11 @@ use crate::node::assemble::{Assembly, NodeHooks, NodePorts};
 use crate::node::fence::Fence;
 use crate::node::metrics::NodeMetrics;
 use crate::node::open::open_store;
+use crate::node::options::NodeOptions;
 use crate::node::reloadable_server::ReloadableServer;
-use crate::node::servers::{Listeners, Servers, resolve};
+use crate::node::servers::{Listeners, Servers};
 use crate::node::start_error::{StartError, with_component};
+use crate::node::wiring::net::{bind, https_certificate, rebind, watch_threads};
 use crate::ports::blocking::BlockingWork;
 use crate::ports::clock::{Clock as _, SystemClock};
 use crate::ports::entropy::SystemEntropy;
@@ -27,41 +28,16 @@ use crate::ports::link::Network as _;
 use crate::ports::store::{Store, StoreError};
 use crate::storage::{CommitterThread, FileChunks, Identity, RocksStore, permissions, read as read_identity};
 use crate::supervision::Supervisor;
-use crate::telemetry::tracer::TraceOptions;
-use crate::transport::certificates::{CertificateDir, HttpsCertificate, NodeName};
-use crate::transport::{BindError, QuicConfig, QuicNetwork};
-
-/// Time that a reload waits for the node's QUIC port to be released.
-const PORT_TIMEOUT: Duration = Duration::from_secs(10);
-
-/// Node startup options that are not part of the cluster configuration.
-#[derive(Clone)]
-pub struct NodeOptions {
-    pub region: RegionId,
-    pub node: NodeId,
-    /// Data directory. Created if missing.
-    pub data: PathBuf,
-    /// Directory containing `ca.pem`, `NODE.pem`, `NODE.key`, the `[https]` files and, if clients
-    /// authenticate, `auth.key`.
-    pub certificates: PathBuf,
-    /// Offset added to the system clock, for chaos tests.
-    pub clock_offset_ms: i64,
-    /// Forces a new incarnation, after the disk has lost acknowledged writes or been restored.
-    pub new_incarnation: bool,
-    /// Lets a new data directory start empty, even if other regions are unreachable and may have
-    /// data.
-    pub start_empty: bool,
-    /// Trace sampling and export settings.
-    pub tracing: TraceOptions,
-    /// Number of nodes that share this process and its open file limit.
-    pub nodes_in_process: usize,
-}
+use crate::transport::QuicNetwork;
+use crate::transport::certificates::HttpsCertificate;
 
 /// Resources that survive a configuration reload.
 struct NodeResources {
     options: NodeOptions,
     /// Root of the node's supervision tree.
     supervisor: Arc<Supervisor>,
+    /// Subtrees that watch the writer threads and the HTTPS certificate.
+    _subtrees: [Supervisor; 2],
     /// Whether the region has confirmed that its replica ID is safe to write under. The
     /// confirmation survives a reload, because the store stays open and the disk cannot be rolled
     /// back in the meantime.
@@ -86,7 +62,6 @@ struct Components {
 
 /// A running node.
 pub struct Node {
-    region: RegionId,
     http_address: SocketAddr,
     resources: NodeResources,
     /// The running components. `None` only during a configuration reload or after a failed reload.
@@ -104,8 +79,8 @@ impl Node {
     /// Starts a node and returns once it is serving.
     ///
     /// `configuration` reports the active configuration and receives reload requests, which the
-    /// caller must apply with [`Self::reload`]. On error, the ports are released, but actors that
-    /// have already started run until the process exits.
+    /// caller must apply with [`Self::reload`]. On error, the ports are released and all supervised
+    /// activities are canceled.
     pub async fn start(
         cluster: &ClusterConfig,
         options: NodeOptions,
@@ -120,12 +95,13 @@ impl Node {
             });
         }
         let supervisor = Arc::new(Supervisor::root(node.id));
+        let (storage, api) = (supervisor.subtree("storage"), supervisor.subtree("api"));
         // Bind first, to fail before opening the store if a port is unavailable.
         let listeners = Listeners::bind(node).await?;
         let http_address = listeners.http_address()?;
         let access = access_rules(cluster, &options, http_address)?;
-        let https = https_certificate(cluster, &options)?;
-        let network = bind(cluster, &options).await?;
+        let https = https_certificate(cluster, &options, &api)?;
+        let network = bind(cluster, &options, &supervisor).await?;
         // This raises the open file limit, which the store reads when it opens.
         let limits = listeners.limits(cluster, options.nodes_in_process);
         permissions::restrict(&options.data);
@@ -139,10 +115,11 @@ impl Node {
             "the audit log",
             audit_log(&options, &opened.store),
         )?);
-        let region = options.region;
+        watch_threads(&committer, &opened.chunks, &audit, &storage);
         let resources = NodeResources {
             options,
             supervisor,
+            _subtrees: [storage, api],
             is_replica_id_confirmed: false,
             store: opened.store,
             chunks: opened.chunks,
@@ -155,10 +132,9 @@ impl Node {
         };
         let components = resources.assemble(cluster, network, access).await?;
         let server = ReloadableServer::new(components.assembly.surface());
-        let tls = resources.https.as_ref().map(HttpsCertificate::server_config);
-        let servers = Servers::start(listeners, limits, tls, &server);
+        let https = resources.https.as_ref();
+        let servers = Servers::start(listeners, &limits, https, &server, &resources.supervisor);
         Ok(Self {
-            region,
             http_address,
             resources,
             components: Some(components),
@@ -196,7 +172,7 @@ impl Node {
             fence.close().await?;
             self.unflushed = None;
         }
-        let network = rebind(cluster, &self.resources.options).await?;
+        let network = rebind(cluster, &self.resources.options, &self.resources.supervisor).await?;
         let components = self.resources.assemble(cluster, network, access).await?;
         self.server.open(components.assembly.surface());
         self.components = Some(components);
@@ -233,7 +209,13 @@ impl Node {
     }
 
     pub fn region(&self) -> RegionId {
-        self.region
+        self.resources.options.region
+    }
+
+    /// Returns the registry of the node's supervision tree.
+    #[cfg(test)]
+    pub(super) fn workers(&self) -> &crate::supervision::Registry {
+        self.resources.supervisor.registry()
     }
 
     /// Returns the node's URL for clients on the same machine.
@@ -354,51 +336,5 @@ async fn finish_requests(assembly: &Assembly, node: NodeId, deadline: tokio::tim
     let unfinished = assembly.requests_in_flight();
     if unfinished > 0 {
         tracing::warn!(%node, unfinished, "requests did not finish within shutdown_grace_ms");
-    }
-}
-
-/// Loads the HTTPS certificate, if configured, and watches its files for changes.
-fn https_certificate(
-    cluster: &ClusterConfig,
-    options: &NodeOptions,
-) -> Result<Option<Arc<HttpsCertificate>>, StartError> {
-    let Some(files) = &cluster.https else {
-        return Ok(None);
-    };
-    let path_to = |file| options.certificates.join(file);
-    let loaded = HttpsCertificate::load(path_to(&files.certificate), path_to(&files.key))?;
-    loaded.watch_files();
-    Ok(Some(loaded))
-}
-
-async fn bind(cluster: &ClusterConfig, options: &NodeOptions) -> Result<Arc<QuicNetwork>, StartError> {
-    let (_, node) = cluster.node(&options.node)?;
-    let certificates = CertificateDir::new(options.certificates.clone()).node(node.id);
-    let quic = QuicConfig::new(resolve(&node.quic_listen).await?, certificates);
-    let network = QuicNetwork::bind(&quic)?;
-    let expected = NodeName {
-        cluster: cluster.cluster,
-        region: options.region,
-        node: options.node,
-    };
-    // TLS verifies only that the CA issued the certificate, not that it identifies this node.
-    expected
-        .check(&network.identity(), &quic.certificates)
-        .map_err(BindError::from)?;
-    Ok(Arc::new(network))
-}
-
-/// Binds the QUIC port after a reload, retrying until the old components have released it.
-async fn rebind(cluster: &ClusterConfig, options: &NodeOptions) -> Result<Arc<QuicNetwork>, StartError> {
-    let deadline = tokio::time::Instant::now() + PORT_TIMEOUT;
-    loop {
-        match bind(cluster, options).await {
-            Err(StartError::Quic(BindError::AddressInUse { .. }))
-                if tokio::time::Instant::now() < deadline =>
-            {
-                tokio::time::sleep(Duration::from_millis(20)).await;
-            }
-            bound => return bound,
-        }
     }
 }

@@ -13,12 +13,16 @@ use std::time::Duration;
 use futures_util::future::join;
 use tokio::time::{sleep, timeout};
 
+use crate::peers::boot_ids::BootIds;
 use crate::peers::connection::PeerConnection;
 use crate::peers::error::ConnectionError;
+use crate::peers::handshake;
 use crate::peers::service::PeerService;
-use crate::peers::{Shared, handshake};
+use crate::ports::clock::Clock;
+use crate::ports::entropy::Entropy;
 use crate::ports::error_chain;
-use crate::ports::link::{Connection, DialTarget, LinkError, Stream};
+use crate::ports::link::{Connection, DialTarget, LinkError, Network, Stream};
+use crate::supervision::{Activity, Failure};
 use crate::topology::peer_node::PeerNode;
 use crate::wire::messages::Introduction;
 
@@ -44,13 +48,18 @@ const LOCAL_PAUSE_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Dials one node.
 pub(super) struct Dialer {
-    pub(super) shared: Arc<Shared>,
+    /// This node's handshake introduction.
+    pub(super) local: Introduction,
+    pub(super) clock: Arc<dyn Clock>,
+    pub(super) entropy: Arc<dyn Entropy>,
+    pub(super) network: Arc<dyn Network>,
+    pub(super) boot_ids: Arc<BootIds>,
     pub(super) service: Arc<dyn PeerService>,
     pub(super) target: DialTarget,
     pub(super) peer: Arc<PeerConnection>,
 }
 
-/// Closes the connection and fails its calls when the session ends, even if the task is aborted.
+/// Closes the connection and fails its calls when the session ends, even on cancellation or panic.
 struct SessionGuard<'a> {
     dialer: &'a Dialer,
     connection: Arc<dyn Connection>,
@@ -63,7 +72,7 @@ impl Drop for SessionGuard<'_> {
         self.connection.close(self.error.close_code(), &reason);
         if !self.error.is_local_close() {
             let PeerNode { region, node } = self.dialer.node();
-            tracing::warn!(local = %self.dialer.shared.local.node, peer = %region, %node, error = %reason, "link to peer is down");
+            tracing::warn!(local = %self.dialer.local.node, peer = %region, %node, error = %reason, "link to peer is down");
         }
         self.dialer.on_disconnected(&self.error, &reason);
     }
@@ -74,10 +83,11 @@ impl Dialer {
         PeerNode::from(&self.target)
     }
 
-    /// Connects and reconnects until the task is aborted.
-    pub(super) async fn run(self) {
-        let (local, PeerNode { region, node }) = (self.shared.local.node, self.node());
-        let (max_ms, grace_period) = match region == self.shared.local.region {
+    /// Connects and reconnects until canceled. Connection errors are reported to the service and do
+    /// not count as failures of the activity.
+    pub(super) async fn run(self: Arc<Self>, _: Activity) -> Result<(), Failure> {
+        let (local, PeerNode { region, node }) = (self.local.node, self.node());
+        let (max_ms, grace_period) = match region == self.local.region {
             true => (BACKOFF_MS_MAX, DIAL_GRACE_PERIOD),
             false => (CROSS_REGION_BACKOFF_MS_MAX, CROSS_REGION_DIAL_GRACE_PERIOD),
         };
@@ -87,21 +97,21 @@ impl Dialer {
             while self.service.is_paused(&self.node()) {
                 sleep(LOCAL_PAUSE_POLL_INTERVAL).await;
             }
-            let boot = self.shared.boot_id(self.node());
-            let restarted = || self.shared.wait_for_restart(self.node(), boot);
+            let boot = self.boot_ids.get(self.node());
+            let restarted = || self.boot_ids.wait_for_restart(self.node(), boot);
             let connected = tokio::select! {
                 biased;
-                connected = self.shared.network.dial(&self.target) => connected,
+                connected = self.network.dial(&self.target) => connected,
                 _ = join(restarted(), sleep(grace_period)) => continue,
             };
             let is_paused_by_peer = match self.handshake(connected).await {
                 Ok((connection, control, remote)) => {
                     tracing::info!(%local, peer = %region, %node, "link to peer is up");
                     logged = None;
-                    let since = self.shared.clock.tick();
+                    let since = self.clock.tick();
                     let is_paused = self.run_session(connection, control, &remote, boot).await;
                     // Keep backing off if connections repeatedly fail right after the handshake.
-                    if self.shared.clock.tick().millis_since(since) >= BACKOFF_RESET_MS {
+                    if self.clock.tick().millis_since(since) >= BACKOFF_RESET_MS {
                         failures = 0;
                     }
                     is_paused
@@ -120,7 +130,7 @@ impl Dialer {
             };
             let pause = match is_paused_by_peer {
                 true => REMOTE_PAUSE_RETRY_INTERVAL,
-                false => backoff(failures, max_ms, self.shared.entropy.next_u64()),
+                false => backoff(failures, max_ms, self.entropy.next_u64()),
             };
             let _ = timeout(pause, restarted()).await;
             failures = failures.saturating_add(1);
@@ -131,7 +141,7 @@ impl Dialer {
         &self,
         connected: Result<Arc<dyn Connection>, LinkError>,
     ) -> Result<(Arc<dyn Connection>, Stream, Introduction), ConnectionError> {
-        let (local, known) = (&self.shared.local, std::slice::from_ref(&self.target));
+        let (local, known) = (&self.local, std::slice::from_ref(&self.target));
         let connection = connected?;
         match handshake::initiate(local, known, connection.as_ref()).await {
             Ok((control, remote)) => Ok((connection, control, remote)),
@@ -155,7 +165,7 @@ impl Dialer {
     ) -> bool {
         let peer_restarted = async {
             loop {
-                boot = self.shared.wait_for_restart(self.node(), boot).await;
+                boot = self.boot_ids.wait_for_restart(self.node(), boot).await;
                 if boot != Some(remote.boot_id) {
                     break;
                 }

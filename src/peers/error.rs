@@ -4,12 +4,14 @@ use std::time::Duration;
 
 use tokio::time::timeout;
 
-use crate::model::ids::{NodeId, RegionId};
-use crate::peers::HANDSHAKE_TIMEOUT;
-use crate::peers::handshake::HandshakeError;
-use crate::peers::service::HandlerError;
+use crate::model::ids::{ClusterName, NodeId, RegionId};
+use crate::model::limits;
 use crate::ports::link::{CloseCode, Connection, LinkError};
 use crate::wire::codec::DecodeError;
+use crate::wire::messages::{PROTOCOL_VERSION, PROTOCOL_VERSION_MIN};
+
+/// Timeout for each message of the handshake.
+pub(crate) const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Time to wait for the peer's close reason after a stream fails.
 const CLOSE_REASON_TIMEOUT: Duration = Duration::from_millis(100);
@@ -95,6 +97,64 @@ impl ConnectionError {
         }
         let closed = timeout(CLOSE_REASON_TIMEOUT, connection.closed()).await;
         closed.map_or(self, Self::Link)
+    }
+}
+
+/// Reason for rejecting a peer.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum HandshakeError {
+    #[error(
+        "{node} belongs to cluster {remote}, but this node belongs to {local}: check `cluster` \
+         in regions.toml on both nodes"
+    )]
+    Cluster {
+        node: NodeId,
+        remote: ClusterName,
+        local: ClusterName,
+    },
+    #[error("{node} claims to be {claimed}, but its certificate is for {certified}")]
+    IdentityMismatch {
+        node: NodeId,
+        claimed: String,
+        certified: String,
+    },
+    #[error(
+        "{node} supports protocol versions {min} to {max}, but this node supports {} to {}: \
+         upgrade the older node",
+        PROTOCOL_VERSION_MIN,
+        PROTOCOL_VERSION
+    )]
+    Protocol { node: NodeId, min: u16, max: u16 },
+    #[error(
+        "{node} has {remote} partitions, but this node has {local}: `partitions` must be the \
+         same in all regions and can never change"
+    )]
+    Partitions { node: NodeId, remote: u16, local: u16 },
+    #[error(
+        "{0} connected to {0}: two processes share one node certificate, or this node's address \
+         is also configured for another node"
+    )]
+    SelfConnection(NodeId),
+    #[error(
+        "{node} belongs to region {region}, which is not in this node's regions.toml: add the \
+         region or shut down that node"
+    )]
+    UnknownRegion { node: NodeId, region: RegionId },
+    #[error("region {region} has no node {node} in this node's regions.toml")]
+    UnknownNode { node: NodeId, region: RegionId },
+}
+
+/// Human-readable error returned to the peer when its request fails.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("{0}")]
+pub(crate) struct HandlerError(pub(crate) String);
+
+impl HandlerError {
+    /// Returns the message, truncated to the wire limit.
+    pub(super) fn into_message(mut self) -> String {
+        let len = self.0.floor_char_boundary(limits::CALL_REASON_BYTES_MAX);
+        self.0.truncate(len);
+        self.0
     }
 }
 

@@ -3,57 +3,11 @@
 
 use tokio::time::timeout;
 
-use crate::model::ids::{ClusterName, NodeId, RegionId};
-use crate::peers::HANDSHAKE_TIMEOUT;
-use crate::peers::error::ConnectionError;
+use crate::peers::error::{ConnectionError, HANDSHAKE_TIMEOUT, HandshakeError};
 use crate::peers::streams::{next, open, unexpected};
 use crate::ports::link::{Connection, DialTarget, PeerIdentity, Stream};
 use crate::topology::peer_node::PeerNode;
 use crate::wire::messages::{Introduction, Message, PROTOCOL_VERSION, PROTOCOL_VERSION_MIN};
-
-/// Reason for rejecting a peer.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub(crate) enum HandshakeError {
-    #[error(
-        "{node} belongs to cluster {remote}, but this node belongs to {local}: check `cluster` \
-         in regions.toml on both nodes"
-    )]
-    Cluster {
-        node: NodeId,
-        remote: ClusterName,
-        local: ClusterName,
-    },
-    #[error("{node} claims to be {claimed}, but its certificate is for {certified}")]
-    IdentityMismatch {
-        node: NodeId,
-        claimed: String,
-        certified: String,
-    },
-    #[error(
-        "{node} supports protocol versions {min} to {max}, but this node supports {} to {}: \
-         upgrade the older node",
-        PROTOCOL_VERSION_MIN,
-        PROTOCOL_VERSION
-    )]
-    Protocol { node: NodeId, min: u16, max: u16 },
-    #[error(
-        "{node} has {remote} partitions, but this node has {local}: `partitions` must be the \
-         same in all regions and can never change"
-    )]
-    Partitions { node: NodeId, remote: u16, local: u16 },
-    #[error(
-        "{0} connected to {0}: two processes share one node certificate, or this node's address \
-         is also configured for another node"
-    )]
-    SelfConnection(NodeId),
-    #[error(
-        "{node} belongs to region {region}, which is not in this node's regions.toml: add the \
-         region or shut down that node"
-    )]
-    UnknownRegion { node: NodeId, region: RegionId },
-    #[error("region {region} has no node {node} in this node's regions.toml")]
-    UnknownNode { node: NodeId, region: RegionId },
-}
 
 /// Performs the handshake on an outbound connection. Returns the control stream and the peer's
 /// introduction.

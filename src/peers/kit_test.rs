@@ -14,8 +14,7 @@ use tokio::sync::{Semaphore, mpsc};
 use crate::model::ids::{Incarnation, NodeId, PartitionCount, PartitionId};
 use crate::model::limits;
 use crate::peers::connection::PeerConnection;
-use crate::peers::error::ConnectionError;
-use crate::peers::service::HandlerError;
+use crate::peers::error::{ConnectionError, HandlerError};
 use crate::peers::streams::{next, unexpected};
 use crate::peers::{PeerConnections, PeerService, PeerSet, Peers, query};
 use crate::ports::clock::SystemClock;
@@ -25,6 +24,7 @@ use crate::ports::link::{
     CloseCode, Connection, DialTarget, FrameReceiver, FrameSender, LinkError, Network, PeerIdentity, Stream,
 };
 use crate::ports::link_conformance::within;
+use crate::supervision::Supervisor;
 use crate::topology::peer_node::PeerNode;
 use crate::transport::test_network::TestNetwork;
 use crate::wire::messages::{Introduction, Message, PROTOCOL_VERSION};
@@ -238,6 +238,7 @@ impl Region {
             Arc::new(SystemEntropy),
             Arc::clone(&network),
             local_peers,
+            Supervisor::root(node),
         );
         // No spawned task has run yet.
         let _ = service.connections.set(peers.local_peers());

@@ -1,10 +1,17 @@
 //! Tests for peer connections over QUIC: requests, rejected peers, protocol violations and
 //! restarts.
 
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use bytes::Bytes;
+use tokio::task::JoinSet;
+
 use super::kit_test::{LONG_TIMEOUT, REGION, Region, TestNode, eventually, introduction};
 use super::*;
+use crate::model::ids::{NodeId, PartitionId};
 use crate::model::limits;
-use crate::ports::link::{CloseCode, LinkError, Stream};
+use crate::ports::link::{CloseCode, Connection, LinkError, Stream};
 use crate::ports::link_conformance::within;
 use crate::transport::QuicNetwork;
 use crate::wire::messages::{CallId, CallRequest, Message};
@@ -136,7 +143,8 @@ async fn unknown_node_is_rejected_with_reason_on_both_sides() {
         unknown.contains("node n2 is not a peer in the local region"),
         "{unknown}"
     );
-    assert_eq!(one.peers.lock().len(), 1, "no dial task should be running");
+    let workers = one.peers.supervisor.registry().snapshot();
+    assert_eq!(workers.len(), 1, "no dialer should be running");
 }
 
 #[tokio::test]
@@ -220,4 +228,27 @@ async fn queries_return_large_responses_and_report_errors() {
     assert!(timed_out.is_timeout && timed_out.may_have_run, "{timed_out}");
     // The handler is canceled once the caller has timed out.
     eventually(|| two.service.in_flight.load(Ordering::SeqCst) == 0).await;
+}
+
+#[tokio::test]
+async fn listener_restart_keeps_connections_and_dialer_restart_reconnects() {
+    let (_region, [one, two]) = Region::with_two_nodes().await;
+    let (to, peers) = (two.id, one.peers.local_peers());
+    let in_flight = tokio::spawn(async move {
+        let hang = Bytes::from_static(b"hang");
+        peers.call(to, PartitionId(1), hang, LONG_TIMEOUT).await
+    });
+    eventually(|| two.service.in_flight.load(Ordering::SeqCst) == 1).await;
+
+    let workers = two.peers.supervisor.registry();
+    assert!(workers.inject_panic("listener"));
+    eventually(|| workers.totals()["listener"].restarts == 1).await;
+    assert_eq!(one.call(to, 1, "a").await.unwrap(), "1 a");
+    assert!(!in_flight.is_finished());
+
+    assert!(one.peers.supervisor.registry().inject_panic("dialer/n2"));
+    let lost = within(in_flight).await.unwrap().unwrap_err();
+    assert!(lost.may_have_run && !lost.is_timeout, "{lost}");
+    one.wait_connected(to).await;
+    assert_eq!(one.call(to, 1, "b").await.unwrap(), "1 b");
 }

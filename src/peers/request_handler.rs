@@ -5,7 +5,7 @@ use std::sync::{OnceLock, Weak};
 use async_trait::async_trait;
 use bytes::Bytes;
 
-use crate::peers::service::HandlerError;
+use crate::peers::error::HandlerError;
 use crate::ports::error_chain;
 use crate::topology::peer_node::PeerNode;
 use crate::wire::codec::DecodeError;

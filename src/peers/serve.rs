@@ -1,27 +1,57 @@
 //! Serves inbound peer connections.
 
+use std::collections::BTreeMap;
 use std::convert::Infallible;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
+use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 
 use crate::model::ids::NodeId;
 use crate::model::limits;
+use crate::peers::boot_ids::BootIds;
 use crate::peers::error::ConnectionError;
 use crate::peers::responses::Responder;
-use crate::peers::{PeerSet, Shared, handshake};
+use crate::peers::{PeerSet, handshake};
 use crate::ports::error_chain;
-use crate::ports::link::{CloseCode, Connection, LinkError, Stream};
+use crate::ports::link::{CloseCode, Connection, LinkError, Network, Stream};
+use crate::supervision::{Activity, Failure};
 use crate::topology::peer_node::PeerNode;
 use crate::wire::messages::{Introduction, Message};
 
-impl Shared {
+/// Accepts and serves the connections of configured peers.
+pub(super) struct Listener {
+    /// This node's handshake introduction.
+    pub(super) local: Introduction,
+    pub(super) network: Arc<dyn Network>,
+    pub(super) boot_ids: Arc<BootIds>,
+    pub(super) local_peers: PeerSet,
+    /// Peers in remote regions. Set once this node has loaded its partitions.
+    pub(super) remote_peers: OnceLock<PeerSet>,
+    /// Last logged rejection reason per node, for at most [`limits::NODES_PER_REGION_MAX`] nodes.
+    pub(super) rejections: Mutex<BTreeMap<NodeId, String>>,
+}
+
+impl Listener {
+    /// Accepts connections until the network shuts down. Each connection runs as an independent
+    /// task, so that it stays open when the listener restarts or stops.
+    pub(super) async fn run(self: Arc<Self>, _: Activity) -> Result<(), Failure> {
+        while let Some(connection) = self.network.accept().await {
+            tokio::spawn(Box::pin(Arc::clone(&self).serve(connection)));
+        }
+        Ok(())
+    }
+
     /// Serves one connection until it closes.
-    pub(super) async fn serve(self: Arc<Self>, connection: Arc<dyn Connection>) {
+    async fn serve(self: Arc<Self>, connection: Arc<dyn Connection>) {
         let peer = PeerNode::from(connection.peer());
         let PeerNode { region, node } = peer;
-        let Some(peer_set) = self.peer_set(region) else {
+        let peer_set = match region == self.local.region {
+            true => Some(&self.local_peers),
+            false => self.remote_peers.get(),
+        };
+        let Some(peer_set) = peer_set else {
             let reason = "this node is waiting for its region to bootstrap; try again";
             return connection.close(CloseCode::Done, reason);
         };
@@ -54,8 +84,8 @@ impl Shared {
         }
         let welcome = Message::Welcome(self.local.clone()).encode();
         control.sender.send(welcome).await?;
-        self.lock_rejections().remove(&peer.node);
-        self.record_boot_id(*peer, remote.boot_id);
+        self.rejections.lock().remove(&peer.node);
+        self.boot_ids.record(*peer, remote.boot_id);
 
         let remote = Arc::new(remote);
         let responder = Responder {
@@ -87,7 +117,7 @@ impl Shared {
     /// Records the reason for rejecting `node` and returns whether it differs from the previous
     /// reason. The caller logs only new reasons, so that retries do not flood the log.
     fn record_rejection(&self, node: NodeId, reason: &str) -> bool {
-        let mut rejections = self.lock_rejections();
+        let mut rejections = self.rejections.lock();
         if rejections.get(&node).is_some_and(|previous| previous == reason) {
             return false;
         }

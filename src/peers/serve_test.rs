@@ -1,6 +1,5 @@
 //! Tests for request handling over an in-memory stream: limits, failures and cancellation.
 
-use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
 
 use async_trait::async_trait;
@@ -228,19 +227,19 @@ async fn request_canceled_mid_frame_keeps_connection_open() {
 #[tokio::test]
 async fn repeated_rejection_is_logged_once() {
     let one = Region::new().start("n1", &[]);
-    let shared = &one.peers.shared;
+    let listener = &one.peers.listener;
     let (two, three) = (node_id("n2"), node_id("n3"));
-    assert!(shared.record_rejection(two, "a"));
-    assert!(!shared.record_rejection(two, "a"));
-    assert!(shared.record_rejection(two, "b"), "a different reason");
-    assert!(shared.record_rejection(three, "b"), "a different node");
-    shared.lock_rejections().remove(&two);
+    assert!(listener.record_rejection(two, "a"));
+    assert!(!listener.record_rejection(two, "a"));
+    assert!(listener.record_rejection(two, "b"), "a different reason");
+    assert!(listener.record_rejection(three, "b"), "a different node");
+    listener.rejections.lock().remove(&two);
     assert!(
-        shared.record_rejection(two, "b"),
+        listener.record_rejection(two, "b"),
         "the node was accepted in the meantime"
     );
     for number in 0..2 * limits::NODES_PER_REGION_MAX {
-        shared.record_rejection(node_id(&format!("m{number}")), "a");
+        listener.record_rejection(node_id(&format!("m{number}")), "a");
     }
-    assert!(shared.lock_rejections().len() <= limits::NODES_PER_REGION_MAX);
+    assert!(listener.rejections.lock().len() <= limits::NODES_PER_REGION_MAX);
 }

@@ -7,24 +7,16 @@ use async_trait::async_trait;
 use bytes::Bytes;
 
 use crate::model::ids::{NodeId, PartitionId};
-use crate::model::limits;
-use crate::peers::error::ConnectionError;
-use crate::ports::link::{Connection, Stream};
+use crate::peers::error::{ConnectionError, HandlerError};
+use crate::ports::link::{Connection, DialTarget, Stream};
 use crate::topology::peer_node::PeerNode;
 use crate::wire::messages::{Introduction, Message};
 
-/// Human-readable error returned to the peer when its request fails.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("{0}")]
-pub(crate) struct HandlerError(pub(crate) String);
-
-impl HandlerError {
-    /// Returns the message, truncated to the wire limit.
-    pub(super) fn into_message(mut self) -> String {
-        let len = self.0.floor_char_boundary(limits::CALL_REASON_BYTES_MAX);
-        self.0.truncate(len);
-        self.0
-    }
+/// A set of peers handled by the same service.
+pub(crate) struct PeerSet {
+    /// The configured peers. No other node may connect.
+    pub(crate) targets: Vec<DialTarget>,
+    pub(crate) service: Arc<dyn PeerService>,
 }
 
 /// Handles the connections to a set of peers.

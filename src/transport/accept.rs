@@ -12,10 +12,10 @@ use std::time::Duration;
 
 use quinn::{Endpoint, Incoming};
 use tokio::sync::{OwnedSemaphorePermit, mpsc};
-use tokio_util::sync::CancellationToken;
 
 use crate::model::ids::ClusterName;
 use crate::ports::link::{CloseCode, LinkError};
+use crate::supervision::{Activity, Failure};
 
 use super::connection::QuicConnection;
 use super::permits::HandshakePermits;
@@ -41,16 +41,12 @@ pub(super) struct Acceptor {
 }
 
 impl Acceptor {
-    /// Accepts connections until `stopped` is canceled.
-    pub(super) async fn run(self, endpoint: Endpoint, stopped: CancellationToken) {
-        loop {
-            let incoming = tokio::select! {
-                () = stopped.cancelled() => return,
-                incoming = endpoint.accept() => incoming,
-            };
-            let Some(incoming) = incoming else { return };
-            self.admit(incoming);
+    /// Accepts connections until the endpoint is closed.
+    pub(super) async fn run((acceptor, endpoint): (Self, Endpoint), _: Activity) -> Result<(), Failure> {
+        while let Some(incoming) = endpoint.accept().await {
+            acceptor.admit(incoming);
         }
+        Ok(())
     }
 
     /// Runs the handshake in a separate task, so that a slow peer does not block other peers.

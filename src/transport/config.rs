@@ -11,7 +11,7 @@ use rustls::time_provider::{DefaultTimeProvider, TimeProvider};
 use crate::model::limits;
 
 use super::BindError;
-use super::certificates::CertificateFiles;
+use super::certificates::{CertificateFiles, RELOAD_INTERVAL};
 
 /// Default interval between keep-alives, which detect unresponsive peers and keep NAT and firewall
 /// mappings open. At this rate their cost is negligible, and five must be lost before the link
@@ -24,10 +24,6 @@ const IDLE_TIMEOUT_DEFAULT: Duration = Duration::from_secs(5);
 /// Default timeout for establishing a connection. Allows for two round trips and two lost packets
 /// at an inter-region latency of 300 ms, with some margin.
 const DIAL_TIMEOUT_DEFAULT: Duration = Duration::from_secs(5);
-
-/// Default interval between certificate reloads. The files are polled because Kubernetes and
-/// renewal tools replace them without notifying the node. Reading three small files is cheap.
-pub(super) const CERTIFICATES_READ_INTERVAL_DEFAULT: Duration = Duration::from_secs(10);
 
 /// Maximum number of bytes buffered for an incoming connection before its handshake starts.
 /// Handshakes normally start immediately, so the limit only matters during a connection flood.
@@ -60,7 +56,7 @@ impl QuicConfig {
         Self {
             listen,
             certificates,
-            certificates_read_interval: CERTIFICATES_READ_INTERVAL_DEFAULT,
+            certificates_read_interval: RELOAD_INTERVAL,
             keep_alive_interval: KEEP_ALIVE_INTERVAL_DEFAULT,
             idle_timeout: IDLE_TIMEOUT_DEFAULT,
             dial_timeout: DIAL_TIMEOUT_DEFAULT,

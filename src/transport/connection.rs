@@ -1,47 +1,17 @@
 //! One authenticated QUIC connection.
 
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use quinn::{ConnectionError, VarInt};
 use rustls::pki_types::CertificateDer;
 
 use crate::ports::link::{CloseCode, Connection, LinkError, PeerIdentity, Stream, Traffic};
 
 use super::certificates::identity_of;
-use super::reasons::{link_error, truncate_reason};
+use super::link::Link;
 use super::stream::{QuicReceiver, QuicSender};
 use super::trust::Trust;
-
-/// A QUIC connection and, if this node closed it, the reason. Streams share this handle so that
-/// they can close the connection on a protocol violation.
-pub(super) struct Link {
-    connection: quinn::Connection,
-    /// The reason this node closed the connection. Set by the first call to `close`.
-    close_reason: OnceLock<String>,
-}
-
-impl Link {
-    /// Closes the connection and sends `code` and `reason` to the peer. Later calls have no effect.
-    pub(super) fn close(&self, code: CloseCode, reason: &str) {
-        let reason = truncate_reason(reason);
-        // Store the reason first, so that tasks woken by the close can read it.
-        if self.close_reason.set(reason.to_owned()).is_ok() {
-            self.connection
-                .close(VarInt::from_u32(code.number()), reason.as_bytes());
-        }
-    }
-
-    pub(super) fn is_closed(&self) -> bool {
-        self.connection.close_reason().is_some()
-    }
-
-    /// Converts a connection error, adding the local close reason if applicable.
-    pub(super) fn error(&self, error: &ConnectionError) -> LinkError {
-        link_error(error, self.close_reason.get().map(String::as_str))
-    }
-}
 
 /// Implements [`Connection`] over QUIC.
 pub(super) struct QuicConnection {
@@ -58,10 +28,7 @@ impl QuicConnection {
     /// no longer trusted.
     pub(super) fn new(connection: quinn::Connection, trust: &Trust) -> Result<Self, LinkError> {
         let chain = peer_certificates(&connection);
-        let link = Arc::new(Link {
-            connection,
-            close_reason: OnceLock::new(),
-        });
+        let link = Arc::new(Link::new(connection));
         let verified = peer_identity(&chain).and_then(|peer| {
             trust.track(&link, chain)?;
             Ok(peer)

@@ -10,7 +10,9 @@ use crate::ports::link::LinkError;
 use crate::ports::link_conformance::{dial_error, target};
 
 use super::certificates::{CertificateError, NodeCertificates};
-use super::test_network::{DAY, TestNetwork, cluster, dial_target, last_rejection_reason, test_node};
+use super::test_network::{
+    DAY, TestNetwork, bind_with, cluster, dial_target, last_rejection_reason, test_node,
+};
 use super::{BindError, QuicNetwork};
 
 /// Asserts that the handshake fails and that each side's error contains the expected fragments.
@@ -65,7 +67,7 @@ async fn acceptor_rejects_certificate_from_foreign_ca() {
     let untrusted = NodeCertificates::load(&config.certificates, SystemTime::now()).unwrap();
     trusted.issue("us-east", "us-east-1", 365);
     config.certificates = trusted.certificates.node("us-east-1".parse().unwrap());
-    let dialer = QuicNetwork::bind(&config).unwrap();
+    let dialer = bind_with(&config).unwrap();
     let mut certificates = NodeCertificates::load(&config.certificates, SystemTime::now()).unwrap();
     (certificates.chain, certificates.key) = (untrusted.chain, untrusted.key);
     dialer.override_certificates(certificates);
@@ -98,14 +100,14 @@ fn bind_ahead(cluster: &TestNetwork, region: &str, node: &str) -> Arc<QuicNetwor
     cluster.issue(region, node, 365);
     let mut config = cluster.config(node);
     config.time = Arc::new(SkewedClock(DAY * 30));
-    Arc::new(QuicNetwork::bind(&config).unwrap())
+    Arc::new(bind_with(&config).unwrap())
 }
 
 #[tokio::test]
 async fn expired_acceptor_certificate_is_reported_on_both_sides() {
     let cluster = cluster();
     cluster.issue("eu-west", "eu-west-1", 7);
-    let acceptor = QuicNetwork::bind(&cluster.config("eu-west-1")).unwrap();
+    let acceptor = bind_with(&cluster.config("eu-west-1")).unwrap();
     let dialer = bind_ahead(&cluster, "us-east", "us-east-1");
     assert_rejected(
         &dialer,
@@ -130,7 +132,7 @@ async fn expired_dialer_certificate_is_reported_on_both_sides() {
     let cluster = cluster();
     let acceptor = bind_ahead(&cluster, "eu-west", "eu-west-1");
     cluster.issue("us-east", "us-east-1", 7);
-    let dialer = Arc::new(QuicNetwork::bind(&cluster.config("us-east-1")).unwrap());
+    let dialer = Arc::new(bind_with(&cluster.config("us-east-1")).unwrap());
     assert_rejected(
         &dialer,
         &acceptor,
@@ -154,7 +156,7 @@ async fn expired_certificate_is_rejected_at_startup() {
     cluster.issue("us-east", "us-east-1", 7);
     let mut config = cluster.config("us-east-1");
     config.time = Arc::new(SkewedClock(DAY * 30));
-    let error = QuicNetwork::bind(&config).err().unwrap();
+    let error = bind_with(&config).err().unwrap();
     assert!(
         matches!(error, BindError::Certificates(CertificateError::Expired { .. })),
         "{error}"

@@ -18,6 +18,8 @@ mod accept;
 mod config;
 mod connection;
 mod dial;
+mod error;
+mod link;
 mod permits;
 mod quic;
 pub(crate) mod reasons;
@@ -26,7 +28,8 @@ mod stream;
 mod trust;
 
 pub use config::QuicConfig;
-pub use quic::{BindError, QuicNetwork};
+pub use error::BindError;
+pub use quic::QuicNetwork;
 pub use rejections::HandshakeRejection;
 
 #[cfg(test)]

@@ -6,7 +6,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use quinn::crypto::rustls::NoInitialCipherSuite;
 use quinn::{Endpoint, EndpointConfig, VarInt};
 use tokio::sync::{Mutex, mpsc};
 use tokio_util::sync::CancellationToken;
@@ -15,9 +14,9 @@ use crate::model::limits;
 use crate::ports::link::{
     CloseCode, Connection, CredentialsFn, DialTarget, LinkError, Network, PeerIdentity,
 };
+use crate::supervision::{Spec, Supervisor};
 
 use super::accept::Acceptor;
-use super::certificates::CertificateError;
 #[cfg(test)]
 use super::certificates::NodeCertificates;
 use super::connection::QuicConnection;
@@ -25,45 +24,11 @@ use super::dial::Dialer;
 use super::permits::HandshakePermits;
 use super::rejections::HandshakeRejections;
 use super::trust::Trust;
-use super::{HandshakeRejection, QuicConfig};
+use super::{BindError, HandshakeRejection, QuicConfig};
 
 /// Maximum time to wait for peers to be notified of a shutdown. Prevents an unreachable peer from
 /// blocking the shutdown.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
-
-/// An error opening an endpoint.
-#[derive(Debug, thiserror::Error)]
-pub enum BindError {
-    /// A certificate or key is missing, expired or invalid.
-    #[error(transparent)]
-    Certificates(#[from] CertificateError),
-    /// Another process is using the port.
-    #[error(
-        "UDP {address} is in use by another process: stop it (`ss -lunp` shows it), or set another `quic` address for this node in regions.toml"
-    )]
-    AddressInUse { address: SocketAddr },
-    /// Binding failed, for example because the address is not local or the port is privileged.
-    #[error("cannot listen on UDP {address}: check this node's address in regions.toml")]
-    Listen { address: SocketAddr, source: io::Error },
-    /// The keep-alive interval and the idle timeout are incompatible.
-    #[error(
-        "a keep-alive interval of {keep_alive_interval:?} is incompatible with an idle timeout \
-         of {idle_timeout:?}: it must be greater than zero and less than half of the timeout"
-    )]
-    Timeouts {
-        keep_alive_interval: Duration,
-        idle_timeout: Duration,
-    },
-    /// The TLS library rejected the certificates even though they passed Atoll's own checks.
-    #[error("the TLS library does not accept this node's certificates")]
-    Tls(#[from] rustls::Error),
-    /// The TLS library does not provide QUIC's initial cipher suite.
-    #[error("the TLS library does not support QUIC")]
-    Ciphers(#[from] NoInitialCipherSuite),
-    /// Called outside of a tokio runtime.
-    #[error("an endpoint needs a running tokio runtime")]
-    NoRuntime,
-}
 
 /// Implements [`Network`] over QUIC. Dropping it closes all connections but, unlike `shutdown`,
 /// does not wait for peers to be notified.
@@ -73,15 +38,16 @@ pub struct QuicNetwork {
     accepted: Mutex<mpsc::Receiver<Arc<QuicConnection>>>,
     rejections: Arc<HandshakeRejections>,
     stopped: CancellationToken,
+    supervisor: Supervisor,
 }
 
 impl QuicNetwork {
-    /// Loads the certificates, binds the socket and starts accepting connections. Must be called
-    /// inside a tokio runtime.
+    /// Loads the certificates, binds the socket and starts accepting connections. The accept loop
+    /// and certificate reloads run under `supervisor`. Must be called inside a tokio runtime.
     ///
     /// # Errors
     /// Fails if a certificate is unusable, the address is in use or the timeouts are incompatible.
-    pub fn bind(config: &QuicConfig) -> Result<Self, BindError> {
+    pub fn bind(config: &QuicConfig, supervisor: Supervisor) -> Result<Self, BindError> {
         let runtime = quinn::default_runtime().ok_or(BindError::NoRuntime)?;
         let (trust, server) = Trust::load(config)?;
 
@@ -102,7 +68,6 @@ impl QuicNetwork {
         let (cluster, trust) = (trust.identity().cluster, Arc::new(trust));
         let (accepted_sender, accepted) = mpsc::channel(limits::ACCEPTED_CONNECTIONS_QUEUED_MAX);
         let rejections = Arc::new(HandshakeRejections::default());
-        let stopped = CancellationToken::new();
         let permits = Arc::new(HandshakePermits::default());
         let acceptor = Acceptor {
             cluster,
@@ -112,8 +77,12 @@ impl QuicNetwork {
             rejections: Arc::clone(&rejections),
             permits: Arc::clone(&permits),
         };
-        tokio::spawn(acceptor.run(endpoint.clone(), stopped.clone()));
-        tokio::spawn(Arc::clone(&trust).watch_files(endpoint.clone(), stopped.clone()));
+        supervisor.spawn_task(
+            Spec::new("acceptor").critical(),
+            (acceptor, endpoint.clone()),
+            Acceptor::run,
+        );
+        Arc::clone(&trust).watch_files(endpoint.clone(), &supervisor);
         Ok(Self {
             dialer: Dialer {
                 endpoint,
@@ -125,7 +94,8 @@ impl QuicNetwork {
             local_address,
             accepted: Mutex::new(accepted),
             rejections,
-            stopped,
+            stopped: CancellationToken::new(),
+            supervisor,
         })
     }
 
@@ -170,6 +140,7 @@ impl QuicNetwork {
 
     fn close(&self) {
         self.stopped.cancel();
+        self.supervisor.cancel();
         self.dialer.endpoint.close(
             VarInt::from_u32(CloseCode::Done.number()),
             b"the node is shutting down",
@@ -201,6 +172,8 @@ impl Network for QuicNetwork {
 
     async fn shutdown(&self) {
         self.close();
+        // The activities hold the endpoint, which keeps the port bound.
+        self.supervisor.stop().await;
         // Peers that are not notified in time detect the close through their idle timeout.
         let _ = tokio::time::timeout(SHUTDOWN_TIMEOUT, self.dialer.endpoint.wait_idle()).await;
     }

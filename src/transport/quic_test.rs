@@ -9,9 +9,10 @@ use bytes::Bytes;
 use crate::model::limits;
 use crate::ports::link::{CloseCode, Connection, LinkError, Network};
 use crate::ports::link_conformance::{self as conformance, target, within};
+use crate::supervision::Supervisor;
 
 use super::connection::QuicConnection;
-use super::test_network::{LOOPBACK, TestNetwork, cluster, dial_target, last_rejection_reason};
+use super::test_network::{LOOPBACK, TestNetwork, bind_with, cluster, dial_target, last_rejection_reason};
 use super::{BindError, QuicNetwork};
 
 #[tokio::test]
@@ -80,7 +81,7 @@ async fn address_in_use_error_includes_address() {
     let first = cluster.bind("us-east", "us-east-1");
     let mut config = cluster.config("us-east-1");
     config.listen = first.local_address();
-    let error = QuicNetwork::bind(&config).err().unwrap();
+    let error = bind_with(&config).err().unwrap();
     assert!(matches!(error, BindError::AddressInUse { .. }), "{error}");
     assert!(
         error.to_string().contains(&first.local_address().to_string()),
@@ -94,7 +95,7 @@ async fn inconsistent_timeouts_are_rejected() {
     cluster.issue("us-east", "us-east-1", 7);
     let mut config = cluster.config("us-east-1");
     config.idle_timeout = config.keep_alive_interval * 2;
-    let error = QuicNetwork::bind(&config).err().unwrap();
+    let error = bind_with(&config).err().unwrap();
     assert!(matches!(error, BindError::Timeouts { .. }), "{error}");
 }
 
@@ -139,11 +140,11 @@ async fn stalled_handshakes_do_not_block_others() {
     cluster.issue("eu-west", "eu-west-1", 365);
     let mut accepting = cluster.config("eu-west-1");
     accepting.dial_timeout = Duration::from_secs(2);
-    let acceptor = QuicNetwork::bind(&accepting).unwrap();
+    let acceptor = bind_with(&accepting).unwrap();
     cluster.issue("us-east", "us-east-1", 365);
     let mut short_timeout = cluster.config("us-east-1");
     short_timeout.dial_timeout = Duration::from_millis(1);
-    let short_timeout = QuicNetwork::bind(&short_timeout).unwrap();
+    let short_timeout = bind_with(&short_timeout).unwrap();
     // Each relay forwards only the first packet of a handshake.
     let mut relays = Vec::new();
     for _ in 0..limits::HANDSHAKES_MAX * 2 {
@@ -163,7 +164,7 @@ async fn stalled_handshakes_do_not_block_others() {
             .unwrap();
         relays.push(relay);
     }
-    let dialer = QuicNetwork::bind(&cluster.config("us-east-1")).unwrap();
+    let dialer = bind_with(&cluster.config("us-east-1")).unwrap();
     let target = dial_target(&acceptor);
     let (dialed, accepted) = within(async { tokio::join!(dialer.dial(&target), acceptor.accept()) }).await;
     assert!(dialed.is_ok() && accepted.is_some());
@@ -251,7 +252,7 @@ async fn unresponsive_peer_is_detected_after_idle_timeout() {
     let mut config = cluster.config("us-east-1");
     (config.keep_alive_interval, config.idle_timeout) =
         (Duration::from_millis(100), Duration::from_millis(500));
-    let dialer = QuicNetwork::bind(&config).unwrap();
+    let dialer = bind_with(&config).unwrap();
 
     // The peer runs in a separate runtime, which is shut down to simulate a crash.
     cluster.issue("eu-west", "eu-west-1", 365);
@@ -262,7 +263,7 @@ async fn unresponsive_peer_is_detected_after_idle_timeout() {
         .unwrap();
     let peer_config = cluster.config("eu-west-1");
     let acceptor = runtime
-        .spawn(async move { QuicNetwork::bind(&peer_config).unwrap() })
+        .spawn(async move { bind_with(&peer_config).unwrap() })
         .await
         .unwrap();
     // Keep-alives must hold the connection open across several idle timeouts. A stalled machine can
@@ -280,4 +281,22 @@ async fn unresponsive_peer_is_detected_after_idle_timeout() {
     .await;
     runtime.shutdown_background();
     assert_eq!(within(connection.closed()).await, LinkError::TimedOut);
+}
+
+#[tokio::test]
+async fn acceptor_restart_keeps_queued_connections() {
+    let (cluster, root) = (cluster(), Supervisor::root("test"));
+    cluster.issue("eu-west", "eu-west-1", 365);
+    let acceptor = QuicNetwork::bind(&cluster.config("eu-west-1"), root.subtree("transport")).unwrap();
+    let (dialer, target) = (cluster.bind("us-east", "us-east-1"), dial_target(&acceptor));
+    let _before = within(dialer.dial(&target)).await.unwrap();
+    assert!(root.registry().inject_panic("transport/acceptor"));
+    let _after = within(dialer.dial(&target)).await.unwrap();
+    assert_eq!(root.registry().totals()["transport/acceptor"].restarts, 1);
+    for _ in 0..2 {
+        let accepted = within(acceptor.accept()).await.unwrap();
+        assert!(within(accepted.open_stream()).await.is_ok());
+    }
+    acceptor.shutdown().await;
+    assert!(root.registry().snapshot().is_empty());
 }

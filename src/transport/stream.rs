@@ -14,7 +14,7 @@ use quinn::{ReadError, RecvStream, SendStream, WriteError};
 use crate::model::limits;
 use crate::ports::link::{CloseCode, FrameReceiver, FrameSender, LinkError};
 
-use super::connection::Link;
+use super::link::Link;
 
 /// Size of the length prefix.
 pub(super) const HEADER_BYTES: usize = 4;

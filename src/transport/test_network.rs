@@ -11,9 +11,10 @@ use async_trait::async_trait;
 use crate::model::ids::NodeId;
 use crate::ports::link::{Connection, DialTarget, LinkError, Network};
 use crate::ports::link_conformance::{Harness, TestNode, within};
+use crate::supervision::Supervisor;
 
 use super::certificates::{CertificateDir, Overwrite, Validity, create_ca};
-use super::{QuicConfig, QuicNetwork};
+use super::{BindError, QuicConfig, QuicNetwork};
 
 pub(super) const LOOPBACK: SocketAddr =
     SocketAddr::new(std::net::IpAddr::V4(std::net::Ipv4Addr::LOCALHOST), 0);
@@ -108,7 +109,7 @@ impl TestNetwork {
     /// Issues a certificate and binds an endpoint, without registering its address.
     pub(crate) fn bind(&self, region: &str, node: &str) -> Arc<QuicNetwork> {
         self.issue(region, node, 365);
-        Arc::new(QuicNetwork::bind(&self.config(node)).unwrap())
+        Arc::new(bind_with(&self.config(node)).unwrap())
     }
 
     /// Binds an endpoint and registers its address, so that peers can dial it.
@@ -155,6 +156,11 @@ impl Harness for TestNetwork {
         // Port 1 is outside the ephemeral range, so no other test can be assigned it.
         "127.0.0.1:1".to_owned()
     }
+}
+
+/// Binds an endpoint that has its own supervision tree.
+pub(super) fn bind_with(config: &QuicConfig) -> Result<QuicNetwork, BindError> {
+    QuicNetwork::bind(config, Supervisor::root("test"))
 }
 
 pub(super) fn test_node(network: &Arc<QuicNetwork>) -> TestNode {

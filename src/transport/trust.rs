@@ -11,16 +11,16 @@ use parking_lot::Mutex;
 use quinn::crypto::rustls::{QuicClientConfig, QuicServerConfig};
 use quinn::{ClientConfig, Endpoint, ServerConfig};
 use rustls::pki_types::CertificateDer;
-use tokio_util::sync::CancellationToken;
 
 use crate::ports::error_chain;
 use crate::ports::link::{CloseCode, Credentials, PeerIdentity, TrustedCa};
+use crate::supervision::Supervisor;
 
 use super::certificates::{
     NodeCertificates, NodeName, ReloadErrors, RevocationList, anchor, ca_summary, reload_periodically,
 };
 use super::config::limit_incoming;
-use super::connection::Link;
+use super::link::Link;
 use super::tls::tls_configs;
 use super::{BindError, QuicConfig};
 
@@ -138,19 +138,13 @@ impl Trust {
         Ok(())
     }
 
-    /// Periodically reloads the certificate files until `stopped` is canceled.
-    pub(super) async fn watch_files(self: Arc<Self>, endpoint: Endpoint, stopped: CancellationToken) {
-        let interval = self.config.certificates_read_interval;
-        let read = move || {
+    /// Starts a worker that periodically reloads the certificate files.
+    pub(super) fn watch_files(self: Arc<Self>, endpoint: Endpoint, supervisor: &Supervisor) {
+        reload_periodically(supervisor, self.config.certificates_read_interval, move || {
             if let Some(server) = self.reload() {
                 endpoint.set_server_config(Some(server));
             }
-            true
-        };
-        tokio::select! {
-            () = stopped.cancelled() => {}
-            () = reload_periodically(interval, read) => {}
-        }
+        });
     }
 
     /// Reloads the files. Returns a new server configuration if they have changed and are valid.
@@ -161,7 +155,7 @@ impl Trust {
         let loaded = revoked.and_then(|()| NodeCertificates::load(files, self.config.now()));
         let loaded = loaded.and_then(|loaded| {
             // A reload must not change the node's identity.
-            NodeName::from_identity(&self.identity()).check(&loaded.identity, files)?;
+            NodeName::from_identity(&self.identity()).check(&loaded.identity, &files.certificate)?;
             Ok(loaded)
         });
         let changed = match loaded {

@@ -12,7 +12,7 @@ use crate::ports::link_conformance::within;
 
 use super::QuicNetwork;
 use super::certificates::{Validity, create_ca};
-use super::test_network::{DAY, TestNetwork, cluster, dial_target, last_rejection_reason};
+use super::test_network::{DAY, TestNetwork, bind_with, cluster, dial_target, last_rejection_reason};
 
 /// A clock that runs ahead by an adjustable number of days.
 #[derive(Debug, Default)]
@@ -36,7 +36,7 @@ fn bind_at(time: &Arc<DaysAhead>, cluster: &TestNetwork, region: &str, node: &st
     let mut config = cluster.config(node);
     config.certificates_read_interval = Duration::from_millis(5);
     config.time = Arc::<DaysAhead>::clone(time);
-    Arc::new(QuicNetwork::bind(&config).unwrap())
+    Arc::new(bind_with(&config).unwrap())
 }
 
 /// Waits until a node's credentials satisfy the predicate, and returns them.
@@ -226,7 +226,7 @@ async fn revocation_closes_and_blocks_connections_until_reissue() {
         "{rejection}"
     );
     wait_for_credentials(&us, |credentials| credentials.revoked_connections == 2).await;
-    let restarted = QuicNetwork::bind(&cluster.config("eu-west-1")).err().unwrap();
+    let restarted = bind_with(&cluster.config("eu-west-1")).err().unwrap();
     assert!(is_revoked(&restarted), "{restarted}");
 
     // The revocation list survives changes to the CAs.

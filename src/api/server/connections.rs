@@ -22,6 +22,8 @@ use crate::model::network::IpNetwork;
 /// Each anonymous connection counts as this many authenticated connections when the server chooses
 /// a connection to evict.
 const ANONYMOUS_WEIGHT: usize = 4;
+/// Interval between checks for in-flight responses during shutdown.
+const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Connection settings of one port.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -311,8 +313,22 @@ impl Connections {
             .for_each(|entry| entry.progress.close_after_response());
     }
 
-    /// Returns whether any connection has a request in flight.
-    pub(super) fn has_in_flight(&self) -> bool {
+    /// Closes every connection, even if it has a request in flight.
+    pub(super) fn close_all(&self) {
+        let mut table = self.0.lock();
+        while let Some(number) = table.entries.keys().next().copied() {
+            table.close(number);
+        }
+    }
+
+    /// Waits until no connection has a request in flight.
+    pub(super) async fn wait_until_idle(&self) {
+        while self.has_in_flight() {
+            tokio::time::sleep(DRAIN_POLL_INTERVAL).await;
+        }
+    }
+
+    fn has_in_flight(&self) -> bool {
         let table = self.0.lock();
         table.entries.values().any(|entry| entry.progress.is_in_flight())
     }

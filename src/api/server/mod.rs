@@ -28,14 +28,13 @@ use hyper::service::service_fn;
 use hyper_util::rt::TokioIo;
 use rustls::ServerConfig;
 use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::Notify;
-use tokio::task::{JoinHandle, JoinSet};
 use tokio::time::{Instant, MissedTickBehavior, interval_at, timeout, timeout_at};
 use tokio_rustls::TlsAcceptor;
 use tokio_util::either::Either;
 
 use crate::api::problem::{Code, Problem};
 use crate::model::limits;
+use crate::supervision::{Activity, Failure, Spec, Supervisor};
 use connections::Connections;
 use progress::ConnectionTimeout;
 use proxy::Client;
@@ -44,43 +43,41 @@ use socket::{HttpStream, Socket};
 pub use connections::ConnectionLimits;
 pub(crate) use connections::{Connection, Owner};
 
-/// Interval between checks for in-flight responses during shutdown.
-const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(10);
-
-/// The running server of a node.
+/// The server of one port. Dropping it closes the port and all connections.
 #[derive(Debug)]
+#[must_use = "dropping a server stops it"]
 pub struct Server {
     connections: Arc<Connections>,
-    stop: Arc<Notify>,
-    task: JoinHandle<()>,
+    supervisor: Supervisor,
 }
 
 impl Server {
-    /// Starts serving `listener`: HTTPS if `tls` is set, and plain HTTP otherwise.
+    /// Starts serving `socket`: HTTPS if `tls` is set, and plain HTTP otherwise. The accept loop
+    /// runs under `supervisor` as `listener/PROTOCOL`.
     pub fn start<A, F>(
-        listener: TcpListener,
+        socket: TcpListener,
         limits: ConnectionLimits,
         tls: Option<Arc<ServerConfig>>,
+        supervisor: Supervisor,
+        protocol: &str,
         handler: A,
     ) -> Self
     where
-        A: Fn(Request<Body>) -> F + Clone + Send + 'static,
+        A: Fn(Request<Body>) -> F + Clone + Send + Sync + 'static,
         F: Future<Output = Response<Body>> + Send + 'static,
     {
         let connections = Arc::new(Connections::new(limits));
-        let stop = Arc::new(Notify::new());
-        let serving = serve(
-            listener,
-            Arc::clone(&connections),
-            Arc::clone(&stop),
+        let listener = Arc::new(Listener {
+            socket,
+            connections: Arc::clone(&connections),
             tls,
             handler,
-        );
-        let task = tokio::spawn(serving);
+        });
+        let spec = Spec::new("listener").key(protocol).critical();
+        supervisor.spawn_task(spec, listener, listen::<A, F>);
         Self {
             connections,
-            stop,
-            task,
+            supervisor,
         }
     }
 
@@ -95,49 +92,57 @@ impl Server {
         self.connections.drain();
     }
 
-    /// Stops accepting connections. Each open connection closes after its next response.
+    /// Stops accepting connections. Each open connection closes after its next response, or as soon
+    /// as the server has no requests in flight.
     pub fn stop(&self) {
         self.drain();
-        self.stop.notify_one();
+        self.supervisor.cancel();
+        let connections = Arc::clone(&self.connections);
+        tokio::spawn(async move {
+            connections.wait_until_idle().await;
+            connections.close_all();
+        });
     }
 
     /// Stops the server and closes all connections once in-flight responses are written, or at
     /// `deadline`.
-    pub async fn finish(mut self, deadline: Instant) {
-        self.stop();
-        if timeout_at(deadline, &mut self.task).await.is_err() {
-            self.task.abort();
-            // The task has stopped, whether it finished or was aborted.
-            let _ = self.task.await;
-        }
+    pub async fn finish(self, deadline: Instant) {
+        self.drain();
+        self.supervisor.stop().await;
+        let _ = timeout_at(deadline, self.connections.wait_until_idle()).await;
     }
 }
 
-async fn serve<A, F>(
-    listener: TcpListener,
+impl Drop for Server {
+    fn drop(&mut self) {
+        self.connections.close_all();
+    }
+}
+
+/// The state of the accept loop, which survives a restart.
+struct Listener<A> {
+    socket: TcpListener,
     connections: Arc<Connections>,
-    stop: Arc<Notify>,
     tls: Option<Arc<ServerConfig>>,
     handler: A,
-) where
-    A: Fn(Request<Body>) -> F + Clone + Send + 'static,
+}
+
+/// Accepts connections. Each connection runs as an independent task, so that a panic in one
+/// connection or in this loop closes no other connection.
+async fn listen<A, F>(listener: Arc<Listener<A>>, _: Activity) -> Result<(), Failure>
+where
+    A: Fn(Request<Body>) -> F + Clone + Send + Sync + 'static,
     F: Future<Output = Response<Body>> + Send + 'static,
 {
-    // Dropping the set aborts all connection tasks.
-    let mut served = JoinSet::new();
     let mut has_failed = false;
     loop {
-        let accepted = tokio::select! {
-            accepted = listener.accept() => accepted,
-            Some(_) = served.join_next() => continue,
-            () = stop.notified() => break,
-        };
-        match accepted {
+        match listener.socket.accept().await {
             Ok((stream, address)) => {
                 has_failed = false;
-                let conn = connections.accept(address.ip().to_canonical());
-                let serving = connection(stream, address, Arc::clone(&conn), tls.clone(), handler.clone());
-                conn.set_task(served.spawn(serving));
+                let (tls, handler) = (listener.tls.clone(), listener.handler.clone());
+                let conn = listener.connections.accept(address.ip().to_canonical());
+                let serving = connection(stream, address, Arc::clone(&conn), tls, handler);
+                conn.set_task(tokio::spawn(serving).abort_handle());
                 if conn.progress.is_overflow() {
                     // Yield so that overflow connections can send a request before newer
                     // connections evict them.
@@ -154,10 +159,6 @@ async fn serve<A, F>(
                 tokio::time::sleep(Duration::from_millis(limits::ACCEPT_PAUSE_MS)).await;
             }
         }
-    }
-    drop(listener);
-    while connections.has_in_flight() {
-        tokio::time::sleep(DRAIN_POLL_INTERVAL).await;
     }
 }
 

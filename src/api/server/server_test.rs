@@ -20,6 +20,8 @@ use tokio_util::either::Either;
 use crate::api::server::{ConnectionLimits, Encrypted, Owner, Server, claim_connection};
 use crate::model::limits;
 use crate::model::network::IpNetwork;
+use crate::ports::link_conformance::within;
+use crate::supervision::Supervisor;
 use crate::transport::https::http_client;
 use crate::transport::https::test_certificate::TestCertificate;
 
@@ -33,7 +35,7 @@ async fn start_with(all: usize, tls: Option<Arc<ServerConfig>>) -> (Server, std:
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
     let limits = ConnectionLimits::for_test(all);
-    let server = Server::start(listener, limits, tls, |request: Request<Body>| async move {
+    let handler = |request: Request<Body>| async move {
         let path = request.uri().path().to_owned();
         let is_probe = path == "/metrics" || path.starts_with("/health");
         if !is_probe && let Err(full) = claim_connection(request.extensions(), Owner::ANONYMOUS) {
@@ -54,7 +56,8 @@ async fn start_with(all: usize, tls: Option<Arc<ServerConfig>>) -> (Server, std:
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
         Response::new(Body::from(path))
-    });
+    };
+    let server = Server::start(listener, limits, tls, Supervisor::root("test"), "http", handler);
     (server, address)
 }
 
@@ -279,6 +282,8 @@ async fn a_proxy_header_is_read_in_pieces_before_http_or_tls() {
             listener,
             limits,
             tls.clone(),
+            Supervisor::root("test"),
+            "http",
             |request: Request<Body>| async move {
                 let client = request.extensions().get::<IpAddr>().unwrap();
                 let is_encrypted = request.extensions().get::<Encrypted>().is_some();
@@ -317,4 +322,21 @@ async fn a_proxy_header_is_read_in_pieces_before_http_or_tls() {
             );
         }
     }
+}
+
+#[tokio::test]
+async fn listener_restart_keeps_the_port_and_open_connections() {
+    let (server, address) = start(10).await;
+    let request = b"GET /a HTTP/1.1\r\nConnection: close\r\n\r\n";
+    let mut open = TcpStream::connect(address).await.unwrap();
+    // Connections are accepted in order, so this exchange also waits for `open` to be accepted.
+    exchange(address, request).await;
+    let workers = server.supervisor.registry();
+    assert!(workers.inject_panic("listener/http"));
+    assert!(within(exchange(address, request)).await.ends_with("/a"));
+    assert_eq!(workers.snapshot()[0].restarts, 1);
+    open.write_all(request).await.unwrap();
+    let mut response = String::new();
+    open.read_to_string(&mut response).await.unwrap();
+    assert!(response.ends_with("/a"), "{response}");
 }

@@ -5,8 +5,6 @@ use std::path::PathBuf;
 
 use crate::model::ids::{ClusterName, NameError};
 
-use super::NodeName;
-
 /// An error creating, reading, writing or validating a certificate or key. The `subject` fields
 /// identify the certificate, either by its path or as `the peer's certificate`.
 #[derive(Debug, thiserror::Error)]
@@ -86,8 +84,8 @@ pub enum CertificateError {
     )]
     NodeMismatch {
         path: PathBuf,
-        found: Box<NodeName>,
-        expected: Box<NodeName>,
+        found: String,
+        expected: String,
     },
     /// The name cannot be used in a certificate because it is not a valid host name or DNS label.
     #[error(

@@ -17,10 +17,11 @@ use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 
 use crate::model::ids::{ClusterName, NodeId, RegionId};
+use crate::ports::link::PeerIdentity;
 
 use super::identity::ca_cluster;
-use super::load::index_matching_key;
-use super::{CertificateAuthority, CertificateError, CertificateFiles, PemPair, revoked, verify};
+use super::verify::index_matching_key;
+use super::{CertificateAuthority, CertificateError, PemPair, RevocationList, revoked, verify};
 
 /// Whether existing files may be replaced.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -29,6 +30,43 @@ pub enum Overwrite {
     Keep,
     /// Overwrite existing files.
     Replace,
+}
+
+/// Paths of a node's TLS files.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct CertificateFiles {
+    /// The bundle of trusted CA certificates.
+    pub ca: PathBuf,
+    /// The node certificate and any intermediate certificates.
+    pub certificate: PathBuf,
+    pub key: PathBuf,
+}
+
+impl CertificateFiles {
+    /// Reads the revocation list from the CA bundle.
+    pub(in crate::transport) fn revoked(&self) -> Result<RevocationList, CertificateError> {
+        let text = read_pem(&self.ca, &self.dir().init_command(None))?;
+        RevocationList::parse(&text).map_err(|line| CertificateError::InvalidRevocationLine {
+            path: self.ca.clone(),
+            line: line.to_owned(),
+        })
+    }
+
+    /// Returns the directory containing the node certificate. Used to build the commands that error
+    /// messages suggest.
+    pub(super) fn dir(&self) -> CertificateDir {
+        CertificateDir::new(self.certificate.parent().unwrap_or(Path::new(".")))
+    }
+
+    /// Returns the error reporting that this node's certificate was revoked.
+    pub(in crate::transport) fn revoked_error(&self, identity: &PeerIdentity) -> CertificateError {
+        let command = self.dir().issue_command(Some((identity.region, identity.node)));
+        CertificateError::Revoked {
+            path: self.certificate.clone(),
+            authority: self.ca.clone(),
+            command: format!("{command} --force"),
+        }
+    }
 }
 
 /// A directory containing one cluster's certificates.
@@ -343,16 +381,6 @@ pub(super) fn read_key(path: &Path, command: &str) -> Result<PrivateKeyDer<'stat
         path: path.to_owned(),
         expected: "private key",
         command: command.to_owned(),
-    })
-}
-
-/// Reads the revocation list from the CA bundle. `command` is the shell command that error messages
-/// suggest for creating the file.
-pub(super) fn read_revoked(path: &Path, command: &str) -> Result<revoked::RevocationList, CertificateError> {
-    let text = read_pem(path, command)?;
-    revoked::RevocationList::parse(&text).map_err(|line| CertificateError::InvalidRevocationLine {
-        path: path.to_owned(),
-        line: line.to_owned(),
     })
 }
 

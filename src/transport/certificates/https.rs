@@ -14,11 +14,11 @@ use rustls::sign::CertifiedKey;
 
 use super::files::{read_certificates, read_key};
 use super::identity::validity_of;
-use super::load::index_matching_key;
-use super::reload::{ReloadErrors, reload_periodically};
+use super::reload::{RELOAD_INTERVAL, ReloadErrors, reload_periodically};
+use super::verify::index_matching_key;
 use super::{CertificateDir, CertificateError, provider};
 use crate::ports::error_chain;
-use crate::transport::config::CERTIFICATES_READ_INTERVAL_DEFAULT;
+use crate::supervision::Supervisor;
 
 /// The ALPN protocol of the HTTP server.
 const ALPN: &[u8] = b"http/1.1";
@@ -84,14 +84,10 @@ impl HttpsCertificate {
         Arc::new(config)
     }
 
-    /// Spawns a task that periodically reloads the files until the certificate is dropped.
-    pub fn watch_files(self: &Arc<Self>) {
-        let weak = Arc::downgrade(self);
-        let read = move || {
-            let certificate = weak.upgrade();
-            certificate.inspect(|certificate| certificate.reload()).is_some()
-        };
-        tokio::spawn(reload_periodically(CERTIFICATES_READ_INTERVAL_DEFAULT, read));
+    /// Starts a worker that periodically reloads the files.
+    pub fn watch_files(self: &Arc<Self>, supervisor: &Supervisor) {
+        let certificate = Arc::clone(self);
+        reload_periodically(supervisor, RELOAD_INTERVAL, move || certificate.reload());
     }
 
     /// Reloads the files and switches to the new certificate if it is usable.

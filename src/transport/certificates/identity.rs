@@ -4,6 +4,7 @@
 //! signatures.
 
 use std::fmt;
+use std::path::Path;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use data_encoding::HEXLOWER;
@@ -16,7 +17,7 @@ use x509_parser::prelude::FromDer;
 use crate::model::ids::{ClusterName, NameError, NodeId, RegionId};
 use crate::ports::link::PeerIdentity;
 
-use super::{CertificateError, CertificateFiles};
+use super::CertificateError;
 
 /// Scheme of the URI that carries a node's full name.
 const URI_SCHEME: &str = "atoll://";
@@ -53,16 +54,16 @@ impl NodeName {
         }
     }
 
-    /// Checks that the certificate loaded from `files` was issued to this node.
-    pub fn check(&self, found: &PeerIdentity, files: &CertificateFiles) -> Result<(), CertificateError> {
+    /// Checks that the certificate loaded from `path` was issued to this node.
+    pub fn check(&self, found: &PeerIdentity, path: &Path) -> Result<(), CertificateError> {
         let found = Self::from_identity(found);
         if found == *self {
             return Ok(());
         }
         Err(CertificateError::NodeMismatch {
-            path: files.certificate.clone(),
-            found: Box::new(found),
-            expected: Box::new(*self),
+            path: path.to_owned(),
+            found: found.to_string(),
+            expected: self.to_string(),
         })
     }
 }

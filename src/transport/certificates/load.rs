@@ -5,26 +5,16 @@
 //! intermediate certificates and text around the PEM sections.
 
 use std::collections::HashSet;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::time::SystemTime;
 
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 
 use crate::ports::link::PeerIdentity;
 
-use super::files::{read_certificates, read_key, read_revoked};
-use super::identity::{check_ca, parse_identity, public_key_of, validity_of};
-use super::{CertificateDir, CertificateError, NodeName, RevocationList, verify};
-
-/// Paths of a node's TLS files.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct CertificateFiles {
-    /// The bundle of trusted CA certificates.
-    pub ca: PathBuf,
-    /// The node certificate and any intermediate certificates.
-    pub certificate: PathBuf,
-    pub key: PathBuf,
-}
+use super::files::{read_certificates, read_key};
+use super::identity::{check_ca, parse_identity, validity_of};
+use super::{CertificateDir, CertificateError, CertificateFiles, NodeName, verify};
 
 /// A node's certificate chain, key and trusted CAs, checked for consistency and validity at load
 /// time.
@@ -42,29 +32,6 @@ pub struct NodeCertificates {
     pub identity: PeerIdentity,
 }
 
-impl CertificateFiles {
-    /// Reads the revocation list from the CA bundle.
-    pub(in crate::transport) fn revoked(&self) -> Result<RevocationList, CertificateError> {
-        read_revoked(&self.ca, &self.dir().init_command(None))
-    }
-
-    /// Returns the directory containing the node certificate. Used to build the commands that error
-    /// messages suggest.
-    fn dir(&self) -> CertificateDir {
-        CertificateDir::new(self.certificate.parent().unwrap_or(Path::new(".")))
-    }
-
-    /// Returns the error reporting that this node's certificate was revoked.
-    pub(in crate::transport) fn revoked_error(&self, identity: &PeerIdentity) -> CertificateError {
-        let command = self.dir().issue_command(Some((identity.region, identity.node)));
-        CertificateError::Revoked {
-            path: self.certificate.clone(),
-            authority: self.ca.clone(),
-            command: format!("{command} --force"),
-        }
-    }
-}
-
 impl NodeCertificates {
     /// Loads and validates the node's certificate, private key and CA bundle.
     pub fn load(files: &CertificateFiles, now: SystemTime) -> Result<Self, CertificateError> {
@@ -80,7 +47,7 @@ impl NodeCertificates {
         let reissue = || format!("{} --force", dir.issue_command(region_and_node));
         let key = read_key(&files.key, &reissue())?;
         // Some tools write the intermediates first, but TLS requires the leaf certificate first.
-        let Some(leaf_index) = index_matching_key(&chain, &key) else {
+        let Some(leaf_index) = verify::index_matching_key(&chain, &key) else {
             return Err(CertificateError::KeyMismatch {
                 path: files.certificate.clone(),
                 key: files.key.clone(),
@@ -129,17 +96,6 @@ fn load_cas(
         first?;
     }
     Ok((valid, expired))
-}
-
-/// Returns the index of the certificate that matches `key`.
-pub(super) fn index_matching_key(
-    certificates: &[CertificateDer<'_>],
-    key: &PrivateKeyDer<'_>,
-) -> Option<usize> {
-    let public_key = verify::public_key(key)?;
-    certificates
-        .iter()
-        .position(|certificate| public_key_of(certificate).as_ref() == Some(&public_key))
 }
 
 /// Verifies the node certificate for both client and server authentication, using the same checks

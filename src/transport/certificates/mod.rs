@@ -31,12 +31,12 @@ pub use ca::{CertificateAuthority, PemPair, Validity, create_ca};
 pub use dev::ensure_dev_certificates;
 pub use error::CertificateError;
 pub(crate) use files::write_atomic;
-pub use files::{CertificateDir, Overwrite};
+pub use files::{CertificateDir, CertificateFiles, Overwrite};
 pub use https::HttpsCertificate;
 pub(super) use identity::ca_summary;
 pub use identity::{NodeName, ca_cluster, identity_of};
-pub use load::{CertificateFiles, NodeCertificates};
-pub(super) use reload::{ReloadErrors, reload_periodically};
+pub use load::NodeCertificates;
+pub(super) use reload::{RELOAD_INTERVAL, ReloadErrors, reload_periodically};
 pub(super) use revoked::RevocationList;
 pub(super) use verify::{anchor, client_verifier, provider, roots};
 

@@ -4,24 +4,26 @@
 //! The files are polled because renewal tools do not notify the node. Invalid files are ignored,
 //! and each error is logged once.
 
-use std::sync::Arc;
 use std::time::Duration;
 
-/// Calls `read` every `interval` until it returns `false`.
-pub(in crate::transport) async fn reload_periodically(
+use crate::supervision::{Activity, Failure, Schedule, Spec, Supervisor};
+
+/// Default interval between certificate reloads. Reading three small files is cheap.
+pub(in crate::transport) const RELOAD_INTERVAL: Duration = Duration::from_secs(10);
+
+/// Starts the `certificates` worker, which calls `reload` every `interval`. Only a panic fails a
+/// run. Invalid files do not affect health, because the previous certificates remain in use.
+pub(in crate::transport) fn reload_periodically(
+    supervisor: &Supervisor,
     interval: Duration,
-    read: impl Fn() -> bool + Send + Sync + 'static,
+    reload: impl Fn() + Clone + Send + Sync + 'static,
 ) {
-    let read = Arc::new(read);
-    loop {
-        tokio::time::sleep(interval).await;
-        let reload = Arc::clone(&read);
-        // The disk may be slow, so use the blocking pool. An error means that the runtime is
-        // shutting down.
-        if !matches!(tokio::task::spawn_blocking(move || reload()).await, Ok(true)) {
-            return;
-        }
-    }
+    supervisor.spawn_periodic(Spec::new("certificates"), Schedule::every(interval), reload, run);
+}
+
+/// Runs `reload` on the blocking pool, because the disk may be slow.
+async fn run(reload: impl Fn() + Send + 'static, _: Activity) -> Result<(), Failure> {
+    Ok(tokio::task::spawn_blocking(reload).await?)
 }
 
 /// Tracks and debounces certificate reload errors.

@@ -11,6 +11,8 @@ use rustls::server::danger::ClientCertVerifier;
 use rustls::server::{ParsedCertificate, WebPkiClientVerifier};
 use rustls::{CertificateError, Error, RootCertStore};
 
+use super::identity::public_key_of;
+
 /// Returns the `ring` crypto provider.
 pub(in crate::transport) fn provider() -> Arc<CryptoProvider> {
     Arc::new(rustls::crypto::ring::default_provider())
@@ -99,7 +101,18 @@ fn unix(time: SystemTime) -> UnixTime {
 }
 
 /// Returns the public key for `key`, including the algorithm identifier.
-pub(super) fn public_key(key: &PrivateKeyDer<'_>) -> Option<SubjectPublicKeyInfoDer<'static>> {
+fn public_key(key: &PrivateKeyDer<'_>) -> Option<SubjectPublicKeyInfoDer<'static>> {
     let key = provider().key_provider.load_private_key(key.clone_key()).ok()?;
     key.public_key().map(|public_key| public_key.into_owned())
+}
+
+/// Returns the index of the certificate that matches `key`.
+pub(super) fn index_matching_key(
+    certificates: &[CertificateDer<'_>],
+    key: &PrivateKeyDer<'_>,
+) -> Option<usize> {
+    let public_key = public_key(key)?;
+    certificates
+        .iter()
+        .position(|certificate| public_key_of(certificate).as_ref() == Some(&public_key))
 }

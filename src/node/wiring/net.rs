@@ -1,0 +1,86 @@
+//! Wiring of the QUIC endpoint, the HTTPS certificate and the writer threads.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use crate::auth::audit::AuditLog;
+use crate::config::ClusterConfig;
+use crate::node::options::NodeOptions;
+use crate::node::servers::resolve;
+use crate::node::start_error::StartError;
+use crate::storage::{CommitterThread, FileChunks};
+use crate::supervision::{Spec, Supervisor};
+use crate::transport::certificates::{CertificateDir, HttpsCertificate, NodeName};
+use crate::transport::{BindError, QuicConfig, QuicNetwork};
+
+/// Time that a reload waits for the node's QUIC port to be released.
+const PORT_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Adds the writer threads to the tree. The audit writer is not critical, because data requests
+/// succeed without it.
+pub(in crate::node) fn watch_threads(
+    committer: &CommitterThread,
+    chunks: &FileChunks,
+    audit: &AuditLog,
+    storage: &Supervisor,
+) {
+    storage.watch_thread(Spec::new("committer").critical(), committer.thread_exit());
+    storage.watch_thread(Spec::new("chunk-writer").critical(), chunks.thread_exit());
+    storage.watch_thread(Spec::new("audit-writer"), audit.thread_exit());
+}
+
+/// Loads the HTTPS certificate, if configured, and watches its files for changes.
+pub(in crate::node) fn https_certificate(
+    cluster: &ClusterConfig,
+    options: &NodeOptions,
+    api: &Supervisor,
+) -> Result<Option<Arc<HttpsCertificate>>, StartError> {
+    let Some(files) = &cluster.https else {
+        return Ok(None);
+    };
+    let path_to = |file| options.certificates.join(file);
+    let loaded = HttpsCertificate::load(path_to(&files.certificate), path_to(&files.key))?;
+    loaded.watch_files(api);
+    Ok(Some(loaded))
+}
+
+/// Binds the QUIC port. The endpoint owns the `transport` subtree.
+pub(in crate::node) async fn bind(
+    cluster: &ClusterConfig,
+    options: &NodeOptions,
+    root: &Supervisor,
+) -> Result<Arc<QuicNetwork>, StartError> {
+    let (_, node) = cluster.node(&options.node)?;
+    let certificates = CertificateDir::new(options.certificates.clone()).node(node.id);
+    let quic = QuicConfig::new(resolve(&node.quic_listen).await?, certificates);
+    let network = QuicNetwork::bind(&quic, root.subtree("transport"))?;
+    let expected = NodeName {
+        cluster: cluster.cluster,
+        region: options.region,
+        node: options.node,
+    };
+    // TLS verifies only that the CA issued the certificate, not that it identifies this node.
+    expected
+        .check(&network.identity(), &quic.certificates.certificate)
+        .map_err(BindError::from)?;
+    Ok(Arc::new(network))
+}
+
+/// Binds the QUIC port after a reload, retrying until the old components have released it.
+pub(in crate::node) async fn rebind(
+    cluster: &ClusterConfig,
+    options: &NodeOptions,
+    root: &Supervisor,
+) -> Result<Arc<QuicNetwork>, StartError> {
+    let deadline = tokio::time::Instant::now() + PORT_TIMEOUT;
+    loop {
+        match bind(cluster, options, root).await {
+            Err(StartError::Quic(BindError::AddressInUse { .. }))
+                if tokio::time::Instant::now() < deadline =>
+            {
+                tokio::time::sleep(Duration::from_millis(20)).await;
+            }
+            bound => return bound,
+        }
+    }
+}

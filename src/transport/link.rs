@@ -1,0 +1,45 @@
+//! The handle through which streams and certificate reloads close a QUIC connection.
+
+use std::sync::OnceLock;
+
+use quinn::{ConnectionError, VarInt};
+
+use crate::ports::link::{CloseCode, LinkError};
+
+use super::reasons::{link_error, truncate_reason};
+
+/// A QUIC connection and, if this node closed it, the reason. Streams share this handle so that
+/// they can close the connection on a protocol violation.
+pub(super) struct Link {
+    pub(super) connection: quinn::Connection,
+    /// The reason this node closed the connection. Set by the first call to `close`.
+    close_reason: OnceLock<String>,
+}
+
+impl Link {
+    pub(super) fn new(connection: quinn::Connection) -> Self {
+        Self {
+            connection,
+            close_reason: OnceLock::new(),
+        }
+    }
+
+    /// Closes the connection and sends `code` and `reason` to the peer. Later calls have no effect.
+    pub(super) fn close(&self, code: CloseCode, reason: &str) {
+        let reason = truncate_reason(reason);
+        // Store the reason first, so that tasks woken by the close can read it.
+        if self.close_reason.set(reason.to_owned()).is_ok() {
+            self.connection
+                .close(VarInt::from_u32(code.number()), reason.as_bytes());
+        }
+    }
+
+    pub(super) fn is_closed(&self) -> bool {
+        self.connection.close_reason().is_some()
+    }
+
+    /// Converts a connection error, adding the local close reason if applicable.
+    pub(super) fn error(&self, error: &ConnectionError) -> LinkError {
+        link_error(error, self.close_reason.get().map(String::as_str))
+    }
+}

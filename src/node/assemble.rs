@@ -10,8 +10,6 @@ use tokio::time::{Instant, sleep_until, timeout_at};
 
 use crate::api::s3::lifecycle;
 use crate::api::{ApiService, ApiSettings, RequestObserver};
-use crate::auth::audit::AuditLog;
-use crate::catalog::access::AccessRules;
 use crate::config::ClusterConfig;
 use crate::context::{ContextParts, NodeContext, build_context};
 use crate::coordinator::configuration::{Configuration, ConfigurationView};
@@ -24,24 +22,20 @@ use crate::node::actors::{spawn_partitions, spawn_retention, spawn_shippers};
 use crate::node::bootstrap::{Joined, join_region};
 use crate::node::groups::build_groups;
 use crate::node::peers::{peer_regions, stored_pauses};
+use crate::node::ports::NodePorts;
 use crate::node::start_error::StartError;
 use crate::objects::Objects;
 use crate::partition::PartitionHandle;
 use crate::peers::request_handler::PeerRequestHandler;
 use crate::peers::{PeerSet, Peers};
-use crate::ports::blocking::BlockingWork;
-use crate::ports::chunks::ChunkStore;
 use crate::ports::clock::{Clock, ClusterClock};
-use crate::ports::entropy::Entropy;
 use crate::ports::link::{CredentialsFn, Network};
-use crate::ports::store::{Committer, Store};
 use crate::region::GroupTasks;
 use crate::replication::shipper::ShipperHandle;
 use crate::replication::{Links, Resyncer};
 use crate::storage::partition::{finish_drops, finish_installs};
 use crate::storage::{Database, Identity};
 use crate::supervision::Supervisor;
-use crate::telemetry::tracer::TraceOptions;
 use crate::topology::group_table::GroupTable;
 use crate::topology::identity::NodeIdentity;
 
@@ -55,42 +49,6 @@ const QUIET_PERIOD: Duration = Duration::from_millis(200);
 /// Maximum time that a stopping node waits for requests to cease. Long enough for an election if a
 /// leadership transfer failed.
 const LINGER_MAX: Duration = Duration::from_secs(3);
-
-/// External dependencies and startup options of a node.
-pub struct NodePorts {
-    /// Root of the node's supervision tree, which survives configuration reloads.
-    pub supervisor: Arc<Supervisor>,
-    pub clock: Arc<dyn Clock>,
-    pub entropy: Arc<dyn Entropy>,
-    /// This node's open store of rows and logs.
-    pub store: Arc<dyn Store>,
-    /// The store's single writer.
-    pub committer: Arc<dyn Committer>,
-    /// This node's open store of object data.
-    pub chunks: Arc<dyn ChunkStore>,
-    /// Transport for connections to and from other nodes.
-    pub network: Arc<dyn Network>,
-    /// Executor for work that may block on disk I/O.
-    pub blocking: BlockingWork,
-    /// Number of applied entries that each Raft log retains. Normally
-    /// [`limits::RAFT_ENTRIES_RETAINED`]. A lower value forces truncation of logs that receive few
-    /// writes.
-    ///
-    /// [`limits::RAFT_ENTRIES_RETAINED`]: crate::model::limits::RAFT_ENTRIES_RETAINED
-    pub raft_entries_kept: u64,
-    /// Lets a region without data start empty, even if other regions are unreachable and may have
-    /// data.
-    pub start_empty: bool,
-    /// Whether the region's replica ID has already been confirmed since the process started.
-    pub is_replica_id_confirmed: bool,
-    /// Forces a multi-node region to start a new incarnation.
-    pub new_incarnation: bool,
-    /// Trace sampling and export settings.
-    pub tracing: TraceOptions,
-    pub access: AccessRules,
-    /// Audit log for requests. `None` disables audit logging.
-    pub audit: Option<Arc<AuditLog>>,
-}
 
 /// Hooks for a node's monitoring and administration endpoints.
 pub struct NodeHooks {

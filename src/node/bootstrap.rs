@@ -14,7 +14,7 @@ use crate::config::ClusterConfig;
 use crate::model::consensus::{BootstrapState, LocalMembership, MemberId, NodeRole, REGION_GROUP};
 use crate::model::ids::{NodeId, ReplicaId};
 use crate::model::raft::{RaftIndex, RaftNodeId, Term};
-use crate::node::assemble::NodePorts;
+use crate::node::ports::NodePorts;
 use crate::node::start_error::StartError;
 use crate::peers::{PeerSet, Peers};
 use crate::ports::link::DialTarget;

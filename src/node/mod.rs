@@ -31,6 +31,7 @@ mod otlp;
 #[cfg(test)]
 mod partial_test;
 mod peers;
+mod ports;
 #[cfg(test)]
 mod quota_test;
 mod reloadable_server;
@@ -54,11 +55,12 @@ mod uploads_test;
 pub mod verify;
 mod wiring;
 
-pub use assemble::{Assembly, NodeHooks, NodePorts};
+pub use assemble::{Assembly, NodeHooks};
 pub use configuration::{ConfigFile, LoadConfig, version_of};
 pub use fence::Fence;
 pub use options::NodeOptions;
 pub use otlp::{OtlpError, OtlpSink};
+pub use ports::NodePorts;
 pub use reloadable_server::ReloadableServer;
 pub use start::Node;
 pub use start_error::StartError;

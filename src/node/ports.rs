@@ -1,0 +1,50 @@
+//! The port implementations that a node runs on, which are real, in-memory or simulated.
+
+use std::sync::Arc;
+
+use crate::auth::audit::AuditLog;
+use crate::catalog::access::AccessRules;
+use crate::ports::blocking::BlockingWork;
+use crate::ports::chunks::ChunkStore;
+use crate::ports::clock::Clock;
+use crate::ports::entropy::Entropy;
+use crate::ports::link::Network;
+use crate::ports::store::{Committer, Store};
+use crate::supervision::Supervisor;
+use crate::telemetry::tracer::TraceOptions;
+
+/// External dependencies and startup options of a node.
+pub struct NodePorts {
+    /// Root of the node's supervision tree, which survives configuration reloads.
+    pub supervisor: Arc<Supervisor>,
+    pub clock: Arc<dyn Clock>,
+    pub entropy: Arc<dyn Entropy>,
+    /// This node's open store of rows and logs.
+    pub store: Arc<dyn Store>,
+    /// The store's single writer.
+    pub committer: Arc<dyn Committer>,
+    /// This node's open store of object data.
+    pub chunks: Arc<dyn ChunkStore>,
+    /// Transport for connections to and from other nodes.
+    pub network: Arc<dyn Network>,
+    /// Executor for work that may block on disk I/O.
+    pub blocking: BlockingWork,
+    /// Number of applied entries that each Raft log retains. Normally
+    /// [`limits::RAFT_ENTRIES_RETAINED`]. A lower value forces truncation of logs that receive few
+    /// writes.
+    ///
+    /// [`limits::RAFT_ENTRIES_RETAINED`]: crate::model::limits::RAFT_ENTRIES_RETAINED
+    pub raft_entries_kept: u64,
+    /// Lets a region without data start empty, even if other regions are unreachable and may have
+    /// data.
+    pub start_empty: bool,
+    /// Whether the region's replica ID has already been confirmed since the process started.
+    pub is_replica_id_confirmed: bool,
+    /// Forces a multi-node region to start a new incarnation.
+    pub new_incarnation: bool,
+    /// Trace sampling and export settings.
+    pub tracing: TraceOptions,
+    pub access: AccessRules,
+    /// Audit log for requests. `None` disables audit logging.
+    pub audit: Option<Arc<AuditLog>>,
+}

@@ -4,7 +4,6 @@
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use ractor::ActorCell;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep_until, timeout_at};
 
@@ -20,11 +19,12 @@ use crate::maintenance::reclaim::reclaim;
 use crate::maintenance::scrubber::Scrubber;
 use crate::maintenance::watch::{self, LagObserver};
 use crate::model::errors::RegionError;
-use crate::node::actors::{spawn_partitions, spawn_retention, spawn_shippers};
+use crate::node::actors::{spawn_retention, spawn_shippers};
 use crate::node::bootstrap::{Joined, join_region};
 use crate::node::groups::build_groups;
 use crate::node::peers::{peer_regions, stored_pauses};
 use crate::node::start_error::StartError;
+use crate::node::wiring;
 use crate::objects::Objects;
 use crate::partition::PartitionHandle;
 use crate::peers::request_handler::PeerRequestHandler;
@@ -45,8 +45,6 @@ use crate::telemetry::tracer::TraceOptions;
 use crate::topology::group_table::GroupTable;
 use crate::topology::identity::NodeIdentity;
 
-/// Time allowed for actors to finish their current message and stop.
-const ACTORS_TIMEOUT: Duration = Duration::from_secs(5);
 /// Generous estimate of the round-trip time to the farthest region.
 const REGION_ROUND_TRIP: Duration = Duration::from_millis(500);
 /// Time that a stopping node must receive no requests before it assumes that peers have stopped
@@ -142,7 +140,6 @@ pub struct Assembly {
     peers: Peers,
     /// Background tasks of the Raft groups. `None` in a single-node region.
     groups: Option<GroupTasks>,
-    root: ActorCell,
     maintenance: JoinHandle<()>,
     watch: JoinHandle<()>,
     resyncer: JoinHandle<()>,
@@ -166,7 +163,7 @@ impl Assembly {
         let subtrees = Subtrees::new(&ports.supervisor);
         let joined = join_region(cluster, identity, &ports).await?;
         let context = Arc::new(load_context(cluster, identity, ports, &joined)?);
-        let (root, partitions) = spawn_partitions(&context).await?;
+        let partitions = wiring::partition::start(&context, &subtrees.partitions).await?;
         let shippers = spawn_shippers(&context, &partitions, &root).await?;
         spawn_retention(&context, &partitions, &root).await?;
 
@@ -211,7 +208,6 @@ impl Assembly {
             network,
             peers,
             groups: tasks,
-            root,
             maintenance,
             watch,
             resyncer,
@@ -295,8 +291,6 @@ impl Assembly {
         self.network.shutdown().await;
         self.subtrees.replication.stop().await;
         self.subtrees.partitions.stop().await;
-        self.root.stop_children_and_wait(None, Some(ACTORS_TIMEOUT)).await;
-        self.root.stop(None);
         self.subtrees.coordinator.stop().await;
         self.subtrees.health.stop().await;
         self.maintenance.abort();

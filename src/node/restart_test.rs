@@ -20,6 +20,7 @@ use crate::partition::{Origin, PartitionHandle, PartitionMessage, Receipts};
 use crate::ports::blocking::BlockingWork;
 use crate::ports::store::{Durability, Family, Store, StoreError, StoreView, Visit, WriteSet};
 use crate::storage::FailedWrite;
+use crate::supervision::ActivityState;
 use crate::wire::messages::RewindReason;
 
 /// Panics on every receipt, to simulate a bug in a partition.
@@ -43,6 +44,10 @@ impl Receipts for PanickingReceipts {
 
 fn partition(node: &ClusterNode, key: &str) -> PartitionHandle {
     node.partitions()[usize::from(node.partition_of("shop", key).0)].clone()
+}
+
+fn restarts(node: &ClusterNode) -> u64 {
+    node.context().workers.totals()["partitions/partition"].restarts
 }
 
 /// Makes the actor of a partition panic.
@@ -113,14 +118,17 @@ async fn failed_partition_restarts_from_store_without_affecting_others() {
         crash_actor(&handle);
         assert_eq!(call(&node, "PUT", &other).await.0, StatusCode::NO_CONTENT);
         put_with_retry(&node, "a").await;
-        assert_eq!(context.failures.restarts(), failures as u64);
+        assert_eq!(restarts(&node), failures as u64);
         assert_eq!(node.partition_view(handle.partition()).stopped, None);
         // No sequence number was reused or skipped.
         let local = node.replica_id();
         let seq = node.partition_view(handle.partition()).vector.get(&local);
         assert_eq!(seq, failures as u64 + 1);
     }
-    assert!(context.failures.all().is_empty());
+    let failing = context.workers.failing().into_iter();
+    let failing: Vec<_> = failing.map(|status| (status.path, status.state)).collect();
+    let path = format!("partitions/partition/{}", handle.partition());
+    assert_eq!(failing, [(path, ActivityState::Running)]);
     assert!(!handle.is_abandoned());
 
     crash_actor(&handle);
@@ -128,6 +136,8 @@ async fn failed_partition_restarts_from_store_without_affecting_others() {
     tokio::time::timeout(Duration::from_secs(30), stopped)
         .await
         .unwrap();
+    let reason = node.partition_view(handle.partition()).stopped.unwrap();
+    assert!(reason.contains("most recently with: injected"), "{reason}");
     // Dropping the replica of an abandoned partition must not block.
     assert!(!handle.leave().await && handle.is_abandoned());
     let (status, text) = call(&node, "PUT", "a").await;
@@ -149,7 +159,7 @@ async fn panic_in_client_task_fails_only_partition() {
     // Deleting a missing key writes nothing, so the request runs entirely in the client's task.
     assert_eq!(call(&node, "DELETE", "a").await.0, StatusCode::NO_CONTENT);
     put_with_retry(&node, "a").await;
-    assert_eq!(context.failures.restarts(), 1);
+    assert_eq!(restarts(&node), 1);
 }
 
 #[tokio::test(start_paused = true)]
@@ -166,7 +176,7 @@ async fn restart_waits_until_write_outcome_is_known() {
     store.set_full(true);
     crash_actor(&handle);
     tokio::time::sleep(Duration::from_millis(4 * limits::PARTITION_RESTART_DELAY_MS)).await;
-    assert_eq!(node.context().failures.restarts(), 0);
+    assert_eq!(restarts(&node), 0);
     store.set_full(false);
     put_with_retry(&node, "a").await;
     let local = node.replica_id();

@@ -11,7 +11,6 @@ use std::sync::Arc;
 
 use tokio::sync::oneshot;
 
-use crate::context::NodeContext;
 use crate::model::digest::{Digest, RowHasher};
 use crate::model::entry::ResyncStep;
 use crate::model::errors::RegionError;
@@ -24,76 +23,36 @@ use crate::model::partition::PartitionState;
 use crate::model::raft::Term;
 use crate::model::replication::inbox::{Dequeued, Inbox};
 use crate::model::tick::Tick;
-use crate::model::usage::{Quota, allowance};
 use crate::model::vector::Dot;
+use crate::partition::entry::{Command, InFlight, Waiters};
 use crate::partition::maintenance::{Maintenance, MaintenanceQueue, notify_done};
-use crate::partition::message::{DrainResult, MaintenanceReply, PendingWrite, Receipts};
-use crate::partition::recovery::BlockReason;
+use crate::partition::message::{DrainResult, PendingWrite, Receipts};
 use crate::partition::replication::{Readiness, Replication};
+use crate::partition::services::EngineServices;
 use crate::ports::clock::Clock as _;
-use crate::ports::store::{Durability, StoreError, WriteSet};
-use crate::raft::{CommittedEntry, Group};
-use crate::storage::partition::{
-    BuiltEntry, EntryBuilder, EntryError, SnapshotError, StoredRows, outcome_bytes,
-};
+use crate::ports::error_chain;
+use crate::ports::store::StoreError;
+use crate::storage::partition::{BuiltEntry, EntryBuilder, EntryError, StoredRows};
 use crate::telemetry::tracer::WriteTrace;
-use crate::wire::group::Proposal;
 use crate::wire::messages::RewindReason;
 
 /// In simulation, one in this many entries is built twice to check determinism. Maintenance entries
 /// are rare and always checked.
 const ENTRIES_PER_CHECK: u64 = 8;
 
-/// An action that the partition engine returns for its I/O layer, `PartitionShell`, to execute.
-pub(super) enum Command {
-    /// Wait for the next message.
-    Wait,
-    /// Nothing needs to be written. Poll the engine again.
-    Continue,
-    Write(WriteSet, Durability),
-    /// Propose an entry to the Raft group.
-    Propose(Proposal, Group),
-    /// Install a snapshot or another region's rows, and report the result.
-    Install(Box<dyn FnOnce() -> Result<(), SnapshotError> + Send>),
-}
-
-/// The parties to notify of an entry's outcome.
-#[derive(Default)]
-pub(super) struct Waiters {
-    /// Client writes, in the order of the entry's results.
-    pub(super) writes: Vec<PendingWrite>,
-    /// Regions that sent commits included in the entry.
-    pub(super) sources: BTreeSet<RegionId>,
-    /// Completion channel of a maintenance operation.
-    pub(super) done: Option<MaintenanceReply>,
-}
-
-/// An entry that is being replicated or written.
-pub(super) struct InFlight {
-    pub(super) built: BuiltEntry,
-    pub(super) waiters: Waiters,
-    /// Committed Raft entries that this entry applies, in order.
-    pub(super) committed: Vec<CommittedEntry>,
-    /// Whether this is the barrier entry that starts this node's leadership.
-    pub(super) is_barrier: bool,
-    /// Whether the entry must be rebuilt because the digest has since been reloaded.
-    pub(super) is_outdated: bool,
-}
-
-impl InFlight {
-    pub(super) fn new(built: BuiltEntry, waiters: Waiters) -> Self {
-        Self {
-            built,
-            waiters,
-            committed: Vec::new(),
-            is_barrier: false,
-            is_outdated: false,
-        }
-    }
+/// Reason that a partition does not accept writes.
+pub(super) enum BlockReason {
+    /// Stopped until the node restarts.
+    Stopped(String),
+    /// Waiting for the store to recover. The state is then reloaded, unless it is known to be
+    /// unchanged.
+    Store { reason: String, is_state_known: bool },
+    /// Installing a snapshot or another region's rows. The state is reloaded afterward.
+    Installing,
 }
 
 pub(super) struct PartitionEngine {
-    pub(super) context: Arc<NodeContext>,
+    pub(super) services: Arc<EngineServices>,
     pub(super) partition: PartitionId,
     pub(super) state: PartitionState,
     pub(super) digest: Digest,
@@ -153,7 +112,7 @@ impl PartitionEngine {
 
     /// Returns the replica ID for local writes. A Raft leader takes the incarnation from its term.
     pub(super) fn replica(&self) -> ReplicaId {
-        let replica = self.context.local_replica.replica();
+        let replica = self.services.local_replica.replica();
         let epoch = self.replication.epoch();
         ReplicaId {
             incarnation: epoch.map_or(replica.incarnation, |epoch| Term(epoch.term).incarnation()),
@@ -170,6 +129,36 @@ impl PartitionEngine {
         let next = next.or_else(|| self.next_snapshot());
         let next = next.or_else(|| self.next_committed());
         next.unwrap_or_else(|| self.next_entry(now))
+    }
+
+    /// Starts a pending repair, which is local to this node and needs no consensus. The repair is
+    /// deferred while an entry is in flight, because that entry could depend on the corrupt rows.
+    pub(super) fn next_repair(&mut self, now: WallTime) -> Option<Command> {
+        let closed_reason = self.closed_reason();
+        if closed_reason.is_none() && (self.blocked.is_some() || !self.is_idle()) {
+            return None;
+        }
+        let (mut repair, done) = self.maintenance.repair.take()?;
+        let store = self.services.database.store.as_ref();
+        let checked =
+            closed_reason.map_or_else(|| self.maintenance.check(&mut repair, store, &self.state), Err);
+        let built = checked.and_then(|()| {
+            let built = self.build(now, |_, builder| repair.add_to(builder, now));
+            built.map_err(|error| error_chain(&error))
+        });
+        match built {
+            Ok(built) => {
+                let waiting = Waiters {
+                    done,
+                    ..Waiters::default()
+                };
+                Some(self.write(InFlight::new(built, waiting)))
+            }
+            Err(reason) => {
+                notify_done(done, Err(reason));
+                None
+            }
+        }
     }
 
     /// Builds the next entry from queued maintenance, or else from remote commits and client
@@ -189,7 +178,7 @@ impl PartitionEngine {
         }
         let maintenance = self
             .maintenance
-            .next(self.context.database.store.as_ref(), &self.state);
+            .next(self.services.database.store.as_ref(), &self.state);
         let is_resyncing = matches!(maintenance, Some((Maintenance::Resync(_), _)));
         if !self.is_synced && !is_resyncing {
             let error = RegionError::unavailable(
@@ -241,7 +230,7 @@ impl PartitionEngine {
         now: WallTime,
         populate: impl FnOnce(&mut Self, &mut EntryBuilder<'_>) -> Result<(), EntryError>,
     ) -> Result<BuiltEntry, EntryError> {
-        let (store, partition) = (Arc::clone(&self.context.database.store), self.partition);
+        let (store, partition) = (Arc::clone(&self.services.database.store), self.partition);
         let store = store.as_ref();
         let rows = StoredRows { store, partition };
         let mut builder = EntryBuilder::new(self.state.clone(), &rows);
@@ -250,10 +239,10 @@ impl PartitionEngine {
     }
 
     pub(super) fn finish(&mut self, builder: EntryBuilder<'_>, now: WallTime) -> BuiltEntry {
-        let usage = self.context.quotas.usage.partition(self.partition);
+        let usage = self.services.catalogs.quotas.usage.partition(self.partition);
         let built = builder.finish(&mut self.digest, &self.hasher, now, &usage);
         drop(usage);
-        self.context.counters.conflicts.record(&built.resolved);
+        self.services.counters.conflicts.record(&built.resolved);
         built
     }
 
@@ -262,11 +251,11 @@ impl PartitionEngine {
     /// simulation, and the check is skipped without it.
     fn check_determinism(&self, built: BuiltEntry, digest: Option<Digest>) -> Result<BuiltEntry, EntryError> {
         if let Some(mut digest) = digest {
-            let (store, partition) = (self.context.database.store.as_ref(), self.partition);
+            let (store, partition) = (self.services.database.store.as_ref(), self.partition);
             let rows = StoredRows { store, partition };
             let mut builder = EntryBuilder::new(self.state.clone(), &rows);
             builder.apply_entry(built.entry.clone())?;
-            let usage = self.context.quotas.usage.partition(partition);
+            let usage = self.services.catalogs.quotas.usage.partition(partition);
             let repeated = builder.finish(&mut digest, &self.hasher, built.entry.at, &usage);
             assert!(
                 repeated.writes == built.writes && repeated.state == built.state && digest == self.digest,
@@ -301,7 +290,7 @@ impl PartitionEngine {
                     waiters.sources.insert(source);
                     // Drift was checked when the commit was offered. Do not recheck, because the
                     // clock may have been set back since.
-                    self.context.hybrid_clock.observe(next.commit.last_hlc());
+                    self.services.hybrid_clock.observe(next.commit.last_hlc());
                     builder.add_commit(next)?;
                 }
             }
@@ -318,8 +307,8 @@ impl PartitionEngine {
         now: WallTime,
     ) -> Result<(), EntryError> {
         let (mut changes, mut bytes) = (0, commit_bytes);
-        let (dequeued_before, tick) = (self.dequeued_writes, self.context.clock.tick());
-        while self.context.local_replica.is_confirmed()
+        let (dequeued_before, tick) = (self.dequeued_writes, self.services.clock.tick());
+        while self.services.local_replica.is_confirmed()
             && let Some(next) = self.pending.front()
         {
             changes += next.transaction.changes_max();
@@ -350,15 +339,16 @@ impl PartitionEngine {
         if waiters.writes.is_empty() {
             return Ok(());
         }
-        self.enforce_quotas(builder, &waiters.writes);
-        self.limit_outcomes(builder, &waiters.writes)?;
-        self.context.partitions.mark_timestamps_pending(self.partition);
+        let (catalogs, store) = (&self.services.catalogs, self.services.database.store.as_ref());
+        catalogs.enforce_quotas(builder, &waiters.writes);
+        catalogs.limit_outcomes(store, self.partition, builder, &waiters.writes)?;
+        self.services.partitions.mark_timestamps_pending(self.partition);
         let transactions = waiters.writes.iter().map(|write| &write.transaction);
         let changes_max: usize = transactions
             .clone()
             .map(|transaction| transaction.changes_max())
             .sum();
-        let hlc = self.context.hybrid_clock.reserve(now, changes_max.max(1) as u64);
+        let hlc = self.services.hybrid_clock.reserve(now, changes_max.max(1) as u64);
         builder.add_writes(self.replica(), hlc, now, transactions)?;
         for (write, read) in waiters.writes.iter().zip(builder.read_bytes()) {
             // Charge only the bytes read beyond the request's own size. Admission control already
@@ -379,7 +369,12 @@ impl PartitionEngine {
         {
             return Err(self.not_leader());
         }
-        if self.context.namespaces.is_superseded(&write.transaction) {
+        if self
+            .services
+            .catalogs
+            .namespaces
+            .is_superseded(&write.transaction)
+        {
             return Err(RegionError::BucketChanged);
         }
         write.admission.check_read_credit(now)
@@ -402,63 +397,6 @@ impl PartitionEngine {
         }
     }
 
-    /// Prevents client writes from growing namespaces that have reached a quota. Remote commits are
-    /// exempt, because all regions must converge.
-    fn enforce_quotas(&self, builder: &mut EntryBuilder<'_>, writes: &[PendingWrite]) {
-        for write in writes.iter().filter_map(|write| write.transaction.writes.first()) {
-            let exceeded = self.context.quotas.exhausted(&write.namespace);
-            if !exceeded.is_empty() {
-                builder.reject_growth(write.namespace.clone(), exceeded);
-            }
-            // The entry size limit bounds how much ordinary records can add to usage. It does not
-            // bound object data stored in chunks, so track those quotas within the entry.
-            if write.operation.record_type().has_chunks() {
-                for (holder, bytes) in self.context.namespaces.byte_quotas(&write.namespace) {
-                    let usage = self.context.quotas.usage.in_region(&holder);
-                    let quota = Quota {
-                        records: None,
-                        bytes: Some(bytes),
-                    };
-                    builder.track_quota(holder, usage, quota);
-                }
-            }
-        }
-    }
-
-    /// Rejects new idempotency keys for a namespace if its idempotency records on this node have
-    /// used up the space that the byte quota allows for them.
-    fn limit_outcomes(
-        &self,
-        builder: &mut EntryBuilder<'_>,
-        writes: &[PendingWrite],
-    ) -> Result<(), EntryError> {
-        let keyed = writes
-            .iter()
-            .filter_map(|write| write.transaction.idempotency.as_ref());
-        let namespaces: BTreeSet<_> = keyed.map(|keyed| &keyed.scope.namespace).collect();
-        let (store, partitions) = (
-            self.context.database.store.as_ref(),
-            self.context.identity.partitions,
-        );
-        for namespace in namespaces {
-            for (holder, quota_bytes) in self.context.namespaces.byte_quotas(namespace) {
-                let bytes_max = allowance(quota_bytes);
-                // A partition may always use an equal share of the allowance. Below that share, the
-                // totals of the other partitions need not be read.
-                if outcome_bytes(store, self.partition, &holder)? < bytes_max / u64::from(partitions.get()) {
-                    continue;
-                }
-                let tallies = partitions
-                    .ids()
-                    .map(|partition| outcome_bytes(store, partition, &holder));
-                if tallies.sum::<Result<u64, _>>()? >= bytes_max {
-                    builder.reject_outcomes(namespace.clone(), bytes_max);
-                }
-            }
-        }
-        Ok(())
-    }
-
     /// Replicates an entry within the region. The entry is written once it is committed.
     fn replicate(&mut self, mut built: BuiltEntry, mut waiters: Waiters) -> Command {
         for trace in waiters
@@ -466,7 +404,7 @@ impl PartitionEngine {
             .iter_mut()
             .filter_map(|write| write.admission.trace.as_mut())
         {
-            trace.start(self.context.clock.now());
+            trace.start(self.services.clock.now());
         }
         if mutation::is_on(Mutation::RespondBeforeSync) {
             send_results(
@@ -520,15 +458,15 @@ impl PartitionEngine {
         self.state = built.state;
         // Refresh before publishing state or responding, so that a namespace change or key
         // revocation is in effect as soon as it is observable.
-        self.context.catalog_loader.refresh(&built.system_records);
-        self.context.quotas.usage.update(self.partition, built.usage);
+        let catalogs = &self.services.catalogs;
+        catalogs.on_written(self.partition, &built.system_records, built.usage);
         if let Some(last) = committed.last() {
             self.on_applied(last, is_barrier);
         }
         if let Some(step) = &built.entry.resync_step {
             self.on_resync_step(step);
         }
-        self.context.chunks.new_references.push(built.chunks);
+        self.services.chunks.new_references.push(built.chunks);
         notify_done(waiters.done, Ok(()));
         // Record traces before publishing state. Otherwise, the commit could be shipped without
         // them.
@@ -544,7 +482,7 @@ impl PartitionEngine {
         for receipts in waiters.sources.iter().filter_map(|source| self.lanes.get(source)) {
             receipts.applied(self.partition, self.state.vector.clone());
         }
-        self.context.partitions.notify_subscribers(self.partition);
+        self.services.partitions.notify_subscribers(self.partition);
     }
 
     /// Reports to the tracer that a traced write is durable, and associates the trace with the
@@ -554,7 +492,7 @@ impl PartitionEngine {
         let seq = self.state.vector.get(&replica);
         // A no-op write to an empty partition has no commit.
         let last = (seq > 0).then_some(Dot { replica, seq });
-        self.context.tracer.committed(self.partition, last, write);
+        self.services.tracer.committed(self.partition, last, write);
     }
 }
 

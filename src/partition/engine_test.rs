@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use futures_util::FutureExt as _;
 
 use super::*;
+use crate::admission::Admissions;
 use crate::admission::pools::{Share, ShareKind};
 use crate::model::change::{Change, Commit, ConflictPolicy, Content, Delta, EncodedCommit, Replaces};
 use crate::model::hlc::Hlc;
@@ -14,6 +15,7 @@ use crate::model::record::{RecordId, RecordType};
 use crate::model::request::{Operation, Precondition, Transaction, WriteRejection, WriteRequest};
 use crate::model::vector::VersionVector;
 use crate::partition::message::Origin;
+use crate::ports::store::Durability;
 use crate::replication::kit_test::{P, TestNode, dot};
 use crate::storage::new_references::NewReferences;
 use crate::wire::group::encode_entry;
@@ -46,22 +48,24 @@ fn commit(record: &RecordId, first_seq: u64, changes: usize) -> EncodedCommit {
     commit.into()
 }
 
+/// Returns the services of a single node whose committer never writes.
+pub(crate) async fn test_services(peer_regions: &[(&str, usize)]) -> Arc<EngineServices> {
+    let node = TestNode::start(1, peer_regions).await;
+    Arc::new(EngineServices::from(&*node.context))
+}
+
 /// Returns the ID of a register in partition `P`.
-pub(crate) fn test_record(context: &NodeContext) -> RecordId {
+pub(crate) fn test_record(services: &EngineServices) -> RecordId {
     let namespace = "shop".parse().unwrap();
     let mut keys = (0..).map(|number| Key::new(&format!("k{number}")).unwrap());
-    let key = keys.find(|key| partition_of(&namespace, key, context.identity.partitions) == P);
+    let key = keys.find(|key| partition_of(&namespace, key, services.identity.partitions) == P);
     RecordId::new(namespace, RecordType::Register, key.unwrap())
 }
 
 type ResponseReceiver = oneshot::Receiver<Result<WriteResult, RegionError>>;
 
 /// Builds a transaction that writes `record` the given number of times.
-pub(crate) fn pending_write(
-    context: &NodeContext,
-    record: &RecordId,
-    writes: usize,
-) -> (PendingWrite, ResponseReceiver) {
+pub(crate) fn pending_write(record: &RecordId, writes: usize) -> (PendingWrite, ResponseReceiver) {
     let put = Operation::PutRegister {
         content: content(),
         context: None,
@@ -76,7 +80,7 @@ pub(crate) fn pending_write(
             idempotency: None,
         },
         required_epoch: None,
-        admission: context.admissions.admit(0, None).unwrap(),
+        admission: Admissions::default().admit(0, None).unwrap(),
         reply,
     };
     (write, response)
@@ -84,17 +88,17 @@ pub(crate) fn pending_write(
 
 /// Queues a transaction without executing it.
 fn submit(engine: &mut PartitionEngine, record: &RecordId, writes: usize) -> ResponseReceiver {
-    let (write, response) = pending_write(&engine.context, record, writes);
+    let (write, response) = pending_write(record, writes);
     engine.pending.push_back(write);
     response
 }
 
 #[tokio::test]
 async fn entries_fit_one_message_and_remote_commits_do_not_starve_writes() {
-    let context = TestNode::start(1, &[("eu", 1)]).await.context;
-    let (now, tick) = (context.clock.now(), context.clock.tick());
-    let mut engine = PartitionEngine::load(Arc::clone(&context), P).unwrap();
-    let record = test_record(&context);
+    let services = test_services(&[("eu", 1)]).await;
+    let (now, tick) = (services.clock.now(), services.clock.tick());
+    let mut engine = PartitionEngine::load(Arc::clone(&services), P).unwrap();
+    let record = test_record(&services);
     let commits = [(1, 1), (2, 4), (6, 4)].map(|(first_seq, changes)| commit(&record, first_seq, changes));
     let origin = Origin {
         region: dot("eu", 1).replica.region,
@@ -109,7 +113,7 @@ async fn entries_fit_one_message_and_remote_commits_do_not_starve_writes() {
         assert!(encode_entry(entry).len() <= limits::CALL_BODY_BYTES_MAX);
         let regions = entry.commits.iter().map(|encoded| encoded.commit.origin.region);
         entries.push(regions.map(|region| region.to_string()).collect::<Vec<_>>());
-        context
+        services
             .database
             .store
             .write(&[writes], Durability::Synced)
@@ -122,8 +126,8 @@ async fn entries_fit_one_message_and_remote_commits_do_not_starve_writes() {
 
 #[tokio::test]
 async fn partition_stops_only_when_two_regions_report_lost_changes() {
-    let context = TestNode::start(1, &[("eu", 1), ("ap", 1)]).await.context;
-    let mut engine = PartitionEngine::load(context, P).unwrap();
+    let services = test_services(&[("eu", 1), ("ap", 1)]).await;
+    let mut engine = PartitionEngine::load(services, P).unwrap();
     let [eu, ap] = ["eu", "ap"].map(|region| region.parse().unwrap());
     let claimed: VersionVector = [dot("us", 5)].into_iter().collect();
     for _ in 0..2 {
@@ -136,11 +140,18 @@ async fn partition_stops_only_when_two_regions_report_lost_changes() {
 
 #[tokio::test]
 async fn only_unknown_write_outcome_triggers_reference_rescan() {
-    let context = TestNode::start(1, &[]).await.context;
-    let mut engine = PartitionEngine::load(Arc::clone(&context), P).unwrap();
-    let (record, now, before) = (test_record(&context), context.clock.now(), engine.digest.clone());
+    let services = test_services(&[]).await;
+    let mut engine = PartitionEngine::load(Arc::clone(&services), P).unwrap();
+    let (record, now, before) = (
+        test_record(&services),
+        services.clock.now(),
+        engine.digest.clone(),
+    );
     // Consume the initial notification, as the chunk fetcher does for its first full scan.
-    assert_eq!(context.chunks.new_references.next().await, NewReferences::Unknown);
+    assert_eq!(
+        services.chunks.new_references.next().await,
+        NewReferences::Unknown
+    );
     let mut fail = |error| {
         let mut response = submit(&mut engine, &record, 1);
         assert!(matches!(engine.next(now), Command::Write(..)));
@@ -152,7 +163,7 @@ async fn only_unknown_write_outcome_triggers_reference_rescan() {
         assert!(engine.blocked.is_none() && engine.digest == before);
         (
             response.unwrap_err(),
-            context.chunks.new_references.next().now_or_never(),
+            services.chunks.new_references.next().now_or_never(),
         )
     };
     let (rejected, notification) = fail(StoreError::Overloaded {
@@ -182,7 +193,7 @@ fn field(number: usize) -> SubKey {
 }
 
 fn submit_operation(engine: &mut PartitionEngine, operation: Operation) -> ResponseReceiver {
-    let (mut write, response) = pending_write(&engine.context, &test_record(&engine.context), 1);
+    let (mut write, response) = pending_write(&test_record(&engine.services), 1);
     write.transaction.writes[0].operation = operation;
     engine.pending.push_back(write);
     response
@@ -194,10 +205,10 @@ fn submit_removal(engine: &mut PartitionEngine, fields: impl IntoIterator<Item =
 }
 
 fn run_entry(engine: &mut PartitionEngine) {
-    let now = engine.context.clock.now();
+    let now = engine.services.clock.now();
     if let Command::Write(writes, _) = engine.next(now) {
         engine
-            .context
+            .services
             .database
             .store
             .write(&[writes], Durability::Synced)
@@ -207,8 +218,8 @@ fn run_entry(engine: &mut PartitionEngine) {
 }
 
 async fn engine_with_large_map() -> PartitionEngine {
-    let context = TestNode::start(1, &[]).await.context;
-    let mut engine = PartitionEngine::load(context, P).unwrap();
+    let services = test_services(&[]).await;
+    let mut engine = PartitionEngine::load(services, P).unwrap();
     let value = bytes::Bytes::from(format!("\"{}\"", "x".repeat(limits::VALUE_BYTES_MAX - 2)));
     for number in 0..LARGE_FIELDS {
         let (set, remove) = (vec![(field(number), value.clone())], Vec::new());
@@ -258,9 +269,10 @@ async fn writes_beyond_the_read_budget_wait_for_the_next_entry_and_delay_a_drain
 #[tokio::test]
 async fn writes_are_charged_to_their_client_for_the_rows_they_read() {
     let mut engine = engine_with_large_map().await;
-    let context = Arc::clone(&engine.context);
+    let services = Arc::clone(&engine.services);
     let share = Arc::new(Share::new(ShareKind::Tenant));
-    let tenant = context.admissions.admit_to_share(Some(&share), 0, None).unwrap();
+    let admissions = Admissions::default();
+    let tenant = admissions.admit_to_share(Some(&share), 0, None).unwrap();
     let rate = usize::try_from(limits::WRITE_READ_BYTES_PER_SECOND).unwrap();
     let mut remove_as_tenant = |fields| {
         let mut response = submit_removal(&mut engine, 0..fields);
@@ -268,7 +280,7 @@ async fn writes_are_charged_to_their_client_for_the_rows_they_read() {
         run_entry(&mut engine);
         response.try_recv().unwrap()
     };
-    let start = context.clock.tick();
+    let start = services.clock.tick();
     tenant.charge_read_bytes(rate, start);
     assert!(tenant.check_read_credit(start).is_ok());
     remove_as_tenant(LARGE_FIELDS).unwrap();

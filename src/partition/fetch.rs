@@ -8,20 +8,23 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
-use crate::context::NodeContext;
 use crate::model::change::EncodedCommit;
 use crate::model::ids::{PartitionId, RegionId};
 use crate::model::limits;
 use crate::model::replication::inbox::MissingRange;
 use crate::model::vector::Dot;
-use crate::partition::{Origin, PartitionHandle, PartitionMessage};
-use crate::ports::clock::Clock as _;
+use crate::partition::message::{Origin, PartitionMessage};
+use crate::ports::clock::{Clock as _, ClusterClock};
 use crate::ports::error_chain;
 use crate::ports::link::{Connection, LinkError};
 use crate::ports::stall::detect_stall;
-use crate::telemetry::violations::Violation;
+use crate::telemetry::violations::{Violation, Violations};
+use crate::topology::group_table::GroupTable;
+use crate::topology::partition_table::PartitionTable;
+use crate::topology::peer_regions::PeerRegions;
 use crate::wire::batch;
 use crate::wire::codec::DecodeError;
 use crate::wire::messages::{Batch, Message};
@@ -42,154 +45,176 @@ enum FetchError {
     TimedOut,
 }
 
-/// Fetches the `missing` commits from the first remote node that has them, leader or not, and
-/// offers them to the partition.
-///
-/// Returns `false` if no node could supply the commits. Returns `true` if any attempt timed out,
-/// because the slow node may still have them. Does nothing unless this node leads the partition,
-/// because followers receive commits from their leader.
-pub async fn fetch(context: &NodeContext, partition: &PartitionHandle, missing: &MissingRange) -> bool {
-    // The semaphore is never closed.
-    let _permit = context.fetch_permits.acquire().await;
-    let Some(missing) = &still_missing(context, partition.partition(), missing) else {
-        return true;
-    };
-    let mut any_timed_out = false;
-    for (region, connection) in candidates(context, partition.partition(), missing) {
-        if !context.groups.leads(partition.partition()) {
+/// Fetches missing commits for all partitions of a node.
+pub(crate) struct Fetcher {
+    /// The local region.
+    pub(crate) region: RegionId,
+    pub(crate) clock: Arc<ClusterClock>,
+    pub(crate) peers: Arc<PeerRegions>,
+    pub(crate) groups: Arc<GroupTable>,
+    pub(crate) partitions: Arc<PartitionTable>,
+    pub(crate) violations: Arc<Violations>,
+    /// Limits the number of concurrent fetches.
+    pub(crate) permits: Semaphore,
+}
+
+impl Fetcher {
+    /// Fetches the `missing` commits from the first remote node that has them, leader or not, and
+    /// offers them to the partition through `send`.
+    ///
+    /// Returns `false` if no node could supply the commits. Returns `true` if any attempt timed
+    /// out, because the slow node may still have them. Does nothing unless this node leads the
+    /// partition, because followers receive commits from their leader.
+    pub(super) async fn fetch(
+        &self,
+        partition: PartitionId,
+        missing: &MissingRange,
+        mut send: impl FnMut(PartitionMessage),
+    ) -> bool {
+        // The semaphore is never closed.
+        let _permit = self.permits.acquire().await;
+        let Some(missing) = &self.still_missing(partition, missing) else {
             return true;
-        }
-        let limit = Duration::from_millis(limits::DOWNLOAD_MS_MAX);
-        let attempt = timeout(
-            limit,
-            fetch_from(context, &connection, region, partition, missing),
-        );
-        match attempt.await.unwrap_or(Err(FetchError::TimedOut)) {
-            Ok(commits) => {
-                tracing::debug!(
-                    own = %context.identity.region, partition = %partition.partition(), replica = %missing.replica,
-                    from = missing.first_seq, commits, relayed_by = %region, "fetched missing commits"
-                );
+        };
+        let mut any_timed_out = false;
+        for (region, connection) in self.candidates(partition, missing) {
+            if !self.groups.leads(partition) {
                 return true;
             }
-            Err(error) => {
-                any_timed_out |= matches!(
-                    error,
-                    FetchError::TimedOut | FetchError::Link(LinkError::Stalled(_))
-                );
-                if matches!(error, FetchError::Unrequested) {
-                    let detail = format!("the request was for {missing}");
-                    context
-                        .violations
-                        .record(Violation::ForeignChanges, &region, &detail);
+            let limit = Duration::from_millis(limits::DOWNLOAD_MS_MAX);
+            let attempt = timeout(
+                limit,
+                self.fetch_from(&connection, region, partition, missing, &mut send),
+            );
+            match attempt.await.unwrap_or(Err(FetchError::TimedOut)) {
+                Ok(commits) => {
+                    tracing::debug!(
+                        own = %self.region, %partition, replica = %missing.replica,
+                        from = missing.first_seq, commits, relayed_by = %region, "fetched missing commits"
+                    );
+                    return true;
                 }
-                let error = error_chain(&error);
-                tracing::debug!(own = %context.identity.region, %region, %error, "failed to fetch missing commits");
-            }
-        }
-    }
-    any_timed_out
-}
-
-/// Returns the part of `missing` that is still not applied, if any. Some commits may have arrived
-/// by another path while the fetch was waiting for a permit.
-fn still_missing(
-    context: &NodeContext,
-    partition: PartitionId,
-    missing: &MissingRange,
-) -> Option<MissingRange> {
-    let applied = context
-        .partitions
-        .read(partition, |view| view.vector.get(&missing.replica));
-    let first_seq = missing.first_seq.max(applied.saturating_add(1));
-    (first_seq <= missing.last_seq).then_some(MissingRange {
-        first_seq,
-        ..*missing
-    })
-}
-
-/// Returns the connections to try, region by region. Within a region, nodes known to have the
-/// commits come first.
-fn candidates(
-    context: &NodeContext,
-    partition: PartitionId,
-    missing: &MissingRange,
-) -> impl Iterator<Item = (RegionId, Arc<dyn Connection>)> {
-    let wanted = Dot {
-        replica: missing.replica,
-        seq: missing.last_seq,
-    };
-    let first = [missing.replica.region, missing.holder].into_iter();
-    let all = first.chain(context.peers.iter().map(|peer| peer.region()));
-    let mut seen = BTreeSet::from([context.identity.region]);
-    let regions: Vec<RegionId> = all.filter(|region| seen.insert(*region)).collect();
-    regions.into_iter().flat_map(move |region| {
-        let peer = context.peers.region(&region);
-        let connections = peer.map(|peer| {
-            peer.connections_with(
-                context.clock.tick(),
-                context.peers.timeout_ms(),
-                partition,
-                &wanted,
-            )
-        });
-        let connections = connections.unwrap_or_default().into_iter();
-        connections.map(move |connection| (region, connection))
-    })
-}
-
-async fn fetch_from(
-    context: &NodeContext,
-    connection: &Arc<dyn Connection>,
-    region: RegionId,
-    partition: &PartitionHandle,
-    missing: &MissingRange,
-) -> Result<usize, FetchError> {
-    let period = Duration::from_millis(limits::FETCH_TIMEOUT_MS);
-    let opened = timeout(period, connection.open_stream()).await;
-    let mut stream = detect_stall(opened.map_err(|_| LinkError::Stalled(period))??, period);
-    let last_seq = missing
-        .last_seq
-        .min(missing.first_seq.saturating_add(limits::FETCH_CHANGES_MAX - 1));
-    let request = Message::Fetch {
-        partition: partition.partition(),
-        replica: missing.replica,
-        first_seq: missing.first_seq,
-        last_seq,
-    };
-    stream.sender.send(request.encode()).await?;
-    let (mut fetched, mut bytes) = (0, 0);
-    while let Some(frame) = stream.receiver.receive().await? {
-        match Message::decode(&frame)? {
-            Message::Fetched(packed) => {
-                // Leadership may have been lost during the fetch.
-                if !context.groups.leads(partition.partition()) {
-                    return Ok(fetched);
-                }
-                fetched += offer(region, partition, missing, packed)?;
-                bytes += frame.len();
-                // Stop before overflowing the inbox. The rest is fetched later.
-                if bytes >= limits::HELD_BYTES_MAX / 2 {
-                    return Ok(fetched);
+                Err(error) => {
+                    any_timed_out |= matches!(
+                        error,
+                        FetchError::TimedOut | FetchError::Link(LinkError::Stalled(_))
+                    );
+                    if matches!(error, FetchError::Unrequested) {
+                        let detail = format!("the request was for {missing}");
+                        self.violations
+                            .record(Violation::ForeignChanges, &region, &detail);
+                    }
+                    let error = error_chain(&error);
+                    tracing::debug!(own = %self.region, %region, %error, "failed to fetch missing commits");
                 }
             }
-            Message::FetchEnd { complete: true } => return Ok(fetched),
-            Message::FetchEnd { complete: false } => return Err(FetchError::Incomplete),
-            other => return Err(FetchError::Unexpected(other.name())),
         }
+        any_timed_out
     }
-    Err(FetchError::Unexpected("the end of the stream"))
+
+    /// Returns the part of `missing` that is still not applied, if any. Some commits may have
+    /// arrived by another path while the fetch was waiting for a permit.
+    fn still_missing(&self, partition: PartitionId, missing: &MissingRange) -> Option<MissingRange> {
+        let applied = self
+            .partitions
+            .read(partition, |view| view.vector.get(&missing.replica));
+        let first_seq = missing.first_seq.max(applied.saturating_add(1));
+        (first_seq <= missing.last_seq).then_some(MissingRange {
+            first_seq,
+            ..*missing
+        })
+    }
+
+    /// Returns the connections to try, region by region. Within a region, nodes known to have the
+    /// commits come first.
+    fn candidates(
+        &self,
+        partition: PartitionId,
+        missing: &MissingRange,
+    ) -> impl Iterator<Item = (RegionId, Arc<dyn Connection>)> {
+        let wanted = Dot {
+            replica: missing.replica,
+            seq: missing.last_seq,
+        };
+        let first = [missing.replica.region, missing.holder].into_iter();
+        let all = first.chain(self.peers.iter().map(|peer| peer.region()));
+        let mut seen = BTreeSet::from([self.region]);
+        let regions: Vec<RegionId> = all.filter(|region| seen.insert(*region)).collect();
+        regions.into_iter().flat_map(move |region| {
+            let peer = self.peers.region(&region);
+            let connections = peer.map(|peer| {
+                peer.connections_with(self.clock.tick(), self.peers.timeout_ms(), partition, &wanted)
+            });
+            let connections = connections.unwrap_or_default().into_iter();
+            connections.map(move |connection| (region, connection))
+        })
+    }
+
+    async fn fetch_from(
+        &self,
+        connection: &Arc<dyn Connection>,
+        region: RegionId,
+        partition: PartitionId,
+        missing: &MissingRange,
+        send: &mut impl FnMut(PartitionMessage),
+    ) -> Result<usize, FetchError> {
+        let period = Duration::from_millis(limits::FETCH_TIMEOUT_MS);
+        let opened = timeout(period, connection.open_stream()).await;
+        let mut stream = detect_stall(opened.map_err(|_| LinkError::Stalled(period))??, period);
+        let last_seq = missing
+            .last_seq
+            .min(missing.first_seq.saturating_add(limits::FETCH_CHANGES_MAX - 1));
+        let request = Message::Fetch {
+            partition,
+            replica: missing.replica,
+            first_seq: missing.first_seq,
+            last_seq,
+        };
+        stream.sender.send(request.encode()).await?;
+        let (mut fetched, mut bytes) = (0, 0);
+        while let Some(frame) = stream.receiver.receive().await? {
+            match Message::decode(&frame)? {
+                Message::Fetched(packed) => {
+                    // Leadership may have been lost during the fetch.
+                    if !self.groups.leads(partition) {
+                        return Ok(fetched);
+                    }
+                    let commits = requested_commits(partition, missing, packed)?;
+                    fetched += commits.len();
+                    // No receipts are needed, because any commits still missing are fetched again.
+                    let origin = Origin {
+                        region,
+                        receipts: None,
+                    };
+                    send(PartitionMessage::Offer {
+                        origin,
+                        commits,
+                        permit: None,
+                    });
+                    bytes += frame.len();
+                    // Stop before overflowing the inbox. The rest is fetched later.
+                    if bytes >= limits::HELD_BYTES_MAX / 2 {
+                        return Ok(fetched);
+                    }
+                }
+                Message::FetchEnd { complete: true } => return Ok(fetched),
+                Message::FetchEnd { complete: false } => return Err(FetchError::Incomplete),
+                other => return Err(FetchError::Unexpected(other.name())),
+            }
+        }
+        Err(FetchError::Unexpected("the end of the stream"))
+    }
 }
 
-fn offer(
-    region: RegionId,
-    partition: &PartitionHandle,
+/// Decodes a response and checks that it contains only commits in the `missing` range.
+fn requested_commits(
+    partition: PartitionId,
     missing: &MissingRange,
     packed: Batch,
-) -> Result<usize, FetchError> {
+) -> Result<Vec<EncodedCommit>, FetchError> {
     let mut commits = Vec::new();
     for (part, encoded) in batch::unpack(packed)?.parts {
-        if part != partition.partition() {
+        if part != partition {
             return Err(FetchError::Unexpected("commits of another partition"));
         }
         for bytes in encoded {
@@ -203,18 +228,7 @@ fn offer(
             commits.push(sent);
         }
     }
-    let count = commits.len();
-    // No receipts are needed, because any commits still missing are fetched again.
-    let origin = Origin {
-        region,
-        receipts: None,
-    };
-    partition.send(PartitionMessage::Offer {
-        origin,
-        commits,
-        permit: None,
-    });
-    Ok(count)
+    Ok(commits)
 }
 
 #[cfg(test)]

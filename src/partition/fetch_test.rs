@@ -45,13 +45,15 @@ async fn respond(streams: &mut UnboundedReceiver<Stream>, has_commit: bool) {
     stream.sender.send(end.encode()).await.unwrap();
 }
 
-fn start(node: &TestNode) -> tokio::task::JoinHandle<bool> {
-    let (context, partition) = (Arc::clone(&node.context), node.links.partitions[0].clone());
-    tokio::spawn(async move { fetch(&context, &partition, &missing()).await })
+/// Runs a fetch, and returns its result and the number of offers to the partition.
+async fn run(fetcher: Arc<Fetcher>) -> (bool, usize) {
+    let mut offers = 0;
+    let is_fetched = fetcher.fetch(P, &missing(), |_| offers += 1).await;
+    (is_fetched, offers)
 }
 
-async fn offers(node: &TestNode) -> usize {
-    node.drain_messages(P).await.len()
+fn start(node: &TestNode) -> tokio::task::JoinHandle<(bool, usize)> {
+    tokio::spawn(run(Arc::new(Fetcher::from(&*node.context))))
 }
 
 #[tokio::test(start_paused = true)]
@@ -65,8 +67,7 @@ async fn fetch_tries_known_holder_then_other_nodes() {
     respond(&mut streams[2], false).await;
     respond(&mut streams[0], false).await;
     respond(&mut streams[1], true).await;
-    assert!(fetching.await.unwrap());
-    assert_eq!(offers(&node).await, 1);
+    assert_eq!(fetching.await.unwrap(), (true, 1));
 }
 
 #[tokio::test(start_paused = true)]
@@ -75,7 +76,7 @@ async fn follower_does_not_fetch() {
     node.follow(P, 1);
     let mut streams = connect(&node, "eu-1");
     assert!(
-        start(&node).await.unwrap(),
+        start(&node).await.unwrap().0,
         "a skipped fetch counts as successful"
     );
     assert!(streams.try_recv().is_err());
@@ -85,19 +86,16 @@ async fn follower_does_not_fetch() {
 async fn commit_received_while_waiting_for_permit_is_not_fetched() {
     let node = TestNode::start(1, &[("eu", 1)]).await;
     let mut streams = connect(&node, "eu-1");
-    let permits = node
-        .context
-        .fetch_permits
-        .acquire_many(limits::FETCHES_MAX as u32)
-        .await;
-    let fetching = start(&node);
+    let fetcher = Arc::new(Fetcher::from(&*node.context));
+    let permits = fetcher.permits.acquire_many(limits::FETCHES_MAX as u32).await;
+    let fetching = tokio::spawn(run(Arc::clone(&fetcher)));
     run_all_tasks().await;
     assert!(!fetching.is_finished() && streams.try_recv().is_err());
     node.context
         .partitions
         .update(P, |view| view.vector = vector(&[dot("eu", 1)]));
     drop(permits);
-    assert!(within(fetching).await.unwrap());
+    assert!(within(fetching).await.unwrap().0);
     assert!(streams.try_recv().is_err());
 }
 
@@ -110,6 +108,5 @@ async fn commit_fetched_after_losing_leadership_is_dropped() {
     run_all_tasks().await;
     node.follow(P, 2);
     respond(&mut streams, true).await;
-    fetching.await.unwrap();
-    assert_eq!(offers(&node).await, 0);
+    assert_eq!(fetching.await.unwrap(), (true, 0));
 }

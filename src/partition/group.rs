@@ -5,15 +5,16 @@ use std::sync::Arc;
 
 use tokio::sync::oneshot;
 
-use crate::context::NodeContext;
 use crate::model::entry::Entry;
 use crate::model::errors::RegionError;
 use crate::model::ids::PartitionId;
 use crate::model::mutation::{self, Mutation};
 use crate::model::raft::{RaftIndex, RaftNodeId, Term};
-use crate::partition::engine::{Command, InFlight, PartitionEngine, Waiters};
-use crate::partition::recovery::BlockReason;
-use crate::partition::replication::{Leadership, RaftMember};
+use crate::partition::engine::{BlockReason, PartitionEngine};
+use crate::partition::entry::{Command, InFlight, Waiters};
+use crate::partition::message::Leadership;
+use crate::partition::replication::RaftMember;
+use crate::partition::services::EngineServices;
 use crate::ports::error_chain;
 use crate::ports::store::Family;
 use crate::raft::{CommittedEntry, RaftApplyError};
@@ -44,10 +45,10 @@ pub(super) struct StoredReplica {
 /// Reads the status of the local replica. A node that bootstrapped its region starts with a
 /// complete replica, because the partition was empty then.
 pub(super) fn read_replica(
-    context: &NodeContext,
+    services: &EngineServices,
     partition: PartitionId,
 ) -> Result<StoredReplica, ReadError> {
-    let store = context.database.store.as_ref();
+    let store = services.database.store.as_ref();
     let dropped = read_drop(store, partition)?;
     if dropped.is_some_and(|dropped| dropped.is_in_progress) {
         return Ok(StoredReplica {
@@ -57,7 +58,7 @@ pub(super) fn read_replica(
         });
     }
     let applied = read_value(store, Family::Raft, &raft::applied(partition), decode_applied)?;
-    let is_complete = match (&context.membership, &applied) {
+    let is_complete = match (&services.membership, &applied) {
         (None, _) => true,
         // A node that appears in the applied membership has applied everything up to its joining.
         (Some(membership), Some(applied)) => {
@@ -91,11 +92,11 @@ impl PartitionEngine {
     /// Publishes the flags that determine whether the replica is readable.
     pub(super) fn publish_replica_status(&mut self, is_complete: bool, is_synced: bool) {
         (self.is_complete, self.is_synced) = (is_complete, is_synced);
-        self.context.groups.set_held(self.partition, is_complete);
-        self.context.groups.set_resynced(self.partition, is_synced);
-        self.context
+        self.services.groups.set_held(self.partition, is_complete);
+        self.services.groups.set_resynced(self.partition, is_synced);
+        self.services
             .partitions
-            .publish_residency(self.partition, &self.context.groups);
+            .publish_residency(self.partition, &self.services.groups);
     }
 
     /// Handles gaining or losing leadership. Returns the first command that a new leader must
@@ -109,7 +110,7 @@ impl PartitionEngine {
         self.maintenance.reject(&LEADERSHIP_CHANGED);
         self.publish_missing(None);
         if let Some(leadership) = &leadership {
-            self.context.hybrid_clock.observe(leadership.floor);
+            self.services.hybrid_clock.observe(leadership.floor);
         }
         let command = self.member().set_leadership(leadership);
         if mutation::is_on(Mutation::SkipBarrier) {
@@ -127,7 +128,7 @@ impl PartitionEngine {
             return;
         };
         self.record_divergence(false);
-        self.context.groups.update(self.partition, |group| {
+        self.services.groups.update(self.partition, |group| {
             let leads = (epoch.leader.node, Term(epoch.term));
             // This node may have been deposed in the meantime.
             group.is_serving = group.leader == Some(leads);
@@ -221,14 +222,14 @@ impl PartitionEngine {
             self.record_divergence(first.repairs.is_empty() && self.digest.root().short() != first.digest);
         }
         let can_batch = first.as_ref().is_some_and(Entry::has_only_commits);
-        let (store, partition) = (Arc::clone(&self.context.database.store), self.partition);
+        let (store, partition) = (Arc::clone(&self.services.database.store), self.partition);
         let store = store.as_ref();
         let rows = StoredRows { store, partition };
         let mut builder = EntryBuilder::new(self.state.clone(), &rows);
         let mut entry = first.unwrap_or_default();
         loop {
             for commit in &entry.commits {
-                self.context.hybrid_clock.observe(commit.commit.last_hlc());
+                self.services.hybrid_clock.observe(commit.commit.last_hlc());
             }
             let (at, index) = (entry.at, to_apply[to_apply.len() - 1].entry.id.index);
             builder.apply_entry(entry)?;
@@ -244,8 +245,8 @@ impl PartitionEngine {
     /// Records whether this replica has diverged from the leader, meaning that their digests differ
     /// at the same log position.
     fn record_divergence(&self, differs: bool) {
-        let (region, partition) = (self.context.identity.region, self.partition);
-        let partitions = &self.context.partitions;
+        let (region, partition) = (self.services.identity.region, self.partition);
+        let partitions = &self.services.partitions;
         if differs != partitions.read(partition, |view| view.differs_from_leader) {
             partitions.update(partition, |view| view.differs_from_leader = differs);
             if differs {
@@ -259,29 +260,18 @@ impl PartitionEngine {
     pub(super) fn on_applied(&mut self, committed: &CommittedEntry, is_barrier: bool) {
         let index = committed.entry.id.index;
         self.member().applied = Some(index);
-        self.context
+        self.services
             .partitions
             .update(self.partition, |view| view.raft_applied = index);
         // The entry may have changed the membership.
         if committed.applied.members_from == Some(committed.entry.id) {
             // On a read error, treat the replica as unavailable.
-            let replica = read_replica(&self.context, self.partition).unwrap_or_default();
+            let replica = read_replica(&self.services, self.partition).unwrap_or_default();
             self.publish_replica_status(replica.is_complete, replica.is_synced);
         }
         if is_barrier {
             self.serve();
         }
-    }
-
-    /// Returns the command to install a pending snapshot, if any. All other work is blocked during
-    /// the install.
-    pub(super) fn next_snapshot(&mut self) -> Option<Command> {
-        if self.blocked.is_some() || self.replication.has_left() {
-            return None;
-        }
-        let snapshot = self.replication.member()?.take_snapshot()?;
-        self.begin_install();
-        Some(Command::Install(Box::new(move || snapshot.receiver.finish())))
     }
 
     /// Fails the outstanding proposal with an unknown outcome, because this node can no longer

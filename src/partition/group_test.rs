@@ -8,11 +8,11 @@ use crate::model::consensus::Epoch;
 use crate::model::entry::ResyncStep;
 use crate::model::hlc::WallTime;
 use crate::model::samples_test::member;
-use crate::partition::engine::tests::test_record;
+use crate::partition::engine::tests::{test_record, test_services};
 use crate::partition::replication::Replication;
 use crate::ports::clock::Clock as _;
 use crate::ports::store::StoreError;
-use crate::replication::kit_test::{P, TestNode, commit, dot};
+use crate::replication::kit_test::{P, commit, dot};
 use crate::wire::group::{Proposal, encode_entry};
 use crate::wire::raft::{StoredApplied, StoredEntry, StoredLogId, StoredPayload};
 
@@ -42,7 +42,7 @@ fn committed_entry(index: u64, entry: Entry) -> CommittedEntry {
 }
 
 /// Returns seven entries. The third causes a conflict, and the sixth contains no commit.
-fn entries(context: &NodeContext) -> Vec<CommittedEntry> {
+fn entries(services: &EngineServices) -> Vec<CommittedEntry> {
     let put = |(region, seq)| {
         let delta = Delta::Register {
             policy: ConflictPolicy::Lww,
@@ -53,7 +53,7 @@ fn entries(context: &NodeContext) -> Vec<CommittedEntry> {
                 expires_at: None,
             }),
         };
-        let record = test_record(context);
+        let record = test_record(services);
         let remote = Commit {
             changes: vec![Change { record, delta }],
             ..commit(dot(region, seq))
@@ -79,14 +79,18 @@ fn entries(context: &NodeContext) -> Vec<CommittedEntry> {
 /// Applies the entries in batches of `batch_size`, rejecting the first store write. Returns the
 /// number of entries in each write and the final store contents.
 async fn apply(batch_size: usize) -> (Vec<usize>, Vec<(Vec<u8>, Vec<u8>)>) {
-    let context = TestNode::start(1, &[]).await.context;
-    let mut engine = PartitionEngine::load(Arc::clone(&context), P).unwrap();
-    engine.replication = Replication::for_member(member("us-1"), &context);
+    let services = test_services(&[]).await;
+    let mut engine = PartitionEngine::load(Arc::clone(&services), P).unwrap();
+    engine.replication = Replication::for_member(
+        member("us-1"),
+        services.identity.boot_id,
+        services.entropy.as_ref(),
+    );
     let mut written = Vec::new();
-    for entries in entries(&context).chunks(batch_size) {
+    for entries in entries(&services).chunks(batch_size) {
         let (done, mut applied) = oneshot::channel();
         engine.member().enqueue_committed(entries.to_vec(), done);
-        while let Command::Write(writes, durability) = engine.next(context.clock.now()) {
+        while let Command::Write(writes, durability) = engine.next(services.clock.now()) {
             written.push(engine.in_flight.as_ref().unwrap().committed.len());
             if written.len() == 1 {
                 engine.on_written(Err(StoreError::Overloaded {
@@ -95,7 +99,7 @@ async fn apply(batch_size: usize) -> (Vec<usize>, Vec<(Vec<u8>, Vec<u8>)>) {
                 }));
                 engine.on_store_recovered();
             } else {
-                engine.on_written(context.database.store.write(&[writes], durability));
+                engine.on_written(services.database.store.write(&[writes], durability));
             }
         }
         assert_eq!(applied.try_recv(), Ok(Ok(())));
@@ -106,7 +110,7 @@ async fn apply(batch_size: usize) -> (Vec<usize>, Vec<(Vec<u8>, Vec<u8>)>) {
             stored.push((key.to_vec(), value.to_vec()));
             ControlFlow::Continue(())
         };
-        context
+        services
             .database
             .store
             .scan(family, &[], &[u8::MAX], &mut visit)

@@ -4,81 +4,52 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use parking_lot::RwLock;
-use ractor::{Actor as _, ActorCell, ActorId, SpawnErr};
 use tokio::sync::oneshot;
 
 use crate::admission::Admission;
-use crate::context::NodeContext;
 use crate::model::consensus::Epoch;
 use crate::model::errors::RegionError;
 use crate::model::idempotency::WriteResult;
 use crate::model::ids::PartitionId;
 use crate::model::request::Transaction;
-use crate::partition::actor::PartitionActor;
 use crate::partition::mailbox::Mailbox;
 use crate::partition::message::{PartitionMessage, PendingWrite};
+use crate::partition::shell::PartitionShell;
+use crate::topology::partition_table::PartitionTable;
 
 /// A handle to a partition. Remains valid across restarts of the partition.
 #[derive(Debug, Clone)]
 pub struct PartitionHandle {
     partition: PartitionId,
-    mailbox: Arc<RwLock<Arc<Mailbox>>>,
+    /// The mailbox of the current actor instance.
+    pub(super) mailbox: Arc<RwLock<Arc<Mailbox<PartitionShell>>>>,
     is_abandoned: Arc<AtomicBool>,
 }
 
-/// Loads a partition and starts its actor.
-async fn spawn(
-    context: &Arc<NodeContext>,
-    partition: PartitionId,
-    supervisor: ActorCell,
-) -> Result<Arc<Mailbox>, SpawnErr> {
-    let mailbox = Mailbox::new(context.partitions.queue(partition));
-    let arguments = (Arc::clone(context), partition, Arc::clone(&mailbox));
-    PartitionActor::spawn_linked(None, PartitionActor, arguments, supervisor).await?;
-    Ok(mailbox)
-}
-
 impl PartitionHandle {
-    pub(crate) fn new(partition: PartitionId, mailbox: Arc<Mailbox>) -> Self {
+    /// Creates a handle without an actor. Messages sent before an actor starts are never processed.
+    pub(crate) fn new(partition: PartitionId, table: &PartitionTable) -> Self {
         Self {
             partition,
-            mailbox: Arc::new(RwLock::new(mailbox)),
+            mailbox: Arc::new(RwLock::new(Mailbox::new(table.queue(partition)))),
             is_abandoned: Arc::default(),
         }
     }
 
-    pub(crate) async fn start(
-        context: &Arc<NodeContext>,
-        partition: PartitionId,
-        supervisor: ActorCell,
-    ) -> Result<Self, SpawnErr> {
-        let mailbox = spawn(context, partition, supervisor).await?;
-        Ok(Self::new(partition, mailbox))
-    }
-
-    /// Restarts the partition after a failure.
-    pub(crate) async fn restart(
-        &self,
-        context: &Arc<NodeContext>,
-        supervisor: ActorCell,
-    ) -> Result<(), SpawnErr> {
-        let mailbox = spawn(context, self.partition, supervisor).await?;
-        *self.mailbox.write() = mailbox;
-        Ok(())
+    /// Removes and returns the messages sent to a handle without an actor.
+    #[cfg(test)]
+    pub(crate) fn take_waiting(&self) -> Vec<PartitionMessage> {
+        self.mailbox.read().take().1.into()
     }
 
     /// Marks a repeatedly failing partition as stopped until the node restarts.
-    pub(crate) fn abandon(&self) {
+    pub(super) fn abandon(&self) {
         self.is_abandoned.store(true, Ordering::Release);
     }
 
     /// Returns whether the partition has failed and will not be restarted.
     pub fn is_abandoned(&self) -> bool {
         self.is_abandoned.load(Ordering::Acquire)
-    }
-
-    pub(crate) fn actor_id(&self) -> Option<ActorId> {
-        self.mailbox.read().actor_id()
     }
 
     pub fn partition(&self) -> PartitionId {

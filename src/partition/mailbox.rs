@@ -14,40 +14,51 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::{Arc, OnceLock};
 
 use parking_lot::Mutex;
-use ractor::{ActorId, ActorRef};
+use ractor::ActorRef;
 
-use crate::partition::actor::PartitionShell;
 use crate::partition::message::PartitionMessage;
 use crate::topology::partition_queue::PartitionQueue;
 
+/// A loaded partition, which processes the messages of its mailbox.
+pub(super) trait Shell: Sized {
+    /// Returns whether `message` may be processed on the sender's thread instead of by the actor.
+    /// This is allowed if processing takes only microseconds, or if the sender would otherwise be
+    /// idle.
+    fn can_process_inline(&self, message: &PartitionMessage) -> bool;
+
+    /// Handles a message and runs the engine until it has to wait.
+    fn process(&mut self, mailbox: &Arc<Mailbox<Self>>, message: PartitionMessage);
+}
+
 /// A message to the partition's actor.
 pub(super) enum ActorMessage {
-    /// Process the queued messages and return the partition to the mailbox.
-    Work(Box<PartitionShell>),
+    /// Process the queued messages. The partition stays in the mailbox until the actor takes it. A
+    /// message that races with the actor's failure can remain in the channel, and a partition that
+    /// is never dropped would block the restart.
+    Work,
     /// A message panicked with this payload while being processed on the sender's thread. The actor
     /// resumes the panic to notify the supervisor.
     Fail(Box<dyn Any + Send>),
 }
 
-#[derive(Default)]
-struct Contents {
-    /// The partition, while it is idle.
-    partition: Option<Box<PartitionShell>>,
-    /// Queued messages. Empty while the partition is idle.
+struct Contents<S> {
+    /// The partition, unless it is processing messages.
+    partition: Option<Box<S>>,
+    /// Queued messages. While there are any, only the actor may take the partition.
     waiting: VecDeque<PartitionMessage>,
     is_closed: bool,
 }
 
 /// The mailbox of one actor instance. A restarted partition gets a new mailbox.
-pub(crate) struct Mailbox {
+pub(super) struct Mailbox<S> {
     /// Locked only briefly, never while a message is being processed.
-    contents: Mutex<Contents>,
+    contents: Mutex<Contents<S>>,
     actor: OnceLock<ActorRef<ActorMessage>>,
     /// Queue length gauges.
     queue: Arc<PartitionQueue>,
 }
 
-impl fmt::Debug for Mailbox {
+impl<S> fmt::Debug for Mailbox<S> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Mailbox")
             .field("actor", &self.actor)
@@ -55,21 +66,25 @@ impl fmt::Debug for Mailbox {
     }
 }
 
-impl Mailbox {
+impl<S: Shell> Mailbox<S> {
     /// Creates a mailbox that queues messages until the partition is loaded.
-    pub(crate) fn new(queue: &Arc<PartitionQueue>) -> Arc<Self> {
+    pub(super) fn new(queue: &Arc<PartitionQueue>) -> Arc<Self> {
         // Messages queued for a previous actor have been dropped.
         queue.set_messages(0);
         queue.set_writes(0);
         Arc::new(Self {
-            contents: Mutex::default(),
+            contents: Mutex::new(Contents {
+                partition: None,
+                waiting: VecDeque::new(),
+                is_closed: false,
+            }),
             actor: OnceLock::new(),
             queue: Arc::clone(queue),
         })
     }
 
     /// Attaches the actor and the loaded partition.
-    pub(super) fn attach(&self, actor: ActorRef<ActorMessage>, partition: PartitionShell) {
+    pub(super) fn attach(&self, actor: ActorRef<ActorMessage>, partition: S) {
         // Cannot fail, because a mailbox has only one actor.
         let _ = self.actor.set(actor);
         self.put_back(Box::new(partition));
@@ -78,16 +93,13 @@ impl Mailbox {
     /// Drops the partition and all queued messages, which closes their reply channels.
     pub(super) fn close(&self) {
         let closed = Contents {
+            partition: None,
+            waiting: VecDeque::new(),
             is_closed: true,
-            ..Contents::default()
         };
         let dropped = std::mem::replace(&mut *self.contents.lock(), closed);
         // Run the destructors outside the lock.
         drop(dropped);
-    }
-
-    pub(super) fn actor_id(&self) -> Option<ActorId> {
-        self.actor.get().map(|actor| actor.get_id())
     }
 
     /// Processes or queues a message. Returns `false` if the mailbox is closed.
@@ -96,27 +108,25 @@ impl Mailbox {
         if contents.is_closed {
             return false;
         }
-        let partition = contents.partition.take();
-        match partition {
-            Some(partition) if partition.can_process_inline(&message) => {
-                drop(contents);
-                self.process_inline(partition, message);
-            }
-            partition => {
-                contents.waiting.push_back(message);
-                self.queue.set_messages(contents.waiting.len());
-                drop(contents);
-                if let Some(partition) = partition {
-                    self.send_to_actor(ActorMessage::Work(partition));
-                }
-            }
+        let is_idle = contents.partition.is_some() && contents.waiting.is_empty();
+        let is_inline = |partition: &mut Box<S>| is_idle && partition.can_process_inline(&message);
+        if let Some(partition) = contents.partition.take_if(is_inline) {
+            drop(contents);
+            self.process_inline(partition, message);
+            return true;
+        }
+        contents.waiting.push_back(message);
+        self.queue.set_messages(contents.waiting.len());
+        drop(contents);
+        if is_idle {
+            self.send_to_actor(ActorMessage::Work);
         }
         true
     }
 
     /// Processes a message on the sender's thread. A panic is a bug in the partition, so it is
     /// forwarded to the actor and does not affect the sender.
-    fn process_inline(self: &Arc<Self>, mut partition: Box<PartitionShell>, message: PartitionMessage) {
+    fn process_inline(self: &Arc<Self>, mut partition: Box<S>, message: PartitionMessage) {
         let result = catch_unwind(AssertUnwindSafe(move || {
             partition.process(self, message);
             self.put_back(partition);
@@ -126,22 +136,25 @@ impl Mailbox {
         }
     }
 
-    /// Removes and returns all queued messages, in order.
-    pub(crate) fn take_waiting(&self) -> VecDeque<PartitionMessage> {
+    /// Removes and returns the partition and all queued messages, in order.
+    pub(super) fn take(&self) -> (Option<Box<S>>, VecDeque<PartitionMessage>) {
         let mut contents = self.contents.lock();
         self.queue.set_messages(0);
-        std::mem::take(&mut contents.waiting)
+        (contents.partition.take(), std::mem::take(&mut contents.waiting))
     }
 
-    /// Returns the partition to the mailbox, or hands it to the actor if messages have been queued.
-    pub(super) fn put_back(&self, partition: Box<PartitionShell>) {
+    /// Returns the partition to the mailbox, and wakes the actor if messages have been queued.
+    /// Drops the partition if the mailbox is closed.
+    pub(super) fn put_back(&self, partition: Box<S>) {
         let mut contents = self.contents.lock();
-        if contents.waiting.is_empty() && !contents.is_closed {
-            contents.partition = Some(partition);
+        if contents.is_closed {
             return;
         }
-        drop(contents);
-        self.send_to_actor(ActorMessage::Work(partition));
+        contents.partition = Some(partition);
+        if !contents.waiting.is_empty() {
+            drop(contents);
+            self.send_to_actor(ActorMessage::Work);
+        }
     }
 
     fn send_to_actor(&self, message: ActorMessage) {
@@ -149,11 +162,7 @@ impl Mailbox {
             .actor
             .get()
             .expect("the actor is attached before the partition");
-        // An error means that the actor has stopped, so the partition is dropped too.
+        // An error means that the actor has stopped, which closes the mailbox.
         let _ = actor.cast(message);
     }
 }
-
-#[cfg(test)]
-#[path = "mailbox_test.rs"]
-mod tests;

@@ -4,7 +4,8 @@
 
 use std::collections::VecDeque;
 use std::fmt::Display;
-use std::sync::Arc;
+
+use tokio::sync::oneshot;
 
 use crate::model::entry::{AgedOutcome, ResyncStep};
 use crate::model::hlc::WallTime;
@@ -12,14 +13,9 @@ use crate::model::partition::PartitionState;
 use crate::model::repair::{Repair, RowRepair};
 use crate::model::replication::retention::LogTruncation;
 use crate::model::vector::VersionVector;
-use crate::partition::engine::{Command, InFlight, PartitionEngine, Waiters};
-use crate::partition::message::MaintenanceReply;
-use crate::partition::recovery::BlockReason;
 use crate::ports::error_chain;
 use crate::ports::store::Store;
-use crate::storage::partition::{EntryBuilder, EntryError, check_join_space, join_rows, rows_changed};
-use crate::wire::raft::encode_applied;
-use crate::wire::snapshot::StoredJoin;
+use crate::storage::partition::{EntryBuilder, EntryError, check_join_space, rows_changed};
 
 /// An internal maintenance operation on a partition. Each operation gets its own entry and is never
 /// batched with other work.
@@ -56,6 +52,9 @@ impl Maintenance {
     }
 }
 
+/// Channel for the result of a maintenance operation.
+pub type MaintenanceReply = oneshot::Sender<Result<(), String>>;
+
 type MaintenanceRequest = (Maintenance, Option<MaintenanceReply>);
 
 /// Sends the result of a maintenance operation to its caller, if any.
@@ -72,7 +71,7 @@ pub(super) fn notify_done(done: Option<MaintenanceReply>, result: Result<(), Str
 pub(super) struct MaintenanceQueue {
     waiting: VecDeque<MaintenanceRequest>,
     /// Pending local repair, which needs no consensus.
-    repair: Option<MaintenanceRequest>,
+    pub(super) repair: Option<MaintenanceRequest>,
     /// Number of consecutive resync batches that this leader has staged.
     pub(super) staged: u32,
 }
@@ -113,7 +112,12 @@ impl MaintenanceQueue {
         None
     }
 
-    fn check(&self, next: &mut Maintenance, store: &dyn Store, state: &PartitionState) -> Result<(), String> {
+    pub(super) fn check(
+        &self,
+        next: &mut Maintenance,
+        store: &dyn Store,
+        state: &PartitionState,
+    ) -> Result<(), String> {
         let is_due = match next {
             Maintenance::Resync(ResyncStep::Stage { number, .. }) => *number == 0 || *number == self.staged,
             Maintenance::Resync(ResyncStep::Join) => self.staged > 0,
@@ -144,111 +148,8 @@ impl MaintenanceQueue {
     }
 }
 
-impl PartitionEngine {
-    /// Starts a pending repair, which is local to this node and needs no consensus. The repair is
-    /// deferred while an entry is in flight, because that entry could depend on the corrupt rows.
-    pub(super) fn next_repair(&mut self, now: WallTime) -> Option<Command> {
-        let closed_reason = self.closed_reason();
-        if closed_reason.is_none() && (self.blocked.is_some() || !self.is_idle()) {
-            return None;
-        }
-        let (mut repair, done) = self.maintenance.repair.take()?;
-        let store = self.context.database.store.as_ref();
-        let checked =
-            closed_reason.map_or_else(|| self.maintenance.check(&mut repair, store, &self.state), Err);
-        let built = checked.and_then(|()| {
-            let built = self.build(now, |_, builder| repair.add_to(builder, now));
-            built.map_err(|error| error_chain(&error))
-        });
-        match built {
-            Ok(built) => {
-                let waiting = Waiters {
-                    done,
-                    ..Waiters::default()
-                };
-                Some(self.write(InFlight::new(built, waiting)))
-            }
-            Err(reason) => {
-                notify_done(done, Err(reason));
-                None
-            }
-        }
-    }
-
-    /// Merges another region's rows into the partition, once a resync has received and staged all
-    /// of them. The merge takes multiple store writes.
-    pub(super) fn join(&mut self, mut entry: InFlight) -> Command {
-        // A join entry is never batched with other entries.
-        let applied = entry.committed.pop().map(|committed| {
-            let applied = encode_applied(&committed.applied).into();
-            // Requeue the entry. It is skipped if the join succeeds, and retried otherwise.
-            self.member().apply_queue.push_front(committed);
-            applied
-        });
-        self.joining = Some(entry.waiters);
-        self.begin_install();
-        let at = entry.built.entry.at;
-        let (store, partition) = (Arc::clone(&self.context.database.store), self.partition);
-        Command::Install(Box::new(move || {
-            join_rows(store.as_ref(), partition, &StoredJoin { at, applied })
-        }))
-    }
-
-    /// Marks the partition as unreadable while a snapshot or another region's rows are installed.
-    /// The partition stays unreadable until its state is reloaded afterward.
-    pub(super) fn begin_install(&mut self) {
-        self.blocked = Some(BlockReason::Installing);
-        self.context.partitions.mark_writing(self.partition);
-        self.publish_replica_status(false, self.is_synced);
-    }
-
-    /// Updates the resync state after a step has been written. Not used for the final join step,
-    /// which takes multiple writes.
-    pub(super) fn on_resync_step(&mut self, step: &ResyncStep) {
-        self.maintenance.staged = match step {
-            ResyncStep::Stage { number, .. } => number + 1,
-            _ => 0,
-        };
-        if *step == ResyncStep::StartEmpty {
-            self.publish_replica_status(self.is_complete, true);
-        }
-    }
-
-    /// Handles the result of installing a snapshot or joining another region's rows.
-    pub(super) fn on_installed(&mut self, result: Result<(), String>) {
-        let joining = self.joining.take();
-        if joining.is_none() {
-            // This node cannot determine whether the snapshot includes its outstanding proposal.
-            self.abandon_proposal(
-                "this node lost leadership of the partition and received a snapshot from the new leader",
-            );
-        }
-        // Reloading completes a partial install.
-        self.reload();
-        if let Err(reason) = &result {
-            tracing::error!(region = %self.context.identity.region, partition = %self.partition, %reason, "failed to install rows");
-        }
-        match joining {
-            Some(waiting) => {
-                match &result {
-                    Ok(()) => self.context.groups.mark_merged(self.partition),
-                    // Retry the committed entry after the store recovery delay instead of
-                    // immediately.
-                    Err(reason) if self.blocked.is_none() => self.wait_for_store(reason.clone(), false),
-                    Err(_) => {}
-                }
-                notify_done(waiting.done, result);
-            }
-            None => self.member().finish_install(result),
-        }
-        self.notify_left();
-    }
-}
-
 #[cfg(test)]
 mod tests {
-    use tokio::sync::oneshot;
-
     use super::*;
     use crate::model::ids::LogIndex;
     use crate::model::workspace::target_row;

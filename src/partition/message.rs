@@ -8,16 +8,16 @@ use crate::admission::Admission;
 use crate::model::change::EncodedCommit;
 use crate::model::consensus::Epoch;
 use crate::model::errors::RegionError;
+use crate::model::hlc::Hlc;
 use crate::model::idempotency::WriteResult;
 use crate::model::ids::{PartitionId, RegionId};
 use crate::model::raft::RaftIndex;
 use crate::model::replication::inbox::MissingRange;
 use crate::model::request::Transaction;
 use crate::model::vector::VersionVector;
-use crate::partition::maintenance::Maintenance;
-use crate::partition::replication::{AppliedSender, Leadership};
+use crate::partition::maintenance::{Maintenance, MaintenanceReply};
 use crate::ports::store::StoreError;
-use crate::raft::CommittedEntry;
+use crate::raft::{CommittedEntry, Group, RaftApplyError};
 use crate::storage::partition::SnapshotReceiver;
 use crate::wire::messages::RewindReason;
 
@@ -50,8 +50,18 @@ pub struct ReceivedSnapshot {
 /// effect.
 pub type DrainResult = Result<(), String>;
 
-/// Channel for the result of a maintenance operation.
-pub type MaintenanceReply = oneshot::Sender<Result<(), String>>;
+/// This node's leadership of the partition's Raft group.
+#[derive(Debug, Clone)]
+pub struct Leadership {
+    pub epoch: Epoch,
+    /// Exclusive lower bound for new timestamps. Previous leaders may have closed timestamps up to
+    /// this value.
+    pub floor: Hlc,
+    pub group: Group,
+}
+
+/// Channel that reports the result of applying committed entries.
+pub type AppliedSender = oneshot::Sender<Result<(), RaftApplyError>>;
 
 /// A queued transaction and its reply channel.
 pub struct PendingWrite {

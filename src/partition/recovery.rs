@@ -6,44 +6,36 @@ use std::sync::Arc;
 
 use tokio::sync::oneshot;
 
-use crate::context::NodeContext;
 use crate::model::digest::{Digest, RowHasher};
 use crate::model::ids::PartitionId;
 use crate::model::mutation::{self, Mutation};
 use crate::model::partition::PartitionState;
 use crate::model::replication::inbox::Inbox;
-use crate::partition::engine::PartitionEngine;
+use crate::partition::engine::{BlockReason, PartitionEngine};
 use crate::partition::group::read_replica;
 use crate::partition::maintenance::MaintenanceQueue;
 use crate::partition::message::DrainResult;
 use crate::partition::remote::still_missing;
 use crate::partition::replication::Replication;
+use crate::partition::services::EngineServices;
 use crate::ports::clock::Clock as _;
 use crate::ports::error_chain;
 use crate::storage::partition::{LoadError, load, read_digest};
 
-/// Reason that a partition does not accept writes.
-pub(super) enum BlockReason {
-    /// Stopped until the node restarts.
-    Stopped(String),
-    /// Waiting for the store to recover. The state is then reloaded, unless it is known to be
-    /// unchanged.
-    Store { reason: String, is_state_known: bool },
-    /// Installing a snapshot or another region's rows. The state is reloaded afterward.
-    Installing,
-}
-
 impl PartitionEngine {
     /// Loads the partition and publishes its state to the partition table.
-    pub(super) fn load(context: Arc<NodeContext>, partition: PartitionId) -> Result<Self, LoadError> {
+    pub(super) fn load(services: Arc<EngineServices>, partition: PartitionId) -> Result<Self, LoadError> {
+        let replication = services.membership.as_ref().map_or(Replication::Solo, |member| {
+            Replication::for_member(member.local, services.identity.boot_id, services.entropy.as_ref())
+        });
         let mut engine = Self {
             partition,
             state: PartitionState::new(partition),
             digest: Digest::default(),
             hasher: RowHasher::default(),
-            replication: Replication::new(&context),
+            replication,
             blocked: None,
-            inbox: Inbox::for_peers(context.peers.len()),
+            inbox: Inbox::for_peers(services.peer_region_count),
             lanes: BTreeMap::new(),
             reported_lost: BTreeMap::new(),
             pending: VecDeque::new(),
@@ -55,42 +47,43 @@ impl PartitionEngine {
             is_synced: false,
             dequeued_writes: 0,
             drain_waiters: Vec::new(),
-            context,
+            services,
         };
         engine.read()?;
-        let context = &engine.context;
+        let services = &engine.services;
         // Clear any pending commit left by a previous actor that failed.
-        context.health.on_commit_finished(partition, context.clock.tick());
+        services
+            .health
+            .on_commit_finished(partition, services.clock.tick());
         Ok(engine)
     }
 
     /// Loads and publishes the state, digest, usage and replica status.
     fn read(&mut self) -> Result<(), LoadError> {
-        let (context, partition) = (Arc::clone(&self.context), self.partition);
+        let (services, partition) = (Arc::clone(&self.services), self.partition);
         let loaded = load(
-            context.database.store.as_ref(),
+            services.database.store.as_ref(),
             partition,
             &self.hasher,
-            context.clock.now(),
+            services.clock.now(),
         )?;
         if loaded.replayed_entries > 0 {
             tracing::info!(
-                region = %context.identity.region, %partition, entries = loaded.replayed_entries,
+                region = %services.identity.region, %partition, entries = loaded.replayed_entries,
                 "replayed unapplied log entries"
             );
         }
-        let replica = read_replica(&context, partition)?;
+        let replica = read_replica(&services, partition)?;
         // Do this before publishing the state. Waiters use the configuration immediately, and
         // closed timestamps start after the published timestamps.
-        context.catalog_loader.refresh_partition(partition)?;
+        services.catalogs.on_loaded(partition, loaded.usage)?;
         if !mutation::is_on(Mutation::ForgetLastTimestamp) {
-            context.hybrid_clock.observe(loaded.state.last_hlc);
+            services.hybrid_clock.observe(loaded.state.last_hlc);
         }
-        context.quotas.usage.replace(partition, loaded.usage);
         (self.state, self.digest) = (loaded.state, loaded.digest);
         self.replication.on_state_reloaded(replica.applied);
         self.publish_state();
-        context.partitions.update(partition, |view| {
+        services.partitions.update(partition, |view| {
             view.write_failure = None;
             view.stopped = self.stop_reason();
             view.differs_from_leader = false;
@@ -101,7 +94,7 @@ impl PartitionEngine {
         self.publish_replica_status(replica.is_complete, replica.is_synced);
         // A write with an unknown outcome, possibly by a failed actor, may have added chunk
         // references.
-        context.chunks.new_references.request_rescan();
+        services.chunks.new_references.request_rescan();
         Ok(())
     }
 
@@ -120,10 +113,10 @@ impl PartitionEngine {
     }
 
     fn read_digest(&mut self) -> Result<(), LoadError> {
-        self.digest = read_digest(self.context.database.store.as_ref(), self.partition)?;
+        self.digest = read_digest(self.services.database.store.as_ref(), self.partition)?;
         self.replication.on_digest_reloaded();
         self.publish_state();
-        let partitions = &self.context.partitions;
+        let partitions = &self.services.partitions;
         partitions.update(self.partition, |view| view.write_failure = None);
         Ok(())
     }
@@ -143,19 +136,19 @@ impl PartitionEngine {
     fn finish_reload(&mut self, read: Result<(), LoadError>) {
         if let Err(error) = read {
             let error = error_chain(&error);
-            tracing::error!(region = %self.context.identity.region, partition = %self.partition, %error, "failed to reload the partition state");
+            tracing::error!(region = %self.services.identity.region, partition = %self.partition, %error, "failed to reload the partition state");
             return self.wait_for_store(error, false);
         }
         if !matches!(self.blocked, Some(BlockReason::Stopped(_))) {
             self.blocked = None;
         }
-        self.context.partitions.notify_subscribers(self.partition);
+        self.services.partitions.notify_subscribers(self.partition);
     }
 
     /// Rejects writes until the store recovers. Has no effect on a stopped partition.
     pub(super) fn wait_for_store(&mut self, reason: String, is_state_known: bool) {
         if !matches!(self.blocked, Some(BlockReason::Stopped(_))) {
-            self.context
+            self.services
                 .partitions
                 .update(self.partition, |view| view.write_failure = Some(reason.clone()));
             self.blocked = Some(BlockReason::Store {
@@ -169,8 +162,8 @@ impl PartitionEngine {
     /// unaffected (lesson 12).
     pub(super) fn stop(&mut self, reason: String) {
         if !matches!(self.blocked, Some(BlockReason::Stopped(_))) {
-            tracing::error!(region = %self.context.identity.region, partition = %self.partition, %reason, "partition stopped");
-            self.context
+            tracing::error!(region = %self.services.identity.region, partition = %self.partition, %reason, "partition stopped");
+            self.services
                 .partitions
                 .update(self.partition, |view| view.stopped = Some(reason.clone()));
             self.inbox.clear();
@@ -203,7 +196,7 @@ impl PartitionEngine {
         // Timestamps are also unknown for a committed entry that is not applied yet, for example
         // because the disk is full.
         let is_behind = self.replication.is_behind(false);
-        self.context.partitions.update(self.partition, |view| {
+        self.services.partitions.update(self.partition, |view| {
             // The digest already includes the outstanding proposal, but the rows do not.
             let root = if is_open { view.digest_root } else { root };
             view.update(&self.state, root);
@@ -213,8 +206,8 @@ impl PartitionEngine {
         });
         // The closed timestamp sent to other regions starts from the latest durable local
         // timestamp.
-        if let Some(timestamp) = self.state.timestamps.get(&self.context.identity.region) {
-            self.context.partitions.record_local_timestamp(*timestamp);
+        if let Some(timestamp) = self.state.timestamps.get(&self.services.identity.region) {
+            self.services.partitions.record_local_timestamp(*timestamp);
         }
     }
 

@@ -2,7 +2,8 @@
 
 use crate::model::errors::RegionError;
 use crate::model::workspace::ApplyError;
-use crate::partition::engine::{Command, InFlight, PartitionEngine, Waiters};
+use crate::partition::engine::PartitionEngine;
+use crate::partition::entry::{Command, InFlight, Waiters};
 use crate::partition::maintenance::notify_done;
 use crate::ports::clock::Clock as _;
 use crate::ports::error_chain;
@@ -31,7 +32,7 @@ impl PartitionEngine {
         if nothing_written {
             self.roll_back();
         } else {
-            tracing::error!(region = %self.context.identity.region, partition = %self.partition, %error, "a write failed");
+            tracing::error!(region = %self.services.identity.region, partition = %self.partition, %error, "a write failed");
             self.wait_for_store(error.to_string(), is_rejected);
         }
         for committed in entry.committed.into_iter().rev() {
@@ -59,7 +60,7 @@ impl PartitionEngine {
         let is_unreadable = matches!(error, EntryError::Apply(ApplyError::Source(_)));
         let rejection = if is_unreadable && self.replication.is_replicated() {
             // The node gives up its leadership, and the next leader can serve a retry.
-            self.context.health.on_unreadable(self.context.clock.tick());
+            self.services.health.on_unreadable(self.services.clock.tick());
             RegionError::unavailable(
                 "the partition leader cannot read its disk: nothing was changed; retry in a few \
                  seconds, when another node has taken over",
@@ -69,7 +70,7 @@ impl PartitionEngine {
         };
         self.reject(waiters, &rejection, reason, &text);
         if may_recover {
-            tracing::error!(region = %self.context.identity.region, partition = %self.partition, error = %text, "failed to read rows");
+            tracing::error!(region = %self.services.identity.region, partition = %self.partition, error = %text, "failed to read rows");
             self.wait_for_store(text, false);
         } else {
             self.stop(text);
@@ -100,9 +101,9 @@ impl PartitionEngine {
 
     /// Returns the error for a write that reaches a node other than the leader.
     pub(super) fn not_leader(&self) -> RegionError {
-        let leader = self.context.groups.leader(self.partition);
+        let leader = self.services.groups.leader(self.partition);
         RegionError::NotLeader {
-            leader: leader.filter(|leader| *leader != self.context.identity.node),
+            leader: leader.filter(|leader| *leader != self.services.identity.node),
         }
     }
 }

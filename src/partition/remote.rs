@@ -13,9 +13,8 @@ use crate::model::partition::{CommitRejection, PartitionState};
 use crate::model::replication::inbox::{MissingRange, OfferOutcome};
 use crate::model::tick::Tick;
 use crate::model::vector::{Dot, VersionVector};
-use crate::partition::engine::PartitionEngine;
+use crate::partition::engine::{BlockReason, PartitionEngine};
 use crate::partition::message::Origin;
-use crate::partition::recovery::BlockReason;
 use crate::telemetry::violations::Violation;
 use crate::wire::messages::RewindReason;
 
@@ -77,12 +76,12 @@ impl PartitionEngine {
         }
         let poison = |rejection: CommitRejection| (RewindReason::Poison, rejection.to_string());
         if let Err(drift) = check_time(now, offered.commit.latest_wall_time()) {
-            self.context
+            self.services
                 .violations
                 .record(Violation::FarFuture, &source, &drift);
             return Err((RewindReason::Clock, drift.to_string()));
         }
-        let (local, count) = (self.replica(), self.context.identity.partitions);
+        let (local, count) = (self.replica(), self.services.identity.partitions);
         let checked = self.state.check_remote(local, count, &offered.commit);
         checked.map_err(poison)?;
         let outcome = self.inbox.offer(&self.state.vector, offered, source, tick);
@@ -98,7 +97,7 @@ impl PartitionEngine {
     /// Notifies the sending region that its commit was rejected. If this node fetched the commit
     /// itself, the rejection is only logged.
     fn reject_commit(&self, origin: &Origin, reason: RewindReason, detail: &str) {
-        let (region, partition) = (self.context.identity.region, self.partition);
+        let (region, partition) = (self.services.identity.region, self.partition);
         match &origin.receipts {
             Some(receipts) => {
                 receipts.rewind(partition, self.state.vector.clone(), reason, detail.to_owned());
@@ -134,7 +133,7 @@ impl PartitionEngine {
                 // switch to a new one. Also, other nodes in the region may have applied and shipped
                 // committed entries that this node has yet to write. Neither case indicates data
                 // loss.
-                if self.context.local_replica.is_confirmed()
+                if self.services.local_replica.is_confirmed()
                     && !self.replication.is_behind(self.in_flight.is_some())
                 {
                     self.on_loss_reported(holder, Dot { replica, seq });
@@ -163,14 +162,14 @@ impl PartitionEngine {
         self.reported_lost.retain(|_, reported| !vector.covers(reported));
         let (partition, applied) = (self.partition, vector.get(&last.replica));
         if self.reported_lost.insert(holder, last).is_none() {
-            self.context.partitions.update(partition, |view| {
+            self.services.partitions.update(partition, |view| {
                 view.forked_from.insert(holder);
             });
             let detail = format!(
                 "the peer claims {last} in partition {partition}, but this region has only \
                  written up to {applied}"
             );
-            self.context
+            self.services
                 .violations
                 .record(Violation::NonexistentChanges, &holder, &detail);
         }
@@ -219,7 +218,7 @@ impl PartitionEngine {
     pub(super) fn publish_missing(&self, missing: Option<MissingRange>) {
         let state = self.pending_state();
         // Only the leader reports the group's missing changes.
-        let leads = self.context.groups.leads(self.partition);
+        let leads = self.services.groups.leads(self.partition);
         let missing = missing.filter(|missing| {
             let dot = Dot {
                 replica: missing.replica,
@@ -227,7 +226,7 @@ impl PartitionEngine {
             };
             leads && !state.vector.covers(&dot)
         });
-        self.context.partitions.update(self.partition, |view| {
+        self.services.partitions.update(self.partition, |view| {
             // Fetching a different range does not close the previously reported gap.
             let previous = view.missing.take().filter(|_| leads);
             view.missing = missing.or_else(|| still_missing(previous, state));
@@ -236,7 +235,7 @@ impl PartitionEngine {
 
     pub(super) fn publish_buffered_count(&self) {
         let held = self.inbox.len();
-        self.context
+        self.services
             .partitions
             .update(self.partition, |view| view.held_commits = held);
     }

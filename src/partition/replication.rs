@@ -13,31 +13,17 @@ use std::ops::ControlFlow;
 use bytes::Bytes;
 use tokio::sync::oneshot;
 
-use crate::context::NodeContext;
 use crate::model::consensus::{Epoch, MemberId, OpenProposal, ProposalId, Resolution, takes_effect};
 use crate::model::entry::{Entry, ResyncStep};
-use crate::model::hlc::Hlc;
 use crate::model::raft::RaftIndex;
-use crate::partition::engine::{Command, InFlight};
-use crate::partition::message::ReceivedSnapshot;
+use crate::partition::entry::{Command, InFlight};
+use crate::partition::message::{AppliedSender, Leadership, ReceivedSnapshot};
+use crate::ports::entropy::Entropy;
 use crate::ports::error_chain;
 use crate::ports::store::Durability;
-use crate::raft::{CommittedEntry, Group, RaftApplyError};
+use crate::raft::{CommittedEntry, RaftApplyError};
 use crate::wire::group::{Proposal, decode_entry, encode_entry};
 use crate::wire::raft::{StoredEntry, StoredPayload};
-
-/// This node's leadership of the partition's Raft group.
-#[derive(Debug, Clone)]
-pub struct Leadership {
-    pub epoch: Epoch,
-    /// Exclusive lower bound for new timestamps. Previous leaders may have closed timestamps up to
-    /// this value.
-    pub floor: Hlc,
-    pub group: Group,
-}
-
-/// Channel that reports the result of applying committed entries.
-pub type AppliedSender = oneshot::Sender<Result<(), RaftApplyError>>;
 
 /// Replication mode of a partition within its region.
 pub(super) enum Replication {
@@ -100,23 +86,16 @@ pub(super) struct Committed {
 }
 
 impl Replication {
-    pub(super) fn new(context: &NodeContext) -> Self {
-        let membership = context.membership.as_ref();
-        membership.map_or(Self::Solo, |membership| {
-            Self::for_member(membership.local, context)
-        })
-    }
-
-    pub(super) fn for_member(local_id: MemberId, context: &NodeContext) -> Self {
+    pub(super) fn for_member(local_id: MemberId, boot_id: u64, entropy: &dyn Entropy) -> Self {
         Self::Raft(Box::new(RaftMember {
             local_id,
-            boot_id: context.identity.boot_id,
+            boot_id,
             leadership: None,
             barrier: None,
             is_serving: false,
             // Start at a random number, because the log may contain proposals from a previous actor
             // in this process.
-            proposals: context.entropy.next_u64() / 2,
+            proposals: entropy.next_u64() / 2,
             pending_proposal: OpenProposal::default(),
             apply_queue: VecDeque::new(),
             applied_tx: None,

@@ -1,0 +1,3 @@
+//! Constructs each component from the handles that it uses.
+
+pub(super) mod partition;

@@ -1,0 +1,93 @@
+//! Connects partitions to the node's catalogs, which are derived from rows and restrict writes.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use crate::catalog::loader::CatalogLoader;
+use crate::catalog::namespaces::NamespaceCatalog;
+use crate::catalog::quotas::Quotas;
+use crate::model::ids::{PartitionCount, PartitionId};
+use crate::model::record::RecordId;
+use crate::model::usage::{NamespaceUsage, Quota, allowance};
+use crate::partition::message::PendingWrite;
+use crate::ports::store::Store;
+use crate::storage::partition::{EntryBuilder, EntryError, ReadError, outcome_bytes};
+
+/// Keeps cached system records and usage current, and enforces quotas on client writes.
+pub(crate) struct Catalogs {
+    pub(crate) loader: Arc<CatalogLoader>,
+    pub(crate) namespaces: Arc<NamespaceCatalog>,
+    pub(crate) quotas: Arc<Quotas>,
+    pub(crate) partition_count: PartitionCount,
+}
+
+impl Catalogs {
+    /// Replaces the system records and usage of a partition that was loaded from the store.
+    pub(super) fn on_loaded(&self, partition: PartitionId, usage: NamespaceUsage) -> Result<(), ReadError> {
+        self.loader.refresh_partition(partition)?;
+        self.quotas.usage.replace(partition, usage);
+        Ok(())
+    }
+
+    /// Updates the system records and usage that a written entry changed.
+    pub(super) fn on_written(&self, partition: PartitionId, records: &[RecordId], usage: NamespaceUsage) {
+        self.loader.refresh(records);
+        self.quotas.usage.update(partition, usage);
+    }
+
+    /// Prevents client writes from growing namespaces that have reached a quota. Remote commits are
+    /// exempt, because all regions must converge.
+    pub(super) fn enforce_quotas(&self, builder: &mut EntryBuilder<'_>, writes: &[PendingWrite]) {
+        for write in writes.iter().filter_map(|write| write.transaction.writes.first()) {
+            let exceeded = self.quotas.exhausted(&write.namespace);
+            if !exceeded.is_empty() {
+                builder.reject_growth(write.namespace.clone(), exceeded);
+            }
+            // The entry size limit bounds how much ordinary records can add to usage. It does not
+            // bound object data stored in chunks, so track those quotas within the entry.
+            if write.operation.record_type().has_chunks() {
+                for (holder, bytes) in self.namespaces.byte_quotas(&write.namespace) {
+                    let usage = self.quotas.usage.in_region(&holder);
+                    let quota = Quota {
+                        records: None,
+                        bytes: Some(bytes),
+                    };
+                    builder.track_quota(holder, usage, quota);
+                }
+            }
+        }
+    }
+
+    /// Rejects new idempotency keys for a namespace if its idempotency records on this node have
+    /// used up the space that the byte quota allows for them.
+    pub(super) fn limit_outcomes(
+        &self,
+        store: &dyn Store,
+        partition: PartitionId,
+        builder: &mut EntryBuilder<'_>,
+        writes: &[PendingWrite],
+    ) -> Result<(), EntryError> {
+        let keyed = writes
+            .iter()
+            .filter_map(|write| write.transaction.idempotency.as_ref());
+        let namespaces: BTreeSet<_> = keyed.map(|keyed| &keyed.scope.namespace).collect();
+        let partitions = self.partition_count;
+        for namespace in namespaces {
+            for (holder, quota_bytes) in self.namespaces.byte_quotas(namespace) {
+                let bytes_max = allowance(quota_bytes);
+                // A partition may always use an equal share of the allowance. Below that share, the
+                // totals of the other partitions need not be read.
+                if outcome_bytes(store, partition, &holder)? < bytes_max / u64::from(partitions.get()) {
+                    continue;
+                }
+                let tallies = partitions
+                    .ids()
+                    .map(|partition| outcome_bytes(store, partition, &holder));
+                if tallies.sum::<Result<u64, _>>()? >= bytes_max {
+                    builder.reject_outcomes(namespace.clone(), bytes_max);
+                }
+            }
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,94 @@
+//! Installs a Raft snapshot or another region's rows. An install takes multiple store writes, and
+//! blocks all other work of the partition.
+
+use std::sync::Arc;
+
+use crate::model::entry::ResyncStep;
+use crate::partition::engine::{BlockReason, PartitionEngine};
+use crate::partition::entry::{Command, InFlight};
+use crate::partition::maintenance::notify_done;
+use crate::storage::partition::join_rows;
+use crate::wire::raft::encode_applied;
+use crate::wire::snapshot::StoredJoin;
+
+impl PartitionEngine {
+    /// Returns the command to install a pending snapshot, if any. All other work is blocked during
+    /// the install.
+    pub(super) fn next_snapshot(&mut self) -> Option<Command> {
+        if self.blocked.is_some() || self.replication.has_left() {
+            return None;
+        }
+        let snapshot = self.replication.member()?.take_snapshot()?;
+        self.begin_install();
+        Some(Command::Install(Box::new(move || snapshot.receiver.finish())))
+    }
+
+    /// Merges another region's rows into the partition, once a resync has received and staged all
+    /// of them. The merge takes multiple store writes.
+    pub(super) fn join(&mut self, mut entry: InFlight) -> Command {
+        // A join entry is never batched with other entries.
+        let applied = entry.committed.pop().map(|committed| {
+            let applied = encode_applied(&committed.applied).into();
+            // Requeue the entry. It is skipped if the join succeeds, and retried otherwise.
+            self.member().apply_queue.push_front(committed);
+            applied
+        });
+        self.joining = Some(entry.waiters);
+        self.begin_install();
+        let at = entry.built.entry.at;
+        let (store, partition) = (Arc::clone(&self.services.database.store), self.partition);
+        Command::Install(Box::new(move || {
+            join_rows(store.as_ref(), partition, &StoredJoin { at, applied })
+        }))
+    }
+
+    /// Marks the partition as unreadable while a snapshot or another region's rows are installed.
+    /// The partition stays unreadable until its state is reloaded afterward.
+    pub(super) fn begin_install(&mut self) {
+        self.blocked = Some(BlockReason::Installing);
+        self.services.partitions.mark_writing(self.partition);
+        self.publish_replica_status(false, self.is_synced);
+    }
+
+    /// Updates the resync state after a step has been written. Not used for the final join step,
+    /// which takes multiple writes.
+    pub(super) fn on_resync_step(&mut self, step: &ResyncStep) {
+        self.maintenance.staged = match step {
+            ResyncStep::Stage { number, .. } => number + 1,
+            _ => 0,
+        };
+        if *step == ResyncStep::StartEmpty {
+            self.publish_replica_status(self.is_complete, true);
+        }
+    }
+
+    /// Handles the result of installing a snapshot or joining another region's rows.
+    pub(super) fn on_installed(&mut self, result: Result<(), String>) {
+        let joining = self.joining.take();
+        if joining.is_none() {
+            // This node cannot determine whether the snapshot includes its outstanding proposal.
+            self.abandon_proposal(
+                "this node lost leadership of the partition and received a snapshot from the new leader",
+            );
+        }
+        // Reloading completes a partial install.
+        self.reload();
+        if let Err(reason) = &result {
+            tracing::error!(region = %self.services.identity.region, partition = %self.partition, %reason, "failed to install rows");
+        }
+        match joining {
+            Some(waiting) => {
+                match &result {
+                    Ok(()) => self.services.groups.mark_merged(self.partition),
+                    // Retry the committed entry after the store recovery delay instead of
+                    // immediately.
+                    Err(reason) if self.blocked.is_none() => self.wait_for_store(reason.clone(), false),
+                    Err(_) => {}
+                }
+                notify_done(waiting.done, result);
+            }
+            None => self.member().finish_install(result),
+        }
+        self.notify_left();
+    }
+}

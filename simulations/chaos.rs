@@ -5,6 +5,7 @@ use std::time::Duration;
 use atoll::context::NodeContext;
 use atoll::model::ids::RegionId;
 use atoll::storage::FailedWrite;
+use atoll::supervision::INJECTED_PANIC;
 use axum::body::Body;
 use axum::http::Request;
 
@@ -12,7 +13,6 @@ use crate::dice::Dice;
 use crate::evidence::Moment;
 use crate::mix::{Faults, Isolation, Mix};
 use crate::world::World;
-use crate::world::breakdown::INJECTED_PANIC;
 use crate::world::network::{Path, Paths};
 use crate::world::site::Site;
 
@@ -324,7 +324,8 @@ impl Chaos {
             let context = world.context(site).filter(|_| !world.is_stopping(site));
             let Some(context) = context else { continue };
             check_repairs(world, site, &context);
-            if context.failures.restarts() > 0 {
+            let totals = context.workers.totals().remove("partitions/partition");
+            if totals.is_some_and(|totals| totals.restarts > 0) {
                 world.recorder().reached("partition restarted");
             }
             // A partition that failed too often is not restarted automatically, so restart the

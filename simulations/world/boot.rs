@@ -172,8 +172,7 @@ impl Boot {
     }
 
     fn publish(&self, assembly: &Assembly) {
-        let partitions = Arc::clone(assembly.partitions());
-        self.status.lock().components = Some((Arc::clone(assembly.context()), partitions));
+        self.status.lock().context = Some(Arc::clone(assembly.context()));
         self.log_event("is serving");
     }
 
@@ -207,7 +206,7 @@ impl Boot {
         supervisor: &Arc<Supervisor>,
     ) -> Result<Components, String> {
         self.log_event("is reloading its configuration");
-        self.status.lock().components = None;
+        self.status.lock().context = None;
         stop_gracefully(components.assembly).await;
         components
             .fence

@@ -7,7 +7,6 @@
 //! jumps from timer to timer.
 
 mod boot;
-pub mod breakdown;
 mod chunks;
 pub mod disk;
 mod gateway;
@@ -186,12 +185,11 @@ impl World {
 
     /// Returns a node's shared context, or `None` if the node is not serving.
     pub fn context(&self, site: Site) -> Option<Arc<NodeContext>> {
-        let context = |status: &ProcessStatus| Some(Arc::clone(&status.components.as_ref()?.0));
-        self.with_status(site, context).flatten()
+        self.with_status(site, |status| status.context.clone()).flatten()
     }
 
     pub fn is_serving(&self, site: Site) -> bool {
-        self.with_status(site, |status| status.components.is_some()) == Some(true)
+        self.with_status(site, |status| status.context.is_some()) == Some(true)
     }
 
     /// Returns the context of every member. The error identifies the first member that is not
@@ -208,12 +206,12 @@ impl World {
 
     /// Makes one of a node's partition actors panic, if the node is serving.
     pub fn inject_partition_panic(&self, site: Site, partition: u64) {
-        let partitions = |status: &ProcessStatus| Some(Arc::clone(&status.components.as_ref()?.1));
-        if let Some(partitions) = self.with_status(site, partitions).flatten() {
-            let index = usize::try_from(partition).unwrap_or_default() % partitions.len();
+        if let Some(context) = self.context(site) {
+            let index = partition % u64::from(context.identity.partitions.get());
             self.recorder()
                 .event(format_args!("injecting a panic into partition {index} on {site}"));
-            breakdown::inject_panic(&partitions[index], site.region);
+            let path = format!("partitions/partition/{index}");
+            context.workers.inject_panic(&path);
         }
     }
 

@@ -11,7 +11,6 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
 
 use super::boot::{Boot, PendingReplies};
-use super::breakdown::Partitions;
 use super::disk::{CrashedWrite, SimDisk};
 use super::gateway::Incoming;
 use super::network::Fabric;
@@ -60,8 +59,8 @@ pub enum ExitReason {
 
 /// The process state that is visible to the driver.
 pub struct ProcessStatus {
-    /// The node's context and partitions, or `None` if it is not serving.
-    pub components: Option<(Arc<NodeContext>, Partitions)>,
+    /// The node's context, or `None` if it is not serving.
+    pub context: Option<Arc<NodeContext>>,
     /// The active configuration.
     pub cluster: Arc<ClusterConfig>,
     /// Number of configuration reloads.
@@ -93,7 +92,7 @@ impl Process {
         let (stop, stopping) = oneshot::channel();
         let (reload, reloads) = mpsc::unbounded_channel();
         let status = Arc::new(Mutex::new(ProcessStatus {
-            components: None,
+            context: None,
             cluster: Arc::clone(&machine.cluster),
             reloads: 0,
             exit: None,

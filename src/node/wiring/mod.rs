@@ -1,3 +1,4 @@
-//! Constructs the components of each area and adds their activities to the supervision tree.
+//! Constructs each component from the handles that it uses.
 
-pub(super) mod net;
+pub(crate) mod net;
+pub(crate) mod partition;

@@ -14,7 +14,10 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use crate::maintenance::scrubber::{ScrubError, Scrubber};
+use crate::health::scrub::ScrubState;
+use crate::maintenance::error::ScanError;
+use crate::maintenance::repair::{describe_row_key, run_maintenance};
+use crate::maintenance::replicas::{ReplicaFinder, ReplicaSet};
 use crate::model::digest::LeafId;
 use crate::model::ids::{NodeId, PartitionId, RegionId};
 use crate::model::limits;
@@ -22,13 +25,15 @@ use crate::model::mutation::{self, Mutation};
 use crate::model::reconciliation::{Reconciliation, ReplicaRows, reconcile};
 use crate::model::repair::{RowRepair, UnresolvedDivergence};
 use crate::model::vector::VersionVector;
-use crate::partition::Maintenance;
-use crate::peers::fetch_rows::{fetch_differing_rows, fetch_digest};
+use crate::partition::{Maintenance, PartitionHandle};
+use crate::peers::fetch_rows::{RowFetcher, fetch_digest};
 use crate::ports::error_chain;
-use crate::ports::link::Connection;
 use crate::ports::store::{Family, Store};
+use crate::storage::Database;
 use crate::storage::partition::{ReadError, Scrub, rows_changed};
-use crate::wire::keys::row::RowKey;
+use crate::topology::group_table::GroupTable;
+use crate::topology::partition_table::PartitionTable;
+use crate::topology::peer_regions::PeerRegions;
 
 /// Time allowed for in-flight changes to arrive before the next step of a comparison.
 const SETTLE_DELAY: Duration = Duration::from_millis(500);
@@ -37,7 +42,7 @@ const SETTLE_DELAY: Duration = Duration::from_millis(500);
 const ADOPTED_ROWS_MAX: usize = 16;
 
 /// Identifies a replica in a comparison: a region, or a node within this region.
-pub(super) trait ComparisonId: Copy + Ord + Display + Send + Sync + 'static {
+trait ComparisonId: Copy + Ord + Display + Send + Sync + 'static {
     /// Whether the comparison is between regions. If so, the resulting row repairs apply to every
     /// node of this region.
     const IS_REGION: bool;
@@ -51,24 +56,6 @@ impl ComparisonId for NodeId {
     const IS_REGION: bool = false;
 }
 
-/// A currently connected replica of a partition.
-pub(super) struct PeerReplica<Id> {
-    id: Id,
-    pub(super) connection: Arc<dyn Connection>,
-    /// Whether the replica differed from the local one in the last comparison.
-    has_differed: bool,
-}
-
-/// The replicas of a partition that take part in a comparison. Where their rows differ, the
-/// majority decides which rows are correct.
-pub(super) struct ReplicaSet<Id> {
-    local: Id,
-    pub(super) others: Vec<PeerReplica<Id>>,
-    /// All other replicas, including unreachable ones.
-    expected: Vec<Id>,
-    trusted: Option<Id>,
-}
-
 /// The outcome of comparing a partition with other replicas.
 struct ComparisonOutcome<Id> {
     /// Replicas for which the comparison was conclusive.
@@ -79,97 +66,57 @@ struct ComparisonOutcome<Id> {
     undecided_rows: usize,
 }
 
-impl Scrubber {
-    /// Returns the partition's replicas on the nodes of this region.
-    pub(super) fn node_replicas(&self, partition: PartitionId) -> ReplicaSet<NodeId> {
-        let (context, local) = (&self.context, self.context.identity.node);
-        let groups = self.groups.as_deref();
-        let mut nodes = groups.map_or_else(Vec::new, |groups| groups.planned_voters(partition));
-        nodes.retain(|node| *node != local);
-        let differs = context
-            .partitions
-            .read(partition, |view| view.differs_from_leader);
-        let other = |node: &NodeId| {
-            Some(PeerReplica {
-                id: *node,
-                connection: groups?.connection(*node).ok()?,
-                has_differed: differs && context.groups.leader(partition) == Some(*node),
-            })
-        };
-        ReplicaSet {
-            local,
-            others: nodes.iter().filter_map(other).collect(),
-            expected: nodes,
-            trusted: None,
-        }
-    }
+/// Compares partitions with their other replicas and adopts the majority's rows.
+pub(crate) struct Comparer {
+    pub(crate) region: RegionId,
+    pub(crate) database: Database,
+    pub(crate) peers: Arc<PeerRegions>,
+    pub(crate) groups: Arc<GroupTable>,
+    pub(crate) partitions: Arc<PartitionTable>,
+    pub(crate) handles: Arc<[PartitionHandle]>,
+    pub(crate) scrub: Arc<ScrubState>,
+    pub(crate) replicas: Arc<ReplicaFinder>,
+    pub(crate) fetcher: RowFetcher,
+}
 
-    /// Returns the partition's replicas across regions, each represented by that region's leader.
-    pub(super) fn region_replicas(&self, partition: PartitionId) -> ReplicaSet<RegionId> {
-        let context = &self.context;
-        let others = context.peers.iter().filter_map(|peer| {
-            // Two nodes may claim leadership during a failover, but a region gets only one vote.
-            let mut leaders = peer
-                .links()
-                .iter()
-                .filter(|link| link.leads().contains(partition));
-            leaders.find_map(|link| {
-                Some(PeerReplica {
-                    id: link.peer().region,
-                    connection: link.outbound()?,
-                    has_differed: link.differing().contains(&partition),
-                })
-            })
-        });
-        let others = others.collect();
-        ReplicaSet {
-            local: context.identity.region,
-            others,
-            expected: context.peers.iter().map(|peer| peer.region()).collect(),
-            trusted: context.scrub.progress().trusted,
-        }
-    }
-
+impl Comparer {
     /// Compares a partition with its other replicas. Only the leader compares with other regions,
     /// because the outcome applies to all nodes of the region.
-    pub(super) async fn compare(&self, partition: PartitionId) -> Result<(), ScrubError> {
-        let context = &self.context;
-        if context.groups.holds(partition) {
+    pub(super) async fn compare(&self, partition: PartitionId) -> Result<(), ScanError> {
+        if self.groups.holds(partition) {
             let found = self
-                .compare_with(partition, &self.node_replicas(partition))
+                .compare_with(partition, &self.replicas.nodes(partition))
                 .await?;
-            context
-                .scrub
+            self.scrub
                 .progress()
                 .nodes_not_compared
                 .insert(partition, found.inconclusive);
             // Refresh `differs_from_leader` now. It is otherwise only updated by the next Raft
             // entry, which may never come.
-            if let Some(leader) = context.groups.leader(partition)
+            if let Some(leader) = self.groups.leader(partition)
                 && found.conclusive.contains(&leader)
             {
                 let differs = found.differing.contains(&leader);
-                let partitions = &context.partitions;
+                let partitions = &self.partitions;
                 partitions.update(partition, |view| view.differs_from_leader = differs);
             }
         } else {
-            context.scrub.progress().nodes_not_compared.remove(&partition);
+            self.scrub.progress().nodes_not_compared.remove(&partition);
         }
-        let links = || context.peers.links();
-        if !context.groups.leads(partition) {
+        let links = || self.peers.links();
+        if !self.groups.leads(partition) {
             // The leader reports differences between regions.
-            context.scrub.progress().undecided.remove(&partition);
-            context.scrub.progress().regions_not_compared.remove(&partition);
+            self.scrub.progress().undecided.remove(&partition);
+            self.scrub.progress().regions_not_compared.remove(&partition);
             for link in links() {
                 link.record_comparison(partition, true);
             }
             return Ok(());
         }
         let found = self
-            .compare_with(partition, &self.region_replicas(partition))
+            .compare_with(partition, &self.replicas.regions(partition))
             .await?;
-        context
-            .scrub
+        self.scrub
             .progress()
             .regions_not_compared
             .insert(partition, found.inconclusive);
@@ -183,8 +130,7 @@ impl Scrubber {
             rows: found.undecided_rows,
             regions: found.differing,
         };
-        context
-            .scrub
+        self.scrub
             .progress()
             .record_comparison(partition, &found.conclusive, undecided);
         Ok(())
@@ -194,7 +140,7 @@ impl Scrubber {
         &self,
         partition: PartitionId,
         replicas: &ReplicaSet<Id>,
-    ) -> Result<ComparisonOutcome<Id>, ScrubError> {
+    ) -> Result<ComparisonOutcome<Id>, ScanError> {
         let mut found = self.differing_leaves(partition, replicas, |_, _| true).await?;
         if found.values().any(|leaves| !leaves.is_empty()) {
             tokio::time::sleep(SETTLE_DELAY).await;
@@ -232,14 +178,14 @@ impl Scrubber {
         partition: PartitionId,
         replicas: &ReplicaSet<Id>,
         is_wanted: impl Fn(Id, LeafId) -> bool + Sync,
-    ) -> Result<BTreeMap<Id, BTreeSet<LeafId>>, ScrubError> {
+    ) -> Result<BTreeMap<Id, BTreeSet<LeafId>>, ScanError> {
         let mut found = BTreeMap::new();
         if replicas.others.is_empty() {
             return Ok(found);
         }
-        let store = Arc::clone(&self.context.database.store);
-        let read = move || Scrub::open(store.as_ref(), partition).map(|local| (local.vector, local.digest));
-        let (local, digest) = self.context.database.blocking.run(read).await??;
+        let read =
+            move |store: &dyn Store| Scrub::open(store, partition).map(|local| (local.vector, local.digest));
+        let (local, digest) = self.database.run(read).await??;
         for other in &replicas.others {
             let sums = digest.sums(|leaf| is_wanted(other.id, leaf));
             match fetch_digest(&other.connection, partition, sums, other.has_differed).await {
@@ -266,20 +212,24 @@ impl Scrubber {
         partition: PartitionId,
         replicas: &ReplicaSet<Id>,
         leaves: BTreeSet<LeafId>,
-    ) -> Result<Reconciliation<Id>, ScrubError> {
-        let (context, local, trusted) = (&self.context, replicas.local, replicas.trusted);
+    ) -> Result<Reconciliation<Id>, ScanError> {
+        let (local, trusted) = (replicas.local, replicas.trusted);
         let count = replicas.expected.len() + 1;
-        let generation = context.groups.replica_generation(partition);
-        let (store, wanted) = (Arc::clone(&context.database.store), leaves.clone());
-        let read = move || -> Result<_, ReadError> {
-            let local = Scrub::open(store.as_ref(), partition)?;
+        let generation = self.groups.replica_generation(partition);
+        let wanted = leaves.clone();
+        let read = move |store: &dyn Store| -> Result<_, ReadError> {
+            let local = Scrub::open(store, partition)?;
             let rows = local.rows_in(&wanted)?;
             Ok((local.vector, Arc::new(rows)))
         };
-        let (read_vector, rows) = context.database.blocking.run(read).await??;
+        let (read_vector, rows) = self.database.run(read).await??;
         let mut responses = Vec::new();
         for other in &replicas.others {
-            match fetch_differing_rows(context, &other.connection, partition, &leaves, &rows).await {
+            match self
+                .fetcher
+                .fetch_differing_rows(&other.connection, partition, &leaves, &rows)
+                .await
+            {
                 Ok((vector, rows)) => responses.push((other.id, vector, rows)),
                 Err(error) => {
                     let (peer, error) = (other.id, error_chain(&error));
@@ -289,20 +239,20 @@ impl Scrubber {
         }
         // Wait for in-flight changes to reach the local log, which identifies the rows to exclude.
         tokio::time::sleep(SETTLE_DELAY).await;
-        let (store, local_vector) = (Arc::clone(&context.database.store), read_vector.clone());
-        let compare = move || -> Result<Reconciliation<Id>, ReadError> {
+        let local_vector = read_vector.clone();
+        let compare = move |store: &dyn Store| -> Result<Reconciliation<Id>, ReadError> {
             let mut others = Vec::new();
             for (id, vector, rows) in responses {
-                if let Some(changed) = changed_between(store.as_ref(), partition, &local_vector, &vector)? {
+                if let Some(changed) = changed_between(store, partition, &local_vector, &vector)? {
                     others.push(ReplicaRows { id, rows, changed });
                 }
             }
             Ok(reconcile(local, &rows, &others, count, trusted))
         };
-        let mut found = context.database.blocking.run(compare).await??;
+        let mut found = self.database.run(compare).await??;
         // The result is invalid if the replica was being installed or replaced during the
         // comparison.
-        if generation.is_none() || context.groups.replica_generation(partition) != generation {
+        if generation.is_none() || self.groups.replica_generation(partition) != generation {
             return Ok(Reconciliation::default());
         }
         self.apply_reconciliation(partition, local, &mut found, &read_vector)
@@ -318,9 +268,9 @@ impl Scrubber {
         local: Id,
         found: &mut Reconciliation<Id>,
         read_vector: &VersionVector,
-    ) -> Result<(), ScrubError> {
+    ) -> Result<(), ScanError> {
         let wrong_rows = found.repairs.len();
-        if Id::IS_REGION && !self.context.groups.is_single_node() {
+        if Id::IS_REGION && !self.groups.is_single_node() {
             // Each row must fit in a Raft entry to reach the region's other nodes.
             let is_too_large = |repair: &mut RowRepair| {
                 let row = repair.row.as_ref();
@@ -349,10 +299,10 @@ impl Scrubber {
                 .extend(unwritten.iter().map(|row| row.key.clone()));
             let written = &found.repairs[..rows - unwritten.len()];
             replaced = self.read_back(written.to_vec()).await?;
-            self.context.scrub.progress().record_repaired(replaced);
+            self.scrub.progress().record_repaired(replaced);
             if replaced < written.len() {
                 // Either clients overwrote the rows concurrently, or the disk did not store them.
-                self.context.scrub.progress().suspect.insert(partition);
+                self.scrub.progress().suspect.insert(partition);
             }
         }
         if replaced < wrong_rows {
@@ -385,8 +335,8 @@ impl Scrubber {
                 true => Maintenance::Adopt(batch.to_vec(), read_vector.clone()),
                 false => Maintenance::AdoptLocally(batch.to_vec(), read_vector.clone()),
             };
-            if let Err(reason) = self.run_maintenance(partition, adopt).await {
-                let region = self.context.identity.region;
+            if let Err(reason) = run_maintenance(&self.handles, partition, adopt).await {
+                let region = self.region;
                 tracing::warn!(%region, %partition, %reason, "failed to replace rows; retrying shortly");
                 break;
             }
@@ -396,9 +346,8 @@ impl Scrubber {
     }
 
     /// Reads repaired rows back and returns how many have the expected value.
-    async fn read_back(&self, rows: Vec<RowRepair>) -> Result<usize, ScrubError> {
-        let store = Arc::clone(&self.context.database.store);
-        let read = move || -> Result<usize, ReadError> {
+    async fn read_back(&self, rows: Vec<RowRepair>) -> Result<usize, ScanError> {
+        let read = move |store: &dyn Store| -> Result<usize, ReadError> {
             let mut correct = 0;
             for RowRepair { key, row, .. } in rows {
                 let is_correct = store.get(Family::Rows, &key)? == row;
@@ -406,7 +355,7 @@ impl Scrubber {
             }
             Ok(correct)
         };
-        Ok(self.context.database.blocking.run(read).await??)
+        Ok(self.database.run(read).await??)
     }
 }
 
@@ -436,12 +385,4 @@ fn changed_between(
     Ok(forward
         .zip(backward)
         .map(|(forward, backward)| forward.into_iter().chain(backward).collect()))
-}
-
-/// Formats a row key as `namespace/key` for log messages.
-pub(super) fn describe_row_key(key: &[u8]) -> String {
-    RowKey::decode(key).map_or_else(
-        |_| "an undecodable key".to_owned(),
-        |key| format!("{}/{}", key.row.record.namespace, key.row.record.key.as_str()),
-    )
 }

@@ -10,15 +10,17 @@ use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::sync::oneshot;
+use tokio::time::Instant;
 
-use crate::context::NodeContext;
-use crate::model::ids::Namespace;
+use crate::catalog::namespaces::NamespaceCatalog;
+use crate::maintenance::error::ScanError;
+use crate::model::ids::{Namespace, RegionId};
 use crate::model::limits;
-use crate::model::tick::Tick;
 use crate::model::usage::allowance;
-use crate::ports::clock::Clock as _;
 use crate::ports::store::{Durability, Family, Store, StoreError, WriteSet};
+use crate::storage::Database;
+use crate::supervision::{Failure, Throttle};
+use crate::topology::partition_table::PartitionTable;
 use crate::wire::keys::conflict_log::ConflictLogKey;
 use crate::wire::namespace::namespace_of;
 use crate::wire::values::decode_conflict_log_entry;
@@ -26,9 +28,8 @@ use crate::wire::values::decode_conflict_log_entry;
 /// Minimum pause between conflict log scans when no quotas are configured. In that case only the
 /// number of entries is limited.
 const PAUSE_WITHOUT_QUOTAS: Duration = Duration::from_secs(30);
-/// Minimum ratio of the pause after a conflict log scan to the duration of that scan. Limits the
-/// CPU time spent on scanning.
-const PAUSE_FACTOR: u32 = 4;
+/// Limits conflict log scans to a fifth of one core.
+const THROTTLE: Throttle = Throttle::new(4);
 /// Minimum interval between two warnings about evicted entries.
 const WARNING_INTERVAL: Duration = Duration::from_secs(60);
 /// Maximum number of conflict log entries deleted in one write. Keeps the write small enough to be
@@ -36,68 +37,80 @@ const WARNING_INTERVAL: Duration = Duration::from_secs(60);
 const DELETIONS_PER_WRITE: usize = 256;
 
 /// Decides when the conflict log is scanned, and deletes the entries that are over a limit.
-#[derive(Debug, Default)]
-pub(super) struct ConflictLogTrimmer {
+#[derive(Clone)]
+pub(crate) struct ConflictLogTrimmer {
+    region: RegionId,
+    database: Database,
+    partitions: Arc<PartitionTable>,
+    namespaces: Arc<NamespaceCatalog>,
     /// Number of entries ever written, as of the last successful trim.
     written: Option<u64>,
-    next_scan: Tick,
-    next_warning: Tick,
+    next_scan: Instant,
+    next_warning: Instant,
 }
 
 impl ConflictLogTrimmer {
+    pub(crate) fn new(
+        region: RegionId,
+        database: Database,
+        partitions: Arc<PartitionTable>,
+        namespaces: Arc<NamespaceCatalog>,
+    ) -> Self {
+        Self {
+            region,
+            database,
+            partitions,
+            namespaces,
+            written: None,
+            next_scan: Instant::now(),
+            next_warning: Instant::now(),
+        }
+    }
+
     /// Trims the conflict log if it has new entries and enough time has passed since the last scan.
-    pub(super) async fn trim_if_due(&mut self, context: &Arc<NodeContext>) {
-        let (partitions, started) = (&context.partitions, context.clock.tick());
+    pub(super) async fn trim_if_due(&mut self) -> Result<(), Failure> {
+        let (partitions, started) = (&self.partitions, Instant::now());
         let counts = partitions
             .ids()
             .map(|id| partitions.read(id, |view| view.losing_versions_written));
         let written = Some(counts.sum());
         if self.written == written || started < self.next_scan {
-            return;
+            return Ok(());
         }
-        let region = context.identity.region;
-        match trim(context).await {
-            Ok(evicted) => {
-                self.written = written;
-                if evicted > 0 && started >= self.next_warning {
-                    self.next_warning = started.plus(WARNING_INTERVAL);
-                    tracing::warn!(%region, evicted, "evicted the oldest conflict log entries of namespaces that are over their limit");
-                }
-            }
-            Err(error) => tracing::warn!(%region, %error, "failed to trim the conflict log; retrying"),
-        }
-        let now = context.clock.tick();
-        let mut pause = now.duration_since(started) * PAUSE_FACTOR;
-        if context.namespaces.quotas().is_empty() {
+        let trimmed = self.trim().await;
+        let mut pause = THROTTLE.delay(started);
+        if self.namespaces.quotas().is_empty() {
             pause = pause.max(PAUSE_WITHOUT_QUOTAS);
         }
-        self.next_scan = now.plus(pause);
-    }
-}
-
-/// Deletes the conflict log entries that exceed a count or size limit, and returns how many were
-/// deleted.
-async fn trim(context: &Arc<NodeContext>) -> Result<usize, StoreError> {
-    let namespaces = Arc::clone(&context.namespaces);
-    let planning = context.database.run(move |store| {
-        let quota_of = |holder: &Namespace| namespaces.read(holder, |config| config.quota.bytes);
-        plan(store, limits::CONFLICT_LOG_ENTRIES_MAX, quota_of)
-    });
-    let evicted = planning.await.unwrap_or(Err(StoreError::Closed))?;
-    for keys in evicted.chunks(DELETIONS_PER_WRITE) {
-        let mut set = WriteSet::new();
-        for key in keys {
-            set.delete(Family::ConflictLog, key);
+        self.next_scan = Instant::now() + pause;
+        let evicted = trimmed.map_err(|error| error.into_failure("trim the conflict log"))?;
+        self.written = written;
+        if evicted > 0 && started >= self.next_warning {
+            self.next_warning = started + WARNING_INTERVAL;
+            tracing::warn!(region = %self.region, evicted, "evicted the oldest conflict log entries of namespaces that are over their limit");
         }
-        let (done, written) = oneshot::channel();
-        let completion = Box::new(move |result| drop(done.send(result)));
-        context
-            .database
-            .committer
-            .submit(set, Durability::Deferred, completion);
-        written.await.unwrap_or(Err(StoreError::Closed))?;
+        Ok(())
     }
-    Ok(evicted.len())
+
+    /// Deletes the conflict log entries that exceed a count or size limit, and returns how many
+    /// were deleted.
+    async fn trim(&self) -> Result<usize, ScanError> {
+        let namespaces = Arc::clone(&self.namespaces);
+        let planning = self.database.run(move |store| {
+            let quota_of = |holder: &Namespace| namespaces.read(holder, |config| config.quota.bytes);
+            plan(store, limits::CONFLICT_LOG_ENTRIES_MAX, quota_of)
+        });
+        let evicted = planning.await??;
+        for keys in evicted.chunks(DELETIONS_PER_WRITE) {
+            let mut set = WriteSet::new();
+            for key in keys {
+                set.delete(Family::ConflictLog, key);
+            }
+            let written = self.database.submit(set, Durability::Deferred);
+            written.await.unwrap_or(Err(StoreError::Closed))?;
+        }
+        Ok(evicted.len())
+    }
 }
 
 /// The conflict log usage and limits of one namespace or tenant.

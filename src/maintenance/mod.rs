@@ -1,13 +1,24 @@
-//! Periodic background work: truncating the partition logs and the conflict log ([`retention`]),
+//! Periodic background work: truncating the partition logs and the conflict log (`retention`),
 //! reclaiming space on a full disk (`reclaim`), scrubbing rows and comparing replicas (`scrubber`,
-//! `compare`), and monitoring the region's health ([`watch`]).
+//! `verify`, `compare`), and monitoring the region's health ([`watch`]).
 //!
 //! No request waits for this work. It must not modify rows directly: all changes go through the
 //! partitions.
 
 mod compare;
 mod conflict_log;
+mod error;
 pub(crate) mod reclaim;
-pub mod retention;
-pub(crate) mod scrubber;
+mod repair;
+mod replicas;
+mod retention;
+mod scrubber;
+mod verify;
 pub mod watch;
+
+pub(crate) use compare::Comparer;
+pub(crate) use conflict_log::ConflictLogTrimmer;
+pub(crate) use replicas::ReplicaFinder;
+pub(crate) use retention::Retention;
+pub(crate) use scrubber::Scrubber;
+pub(crate) use verify::Verifier;

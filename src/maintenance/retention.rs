@@ -5,16 +5,21 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use ractor::{Actor, ActorProcessingErr, ActorRef};
+use parking_lot::Mutex;
 
-use crate::context::NodeContext;
 use crate::maintenance::conflict_log::ConflictLogTrimmer;
+use crate::maintenance::error::ScanError;
 use crate::model::ids::PartitionId;
 use crate::model::replication::retention::{LogTruncation, TruncationPlanner, truncation_bytes_min};
 use crate::model::vector::VersionVector;
 use crate::partition::{Maintenance, PartitionHandle, PartitionMessage};
-use crate::ports::error_chain;
+use crate::ports::clock::ClusterClock;
+use crate::storage::Database;
 use crate::storage::partition::{ReadError, expired_outcomes, marks_from};
+use crate::supervision::{Activity, Failure, Next, Schedule, Spec, Supervisor, Worker};
+use crate::topology::identity::NodeIdentity;
+use crate::topology::partition_table::PartitionTable;
+use crate::topology::peer_regions::PeerRegions;
 
 /// Interval between retention passes.
 const INTERVAL: Duration = Duration::from_secs(1);
@@ -24,114 +29,156 @@ const TRUNCATE_TO_PERCENT: u64 = 90;
 /// Maximum number of entries scanned per log in one pass. The next pass continues with the rest.
 const ENTRIES_PER_PASS_MAX: u32 = 100_000;
 
-/// A message to the retention actor.
-#[derive(Debug)]
-pub enum RetentionMessage {
-    /// Runs one retention pass.
-    RunPass,
+/// The result of scanning one partition: an operation, or `None` if there is nothing to remove.
+type Plan = Result<Option<Maintenance>, ReadError>;
+
+/// Determines the log entries and idempotency records that partitions can remove.
+pub(crate) struct Retention {
+    pub(crate) identity: NodeIdentity,
+    pub(crate) clock: Arc<ClusterClock>,
+    pub(crate) database: Database,
+    pub(crate) peers: Arc<PeerRegions>,
+    pub(crate) partitions: Arc<PartitionTable>,
+    pub(crate) handles: Arc<[PartitionHandle]>,
+    /// Limit on the total size of the partition logs.
+    pub(crate) log_retention_bytes: u64,
 }
 
-/// Startup arguments for the retention actor.
-#[derive(Debug)]
-pub struct RetentionArguments {
-    pub context: Arc<NodeContext>,
-    /// Partition handles, indexed by partition ID.
-    pub partitions: Arc<[PartitionHandle]>,
+impl Retention {
+    pub(crate) fn start(self, conflict_log: ConflictLogTrimmer, supervisor: &Supervisor) {
+        let (retention, truncated) = (Arc::new(self), Arc::default());
+        let schedule = Schedule::every(INTERVAL).fixed_rate();
+        supervisor.spawn_worker(Spec::new("retention"), schedule, move || RetentionWorker {
+            retention: Arc::clone(&retention),
+            pass: 0,
+            conflict_log: conflict_log.clone(),
+            was_over_limit: false,
+            truncated: Arc::clone(&truncated),
+        });
+    }
+
+    /// Finds a batch of expired idempotency records, which the partition purges when it is idle.
+    fn plan_purge(&self, partition: PartitionId) -> Plan {
+        let expired = expired_outcomes(self.database.store.as_ref(), partition, self.clock.earlier_time())?;
+        Ok((!expired.is_empty()).then_some(Maintenance::PurgeOutcomes(expired)))
+    }
+
+    fn plan_truncation(&self, partition: PartitionId, pass: u32) -> Plan {
+        let view = self.partitions.view(partition);
+        let excess_bytes = self.excess_bytes(view.log_bytes);
+        let bytes_min = match excess_bytes {
+            0 => truncation_bytes_min(partition, self.identity.partitions, pass),
+            _ => 1,
+        };
+        // Skip logs that are too small to be worth truncating.
+        if view.log_bytes < bytes_min {
+            return Ok(None);
+        }
+        let watermarks: Vec<VersionVector> =
+            self.peers.iter().map(|peer| peer.watermark(partition)).collect();
+        let mut planner = TruncationPlanner::new(view.first_index, &watermarks, &view.vector, excess_bytes);
+        let mut scanned = 0;
+        marks_from(
+            self.database.store.as_ref(),
+            partition,
+            view.first_index,
+            |mark| {
+                scanned += 1;
+                // Never truncate entries that are not applied locally, even if all peers have them.
+                mark.index <= view.applied_index && scanned <= ENTRIES_PER_PASS_MAX && planner.consider(&mark)
+            },
+        )?;
+        Ok(planner
+            .finish()
+            .filter(|truncation| truncation.size_bytes >= bytes_min)
+            .map(Maintenance::TruncateLog))
+    }
+
+    /// Returns how many bytes to truncate from one partition's log when all logs together exceed
+    /// their size limit. Each partition contributes in proportion to the size of its log.
+    fn excess_bytes(&self, log_bytes: u64) -> u64 {
+        let (total, limit) = (self.partitions.log_bytes(), self.log_retention_bytes);
+        // The limit is inclusive.
+        if total <= limit {
+            return 0;
+        }
+        let target = u128::from(limit) * u128::from(TRUNCATE_TO_PERCENT) / 100;
+        let excess = u128::from(total).saturating_sub(target);
+        u64::try_from(excess * u128::from(log_bytes) / u128::from(total)).unwrap_or(u64::MAX)
+    }
 }
 
-/// Actor that runs periodic retention passes.
-#[derive(Debug)]
-pub struct RetentionActor;
-
-/// State of the retention actor.
-#[derive(Debug)]
-pub struct Retention {
-    context: Arc<NodeContext>,
-    partitions: Arc<[PartitionHandle]>,
+struct RetentionWorker {
+    retention: Arc<Retention>,
     pass: u32,
     conflict_log: ConflictLogTrimmer,
     was_over_limit: bool,
     /// Local changes that were truncated from each partition's log before all peers acknowledged
-    /// them.
-    truncated: BTreeMap<PartitionId, VersionVector>,
+    /// them. Survives restarts of the worker, because it is not stored on disk.
+    truncated: Arc<Mutex<BTreeMap<PartitionId, VersionVector>>>,
 }
 
-impl Actor for RetentionActor {
-    type Msg = RetentionMessage;
-    type State = Retention;
-    type Arguments = RetentionArguments;
-
-    async fn pre_start(
-        &self,
-        myself: ActorRef<RetentionMessage>,
-        arguments: RetentionArguments,
-    ) -> Result<Retention, ActorProcessingErr> {
-        drop(myself.send_interval(INTERVAL, || RetentionMessage::RunPass));
-        let RetentionArguments { context, partitions } = arguments;
-        Ok(Retention {
-            context,
-            partitions,
-            pass: 0,
-            conflict_log: ConflictLogTrimmer::default(),
-            was_over_limit: false,
-            truncated: BTreeMap::new(),
-        })
-    }
-
-    async fn handle(
-        &self,
-        _myself: ActorRef<RetentionMessage>,
-        message: RetentionMessage,
-        retention: &mut Retention,
-    ) -> Result<(), ActorProcessingErr> {
-        match message {
-            RetentionMessage::RunPass => retention.run_pass().await,
-        }
-        Ok(())
-    }
-}
-
-impl Retention {
-    async fn run_pass(&mut self) {
+impl Worker for RetentionWorker {
+    async fn run(&mut self, _: &Activity) -> Result<Next, Failure> {
         self.log_limit_transition();
-        let (context, pass) = (Arc::clone(&self.context), self.pass);
-        // Scans may block on disk I/O.
-        let plan = self.context.database.blocking.run(move || {
-            let ids = context.identity.partitions.ids();
-            ids.map(|partition| (partition, plan_truncation(&context, partition, pass)))
-                .collect::<Vec<_>>()
-        });
-        let Ok(planned) = plan.await else { return }; // The runtime is shutting down.
-        for (partition, truncation) in planned {
-            match truncation {
-                Ok(Some(truncation)) => {
-                    self.record_truncated(partition, &truncation);
-                    let truncation = PartitionMessage::Maintain(Maintenance::TruncateLog(truncation), None);
-                    self.partitions[usize::from(partition.0)].send(truncation);
+        let pass = self.pass;
+        self.pass = pass.wrapping_add(1);
+        let plan = move |retention: &Retention, partition| retention.plan_truncation(partition, pass);
+        let truncated = self.maintain("the log", plan).await;
+        self.flag_log_gaps();
+        let purged = self
+            .maintain("the idempotency records", Retention::plan_purge)
+            .await;
+        let trimmed = self.conflict_log.trim_if_due().await;
+        truncated.and(purged).and(trimmed).map(|()| Next::Scheduled)
+    }
+}
+
+impl RetentionWorker {
+    /// Runs `plan` for every partition on the blocking pool, and sends each partition its
+    /// operation. Returns the last error, which names `subject` as the scanned data.
+    async fn maintain(
+        &self,
+        subject: &str,
+        plan: impl Fn(&Retention, PartitionId) -> Plan + Send + 'static,
+    ) -> Result<(), Failure> {
+        let retention = Arc::clone(&self.retention);
+        let plan_all = move || -> Vec<(PartitionId, Plan)> {
+            let ids = retention.partitions.ids();
+            ids.map(|partition| (partition, plan(&retention, partition)))
+                .collect()
+        };
+        let plans = self.retention.database.blocking.run(plan_all).await?;
+        let mut result = Ok(());
+        for (partition, planned) in plans {
+            match planned {
+                Ok(Some(maintenance)) => {
+                    if let Maintenance::TruncateLog(truncation) = &maintenance {
+                        self.record_truncated(partition, truncation);
+                    }
+                    let message = PartitionMessage::Maintain(maintenance, None);
+                    self.retention.handles[usize::from(partition.0)].send(message);
                 }
                 Ok(None) => {}
                 Err(error) => {
-                    let error = error_chain(&error);
-                    tracing::error!(region = %self.context.identity.region, %partition, %error, "failed to scan the log for truncation");
+                    let action = format!("scan {subject} of partition {partition}");
+                    result = Err(ScanError::from(error).into_failure(action));
                 }
             }
         }
-        self.flag_log_gaps();
-        self.purge_expired_outcomes().await;
-        self.pass = self.pass.wrapping_add(1);
-        self.conflict_log.trim_if_due(&self.context).await;
+        result
     }
 
     /// Records the local changes that a truncation removes. Remote changes are ignored, because
     /// peers receive them from their origin regions.
-    fn record_truncated(&mut self, partition: PartitionId, truncation: &LogTruncation) {
-        let local_region = self.context.identity.region;
+    fn record_truncated(&self, partition: PartitionId, truncation: &LogTruncation) {
+        let local_region = self.retention.identity.region;
         let truncated = truncation
             .last_removed
             .iter()
             .filter(|dot| dot.replica.region == local_region);
-        let recorded = self.truncated.entry(partition).or_default();
-        recorded.merge(&truncated.collect());
+        let mut recorded = self.truncated.lock();
+        recorded.entry(partition).or_default().merge(&truncated.collect());
     }
 
     /// Flags the peers that need a resync because they are missing truncated changes.
@@ -139,59 +186,30 @@ impl Retention {
     /// The flag is set immediately, even for unreachable peers, and is cleared once a peer has
     /// obtained the changes elsewhere. The log shipper alone would not detect the gap until it
     /// tried to read the unsent entries.
-    fn flag_log_gaps(&mut self) {
-        let peers = &self.context.peers;
+    fn flag_log_gaps(&self) {
+        let (peers, mut truncated) = (&self.retention.peers, self.truncated.lock());
         for peer in peers.iter() {
             let is_acknowledged = |(partition, vector): (&PartitionId, &VersionVector)| {
                 peer.watermark(*partition).covers_all(vector)
             };
-            peer.set_log_gap(!self.truncated.iter().all(is_acknowledged));
+            peer.set_log_gap(!truncated.iter().all(is_acknowledged));
         }
-        self.truncated.retain(|partition, vector| {
+        truncated.retain(|partition, vector| {
             let mut peers = peers.iter();
             !peers.all(|peer| peer.watermark(*partition).covers_all(vector))
         });
-    }
-
-    /// Finds expired idempotency records and sends each partition a batch of them. The partition
-    /// purges the records when it is idle.
-    async fn purge_expired_outcomes(&self) {
-        let context = Arc::clone(&self.context);
-        let plan = self.context.database.blocking.run(move || {
-            let now = context.clock.earlier_time();
-            let ids = context.identity.partitions.ids();
-            ids.map(|partition| {
-                let expired = expired_outcomes(context.database.store.as_ref(), partition, now);
-                (partition, expired)
-            })
-            .collect::<Vec<_>>()
-        });
-        let Ok(planned) = plan.await else { return }; // The runtime is shutting down.
-        for (partition, expired) in planned {
-            match expired {
-                Ok(expired) if expired.is_empty() => {}
-                Ok(expired) => {
-                    let purge = PartitionMessage::Maintain(Maintenance::PurgeOutcomes(expired), None);
-                    self.partitions[usize::from(partition.0)].send(purge);
-                }
-                Err(error) => {
-                    let error = error_chain(&error);
-                    tracing::error!(region = %self.context.identity.region, %partition, %error, "failed to scan for expired idempotency outcomes");
-                }
-            }
-        }
     }
 
     /// Emits one message when the partition logs exceed their size limit, and another when they
     /// drop back within the limit.
     fn log_limit_transition(&mut self) {
         let (bytes, limit) = (
-            self.context.partitions.log_bytes(),
-            self.context.replication.log_retention_bytes,
+            self.retention.partitions.log_bytes(),
+            self.retention.log_retention_bytes,
         );
         let is_over = bytes > limit;
         if is_over != self.was_over_limit {
-            let region = self.context.identity.region;
+            let region = self.retention.identity.region;
             if is_over {
                 tracing::warn!(%region, bytes, limit, "the logs are over log_retention_bytes: truncating the oldest entries; peers \
                      that have not received them will need a resync");
@@ -201,57 +219,4 @@ impl Retention {
             self.was_over_limit = is_over;
         }
     }
-}
-
-fn plan_truncation(
-    context: &NodeContext,
-    partition: PartitionId,
-    pass: u32,
-) -> Result<Option<LogTruncation>, ReadError> {
-    let view = context.partitions.view(partition);
-    let excess_bytes = excess_bytes(context, view.log_bytes);
-    let bytes_min = match excess_bytes {
-        0 => truncation_bytes_min(partition, context.identity.partitions, pass),
-        _ => 1,
-    };
-    // Skip logs that are too small to be worth truncating.
-    if view.log_bytes < bytes_min {
-        return Ok(None);
-    }
-    let watermarks: Vec<VersionVector> = context
-        .peers
-        .iter()
-        .map(|peer| peer.watermark(partition))
-        .collect();
-    let mut planner = TruncationPlanner::new(view.first_index, &watermarks, &view.vector, excess_bytes);
-    let mut scanned = 0;
-    marks_from(
-        context.database.store.as_ref(),
-        partition,
-        view.first_index,
-        |mark| {
-            scanned += 1;
-            // Never truncate entries that are not applied locally, even if all peers have them.
-            mark.index <= view.applied_index && scanned <= ENTRIES_PER_PASS_MAX && planner.consider(&mark)
-        },
-    )?;
-    Ok(planner
-        .finish()
-        .filter(|truncation| truncation.size_bytes >= bytes_min))
-}
-
-/// Returns how many bytes to truncate from one partition's log when all logs together exceed their
-/// size limit. Each partition contributes in proportion to the size of its log.
-fn excess_bytes(context: &NodeContext, log_bytes: u64) -> u64 {
-    let (total, limit) = (
-        context.partitions.log_bytes(),
-        context.replication.log_retention_bytes,
-    );
-    // The limit is inclusive.
-    if total <= limit {
-        return 0;
-    }
-    let target = u128::from(limit) * u128::from(TRUNCATE_TO_PERCENT) / 100;
-    let excess = u128::from(total).saturating_sub(target);
-    u64::try_from(excess * u128::from(log_bytes) / u128::from(total)).unwrap_or(u64::MAX)
 }

@@ -4,11 +4,11 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::time::{MissedTickBehavior, interval};
+use tokio::time::Instant;
 
-use crate::context::NodeContext;
+use crate::health::checker::HealthChecker;
 use crate::model::ids::RegionId;
-use crate::ports::clock::Clock as _;
+use crate::supervision::{Activity, Failure, Next, Schedule, Spec, Supervisor, Worker};
 
 /// Minimum interval between health checks: a quarter of the shortest sensible timeout.
 const INTERVAL_MIN: Duration = Duration::from_millis(250);
@@ -16,7 +16,7 @@ const INTERVAL_MIN: Duration = Duration::from_millis(250);
 const INTERVAL_MAX: Duration = Duration::from_secs(1);
 /// Interval between replication lag samples. With one sample per second, a histogram count can be
 /// read as a number of seconds.
-const LAG_INTERVAL_MS: u64 = 1000;
+const LAG_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Receives this region's replication lag relative to each peer, once per second, for use in
 /// metrics. Implementations must not block.
@@ -35,22 +35,37 @@ impl LagObserver for IgnoreLag {
     fn lag_observed(&self, _: RegionId, _: u64) {}
 }
 
-/// Runs health checks and lag sampling until aborted.
-pub async fn watch(context: Arc<NodeContext>, observer: Arc<dyn LagObserver>) {
-    let heartbeat = context.replication.heartbeat_interval;
-    let mut ticker = interval(heartbeat.clamp(INTERVAL_MIN, INTERVAL_MAX));
-    // A burst of missed ticks would only observe the same state repeatedly.
-    ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let mut observed_at = context.clock.tick();
-    loop {
-        ticker.tick().await;
-        let report = context.health_checker.check();
-        let now = context.clock.tick();
-        if now.millis_since(observed_at) >= LAG_INTERVAL_MS {
-            observed_at = now;
+/// Starts the worker that checks health about once per `heartbeat` and samples the lag.
+pub(crate) fn start(
+    checker: Arc<HealthChecker>,
+    observer: Arc<dyn LagObserver>,
+    heartbeat: Duration,
+    supervisor: &Supervisor,
+) {
+    let interval = heartbeat.clamp(INTERVAL_MIN, INTERVAL_MAX);
+    let schedule = Schedule::every(interval).fixed_rate().first_after(Duration::ZERO);
+    supervisor.spawn_worker(Spec::new("monitor"), schedule, move || HealthWatch {
+        checker: Arc::clone(&checker),
+        observer: Arc::clone(&observer),
+        observed_at: Instant::now(),
+    });
+}
+
+struct HealthWatch {
+    checker: Arc<HealthChecker>,
+    observer: Arc<dyn LagObserver>,
+    observed_at: Instant,
+}
+
+impl Worker for HealthWatch {
+    async fn run(&mut self, _: &Activity) -> Result<Next, Failure> {
+        let report = self.checker.check();
+        if self.observed_at.elapsed() >= LAG_INTERVAL {
+            self.observed_at = Instant::now();
             for (peer, lag_ms) in report.lags {
-                observer.lag_observed(peer, lag_ms);
+                self.observer.lag_observed(peer, lag_ms);
             }
         }
+        Ok(Next::Scheduled)
     }
 }

@@ -16,19 +16,19 @@ use crate::config::ClusterConfig;
 use crate::context::{ContextParts, NodeContext, build_context};
 use crate::coordinator::configuration::{Configuration, ConfigurationView};
 use crate::coordinator::{LocalParts, LocalRegion, RenderMetrics};
-use crate::maintenance::reclaim::reclaim;
-use crate::maintenance::scrubber::Scrubber;
-use crate::maintenance::watch::{self, LagObserver};
+use crate::maintenance::reclaim;
+use crate::maintenance::watch::LagObserver;
 use crate::model::errors::RegionError;
-use crate::node::actors::{spawn_partitions, spawn_retention, spawn_shippers};
+use crate::node::actors::spawn_partitions;
 use crate::node::bootstrap::{Joined, join_region};
 use crate::node::groups::build_groups;
 use crate::node::peers::{peer_regions, stored_pauses};
 use crate::node::start_error::StartError;
+use crate::node::wiring;
 use crate::objects::Objects;
 use crate::partition::PartitionHandle;
+use crate::peers::Peers;
 use crate::peers::request_handler::PeerRequestHandler;
-use crate::peers::{PeerSet, Peers};
 use crate::ports::blocking::BlockingWork;
 use crate::ports::chunks::ChunkStore;
 use crate::ports::clock::{Clock, ClusterClock};
@@ -36,8 +36,6 @@ use crate::ports::entropy::Entropy;
 use crate::ports::link::{CredentialsFn, Network};
 use crate::ports::store::{Committer, Store};
 use crate::region::GroupTasks;
-use crate::replication::shipper::ShipperHandle;
-use crate::replication::{Links, Resyncer};
 use crate::storage::partition::{finish_drops, finish_installs};
 use crate::storage::{Database, Identity};
 use crate::supervision::Supervisor;
@@ -144,10 +142,6 @@ pub struct Assembly {
     groups: Option<GroupTasks>,
     root: ActorCell,
     maintenance: JoinHandle<()>,
-    watch: JoinHandle<()>,
-    resyncer: JoinHandle<()>,
-    reclaimer: JoinHandle<()>,
-    scrubber: JoinHandle<()>,
     /// Background maintenance of object data.
     objects: JoinHandle<()>,
     surface: ApiService,
@@ -167,8 +161,9 @@ impl Assembly {
         let joined = join_region(cluster, identity, &ports).await?;
         let context = Arc::new(load_context(cluster, identity, ports, &joined)?);
         let (root, partitions) = spawn_partitions(&context).await?;
-        let shippers = spawn_shippers(&context, &partitions, &root).await?;
-        spawn_retention(&context, &partitions, &root).await?;
+        let shippers =
+            wiring::replication::start_shippers(&context, &partitions, &subtrees.replication).await?;
+        wiring::maintenance::start_retention(&context, &partitions, &subtrees.maintenance);
 
         let groups = build_groups(cluster, &context, &partitions, new_incarnation)?;
         let region = Arc::new(LocalRegion::new(LocalParts {
@@ -193,15 +188,13 @@ impl Assembly {
             tasks = Some(GroupTasks::start(groups));
             groups.catch_up().await;
         }
-        connect_regions(&peers, &context, &partitions, shippers);
+        wiring::replication::connect_regions(&peers, &context, &partitions, shippers);
         let maintenance = tokio::spawn(Arc::clone(&region).run_background_tasks());
-        let resyncer = Resyncer::new(Arc::clone(&context), Arc::clone(&partitions), start_empty);
-        let watch = tokio::spawn(watch::watch(Arc::clone(&context), hooks.lag));
-        let resyncer = tokio::spawn(resyncer.run());
-        let reclaimer = tokio::spawn(reclaim(Arc::clone(&context)));
+        wiring::replication::resyncer(&context, &partitions, start_empty).start(&subtrees.maintenance);
+        wiring::maintenance::start_health_watch(&context, hooks.lag, &subtrees.health);
+        reclaim::start(context.database.clone(), &subtrees.maintenance);
         let interval = cluster.storage.scrub_interval;
-        let scrubber = Scrubber::new(Arc::clone(&context), Arc::clone(&partitions), groups, interval);
-        let scrubber = tokio::spawn(scrubber.run());
+        wiring::maintenance::scrubber(&context, &partitions, groups, interval).start(&subtrees.maintenance);
         let objects = tokio::spawn(objects.run_maintenance(interval, lifecycle::rules));
         Ok(Self {
             subtrees,
@@ -213,10 +206,6 @@ impl Assembly {
             groups: tasks,
             root,
             maintenance,
-            watch,
-            resyncer,
-            reclaimer,
-            scrubber,
             objects,
             surface: served,
         })
@@ -270,9 +259,6 @@ impl Assembly {
                 tracing::warn!(%node, partition = %partition.partition(), "the partition did not drain in time");
             }
         }
-        self.resyncer.abort();
-        self.reclaimer.abort();
-        self.scrubber.abort();
         self.objects.abort();
         self.subtrees.maintenance.stop().await;
         self.subtrees.objects.stop().await;
@@ -300,9 +286,6 @@ impl Assembly {
         self.subtrees.coordinator.stop().await;
         self.subtrees.health.stop().await;
         self.maintenance.abort();
-        self.watch.abort();
-        // A cancellation error is expected.
-        let _ = self.watch.await;
     }
 }
 
@@ -322,24 +305,6 @@ fn build_surface(
     settings.observer = observer;
     settings.tracer = Some(Arc::clone(&context.tracer));
     ApiService::new(Arc::clone(region), objects, settings)
-}
-
-fn connect_regions(
-    peers: &Peers,
-    context: &Arc<NodeContext>,
-    partitions: &Arc<[PartitionHandle]>,
-    shippers: Arc<[ShipperHandle]>,
-) {
-    let nodes = context.peers.links();
-    let links = Links {
-        context: Arc::clone(context),
-        partitions: Arc::clone(partitions),
-        shippers,
-    };
-    peers.connect_regions(PeerSet {
-        targets: nodes.map(|link| link.target().clone()).collect(),
-        service: Arc::new(links),
-    });
 }
 
 fn load_context(

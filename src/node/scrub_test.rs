@@ -1,4 +1,4 @@
-//! Tests that a scrub never reports an unreadable partition as healthy.
+//! Tests that a scrub never reports an unreadable partition as healthy, and survives restarts.
 
 use std::time::Duration;
 
@@ -35,4 +35,17 @@ async fn read_errors_are_reported_and_disk_errors_count_as_corruption() {
         let report = node.region().scrub();
         assert_eq!((report.unreadable.len(), report.corrupt.len()), (0, 0), "{error}");
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn restarted_scrubber_continues_its_round() {
+    let cluster = TestCluster::single_node().tables("[storage]\nscrub_interval_ms = 40000");
+    let node = cluster.start_isolated().await;
+    let context = node.context();
+    for _ in 0..3 {
+        assert!(context.scrub.progress().ended_at.is_none());
+        assert!(context.workers.inject_panic("maintenance/scrubber"));
+        tokio::time::sleep(Duration::from_secs(14)).await;
+    }
+    assert!(context.scrub.progress().ended_at.is_some());
 }

@@ -7,31 +7,26 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::time::timeout;
 
-use crate::context::NodeContext;
 use crate::model::digest::LeafId;
 use crate::model::hlc::{DriftError, check_time};
-use crate::model::ids::PartitionId;
+use crate::model::ids::{PartitionCount, PartitionId};
 use crate::model::limits;
 use crate::model::repair::{EncodedRows, RowSelection, RowsByHash, known_rows};
-use crate::model::vector::{Dot, VersionVector};
+use crate::model::vector::VersionVector;
 use crate::peers::error::ConnectionError;
 use crate::peers::service::HandlerError;
 use crate::peers::streams::{next, open, unexpected};
-use crate::ports::blocking::BlockingTaskError;
-use crate::ports::clock::Clock as _;
+use crate::ports::blocking::{BlockingTaskError, BlockingWork};
+use crate::ports::clock::{Clock as _, ClusterClock};
+use crate::ports::entropy::Entropy;
 use crate::ports::link::{Connection, Stream};
 use crate::ports::stall::detect_stall;
 use crate::storage::partition::{IncomingRows, PartitionPlacement, SnapshotError};
-use crate::telemetry::violations::Violation;
-use crate::topology::peer_node::PeerNode;
 use crate::wire::messages::Message;
 use crate::wire::snapshot::SnapshotId;
 
 /// Timeout for a digest request, and stall timeout for a row transfer.
 const TIMEOUT: Duration = Duration::from_millis(limits::RESYNC_TIMEOUT_MS);
-/// Polling interval while waiting for origin regions to confirm that they wrote the changes in the
-/// fetched rows.
-const CONFIRMATION_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Error from fetching rows or a digest.
 #[derive(Debug, thiserror::Error)]
@@ -46,8 +41,6 @@ pub(crate) enum FetchRowsError {
     Clock(#[from] DriftError),
     #[error("no data received for {} ms", limits::RESYNC_TIMEOUT_MS)]
     TimedOut,
-    #[error("the peer claims changes up to {0}, which the origin region has not written")]
-    Unconfirmed(Dot),
 }
 
 /// Compares a partition's digest with a peer's. `sums` contains the local checksum of each group of
@@ -94,84 +87,54 @@ fn response_error(response: Message) -> ConnectionError {
     }
 }
 
-/// Fetches a peer's version vector and its rows in the given digest leaves. Only rows that differ
-/// from the local rows are transferred.
-pub(crate) async fn fetch_differing_rows(
-    context: &NodeContext,
-    connection: &Arc<dyn Connection>,
-    partition: PartitionId,
-    leaves: &BTreeSet<LeafId>,
-    local: &Arc<EncodedRows>,
-) -> Result<(VersionVector, EncodedRows), FetchRowsError> {
-    let local = Arc::clone(local);
-    let known = context.database.blocking.run(move || known_rows(&local)).await?;
-    let wanted = RowSelection {
-        leaves: leaves.clone(),
-        known: known.keys().copied().collect(),
-    };
-    let mut fetch = RowFetch::start(context, connection, partition, wanted, Some(known)).await?;
-    while fetch.next(context).await?.is_some() {}
-    let incoming = fetch.incoming.expect("the validator is only removed on error");
-    Ok(incoming.into_compared())
+/// Starts row transfers from peers.
+pub(crate) struct RowFetcher {
+    pub(crate) clock: Arc<ClusterClock>,
+    pub(crate) entropy: Arc<dyn Entropy>,
+    pub(crate) blocking: BlockingWork,
+    pub(crate) partition_count: PartitionCount,
 }
 
-/// Waits until each reachable origin region confirms that it wrote the changes in `vector`. The
-/// confirmation may arrive after the rows.
-///
-/// Changes covered by a version vector count as applied, so accepting a false claim would discard
-/// the real changes when they arrive later (decision 0034).
-pub(crate) async fn wait_for_origin_confirmation(
-    context: &NodeContext,
-    source: PeerNode,
-    partition: PartitionId,
-    vector: &VersionVector,
-) -> Result<(), FetchRowsError> {
-    let is_unconfirmed = |last: &Dot| {
-        let confirmed_seq = context.local_replica.origin_seq(&last.replica, partition);
-        confirmed_seq.is_some_and(|confirmed_seq| confirmed_seq < last.seq)
-    };
-    let started = context.clock.tick();
-    loop {
-        let unconfirmed = vector.iter().find(is_unconfirmed);
-        let Some(unconfirmed) = unconfirmed else {
-            return Ok(());
-        };
-        if context.clock.tick().millis_since(started) >= limits::RESYNC_TIMEOUT_MS {
-            let error = FetchRowsError::Unconfirmed(unconfirmed);
-            context
-                .violations
-                .record(Violation::NonexistentChanges, &source, &error);
-            return Err(error);
-        }
-        tokio::time::sleep(CONFIRMATION_POLL_INTERVAL).await;
-    }
-}
-
-/// An in-progress transfer of rows from a peer.
-pub(crate) struct RowFetch {
-    stream: Stream,
-    /// Validator for the received rows. `None` after an error.
-    incoming: Option<Box<IncomingRows>>,
-}
-
-impl RowFetch {
-    /// Requests all rows of a partition from its leader in another region.
-    pub(crate) async fn request_all(
-        context: &NodeContext,
+impl RowFetcher {
+    /// Fetches a peer's version vector and its rows in the given digest leaves. Only rows that
+    /// differ from the local rows are transferred.
+    pub(crate) async fn fetch_differing_rows(
+        &self,
         connection: &Arc<dyn Connection>,
         partition: PartitionId,
-    ) -> Result<Self, FetchRowsError> {
-        Self::start(context, connection, partition, RowSelection::default(), None).await
+        leaves: &BTreeSet<LeafId>,
+        local: &Arc<EncodedRows>,
+    ) -> Result<(VersionVector, EncodedRows), FetchRowsError> {
+        let local = Arc::clone(local);
+        let known = self.blocking.run(move || known_rows(&local)).await?;
+        let wanted = RowSelection {
+            leaves: leaves.clone(),
+            known: known.keys().copied().collect(),
+        };
+        let mut fetch = self.start(connection, partition, wanted, Some(known)).await?;
+        while fetch.next().await?.is_some() {}
+        let incoming = fetch.incoming.expect("the validator is only removed on error");
+        Ok(incoming.into_compared())
+    }
+
+    /// Requests all rows of a partition from its leader in another region.
+    pub(crate) async fn request_all(
+        &self,
+        connection: &Arc<dyn Connection>,
+        partition: PartitionId,
+    ) -> Result<RowFetch<'_>, FetchRowsError> {
+        self.start(connection, partition, RowSelection::default(), None)
+            .await
     }
 
     async fn start(
-        context: &NodeContext,
+        &self,
         connection: &Arc<dyn Connection>,
         partition: PartitionId,
         wanted: RowSelection,
         compared: Option<RowsByHash>,
-    ) -> Result<Self, FetchRowsError> {
-        let snapshot = SnapshotId(context.entropy.next_u64());
+    ) -> Result<RowFetch<'_>, FetchRowsError> {
+        let snapshot = SnapshotId(self.entropy.next_u64());
         let request = Message::GetRows {
             partition,
             snapshot,
@@ -179,22 +142,33 @@ impl RowFetch {
         };
         let place = PartitionPlacement {
             partition,
-            count: context.identity.partitions,
+            count: self.partition_count,
         };
         let stall_timeout = match compared {
             // The peer scans the whole partition even if only a few rows match.
             Some(_) => Duration::from_millis(limits::REPAIR_TIMEOUT_MS),
             None => TIMEOUT,
         };
-        Ok(Self {
+        Ok(RowFetch {
+            fetcher: self,
             stream: detect_stall(open(connection.as_ref(), &request).await?, stall_timeout),
             incoming: Some(Box::new(IncomingRows::new(place, snapshot, compared))),
         })
     }
+}
 
+/// An in-progress transfer of rows from a peer.
+pub(crate) struct RowFetch<'a> {
+    fetcher: &'a RowFetcher,
+    stream: Stream,
+    /// Validator for the received rows. `None` after an error.
+    incoming: Option<Box<IncomingRows>>,
+}
+
+impl RowFetch<'_> {
     /// Returns the next chunk, or `None` after the last. Together, the chunks form a consistent
     /// snapshot.
-    pub(crate) async fn next(&mut self, context: &NodeContext) -> Result<Option<Bytes>, FetchRowsError> {
+    pub(crate) async fn next(&mut self) -> Result<Option<Bytes>, FetchRowsError> {
         let Some(mut incoming) = self.incoming.take_if(|incoming| !incoming.is_complete()) else {
             return Ok(None);
         };
@@ -208,9 +182,9 @@ impl RowFetch {
             let result = incoming.receive(&bytes);
             (incoming, result)
         };
-        let (incoming, result) = context.database.blocking.run(validate).await?;
+        let (incoming, result) = self.fetcher.blocking.run(validate).await?;
         result?;
-        check_time(context.clock.now(), incoming.latest_time())?;
+        check_time(self.fetcher.clock.now(), incoming.latest_time())?;
         self.incoming = Some(incoming);
         Ok(Some(chunk))
     }

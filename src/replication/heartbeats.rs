@@ -2,6 +2,7 @@
 //! closed timestamp and the partitions it leads.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::convert::Infallible;
 use std::sync::Arc;
 
 use crate::model::coverage::CoverageReport;
@@ -12,19 +13,32 @@ use crate::model::replication::leadership::{LeadershipClaim, LossDetector};
 use crate::model::replication::stall::{StallDetector, Totals};
 use crate::model::tick::Tick;
 use crate::model::vector::{Dot, VersionVector};
-use crate::partition::PartitionMessage;
-use crate::peers::streams::check_partitions_exist;
-use crate::ports::clock::Clock as _;
+use crate::partition::{PartitionHandle, PartitionMessage};
+use crate::peers::error::ConnectionError;
+use crate::peers::streams::{check_partitions_exist, next, unexpected};
+use crate::ports::clock::{Clock as _, ClusterClock};
+use crate::ports::link::Stream;
 use crate::replication::leading;
-use crate::replication::links::{Links, Peer};
-use crate::replication::shipper::ShipperMessage;
+use crate::replication::shipper::{ShipperHandle, ShipperMessage};
+use crate::topology::group_table::GroupTable;
+use crate::topology::identity::NodeIdentity;
+use crate::topology::link::Link;
+use crate::topology::local_replica::LocalReplica;
+use crate::topology::partition_table::PartitionTable;
 use crate::topology::peer_region::PeerRegion;
+use crate::topology::peer_regions::PeerRegions;
 use crate::wire::codec::DecodeError;
-use crate::wire::messages::{Heartbeat, Ping};
+use crate::wire::messages::{Heartbeat, Message, Ping};
+
+/// A node in another region.
+pub(crate) struct Peer {
+    pub(super) region: Arc<PeerRegion>,
+    pub(crate) link: Arc<Link>,
+}
 
 /// State accumulated from a peer's heartbeats on one connection.
 #[derive(Default)]
-pub(super) struct ReportedState {
+struct ReportedState {
     vectors: BTreeMap<PartitionId, VersionVector>,
     /// Partitions that the peer leads. `None` before its first heartbeat.
     leads: Option<Arc<LeadershipClaim>>,
@@ -34,36 +48,51 @@ pub(super) struct ReportedState {
     losses: LossDetector,
 }
 
-impl ReportedState {
-    /// Creates the empty state for a connection established at `now`.
-    pub(super) fn new(now: Tick) -> Self {
-        Self {
-            connected_at: now,
-            ..Self::default()
+/// Processes the control streams of inbound connections.
+pub(crate) struct HeartbeatReceiver {
+    pub(crate) identity: NodeIdentity,
+    pub(crate) clock: Arc<ClusterClock>,
+    pub(crate) local_replica: Arc<LocalReplica>,
+    pub(crate) peers: Arc<PeerRegions>,
+    pub(crate) groups: Arc<GroupTable>,
+    pub(crate) partitions: Arc<PartitionTable>,
+    pub(crate) handles: Arc<[PartitionHandle]>,
+    pub(crate) shippers: Arc<[ShipperHandle]>,
+}
+
+impl HeartbeatReceiver {
+    /// Sends the local version vectors, then processes heartbeats until the stream fails.
+    pub(super) async fn receive(
+        &self,
+        peer: &Peer,
+        control: &mut Stream,
+    ) -> Result<Infallible, ConnectionError> {
+        // A ping from an earlier connection may date from a previous boot.
+        peer.link.set_last_ping(None);
+        let applied = Message::Acknowledge(self.partitions.vectors());
+        control.sender.send(applied.encode()).await?;
+        let mut reported = ReportedState {
+            connected_at: self.clock.tick(),
+            ..ReportedState::default()
+        };
+        loop {
+            match next(control.receiver.as_mut(), "a heartbeat").await? {
+                Message::Heartbeat(heartbeat) => self.on_heartbeat(peer, heartbeat, &mut reported)?,
+                Message::Digests { sums } => self.compare_digests(peer, &sums, &reported)?,
+                other => return Err(unexpected(&other, "a heartbeat")),
+            }
         }
     }
 
-    /// Returns the peer's last reported version vector for `partition`.
-    pub(super) fn vector(&self, partition: PartitionId) -> Option<&VersionVector> {
-        self.vectors.get(&partition)
-    }
-
-    #[cfg(test)]
-    pub(super) fn set_vector(&mut self, partition: PartitionId, vector: VersionVector) {
-        self.vectors.insert(partition, vector);
-    }
-}
-
-impl Links {
     /// Handles a heartbeat from a node in another region.
-    pub(super) fn on_heartbeat(
+    fn on_heartbeat(
         &self,
         peer: &Peer,
         mut heartbeat: Heartbeat,
         reported: &mut ReportedState,
     ) -> Result<(), DecodeError> {
         peer.link
-            .record_clock_sample(heartbeat.sent_at, self.context.clock.tick());
+            .record_clock_sample(heartbeat.sent_at, self.clock.tick());
         let vectors = std::mem::take(&mut heartbeat.vectors);
         let partitions = vectors.iter().map(|(partition, _)| *partition);
         let partitions = partitions.chain(
@@ -72,7 +101,7 @@ impl Links {
                 .iter()
                 .flat_map(LeadershipClaim::listed_partitions),
         );
-        check_partitions_exist("a heartbeat", partitions, self.context.identity.partitions)?;
+        check_partitions_exist("a heartbeat", partitions, self.identity.partitions)?;
         let has_leads = heartbeat.leads.is_some();
         if let Some(leads) = heartbeat.leads.take() {
             reported.leads = Some(Arc::new(leads));
@@ -83,16 +112,16 @@ impl Links {
         };
         peer.region.on_vectors(
             &peer.link,
-            self.context.clock.tick(),
-            self.context.peers.timeout_ms(),
-            &self.context.partitions,
+            self.clock.tick(),
+            self.peers.timeout_ms(),
+            &self.partitions,
             vectors.iter().map(|(partition, vector)| (*partition, vector)),
         );
         peer.link.set_incarnation(heartbeat.incarnation);
         // Update the link before notifying the shipper, which reads it.
         let has_moved = peer.link.set_leads(Arc::clone(&leads));
         let node = peer.link.peer();
-        if let Some(shipper) = self.shipper(&node) {
+        if let Some(shipper) = self.shippers.iter().find(|shipper| shipper.peer() == node) {
             shipper.send(ShipperMessage::PeerAdvanced(vectors.clone()));
         }
         if has_moved {
@@ -101,13 +130,51 @@ impl Links {
         reported.vectors.extend(vectors);
         if has_leads {
             let empty = VersionVector::new();
-            let led = self.context.partitions.ids().filter(|id| leads.contains(*id));
-            let led = led.map(|partition| (partition, reported.vector(partition).unwrap_or(&empty)));
+            let led = self.partitions.ids().filter(|id| leads.contains(*id));
+            let led = led.map(|partition| (partition, reported.vectors.get(&partition).unwrap_or(&empty)));
             peer.region.on_leader_vectors(led);
         }
         peer.link.set_last_ping(Some(heartbeat.ping));
         self.record_closed_timestamp(&peer.region, &leads, heartbeat, reported);
         self.catch_up_through(&peer.region, reported);
+        Ok(())
+    }
+
+    /// Detects divergence by comparing a peer's digests with the local digests.
+    /// `maintenance/compare.rs` then finds and repairs the differing rows.
+    ///
+    /// Digests are comparable only at equal version vectors. A node sends its digests right after a
+    /// heartbeat with all its version vectors, both taken from the same read of its partitions.
+    /// Under load the vectors are rarely equal, so the comparison is skipped and the previous
+    /// result stands.
+    fn compare_digests(
+        &self,
+        peer: &Peer,
+        sums: &[(PartitionId, u64)],
+        reported: &ReportedState,
+    ) -> Result<(), DecodeError> {
+        let partitions = sums.iter().map(|(partition, _)| *partition);
+        check_partitions_exist("digests", partitions, self.identity.partitions)?;
+        let (groups, leads) = (&self.groups, peer.link.leads());
+        for (partition, remote) in sums {
+            // Followers are compared with their leader within each region.
+            if !groups.leads(*partition) || !leads.contains(*partition) {
+                continue;
+            }
+            let Some(vector) = reported.vectors.get(partition) else {
+                continue;
+            };
+            let local = self.partitions.read(*partition, |view| {
+                (view.vector == *vector).then(|| view.digest_root.short())
+            });
+            let Some(local) = local else { continue };
+            let is_equal = local == *remote;
+            if peer.link.record_comparison(*partition, is_equal) && !is_equal {
+                let (region, node) = (self.identity.region, peer.link.peer());
+                tracing::error!(local = %region, peer = %node.region, node = %node.node, %partition, "data has diverged: partition digests differ at equal version vectors; \
+                     comparing the rows");
+            }
+        }
         Ok(())
     }
 
@@ -145,13 +212,13 @@ impl Links {
     ) {
         // The peer's list may contain duplicates.
         let busy: BTreeSet<PartitionId> = heartbeat.busy.into_iter().collect();
-        let is_ours = |ping: &Ping| ping.boot_id == self.context.identity.boot_id;
+        let is_ours = |ping: &Ping| ping.boot_id == self.identity.boot_id;
         let after = heartbeat
             .echo
             .filter(is_ours)
             .map(|ping| Tick::from_micros(ping.tick));
         let region = peer.region();
-        for partition in self.context.partitions.ids() {
+        for partition in self.partitions.ids() {
             if !leads.contains(partition) {
                 continue;
             }
@@ -165,7 +232,7 @@ impl Links {
                 through: (!busy.contains(&partition)).then_some(heartbeat.through),
                 after,
             };
-            self.context.partitions.update(partition, |view| {
+            self.partitions.update(partition, |view| {
                 view.coverage.on_report(region, report, &view.vector);
             });
         }
@@ -179,37 +246,30 @@ impl Links {
     /// Only covers partitions that this node leads, since followers receive changes from their
     /// leader.
     fn catch_up_through(&self, holder: &PeerRegion, reported: &mut ReportedState) {
-        let now = self.context.clock.tick();
+        let now = self.clock.tick();
         let peer = holder.region();
         // After an outage, links reconnect one at a time. Wait before relaying through the first
         // link, since the origin region is probably about to ship the same changes.
         let is_steady = now.millis_since(reported.connected_at) >= limits::STUCK_AFTER_MS;
         let is_relayed = |dot: &Dot| {
-            dot.replica.region == self.context.identity.region
+            dot.replica.region == self.identity.region
                 || (is_steady
                     && dot.replica.region != peer
-                    && self
-                        .context
-                        .peers
-                        .region(&dot.replica.region)
-                        .is_none_or(|origin| {
-                            !origin.is_paused_at_either_end()
-                                && !origin.is_quarantined(now)
-                                && !origin.is_reachable(now, self.context.peers.timeout_ms())
-                        }))
+                    && self.peers.region(&dot.replica.region).is_none_or(|origin| {
+                        !origin.is_paused_at_either_end()
+                            && !origin.is_quarantined(now)
+                            && !origin.is_reachable(now, self.peers.timeout_ms())
+                    }))
         };
         let is_quarantined = holder.is_quarantined(now);
         let (mut totals, mut led) = (Totals::default(), Vec::new());
         for (partition, vector) in &reported.vectors {
-            let Some(term) = leading::term(&self.context.groups, *partition) else {
+            let Some(term) = leading::term(&self.groups, *partition) else {
                 reported.stalls.clear(*partition);
                 reported.losses.clear(*partition);
                 continue;
             };
-            let applied = self
-                .context
-                .partitions
-                .read(*partition, |view| view.vector.clone());
+            let applied = self.partitions.read(*partition, |view| view.vector.clone());
             totals.add(peer, vector, &applied);
             led.push((partition, vector, term, applied));
         }
@@ -233,7 +293,7 @@ impl Links {
                     holder: peer,
                     vector: missing,
                 };
-                self.partitions[usize::from(partition.0)].send(message);
+                self.handles[usize::from(partition.0)].send(message);
             }
         }
     }
@@ -251,16 +311,16 @@ impl Links {
         missing: VersionVector,
         losses: &mut LossDetector,
     ) -> VersionVector {
-        let local = self.context.local_replica.replica_for(partition);
+        let local = self.local_replica.replica_for(partition);
         let is_local = |dot: &Dot| dot.replica == local;
-        if self.context.groups.is_single_node() {
+        if self.groups.is_single_node() {
             return missing;
         }
         if !missing.iter().any(|dot| is_local(&dot)) {
             losses.clear(partition);
             return missing;
         }
-        if losses.is_lost(partition, term, self.context.clock.tick()) {
+        if losses.is_lost(partition, term, self.clock.tick()) {
             return missing;
         }
         missing.iter().filter(|dot| !is_local(dot)).collect()

@@ -2,6 +2,7 @@
 //! partitions.
 
 use super::*;
+use crate::model::digest::DigestSum;
 use crate::model::hlc::{Hlc, WallTime};
 use crate::model::ids::RegionId;
 use crate::replication::kit_test::{P, Q, TestNode, dot, drain_messages, leads, vector};
@@ -39,7 +40,9 @@ fn deliver(
         vectors: vec![(P, vector(applied)), (Q, vector(applied))],
         ..template
     };
-    node.links.on_heartbeat(&node.peer(from), heartbeat, state)
+    node.links
+        .heartbeats
+        .on_heartbeat(&node.peer(from), heartbeat, state)
 }
 
 fn through(node: &TestNode, partition: PartitionId) -> (Hlc, Option<Tick>) {
@@ -287,5 +290,42 @@ async fn multi_node_region_detects_data_loss_only_on_stable_leader() {
     assert_eq!(
         deliver_until(&node, 10_000 + limit, 10_200 + limit).await,
         [(eu(), vector(&applied))]
+    );
+}
+
+#[tokio::test]
+async fn digests_are_compared_at_equal_vectors_only() {
+    let node = TestNode::start(1, &[("eu", 2)]).await;
+    for partition in [P, Q] {
+        node.context.partitions.update(partition, |view| {
+            view.vector = vector(&[dot("eu", 5)]);
+            view.digest_root = DigestSum(7);
+        });
+    }
+    let (peer, mut reported) = (node.peer("eu-1"), ReportedState::default());
+    peer.link.set_leads(Arc::new(leads(&[(P, 1), (Q, 1)])));
+    let differing = || node.context.peers[0].differing_partitions();
+    let receive = |reported: &ReportedState, sum| {
+        node.links
+            .heartbeats
+            .compare_digests(&peer, &[(P, sum), (Q, 7)], reported)
+    };
+    receive(&reported, 8).unwrap();
+    assert_eq!(differing(), 0, "the peer has reported no version vectors");
+    reported.vectors.insert(P, vector(&[dot("eu", 6)]));
+    reported.vectors.insert(Q, vector(&[dot("eu", 5)]));
+    receive(&reported, 8).unwrap();
+    assert_eq!(differing(), 0, "the local node is missing a change");
+    reported.vectors.insert(P, vector(&[dot("eu", 5)]));
+    receive(&reported, 8).unwrap();
+    assert_eq!(differing(), 1);
+    receive(&reported, 7).unwrap();
+    assert_eq!(differing(), 0, "the divergence was repaired");
+    let out_of_range = [(PartitionId(2), 7)];
+    assert!(
+        node.links
+            .heartbeats
+            .compare_digests(&peer, &out_of_range, &reported)
+            .is_err()
     );
 }

@@ -7,25 +7,41 @@ use bytes::Bytes;
 use tokio::sync::Semaphore;
 
 use crate::model::change::EncodedCommit;
+use crate::model::ids::RegionId;
 use crate::model::limits;
-use crate::partition::{Origin, PartitionMessage, Receipts};
+use crate::partition::{Origin, PartitionHandle, PartitionMessage, Receipts};
 use crate::peers::error::ConnectionError;
 use crate::peers::streams::unexpected;
+use crate::ports::clock::ClusterClock;
 use crate::ports::link::Stream;
 use crate::replication::lane::LaneReceipts;
-use crate::replication::links::Links;
-use crate::telemetry::violations::Violation;
+use crate::telemetry::tracer::Tracer;
+use crate::telemetry::violations::{Violation, Violations};
+use crate::topology::group_table::GroupTable;
 use crate::topology::link::Link;
+use crate::topology::partition_table::PartitionTable;
 use crate::topology::peer_node::PeerNode;
 use crate::wire::batch;
 use crate::wire::codec::DecodeError;
 use crate::wire::messages::{Batch, Message, RewindReason};
 
-impl Links {
+/// Serves the lanes of inbound connections.
+pub(crate) struct CommitReceiver {
+    pub(crate) region: RegionId,
+    pub(crate) clock: Arc<ClusterClock>,
+    pub(crate) groups: Arc<GroupTable>,
+    pub(crate) partitions: Arc<PartitionTable>,
+    pub(crate) handles: Arc<[PartitionHandle]>,
+    pub(crate) tracer: Arc<Tracer>,
+    pub(crate) violations: Arc<Violations>,
+}
+
+impl CommitReceiver {
     /// Processes a lane's batches in order until the peer closes it.
     pub(super) async fn serve_lane(&self, link: Arc<Link>, stream: Stream) -> Result<(), ConnectionError> {
         let peer = link.peer();
-        let receipts = Arc::new(LaneReceipts::new(Arc::clone(&self.context), link));
+        let (clock, tracer) = (Arc::clone(&self.clock), Arc::clone(&self.tracer));
+        let receipts = Arc::new(LaneReceipts::new(self.region, clock, tracer, link));
         let Stream {
             mut sender,
             mut receiver,
@@ -56,19 +72,19 @@ impl Links {
         queue: &Arc<Semaphore>,
     ) -> Result<(), ConnectionError> {
         for (partition, encoded) in batch::unpack(packed)?.parts {
-            let Some(handle) = self.partitions.get(usize::from(partition.0)) else {
+            let Some(handle) = self.handles.get(usize::from(partition.0)) else {
                 return Err(
                     DecodeError::new("a batch", "it refers to a partition that does not exist").into(),
                 );
             };
             let reject = |reason, detail| {
-                let vector = self.context.partitions.view(partition).vector;
+                let vector = self.partitions.view(partition).vector;
                 receipts.rewind(partition, vector, reason, detail);
             };
             // Only the leader accepts remote commits and replicates them. A follower would buffer
             // them forever.
-            if !self.context.groups.leads(partition) {
-                let detail = match self.context.groups.leader(partition) {
+            if !self.groups.leads(partition) {
+                let detail = match self.groups.leader(partition) {
                     Some(leader) => format!("{leader} leads the partition"),
                     None => "the partition has no known leader".to_owned(),
                 };
@@ -93,7 +109,7 @@ impl Links {
                 permit,
             }) {
                 let restarting = "the partition failed on this node and is restarting";
-                match self.context.partitions.view(partition).stopped {
+                match self.partitions.view(partition).stopped {
                     Some(cause) => reject(RewindReason::Poison, cause),
                     None => reject(RewindReason::Storage, restarting.to_owned()),
                 }
@@ -114,9 +130,7 @@ impl Links {
         let (region, origin) = (peer.region, commits[first].commit.origin);
         commits.truncate(first);
         let detail = format!("{region} sent unsolicited changes from {origin}");
-        self.context
-            .violations
-            .record(Violation::ForeignChanges, &peer, &detail);
+        self.violations.record(Violation::ForeignChanges, &peer, &detail);
         Some(detail)
     }
 }

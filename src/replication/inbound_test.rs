@@ -14,7 +14,7 @@ use crate::wire::messages::{AppliedReport, Commits, Rewind};
 /// Opens a stream to the node and returns the peer's end. The stream is served until the test ends.
 fn open(node: &TestNode, first: Message) -> Stream {
     let (near, far) = memory_stream();
-    let links = node.links.clone();
+    let links = Arc::clone(&node.links);
     tokio::spawn(async move { links.serve(&introduction("eu-1"), first, far).await });
     near
 }

@@ -2,12 +2,11 @@
 //! messages, a manual clock, and in-memory streams.
 
 use std::collections::BTreeMap;
-use std::marker::PhantomData;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use ractor::{Actor, ActorProcessingErr, ActorRef};
+use ractor::{Actor, ActorRef};
 use tokio::sync::mpsc;
 
 use crate::catalog::access::AccessRules;
@@ -26,18 +25,19 @@ use crate::model::replication::leadership::LeadershipClaim;
 use crate::model::replication::retention::LogTruncation;
 use crate::model::tick::Tick;
 use crate::model::vector::{Dot, VersionVector};
-use crate::partition::mailbox::Mailbox;
+use crate::node::wiring::replication::links;
 use crate::partition::{PartitionHandle, PartitionMessage};
 use crate::ports::blocking::BlockingWork;
 use crate::ports::clock::{Clock, ClusterClock};
 use crate::ports::entropy::SeededEntropy;
 use crate::ports::link::{DialTarget, Stream};
 use crate::ports::store::{Committer, Completion, Durability, WriteSet};
-use crate::replication::links::{Links, Peer};
+use crate::replication::heartbeats::Peer;
+use crate::replication::links::Links;
 use crate::replication::shipper::{ShipperHandle, ShipperMessage};
 use crate::storage::partition::{EntryBuilder, StoredRows, load};
 use crate::storage::{Database, MemoryChunks, MemoryStore};
-use crate::supervision::Registry;
+use crate::supervision::{Activity, Failure, Registry, Spec, Supervised, Supervisor};
 use crate::telemetry::tracer::TraceOptions;
 use crate::topology::group_table::{GroupTable, GroupView};
 use crate::topology::identity::NodeIdentity;
@@ -79,35 +79,22 @@ pub(crate) fn commit(last: Dot) -> Commit {
 }
 
 /// An actor that records the messages it receives.
-struct Probe<M>(PhantomData<fn(M)>);
+struct Probe(mpsc::UnboundedSender<ShipperMessage>);
 
-impl<M: ractor::Message> Actor for Probe<M> {
-    type Msg = M;
-    type State = mpsc::UnboundedSender<M>;
-    type Arguments = mpsc::UnboundedSender<M>;
+impl Supervised for Probe {}
 
-    async fn pre_start(
-        &self,
-        _: ActorRef<M>,
-        recorder: mpsc::UnboundedSender<M>,
-    ) -> Result<Self::State, ActorProcessingErr> {
-        Ok(recorder)
+impl Actor for Probe {
+    type Msg = ShipperMessage;
+    type State = ();
+    type Arguments = Activity;
+
+    async fn pre_start(&self, _: ActorRef<Self::Msg>, _: Activity) -> Result<(), Failure> {
+        Ok(())
     }
 
-    async fn handle(
-        &self,
-        _: ActorRef<M>,
-        message: M,
-        recorder: &mut Self::State,
-    ) -> Result<(), ActorProcessingErr> {
-        recorder.send(message).map_err(|_| "the test is over".into())
+    async fn handle(&self, _: ActorRef<Self::Msg>, message: Self::Msg, (): &mut ()) -> Result<(), Failure> {
+        self.0.send(message).map_err(|_| "the test is over".into())
     }
-}
-
-async fn probe<M: ractor::Message>() -> (ActorRef<M>, mpsc::UnboundedReceiver<M>) {
-    let (recorder, recorded) = mpsc::unbounded_channel();
-    let (actor, _) = Actor::spawn(None, Probe(PhantomData), recorder).await.unwrap();
-    (actor, recorded)
 }
 
 /// Yields so that all runnable tasks make progress.
@@ -153,9 +140,10 @@ impl Committer for NoopCommitter {
 pub(crate) struct TestNode {
     pub(crate) context: Arc<NodeContext>,
     pub(crate) clock: Arc<ManualClock>,
-    pub(crate) links: Links,
-    /// Mailboxes of the node's partitions, which are never started.
-    mailboxes: Vec<Arc<Mailbox>>,
+    pub(crate) links: Arc<Links>,
+    pub(crate) supervisor: Supervisor,
+    /// Handles of the node's partitions, which are never started.
+    pub(crate) partitions: Arc<[PartitionHandle]>,
     /// Messages received by each peer's shipper.
     pub(crate) shippers: BTreeMap<NodeId, mpsc::UnboundedReceiver<ShipperMessage>>,
 }
@@ -235,29 +223,25 @@ impl TestNode {
             groups: Arc::new(groups),
         };
         let context = Arc::new(build_context(parts).unwrap());
-        let queues = partitions
+        let handles = partitions
             .ids()
-            .map(|partition| context.partitions.queue(partition));
-        let mailboxes: Vec<_> = queues.map(Mailbox::new).collect();
-        let handles = partitions.ids().zip(&mailboxes);
-        let handles =
-            handles.map(|(partition, mailbox)| PartitionHandle::new(partition, Arc::clone(mailbox)));
-        let handles: Vec<_> = handles.collect();
+            .map(|id| PartitionHandle::new(id, &context.partitions));
+        let handles: Arc<[PartitionHandle]> = handles.collect();
+        let supervisor = Supervisor::root(identity.node);
         let (mut shippers, mut shipping) = (Vec::new(), BTreeMap::new());
         for link in context.peers.links() {
-            let (actor, recorded) = probe().await;
+            let (recorder, recorded) = mpsc::unbounded_channel();
+            let spec = Spec::new("probe").key(link.peer().node);
+            let actor = supervisor.spawn_actor(spec, Probe(recorder)).await.unwrap();
             shippers.push(ShipperHandle::new(link.peer(), actor));
             shipping.insert(link.peer().node, recorded);
         }
         Self {
-            links: Links {
-                context: Arc::clone(&context),
-                partitions: handles.into(),
-                shippers: shippers.into(),
-            },
+            links: Arc::new(links(&context, &handles, shippers.into())),
             context,
             clock,
-            mailboxes,
+            supervisor,
+            partitions: handles,
             shippers: shipping,
         }
     }
@@ -265,7 +249,7 @@ impl TestNode {
     /// Returns the messages that a partition has received since the previous call.
     pub(crate) async fn drain_messages(&self, partition: PartitionId) -> Vec<PartitionMessage> {
         run_all_tasks().await;
-        self.mailboxes[usize::from(partition.0)].take_waiting().into()
+        self.partitions[usize::from(partition.0)].take_waiting()
     }
 
     /// Returns the named node of another region as an inbound peer.

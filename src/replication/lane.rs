@@ -5,17 +5,17 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-use crate::context::NodeContext;
 use crate::model::hlc::WallTime;
-use crate::model::ids::PartitionId;
+use crate::model::ids::{PartitionId, RegionId};
 use crate::model::limits;
 use crate::model::vector::VersionVector;
 use crate::partition::Receipts;
-use crate::ports::clock::Clock as _;
+use crate::ports::clock::{Clock as _, ClusterClock};
 use crate::ports::link::{FrameSender, LinkError};
+use crate::telemetry::tracer::Tracer;
 use crate::topology::link::{Link, QUARANTINE};
 use crate::topology::peer_node::PeerNode;
 use crate::wire::messages::{Message, Rewind, RewindReason, TracedCommit};
@@ -29,7 +29,9 @@ struct PendingReceipts {
 /// Queues and sends the acknowledgments and retransmission requests for one lane (replication
 /// stream).
 pub(super) struct LaneReceipts {
-    context: Arc<NodeContext>,
+    local: RegionId,
+    clock: Arc<ClusterClock>,
+    tracer: Arc<Tracer>,
     link: Arc<Link>,
     pending: Mutex<PendingReceipts>,
     changed: Notify,
@@ -38,9 +40,16 @@ pub(super) struct LaneReceipts {
 }
 
 impl LaneReceipts {
-    pub(super) fn new(context: Arc<NodeContext>, link: Arc<Link>) -> Self {
+    pub(super) fn new(
+        local: RegionId,
+        clock: Arc<ClusterClock>,
+        tracer: Arc<Tracer>,
+        link: Arc<Link>,
+    ) -> Self {
         Self {
-            context,
+            local,
+            clock,
+            tracer,
             link,
             pending: Mutex::new(PendingReceipts::default()),
             changed: Notify::new(),
@@ -48,15 +57,11 @@ impl LaneReceipts {
         }
     }
 
-    fn lock(&self) -> MutexGuard<'_, PendingReceipts> {
-        self.pending.lock()
-    }
-
     /// Sends queued acknowledgments and retransmission requests until the stream fails.
     pub(super) async fn run(&self, sender: &mut dyn FrameSender) -> Result<(), LinkError> {
         loop {
             self.changed.notified().await;
-            let pending = std::mem::take(&mut *self.lock());
+            let pending = std::mem::take(&mut *self.pending.lock());
             // Send acknowledgments first, because a rewind is based on the same version vector.
             if !pending.applied.is_empty() {
                 let vectors = pending.applied.into_iter().collect();
@@ -70,7 +75,7 @@ impl LaneReceipts {
 
     /// Registers traced commits that are about to arrive.
     pub(crate) fn register_traced(&self, commits: Vec<TracedCommit>) {
-        let now = self.context.clock.now();
+        let now = self.clock.now();
         let mut traced = self.traced.lock();
         traced.extend(commits.into_iter().map(|mut commit| {
             commit.2.truncate(limits::TRACES_PER_COMMIT_MAX);
@@ -88,18 +93,16 @@ impl LaneReceipts {
         traced.retain(|(received, (commit_partition, last, traces))| {
             let is_applied = *commit_partition == partition && vector.covers(last);
             for trace in traces.iter().filter(|_| is_applied) {
-                self.context
-                    .tracer
-                    .on_applied(partition, *last, *trace, *received);
+                self.tracer.on_applied(partition, *last, *trace, *received);
             }
             !is_applied
         });
     }
 
     fn record_rejection(&self, partition: PartitionId, reason: RewindReason, detail: &str) {
-        let (link, local) = (&self.link, self.context.identity.region);
+        let (link, local) = (&self.link, self.local);
         let PeerNode { region: peer, node } = link.peer();
-        let now = self.context.clock.tick();
+        let now = self.clock.tick();
         match reason {
             RewindReason::Clock => {
                 if !link.is_quarantined(now) {
@@ -125,7 +128,7 @@ impl LaneReceipts {
 impl Receipts for LaneReceipts {
     fn applied(&self, partition: PartitionId, vector: VersionVector) {
         self.finish_traces(partition, &vector);
-        self.lock().applied.insert(partition, vector);
+        self.pending.lock().applied.insert(partition, vector);
         self.changed.notify_one();
     }
 
@@ -137,7 +140,7 @@ impl Receipts for LaneReceipts {
             reason,
             detail,
         };
-        self.lock().rewinds.insert(partition, rewind);
+        self.pending.lock().rewinds.insert(partition, rewind);
         self.changed.notify_one();
     }
 }

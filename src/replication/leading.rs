@@ -11,12 +11,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::context::NodeContext;
 use crate::model::hlc::Hlc;
 use crate::model::ids::PartitionId;
 use crate::model::raft::Term;
 use crate::model::replication::leadership::LeadershipClaim;
 use crate::topology::group_table::GroupTable;
+use crate::topology::partition_table::PartitionTable;
 use crate::wire::messages::AppliedReport;
 
 /// Returns the term if this node leads `partition` with a valid lease.
@@ -47,14 +47,18 @@ pub(super) fn confirmed(
 
 /// Returns the durably applied version vectors of those `partitions` that this node leads. An empty
 /// list selects all partitions.
-pub(super) fn applied(context: &NodeContext, partitions: &[PartitionId]) -> AppliedReport {
+pub(super) fn applied(
+    groups: &GroupTable,
+    table: &PartitionTable,
+    partitions: &[PartitionId],
+) -> AppliedReport {
     // Deduplicate and validate, since a peer can send arbitrary IDs up to the frame size.
     let mut requested: BTreeSet<PartitionId> = partitions.iter().copied().collect();
-    requested.retain(|partition| partition.0 < context.identity.partitions.get());
+    let count = table.ids().count();
+    requested.retain(|partition| usize::from(partition.0) < count);
     if partitions.is_empty() {
-        requested.extend(context.partitions.ids());
+        requested.extend(table.ids());
     }
-    let groups = &context.groups;
     let is_missing =
         |partition: &PartitionId| !groups.is_resynced(*partition) && groups.leads_group_by_lease(*partition);
     let missing = requested.iter().copied().filter(is_missing).collect();
@@ -65,7 +69,7 @@ pub(super) fn applied(context: &NodeContext, partitions: &[PartitionId]) -> Appl
         .into_iter()
         .filter(|partition| leads.contains(*partition));
     let vectors = led.map(|partition| {
-        let vector = context.partitions.read(partition, |view| view.vector.clone());
+        let vector = table.read(partition, |view| view.vector.clone());
         (partition, vector)
     });
     AppliedReport {

@@ -7,38 +7,31 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 
-use crate::context::NodeContext;
-use crate::partition::PartitionHandle;
+use crate::model::ids::RegionId;
+use crate::peers::PeerService;
 use crate::peers::error::ConnectionError;
-use crate::peers::streams::{next, unexpected};
-use crate::peers::{PeerService, query, serve_rows};
-use crate::ports::clock::Clock as _;
 use crate::ports::error_chain;
 use crate::ports::link::{Connection, Stream};
-use crate::replication::heartbeats::ReportedState;
-use crate::replication::leading;
-use crate::replication::serve_fetch::{self, FetchSpan};
+use crate::replication::heartbeats::{HeartbeatReceiver, Peer};
+use crate::replication::inbound::CommitReceiver;
+use crate::replication::queries::QueryServer;
 use crate::replication::shipper::{self, ShipperHandle, ShipperMessage};
-use crate::topology::link::Link;
 use crate::topology::peer_node::PeerNode;
-use crate::topology::peer_region::PeerRegion;
+use crate::topology::peer_regions::PeerRegions;
 use crate::wire::messages::{Introduction, Message};
 
 /// Peer service for nodes in other regions.
-#[derive(Clone)]
 pub(crate) struct Links {
-    pub(crate) context: Arc<NodeContext>,
-    /// Partition handles, indexed by partition ID.
-    pub(crate) partitions: Arc<[PartitionHandle]>,
-    /// One shipper per remote node. Each shipper also receives the replication progress reported in
-    /// its node's heartbeats.
+    pub(crate) region: RegionId,
+    pub(crate) peers: Arc<PeerRegions>,
     pub(crate) shippers: Arc<[ShipperHandle]>,
-}
-
-/// A node in another region.
-pub(crate) struct Peer {
-    pub(super) region: Arc<PeerRegion>,
-    pub(crate) link: Arc<Link>,
+    /// Fingerprint of the local auth key.
+    pub(crate) auth_key: Option<[u8; 32]>,
+    /// Number of lanes to open on each outbound connection.
+    pub(crate) lanes: u8,
+    pub(crate) heartbeats: HeartbeatReceiver,
+    pub(crate) commits: CommitReceiver,
+    pub(crate) queries: QueryServer,
 }
 
 /// Unregisters an inbound connection when its session ends.
@@ -51,14 +44,14 @@ struct InboundGuard<'a> {
 impl Drop for InboundGuard<'_> {
     fn drop(&mut self) {
         if self.peer.link.remove_inbound(self.number) {
-            self.links.leaders_changed(&self.peer.region);
+            self.links.heartbeats.leaders_changed(&self.peer.region);
         }
     }
 }
 
 impl Links {
     fn peer(&self, remote: &Introduction) -> Peer {
-        let region = self.context.peers.region(&remote.region);
+        let region = self.peers.region(&remote.region);
         let known = region.and_then(|region| Some((region, region.link(&remote.node)?)));
         let (region, link) = known.expect("the handshake has checked that region and node are known");
         Peer {
@@ -70,15 +63,12 @@ impl Links {
     /// Returns the peer of a new connection and records whether its auth key differs from the local
     /// key.
     fn on_connected(&self, remote: &Introduction) -> Peer {
-        let (peer, local) = (
-            self.peer(remote),
-            self.context.access.rules.auth_key_fingerprint(),
-        );
-        peer.link.set_auth_key_mismatch(remote.auth_key != local);
+        let peer = self.peer(remote);
+        peer.link.set_auth_key_mismatch(remote.auth_key != self.auth_key);
         peer
     }
 
-    pub(super) fn shipper(&self, node: &PeerNode) -> Option<&ShipperHandle> {
+    fn shipper(&self, node: &PeerNode) -> Option<&ShipperHandle> {
         self.shippers.iter().find(|shipper| shipper.peer() == *node)
     }
 }
@@ -86,7 +76,7 @@ impl Links {
 #[async_trait]
 impl PeerService for Links {
     fn is_paused(&self, node: &PeerNode) -> bool {
-        let region = self.context.peers.region(&node.region);
+        let region = self.peers.region(&node.region);
         region.is_some_and(|region| region.is_paused())
     }
 
@@ -97,12 +87,12 @@ impl PeerService for Links {
         control: Stream,
     ) -> Result<Infallible, ConnectionError> {
         let link = self.on_connected(remote).link;
-        let lanes = shipper::open_lanes(connection.as_ref(), self.context.replication.lanes).await?;
+        let lanes = shipper::open_lanes(connection.as_ref(), self.lanes).await?;
         link.set_outbound(Some(Arc::clone(connection)));
         // Pausing closes only registered connections, so recheck in case this connection raced with
         // a pause.
         if link.is_paused() {
-            return Err(ConnectionError::Paused(self.context.identity.region));
+            return Err(ConnectionError::Paused(self.region));
         }
         let handle = self.shipper(&link.peer());
         let handle = handle.expect("every configured node has a shipper");
@@ -110,7 +100,7 @@ impl PeerService for Links {
     }
 
     fn on_outbound_error(&self, node: &PeerNode, reason: &ConnectionError) {
-        if let Some(link) = self.context.peers.link(node) {
+        if let Some(link) = self.peers.link(node) {
             link.set_outbound(None);
             if !reason.is_local_close() {
                 link.record_error(error_chain(reason), reason.is_paused_by_peer());
@@ -127,31 +117,20 @@ impl PeerService for Links {
         connection: &Arc<dyn Connection>,
         mut control: Stream,
     ) -> Result<Infallible, ConnectionError> {
-        let (peer, context) = (self.on_connected(remote), &self.context);
+        let peer = self.on_connected(remote);
         let number = peer.link.add_inbound(Arc::clone(connection));
         let _accepted = InboundGuard {
             links: self,
             peer: &peer,
-            number: number.ok_or(ConnectionError::Paused(context.identity.region))?,
+            number: number.ok_or(ConnectionError::Paused(self.region))?,
         };
-        // A ping from an earlier connection may date from a previous boot.
-        peer.link.set_last_ping(None);
-        let applied = Message::Acknowledge(context.partitions.vectors());
-        control.sender.send(applied.encode()).await?;
-        let mut reported = ReportedState::new(context.clock.tick());
-        loop {
-            match next(control.receiver.as_mut(), "a heartbeat").await? {
-                Message::Heartbeat(heartbeat) => self.on_heartbeat(&peer, heartbeat, &mut reported)?,
-                Message::Digests { sums } => self.compare_digests(&peer, &sums, &reported)?,
-                other => return Err(unexpected(&other, "a heartbeat")),
-            }
-        }
+        self.heartbeats.receive(&peer, &mut control).await
     }
 
     fn on_inbound_error(&self, node: &PeerNode, reason: &str) {
-        if let Some(link) = self.context.peers.link(node) {
+        if let Some(link) = self.peers.link(node) {
             link.record_error(reason.to_owned(), false);
-        } else if let Some(region) = self.context.peers.region(&node.region) {
+        } else if let Some(region) = self.peers.region(&node.region) {
             region.record_error(reason);
         }
     }
@@ -160,42 +139,12 @@ impl PeerService for Links {
         &self,
         remote: &Introduction,
         first: Message,
-        mut stream: Stream,
+        stream: Stream,
     ) -> Result<(), ConnectionError> {
-        let context = &self.context;
-        // A failed or abandoned query ends only its stream. The connection's lanes are unaffected.
+        let link = self.peer(remote).link;
         match first {
-            Message::OpenLane { .. } => return self.serve_lane(self.peer(remote).link, stream).await,
-            Message::Fetch {
-                partition,
-                replica,
-                first_seq,
-                last_seq,
-            } => {
-                let span = FetchSpan {
-                    partition,
-                    replica,
-                    first_seq,
-                    last_seq,
-                };
-                if let Err(error) = serve_fetch::serve(context, &mut stream, &span).await {
-                    let (local, error) = (context.identity.region, error_chain(&error));
-                    tracing::warn!(%local, peer = %remote.region, %error, "failed to serve a request for missing commits");
-                }
-            }
-            Message::GetVectors { partitions } => {
-                let applied = Message::Vectors(leading::applied(context, &partitions));
-                let _ = stream.sender.send(applied.encode()).await;
-            }
-            Message::StreamRequest(request) => {
-                let from = self.peer(remote).link.peer();
-                query::respond(context.peer_handler.execute(from, &request), stream).await;
-            }
-            request @ (Message::GetRows { .. } | Message::GetDigest { .. }) => {
-                serve_rows::serve(context, remote.region, request, &mut stream).await;
-            }
-            other => return Err(unexpected(&other, "a lane or a query")),
+            Message::OpenLane { .. } => self.commits.serve_lane(link, stream).await,
+            query => self.queries.serve(link.peer(), query, stream).await,
         }
-        Ok(())
     }
 }

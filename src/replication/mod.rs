@@ -7,7 +7,6 @@
 //! [`PeerRegion`](crate::topology::peer_region::PeerRegion) the state for a whole region. Decisions
 //! about what to fetch from which region belong in `model/replication`.
 
-mod digest_alarm;
 mod heartbeats;
 mod inbound;
 #[cfg(test)]
@@ -15,11 +14,18 @@ pub(crate) mod kit_test;
 mod lane;
 mod leading;
 mod links;
+mod queries;
 mod region_survey;
+mod replica_id;
 mod resync;
-mod serve_fetch;
+mod row_import;
 pub mod shipper;
-mod shipping;
 
+pub(crate) use heartbeats::HeartbeatReceiver;
+pub(crate) use inbound::CommitReceiver;
 pub(crate) use links::Links;
+pub(crate) use queries::QueryServer;
+pub(crate) use region_survey::Surveyor;
+pub(crate) use replica_id::ReplicaIdCheck;
 pub(crate) use resync::Resyncer;
+pub(crate) use row_import::RowImporter;

@@ -9,7 +9,6 @@ use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
 use tokio::time::timeout;
 
-use crate::context::NodeContext;
 use crate::model::hlc::check_time;
 use crate::model::ids::{PartitionId, RegionId};
 use crate::model::limits;
@@ -18,9 +17,10 @@ use crate::model::replication::leadership::LeadershipClaim;
 use crate::model::replication::resync::PeerReport;
 use crate::model::vector::{Dot, VersionVector};
 use crate::peers::query::fetch_vectors;
-use crate::ports::clock::Clock as _;
+use crate::ports::clock::{Clock as _, ClusterClock};
 use crate::ports::link::Connection;
-use crate::telemetry::violations::Violation;
+use crate::telemetry::violations::{Violation, Violations};
+use crate::topology::peer_regions::PeerRegions;
 
 /// One node's report on the partitions it leads.
 struct SurveyResponse {
@@ -41,39 +41,6 @@ pub(super) struct RegionSurvey {
 }
 
 impl RegionSurvey {
-    /// Queries every connected node in the other regions for the partitions it leads and their
-    /// version vectors.
-    pub(super) async fn collect(context: &NodeContext) -> Self {
-        let links = context.peers.links();
-        let limit = Duration::from_millis(limits::RESYNC_QUERY_TIMEOUT_MS);
-        let mut requests: FuturesUnordered<_> = links
-            .filter_map(|link| {
-                let connection = link.outbound()?;
-                let region = link.peer().region;
-                Some(async move {
-                    let result = timeout(limit, fetch_vectors(connection.as_ref(), Vec::new())).await;
-                    let report = result.ok()?.ok()?;
-                    Some(SurveyResponse {
-                        region,
-                        connection,
-                        leads: report.leads,
-                        vectors: report.vectors.into_iter().collect(),
-                        missing: report.missing,
-                    })
-                })
-            })
-            .collect();
-        let mut responses = Vec::new();
-        while let Some(response) = requests.next().await {
-            responses.extend(response.map(|response| response.without_future_incarnations(context)));
-        }
-        let regions = context.peers.iter().map(|peer| peer.region());
-        Self {
-            responses,
-            regions: regions.collect(),
-        }
-    }
-
     fn responses_from(&self, region: RegionId) -> impl Iterator<Item = &SurveyResponse> {
         self.responses
             .iter()
@@ -120,21 +87,60 @@ impl RegionSurvey {
     }
 }
 
-impl SurveyResponse {
+/// Collects a [`RegionSurvey`].
+pub(crate) struct Surveyor {
+    pub(crate) clock: Arc<ClusterClock>,
+    pub(crate) peers: Arc<PeerRegions>,
+    pub(crate) violations: Arc<Violations>,
+}
+
+impl Surveyor {
+    /// Queries every connected node in the other regions for the partitions it leads and their
+    /// version vectors.
+    pub(super) async fn collect(&self) -> RegionSurvey {
+        let links = self.peers.links();
+        let limit = Duration::from_millis(limits::RESYNC_QUERY_TIMEOUT_MS);
+        let mut requests: FuturesUnordered<_> = links
+            .filter_map(|link| {
+                let connection = link.outbound()?;
+                let region = link.peer().region;
+                Some(async move {
+                    let result = timeout(limit, fetch_vectors(connection.as_ref(), Vec::new())).await;
+                    let report = result.ok()?.ok()?;
+                    Some(SurveyResponse {
+                        region,
+                        connection,
+                        leads: report.leads,
+                        vectors: report.vectors.into_iter().collect(),
+                        missing: report.missing,
+                    })
+                })
+            })
+            .collect();
+        let mut responses = Vec::new();
+        while let Some(response) = requests.next().await {
+            responses.extend(response.map(|response| self.without_future_incarnations(response)));
+        }
+        let regions = self.peers.iter().map(|peer| peer.region());
+        RegionSurvey {
+            responses,
+            regions: regions.collect(),
+        }
+    }
+
     /// Removes incarnations whose start time is in the future from the reported version vectors.
     /// Otherwise this region might choose an even later incarnation, which all other regions would
     /// reject.
-    fn without_future_incarnations(mut self, context: &NodeContext) -> Self {
-        let now = context.clock.now();
+    fn without_future_incarnations(&self, mut response: SurveyResponse) -> SurveyResponse {
+        let now = self.clock.now();
         let has_started = |dot: &Dot| check_time(now, dot.replica.incarnation.started_at()).is_ok();
-        for vector in self.vectors.values_mut() {
+        for vector in response.vectors.values_mut() {
             if let Err(drift) = check_time(now, vector.latest_incarnation_start()) {
-                context
-                    .violations
-                    .record(Violation::FarFuture, &self.region, &drift);
+                self.violations
+                    .record(Violation::FarFuture, &response.region, &drift);
                 *vector = vector.iter().filter(has_started).collect();
             }
         }
-        self
+        response
     }
 }

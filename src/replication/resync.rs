@@ -1,46 +1,38 @@
 //! Resyncs partitions that log shipping cannot bring up to date, either because the data directory
-//! is empty or because peers have truncated the log entries this region needs. Also determines the
-//! region's replica ID after startup. The decisions are made in
-//! [`resync`](crate::model::replication::resync) and
-//! [`incarnation`](crate::model::replication::incarnation).
+//! is empty or because peers have truncated the log entries this region needs. The decisions are
+//! made in [`resync`](crate::model::replication::resync).
 //!
-//! Rows are staged as they arrive. When the transfer completes, they are merged into the partition
-//! in one step with its version vector. In a multi-node region, the leader fetches the rows for all
-//! replicas. If a source or its link fails, the next round selects a source again. Completed
-//! partitions are unaffected.
+//! In a multi-node region, the leader fetches the rows for all replicas. If a source or its link
+//! fails, the next round selects a source again. Completed partitions are unaffected.
 
 use std::collections::BTreeMap;
-use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::StreamExt as _;
-use futures_util::future::{join, join_all};
-use futures_util::stream;
-use tokio::sync::oneshot;
-use tokio::time::timeout;
+use futures_util::future::join_all;
+use futures_util::{StreamExt as _, stream};
+use parking_lot::Mutex;
 
-use crate::context::NodeContext;
 use crate::model::entry::ResyncStep;
-use crate::model::ids::{Incarnation, PartitionId, RegionId};
+use crate::model::ids::{PartitionId, RegionId};
 use crate::model::limits;
 use crate::model::mutation::{self, Mutation};
-use crate::model::replication::incarnation::{IncarnationDecision, LocalProgress, decide};
-use crate::model::replication::resync::{ResyncDecision, catch_up_source, decide_initial_resync};
+use crate::model::replication::resync::{
+    ResyncDecision, ResyncProgress, catch_up_source, decide_initial_resync,
+};
 use crate::model::tick::Tick;
 use crate::model::vector::{Dot, VersionVector};
-use crate::partition::{Maintenance, PartitionHandle, PartitionMessage};
-use crate::peers::fetch_rows::{FetchRowsError, RowFetch, report_corruption, wait_for_origin_confirmation};
-use crate::ports::clock::Clock as _;
+use crate::ports::clock::{Clock as _, ClusterClock};
 use crate::ports::error_chain;
 use crate::ports::link::Connection;
-use crate::ports::store::Family;
-use crate::replication::region_survey::RegionSurvey;
-use crate::storage::bump_incarnation;
-use crate::storage::partition::SnapshotError;
-use crate::topology::peer_node::PeerNode;
-use crate::topology::salvage::SalvageRequest;
-use crate::wire::keys::staging::{ChunkKey, Staged};
+use crate::replication::region_survey::{RegionSurvey, Surveyor};
+use crate::replication::replica_id::ReplicaIdCheck;
+use crate::replication::row_import::RowImporter;
+use crate::supervision::{Activity, Failure, Next, Schedule, Spec, Supervisor, Worker, external};
+use crate::topology::group_table::GroupTable;
+use crate::topology::identity::NodeIdentity;
+use crate::topology::partition_table::PartitionTable;
+use crate::topology::salvage::{SalvageRequest, SalvageRequests};
 
 /// Interval between checks for partitions that need a resync.
 const RESYNC_POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -52,14 +44,6 @@ const FAST_POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Time after startup during which fast polling is allowed.
 const FAST_POLL_WINDOW_MS: u64 = 10_000;
 
-#[derive(Debug, thiserror::Error)]
-enum ResyncError {
-    #[error(transparent)]
-    Rows(#[from] FetchRowsError),
-    #[error("the partition rejected the rows: {0}")]
-    Rejected(String),
-}
-
 /// Actions for one resync round.
 #[derive(Default)]
 struct ResyncPlan {
@@ -70,14 +54,14 @@ struct ResyncPlan {
 }
 
 /// The most recent failed resync of a partition.
-struct Failure {
+struct FailedResync {
     source: RegionId,
     at: Tick,
     /// Number of consecutive failures before this one.
     retries: u32,
 }
 
-impl Failure {
+impl FailedResync {
     /// Returns whether the backoff has elapsed. It doubles up to about a minute, because each
     /// failure may waste a full partition transfer.
     fn is_backoff_elapsed(&self, now: Tick) -> bool {
@@ -85,133 +69,101 @@ impl Failure {
     }
 }
 
-/// Resyncs the partitions that this node leads.
-pub(crate) struct Resyncer {
-    context: Arc<NodeContext>,
-    partitions: Arc<[PartitionHandle]>,
+/// The state that the worker keeps between runs. Losing it only resets delays.
+#[derive(Default)]
+struct ResyncState {
+    /// Time at which the worker first started.
+    started: Tick,
+    last_cleanup: Tick,
     /// For each partition, the time at which it was first found to need changes that are no longer
     /// in any peer's log.
     missing_since: BTreeMap<PartitionId, Tick>,
-    failures: BTreeMap<PartitionId, Failure>,
+    failures: BTreeMap<PartitionId, FailedResync>,
+}
+
+struct ResyncWorker(Arc<Resyncer>, ResyncState);
+
+impl Worker for ResyncWorker {
+    async fn run(&mut self, activity: &Activity) -> Result<Next, Failure> {
+        Ok(Box::pin(self.0.poll(&mut self.1, activity)).await)
+    }
+}
+
+/// Resyncs the partitions that this node leads.
+pub(crate) struct Resyncer {
+    pub(crate) identity: NodeIdentity,
+    pub(crate) clock: Arc<ClusterClock>,
+    pub(crate) groups: Arc<GroupTable>,
+    pub(crate) partitions: Arc<PartitionTable>,
+    pub(crate) salvage: Arc<SalvageRequests>,
+    pub(crate) resync_progress: Arc<Mutex<ResyncProgress>>,
+    pub(crate) surveyor: Surveyor,
+    pub(crate) replica_id: ReplicaIdCheck,
+    pub(crate) importer: RowImporter,
     /// Whether an operator has declared that no region has any data.
-    start_empty: bool,
-    started: Tick,
+    pub(crate) start_empty: bool,
 }
 
 impl Resyncer {
-    /// Creates the task and immediately publishes which partitions need a resync, so that an empty
-    /// region never appears healthy.
-    pub(crate) fn new(
-        context: Arc<NodeContext>,
-        partitions: Arc<[PartitionHandle]>,
-        start_empty: bool,
-    ) -> Self {
-        let mut resyncer = Self {
-            started: context.clock.tick(),
-            context,
-            partitions,
-            missing_since: BTreeMap::new(),
-            failures: BTreeMap::new(),
-            start_empty,
+    /// Starts the worker. Publishes which partitions need a resync before returning, so that an
+    /// empty region never appears healthy.
+    pub(crate) fn start(self, supervisor: &Supervisor) {
+        let started = self.clock.tick();
+        let new_state = move || ResyncState {
+            started,
+            last_cleanup: started,
+            ..ResyncState::default()
         };
-        resyncer.pending_resyncs();
-        resyncer
+        self.pending_resyncs(&mut new_state());
+        let resyncer = Arc::new(self);
+        let schedule = Schedule::every(RESYNC_POLL_INTERVAL).first_after(Duration::ZERO);
+        supervisor.spawn_worker(Spec::new("resync"), schedule, move || {
+            ResyncWorker(Arc::clone(&resyncer), new_state())
+        });
     }
 
-    /// Polls and resyncs until the task is aborted.
-    pub(crate) async fn run(mut self) {
-        let mut last_cleanup = self.started;
-        loop {
-            let due = self.pending_resyncs();
-            let now = self.context.clock.tick();
-            if due.is_empty() && now.millis_since(last_cleanup) >= CLEANUP_INTERVAL_MS {
-                self.discard_staged_rows().await;
-                last_cleanup = now;
-            }
-            let is_id_confirmed = self.context.local_replica.is_confirmed();
-            let mut should_poll_fast = due.iter().any(|(_, missing)| missing.is_none());
-            if !due.is_empty() || !is_id_confirmed {
-                let survey = RegionSurvey::collect(&self.context).await;
-                if !is_id_confirmed {
-                    self.confirm_replica_id(&survey).await;
-                }
-                // Confirm the replica ID first. That takes at most two seconds, while doing it
-                // after a resync could block writes for hours.
-                if self.context.local_replica.is_confirmed() {
-                    // Poll slowly after a failure, since an immediate retry would fail too.
-                    should_poll_fast &= self.resync_round(due, &survey).await;
-                    // Refresh the progress, since clients can already use the resynced partitions.
-                    self.pending_resyncs();
-                }
-            }
-            should_poll_fast |= !self.context.local_replica.is_confirmed();
-            // After this long, the delay is due to an offline peer, so fast polling does not help.
-            should_poll_fast &= self.context.clock.tick().millis_since(self.started) < FAST_POLL_WINDOW_MS;
-            tokio::time::sleep(if should_poll_fast {
-                FAST_POLL_INTERVAL
-            } else {
-                RESYNC_POLL_INTERVAL
-            })
-            .await;
+    /// Confirms the replica ID and resyncs the partitions that are due. Errors are recorded instead
+    /// of returned, because each step has separate retry timing.
+    async fn poll(&self, state: &mut ResyncState, activity: &Activity) -> Next {
+        let due = self.pending_resyncs(state);
+        let now = self.clock.tick();
+        if due.is_empty() && now.millis_since(state.last_cleanup) >= CLEANUP_INTERVAL_MS {
+            self.importer.discard_staged_rows().await;
+            state.last_cleanup = now;
         }
-    }
-
-    /// Enables writes once the replica ID is settled. Keeps the stored ID if that is safe, and
-    /// otherwise starts a new incarnation.
-    async fn confirm_replica_id(&self, survey: &RegionSurvey) {
-        let context = &self.context;
-        let local = context.local_replica.replica();
-        let changes = |partition| LocalProgress {
-            applied: context.partitions.read(partition, |view| view.vector.get(&local)),
-            reports: survey.reports(partition),
-        };
-        let changes: Vec<LocalProgress> = context.partitions.ids().map(changes).collect();
-        let waited_ms = context.clock.tick().millis_since(self.started);
-        let incarnation = match decide(local, &changes, waited_ms) {
-            IncarnationDecision::Wait => return,
-            IncarnationDecision::Keep => local.incarnation,
-            IncarnationDecision::StartNew { after, reason } => {
-                // Recovered changes may belong to a later incarnation than the one stored in the
-                // data directory.
-                let last = |id| {
-                    context
-                        .partitions
-                        .read(id, |view| view.vector.last_incarnation(local.region))
-                };
-                let after = context.partitions.ids().filter_map(last).fold(after, Ord::max);
-                let (store, now) = (Arc::clone(&context.database.store), context.clock.now());
-                let after =
-                    after.skip_if_ahead_of(Incarnation::starting_at(now, None), context.identity.boot_id);
-                let bump =
-                    move || bump_incarnation(store.as_ref(), Path::new("of this node"), now, Some(after));
-                let result = context.database.blocking.run(bump).await;
-                let identity = match result {
-                    Ok(Ok(identity)) => identity,
-                    Ok(Err(error)) => {
-                        let error = error_chain(&error);
-                        tracing::warn!(region = %local.region, %error, "failed to store the new incarnation; retrying");
-                        return;
-                    }
-                    Err(_) => return, // The runtime is shutting down.
-                };
-                tracing::warn!(region = %local.region, incarnation = identity.incarnation.0, %reason, "this region is continuing as a new incarnation");
-                identity.incarnation
+        let is_id_confirmed = self.replica_id.is_confirmed();
+        let mut should_poll_fast = due.iter().any(|(_, missing)| missing.is_none());
+        if !due.is_empty() || !is_id_confirmed {
+            let survey = self.surveyor.collect().await;
+            if !is_id_confirmed && let Err(failure) = self.replica_id.confirm(&survey, state.started).await {
+                activity.record_error(&failure);
             }
-        };
-        context.local_replica.confirm(incarnation);
-        for partition in self.partitions.iter() {
-            partition.send(PartitionMessage::ReplicaIdConfirmed);
+            // Confirm the replica ID first. That takes at most two seconds, while doing it
+            // after a resync could block writes for hours.
+            if self.replica_id.is_confirmed() {
+                // Poll slowly after a failure, since an immediate retry would fail too.
+                should_poll_fast &= self.resync_round(state, due, &survey, activity).await;
+                // Refresh the progress, since clients can already use the resynced partitions.
+                self.pending_resyncs(state);
+            }
+        }
+        should_poll_fast |= !self.replica_id.is_confirmed();
+        // After this long, the delay is due to an offline peer, so fast polling does not help.
+        should_poll_fast &= self.clock.tick().millis_since(state.started) < FAST_POLL_WINDOW_MS;
+        match should_poll_fast {
+            true => Next::After(FAST_POLL_INTERVAL),
+            false => Next::Scheduled,
         }
     }
 
     /// Returns the partitions that need a resync. Each is paired with a version vector of its
     /// missing changes, or with `None` if the partition has no data yet. The list is in ID order,
     /// which puts the partition with the namespace configurations first.
-    fn pending_resyncs(&mut self) -> Vec<(PartitionId, Option<VersionVector>)> {
-        let (context, now) = (&self.context, self.context.clock.tick());
+    fn pending_resyncs(&self, state: &mut ResyncState) -> Vec<(PartitionId, Option<VersionVector>)> {
+        let now = self.clock.tick();
         let mut due = Vec::new();
-        for partition in context.partitions.ids() {
-            let missing = context.partitions.read(partition, |view| view.missing.clone());
+        for partition in self.partitions.ids() {
+            let missing = self.partitions.read(partition, |view| view.missing.clone());
             // A resync would repair the loss that these injected bugs cause and hide them from the
             // checkers.
             let hidden = [
@@ -220,12 +172,12 @@ impl Resyncer {
                 Mutation::KeepMissing,
             ];
             let missing = missing.filter(|_| !hidden.into_iter().any(mutation::is_on));
-            if !context.groups.is_resynced(partition) {
+            if !self.groups.is_resynced(partition) {
                 due.push((partition, None));
             } else if let Some(request) = self.salvage_request(partition) {
                 due.push((partition, Some(request.vector)));
             } else if let Some(missing) = missing {
-                let since = *self.missing_since.entry(partition).or_insert(now);
+                let since = *state.missing_since.entry(partition).or_insert(now);
                 let last = Dot {
                     replica: missing.replica,
                     seq: missing.last_seq,
@@ -235,7 +187,7 @@ impl Resyncer {
                 }
                 continue;
             }
-            self.missing_since.remove(&partition);
+            state.missing_since.remove(&partition);
         }
         let empty = due.iter().filter(|(_, missing)| missing.is_none()).count();
         // A partition that is only lagging is not reported until a source is found.
@@ -248,38 +200,40 @@ impl Resyncer {
     /// Returns the pending request to merge rows from a diverged replica in this region. Returns
     /// `None` if there is nothing left to merge or this node does not lead the partition.
     fn salvage_request(&self, partition: PartitionId) -> Option<SalvageRequest> {
-        let context = &self.context;
-        let request = context.salvage.get(partition, context.clock.tick())?;
-        let is_merged = context
+        let request = self.salvage.get(partition, self.clock.tick())?;
+        let is_merged = self
             .partitions
             .read(partition, |view| view.vector.covers_all(&request.vector));
-        (!is_merged && context.groups.leads_group(partition)).then_some(request)
+        (!is_merged && self.groups.leads_group(partition)).then_some(request)
     }
 
     /// Publishes the numbers of empty and lagging partitions.
     fn publish_progress(&self, empty: usize, behind: usize) {
-        let context = &self.context;
-        let (count, now) = (context.identity.partitions.get(), context.clock.tick());
-        context
-            .resync_progress
+        let (count, now) = (self.identity.partitions.get(), self.clock.tick());
+        self.resync_progress
             .lock()
             .update(empty + behind, usize::from(count), empty > 0, now);
     }
 
     /// Decides how to resync each partition in `due`. Also updates the resync progress with the
     /// regions that have yet to respond.
-    fn plan(&mut self, due: Vec<(PartitionId, Option<VersionVector>)>, survey: &RegionSurvey) -> ResyncPlan {
+    fn plan(
+        &self,
+        state: &mut ResyncState,
+        due: Vec<(PartitionId, Option<VersionVector>)>,
+        survey: &RegionSurvey,
+    ) -> ResyncPlan {
         let (mut plan, mut waits_for) = (ResyncPlan::default(), Vec::new());
         let (mut empty_count, mut lagging_count) = (0, 0);
-        let (now, region) = (self.context.clock.tick(), self.context.identity.region);
-        let waited_ms = now.millis_since(self.started);
+        let (now, region) = (self.clock.tick(), self.identity.region);
+        let waited_ms = now.millis_since(state.started);
         // Source of a partition that is skipped in this round because of backoff.
         let mut backoff_source = None;
-        self.failures
-            .retain(|partition, _| due.iter().any(|(due, _)| due == partition));
+        let failures = &mut state.failures;
+        failures.retain(|partition, _| due.iter().any(|(due, _)| due == partition));
         for (partition, missing) in due {
             let mut reports = survey.reports(partition);
-            let failure = self.failures.get(&partition);
+            let failure = failures.get(&partition);
             if let Some(failure) = failure {
                 // Try the failed source last, since another region may have an intact replica.
                 reports.sort_by_key(|(region, _)| *region == failure.source);
@@ -327,154 +281,71 @@ impl Resyncer {
             }
         }
         self.publish_progress(empty_count, lagging_count);
-        let mut progress = self.context.resync_progress.lock();
+        let mut progress = self.resync_progress.lock();
         progress.waiting_for = waits_for;
         // Clients are directed to the source region during the resync.
         let mut sources = plan.sources.iter().map(|(_, source, _)| *source);
         progress.source = sources.find(|source| *source != region).or(backoff_source);
-        drop(progress);
         plan
     }
 
     /// Runs one resync round. Returns `false` if any partition failed.
     async fn resync_round(
-        &mut self,
+        &self,
+        state: &mut ResyncState,
         due: Vec<(PartitionId, Option<VersionVector>)>,
         survey: &RegionSurvey,
+        activity: &Activity,
     ) -> bool {
-        let ResyncPlan { sources, empty } = self.plan(due, survey);
+        let ResyncPlan { sources, empty } = self.plan(state, due, survey);
         // The leader resyncs a partition on behalf of all its replicas.
-        let is_led_locally = |partition: &PartitionId| self.context.groups.leads_group(*partition);
+        let is_led_locally = |partition: &PartitionId| self.groups.leads_group(*partition);
         let initializations = empty.iter().filter(|partition| is_led_locally(partition));
         let initializations =
-            initializations.map(|partition| self.apply_step(*partition, ResyncStep::StartEmpty));
+            initializations.map(|partition| self.importer.apply_step(*partition, ResyncStep::StartEmpty));
         let result = join_all(initializations)
             .await
             .into_iter()
             .collect::<Result<(), _>>();
         if let Err(error) = result {
-            tracing::warn!(region = %self.context.identity.region, %error, "failed to initialize empty partitions; retrying");
+            let message = format!("failed to initialize empty partitions: {error}");
+            activity.record_error(&external(message));
             return false;
         }
         let transfers = sources
             .into_iter()
             .filter(|(partition, ..)| is_led_locally(partition));
         let transfers: Vec<_> = transfers
-            .map(|(partition, source, connection)| self.resync_partition(partition, source, connection))
+            .map(|(partition, source, connection)| async move {
+                let result = self.importer.import(partition, source, &connection).await;
+                (partition, source, result)
+            })
             .collect();
-        let outcome = stream::iter(transfers).buffer_unordered(limits::RESYNCS_MAX);
-        let outcome: Vec<(PartitionId, Result<(), RegionId>)> = outcome.collect().await;
-        let mut is_done = true;
-        for (partition, outcome) in outcome {
-            match outcome {
-                Ok(()) => drop(self.failures.remove(&partition)),
-                Err(source) => {
-                    is_done = false;
-                    // The next attempt cannot reuse the staged rows, and low disk space may have
-                    // caused this failure.
-                    let _ = self.apply_step(partition, ResyncStep::Discard).await;
-                    let retries = self
-                        .failures
-                        .get(&partition)
-                        .map_or(0, |failure| failure.retries + 1);
-                    let at = self.context.clock.tick();
-                    self.failures.insert(partition, Failure { source, at, retries });
-                }
+        let (mut done, total, mut failed) = (0, transfers.len() as u64, Vec::new());
+        activity.set_progress(done, Some(total));
+        let mut transfers = stream::iter(transfers).buffer_unordered(limits::RESYNCS_MAX);
+        while let Some((partition, source, result)) = transfers.next().await {
+            if let Err(error) = result {
+                let error = error_chain(&error);
+                let message = format!("failed to resync partition {partition} from {source}: {error}");
+                activity.record_error(&external(message));
+                failed.push((partition, source));
+            } else {
+                state.failures.remove(&partition);
+                done += 1;
+                activity.set_progress(done, Some(total));
             }
         }
-        is_done
-    }
-
-    /// Discards staged rows left by interrupted resyncs on this node or a previous leader.
-    async fn discard_staged_rows(&self) {
-        for partition in self.context.partitions.ids() {
-            let staged = ChunkKey::range(partition, Staged::Rows);
-            let last = self
-                .context
-                .database
-                .store
-                .last(Family::Staging, &staged.from, &staged.to);
-            if self.context.groups.leads_group(partition) && last.is_ok_and(|last| last.is_some()) {
-                // A failure is retried in a minute.
-                let _ = self.apply_step(partition, ResyncStep::Discard).await;
-            }
+        for (partition, source) in failed {
+            // The next attempt cannot reuse the staged rows, and low disk space may have caused
+            // this failure.
+            let _ = self.importer.apply_step(partition, ResyncStep::Discard).await;
+            let (at, previous) = (self.clock.tick(), state.failures.get(&partition));
+            let retries = previous.map_or(0, |failure| failure.retries + 1);
+            state
+                .failures
+                .insert(partition, FailedResync { source, at, retries });
         }
-    }
-
-    /// Resyncs one partition, and logs and publishes the outcome. The error value is the source
-    /// region.
-    async fn resync_partition(
-        &self,
-        partition: PartitionId,
-        source: RegionId,
-        connection: Arc<dyn Connection>,
-    ) -> (PartitionId, Result<(), RegionId>) {
-        let outcome = self.resync_from(partition, &connection).await;
-        if let Err(ResyncError::Rows(FetchRowsError::Snapshot(SnapshotError::Inconsistent(_)))) = outcome {
-            report_corruption(&connection, partition).await;
-        }
-        let region = self.context.identity.region;
-        match &outcome {
-            Ok(rows) => {
-                self.context.resync_progress.lock().record_completed(*rows);
-                self.context.resync_progress.lock().last_error = None;
-                tracing::info!(%region, %partition, %source, rows, "resynced a partition");
-            }
-            Err(error) => {
-                let error = error_chain(error);
-                tracing::warn!(%region, %partition, %source, %error, "partition resync failed; retrying");
-                self.context.resync_progress.lock().last_error = Some(error);
-            }
-        }
-        (partition, outcome.map(drop).map_err(|_| source))
-    }
-
-    /// Submits a resync step to the partition and waits until it is applied.
-    async fn apply_step(&self, partition: PartitionId, step: ResyncStep) -> Result<(), ResyncError> {
-        let (done, mut applied) = oneshot::channel();
-        let failed = || ResyncError::Rejected("it failed and is restarting".to_owned());
-        let message = PartitionMessage::Maintain(Maintenance::Resync(step), Some(done));
-        if !self.partitions[usize::from(partition.0)].send(message) {
-            return Err(failed());
-        }
-        loop {
-            if let Ok(applied) = timeout(RESYNC_POLL_INTERVAL, &mut applied).await {
-                return applied.map_err(|_| failed())?.map_err(ResyncError::Rejected);
-            }
-            // Without a quorum, this partition would block the rest of the round indefinitely.
-            if self
-                .context
-                .groups
-                .unreachable_nodes()
-                .without_quorum
-                .contains(&partition)
-            {
-                let reason = "its Raft group has no reachable quorum".to_owned();
-                return Err(ResyncError::Rejected(reason));
-            }
-        }
-    }
-
-    /// Fetches all rows of a partition and merges them with the local rows. Returns the number of
-    /// keys received.
-    async fn resync_from(
-        &self,
-        partition: PartitionId,
-        connection: &Arc<dyn Connection>,
-    ) -> Result<u64, ResyncError> {
-        let mut rows = RowFetch::request_all(&self.context, connection, partition).await?;
-        let (mut number, mut next) = (0, rows.next(&self.context).await?);
-        while let Some(chunk) = next {
-            self.context.resync_progress.lock().bytes += chunk.len() as u64;
-            // Receive the next chunk while this chunk is written.
-            let staged = self.apply_step(partition, ResyncStep::Stage { number, chunk });
-            let (staged, received) = join(staged, rows.next(&self.context)).await;
-            staged?;
-            (number, next) = (number + 1, received?);
-        }
-        let source = PeerNode::from(connection.peer());
-        wait_for_origin_confirmation(&self.context, source, partition, &rows.vector()).await?;
-        self.apply_step(partition, ResyncStep::Join).await?;
-        Ok(rows.records())
+        done == total
     }
 }

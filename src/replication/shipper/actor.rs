@@ -1,187 +1,80 @@
-//! The shipper actor's state and message dispatch.
+//! Runs a shipper under a supervisor.
+//!
+//! A failed shipper drops its connection. The dialer then reconnects, and the next instance resumes
+//! from the version vectors that the peer reports.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use bytes::Bytes;
-use parking_lot::Mutex;
-use ractor::{Actor, ActorProcessingErr, ActorRef};
-use tokio::sync::mpsc;
+use ractor::{Actor, ActorRef};
 
-use crate::context::NodeContext;
-use crate::model::hlc::Hlc;
-use crate::model::ids::PartitionId;
-use crate::model::raft::Term;
-use crate::model::replication::leadership::LeadershipClaim;
-use crate::model::replication::outbox::Outbox;
-use crate::model::replication::pace::BatchPacer;
-use crate::model::tick::Tick;
-use crate::model::vector::VersionVector;
-use crate::partition::PartitionHandle;
-use crate::ports::blocking::BlockingTaskError;
-use crate::replication::shipper::ShipperMessage;
+use crate::replication::shipper::pump::Shipper;
+use crate::replication::shipper::{ShipperHandle, ShipperMessage, ShipperShared};
+use crate::supervision::{Activity, Failure, Spec, StartFailure, Supervised, Supervisor};
 use crate::topology::link::Link;
 use crate::topology::peer_region::PeerRegion;
-use crate::wire::batch::Packer;
 
-/// Startup arguments of a shipper.
-pub(crate) struct ShipperArguments {
-    pub(crate) context: Arc<NodeContext>,
-    /// Destination region.
-    pub(crate) peer: Arc<PeerRegion>,
-    /// Link to the destination node.
-    pub(crate) link: Arc<Link>,
-    /// Local partition handles, indexed by partition ID.
-    pub(crate) partitions: Arc<[PartitionHandle]>,
+/// Starts the shipper for the node at the other end of `link`, which belongs to region `peer`.
+pub(crate) async fn start(
+    shared: &Arc<ShipperShared>,
+    peer: &Arc<PeerRegion>,
+    link: &Arc<Link>,
+    supervisor: &Supervisor,
+) -> Result<ShipperHandle, StartFailure> {
+    let is_growth_announced = Arc::new(AtomicBool::new(false));
+    let actor = ShipperActor {
+        shared: Arc::clone(shared),
+        peer: Arc::clone(peer),
+        link: Arc::clone(link),
+        is_growth_announced: Arc::clone(&is_growth_announced),
+    };
+    let spec = Spec::new("shipper").key(link.peer().node);
+    let address = supervisor.spawn_actor(spec, actor).await?;
+    let handle = ShipperHandle::new(link.peer(), address.clone());
+    // Subscriptions are permanent, so all instances share this subscription.
+    shared.partitions.subscribe(Box::new(move |_| {
+        if !is_growth_announced.swap(true, Ordering::AcqRel) {
+            address.send(ShipperMessage::LogGrown);
+        }
+    }));
+    Ok(handle)
 }
 
 /// Actor that ships commits and heartbeats to one remote node.
-pub(crate) struct ShipperActor;
-
-pub(super) struct Session {
-    pub(super) control: mpsc::Sender<Bytes>,
-    pub(super) lanes: Vec<mpsc::Sender<Bytes>>,
-    /// Last version vector sent in a heartbeat on this connection, per partition.
-    pub(super) sent_vectors: Vec<VersionVector>,
-    /// The partitions that this node leads, as last reported to the peer on this connection.
-    pub(super) sent_leads: Option<LeadershipClaim>,
+struct ShipperActor {
+    shared: Arc<ShipperShared>,
+    peer: Arc<PeerRegion>,
+    link: Arc<Link>,
+    /// Whether a `LogGrown` message is pending. Limits the mailbox to one such message.
+    is_growth_announced: Arc<AtomicBool>,
 }
 
-/// State of a shipper actor.
-pub(crate) struct Shipper {
-    pub(super) context: Arc<NodeContext>,
-    pub(super) peer: Arc<PeerRegion>,
-    pub(super) link: Arc<Link>,
-    pub(super) partitions: Arc<[PartitionHandle]>,
-    pub(super) outbox: Outbox,
-    /// Encodes and compresses batches. Shared because large batches are compressed on another
-    /// thread.
-    pub(super) packer: Arc<Mutex<Packer>>,
-    /// Partitions that this node led at the last routing update. Only used in multi-node regions.
-    pub(super) led: BTreeMap<PartitionId, Term>,
-    pub(super) session: Option<Session>,
-    /// Time at which the earliest scheduled `Pump` message will trigger shipping.
-    pub(super) pump_due: Option<Tick>,
-    pub(super) pace: BatchPacer,
-    pub(super) is_growth_announced: Arc<AtomicBool>,
-    /// Next lane to ship from, in round-robin order. `next_turn` determines which of the lane's
-    /// partitions is read first.
-    pub(super) next_lane: u16,
-    pub(super) next_turn: u16,
-    /// Whether a `PumpLane` message is already scheduled to ship the next lane's batch.
-    pub(super) is_turn_scheduled: bool,
-    pub(super) heartbeats: u32,
-    /// Last closed timestamp sent to the peer.
-    pub(super) sent_closed_timestamp: Hlc,
-    pub(super) is_closed_timestamp_scheduled: bool,
-}
+impl Supervised for ShipperActor {}
 
 impl Actor for ShipperActor {
     type Msg = ShipperMessage;
     type State = Shipper;
-    type Arguments = ShipperArguments;
+    type Arguments = Activity;
 
-    async fn pre_start(
-        &self,
-        myself: ActorRef<Self::Msg>,
-        arguments: ShipperArguments,
-    ) -> Result<Shipper, ActorProcessingErr> {
-        let ShipperArguments {
-            context,
-            peer,
-            link,
-            partitions,
-        } = arguments;
-        let is_growth_announced = Arc::new(AtomicBool::new(false));
-        let (me, announced) = (myself.clone(), Arc::clone(&is_growth_announced));
-        context.partitions.subscribe(Box::new(move |_| {
-            // Keep at most one such message in the mailbox.
-            if !announced.swap(true, Ordering::AcqRel) {
-                let _ = me.cast(ShipperMessage::LogGrown);
-            }
-        }));
-        drop(myself.send_interval(context.replication.heartbeat_interval, || {
-            ShipperMessage::Heartbeat
-        }));
-        let outbox = Outbox::new(usize::from(context.identity.partitions.get()));
-        let replication = &context.replication;
-        let packer = Arc::new(Mutex::new(Packer::new(replication.compression_level)));
-        let pace = BatchPacer::new(
-            replication.batch_delay,
-            replication.lanes.into(),
-            replication.batch_changes,
-        );
-        Ok(Shipper {
-            context,
-            peer,
-            link,
-            partitions,
-            outbox,
-            packer,
-            led: BTreeMap::new(),
-            session: None,
-            pump_due: None,
-            pace,
-            is_growth_announced,
-            next_lane: 0,
-            next_turn: 0,
-            is_turn_scheduled: false,
-            heartbeats: 0,
-            sent_closed_timestamp: Hlc::ZERO,
-            is_closed_timestamp_scheduled: false,
-        })
+    async fn pre_start(&self, myself: ActorRef<ShipperMessage>, _: Activity) -> Result<Shipper, Failure> {
+        // A restart may have lost a `LogGrown` or `Disconnected` message.
+        self.is_growth_announced.store(false, Ordering::Release);
+        self.link.set_needs_resync(false);
+        let interval = self.shared.replication.heartbeat_interval;
+        drop(myself.send_interval(interval, || ShipperMessage::Heartbeat));
+        let (peer, link) = (Arc::clone(&self.peer), Arc::clone(&self.link));
+        Ok(Shipper::new(myself, Arc::clone(&self.shared), peer, link))
     }
 
     async fn handle(
         &self,
-        myself: ActorRef<Self::Msg>,
+        _: ActorRef<ShipperMessage>,
         message: ShipperMessage,
         shipper: &mut Shipper,
-    ) -> Result<(), ActorProcessingErr> {
-        shipper.dispatch(&myself, message).await?;
-        Ok(())
-    }
-}
-
-impl Shipper {
-    async fn dispatch(
-        &mut self,
-        myself: &ActorRef<ShipperMessage>,
-        message: ShipperMessage,
-    ) -> Result<(), BlockingTaskError> {
-        match message {
-            ShipperMessage::Connected(connected) => self.connect(myself, connected).await?,
-            ShipperMessage::Disconnected => {
-                self.session = None;
-                self.publish_needs_resync();
-            }
-            ShipperMessage::LogGrown => {
-                self.is_growth_announced.store(false, Ordering::Release);
-                self.check_local_leadership(myself).await?;
-                self.ship_when_due(myself).await?;
-                self.schedule_closed_timestamp(myself);
-            }
-            ShipperMessage::ShipNow => self.pump(myself).await?,
-            ShipperMessage::SendClosedTimestamp => {
-                self.is_closed_timestamp_scheduled = false;
-                self.heartbeat();
-                self.schedule_closed_timestamp(myself);
-            }
-            ShipperMessage::Pump => {
-                self.pump_due = None;
-                self.pump(myself).await?;
-            }
-            ShipperMessage::PumpLane => self.pump_lane(myself).await?,
-            ShipperMessage::Acknowledged(vectors) => self.handle_vectors(myself, &vectors).await?,
-            ShipperMessage::Rewound(rewind) => self.handle_rewound(myself, rewind),
-            ShipperMessage::PeerAdvanced(vectors) => self.handle_heartbeat(myself, &vectors).await?,
-            ShipperMessage::LeadersChanged => self.route(myself).await?,
-            ShipperMessage::Heartbeat => {
-                self.heartbeat();
-                self.check_local_leadership(myself).await?;
-            }
+    ) -> Result<(), Failure> {
+        if matches!(message, ShipperMessage::LogGrown) {
+            self.is_growth_announced.store(false, Ordering::Release);
         }
-        Ok(())
+        Ok(shipper.dispatch(message).await?)
     }
 }

@@ -1,20 +1,19 @@
 //! Handle for sending messages to a shipper.
 
-use ractor::ActorRef;
-
 use crate::replication::shipper::ShipperMessage;
+use crate::supervision::Address;
 use crate::topology::peer_node::PeerNode;
 
-/// Handle to a running shipper.
+/// Handle to a shipper. Remains valid across restarts.
 #[derive(Debug, Clone)]
 pub struct ShipperHandle {
     peer: PeerNode,
-    actor: ActorRef<ShipperMessage>,
+    actor: Address<ShipperMessage>,
 }
 
 impl ShipperHandle {
     /// Wraps a running shipper, which is already subscribed to log appends.
-    pub(crate) fn new(peer: PeerNode, actor: ActorRef<ShipperMessage>) -> Self {
+    pub(crate) fn new(peer: PeerNode, actor: Address<ShipperMessage>) -> Self {
         Self { peer, actor }
     }
 
@@ -30,7 +29,7 @@ impl ShipperHandle {
     }
 
     pub(crate) fn send(&self, message: ShipperMessage) {
-        // Fails only if the shipper has stopped, which means that the node is shutting down.
-        let _ = self.actor.cast(message);
+        // Messages sent during a restart are dropped. The next connection restores their effect.
+        self.actor.send(message);
     }
 }

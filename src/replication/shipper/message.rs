@@ -6,7 +6,7 @@ use tokio::sync::mpsc;
 use crate::wire::messages::{PartitionVector, Rewind};
 
 /// A message to a shipper. Messages about a connection arrive between its `Connected` and
-/// `Disconnected`.
+/// `Disconnected`, but a restarted shipper may receive the rest of its predecessor's messages.
 #[derive(Debug)]
 pub(crate) enum ShipperMessage {
     Connected(Connected),

@@ -9,19 +9,18 @@
 //! log has grown.
 
 mod actor;
-mod connection;
+mod batches;
 mod handle;
+mod heartbeat;
 mod message;
 mod pump;
-mod route;
+#[cfg(test)]
+mod route_test;
+mod shared;
 mod streams;
 
-use std::time::Duration;
-
-pub(crate) use actor::{ShipperActor, ShipperArguments};
+pub(crate) use actor::start;
 pub use handle::ShipperHandle;
 pub(crate) use message::{Connected, ShipperMessage};
+pub(crate) use shared::ShipperShared;
 pub(super) use streams::{open_lanes, run_streams};
-
-/// Delay before retrying a partition that the peer rejected or whose log could not be read.
-const RETRY_DELAY: Duration = Duration::from_secs(1);

@@ -1,24 +1,32 @@
-//! Schedules and sends batches and heartbeats, and handles the peer's receipts.
+//! The state of a running shipper, which routes partitions, schedules batches and heartbeats, and
+//! handles the peer's receipts.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::Bytes;
+use parking_lot::Mutex;
 use ractor::ActorRef;
+use tokio::sync::mpsc;
 
 use crate::model::ids::PartitionId;
 use crate::model::mutation::{self, Mutation};
-use crate::model::replication::outbox::Hold;
-use crate::model::replication::pace::ShipTiming;
+use crate::model::raft::Term;
+use crate::model::replication::outbox::{Hold, Outbox};
+use crate::model::replication::pace::{BatchPacer, ShipTiming};
 use crate::model::tick::Tick;
-use crate::model::vector::Dot;
+use crate::model::vector::{Dot, VersionVector};
+use crate::partition::PartitionMessage;
 use crate::ports::blocking::BlockingTaskError;
 use crate::ports::clock::Clock as _;
 use crate::ports::error_chain;
-use crate::replication::shipper::actor::Shipper;
-use crate::replication::shipper::{RETRY_DELAY, ShipperMessage};
-use crate::replication::{leading, shipping};
-use crate::topology::link::QUARANTINE;
-use crate::wire::messages::{Heartbeat, Message, PartitionVector, Ping, Rewind, RewindReason};
+use crate::replication::shipper::heartbeat::{ControlStream, HeartbeatSender};
+use crate::replication::shipper::{Connected, ShipperMessage, ShipperShared, batches};
+use crate::topology::link::{Link, QUARANTINE};
+use crate::topology::peer_region::PeerRegion;
+use crate::wire::batch::Packer;
+use crate::wire::messages::{Message, PartitionVector, Rewind, RewindReason};
 
 /// Maximum number of batches shipped per actor message, which keeps the actor responsive.
 const BATCHES_PER_TURN_MAX: usize = 8;
@@ -28,49 +36,241 @@ const INLINE_COMPRESSION_BYTES_MAX: usize = 32 * 1024;
 /// Delay for coalescing closed timestamp updates, so that a busy region sends about 100 per second
 /// instead of thousands.
 const CLOSED_TIMESTAMP_DELAY: Duration = Duration::from_millis(10);
-/// Interval, in heartbeats, at which all version vectors are sent instead of only the changed ones.
-/// This repairs any missed update.
-const HEARTBEATS_PER_FULL: u32 = 25;
+/// Delay before retrying a partition that the peer rejected or whose log could not be read.
+const RETRY_DELAY: Duration = Duration::from_secs(1);
+
+/// The channels of an established connection. Dropping them closes the connection.
+struct Session {
+    control: ControlStream,
+    lanes: Vec<mpsc::Sender<Bytes>>,
+}
+
+/// State of a shipper actor.
+pub(super) struct Shipper {
+    myself: ActorRef<ShipperMessage>,
+    shared: Arc<ShipperShared>,
+    peer: Arc<PeerRegion>,
+    link: Arc<Link>,
+    outbox: Outbox,
+    /// Encodes and compresses batches. Shared because large batches are compressed on another
+    /// thread.
+    packer: Arc<Mutex<Packer>>,
+    /// Partitions that this node led at the last routing update. Only used in multi-node regions.
+    led: BTreeMap<PartitionId, Term>,
+    session: Option<Session>,
+    /// Time at which the earliest scheduled `Pump` message will trigger shipping.
+    pump_due: Option<Tick>,
+    pace: BatchPacer,
+    /// Next lane to ship from, in round-robin order. `next_turn` determines which of the lane's
+    /// partitions is read first.
+    next_lane: u16,
+    next_turn: u16,
+    /// Whether a `PumpLane` message is already scheduled to ship the next lane's batch.
+    is_turn_scheduled: bool,
+    heartbeats: HeartbeatSender,
+    is_closed_timestamp_scheduled: bool,
+}
 
 impl Shipper {
-    pub(super) async fn ship_when_due(
-        &mut self,
-        myself: &ActorRef<ShipperMessage>,
-    ) -> Result<(), BlockingTaskError> {
+    pub(super) fn new(
+        myself: ActorRef<ShipperMessage>,
+        shared: Arc<ShipperShared>,
+        peer: Arc<PeerRegion>,
+        link: Arc<Link>,
+    ) -> Self {
+        let outbox = Outbox::new(usize::from(shared.identity.partitions.get()));
+        let replication = &shared.replication;
+        let packer = Arc::new(Mutex::new(Packer::new(replication.compression_level)));
+        let pace = BatchPacer::new(
+            replication.batch_delay,
+            replication.lanes.into(),
+            replication.batch_changes,
+        );
+        Self {
+            myself,
+            shared,
+            peer,
+            link,
+            outbox,
+            packer,
+            led: BTreeMap::new(),
+            session: None,
+            pump_due: None,
+            pace,
+            next_lane: 0,
+            next_turn: 0,
+            is_turn_scheduled: false,
+            heartbeats: HeartbeatSender::default(),
+            is_closed_timestamp_scheduled: false,
+        }
+    }
+
+    pub(super) async fn dispatch(&mut self, message: ShipperMessage) -> Result<(), BlockingTaskError> {
+        match message {
+            ShipperMessage::Connected(connected) => self.connect(connected).await?,
+            ShipperMessage::Disconnected => {
+                self.session = None;
+                self.publish_needs_resync();
+            }
+            ShipperMessage::LogGrown => {
+                self.check_local_leadership().await?;
+                self.ship_when_due().await?;
+                self.schedule_closed_timestamp();
+            }
+            ShipperMessage::ShipNow => self.pump().await?,
+            ShipperMessage::SendClosedTimestamp => {
+                self.is_closed_timestamp_scheduled = false;
+                self.heartbeat();
+                self.schedule_closed_timestamp();
+            }
+            ShipperMessage::Pump => {
+                self.pump_due = None;
+                self.pump().await?;
+            }
+            ShipperMessage::PumpLane => self.pump_lane().await?,
+            ShipperMessage::Acknowledged(vectors) => self.handle_vectors(&vectors).await?,
+            ShipperMessage::Rewound(rewind) => self.handle_rewound(rewind),
+            ShipperMessage::PeerAdvanced(vectors) => self.handle_heartbeat(&vectors).await?,
+            ShipperMessage::LeadersChanged => self.route().await?,
+            ShipperMessage::Heartbeat => {
+                self.heartbeat();
+                self.check_local_leadership().await?;
+            }
+        }
+        Ok(())
+    }
+
+    async fn connect(&mut self, connected: Connected) -> Result<(), BlockingTaskError> {
+        let Connected {
+            control,
+            lanes,
+            vectors,
+        } = connected;
+        let count = self.shared.identity.partitions.get();
+        let control = ControlStream::new(control, count);
+        self.session = Some(Session { control, lanes });
+        self.check_for_lost_changes(&vectors);
+        // Record the peer's version vectors before its first heartbeat, so that a node that just
+        // started can detect missing changes.
+        self.peer.on_vectors(
+            &self.link,
+            self.shared.clock.tick(),
+            self.shared.peers.timeout_ms(),
+            &self.shared.partitions,
+            vectors
+                .iter()
+                .filter(|(partition, _)| partition.0 < count)
+                .map(|(partition, vector)| (*partition, vector)),
+        );
+        self.outbox.restart(vectors);
+        for partition in self.shared.identity.partitions.ids() {
+            self.publish_watermark(partition);
+        }
+        self.heartbeat();
+        self.route().await?;
+        self.pump().await
+    }
+
+    /// Detects changes that this region wrote and the peer still has, but that this node has lost.
+    /// Notifies the affected partition before it reuses their sequence numbers.
+    ///
+    /// The check is skipped in multi-node regions, where the node is more likely just lagging.
+    /// Those regions detect data loss when they process heartbeats.
+    fn check_for_lost_changes(&self, vectors: &[PartitionVector]) {
+        if !self.shared.groups.is_single_node() {
+            return;
+        }
+        let local = self.shared.identity.region;
+        for (partition, vector) in vectors {
+            let Some(handle) = self.shared.handles.get(usize::from(partition.0)) else {
+                continue;
+            };
+            let applied = self
+                .shared
+                .partitions
+                .read(*partition, |view| view.vector.clone());
+            let missing: VersionVector = vector
+                .iter()
+                .filter(|dot| dot.replica.region == local && !applied.covers(dot))
+                .collect();
+            if !missing.is_empty() {
+                handle.send(PartitionMessage::CatchUp {
+                    holder: self.peer.region(),
+                    vector: missing,
+                });
+            }
+        }
+    }
+
+    /// Recomputes routing after a possible leadership change in either region. A partition is
+    /// shipped only if both nodes lead it, and resumes from the peer's reported version vector.
+    async fn route(&mut self) -> Result<(), BlockingTaskError> {
+        self.led = self.shared.groups.led();
+        let is_alone = self.shared.groups.is_single_node();
+        let ids = self.shared.identity.partitions.ids();
+        let led_by_peer = self
+            .peer
+            .led_by(&self.link, self.shared.identity.partitions.ids());
+        let mut led_by_peer = led_by_peer.into_iter().peekable();
+        let mut is_new = false;
+        for partition in ids {
+            // Both iterators are in ascending order.
+            let is_led_by_peer = led_by_peer.next_if_eq(&partition).is_some();
+            let is_led_locally = is_alone || self.led.contains_key(&partition);
+            if self.outbox.route(partition, is_led_locally && is_led_by_peer) {
+                is_new = true;
+                self.publish_watermark(partition);
+            }
+        }
+        if is_new {
+            self.pump().await?;
+        }
+        Ok(())
+    }
+
+    /// Updates the set of partitions shipped to the peer if this node has gained or lost
+    /// leadership. Shippers are not notified of elections, so this check runs on every heartbeat
+    /// and every `LogGrown` message. That message is also sent when this node becomes a leader.
+    async fn check_local_leadership(&mut self) -> Result<(), BlockingTaskError> {
+        let groups = &self.shared.groups;
+        if !groups.is_single_node() && groups.led() != self.led {
+            self.route().await?;
+        }
+        Ok(())
+    }
+
+    async fn ship_when_due(&mut self) -> Result<(), BlockingTaskError> {
         if self.session.is_none() {
             return Ok(());
         }
-        let unsent = shipping::unsent_changes(&self.context, &self.outbox);
+        let unsent = batches::unsent_changes(&self.shared, &self.outbox);
         // New changes wait for the scheduled turn unless they fill a batch.
         if unsent == 0 || (self.is_turn_scheduled && !self.pace.is_full(unsent)) {
             return Ok(());
         }
-        let now = self.context.clock.tick();
+        let now = self.shared.clock.tick();
         match self.pace.due(unsent, self.outbox.is_idle(), now) {
-            ShipTiming::Now => self.pump(myself).await?,
+            ShipTiming::Now => self.pump().await?,
             ShipTiming::NextLaneAfter(turn) => {
                 self.is_turn_scheduled = true;
-                drop(myself.send_after(turn, || ShipperMessage::PumpLane));
+                drop(self.myself.send_after(turn, || ShipperMessage::PumpLane));
             }
         }
         Ok(())
     }
 
     /// Ships one batch from the next lane with pending commits.
-    pub(super) async fn pump_lane(
-        &mut self,
-        myself: &ActorRef<ShipperMessage>,
-    ) -> Result<(), BlockingTaskError> {
+    async fn pump_lane(&mut self) -> Result<(), BlockingTaskError> {
         self.is_turn_scheduled = false;
         let shipped = self.ship_one().await?;
         match shipped {
             Shipped::Batch => {
-                self.finish_pump(myself);
-                self.ship_when_due(myself).await?;
+                self.finish_pump();
+                self.ship_when_due().await?;
             }
             // Any pending commits are on hold until another event releases them.
-            Shipped::NothingDue => self.finish_pump(myself),
-            Shipped::NoCapacity => self.schedule_pump(myself, self.context.replication.batch_delay),
+            Shipped::NothingDue => self.finish_pump(),
+            Shipped::NoCapacity => self.schedule_pump(self.shared.replication.batch_delay),
         }
         Ok(())
     }
@@ -78,48 +278,52 @@ impl Shipper {
     /// Schedules an early heartbeat if the closed timestamp has advanced. In other regions,
     /// requests with a session token wait for the closed timestamp, even if they read unrelated
     /// partitions. The early heartbeat saves them from waiting for the next periodic one.
-    pub(super) fn schedule_closed_timestamp(&mut self, myself: &ActorRef<ShipperMessage>) {
+    fn schedule_closed_timestamp(&mut self) {
         // In a multi-node region, the closed timestamp advances only once a quorum has stored it.
-        let wanted = self.context.partitions.max_local_timestamp();
-        let is_new = self.context.groups.closed_timestamp(wanted).through > self.sent_closed_timestamp;
+        let wanted = self.shared.partitions.max_local_timestamp();
+        let is_new =
+            self.shared.groups.closed_timestamp(wanted).through > self.heartbeats.sent_closed_timestamp;
         if is_new && self.session.is_some() && !self.is_closed_timestamp_scheduled {
             self.is_closed_timestamp_scheduled = true;
-            drop(myself.send_after(CLOSED_TIMESTAMP_DELAY, || ShipperMessage::SendClosedTimestamp));
+            drop(
+                self.myself
+                    .send_after(CLOSED_TIMESTAMP_DELAY, || ShipperMessage::SendClosedTimestamp),
+            );
         }
     }
 
-    fn schedule_pump(&mut self, myself: &ActorRef<ShipperMessage>, delay: Duration) {
-        let due = self.context.clock.tick().plus(delay);
+    fn schedule_pump(&mut self, delay: Duration) {
+        let due = self.shared.clock.tick().plus(delay);
         // Schedule only if this is earlier than the pending pump. The later pump still fires, which
         // is harmless.
         if self.pump_due.is_none_or(|earliest| due < earliest) {
             self.pump_due = Some(due);
-            drop(myself.send_after(delay, || ShipperMessage::Pump));
+            drop(self.myself.send_after(delay, || ShipperMessage::Pump));
         }
     }
 
-    pub(super) async fn pump(&mut self, myself: &ActorRef<ShipperMessage>) -> Result<(), BlockingTaskError> {
+    async fn pump(&mut self) -> Result<(), BlockingTaskError> {
         for _ in 0..BATCHES_PER_TURN_MAX {
             let shipped = self.ship_one().await?;
             match shipped {
                 Shipped::Batch => {}
                 Shipped::NothingDue => {
-                    self.finish_pump(myself);
+                    self.finish_pump();
                     return Ok(());
                 }
                 // Capacity is freed by an acknowledgment or by the lane draining. The timer covers
                 // the second case.
                 Shipped::NoCapacity => {
-                    self.schedule_pump(myself, self.context.replication.batch_delay);
+                    self.schedule_pump(self.shared.replication.batch_delay);
                     return Ok(());
                 }
             }
         }
-        self.schedule_pump(myself, Duration::ZERO);
+        self.schedule_pump(Duration::ZERO);
         Ok(())
     }
 
-    fn finish_pump(&mut self, myself: &ActorRef<ShipperMessage>) {
+    fn finish_pump(&mut self) {
         if self.session.is_none() {
             return; // The peer's state is unknown until it connects.
         }
@@ -132,7 +336,7 @@ impl Shipper {
         }
         self.publish_needs_resync();
         if let Some(earliest) = earliest {
-            self.schedule_pump(myself, earliest.duration_since(self.context.clock.tick()));
+            self.schedule_pump(earliest.duration_since(self.shared.clock.tick()));
         }
     }
 
@@ -140,7 +344,7 @@ impl Shipper {
     /// needs. The flag is cleared while the peer is disconnected, because the peer reports its
     /// state again when it reconnects. `retention` separately reports the truncation of
     /// unacknowledged commits.
-    pub(super) fn publish_needs_resync(&self) {
+    fn publish_needs_resync(&self) {
         let needs_resync = self.outbox.holds().any(|hold| *hold == Hold::Resync);
         self.link.set_needs_resync(self.session.is_some() && needs_resync);
     }
@@ -173,7 +377,7 @@ impl Shipper {
 
     /// Ships one batch on `lane`.
     async fn ship_lane(&mut self, lane: u16) -> Result<Shipped, BlockingTaskError> {
-        let now = self.context.clock.tick();
+        let now = self.shared.clock.tick();
         let Some(session) = &self.session else {
             return Ok(Shipped::NothingDue);
         };
@@ -181,14 +385,14 @@ impl Shipper {
         if sender.capacity() == 0 {
             return Ok(Shipped::NoCapacity);
         }
-        let (count, turn) = (self.context.identity.partitions.get(), self.next_turn);
+        let (count, turn) = (self.shared.identity.partitions.get(), self.next_turn);
         let lanes = u16::try_from(session.lanes.len()).expect("the lane count fits in a u8");
-        let partitions = shipping::lane_partitions(lane, lanes, count, turn);
-        let collecting = shipping::collect(&self.context, &mut self.outbox, partitions, now, RETRY_DELAY);
+        let partitions = batches::lane_partitions(lane, lanes, count, turn);
+        let collecting = batches::collect(&self.shared, &mut self.outbox, partitions, now, RETRY_DELAY);
         let collected = collecting.await?;
         for (partition, error) in collected.failures {
             let error = error_chain(&error);
-            tracing::error!(own = %self.context.identity.region, peer = %self.peer.region(), %partition, %error, "reading the log for shipping failed");
+            tracing::error!(own = %self.shared.identity.region, peer = %self.peer.region(), %partition, %error, "reading the log for shipping failed");
             self.link
                 .record_error(format!("partition {partition}: {error}"), false);
         }
@@ -202,7 +406,7 @@ impl Shipper {
         };
         let is_large = collected.bytes > INLINE_COMPRESSION_BYTES_MAX;
         let (plain_bytes, frame) = self
-            .context
+            .shared
             .database
             .blocking
             .run_background_if(is_large, pack)
@@ -223,7 +427,7 @@ impl Shipper {
     }
 
     fn record_vectors(&mut self, vectors: &[PartitionVector]) {
-        let count = self.context.identity.partitions.get();
+        let count = self.shared.identity.partitions.get();
         for (partition, vector) in vectors.iter().filter(|(partition, _)| partition.0 < count) {
             self.outbox.acknowledge(*partition, vector);
             self.publish_watermark(*partition);
@@ -233,14 +437,14 @@ impl Shipper {
     /// Publishes the peer's watermark, which is its acknowledged replication progress in a
     /// partition. The update is skipped if the peer claims more changes than this region has
     /// written. Only the partition's leader can detect such a claim reliably.
-    pub(super) fn publish_watermark(&mut self, partition: PartitionId) {
+    fn publish_watermark(&mut self, partition: PartitionId) {
         // Before the incarnation is confirmed, the peer may be reporting changes lost in a
         // rollback.
-        let is_confirmed = self.context.local_replica.is_confirmed();
-        let replica = self.context.local_replica.replica_for(partition);
+        let is_confirmed = self.shared.local_replica.is_confirmed();
+        let replica = self.shared.local_replica.replica_for(partition);
         if is_confirmed
-            && self.context.groups.leads_by_lease(partition)
-            && let Some(seq) = self.context.local_replica.origin_seq(&replica, partition)
+            && self.shared.groups.leads_by_lease(partition)
+            && let Some(seq) = self.shared.local_replica.origin_seq(&replica, partition)
             && self.outbox.clamp_watermark(partition, Dot { replica, seq })
         {
             // The peer may hold different changes under the same sequence numbers, so its report
@@ -253,50 +457,42 @@ impl Shipper {
 
     /// Handles a peer heartbeat, which updates the peer's applied version vectors and reconfirms
     /// its leadership.
-    pub(super) async fn handle_heartbeat(
-        &mut self,
-        myself: &ActorRef<ShipperMessage>,
-        vectors: &[PartitionVector],
-    ) -> Result<(), BlockingTaskError> {
+    async fn handle_heartbeat(&mut self, vectors: &[PartitionVector]) -> Result<(), BlockingTaskError> {
         self.record_vectors(vectors);
         if self.outbox.on_report() {
-            self.route(myself).await?;
+            self.route().await?;
         }
-        self.handle_vectors(myself, &[]).await
+        self.handle_vectors(&[]).await
     }
 
-    pub(super) async fn handle_vectors(
-        &mut self,
-        myself: &ActorRef<ShipperMessage>,
-        vectors: &[PartitionVector],
-    ) -> Result<(), BlockingTaskError> {
+    async fn handle_vectors(&mut self, vectors: &[PartitionVector]) -> Result<(), BlockingTaskError> {
         self.record_vectors(vectors);
         // The peer may have caught up from another source, in which case no pump would run to clear
         // the flag.
         self.publish_needs_resync();
-        self.context.peers.acknowledged.notify_waiters();
-        self.ship_when_due(myself).await
+        self.shared.peers.acknowledged.notify_waiters();
+        self.ship_when_due().await
     }
 
-    pub(super) fn handle_rewound(&mut self, myself: &ActorRef<ShipperMessage>, rewind: Rewind) {
+    fn handle_rewound(&mut self, rewind: Rewind) {
         let Rewind {
             partition,
             vector,
             reason,
             detail,
         } = rewind;
-        if partition.0 >= self.context.identity.partitions.get() {
+        if partition.0 >= self.shared.identity.partitions.get() {
             return;
         }
-        let now = self.context.clock.tick();
+        let now = self.shared.clock.tick();
         let peer = self.peer.region();
         self.record_vectors(&[(partition, vector)]);
         let hold = match reason {
-            RewindReason::Full => Hold::Until(now.plus(self.context.replication.batch_delay)),
+            RewindReason::Full => Hold::Until(now.plus(self.shared.replication.batch_delay)),
             RewindReason::Storage => Hold::Until(now.plus(RETRY_DELAY)),
             RewindReason::Clock => {
                 if !self.link.is_quarantined(now) {
-                    tracing::warn!(own = %self.context.identity.region, %peer, %partition, %detail, "link quarantined: the peer rejects this region's timestamps");
+                    tracing::warn!(own = %self.shared.identity.region, %peer, %partition, %detail, "link quarantined: the peer rejects this region's timestamps");
                 }
                 self.link.quarantine(
                     now.plus(QUARANTINE),
@@ -305,11 +501,11 @@ impl Shipper {
                 Hold::Until(now.plus(RETRY_DELAY))
             }
             RewindReason::NotLeader => {
-                tracing::debug!(own = %self.context.identity.region, %peer, node = %self.link.peer().node, %partition, %detail, "the node does not lead the partition");
+                tracing::debug!(own = %self.shared.identity.region, %peer, node = %self.link.peer().node, %partition, %detail, "the node does not lead the partition");
                 Hold::NotLeader
             }
             RewindReason::Poison => {
-                tracing::error!(own = %self.context.identity.region, %peer, %partition, %detail, "the peer failed to apply a commit: replication of this partition stops; \
+                tracing::error!(own = %self.shared.identity.region, %peer, %partition, %detail, "the peer failed to apply a commit: replication of this partition stops; \
                      other partitions continue");
                 self.link.record_error(
                     format!("{peer} has stopped partition {partition}: {detail}"),
@@ -320,82 +516,18 @@ impl Shipper {
         };
         self.outbox.rewind(partition, Some(hold));
         if mutation::is_on(Mutation::RewindAcknowledges) {
-            let everything = self.context.partitions.view(partition).vector;
+            let everything = self.shared.partitions.view(partition).vector;
             self.outbox.acknowledge(partition, &everything);
             self.link
                 .set_watermark(partition, self.outbox.watermark(partition));
         }
-        self.schedule_pump(myself, self.context.replication.batch_delay);
+        self.schedule_pump(self.shared.replication.batch_delay);
     }
 
-    pub(super) fn heartbeat(&mut self) {
-        let Some(session) = &mut self.session else { return };
-        // Read the ping first, so that the heartbeat covers everything this region had acknowledged
-        // when the peer sent it.
-        let peer_ping = self.link.last_ping();
-        // Read the highest local timestamp before the partition states, so that any timestamp
-        // issued afterward is greater.
-        let mut through = self.context.partitions.max_local_timestamp();
-        if mutation::is_on(Mutation::CloseTimestampEarly) {
-            let now = self.context.clock.now();
-            through = self.context.hybrid_clock.reserve(now, 1);
-        }
-        let ids = self.context.identity.partitions.ids();
-        let leading::LeaderClaims {
-            leads,
-            through,
-            except,
-        } = leading::leader_claims(&self.context.groups, ids, through);
-        self.heartbeats = self.heartbeats.wrapping_add(1);
-        let is_full = self.heartbeats.is_multiple_of(HEARTBEATS_PER_FULL);
-        let (mut vectors, mut busy, mut sums) = (Vec::new(), Vec::new(), Vec::new());
-        for partition in self.context.identity.partitions.ids() {
-            let sent = &session.sent_vectors[usize::from(partition.0)];
-            self.context.partitions.read(partition, |view| {
-                // A dropped replica has an empty version vector, which must not retract an earlier
-                // report.
-                if !view.vector.is_empty() && (view.vector != *sent || is_full) {
-                    vectors.push((partition, view.vector.clone()));
-                    sums.push((partition, view.digest_root.short()));
-                }
-                let has_unknown_timestamps =
-                    view.has_pending_timestamps && !mutation::is_on(Mutation::CloseTimestampEarly);
-                if has_unknown_timestamps || except.contains(&partition) {
-                    busy.push(partition);
-                }
-            });
-        }
-        let is_new = is_full || session.sent_leads.as_ref() != Some(&leads);
-        let heartbeat = Heartbeat {
-            sent_at: self.context.clock.local_time(),
-            vectors: vectors.clone(),
-            through,
-            busy,
-            ping: Ping {
-                boot_id: self.context.identity.boot_id,
-                tick: self.context.clock.tick().as_micros(),
-            },
-            echo: peer_ping,
-            leads: is_new.then(|| leads.clone()),
-            incarnation: self
-                .context
-                .local_replica
-                .confirmed()
-                .filter(|_| self.context.groups.is_single_node()),
-        };
-        let frame = Message::Heartbeat(heartbeat).encode();
-        // If the queue is full, earlier heartbeats are still pending, and the next heartbeat will
-        // include these updates.
-        if session.control.try_send(frame).is_ok() {
-            self.sent_closed_timestamp = through;
-            session.sent_leads = Some(leads);
-            for (partition, vector) in vectors {
-                session.sent_vectors[usize::from(partition.0)] = vector;
-            }
-            // Digests must directly follow their version vectors.
-            if is_full {
-                let _ = session.control.try_send(Message::Digests { sums }.encode());
-            }
+    fn heartbeat(&mut self) {
+        if let Some(session) = &mut self.session {
+            self.heartbeats
+                .send(&self.shared, &self.link, &mut session.control);
         }
     }
 }

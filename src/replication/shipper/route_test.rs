@@ -1,11 +1,10 @@
 //! Tests for commit routing and heartbeat contents as leadership moves in the local and remote
-//! regions.
+//! regions, and for restarts.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use ractor::Actor as _;
 use tokio::sync::mpsc;
 
 use super::*;
@@ -13,16 +12,19 @@ use crate::model::hlc::Hlc;
 use crate::model::ids::{LogIndex, PartitionId, Seq};
 use crate::model::replication::leadership::LeadershipClaim;
 use crate::model::vector::Dot;
+use crate::node::wiring::replication::shipper_shared;
 use crate::partition::PartitionMessage;
-use crate::replication::kit_test::{P, Q, TestNode, dot, leads, run_all_tasks, vector};
-use crate::replication::shipper::{Connected, ShipperActor, ShipperArguments};
+use crate::peers::error::ConnectionError;
+use crate::replication::kit_test::{
+    P, Q, TestNode, dot, leads, memory_stream, next_message, run_all_tasks, vector,
+};
 use crate::topology::peer_region::PeerRegion;
 use crate::wire::messages::{Heartbeat, Message, PartitionVector, Rewind, RewindReason};
 use crate::wire::{batch, values};
 
 /// A shipper and the channels that capture its outgoing frames.
 struct TestShipper {
-    actor: ActorRef<ShipperMessage>,
+    actor: ShipperHandle,
     region: Arc<PeerRegion>,
     name: &'static str,
     control: mpsc::Receiver<Bytes>,
@@ -39,13 +41,10 @@ impl TestShipper {
     /// Starts a shipper that is connected to a peer with the given version vectors.
     async fn start(node: &TestNode, name: &'static str, vectors: Vec<PartitionVector>) -> Self {
         let peer = node.peer(name);
-        let arguments = ShipperArguments {
-            context: Arc::clone(&node.context),
-            peer: Arc::clone(&peer.region),
-            link: Arc::clone(&peer.link),
-            partitions: Arc::clone(&node.links.partitions),
-        };
-        let (actor, _) = ShipperActor::spawn(None, ShipperActor, arguments).await.unwrap();
+        let shared = shipper_shared(&node.context, &node.partitions);
+        let actor = start(&shared, &peer.region, &peer.link, &node.supervisor)
+            .await
+            .unwrap();
         let (control, far_control) = mpsc::channel(64);
         let (lane, far_lane) = mpsc::channel(64);
         let connected = Connected {
@@ -53,7 +52,7 @@ impl TestShipper {
             lanes: vec![lane],
             vectors,
         };
-        actor.cast(ShipperMessage::Connected(connected)).unwrap();
+        actor.send(ShipperMessage::Connected(connected));
         Self {
             actor,
             region: peer.region,
@@ -64,7 +63,7 @@ impl TestShipper {
     }
 
     fn send(&self, message: ShipperMessage) {
-        self.actor.cast(message).unwrap();
+        self.actor.send(message);
     }
 
     /// Sets the partitions that the peer leads.
@@ -354,4 +353,51 @@ async fn handshake_detects_data_loss_only_in_single_node_region() {
         let catch_ups = catch_ups.filter(|message| matches!(message, PartitionMessage::CatchUp { .. }));
         assert_eq!(catch_ups.count(), expected, "{nodes} nodes");
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn restarted_shipper_resumes_on_the_next_connection() {
+    let node = TestNode::start(1, &[("eu", 1)]).await;
+    let mut link = TestShipper::start(&node, "eu-1", Vec::new()).await;
+    node.write(P, local_dots(1..=2));
+    assert_eq!(link.shipped().await, seqs_in_p(1..=2));
+    assert!(node.supervisor.registry().inject_panic("shipper/eu-1"));
+    run_all_tasks().await;
+    assert!(link.control.is_closed() && link.lane.is_closed());
+
+    // During the backoff, a `LogGrown` message is lost and a new connection is closed.
+    node.write(P, local_dots(3..=3));
+    let applied = vec![(P, vector(&[dot("us", 1)]))];
+    let connect = async || {
+        let ((control, mut far_control), (lane, far_lane)) = (memory_stream(), memory_stream());
+        let vectors = Message::Acknowledge(applied.clone()).encode();
+        far_control.sender.send(vectors).await.unwrap();
+        let shipper = link.actor.clone();
+        let session = tokio::spawn(async move { run_streams(&shipper, control, vec![lane]).await });
+        (session, far_control, far_lane)
+    };
+    let (session, _control, _lane) = connect().await;
+    assert!(matches!(session.await.unwrap(), Err(ConnectionError::Stopping)));
+
+    // Late receipts from the old connection do not affect the next connection.
+    tokio::time::sleep(Duration::from_secs(1)).await;
+    link.send(ShipperMessage::Acknowledged(applied.clone()));
+    link.send(ShipperMessage::Rewound(Rewind {
+        partition: P,
+        vector: vector(&[]),
+        reason: RewindReason::NotLeader,
+        detail: String::new(),
+    }));
+    let (_session, _control, mut lane) = connect().await;
+    assert_eq!(
+        batch_seqs(next_message(&mut lane).await.unwrap()),
+        seqs_in_p(2..=3)
+    );
+    // Let pending timers fire, so that only `LogGrown` can trigger the next batch.
+    assert!(next_message(&mut lane).await.is_none());
+    node.write(P, local_dots(4..=4));
+    assert_eq!(
+        batch_seqs(next_message(&mut lane).await.unwrap()),
+        seqs_in_p(4..=4)
+    );
 }

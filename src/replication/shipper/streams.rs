@@ -70,7 +70,7 @@ async fn run(
         while let Some(frame) = frames.recv().await {
             sender.send(frame).await?;
         }
-        // The shipper has stopped.
+        // The shipper has stopped or is restarting.
         Err(ConnectionError::Stopping)
     };
     tokio::select! {

@@ -5,10 +5,10 @@
 
 use std::ops::ControlFlow;
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 
-use crate::context::NodeContext;
 use crate::model::ids::PartitionId;
 use crate::model::limits;
 use crate::model::replication::outbox::{Hold, Outbox};
@@ -16,6 +16,7 @@ use crate::model::tick::Tick;
 use crate::model::vector::Dot;
 use crate::ports::blocking::BlockingTaskError;
 use crate::ports::store::Store;
+use crate::replication::shipper::ShipperShared;
 use crate::storage::partition::{ReadError, commits_from};
 use crate::wire::messages::{Commits, TracedCommit};
 
@@ -95,18 +96,18 @@ pub(super) fn lane_partitions(
 /// # Errors
 /// Returns [`BlockingTaskError`] if the read task panics or the runtime shuts down.
 pub(super) async fn collect(
-    context: &NodeContext,
+    shared: &ShipperShared,
     outbox: &mut Outbox,
     partitions: impl Iterator<Item = PartitionId>,
     now: Tick,
-    retry: std::time::Duration,
+    retry: Duration,
 ) -> Result<Collected, BlockingTaskError> {
     let mut parts = Vec::new();
     for partition in partitions {
         if outbox.may_send(partition, now) {
             parts.push(PartitionSpans {
                 partition,
-                spans: unsent_spans(context, outbox, partition),
+                spans: unsent_spans(shared, outbox, partition),
                 capacity: outbox.available_commit_slots(partition) as u64,
             });
         }
@@ -114,23 +115,23 @@ pub(super) async fn collect(
     let spans = parts.iter().flat_map(|part| &part.spans);
     let unsent: u64 = spans.map(|span| span.last_seq - span.first.seq + 1).sum();
     let budget = BatchBudget {
-        changes: context.replication.batch_changes as u64,
+        changes: shared.replication.batch_changes as u64,
         bytes: limits::BATCH_BYTES_MAX,
     };
-    let store = Arc::clone(&context.database.store);
+    let store = Arc::clone(&shared.database.store);
     let read = move || read_parts(store.as_ref(), parts, budget);
     let is_backlog = unsent > INLINE_READ_CHANGES_MAX;
-    let read = context
+    let read = shared
         .database
         .blocking
         .run_background_if(is_backlog, read)
         .await?;
-    Ok(assemble_batch(context, outbox, read, now.plus(retry)))
+    Ok(assemble_batch(shared, outbox, read, now.plus(retry)))
 }
 
 /// Assembles the batch and records sent commits and read failures in the outbox.
 fn assemble_batch(
-    context: &NodeContext,
+    shared: &ShipperShared,
     outbox: &mut Outbox,
     read: Vec<ReadPart>,
     retry_at: Tick,
@@ -149,7 +150,7 @@ fn assemble_batch(
                 for commit in commits {
                     collected.changes += commit.changes;
                     collected.bytes += commit.bytes.len();
-                    if let Some(traces) = context.tracer.traces_for_commit(partition, commit.last) {
+                    if let Some(traces) = shared.tracer.traces_for_commit(partition, commit.last) {
                         collected.traced.push((partition, commit.last, traces));
                     }
                     outbox.sent(partition, commit.last, commit.changes, commit.bytes.len());
@@ -161,7 +162,7 @@ fn assemble_batch(
             }
             Ok(ReadOutcome::Missing(first)) => {
                 if outbox.on_log_gap(partition) {
-                    let local = context.identity.region;
+                    let local = shared.identity.region;
                     tracing::warn!(%local, %partition, replica = %first.replica, first_seq = first.seq, "the log no longer contains commits that a peer needs: the peer requires a resync");
                 }
             }
@@ -175,11 +176,11 @@ fn assemble_batch(
 }
 
 /// Returns the number of this region's changes that have not been sent.
-pub(super) fn unsent_changes(context: &NodeContext, outbox: &Outbox) -> u64 {
-    let local = context.identity.region;
-    let ids = context.identity.partitions.ids();
+pub(super) fn unsent_changes(shared: &ShipperShared, outbox: &Outbox) -> u64 {
+    let local = shared.identity.region;
+    let ids = shared.identity.partitions.ids();
     ids.map(|partition| {
-        context.partitions.read(partition, |view| {
+        shared.partitions.read(partition, |view| {
             outbox.pending_changes(partition, local, &view.vector)
         })
     })
@@ -187,10 +188,10 @@ pub(super) fn unsent_changes(context: &NodeContext, outbox: &Outbox) -> u64 {
 }
 
 /// Returns the ranges of this region's unsent changes in a partition.
-fn unsent_spans(context: &NodeContext, outbox: &Outbox, partition: PartitionId) -> Vec<ChangeSpan> {
-    let local = context.identity.region;
+fn unsent_spans(shared: &ShipperShared, outbox: &Outbox, partition: PartitionId) -> Vec<ChangeSpan> {
+    let local = shared.identity.region;
     // The partition table only contains durable state.
-    context.partitions.read(partition, |view| {
+    shared.partitions.read(partition, |view| {
         let durable = view.vector.iter().filter(|dot| dot.replica.region == local);
         let wanted = durable.map(|last| ChangeSpan {
             first: Dot {

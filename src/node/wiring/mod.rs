@@ -1,0 +1,4 @@
+//! Builds each area's components from the node's shared handles.
+
+pub(crate) mod maintenance;
+pub(crate) mod replication;

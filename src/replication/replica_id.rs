@@ -1,0 +1,77 @@
+//! Determines the replica ID of a single-node region after startup. The decision is made in
+//! [`incarnation`](crate::model::replication::incarnation).
+
+use std::path::Path;
+use std::sync::Arc;
+
+use crate::model::ids::Incarnation;
+use crate::model::replication::incarnation::{IncarnationDecision, LocalProgress, decide};
+use crate::model::tick::Tick;
+use crate::partition::{PartitionHandle, PartitionMessage};
+use crate::ports::clock::{Clock as _, ClusterClock};
+use crate::ports::error_chain;
+use crate::ports::store::Store;
+use crate::replication::region_survey::RegionSurvey;
+use crate::storage::{Database, bump_incarnation};
+use crate::supervision::{Failure, external};
+use crate::topology::identity::NodeIdentity;
+use crate::topology::local_replica::LocalReplica;
+use crate::topology::partition_table::PartitionTable;
+
+/// Confirms the stored replica ID, or replaces it if the disk may have lost local changes.
+pub(crate) struct ReplicaIdCheck {
+    pub(crate) identity: NodeIdentity,
+    pub(crate) clock: Arc<ClusterClock>,
+    pub(crate) database: Database,
+    pub(crate) local_replica: Arc<LocalReplica>,
+    pub(crate) partitions: Arc<PartitionTable>,
+    pub(crate) handles: Arc<[PartitionHandle]>,
+}
+
+impl ReplicaIdCheck {
+    pub(super) fn is_confirmed(&self) -> bool {
+        self.local_replica.is_confirmed()
+    }
+
+    /// Enables writes once the replica ID is settled. Keeps the stored ID if that is safe, and
+    /// otherwise starts a new incarnation. The timeout for peer reports counts from `started`.
+    pub(super) async fn confirm(&self, survey: &RegionSurvey, started: Tick) -> Result<(), Failure> {
+        let local = self.local_replica.replica();
+        let changes = |partition| LocalProgress {
+            applied: self.partitions.read(partition, |view| view.vector.get(&local)),
+            reports: survey.reports(partition),
+        };
+        let changes: Vec<LocalProgress> = self.partitions.ids().map(changes).collect();
+        let waited_ms = self.clock.tick().millis_since(started);
+        let incarnation = match decide(local, &changes, waited_ms) {
+            IncarnationDecision::Wait => return Ok(()),
+            IncarnationDecision::Keep => local.incarnation,
+            IncarnationDecision::StartNew { after, reason } => {
+                // Recovered changes may belong to a later incarnation than the one stored in the
+                // data directory.
+                let last = |id| {
+                    self.partitions
+                        .read(id, |view| view.vector.last_incarnation(local.region))
+                };
+                let after = self.partitions.ids().filter_map(last).fold(after, Ord::max);
+                let now = self.clock.now();
+                let after =
+                    after.skip_if_ahead_of(Incarnation::starting_at(now, None), self.identity.boot_id);
+                let bump = move |store: &dyn Store| {
+                    bump_incarnation(store, Path::new("of this node"), now, Some(after))
+                };
+                let identity = self.database.run(bump).await?.map_err(|error| {
+                    let error = error_chain(&error);
+                    external(format!("failed to store the new incarnation: {error}"))
+                })?;
+                tracing::warn!(region = %local.region, incarnation = identity.incarnation.0, %reason, "this region is continuing as a new incarnation");
+                identity.incarnation
+            }
+        };
+        self.local_replica.confirm(incarnation);
+        for partition in self.handles.iter() {
+            partition.send(PartitionMessage::ReplicaIdConfirmed);
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,111 @@
+//! Builds and sends the heartbeats of a shipper.
+
+use bytes::Bytes;
+use tokio::sync::mpsc;
+
+use crate::model::hlc::Hlc;
+use crate::model::mutation::{self, Mutation};
+use crate::model::replication::leadership::LeadershipClaim;
+use crate::model::vector::VersionVector;
+use crate::ports::clock::Clock as _;
+use crate::replication::leading;
+use crate::replication::shipper::ShipperShared;
+use crate::topology::link::Link;
+use crate::wire::messages::{Heartbeat, Message, Ping};
+
+/// Interval, in heartbeats, at which all version vectors are sent instead of only the changed ones.
+/// This repairs any missed update.
+const HEARTBEATS_PER_FULL: u32 = 25;
+
+/// The heartbeat channel of one connection, and the state last sent on it.
+pub(super) struct ControlStream {
+    frames: mpsc::Sender<Bytes>,
+    /// Last version vector sent for each partition.
+    sent_vectors: Vec<VersionVector>,
+    /// The partitions that this node last reported leading.
+    sent_leads: Option<LeadershipClaim>,
+}
+
+impl ControlStream {
+    pub(super) fn new(frames: mpsc::Sender<Bytes>, partitions: u16) -> Self {
+        Self {
+            frames,
+            sent_vectors: vec![VersionVector::new(); usize::from(partitions)],
+            sent_leads: None,
+        }
+    }
+}
+
+/// Sends heartbeats to one remote node, over successive connections.
+#[derive(Default)]
+pub(super) struct HeartbeatSender {
+    count: u32,
+    pub(super) sent_closed_timestamp: Hlc,
+}
+
+impl HeartbeatSender {
+    pub(super) fn send(&mut self, shared: &ShipperShared, link: &Link, control: &mut ControlStream) {
+        // Read the ping first, so that the heartbeat covers everything this region had acknowledged
+        // when the peer sent it.
+        let peer_ping = link.last_ping();
+        // Read the highest local timestamp before the partition states, so that any timestamp
+        // issued afterward is greater.
+        let mut through = shared.partitions.max_local_timestamp();
+        if mutation::is_on(Mutation::CloseTimestampEarly) {
+            let now = shared.clock.now();
+            through = shared.hybrid_clock.reserve(now, 1);
+        }
+        let ids = shared.identity.partitions.ids();
+        let claims = leading::leader_claims(&shared.groups, ids, through);
+        self.count = self.count.wrapping_add(1);
+        let is_full = self.count.is_multiple_of(HEARTBEATS_PER_FULL);
+        let (mut vectors, mut busy, mut sums) = (Vec::new(), Vec::new(), Vec::new());
+        for partition in shared.identity.partitions.ids() {
+            let sent = &control.sent_vectors[usize::from(partition.0)];
+            shared.partitions.read(partition, |view| {
+                // A dropped replica has an empty version vector, which must not retract an earlier
+                // report.
+                if !view.vector.is_empty() && (view.vector != *sent || is_full) {
+                    vectors.push((partition, view.vector.clone()));
+                    sums.push((partition, view.digest_root.short()));
+                }
+                let has_unknown_timestamps =
+                    view.has_pending_timestamps && !mutation::is_on(Mutation::CloseTimestampEarly);
+                if has_unknown_timestamps || claims.except.contains(&partition) {
+                    busy.push(partition);
+                }
+            });
+        }
+        let is_new = is_full || control.sent_leads.as_ref() != Some(&claims.leads);
+        let heartbeat = Heartbeat {
+            sent_at: shared.clock.local_time(),
+            vectors: vectors.clone(),
+            through: claims.through,
+            busy,
+            ping: Ping {
+                boot_id: shared.identity.boot_id,
+                tick: shared.clock.tick().as_micros(),
+            },
+            echo: peer_ping,
+            leads: is_new.then(|| claims.leads.clone()),
+            incarnation: shared
+                .local_replica
+                .confirmed()
+                .filter(|_| shared.groups.is_single_node()),
+        };
+        let frame = Message::Heartbeat(heartbeat).encode();
+        // If the queue is full, earlier heartbeats are still pending, and the next heartbeat will
+        // include these updates.
+        if control.frames.try_send(frame).is_ok() {
+            self.sent_closed_timestamp = claims.through;
+            control.sent_leads = Some(claims.leads);
+            for (partition, vector) in vectors {
+                control.sent_vectors[usize::from(partition.0)] = vector;
+            }
+            // Digests must directly follow their version vectors.
+            if is_full {
+                let _ = control.frames.try_send(Message::Digests { sums }.encode());
+            }
+        }
+    }
+}

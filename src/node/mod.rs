@@ -53,7 +53,7 @@ pub(crate) mod test_cluster;
 #[cfg(test)]
 mod uploads_test;
 pub mod verify;
-mod wiring;
+pub(crate) mod wiring;
 
 pub use assemble::{Assembly, NodeHooks};
 pub use configuration::{ConfigFile, LoadConfig, version_of};

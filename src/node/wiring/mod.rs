@@ -1,4 +1,6 @@
 //! Constructs each component from the handles that it uses.
 
+pub(crate) mod maintenance;
 pub(crate) mod net;
 pub(crate) mod partition;
+pub(crate) mod replication;

@@ -22,9 +22,9 @@ use crate::maintenance::watch::{self, LagObserver};
 use crate::model::errors::RegionError;
 use crate::node::actors::{spawn_partitions, spawn_retention, spawn_shippers};
 use crate::node::bootstrap::{Joined, join_region};
-use crate::node::groups::build_groups;
 use crate::node::peers::{peer_regions, stored_pauses};
 use crate::node::start_error::StartError;
+use crate::node::wiring;
 use crate::objects::Objects;
 use crate::partition::PartitionHandle;
 use crate::peers::request_handler::PeerRequestHandler;
@@ -162,7 +162,7 @@ impl Assembly {
         hooks: NodeHooks,
     ) -> Result<Self, StartError> {
         let (network, start_empty) = (Arc::clone(&ports.network), ports.start_empty);
-        let new_incarnation = ports.new_incarnation;
+        let (new_incarnation, tree) = (ports.new_incarnation, Arc::clone(&ports.supervisor));
         let subtrees = Subtrees::new(&ports.supervisor);
         let joined = join_region(cluster, identity, &ports).await?;
         let context = Arc::new(load_context(cluster, identity, ports, &joined)?);
@@ -170,7 +170,9 @@ impl Assembly {
         let shippers = spawn_shippers(&context, &partitions, &root).await?;
         spawn_retention(&context, &partitions, &root).await?;
 
-        let groups = build_groups(cluster, &context, &partitions, new_incarnation)?;
+        let peers = joined.peers;
+        let tasks = wiring::region::build(cluster, &context, &partitions, &peers, &tree, new_incarnation)?;
+        let groups = tasks.as_ref().map(|tasks| tasks.handles.clone());
         let region = Arc::new(LocalRegion::new(LocalParts {
             context: Arc::clone(&context),
             partitions: Arc::clone(&partitions),
@@ -185,13 +187,8 @@ impl Assembly {
         let served = build_surface(cluster, &region, objects.clone(), hooks.requests);
         let peer_handler: Weak<dyn PeerRequestHandler> = Arc::<LocalRegion>::downgrade(&region);
         context.peer_handler.set(peer_handler);
-        let peers = joined.peers;
-        let mut tasks = None;
-        if let Some(groups) = &groups {
-            groups.connect(peers.local_peers());
-            joined.service.set_groups(Arc::clone(groups));
-            tasks = Some(GroupTasks::start(groups));
-            groups.catch_up().await;
+        if let Some(tasks) = &tasks {
+            tasks.start(&joined.service).await;
         }
         connect_regions(&peers, &context, &partitions, shippers);
         let maintenance = tokio::spawn(Arc::clone(&region).run_background_tasks());

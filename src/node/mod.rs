@@ -14,7 +14,6 @@ mod failover_test;
 mod fence;
 #[cfg(test)]
 mod forward_test;
-mod groups;
 #[cfg(test)]
 mod hung_disk_test;
 #[cfg(any(test, feature = "testing"))]
@@ -32,6 +31,8 @@ mod partial_test;
 mod peers;
 #[cfg(test)]
 mod quota_test;
+#[cfg(test)]
+mod raft_restart_test;
 mod reloadable_server;
 mod request_metrics;
 #[cfg(test)]
@@ -51,6 +52,7 @@ pub(crate) mod test_cluster;
 #[cfg(test)]
 mod uploads_test;
 pub mod verify;
+pub(crate) mod wiring;
 
 pub use assemble::{Assembly, NodeHooks, NodePorts};
 pub use configuration::{ConfigFile, LoadConfig, version_of};

@@ -8,25 +8,16 @@
 
 use std::collections::BTreeMap;
 use std::pin::pin;
-use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::future::join_all;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, oneshot};
-use tokio::time::{Instant, timeout, timeout_at};
+use tokio::time::{Instant, timeout_at};
 
 use crate::model::consensus::MemberId;
 use crate::model::ids::{NodeId, PartitionId};
 use crate::model::raft::RaftIndex;
-use crate::peers::service::HandlerError;
-use crate::raft::GroupNetwork as _;
-use crate::region::multi_raft::MultiRaft;
-use crate::wire::group::{CommittedUpto, GroupRequest, GroupResponse};
-
-/// Timeout for a batched commit index notification. After a timeout, openraft contacts the follower
-/// separately for each group.
-const TIMEOUT: Duration = Duration::from_millis(600);
+use crate::wire::group::CommittedUpto;
 
 /// Pause between commit index notifications to a node.
 ///
@@ -37,7 +28,7 @@ const TIMEOUT: Duration = Duration::from_millis(600);
 /// A shorter interval is expensive: a notification costs as much as an append, and each of three
 /// nodes notifies the other two. At 20 ms, a single client caused nearly one notification per
 /// write.
-const BATCH_INTERVAL: Duration = Duration::from_millis(50);
+pub(super) const BATCH_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Commit indexes queued for one member.
 #[derive(Debug, Default)]
@@ -49,8 +40,8 @@ struct PendingBatch {
 
 #[derive(Debug, Default)]
 struct QueueState {
-    /// Queued notifications per member. A member has an entry if and only if its sender task is
-    /// running.
+    /// Queued notifications per member. A member has an entry from its first notification until its
+    /// sender finds the batch empty.
     pending: BTreeMap<MemberId, PendingBatch>,
     /// Commit index that each node is waiting for, per partition. An entry is removed once a
     /// notification for that index is queued.
@@ -68,11 +59,13 @@ pub(super) struct CommitIndexQueue {
     state: Mutex<QueueState>,
     /// Notified when an awaited commit index is ready to send.
     changed: Notify,
+    /// Notified when a member needs a new sender.
+    added: Notify,
 }
 
 impl CommitIndexQueue {
-    /// Queues a notification. Returns whether the caller must start a sender task for `member`.
-    fn add(&self, member: MemberId, committed: CommittedUpto) -> bool {
+    /// Queues a notification.
+    pub(super) fn add(&self, member: MemberId, committed: CommittedUpto) {
         let mut state = self.state.lock();
         let key = (member.node, committed.partition);
         // The commit index is inclusive.
@@ -91,13 +84,25 @@ impl CommitIndexQueue {
         if is_awaited {
             self.changed.notify_waiters();
         }
-        needs_sender
+        if needs_sender {
+            self.added.notify_one();
+        }
+    }
+
+    /// Returns the members that need a running sender.
+    pub(super) fn members(&self) -> Vec<MemberId> {
+        self.state.lock().pending.keys().copied().collect()
+    }
+
+    /// Waits until [`Self::members`] has gained a member since the last wait. Cancel safe.
+    pub(super) async fn member_added(&self) {
+        self.added.notified().await;
     }
 
     /// Skips the batching delays for the entry at `index`, which `node` is waiting for. If the
     /// entry's commit notification was already sent, the next notification skips the delay instead,
     /// since a client reading the partition on that node is likely to read it again.
-    fn expedite(&self, node: NodeId, partition: PartitionId, index: RaftIndex) {
+    pub(super) fn expedite(&self, node: NodeId, partition: PartitionId, index: RaftIndex) {
         let mut state = self.state.lock();
         state.held.remove(&(node, partition));
         let mut batches = state.pending.iter_mut().filter(|(member, _)| member.node == node);
@@ -137,7 +142,7 @@ impl CommitIndexQueue {
     }
 
     /// Waits until a commit index that `member` is waiting for is ready to send.
-    async fn awaited(&self, member: MemberId) {
+    pub(super) async fn awaited(&self, member: MemberId) {
         loop {
             let mut changed = pin!(self.changed.notified());
             // Register before checking, so that no change is missed.
@@ -152,8 +157,8 @@ impl CommitIndexQueue {
     }
 
     /// Takes the next batch for `member`. Returns `None` if nothing is queued, in which case the
-    /// sender task must exit.
-    fn take(&self, member: MemberId) -> Option<Vec<CommittedUpto>> {
+    /// sender must exit.
+    pub(super) fn take(&self, member: MemberId) -> Option<Vec<CommittedUpto>> {
         let mut state = self.state.lock();
         let batch = std::mem::take(state.pending.get_mut(&member)?);
         if batch.commits.is_empty() {
@@ -164,89 +169,10 @@ impl CommitIndexQueue {
     }
 }
 
-impl MultiRaft {
-    /// Replicates the entry at `index` to `node` without batching delays, because that node is
-    /// about to wait for it. Called on the group's leader.
-    pub fn expedite(&self, node: NodeId, partition: PartitionId, index: RaftIndex) {
-        self.commit_indexes.expedite(node, partition, index);
-    }
-
-    /// Replicates the partition's next entry to `node` without batching delays. Used when that node
-    /// has forwarded a write and will wait until it has applied the write locally.
-    pub(super) fn expedite_next_entry(&self, node: NodeId, partition: PartitionId) {
-        let applied = self.context.partitions.read(partition, |view| view.raft_applied);
-        let next = RaftIndex(applied.0 + 1);
-        self.commit_indexes.expedite(node, partition, next);
-    }
-
-    /// Implements [`GroupNetwork::notify_commit`](crate::raft::GroupNetwork::notify_commit).
-    pub(super) fn queue_commit_notice(&self, member: MemberId, committed: CommittedUpto) {
-        if !self.commit_indexes.add(member, committed) {
-            return;
-        }
-        // `None` during shutdown, when no more notifications are sent.
-        if let Some(raft) = self.shared() {
-            tokio::spawn(run_sender(raft, member));
-        }
-    }
-
-    /// Handles a batch of commit indexes for the groups that `from` leads.
-    pub(super) async fn handle_commit_notices(
-        &self,
-        from: NodeId,
-        commits: Vec<CommittedUpto>,
-    ) -> Result<GroupResponse, HandlerError> {
-        let handlers = commits.into_iter().map(|committed| async move {
-            let partition = committed.partition;
-            let is_from_leader = committed.vote.leader.node() == Some(from);
-            let is_accepted = match self.group(partition).filter(|_| is_from_leader) {
-                Some(group) => group.handle_commit_notice(committed).await,
-                None => false,
-            };
-            (!is_accepted).then_some(partition)
-        });
-        let rejected = join_all(handlers).await;
-        Ok(GroupResponse::CommittedRejected(
-            rejected.into_iter().flatten().collect(),
-        ))
-    }
-}
-
-async fn run_sender(raft: Arc<MultiRaft>, member: MemberId) {
-    loop {
-        // Let other groups add their notifications to the batch.
-        tokio::task::yield_now().await;
-        let Some(commits) = raft.commit_indexes.take(member) else {
-            return;
-        };
-        let upto: Vec<_> = commits
-            .iter()
-            .map(|committed| (committed.partition, committed.upto.index))
-            .collect();
-        let request = GroupRequest::Committed(commits);
-        // The request spans groups, so the partition ID is a placeholder.
-        let response = raft.send_rpc(member, PartitionId(0), request, TIMEOUT).await;
-        let rejected = match response {
-            Ok(GroupResponse::CommittedRejected(rejected)) => Some(rejected),
-            // Openraft resends the commit index once the member is reachable.
-            Ok(_) | Err(_) => None,
-        };
-        for (partition, upto) in upto {
-            if let Some(group) = raft.group(partition) {
-                let is_accepted = rejected
-                    .as_ref()
-                    .is_some_and(|rejected| !rejected.contains(&partition));
-                group.on_commit_notice_result(member, upto, is_accepted);
-            }
-        }
-        // The pause ends early if a request is waiting.
-        let _ = timeout(BATCH_INTERVAL, raft.commit_indexes.awaited(member)).await;
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use futures_util::FutureExt as _;
+    use futures_util::future::join_all;
 
     use super::*;
     use crate::model::raft::{RaftNodeId, Term};
@@ -274,15 +200,20 @@ mod tests {
     fn queued_notifications_coalesce_per_group() {
         let queue = CommitIndexQueue::default();
         let (a, b) = (member("a"), member("b"));
-        assert!(queue.add(a, upto(1, 7)));
+        let starts_sender = |member, committed| {
+            queue.add(member, committed);
+            queue.member_added().now_or_never().is_some()
+        };
+        assert!(starts_sender(a, upto(1, 7)));
         assert_eq!(queue.take(a), Some(vec![upto(1, 7)]));
-        assert!(!queue.add(a, upto(1, 8)));
-        assert!(!queue.add(a, upto(2, 3)));
-        assert!(!queue.add(a, upto(1, 9)));
-        assert!(queue.add(b, upto(1, 9)), "each member has its own sender task");
+        assert!(!starts_sender(a, upto(1, 8)));
+        assert!(!starts_sender(a, upto(2, 3)));
+        assert!(!starts_sender(a, upto(1, 9)));
+        assert!(starts_sender(b, upto(1, 9)), "each member has its own sender");
         assert_eq!(queue.take(a), Some(vec![upto(1, 9), upto(2, 3)]));
         assert_eq!(queue.take(a), None);
-        assert!(queue.add(a, upto(1, 10)), "the previous sender task has exited");
+        assert_eq!(queue.members(), [b], "a restart resumes the other sender");
+        assert!(starts_sender(a, upto(1, 10)), "the previous sender has exited");
     }
 
     #[tokio::test(start_paused = true)]

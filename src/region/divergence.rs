@@ -4,98 +4,99 @@
 //! this node is unreachable. The replica may then hold the only copy of acknowledged writes, so the
 //! leader first merges its rows. The replica is dropped afterwards and rebuilt from the leader.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
 
 use crate::model::ids::{NodeId, PartitionId};
 use crate::model::raft::Term;
-use crate::model::tick::Tick;
 use crate::model::vector::VersionVector;
-use crate::region::multi_raft::MultiRaft;
+use crate::region::client::NodeClient;
+use crate::region::consensus::Consensus;
+use crate::region::departures::{Departure, Departures};
+use crate::region::running::RunningGroups;
+use crate::topology::group_table::GroupTable;
+use crate::topology::partition_table::PartitionTable;
+use crate::topology::salvage::SalvageRequests;
 use crate::wire::group::{GroupRequest, GroupResponse, SalvageProgress};
 use crate::wire::raft::StoredVote;
 
 /// Maximum time to keep a diverged replica when the group has no quorum without that replica. The
 /// group accepts no writes during this time. Afterward, the replica is discarded.
 const SALVAGE_TIMEOUT_MS: u64 = 30_000;
-
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The state of a replica that has diverged from its leader.
-#[derive(Debug, Clone, Copy)]
-pub(super) struct Divergence {
-    /// The leader whose log conflicts with this replica.
-    pub(super) leader: StoredVote,
-    /// Whether the replica may be dropped.
-    pub(super) is_resolved: bool,
-    /// When the leader first reported that it cannot merge the replica.
-    stalled_since: Option<Tick>,
+/// Runs both sides of the protocol that merges a diverged replica into the leader's replica.
+pub(super) struct Salvager {
+    pub(super) consensus: Arc<Consensus>,
+    pub(super) running: Arc<RunningGroups>,
+    pub(super) client: Arc<NodeClient>,
+    pub(super) departures: Arc<Departures>,
+    pub(super) groups: Arc<GroupTable>,
+    pub(super) table: Arc<PartitionTable>,
+    pub(super) salvage: Arc<SalvageRequests>,
 }
 
-impl Divergence {
-    pub(super) fn new(leader: StoredVote) -> Self {
-        Self {
-            leader,
-            is_resolved: false,
-            stalled_since: None,
-        }
-    }
-}
-
-impl MultiRaft {
+impl Salvager {
     /// Requests that the leader merge the rows of each diverged local replica. Schedules a replica
     /// to be dropped once the merge has finished or has been abandoned.
     pub(super) async fn resolve_divergences(&self) {
-        let diverged: Vec<_> = {
-            let state = self.lock();
-            let groups = state.groups.iter().filter(|group| !group.is_leaving);
-            let diverged = groups.filter_map(|group| Some((group.members.partition, group.divergence?)));
-            diverged.collect()
-        };
-        let resolving = diverged
-            .into_iter()
-            .map(|(partition, found)| self.resolve(partition, found.leader));
+        let diverged = self.departures.diverged().into_iter();
+        let resolving = diverged.map(|(partition, leader)| self.resolve(partition, leader));
         join_all(resolving).await;
     }
 
     async fn resolve(&self, partition: PartitionId, leader: StoredVote) {
         let Some(node) = leader.leader.node() else { return };
-        let vector = self
-            .context
-            .partitions
-            .read(partition, |view| view.vector.clone());
+        let vector = self.table.read(partition, |view| view.vector.clone());
         let request = GroupRequest::Salvage {
             term: leader.term,
             vector,
         };
-        let response = self.call_group(node, partition, &request, REQUEST_TIMEOUT).await;
-        let (now, region) = (self.now(), self.context.identity.region);
-        let mut state = self.lock();
-        let group = &mut state.groups[usize::from(partition.0)];
-        let Some(divergence) = group.divergence.as_mut().filter(|known| known.leader == leader) else {
+        let call = self.client.call_group(node, partition, &request, REQUEST_TIMEOUT);
+        let response = call.await.ok();
+        self.departures.update(partition, |departure| {
+            self.on_response(partition, departure, (node, leader), response.as_ref());
+        });
+    }
+
+    /// Updates a divergence with the leader's response, unless the leader has changed since.
+    fn on_response(
+        &self,
+        partition: PartitionId,
+        departure: &mut Departure,
+        (node, leader): (NodeId, StoredVote),
+        response: Option<&GroupResponse>,
+    ) {
+        let (now, region) = (self.consensus.now(), self.consensus.region);
+        let Some(divergence) = departure
+            .divergence
+            .as_mut()
+            .filter(|known| known.leader == leader)
+        else {
             return;
         };
         match response {
-            Ok(GroupResponse::Salvage(SalvageProgress::Done)) => tracing::warn!(
+            Some(GroupResponse::Salvage(SalvageProgress::Done)) => tracing::warn!(
                 %region, %partition, leader = %node,
                 "rebuilding a replica that diverged when other nodes were restored from a snapshot; the leader has all of its writes"
             ),
-            Ok(GroupResponse::Salvage(SalvageProgress::NoQuorum { missing_changes })) => {
+            Some(GroupResponse::Salvage(SalvageProgress::NoQuorum { missing_changes })) => {
                 if now.millis_since(*divergence.stalled_since.get_or_insert(now)) < SALVAGE_TIMEOUT_MS {
                     return;
                 }
-                self.context.groups.counts.discarded_replicas.increment();
+                self.groups.counts.discarded_replicas.increment();
                 tracing::error!(
                     %region, %partition, leader = %node, missing_changes,
                     "discarding a replica that diverged when other nodes were restored from a snapshot, because the group has no quorum without it; changes that no other region received are lost"
                 );
             }
-            Ok(GroupResponse::NotLeader(_)) => return group.divergence = None,
+            Some(GroupResponse::NotLeader(_)) => return departure.divergence = None,
             _ => return divergence.stalled_since = None,
         }
         divergence.is_resolved = true;
-        group.is_leaving = true;
+        departure.is_leaving = true;
     }
 
     /// Handles a follower's request to merge the rows of its diverged replica into this leader's
@@ -108,30 +109,29 @@ impl MultiRaft {
         term: Term,
         vector: VersionVector,
     ) -> GroupResponse {
-        let context = &self.context;
-        if self.group(partition).is_none()
-            || context.groups.view(partition).leader != Some((self.local_id.node, term))
+        if self.running.get(partition).is_none()
+            || self.groups.view(partition).leader != Some((self.consensus.local_id.node, term))
         {
             return GroupResponse::NotLeader(None);
         }
-        let missing_changes = context
-            .partitions
+        let missing_changes = self
+            .table
             .read(partition, |view| vector.changes_beyond(&view.vector));
         if missing_changes == 0 {
             return GroupResponse::Salvage(SalvageProgress::Done);
         }
-        let now = self.now();
+        let now = self.consensus.now();
         let has_quorum = {
-            let state = self.lock();
+            let state = self.consensus.lock();
             let suspected = state.liveness.suspected(now);
-            let voters = &state.groups[usize::from(partition.0)].members.voters;
+            let voters = &state.group(partition).members.voters;
             voters.reached_by_majority(|voter| voter.node != from && !suspected.contains(&voter))
         };
-        if !has_quorum || !context.groups.leads_group(partition) {
+        if !has_quorum || !self.groups.leads_group(partition) {
             return GroupResponse::Salvage(SalvageProgress::NoQuorum { missing_changes });
         }
-        if let Ok(connection) = self.connection(from) {
-            context.salvage.request(partition, vector, connection, now);
+        if let Ok(connection) = self.client.connection(from) {
+            self.salvage.request(partition, vector, connection, now);
         }
         GroupResponse::Salvage(SalvageProgress::InProgress)
     }

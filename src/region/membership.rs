@@ -1,123 +1,116 @@
-//! Applies operator changes to the region's nodes and reconciles each group's membership with them.
-//! The decisions are made in [`crate::model::consensus::membership`].
+//! Lists, adds, drains and removes the nodes of the region, and detects this node's removal.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
 use crate::model::consensus::{
-    ChangeNodeError, MemberId, Members, MembershipStep, NodeChange, NodeRole, REGION_GROUP,
+    ChangeNodeError, GroupMembers, MemberId, Members, NodeChange, NodeRole, REGION_GROUP,
 };
-use crate::model::ids::{NodeId, PartitionId};
+use crate::model::ids::NodeId;
 use crate::model::mutation::{self, Mutation};
 use crate::peers::CallError;
-use crate::ports::store::{Durability, Family, StoreError, WriteSet};
-use crate::raft::{ChangeError, Group};
-use crate::region::multi_raft::MultiRaft;
+use crate::ports::store::{Durability, Family, WriteSet};
+use crate::raft::ChangeError;
+use crate::region::client::NodeClient;
+use crate::region::consensus::Consensus;
+use crate::region::directory::GroupDirectory;
+use crate::region::nodes_view::{NodeState, NodesView, RegionNodeView};
+use crate::region::read_index::ReadIndex;
+use crate::region::router::Router;
+use crate::region::running::RunningGroups;
+use crate::storage::Database;
+use crate::topology::group_table::GroupTable;
+use crate::topology::node_table::NodeTable;
 use crate::wire::group::{GroupRequest, GroupResponse};
 use crate::wire::keys::{meta, raft};
 
-/// Maximum number of groups with learners catching up concurrently. Each may need to send a full
-/// snapshot.
-const CONCURRENT_CATCH_UPS_MAX: usize = 4;
 /// Timeout for a node change request to the region group's leader.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(10);
+
 /// Timeout for querying the region's members. The queried node may need to contact the leader.
 const MEMBERS_TIMEOUT: Duration = Duration::from_secs(2);
-/// Timeout for one membership step in one group.
-const STEP_TIMEOUT: Duration = Duration::from_secs(10);
+
 /// Overall timeout for a node change, including retries.
 const CHANGE_DEADLINE: Duration = Duration::from_secs(25);
+
 /// Delay before retrying with the next leader.
 const LEADER_RETRY_DELAY: Duration = Duration::from_millis(100);
 
-/// A membership step that is ready to run in a group that this node leads.
-pub(super) struct PendingStep {
-    group: Group,
-    step: MembershipStep,
+/// Manages the region's membership, which the region group stores.
+pub struct Membership {
+    pub(super) consensus: Arc<Consensus>,
+    pub(super) running: Arc<RunningGroups>,
+    pub(super) router: Arc<Router>,
+    pub(super) client: Arc<NodeClient>,
+    pub(super) reads: Arc<ReadIndex>,
+    pub(super) directory: Arc<GroupDirectory>,
+    pub(super) nodes: Arc<NodeTable>,
+    pub(super) groups: Arc<GroupTable>,
+    pub(super) database: Database,
+    /// Whether this node took part in the bootstrap of the region.
+    pub(super) is_initial_member: bool,
 }
 
-impl MultiRaft {
-    /// Returns all members of a group.
-    pub(super) fn members_of(&self, partition: PartitionId) -> Vec<MemberId> {
-        let state = self.lock();
-        let members = &state.groups[usize::from(partition.0)].members;
-        members.nodes.keys().copied().collect()
-    }
-
-    /// Returns the next membership steps for the groups that this node leads. Run them with
-    /// [`execute_step`].
-    pub(super) fn next_membership_steps(&self) -> Vec<PendingStep> {
-        let (plan, led) = {
-            let state = self.lock();
-            let led = state
-                .groups
-                .iter()
-                .filter(|group| group.is_active_leader() && !group.change.is_in_flight);
-            let led: Vec<_> = led.map(|group| group.members.clone()).collect();
-            (Arc::clone(&state.plan), led)
+impl Membership {
+    /// Returns the region's nodes and the progress of its groups toward the planned placement.
+    pub async fn nodes_view(&self) -> NodesView {
+        let groups = self.directory.all_groups().await;
+        let now = self.consensus.now();
+        let (plan, suspected) = {
+            let state = self.consensus.lock();
+            (Arc::clone(&state.plan), state.liveness.suspected(now))
         };
-        let (mut pending, mut learning) = (Vec::new(), 0);
-        for members in led {
-            let partition = members.partition;
-            let Some(group) = self.group(partition) else {
-                continue;
+        let leaders: Vec<Option<NodeId>> = groups
+            .iter()
+            .map(|group| self.groups.leader(group.partition))
+            .collect();
+        let count = |holds: &dyn Fn(&GroupMembers) -> bool| {
+            let found = groups.iter().filter(|group| holds(group)).count();
+            u16::try_from(found).unwrap_or(u16::MAX)
+        };
+        let view_of = |node: NodeId, member: Option<(MemberId, NodeRole)>| {
+            let leads = leaders.iter().filter(|leader| **leader == Some(node)).count();
+            let is_connected = || {
+                let view = self.nodes.view(&node, now);
+                view.is_some_and(|view| view.down_reason.is_none())
             };
-            if !self.context.groups.leads_group(partition) {
-                continue;
+            let is_suspected = member.is_some_and(|(member, _)| suspected.contains(&member));
+            RegionNodeView {
+                node,
+                state: match member.map(|(_, role)| role) {
+                    Some(NodeRole::Active) => NodeState::Active,
+                    Some(NodeRole::Drained) => NodeState::Drained,
+                    Some(NodeRole::Leaving) => NodeState::Leaving,
+                    None => NodeState::NotAdded,
+                },
+                incarnation: member.map(|(member, _)| member.incarnation),
+                is_reachable: node == self.consensus.local_id.node || (!is_suspected && is_connected()),
+                replicas: member.map_or(0, |(member, _)| count(&|group| group.nodes.contains_key(&member))),
+                votes: member.map_or(0, |(member, _)| count(&|group| group.voters.contains(member))),
+                leads: u16::try_from(leads).unwrap_or(u16::MAX),
             }
-            let step = plan.next_step(self.local_id, &members, |member| {
-                mutation::is_on(Mutation::PromoteBeforeCatchUp) || group.is_caught_up(member)
-            });
-            let is_vote = matches!(step, MembershipStep::SetVoters(_));
-            if !is_vote {
-                self.set_intended_voters(partition, None);
-            }
-            let is_due = match &step {
-                MembershipStep::None => false,
-                MembershipStep::WaitFor(_) => {
-                    learning += 1;
-                    false
-                }
-                MembershipStep::AddLearners(_) if learning < CONCURRENT_CATCH_UPS_MAX => {
-                    learning += 1;
-                    true
-                }
-                MembershipStep::AddLearners(_) => false,
-                MembershipStep::SetVoters(_) | MembershipStep::Remove(_) => true,
-            };
-            if is_due {
-                self.set_change_in_flight(partition, true);
-                pending.push(PendingStep { group, step });
-            }
-        }
-        pending
-    }
-
-    fn set_intended_voters(&self, partition: PartitionId, voters: Option<BTreeSet<MemberId>>) {
-        let mut state = self.lock();
-        let group = &mut state.groups[usize::from(partition.0)];
-        if group.change.voters != voters {
-            group.change.voters = voters;
-            group.update_voters();
+        };
+        let members = plan.members().iter();
+        let mut nodes: Vec<RegionNodeView> = members
+            .map(|(member, role)| view_of(member.node, Some((*member, *role))))
+            .collect();
+        let known: BTreeSet<NodeId> = nodes.iter().map(|node| node.node).collect();
+        let others = self
+            .consensus
+            .configured
+            .keys()
+            .filter(|node| !known.contains(node));
+        nodes.extend(others.map(|node| view_of(*node, None)));
+        nodes.sort_by_key(|node| node.node);
+        NodesView {
+            region: self.consensus.region,
+            replication_factor: self.consensus.factor.get(),
+            partitions: self.consensus.partitions.get(),
+            settled: count(&|group| plan.is_satisfied_by(group)),
+            nodes,
         }
     }
-
-    /// Prepares to make `voters` the group's voter set. From now on, this leader's lease and closed
-    /// timestamps need a quorum of both the current and the new voters.
-    ///
-    /// Returns whether a quorum of the new voters has stored all previously closed timestamps. The
-    /// voter change must wait until it has.
-    fn prepare_voter_change(&self, partition: PartitionId, voters: &BTreeSet<MemberId>) -> bool {
-        self.set_intended_voters(partition, Some(voters.clone()));
-        self.lock().groups[usize::from(partition.0)].is_closed_timestamp_stored_by(voters)
-    }
-
-    fn set_change_in_flight(&self, partition: PartitionId, is_in_flight: bool) {
-        self.lock().groups[usize::from(partition.0)].change.is_in_flight = is_in_flight;
-    }
-
-    // --- Operator requests
 
     /// Changes a node's role through the region group's leader. The other groups' leaders then
     /// adjust their memberships asynchronously.
@@ -136,6 +129,7 @@ impl MultiRaft {
         let mut was_sent = false;
         loop {
             let leader = self
+                .router
                 .leader_of(REGION_GROUP)
                 .await
                 .map_err(|error| match was_sent {
@@ -147,11 +141,13 @@ impl MultiRaft {
                     false => ChangeNodeError::NoLeader(error.to_string()),
                 })?;
             was_sent = true;
-            let changed = if leader == self.local_id.node {
+            let changed = if leader == self.consensus.local_id.node {
                 self.change_node_as_leader(node, change).await
             } else {
                 let request = GroupRequest::ChangeNode { node, change };
-                let call = self.call_group(leader, REGION_GROUP, &request, CHANGE_TIMEOUT);
+                let call = self
+                    .client
+                    .call_group(leader, REGION_GROUP, &request, CHANGE_TIMEOUT);
                 let unknown = |error: CallError| ChangeNodeError::Unknown(error.reason);
                 match call.await.map_err(unknown)? {
                     GroupResponse::NodeChanged(changed) => Some(changed),
@@ -172,24 +168,26 @@ impl MultiRaft {
     pub(super) async fn handle_change_node(&self, node: NodeId, change: NodeChange) -> GroupResponse {
         match self.change_node_as_leader(node, change).await {
             Some(changed) => GroupResponse::NodeChanged(changed),
-            None => GroupResponse::NotLeader(self.context.groups.leader(REGION_GROUP)),
+            None => GroupResponse::NotLeader(self.groups.leader(REGION_GROUP)),
         }
     }
 
     /// Responds with the region's members if the local view is current: this node either holds the
     /// leader lease or has caught up with the leader.
     pub(super) async fn handle_members(&self) -> GroupResponse {
-        let members = match self.group(REGION_GROUP) {
-            _ if self.context.groups.leads_group_by_lease(REGION_GROUP) => self.lock().plan.members().clone(),
+        let members = match self.running.get(REGION_GROUP) {
+            _ if self.groups.leads_group_by_lease(REGION_GROUP) => {
+                self.consensus.lock().plan.members().clone()
+            }
             // Read from the group, because the plan lags slightly and a newly added node has none.
-            Some(group) if self.catch_up_with_leader(REGION_GROUP).await.is_ok() => {
+            Some(group) if self.reads.catch_up_with_leader(REGION_GROUP).await.is_ok() => {
                 group.status().members.nodes
             }
             _ => Members::new(),
         };
         // A membership that does not include this node is not authoritative.
-        if !members.contains_key(&self.local_id) {
-            return GroupResponse::NotLeader(self.context.groups.leader(REGION_GROUP));
+        if !members.contains_key(&self.consensus.local_id) {
+            return GroupResponse::NotLeader(self.groups.leader(REGION_GROUP));
         }
         GroupResponse::Members(members)
     }
@@ -198,18 +196,20 @@ impl MultiRaft {
     /// that is removed while offline is never notified. The members it last knew of may also have
     /// left, so every configured node is tried, starting with the last known leader.
     pub(super) async fn check_membership(&self) {
-        let leader = self.context.groups.leader(REGION_GROUP);
-        if leader == Some(self.local_id.node) {
-            if self.context.groups.leads_group_by_lease(REGION_GROUP) {
-                let members = self.lock().plan.members().clone();
+        let leader = self.groups.leader(REGION_GROUP);
+        if leader == Some(self.consensus.local_id.node) {
+            if self.groups.leads_group_by_lease(REGION_GROUP) {
+                let members = self.consensus.lock().plan.members().clone();
                 self.update_removal_status(&members);
             }
             return;
         }
-        let others = self.nodes.keys().copied();
-        let others = others.filter(|node| *node != self.local_id.node && Some(*node) != leader);
+        let others = self.consensus.configured.keys().copied();
+        let others = others.filter(|node| *node != self.consensus.local_id.node && Some(*node) != leader);
         for node in leader.into_iter().chain(others) {
-            let call = self.call_group(node, REGION_GROUP, &GroupRequest::Members, MEMBERS_TIMEOUT);
+            let call = self
+                .client
+                .call_group(node, REGION_GROUP, &GroupRequest::Members, MEMBERS_TIMEOUT);
             if let Ok(GroupResponse::Members(members)) = call.await {
                 self.update_removal_status(&members);
                 return;
@@ -218,13 +218,14 @@ impl MultiRaft {
     }
 
     fn update_removal_status(&self, members: &Members) {
-        let is_removed = !members.contains_key(&self.local_id) && !mutation::is_on(Mutation::ServeRemoved);
-        let was_removed = self.context.groups.expelled().is_some();
-        self.context.groups.set_expelled(is_removed);
+        let is_removed =
+            !members.contains_key(&self.consensus.local_id) && !mutation::is_on(Mutation::ServeRemoved);
+        let was_removed = self.groups.expelled().is_some();
+        self.groups.set_expelled(is_removed);
         self.persist_removal_status(is_removed);
         if is_removed && !was_removed {
-            let region = self.context.identity.region;
-            tracing::error!(%region, own = %self.local_id, "this node was removed from its region and no longer serves requests: stop it; \
+            let region = self.consensus.region;
+            tracing::error!(%region, own = %self.consensus.local_id, "this node was removed from its region and no longer serves requests: stop it; \
                  to add it again, first empty its data directory");
         }
     }
@@ -233,7 +234,7 @@ impl MultiRaft {
     /// unable to find this out again, because all of its known peers may have left.
     fn persist_removal_status(&self, is_removed: bool) {
         let key = meta::expelled();
-        let stored = self.context.database.store.get(Family::Meta, &key);
+        let stored = self.database.store.get(Family::Meta, &key);
         if stored.is_ok_and(|stored| stored.is_some() != is_removed) {
             let mut set = WriteSet::new();
             if is_removed {
@@ -244,27 +245,22 @@ impl MultiRaft {
                 set.trim(Family::Meta, &key);
             }
             // The next membership check retries the write if it failed.
-            let done = Box::new(|_: Result<(), StoreError>| ());
-            self.context
-                .database
-                .committer
-                .submit(set, Durability::Synced, done);
+            drop(self.database.submit(set, Durability::Synced));
         }
     }
 
     /// Waits until a newly added node has caught up with the region group. The node receives its
     /// replicas in the background and forwards requests until then.
-    pub async fn catch_up(&self) {
-        let region = self.context.identity.region;
+    pub(super) async fn catch_up(&self) {
+        let region = self.consensus.region;
         let applied = self
-            .context
             .database
             .store
             .get(Family::Raft, &raft::applied(REGION_GROUP));
-        if !self.initial_members.is_empty() || applied.is_ok_and(|applied| applied.is_some()) {
+        if self.is_initial_member || applied.is_ok_and(|applied| applied.is_some()) {
             return;
         }
-        while let Err(error) = self.catch_up_with_leader(REGION_GROUP).await {
+        while let Err(error) = self.reads.catch_up_with_leader(REGION_GROUP).await {
             tracing::info!(%region, %error, "still catching up with the region's membership; retrying");
             tokio::time::sleep(Duration::from_secs(1)).await;
         }
@@ -277,8 +273,8 @@ impl MultiRaft {
         node: NodeId,
         change: NodeChange,
     ) -> Option<Result<(), ChangeNodeError>> {
-        let group = self.group(REGION_GROUP)?;
-        if !self.context.groups.leads_group(REGION_GROUP) {
+        let group = self.running.get(REGION_GROUP)?;
+        if !self.groups.leads_group(REGION_GROUP) {
             return None;
         }
         let (member, role) = match self.role_after(node, change) {
@@ -288,7 +284,7 @@ impl MultiRaft {
         };
         match group.set_role(member, role).await {
             Ok(()) => {
-                let region = self.context.identity.region;
+                let region = self.consensus.region;
                 tracing::info!(%region, %member, %role, "changed a node's role in the region");
                 Some(Ok(()))
             }
@@ -305,18 +301,18 @@ impl MultiRaft {
         node: NodeId,
         change: NodeChange,
     ) -> Result<Option<(MemberId, NodeRole)>, ChangeNodeError> {
-        let observed_incarnation = if node == self.local_id.node {
-            Some(self.local_id.incarnation)
+        let observed_incarnation = if node == self.consensus.local_id.node {
+            Some(self.consensus.local_id.incarnation)
         } else {
-            self.context.nodes.incarnation(&node)
+            self.nodes.incarnation(&node)
         };
-        let now = self.now();
-        let state = self.lock();
+        let now = self.consensus.now();
+        let state = self.consensus.lock();
         let members = state.plan.members();
         let found = members.iter().find(|(member, _)| member.node == node);
         let found = found.map(|(member, role)| (*member, *role));
         let (member, wanted) = match (change, found) {
-            (NodeChange::Add, _) if !self.nodes.contains_key(&node) => {
+            (NodeChange::Add, _) if !self.consensus.configured.contains_key(&node) => {
                 return Err(ChangeNodeError::NotConfigured(node));
             }
             (NodeChange::Add, Some((member, _)))
@@ -359,7 +355,7 @@ impl MultiRaft {
         if remaining.is_empty() {
             return Err(ChangeNodeError::LastNode(node));
         }
-        let factor = self.factor.get();
+        let factor = self.consensus.factor.get();
         let unreachable: BTreeSet<NodeId> = remaining
             .iter()
             .filter(|other| suspected.contains(other))
@@ -388,41 +384,5 @@ impl MultiRaft {
             });
         }
         Ok(())
-    }
-}
-
-/// Executes a membership step.
-pub(super) async fn execute_step(raft: Arc<MultiRaft>, pending: PendingStep) {
-    let PendingStep { group, step } = pending;
-    let partition = group.partition();
-    let execution = async {
-        match &step {
-            MembershipStep::AddLearners(members) => group.add_learners(members.iter().copied()).await,
-            MembershipStep::SetVoters(voters) => {
-                if raft.prepare_voter_change(partition, voters) {
-                    group.set_voters(voters).await
-                } else {
-                    // The new voters receive the closed timestamp with the next heartbeats.
-                    Ok(())
-                }
-            }
-            MembershipStep::Remove(members) => {
-                // Remove a node from the region group only after it has left all other groups.
-                if partition == REGION_GROUP && !raft.have_left(members).await {
-                    return Ok(());
-                }
-                group.remove_learners(members).await
-            }
-            MembershipStep::None | MembershipStep::WaitFor(_) => Ok(()),
-        }
-    };
-    // Openraft never completes some requests on a deposed leader. The next round observes the
-    // outcome.
-    let done = tokio::time::timeout(STEP_TIMEOUT, execution).await;
-    let done = done.unwrap_or(Err(ChangeError::NotLeader));
-    raft.set_change_in_flight(partition, false);
-    if let Err(error) = done {
-        let region = raft.context.identity.region;
-        tracing::info!(%region, %partition, %error, ?step, "group membership change failed; retrying");
     }
 }

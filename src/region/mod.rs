@@ -1,45 +1,63 @@
-//! Coordination within a multi-node region (decision 0018): per-partition Raft groups, leadership,
-//! membership, leases and bootstrap.
+//! Coordination within a multi-node region (decision 0018): Raft groups, leadership, membership,
+//! leases and [`bootstrap`].
 //!
-//! - [`peer_calls`]: forwards requests for partitions that this node does not hold or lead.
-//! - `dropping`: removes replicas that this node no longer needs.
-//! - [`bootstrap`]: one-time formation of the region.
-//! - `leadership_transfer`: transfers leadership to the preferred member.
-//! - `homes`: home region writes, and draining them for a handover.
-//! - `multi_raft`: leases, votes and other state across all groups.
-//! - `service`: sends and handles group requests.
-//! - `membership`: adds, drains and removes nodes, and reconciles the groups.
-//! - `pauses`: propagates operator link pauses to the other nodes.
-//! - `peers`: serves heartbeats, bootstrap queries and requests on peer connections.
-//! - `requests`: leader lookup, writes and read indexes.
-//! - `recovery`, `divergence`: rejoining groups after a restart, and replacing replicas after a
-//!   rollback.
-//! - `run`: background tasks that drive the groups.
-//! - `group_members`: collects group memberships.
-//! - `commit_index`: batches commit index notifications.
-//! - `node_health`: polls the health of the other nodes.
+//! The components form four tiers. Each tier depends only on itself and on earlier tiers.
+//!
+//! 1. Foundations: `consensus` (with `state` and `group_state`), `running`, `client`, `disk`,
+//!    `departures`, `commit_index`, `group_partitions` and `machine`.
+//! 2. Protocols that address groups: `voting`, `leases`, `leaders`, `heartbeats`, `transport`,
+//!    `elections`, `transfers`, `log_upkeep`, `recovery`, `directory`, `reconcile`, `divergence`
+//!    and `dropping`.
+//! 3. The interface for higher layers, which addresses partitions: [`Router`], [`ReadIndex`],
+//!    [`LeaderWrites`] and [`Membership`].
+//! 4. Drivers: `peers` and `service` handle requests from other nodes, and `tasks` supervises
+//!    `runner`, `ticker`, `pauses` and `node_health`. `parts` creates all components.
 //!
 //! This module must use openraft only through `raft`. Decision logic belongs in `model/consensus`.
 
 pub mod bootstrap;
+mod client;
 mod commit_index;
+mod consensus;
+mod departures;
+mod directory;
+mod disk;
 mod divergence;
 mod dropping;
-mod group_members;
-mod homes;
-mod leadership_transfer;
+mod elections;
+mod group_partitions;
+mod group_state;
+mod heartbeats;
+mod leaders;
+mod leases;
+mod log_upkeep;
+mod machine;
 mod membership;
-mod multi_raft;
 mod node_health;
 pub mod nodes_view;
+mod parts;
 mod pauses;
-pub mod peer_calls;
 pub(crate) mod peers;
+mod read_index;
+mod reconcile;
 mod recovery;
-mod requests;
-mod run;
+mod router;
+mod runner;
+mod running;
 mod service;
+mod state;
+mod tasks;
+mod ticker;
+mod transfers;
+mod transport;
+mod voting;
+mod writes;
 
-pub use multi_raft::{MultiRaft, MultiRaftParts};
-pub use requests::WriteRequirement;
-pub use run::GroupTasks;
+pub use client::NodeClient;
+pub use membership::Membership;
+pub(crate) use parts::RaftParts;
+pub use read_index::ReadIndex;
+pub use router::{CallKind, FailedAttempts, Router};
+pub(crate) use tasks::GroupTasks;
+pub use tasks::RaftHandles;
+pub use writes::{LeaderWrites, WriteRequirement};

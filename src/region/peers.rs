@@ -15,14 +15,17 @@ use tokio::time::{MissedTickBehavior, interval};
 use crate::model::consensus::liveness::HEARTBEAT_INTERVAL_MS;
 use crate::model::ids::{NodeId, PartitionCount, PartitionId};
 use crate::peers::error::ConnectionError;
+use crate::peers::serve_rows::RowServer;
 use crate::peers::service::HandlerError;
 use crate::peers::streams::{check_partitions_exist, next, unexpected};
-use crate::peers::{PeerService, query, serve_rows};
+use crate::peers::{PeerService, query};
 use crate::ports::clock::Clock;
 use crate::ports::error_chain;
 use crate::ports::link::{Connection, FrameReceiver, FrameSender, Stream};
 use crate::region::bootstrap::{BootstrapHandle, BootstrapQueries};
-use crate::region::multi_raft::MultiRaft;
+use crate::region::consensus::Consensus;
+use crate::region::heartbeats::Heartbeats;
+use crate::region::service::GroupService;
 use crate::topology::node_table::NodeTable;
 use crate::topology::peer_node::PeerNode;
 use crate::wire::group::GroupResponse;
@@ -36,7 +39,15 @@ pub(crate) struct RegionPeers {
     partitions: PartitionCount,
     bootstrap: BootstrapHandle,
     /// Set once the region is bootstrapped and the local groups exist.
-    groups: OnceLock<Arc<MultiRaft>>,
+    groups: OnceLock<Arc<GroupEndpoints>>,
+}
+
+/// The components that serve the other nodes after the bootstrap.
+pub(super) struct GroupEndpoints {
+    pub(super) consensus: Arc<Consensus>,
+    pub(super) heartbeats: Arc<Heartbeats>,
+    pub(super) service: GroupService,
+    pub(super) rows: RowServer,
 }
 
 /// Unregisters an inbound connection when its session ends.
@@ -72,11 +83,11 @@ impl RegionPeers {
     }
 
     /// Starts routing requests to the groups after the bootstrap. Later calls have no effect.
-    pub(crate) fn set_groups(&self, groups: Arc<MultiRaft>) {
+    pub(super) fn set_groups(&self, groups: Arc<GroupEndpoints>) {
         let _ = self.groups.set(groups);
     }
 
-    fn groups(&self) -> Option<&MultiRaft> {
+    fn groups(&self) -> Option<&GroupEndpoints> {
         self.groups.get().map(Arc::as_ref)
     }
 
@@ -90,7 +101,7 @@ impl RegionPeers {
         heartbeats.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             heartbeats.tick().await;
-            let payload = self.groups().map(MultiRaft::build_heartbeat);
+            let payload = self.groups().map(|groups| groups.heartbeats.build_heartbeat());
             let heartbeat = Arc::new(NodeHeartbeat {
                 number: self.nodes.next_number(&node),
                 clock: self.clock.now(),
@@ -130,7 +141,7 @@ impl RegionPeers {
             .on_heartbeat(&node, self.clock.tick(), Arc::clone(&heartbeat));
         let acknowledgement = self
             .groups()
-            .and_then(|groups| groups.on_heartbeat(node, &heartbeat));
+            .and_then(|groups| groups.heartbeats.on_heartbeat(node, &heartbeat));
         if let Some(acknowledgement) = acknowledgement {
             let frame = Message::AcknowledgeHeartbeat(acknowledgement).encode();
             sender.send(frame).await?;
@@ -193,19 +204,22 @@ impl PeerService for RegionPeers {
     ) -> Result<(), ConnectionError> {
         match first {
             Message::StreamRequest(request) => match self.groups() {
-                Some(groups) => query::respond(groups.execute_forwarded(remote.node, &request), stream).await,
+                Some(groups) => {
+                    query::respond(groups.service.execute_forwarded(remote.node, &request), stream).await;
+                }
                 // The caller may have stopped waiting.
                 None => drop(stream.sender.send(Message::Starting.encode()).await),
             },
             request @ (Message::GetRows { .. } | Message::GetDigest { .. }) => {
                 if let Some(groups) = self.groups() {
-                    serve_rows::serve(&groups.context, remote.region, request, &mut stream).await;
+                    groups.rows.serve(remote.region, request, &mut stream).await;
                 }
             }
             // A node that is shutting down or was rejected closes the stream without a response.
             Message::GetBootstrap => {
                 if let Some(mut response) = self.bootstrap.handle_query(remote.member()).await {
-                    response.members = self.groups().map(MultiRaft::members).unwrap_or_default();
+                    let members = self.groups().map(|groups| groups.consensus.members());
+                    response.members = members.unwrap_or_default();
                     // A canceled request is no reason to close the connection.
                     let _ = stream.sender.send(Message::Bootstrap(response).encode()).await;
                 }
@@ -222,7 +236,7 @@ impl PeerService for RegionPeers {
         body: Bytes,
     ) -> Result<Bytes, HandlerError> {
         match self.groups() {
-            Some(groups) => Box::pin(groups.handle_request(from, partition, body)).await,
+            Some(groups) => Box::pin(groups.service.handle_request(from, partition, body)).await,
             None => Ok(GroupResponse::Starting.encode()),
         }
     }

@@ -8,36 +8,29 @@ use std::time::Duration;
 use futures_util::future::join_all;
 
 use crate::model::consensus::recovery::{
-    LogPosition, REPORT_TIMEOUT_MS, REQUIRED_LOG_TIMEOUT_MS, Rejoin, ReplicaReport, Survey,
+    REPORT_TIMEOUT_MS, REQUIRED_LOG_TIMEOUT_MS, Rejoin, ReplicaReport, Survey,
 };
 use crate::model::consensus::{MemberId, REGION_GROUP};
-use crate::model::ids::{NodeId, PartitionId};
+use crate::model::ids::{Incarnation, NodeId, PartitionId};
 use crate::model::mutation::{self, Mutation};
 use crate::model::partition_set::PartitionSet;
 use crate::model::raft::RaftIndex;
 use crate::model::tick::Tick;
 use crate::raft::Group;
-use crate::region::multi_raft::MultiRaft;
+use crate::region::client::NodeClient;
+use crate::region::consensus::Consensus;
+use crate::region::group_partitions::GroupPartitions;
+use crate::region::group_state::{GroupState, Recovery};
+use crate::region::running::RunningGroups;
+use crate::supervision::{Activity, Failure};
+use crate::topology::node_table::NodeTable;
 use crate::wire::group::{GroupRequest, GroupResponse, NodeReport};
 
 /// Interval between requests for the other nodes' Raft state while any group is still recovering.
 const SURVEY_INTERVAL: Duration = Duration::from_millis(100);
-
 /// Timeout for requesting one node's Raft state during recovery. An unresponsive node delays every
 /// round of requests by this much.
 const SURVEY_TIMEOUT: Duration = Duration::from_secs(1);
-
-/// The recovery state of one group on this node.
-#[derive(Debug, Clone, Copy, Default)]
-pub(super) struct Recovery {
-    /// Whether recovery has finished. Until it has, the node does not vote, accept entries or grant
-    /// leases in the group.
-    pub(super) is_finished: bool,
-    /// The node rejects candidates whose log ends before this position.
-    pub(super) required_log: Option<LogPosition>,
-    /// When `required_log` first blocked a vote in the current election.
-    pub(super) blocked_since: Option<Tick>,
-}
 
 /// A group that is still recovering.
 struct Pending {
@@ -46,82 +39,105 @@ struct Pending {
     quorum_at: Option<Tick>,
 }
 
-/// Polls the other nodes for their Raft state until every group on this node has recovered.
-pub(super) async fn recover(raft: Arc<MultiRaft>) {
-    let new = |partition| {
-        let (survey, quorum_at) = (Survey::new(raft.local_id), None);
-        (partition, Pending { survey, quorum_at })
-    };
-    let mut pending: BTreeMap<_, _> = raft.context.identity.partitions.ids().map(new).collect();
-    let mut restarted = 0;
-    while !pending.is_empty() {
-        tokio::time::sleep(SURVEY_INTERVAL).await;
-        let mut reachable = BTreeSet::new();
-        for node in raft.survey(pending.keys().copied().collect()).await {
-            reachable.extend(node.reachable);
-            for (partition, report) in node.replicas {
-                if let Some(group) = pending.get_mut(&partition) {
-                    group.survey.insert(node.member, report);
+/// Runs both sides of the survey with which a restarted node rejoins its groups.
+pub(super) struct Surveyor {
+    pub(super) consensus: Arc<Consensus>,
+    pub(super) running: Arc<RunningGroups>,
+    pub(super) client: Arc<NodeClient>,
+    pub(super) partitions: Arc<GroupPartitions>,
+    pub(super) nodes: Arc<NodeTable>,
+    /// Lower bound for a new incarnation number.
+    pub(super) earliest_incarnation: Incarnation,
+    pub(super) forces_new_incarnation: bool,
+    pub(super) boot_id: u64,
+}
+
+impl Surveyor {
+    /// Polls the other nodes for their Raft state until every group on this node has recovered.
+    pub(super) async fn recover(self: Arc<Self>, activity: Activity) -> Result<(), Failure> {
+        let (mut pending, total) = (self.pending_groups(), self.running.ids().len() as u64);
+        let mut restarted = 0;
+        while !pending.is_empty() {
+            tokio::time::sleep(SURVEY_INTERVAL).await;
+            let mut reachable = BTreeSet::new();
+            for node in self.survey(pending.keys().copied().collect()).await {
+                reachable.extend(node.reachable);
+                for (id, report) in node.replicas {
+                    if let Some(group) = pending.get_mut(&id) {
+                        group.survey.insert(node.member, report);
+                    }
                 }
             }
+            let decided = pending.iter_mut().filter_map(|(id, group)| {
+                let (rejoin, is_new) = self.decide(group, &reachable)?;
+                let (id, rejoined) = (*id, self.rejoin(*id, rejoin));
+                Some(async move { rejoined.await.then_some((id, is_new)) })
+            });
+            let finished = join_all(decided.collect::<Vec<_>>()).await;
+            for (id, is_new) in finished.into_iter().flatten() {
+                pending.remove(&id);
+                restarted += usize::from(is_new);
+            }
+            activity.set_progress(total - pending.len() as u64, Some(total));
         }
-        let decided = pending.iter_mut().filter_map(|(partition, group)| {
-            let (rejoin, is_new) = raft.decide(group, &reachable)?;
-            let (raft, partition) = (&raft, *partition);
-            Some(async move {
-                raft.rejoin(partition, rejoin)
-                    .await
-                    .then_some((partition, is_new))
-            })
-        });
-        let finished = join_all(decided.collect::<Vec<_>>()).await;
-        for (partition, is_new) in finished.into_iter().flatten() {
-            pending.remove(&partition);
-            restarted += usize::from(is_new);
+        if restarted > 0 {
+            let region = self.consensus.region;
+            tracing::info!(
+                %region, partitions = restarted,
+                "starting a new incarnation: too few running nodes can confirm that this data directory is current"
+            );
+        }
+        Ok(())
+    }
+
+    /// Returns an empty survey for each group that has not recovered. Rejoining a recovered group
+    /// after a restart of the task could depose its leader and start a needless incarnation.
+    fn pending_groups(&self) -> BTreeMap<PartitionId, Pending> {
+        let new = |group: &GroupState| {
+            let (survey, quorum_at) = (Survey::new(self.consensus.local_id), None);
+            (group.id(), Pending { survey, quorum_at })
+        };
+        let state = self.consensus.lock();
+        let recovering = state.groups().filter(|group| !group.recovery.is_finished);
+        recovering.map(new).collect()
+    }
+
+    /// Drops the requirement that a candidate must have the longest log reported during recovery,
+    /// because no such candidate has been elected. Committed entries in that log may be lost, so
+    /// the group moves to a new incarnation.
+    pub(super) async fn abandon_required_log(self: Arc<Self>, raft: Group) {
+        let group = raft.partition();
+        let Some(report) = self.replica_report(group).await else {
+            return;
+        };
+        let mut survey = Survey::new(self.consensus.local_id);
+        survey.insert(self.consensus.local_id, report);
+        let rejoin = Rejoin {
+            required_log: None,
+            ..self.start_incarnation(&survey)
+        };
+        if self.rejoin(group, rejoin).await {
+            tracing::warn!(
+                region = %self.consensus.region, partition = %group,
+                "starting a new incarnation: the node with the longest Raft log has not been elected"
+            );
         }
     }
-    if restarted > 0 {
-        tracing::info!(
-            region = %raft.context.identity.region, partitions = restarted,
-            "starting a new incarnation: too few running nodes can confirm that this data directory is current"
-        );
-    }
-}
 
-/// Drops the requirement that a candidate must have the longest log reported during recovery,
-/// because no such candidate has been elected. Committed entries in that log may be lost, so the
-/// group moves to a new incarnation.
-pub(super) async fn abandon_required_log(raft: Arc<MultiRaft>, group: Group) {
-    let partition = group.partition();
-    let Some(report) = raft.replica_report(partition).await else {
-        return;
-    };
-    let mut survey = Survey::new(raft.local_id);
-    survey.insert(raft.local_id, report);
-    let rejoin = Rejoin {
-        required_log: None,
-        ..raft.start_incarnation(&survey)
-    };
-    if raft.rejoin(partition, rejoin).await {
-        tracing::warn!(
-            region = %raft.context.identity.region, %partition,
-            "starting a new incarnation: the node with the longest Raft log has not been elected"
-        );
-    }
-}
-
-impl MultiRaft {
-    /// Collects reports on `partitions` from this node and from every node that responds.
-    async fn survey(&self, partitions: PartitionSet) -> Vec<NodeReport> {
-        let request = &GroupRequest::Survey(partitions);
-        let requests = self.context.nodes.ids().map(|node| async move {
-            match self.call_group(node, REGION_GROUP, request, SURVEY_TIMEOUT).await {
+    /// Collects reports on `groups` from this node and from every node that responds.
+    async fn survey(&self, groups: PartitionSet) -> Vec<NodeReport> {
+        let request = &GroupRequest::Survey(groups);
+        let requests = self.nodes.ids().map(|node| async move {
+            let call = self
+                .client
+                .call_group(node, REGION_GROUP, request, SURVEY_TIMEOUT);
+            match call.await {
                 Ok(GroupResponse::Surveyed(report)) if report.member.node == node => Some(report),
                 _ => None,
             }
         });
         let mut reports: Vec<_> = join_all(requests).await.into_iter().flatten().collect();
-        reports.push(self.node_report(partitions).await);
+        reports.push(self.node_report(groups).await);
         reports
     }
 
@@ -134,7 +150,7 @@ impl MultiRaft {
         if !group.survey.has_quorum() {
             return None;
         }
-        let now = self.now();
+        let now = self.consensus.now();
         let waited_ms = now.millis_since(*group.quorum_at.get_or_insert(now));
         let is_reachable = |voter: MemberId| reachable.contains(&voter.node);
         if waited_ms < REPORT_TIMEOUT_MS && group.survey.missing_voters().any(is_reachable) {
@@ -145,13 +161,13 @@ impl MultiRaft {
 
     fn start_incarnation(&self, survey: &Survey) -> Rejoin {
         // One value per process, so that all groups choose the same incarnation.
-        survey.start_incarnation(self.earliest_incarnation, self.context.identity.boot_id)
+        survey.start_incarnation(self.earliest_incarnation, self.boot_id)
     }
 
     /// Stores the vote of `rejoin` and lets the node take part in the group. Returns false if the
     /// vote could not be stored yet.
-    async fn rejoin(&self, partition: PartitionId, mut rejoin: Rejoin) -> bool {
-        let Some(group) = self.group(partition) else {
+    async fn rejoin(&self, group: PartitionId, mut rejoin: Rejoin) -> bool {
+        let Some(raft) = self.running.get(group) else {
             return false;
         };
         // Recovery would repair the loss that these two bugs cause, and hide them from the
@@ -163,10 +179,10 @@ impl MultiRaft {
         ];
         if skipping.into_iter().any(mutation::is_on) {
             rejoin.required_log = None;
-        } else if !group.raise_vote(rejoin.vote).await {
+        } else if !raft.raise_vote(rejoin.vote).await {
             return false;
         }
-        self.lock().groups[usize::from(partition.0)].recovery = Recovery {
+        self.consensus.lock().group_mut(group).recovery = Recovery {
             is_finished: true,
             required_log: rejoin.required_log,
             blocked_since: None,
@@ -177,48 +193,47 @@ impl MultiRaft {
     /// Returns the groups that have been leaderless for too long because no candidate's log reaches
     /// the position required by recovery.
     pub(super) fn blocked_groups(&self) -> Vec<Group> {
-        let now = self.now();
+        let now = self.consensus.now();
         let is_overdue = |since: &mut Tick| now.millis_since(*since) >= REQUIRED_LOG_TIMEOUT_MS;
-        let mut state = self.lock();
-        let blocked = state.groups.iter_mut().filter_map(|group| {
+        let mut state = self.consensus.lock();
+        let blocked = state.groups_mut().filter_map(|group| {
             group.recovery.blocked_since.take_if(is_overdue)?;
-            Some(group.members.partition)
+            Some(group.id())
         });
-        let blocked: Vec<_> = blocked.collect();
+        let blocked: PartitionSet = blocked.collect();
         drop(state);
-        blocked.into_iter().filter_map(|id| self.group(id)).collect()
+        self.running.select(blocked)
     }
 
-    /// Reports this node's Raft state for `partitions` to a node that is recovering after a
-    /// restart.
-    pub(super) async fn handle_survey(&self, from: NodeId, partitions: PartitionSet) -> GroupResponse {
+    /// Reports this node's Raft state for `groups` to a node that is recovering after a restart.
+    pub(super) async fn handle_survey(&self, from: NodeId, groups: PartitionSet) -> GroupResponse {
         // The node may have lost entries that it acknowledged. Marking it as not up to date makes
         // the leader probe its log even if the group is idle.
-        if let Some(member) = self.members().into_iter().find(|member| member.node == from) {
-            for group in partitions.iter().filter_map(|partition| self.group(partition)) {
-                group.on_commit_notice_result(member, RaftIndex(0), false);
+        let member = self.consensus.lock().member(from);
+        if let Some(member) = member {
+            for raft in self.running.select(groups) {
+                raft.on_commit_notice_result(member, RaftIndex(0), false);
             }
         }
-        GroupResponse::Surveyed(self.node_report(partitions).await)
+        GroupResponse::Surveyed(self.node_report(groups).await)
     }
 
-    async fn node_report(&self, partitions: PartitionSet) -> NodeReport {
-        let reports = partitions
+    async fn node_report(&self, groups: PartitionSet) -> NodeReport {
+        let reports = groups
             .iter()
-            .map(|partition| async move { Some((partition, self.replica_report(partition).await?)) });
+            .map(|group| async move { Some((group, self.replica_report(group).await?)) });
         NodeReport {
-            member: self.local_id,
+            member: self.consensus.local_id,
             replicas: join_all(reports).await.into_iter().flatten().collect(),
-            reachable: self.reachable_peers(),
+            reachable: self.consensus.reachable_peers(),
         }
     }
 
     /// Returns the local replica's state for the recovery protocol, or `None` if the group is not
     /// running on this node.
-    async fn replica_report(&self, partition: PartitionId) -> Option<ReplicaReport> {
-        let mut report = self.group(partition)?.report().await?;
-        let (region, partitions) = (self.context.identity.region, &self.context.partitions);
-        let in_vector = partitions.read(partition, |view| view.vector.last_incarnation(region));
+    async fn replica_report(&self, group: PartitionId) -> Option<ReplicaReport> {
+        let mut report = self.running.get(group)?.report().await?;
+        let in_vector = self.partitions.last_incarnation(group, self.consensus.region);
         report.last_incarnation = report
             .last_incarnation
             .max(in_vector.unwrap_or(report.last_incarnation));

@@ -1,5 +1,4 @@
-//! Keeps leadership away from nodes that are alive but unhealthy: this node while its disk is
-//! stalled, and peers that report they cannot serve.
+//! Detects stalls of the local disk, so that leadership can move to other nodes.
 //!
 //! Heartbeats do not depend on the disk, so a leader with a stalled disk would keep its groups and
 //! block their writes. It therefore omits those groups from its heartbeats. Its leases expire, and
@@ -9,25 +8,32 @@
 //! a node whose disk takes six seconds per batch would lose its leases during every batch but
 //! remain the leader.
 
-use std::collections::BTreeSet;
-use std::sync::atomic::Ordering;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
-use super::{GroupState, MultiRaft, State};
-use crate::model::consensus::MemberId;
+use crate::health::monitor::HealthMonitor;
 use crate::model::health::{CommitDelay, NodeHealth, RegionState};
+use crate::model::ids::RegionId;
 use crate::model::limits;
 use crate::model::tick::Tick;
+use crate::ports::store::Committer;
 
-impl MultiRaft {
+/// Tracks whether the local disk is stalled.
+pub(super) struct DiskWatch {
+    pub(super) region: RegionId,
+    pub(super) health: Arc<HealthMonitor>,
+    pub(super) committer: Arc<dyn Committer>,
+    pub(super) was_stalled: AtomicBool,
+}
+
+impl DiskWatch {
     /// Checks whether the local disk is stalled or has stalled recently. Logs when a stall starts
     /// or ends.
-    pub(super) fn check_disk(&self, now: Tick) -> CommitDelay {
-        let (context, region) = (&self.context, self.context.identity.region);
-        let delay = context
-            .health
-            .commit_delay(context.database.committer.as_ref(), now);
+    pub(super) fn check(&self, now: Tick) -> CommitDelay {
+        let region = self.region;
+        let delay = self.health.commit_delay(self.committer.as_ref(), now);
         let is_stalled = delay.is_stalled();
-        match (self.disk_stalled.swap(is_stalled, Ordering::Relaxed), is_stalled) {
+        match (self.was_stalled.swap(is_stalled, Ordering::Relaxed), is_stalled) {
             (false, true) => {
                 let stalled_ms = delay.batch_ms;
                 tracing::warn!(%region, stalled_ms, "the disk is stalled: until it recovers, this node gives up leadership \
@@ -44,16 +50,16 @@ impl MultiRaft {
     }
 
     /// Returns whether the disk was stalled at the last check.
-    pub(super) fn is_disk_stalled(&self) -> bool {
-        self.disk_stalled.load(Ordering::Relaxed)
+    pub(super) fn is_stalled(&self) -> bool {
+        self.was_stalled.load(Ordering::Relaxed)
     }
 
     /// Returns this node's health for reporting to peers. After a recent disk stall, the node is
     /// reported as unhealthy regardless of the configured thresholds. This keeps peers from
     /// transferring leadership to it.
-    pub(in crate::region) fn local_health(&self) -> NodeHealth {
-        let mut health = self.context.health.local_health();
-        let disk = self.check_disk(self.now());
+    pub(super) fn local_health(&self, now: Tick) -> NodeHealth {
+        let mut health = self.health.local_health();
+        let disk = self.check(now);
         if (disk.stalled_batches > 0 || disk.is_unreadable) && health.state != RegionState::Unhealthy {
             health.state = RegionState::Unhealthy;
             let stabilization_seconds = limits::DISK_STABILIZATION_MS / 1000;
@@ -62,22 +68,5 @@ impl MultiRaft {
             health.reasons.push(reason);
         }
         health
-    }
-
-    /// Returns the members that should not lead because they are unreachable or recently reported
-    /// being unhealthy.
-    pub(super) fn unhealthy_members(&self, state: &State, now: Tick) -> BTreeSet<MemberId> {
-        let mut unhealthy = state.liveness.suspected(now);
-        let members = state.plan.members().keys().copied();
-        unhealthy.extend(members.filter(|member| self.context.health.is_unhealthy(&member.node, now)));
-        unhealthy
-    }
-
-    /// Returns whether the group has a healthy quorum without this node. If not, no other node
-    /// could take over, and giving up leadership would only disable lease-based reads.
-    pub(super) fn can_be_led_by_others(&self, group: &GroupState, unhealthy: &BTreeSet<MemberId>) -> bool {
-        group
-            .voters
-            .can_spare(self.local_id, |voter| !unhealthy.contains(&voter))
     }
 }

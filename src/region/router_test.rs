@@ -1,23 +1,25 @@
 //! Tests that a hung node, such as a frozen process, does not block requests that another node can
 //! serve.
 
-use std::sync::Arc;
-
 use super::*;
-use crate::model::consensus::ReplicationFactor;
+use crate::model::consensus::{LocalMembership, MemberId, ReplicationFactor};
 use crate::model::ids::Incarnation;
-use crate::model::raft::Term;
+use crate::model::raft::{RaftIndex, Term};
 use crate::peers::PeerService as _;
 use crate::peers::kit_test::{RemoteEnd, connect_to, introduction};
-use crate::region::MultiRaftParts;
+use crate::region::group_partitions::GroupPartitions;
+use crate::region::leases::Leases;
 use crate::region::peers::RegionPeers;
+use crate::region::read_index::ReadIndex;
+use crate::region::running::RunningGroups;
 use crate::replication::kit_test::{P, TestNode, next_message};
+use crate::topology::peer_node::PeerNode;
 use crate::wire::messages::{CallRequest, CallResponse, Message};
 
 /// The first of three nodes, with the remote ends of its peer connections.
 struct CallingNode {
     node: TestNode,
-    raft: Arc<MultiRaft>,
+    router: Arc<Router>,
     peers: Vec<RemoteEnd>,
 }
 
@@ -28,25 +30,57 @@ impl CallingNode {
             node: name.parse().unwrap(),
             incarnation: Incarnation(1),
         });
-        let raft = MultiRaft::new(MultiRaftParts {
-            earliest_incarnation: crate::model::ids::Incarnation::FIRST,
-            forces_new_incarnation: false,
-            local_id: members[0],
+        let membership = LocalMembership {
+            local: members[0],
+            replica: Incarnation::FIRST,
             initial_members: members.into(),
-            factor: ReplicationFactor::for_region(None, members.len()).unwrap(),
-            nodes: members.iter().map(|member| (member.node, None)).collect(),
-            context: Arc::clone(&node.context),
-            partitions: Arc::clone(&node.links.partitions),
-            floor: Hlc::ZERO,
-        });
+        };
+        let consensus = Consensus::new(
+            &node.context.identity,
+            Arc::clone(&node.context.clock),
+            &membership,
+            ReplicationFactor::for_region(None, members.len()).unwrap(),
+            members.iter().map(|member| (member.node, None)).collect(),
+            Hlc::ZERO,
+        );
         let region = node.context.identity.region;
         let peers = members[1..].iter().map(|member| PeerNode {
             region,
             node: member.node,
         });
         let (connections, peers) = connect_to(&peers.collect::<Vec<_>>()).await;
-        raft.connect(connections);
-        Self { node, raft, peers }
+        let nodes = Arc::clone(&node.context.nodes);
+        let router = Arc::new(Router {
+            consensus: Arc::new(consensus),
+            client: Arc::new(NodeClient { connections, nodes }),
+            groups: Arc::clone(&node.context.groups),
+        });
+        Self { node, router, peers }
+    }
+
+    fn reads(&self) -> ReadIndex {
+        let context = &self.node.context;
+        let partitions = Arc::new(GroupPartitions {
+            handles: Vec::new().into(),
+            groups: Arc::clone(&context.groups),
+            table: Arc::clone(&context.partitions),
+            quotas: Arc::clone(&context.quotas),
+            store: Arc::clone(&context.database.store),
+        });
+        ReadIndex {
+            local_node: context.identity.node,
+            router: Arc::clone(&self.router),
+            client: Arc::clone(&self.router.client),
+            leases: Arc::new(Leases {
+                consensus: Arc::clone(&self.router.consensus),
+                partitions,
+                nodes: Arc::clone(&context.nodes),
+            }),
+            running: Arc::new(RunningGroups::new(context.identity.partitions)),
+            commit_indexes: Arc::default(),
+            groups: Arc::clone(&context.groups),
+            table: Arc::clone(&context.partitions),
+        }
     }
 
     fn set_leader(&self, leader: &str, term: u64) {
@@ -68,8 +102,8 @@ async fn next_request(node: &mut RemoteEnd) -> CallRequest {
 async fn read_fails_over_to_new_leader_when_old_leader_hangs() {
     let mut caller = CallingNode::start().await;
     caller.set_leader("us-2", 1);
-    let raft = Arc::clone(&caller.raft);
-    let reading = tokio::spawn(async move { raft.catch_up_with_leader(P).await });
+    let reads = caller.reads();
+    let reading = tokio::spawn(async move { reads.catch_up_with_leader(P).await });
     next_request(&mut caller.peers[0]).await;
     caller.set_leader("us-3", 2);
     let next = &mut caller.peers[1];
@@ -83,10 +117,11 @@ async fn read_fails_over_to_new_leader_when_old_leader_hangs() {
 #[tokio::test(start_paused = true)]
 async fn call_to_holder_fails_when_it_becomes_unreachable() {
     let mut caller = CallingNode::start().await;
-    let (raft, holder) = (Arc::clone(&caller.raft), caller.raft.reachable_peers()[0]);
+    let (router, holder) = (Arc::clone(&caller.router), caller.router.reachable_peers()[0]);
     let request = tokio::spawn(async move {
         let timeout = Duration::from_secs(3600);
-        raft.call(holder, CallKind::AnyReplica, Bytes::new(), timeout)
+        router
+            .call(holder, CallKind::AnyReplica, Bytes::new(), timeout)
             .await
     });
     let _pending = caller.peers[0].queries.recv().await.unwrap();
@@ -99,7 +134,7 @@ async fn call_to_holder_fails_when_it_becomes_unreachable() {
 async fn restarting_leader_reports_request_as_not_executed() {
     let mut caller = CallingNode::start().await;
     caller.set_leader("us-2", 1);
-    let (leader, context) = (caller.raft.reachable_peers()[0], &caller.node.context);
+    let (leader, context) = (caller.router.reachable_peers()[0], &caller.node.context);
     let (clock, nodes) = (Arc::clone(&context.clock), Arc::clone(&context.nodes));
     let (starting, _queries) = RegionPeers::open(clock, nodes, context.identity.partitions);
     let (local, peer) = (introduction("us-1"), &mut caller.peers[0]);
@@ -115,7 +150,7 @@ async fn restarting_leader_reports_request_as_not_executed() {
     let request = async {
         for kind in [CallKind::Write(P), CallKind::Leader(P)] {
             let call = caller
-                .raft
+                .router
                 .call(leader, kind, Bytes::new(), Duration::from_secs(5));
             assert_eq!(
                 call.await,

@@ -1,28 +1,49 @@
 //! Builds outgoing heartbeats and grants leases in response to incoming heartbeats.
 
-use std::collections::BTreeMap;
-use std::sync::Weak;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
-use super::{GroupState, MultiRaft};
-use crate::model::consensus::REGION_GROUP;
-use crate::model::hlc::Hlc;
+use crate::health::monitor::HealthMonitor;
+use crate::model::consensus::MemberId;
+use crate::model::hlc::{Hlc, HybridClock};
 use crate::model::ids::{NodeId, PartitionId};
+use crate::model::placement::SYSTEM_PARTITION;
 use crate::model::raft::Term;
-use crate::ports::store::{Durability, Family, WriteSet};
+use crate::ports::store::{Committer, Durability, Family, WriteSet};
+use crate::region::consensus::Consensus;
+use crate::region::disk::DiskWatch;
+use crate::region::group_state::GroupState;
+use crate::region::leaders::Leaders;
+use crate::topology::group_table::GroupTable;
+use crate::topology::node_table::NodeTable;
+use crate::topology::partition_table::PartitionTable;
 use crate::wire::heartbeat::{Acknowledgement, NodeHeartbeat};
 use crate::wire::keys::meta;
 use crate::wire::raft::encode_timestamp;
 
-impl MultiRaft {
+/// Produces and consumes the heartbeats that cover all groups of a node.
+pub(super) struct Heartbeats {
+    pub(super) consensus: Arc<Consensus>,
+    pub(super) leaders: Arc<Leaders>,
+    pub(super) disk: Arc<DiskWatch>,
+    pub(super) nodes: Arc<NodeTable>,
+    pub(super) groups: Arc<GroupTable>,
+    pub(super) table: Arc<PartitionTable>,
+    pub(super) health: Arc<HealthMonitor>,
+    pub(super) hybrid_clock: Arc<HybridClock>,
+    pub(super) committer: Arc<dyn Committer>,
+}
+
+impl Heartbeats {
     /// Builds the next heartbeat, except for its number and time. Like [`Self::on_heartbeat`], this
     /// runs on the heartbeat task and must not block.
-    pub(in crate::region) fn build_heartbeat(&self) -> NodeHeartbeat {
-        let now = self.now();
-        let is_unreliable = self.check_disk(now).is_unreliable();
-        let through = self.context.partitions.max_local_timestamp();
-        let mut state = self.lock();
+    pub(super) fn build_heartbeat(&self) -> NodeHeartbeat {
+        let now = self.consensus.now();
+        let is_unreliable = self.disk.check(now).is_unreliable();
+        let through = self.table.max_local_timestamp();
+        let mut state = self.consensus.lock();
         let trusts = state.liveness.trusted(now);
-        let unhealthy = is_unreliable.then(|| self.unhealthy_members(&state, now));
+        let unhealthy = is_unreliable.then(|| state.unhealthy_members(now, &self.health));
         let should_relinquish = |group: &GroupState| {
             let unhealthy = unhealthy.as_ref();
             unhealthy.is_some_and(|unhealthy| self.can_be_led_by_others(group, unhealthy))
@@ -31,32 +52,28 @@ impl MultiRaft {
         // can be harmful, because each grant blocks its member from voting, including this node. If
         // this node has missed a membership change, an unknown successor may need those votes.
         let suspected = state.liveness.suspected(now);
-        let leads: BTreeMap<PartitionId, u64> = (0..)
-            .map(PartitionId)
-            .zip(&state.groups)
-            .filter_map(|(partition, group)| {
+        let leads: BTreeMap<PartitionId, u64> = state
+            .groups()
+            .filter_map(|group| {
                 let leading = group.leading.as_ref().filter(|leading| !leading.is_yielding)?;
-                let should_renew = !should_relinquish(group)
-                    && state.has_reachable_quorum(self.local_id, partition, &suspected);
-                should_renew.then_some((partition, leading.epoch.term))
+                let should_renew =
+                    !should_relinquish(group) && state.has_reachable_quorum(group.id(), &suspected);
+                should_renew.then_some((group.id(), leading.epoch.term))
             })
             .collect();
         // A leader also grants the lease to itself, unless it has yielded and no longer relies on
         // leases.
         let mut bound = leads.clone();
-        bound.retain(|partition, _| {
-            let leading = state.groups[usize::from(partition.0)].leading.as_ref();
-            leading.is_some_and(|leading| !leading.has_yielded)
-        });
-        let excepted = state.promises.acknowledge(now, self.local_id, &bound);
-        for partition in bound.keys().filter(|partition| !excepted.contains(partition)) {
-            if let Some(leading) = &mut state.groups[usize::from(partition.0)].leading {
+        bound.retain(|group, _| !state.group(*group).has_yielded());
+        let excepted = state.promises.acknowledge(now, self.consensus.local_id, &bound);
+        for group in bound.keys().filter(|group| !excepted.contains(group)) {
+            if let Some(leading) = &mut state.group_mut(*group).leading {
                 leading.local_grant_at = Some(now);
             }
         }
         // Incoming voters must store every closed timestamp. Without writes, nothing else would
         // raise their floors that far.
-        let required_floors = state.groups.iter().filter(|group| group.change.voters.is_some());
+        let required_floors = state.groups().filter(|group| group.change.voters.is_some());
         let required_floors =
             required_floors.filter_map(|group| Some(group.leading.as_ref()?.closed.required_floor()));
         let through = through.max(required_floors.max().unwrap_or(Hlc::ZERO));
@@ -67,11 +84,29 @@ impl MultiRaft {
             through,
             leads: leads
                 .into_iter()
-                .map(|(partition, term)| (partition, Term(term)))
+                .map(|(group, term)| (group, Term(term)))
                 .collect(),
             trusts,
             ..NodeHeartbeat::default()
         }
+    }
+
+    /// Renews this node's own lease grants if it is the region's only member. A leader renews them
+    /// when it builds a heartbeat, but without peers no heartbeats are sent.
+    pub(super) fn renew_if_alone(&self) {
+        let local_id = self.consensus.local_id;
+        let is_alone = self.consensus.lock().plan.members().keys().eq([&local_id]);
+        if is_alone {
+            let _ = self.build_heartbeat();
+        }
+    }
+
+    /// Returns whether the group has a healthy quorum without this node. If not, no other node
+    /// could take over, and giving up leadership would only disable lease-based reads.
+    fn can_be_led_by_others(&self, group: &GroupState, unhealthy: &BTreeSet<MemberId>) -> bool {
+        group
+            .voters
+            .can_spare(self.consensus.local_id, |voter| !unhealthy.contains(&voter))
     }
 
     /// Handles a heartbeat and returns the acknowledgment, which grants leader leases to the
@@ -79,20 +114,16 @@ impl MultiRaft {
     ///
     /// The leases restrict this node's votes immediately, even before the acknowledgment is sent.
     /// Any acknowledged state that must survive a crash is already durable.
-    pub(in crate::region) fn on_heartbeat(
-        &self,
-        from: NodeId,
-        heartbeat: &NodeHeartbeat,
-    ) -> Option<Acknowledgement> {
-        let now = self.now();
+    pub(super) fn on_heartbeat(&self, from: NodeId, heartbeat: &NodeHeartbeat) -> Option<Acknowledgement> {
+        let now = self.consensus.now();
         let leads: BTreeMap<PartitionId, u64> = heartbeat
             .leads
             .iter()
-            .map(|(partition, term)| (*partition, term.0))
+            .map(|(group, term)| (*group, term.0))
             .collect();
-        let mut state = self.lock();
+        let mut state = self.consensus.lock();
         let sender = state.member(from)?;
-        if self.context.nodes.incarnation(&from) != Some(sender.incarnation) {
+        if self.nodes.incarnation(&from) != Some(sender.incarnation) {
             return None;
         }
         let groups = leads.keys().copied().collect();
@@ -104,7 +135,7 @@ impl MultiRaft {
         let mut through = Hlc::ZERO;
         if is_mutual {
             let is_recovered = |id: &PartitionId| {
-                let group = state.groups.get(usize::from(id.0));
+                let group = state.find_group(*id);
                 group.is_some_and(|group| group.recovery.is_finished)
             };
             let (grantable, recovering): (BTreeMap<_, _>, BTreeMap<_, _>) =
@@ -119,8 +150,8 @@ impl MultiRaft {
         self.observe_issued_timestamp(heartbeat.through);
         // Record the leader even if this node granted no lease because it voted in a later term.
         // Until that term has a leader, requests should still go to the sender.
-        for (partition, term) in &heartbeat.leads {
-            self.publish_leader(*partition, from, *term);
+        for (group, term) in &heartbeat.leads {
+            self.leaders.publish_leader(*group, from, *term);
         }
         is_mutual.then(|| Acknowledgement {
             number: heartbeat.number,
@@ -134,15 +165,15 @@ impl MultiRaft {
     /// because other regions wait for the closed timestamp of every partition to pass the issued
     /// timestamps.
     fn observe_issued_timestamp(&self, through: Hlc) {
-        let partitions = &self.context.partitions;
-        let holds = |partition| self.context.groups.holds(partition);
+        let partitions = &self.table;
+        let holds = |partition| self.groups.holds(partition);
         // A node that holds every partition observes the timestamps by applying the commits.
         if through > partitions.max_local_timestamp() && !partitions.ids().all(holds) {
             // Advance the clock before publishing, so that all later timestamps are greater.
-            self.context.hybrid_clock.observe(through);
+            self.hybrid_clock.observe(through);
             partitions.record_local_timestamp(through);
             // Wake the log shippers to check for a new closed timestamp.
-            partitions.notify_subscribers(REGION_GROUP);
+            partitions.notify_subscribers(SYSTEM_PARTITION);
         }
     }
 
@@ -154,16 +185,13 @@ impl MultiRaft {
             &meta::closed_timestamp_floor(),
             &encode_timestamp(floor),
         );
-        let me = Weak::clone(&self.me);
+        let consensus = Arc::downgrade(&self.consensus);
         let callback = Box::new(move |result: Result<(), _>| {
             // The result is irrelevant after shutdown.
-            if let Some(me) = me.upgrade() {
-                me.lock().floor.record(result.is_ok().then_some(floor));
+            if let Some(consensus) = consensus.upgrade() {
+                consensus.lock().floor.record(result.is_ok().then_some(floor));
             }
         });
-        self.context
-            .database
-            .committer
-            .submit(set, Durability::Synced, callback);
+        self.committer.submit(set, Durability::Synced, callback);
     }
 }

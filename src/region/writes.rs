@@ -1,28 +1,37 @@
-//! Home region writes and handover in a multi-node region (decision 0018, "Homes"). Partition
-//! leaders execute the writes that require this region to be the namespace's home. During a
-//! handover, they drain those writes and report the version vectors that the new home region must
-//! reach.
+//! Writes on a partition's leader, and the handover of a home region (decision 0018, "Homes").
+//!
+//! Leaders check the writes that require this region to be the namespace's home. During a handover,
+//! they drain those writes and report the version vectors that the new home region must reach.
 //!
 //! Both procedures depend on the order of their steps. See
 //! [`HomeWrites`](crate::model::consensus::HomeWrites).
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::try_join_all;
 use tokio::time::{sleep, timeout};
 
 use crate::admission::Admission;
+use crate::catalog::homes::Homes;
+use crate::model::consensus::Epoch;
 use crate::model::errors::RegionError;
 use crate::model::idempotency::WriteResult;
 use crate::model::ids::{Namespace, NodeId, PartitionId};
 use crate::model::limits;
 use crate::model::mutation::{self, Mutation};
 use crate::model::partition_set::PartitionScope;
+use crate::model::raft::Term;
 use crate::model::request::Transaction;
 use crate::model::vector::VersionVector;
+use crate::partition::PartitionHandle;
 use crate::peers::service::HandlerError;
-use crate::region::multi_raft::MultiRaft;
-use crate::region::requests::LEADER_RETRY_DELAY;
+use crate::region::client::NodeClient;
+use crate::region::consensus::Consensus;
+use crate::region::read_index::ReadIndex;
+use crate::region::router::{LEADER_RETRY_DELAY, Router};
+use crate::topology::group_table::GroupTable;
+use crate::topology::partition_table::PartitionTable;
 use crate::wire::group::{GroupRequest, GroupResponse};
 
 /// Timeout for checking that this region is a namespace's home region. After a timeout, the caller
@@ -36,14 +45,65 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
 /// returned. Long enough for a leader election to complete.
 const DRAIN_RETRY_TIMEOUT: Duration = Duration::from_secs(5);
 
-impl MultiRaft {
+/// Precondition for executing a write.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum WriteRequirement {
+    /// This node only needs to lead the partition.
+    Partition,
+    /// This region must also be the namespace's home region.
+    Home,
+}
+
+/// Executes and drains writes on partition leaders.
+pub struct LeaderWrites {
+    pub(super) consensus: Arc<Consensus>,
+    pub(super) router: Arc<Router>,
+    pub(super) client: Arc<NodeClient>,
+    pub(super) reads: Arc<ReadIndex>,
+    pub(super) handles: Arc<[PartitionHandle]>,
+    pub(super) groups: Arc<GroupTable>,
+    pub(super) table: Arc<PartitionTable>,
+    pub(super) homes: Arc<Homes>,
+}
+
+impl LeaderWrites {
+    /// Executes a write to a partition that this node leads.
+    pub async fn write(
+        &self,
+        requirement: WriteRequirement,
+        partition: PartitionId,
+        transaction: Transaction,
+        admission: Admission,
+    ) -> Result<WriteResult, RegionError> {
+        if self.router.leader_of(partition).await? != self.consensus.local_id.node {
+            return Err(self.not_leader(partition));
+        }
+        match requirement {
+            WriteRequirement::Partition => {
+                let handle = &self.handles[usize::from(partition.0)];
+                handle.write(None, transaction, admission).await
+            }
+            WriteRequirement::Home => self.write_as_home(partition, transaction, admission).await,
+        }
+    }
+
+    /// Returns the current epoch if this node leads the partition and accepts writes. Such a leader
+    /// has applied every entry that was committed before it started serving.
+    fn serving_epoch(&self, partition: PartitionId) -> Option<Epoch> {
+        let epoch = self.consensus.lock().find_group(partition)?.led_epoch()?;
+        let view = self.groups.view(partition);
+        let is_serving =
+            view.is_serving && view.leader == Some((self.consensus.local_id.node, Term(epoch.term)));
+        is_serving.then_some(epoch)
+    }
+
     /// Executes a write on the partition's leader, provided that this region is the namespace's
     /// home region.
     ///
     /// # Errors
     /// After [`RegionError::NotLeader`] or [`RegionError::NotHome`], nothing was changed. Other
     /// errors come from the partition.
-    pub(super) async fn write_as_home(
+    async fn write_as_home(
         &self,
         partition: PartitionId,
         transaction: Transaction,
@@ -58,13 +118,13 @@ impl MultiRaft {
         };
         // Register before the home check, so that any drain arriving after the check waits for this
         // write.
-        let _in_flight = self.context.homes.start_write(partition, epoch);
+        let _in_flight = self.homes.start_write(partition, epoch);
         let check = self.confirm_home(&namespace, PartitionScope::Partition(partition));
         match timeout(HOME_CHECK_TIMEOUT, check).await {
             Ok(result) => result?,
             Err(_) => return Err(RegionError::NotLeader { leader: None }),
         }
-        self.partitions[usize::from(partition.0)]
+        self.handles[usize::from(partition.0)]
             .write(Some(epoch), transaction, admission)
             .await
     }
@@ -73,19 +133,18 @@ impl MultiRaft {
     /// configuration change committed before the call.
     async fn confirm_home(&self, namespace: &Namespace, scope: PartitionScope) -> Result<(), RegionError> {
         if !mutation::is_on(Mutation::CheckHomeLocally) {
-            let configuration = self.context.homes.setting_partition(namespace);
-            self.catch_up_with_leader(configuration).await?;
+            let configuration = self.homes.setting_partition(namespace);
+            self.reads.catch_up_with_leader(configuration).await?;
         }
-        self.context
-            .homes
+        self.homes
             .check(namespace, scope)
             .map_err(|error| RegionError::NotHome(error.to_string()))
     }
 
-    pub(super) fn not_leader(&self, partition: PartitionId) -> RegionError {
-        let leader = self.context.groups.leader(partition);
+    fn not_leader(&self, partition: PartitionId) -> RegionError {
+        let leader = self.groups.leader(partition);
         RegionError::NotLeader {
-            leader: leader.filter(|leader| *leader != self.local_id.node),
+            leader: leader.filter(|leader| *leader != self.consensus.local_id.node),
         }
     }
 
@@ -111,14 +170,14 @@ impl MultiRaft {
     }
 
     async fn drained_vector(&self, partition: PartitionId) -> Result<VersionVector, RegionError> {
-        let started = self.now();
+        let started = self.consensus.now();
         loop {
-            let leader = self.leader_of(partition).await?;
+            let leader = self.router.leader_of(partition).await?;
             let cause = match self.request_drain(leader, partition).await {
                 Ok(vector) => return Ok(vector),
                 Err(cause) => cause,
             };
-            if self.now().duration_since(started) > DRAIN_RETRY_TIMEOUT {
+            if self.consensus.now().duration_since(started) > DRAIN_RETRY_TIMEOUT {
                 let reason = format!("partition {partition}, led by {leader}: {cause}");
                 return Err(RegionError::unavailable(reason));
             }
@@ -127,7 +186,7 @@ impl MultiRaft {
     }
 
     async fn request_drain(&self, leader: NodeId, partition: PartitionId) -> Result<VersionVector, String> {
-        if leader == self.local_id.node {
+        if leader == self.consensus.local_id.node {
             let drained = timeout(DRAIN_TIMEOUT, self.drain_home(partition)).await;
             let drained = drained.map_err(|_| {
                 format!(
@@ -137,7 +196,9 @@ impl MultiRaft {
             })?;
             return drained.map_err(|error| error.to_string());
         }
-        let call = self.call_group(leader, partition, &GroupRequest::DrainHome, DRAIN_TIMEOUT);
+        let call = self
+            .client
+            .call_group(leader, partition, &GroupRequest::DrainHome, DRAIN_TIMEOUT);
         match call.await.map_err(|error| error.reason)? {
             GroupResponse::HomeDrained(vector) => Ok(vector),
             GroupResponse::NotLeader(_) => Err("the node is no longer the leader".to_owned()),
@@ -161,23 +222,19 @@ impl MultiRaft {
     async fn drain_home(&self, partition: PartitionId) -> Result<VersionVector, RegionError> {
         let epoch = self.serving_epoch(partition);
         let epoch = epoch.ok_or_else(|| self.not_leader(partition))?;
-        let vector = || {
-            self.context
-                .partitions
-                .read(partition, |view| view.vector.clone())
-        };
+        let vector = || self.table.read(partition, |view| view.vector.clone());
         if mutation::is_on(Mutation::HandOverWithoutDrain) {
             return Ok(vector());
         }
-        self.context.homes.wait_for_writes(partition, epoch).await;
+        self.homes.wait_for_writes(partition, epoch).await;
         // Also wait for writes whose clients have disconnected, and for replicated writes that
         // failed on the local disk.
-        self.partitions[usize::from(partition.0)].drain().await?;
+        self.handles[usize::from(partition.0)].drain().await?;
         // Confirm leadership, so that any later leader starts after the home role was given up.
         // Then apply everything that other members may have exposed to clients.
-        let read_index = self.read_index(partition).await;
+        let read_index = self.reads.read_index(partition).await;
         let read_index = read_index.map_err(|error| RegionError::unavailable(error.to_string()))?;
-        self.wait_applied(partition, read_index).await;
+        self.reads.wait_applied(partition, read_index).await;
         // If this node still serves in the same epoch, it has applied all its earlier writes,
         // including those from before a node or partition restart.
         if self.serving_epoch(partition) != Some(epoch) {

@@ -1,0 +1,86 @@
+//! Sends requests to a given node of the local region.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+
+use crate::model::consensus::MemberId;
+use crate::model::ids::{NodeId, PartitionId};
+use crate::peers::{CallError, PeerConnections};
+use crate::ports::link::Connection;
+use crate::topology::node_table::NodeTable;
+use crate::wire::group::{GroupRequest, GroupResponse};
+
+/// A client for the other nodes in the region.
+pub struct NodeClient {
+    pub(super) connections: PeerConnections,
+    pub(super) nodes: Arc<NodeTable>,
+}
+
+impl NodeClient {
+    /// Returns the connection to another node in the region, for opening streams.
+    pub(crate) fn connection(&self, node: NodeId) -> Result<Arc<dyn Connection>, CallError> {
+        self.connections.connection(node)
+    }
+
+    /// Sends a request to a group on another node. Requests that concern no particular group use
+    /// the region group.
+    pub(super) async fn call_group(
+        &self,
+        node: NodeId,
+        group: PartitionId,
+        request: &GroupRequest,
+        timeout: Duration,
+    ) -> Result<GroupResponse, CallError> {
+        self.call_encoded(node, group, request.encode(), timeout).await
+    }
+
+    /// Sends an encoded [`GroupRequest`].
+    pub(super) async fn call_encoded(
+        &self,
+        node: NodeId,
+        group: PartitionId,
+        body: Bytes,
+        timeout: Duration,
+    ) -> Result<GroupResponse, CallError> {
+        let response = self.connections.call(node, group, body, timeout).await?;
+        match GroupResponse::decode(&response) {
+            Ok(GroupResponse::Starting) => Err(CallError::starting(node)),
+            decoded => decoded.map_err(|error| CallError::new(error.to_string(), true)),
+        }
+    }
+
+    /// Like [`Self::call_group`], but first applies [`Self::check_member`].
+    pub(super) async fn call_member(
+        &self,
+        member: MemberId,
+        group: PartitionId,
+        request: &GroupRequest,
+        timeout: Duration,
+    ) -> Result<GroupResponse, CallError> {
+        self.check_member(member)?;
+        self.call_group(member.node, group, request, timeout).await
+    }
+
+    /// Checks that the connected node is `member`. A node whose disk was wiped is a different
+    /// member and must not respond in its place.
+    pub(super) fn check_member(&self, member: MemberId) -> Result<(), CallError> {
+        if self.nodes.incarnation(&member.node) == Some(member.incarnation) {
+            return Ok(());
+        }
+        let reason = format!("{member} is not connected, or its disk has been replaced");
+        Err(CallError::new(reason, false))
+    }
+
+    /// Sends an encoded [`PeerRequest`](crate::wire::requests::PeerRequest) to a node, even if the
+    /// failure detector suspects it.
+    pub(super) async fn query_node(
+        &self,
+        node: NodeId,
+        request: Bytes,
+        timeout: Duration,
+    ) -> Result<Bytes, CallError> {
+        self.connections.query(node, request, timeout).await
+    }
+}

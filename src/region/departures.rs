@@ -1,0 +1,130 @@
+//! Tracks the local replicas that have diverged or are being dropped.
+
+use std::collections::BTreeMap;
+
+use parking_lot::Mutex;
+
+use crate::model::ids::PartitionId;
+use crate::model::partition_set::PartitionSet;
+use crate::model::tick::Tick;
+use crate::wire::raft::StoredVote;
+
+/// The state of a replica that has diverged from its leader.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Divergence {
+    /// The leader whose log conflicts with this replica.
+    pub(super) leader: StoredVote,
+    /// Whether the replica may be dropped.
+    pub(super) is_resolved: bool,
+    /// When the leader first reported that it cannot merge the replica.
+    pub(super) stalled_since: Option<Tick>,
+}
+
+/// The progress of dropping one replica.
+#[derive(Debug, Default)]
+pub(super) struct Departure {
+    /// Whether this node is about to drop its replica.
+    pub(super) is_leaving: bool,
+    /// Set while this node's replica conflicts with the leader's log.
+    pub(super) divergence: Option<Divergence>,
+    /// Raft vote of the leader that approved the drop. While set, the replica may be partially
+    /// deleted, so the drop must finish before the group starts.
+    approved_by: Option<StoredVote>,
+}
+
+/// The [`Departure`] of each group. Outlives restarts of the groups.
+#[derive(Debug, Default)]
+pub(super) struct Departures(Mutex<BTreeMap<PartitionId, Departure>>);
+
+impl Departures {
+    pub(super) fn update<T>(&self, group: PartitionId, change: impl FnOnce(&mut Departure) -> T) -> T {
+        change(self.0.lock().entry(group).or_default())
+    }
+
+    /// Returns the groups whose replicas are about to be dropped.
+    pub(super) fn leaving(&self) -> PartitionSet {
+        let all = self.0.lock();
+        let leaving = all.iter().filter(|(_, departure)| departure.is_leaving);
+        leaving.map(|(group, _)| *group).collect()
+    }
+
+    /// Returns the diverged replicas that are not being dropped yet, each with its leader.
+    pub(super) fn diverged(&self) -> Vec<(PartitionId, StoredVote)> {
+        let all = self.0.lock();
+        let staying = all.iter().filter(|(_, departure)| !departure.is_leaving);
+        let diverged = staying.filter_map(|(group, departure)| Some((*group, departure.divergence?.leader)));
+        diverged.collect()
+    }
+
+    /// Records that the log of `leader` conflicts with the local replica.
+    pub(super) fn on_diverged(&self, group: PartitionId, leader: StoredVote) {
+        self.update(group, |Departure { divergence, .. }| {
+            if divergence.is_none_or(|known| known.leader != leader && !known.is_resolved) {
+                *divergence = Some(Divergence {
+                    leader,
+                    is_resolved: false,
+                    stalled_since: None,
+                });
+            }
+        });
+    }
+
+    /// Returns the vote of the leader that approved dropping the replica, or `None` if the replica
+    /// must be kept. Awaits `request` unless the drop is already approved. An approval lasts until
+    /// [`Self::finish`], so an interrupted drop is always completed.
+    pub(super) async fn approval(
+        &self,
+        group: PartitionId,
+        request: impl Future<Output = Option<StoredVote>>,
+    ) -> Option<StoredVote> {
+        let mut leader = self.update(group, |departure| {
+            // A diverged replica is dropped although the node stays a member.
+            let resolved = departure.divergence.take().filter(|found| found.is_resolved);
+            departure.approved_by.or(resolved.map(|found| found.leader))
+        });
+        if leader.is_none() {
+            leader = request.await;
+        }
+        self.update(group, |departure| departure.approved_by = leader);
+        leader
+    }
+
+    /// Records that a drop has been completed or canceled.
+    pub(super) fn finish(&self, group: PartitionId) {
+        self.update(group, |departure| {
+            (departure.is_leaving, departure.approved_by) = (false, None);
+        });
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::future::ready;
+
+    use super::*;
+    use crate::model::raft::Term;
+    use crate::model::samples_test::member;
+
+    #[tokio::test]
+    async fn interrupted_drop_stays_approved_until_it_finishes() {
+        let (departures, group) = (Departures::default(), PartitionId(1));
+        let leader = StoredVote {
+            term: Term(2),
+            leader: member("a").into(),
+            is_committed: true,
+        };
+        for has_diverged in [false, true] {
+            if has_diverged {
+                departures.on_diverged(group, leader);
+                departures.update(group, |found| {
+                    found.divergence.as_mut().unwrap().is_resolved = true;
+                });
+            }
+            let response = (!has_diverged).then_some(leader);
+            assert_eq!(departures.approval(group, ready(response)).await, Some(leader));
+            assert_eq!(departures.approval(group, ready(None)).await, Some(leader));
+            departures.finish(group);
+            assert_eq!(departures.approval(group, ready(None)).await, None);
+        }
+    }
+}

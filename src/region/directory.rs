@@ -1,0 +1,124 @@
+//! Collects authoritative group memberships from the leaders, including for groups that this node
+//! does not belong to.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+
+use crate::model::consensus::{GroupMembers, MemberId, Members, REGION_GROUP, Voters};
+use crate::model::ids::NodeId;
+use crate::model::partition_set::PartitionSet;
+use crate::model::raft::RaftNodeId;
+use crate::region::client::NodeClient;
+use crate::region::consensus::Consensus;
+use crate::region::group_partitions::GroupPartitions;
+use crate::region::group_state::GroupState;
+use crate::region::running::RunningGroups;
+use crate::wire::group::{GroupRequest, GroupResponse, LedGroup};
+
+/// Timeout for querying the memberships of the groups that a node leads.
+const TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Queries and reports the memberships of groups.
+pub(super) struct GroupDirectory {
+    pub(super) consensus: Arc<Consensus>,
+    pub(super) running: Arc<RunningGroups>,
+    pub(super) client: Arc<NodeClient>,
+    pub(super) partitions: Arc<GroupPartitions>,
+}
+
+impl GroupDirectory {
+    /// Returns the memberships of the `wanted` groups that this node leads with a valid lease.
+    pub(super) async fn led_groups(&self, wanted: PartitionSet) -> Vec<LedGroup> {
+        let mut found = Vec::new();
+        // A peer may request groups that do not exist.
+        let wanted = wanted.intersection(&self.running.ids());
+        for group in wanted.iter().filter(|group| self.partitions.is_serving(*group)) {
+            let Some(raft) = self.running.get(group) else {
+                continue;
+            };
+            // Check the lease after the read, which proves that no other leader could have changed
+            // the membership.
+            if let Some(report) = raft.leader_view().await
+                && self.partitions.is_serving_by_lease(group)
+            {
+                found.push(report);
+            }
+        }
+        found
+    }
+
+    /// Fetches the memberships of the `wanted` groups from their leaders, omitting groups whose
+    /// leader does not respond.
+    pub(super) async fn fetch_memberships(&self, wanted: PartitionSet) -> Vec<LedGroup> {
+        let mut by_leader: BTreeMap<NodeId, PartitionSet> = BTreeMap::new();
+        for group in wanted.iter() {
+            if let Some(leader) = self.partitions.leader(group) {
+                by_leader.entry(leader).or_default().insert(group);
+            }
+        }
+        let calls = by_leader.into_iter().map(|(node, part)| async move {
+            if node == self.consensus.local_id.node {
+                return self.led_groups(part).await;
+            }
+            let request = GroupRequest::Groups(part);
+            let call = self.client.call_group(node, REGION_GROUP, &request, TIMEOUT);
+            match call.await {
+                Ok(GroupResponse::Groups(mut groups)) => {
+                    groups.retain(|report| part.contains(report.partition));
+                    groups
+                }
+                _ => Vec::new(),
+            }
+        });
+        join_all(calls).await.into_iter().flatten().collect()
+    }
+
+    /// Returns whether all leaders confirm that `members` have left every group except the region
+    /// group.
+    pub(super) async fn have_left(&self, members: &BTreeSet<MemberId>) -> bool {
+        let mut others = self.running.ids();
+        others.remove(REGION_GROUP);
+        let reports = self.fetch_memberships(others).await;
+        let has_member = |report: &LedGroup| members.iter().any(|member| report.contains(*member));
+        reports.len() == others.len() && !reports.iter().any(has_member)
+    }
+
+    /// Returns the membership of every group, falling back to local state if its leader does not
+    /// respond.
+    pub(super) async fn all_groups(&self) -> Vec<GroupMembers> {
+        let reports = self.fetch_memberships(self.running.ids()).await;
+        let members = |group: &GroupState| {
+            let report = reports.iter().find(|report| report.partition == group.id());
+            let reported = report.and_then(members_from_report);
+            reported.unwrap_or_else(|| group.members.clone())
+        };
+        self.consensus.lock().groups().map(members).collect()
+    }
+}
+
+/// Converts a leader's report into a membership. Returns `None` if its voter sets are invalid.
+fn members_from_report(report: &LedGroup) -> Option<GroupMembers> {
+    let members = |set: &BTreeSet<RaftNodeId>| -> BTreeSet<MemberId> {
+        set.iter().filter_map(RaftNodeId::member).collect()
+    };
+    let sets: Vec<BTreeSet<MemberId>> = report.members.voters.iter().map(members).collect();
+    let voters = match sets.as_slice() {
+        [current] if !current.is_empty() => Voters::new(current.clone()),
+        [current, next] if !current.is_empty() && !next.is_empty() => {
+            Voters::joint(current.clone(), next.clone())
+        }
+        _ => return None,
+    };
+    let nodes = report.members.nodes.iter();
+    let nodes: Members = nodes
+        .filter_map(|(node, role)| Some((node.member()?, *role)))
+        .collect();
+    Some(GroupMembers {
+        partition: report.partition,
+        voters,
+        nodes,
+    })
+}

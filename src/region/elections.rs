@@ -1,0 +1,118 @@
+//! Starts elections in leaderless groups, and confirms leadership when a lease has expired.
+
+use std::sync::Arc;
+
+use crate::model::consensus::votes::VOTER_LEASE_MS;
+use crate::model::consensus::{Epoch, MemberId};
+use crate::model::ids::PartitionId;
+use crate::model::partition_set::PartitionSet;
+use crate::raft::{Group, VotePolicy as _};
+use crate::region::consensus::Consensus;
+use crate::region::disk::DiskWatch;
+use crate::region::leases::Leases;
+use crate::region::running::RunningGroups;
+use crate::region::voting::Voting;
+
+/// Decides when this node campaigns or steps down.
+pub(super) struct Elections {
+    pub(super) consensus: Arc<Consensus>,
+    pub(super) running: Arc<RunningGroups>,
+    pub(super) voting: Arc<Voting>,
+    pub(super) leases: Arc<Leases>,
+    pub(super) disk: Arc<DiskWatch>,
+}
+
+impl Elections {
+    /// Returns the groups in which to start an election. This node's vote is reserved in each, so
+    /// the caller must run [`Self::campaign`].
+    pub(super) fn due_campaigns(&self) -> Vec<Group> {
+        let now = self.consensus.now();
+        let disk = self.disk.check(now);
+        // Voting is not allowed for one lease period after startup, and a stalled disk cannot
+        // persist a vote.
+        if now.millis_since(self.consensus.started) < VOTER_LEASE_MS || disk.is_stalled() {
+            return Vec::new();
+        }
+        let due = self.consensus.lock().reserve_campaigns(now, disk.is_unreliable());
+        let mut candidates = Vec::new();
+        for group in due {
+            match self.running.get(group) {
+                Some(raft) => candidates.push(raft),
+                None => self.voting.on_vote_finished(group, false),
+            }
+        }
+        candidates
+    }
+
+    /// Starts an election for which this node's vote is reserved. Not cancel safe.
+    pub(super) async fn campaign(&self, raft: Group) {
+        if raft.campaign().await.is_err() {
+            self.voting.on_vote_finished(raft.partition(), false);
+        }
+    }
+
+    /// Starts an election without the usual delay, provided that this node may vote for itself.
+    pub(super) async fn campaign_now(&self, group: PartitionId) {
+        let Some(raft) = self.running.get(group) else {
+            return;
+        };
+        let term = self.consensus.lock().group(group).term + 1;
+        let leader = self.consensus.local_id;
+        if self.voting.may_vote(group, Epoch { term, leader }) {
+            self.campaign(raft).await;
+        }
+    }
+
+    /// Returns the groups whose leadership this node must confirm because it has had no lease for a
+    /// while. Each group is returned at most once per second. The check is needed because an idle
+    /// leader is not notified when it is deposed.
+    pub(super) fn groups_to_confirm(&self) -> Vec<Group> {
+        let now = self.consensus.now();
+        // Openraft cannot respond while the disk is stalled.
+        let is_disk_stalled = self.disk.is_stalled();
+        let mut state = self.consensus.lock();
+        let mut unconfirmed = PartitionSet::default();
+        for group in state.groups_mut() {
+            let has_lease = self.leases.has_lease(group, now);
+            let Some(leading) = group.leading.as_mut() else {
+                continue;
+            };
+            if has_lease || leading.is_transferring || is_disk_stalled {
+                leading.confirmed_at = now;
+            } else if now.millis_since(leading.confirmed_at) >= VOTER_LEASE_MS {
+                leading.confirmed_at = now;
+                unconfirmed.insert(group.id());
+            }
+        }
+        drop(state);
+        self.running.select(unconfirmed)
+    }
+
+    /// Checks with the other members that this node still leads a group for which it has no lease.
+    /// The node is deposed if a member has a higher vote. If the node gave up its lease in a failed
+    /// leadership transfer, it steps down so that a newly elected leader can acquire a lease.
+    pub(super) async fn confirm_leadership(self: Arc<Self>, raft: Group) {
+        let group = raft.partition();
+        // A read index only waits for the first quorum. The lease may also need the slowest member,
+        // if it is among the intended voters.
+        raft.resend_commit_index().await;
+        // On error there is no quorum, so an election could not succeed either.
+        if raft.read_index().await.is_ok()
+            && let Some(next) = self.successor_if_yielded(group)
+        {
+            raft.step_down(next).await;
+        }
+    }
+
+    /// Returns the preferred voter other than this node, if this node still leads the group after a
+    /// failed leadership transfer.
+    fn successor_if_yielded(&self, group: PartitionId) -> Option<MemberId> {
+        let state = self.consensus.lock();
+        let group = state.group(group);
+        if !group.has_yielded() || !group.is_active_leader() {
+            return None;
+        }
+        let mut order = group.order(&state.plan).into_iter();
+        order.find(|member| *member != self.consensus.local_id)
+    }
+}

@@ -1,0 +1,109 @@
+//! Derives leader leases and closed timestamps from acknowledged heartbeats.
+
+use std::sync::{Arc, Weak};
+
+use crate::model::hlc::Hlc;
+use crate::model::ids::PartitionId;
+use crate::model::mutation::{self, Mutation};
+use crate::model::raft::Term;
+use crate::model::tick::Tick;
+use crate::region::consensus::Consensus;
+use crate::region::group_partitions::GroupPartitions;
+use crate::region::group_state::GroupState;
+use crate::topology::group_table::{GroupLiveness, SuspectedFailures};
+use crate::topology::node_table::NodeTable;
+
+/// Evaluates the acknowledgments for the groups that this node leads.
+pub(super) struct Leases {
+    pub(super) consensus: Arc<Consensus>,
+    pub(super) partitions: Arc<GroupPartitions>,
+    pub(super) nodes: Arc<NodeTable>,
+}
+
+impl Leases {
+    /// Returns whether this node holds the leader lease, which guarantees that no other leader has
+    /// been elected.
+    pub(super) fn holds_lease(&self, group: PartitionId) -> bool {
+        let now = self.consensus.now();
+        let state = self.consensus.lock();
+        let group_state = state.group(group);
+        let skips_lease_check = mutation::is_on(Mutation::ReadWithoutLease) && group_state.leading.is_some();
+        skips_lease_check || self.has_lease(group_state, now)
+    }
+
+    /// Checks the lease for a caller that already holds the consensus lock.
+    pub(super) fn has_lease(&self, group: &GroupState, now: Tick) -> bool {
+        group.has_lease(now, |member, term| {
+            let acknowledged = self.nodes.acknowledged_by(&member)?;
+            acknowledged
+                .covers(group.id(), term)
+                .then_some(acknowledged.sent_at)
+        })
+    }
+
+    /// Advances the closed timestamp of each group that this node leads, based on the timestamp
+    /// floors that the group's members have stored. The closed timestamps are later sent to other
+    /// regions.
+    pub(super) fn advance_closed_timestamps(&self) {
+        let local_id = self.consensus.local_id;
+        let mut state = self.consensus.lock();
+        let local_floor = state.floor.acknowledged();
+        let mut closed = Vec::new();
+        for group_state in state.groups_mut() {
+            let group = group_state.id();
+            let Some(leading) = &mut group_state.leading else {
+                continue;
+            };
+            let term = Term(leading.epoch.term);
+            if leading.local_grant_at.is_some() {
+                leading.closed.acknowledged(local_id, local_floor);
+            }
+            let members = group_state.members.nodes.keys();
+            for member in members.filter(|member| **member != local_id) {
+                if let Some(acknowledged) = self.nodes.acknowledged_by(member)
+                    && acknowledged.covers(group, term)
+                {
+                    let through = acknowledged.acknowledgement.through;
+                    leading.closed.acknowledged(*member, through);
+                }
+            }
+            // The leader's local bound is applied later, when the closed timestamp is sent.
+            let through = leading.closed.advance(Hlc(u64::MAX), &group_state.voters);
+            closed.push((group, leading.epoch, through));
+        }
+        drop(state);
+        for (group, epoch, through) in closed {
+            self.partitions.update_views(group, |view| {
+                if view.leader == Some((local_id.node, Term(epoch.term))) {
+                    view.closed_timestamp = through;
+                }
+            });
+        }
+    }
+
+    /// Returns the unreachable nodes and the groups that have no quorum without them.
+    fn reachability(&self) -> SuspectedFailures {
+        let now = self.consensus.now();
+        let state = self.consensus.lock();
+        let suspected = state.liveness.suspected(now);
+        let groups = state.groups().map(GroupState::id);
+        let missing = groups.filter(|group| !state.has_reachable_quorum(*group, &suspected));
+        SuspectedFailures {
+            without_quorum: missing.collect(),
+            suspected: suspected.iter().map(|member| member.node).collect(),
+        }
+    }
+}
+
+/// Uses `Weak` to avoid a cycle, because `Leases` refers to the group table that stores this value.
+impl GroupLiveness for Weak<Leases> {
+    fn holds_lease(&self, partition: PartitionId) -> bool {
+        self.upgrade().is_some_and(|leases| leases.holds_lease(partition))
+    }
+
+    fn suspected_failures(&self) -> SuspectedFailures {
+        self.upgrade()
+            .map(|leases| leases.reachability())
+            .unwrap_or_default()
+    }
+}

@@ -1,0 +1,92 @@
+//! Truncates Raft logs and retransmits commit indexes that followers have missed.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use crate::model::consensus::{GroupMembers, MemberId};
+use crate::model::ids::PartitionId;
+use crate::model::raft::RaftIndex;
+use crate::raft::Group;
+use crate::region::client::NodeClient;
+use crate::region::consensus::Consensus;
+use crate::region::group_partitions::GroupPartitions;
+use crate::region::running::RunningGroups;
+use crate::supervision::Activity;
+use crate::wire::group::GroupRequest;
+
+/// Timeout for a commit index request. The request is repeated after a second if still needed.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Periodic maintenance of the Raft logs. All subtasks are cancel safe.
+#[derive(Clone)]
+pub(super) struct LogUpkeep {
+    pub(super) consensus: Arc<Consensus>,
+    pub(super) running: Arc<RunningGroups>,
+    pub(super) client: Arc<NodeClient>,
+    pub(super) partitions: Arc<GroupPartitions>,
+    /// Applied index of each group that had unapplied entries at the last check.
+    pub(super) applied_at_last_check: BTreeMap<PartitionId, RaftIndex>,
+}
+
+impl LogUpkeep {
+    /// Starts truncating each Raft log that has carried another region's rows.
+    pub(super) fn truncate_merged_logs(&self, activity: &Activity) {
+        for raft in self.running.select(self.partitions.take_merged()) {
+            activity.spawn(async move { raft.truncate_log().await });
+        }
+    }
+
+    /// Starts truncating each Raft log that has grown too large relative to its group's data.
+    pub(super) fn truncate_large_logs(&self, activity: &Activity) {
+        for raft in self.running.all() {
+            if let Some(index) = raft.oversized_through(|| self.partitions.footprint(raft.partition())) {
+                activity.spawn(async move { raft.truncate_log_through(index).await });
+            }
+        }
+    }
+
+    /// Returns the groups that need their commit index resent because a reachable member may have
+    /// missed it. Only includes groups that this node leads.
+    pub(super) fn groups_needing_commit_resend(&self) -> Vec<Group> {
+        let now = self.consensus.now();
+        let (led, suspected) = {
+            let state = self.consensus.lock();
+            let led = state.groups().filter(|group| group.is_active_leader());
+            let led: Vec<GroupMembers> = led.map(|group| group.members.clone()).collect();
+            (led, state.liveness.suspected(now))
+        };
+        let mut due = Vec::new();
+        for members in led {
+            let is_reachable =
+                |member: &MemberId| members.nodes.contains_key(member) && !suspected.contains(member);
+            if let Some(raft) = self.running.get(members.partition)
+                && raft.members_missing_commit().iter().any(is_reachable)
+            {
+                due.push(raft);
+            }
+        }
+        due
+    }
+
+    /// Requests the commit index from the leader of each group in which this follower has unapplied
+    /// entries and has made no progress since the last check.
+    pub(super) fn request_commit_indexes(&mut self, activity: &Activity) {
+        let before = std::mem::take(&mut self.applied_at_last_check);
+        for raft in self.running.all() {
+            let Some(applied) = raft.applied_if_behind_log() else {
+                continue;
+            };
+            let group = raft.partition();
+            self.applied_at_last_check.insert(group, applied);
+            let is_stalled =
+                before.get(&group) == Some(&applied) && self.consensus.lock().group(group).leading.is_none();
+            if is_stalled && let Some(leader) = self.partitions.leader(group) {
+                let (client, request) = (Arc::clone(&self.client), GroupRequest::ResendCommitted);
+                activity.spawn(async move {
+                    let _ = client.call_group(leader, group, &request, REQUEST_TIMEOUT).await;
+                });
+            }
+        }
+    }
+}

@@ -1,0 +1,155 @@
+//! Starts, restarts and stops the openraft instance of each group.
+
+use std::collections::BTreeMap;
+use std::convert::Infallible;
+use std::sync::Arc;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use ractor::{Actor, ActorRef};
+
+use crate::model::consensus::LocalMembership;
+use crate::model::ids::PartitionId;
+use crate::ports::entropy::Entropy;
+use crate::raft::{Group, GroupFailure, GroupParts};
+use crate::region::departures::Departures;
+use crate::region::dropping::{ReplicaDropper, wait_for_store};
+use crate::region::group_partitions::GroupPartitions;
+use crate::region::leaders::Leaders;
+use crate::region::machine::PartitionMachine;
+use crate::region::running::RunningGroups;
+use crate::region::transport::RaftTransport;
+use crate::region::voting::Voting;
+use crate::storage::Database;
+use crate::supervision::{
+    Activity, Backoff, Directive, Failure, Phase, Spec, Supervised, Supervisor, external,
+};
+use crate::topology::identity::NodeIdentity;
+
+/// Delay before restarting a group that has failed.
+const RESTART_BACKOFF: Backoff = Backoff::new(Duration::from_millis(250), Duration::from_secs(30));
+
+/// The dependencies that the runners of all groups share.
+pub(super) struct GroupRunners {
+    pub(super) identity: NodeIdentity,
+    pub(super) local: Arc<LocalMembership>,
+    pub(super) retained_entries: u64,
+    pub(super) running: Arc<RunningGroups>,
+    pub(super) voting: Arc<Voting>,
+    pub(super) transport: Arc<RaftTransport>,
+    pub(super) leaders: Arc<Leaders>,
+    pub(super) departures: Arc<Departures>,
+    pub(super) dropper: Arc<ReplicaDropper>,
+    pub(super) partitions: Arc<GroupPartitions>,
+    pub(super) database: Database,
+    pub(super) entropy: Arc<dyn Entropy>,
+    /// Instances that have started and not yet stopped. Openraft keeps running after its runner
+    /// panics, and two instances must never share a log.
+    pub(super) instances: Mutex<BTreeMap<PartitionId, (Group, Arc<PartitionMachine>)>>,
+}
+
+impl GroupRunners {
+    /// Runs a group under `supervisor`.
+    pub(super) async fn spawn(self: &Arc<Self>, supervisor: &Supervisor, group: PartitionId) {
+        let spec = Spec::new("group").key(group).backoff(RESTART_BACKOFF);
+        let shared = Arc::clone(self);
+        // The supervisor retries a failed start.
+        let _ = supervisor.spawn_actor(spec, Runner { shared, group }).await;
+    }
+
+    /// Stops the openraft instance of a group, if any. Returns `false` after a timeout. Cancel
+    /// safe.
+    pub(super) async fn stop(&self, group: PartitionId) -> bool {
+        self.leaders.on_group_stopped(group);
+        let instance = self.instances.lock().get(&group).cloned();
+        let Some((raft, machine)) = instance else {
+            return true;
+        };
+        let has_stopped = raft.stop().await;
+        if has_stopped {
+            machine.close();
+            self.instances.lock().remove(&group);
+        }
+        has_stopped
+    }
+
+    /// Runs a group until it fails. A group that was stopped to drop its replica has not failed.
+    async fn run(&self, group: PartitionId, is_restart: bool) -> GroupFailure {
+        if is_restart {
+            while !self.stop(group).await {}
+            // Openraft must not read the log while a write with an unknown outcome could still
+            // appear in it, or it would reuse a log ID.
+            wait_for_store(&self.database, self.identity.region, group).await;
+        }
+        loop {
+            if self.departures.leaving().contains(group) {
+                Box::pin(self.dropper.drop_replica(group)).await;
+            }
+            let Err(failure) = Box::pin(self.run_instance(group)).await;
+            while !self.stop(group).await {}
+            if !self.departures.leaving().contains(group) {
+                return failure;
+            }
+        }
+    }
+
+    /// Starts an openraft instance and publishes its status until it stops.
+    async fn run_instance(&self, group: PartitionId) -> Result<Infallible, GroupFailure> {
+        let handle = self.partitions.handle(group).clone();
+        let machine = PartitionMachine::new(self.database.clone(), self.identity.partitions, handle);
+        let machine = Arc::new(machine);
+        let parts = GroupParts {
+            partition: group,
+            local_id: self.local.local,
+            initial_members: self.local.initial_members.clone(),
+            store: Arc::clone(&self.database.store),
+            committer: Arc::clone(&self.database.committer),
+            blocking: self.database.blocking,
+            entropy: Arc::clone(&self.entropy),
+            network: Arc::<RaftTransport>::clone(&self.transport),
+            machine: Arc::<PartitionMachine>::clone(&machine),
+            policy: Arc::<Voting>::clone(&self.voting),
+            retained_entries: self.retained_entries,
+        };
+        // Openraft spawns its core after its last `await`, so a canceled start leaves no instance.
+        let raft = Group::start(parts).await?;
+        self.instances.lock().insert(group, (raft.clone(), machine));
+        self.running.insert(&raft);
+        let mut watch = raft.watch();
+        let mut status = watch.current();
+        loop {
+            self.leaders.on_status_change(&raft, &status);
+            status = watch.changed().await?;
+        }
+    }
+}
+
+/// The actor that runs one group. It receives no messages.
+struct Runner {
+    shared: Arc<GroupRunners>,
+    group: PartitionId,
+}
+
+impl Actor for Runner {
+    type Msg = ();
+    type State = Activity;
+    type Arguments = Activity;
+
+    async fn pre_start(&self, _: ActorRef<()>, activity: Activity) -> Result<Activity, Failure> {
+        Ok(activity)
+    }
+
+    async fn post_start(&self, _: ActorRef<()>, activity: &mut Activity) -> Result<(), Failure> {
+        // Health checks already report the causes: a failed disk or a failed partition.
+        Err(external(self.shared.run(self.group, activity.is_restart()).await))
+    }
+}
+
+impl Supervised for Runner {
+    fn on_failure(&self, _: Phase, _: &Failure) -> Directive {
+        // Status changes are not observed during the backoff, so the group must not keep serving.
+        self.shared.leaders.on_group_stopped(self.group);
+        self.shared.partitions.counts().restarts.increment();
+        Directive::Restart
+    }
+}

@@ -1,0 +1,164 @@
+//! Transfers the leadership of a Raft group. A transfer happens before this node shuts down, when a
+//! preferred member comes back online, or when that member can reach nodes that this node cannot.
+//!
+//! The leader stops accepting requests and waits for openraft's vote timeout. It then releases all
+//! members from the leases they granted, and the successor starts an election. Whatever the
+//! outcome, the old leader never relies on a lease again in this epoch.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use tokio::time::{Instant, sleep};
+
+use crate::health::monitor::HealthMonitor;
+use crate::model::consensus::{Epoch, MemberId};
+use crate::model::ids::{NodeId, PartitionId};
+use crate::model::tick::Tick;
+use crate::raft::{Group, VOTE_TIMEOUT_MS};
+use crate::region::client::NodeClient;
+use crate::region::consensus::Consensus;
+use crate::region::elections::Elections;
+use crate::region::group_state::GroupState;
+use crate::region::leaders::Leaders;
+use crate::region::running::RunningGroups;
+use crate::wire::group::{GroupRequest, GroupResponse};
+
+/// Timeout for notifying a member of the transfer.
+const YIELD_TIMEOUT: Duration = Duration::from_millis(300);
+/// Time allowed for the successor to win the election.
+const ELECTION_TIMEOUT: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
+
+/// Minimum time that this node must have been running, and leading a group, before it transfers the
+/// group to its preferred leader.
+const STABLE_MS: u64 = 3_000;
+/// Maximum number of concurrent rebalancing transfers. Each blocks the group's writes for about
+/// half a second.
+const CONCURRENT_TRANSFERS_MAX: usize = 4;
+
+/// Selects successors and runs both sides of a leadership transfer.
+pub(super) struct Transfers {
+    pub(super) consensus: Arc<Consensus>,
+    pub(super) running: Arc<RunningGroups>,
+    pub(super) client: Arc<NodeClient>,
+    pub(super) leaders: Arc<Leaders>,
+    pub(super) elections: Arc<Elections>,
+    pub(super) health: Arc<HealthMonitor>,
+}
+
+impl Transfers {
+    /// Returns up to `CONCURRENT_TRANSFERS_MAX` groups whose leadership should be transferred, each
+    /// with its successor. The successor is a preferred member that has come back online or can
+    /// reach more nodes than this node.
+    pub(super) fn rebalancing_transfers(&self) -> Vec<(Group, MemberId)> {
+        let now = self.consensus.now();
+        let is_stable = |since: Tick| now.millis_since(since) >= STABLE_MS;
+        if !is_stable(self.consensus.started) {
+            return Vec::new();
+        }
+        let state = self.consensus.lock();
+        // Leadership would flap on a node whose disk is full or stalled.
+        let unhealthy = state.unhealthy_members(now, &self.health);
+        let is_busy = |group: &GroupState| group.leading.is_some() && !group.is_active_leader();
+        if state.groups().any(is_busy) {
+            return Vec::new();
+        }
+        let led = state.groups().filter(|group| {
+            let leading = group.leading.as_ref();
+            leading.is_some_and(|leading| !group.has_yielded() && is_stable(leading.since))
+        });
+        let next = |group: &GroupState| {
+            let order = state.plan.order(group.id());
+            let next = state.liveness.successor(now, order, &unhealthy);
+            next.filter(|next| group.members.voters.contains(*next))
+        };
+        let wanted: Vec<(PartitionId, MemberId)> = led
+            .filter(|group| !group.change.is_in_flight)
+            .filter_map(|group| Some((group.id(), next(group)?)))
+            .collect();
+        drop(state);
+        wanted
+            .into_iter()
+            .filter_map(|(group, next)| Some((self.running.get(group)?, next)))
+            .filter(|(raft, next)| raft.is_caught_up(*next))
+            .take(CONCURRENT_TRANSFERS_MAX)
+            .collect()
+    }
+
+    /// Returns the groups to transfer before shutdown, each with its successor.
+    pub(super) fn shutdown_transfers(&self) -> Vec<(Group, MemberId)> {
+        let now = self.consensus.now();
+        let state = self.consensus.lock();
+        let unhealthy = state.unhealthy_members(now, &self.health);
+        let led = state.groups().filter(|group| group.leading.is_some());
+        let led: Vec<_> = led.map(|group| (group.id(), group.order(&state.plan))).collect();
+        drop(state);
+        led.into_iter()
+            .filter_map(|(group, order)| {
+                let raft = self.running.get(group)?;
+                let mut order = order.into_iter();
+                let next = order.find(|next| {
+                    *next != self.consensus.local_id && !unhealthy.contains(next) && raft.is_caught_up(*next)
+                })?;
+                Some((raft, next))
+            })
+            .collect()
+    }
+
+    /// Transfers leadership to `next`. If `next` does not win the election, a regular election
+    /// follows, which any member can win, including this node. Not cancel safe.
+    pub(super) async fn transfer_leadership(self: Arc<Self>, raft: Group, next: MemberId) {
+        let group = raft.partition();
+        let Some(epoch) = self.leaders.start_transfer(group) else {
+            return;
+        };
+        sleep(Duration::from_millis(VOTE_TIMEOUT_MS + 10)).await;
+        self.release_lease(group, epoch);
+        let members = self.consensus.lock().group(group).members.nodes.clone();
+        let notifications = members
+            .into_keys()
+            .filter(|member| *member != self.consensus.local_id && *member != next)
+            .map(|member| self.send_yield(member, group, epoch, next.node));
+        join_all(notifications).await;
+        // Notify the successor last, because it campaigns immediately and needs the other members'
+        // votes.
+        self.send_yield(next, group, epoch, next.node).await;
+        let deadline = Instant::now() + ELECTION_TIMEOUT;
+        while self.consensus.lock().group(group).led_epoch() == Some(epoch) {
+            if Instant::now() > deadline {
+                let (region, now) = (self.consensus.region, self.consensus.now());
+                self.consensus.lock().liveness.on_transfer_failed(now, next);
+                tracing::info!(%region, partition = %group, next = %next.node, "leadership transfer timed out; falling back to a regular election");
+                // Step down, since this node can no longer hold a lease in this epoch.
+                if !raft.step_down(next).await {
+                    self.leaders.resume(&raft, epoch);
+                }
+                return;
+            }
+            sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    async fn send_yield(&self, member: MemberId, group: PartitionId, epoch: Epoch, next: NodeId) {
+        let request = GroupRequest::Yield { epoch, next };
+        // A member that misses this stays bound by its lease for another second.
+        let call = self.client.call_member(member, group, &request, YIELD_TIMEOUT);
+        let _ = call.await;
+    }
+
+    fn release_lease(&self, group: PartitionId, epoch: Epoch) {
+        let now = self.consensus.now();
+        self.consensus.lock().release_lease(now, group, epoch);
+    }
+
+    /// Handles a leader's notification that it is giving up leadership of a group. Releases the
+    /// lease granted to that leader, and starts an election if this node is the successor.
+    pub(super) async fn handle_yield(&self, group: PartitionId, epoch: Epoch, next: NodeId) -> GroupResponse {
+        self.release_lease(group, epoch);
+        if next == self.consensus.local_id.node {
+            self.elections.campaign_now(group).await;
+        }
+        GroupResponse::Released
+    }
+}

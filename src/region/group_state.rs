@@ -23,9 +23,6 @@ pub(super) struct LeaderState {
     pub(super) since: Tick,
     /// Last time that the lease was valid or a leadership confirmation was scheduled.
     pub(super) confirmed_at: Tick,
-    /// Whether a leadership transfer has been attempted in this epoch. A transfer releases the
-    /// members from the leases they granted, so this leader can no longer rely on a lease.
-    pub(super) has_yielded: bool,
     /// Whether a leadership transfer is in progress.
     pub(super) is_transferring: bool,
     /// Whether heartbeats have stopped requesting lease renewals.
@@ -64,6 +61,10 @@ pub(super) struct GroupState {
     pub(super) change: MembershipChange,
     pub(super) candidacy: Candidacy,
     pub(super) leading: Option<LeaderState>,
+    /// Last epoch in which this node started a leadership transfer. A transfer releases the members
+    /// from the leases they granted, so this node can no longer rely on a lease in that epoch. Kept
+    /// outside `leading`, because a restarted group can resume the epoch.
+    yielded: Option<Epoch>,
     /// Closed timestamp floors that voters sent with their votes for this node, each paired with
     /// the epoch of the election.
     pub(super) voter_floors: Vec<(Epoch, Hlc)>,
@@ -89,6 +90,7 @@ impl GroupState {
             change: MembershipChange::default(),
             candidacy: Candidacy::default(),
             leading: None,
+            yielded: None,
             voter_floors: Vec::new(),
             is_spare: false,
             recovery: Recovery::default(),
@@ -120,7 +122,6 @@ impl GroupState {
                 local_grant_at: None,
                 since: now,
                 confirmed_at: now,
-                has_yielded: false,
                 is_transferring: false,
                 is_yielding: false,
             });
@@ -148,13 +149,13 @@ impl GroupState {
     pub(super) fn start_transfer(&mut self) -> Option<Epoch> {
         let leading = self.leading.as_mut().filter(|leading| !leading.is_transferring)?;
         leading.is_transferring = true;
-        leading.has_yielded = true;
+        self.yielded = Some(leading.epoch);
         Some(leading.epoch)
     }
 
     /// Returns whether this node leads the group in an epoch in which it has started a transfer.
     pub(super) fn has_yielded(&self) -> bool {
-        self.leading.as_ref().is_some_and(|leading| leading.has_yielded)
+        self.yielded.is_some() && self.yielded == self.led_epoch()
     }
 
     /// Returns whether this node holds the leader lease. `granted_at` returns the send time of the
@@ -213,5 +214,37 @@ impl GroupState {
         let others = self.members.nodes.keys();
         order.extend(others.filter(|member| voters.contains(**member) && !planned.contains(member)));
         order
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::model::samples_test::member;
+
+    #[test]
+    fn yielded_epoch_has_no_lease_after_group_restart() {
+        let (now, leader) = (Tick::default(), member("a"));
+        let mut group = GroupState::new(PartitionId(1), leader);
+        group.members.voters = Voters::new(["a", "b", "c"].map(member).into());
+        let lead = |group: &mut GroupState, term: u64| {
+            let status = RaftStatus {
+                term,
+                leader: Some(Epoch { term, leader }),
+                is_leader: true,
+                members: group.members.clone(),
+            };
+            assert!(group.on_status_change(now, &status, Hlc::ZERO));
+        };
+        // Both followers have acknowledged a heartbeat, but a `Yield` may release them at any time.
+        let has_lease = |group: &GroupState| group.has_lease(now, |_, _| Some(now));
+        lead(&mut group, 2);
+        assert!(has_lease(&group));
+        group.start_transfer().unwrap();
+        group.on_stopped();
+        lead(&mut group, 2);
+        assert!(!has_lease(&group));
+        lead(&mut group, 3);
+        assert!(has_lease(&group));
     }
 }

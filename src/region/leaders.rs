@@ -139,8 +139,11 @@ impl Leaders {
     }
 
     /// Resumes serving if this node is still the leader in `epoch`.
-    pub(super) fn resume(&self, raft: &Group, epoch: Epoch) {
-        let group = raft.partition();
+    pub(super) fn resume(&self, group: PartitionId, epoch: Epoch) {
+        // Use the current instance, because the group may have restarted within the epoch.
+        let Some(raft) = self.running.get(group) else {
+            return;
+        };
         let floor = {
             let mut state = self.consensus.lock();
             let floor = state.floor.floor();
@@ -157,7 +160,7 @@ impl Leaders {
         let leadership = Leadership {
             epoch,
             floor,
-            group: raft.clone(),
+            group: raft,
         };
         self.partitions.set_leadership(group, Some(leadership));
     }
@@ -171,8 +174,8 @@ impl Leaders {
                 let group_state = state.group(group);
                 group_state.led_epoch().filter(|_| group_state.is_active_leader())
             };
-            if let (Some(epoch), Some(raft)) = (leading, self.running.get(group)) {
-                self.resume(&raft, epoch);
+            if let Some(epoch) = leading {
+                self.resume(group, epoch);
             }
         }
     }

@@ -132,7 +132,7 @@ impl Transfers {
                 tracing::info!(%region, partition = %group, next = %next.node, "leadership transfer timed out; falling back to a regular election");
                 // Step down, since this node can no longer hold a lease in this epoch.
                 if !raft.step_down(next).await {
-                    self.leaders.resume(&raft, epoch);
+                    self.leaders.resume(group, epoch);
                 }
                 return;
             }

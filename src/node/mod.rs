@@ -14,7 +14,6 @@ mod failover_test;
 mod fence;
 #[cfg(test)]
 mod forward_test;
-mod groups;
 #[cfg(test)]
 mod hung_disk_test;
 #[cfg(any(test, feature = "testing"))]
@@ -34,6 +33,8 @@ mod peers;
 mod ports;
 #[cfg(test)]
 mod quota_test;
+#[cfg(test)]
+mod raft_restart_test;
 mod reloadable_server;
 mod request_metrics;
 #[cfg(test)]

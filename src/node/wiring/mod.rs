@@ -3,4 +3,5 @@
 pub(crate) mod maintenance;
 pub(crate) mod net;
 pub(crate) mod partition;
+pub(crate) mod region;
 pub(crate) mod replication;

@@ -11,8 +11,8 @@ use std::time::{Duration, SystemTime};
 use atoll::api::{ApiService, IgnoreRequests};
 use atoll::catalog::access::AccessRules;
 use atoll::config::ClusterConfig;
-use atoll::coordinator::LocalRegion;
 use atoll::coordinator::configuration::FixedConfiguration;
+use atoll::coordinator::executor::Executor;
 use atoll::maintenance::watch::IgnoreLag;
 use atoll::model::consensus::REGION_GROUP;
 use atoll::node::{Assembly, Fence, NodeHooks, NodePorts, ReloadableServer};
@@ -56,18 +56,18 @@ pub struct Boot {
     pub status: Arc<Mutex<ProcessStatus>>,
 }
 
-/// The client-facing service. Passes direct requests to the region and all others to the HTTP API.
+/// The client-facing service. Passes direct requests to the executor and all others to the API.
 #[derive(Clone)]
 struct Frontend {
     surface: ApiService,
-    region: Arc<LocalRegion>,
+    executor: Arc<Executor>,
 }
 
 impl Frontend {
     fn new(assembly: &Assembly) -> Self {
         Self {
             surface: assembly.surface(),
-            region: Arc::clone(assembly.region()),
+            executor: Arc::clone(assembly.executor()),
         }
     }
 }
@@ -85,9 +85,9 @@ impl Service<Request<Body>> for Frontend {
         let Some(DirectRequest(direct)) = request.extensions_mut().remove::<DirectRequest>() else {
             return self.surface.call(request);
         };
-        let region = Arc::clone(&self.region);
+        let executor = Arc::clone(&self.executor);
         Box::pin(async move {
-            let result = DirectResponse(Arc::new(region.execute_direct(&direct).await));
+            let result = DirectResponse(Arc::new(executor.execute_direct(&direct).await));
             let mut response = Response::new(Body::empty());
             response.extensions_mut().insert(result);
             Ok(response)

@@ -17,11 +17,11 @@ use tokio::time::{Instant, timeout_at};
 use crate::api::endpoints::{Endpoint, Handler, RouteMatch};
 use crate::api::problem::{Code, Problem};
 use crate::api::server::{Encrypted, Owner};
-use crate::api::{Api, errors, headers, path};
+use crate::api::state::Security;
+use crate::api::{errors, headers, path};
 use crate::auth::AuthKey;
 use crate::catalog::authorizer::PolicyBudget;
 use crate::catalog::key_usage::{KeyUsage, TooManyRequests};
-use crate::context::NodeContext;
 use crate::model::access::{AccessKeyId, Grant, Principal, Resource, Role};
 use crate::model::ids::Namespace;
 use crate::model::limits;
@@ -60,7 +60,7 @@ pub(crate) fn connection_owner(principal: Principal, usage: Option<&Arc<KeyUsage
 /// - 429 if the caller exceeds its rate limit.
 /// - 503 while the node cannot determine whether keys have been revoked.
 pub(crate) async fn check(
-    api: &Api,
+    security: &Security,
     route: &RouteMatch<'_>,
     headers: &HeaderMap,
     principal: &mut Principal,
@@ -73,14 +73,14 @@ pub(crate) async fn check(
         };
         return Ok((anonymous, None));
     };
-    let access = &api.region.context().access;
+    let access = &security.access;
     let authorization = headers::single(headers, &header::AUTHORIZATION)?;
     let caller = match (authorization, &access.rules.auth_key) {
         (Some(authorization), Some(auth_key)) => {
-            authenticate(api, auth_key, authorization, principal).await?
+            authenticate(security, auth_key, authorization, principal).await?
         }
         // Without `auth.key` the node cannot verify credentials, so they grant no extra access.
-        _ => admit_anonymous(api, headers)?,
+        _ => admit_anonymous(security, headers)?,
     };
     let namespace = match route.endpoint.handler {
         _ if !route.endpoint.is_in_namespace() => None,
@@ -148,7 +148,7 @@ pub(crate) fn policy_context(headers: &HeaderMap, extensions: &Extensions) -> Re
 /// # Errors
 /// 403 if the policies deny an administrative request.
 pub(crate) fn check_policies(
-    api: &Api,
+    security: &Security,
     endpoint: &Endpoint,
     caller: &Caller,
     (headers, extensions): (&HeaderMap, &Extensions),
@@ -179,12 +179,10 @@ pub(crate) fn check_policies(
         resource: Resource::Cluster,
         key: None,
     };
-    let (node, identity) = (api.region.context(), (caller.principal, Some(&caller.grant)));
-    let allowed = node
-        .authorizer
-        .evaluate(&PolicyBudget::default(), identity, &context, |requester| {
-            node.authorizer.is_allowed(requester, &access_request)
-        });
+    let (authorizer, identity) = (&security.authorizer, (caller.principal, Some(&caller.grant)));
+    let allowed = authorizer.evaluate(&PolicyBudget::default(), identity, &context, |requester| {
+        authorizer.is_allowed(requester, &access_request)
+    });
     if allowed.map_err(errors::problem)? {
         return Ok(Some(context));
     }
@@ -207,18 +205,17 @@ pub(super) fn bearer(value: &HeaderValue) -> Option<(&str, &str)> {
 
 /// Authenticates an access key, or an operator login derived from `auth.key`.
 async fn authenticate(
-    api: &Api,
+    security: &Security,
     auth_key: &AuthKey,
     authorization: &HeaderValue,
     principal: &mut Principal,
 ) -> Result<Caller, Problem> {
-    let context = api.region.context();
     let (name, secret) = bearer(authorization).ok_or_else(|| {
         Problem::unauthenticated(format!(
             "the Authorization header does not contain an access key: {CREDENTIALS_HINT}"
         ))
     })?;
-    let now = context.clock.now();
+    let now = security.clock.now();
     let Some(id) = AccessKeyId::parse(name) else {
         let checked = auth_key.check_login(name, secret, now);
         checked.map_err(|error| Problem::unauthenticated(error.to_string()))?;
@@ -229,17 +226,17 @@ async fn authenticate(
             usage: None,
         });
     };
-    if !context.authorizer.can_validate_keys() {
+    if !security.authorizer.can_validate_keys() {
         return Err(Problem::unavailable(
             "this node cannot verify the access key because it is still syncing from other \
              regions, or has received nothing from them for longer than [auth] max_iam_age_ms: \
              try another region, or log in with auth.key",
         ));
     }
-    let holder = match context.access.authenticate(id, secret, now) {
+    let holder = match security.access.authenticate(id, secret, now) {
         None => {
-            let lookup = || context.access.authenticate(id, secret, context.clock.now());
-            Box::pin(wait_for_key(context, id, lookup)).await
+            let lookup = || security.access.authenticate(id, secret, security.clock.now());
+            Box::pin(wait_for_key(security, id, lookup)).await
         }
         holder => holder,
     };
@@ -251,7 +248,7 @@ async fn authenticate(
         )
     })?;
     *principal = Principal::Key(id);
-    context
+    security
         .rate_limiter
         .count_request(holder.limit, &holder.usage)
         .map_err(too_many_requests)?;
@@ -271,11 +268,11 @@ pub(super) fn too_many_requests(rejection: TooManyRequests) -> Problem {
 /// after every key change. This lets a client use a new key immediately, whichever node a load
 /// balancer picks.
 pub(super) async fn wait_for_key<T>(
-    context: &NodeContext,
+    security: &Security,
     id: AccessKeyId,
     lookup: impl Fn() -> Option<T>,
 ) -> Option<T> {
-    let access = &context.access;
+    let access = &security.access;
     let deadline = Instant::now() + Duration::from_millis(limits::UNKNOWN_KEY_WAIT_MS_MAX);
     // Revocation is permanent, so there is no point in waiting for a revoked key.
     while !access.is_revoked(id) {
@@ -301,9 +298,8 @@ static PROXY_HEADERS: [HeaderName; 6] = [
 ];
 
 /// Admits a request from an anonymous client.
-pub(super) fn admit_anonymous(api: &Api, headers: &HeaderMap) -> Result<Caller, Problem> {
-    let context = api.region.context();
-    let access = &context.access;
+pub(super) fn admit_anonymous(security: &Security, headers: &HeaderMap) -> Result<Caller, Problem> {
+    let access = &security.access;
     let rules = &access.rules;
     let role = access.anonymous_role().ok_or_else(|| {
         Problem::unauthenticated(match access.is_missing_auth_key() {
@@ -313,7 +309,7 @@ pub(super) fn admit_anonymous(api: &Api, headers: &HeaderMap) -> Result<Caller, 
     })?;
     check_proxy(rules.allowed_hosts.is_some(), headers)?;
     check_cross_site(rules.allowed_hosts.as_deref(), headers)?;
-    context
+    security
         .rate_limiter
         .count_request(rules.anonymous_limit, &access.anonymous_usage)
         .map_err(too_many_requests)?;

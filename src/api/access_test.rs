@@ -12,7 +12,7 @@ use serde_json::json;
 use crate::api::test_client::{Headers, REGIONS, TestResponse, TestServer};
 use crate::auth::{self, AuthKey};
 use crate::catalog::access::AccessRules;
-use crate::coordinator::Response;
+use crate::coordinator::response::Response;
 use crate::model::access::{AccessKeyId, Principal, Role};
 use crate::model::change::{ConflictPolicy, Content, Delta, Replaces};
 use crate::model::errors::RegionError;

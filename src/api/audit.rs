@@ -13,7 +13,8 @@ use axum::http::{HeaderMap, StatusCode, header};
 use crate::api::endpoints::RouteMatch;
 use crate::api::problem::Problem;
 use crate::api::query::Query;
-use crate::api::{Api, access, path, traces};
+use crate::api::state::Security;
+use crate::api::{access, path, traces};
 use crate::auth::audit::{AuditLog, Call, Client, Source};
 use crate::catalog::key_usage::TenantUsage;
 use crate::model::access::{AccessKeyId, Principal, Role};
@@ -45,38 +46,43 @@ impl AuditedRequest {
     /// Starts auditing a request. Returns `None` if the audit log is disabled, or if this is a data
     /// request and `audit.data` is off. `describe` supplies the action and resource to log.
     pub(crate) fn new(
-        api: &Api,
+        security: &Security,
         (headers, address): (&HeaderMap, Option<IpAddr>),
         principal: Principal,
         (required, writes): (Role, bool),
         describe: impl FnOnce() -> Call,
     ) -> Option<Box<Self>> {
-        let log = api.region.context().audit.as_ref()?;
+        let log = security.audit.as_ref()?;
         if required != Role::Admin && !log.logs_data() {
             return None;
         }
-        Self::security_event(api, (headers, address), principal, (required, writes), describe)
+        Self::security_event(
+            security,
+            (headers, address),
+            principal,
+            (required, writes),
+            describe,
+        )
     }
 
     /// Like [`Self::new`], but audits a data request even if `audit.data` is off. In that case,
     /// logging is rate-limited.
     pub(crate) fn security_event(
-        api: &Api,
+        security: &Security,
         (headers, address): (&HeaderMap, Option<IpAddr>),
         principal: Principal,
         (required, writes): (Role, bool),
         describe: impl FnOnce() -> Call,
     ) -> Option<Box<Self>> {
-        let context = api.region.context();
-        let log = context.audit.as_ref()?;
+        let log = security.audit.as_ref()?;
         let requires_admin = required == Role::Admin;
         let (caller, key_info) = match principal {
-            Principal::Key(id) => (id.to_string(), context.access.name_of(id)),
+            Principal::Key(id) => (id.to_string(), security.access.name_of(id)),
             Principal::Operator => ("operator".to_owned(), None),
             Principal::Anonymous | Principal::Store => ("anonymous".to_owned(), None),
         };
         let (name, tenant) = key_info.unzip();
-        let usage = requires_admin.then(|| context.access.usage(principal)).flatten();
+        let usage = requires_admin.then(|| security.access.usage(principal)).flatten();
         let client = match principal {
             Principal::Key(id) => Client::Authenticated(Some(id), tenant.flatten()),
             Principal::Operator => Client::Authenticated(None, None),
@@ -110,13 +116,16 @@ impl AuditedRequest {
     /// # Errors
     /// 503 if the log cannot be written, or 429 if the tenant exceeds its rate limit for audited
     /// changes. In both cases the request must not be executed.
-    pub(crate) async fn begin(&mut self, api: &Api, parameters: &[(&str, &str)]) -> Result<(), Problem> {
+    pub(crate) async fn begin(
+        &mut self,
+        security: &Security,
+        parameters: &[(&str, &str)],
+    ) -> Result<(), Problem> {
         let parameters = parameters.iter();
         let parameters = parameters.map(|(name, value)| ((*name).to_owned(), (*value).to_owned()));
         self.call.parameters = parameters.collect();
-        let context = api.region.context();
         if let Some(tenant) = &self.tenant
-            && let Err(rejection) = context.rate_limiter.count_audited(tenant, self.is_change)
+            && let Err(rejection) = security.rate_limiter.count_audited(tenant, self.is_change)
         {
             return match self.is_change {
                 true => Err(access::too_many_requests(rejection)),
@@ -125,7 +134,7 @@ impl AuditedRequest {
             };
         }
         if self.is_change {
-            let now = context.clock.now();
+            let now = security.clock.now();
             // The cause is already in the process log.
             self.log.record_intent(now, &self.call).await.map_err(|_| {
                 Problem::unavailable(
@@ -140,12 +149,12 @@ impl AuditedRequest {
     }
 
     /// Records the access key ID of a request that failed authentication.
-    pub(crate) fn set_claimed_key(&mut self, api: &Api, id: &str) {
+    pub(crate) fn set_claimed_key(&mut self, security: &Security, id: &str) {
         let is_plausible_id = (1..=limits::AUDIT_CLAIMED_KEY_BYTES_MAX).contains(&id.len())
             && id.bytes().all(|byte| byte.is_ascii_alphanumeric());
         self.call.claimed_key = is_plausible_id.then(|| id.to_owned());
         if let Some(id) = AccessKeyId::parse(id)
-            && let Some((_, tenant)) = api.region.context().access.name_of(id)
+            && let Some((_, tenant)) = security.access.name_of(id)
         {
             self.client = Client::Claiming(id, tenant);
         }
@@ -160,7 +169,7 @@ impl AuditedRequest {
     /// if the request was not authorized or its logging is throttled.
     pub(crate) fn log_step(
         &self,
-        api: &Api,
+        security: &Security,
         (action, resource): (&str, String),
         parameters: BTreeMap<String, String>,
         status: StatusCode,
@@ -173,48 +182,47 @@ impl AuditedRequest {
                 ..self.call.clone()
             };
             self.log
-                .record_optional(api.region.context().clock.now(), call, status.as_u16());
+                .record_optional(security.clock.now(), call, status.as_u16());
         }
     }
 
     /// Records that the client disconnected before the response. The request may still take effect.
-    pub(crate) fn disconnected(self, api: &Api) {
+    pub(crate) fn disconnected(self, security: &Security) {
         match (self.is_admitted, self.is_change) {
             // The log already has the `requested` line.
             (true, true) => {}
             (true, false) => {
                 self.log
-                    .record_optional(api.region.context().clock.now(), self.call, DISCONNECTED);
+                    .record_optional(security.clock.now(), self.call, DISCONNECTED);
             }
-            (false, _) => self.log_throttled(api, DISCONNECTED),
+            (false, _) => self.log_throttled(security, DISCONNECTED),
         }
     }
 
-    fn log_throttled(self, api: &Api, status: u16) {
+    fn log_throttled(self, security: &Security, status: u16) {
         let source = Source {
             client: self.client,
             is_administrative: self.requires_admin,
             status,
         };
-        self.log
-            .record_rejection(api.region.context().clock.now(), self.call, source);
+        self.log.record_rejection(security.clock.now(), self.call, source);
     }
 
     /// Logs the outcome. `created` is the ID of the access key that the request created, if any.
     pub(crate) async fn end(
         mut self: Box<Self>,
-        api: &Api,
+        security: &Security,
         status: StatusCode,
         created: Option<AccessKeyId>,
     ) {
         if let Some(id) = created {
             self.call.resource = id.to_string();
         }
-        let (now, status) = (api.region.context().clock.now(), status.as_u16());
+        let (now, status) = (security.clock.now(), status.as_u16());
         match (self.is_admitted, self.is_change) {
             (true, true) => self.log.record_outcome(now, self.call, status).await,
             (true, false) => self.log.record_optional(now, self.call, status),
-            (false, _) => self.log_throttled(api, status),
+            (false, _) => self.log_throttled(security, status),
         }
     }
 }
@@ -224,7 +232,7 @@ impl AuditedRequest {
 /// The request is logged even if this value is dropped before the response is ready. Otherwise a
 /// client could hide a write, or an attempt to guess a secret, by disconnecting early.
 pub(crate) struct AuditTrail<'a> {
-    api: &'a Api,
+    security: &'a Security,
     route: Option<RouteMatch<'a>>,
     parts: &'a Parts,
     trace: Option<&'a TraceContext>,
@@ -235,13 +243,13 @@ pub(crate) struct AuditTrail<'a> {
 
 impl<'a> AuditTrail<'a> {
     pub(crate) fn new(
-        api: &'a Api,
+        security: &'a Security,
         route: Option<RouteMatch<'a>>,
         parts: &'a Parts,
         trace: Option<&'a TraceContext>,
     ) -> Self {
         Self {
-            api,
+            security,
             route,
             parts,
             trace,
@@ -260,7 +268,7 @@ impl<'a> AuditTrail<'a> {
     /// Logs an administrative change before it is executed. Fails like [`AuditedRequest::begin`].
     pub(crate) async fn begin(&mut self, query: &Query) -> Result<(), Problem> {
         match &mut self.audited {
-            Some(audited) => Box::pin(audited.begin(self.api, &query.sorted())).await,
+            Some(audited) => Box::pin(audited.begin(self.security, &query.sorted())).await,
             None => Ok(()),
         }
     }
@@ -274,23 +282,23 @@ impl<'a> AuditTrail<'a> {
             audited => audited,
         };
         if let Some(audited) = audited {
-            Box::pin(audited.end(self.api, status, created)).await;
+            Box::pin(audited.end(self.security, status, created)).await;
         }
     }
 
     fn describe(&self, is_security_event: bool) -> Option<Box<AuditedRequest>> {
-        let (api, route, parts) = (self.api, self.route.as_ref()?, self.parts);
+        let (security, route, parts) = (self.security, self.route.as_ref()?, self.parts);
         let required = (route.endpoint.required_role()?.0, route.endpoint.verb.writes());
         let from = (&parts.headers, parts.extensions.get::<IpAddr>().copied());
-        let call = || describe_call(api, route, parts, self.trace);
+        let call = || describe_call(security, route, parts, self.trace);
         let mut audited = match is_security_event {
-            true => AuditedRequest::security_event(api, from, self.principal, required, call),
-            false => AuditedRequest::new(api, from, self.principal, required, call),
+            true => AuditedRequest::security_event(security, from, self.principal, required, call),
+            false => AuditedRequest::new(security, from, self.principal, required, call),
         }?;
         if self.principal == Principal::Anonymous
             && let Some((id, _)) = parts.headers.get(header::AUTHORIZATION).and_then(access::bearer)
         {
-            audited.set_claimed_key(api, id);
+            audited.set_claimed_key(security, id);
         }
         Some(audited)
     }
@@ -303,15 +311,20 @@ impl Drop for AuditTrail<'_> {
             false => self.audited.take(),
         };
         if let Some(audited) = audited {
-            audited.disconnected(self.api);
+            audited.disconnected(self.security);
         }
     }
 }
 
-fn describe_call(api: &Api, route: &RouteMatch<'_>, parts: &Parts, trace: Option<&TraceContext>) -> Call {
+fn describe_call(
+    security: &Security,
+    route: &RouteMatch<'_>,
+    parts: &Parts,
+    trace: Option<&TraceContext>,
+) -> Call {
     let trace = trace.copied().or_else(|| traces::from_headers(&parts.headers));
     let random = || {
-        let entropy = &api.region.context().entropy;
+        let entropy = &security.entropy;
         TraceId(u128::from(entropy.next_u64()) << 64 | u128::from(entropy.next_u64()))
     };
     Call {

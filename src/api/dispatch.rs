@@ -26,30 +26,46 @@ use crate::api::body::RequestBody;
 use crate::api::endpoints::{Handler, RouteMatch, Verb};
 use crate::api::headers::ATOLL_REGION;
 use crate::api::http_request::{self, HttpRequest};
+use crate::api::observer::RequestObserver;
 use crate::api::problem::{Code, Problem};
 use crate::api::query::Query;
+use crate::api::state::{ApiSettings, ClusterApi, DataApi, HealthApi, Security};
 use crate::api::v1::data;
-use crate::api::{Api, ObservedRequest, RequestKind, access, errors, responses, routes, server, traces};
+use crate::api::{ObservedRequest, RequestKind, access, errors, responses, routes, server, traces};
 use crate::model::access::{AccessKeyId, Principal};
 use crate::model::session::Consistency;
 use crate::model::trace::TraceContext;
+use crate::telemetry::tracer::Tracer;
+
+/// State of the native API's request pipeline, which passes each handler its part.
+pub(crate) struct NativeApi {
+    pub(crate) settings: Arc<ApiSettings>,
+    pub(crate) security: Arc<Security>,
+    pub(crate) tracer: Arc<Tracer>,
+    pub(crate) observer: Arc<dyn RequestObserver>,
+    /// Default value of the `Atoll-Region` response header.
+    pub(crate) region_header: HeaderValue,
+    pub(crate) data: DataApi,
+    pub(crate) cluster: ClusterApi,
+    pub(crate) health: HealthApi,
+}
 
 /// Handles one request from routing to response.
-pub(crate) async fn dispatch(api: Arc<Api>, request: Request) -> Result<Response<Body>, Infallible> {
+pub(crate) async fn dispatch(api: Arc<NativeApi>, request: Request) -> Result<Response<Body>, Infallible> {
     let api = &*api;
     let started = Instant::now();
     let (parts, stream) = request.into_parts();
     let mut body = RequestBody::new(stream, api.settings.body_timeout);
     let (verb, level) = (Verb::from_method(&parts.method), OnceLock::new());
     let route = routes::find(verb, parts.uri.path());
-    let trace = traces::start(api, &parts.headers);
+    let trace = traces::start(&api.tracer, &parts.headers);
     let routed = Routed {
         route,
         verb,
         level: &level,
         trace: trace.as_ref().map(|trace| &trace.context),
     };
-    let mut trail = AuditTrail::new(api, route, &parts, routed.trace);
+    let mut trail = AuditTrail::new(&api.security, route, &parts, routed.trace);
     let result = {
         // The future is large, so pin it in place to avoid copying it.
         let running = pin!(run(api, &parts, routed, &mut body, &mut trail));
@@ -81,9 +97,9 @@ pub(crate) async fn dispatch(api: Arc<Api>, request: Request) -> Result<Response
         .or_insert_with(|| api.region_header.clone());
     let kind = RequestKind::new(route.map(|route| route.index), verb, level.get().copied());
     if let Some(trace) = &trace {
-        traces::end(api, trace, kind, response.status());
+        traces::end(&api.tracer, trace, kind, response.status());
     }
-    api.settings.observer.observe(&ObservedRequest {
+    api.observer.observe(&ObservedRequest {
         kind,
         status: response.status(),
         duration: started.elapsed(),
@@ -127,7 +143,7 @@ struct Routed<'a> {
 }
 
 async fn run(
-    api: &Api,
+    api: &NativeApi,
     parts: &Parts,
     routed: Routed<'_>,
     body: &mut RequestBody,
@@ -153,7 +169,7 @@ async fn run(
         return Err(method_not_allowed(&parts.method, endpoint.path));
     };
     let mut principal = Principal::Anonymous;
-    let checked = access::check(api, &route, &parts.headers, &mut principal).await;
+    let checked = access::check(&api.security, &route, &parts.headers, &mut principal).await;
     trail.identify(principal);
     let (caller, namespace) = checked?;
     if !matches!(endpoint.handler, Handler::Probe(_)) {
@@ -161,7 +177,7 @@ async fn run(
         server::claim_connection(&parts.extensions, owner)?;
     }
     let request_parts = (&parts.headers, &parts.extensions);
-    let context = access::check_policies(api, endpoint, &caller, request_parts)?;
+    let context = access::check_policies(&api.security, endpoint, &caller, request_parts)?;
     // Probes accept any query string.
     let query = match endpoint.handler {
         Handler::Probe(_) => Query::default(),
@@ -185,19 +201,20 @@ async fn run(
         admission: None,
     };
     match endpoint.handler {
-        Handler::Probe(handle) | Handler::Operators(_, handle) | Handler::Admins(_, handle) => {
-            let (bytes, _admission) = read_admin_body(api, &http, body).await?;
+        Handler::Probe(handle) => handle(&api.health, &http).await.map(responses::uncached),
+        Handler::Operators(_, handle) | Handler::Admins(_, handle) => {
+            let (bytes, _admission) = read_admin_body(&api.cluster, &http, body).await?;
             let http = HttpRequest { body: &bytes, ..http };
-            handle(api, &http).await.map(responses::uncached)
+            handle(&api.cluster, &http).await.map(responses::uncached)
         }
-        _ => data::handle(api, &http, body).await,
+        _ => data::handle(&api.data, &http, body).await,
     }
 }
 
 /// Reads the body of an administrative request, if it has one. Admission control applies only to
 /// callers that belong to a tenant. Cluster administrators are exempt from load shedding.
 async fn read_admin_body(
-    api: &Api,
+    api: &ClusterApi,
     http: &HttpRequest<'_>,
     body: &mut RequestBody,
 ) -> Result<(Bytes, Option<Admission>), Problem> {
@@ -205,7 +222,7 @@ async fn read_admin_body(
         return Ok((Bytes::new(), None));
     };
     let admission = match http.caller.grant.tenant {
-        Some(_) => api.region.admit(0, http.caller.usage.as_ref()),
+        Some(_) => api.admitter.admit(0, http.caller.usage.as_ref()),
         None => Admissions::default().admit(0, None),
     };
     let admission = admission.map_err(errors::problem)?;

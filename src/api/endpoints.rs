@@ -10,9 +10,9 @@ use serde_json::Value;
 use utoipa::ToSchema;
 use utoipa::openapi::{RefOr, Schema};
 
-use crate::api::Api;
 use crate::api::http_request::HttpRequest;
 use crate::api::problem::Problem;
+use crate::api::state::{ClusterApi, DataApi, HealthApi};
 use crate::api::v1::data::{BuildOperation, RenderRead};
 use crate::model::access::{Resource, Role};
 use crate::model::record::RecordType;
@@ -59,9 +59,9 @@ impl Verb {
     }
 }
 
-/// An asynchronous request handler.
-pub(crate) type HandlerFn =
-    for<'a> fn(&'a Api, &'a HttpRequest<'a>) -> BoxFuture<'a, Result<Response<Body>, Problem>>;
+/// An asynchronous request handler that uses the API state `A`.
+pub(crate) type HandlerFn<A> =
+    for<'a> fn(&'a A, &'a HttpRequest<'a>) -> BoxFuture<'a, Result<Response<Body>, Problem>>;
 
 /// The kind of handler behind an endpoint.
 #[derive(Clone, Copy)]
@@ -76,15 +76,15 @@ pub(crate) enum Handler {
     Batch,
     /// A namespace request, with its audit action name. Subject to load shedding, like record
     /// requests. Low-priority requests (`Atoll-Priority`) are shed first.
-    Namespaces(&'static str, HandlerFn),
+    Namespaces(&'static str, HandlerFn<DataApi>),
     /// A cluster administration request, with its audit action name. Exempt from load shedding. The
     /// response is never cached.
-    Operators(&'static str, HandlerFn),
+    Operators(&'static str, HandlerFn<ClusterApi>),
     /// Like `Operators`, but for per-tenant resources. Tenant admins see only their tenant.
-    Admins(&'static str, HandlerFn),
+    Admins(&'static str, HandlerFn<ClusterApi>),
     /// A probe, such as a health check, that accepts any caller and any query string. Exempt from
     /// load shedding. The response is never cached.
-    Probe(HandlerFn),
+    Probe(HandlerFn<HealthApi>),
 }
 
 /// Named schemas of request and response bodies.

@@ -2,8 +2,8 @@
 
 use axum::http::{HeaderMap, HeaderName, HeaderValue};
 
-use crate::api::Api;
 use crate::api::problem::Problem;
+use crate::coordinator::sessions::Sessions;
 use crate::model::session::SessionToken;
 
 /// The consistency level that was met.
@@ -48,11 +48,11 @@ pub(super) fn elements<'a>(
 ///
 /// # Errors
 /// 400 if any token is invalid.
-pub(crate) fn sessions(api: &Api, headers: &HeaderMap) -> Result<SessionToken, Problem> {
+pub(crate) fn sessions(sessions: &Sessions, headers: &HeaderMap) -> Result<SessionToken, Problem> {
     let mut merged = SessionToken::default();
     for line in headers.get_all(&ATOLL_SESSION) {
         for token in elements(&ATOLL_SESSION, line)? {
-            merged.merge(&session(api, token)?);
+            merged.merge(&session(sessions, token)?);
         }
     }
     Ok(merged)
@@ -70,10 +70,10 @@ pub(super) fn conflicting_values(name: &HeaderName) -> Problem {
 /// # Errors
 /// 400 if the token is not valid for this cluster, or has a timestamp far ahead of this region's
 /// clock.
-pub(super) fn session(api: &Api, raw: &str) -> Result<SessionToken, Problem> {
-    let token = api.region.decode_session(raw);
+pub(super) fn session(sessions: &Sessions, raw: &str) -> Result<SessionToken, Problem> {
+    let token = sessions.decode_session(raw);
     let token = token.map_err(|error| Problem::invalid(format!("the header Atoll-Session {error}")))?;
-    if !api.region.is_plausible(&token) {
+    if !sessions.is_plausible(&token) {
         return Err(Problem::invalid(
             "the header Atoll-Session contains a timestamp years ahead of this region's clock: \
              omit the header, or check the clocks in all regions",

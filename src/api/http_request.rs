@@ -8,9 +8,10 @@ use bytes::Bytes;
 use crate::admission::Admission;
 use crate::api::access::Caller;
 use crate::api::endpoints::{Endpoint, Verb};
+use crate::api::errors;
 use crate::api::problem::Problem;
 use crate::api::query::Query;
-use crate::api::{Api, errors};
+use crate::api::state::DataApi;
 use crate::catalog::authorizer::PolicyBudget;
 use crate::model::ids::Namespace;
 use crate::model::policy::RequestContext;
@@ -60,7 +61,7 @@ impl<'a> HttpRequest<'a> {
     /// 403 if a policy of the caller's access key denies the request.
     pub(crate) fn request(
         &self,
-        api: &Api,
+        api: &DataApi,
         namespace: Namespace,
         action: Action,
     ) -> Result<Request, Problem> {
@@ -71,11 +72,7 @@ impl<'a> HttpRequest<'a> {
         };
         // The role was checked before the request was read, so only policies remain.
         if self.context.is_some() {
-            let authorized = api
-                .region
-                .context()
-                .authorizer
-                .authorize(&request, &PolicyBudget::default());
+            let authorized = api.authorizer.authorize(&request, &PolicyBudget::default());
             authorized.map_err(errors::problem)?;
         }
         Ok(request)

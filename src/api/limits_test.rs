@@ -155,8 +155,8 @@ async fn stalled_client_cannot_exhaust_admission_permits() {
     node.send(&key, get).await.expect(404);
     let context = node.server.node.context();
     let usage = context.access.usage(Principal::Key(id_of(&key))).unwrap();
-    let stalled: Vec<_> =
-        std::iter::from_fn(|| node.server.node.region().admit(0, Some(&usage)).ok()).collect();
+    let admitter = &node.server.node.coordinator().admitter;
+    let stalled: Vec<_> = std::iter::from_fn(|| admitter.admit(0, Some(&usage)).ok()).collect();
     assert_eq!(stalled.len(), limits::ADMITTED_REQUESTS_MAX / 4);
     let response = node.send(&key, PUT).await;
     response.problem_containing(503, "overloaded", "made with this key");
@@ -197,7 +197,7 @@ async fn tenant_keys_share_one_concurrency_limit() {
     let permits = usages
         .iter()
         .cycle()
-        .map(|usage| node.server.node.region().admit(0, Some(usage)));
+        .map(|usage| node.server.node.coordinator().admitter.admit(0, Some(usage)));
     let stalled: Vec<_> = permits.map_while(Result::ok).collect();
     assert_eq!(stalled.len(), limits::ADMITTED_REQUESTS_MAX / 4);
     let response = node.send(&keys[1], PUT).await;
@@ -217,10 +217,11 @@ async fn slow_tenant_cannot_exhaust_buffer_memory() {
         node.key("role=writer&tenant=acme").await,
         node.key("role=writer&tenant=other").await,
     );
-    let region = node.server.node.region();
+    let admitter = &node.server.node.coordinator().admitter;
+    let access = &node.server.node.context().access;
     let admit = |key: &str| {
-        let usage = region.context().access.usage(Principal::Key(id_of(key)));
-        region.admit(0, usage.as_ref()).unwrap()
+        let usage = access.usage(Principal::Key(id_of(key)));
+        admitter.admit(0, usage.as_ref()).unwrap()
     };
     let (sending, large) = (admit(&acme), limits::ADMITTED_BYTES_MAX / 16 * 3);
     sending.count_body(large).unwrap();
@@ -242,9 +243,10 @@ async fn tenant_scans_do_not_block_other_tenants() {
         node.key("role=reader&tenant=acme").await,
         node.key("role=reader&tenant=other").await,
     );
-    let region = node.server.node.region();
-    let usage = region.context().access.usage(Principal::Key(id_of(&acme)));
-    let admission = region.admit(0, usage.as_ref()).unwrap();
+    let admitter = &node.server.node.coordinator().admitter;
+    let access = &node.server.node.context().access;
+    let usage = access.usage(Principal::Key(id_of(&acme)));
+    let admission = admitter.admit(0, usage.as_ref()).unwrap();
     let mut permits = Vec::new();
     for _ in 0..ShareKind::Tenant.of(limits::SCANS_MAX) {
         permits.push(admission.acquire(Queue::Scans).await);

@@ -1,10 +1,11 @@
-//! The HTTP API (contract v1). Translates requests into [`LocalRegion`] calls and their results
-//! into responses.
+//! The HTTP API (contract v1). Translates requests into coordinator calls and their results into
+//! responses.
 //!
 //! Each API has a directory: `v1` (with `data` and `cluster`), `health`, and `s3`, which uses a
 //! separate protocol and port. The other modules are shared:
 //!
 //! - `endpoints` and `routes`: the endpoint table
+//! - `state`: the components that each API uses
 //! - `dispatch`: the request pipeline
 //! - `access`: authentication and authorization
 //! - `audit`: audit logging
@@ -51,6 +52,7 @@ pub mod s3;
 pub mod server;
 #[cfg(test)]
 mod socket_test;
+pub(crate) mod state;
 #[cfg(test)]
 mod surface_test;
 #[cfg(test)]
@@ -63,20 +65,14 @@ mod v1;
 use std::convert::Infallible;
 use std::sync::Arc;
 use std::task::{Context, Poll};
-use std::time::Duration;
 
 use axum::body::Body;
 use axum::extract::Request;
-use axum::http::{HeaderValue, Response};
-use bytes::Bytes;
+use axum::http::Response;
 use futures_util::future::BoxFuture;
 use tower::Service;
 
-use crate::coordinator::LocalRegion;
-use crate::model::limits;
-use crate::objects::Objects;
-use crate::ports::clock::Clock;
-use crate::telemetry::tracer::Tracer;
+use crate::api::s3::state::S3Api;
 
 // The parsers of the data API that the fuzzer calls.
 #[cfg(feature = "testing")]
@@ -84,90 +80,32 @@ pub(crate) use v1::data::maps::parse_update;
 #[cfg(feature = "testing")]
 pub(crate) use v1::data::siblings::{encode_context, parse_context};
 
+pub(crate) use dispatch::NativeApi;
 pub use observer::{IgnoreRequests, ObservedRequest, RequestKind, RequestObserver};
-
-/// Settings and dependencies of the HTTP API.
-#[derive(Clone)]
-pub struct ApiSettings {
-    /// Clock used to compute and check expiration times.
-    pub clock: Arc<dyn Clock>,
-    /// Default time to wait for the outcome of a write.
-    pub write_timeout: Duration,
-    /// Timeout for receiving a request body.
-    pub body_timeout: Duration,
-    /// URL of this node's S3 endpoint. `None` if S3 is disabled.
-    pub s3_url: Option<String>,
-    /// Base domain for virtual-hosted-style S3 requests. `None` allows only path-style requests.
-    pub s3_domain: Option<String>,
-    /// Whether bucket names are unique across the cluster rather than per tenant.
-    pub s3_global_names: bool,
-    /// Whether new S3 buckets have ACLs enabled by default.
-    pub s3_acls: bool,
-    /// Notified of every completed request.
-    pub observer: Arc<dyn RequestObserver>,
-    /// Request tracer. `None` disables tracing.
-    pub tracer: Option<Arc<Tracer>>,
-}
-
-impl std::fmt::Debug for ApiSettings {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("ApiSettings")
-            .field("write_timeout", &self.write_timeout)
-            .field("body_timeout", &self.body_timeout)
-            .finish_non_exhaustive()
-    }
-}
-
-impl ApiSettings {
-    /// Returns the default settings: a 5 s write timeout and no request observer.
-    #[must_use]
-    pub fn new(clock: Arc<dyn Clock>) -> Self {
-        Self {
-            clock,
-            write_timeout: Duration::from_millis(limits::REQUEST_TIMEOUT_MS_DEFAULT),
-            body_timeout: Duration::from_millis(limits::BODY_READ_MS_MAX),
-            s3_url: None,
-            s3_domain: None,
-            s3_global_names: false,
-            s3_acls: false,
-            observer: Arc::new(IgnoreRequests),
-            tracer: None,
-        }
-    }
-}
-
-/// State shared by all handlers.
-pub(crate) struct Api {
-    region: Arc<LocalRegion>,
-    objects: Objects,
-    settings: ApiSettings,
-    /// Default value of the `Atoll-Region` response header.
-    region_header: HeaderValue,
-    /// The OpenAPI document.
-    document: Bytes,
-}
+pub(crate) use openapi::DOCUMENT;
+pub(crate) use responses::region_header;
+pub use state::RenderMetrics;
 
 /// The complete HTTP service of one region. It handles every path, so no other routes can be merged
 /// into it.
 #[derive(Clone)]
-pub struct ApiService(Arc<Api>);
+pub struct ApiService(Arc<Apis>);
+
+struct Apis {
+    native: Arc<NativeApi>,
+    s3: Arc<S3Api>,
+}
 
 impl std::fmt::Debug for ApiService {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "ApiService({})", self.0.region.region())
+        write!(f, "ApiService({})", self.0.s3.identity.region)
     }
 }
 
 impl ApiService {
-    pub(crate) fn new(region: Arc<LocalRegion>, objects: Objects, settings: ApiSettings) -> Self {
-        let region_header = responses::region_header(region.region());
-        Self(Arc::new(Api {
-            region,
-            objects,
-            settings,
-            region_header,
-            document: openapi::DOCUMENT.clone(),
-        }))
+    pub(crate) fn new(native: NativeApi, s3: S3Api) -> Self {
+        let (native, s3) = (Arc::new(native), Arc::new(s3));
+        Self(Arc::new(Apis { native, s3 }))
     }
 }
 
@@ -185,11 +123,10 @@ impl Service<Request> for ApiService {
     }
 
     fn call(&mut self, request: Request) -> Self::Future {
-        let api = Arc::clone(&self.0);
         let is_s3 = request.extensions().get::<s3::S3Port>().is_some();
         match is_s3 {
-            true => Box::pin(s3::handle(api, request)),
-            false => Box::pin(dispatch::dispatch(api, request)),
+            true => Box::pin(s3::handle(Arc::clone(&self.0.s3), request)),
+            false => Box::pin(dispatch::dispatch(Arc::clone(&self.0.native), request)),
         }
     }
 }

@@ -6,10 +6,10 @@ use axum::http::{HeaderValue, Response, StatusCode, header};
 use serde::Serialize;
 
 use crate::admission::Admission;
+use crate::api::errors;
 use crate::api::headers::ATOLL_REGION;
 use crate::api::problem::Problem;
 use crate::api::server::CountedResponse;
-use crate::api::{Api, errors};
 use crate::model::ids::RegionId;
 use crate::model::limits;
 
@@ -65,8 +65,8 @@ pub(crate) async fn counted(
 
 /// Sets `Atoll-Region` if another region served the request. The dispatcher defaults the header to
 /// the local region.
-pub(crate) fn with_region(api: &Api, region: RegionId, mut response: Response<Body>) -> Response<Body> {
-    if region != api.region.region() {
+pub(crate) fn with_region(local: RegionId, region: RegionId, mut response: Response<Body>) -> Response<Body> {
+    if region != local {
         response
             .headers_mut()
             .insert(&ATOLL_REGION, region_header(region));

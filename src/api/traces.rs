@@ -4,12 +4,12 @@ use axum::body::Body;
 use axum::http::{HeaderMap, Response, StatusCode, header};
 use serde_json::{Map, Value};
 
+use crate::api::RequestKind;
 use crate::api::headers::TRACEPARENT;
 use crate::api::problem::PROBLEM_MEDIA_TYPE;
-use crate::api::{Api, RequestKind};
 use crate::model::limits;
 use crate::model::trace::{TraceContext, TraceId};
-use crate::telemetry::tracer::RequestTrace;
+use crate::telemetry::tracer::{RequestTrace, Tracer};
 
 /// Parses `traceparent`. As W3C Trace Context requires, an invalid or repeated header is ignored
 /// and never fails the request.
@@ -20,8 +20,8 @@ pub(crate) fn from_headers(headers: &HeaderMap) -> Option<TraceContext> {
 }
 
 /// Starts tracing a request if it is sampled.
-pub(crate) fn start(api: &Api, headers: &HeaderMap) -> Option<RequestTrace> {
-    api.settings.tracer.as_ref()?.start(from_headers(headers))
+pub(crate) fn start(tracer: &Tracer, headers: &HeaderMap) -> Option<RequestTrace> {
+    tracer.start(from_headers(headers))
 }
 
 /// Returns a span that adds the trace ID to log lines, or a disabled span if the request is not
@@ -34,10 +34,7 @@ pub(crate) fn log_span(trace: Option<&RequestTrace>) -> tracing::Span {
 }
 
 /// Ends a request's span, and logs server errors.
-pub(crate) fn end(api: &Api, trace: &RequestTrace, kind: RequestKind, status: StatusCode) {
-    let Some(tracer) = &api.settings.tracer else {
-        return;
-    };
+pub(crate) fn end(tracer: &Tracer, trace: &RequestTrace, kind: RequestKind, status: StatusCode) {
     if status.is_server_error() {
         let (method, route) = (kind.method(), kind.route());
         log_span(Some(trace)).in_scope(|| {

@@ -1,32 +1,32 @@
 //! Creates, updates and lists access keys, and restores key records that were tampered with.
 //!
-//! Each key is a register in `_iam`, and all writes to that namespace go through this module. Key
-//! records are never deleted, so that no ID is reused.
+//! Each key is a register in `_iam`. Key records are never deleted, so that no ID is reused.
 
+use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
 use tokio::time::timeout;
 
-use crate::admission::{Admission, Admissions};
+use crate::admission::Admission;
 use crate::auth::{AuthKey, new_key_id, new_secret};
-use crate::coordinator::LocalRegion;
+use crate::catalog::access::AccessCatalog;
+use crate::coordinator::iam::IamRecords;
+use crate::coordinator::replicas::Replicas;
+use crate::coordinator::sessions::Sessions;
 use crate::model::access::{AccessKey, AccessKeyId, Grant, KeySecret, LimitLocked, Role};
-use crate::model::change::Content;
 use crate::model::errors::RegionError;
-use crate::model::ids::{Namespace, RegionId};
+use crate::model::ids::RegionId;
 use crate::model::limits;
 use crate::model::partition_set::PartitionScope;
 use crate::model::placement::SYSTEM_PARTITION;
 use crate::model::rate_limit::RateLimit;
-use crate::model::record::RecordId;
-use crate::model::request::{
-    Action, Operation, Precondition, Request, Transaction, WriteRejection, WriteRequest,
-};
-use crate::model::results::QueryResult;
-use crate::model::rows::{RegisterRow, RegisterVersion, Row};
-use crate::model::session::{Consistency, SessionToken};
-use crate::ports::clock::Clock as _;
+use crate::model::rows::RegisterRow;
+use crate::model::session::SessionToken;
+use crate::ports::clock::{Clock as _, ClusterClock};
+use crate::supervision::{Activity, Failure, Schedule, Spec, Supervisor, external};
+use crate::topology::group_table::GroupTable;
+use crate::topology::identity::NodeIdentity;
+use crate::topology::peer_regions::PeerRegions;
 use crate::wire::access_key;
 
 /// Interval between checks for access key records that were tampered with and must be restored.
@@ -63,7 +63,19 @@ pub(crate) struct ChangedAccessKey {
     pub(crate) session: SessionToken,
 }
 
-impl LocalRegion {
+/// Manages the access keys of the cluster.
+pub(crate) struct AccessKeys {
+    pub(crate) identity: NodeIdentity,
+    pub(crate) clock: Arc<ClusterClock>,
+    pub(crate) peers: Arc<PeerRegions>,
+    pub(crate) groups: Arc<GroupTable>,
+    pub(crate) access: Arc<AccessCatalog>,
+    pub(crate) replicas: Arc<Replicas>,
+    pub(crate) sessions: Arc<Sessions>,
+    pub(crate) iam: Arc<IamRecords>,
+}
+
+impl AccessKeys {
     /// Builds the result for a key that was just written.
     fn key_change_result(
         &self,
@@ -71,7 +83,9 @@ impl LocalRegion {
         key: &AccessKey,
         secret: Option<String>,
     ) -> ChangedAccessKey {
-        let session = self.current_session(PartitionScope::Partition(SYSTEM_PARTITION), true);
+        let session = self
+            .sessions
+            .current_session(PartitionScope::Partition(SYSTEM_PARTITION), true);
         ChangedAccessKey {
             id,
             revision: key.revision,
@@ -84,30 +98,28 @@ impl LocalRegion {
     /// Lists the access keys that `admin` manages, from this node's cache. If the node has not
     /// caught up with the caller's session token, each key's `unconfirmed` list includes the local
     /// region.
-    pub(crate) async fn access_keys(
+    pub(crate) async fn list(
         &self,
         admin: &Grant,
         session: &SessionToken,
         admission: Option<&Admission>,
     ) -> Vec<AccessKeyView> {
-        let (context, scope) = (self.context(), PartitionScope::Partition(SYSTEM_PARTITION));
+        let scope = PartitionScope::Partition(SYSTEM_PARTITION);
         // Another node of this region may have changed keys. On failure, fall back to the local
         // state.
-        let _ = self.catch_up_with_region(scope).await;
-        let is_caught_up = session.is_empty()
-            || timeout(SESSION_TIMEOUT, self.wait_for_session(scope, session, None))
-                .await
-                .is_ok();
+        let _ = self.replicas.catch_up_with_region(scope).await;
+        let waiting = self.sessions.wait_for_session(scope, session, None);
+        let is_caught_up = session.is_empty() || timeout(SESSION_TIMEOUT, waiting).await.is_ok();
         // Throttles after the waits above, which can release many requests at once.
         if let Some(admission) = admission {
             admission.throttle().await;
         }
-        let (now, timeout_ms) = (context.clock.tick(), context.peers.timeout_ms());
-        let peers = context.peers.iter();
+        let (now, timeout_ms) = (self.clock.tick(), self.peers.timeout_ms());
+        let peers = self.peers.iter();
         let peers: Vec<_> = peers
             .map(|peer| (peer, peer.watermark(SYSTEM_PARTITION)))
             .collect();
-        let keys = context.access.keys(admin).into_iter();
+        let keys = self.access.keys(admin).into_iter();
         keys.map(|(id, cached)| {
             let unconfirmed = peers.iter().map(|(peer, watermark)| {
                 let region = UnconfirmedRegion {
@@ -118,8 +130,8 @@ impl LocalRegion {
                 let has_all = cached.changes.iter().all(|change| watermark.covers(change));
                 (!has_all || region.has_auth_key_mismatch).then_some(region)
             });
-            let local = (!is_caught_up).then(|| UnconfirmedRegion {
-                region: self.region(),
+            let local = (!is_caught_up).then_some(UnconfirmedRegion {
+                region: self.identity.region,
                 is_reachable: true,
                 has_auth_key_mismatch: false,
             });
@@ -134,7 +146,7 @@ impl LocalRegion {
 
     /// Creates an access key. The caller must have checked that `admin` may manage keys with this
     /// grant.
-    pub(crate) async fn create_access_key(
+    pub(crate) async fn create(
         &self,
         admin: &Grant,
         name: String,
@@ -142,7 +154,7 @@ impl LocalRegion {
         limit: Option<RateLimit>,
     ) -> Result<ChangedAccessKey, RegionError> {
         let auth_key = self.auth_key()?;
-        let (managed, active) = self.context().access.count_keys(admin);
+        let (managed, active) = self.access.count_keys(admin);
         check_key_limits(admin, managed, active)?;
         let (id, secret) = (new_key_id(), new_secret());
         let first = KeySecret {
@@ -158,81 +170,86 @@ impl LocalRegion {
             revision: 0,
             secrets: vec![first],
         };
-        self.write_access_key(id, &key, &RegisterRow::default()).await?;
+        self.write(id, &key, &RegisterRow::default()).await?;
         Ok(self.key_change_result(id, &key, Some(secret)))
     }
 
     /// Gives a key a new secret. The previous secret remains valid for `overlap`.
-    pub(crate) async fn rotate_access_key(
+    pub(crate) async fn rotate(
         &self,
         admin: &Grant,
         id: AccessKeyId,
         overlap: Duration,
     ) -> Result<ChangedAccessKey, RegionError> {
         let auth_key = self.auth_key()?;
-        let (mut key, row) = self.active_access_key(admin, id).await?;
+        let (mut key, row) = self.read_active(admin, id).await?;
         let secret = new_secret();
-        let until = self.context().clock.now().plus(overlap);
+        let until = self.clock.now().plus(overlap);
         key.rotate(auth_key.seal(id, &secret), until);
-        self.write_access_key(id, &key, &row).await?;
+        self.write(id, &key, &row).await?;
         Ok(self.key_change_result(id, &key, Some(secret)))
     }
 
     /// Updates a key's permissions or rate limit.
-    pub(crate) async fn update_access_key(
+    pub(crate) async fn update(
         &self,
         admin: &Grant,
         id: AccessKeyId,
         change: impl FnOnce(&mut AccessKey) -> Result<(), LimitLocked>,
     ) -> Result<ChangedAccessKey, RegionError> {
-        let (mut key, row) = self.active_access_key(admin, id).await?;
+        let (mut key, row) = self.read_active(admin, id).await?;
         change(&mut key).map_err(|error| RegionError::NotAllowed(error.to_string()))?;
-        self.write_access_key(id, &key, &row).await?;
+        self.write(id, &key, &row).await?;
         Ok(self.key_change_result(id, &key, None))
     }
 
     /// Revokes a key permanently. Idempotent.
-    pub(crate) async fn revoke_access_key(
+    pub(crate) async fn revoke(
         &self,
         admin: &Grant,
         id: AccessKeyId,
     ) -> Result<ChangedAccessKey, RegionError> {
-        let (mut key, row) = self.stored_access_key(admin, id).await?;
+        let (mut key, row) = self.read(admin, id).await?;
         if !key.is_revoked {
             key.revoke();
-            self.write_access_key(id, &key, &row).await?;
+            self.write(id, &key, &row).await?;
         }
         Ok(self.key_change_result(id, &key, None))
     }
 
-    /// Background loop that restores key records modified without `auth.key`.
-    ///
-    /// Running nodes still have the valid keys in memory, but nodes that start later would not.
-    /// Only the leader of the system partition restores records.
-    pub(super) async fn run_access_key_repair(&self) {
-        let context = self.context();
-        if context.access.rules.auth_key.is_none() {
-            return;
-        }
-        loop {
-            tokio::time::sleep(RESTORE_POLL_INTERVAL).await;
-            if !context.groups.leads(SYSTEM_PARTITION) {
-                continue;
-            }
-            for id in context.access.keys_to_rewrite() {
-                let restoring = async {
-                    let (key, row) = self.stored_access_key(&Grant::for_role(Role::Admin), id).await?;
-                    self.write_access_key(id, &key, &row).await
-                };
-                if let Err(error) = restoring.await {
-                    tracing::warn!(key = %id, %error, "failed to restore an access key that was modified without auth.key; retrying");
-                }
-            }
+    /// Starts the worker that restores key records. Does nothing without `auth.key`.
+    pub(crate) fn start(self: Arc<Self>, supervisor: &Supervisor) {
+        if self.access.rules.auth_key.is_some() {
+            let schedule = Schedule::every(RESTORE_POLL_INTERVAL);
+            supervisor.spawn_periodic(Spec::new("access-keys"), schedule, self, Self::restore);
         }
     }
 
+    /// Restores key records that were modified without `auth.key`.
+    ///
+    /// Running nodes still have the valid keys in memory, but nodes that start later would not.
+    /// Only the leader of the system partition restores records.
+    async fn restore(self: Arc<Self>, _: Activity) -> Result<(), Failure> {
+        if !self.groups.leads(SYSTEM_PARTITION) {
+            return Ok(());
+        }
+        let mut result = Ok(());
+        for id in self.access.keys_to_rewrite() {
+            let restoring = async {
+                let (key, row) = self.read(&Grant::for_role(Role::Admin), id).await?;
+                self.write(id, &key, &row).await
+            };
+            if let Err(error) = restoring.await {
+                result = Err(format!(
+                    "failed to restore access key {id}, which was modified without auth.key: {error}"
+                ));
+            }
+        }
+        result.map_err(external)
+    }
+
     fn auth_key(&self) -> Result<&AuthKey, RegionError> {
-        self.context().access.rules.auth_key.as_deref().ok_or_else(|| {
+        self.access.rules.auth_key.as_deref().ok_or_else(|| {
             RegionError::Conflict(
                 "this cluster has no auth.key, which access keys require: run `atoll key init \
                  --dir DIR`, where DIR is the node's certificate directory, copy the resulting \
@@ -243,20 +260,10 @@ impl LocalRegion {
     }
 
     /// Reads a key and its stored row. A key that `admin` does not manage is reported as not found.
-    async fn stored_access_key(
-        &self,
-        admin: &Grant,
-        id: AccessKeyId,
-    ) -> Result<(AccessKey, RegisterRow), RegionError> {
+    async fn read(&self, admin: &Grant, id: AccessKeyId) -> Result<(AccessKey, RegisterRow), RegionError> {
         self.auth_key()?;
-        let row = match self
-            .execute_iam(Action::Get(access_key::record_of(id).row()))
-            .await?
-        {
-            QueryResult::Row(Row::Register(row)) => row,
-            _ => return Err(RegionError::unexpected()),
-        };
-        let key = match self.context().access.read(id, &row) {
+        let row = self.iam.read(access_key::record_of(id)).await?;
+        let key = match self.access.read(id, &row) {
             Ok((key, _)) => key.filter(|key| admin.manages(&key.grant)),
             // The owner of an unreadable record is unknown, so hide the record from tenants.
             Err(_) if admin.tenant.is_some() => None,
@@ -275,12 +282,12 @@ impl LocalRegion {
     }
 
     /// Reads a key and its stored row for an update. Fails if the key was revoked.
-    async fn active_access_key(
+    async fn read_active(
         &self,
         admin: &Grant,
         id: AccessKeyId,
     ) -> Result<(AccessKey, RegisterRow), RegionError> {
-        let (key, row) = self.stored_access_key(admin, id).await?;
+        let (key, row) = self.read(admin, id).await?;
         if key.is_revoked {
             let detail = format!("access key {id} was revoked permanently: create a new key");
             return Err(RegionError::Conflict(detail));
@@ -289,62 +296,14 @@ impl LocalRegion {
     }
 
     /// Signs and writes a key, provided that its row still matches `expected`.
-    async fn write_access_key(
+    async fn write(
         &self,
         id: AccessKeyId,
         key: &AccessKey,
         expected: &RegisterRow,
     ) -> Result<(), RegionError> {
         let payload = self.auth_key()?.sign(id, key).into();
-        self.write_iam(access_key::record_of(id), payload, expected).await
-    }
-
-    /// Writes an `_iam` record, provided that its row still matches `expected`.
-    pub(super) async fn write_iam(
-        &self,
-        record: RecordId,
-        payload: Bytes,
-        expected: &RegisterRow,
-    ) -> Result<(), RegionError> {
-        let content = Content {
-            content_type: "application/octet-stream".to_owned(),
-            payload,
-            expires_at: None,
-        };
-        // A concurrent write in another region is kept as a sibling and also takes effect.
-        let context = Some(expected.versions().iter().map(RegisterVersion::version).collect());
-        let precondition = match expected.entity_tag(self.context().clock.now()) {
-            Some(tag) => Precondition::Matches(vec![tag]),
-            None => Precondition::Absent,
-        };
-        let name = record.key.clone();
-        let operation = Operation::PutRegister { content, context };
-        let write = WriteRequest::new(record.namespace, record.key, precondition, operation);
-        let QueryResult::Written(written) = self
-            .execute_iam(Action::Write(Transaction::single(write)))
-            .await?
-        else {
-            return Err(RegionError::unexpected());
-        };
-        match written.outcome.map_err(|rejected| rejected.rejection) {
-            Ok(_) => Ok(()),
-            Err(WriteRejection::PreconditionFailed { .. }) => Err(RegionError::Conflict(format!(
-                "key {name} was modified concurrently: nothing was changed; try again"
-            ))),
-            Err(rejection) => Err(RegionError::Internal(rejection.to_string())),
-        }
-    }
-
-    /// Executes an action on the `_iam` namespace, bypassing admission limits. Admins must be able
-    /// to manage access keys under overload, for example to revoke a stolen key that is causing the
-    /// load.
-    pub(super) async fn execute_iam(&self, action: Action) -> Result<QueryResult, RegionError> {
-        let admission = Admissions::default().admit(0, self.context().groups.expelled())?;
-        let request = Request {
-            consistency: Some(Consistency::LocalQuorum),
-            ..Request::new(Namespace::iam(), action)
-        };
-        self.execute_internal(request, &admission).await
+        self.iam.write(access_key::record_of(id), payload, expected).await
     }
 }
 

@@ -5,34 +5,46 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::auth::audit::AuditLog;
-use crate::coordinator::LocalRegion;
+use crate::coordinator::iam::IamRecords;
+use crate::coordinator::replicas::Replicas;
 use crate::model::errors::RegionError;
 use crate::model::ids::{Key, Namespace};
 use crate::model::limits;
 use crate::model::partition_set::PartitionScope;
 use crate::model::placement::SYSTEM_PARTITION;
 use crate::model::record::{RecordId, RecordType};
-use crate::model::request::Action;
-use crate::model::results::QueryResult;
 use crate::model::rows::{RegisterRow, Row};
 use crate::model::workspace::RowSource as _;
 use crate::partition::reading;
-use crate::ports::clock::Clock as _;
+use crate::ports::clock::{Clock as _, ClusterClock};
+use crate::storage::Database;
 use crate::storage::partition::StoredRows;
+use crate::supervision::{Activity, Failure, Next, Schedule, Spec, Supervisor, Worker, external};
+use crate::topology::identity::NodeIdentity;
 use crate::wire::audit_head::{PREFIX, record_of};
 use crate::wire::keys::names::Listing;
 
 const PUBLISH_INTERVAL: Duration = Duration::from_millis(limits::AUDIT_HEAD_INTERVAL_MS);
 
-impl LocalRegion {
+/// Publishes this node's audit log head and lists the heads of all nodes.
+pub(crate) struct AuditHeads {
+    pub(crate) identity: NodeIdentity,
+    pub(crate) clock: Arc<ClusterClock>,
+    pub(crate) database: Database,
+    pub(crate) replicas: Arc<Replicas>,
+    pub(crate) iam: Arc<IamRecords>,
+}
+
+impl AuditHeads {
     /// Returns the last published audit log line of every node, as replicated to this node.
-    pub(crate) async fn audit_heads(&self) -> Result<Vec<String>, RegionError> {
-        let (context, partition) = (self.context(), SYSTEM_PARTITION);
+    pub(crate) async fn list(&self) -> Result<Vec<String>, RegionError> {
+        let partition = SYSTEM_PARTITION;
         // On failure, fall back to the local state.
         let _ = self
+            .replicas
             .catch_up_with_region(PartitionScope::Partition(partition))
             .await;
-        let (store, namespace) = (context.database.store.as_ref(), Namespace::iam());
+        let (store, namespace) = (self.database.store.as_ref(), Namespace::iam());
         let listing = Listing {
             namespace: &namespace,
             record_type: RecordType::Register,
@@ -40,7 +52,7 @@ impl LocalRegion {
             prefix: PREFIX,
             after: None,
         };
-        let listed = reading::list(store, &listing, limits::LISTING_MAX, context.clock.now(), None)?;
+        let listed = reading::list(store, &listing, limits::LISTING_MAX, self.clock.now(), None)?;
         let mut heads = Vec::new();
         for listed in listed.keys {
             let key = Key::new(&listed.key).map_err(|error| RegionError::Internal(error.to_string()))?;
@@ -52,67 +64,60 @@ impl LocalRegion {
         Ok(heads)
     }
 
-    /// Background loop that publishes the last audit log line once a minute if it has changed.
-    pub(super) async fn run_audit_head_publisher(&self) {
-        let Some(log) = &self.context().audit else {
-            return;
+    /// Starts the worker that publishes the head of `log`.
+    pub(crate) fn start(self: Arc<Self>, log: Arc<AuditLog>, supervisor: &Supervisor) {
+        let create = move || Publisher {
+            heads: Arc::clone(&self),
+            log: Arc::clone(&log),
+            published: None,
         };
-        let mut published = None;
-        loop {
-            tokio::time::sleep(PUBLISH_INTERVAL).await;
-            let head = log.head().await;
-            if head == published {
-                continue;
-            }
-            let Some(line) = &head else { continue };
-            let result = self.publish_audit_head(log, line, published.is_none()).await;
-            match result {
-                Ok(()) => published = head,
-                Err(error) => {
-                    tracing::warn!(%error, "failed to publish the audit log head to other nodes; retrying in one minute");
-                }
-            }
-        }
+        supervisor.spawn_worker(Spec::new("audit-head"), Schedule::every(PUBLISH_INTERVAL), create);
     }
 
     /// Publishes `line` as this node's audit log head.
     ///
     /// On the first call after startup (`is_first`), also checks that the log still contains the
     /// previously published head, because the files may have changed while the node was down.
-    async fn publish_audit_head(
-        &self,
-        log: &Arc<AuditLog>,
-        line: &str,
-        is_first: bool,
-    ) -> Result<(), RegionError> {
-        let context = self.context();
-        let record = record_of(context.identity.node);
-        let QueryResult::Row(Row::Register(row)) =
-            self.execute_iam(Action::Get(record.clone().row())).await?
-        else {
-            return Err(RegionError::unexpected());
-        };
+    async fn publish(&self, log: &Arc<AuditLog>, line: &str, is_first: bool) -> Result<(), Failure> {
+        let record = record_of(self.identity.node);
+        let row = self.iam.read(record.clone()).await.map_err(external)?;
         let published = if is_first { lines_in(&row) } else { Vec::new() };
         for published in published {
             let reader = Arc::clone(log);
-            let result = context
-                .database
-                .blocking
-                .run(move || reader.find_missing_head(&published))
-                .await;
-            let result = result.map_err(|error| RegionError::Internal(error.to_string()))?;
-            let missing = result.map_err(|error| RegionError::Internal(error.to_string()))?;
+            let find = move || reader.find_missing_head(&published);
+            let missing = self.database.blocking.run(find).await??;
             if let Some(sequence) = missing {
                 tracing::error!(
                     sequence,
                     "the audit log is missing lines that were published to other nodes: the disk \
                      was replaced or rolled back, or the log was truncated"
                 );
-                log.record_lost(context.clock.now(), sequence).await;
+                log.record_lost(self.clock.now(), sequence).await;
             }
         }
-        self.write_iam(record, line.as_bytes().to_vec().into(), &row)
-            .await
+        let payload = line.as_bytes().to_vec().into();
+        self.iam.write(record, payload, &row).await.map_err(external)
+    }
+}
+
+/// Publishes the last audit log line once a minute if it has changed.
+struct Publisher {
+    heads: Arc<AuditHeads>,
+    log: Arc<AuditLog>,
+    published: Option<String>,
+}
+
+impl Worker for Publisher {
+    async fn run(&mut self, _: &Activity) -> Result<Next, Failure> {
+        let head = self.log.head().await;
+        if let Some(line) = &head
+            && head != self.published
+        {
+            let is_first = self.published.is_none();
+            self.heads.publish(&self.log, line, is_first).await?;
+            self.published = head;
+        }
+        Ok(Next::Scheduled)
     }
 }
 

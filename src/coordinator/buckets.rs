@@ -1,4 +1,4 @@
-//! Bucket listing and deletion. Only a bucket's home region creates, configures and deletes it.
+//! Bucket deletion. Only a bucket's home region creates, configures and deletes it.
 //!
 //! A bucket can be deleted only if it is empty in every region. An object may be written between
 //! the check and the deletion, so the check is repeated after all regions have applied the
@@ -10,14 +10,16 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use crate::admission::Admission;
-use crate::coordinator::LocalRegion;
-use crate::model::bucket::{Bucket, BucketRejection, ObjectListing, ObjectListingKind, ObjectQuery};
+use crate::catalog::namespaces::NamespaceCatalog;
+use crate::coordinator::confirmations::Confirmations;
+use crate::coordinator::execution::Subrequests;
+use crate::coordinator::regions::Regions;
+use crate::coordinator::settings_store::{SettingsStore, setting_write, store_settings};
+use crate::model::bucket::{Bucket, ObjectListing, ObjectListingKind, ObjectQuery};
 use crate::model::errors::RegionError;
-use crate::model::ids::{Namespace, RegionId};
+use crate::model::ids::Namespace;
 use crate::model::limits;
 use crate::model::namespace::NamespaceConfiguration;
-use crate::model::object;
 use crate::model::request::{Action, Query, Request};
 use crate::model::results::QueryResult;
 use crate::model::session::Consistency;
@@ -27,36 +29,22 @@ use crate::wire::namespace::StoredSetting;
 /// twice.
 const EMPTY_CHECK_TIMEOUT: Duration = Duration::from_millis(limits::REQUEST_TIMEOUT_MS_DEFAULT / 3);
 
-/// Converts a rejected bucket configuration change into a region error.
-pub(super) fn bucket_error(rejection: BucketRejection) -> RegionError {
-    let reason = rejection.to_string();
-    match rejection {
-        BucketRejection::Exists => RegionError::Conflict(reason),
-        BucketRejection::NotFound => RegionError::NotFound(reason),
-        BucketRejection::TooLarge(_) => RegionError::Invalid(reason),
-    }
+/// Checks the settings changes that create, configure or delete a bucket.
+pub(crate) struct Buckets {
+    pub(crate) namespaces: Arc<NamespaceCatalog>,
+    pub(crate) regions: Arc<Regions>,
+    pub(crate) settings_store: Arc<SettingsStore>,
+    pub(crate) confirmations: Arc<Confirmations>,
 }
 
-impl LocalRegion {
-    /// Returns all buckets known to this node, sorted by name.
-    pub fn buckets(&self) -> Vec<(Namespace, Arc<Bucket>)> {
-        self.context().namespaces.buckets()
-    }
-
-    /// Returns the region that owns a multipart upload's records, or `None` if that region has left
-    /// the cluster.
-    pub fn upload_region(&self, id: &str) -> Option<RegionId> {
-        let (_, regions) = self.cluster();
-        object::upload_region(id).filter(|region| regions.contains(region))
-    }
-
+impl Buckets {
     /// Rejects an invalid bucket configuration or the deletion of a non-empty bucket.
     pub(super) async fn check_bucket(
         &self,
         namespace: &Namespace,
         current: &NamespaceConfiguration,
         proposed: &NamespaceConfiguration,
-        admission: &Admission,
+        subrequests: Subrequests<'_>,
     ) -> Result<(), RegionError> {
         match (&current.bucket, &proposed.bucket) {
             (_, Some(_)) if proposed.home_region.is_none() => Err(RegionError::Invalid(
@@ -65,7 +53,7 @@ impl LocalRegion {
                     .to_owned(),
             )),
             (Some(_), None) => {
-                self.check_empty(namespace, Instant::now() + EMPTY_CHECK_TIMEOUT, admission)
+                self.check_empty(namespace, Instant::now() + EMPTY_CHECK_TIMEOUT, subrequests)
                     .await
             }
             _ => Ok(()),
@@ -78,27 +66,30 @@ impl LocalRegion {
         &self,
         namespace: &Namespace,
         deleted: Arc<Bucket>,
-        admission: &Admission,
+        subrequests: Subrequests<'_>,
     ) -> Result<(), RegionError> {
         let deadline = Instant::now() + EMPTY_CHECK_TIMEOUT;
         // A region that has confirmed the deletion accepts no more writes.
-        let result = match self.confirm_settings(deadline, admission).await {
-            Ok(()) => self.check_empty(namespace, deadline, admission).await,
+        let confirming = self
+            .confirmations
+            .confirm_settings(deadline, subrequests.admission);
+        let result = match confirming.await {
+            Ok(()) => self.check_empty(namespace, deadline, subrequests).await,
             Err(regions) => Err(RegionError::unavailable(format!(
                 "{regions} did not confirm the deletion in time, so the bucket was not deleted: try again"
             ))),
         };
         if result.is_err() {
-            let tags = self.configuration_tags(namespace).await?;
-            let namespaces = &self.context().namespaces;
+            let tags = self.settings_store.configuration_tags(namespace).await?;
+            let namespaces = &self.namespaces;
             if namespaces.read(namespace, |config| config.bucket.is_some()) {
                 // The bucket was re-created. Its contents belong to the new owner, and the old
                 // owner and policy must not be restored.
                 return Ok(());
             }
             let bucket = Some(deleted);
-            let restore = Self::setting_write(namespace, &StoredSetting::Bucket { bucket }, &tags, None);
-            self.store_settings(vec![restore], None, admission).await?;
+            let restore = setting_write(namespace, &StoredSetting::Bucket { bucket }, &tags, None);
+            store_settings(vec![restore], None, subrequests).await?;
         }
         result
     }
@@ -108,7 +99,7 @@ impl LocalRegion {
         &self,
         bucket: &Namespace,
         deadline: Instant,
-        admission: &Admission,
+        subrequests: Subrequests<'_>,
     ) -> Result<(), RegionError> {
         let listing = ObjectListing {
             bucket: bucket.clone(),
@@ -120,28 +111,21 @@ impl LocalRegion {
         };
         let query = Query::Objects(ObjectQuery::Listing(listing));
         let remaining = || deadline.saturating_duration_since(Instant::now());
-        self.catch_up_with_all_regions(bucket, remaining(), admission)
+        self.regions
+            .catch_up_with_all_regions(bucket, remaining(), subrequests)
             .await?;
         let request = Request {
             consistency: Some(Consistency::LocalQuorum),
             timeout: remaining(),
             ..Request::new(bucket.clone(), Action::Read(query))
         };
-        match self.execute_internal(request, admission).await? {
+        match subrequests.execute(request).await? {
             QueryResult::Objects(page) if page.entries.is_empty() => Ok(()),
             QueryResult::Objects(_) => Err(RegionError::Conflict(
                 "the bucket is not empty: delete its objects first, with all their versions".to_owned(),
             )),
             _ => Err(RegionError::unexpected()),
         }
-    }
-
-    /// Admits and executes a request without a protocol layer, for simulated clients and tests.
-    #[cfg(any(test, feature = "testing"))]
-    pub async fn execute_direct(&self, request: &Request) -> Result<QueryResult, RegionError> {
-        let admission = self.admit(0, None)?;
-        let response = self.execute(request, &admission).await;
-        response.result.map(|success| success.value)
     }
 }
 
@@ -165,9 +149,9 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn delete_rollback_preserves_recreated_bucket() {
         let node = TestCluster::single_node().start_isolated().await;
-        let (region, photos) = (node.region(), Namespace::bucket(None, "photos").unwrap());
+        let (executor, photos) = (node.executor(), Namespace::bucket(None, "photos").unwrap());
         let create = NamespaceChange {
-            home_region: Some(Some(region.region())),
+            home_region: Some(Some(node.context().identity.region)),
             bucket: Some(Box::new(BucketChange::Create(bucket_owned_by("new")))),
             ..NamespaceChange::default()
         };
@@ -181,14 +165,15 @@ mod tests {
             Action::Configure(create, None),
             Action::Write(Transaction::single(put)),
         ] {
-            region
+            executor
                 .execute_direct(&Request::new(photos.clone(), action))
                 .await
                 .unwrap();
         }
-        let admission = region.admit(0, None).unwrap();
-        let check = region.check_deleted(&photos, Arc::new(bucket_owned_by("old")), &admission);
+        let admission = node.coordinator().admitter.admit(0, None).unwrap();
+        let (buckets, deleted) = (&executor.settings.buckets, Arc::new(bucket_owned_by("old")));
+        let check = buckets.check_deleted(&photos, deleted, executor.subrequests(&admission));
         Box::pin(check).await.unwrap();
-        assert_eq!(region.buckets()[0].1.owner, "new");
+        assert_eq!(node.context().namespaces.buckets()[0].1.owner, "new");
     }
 }

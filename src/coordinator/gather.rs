@@ -5,40 +5,49 @@
 //! merges the results.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
-use futures_util::future::{BoxFuture, join_all};
+use futures_util::future::join_all;
 use tokio::time::sleep;
 
 use crate::admission::pools::Queue;
-use crate::admission::{Admission, Admissions};
-use crate::coordinator::{Execution, LocalRegion, POLL_INTERVAL, QueryOutput, Response};
+use crate::coordinator::execution::{Execution, POLL_INTERVAL};
+use crate::coordinator::node_forwarder::NodeForwarder;
+use crate::coordinator::replicas::Replicas;
+use crate::coordinator::response::{QueryOutput, Response};
 use crate::model::bucket::ObjectQuery;
-use crate::model::digest::combined_root;
 use crate::model::errors::RegionError;
-use crate::model::ids::{Namespace, NodeId};
+use crate::model::ids::NodeId;
 use crate::model::partition_set::{PartitionScope, PartitionSet};
-use crate::model::request::{Action, Query, Request};
-use crate::model::results::{ConflictPage, DigestView, ListingPage, QueryResult};
-use crate::partition::{objects, reading};
+use crate::model::request::{Action, Query};
+use crate::model::results::{ListingPage, QueryResult};
+use crate::partition::objects;
 use crate::peers::CallError;
-use crate::region::MultiRaft;
-use crate::region::peer_calls::{CallKind, FailedAttempts};
+use crate::region::{CallKind, FailedAttempts, RaftHandles};
+use crate::topology::identity::NodeIdentity;
 
-impl Execution<'_> {
+/// Runs a query on several nodes of this region.
+pub(crate) struct Gatherer {
+    pub(crate) identity: NodeIdentity,
+    pub(crate) replicas: Arc<Replicas>,
+    pub(crate) node_forwarder: Arc<NodeForwarder>,
+}
+
+impl Gatherer {
     /// Queries all partitions and merges the results. Each node enforces the consistency
     /// requirements for the partitions that it serves.
-    pub(super) async fn gather(&self) -> Result<Response, RegionError> {
-        let (region, groups) = (self.region, self.groups()?);
-        let _permit = self.acquire(Queue::Gathers, 1).await?;
-        let mut missing = PartitionSet::all(region.context().identity.partitions);
-        let mut assignments = self.local_part(missing);
+    pub(super) async fn gather(&self, execution: &Execution<'_>) -> Result<Response, RegionError> {
+        let raft = self.node_forwarder.raft(execution.scope)?;
+        let _permit = execution.acquire(Queue::Gathers, 1).await?;
+        let mut missing = PartitionSet::all(self.identity.partitions);
+        let mut assignments = self.local_part(execution, missing);
         let mut tried = FailedAttempts::new();
         let mut merged: Option<QueryOutput> = None;
         let mut unreadable = None;
         loop {
-            let queries = assignments
-                .into_iter()
-                .map(|(node, part)| async move { (node, part, self.query_part(groups, node, part).await) });
+            let queries = assignments.into_iter().map(|(node, part)| async move {
+                (node, part, self.query_part(execution, raft, node, part).await)
+            });
             for (node, part, call_result) in join_all(queries).await {
                 let unserved = match call_result {
                     Ok(response) => match response.result {
@@ -49,9 +58,9 @@ impl Execution<'_> {
                             unreadable = Some(error);
                             part
                         }
-                        Ok(partial) if response.region == region.region() => {
+                        Ok(partial) if response.region == self.identity.region => {
                             missing = missing.difference(&part);
-                            merged = Some(self.merge_results(merged, partial)?);
+                            merged = Some(merge_outputs(execution, merged, partial)?);
                             continue;
                         }
                         // Any other error is final. A response from another region is also final,
@@ -68,18 +77,18 @@ impl Execution<'_> {
             if missing.is_empty()
                 && let Some(merged) = merged.take()
             {
-                return Ok(self.response(Ok(merged)));
+                return Ok(self.replicas.response(execution, Ok(merged)));
             }
-            if self.remaining().is_zero() {
+            if execution.remaining().is_zero() {
                 return Err(RegionError::NotHeld(Box::new(missing)));
             }
-            assignments = match groups.cover(missing, &tried) {
+            assignments = match raft.router.cover(missing, &tried) {
                 Ok(assignments) => assignments,
                 Err(missing) if tried.is_empty() => return Err(RegionError::NotHeld(missing)),
                 Err(_) => {
                     unreadable.take().map_or(Ok(()), Err)?;
                     tried.clear();
-                    sleep(POLL_INTERVAL.min(self.remaining())).await;
+                    sleep(POLL_INTERVAL.min(execution.remaining())).await;
                     BTreeMap::new()
                 }
             };
@@ -88,64 +97,66 @@ impl Execution<'_> {
 
     /// Returns a map from this node's ID to the partitions in `wanted` that can be read locally.
     /// The map is empty if there are no such partitions.
-    fn local_part(&self, wanted: PartitionSet) -> BTreeMap<NodeId, PartitionSet> {
-        let held = wanted.difference(&self.region.not_held(self.scope));
-        let usable = held.difference(&self.stopped_replicas());
-        let node = self.region.context().identity.node;
+    fn local_part(&self, execution: &Execution<'_>, wanted: PartitionSet) -> BTreeMap<NodeId, PartitionSet> {
+        let held = wanted.difference(&self.replicas.not_held(execution.scope));
+        let usable = held.difference(&self.replicas.stopped_replicas(execution.scope));
+        let node = self.identity.node;
         BTreeMap::from_iter((!usable.is_empty()).then_some((node, usable)))
     }
 
     /// Runs the query for the partitions in `part` on `node`, which may be this node.
     async fn query_part(
         &self,
-        groups: &MultiRaft,
+        execution: &Execution<'_>,
+        raft: &RaftHandles,
         node: NodeId,
         part: PartitionSet,
     ) -> Result<Response, CallError> {
-        if node != self.region.context().identity.node {
+        if node != self.identity.node {
             return self
-                .forward_to_node(groups, node, CallKind::AnyReplica, Some(part))
+                .node_forwarder
+                .forward_to_node(execution, raft, node, CallKind::AnyReplica, Some(part))
                 .await;
         }
-        let mut request = self.request.clone();
+        let mut request = execution.request.clone();
         (request.origin.node, request.origin.partitions) = (Some(node), Some(part));
         let local = Execution {
             request: &request,
             scope: PartitionScope::Subset(part),
-            ..*self
+            ..*execution
         };
-        Ok(local.respond().await)
+        Ok(execution.executor.execute_part(local).await)
     }
+}
 
-    /// Merges a partial result into the accumulated result. The merged result reports the greater
-    /// of the two staleness values.
-    fn merge_results(
-        &self,
-        merged: Option<QueryOutput>,
-        partial: QueryOutput,
-    ) -> Result<QueryOutput, RegionError> {
-        let Some(mut merged) = merged else {
-            return Ok(partial);
-        };
-        let limit = match &self.request.action {
-            Action::Read(Query::Keys { page, .. }) => page.limit,
-            Action::Read(Query::Conflicts { limit, .. }) => *limit,
-            Action::Read(Query::Objects(ObjectQuery::Listing(listing))) => listing.limit,
-            _ => usize::MAX,
-        };
-        let Some(result) = join(merged.value, partial.value, limit) else {
-            return Err(RegionError::unavailable(
-                "another node in this region returned a response that does not match the \
-                 request: try again",
-            ));
-        };
-        merged.session.merge(&partial.session);
-        Ok(QueryOutput {
-            value: result,
-            staleness_ms: max_staleness(merged.staleness_ms, partial.staleness_ms),
-            ..merged
-        })
-    }
+/// Merges a partial result into the accumulated result. The merged result reports the greater
+/// of the two staleness values.
+fn merge_outputs(
+    execution: &Execution<'_>,
+    merged: Option<QueryOutput>,
+    partial: QueryOutput,
+) -> Result<QueryOutput, RegionError> {
+    let Some(mut merged) = merged else {
+        return Ok(partial);
+    };
+    let limit = match &execution.request.action {
+        Action::Read(Query::Keys { page, .. }) => page.limit,
+        Action::Read(Query::Conflicts { limit, .. }) => *limit,
+        Action::Read(Query::Objects(ObjectQuery::Listing(listing))) => listing.limit,
+        _ => usize::MAX,
+    };
+    let Some(result) = join(merged.value, partial.value, limit) else {
+        return Err(RegionError::unavailable(
+            "another node in this region returned a response that does not match the \
+             request: try again",
+        ));
+    };
+    merged.session.merge(&partial.session);
+    Ok(QueryOutput {
+        value: result,
+        staleness_ms: max_staleness(merged.staleness_ms, partial.staleness_ms),
+        ..merged
+    })
 }
 
 /// Returns the greater staleness, or `None` if either is unknown.
@@ -224,80 +235,6 @@ fn merge<T, K: Ord + Clone>(
         is_truncated = true;
     }
     (merged, is_truncated)
-}
-
-impl LocalRegion {
-    /// Executes an internal request, such as a step of a client request, without ever forwarding it
-    /// to another region.
-    pub(super) fn execute_internal<'a>(
-        &'a self,
-        mut request: Request,
-        admission: &'a Admission,
-    ) -> BoxFuture<'a, Result<QueryResult, RegionError>> {
-        request.origin.region = Some(self.region());
-        Box::pin(async move {
-            let response = self.execute(&request, admission).await;
-            response.result.map(|success| success.value)
-        })
-    }
-
-    pub(super) async fn query_system(
-        &self,
-        query: Query,
-        admission: &Admission,
-    ) -> Result<QueryResult, RegionError> {
-        let request = Request::new(Namespace::system(), Action::Read(query));
-        self.execute_internal(request, admission).await
-    }
-
-    /// Returns a page of the region's conflict log, oldest first, optionally filtered by namespace.
-    pub async fn conflicts(
-        &self,
-        namespace: Option<Namespace>,
-        after: Option<&str>,
-        limit: usize,
-        admission: &Admission,
-    ) -> Result<ConflictPage, RegionError> {
-        let from = after.map(reading::start_after).transpose()?.unwrap_or_default();
-        let query = Query::Conflicts {
-            namespace,
-            from: from.into(),
-            limit,
-        };
-        match self.query_system(query, admission).await? {
-            QueryResult::Conflicts {
-                entries,
-                is_truncated,
-            } => reading::RawConflictPage {
-                entries,
-                is_truncated,
-            }
-            .into_page(),
-            _ => Err(RegionError::unexpected()),
-        }
-    }
-
-    /// Returns the digests and version vectors of all partitions in the region. Bypasses admission
-    /// limits so that operators can use it under overload.
-    pub async fn digest(&self) -> Result<DigestView, RegionError> {
-        let admission = Admissions::default().admit(0, self.context().groups.expelled())?;
-        let QueryResult::Digests(mut partitions) = self.query_system(Query::Digests, &admission).await?
-        else {
-            return Err(RegionError::unexpected());
-        };
-        partitions.sort_by_key(|(partition, ..)| *partition);
-        let reported = partitions.iter().map(|(partition, ..)| *partition);
-        if !reported.eq(self.context().identity.partitions.ids()) {
-            return Err(RegionError::unexpected());
-        }
-        let partitions = partitions.into_iter();
-        let partitions: Vec<_> = partitions.map(|(_, root, vector)| (root, vector)).collect();
-        let roots: Vec<_> = partitions.iter().map(|(root, _)| *root).collect();
-        Ok(DigestView {
-            root: combined_root(&roots),
-            partitions,
-        })
-    }
 }
 
 #[cfg(test)]

@@ -8,50 +8,81 @@ use std::time::Duration;
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
 
-use crate::coordinator::local::LocalRegion;
-use crate::coordinator::local_guarantees::SHIPMENT_TIMEOUT;
+use crate::catalog::namespaces::NamespaceCatalog;
+use crate::coordinator::replicas::SHIPMENT_TIMEOUT;
 use crate::model::ids::{PartitionId, RegionId};
 use crate::model::mutation::{self, Mutation};
 use crate::model::partition_set::PartitionScope;
 use crate::model::replication::leadership::RegionResponses;
+use crate::model::request::{Action, Request};
+use crate::model::session::Consistency;
 use crate::model::vector::{Dot, VersionVector};
-use crate::partition::PartitionMessage;
+use crate::partition::{PartitionHandle, PartitionMessage};
 use crate::peers::query::fetch_vectors;
+use crate::replication::shipper::ShipperHandle;
+use crate::topology::group_table::GroupTable;
+use crate::topology::identity::NodeIdentity;
 use crate::topology::link::Link;
+use crate::topology::partition_table::PartitionTable;
 use crate::topology::peer_region::{self, PeerRegion};
+use crate::topology::peer_regions::PeerRegions;
 
-impl LocalRegion {
+/// Waits for a majority of regions on behalf of reads and writes.
+pub(crate) struct GlobalQuorum {
+    pub(crate) identity: NodeIdentity,
+    pub(crate) peers: Arc<PeerRegions>,
+    pub(crate) groups: Arc<GroupTable>,
+    pub(crate) partitions: Arc<PartitionTable>,
+    pub(crate) namespaces: Arc<NamespaceCatalog>,
+    /// Indexed by partition ID.
+    pub(crate) handles: Arc<[PartitionHandle]>,
+    pub(crate) shippers: Arc<[ShipperHandle]>,
+}
+
+impl GlobalQuorum {
+    /// Returns whether a write at `level` must reach a majority of regions before it is
+    /// acknowledged.
+    ///
+    /// This applies to `global_quorum` writes. It also applies to conditional object writes in a
+    /// bucket that defaults to `global_quorum`, even though those writes run at `strong`.
+    pub(crate) fn needs_majority(&self, request: &Request, level: Option<Consistency>) -> bool {
+        let Action::Write(transaction) = &request.action else {
+            return false;
+        };
+        let keeps_bucket_level = || {
+            let namespaces = &self.namespaces;
+            transaction.is_for_objects()
+                && transaction.is_conditional()
+                && namespaces.read(&request.namespace, |config| {
+                    config.default_consistency == Consistency::GlobalQuorum.name()
+                })
+        };
+        level == Some(Consistency::GlobalQuorum) || keeps_bucket_level()
+    }
+
     /// Waits until a majority of regions has durably applied every change that this region
     /// committed before the call.
-    pub async fn wait_for_majority(&self, scope: PartitionScope) {
-        let context = &self.parts.context;
-        for shipper in self.parts.shippers.iter() {
+    pub(super) async fn wait_for_majority(&self, scope: PartitionScope) {
+        for shipper in self.shippers.iter() {
             shipper.ship_now();
         }
         if mutation::is_on(Mutation::RespondBeforeMajority) {
             return;
         }
-        for partition in self.partitions_of(scope) {
+        for partition in scope.partitions(self.identity.partitions) {
             // Include all incarnations, because an earlier one may have committed a retried write.
-            let last: Vec<Dot> = context.partitions.read(partition, |view| {
-                let is_local = |change: &Dot| change.replica.region == context.identity.region;
+            let last: Vec<Dot> = self.partitions.read(partition, |view| {
+                let is_local = |change: &Dot| change.replica.region == self.identity.region;
                 view.vector.iter().filter(is_local).collect()
             });
             loop {
-                let mut acknowledged = std::pin::pin!(context.peers.acknowledged.notified());
+                let mut acknowledged = std::pin::pin!(self.peers.acknowledged.notified());
                 // Register before checking, so that no acknowledgment is missed.
                 acknowledged.as_mut().enable();
-                let forked = context
-                    .partitions
-                    .read(partition, |view| view.forked_from.clone());
-                let peers = || {
-                    context
-                        .peers
-                        .iter()
-                        .filter(|peer| !forked.contains(&peer.region()))
-                };
+                let forked = self.partitions.read(partition, |view| view.forked_from.clone());
+                let peers = || self.peers.iter().filter(|peer| !forked.contains(&peer.region()));
                 let count = |change| 1 + peer_region::count_regions_with(peers(), partition, change);
-                let majority = context.peers.majority();
+                let majority = self.peers.majority();
                 if last.iter().all(|change| count(change) >= majority) {
                     break;
                 }
@@ -62,7 +93,7 @@ impl LocalRegion {
 
     /// Waits until this node has applied every change that a majority of regions acknowledged
     /// before the call.
-    pub async fn catch_up_with_majority(&self, scope: PartitionScope) {
+    pub(super) async fn catch_up_with_majority(&self, scope: PartitionScope) {
         if mutation::is_on(Mutation::SkipReadQuorum) {
             return;
         }
@@ -70,7 +101,10 @@ impl LocalRegion {
         for (peer, vectors) in self.query_majority(scope).await {
             for (partition, vector) in vectors {
                 // Ignore partitions that were not requested, which may not even exist.
-                if self.partitions_of(scope).any(|requested| requested == partition) {
+                if scope
+                    .partitions(self.identity.partitions)
+                    .any(|requested| requested == partition)
+                {
                     holders.entry(partition).or_default().insert(peer, vector);
                 }
             }
@@ -90,14 +124,13 @@ impl LocalRegion {
             PartitionScope::All => Vec::new(),
             PartitionScope::Subset(part) => part.iter().collect(),
         };
-        let wanted = self.parts.context.peers.majority() - 1;
-        let context = &self.parts.context;
-        let mut queries: FuturesUnordered<_> = context
+        let wanted = self.peers.majority() - 1;
+        let mut queries: FuturesUnordered<_> = self
             .peers
             .iter()
             .map(|peer| {
                 let requested = requested.clone();
-                let required: Vec<_> = self.partitions_of(scope).collect();
+                let required: Vec<_> = scope.partitions(self.identity.partitions).collect();
                 async move {
                     (
                         peer.region(),
@@ -119,13 +152,12 @@ impl LocalRegion {
     /// Waits until the local partition has applied all changes in the version vectors in `holders`.
     /// Fetches any changes that log shipping does not deliver in time.
     async fn catch_up(&self, partition: PartitionId, holders: &BTreeMap<RegionId, VersionVector>) {
-        let context = &self.parts.context;
         let mut wanted = VersionVector::new();
         for vector in holders.values() {
             wanted.merge(vector);
         }
         loop {
-            let waiting = context.partitions.wait_until(partition, |view| {
+            let waiting = self.partitions.wait_until(partition, |view| {
                 view.is_elsewhere || view.vector.covers_all(&wanted)
             });
             if tokio::time::timeout(SHIPMENT_TIMEOUT, waiting).await.is_ok() {
@@ -134,14 +166,14 @@ impl LocalRegion {
             for (holder, vector) in holders {
                 // Only the leader detects and fetches missing changes. Followers receive them from
                 // the leader.
-                if !context.groups.leads(partition) {
+                if !self.groups.leads(partition) {
                     continue;
                 }
                 let message = PartitionMessage::CatchUp {
                     holder: *holder,
                     vector: vector.clone(),
                 };
-                self.parts.partitions[usize::from(partition.0)].send(message);
+                self.handles[usize::from(partition.0)].send(message);
             }
         }
     }

@@ -1,41 +1,89 @@
 //! Handles requests from other nodes, in any region, through the same path as client requests.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
 use bytes::Bytes;
 
 use crate::admission::Admission;
-use crate::catalog::authorizer::PolicyBudget;
-use crate::coordinator::{LocalRegion, Response};
-use crate::model::access::{Principal, Resource};
+use crate::catalog::access::AccessCatalog;
+use crate::catalog::authorizer::{Authorizer, PolicyBudget};
+use crate::coordinator::admitter::Admitter;
+use crate::coordinator::confirmations::Confirmations;
+use crate::coordinator::executor::Executor;
+use crate::coordinator::inspector::Inspector;
+use crate::coordinator::local_chunks::LocalChunks;
+use crate::coordinator::regions::is_client_request;
+use crate::coordinator::response::Response;
 use crate::model::errors::RegionError;
 use crate::model::limits;
-use crate::model::policy::AccessRequest;
 use crate::model::raft::RaftIndex;
 use crate::model::request::{Action, Origin, Request};
 use crate::peers::request_handler::PeerRequestHandler;
-use crate::telemetry::violations::Violation;
+use crate::telemetry::violations::{Violation, Violations};
+use crate::topology::identity::NodeIdentity;
 use crate::topology::peer_node::PeerNode;
 use crate::wire::codec::DecodeError;
 use crate::wire::requests::{PeerRequest, encode_response};
 
+/// Authorizes, admits and executes requests from other nodes.
+pub(crate) struct PeerHandler {
+    pub(crate) identity: NodeIdentity,
+    pub(crate) access: Arc<AccessCatalog>,
+    pub(crate) authorizer: Arc<Authorizer>,
+    pub(crate) violations: Arc<Violations>,
+    pub(crate) admitter: Arc<Admitter>,
+    pub(crate) confirmations: Arc<Confirmations>,
+    pub(crate) executor: Arc<Executor>,
+    pub(crate) inspector: Arc<Inspector>,
+    pub(crate) local_chunks: Arc<LocalChunks>,
+}
+
+impl PeerHandler {
+    fn admit_for_peer(&self, request: &Request) -> Result<Admission, RegionError> {
+        if request.is_low_priority
+            && let Some(shedding) = self.admitter.shed_low_priority()
+        {
+            return Err(RegionError::Shed(shedding));
+        }
+        let body_bytes = match &request.action {
+            Action::Write(transaction) => transaction.size_bytes(),
+            Action::Get(_) | Action::Read(_) | Action::Configure(..) => 0,
+        };
+        let usage = self.access.usage(request.principal);
+        self.admitter.admit(body_bytes, usage.as_ref())
+    }
+
+    /// Builds the response for a rejected request.
+    fn rejection_response(&self, request: &Request, error: RegionError) -> Response {
+        Response {
+            region: self.identity.region,
+            leader: None,
+            level: request.consistency,
+            applied: RaftIndex::default(),
+            result: Err(error),
+        }
+    }
+}
+
 #[async_trait]
-impl PeerRequestHandler for LocalRegion {
+impl PeerRequestHandler for PeerHandler {
     async fn handle_peer_request(&self, from: PeerNode, request: &[u8]) -> Result<Bytes, DecodeError> {
         let mut request = match PeerRequest::decode(request)? {
             PeerRequest::Execute(request) => request,
             // Status and digest requests bypass admission control.
-            PeerRequest::Status => return Ok(encode_response(&self.status())),
-            PeerRequest::Digest => return Ok(encode_response(&self.digest().await)),
+            PeerRequest::Status => return Ok(encode_response(&self.inspector.status())),
+            PeerRequest::Digest => return Ok(encode_response(&self.inspector.digest().await)),
             PeerRequest::ConfirmSettings { change, timeout } => {
-                return Ok(encode_response(
-                    &self.on_confirm_settings(&from, &change, timeout).await,
-                ));
+                let confirming = self.confirmations.on_confirm_settings(&from, &change, timeout);
+                return Ok(encode_response(&confirming.await));
             }
-            PeerRequest::Chunks(request) => return Ok(self.handle_chunk_request(&from, request).await),
+            PeerRequest::Chunks(request) => {
+                return Ok(self.local_chunks.handle_chunk_request(&from, request).await);
+            }
         };
-        let is_same_region = from.region == self.region();
+        let is_same_region = from.region == self.identity.region;
         request.origin = if is_same_region {
             Origin {
                 node: Some(from.node),
@@ -56,14 +104,12 @@ impl PeerRequestHandler for LocalRegion {
                 "region {} is not allowed to {verb} {}: nothing was changed",
                 from.region, request.namespace
             );
-            let violations = &self.context().violations;
-            violations.record(Violation::Administration, &from, &reason);
+            self.violations.record(Violation::Administration, &from, &reason);
             return reject(RegionError::Invalid(reason));
         }
         // Authorize again, because the forwarding node may have missed a key revocation or may
         // allow more anonymous access. Forwarding never grants more than the local rules allow.
-        let authorizer = &self.context().authorizer;
-        if let Err(error) = authorizer.authorize(&request, &PolicyBudget::default()) {
+        if let Err(error) = self.authorizer.authorize(&request, &PolicyBudget::default()) {
             return reject(error);
         }
         let admission = match self.admit_for_peer(&request) {
@@ -74,14 +120,14 @@ impl PeerRequestHandler for LocalRegion {
             }
             Err(error) => return reject(error),
         };
-        let response = encode_response(&self.execute(&request, &admission).await);
+        let response = encode_response(&self.executor.execute(&request, &admission).await);
         // Write responses are small and must not be rejected after the write has run.
         if !request.is_read() || response.len() <= limits::SMALL_RESPONSE_BYTES_MAX {
             return Ok(response);
         }
         // The limit is inclusive.
         if response.len() > limits::FORWARDED_RESPONSE_BYTES_MAX {
-            let node = self.context().identity.node;
+            let node = self.identity.node;
             return reject(RegionError::unavailable(format!(
                 "the response of {} bytes is too large to forward between nodes: send the \
                  request directly to {node}, which holds the data",
@@ -89,44 +135,5 @@ impl PeerRequestHandler for LocalRegion {
             )));
         }
         admission.count_response(response).or_else(reject)
-    }
-}
-
-/// Returns whether this is a client request for records or namespaces. Only such requests may be
-/// forwarded between regions. Operators connect to a region directly, and each region reads and
-/// writes system records itself.
-pub(super) fn is_client_request(request: &Request) -> bool {
-    let is_client_resource = |access: AccessRequest<'_>| match access.resource {
-        Resource::Namespace(namespace) => !namespace.is_system(),
-        Resource::Tenant => true,
-        Resource::Cluster => false,
-    };
-    request.required_permissions().all(is_client_resource) && request.principal != Principal::Store
-}
-
-impl LocalRegion {
-    fn admit_for_peer(&self, request: &Request) -> Result<Admission, RegionError> {
-        if request.is_low_priority
-            && let Some(shedding) = self.shed_low_priority()
-        {
-            return Err(RegionError::Shed(shedding));
-        }
-        let body_bytes = match &request.action {
-            Action::Write(transaction) => transaction.size_bytes(),
-            Action::Get(_) | Action::Read(_) | Action::Configure(..) => 0,
-        };
-        let usage = self.context().access.usage(request.principal);
-        self.admit(body_bytes, usage.as_ref())
-    }
-
-    /// Builds the response for a rejected request.
-    fn rejection_response(&self, request: &Request, error: RegionError) -> Response {
-        Response {
-            region: self.region(),
-            leader: None,
-            level: request.consistency,
-            applied: RaftIndex::default(),
-            result: Err(error),
-        }
     }
 }

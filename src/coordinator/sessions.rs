@@ -5,41 +5,62 @@
 //! has applied all changes up to those timestamps.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use tokio::time::{Instant, timeout_at};
 
 use crate::admission::Admission;
-use crate::coordinator::local::LocalRegion;
-use crate::coordinator::local_guarantees::SHIPMENT_TIMEOUT;
+use crate::coordinator::replicas::{Replicas, SHIPMENT_TIMEOUT};
 use crate::model::consensus::REGION_GROUP;
-use crate::model::errors::RegionError;
-use crate::model::hlc::{Hlc, check_timestamp};
+use crate::model::errors::{Committed, RegionError};
+use crate::model::hlc::{Hlc, HybridClock, check_timestamp};
 use crate::model::ids::RegionId;
 use crate::model::mutation::{self, Mutation};
 use crate::model::partition_set::PartitionScope;
+use crate::model::placement::SYSTEM_PARTITION;
+use crate::model::request::Request;
 use crate::model::session::SessionToken;
-use crate::ports::clock::Clock as _;
+use crate::ports::clock::{Clock as _, ClusterClock};
 use crate::ports::store::Family;
-use crate::topology::partition_table::PartitionView;
+use crate::region::Router;
+use crate::storage::Database;
+use crate::topology::identity::NodeIdentity;
+use crate::topology::local_replica::LocalReplica;
+use crate::topology::partition_table::{PartitionTable, PartitionView};
 use crate::wire::keys::meta;
-use crate::wire::session::TokenError;
+use crate::wire::session::{TokenCodec, TokenError};
 use crate::wire::values;
 
-impl LocalRegion {
+/// Issues, encodes and waits for session tokens.
+pub(crate) struct Sessions {
+    pub(crate) identity: NodeIdentity,
+    pub(crate) clock: Arc<ClusterClock>,
+    pub(crate) hybrid_clock: Arc<HybridClock>,
+    pub(crate) database: Database,
+    pub(crate) local_replica: Arc<LocalReplica>,
+    pub(crate) partitions: Arc<PartitionTable>,
+    /// `None` in a single-node region.
+    pub(crate) router: Option<Arc<Router>>,
+    pub(crate) tokens: Arc<TokenCodec>,
+    pub(crate) replicas: Arc<Replicas>,
+}
+
+impl Sessions {
     /// Encodes a session token in the text form used by clients.
-    pub fn encode_session(&self, token: &SessionToken) -> String {
+    pub(crate) fn encode_session(&self, token: &SessionToken) -> String {
         URL_SAFE_NO_PAD.encode(self.tokens.encode(token))
     }
 
     /// Decodes a session token sent by a client.
-    pub fn decode_session(&self, text: &str) -> Result<SessionToken, TokenError> {
+    pub(crate) fn decode_session(&self, text: &str) -> Result<SessionToken, TokenError> {
         let bytes = URL_SAFE_NO_PAD.decode(text).map_err(|_| TokenError::Malformed)?;
         self.tokens.decode(&bytes)
     }
 
     /// Waits until this node has applied all changes covered by `token`.
-    pub async fn wait_for_session(
+    pub(super) async fn wait_for_session(
         &self,
         scope: PartitionScope,
         token: &SessionToken,
@@ -48,10 +69,11 @@ impl LocalRegion {
         if mutation::is_on(Mutation::IgnoreSession) {
             return;
         }
-        let context = &self.parts.context;
-        let local_timestamp = token.timestamp(context.identity.region);
+        let local_timestamp = token.timestamp(self.identity.region);
         // The session's local changes may have been written on another node of the region.
-        while local_timestamp > Hlc::ZERO && self.catch_up_for_client(scope, admission).await.is_err() {
+        while local_timestamp > Hlc::ZERO
+            && self.replicas.catch_up_for_client(scope, admission).await.is_err()
+        {
             tokio::time::sleep(SHIPMENT_TIMEOUT).await;
         }
         // Local changes are now present, unless the token is forged or comes from an incarnation
@@ -59,29 +81,29 @@ impl LocalRegion {
         self.wait_for_local_timestamp(local_timestamp, admission).await;
         // After a rollback, a newer write can satisfy the timestamp check above before the
         // session's own write has been recovered.
-        let is_recovering = |partition| context.local_replica.is_missing_local_changes(partition);
-        while local_timestamp > Hlc::ZERO && self.partitions_of(scope).any(is_recovering) {
+        let is_recovering = |partition| self.local_replica.is_missing_local_changes(partition);
+        while local_timestamp > Hlc::ZERO && scope.partitions(self.identity.partitions).any(is_recovering) {
             tokio::time::sleep(SHIPMENT_TIMEOUT).await;
         }
         let covered = async {
-            for partition in self.partitions_of(scope) {
+            for partition in scope.partitions(self.identity.partitions) {
                 let is_covered = |view: &PartitionView| {
                     // Stop waiting for a partition held elsewhere, because the caller will forward
                     // the request. The configuration partition is on every node.
                     (view.is_elsewhere && partition != REGION_GROUP)
-                        || view.covers(token, context.identity.region)
+                        || view.covers(token, self.identity.region)
                 };
-                context.partitions.wait_until(partition, is_covered).await;
+                self.partitions.wait_until(partition, is_covered).await;
             }
         };
-        if self.parts.groups.is_none() {
+        if self.router.is_none() {
             return covered.await;
         }
         // The region's leaders may already have the changes. Querying them is faster than waiting
         // for them to notify this node.
         let catch_up = async {
             // On failure, the changes still arrive through normal replication.
-            let _ = self.catch_up_for_client(scope, admission).await;
+            let _ = self.replicas.catch_up_for_client(scope, admission).await;
             std::future::pending::<()>().await;
         };
         tokio::select! {
@@ -97,17 +119,13 @@ impl LocalRegion {
     /// Also queries the region's other nodes. This node sees timestamps only for the partitions
     /// that it holds, and sees them late if it is a follower.
     async fn wait_for_local_timestamp(&self, local_timestamp: Hlc, admission: Option<&Admission>) {
-        let confirmed_locally = self
-            .parts
-            .context
-            .partitions
-            .wait_for_local_timestamp(local_timestamp);
-        let Some(groups) = &self.parts.groups else {
+        let confirmed_locally = self.partitions.wait_for_local_timestamp(local_timestamp);
+        let Some(router) = &self.router else {
             return confirmed_locally.await;
         };
         let confirmed_by_peers = async {
             // The reported timestamp is an inclusive bound.
-            while local_timestamp > groups.max_local_timestamp_on_peers().await {
+            while local_timestamp > router.max_local_timestamp_on_peers().await {
                 tokio::time::sleep(SHIPMENT_TIMEOUT).await;
                 if let Some(admission) = admission {
                     admission.throttle().await;
@@ -121,25 +139,53 @@ impl LocalRegion {
         }
     }
 
+    /// Waits until a configuration change made by another region takes effect locally, so that the
+    /// client can rely on it immediately in this region.
+    pub(crate) async fn wait_for_configuration(
+        &self,
+        request: &Request,
+        region: RegionId,
+        session: &SessionToken,
+        deadline: Instant,
+    ) -> Result<(), RegionError> {
+        let waiting = self.wait_for_session(PartitionScope::Partition(SYSTEM_PARTITION), session, None);
+        if timeout_at(deadline, waiting).await.is_ok() {
+            return Ok(());
+        }
+        Err(RegionError::TimedOut {
+            reason: format!(
+                "{region} changed the namespace configuration, but the change did not reach this \
+                 region within {} ms: it will be replicated once the regions can communicate",
+                request.timeout.as_millis()
+            ),
+            committed: Committed::Locally {
+                version: None,
+                session: self.encode_session(session),
+            },
+        })
+    }
+
     /// Returns the regions whose changes in `token` have not all been applied on this node.
-    pub fn missing_session_regions(&self, scope: PartitionScope, token: &SessionToken) -> Vec<RegionId> {
-        let context = &self.parts.context;
-        let partitions: Vec<_> = self.partitions_of(scope).collect();
+    pub(super) fn missing_session_regions(
+        &self,
+        scope: PartitionScope,
+        token: &SessionToken,
+    ) -> Vec<RegionId> {
+        let partitions: Vec<_> = scope.partitions(self.identity.partitions).collect();
         let is_missing = |region: RegionId, timestamp| {
             partitions.iter().any(|partition| {
-                context
-                    .partitions
+                self.partitions
                     .read(*partition, |view| view.applied_through(region) < timestamp)
             })
         };
         token
             .iter()
-            .filter(|(region, timestamp)| match *region == context.identity.region {
+            .filter(|(region, timestamp)| match *region == self.identity.region {
                 true => {
-                    *timestamp > context.partitions.max_local_timestamp()
+                    *timestamp > self.partitions.max_local_timestamp()
                         || partitions
                             .iter()
-                            .any(|id| context.local_replica.is_missing_local_changes(*id))
+                            .any(|id| self.local_replica.is_missing_local_changes(*id))
                 }
                 false => is_missing(*region, *timestamp),
             })
@@ -149,15 +195,14 @@ impl LocalRegion {
 
     /// Returns a session token that covers any local read made before the call. Set `has_written`
     /// for write-only requests, which lets this method skip a lookup in the store.
-    pub fn current_session(
+    pub(super) fn current_session(
         &self,
         scope: PartitionScope,
         has_written: bool,
     ) -> Result<SessionToken, RegionError> {
         let mut token = SessionToken::default();
-        let context = &self.parts.context;
-        for partition in self.partitions_of(scope) {
-            let is_writing = context.partitions.read(partition, |view| {
+        for partition in scope.partitions(self.identity.partitions) {
+            let is_writing = self.partitions.read(partition, |view| {
                 merge_timestamps(&mut token, &view.timestamps);
                 view.is_writing
             });
@@ -167,7 +212,7 @@ impl LocalRegion {
             if has_written || !is_writing || mutation::is_on(Mutation::TokenFromTable) {
                 continue;
             }
-            if let Some(stored) = context
+            if let Some(stored) = self
                 .database
                 .store
                 .get(Family::Meta, &meta::partition_state(partition))?
@@ -180,8 +225,8 @@ impl LocalRegion {
     }
 
     /// Returns whether the token's timestamps are within the allowed clock drift.
-    pub fn is_plausible(&self, token: &SessionToken) -> bool {
-        let now = self.parts.context.clock.now();
+    pub(crate) fn is_plausible(&self, token: &SessionToken) -> bool {
+        let now = self.clock.now();
         token
             .highest()
             .is_none_or(|timestamp| check_timestamp(now, timestamp).is_ok())
@@ -192,9 +237,9 @@ impl LocalRegion {
     ///
     /// Call this only after [`Self::wait_for_session`]. Tokens are unsigned, and an unverified
     /// token must not move the clock.
-    pub fn observe(&self, token: &SessionToken) {
+    pub(super) fn observe(&self, token: &SessionToken) {
         if let Some(timestamp) = token.highest() {
-            self.parts.context.hybrid_clock.observe(timestamp);
+            self.hybrid_clock.observe(timestamp);
         }
     }
 }

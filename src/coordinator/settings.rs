@@ -1,94 +1,83 @@
 //! Changes namespace settings and waits until the other nodes and regions enforce them
 //! (decision 0054).
 
+use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::future::{join_all, select_ok, try_join_all};
-use tokio::time::{Instant, sleep, timeout_at};
+use tokio::time::{Instant, timeout_at};
 
-use crate::admission::Admission;
-use crate::admission::pools::Queue;
-use crate::coordinator::buckets::bucket_error;
-use crate::coordinator::{LocalRegion, POLL_INTERVAL};
+use crate::catalog::namespaces::{self, NamespaceCatalog};
+use crate::coordinator::buckets::Buckets;
+use crate::coordinator::confirmations::Confirmations;
+use crate::coordinator::execution::{Execution, Subrequests};
+use crate::coordinator::handovers::Handovers;
+use crate::coordinator::regions::Regions;
+use crate::coordinator::replicas::Replicas;
+use crate::coordinator::settings_store::{SettingsStore, setting_write, store_settings};
+use crate::model::bucket::BucketRejection;
+use crate::model::change::ConflictPolicy;
+use crate::model::decider::{Decider, UNAVAILABLE_HINT};
 use crate::model::errors::RegionError;
 use crate::model::idempotency::Idempotency;
 use crate::model::ids::{Namespace, RegionId};
-use crate::model::limits;
 use crate::model::namespace::{NamespaceChange, NamespaceConfiguration, Propagation};
-use crate::model::partition_set::PartitionScope;
-use crate::model::placement::SYSTEM_PARTITION;
-use crate::model::session::SessionToken;
-use crate::peers::query;
-use crate::ports::clock::Clock as _;
-use crate::ports::link::Connection;
-use crate::topology::peer_node::PeerNode;
-use crate::topology::peer_region::PeerRegion;
-use crate::wire::requests::{PeerRequest, decode_response};
-
-const SYSTEM: PartitionScope = PartitionScope::Partition(SYSTEM_PARTITION);
+use crate::model::request::WriteRequest;
+use crate::model::results::QueryResult;
+use crate::topology::identity::NodeIdentity;
+use crate::wire::namespace::{self, StoredSetting};
 
 /// Maximum wait for regions to confirm a settings change when confirmation is optional. Allows for
 /// several intercontinental round trips.
 const BEST_EFFORT_TIMEOUT: Duration = Duration::from_secs(3);
-/// Timeout for one node of this region to confirm a settings change. It is short so that a retry
-/// can skip a failed node soon after the failure detector suspects that node.
-const NODE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Returns an earlier deadline that allows only `fraction` of the time remaining until `deadline`.
-fn fraction_of(deadline: Instant, fraction: f32) -> Instant {
-    let now = Instant::now();
-    now + deadline.saturating_duration_since(now).mul_f32(fraction)
+/// Validates and applies changes to a namespace's configuration.
+pub(crate) struct Settings {
+    pub(crate) identity: NodeIdentity,
+    pub(crate) namespaces: Arc<NamespaceCatalog>,
+    pub(crate) regions: Arc<Regions>,
+    pub(crate) replicas: Arc<Replicas>,
+    pub(crate) settings_store: Arc<SettingsStore>,
+    pub(crate) confirmations: Arc<Confirmations>,
+    pub(crate) buckets: Arc<Buckets>,
+    pub(crate) handovers: Arc<Handovers>,
 }
 
-/// Returns `Ok` if the node at the other end confirms `change` before `deadline`.
-async fn request_confirmation(
-    connection: &dyn Connection,
-    change: &SessionToken,
-    deadline: Instant,
-) -> Result<(), ()> {
-    let timeout = deadline.saturating_duration_since(Instant::now());
-    let change = change.clone();
-    let request = PeerRequest::ConfirmSettings { change, timeout }.encode();
-    let response = query::send_request(connection, request, timeout)
-        .await
-        .map_err(drop)?;
-    decode_response(&response).map_err(drop)?
-}
+impl Settings {
+    pub(super) async fn configure(
+        &self,
+        execution: &Execution<'_>,
+        change: &NamespaceChange,
+        idempotency: Option<Idempotency>,
+    ) -> Result<QueryResult, RegionError> {
+        let (namespace, subrequests) = (&execution.request.namespace, execution.subrequests());
+        let configuring =
+            self.change_settings(namespace, change, idempotency, execution.deadline, subrequests);
+        let configured = timeout_at(execution.deadline, configuring).await;
+        let configured = configured.map_err(|_| execution.unknown_outcome_error())?;
+        configured.map(QueryResult::Configuration)
+    }
 
-/// Repeats `attempt` until it succeeds or `deadline` passes.
-async fn retry_until<F: Future<Output = Result<(), ()>>>(
-    deadline: Instant,
-    attempt: impl Fn() -> F,
-) -> Result<(), ()> {
-    let retrying = async {
-        while attempt().await.is_err() {
-            sleep(POLL_INTERVAL).await;
-        }
-    };
-    timeout_at(deadline, retrying).await.map_err(drop)
-}
-
-impl LocalRegion {
     /// Changes a namespace's settings, then waits for confirmation from the regions that the
     /// change's [`Propagation`] mode requires.
-    pub(super) async fn change_settings(
+    async fn change_settings(
         &self,
         namespace: &Namespace,
         change: &NamespaceChange,
         idempotency: Option<Idempotency>,
         deadline: Instant,
-        admission: &Admission,
+        subrequests: Subrequests<'_>,
     ) -> Result<NamespaceConfiguration, RegionError> {
-        self.catch_up_with_configuration(namespace).await?;
-        let current = self.namespace(namespace);
+        self.replicas.catch_up_with_configuration(namespace).await?;
+        let (current, admission) = (self.namespaces.get(namespace), subrequests.admission);
         let propagation = change.propagation(&current);
         if propagation == Propagation::AllOrNothing {
             // An invalid change is reported as such, even if other regions are unreachable.
             let proposed = change.applied_to(current.clone()).map_err(bucket_error)?;
-            self.validate_configuration(namespace, &current, &proposed, admission)
+            self.validate_configuration(namespace, &current, &proposed, subrequests)
                 .await?;
             let until = fraction_of(deadline, 0.4);
-            self.confirm_settings(until, admission).await.map_err(|regions| {
+            let confirmed = self.confirmations.confirm_settings(until, admission).await;
+            confirmed.map_err(|regions| {
                 RegionError::unavailable(format!(
                     "this setting must take effect in every region, but {regions} did not respond: \
                      nothing was changed; try again when all regions are reachable"
@@ -97,12 +86,13 @@ impl LocalRegion {
             if proposed.conflict_policy != current.conflict_policy {
                 // The policy may change only while no region has data in the namespace.
                 let timeout = deadline.saturating_duration_since(Instant::now()) / 2;
-                self.catch_up_with_all_regions(namespace, timeout, admission)
+                self.regions
+                    .catch_up_with_all_regions(namespace, timeout, subrequests)
                     .await?;
             }
         }
         let configured = loop {
-            let configuring = self.configure_namespace(namespace, change, idempotency.clone(), admission);
+            let configuring = self.configure_namespace(namespace, change, idempotency.clone(), subrequests);
             if let Some(configured) = configuring.await? {
                 break configured;
             }
@@ -110,137 +100,217 @@ impl LocalRegion {
         // Leaves time to send the response, possibly to another region.
         let until = fraction_of(deadline, 0.7);
         if propagation == Propagation::Reachable {
-            self.confirm_where_reachable(until.min(Instant::now() + BEST_EFFORT_TIMEOUT), admission)
-                .await;
+            let until = until.min(Instant::now() + BEST_EFFORT_TIMEOUT);
+            self.confirmations.confirm_where_reachable(until, admission).await;
             return Ok(configured);
         }
-        self.confirm_settings(until, admission)
-            .await
-            .map_err(|regions| RegionError::Unavailable {
-                reason: format!(
-                    "the setting was stored, but {regions} did not confirm it and may still use the \
+        let confirmed = self.confirmations.confirm_settings(until, admission).await;
+        confirmed.map_err(|regions| RegionError::Unavailable {
+            reason: format!(
+                "the setting was stored, but {regions} did not confirm it and may still use the \
                  previous setting: repeat the request until it succeeds"
-                ),
-                outcome_unknown: true,
-            })?;
+            ),
+            outcome_unknown: true,
+        })?;
         Ok(configured)
     }
 
-    /// Returns a token that covers all settings changes made in this region.
-    fn settings_token(&self) -> SessionToken {
-        let local = self.region();
-        let partitions = &self.context().partitions;
-        let timestamp = partitions.read(SYSTEM_PARTITION, |view| view.timestamps.get(&local).copied());
-        timestamp
-            .map(|timestamp| (local, timestamp))
-            .into_iter()
-            .collect()
-    }
-
-    /// Waits until every region enforces the settings changes made in this region.
+    /// Applies a change to a namespace's configuration, which is then replicated like ordinary
+    /// data.
     ///
-    /// # Errors
-    /// Returns the names of the regions that did not confirm before `deadline`.
-    pub(super) async fn confirm_settings(
+    /// Returns `None` if a bucket change conflicted with a concurrent change and must be retried.
+    async fn configure_namespace(
         &self,
-        deadline: Instant,
-        admission: &Admission,
-    ) -> Result<(), String> {
-        let _permit = timeout_at(deadline, admission.acquire(Queue::ForwardedRequests)).await;
-        let change = &self.settings_token();
-        let confirming = self.cluster().1.into_iter().map(|region| async move {
-            let confirmed = retry_until(deadline, || self.confirm_in(region, change, deadline)).await;
-            confirmed.is_err().then(|| region.to_string())
-        });
-        let missing: Vec<String> = join_all(confirming).await.into_iter().flatten().collect();
-        match missing.is_empty() {
-            true => Ok(()),
-            false => Err(missing.join(", ")),
+        namespace: &Namespace,
+        change: &NamespaceChange,
+        idempotency: Option<Idempotency>,
+        subrequests: Subrequests<'_>,
+    ) -> Result<Option<NamespaceConfiguration>, RegionError> {
+        let tags = self.settings_store.configuration_tags(namespace).await?;
+        let current = self.namespaces.get(namespace);
+        let mut proposed = change.applied_to(current.clone()).map_err(bucket_error)?;
+        self.validate_configuration(namespace, &current, &proposed, subrequests)
+            .await?;
+        let local = self.identity.region;
+        let decider = Decider::for_change(current.home_region, proposed.home_region, self.regions.all());
+        let remote_decider = decider.region().filter(|region| *region != local);
+        if let Some(region) = remote_decider
+            && !change.is_forced
+        {
+            return Err(wrong_region_error(region, decider));
         }
-    }
-
-    /// Like [`Self::confirm_settings`], but skips unreachable regions and ignores a timeout.
-    async fn confirm_where_reachable(&self, deadline: Instant, admission: &Admission) {
-        let _permit = timeout_at(deadline, admission.acquire(Queue::ForwardedRequests)).await;
-        let (context, change) = (self.context(), &self.settings_token());
-        let is_reachable = |peer: &PeerRegion| {
-            peer.is_reachable(context.clock.tick(), context.peers.timeout_ms())
-                && !context.peers.connections(&peer.region()).is_empty()
-        };
-        let confirming = self.cluster().1.into_iter().map(|region| async move {
-            while context
-                .peers
-                .region(&region)
-                .is_none_or(|peer| is_reachable(peer))
-                && self.confirm_in(region, change, deadline).await.is_err()
-            {
-                sleep(POLL_INTERVAL).await;
+        let is_moving = current.home_region != proposed.home_region;
+        if current.home_region == Some(local) && !change.is_forced {
+            self.handovers
+                .check_active_home(namespace, &current, is_moving)
+                .await?;
+        }
+        // A forced change must not silently replace settings that another region wrote or still
+        // relies on. The replaced settings are recorded in the conflict log as losing versions.
+        let overrides = change.is_forced && (is_moving || remote_decider.is_some());
+        proposed.takeover =
+            self.handovers
+                .takeover_after(namespace, &current, &proposed, change.is_forced)?;
+        // Write the home setting only if it changed, to preserve a concurrent change from another
+        // region.
+        let includes_home = is_moving || proposed.writes_at_home != current.writes_at_home;
+        let mut writes: Vec<WriteRequest> = settings_to_write(change, &proposed, includes_home)
+            .map(|setting| setting_write(namespace, &setting, &tags, overrides.then(Vec::new)))
+            .collect();
+        if change.claims_global_name {
+            writes.push(self.settings_store.claim_global_name(namespace).await?);
+        }
+        if !writes.is_empty() {
+            // A retry with the same idempotency key would only return the recorded conflict again.
+            let can_repeat = change.bucket.is_some() && idempotency.is_none();
+            match store_settings(writes, idempotency, subrequests).await {
+                Err(RegionError::Conflict(_)) if can_repeat => return Ok(None),
+                stored => stored?,
             }
-        });
-        let _ = timeout_at(deadline, join_all(confirming)).await;
+        }
+        if let Some(deleted) = current.bucket.filter(|_| proposed.bucket.is_none()) {
+            self.buckets
+                .check_deleted(namespace, deleted, subrequests)
+                .await?;
+        }
+        if proposed.takeover.is_some_and(|takeover| takeover.needs.is_none()) {
+            let finishing = self.handovers.finish_handover(namespace, subrequests.executor);
+            finishing.await.map_err(|error| handover_started_error(&error))?;
+        }
+        Ok(Some(self.namespaces.get(namespace)))
     }
 
-    async fn confirm_in(&self, region: RegionId, change: &SessionToken, deadline: Instant) -> Result<(), ()> {
-        if region == self.region() {
-            return self.enforce_in_region(change, deadline).await;
-        }
-        let connections = self.context().peers.connections(&region);
-        if connections.is_empty() {
-            return Err(());
-        }
-        // Any node can confirm for its region, so an unresponsive node causes no delay.
-        let requests = connections
-            .iter()
-            .map(|connection| Box::pin(request_confirmation(connection.as_ref(), change, deadline)));
-        select_ok(requests).await.map(drop)
-    }
-
-    /// Handles [`PeerRequest::ConfirmSettings`].
-    pub(super) async fn on_confirm_settings(
+    async fn validate_configuration(
         &self,
-        from: &PeerNode,
-        change: &SessionToken,
-        timeout: Duration,
-    ) -> Result<(), ()> {
-        let deadline = Instant::now() + timeout.min(Duration::from_millis(limits::REQUEST_TIMEOUT_MS_MAX));
-        let enforcing = async {
-            match from.region == self.region() {
-                true => self.enforce_on_node(change).await,
-                false => self.enforce_in_region(change, deadline).await,
-            }
+        namespace: &Namespace,
+        current: &NamespaceConfiguration,
+        proposed: &NamespaceConfiguration,
+        subrequests: Subrequests<'_>,
+    ) -> Result<(), RegionError> {
+        let tenant_settings = || NamespaceConfiguration {
+            quota: proposed.quota,
+            limit: proposed.limit,
+            ..NamespaceConfiguration::default()
         };
-        timeout_at(deadline, enforcing).await.map_err(drop)?
-    }
-
-    /// Waits until every live node of this region enforces the settings covered by the token
-    /// `change`.
-    async fn enforce_in_region(&self, change: &SessionToken, deadline: Instant) -> Result<(), ()> {
-        self.enforce_on_node(change).await?;
-        let Some(groups) = &self.parts.groups else {
-            return Ok(());
-        };
-        // A node that is partitioned from the majority must not confirm for its region.
-        self.catch_up_with_region(SYSTEM).await.map_err(drop)?;
-        let confirming = groups.reachable_peers().into_iter().map(|node| async move {
-            let until = deadline.min(Instant::now() + NODE_TIMEOUT);
-            request_confirmation(groups.connection(node).map_err(drop)?.as_ref(), change, until).await
-        });
-        try_join_all(confirming).await.map(drop)
-    }
-
-    /// Waits until this node has applied the settings covered by the token `change`. Then waits for
-    /// writes that were accepted under the previous settings to finish.
-    async fn enforce_on_node(&self, change: &SessionToken) -> Result<(), ()> {
-        self.wait_for_session(SYSTEM, change, None).await;
-        let groups = &self.context().groups;
-        let led = self
-            .parts
-            .partitions
-            .iter()
-            .filter(|handle| groups.leads(handle.partition()));
-        try_join_all(led.map(|handle| handle.drain()))
+        if namespace.is_whole_tenant() && *proposed != tenant_settings() {
+            return Err(RegionError::Invalid(
+                "a tenant supports only quotas and a rate limit: configure other settings on \
+                 each of its namespaces"
+                    .to_owned(),
+            ));
+        }
+        if !namespace.is_whole_tenant() && proposed.limit.is_some() {
+            return Err(RegionError::Invalid(
+                "a namespace cannot have a rate limit: limit its tenant or individual keys \
+                 (`atoll key limit`)"
+                    .to_owned(),
+            ));
+        }
+        if subrequests.admission.is_tenant_request()
+            && !self.namespaces.fits_settings_limit(namespace, proposed)
+        {
+            return Err(RegionError::Conflict(
+                "the tenant has reached its size limit for namespace and bucket settings: reuse \
+                 existing namespaces, remove bucket configuration documents, or have a cluster \
+                 admin make this change"
+                    .to_owned(),
+            ));
+        }
+        if let Some(home) = &proposed.home_region
+            && !self.regions.contains(home)
+        {
+            return Err(RegionError::Invalid(format!(
+                "home_region {home:?} is not a region of this cluster; use a region from \
+                 regions.toml, or null"
+            )));
+        }
+        if proposed.writes_at_home && proposed.home_region.is_none() {
+            return Err(RegionError::Invalid(
+                "mode \"home_writes\" needs a home_region to execute the writes; specify a \
+                 region from regions.toml, or set mode to null"
+                    .to_owned(),
+            ));
+        }
+        if proposed.conflict_policy == ConflictPolicy::Custom {
+            return Err(RegionError::Invalid(
+                "no handler is registered for a custom conflict policy; use lww or siblings".to_owned(),
+            ));
+        }
+        let changes_policy = current.conflict_policy != proposed.conflict_policy;
+        if changes_policy && subrequests.usage(namespace).await?.records > 0 {
+            return Err(RegionError::Conflict(format!(
+                "the conflict policy of the namespace is {} and cannot change once it has data; use another namespace",
+                namespace::policy_name(current.conflict_policy)
+            )));
+        }
+        self.buckets
+            .check_bucket(namespace, current, proposed, subrequests)
             .await
-            .map(drop)
-            .map_err(drop)
+    }
+}
+
+/// Returns an earlier deadline that allows only `fraction` of the time remaining until `deadline`.
+fn fraction_of(deadline: Instant, fraction: f32) -> Instant {
+    let now = Instant::now();
+    now + deadline.saturating_duration_since(now).mul_f32(fraction)
+}
+
+/// Returns the settings specified in `change`, plus the home setting if `includes_home` is set.
+fn settings_to_write(
+    change: &NamespaceChange,
+    proposed: &NamespaceConfiguration,
+    includes_home: bool,
+) -> impl Iterator<Item = StoredSetting> {
+    let settings = [
+        includes_home.then(|| StoredSetting::Home(namespaces::stored_home(proposed))),
+        change
+            .conflict_policy
+            .map(|policy| StoredSetting::ConflictPolicy {
+                conflict_policy: namespace::policy_name(policy).to_owned(),
+            }),
+        change
+            .default_consistency
+            .clone()
+            .map(|default_consistency| StoredSetting::DefaultConsistency { default_consistency }),
+        change
+            .quota_records
+            .map(|quota_records| StoredSetting::QuotaRecords { quota_records }),
+        change
+            .quota_bytes
+            .map(|quota_bytes| StoredSetting::QuotaBytes { quota_bytes }),
+        change.bucket.is_some().then(|| StoredSetting::Bucket {
+            bucket: proposed.bucket.clone(),
+        }),
+        change.limit.map(|limit| StoredSetting::Limit { limit }),
+    ];
+    settings.into_iter().flatten()
+}
+
+/// Converts a rejected bucket configuration change into a region error.
+fn bucket_error(rejection: BucketRejection) -> RegionError {
+    let reason = rejection.to_string();
+    match rejection {
+        BucketRejection::Exists => RegionError::Conflict(reason),
+        BucketRejection::NotFound => RegionError::NotFound(reason),
+        BucketRejection::TooLarge(_) => RegionError::Invalid(reason),
+    }
+}
+
+fn wrong_region_error(region: RegionId, decider: Decider) -> RegionError {
+    RegionError::unavailable(format!(
+        "the namespace configuration can only be changed by {region}, {decider}: send the \
+         request there; {UNAVAILABLE_HINT}"
+    ))
+}
+
+/// Builds the error for a handover whose first step committed and whose second step failed.
+fn handover_started_error(reason: &RegionError) -> RegionError {
+    RegionError::Unavailable {
+        reason: format!(
+            "the namespace currently has no home region: the handover has started and continues \
+             automatically once this region's in-flight writes have completed or been aborted; \
+             {reason}"
+        ),
+        outcome_unknown: true,
     }
 }

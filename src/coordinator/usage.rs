@@ -3,64 +3,51 @@
 //! A node that does not hold all partitions queries the other nodes once per second, so that quotas
 //! are enforced wherever a write runs (decision 0038).
 
+use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::time::sleep;
-
-use crate::admission::{Admission, Admissions};
-use crate::coordinator::LocalRegion;
+use crate::catalog::namespaces::NamespaceCatalog;
+use crate::catalog::quotas::Quotas;
+use crate::coordinator::execution::system_query;
+use crate::coordinator::executor::Executor;
+use crate::coordinator::replicas::Replicas;
 use crate::model::errors::RegionError;
-use crate::model::ids::Namespace;
 use crate::model::partition_set::PartitionScope;
 use crate::model::request::Query;
 use crate::model::results::QueryResult;
-use crate::model::usage::{NamespaceUsage, Usage};
+use crate::supervision::{Activity, Failure, Schedule, Spec, Supervisor, external};
 
 /// Interval between usage queries to other nodes.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 
-impl LocalRegion {
-    /// Returns a namespace's storage usage in this region.
-    pub(crate) async fn usage(
-        &self,
-        namespace: &Namespace,
-        admission: &Admission,
-    ) -> Result<Usage, RegionError> {
-        let found = self.gather_usage(Some(namespace.clone()), admission).await?;
-        Ok(found.get(namespace).copied().unwrap_or_default())
+/// Refreshes the region-wide usage while any namespace has a quota.
+pub(crate) struct UsageRefresher {
+    pub(crate) namespaces: Arc<NamespaceCatalog>,
+    pub(crate) quotas: Arc<Quotas>,
+    pub(crate) replicas: Arc<Replicas>,
+    pub(crate) executor: Arc<Executor>,
+}
+
+impl UsageRefresher {
+    pub(crate) fn start(self: Arc<Self>, supervisor: &Supervisor) {
+        let schedule = Schedule::every(REFRESH_INTERVAL);
+        supervisor.spawn_periodic(Spec::new("usage"), schedule, self, Self::refresh);
     }
 
-    async fn gather_usage(
-        &self,
-        only: Option<Namespace>,
-        admission: &Admission,
-    ) -> Result<NamespaceUsage, RegionError> {
-        match self.query_system(Query::Namespaces(only), admission).await? {
-            QueryResult::Namespaces(found) => Ok(found),
-            _ => Err(RegionError::unexpected()),
+    /// Gathers the usage from other nodes. After an error, the last gathered values stay in effect.
+    async fn refresh(self: Arc<Self>, _: Activity) -> Result<(), Failure> {
+        let has_all = self.replicas.not_held(PartitionScope::All).is_empty();
+        if has_all || self.namespaces.quotas().is_empty() {
+            self.quotas.usage.set_gathered(None);
+            return Ok(());
         }
-    }
-
-    /// Background loop that refreshes the region-wide usage while any namespace has a quota.
-    pub(super) async fn run_usage_refresh(&self) {
-        let context = self.context();
-        loop {
-            sleep(REFRESH_INTERVAL).await;
-            let has_all = self.not_held(PartitionScope::All).is_empty();
-            if has_all || context.namespaces.quotas().is_empty() {
-                context.quotas.usage.set_gathered(None);
-                continue;
-            }
-            let gathering = async {
-                // Bypass admission limits, because quotas fill up fastest under heavy load.
-                let admission = Admissions::default().admit(0, context.groups.expelled())?;
-                self.gather_usage(None, &admission).await
-            };
-            match gathering.await {
-                Ok(found) => context.quotas.usage.set_gathered(Some(found)),
-                // Keep using the last gathered values.
-                Err(error) => tracing::debug!(%error, "failed to gather namespace usage from other nodes"),
-            }
-        }
+        let request = system_query(Query::Namespaces(None));
+        // Bypass admission limits, because quotas fill up fastest under heavy load.
+        let gathered = self.executor.execute_unlimited(request).await;
+        let QueryResult::Namespaces(found) = gathered.map_err(external)? else {
+            return Err(external(RegionError::unexpected()));
+        };
+        self.quotas.usage.set_gathered(Some(found));
+        Ok(())
     }
 }

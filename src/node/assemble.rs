@@ -1,7 +1,7 @@
 //! Assembles a node's components on top of abstract ports. [`Node`](crate::node::Node) supplies the
 //! real ports, and the simulator supplies simulated ports.
 
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
 use std::time::Duration;
 
 use ractor::ActorCell;
@@ -9,13 +9,13 @@ use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep_until, timeout_at};
 
 use crate::api::s3::lifecycle;
-use crate::api::{ApiService, ApiSettings, RequestObserver};
+use crate::api::{ApiService, RequestObserver};
 use crate::auth::audit::AuditLog;
 use crate::catalog::access::AccessRules;
 use crate::config::ClusterConfig;
 use crate::context::{ContextParts, NodeContext, build_context};
 use crate::coordinator::configuration::{Configuration, ConfigurationView};
-use crate::coordinator::{LocalParts, LocalRegion, RenderMetrics};
+use crate::coordinator::executor::Executor;
 use crate::maintenance::reclaim::reclaim;
 use crate::maintenance::scrubber::Scrubber;
 use crate::maintenance::watch::{self, LagObserver};
@@ -23,11 +23,12 @@ use crate::model::errors::RegionError;
 use crate::node::actors::{spawn_partitions, spawn_retention, spawn_shippers};
 use crate::node::bootstrap::{Joined, join_region};
 use crate::node::groups::build_groups;
+use crate::node::metrics::MetricsHook;
 use crate::node::peers::{peer_regions, stored_pauses};
 use crate::node::start_error::StartError;
-use crate::objects::Objects;
+use crate::node::wiring;
+use crate::node::wiring::coordinator::{Coordinator, CoordinatorParts};
 use crate::partition::PartitionHandle;
-use crate::peers::request_handler::PeerRequestHandler;
 use crate::peers::{PeerSet, Peers};
 use crate::ports::blocking::BlockingWork;
 use crate::ports::chunks::ChunkStore;
@@ -96,7 +97,7 @@ pub struct NodePorts {
 pub struct NodeHooks {
     /// Describes the node's certificate and trusted CAs.
     pub credentials: CredentialsFn,
-    pub render_metrics: RenderMetrics,
+    pub render_metrics: MetricsHook,
     /// Observes every completed request.
     pub requests: Arc<dyn RequestObserver>,
     /// Receives the replication lag behind each peer once per second.
@@ -136,14 +137,13 @@ impl Subtrees {
 pub struct Assembly {
     subtrees: Subtrees,
     context: Arc<NodeContext>,
-    region: Arc<LocalRegion>,
+    coordinator: Coordinator,
     partitions: Arc<[PartitionHandle]>,
     network: Arc<dyn Network>,
     peers: Peers,
     /// Background tasks of the Raft groups. `None` in a single-node region.
     groups: Option<GroupTasks>,
     root: ActorCell,
-    maintenance: JoinHandle<()>,
     watch: JoinHandle<()>,
     resyncer: JoinHandle<()>,
     reclaimer: JoinHandle<()>,
@@ -171,20 +171,18 @@ impl Assembly {
         spawn_retention(&context, &partitions, &root).await?;
 
         let groups = build_groups(cluster, &context, &partitions, new_incarnation)?;
-        let region = Arc::new(LocalRegion::new(LocalParts {
-            context: Arc::clone(&context),
-            partitions: Arc::clone(&partitions),
+        let parts = CoordinatorParts {
+            handles: Arc::clone(&partitions),
             shippers: Arc::clone(&shippers),
-            groups: groups.clone(),
-            credentials: hooks.credentials,
+            raft: groups.clone(),
             max_staleness: cluster.http.max_staleness,
-            render_metrics: hooks.render_metrics,
+            credentials: hooks.credentials,
             configuration: hooks.configuration,
-        }));
-        let objects = Objects::new(Arc::clone(&region), &cluster.objects);
-        let served = build_surface(cluster, &region, objects.clone(), hooks.requests);
-        let peer_handler: Weak<dyn PeerRequestHandler> = Arc::<LocalRegion>::downgrade(&region);
-        context.peer_handler.set(peer_handler);
+        };
+        let coordinator = wiring::coordinator::build(&context, parts);
+        let objects = wiring::objects::build(&context, &coordinator, cluster);
+        let metrics = wiring::metrics::bind(&context, hooks.render_metrics);
+        let served = wiring::api::build(cluster, &context, &coordinator, objects, hooks.requests, metrics);
         let peers = joined.peers;
         let mut tasks = None;
         if let Some(groups) = &groups {
@@ -194,7 +192,7 @@ impl Assembly {
             groups.catch_up().await;
         }
         connect_regions(&peers, &context, &partitions, shippers);
-        let maintenance = tokio::spawn(Arc::clone(&region).run_background_tasks());
+        wiring::coordinator::start(&context, &coordinator, &subtrees.coordinator);
         let resyncer = Resyncer::new(Arc::clone(&context), Arc::clone(&partitions), start_empty);
         let watch = tokio::spawn(watch::watch(Arc::clone(&context), hooks.lag));
         let resyncer = tokio::spawn(resyncer.run());
@@ -206,13 +204,12 @@ impl Assembly {
         Ok(Self {
             subtrees,
             context,
-            region,
+            coordinator,
             partitions,
             network,
             peers,
             groups: tasks,
             root,
-            maintenance,
             watch,
             resyncer,
             reclaimer,
@@ -236,14 +233,19 @@ impl Assembly {
         self.surface.clone()
     }
 
-    /// Returns the service that handles requests for the local region.
-    pub fn region(&self) -> &Arc<LocalRegion> {
-        &self.region
+    /// Returns the component that executes requests for records and namespaces.
+    pub fn executor(&self) -> &Arc<Executor> {
+        &self.coordinator.executor
     }
 
-    /// Reloads the configuration through [`LocalRegion::reload_configuration`].
+    #[cfg(test)]
+    pub(crate) fn coordinator(&self) -> &Coordinator {
+        &self.coordinator
+    }
+
+    /// Reloads the configuration. See [`Configuration::reload`].
     pub fn reload_configuration(&self) -> Result<ConfigurationView, RegionError> {
-        self.region.reload_configuration()
+        self.coordinator.node_admin.reload_configuration()
     }
 
     /// Makes health probes report that the node should receive no traffic. Incoming requests are
@@ -254,12 +256,12 @@ impl Assembly {
 
     /// Rejects new requests. Admitted requests run to completion.
     pub fn stop_admitting(&self) {
-        self.region.stop_admitting();
+        self.context.admissions.stop();
     }
 
     /// Returns the number of admitted requests that have not completed.
     pub fn requests_in_flight(&self) -> usize {
-        self.region.requests_in_flight()
+        self.context.admissions.in_flight()
     }
 
     /// Drains the partitions until `deadline`, then closes links and stops the actors.
@@ -299,29 +301,10 @@ impl Assembly {
         self.root.stop(None);
         self.subtrees.coordinator.stop().await;
         self.subtrees.health.stop().await;
-        self.maintenance.abort();
         self.watch.abort();
         // A cancellation error is expected.
         let _ = self.watch.await;
     }
-}
-
-fn build_surface(
-    cluster: &ClusterConfig,
-    region: &Arc<LocalRegion>,
-    objects: Objects,
-    observer: Arc<dyn RequestObserver>,
-) -> ApiService {
-    let context = region.context();
-    let mut settings = ApiSettings::new(Arc::<ClusterClock>::clone(&context.clock));
-    settings.write_timeout = cluster.http.request_timeout;
-    settings.s3_url = cluster.s3_url(&context.identity.node);
-    settings.s3_domain = cluster.objects.domain.clone();
-    settings.s3_global_names = cluster.objects.global_names;
-    settings.s3_acls = cluster.objects.acls;
-    settings.observer = observer;
-    settings.tracer = Some(Arc::clone(&context.tracer));
-    ApiService::new(Arc::clone(region), objects, settings)
 }
 
 fn connect_regions(

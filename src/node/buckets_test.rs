@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use crate::api::s3::client_test::{assert_s3_error, send, texts};
 use crate::catalog::authorizer::PolicyBudget;
-use crate::coordinator::LocalRegion;
+use crate::coordinator::executor::Executor;
 use crate::model::access::Principal;
 use crate::model::bucket::{Bucket, BucketChange, ObjectQuery};
 use crate::model::errors::RegionError;
@@ -21,7 +21,7 @@ fn photos() -> Namespace {
 }
 
 async fn configure(
-    region: &LocalRegion,
+    executor: &Executor,
     home: Option<&str>,
     bucket: BucketChange,
 ) -> Result<QueryResult, RegionError> {
@@ -31,10 +31,10 @@ async fn configure(
         ..NamespaceChange::default()
     };
     let request = Request::new(photos(), Action::Configure(change, None));
-    region.execute_direct(&request).await
+    executor.execute_direct(&request).await
 }
 
-async fn write(region: &LocalRegion, operation: Operation) {
+async fn write(executor: &Executor, operation: Operation) {
     let key = Key::new("a/b").unwrap();
     let transaction = Transaction {
         bucket: None,
@@ -42,7 +42,7 @@ async fn write(region: &LocalRegion, operation: Operation) {
         idempotency: None,
     };
     let request = Request::new(photos(), Action::Write(transaction));
-    match region.execute_direct(&request).await.unwrap() {
+    match executor.execute_direct(&request).await.unwrap() {
         QueryResult::Written(written) => assert!(written.outcome.is_ok()),
         other => panic!("{other:?}"),
     }
@@ -51,16 +51,16 @@ async fn write(region: &LocalRegion, operation: Operation) {
 #[tokio::test(start_paused = true)]
 async fn bucket_is_created_once_and_deleted_only_when_empty() {
     let node = TestCluster::single_node().start_isolated().await;
-    let region = node.region();
+    let (executor, namespaces) = (node.executor(), &node.context().namespaces);
     let create = || BucketChange::Create(Bucket::default());
-    let without_home = configure(region, None, create()).await;
+    let without_home = configure(executor, None, create()).await;
     assert!(
         matches!(without_home, Err(RegionError::Invalid(_))),
         "{without_home:?}"
     );
-    configure(region, Some("us"), create()).await.unwrap();
-    assert_eq!(region.buckets(), [(photos(), Arc::<Bucket>::default())]);
-    let again = configure(region, Some("us"), create()).await;
+    configure(executor, Some("us"), create()).await.unwrap();
+    assert_eq!(namespaces.buckets(), [(photos(), Arc::<Bucket>::default())]);
+    let again = configure(executor, Some("us"), create()).await;
     assert!(matches!(again, Err(RegionError::Conflict(_))), "{again:?}");
 
     // A delete marker is hidden from object listings but still makes the bucket non-empty.
@@ -68,19 +68,21 @@ async fn bucket_is_created_once_and_deleted_only_when_empty() {
         version: Arc::new(ObjectVersion::delete_marker()),
         keeps_versions: false,
     };
-    write(region, marker).await;
-    let not_empty = configure(region, Some("us"), BucketChange::Delete).await;
+    write(executor, marker).await;
+    let not_empty = configure(executor, Some("us"), BucketChange::Delete).await;
     assert!(
         matches!(not_empty, Err(RegionError::Conflict(_))),
         "{not_empty:?}"
     );
-    assert_eq!(region.buckets().len(), 1);
+    assert_eq!(namespaces.buckets().len(), 1);
 
     let id = null_version();
-    write(region, Operation::RemoveObjectVersion { id }).await;
-    configure(region, Some("us"), BucketChange::Delete).await.unwrap();
-    assert!(region.buckets().is_empty());
-    let missing = configure(region, Some("us"), BucketChange::Delete).await;
+    write(executor, Operation::RemoveObjectVersion { id }).await;
+    configure(executor, Some("us"), BucketChange::Delete)
+        .await
+        .unwrap();
+    assert!(namespaces.buckets().is_empty());
+    let missing = configure(executor, Some("us"), BucketChange::Delete).await;
     assert!(matches!(missing, Err(RegionError::NotFound(_))), "{missing:?}");
 }
 
@@ -89,7 +91,7 @@ async fn only_one_of_several_concurrent_tenants_gets_a_global_name() {
     let cluster = TestCluster::two_regions().start_with_bucket().await;
     let creating = cluster.nodes().iter().enumerate().map(async |(tenant, site)| {
         let change = NamespaceChange {
-            home_region: Some(Some(site.region().region())),
+            home_region: Some(Some(site.context().identity.region)),
             bucket: Some(Box::new(BucketChange::Create(Bucket::default()))),
             claims_global_name: true,
             ..NamespaceChange::default()
@@ -100,7 +102,7 @@ async fn only_one_of_several_concurrent_tenants_gets_a_global_name() {
             timeout: DEADLINE,
             ..Request::new(bucket, Action::Configure(change, None))
         };
-        site.region().execute_direct(&request).await
+        site.executor().execute_direct(&request).await
     });
     let results = futures_util::future::join_all(creating).await;
     let created = results.iter().filter(|result| result.is_ok());
@@ -147,7 +149,7 @@ async fn public_bucket_policy_allows_anonymous_access() {
     });
     let node = builder.start_isolated().await;
     let create = BucketChange::Create(Bucket::default());
-    configure(node.region(), Some("us"), create).await.unwrap();
+    configure(node.executor(), Some("us"), create).await.unwrap();
     let is_denied = |permission| {
         let query = ObjectQuery::Version {
             bucket: photos(),
@@ -180,7 +182,7 @@ async fn public_bucket_policy_allows_anonymous_access() {
             versioning: None,
             documents: [("policy".to_owned(), text.map(str::to_owned))].into(),
         };
-        configure(node.region(), Some("us"), change).await.unwrap();
+        configure(node.executor(), Some("us"), change).await.unwrap();
         assert_eq!(!is_denied(Permission::GetObject), is_public, "{text:?}");
         // Deleting an object starts with the same query but needs a different permission.
         assert!(is_denied(Permission::DeleteObject));

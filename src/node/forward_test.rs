@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use crate::coordinator::RegionRoute;
+use crate::coordinator::regions::RegionRoute;
 use crate::model::access::Principal;
 use crate::model::ids::{Key, PartitionId};
 use crate::model::record::{RecordId, RecordType};
@@ -36,12 +36,13 @@ async fn forwarding_skips_stopping_nodes() {
 
     let (route, read) = (RegionRoute::new(eu, "the home"), read());
     // Stop the nodes in the order in which they are tried.
+    let regions = &us.coordinator().regions;
     for connection in us.connections_to("eu") {
-        let response = us.region().execute_in(&route, &read, read.timeout).await.unwrap();
+        let response = regions.execute_in(&route, &read, read.timeout).await.unwrap();
         assert!(response.result.is_ok() && response.region == eu, "{response:?}");
         cluster.node(connection.peer().node.as_str()).stop_admitting();
     }
-    let error = us.region().execute_in(&route, &read, read.timeout).await;
+    let error = regions.execute_in(&route, &read, read.timeout).await;
     let error = error.unwrap_err().to_string();
     assert!(error.contains("eu, the home, cannot be reached"), "{error}");
     cluster.stop().await;

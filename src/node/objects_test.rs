@@ -74,7 +74,7 @@ async fn slow_downloads_do_not_block_new_reads() {
     let bytes = content("a", CHUNK_BYTES_MAX * 2);
     let version = version_of(&site.store_object("a", &bytes).await);
     let (bucket, key, mut slow) = (photos(), key("a"), Vec::new());
-    let admission = site.region().admit(0, None).unwrap();
+    let admission = site.coordinator().admitter.admit(0, None).unwrap();
     // Each download holds at least the chunk that its client is receiving.
     for _ in 0..READ_CHUNKS_MAX / 2 + READ_CHUNKS_MAX / 4 + 9 {
         let opening = site
@@ -109,7 +109,7 @@ async fn client_data_is_never_interpreted_as_manifest() {
 #[tokio::test(start_paused = true)]
 async fn interrupted_body_stores_no_object() {
     let site = start_node().await;
-    let admission = site.region().admit(0, None).unwrap();
+    let admission = site.coordinator().admitter.admit(0, None).unwrap();
     let body = stream::iter([Ok(content("a", CHUNK_BYTES_MAX)), Err("client disconnected")]);
     let (bucket, key) = (photos(), key("a"));
     let to = destination(&bucket, &key);
@@ -131,7 +131,7 @@ async fn parts_become_one_object() {
         parts.push(Arc::new(version_of(&site.store_object("a", &bytes).await)));
         whole.extend_from_slice(&bytes);
     }
-    let admission = site.region().admit(0, None).unwrap();
+    let admission = site.coordinator().admitter.admit(0, None).unwrap();
     let joined = site
         .objects
         .join(&destination(&photos(), &key("a")), &parts, &admission)

@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 use tokio::time::{sleep, timeout};
 
 use crate::api::test_client::{TestResponse, token};
-use crate::coordinator::Response;
+use crate::coordinator::response::Response;
 use crate::model::change::ConflictPolicy;
 use crate::model::consensus::REGION_GROUP;
 use crate::model::consensus::votes::LEASE_MS;

@@ -41,7 +41,7 @@ async fn early_collection_runs_on_every_node_and_spares_uploads_in_flight() {
     };
     let configured = cluster[3].execute(Consistency::LocalQuorum, Action::Configure(change, None));
     configured.await.unwrap();
-    let has_quota = |site: &ClusterNode| site.region().namespace(&photos()).quota.bytes.is_some();
+    let has_quota = |site: &ClusterNode| site.context().namespaces.get(&photos()).quota.bytes.is_some();
     until(async || cluster.nodes().iter().all(has_quota)).await;
     let is_small = |site: &ClusterNode| site.chunks().stored().usage().bytes < 4 * MIB as u64;
 
@@ -108,7 +108,8 @@ async fn chunks_stay_in_use_until_a_write_with_unknown_outcome_can_no_longer_com
     let deadline = context.clock.tick().plus(Duration::from_secs(10));
     context.chunks.sweeps.add_in_doubt([local, remote], deadline);
     let both = [local.chunk, remote.chunk];
-    let in_use = async || server.node.region().in_use_in_region(&both).await.unwrap();
+    let replicator = &server.node.coordinator().chunk_replicator;
+    let in_use = async || replicator.in_use_in_region(&both).await.unwrap();
 
     server.advance_peer_watermark(1);
     assert_eq!(in_use().await, both.into());

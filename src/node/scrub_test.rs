@@ -14,9 +14,9 @@ async fn read_errors_are_reported_and_disk_errors_count_as_corruption() {
     for (error, corrupt) in [(bad_sector, 4), (StoreError::TooManyViews { open: 16 }, 0)] {
         let node = TestCluster::single_node().start_isolated().await;
         node.disk.store.set_view_error(Some(error.clone()));
-        node.region().start_scrub(None).unwrap();
+        node.coordinator().replication_admin.start_scrub(None).unwrap();
         tokio::time::sleep(Duration::from_secs(10)).await;
-        let report = node.region().scrub();
+        let report = node.coordinator().replication_admin.scrub();
         assert_eq!(
             (report.unreadable.len(), report.corrupt.len()),
             (4, corrupt),
@@ -32,7 +32,7 @@ async fn read_errors_are_reported_and_disk_errors_count_as_corruption() {
         // The retry happens long before the next scheduled scrub.
         node.disk.store.set_view_error(None);
         tokio::time::sleep(Duration::from_secs(30)).await;
-        let report = node.region().scrub();
+        let report = node.coordinator().replication_admin.scrub();
         assert_eq!((report.unreadable.len(), report.corrupt.len()), (0, 0), "{error}");
     }
 }

@@ -44,7 +44,7 @@ async fn put(site: &ClusterNode, path: &str, body: &str) -> TestResponse {
 
 /// Waits until two regions have the same rows and have applied the same commits.
 async fn converge(one: &ClusterNode, other: &ClusterNode) {
-    let state = async |site: &ClusterNode| Some(site.region().digest().await.ok()?.partitions);
+    let state = async |site: &ClusterNode| Some(site.coordinator().inspector.digest().await.ok()?.partitions);
     until(async || state(one).await.is_some() && state(one).await == state(other).await).await;
 }
 
@@ -85,7 +85,7 @@ async fn conditional_writes_observe_writes_acknowledged_by_forwarding_region() {
     let cluster = lagging_regions().start_with_bucket().await;
     let (eu, us) = (cluster.nodes_of("eu"), cluster.node("us-1"));
     put(&eu[0], "/homed-in-eu", "").await;
-    until(async || us.region().buckets().len() == 2).await;
+    until(async || us.context().namespaces.buckets().len() == 2).await;
     let from_eu = (0..eu.len()).map(|node| (&eu[node], &eu[(node + 1) % eu.len()], "photos"));
     let rounds = from_eu.chain([(us, us, "homed-in-eu")]).enumerate();
     let rounds = rounds.map(async |(round, (writer, site, bucket))| {
@@ -456,9 +456,10 @@ async fn a_delete_wins_over_an_older_concurrent_put() {
         for listing in ["GET /photos", "GET /photos?versions"] {
             assert_eq!(texts(&call(site, listing).await, "Key"), ["rewritten"]);
         }
-        let region = site.region();
-        let admission = region.admit(0, None).unwrap();
-        let log = region
+        let coordinator = site.coordinator();
+        let admission = coordinator.admitter.admit(0, None).unwrap();
+        let log = coordinator
+            .inspector
             .conflicts(None, None, 100, &admission)
             .await
             .unwrap()
@@ -471,11 +472,9 @@ async fn a_delete_wins_over_an_older_concurrent_put() {
         assert_eq!(lost, ["batch", "by-id", "known", "unseen"]);
     }
     call(us, "DELETE /photos/rewritten").await.expect(204);
-    let (region, bucket) = (us.region(), photos());
-    let usage = region
-        .usage(&bucket, &region.admit(0, None).unwrap())
-        .await
-        .unwrap();
+    let admission = us.coordinator().admitter.admit(0, None).unwrap();
+    let subrequests = us.executor().subrequests(&admission);
+    let usage = subrequests.usage(&photos()).await.unwrap();
     assert!(
         !usage.has_data() && usage.footprint > 0,
         "only tombstones are charged"

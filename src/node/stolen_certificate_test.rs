@@ -8,7 +8,7 @@ use bytes::Bytes;
 use tokio::sync::mpsc;
 
 use crate::api::test_client::send;
-use crate::coordinator::Response;
+use crate::coordinator::response::Response;
 use crate::model::access::{AccessKeyId, Principal};
 use crate::model::change::{Commit, EncodedCommit};
 use crate::model::hlc::{Hlc, check_time};

@@ -7,7 +7,8 @@ use axum::body::Body;
 use axum::http::{HeaderMap, HeaderValue, Response, StatusCode, header};
 
 use crate::api::problem::Problem;
-use crate::api::{Api, responses};
+use crate::api::responses;
+use crate::api::state::HealthApi;
 
 /// Media type of the classic text format, which all scrapers support.
 const TEXT: &str = "text/plain; version=0.0.4; charset=utf-8";
@@ -15,9 +16,9 @@ const TEXT: &str = "text/plain; version=0.0.4; charset=utf-8";
 /// Media type of the OpenMetrics format, which scrapers select with the `Accept` header.
 const OPEN_METRICS: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
 
-pub(super) async fn get(api: &Api, headers: &HeaderMap) -> Result<Response<Body>, Problem> {
-    api.region.context().access.throttle_anonymous().await;
-    let text = api.region.metrics();
+pub(super) async fn get(api: &HealthApi, headers: &HeaderMap) -> Result<Response<Body>, Problem> {
+    api.access.throttle_anonymous().await;
+    let text = (api.render_metrics)();
     let (media_type, text) = if prefers_open_metrics(headers) {
         (OPEN_METRICS, text)
     } else {

@@ -14,7 +14,8 @@ use crate::api::endpoints::Handler::Probe;
 use crate::api::endpoints::Verb::Get;
 use crate::api::endpoints::{Content, Endpoint, Parameter, json};
 use crate::api::problem::Problem;
-use crate::api::{Api, responses};
+use crate::api::responses;
+use crate::api::state::HealthApi;
 
 const LEAVING: &[Parameter] = &[Parameter::Text(
     "leaving",
@@ -79,7 +80,7 @@ pub(super) const ENDPOINTS: &[Endpoint] = &[
     .responses(200, "The OpenAPI document", Content::Other("application/json")),
 ];
 
-async fn document(api: &Api) -> Result<Response<Body>, Problem> {
+async fn document(api: &HealthApi) -> Result<Response<Body>, Problem> {
     let json = HeaderValue::from_static("application/json");
     Ok(responses::raw(StatusCode::OK, json, api.document.clone()))
 }

@@ -11,7 +11,8 @@ use utoipa::ToSchema;
 
 use crate::api::http_request::HttpRequest;
 use crate::api::problem::Problem;
-use crate::api::{Api, redact, responses};
+use crate::api::state::HealthApi;
+use crate::api::{redact, responses};
 use crate::health::status::HealthView;
 
 /// Query parameter that makes a draining node return 404 instead of 503.
@@ -35,11 +36,11 @@ pub(super) async fn live() -> Result<Response<Body>, Problem> {
 
 /// Responds with the node's health. The status is 200 only if `passes` returns `true`.
 pub(super) async fn probe(
-    api: &Api,
+    api: &HealthApi,
     http: &HttpRequest<'_>,
     passes: fn(&HealthView) -> bool,
 ) -> Result<Response<Body>, Problem> {
-    let health = api.region.health();
+    let health = api.status.health();
     let mut param = http.target.split(['?', '&']);
     let status = if passes(&health) {
         StatusCode::OK

@@ -54,14 +54,12 @@ impl Call {
         access_request: &policy::AccessRequest<'_>,
         context: &RequestContext,
     ) -> Result<bool, S3Error> {
-        let (node, identity) = (self.api.region.context(), (caller.principal, Some(&caller.grant)));
-        let allowed = node
-            .authorizer
-            .evaluate(&self.policy_budget, identity, context, |requester| {
-                let is_within = |policy| requester.is_allowed_by_session_policy(access_request, policy);
-                node.authorizer.is_allowed(requester, access_request)
-                    && self.session_policy().is_none_or(is_within)
-            });
+        let authorizer = &self.api.security.authorizer;
+        let identity = (caller.principal, Some(&caller.grant));
+        let allowed = authorizer.evaluate(&self.policy_budget, identity, context, |requester| {
+            let is_within = |policy| requester.is_allowed_by_session_policy(access_request, policy);
+            authorizer.is_allowed(requester, access_request) && self.session_policy().is_none_or(is_within)
+        });
         allowed.map_err(from_region_error)
     }
 
@@ -71,7 +69,7 @@ impl Call {
         // a role already passed those checks, and repeating them would count the request twice.
         if caller.principal == Principal::Anonymous
             && caller.grant.namespaces.is_some()
-            && let Err(rejection) = access::admit_anonymous(&self.api, &self.head.headers)
+            && let Err(rejection) = access::admit_anonymous(&self.api.security, &self.head.headers)
             && rejection.code() == Code::Forbidden
         {
             return from_problem(&rejection);
@@ -120,12 +118,12 @@ impl Call {
         caller: &Caller,
         admission: &Admission,
     ) -> Result<RequestContext, S3Error> {
-        let node = self.api.region.context();
+        let namespaces = &self.api.namespaces;
         let mut context = attempt.context(&self.head);
         let access_request =
             policy::AccessRequest::for_namespace(attempt.permission(), attempt.bucket, attempt.key);
         let is_allowed = |context: &RequestContext| self.allows(caller, &access_request, context);
-        let bucket_policy = node.namespaces.policy(attempt.bucket);
+        let bucket_policy = namespaces.policy(attempt.bucket);
         let mut policies = bucket_policy
             .iter()
             .chain(&caller.grant.policies)
@@ -136,7 +134,7 @@ impl Call {
         {
             set_upload_values(&mut context, &upload);
         }
-        let has_acls = node.namespaces.read(attempt.bucket, |config| {
+        let has_acls = namespaces.read(attempt.bucket, |config| {
             let bucket = config.bucket.as_ref();
             bucket.is_some_and(|bucket| bucket.acls_enabled())
         });
@@ -219,10 +217,8 @@ impl Call {
         caller: &Caller,
         admission: &Admission,
     ) -> S3Error {
-        let node = self.api.region.context();
-        let exists = node
-            .namespaces
-            .read(attempt.bucket, |config| config.bucket.is_some());
+        let namespaces = &self.api.namespaces;
+        let exists = namespaces.read(attempt.bucket, |config| config.bucket.is_some());
         if self.api.settings.s3_global_names && !exists && attempt.operation != "CreateBucket" {
             return no_such_bucket();
         }
@@ -337,8 +333,7 @@ impl Call {
         *principal = Principal::Key(id);
         let counted = self
             .api
-            .region
-            .context()
+            .security
             .rate_limiter
             .count_request(holder.limit, &holder.usage);
         counted.map_err(|rejection| from_problem(&access::too_many_requests(rejection)))?;
@@ -352,16 +347,16 @@ impl Call {
     /// Admits an unsigned request. If anonymous clients have no role, or the request is cross-site
     /// or proxied, the caller gets only the access that buckets grant publicly.
     fn admit_anonymous(&self) -> Result<Caller, S3Error> {
-        match access::admit_anonymous(&self.api, &self.head.headers) {
+        match access::admit_anonymous(&self.api.security, &self.head.headers) {
             Ok(caller) => return Ok(caller),
             Err(rejection) if rejection.code() == Code::TooManyRequests => {
                 return Err(from_problem(&rejection));
             }
             Err(_) => {}
         }
-        let context = self.api.region.context();
-        let access_state = &context.access;
-        let counted = context
+        let security = &self.api.security;
+        let access_state = &security.access;
+        let counted = security
             .rate_limiter
             .count_request(access_state.rules.anonymous_limit, &access_state.anonymous_usage);
         counted.map_err(|rejection| from_problem(&access::too_many_requests(rejection)))?;
@@ -401,7 +396,7 @@ impl Call {
             Some(admission) => admission,
             None => self
                 .api
-                .region
+                .admitter
                 .admit(0, caller.usage.as_ref())
                 .map_err(from_region_error)?,
         };
@@ -499,7 +494,7 @@ impl S3Access for Access {
                 .iter()
                 .map(|(name, value)| (name.as_str(), value.as_str()));
             let parameters: Vec<_> = parameters.collect();
-            audit_result = audited.begin(&call.api, &parameters).await;
+            audit_result = audited.begin(&call.api.security, &parameters).await;
         }
         call.trail.lock().audited = audited;
         audit_result.map_err(|problem| from_problem(&problem))?;

@@ -55,8 +55,8 @@ impl Call {
         };
         let from = (&self.head.headers, self.address());
         match is_denied || operation == "PutObjectAcl" {
-            true => AuditedRequest::security_event(&self.api, from, principal, needed, describe),
-            false => AuditedRequest::new(&self.api, from, principal, needed, describe),
+            true => AuditedRequest::security_event(&self.api.security, from, principal, needed, describe),
+            false => AuditedRequest::new(&self.api.security, from, principal, needed, describe),
         }
     }
 
@@ -71,7 +71,7 @@ impl Call {
         if let Some(audited) = &self.trail.lock().audited {
             let version = version.map(|id| ("versionId".to_owned(), id.to_owned()));
             let step = (action, resource([bucket, key]));
-            audited.log_step(&self.api, step, version.into_iter().collect(), status);
+            audited.log_step(&self.api.security, step, version.into_iter().collect(), status);
         }
     }
 
@@ -100,7 +100,7 @@ impl Call {
         });
         if let Some(mut audited) = audited {
             audited.set_error(code);
-            Box::pin(audited.end(&self.api, status, None)).await;
+            Box::pin(audited.end(&self.api.security, status, None)).await;
         }
     }
 
@@ -125,9 +125,9 @@ impl Call {
         };
         let (from, needed) = ((&self.head.headers, self.address()), (Role::Reader, false));
         let mut audited =
-            AuditedRequest::security_event(&self.api, from, Principal::Anonymous, needed, describe)?;
+            AuditedRequest::security_event(&self.api.security, from, Principal::Anonymous, needed, describe)?;
         if let Some(id) = claimed_key {
-            audited.set_claimed_key(&self.api, &id);
+            audited.set_claimed_key(&self.api.security, &id);
         }
         Some(audited)
     }
@@ -154,12 +154,12 @@ impl Drop for Call {
     fn drop(&mut self) {
         let trail = std::mem::take(self.trail.get_mut());
         if let Some(audited) = trail.audited {
-            audited.disconnected(&self.api);
+            audited.disconnected(&self.api.security);
         } else if trail.claimed_key.is_some()
             && trail.identified.is_none()
             && let Some(audited) = self.unauthenticated(trail.claimed_key)
         {
-            audited.disconnected(&self.api);
+            audited.disconnected(&self.api.security);
         }
     }
 }

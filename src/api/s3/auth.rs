@@ -15,10 +15,10 @@ use crate::api::access;
 use crate::api::s3::call::Call;
 use crate::api::s3::headers::header_text;
 use crate::api::s3::{errors, guard};
+use crate::api::state::Security;
 use crate::auth::temporary::{self, Parent, TemporaryKey, TokenError};
 use crate::auth::{ANONYMOUS_ID, ANONYMOUS_SECRET};
 use crate::catalog::access::KeyHolder;
-use crate::context::NodeContext;
 use crate::model::access::AccessKeyId;
 use crate::ports::clock::Clock as _;
 
@@ -58,9 +58,9 @@ impl S3Auth for SecretProvider {
             let detail = "temporary credentials require a session token: send it in x-amz-security-token";
             return Err(errors::error(S3ErrorCode::InvalidToken, detail));
         }
-        let context = self.0.api.region.context();
+        let security = &self.0.api.security;
         let unknown = |detail: &str| errors::error(S3ErrorCode::InvalidAccessKeyId, detail);
-        if context.access.rules.auth_key.is_none() {
+        if security.access.rules.auth_key.is_none() {
             // Without `auth.key` the node cannot verify access keys, so they grant no access.
             return match access_key == ANONYMOUS_ID {
                 true => Ok(SecretKey::from(ANONYMOUS_SECRET)),
@@ -79,10 +79,10 @@ impl S3Auth for SecretProvider {
         };
         let id = AccessKeyId::parse(access_key).ok_or_else(unknown_key)?;
         let lookup = || {
-            let now = context.clock.now();
-            context.access.signer(id, now, |secret| SecretKey::from(secret))
+            let now = security.clock.now();
+            security.access.signer(id, now, |secret| SecretKey::from(secret))
         };
-        let (holder, mut secrets) = find(context, id, lookup).await?.ok_or_else(unknown_key)?;
+        let (holder, mut secrets) = find(security, id, lookup).await?.ok_or_else(unknown_key)?;
         let mut signer = self.0.signer.lock();
         // A secret may have expired since the last attempt, but at least one remains.
         let attempt = signer.attempt.min(secrets.len() - 1);
@@ -94,11 +94,11 @@ impl S3Auth for SecretProvider {
 
 /// Finds an access key with `lookup`, waiting briefly in case the key is still being replicated.
 async fn find<T>(
-    context: &NodeContext,
+    security: &Security,
     id: AccessKeyId,
     lookup: impl Fn() -> Option<T>,
 ) -> S3Result<Option<T>> {
-    if !context.authorizer.can_validate_keys() {
+    if !security.authorizer.can_validate_keys() {
         return Err(errors::error(
             S3ErrorCode::ServiceUnavailable,
             "this node cannot verify the access key because it is still syncing from other \
@@ -106,7 +106,7 @@ async fn find<T>(
         ));
     }
     Ok(match lookup() {
-        None => access::wait_for_key(context, id, lookup).await,
+        None => access::wait_for_key(security, id, lookup).await,
         found => found,
     })
 }
@@ -126,9 +126,9 @@ fn token(call: &Call) -> Option<Cow<'_, str>> {
 /// Returns the signing secret of temporary credentials. Fails if the credentials were issued with
 /// an access key secret that is no longer valid.
 async fn temporary_secret(call: &Call, id: &str, token: &str) -> S3Result<SecretKey> {
-    let context = call.api.region.context();
-    let auth_key = context.access.rules.auth_key.as_deref();
-    let (key, secret) = TemporaryKey::read(auth_key, (id, token), context.clock.now()).map_err(|err| {
+    let security = &call.api.security;
+    let auth_key = security.access.rules.auth_key.as_deref();
+    let (key, secret) = TemporaryKey::read(auth_key, (id, token), security.clock.now()).map_err(|err| {
         let code = match err {
             TokenError::Expired => S3ErrorCode::ExpiredToken,
             TokenError::Unknown | TokenError::TooLong => S3ErrorCode::InvalidToken,
@@ -138,10 +138,12 @@ async fn temporary_secret(call: &Call, id: &str, token: &str) -> S3Result<Secret
     if let Some(parent) = key.parent {
         let lookup = || {
             let is_parent = |secret: &str| Parent::new(parent.id, secret) == parent;
-            let (holder, secrets) = context.access.signer(parent.id, context.clock.now(), is_parent)?;
+            let (holder, secrets) = security
+                .access
+                .signer(parent.id, security.clock.now(), is_parent)?;
             secrets.contains(&true).then_some(holder)
         };
-        let holder = find(context, parent.id, lookup).await?.ok_or_else(|| {
+        let holder = find(security, parent.id, lookup).await?.ok_or_else(|| {
             let detail = "the parent key of these temporary credentials was revoked or rotated, or has \
                  not been replicated to this node yet: get new credentials with AssumeRole";
             errors::error(S3ErrorCode::InvalidToken, detail)

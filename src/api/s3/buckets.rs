@@ -129,7 +129,7 @@ pub(super) async fn create(
     call: &Call,
     input: CreateBucketInput,
 ) -> S3Result<S3Response<CreateBucketOutput>> {
-    let (region, caller) = (&call.api.region, &call.authorized().caller);
+    let (api, caller) = (&call.api, &call.authorized().caller);
     let name = Namespace::bucket(caller.grant.tenant, &input.bucket).map_err(|err| from_name_error(&err))?;
     if call.resolve_bucket(name.clone(), &input.bucket) != name {
         return Err(name_taken());
@@ -138,21 +138,19 @@ pub(super) async fn create(
     let requested = location
         .as_ref()
         .and_then(|location| location.parse::<RegionId>().ok());
-    let is_known = |requested: &RegionId| {
-        *requested == region.region() || region.context().peers.region(requested).is_some()
-    };
-    let home = requested.filter(is_known).unwrap_or(region.region());
+    let is_known = |requested: &RegionId| api.regions.contains(requested);
+    let home = requested.filter(is_known).unwrap_or(api.identity.region);
     let mut bucket = Bucket {
-        id: region.context().entropy.next_u64(),
+        id: api.entropy.next_u64(),
         changes: 0,
-        created: region.context().clock.now(),
+        created: api.clock.now(),
         versioning: Versioning::Off,
         owner: owner_of(caller.principal),
         documents: initial_documents(call, &name, location.as_deref())?,
     };
     acl::init_bucket(call, (&name, &mut bucket), input.object_ownership.as_ref())?;
     // Keep the namespace's home region if it already has one.
-    let home = region.namespace(&name).home_region.is_none().then_some(home);
+    let home = api.namespaces.get(&name).home_region.is_none().then_some(home);
     let created = call
         .change_bucket(&name, home, BucketChange::Create(bucket.clone()))
         .await;
@@ -229,7 +227,7 @@ pub(super) async fn list(call: &Call, input: ListBucketsInput) -> S3Result<S3Res
         .max_buckets
         .and_then(|max_buckets| usize::try_from(max_buckets).ok());
     let max_buckets = max_buckets.unwrap_or(limits::S3_BUCKETS_LISTED_MAX);
-    let buckets = call.api.region.buckets();
+    let buckets = call.api.namespaces.buckets();
     let to_entry = |requester: &policy::Requester<'_>, (namespace, bucket): &(Namespace, Arc<Bucket>)| {
         let name = caller.grant.name_of(namespace)?;
         // Cluster-wide keys also see tenant buckets, but S3 paths cannot address them.
@@ -246,15 +244,16 @@ pub(super) async fn list(call: &Call, input: ListBucketsInput) -> S3Result<S3Res
             bucket_region: bucket.documents.get(LOCATION).cloned(),
         })
     };
-    let (node, identity) = (call.api.region.context(), (caller.principal, Some(&caller.grant)));
-    let buckets = node
-        .authorizer
-        .evaluate(&call.policy_budget, identity, context, |requester| {
-            buckets
-                .iter()
-                .filter_map(|bucket| to_entry(requester, bucket))
-                .collect()
-        });
+    let (authorizer, identity) = (
+        &call.api.security.authorizer,
+        (caller.principal, Some(&caller.grant)),
+    );
+    let buckets = authorizer.evaluate(&call.policy_budget, identity, context, |requester| {
+        buckets
+            .iter()
+            .filter_map(|bucket| to_entry(requester, bucket))
+            .collect()
+    });
     let mut buckets: Vec<ListedBucket> = buckets.map_err(from_region_error)?;
     // A page that is exactly full is not truncated.
     let is_truncated = buckets.len() > max_buckets;

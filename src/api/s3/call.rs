@@ -13,7 +13,6 @@ use s3s::{S3Error, S3ErrorCode};
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::admission::Admission;
-use crate::api::Api;
 use crate::api::access::Caller;
 use crate::api::body::RequestBody;
 use crate::api::s3::audit::Trail;
@@ -24,6 +23,7 @@ use crate::api::s3::forms::FormFields;
 use crate::api::s3::guard;
 use crate::api::s3::headers::{header_text, join_repeated};
 use crate::api::s3::permissions::AccessAttempt;
+use crate::api::s3::state::S3Api;
 use crate::api::server::Encrypted;
 use crate::auth::temporary::TemporaryKey;
 use crate::catalog::authorizer::PolicyBudget;
@@ -59,7 +59,7 @@ pub(super) struct Authorized {
 
 /// An in-flight S3 request.
 pub(super) struct Call {
-    pub(super) api: Arc<Api>,
+    pub(super) api: Arc<S3Api>,
     /// The request line, headers and extensions.
     pub(super) head: Parts,
     pub(super) body: SharedBody,
@@ -129,12 +129,12 @@ impl OpenBucket {
 }
 
 impl Call {
-    pub(super) fn new(api: Arc<Api>, request: HttpRequest, trace: Option<TraceContext>) -> Self {
+    pub(super) fn new(api: Arc<S3Api>, request: HttpRequest, trace: Option<TraceContext>) -> Self {
         let (mut head, stream) = request.into_parts();
         guard::promote_query_headers(&mut head);
         join_repeated(&mut head.headers);
         let body = RequestBody::new(stream, api.settings.body_timeout);
-        let id = format!("{:016X}", api.region.context().entropy.next_u64());
+        let id = format!("{:016X}", api.entropy.next_u64());
         Self {
             api,
             head,
@@ -161,7 +161,7 @@ impl Call {
 
     /// Returns the node's current wall-clock time.
     pub(super) fn now(&self) -> WallTime {
-        self.api.region.context().clock.now()
+        self.api.clock.now()
     }
 
     /// Returns the absolute URL of the request, without its query.
@@ -187,7 +187,7 @@ impl Call {
     /// exist and bucket names are cluster-wide, returns another tenant's bucket with this name, if
     /// any.
     pub(super) fn resolve_bucket(&self, tenant_bucket: Namespace, name: &str) -> Namespace {
-        let namespaces = &self.api.region.context().namespaces;
+        let namespaces = &self.api.namespaces;
         if !self.api.settings.s3_global_names
             || namespaces.read(&tenant_bucket, |config| config.bucket.is_some())
         {
@@ -241,25 +241,20 @@ impl Call {
     /// # Errors
     /// 404 if the bucket does not exist.
     pub(super) async fn open(&self, name: Namespace, context: RequestContext) -> Result<OpenBucket, S3Error> {
-        let region = &self.api.region;
-        let lookup = || {
-            region
-                .context()
-                .namespaces
-                .read(&name, |config| config.bucket.clone())
-        };
+        let api = &self.api;
+        let lookup = || api.namespaces.read(&name, |config| config.bucket.clone());
         let mut settings = lookup();
         // Reads at `eventual` must work even if the region's other nodes are unreachable. All other
         // requests may depend on those nodes.
         let needs_other_nodes = || {
             !self.head.method.is_safe()
-                || region.namespace(&name).default_consistency != Consistency::Eventual.name()
+                || api.namespaces.get(&name).default_consistency != Consistency::Eventual.name()
         };
-        let may_be_stale = !region.context().groups.has_current_configurations() && needs_other_nodes();
+        let may_be_stale = !api.groups.has_current_configurations() && needs_other_nodes();
         if settings.is_none() || may_be_stale {
             // Another node in this region may have just created the bucket, or enabled versioning
             // before this node started.
-            let catching_up = region.catch_up_with_configuration(&name);
+            let catching_up = api.replicas.catch_up_with_configuration(&name);
             let caught_up = timeout(self.api.settings.write_timeout, catching_up).await;
             let timed_out =
                 |_| RegionError::unavailable("timed out fetching the bucket's configuration: try again");
@@ -300,8 +295,7 @@ impl Call {
         };
         // The key may have expired or been revoked while a large body was being received.
         self.api
-            .region
-            .context()
+            .security
             .authorizer
             .authorize(&request, &self.recheck_budget)?;
         // Boxed because this large future would be embedded in the future of every operation.
@@ -397,7 +391,7 @@ impl Call {
     ) -> Result<(Vec<Applied>, Versioning), S3Error> {
         self.authorize_conditions(bucket, key, &writes).await?;
         let deadline = Instant::now() + self.api.settings.write_timeout;
-        let namespaces = &self.api.region.context().namespaces;
+        let namespaces = &self.api.namespaces;
         let (result, versioning) = loop {
             let settings = namespaces.read(&bucket.name, |config| config.bucket.clone());
             let settings = settings.filter(|settings| settings.id == bucket.settings.id);

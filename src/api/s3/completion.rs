@@ -312,7 +312,7 @@ impl UploadFinalizer<'_> {
         bucket: &mut OpenBucket,
         key: &Key,
     ) -> Result<(), S3Error> {
-        let home = call.api.region.namespace(&bucket.name).home_region;
+        let home = call.api.namespaces.get(&bucket.name).home_region;
         let (written, upload) = &mut self.upload;
         if upload.etag != HOME_ONLY_ETAG && bucket.region != home {
             let unmarked = Precondition::Matches(vec![upload.etag.clone()]);

@@ -97,7 +97,7 @@ impl Call {
     /// Returns the request's bucket without checking access, because preflight requests carry no
     /// credentials. For a presigned URL, the access key determines the tenant.
     fn target_bucket(&self) -> Option<Arc<Bucket>> {
-        let namespaces = &self.api.region.context().namespaces;
+        let namespaces = &self.api.namespaces;
         let read = |name: &Namespace| namespaces.read(name, |known| known.bucket.clone());
         if let Some(name) = self
             .authorized
@@ -111,7 +111,7 @@ impl Call {
         let name = in_host.or_else(|| self.head.uri.path().split('/').nth(1))?;
         let key = guard::parameter(&self.head, "X-Amz-Credential");
         let key = key.and_then(|credential| AccessKeyId::parse(credential.split('/').next()?));
-        let known = key.and_then(|key| self.api.region.context().access.name_of(key));
+        let known = key.and_then(|key| self.api.security.access.name_of(key));
         let tenant_bucket = Namespace::new(known.and_then(|(_, tenant)| tenant), name).ok()?;
         read(&self.resolve_bucket(tenant_bucket, name))
     }
@@ -122,7 +122,7 @@ impl Call {
         if document.len() > THROTTLED_RULES_BYTES_MIN {
             match self.authorized.get() {
                 Some(authorized) => authorized.admission.throttle().await,
-                None => self.api.region.context().access.throttle_anonymous().await,
+                None => self.api.security.access.throttle_anonymous().await,
             }
         }
         xml::from_xml(document).ok()

@@ -116,13 +116,10 @@ pub(super) fn admit_file(call: &Call) -> S3Result<Admission> {
     let signer = call.signer.lock();
     let (principal, usage) = match &signer.holder {
         Some((id, holder)) => (Principal::Key(*id), &holder.usage),
-        None => (
-            Principal::Anonymous,
-            &call.api.region.context().access.anonymous_usage,
-        ),
+        None => (Principal::Anonymous, &call.api.security.access.anonymous_usage),
     };
     call.claim_connection(principal, Some(usage))?;
-    call.api.region.admit(0, Some(usage)).map_err(from_region_error)
+    call.api.admitter.admit(0, Some(usage)).map_err(from_region_error)
 }
 
 /// The fields of a form upload, normalized to match what s3s checks against the POST policy. Names

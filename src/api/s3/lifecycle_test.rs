@@ -241,9 +241,8 @@ async fn delete_marker_is_kept_while_older_versions_may_arrive() {
         ..NamespaceChange::default()
     };
     let request = Request::new("photos".parse().unwrap(), Action::Configure(change, None));
-    server.node.region().execute_direct(&request).await.unwrap();
+    server.node.executor().execute_direct(&request).await.unwrap();
     send_s3("DELETE /photos/k", String::new()).await.expect(204);
-    let objects = server.node.surface().0.objects.clone();
     let survives_lifecycle_pass = async || {
         let now = server.node.context().clock.now();
         objects.expire_all(rules, now).await;

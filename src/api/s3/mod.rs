@@ -46,6 +46,7 @@ mod permissions;
 mod policy;
 mod reading;
 mod rewriting;
+pub(crate) mod state;
 mod sts;
 mod tags;
 mod versions;
@@ -102,7 +103,8 @@ use s3s::service::S3ServiceBuilder;
 use tracing::Instrument as _;
 
 use crate::api::endpoints::Verb;
-use crate::api::{Api, ObservedRequest, RequestKind, dispatch, traces};
+use crate::api::s3::state::S3Api;
+use crate::api::{ObservedRequest, RequestKind, dispatch, traces};
 use crate::model::limits;
 use access::Access;
 use auth::SecretProvider;
@@ -132,9 +134,9 @@ static S3S_CONFIGS: LazyLock<[Arc<dyn S3ConfigProvider>; 2]> = LazyLock::new(|| 
 });
 
 /// Handles one S3 request.
-pub(super) async fn handle(api: Arc<Api>, request: Request) -> Result<Response<Body>, Infallible> {
+pub(super) async fn handle(api: Arc<S3Api>, request: Request) -> Result<Response<Body>, Infallible> {
     let started = Instant::now();
-    let trace = traces::start(&api, request.headers());
+    let trace = traces::start(&api.tracer, request.headers());
     let context = trace.as_ref().map(|trace| trace.context);
     let call = Arc::new(Call::new(api, request, context));
     let trace_id = context.map(|context| tracing::field::display(context.trace));
@@ -156,9 +158,9 @@ pub(super) async fn handle(api: Arc<Api>, request: Request) -> Result<Response<B
     }
     let kind = RequestKind::for_s3(Verb::from_method(&call.head.method));
     if let Some(trace) = &trace {
-        traces::end(&call.api, trace, kind, response.status());
+        traces::end(&call.api.tracer, trace, kind, response.status());
     }
-    call.api.settings.observer.observe(&ObservedRequest {
+    call.api.observer.observe(&ObservedRequest {
         kind,
         status: response.status(),
         duration: started.elapsed(),

@@ -58,9 +58,9 @@ pub(super) fn map_missing_upload(err: S3Error) -> S3Error {
 }
 
 fn new_id(call: &Call, bucket: &OpenBucket) -> String {
-    let context = call.api.region.context();
-    let (now, random) = (context.clock.now().as_millis(), context.entropy.next_u64());
-    upload_id(now, random, bucket.settings.id, context.identity.region)
+    let api = &call.api;
+    let (now, random) = (api.clock.now().as_millis(), api.entropy.next_u64());
+    upload_id(now, random, bucket.settings.id, api.identity.region)
 }
 
 /// Returns the row key of a part. Part number 0 addresses the head row, which holds the upload's
@@ -73,7 +73,7 @@ pub(super) fn row(id: &str, number: u32) -> Result<SubKey, S3Error> {
 /// upload. If that region has left the cluster, any region can serve the upload.
 pub(super) async fn upload_bucket(call: &Call, id: &str) -> Result<OpenBucket, S3Error> {
     Ok(OpenBucket {
-        region: call.api.region.upload_region(id),
+        region: call.api.regions.upload_region(id),
         ..call.bucket().await?
     })
 }

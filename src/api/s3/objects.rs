@@ -230,10 +230,10 @@ struct Deleted {
 /// Returns a session token that makes a request wait until version `id` has replicated from the
 /// region that wrote it. Returns `None` if the version cannot have come from another region.
 fn replication_barrier(call: &Call, id: &SubKey) -> Option<SessionToken> {
-    let (written, region) = (object::version_from_id(id)?, &call.api.region);
+    let (written, api) = (object::version_from_id(id)?, &call.api);
     let session: SessionToken = [(written.region, written.hlc)].into_iter().collect();
-    let is_remote = written.region != region.region() && region.cluster().1.contains(&written.region);
-    (is_remote && region.is_plausible(&session)).then_some(session)
+    let is_remote = written.region != api.identity.region && api.regions.contains(&written.region);
+    (is_remote && api.sessions.is_plausible(&session)).then_some(session)
 }
 
 async fn delete_one(

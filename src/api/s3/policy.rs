@@ -41,7 +41,7 @@ pub(super) async fn set_policy<T: Default>(call: &Call, policy: String) -> S3Res
 /// private.
 pub(super) async fn policy_status(call: &Call) -> S3Result<S3Response<GetBucketPolicyStatusOutput>> {
     let bucket = call.bucket().await?;
-    let policy = call.api.region.context().namespaces.policy(&bucket.name);
+    let policy = call.api.namespaces.policy(&bucket.name);
     let is_public = policy.is_some_and(|policy| policy.is_public()) || acl::bucket_acl(&bucket).is_public();
     Ok(S3Response::new(GetBucketPolicyStatusOutput {
         policy_status: Some(PolicyStatus {

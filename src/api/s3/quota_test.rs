@@ -458,7 +458,7 @@ async fn key_listings_and_large_bucket_documents_are_throttled() {
     lab.s3("PUT /photos?lifecycle=", &[], rules).await.expect(200);
     let node = &lab.node.server.node;
     let usage = node.context().access.usage(Principal::Key(id_of(&lab.key)));
-    let admission = node.region().admit(0, usage.as_ref()).unwrap();
+    let admission = node.coordinator().admitter.admit(0, usage.as_ref()).unwrap();
     // After one poll, this future holds the tenant's only permit.
     let mut blocker = Box::pin(admission.throttle());
     assert!(blocker.as_mut().now_or_never().is_none());

@@ -116,7 +116,7 @@ async fn policies_are_evaluated_against_the_affected_version() {
 
     // Simulate an anonymous request that was authorized before the object was tagged.
     let request = Request::builder().uri("/photos/k").body(Body::empty()).unwrap();
-    let call = Call::new(node.surface().0, request, None);
+    let call = Call::new(node.surface().0.s3.clone(), request, None);
     let empty_grant = Grant {
         namespaces: Some(BTreeSet::new()),
         ..Grant::for_role(Role::Reader)
@@ -127,7 +127,7 @@ async fn policies_are_evaluated_against_the_affected_version() {
             grant: empty_grant,
             usage: None,
         },
-        admission: call.api.region.admit(0, None).unwrap(),
+        admission: call.api.admitter.admit(0, None).unwrap(),
         bucket: Some("photos".parse().unwrap()),
         context: RequestContext {
             permission: Some(Permission::GetObject),

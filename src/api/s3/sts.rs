@@ -181,7 +181,7 @@ fn requested_key(call: &Call, parent: Option<Parent>, body: &[u8]) -> S3Result<T
              credentials"
         )));
     }
-    let now = call.api.region.context().clock.now();
+    let now = call.api.clock.now();
     Ok(TemporaryKey {
         parent,
         session,
@@ -221,7 +221,7 @@ fn policy(text: &str) -> S3Result<Policy> {
 async fn audit(call: &Call, principal: Principal, key: Option<&TemporaryKey>) -> S3Result<()> {
     let from = (&call.head.headers, call.head.extensions.get::<IpAddr>().copied());
     let mut audited =
-        AuditedRequest::security_event(&call.api, from, principal, (Role::Reader, false), || {
+        AuditedRequest::security_event(&call.api.security, from, principal, (Role::Reader, false), || {
             AuditedCall {
                 resource: key.map(|key| key.session.clone()).unwrap_or_default(),
                 ..call.audited_call("sts.AssumeRole".to_owned())
@@ -229,7 +229,9 @@ async fn audit(call: &Call, principal: Principal, key: Option<&TemporaryKey>) ->
         });
     if let (Some(audited), Some(key)) = (&mut audited, key) {
         let until = format_wall_time(key.until);
-        let result = audited.begin(&call.api, &[("until", until.as_str())]).await;
+        let result = audited
+            .begin(&call.api.security, &[("until", until.as_str())])
+            .await;
         result.map_err(|problem| from_problem(&problem))?;
     }
     call.trail.lock().audited = audited;
@@ -238,7 +240,7 @@ async fn audit(call: &Call, principal: Principal, key: Option<&TemporaryKey>) ->
 
 /// Issues the credentials and builds the response document. No value needs XML escaping.
 fn issue_credentials(call: &Call, key: &TemporaryKey) -> String {
-    let credentials = key.issue(call.api.region.context().access.rules.auth_key.as_deref());
+    let credentials = key.issue(call.api.security.access.rules.auth_key.as_deref());
     format!(
         "<AssumeRoleResponse xmlns=\"{XMLNS}\"><AssumeRoleResult><Credentials>\
          <AccessKeyId>{}</AccessKeyId><SecretAccessKey>{}</SecretAccessKey>\

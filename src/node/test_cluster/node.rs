@@ -158,7 +158,11 @@ impl ClusterNode {
     /// reconnected.
     pub(crate) async fn set_partitioned(&self, region: &str, is_partitioned: bool) {
         let peer = region.parse().unwrap();
-        self.region().set_paused(&peer, is_partitioned).await.unwrap();
+        self.coordinator()
+            .replication_admin
+            .set_paused(&peer, is_partitioned)
+            .await
+            .unwrap();
         until(async || self.connections_to(region).is_empty() == is_partitioned).await;
     }
 

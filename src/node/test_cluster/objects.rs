@@ -60,7 +60,7 @@ impl ClusterNode {
     pub(crate) async fn store_object(&self, name: &str, bytes: &Bytes) -> Stored {
         let pieces = bytes.chunks(300_000);
         let body = stream::iter(pieces.map(|piece| Ok::<_, Infallible>(bytes.slice_ref(piece))));
-        let (admission, mut seen) = (self.region().admit(0, None).unwrap(), Vec::new());
+        let (admission, mut seen) = (self.coordinator().admitter.admit(0, None).unwrap(), Vec::new());
         let observe = |part: &[u8]| seen.extend_from_slice(part);
         let (bucket, key) = (photos(), key(name));
         let to = destination(&bucket, &key);
@@ -82,7 +82,7 @@ impl ClusterNode {
             principal: Principal::Anonymous,
             ..Request::new(photos(), action)
         };
-        let admission = self.region().admit(0, None)?;
+        let admission = self.coordinator().admitter.admit(0, None)?;
         Box::pin(self.objects.execute(request, &admission)).await
     }
 
@@ -128,7 +128,7 @@ impl ClusterNode {
     ) -> Result<Vec<u8>, RegionError> {
         let range = range.start as u64..range.end as u64;
         let (bucket, key) = (photos(), key(name));
-        let admission = self.region().admit(0, None)?;
+        let admission = self.coordinator().admitter.admit(0, None)?;
         let opening = self.objects.open(&bucket, &key, version, range, &admission);
         let (mut reader, mut read) = (Box::pin(opening).await?, Vec::new());
         while let Some(bytes) = reader.next().await {
@@ -166,7 +166,7 @@ impl TestCluster {
             bucket: Some(Box::new(BucketChange::Create(Bucket::default()))),
             ..NamespaceChange::default()
         };
-        let has_bucket = |node: &ClusterNode| !node.region().buckets().is_empty();
+        let has_bucket = |node: &ClusterNode| !node.context().namespaces.buckets().is_empty();
         until(async || {
             if !has_bucket(&self[0]) {
                 // The regions may not be connected yet.

@@ -6,7 +6,8 @@ use serde::Serialize;
 use utoipa::ToSchema;
 
 use crate::api::problem::Problem;
-use crate::api::{Api, errors, responses};
+use crate::api::state::ClusterApi;
+use crate::api::{errors, responses};
 
 /// The heads of all nodes' audit logs.
 #[derive(Debug, Serialize, ToSchema)]
@@ -16,7 +17,7 @@ pub(crate) struct AuditHeads {
     heads: Vec<String>,
 }
 
-pub(super) async fn heads(api: &Api) -> Result<Response<Body>, Problem> {
-    let heads = api.region.audit_heads().await.map_err(errors::problem)?;
+pub(super) async fn heads(api: &ClusterApi) -> Result<Response<Body>, Problem> {
+    let heads = api.audit_heads.list().await.map_err(errors::problem)?;
     Ok(responses::json(&AuditHeads { heads }))
 }

@@ -6,7 +6,8 @@ use serde::Serialize;
 use utoipa::ToSchema;
 
 use crate::api::problem::Problem;
-use crate::api::{Api, errors, responses};
+use crate::api::state::ClusterApi;
+use crate::api::{errors, responses};
 use crate::coordinator::configuration::ConfigurationView;
 use crate::ports::clock::format_time;
 
@@ -35,12 +36,14 @@ impl From<ConfigurationView> for Configuration {
     }
 }
 
-pub(super) async fn get(api: &Api) -> Result<Response<Body>, Problem> {
-    Ok(responses::json(&Configuration::from(api.region.configuration())))
+pub(super) async fn get(api: &ClusterApi) -> Result<Response<Body>, Problem> {
+    Ok(responses::json(&Configuration::from(
+        api.node_admin.configuration(),
+    )))
 }
 
-pub(super) async fn reload(api: &Api) -> Result<Response<Body>, Problem> {
-    let view = api.region.reload_configuration().map_err(errors::problem)?;
+pub(super) async fn reload(api: &ClusterApi) -> Result<Response<Body>, Problem> {
+    let view = api.node_admin.reload_configuration().map_err(errors::problem)?;
     Ok(responses::json_with_status(
         StatusCode::ACCEPTED,
         &Configuration::from(view),

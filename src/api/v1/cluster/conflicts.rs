@@ -9,7 +9,8 @@ use utoipa::ToSchema;
 
 use crate::api::http_request::HttpRequest;
 use crate::api::problem::Problem;
-use crate::api::{Api, errors, responses};
+use crate::api::state::ClusterApi;
+use crate::api::{errors, responses};
 use crate::model::access::Grant;
 use crate::model::ids::Namespace;
 use crate::model::limits;
@@ -69,7 +70,7 @@ impl Conflict {
     }
 }
 
-pub(super) async fn get(api: &Api, http: &HttpRequest<'_>) -> Result<Response<Body>, Problem> {
+pub(super) async fn get(api: &ClusterApi, http: &HttpRequest<'_>) -> Result<Response<Body>, Problem> {
     let query = http.query;
     let param = |name| query.text(name).filter(|text| !text.is_empty());
     let admin = &http.caller.grant;
@@ -83,9 +84,11 @@ pub(super) async fn get(api: &Api, http: &HttpRequest<'_>) -> Result<Response<Bo
     let namespace =
         namespace.map_err(|error| Problem::invalid(format!("invalid query parameter: {error}")))?;
     let limit = query.limit(limits::CONFLICTS_DEFAULT, limits::CONFLICTS_MAX)?;
-    let admission = api.region.admit(0, http.caller.usage.as_ref());
+    let admission = api.admitter.admit(0, http.caller.usage.as_ref());
     let admission = admission.map_err(errors::problem)?;
-    let reading = api.region.conflicts(namespace, param("after"), limit, &admission);
+    let reading = api
+        .inspector
+        .conflicts(namespace, param("after"), limit, &admission);
     let page = reading.await.map_err(errors::problem)?;
     let conflicts = page.conflicts.into_iter();
     let response = responses::json(&Conflicts {

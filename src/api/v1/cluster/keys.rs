@@ -14,16 +14,17 @@ use crate::api::headers::{self, ATOLL_SESSION};
 use crate::api::http_request::HttpRequest;
 use crate::api::problem::Problem;
 use crate::api::query::Query;
+use crate::api::state::ClusterApi;
 use crate::api::v1::data;
-use crate::api::{Api, errors, path, responses};
-use crate::coordinator::{AccessKeyView, ChangedAccessKey};
+use crate::api::{errors, path, responses};
+use crate::coordinator::access_keys::{AccessKeyView, ChangedAccessKey};
 use crate::model::access::{AccessKeyId, Grant, Role};
 use crate::model::hlc::WallTime;
 use crate::model::ids::{Namespace, Tenant};
 use crate::model::limits;
 use crate::model::policy::Policy;
 use crate::model::rate_limit::RateLimit;
-use crate::ports::clock::format_wall_time;
+use crate::ports::clock::{Clock as _, format_wall_time};
 
 /// The access keys of a cluster.
 #[derive(Debug, Serialize, ToSchema)]
@@ -148,32 +149,32 @@ pub(crate) struct ChangedKey {
     secret: Option<String>,
 }
 
-fn changed_key_response(api: &Api, status: StatusCode, key: ChangedAccessKey) -> Response<Body> {
+fn changed_key_response(api: &ClusterApi, status: StatusCode, key: ChangedAccessKey) -> Response<Body> {
     let changed = ChangedKey {
         id: key.id.to_string(),
         revision: key.revision,
         secret: key.secret,
     };
     let mut response = responses::json_with_status(status, &changed);
-    let session = data::token_header(api, &key.session);
+    let session = data::token_header(&api.sessions, &key.session);
     response.headers_mut().insert(&ATOLL_SESSION, session);
     // Make the key ID available to the audit log.
     response.extensions_mut().insert(key.id);
     response
 }
 
-pub(super) async fn list(api: &Api, http: &HttpRequest<'_>) -> Result<Response<Body>, Problem> {
+pub(super) async fn list(api: &ClusterApi, http: &HttpRequest<'_>) -> Result<Response<Body>, Problem> {
     let admin = &http.caller.grant;
-    let sessions = headers::sessions(api, http.headers)?;
+    let sessions = headers::sessions(&api.sessions, http.headers)?;
     // Operators are exempt from load shedding. Tenants go through admission control, since there
     // can be many tenants, each with megabytes of policies.
     let admission = admin
         .tenant
-        .map(|_| api.region.admit(0, http.caller.usage.as_ref()));
+        .map(|_| api.admitter.admit(0, http.caller.usage.as_ref()));
     let admission = admission.transpose().map_err(errors::problem)?;
-    let keys = api.region.access_keys(admin, &sessions, admission.as_ref()).await;
+    let keys = api.access_keys.list(admin, &sessions, admission.as_ref()).await;
     let keys = keys.into_iter();
-    let now = api.settings.clock.now();
+    let now = api.clock.now();
     let keys = keys.map(|key| describe_key(key, admin, now)).collect();
     let response = responses::json(&AccessKeys { keys });
     match &admission {
@@ -182,7 +183,7 @@ pub(super) async fn list(api: &Api, http: &HttpRequest<'_>) -> Result<Response<B
     }
 }
 
-pub(super) async fn create(api: &Api, http: &HttpRequest<'_>) -> Result<Response<Body>, Problem> {
+pub(super) async fn create(api: &ClusterApi, http: &HttpRequest<'_>) -> Result<Response<Body>, Problem> {
     let name = http.query.text("name").unwrap_or_default();
     let is_empty = name.trim().is_empty();
     // The limit is inclusive.
@@ -219,7 +220,7 @@ pub(super) async fn create(api: &Api, http: &HttpRequest<'_>) -> Result<Response
         Some(tenant) => Some(tenant.key_creation.lock().await),
         None => None,
     };
-    let created = api.region.create_access_key(admin, name.to_owned(), grant, limit);
+    let created = api.access_keys.create(admin, name.to_owned(), grant, limit);
     let created = created.await.map_err(errors::problem)?;
     Ok(changed_key_response(api, StatusCode::CREATED, created))
 }
@@ -281,16 +282,16 @@ fn parse_rate_limit(query: &Query) -> Result<Option<RateLimit>, Problem> {
     Ok(RateLimit::new(rate, burst))
 }
 
-pub(super) async fn limit(api: &Api, http: &HttpRequest<'_>) -> Result<Response<Body>, Problem> {
+pub(super) async fn limit(api: &ClusterApi, http: &HttpRequest<'_>) -> Result<Response<Body>, Problem> {
     let (admin, limit) = (&http.caller.grant, parse_rate_limit(http.query)?);
     let update = api
-        .region
-        .update_access_key(admin, id(http)?, |key| key.set_limit(limit, admin));
+        .access_keys
+        .update(admin, id(http)?, |key| key.set_limit(limit, admin));
     let updated = update.await.map_err(errors::problem)?;
     Ok(changed_key_response(api, StatusCode::OK, updated))
 }
 
-pub(super) async fn set_policy(api: &Api, http: &HttpRequest<'_>) -> Result<Response<Body>, Problem> {
+pub(super) async fn set_policy(api: &ClusterApi, http: &HttpRequest<'_>) -> Result<Response<Body>, Problem> {
     let policy = parse_policy(http.body)?.ok_or_else(|| {
         Problem::invalid(
             "the body has no \"policy\": provide a policy, or null to grant the key the full \
@@ -298,7 +299,7 @@ pub(super) async fn set_policy(api: &Api, http: &HttpRequest<'_>) -> Result<Resp
         )
     })?;
     let (admin, id) = (&http.caller.grant, id(http)?);
-    let update = api.region.update_access_key(admin, id, |key| {
+    let update = api.access_keys.update(admin, id, |key| {
         key.set_policy(policy);
         Ok(())
     });
@@ -306,7 +307,7 @@ pub(super) async fn set_policy(api: &Api, http: &HttpRequest<'_>) -> Result<Resp
     Ok(changed_key_response(api, StatusCode::OK, updated))
 }
 
-pub(super) async fn rotate(api: &Api, http: &HttpRequest<'_>) -> Result<Response<Body>, Problem> {
+pub(super) async fn rotate(api: &ClusterApi, http: &HttpRequest<'_>) -> Result<Response<Body>, Problem> {
     let id = id(http)?;
     let overlap = match http.query.text("overlap_seconds") {
         Some("0") => 0,
@@ -323,13 +324,13 @@ pub(super) async fn rotate(api: &Api, http: &HttpRequest<'_>) -> Result<Response
         )));
     }
     let (admin, overlap) = (&http.caller.grant, Duration::from_secs(overlap));
-    let rotated = api.region.rotate_access_key(admin, id, overlap);
+    let rotated = api.access_keys.rotate(admin, id, overlap);
     let rotated = rotated.await.map_err(errors::problem)?;
     Ok(changed_key_response(api, StatusCode::OK, rotated))
 }
 
-pub(super) async fn revoke(api: &Api, http: &HttpRequest<'_>) -> Result<Response<Body>, Problem> {
-    let revoked = api.region.revoke_access_key(&http.caller.grant, id(http)?);
+pub(super) async fn revoke(api: &ClusterApi, http: &HttpRequest<'_>) -> Result<Response<Body>, Problem> {
+    let revoked = api.access_keys.revoke(&http.caller.grant, id(http)?);
     let revoked = revoked.await.map_err(errors::problem)?;
     Ok(changed_key_response(api, StatusCode::OK, revoked))
 }

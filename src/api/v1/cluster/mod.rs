@@ -24,7 +24,8 @@ use crate::api::endpoints::Verb::{Get, Post};
 use crate::api::endpoints::{Content, Endpoint, Handler, Parameter, json};
 use crate::api::http_request::HttpRequest;
 use crate::api::problem::Problem;
-use crate::api::{Api, errors, path, responses};
+use crate::api::state::ClusterApi;
+use crate::api::{errors, path, responses};
 use crate::model::consensus::NodeChange;
 use crate::model::limits;
 
@@ -279,9 +280,13 @@ const BURST: Parameter = Number(
 );
 
 /// Pauses or resumes replication with the region named in the request path.
-async fn set_paused(api: &Api, http: &HttpRequest<'_>, is_paused: bool) -> Result<Response<Body>, Problem> {
+async fn set_paused(
+    api: &ClusterApi,
+    http: &HttpRequest<'_>,
+    is_paused: bool,
+) -> Result<Response<Body>, Problem> {
     let peer = path::region(http.params[0])?;
-    let paused = api.region.set_paused(&peer, is_paused).await;
+    let paused = api.replication_admin.set_paused(&peer, is_paused).await;
     paused.map_err(errors::problem)?;
     Ok(responses::no_content())
 }

@@ -7,7 +7,8 @@ use utoipa::ToSchema;
 
 use crate::api::http_request::HttpRequest;
 use crate::api::problem::Problem;
-use crate::api::{Api, errors, path, responses};
+use crate::api::state::ClusterApi;
+use crate::api::{errors, path, responses};
 use crate::model::consensus::NodeChange;
 use crate::region::nodes_view::{NodesView, RegionNodeView};
 
@@ -74,23 +75,23 @@ impl From<RegionNodeView> for RegionNode {
     }
 }
 
-pub(super) async fn list(api: &Api) -> Result<Response<Body>, Problem> {
-    Ok(responses::json(&Nodes::from(api.region.nodes().await)))
+pub(super) async fn list(api: &ClusterApi) -> Result<Response<Body>, Problem> {
+    Ok(responses::json(&Nodes::from(api.node_admin.nodes().await)))
 }
 
-pub(super) async fn remove(api: &Api, http: &HttpRequest<'_>) -> Result<Response<Body>, Problem> {
+pub(super) async fn remove(api: &ClusterApi, http: &HttpRequest<'_>) -> Result<Response<Body>, Problem> {
     let fewer_replicas = http.query.flag("fewer_replicas")?;
     change(api, http, NodeChange::Remove { fewer_replicas }).await
 }
 
 /// Adds, drains or removes the node named in the request path.
 pub(super) async fn change(
-    api: &Api,
+    api: &ClusterApi,
     http: &HttpRequest<'_>,
     change: NodeChange,
 ) -> Result<Response<Body>, Problem> {
     let node = path::node(http.params[0])?;
-    let changed = api.region.change_node(node, change).await;
+    let changed = api.node_admin.change_node(node, change).await;
     changed.map_err(errors::problem)?;
     Ok(responses::no_content())
 }

@@ -5,11 +5,12 @@
 
 use serde::de::DeserializeOwned;
 
+use crate::api::errors;
 use crate::api::http_request::HttpRequest;
 use crate::api::problem::Problem;
+use crate::api::state::ClusterApi;
 use crate::api::v1::data::data_headers::DataHeaders;
-use crate::api::{Api, errors};
-use crate::coordinator::RegionRoute;
+use crate::coordinator::regions::RegionRoute;
 use crate::model::ids::RegionId;
 use crate::wire::requests::PeerRequest;
 
@@ -19,7 +20,7 @@ use crate::wire::requests::PeerRequest;
 /// # Errors
 /// Returns 404 for an unknown region, 503 if the region is unreachable, and 504 on timeout.
 pub(super) async fn forward<T: DeserializeOwned>(
-    api: &Api,
+    api: &ClusterApi,
     http: &HttpRequest<'_>,
     request: &PeerRequest,
 ) -> Result<Option<(RegionId, T)>, Problem> {
@@ -29,19 +30,19 @@ pub(super) async fn forward<T: DeserializeOwned>(
     let region: RegionId = name
         .parse()
         .map_err(|error| Problem::invalid(format!("in the query: {error}")))?;
-    if region == api.region.region() {
+    if region == api.identity.region {
         return Ok(None);
     }
-    let (cluster, regions) = api.region.cluster();
-    if !regions.contains(&region) {
+    if !api.regions.contains(&region) {
+        let cluster = api.identity.cluster;
         return Err(Problem::not_found(format!(
             "region {region} does not exist in {cluster}: see the peers in /v1/cluster/status"
         )));
     }
-    let timeout = DataHeaders::parse(api, http)?.timeout;
+    let timeout = DataHeaders::parse(&api.sessions, http)?.timeout;
     let timeout = timeout.unwrap_or(api.settings.write_timeout);
     let route = RegionRoute::new(region, "the requested region")
         .with_advice("send the request directly to one of its nodes");
-    let response = api.region.call_region(&route, request, timeout).await;
+    let response = api.regions.call_region(&route, request, timeout).await;
     Ok(Some((region, response.map_err(errors::problem)?)))
 }

@@ -9,7 +9,8 @@ use utoipa::ToSchema;
 
 use crate::api::http_request::HttpRequest;
 use crate::api::problem::Problem;
-use crate::api::{Api, errors, path, responses};
+use crate::api::state::ClusterApi;
+use crate::api::{errors, path, responses};
 use crate::model::ids::PartitionId;
 use crate::model::repair::ScrubProgress;
 use crate::ports::clock::format_wall_time;
@@ -85,15 +86,15 @@ fn partitions_by_name(replicas: &BTreeMap<PartitionId, Vec<impl ToString>>) -> B
     partitions
 }
 
-fn scrub(api: &Api, progress: &ScrubProgress) -> Scrub {
+fn scrub(api: &ClusterApi, progress: &ScrubProgress) -> Scrub {
     let (corrupt, undecided) = (progress.corrupt.iter(), progress.undecided.iter());
-    let differing = api.region.context().partitions.differing_from_leaders();
+    let differing = api.partitions.differing_from_leaders();
     Scrub {
         differing_from_leader: differing.iter().map(|partition| partition.0).collect(),
         nodes_not_compared: partitions_by_name(&progress.nodes_not_compared),
         regions_not_compared: partitions_by_name(&progress.regions_not_compared),
-        region: api.region.region().to_string(),
-        node: api.region.status().node.to_string(),
+        region: api.identity.region.to_string(),
+        node: api.identity.node.to_string(),
         ended: progress.ended_at.map(format_wall_time),
         is_hurried: progress.is_expedited(),
         rows: progress.rows,
@@ -119,13 +120,16 @@ fn scrub(api: &Api, progress: &ScrubProgress) -> Scrub {
     }
 }
 
-pub(super) async fn get(api: &Api) -> Result<Response<Body>, Problem> {
-    Ok(responses::json(&scrub(api, &api.region.scrub())))
+pub(super) async fn get(api: &ClusterApi) -> Result<Response<Body>, Problem> {
+    Ok(responses::json(&scrub(api, &api.replication_admin.scrub())))
 }
 
-pub(super) async fn start(api: &Api, http: &HttpRequest<'_>) -> Result<Response<Body>, Problem> {
+pub(super) async fn start(api: &ClusterApi, http: &HttpRequest<'_>) -> Result<Response<Body>, Problem> {
     let trusted = http.query.text("trust").map(path::region).transpose()?;
-    let progress = api.region.start_scrub(trusted).map_err(errors::problem)?;
+    let progress = api
+        .replication_admin
+        .start_scrub(trusted)
+        .map_err(errors::problem)?;
     Ok(responses::json_with_status(
         StatusCode::ACCEPTED,
         &scrub(api, &progress),

@@ -7,8 +7,9 @@ use utoipa::ToSchema;
 
 use crate::api::http_request::HttpRequest;
 use crate::api::problem::Problem;
+use crate::api::responses;
+use crate::api::state::ClusterApi;
 use crate::api::v1::cluster::remote_region;
-use crate::api::{Api, responses};
 use crate::health::overview::{self, RegionNodeStatus};
 use crate::health::status::StatusView;
 use crate::ports::clock::format_time;
@@ -214,13 +215,13 @@ impl From<PeerView> for Peer {
 }
 
 /// Returns the status of this node, or of a node in the region selected by `?region=`.
-pub(super) async fn get(api: &Api, http: &HttpRequest<'_>) -> Result<Response<Body>, Problem> {
+pub(super) async fn get(api: &ClusterApi, http: &HttpRequest<'_>) -> Result<Response<Body>, Problem> {
     let (region, status) = match remote_region::forward(api, http, &PeerRequest::Status).await? {
         Some(remote) => remote,
-        None => (api.region.region(), api.region.status()),
+        None => (api.identity.region, api.inspector.status()),
     };
     Ok(responses::with_region(
-        api,
+        api.identity.region,
         region,
         responses::json(&Status::from(status)),
     ))

@@ -7,12 +7,14 @@ use std::time::Duration;
 
 use axum::http::HeaderName;
 
+use crate::api::errors;
 use crate::api::headers::{conflicting_values, display_name, elements, session, text};
 use crate::api::http_request::HttpRequest;
 use crate::api::problem::Problem;
+use crate::api::state::DataApi;
 use crate::api::v1::data::preconditions::ReadConditions;
 use crate::api::v1::data::{preconditions, siblings};
-use crate::api::{Api, errors};
+use crate::coordinator::sessions::Sessions;
 use crate::model::errors::RegionError;
 use crate::model::idempotency::IdempotencyKey;
 use crate::model::limits;
@@ -44,7 +46,7 @@ impl DataHeaders {
     ///
     /// # Errors
     /// 400 for an invalid header. The message describes the valid values.
-    pub(crate) fn parse(api: &Api, http: &HttpRequest<'_>) -> Result<Self, Problem> {
+    pub(crate) fn parse(sessions: &Sessions, http: &HttpRequest<'_>) -> Result<Self, Problem> {
         let mut parsed = Self::default();
         for (name, value) in http.headers {
             match name.as_str() {
@@ -62,7 +64,7 @@ impl DataHeaders {
                 }
                 other if other.starts_with("atoll-") => {
                     for raw in elements(name, value)? {
-                        parsed.parse_element(api, http, name, raw)?;
+                        parsed.parse_element(sessions, http, name, raw)?;
                     }
                 }
                 _ => {}
@@ -74,7 +76,7 @@ impl DataHeaders {
     /// Parses one element of an `Atoll-*` header.
     fn parse_element(
         &mut self,
-        api: &Api,
+        sessions: &Sessions,
         http: &HttpRequest<'_>,
         name: &HeaderName,
         raw: &str,
@@ -89,7 +91,7 @@ impl DataHeaders {
                 let staleness = milliseconds(name, raw, limits::STALENESS_MS_MAX)?;
                 set_once(&mut self.staleness_max, staleness, name)?;
             }
-            "atoll-session" => self.session.merge(&session(api, raw)?),
+            "atoll-session" => self.session.merge(&session(sessions, raw)?),
             "atoll-session-fallback" => {
                 one_of(name, raw, &["forward"])?;
                 self.may_forward = true;
@@ -122,11 +124,11 @@ impl DataHeaders {
     ///
     /// # Errors
     /// 503 `overloaded` with `Retry-After`. The request has no effect.
-    pub(crate) fn check_priority(&self, api: &Api) -> Result<(), Problem> {
+    pub(crate) fn check_priority(&self, api: &DataApi) -> Result<(), Problem> {
         if self.is_low_priority != Some(true) {
             return Ok(());
         }
-        let shedding = api.region.shed_low_priority();
+        let shedding = api.admitter.shed_low_priority();
         shedding.map_or(Ok(()), |shedding| {
             Err(errors::problem(RegionError::Shed(shedding)))
         })

@@ -51,7 +51,8 @@ use crate::api::body::RequestBody;
 use crate::api::endpoints::{Endpoint, Handler};
 use crate::api::http_request::HttpRequest;
 use crate::api::problem::Problem;
-use crate::api::{Api, errors, responses};
+use crate::api::state::DataApi;
+use crate::api::{errors, responses};
 use write_only::WriteOnly;
 
 pub(in crate::api) use operation_input::BuildOperation;
@@ -78,11 +79,11 @@ const CACHE_REVALIDATE: HeaderValue = HeaderValue::from_static("no-cache, no-tra
 /// Handles a data request. The request holds its admission control permit while it is received and
 /// executed, and while the response is sent.
 pub(crate) async fn handle(
-    api: &Api,
+    api: &DataApi,
     http: &HttpRequest<'_>,
     body: &mut RequestBody,
 ) -> Result<Response<Body>, Problem> {
-    let admission = api.region.admit(0, http.caller.usage.as_ref());
+    let admission = api.admitter.admit(0, http.caller.usage.as_ref());
     let admission = admission.map_err(errors::problem)?;
     let mut response = match http.endpoint.handler {
         Handler::Namespaces(_, handle) => {
@@ -97,7 +98,7 @@ pub(crate) async fn handle(
         _ => {
             let (mut request, conditions) = request::read(api, http, body, &admission).await?;
             let write_only = WriteOnly::restrict(api, http, &mut request)?;
-            let response = api.region.execute(&request, &admission).await;
+            let response = api.executor.execute(&request, &admission).await;
             if let Some(level) = response.level {
                 // Cannot fail, because the level is set only once per request.
                 let _ = http.level.set(level);

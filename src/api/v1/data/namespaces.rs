@@ -19,10 +19,11 @@ use crate::api::endpoints::{Endpoint, Handler, json};
 use crate::api::headers::{ATOLL_CONSISTENCY, ATOLL_SESSION};
 use crate::api::http_request::HttpRequest;
 use crate::api::problem::Problem;
+use crate::api::state::DataApi;
 use crate::api::v1::data::data_headers::DataHeaders;
 use crate::api::v1::data::idempotency::request_idempotency;
 use crate::api::v1::data::response::token_header;
-use crate::api::{Api, errors, responses};
+use crate::api::{errors, responses};
 use crate::catalog::authorizer::PolicyBudget;
 use crate::model::change::ConflictPolicy;
 use crate::model::errors::RegionError;
@@ -287,7 +288,7 @@ struct NamespaceUse {
     quota: QuotaUse,
 }
 
-async fn put(api: &Api, http: &HttpRequest<'_>) -> Result<Response<Body>, Problem> {
+async fn put(api: &DataApi, http: &HttpRequest<'_>) -> Result<Response<Body>, Problem> {
     let namespace = http.namespace()?.clone();
     let data_headers = parse_headers(api, http)?;
     let change: NamespaceSettingsChange = body::parse_object(http.body)?;
@@ -306,7 +307,7 @@ async fn put(api: &Api, http: &HttpRequest<'_>) -> Result<Response<Body>, Proble
     Ok(execute(api, http, &data_headers, &request).await)
 }
 
-async fn get(api: &Api, http: &HttpRequest<'_>) -> Result<Response<Body>, Problem> {
+async fn get(api: &DataApi, http: &HttpRequest<'_>) -> Result<Response<Body>, Problem> {
     let namespace = http.namespace()?.clone();
     let data_headers = parse_headers(api, http)?;
     let query = Query::Configuration(namespace.clone());
@@ -314,7 +315,7 @@ async fn get(api: &Api, http: &HttpRequest<'_>) -> Result<Response<Body>, Proble
     Ok(execute(api, http, &data_headers, &request).await)
 }
 
-async fn list(api: &Api, http: &HttpRequest<'_>) -> Result<Response<Body>, Problem> {
+async fn list(api: &DataApi, http: &HttpRequest<'_>) -> Result<Response<Body>, Problem> {
     let data_headers = parse_headers(api, http)?;
     let query = Query::Namespaces(None);
     let request = http.request(api, Namespace::system(), Action::Read(query))?;
@@ -323,15 +324,17 @@ async fn list(api: &Api, http: &HttpRequest<'_>) -> Result<Response<Body>, Probl
 
 /// Executes a namespace request and renders the response, which may come from another region.
 async fn execute(
-    api: &Api,
+    api: &DataApi,
     http: &HttpRequest<'_>,
     data_headers: &DataHeaders,
     request: &Request,
 ) -> Response<Body> {
-    let response = api.region.execute(request, &http.admission()).await;
+    let response = api.executor.execute(request, &http.admission()).await;
     let mut usage = None;
     if let Action::Read(Query::Configuration(namespace)) = &request.action {
-        let result = timeout(USAGE_TIMEOUT, api.region.usage(namespace, &http.admission())).await;
+        let admission = http.admission();
+        let gathering = api.executor.subrequests(&admission).usage(namespace);
+        let result = timeout(USAGE_TIMEOUT, gathering).await;
         usage = result.ok().and_then(Result::ok);
     }
     let rendered = response.result.and_then(|output| {
@@ -350,26 +353,26 @@ async fn execute(
         let level = data_headers.level.unwrap_or(Consistency::LocalQuorum);
         let headers = rendered.headers_mut();
         headers.insert(&ATOLL_CONSISTENCY, HeaderValue::from_static(level.name()));
-        headers.insert(&ATOLL_SESSION, token_header(api, &output.session));
+        headers.insert(&ATOLL_SESSION, token_header(&api.sessions, &output.session));
         Ok(rendered)
     });
     let rendered = rendered.unwrap_or_else(|error| errors::problem(error).into_response());
-    responses::with_region(api, response.region, rendered)
+    responses::with_region(api.identity.region, response.region, rendered)
 }
 
 /// Whether the caller's policy, if there is one, allows reading the settings of `namespace`.
-fn may_read(api: &Api, http: &HttpRequest<'_>, namespace: &Namespace) -> bool {
+fn may_read(api: &DataApi, http: &HttpRequest<'_>, namespace: &Namespace) -> bool {
     let read = || Action::Read(Query::Configuration(namespace.clone()));
     http.context.is_none() || http.request(api, namespace.clone(), read()).is_ok()
 }
 
 /// Lists the namespaces visible to the caller, with names relative to the caller's tenant.
 fn visible_namespaces(
-    api: &Api,
+    api: &DataApi,
     http: &HttpRequest<'_>,
     found: &NamespaceUsage,
 ) -> Result<NamespaceNames, RegionError> {
-    let (node, caller) = (api.region.context(), http.caller);
+    let caller = http.caller;
     let visible = found.iter();
     let visible =
         visible.filter(|(namespace, _)| !namespace.is_system() && caller.grant.name_of(namespace).is_some());
@@ -378,10 +381,10 @@ fn visible_namespaces(
         // A key with policies sees only the namespaces that it may read.
         Some(context) => {
             let identity = (caller.principal, Some(&caller.grant));
-            node.authorizer
+            api.authorizer
                 .evaluate(&PolicyBudget::default(), identity, context, |requester| {
                     let may_read = |namespace| {
-                        node.authorizer.is_allowed(
+                        api.authorizer.is_allowed(
                             requester,
                             &AccessRequest::for_namespace(Permission::GetNamespace, namespace, None),
                         )
@@ -395,13 +398,13 @@ fn visible_namespaces(
     };
     // Omit unconfigured namespaces that contain only tombstones.
     let found = found.into_iter().filter(|(namespace, usage)| {
-        usage.has_data() || usage.footprint == 0 || node.namespaces.is_configured(namespace)
+        usage.has_data() || usage.footprint == 0 || api.namespaces.is_configured(namespace)
     });
     let usage = found.filter_map(|(namespace, usage)| {
         let name = http.caller.grant.name_of(namespace)?;
         Some(NamespaceUse {
             namespace: name.to_owned(),
-            quota: QuotaUse::new(api.region.namespace(namespace).quota, Some(*usage)),
+            quota: QuotaUse::new(api.namespaces.get(namespace).quota, Some(*usage)),
         })
     });
     let usage: Vec<NamespaceUse> = usage.collect();
@@ -413,8 +416,8 @@ fn visible_namespaces(
     })
 }
 
-fn parse_headers(api: &Api, http: &HttpRequest<'_>) -> Result<DataHeaders, Problem> {
-    let data_headers = DataHeaders::parse(api, http)?;
+fn parse_headers(api: &DataApi, http: &HttpRequest<'_>) -> Result<DataHeaders, Problem> {
+    let data_headers = DataHeaders::parse(&api.sessions, http)?;
     data_headers.check_priority(api)?;
     Ok(data_headers)
 }

@@ -10,7 +10,7 @@ use tokio::time::Instant;
 
 use crate::api::errors;
 use crate::api::test_client::{REGIONS, TestServer, token};
-use crate::coordinator::Response;
+use crate::coordinator::response::Response;
 use crate::model::access::Principal;
 use crate::model::change::{ConflictPolicy, Content};
 use crate::model::hlc::Hlc;
@@ -255,16 +255,14 @@ const FIRST_HOME: &str = r#"{"home_region":"us-east"}"#;
 async fn forwarded_configuration_change_waits_for_replication() {
     let server = TestServer::start().await;
     server.advance_peer_watermark(1000);
-    let (api, other) = (server.node.surface().0, "eu-west".parse().unwrap());
+    let (sessions, other) = (&server.node.coordinator().sessions, "eu-west".parse().unwrap());
     let configure = Action::Configure(NamespaceChange::default(), None);
     let request = Request::new("shop".parse().unwrap(), configure);
     // Simulates the other region's response to a change with this timestamp.
     let wait_for = async |timestamp: u64| {
         let session = SessionToken::from_iter([(other, Hlc(timestamp))]);
         let deadline = Instant::now() + Duration::from_millis(30);
-        let waiting = api
-            .region
-            .wait_for_configuration(&request, other, &session, deadline);
+        let waiting = sessions.wait_for_configuration(&request, other, &session, deadline);
         waiting.await
     };
     assert_eq!(wait_for(1000).await, Ok(()));

@@ -5,17 +5,19 @@ use crate::admission::Admission;
 use crate::api::body::RequestBody;
 use crate::api::endpoints::Handler;
 use crate::api::http_request::HttpRequest;
+use crate::api::path;
 use crate::api::problem::Problem;
+use crate::api::state::DataApi;
 use crate::api::v1::data::data_headers::DataHeaders;
 use crate::api::v1::data::idempotency::request_idempotency;
 use crate::api::v1::data::operation_input::OperationInput;
 use crate::api::v1::data::preconditions::ReadConditions;
 use crate::api::v1::data::{batch, read_body};
-use crate::api::{Api, path};
 use crate::model::ids::Namespace;
 use crate::model::limits;
 use crate::model::record::{RecordId, RecordType, RowId};
 use crate::model::request::{Action, Query, Request, Transaction, WriteRequest};
+use crate::ports::clock::Clock as _;
 
 /// Parses an HTTP request that reads or writes records. Also returns the preconditions to evaluate
 /// against the result of a read.
@@ -24,7 +26,7 @@ use crate::model::request::{Action, Query, Request, Transaction, WriteRequest};
 /// Returns 400 if the request is invalid, or 413 if it does not fit in one commit. Returns 503 for
 /// a low-priority request that is shed while the region is not healthy.
 pub(super) async fn read(
-    api: &Api,
+    api: &DataApi,
     http: &HttpRequest<'_>,
     body: &mut RequestBody,
     admission: &Admission,
@@ -32,7 +34,7 @@ pub(super) async fn read(
     // Validate the path and headers first, so that errors are reported before the body is uploaded.
     let namespace = http.namespace()?;
     let target = target_row(http, namespace)?;
-    let mut data_headers = DataHeaders::parse(api, http)?;
+    let mut data_headers = DataHeaders::parse(&api.sessions, http)?;
     data_headers.check_priority(api)?;
     // Read the whole body before starting the request timeout or waiting on anything else.
     let body = read_body(http, body, admission).await?;
@@ -78,13 +80,13 @@ fn target_row(http: &HttpRequest<'_>, namespace: &Namespace) -> Result<Option<Ro
 
 /// Builds the transaction for a single write or a batch.
 fn transaction(
-    api: &Api,
+    api: &DataApi,
     http: &HttpRequest<'_>,
     namespace: &Namespace,
     target: Option<RowId>,
     data_headers: &mut DataHeaders,
 ) -> Result<Transaction, Problem> {
-    let now = api.settings.clock.now();
+    let now = api.clock.now();
     let idempotency = match &data_headers.idempotency_key {
         Some(key) => Some(request_idempotency(key, http, &data_headers.conditions)?),
         None => None,

@@ -13,12 +13,14 @@ use crate::api::headers::{
 };
 use crate::api::http_request::HttpRequest;
 use crate::api::problem::Problem;
+use crate::api::state::DataApi;
 use crate::api::v1::data::batch::{self, OperationEffect};
 use crate::api::v1::data::preconditions::{self, ReadConditions};
 use crate::api::v1::data::siblings;
 use crate::api::v1::data::write_only::WriteOnly;
-use crate::api::{Api, errors, responses};
+use crate::api::{errors, responses};
 use crate::coordinator;
+use crate::coordinator::sessions::Sessions;
 use crate::model::change::ConflictPolicy;
 use crate::model::hlc::WallTime;
 use crate::model::idempotency::WriteResult;
@@ -27,23 +29,24 @@ use crate::model::record::{RecordType, Version};
 use crate::model::request::{Action, Request, Transaction};
 use crate::model::results::{ListedKey, QueryResult};
 use crate::model::session::SessionToken;
+use crate::ports::clock::Clock as _;
 
 /// A function that renders the result of a read.
 pub(crate) type RenderRead = fn(&ReadContext<'_>, QueryResult) -> Result<Response<Body>, Problem>;
 
 /// Renders the coordinator's response, which may come from another node.
 pub(super) fn render(
-    api: &Api,
+    api: &DataApi,
     http: &HttpRequest<'_>,
     request: &Request,
     conditions: &ReadConditions,
     write_only: Option<WriteOnly>,
-    mut response: coordinator::Response,
+    mut response: coordinator::response::Response,
 ) -> Response<Body> {
     if let Some(write_only) = write_only {
         write_only.redact(&mut response);
     }
-    let coordinator::Response {
+    let coordinator::response::Response {
         region,
         leader,
         level,
@@ -65,7 +68,7 @@ pub(super) fn render(
             let status = response.status();
             let headers = response.headers_mut();
             if !write_only.is_some_and(WriteOnly::hides_session) {
-                headers.insert(&ATOLL_SESSION, token_header(api, &output.session));
+                headers.insert(&ATOLL_SESSION, token_header(&api.sessions, &output.session));
             }
             if let Some(ms) = output.staleness_ms {
                 headers.insert(&ATOLL_STALENESS_MS, HeaderValue::from(ms));
@@ -84,7 +87,7 @@ pub(super) fn render(
         let leader = leader.expect("a node's name has only letters, digits and hyphens");
         response.headers_mut().insert(&ATOLL_LEADER, leader);
     }
-    responses::with_region(api, region, response)
+    responses::with_region(api.identity.region, region, response)
 }
 
 fn render_result(
@@ -103,8 +106,8 @@ fn render_result(
 }
 
 /// Encodes a session token as a header value.
-pub(crate) fn token_header(api: &Api, token: &SessionToken) -> HeaderValue {
-    HeaderValue::try_from(api.region.encode_session(token)).expect("base64 is visible ASCII")
+pub(crate) fn token_header(sessions: &Sessions, token: &SessionToken) -> HeaderValue {
+    HeaderValue::try_from(sessions.encode_session(token)).expect("base64 is visible ASCII")
 }
 
 /// Renders the result of a write.
@@ -161,7 +164,7 @@ fn version_header(version: Version) -> HeaderValue {
 
 /// The request and preconditions needed to render the result of a read.
 pub(crate) struct ReadContext<'a> {
-    api: &'a Api,
+    api: &'a DataApi,
     request: &'a Request,
     conditions: &'a ReadConditions,
     /// The namespace's conflict policy.
@@ -171,7 +174,7 @@ pub(crate) struct ReadContext<'a> {
 impl ReadContext<'_> {
     /// Returns the current time, used to hide expired values.
     pub(crate) fn now(&self) -> WallTime {
-        self.api.settings.clock.now()
+        self.api.clock.now()
     }
 
     /// Adds a row's entity tag and version to its response, or returns 304 if `If-None-Match`

@@ -1,11 +1,12 @@
 //! Redacts responses for write-only callers. If a caller's policy allows writing a record but not
 //! reading it, the response must not reveal the stored value (decision 0056).
 
+use crate::api::errors;
 use crate::api::http_request::HttpRequest;
 use crate::api::problem::{Code, Problem};
-use crate::api::{Api, errors};
+use crate::api::state::DataApi;
 use crate::catalog::authorizer::PolicyBudget;
-use crate::coordinator::Response;
+use crate::coordinator::response::Response;
 use crate::model::access::Principal;
 use crate::model::errors::{Committed, RegionError};
 use crate::model::idempotency::Fingerprint;
@@ -33,7 +34,7 @@ impl WriteOnly {
     /// # Errors
     /// Returns 403 if the success of the write would reveal a stored value.
     pub(super) fn restrict(
-        api: &Api,
+        api: &DataApi,
         http: &HttpRequest<'_>,
         request: &mut Request,
     ) -> Result<Option<Self>, Problem> {
@@ -42,11 +43,9 @@ impl WriteOnly {
             return Ok(None);
         };
         let identity = (http.caller.principal, Some(&http.caller.grant));
-        let unreadable = api.region.context().authorizer.evaluate(
-            &PolicyBudget::default(),
-            identity,
-            context,
-            |requester| {
+        let unreadable = api
+            .authorizer
+            .evaluate(&PolicyBudget::default(), identity, context, |requester| {
                 let is_unreadable = |write: &&WriteRequest| {
                     let read = AccessRequest::for_namespace(
                         Permission::GetRecord,
@@ -60,8 +59,7 @@ impl WriteOnly {
                     .iter()
                     .filter(is_unreadable)
                     .collect::<Vec<_>>()
-            },
-        );
+            });
         let unreadable = unreadable.map_err(errors::problem)?;
         if unreadable.is_empty() {
             return Ok(None);

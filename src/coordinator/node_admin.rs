@@ -1,18 +1,32 @@
-//! Operator commands for listing and changing the region's nodes.
+//! Operator commands for the region's nodes and their configuration.
 
-use crate::coordinator::LocalRegion;
+use std::sync::Arc;
+
+use crate::coordinator::configuration::{Configuration, ConfigurationView};
 use crate::model::consensus::{ChangeNodeError, NodeChange};
 use crate::model::errors::RegionError;
 use crate::model::ids::NodeId;
+use crate::region::RaftHandles;
 use crate::region::nodes_view::{NodeState, NodesView, RegionNodeView};
+use crate::topology::identity::NodeIdentity;
+use crate::topology::local_replica::LocalReplica;
 
-impl LocalRegion {
+/// Lists and changes the region's members, and reloads this node's configuration.
+pub(crate) struct NodeAdmin {
+    pub(crate) identity: NodeIdentity,
+    pub(crate) local_replica: Arc<LocalReplica>,
+    /// `None` in a single-node region.
+    pub(crate) raft: Option<RaftHandles>,
+    pub(crate) configuration: Arc<dyn Configuration>,
+}
+
+impl NodeAdmin {
     /// Returns the region's nodes and their membership state, as reported by the partition leaders.
-    pub async fn nodes(&self) -> NodesView {
-        if let Some(groups) = &self.parts.groups {
-            return groups.nodes_view().await;
+    pub(crate) async fn nodes(&self) -> NodesView {
+        if let Some(raft) = &self.raft {
+            return raft.membership.nodes_view().await;
         }
-        let (identity, local_replica) = (&self.parts.context.identity, &self.parts.context.local_replica);
+        let (identity, local_replica) = (&self.identity, &self.local_replica);
         let partitions = identity.partitions.get();
         NodesView {
             region: identity.region,
@@ -32,17 +46,32 @@ impl LocalRegion {
     }
 
     /// Changes a node's membership state. Returns once the change is committed. Rebalancing
-    /// continues in the background, and [`LocalRegion::nodes`] reports its progress.
-    pub async fn change_node(&self, node: NodeId, change: NodeChange) -> Result<(), RegionError> {
-        let Some(groups) = &self.parts.groups else {
+    /// continues in the background, and [`Self::nodes`] reports its progress.
+    pub(crate) async fn change_node(&self, node: NodeId, change: NodeChange) -> Result<(), RegionError> {
+        let Some(raft) = &self.raft else {
             return Err(RegionError::Conflict(format!(
                 "region {} is a single-node region, so its membership cannot be changed: add \
                  nodes to it in regions.toml and restart its node",
-                self.parts.context.identity.region
+                self.identity.region
             )));
         };
-        let changed = groups.change_node(node, change).await;
+        let changed = raft.membership.change_node(node, change).await;
         changed.map_err(|error| to_region_error(&error))
+    }
+
+    /// Returns this node's running configuration.
+    pub(crate) fn configuration(&self) -> ConfigurationView {
+        self.configuration.view()
+    }
+
+    /// Reloads this node's configuration. See [`Configuration::reload`].
+    pub(crate) fn reload_configuration(&self) -> Result<ConfigurationView, RegionError> {
+        let members = match &self.raft {
+            Some(raft) => raft.router.region_nodes(),
+            None => vec![self.identity.node],
+        };
+        let members: Vec<String> = members.iter().map(ToString::to_string).collect();
+        self.configuration.reload(&members)
     }
 }
 

@@ -1,8 +1,4 @@
-//! Placement, storage and retrieval of object chunks across nodes, and the handler for chunk
-//! requests from peers.
-//!
-//! Nodes accept chunk writes only from their own region. Other regions fetch chunks by hash
-//! (decision 0034).
+//! Placement, storage and retrieval of object chunks across nodes (decision 0034).
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -15,24 +11,20 @@ use tokio::sync::mpsc;
 use tokio::time::sleep;
 
 use crate::admission::pools::Permit;
-use crate::coordinator::LocalRegion;
+use crate::coordinator::local_chunks::LocalChunks;
 use crate::model::chunk::Chunk;
 use crate::model::errors::RegionError;
 use crate::model::ids::{NodeId, PartitionId};
 use crate::model::limits;
-use crate::model::mutation::{self, Mutation};
 use crate::model::object::ChunkId;
-use crate::model::placement::SYSTEM_PARTITION;
-use crate::model::tick::Tick;
 use crate::peers::{CallError, query};
-use crate::ports::chunks::ChunkError;
-use crate::ports::clock::Clock as _;
 use crate::ports::link::Connection;
-use crate::region::peer_calls::FailedAttempts;
-use crate::storage::chunk_sweeps::InDoubt;
-use crate::telemetry::violations::Violation;
-use crate::topology::peer_node::PeerNode;
-use crate::wire::requests::{ChunkRequest, PeerRequest, decode_response, encode_response};
+use crate::region::{FailedAttempts, RaftHandles};
+use crate::storage::Database;
+use crate::topology::identity::NodeIdentity;
+use crate::topology::node_table::NodeTable;
+use crate::topology::peer_regions::PeerRegions;
+use crate::wire::requests::{ChunkRequest, PeerRequest, decode_response};
 
 const TIMEOUT: Duration = Duration::from_millis(limits::CHUNK_TIMEOUT_MS);
 /// Maximum number of nodes to try per remote region when fetching a chunk. The partition leader is
@@ -48,11 +40,6 @@ pub(crate) enum ChunkSource {
     Node(NodeId),
     /// A connection to a node in another region.
     Link(Arc<dyn Connection>),
-}
-
-/// Maps a failed chunk read or write to an unavailability error.
-fn unavailable(error: &ChunkError) -> RegionError {
-    RegionError::unavailable(error.to_string())
 }
 
 fn call_failed(error: CallError) -> RegionError {
@@ -87,12 +74,23 @@ async fn stored_by_majority(
     Err(last_error.unwrap_or_else(no_quorum))
 }
 
-impl LocalRegion {
+/// Stores chunks on a majority of a partition's nodes, and finds chunks on other nodes.
+pub(crate) struct ChunkReplicator {
+    pub(crate) identity: NodeIdentity,
+    pub(crate) database: Database,
+    pub(crate) peers: Arc<PeerRegions>,
+    pub(crate) nodes: Arc<NodeTable>,
+    /// `None` in a single-node region.
+    pub(crate) raft: Option<RaftHandles>,
+    pub(crate) local_chunks: Arc<LocalChunks>,
+}
+
+impl ChunkReplicator {
     /// Returns the nodes in this region that should store a partition's chunks.
     pub(crate) fn chunk_holders(&self, partition: PartitionId) -> Vec<NodeId> {
-        match &self.parts.groups {
-            Some(groups) => groups.planned_voters(partition),
-            None => vec![self.parts.context.identity.node],
+        match &self.raft {
+            Some(raft) => raft.router.planned_voters(partition),
+            None => vec![self.identity.node],
         }
     }
 
@@ -102,12 +100,12 @@ impl LocalRegion {
     /// have held the partition earlier. If `include_remote` is set, other regions follow, nearest
     /// first.
     pub(crate) fn chunk_sources(&self, partition: PartitionId, include_remote: bool) -> Vec<ChunkSource> {
-        let context = &self.parts.context;
-        let groups = self.parts.groups.as_ref();
-        let mut nodes = groups.map_or_else(Vec::new, |groups| {
-            groups.remaining_candidates(partition, &FailedAttempts::new())
+        let raft = self.raft.as_ref();
+        let mut nodes = raft.map_or_else(Vec::new, |raft| {
+            raft.router
+                .remaining_candidates(partition, &FailedAttempts::new())
         });
-        nodes.extend(context.nodes.ids());
+        nodes.extend(self.nodes.ids());
         let mut seen = BTreeSet::new();
         nodes.retain(|node| seen.insert(*node));
         let mut sources: Vec<ChunkSource> = nodes.into_iter().map(ChunkSource::Node).collect();
@@ -115,7 +113,7 @@ impl LocalRegion {
             return sources;
         }
         let mut regions = Vec::new();
-        for peer in context.peers.iter() {
+        for peer in self.peers.iter() {
             let links = peer.links().iter();
             let mut links: Vec<(bool, Arc<dyn Connection>)> = links
                 .filter_map(|link| Some((link.leads().contains(partition), link.outbound()?)))
@@ -134,9 +132,9 @@ impl LocalRegion {
     }
 
     fn connection_to(&self, source: &ChunkSource) -> Result<Arc<dyn Connection>, RegionError> {
-        match (source, &self.parts.groups) {
+        match (source, &self.raft) {
             (ChunkSource::Link(connection), _) => Ok(Arc::clone(connection)),
-            (ChunkSource::Node(node), Some(groups)) => groups.connection(*node).map_err(call_failed),
+            (ChunkSource::Node(node), Some(raft)) => raft.client.connection(*node).map_err(call_failed),
             (ChunkSource::Node(node), None) => Err(RegionError::unavailable(format!(
                 "{node} is not a node of this region"
             ))),
@@ -176,7 +174,7 @@ impl LocalRegion {
             let verified: Option<Vec<_>> = ids.into_iter().zip(chunks).map(verify).collect();
             verified.filter(|_| is_valid_count)
         };
-        let checked = self.parts.context.database.blocking.run(check).await;
+        let checked = self.database.blocking.run(check).await;
         let mismatch =
             || RegionError::unavailable("another node returned chunks that do not match the request");
         checked.ok().flatten().ok_or_else(mismatch)
@@ -188,21 +186,11 @@ impl LocalRegion {
         source: &ChunkSource,
         ids: &[ChunkId],
     ) -> Result<Vec<bool>, RegionError> {
-        let context = &self.parts.context;
-        if matches!(source, ChunkSource::Node(node) if *node == context.identity.node) {
-            return self.has_chunks(ids).await;
+        if matches!(source, ChunkSource::Node(node) if *node == self.identity.node) {
+            return self.local_chunks.has_chunks(ids).await;
         }
         let request = PeerRequest::Chunks(ChunkRequest::Has(ids.to_vec())).encode();
         self.send_chunk_request(source, request).await
-    }
-
-    /// Returns, for each chunk, whether this node has it. Also protects the chunks from removal by
-    /// any garbage collection sweep that is already running.
-    async fn has_chunks(&self, ids: &[ChunkId]) -> Result<Vec<bool>, RegionError> {
-        let context = &self.parts.context;
-        let stored = context.chunks.stored();
-        context.chunks.sweeps.protect(stored, ids);
-        stored.has(ids).await.map_err(|error| unavailable(&error))
     }
 
     /// Returns the chunks among `ids` that other nodes in this region still need, for example after
@@ -217,7 +205,7 @@ impl LocalRegion {
     /// it.
     pub(crate) async fn in_use_in_region(&self, ids: &[ChunkId]) -> Result<BTreeSet<ChunkId>, RegionError> {
         let mut in_use = self.claimed_by_others(ids, ChunkRequest::InUse).await;
-        in_use.extend(self.in_use_locally(ids.to_vec()).await?);
+        in_use.extend(self.local_chunks.in_use_locally(ids.to_vec()).await?);
         Ok(in_use)
     }
 
@@ -228,8 +216,8 @@ impl LocalRegion {
         ids: &[ChunkId],
         query: fn(Vec<ChunkId>) -> ChunkRequest,
     ) -> BTreeSet<ChunkId> {
-        let groups = self.parts.groups.as_ref();
-        let others = groups.map_or_else(Vec::new, |groups| groups.reachable_peers());
+        let raft = self.raft.as_ref();
+        let others = raft.map_or_else(Vec::new, |raft| raft.router.reachable_peers());
         let sources: Vec<ChunkSource> = others.into_iter().map(ChunkSource::Node).collect();
         let request = PeerRequest::Chunks(query(ids.to_vec())).encode();
         let queries = sources
@@ -239,44 +227,6 @@ impl LocalRegion {
         responses
             .flat_map(|claimed| claimed.unwrap_or_else(|_| ids.to_vec()))
             .collect()
-    }
-
-    async fn in_use_locally(&self, ids: Vec<ChunkId>) -> Result<Vec<ChunkId>, RegionError> {
-        let chunks = &self.parts.context.chunks;
-        // A write's chunks are protected first by a pin, and later by the in-doubt list or a row.
-        // Check in the same order, so that a chunk is not missed during the transition.
-        let (mut in_use, rest): (Vec<_>, Vec<_>) =
-            ids.into_iter().partition(|id| chunks.stored().is_pinned(id));
-        let in_doubt = self.chunks_in_doubt();
-        in_use.extend(rest.iter().filter(|id| in_doubt.contains(id)));
-        in_use.extend(
-            chunks
-                .referenced(rest)
-                .await
-                .map_err(|error| unavailable(&error))?,
-        );
-        Ok(in_use)
-    }
-
-    /// Returns the chunks of writes whose outcome is unknown and that may still commit. Also stops
-    /// tracking writes that can no longer commit.
-    pub(crate) fn chunks_in_doubt(&self) -> BTreeSet<ChunkId> {
-        let context = &self.parts.context;
-        context.chunks.sweeps.in_doubt(|write: &InDoubt, deadline: Tick| {
-            if context.peers.region(&write.region).is_none() {
-                return context.clock.tick() >= deadline;
-            }
-            // If this node does not hold the write's partition, use the replication progress of the
-            // system partition, which every node holds.
-            let partition = match context.groups.holds(write.partition) {
-                true => write.partition,
-                false => SYSTEM_PARTITION,
-            };
-            let received = context
-                .partitions
-                .read(partition, |view| view.coverage.as_of(write.region));
-            received.is_some_and(|received| received >= deadline)
-        })
     }
 
     /// Starts storing a chunk on `holders`.
@@ -289,22 +239,22 @@ impl LocalRegion {
         chunk: &Chunk,
         permit: Permit,
     ) -> impl Future<Output = Result<ChunkId, RegionError>> + Send + use<> {
-        let (local, permit) = (self.parts.context.identity.node, Arc::new(permit));
+        let (local, permit) = (self.identity.node, Arc::new(permit));
         let request = match holders {
             [only] if *only == local => Bytes::new(),
             _ => PeerRequest::Chunks(ChunkRequest::Put(chunk.id().scope(), chunk.bytes().clone())).encode(),
         };
         let (result_tx, stored) = mpsc::channel(holders.len().max(1));
         for node in holders.iter().copied() {
-            let (region, permit, result_tx) = (Arc::clone(self), Arc::clone(&permit), result_tx.clone());
+            let (this, permit, result_tx) = (Arc::clone(self), Arc::clone(&permit), result_tx.clone());
             let (chunk, request) = (chunk.clone(), request.clone());
             tokio::spawn(async move {
                 let putting = async {
                     if node == local {
-                        return region.store_uploaded_chunk(chunk).await;
+                        return this.local_chunks.store_uploaded_chunk(chunk).await;
                     }
                     let source = ChunkSource::Node(node);
-                    region.send_chunk_request::<ChunkId>(&source, request).await
+                    this.send_chunk_request::<ChunkId>(&source, request).await
                 };
                 let grace_period = async {
                     result_tx.closed().await;
@@ -328,112 +278,5 @@ impl LocalRegion {
                 Err(join_error) => Err(RegionError::unavailable(join_error.to_string())),
             }
         }
-    }
-
-    /// Stores an uploaded chunk on this node. Fails if the chunk's owner is far over its disk space
-    /// limit on this node.
-    async fn store_uploaded_chunk(&self, chunk: Chunk) -> Result<ChunkId, RegionError> {
-        let (context, owner) = (&self.parts.context, chunk.id().owner());
-        if let Some(budget) = context.quotas.chunk_budget(owner) {
-            let stored = context.chunks.stored().owner_bytes(owner);
-            if stored.map_err(|error| unavailable(&error))? > budget.reject_above {
-                context.chunks.sweeps.request(owner, false);
-                return Err(RegionError::no_room_for_upload());
-            }
-        }
-        self.store_local_chunk(chunk).await
-    }
-
-    /// Stores a chunk on this node. For a manifest, also schedules a fetch of any missing chunks
-    /// that it references.
-    pub(crate) async fn store_local_chunk(&self, chunk: Chunk) -> Result<ChunkId, RegionError> {
-        let context = Arc::clone(&self.parts.context);
-        let unsynced = mutation::is_on(Mutation::RespondBeforeChunkSync).then(|| chunk.id());
-        // Spawned to survive cancellation by the sender. Once a manifest is stored, its references
-        // must be indexed and the referenced chunks fetched.
-        let task = tokio::spawn(async move {
-            context
-                .chunks
-                .sweeps
-                .protect(context.chunks.stored(), &[chunk.id()]);
-            let (id, referenced) = context.chunks.put(chunk).await?;
-            if context.quotas.chunk_budget(id.owner()).is_some() {
-                context.chunks.sweeps.request(id.owner(), false);
-            }
-            context.chunks.new_references.push(referenced);
-            Ok::<_, ChunkError>(id)
-        });
-        if let Some(id) = unsynced {
-            return Ok(id);
-        }
-        match task.await {
-            Ok(result) => result.map_err(|error| unavailable(&error)),
-            Err(join_error) => Err(RegionError::unavailable(join_error.to_string())),
-        }
-    }
-
-    /// Reads a local chunk. Returns `None` if it is missing or unreadable. A corrupt chunk is
-    /// scheduled to be fetched again.
-    pub(crate) async fn read_local_chunk(&self, id: ChunkId) -> Option<Bytes> {
-        let context = &self.parts.context;
-        match context.chunks.stored().get(id).await {
-            Ok(chunk) => chunk,
-            Err(error) => {
-                tracing::error!(region = %context.identity.region, %error, "failed to read object chunk; falling back to other nodes");
-                if matches!(error, ChunkError::Corrupt { .. }) {
-                    context.chunks.backlog().corrupt += 1;
-                    context.chunks.new_references.push(vec![id]);
-                }
-                None
-            }
-        }
-    }
-
-    pub(super) async fn handle_chunk_request(&self, from: &PeerNode, request: ChunkRequest) -> Bytes {
-        match request {
-            ChunkRequest::Get(ids) => {
-                let response = self.serve_chunks(&ids).await;
-                response.unwrap_or_else(|error| encode_response(&Err::<(), _>(error)))
-            }
-            ChunkRequest::Has(ids) => encode_response(&self.has_chunks(&ids).await),
-            ChunkRequest::InUse(ids) => encode_response(&self.in_use_locally(ids).await),
-            ChunkRequest::Put(..) if from.region != self.region() => {
-                let reason = format!(
-                    "region {} is not allowed to store object chunks in another region: nothing \
-                     was changed",
-                    from.region
-                );
-                let breaches = &self.parts.context.violations;
-                breaches.record(Violation::Administration, from, &reason);
-                encode_response(&Err::<(), _>(RegionError::Invalid(reason)))
-            }
-            ChunkRequest::Put(scope, bytes) => {
-                encode_response(&self.store_uploaded_chunk(Chunk::new(scope, bytes)).await)
-            }
-            ChunkRequest::Missing(ids) => {
-                let missing = self.parts.context.chunks.missing(ids).await;
-                let missing = missing.map(|missing| missing.into_values().flatten().collect::<Vec<_>>());
-                encode_response(&missing.map_err(|error| unavailable(&error)))
-            }
-        }
-    }
-
-    /// Reads the requested chunks in order until their total size reaches the maximum chunk size,
-    /// and returns the encoded response.
-    async fn serve_chunks(&self, ids: &[ChunkId]) -> Result<Bytes, RegionError> {
-        // Serve chunks even if this node was removed from its region. They are still valid, and
-        // other nodes may be missing them.
-        let admission = self.parts.context.admissions.admit(0, None)?;
-        let (mut chunks, mut bytes) = (Vec::new(), 0);
-        for id in ids {
-            let chunk = self.read_local_chunk(*id).await;
-            bytes += chunk.as_ref().map_or(0, Bytes::len);
-            chunks.push(chunk);
-            // With `>=`, a full-size chunk ends the response.
-            if bytes >= limits::CHUNK_BYTES_MAX {
-                break;
-            }
-        }
-        admission.count_response(encode_response(&Ok::<_, RegionError>(chunks)))
     }
 }

@@ -1,0 +1,96 @@
+//! The settings and components that each API uses. A handler receives only the state of its API.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+
+use crate::auth::audit::AuditLog;
+use crate::catalog::access::AccessCatalog;
+use crate::catalog::authorizer::Authorizer;
+use crate::catalog::key_usage::RateLimiter;
+use crate::catalog::namespaces::NamespaceCatalog;
+use crate::coordinator::access_keys::AccessKeys;
+use crate::coordinator::admitter::Admitter;
+use crate::coordinator::audit_head::AuditHeads;
+use crate::coordinator::executor::Executor;
+use crate::coordinator::inspector::Inspector;
+use crate::coordinator::node_admin::NodeAdmin;
+use crate::coordinator::regions::Regions;
+use crate::coordinator::replication_admin::ReplicationAdmin;
+use crate::coordinator::sessions::Sessions;
+use crate::health::status::StatusReporter;
+use crate::ports::clock::ClusterClock;
+use crate::ports::entropy::Entropy;
+use crate::supervision::Registry;
+use crate::topology::identity::NodeIdentity;
+use crate::topology::partition_table::PartitionTable;
+
+/// Callback that renders the node's metrics. A callback is needed because the metrics registry
+/// belongs to the `node` layer.
+pub type RenderMetrics = Box<dyn Fn() -> String + Send + Sync>;
+
+#[derive(Debug)]
+pub(crate) struct ApiSettings {
+    /// Default time to wait for the outcome of a write.
+    pub(crate) write_timeout: Duration,
+    /// Timeout for receiving a request body.
+    pub(crate) body_timeout: Duration,
+    /// URL of this node's S3 endpoint. `None` if S3 is disabled.
+    pub(crate) s3_url: Option<String>,
+    /// Base domain for virtual-hosted-style S3 requests. `None` allows only path-style requests.
+    pub(crate) s3_domain: Option<String>,
+    /// Whether bucket names are unique across the cluster rather than per tenant.
+    pub(crate) s3_global_names: bool,
+    /// Whether new S3 buckets have ACLs enabled by default.
+    pub(crate) s3_acls: bool,
+}
+
+/// State for authentication, authorization and audit logging, which all protocols share.
+pub(crate) struct Security {
+    pub(crate) access: Arc<AccessCatalog>,
+    pub(crate) authorizer: Arc<Authorizer>,
+    pub(crate) rate_limiter: Arc<RateLimiter>,
+    /// `None` if auditing is disabled.
+    pub(crate) audit: Option<Arc<AuditLog>>,
+    pub(crate) clock: Arc<ClusterClock>,
+    pub(crate) entropy: Arc<dyn Entropy>,
+}
+
+/// State of the `/v1/data` handlers.
+pub(crate) struct DataApi {
+    pub(crate) identity: NodeIdentity,
+    pub(crate) settings: Arc<ApiSettings>,
+    pub(crate) clock: Arc<ClusterClock>,
+    pub(crate) namespaces: Arc<NamespaceCatalog>,
+    pub(crate) authorizer: Arc<Authorizer>,
+    pub(crate) admitter: Arc<Admitter>,
+    pub(crate) sessions: Arc<Sessions>,
+    pub(crate) executor: Arc<Executor>,
+}
+
+/// State of the `/v1/cluster` handlers.
+pub(crate) struct ClusterApi {
+    pub(crate) identity: NodeIdentity,
+    pub(crate) settings: Arc<ApiSettings>,
+    pub(crate) clock: Arc<ClusterClock>,
+    pub(crate) partitions: Arc<PartitionTable>,
+    pub(crate) workers: Registry,
+    pub(crate) admitter: Arc<Admitter>,
+    pub(crate) sessions: Arc<Sessions>,
+    pub(crate) regions: Arc<Regions>,
+    pub(crate) access_keys: Arc<AccessKeys>,
+    pub(crate) audit_heads: Arc<AuditHeads>,
+    pub(crate) inspector: Arc<Inspector>,
+    pub(crate) node_admin: Arc<NodeAdmin>,
+    pub(crate) replication_admin: Arc<ReplicationAdmin>,
+}
+
+/// State of the health probes and the metrics endpoint.
+pub(crate) struct HealthApi {
+    pub(crate) access: Arc<AccessCatalog>,
+    pub(crate) status: Arc<StatusReporter>,
+    pub(crate) render_metrics: RenderMetrics,
+    /// The OpenAPI document.
+    pub(crate) document: Bytes,
+}

@@ -1,0 +1,232 @@
+//! Home regions: the region that serves `strong` requests for a namespace, and a handover protocol
+//! that never allows two homes at once.
+//!
+//! Only the home changes a namespace's configuration, and only one region may assign the first home
+//! (`Decider`). A handover takes two configuration writes. The first names the new home, after
+//! which the old home starts no new operations. Once its in-flight operations have drained, the
+//! second records the version vectors that the new home must apply before it starts. After a crash
+//! in between, the old home resumes with the second write.
+//!
+//! A single-node region tracks its in-flight operations in [`Homes`]. A multi-node region drains
+//! them at the partition leaders, which handle every write (`region/writes.rs`).
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::time::timeout;
+
+use crate::catalog::homes::{DRAIN_POLL, Homes, NotHome};
+use crate::catalog::namespaces::{self, NamespaceCatalog};
+use crate::coordinator::admitter::Admitter;
+use crate::coordinator::execution::{Execute, Subrequests};
+use crate::coordinator::settings_store::{SettingsStore, setting_write, store_settings};
+use crate::coordinator::writer::Writer;
+use crate::model::decider::UNAVAILABLE_HINT;
+use crate::model::errors::RegionError;
+use crate::model::ids::{Namespace, PartitionId, RegionId};
+use crate::model::mutation::{self, Mutation};
+use crate::model::namespace::{NamespaceConfiguration, Takeover};
+use crate::model::partition_set::PartitionScope;
+use crate::model::vector::VersionVector;
+use crate::region::LeaderWrites;
+use crate::supervision::{Activity, Failure, Schedule, Spec, Supervisor, external};
+use crate::topology::group_table::GroupTable;
+use crate::topology::identity::NodeIdentity;
+use crate::topology::partition_table::PartitionTable;
+use crate::wire::namespace::StoredSetting;
+
+/// Interval between checks for unfinished handovers, such as those interrupted by a crash.
+const HANDOVER_POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// Timeout for one attempt to finish a home region handover. After it, recovery moves on to the
+/// next namespace.
+const HANDOVER_ATTEMPT_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Moves a namespace's home from this region to another region.
+pub(crate) struct Handovers {
+    pub(crate) identity: NodeIdentity,
+    pub(crate) groups: Arc<GroupTable>,
+    pub(crate) partitions: Arc<PartitionTable>,
+    pub(crate) namespaces: Arc<NamespaceCatalog>,
+    pub(crate) homes: Arc<Homes>,
+    /// `None` in a single-node region.
+    pub(crate) leader_writes: Option<Arc<LeaderWrites>>,
+    pub(crate) admitter: Arc<Admitter>,
+    pub(crate) writer: Arc<Writer>,
+    pub(crate) settings_store: Arc<SettingsStore>,
+}
+
+impl Handovers {
+    /// Returns the home region handover state to store when the configuration changes from
+    /// `current` to `proposed`.
+    pub(super) fn takeover_after(
+        &self,
+        namespace: &Namespace,
+        current: &NamespaceConfiguration,
+        proposed: &NamespaceConfiguration,
+        is_forced: bool,
+    ) -> Result<Option<Takeover>, RegionError> {
+        let (local, last) = (self.identity.region, current.takeover.clone());
+        Ok(match current.home_region {
+            home if home == proposed.home_region => last,
+            from if is_forced => {
+                tracing::warn!(
+                    %local, %namespace, ?from, to = ?proposed.home_region,
+                    "home region moved by force: not waiting for writes that the old home \
+                     acknowledged but has not shipped"
+                );
+                None
+            }
+            // The last home's writes are still needed, even if there was no home for a while.
+            None => match last {
+                Some(last) if last.needs.is_none() => return Err(handover_unfinished_error(last.from)),
+                last => last,
+            },
+            Some(_) => Some(Takeover {
+                from: local,
+                needs: None,
+            }),
+        })
+    }
+
+    /// Checks that this region, as the home, may change the configuration. A region that is still
+    /// taking over may be missing the previous home's last changes.
+    pub(super) async fn check_active_home(
+        &self,
+        namespace: &Namespace,
+        current: &NamespaceConfiguration,
+        is_moving: bool,
+    ) -> Result<(), RegionError> {
+        let checked = self.homes.check(namespace, PartitionScope::All);
+        checked.map_err(|error| RegionError::Conflict(error.to_string()))?;
+        match &current.takeover {
+            Some(takeover) if is_moving => self.check_takeover_complete(takeover).await,
+            _ => Ok(()),
+        }
+    }
+
+    /// Checks that this region has all writes from the previous home region, even in partitions
+    /// that this node does not hold. This is required before the home moves again, because the next
+    /// home waits only for the writes present in this region.
+    async fn check_takeover_complete(&self, takeover: &Takeover) -> Result<(), RegionError> {
+        let mut missing: Vec<_> = takeover.needs.iter().flatten().collect();
+        missing.retain(|(partition, needed)| {
+            !self
+                .partitions
+                .read(*partition, |view| view.vector.covers_all(needed))
+        });
+        if let Some(leader_writes) = self.leader_writes.as_ref().filter(|_| !missing.is_empty()) {
+            let partitions = missing.iter().map(|(partition, _)| *partition).collect();
+            let leader_vectors: BTreeMap<_, _> = leader_writes
+                .drained_vectors(partitions)
+                .await?
+                .into_iter()
+                .collect();
+            missing.retain(|(partition, needed)| {
+                !leader_vectors
+                    .get(partition)
+                    .is_some_and(|vector| vector.covers_all(needed))
+            });
+        }
+        if missing.is_empty() {
+            return Ok(());
+        }
+        let waiting = NotHome::missing_writes(self.identity.region, takeover.from);
+        Err(RegionError::Conflict(waiting.to_string()))
+    }
+
+    /// Runs the second handover step in the old home: drains in-flight operations, then records the
+    /// version vectors that the new home must apply.
+    pub(super) async fn finish_handover(
+        &self,
+        namespace: &Namespace,
+        executor: &dyn Execute,
+    ) -> Result<(), RegionError> {
+        loop {
+            let tags = self.settings_store.configuration_tags(namespace).await?;
+            let mut configuration = self.namespaces.get(namespace);
+            let takeover = configuration.takeover.as_mut();
+            let Some(takeover) = takeover.filter(|takeover| self.is_pending_handover(takeover)) else {
+                return Ok(()); // Already finished, or the home was moved by force.
+            };
+            takeover.needs = Some(self.drained_vectors(namespace).await?);
+            let admission = &self.admitter.admit(0, None)?;
+            let home = StoredSetting::Home(namespaces::stored_home(&configuration));
+            let write = setting_write(namespace, &home, &tags, None);
+            let stored = store_settings(vec![write], None, Subrequests { executor, admission }).await;
+            if let Err(RegionError::Conflict(_)) = stored {
+                // The worker finished the handover concurrently, or the home was moved by
+                // force. Check again.
+                continue;
+            }
+            return stored;
+        }
+    }
+
+    /// Drains the operations that depend on this region being the home, then returns the version
+    /// vectors of the partitions.
+    async fn drained_vectors(
+        &self,
+        namespace: &Namespace,
+    ) -> Result<Vec<(PartitionId, VersionVector)>, RegionError> {
+        if let Some(leader_writes) = &self.leader_writes {
+            return leader_writes
+                .drained_vectors(self.partitions.ids().collect())
+                .await;
+        }
+        if !mutation::is_on(Mutation::HandOverWithoutDrain) {
+            while !self.homes.is_idle(namespace) {
+                tokio::time::sleep(DRAIN_POLL).await;
+            }
+            self.writer.drain().await.map_err(RegionError::unavailable)?;
+        }
+        Ok(self.partitions.vectors())
+    }
+
+    fn is_pending_handover(&self, takeover: &Takeover) -> bool {
+        takeover.from == self.identity.region && takeover.needs.is_none()
+    }
+
+    /// Starts the worker that completes handovers interrupted by a crash or a client disconnect.
+    pub(crate) fn start(self: Arc<Self>, executor: Arc<dyn Execute>, supervisor: &Supervisor) {
+        let (spec, schedule) = (Spec::new("handovers"), Schedule::every(HANDOVER_POLL_INTERVAL));
+        supervisor.spawn_periodic(spec, schedule, (self, executor), Self::finish_pending);
+    }
+
+    /// Tries to finish every pending handover. Only the leader of the partition that stores the
+    /// configuration does this.
+    async fn finish_pending(
+        (this, executor): (Arc<Self>, Arc<dyn Execute>),
+        _: Activity,
+    ) -> Result<(), Failure> {
+        let mut result = Ok(());
+        for namespace in this.namespaces.configured() {
+            let takeover = this.namespaces.get(&namespace).takeover;
+            let is_pending = takeover.is_some_and(|takeover| this.is_pending_handover(&takeover));
+            if !is_pending || !this.groups.leads(this.homes.setting_partition(&namespace)) {
+                continue;
+            }
+            // A stuck handover must not block the others.
+            let finishing = this.finish_handover(&namespace, executor.as_ref());
+            let error = match timeout(HANDOVER_ATTEMPT_TIMEOUT, finishing).await {
+                Ok(Ok(())) => continue,
+                Ok(Err(error)) => error.to_string(),
+                Err(_) => format!(
+                    "in-flight operations did not drain within {} s",
+                    HANDOVER_ATTEMPT_TIMEOUT.as_secs()
+                ),
+            };
+            result = Err(format!(
+                "the home region handover of {namespace} is not finished: {error}"
+            ));
+        }
+        result.map_err(external)
+    }
+}
+
+fn handover_unfinished_error(last: RegionId) -> RegionError {
+    RegionError::unavailable(format!(
+        "{last}, the previous home region of the namespace, has not finished its handover: \
+         {UNAVAILABLE_HINT}"
+    ))
+}

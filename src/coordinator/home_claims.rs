@@ -1,0 +1,175 @@
+//! Locates a namespace's home region for the requests that must run there.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::time::{Instant, sleep, timeout_at};
+
+use crate::catalog::homes::{Homes, NotHome};
+use crate::catalog::namespaces::NamespaceCatalog;
+use crate::coordinator::execution::{Execution, POLL_INTERVAL};
+use crate::coordinator::regions::{RegionRoute, Regions};
+use crate::coordinator::replicas::Replicas;
+use crate::model::decider::{Decider, UNAVAILABLE_HINT};
+use crate::model::errors::RegionError;
+use crate::model::ids::{Namespace, RegionId};
+use crate::model::partition_set::PartitionScope;
+use crate::model::record::Version;
+use crate::model::request::{Action, Request};
+use crate::topology::group_table::GroupTable;
+use crate::topology::identity::NodeIdentity;
+
+/// Maximum wait for the region's latest namespace configuration before a request is forwarded to
+/// the cached home region.
+const CONFIG_REFRESH_TIMEOUT: Duration = Duration::from_millis(250);
+
+/// The location of a namespace's home region.
+pub(super) enum Home {
+    Local(HomeClaim),
+    Remote(RegionId),
+}
+
+/// Permission to act as a namespace's home region.
+#[derive(Debug)]
+pub(super) enum HomeClaim {
+    /// A claim backed by a guard, used in single-node regions. The claim stays valid while the
+    /// guard is held, because a handover waits until all guards are dropped.
+    Held { _guard: Arc<()> },
+    /// An optimistic claim, used in multi-node regions. Holds the cached version of the home region
+    /// setting at the time of the claim.
+    ///
+    /// The cache can be stale, so the partition leader rechecks writes
+    /// ([`WriteRequirement::Home`](crate::region::WriteRequirement::Home)), and reads are rechecked
+    /// after they run ([`HomeClaims::is_still_home`]).
+    Versioned(Option<Version>),
+}
+
+/// Grants requests permission to act as the home region, or returns the region to forward them to.
+pub(crate) struct HomeClaims {
+    pub(crate) identity: NodeIdentity,
+    pub(crate) groups: Arc<GroupTable>,
+    pub(crate) namespaces: Arc<NamespaceCatalog>,
+    pub(crate) homes: Arc<Homes>,
+    pub(crate) regions: Arc<Regions>,
+    pub(crate) replicas: Arc<Replicas>,
+}
+
+impl HomeClaims {
+    /// Acquires permission to act as the namespace's home region, or returns the region that is the
+    /// home.
+    pub(super) async fn enter_home(&self, execution: &Execution<'_>) -> Result<Home, RegionError> {
+        let request = execution.request;
+        let moved = |error: &NotHome| RegionError::NotHome(error.to_string());
+        let mut may_refresh = true;
+        loop {
+            let error = match self.claim_home(&request.namespace, execution.scope) {
+                Ok(at_home) => return Ok(Home::Local(at_home)),
+                Err(error) => error,
+            };
+            match &error {
+                // Either the home moved while the request was in flight, or this region has not yet
+                // learned that it is the home. The forwarding region routes the request again.
+                NotHome::Elsewhere(_) | NotHome::None if request.origin.region.is_some() => {
+                    return Err(moved(&error));
+                }
+                // The cached home region may have failed and been replaced by a forced takeover
+                // that only this region has seen, so refresh the configuration. If the refresh
+                // fails, try the cached home, which may still be reachable.
+                NotHome::Elsewhere(home) => {
+                    if !(may_refresh && self.try_refresh_configuration(execution).await) {
+                        // Part of a listing cannot be forwarded on its own. A write from another
+                        // node cannot be forwarded either, because that node removed the session
+                        // token that the home region needs.
+                        let is_forwarded_write = request.is_write() && request.origin.node.is_some();
+                        if is_forwarded_write || request.origin.partitions.is_some() {
+                            return Err(moved(&error));
+                        }
+                        return Ok(Home::Remote(*home));
+                    }
+                    may_refresh = false;
+                }
+                NotHome::TakingOver { .. } | NotHome::Recovering(_) if !execution.remaining().is_zero() => {
+                    sleep(POLL_INTERVAL).await;
+                }
+                NotHome::TakingOver { .. } | NotHome::Recovering(_) => {
+                    return Err(RegionError::unavailable(error.to_string()));
+                }
+                // Another node in this region may already have the home region setting.
+                NotHome::None if may_refresh => {
+                    may_refresh = false;
+                    let catching_up = self.replicas.catch_up_with_configuration(&request.namespace);
+                    let caught_up = timeout_at(execution.deadline, catching_up).await;
+                    let timed_out =
+                        |_| execution.timeout_error("this node did not receive the namespace configuration");
+                    caught_up.map_err(timed_out)??;
+                }
+                NotHome::None => return Err(RegionError::Invalid(error.to_string())),
+            }
+        }
+    }
+
+    /// Tries briefly to catch up with the region's latest namespace configuration. Returns whether
+    /// that succeeded.
+    async fn try_refresh_configuration(&self, execution: &Execution<'_>) -> bool {
+        let catching_up = self
+            .replicas
+            .catch_up_with_configuration(&execution.request.namespace);
+        let until = execution.deadline.min(Instant::now() + CONFIG_REFRESH_TIMEOUT);
+        matches!(timeout_at(until, catching_up).await, Ok(Ok(())))
+    }
+
+    /// Acquires permission to act as a namespace's home region. Fails if this region is not the
+    /// active home.
+    fn claim_home(&self, namespace: &Namespace, scope: PartitionScope) -> Result<HomeClaim, NotHome> {
+        if !self.groups.is_single_node() {
+            // Read the version first, so that the later recheck detects a concurrent change.
+            let version = self.namespaces.home_version(namespace);
+            self.homes.check(namespace, scope)?;
+            return Ok(HomeClaim::Versioned(version));
+        }
+        self.homes.check(namespace, scope)?;
+        let guard = self.homes.enter(namespace);
+        // Check again while holding the guard. Any handover that starts after this check waits for
+        // the guard.
+        self.homes.check(namespace, scope)?;
+        Ok(HomeClaim::Held { _guard: guard })
+    }
+
+    /// Returns whether this region has been the namespace's home without interruption since `claim`
+    /// was acquired. If so, reads made in that period are valid. Returns `false` if the home moved
+    /// away, even if it has since moved back.
+    pub(super) async fn is_still_home(
+        &self,
+        namespace: &Namespace,
+        claim: &HomeClaim,
+    ) -> Result<bool, RegionError> {
+        let HomeClaim::Versioned(version) = claim else {
+            return Ok(true);
+        };
+        self.replicas.catch_up_with_configuration(namespace).await?;
+        // Compare versions rather than regions. The home may have moved away and back, with writes
+        // elsewhere in between.
+        Ok(self.namespaces.home_version(namespace) == *version)
+    }
+
+    /// Returns the route to the region that must execute a configuration change, if that is not
+    /// this region.
+    ///
+    /// Returns `None` for other requests, for forced changes, and for changes that another region
+    /// has already forwarded.
+    pub(super) fn configuration_route(&self, request: &Request) -> Option<RegionRoute> {
+        let Action::Configure(change, _) = &request.action else {
+            return None;
+        };
+        if change.is_forced || request.origin.region.is_some() {
+            return None;
+        }
+        let current = self.namespaces.get(&request.namespace).home_region;
+        let proposed = change.home_region.unwrap_or(current);
+        let decider = Decider::for_change(current, proposed, self.regions.all());
+        let region = decider
+            .region()
+            .filter(|region| *region != self.identity.region)?;
+        Some(RegionRoute::new(region, decider.to_string()).with_advice(UNAVAILABLE_HINT))
+    }
+}

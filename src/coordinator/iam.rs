@@ -1,0 +1,78 @@
+//! The `_iam` namespace, which stores access keys and audit log heads.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+
+use crate::coordinator::executor::Executor;
+use crate::model::change::Content;
+use crate::model::errors::RegionError;
+use crate::model::ids::Namespace;
+use crate::model::record::RecordId;
+use crate::model::request::{
+    Action, Operation, Precondition, Request, Transaction, WriteRejection, WriteRequest,
+};
+use crate::model::results::QueryResult;
+use crate::model::rows::{RegisterRow, RegisterVersion, Row};
+use crate::model::session::Consistency;
+use crate::ports::clock::{Clock as _, ClusterClock};
+
+/// Reads and conditionally writes `_iam` registers. All writes to the namespace use this type.
+pub(crate) struct IamRecords {
+    pub(crate) clock: Arc<ClusterClock>,
+    pub(crate) executor: Arc<Executor>,
+}
+
+impl IamRecords {
+    pub(super) async fn read(&self, record: RecordId) -> Result<RegisterRow, RegionError> {
+        match self.execute(Action::Get(record.row())).await? {
+            QueryResult::Row(Row::Register(row)) => Ok(row),
+            _ => Err(RegionError::unexpected()),
+        }
+    }
+
+    /// Writes an `_iam` record, provided that its row still matches `expected`.
+    pub(super) async fn write(
+        &self,
+        record: RecordId,
+        payload: Bytes,
+        expected: &RegisterRow,
+    ) -> Result<(), RegionError> {
+        let content = Content {
+            content_type: "application/octet-stream".to_owned(),
+            payload,
+            expires_at: None,
+        };
+        // A concurrent write in another region is kept as a sibling and also takes effect.
+        let context = Some(expected.versions().iter().map(RegisterVersion::version).collect());
+        let precondition = match expected.entity_tag(self.clock.now()) {
+            Some(tag) => Precondition::Matches(vec![tag]),
+            None => Precondition::Absent,
+        };
+        let name = record.key.clone();
+        let operation = Operation::PutRegister { content, context };
+        let write = WriteRequest::new(record.namespace, record.key, precondition, operation);
+        let QueryResult::Written(written) = self.execute(Action::Write(Transaction::single(write))).await?
+        else {
+            return Err(RegionError::unexpected());
+        };
+        match written.outcome.map_err(|rejected| rejected.rejection) {
+            Ok(_) => Ok(()),
+            Err(WriteRejection::PreconditionFailed { .. }) => Err(RegionError::Conflict(format!(
+                "key {name} was modified concurrently: nothing was changed; try again"
+            ))),
+            Err(rejection) => Err(RegionError::Internal(rejection.to_string())),
+        }
+    }
+
+    /// Executes an action on the `_iam` namespace, bypassing admission limits. Admins must be able
+    /// to manage access keys under overload, for example to revoke a stolen key that is causing the
+    /// load.
+    async fn execute(&self, action: Action) -> Result<QueryResult, RegionError> {
+        let request = Request {
+            consistency: Some(Consistency::LocalQuorum),
+            ..Request::new(Namespace::iam(), action)
+        };
+        self.executor.execute_unlimited(request).await
+    }
+}

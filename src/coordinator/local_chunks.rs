@@ -1,0 +1,201 @@
+//! The object chunks on this node, and the handler for chunk requests from peers.
+//!
+//! Nodes accept chunk writes only from their own region. Other regions fetch chunks by hash
+//! (decision 0034).
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use bytes::Bytes;
+
+use crate::admission::Admissions;
+use crate::catalog::quotas::Quotas;
+use crate::model::chunk::Chunk;
+use crate::model::errors::RegionError;
+use crate::model::limits;
+use crate::model::mutation::{self, Mutation};
+use crate::model::object::ChunkId;
+use crate::model::placement::SYSTEM_PARTITION;
+use crate::model::tick::Tick;
+use crate::ports::chunks::ChunkError;
+use crate::ports::clock::{Clock as _, ClusterClock};
+use crate::storage::NodeChunks;
+use crate::storage::chunk_sweeps::InDoubt;
+use crate::telemetry::violations::{Violation, Violations};
+use crate::topology::group_table::GroupTable;
+use crate::topology::identity::NodeIdentity;
+use crate::topology::partition_table::PartitionTable;
+use crate::topology::peer_node::PeerNode;
+use crate::topology::peer_regions::PeerRegions;
+use crate::wire::requests::{ChunkRequest, encode_response};
+
+/// Stores, reads and serves this node's chunks.
+pub(crate) struct LocalChunks {
+    pub(crate) identity: NodeIdentity,
+    pub(crate) clock: Arc<ClusterClock>,
+    pub(crate) chunks: Arc<NodeChunks>,
+    pub(crate) peers: Arc<PeerRegions>,
+    pub(crate) groups: Arc<GroupTable>,
+    pub(crate) partitions: Arc<PartitionTable>,
+    pub(crate) admissions: Arc<Admissions>,
+    pub(crate) quotas: Arc<Quotas>,
+    pub(crate) violations: Arc<Violations>,
+}
+
+impl LocalChunks {
+    /// Returns, for each chunk, whether this node has it. Also protects the chunks from removal by
+    /// any garbage collection sweep that is already running.
+    pub(super) async fn has_chunks(&self, ids: &[ChunkId]) -> Result<Vec<bool>, RegionError> {
+        let stored = self.chunks.stored();
+        self.chunks.sweeps.protect(stored, ids);
+        stored.has(ids).await.map_err(|error| unavailable(&error))
+    }
+
+    pub(super) async fn in_use_locally(&self, ids: Vec<ChunkId>) -> Result<Vec<ChunkId>, RegionError> {
+        let chunks = &self.chunks;
+        // A write's chunks are protected first by a pin, and later by the in-doubt list or a row.
+        // Check in the same order, so that a chunk is not missed during the transition.
+        let (mut in_use, rest): (Vec<_>, Vec<_>) =
+            ids.into_iter().partition(|id| chunks.stored().is_pinned(id));
+        let in_doubt = self.chunks_in_doubt();
+        in_use.extend(rest.iter().filter(|id| in_doubt.contains(id)));
+        in_use.extend(
+            chunks
+                .referenced(rest)
+                .await
+                .map_err(|error| unavailable(&error))?,
+        );
+        Ok(in_use)
+    }
+
+    /// Returns the chunks of writes whose outcome is unknown and that may still commit. Also stops
+    /// tracking writes that can no longer commit.
+    pub(crate) fn chunks_in_doubt(&self) -> BTreeSet<ChunkId> {
+        self.chunks.sweeps.in_doubt(|write: &InDoubt, deadline: Tick| {
+            if self.peers.region(&write.region).is_none() {
+                return self.clock.tick() >= deadline;
+            }
+            // If this node does not hold the write's partition, use the replication progress of the
+            // system partition, which every node holds.
+            let partition = match self.groups.holds(write.partition) {
+                true => write.partition,
+                false => SYSTEM_PARTITION,
+            };
+            let received = self
+                .partitions
+                .read(partition, |view| view.coverage.as_of(write.region));
+            received.is_some_and(|received| received >= deadline)
+        })
+    }
+
+    /// Stores an uploaded chunk on this node. Fails if the chunk's owner is far over its disk space
+    /// limit on this node.
+    pub(super) async fn store_uploaded_chunk(self: &Arc<Self>, chunk: Chunk) -> Result<ChunkId, RegionError> {
+        let owner = chunk.id().owner();
+        if let Some(budget) = self.quotas.chunk_budget(owner) {
+            let stored = self.chunks.stored().owner_bytes(owner);
+            if stored.map_err(|error| unavailable(&error))? > budget.reject_above {
+                self.chunks.sweeps.request(owner, false);
+                return Err(RegionError::no_room_for_upload());
+            }
+        }
+        self.store_local_chunk(chunk).await
+    }
+
+    /// Stores a chunk on this node. For a manifest, also schedules a fetch of any missing chunks
+    /// that it references.
+    pub(crate) async fn store_local_chunk(self: &Arc<Self>, chunk: Chunk) -> Result<ChunkId, RegionError> {
+        let this = Arc::clone(self);
+        let unsynced = mutation::is_on(Mutation::RespondBeforeChunkSync).then(|| chunk.id());
+        // Spawned to survive cancellation by the sender. Once a manifest is stored, its references
+        // must be indexed and the referenced chunks fetched.
+        let task = tokio::spawn(async move {
+            this.chunks.sweeps.protect(this.chunks.stored(), &[chunk.id()]);
+            let (id, referenced) = this.chunks.put(chunk).await?;
+            if this.quotas.chunk_budget(id.owner()).is_some() {
+                this.chunks.sweeps.request(id.owner(), false);
+            }
+            this.chunks.new_references.push(referenced);
+            Ok::<_, ChunkError>(id)
+        });
+        if let Some(id) = unsynced {
+            return Ok(id);
+        }
+        match task.await {
+            Ok(result) => result.map_err(|error| unavailable(&error)),
+            Err(join_error) => Err(RegionError::unavailable(join_error.to_string())),
+        }
+    }
+
+    /// Reads a local chunk. Returns `None` if it is missing or unreadable. A corrupt chunk is
+    /// scheduled to be fetched again.
+    pub(crate) async fn read_local_chunk(&self, id: ChunkId) -> Option<Bytes> {
+        match self.chunks.stored().get(id).await {
+            Ok(chunk) => chunk,
+            Err(error) => {
+                tracing::error!(region = %self.identity.region, %error, "failed to read object chunk; falling back to other nodes");
+                if matches!(error, ChunkError::Corrupt { .. }) {
+                    self.chunks.backlog().corrupt += 1;
+                    self.chunks.new_references.push(vec![id]);
+                }
+                None
+            }
+        }
+    }
+
+    pub(super) async fn handle_chunk_request(
+        self: &Arc<Self>,
+        from: &PeerNode,
+        request: ChunkRequest,
+    ) -> Bytes {
+        match request {
+            ChunkRequest::Get(ids) => {
+                let response = self.serve_chunks(&ids).await;
+                response.unwrap_or_else(|error| encode_response(&Err::<(), _>(error)))
+            }
+            ChunkRequest::Has(ids) => encode_response(&self.has_chunks(&ids).await),
+            ChunkRequest::InUse(ids) => encode_response(&self.in_use_locally(ids).await),
+            ChunkRequest::Put(..) if from.region != self.identity.region => {
+                let reason = format!(
+                    "region {} is not allowed to store object chunks in another region: nothing \
+                     was changed",
+                    from.region
+                );
+                self.violations.record(Violation::Administration, from, &reason);
+                encode_response(&Err::<(), _>(RegionError::Invalid(reason)))
+            }
+            ChunkRequest::Put(scope, bytes) => {
+                encode_response(&self.store_uploaded_chunk(Chunk::new(scope, bytes)).await)
+            }
+            ChunkRequest::Missing(ids) => {
+                let missing = self.chunks.missing(ids).await;
+                let missing = missing.map(|missing| missing.into_values().flatten().collect::<Vec<_>>());
+                encode_response(&missing.map_err(|error| unavailable(&error)))
+            }
+        }
+    }
+
+    /// Reads the requested chunks in order until their total size reaches the maximum chunk size,
+    /// and returns the encoded response.
+    async fn serve_chunks(&self, ids: &[ChunkId]) -> Result<Bytes, RegionError> {
+        // Serve chunks even if this node was removed from its region. They are still valid, and
+        // other nodes may be missing them.
+        let admission = self.admissions.admit(0, None)?;
+        let (mut chunks, mut bytes) = (Vec::new(), 0);
+        for id in ids {
+            let chunk = self.read_local_chunk(*id).await;
+            bytes += chunk.as_ref().map_or(0, Bytes::len);
+            chunks.push(chunk);
+            // With `>=`, a full-size chunk ends the response.
+            if bytes >= limits::CHUNK_BYTES_MAX {
+                break;
+            }
+        }
+        admission.count_response(encode_response(&Ok::<_, RegionError>(chunks)))
+    }
+}
+
+/// Maps a failed chunk read or write to an unavailability error.
+fn unavailable(error: &ChunkError) -> RegionError {
+    RegionError::unavailable(error.to_string())
+}

@@ -1,0 +1,170 @@
+//! Reads from this node's replicas. Reads access the store directly, without a partition actor.
+
+use std::sync::Arc;
+
+use tokio::time::timeout_at;
+
+use crate::admission::Admission;
+use crate::admission::pools::Queue;
+use crate::catalog::namespaces::NamespaceCatalog;
+use crate::catalog::quotas::Quotas;
+use crate::coordinator::execution::Execution;
+use crate::model::bucket::ObjectQuery;
+use crate::model::errors::RegionError;
+use crate::model::ids::{Namespace, PartitionId};
+use crate::model::partition_set::{PartitionScope, PartitionSet};
+use crate::model::record::{RecordType, RowId};
+use crate::model::request::Query;
+use crate::model::results::QueryResult;
+use crate::model::rows::Row;
+use crate::model::workspace::RowSource as _;
+use crate::partition::{objects, reading};
+use crate::ports::clock::{Clock as _, ClusterClock};
+use crate::storage::Database;
+use crate::storage::partition::StoredRows;
+use crate::topology::identity::NodeIdentity;
+use crate::topology::partition_table::PartitionTable;
+use crate::wire::keys::names::Listing;
+
+/// Executes gets and queries after their consistency requirements have been met.
+pub(crate) struct Reader {
+    pub(crate) identity: NodeIdentity,
+    pub(crate) clock: Arc<ClusterClock>,
+    pub(crate) database: Database,
+    pub(crate) partitions: Arc<PartitionTable>,
+    pub(crate) namespaces: Arc<NamespaceCatalog>,
+    pub(crate) quotas: Arc<Quotas>,
+}
+
+impl Reader {
+    /// Reads one row. A row that was never written is returned as empty.
+    pub(super) fn get(&self, partition: PartitionId, id: &RowId) -> Result<QueryResult, RegionError> {
+        let store = self.database.store.as_ref();
+        let row = StoredRows { store, partition }.row(id)?;
+        Ok(QueryResult::Row(
+            row.unwrap_or_else(|| Row::empty(id.record.record_type)),
+        ))
+    }
+
+    /// Runs a cheap query inline, and any other query as a scan.
+    pub(super) async fn read(
+        self: &Arc<Self>,
+        execution: &Execution<'_>,
+        query: &Query,
+    ) -> Result<QueryResult, RegionError> {
+        if let Query::Namespaces(None) = query {
+            execution.admission.throttle().await;
+        }
+        // These queries are cheap and need no scan permit.
+        if let Query::Configuration(_)
+        | Query::Namespaces(_)
+        | Query::Digests
+        | Query::Barrier { .. }
+        | Query::Objects(ObjectQuery::Version { .. }) = query
+        {
+            return self.query(query, execution.scope);
+        }
+        let reading = self.scan(query.clone(), execution.scope, execution.admission.clone());
+        let read = timeout_at(execution.deadline, reading).await;
+        read.map_err(|_| execution.timeout_error("the read did not finish"))?
+    }
+
+    /// Runs a multi-row query on a blocking thread once a scan permit is available. The request
+    /// counts as in flight until the scan ends, even if the client disconnects.
+    async fn scan(
+        self: &Arc<Self>,
+        query: Query,
+        scope: PartitionScope,
+        admission: Admission,
+    ) -> Result<QueryResult, RegionError> {
+        let reader = Arc::clone(self);
+        let permit = admission.acquire(Queue::Scans).await;
+        let reading = self.database.blocking.run(move || {
+            let result = reader.query(&query, scope);
+            drop((admission, permit));
+            result
+        });
+        reading
+            .await
+            .unwrap_or_else(|error| Err(RegionError::Internal(format!("scan failed: {error}"))))
+    }
+
+    /// Runs a query against the local replicas of the partitions in `scope`. Listings omit expired
+    /// records.
+    #[expect(clippy::too_many_lines, reason = "one short match arm per query type")]
+    fn query(&self, query: &Query, scope: PartitionScope) -> Result<QueryResult, RegionError> {
+        let (store, count) = (self.database.store.as_ref(), self.identity.partitions);
+        let within = match scope {
+            PartitionScope::Subset(part) if part != PartitionSet::all(count) => {
+                Some(reading::PartitionFilter {
+                    partitions: part,
+                    count,
+                })
+            }
+            _ => None,
+        };
+        Ok(match query {
+            Query::Parts(record, page) => {
+                let partition = scope.single_partition();
+                let reader = reading::Reader { store, partition };
+                match record.record_type {
+                    RecordType::Map => QueryResult::Fields(reader.fields(record, page)?),
+                    _ => QueryResult::Members(reader.members(record, page)?),
+                }
+            }
+            Query::Keys {
+                namespace,
+                record_type,
+                prefix,
+                page,
+            } => {
+                let listing = Listing {
+                    namespace,
+                    record_type: *record_type,
+                    is_hidden: false,
+                    prefix,
+                    after: page.after.as_deref(),
+                };
+                let now = self.clock.now();
+                QueryResult::Keys(reading::list(store, &listing, page.limit, now, within)?)
+            }
+            Query::Objects(query) => objects::read(store, count, within, query)?,
+            Query::Configuration(namespace) => QueryResult::Configuration(self.namespaces.get(namespace)),
+            Query::Namespaces(only) => {
+                let mut found = match (scope, only) {
+                    (PartitionScope::All, None) => self.quotas.usage.local_totals(),
+                    _ => self.quotas.usage.sum_over(scope.partitions(count), only.as_ref()),
+                };
+                if only.is_none() {
+                    for namespace in self.namespaces.configured() {
+                        found.entry(namespace).or_default();
+                    }
+                }
+                QueryResult::Namespaces(found)
+            }
+            Query::Conflicts {
+                namespace,
+                from,
+                limit,
+            } => {
+                let is_wanted =
+                    |found: &Namespace| namespace.as_ref().is_none_or(|namespace| namespace.covers(found));
+                let found = reading::conflict_log(store, is_wanted, from, *limit, within)?;
+                QueryResult::Conflicts {
+                    entries: found.entries,
+                    is_truncated: found.is_truncated,
+                }
+            }
+            Query::Barrier { .. } => QueryResult::Barrier,
+            Query::Digests => {
+                let digest = |partition| {
+                    let partitions = &self.partitions;
+                    let (root, vector) =
+                        partitions.read(partition, |view| (view.digest_root, view.vector.clone()));
+                    (partition, root, vector)
+                };
+                QueryResult::Digests(scope.partitions(count).map(digest).collect())
+            }
+        })
+    }
+}

@@ -1,0 +1,213 @@
+//! The cluster's regions, and requests to other regions.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::try_join_all;
+use serde::de::DeserializeOwned;
+use tokio::time::Instant;
+
+use crate::admission::pools::Queue;
+use crate::coordinator::execution::{Subrequests, barrier};
+use crate::coordinator::response::{Response, decode_call_response, no_response_error};
+use crate::model::access::{Principal, Resource};
+use crate::model::errors::RegionError;
+use crate::model::ids::{Namespace, RegionId};
+use crate::model::object;
+use crate::model::policy::AccessRequest;
+use crate::model::request::Request;
+use crate::peers::query;
+use crate::ports::link::Connection;
+use crate::topology::identity::NodeIdentity;
+use crate::topology::peer_regions::PeerRegions;
+use crate::wire::requests::PeerRequest;
+
+/// A destination region, with context for error messages.
+#[derive(Debug)]
+pub(crate) struct RegionRoute {
+    pub(super) region: RegionId,
+    /// Description of the region's role, which follows its name in error messages.
+    description: String,
+    /// Advice for the client if the region is unreachable.
+    advice: &'static str,
+}
+
+impl RegionRoute {
+    /// Creates a route to `region`. `description` describes the region's role in error messages.
+    pub(crate) fn new(region: RegionId, description: impl Into<String>) -> Self {
+        Self {
+            region,
+            description: description.into(),
+            advice: "try again, or use another region",
+        }
+    }
+
+    /// Replaces the advice given when the region is unreachable.
+    pub(crate) fn with_advice(self, advice: &'static str) -> Self {
+        Self { advice, ..self }
+    }
+
+    fn unreachable(&self) -> RegionError {
+        let Self {
+            region,
+            description,
+            advice,
+        } = self;
+        RegionError::unavailable(format!(
+            "{region}, {description}, cannot be reached from here: nothing was changed; {advice}"
+        ))
+    }
+
+    /// Sends a request to one node of the region and waits up to `timeout` for the response.
+    async fn call<T: DeserializeOwned>(
+        &self,
+        connection: &dyn Connection,
+        request: &PeerRequest,
+        timeout: Duration,
+    ) -> Result<T, RegionError> {
+        let result = query::send_request(connection, request.encode(), timeout).await;
+        let error = match result.and_then(|response| decode_call_response(&response)) {
+            Ok(response) => return Ok(response),
+            Err(error) => error,
+        };
+        let is_change = matches!(request, PeerRequest::Execute(request) if !request.is_read());
+        let outcome_unknown = is_change && error.may_have_run;
+        let outcome = if outcome_unknown {
+            "the write may have been applied there; read the data to check"
+        } else {
+            "try again, or use another region"
+        };
+        let Self {
+            region, description, ..
+        } = self;
+        let reason = format!("{region}, {description}, did not respond ({error}): {outcome}");
+        Err(no_response_error(reason, error.is_timeout, outcome_unknown))
+    }
+}
+
+/// Lists the cluster's regions and sends requests to them.
+pub(crate) struct Regions {
+    pub(crate) identity: NodeIdentity,
+    pub(crate) peers: Arc<PeerRegions>,
+}
+
+impl Regions {
+    /// Returns all regions of the cluster, with the local region last.
+    pub(crate) fn all(&self) -> Vec<RegionId> {
+        let peers = self.peers.iter().map(|peer| peer.region());
+        peers.chain([self.identity.region]).collect()
+    }
+
+    pub(crate) fn contains(&self, region: &RegionId) -> bool {
+        *region == self.identity.region || self.peers.region(region).is_some()
+    }
+
+    /// Returns the region that owns a multipart upload's records, or `None` if that region has left
+    /// the cluster.
+    pub(crate) fn upload_region(&self, id: &str) -> Option<RegionId> {
+        object::upload_region(id).filter(|region| self.contains(region))
+    }
+
+    /// Sends a request over the best connection to another region and waits up to `timeout` for the
+    /// response.
+    pub(crate) async fn call_region<T: DeserializeOwned>(
+        &self,
+        route: &RegionRoute,
+        request: &PeerRequest,
+        timeout: Duration,
+    ) -> Result<T, RegionError> {
+        let connections = self.peers.connections(&route.region);
+        let best = connections.first().ok_or_else(|| route.unreachable())?;
+        route.call(best.as_ref(), request, timeout).await
+    }
+
+    /// Executes a request in another region within `timeout`.
+    ///
+    /// If a node is shutting down, removed or unreachable, the request is retried on the region's
+    /// next node. A write that may already have been applied is never retried.
+    pub(crate) async fn execute_in(
+        &self,
+        route: &RegionRoute,
+        request: &Request,
+        timeout: Duration,
+    ) -> Result<Response, RegionError> {
+        let (started_at, mut last_error) = (Instant::now(), None);
+        for connection in self.peers.connections(&route.region) {
+            let waited = started_at.elapsed();
+            let peer_request = PeerRequest::Execute(Box::new(request.after(waited)));
+            match route
+                .call(connection.as_ref(), &peer_request, timeout.saturating_sub(waited))
+                .await
+            {
+                // A serving node returns `NotLeader` only after the timeout, and then the error is
+                // final.
+                Ok(Response {
+                    result: Err(RegionError::NotLeader { .. }),
+                    ..
+                }) if started_at.elapsed() < request.timeout => {}
+                Err(
+                    error @ RegionError::Unavailable {
+                        outcome_unknown: false,
+                        ..
+                    },
+                ) => last_error = Some(error),
+                result => return result,
+            }
+        }
+        Err(last_error.unwrap_or_else(|| route.unreachable()))
+    }
+
+    /// Waits until this region has applied every write that any region acknowledged before the
+    /// call, so that a following `local_quorum` read sees those writes.
+    ///
+    /// # Errors
+    /// Fails if a region is unreachable or does not respond within `timeout`.
+    pub(crate) async fn catch_up_with_all_regions(
+        &self,
+        namespace: &Namespace,
+        timeout: Duration,
+        subrequests: Subrequests<'_>,
+    ) -> Result<(), RegionError> {
+        let request = barrier(namespace, None, timeout);
+        let catching_up = async {
+            let request = &request;
+            let permit = subrequests.admission.acquire(Queue::ForwardedRequests).await;
+            let querying = self.peers.iter().map(|peer| async move {
+                let route = RegionRoute::new(
+                    peer.region(),
+                    "which may have objects or records in the namespace",
+                );
+                let route =
+                    route.with_advice("this operation needs every region; try again when all are reachable");
+                let response = self.execute_in(&route, request, timeout).await?;
+                Ok::<_, RegionError>((peer.region(), response.result?.session.timestamp(peer.region())))
+            });
+            let local = Request {
+                session: try_join_all(querying).await?.into_iter().collect(),
+                ..request.clone()
+            };
+            drop(permit);
+            subrequests.pass_barrier(local).await.map(drop)
+        };
+        let timed_out = |_| {
+            RegionError::unavailable(
+                "the latest writes of the other regions did not arrive in time and nothing was changed: try again",
+            )
+        };
+        tokio::time::timeout(timeout, catching_up)
+            .await
+            .map_err(timed_out)?
+    }
+}
+
+/// Returns whether this is a client request for records or namespaces. Only such requests may be
+/// forwarded between regions. Operators connect to a region directly, and each region reads and
+/// writes system records itself.
+pub(super) fn is_client_request(request: &Request) -> bool {
+    let is_client_resource = |access: AccessRequest<'_>| match access.resource {
+        Resource::Namespace(namespace) => !namespace.is_system(),
+        Resource::Tenant => true,
+        Resource::Cluster => false,
+    };
+    request.required_permissions().all(is_client_resource) && request.principal != Principal::Store
+}

@@ -1,0 +1,186 @@
+//! The state of this node's replicas, as it affects requests.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::StreamExt as _;
+use futures_util::stream::FuturesUnordered;
+use parking_lot::Mutex;
+use tokio::time::sleep;
+
+use crate::admission::Admission;
+use crate::admission::pools::Queue;
+use crate::catalog::homes::Homes;
+use crate::coordinator::execution::Execution;
+use crate::coordinator::response::{QueryOutput, Response};
+use crate::model::consensus::REGION_GROUP;
+use crate::model::errors::RegionError;
+use crate::model::ids::{Namespace, PartitionId, RegionId};
+use crate::model::partition_set::{PartitionScope, PartitionSet};
+use crate::model::raft::RaftIndex;
+use crate::model::replication::resync::ResyncProgress;
+use crate::ports::clock::{Clock as _, ClusterClock};
+use crate::region::ReadIndex;
+use crate::topology::group_table::GroupTable;
+use crate::topology::identity::NodeIdentity;
+use crate::topology::partition_table::PartitionTable;
+
+/// How long to wait for log shipping to deliver acknowledged changes before fetching them.
+pub(super) const SHIPMENT_TIMEOUT: Duration = Duration::from_millis(30);
+/// Interval at which a waiting read checks whether the local replica has stopped.
+const STOPPED_POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+/// This region cannot serve a request until a resync completes.
+#[derive(Debug)]
+pub(super) struct ResyncPending {
+    /// A region that can serve the request instead. `None` if there is no known fallback or this
+    /// region is almost ready.
+    pub(super) fallback: Option<RegionId>,
+    /// Human-readable description of the resync progress.
+    pub(super) reason: String,
+}
+
+/// Reports which local replicas can serve a request, and waits for them to catch up.
+pub(crate) struct Replicas {
+    pub(crate) identity: NodeIdentity,
+    pub(crate) clock: Arc<ClusterClock>,
+    pub(crate) groups: Arc<GroupTable>,
+    pub(crate) partitions: Arc<PartitionTable>,
+    pub(crate) homes: Arc<Homes>,
+    pub(crate) resync_progress: Arc<Mutex<ResyncProgress>>,
+    /// `None` in a single-node region.
+    pub(crate) read_index: Option<Arc<ReadIndex>>,
+}
+
+impl Replicas {
+    /// Returns the partitions in `scope` that have no replica on this node.
+    pub(super) fn not_held(&self, scope: PartitionScope) -> PartitionSet {
+        let groups = &self.groups;
+        let partitions = scope.partitions(self.identity.partitions);
+        partitions.filter(|partition| !groups.holds(*partition)).collect()
+    }
+
+    /// Returns a generation number for the local replicas in `scope`, or `None` if any is missing.
+    ///
+    /// A read is valid only if the number is the same before and after it. Otherwise a replica may
+    /// have been dropped in between.
+    pub(super) fn replica_generation(&self, scope: PartitionScope) -> Option<u64> {
+        let groups = &self.groups;
+        scope
+            .partitions(self.identity.partitions)
+            .map(|partition| groups.replica_generation(partition))
+            .sum()
+    }
+
+    /// Returns `Some` if this region still needs a resync of the partitions in `scope` or of the
+    /// namespace configurations.
+    pub(super) fn pending_resync(&self, scope: PartitionScope) -> Option<ResyncPending> {
+        let groups = &self.groups;
+        if self.replica_generation(scope).is_some() && groups.holds(REGION_GROUP) {
+            return None;
+        }
+        // In a multi-node region, another node may hold the partition, unless the whole region is
+        // missing it.
+        let is_synced = |partition: PartitionId| groups.is_resynced(partition);
+        let all_synced = is_synced(REGION_GROUP) && scope.partitions(self.identity.partitions).all(is_synced);
+        if all_synced && !groups.is_single_node() {
+            return None;
+        }
+        let progress = self.resync_progress.lock();
+        let reason = progress.describe(self.clock.tick());
+        Some(ResyncPending {
+            fallback: progress.source.filter(|_| progress.is_new),
+            reason: reason.unwrap_or_else(|| "rows from another region are being installed".to_owned()),
+        })
+    }
+
+    /// Returns the partitions in `scope` whose local replica has stopped.
+    pub(super) fn stopped_replicas(&self, scope: PartitionScope) -> PartitionSet {
+        let table = &self.partitions;
+        let partitions = scope.partitions(self.identity.partitions);
+        partitions
+            .filter(|id| table.read(*id, |view| view.stopped.is_some()))
+            .collect()
+    }
+
+    /// Waits until a local replica in `scope` has stopped.
+    pub(super) async fn wait_for_stopped_replicas(&self, scope: PartitionScope) -> Box<PartitionSet> {
+        loop {
+            let stopped = self.stopped_replicas(scope);
+            if !stopped.is_empty() {
+                return Box::new(stopped);
+            }
+            sleep(STOPPED_POLL_INTERVAL).await;
+        }
+    }
+
+    /// Waits until this node has applied everything that any node of the region acknowledged or
+    /// returned before the call. Subsequent local reads are linearizable within the region. Returns
+    /// immediately in a single-node region.
+    ///
+    /// # Errors
+    /// Fails immediately if too few nodes of the region are reachable.
+    pub(super) async fn catch_up_with_region(&self, scope: PartitionScope) -> Result<(), RegionError> {
+        let Some(read_index) = &self.read_index else {
+            return Ok(());
+        };
+        let mut catching_up: FuturesUnordered<_> = scope
+            .partitions(self.identity.partitions)
+            .map(|partition| read_index.catch_up_with_leader(partition))
+            .collect();
+        while let Some(caught_up) = catching_up.next().await {
+            caught_up?;
+        }
+        Ok(())
+    }
+
+    /// Runs [`Self::catch_up_with_region`] on behalf of a client. If `scope` spans several
+    /// partitions, first acquires a permit to limit how many such requests the client runs
+    /// concurrently.
+    pub(super) async fn catch_up_for_client(
+        &self,
+        scope: PartitionScope,
+        admission: Option<&Admission>,
+    ) -> Result<(), RegionError> {
+        let _permit = match (admission, scope) {
+            (None, _) | (_, PartitionScope::Partition(_)) => None,
+            (Some(admission), _) => Some(admission.acquire(Queue::CatchUps).await),
+        };
+        self.catch_up_with_region(scope).await
+    }
+
+    /// Runs [`Self::catch_up_with_region`] for the partition that stores a namespace's
+    /// configuration.
+    pub(crate) async fn catch_up_with_configuration(&self, namespace: &Namespace) -> Result<(), RegionError> {
+        let partition = self.homes.setting_partition(namespace);
+        self.catch_up_with_region(PartitionScope::Partition(partition))
+            .await
+    }
+
+    /// Wraps a result in a response that reports the local replica's leader and Raft index.
+    pub(super) fn response(
+        &self,
+        execution: &Execution<'_>,
+        result: Result<QueryOutput, RegionError>,
+    ) -> Response {
+        let (mut leader, mut applied) = (None, RaftIndex::default());
+        if let PartitionScope::Partition(partition) = execution.scope
+            && !self.groups.is_single_node()
+        {
+            leader = self.groups.leader(partition);
+            applied = self.partitions.read(partition, |view| view.raft_applied);
+            if let (Some(read_index), Some(node)) = (&self.read_index, execution.request.origin.node)
+                && execution.request.is_write()
+            {
+                read_index.expedite(node, partition, applied);
+            }
+        }
+        Response {
+            region: self.identity.region,
+            leader,
+            level: execution.level,
+            applied,
+            result,
+        }
+    }
+}

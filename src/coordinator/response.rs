@@ -1,0 +1,61 @@
+//! Responses to requests, and errors for calls that return no usable response.
+
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+
+use crate::model::change::ConflictPolicy;
+use crate::model::errors::{Committed, RegionError};
+use crate::model::ids::{NodeId, RegionId};
+use crate::model::raft::RaftIndex;
+use crate::model::results::QueryResult;
+use crate::model::session::{Consistency, SessionToken};
+use crate::peers::CallError;
+use crate::wire::requests::decode_response;
+
+/// The response to a request, produced by this node or received from another.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct Response {
+    /// The region that served the request.
+    pub(crate) region: RegionId,
+    /// Leader of the request's partition. `None` for multi-partition requests and in single-node
+    /// regions.
+    pub(crate) leader: Option<NodeId>,
+    /// The effective consistency level. `None` if this node does not recognize the namespace's
+    /// default level.
+    pub(crate) level: Option<Consistency>,
+    /// Raft index that other nodes of the region must apply before the write is visible on them.
+    pub(super) applied: RaftIndex,
+    pub(crate) result: Result<QueryOutput, RegionError>,
+}
+
+/// The result of a successful request, with its consistency metadata.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct QueryOutput {
+    pub(crate) value: QueryResult,
+    /// Token covering the client's previous session and everything that this request read or wrote.
+    pub(crate) session: SessionToken,
+    /// Upper bound on the staleness of a read, rounded up. `None` for writes, or if unknown.
+    pub(crate) staleness_ms: Option<u64>,
+    /// The namespace's conflict policy.
+    pub(crate) policy: ConflictPolicy,
+}
+
+/// Builds the error for a call that timed out or failed without a response.
+pub(super) fn no_response_error(reason: String, is_timeout: bool, outcome_unknown: bool) -> RegionError {
+    if !is_timeout {
+        return RegionError::Unavailable {
+            reason,
+            outcome_unknown,
+        };
+    }
+    let committed = if outcome_unknown {
+        Committed::Unknown
+    } else {
+        Committed::No
+    };
+    RegionError::TimedOut { reason, committed }
+}
+
+pub(super) fn decode_call_response<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, CallError> {
+    decode_response(bytes).map_err(|error| CallError::new(error.to_string(), true))
+}

@@ -1,0 +1,160 @@
+//! Conditional writes of the system records that store namespace settings.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use crate::catalog::namespaces::NamespaceCatalog;
+use crate::coordinator::execution::Subrequests;
+use crate::coordinator::replicas::Replicas;
+use crate::model::change::Content;
+use crate::model::errors::RegionError;
+use crate::model::idempotency::Idempotency;
+use crate::model::ids::Namespace;
+use crate::model::limits;
+use crate::model::partition_set::PartitionScope;
+use crate::model::placement::SYSTEM_PARTITION;
+use crate::model::record::{RecordId, Version};
+use crate::model::request::{
+    Action, Operation, Precondition, Request, Transaction, WriteRejection, WriteRequest,
+};
+use crate::model::results::QueryResult;
+use crate::model::session::Consistency;
+use crate::model::workspace::RowSource as _;
+use crate::partition::PartitionHandle;
+use crate::ports::clock::{Clock as _, ClusterClock};
+use crate::storage::Database;
+use crate::storage::partition::StoredRows;
+use crate::wire::namespace::{self, Setting, StoredSetting};
+
+/// The current ETag of each namespace setting, or `None` for a setting that was never written.
+type SettingTags = [Option<String>; Setting::ALL.len()];
+
+/// Reads the ETags on which writes of settings are conditional.
+pub(crate) struct SettingsStore {
+    pub(crate) clock: Arc<ClusterClock>,
+    pub(crate) database: Database,
+    pub(crate) namespaces: Arc<NamespaceCatalog>,
+    /// Indexed by partition ID.
+    pub(crate) handles: Arc<[PartitionHandle]>,
+    pub(crate) replicas: Arc<Replicas>,
+}
+
+impl SettingsStore {
+    /// Returns the ETags of a namespace's settings from the store. The in-memory catalog lags
+    /// slightly behind the store, so this also waits until the catalog has caught up with these
+    /// versions.
+    pub(super) async fn configuration_tags(&self, namespace: &Namespace) -> Result<SettingTags, RegionError> {
+        let records = Setting::ALL.map(|setting| namespace::record_of(namespace, setting));
+        self.system_tags(&records).await
+    }
+
+    /// Returns a write that reserves a bucket's name among all tenants. Concurrent claims for one
+    /// name write the same record, so only one of them commits.
+    pub(super) async fn claim_global_name(&self, bucket: &Namespace) -> Result<WriteRequest, RegionError> {
+        let record = namespace::name_claim_of(bucket);
+        let [tag] = self.system_tags(std::array::from_ref(&record)).await?;
+        if self.namespaces.bucket_named(bucket.unqualified_name()).is_some() {
+            return Err(RegionError::Conflict(
+                "the bucket name is taken: choose another name".to_owned(),
+            ));
+        }
+        Ok(system_write(record, b"{}".to_vec(), tag, None))
+    }
+
+    /// Returns the ETags of system records from the store. Waits until the in-memory catalog has
+    /// caught up with these versions.
+    async fn system_tags<const N: usize>(
+        &self,
+        records: &[RecordId; N],
+    ) -> Result<[Option<String>; N], RegionError> {
+        let partition = SYSTEM_PARTITION;
+        // Another node of this region may have changed the records.
+        self.replicas
+            .catch_up_with_region(PartitionScope::Partition(partition))
+            .await?;
+        let store = self.database.store.as_ref();
+        let rows = StoredRows { store, partition };
+        let tags_now = || -> Result<[Option<String>; N], RegionError> {
+            let mut tags = [const { None }; N];
+            for (tag, record) in tags.iter_mut().zip(records) {
+                let row = rows.row(&record.clone().row())?;
+                *tag = row.and_then(|row| row.entity_tag(self.clock.now()));
+            }
+            Ok(tags)
+        };
+        loop {
+            let tags = tags_now()?;
+            self.handles[usize::from(partition.0)].drain().await?;
+            // If an update has just arrived from another region, base the change on that update
+            // instead of failing.
+            if tags_now()? == tags {
+                return Ok(tags);
+            }
+        }
+    }
+}
+
+/// Builds a conditional write of a namespace setting. The write succeeds only if the setting
+/// still has the ETag given in `tags`.
+///
+/// If `context` is an empty list, the write is treated as concurrent with the existing value.
+/// Every region then records the overridden value in its conflict log.
+pub(super) fn setting_write(
+    namespace: &Namespace,
+    setting: &StoredSetting,
+    tags: &SettingTags,
+    context: Option<Vec<Version>>,
+) -> WriteRequest {
+    let record = namespace::record_of(namespace, setting.setting());
+    let tag = tags[setting.setting() as usize].clone();
+    system_write(record, namespace::encode(setting), tag, context)
+}
+
+/// Commits conditional writes of settings atomically. Fails with `Conflict` if an ETag has changed.
+pub(super) async fn store_settings(
+    writes: Vec<WriteRequest>,
+    idempotency: Option<Idempotency>,
+    subrequests: Subrequests<'_>,
+) -> Result<(), RegionError> {
+    let transaction = Transaction {
+        writes,
+        idempotency,
+        bucket: None,
+    };
+    let request = Request {
+        consistency: Some(Consistency::LocalQuorum),
+        // The caller enforces the real deadline.
+        timeout: Duration::from_millis(limits::REQUEST_TIMEOUT_MS_MAX),
+        ..Request::new(Namespace::system(), Action::Write(transaction))
+    };
+    let QueryResult::Written(written) = subrequests.execute(request).await? else {
+        return Err(RegionError::unexpected());
+    };
+    match written.outcome.map_err(|rejected| rejected.rejection) {
+        Ok(_) => Ok(()),
+        Err(WriteRejection::PreconditionFailed { .. }) => Err(RegionError::Conflict(
+            "the namespace configuration was modified concurrently: nothing was changed; try again"
+                .to_owned(),
+        )),
+        // Other rejections concern counters or siblings, which settings do not use.
+        Err(rejection) => Err(RegionError::Internal(rejection.to_string())),
+    }
+}
+
+/// Builds a conditional write of a system record. The write succeeds only if the record's ETag
+/// still equals `tag`, where `None` means that the record must not exist.
+fn system_write(
+    record: RecordId,
+    payload: Vec<u8>,
+    tag: Option<String>,
+    context: Option<Vec<Version>>,
+) -> WriteRequest {
+    let content = Content {
+        content_type: "application/json".to_owned(),
+        payload: payload.into(),
+        expires_at: None,
+    };
+    let precondition = tag.map_or(Precondition::Absent, |tag| Precondition::Matches(vec![tag]));
+    let operation = Operation::PutRegister { content, context };
+    WriteRequest::new(record.namespace, record.key, precondition, operation)
+}

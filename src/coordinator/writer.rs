@@ -1,0 +1,92 @@
+//! Writes to the partitions that this node leads.
+
+use std::sync::Arc;
+
+use tokio::time::timeout_at;
+
+use crate::catalog::namespaces::NamespaceCatalog;
+use crate::coordinator::execution::Execution;
+use crate::coordinator::replicas::Replicas;
+use crate::model::errors::RegionError;
+use crate::model::partition_set::PartitionScope;
+use crate::model::request::Transaction;
+use crate::model::results::QueryResult;
+use crate::partition::PartitionHandle;
+use crate::ports::clock::{Clock as _, ClusterClock};
+use crate::region::{LeaderWrites, WriteRequirement};
+use crate::telemetry::tracer::WriteTrace;
+use crate::topology::partition_table::PartitionTable;
+
+/// Submits transactions to partitions, and waits for pending writes.
+pub(crate) struct Writer {
+    pub(crate) clock: Arc<ClusterClock>,
+    pub(crate) partitions: Arc<PartitionTable>,
+    pub(crate) namespaces: Arc<NamespaceCatalog>,
+    /// Indexed by partition ID.
+    pub(crate) handles: Arc<[PartitionHandle]>,
+    /// `None` in a single-node region.
+    pub(crate) leader_writes: Option<Arc<LeaderWrites>>,
+    pub(crate) replicas: Arc<Replicas>,
+}
+
+impl Writer {
+    /// Atomically commits a transaction to a partition that this node leads. Returns once the
+    /// writes are durable and visible in this region. The request keeps its admission permit until
+    /// the writes complete.
+    pub(super) async fn write(
+        &self,
+        execution: &Execution<'_>,
+        transaction: &Transaction,
+        reliance: WriteRequirement,
+    ) -> Result<QueryResult, RegionError> {
+        let partition = execution.scope.single_partition();
+        let mut transaction = transaction.clone();
+        transaction.postpone(execution.started_at.elapsed());
+        transaction.set_policy(execution.policy(&self.namespaces));
+        let mut admission = execution.admission.clone();
+        let trace = |trace| Box::new(WriteTrace::new(trace, self.clock.now()));
+        admission.trace = execution.request.trace.map(trace);
+        let written = match &self.leader_writes {
+            // Boxed to keep the future small in single-node regions.
+            Some(leader_writes) => {
+                let writing = Box::pin(leader_writes.write(reliance, partition, transaction, admission));
+                timeout_at(execution.deadline, writing).await
+            }
+            // No home check is needed here, because the caller holds the home guard if the write
+            // requires it.
+            None => {
+                let handle = &self.handles[usize::from(partition.0)];
+                timeout_at(execution.deadline, handle.write(None, transaction, admission)).await
+            }
+        };
+        Ok(QueryResult::Written(
+            written.map_err(|_| execution.unknown_outcome_error())??,
+        ))
+    }
+
+    /// Waits until all writes already received by this region's partition leaders have committed or
+    /// failed. Then waits until this node has applied the committed writes.
+    pub(crate) async fn settle_writes(&self) -> Result<(), RegionError> {
+        let Some(leader_writes) = &self.leader_writes else {
+            return self.drain().await.map_err(RegionError::unavailable);
+        };
+        leader_writes
+            .drained_vectors(self.partitions.ids().collect())
+            .await?;
+        self.replicas.catch_up_with_region(PartitionScope::All).await
+    }
+
+    /// Waits for all pending writes to finish, including writes whose clients have disconnected.
+    /// Returns an error message if the outcome of any write is unknown.
+    pub(super) async fn drain(&self) -> Result<(), String> {
+        for partition in self.handles.iter() {
+            partition.drain().await.map_err(|error| error.to_string())?;
+        }
+        let partitions = &self.partitions;
+        let failure = partitions.ids().find_map(|partition| {
+            let reason = partitions.read(partition, |view| view.write_failure.clone())?;
+            Some(format!("partition {partition}: {reason}"))
+        });
+        failure.map_or(Ok(()), Err)
+    }
+}

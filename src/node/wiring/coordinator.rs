@@ -1,0 +1,187 @@
+//! Creates the coordinator's components and starts their workers.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use crate::context::NodeContext;
+use crate::coordinator::access_keys::AccessKeys;
+use crate::coordinator::admitter::Admitter;
+use crate::coordinator::audit_head::AuditHeads;
+use crate::coordinator::buckets::Buckets;
+use crate::coordinator::chunk_replicator::ChunkReplicator;
+use crate::coordinator::configuration::Configuration;
+use crate::coordinator::confirmations::Confirmations;
+use crate::coordinator::consistency::Guarantees;
+use crate::coordinator::executor::Executor;
+use crate::coordinator::failover::Failover;
+use crate::coordinator::forward::Forwarder;
+use crate::coordinator::gather::Gatherer;
+use crate::coordinator::global_quorum::GlobalQuorum;
+use crate::coordinator::handovers::Handovers;
+use crate::coordinator::home_claims::HomeClaims;
+use crate::coordinator::iam::IamRecords;
+use crate::coordinator::inspector::Inspector;
+use crate::coordinator::local_chunks::LocalChunks;
+use crate::coordinator::node_admin::NodeAdmin;
+use crate::coordinator::node_forwarder::NodeForwarder;
+use crate::coordinator::peers::PeerHandler;
+use crate::coordinator::reader::Reader;
+use crate::coordinator::regions::Regions;
+use crate::coordinator::replicas::Replicas;
+use crate::coordinator::replication_admin::ReplicationAdmin;
+use crate::coordinator::sessions::Sessions;
+use crate::coordinator::settings::Settings;
+use crate::coordinator::settings_store::SettingsStore;
+use crate::coordinator::staleness::Staleness;
+use crate::coordinator::usage::UsageRefresher;
+use crate::coordinator::writer::Writer;
+use crate::partition::PartitionHandle;
+use crate::ports::link::CredentialsFn;
+use crate::region::RaftHandles;
+use crate::replication::shipper::ShipperHandle;
+use crate::supervision::Supervisor;
+use crate::wire::session::TokenCodec;
+
+/// Creates a shared component. Each field is cloned from the context field or local variable of the
+/// same name.
+macro_rules! component {
+    ($name:ident: $context:ident.{$($handle:ident),*} $(, $local:ident)*) => {
+        Arc::new($name {
+            $($handle: Clone::clone(&$context.$handle),)*
+            $($local: Clone::clone(&$local),)*
+        })
+    };
+}
+
+/// The coordinator's dependencies, other than the node's shared handles.
+pub(crate) struct CoordinatorParts {
+    pub(crate) handles: Arc<[PartitionHandle]>,
+    pub(crate) shippers: Arc<[ShipperHandle]>,
+    pub(crate) raft: Option<RaftHandles>,
+    pub(crate) max_staleness: Duration,
+    pub(crate) credentials: CredentialsFn,
+    pub(crate) configuration: Arc<dyn Configuration>,
+}
+
+/// The components from which the API and the object layer are built. The node serves requests from
+/// peers until this value is dropped.
+pub(crate) struct Coordinator {
+    pub(crate) executor: Arc<Executor>,
+    pub(crate) admitter: Arc<Admitter>,
+    pub(crate) regions: Arc<Regions>,
+    pub(crate) replicas: Arc<Replicas>,
+    pub(crate) sessions: Arc<Sessions>,
+    pub(crate) global_quorum: Arc<GlobalQuorum>,
+    pub(crate) writer: Arc<Writer>,
+    pub(crate) local_chunks: Arc<LocalChunks>,
+    pub(crate) chunk_replicator: Arc<ChunkReplicator>,
+    pub(crate) access_keys: Arc<AccessKeys>,
+    pub(crate) audit_heads: Arc<AuditHeads>,
+    pub(crate) inspector: Arc<Inspector>,
+    pub(crate) node_admin: Arc<NodeAdmin>,
+    pub(crate) replication_admin: Arc<ReplicationAdmin>,
+    handovers: Arc<Handovers>,
+    usage_refresher: Arc<UsageRefresher>,
+    _peer_handler: Arc<PeerHandler>,
+}
+
+/// Creates the components and installs the handler for peer requests. A component refers only to
+/// components created before it.
+#[expect(clippy::too_many_lines, reason = "a table with one entry per component")]
+pub(crate) fn build(context: &NodeContext, parts: CoordinatorParts) -> Coordinator {
+    let (handles, shippers, raft) = (parts.handles, parts.shippers, parts.raft);
+    let (credentials, configuration) = (parts.credentials, parts.configuration);
+    let max_staleness = parts.max_staleness;
+    let router = raft.as_ref().map(|raft| Arc::clone(&raft.router));
+    let read_index = raft.as_ref().map(|raft| Arc::clone(&raft.reads));
+    let leader_writes = raft.as_ref().map(|raft| Arc::clone(&raft.writes));
+
+    let admitter = component!(Admitter: context.{clock, groups, admissions, health});
+    let regions = component!(Regions: context.{identity, peers});
+    let tokens = Arc::new(TokenCodec::new(context.identity.cluster, regions.all()));
+    let replicas = component!(Replicas:
+        context.{identity, clock, groups, partitions, homes, resync_progress}, read_index);
+    let sessions = component!(Sessions:
+        context.{identity, clock, hybrid_clock, database, local_replica, partitions},
+        router, tokens, replicas);
+    let global_quorum = component!(GlobalQuorum:
+        context.{identity, peers, groups, partitions, namespaces}, handles, shippers);
+    let staleness = component!(Staleness:
+        context.{identity, clock, peers, partitions, health}, max_staleness);
+    let home_claims = component!(HomeClaims:
+        context.{identity, groups, namespaces, homes}, regions, replicas);
+    let guarantees = component!(Guarantees:
+        context.{identity, local_replica, groups, namespaces},
+        replicas, sessions, global_quorum, staleness, home_claims);
+    let reader = component!(Reader: context.{identity, clock, database, partitions, namespaces, quotas});
+    let writer = component!(Writer:
+        context.{clock, partitions, namespaces}, handles, leader_writes, replicas);
+    let node_forwarder = component!(NodeForwarder:
+        context.{identity, namespaces, tracer}, raft, replicas, global_quorum);
+    let gatherer = component!(Gatherer: context.{identity}, replicas, node_forwarder);
+    let forwarder = component!(Forwarder:
+        context.{identity}, regions, replicas, sessions, node_forwarder, gatherer);
+    let failover = component!(Failover:
+        context.{identity, peers, groups, counters},
+        regions, replicas, sessions, guarantees, node_forwarder, gatherer);
+    let settings_store = component!(SettingsStore: context.{clock, database, namespaces}, handles, replicas);
+    let confirmations = component!(Confirmations:
+        context.{identity, clock, peers, groups, partitions}, handles, raft, regions, replicas, sessions);
+    let buckets = component!(Buckets: context.{namespaces}, regions, settings_store, confirmations);
+    let handovers = component!(Handovers:
+        context.{identity, groups, partitions, namespaces, homes},
+        leader_writes, admitter, writer, settings_store);
+    let settings = component!(Settings:
+        context.{identity, namespaces}, regions, replicas, settings_store, confirmations, buckets, handovers);
+    let executor = component!(Executor:
+        context.{identity, groups, namespaces},
+        admitter, replicas, guarantees, reader, writer, forwarder, failover, settings);
+    let iam = component!(IamRecords: context.{clock}, executor);
+    let access_keys = component!(AccessKeys:
+        context.{identity, clock, peers, groups, access}, replicas, sessions, iam);
+    let audit_heads = component!(AuditHeads: context.{identity, clock, database}, replicas, iam);
+    let usage_refresher = component!(UsageRefresher: context.{namespaces, quotas}, replicas, executor);
+    let inspector = component!(Inspector: context.{identity, status}, credentials, executor);
+    let node_admin = component!(NodeAdmin: context.{identity, local_replica}, raft, configuration);
+    let replication_admin = component!(ReplicationAdmin: context.{identity, peers, pauses, scrub});
+    let local_chunks = component!(LocalChunks:
+        context.{identity, clock, chunks, peers, groups, partitions, admissions, quotas, violations});
+    let chunk_replicator = component!(ChunkReplicator:
+        context.{identity, database, peers, nodes}, raft, local_chunks);
+    let peer_handler = component!(PeerHandler:
+        context.{identity, access, authorizer, violations},
+        admitter, confirmations, executor, inspector, local_chunks);
+
+    let weak_handler = Arc::downgrade(&peer_handler);
+    context.peer_handler.set(weak_handler);
+    Coordinator {
+        executor,
+        admitter,
+        regions,
+        replicas,
+        sessions,
+        global_quorum,
+        writer,
+        local_chunks,
+        chunk_replicator,
+        access_keys,
+        audit_heads,
+        inspector,
+        node_admin,
+        replication_admin,
+        handovers,
+        usage_refresher,
+        _peer_handler: peer_handler,
+    }
+}
+
+/// Starts the coordinator's workers.
+pub(crate) fn start(context: &NodeContext, coordinator: &Coordinator, supervisor: &Supervisor) {
+    let executor = Arc::clone(&coordinator.executor);
+    Arc::clone(&coordinator.handovers).start(executor, supervisor);
+    Arc::clone(&coordinator.access_keys).start(supervisor);
+    Arc::clone(&coordinator.usage_refresher).start(supervisor);
+    if let Some(log) = &context.audit {
+        Arc::clone(&coordinator.audit_heads).start(Arc::clone(log), supervisor);
+    }
+}

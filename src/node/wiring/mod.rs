@@ -1,5 +1,7 @@
 //! Constructs each component from the handles that it uses.
 
+pub(crate) mod api;
+pub(crate) mod coordinator;
 pub(crate) mod maintenance;
 pub(crate) mod net;
 pub(crate) mod partition;

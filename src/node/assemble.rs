@@ -8,7 +8,6 @@ use ractor::ActorCell;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep_until, timeout_at};
 
-use crate::api::s3::lifecycle;
 use crate::api::{ApiService, ApiSettings, RequestObserver};
 use crate::auth::audit::AuditLog;
 use crate::catalog::access::AccessRules;
@@ -25,6 +24,7 @@ use crate::node::bootstrap::{Joined, join_region};
 use crate::node::groups::build_groups;
 use crate::node::peers::{peer_regions, stored_pauses};
 use crate::node::start_error::StartError;
+use crate::node::wiring;
 use crate::objects::Objects;
 use crate::partition::PartitionHandle;
 use crate::peers::request_handler::PeerRequestHandler;
@@ -148,8 +148,6 @@ pub struct Assembly {
     resyncer: JoinHandle<()>,
     reclaimer: JoinHandle<()>,
     scrubber: JoinHandle<()>,
-    /// Background maintenance of object data.
-    objects: JoinHandle<()>,
     surface: ApiService,
 }
 
@@ -181,8 +179,8 @@ impl Assembly {
             render_metrics: hooks.render_metrics,
             configuration: hooks.configuration,
         }));
-        let objects = Objects::new(Arc::clone(&region), &cluster.objects);
-        let served = build_surface(cluster, &region, objects.clone(), hooks.requests);
+        let objects = wiring::objects::build(&context, &coordinator, cluster);
+        let served = build_surface(cluster, &region, objects, hooks.requests);
         let peer_handler: Weak<dyn PeerRequestHandler> = Arc::<LocalRegion>::downgrade(&region);
         context.peer_handler.set(peer_handler);
         let peers = joined.peers;
@@ -202,7 +200,7 @@ impl Assembly {
         let interval = cluster.storage.scrub_interval;
         let scrubber = Scrubber::new(Arc::clone(&context), Arc::clone(&partitions), groups, interval);
         let scrubber = tokio::spawn(scrubber.run());
-        let objects = tokio::spawn(objects.run_maintenance(interval, lifecycle::rules));
+        wiring::objects::start(&context, &coordinator, cluster, &subtrees.objects);
         Ok(Self {
             subtrees,
             context,
@@ -217,7 +215,6 @@ impl Assembly {
             resyncer,
             reclaimer,
             scrubber,
-            objects,
             surface: served,
         })
     }
@@ -273,7 +270,6 @@ impl Assembly {
         self.resyncer.abort();
         self.reclaimer.abort();
         self.scrubber.abort();
-        self.objects.abort();
         self.subtrees.maintenance.stop().await;
         self.subtrees.objects.stop().await;
         if let Some(groups) = self.groups {

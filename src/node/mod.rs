@@ -51,6 +51,7 @@ pub(crate) mod test_cluster;
 #[cfg(test)]
 mod uploads_test;
 pub mod verify;
+mod wiring;
 
 pub use assemble::{Assembly, NodeHooks, NodePorts};
 pub use configuration::{ConfigFile, LoadConfig, version_of};

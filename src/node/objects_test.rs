@@ -9,7 +9,6 @@ use futures_util::future::join_all;
 use futures_util::stream;
 use tokio::time::{sleep, timeout};
 
-use crate::config::ObjectsOptions;
 use crate::model::chunk::ChunkScope;
 use crate::model::errors::RegionError;
 use crate::model::ids::PartitionId;
@@ -20,7 +19,8 @@ use crate::model::request::Precondition;
 use crate::model::session::Consistency;
 use crate::node::test_cluster::objects::{content, destination, key, photos, version_of};
 use crate::node::test_cluster::{ClusterNode, DEADLINE, TestCluster, until};
-use crate::objects::{Objects, StoreFailure};
+use crate::node::wiring;
+use crate::objects::StoreFailure;
 use crate::ports::store::{Durability, Family, Store as _, WriteSet};
 use crate::wire::keys::references::ReferenceKey;
 use crate::wire::keys::row::RowKey;
@@ -297,17 +297,13 @@ async fn chunk_needed_by_another_node_is_not_collected() {
         written.unwrap();
     };
     set_needed(true);
-    let options = ObjectsOptions {
-        garbage_grace: Duration::ZERO,
-        ..ObjectsOptions::default()
-    };
-    let collector = Objects::new(Arc::clone(old.region()), &options);
+    let collector = wiring::objects::garbage_collector(old.context(), old.coordinator(), Duration::ZERO);
     let now = old.now();
     // The first pass finds that the chunk is unreferenced on this node.
     for _ in 0..3 {
-        assert_eq!(collector.collect_once(now).await.unwrap(), 0);
+        assert_eq!(collector.collect_once(now, |_, _| {}).await.unwrap(), 0);
     }
     set_needed(false);
-    until(async || collector.collect_once(now).await.unwrap() == 1).await;
+    until(async || collector.collect_once(now, |_, _| {}).await.unwrap() == 1).await;
     cluster.stop().await;
 }

@@ -14,11 +14,10 @@ use tokio::sync::oneshot;
 use tokio::time::Instant;
 
 use crate::api::s3::client_test::{assert_s3_error, send, texts};
-use crate::api::s3::lifecycle;
 use crate::api::test_client::{self, Headers, TestResponse};
 use crate::model::limits;
 use crate::model::rows::LossReason;
-use crate::node::test_cluster::objects::{content, photos};
+use crate::node::test_cluster::objects::{content, expire_all, photos};
 use crate::node::test_cluster::{ClusterBuilder, ClusterNode, TestCluster, until};
 use crate::ports::clock::Clock as _;
 
@@ -351,7 +350,7 @@ async fn multipart_uploads_do_not_survive_their_bucket() {
     assert!(texts(&call(&site, "GET /photos?uploads").await, "UploadId").is_empty());
     assert_s3_error(&call(&site, &format!("GET {upload}")).await, 404, "NoSuchUpload");
     let now = site.now();
-    site.objects.expire_all(lifecycle::rules, now).await;
+    expire_all(&site, now).await;
     let usage = site.api("GET /v1/data/photos", &[], "").await.json();
     assert_eq!(usage["used_bytes"], 0);
 }
@@ -416,11 +415,11 @@ async fn lifecycle_rules_wait_for_changes_that_a_partitioned_region_may_have() {
         call(&eu[0], target).await.expect(204);
     }
     let later = us.now().plus(Duration::from_secs(3 * 24 * 3600));
-    us.objects.expire_all(lifecycle::rules, later).await;
+    expire_all(us, later).await;
     us.set_partitioned("eu", false).await;
     converge(&eu[0], us).await;
     until(async || {
-        us.objects.expire_all(lifecycle::rules, later).await;
+        expire_all(us, later).await;
         call(us, "HEAD /photos/expired").await.status == 404
     })
     .await;

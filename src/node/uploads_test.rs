@@ -7,13 +7,12 @@ use bytes::Bytes;
 use tokio::time::sleep;
 
 use crate::api::s3::client_test::{assert_s3_error, send, texts};
-use crate::api::s3::lifecycle;
 use crate::api::test_client::{Headers, TestResponse};
 use crate::model::limits;
 use crate::model::namespace::NamespaceChange;
 use crate::model::request::Action;
 use crate::model::session::Consistency;
-use crate::node::test_cluster::objects::{content, photos};
+use crate::node::test_cluster::objects::{content, expire_all, photos};
 use crate::node::test_cluster::{ClusterNode, TestCluster, until};
 
 /// Creates an upload and returns its path and query string.
@@ -179,7 +178,7 @@ async fn abandoned_upload_is_expired_by_origin_region() {
     let run_lifecycle = async |site: &ClusterNode| {
         let now = site.now();
         let later = now.plus(Duration::from_secs(9 * 24 * 60 * 60));
-        site.objects.expire_all(lifecycle::rules, later).await;
+        expire_all(site, later).await;
     };
     until(async || is_listed().await).await;
     run_lifecycle(us).await;

@@ -1,15 +1,21 @@
-//! Periodic scans of this node's chunks: garbage collection of unreferenced chunks, and scrubbing
-//! for corruption.
+//! Periodic garbage collection of this node's unreferenced chunks (decision 0039).
 
+use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::time::sleep;
+use tokio::time::Instant;
 
+use crate::coordinator::chunk_replicator::ChunkReplicator;
 use crate::model::hlc::WallTime;
+use crate::model::limits;
 use crate::model::object::ChunkId;
-use crate::objects::Objects;
+use crate::objects::failure::chunk_failure;
+use crate::objects::steady_clock::SteadyClock;
 use crate::ports::chunks::ChunkError;
-use crate::ports::clock::Clock as _;
+use crate::storage::NodeChunks;
+use crate::supervision::{Activity, Failure, Schedule, Spec, Supervisor, Throttle};
+use crate::topology::group_table::GroupTable;
+use crate::topology::identity::NodeIdentity;
 
 /// Number of garbage collection passes per grace period. An unreferenced chunk is removed within
 /// two passes after its grace period ends. A pass takes a few microseconds per chunk.
@@ -17,92 +23,68 @@ pub(crate) const GC_PASSES_PER_GRACE_PERIOD: u32 = 8;
 /// Maximum delay before the first pass, so that a node that restarts frequently still collects
 /// garbage.
 const FIRST_PASS_DELAY_MAX: Duration = Duration::from_secs(300);
-/// Bytes that the scrubber reads between pauses.
-const SCRUB_BATCH_BYTES: u64 = 8 * 1024 * 1024;
-/// Ratio of pause time to read time. Limits scrubbing to 1/16 of the disk's time, or about a
-/// terabyte every few hours.
-const SCRUB_PAUSE_FACTOR: u32 = 15;
 
-impl Objects {
-    /// Runs garbage collection passes forever.
-    pub(super) async fn collect_garbage(&self) {
-        let context = self.context();
-        // Use monotonic time from here on, so that setting the clock does not age chunks.
-        let (now, started_at) = (context.clock.now(), context.clock.tick());
+/// Removes chunks that have been unreferenced for the grace period.
+pub(crate) struct GarbageCollector {
+    pub(crate) identity: NodeIdentity,
+    /// Retention time of unreferenced chunks.
+    pub(crate) grace: Duration,
+    pub(crate) clock: SteadyClock,
+    pub(crate) chunks: Arc<NodeChunks>,
+    pub(crate) replicator: Arc<ChunkReplicator>,
+    pub(crate) groups: Arc<GroupTable>,
+}
+
+impl GarbageCollector {
+    pub(crate) fn start(self, supervisor: &Supervisor) {
         let interval = self.grace / GC_PASSES_PER_GRACE_PERIOD;
-        let mut pause = interval.min(FIRST_PASS_DELAY_MAX);
-        loop {
-            sleep(std::mem::replace(&mut pause, interval)).await;
-            // Skip the pass while a group has no quorum. A pending proposal may still commit and
-            // reference chunks that appear unreferenced.
-            if !context.groups.unreachable_nodes().without_quorum.is_empty() {
-                continue;
-            }
-            let region = context.identity.region;
-            let now = now.plus(context.clock.tick().duration_since(started_at));
-            match self.collect_once(now).await {
-                Ok(0) => {}
-                Ok(removed) => {
-                    tracing::info!(%region, removed, "removed unreferenced chunks");
-                }
-                Err(error) => {
-                    tracing::warn!(%region, %error, "failed to remove unreferenced chunks; retrying");
-                }
-            }
-        }
+        let schedule = Schedule::every(interval).first_after(interval.min(FIRST_PASS_DELAY_MAX));
+        supervisor.spawn_periodic(Spec::new("gc"), schedule, Arc::new(self), Self::run);
     }
 
-    /// Runs one garbage collection pass and returns the number of chunks removed.
-    pub(crate) async fn collect_once(&self, now: WallTime) -> Result<u64, ChunkError> {
-        let context = self.context();
-        let (mut removed, mut after) = (0, None);
+    async fn run(self: Arc<Self>, activity: Activity) -> Result<(), Failure> {
+        // Skip the pass while a group has no quorum. A pending proposal may still commit and
+        // reference chunks that appear unreferenced.
+        if !self.groups.unreachable_nodes().without_quorum.is_empty() {
+            return Ok(());
+        }
+        let on_progress = |done, total| activity.set_progress(done, Some(total));
+        let collecting = self.collect_once(self.clock.now(), on_progress);
+        let removed = collecting.await.map_err(chunk_failure)?;
+        if removed > 0 {
+            tracing::info!(region = %self.identity.region, removed, "removed unreferenced chunks");
+        }
+        Ok(())
+    }
+
+    /// Runs one garbage collection pass and returns the number of chunks removed. `on_progress`
+    /// receives the approximate numbers of scanned and total chunks.
+    pub(crate) async fn collect_once(
+        &self,
+        now: WallTime,
+        on_progress: impl Fn(u64, u64),
+    ) -> Result<u64, ChunkError> {
+        let total = self.chunks.stored().usage().chunks;
+        let (mut scanned, mut removed, mut after) = (0, 0, None);
         loop {
-            let started_at = context.clock.tick();
-            let (mut garbage, next) = context.chunks.garbage_after(after, self.grace, now).await?;
+            on_progress(scanned, total);
+            let started_at = Instant::now();
+            let (mut garbage, next) = self.chunks.garbage_after(after, self.grace, now).await?;
             if !garbage.is_empty() {
                 let ids: Vec<ChunkId> = garbage.iter().map(|garbage| garbage.id).collect();
-                let needed_by_peers = self.region.missing_on_other_nodes(&ids).await;
+                let needed_by_peers = self.replicator.missing_on_other_nodes(&ids).await;
                 garbage.retain(|garbage| !needed_by_peers.contains(&garbage.id));
-                removed += context.chunks.remove(garbage, self.grace).await?;
+                removed += self.chunks.remove(garbage, self.grace).await?;
             }
             after = next;
             if after.is_none() {
                 break;
             }
-            // Limit the duty cycle to 50%.
-            sleep(context.clock.tick().duration_since(started_at)).await;
+            scanned = total.min(scanned + limits::CHUNK_PAGE_MAX as u64);
+            Throttle::HALF.pause(started_at).await;
         }
-        while context.chunks.stored().compact().await? > 0 {}
+        on_progress(total, total);
+        while self.chunks.stored().compact().await? > 0 {}
         Ok(removed)
-    }
-
-    /// Verifies all chunks once per `interval`, or less often if throttled. Corrupt chunks are
-    /// fetched again from other nodes. Runs forever.
-    pub(super) async fn scrub(&self, interval: Duration) {
-        let context = self.context();
-        let chunks = context.chunks.stored();
-        let mut after = None;
-        loop {
-            let started_at = context.clock.tick();
-            match chunks.verify_some(after, SCRUB_BATCH_BYTES).await {
-                Ok(page) => {
-                    after = page.next;
-                    let corrupt = page.ids.len();
-                    if corrupt > 0 {
-                        tracing::error!(region = %context.identity.region, corrupt, "found chunks corrupted by the disk or another process; fetching \
-                             them from other nodes");
-                        context.chunks.backlog().corrupt += corrupt as u64;
-                        context.chunks.new_references.push(page.ids);
-                    }
-                }
-                Err(error) => {
-                    tracing::warn!(region = %context.identity.region, %error, "failed to scrub chunks; retrying later");
-                }
-            }
-            let batches = chunks.usage().bytes / SCRUB_BATCH_BYTES + 1;
-            let pause = interval / u32::try_from(batches).unwrap_or(u32::MAX);
-            let elapsed = context.clock.tick().duration_since(started_at);
-            sleep(pause.max(elapsed * SCRUB_PAUSE_FACTOR)).await;
-        }
     }
 }

@@ -3,51 +3,38 @@
 //!
 //! Objects are expired by the bucket's home region, and uploads by the region that stores their
 //! records. Within that region, each partition leader handles its keys.
-//!
-//! A client may overwrite an object between the scan and the expiration, even with identical data.
-//! The expiration therefore carries the scanned timestamp and has no effect if the timestamp has
-//! changed.
 
 use std::collections::VecDeque;
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use futures_util::{FutureExt as _, StreamExt as _, stream};
-use tokio::time::sleep;
+use tokio::time::Instant;
 
-use crate::model::bucket::{
-    self, Bucket, ObjectListing, ObjectListingKind, ObjectPosition, ObjectQuery, Versioning,
-};
+use crate::admission::Admissions;
+use crate::catalog::namespaces::NamespaceCatalog;
+use crate::model::bucket::{self, ObjectListing, ObjectListingKind, ObjectPosition, ObjectQuery, Versioning};
 use crate::model::errors::RegionError;
 use crate::model::hlc::WallTime;
-use crate::model::ids::{Key, Namespace};
+use crate::model::ids::Namespace;
 use crate::model::lifecycle::{
     Candidate, ExpiredKind, Rule, VersionScanState, common_rule_prefix, is_upload_expired,
 };
 use crate::model::limits;
-use crate::model::object::upload_part;
 use crate::model::partition_set::PartitionSet;
 use crate::model::record::Version;
-use crate::model::request::{
-    Action, Operation, Origin, Precondition, Query, Request, Transaction, WriteRequest,
-};
+use crate::model::request::{Action, Query};
 use crate::model::results::{ListedObject, ObjectPage, QueryResult};
-use crate::model::session::{Consistency, SessionToken};
-use crate::objects::Objects;
-use crate::ports::clock::Clock as _;
+use crate::model::session::Consistency;
+use crate::objects::expirer::{Expirer, ExpiryContext};
+use crate::ports::clock::ClusterClock;
+use crate::supervision::{Activity, Failure, Schedule, Spec, Supervisor, Throttle, external};
+use crate::telemetry::counts::NodeCounters;
+use crate::topology::group_table::GroupTable;
+use crate::topology::identity::NodeIdentity;
 
 const INTERVAL: Duration = Duration::from_millis(limits::LIFECYCLE_INTERVAL_MS);
-/// Maximum number of upload parts removed per write. One operation is reserved for part 0, which
-/// holds the upload's metadata.
-const REMOVED_PARTS_MAX: usize = limits::OPERATIONS_PER_REQUEST_MAX - 1;
-
-/// Minimum delay between deleting a bucket and aborting its multipart uploads. If an object was
-/// written concurrently with the deletion, the bucket is restored within this delay.
-const ORPHANED_UPLOAD_DELAY: Duration = Duration::from_millis(limits::REQUEST_TIMEOUT_MS_DEFAULT);
-
-/// Maximum time that a lifecycle scan waits for the latest writes of other regions before it lists
-/// the next page of objects.
-const CATCH_UP_TIMEOUT: Duration = Duration::from_millis(limits::REQUEST_TIMEOUT_MS_DEFAULT);
 
 /// Parses a bucket's lifecycle rules from their protocol-specific format. Returns `None` if they
 /// are invalid.
@@ -95,68 +82,65 @@ impl Walk {
     }
 }
 
-/// Inputs for deciding which entries in one page of a bucket listing have expired.
-#[derive(Clone, Copy)]
-struct ExpiryContext<'a> {
-    rules: &'a [Rule],
-    /// The bucket settings that contain the lifecycle rules. `None` if the bucket was deleted.
-    settings: Option<&'a Bucket>,
-    /// Whether the page reflects the writes of all regions, including changed tags and restored
-    /// versions.
-    is_up_to_date: bool,
-    now: WallTime,
+/// Applies lifecycle rules to the partitions that this node leads.
+pub(crate) struct Lifecycle {
+    pub(crate) identity: NodeIdentity,
+    pub(crate) clock: Arc<ClusterClock>,
+    pub(crate) namespaces: Arc<NamespaceCatalog>,
+    pub(crate) groups: Arc<GroupTable>,
+    pub(crate) admissions: Arc<Admissions>,
+    pub(crate) counters: Arc<NodeCounters>,
+    pub(crate) expirer: Expirer,
+    pub(crate) parse_rules: ParseRules,
 }
 
-impl Objects {
-    /// Runs lifecycle passes forever.
-    pub(super) async fn run_lifecycle(&self, parse_rules: ParseRules) {
-        let context = self.context();
+impl Lifecycle {
+    pub(crate) fn start(self: Arc<Self>, supervisor: &Supervisor) {
         // Add jitter, so that nodes that start together do not scan together.
-        sleep(Duration::from_millis(
-            context.identity.boot_id % limits::LIFECYCLE_INTERVAL_MS,
-        ))
-        .await;
-        loop {
-            // Use the earlier estimate of the current time, so that a wrong clock can only delay
-            // expiration.
-            self.expire_all(parse_rules, context.clock.earlier_time()).await;
-            sleep(INTERVAL).await;
-        }
+        let jitter = Duration::from_millis(self.identity.boot_id % limits::LIFECYCLE_INTERVAL_MS);
+        let schedule = Schedule::every(INTERVAL).first_after(jitter);
+        supervisor.spawn_periodic(Spec::new("lifecycle"), schedule, self, Self::run);
     }
 
-    /// Aborts the multipart uploads of deleted buckets. These uploads count against the quota,
-    /// although no client can list or abort them. Runs forever. The hourly lifecycle pass cleans up
-    /// any uploads missed because of a failure or restart.
-    pub(super) async fn abort_orphaned_uploads(&self, parse_rules: ParseRules) {
-        let context = self.context();
-        loop {
-            let deleted = context.namespaces.take_deleted_buckets();
-            let walks = deleted.into_iter().map(Walk::new).collect();
-            sleep(ORPHANED_UPLOAD_DELAY).await;
-            self.run_walks(walks, parse_rules, context.clock.earlier_time())
-                .await;
-        }
-    }
-
-    /// Applies the lifecycle rules of all buckets once.
-    pub(crate) async fn expire_all(&self, parse_rules: ParseRules, now: WallTime) {
+    async fn run(self: Arc<Self>, activity: Activity) -> Result<(), Failure> {
         // Deleted buckets are included because they may still have uploads.
-        let buckets = self.context().namespaces.configured().into_iter();
-        self.run_walks(buckets.map(Walk::new).collect(), parse_rules, now)
-            .await;
+        self.expire(self.namespaces.configured(), &activity).await
     }
 
-    /// Runs the lifecycle scans of several buckets round-robin, one listing page at a time, so that
-    /// a large bucket does not delay the other buckets.
-    async fn run_walks(&self, mut walks: VecDeque<Walk>, parse_rules: ParseRules, now: WallTime) {
-        let (context, region) = (self.context(), self.region.region());
+    /// Applies the lifecycle rules of `buckets` at the current time.
+    pub(super) async fn expire(&self, buckets: Vec<Namespace>, activity: &Activity) -> Result<(), Failure> {
+        // Use the earlier estimate of the current time, so that a wrong clock can only delay
+        // expiration.
+        let now = self.clock.earlier_time();
+        let on_progress = |done, total| activity.set_progress(done, Some(total));
+        self.expire_at(buckets, now, on_progress).await
+    }
+
+    /// Scans `buckets` round-robin, one listing page at a time, so that a large bucket does not
+    /// delay the other buckets. `on_progress` receives the numbers of finished and total buckets.
+    ///
+    /// # Errors
+    /// Scans all buckets, then returns the last error. Every error is external, so that one
+    /// tenant's bucket cannot degrade the node.
+    pub(crate) async fn expire_at(
+        &self,
+        buckets: Vec<Namespace>,
+        now: WallTime,
+        on_progress: impl Fn(u64, u64),
+    ) -> Result<(), Failure> {
+        let (region, total) = (self.identity.region, buckets.len() as u64);
+        let mut last_error: Option<String> = None;
+        let mut walks: VecDeque<Walk> = buckets.into_iter().map(Walk::new).collect();
         while let Some(mut walk) = walks.pop_front() {
-            let started = context.clock.tick();
-            let has_more = match self.scan_next_page(&mut walk, parse_rules, now).await {
+            let started = Instant::now();
+            let has_more = match self.scan_next_page(&mut walk, now).await {
                 Ok(has_more) => has_more,
-                Err(_) if context.admissions.is_stopping() => return,
+                Err(_) if self.admissions.is_stopping() => return Ok(()),
                 Err(error) => {
-                    tracing::warn!(%region, bucket = %walk.bucket, %error, "failed to apply the bucket's lifecycle rules; retrying in an hour");
+                    // The supervisor logs only the error that is returned.
+                    if let Some(error) = last_error.replace(format!("bucket {}: {error}", walk.bucket)) {
+                        tracing::warn!(%region, %error, "failed to apply lifecycle rules; retrying in an hour");
+                    }
                     false
                 }
             };
@@ -166,26 +150,21 @@ impl Objects {
                 let [objects, old_versions, delete_markers, uploads] = walk.expired_counts;
                 tracing::info!(%region, bucket = %walk.bucket, objects, old_versions, delete_markers, uploads, "applied lifecycle expirations to the bucket");
             }
-            // Limit the duty cycle to 50%.
-            sleep(context.clock.tick().duration_since(started)).await;
+            on_progress(total - walks.len() as u64, total);
+            Throttle::HALF.pause(started).await;
         }
+        last_error.map(external).map_or(Ok(()), Err)
     }
 
     /// Applies lifecycle rules to the next page of a bucket's listing. Covers only the partitions
     /// that this node leads. Returns whether more pages remain.
-    async fn scan_next_page(
-        &self,
-        walk: &mut Walk,
-        parse_rules: ParseRules,
-        now: WallTime,
-    ) -> Result<bool, RegionError> {
-        let context = self.context();
+    async fn scan_next_page(&self, walk: &mut Walk, now: WallTime) -> Result<bool, RegionError> {
         // Reload the settings for each page, because they can change during the scan.
-        let config = context.namespaces.get(&walk.bucket);
-        let is_home = config.home_region == Some(context.identity.region);
-        let partitions = context.identity.partitions.ids();
+        let config = self.namespaces.get(&walk.bucket);
+        let is_home = config.home_region == Some(self.identity.region);
+        let partitions = self.identity.partitions.ids();
         let led: PartitionSet = partitions
-            .filter(|partition| context.groups.leads(*partition))
+            .filter(|partition| self.groups.leads(*partition))
             .collect();
         let is_responsible = (is_home || !walk.is_at_objects) && !led.is_empty();
         // Every bucket has a home region, even after deletion.
@@ -196,7 +175,7 @@ impl Objects {
         let rules = match settings.documents.get(bucket::LIFECYCLE) {
             Some(rules) => {
                 let unreadable = || RegionError::Internal("failed to parse the lifecycle rules".to_owned());
-                parse_rules(rules).ok_or_else(unreadable)?
+                (self.parse_rules)(rules).ok_or_else(unreadable)?
             }
             None => Vec::new(),
         };
@@ -207,8 +186,9 @@ impl Objects {
             true => Consistency::Strong,
             false => Consistency::LocalQuorum,
         };
-        let is_up_to_date = walk.is_at_objects && self.catch_up(&walk.bucket).await;
+        let is_up_to_date = walk.is_at_objects && self.expirer.catch_up(&walk.bucket).await;
         let QueryResult::Objects(page) = self
+            .expirer
             .execute_locally(&walk.bucket, level, query, Some(led))
             .await?
         else {
@@ -231,18 +211,6 @@ impl Objects {
         Ok(has_more)
     }
 
-    /// Waits for this region to receive all writes that other regions have acknowledged. Returns
-    /// `false` if the wait fails or times out.
-    async fn catch_up(&self, bucket: &Namespace) -> bool {
-        let Ok(admission) = self.region.admit(0, None) else {
-            return false;
-        };
-        let catching_up = self
-            .region
-            .catch_up_with_all_regions(bucket, CATCH_UP_TIMEOUT, &admission);
-        catching_up.await.is_ok()
-    }
-
     async fn expire_page(
         &self,
         walk: &mut Walk,
@@ -258,7 +226,11 @@ impl Objects {
                     let has_older = next.is_some_and(|next| next.position.name == key);
                     let candidate = Candidate::next(&mut walk.previous, key, summary, has_older);
                     if candidate.is_expired(expiry.rules, expiry.now) {
-                        expiring.push(self.expire_version(&walk.bucket, candidate, expiry).boxed());
+                        expiring.push(
+                            self.expirer
+                                .expire_version(&walk.bucket, candidate, expiry)
+                                .boxed(),
+                        );
                     }
                 }
                 ListedObject::Upload { initiated: started } => {
@@ -269,9 +241,9 @@ impl Objects {
                     if let Some(id) = &entry.position.id
                         && (started.as_ref().is_none_or(is_expired)
                             || expiry.settings.is_none_or(|bucket| bucket.is_foreign_upload(id)))
-                        && self.owns_upload(&walk.bucket, id)
+                        && self.expirer.owns_upload(&walk.bucket, id)
                     {
-                        expiring.push(self.expire_upload(&walk.bucket, key, id, expiry).boxed());
+                        expiring.push(self.expirer.expire_upload(&walk.bucket, key, id, expiry).boxed());
                     }
                 }
                 ListedObject::CommonPrefix => {}
@@ -281,179 +253,9 @@ impl Objects {
         while let Some(expired) = expiring.next().await {
             if let Some(expired) = expired? {
                 walk.expired_counts[expired as usize] += 1;
-                self.context().counters.lifecycle_expirations[expired as usize].increment();
+                self.counters.lifecycle_expirations[expired as usize].increment();
             }
         }
         Ok(())
-    }
-
-    /// Returns whether this region is responsible for expiring an upload. Exactly one region serves
-    /// an upload's records. If that region has left the cluster, the bucket's home region takes
-    /// over.
-    fn owns_upload(&self, bucket: &Namespace, id: &str) -> bool {
-        let config = self.region.namespace(bucket);
-        let region = self.region.upload_region(id).filter(|_| !config.writes_at_home);
-        region.or(config.home_region) == Some(self.region.region())
-    }
-
-    /// Returns whether the writes of every region are applied up to the timestamp of `version`. If
-    /// so, the version is safe to remove, because no older version can still arrive and become
-    /// visible.
-    fn is_settled(&self, bucket: &Namespace, key: &Key, version: Version) -> bool {
-        let (context, partition) = (self.context(), self.partition(bucket, key));
-        let local = context.identity.region;
-        let regions = context.peers.iter().map(|peer| peer.region());
-        let earlier: SessionToken = regions.map(|region| (region, version.hlc)).collect();
-        context
-            .partitions
-            .read(partition, |view| view.covers(&earlier, local))
-    }
-
-    /// Expires an object version and returns the kind of expiration, or `None` if the version is
-    /// retained. For example, a version is retained if its tags match no lifecycle rule, or if it
-    /// has changed since the scan. A delete marker is retained while it may still need to hide an
-    /// older version.
-    async fn expire_version(
-        &self,
-        bucket: &Namespace,
-        candidate: Candidate<'_>,
-        expiry: ExpiryContext<'_>,
-    ) -> Result<Option<ExpiredKind>, RegionError> {
-        let Ok(key) = Key::new(candidate.key) else {
-            return Ok(None);
-        };
-        let version = candidate.version;
-        if version.is_delete_marker && !self.is_settled(bucket, &key, version.version) {
-            return Ok(None);
-        }
-        // An unreachable region may have removed a tag, or made an old version current again.
-        let untagged = Candidate {
-            tags: Some(&[]),
-            ..candidate
-        };
-        let depends_on_tags = !untagged.is_expired(expiry.rules, expiry.now);
-        if !expiry.is_up_to_date && (depends_on_tags || candidate.noncurrent_since.is_some()) {
-            return Ok(None);
-        }
-        if depends_on_tags {
-            let query = ObjectQuery::Version {
-                bucket: bucket.clone(),
-                key: key.clone(),
-                id: Some(version.id.clone()),
-            };
-            let query = Action::Read(Query::Objects(query));
-            let QueryResult::Object(found) = self
-                .execute_locally(bucket, Consistency::Strong, query, None)
-                .await?
-            else {
-                return Err(RegionError::unexpected());
-            };
-            let tags = found.map(|found| found.tags).unwrap_or_default();
-            let candidate = Candidate {
-                tags: Some(&tags),
-                ..candidate
-            };
-            if !candidate.is_expired(expiry.rules, expiry.now) {
-                return Ok(None);
-            }
-        }
-        let expire = Operation::ExpireVersion {
-            id: version.id.clone(),
-            timestamp: version.version,
-            is_current: candidate.noncurrent_since.is_none(),
-            keeps_versions: expiry
-                .settings
-                .is_some_and(|bucket| bucket.versioning == Versioning::Enabled),
-        };
-        let has_expired = self
-            .execute_write(bucket, Consistency::Strong, key, expire, expiry)
-            .await?;
-        Ok(has_expired.then(|| candidate.kind()))
-    }
-
-    /// Removes an upload and its parts. Returns `Some` if the upload was still in progress, and
-    /// `None` if only leftover parts remained.
-    async fn expire_upload(
-        &self,
-        bucket: &Namespace,
-        key: &str,
-        id: &str,
-        expiry: ExpiryContext<'_>,
-    ) -> Result<Option<ExpiredKind>, RegionError> {
-        let Ok(key) = Key::new(key) else { return Ok(None) };
-        let (level, mut after, mut expired) = (Consistency::LocalQuorum, 0, None);
-        loop {
-            let query = ObjectQuery::Upload {
-                bucket: bucket.clone(),
-                key: key.clone(),
-                id: id.to_owned(),
-                after,
-                limit: REMOVED_PARTS_MAX,
-                inline_part: 0,
-            };
-            let query = Action::Read(Query::Objects(query));
-            let QueryResult::Upload(found) = self.execute_locally(bucket, level, query, None).await? else {
-                return Err(RegionError::unexpected());
-            };
-            expired = expired.or(found.initiated.map(|_| ExpiredKind::Upload));
-            // Remove part 0 first. It holds the upload's metadata, so removing it aborts the
-            // upload.
-            let numbers = std::iter::once(0).chain(found.parts.iter().map(|part| part.number));
-            let removal = Operation::UpdateUpload {
-                set: Vec::new(),
-                remove: numbers.filter_map(|number| upload_part(id, number)).collect(),
-            };
-            self.execute_write(bucket, level, key.clone(), removal, expiry)
-                .await?;
-            match found.next {
-                Some(next) => after = next,
-                None => return Ok(expired),
-            }
-        }
-    }
-
-    /// Executes a write and returns whether it changed anything.
-    async fn execute_write(
-        &self,
-        bucket: &Namespace,
-        level: Consistency,
-        key: Key,
-        operation: Operation,
-        expiry: ExpiryContext<'_>,
-    ) -> Result<bool, RegionError> {
-        let write = WriteRequest::new(bucket.clone(), key, Precondition::None, operation);
-        let write = Action::Write(Transaction {
-            bucket: expiry.settings.map(Bucket::revision),
-            ..Transaction::single(write)
-        });
-        match self.execute_locally(bucket, level, write, None).await? {
-            QueryResult::Written(written) => Ok(written.version().is_some()),
-            _ => Err(RegionError::unexpected()),
-        }
-    }
-
-    /// Executes a request without forwarding it to another region. For `strong` consistency, this
-    /// region must be the bucket's home region. If `partitions` is set, a listing runs on this node
-    /// and covers only those partitions.
-    async fn execute_locally(
-        &self,
-        bucket: &Namespace,
-        level: Consistency,
-        action: Action,
-        partitions: Option<PartitionSet>,
-    ) -> Result<QueryResult, RegionError> {
-        let local = &self.context().identity;
-        let request = Request {
-            consistency: Some(level),
-            origin: Origin {
-                region: Some(local.region),
-                node: partitions.map(|_| local.node),
-                partitions,
-            },
-            ..Request::new(bucket.clone(), action)
-        };
-        let admission = self.region.admit(0, None)?;
-        // Boxed, because the future is large.
-        Box::pin(self.execute(request, &admission)).await
     }
 }

@@ -6,55 +6,95 @@
 //! [`MissingChunks`](crate::model::missing_chunks::MissingChunks) schedules the fetches.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::{StreamExt as _, stream};
-use tokio::time::{sleep, timeout};
+use tokio::time::Instant;
 
+use crate::admission::Admissions;
+use crate::coordinator::chunk_replicator::ChunkReplicator;
+use crate::coordinator::local_chunks::LocalChunks;
 use crate::model::ids::PartitionId;
 use crate::model::limits;
 use crate::model::object::ChunkId;
-use crate::model::tick::Tick;
-use crate::objects::Objects;
+use crate::objects::failure::chunk_failure;
 use crate::ports::chunks::ChunkError;
-use crate::ports::clock::Clock as _;
+use crate::ports::clock::{Clock as _, ClusterClock};
+use crate::ports::store::Store;
+use crate::storage::NodeChunks;
 use crate::storage::new_references::NewReferences;
+use crate::supervision::{Activity, Backoff, Failure, Next, Schedule, Spec, Supervisor, Throttle, Worker};
+use crate::topology::group_table::GroupTable;
+use crate::topology::identity::NodeIdentity;
 
 /// Delay before retrying after a store error.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
-/// Ratio of pause time to work time for background chunk fetching. Applies only while client
-/// requests are in flight.
-const THROTTLE_FACTOR: u32 = 3;
-/// Maximum pause when throttling background chunk fetches. The pause is proportional to the
-/// duration of a fetch, which on a slow link is already mostly idle time.
-const THROTTLE_PAUSE_MAX: Duration = Duration::from_millis(50);
+/// Throttles background fetches while client requests are in flight. The pause is limited, because
+/// a fetch over a slow link is already mostly idle time.
+const THROTTLE: Throttle = Throttle::new(3).at_most(Duration::from_millis(50));
 /// Maximum time that the background fetch task waits for new chunk references while no chunks are
 /// missing.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(3600);
 
-impl Objects {
-    /// Fetches missing chunks forever.
-    pub(super) async fn pull(&self) {
-        let context = self.context();
-        // Force a full scan, because notifications consumed before a panic are not redelivered.
-        context.chunks.new_references.request_rescan();
-        loop {
-            let writable = context
-                .database
-                .store
-                .check_writable(limits::CHUNK_BYTES_MAX as u64);
-            let due = context.chunks.backlog().next_due();
-            let wait = match &writable {
-                Ok(()) => due.map_or(IDLE_TIMEOUT, |due| due.duration_since(context.clock.tick())),
-                Err(_) => RETRY_DELAY,
-            };
-            let new_references = timeout(wait, context.chunks.new_references.next()).await;
-            if let Err(error) = self.pull_missing(new_references.ok(), writable.is_ok()).await {
-                tracing::warn!(region = %context.identity.region, %error, "failed to scan for missing chunks; retrying");
-                context.chunks.backlog().start_scan();
-                sleep(RETRY_DELAY).await;
-            }
+/// The supervised instance of a [`ChunkPuller`].
+struct PullWorker {
+    puller: Arc<ChunkPuller>,
+    /// References that were received since the previous run.
+    new_references: Option<NewReferences>,
+}
+
+impl Worker for PullWorker {
+    async fn run(&mut self, activity: &Activity) -> Result<Next, Failure> {
+        let (puller, new_references) = (&self.puller, self.new_references.take());
+        let is_writable = puller
+            .store
+            .check_writable(limits::CHUNK_BYTES_MAX as u64)
+            .is_ok();
+        if let Err(error) = puller.pull_missing(new_references, is_writable).await {
+            puller.chunks.backlog().start_scan();
+            return Err(chunk_failure(error));
         }
+        let backlog = puller.chunks.backlog();
+        activity.set_progress(backlog.pulled, Some(backlog.pulled + backlog.estimated_count()));
+        Ok(match backlog.next_due() {
+            _ if !is_writable => Next::After(RETRY_DELAY),
+            Some(due) => Next::After(due.duration_since(puller.clock.tick())),
+            None => Next::Scheduled,
+        })
+    }
+
+    async fn notified(&mut self) {
+        self.new_references = Some(self.puller.chunks.new_references.next().await);
+    }
+}
+
+/// Fetches missing chunks in the background.
+pub(crate) struct ChunkPuller {
+    pub(crate) identity: NodeIdentity,
+    pub(crate) clock: Arc<ClusterClock>,
+    pub(crate) store: Arc<dyn Store>,
+    pub(crate) chunks: Arc<NodeChunks>,
+    pub(crate) local_chunks: Arc<LocalChunks>,
+    pub(crate) replicator: Arc<ChunkReplicator>,
+    pub(crate) groups: Arc<GroupTable>,
+    pub(crate) admissions: Arc<Admissions>,
+}
+
+impl ChunkPuller {
+    pub(crate) fn start(self, supervisor: &Supervisor) {
+        let schedule = Schedule::every(IDLE_TIMEOUT)
+            .first_after(Duration::ZERO)
+            .retry(Backoff::new(RETRY_DELAY, RETRY_DELAY));
+        let puller = Arc::new(self);
+        supervisor.spawn_worker(Spec::new("pull"), schedule, move || {
+            // Force a full scan, because notifications consumed before a panic are not redelivered.
+            puller.chunks.new_references.request_rescan();
+            PullWorker {
+                puller: Arc::clone(&puller),
+                new_references: None,
+            }
+        });
     }
 
     /// Updates the set of missing chunks, and fetches them if the disk has space.
@@ -63,25 +103,24 @@ impl Objects {
         new_references: Option<NewReferences>,
         is_writable: bool,
     ) -> Result<(), ChunkError> {
-        let context = self.context();
         match new_references {
             None => {}
-            Some(NewReferences::Unknown) => context.chunks.backlog().start_scan(),
+            Some(NewReferences::Unknown) => self.chunks.backlog().start_scan(),
             Some(NewReferences::Chunks(chunks)) => {
-                let missing = context.chunks.missing(chunks).await?;
+                let missing = self.chunks.missing(chunks).await?;
                 let missing = missing.into_values().flatten();
-                context.chunks.backlog().insert(missing, context.clock.tick());
+                self.chunks.backlog().insert(missing, self.clock.tick());
             }
         }
         if is_writable {
             self.pull_due().await?;
         }
-        let after = context.chunks.backlog().scan_cursor(context.clock.tick());
+        let after = self.chunks.backlog().scan_cursor(self.clock.tick());
         if let Some(after) = after {
-            let started_at = context.clock.tick();
-            let found = context.chunks.missing_after(after).await?;
-            let now = context.clock.tick();
-            context.chunks.backlog().on_scan_page(found.ids, found.next, now);
+            let started_at = Instant::now();
+            let found = self.chunks.missing_after(after).await?;
+            let now = self.clock.tick();
+            self.chunks.backlog().on_scan_page(found.ids, found.next, now);
             self.throttle(started_at).await;
         }
         Ok(())
@@ -89,12 +128,11 @@ impl Objects {
 
     /// Fetches the chunks whose next attempt is due.
     async fn pull_due(&self) -> Result<(), ChunkError> {
-        let context = self.context();
-        let due = context.chunks.backlog().due(context.clock.tick());
+        let due = self.chunks.backlog().due(self.clock.tick());
         if due.is_empty() {
             return Ok(());
         }
-        let missing = context
+        let missing = self
             .chunks
             .missing(due.iter().map(|due| due.id).collect())
             .await?;
@@ -103,11 +141,11 @@ impl Objects {
         let overdue: BTreeSet<ChunkId> = overdue.map(|due| due.id).collect();
         // Drop chunks that a read has already fetched or that are no longer referenced.
         for obsolete in due.iter().filter(|due| !wanted.contains(&due.id)) {
-            context.chunks.backlog().remove(&obsolete.id);
+            self.chunks.backlog().remove(&obsolete.id);
         }
         let mut pulls = Vec::new();
         for (partition, chunks) in missing {
-            let is_leader = context.groups.leads_group(partition);
+            let is_leader = self.groups.leads_group(partition);
             let (cross_region, intra_region): (Vec<_>, Vec<_>) = chunks
                 .into_iter()
                 .partition(|chunk| is_leader || overdue.contains(chunk));
@@ -130,12 +168,11 @@ impl Objects {
         mut missing: Vec<ChunkId>,
         includes_other_regions: bool,
     ) {
-        let context = self.context();
-        for source in self.region.chunk_sources(partition, includes_other_regions) {
+        for source in self.replicator.chunk_sources(partition, includes_other_regions) {
             let mut requested = std::mem::take(&mut missing);
             while !requested.is_empty() {
-                let started_at = context.clock.tick();
-                let chunks = match self.region.get_chunks(&source, &requested).await {
+                let started_at = Instant::now();
+                let chunks = match self.replicator.get_chunks(&source, &requested).await {
                     Ok(chunks) => chunks,
                     Err(error) => {
                         tracing::debug!(%partition, %error, "failed to fetch chunks from a node");
@@ -149,10 +186,10 @@ impl Objects {
                         continue;
                     };
                     let len = chunk.bytes().len();
-                    match self.region.store_local_chunk(chunk).await {
-                        Ok(_) => context.chunks.backlog().record_pull(&id, len),
+                    match self.local_chunks.store_local_chunk(chunk).await {
+                        Ok(_) => self.chunks.backlog().record_pull(&id, len),
                         Err(error) => {
-                            tracing::warn!(region = %context.identity.region, %error, "failed to store a fetched chunk; retrying");
+                            tracing::warn!(region = %self.identity.region, %error, "failed to store a fetched chunk; retrying");
                             self.schedule_retry(&[id]);
                         }
                     }
@@ -170,35 +207,15 @@ impl Objects {
 
     /// Records a failed attempt, so that the chunks are retried later.
     fn schedule_retry(&self, chunks: &[ChunkId]) {
-        let now = self.context().clock.tick();
-        let mut missing = self.context().chunks.backlog();
+        let now = self.clock.tick();
+        let mut missing = self.chunks.backlog();
         chunks.iter().for_each(|chunk| missing.record_failure(chunk, now));
     }
 
     /// Pauses in proportion to the time since `started_at`, if client requests are in flight.
-    async fn throttle(&self, started_at: Tick) {
-        let context = self.context();
-        if context.admissions.in_flight() > 0 {
-            let elapsed = context.clock.tick().duration_since(started_at);
-            sleep((elapsed * THROTTLE_FACTOR).min(THROTTLE_PAUSE_MAX)).await;
+    async fn throttle(&self, started_at: Instant) {
+        if self.admissions.in_flight() > 0 {
+            THROTTLE.pause(started_at).await;
         }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use futures_util::FutureExt as _;
-
-    use super::*;
-    use crate::node::test_cluster::TestCluster;
-
-    #[tokio::test(start_paused = true)]
-    async fn restart_rescans_all_references() {
-        let node = TestCluster::single_node().start_isolated().await;
-        sleep(Duration::from_secs(1)).await;
-        let next_due = || node.context().chunks.backlog().next_due();
-        assert_eq!(next_due(), None, "the initial scan has finished");
-        assert!(Box::pin(node.objects.pull()).now_or_never().is_none());
-        assert!(next_due().is_some());
     }
 }

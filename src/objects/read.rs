@@ -1,8 +1,5 @@
-//! Streams object data to readers. If a chunk is missing locally, concurrent readers share a single
-//! fetch from another node. The fetched chunk is stored if this node has a replica of the
-//! partition.
+//! Streams object data to readers, with read-ahead that is bounded by admission permits.
 
-use std::collections::BTreeMap;
 use std::ops::Range;
 use std::pin::Pin;
 use std::sync::Arc;
@@ -10,24 +7,19 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures_util::future::{BoxFuture, Shared, WeakShared};
 use futures_util::stream::BoxStream;
-use futures_util::{FutureExt as _, Stream, StreamExt as _, stream};
-use parking_lot::Mutex;
+use futures_util::{Stream, StreamExt as _, stream};
 use tokio::sync::oneshot;
 use tokio::time::timeout;
 
 use crate::admission::Admission;
 use crate::admission::pools::{Permit, Queue};
-use crate::coordinator::LocalRegion;
 use crate::model::errors::RegionError;
-use crate::model::ids::{Key, Namespace, PartitionId};
+use crate::model::ids::PartitionId;
 use crate::model::limits;
-use crate::model::object::{ChunkId, ChunkRef, ManifestRef, ObjectBytes, ObjectVersion};
-use crate::objects::Objects;
-use crate::objects::availability::chunks_unavailable;
-use crate::ports::chunks::ChunkPin;
-use crate::wire::manifest;
+use crate::model::object::{ChunkRef, ManifestRef, ObjectBytes, ObjectVersion};
+use crate::objects::replicas::ChunkReplicas;
+use crate::ports::chunks::{ChunkPin, ChunkStore};
 
 /// Maximum time that a download waits for a permit to read its first chunk. S3 clients time out
 /// after a minute.
@@ -138,33 +130,22 @@ impl ChunkPermits {
     }
 }
 
-type Fetch = BoxFuture<'static, Result<Bytes, RegionError>>;
-
-/// In-flight chunk fetches from other nodes.
-#[derive(Default)]
-pub(super) struct Fetches(Mutex<BTreeMap<ChunkId, WeakShared<Fetch>>>);
-
-impl Objects {
-    /// Opens a byte range of an object. Reads the first chunk before returning, so that an error
-    /// can still be reported to the client.
-    ///
-    /// # Errors
-    /// Fails if any chunk in the range is stored only on unreachable nodes.
-    pub(crate) async fn open(
-        &self,
-        bucket: &Namespace,
-        key: &Key,
+impl ObjectReader {
+    /// Pins an object's chunks in `stored`, checks that `range` is available and reads its first
+    /// chunk.
+    pub(super) async fn open(
+        replicas: &Arc<ChunkReplicas>,
+        stored: &dyn ChunkStore,
+        partition: PartitionId,
         version: &ObjectVersion,
         range: Range<u64>,
         admission: &Admission,
-    ) -> Result<ObjectReader, RegionError> {
-        let stored = self.context().chunks.stored();
+    ) -> Result<Self, RegionError> {
         let pins = version.chunks().into_iter().map(|chunk| stored.pin(chunk));
         let pins = pins.collect();
-        let partition = self.partition(bucket, key);
         let [checked, pieces] = match &version.bytes {
             ObjectBytes::Inline(bytes) => {
-                return Ok(ObjectReader {
+                return Ok(Self {
                     first: Some(slice_clamped(bytes, &range)),
                     rest: stream::empty().boxed(),
                     _pins: pins,
@@ -175,13 +156,15 @@ impl Objects {
             }
             ObjectBytes::Manifests(manifests) => {
                 admission.count_body(chunk_list_bytes(manifests, &range))?;
-                [(); 2].map(|()| self.manifest_pieces(partition, manifests, &range))
+                [(); 2].map(|()| manifest_pieces(replicas, partition, manifests, &range))
             }
         };
         // The first chunk needs no check, because it is read before this function returns.
         let later = checked.skip(1).map(|piece| piece.map(|(chunk, _)| chunk.id));
-        self.check_available(partition, later.boxed(), admission).await?;
-        let (objects, admission, mut previous) = (self.clone(), admission.clone(), None);
+        replicas
+            .check_available(partition, later.boxed(), admission)
+            .await?;
+        let (replicas, admission, mut previous) = (Arc::clone(replicas), admission.clone(), None);
         let read = pieces.map(move |piece| {
             let (finished, next) = oneshot::channel();
             let mut permits = ChunkPermits {
@@ -190,136 +173,70 @@ impl Objects {
                 previous: previous.replace(next),
                 _finished: finished,
             };
-            let objects = objects.clone();
-            async move { objects.read(partition, piece?, &mut permits).await }
+            let replicas = Arc::clone(&replicas);
+            async move { read_piece(&replicas, partition, piece?, &mut permits).await }
         });
         let mut rest = read.buffered(limits::READ_AHEAD_CHUNKS).boxed();
         let first = rest.next().await.transpose()?;
-        Ok(ObjectReader {
+        Ok(Self {
             first,
             rest,
             _pins: pins,
         })
     }
-
-    /// Streams the chunk ranges that cover `range`, loading each manifest on demand.
-    fn manifest_pieces(
-        &self,
-        partition: PartitionId,
-        manifests: &[ManifestRef],
-        range: &Range<u64>,
-    ) -> BoxStream<'static, Result<Piece, RegionError>> {
-        let manifests = split_range(
-            manifests.iter().map(|manifest| (manifest.id, manifest.len)),
-            range,
-        );
-        let objects = self.clone();
-        let listed = stream::iter(manifests).then(move |(manifest, range)| {
-            let objects = objects.clone();
-            async move {
-                let listed = objects.read_manifest(partition, manifest).await;
-                let found = listed.map(|listed| pieces(&listed, &range));
-                let found = found.map(|pieces| pieces.into_iter().map(Ok).collect());
-                found.unwrap_or_else(|error| vec![Err(error)])
-            }
-        });
-        listed.flat_map(stream::iter).boxed()
-    }
-
-    /// Returns the chunks listed in a manifest.
-    pub(super) async fn read_manifest(
-        &self,
-        partition: PartitionId,
-        manifest: ChunkId,
-    ) -> Result<Vec<ChunkRef>, RegionError> {
-        let bytes = self.chunk(partition, manifest).await?;
-        let invalid_manifest = || {
-            RegionError::Internal(format!(
-                "the object references {manifest}, which is not a valid manifest"
-            ))
-        };
-        manifest::decode(&bytes).ok_or_else(invalid_manifest)
-    }
-
-    async fn read(
-        &self,
-        partition: PartitionId,
-        (chunk, range): Piece,
-        permits: &mut ChunkPermits,
-    ) -> Result<Bytes, RegionError> {
-        let mut permit = permits.acquire(Queue::ReadChunks).await?;
-        let bytes = match self.region.read_local_chunk(chunk.id).await {
-            Some(bytes) => bytes,
-            None => {
-                // Release the read permit, so that a slow fetch does not block local reads.
-                drop(permit);
-                permit = permits.acquire(Queue::FetchedChunks).await?;
-                self.fetch(partition, chunk.id).await?
-            }
-        };
-        if bytes.len() as u64 != u64::from(chunk.len) {
-            let message = format!(
-                "the length of chunk {} does not match the object's metadata",
-                chunk.id
-            );
-            return Err(RegionError::Internal(message));
-        }
-        Ok(Bytes::from_owner(BytesWithPermit {
-            bytes: slice_clamped(&bytes, &range),
-            _permit: permit,
-        }))
-    }
-
-    /// Reads a chunk locally, or fetches it from another node.
-    pub(super) async fn chunk(&self, partition: PartitionId, id: ChunkId) -> Result<Bytes, RegionError> {
-        match self.region.read_local_chunk(id).await {
-            Some(bytes) => Ok(bytes),
-            None => self.fetch(partition, id).await,
-        }
-    }
-
-    /// Fetches a chunk from another node. Concurrent fetches of the same chunk are deduplicated.
-    fn fetch(&self, partition: PartitionId, id: ChunkId) -> Shared<Fetch> {
-        let mut fetches = self.fetches.0.lock();
-        if let Some(fetch) = fetches.get(&id).and_then(WeakShared::upgrade) {
-            return fetch;
-        }
-        fetches.retain(|_, fetch| fetch.upgrade().is_some());
-        // Spawn a task, because read-ahead for a slow client is not polled promptly and the fetch
-        // would time out.
-        let fetching = tokio::spawn(fetch_from_peers(Arc::clone(&self.region), partition, id));
-        let fetch = fetching.map(|fetched| match fetched {
-            Ok(fetched) => fetched,
-            Err(error) => Err(RegionError::unavailable(error.to_string())),
-        });
-        let fetch = fetch.boxed().shared();
-        fetches.extend(fetch.downgrade().map(|fetch| (id, fetch)));
-        fetch
-    }
 }
 
-async fn fetch_from_peers(
-    region: Arc<LocalRegion>,
+/// Streams the chunk ranges that cover `range`, loading each manifest on demand.
+fn manifest_pieces(
+    replicas: &Arc<ChunkReplicas>,
     partition: PartitionId,
-    id: ChunkId,
-) -> Result<Bytes, RegionError> {
-    for source in region.chunk_sources(partition, true) {
-        let chunk = match region.get_chunks(&source, &[id]).await {
-            Ok(chunks) => chunks.into_iter().next().flatten(),
-            Err(error) => {
-                tracing::debug!(%partition, %error, "failed to fetch a chunk from a node");
-                None
-            }
-        };
-        let Some(chunk) = chunk else { continue };
-        if region.context().groups.holds(partition)
-            && let Err(error) = region.store_local_chunk(chunk.clone()).await
-        {
-            tracing::debug!(%partition, %error, "failed to store a chunk fetched for a read");
+    manifests: &[ManifestRef],
+    range: &Range<u64>,
+) -> BoxStream<'static, Result<Piece, RegionError>> {
+    let manifests = split_range(
+        manifests.iter().map(|manifest| (manifest.id, manifest.len)),
+        range,
+    );
+    let replicas = Arc::clone(replicas);
+    let listed = stream::iter(manifests).then(move |(manifest, range)| {
+        let replicas = Arc::clone(&replicas);
+        async move {
+            let listed = replicas.read_manifest(partition, manifest).await;
+            let found = listed.map(|listed| pieces(&listed, &range));
+            let found = found.map(|pieces| pieces.into_iter().map(Ok).collect());
+            found.unwrap_or_else(|error| vec![Err(error)])
         }
-        return Ok(chunk.bytes().clone());
+    });
+    listed.flat_map(stream::iter).boxed()
+}
+
+async fn read_piece(
+    replicas: &ChunkReplicas,
+    partition: PartitionId,
+    (chunk, range): Piece,
+    permits: &mut ChunkPermits,
+) -> Result<Bytes, RegionError> {
+    let mut permit = permits.acquire(Queue::ReadChunks).await?;
+    let bytes = match replicas.read_local(chunk.id).await {
+        Some(bytes) => bytes,
+        None => {
+            // Release the read permit, so that a slow fetch does not block local reads.
+            drop(permit);
+            permit = permits.acquire(Queue::FetchedChunks).await?;
+            replicas.fetch(partition, chunk.id).await?
+        }
+    };
+    if bytes.len() as u64 != u64::from(chunk.len) {
+        let message = format!(
+            "the length of chunk {} does not match the object's metadata",
+            chunk.id
+        );
+        return Err(RegionError::Internal(message));
     }
-    Err(chunks_unavailable())
+    Ok(Bytes::from_owner(BytesWithPermit {
+        bytes: slice_clamped(&bytes, &range),
+        _permit: permit,
+    }))
 }
 
 #[cfg(test)]

@@ -12,6 +12,9 @@ use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 
 use crate::admission::Admission;
+use crate::catalog::namespaces::NamespaceCatalog;
+use crate::catalog::quotas::Quotas;
+use crate::coordinator::executor::Executor;
 use crate::model::bucket::ObjectQuery;
 use crate::model::chunk::{ChunkOwner, ChunkScope};
 use crate::model::errors::RegionError;
@@ -22,7 +25,7 @@ use crate::model::request::{Action, Query, Request};
 use crate::model::results::QueryResult;
 use crate::model::session::Consistency;
 use crate::model::usage::Growth;
-use crate::objects::Objects;
+use crate::storage::NodeChunks;
 
 /// Maximum time that an upload waits for space under its quota. Space can become available when
 /// other uploads finish or unreferenced chunks are collected.
@@ -60,13 +63,12 @@ struct Reserved {
 
 /// Space reserved by in-flight uploads on this node, for each namespace or tenant that has a byte
 /// quota.
-#[derive(Debug, Default)]
-pub(super) struct Reservations(Mutex<BTreeMap<Namespace, Reserved>>);
+type Table = Mutex<BTreeMap<Namespace, Reserved>>;
 
 /// Space reserved for one upload. Released on drop.
 #[derive(Debug)]
 pub(super) struct Reservation {
-    table: Arc<Reservations>,
+    table: Arc<Table>,
     /// The byte quotas that apply to the upload, each with its namespace or tenant. The last
     /// namespace or tenant in the list owns the upload's chunks.
     quotas: Vec<(Namespace, u64)>,
@@ -88,7 +90,7 @@ impl Reservation {
 
     fn set(&mut self, reserved: Reserved) {
         let table = Arc::clone(&self.table);
-        self.set_in(&mut table.0.lock(), reserved);
+        self.set_in(&mut table.lock(), reserved);
     }
 
     fn set_in(&mut self, table: &mut BTreeMap<Namespace, Reserved>, reserved: Reserved) {
@@ -110,19 +112,44 @@ impl Drop for Reservation {
     }
 }
 
-impl Objects {
+/// Reserves quota and disk space for this node's uploads.
+#[derive(Clone)]
+pub(crate) struct Reservations {
+    executor: Arc<Executor>,
+    namespaces: Arc<NamespaceCatalog>,
+    quotas: Arc<Quotas>,
+    chunks: Arc<NodeChunks>,
+    table: Arc<Table>,
+}
+
+impl Reservations {
+    pub(crate) fn new(
+        executor: Arc<Executor>,
+        namespaces: Arc<NamespaceCatalog>,
+        quotas: Arc<Quotas>,
+        chunks: Arc<NodeChunks>,
+    ) -> Self {
+        Self {
+            executor,
+            namespaces,
+            quotas,
+            chunks,
+            table: Arc::default(),
+        }
+    }
+
     /// Returns the `ChunkScope` for an upload's chunks, which is derived from their owner, the
     /// bucket and the client's tenant.
     pub(super) fn scope(&self, to: &Destination<'_>) -> ChunkScope {
-        let owner = self.context().namespaces.chunk_owner(to.bucket);
+        let owner = self.namespaces.chunk_owner(to.bucket);
         ChunkScope::new(owner, to.bucket, to.writer)
     }
 
     /// Returns an empty reservation.
     pub(super) fn reservation(&self, bucket: &Namespace) -> Reservation {
         Reservation {
-            table: Arc::clone(&self.reservations),
-            quotas: self.context().namespaces.byte_quotas(bucket),
+            table: Arc::clone(&self.table),
+            quotas: self.namespaces.byte_quotas(bucket),
             size: 0,
             reserved: Reserved::default(),
         }
@@ -141,9 +168,8 @@ impl Objects {
         size: u64,
         admission: &Admission,
     ) -> Result<(), RegionError> {
-        let context = self.context();
         if size <= reservation.size
-            || (reservation.quotas.is_empty() && context.quotas.exhausted(to.bucket).is_empty())
+            || (reservation.quotas.is_empty() && self.quotas.exhausted(to.bucket).is_empty())
         {
             return Ok(());
         }
@@ -153,7 +179,7 @@ impl Objects {
             // If the current version cannot be read, rely on the quota check when the row is
             // written.
             let growth = growth.unwrap_or_default();
-            if let Some(exceeded) = context
+            if let Some(exceeded) = self
                 .quotas
                 .exhausted(to.bucket)
                 .iter()
@@ -191,7 +217,7 @@ impl Objects {
                     consistency: Some(Consistency::LocalQuorum),
                     ..Request::new(to.bucket.clone(), Action::Read(Query::Objects(query)))
                 };
-                let QueryResult::Object(found) = self.region.execute(&read, admission).await.result?.value
+                let QueryResult::Object(found) = self.executor.execute(&read, admission).await.result?.value
                 else {
                     return Err(RegionError::unexpected());
                 };
@@ -217,12 +243,11 @@ impl Objects {
         size: u64,
         growth: u64,
     ) -> Result<bool, RegionError> {
-        let context = self.context();
-        let (additional, mut table) = (size - reservation.size, self.reservations.0.lock());
+        let (additional, mut table) = (size - reservation.size, self.table.lock());
         let mut has_room = true;
         for (holder, quota_bytes) in reservation.quotas.iter().filter(|_| growth > 0) {
             let (used, quota) = (
-                context.quotas.usage.in_region(holder).bytes,
+                self.quotas.usage.in_region(holder).bytes,
                 u128::from(*quota_bytes),
             );
             let limit = quota + u128::from(limits::UPLOAD_OVERSHOOT_BYTES_MAX);
@@ -248,15 +273,15 @@ impl Objects {
         }
         if let Some((holder, _)) = reservation.quotas.last().filter(|_| has_room) {
             let owner = ChunkOwner::for_namespace(holder);
-            let stored = context.chunks.stored().owner_bytes(owner);
+            let stored = self.chunks.stored().owner_bytes(owner);
             let stored = stored.map_err(|error| RegionError::unavailable(error.to_string()))?;
             let wanted = stored + table.get(holder).map_or(0, |all| all.unwritten) + additional;
-            if context
+            if self
                 .quotas
                 .chunk_budget(owner)
                 .is_some_and(|budget| wanted > budget.wait_above)
             {
-                context.chunks.sweeps.request(owner, true);
+                self.chunks.sweeps.request(owner, true);
                 has_room = false;
             }
         }

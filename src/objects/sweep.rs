@@ -4,20 +4,23 @@
 //! checks with the other nodes that the chunks are not in use (decision 0049).
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
 use tokio::sync::Mutex;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
+use crate::catalog::quotas::Quotas;
+use crate::coordinator::chunk_replicator::ChunkReplicator;
+use crate::coordinator::writer::Writer;
 use crate::model::chunk::{ChunkId, ChunkOwner};
-use crate::model::errors::RegionError;
 use crate::model::hlc::WallTime;
-use crate::objects::Objects;
+use crate::objects::steady_clock::SteadyClock;
 use crate::ports::chunks::ChunkError;
-use crate::ports::clock::Clock as _;
-use crate::storage::Garbage;
+use crate::storage::{Garbage, NodeChunks};
+use crate::supervision::{Activity, Failure, Spec, Supervisor, Throttle, external};
 
 /// Minimum time that a chunk must be unreferenced before a sweep removes it. The delay gives a
 /// reader that has just looked up the object time to pin the chunk. Writes are safe regardless of
@@ -28,22 +31,23 @@ const PAUSE: Duration = Duration::from_millis(250);
 /// Segment files are compacted once their dead space has grown by this many bytes.
 const COMPACTION_BYTES: u64 = 8 * 1024 * 1024;
 
-#[derive(Debug, thiserror::Error)]
-enum SweepError {
-    #[error(transparent)]
-    Chunks(#[from] ChunkError),
-    #[error(transparent)]
-    Region(#[from] RegionError),
+/// Keeps the chunks of each namespace or tenant within its chunk budget.
+pub(crate) struct Sweeper {
+    pub(crate) clock: SteadyClock,
+    pub(crate) chunks: Arc<NodeChunks>,
+    pub(crate) replicator: Arc<ChunkReplicator>,
+    pub(crate) quotas: Arc<Quotas>,
+    pub(crate) writer: Arc<Writer>,
 }
 
-impl Objects {
+impl Sweeper {
+    pub(crate) fn start(self, supervisor: &Supervisor) {
+        supervisor.spawn_task(Spec::new("sweeps"), Arc::new(self), Self::run);
+    }
+
     /// Handles requests for garbage collection sweeps forever. Chunk owners are swept concurrently,
     /// so that an owner with many chunks does not delay the other owners.
-    pub(super) async fn sweep_on_request(&self) {
-        let clock = &self.context().clock;
-        // Use monotonic time, so that setting the clock does not age chunks.
-        let (wall, tick) = (clock.now(), clock.tick());
-        let now = || wall.plus(clock.tick().duration_since(tick));
+    async fn run(self: Arc<Self>, activity: Activity) -> Result<(), Failure> {
         let dead_bytes = Mutex::new(0);
         let (mut active, mut running) = (BTreeSet::new(), FuturesUnordered::new());
         loop {
@@ -52,10 +56,10 @@ impl Objects {
                 Some(owner) = running.next() => {
                     active.remove(&owner);
                 }
-                requests = self.context().chunks.sweeps.requests() => {
+                requests = self.chunks.sweeps.requests() => {
                     for (owner, is_forced) in requests {
                         if active.insert(owner) {
-                            running.push(self.enforce_budget(owner, is_forced, &now, &dead_bytes));
+                            running.push(self.enforce_budget(owner, is_forced, &dead_bytes, &activity));
                         }
                     }
                 }
@@ -69,41 +73,42 @@ impl Objects {
         &self,
         owner: ChunkOwner,
         is_forced: bool,
-        now: &(impl Fn() -> WallTime + Sync),
         dead_bytes: &Mutex<u64>,
+        activity: &Activity,
     ) -> ChunkOwner {
-        let context = self.context();
         let is_over = || {
-            let stored = context.chunks.stored().owner_bytes(owner).unwrap_or(0);
-            context
-                .quotas
+            let stored = self.chunks.stored().owner_bytes(owner).unwrap_or(0);
+            self.quotas
                 .chunk_budget(owner)
                 .is_some_and(|budget| stored > budget.collect_above)
         };
         let mut pause = PAUSE;
         loop {
             sleep(pause).await;
-            let started = context.clock.tick();
+            let started = Instant::now();
             let round = async {
                 if is_forced || is_over() {
-                    self.sweep(owner, now()).await?;
+                    self.sweep(owner, self.clock.now()).await?;
                 }
-                Ok::<_, SweepError>(self.compact_if_due(dead_bytes).await?)
+                Ok::<_, Failure>(self.compact_if_due(dead_bytes).await?)
             };
-            if let Err(error) = round.await {
-                tracing::debug!(%error, "failed to collect unreferenced chunks early; retrying");
+            match round.await {
+                Ok(()) => activity.record_success(),
+                // Sweeps run on demand, so no later success may clear a local error. Regular
+                // garbage collection reports a failing store instead.
+                Err(error) => activity.record_error(&external(error)),
             }
             if !is_over() {
                 return owner;
             }
-            pause = PAUSE.max(context.clock.tick().duration_since(started));
+            pause = PAUSE.max(Throttle::HALF.delay(started));
         }
     }
 
     /// Scans all chunks of `owner` once and removes the chunks that are unreferenced and not in
     /// use.
-    async fn sweep(&self, owner: ChunkOwner, now: WallTime) -> Result<(), SweepError> {
-        let chunks = &self.context().chunks;
+    async fn sweep(&self, owner: ChunkOwner, now: WallTime) -> Result<(), Failure> {
+        let chunks = &self.chunks;
         let mut after = Some(ChunkId::lower_bound(owner));
         while after.is_some_and(|after| after.owner() == owner) {
             let (garbage, next) = chunks
@@ -118,25 +123,24 @@ impl Objects {
     }
 
     /// Removes the chunks that no write or read in the region needs.
-    async fn remove_if_unused(&self, mut garbage: Vec<Garbage>) -> Result<(), SweepError> {
-        let context = self.context();
+    async fn remove_if_unused(&self, mut garbage: Vec<Garbage>) -> Result<(), Failure> {
         // From now on, if an upload sends one of these chunks again, the chunk is protected from
         // removal as soon as it arrives.
-        let candidates = context
+        let candidates = self
             .chunks
             .sweeps
             .watch(garbage.iter().map(|chunk| chunk.id).collect());
         // An earlier upload either still pins the chunk, or has already submitted its write.
-        let in_use = self.region.in_use_in_region(candidates.ids()).await?;
+        let in_use = self.replicator.in_use_in_region(candidates.ids()).await?;
         garbage.retain(|chunk| !in_use.contains(&chunk.id));
         if garbage.is_empty() {
             return Ok(());
         }
         // After this barrier, the rows of those submitted writes are on this node, and `remove`
         // skips the chunks that they reference.
-        self.region.settle_writes().await?;
-        let removed = context.chunks.remove(garbage, Duration::ZERO).await?;
-        context.chunks.sweeps.removed.add(removed);
+        self.writer.settle_writes().await?;
+        let removed = self.chunks.remove(garbage, Duration::ZERO).await?;
+        self.chunks.sweeps.removed.add(removed);
         Ok(())
     }
 
@@ -145,7 +149,7 @@ impl Objects {
     /// space can grow even if no chunk is removed, because storing a duplicate chunk still appends
     /// a record.
     async fn compact_if_due(&self, baseline: &Mutex<u64>) -> Result<(), ChunkError> {
-        let (store, mut baseline) = (self.context().chunks.stored(), baseline.lock().await);
+        let (store, mut baseline) = (self.chunks.stored(), baseline.lock().await);
         let usage = store.usage();
         let dead_bytes = usage.disk_bytes.saturating_sub(usage.bytes);
         *baseline = dead_bytes.min(*baseline);

@@ -7,23 +7,25 @@ use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use futures_util::future::BoxFuture;
-use futures_util::stream::FuturesUnordered;
-use futures_util::{FutureExt as _, Stream, StreamExt as _, stream};
+use futures_util::{FutureExt as _, Stream, StreamExt as _};
 use tokio::task::yield_now;
 use tokio::time::{Instant, timeout};
 
 use crate::admission::Admission;
 use crate::admission::pools::Queue;
-use crate::coordinator::ChunkSource;
+use crate::coordinator::chunk_replicator::ChunkReplicator;
 use crate::model::chunk::{Chunk, ChunkScope};
 use crate::model::errors::{Committed, RegionError};
 use crate::model::ids::{NodeId, PartitionId};
 use crate::model::limits;
 use crate::model::mutation::{self, Mutation};
 use crate::model::object::{ChunkId, ChunkRef, ManifestRef, ObjectBytes, ObjectVersion};
-use crate::objects::Objects;
-use crate::objects::reservation::{Destination, Reservation};
+use crate::model::placement::partition_of;
+use crate::objects::replicas::ChunkReplicas;
+use crate::objects::reservation::{Destination, Reservation, Reservations};
 use crate::ports::chunks::ChunkPin;
+use crate::storage::NodeChunks;
+use crate::topology::identity::NodeIdentity;
 use crate::wire::manifest;
 
 /// Maximum time that an upload waits for a permit.
@@ -68,13 +70,25 @@ impl<E> From<RegionError> for StoreFailure<E> {
     }
 }
 
-impl Objects {
+/// Stores the data of new objects and upload parts.
+#[derive(Clone)]
+pub(crate) struct Uploader {
+    pub(crate) identity: NodeIdentity,
+    /// Retention time of unreferenced chunks.
+    pub(crate) grace: Duration,
+    pub(crate) chunks: Arc<NodeChunks>,
+    pub(crate) replicator: Arc<ChunkReplicator>,
+    pub(crate) replicas: Arc<ChunkReplicas>,
+    pub(crate) reservations: Reservations,
+}
+
+impl Uploader {
     /// Stores a request body, passing its bytes to `on_data` in order. Dropping the future leaves
     /// only unreferenced chunks behind.
     ///
     /// The quota is checked against `declared_size` before the body is read. It is checked again
     /// whenever the body grows beyond the size already checked.
-    pub(crate) async fn store<S, E>(
+    pub(super) async fn store<S, E>(
         &self,
         to: &Destination<'_>,
         declared_size: Option<u64>,
@@ -89,7 +103,7 @@ impl Objects {
         let (started_at, mut upload) = (Instant::now(), Upload::new(self, to, admission));
         match declared_size.filter(|size| *size > limits::OBJECT_INLINE_BYTES_MAX as u64) {
             Some(size) if size > limits::OBJECT_UPLOAD_BYTES_MAX => return Err(StoreFailure::TooLarge),
-            Some(size) => self.reserve(&mut upload.reservation, to, size, admission).await?,
+            Some(size) => upload.reserve(to, size).await?,
             None => {}
         }
         let (mut buffer, mut size, mut held_permit) = (BytesMut::new(), 0, None);
@@ -113,7 +127,7 @@ impl Objects {
                 if buffer.len() == limits::CHUNK_BYTES_MAX {
                     let next = BytesMut::with_capacity(limits::CHUNK_BYTES_MAX);
                     let full = std::mem::replace(&mut buffer, next);
-                    self.reserve(&mut upload.reservation, to, size, admission).await?;
+                    upload.reserve(to, size).await?;
                     upload.push(full.freeze()).await?;
                 } else if !piece.is_empty() {
                     yield_now().await;
@@ -124,7 +138,7 @@ impl Objects {
             return Ok(Stored::inline(buffer.freeze()));
         }
         if !buffer.is_empty() {
-            self.reserve(&mut upload.reservation, to, size, admission).await?;
+            upload.reserve(to, size).await?;
             upload.push(buffer.freeze()).await?;
         }
         upload.flush().await?;
@@ -134,7 +148,7 @@ impl Objects {
 
     /// Concatenates `parts` into one object. Their data is copied only if a majority of the local
     /// replicas does not already have it.
-    pub(crate) async fn join(
+    pub(super) async fn join(
         &self,
         to: &Destination<'_>,
         parts: &[Arc<ObjectVersion>],
@@ -165,106 +179,27 @@ impl Objects {
                 }
                 ObjectBytes::Manifests(manifests) => {
                     for manifest in manifests {
-                        let listed = self.read_manifest(upload.partition, manifest.id).await?;
+                        let listed = self.replicas.read_manifest(upload.partition, manifest.id).await?;
                         needed.extend(listed.iter().map(|chunk| chunk.id).chain([manifest.id]));
                         upload.push_extent(Extent::Manifest(*manifest));
                     }
                 }
             }
             if needed.len() >= limits::CHUNK_PAGE_MAX {
-                self.replicate_to_majority(
-                    upload.partition,
-                    &upload.holders,
-                    &std::mem::take(&mut needed),
-                    admission,
-                )
-                .await?;
+                self.replicas
+                    .replicate_to_majority(
+                        upload.partition,
+                        &upload.holders,
+                        &std::mem::take(&mut needed),
+                        admission,
+                    )
+                    .await?;
             }
         }
-        self.replicate_to_majority(upload.partition, &upload.holders, &needed, admission)
+        self.replicas
+            .replicate_to_majority(upload.partition, &upload.holders, &needed, admission)
             .await?;
         upload.finish(size).await
-    }
-
-    /// Returns all chunks of a version, including its manifests and the chunks they list.
-    pub(super) async fn all_chunks(
-        &self,
-        partition: PartitionId,
-        version: &ObjectVersion,
-    ) -> Result<Vec<ChunkId>, RegionError> {
-        let mut chunks = version.chunks();
-        if let ObjectBytes::Manifests(manifests) = &version.bytes {
-            for manifest in manifests {
-                let listed = self.read_manifest(partition, manifest.id).await?;
-                chunks.extend(listed.iter().map(|chunk| chunk.id));
-            }
-        }
-        Ok(chunks)
-    }
-
-    /// Ensures that a majority of the partition's nodes still has every chunk of a pinned version.
-    pub(super) async fn restore_majority(
-        &self,
-        partition: PartitionId,
-        version: &ObjectVersion,
-        admission: &Admission,
-    ) -> Result<(), RegionError> {
-        let holders = self.region.chunk_holders(partition);
-        if holders == [self.context().identity.node] {
-            return Ok(());
-        }
-        let chunks = self.all_chunks(partition, version).await?;
-        self.replicate_to_majority(partition, &holders, &chunks, admission)
-            .await
-    }
-
-    /// Ensures that a majority of the nodes in `holders` stores each chunk in `needed`. Copies only
-    /// the chunks that are on too few nodes.
-    async fn replicate_to_majority(
-        &self,
-        partition: PartitionId,
-        holders: &[NodeId],
-        needed: &[ChunkId],
-        admission: &Admission,
-    ) -> Result<(), RegionError> {
-        let sources: Vec<ChunkSource> = holders.iter().copied().map(ChunkSource::Node).collect();
-        let majority = holders.len() / 2 + 1;
-        for ids in needed.chunks(limits::CHUNK_PAGE_MAX) {
-            let queries = sources.iter().map(|source| self.region.probe_chunks(source, ids));
-            let (mut queries, mut replicas) = (queries.collect::<FuturesUnordered<_>>(), vec![0; ids.len()]);
-            // Stops at a majority, so that one slow node does not delay the upload.
-            while replicas.iter().any(|count| *count < majority)
-                && let Some(response) = queries.next().await
-            {
-                for (count, has) in replicas.iter_mut().zip(response.unwrap_or_default()) {
-                    *count += usize::from(has);
-                }
-            }
-            drop(queries);
-            let missing = ids.iter().zip(replicas).filter(|(_, count)| *count < majority);
-            let copying: Vec<_> = missing
-                .map(|(id, _)| self.copy(partition, holders, *id, admission))
-                .collect();
-            let mut copying = stream::iter(copying).buffer_unordered(limits::UPLOAD_CHUNKS_MAX);
-            while let Some(copied) = copying.next().await {
-                copied?;
-            }
-        }
-        Ok(())
-    }
-
-    /// Stores an existing chunk on the given nodes.
-    async fn copy(
-        &self,
-        partition: PartitionId,
-        holders: &[NodeId],
-        id: ChunkId,
-        admission: &Admission,
-    ) -> Result<(), RegionError> {
-        // Acquired before the read, so that waiting copies hold no memory.
-        let permit = admission.acquire(Queue::StoredChunks).await;
-        let chunk = Chunk::new(id.scope(), self.chunk(partition, id).await?);
-        self.region.store_chunk(holders, &chunk, permit).await.map(drop)
     }
 }
 
@@ -276,7 +211,7 @@ enum Extent {
 
 /// State of an upload in progress.
 struct Upload<'a> {
-    objects: &'a Objects,
+    uploader: &'a Uploader,
     admission: &'a Admission,
     partition: PartitionId,
     /// Nodes that should store the chunks.
@@ -291,19 +226,27 @@ struct Upload<'a> {
 }
 
 impl<'a> Upload<'a> {
-    fn new(objects: &'a Objects, to: &Destination<'_>, admission: &'a Admission) -> Self {
-        let partition = objects.partition(to.bucket, to.key);
+    fn new(uploader: &'a Uploader, to: &Destination<'_>, admission: &'a Admission) -> Self {
+        let partition = partition_of(to.bucket, to.key, uploader.identity.partitions);
         Self {
-            objects,
+            uploader,
             admission,
             partition,
-            holders: objects.region.chunk_holders(partition),
-            scope: objects.scope(to),
-            reservation: objects.reservation(to.bucket),
+            holders: uploader.replicator.chunk_holders(partition),
+            scope: uploader.reservations.scope(to),
+            reservation: uploader.reservations.reservation(to.bucket),
             extents: Vec::new(),
             pins: Vec::new(),
             in_flight: VecDeque::new(),
         }
+    }
+
+    /// Grows the reservation to `size` bytes in total.
+    async fn reserve(&mut self, to: &Destination<'_>, size: u64) -> Result<(), RegionError> {
+        let reservations = &self.uploader.reservations;
+        reservations
+            .reserve(&mut self.reservation, to, size, self.admission)
+            .await
     }
 
     /// Appends up to one chunk of client data.
@@ -324,8 +267,8 @@ impl<'a> Upload<'a> {
         let held_permit = self.admission.acquire(Queue::StoredChunks).await;
         let chunk = self.pinned(bytes);
         let stored = self
-            .objects
-            .region
+            .uploader
+            .replicator
             .store_chunk(&self.holders, &chunk, held_permit);
         self.in_flight.push_back((len, stored.boxed()));
         Ok(())
@@ -360,7 +303,7 @@ impl<'a> Upload<'a> {
 
     fn pin(&mut self, id: ChunkId) {
         if !mutation::is_on(Mutation::ForgetPins) {
-            self.pins.push(self.objects.context().chunks.stored().pin(id));
+            self.pins.push(self.uploader.chunks.stored().pin(id));
         }
     }
 
@@ -376,8 +319,8 @@ impl<'a> Upload<'a> {
     /// retain unreferenced chunks only for that period. The second half is reserved for writing the
     /// row that references the chunks.
     fn check_time(&self, elapsed: Duration) -> Result<(), RegionError> {
-        let local = self.objects.context().identity.node;
-        if self.holders == [local] || elapsed <= self.objects.grace / 2 {
+        let local = self.uploader.identity.node;
+        if self.holders == [local] || elapsed <= self.uploader.grace / 2 {
             return Ok(());
         }
         Err(RegionError::TimedOut {
@@ -439,8 +382,8 @@ impl<'a> Upload<'a> {
         let held_permit = self.admission.acquire(Queue::StoredChunks).await;
         let manifest = self.pinned(manifest::encode(&chunks));
         let stored = self
-            .objects
-            .region
+            .uploader
+            .replicator
             .store_chunk(&self.holders, &manifest, held_permit);
         let id = stored.await?;
         let len = chunks.iter().map(|chunk| u64::from(chunk.len)).sum();

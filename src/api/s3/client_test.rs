@@ -15,7 +15,6 @@ use crate::catalog::access::AccessRules;
 use crate::config::ClusterConfig;
 use crate::node::kit::{ports_on, start, surface};
 use crate::node::{Assembly, NodePorts};
-use crate::objects::Objects;
 use crate::ports::clock::format_time;
 
 /// A single-region cluster, so that conditional writes are decided locally.
@@ -174,7 +173,7 @@ pub(super) async fn start_with_peer_region() -> TestServer {
 
 /// An anonymous client with full access to a node that requires no authentication. The node starts
 /// with the bucket `photos`.
-pub(super) struct Client(Assembly);
+pub(super) struct Client(pub(super) Assembly);
 
 impl Client {
     pub(super) async fn start() -> Self {
@@ -203,11 +202,6 @@ impl Client {
         body: impl Into<Body>,
     ) -> TestResponse {
         send(&self.0, target, headers, body).await
-    }
-
-    /// Returns the node's object service.
-    pub(super) fn objects(&self) -> Objects {
-        self.0.surface().0.objects.clone()
     }
 
     /// Sends a request without headers or body.

@@ -7,6 +7,7 @@ use crate::api::s3::client_test::{Client, send, start_with_peer_region, texts};
 use crate::model::bucket::{BucketChange, LIFECYCLE, Versioning};
 use crate::model::namespace::NamespaceChange;
 use crate::model::request::{Action, Request};
+use crate::node::test_cluster::objects::expire_all;
 use crate::ports::clock::Clock as _;
 
 fn document(rules: &[&str]) -> String {
@@ -30,7 +31,7 @@ impl Client {
         // Initial time of the test clock.
         let start_time = WallTime::from_millis(1_750_000_000_000);
         let now = start_time.plus(Duration::from_secs(days * 24 * 60 * 60));
-        self.objects().expire_all(rules, now).await;
+        expire_all(&self.0, now).await;
     }
 
     /// Returns the text of every element called `name` in a listing.
@@ -243,10 +244,9 @@ async fn delete_marker_is_kept_while_older_versions_may_arrive() {
     let request = Request::new("photos".parse().unwrap(), Action::Configure(change, None));
     server.node.region().execute_direct(&request).await.unwrap();
     send_s3("DELETE /photos/k", String::new()).await.expect(204);
-    let objects = server.node.surface().0.objects.clone();
     let survives_lifecycle_pass = async || {
         let now = server.node.context().clock.now();
-        objects.expire_all(rules, now).await;
+        expire_all(&server.node, now).await;
         let listed = send_s3("GET /photos?versions", String::new()).await.expect(200);
         !texts(&listed, "VersionId").is_empty()
     };

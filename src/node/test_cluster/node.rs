@@ -15,7 +15,7 @@ use crate::config::ClusterConfig;
 use crate::model::hlc::WallTime;
 use crate::model::ids::{Key, NodeId, PartitionId, ReplicaId};
 use crate::model::placement::partition_of;
-use crate::node::{Assembly, Fence, NodePorts, kit};
+use crate::node::{Assembly, Fence, NodePorts, kit, wiring};
 use crate::objects::Objects;
 use crate::ports::clock::Clock as _;
 use crate::ports::link::Connection;
@@ -59,7 +59,7 @@ impl ClusterNode {
         Self {
             id,
             disk,
-            objects: Objects::new(Arc::clone(assembly.region()), &config.objects),
+            objects: wiring::objects::build(assembly.context(), assembly.coordinator(), config),
             assembly,
             fence,
         }

@@ -11,12 +11,14 @@ use super::{ClusterBuilder, ClusterNode, DEADLINE, TestCluster, until};
 use crate::model::access::Principal;
 use crate::model::bucket::{Bucket, BucketChange, ObjectQuery};
 use crate::model::errors::RegionError;
+use crate::model::hlc::WallTime;
 use crate::model::ids::{Key, Namespace};
 use crate::model::namespace::NamespaceChange;
 use crate::model::object::ObjectVersion;
 use crate::model::request::{Action, Operation, Precondition, Query, Request, Transaction, WriteRequest};
 use crate::model::results::QueryResult;
 use crate::model::session::Consistency;
+use crate::node::{Assembly, wiring};
 use crate::objects::{Destination, Stored, UploadKind};
 
 pub(crate) fn photos() -> Namespace {
@@ -53,6 +55,14 @@ pub(crate) fn version_of(stored: &Stored) -> ObjectVersion {
         bytes: stored.bytes.clone(),
         ..ObjectVersion::default()
     }
+}
+
+/// Runs the hourly lifecycle pass as if the time were `now`.
+pub(crate) async fn expire_all(node: &Assembly, now: WallTime) {
+    let lifecycle = wiring::objects::lifecycle(node.context(), node.coordinator());
+    let buckets = node.context().namespaces.configured();
+    // A pass may fail during a network partition or an election. Callers check its effects.
+    let _ = Box::pin(lifecycle.expire_at(buckets, now, |_, _| {})).await;
 }
 
 impl ClusterNode {

@@ -1,0 +1,3 @@
+//! Constructs the components of each area from the node's shared handles.
+
+pub(super) mod objects;

@@ -1,0 +1,247 @@
+//! The reads and writes with which a lifecycle scan expires object versions and uploads.
+//!
+//! A client may overwrite an object between the scan and the expiration, even with identical data.
+//! The expiration therefore carries the scanned timestamp and has no effect if the timestamp has
+//! changed.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use crate::catalog::namespaces::NamespaceCatalog;
+use crate::coordinator::admitter::Admitter;
+use crate::coordinator::executor::Executor;
+use crate::coordinator::regions::Regions;
+use crate::model::bucket::{Bucket, ObjectQuery, Versioning};
+use crate::model::errors::RegionError;
+use crate::model::hlc::WallTime;
+use crate::model::ids::{Key, Namespace};
+use crate::model::lifecycle::{Candidate, ExpiredKind, Rule};
+use crate::model::limits;
+use crate::model::object::upload_part;
+use crate::model::partition_set::PartitionSet;
+use crate::model::placement::partition_of;
+use crate::model::record::Version;
+use crate::model::request::{
+    Action, Operation, Origin, Precondition, Query, Request, Transaction, WriteRequest,
+};
+use crate::model::results::QueryResult;
+use crate::model::session::{Consistency, SessionToken};
+use crate::topology::identity::NodeIdentity;
+use crate::topology::partition_table::PartitionTable;
+use crate::topology::peer_regions::PeerRegions;
+
+/// Maximum number of upload parts removed per write. One operation is reserved for part 0, which
+/// holds the upload's metadata.
+const REMOVED_PARTS_MAX: usize = limits::OPERATIONS_PER_REQUEST_MAX - 1;
+
+/// Maximum time that a lifecycle scan waits for the latest writes of other regions before it lists
+/// the next page of objects.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_millis(limits::REQUEST_TIMEOUT_MS_DEFAULT);
+
+/// Inputs for deciding which entries in one page of a bucket listing have expired.
+#[derive(Clone, Copy)]
+pub(super) struct ExpiryContext<'a> {
+    pub(super) rules: &'a [Rule],
+    /// The bucket settings that contain the lifecycle rules. `None` if the bucket was deleted.
+    pub(super) settings: Option<&'a Bucket>,
+    /// Whether the page reflects the writes of all regions, including changed tags and restored
+    /// versions.
+    pub(super) is_up_to_date: bool,
+    pub(super) now: WallTime,
+}
+
+/// Executes the requests of lifecycle scans.
+pub(crate) struct Expirer {
+    pub(crate) identity: NodeIdentity,
+    pub(crate) executor: Arc<Executor>,
+    pub(crate) admitter: Arc<Admitter>,
+    pub(crate) regions: Arc<Regions>,
+    pub(crate) namespaces: Arc<NamespaceCatalog>,
+    pub(crate) partitions: Arc<PartitionTable>,
+    pub(crate) peers: Arc<PeerRegions>,
+}
+
+impl Expirer {
+    /// Waits for this region to receive all writes that other regions have acknowledged. Returns
+    /// `false` if the wait fails or times out.
+    pub(super) async fn catch_up(&self, bucket: &Namespace) -> bool {
+        let Ok(admission) = self.admitter.admit(0, None) else {
+            return false;
+        };
+        let subrequests = self.executor.subrequests(&admission);
+        let catching_up = self
+            .regions
+            .catch_up_with_all_regions(bucket, CATCH_UP_TIMEOUT, subrequests);
+        catching_up.await.is_ok()
+    }
+
+    /// Returns whether this region is responsible for expiring an upload. Exactly one region serves
+    /// an upload's records. If that region has left the cluster, the bucket's home region takes
+    /// over.
+    pub(super) fn owns_upload(&self, bucket: &Namespace, id: &str) -> bool {
+        let config = self.namespaces.get(bucket);
+        let region = self.regions.upload_region(id).filter(|_| !config.writes_at_home);
+        region.or(config.home_region) == Some(self.identity.region)
+    }
+
+    /// Returns whether the writes of every region are applied up to the timestamp of `version`. If
+    /// so, the version is safe to remove, because no older version can still arrive and become
+    /// visible.
+    fn is_settled(&self, bucket: &Namespace, key: &Key, version: Version) -> bool {
+        let partition = partition_of(bucket, key, self.identity.partitions);
+        let local = self.identity.region;
+        let regions = self.peers.iter().map(|peer| peer.region());
+        let earlier: SessionToken = regions.map(|region| (region, version.hlc)).collect();
+        self.partitions
+            .read(partition, |view| view.covers(&earlier, local))
+    }
+
+    /// Expires an object version and returns the kind of expiration, or `None` if the version is
+    /// retained. For example, a version is retained if its tags match no lifecycle rule, or if it
+    /// has changed since the scan. A delete marker is retained while it may still need to hide an
+    /// older version.
+    pub(super) async fn expire_version(
+        &self,
+        bucket: &Namespace,
+        candidate: Candidate<'_>,
+        expiry: ExpiryContext<'_>,
+    ) -> Result<Option<ExpiredKind>, RegionError> {
+        let Ok(key) = Key::new(candidate.key) else {
+            return Ok(None);
+        };
+        let version = candidate.version;
+        if version.is_delete_marker && !self.is_settled(bucket, &key, version.version) {
+            return Ok(None);
+        }
+        // An unreachable region may have removed a tag, or made an old version current again.
+        let untagged = Candidate {
+            tags: Some(&[]),
+            ..candidate
+        };
+        let depends_on_tags = !untagged.is_expired(expiry.rules, expiry.now);
+        if !expiry.is_up_to_date && (depends_on_tags || candidate.noncurrent_since.is_some()) {
+            return Ok(None);
+        }
+        if depends_on_tags {
+            let query = ObjectQuery::Version {
+                bucket: bucket.clone(),
+                key: key.clone(),
+                id: Some(version.id.clone()),
+            };
+            let query = Action::Read(Query::Objects(query));
+            let QueryResult::Object(found) = self
+                .execute_locally(bucket, Consistency::Strong, query, None)
+                .await?
+            else {
+                return Err(RegionError::unexpected());
+            };
+            let tags = found.map(|found| found.tags).unwrap_or_default();
+            let candidate = Candidate {
+                tags: Some(&tags),
+                ..candidate
+            };
+            if !candidate.is_expired(expiry.rules, expiry.now) {
+                return Ok(None);
+            }
+        }
+        let expire = Operation::ExpireVersion {
+            id: version.id.clone(),
+            timestamp: version.version,
+            is_current: candidate.noncurrent_since.is_none(),
+            keeps_versions: expiry
+                .settings
+                .is_some_and(|bucket| bucket.versioning == Versioning::Enabled),
+        };
+        let has_expired = self
+            .execute_write(bucket, Consistency::Strong, key, expire, expiry)
+            .await?;
+        Ok(has_expired.then(|| candidate.kind()))
+    }
+
+    /// Removes an upload and its parts. Returns `Some` if the upload was still in progress, and
+    /// `None` if only leftover parts remained.
+    pub(super) async fn expire_upload(
+        &self,
+        bucket: &Namespace,
+        key: &str,
+        id: &str,
+        expiry: ExpiryContext<'_>,
+    ) -> Result<Option<ExpiredKind>, RegionError> {
+        let Ok(key) = Key::new(key) else { return Ok(None) };
+        let (level, mut after, mut expired) = (Consistency::LocalQuorum, 0, None);
+        loop {
+            let query = ObjectQuery::Upload {
+                bucket: bucket.clone(),
+                key: key.clone(),
+                id: id.to_owned(),
+                after,
+                limit: REMOVED_PARTS_MAX,
+                inline_part: 0,
+            };
+            let query = Action::Read(Query::Objects(query));
+            let QueryResult::Upload(found) = self.execute_locally(bucket, level, query, None).await? else {
+                return Err(RegionError::unexpected());
+            };
+            expired = expired.or(found.initiated.map(|_| ExpiredKind::Upload));
+            // Remove part 0 first. It holds the upload's metadata, so removing it aborts the
+            // upload.
+            let numbers = std::iter::once(0).chain(found.parts.iter().map(|part| part.number));
+            let removal = Operation::UpdateUpload {
+                set: Vec::new(),
+                remove: numbers.filter_map(|number| upload_part(id, number)).collect(),
+            };
+            self.execute_write(bucket, level, key.clone(), removal, expiry)
+                .await?;
+            match found.next {
+                Some(next) => after = next,
+                None => return Ok(expired),
+            }
+        }
+    }
+
+    /// Executes a write and returns whether it changed anything.
+    async fn execute_write(
+        &self,
+        bucket: &Namespace,
+        level: Consistency,
+        key: Key,
+        operation: Operation,
+        expiry: ExpiryContext<'_>,
+    ) -> Result<bool, RegionError> {
+        let write = WriteRequest::new(bucket.clone(), key, Precondition::None, operation);
+        let write = Action::Write(Transaction {
+            bucket: expiry.settings.map(Bucket::revision),
+            ..Transaction::single(write)
+        });
+        match self.execute_locally(bucket, level, write, None).await? {
+            QueryResult::Written(written) => Ok(written.version().is_some()),
+            _ => Err(RegionError::unexpected()),
+        }
+    }
+
+    /// Executes a request without forwarding it to another region. For `strong` consistency, this
+    /// region must be the bucket's home region. If `partitions` is set, a listing runs on this node
+    /// and covers only those partitions.
+    pub(super) async fn execute_locally(
+        &self,
+        bucket: &Namespace,
+        level: Consistency,
+        action: Action,
+        partitions: Option<PartitionSet>,
+    ) -> Result<QueryResult, RegionError> {
+        let local = &self.identity;
+        let request = Request {
+            consistency: Some(level),
+            origin: Origin {
+                region: Some(local.region),
+                node: partitions.map(|_| local.node),
+                partitions,
+            },
+            ..Request::new(bucket.clone(), action)
+        };
+        let admission = self.admitter.admit(0, None)?;
+        // Boxed, because the future is large.
+        let response = Box::pin(self.executor.execute(&request, &admission)).await;
+        Ok(response.result?.value)
+    }
+}

@@ -1,0 +1,135 @@
+//! Executes record reads and writes for object clients, which have no session token but expect
+//! read-after-write consistency.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::StreamExt as _;
+use futures_util::stream::FuturesUnordered;
+use tokio::time::{Instant, sleep, timeout_at};
+
+use crate::admission::Admission;
+use crate::coordinator::chunk_replicator::{ChunkReplicator, ChunkSource};
+use crate::coordinator::executor::Executor;
+use crate::coordinator::global_quorum::GlobalQuorum;
+use crate::coordinator::sessions::Sessions;
+use crate::model::errors::{Committed, RegionError};
+use crate::model::ids::PartitionId;
+use crate::model::limits;
+use crate::model::object::{ChunkId, ObjectVersion};
+use crate::model::placement::partition_of;
+use crate::model::request::{Action, Operation, Request};
+use crate::model::results::QueryResult;
+use crate::model::session::Consistency;
+use crate::objects::replicas::ChunkReplicas;
+use crate::topology::identity::NodeIdentity;
+use crate::topology::peer_region::PeerRegion;
+use crate::topology::peer_regions::PeerRegions;
+
+/// Interval between checks for whether another region has received an object's chunks.
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+/// Executes requests for object records, and extends their consistency level to the object data.
+#[derive(Clone)]
+pub(crate) struct RecordExecutor {
+    pub(crate) identity: NodeIdentity,
+    pub(crate) executor: Arc<Executor>,
+    pub(crate) sessions: Arc<Sessions>,
+    pub(crate) global_quorum: Arc<GlobalQuorum>,
+    pub(crate) peers: Arc<PeerRegions>,
+    pub(crate) replicator: Arc<ChunkReplicator>,
+    pub(crate) replicas: Arc<ChunkReplicas>,
+}
+
+impl RecordExecutor {
+    pub(super) async fn execute(
+        &self,
+        mut request: Request,
+        admission: &Admission,
+    ) -> Result<QueryResult, RegionError> {
+        if let Action::Write(transaction) = &request.action
+            && transaction.is_conditional()
+        {
+            request.consistency = Some(Consistency::Strong);
+        }
+        let deadline = Instant::now() + request.timeout;
+        let response = self.executor.execute(&request, admission).await;
+        let output = response.result?;
+        let (Action::Write(transaction), QueryResult::Written(written)) = (&request.action, &output.value)
+        else {
+            return Ok(output.value);
+        };
+        if written.outcome.is_err() || !self.global_quorum.needs_majority(&request, response.level) {
+            return Ok(output.value);
+        }
+        for write in &transaction.writes {
+            let Operation::PutObject { version, .. } = &write.operation else {
+                continue;
+            };
+            let partition = partition_of(&write.namespace, &write.key, self.identity.partitions);
+            // Boxed, because most requests do not need this large future.
+            let replicated = Box::pin(self.wait_for_replication(partition, version, deadline)).await;
+            replicated.map_err(|reason| RegionError::TimedOut {
+                reason,
+                committed: Committed::Locally {
+                    version: written.version(),
+                    session: self.sessions.encode_session(&output.session),
+                },
+            })?;
+        }
+        Ok(output.value)
+    }
+
+    /// Waits until a majority of regions has the chunks of an object version. The version's
+    /// metadata record must already be replicated.
+    pub(super) async fn wait_for_replication(
+        &self,
+        partition: PartitionId,
+        version: &ObjectVersion,
+        deadline: Instant,
+    ) -> Result<(), String> {
+        let chunks = self.replicas.all_chunks(partition, version).await;
+        let chunks = chunks.map_err(|error| error.to_string())?;
+        let waiting = self.wait_for_regions(partition, &chunks);
+        timeout_at(deadline, waiting).await.map_err(|_| {
+            "the object is durable in this region and will replicate to all other regions, but \
+             its data did not reach a majority in time"
+                .to_owned()
+        })
+    }
+
+    async fn wait_for_regions(&self, partition: PartitionId, chunks: &[ChunkId]) {
+        let peers = &self.peers;
+        let waits = peers
+            .iter()
+            .map(|peer| self.wait_for_region(peer, partition, chunks));
+        let mut waits: FuturesUnordered<_> = waits.collect();
+        // The local region counts toward the majority.
+        for _ in 1..peers.majority() {
+            waits.next().await;
+        }
+    }
+
+    /// Waits until the partition's leader in a peer region has all of `chunks`.
+    async fn wait_for_region(&self, peer: &Arc<PeerRegion>, partition: PartitionId, chunks: &[ChunkId]) {
+        for ids in chunks.chunks(limits::CHUNK_PAGE_MAX) {
+            loop {
+                let mut links = peer.links().iter();
+                let leader = links.find(|link| link.leads().contains(partition));
+                if let Some(connection) = leader.and_then(|link| link.outbound()) {
+                    let presence = self
+                        .replicator
+                        .probe_chunks(&ChunkSource::Link(connection), ids)
+                        .await;
+                    // A response of the wrong length is invalid.
+                    if presence.is_ok_and(|presence| {
+                        presence.len() == ids.len() && presence.iter().all(|presence| *presence)
+                    }) {
+                        break;
+                    }
+                }
+                sleep(POLL_INTERVAL).await;
+            }
+        }
+    }
+}

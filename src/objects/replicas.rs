@@ -1,0 +1,277 @@
+//! Locates, fetches and copies the chunks of existing objects for client requests.
+//!
+//! If a chunk is missing locally, concurrent readers share a single fetch from another node. The
+//! fetched chunk is stored if this node has a replica of the partition.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::future::{BoxFuture, Shared, WeakShared};
+use futures_util::stream::FuturesUnordered;
+use futures_util::{FutureExt as _, Stream, StreamExt as _, stream};
+use parking_lot::Mutex;
+use tokio::time::timeout;
+
+use crate::admission::Admission;
+use crate::admission::pools::Queue;
+use crate::coordinator::chunk_replicator::{ChunkReplicator, ChunkSource};
+use crate::coordinator::local_chunks::LocalChunks;
+use crate::model::chunk::Chunk;
+use crate::model::errors::RegionError;
+use crate::model::ids::{NodeId, PartitionId};
+use crate::model::limits;
+use crate::model::object::{ChunkId, ChunkRef, ObjectBytes, ObjectVersion};
+use crate::topology::group_table::GroupTable;
+use crate::wire::manifest;
+
+/// Time to wait for this region's nodes to report whether they have an object's chunks, before
+/// other regions are queried as well.
+const REGION_TIMEOUT: Duration = Duration::from_millis(500);
+/// Timeout for querying all regions for an object's chunks. A node that has not responded by then
+/// is assumed not to have the chunks.
+const CLUSTER_TIMEOUT: Duration = Duration::from_millis(limits::REQUEST_TIMEOUT_MS_DEFAULT);
+
+fn chunks_unavailable() -> RegionError {
+    RegionError::unavailable(
+        "the object data has not arrived in this region yet, and no reachable node has it: try \
+         again later, or read from the region where the object was written",
+    )
+}
+
+type Fetch = BoxFuture<'static, Result<Bytes, RegionError>>;
+
+/// Access to chunks on whichever nodes store them.
+pub(crate) struct ChunkReplicas {
+    node: NodeId,
+    local_chunks: Arc<LocalChunks>,
+    replicator: Arc<ChunkReplicator>,
+    groups: Arc<GroupTable>,
+    /// In-flight chunk fetches from other nodes.
+    fetches: Mutex<BTreeMap<ChunkId, WeakShared<Fetch>>>,
+}
+
+impl ChunkReplicas {
+    pub(crate) fn new(
+        node: NodeId,
+        local_chunks: Arc<LocalChunks>,
+        replicator: Arc<ChunkReplicator>,
+        groups: Arc<GroupTable>,
+    ) -> Self {
+        Self {
+            node,
+            local_chunks,
+            replicator,
+            groups,
+            fetches: Mutex::default(),
+        }
+    }
+
+    /// Reads a chunk from this node. Returns `None` if the chunk is missing or unreadable.
+    pub(super) async fn read_local(&self, id: ChunkId) -> Option<Bytes> {
+        self.local_chunks.read_local_chunk(id).await
+    }
+
+    /// Reads a chunk locally, or fetches it from another node.
+    async fn chunk(&self, partition: PartitionId, id: ChunkId) -> Result<Bytes, RegionError> {
+        match self.read_local(id).await {
+            Some(bytes) => Ok(bytes),
+            None => self.fetch(partition, id).await,
+        }
+    }
+
+    /// Fetches a chunk from another node. Concurrent fetches of the same chunk are deduplicated.
+    pub(super) fn fetch(&self, partition: PartitionId, id: ChunkId) -> Shared<Fetch> {
+        let mut fetches = self.fetches.lock();
+        if let Some(fetch) = fetches.get(&id).and_then(WeakShared::upgrade) {
+            return fetch;
+        }
+        fetches.retain(|_, fetch| fetch.upgrade().is_some());
+        let local_chunks = Arc::clone(&self.local_chunks);
+        let (replicator, groups) = (Arc::clone(&self.replicator), Arc::clone(&self.groups));
+        // Spawn a task, because read-ahead for a slow client is not polled promptly and the fetch
+        // would time out.
+        let fetching = tokio::spawn(fetch_from_peers(local_chunks, replicator, groups, partition, id));
+        let fetch = fetching.map(|fetched| match fetched {
+            Ok(fetched) => fetched,
+            Err(error) => Err(RegionError::unavailable(error.to_string())),
+        });
+        let fetch = fetch.boxed().shared();
+        fetches.extend(fetch.downgrade().map(|fetch| (id, fetch)));
+        fetch
+    }
+
+    /// Returns the chunks listed in a manifest.
+    pub(super) async fn read_manifest(
+        &self,
+        partition: PartitionId,
+        manifest: ChunkId,
+    ) -> Result<Vec<ChunkRef>, RegionError> {
+        let bytes = self.chunk(partition, manifest).await?;
+        let invalid_manifest = || {
+            RegionError::Internal(format!(
+                "the object references {manifest}, which is not a valid manifest"
+            ))
+        };
+        manifest::decode(&bytes).ok_or_else(invalid_manifest)
+    }
+
+    /// Fails unless each of `chunks` is on this node or on a reachable node. A download calls this
+    /// before its response starts. Once the status line is sent, a missing chunk can only be
+    /// reported by closing the connection.
+    pub(super) async fn check_available(
+        &self,
+        partition: PartitionId,
+        chunks: impl Stream<Item = Result<ChunkId, RegionError>> + Unpin,
+        admission: &Admission,
+    ) -> Result<(), RegionError> {
+        let mut pages = chunks.chunks(limits::CHUNK_PAGE_MAX);
+        while let Some(page) = pages.next().await {
+            let mut missing = page.into_iter().collect::<Result<BTreeSet<_>, _>>()?;
+            let local = vec![ChunkSource::Node(self.node)];
+            self.remove_available(local, &mut missing).await;
+            for (includes_other_regions, limit) in [(false, REGION_TIMEOUT), (true, CLUSTER_TIMEOUT)] {
+                if !missing.is_empty() {
+                    let _permit = admission.acquire(Queue::ForwardedRequests).await;
+                    let sources = self.replicator.chunk_sources(partition, includes_other_regions);
+                    let _ = timeout(limit, self.remove_available(sources, &mut missing)).await;
+                }
+            }
+            if !missing.is_empty() {
+                return Err(chunks_unavailable());
+            }
+        }
+        Ok(())
+    }
+
+    /// Queries `sources` concurrently and removes the chunks that they have from `missing`.
+    async fn remove_available(&self, sources: Vec<ChunkSource>, missing: &mut BTreeSet<ChunkId>) {
+        let ids: Vec<ChunkId> = missing.iter().copied().collect();
+        let queries = sources
+            .iter()
+            .map(|source| self.replicator.probe_chunks(source, &ids));
+        let mut responses: FuturesUnordered<_> = queries.collect();
+        while !missing.is_empty()
+            && let Some(response) = responses.next().await
+        {
+            for (id, is_stored) in ids.iter().zip(response.unwrap_or_default()) {
+                if is_stored {
+                    missing.remove(id);
+                }
+            }
+        }
+    }
+
+    /// Returns all chunks of a version, including its manifests and the chunks they list.
+    pub(super) async fn all_chunks(
+        &self,
+        partition: PartitionId,
+        version: &ObjectVersion,
+    ) -> Result<Vec<ChunkId>, RegionError> {
+        let mut chunks = version.chunks();
+        if let ObjectBytes::Manifests(manifests) = &version.bytes {
+            for manifest in manifests {
+                let listed = self.read_manifest(partition, manifest.id).await?;
+                chunks.extend(listed.iter().map(|chunk| chunk.id));
+            }
+        }
+        Ok(chunks)
+    }
+
+    /// Ensures that a majority of the partition's nodes still has every chunk of a pinned version.
+    pub(super) async fn restore_majority(
+        &self,
+        partition: PartitionId,
+        version: &ObjectVersion,
+        admission: &Admission,
+    ) -> Result<(), RegionError> {
+        let holders = self.replicator.chunk_holders(partition);
+        if holders == [self.node] {
+            return Ok(());
+        }
+        let chunks = self.all_chunks(partition, version).await?;
+        self.replicate_to_majority(partition, &holders, &chunks, admission)
+            .await
+    }
+
+    /// Ensures that a majority of the nodes in `holders` stores each chunk in `needed`. Copies only
+    /// the chunks that are on too few nodes.
+    pub(super) async fn replicate_to_majority(
+        &self,
+        partition: PartitionId,
+        holders: &[NodeId],
+        needed: &[ChunkId],
+        admission: &Admission,
+    ) -> Result<(), RegionError> {
+        let sources: Vec<ChunkSource> = holders.iter().copied().map(ChunkSource::Node).collect();
+        let majority = holders.len() / 2 + 1;
+        for ids in needed.chunks(limits::CHUNK_PAGE_MAX) {
+            let queries = sources
+                .iter()
+                .map(|source| self.replicator.probe_chunks(source, ids));
+            let (mut queries, mut replicas) = (queries.collect::<FuturesUnordered<_>>(), vec![0; ids.len()]);
+            // Stops at a majority, so that one slow node does not delay the upload.
+            while replicas.iter().any(|count| *count < majority)
+                && let Some(response) = queries.next().await
+            {
+                for (count, has) in replicas.iter_mut().zip(response.unwrap_or_default()) {
+                    *count += usize::from(has);
+                }
+            }
+            drop(queries);
+            let missing = ids.iter().zip(replicas).filter(|(_, count)| *count < majority);
+            let copying: Vec<_> = missing
+                .map(|(id, _)| self.copy(partition, holders, *id, admission))
+                .collect();
+            let mut copying = stream::iter(copying).buffer_unordered(limits::UPLOAD_CHUNKS_MAX);
+            while let Some(copied) = copying.next().await {
+                copied?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Stores an existing chunk on the given nodes.
+    async fn copy(
+        &self,
+        partition: PartitionId,
+        holders: &[NodeId],
+        id: ChunkId,
+        admission: &Admission,
+    ) -> Result<(), RegionError> {
+        // Acquired before the read, so that waiting copies hold no memory.
+        let permit = admission.acquire(Queue::StoredChunks).await;
+        let chunk = Chunk::new(id.scope(), self.chunk(partition, id).await?);
+        self.replicator
+            .store_chunk(holders, &chunk, permit)
+            .await
+            .map(drop)
+    }
+}
+
+async fn fetch_from_peers(
+    local_chunks: Arc<LocalChunks>,
+    replicator: Arc<ChunkReplicator>,
+    groups: Arc<GroupTable>,
+    partition: PartitionId,
+    id: ChunkId,
+) -> Result<Bytes, RegionError> {
+    for source in replicator.chunk_sources(partition, true) {
+        let chunk = match replicator.get_chunks(&source, &[id]).await {
+            Ok(chunks) => chunks.into_iter().next().flatten(),
+            Err(error) => {
+                tracing::debug!(%partition, %error, "failed to fetch a chunk from a node");
+                None
+            }
+        };
+        let Some(chunk) = chunk else { continue };
+        if groups.holds(partition)
+            && let Err(error) = local_chunks.store_local_chunk(chunk.clone()).await
+        {
+            tracing::debug!(%partition, %error, "failed to store a chunk fetched for a read");
+        }
+        return Ok(chunk.bytes().clone());
+    }
+    Err(chunks_unavailable())
+}

@@ -1,0 +1,238 @@
+//! The entry point for object protocols. Protects an object's chunks from sweeps while its record
+//! is being written.
+
+use std::ops::Range;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::Stream;
+use tokio::time::Instant;
+
+use crate::admission::Admission;
+use crate::catalog::namespaces::NamespaceCatalog;
+use crate::catalog::quotas::Quotas;
+use crate::coordinator::local_chunks::LocalChunks;
+use crate::model::errors::{Committed, RegionError};
+use crate::model::ids::{Key, Namespace, PartitionId};
+use crate::model::object::{ChunkId, ObjectVersion};
+use crate::model::placement::partition_of;
+use crate::model::request::{Action, Operation, Request};
+use crate::model::results::QueryResult;
+use crate::model::session::Consistency;
+use crate::objects::read::ObjectReader;
+use crate::objects::records::RecordExecutor;
+use crate::objects::replicas::ChunkReplicas;
+use crate::objects::reservation::Destination;
+use crate::objects::upload::{StoreFailure, Stored, Uploader};
+use crate::ports::clock::{Clock as _, ClusterClock};
+use crate::storage::NodeChunks;
+use crate::storage::chunk_sweeps::InDoubt;
+use crate::topology::identity::NodeIdentity;
+
+/// Maximum time for which a write that has already timed out may still arrive at a partition
+/// leader.
+const DELIVERY_TIME_MAX: Duration = Duration::from_secs(5);
+
+/// Guard for the chunks of an in-flight write. If the guard is dropped before the write's outcome
+/// is known, it protects the chunks from garbage collection sweeps. This can happen when the client
+/// disconnects, for example.
+struct PendingChunks<'a> {
+    objects: &'a Objects,
+    chunks: Vec<InDoubt>,
+    timeout: Duration,
+}
+
+impl Drop for PendingChunks<'_> {
+    fn drop(&mut self) {
+        if self.chunks.is_empty() {
+            return;
+        }
+        // Called for its side effect: purges the in-doubt entries of earlier writes that have since
+        // settled.
+        self.objects.local_chunks.chunks_in_doubt();
+        let Objects { clock, chunks, .. } = self.objects;
+        let deadline = clock.tick().plus(self.timeout + DELIVERY_TIME_MAX);
+        chunks.sweeps.add_in_doubt(self.chunks.drain(..), deadline);
+    }
+}
+
+/// Returns whether a write that failed with this error may still take effect in this region.
+fn may_still_commit(error: &RegionError) -> bool {
+    match error {
+        RegionError::Unavailable { outcome_unknown, .. } => *outcome_unknown,
+        RegionError::TimedOut { committed, .. } => !matches!(committed, Committed::No),
+        RegionError::Internal(_) => true,
+        _ => false,
+    }
+}
+
+/// A node's handle to the object storage of its region. Clones share all state.
+#[derive(Clone)]
+pub(crate) struct Objects {
+    pub(crate) identity: NodeIdentity,
+    pub(crate) clock: Arc<ClusterClock>,
+    pub(crate) namespaces: Arc<NamespaceCatalog>,
+    pub(crate) quotas: Arc<Quotas>,
+    pub(crate) chunks: Arc<NodeChunks>,
+    pub(crate) local_chunks: Arc<LocalChunks>,
+    pub(crate) replicas: Arc<ChunkReplicas>,
+    pub(crate) uploader: Uploader,
+    pub(crate) records: RecordExecutor,
+}
+
+impl Objects {
+    /// Stores a request body with [`Uploader::store`]. [`Self::execute`] then writes its record.
+    pub(crate) async fn store<S, E>(
+        &self,
+        to: &Destination<'_>,
+        declared_size: Option<u64>,
+        body: S,
+        on_data: impl FnMut(&[u8]) + Send,
+        admission: &Admission,
+    ) -> Result<Stored, StoreFailure<E>>
+    where
+        S: Stream<Item = Result<Bytes, E>> + Send + Unpin,
+        E: Send,
+    {
+        self.uploader
+            .store(to, declared_size, body, on_data, admission)
+            .await
+    }
+
+    /// Concatenates `parts` into one object with [`Uploader::join`].
+    pub(crate) async fn join(
+        &self,
+        to: &Destination<'_>,
+        parts: &[Arc<ObjectVersion>],
+        admission: &Admission,
+    ) -> Result<Stored, RegionError> {
+        self.uploader.join(to, parts, admission).await
+    }
+
+    /// Opens a byte range of an object. Reads the first chunk before returning, so that an error
+    /// can still be reported to the client.
+    ///
+    /// # Errors
+    /// Fails if any chunk in the range is stored only on unreachable nodes.
+    pub(crate) async fn open(
+        &self,
+        bucket: &Namespace,
+        key: &Key,
+        version: &ObjectVersion,
+        range: Range<u64>,
+        admission: &Admission,
+    ) -> Result<ObjectReader, RegionError> {
+        let (stored, partition) = (self.chunks.stored(), self.partition(bucket, key));
+        ObjectReader::open(&self.replicas, stored, partition, version, range, admission).await
+    }
+
+    fn partition(&self, bucket: &Namespace, key: &Key) -> PartitionId {
+        partition_of(bucket, key, self.identity.partitions)
+    }
+
+    /// Executes a record read or write. Conditional writes go to the bucket's home region. Other
+    /// requests use their own consistency level, or else the bucket's default. At `global_quorum`,
+    /// a region counts toward the quorum only once it also has the object data.
+    pub(crate) async fn execute(
+        &self,
+        request: Request,
+        admission: &Admission,
+    ) -> Result<QueryResult, RegionError> {
+        match self.sweepable_version(&request) {
+            Some((key, version)) => Box::pin(self.write_sweepable(request, &key, &version, admission)).await,
+            None => self.records.execute(request, admission).await,
+        }
+    }
+
+    /// Returns the object version or upload part that a request writes, if its chunks are subject
+    /// to a quota. Sweeps can garbage-collect such chunks before the grace period ends.
+    fn sweepable_version(&self, request: &Request) -> Option<(Key, Arc<ObjectVersion>)> {
+        let Action::Write(transaction) = &request.action else {
+            return None;
+        };
+        transaction.writes.iter().find_map(|write| {
+            let version = match &write.operation {
+                Operation::PutObject { version, .. } => version,
+                Operation::UpdateUpload { set, .. } => &set.first()?.1,
+                _ => return None,
+            };
+            let has_budget = |id: &ChunkId| self.quotas.chunk_budget(id.owner()).is_some();
+            version
+                .chunks()
+                .iter()
+                .any(has_budget)
+                .then(|| (write.key.clone(), Arc::clone(version)))
+        })
+    }
+
+    /// Writes an object or upload row whose chunks may be garbage-collected before the grace period
+    /// ends (decision 0049).
+    ///
+    /// A node that cannot reach this node ignores this node's chunk pins when it sweeps. This
+    /// function therefore checks twice that a majority of replicas has the chunks. The check before
+    /// the write avoids writing a row whose data is gone. The check after the write ensures that
+    /// such a row is never acknowledged.
+    async fn write_sweepable(
+        &self,
+        request: Request,
+        key: &Key,
+        version: &ObjectVersion,
+        admission: &Admission,
+    ) -> Result<QueryResult, RegionError> {
+        let partition = self.partition(&request.namespace, key);
+        self.replicas
+            .restore_majority(partition, version, admission)
+            .await?;
+        let home = self.namespaces.get(&request.namespace).home_region;
+        let regions = [Some(self.identity.region), request.region, home];
+        let in_doubt = |chunk| {
+            regions.into_iter().flatten().map(move |region| InDoubt {
+                chunk,
+                partition,
+                region,
+            })
+        };
+        let mut pending = PendingChunks {
+            objects: self,
+            chunks: version.chunks().into_iter().flat_map(in_doubt).collect(),
+            timeout: request.timeout,
+        };
+        let result = self.records.execute(request, admission).await;
+        if !result.as_ref().is_err_and(may_still_commit) {
+            pending.chunks.clear();
+        }
+        if matches!(&result, Ok(QueryResult::Written(written)) if written.outcome.is_ok()) {
+            let restored = self
+                .replicas
+                .restore_majority(partition, version, admission)
+                .await;
+            restored.map_err(|error| RegionError::Unavailable {
+                reason: format!(
+                    "the object was written, but too few nodes confirm its data ({error}); upload it again"
+                ),
+                outcome_unknown: true,
+            })?;
+        }
+        result
+    }
+
+    /// Waits until the data of a previously written version is replicated as the bucket's
+    /// consistency level requires. This is the guarantee that [`Self::execute`] gives for a new
+    /// write.
+    pub(crate) async fn confirm_replication(
+        &self,
+        bucket: &Namespace,
+        key: &Key,
+        version: &ObjectVersion,
+        timeout: Duration,
+    ) -> Result<(), RegionError> {
+        let level = Consistency::parse(&self.namespaces.get(bucket).default_consistency);
+        if level != Some(Consistency::GlobalQuorum) {
+            return Ok(());
+        }
+        let (partition, deadline) = (self.partition(bucket, key), Instant::now() + timeout);
+        let waiting = self.records.wait_for_replication(partition, version, deadline);
+        waiting.await.map_err(RegionError::unavailable)
+    }
+}

@@ -7,7 +7,6 @@ use std::time::Duration;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep_until, timeout_at};
 
-use crate::api::s3::lifecycle;
 use crate::api::{ApiService, ApiSettings, RequestObserver};
 use crate::config::ClusterConfig;
 use crate::context::{ContextParts, NodeContext, build_context};
@@ -102,8 +101,6 @@ pub struct Assembly {
     resyncer: JoinHandle<()>,
     reclaimer: JoinHandle<()>,
     scrubber: JoinHandle<()>,
-    /// Background maintenance of object data.
-    objects: JoinHandle<()>,
     surface: ApiService,
 }
 
@@ -137,8 +134,8 @@ impl Assembly {
             render_metrics: hooks.render_metrics,
             configuration: hooks.configuration,
         }));
-        let objects = Objects::new(Arc::clone(&region), &cluster.objects);
-        let served = build_surface(cluster, &region, objects.clone(), hooks.requests);
+        let objects = wiring::objects::build(&context, &coordinator, cluster);
+        let served = build_surface(cluster, &region, objects, hooks.requests);
         let peer_handler: Weak<dyn PeerRequestHandler> = Arc::<LocalRegion>::downgrade(&region);
         context.peer_handler.set(peer_handler);
         if let Some(tasks) = &tasks {
@@ -153,7 +150,7 @@ impl Assembly {
         let interval = cluster.storage.scrub_interval;
         let scrubber = Scrubber::new(Arc::clone(&context), Arc::clone(&partitions), groups, interval);
         let scrubber = tokio::spawn(scrubber.run());
-        let objects = tokio::spawn(objects.run_maintenance(interval, lifecycle::rules));
+        wiring::objects::start(&context, &coordinator, cluster, &subtrees.objects);
         Ok(Self {
             subtrees,
             context,
@@ -167,7 +164,6 @@ impl Assembly {
             resyncer,
             reclaimer,
             scrubber,
-            objects,
             surface: served,
         })
     }
@@ -223,7 +219,6 @@ impl Assembly {
         self.resyncer.abort();
         self.reclaimer.abort();
         self.scrubber.abort();
-        self.objects.abort();
         self.subtrees.maintenance.stop().await;
         self.subtrees.objects.stop().await;
         if let Some(groups) = self.groups {

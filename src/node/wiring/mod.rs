@@ -4,6 +4,7 @@ pub(crate) mod api;
 pub(crate) mod coordinator;
 pub(crate) mod maintenance;
 pub(crate) mod net;
+pub(crate) mod objects;
 pub(crate) mod partition;
 pub(crate) mod region;
 pub(crate) mod replication;

@@ -14,7 +14,8 @@ use crate::world::World;
 pub fn first_unhealthy(world: &World) -> Option<String> {
     let members = world.members_serving().unwrap_or_default();
     members.iter().find_map(|(site, context)| {
-        let report = context.health_checker.check();
+        // Outside the node's runtime, the uptime of a worker would be measured in real time.
+        let report = world.enter(*site, || context.health_checker.check())?;
         let (state, reasons) = (report.state.name(), report.reasons);
         (report.state != RegionState::Healthy)
             .then(|| format!("{site} is still {state} long after all faults were healed: {reasons:?}"))

@@ -441,7 +441,11 @@ fn sample(mix: &Mix, world: &World) {
         if context.peers.iter().any(|peer| peer.needs_resync()) {
             recorder.reached("peer needs a resync");
         }
-        let failures = context.failures.all();
+        // Injected faults can make other activities fail. The panic hook reports their panics.
+        let mut failures = world
+            .enter(site, || context.workers.failing())
+            .unwrap_or_default();
+        failures.retain(|worker| worker.critical || worker.name == "replication/shipper");
         if !failures.is_empty() {
             recorder.report_violation("actors", format!("in {site}: {failures:?}"));
         }

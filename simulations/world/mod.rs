@@ -184,6 +184,11 @@ impl World {
         Some(inspect(&process.status()))
     }
 
+    /// Calls `read` in a node's runtime. Returns `None` if the node is down.
+    pub fn enter<T>(&self, site: Site, read: impl FnOnce() -> T) -> Option<T> {
+        Some(self.node(site).process.as_ref()?.enter(read))
+    }
+
     /// Returns a node's shared context, or `None` if the node is not serving.
     pub fn context(&self, site: Site) -> Option<Arc<NodeContext>> {
         let context = |status: &ProcessStatus| Some(Arc::clone(&status.components.as_ref()?.0));

@@ -142,6 +142,12 @@ impl Process {
         time::within(self.anchor, || self.runtime.block_on(steps));
     }
 
+    /// Calls `read` with the runtime entered, so that `tokio::time` returns the process's time.
+    pub fn enter<T>(&self, read: impl FnOnce() -> T) -> T {
+        let _guard = self.runtime.enter();
+        read()
+    }
+
     pub fn status(&self) -> MutexGuard<'_, ProcessStatus> {
         self.status.lock()
     }

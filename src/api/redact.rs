@@ -5,6 +5,8 @@
 
 use std::net::IpAddr;
 
+use crate::health::checker::WORKER_FAILING;
+
 const PLACEHOLDER: &str = "[redacted]";
 const PUNCTUATION: [char; 9] = ['(', ')', ',', ';', ':', '.', '"', '\'', '`'];
 
@@ -27,9 +29,14 @@ pub(crate) fn health_reason(reason: &str) -> String {
     let end = markers
         .iter()
         .filter_map(|marker| Some(reason.find(marker)? + marker.len()));
-    match end.min() {
-        Some(end) => internal_details(&reason[..end]) + "see `atoll status`",
-        None => internal_details(reason),
+    let worker = reason
+        .strip_suffix(WORKER_FAILING)
+        .and_then(|rest| rest.rsplit_once(' '));
+    match (end.min(), worker) {
+        (Some(end), _) => internal_details(&reason[..end]) + "see `atoll status`",
+        // Worker names resemble file paths, but are constants that the metrics also expose.
+        (None, Some((start, name))) => format!("{} {name}{WORKER_FAILING}", internal_details(start)),
+        (None, None) => internal_details(reason),
     }
 }
 
@@ -71,7 +78,7 @@ mod tests {
         ] {
             assert_eq!(internal_details(message), expected);
         }
-        let reason = health_reason("a component of this node has failed: key \"pin\" is invalid");
-        assert_eq!(reason, "a component of this node has failed: see `atoll status`");
+        let reason = health_reason("the last attempt has failed: key \"pin\" is invalid");
+        assert_eq!(reason, "the last attempt has failed: see `atoll status`");
     }
 }

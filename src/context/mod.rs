@@ -1,6 +1,5 @@
 //! Creates the handles that a node's components share.
 
-pub mod failures;
 mod node;
 
 pub use node::NodeContext;

@@ -15,7 +15,6 @@ use crate::catalog::loader::CatalogLoader;
 use crate::catalog::namespaces::NamespaceCatalog;
 use crate::catalog::quotas::Quotas;
 use crate::config::ReplicationOptions;
-use crate::context::failures::Failures;
 use crate::health::checker::HealthChecker;
 use crate::health::monitor::HealthMonitor;
 use crate::health::scrub::ScrubState;
@@ -74,7 +73,6 @@ pub struct NodeContext {
     pub health_checker: Arc<HealthChecker>,
     pub status: Arc<StatusReporter>,
     pub scrub: Arc<ScrubState>,
-    pub failures: Arc<Failures>,
     pub counters: Arc<NodeCounters>,
     pub violations: Arc<Violations>,
     pub tracer: Arc<Tracer>,
@@ -175,7 +173,7 @@ pub(crate) fn build_context(parts: ContextParts) -> Result<NodeContext, ReadErro
         partitions: Arc::clone(&partitions),
         monitor: Arc::new(HealthMonitor::new(parts.health, started_at)),
         scrub: Arc::default(),
-        failures: Arc::default(),
+        workers: parts.workers.clone(),
         resync_progress: Arc::default(),
         log_retention_bytes: parts.replication.log_retention_bytes,
     });
@@ -223,7 +221,6 @@ pub(crate) fn build_context(parts: ContextParts) -> Result<NodeContext, ReadErro
         }),
         health: Arc::clone(&checker.monitor),
         scrub: Arc::clone(&checker.scrub),
-        failures: Arc::clone(&checker.failures),
         resync_progress: Arc::clone(&checker.resync_progress),
         health_checker: checker,
         identity,

@@ -1,11 +1,10 @@
-//! Collects health inputs from a node's store, partitions, failures, logs and peers.
+//! Collects health inputs from a node's store, partitions, workers, logs and peers.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
 
-use crate::context::failures::Failures;
 use crate::health::monitor::{HealthMonitor, HealthReport};
 use crate::health::overview::{Leaderless, RegionOverview, join_node_names, overview};
 use crate::health::scrub::ScrubState;
@@ -14,6 +13,7 @@ use crate::model::replication::resync::ResyncProgress;
 use crate::model::tick::Tick;
 use crate::ports::clock::{Clock as _, ClusterClock};
 use crate::storage::Database;
+use crate::supervision::{ActivityStatus, Registry};
 use crate::topology::group_table::{GroupTable, SuspectedFailures};
 use crate::topology::identity::NodeIdentity;
 use crate::topology::link::QUARANTINE;
@@ -21,6 +21,9 @@ use crate::topology::node_table::NodeTable;
 use crate::topology::partition_table::PartitionTable;
 use crate::topology::peer_region::PeerRegion;
 use crate::topology::peer_regions::PeerRegions;
+
+/// Text that follows the name of a failing worker in a health reason.
+pub(crate) const WORKER_FAILING: &str = " is failing: see `atoll worker list`";
 
 /// Samples the node and passes the result to the [`HealthMonitor`].
 pub struct HealthChecker {
@@ -33,7 +36,7 @@ pub struct HealthChecker {
     pub(crate) groups: Arc<GroupTable>,
     pub(crate) partitions: Arc<PartitionTable>,
     pub(crate) scrub: Arc<ScrubState>,
-    pub(crate) failures: Arc<Failures>,
+    pub(crate) workers: Registry,
     pub(crate) resync_progress: Arc<Mutex<ResyncProgress>>,
     /// Limit on the total size of the partition logs.
     pub(crate) log_retention_bytes: u64,
@@ -88,9 +91,12 @@ impl HealthChecker {
         let region = self.overview();
         let mut blockers = self.local_blockers();
         blockers.extend(lost_majority(&region.failures));
+        let failing = self.workers.failing();
+        blockers.extend(worker_reasons(&failing, true));
         let inputs = HealthInputs {
             is_empty,
             blockers,
+            warnings: worker_reasons(&failing, false),
             commit,
             missing: self.missing_changes(),
             diverged: self
@@ -121,12 +127,6 @@ impl HealthChecker {
                 }
             });
         }
-        reasons.extend(
-            self.failures
-                .all()
-                .into_iter()
-                .map(|failure| format!("a component of this node has failed: {failure}")),
-        );
         reasons.into_iter().collect()
     }
 
@@ -198,6 +198,16 @@ impl HealthChecker {
              ({example}): this region differs from the others until it receives them"
         ))
     }
+}
+
+/// Returns one reason per name for the critical or the noncritical workers in `failing`. Errors are
+/// omitted, because they can contain tenant data and probes are unauthenticated.
+fn worker_reasons(failing: &[ActivityStatus], is_critical: bool) -> Vec<String> {
+    let selected = failing.iter().filter(|worker| worker.critical == is_critical);
+    let reasons: BTreeSet<_> = selected
+        .map(|worker| format!("worker {}{WORKER_FAILING}", worker.name))
+        .collect();
+    reasons.into_iter().collect()
 }
 
 /// Describes the unreachable nodes if they leave any partition without a quorum.

@@ -30,9 +30,9 @@ const TRANSITION_HISTORY_MAX: usize = 256;
 pub struct HealthMonitor {
     inner: Mutex<MonitorState>,
     commits: Mutex<CommitDelays>,
-    /// Lock-free copy of the state, as an index into [`RegionState::ALL`]. Admission control reads
-    /// it for every request.
-    state: AtomicU8,
+    /// Lock-free copy of [`HealthMachine::serving_state`], as an index into [`RegionState::ALL`].
+    /// Admission control reads it for every request.
+    serving_state: AtomicU8,
     retry_after_seconds: u64,
     staleness_percent: u64,
     shed: Counter,
@@ -72,7 +72,7 @@ impl HealthMonitor {
         let staleness_percent = thresholds.staleness_percent;
         let machine = HealthMachine::new(thresholds, now);
         Self {
-            state: AtomicU8::new(state_index(machine.state())),
+            serving_state: AtomicU8::new(state_index(machine.serving_state())),
             inner: Mutex::new(MonitorState {
                 machine,
                 checked_at: now,
@@ -108,14 +108,13 @@ impl HealthMonitor {
         self.commits.lock().read(now, batch)
     }
 
-    /// Returns the state as of the last check.
-    pub fn state(&self) -> RegionState {
-        RegionState::ALL[usize::from(self.state.load(Ordering::Acquire))]
+    fn serving_state(&self) -> RegionState {
+        RegionState::ALL[usize::from(self.serving_state.load(Ordering::Acquire))]
     }
 
     /// Returns `Some` if a low-priority request must be shed, and counts the request as shed.
     pub fn shed_low_priority(&self) -> Option<Shedding> {
-        let state = self.state();
+        let state = self.serving_state();
         if !state.sheds_low_priority() {
             return None;
         }
@@ -134,7 +133,7 @@ impl HealthMonitor {
     /// Returns the staleness bound for reads that do not specify one. The bound is relaxed while
     /// the region is degraded, so that reads can still be served locally.
     pub fn staleness_allowance_ms(&self, base_ms: u64) -> u64 {
-        match self.state() {
+        match self.serving_state() {
             RegionState::Degraded => base_ms.saturating_mul(self.staleness_percent) / 100,
             RegionState::Healthy | RegionState::Unhealthy | RegionState::Recovering => base_ms,
         }
@@ -222,7 +221,8 @@ impl HealthMonitor {
         let (inputs, clock_error_ms) = sample(was_paused.then_some(pause_ms));
         let transition = inner.machine.observe(now, &inputs);
         let state = inner.machine.state();
-        self.state.store(state_index(state), Ordering::Release);
+        self.serving_state
+            .store(state_index(inner.machine.serving_state()), Ordering::Release);
         if let Some(transition) = transition {
             log_transition(region, &transition);
             if inner.transitions.len() == TRANSITION_HISTORY_MAX {
@@ -281,8 +281,8 @@ mod tests {
     fn only_healthy_region_admits_low_priority() {
         let monitor = HealthMonitor::new(HealthThresholds::default(), Tick::default());
         for state in RegionState::ALL {
-            monitor.state.store(state_index(state), Ordering::Release);
-            assert_eq!(monitor.state(), state);
+            monitor.serving_state.store(state_index(state), Ordering::Release);
+            assert_eq!(monitor.serving_state(), state);
             assert_eq!(
                 monitor.shed_low_priority().is_none(),
                 state == RegionState::Healthy
@@ -308,7 +308,7 @@ mod tests {
     fn degraded_region_allows_staler_reads() {
         let monitor = HealthMonitor::new(HealthThresholds::default(), Tick::default());
         for (state, allowed_ms) in [(RegionState::Healthy, 500), (RegionState::Degraded, 1000)] {
-            monitor.state.store(state_index(state), Ordering::Release);
+            monitor.serving_state.store(state_index(state), Ordering::Release);
             assert_eq!(monitor.staleness_allowance_ms(500), allowed_ms);
         }
     }

@@ -12,8 +12,11 @@ pub struct HealthInputs {
     /// Description of resync progress, if the region needs a resync.
     pub resync_progress: Option<String>,
     /// Descriptions of problems that keep this node from serving all requests: disk problems,
-    /// stopped partitions and failed actors.
+    /// stopped partitions and failing critical workers.
     pub blockers: Vec<String>,
+    /// Descriptions of problems that degrade the region, but that load shedding would not relieve,
+    /// such as a failing scrubber.
+    pub warnings: Vec<String>,
     /// Recent group commit latency.
     pub commit: CommitDelay,
     /// Description of changes that could not be obtained from any other region.

@@ -41,8 +41,12 @@ pub struct HealthMachine {
     signals: Signals,
     /// Last time a problem that makes the region unhealthy was observed.
     blocked_at: Option<Tick>,
-    /// Last time a problem that degrades the region was observed.
+    /// Last time a problem that degrades the region was observed, excluding warnings.
     degraded_at: Option<Tick>,
+    /// Last time a warning was observed.
+    warned_at: Option<Tick>,
+    /// Whether a degrading problem other than a warning is ongoing or in its stabilization period.
+    is_impaired: bool,
     catch_up: CatchUp,
     reasons: Vec<String>,
     changes: u64,
@@ -85,6 +89,8 @@ impl HealthMachine {
             signals: Signals::default(),
             blocked_at: None,
             degraded_at: None,
+            warned_at: None,
+            is_impaired: false,
             catch_up,
             reasons: vec!["this node has just started".to_owned()],
             changes: 0,
@@ -95,6 +101,16 @@ impl HealthMachine {
     #[must_use]
     pub fn state(&self) -> RegionState {
         self.state
+    }
+
+    /// Returns the state that determines load shedding and staleness bounds. A region that is
+    /// degraded only by [`HealthInputs::warnings`] serves requests like a healthy region.
+    #[must_use]
+    pub fn serving_state(&self) -> RegionState {
+        match self.state {
+            RegionState::Degraded if !self.is_impaired => RegionState::Healthy,
+            state => state,
+        }
     }
 
     /// Returns when the current state was entered.
@@ -130,16 +146,22 @@ impl HealthMachine {
     /// any interval.
     pub fn observe(&mut self, now: Tick, inputs: &HealthInputs) -> Option<Transition> {
         self.started_empty.get_or_insert(inputs.is_empty);
-        let findings = self.signals.evaluate(now, &self.thresholds, inputs);
+        let mut findings = self.signals.evaluate(now, &self.thresholds, inputs);
         if !findings.blocking.is_empty() {
             self.blocked_at = Some(now);
         }
-        if !findings.degrading.is_empty() {
+        let is_impaired = !findings.degrading.is_empty();
+        if is_impaired {
             let at = now.minus_millis(findings.degraded_ago_ms);
             self.degraded_at = self.degraded_at.max(Some(at));
         }
+        if !inputs.warnings.is_empty() {
+            self.warned_at = Some(now);
+            findings.degrading.extend_from_slice(&inputs.warnings);
+        }
         let progress = self.progress(now, inputs);
         let next = self.next(now, inputs, &findings, &progress);
+        self.is_impaired = is_impaired || !self.is_stable(now, self.degraded_at);
         self.reasons = self.explain(next, findings, progress);
         if next == self.state {
             return None;
@@ -190,7 +212,9 @@ impl HealthMachine {
             },
             _ if is_late_join || inputs.resync_progress.is_some() => RegionState::Recovering,
             _ if is_degraded => RegionState::Degraded,
-            RegionState::Degraded if !self.is_stable(now, self.degraded_at) => RegionState::Degraded,
+            RegionState::Degraded if !self.is_stable(now, self.degraded_at.max(self.warned_at)) => {
+                RegionState::Degraded
+            }
             RegionState::Degraded | RegionState::Healthy => RegionState::Healthy,
         }
     }

@@ -317,6 +317,7 @@ fn any_inputs() -> impl Strategy<Value = HealthInputs> {
                 oldest_ms: commit_ms,
                 ..CommitDelay::default()
             },
+            warnings: Vec::new(),
             missing: None,
             resync_progress: None,
             diverged: None,
@@ -383,4 +384,26 @@ fn partitions_without_a_leader_degrade_when_the_election_takes_too_long() {
         "{:?}",
         run.machine.reasons()
     );
+}
+
+#[test]
+fn warnings_degrade_the_region_but_only_other_problems_affect_requests() {
+    use RegionState::{Degraded, Healthy};
+    let warned = with(|inputs| inputs.warnings = vec!["a worker is failing".to_owned()]);
+    let also_diverged = HealthInputs {
+        diverged: Some("rows differ".to_owned()),
+        ..warned.clone()
+    };
+    let mut run = Run::healthy();
+    for (ms, inputs, reported, serving) in [
+        (1000, &warned, Degraded, Healthy),
+        (1000, &also_diverged, Degraded, Degraded),
+        (1000, &warned, Degraded, Degraded),
+        (2000, &warned, Degraded, Healthy),
+        (1000, &good(), Degraded, Healthy),
+        (2000, &good(), Healthy, Healthy),
+    ] {
+        let states = (run.observe_for(ms, inputs), run.machine.serving_state());
+        assert_eq!(states, (reported, serving), "at {} ms", run.now_ms);
+    }
 }

@@ -1,6 +1,7 @@
 //! Tests that responses reveal nothing that the caller is not allowed to read.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use serde_json::json;
 
@@ -9,6 +10,7 @@ use crate::api::test_client::{Headers, REGIONS, TestResponse, TestServer};
 use crate::node::kit::{ports_on, surface};
 use crate::ports::store::StoreError;
 use crate::storage::MemoryStore;
+use crate::supervision::{Activity, Failure, Schedule, Spec};
 
 /// Creates an access key whose policy allows only `actions`.
 pub(super) async fn key_allowing(node: &AuthServer, role: &str, actions: &[&str]) -> String {
@@ -148,4 +150,36 @@ async fn errors_and_probes_do_not_contain_internal_paths() {
     }
     let status = server.call("GET /v1/cluster/status").await;
     assert!(observable(&status).contains("/srv/atoll/db"), "{status:?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn only_the_worker_list_contains_worker_errors() {
+    const ERROR: &str = "cannot read /srv/atoll for acme";
+    async fn fail((): (), _: Activity) -> Result<(), Failure> {
+        Err(ERROR.into())
+    }
+    let ports = ports_on(&Arc::default());
+    let (jobs, interval) = (ports.supervisor.subtree("jobs"), Duration::from_secs(1));
+    for key in [1, 2] {
+        jobs.spawn_periodic(Spec::new("broken").key(key), Schedule::every(interval), (), fail);
+    }
+    let node = AuthServer::start_on(None, ports).await;
+    tokio::time::sleep(interval * 4).await;
+
+    let reasons = json!(["worker jobs/broken is failing: see `atoll worker list`"]);
+    for probe in ["GET /health/ready", "GET /health/region"] {
+        let health = node.send("", probe).await.expect(200).json();
+        assert_eq!(health, json!({"state": "degraded", "reasons": reasons}));
+    }
+    let status = node.send(&node.login, "GET /v1/cluster/status").await;
+    assert_eq!(status.expect(200).json()["reasons"], reasons);
+
+    let list = "GET /v1/cluster/workers";
+    node.send("", list).await.expect(401);
+    let listed = node.send(&node.login, list).await.expect(200).json();
+    assert_eq!(listed["node"], "us-east-1");
+    let worker = &listed["workers"][0];
+    assert_eq!(worker["path"], "jobs/broken/1");
+    assert_eq!(worker["failing"], true);
+    assert_eq!(worker["last_error"]["message"], ERROR);
 }

@@ -41,6 +41,7 @@ mod object;
 mod records;
 mod scrub;
 mod status;
+mod worker;
 
 #[cfg(test)]
 pub(crate) mod fake_node;
@@ -115,6 +116,9 @@ pub(crate) enum ClientCommand {
     Status(status::StatusArgs),
     /// Check the health of the local node; prints one line and sets the exit code
     Health(health::HealthArgs),
+    /// Show the state, progress and errors of background workers
+    #[command(subcommand)]
+    Worker(worker::WorkerCommand),
     /// Check whether all regions hold the same data
     Digest(digest::DigestArgs),
     /// Check stored rows for silent corruption
@@ -154,6 +158,7 @@ impl ClientCommand {
             Self::Load(args) => load::run(args, context).await,
             Self::Status(args) => status::run(args, context).await,
             Self::Health(args) => health::run(args, context).await,
+            Self::Worker(command) => worker::run(command, context).await,
             Self::Digest(args) => digest::run(args, context).await,
             Self::Scrub(args) => scrub::run(args, context).await,
             Self::Repair(args) => scrub::repair(args, context).await,

@@ -8,7 +8,7 @@ use clap::Args;
 use serde_json::Value;
 
 use crate::cli::client::cluster::{CorruptPartition, NodeScrub};
-use crate::cli::client::{Client, ClientError, WithRawJson};
+use crate::cli::client::{Client, WithRawJson};
 use crate::cli::client_command::Context;
 use crate::cli::endpoints::SurveyArgs;
 use crate::cli::error::{CliError, Outcome};
@@ -113,17 +113,7 @@ async fn fetch_reports(nodes: &[SurveyTarget]) -> Vec<Report> {
 fn format_report(report: &Report) -> String {
     let (_, scrub) = match &report.result {
         Ok(response) => response,
-        Err(error) => {
-            let status = match error {
-                ClientError::Rejected { .. } => "rejected",
-                _ => "unreachable",
-            };
-            return format!(
-                "{}  {status}: {}",
-                text::escape(&report.endpoint.name()),
-                text::escape(&error.reason())
-            );
-        }
+        Err(error) => return survey::failure_line(&report.endpoint.name(), error),
     };
     let node = text::escape(&scrub.node);
     let unread: Vec<usize> = scrub.unread.iter().map(|unread| unread.partition).collect();

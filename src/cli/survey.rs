@@ -9,13 +9,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use futures_util::future::join_all;
 use serde_json::{Value, json};
 
-use crate::cli::client::cluster::{NodeScrub, NodeStatus, RegionDigest};
+use crate::cli::client::cluster::{NodeScrub, NodeStatus, NodeWorkers, RegionDigest};
 use crate::cli::client::options::RequestOptions;
 use crate::cli::client::{Client, ClientError, WithRawJson, credentials};
 use crate::cli::client_command::Context;
 use crate::cli::endpoints::{Endpoint, SurveyArgs};
 use crate::cli::error::CliError;
-use crate::cli::limits;
+use crate::cli::{limits, text};
 
 /// A node to query, with an HTTP client that is reused for repeated queries.
 pub(crate) struct SurveyTarget {
@@ -37,8 +37,10 @@ pub(crate) trait RegionInfo {
     /// Returns the region that responded.
     fn region(&self) -> Option<&str>;
 
-    /// Returns the regions known to the responding node.
-    fn regions(&self) -> impl Iterator<Item = &str>;
+    /// Returns the regions to which the responding node can forward the query. Empty by default.
+    fn regions(&self) -> impl Iterator<Item = &str> {
+        std::iter::empty()
+    }
 }
 
 impl<T> SurveyResult<WithRawJson<T>>
@@ -76,11 +78,11 @@ impl RegionInfo for WithRawJson<NodeScrub> {
     fn region(&self) -> Option<&str> {
         Some(&self.1.region)
     }
+}
 
-    /// Returns an empty iterator. A node reports scrub progress only for its own disk, so other
-    /// regions cannot be queried through it.
-    fn regions(&self) -> impl Iterator<Item = &str> {
-        std::iter::empty()
+impl RegionInfo for WithRawJson<NodeWorkers> {
+    fn region(&self) -> Option<&str> {
+        Some(&self.1.region)
     }
 }
 
@@ -92,6 +94,19 @@ impl RegionInfo for (Option<String>, RegionDigest) {
     fn regions(&self) -> impl Iterator<Item = &str> {
         self.1.regions.iter().map(String::as_str)
     }
+}
+
+/// Describes a failed query of the node `name` in one line.
+pub(crate) fn failure_line(name: &str, error: &ClientError) -> String {
+    let status = match error {
+        ClientError::Rejected { .. } => "rejected",
+        _ => "unreachable",
+    };
+    format!(
+        "{}  {status}: {}",
+        text::escape(name),
+        text::escape(&error.reason())
+    )
 }
 
 /// Creates a client for each endpoint.

@@ -1,9 +1,10 @@
 //! Status snapshots of activities. Times are monotonic ages, so clock changes do not affect them.
 
 use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
 
 /// The execution model of an activity.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum Kind {
     /// A job that runs on a schedule.
@@ -17,7 +18,7 @@ pub enum Kind {
 }
 
 /// The lifecycle state of an activity.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum ActivityState {
     Starting,
@@ -33,21 +34,21 @@ pub enum ActivityState {
 }
 
 /// Progress of the current or most recent pass, in a unit that the activity chooses.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Progress {
     pub done: u64,
     pub total: Option<u64>,
 }
 
 /// The most recent error or panic of an activity. Retained after the activity recovers.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct LastError {
     pub message: String,
     pub age_ms: u64,
 }
 
 /// The status of one activity.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct ActivityStatus {
     /// Position in the tree, such as `raft/group/7`.
     pub path: String,

@@ -12,6 +12,7 @@ use serde_json::value::RawValue;
 use super::types::PageQuery;
 use super::{Client, ClientError, Request, RequestPath, WithRawJson, insert_header};
 use crate::model::ids::{Namespace, NodeId, RegionId, Tenant};
+use crate::supervision::ActivityStatus;
 
 const ATOLL_SESSION: &str = "atoll-session";
 
@@ -113,6 +114,14 @@ pub(crate) struct CorruptPartition {
 pub(crate) struct UnreadablePartition {
     pub(crate) partition: usize,
     pub(crate) error: String,
+}
+
+/// The background workers of a node.
+#[derive(Debug, Clone, Deserialize)]
+pub(crate) struct NodeWorkers {
+    pub(crate) region: String,
+    pub(crate) node: String,
+    pub(crate) workers: Vec<ActivityStatus>,
 }
 
 /// A health probe.
@@ -339,6 +348,11 @@ impl Client {
     pub(crate) async fn status(&self, region: Option<&str>) -> Result<WithRawJson<NodeStatus>, ClientError> {
         let path = RequestPath::new("/v1/cluster/status").query_optional("region", region);
         self.request_json(Method::GET, path, "get the status").await
+    }
+
+    pub(crate) async fn workers(&self) -> Result<WithRawJson<NodeWorkers>, ClientError> {
+        let path = RequestPath::new("/v1/cluster/workers");
+        self.request_json(Method::GET, path, "list the workers").await
     }
 
     /// Returns the node's scrub progress.

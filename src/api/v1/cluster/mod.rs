@@ -12,6 +12,7 @@ mod nodes;
 mod remote_region;
 mod scrub;
 mod status;
+mod workers;
 
 #[cfg(test)]
 mod cluster_test;
@@ -64,6 +65,13 @@ pub(in crate::api) const ENDPOINTS: &[Endpoint] = &[
         "The region to treat as authoritative if regions disagree",
     )])
     .responses(202, "The scrub has started", json::<scrub::Scrub>()),
+    Endpoint::new(
+        Get,
+        "/v1/cluster/workers",
+        "Lists this node's background workers with their state, progress and last error.",
+        Handler::Operators("worker.list", |api, _| Box::pin(workers::list(api))),
+    )
+    .responses(200, "The workers", json::<workers::Workers>()),
     Endpoint::new(
         Get,
         "/v1/cluster/config",

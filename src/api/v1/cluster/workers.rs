@@ -1,0 +1,31 @@
+//! The endpoint that lists a node's supervised activities. Their errors can contain file paths and
+//! tenant data, so the endpoint is restricted to operators.
+
+use axum::body::Body;
+use axum::http::Response;
+use serde::Serialize;
+use utoipa::ToSchema;
+
+use crate::api::problem::Problem;
+use crate::api::responses;
+use crate::api::state::ClusterApi;
+use crate::supervision::ActivityStatus;
+
+/// The background workers of a node.
+#[derive(Debug, Serialize, ToSchema)]
+pub(crate) struct Workers {
+    /// Region name.
+    region: String,
+    /// Node name.
+    node: String,
+    /// All supervised activities, in the order in which they were started.
+    workers: Vec<ActivityStatus>,
+}
+
+pub(super) async fn list(api: &ClusterApi) -> Result<Response<Body>, Problem> {
+    Ok(responses::json(&Workers {
+        region: api.identity.region.to_string(),
+        node: api.identity.node.to_string(),
+        workers: api.workers.snapshot(),
+    }))
+}

@@ -137,6 +137,23 @@ groups:
           summary: "A partition on {{ $labels.node }} failed and was restarted; file a bug report with the node's log"
           runbook_url: docs/operations/alerts.md#atollpartitionsrestart
 
+      - alert: AtollWorkerFailing
+        # A critical worker also triggers AtollRegionUnhealthy, which pages.
+        expr: atoll_workers_failing > 0
+        for: 1m
+        labels: {severity: ticket}
+        annotations:
+          summary: "Worker {{ $labels.worker }} on {{ $labels.node }} keeps failing; run atoll worker list --errors"
+          runbook_url: docs/operations/alerts.md#atollworkerfailing
+
+      - alert: AtollWorkerRestarted
+        # AtollPartitionsRestart covers partitions and Raft groups.
+        expr: increase(atoll_worker_restarts_total{worker!~"partitions/partition|raft/group"}[10m]) > 0
+        labels: {severity: ticket}
+        annotations:
+          summary: "Worker {{ $labels.worker }} on {{ $labels.node }} crashed and was restarted"
+          runbook_url: docs/operations/alerts.md#atollworkerrestarted
+
       - alert: AtollPartitionsLeaderless
         expr: atoll_partitions_leaderless > 0
         for: 30s

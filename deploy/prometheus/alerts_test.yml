@@ -200,3 +200,32 @@ tests:
             exp_annotations:
               summary: 2% of requests to us-east are failing
               runbook_url: docs/operations/alerts.md#atollservererrors
+
+  - interval: 10s
+    input_series:
+      # Fails from 10 s and recovers at 110 s.
+      - series: atoll_workers_failing{region="us-east", node="us-east-1", worker="objects/gc"}
+        values: "0 1x9 0x10"
+      - series: atoll_worker_restarts_total{region="us-east", node="us-east-1", worker="raft/tick"}
+        values: "0 1x80"
+      # Does not trigger AtollWorkerRestarted.
+      - series: atoll_worker_restarts_total{region="us-east", node="us-east-1", worker="raft/group"}
+        values: "0 1x80"
+    alert_rule_test:
+      - {eval_time: 60s, alertname: AtollWorkerFailing, exp_alerts: []}
+      - eval_time: 90s
+        alertname: AtollWorkerFailing
+        exp_alerts:
+          - exp_labels: {severity: ticket, region: us-east, node: us-east-1, worker: objects/gc}
+            exp_annotations:
+              summary: Worker objects/gc on us-east-1 keeps failing; run atoll worker list --errors
+              runbook_url: docs/operations/alerts.md#atollworkerfailing
+      - {eval_time: 2m, alertname: AtollWorkerFailing, exp_alerts: []}
+      - eval_time: 2m
+        alertname: AtollWorkerRestarted
+        exp_alerts:
+          - exp_labels: {severity: ticket, region: us-east, node: us-east-1, worker: raft/tick}
+            exp_annotations:
+              summary: Worker raft/tick on us-east-1 crashed and was restarted
+              runbook_url: docs/operations/alerts.md#atollworkerrestarted
+      - {eval_time: 12m, alertname: AtollWorkerRestarted, exp_alerts: []}

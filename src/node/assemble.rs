@@ -15,7 +15,7 @@ use crate::catalog::access::AccessRules;
 use crate::config::ClusterConfig;
 use crate::context::{ContextParts, NodeContext, build_context};
 use crate::coordinator::configuration::{Configuration, ConfigurationView};
-use crate::coordinator::{LocalParts, LocalRegion, RenderMetrics};
+use crate::coordinator::{LocalParts, LocalRegion};
 use crate::maintenance::reclaim::reclaim;
 use crate::maintenance::scrubber::Scrubber;
 use crate::maintenance::watch::{self, LagObserver};
@@ -23,8 +23,10 @@ use crate::model::errors::RegionError;
 use crate::node::actors::{spawn_partitions, spawn_retention, spawn_shippers};
 use crate::node::bootstrap::{Joined, join_region};
 use crate::node::groups::build_groups;
+use crate::node::metrics::MetricsHook;
 use crate::node::peers::{peer_regions, stored_pauses};
 use crate::node::start_error::StartError;
+use crate::node::wiring;
 use crate::objects::Objects;
 use crate::partition::PartitionHandle;
 use crate::peers::request_handler::PeerRequestHandler;
@@ -96,7 +98,7 @@ pub struct NodePorts {
 pub struct NodeHooks {
     /// Describes the node's certificate and trusted CAs.
     pub credentials: CredentialsFn,
-    pub render_metrics: RenderMetrics,
+    pub render_metrics: MetricsHook,
     /// Observes every completed request.
     pub requests: Arc<dyn RequestObserver>,
     /// Receives the replication lag behind each peer once per second.
@@ -178,7 +180,7 @@ impl Assembly {
             groups: groups.clone(),
             credentials: hooks.credentials,
             max_staleness: cluster.http.max_staleness,
-            render_metrics: hooks.render_metrics,
+            render_metrics: wiring::metrics::bind(&context, hooks.render_metrics),
             configuration: hooks.configuration,
         }));
         let objects = Objects::new(Arc::clone(&region), &cluster.objects);

@@ -7,22 +7,36 @@ use std::time::SystemTime;
 
 use parking_lot::Mutex;
 
-use crate::admission::NotAdmitted;
+use crate::admission::{Admissions, NotAdmitted};
 use crate::api::{ObservedRequest, RequestObserver};
+use crate::auth::audit::AuditLog;
+use crate::catalog::access::AccessRules;
+use crate::catalog::authorizer::Authorizer;
+use crate::catalog::namespaces::NamespaceCatalog;
+use crate::catalog::quotas::Quotas;
 use crate::context::NodeContext;
-use crate::health::overview::NodeReachability;
+use crate::health::monitor::{HealthMonitor, HealthReport};
+use crate::health::overview::{NodeReachability, RegionOverview};
+use crate::health::scrub::ScrubState;
 use crate::maintenance::watch::LagObserver;
 use crate::model::health::RegionState;
 use crate::model::ids::RegionId;
+use crate::model::replication::resync::ResyncProgress;
 use crate::model::rows::{ConflictOutcome, LossReason};
 use crate::node::metrics_page::{Page, label};
 use crate::node::object_metrics::render_objects;
 use crate::node::request_metrics::RequestTable;
-use crate::ports::clock::Clock as _;
+use crate::node::worker_metrics::render_workers;
+use crate::ports::clock::{Clock as _, ClusterClock};
 use crate::ports::link::Credentials;
 use crate::ports::store::Durability;
 use crate::storage::{CommitObserver, CommitReport, RocksStore};
-use crate::telemetry::counts::{Counter, Histogram, exponential_bounds};
+use crate::telemetry::counts::{Counter, Histogram, NodeCounters, exponential_bounds};
+use crate::telemetry::violations::Violations;
+use crate::topology::group_table::GroupTable;
+use crate::topology::identity::NodeIdentity;
+use crate::topology::partition_table::PartitionTable;
+use crate::topology::peer_regions::PeerRegions;
 use crate::topology::peer_view::{LinkState, PeerView};
 use crate::transport::certificates::HttpsCertificate;
 use crate::wire::namespace::policy_name;
@@ -33,6 +47,9 @@ const COMMIT_BYTES: [u64; 10] = exponential_bounds(256, 4);
 const COMMIT_MICROS: [u64; 16] = exponential_bounds(100, 2);
 /// Replication lag buckets, from 50 ms to almost 2 hours.
 const LAG_MS: [u64; 18] = exponential_bounds(50, 2);
+
+/// Renders the metrics of a node as OpenMetrics text.
+pub(crate) type MetricsHook = Box<dyn Fn(&NodeContext) -> String + Send + Sync>;
 
 /// Metrics that are recorded as events occur.
 pub(super) struct NodeMetrics {
@@ -103,17 +120,29 @@ impl NodeMetrics {
         self.requests.render(&mut page);
         self.render_commits(&mut page);
         self.render_lag(&mut page);
-        render_links(&mut page, context);
-        render_batches(&mut page, context);
-        render_health(&mut page, context);
-        render_repairs(&mut page, context);
-        render_objects(&mut page, context);
-        render_work(&mut page, context);
-        render_keys(&mut page, context);
-        render_audit(&mut page, context);
-        render_partitions(&mut page, context);
-        render_quotas(&mut page, context);
-        render_groups(&mut page, context);
+        render_links(&mut page, &context.status.peers());
+        render_batches(&mut page, &context.peers, &context.violations);
+        render_health(&mut page, &context.health_checker.check(), &context.health);
+        render_repairs(
+            &mut page,
+            &context.resync_progress,
+            &context.scrub,
+            &context.partitions,
+        );
+        render_objects(
+            &mut page,
+            &context.chunks,
+            &context.counters,
+            context.clock.tick(),
+        );
+        render_work(&mut page, &context.admissions, &context.counters);
+        render_workers(&mut page, &context.workers);
+        render_keys(&mut page, &context.access.rules, &context.authorizer);
+        render_audit(&mut page, context.audit.as_deref());
+        render_partitions(&mut page, &context.partitions, &context.clock);
+        render_quotas(&mut page, &context.namespaces, &context.quotas);
+        let region = context.health_checker.overview();
+        render_groups(&mut page, &context.identity, &context.groups, &region);
         render_store(&mut page, store);
         render_credentials(&mut page, credentials);
         render_https(&mut page, https);
@@ -163,8 +192,7 @@ fn seconds(ms: u64) -> f64 {
     ms as f64 / 1000.0
 }
 
-fn render_links(page: &mut Page, context: &NodeContext) {
-    let peers = context.status.peers();
+fn render_links(page: &mut Page, peers: &[PeerView]) {
     let mut emit = |help, name, value: &dyn Fn(&PeerView) -> f64| {
         let samples = peers.iter().map(|peer| (peer_label(peer.region), value(peer)));
         page.help(help).gauges(name, samples);
@@ -206,8 +234,8 @@ fn render_links(page: &mut Page, context: &NodeContext) {
     );
 }
 
-fn render_batches(page: &mut Page, context: &NodeContext) {
-    let peers = context.peers.iter().map(|peer| (peer_label(peer.region()), peer));
+fn render_batches(page: &mut Page, peers: &PeerRegions, violations: &Violations) {
+    let peers = peers.iter().map(|peer| (peer_label(peer.region()), peer));
     let traffic = peers.clone().map(|(labels, peer)| (labels, peer.traffic()));
     let sent = traffic
         .clone()
@@ -236,15 +264,13 @@ fn render_batches(page: &mut Page, context: &NodeContext) {
     let bytes = shipped.map(|(labels, shipped)| (labels, &shipped.bytes));
     page.help("Compressed bytes per batch sent to the peer")
         .histograms("link_batch_bytes", 1.0, bytes);
-    let violations = context.violations.all();
+    let violations = violations.all();
     let violations = violations.map(|(violation, count)| (label("kind", violation.name()), count));
     page.help("Rejected protocol violations by other nodes")
         .counters("protocol_violations", violations);
 }
 
-/// Runs a health check and renders its results.
-fn render_health(page: &mut Page, context: &NodeContext) {
-    let report = context.health_checker.check();
+fn render_health(page: &mut Page, report: &HealthReport, health: &HealthMonitor) {
     let states =
         RegionState::ALL.map(|state| (label("state", state.name()), u8::from(state == report.state)));
     page.help("1 for the region's current state, 0 for all other states")
@@ -252,7 +278,7 @@ fn render_health(page: &mut Page, context: &NodeContext) {
     page.help("Region state transitions since the node started")
         .counter("region_state_changes", report.changes);
     page.help("Low-priority requests rejected by load shedding")
-        .counter("requests_shed", context.health.requests_shed());
+        .counter("requests_shed", health.requests_shed());
     page.help("Offset of this node's clock from the median of all regions' clocks; positive if ahead")
         .gauge("clock_error_seconds", report.clock_error_ms as f64 / 1000.0);
     let waited_ms = report.commit.mean_ms.max(report.commit.oldest_ms);
@@ -262,27 +288,31 @@ fn render_health(page: &mut Page, context: &NodeContext) {
     .gauge("commit_wait_seconds", seconds(waited_ms));
 }
 
-fn render_repairs(page: &mut Page, context: &NodeContext) {
-    let resync = context.resync_progress.lock().clone();
+fn render_repairs(
+    page: &mut Page,
+    resync_progress: &Mutex<ResyncProgress>,
+    scrub: &ScrubState,
+    partitions: &PartitionTable,
+) {
+    let resync = resync_progress.lock().clone();
     page.help("Partitions that need a resync because log shipping cannot bring them up to date")
         .gauge("partitions_incomplete", resync.missing);
     page.help("Rows received from other regions during resync")
         .counter("resync_rows", resync.rows);
     page.help("Bytes received from other regions during resync")
         .counter("resync_bytes", resync.bytes);
-    let scrub = context.scrub.progress().clone();
+    let scrub = scrub.progress().clone();
     page.help("Rows checked for corruption by the scrubber")
         .counter("scrubbed_rows", scrub.rows);
     page.help("Digest leaves whose corrupt rows were repaired")
         .counter("repaired_leaves", scrub.repaired);
-    let corrupt = scrub.corrupt.len() + context.partitions.differing_from_leaders().len();
+    let corrupt = scrub.corrupt.len() + partitions.differing_from_leaders().len();
     page.help("Partitions with corrupt rows that could not be repaired")
         .gauge("partitions_corrupt", corrupt);
 }
 
-/// Renders admission, conflict and partition restart metrics.
-fn render_work(page: &mut Page, context: &NodeContext) {
-    let admissions = &context.admissions;
+/// Renders admission, read failover and conflict metrics.
+fn render_work(page: &mut Page, admissions: &Admissions, counters: &NodeCounters) {
     page.help("Admitted requests in flight")
         .gauge("requests_in_flight", admissions.in_flight());
     let pools = admissions
@@ -291,11 +321,11 @@ fn render_work(page: &mut Page, context: &NodeContext) {
     page.help("Fraction of each resource pool that is in use")
         .gauges("pool_usage_ratio", pools);
     page.help("Reads that were sent to another replica because a replica was unreadable or stopped")
-        .counter("read_failovers", context.counters.read_failovers.get());
+        .counter("read_failovers", counters.read_failovers.get());
     let rejected = NotAdmitted::ALL.map(|cause| (label("reason", cause.name()), admissions.rejected(cause)));
     page.help("Requests rejected by admission control")
         .counters("admission_rejections", rejected);
-    let conflicts = context.counters.conflicts.all().map(|(resolved, count)| {
+    let conflicts = counters.conflicts.all().map(|(resolved, count)| {
         let (policy, reason) = match resolved {
             // Map fields have no conflict policy. Their CRDT determines the outcome.
             ConflictOutcome::Lost(reason @ LossReason::ConcurrentField) => ("merge", reason.name()),
@@ -307,15 +337,13 @@ fn render_work(page: &mut Page, context: &NodeContext) {
     });
     page.help("Conflicts between concurrent versions, by resolution")
         .counters("conflicts", conflicts);
-    page.help("Partition restarts after a failure")
-        .counter("partition_restarts", context.failures.restarts());
 }
 
 /// Renders the time until access keys are rejected as stale. Without `auth.key`, the node has no
 /// access keys and reports NaN.
-fn render_keys(page: &mut Page, context: &NodeContext) {
-    let auth_key = context.access.rules.auth_key.as_ref();
-    let valid_for = auth_key.and_then(|_| context.authorizer.keys_valid_for());
+fn render_keys(page: &mut Page, rules: &AccessRules, authorizer: &Authorizer) {
+    let auth_key = rules.auth_key.as_ref();
+    let valid_for = auth_key.and_then(|_| authorizer.keys_valid_for());
     let valid_for = valid_for.map_or(f64::NAN, |left| left.as_secs_f64());
     page.help(
         "Time until access keys are rejected if all other regions become unreachable; NaN if unlimited",
@@ -323,8 +351,7 @@ fn render_keys(page: &mut Page, context: &NodeContext) {
     .gauge("iam_validity_remaining_seconds", valid_for);
 }
 
-fn render_audit(page: &mut Page, context: &NodeContext) {
-    let log = context.audit.as_ref();
+fn render_audit(page: &mut Page, log: Option<&AuditLog>) {
     let (dropped, failures) = log.map_or((0, 0), |log| (log.dropped(), log.failures()));
     page.help("Audit log lines dropped, excluding lines for rejected requests")
         .counter("audit_dropped_lines", dropped);
@@ -332,8 +359,7 @@ fn render_audit(page: &mut Page, context: &NodeContext) {
         .counter("audit_failures", failures);
 }
 
-fn render_partitions(page: &mut Page, context: &NodeContext) {
-    let partitions = &context.partitions;
+fn render_partitions(page: &mut Page, partitions: &PartitionTable, clock: &ClusterClock) {
     let (mut writes, mut writes_max, mut messages) = (0, 0, 0);
     let (mut losing_versions, mut held, mut max_hlc) = (0, 0, partitions.max_local_timestamp());
     for partition in partitions.ids() {
@@ -359,25 +385,24 @@ fn render_partitions(page: &mut Page, context: &NodeContext) {
         .gauge("held_commits", held);
     page.help("Total size of the partition logs")
         .gauge("log_bytes", partitions.log_bytes());
-    let now = context.clock.now().as_micros();
+    let now = clock.now().as_micros();
     let ahead = max_hlc.wall().as_micros().saturating_sub(now);
     page.help("Time by which the highest HLC timestamp is ahead of this node's clock")
         .gauge("hlc_ahead_seconds", ahead as f64 / 1e6);
 }
 
 /// Renders only the highest quota utilization, because metrics must not reveal namespace names.
-fn render_quotas(page: &mut Page, context: &NodeContext) {
-    let quotas = context.namespaces.quotas().into_iter();
-    let ratios =
-        quotas.map(|(namespace, quota)| quota.used_ratio(context.quotas.usage.in_region(&namespace)));
+fn render_quotas(page: &mut Page, namespaces: &NamespaceCatalog, quotas: &Quotas) {
+    let limits = namespaces.quotas().into_iter();
+    let ratios = limits.map(|(namespace, quota)| quota.used_ratio(quotas.usage.in_region(&namespace)));
     page.help("Highest utilization of any record or byte quota, where 1 is the limit")
         .gauge("quota_used_ratio", ratios.fold(0.0, f64::max));
 }
 
 /// Renders metrics for the region's nodes and Raft groups.
-fn render_groups(page: &mut Page, context: &NodeContext) {
-    let (region, local) = (context.health_checker.overview(), context.identity.node);
-    let held = context.groups.held(context.identity.partitions.ids());
+fn render_groups(page: &mut Page, identity: &NodeIdentity, groups: &GroupTable, region: &RegionOverview) {
+    let local = identity.node;
+    let held = groups.held(identity.partitions.ids());
     page.help("Partitions with a replica on this node")
         .gauge("partitions_held", held.len());
     let led = region.nodes.iter().find(|node| node.node == local);
@@ -390,7 +415,7 @@ fn render_groups(page: &mut Page, context: &NodeContext) {
     let reachable = others.filter(|node| node.reach == NodeReachability::Up);
     page.help("Other nodes in the region that are reachable from this node")
         .gauge("nodes_reachable", reachable.count());
-    let counts = &context.groups.counts;
+    let counts = &groups.counts;
     page.help("Partition elections won by this node; the sum over all nodes is the number of leader changes")
         .counter("elections_won", counts.elections_won.get());
     page.help("Restarts of Raft groups")

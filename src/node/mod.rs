@@ -51,6 +51,10 @@ pub(crate) mod test_cluster;
 #[cfg(test)]
 mod uploads_test;
 pub mod verify;
+pub(crate) mod wiring;
+mod worker_metrics;
+#[cfg(test)]
+mod workers_test;
 
 pub use assemble::{Assembly, NodeHooks, NodePorts};
 pub use configuration::{ConfigFile, LoadConfig, version_of};

@@ -1,12 +1,13 @@
 //! Metrics for object data.
 
-use crate::context::NodeContext;
 use crate::model::lifecycle::ExpiredKind;
+use crate::model::tick::Tick;
 use crate::node::metrics_page::{Page, label};
-use crate::ports::clock::Clock as _;
+use crate::storage::NodeChunks;
+use crate::telemetry::counts::NodeCounters;
 
-pub(super) fn render_objects(page: &mut Page, context: &NodeContext) {
-    let stored = context.chunks.stored().usage();
+pub(super) fn render_objects(page: &mut Page, chunks: &NodeChunks, counters: &NodeCounters, now: Tick) {
+    let stored = chunks.stored().usage();
     page.help("Object chunks stored on this node")
         .gauge("chunks_stored", stored.chunks);
     page.help("Total size of the chunks stored on this node")
@@ -14,11 +15,11 @@ pub(super) fn render_objects(page: &mut Page, context: &NodeContext) {
     page.help("Disk space used by chunks, including removed chunks that are not yet reclaimed")
         .gauge("chunks_disk_bytes", stored.disk_bytes);
     page.help("Unreferenced chunks removed before the end of the grace period because of a quota")
-        .counter("chunks_swept", context.chunks.sweeps.removed.get());
-    let missing = context.chunks.backlog();
+        .counter("chunks_swept", chunks.sweeps.removed.get());
+    let missing = chunks.backlog();
     page.help("Estimated number of referenced chunks that are missing on this node")
         .gauge("chunks_missing", missing.estimated_count());
-    let longest_ms = missing.oldest_age_ms(context.clock.tick());
+    let longest_ms = missing.oldest_age_ms(now);
     page.help("Longest time that any chunk has been missing; 0 if no chunk is missing")
         .gauge("chunks_missing_seconds", longest_ms as f64 / 1000.0);
     page.help("Missing chunks fetched from other nodes")
@@ -29,9 +30,7 @@ pub(super) fn render_objects(page: &mut Page, context: &NodeContext) {
         .counter("chunks_pull_failures", missing.failures);
     page.help("Chunks found to be corrupt when read")
         .counter("chunks_corrupt", missing.corrupt);
-    let expired = ExpiredKind::ALL
-        .into_iter()
-        .zip(&context.counters.lifecycle_expirations);
+    let expired = ExpiredKind::ALL.into_iter().zip(&counters.lifecycle_expirations);
     let expired = expired.map(|(kind, count)| (label("kind", kind.name()), count.get()));
     page.help("Expirations by bucket lifecycle rules, and cleanups of abandoned uploads")
         .counters("lifecycle_expirations", expired);

@@ -55,6 +55,7 @@ mod scripts;
 mod supervised;
 mod traces;
 mod wan;
+mod workers;
 
 // The modules that `histories` shares with the simulation import these from the crate root.
 use histories::{dice, evidence, world};

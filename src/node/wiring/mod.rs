@@ -1,0 +1,3 @@
+//! Builds each area's components from the node's shared handles.
+
+pub(crate) mod metrics;

@@ -55,6 +55,9 @@ pub(crate) mod test_cluster;
 mod uploads_test;
 pub mod verify;
 pub(crate) mod wiring;
+mod worker_metrics;
+#[cfg(test)]
+mod workers_test;
 
 pub use assemble::{Assembly, NodeHooks};
 pub use configuration::{ConfigFile, LoadConfig, version_of};

@@ -3,6 +3,7 @@
 pub(crate) mod api;
 pub(crate) mod coordinator;
 pub(crate) mod maintenance;
+pub(crate) mod metrics;
 pub(crate) mod net;
 pub(crate) mod objects;
 pub(crate) mod partition;

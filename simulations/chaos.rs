@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use atoll::context::NodeContext;
 use atoll::model::ids::RegionId;
+use atoll::node::Handles;
 use atoll::storage::FailedWrite;
 use atoll::supervision::INJECTED_PANIC;
 use axum::body::Body;
@@ -321,16 +321,16 @@ impl Chaos {
                 world.boot(site);
                 continue;
             }
-            let context = world.context(site).filter(|_| !world.is_stopping(site));
-            let Some(context) = context else { continue };
-            check_repairs(world, site, &context);
-            let totals = context.workers.totals().remove("partitions/partition");
+            let handles = world.handles(site).filter(|_| !world.is_stopping(site));
+            let Some(handles) = handles else { continue };
+            check_repairs(world, site, &handles);
+            let totals = handles.workers.totals().remove("partitions/partition");
             if totals.is_some_and(|totals| totals.restarts > 0) {
                 world.recorder().reached("partition restarted");
             }
             // A partition that failed too often is not restarted automatically, so restart the
             // node.
-            let partitions = &context.partitions;
+            let partitions = &handles.partitions;
             let stop_reason = |partition| partitions.read(partition, |view| view.stopped.clone());
             let stopped = partitions.ids().find_map(stop_reason);
             if stopped.is_some_and(|reason| reason.contains(INJECTED_PANIC)) {
@@ -338,7 +338,7 @@ impl Chaos {
                 world.stop(site);
                 continue;
             }
-            for peer in context.peers.iter().filter(|peer| peer.is_paused()) {
+            for peer in handles.peers.iter().filter(|peer| peer.is_paused()) {
                 command(world, site, peer.region(), "resume");
             }
         }
@@ -381,9 +381,9 @@ fn command(world: &World, site: Site, peer: RegionId, verb: &'static str) {
 ///
 /// A higher count means that it either overreported or replaced rows that were never deliberately
 /// corrupted, which would mask the cause of a divergence.
-pub fn check_repairs(world: &World, site: Site, context: &NodeContext) {
+pub fn check_repairs(world: &World, site: Site, handles: &Handles) {
     let (repaired, removed) = (
-        context.scrub.progress().repaired,
+        handles.scrub.progress().repaired,
         world.machine(site).disk.stray_rows_removed(),
     );
     if repaired > removed {

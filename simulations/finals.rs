@@ -42,12 +42,12 @@ pub fn gather(world: &mut World, history: &History) -> BTreeMap<RegionId, FinalR
 /// Adds each node's Raft progress to the trace, for debugging.
 fn trace_progress(world: &World, region: RegionId) {
     for site in world.sites_of(region) {
-        let Some(context) = world.context(site) else {
+        let Some(handles) = world.handles(site) else {
             continue;
         };
-        for partition in context.partitions.ids() {
-            let applied = context.partitions.read(partition, |view| view.raft_applied);
-            let view = context.groups.view(partition);
+        for partition in handles.partitions.ids() {
+            let applied = handles.partitions.read(partition, |view| view.raft_applied);
+            let view = handles.groups.view(partition);
             let membership = world.membership(site);
             world.recorder().event(format_args!(
                 "{site} ({membership:?}) applied index {applied} in partition {partition}: {view:?}"

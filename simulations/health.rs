@@ -13,9 +13,9 @@ use crate::world::World;
 /// converged and is idle.
 pub fn first_unhealthy(world: &World) -> Option<String> {
     let members = world.members_serving().unwrap_or_default();
-    members.iter().find_map(|(site, context)| {
+    members.iter().find_map(|(site, handles)| {
         // Outside the node's runtime, the uptime of a worker would be measured in real time.
-        let report = world.enter(*site, || context.health_checker.check())?;
+        let report = world.enter(*site, || handles.health_checker.check())?;
         let (state, reasons) = (report.state.name(), report.reasons);
         (report.state != RegionState::Healthy)
             .then(|| format!("{site} is still {state} long after all faults were healed: {reasons:?}"))
@@ -26,15 +26,15 @@ pub fn first_unhealthy(world: &World) -> Option<String> {
 pub fn record_transitions(world: &World) {
     let recorder = world.recorder();
     for site in world.sites() {
-        let (Some(context), Some(boot_id)) = (world.context(site), world.boot_id(site)) else {
+        let (Some(handles), Some(boot_id)) = (world.handles(site), world.boot_id(site)) else {
             continue;
         };
         let seen = recorder.changes_seen(boot_id);
         // Fast path: no new transitions.
-        if context.health.changes() == seen as u64 {
+        if handles.health.changes() == seen as u64 {
             continue;
         }
-        let transitions = context.health.transitions();
+        let transitions = handles.health.transitions();
         for transition in transitions.iter().skip(seen) {
             let (from, to) = (transition.from.name(), transition.to.name());
             let reasons = &transition.reasons;
@@ -49,8 +49,8 @@ pub fn record_transitions(world: &World) {
         recorder.record_health(HealthHistory {
             region: site.region,
             boot_id,
-            duration: Duration::from_millis(context.clock.tick().millis_since(Tick::default())),
-            stabilization_ms: context.health.stabilization_ms(),
+            duration: Duration::from_millis(handles.clock.tick().millis_since(Tick::default())),
+            stabilization_ms: handles.health.stabilization_ms(),
             transitions,
         });
     }

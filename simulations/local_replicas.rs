@@ -64,8 +64,8 @@ pub fn collect_region(
         };
         let holds = |partition| {
             world
-                .context(site)
-                .is_some_and(|context| context.groups.holds(partition))
+                .handles(site)
+                .is_some_and(|handles| handles.groups.holds(partition))
         };
         for (partition, replica) in replicas {
             if !holds(partition) {
@@ -145,7 +145,7 @@ fn combine_replicas(
 
 fn collect_node(world: &World, site: Site) -> Result<BTreeMap<PartitionId, ReplicaContents>, String> {
     let (disk, count) = (&world.machine(site).disk, world.partitions());
-    let context = world.context(site).ok_or("the node is not serving")?;
+    let handles = world.handles(site).ok_or("the node is not serving")?;
     let replicas = count
         .ids()
         .map(|partition| (partition, ReplicaContents::default()));
@@ -177,7 +177,7 @@ fn collect_node(world: &World, site: Site) -> Result<BTreeMap<PartitionId, Repli
             scanned.update(&hasher, &row);
         }
         replica.scanned = scanned.root();
-        replica.digest = context.partitions.read(*partition, |view| view.digest_root);
+        replica.digest = handles.partitions.read(*partition, |view| view.digest_root);
         let stored = disk
             .contents()
             .get(Family::Meta, &meta::partition_state(*partition));

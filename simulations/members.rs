@@ -56,7 +56,7 @@ impl DesiredMembership {
     /// Checks one node's state for a partition. A member must host the partition, and a non-member
     /// must have no state for it.
     fn node_mismatch(&self, world: &World, site: Site, partition: PartitionId) -> Option<String> {
-        let is_held = world.context(site)?.groups.holds(partition);
+        let is_held = world.handles(site)?.groups.holds(partition);
         let Some(applied) = world.applied(site, partition) else {
             return is_held.then(|| "is hosted but has no applied state".to_owned());
         };
@@ -109,8 +109,8 @@ impl DesiredMembership {
 }
 
 fn is_standalone(world: &World, site: Site) -> bool {
-    let context = world.context(site);
-    context.is_some_and(|context| context.groups.is_single_node())
+    let handles = world.handles(site);
+    handles.is_some_and(|handles| handles.groups.is_single_node())
 }
 
 /// Describes a missing replica, or returns `None` if every serving group member has the partition.

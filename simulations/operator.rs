@@ -102,11 +102,11 @@ impl Operator {
         let regions = world.regions();
         let mut endpoint = *self.dice.pick(&regions);
         // The chosen region's view of the home region may be stale.
-        let context = world
+        let handles = world
             .sites_of(endpoint)
             .into_iter()
-            .find_map(|site| world.context(site));
-        let home = context.and_then(|context| context.namespaces.get(&self.homed).home_region);
+            .find_map(|site| world.handles(site));
+        let home = handles.and_then(|handles| handles.namespaces.get(&self.homed).home_region);
         let Some(home) = home else { return };
         if self.dice.percent(60) {
             endpoint = home;

@@ -6,10 +6,10 @@ use std::collections::BTreeMap;
 use std::sync::Once;
 use std::time::Duration;
 
-use atoll::context::NodeContext;
 use atoll::model::ids::{Namespace, PartitionId, RegionId};
 use atoll::model::limits;
 use atoll::model::mutation::{self, Mutation};
+use atoll::node::Handles;
 use atoll::supervision::INJECTED_PANIC;
 use atoll::wire::namespace::HOME_WRITES;
 use axum::body::Body;
@@ -218,12 +218,12 @@ fn bootstrap(mix: &Mix, world: &mut World) {
     }
     // A region forwards requests to its peers until it has confirmed that it needs no resync.
     wait_until(world, |world| {
-        let holds_all = |context: &NodeContext| {
-            let mut partitions = context.partitions.ids();
-            !context.groups.is_single_node() || partitions.all(|partition| context.groups.holds(partition))
+        let holds_all = |handles: &Handles| {
+            let mut partitions = handles.partitions.ids();
+            !handles.groups.is_single_node() || partitions.all(|partition| handles.groups.holds(partition))
         };
         let members = world.members_serving();
-        members.is_ok_and(|members| members.iter().all(|(_, context)| holds_all(context)))
+        members.is_ok_and(|members| members.iter().all(|(_, handles)| holds_all(handles)))
     });
     let siblings: Namespace = SIBLINGS_NAMESPACE.parse().expect("a valid name");
     let homed: Namespace = HOME_NAMESPACE.parse().expect("a valid name");
@@ -237,8 +237,8 @@ fn bootstrap(mix: &Mix, world: &mut World) {
         // A region that has not received the setting yet would execute these writes locally.
         wait_until(world, |world| {
             let writes_at_home = |site| {
-                let context = world.context(site)?;
-                Some(context.namespaces.get(&homed).writes_at_home)
+                let handles = world.handles(site)?;
+                Some(handles.namespaces.get(&homed).writes_at_home)
             };
             let mut sites = world.sites().into_iter();
             sites.all(|site| writes_at_home(site) == Some(true))
@@ -267,14 +267,14 @@ pub fn configure_in(world: &mut World, region: RegionId, request: impl Fn() -> R
 /// Checks that exactly one node claims leadership of each partition in every multi-node region.
 fn check_leaders(world: &World) -> Result<(), String> {
     let mut leaders: BTreeMap<(RegionId, PartitionId), Vec<Site>> = BTreeMap::new();
-    for (site, context) in world.members_serving()? {
-        for partition in context
+    for (site, handles) in world.members_serving()? {
+        for partition in handles
             .partitions
             .ids()
-            .filter(|_| !context.groups.is_single_node())
+            .filter(|_| !handles.groups.is_single_node())
         {
             let leaders = leaders.entry((site.region, partition)).or_default();
-            leaders.extend(context.groups.leads(partition).then_some(site));
+            leaders.extend(handles.groups.leads(partition).then_some(site));
         }
     }
     match leaders.into_iter().find(|(_, leaders)| leaders.len() != 1) {
@@ -382,16 +382,16 @@ fn liveness_phase(
 fn check_converged(world: &World) -> Result<(), String> {
     check_leaders(world)?;
     let mut first: BTreeMap<PartitionId, (Site, _)> = BTreeMap::new();
-    for (site, context) in world.members_serving()? {
-        for partition in context.partitions.ids() {
-            let view = context.partitions.view(partition);
+    for (site, handles) in world.members_serving()? {
+        for partition in handles.partitions.ids() {
+            let view = handles.partitions.view(partition);
             if view.held_commits > 0 || view.stopped.is_some() || view.write_failure.is_some() {
                 return Err(format!(
                     "partition {partition} on {site} is not quiescent: {view:?}"
                 ));
             }
             // Only compare nodes that hold a replica of the partition.
-            if !context.groups.holds(partition) {
+            if !handles.groups.holds(partition) {
                 continue;
             }
             let ours = (view.vector, view.digest_root);
@@ -417,17 +417,17 @@ fn sample(mix: &Mix, world: &World) {
     recorder.gauge(sites[0].region, "bytes between all regions", bytes, limit as u64);
     health::record_transitions(world);
     for site in sites {
-        let Some(context) = world.context(site) else {
+        let Some(handles) = world.handles(site) else {
             continue;
         };
-        check_repairs(world, site, &context);
-        for (partition, term) in context.groups.led() {
+        check_repairs(world, site, &handles);
+        for (partition, term) in handles.groups.led() {
             recorder.record_leader(site, partition, term);
         }
         let (mut held, mut held_max, mut logged) = (0, 0, 0);
-        for partition in context.partitions.ids() {
+        for partition in handles.partitions.ids() {
             held_max += limits::HELD_COMMITS_MAX;
-            context.partitions.read(partition, |view| {
+            handles.partitions.read(partition, |view| {
                 held += view.held_commits;
                 logged += view.log_bytes;
             });
@@ -438,12 +438,12 @@ fn sample(mix: &Mix, world: &World) {
         if held > 0 {
             recorder.reached("commit held until its dependencies arrived");
         }
-        if context.peers.iter().any(|peer| peer.needs_resync()) {
+        if handles.peers.iter().any(|peer| peer.needs_resync()) {
             recorder.reached("peer needs a resync");
         }
         // Injected faults can make other activities fail. The panic hook reports their panics.
         let mut failures = world
-            .enter(site, || context.workers.failing())
+            .enter(site, || handles.workers.failing())
             .unwrap_or_default();
         failures.retain(|worker| worker.critical || worker.name == "replication/shipper");
         if !failures.is_empty() {

@@ -10,10 +10,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use atoll::api::s3::S3Port;
-use atoll::context::NodeContext;
 use atoll::model::ids::RegionId;
 use atoll::model::limits::OBJECT_INLINE_BYTES_MAX;
 use atoll::model::object::ChunkId;
+use atoll::node::Handles;
 use axum::body::Body;
 use axum::http::{Method, Request, StatusCode, header};
 use bytes::Bytes;
@@ -215,9 +215,9 @@ impl Uploads {
             configure_in(world, regions[0], set_quota);
         }
         wait_until(world, |world| {
-            let has_bucket = |context: &NodeContext| context.namespaces.bucket_named(BUCKET).is_some();
+            let has_bucket = |handles: &Handles| handles.namespaces.bucket_named(BUCKET).is_some();
             let members = world.members_serving();
-            members.is_ok_and(|members| members.iter().all(|(_, context)| has_bucket(context)))
+            members.is_ok_and(|members| members.iter().all(|(_, handles)| has_bucket(handles)))
         });
         let until = world.now() + mix.duration;
         for number in 1..=mix.uploaders {

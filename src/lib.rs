@@ -13,7 +13,6 @@
 //! maintenance
 //! replication region
 //! partition peers
-//! context
 //! raft health catalog
 //! admission topology auth
 //! storage transport
@@ -47,8 +46,6 @@ pub mod auth;
 pub mod catalog;
 #[cfg(feature = "node")]
 pub mod cli;
-#[cfg(feature = "node")]
-pub mod context;
 #[cfg(feature = "node")]
 pub mod coordinator;
 #[cfg(feature = "testing")]

@@ -197,8 +197,8 @@ impl NodeOperator {
             world.set_listed(*site, false);
         }
         let is_unaware = |site: &Site| {
-            let context = world.context(*site);
-            context.is_some_and(|context| context.groups.expelled().is_none())
+            let handles = world.handles(*site);
+            handles.is_some_and(|handles| handles.groups.expelled().is_none())
         };
         let unaware = removed.into_iter().find(is_unaware)?;
         // If every peer in the node's configuration has since left, the node cannot learn of its

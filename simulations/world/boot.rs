@@ -172,7 +172,7 @@ impl Boot {
     }
 
     fn publish(&self, assembly: &Assembly) {
-        self.status.lock().context = Some(Arc::clone(assembly.context()));
+        self.status.lock().handles = Some(Arc::clone(assembly.handles()));
         self.log_event("is serving");
     }
 
@@ -206,7 +206,7 @@ impl Boot {
         supervisor: &Arc<Supervisor>,
     ) -> Result<Components, String> {
         self.log_event("is reloading its configuration");
-        self.status.lock().context = None;
+        self.status.lock().handles = None;
         stop_gracefully(components.assembly).await;
         components
             .fence

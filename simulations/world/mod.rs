@@ -23,8 +23,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use atoll::context::NodeContext;
 use atoll::model::ids::RegionId;
+use atoll::node::Handles;
 use parking_lot::Mutex;
 use tokio::runtime::Runtime;
 
@@ -188,35 +188,35 @@ impl World {
         Some(self.node(site).process.as_ref()?.enter(read))
     }
 
-    /// Returns a node's shared context, or `None` if the node is not serving.
-    pub fn context(&self, site: Site) -> Option<Arc<NodeContext>> {
-        self.with_status(site, |status| status.context.clone()).flatten()
+    /// Returns a node's shared handles, or `None` if the node is not serving.
+    pub fn handles(&self, site: Site) -> Option<Arc<Handles>> {
+        self.with_status(site, |status| status.handles.clone()).flatten()
     }
 
     pub fn is_serving(&self, site: Site) -> bool {
-        self.with_status(site, |status| status.context.is_some()) == Some(true)
+        self.with_status(site, |status| status.handles.is_some()) == Some(true)
     }
 
-    /// Returns the context of every member. The error identifies the first member that is not
+    /// Returns the handles of every member. The error identifies the first member that is not
     /// serving.
-    pub fn members_serving(&self) -> Result<Vec<(Site, Arc<NodeContext>)>, String> {
+    pub fn members_serving(&self) -> Result<Vec<(Site, Arc<Handles>)>, String> {
         let members = self.sites().into_iter();
         let members = members.filter(|site| self.membership(*site) == Membership::Member);
         let serving = members.map(|site| {
-            let context = self.context(site).map(|context| (site, context));
-            context.ok_or_else(|| format!("{site} is not serving"))
+            let handles = self.handles(site).map(|handles| (site, handles));
+            handles.ok_or_else(|| format!("{site} is not serving"))
         });
         serving.collect()
     }
 
     /// Makes one of a node's partition actors panic, if the node is serving.
     pub fn inject_partition_panic(&self, site: Site, partition: u64) {
-        if let Some(context) = self.context(site) {
-            let index = partition % u64::from(context.identity.partitions.get());
+        if let Some(handles) = self.handles(site) {
+            let index = partition % u64::from(handles.identity.partitions.get());
             self.recorder()
                 .event(format_args!("injecting a panic into partition {index} on {site}"));
             let path = format!("partitions/partition/{index}");
-            context.workers.inject_panic(&path);
+            handles.workers.inject_panic(&path);
         }
     }
 

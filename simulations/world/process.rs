@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use atoll::config::ClusterConfig;
-use atoll::context::NodeContext;
+use atoll::node::Handles;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::runtime::Runtime;
 use tokio::sync::{mpsc, oneshot};
@@ -59,8 +59,8 @@ pub enum ExitReason {
 
 /// The process state that is visible to the driver.
 pub struct ProcessStatus {
-    /// The node's context, or `None` if it is not serving.
-    pub context: Option<Arc<NodeContext>>,
+    /// The node's handles, or `None` if it is not serving.
+    pub handles: Option<Arc<Handles>>,
     /// The active configuration.
     pub cluster: Arc<ClusterConfig>,
     /// Number of configuration reloads.
@@ -92,7 +92,7 @@ impl Process {
         let (stop, stopping) = oneshot::channel();
         let (reload, reloads) = mpsc::unbounded_channel();
         let status = Arc::new(Mutex::new(ProcessStatus {
-            context: None,
+            handles: None,
             cluster: Arc::clone(&machine.cluster),
             reloads: 0,
             exit: None,

@@ -71,7 +71,7 @@ impl AuthServer {
 
     /// Starts a new node from a copy of the store, as if this node had been killed and restarted.
     pub(super) async fn restarted(&self) -> Self {
-        let context = self.server.node.context();
+        let handles = self.server.node.handles();
         let (copy, mut all) = (Arc::new(MemoryStore::new()), WriteSet::new());
         for family in Family::ALL {
             let mut visit = |key: &[u8], value: &[u8]| {
@@ -79,7 +79,7 @@ impl AuthServer {
                 ControlFlow::Continue(())
             };
             let end = [u8::MAX; 32];
-            context
+            handles
                 .database
                 .store
                 .scan(family, &[], &end, &mut visit)
@@ -87,7 +87,7 @@ impl AuthServer {
         }
         copy.write(&[all], Durability::Synced).unwrap();
         let ports = NodePorts {
-            access: context.access.rules.clone(),
+            access: handles.access.rules.clone(),
             ..ports_on(&copy)
         };
         Self {
@@ -127,7 +127,7 @@ impl AuthServer {
         let encoded = self
             .server
             .node
-            .context()
+            .handles()
             .peer_handler
             .execute(from, &request)
             .await;
@@ -151,14 +151,14 @@ impl AuthServer {
     }
 
     pub(super) fn auth_key(&self) -> &AuthKey {
-        let rules = &self.server.node.context().access.rules;
+        let rules = &self.server.node.handles().access.rules;
         rules.auth_key.as_deref().unwrap()
     }
 
     /// Returns the stored record of an access key, which must have exactly one version.
     pub(super) fn record(&self, id: AccessKeyId) -> Bytes {
         let (store, partition) = (
-            self.server.node.context().database.store.as_ref(),
+            self.server.node.handles().database.store.as_ref(),
             SYSTEM_PARTITION,
         );
         let row = StoredRows { store, partition }.row(&access_key::record_of(id).row());

@@ -16,6 +16,7 @@ use crate::model::access::Principal;
 use crate::model::limits;
 use crate::node::NodePorts;
 use crate::node::kit::{ports_on, surface};
+use crate::node::wiring::api::rate_limiter;
 
 /// Returns ports for a node that writes its audit log under `data`.
 pub(super) fn ports(data: &Path) -> (NodePorts, Arc<AuditLog>) {
@@ -149,11 +150,11 @@ async fn tenant_admins_cannot_flood_audit_log() {
     let (ports, log) = ports(data.path());
     let node = AuthServer::start_on(None, ports).await;
     let ada = node.key("role=admin&tenant=acme").await;
-    let (id, context) = (id_of(&ada), node.server.node.context());
-    let usage = context.access.usage(Principal::Key(id)).unwrap();
+    let (id, handles) = (id_of(&ada), node.server.node.handles());
+    let usage = handles.access.usage(Principal::Key(id)).unwrap();
     let tenant = usage.tenant().unwrap();
     for is_change in [true, false] {
-        let counted = (0..).take_while(|_| context.rate_limiter.count_audited(tenant, is_change).is_ok());
+        let counted = (0..).take_while(|_| rate_limiter(handles).count_audited(tenant, is_change).is_ok());
         assert_eq!(counted.count() as u64, limits::TENANT_CHANGES_MAX);
     }
     let change = "PUT /v1/data/shop";

@@ -6,7 +6,7 @@ use crate::api::test_client::{TestServer, token};
 async fn comma_joined_headers_mean_the_same_as_separate_lines() {
     let server = TestServer::start().await;
     let written = server.body("PUT /v1/data/shop/registers/k", "v").await;
-    let cluster = server.node.context().identity.cluster;
+    let cluster = server.node.handles().identity.cluster;
     let (here, missing) = (
         written.header("atoll-session"),
         token(cluster.as_str(), "eu-west", 7),

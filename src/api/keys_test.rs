@@ -86,10 +86,10 @@ async fn forged_records_cannot_escalate_or_restore_a_key() {
     assert_eq!(node.record(id), first);
     // The node restores the valid record for nodes that start later.
     tokio::time::sleep(Duration::from_secs(2)).await;
-    let context = node.server.node.context();
+    let handles = node.server.node.handles();
     let written = node.auth_key().verify(id, &node.record(id)).unwrap();
-    assert!(written.is_revoked && context.access.keys_to_rewrite().is_empty());
-    let mut violations = context.violations.all();
+    assert!(written.is_revoked && handles.access.keys_to_rewrite().is_empty());
+    let mut violations = handles.violations.all();
     assert!(violations.any(|counted| counted == (Violation::ForgedKey, 3)));
 }
 
@@ -164,7 +164,7 @@ async fn isolated_region_rejects_keys_after_max_iam_age() {
     let node = AuthServer::start(None).await;
     let key = node.key("role=reader").await;
     node.send(&key, "GET /v1/data").await.expect(200);
-    let keys_good_for = || node.server.node.context().authorizer.keys_valid_for().unwrap();
+    let keys_good_for = || node.server.node.handles().authorizer.keys_valid_for().unwrap();
     tokio::time::advance(MAX_IAM_AGE / 2).await;
     assert!((MAX_IAM_AGE / 3..=MAX_IAM_AGE / 2).contains(&keys_good_for()));
     tokio::time::advance(MAX_IAM_AGE / 2 + Duration::from_secs(1)).await;
@@ -186,7 +186,7 @@ async fn single_region_ignores_max_iam_age() {
     };
     let server = start_with(single_region, access).await;
     tokio::time::advance(MAX_IAM_AGE * 2).await;
-    assert!(server.node.context().authorizer.can_validate_keys());
+    assert!(server.node.handles().authorizer.can_validate_keys());
 }
 
 #[tokio::test(start_paused = true)]

@@ -45,7 +45,7 @@ async fn key_rate_limit_is_enforced() {
         response.problem_containing(429, "too_many_requests", "atoll key limit");
         assert_eq!(response.header("retry-after"), "1");
     }
-    let admissions = &node.server.node.context().admissions;
+    let admissions = &node.server.node.handles().admissions;
     assert_eq!(admissions.rejected(NotAdmitted::Rate), 3);
     // Forwarded requests were already counted in the region that received them.
     assert_eq!(forward(&node, &key).await, Ok(()));
@@ -153,8 +153,8 @@ async fn stalled_client_cannot_exhaust_admission_permits() {
     // A completed request releases its permit.
     let get = "GET /v1/data/shop/registers/k";
     node.send(&key, get).await.expect(404);
-    let context = node.server.node.context();
-    let usage = context.access.usage(Principal::Key(id_of(&key))).unwrap();
+    let handles = node.server.node.handles();
+    let usage = handles.access.usage(Principal::Key(id_of(&key))).unwrap();
     let admitter = &node.server.node.coordinator().admitter;
     let stalled: Vec<_> = std::iter::from_fn(|| admitter.admit(0, Some(&usage)).ok()).collect();
     assert_eq!(stalled.len(), limits::ADMITTED_REQUESTS_MAX / 4);
@@ -163,7 +163,7 @@ async fn stalled_client_cannot_exhaust_admission_permits() {
     assert_eq!(response.header("retry-after"), "1");
     let rejected = forward(&node, &key).await.unwrap_err();
     assert!(matches!(rejected, RegionError::Overloaded(_)), "{rejected}");
-    assert_eq!(context.admissions.rejected(NotAdmitted::Key), 3);
+    assert_eq!(handles.admissions.rejected(NotAdmitted::Key), 3);
     for key in [&other, &node.login] {
         node.send(key, PUT).await.expect(204);
     }
@@ -191,9 +191,9 @@ async fn tenant_keys_share_one_concurrency_limit() {
         node.key("role=writer&tenant=acme").await,
     ];
     let other = node.key("role=writer&tenant=other").await;
-    let context = node.server.node.context();
+    let handles = node.server.node.handles();
     let usages = keys.iter().map(|key| Principal::Key(id_of(key)));
-    let usages: Vec<_> = usages.map(|key| context.access.usage(key).unwrap()).collect();
+    let usages: Vec<_> = usages.map(|key| handles.access.usage(key).unwrap()).collect();
     let permits = usages
         .iter()
         .cycle()
@@ -218,7 +218,7 @@ async fn slow_tenant_cannot_exhaust_buffer_memory() {
         node.key("role=writer&tenant=other").await,
     );
     let admitter = &node.server.node.coordinator().admitter;
-    let access = &node.server.node.context().access;
+    let access = &node.server.node.handles().access;
     let admit = |key: &str| {
         let usage = access.usage(Principal::Key(id_of(key)));
         admitter.admit(0, usage.as_ref()).unwrap()
@@ -244,7 +244,7 @@ async fn tenant_scans_do_not_block_other_tenants() {
         node.key("role=reader&tenant=other").await,
     );
     let admitter = &node.server.node.coordinator().admitter;
-    let access = &node.server.node.context().access;
+    let access = &node.server.node.handles().access;
     let usage = access.usage(Principal::Key(id_of(&acme)));
     let admission = admitter.admit(0, usage.as_ref()).unwrap();
     let mut permits = Vec::new();

@@ -276,7 +276,7 @@ async fn corruption_returns_500_without_leaking_data() {
 #[tokio::test(start_paused = true)]
 async fn overload_returns_retry_after() {
     let server = TestServer::start().await;
-    let admissions = &server.node.context().admissions;
+    let admissions = &server.node.handles().admissions;
     let permits: Vec<_> = std::iter::from_fn(|| admissions.admit(0, None).ok()).collect();
     assert_eq!(permits.len(), limits::ADMITTED_REQUESTS_MAX);
     for target in [
@@ -328,7 +328,7 @@ async fn stalled_request_bodies_do_not_block_other_clients() {
 async fn response_memory_is_counted_until_read() {
     let server = TestServer::start().await;
     server.body(PUT, vec![b'x'; MIB]).await.expect(204);
-    let admission = server.node.context().admissions.admit(0, None).unwrap();
+    let admission = server.node.handles().admissions.admit(0, None).unwrap();
     let value = Bytes::from(vec![b'x'; MIB]);
     let mut unread: Vec<_> = std::iter::from_fn(|| admission.count_response(value.clone()).ok()).collect();
     drop(admission);

@@ -264,7 +264,7 @@ async fn tenant_namespace_count_is_limited() {
         };
         (format!("acme/n{number}").parse::<Namespace>().unwrap(), usage)
     });
-    let usage = &node.server.node.context().quotas.usage;
+    let usage = &node.server.node.handles().quotas.usage;
     usage.update(PartitionId(0), written.collect());
     let rejection = put(&acme, "new").await;
     rejection.problem_containing(507, "quota_exceeded", "the tenant has reached the limit of");

@@ -75,7 +75,7 @@ impl TestServer {
         let cluster = ClusterConfig::parse("regions.toml", regions).unwrap();
         let node = kit::start(&cluster, "us-east-1", ports, surface).await;
         // A newly started region is not healthy until its first health check.
-        node.context().health_checker.check();
+        node.handles().health_checker.check();
         Self { node, observed }
     }
 
@@ -98,19 +98,19 @@ impl TestServer {
         delta: Delta,
         has_seen_all: bool,
     ) {
-        let context = self.node.context();
-        let partition = partition_of(&record.namespace, &record.key, context.identity.partitions);
+        let handles = self.node.handles();
+        let partition = partition_of(&record.namespace, &record.key, handles.identity.partitions);
         let region: RegionId = region.parse().unwrap();
         let origin = ReplicaId {
             region,
             incarnation: Incarnation::FIRST,
         };
-        let applied = context.partitions.view(partition).vector;
+        let applied = handles.partitions.view(partition).vector;
         let seq = applied.get(&origin) + 1;
         let commit = Commit {
             origin,
             first_seq: seq,
-            hlc: context.hybrid_clock.reserve(context.clock.now(), 1),
+            hlc: handles.hybrid_clock.reserve(handles.clock.now(), 1),
             deps: match has_seen_all {
                 true => applied.without(&origin),
                 false => VersionVector::new(),
@@ -126,7 +126,7 @@ impl TestServer {
             permit: None,
         });
         assert!(offered);
-        let applied = context
+        let applied = handles
             .partitions
             .wait_until(partition, |view| view.vector.get(&origin) == seq);
         let applied = tokio::time::timeout(Duration::from_secs(60), applied).await;
@@ -153,13 +153,13 @@ impl TestServer {
     /// Simulates a report from `eu-west` that this node has all its changes up to the timestamp
     /// `through`.
     pub(crate) fn advance_peer_watermark(&self, through: u64) {
-        let context = self.node.context();
-        for partition in context.partitions.ids() {
-            context.partitions.update(partition, |view| {
+        let handles = self.node.handles();
+        for partition in handles.partitions.ids() {
+            handles.partitions.update(partition, |view| {
                 let report = CoverageReport {
                     vector: VersionVector::new(),
                     through: Some(Hlc(through)),
-                    after: Some(context.clock.tick()),
+                    after: Some(handles.clock.tick()),
                 };
                 view.coverage
                     .on_report("eu-west".parse().unwrap(), report, &view.vector);

@@ -151,7 +151,7 @@ mod tests {
         let node = TestCluster::single_node().start_isolated().await;
         let (executor, photos) = (node.executor(), Namespace::bucket(None, "photos").unwrap());
         let create = NamespaceChange {
-            home_region: Some(Some(node.context().identity.region)),
+            home_region: Some(Some(node.handles().identity.region)),
             bucket: Some(Box::new(BucketChange::Create(bucket_owned_by("new")))),
             ..NamespaceChange::default()
         };
@@ -174,6 +174,6 @@ mod tests {
         let (buckets, deleted) = (&executor.settings.buckets, Arc::new(bucket_owned_by("old")));
         let check = buckets.check_deleted(&photos, deleted, executor.subrequests(&admission));
         Box::pin(check).await.unwrap();
-        assert_eq!(node.context().namespaces.buckets()[0].1.owner, "new");
+        assert_eq!(node.handles().namespaces.buckets()[0].1.owner, "new");
     }
 }

@@ -15,7 +15,7 @@ type QueryTask = JoinHandle<BTreeMap<PartitionId, VersionVector>>;
 
 async fn start(nodes: usize, is_connected: &[bool]) -> (QueryTask, Vec<UnboundedReceiver<Stream>>) {
     let node = TestNode::start(1, &[("eu", nodes)]).await;
-    let region = Arc::clone(&node.context.peers[0]);
+    let region = Arc::clone(&node.handles.peers[0]);
     let mut streams = Vec::new();
     for (link, is_connected) in region.links().iter().zip(is_connected) {
         let (connection, accepted) = MemoryConnection::to(link.peer());

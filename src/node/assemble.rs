@@ -1,36 +1,31 @@
 //! Assembles a node's components on top of abstract ports. [`Node`](crate::node::Node) supplies the
 //! real ports, and the simulator supplies simulated ports.
 
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep_until, timeout_at};
 
-use crate::api::{ApiService, ApiSettings, RequestObserver};
+use crate::api::{ApiService, RequestObserver};
 use crate::config::ClusterConfig;
-use crate::context::{ContextParts, NodeContext, build_context};
 use crate::coordinator::configuration::{Configuration, ConfigurationView};
-use crate::coordinator::{LocalParts, LocalRegion, RenderMetrics};
-use crate::maintenance::reclaim::reclaim;
-use crate::maintenance::scrubber::Scrubber;
-use crate::maintenance::watch::{self, LagObserver};
+use crate::coordinator::executor::Executor;
+use crate::maintenance::reclaim;
+use crate::maintenance::watch::LagObserver;
 use crate::model::errors::RegionError;
-use crate::node::actors::{spawn_retention, spawn_shippers};
 use crate::node::bootstrap::{Joined, join_region};
+use crate::node::metrics::MetricsHook;
 use crate::node::peers::{peer_regions, stored_pauses};
 use crate::node::ports::NodePorts;
 use crate::node::start_error::StartError;
 use crate::node::wiring;
-use crate::objects::Objects;
+use crate::node::wiring::coordinator::{Coordinator, CoordinatorParts};
+use crate::node::wiring::handles::{HandleParts, Handles};
 use crate::partition::PartitionHandle;
-use crate::peers::request_handler::PeerRequestHandler;
-use crate::peers::{PeerSet, Peers};
+use crate::peers::Peers;
 use crate::ports::clock::{Clock, ClusterClock};
 use crate::ports::link::{CredentialsFn, Network};
 use crate::region::GroupTasks;
-use crate::replication::shipper::ShipperHandle;
-use crate::replication::{Links, Resyncer};
 use crate::storage::partition::{finish_drops, finish_installs};
 use crate::storage::{Database, Identity};
 use crate::supervision::Supervisor;
@@ -50,7 +45,7 @@ const LINGER_MAX: Duration = Duration::from_secs(3);
 pub struct NodeHooks {
     /// Describes the node's certificate and trusted CAs.
     pub credentials: CredentialsFn,
-    pub render_metrics: RenderMetrics,
+    pub render_metrics: MetricsHook,
     /// Observes every completed request.
     pub requests: Arc<dyn RequestObserver>,
     /// Receives the replication lag behind each peer once per second.
@@ -89,18 +84,14 @@ impl Subtrees {
 /// the service returned by [`Assembly::surface`].
 pub struct Assembly {
     subtrees: Subtrees,
-    context: Arc<NodeContext>,
-    region: Arc<LocalRegion>,
+    handles: Arc<Handles>,
+    /// Owns the handler for requests from peers.
+    coordinator: Coordinator,
     partitions: Arc<[PartitionHandle]>,
     network: Arc<dyn Network>,
     peers: Peers,
     /// Background tasks of the Raft groups. `None` in a single-node region.
     groups: Option<GroupTasks>,
-    maintenance: JoinHandle<()>,
-    watch: JoinHandle<()>,
-    resyncer: JoinHandle<()>,
-    reclaimer: JoinHandle<()>,
-    scrubber: JoinHandle<()>,
     surface: ApiService,
 }
 
@@ -112,65 +103,55 @@ impl Assembly {
         ports: NodePorts,
         hooks: NodeHooks,
     ) -> Result<Self, StartError> {
-        let (network, start_empty) = (Arc::clone(&ports.network), ports.start_empty);
-        let (new_incarnation, tree) = (ports.new_incarnation, Arc::clone(&ports.supervisor));
         let subtrees = Subtrees::new(&ports.supervisor);
         let joined = join_region(cluster, identity, &ports).await?;
-        let context = Arc::new(load_context(cluster, identity, ports, &joined)?);
-        let partitions = wiring::partition::start(&context, &subtrees.partitions).await?;
-        let shippers = spawn_shippers(&context, &partitions, &root).await?;
-        spawn_retention(&context, &partitions, &root).await?;
+        let handles = Arc::new(load_handles(cluster, identity, &ports, &joined)?);
+        let partitions = wiring::partition::start(&handles, &subtrees.partitions).await?;
+        let shippers =
+            wiring::replication::start_shippers(&handles, &partitions, &subtrees.replication).await?;
+        wiring::maintenance::start_retention(&handles, &partitions, &subtrees.maintenance);
 
-        let peers = joined.peers;
-        let tasks = wiring::region::build(cluster, &context, &partitions, &peers, &tree, new_incarnation)?;
-        let groups = tasks.as_ref().map(|tasks| tasks.handles.clone());
-        let region = Arc::new(LocalRegion::new(LocalParts {
-            context: Arc::clone(&context),
-            partitions: Arc::clone(&partitions),
+        let groups = wiring::region::build(cluster, &handles, &partitions, &joined.peers, &ports)?;
+        let raft = groups.as_ref().map(|groups| groups.handles.clone());
+        let parts = CoordinatorParts {
+            handles: Arc::clone(&partitions),
             shippers: Arc::clone(&shippers),
-            groups: groups.clone(),
-            credentials: hooks.credentials,
+            raft: raft.clone(),
             max_staleness: cluster.http.max_staleness,
-            render_metrics: hooks.render_metrics,
+            credentials: hooks.credentials,
             configuration: hooks.configuration,
-        }));
-        let objects = wiring::objects::build(&context, &coordinator, cluster);
-        let served = build_surface(cluster, &region, objects, hooks.requests);
-        let peer_handler: Weak<dyn PeerRequestHandler> = Arc::<LocalRegion>::downgrade(&region);
-        context.peer_handler.set(peer_handler);
-        if let Some(tasks) = &tasks {
-            tasks.start(&joined.service).await;
+        };
+        let coordinator = wiring::coordinator::build(&handles, parts);
+        let objects = wiring::objects::build(&handles, &coordinator, cluster);
+        let metrics = wiring::metrics::bind(&handles, hooks.render_metrics);
+        let surface = wiring::api::build(cluster, &handles, &coordinator, objects, hooks.requests, metrics);
+
+        if let Some(groups) = &groups {
+            groups.start(&joined.service).await;
         }
-        connect_regions(&peers, &context, &partitions, shippers);
-        let maintenance = tokio::spawn(Arc::clone(&region).run_background_tasks());
-        let resyncer = Resyncer::new(Arc::clone(&context), Arc::clone(&partitions), start_empty);
-        let watch = tokio::spawn(watch::watch(Arc::clone(&context), hooks.lag));
-        let resyncer = tokio::spawn(resyncer.run());
-        let reclaimer = tokio::spawn(reclaim(Arc::clone(&context)));
+        wiring::replication::connect_regions(&joined.peers, &handles, &partitions, shippers);
+        wiring::coordinator::start(&handles, &coordinator, &subtrees.coordinator);
+        wiring::replication::resyncer(&handles, &partitions, ports.start_empty).start(&subtrees.maintenance);
+        wiring::maintenance::start_health_watch(&handles, hooks.lag, &subtrees.health);
+        reclaim::start(handles.database.clone(), &subtrees.maintenance);
         let interval = cluster.storage.scrub_interval;
-        let scrubber = Scrubber::new(Arc::clone(&context), Arc::clone(&partitions), groups, interval);
-        let scrubber = tokio::spawn(scrubber.run());
-        wiring::objects::start(&context, &coordinator, cluster, &subtrees.objects);
+        wiring::maintenance::scrubber(&handles, &partitions, raft, interval).start(&subtrees.maintenance);
+        wiring::objects::start(&handles, &coordinator, cluster, &subtrees.objects);
         Ok(Self {
             subtrees,
-            context,
-            region,
+            handles,
+            coordinator,
             partitions,
-            network,
-            peers,
-            groups: tasks,
-            maintenance,
-            watch,
-            resyncer,
-            reclaimer,
-            scrubber,
-            surface: served,
+            network: ports.network,
+            peers: joined.peers,
+            groups,
+            surface,
         })
     }
 
-    /// Returns the state shared by the node's actors.
-    pub fn context(&self) -> &Arc<NodeContext> {
-        &self.context
+    /// Returns the state shared by the node's components.
+    pub fn handles(&self) -> &Arc<Handles> {
+        &self.handles
     }
 
     /// Returns the partition handles in ID order.
@@ -182,58 +163,60 @@ impl Assembly {
         self.surface.clone()
     }
 
-    /// Returns the service that handles requests for the local region.
-    pub fn region(&self) -> &Arc<LocalRegion> {
-        &self.region
+    /// Returns the component that executes requests for records and namespaces.
+    pub fn executor(&self) -> &Arc<Executor> {
+        &self.coordinator.executor
     }
 
-    /// Reloads the configuration through [`LocalRegion::reload_configuration`].
+    #[cfg(test)]
+    pub(crate) fn coordinator(&self) -> &Coordinator {
+        &self.coordinator
+    }
+
+    /// Reloads the configuration. See [`Configuration::reload`].
     pub fn reload_configuration(&self) -> Result<ConfigurationView, RegionError> {
-        self.region.reload_configuration()
+        self.coordinator.node_admin.reload_configuration()
     }
 
     /// Makes health probes report that the node should receive no traffic. Incoming requests are
     /// still served.
     pub fn leave(&self) {
-        self.context.admissions.start_draining();
+        self.handles.admissions.start_draining();
     }
 
     /// Rejects new requests. Admitted requests run to completion.
     pub fn stop_admitting(&self) {
-        self.region.stop_admitting();
+        self.handles.admissions.stop();
     }
 
     /// Returns the number of admitted requests that have not completed.
     pub fn requests_in_flight(&self) -> usize {
-        self.region.requests_in_flight()
+        self.handles.admissions.in_flight()
     }
 
     /// Drains the partitions until `deadline`, then closes links and stops the actors.
     pub async fn stop(self, deadline: Instant) {
-        let node = self.context.identity.node;
+        let node = self.handles.identity.node;
         for partition in self.partitions.iter() {
             if timeout_at(deadline, partition.drain()).await.is_err() {
                 tracing::warn!(%node, partition = %partition.partition(), "the partition did not drain in time");
             }
         }
-        self.resyncer.abort();
-        self.reclaimer.abort();
-        self.scrubber.abort();
         self.subtrees.maintenance.stop().await;
         self.subtrees.objects.stop().await;
         if let Some(groups) = self.groups {
             let peers_notified_at =
-                Instant::now() + self.context.replication.heartbeat_interval + REGION_ROUND_TRIP;
+                Instant::now() + self.handles.replication.heartbeat_interval + REGION_ROUND_TRIP;
             groups.stop(deadline).await;
             // Other regions try this node first until a heartbeat reports that it leads no
             // partitions. Stay up until then: a rejected write is retried on the next node, but a
             // closed connection leaves its outcome unknown.
-            if !self.context.peers.is_empty() {
+            if !self.handles.peers.is_empty() {
                 sleep_until(peers_notified_at.min(deadline)).await;
             }
             // Nodes in this region also forward here until they discover the next leader. Bound the
             // wait, because a leader may never be elected.
-            let quiet = self.context.admissions.wait_until_quiet(QUIET_PERIOD);
+            let quiet = self.handles.admissions.wait_until_quiet(QUIET_PERIOD);
             let _ = timeout_at(deadline.min(Instant::now() + LINGER_MAX), quiet).await;
         }
         self.peers.stop().await;
@@ -242,56 +225,19 @@ impl Assembly {
         self.subtrees.partitions.stop().await;
         self.subtrees.coordinator.stop().await;
         self.subtrees.health.stop().await;
-        self.maintenance.abort();
-        self.watch.abort();
-        // A cancellation error is expected.
-        let _ = self.watch.await;
     }
 }
 
-fn build_surface(
-    cluster: &ClusterConfig,
-    region: &Arc<LocalRegion>,
-    objects: Objects,
-    observer: Arc<dyn RequestObserver>,
-) -> ApiService {
-    let context = region.context();
-    let mut settings = ApiSettings::new(Arc::<ClusterClock>::clone(&context.clock));
-    settings.write_timeout = cluster.http.request_timeout;
-    settings.s3_url = cluster.s3_url(&context.identity.node);
-    settings.s3_domain = cluster.objects.domain.clone();
-    settings.s3_global_names = cluster.objects.global_names;
-    settings.s3_acls = cluster.objects.acls;
-    settings.observer = observer;
-    settings.tracer = Some(Arc::clone(&context.tracer));
-    ApiService::new(Arc::clone(region), objects, settings)
-}
-
-fn connect_regions(
-    peers: &Peers,
-    context: &Arc<NodeContext>,
-    partitions: &Arc<[PartitionHandle]>,
-    shippers: Arc<[ShipperHandle]>,
-) {
-    let nodes = context.peers.links();
-    let links = Links {
-        context: Arc::clone(context),
-        partitions: Arc::clone(partitions),
-        shippers,
-    };
-    peers.connect_regions(PeerSet {
-        targets: nodes.map(|link| link.target().clone()).collect(),
-        service: Arc::new(links),
-    });
-}
-
-fn load_context(
+fn load_handles(
     cluster: &ClusterConfig,
     identity: &Identity,
-    ports: NodePorts,
+    ports: &NodePorts,
     joined: &Joined,
-) -> Result<NodeContext, StartError> {
-    let clock = Arc::new(ClusterClock::new(ports.clock, cluster.clock.max_clock_drift));
+) -> Result<Handles, StartError> {
+    let clock = Arc::new(ClusterClock::new(
+        Arc::clone(&ports.clock),
+        cluster.clock.max_clock_drift,
+    ));
     let started_at = clock.tick();
     // Finish interrupted snapshot installs and replica drops before reading any data.
     finish_installs(ports.store.as_ref(), cluster.partitions)?;
@@ -300,7 +246,7 @@ fn load_context(
     let peers = peer_regions(cluster, &identity.region, &paused, started_at);
     // A multi-node region takes its incarnation from the Raft term instead (decision 0046).
     let is_confirmed = joined.membership.is_some() || peers.is_empty() || ports.is_replica_id_confirmed;
-    Ok(build_context(ContextParts {
+    Ok(Handles::new(HandleParts {
         identity: NodeIdentity {
             cluster: cluster.cluster,
             region: identity.region,
@@ -312,22 +258,21 @@ fn load_context(
         clock,
         started_at,
         database: Database {
-            store: ports.store,
-            committer: ports.committer,
+            store: Arc::clone(&ports.store),
+            committer: Arc::clone(&ports.committer),
             blocking: ports.blocking,
         },
-        entropy: ports.entropy,
-        chunks: ports.chunks,
+        entropy: Arc::clone(&ports.entropy),
+        chunks: Arc::clone(&ports.chunks),
         peers,
         pauses: paused,
         is_replica_id_confirmed: is_confirmed,
         replication: cluster.replication.clone(),
         health: cluster.health.clone(),
-        tracing: ports.tracing,
-        access: ports.access,
-        audit: ports.audit,
+        tracing: ports.tracing.clone(),
+        access: ports.access.clone(),
+        audit: ports.audit.clone(),
         workers: ports.supervisor.registry().clone(),
-        raft_entries_retained: ports.raft_entries_kept,
         nodes: Arc::clone(&joined.nodes),
         membership: joined.membership.clone(),
         groups: Arc::new(group_table(cluster, identity, joined)),

@@ -51,7 +51,7 @@ async fn write(executor: &Executor, operation: Operation) {
 #[tokio::test(start_paused = true)]
 async fn bucket_is_created_once_and_deleted_only_when_empty() {
     let node = TestCluster::single_node().start_isolated().await;
-    let (executor, namespaces) = (node.executor(), &node.context().namespaces);
+    let (executor, namespaces) = (node.executor(), &node.handles().namespaces);
     let create = || BucketChange::Create(Bucket::default());
     let without_home = configure(executor, None, create()).await;
     assert!(
@@ -91,7 +91,7 @@ async fn only_one_of_several_concurrent_tenants_gets_a_global_name() {
     let cluster = TestCluster::two_regions().start_with_bucket().await;
     let creating = cluster.nodes().iter().enumerate().map(async |(tenant, site)| {
         let change = NamespaceChange {
-            home_region: Some(Some(site.context().identity.region)),
+            home_region: Some(Some(site.handles().identity.region)),
             bucket: Some(Box::new(BucketChange::Create(Bucket::default()))),
             claims_global_name: true,
             ..NamespaceChange::default()
@@ -165,7 +165,7 @@ async fn public_bucket_policy_allows_anonymous_access() {
             context: Some(Box::new(context)),
             ..Request::new(photos(), Action::Read(Query::Objects(query)))
         };
-        node.context()
+        node.handles()
             .authorizer
             .authorize(&request, &PolicyBudget::default())
             .is_err()

@@ -16,7 +16,7 @@ async fn node_with_hung_disk_loses_leadership_and_later_catches_up() {
     let partition = cluster[0].partition_of("shop", "k");
     let hung = cluster.leader_among(&[0, 1, 2], partition).await;
     let others: Vec<usize> = (0..3).filter(|index| *index != hung).collect();
-    let context = cluster[hung].context();
+    let handles = cluster[hung].handles();
     let mut led: Vec<PartitionId> = cluster.config.partitions.ids().collect();
     led.retain(|partition| cluster[hung].leads(*partition));
 
@@ -33,10 +33,10 @@ async fn node_with_hung_disk_loses_leadership_and_later_catches_up() {
     cluster[others[0]]
         .request_ok("PUT /v1/data/shop/registers/k", "after")
         .await;
-    assert_eq!(context.health_checker.check().state, RegionState::Unhealthy);
+    assert_eq!(handles.health_checker.check().state, RegionState::Unhealthy);
     // The node must find the new leader even though its local Raft group is stalled.
     let local = cluster[hung].id;
-    let is_deposed = context.groups.wait_until(partition, |view| {
+    let is_deposed = handles.groups.wait_until(partition, |view| {
         let leader = view.leader.filter(|(leader, _)| *leader != local);
         leader.filter(|_| !view.is_serving)
     });

@@ -14,7 +14,6 @@ use crate::catalog::access::AccessRules;
 use crate::catalog::authorizer::Authorizer;
 use crate::catalog::namespaces::NamespaceCatalog;
 use crate::catalog::quotas::Quotas;
-use crate::context::NodeContext;
 use crate::health::monitor::{HealthMonitor, HealthReport};
 use crate::health::overview::{NodeReachability, RegionOverview};
 use crate::health::scrub::ScrubState;
@@ -26,6 +25,7 @@ use crate::model::rows::{ConflictOutcome, LossReason};
 use crate::node::metrics_page::{Page, label};
 use crate::node::object_metrics::render_objects;
 use crate::node::request_metrics::RequestTable;
+use crate::node::wiring::handles::Handles;
 use crate::node::worker_metrics::render_workers;
 use crate::ports::clock::{Clock as _, ClusterClock};
 use crate::ports::link::Credentials;
@@ -49,7 +49,7 @@ const COMMIT_MICROS: [u64; 16] = exponential_bounds(100, 2);
 const LAG_MS: [u64; 18] = exponential_bounds(50, 2);
 
 /// Renders the metrics of a node as OpenMetrics text.
-pub(crate) type MetricsHook = Box<dyn Fn(&NodeContext) -> String + Send + Sync>;
+pub(crate) type MetricsHook = Box<dyn Fn(&Handles) -> String + Send + Sync>;
 
 /// Metrics that are recorded as events occur.
 pub(super) struct NodeMetrics {
@@ -109,40 +109,40 @@ impl NodeMetrics {
     /// Renders the current value of every metric as OpenMetrics text.
     pub(super) fn render(
         &self,
-        context: &NodeContext,
+        handles: &Handles,
         store: &RocksStore,
         credentials: &Credentials,
         https: Option<&HttpsCertificate>,
     ) -> String {
-        let mut page = Page::new(context.identity.region.as_str(), context.identity.node.as_str());
+        let mut page = Page::new(handles.identity.region.as_str(), handles.identity.node.as_str());
         page.help("Build information")
             .info("build", label("version", env!("CARGO_PKG_VERSION")));
         self.requests.render(&mut page);
         self.render_commits(&mut page);
         self.render_lag(&mut page);
-        render_links(&mut page, &context.status.peers());
-        render_batches(&mut page, &context.peers, &context.violations);
-        render_health(&mut page, &context.health_checker.check(), &context.health);
+        render_links(&mut page, &handles.status.peers());
+        render_batches(&mut page, &handles.peers, &handles.violations);
+        render_health(&mut page, &handles.health_checker.check(), &handles.health);
         render_repairs(
             &mut page,
-            &context.resync_progress,
-            &context.scrub,
-            &context.partitions,
+            &handles.resync_progress,
+            &handles.scrub,
+            &handles.partitions,
         );
         render_objects(
             &mut page,
-            &context.chunks,
-            &context.counters,
-            context.clock.tick(),
+            &handles.chunks,
+            &handles.counters,
+            handles.clock.tick(),
         );
-        render_work(&mut page, &context.admissions, &context.counters);
-        render_workers(&mut page, &context.workers);
-        render_keys(&mut page, &context.access.rules, &context.authorizer);
-        render_audit(&mut page, context.audit.as_deref());
-        render_partitions(&mut page, &context.partitions, &context.clock);
-        render_quotas(&mut page, &context.namespaces, &context.quotas);
-        let region = context.health_checker.overview();
-        render_groups(&mut page, &context.identity, &context.groups, &region);
+        render_work(&mut page, &handles.admissions, &handles.counters);
+        render_workers(&mut page, &handles.workers);
+        render_keys(&mut page, &handles.access.rules, &handles.authorizer);
+        render_audit(&mut page, handles.audit.as_deref());
+        render_partitions(&mut page, &handles.partitions, &handles.clock);
+        render_quotas(&mut page, &handles.namespaces, &handles.quotas);
+        let region = handles.health_checker.overview();
+        render_groups(&mut page, &handles.identity, &handles.groups, &region);
         render_store(&mut page, store);
         render_credentials(&mut page, credentials);
         render_https(&mut page, https);

@@ -3,7 +3,6 @@
 //! components.
 
 mod access;
-mod actors;
 mod assemble;
 mod bootstrap;
 #[cfg(test)]
@@ -69,3 +68,4 @@ pub use reloadable_server::ReloadableServer;
 pub use start::Node;
 pub use start_error::StartError;
 pub use telemetry::{LogGuard, init_telemetry};
+pub use wiring::handles::Handles;

@@ -297,7 +297,7 @@ async fn chunk_needed_by_another_node_is_not_collected() {
         written.unwrap();
     };
     set_needed(true);
-    let collector = wiring::objects::garbage_collector(old.context(), old.coordinator(), Duration::ZERO);
+    let collector = wiring::objects::garbage_collector(old.handles(), old.coordinator(), Duration::ZERO);
     let now = old.now();
     // The first pass finds that the chunk is unreferenced on this node.
     for _ in 0..3 {

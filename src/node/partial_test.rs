@@ -76,7 +76,7 @@ async fn execute_forwarded(cluster: &TestCluster, index: usize, request: Request
 /// Waits until a node holds the lease of the region group, which requires recently acknowledged
 /// heartbeats.
 async fn wait_for_lease(cluster: &TestCluster) {
-    let leads = |node: &ClusterNode| node.context().groups.leads_by_lease(REGION_GROUP);
+    let leads = |node: &ClusterNode| node.handles().groups.leads_by_lease(REGION_GROUP);
     until(async || cluster.nodes().iter().any(leads)).await;
 }
 
@@ -259,7 +259,7 @@ async fn results_are_merged_across_nodes() {
     }
     assert_same_on_all_nodes(&cluster).await;
     // A rejection by any node fails the whole listing.
-    let admissions = &cluster[1].context().admissions;
+    let admissions = &cluster[1].handles().admissions;
     let permits: Vec<_> = std::iter::from_fn(|| admissions.admit(0, None).ok()).collect();
     let rejected = cluster[0].get("eventual", "/v1/data/shop/registers").await;
     assert_response(&rejected, 503, "overloaded");

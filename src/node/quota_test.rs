@@ -41,7 +41,7 @@ async fn early_collection_runs_on_every_node_and_spares_uploads_in_flight() {
     };
     let configured = cluster[3].execute(Consistency::LocalQuorum, Action::Configure(change, None));
     configured.await.unwrap();
-    let has_quota = |site: &ClusterNode| site.context().namespaces.get(&photos()).quota.bytes.is_some();
+    let has_quota = |site: &ClusterNode| site.handles().namespaces.get(&photos()).quota.bytes.is_some();
     until(async || cluster.nodes().iter().all(has_quota)).await;
     let is_small = |site: &ClusterNode| site.chunks().stored().usage().bytes < 4 * MIB as u64;
 
@@ -99,14 +99,14 @@ async fn raft_logs_are_truncated_by_size() {
 #[tokio::test(start_paused = true)]
 async fn chunks_stay_in_use_until_a_write_with_unknown_outcome_can_no_longer_commit() {
     let server = TestServer::start().await;
-    let context = server.node.context();
+    let handles = server.node.handles();
     let [local, remote] = ["us-east", "eu-west"].map(|region| InDoubt {
         chunk: ChunkId::in_default_scope(region.as_bytes()),
         partition: PartitionId(0),
         region: region.parse().unwrap(),
     });
-    let deadline = context.clock.tick().plus(Duration::from_secs(10));
-    context.chunks.sweeps.add_in_doubt([local, remote], deadline);
+    let deadline = handles.clock.tick().plus(Duration::from_secs(10));
+    handles.chunks.sweeps.add_in_doubt([local, remote], deadline);
     let both = [local.chunk, remote.chunk];
     let replicator = &server.node.coordinator().chunk_replicator;
     let in_use = async || replicator.in_use_in_region(&both).await.unwrap();

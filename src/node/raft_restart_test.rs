@@ -4,7 +4,7 @@ use crate::model::consensus::REGION_GROUP;
 use crate::node::test_cluster::{ClusterNode, TestCluster, until};
 
 async fn panic_and_restart(node: &ClusterNode, path: &str) {
-    let workers = &node.context().workers;
+    let workers = &node.handles().workers;
     assert!(workers.inject_panic(path));
     until(async || {
         let statuses = workers.snapshot();

@@ -47,7 +47,7 @@ fn partition(node: &ClusterNode, key: &str) -> PartitionHandle {
 }
 
 fn restarts(node: &ClusterNode) -> u64 {
-    node.context().workers.totals()["partitions/partition"].restarts
+    node.handles().workers.totals()["partitions/partition"].restarts
 }
 
 /// Makes the actor of a partition panic.
@@ -109,10 +109,10 @@ async fn failed_partition_restarts_from_store_without_affecting_others() {
         .find(|key| partition(&node, key).partition() != handle.partition())
         .unwrap();
     put_with_retry(&node, "a").await;
-    let context = Arc::clone(node.context());
+    let handles = Arc::clone(node.handles());
     for failures in 1..=limits::PARTITION_FAILURES_MAX {
         let stopped_before = Some("the previous actor failed to apply an entry".to_owned());
-        context
+        handles
             .partitions
             .update(handle.partition(), |view| view.stopped = stopped_before);
         crash_actor(&handle);
@@ -125,7 +125,7 @@ async fn failed_partition_restarts_from_store_without_affecting_others() {
         let seq = node.partition_view(handle.partition()).vector.get(&local);
         assert_eq!(seq, failures as u64 + 1);
     }
-    let failing = context.workers.failing().into_iter();
+    let failing = handles.workers.failing().into_iter();
     let failing: Vec<_> = failing.map(|status| (status.path, status.state)).collect();
     let path = format!("partitions/partition/{}", handle.partition());
     assert_eq!(failing, [(path, ActivityState::Running)]);
@@ -150,9 +150,9 @@ async fn failed_partition_restarts_from_store_without_affecting_others() {
 #[tokio::test(start_paused = true)]
 async fn panic_in_client_task_fails_only_partition() {
     let node = TestCluster::single_node().start_isolated().await;
-    let context = Arc::clone(node.context());
+    let handles = Arc::clone(node.handles());
     let (broken, is_armed) = (partition(&node, "a").partition(), AtomicBool::new(true));
-    context.partitions.subscribe(Box::new(move |partition| {
+    handles.partitions.subscribe(Box::new(move |partition| {
         let fails = partition == broken && is_armed.swap(false, Ordering::Relaxed);
         assert!(!fails, "injected partition panic");
     }));

@@ -41,11 +41,11 @@ async fn read_errors_are_reported_and_disk_errors_count_as_corruption() {
 async fn restarted_scrubber_continues_its_round() {
     let cluster = TestCluster::single_node().tables("[storage]\nscrub_interval_ms = 40000");
     let node = cluster.start_isolated().await;
-    let context = node.context();
+    let handles = node.handles();
     for _ in 0..3 {
-        assert!(context.scrub.progress().ended_at.is_none());
-        assert!(context.workers.inject_panic("maintenance/scrubber"));
+        assert!(handles.scrub.progress().ended_at.is_none());
+        assert!(handles.workers.inject_panic("maintenance/scrubber"));
         tokio::time::sleep(Duration::from_secs(14)).await;
     }
-    assert!(context.scrub.progress().ended_at.is_some());
+    assert!(handles.scrub.progress().ended_at.is_some());
 }

@@ -84,7 +84,7 @@ async fn conditional_writes_observe_writes_acknowledged_by_forwarding_region() {
     let cluster = lagging_regions().start_with_bucket().await;
     let (eu, us) = (cluster.nodes_of("eu"), cluster.node("us-1"));
     put(&eu[0], "/homed-in-eu", "").await;
-    until(async || us.context().namespaces.buckets().len() == 2).await;
+    until(async || us.handles().namespaces.buckets().len() == 2).await;
     let from_eu = (0..eu.len()).map(|node| (&eu[node], &eu[(node + 1) % eu.len()], "photos"));
     let rounds = from_eu.chain([(us, us, "homed-in-eu")]).enumerate();
     let rounds = rounds.map(async |(round, (writer, site, bucket))| {
@@ -259,9 +259,9 @@ async fn a_new_bucket_is_usable_in_every_reachable_region() {
     let cluster = lagging_regions().start_with_bucket().await;
     let (eu, us) = (cluster.nodes_of("eu"), cluster.node("us-1"));
     let reaches_us = |site: &ClusterNode| {
-        let context = site.context();
-        let (peer, now) = (&context.peers[0], context.clock.tick());
-        peer.is_reachable(now, context.peers.timeout_ms()) && !site.connections_to("us").is_empty()
+        let handles = site.handles();
+        let (peer, now) = (&handles.peers[0], handles.clock.tick());
+        peer.is_reachable(now, handles.peers.timeout_ms()) && !site.connections_to("us").is_empty()
     };
     converge(&eu[0], us).await;
     let mut buckets = (0..20).map(|number| format!("/new-{number}"));

@@ -163,7 +163,7 @@ impl Node {
             // Reject forwarded requests, so that other nodes retry them on the next leader.
             components.assembly.stop_admitting();
             self.resources.is_replica_id_confirmed |=
-                components.assembly.context().local_replica.is_confirmed();
+                components.assembly.handles().local_replica.is_confirmed();
             components.assembly.stop(deadline).await;
             self.unflushed = Some(components.fence);
         }
@@ -196,7 +196,7 @@ impl Node {
             parameters: [("signal".to_owned(), "SIGHUP".to_owned())].into(),
             ..Call::default()
         };
-        let now = components.assembly.context().clock.now();
+        let now = components.assembly.handles().clock.now();
         self.resources
             .audit
             .record_optional(now, call, if result.is_ok() { 200 } else { 400 });
@@ -298,8 +298,8 @@ impl NodeResources {
         let (read_credentials, https) = (Arc::clone(&credentials), self.https.clone());
         let hooks = NodeHooks {
             credentials,
-            render_metrics: Box::new(move |context| {
-                metrics.render(context, &store, &read_credentials(), https.as_deref())
+            render_metrics: Box::new(move |handles| {
+                metrics.render(handles, &store, &read_credentials(), https.as_deref())
             }),
             requests: Arc::<NodeMetrics>::clone(&self.metrics),
             lag: Arc::<NodeMetrics>::clone(&self.metrics),

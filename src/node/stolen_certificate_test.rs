@@ -97,7 +97,7 @@ impl Fixture {
     }
 
     fn violations(&self, kind: Violation) -> u64 {
-        let mut all = self.node().context().violations.all();
+        let mut all = self.node().handles().violations.all();
         all.find(|(violation, _)| *violation == kind).unwrap().1
     }
 
@@ -260,7 +260,7 @@ async fn forged_watermark_neither_stops_writes_nor_skips_changes() {
     let fixture = Fixture::start().await;
     fixture.add("before").await;
     let mut session = fixture.dial().await;
-    let (context, local) = (fixture.node().context(), fixture.node().replica_id());
+    let (handles, local) = (fixture.node().handles(), fixture.node().replica_id());
     let claim = vector(&[Dot {
         replica: local,
         seq: 1_000_000,
@@ -276,7 +276,7 @@ async fn forged_watermark_neither_stops_writes_nor_skips_changes() {
         incarnation: Some(Incarnation(1)),
     });
     session.control.sender.send(heartbeat.encode()).await.unwrap();
-    let eu = context.peers.region(&"eu".parse().unwrap()).unwrap();
+    let eu = handles.peers.region(&"eu".parse().unwrap()).unwrap();
     let acknowledged = || eu.watermark(partition()).get(&local);
     until(async || fixture.violations(Violation::NonexistentChanges) > 0).await;
     for member in ["after", "later"] {
@@ -287,14 +287,14 @@ async fn forged_watermark_neither_stops_writes_nor_skips_changes() {
     assert_eq!((view.stopped, view.vector.get(&local)), (None, 3));
     assert_eq!(acknowledged(), 0, "the claim must not count toward a quorum");
     assert_eq!(view.forked_from, [eu.region()].into());
-    let reasons = context.health_checker.check().reasons.join("; ");
+    let reasons = handles.health_checker.check().reasons.join("; ");
     assert!(reasons.contains("--new-incarnation"), "{reasons}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn attacker_cannot_force_future_incarnation() {
     let fixture = Fixture::start_with(false).await;
-    let name = &fixture.node().context().local_replica;
+    let name = &fixture.node().handles().local_replica;
     let local = name.replica();
     let later = ReplicaId {
         incarnation: Incarnation(u32::MAX),

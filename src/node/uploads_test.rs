@@ -152,7 +152,7 @@ async fn repeated_completion_waits_for_chunk_quorum() {
     let configured = us.execute(Consistency::LocalQuorum, Action::Configure(change, None));
     configured.await.unwrap();
     let has_config =
-        |site: &ClusterNode| site.context().namespaces.get(&photos()).default_consistency == quorum;
+        |site: &ClusterNode| site.handles().namespaces.get(&photos()).default_consistency == quorum;
     until(async || eu.iter().all(has_config)).await;
     let completing = async {
         complete(&eu[0], &upload, &[], &[&etag]).await.expect(200);

@@ -2,7 +2,6 @@
 
 use std::collections::BTreeSet;
 use std::net::TcpListener;
-use std::sync::Arc;
 use std::time::SystemTime;
 
 use axum::body::Body;
@@ -56,7 +55,7 @@ const ACTIVITIES: &[(&str, Kind, bool, Needs)] = &[
     ("partitions/partition", Actor, false, Nothing),
     ("replication/shipper", Actor, false, Peers),
     ("raft/tick", Worker, true, Raft),
-    ("raft/group", Task, false, Raft),
+    ("raft/group", Actor, false, Raft),
     ("raft/commit-index", Task, false, Raft),
     ("raft/pauses", Worker, false, Raft),
     ("raft/node-health", Worker, false, Raft),
@@ -88,7 +87,7 @@ fn activities(conditions: &[Needs]) -> Vec<(&'static str, Kind, bool)> {
 }
 
 fn workers(node: &ClusterNode) -> &Registry {
-    &node.context().workers
+    &node.handles().workers
 }
 
 /// Asserts that `registry` contains exactly the activities that run under `conditions`.

@@ -31,7 +31,7 @@ async fn restart_rescans_all_references() {
     node.disk.store.write(&[set], Durability::Deferred).unwrap();
     sleep(SETTLE).await;
     assert_eq!(node.chunks().backlog().next_due(), None);
-    assert!(node.context().workers.inject_panic("objects/pull"));
+    assert!(node.handles().workers.inject_panic("objects/pull"));
     sleep(SETTLE).await;
     assert_eq!(node.chunks().backlog().tracked_count(), 1);
 }
@@ -41,13 +41,13 @@ async fn restart_does_not_abort_orphaned_uploads_early() {
     let node = TestCluster::single_node().start_isolated().await;
     sleep(SETTLE).await;
     // Runs the hourly pass now. It would otherwise start at a random time and abort the upload.
-    assert!(node.context().workers.inject_panic("objects/lifecycle"));
+    assert!(node.handles().workers.inject_panic("objects/lifecycle"));
     sleep(SETTLE).await;
     node.s3("PUT /photos", &[], "").await.expect(200);
     node.s3("POST /photos/k?uploads", &[], "").await.expect(200);
     node.s3("DELETE /photos", &[], "").await.expect(204);
-    let aborted = &node.context().counters.lifecycle_expirations[ExpiredKind::Upload as usize];
-    assert!(node.context().workers.inject_panic("objects/orphaned-uploads"));
+    let aborted = &node.handles().counters.lifecycle_expirations[ExpiredKind::Upload as usize];
+    assert!(node.handles().workers.inject_panic("objects/orphaned-uploads"));
     sleep(Duration::from_millis(limits::REQUEST_TIMEOUT_MS_DEFAULT)).await;
     assert_eq!(aborted.get(), 0);
     sleep(SETTLE).await;

@@ -13,9 +13,9 @@ use crate::supervision::INJECTED_PANIC;
 
 /// Starts a partition actor on a node whose committer never writes.
 async fn partition() -> (Arc<EngineServices>, PartitionHandle, Supervisor) {
-    let context = TestNode::start(1, &[]).await.context;
-    let services = Arc::new(EngineServices::from(&*context));
-    let fetcher = Arc::new(Fetcher::from(&*context));
+    let handles = TestNode::start(1, &[]).await.handles;
+    let services = Arc::new(EngineServices::from(&*handles));
+    let fetcher = Arc::new(Fetcher::from(&*handles));
     let supervisor = Supervisor::root("us-1");
     let handle = start(P, &services, &fetcher, &supervisor).await.unwrap();
     (services, handle, supervisor)

@@ -51,7 +51,7 @@ fn commit(record: &RecordId, first_seq: u64, changes: usize) -> EncodedCommit {
 /// Returns the services of a single node whose committer never writes.
 pub(crate) async fn test_services(peer_regions: &[(&str, usize)]) -> Arc<EngineServices> {
     let node = TestNode::start(1, peer_regions).await;
-    Arc::new(EngineServices::from(&*node.context))
+    Arc::new(EngineServices::from(&*node.handles))
 }
 
 /// Returns the ID of a register in partition `P`.

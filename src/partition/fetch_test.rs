@@ -53,7 +53,7 @@ async fn run(fetcher: Arc<Fetcher>) -> (bool, usize) {
 }
 
 fn start(node: &TestNode) -> tokio::task::JoinHandle<(bool, usize)> {
-    tokio::spawn(run(Arc::new(Fetcher::from(&*node.context))))
+    tokio::spawn(run(Arc::new(Fetcher::from(&*node.handles))))
 }
 
 #[tokio::test(start_paused = true)]
@@ -86,12 +86,12 @@ async fn follower_does_not_fetch() {
 async fn commit_received_while_waiting_for_permit_is_not_fetched() {
     let node = TestNode::start(1, &[("eu", 1)]).await;
     let mut streams = connect(&node, "eu-1");
-    let fetcher = Arc::new(Fetcher::from(&*node.context));
+    let fetcher = Arc::new(Fetcher::from(&*node.handles));
     let permits = fetcher.permits.acquire_many(limits::FETCHES_MAX as u32).await;
     let fetching = tokio::spawn(run(Arc::clone(&fetcher)));
     run_all_tasks().await;
     assert!(!fetching.is_finished() && streams.try_recv().is_err());
-    node.context
+    node.handles
         .partitions
         .update(P, |view| view.vector = vector(&[dot("eu", 1)]));
     drop(permits);

@@ -160,7 +160,7 @@ mod tests {
     async fn adopt_requires_log_since_comparison() {
         let node = TestNode::start(1, &[]).await;
         node.write(P, (1..=3).map(|seq| dot("us", seq)));
-        let store = node.context.database.store.as_ref();
+        let store = node.handles.database.store.as_ref();
         let state = PartitionState {
             vector: vector(&[dot("us", 3)]),
             ..PartitionState::new(P)

@@ -14,7 +14,7 @@ use crate::model::limits;
 use crate::model::repair::{EncodedRows, RowSelection, RowsByHash, known_rows};
 use crate::model::vector::VersionVector;
 use crate::peers::error::ConnectionError;
-use crate::peers::service::HandlerError;
+use crate::peers::error::HandlerError;
 use crate::peers::streams::{next, open, unexpected};
 use crate::ports::blocking::{BlockingTaskError, BlockingWork};
 use crate::ports::clock::{Clock as _, ClusterClock};

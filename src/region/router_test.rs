@@ -36,56 +36,56 @@ impl CallingNode {
             initial_members: members.into(),
         };
         let consensus = Consensus::new(
-            &node.context.identity,
-            Arc::clone(&node.context.clock),
+            &node.handles.identity,
+            Arc::clone(&node.handles.clock),
             &membership,
             ReplicationFactor::for_region(None, members.len()).unwrap(),
             members.iter().map(|member| (member.node, None)).collect(),
             Hlc::ZERO,
         );
-        let region = node.context.identity.region;
+        let region = node.handles.identity.region;
         let peers = members[1..].iter().map(|member| PeerNode {
             region,
             node: member.node,
         });
         let (connections, peers) = connect_to(&peers.collect::<Vec<_>>()).await;
-        let nodes = Arc::clone(&node.context.nodes);
+        let nodes = Arc::clone(&node.handles.nodes);
         let router = Arc::new(Router {
             consensus: Arc::new(consensus),
             client: Arc::new(NodeClient { connections, nodes }),
-            groups: Arc::clone(&node.context.groups),
+            groups: Arc::clone(&node.handles.groups),
         });
         Self { node, router, peers }
     }
 
     fn reads(&self) -> ReadIndex {
-        let context = &self.node.context;
+        let handles = &self.node.handles;
         let partitions = Arc::new(GroupPartitions {
             handles: Vec::new().into(),
-            groups: Arc::clone(&context.groups),
-            table: Arc::clone(&context.partitions),
-            quotas: Arc::clone(&context.quotas),
-            store: Arc::clone(&context.database.store),
+            groups: Arc::clone(&handles.groups),
+            table: Arc::clone(&handles.partitions),
+            quotas: Arc::clone(&handles.quotas),
+            store: Arc::clone(&handles.database.store),
         });
         ReadIndex {
-            local_node: context.identity.node,
+            local_node: handles.identity.node,
             router: Arc::clone(&self.router),
             client: Arc::clone(&self.router.client),
             leases: Arc::new(Leases {
                 consensus: Arc::clone(&self.router.consensus),
                 partitions,
-                nodes: Arc::clone(&context.nodes),
+                nodes: Arc::clone(&handles.nodes),
             }),
-            running: Arc::new(RunningGroups::new(context.identity.partitions)),
+            running: Arc::new(RunningGroups::new(handles.identity.partitions)),
             commit_indexes: Arc::default(),
-            groups: Arc::clone(&context.groups),
-            table: Arc::clone(&context.partitions),
+            groups: Arc::clone(&handles.groups),
+            table: Arc::clone(&handles.partitions),
         }
     }
 
     fn set_leader(&self, leader: &str, term: u64) {
         let leader = Some((leader.parse().unwrap(), Term(term)));
-        let groups = &self.node.context.groups;
+        let groups = &self.node.handles.groups;
         groups.update(P, |view| view.leader = leader);
     }
 }
@@ -134,9 +134,9 @@ async fn call_to_holder_fails_when_it_becomes_unreachable() {
 async fn restarting_leader_reports_request_as_not_executed() {
     let mut caller = CallingNode::start().await;
     caller.set_leader("us-2", 1);
-    let (leader, context) = (caller.router.reachable_peers()[0], &caller.node.context);
-    let (clock, nodes) = (Arc::clone(&context.clock), Arc::clone(&context.nodes));
-    let (starting, _queries) = RegionPeers::open(clock, nodes, context.identity.partitions);
+    let (leader, handles) = (caller.router.reachable_peers()[0], &caller.node.handles);
+    let (clock, nodes) = (Arc::clone(&handles.clock), Arc::clone(&handles.nodes));
+    let (starting, _queries) = RegionPeers::open(clock, nodes, handles.identity.partitions);
     let (local, peer) = (introduction("us-1"), &mut caller.peers[0]);
     let responder = async {
         let CallRequest { id, body, .. } = next_request(peer).await;

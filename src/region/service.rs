@@ -5,8 +5,8 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use crate::model::ids::{NodeId, PartitionId};
+use crate::peers::error::HandlerError;
 use crate::peers::request_handler::RequestHandlerSlot;
-use crate::peers::service::HandlerError;
 use crate::ports::error_chain;
 use crate::region::consensus::Consensus;
 use crate::region::directory::GroupDirectory;

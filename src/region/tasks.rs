@@ -25,7 +25,7 @@ use crate::region::ticker::Ticker;
 use crate::region::transfers::Transfers;
 use crate::region::transport::RaftTransport;
 use crate::region::writes::LeaderWrites;
-use crate::supervision::{Activity, Failure, Next, Schedule, Spec, Supervisor, Worker};
+use crate::supervision::{Activity, Failure, Next, Schedule, Spec, Supervisor, Worker, external};
 
 const TICK: Schedule = starting_now(HEARTBEAT_INTERVAL_MS).fixed_rate();
 /// Schedule for detecting new connections and retrying failed exchanges of the pause state.

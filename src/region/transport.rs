@@ -16,7 +16,7 @@ use crate::model::ids::{NodeId, PartitionId};
 use crate::model::limits;
 use crate::model::raft::RaftIndex;
 use crate::peers::CallError;
-use crate::peers::service::HandlerError;
+use crate::peers::error::HandlerError;
 use crate::raft::{GroupNetwork, GroupRpcError};
 use crate::region::client::NodeClient;
 use crate::region::commit_index::{BATCH_INTERVAL, CommitIndexQueue};

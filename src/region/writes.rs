@@ -25,7 +25,7 @@ use crate::model::raft::Term;
 use crate::model::request::Transaction;
 use crate::model::vector::VersionVector;
 use crate::partition::PartitionHandle;
-use crate::peers::service::HandlerError;
+use crate::peers::error::HandlerError;
 use crate::region::client::NodeClient;
 use crate::region::consensus::Consensus;
 use crate::region::read_index::ReadIndex;

@@ -46,7 +46,7 @@ fn deliver(
 }
 
 fn through(node: &TestNode, partition: PartitionId) -> (Hlc, Option<Tick>) {
-    node.context.partitions.read(partition, |view| {
+    node.handles.partitions.read(partition, |view| {
         (view.coverage.through(eu()), view.coverage.as_of(eu()))
     })
 }
@@ -125,7 +125,7 @@ async fn closed_timestamp_waits_for_senders_vector() {
     // A former leader's closed timestamp is still valid, and its vector is already applied locally.
     deliver(&node, "eu-2", &mut second, &[], heartbeat_through(50, led())).unwrap();
     assert_eq!(through(&node, P).0, Hlc(50));
-    node.context.partitions.update(P, |view| {
+    node.handles.partitions.update(P, |view| {
         view.vector = vector(&[dot("eu", 5)]);
         view.coverage.advance(&vector(&[dot("eu", 5)]));
     });
@@ -297,14 +297,14 @@ async fn multi_node_region_detects_data_loss_only_on_stable_leader() {
 async fn digests_are_compared_at_equal_vectors_only() {
     let node = TestNode::start(1, &[("eu", 2)]).await;
     for partition in [P, Q] {
-        node.context.partitions.update(partition, |view| {
+        node.handles.partitions.update(partition, |view| {
             view.vector = vector(&[dot("eu", 5)]);
             view.digest_root = DigestSum(7);
         });
     }
     let (peer, mut reported) = (node.peer("eu-1"), ReportedState::default());
     peer.link.set_leads(Arc::new(leads(&[(P, 1), (Q, 1)])));
-    let differing = || node.context.peers[0].differing_partitions();
+    let differing = || node.handles.peers[0].differing_partitions();
     let receive = |reported: &ReportedState, sum| {
         node.links
             .heartbeats

@@ -11,13 +11,11 @@ use tokio::sync::mpsc;
 
 use crate::catalog::access::AccessRules;
 use crate::config::ReplicationOptions;
-use crate::context::{ContextParts, NodeContext, build_context};
 use crate::model::change::{Change, Commit, Delta};
 use crate::model::digest::RowHasher;
 use crate::model::health::HealthThresholds;
 use crate::model::hlc::{Hlc, WallTime};
 use crate::model::ids::{Key, LogIndex, NodeId, PartitionCount, PartitionId, RegionId, SubKey};
-use crate::model::limits;
 use crate::model::pauses::LinkPauses;
 use crate::model::raft::Term;
 use crate::model::record::{RecordId, RecordType};
@@ -25,6 +23,7 @@ use crate::model::replication::leadership::LeadershipClaim;
 use crate::model::replication::retention::LogTruncation;
 use crate::model::tick::Tick;
 use crate::model::vector::{Dot, VersionVector};
+use crate::node::wiring::handles::{HandleParts, Handles};
 use crate::node::wiring::replication::links;
 use crate::partition::{PartitionHandle, PartitionMessage};
 use crate::ports::blocking::BlockingWork;
@@ -138,7 +137,7 @@ impl Committer for NoopCommitter {
 
 /// A node of the region `us` with two partitions.
 pub(crate) struct TestNode {
-    pub(crate) context: Arc<NodeContext>,
+    pub(crate) handles: Arc<Handles>,
     pub(crate) clock: Arc<ManualClock>,
     pub(crate) links: Arc<Links>,
     pub(crate) supervisor: Supervisor,
@@ -186,7 +185,7 @@ impl TestNode {
         let chunks = MemoryChunks::open(Arc::default(), Arc::<ManualClock>::clone(&clock));
         let peers = peer_regions.iter();
         let peers = peers.map(|(region, nodes)| peer_region(region.parse().unwrap(), *nodes, partitions));
-        let parts = ContextParts {
+        let parts = HandleParts {
             identity,
             started_at: Tick::default(),
             is_replica_id_confirmed: true,
@@ -219,17 +218,16 @@ impl TestNode {
             health: HealthThresholds::default(),
             nodes: Arc::new(NodeTable::new([])),
             membership: None,
-            raft_entries_retained: limits::RAFT_ENTRIES_RETAINED,
             groups: Arc::new(groups),
         };
-        let context = Arc::new(build_context(parts).unwrap());
-        let handles = partitions
+        let handles = Arc::new(Handles::new(parts).unwrap());
+        let queues = partitions
             .ids()
-            .map(|id| PartitionHandle::new(id, &context.partitions));
-        let handles: Arc<[PartitionHandle]> = handles.collect();
+            .map(|id| PartitionHandle::new(id, &handles.partitions));
+        let queues: Arc<[PartitionHandle]> = queues.collect();
         let supervisor = Supervisor::root(identity.node);
         let (mut shippers, mut shipping) = (Vec::new(), BTreeMap::new());
-        for link in context.peers.links() {
+        for link in handles.peers.links() {
             let (recorder, recorded) = mpsc::unbounded_channel();
             let spec = Spec::new("probe").key(link.peer().node);
             let actor = supervisor.spawn_actor(spec, Probe(recorder)).await.unwrap();
@@ -237,11 +235,11 @@ impl TestNode {
             shipping.insert(link.peer().node, recorded);
         }
         Self {
-            links: Arc::new(links(&context, &handles, shippers.into())),
-            context,
+            links: Arc::new(links(&handles, &queues, shippers.into())),
+            handles,
             clock,
             supervisor,
-            partitions: handles,
+            partitions: queues,
             shippers: shipping,
         }
     }
@@ -255,7 +253,7 @@ impl TestNode {
     /// Returns the named node of another region as an inbound peer.
     pub(crate) fn peer(&self, node: &str) -> Peer {
         let node = node.parse().unwrap();
-        let mut regions = self.context.peers.iter();
+        let mut regions = self.handles.peers.iter();
         let region = regions.find(|region| region.link(&node).is_some()).unwrap();
         Peer {
             region: Arc::clone(region),
@@ -266,9 +264,9 @@ impl TestNode {
     /// Makes this node the serving leader of a partition, with the given term and closed timestamp
     /// bound.
     pub(crate) fn lead(&self, partition: PartitionId, term: u64, closed_bound: u64) {
-        self.context.groups.update(partition, |group| {
+        self.handles.groups.update(partition, |group| {
             *group = GroupView {
-                leader: Some((self.context.identity.node, Term(term))),
+                leader: Some((self.handles.identity.node, Term(term))),
                 is_serving: true,
                 closed_timestamp: Hlc(closed_bound),
                 has_restarted: false,
@@ -278,7 +276,7 @@ impl TestNode {
 
     /// Makes `us-2` the leader of a partition.
     pub(crate) fn follow(&self, partition: PartitionId, term: u64) {
-        self.context.groups.update(partition, |group| {
+        self.handles.groups.update(partition, |group| {
             *group = GroupView {
                 leader: Some(("us-2".parse().unwrap(), Term(term))),
                 ..GroupView::default()
@@ -288,7 +286,7 @@ impl TestNode {
 
     /// Sets a partition's applied version vector.
     pub(crate) fn set_applied(&self, partition: PartitionId, dots: &[Dot]) {
-        self.context
+        self.handles
             .partitions
             .update(partition, |view| view.vector = vector(dots));
     }
@@ -311,7 +309,7 @@ impl TestNode {
         truncated: VersionVector,
     ) {
         let truncation = LogTruncation {
-            from: self.context.partitions.view(partition).first_index,
+            from: self.handles.partitions.view(partition).first_index,
             first_index,
             size_bytes: 0,
             first_removed: VersionVector::new(),
@@ -321,18 +319,18 @@ impl TestNode {
     }
 
     fn change(&self, partition: PartitionId, change: impl FnOnce(&mut EntryBuilder<'_>)) {
-        let (store, hasher) = (self.context.database.store.as_ref(), RowHasher::default());
-        let mut loaded = load(store, partition, &hasher, self.context.clock.now()).unwrap();
+        let (store, hasher) = (self.handles.database.store.as_ref(), RowHasher::default());
+        let mut loaded = load(store, partition, &hasher, self.handles.clock.now()).unwrap();
         let rows = StoredRows { store, partition };
         let mut builder = EntryBuilder::new(loaded.state, &rows);
         change(&mut builder);
-        let now = self.context.clock.now();
+        let now = self.handles.clock.now();
         let built = builder.finish(&mut loaded.digest, &hasher, now, &loaded.usage);
         store.write(&[built.writes], Durability::Synced).unwrap();
-        self.context
+        self.handles
             .partitions
             .update(partition, |view| view.update(&built.state, loaded.digest.root()));
-        self.context.partitions.notify_subscribers(partition);
+        self.handles.partitions.notify_subscribers(partition);
     }
 }
 

@@ -245,7 +245,7 @@ async fn delete_marker_is_kept_while_older_versions_may_arrive() {
     server.node.executor().execute_direct(&request).await.unwrap();
     send_s3("DELETE /photos/k", String::new()).await.expect(204);
     let survives_lifecycle_pass = async || {
-        let now = server.node.context().clock.now();
+        let now = server.node.handles().clock.now();
         expire_all(&server.node, now).await;
         let listed = send_s3("GET /photos?versions", String::new()).await.expect(200);
         !texts(&listed, "VersionId").is_empty()

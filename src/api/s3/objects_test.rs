@@ -111,7 +111,7 @@ async fn a_large_object_is_read_across_its_chunks() {
 async fn deleting_a_version_fails_while_it_may_still_arrive() {
     let server = start_with_peer_region().await;
     let written = Version {
-        hlc: Hlc::from_wall(server.node.context().clock.now()),
+        hlc: Hlc::from_wall(server.node.handles().clock.now()),
         region: "eu-west".parse().unwrap(),
     };
     let target = format!("DELETE /photos/k?versionId={}", version_id(written));

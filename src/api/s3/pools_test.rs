@@ -15,7 +15,7 @@ async fn rewritten_listings_are_counted_until_they_are_sent() {
         send(&server.node, &target, &[], "x").await.expect(200);
     }
     let is_counted = || {
-        let mut pools = server.node.context().admissions.pool_usage();
+        let mut pools = server.node.handles().admissions.pool_usage();
         pools.any(|(name, ratio)| name == "response_bytes" && ratio > 0.0)
     };
     for uri in ["/photos", "/photos?versions"] {

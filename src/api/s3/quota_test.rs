@@ -91,13 +91,13 @@ impl Lab {
     }
 
     fn chunk_bytes(&self) -> u64 {
-        self.node.server.node.context().chunks.stored().usage().bytes
+        self.node.server.node.handles().chunks.stored().usage().bytes
     }
 
     /// Returns the size of all column families after background maintenance has run.
     async fn database_bytes(&self) -> usize {
         sleep(Duration::from_secs(35)).await;
-        let (store, mut bytes) = (&self.node.server.node.context().database.store, 0);
+        let (store, mut bytes) = (&self.node.server.node.handles().database.store, 0);
         for family in Family::ALL {
             let mut add = |key: &[u8], value: &[u8]| {
                 bytes += key.len() + value.len();
@@ -457,7 +457,7 @@ async fn key_listings_and_large_bucket_documents_are_throttled() {
     );
     lab.s3("PUT /photos?lifecycle=", &[], rules).await.expect(200);
     let node = &lab.node.server.node;
-    let usage = node.context().access.usage(Principal::Key(id_of(&lab.key)));
+    let usage = node.handles().access.usage(Principal::Key(id_of(&lab.key)));
     let admission = node.coordinator().admitter.admit(0, usage.as_ref()).unwrap();
     // After one poll, this future holds the tenant's only permit.
     let mut blocker = Box::pin(admission.throttle());

@@ -59,7 +59,7 @@ impl ClusterNode {
         Self {
             id,
             disk,
-            objects: wiring::objects::build(assembly.context(), assembly.coordinator(), config),
+            objects: wiring::objects::build(assembly.handles(), assembly.coordinator(), config),
             assembly,
             fence,
         }
@@ -147,10 +147,10 @@ impl ClusterNode {
     /// Handles `request` as if the node `from` had sent it, and decodes the response.
     pub(crate) async fn request_from<T: DeserializeOwned>(&self, from: &Self, request: &PeerRequest) -> T {
         let from = PeerNode {
-            region: from.context().identity.region,
+            region: from.handles().identity.region,
             node: from.id,
         };
-        let response = self.context().peer_handler.execute(from, &request.encode()).await;
+        let response = self.handles().peer_handler.execute(from, &request.encode()).await;
         decode_response(&response.unwrap()).unwrap()
     }
 
@@ -168,15 +168,15 @@ impl ClusterNode {
 
     /// Returns the open connections to `region`, in the order in which forwarding tries them.
     pub(crate) fn connections_to(&self, region: &str) -> Vec<Arc<dyn Connection>> {
-        self.context().peers.connections(&region.parse().unwrap())
+        self.handles().peers.connections(&region.parse().unwrap())
     }
 
     pub(crate) fn now(&self) -> WallTime {
-        self.context().clock.now()
+        self.handles().clock.now()
     }
 
     pub(crate) fn replica_id(&self) -> ReplicaId {
-        self.context().local_replica.replica()
+        self.handles().local_replica.replica()
     }
 
     pub(crate) fn committer(&self) -> &dyn Committer {
@@ -184,30 +184,30 @@ impl ClusterNode {
     }
 
     pub(crate) fn chunks(&self) -> &NodeChunks {
-        &self.context().chunks
+        &self.handles().chunks
     }
 
     pub(crate) fn partition_of(&self, namespace: &str, key: &str) -> PartitionId {
-        let count = self.context().identity.partitions;
+        let count = self.handles().identity.partitions;
         partition_of(&namespace.parse().unwrap(), &Key::new(key).unwrap(), count)
     }
 
     /// Returns the state that this node's replica of `partition` has published.
     pub(crate) fn partition_view(&self, partition: PartitionId) -> PartitionView {
-        self.context().partitions.view(partition)
+        self.handles().partitions.view(partition)
     }
 
     pub(crate) fn leads(&self, partition: PartitionId) -> bool {
-        self.context().groups.leads(partition)
+        self.handles().groups.leads(partition)
     }
 
     pub(crate) fn holds(&self, partition: PartitionId) -> bool {
-        self.context().groups.holds(partition)
+        self.handles().groups.holds(partition)
     }
 
     /// Makes this node route requests as if it had no replica of `partition`. The data and the Raft
     /// membership are unchanged.
     pub(crate) fn hide_replica(&self, partition: PartitionId) {
-        self.context().groups.set_held(partition, false);
+        self.handles().groups.set_held(partition, false);
     }
 }

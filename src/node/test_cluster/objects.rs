@@ -59,8 +59,8 @@ pub(crate) fn version_of(stored: &Stored) -> ObjectVersion {
 
 /// Runs the hourly lifecycle pass as if the time were `now`.
 pub(crate) async fn expire_all(node: &Assembly, now: WallTime) {
-    let lifecycle = wiring::objects::lifecycle(node.context(), node.coordinator());
-    let buckets = node.context().namespaces.configured();
+    let lifecycle = wiring::objects::lifecycle(node.handles(), node.coordinator());
+    let buckets = node.handles().namespaces.configured();
     // A pass may fail during a network partition or an election. Callers check its effects.
     let _ = Box::pin(lifecycle.expire_at(buckets, now, |_, _| {})).await;
 }
@@ -155,7 +155,7 @@ impl ClusterNode {
     }
 
     pub(crate) fn missing_chunk_count(&self) -> usize {
-        self.context().chunks.backlog().tracked_count()
+        self.handles().chunks.backlog().tracked_count()
     }
 }
 
@@ -176,7 +176,7 @@ impl TestCluster {
             bucket: Some(Box::new(BucketChange::Create(Bucket::default()))),
             ..NamespaceChange::default()
         };
-        let has_bucket = |node: &ClusterNode| !node.context().namespaces.buckets().is_empty();
+        let has_bucket = |node: &ClusterNode| !node.handles().namespaces.buckets().is_empty();
         until(async || {
             if !has_bucket(&self[0]) {
                 // The regions may not be connected yet.

@@ -6,16 +6,17 @@ use std::time::Duration;
 use crate::api::s3::state::S3Api;
 use crate::api::state::{ApiSettings, ClusterApi, DataApi, HealthApi, Security};
 use crate::api::{ApiService, DOCUMENT, NativeApi, RenderMetrics, RequestObserver, region_header};
+use crate::catalog::key_usage::RateLimiter;
 use crate::config::ClusterConfig;
-use crate::context::NodeContext;
 use crate::model::limits;
 use crate::node::wiring::coordinator::Coordinator;
+use crate::node::wiring::handles::Handles;
 use crate::objects::Objects;
 
 #[expect(clippy::too_many_lines, reason = "a table with one line per field")]
 pub(crate) fn build(
     config: &ClusterConfig,
-    context: &NodeContext,
+    node: &Handles,
     coordinator: &Coordinator,
     objects: Objects,
     observer: Arc<dyn RequestObserver>,
@@ -24,35 +25,35 @@ pub(crate) fn build(
     let settings = Arc::new(ApiSettings {
         write_timeout: config.http.request_timeout,
         body_timeout: Duration::from_millis(limits::BODY_READ_MS_MAX),
-        s3_url: config.s3_url(&context.identity.node),
+        s3_url: config.s3_url(&node.identity.node),
         s3_domain: config.objects.domain.clone(),
         s3_global_names: config.objects.global_names,
         s3_acls: config.objects.acls,
     });
     let security = Arc::new(Security {
-        access: Arc::clone(&context.access),
-        authorizer: Arc::clone(&context.authorizer),
-        rate_limiter: Arc::clone(&context.rate_limiter),
-        audit: context.audit.clone(),
-        clock: Arc::clone(&context.clock),
-        entropy: Arc::clone(&context.entropy),
+        access: Arc::clone(&node.access),
+        authorizer: Arc::clone(&node.authorizer),
+        rate_limiter: Arc::new(rate_limiter(node)),
+        audit: node.audit.clone(),
+        clock: Arc::clone(&node.clock),
+        entropy: Arc::clone(&node.entropy),
     });
     let data = DataApi {
-        identity: context.identity,
+        identity: node.identity,
         settings: Arc::clone(&settings),
-        clock: Arc::clone(&context.clock),
-        namespaces: Arc::clone(&context.namespaces),
-        authorizer: Arc::clone(&context.authorizer),
+        clock: Arc::clone(&node.clock),
+        namespaces: Arc::clone(&node.namespaces),
+        authorizer: Arc::clone(&node.authorizer),
         admitter: Arc::clone(&coordinator.admitter),
         sessions: Arc::clone(&coordinator.sessions),
         executor: Arc::clone(&coordinator.executor),
     };
     let cluster = ClusterApi {
-        identity: context.identity,
+        identity: node.identity,
         settings: Arc::clone(&settings),
-        clock: Arc::clone(&context.clock),
-        partitions: Arc::clone(&context.partitions),
-        workers: context.workers.clone(),
+        clock: Arc::clone(&node.clock),
+        partitions: Arc::clone(&node.partitions),
+        workers: node.workers.clone(),
         admitter: Arc::clone(&coordinator.admitter),
         sessions: Arc::clone(&coordinator.sessions),
         regions: Arc::clone(&coordinator.regions),
@@ -63,36 +64,45 @@ pub(crate) fn build(
         replication_admin: Arc::clone(&coordinator.replication_admin),
     };
     let health = HealthApi {
-        access: Arc::clone(&context.access),
-        status: Arc::clone(&context.status),
+        access: Arc::clone(&node.access),
+        status: Arc::clone(&node.status),
         render_metrics,
         document: DOCUMENT.clone(),
     };
     let s3 = S3Api {
-        identity: context.identity,
+        identity: node.identity,
         settings: Arc::clone(&settings),
         security: Arc::clone(&security),
-        clock: Arc::clone(&context.clock),
-        entropy: Arc::clone(&context.entropy),
-        namespaces: Arc::clone(&context.namespaces),
-        groups: Arc::clone(&context.groups),
+        clock: Arc::clone(&node.clock),
+        entropy: Arc::clone(&node.entropy),
+        namespaces: Arc::clone(&node.namespaces),
+        groups: Arc::clone(&node.groups),
         admitter: Arc::clone(&coordinator.admitter),
         sessions: Arc::clone(&coordinator.sessions),
         regions: Arc::clone(&coordinator.regions),
         replicas: Arc::clone(&coordinator.replicas),
         objects,
-        tracer: Arc::clone(&context.tracer),
+        tracer: Arc::clone(&node.tracer),
         observer: Arc::clone(&observer),
     };
     let native = NativeApi {
         settings,
         security,
-        tracer: Arc::clone(&context.tracer),
+        tracer: Arc::clone(&node.tracer),
         observer,
-        region_header: region_header(context.identity.region),
+        region_header: region_header(node.identity.region),
         data,
         cluster,
         health,
     };
     ApiService::new(native, s3)
+}
+
+pub(crate) fn rate_limiter(node: &Handles) -> RateLimiter {
+    RateLimiter {
+        namespaces: Arc::clone(&node.namespaces),
+        admissions: Arc::clone(&node.admissions),
+        nodes: Arc::clone(&node.nodes),
+        clock: Arc::clone(&node.clock),
+    }
 }

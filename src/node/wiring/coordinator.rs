@@ -3,7 +3,6 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::context::NodeContext;
 use crate::coordinator::access_keys::AccessKeys;
 use crate::coordinator::admitter::Admitter;
 use crate::coordinator::audit_head::AuditHeads;
@@ -35,6 +34,7 @@ use crate::coordinator::settings_store::SettingsStore;
 use crate::coordinator::staleness::Staleness;
 use crate::coordinator::usage::UsageRefresher;
 use crate::coordinator::writer::Writer;
+use crate::node::wiring::handles::Handles;
 use crate::partition::PartitionHandle;
 use crate::ports::link::CredentialsFn;
 use crate::region::RaftHandles;
@@ -42,12 +42,12 @@ use crate::replication::shipper::ShipperHandle;
 use crate::supervision::Supervisor;
 use crate::wire::session::TokenCodec;
 
-/// Creates a shared component. Each field is cloned from the context field or local variable of the
-/// same name.
+/// Creates a shared component. Each field is cloned from the node's handle or the local
+/// variable of the same name.
 macro_rules! component {
-    ($name:ident: $context:ident.{$($handle:ident),*} $(, $local:ident)*) => {
+    ($name:ident: $node:ident.{$($handle:ident),*} $(, $local:ident)*) => {
         Arc::new($name {
-            $($handle: Clone::clone(&$context.$handle),)*
+            $($handle: Clone::clone(&$node.$handle),)*
             $($local: Clone::clone(&$local),)*
         })
     };
@@ -88,7 +88,7 @@ pub(crate) struct Coordinator {
 /// Creates the components and installs the handler for peer requests. A component refers only to
 /// components created before it.
 #[expect(clippy::too_many_lines, reason = "a table with one entry per component")]
-pub(crate) fn build(context: &NodeContext, parts: CoordinatorParts) -> Coordinator {
+pub(crate) fn build(node: &Handles, parts: CoordinatorParts) -> Coordinator {
     let (handles, shippers, raft) = (parts.handles, parts.shippers, parts.raft);
     let (credentials, configuration) = (parts.credentials, parts.configuration);
     let max_staleness = parts.max_staleness;
@@ -96,64 +96,64 @@ pub(crate) fn build(context: &NodeContext, parts: CoordinatorParts) -> Coordinat
     let read_index = raft.as_ref().map(|raft| Arc::clone(&raft.reads));
     let leader_writes = raft.as_ref().map(|raft| Arc::clone(&raft.writes));
 
-    let admitter = component!(Admitter: context.{clock, groups, admissions, health});
-    let regions = component!(Regions: context.{identity, peers});
-    let tokens = Arc::new(TokenCodec::new(context.identity.cluster, regions.all()));
+    let admitter = component!(Admitter: node.{clock, groups, admissions, health});
+    let regions = component!(Regions: node.{identity, peers});
+    let tokens = Arc::new(TokenCodec::new(node.identity.cluster, regions.all()));
     let replicas = component!(Replicas:
-        context.{identity, clock, groups, partitions, homes, resync_progress}, read_index);
+        node.{identity, clock, groups, partitions, homes, resync_progress}, read_index);
     let sessions = component!(Sessions:
-        context.{identity, clock, hybrid_clock, database, local_replica, partitions},
+        node.{identity, clock, hybrid_clock, database, local_replica, partitions},
         router, tokens, replicas);
     let global_quorum = component!(GlobalQuorum:
-        context.{identity, peers, groups, partitions, namespaces}, handles, shippers);
+        node.{identity, peers, groups, partitions, namespaces}, handles, shippers);
     let staleness = component!(Staleness:
-        context.{identity, clock, peers, partitions, health}, max_staleness);
+        node.{identity, clock, peers, partitions, health}, max_staleness);
     let home_claims = component!(HomeClaims:
-        context.{identity, groups, namespaces, homes}, regions, replicas);
+        node.{identity, groups, namespaces, homes}, regions, replicas);
     let guarantees = component!(Guarantees:
-        context.{identity, local_replica, groups, namespaces},
+        node.{identity, local_replica, groups, namespaces},
         replicas, sessions, global_quorum, staleness, home_claims);
-    let reader = component!(Reader: context.{identity, clock, database, partitions, namespaces, quotas});
+    let reader = component!(Reader: node.{identity, clock, database, partitions, namespaces, quotas});
     let writer = component!(Writer:
-        context.{clock, partitions, namespaces}, handles, leader_writes, replicas);
+        node.{clock, partitions, namespaces}, handles, leader_writes, replicas);
     let node_forwarder = component!(NodeForwarder:
-        context.{identity, namespaces, tracer}, raft, replicas, global_quorum);
-    let gatherer = component!(Gatherer: context.{identity}, replicas, node_forwarder);
+        node.{identity, namespaces, tracer}, raft, replicas, global_quorum);
+    let gatherer = component!(Gatherer: node.{identity}, replicas, node_forwarder);
     let forwarder = component!(Forwarder:
-        context.{identity}, regions, replicas, sessions, node_forwarder, gatherer);
+        node.{identity}, regions, replicas, sessions, node_forwarder, gatherer);
     let failover = component!(Failover:
-        context.{identity, peers, groups, counters},
+        node.{identity, peers, groups, counters},
         regions, replicas, sessions, guarantees, node_forwarder, gatherer);
-    let settings_store = component!(SettingsStore: context.{clock, database, namespaces}, handles, replicas);
+    let settings_store = component!(SettingsStore: node.{clock, database, namespaces}, handles, replicas);
     let confirmations = component!(Confirmations:
-        context.{identity, clock, peers, groups, partitions}, handles, raft, regions, replicas, sessions);
-    let buckets = component!(Buckets: context.{namespaces}, regions, settings_store, confirmations);
+        node.{identity, clock, peers, groups, partitions}, handles, raft, regions, replicas, sessions);
+    let buckets = component!(Buckets: node.{namespaces}, regions, settings_store, confirmations);
     let handovers = component!(Handovers:
-        context.{identity, groups, partitions, namespaces, homes},
+        node.{identity, groups, partitions, namespaces, homes},
         leader_writes, admitter, writer, settings_store);
     let settings = component!(Settings:
-        context.{identity, namespaces}, regions, replicas, settings_store, confirmations, buckets, handovers);
+        node.{identity, namespaces}, regions, replicas, settings_store, confirmations, buckets, handovers);
     let executor = component!(Executor:
-        context.{identity, groups, namespaces},
+        node.{identity, groups, namespaces},
         admitter, replicas, guarantees, reader, writer, forwarder, failover, settings);
-    let iam = component!(IamRecords: context.{clock}, executor);
+    let iam = component!(IamRecords: node.{clock}, executor);
     let access_keys = component!(AccessKeys:
-        context.{identity, clock, peers, groups, access}, replicas, sessions, iam);
-    let audit_heads = component!(AuditHeads: context.{identity, clock, database}, replicas, iam);
-    let usage_refresher = component!(UsageRefresher: context.{namespaces, quotas}, replicas, executor);
-    let inspector = component!(Inspector: context.{identity, status}, credentials, executor);
-    let node_admin = component!(NodeAdmin: context.{identity, local_replica}, raft, configuration);
-    let replication_admin = component!(ReplicationAdmin: context.{identity, peers, pauses, scrub});
+        node.{identity, clock, peers, groups, access}, replicas, sessions, iam);
+    let audit_heads = component!(AuditHeads: node.{identity, clock, database}, replicas, iam);
+    let usage_refresher = component!(UsageRefresher: node.{namespaces, quotas}, replicas, executor);
+    let inspector = component!(Inspector: node.{identity, status}, credentials, executor);
+    let node_admin = component!(NodeAdmin: node.{identity, local_replica}, raft, configuration);
+    let replication_admin = component!(ReplicationAdmin: node.{identity, peers, pauses, scrub});
     let local_chunks = component!(LocalChunks:
-        context.{identity, clock, chunks, peers, groups, partitions, admissions, quotas, violations});
+        node.{identity, clock, chunks, peers, groups, partitions, admissions, quotas, violations});
     let chunk_replicator = component!(ChunkReplicator:
-        context.{identity, database, peers, nodes}, raft, local_chunks);
+        node.{identity, database, peers, nodes}, raft, local_chunks);
     let peer_handler = component!(PeerHandler:
-        context.{identity, access, authorizer, violations},
+        node.{identity, access, authorizer, violations},
         admitter, confirmations, executor, inspector, local_chunks);
 
     let weak_handler = Arc::downgrade(&peer_handler);
-    context.peer_handler.set(weak_handler);
+    node.peer_handler.set(weak_handler);
     Coordinator {
         executor,
         admitter,
@@ -176,12 +176,12 @@ pub(crate) fn build(context: &NodeContext, parts: CoordinatorParts) -> Coordinat
 }
 
 /// Starts the coordinator's workers.
-pub(crate) fn start(context: &NodeContext, coordinator: &Coordinator, supervisor: &Supervisor) {
+pub(crate) fn start(node: &Handles, coordinator: &Coordinator, supervisor: &Supervisor) {
     let executor = Arc::clone(&coordinator.executor);
     Arc::clone(&coordinator.handovers).start(executor, supervisor);
     Arc::clone(&coordinator.access_keys).start(supervisor);
     Arc::clone(&coordinator.usage_refresher).start(supervisor);
-    if let Some(log) = &context.audit {
+    if let Some(log) = &node.audit {
         Arc::clone(&coordinator.audit_heads).start(Arc::clone(log), supervisor);
     }
 }

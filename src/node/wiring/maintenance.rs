@@ -3,82 +3,78 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::context::NodeContext;
 use crate::maintenance::watch::{self, LagObserver};
 use crate::maintenance::{Comparer, ConflictLogTrimmer, ReplicaFinder, Retention, Scrubber, Verifier};
+use crate::node::wiring::handles::Handles;
 use crate::node::wiring::replication::row_fetcher;
 use crate::partition::PartitionHandle;
 use crate::region::RaftHandles;
 use crate::supervision::Supervisor;
 
-pub(crate) fn start_retention(
-    context: &NodeContext,
-    handles: &Arc<[PartitionHandle]>,
-    supervisor: &Supervisor,
-) {
+pub(crate) fn start_retention(node: &Handles, handles: &Arc<[PartitionHandle]>, supervisor: &Supervisor) {
     let conflict_log = ConflictLogTrimmer::new(
-        context.identity.region,
-        context.database.clone(),
-        Arc::clone(&context.partitions),
-        Arc::clone(&context.namespaces),
+        node.identity.region,
+        node.database.clone(),
+        Arc::clone(&node.partitions),
+        Arc::clone(&node.namespaces),
     );
     let retention = Retention {
-        identity: context.identity,
-        clock: Arc::clone(&context.clock),
-        database: context.database.clone(),
-        peers: Arc::clone(&context.peers),
-        partitions: Arc::clone(&context.partitions),
+        identity: node.identity,
+        clock: Arc::clone(&node.clock),
+        database: node.database.clone(),
+        peers: Arc::clone(&node.peers),
+        partitions: Arc::clone(&node.partitions),
         handles: Arc::clone(handles),
-        log_retention_bytes: context.replication.log_retention_bytes,
+        log_retention_bytes: node.replication.log_retention_bytes,
     };
     retention.start(conflict_log, supervisor);
 }
 
-pub(crate) fn start_health_watch(context: &NodeContext, lag: Arc<dyn LagObserver>, supervisor: &Supervisor) {
-    let heartbeat = context.replication.heartbeat_interval;
-    watch::start(Arc::clone(&context.health_checker), lag, heartbeat, supervisor);
+pub(crate) fn start_health_watch(node: &Handles, lag: Arc<dyn LagObserver>, supervisor: &Supervisor) {
+    let heartbeat = node.replication.heartbeat_interval;
+    watch::start(Arc::clone(&node.health_checker), lag, heartbeat, supervisor);
 }
 
 pub(crate) fn scrubber(
-    context: &NodeContext,
+    node: &Handles,
     handles: &Arc<[PartitionHandle]>,
     raft: Option<RaftHandles>,
     interval: Duration,
 ) -> Scrubber {
     let replicas = Arc::new(ReplicaFinder {
-        identity: context.identity,
-        peers: Arc::clone(&context.peers),
-        groups: Arc::clone(&context.groups),
-        partitions: Arc::clone(&context.partitions),
-        scrub: Arc::clone(&context.scrub),
+        identity: node.identity,
+        peers: Arc::clone(&node.peers),
+        groups: Arc::clone(&node.groups),
+        partitions: Arc::clone(&node.partitions),
+        scrub: Arc::clone(&node.scrub),
         raft: raft.map(|raft| (raft.router, raft.client)),
     });
     Scrubber {
-        clock: Arc::clone(&context.clock),
-        peers: Arc::clone(&context.peers),
-        partitions: Arc::clone(&context.partitions),
-        scrub: Arc::clone(&context.scrub),
+        clock: Arc::clone(&node.clock),
+        peers: Arc::clone(&node.peers),
+        partitions: Arc::clone(&node.partitions),
+        scrub: Arc::clone(&node.scrub),
         verifier: Verifier {
-            region: context.identity.region,
-            database: context.database.clone(),
-            groups: Arc::clone(&context.groups),
+            region: node.identity.region,
+            database: node.database.clone(),
+            groups: Arc::clone(&node.groups),
             handles: Arc::clone(handles),
-            scrub: Arc::clone(&context.scrub),
+            scrub: Arc::clone(&node.scrub),
             replicas: Arc::clone(&replicas),
-            fetcher: row_fetcher(context),
+            fetcher: row_fetcher(node),
         },
         comparer: Comparer {
-            region: context.identity.region,
-            database: context.database.clone(),
-            peers: Arc::clone(&context.peers),
-            groups: Arc::clone(&context.groups),
-            partitions: Arc::clone(&context.partitions),
+            region: node.identity.region,
+            database: node.database.clone(),
+            peers: Arc::clone(&node.peers),
+            groups: Arc::clone(&node.groups),
+            partitions: Arc::clone(&node.partitions),
             handles: Arc::clone(handles),
-            scrub: Arc::clone(&context.scrub),
+            scrub: Arc::clone(&node.scrub),
             replicas,
-            fetcher: row_fetcher(context),
+            fetcher: row_fetcher(node),
         },
-        partition_count: context.identity.partitions,
+        partition_count: node.identity.partitions,
         interval,
     }
 }

@@ -2,11 +2,12 @@
 
 use std::sync::Arc;
 
-use crate::context::NodeContext;
+use crate::api::RenderMetrics;
 use crate::node::metrics::MetricsHook;
+use crate::node::wiring::handles::Handles;
 
-/// Returns a function that renders the metrics of `context`.
-pub(crate) fn bind(context: &Arc<NodeContext>, render: MetricsHook) -> Box<dyn Fn() -> String + Send + Sync> {
-    let context = Arc::clone(context);
-    Box::new(move || render(&context))
+/// Returns a function that renders the metrics of `node`.
+pub(crate) fn bind(node: &Arc<Handles>, render: MetricsHook) -> RenderMetrics {
+    let node = Arc::clone(node);
+    Box::new(move || render(&node))
 }

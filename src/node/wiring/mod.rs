@@ -1,7 +1,8 @@
-//! Constructs each component from the handles that it uses.
+//! Constructs each component from the handles that it uses (decision 0062).
 
 pub(crate) mod api;
 pub(crate) mod coordinator;
+pub(crate) mod handles;
 pub(crate) mod maintenance;
 pub(crate) mod metrics;
 pub(crate) mod net;

@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use crate::api::s3;
 use crate::config::ClusterConfig;
-use crate::context::NodeContext;
 use crate::node::wiring::coordinator::Coordinator;
+use crate::node::wiring::handles::Handles;
 use crate::objects::{
     ChunkPuller, ChunkReplicas, ChunkScrubber, Expirer, GarbageCollector, Lifecycle, Objects,
     OrphanedUploads, RecordExecutor, Reservations, SteadyClock, Sweeper, Uploader,
@@ -14,41 +14,41 @@ use crate::objects::{
 use crate::supervision::Supervisor;
 
 /// Builds the service that handles object requests.
-pub(crate) fn build(context: &NodeContext, coordinator: &Coordinator, cluster: &ClusterConfig) -> Objects {
+pub(crate) fn build(node: &Handles, coordinator: &Coordinator, cluster: &ClusterConfig) -> Objects {
     let replicas = Arc::new(ChunkReplicas::new(
-        context.identity.node,
+        node.identity.node,
         Arc::clone(&coordinator.local_chunks),
         Arc::clone(&coordinator.chunk_replicator),
-        Arc::clone(&context.groups),
+        Arc::clone(&node.groups),
     ));
     let uploader = Uploader {
-        identity: context.identity,
+        identity: node.identity,
         grace: cluster.objects.garbage_grace,
-        chunks: Arc::clone(&context.chunks),
+        chunks: Arc::clone(&node.chunks),
         replicator: Arc::clone(&coordinator.chunk_replicator),
         replicas: Arc::clone(&replicas),
         reservations: Reservations::new(
             Arc::clone(&coordinator.executor),
-            Arc::clone(&context.namespaces),
-            Arc::clone(&context.quotas),
-            Arc::clone(&context.chunks),
+            Arc::clone(&node.namespaces),
+            Arc::clone(&node.quotas),
+            Arc::clone(&node.chunks),
         ),
     };
     let records = RecordExecutor {
-        identity: context.identity,
+        identity: node.identity,
         executor: Arc::clone(&coordinator.executor),
         sessions: Arc::clone(&coordinator.sessions),
         global_quorum: Arc::clone(&coordinator.global_quorum),
-        peers: Arc::clone(&context.peers),
+        peers: Arc::clone(&node.peers),
         replicator: Arc::clone(&coordinator.chunk_replicator),
         replicas: Arc::clone(&replicas),
     };
     Objects {
-        identity: context.identity,
-        clock: Arc::clone(&context.clock),
-        namespaces: Arc::clone(&context.namespaces),
-        quotas: Arc::clone(&context.quotas),
-        chunks: Arc::clone(&context.chunks),
+        identity: node.identity,
+        clock: Arc::clone(&node.clock),
+        namespaces: Arc::clone(&node.namespaces),
+        quotas: Arc::clone(&node.quotas),
+        chunks: Arc::clone(&node.chunks),
         local_chunks: Arc::clone(&coordinator.local_chunks),
         replicas,
         uploader,
@@ -58,70 +58,70 @@ pub(crate) fn build(context: &NodeContext, coordinator: &Coordinator, cluster: &
 
 /// Starts the background jobs under `supervisor`.
 pub(crate) fn start(
-    context: &NodeContext,
+    node: &Handles,
     coordinator: &Coordinator,
     cluster: &ClusterConfig,
     supervisor: &Supervisor,
 ) {
     let puller = ChunkPuller {
-        identity: context.identity,
-        clock: Arc::clone(&context.clock),
-        store: Arc::clone(&context.database.store),
+        identity: node.identity,
+        clock: Arc::clone(&node.clock),
+        store: Arc::clone(&node.database.store),
         local_chunks: Arc::clone(&coordinator.local_chunks),
-        chunks: Arc::clone(&context.chunks),
+        chunks: Arc::clone(&node.chunks),
         replicator: Arc::clone(&coordinator.chunk_replicator),
-        groups: Arc::clone(&context.groups),
-        admissions: Arc::clone(&context.admissions),
+        groups: Arc::clone(&node.groups),
+        admissions: Arc::clone(&node.admissions),
     };
     puller.start(supervisor);
-    garbage_collector(context, coordinator, cluster.objects.garbage_grace).start(supervisor);
+    garbage_collector(node, coordinator, cluster.objects.garbage_grace).start(supervisor);
     let sweeper = Sweeper {
-        clock: SteadyClock::new(Arc::clone(&context.clock)),
-        chunks: Arc::clone(&context.chunks),
+        clock: SteadyClock::new(Arc::clone(&node.clock)),
+        chunks: Arc::clone(&node.chunks),
         replicator: Arc::clone(&coordinator.chunk_replicator),
-        quotas: Arc::clone(&context.quotas),
+        quotas: Arc::clone(&node.quotas),
         writer: Arc::clone(&coordinator.writer),
     };
     sweeper.start(supervisor);
-    let lifecycle = Arc::new(lifecycle(context, coordinator));
+    let lifecycle = Arc::new(lifecycle(node, coordinator));
     Arc::clone(&lifecycle).start(supervisor);
-    OrphanedUploads::start(lifecycle, Arc::clone(&context.namespaces), supervisor);
-    let (chunks, interval) = (Arc::clone(&context.chunks), cluster.storage.scrub_interval);
-    ChunkScrubber::start(context.identity.region, chunks, interval, supervisor);
+    OrphanedUploads::start(lifecycle, Arc::clone(&node.namespaces), supervisor);
+    let (chunks, interval) = (Arc::clone(&node.chunks), cluster.storage.scrub_interval);
+    ChunkScrubber::start(node.identity.region, chunks, interval, supervisor);
 }
 
 pub(crate) fn garbage_collector(
-    context: &NodeContext,
+    node: &Handles,
     coordinator: &Coordinator,
     grace: Duration,
 ) -> GarbageCollector {
     GarbageCollector {
-        identity: context.identity,
+        identity: node.identity,
         grace,
-        clock: SteadyClock::new(Arc::clone(&context.clock)),
-        chunks: Arc::clone(&context.chunks),
+        clock: SteadyClock::new(Arc::clone(&node.clock)),
+        chunks: Arc::clone(&node.chunks),
         replicator: Arc::clone(&coordinator.chunk_replicator),
-        groups: Arc::clone(&context.groups),
+        groups: Arc::clone(&node.groups),
     }
 }
 
-pub(crate) fn lifecycle(context: &NodeContext, coordinator: &Coordinator) -> Lifecycle {
+pub(crate) fn lifecycle(node: &Handles, coordinator: &Coordinator) -> Lifecycle {
     let expirer = Expirer {
-        identity: context.identity,
+        identity: node.identity,
         executor: Arc::clone(&coordinator.executor),
         admitter: Arc::clone(&coordinator.admitter),
         regions: Arc::clone(&coordinator.regions),
-        namespaces: Arc::clone(&context.namespaces),
-        partitions: Arc::clone(&context.partitions),
-        peers: Arc::clone(&context.peers),
+        namespaces: Arc::clone(&node.namespaces),
+        partitions: Arc::clone(&node.partitions),
+        peers: Arc::clone(&node.peers),
     };
     Lifecycle {
-        identity: context.identity,
-        clock: Arc::clone(&context.clock),
-        namespaces: Arc::clone(&context.namespaces),
-        groups: Arc::clone(&context.groups),
-        admissions: Arc::clone(&context.admissions),
-        counters: Arc::clone(&context.counters),
+        identity: node.identity,
+        clock: Arc::clone(&node.clock),
+        namespaces: Arc::clone(&node.namespaces),
+        groups: Arc::clone(&node.groups),
+        admissions: Arc::clone(&node.admissions),
+        counters: Arc::clone(&node.counters),
         expirer,
         parse_rules: s3::lifecycle::rules,
     }

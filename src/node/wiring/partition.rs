@@ -4,65 +4,70 @@ use std::sync::Arc;
 
 use tokio::sync::Semaphore;
 
-use crate::context::NodeContext;
+use crate::catalog::loader::CatalogLoader;
 use crate::model::limits;
 use crate::node::start_error::{StartError, with_component};
+use crate::node::wiring::handles::Handles;
 use crate::partition::fetch::Fetcher;
 use crate::partition::{self, Catalogs, EngineServices, PartitionHandle};
 use crate::supervision::Supervisor;
 
 /// Starts all partitions and returns their handles in ID order.
 pub(in crate::node) async fn start(
-    context: &NodeContext,
+    node: &Handles,
     supervisor: &Supervisor,
 ) -> Result<Arc<[PartitionHandle]>, StartError> {
-    let services = Arc::new(EngineServices::from(context));
-    let fetcher = Arc::new(Fetcher::from(context));
+    let services = Arc::new(EngineServices::from(node));
+    let fetcher = Arc::new(Fetcher::from(node));
     let mut handles = Vec::new();
-    for id in context.identity.partitions.ids() {
+    for id in node.identity.partitions.ids() {
         let started = partition::start(id, &services, &fetcher, supervisor).await;
         handles.push(with_component(&format!("partition {id}"), started)?);
     }
     Ok(handles.into())
 }
 
-impl From<&NodeContext> for EngineServices {
-    fn from(context: &NodeContext) -> Self {
+impl From<&Handles> for EngineServices {
+    fn from(node: &Handles) -> Self {
         Self {
-            identity: context.identity,
-            membership: context.membership.clone(),
-            peer_region_count: context.peers.len(),
-            clock: Arc::clone(&context.clock),
-            hybrid_clock: Arc::clone(&context.hybrid_clock),
-            entropy: Arc::clone(&context.entropy),
-            local_replica: Arc::clone(&context.local_replica),
-            database: context.database.clone(),
-            partitions: Arc::clone(&context.partitions),
-            groups: Arc::clone(&context.groups),
+            identity: node.identity,
+            membership: node.membership.clone(),
+            peer_region_count: node.peers.len(),
+            clock: Arc::clone(&node.clock),
+            hybrid_clock: Arc::clone(&node.hybrid_clock),
+            entropy: Arc::clone(&node.entropy),
+            local_replica: Arc::clone(&node.local_replica),
+            database: node.database.clone(),
+            partitions: Arc::clone(&node.partitions),
+            groups: Arc::clone(&node.groups),
             catalogs: Catalogs {
-                loader: Arc::clone(&context.catalog_loader),
-                namespaces: Arc::clone(&context.namespaces),
-                quotas: Arc::clone(&context.quotas),
-                partition_count: context.identity.partitions,
+                loader: Arc::new(CatalogLoader {
+                    namespaces: Arc::clone(&node.namespaces),
+                    access: Arc::clone(&node.access),
+                    database: node.database.clone(),
+                }),
+                namespaces: Arc::clone(&node.namespaces),
+                quotas: Arc::clone(&node.quotas),
+                partition_count: node.identity.partitions,
             },
-            chunks: Arc::clone(&context.chunks),
-            health: Arc::clone(&context.health),
-            counters: Arc::clone(&context.counters),
-            tracer: Arc::clone(&context.tracer),
-            violations: Arc::clone(&context.violations),
+            chunks: Arc::clone(&node.chunks),
+            health: Arc::clone(&node.health),
+            counters: Arc::clone(&node.counters),
+            tracer: Arc::clone(&node.tracer),
+            violations: Arc::clone(&node.violations),
         }
     }
 }
 
-impl From<&NodeContext> for Fetcher {
-    fn from(context: &NodeContext) -> Self {
+impl From<&Handles> for Fetcher {
+    fn from(node: &Handles) -> Self {
         Self {
-            region: context.identity.region,
-            clock: Arc::clone(&context.clock),
-            peers: Arc::clone(&context.peers),
-            groups: Arc::clone(&context.groups),
-            partitions: Arc::clone(&context.partitions),
-            violations: Arc::clone(&context.violations),
+            region: node.identity.region,
+            clock: Arc::clone(&node.clock),
+            peers: Arc::clone(&node.peers),
+            groups: Arc::clone(&node.groups),
+            partitions: Arc::clone(&node.partitions),
+            violations: Arc::clone(&node.violations),
             permits: Semaphore::new(limits::FETCHES_MAX),
         }
     }

@@ -4,10 +4,11 @@
 use std::sync::Arc;
 
 use crate::config::ClusterConfig;
-use crate::context::NodeContext;
 use crate::model::hlc::Hlc;
 use crate::model::ids::Incarnation;
+use crate::node::ports::NodePorts;
 use crate::node::start_error::StartError;
+use crate::node::wiring::handles::Handles;
 use crate::node::wiring::replication::row_server;
 use crate::partition::PartitionHandle;
 use crate::peers::Peers;
@@ -15,36 +16,34 @@ use crate::ports::clock::Clock as _;
 use crate::ports::store::Family;
 use crate::region::{GroupTasks, RaftParts};
 use crate::storage::partition::ReadError;
-use crate::supervision::Supervisor;
 use crate::wire::keys::meta;
 use crate::wire::raft::decode_timestamp;
 
 /// Builds the Raft groups for this node's partitions. Returns `None` in a single-node region.
 pub(crate) fn build(
     cluster: &ClusterConfig,
-    context: &NodeContext,
+    node: &Handles,
     partitions: &Arc<[PartitionHandle]>,
     peers: &Peers,
-    root: &Supervisor,
-    forces_new_incarnation: bool,
+    ports: &NodePorts,
 ) -> Result<Option<GroupTasks>, StartError> {
-    let Some(membership) = &context.membership else {
+    let Some(membership) = &node.membership else {
         return Ok(None);
     };
-    let region = cluster.region(&context.identity.region)?;
+    let region = cluster.region(&node.identity.region)?;
     let nodes = region.nodes().iter().map(|node| (node.id, node.zone));
-    let store = &context.database.store;
+    let store = &node.database.store;
     let floor = store.get(Family::Meta, &meta::closed_timestamp_floor())?;
     let floor = floor.map(|bytes| decode_timestamp(&bytes)).transpose();
     let floor = floor.map_err(ReadError::from)?;
     if store.get(Family::Meta, &meta::expelled())?.is_some() {
-        context.groups.set_expelled(true);
+        node.groups.set_expelled(true);
         let member = membership.local;
-        tracing::error!(region = %context.identity.region, %member, "this node was removed from its region and rejects all requests");
+        tracing::error!(region = %node.identity.region, %member, "this node was removed from its region and rejects all requests");
     }
-    let started = Incarnation::starting_at(context.clock.now(), None);
+    let started = Incarnation::starting_at(node.clock.now(), None);
     let parts = RaftParts {
-        identity: context.identity,
+        identity: node.identity,
         local: Arc::clone(membership),
         factor: region.replication_factor(),
         configured: nodes.collect(),
@@ -52,27 +51,27 @@ pub(crate) fn build(
         // Start at the next second, because the current second may have been used as an incarnation
         // just before the restart.
         earliest_incarnation: membership.replica.max(Incarnation(started.0.saturating_add(1))),
-        forces_new_incarnation,
-        retained_entries: context.raft_entries_retained,
-        supervisor: root.subtree("raft"),
+        forces_new_incarnation: ports.new_incarnation,
+        retained_entries: ports.raft_entries_kept,
+        supervisor: ports.supervisor.subtree("raft"),
         connections: peers.local_peers(),
-        rows: row_server(context),
+        rows: row_server(node),
         handles: Arc::clone(partitions),
-        database: context.database.clone(),
-        table: Arc::clone(&context.partitions),
-        clock: Arc::clone(&context.clock),
-        hybrid_clock: Arc::clone(&context.hybrid_clock),
-        entropy: Arc::clone(&context.entropy),
-        nodes: Arc::clone(&context.nodes),
-        groups: Arc::clone(&context.groups),
-        pauses: Arc::clone(&context.pauses),
-        salvage: Arc::clone(&context.salvage),
-        quotas: Arc::clone(&context.quotas),
-        homes: Arc::clone(&context.homes),
-        health: Arc::clone(&context.health),
-        scrub: Arc::clone(&context.scrub),
-        violations: Arc::clone(&context.violations),
-        peer_handler: Arc::clone(&context.peer_handler),
+        database: node.database.clone(),
+        table: Arc::clone(&node.partitions),
+        clock: Arc::clone(&node.clock),
+        hybrid_clock: Arc::clone(&node.hybrid_clock),
+        entropy: Arc::clone(&node.entropy),
+        nodes: Arc::clone(&node.nodes),
+        groups: Arc::clone(&node.groups),
+        pauses: Arc::clone(&node.pauses),
+        salvage: Arc::clone(&node.salvage),
+        quotas: Arc::clone(&node.quotas),
+        homes: Arc::clone(&node.homes),
+        health: Arc::clone(&node.health),
+        scrub: Arc::clone(&node.scrub),
+        violations: Arc::clone(&node.violations),
+        peer_handler: Arc::clone(&node.peer_handler),
     };
     Ok(Some(parts.build()))
 }

@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
-use crate::context::NodeContext;
 use crate::node::start_error::{StartError, with_component};
+use crate::node::wiring::handles::Handles;
 use crate::partition::PartitionHandle;
 use crate::peers::fetch_rows::RowFetcher;
 use crate::peers::serve_rows::RowServer;
@@ -16,12 +16,12 @@ use crate::supervision::Supervisor;
 
 /// Starts one shipper for each node of each peer region.
 pub(crate) async fn start_shippers(
-    context: &NodeContext,
+    node: &Handles,
     handles: &Arc<[PartitionHandle]>,
     supervisor: &Supervisor,
 ) -> Result<Arc<[ShipperHandle]>, StartError> {
-    let (shared, mut shippers) = (shipper_shared(context, handles), Vec::new());
-    for peer in context.peers.iter() {
+    let (shared, mut shippers) = (shipper_shared(node, handles), Vec::new());
+    for peer in node.peers.iter() {
         for link in peer.links() {
             let started = shipper::start(&shared, peer, link, supervisor).await;
             shippers.push(with_component(
@@ -33,132 +33,128 @@ pub(crate) async fn start_shippers(
     Ok(shippers.into())
 }
 
-pub(crate) fn shipper_shared(context: &NodeContext, handles: &Arc<[PartitionHandle]>) -> Arc<ShipperShared> {
+pub(crate) fn shipper_shared(node: &Handles, handles: &Arc<[PartitionHandle]>) -> Arc<ShipperShared> {
     Arc::new(ShipperShared {
-        identity: context.identity,
-        replication: context.replication.clone(),
-        clock: Arc::clone(&context.clock),
-        hybrid_clock: Arc::clone(&context.hybrid_clock),
-        database: context.database.clone(),
-        local_replica: Arc::clone(&context.local_replica),
-        peers: Arc::clone(&context.peers),
-        groups: Arc::clone(&context.groups),
-        partitions: Arc::clone(&context.partitions),
+        identity: node.identity,
+        replication: node.replication.clone(),
+        clock: Arc::clone(&node.clock),
+        hybrid_clock: Arc::clone(&node.hybrid_clock),
+        database: node.database.clone(),
+        local_replica: Arc::clone(&node.local_replica),
+        peers: Arc::clone(&node.peers),
+        groups: Arc::clone(&node.groups),
+        partitions: Arc::clone(&node.partitions),
         handles: Arc::clone(handles),
-        tracer: Arc::clone(&context.tracer),
+        tracer: Arc::clone(&node.tracer),
     })
 }
 
 /// Starts dialing and accepting the nodes of other regions.
 pub(crate) fn connect_regions(
     peers: &Peers,
-    context: &NodeContext,
+    node: &Handles,
     handles: &Arc<[PartitionHandle]>,
     shippers: Arc<[ShipperHandle]>,
 ) {
     peers.connect_regions(PeerSet {
-        targets: context.peers.links().map(|link| link.target().clone()).collect(),
-        service: Arc::new(links(context, handles, shippers)),
+        targets: node.peers.links().map(|link| link.target().clone()).collect(),
+        service: Arc::new(links(node, handles, shippers)),
     });
 }
 
 pub(crate) fn links(
-    context: &NodeContext,
+    node: &Handles,
     handles: &Arc<[PartitionHandle]>,
     shippers: Arc<[ShipperHandle]>,
 ) -> Links {
     Links {
-        region: context.identity.region,
-        peers: Arc::clone(&context.peers),
+        region: node.identity.region,
+        peers: Arc::clone(&node.peers),
         shippers: Arc::clone(&shippers),
-        auth_key: context.access.rules.auth_key_fingerprint(),
-        lanes: context.replication.lanes,
+        auth_key: node.access.rules.auth_key_fingerprint(),
+        lanes: node.replication.lanes,
         heartbeats: HeartbeatReceiver {
-            identity: context.identity,
-            clock: Arc::clone(&context.clock),
-            local_replica: Arc::clone(&context.local_replica),
-            peers: Arc::clone(&context.peers),
-            groups: Arc::clone(&context.groups),
-            partitions: Arc::clone(&context.partitions),
+            identity: node.identity,
+            clock: Arc::clone(&node.clock),
+            local_replica: Arc::clone(&node.local_replica),
+            peers: Arc::clone(&node.peers),
+            groups: Arc::clone(&node.groups),
+            partitions: Arc::clone(&node.partitions),
             handles: Arc::clone(handles),
             shippers,
         },
         commits: CommitReceiver {
-            region: context.identity.region,
-            clock: Arc::clone(&context.clock),
-            groups: Arc::clone(&context.groups),
-            partitions: Arc::clone(&context.partitions),
+            region: node.identity.region,
+            clock: Arc::clone(&node.clock),
+            groups: Arc::clone(&node.groups),
+            partitions: Arc::clone(&node.partitions),
             handles: Arc::clone(handles),
-            tracer: Arc::clone(&context.tracer),
-            violations: Arc::clone(&context.violations),
+            tracer: Arc::clone(&node.tracer),
+            violations: Arc::clone(&node.violations),
         },
         queries: QueryServer {
-            identity: context.identity,
-            database: context.database.clone(),
-            groups: Arc::clone(&context.groups),
-            partitions: Arc::clone(&context.partitions),
-            peer_handler: Arc::clone(&context.peer_handler),
-            rows: row_server(context),
-            compression_level: context.replication.compression_level,
+            identity: node.identity,
+            database: node.database.clone(),
+            groups: Arc::clone(&node.groups),
+            partitions: Arc::clone(&node.partitions),
+            peer_handler: Arc::clone(&node.peer_handler),
+            rows: row_server(node),
+            compression_level: node.replication.compression_level,
         },
     }
 }
 
-pub(crate) fn resyncer(
-    context: &NodeContext,
-    handles: &Arc<[PartitionHandle]>,
-    start_empty: bool,
-) -> Resyncer {
+pub(crate) fn resyncer(node: &Handles, handles: &Arc<[PartitionHandle]>, start_empty: bool) -> Resyncer {
     Resyncer {
-        identity: context.identity,
-        clock: Arc::clone(&context.clock),
-        groups: Arc::clone(&context.groups),
-        partitions: Arc::clone(&context.partitions),
-        salvage: Arc::clone(&context.salvage),
-        resync_progress: Arc::clone(&context.resync_progress),
+        identity: node.identity,
+        clock: Arc::clone(&node.clock),
+        groups: Arc::clone(&node.groups),
+        partitions: Arc::clone(&node.partitions),
+        salvage: Arc::clone(&node.salvage),
+        resync_progress: Arc::clone(&node.resync_progress),
         surveyor: Surveyor {
-            clock: Arc::clone(&context.clock),
-            peers: Arc::clone(&context.peers),
-            violations: Arc::clone(&context.violations),
+            clock: Arc::clone(&node.clock),
+            peers: Arc::clone(&node.peers),
+            violations: Arc::clone(&node.violations),
         },
         replica_id: ReplicaIdCheck {
-            identity: context.identity,
-            clock: Arc::clone(&context.clock),
-            database: context.database.clone(),
-            local_replica: Arc::clone(&context.local_replica),
-            partitions: Arc::clone(&context.partitions),
+            identity: node.identity,
+            clock: Arc::clone(&node.clock),
+            database: node.database.clone(),
+            local_replica: Arc::clone(&node.local_replica),
+            partitions: Arc::clone(&node.partitions),
             handles: Arc::clone(handles),
         },
         importer: RowImporter {
-            identity: context.identity,
-            clock: Arc::clone(&context.clock),
-            database: context.database.clone(),
-            local_replica: Arc::clone(&context.local_replica),
-            groups: Arc::clone(&context.groups),
+            identity: node.identity,
+            clock: Arc::clone(&node.clock),
+            database: node.database.clone(),
+            local_replica: Arc::clone(&node.local_replica),
+            groups: Arc::clone(&node.groups),
             handles: Arc::clone(handles),
-            resync_progress: Arc::clone(&context.resync_progress),
-            violations: Arc::clone(&context.violations),
-            fetcher: row_fetcher(context),
+            resync_progress: Arc::clone(&node.resync_progress),
+            violations: Arc::clone(&node.violations),
+            fetcher: row_fetcher(node),
         },
         start_empty,
     }
 }
 
-pub(crate) fn row_server(context: &NodeContext) -> RowServer {
+pub(crate) fn row_server(node: &Handles) -> RowServer {
     RowServer {
-        identity: context.identity,
-        database: context.database.clone(),
-        groups: Arc::clone(&context.groups),
-        scrub: Arc::clone(&context.scrub),
-        admissions: Arc::clone(&context.admissions),
+        identity: node.identity,
+        database: node.database.clone(),
+        groups: Arc::clone(&node.groups),
+        scrub: Arc::clone(&node.scrub),
+        admissions: Arc::clone(&node.admissions),
     }
 }
 
-pub(super) fn row_fetcher(context: &NodeContext) -> RowFetcher {
+pub(super) fn row_fetcher(node: &Handles) -> RowFetcher {
     RowFetcher {
-        clock: Arc::clone(&context.clock),
-        entropy: Arc::clone(&context.entropy),
-        blocking: context.database.blocking,
-        partition_count: context.identity.partitions,
+        clock: Arc::clone(&node.clock),
+        entropy: Arc::clone(&node.entropy),
+        blocking: node.database.blocking,
+        partition_count: node.identity.partitions,
     }
 }

@@ -41,7 +41,7 @@ impl TestShipper {
     /// Starts a shipper that is connected to a peer with the given version vectors.
     async fn start(node: &TestNode, name: &'static str, vectors: Vec<PartitionVector>) -> Self {
         let peer = node.peer(name);
-        let shared = shipper_shared(&node.context, &node.partitions);
+        let shared = shipper_shared(&node.handles, &node.partitions);
         let actor = start(&shared, &peer.region, &peer.link, &node.supervisor)
             .await
             .unwrap();
@@ -308,7 +308,7 @@ async fn heartbeats_carry_leadership_changes_and_replicated_closed_timestamp() {
     let mut link = TestShipper::start(&node, "eu-1", Vec::new()).await;
     let nothing = Some(LeadershipClaim::empty());
     assert_eq!(link.heartbeat().await, Some((nothing, Hlc::ZERO, vec![])));
-    node.context.partitions.record_local_timestamp(Hlc(9));
+    node.handles.partitions.record_local_timestamp(Hlc(9));
     node.lead(P, 1, 5);
     node.lead(Q, 2, 3);
     link.send(ShipperMessage::Heartbeat);
@@ -317,7 +317,7 @@ async fn heartbeats_carry_leadership_changes_and_replicated_closed_timestamp() {
     node.lead(Q, 2, 12);
     link.send(ShipperMessage::Heartbeat);
     assert_eq!(link.heartbeat().await, Some((None, Hlc(9), vec![P])));
-    node.context.partitions.mark_timestamps_pending(Q);
+    node.handles.partitions.mark_timestamps_pending(Q);
     node.lead(P, 3, 12);
     link.send(ShipperMessage::Heartbeat);
     let led = Some(leads(&[(P, 3), (Q, 2)]));
@@ -330,8 +330,8 @@ async fn stalled_closed_timestamp_causes_no_extra_heartbeats() {
     let mut link = TestShipper::start(&node, "eu-1", Vec::new()).await;
     assert!(link.heartbeat().await.is_some(), "expected the initial heartbeat");
     node.lead(P, 1, 5);
-    node.context.partitions.record_local_timestamp(Hlc(9));
-    node.context.partitions.notify_subscribers(P);
+    node.handles.partitions.record_local_timestamp(Hlc(9));
+    node.handles.partitions.notify_subscribers(P);
     tokio::time::sleep(Duration::from_millis(100)).await;
     assert_eq!(
         link.heartbeat().await.map(|(_, through, _)| through),

@@ -120,7 +120,7 @@ pub(super) fn request(input: &[u8]) -> Verdict {
     let log = LogKey::partition_range(PartitionId(0));
     let newest = server
         .node
-        .context()
+        .handles()
         .database
         .store
         .last(Family::Log, &log.from, &log.to);

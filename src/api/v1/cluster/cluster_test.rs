@@ -195,7 +195,7 @@ async fn links_pause_and_resume() {
 async fn single_node_region_rejects_membership_changes() {
     let server = TestServer::start().await;
     let listed = server.json("GET /v1/cluster/nodes", "").await;
-    let incarnation = server.node.context().local_replica.replica().incarnation.0;
+    let incarnation = server.node.handles().local_replica.replica().incarnation.0;
     let expected = json!({
         "region": "us-east",
         "replication_factor": 1,

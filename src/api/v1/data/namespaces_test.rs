@@ -328,7 +328,7 @@ async fn configuration_change_is_forwarded_only_once() {
         region: "eu-west".parse().unwrap(),
         node: "eu-west-1".parse().unwrap(),
     };
-    let encoded = server.node.context().peer_handler.execute(from, &request).await;
+    let encoded = server.node.handles().peer_handler.execute(from, &request).await;
     let response: Response = decode_response(&encoded.unwrap()).unwrap();
     let error = response.result.unwrap_err().to_string();
     assert!(

@@ -1,0 +1,231 @@
+//! The handles that a node's components share, and the code that connects them.
+
+use std::sync::Arc;
+
+use parking_lot::Mutex;
+
+use crate::admission::Admissions;
+use crate::auth::audit::AuditLog;
+use crate::catalog::access::{AccessCatalog, AccessRules};
+use crate::catalog::authorizer::Authorizer;
+use crate::catalog::homes::Homes;
+use crate::catalog::namespaces::NamespaceCatalog;
+use crate::catalog::quotas::Quotas;
+use crate::config::ReplicationOptions;
+use crate::health::checker::HealthChecker;
+use crate::health::monitor::HealthMonitor;
+use crate::health::scrub::ScrubState;
+use crate::health::status::StatusReporter;
+use crate::model::consensus::LocalMembership;
+use crate::model::health::HealthThresholds;
+use crate::model::hlc::HybridClock;
+use crate::model::ids::ReplicaId;
+use crate::model::pauses::LinkPauses;
+use crate::model::replication::resync::ResyncProgress;
+use crate::model::tick::Tick;
+use crate::peers::request_handler::RequestHandlerSlot;
+use crate::ports::chunks::ChunkStore;
+use crate::ports::clock::ClusterClock;
+use crate::ports::entropy::Entropy;
+use crate::storage::partition::ReadError;
+use crate::storage::{Database, NodeChunks};
+use crate::supervision::Registry;
+use crate::telemetry::counts::NodeCounters;
+use crate::telemetry::tracer::{TraceOptions, Tracer};
+use crate::telemetry::violations::Violations;
+use crate::topology::group_table::GroupTable;
+use crate::topology::identity::NodeIdentity;
+use crate::topology::local_replica::LocalReplica;
+use crate::topology::node_table::NodeTable;
+use crate::topology::partition_table::PartitionTable;
+use crate::topology::pauses::PauseTable;
+use crate::topology::peer_region::PeerRegion;
+use crate::topology::peer_regions::PeerRegions;
+use crate::topology::salvage::SalvageRequests;
+
+/// All shared handles of a node, for wiring, metrics, tests and the simulator. A component receives
+/// only the fields that it uses (decision 0062). Every field is cheap to clone.
+pub struct Handles {
+    pub identity: NodeIdentity,
+    pub clock: Arc<ClusterClock>,
+    pub hybrid_clock: Arc<HybridClock>,
+    pub database: Database,
+    pub chunks: Arc<NodeChunks>,
+    pub local_replica: Arc<LocalReplica>,
+    pub peers: Arc<PeerRegions>,
+    pub pauses: Arc<PauseTable>,
+    pub nodes: Arc<NodeTable>,
+    pub groups: Arc<GroupTable>,
+    pub partitions: Arc<PartitionTable>,
+    pub salvage: Arc<SalvageRequests>,
+    pub admissions: Arc<Admissions>,
+    pub namespaces: Arc<NamespaceCatalog>,
+    pub access: Arc<AccessCatalog>,
+    pub authorizer: Arc<Authorizer>,
+    pub quotas: Arc<Quotas>,
+    pub homes: Arc<Homes>,
+    pub health: Arc<HealthMonitor>,
+    pub health_checker: Arc<HealthChecker>,
+    pub status: Arc<StatusReporter>,
+    pub scrub: Arc<ScrubState>,
+    pub counters: Arc<NodeCounters>,
+    pub violations: Arc<Violations>,
+    pub tracer: Arc<Tracer>,
+    pub peer_handler: Arc<RequestHandlerSlot>,
+    pub entropy: Arc<dyn Entropy>,
+    pub replication: ReplicationOptions,
+    pub resync_progress: Arc<Mutex<ResyncProgress>>,
+    /// Status of the activities in the node's supervision tree.
+    pub workers: Registry,
+    /// The audit log, or `None` if auditing is disabled.
+    pub audit: Option<Arc<AuditLog>>,
+    /// This node's identity in the region's Raft groups. `None` in a single-node region, which has
+    /// no groups.
+    pub membership: Option<Arc<LocalMembership>>,
+}
+
+impl std::fmt::Debug for Handles {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Handles")
+            .field("identity", &self.identity)
+            .finish_non_exhaustive()
+    }
+}
+
+/// The ports, settings and stored state from which the handles are created.
+pub(crate) struct HandleParts {
+    pub(crate) identity: NodeIdentity,
+    pub(crate) clock: Arc<ClusterClock>,
+    pub(crate) database: Database,
+    pub(crate) nodes: Arc<NodeTable>,
+    pub(crate) groups: Arc<GroupTable>,
+    pub(crate) started_at: Tick,
+    pub(crate) entropy: Arc<dyn Entropy>,
+    pub(crate) chunks: Arc<dyn ChunkStore>,
+    pub(crate) peers: Vec<Arc<PeerRegion>>,
+    pub(crate) pauses: LinkPauses,
+    pub(crate) is_replica_id_confirmed: bool,
+    pub(crate) membership: Option<LocalMembership>,
+    pub(crate) replication: ReplicationOptions,
+    pub(crate) health: HealthThresholds,
+    pub(crate) tracing: TraceOptions,
+    pub(crate) access: AccessRules,
+    pub(crate) audit: Option<Arc<AuditLog>>,
+    pub(crate) workers: Registry,
+}
+
+impl Handles {
+    /// Loads the catalogs and creates all handles. A handle refers only to handles created before
+    /// it, so there are no reference cycles.
+    #[expect(clippy::too_many_lines, reason = "a table with one line per field")]
+    pub(crate) fn new(parts: HandleParts) -> Result<Self, ReadError> {
+        let (identity, clock, database) = (parts.identity, parts.clock, parts.database);
+        let (nodes, groups, started_at) = (parts.nodes, parts.groups, parts.started_at);
+        let tracer = Tracer::new(
+            parts.tracing,
+            (identity.region, identity.node),
+            Arc::<ClusterClock>::clone(&clock),
+            Arc::clone(&parts.entropy),
+        );
+        let violations = Arc::new(Violations::default());
+        let admissions = Arc::new(Admissions::default());
+        let chunks = Arc::new(NodeChunks::new(parts.chunks, database.clone()));
+        let partitions = Arc::new(PartitionTable::new(identity.partitions));
+        let heartbeat = parts.replication.heartbeat_interval;
+        let peers = Arc::new(PeerRegions::new(parts.peers, heartbeat, Arc::clone(&clock)));
+        let replica = ReplicaId {
+            region: identity.region,
+            incarnation: identity.incarnation,
+        };
+        let local_replica = Arc::new(LocalReplica::new(
+            replica,
+            parts.is_replica_id_confirmed,
+            started_at,
+            Arc::clone(&clock),
+            Arc::clone(&peers),
+            Arc::clone(&groups),
+            Arc::clone(&partitions),
+        ));
+        let store = database.store.as_ref();
+        let namespaces = Arc::new(NamespaceCatalog::load(store)?);
+        let access = Arc::new(AccessCatalog::load(
+            store,
+            parts.access,
+            started_at,
+            Arc::clone(&violations),
+        )?);
+        let checker = Arc::new(HealthChecker {
+            identity,
+            clock: Arc::clone(&clock),
+            database: database.clone(),
+            peers: Arc::clone(&peers),
+            nodes: Arc::clone(&nodes),
+            groups: Arc::clone(&groups),
+            partitions: Arc::clone(&partitions),
+            monitor: Arc::new(HealthMonitor::new(parts.health, started_at)),
+            scrub: Arc::default(),
+            workers: parts.workers.clone(),
+            resync_progress: Arc::default(),
+            log_retention_bytes: parts.replication.log_retention_bytes,
+        });
+        Ok(Self {
+            pauses: Arc::new(PauseTable::new(
+                parts.pauses,
+                identity,
+                Arc::clone(&clock),
+                database.clone(),
+                Arc::clone(&peers),
+                Arc::clone(&violations),
+            )),
+            authorizer: Arc::new(Authorizer {
+                namespaces: Arc::clone(&namespaces),
+                access: Arc::clone(&access),
+                clock: Arc::clone(&clock),
+                peers: Arc::clone(&peers),
+                groups: Arc::clone(&groups),
+                partitions: Arc::clone(&partitions),
+            }),
+            quotas: Arc::new(Quotas::new(Arc::clone(&namespaces), identity.partitions)),
+            homes: Arc::new(Homes::new(
+                identity,
+                Arc::clone(&namespaces),
+                Arc::clone(&local_replica),
+                Arc::clone(&groups),
+                Arc::clone(&partitions),
+            )),
+            status: Arc::new(StatusReporter {
+                checker: Arc::clone(&checker),
+                admissions: Arc::clone(&admissions),
+                chunks: Arc::clone(&chunks),
+                local_replica: Arc::clone(&local_replica),
+            }),
+            health: Arc::clone(&checker.monitor),
+            scrub: Arc::clone(&checker.scrub),
+            resync_progress: Arc::clone(&checker.resync_progress),
+            health_checker: checker,
+            identity,
+            clock,
+            database,
+            chunks,
+            local_replica,
+            peers,
+            nodes,
+            groups,
+            partitions,
+            admissions,
+            namespaces,
+            access,
+            violations,
+            hybrid_clock: Arc::default(),
+            salvage: Arc::default(),
+            counters: Arc::default(),
+            peer_handler: Arc::default(),
+            tracer: Arc::new(tracer),
+            entropy: parts.entropy,
+            replication: parts.replication,
+            audit: parts.audit,
+            workers: parts.workers,
+            membership: parts.membership.map(Arc::new),
+        })
+    }
+}

@@ -48,9 +48,6 @@ const COMMIT_MICROS: [u64; 16] = exponential_bounds(100, 2);
 /// Replication lag buckets, from 50 ms to almost 2 hours.
 const LAG_MS: [u64; 18] = exponential_bounds(50, 2);
 
-/// Renders the metrics of a node as OpenMetrics text.
-pub(crate) type MetricsHook = Box<dyn Fn(&Handles) -> String + Send + Sync>;
-
 /// Metrics that are recorded as events occur.
 pub(super) struct NodeMetrics {
     requests: RequestTable,

@@ -45,6 +45,8 @@ pub(crate) struct ConflictLogTrimmer {
     namespaces: Arc<NamespaceCatalog>,
     /// Number of entries ever written, as of the last successful trim.
     written: Option<u64>,
+    /// Whether the last trim failed.
+    pub(super) has_failed: bool,
     next_scan: Instant,
     next_warning: Instant,
 }
@@ -62,6 +64,7 @@ impl ConflictLogTrimmer {
             partitions,
             namespaces,
             written: None,
+            has_failed: false,
             next_scan: Instant::now(),
             next_warning: Instant::now(),
         }
@@ -78,6 +81,7 @@ impl ConflictLogTrimmer {
             return Ok(());
         }
         let trimmed = self.trim().await;
+        self.has_failed = trimmed.is_err();
         let mut pause = THROTTLE.delay(started);
         if self.namespaces.quotas().is_empty() {
             pause = pause.max(PAUSE_WITHOUT_QUOTAS);

@@ -119,7 +119,7 @@ struct RetentionWorker {
 }
 
 impl Worker for RetentionWorker {
-    async fn run(&mut self, _: &Activity) -> Result<Next, Failure> {
+    async fn run(&mut self, activity: &Activity) -> Result<Next, Failure> {
         self.log_limit_transition();
         let pass = self.pass;
         self.pass = pass.wrapping_add(1);
@@ -130,6 +130,7 @@ impl Worker for RetentionWorker {
             .maintain("the idempotency records", Retention::plan_purge)
             .await;
         let trimmed = self.conflict_log.trim_if_due().await;
+        activity.set_retry_pending(self.conflict_log.has_failed);
         truncated.and(purged).and(trimmed).map(|()| Next::Scheduled)
     }
 }

@@ -9,6 +9,7 @@ use parking_lot::Mutex;
 
 use crate::health::scrub::ScrubState;
 use crate::maintenance::compare::Comparer;
+use crate::maintenance::error::ScanError;
 use crate::maintenance::verify::Verifier;
 use crate::model::ids::{PartitionCount, PartitionId};
 use crate::model::tick::Tick;
@@ -89,7 +90,10 @@ impl Scrubber {
         // Health checks report corrupt partitions separately.
         let reason = error_chain(&error);
         let message = format!("failed to read partition {partition}: {reason}");
-        activity.record_error(&external(message));
+        activity.record_error(&match error {
+            ScanError::Read(_) => external(message),
+            ScanError::Interrupted(_) => message.into(),
+        });
         let mut progress = self.scrub.progress();
         if error.is_corruption() {
             progress.record_corrupt(partition, 1);
@@ -150,6 +154,8 @@ impl Worker for ScrubWorker {
             activity.set_progress(partition.0.into(), Some(count.into()));
             let remaining = self.cursor.lock().due.duration_since(scrubber.clock.tick());
             if !remaining.is_zero() && !scrubber.scrub.progress().is_expedited() {
+                let has_unreadable = !scrubber.scrub.progress().unreadable.is_empty();
+                activity.set_retry_pending(has_unreadable);
                 return Ok(Next::After(remaining.min(DIVERGENCE_POLL_INTERVAL)));
             }
             scrubber.scrub(partition, activity).await;

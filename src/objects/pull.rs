@@ -42,6 +42,8 @@ struct PullWorker {
     puller: Arc<ChunkPuller>,
     /// References that were received since the previous run.
     new_references: Option<NewReferences>,
+    /// Scan cursor at the last error, until the restarted scan has passed that cursor.
+    failed_at: Option<ChunkId>,
 }
 
 impl Worker for PullWorker {
@@ -51,11 +53,17 @@ impl Worker for PullWorker {
             .store
             .check_writable(limits::CHUNK_BYTES_MAX as u64)
             .is_ok();
-        if let Err(error) = puller.pull_missing(new_references, is_writable).await {
-            puller.chunks.backlog().start_scan();
+        let pulled = puller.pull_missing(new_references, is_writable).await;
+        let mut backlog = puller.chunks.backlog();
+        let cursor = backlog.scan_cursor(puller.clock.tick()).flatten();
+        if let Err(error) = pulled {
+            self.failed_at = cursor;
+            backlog.start_scan();
             return Err(chunk_failure(error));
         }
-        let backlog = puller.chunks.backlog();
+        self.failed_at
+            .take_if(|at| cursor.is_none_or(|cursor| cursor > *at));
+        activity.set_retry_pending(self.failed_at.is_some());
         activity.set_progress(backlog.pulled, Some(backlog.pulled + backlog.estimated_count()));
         Ok(match backlog.next_due() {
             _ if !is_writable => Next::After(RETRY_DELAY),
@@ -93,6 +101,7 @@ impl ChunkPuller {
             PullWorker {
                 puller: Arc::clone(&puller),
                 new_references: None,
+                failed_at: None,
             }
         });
     }

@@ -101,6 +101,12 @@ impl Activity {
         self.leaf.record.lock().progress = Some(Progress { done, total });
     }
 
+    /// Sets whether failed work still awaits a successful retry. Until then, successful runs do not
+    /// clear earlier errors. Required if a worker performs other runs between two attempts.
+    pub fn set_retry_pending(&self, is_pending: bool) {
+        self.leaf.record.lock().is_retry_pending = is_pending;
+    }
+
     /// Records a successful unit of work in a task or actor. Worker runs are recorded
     /// automatically.
     pub fn record_success(&self) {

@@ -35,6 +35,8 @@ pub(super) struct Record {
     local_crashes: u32,
     /// Runs that failed without an external cause since the last successful run.
     failed_runs: u32,
+    /// Whether successful runs leave `failed_runs` unchanged.
+    pub(super) is_retry_pending: bool,
     last_error: Option<(String, Instant)>,
     last_success: Option<Instant>,
 }
@@ -54,6 +56,7 @@ impl Record {
             crashes: 0,
             local_crashes: 0,
             failed_runs: 0,
+            is_retry_pending: false,
             last_error: None,
             last_success: None,
         }
@@ -71,7 +74,10 @@ impl Record {
 
     pub(super) fn on_run_succeeded(&mut self) {
         self.runs += 1;
-        (self.has_run, self.failed_runs) = (true, 0);
+        self.has_run = true;
+        if !self.is_retry_pending {
+            self.failed_runs = 0;
+        }
         self.last_success = Some(Instant::now());
     }
 

@@ -203,3 +203,22 @@ async fn throttle_pauses_in_proportion_to_work() {
         assert_eq!(started.elapsed(), ms(20 + pause));
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn runs_between_retries_do_not_clear_errors() {
+    async fn fail_every_other_run(events: Events, activity: Activity) -> Result<(), Failure> {
+        let run = events.push("run");
+        activity.set_retry_pending(run < 7);
+        match run {
+            1 | 3 | 5 => Err("broken".into()),
+            _ => Ok(()),
+        }
+    }
+    let root = Supervisor::root("n");
+    root.spawn_periodic(Spec::new("a"), EVERY, Events::new(), fail_every_other_run);
+    advance(50).await;
+    for failures in [1, 1, 2, 2, 3, 3, 0] {
+        advance(100).await;
+        assert_eq!(status(&root).consecutive_failures, failures);
+    }
+}

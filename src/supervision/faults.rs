@@ -1,10 +1,12 @@
 //! Panic injection for tests and simulations.
 
+use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use ractor::{Actor, ActorCell, ActorRef};
 use tokio::sync::Notify;
 
+use crate::ports::error_chain;
 use crate::supervision::policy::Failure;
 
 /// Message of an injected panic. Any other panic is a real bug.
@@ -15,12 +17,21 @@ pub const INJECTED_PANIC: &str = "deliberate: injected panic";
 pub(super) struct Fault {
     is_armed: AtomicBool,
     changed: Notify,
+    /// Error of the activity's first crash that was not injected.
+    pub(super) uninjected_crash: OnceLock<String>,
 }
 
 impl Fault {
     pub(super) fn arm(&self) {
         self.is_armed.store(true, Ordering::SeqCst);
         self.changed.notify_waiters();
+    }
+
+    pub(super) fn on_crashed(&self, failure: &Failure) {
+        let error = error_chain(failure.as_ref());
+        if !error.contains(INJECTED_PANIC) {
+            self.uninjected_crash.get_or_init(|| error);
+        }
     }
 
     async fn armed(&self) {

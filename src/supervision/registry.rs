@@ -60,6 +60,18 @@ impl Registry {
         found.inspect(|leaf| leaf.fault.arm()).is_some()
     }
 
+    /// Returns the path and first error of each activity that has crashed for a reason other than
+    /// [`Self::inject_panic`]. A crash is any error or panic that ends an instance.
+    #[cfg(any(test, feature = "simulation"))]
+    pub fn uninjected_crashes(&self) -> Vec<(String, String)> {
+        let crash = |entry: &Entry| {
+            let leaf = entry.leaf.as_ref()?;
+            let error = leaf.fault.uninjected_crash.get()?;
+            Some((leaf.path.clone(), error.clone()))
+        };
+        self.0.lock().iter().filter_map(crash).collect()
+    }
+
     fn select(&self, is_selected: fn(&Record, Instant) -> bool) -> Vec<ActivityStatus> {
         let now = Instant::now();
         let status = |entry: &Entry| {

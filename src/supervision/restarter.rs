@@ -127,6 +127,8 @@ impl<A: Supervised> Restarter<A> {
         if self.scope.is_closed() {
             return Err(failure);
         }
+        #[cfg(any(test, feature = "simulation"))]
+        self.leaf.fault.on_crashed(&failure);
         let Leaf {
             node,
             path,

@@ -258,3 +258,25 @@ async fn totals_combine_activities_that_share_a_name() {
     assert_eq!(status(&root).path, "raft/group/0");
     assert!(!root.registry().inject_panic("raft/group"));
 }
+
+#[tokio::test(start_paused = true)]
+async fn injected_panics_neither_count_as_nor_hide_other_crashes() {
+    async fn run(fails_once: bool, activity: Activity) -> Result<(), Failure> {
+        if fails_once && !activity.is_restart() {
+            return Err("broken".into());
+        }
+        pending().await
+    }
+    let root = Supervisor::root("node");
+    for (name, fails_once) in [("healthy", false), ("faulty", true)] {
+        root.spawn_task(Spec::new(name), fails_once, run);
+        // The second panic is injected during the backoff, and fails the next start.
+        for pause_ms in [1000, 10] {
+            advance(pause_ms).await;
+            assert!(root.registry().inject_panic(name));
+        }
+    }
+    advance(5000).await;
+    let expected = [("faulty".to_owned(), "broken".to_owned())];
+    assert_eq!(root.registry().uninjected_crashes(), expected);
+}

@@ -24,7 +24,7 @@ const FULL_COVERAGE_SEEDS: u64 = 1000;
 const FULL_COVERAGE_SEEDS_MULTI_NODE: u64 = 40;
 
 /// Situations that a campaign with single-node regions must reach for a pass to be meaningful.
-const REQUIRED: [&str; 64] = [
+const REQUIRED: [&str; 66] = [
     // Conflicts, detected in the logs by the checkers.
     "concurrent register writes under lww",
     "concurrent register writes under siblings",
@@ -76,6 +76,8 @@ const REQUIRED: [&str; 64] = [
     "disk stalled",
     "process frozen",
     "partition restarted",
+    "panic in a supervised activity",
+    "panic in a shipper",
     "clock jumped",
     "record expired everywhere at once",
     "link cut in both directions",
@@ -100,12 +102,14 @@ const REQUIRED: [&str; 64] = [
 
 /// Situations that a campaign with multi-node regions must reach. Omits most of those already
 /// covered by single-node campaigns.
-const REQUIRED_MULTI_NODE: [&str; 21] = [
+const REQUIRED_MULTI_NODE: [&str; 23] = [
     "partition leader elected",
     "partition with a stale leader",
     "commits rejected by a follower",
     "chunk of a snapshot stored",
     "region cut into two halves",
+    "panic in a supervised activity",
+    "panic in a Raft group",
     // Membership changes.
     "node added",
     "node drained",
@@ -139,7 +143,7 @@ impl Campaign {
     /// Returns the run for a seed.
     pub fn mix(self, seed: u64) -> Mix {
         match self {
-            Self::Faults { nodes } => fault_mix(seed, nodes),
+            Self::Faults { nodes } => fault_mix(seed, nodes).with_activity_panics(),
             Self::Rollbacks => rollback::mix(seed),
         }
     }
@@ -154,7 +158,8 @@ impl Campaign {
     }
 }
 
-/// Generates the fault campaign's run configuration for `seed`.
+/// Generates the fault campaign's run configuration for `seed`, without activity panics. Scenarios
+/// use this function for regression seeds that predate that fault.
 pub fn fault_mix(seed: u64, nodes: u64) -> Mix {
     let mix = Mix {
         expiring: true,

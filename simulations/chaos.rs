@@ -9,6 +9,7 @@ use atoll::supervision::INJECTED_PANIC;
 use axum::body::Body;
 use axum::http::Request;
 
+use crate::activities;
 use crate::dice::Dice;
 use crate::evidence::Moment;
 use crate::mix::{Faults, Isolation, Mix};
@@ -40,6 +41,8 @@ enum Remedy {
 /// Injects and reverts random faults.
 pub struct Chaos {
     dice: Dice,
+    /// A separate stream for activity panics, whose draws depend on the supervision tree.
+    panic_dice: Dice,
     faults: Faults,
     /// Nodes per region. A region's fault rates are divided among its nodes.
     nodes: u64,
@@ -57,6 +60,7 @@ impl Chaos {
     pub fn new(mix: &Mix, normal: Paths) -> Self {
         Self {
             dice: Dice::new(mix.seed, "chaos"),
+            panic_dice: Dice::new(mix.seed, "activity panics"),
             faults: mix.faults,
             nodes: mix.nodes,
             clock_error_ms: mix.clock_error_ms,
@@ -144,8 +148,11 @@ impl Chaos {
             world.freeze(site, world.now() + self.dice.around(Duration::from_secs(3)));
             world.recorder().reached("process frozen");
         }
-        if self.should_inject(faults.actor_panic) {
+        if self.should_inject(faults.partition_panic) {
             world.inject_partition_panic(site, self.dice.below(u64::MAX));
+        }
+        if self.panic_dice.below(INTERVALS * self.nodes) < faults.activity_panic {
+            activities::inject_panic(world, site, &self.panic_dice);
         }
         self.inject_disk_faults(world, site, &faults);
         if self.should_inject(faults.clock) {

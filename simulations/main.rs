@@ -12,6 +12,7 @@
     reason = "this is a binary, so `pub` only marks items that other modules may use"
 )]
 
+mod activities;
 mod campaign;
 mod chaos;
 mod checkers;

@@ -29,6 +29,11 @@ const UPLOADS_PERCENT: u64 = 40;
 /// Grace period for unreferenced chunks, short enough that they are collected while clients run.
 const GARBAGE_GRACE: Duration = Duration::from_secs(4);
 
+/// Percentage of runs with node faults in which arbitrary supervised activities also panic.
+const ACTIVITY_PANICS_PERCENT: u64 = 30;
+/// Maximum rate of activity panics. Higher than other rates, because a node has dozens of targets.
+const ACTIVITY_PANIC_RATE_MAX: u64 = 20;
+
 /// Fault rates, in faults per region per ten seconds. Zero disables a fault.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Faults {
@@ -47,7 +52,9 @@ pub struct Faults {
     /// Network partitions that split a region's nodes into two halves.
     pub split: u64,
     /// Panics in partition actors.
-    pub actor_panic: u64,
+    pub partition_panic: u64,
+    /// Panics in any supervised activity.
+    pub activity_panic: u64,
     /// Percentage of restarts after a crash in which a stray row is injected into the disk.
     pub stray_row_percent: u64,
 }
@@ -234,6 +241,15 @@ impl Mix {
         self
     }
 
+    /// Adds panics in arbitrary supervised activities to some runs that have node faults.
+    pub fn with_activity_panics(mut self) -> Self {
+        if self.faults.any_enabled() {
+            let dice = Dice::new(self.seed, "activity panic rate");
+            self.faults.activity_panic = dice.sometimes(ACTIVITY_PANICS_PERCENT, ACTIVITY_PANIC_RATE_MAX);
+        }
+        self
+    }
+
     /// Returns the initial node numbers of each region.
     pub fn initial_nodes(&self) -> Vec<BTreeSet<u64>> {
         let region_nodes = |number| match self.churn {
@@ -330,7 +346,8 @@ impl Faults {
             slow: dice.sometimes(25, 2),
             split: 0,
             // Use a separate random stream so that existing seeds keep their parameters.
-            actor_panic: extra_dice.sometimes(25, 3),
+            partition_panic: extra_dice.sometimes(25, 3),
+            activity_panic: 0,
             stray_row_percent: 0,
         };
         if regions > 1 {

@@ -16,6 +16,7 @@ use axum::body::Body;
 use axum::http::Request;
 use tokio::sync::oneshot;
 
+use crate::activities;
 use crate::chaos::{Chaos, check_repairs};
 use crate::checkers::{self, Study};
 use crate::dice::Dice;
@@ -347,6 +348,7 @@ fn liveness_phase(
         }
         checked_at = world.now();
         health::record_transitions(world);
+        activities::check_failures(world);
         let timed_out = waited > mix.settle_time;
         match nodes.unfinished(world).or_else(|| check_converged(world).err()) {
             Some(detail) if timed_out => {
@@ -403,7 +405,7 @@ fn check_converged(world: &World) -> Result<(), String> {
             }
         }
     }
-    Ok(())
+    activities::check_restarted(world)
 }
 
 /// Samples the resources that must stay bounded.
@@ -416,6 +418,7 @@ fn sample(mix: &Mix, world: &World) {
     let bytes = world.fabric().bytes_in_flight();
     recorder.gauge(sites[0].region, "bytes between all regions", bytes, limit as u64);
     health::record_transitions(world);
+    activities::check_failures(world);
     for site in sites {
         let Some(handles) = world.handles(site) else {
             continue;
@@ -440,14 +443,6 @@ fn sample(mix: &Mix, world: &World) {
         }
         if handles.peers.iter().any(|peer| peer.needs_resync()) {
             recorder.reached("peer needs a resync");
-        }
-        // Injected faults can make other activities fail. The panic hook reports their panics.
-        let mut failures = world
-            .enter(site, || handles.workers.failing())
-            .unwrap_or_default();
-        failures.retain(|worker| worker.critical || worker.name == "replication/shipper");
-        if !failures.is_empty() {
-            recorder.report_violation("actors", format!("in {site}: {failures:?}"));
         }
     }
 }

@@ -18,8 +18,9 @@ use crate::api::endpoints::{Endpoint, Handler, RouteMatch};
 use crate::api::problem::{Code, Problem};
 use crate::api::server::{Encrypted, Owner};
 use crate::api::state::Security;
-use crate::api::{errors, headers, path};
+use crate::api::{headers, path};
 use crate::auth::AuthKey;
+use crate::catalog::access::KeyHolder;
 use crate::catalog::authorizer::PolicyBudget;
 use crate::catalog::key_usage::{KeyUsage, TooManyRequests};
 use crate::model::access::{AccessKeyId, Grant, Principal, Resource, Role};
@@ -183,7 +184,7 @@ pub(crate) fn check_policies(
     let allowed = authorizer.evaluate(&PolicyBudget::default(), identity, &context, |requester| {
         authorizer.is_allowed(requester, &access_request)
     });
-    if allowed.map_err(errors::problem)? {
+    if allowed? {
         return Ok(Some(context));
     }
     let detail =
@@ -248,12 +249,15 @@ async fn authenticate(
         )
     })?;
     *principal = Principal::Key(id);
-    security
-        .rate_limiter
-        .count_request(holder.limit, &holder.usage)
-        .map_err(too_many_requests)?;
+    admit_key(security, id, holder)
+}
+
+/// Admits a request from an authenticated access key, subject to the key's rate limit.
+pub(super) fn admit_key(security: &Security, id: AccessKeyId, holder: KeyHolder) -> Result<Caller, Problem> {
+    let counted = security.rate_limiter.count_request(holder.limit, &holder.usage);
+    counted.map_err(too_many_requests)?;
     Ok(Caller {
-        principal: *principal,
+        principal: Principal::Key(id),
         grant: holder.grant,
         usage: Some(holder.usage),
     })
@@ -309,13 +313,17 @@ pub(super) fn admit_anonymous(security: &Security, headers: &HeaderMap) -> Resul
     })?;
     check_proxy(rules.allowed_hosts.is_some(), headers)?;
     check_cross_site(rules.allowed_hosts.as_deref(), headers)?;
-    security
-        .rate_limiter
-        .count_request(rules.anonymous_limit, &access.anonymous_usage)
-        .map_err(too_many_requests)?;
+    admit_anonymous_with(security, Grant::for_role(role))
+}
+
+/// Admits an anonymous client with `grant`, subject to the shared rate limit.
+pub(super) fn admit_anonymous_with(security: &Security, grant: Grant) -> Result<Caller, Problem> {
+    let (access, limiter) = (&security.access, &security.rate_limiter);
+    let counted = limiter.count_request(access.rules.anonymous_limit, &access.anonymous_usage);
+    counted.map_err(too_many_requests)?;
     Ok(Caller {
         principal: Principal::Anonymous,
-        grant: Grant::for_role(role),
+        grant,
         usage: Some(Arc::clone(&access.anonymous_usage)),
     })
 }

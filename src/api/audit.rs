@@ -8,7 +8,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use axum::http::request::Parts;
-use axum::http::{HeaderMap, StatusCode, header};
+use axum::http::{StatusCode, header};
 
 use crate::api::endpoints::RouteMatch;
 use crate::api::problem::Problem;
@@ -44,38 +44,22 @@ pub(crate) struct AuditedRequest {
 
 impl AuditedRequest {
     /// Starts auditing a request. Returns `None` if the audit log is disabled, or if this is a data
-    /// request and `audit.data` is off. `describe` supplies the action and resource to log.
+    /// request and `audit.data` is off. A security event is audited even if `audit.data` is off,
+    /// but its logging is then rate-limited. `describe` supplies the action and resource to log.
     pub(crate) fn new(
         security: &Security,
-        (headers, address): (&HeaderMap, Option<IpAddr>),
+        head: &Parts,
         principal: Principal,
         (required, writes): (Role, bool),
-        describe: impl FnOnce() -> Call,
-    ) -> Option<Box<Self>> {
-        let log = security.audit.as_ref()?;
-        if required != Role::Admin && !log.logs_data() {
-            return None;
-        }
-        Self::security_event(
-            security,
-            (headers, address),
-            principal,
-            (required, writes),
-            describe,
-        )
-    }
-
-    /// Like [`Self::new`], but audits a data request even if `audit.data` is off. In that case,
-    /// logging is rate-limited.
-    pub(crate) fn security_event(
-        security: &Security,
-        (headers, address): (&HeaderMap, Option<IpAddr>),
-        principal: Principal,
-        (required, writes): (Role, bool),
+        is_security_event: bool,
         describe: impl FnOnce() -> Call,
     ) -> Option<Box<Self>> {
         let log = security.audit.as_ref()?;
         let requires_admin = required == Role::Admin;
+        if !is_security_event && !requires_admin && !log.logs_data() {
+            return None;
+        }
+        let address = head.extensions.get::<IpAddr>().copied();
         let (caller, key_info) = match principal {
             Principal::Key(id) => (id.to_string(), security.access.name_of(id)),
             Principal::Operator => ("operator".to_owned(), None),
@@ -88,7 +72,7 @@ impl AuditedRequest {
             Principal::Operator => Client::Authenticated(None, None),
             Principal::Anonymous | Principal::Store => Client::Anonymous(address),
         };
-        let forwarded_for = headers.get_all("x-forwarded-for").iter();
+        let forwarded_for = head.headers.get_all("x-forwarded-for").iter();
         let forwarded_for = forwarded_for.map(|line| String::from_utf8_lossy(line.as_bytes()));
         let forwarded_for = forwarded_for.collect::<Vec<_>>().join(", ");
         let call = Call {
@@ -289,12 +273,9 @@ impl<'a> AuditTrail<'a> {
     fn describe(&self, is_security_event: bool) -> Option<Box<AuditedRequest>> {
         let (security, route, parts) = (self.security, self.route.as_ref()?, self.parts);
         let required = (route.endpoint.required_role()?.0, route.endpoint.verb.writes());
-        let from = (&parts.headers, parts.extensions.get::<IpAddr>().copied());
         let call = || describe_call(security, route, parts, self.trace);
-        let mut audited = match is_security_event {
-            true => AuditedRequest::security_event(security, from, self.principal, required, call),
-            false => AuditedRequest::new(security, from, self.principal, required, call),
-        }?;
+        let mut audited =
+            AuditedRequest::new(security, parts, self.principal, required, is_security_event, call)?;
         if self.principal == Principal::Anonymous
             && let Some((id, _)) = parts.headers.get(header::AUTHORIZATION).and_then(access::bearer)
         {

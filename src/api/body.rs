@@ -14,7 +14,6 @@ use serde::{Deserialize, Deserializer};
 use tokio::time::{Instant, timeout_at};
 
 use crate::admission::Admission;
-use crate::api::errors;
 use crate::api::problem::{Code, Problem};
 use crate::model::limits;
 
@@ -82,7 +81,7 @@ impl RequestBody {
             if buffered + data.len() > bytes_max {
                 return Err(too_large());
             }
-            admission.count_body(data.len()).map_err(errors::problem)?;
+            admission.count_body(data.len())?;
             if buffered == 0 {
                 // Avoid copying a body that arrives in a single frame.
                 first = data;

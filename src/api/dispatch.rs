@@ -26,11 +26,11 @@ use crate::api::endpoints::{Handler, RouteMatch, Verb};
 use crate::api::headers::ATOLL_REGION;
 use crate::api::http_request::{self, HttpRequest};
 use crate::api::observer::RequestObserver;
-use crate::api::problem::{Code, Problem};
+use crate::api::problem::{Code, HttpResult, Problem};
 use crate::api::query::Query;
 use crate::api::state::{ApiSettings, ClusterApi, DataApi, HealthApi, Security};
 use crate::api::v1::data;
-use crate::api::{ObservedRequest, RequestKind, access, errors, responses, routes, server, traces};
+use crate::api::{ObservedRequest, RequestKind, access, responses, routes, server, traces};
 use crate::model::access::{AccessKeyId, Principal};
 use crate::model::session::Consistency;
 use crate::model::trace::TraceContext;
@@ -58,7 +58,7 @@ pub(crate) async fn dispatch(api: Arc<NativeApi>, request: Request) -> Result<Re
     let mut body = RequestBody::new(stream, api.settings.body_timeout);
     let (verb, level) = (Verb::from_method(&parts.method), OnceLock::new());
     let route = routes::find(verb, parts.uri.path());
-    let trace = traces::start(&api.tracer, &parts.headers);
+    let trace = api.tracer.start(traces::from_headers(&parts.headers));
     let routed = Routed {
         route,
         verb,
@@ -122,7 +122,7 @@ fn sandbox(headers: &mut HeaderMap) {
 }
 
 /// Converts a handler's result or panic into a response.
-fn to_response(result: thread::Result<Result<Response<Body>, Problem>>, path: &str) -> Response<Body> {
+fn to_response(result: thread::Result<HttpResult>, path: &str) -> Response<Body> {
     match result {
         Ok(Ok(response)) => response,
         Ok(Err(problem)) => problem.into_response(),
@@ -148,7 +148,7 @@ async fn run(
     routed: Routed<'_>,
     body: &mut RequestBody,
     trail: &mut AuditTrail<'_>,
-) -> Result<Response<Body>, Problem> {
+) -> HttpResult {
     let target = parts.uri.path_and_query().map_or("/", |target| target.as_str());
     // Proxies reject or rewrite such paths inconsistently, so clients must not rely on them.
     if !target.is_ascii() {
@@ -224,8 +224,7 @@ async fn read_admin_body(
     let admission = match http.caller.grant.tenant {
         Some(_) => api.admitter.admit(0, http.caller.usage.as_ref()),
         None => Admissions::default().admit(0, None),
-    };
-    let admission = admission.map_err(errors::problem)?;
+    }?;
     let bytes = body.read(&admission, payload.label, payload.bytes_max).await?;
     Ok((bytes, Some(admission)))
 }

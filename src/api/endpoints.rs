@@ -3,15 +3,14 @@
 //! Each entry holds the method, path, handler, accepted parameters and OpenAPI documentation.
 //! Entries are defined next to their handlers, with one file per record type.
 
-use axum::body::Body;
-use axum::http::{Method, Response};
+use axum::http::Method;
 use futures_util::future::BoxFuture;
 use serde_json::Value;
 use utoipa::ToSchema;
 use utoipa::openapi::{RefOr, Schema};
 
 use crate::api::http_request::HttpRequest;
-use crate::api::problem::Problem;
+use crate::api::problem::HttpResult;
 use crate::api::state::{ClusterApi, DataApi, HealthApi};
 use crate::api::v1::data::{BuildOperation, RenderRead};
 use crate::model::access::{Resource, Role};
@@ -60,8 +59,7 @@ impl Verb {
 }
 
 /// An asynchronous request handler that uses the API state `A`.
-pub(crate) type HandlerFn<A> =
-    for<'a> fn(&'a A, &'a HttpRequest<'a>) -> BoxFuture<'a, Result<Response<Body>, Problem>>;
+pub(crate) type HandlerFn<A> = for<'a> fn(&'a A, &'a HttpRequest<'a>) -> BoxFuture<'a, HttpResult>;
 
 /// The kind of handler behind an endpoint.
 #[derive(Clone, Copy)]

@@ -10,48 +10,47 @@ use crate::model::errors::{Committed, RegionError};
 use crate::model::limits;
 use crate::model::request::WriteRejection;
 
-/// Converts a region error to a client-facing problem.
-pub(crate) fn problem(error: RegionError) -> Problem {
-    match error {
-        RegionError::Invalid(detail) => Problem::invalid(detail),
-        RegionError::NotFound(detail) => Problem::not_found(detail),
-        RegionError::Conflict(detail) => Problem::new(Code::Conflict, detail),
-        RegionError::Overloaded(detail) => Problem::new(Code::Overloaded, detail)
-            .with_header(header::RETRY_AFTER, HeaderValue::from_static("1")),
-        RegionError::Shed(shedding) => Problem::new(Code::Overloaded, error.to_string()).with_header(
-            header::RETRY_AFTER,
-            HeaderValue::from(shedding.retry_after_seconds),
-        ),
-        RegionError::Unavailable {
-            reason,
-            outcome_unknown,
-        } => {
-            let committed = if outcome_unknown {
-                Value::from("unknown")
-            } else {
-                Value::from(false)
-            };
-            // Suggest a retry after one second, because the node checks its disk and tries to
-            // reopen the store once per second.
-            Problem::unavailable(internal_details(&reason))
-                .with("committed_locally", committed)
-                .with_header(header::RETRY_AFTER, HeaderValue::from_static("1"))
-        }
-        RegionError::TimedOut { reason, committed } => timed_out(internal_details(&reason), committed),
-        RegionError::NotLeader { .. } | RegionError::NotHeld(_) | RegionError::BucketChanged => {
-            Problem::unavailable(error.to_string())
+impl From<RegionError> for Problem {
+    fn from(error: RegionError) -> Self {
+        match error {
+            RegionError::Invalid(detail) => Problem::invalid(detail),
+            RegionError::NotFound(detail) => Problem::not_found(detail),
+            RegionError::Conflict(detail) => Problem::new(Code::Conflict, detail),
+            RegionError::Overloaded(detail) => Problem::new(Code::Overloaded, detail).retry_after(1),
+            RegionError::Shed(shedding) => {
+                Problem::new(Code::Overloaded, error.to_string()).retry_after(shedding.retry_after_seconds)
+            }
+            RegionError::Unavailable {
+                reason,
+                outcome_unknown,
+            } => {
+                let committed = if outcome_unknown {
+                    Value::from("unknown")
+                } else {
+                    Value::from(false)
+                };
+                // Suggest a retry after one second, because the node checks its disk and tries to
+                // reopen the store once per second.
+                Problem::unavailable(internal_details(&reason))
+                    .with("committed_locally", committed)
+                    .retry_after(1)
+            }
+            RegionError::TimedOut { reason, committed } => timed_out(internal_details(&reason), committed),
+            RegionError::NotLeader { .. } | RegionError::NotHeld(_) | RegionError::BucketChanged => {
+                Problem::unavailable(error.to_string())
+                    .with("committed_locally", Value::from(false))
+                    .retry_after(1)
+            }
+            RegionError::NotHome(detail) => Problem::unavailable(detail)
                 .with("committed_locally", Value::from(false))
-                .with_header(header::RETRY_AFTER, HeaderValue::from_static("1"))
-        }
-        RegionError::NotHome(detail) => Problem::unavailable(detail)
-            .with("committed_locally", Value::from(false))
-            .with_header(ATOLL_HOME_MOVED.clone(), HeaderValue::from_static("true")),
-        RegionError::NotAllowed(_) => Problem::new(Code::Forbidden, error.to_string()),
-        RegionError::KeyRequired(_) => Problem::unauthenticated(error.to_string()),
-        RegionError::QuotaExceeded(detail) => Problem::new(Code::QuotaExceeded, detail),
-        RegionError::Internal(detail) | RegionError::Unreadable(detail) => {
-            tracing::error!(detail, "a data request failed");
-            Problem::internal()
+                .with_header(ATOLL_HOME_MOVED.clone(), HeaderValue::from_static("true")),
+            RegionError::NotAllowed(_) => Problem::new(Code::Forbidden, error.to_string()),
+            RegionError::KeyRequired(_) => Problem::unauthenticated(error.to_string()),
+            RegionError::QuotaExceeded(detail) => Problem::new(Code::QuotaExceeded, detail),
+            RegionError::Internal(detail) | RegionError::Unreadable(detail) => {
+                tracing::error!(detail, "a data request failed");
+                Problem::internal()
+            }
         }
     }
 }
@@ -75,7 +74,7 @@ fn timed_out(reason: String, committed: Committed) -> Problem {
 /// Returns a 500 error for use when the coordinator's result does not match the type of the
 /// request. Such a mismatch indicates a bug.
 pub(super) fn unexpected_result() -> Problem {
-    problem(RegionError::unexpected())
+    RegionError::unexpected().into()
 }
 
 /// Converts a write rejection to a client-facing problem.
@@ -115,7 +114,7 @@ mod tests {
             (RegionError::NotAllowed(reason()), 403),
             (RegionError::KeyRequired(reason()), 401),
         ] {
-            assert_eq!(problem(error).into_parts().0, status);
+            assert_eq!(Problem::from(error).into_parts().0, status);
         }
     }
 }

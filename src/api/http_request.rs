@@ -8,7 +8,6 @@ use bytes::Bytes;
 use crate::admission::Admission;
 use crate::api::access::Caller;
 use crate::api::endpoints::{Endpoint, Verb};
-use crate::api::errors;
 use crate::api::problem::Problem;
 use crate::api::query::Query;
 use crate::api::state::DataApi;
@@ -72,8 +71,7 @@ impl<'a> HttpRequest<'a> {
         };
         // The role was checked before the request was read, so only policies remain.
         if self.context.is_some() {
-            let authorized = api.authorizer.authorize(&request, &PolicyBudget::default());
-            authorized.map_err(errors::problem)?;
+            api.authorizer.authorize(&request, &PolicyBudget::default())?;
         }
         Ok(request)
     }

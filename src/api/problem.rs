@@ -138,6 +138,9 @@ impl Code {
     }
 }
 
+/// The result of handling a request.
+pub(crate) type HttpResult = Result<Response<Body>, Problem>;
+
 /// An error response. Boxed to keep `Result` types small.
 #[derive(Debug)]
 pub(crate) struct Problem(Box<ProblemInner>);
@@ -211,6 +214,11 @@ impl Problem {
     pub(crate) fn with_header(mut self, name: HeaderName, value: HeaderValue) -> Self {
         self.0.headers.push((name, value));
         self
+    }
+
+    /// Adds a `Retry-After` header.
+    pub(crate) fn retry_after(self, seconds: u64) -> Self {
+        self.with_header(header::RETRY_AFTER, seconds.into())
     }
 
     pub(crate) fn code(&self) -> Code {

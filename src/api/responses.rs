@@ -6,9 +6,8 @@ use axum::http::{HeaderValue, Response, StatusCode, header};
 use serde::Serialize;
 
 use crate::admission::Admission;
-use crate::api::errors;
 use crate::api::headers::ATOLL_REGION;
-use crate::api::problem::Problem;
+use crate::api::problem::{HttpResult, Problem};
 use crate::api::server::CountedResponse;
 use crate::model::ids::RegionId;
 use crate::model::limits;
@@ -46,10 +45,7 @@ pub(crate) fn raw(status: StatusCode, content_type: HeaderValue, body: impl Into
 ///
 /// # Errors
 /// 503 if too much response data is already buffered for slow clients.
-pub(crate) async fn counted(
-    response: Response<Body>,
-    admission: &Admission,
-) -> Result<Response<Body>, Problem> {
+pub(crate) async fn counted(response: Response<Body>, admission: &Admission) -> HttpResult {
     // Responses are built in memory, so the size hint is exact.
     let length = response.body().size_hint().lower();
     if length <= limits::SMALL_RESPONSE_BYTES_MAX as u64 {
@@ -59,7 +55,7 @@ pub(crate) async fn counted(
     parts.extensions.insert(CountedResponse);
     let bytes = axum::body::to_bytes(body, usize::MAX).await;
     let bytes = bytes.map_err(|_| Problem::internal())?;
-    let counted = admission.count_response(bytes).map_err(errors::problem)?;
+    let counted = admission.count_response(bytes)?;
     Ok(Response::from_parts(parts, Body::from(counted)))
 }
 

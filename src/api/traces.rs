@@ -19,11 +19,6 @@ pub(crate) fn from_headers(headers: &HeaderMap) -> Option<TraceContext> {
     only.to_str().ok()?.parse().ok()
 }
 
-/// Starts tracing a request if it is sampled.
-pub(crate) fn start(tracer: &Tracer, headers: &HeaderMap) -> Option<RequestTrace> {
-    tracer.start(from_headers(headers))
-}
-
 /// Returns a span that adds the trace ID to log lines, or a disabled span if the request is not
 /// traced.
 pub(crate) fn log_span(trace: Option<&RequestTrace>) -> tracing::Span {

@@ -46,6 +46,16 @@ impl IpNetwork {
     }
 }
 
+/// Maps a client address to its key for per-address limits. IPv6 addresses are grouped by /64
+/// prefix, because one client usually controls a whole /64.
+#[must_use]
+pub fn network_of(address: IpAddr) -> IpAddr {
+    match address.to_canonical() {
+        IpAddr::V6(address) => IpAddr::V6((address.to_bits() & (u128::MAX << 64)).into()),
+        address => address,
+    }
+}
+
 impl TryFrom<String> for IpNetwork {
     type Error = InvalidNetwork;
 

@@ -3,10 +3,9 @@
 
 use std::fmt::Write as _;
 
-use axum::body::Body;
-use axum::http::{HeaderMap, HeaderValue, Response, StatusCode, header};
+use axum::http::{HeaderMap, HeaderValue, StatusCode, header};
 
-use crate::api::problem::Problem;
+use crate::api::problem::HttpResult;
 use crate::api::responses;
 use crate::api::state::HealthApi;
 
@@ -16,7 +15,7 @@ const TEXT: &str = "text/plain; version=0.0.4; charset=utf-8";
 /// Media type of the OpenMetrics format, which scrapers select with the `Accept` header.
 const OPEN_METRICS: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
 
-pub(super) async fn get(api: &HealthApi, headers: &HeaderMap) -> Result<Response<Body>, Problem> {
+pub(super) async fn get(api: &HealthApi, headers: &HeaderMap) -> HttpResult {
     api.access.throttle_anonymous().await;
     let text = (api.render_metrics)();
     let (media_type, text) = if prefers_open_metrics(headers) {

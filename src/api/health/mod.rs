@@ -7,13 +7,12 @@ mod probes;
 #[cfg(test)]
 mod health_test;
 
-use axum::body::Body;
-use axum::http::{HeaderValue, Response, StatusCode};
+use axum::http::{HeaderValue, StatusCode};
 
 use crate::api::endpoints::Handler::Probe;
 use crate::api::endpoints::Verb::Get;
 use crate::api::endpoints::{Content, Endpoint, Parameter, json};
-use crate::api::problem::Problem;
+use crate::api::problem::HttpResult;
 use crate::api::responses;
 use crate::api::state::HealthApi;
 
@@ -80,7 +79,7 @@ pub(super) const ENDPOINTS: &[Endpoint] = &[
     .responses(200, "The OpenAPI document", Content::Other("application/json")),
 ];
 
-async fn document(api: &HealthApi) -> Result<Response<Body>, Problem> {
+async fn document(api: &HealthApi) -> HttpResult {
     let json = HeaderValue::from_static("application/json");
     Ok(responses::raw(StatusCode::OK, json, api.document.clone()))
 }

@@ -4,13 +4,12 @@
 //! With `leaving=404`, a draining node returns 404 instead of 503. HAProxy lets in-flight requests
 //! finish only on 404 (`http-check disable-on-404`), and aborts them on any other failure status.
 
-use axum::body::Body;
-use axum::http::{Response, StatusCode};
+use axum::http::StatusCode;
 use serde::Serialize;
 use utoipa::ToSchema;
 
 use crate::api::http_request::HttpRequest;
-use crate::api::problem::Problem;
+use crate::api::problem::HttpResult;
 use crate::api::state::HealthApi;
 use crate::api::{redact, responses};
 use crate::health::status::HealthView;
@@ -27,7 +26,7 @@ pub(crate) struct Health {
     reasons: Vec<String>,
 }
 
-pub(super) async fn live() -> Result<Response<Body>, Problem> {
+pub(super) async fn live() -> HttpResult {
     Ok(responses::json(&Health {
         state: "live",
         reasons: Vec::new(),
@@ -39,7 +38,7 @@ pub(super) async fn probe(
     api: &HealthApi,
     http: &HttpRequest<'_>,
     passes: fn(&HealthView) -> bool,
-) -> Result<Response<Body>, Problem> {
+) -> HttpResult {
     let health = api.status.health();
     let mut param = http.target.split(['?', '&']);
     let status = if passes(&health) {

@@ -16,11 +16,11 @@ use s3s::{S3Error, S3ErrorCode, S3Result};
 
 use crate::admission::Admission;
 use crate::api::access::{self, Caller};
-use crate::api::problem::Code;
+use crate::api::problem::{Code, Problem};
 use crate::api::s3::body::decode_chunks;
 use crate::api::s3::call::{Authorized, Call, OpenBucket, key, no_such_bucket, no_such_key, version_id};
 use crate::api::s3::checksums::{BodyHasher, ExpectedDigests, check_length};
-use crate::api::s3::errors::{error, from_name_error, from_problem, from_region_error};
+use crate::api::s3::errors::{error, malformed_xml};
 use crate::api::s3::headers::header_text;
 use crate::api::s3::permissions::{AccessAttempt, RequestedOperation, permission, set_upload_values};
 use crate::api::s3::{documents, guard, tags, xml};
@@ -60,7 +60,7 @@ impl Call {
             let is_within = |policy| requester.is_allowed_by_session_policy(access_request, policy);
             authorizer.is_allowed(requester, access_request) && self.session_policy().is_none_or(is_within)
         });
-        allowed.map_err(from_region_error)
+        Ok(allowed?)
     }
 
     fn denied(&self, caller: &Caller, action: &str) -> S3Error {
@@ -72,7 +72,7 @@ impl Call {
             && let Err(rejection) = access::admit_anonymous(&self.api.security, &self.head.headers)
             && rejection.code() == Code::Forbidden
         {
-            return from_problem(&rejection);
+            return S3Error::from(rejection);
         }
         let detail = match self.session_policy() {
             Some(_) => format!(
@@ -256,7 +256,7 @@ impl Call {
         };
         match self.read_for_policy(query, admission).await? {
             QueryResult::Object(found) => Ok(found.filter(|found| !found.version.is_delete_marker)),
-            _ => Err(from_region_error(RegionError::unexpected())),
+            _ => Err(RegionError::unexpected().into()),
         }
     }
 
@@ -304,8 +304,7 @@ impl Call {
             timeout: self.api.settings.write_timeout,
             ..Request::new(query.bucket().clone(), Action::Read(Query::Objects(query)))
         };
-        let result = Box::pin(self.api.objects.execute(request, admission)).await;
-        result.map_err(from_region_error)
+        Ok(Box::pin(self.api.objects.execute(request, admission)).await?)
     }
 
     /// Identifies the caller and its permissions. Sets `principal` even if the request is rejected.
@@ -322,52 +321,31 @@ impl Call {
         usage: Option<&Arc<KeyUsage>>,
     ) -> Result<(), S3Error> {
         let owner = access::connection_owner(principal, usage);
-        server::claim_connection(&self.head.extensions, owner).map_err(|full| from_problem(&full))
+        Ok(server::claim_connection(&self.head.extensions, owner)?)
     }
 
-    fn identify(&self, principal: &mut Principal) -> Result<Caller, S3Error> {
+    fn identify(&self, principal: &mut Principal) -> Result<Caller, Problem> {
         let signer = self.signer.lock().holder.take();
         let Some((id, holder)) = signer else {
             return self.admit_anonymous();
         };
         *principal = Principal::Key(id);
-        let counted = self
-            .api
-            .security
-            .rate_limiter
-            .count_request(holder.limit, &holder.usage);
-        counted.map_err(|rejection| from_problem(&access::too_many_requests(rejection)))?;
-        Ok(Caller {
-            principal: *principal,
-            grant: holder.grant,
-            usage: Some(holder.usage),
-        })
+        access::admit_key(&self.api.security, id, holder)
     }
 
     /// Admits an unsigned request. If anonymous clients have no role, or the request is cross-site
     /// or proxied, the caller gets only the access that buckets grant publicly.
-    fn admit_anonymous(&self) -> Result<Caller, S3Error> {
+    fn admit_anonymous(&self) -> Result<Caller, Problem> {
         match access::admit_anonymous(&self.api.security, &self.head.headers) {
-            Ok(caller) => return Ok(caller),
-            Err(rejection) if rejection.code() == Code::TooManyRequests => {
-                return Err(from_problem(&rejection));
+            Err(rejection) if rejection.code() != Code::TooManyRequests => {
+                let public_only = Grant {
+                    namespaces: Some(BTreeSet::new()),
+                    ..Grant::for_role(Role::Reader)
+                };
+                access::admit_anonymous_with(&self.api.security, public_only)
             }
-            Err(_) => {}
+            result => result,
         }
-        let security = &self.api.security;
-        let access_state = &security.access;
-        let counted = security
-            .rate_limiter
-            .count_request(access_state.rules.anonymous_limit, &access_state.anonymous_usage);
-        counted.map_err(|rejection| from_problem(&access::too_many_requests(rejection)))?;
-        Ok(Caller {
-            principal: Principal::Anonymous,
-            grant: Grant {
-                namespaces: Some(BTreeSet::new()),
-                ..Grant::for_role(Role::Reader)
-            },
-            usage: Some(Arc::clone(&access_state.anonymous_usage)),
-        })
     }
 
     /// Authorizes and admits a request.
@@ -380,10 +358,7 @@ impl Call {
         let operation = requested.operation.as_str();
         let bucket = match &requested.bucket {
             Some(name) => {
-                let tenant_bucket = caller
-                    .grant
-                    .namespace(name)
-                    .map_err(|err| from_name_error(&err))?;
+                let tenant_bucket = caller.grant.namespace(name)?;
                 // A new bucket always belongs to the caller's tenant.
                 Some(match operation {
                     "CreateBucket" => tenant_bucket,
@@ -394,11 +369,7 @@ impl Call {
         };
         let admission = match self.body.form_admission() {
             Some(admission) => admission,
-            None => self
-                .api
-                .admitter
-                .admit(0, caller.usage.as_ref())
-                .map_err(from_region_error)?,
+            None => self.api.admitter.admit(0, caller.usage.as_ref())?,
         };
         let context = match &bucket {
             Some(_) if DEFERRED_AUTHORIZATION.contains(&operation) => RequestContext::default(),
@@ -497,7 +468,7 @@ impl S3Access for Access {
             audit_result = audited.begin(&call.api.security, &parameters).await;
         }
         call.trail.lock().audited = audited;
-        audit_result.map_err(|problem| from_problem(&problem))?;
+        audit_result?;
         // Check features before reporting a denial. A policy that requires encryption would
         // otherwise hide the fact that encryption is unsupported.
         guard::check_features(&call.head.headers)?;
@@ -519,7 +490,7 @@ impl S3Access for Access {
             Some(document) => {
                 let _ = call.document.set(document);
                 // The client never sees this error. The request is dispatched again.
-                Err(error(S3ErrorCode::MalformedXML, "the document was rewritten"))
+                Err(malformed_xml("the document was rewritten"))
             }
         }
     }
@@ -539,8 +510,7 @@ async fn check_document(
     // The limit is inclusive.
     let tags = body.iter().filter(|byte| **byte == b'<').count();
     if tags > limits::S3_DOCUMENT_TAGS_MAX {
-        let detail = "the XML document has too many elements";
-        return Err(error(S3ErrorCode::MalformedXML, detail));
+        return Err(malformed_xml("the XML document has too many elements"));
     }
     let document = std::str::from_utf8(&body).ok();
     let readable = document.and_then(xml::normalize_xml).unwrap_or_default();
@@ -559,7 +529,7 @@ async fn check_document(
     let parsed_bytes =
         readable.len() + decoded.as_ref().map_or(0, Bytes::len) + elements * limits::S3_ELEMENT_BYTES;
     if parsed_bytes > 0 {
-        admission.count_body(parsed_bytes).map_err(from_region_error)?;
+        admission.count_body(parsed_bytes)?;
     }
     if operation == "CreateBucket" {
         let text = if readable.is_empty() {

@@ -9,7 +9,7 @@ use s3s::{S3Error, S3ErrorCode, S3Response, S3Result};
 
 use crate::api::s3::call::{Call, OpenBucket};
 use crate::api::s3::documents::Document;
-use crate::api::s3::errors::error;
+use crate::api::s3::errors::{error, invalid_argument, invalid_request, malformed_xml};
 use crate::api::s3::headers::header_text;
 use crate::api::s3::tags::{resolve_version, update_version};
 use crate::model::access::{AccessKeyId, Principal, Resource, Role};
@@ -62,7 +62,7 @@ fn grantee(settings: &Bucket, kind: &str, name: &str) -> Result<Grantee, S3Error
             "unknown grantee {kind}={name}: specify an access key ID, or the group AllUsers or \
              AuthenticatedUsers"
         );
-        error(S3ErrorCode::InvalidArgument, detail)
+        invalid_argument(detail)
     })
 }
 
@@ -90,8 +90,7 @@ fn canned(owner: Option<AccessKeyId>, name: &str) -> Result<Acl, S3Error> {
         "bucket-owner-read" => vec![(AclRight::Read, Grantee::BucketOwner)],
         "bucket-owner-full-control" => vec![(AclRight::FullControl, Grantee::BucketOwner)],
         _ => {
-            let detail = format!("unknown canned ACL {name:?}");
-            return Err(error(S3ErrorCode::InvalidArgument, detail));
+            return Err(invalid_argument(format!("unknown canned ACL {name:?}")));
         }
     };
     let grants = others.into_iter().chain([(AclRight::FullControl, owner_grantee)]);
@@ -121,8 +120,7 @@ fn from_headers(
         ("", true) => Ok(None),
         ("", false) => build_acl(owner, grants).map(Some),
         (name, true) => canned(owner, name).map(Some),
-        (_, false) => Err(error(
-            S3ErrorCode::InvalidRequest,
+        (_, false) => Err(invalid_request(
             "specifying both a canned ACL and grants in headers is not allowed",
         )),
     }
@@ -400,8 +398,7 @@ fn parse_ownership(requested: &ObjectOwnership) -> Result<String, S3Error> {
     ];
     match known.contains(&requested.as_str()) {
         true => Ok(requested.as_str().to_owned()),
-        false => Err(error(
-            S3ErrorCode::InvalidArgument,
+        false => Err(invalid_argument(
             "object ownership must be BucketOwnerEnforced, BucketOwnerPreferred or ObjectWriter",
         )),
     }
@@ -423,8 +420,7 @@ pub(super) async fn set_ownership<T: Default>(
 ) -> S3Result<S3Response<T>> {
     let bucket = call.bucket().await?;
     let [rule] = &controls.rules[..] else {
-        let detail = "ownership controls must have exactly one rule";
-        return Err(error(S3ErrorCode::MalformedXML, detail));
+        return Err(malformed_xml("ownership controls must have exactly one rule"));
     };
     let ownership = parse_ownership(&rule.object_ownership)?;
     if ownership == bucket::BUCKET_OWNER_ENFORCED && bucket_acl(&bucket) != Acl::default() {

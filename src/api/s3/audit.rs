@@ -1,8 +1,6 @@
 //! Records S3 requests in the audit log. Logging is based on the final response, so it covers
 //! requests that are rejected at any stage, including signature verification in s3s.
 
-use std::net::IpAddr;
-
 use axum::http::{StatusCode, header};
 
 use crate::api::audit::AuditedRequest;
@@ -10,7 +8,7 @@ use crate::api::endpoints::Verb;
 use crate::api::s3::call::Call;
 use crate::api::s3::headers::header_text;
 use crate::api::s3::permissions::{RequestedOperation, permission};
-use crate::api::s3::{bucket_in_host, guard, sts};
+use crate::api::s3::{guard, sts};
 use crate::auth::audit::Call as AuditedCall;
 use crate::model::access::{Principal, Role};
 
@@ -53,11 +51,16 @@ impl Call {
                 ..self.audited_call(format!("s3.{operation}"))
             }
         };
-        let from = (&self.head.headers, self.address());
-        match is_denied || operation == "PutObjectAcl" {
-            true => AuditedRequest::security_event(&self.api.security, from, principal, needed, describe),
-            false => AuditedRequest::new(&self.api.security, from, principal, needed, describe),
-        }
+        let is_security_event = is_denied || operation == "PutObjectAcl";
+        let security = &self.api.security;
+        AuditedRequest::new(
+            security,
+            &self.head,
+            principal,
+            needed,
+            is_security_event,
+            describe,
+        )
     }
 
     /// Logs access to an object that is not in the request path, such as the source of a copy. Does
@@ -108,10 +111,8 @@ impl Call {
     /// determined.
     fn unauthenticated(&self, claimed_key: Option<String>) -> Option<Box<AuditedRequest>> {
         let describe = || {
-            let host = header_text(&self.head.headers, header::HOST);
-            let bucket = host.zip(self.api.settings.s3_domain.as_deref());
-            let bucket = bucket.and_then(|(host, domain)| bucket_in_host(host, domain));
-            let path = format!("{}{}", bucket.unwrap_or_default(), self.head.uri.path());
+            let bucket = self.bucket_in_host().unwrap_or_default();
+            let path = format!("{bucket}{}", self.head.uri.path());
             let action = if sts::is_sts_request(self) {
                 "sts.AssumeRole"
             } else {
@@ -123,11 +124,11 @@ impl Call {
                 ..self.audited_call(action.to_owned())
             }
         };
-        let (from, needed) = ((&self.head.headers, self.address()), (Role::Reader, false));
+        let (security, needed) = (&self.api.security, (Role::Reader, false));
         let mut audited =
-            AuditedRequest::security_event(&self.api.security, from, Principal::Anonymous, needed, describe)?;
+            AuditedRequest::new(security, &self.head, Principal::Anonymous, needed, true, describe)?;
         if let Some(id) = claimed_key {
-            audited.set_claimed_key(&self.api.security, &id);
+            audited.set_claimed_key(security, &id);
         }
         Some(audited)
     }
@@ -142,10 +143,6 @@ impl Call {
         let in_query = names.find_map(|name| guard::parameter(&self.head, name));
         let id = in_header.or(in_query.as_deref())?.split(['/', ':']).next()?;
         Some(id.to_owned())
-    }
-
-    fn address(&self) -> Option<IpAddr> {
-        self.head.extensions.get::<IpAddr>().copied()
     }
 }
 

@@ -112,9 +112,7 @@ impl SharedBody {
         if let Some((admission, counted)) = &mut self.0.lock().buffer_charge
             && bytes > *counted
         {
-            admission
-                .count_body(bytes - *counted)
-                .map_err(errors::from_region_error)?;
+            admission.count_body(bytes - *counted)?;
             *counted = bytes;
         }
         Ok(())
@@ -155,7 +153,7 @@ impl SharedBody {
                     Err(_) => Source::Client(body),
                 };
                 self.0.lock().source = Some(source);
-                read.map_err(|problem| errors::from_body_error(&problem))?
+                read.map_err(errors::from_body_error)?
             }
             Some(Source::Buffered(bytes)) => {
                 self.0.lock().source = Some(Source::Buffered(bytes.clone()));
@@ -185,7 +183,7 @@ impl SharedBody {
             Some(admission) => admission,
             empty => empty.insert(forms::admit_file(call)?),
         };
-        admission.count_body(bytes).map_err(errors::from_region_error)
+        Ok(admission.count_body(bytes)?)
     }
 
     /// Returns the next piece, or `None` at the end of the body.
@@ -196,10 +194,7 @@ impl SharedBody {
         let (source, piece) = match self.take() {
             Some(Source::Client(mut body)) => {
                 let piece = body.next_frame("the body").await;
-                (
-                    Source::Client(body),
-                    piece.map_err(|problem| errors::from_body_error(&problem)),
-                )
+                (Source::Client(body), piece.map_err(errors::from_body_error))
             }
             Some(Source::Buffered(mut bytes)) => {
                 let piece = bytes.split_to(bytes.len().min(PIECE_BYTES));

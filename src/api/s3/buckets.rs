@@ -18,7 +18,7 @@ use s3s::{S3Error, S3ErrorCode, S3Response, S3Result};
 use crate::api::s3::acl;
 use crate::api::s3::acl::owner;
 use crate::api::s3::call::{Authorized, Call, OpenBucket, time};
-use crate::api::s3::errors::{error, from_name_error, from_region_error, not_implemented};
+use crate::api::s3::errors::{error, not_implemented};
 use crate::auth::ANONYMOUS_ID;
 use crate::model::access::Principal;
 use crate::model::bucket::{ACL, Bucket, BucketChange, TAGS, Versioning};
@@ -82,8 +82,7 @@ impl Call {
             versioning: None,
             documents,
         };
-        let changed = self.change_bucket(&bucket.name, None, change).await;
-        changed.map_err(from_region_error)
+        Ok(self.change_bucket(&bucket.name, None, change).await?)
     }
 }
 
@@ -130,7 +129,7 @@ pub(super) async fn create(
     input: CreateBucketInput,
 ) -> S3Result<S3Response<CreateBucketOutput>> {
     let (api, caller) = (&call.api, &call.authorized().caller);
-    let name = Namespace::bucket(caller.grant.tenant, &input.bucket).map_err(|err| from_name_error(&err))?;
+    let name = Namespace::bucket(caller.grant.tenant, &input.bucket)?;
     if call.resolve_bucket(name.clone(), &input.bucket) != name {
         return Err(name_taken());
     }
@@ -162,7 +161,7 @@ pub(super) async fn create(
         Err(conflict @ RegionError::Conflict(_)) => {
             // The conflicting bucket may not have reached this region yet.
             let existing = call.open(name, RequestContext::default()).await;
-            let existing = existing.map_err(|_| from_region_error(conflict))?.settings;
+            let existing = existing.map_err(|_| conflict)?.settings;
             if existing.owner != bucket.owner {
                 return Err(name_taken());
             }
@@ -178,7 +177,7 @@ pub(super) async fn create(
                 return Err(error(S3ErrorCode::BucketAlreadyOwnedByYou, detail));
             }
         }
-        Err(failed) => return Err(from_region_error(failed)),
+        Err(failed) => return Err(S3Error::from(failed)),
     }
     Ok(S3Response::new(CreateBucketOutput {
         location: Some(format!("/{}", input.bucket)),
@@ -190,7 +189,7 @@ pub(super) async fn delete(call: &Call) -> S3Result<S3Response<DeleteBucketOutpu
     match call.change_bucket(&bucket.name, None, BucketChange::Delete).await {
         Ok(()) => Ok(S3Response::new(DeleteBucketOutput {})),
         Err(RegionError::Conflict(detail)) => Err(error(S3ErrorCode::BucketNotEmpty, detail)),
-        Err(err) => Err(from_region_error(err)),
+        Err(err) => Err(S3Error::from(err)),
     }
 }
 
@@ -254,7 +253,7 @@ pub(super) async fn list(call: &Call, input: ListBucketsInput) -> S3Result<S3Res
             .filter_map(|bucket| to_entry(requester, bucket))
             .collect()
     });
-    let mut buckets: Vec<ListedBucket> = buckets.map_err(from_region_error)?;
+    let mut buckets: Vec<ListedBucket> = buckets?;
     // A page that is exactly full is not truncated.
     let is_truncated = buckets.len() > max_buckets;
     buckets.truncate(max_buckets);
@@ -306,7 +305,6 @@ pub(super) async fn set_versioning(
         versioning: Some(versioning),
         documents: BTreeMap::new(),
     };
-    let changed = call.change_bucket(&bucket.name, None, change).await;
-    changed.map_err(from_region_error)?;
+    call.change_bucket(&bucket.name, None, change).await?;
     Ok(S3Response::new(PutBucketVersioningOutput {}))
 }

@@ -18,12 +18,12 @@ use crate::api::body::RequestBody;
 use crate::api::s3::audit::Trail;
 use crate::api::s3::auth::Signer;
 use crate::api::s3::body::SharedBody;
-use crate::api::s3::errors::{error, from_name_error, from_region_error};
+use crate::api::s3::errors::{error, invalid_argument};
 use crate::api::s3::forms::FormFields;
-use crate::api::s3::guard;
 use crate::api::s3::headers::{header_text, join_repeated};
 use crate::api::s3::permissions::AccessAttempt;
 use crate::api::s3::state::S3Api;
+use crate::api::s3::{bucket_in_host, guard};
 use crate::api::server::Encrypted;
 use crate::auth::temporary::TemporaryKey;
 use crate::catalog::authorizer::PolicyBudget;
@@ -172,6 +172,12 @@ impl Call {
         format!("{scheme}://{host}{}", self.head.uri.path())
     }
 
+    /// Returns the bucket name of a virtual-hosted-style request.
+    pub(super) fn bucket_in_host(&self) -> Option<&str> {
+        let domain = self.api.settings.s3_domain.as_deref()?;
+        bucket_in_host(header_text(&self.head.headers, "host")?, domain)
+    }
+
     /// Returns the destination for the bytes of a new object version.
     pub(super) fn destination<'a>(&self, bucket: &'a OpenBucket, key: &'a Key) -> Destination<'a> {
         let keeps_versions = bucket.settings.versioning == Versioning::Enabled;
@@ -258,10 +264,7 @@ impl Call {
             let caught_up = timeout(self.api.settings.write_timeout, catching_up).await;
             let timed_out =
                 |_| RegionError::unavailable("timed out fetching the bucket's configuration: try again");
-            caught_up
-                .map_err(timed_out)
-                .flatten()
-                .map_err(from_region_error)?;
+            caught_up.map_err(timed_out).flatten()?;
             settings = lookup();
         }
         match settings {
@@ -309,8 +312,7 @@ impl Call {
         query: ObjectQuery,
     ) -> Result<QueryResult, S3Error> {
         let request = bucket.request(Action::Read(Query::Objects(query)));
-        let result = self.execute(&bucket.context, request).await;
-        result.map_err(from_region_error)
+        Ok(self.execute(&bucket.context, request).await?)
     }
 
     /// Returns version `id` of an object, or the current version. The result may be a delete
@@ -330,7 +332,7 @@ impl Call {
             id,
         };
         let QueryResult::Object(found) = self.query(bucket, query).await? else {
-            return Err(from_region_error(RegionError::unexpected()));
+            return Err(RegionError::unexpected().into());
         };
         if let Some(found) = &found {
             self.authorize_version(&bucket.context, (&bucket.name, key), found)?;
@@ -409,11 +411,11 @@ impl Call {
                 Err(RegionError::BucketChanged) if Instant::now() < deadline => {
                     sleep(SETTINGS_RETRY_DELAY).await;
                 }
-                result => break (result.map_err(from_region_error)?, settings.versioning),
+                result => break (result?, settings.versioning),
             }
         };
         let QueryResult::Written(written) = result else {
-            return Err(from_region_error(RegionError::unexpected()));
+            return Err(RegionError::unexpected().into());
         };
         let applied = written.outcome.map_err(|rejected| {
             let condition = writes.get(rejected.position).map(|(condition, _)| condition);
@@ -423,12 +425,12 @@ impl Call {
                     Some(Precondition::Exists | Precondition::Matches(_) | Precondition::CurrentIs(_)),
                 ) => no_such_key(),
                 (WriteRejection::PreconditionFailed { .. }, Some(Precondition::CurrentIs(_))) => {
-                    from_region_error(RegionError::unavailable(
+                    S3Error::from(RegionError::unavailable(
                         "the object changed while it was being copied: try again",
                     ))
                 }
                 (WriteRejection::PreconditionFailed { .. }, _) => precondition_failed(),
-                (rejection, _) => from_region_error(RegionError::Conflict(rejection.to_string())),
+                (rejection, _) => S3Error::from(RegionError::Conflict(rejection.to_string())),
             }
         })?;
         Ok((applied, versioning))
@@ -454,7 +456,7 @@ pub(super) fn precondition_failed() -> S3Error {
 /// 400 if the ID is invalid.
 pub(super) fn version_id(text: Option<&str>) -> Result<Option<SubKey>, S3Error> {
     let Some(text) = text else { return Ok(None) };
-    let invalid = || error(S3ErrorCode::InvalidArgument, "invalid version id specified");
+    let invalid = || invalid_argument("invalid version id specified");
     parse_version_id(text).map(Some).ok_or_else(invalid)
 }
 
@@ -476,5 +478,5 @@ pub(super) fn time(at: WallTime) -> Timestamp {
 /// # Errors
 /// 400 if the key is invalid.
 pub(super) fn key(text: &str) -> Result<Key, S3Error> {
-    Key::new(text).map_err(|invalid| from_name_error(&invalid))
+    Ok(Key::new(text)?)
 }

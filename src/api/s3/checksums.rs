@@ -14,7 +14,7 @@ use s3s::crypto::{Checksum as _, Crc32, Crc32c, Crc64Nvme, Md5, Sha1, Sha256};
 use s3s::dto::{Checksum, ChecksumAlgorithm, CompletedPart};
 use s3s::{S3Error, S3ErrorCode};
 
-use crate::api::s3::errors::{custom_error, error, payload_hash_mismatch};
+use crate::api::s3::errors::{custom_error, error, invalid_request, payload_hash_mismatch};
 use crate::api::s3::headers::header_text;
 
 /// Key under which an object's checksum metadata stores the checksum type.
@@ -75,7 +75,7 @@ impl Algorithm {
     /// # Errors
     /// 400 if the algorithm is unknown.
     pub(super) fn from_request(name: Option<&ChecksumAlgorithm>) -> Result<Option<Self>, S3Error> {
-        let unknown = || error(S3ErrorCode::InvalidRequest, "unknown checksum algorithm");
+        let unknown = || invalid_request("unknown checksum algorithm");
         let chosen = name.map(|name| Self::parse(name.as_str()).ok_or_else(unknown));
         chosen.transpose()
     }
@@ -176,7 +176,7 @@ impl ExpectedDigests {
         }
         if supplied.len() > 1 {
             let detail = "expecting a single x-amz-checksum- header: multiple checksum types are not allowed";
-            return Err(error(S3ErrorCode::InvalidRequest, detail));
+            return Err(invalid_request(detail));
         }
         Ok(Self {
             checksum: supplied.pop(),
@@ -242,7 +242,7 @@ impl ExpectedDigests {
                         "the request declares the trailer {HEADER}{name}, but the body does \
                              not contain it"
                     );
-                    error(S3ErrorCode::InvalidRequest, detail)
+                    invalid_request(detail)
                 };
                 validate(*algorithm, value.ok_or_else(missing)?)?
             }
@@ -263,7 +263,7 @@ fn supported(name: &str) -> Result<Algorithm, S3Error> {
         let detail = format!(
             "the checksum algorithm {name} is not supported: use CRC32, CRC32C, CRC64NVME, SHA1 or SHA256"
         );
-        error(S3ErrorCode::InvalidRequest, detail)
+        invalid_request(detail)
     })
 }
 
@@ -360,10 +360,8 @@ pub(super) fn to_stored(algorithm: Algorithm, sum: String, checksum_type: &str) 
 
 /// Returns an object's stored algorithm, checksum and checksum type.
 pub(super) fn stored(checksums: &[(String, String)]) -> Option<(Algorithm, &str, &str)> {
-    let mut found = checksums
-        .iter()
-        .filter_map(|(name, sum)| Some((Algorithm::parse(name)?, sum)));
-    let (algorithm, sum) = found.next()?;
+    let mut pairs = checksums.iter();
+    let (algorithm, sum) = pairs.find_map(|(name, sum)| Some((Algorithm::parse(name)?, sum)))?;
     let checksum_type = checksums.iter().find(|(name, _)| name == TYPE);
     Some((
         algorithm,

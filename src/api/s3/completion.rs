@@ -17,7 +17,7 @@ use s3s::{S3Error, S3ErrorCode, S3Response, S3Result};
 use crate::api::s3::call::{Call, OpenBucket, key};
 use crate::api::s3::checksums::{self, Algorithm, COMPOSITE, to_stored};
 use crate::api::s3::conditions::Conditions;
-use crate::api::s3::errors::{error, from_region_error};
+use crate::api::s3::errors::{error, invalid_request, malformed_xml};
 use crate::api::s3::multipart::{
     UploadHead, all_parts, map_missing_upload, row, rows, upload_bucket, write_parts,
 };
@@ -61,7 +61,7 @@ fn select_parts(
                 "the upload was created using a {} checksum: the complete request must include the checksum for each part, and it was missing for part {number}",
                 algorithm.name()
             );
-            return Err(error(S3ErrorCode::InvalidRequest, detail));
+            return Err(invalid_request(detail));
         }
         let found = parts.binary_search_by_key(&number, |part| part.number).ok();
         let found = found.map(|index| &parts[index].part);
@@ -140,7 +140,7 @@ fn build_version(
         .is_some_and(|expected| u64::try_from(expected) != Ok(size))
     {
         let detail = format!("the parts total {size} bytes, which does not match x-amz-mp-object-size");
-        return Err(error(S3ErrorCode::InvalidRequest, detail));
+        return Err(invalid_request(detail));
     }
     let sum = checksums::stored(&upload.checksums).and_then(|(algorithm, _, kind)| {
         let sum = combined::checksum(algorithm, kind, selected)?;
@@ -161,7 +161,7 @@ fn build_version(
     let etags = selected.iter().map(|part| part.etag.as_str());
     Ok(ObjectVersion {
         size,
-        etag: combined::etag(etags).ok_or_else(|| from_region_error(RegionError::unexpected()))?,
+        etag: combined::etag(etags).ok_or_else(RegionError::unexpected)?,
         checksums: sum,
         part_sizes: selected.iter().map(|part| part.size).collect(),
         ..upload.clone()
@@ -176,8 +176,7 @@ pub(super) async fn complete(
     let (mut bucket, key) = (upload_bucket(call, &id).await?, key(&input.key)?);
     let requested = input.multipart_upload.take().and_then(|upload| upload.parts);
     let requested = requested.filter(|requested| !requested.is_empty());
-    let requested =
-        requested.ok_or_else(|| error(S3ErrorCode::MalformedXML, "you must specify at least one part"))?;
+    let requested = requested.ok_or_else(|| malformed_xml("you must specify at least one part"))?;
     // Only the last part can be small enough to have its data stored inline.
     let last = requested.last().and_then(|last| last.part_number);
     let last = last.and_then(|last| u32::try_from(last).ok()).unwrap_or(0);
@@ -198,8 +197,7 @@ pub(super) async fn complete(
     let selected = select_parts(&requested, &parts, &initiated.1)?;
     let mut version = build_version(&initiated.1, &selected, &input)?;
     let (destination, admission) = (call.destination(&bucket, &key), &call.authorized().admission);
-    let joined = call.api.objects.join(&destination, &selected, admission).await;
-    let stored = joined.map_err(from_region_error)?;
+    let stored = call.api.objects.join(&destination, &selected, admission).await?;
     version.bytes = stored.bytes.clone();
     let (etag, sums) = (version.etag.clone(), checksums::to_dto(&version.checksums));
     let object = (key.as_str(), version.size, &version.tags[..]);
@@ -353,7 +351,7 @@ impl UploadFinalizer<'_> {
 /// failure means that a concurrent request handed the upload over to the home region.
 fn map_concurrent_mark(err: S3Error) -> S3Error {
     match *err.code() == S3ErrorCode::PreconditionFailed {
-        true => from_region_error(RegionError::unavailable(
+        true => S3Error::from(RegionError::unavailable(
             "another request is completing this upload: try again",
         )),
         false => err,
@@ -415,18 +413,12 @@ async fn replay_completion(
     // region may be missing the data.
     let parts = [Arc::clone(&current.version)];
     let (objects, timeout) = (&call.api.objects, call.api.settings.write_timeout);
-    let joined = objects
-        .join(
-            &call.destination(bucket, key),
-            &parts,
-            &call.authorized().admission,
-        )
-        .await;
-    joined.map_err(from_region_error)?;
+    let (destination, admission) = (call.destination(bucket, key), &call.authorized().admission);
+    objects.join(&destination, &parts, admission).await?;
     // This write is a no-op, but waits for other regions as the original write did.
     write_parts(call, bucket, key, Vec::new(), vec![row(&input.upload_id, 0)?]).await?;
     let confirming = objects.confirm_replication(&bucket.name, key, &current.version, timeout);
-    Box::pin(confirming).await.map_err(from_region_error)?;
+    Box::pin(confirming).await?;
     let sums = checksums::to_dto(&current.version.checksums);
     // Omit the null version ID, like `write_version`.
     let id = Some(current.id.to_string()).filter(|id| id != NULL_VERSION);

@@ -14,12 +14,12 @@ use s3s::dto::{
     CopyObjectInput, CopyObjectOutput, CopyObjectResult, CopySource, ETag, MetadataDirective,
     TaggingDirective,
 };
-use s3s::{S3Error, S3ErrorCode, S3Request, S3Response, S3Result};
+use s3s::{S3Error, S3Request, S3Response, S3Result};
 
 use crate::api::s3::call::{Call, OpenBucket, key, precondition_failed, time, version_id};
 use crate::api::s3::checksums::{Algorithm, BodyHasher};
 use crate::api::s3::conditions::Conditions;
-use crate::api::s3::errors::{error, from_name_error, from_region_error, not_implemented};
+use crate::api::s3::errors::{invalid_argument, invalid_request, not_implemented};
 use crate::api::s3::headers::{REDIRECT, copy_source, header_text, stored_headers, stored_metadata};
 use crate::api::s3::objects::write_version;
 use crate::api::s3::permissions::AccessAttempt;
@@ -70,7 +70,7 @@ pub(super) async fn source(call: &Call) -> Result<Source, S3Error> {
         ));
     };
     let tenant_bucket = call.authorized().caller.grant.namespace(&bucket_name);
-    let bucket = call.resolve_bucket(tenant_bucket.map_err(|err| from_name_error(&err))?, &bucket_name);
+    let bucket = call.resolve_bucket(tenant_bucket?, &bucket_name);
     let attempt = AccessAttempt {
         version: id.as_deref(),
         ..AccessAttempt::new("GetObject", &bucket, Some(&name))
@@ -82,7 +82,7 @@ pub(super) async fn source(call: &Call) -> Result<Source, S3Error> {
     let found = call.version(&bucket, &key, id.clone()).await?;
     if id.is_some() && found.as_ref().is_some_and(|found| found.version.is_delete_marker) {
         let detail = "the copy source is a delete marker: specify another version";
-        return Err(error(S3ErrorCode::InvalidRequest, detail));
+        return Err(invalid_request(detail));
     }
     let view = versions::require_present(&bucket, found, id.is_some())?;
     let checked = Conditions::for_copy_source(call).check(&view);
@@ -98,6 +98,9 @@ pub(super) async fn source(call: &Call) -> Result<Source, S3Error> {
     })
 }
 
+const SOURCE_TOO_LARGE: &str =
+    "the specified copy source is larger than the maximum allowable size for a copy source: 5368709120";
+
 /// Copies a byte range of the source to a destination.
 pub(super) async fn store_range(
     call: &Call,
@@ -107,21 +110,13 @@ pub(super) async fn store_range(
     on_data: impl FnMut(&[u8]) + Send,
 ) -> Result<Stored, S3Error> {
     let (objects, size) = (&call.api.objects, range.end - range.start);
-    let bytes = objects.open(
-        &source.bucket.name,
-        &source.key,
-        &source.view.version,
-        range,
-        &call.authorized().admission,
-    );
-    let bytes = bytes.await.map_err(from_region_error)?;
-    let storing = objects.store(to, Some(size), bytes, on_data, &call.authorized().admission);
+    let (version, admission) = (&source.view.version, &call.authorized().admission);
+    let opening = objects.open(&source.bucket.name, &source.key, version, range, admission);
+    let bytes = opening.await?;
+    let storing = objects.store(to, Some(size), bytes, on_data, admission);
     storing.await.map_err(|err| match err {
-        StoreFailure::Body(err) | StoreFailure::Region(err) => from_region_error(err),
-        StoreFailure::TooLarge => error(
-            S3ErrorCode::InvalidRequest,
-            "the specified copy source is larger than the maximum allowable size for a copy source: 5368709120",
-        ),
+        StoreFailure::Body(err) | StoreFailure::Region(err) => S3Error::from(err),
+        StoreFailure::TooLarge => invalid_request(SOURCE_TOO_LARGE),
     })
 }
 
@@ -149,10 +144,7 @@ impl CopyOverrides {
         let is_replaced = |directive: Option<&str>, replace: &str| match directive {
             None | Some("COPY") => Ok(false),
             Some(requested) if requested == replace => Ok(true),
-            Some(_) => Err(error(
-                S3ErrorCode::InvalidArgument,
-                "unknown directive: use COPY or REPLACE",
-            )),
+            Some(_) => Err(invalid_argument("unknown directive: use COPY or REPLACE")),
         };
         let directive = input.metadata_directive.as_ref().map(MetadataDirective::as_str);
         let description = match is_replaced(directive, MetadataDirective::REPLACE)? {
@@ -255,16 +247,11 @@ async fn store(
     let to = call.destination(bucket, key);
     if requested.is_none() && source.is_at(bucket, key) {
         let parts = [Arc::clone(&source.view.version)];
-        let joined = call
-            .api
-            .objects
-            .join(&to, &parts, &call.authorized().admission)
-            .await;
-        return joined.map_err(from_region_error);
+        let admission = &call.authorized().admission;
+        return Ok(call.api.objects.join(&to, &parts, admission).await?);
     }
     if copy.size > limits::OBJECT_UPLOAD_BYTES_MAX {
-        let detail = "the specified copy source is larger than the maximum allowable size for a copy source: 5368709120";
-        return Err(error(S3ErrorCode::InvalidRequest, detail));
+        return Err(invalid_request(SOURCE_TOO_LARGE));
     }
     let mut sums = BodyHasher::new(requested);
     let update_sums = |bytes: &[u8]| {
@@ -294,7 +281,7 @@ pub(super) async fn copy(
     let bucket = open_destination(call, &source, &changes, &key).await?;
     if source.is_at(&bucket, &key) && changes.is_empty() && !source.has_version_id {
         let detail = "this copy request is illegal because it is trying to copy an object to itself without changing the object's metadata, tags, storage class or checksum";
-        return Err(error(S3ErrorCode::InvalidRequest, detail));
+        return Err(invalid_request(detail));
     }
     let acl_header = acl::for_new_object(call, &bucket, &key, &request.headers)?;
     let conditions = Conditions::for_target(call, &call.head.headers);

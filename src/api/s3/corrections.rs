@@ -6,7 +6,7 @@ use percent_encoding::utf8_percent_encode;
 use quick_xml::escape::escape;
 
 use crate::api::s3::call::Call;
-use crate::api::s3::headers::NAME_ENCODE_SET;
+use crate::api::s3::headers::{NAME_ENCODE_SET, add_header};
 use crate::api::s3::sts;
 use crate::api::s3::xml::XmlBody;
 use crate::model::policy::Permission;
@@ -25,11 +25,8 @@ pub(super) async fn correct(call: &Call, response: &mut Response<Body>) -> Optio
         quote_redirect_etag(response.headers_mut());
     }
     let location = form_location(call).filter(|_| status.is_success());
-    if let Some(url) = location
-        .as_deref()
-        .and_then(|url| HeaderValue::from_str(url).ok())
-    {
-        response.headers_mut().insert(header::LOCATION, url);
+    if let Some(url) = &location {
+        add_header(response.headers_mut(), header::LOCATION, url);
     }
     let is_error = status.is_client_error() || status.is_server_error();
     let authorized = call

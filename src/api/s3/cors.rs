@@ -4,13 +4,13 @@ use std::sync::Arc;
 
 use axum::body::Body;
 use axum::http::{HeaderMap, HeaderValue, Method, Response, StatusCode, header};
+use s3s::S3Error;
 use s3s::dto::{CORSConfiguration, CORSRule};
-use s3s::{S3Error, S3ErrorCode};
 
 use crate::api::s3::call::Call;
-use crate::api::s3::errors::{custom_error, error};
-use crate::api::s3::headers::header_text;
-use crate::api::s3::{bucket_in_host, guard, xml};
+use crate::api::s3::errors::{custom_error, invalid_request};
+use crate::api::s3::headers::{add_header, header_text};
+use crate::api::s3::{guard, xml};
 use crate::model::access::AccessKeyId;
 use crate::model::bucket::Bucket;
 use crate::model::ids::Namespace;
@@ -60,27 +60,21 @@ fn find_rule<'a>(rules: &'a CORSConfiguration, request: &CorsRequest<'_>) -> Opt
     })
 }
 
-fn add(headers: &mut HeaderMap, name: header::HeaderName, value: &str) {
-    if let Ok(value) = HeaderValue::from_str(value) {
-        headers.insert(name, value);
-    }
-}
-
 /// Adds the CORS response headers for a matching rule.
 fn add_cors_headers(rule: &CORSRule, request: &CorsRequest<'_>, headers: &mut HeaderMap) {
     let allows_any_origin = rule.allowed_origins.iter().any(|origin| origin == "*");
     let origin = if allows_any_origin { "*" } else { request.origin };
-    add(headers, header::ACCESS_CONTROL_ALLOW_ORIGIN, origin);
+    add_header(headers, header::ACCESS_CONTROL_ALLOW_ORIGIN, origin);
     if !allows_any_origin {
-        add(headers, header::ACCESS_CONTROL_ALLOW_CREDENTIALS, "true");
+        add_header(headers, header::ACCESS_CONTROL_ALLOW_CREDENTIALS, "true");
     }
-    add(
+    add_header(
         headers,
         header::ACCESS_CONTROL_ALLOW_METHODS,
         &rule.allowed_methods.join(", "),
     );
     if let Some(exposed) = &rule.expose_headers {
-        add(
+        add_header(
             headers,
             header::ACCESS_CONTROL_EXPOSE_HEADERS,
             &exposed.join(", "),
@@ -106,8 +100,7 @@ impl Call {
         {
             return read(name);
         }
-        let domain = self.api.settings.s3_domain.as_deref();
-        let in_host = domain.and_then(|domain| bucket_in_host(self.header_value(header::HOST)?, domain));
+        let in_host = self.bucket_in_host();
         let name = in_host.or_else(|| self.head.uri.path().split('/').nth(1))?;
         let key = guard::parameter(&self.head, "X-Amz-Credential");
         let key = key.and_then(|credential| AccessKeyId::parse(credential.split('/').next()?));
@@ -138,7 +131,7 @@ pub(super) async fn preflight(call: &Call) -> Result<Response<Body>, S3Error> {
     let method = call.header_value(header::ACCESS_CONTROL_REQUEST_METHOD);
     let (Some(origin), Some(method)) = (origin, method) else {
         let detail = "insufficient information: Origin and Access-Control-Request-Method are needed";
-        return Err(error(S3ErrorCode::InvalidRequest, detail));
+        return Err(invalid_request(detail));
     };
     let requested_headers = call
         .header_value(header::ACCESS_CONTROL_REQUEST_HEADERS)
@@ -157,7 +150,7 @@ pub(super) async fn preflight(call: &Call) -> Result<Response<Body>, S3Error> {
             "Access-Control-Request-Headers lists more than {} headers",
             limits::HEADERS_MAX
         );
-        return Err(error(S3ErrorCode::InvalidRequest, detail));
+        return Err(invalid_request(detail));
     }
     let rules = call.cors_rules().await;
     let rule = rules.as_ref().and_then(|rules| find_rule(rules, &request));
@@ -168,7 +161,7 @@ pub(super) async fn preflight(call: &Call) -> Result<Response<Body>, S3Error> {
     let mut response = Response::new(Body::empty());
     let headers = response.headers_mut();
     add_cors_headers(rule, &request, headers);
-    add(headers, header::ACCESS_CONTROL_ALLOW_HEADERS, requested_headers);
+    add_header(headers, header::ACCESS_CONTROL_ALLOW_HEADERS, requested_headers);
     if let Some(seconds) = rule.max_age_seconds {
         headers.insert(header::ACCESS_CONTROL_MAX_AGE, seconds.into());
     }

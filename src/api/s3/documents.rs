@@ -13,7 +13,7 @@ use s3s::xml::Deserializer;
 use s3s::{S3Error, S3ErrorCode, S3Response, S3Result};
 
 use crate::api::s3::call::{Call, OpenBucket};
-use crate::api::s3::errors::{custom_error, error};
+use crate::api::s3::errors::{custom_error, error, invalid_argument, invalid_request, malformed_xml};
 use crate::api::s3::xml::{from_xml, to_xml};
 use crate::api::s3::{lifecycle, tags};
 use crate::model::{bucket, limits};
@@ -104,7 +104,7 @@ pub(super) async fn set_cors<T: Default>(
         .flat_map(|rule| &rule.allowed_methods);
     if let Some(method) = methods.find(|method| !supported.contains(&method.as_str())) {
         let detail = format!("found unsupported HTTP method in CORS config: {method}");
-        return Err(error(S3ErrorCode::InvalidRequest, detail));
+        return Err(invalid_request(detail));
     }
     let text = to_xml(&configuration)?;
     // The limit is inclusive.
@@ -130,17 +130,12 @@ pub(super) async fn set_lifecycle(
     call: &Call,
     input: PutBucketLifecycleConfigurationInput,
 ) -> S3Result<S3Response<PutBucketLifecycleConfigurationOutput>> {
-    let missing = || {
-        error(
-            S3ErrorCode::MalformedXML,
-            "the request has no lifecycle configuration",
-        )
-    };
+    let missing = || malformed_xml("the request has no lifecycle configuration");
     let mut configuration = input.lifecycle_configuration.ok_or_else(missing)?;
     // The limit is inclusive.
     if configuration.rules.len() > limits::S3_LIFECYCLE_RULES_MAX {
         let detail = "the number of lifecycle rules must not exceed the allowed limit of 1000 rules";
-        return Err(error(S3ErrorCode::InvalidRequest, detail));
+        return Err(invalid_request(detail));
     }
     let mut ids = Vec::new();
     for (index, rule) in configuration.rules.iter_mut().enumerate() {
@@ -148,7 +143,7 @@ pub(super) async fn set_lifecycle(
         let id = rule.id.get_or_insert_with(|| format!("rule-{index}")).clone();
         if ids.contains(&id) {
             let detail = format!("rule ID must be unique: found the same ID for more than one rule: {id}");
-            return Err(error(S3ErrorCode::InvalidArgument, detail));
+            return Err(invalid_argument(detail));
         }
         ids.push(id);
     }
@@ -160,7 +155,7 @@ pub(super) async fn set_lifecycle(
     let size = size.unwrap_or_else(|| TransitionDefaultMinimumObjectSize::from_static(supported[0]));
     if !supported.contains(&size.as_str()) {
         let detail = format!("x-amz-transition-default-minimum-object-size must be one of {supported:?}");
-        return Err(error(S3ErrorCode::InvalidArgument, detail));
+        return Err(invalid_argument(detail));
     }
     let documents = [
         (Document::Lifecycle.name(), to_xml(&configuration)?),
@@ -197,7 +192,7 @@ pub(super) fn read_initial_tags(call: &Call, configuration: &str) -> Result<(), 
     };
     let mut xml = Deserializer::new(&configuration.as_bytes()[start..]);
     let tag_set = xml.named_element("Tags", |xml| xml.list_content::<Tag>("Tag"));
-    let tag_set = tag_set.map_err(|_| error(S3ErrorCode::MalformedXML, "the Tags element is malformed"))?;
+    let tag_set = tag_set.map_err(|_| malformed_xml("the Tags element is malformed"))?;
     if !tags::validate(tag_set.clone(), tags::BUCKET_TAGS_MAX)?.is_empty() {
         // The document of a request is checked only once.
         let _ = call.bucket_tags.set(to_xml(&Tagging { tag_set })?);

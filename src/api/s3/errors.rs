@@ -14,6 +14,18 @@ pub(super) fn error(code: S3ErrorCode, detail: impl Into<String>) -> S3Error {
     S3Error::with_message(code, detail.into())
 }
 
+pub(super) fn invalid_argument(detail: impl Into<String>) -> S3Error {
+    error(S3ErrorCode::InvalidArgument, detail)
+}
+
+pub(super) fn invalid_request(detail: impl Into<String>) -> S3Error {
+    error(S3ErrorCode::InvalidRequest, detail)
+}
+
+pub(super) fn malformed_xml(detail: impl Into<String>) -> S3Error {
+    error(S3ErrorCode::MalformedXML, detail)
+}
+
 /// Creates an S3 error with a code that s3s does not define.
 pub(super) fn custom_error(code: &str, status: StatusCode, detail: impl Into<String>) -> S3Error {
     let code = S3ErrorCode::from_bytes(code.as_bytes()).unwrap_or(S3ErrorCode::InvalidRequest);
@@ -31,67 +43,69 @@ fn retry_later(code: S3ErrorCode, detail: String, seconds: u64) -> S3Error {
     error
 }
 
-/// Converts a region error to an S3 error.
-pub(super) fn from_region_error(cause: RegionError) -> S3Error {
-    match cause {
-        RegionError::Invalid(detail) => error(S3ErrorCode::InvalidRequest, detail),
-        // For S3 requests, the region returns `NotFound` only for buckets.
-        RegionError::NotFound(detail) => error(S3ErrorCode::NoSuchBucket, detail),
-        RegionError::Conflict(detail) => error(S3ErrorCode::OperationAborted, detail),
-        RegionError::Overloaded(detail) => retry_later(S3ErrorCode::SlowDown, detail, 1),
-        RegionError::Shed(shedding) => retry_later(
-            S3ErrorCode::SlowDown,
-            cause.to_string(),
-            shedding.retry_after_seconds,
-        ),
-        RegionError::Unavailable { .. }
-        | RegionError::NotLeader { .. }
-        | RegionError::NotHeld(_)
-        | RegionError::NotHome(_)
-        | RegionError::BucketChanged
-        | RegionError::TimedOut { .. } => retry_later(
-            S3ErrorCode::ServiceUnavailable,
-            internal_details(&cause.to_string()),
-            1,
-        ),
-        RegionError::NotAllowed(_) | RegionError::KeyRequired(_) => {
-            error(S3ErrorCode::AccessDenied, cause.to_string())
-        }
-        RegionError::QuotaExceeded(detail) => quota_exceeded(detail),
-        RegionError::Internal(detail) | RegionError::Unreadable(detail) => {
-            tracing::error!(detail, "S3 request failed");
-            internal()
+impl From<RegionError> for S3Error {
+    fn from(cause: RegionError) -> Self {
+        match cause {
+            RegionError::Invalid(detail) => error(S3ErrorCode::InvalidRequest, detail),
+            // For S3 requests, the region returns `NotFound` only for buckets.
+            RegionError::NotFound(detail) => error(S3ErrorCode::NoSuchBucket, detail),
+            RegionError::Conflict(detail) => error(S3ErrorCode::OperationAborted, detail),
+            RegionError::Overloaded(detail) => retry_later(S3ErrorCode::SlowDown, detail, 1),
+            RegionError::Shed(shedding) => retry_later(
+                S3ErrorCode::SlowDown,
+                cause.to_string(),
+                shedding.retry_after_seconds,
+            ),
+            RegionError::Unavailable { .. }
+            | RegionError::NotLeader { .. }
+            | RegionError::NotHeld(_)
+            | RegionError::NotHome(_)
+            | RegionError::BucketChanged
+            | RegionError::TimedOut { .. } => retry_later(
+                S3ErrorCode::ServiceUnavailable,
+                internal_details(&cause.to_string()),
+                1,
+            ),
+            RegionError::NotAllowed(_) | RegionError::KeyRequired(_) => {
+                error(S3ErrorCode::AccessDenied, cause.to_string())
+            }
+            RegionError::QuotaExceeded(detail) => quota_exceeded(detail),
+            RegionError::Internal(detail) | RegionError::Unreadable(detail) => {
+                tracing::error!(detail, "S3 request failed");
+                internal()
+            }
         }
     }
 }
 
-/// Converts a problem from the shared HTTP layer to an S3 error.
-pub(super) fn from_problem(problem: &Problem) -> S3Error {
-    let detail = problem.detail();
-    let code = match problem.code() {
-        Code::Unauthenticated | Code::Forbidden => S3ErrorCode::AccessDenied,
-        Code::InvalidRequest | Code::NotFound => S3ErrorCode::InvalidRequest,
-        Code::MethodNotAllowed => S3ErrorCode::MethodNotAllowed,
-        Code::RequestTimeout => S3ErrorCode::RequestTimeout,
-        Code::Conflict => S3ErrorCode::OperationAborted,
-        Code::PreconditionFailed => S3ErrorCode::PreconditionFailed,
-        Code::TooLarge | Code::UriTooLong | Code::HeadersTooLarge => S3ErrorCode::EntityTooLarge,
-        Code::Internal => return internal(),
-        Code::TooManyRequests | Code::Overloaded => {
-            return retry_later(S3ErrorCode::SlowDown, detail.to_owned(), 1);
-        }
-        Code::Unavailable | Code::Timeout => S3ErrorCode::ServiceUnavailable,
-        Code::QuotaExceeded => return quota_exceeded(detail),
-    };
-    error(code, detail)
+impl From<Problem> for S3Error {
+    fn from(problem: Problem) -> Self {
+        let detail = problem.detail();
+        let code = match problem.code() {
+            Code::Unauthenticated | Code::Forbidden => S3ErrorCode::AccessDenied,
+            Code::InvalidRequest | Code::NotFound => S3ErrorCode::InvalidRequest,
+            Code::MethodNotAllowed => S3ErrorCode::MethodNotAllowed,
+            Code::RequestTimeout => S3ErrorCode::RequestTimeout,
+            Code::Conflict => S3ErrorCode::OperationAborted,
+            Code::PreconditionFailed => S3ErrorCode::PreconditionFailed,
+            Code::TooLarge | Code::UriTooLong | Code::HeadersTooLarge => S3ErrorCode::EntityTooLarge,
+            Code::Internal => return internal(),
+            Code::TooManyRequests | Code::Overloaded => {
+                return retry_later(S3ErrorCode::SlowDown, detail.to_owned(), 1);
+            }
+            Code::Unavailable | Code::Timeout => S3ErrorCode::ServiceUnavailable,
+            Code::QuotaExceeded => return quota_exceeded(detail),
+        };
+        error(code, detail)
+    }
 }
 
 /// Converts a failure to read the request body to an S3 error. `InvalidRequest` becomes
 /// `IncompleteBody`, because it can only mean that the body was truncated.
-pub(super) fn from_body_error(problem: &Problem) -> S3Error {
+pub(super) fn from_body_error(problem: Problem) -> S3Error {
     match problem.code() {
         Code::InvalidRequest => error(S3ErrorCode::IncompleteBody, problem.detail()),
-        _ => from_problem(problem),
+        _ => problem.into(),
     }
 }
 
@@ -112,14 +126,15 @@ pub(super) fn payload_hash_mismatch() -> S3Error {
     custom_error("XAmzContentSHA256Mismatch", StatusCode::BAD_REQUEST, detail)
 }
 
-/// Converts an invalid bucket name or object key to an S3 error.
-pub(super) fn from_name_error(cause: &NameError) -> S3Error {
-    let code = match cause {
-        NameError::KeyLength { len: 0, .. } => S3ErrorCode::InvalidRequest,
-        NameError::KeyLength { .. } => S3ErrorCode::KeyTooLongError,
-        _ => S3ErrorCode::InvalidBucketName,
-    };
-    error(code, cause.to_string())
+impl From<NameError> for S3Error {
+    fn from(cause: NameError) -> Self {
+        let code = match cause {
+            NameError::KeyLength { len: 0, .. } => S3ErrorCode::InvalidRequest,
+            NameError::KeyLength { .. } => S3ErrorCode::KeyTooLongError,
+            _ => S3ErrorCode::InvalidBucketName,
+        };
+        error(code, cause.to_string())
+    }
 }
 
 /// Creates a quota error. AWS has no equivalent, so this uses Ceph's code, which clients do not
@@ -182,7 +197,7 @@ mod tests {
             (RegionError::QuotaExceeded(String::new()), "QuotaExceeded", 403),
             (RegionError::Internal("secret".to_owned()), "InternalError", 500),
         ] {
-            let error = from_region_error(cause);
+            let error = S3Error::from(cause);
             assert!(!error.message().unwrap().contains("secret"));
             assert_eq!(code_and_status(error), (code.to_owned(), status));
         }
@@ -191,7 +206,7 @@ mod tests {
             retry_after_seconds: 3,
         });
         assert_eq!(
-            code_and_status(from_problem(&rejection)),
+            code_and_status(S3Error::from(rejection)),
             ("SlowDown".to_owned(), 503)
         );
     }

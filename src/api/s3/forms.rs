@@ -21,7 +21,7 @@ use serde_json::Value;
 
 use crate::admission::Admission;
 use crate::api::s3::call::Call;
-use crate::api::s3::errors::{error, from_region_error};
+use crate::api::s3::errors::{error, invalid_argument, invalid_request};
 use crate::api::s3::guard;
 use crate::api::s3::headers::{STORED_HEADERS, header_text};
 use crate::api::server::Connection;
@@ -56,7 +56,7 @@ fn check_head(head: &Parts) -> Result<(), S3Error> {
         let detail = format!(
             "a form must be signed in its fields and sent without aws-chunked encoding: remove {name}"
         );
-        Err(error(S3ErrorCode::InvalidRequest, detail))
+        Err(invalid_request(detail))
     })
 }
 
@@ -119,7 +119,7 @@ pub(super) fn admit_file(call: &Call) -> S3Result<Admission> {
         None => (Principal::Anonymous, &call.api.security.access.anonymous_usage),
     };
     call.claim_connection(principal, Some(usage))?;
-    call.api.admitter.admit(0, Some(usage)).map_err(from_region_error)
+    Ok(call.api.admitter.admit(0, Some(usage))?)
 }
 
 /// The fields of a form upload, normalized to match what s3s checks against the POST policy. Names
@@ -170,10 +170,9 @@ impl FormFields {
     /// 403 if the policy is not met, 400 for an invalid field, and 501 for an unsupported feature.
     pub(super) fn headers(&self) -> Result<HeaderMap, S3Error> {
         self.check_policy()?;
-        let invalid = |detail: String| error(S3ErrorCode::InvalidArgument, detail);
         for (name, alias) in [("acl", "x-amz-acl"), ("tagging", "x-amz-tagging")] {
             if self.get(name).is_some() && self.get(alias).is_some() {
-                return Err(invalid(format!(
+                return Err(invalid_argument(format!(
                     "the form has both {name} and {alias}: send only one"
                 )));
             }
@@ -193,7 +192,7 @@ impl FormFields {
             let is_valid = value.is_ascii() || name == header::CONTENT_DISPOSITION;
             let value = HeaderValue::from_str(value).ok().filter(|_| is_valid);
             let value = value.ok_or_else(|| {
-                invalid(format!(
+                invalid_argument(format!(
                     "the field {field} contains characters that are not allowed in a header"
                 ))
             })?;
@@ -256,7 +255,7 @@ impl<'a> Fields<'a> {
             .any(|name| self.value(name).is_some());
         if self.value("policy").is_some() && !is_signed {
             let detail = "a form with a policy must also have a signature before the file";
-            return Err(error(S3ErrorCode::InvalidArgument, detail));
+            return Err(invalid_argument(detail));
         }
         if self.value("policy").is_some_and(has_invalid_expiration) {
             // Use the same prefix as s3s. `corrections` treats any other message as a policy

@@ -14,7 +14,7 @@ use s3s::{S3Error, S3ErrorCode};
 
 use crate::api::s3::checksums::{Algorithm, HASH_HEADER};
 use crate::api::s3::combined;
-use crate::api::s3::errors::{error, not_implemented};
+use crate::api::s3::errors::{error, invalid_argument, invalid_request, not_implemented};
 use crate::api::s3::headers::{format_time, header_text, pad_day};
 use crate::model::limits;
 
@@ -90,7 +90,7 @@ fn signed_by_query(parts: &Parts) -> Result<String, S3Error> {
     for (name, _) in headers_in_query(parts) {
         if !parts.headers.contains_key(name.as_str()) {
             let detail = format!("the presigned URL contains an invalid header: {name}");
-            return Err(error(S3ErrorCode::InvalidArgument, detail));
+            return Err(invalid_argument(detail));
         }
         signed.push(';');
         signed.push_str(&name);
@@ -125,7 +125,7 @@ pub(super) fn check(parts: &Parts) -> Result<(), S3Error> {
     let mut parameters = parts.uri.query().unwrap_or_default().split('&');
     if parameters.nth(limits::S3_PARAMETERS_MAX).is_some() {
         let detail = format!("the query has more than {} parameters", limits::S3_PARAMETERS_MAX);
-        return Err(error(S3ErrorCode::InvalidArgument, detail));
+        return Err(invalid_argument(detail));
     }
     check_utf8(&parts.headers)?;
     check_repeated(&parts.headers)?;
@@ -139,13 +139,13 @@ pub(super) fn check(parts: &Parts) -> Result<(), S3Error> {
     if is_v2 || auth_header.is_some_and(|auth_header| !auth_header.starts_with(ALGORITHM.as_bytes())) {
         let detail =
             "the authorization mechanism that you have provided is not supported: use AWS4-HMAC-SHA256";
-        return Err(error(S3ErrorCode::InvalidRequest, detail));
+        return Err(invalid_request(detail));
     }
     let signed = match auth_header {
         Some(_) if is_presigned || other.is_some() => {
             let detail = "only one authorization mechanism is allowed: use either the query string or one \
                  Authorization header";
-            return Err(error(S3ErrorCode::InvalidArgument, detail));
+            return Err(invalid_argument(detail));
         }
         Some(auth_header) => signed_by_header(auth_header)?,
         None if is_presigned => {
@@ -167,8 +167,7 @@ fn check_utf8(headers: &HeaderMap) -> Result<(), S3Error> {
         is_significant && std::str::from_utf8(value.as_bytes()).is_err()
     });
     invalid.map_or(Ok(()), |(name, _)| {
-        let detail = format!("a header is not UTF-8: {name}");
-        Err(error(S3ErrorCode::InvalidArgument, detail))
+        Err(invalid_argument(format!("a header is not UTF-8: {name}")))
     })
 }
 
@@ -185,7 +184,7 @@ fn check_repeated(headers: &HeaderMap) -> Result<(), S3Error> {
     let repeated = names.find(|name| is_single(name.as_str()) && headers.get_all(*name).iter().count() > 1);
     repeated.map_or(Ok(()), |name| {
         let detail = format!("the header {name} appears more than once: send it once");
-        Err(error(S3ErrorCode::InvalidRequest, detail))
+        Err(invalid_request(detail))
     })
 }
 
@@ -215,7 +214,7 @@ pub(super) fn check_subresource(operation: &str, parts: &Parts) -> Result<(), S3
         None => Ok(()),
         Some("uploadId" | "partNumber") => {
             let detail = "uploading a part requires an object key, uploadId and partNumber";
-            Err(error(S3ErrorCode::InvalidArgument, detail))
+            Err(invalid_argument(detail))
         }
         Some(name) => Err(not_implemented(format!(
             "{} is not implemented for ?{name}",
@@ -232,7 +231,7 @@ fn check_unsigned(parts: &Parts) -> Result<(), S3Error> {
     if names.any(|name| form_decode(name).starts_with("response-")) {
         let detail = "response headers cannot be overridden without a signature: sign the request, or \
              remove the response-* parameters";
-        return Err(error(S3ErrorCode::InvalidRequest, detail));
+        return Err(invalid_request(detail));
     }
     Ok(())
 }
@@ -267,7 +266,7 @@ fn check_header_list(signed: &str) -> Result<(), S3Error> {
             "SignedHeaders must list at most {} headers, and each of them once",
             limits::HEADERS_MAX
         );
-        return Err(error(S3ErrorCode::InvalidArgument, detail));
+        return Err(invalid_argument(detail));
     }
     Ok(())
 }
@@ -341,16 +340,8 @@ pub(super) fn check_features(headers: &HeaderMap) -> Result<(), S3Error> {
         let detail = format!("a header you provided implies functionality that is not implemented: {name}");
         return Err(not_implemented(detail));
     }
-    check_storage_class(header_text(headers, "x-amz-storage-class"))
-}
-
-/// Validates the requested storage class. Atoll has only `STANDARD`, and accepts
-/// `REDUCED_REDUNDANCY` as an alias.
-///
-/// # Errors
-/// 501 for any other class.
-fn check_storage_class(class: Option<&str>) -> Result<(), S3Error> {
-    match class {
+    // Atoll has only `STANDARD`, and accepts `REDUCED_REDUNDANCY` as an alias.
+    match header_text(headers, "x-amz-storage-class") {
         None | Some(StorageClass::STANDARD | StorageClass::REDUCED_REDUNDANCY) => Ok(()),
         Some(other) => Err(not_implemented(format!(
             "storage class {other} is not supported: use STANDARD"

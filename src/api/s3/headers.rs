@@ -3,13 +3,13 @@
 
 use std::borrow::Cow;
 
-use axum::http::header::AsHeaderName;
+use axum::http::header::{AsHeaderName, IntoHeaderName};
 use axum::http::{HeaderMap, HeaderName, HeaderValue, header};
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC};
 use s3s::dto::{CopySource, Metadata, Timestamp, TimestampFormat};
 use s3s::{S3Error, S3ErrorCode};
 
-use crate::api::s3::errors::error;
+use crate::api::s3::errors::{error, invalid_argument};
 use crate::model::hlc::WallTime;
 use crate::model::limits;
 
@@ -26,8 +26,9 @@ pub(super) fn header_text(headers: &HeaderMap, name: impl AsHeaderName) -> Optio
     headers.get(name)?.to_str().ok()
 }
 
-pub(super) fn add_header(headers: &mut HeaderMap, name: &'static str, value: Option<&str>) {
-    if let Some(value) = value.and_then(|value| HeaderValue::from_str(value).ok()) {
+/// Sets a header, unless `value` is not a valid header value.
+pub(super) fn add_header(headers: &mut HeaderMap, name: impl IntoHeaderName, value: &str) {
+    if let Ok(value) = HeaderValue::from_str(value) {
         headers.insert(name, value);
     }
 }
@@ -153,7 +154,7 @@ pub(super) fn stored_metadata(metadata: Option<Metadata>) -> Result<Vec<(String,
     // Form fields can have arbitrary names.
     if let Some((name, _)) = metadata.iter().find(|(name, _)| !is_valid_header_name(name)) {
         let detail = format!("invalid metadata name: x-amz-meta-{name} is not a valid header name");
-        return Err(error(S3ErrorCode::InvalidArgument, detail));
+        return Err(invalid_argument(detail));
     }
     let bytes: usize = metadata
         .iter()

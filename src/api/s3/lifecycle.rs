@@ -2,14 +2,14 @@
 //! accepted rule is also enforced.
 
 use percent_encoding::utf8_percent_encode;
+use s3s::S3Error;
 use s3s::dto::{
     BucketLifecycleConfiguration, ExpirationStatus, LifecycleExpiration, LifecycleRule,
     NoncurrentVersionExpiration, Timestamp, TimestampFormat,
 };
-use s3s::{S3Error, S3ErrorCode};
 
 use crate::api::s3::call::{OpenBucket, time};
-use crate::api::s3::errors::{error, not_implemented};
+use crate::api::s3::errors::{invalid_argument, invalid_request, malformed_xml, not_implemented};
 use crate::api::s3::headers::{NAME_ENCODE_SET, format_time, http_date};
 use crate::api::s3::tags;
 use crate::api::s3::xml::from_xml;
@@ -52,23 +52,15 @@ pub(super) fn expiration_header(
     Some(format!("expiry-date=\"{date}\", rule-id=\"{id}\""))
 }
 
-fn invalid(detail: impl Into<String>) -> S3Error {
-    error(S3ErrorCode::InvalidArgument, detail)
-}
-
-fn malformed(detail: &str) -> S3Error {
-    error(S3ErrorCode::MalformedXML, detail)
-}
-
 /// Rejects incomplete or ambiguous rules. For example, a rule without a filter would apply to all
 /// objects.
 fn check(rule: &LifecycleRule) -> Result<(), S3Error> {
     let is_known = [ExpirationStatus::ENABLED, ExpirationStatus::DISABLED].contains(&rule.status.as_str());
     if !is_known {
-        return Err(malformed("the status of a rule must be Enabled or Disabled"));
+        return Err(malformed_xml("the status of a rule must be Enabled or Disabled"));
     }
     if rule.filter.is_none() && rule.prefix.is_none() {
-        return Err(malformed(
+        return Err(malformed_xml(
             "a rule must have a Filter; use an empty Filter to match all objects",
         ));
     }
@@ -78,7 +70,7 @@ fn check(rule: &LifecycleRule) -> Result<(), S3Error> {
     {
         // If a size bound were set both inside and outside `And`, only one would apply. The rule
         // could then expire more objects than intended.
-        return Err(malformed(
+        return Err(malformed_xml(
             "a Filter with And must specify object sizes inside And",
         ));
     }
@@ -92,7 +84,7 @@ fn check(rule: &LifecycleRule) -> Result<(), S3Error> {
     });
     if when.is_some_and(|when| when.iter().filter(|is_set| **is_set).count() != 1) {
         let detail = "an Expiration must have exactly one of Days, Date and ExpiredObjectDeleteMarker";
-        return Err(malformed(detail));
+        return Err(malformed_xml(detail));
     }
     let actions = [
         rule.expiration.is_some(),
@@ -103,7 +95,7 @@ fn check(rule: &LifecycleRule) -> Result<(), S3Error> {
     ];
     if !actions.contains(&true) {
         let detail = "at least one action needs to be specified in a rule";
-        return Err(error(S3ErrorCode::InvalidRequest, detail));
+        return Err(invalid_request(detail));
     }
     Ok(())
 }
@@ -116,7 +108,9 @@ pub(super) fn parse_rule(rule: LifecycleRule) -> Result<Rule, S3Error> {
     check(&rule)?;
     let id = rule.id.unwrap_or_default();
     if id.chars().count() > ID_CHARACTERS_MAX {
-        return Err(invalid("the ID of a rule must not have more than 255 characters"));
+        return Err(invalid_argument(
+            "the ID of a rule must not have more than 255 characters",
+        ));
     }
     let transitions = rule.transitions.iter().flatten();
     for date in transitions.filter_map(|transition| transition.date.as_ref()) {
@@ -132,7 +126,7 @@ pub(super) fn parse_rule(rule: LifecycleRule) -> Result<Rule, S3Error> {
     let tags = filter.tag.into_iter().chain(and.tags.unwrap_or_default());
     let size = |bytes: Option<i64>| {
         let bytes = bytes.map(u64::try_from).transpose();
-        bytes.map_err(|_| invalid("object sizes in a filter must not be negative"))
+        bytes.map_err(|_| invalid_argument("object sizes in a filter must not be negative"))
     };
     let expiration = rule.expiration.unwrap_or_default();
     let old_versions = rule.noncurrent_version_expiration.as_ref().map(old_versions);
@@ -147,7 +141,7 @@ pub(super) fn parse_rule(rule: LifecycleRule) -> Result<Rule, S3Error> {
     let mut prefixes = prefixes.filter(|prefix| !prefix.is_empty());
     let prefix = prefixes.next().unwrap_or_default();
     if prefixes.next().is_some() {
-        return Err(malformed("a rule can have at most one prefix"));
+        return Err(malformed_xml("a rule can have at most one prefix"));
     }
     let rule = Rule {
         id,
@@ -165,7 +159,7 @@ pub(super) fn parse_rule(rule: LifecycleRule) -> Result<Rule, S3Error> {
     if rule.upload_days.is_some() && has_tag_or_size_filter {
         // An incomplete upload has no tags or size to match.
         let detail = "AbortIncompleteMultipartUpload cannot be specified with tags or object sizes";
-        return Err(error(S3ErrorCode::InvalidRequest, detail));
+        return Err(invalid_request(detail));
     }
     Ok(rule)
 }
@@ -174,7 +168,7 @@ pub(super) fn parse_rule(rule: LifecycleRule) -> Result<Rule, S3Error> {
 fn days(days: Option<i32>, label: &str) -> Result<u32, S3Error> {
     let days = days.and_then(|days| u32::try_from(days).ok());
     let days = days.filter(|days| *days > 0);
-    days.ok_or_else(|| invalid(format!("{label} action must be a positive integer")))
+    days.ok_or_else(|| invalid_argument(format!("{label} action must be a positive integer")))
 }
 
 fn parse_expiration(expiration: &LifecycleExpiration) -> Result<Option<Expiration>, S3Error> {
@@ -187,7 +181,8 @@ fn parse_expiration(expiration: &LifecycleExpiration) -> Result<Option<Expiratio
 
 fn old_versions(rule: &NoncurrentVersionExpiration) -> Result<NoncurrentExpiration, S3Error> {
     let retained = usize::try_from(rule.newer_noncurrent_versions.unwrap_or(0));
-    let retained = retained.map_err(|_| invalid("'NewerNoncurrentVersions' must not be negative"))?;
+    let retained =
+        retained.map_err(|_| invalid_argument("'NewerNoncurrentVersions' must not be negative"))?;
     let days = match rule.noncurrent_days {
         // Expire by version count alone.
         None if retained > 0 => 0,
@@ -201,7 +196,7 @@ fn midnight(date: &Timestamp) -> Result<WallTime, S3Error> {
     let text = format_time(date, TimestampFormat::EpochSeconds);
     let seconds = text.and_then(|text| text.parse().ok());
     let seconds = seconds.filter(|seconds: &u64| seconds.is_multiple_of(DAY_SECONDS));
-    let seconds = seconds.ok_or_else(|| invalid("'Date' must be at midnight GMT"))?;
+    let seconds = seconds.ok_or_else(|| invalid_argument("'Date' must be at midnight GMT"))?;
     Ok(WallTime::from_millis(seconds.saturating_mul(1000)))
 }
 

@@ -12,11 +12,11 @@ use s3s::dto::{
     ObjectVersion, ObjectVersionStorageClass, Owner,
 };
 use s3s::xml::{SerResult, SerializeContent as _, Serializer};
-use s3s::{S3Error, S3ErrorCode, S3Response, S3Result};
+use s3s::{S3Error, S3Response, S3Result};
 
 use crate::api::s3::acl::owner;
 use crate::api::s3::call::{Call, OpenBucket, time};
-use crate::api::s3::errors::{error, from_region_error, internal};
+use crate::api::s3::errors::{internal, invalid_argument};
 use crate::api::s3::headers::NAME_ENCODE_SET;
 use crate::api::s3::xml::XmlBody;
 use crate::model::bucket::{ObjectListing, ObjectListingKind, ObjectPosition, ObjectQuery};
@@ -43,10 +43,7 @@ impl NameEncoder {
         match encoding.map(EncodingType::as_str) {
             None | Some("") => Ok(Self { is_encoded: false }),
             Some(EncodingType::URL) => Ok(Self { is_encoded: true }),
-            Some(_) => {
-                let detail = "invalid Encoding Method specified in Request";
-                Err(error(S3ErrorCode::InvalidArgument, detail))
-            }
+            Some(_) => Err(invalid_argument("invalid Encoding Method specified in Request")),
         }
     }
 
@@ -86,10 +83,7 @@ pub(super) fn limit(requested: Option<i32>) -> Result<usize, S3Error> {
     let Some(requested) = requested else {
         return Ok(limits::OBJECT_LISTING_MAX);
     };
-    let invalid = |_| {
-        let detail = "the number of entries must be an integer between 0 and 2147483647";
-        error(S3ErrorCode::InvalidArgument, detail)
-    };
+    let invalid = |_| invalid_argument("the number of entries must be an integer between 0 and 2147483647");
     Ok(usize::try_from(requested)
         .map_err(invalid)?
         .min(limits::OBJECT_LISTING_MAX))
@@ -115,11 +109,11 @@ pub(super) async fn read(
     let query = ObjectQuery::Listing(listing);
     if !query.is_bounded() {
         let detail = "prefix, delimiter and marker must each be at most 1024 bytes";
-        return Err(error(S3ErrorCode::InvalidArgument, detail));
+        return Err(invalid_argument(detail));
     }
     match call.query(bucket, query).await? {
         QueryResult::Objects(page) => Ok(page),
-        _ => Err(from_region_error(RegionError::unexpected())),
+        _ => Err(RegionError::unexpected().into()),
     }
 }
 
@@ -245,12 +239,7 @@ fn decode_token(token: &str) -> Result<String, S3Error> {
     let name = name
         .and_then(|name| String::from_utf8(name).ok())
         .filter(|name| !name.is_empty());
-    name.ok_or_else(|| {
-        error(
-            S3ErrorCode::InvalidArgument,
-            "the continuation token provided is incorrect",
-        )
-    })
+    name.ok_or_else(|| invalid_argument("the continuation token provided is incorrect"))
 }
 
 /// Builds a cursor from a key marker and an optional version or upload ID marker.

@@ -137,7 +137,7 @@ static S3S_CONFIGS: LazyLock<[Arc<dyn S3ConfigProvider>; 2]> = LazyLock::new(|| 
 /// Handles one S3 request.
 pub(super) async fn handle(api: Arc<S3Api>, request: Request) -> Result<Response<Body>, Infallible> {
     let started = Instant::now();
-    let trace = traces::start(&api.tracer, request.headers());
+    let trace = api.tracer.start(traces::from_headers(request.headers()));
     let context = trace.as_ref().map(|trace| trace.context);
     let call = Arc::new(Call::new(api, request, context));
     let trace_id = context.map(|context| tracing::field::display(context.trace));
@@ -214,7 +214,7 @@ async fn correct_and_count(call: &Call, mut response: Response<Body>) -> (Respon
     };
     let mut rejection = match crate::api::responses::counted(response, &authorized.admission).await {
         Ok(counted) => return (counted, code),
-        Err(problem) => errors::response(errors::from_problem(&problem)),
+        Err(problem) => errors::response(problem.into()),
     };
     let code = corrections::correct(call, &mut rejection).await;
     (rejection, code)
@@ -235,23 +235,15 @@ fn service_builder(call: &Arc<Call>) -> S3ServiceBuilder {
 async fn serve(call: &Arc<Call>) -> Response<Body> {
     let mut builder = service_builder(call);
     builder.set_route(RewriteRoute(Arc::clone(call)));
-    let (mut head, body) = (
-        call.head.clone(),
-        call.body.stream(
-            &call.head.headers,
-            forms::is_form(&call.head).then(|| Arc::clone(call)),
-        ),
-    );
+    let (mut head, is_form) = (call.head.clone(), forms::is_form(&call.head));
+    let body = call.body.stream(&head.headers, is_form.then(|| Arc::clone(call)));
     if let Some(time) = guard::signing_time(&head.headers) {
         head.headers.insert(guard::DATE_HEADER, time);
     }
     let request = Request::from_parts(head, body);
     match builder.build().call(request).await {
         // s3s reports every failure to read a form as a malformed request.
-        Ok(response) => match forms::is_form(&call.head)
-            .then(|| call.body.take_failure())
-            .flatten()
-        {
+        Ok(response) => match is_form.then(|| call.body.take_failure()).flatten() {
             Some(failure) => errors::response(failure),
             None => response.map(Body::new),
         },

@@ -19,7 +19,7 @@ use crate::api::s3::call::{Call, OpenBucket, key, time};
 use crate::api::s3::checksums::{
     self, Algorithm, BodyDigests, BodyHasher, COMPOSITE, ExpectedDigests, FULL_OBJECT, add_headers, to_stored,
 };
-use crate::api::s3::errors::{custom_error, error, from_region_error};
+use crate::api::s3::errors::{custom_error, error, invalid_argument, invalid_request};
 use crate::api::s3::headers::{stored_headers, stored_metadata};
 use crate::api::s3::objects::{Upload, check_version, store};
 use crate::api::s3::{acl, copy, tags};
@@ -99,7 +99,7 @@ pub(super) async fn open(
         return Err(no_such_upload(UPLOAD_MISSING));
     }
     let QueryResult::Upload(view) = call.query(bucket, query).await? else {
-        return Err(from_region_error(RegionError::unexpected()));
+        return Err(RegionError::unexpected().into());
     };
     let upload = view.initiated.clone();
     Ok((upload.ok_or_else(|| no_such_upload(UPLOAD_MISSING))?, view))
@@ -129,7 +129,7 @@ fn checksum_settings(input: &CreateMultipartUploadInput) -> Result<(Algorithm, &
         None | Some(FULL_OBJECT) if can_be_full_object => FULL_OBJECT,
         _ => {
             let detail = "the checksum type is not supported with this checksum algorithm";
-            return Err(error(S3ErrorCode::InvalidRequest, detail));
+            return Err(invalid_request(detail));
         }
     };
     Ok((algorithm, kind))
@@ -190,7 +190,7 @@ impl PartWriter {
             .filter(|number| (1..=max).contains(number))
             .ok_or_else(|| {
                 let detail = "part number must be an integer between 1 and 10000, inclusive";
-                error(S3ErrorCode::InvalidArgument, detail)
+                invalid_argument(detail)
             })?;
         let (bucket, key) = (upload_bucket(call, id).await?, key(name)?);
         let ((_, upload), next) = open(call, &bucket, &key, id, (number - 1, 1, 0)).await?;
@@ -300,7 +300,7 @@ pub(super) async fn upload_copy(
             }
             _ => {
                 let detail = "the x-amz-copy-source-range value must be of the form bytes=first-last";
-                return Err(error(S3ErrorCode::InvalidArgument, detail));
+                return Err(invalid_argument(detail));
             }
         },
     };
@@ -339,8 +339,7 @@ pub(super) async fn all_parts(
         let page = (after, limits::OBJECT_LISTING_MAX, part_with_data);
         let (upload, mut page) = open(call, bucket, key, id, page).await?;
         let bytes: usize = page.parts.iter().map(|part| part.part.size_bytes()).sum();
-        let counted = call.authorized().admission.count_body(bytes);
-        counted.map_err(from_region_error)?;
+        call.authorized().admission.count_body(bytes)?;
         parts.append(&mut page.parts);
         match page.next {
             Some(next) => after = next,

@@ -15,7 +15,7 @@ use crate::api::s3::checksums::{
     Algorithm, BodyDigests, BodyHasher, ExpectedDigests, add_headers, check_length, declared_length,
 };
 use crate::api::s3::conditions::{Conditions, DeleteConditions};
-use crate::api::s3::errors::{body_signature_error, error, from_region_error};
+use crate::api::s3::errors::{body_signature_error, error, invalid_argument, invalid_request, malformed_xml};
 use crate::api::s3::headers::{parse_date, stored_headers, stored_metadata};
 use crate::api::s3::permissions::AccessAttempt;
 use crate::api::s3::{acl, lifecycle, tags, versions};
@@ -75,7 +75,7 @@ pub(super) async fn store<T>(
             S3ErrorCode::EntityTooLarge,
             "your proposed upload exceeds the maximum allowed size of 5 GiB: use a multipart upload",
         ),
-        StoreFailure::Region(err) => from_region_error(err),
+        StoreFailure::Region(err) => S3Error::from(err),
         StoreFailure::Body(_) => call
             .body
             .take_failure()
@@ -106,8 +106,7 @@ pub(super) struct Written {
 /// 400 if the version exceeds a limit.
 pub(super) fn check_version(version: &ObjectVersion) -> Result<(), S3Error> {
     version.validation_error().map_or(Ok(()), |fault| {
-        let detail = format!("the object cannot be stored: {fault}");
-        Err(error(S3ErrorCode::InvalidRequest, detail))
+        Err(invalid_request(format!("the object cannot be stored: {fault}")))
     })
 }
 
@@ -301,12 +300,7 @@ pub(super) async fn delete(
         .filter(|date| !date.is_empty());
     let modified = modified.map(|date| {
         let date = date.to_str().unwrap_or_default();
-        let invalid = || {
-            error(
-                S3ErrorCode::InvalidArgument,
-                format!("{MODIFIED_HEADER} is not an HTTP date"),
-            )
-        };
+        let invalid = || invalid_argument(format!("{MODIFIED_HEADER} is not an HTTP date"));
         parse_date(date, call.now()).ok_or_else(invalid)
     });
     let conditions = Conditions::for_target(call, &call.head.headers);
@@ -353,8 +347,7 @@ pub(super) async fn delete_many(
     let requested = input.delete;
     // The limit is inclusive.
     if requested.objects.is_empty() || requested.objects.len() > limits::OBJECT_LISTING_MAX {
-        let detail = "the request must list between 1 and 1000 objects";
-        return Err(error(S3ErrorCode::MalformedXML, detail));
+        return Err(malformed_xml("the request must list between 1 and 1000 objects"));
     }
     let is_quiet = requested.quiet == Some(true);
     let (mut deleted, mut errors) = (Vec::new(), Vec::new());

@@ -11,7 +11,7 @@ use s3s::{S3Error, S3ErrorCode, S3Response, S3Result};
 
 use crate::api::s3::call::{Call, OpenBucket, key, precondition_failed, time, version_id};
 use crate::api::s3::conditions::{Conditions, Unmet};
-use crate::api::s3::errors::{custom_error, error, from_region_error};
+use crate::api::s3::errors::{custom_error, error, invalid_argument, invalid_request};
 use crate::api::s3::headers::{add_header, http_date, is_valid_header_name, parse_date};
 use crate::api::s3::rewriting::EXPIRES_PARAMETER;
 use crate::api::s3::versions::{require_present, visible_version_id};
@@ -86,17 +86,13 @@ async fn read(call: &Call, mut input: GetObjectInput) -> Result<ObjectRead, S3Er
     let view = require_present(&bucket, found, id.is_some())?;
     let (version, written) = (&view.version, view.written.hlc.wall());
     let mut headers = HeaderMap::new();
-    add_header(&mut headers, "etag", Some(&format!("\"{}\"", version.etag)));
-    add_header(
-        &mut headers,
-        "last-modified",
-        http_date(&time(written)).as_deref(),
-    );
-    add_header(
-        &mut headers,
-        "x-amz-version-id",
-        visible_version_id(&bucket, &view.id).as_deref(),
-    );
+    add_header(&mut headers, "etag", &format!("\"{}\"", version.etag));
+    if let Some(modified) = http_date(&time(written)) {
+        add_header(&mut headers, "last-modified", &modified);
+    }
+    if let Some(id) = visible_version_id(&bucket, &view.id) {
+        add_header(&mut headers, "x-amz-version-id", &id);
+    }
     add_object_headers(call, version, &input, &mut headers)?;
     check_conditions(call, &view, &headers)?;
     input.range = conditions::range(call, &view);
@@ -105,7 +101,7 @@ async fn read(call: &Call, mut input: GetObjectInput) -> Result<ObjectRead, S3Er
         && !range.is_empty()
     {
         let text = format!("bytes {}-{}/{}", range.start, range.end - 1, version.size);
-        add_header(&mut headers, "content-range", Some(&text));
+        add_header(&mut headers, "content-range", &text);
     }
     add_checksum(version, &input, &mut headers);
     let range = range.unwrap_or(0..version.size);
@@ -186,10 +182,7 @@ fn latin1_header(value: &str) -> Result<HeaderValue, S3Error> {
     let bytes = value.chars().map(|ch| u8::try_from(ch).ok());
     let bytes: Option<Vec<u8>> = bytes.collect();
     let value = bytes.and_then(|bytes| HeaderValue::from_bytes(&bytes).ok());
-    value.ok_or_else(|| {
-        let detail = "header value cannot be represented using ISO-8859-1";
-        error(S3ErrorCode::InvalidArgument, detail)
-    })
+    value.ok_or_else(|| invalid_argument("header value cannot be represented using ISO-8859-1"))
 }
 
 /// Returns the requested byte range, or `None` for the whole object.
@@ -198,14 +191,14 @@ fn requested_range(version: &ObjectVersion, input: &GetObjectInput) -> Result<Op
         (None, None) => Ok(None),
         (Some(_), Some(_)) => {
             let detail = "cannot specify both Range header and partNumber query parameter";
-            Err(error(S3ErrorCode::InvalidRequest, detail))
+            Err(invalid_request(detail))
         }
         (Some(range), None) => range.check(version.size).map(Some).map_err(|_| {
             let mut headers = HeaderMap::new();
             add_header(
                 &mut headers,
                 "content-range",
-                Some(&format!("bytes */{}", version.size)),
+                &format!("bytes */{}", version.size),
             );
             let mut err = error(
                 S3ErrorCode::InvalidRange,
@@ -247,16 +240,11 @@ pub(super) async fn get(call: &Call, input: GetObjectInput) -> S3Result<S3Respon
     let mut body = None;
     if !object.range.is_empty() {
         let (bucket, version) = (&object.bucket.name, &object.view.version);
-        let opened = call.api.objects.open(
-            bucket,
-            &object.key,
-            version,
-            object.range.clone(),
-            &call.authorized().admission,
-        );
-        let pieces = opened.await.map_err(from_region_error)?;
+        let (objects, admission) = (&call.api.objects, &call.authorized().admission);
+        let opening = objects.open(bucket, &object.key, version, object.range.clone(), admission);
+        let pieces = opening.await?;
         // Hold the admission permit until the client has received the whole body.
-        let admission = call.authorized().admission.clone();
+        let admission = admission.clone();
         let pieces = pieces.map_ok(move |piece| {
             let _held = &admission;
             piece

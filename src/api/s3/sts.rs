@@ -5,7 +5,6 @@
 //! `access` enforces their session policies.
 
 use std::collections::BTreeMap;
-use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -20,15 +19,14 @@ use s3s::{Body, HttpRequest, S3Error, S3ErrorCode, S3Request, S3Response, S3Resu
 use crate::admission::Admissions;
 use crate::api::audit::AuditedRequest;
 use crate::api::s3::call::Call;
-use crate::api::s3::errors::{self, error, from_problem, from_region_error};
-use crate::api::s3::headers::header_text;
-use crate::api::s3::{bucket_in_host, checksums, forms, guard, service_builder};
+use crate::api::s3::errors::{self, error};
+use crate::api::s3::{checksums, forms, guard, service_builder};
 use crate::auth::audit::Call as AuditedCall;
 use crate::auth::temporary::{Parent, TemporaryKey};
 use crate::model::access::{Principal, Role};
 use crate::model::limits;
 use crate::model::policy::Policy;
-use crate::ports::clock::{Clock as _, format_wall_time};
+use crate::ports::clock::format_wall_time;
 
 const XMLNS: &str = "https://sts.amazonaws.com/doc/2011-06-15/";
 /// Parameters that clients always send but Atoll ignores. There are no roles to assume, because the
@@ -39,13 +37,10 @@ const IGNORED: [&str; 3] = ["Version", "RoleArn", "ExternalId"];
 /// operation has that form.
 pub(super) fn is_sts_request(call: &Call) -> bool {
     let head = &call.head;
-    let bucket = || {
-        bucket_in_host(
-            header_text(&head.headers, header::HOST)?,
-            call.api.settings.s3_domain.as_ref()?,
-        )
-    };
-    head.method == Method::POST && head.uri.path() == "/" && !forms::is_form(head) && bucket().is_none()
+    head.method == Method::POST
+        && head.uri.path() == "/"
+        && !forms::is_form(head)
+        && call.bucket_in_host().is_none()
 }
 
 /// Handles an STS request.
@@ -84,7 +79,7 @@ async fn signed_body(call: &Call) -> S3Result<Bytes> {
     guard::check(&call.head)?;
     // Not charged to a client: the caller is still unknown, and the body limit is below the limit
     // for a request head.
-    let admission = Admissions::default().admit(0, None).map_err(from_region_error)?;
+    let admission = Admissions::default().admit(0, None)?;
     let body = call.body.read(&admission, limits::STS_BODY_BYTES_MAX).await;
     let body = body.map_err(|err| match err.code() {
         S3ErrorCode::EntityTooLarge => policy_too_large(),
@@ -181,11 +176,10 @@ fn requested_key(call: &Call, parent: Option<Parent>, body: &[u8]) -> S3Result<T
              credentials"
         )));
     }
-    let now = call.api.clock.now();
     Ok(TemporaryKey {
         parent,
         session,
-        until: now.plus(Duration::from_secs(seconds)),
+        until: call.now().plus(Duration::from_secs(seconds)),
         policy,
     })
 }
@@ -219,20 +213,15 @@ fn policy(text: &str) -> S3Result<Policy> {
 /// Records an `AssumeRole` request in the audit log. Any key with the reader role can request
 /// credentials, so logging is rate-limited unless `audit.data` is on.
 async fn audit(call: &Call, principal: Principal, key: Option<&TemporaryKey>) -> S3Result<()> {
-    let from = (&call.head.headers, call.head.extensions.get::<IpAddr>().copied());
-    let mut audited =
-        AuditedRequest::security_event(&call.api.security, from, principal, (Role::Reader, false), || {
-            AuditedCall {
-                resource: key.map(|key| key.session.clone()).unwrap_or_default(),
-                ..call.audited_call("sts.AssumeRole".to_owned())
-            }
-        });
+    let describe = || AuditedCall {
+        resource: key.map(|key| key.session.clone()).unwrap_or_default(),
+        ..call.audited_call("sts.AssumeRole".to_owned())
+    };
+    let (security, needed) = (&call.api.security, (Role::Reader, false));
+    let mut audited = AuditedRequest::new(security, &call.head, principal, needed, true, describe);
     if let (Some(audited), Some(key)) = (&mut audited, key) {
         let until = format_wall_time(key.until);
-        let result = audited
-            .begin(&call.api.security, &[("until", until.as_str())])
-            .await;
-        result.map_err(|problem| from_problem(&problem))?;
+        audited.begin(security, &[("until", until.as_str())]).await?;
     }
     call.trail.lock().audited = audited;
     Ok(())

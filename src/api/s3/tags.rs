@@ -8,7 +8,7 @@ use s3s::xml::{Deserialize as _, Deserializer};
 use s3s::{S3Error, S3ErrorCode, S3Response, S3Result};
 
 use crate::api::s3::call::{Call, OpenBucket, key, no_such_key, version_id};
-use crate::api::s3::errors::error;
+use crate::api::s3::errors::{error, malformed_xml};
 use crate::api::s3::permissions::{AccessAttempt, permission};
 use crate::api::s3::{versions, xml};
 use crate::model::ids::Key;
@@ -32,27 +32,21 @@ pub(super) fn validate(tags: TagSet, max: usize) -> Result<Vec<(String, String)>
     let tags = tags.map(|tag| (tag.key.unwrap_or_default(), tag.value.unwrap_or_default()));
     let mut tags: Vec<(String, String)> = tags.collect();
     tags.sort();
+    let invalid = |detail: &str| error(S3ErrorCode::InvalidTag, detail);
     if tags.len() > max {
         let detail = format!("at most {max} tags are allowed");
-        return Err(error(S3ErrorCode::InvalidTag, detail));
+        return Err(invalid(&detail));
     }
     for (index, (name, value)) in tags.iter().enumerate() {
         let fits = |text: &str, max| text.chars().count() <= max;
         if name.is_empty() || !fits(name, TAG_CHARACTERS_MAX) {
-            return Err(error(
-                S3ErrorCode::InvalidTag,
-                "the TagKey you have provided is invalid",
-            ));
+            return Err(invalid("the TagKey you have provided is invalid"));
         }
         if !fits(value, VALUE_CHARACTERS_MAX) {
-            return Err(error(
-                S3ErrorCode::InvalidTag,
-                "the TagValue you have provided is invalid",
-            ));
+            return Err(invalid("the TagValue you have provided is invalid"));
         }
         if tags[..index].iter().any(|(earlier, _)| earlier == name) {
-            let detail = "cannot provide multiple Tags with the same key";
-            return Err(error(S3ErrorCode::InvalidTag, detail));
+            return Err(invalid("cannot provide multiple Tags with the same key"));
         }
     }
     Ok(tags)
@@ -73,7 +67,7 @@ pub(super) fn object_tags(call: &Call, in_header: Option<&str>) -> Result<Vec<(S
     let tagging = tagging.map_err(|_| {
         let detail =
             "the tagging field must contain a document such as <Tagging><TagSet>…</TagSet></Tagging>";
-        error(S3ErrorCode::MalformedXML, detail)
+        malformed_xml(detail)
     })?;
     validate(tagging.tag_set, OBJECT_TAGS_MAX)
 }

@@ -36,16 +36,15 @@ pub(super) fn require_present(
     }
     let mut headers = HeaderMap::new();
     headers.insert("x-amz-delete-marker", HeaderValue::from_static("true"));
-    add_header(
-        &mut headers,
-        "x-amz-version-id",
-        visible_version_id(bucket, &view.id).as_deref(),
-    );
+    if let Some(id) = visible_version_id(bucket, &view.id) {
+        add_header(&mut headers, "x-amz-version-id", &id);
+    }
     let mut err = no_such_key();
     if has_version_id {
         headers.insert(header::ALLOW, HeaderValue::from_static("DELETE"));
-        let modified = http_date(&time(view.written.hlc.wall()));
-        add_header(&mut headers, "last-modified", modified.as_deref());
+        if let Some(modified) = http_date(&time(view.written.hlc.wall())) {
+            add_header(&mut headers, "last-modified", &modified);
+        }
         let detail = "the specified method is not allowed against a delete marker";
         err = error(S3ErrorCode::MethodNotAllowed, detail);
     }

@@ -17,7 +17,7 @@ use tokio::task::AbortHandle;
 use crate::api::server::progress::Progress;
 use crate::api::server::proxy;
 use crate::model::limits;
-use crate::model::network::IpNetwork;
+use crate::model::network::{IpNetwork, network_of};
 
 /// Each anonymous connection counts as this many authenticated connections when the server chooses
 /// a connection to evict.
@@ -439,15 +439,6 @@ impl Drop for Connection {
         if entry.is_some_and(|entry| !table.is_crowded(entry.network)) && table.overflow.is_empty() {
             table.has_logged_full = false;
         }
-    }
-}
-
-/// Maps a client address to its key for the per-address connection limit. IPv6 addresses are
-/// grouped by /64 prefix, because one client usually controls a whole /64.
-fn network_of(address: IpAddr) -> IpAddr {
-    match address.to_canonical() {
-        IpAddr::V6(address) => IpAddr::V6((address.to_bits() & (u128::MAX << 64)).into()),
-        address => address,
     }
 }
 

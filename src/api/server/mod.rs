@@ -392,5 +392,5 @@ fn fragment_in_target() -> Problem {
 fn connection_limit_reached() -> Problem {
     let detail = "this node has reached its total or per-address connection limit: nothing was changed; \
          retry in a second, or reuse connections";
-    Problem::new(Code::Overloaded, detail).with_header(header::RETRY_AFTER, HeaderValue::from_static("1"))
+    Problem::new(Code::Overloaded, detail).retry_after(1)
 }

@@ -78,11 +78,7 @@ impl LogFile {
         let (mut files, mut torn_bytes) = (files(dir)?, 0);
         loop {
             let (first, path) = files.pop().unwrap_or_else(|| (1, file_path(dir, 1)));
-            let file = OpenOptions::new()
-                .append(true)
-                .create(true)
-                .mode(0o600)
-                .open(&path)?;
+            let file = open_for_append(&path)?;
             let text = fs::read(&path)?;
             let end = text.iter().rposition(|byte| *byte == b'\n');
             let (lines, torn) = text.split_at(end.map_or(0, |end| end + 1));
@@ -172,11 +168,7 @@ impl LogFile {
         // Sync first, or a crash could leave a gap before the next file's lines.
         self.file.sync_data()?;
         let path = file_path(&self.dir, self.next);
-        let file = OpenOptions::new()
-            .append(true)
-            .create(true)
-            .mode(0o600)
-            .open(path)?;
+        let file = open_for_append(&path)?;
         File::open(&self.dir)?.sync_all()?;
         // Release the preallocated space. A failure wastes only a megabyte.
         let _ = self.file.set_len(self.bytes);
@@ -197,6 +189,14 @@ impl LogFile {
         let _ = fallocate(&self.file, FallocateFlags::KEEP_SIZE, bytes, reservation);
         self.reserved_bytes = bytes + reservation;
     }
+}
+
+fn open_for_append(path: &Path) -> io::Result<File> {
+    OpenOptions::new()
+        .append(true)
+        .create(true)
+        .mode(0o600)
+        .open(path)
 }
 
 fn file_path(dir: &Path, first: u64) -> PathBuf {

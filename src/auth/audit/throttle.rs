@@ -5,12 +5,13 @@
 //! group has a combined limit (decision 0056).
 
 use std::collections::BTreeMap;
-use std::net::{IpAddr, Ipv6Addr};
+use std::net::IpAddr;
 
 use crate::model::access::AccessKeyId;
 use crate::model::hlc::WallTime;
 use crate::model::ids::Tenant;
 use crate::model::limits;
+use crate::model::network::network_of;
 
 const WINDOW_MS: u64 = 60_000;
 
@@ -62,7 +63,7 @@ impl Throttle {
         }
         let group = match &mut source.client {
             Client::Anonymous(address) => {
-                *address = address.map(network);
+                *address = address.map(network_of);
                 Group::Anonymous
             }
             Client::Claiming(_, tenant) => Group::Claiming(*tenant),
@@ -82,14 +83,6 @@ impl Throttle {
             *sources.entry(source).or_default() += 1;
         }
         is_admitted
-    }
-}
-
-/// Reduces an IPv6 address to its /64 prefix, which a single host usually controls.
-fn network(address: IpAddr) -> IpAddr {
-    match address.to_canonical() {
-        IpAddr::V6(address) => Ipv6Addr::from_bits(address.to_bits() >> 64 << 64).into(),
-        address => address,
     }
 }
 

@@ -81,6 +81,7 @@ pub(super) fn verify_proof(auth_key: &AuthKey, text: &str) -> Option<bool> {
 }
 
 /// Verifies an audit log one line at a time.
+#[derive(Default)]
 struct LogVerifier<'a> {
     auth_key: Option<&'a AuthKey>,
     heads: BTreeMap<(NodeId, u64), &'a str>,
@@ -109,12 +110,7 @@ impl<'a> LogVerifier<'a> {
         Self {
             auth_key,
             heads: heads.collect(),
-            last: None,
-            unverified: 0,
-            has_proof: false,
-            first: 0,
-            expired: 0,
-            report: AuditReport::default(),
+            ..Self::default()
         }
     }
 

@@ -1,13 +1,11 @@
 //! Endpoint that returns the last audit log line of every node.
 
-use axum::body::Body;
-use axum::http::Response;
 use serde::Serialize;
 use utoipa::ToSchema;
 
-use crate::api::problem::Problem;
+use crate::api::problem::HttpResult;
+use crate::api::responses;
 use crate::api::state::ClusterApi;
-use crate::api::{errors, responses};
 
 /// The heads of all nodes' audit logs.
 #[derive(Debug, Serialize, ToSchema)]
@@ -17,7 +15,7 @@ pub(crate) struct AuditHeads {
     heads: Vec<String>,
 }
 
-pub(super) async fn heads(api: &ClusterApi) -> Result<Response<Body>, Problem> {
-    let heads = api.audit_heads.list().await.map_err(errors::problem)?;
+pub(super) async fn heads(api: &ClusterApi) -> HttpResult {
+    let heads = api.audit_heads.list().await?;
     Ok(responses::json(&AuditHeads { heads }))
 }

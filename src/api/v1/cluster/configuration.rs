@@ -1,13 +1,12 @@
 //! Endpoints that inspect this node's configuration and reload it without a restart.
 
-use axum::body::Body;
-use axum::http::{Response, StatusCode};
+use axum::http::StatusCode;
 use serde::Serialize;
 use utoipa::ToSchema;
 
-use crate::api::problem::Problem;
+use crate::api::problem::HttpResult;
+use crate::api::responses;
 use crate::api::state::ClusterApi;
-use crate::api::{errors, responses};
 use crate::coordinator::configuration::ConfigurationView;
 use crate::ports::clock::format_time;
 
@@ -36,14 +35,14 @@ impl From<ConfigurationView> for Configuration {
     }
 }
 
-pub(super) async fn get(api: &ClusterApi) -> Result<Response<Body>, Problem> {
+pub(super) async fn get(api: &ClusterApi) -> HttpResult {
     Ok(responses::json(&Configuration::from(
         api.node_admin.configuration(),
     )))
 }
 
-pub(super) async fn reload(api: &ClusterApi) -> Result<Response<Body>, Problem> {
-    let view = api.node_admin.reload_configuration().map_err(errors::problem)?;
+pub(super) async fn reload(api: &ClusterApi) -> HttpResult {
+    let view = api.node_admin.reload_configuration()?;
     Ok(responses::json_with_status(
         StatusCode::ACCEPTED,
         &Configuration::from(view),

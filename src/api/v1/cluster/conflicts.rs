@@ -1,16 +1,14 @@
 //! The conflict log endpoint. Lists the versions that lost conflict resolution, with their values.
 
-use axum::body::Body;
-use axum::http::Response;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use serde::Serialize;
 use utoipa::ToSchema;
 
 use crate::api::http_request::HttpRequest;
-use crate::api::problem::Problem;
+use crate::api::problem::{HttpResult, Problem};
+use crate::api::responses;
 use crate::api::state::ClusterApi;
-use crate::api::{errors, responses};
 use crate::model::access::Grant;
 use crate::model::ids::Namespace;
 use crate::model::limits;
@@ -70,7 +68,7 @@ impl Conflict {
     }
 }
 
-pub(super) async fn get(api: &ClusterApi, http: &HttpRequest<'_>) -> Result<Response<Body>, Problem> {
+pub(super) async fn get(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpResult {
     let query = http.query;
     let param = |name| query.text(name).filter(|text| !text.is_empty());
     let admin = &http.caller.grant;
@@ -84,12 +82,11 @@ pub(super) async fn get(api: &ClusterApi, http: &HttpRequest<'_>) -> Result<Resp
     let namespace =
         namespace.map_err(|error| Problem::invalid(format!("invalid query parameter: {error}")))?;
     let limit = query.limit(limits::CONFLICTS_DEFAULT, limits::CONFLICTS_MAX)?;
-    let admission = api.admitter.admit(0, http.caller.usage.as_ref());
-    let admission = admission.map_err(errors::problem)?;
-    let reading = api
+    let admission = api.admitter.admit(0, http.caller.usage.as_ref())?;
+    let page = api
         .inspector
-        .conflicts(namespace, param("after"), limit, &admission);
-    let page = reading.await.map_err(errors::problem)?;
+        .conflicts(namespace, param("after"), limit, &admission)
+        .await?;
     let conflicts = page.conflicts.into_iter();
     let response = responses::json(&Conflicts {
         conflicts: conflicts

@@ -2,17 +2,15 @@
 
 use std::collections::BTreeMap;
 
-use axum::body::Body;
-use axum::http::Response;
 use data_encoding::HEXLOWER;
 use serde::Serialize;
 use utoipa::ToSchema;
 
 use crate::api::http_request::HttpRequest;
-use crate::api::problem::Problem;
+use crate::api::problem::HttpResult;
+use crate::api::responses;
 use crate::api::state::ClusterApi;
 use crate::api::v1::cluster::remote_region;
-use crate::api::{errors, responses};
 use crate::model::ids::RegionId;
 use crate::model::results::DigestView;
 use crate::model::vector::VersionVector;
@@ -70,12 +68,11 @@ fn entries(vector: &VersionVector) -> BTreeMap<String, u64> {
 }
 
 /// Returns the digest of the local region, or of the region selected by `?region=`.
-pub(super) async fn get(api: &ClusterApi, http: &HttpRequest<'_>) -> Result<Response<Body>, Problem> {
+pub(super) async fn get(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpResult {
     let (region, digest) = match remote_region::forward(api, http, &PeerRequest::Digest).await? {
         Some(remote) => remote,
         None => (api.identity.region, api.inspector.digest().await),
     };
-    let digest = digest.map_err(errors::problem)?;
-    let response = responses::json(&Digest::new(&digest, api.regions.all()));
+    let response = responses::json(&Digest::new(&digest?, api.regions.all()));
     Ok(responses::with_region(api.identity.region, region, response))
 }

@@ -12,11 +12,11 @@ use utoipa::ToSchema;
 use crate::api::body::{self, double_option};
 use crate::api::headers::{self, ATOLL_SESSION};
 use crate::api::http_request::HttpRequest;
-use crate::api::problem::Problem;
+use crate::api::problem::{HttpResult, Problem};
 use crate::api::query::Query;
 use crate::api::state::ClusterApi;
 use crate::api::v1::data;
-use crate::api::{errors, path, responses};
+use crate::api::{path, responses};
 use crate::coordinator::access_keys::{AccessKeyView, ChangedAccessKey};
 use crate::model::access::{AccessKeyId, Grant, Role};
 use crate::model::hlc::WallTime;
@@ -163,7 +163,7 @@ fn changed_key_response(api: &ClusterApi, status: StatusCode, key: ChangedAccess
     response
 }
 
-pub(super) async fn list(api: &ClusterApi, http: &HttpRequest<'_>) -> Result<Response<Body>, Problem> {
+pub(super) async fn list(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpResult {
     let admin = &http.caller.grant;
     let sessions = headers::sessions(&api.sessions, http.headers)?;
     // Operators are exempt from load shedding. Tenants go through admission control, since there
@@ -171,7 +171,7 @@ pub(super) async fn list(api: &ClusterApi, http: &HttpRequest<'_>) -> Result<Res
     let admission = admin
         .tenant
         .map(|_| api.admitter.admit(0, http.caller.usage.as_ref()));
-    let admission = admission.transpose().map_err(errors::problem)?;
+    let admission = admission.transpose()?;
     let keys = api.access_keys.list(admin, &sessions, admission.as_ref()).await;
     let keys = keys.into_iter();
     let now = api.clock.now();
@@ -183,7 +183,7 @@ pub(super) async fn list(api: &ClusterApi, http: &HttpRequest<'_>) -> Result<Res
     }
 }
 
-pub(super) async fn create(api: &ClusterApi, http: &HttpRequest<'_>) -> Result<Response<Body>, Problem> {
+pub(super) async fn create(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpResult {
     let name = http.query.text("name").unwrap_or_default();
     let is_empty = name.trim().is_empty();
     // The limit is inclusive.
@@ -220,8 +220,10 @@ pub(super) async fn create(api: &ClusterApi, http: &HttpRequest<'_>) -> Result<R
         Some(tenant) => Some(tenant.key_creation.lock().await),
         None => None,
     };
-    let created = api.access_keys.create(admin, name.to_owned(), grant, limit);
-    let created = created.await.map_err(errors::problem)?;
+    let created = api
+        .access_keys
+        .create(admin, name.to_owned(), grant, limit)
+        .await?;
     Ok(changed_key_response(api, StatusCode::CREATED, created))
 }
 
@@ -282,16 +284,15 @@ fn parse_rate_limit(query: &Query) -> Result<Option<RateLimit>, Problem> {
     Ok(RateLimit::new(rate, burst))
 }
 
-pub(super) async fn limit(api: &ClusterApi, http: &HttpRequest<'_>) -> Result<Response<Body>, Problem> {
+pub(super) async fn limit(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpResult {
     let (admin, limit) = (&http.caller.grant, parse_rate_limit(http.query)?);
     let update = api
         .access_keys
         .update(admin, id(http)?, |key| key.set_limit(limit, admin));
-    let updated = update.await.map_err(errors::problem)?;
-    Ok(changed_key_response(api, StatusCode::OK, updated))
+    Ok(changed_key_response(api, StatusCode::OK, update.await?))
 }
 
-pub(super) async fn set_policy(api: &ClusterApi, http: &HttpRequest<'_>) -> Result<Response<Body>, Problem> {
+pub(super) async fn set_policy(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpResult {
     let policy = parse_policy(http.body)?.ok_or_else(|| {
         Problem::invalid(
             "the body has no \"policy\": provide a policy, or null to grant the key the full \
@@ -303,11 +304,10 @@ pub(super) async fn set_policy(api: &ClusterApi, http: &HttpRequest<'_>) -> Resu
         key.set_policy(policy);
         Ok(())
     });
-    let updated = update.await.map_err(errors::problem)?;
-    Ok(changed_key_response(api, StatusCode::OK, updated))
+    Ok(changed_key_response(api, StatusCode::OK, update.await?))
 }
 
-pub(super) async fn rotate(api: &ClusterApi, http: &HttpRequest<'_>) -> Result<Response<Body>, Problem> {
+pub(super) async fn rotate(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpResult {
     let id = id(http)?;
     let overlap = match http.query.text("overlap_seconds") {
         Some("0") => 0,
@@ -324,14 +324,12 @@ pub(super) async fn rotate(api: &ClusterApi, http: &HttpRequest<'_>) -> Result<R
         )));
     }
     let (admin, overlap) = (&http.caller.grant, Duration::from_secs(overlap));
-    let rotated = api.access_keys.rotate(admin, id, overlap);
-    let rotated = rotated.await.map_err(errors::problem)?;
+    let rotated = api.access_keys.rotate(admin, id, overlap).await?;
     Ok(changed_key_response(api, StatusCode::OK, rotated))
 }
 
-pub(super) async fn revoke(api: &ClusterApi, http: &HttpRequest<'_>) -> Result<Response<Body>, Problem> {
-    let revoked = api.access_keys.revoke(&http.caller.grant, id(http)?);
-    let revoked = revoked.await.map_err(errors::problem)?;
+pub(super) async fn revoke(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpResult {
+    let revoked = api.access_keys.revoke(&http.caller.grant, id(http)?).await?;
     Ok(changed_key_response(api, StatusCode::OK, revoked))
 }
 

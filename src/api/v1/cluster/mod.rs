@@ -17,16 +17,13 @@ mod workers;
 #[cfg(test)]
 mod cluster_test;
 
-use axum::body::Body;
-use axum::http::Response;
-
 use crate::api::endpoints::Parameter::{Number, Text};
 use crate::api::endpoints::Verb::{Get, Post};
 use crate::api::endpoints::{Content, Endpoint, Handler, Parameter, json};
 use crate::api::http_request::HttpRequest;
-use crate::api::problem::Problem;
+use crate::api::problem::HttpResult;
 use crate::api::state::ClusterApi;
-use crate::api::{errors, path, responses};
+use crate::api::{path, responses};
 use crate::model::consensus::NodeChange;
 use crate::model::limits;
 
@@ -288,13 +285,8 @@ const BURST: Parameter = Number(
 );
 
 /// Pauses or resumes replication with the region named in the request path.
-async fn set_paused(
-    api: &ClusterApi,
-    http: &HttpRequest<'_>,
-    is_paused: bool,
-) -> Result<Response<Body>, Problem> {
+async fn set_paused(api: &ClusterApi, http: &HttpRequest<'_>, is_paused: bool) -> HttpResult {
     let peer = path::region(http.params[0])?;
-    let paused = api.replication_admin.set_paused(&peer, is_paused).await;
-    paused.map_err(errors::problem)?;
+    api.replication_admin.set_paused(&peer, is_paused).await?;
     Ok(responses::no_content())
 }

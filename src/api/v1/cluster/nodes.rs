@@ -1,14 +1,12 @@
 //! Endpoints for listing, adding, draining and removing nodes while the region stays online.
 
-use axum::body::Body;
-use axum::http::Response;
 use serde::Serialize;
 use utoipa::ToSchema;
 
 use crate::api::http_request::HttpRequest;
-use crate::api::problem::Problem;
+use crate::api::problem::HttpResult;
 use crate::api::state::ClusterApi;
-use crate::api::{errors, path, responses};
+use crate::api::{path, responses};
 use crate::model::consensus::NodeChange;
 use crate::region::nodes_view::{NodesView, RegionNodeView};
 
@@ -75,23 +73,18 @@ impl From<RegionNodeView> for RegionNode {
     }
 }
 
-pub(super) async fn list(api: &ClusterApi) -> Result<Response<Body>, Problem> {
+pub(super) async fn list(api: &ClusterApi) -> HttpResult {
     Ok(responses::json(&Nodes::from(api.node_admin.nodes().await)))
 }
 
-pub(super) async fn remove(api: &ClusterApi, http: &HttpRequest<'_>) -> Result<Response<Body>, Problem> {
+pub(super) async fn remove(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpResult {
     let fewer_replicas = http.query.flag("fewer_replicas")?;
     change(api, http, NodeChange::Remove { fewer_replicas }).await
 }
 
 /// Adds, drains or removes the node named in the request path.
-pub(super) async fn change(
-    api: &ClusterApi,
-    http: &HttpRequest<'_>,
-    change: NodeChange,
-) -> Result<Response<Body>, Problem> {
+pub(super) async fn change(api: &ClusterApi, http: &HttpRequest<'_>, change: NodeChange) -> HttpResult {
     let node = path::node(http.params[0])?;
-    let changed = api.node_admin.change_node(node, change).await;
-    changed.map_err(errors::problem)?;
+    api.node_admin.change_node(node, change).await?;
     Ok(responses::no_content())
 }

@@ -5,7 +5,6 @@
 
 use serde::de::DeserializeOwned;
 
-use crate::api::errors;
 use crate::api::http_request::HttpRequest;
 use crate::api::problem::Problem;
 use crate::api::state::ClusterApi;
@@ -44,5 +43,5 @@ pub(super) async fn forward<T: DeserializeOwned>(
     let route = RegionRoute::new(region, "the requested region")
         .with_advice("send the request directly to one of its nodes");
     let response = api.regions.call_region(&route, request, timeout).await;
-    Ok(Some((region, response.map_err(errors::problem)?)))
+    Ok(Some((region, response?)))
 }

@@ -2,15 +2,14 @@
 
 use std::collections::BTreeMap;
 
-use axum::body::Body;
-use axum::http::{Response, StatusCode};
+use axum::http::StatusCode;
 use serde::Serialize;
 use utoipa::ToSchema;
 
 use crate::api::http_request::HttpRequest;
-use crate::api::problem::Problem;
+use crate::api::problem::HttpResult;
 use crate::api::state::ClusterApi;
-use crate::api::{errors, path, responses};
+use crate::api::{path, responses};
 use crate::model::ids::PartitionId;
 use crate::model::repair::ScrubProgress;
 use crate::ports::clock::format_wall_time;
@@ -120,16 +119,13 @@ fn scrub(api: &ClusterApi, progress: &ScrubProgress) -> Scrub {
     }
 }
 
-pub(super) async fn get(api: &ClusterApi) -> Result<Response<Body>, Problem> {
+pub(super) async fn get(api: &ClusterApi) -> HttpResult {
     Ok(responses::json(&scrub(api, &api.replication_admin.scrub())))
 }
 
-pub(super) async fn start(api: &ClusterApi, http: &HttpRequest<'_>) -> Result<Response<Body>, Problem> {
+pub(super) async fn start(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpResult {
     let trusted = http.query.text("trust").map(path::region).transpose()?;
-    let progress = api
-        .replication_admin
-        .start_scrub(trusted)
-        .map_err(errors::problem)?;
+    let progress = api.replication_admin.start_scrub(trusted)?;
     Ok(responses::json_with_status(
         StatusCode::ACCEPTED,
         &scrub(api, &progress),

@@ -1,12 +1,10 @@
 //! Endpoint that reports the status of a node and its replication links.
 
-use axum::body::Body;
-use axum::http::Response;
 use serde::Serialize;
 use utoipa::ToSchema;
 
 use crate::api::http_request::HttpRequest;
-use crate::api::problem::Problem;
+use crate::api::problem::HttpResult;
 use crate::api::responses;
 use crate::api::state::ClusterApi;
 use crate::api::v1::cluster::remote_region;
@@ -215,7 +213,7 @@ impl From<PeerView> for Peer {
 }
 
 /// Returns the status of this node, or of a node in the region selected by `?region=`.
-pub(super) async fn get(api: &ClusterApi, http: &HttpRequest<'_>) -> Result<Response<Body>, Problem> {
+pub(super) async fn get(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpResult {
     let (region, status) = match remote_region::forward(api, http, &PeerRequest::Status).await? {
         Some(remote) => remote,
         None => (api.identity.region, api.inspector.status()),

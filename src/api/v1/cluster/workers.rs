@@ -1,12 +1,10 @@
 //! The endpoint that lists a node's supervised activities. Their errors can contain file paths and
 //! tenant data, so the endpoint is restricted to operators.
 
-use axum::body::Body;
-use axum::http::Response;
 use serde::Serialize;
 use utoipa::ToSchema;
 
-use crate::api::problem::Problem;
+use crate::api::problem::HttpResult;
 use crate::api::responses;
 use crate::api::state::ClusterApi;
 use crate::supervision::ActivityStatus;
@@ -22,7 +20,7 @@ pub(crate) struct Workers {
     workers: Vec<ActivityStatus>,
 }
 
-pub(super) async fn list(api: &ClusterApi) -> Result<Response<Body>, Problem> {
+pub(super) async fn list(api: &ClusterApi) -> HttpResult {
     Ok(responses::json(&Workers {
         region: api.identity.region.to_string(),
         node: api.identity.node.to_string(),

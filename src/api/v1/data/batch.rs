@@ -234,7 +234,13 @@ fn parse_write(
             )
         })
     });
-    let operation = build(&OperationInput::entry(http, entry, context.transpose()?, now))?;
+    let operation = build(&OperationInput {
+        http,
+        entry: Some(entry),
+        context: context.transpose()?,
+        part: None,
+        now,
+    })?;
     let precondition =
         preconditions::from_operation(common.if_match.as_deref(), common.if_none_match.as_deref())?;
     let write = WriteRequest::new(namespace.clone(), key, precondition, operation);

@@ -1,14 +1,12 @@
 //! Counter endpoints. Every region can add to a counter, and concurrent additions are never lost.
 
-use axum::body::Body;
-use axum::http::Response;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 use utoipa::openapi::schema::{Object, ObjectBuilder, Type};
 
 use crate::api::endpoints::Verb::{Delete, Get, Post};
 use crate::api::endpoints::{Content, Endpoint, Handler, json};
-use crate::api::problem::Problem;
+use crate::api::problem::{HttpResult, Problem};
 use crate::api::v1::data::batch::{OperationEffect, text_if_large};
 use crate::api::v1::data::operation_input::OperationInput;
 use crate::api::v1::data::response::{ReadContext, keys_endpoint};
@@ -88,7 +86,7 @@ fn reset(input: &OperationInput<'_>) -> Result<Operation, Problem> {
     Ok(Operation::ResetCounter)
 }
 
-fn render(read: &ReadContext<'_>, result: QueryResult) -> Result<Response<Body>, Problem> {
+fn render(read: &ReadContext<'_>, result: QueryResult) -> HttpResult {
     let QueryResult::Row(Row::Counter(row)) = result else {
         return Err(errors::unexpected_result());
     };

@@ -7,7 +7,6 @@ use std::time::Duration;
 
 use axum::http::HeaderName;
 
-use crate::api::errors;
 use crate::api::headers::{conflicting_values, display_name, elements, session, text};
 use crate::api::http_request::HttpRequest;
 use crate::api::problem::Problem;
@@ -129,9 +128,7 @@ impl DataHeaders {
             return Ok(());
         }
         let shedding = api.admitter.shed_low_priority();
-        shedding.map_or(Ok(()), |shedding| {
-            Err(errors::problem(RegionError::Shed(shedding)))
-        })
+        shedding.map_or(Ok(()), |shedding| Err(RegionError::Shed(shedding).into()))
     }
 }
 

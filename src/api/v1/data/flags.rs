@@ -1,13 +1,11 @@
 //! Flag endpoints. A flag is a boolean CRDT in which an enable wins over a concurrent disable.
 
-use axum::body::Body;
-use axum::http::Response;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use crate::api::endpoints::Verb::{Delete, Get, Put};
 use crate::api::endpoints::{Content, Endpoint, Handler, json};
-use crate::api::problem::Problem;
+use crate::api::problem::{HttpResult, Problem};
 use crate::api::v1::data::operation_input::OperationInput;
 use crate::api::v1::data::response::{ReadContext, keys_endpoint};
 use crate::api::{errors, responses};
@@ -62,7 +60,7 @@ fn delete(input: &OperationInput<'_>) -> Result<Operation, Problem> {
     Ok(Operation::DeleteFlag)
 }
 
-fn render(read: &ReadContext<'_>, result: QueryResult) -> Result<Response<Body>, Problem> {
+fn render(read: &ReadContext<'_>, result: QueryResult) -> HttpResult {
     let QueryResult::Row(Row::Flag(row)) = result else {
         return Err(errors::unexpected_result());
     };

@@ -9,7 +9,7 @@ use utoipa::ToSchema;
 
 use crate::api::endpoints::Verb::{Delete, Get, Post, Put};
 use crate::api::endpoints::{Content, Endpoint, Handler, PAGE, json};
-use crate::api::problem::Problem;
+use crate::api::problem::{HttpResult, Problem};
 use crate::api::v1::data::batch::OperationEffect;
 use crate::api::v1::data::json_fields::{self, JsonFields};
 use crate::api::v1::data::operation_input::OperationInput;
@@ -152,14 +152,14 @@ fn delete_field(input: &OperationInput<'_>) -> Result<Operation, Problem> {
     Ok(Operation::UpdateMap { set, remove })
 }
 
-fn render(_: &ReadContext<'_>, result: QueryResult) -> Result<Response<Body>, Problem> {
+fn render(_: &ReadContext<'_>, result: QueryResult) -> HttpResult {
     match result {
         QueryResult::Fields(page) => Ok(json_text(page_text(&page))),
         _ => Err(errors::unexpected_result()),
     }
 }
 
-fn render_field(read: &ReadContext<'_>, result: QueryResult) -> Result<Response<Body>, Problem> {
+fn render_field(read: &ReadContext<'_>, result: QueryResult) -> HttpResult {
     let QueryResult::Row(Row::Field(row)) = result else {
         return Err(errors::unexpected_result());
     };

@@ -42,17 +42,16 @@ mod sets_test;
 #[cfg(test)]
 mod siblings_test;
 
-use axum::body::Body;
-use axum::http::{HeaderValue, Response, header};
+use axum::http::{HeaderValue, header};
 use bytes::Bytes;
 
 use crate::admission::Admission;
 use crate::api::body::RequestBody;
 use crate::api::endpoints::{Endpoint, Handler};
 use crate::api::http_request::HttpRequest;
-use crate::api::problem::Problem;
+use crate::api::problem::{HttpResult, Problem};
+use crate::api::responses;
 use crate::api::state::DataApi;
-use crate::api::{errors, responses};
 use write_only::WriteOnly;
 
 pub(in crate::api) use operation_input::BuildOperation;
@@ -78,13 +77,8 @@ const CACHE_REVALIDATE: HeaderValue = HeaderValue::from_static("no-cache, no-tra
 
 /// Handles a data request. The request holds its admission control permit while it is received and
 /// executed, and while the response is sent.
-pub(crate) async fn handle(
-    api: &DataApi,
-    http: &HttpRequest<'_>,
-    body: &mut RequestBody,
-) -> Result<Response<Body>, Problem> {
-    let admission = api.admitter.admit(0, http.caller.usage.as_ref());
-    let admission = admission.map_err(errors::problem)?;
+pub(crate) async fn handle(api: &DataApi, http: &HttpRequest<'_>, body: &mut RequestBody) -> HttpResult {
+    let admission = api.admitter.admit(0, http.caller.usage.as_ref())?;
     let mut response = match http.endpoint.handler {
         Handler::Namespaces(_, handle) => {
             let body = read_body(http, body, &admission).await?;

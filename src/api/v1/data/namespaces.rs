@@ -18,12 +18,12 @@ use crate::api::endpoints::Verb::{Get, Put};
 use crate::api::endpoints::{Endpoint, Handler, json};
 use crate::api::headers::{ATOLL_CONSISTENCY, ATOLL_SESSION};
 use crate::api::http_request::HttpRequest;
-use crate::api::problem::Problem;
+use crate::api::problem::{HttpResult, Problem};
+use crate::api::responses;
 use crate::api::state::DataApi;
 use crate::api::v1::data::data_headers::DataHeaders;
 use crate::api::v1::data::idempotency::request_idempotency;
 use crate::api::v1::data::response::token_header;
-use crate::api::{errors, responses};
 use crate::catalog::authorizer::PolicyBudget;
 use crate::model::change::ConflictPolicy;
 use crate::model::errors::RegionError;
@@ -288,7 +288,7 @@ struct NamespaceUse {
     quota: QuotaUse,
 }
 
-async fn put(api: &DataApi, http: &HttpRequest<'_>) -> Result<Response<Body>, Problem> {
+async fn put(api: &DataApi, http: &HttpRequest<'_>) -> HttpResult {
     let namespace = http.namespace()?.clone();
     let data_headers = parse_headers(api, http)?;
     let change: NamespaceSettingsChange = body::parse_object(http.body)?;
@@ -307,7 +307,7 @@ async fn put(api: &DataApi, http: &HttpRequest<'_>) -> Result<Response<Body>, Pr
     Ok(execute(api, http, &data_headers, &request).await)
 }
 
-async fn get(api: &DataApi, http: &HttpRequest<'_>) -> Result<Response<Body>, Problem> {
+async fn get(api: &DataApi, http: &HttpRequest<'_>) -> HttpResult {
     let namespace = http.namespace()?.clone();
     let data_headers = parse_headers(api, http)?;
     let query = Query::Configuration(namespace.clone());
@@ -315,7 +315,7 @@ async fn get(api: &DataApi, http: &HttpRequest<'_>) -> Result<Response<Body>, Pr
     Ok(execute(api, http, &data_headers, &request).await)
 }
 
-async fn list(api: &DataApi, http: &HttpRequest<'_>) -> Result<Response<Body>, Problem> {
+async fn list(api: &DataApi, http: &HttpRequest<'_>) -> HttpResult {
     let data_headers = parse_headers(api, http)?;
     let query = Query::Namespaces(None);
     let request = http.request(api, Namespace::system(), Action::Read(query))?;
@@ -356,7 +356,7 @@ async fn execute(
         headers.insert(&ATOLL_SESSION, token_header(&api.sessions, &output.session));
         Ok(rendered)
     });
-    let rendered = rendered.unwrap_or_else(|error| errors::problem(error).into_response());
+    let rendered = rendered.unwrap_or_else(|error| Problem::from(error).into_response());
     responses::with_region(api.identity.region, response.region, rendered)
 }
 

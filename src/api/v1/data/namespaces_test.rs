@@ -8,7 +8,7 @@ use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use serde_json::{Value, json};
 use tokio::time::Instant;
 
-use crate::api::errors;
+use crate::api::problem::Problem;
 use crate::api::test_client::{REGIONS, TestServer, token};
 use crate::coordinator::response::Response;
 use crate::model::access::Principal;
@@ -267,7 +267,7 @@ async fn forwarded_configuration_change_waits_for_replication() {
     };
     assert_eq!(wait_for(1000).await, Ok(()));
     // A change that does not reach this region is not reported as successful.
-    let problem = errors::problem(wait_for(1001).await.unwrap_err());
+    let problem = Problem::from(wait_for(1001).await.unwrap_err());
     let (status, text, _) = problem.into_parts();
     let problem: Value = serde_json::from_str(&text).unwrap();
     assert_eq!(

@@ -29,22 +29,6 @@ pub(crate) struct OperationInput<'a> {
 }
 
 impl<'a> OperationInput<'a> {
-    /// Creates the input for a batch entry.
-    pub(super) fn entry(
-        http: &'a HttpRequest<'a>,
-        entry: &'a RawValue,
-        context: Option<Vec<Version>>,
-        now: WallTime,
-    ) -> Self {
-        Self {
-            http,
-            entry: Some(entry),
-            context,
-            part: None,
-            now,
-        }
-    }
-
     /// Deserializes the request body, or the type-specific fields of the batch entry.
     ///
     /// # Errors

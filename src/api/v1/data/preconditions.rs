@@ -10,7 +10,7 @@ use axum::http::{HeaderMap, HeaderName, HeaderValue, Response, StatusCode, heade
 use crate::api::endpoints::{Endpoint, Handler};
 use crate::api::headers::quoted;
 use crate::api::http_request::HttpRequest;
-use crate::api::problem::{Code, Problem};
+use crate::api::problem::{Code, HttpResult, Problem};
 use crate::api::{errors, headers};
 use crate::model::request::{Precondition, WriteRejection};
 
@@ -29,11 +29,7 @@ impl ReadConditions {
     ///
     /// # Errors
     /// Returns 412 if `If-Match` fails.
-    pub(crate) fn evaluate(
-        &self,
-        tag: Option<&str>,
-        rendered: Response<Body>,
-    ) -> Result<Response<Body>, Problem> {
+    pub(crate) fn evaluate(&self, tag: Option<&str>, rendered: Response<Body>) -> HttpResult {
         if !self.matches.holds(tag) {
             let current = tag.map(str::to_owned);
             return Err(errors::rejected(&WriteRejection::PreconditionFailed { current }));

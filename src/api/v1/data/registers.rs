@@ -15,7 +15,7 @@ use crate::api::endpoints::Verb::{Delete, Get, Put};
 use crate::api::endpoints::{Content, Endpoint, Handler, Parameter, json};
 use crate::api::errors;
 use crate::api::headers::{self, ATOLL_CONTEXT};
-use crate::api::problem::Problem;
+use crate::api::problem::{HttpResult, Problem};
 use crate::api::responses;
 use crate::api::v1::data::operation_input::OperationInput;
 use crate::api::v1::data::response::{ReadContext, keys_endpoint};
@@ -181,7 +181,7 @@ pub(super) fn content_type(headers: &HeaderMap) -> Result<String, Problem> {
     Ok(headers::text(&header::CONTENT_TYPE, value)?.to_owned())
 }
 
-fn render(read: &ReadContext<'_>, result: QueryResult) -> Result<Response<Body>, Problem> {
+fn render(read: &ReadContext<'_>, result: QueryResult) -> HttpResult {
     let QueryResult::Row(Row::Register(row)) = result else {
         return Err(errors::unexpected_result());
     };

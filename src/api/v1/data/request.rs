@@ -91,25 +91,21 @@ fn transaction(
         Some(key) => Some(request_idempotency(key, http, &data_headers.conditions)?),
         None => None,
     };
-    let (Handler::Write(_, _, build), Some(RowId { record, sub_key })) = (http.endpoint.handler, target)
-    else {
-        let writes = batch::parse_writes(namespace, http, now)?;
-        return Ok(Transaction {
-            writes,
-            idempotency,
-            bucket: None,
-        });
+    let writes = match (http.endpoint.handler, target) {
+        (Handler::Write(_, _, build), Some(RowId { record, sub_key })) => {
+            let operation = build(&OperationInput {
+                http,
+                entry: None,
+                context: data_headers.context.take(),
+                part: sub_key,
+                now,
+            })?;
+            let precondition = std::mem::take(&mut data_headers.conditions).into_precondition();
+            let write = WriteRequest::new(record.namespace, record.key, precondition, operation);
+            vec![write]
+        }
+        _ => batch::parse_writes(namespace, http, now)?,
     };
-    let operation = build(&OperationInput {
-        http,
-        entry: None,
-        context: data_headers.context.take(),
-        part: sub_key,
-        now,
-    })?;
-    let precondition = std::mem::take(&mut data_headers.conditions).into_precondition();
-    let write = WriteRequest::new(record.namespace, record.key, precondition, operation);
-    let writes = vec![write];
     Ok(Transaction {
         writes,
         idempotency,

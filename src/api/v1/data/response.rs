@@ -12,7 +12,7 @@ use crate::api::headers::{
     IDEMPOTENT_REPLAYED,
 };
 use crate::api::http_request::HttpRequest;
-use crate::api::problem::Problem;
+use crate::api::problem::{HttpResult, Problem};
 use crate::api::state::DataApi;
 use crate::api::v1::data::batch::{self, OperationEffect};
 use crate::api::v1::data::preconditions::{self, ReadConditions};
@@ -32,7 +32,7 @@ use crate::model::session::SessionToken;
 use crate::ports::clock::Clock as _;
 
 /// A function that renders the result of a read.
-pub(crate) type RenderRead = fn(&ReadContext<'_>, QueryResult) -> Result<Response<Body>, Problem>;
+pub(crate) type RenderRead = fn(&ReadContext<'_>, QueryResult) -> HttpResult;
 
 /// Renders the coordinator's response, which may come from another node.
 pub(super) fn render(
@@ -54,7 +54,7 @@ pub(super) fn render(
         ..
     } = response;
     let mut response = match result {
-        Err(error) => errors::problem(error).into_response(),
+        Err(error) => Problem::from(error).into_response(),
         Ok(output) => {
             let read = ReadContext {
                 api,
@@ -67,7 +67,7 @@ pub(super) fn render(
             let mut response = rendered.unwrap_or_else(problem);
             let status = response.status();
             let headers = response.headers_mut();
-            if !write_only.is_some_and(WriteOnly::hides_session) {
+            if !write_only.is_some_and(|write_only| write_only.hides_version) {
                 headers.insert(&ATOLL_SESSION, token_header(&api.sessions, &output.session));
             }
             if let Some(ms) = output.staleness_ms {
@@ -95,7 +95,7 @@ fn render_result(
     read: &ReadContext<'_>,
     write_only: Option<WriteOnly>,
     query_result: QueryResult,
-) -> Result<Response<Body>, Problem> {
+) -> HttpResult {
     match (http.endpoint.handler, &read.request.action, query_result) {
         (Handler::Read(_, render_read), _, query_result) => render_read(read, query_result),
         (_, Action::Write(transaction), QueryResult::Written(result)) => {
@@ -117,7 +117,7 @@ fn render_write(
     result: WriteResult,
     policy: ConflictPolicy,
     write_only: Option<WriteOnly>,
-) -> Result<Response<Body>, Problem> {
+) -> HttpResult {
     let is_batch = matches!(http.endpoint.handler, Handler::Batch);
     let version = result.version();
     let WriteResult {
@@ -187,7 +187,7 @@ impl ReadContext<'_> {
         tag: Option<&str>,
         version: Option<Version>,
         rendered: Response<Body>,
-    ) -> Result<Response<Body>, Problem> {
+    ) -> HttpResult {
         let mut response = self.conditions.evaluate(tag, rendered)?;
         if let Some(version) = version {
             let headers = response.headers_mut();
@@ -258,7 +258,7 @@ pub(super) const fn keys_endpoint(path: &'static str, record_type: RecordType) -
 }
 
 /// Renders a page of keys.
-fn keys(_: &ReadContext<'_>, query_result: QueryResult) -> Result<Response<Body>, Problem> {
+fn keys(_: &ReadContext<'_>, query_result: QueryResult) -> HttpResult {
     let QueryResult::Keys(page) = query_result else {
         return Err(errors::unexpected_result());
     };

@@ -3,14 +3,12 @@
 
 use std::collections::HashSet;
 
-use axum::body::Body;
-use axum::http::Response;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use crate::api::endpoints::Verb::{Delete, Get, Post, Put};
 use crate::api::endpoints::{Content, Endpoint, Handler, PAGE, json};
-use crate::api::problem::Problem;
+use crate::api::problem::{HttpResult, Problem};
 use crate::api::v1::data::batch::OperationEffect;
 use crate::api::v1::data::operation_input::OperationInput;
 use crate::api::v1::data::response::{ReadContext, keys_endpoint};
@@ -134,7 +132,7 @@ fn delete_member(input: &OperationInput<'_>) -> Result<Operation, Problem> {
     Ok(Operation::UpdateSet { add, remove })
 }
 
-fn render(_: &ReadContext<'_>, result: QueryResult) -> Result<Response<Body>, Problem> {
+fn render(_: &ReadContext<'_>, result: QueryResult) -> HttpResult {
     let QueryResult::Members(page) = result else {
         return Err(errors::unexpected_result());
     };
@@ -144,7 +142,7 @@ fn render(_: &ReadContext<'_>, result: QueryResult) -> Result<Response<Body>, Pr
     }))
 }
 
-fn render_member(read: &ReadContext<'_>, result: QueryResult) -> Result<Response<Body>, Problem> {
+fn render_member(read: &ReadContext<'_>, result: QueryResult) -> HttpResult {
     let QueryResult::Row(Row::Member(row)) = result else {
         return Err(errors::unexpected_result());
     };

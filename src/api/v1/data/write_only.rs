@@ -24,7 +24,7 @@ use crate::model::results::QueryResult;
 pub(super) struct WriteOnly {
     /// Whether to omit the version and session token from the response. Set for writes that can be
     /// no-ops, such as removals, where these fields would reveal whether a value was stored.
-    hides_version: bool,
+    pub(super) hides_version: bool,
 }
 
 impl WriteOnly {
@@ -43,24 +43,23 @@ impl WriteOnly {
             return Ok(None);
         };
         let identity = (http.caller.principal, Some(&http.caller.grant));
-        let unreadable = api
-            .authorizer
-            .evaluate(&PolicyBudget::default(), identity, context, |requester| {
-                let is_unreadable = |write: &&WriteRequest| {
-                    let read = AccessRequest::for_namespace(
-                        Permission::GetRecord,
-                        &write.namespace,
-                        Some(write.key.as_str()),
-                    );
-                    !requester.is_allowed(&read, None)
-                };
-                transaction
-                    .writes
-                    .iter()
-                    .filter(is_unreadable)
-                    .collect::<Vec<_>>()
-            });
-        let unreadable = unreadable.map_err(errors::problem)?;
+        let unreadable =
+            api.authorizer
+                .evaluate(&PolicyBudget::default(), identity, context, |requester| {
+                    let is_unreadable = |write: &&WriteRequest| {
+                        let read = AccessRequest::for_namespace(
+                            Permission::GetRecord,
+                            &write.namespace,
+                            Some(write.key.as_str()),
+                        );
+                        !requester.is_allowed(&read, None)
+                    };
+                    transaction
+                        .writes
+                        .iter()
+                        .filter(is_unreadable)
+                        .collect::<Vec<_>>()
+                })?;
         if unreadable.is_empty() {
             return Ok(None);
         }
@@ -99,11 +98,6 @@ impl WriteOnly {
             }
             _ => errors::rejected(rejection),
         }
-    }
-
-    /// Whether the response must omit the session token.
-    pub(super) fn hides_session(self) -> bool {
-        self.hides_version
     }
 }
 

@@ -110,10 +110,8 @@ impl Source<'_> {
                 self.field_error("auth.anonymous", raw.span(), reason)
             }),
         });
-        let max_iam_age_ms = match &raw.max_iam_age_ms {
-            Some(raw) => self.number("auth.max_iam_age_ms", raw, 0..=30 * DAY_MS, DAY_MS)?,
-            None => DAY_MS,
-        };
+        let max_age = raw.max_iam_age_ms.as_ref();
+        let max_iam_age_ms = self.number("auth.max_iam_age_ms", max_age, 0..=30 * DAY_MS, DAY_MS)?;
         Ok(AuthOptions {
             anonymous: anonymous.transpose()?,
             anonymous_limit: self.anonymous_limit(raw)?,
@@ -123,7 +121,6 @@ impl Source<'_> {
 
     fn anonymous_limit(&self, raw: &RawAuth) -> Result<Option<RateLimit>, ConfigError> {
         let number = |field: &str, raw: Option<&Spanned<i64>>| -> Result<u32, ConfigError> {
-            let Some(raw) = raw else { return Ok(0) };
             let number = self.number(field, raw, 0..=u64::from(limits::REQUEST_RATE_MAX), 0)?;
             Ok(u32::try_from(number).expect("checked against a u32 limit"))
         };
@@ -137,10 +134,7 @@ impl Source<'_> {
     }
 
     fn audit(&self, raw: &RawAudit) -> Result<AuditOptions, ConfigError> {
-        let keep_days = match &raw.keep_days {
-            Some(raw) => self.number("audit.keep_days", raw, 1..=3650, AUDIT_DAYS)?,
-            None => AUDIT_DAYS,
-        };
+        let keep_days = self.number("audit.keep_days", raw.keep_days.as_ref(), 1..=3650, AUDIT_DAYS)?;
         Ok(AuditOptions {
             data: raw.data,
             retention: Duration::from_millis(keep_days * DAY_MS),
@@ -156,28 +150,22 @@ impl Source<'_> {
             let invalid = || FieldError::Domain(raw.get_ref().clone());
             domain.ok_or_else(|| self.field_error("objects.domain", raw.span(), invalid()))
         });
-        let garbage_grace_ms = match &raw.garbage_grace_ms {
-            Some(raw) => self.number("objects.garbage_grace_ms", raw, 600_000..=30 * DAY_MS, DAY_MS)?,
-            None => DAY_MS,
-        };
+        let grace = raw.garbage_grace_ms.as_ref();
+        let grace_ms = self.number("objects.garbage_grace_ms", grace, 600_000..=30 * DAY_MS, DAY_MS)?;
         Ok(ObjectsOptions {
             domain: domain.transpose()?,
             global_names: raw.global_names,
             acls: raw.acls,
-            garbage_grace: Duration::from_millis(garbage_grace_ms),
+            garbage_grace: Duration::from_millis(grace_ms),
         })
     }
 
     fn partitions(&self, raw: Option<&Spanned<i64>>) -> Result<PartitionCount, ConfigError> {
-        let Some(raw) = raw else {
-            return Ok(
-                PartitionCount::new(PARTITIONS_DEFAULT).expect("the default is a power of two in range")
-            );
-        };
+        let span = raw.map_or(0..0, Spanned::span);
         let range = 1..=u64::from(limits::PARTITIONS_MAX);
         let count = self.number("partitions", raw, range, u64::from(PARTITIONS_DEFAULT))?;
         let count = u32::try_from(count).expect("checked against a u16 limit");
-        PartitionCount::new(count).map_err(|error| self.field_error("partitions", raw.span(), error.into()))
+        PartitionCount::new(count).map_err(|error| self.field_error("partitions", span, error.into()))
     }
 
     fn regions(&self, raw: &[Spanned<RawRegion>]) -> Result<Vec<RegionConfig>, ConfigError> {

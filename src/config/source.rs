@@ -53,14 +53,15 @@ impl Source<'_> {
         Err(self.field_error(name, unknown.span(), FieldError::Schema(message)))
     }
 
-    /// Checks that a number is within `range`.
+    /// Checks that a number is within `range`. Returns `default` if the field is absent.
     pub(super) fn number(
         &self,
         field: &str,
-        raw: &Spanned<i64>,
+        raw: Option<&Spanned<i64>>,
         range: RangeInclusive<u64>,
         default: u64,
     ) -> Result<u64, ConfigError> {
+        let Some(raw) = raw else { return Ok(default) };
         let given = *raw.get_ref();
         if let Ok(number) = u64::try_from(given)
             && range.contains(&number)
@@ -208,13 +209,8 @@ impl Table<'_> {
     ) -> Result<T, ConfigError> {
         debug_assert!(range.contains(&default), "the default of {field} is out of range");
         self.known.push(field);
-        let number = match self.given.get(field) {
-            Some(raw) => {
-                let field = format!("{}.{field}", self.name);
-                self.source.number(&field, raw, range, default)?
-            }
-            None => default,
-        };
+        let path = format!("{}.{field}", self.name);
+        let number = self.source.number(&path, self.given.get(field), range, default)?;
         Ok(T::try_from(number).ok().expect("the range fits the type"))
     }
 

@@ -221,7 +221,8 @@ pub struct AppliedReport {
 }
 
 /// A message of the peer protocol.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, strum::IntoStaticStr)]
+#[strum(serialize_all = "kebab-case")]
 pub enum Message {
     /// The dialing node's first message on the control stream.
     Hello(Introduction),
@@ -354,35 +355,7 @@ impl Message {
     /// Returns the message's name, for use in errors.
     #[must_use]
     pub fn name(&self) -> &'static str {
-        match self {
-            Self::Hello(_) => "hello",
-            Self::Welcome(_) => "welcome",
-            Self::Requests(_) => "requests",
-            Self::Responses(_) => "responses",
-            Self::StreamRequest(_) => "stream-request",
-            Self::ResponsePart(_) => "response-part",
-            Self::ResponseEnd(_) => "response-end",
-            Self::Starting => "starting",
-            Self::NodeHeartbeat(_) => "node-heartbeat",
-            Self::AcknowledgeHeartbeat(_) => "acknowledge-heartbeat",
-            Self::GetBootstrap => "get-bootstrap",
-            Self::Bootstrap(_) => "bootstrap",
-            Self::Heartbeat(_) => "heartbeat",
-            Self::OpenLane { .. } => "open-lane",
-            Self::Batch(_) => "batch",
-            Self::Acknowledge(_) => "acknowledge",
-            Self::Rewind(_) => "rewind",
-            Self::Fetch { .. } => "fetch",
-            Self::Fetched(_) => "fetched",
-            Self::FetchEnd { .. } => "fetch-end",
-            Self::GetVectors { .. } => "get-vectors",
-            Self::Vectors(_) => "vectors",
-            Self::Digests { .. } => "digests",
-            Self::Traced(_) => "traced",
-            Self::GetRows { .. } => "get-rows",
-            Self::GetDigest { .. } => "get-digest",
-            Self::Digest { .. } => "digest",
-        }
+        self.into()
     }
 }
 

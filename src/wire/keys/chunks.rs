@@ -43,13 +43,8 @@ pub fn chunks_after(after: Option<&ChunkId>) -> KeyRange {
 /// [`DecodeError`] if `bytes` is not a chunk key.
 pub fn decode_chunk(bytes: &[u8]) -> Result<ChunkId, DecodeError> {
     let mut reader = KeyReader::new("a chunk index key", bytes);
-    if reader.u8()? != CHUNK_TAG {
-        return Err(reader.error("unexpected tag"));
-    }
-    let id = reader
-        .bytes(ChunkId::BYTES)?
-        .try_into()
-        .expect("the length was checked");
+    reader.tag(CHUNK_TAG)?;
+    let id = reader.array()?;
     reader.end()?;
     Ok(ChunkId::from_bytes(id))
 }
@@ -73,10 +68,8 @@ pub fn segments() -> KeyRange {
 /// [`DecodeError`] if `bytes` is not a segment key.
 pub fn decode_segment(bytes: &[u8]) -> Result<SegmentNumber, DecodeError> {
     let mut reader = KeyReader::new("a segment key", bytes);
-    if reader.u8()? != SEGMENT_TAG {
-        return Err(reader.error("unexpected tag"));
-    }
-    let number = u32::from_be_bytes(reader.bytes(4)?.try_into().expect("the length was checked"));
+    reader.tag(SEGMENT_TAG)?;
+    let number = u32::from_be_bytes(reader.array()?);
     reader.end()?;
     Ok(SegmentNumber(number))
 }

@@ -29,9 +29,7 @@ impl DigestKey {
     /// [`DecodeError`] if the key is malformed.
     pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
         let mut reader = KeyReader::new("a digest key", bytes);
-        if reader.u8()? != meta::DIGEST_TAG {
-            return Err(reader.error("unexpected tag"));
-        }
+        reader.tag(meta::DIGEST_TAG)?;
         let key = Self {
             partition: PartitionId(reader.u16()?),
             leaf: LeafId(reader.u16()?),

@@ -123,16 +123,14 @@ fn push_scope(bytes: &mut Vec<u8>, scope: &IdempotencyScope) {
 
 fn read_partition(reader: &mut KeyReader<'_>, tag: u8) -> Result<PartitionId, DecodeError> {
     let partition = PartitionId(reader.u16()?);
-    if reader.u8()? != tag {
-        return Err(reader.error("unexpected tag"));
-    }
+    reader.tag(tag)?;
     Ok(partition)
 }
 
 fn read_scope(mut reader: KeyReader<'_>) -> Result<IdempotencyScope, DecodeError> {
     let namespace = reader.namespace()?;
-    let rest = reader.rest.len();
-    let key = IdempotencyKey::new(reader.text(rest)?).map_err(|error| reader.error(&error.to_string()))?;
+    let key =
+        IdempotencyKey::new(reader.remaining_text()?).map_err(|error| reader.error(&error.to_string()))?;
     Ok(IdempotencyScope { namespace, key })
 }
 

@@ -45,17 +45,10 @@ impl LogKey {
     /// Returns the range of a partition's entries in `first..end`.
     #[must_use]
     pub fn range(partition: PartitionId, first: LogIndex, end: LogIndex) -> KeyRange {
+        let key = |index| Self { partition, index }.encode();
         KeyRange {
-            from: Self {
-                partition,
-                index: first,
-            }
-            .encode(),
-            to: Self {
-                partition,
-                index: end,
-            }
-            .encode(),
+            from: key(first),
+            to: key(end),
         }
     }
 }
@@ -93,7 +86,7 @@ impl LogSeqKey {
             .text(len)?
             .parse()
             .map_err(|_| reader.error("its region is not valid"))?;
-        let incarnation = u32::from_be_bytes(reader.bytes(4)?.try_into().expect("the length was checked"));
+        let incarnation = u32::from_be_bytes(reader.array()?);
         let first_seq = reader.u64()?;
         reader.end()?;
         let origin = ReplicaId {
@@ -116,19 +109,14 @@ impl LogSeqKey {
     /// Returns the range of commits from `origin` whose first sequence number is in `first..end`.
     #[must_use]
     pub fn range(partition: PartitionId, origin: ReplicaId, first: Seq, end: Seq) -> KeyRange {
+        let key = |first_seq| Self {
+            partition,
+            origin,
+            first_seq,
+        };
         KeyRange {
-            from: Self {
-                partition,
-                origin,
-                first_seq: first,
-            }
-            .encode(),
-            to: Self {
-                partition,
-                origin,
-                first_seq: end,
-            }
-            .encode(),
+            from: key(first).encode(),
+            to: key(end).encode(),
         }
     }
 }

@@ -58,11 +58,8 @@ pub fn accepted_keys() -> crate::wire::keys::row::KeyRange {
 /// [`DecodeError`] if the key is malformed.
 pub fn decode_accepted_key(bytes: &[u8]) -> Result<AccessKeyId, DecodeError> {
     let mut reader = KeyReader::new("an accepted access key", bytes);
-    if reader.u8()? != ACCEPTED_KEY_TAG {
-        return Err(reader.error("unexpected tag"));
-    }
-    let rest = reader.rest.len();
-    let id = AccessKeyId::parse(reader.text(rest)?);
+    reader.tag(ACCEPTED_KEY_TAG)?;
+    let id = AccessKeyId::parse(reader.remaining_text()?);
     id.ok_or_else(|| reader.error("its access key ID is not valid"))
 }
 
@@ -138,12 +135,9 @@ pub fn paused_links() -> crate::wire::keys::row::KeyRange {
 /// [`DecodeError`] if the key is malformed.
 pub fn decode_paused_link(bytes: &[u8]) -> Result<RegionId, DecodeError> {
     let mut reader = KeyReader::new("a paused link", bytes);
-    if reader.u8()? != PAUSED_LINK_TAG {
-        return Err(reader.error("unexpected tag"));
-    }
-    let rest = reader.rest.len();
+    reader.tag(PAUSED_LINK_TAG)?;
     reader
-        .text(rest)?
+        .remaining_text()?
         .parse()
         .map_err(|_| reader.error("its region is not valid"))
 }

@@ -57,18 +57,28 @@ impl<'a> KeyReader<'a> {
         Ok(self.bytes(1)?[0])
     }
 
+    /// Consumes one byte, which must equal `expected`.
+    fn tag(&mut self, expected: u8) -> Result<(), DecodeError> {
+        if self.u8()? != expected {
+            return Err(self.error("unexpected tag"));
+        }
+        Ok(())
+    }
+
+    fn array<const N: usize>(&mut self) -> Result<[u8; N], DecodeError> {
+        Ok(self.bytes(N)?.try_into().expect("the length was checked"))
+    }
+
     fn u16(&mut self) -> Result<u16, DecodeError> {
-        let bytes = self.bytes(2)?;
-        Ok(u16::from_be_bytes(
-            bytes.try_into().expect("the length was checked"),
-        ))
+        self.array().map(u16::from_be_bytes)
     }
 
     fn u64(&mut self) -> Result<u64, DecodeError> {
-        let bytes = self.bytes(8)?;
-        Ok(u64::from_be_bytes(
-            bytes.try_into().expect("the length was checked"),
-        ))
+        self.array().map(u64::from_be_bytes)
+    }
+
+    fn remaining_text(&mut self) -> Result<&'a str, DecodeError> {
+        self.text(self.rest.len())
     }
 
     fn text(&mut self, count: usize) -> Result<&'a str, DecodeError> {

@@ -80,8 +80,7 @@ impl NameKey {
             }
             _ => reader.record_type()?,
         };
-        let rest = reader.rest.len();
-        let key = Key::new(reader.text(rest)?).map_err(|error| reader.error(&error.to_string()))?;
+        let key = Key::new(reader.remaining_text()?).map_err(|error| reader.error(&error.to_string()))?;
         Ok(Self(RecordId::new(namespace, record_type, key)))
     }
 

@@ -73,9 +73,7 @@ impl RaftEntryKey {
     pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
         let mut reader = KeyReader::new("a Raft entry key", bytes);
         let partition = PartitionId(reader.u16()?);
-        if reader.u8()? != ENTRY_TAG {
-            return Err(reader.error("unexpected tag"));
-        }
+        reader.tag(ENTRY_TAG)?;
         let index = RaftIndex(reader.u64()?);
         reader.end()?;
         Ok(Self { partition, index })

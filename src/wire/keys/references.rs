@@ -57,11 +57,11 @@ impl ReferenceKey {
     /// [`DecodeError`] if the key is malformed.
     pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
         let mut reader = KeyReader::new("a chunk reference", bytes);
-        let chunk = read_chunk_id(&mut reader)?;
+        let chunk = ChunkId::from_bytes(reader.array()?);
         let referrer = match reader.u8()? {
             ROW_TAG => Referrer::Row(RowKey::decode(reader.rest)?),
             MANIFEST_TAG => {
-                let manifest = read_chunk_id(&mut reader)?;
+                let manifest = ChunkId::from_bytes(reader.array()?);
                 reader.end()?;
                 Referrer::Manifest(manifest)
             }
@@ -92,12 +92,6 @@ impl ReferenceKey {
             to: vec![u8::MAX; ChunkId::BYTES + 1],
         }
     }
-}
-
-fn read_chunk_id(reader: &mut KeyReader<'_>) -> Result<ChunkId, DecodeError> {
-    let bytes = reader.bytes(ChunkId::BYTES)?;
-    let hash = bytes.try_into().expect("the length was checked");
-    Ok(ChunkId::from_bytes(hash))
 }
 
 #[cfg(test)]

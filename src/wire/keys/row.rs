@@ -67,8 +67,7 @@ impl RowKey {
         let record_type = reader.record_type()?;
         let key_len = usize::from(reader.u16()?);
         let key = Key::new(reader.text(key_len)?).map_err(|e| reader.error(&e.to_string()))?;
-        let rest = reader.rest.len();
-        let sub_key = match reader.text(rest)? {
+        let sub_key = match reader.remaining_text()? {
             "" => None,
             text => Some(SubKey::new(text).map_err(|e| reader.error(&e.to_string()))?),
         };

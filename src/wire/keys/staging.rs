@@ -20,20 +20,12 @@ const JOINING_TAG: u8 = 0x04;
 
 /// The kind of transfer that a staged chunk belongs to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[repr(u8)]
 pub enum Staged {
     /// A snapshot from another node in the region.
-    Snapshot,
+    Snapshot = SNAPSHOT_TAG,
     /// Rows from another region.
-    Rows,
-}
-
-impl Staged {
-    fn tag(self) -> u8 {
-        match self {
-            Self::Snapshot => SNAPSHOT_TAG,
-            Self::Rows => ROWS_TAG,
-        }
-    }
+    Rows = ROWS_TAG,
 }
 
 /// Returns the key of a partition's snapshot progress marker.
@@ -74,7 +66,7 @@ impl ChunkKey {
     #[must_use]
     pub fn encode(self) -> Vec<u8> {
         let mut bytes = Vec::with_capacity(7);
-        bytes.extend_from_slice(&key_prefix(self.partition, self.staged.tag()));
+        bytes.extend_from_slice(&key_prefix(self.partition, self.staged as u8));
         bytes.extend_from_slice(&self.number.to_be_bytes());
         bytes
     }
@@ -91,7 +83,7 @@ impl ChunkKey {
             ROWS_TAG => Staged::Rows,
             _ => return Err(reader.error("unexpected tag")),
         };
-        let number = u32::from_be_bytes(reader.bytes(4)?.try_into().expect("the length was checked"));
+        let number = u32::from_be_bytes(reader.array()?);
         reader.end()?;
         Ok(Self {
             partition,
@@ -103,7 +95,7 @@ impl ChunkKey {
     /// Returns the range of a transfer's chunks.
     #[must_use]
     pub fn range(partition: PartitionId, staged: Staged) -> KeyRange {
-        KeyRange::from_prefix(key_prefix(partition, staged.tag()).to_vec())
+        KeyRange::from_prefix(key_prefix(partition, staged as u8).to_vec())
     }
 }
 

@@ -33,9 +33,7 @@ impl UsageKey {
     /// [`DecodeError`] if the key is malformed.
     pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
         let mut reader = KeyReader::new("a namespace usage key", bytes);
-        if reader.u8()? != meta::USAGE_TAG {
-            return Err(reader.error("unexpected tag"));
-        }
+        reader.tag(meta::USAGE_TAG)?;
         let partition = PartitionId(reader.u16()?);
         let namespace = reader.namespace()?;
         reader.end()?;

@@ -206,10 +206,8 @@ impl Digest {
 
     /// The leaves that differ from another digest's.
     pub fn differing_leaves<'a>(&'a self, other: &'a Self) -> impl Iterator<Item = LeafId> + 'a {
-        let pairs = self.leaves.iter().zip(&other.leaves).enumerate();
-        pairs
-            .filter(|(_, (local, remote))| local != remote)
-            .map(|(position, _)| LeafId(u16::try_from(position).expect("there are 2^10 leaves")))
+        let leaves = (0..).map(LeafId).take(LEAF_COUNT);
+        leaves.filter(move |leaf| self.leaf(*leaf) != other.leaf(*leaf))
     }
 }
 

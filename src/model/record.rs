@@ -13,8 +13,11 @@ use crate::model::ids::{Key, Namespace, RegionId, SubKey};
 ///
 /// The discriminants are persisted in row keys and must not change. The listing index reserves 8
 /// for hidden objects (`wire/keys/names.rs`).
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[derive(
+    Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, strum::IntoStaticStr,
+)]
 #[repr(u8)]
+#[strum(serialize_all = "snake_case")]
 pub enum RecordType {
     /// A single value that each write overwrites.
     Register = 1,
@@ -58,15 +61,7 @@ impl RecordType {
     /// Returns the name used in API responses.
     #[must_use]
     pub fn name(self) -> &'static str {
-        match self {
-            Self::Register => "register",
-            Self::Counter => "counter",
-            Self::Set => "set",
-            Self::Map => "map",
-            Self::Flag => "flag",
-            Self::Object => "object",
-            Self::Upload => "upload",
-        }
+        self.into()
     }
 
     /// Returns the noun for one row of this record type, such as "member" for a set. Returns `None`

@@ -53,10 +53,10 @@ pub struct RowConflict {
 #[derive(Debug, thiserror::Error)]
 pub enum ApplyError<E> {
     #[error("failed to read rows")]
-    Source(#[source] E),
+    Source(#[from] E),
     /// A change in the commit does not match its record's type.
     #[error(transparent)]
-    Mismatch(#[from] TypeMismatch),
+    Mismatch(TypeMismatch),
 }
 
 /// Pending rows, summaries and losing versions that have not been written to the store.
@@ -163,15 +163,16 @@ impl<'a, S: RowSource> Workspace<'a, S> {
         change_context: &ChangeMeta<'_>,
     ) -> Result<(), ApplyError<S::Error>> {
         if !change.matches_record_type() {
-            return Err(TypeMismatch(change.delta.record_type()).into());
+            return Err(ApplyError::Mismatch(TypeMismatch(change.delta.record_type())));
         }
         let id = target_row(change);
         let needs_undo = self.undo.is_some();
-        let entry = self.row_entry(&id).map_err(ApplyError::Source)?;
+        let entry = self.row_entry(&id)?;
         let old = needs_undo.then(|| entry.after.clone());
         let row = entry.after.take();
         let before = RowBefore::from_row(row.as_ref());
-        let (after, losing_versions) = rows::merge(row, &change.delta, change_context)?;
+        let (after, losing_versions) =
+            rows::merge(row, &change.delta, change_context).map_err(ApplyError::Mismatch)?;
         self.update_summary(&id, before, after.as_ref())?;
         self.record_losing_versions(&id, losing_versions);
         if let (Delta::Register { policy, .. }, Some(Row::Register(row))) = (&change.delta, &after)
@@ -180,7 +181,7 @@ impl<'a, S: RowSource> Workspace<'a, S> {
         {
             self.overlay.sibling_policies.push(*policy);
         }
-        self.row_entry(&id).map_err(ApplyError::Source)?.after = after;
+        self.row_entry(&id)?.after = after;
         if let (Some(undo), Some(old)) = (&mut self.undo, old) {
             undo.rows.push((id, old));
         }
@@ -200,10 +201,10 @@ impl<'a, S: RowSource> Workspace<'a, S> {
         id: &RowId,
         row_before: RowBefore,
         after: Option<&Row>,
-    ) -> Result<(), ApplyError<S::Error>> {
+    ) -> Result<(), S::Error> {
         let record = &id.record;
         if record.record_type == RecordType::Object {
-            return self.update_object_summary(id, after).map_err(ApplyError::Source);
+            return self.update_object_summary(id, after);
         }
         let (has_parts, needs_undo) = (record.record_type.has_parts(), self.undo.is_some());
         // The part count changes only when a row is created or removed.
@@ -214,7 +215,7 @@ impl<'a, S: RowSource> Workspace<'a, S> {
             true => source.summary(record),
             false => Ok(row_before.summary),
         };
-        let entry = self.summary(record, stored).map_err(ApplyError::Source)?;
+        let entry = self.summary(record, stored)?;
         let old = needs_undo.then(|| entry.after.clone());
         entry.after = if has_parts {
             let count = match &entry.after {
@@ -261,7 +262,8 @@ impl<'a, S: RowSource> Workspace<'a, S> {
         source: Option<Row>,
         vectors: &rows::JoinedVectors<'_>,
     ) -> Result<(), ApplyError<S::Error>> {
-        let (after, losing_versions) = rows::join(&id, stored.clone(), source, vectors)?;
+        let (after, losing_versions) =
+            rows::join(&id, stored.clone(), source, vectors).map_err(ApplyError::Mismatch)?;
         self.update_summary(&id, RowBefore::from_row(stored.as_ref()), after.as_ref())?;
         self.record_losing_versions(&id, losing_versions);
         let before = stored;

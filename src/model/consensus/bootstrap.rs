@@ -482,16 +482,11 @@ impl Bootstrap {
             if Some(response.member) != expected {
                 waiting.insert(node, BootstrapWaitReason::MemberMismatch(response.member));
             } else if response.state.record().is_none() {
-                let other_nodes = BootstrapWaitReason::NodeSetMismatch(response.nodes.clone());
-                let is_equal = response.nodes == self.nodes;
-                waiting.insert(
-                    node,
-                    if is_equal {
-                        BootstrapWaitReason::RecordNotStored
-                    } else {
-                        other_nodes
-                    },
-                );
+                let reason = match response.nodes == self.nodes {
+                    true => BootstrapWaitReason::RecordNotStored,
+                    false => BootstrapWaitReason::NodeSetMismatch(response.nodes.clone()),
+                };
+                waiting.insert(node, reason);
             }
         }
         if is_complete || waiting.is_empty() {

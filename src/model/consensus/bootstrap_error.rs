@@ -3,6 +3,8 @@
 use std::collections::BTreeSet;
 use std::fmt;
 
+use derive_more::derive::Display;
+
 use crate::model::consensus::bootstrap::BootstrapRecord;
 use crate::model::consensus::member::MemberId;
 use crate::model::ids::NodeId;
@@ -77,56 +79,41 @@ pub enum BootstrapError {
 }
 
 /// The reason why the bootstrap is waiting for a peer.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Display)]
 pub enum BootstrapWaitReason {
     /// The peer has not responded recently.
+    #[display("it is not responding")]
     NoResponse,
     /// The peer is configured with a different set of nodes.
+    #[display(
+        "its regions.toml has the nodes {}: configure the same nodes everywhere",
+        comma_separated(_0)
+    )]
     NodeSetMismatch(BTreeSet<NodeId>),
     /// The peer is the initiator and has not created the record yet.
+    #[display("it will bootstrap the region once it has reached all nodes")]
     RecordNotCreated,
     /// The peer has not stored the record yet.
+    #[display("it has not stored the bootstrap record yet")]
     RecordNotStored,
     /// This node is the initiator, but the peer has promised to accept a bootstrap record only from
     /// a higher incarnation of this node.
+    #[display(
+        "it is waiting for {_0}, a previous data directory of this node that was \
+         created with a later clock time: correct the clock, empty this node's data \
+         directory and restart it"
+    )]
     InitiatorMismatch(MemberId),
     /// The peer's disk was replaced after the record was created.
+    #[display(
+        "it is now {_0}, but the bootstrap record names its previous disk: stop all \
+         nodes of the region, empty their data directories (nothing was written yet) and \
+         restart them"
+    )]
     MemberMismatch(MemberId),
     /// The peer belongs to a running region to which this node has not been added.
+    #[display("the region is running without this node: run `atoll node add {_0}`")]
     NotAdded(NodeId),
-}
-
-impl fmt::Display for BootstrapWaitReason {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::NoResponse => f.write_str("it is not responding"),
-            Self::NodeSetMismatch(nodes) => write!(
-                f,
-                "its regions.toml has the nodes {}: configure the same nodes everywhere",
-                comma_separated(nodes)
-            ),
-            Self::RecordNotCreated => {
-                f.write_str("it will bootstrap the region once it has reached all nodes")
-            }
-            Self::InitiatorMismatch(member) => write!(
-                f,
-                "it is waiting for {member}, a previous data directory of this node that was \
-                 created with a later clock time: correct the clock, empty this node's data \
-                 directory and restart it"
-            ),
-            Self::NotAdded(local) => write!(
-                f,
-                "the region is running without this node: run `atoll node add {local}`"
-            ),
-            Self::RecordNotStored => f.write_str("it has not stored the bootstrap record yet"),
-            Self::MemberMismatch(member) => write!(
-                f,
-                "it is now {member}, but the bootstrap record names its previous disk: stop all \
-                 nodes of the region, empty their data directories (nothing was written yet) and \
-                 restart them"
-            ),
-        }
-    }
 }
 
 /// Joins items with commas for display.

@@ -134,20 +134,6 @@ pub enum ChangeNodeError {
 /// The members of a group. The roles are only meaningful in the region group.
 pub type Members = BTreeMap<MemberId, NodeRole>;
 
-/// Selects the nodes that hold non-voting replicas of a partition.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum LearnerPolicy {
-    /// Every node holds a replica.
-    Everywhere,
-    /// A drained node keeps a non-voting replica of each partition for which it would be a voter if
-    /// active. Partition 0 (the region group) is an exception: it is replicated to every node that
-    /// is not leaving.
-    Placed,
-}
-
-/// The policy that this version of Atoll uses to place non-voting replicas.
-pub const LEARNER_POLICY: LearnerPolicy = LearnerPolicy::Placed;
-
 /// The target membership of every group in a region.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Plan {
@@ -166,16 +152,6 @@ impl Plan {
         members: Members,
         zones: &BTreeMap<NodeId, Zone>,
     ) -> Self {
-        Self::with_policy(LEARNER_POLICY, partitions, factor, members, zones)
-    }
-
-    fn with_policy(
-        policy: LearnerPolicy,
-        partitions: PartitionCount,
-        factor: ReplicationFactor,
-        members: Members,
-        zones: &BTreeMap<NodeId, Zone>,
-    ) -> Self {
         let (placed, spare) = placement_members(&members, factor.get());
         let mut orders = replicas(partitions, factor, &placed, zones);
         if !placed.is_empty() {
@@ -184,10 +160,7 @@ impl Plan {
                 order.extend(&spare);
             }
         }
-        let mut learners = match policy {
-            LearnerPolicy::Everywhere => partitions.ids().map(|_| remaining_members(&members)).collect(),
-            LearnerPolicy::Placed => learners(partitions, factor, &members, zones),
-        };
+        let mut learners = learners(partitions, factor, &members, zones);
         for (learners, order) in learners.iter_mut().zip(&orders) {
             learners.retain(|member| !order.contains(member));
         }
@@ -314,12 +287,6 @@ fn replicas(
     partitions.ids().map(replicas_of).collect()
 }
 
-/// Returns the members that are not leaving.
-fn remaining_members(members: &Members) -> Vec<MemberId> {
-    let remaining = members.iter().filter(|(_, role)| **role != NodeRole::Leaving);
-    remaining.map(|(member, _)| *member).collect()
-}
-
 /// Returns, for each partition, the members that keep a replica even if they are not voters. For
 /// partition 0 (the region group), these are all members that are not leaving. For any other
 /// partition, they are the drained nodes that would hold it if they were active.
@@ -329,7 +296,8 @@ fn learners(
     members: &Members,
     zones: &BTreeMap<NodeId, Zone>,
 ) -> Vec<Vec<MemberId>> {
-    let remaining = remaining_members(members);
+    let remaining = members.iter().filter(|(_, role)| **role != NodeRole::Leaving);
+    let remaining: Vec<MemberId> = remaining.map(|(member, _)| *member).collect();
     let is_drained = |member: &MemberId| members.get(member) == Some(&NodeRole::Drained);
     let mut learners: Vec<Vec<MemberId>> = match remaining.iter().any(is_drained) {
         true => replicas(partitions, factor, &remaining, zones),

@@ -20,13 +20,7 @@ fn active(names: &[&str]) -> Members {
 fn plan(members: &Members, factor: usize) -> Plan {
     let factor = ReplicationFactor::for_region(Some(i64::try_from(factor).unwrap()), 9).unwrap();
     let count = PartitionCount::new(COUNT.into()).unwrap();
-    Plan::with_policy(
-        LearnerPolicy::Placed,
-        count,
-        factor,
-        members.clone(),
-        &BTreeMap::new(),
-    )
+    Plan::new(count, factor, members.clone(), &BTreeMap::new())
 }
 
 fn group(partition: u16, names: &[&str]) -> GroupMembers {

@@ -48,8 +48,7 @@ pub use homes::{HomeMark, HomeWrite, HomeWrites};
 pub use liveness::Liveness;
 pub use member::{Epoch, MemberId};
 pub use membership::{
-    ChangeNodeError, GroupMembers, LEARNER_POLICY, LearnerPolicy, Members, MembershipStep, NodeChange,
-    NodeRole, Plan, REGION_GROUP,
+    ChangeNodeError, GroupMembers, Members, MembershipStep, NodeChange, NodeRole, Plan, REGION_GROUP,
 };
 pub use placement::{Placement, PlacementNode};
 pub use proposals::{OpenProposal, ProposalId, Resolution, takes_effect};

@@ -46,12 +46,6 @@ pub struct Placement {
     replicas: Vec<Vec<NodeId>>,
 }
 
-/// A node and its rendezvous weight for one partition.
-struct WeightedNode {
-    node: PlacementNode,
-    weight: u64,
-}
-
 impl Placement {
     /// Places the partitions on `nodes`.
     ///
@@ -91,18 +85,12 @@ impl Placement {
 /// Selects `count` nodes: the highest-weight node of each zone, then the second of each zone, and
 /// so on. The result is sorted by descending weight.
 fn choose_replicas(partition: PartitionId, count: usize, nodes: &[PlacementNode]) -> Vec<NodeId> {
-    let mut ranked: Vec<WeightedNode> = nodes
-        .iter()
-        .map(|node| WeightedNode {
-            node: *node,
-            weight: weight(partition, node.id),
-        })
-        .collect();
-    ranked.sort_unstable_by_key(|ranked| (Reverse(ranked.weight), ranked.node.id));
+    let mut ranked = nodes.to_vec();
+    ranked.sort_by_cached_key(|node| (Reverse(weight(partition, node.id)), node.id));
     let mut zone_counts: BTreeMap<Zone, usize> = BTreeMap::new();
     let mut candidates: Vec<(usize, usize)> = Vec::with_capacity(ranked.len());
-    for (index, ranked) in ranked.iter().enumerate() {
-        let rank = ranked.node.zone.map_or(0, |zone| {
+    for (index, node) in ranked.iter().enumerate() {
+        let rank = node.zone.map_or(0, |zone| {
             let rank = zone_counts.entry(zone).or_default();
             *rank += 1;
             *rank - 1
@@ -112,10 +100,7 @@ fn choose_replicas(partition: PartitionId, count: usize, nodes: &[PlacementNode]
     candidates.sort_unstable();
     candidates.truncate(count);
     candidates.sort_unstable_by_key(|(_, index)| *index);
-    candidates
-        .iter()
-        .map(|(_, index)| ranked[*index].node.id)
-        .collect()
+    candidates.iter().map(|(_, index)| ranked[*index].id).collect()
 }
 
 /// Selects the preferred leader and moves it to the front of `replicas`.

@@ -4,7 +4,10 @@ use serde::{Deserialize, Serialize};
 
 /// A region's ability to serve clients. Variant order is part of the wire format, so only append
 /// new variants.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(
+    Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, strum::IntoStaticStr,
+)]
+#[strum(serialize_all = "snake_case")]
 pub enum RegionState {
     /// Has no known problems.
     Healthy,
@@ -24,12 +27,7 @@ impl RegionState {
     /// Returns the name used in API responses.
     #[must_use]
     pub fn name(self) -> &'static str {
-        match self {
-            Self::Healthy => "healthy",
-            Self::Degraded => "degraded",
-            Self::Unhealthy => "unhealthy",
-            Self::Recovering => "recovering",
-        }
+        self.into()
     }
 
     /// Whether load balancers should send traffic.

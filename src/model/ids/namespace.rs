@@ -3,7 +3,7 @@
 use std::fmt;
 use std::str::FromStr;
 
-use serde::{Deserialize, Deserializer, Serialize, Serializer};
+use serde::{Deserialize, Deserializer, Serialize};
 
 use crate::model::ids::{NameError, Tenant};
 use crate::model::limits;
@@ -16,7 +16,8 @@ use crate::model::limits;
 ///
 /// A whole-tenant name such as `acme/` refers to all namespaces of a tenant. It has settings but no
 /// records.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize)]
+#[serde(transparent)]
 pub struct Namespace(std::sync::Arc<str>);
 
 /// System namespace that stores namespace configurations as ordinary replicated registers.
@@ -163,12 +164,6 @@ impl FromStr for Namespace {
 impl fmt::Display for Namespace {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.0)
-    }
-}
-
-impl Serialize for Namespace {
-    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        serializer.serialize_str(&self.0)
     }
 }
 

@@ -36,7 +36,8 @@ impl From<Bytes> for LostValue {
 }
 
 /// Reason that a version lost. The variant order is part of the storage format, so only append.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, strum::IntoStaticStr)]
+#[strum(serialize_all = "snake_case")]
 pub enum LossReason {
     /// A concurrent register write has a higher timestamp. The region name breaks ties.
     ConcurrentWrite,
@@ -57,14 +58,7 @@ impl LossReason {
     /// Returns the name used in API responses.
     #[must_use]
     pub fn name(self) -> &'static str {
-        match self {
-            Self::ConcurrentWrite => "concurrent_write",
-            Self::ConcurrentDelete => "concurrent_delete",
-            Self::DeleteOverruled => "delete_overruled",
-            Self::ConcurrentField => "concurrent_field",
-            Self::Overruled => "overruled",
-            Self::Repaired => "repaired",
-        }
+        self.into()
     }
 }
 

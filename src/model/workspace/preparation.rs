@@ -228,8 +228,8 @@ impl Preparation {
         expired: Option<Version>,
     ) -> Result<Result<Applied, WriteRejection>, ApplyError<S::Error>> {
         let version = visible_version(workspace, request, id)?;
-        let row = workspace.row(&request.record().sub_row(id.clone()));
-        let is_stored = row.map_err(ApplyError::Source)?.is_some();
+        let row = workspace.row(&request.record().sub_row(id.clone()))?;
+        let is_stored = row.is_some();
         let part = id.clone();
         // A delete must succeed even when the quota is exhausted. In that case, skip the tombstone
         // for a key that is not stored, because it would increase usage.
@@ -259,17 +259,14 @@ impl Preparation {
     ) -> Result<Result<Applied, WriteRejection>, ApplyError<S::Error>> {
         let record = request.record();
         let version = visible_version(workspace, request, id)?;
-        let newest = workspace.current_version(&record).map_err(ApplyError::Source)?;
+        let newest = workspace.current_version(&record)?;
         let is_current = newest.is_some_and(|newest| newest.id == *id);
         // A noncurrent version expires even if newer versions keep arriving.
         let is_same = |version: &ObjectSummary| version.version == timestamp && is_current == was_current;
         let Some(version) = version.filter(is_same) else {
             return self.write_parts(workspace, request, std::iter::empty());
         };
-        let hides_others = is_current && {
-            let next_newest = workspace.newest_excluding(&record.sub_row(id.clone()));
-            next_newest.map_err(ApplyError::Source)?.is_some()
-        };
+        let hides_others = is_current && workspace.newest_excluding(&record.sub_row(id.clone()))?.is_some();
         // Without versioning, a delete marker is needed only if removal would expose an older
         // version.
         let is_retained = keeps_versions || hides_others || *id != null_version();
@@ -301,12 +298,12 @@ impl Preparation {
         if let Operation::PutObject { .. } = request.operation {
             let record = request.record();
             let current = if mutation::is_on(Mutation::StalePrecondition) {
-                match workspace.source.summary(&record).map_err(ApplyError::Source)? {
+                match workspace.source.summary(&record)? {
                     Some(Summary::Object(current)) => Some(current),
                     _ => None,
                 }
             } else {
-                workspace.current_version(&record).map_err(ApplyError::Source)?
+                workspace.current_version(&record)?
             };
             let current = current.filter(|current| !current.is_delete_marker);
             let is_unchanged =
@@ -327,10 +324,10 @@ impl Preparation {
         }
         let stale;
         let row = if mutation::is_on(Mutation::StalePrecondition) {
-            stale = workspace.source.row(&id).map_err(ApplyError::Source)?;
+            stale = workspace.source.row(&id)?;
             stale.as_ref()
         } else {
-            workspace.row(&id).map_err(ApplyError::Source)?
+            workspace.row(&id)?
         };
         Ok(rejection(row.and_then(|row| row.entity_tag(self.now))))
     }
@@ -343,7 +340,7 @@ impl Preparation {
     ) -> Result<Result<Applied, WriteRejection>, ApplyError<S::Error>> {
         let record = request.record();
         let (id, empty_row) = (record.clone().row(), Row::empty(record.record_type));
-        let row = match workspace.row(&id).map_err(ApplyError::Source)? {
+        let row = match workspace.row(&id)? {
             Some(row) if row.record_type() == record.record_type => row,
             _ => &empty_row,
         };
@@ -355,7 +352,7 @@ impl Preparation {
             Some(delta) => Some(self.push(workspace, record, delta)?),
             None => None, // No-op: an absent row stays absent.
         };
-        let row = workspace.row(&id).map_err(ApplyError::Source)?;
+        let row = workspace.row(&id)?;
         let (tag, effect) = row.unwrap_or(&empty_row).rules().write_result(version, self.now);
         Ok(Ok(Applied { version, tag, effect }))
     }
@@ -377,7 +374,7 @@ impl Preparation {
                 .expect("every delta of a multi-row record has a part")
                 .clone();
             let id = record.clone().sub_row(part);
-            let exists = workspace.row(&id).map_err(ApplyError::Source)?.is_some();
+            let exists = workspace.row(&id)?.is_some();
             if delta.is_removal() {
                 if !exists {
                     continue; // Nothing to remove.
@@ -390,7 +387,7 @@ impl Preparation {
             version = Some(self.push(workspace, record.clone(), delta)?);
         }
         let tag = match request.row() {
-            Some(only) => workspace.row(&only).map_err(ApplyError::Source)?,
+            Some(only) => workspace.row(&only)?,
             None => None,
         };
         Ok(Ok(Applied {
@@ -420,7 +417,6 @@ fn visible_version<S: RowSource>(
     request: &WriteRequest,
     id: &SubKey,
 ) -> Result<Option<ObjectSummary>, ApplyError<S::Error>> {
-    let row = workspace.row(&request.record().sub_row(id.clone()));
-    let row = row.map_err(ApplyError::Source)?;
+    let row = workspace.row(&request.record().sub_row(id.clone()))?;
     Ok(row.and_then(|row| ObjectSummary::from_row(id, row)))
 }

@@ -8,6 +8,7 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
+use strum::VariantArray as _;
 
 use crate::admission::pools::{Budget, Permit, Queue, Share, ShareKind};
 use crate::model::errors::RegionError;
@@ -16,7 +17,8 @@ use crate::telemetry::counts::Counter;
 use crate::telemetry::tracer::WriteTrace;
 
 /// Reason why admission control rejected a request or its response.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, strum::VariantArray, strum::IntoStaticStr)]
+#[strum(serialize_all = "snake_case")]
 pub enum NotAdmitted {
     /// The node has reached its limit on in-flight requests.
     Requests,
@@ -34,27 +36,9 @@ pub enum NotAdmitted {
 }
 
 impl NotAdmitted {
-    pub const ALL: [Self; 7] = [
-        Self::Requests,
-        Self::Bytes,
-        Self::Responses,
-        Self::Stopping,
-        Self::Expelled,
-        Self::Rate,
-        Self::Key,
-    ];
-
     /// Returns the metric label value.
     pub fn name(self) -> &'static str {
-        match self {
-            Self::Requests => "requests",
-            Self::Bytes => "bytes",
-            Self::Responses => "responses",
-            Self::Stopping => "stopping",
-            Self::Expelled => "expelled",
-            Self::Rate => "rate",
-            Self::Key => "key",
-        }
+        self.into()
     }
 }
 
@@ -70,7 +54,7 @@ pub struct Admissions {
 #[derive(Debug, Default)]
 struct AdmissionState {
     node: Share,
-    rejected: [Counter; NotAdmitted::ALL.len()],
+    rejected: [Counter; NotAdmitted::VARIANTS.len()],
 }
 
 impl AdmissionState {

@@ -57,12 +57,11 @@ impl NamespaceCatalog {
         // Concurrent changes to an access key are kept as siblings, so a revocation in either
         // region takes effect.
         let iam_entry = CatalogEntry {
-            home_version: None,
             configuration: NamespaceConfiguration {
                 conflict_policy: ConflictPolicy::Siblings,
                 ..NamespaceConfiguration::default()
             },
-            policy: None,
+            ..CatalogEntry::default()
         };
         let catalog = Self {
             defaults: NamespaceConfiguration::default(),

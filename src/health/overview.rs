@@ -12,7 +12,8 @@ use crate::topology::identity::NodeIdentity;
 use crate::topology::node_table::NodeTable;
 
 /// Reachability of a node from the observing node.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, strum::IntoStaticStr)]
+#[strum(serialize_all = "snake_case")]
 pub enum NodeReachability {
     /// The node is reachable, or is the observing node.
     Up,
@@ -25,11 +26,7 @@ pub enum NodeReachability {
 impl NodeReachability {
     /// Returns the name used in API responses.
     pub fn name(self) -> &'static str {
-        match self {
-            Self::Up => "up",
-            Self::Suspected => "suspected",
-            Self::Unknown => "unknown",
-        }
+        self.into()
     }
 }
 

@@ -153,6 +153,12 @@ impl Digest {
         (leaf, *slot)
     }
 
+    /// Adds a row that the digest does not include yet.
+    pub fn insert(&mut self, hasher: &RowHasher, key: &[u8], row: &[u8]) {
+        let (before, after) = (None, Some(row));
+        self.update(hasher, &DigestUpdate { key, before, after });
+    }
+
     /// The sum of one leaf.
     #[must_use]
     pub fn leaf(&self, leaf: LeafId) -> DigestSum {

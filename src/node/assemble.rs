@@ -252,7 +252,7 @@ fn load_handles(
             region: identity.region,
             node: identity.node,
             partitions: cluster.partitions,
-            incarnation: joined.replica.incarnation,
+            incarnation: joined.incarnation,
             boot_id: joined.boot_id,
         },
         clock,
@@ -275,13 +275,9 @@ fn load_handles(
         workers: ports.supervisor.registry().clone(),
         nodes: Arc::clone(&joined.nodes),
         membership: joined.membership.clone(),
-        groups: Arc::new(group_table(cluster, identity, joined)),
+        groups: Arc::new(match joined.membership {
+            Some(_) => GroupTable::new(identity.node, cluster.partitions),
+            None => GroupTable::single_node(identity.node, cluster.partitions),
+        }),
     })?)
-}
-
-fn group_table(cluster: &ClusterConfig, identity: &Identity, joined: &Joined) -> GroupTable {
-    match joined.membership {
-        Some(_) => GroupTable::new(identity.node, cluster.partitions),
-        None => GroupTable::single_node(identity.node, cluster.partitions),
-    }
 }

@@ -12,13 +12,13 @@ use std::sync::Arc;
 
 use crate::config::ClusterConfig;
 use crate::model::consensus::{BootstrapState, LocalMembership, MemberId, NodeRole, REGION_GROUP};
-use crate::model::ids::{NodeId, ReplicaId};
+use crate::model::ids::{Incarnation, NodeId};
 use crate::model::raft::{RaftIndex, RaftNodeId, Term};
 use crate::node::ports::NodePorts;
 use crate::node::start_error::StartError;
 use crate::peers::{PeerSet, Peers};
 use crate::ports::link::DialTarget;
-use crate::ports::store::{Durability, Family, Store, StoreError, WriteSet};
+use crate::ports::store::{Durability, Family, Store, WriteSet, commit};
 use crate::region::bootstrap::{BootstrapParts, bootstrap_region};
 use crate::region::peers::RegionPeers;
 use crate::storage::partition::{ReadError, is_synced, set_all_synced};
@@ -39,8 +39,8 @@ pub(super) struct Joined {
     pub(super) nodes: Arc<NodeTable>,
     /// Handles messages exchanged with the region's other nodes.
     pub(super) service: Arc<RegionPeers>,
-    /// Replica ID that identifies this region as the origin of its changes.
-    pub(super) replica: ReplicaId,
+    /// Incarnation in the replica ID that identifies this region as the origin of its changes.
+    pub(super) incarnation: Incarnation,
     /// This node's Raft membership. `None` in a single-node region, which has no Raft groups.
     pub(super) membership: Option<LocalMembership>,
     /// Random ID generated at startup.
@@ -72,7 +72,8 @@ pub(super) async fn join_region(
     // state from its region.
     let is_new = !has_data && matches!(stored, BootstrapState::NoRecord(_));
     if is_new && (!is_single_node || (!has_resync_marker && cluster.regions().len() > 1)) {
-        write(ports, set_all_synced(cluster.partitions, false)).await?;
+        let markers = set_all_synced(cluster.partitions, false);
+        commit(ports.committer.as_ref(), markers, Durability::Synced).await?;
     }
 
     let local = introduction(identity, ports);
@@ -100,12 +101,11 @@ pub(super) async fn join_region(
         incarnation = bootstrapped.replica;
         membership = Some(bootstrapped);
     }
-    let region = identity.region;
     Ok(Joined {
         peers,
         nodes,
         service,
-        replica: ReplicaId { region, incarnation },
+        incarnation,
         membership,
         boot_id,
     })
@@ -204,16 +204,9 @@ async fn convert_to_multi_node(identity: &Identity, ports: &NodePorts) -> Result
         set.put(Family::Raft, &raft::purged(partition), &encode_log_id(&first));
         set.put(Family::Raft, &raft::applied(partition), &encode_applied(&applied));
     }
-    write(ports, set).await?;
+    commit(ports.committer.as_ref(), set, Durability::Synced).await?;
     tracing::info!(node = %identity.node, region = %identity.region, "the region now supports multiple nodes: add them with `atoll node add`");
     Ok(state)
-}
-
-async fn write(ports: &NodePorts, set: WriteSet) -> Result<(), StoreError> {
-    let (done, written) = tokio::sync::oneshot::channel();
-    let on_complete = Box::new(move |result| drop(done.send(result)));
-    ports.committer.submit(set, Durability::Synced, on_complete);
-    written.await.unwrap_or(Err(StoreError::Closed))
 }
 
 /// Returns whether the store contains anything besides the node identity, bootstrap state and

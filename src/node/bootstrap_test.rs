@@ -80,7 +80,7 @@ async fn all_joined(starting: [StartingNode; 3]) -> (Vec<(Joined, Arc<NodePorts>
         joined.push(node.joined().await);
     }
     let record = |joined: &Joined| BootstrapRecord {
-        replica: joined.replica.incarnation,
+        replica: joined.incarnation,
         members: joined.membership.clone().unwrap().initial_members,
     };
     let first = record(&joined[0].0);
@@ -110,7 +110,7 @@ async fn bootstrapped_nodes_share_record_and_restart_independently() {
     stop(nodes).await;
 
     let alone = start(&cluster, "eu-2", 900).joined().await;
-    assert_eq!(alone.0.replica.incarnation, record.replica);
+    assert_eq!(alone.0.incarnation, record.replica);
     assert_eq!(
         alone.0.membership.as_ref().unwrap().initial_members,
         record.members
@@ -181,7 +181,7 @@ async fn single_node_data_dir_converts_to_multi_node() {
     let disk = cluster.disk("eu-1").clone();
     cluster.config = region_with(1).config();
     let (joined, _ports) = start(&cluster, "eu-1", 101).joined().await;
-    assert_eq!(joined.replica.incarnation, Incarnation(101));
+    assert_eq!(joined.incarnation, Incarnation(101));
     assert!(joined.membership.is_none());
     // An unused data directory can still join either a single-node or a multi-node region.
     cluster.config = region_with(3).config();

@@ -130,11 +130,9 @@ impl ConfigFile {
             node: self.node,
         };
         let certificates = NodeCertificates::load(&self.certificates, SystemTime::now())
-            .and_then(|read| {
-                local
-                    .check(&read.identity, &self.certificates.certificate)
-                    .map(|()| read)
-            })
+            .map_err(|error| error_chain(&error))?;
+        local
+            .check(&certificates.identity, &self.certificates.certificate)
             .map_err(|error| error_chain(&error))?;
         let auth_key = AuthKey::load(&self.auth_key).map_err(|error| error_chain(&error))?;
         let auth_key = auth_key.map(|auth_key| auth_key.fingerprints());

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use parking_lot::RwLock;
 
 use crate::ports::store::{
-    Committer, Completion, Durability, Family, Store, StoreError, StoreView, Visit, WriteSet,
+    Committer, Completion, Durability, Family, Store, StoreError, StoreView, Visit, WriteSet, commit,
 };
 
 /// A committer that forwards write sets until it is closed.
@@ -36,11 +36,7 @@ impl Fence {
     /// Rejects all further writes and waits until every earlier write has completed or failed.
     pub async fn close(&self) -> Result<(), StoreError> {
         *self.is_closed.write() = true;
-        let (done, written) = tokio::sync::oneshot::channel();
-        let on_complete = Box::new(move |result| drop(done.send(result)));
-        self.inner
-            .submit(WriteSet::new(), Durability::Synced, on_complete);
-        written.await.unwrap_or(Err(StoreError::Closed))
+        commit(self.inner.as_ref(), WriteSet::new(), Durability::Synced).await
     }
 }
 

@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 use std::time::SystemTime;
 
 use parking_lot::Mutex;
+use strum::VariantArray as _;
 
 use crate::admission::{Admissions, NotAdmitted};
 use crate::api::{ObservedRequest, RequestObserver};
@@ -147,28 +148,12 @@ impl NodeMetrics {
     }
 
     fn render_commits(&self, page: &mut Page) {
-        let mut emit = |help, name, per_unit, histogram| {
-            page.help(help)
-                .histograms(name, per_unit, [(String::new(), histogram)]);
-        };
-        emit(
-            "Write sets that shared one fsync",
-            "commit_group_sets",
-            1.0,
-            &self.commit_sets,
-        );
-        emit(
-            "Bytes written with one fsync",
-            "commit_group_bytes",
-            1.0,
-            &self.commit_bytes,
-        );
-        emit(
-            "Duration of a group commit, including its fsync",
-            "commit_group_seconds",
-            1e6,
-            &self.commit_micros,
-        );
+        page.help("Write sets that shared one fsync")
+            .histogram("commit_group_sets", 1.0, &self.commit_sets);
+        page.help("Bytes written with one fsync")
+            .histogram("commit_group_bytes", 1.0, &self.commit_bytes);
+        page.help("Duration of a group commit, including its fsync")
+            .histogram("commit_group_seconds", 1e6, &self.commit_micros);
         page.help("Failed group commits")
             .counter("commit_group_failures", self.commit_failures.get());
     }
@@ -319,7 +304,9 @@ fn render_work(page: &mut Page, admissions: &Admissions, counters: &NodeCounters
         .gauges("pool_usage_ratio", pools);
     page.help("Reads that were sent to another replica because a replica was unreadable or stopped")
         .counter("read_failovers", counters.read_failovers.get());
-    let rejected = NotAdmitted::ALL.map(|cause| (label("reason", cause.name()), admissions.rejected(cause)));
+    let rejected = NotAdmitted::VARIANTS
+        .iter()
+        .map(|&cause| (label("reason", cause.name()), admissions.rejected(cause)));
     page.help("Requests rejected by admission control")
         .counters("admission_rejections", rejected);
     let conflicts = counters.conflicts.all().map(|(resolved, count)| {

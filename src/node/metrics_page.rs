@@ -54,6 +54,10 @@ impl Page {
         self.write_all(name, "info", "_info", [(labels, 1)]);
     }
 
+    pub(super) fn histogram(&mut self, name: &str, per_unit: f64, histogram: &Histogram) {
+        self.histograms(name, per_unit, [(String::new(), histogram)]);
+    }
+
     /// Writes histograms, dividing recorded values by `per_unit`. For example, `1e6` exports
     /// microseconds as seconds.
     pub(super) fn histograms<'a>(

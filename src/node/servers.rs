@@ -114,10 +114,7 @@ pub(super) async fn resolve(address: &HostPort) -> Result<SocketAddr, StartError
             std::io::ErrorKind::NotFound,
             "the host name resolved to no addresses",
         );
-        StartError::Resolve {
-            address: text.clone(),
-            source,
-        }
+        not_found(source)
     })
 }
 

@@ -77,8 +77,7 @@ pub enum StartError {
     #[error(
         "node {node} would give admin access to anyone who can reach {address}: create a cluster \
          secret with `atoll key init --dir {dir}`, copy it to every node and restart; or allow \
-         anonymous access in regions.toml, for example with [auth] anonymous = \"reader\"",
-        dir = .dir.display()
+         anonymous access in regions.toml, for example with [auth] anonymous = \"reader\""
     )]
     AuthNotConfigured {
         node: NodeId,

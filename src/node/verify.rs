@@ -17,9 +17,10 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::model::digest::{Digest, DigestUpdate, RowHasher};
+use crate::model::digest::{Digest, RowHasher};
 use crate::model::hlc::WallTime;
 use crate::model::ids::{LogIndex, PartitionId};
+use crate::model::partition::PartitionState;
 use crate::model::record::{RecordId, RecordType};
 use crate::model::rows::{Row, Summary, chunks_of};
 use crate::model::usage::{Growth, NamespaceUsage, UsageChanges};
@@ -202,13 +203,7 @@ fn verify_partition(
         ));
     }
     verify_outcomes(store, partition, report)?;
-    verify_log(
-        store,
-        partition,
-        loaded.state.first_index,
-        loaded.state.applied_index,
-        report,
-    )
+    verify_log(store, partition, &loaded.state, report)
 }
 
 /// The record whose rows are being read, and its summary so far.
@@ -229,14 +224,7 @@ struct RowScan<'a> {
 impl RowScan<'_> {
     fn row(&mut self, key: &[u8], bytes: &[u8]) -> Result<(), StoreError> {
         self.report.rows += 1;
-        self.digest.update(
-            self.hasher,
-            &DigestUpdate {
-                key,
-                before: None,
-                after: Some(bytes),
-            },
-        );
+        self.digest.insert(self.hasher, key, bytes);
         let encoded_key = key;
         let (key, row) = match decode_row(key, bytes) {
             Ok(decoded) => decoded,
@@ -367,12 +355,11 @@ fn verify_outcomes(
 fn verify_log(
     store: &dyn Store,
     partition: PartitionId,
-    first_index: LogIndex,
-    applied_index: LogIndex,
+    state: &PartitionState,
     report: &mut VerifyReport,
 ) -> Result<(), VerifyError> {
     let range = LogKey::range(partition, LogIndex(0), LogIndex(u64::MAX));
-    let mut expected = first_index;
+    let (mut expected, applied_index) = (state.first_index, state.applied_index);
     store.scan(Family::Log, &range.from, &range.to, &mut |key, value| {
         report.log_entries += 1;
         match LogKey::decode(key) {

@@ -78,44 +78,34 @@ pub struct DialTarget {
 
 /// Reason for closing a connection. The numeric codes are part of the wire protocol and must never
 /// change.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, strum::FromRepr)]
+#[repr(u32)]
 pub enum CloseCode {
     /// The node is shutting down or no longer needs the connection.
-    Done,
+    Done = 0,
     /// The peer has an incompatible cluster name, partition count or protocol version, or is in an
     /// unknown region.
-    Rejected,
+    Rejected = 1,
     /// The link was paused by an operator.
-    Paused,
+    Paused = 2,
     /// The peer violated the protocol, for example with a malformed or oversized frame.
-    ProtocolViolation,
+    ProtocolViolation = 3,
     /// The closing side had an internal failure.
-    InternalError,
+    InternalError = 4,
 }
 
 impl CloseCode {
     /// Returns the numeric wire code.
     #[must_use]
     pub fn number(self) -> u32 {
-        match self {
-            Self::Done => 0,
-            Self::Rejected => 1,
-            Self::Paused => 2,
-            Self::ProtocolViolation => 3,
-            Self::InternalError => 4,
-        }
+        self as u32
     }
 
     /// Decodes a wire code. Unknown codes from newer peers map to [`CloseCode::InternalError`].
     #[must_use]
     pub fn from_number(number: u64) -> Self {
-        match number {
-            0 => Self::Done,
-            1 => Self::Rejected,
-            2 => Self::Paused,
-            3 => Self::ProtocolViolation,
-            _ => Self::InternalError,
-        }
+        let code = u32::try_from(number).ok().and_then(Self::from_repr);
+        code.unwrap_or(Self::InternalError)
     }
 }
 

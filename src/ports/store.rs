@@ -346,6 +346,17 @@ pub trait Committer: Send + Sync + 'static {
     }
 }
 
+/// Submits `set` and waits for the result.
+pub(crate) async fn commit(
+    committer: &dyn Committer,
+    set: WriteSet,
+    durability: Durability,
+) -> Result<(), StoreError> {
+    let (done, written) = tokio::sync::oneshot::channel();
+    committer.submit(set, durability, Box::new(move |result| drop(done.send(result))));
+    written.await.unwrap_or(Err(StoreError::Closed))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -31,8 +31,6 @@ pub struct CommitReport {
     pub durability: Durability,
     /// Whether the write succeeded.
     pub written: bool,
-    /// Number of write sets still queued when the batch finished.
-    pub waiting_sets: usize,
 }
 
 /// Observes batches for metrics. Runs on the committer thread before the batch's completions and
@@ -144,7 +142,6 @@ impl Worker {
     }
 
     fn report(&self, batch: &CommitBatch, duration: Duration, written: bool) {
-        let (waiting_sets, _) = self.queue.waiting();
         let bytes = batch.sets().iter().map(WriteSet::size_bytes).sum();
         let report = CommitReport {
             sets: batch.sets().len(),
@@ -152,7 +149,6 @@ impl Worker {
             duration,
             durability: batch.durability(),
             written,
-            waiting_sets,
         };
         let observed = catch_unwind(AssertUnwindSafe(|| self.observer.batch_finished(&report)));
         if let Err(panic) = observed {

@@ -129,7 +129,7 @@ impl MemoryStore {
     /// Simulates a power loss and reopens the store. All synced writes and the first
     /// `keep_deferred` deferred writes survive.
     pub fn crash(&self, keep_deferred: usize) {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         // `<=`: a failed write that reached the WAL comes after all deferred writes.
         if keep_deferred <= state.deferred.len() {
             state.landed = None;
@@ -145,43 +145,39 @@ impl MemoryStore {
     /// Returns the number of unsynced writes that a crash could lose.
     #[must_use]
     pub fn deferred_writes(&self) -> usize {
-        let state = self.state();
+        let state = self.state.lock();
         state.deferred.len() + usize::from(state.landed.is_some())
     }
 
     /// Simulates a full disk. Writes fail with [`StoreError::DiskFull`] unless they may use the
     /// disk reserve.
     pub fn set_full(&self, full: bool) {
-        self.state().full = full;
+        self.state.lock().full = full;
     }
 
     /// Makes the next `count` writes fail with [`StoreError::OutcomeUnknown`]. The store then
     /// recovers like the RocksDB store.
     pub fn fail_next_writes(&self, count: usize, outcome: FailedWrite) {
-        self.state().failures = vec![outcome; count];
+        self.state.lock().failures = vec![outcome; count];
     }
 
     /// Makes every attempt to open a view fail with `error`. Pass `None` to clear the fault.
     pub fn set_view_error(&self, error: Option<StoreError>) {
-        self.state().view_error = error;
+        self.state.lock().view_error = error;
     }
 
     /// Makes reads of rows and of the listing index fail with `error`. Pass `None` to clear the
     /// fault.
     pub fn set_read_error(&self, error: Option<StoreError>) {
-        self.state().read_error = error;
+        self.state.lock().read_error = error;
     }
 
     fn readable(&self, family: Family) -> Result<MutexGuard<'_, State>, StoreError> {
-        let state = self.state();
+        let state = self.state.lock();
         match (&state.read_error, family) {
             (Some(error), Family::Rows | Family::Names) => Err(error.clone()),
             _ => Ok(state),
         }
-    }
-
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock()
     }
 }
 
@@ -223,7 +219,7 @@ impl Store for MemoryStore {
     }
 
     fn view(&self) -> Result<Box<dyn StoreView>, StoreError> {
-        let state = self.state();
+        let state = self.state.lock();
         match &state.view_error {
             Some(error) => Err(error.clone()),
             None => Ok(Box::new(MemoryView(state.live.clone()))),
@@ -231,7 +227,7 @@ impl Store for MemoryStore {
     }
 
     fn write(&self, sets: &[WriteSet], durability: Durability) -> Result<(), StoreError> {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         let may_use_reserve = |set: &WriteSet| set.reserve_quarters() > 0;
         if state.full && (sets.is_empty() || !sets.iter().all(may_use_reserve)) {
             return Err(StoreError::DiskFull {
@@ -260,11 +256,11 @@ impl Store for MemoryStore {
     }
 
     fn generation(&self) -> u64 {
-        self.state().generation
+        self.state.lock().generation
     }
 
     fn recover(&self) -> Result<u64, StoreError> {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         if state.needs_reopen {
             if state.full {
                 return Err(StoreError::DiskFull {
@@ -326,7 +322,8 @@ mod tests {
     }
 
     fn keys(store: &MemoryStore) -> Vec<Bytes> {
-        store.state().live.rows(Family::Rows).keys().cloned().collect()
+        let state = store.state.lock();
+        state.live.rows(Family::Rows).keys().cloned().collect()
     }
 
     #[test]

@@ -52,7 +52,8 @@ pub(crate) use identity::{decode as decode_identity, encode as encode_identity};
 #[cfg(any(test, feature = "testing"))]
 pub use memory::{FailedWrite, MemoryStore};
 pub use node_chunks::{Garbage, NodeChunks};
-pub use rocks::{EngineStats, OpenReport, RocksStore};
+pub use rocks::{EngineStats, RocksStore};
+pub use rocks_open::OpenReport;
 pub use rocks_options::RocksConfig;
 pub use verify_chunks::{ChunkExamples, VerifiedChunks, verify_chunks};
 pub use wal_tail::TruncatedTail;

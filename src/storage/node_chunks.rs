@@ -22,7 +22,7 @@ use crate::model::ids::PartitionId;
 use crate::model::missing_chunks::MissingChunks;
 use crate::model::object::ChunkId;
 use crate::ports::chunks::{ChunkError, ChunkPage, ChunkStore, IsUsed};
-use crate::ports::store::{Durability, Family, Store, StoreError, WriteSet};
+use crate::ports::store::{Durability, Family, Store, StoreError, WriteSet, commit};
 use crate::storage::chunk_references::{
     ReferenceStatus, Referrers, needed_by, reference_key, referenced_after,
 };
@@ -391,8 +391,7 @@ impl NodeChunks {
     }
 
     async fn write(&self, set: WriteSet, durability: Durability) -> Result<(), StoreError> {
-        let written = self.database.submit(set, durability);
-        written.await.unwrap_or(Err(StoreError::Closed))
+        commit(self.database.committer.as_ref(), set, durability).await
     }
 }
 

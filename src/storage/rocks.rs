@@ -21,11 +21,10 @@ use rocksdb::{CompactOptions, DB, DBRawIterator, ReadOptions, WriteBatch, WriteO
 
 use super::disk_reserve::DiskReserve;
 use super::rocks_errors;
-use super::rocks_open::{self, OpenedDatabase, handle};
+use super::rocks_open::{self, OpenReport, handle};
 use super::rocks_options::{Resources, RocksConfig};
 use super::rocks_view::Views;
 use super::torn_tail;
-use super::wal_tail::TruncatedTail;
 use crate::model::limits;
 use crate::ports::store::{Durability, Family, Store, StoreError, StoreView, Update, Visit, WriteSet};
 
@@ -34,16 +33,6 @@ use crate::ports::store::{Durability, Family, Store, StoreError, StoreView, Upda
 const SLOWDOWN_FILES: u32 = 20;
 /// Families that receive range deletions from log truncation and snapshot installation.
 const TRIMMED_FAMILIES: [Family; 4] = [Family::Log, Family::LogSeqs, Family::Raft, Family::Staging];
-
-/// Reports whether opening the store created a new database or found a torn write.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct OpenReport {
-    /// The torn write that was discarded from the end of the WAL, if any. It is reported again on
-    /// every open until [`RocksStore::clear_torn_tail`] is called.
-    pub truncated_tail: Option<TruncatedTail>,
-    /// Whether the store is new.
-    pub created: bool,
-}
 
 /// RocksDB statistics for metrics and status output.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -66,8 +55,6 @@ pub struct EngineStats {
     pub background_errors: u64,
     /// Free space on the volume.
     pub free_bytes: u64,
-    /// Space that is kept free on the volume.
-    pub reserve_bytes: u64,
 }
 
 /// The RocksDB store of one data directory.
@@ -97,15 +84,11 @@ impl RocksStore {
     pub fn open(dir: &Path, config: RocksConfig) -> Result<(Self, OpenReport), StoreError> {
         let resources = Resources::new(config);
         let reserve = DiskReserve::new(dir.to_owned(), config.disk_reserve_bytes);
-        let OpenedDatabase {
-            engine,
-            truncated_tail,
-            created,
-        } = rocks_open::open(dir, &resources, &reserve, |tail| torn_tail::mark(dir, tail))?;
-        let truncated_tail = match truncated_tail {
-            Some(tail) => Some(tail),
-            None => torn_tail::read_marker(dir)?,
-        };
+        let (engine, mut report) =
+            rocks_open::open(dir, &resources, &reserve, |tail| torn_tail::mark(dir, tail))?;
+        if report.truncated_tail.is_none() {
+            report.truncated_tail = torn_tail::read_marker(dir)?;
+        }
         let store = Self {
             dir: dir.to_owned(),
             resources,
@@ -117,19 +100,7 @@ impl RocksStore {
             generation: AtomicU64::new(1),
             views: Views::default(),
         };
-        Ok((
-            store,
-            OpenReport {
-                truncated_tail,
-                created,
-            },
-        ))
-    }
-
-    /// Returns the data directory.
-    #[must_use]
-    pub fn dir(&self) -> &Path {
-        &self.dir
+        Ok((store, report))
     }
 
     /// Removes the marker file that records a torn write at the end of the WAL. The caller must
@@ -162,24 +133,20 @@ impl RocksStore {
     /// Fails if the store is unavailable or the volume's free space cannot be read.
     pub fn engine_stats(&self) -> Result<EngineStats, StoreError> {
         let db = self.engine()?;
+        let read_error = |error: rocksdb::Error| rocks_errors::from_read(&self.dir, &error);
         let sum = |property: &str| -> Result<u64, StoreError> {
             Family::ALL.iter().try_fold(0, |sum, family| {
                 let value = db.property_int_value_cf(handle(&db, *family), property);
-                let value = value.map_err(|error| rocks_errors::from_read(&self.dir, &error))?;
-                Ok(sum + value.unwrap_or(0))
+                Ok(sum + value.map_err(read_error)?.unwrap_or(0))
             })
         };
         let database_wide = |property: &str| -> Result<u64, StoreError> {
-            let value = db.property_int_value(property);
-            Ok(value
-                .map_err(|error| rocks_errors::from_read(&self.dir, &error))?
-                .unwrap_or(0))
+            Ok(db.property_int_value(property).map_err(read_error)?.unwrap_or(0))
         };
         let (mut write_delays, mut write_stops) = (0, 0);
         for family in Family::ALL {
             let stalls = db.property_value_cf(handle(&db, family), "rocksdb.cf-write-stall-stats");
-            let stalls = stalls.map_err(|error| rocks_errors::from_read(&self.dir, &error))?;
-            let stalls = stalls.unwrap_or_default();
+            let stalls = stalls.map_err(read_error)?.unwrap_or_default();
             write_delays += parse_count(&stalls, "total-delays");
             write_stops += parse_count(&stalls, "total-stops");
         }
@@ -193,7 +160,6 @@ impl RocksStore {
             write_stops,
             background_errors: database_wide("rocksdb.background-errors")?,
             free_bytes: self.reserve.free_bytes()?,
-            reserve_bytes: self.reserve.reserve_bytes(),
         })
     }
 
@@ -231,8 +197,8 @@ impl RocksStore {
             }
         }
         match rocks_open::open(&self.dir, &self.resources, &self.reserve, |_| Ok(())) {
-            Ok(opened) => {
-                *slot = Some(Arc::new(opened.engine));
+            Ok((engine, _)) => {
+                *slot = Some(Arc::new(engine));
                 Ok(())
             }
             Err(error) => {

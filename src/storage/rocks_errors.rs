@@ -13,17 +13,11 @@ use crate::ports::store::StoreError;
 /// Converts a RocksDB read error into a store error. Also used for errors from other operations
 /// that need no special handling.
 pub(super) fn from_read(dir: &Path, error: &rocksdb::Error) -> StoreError {
-    let detail = error.as_ref().to_owned();
+    let (path, detail) = (dir.to_owned(), error.as_ref().to_owned());
     match error.kind() {
-        ErrorKind::Corruption => StoreError::Corrupted {
-            path: dir.to_owned(),
-            detail,
-        },
+        ErrorKind::Corruption => StoreError::Corrupted { path, detail },
         ErrorKind::ShutdownInProgress => StoreError::Closed,
-        _ => StoreError::Engine {
-            path: dir.to_owned(),
-            detail,
-        },
+        _ => StoreError::Engine { path, detail },
     }
 }
 

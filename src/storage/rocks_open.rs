@@ -68,11 +68,14 @@ fn reject_orphaned_data(dir: &Path, database: &Path) -> Result<(), StoreError> {
     }
 }
 
-/// An open database, along with whether it was just created and any torn write found in its WAL.
-pub(super) struct OpenedDatabase {
-    pub(super) engine: DB,
-    pub(super) truncated_tail: Option<TruncatedTail>,
-    pub(super) created: bool,
+/// Reports whether opening the store created a new database or found a torn write.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct OpenReport {
+    /// The torn write that was discarded from the end of the WAL, if any. It is reported again on
+    /// every open until [`super::RocksStore::clear_torn_tail`] is called.
+    pub truncated_tail: Option<TruncatedTail>,
+    /// Whether the store is new.
+    pub created: bool,
 }
 
 /// Opens the database in the data directory, creating it if necessary. Reports a torn WAL tail to
@@ -82,7 +85,7 @@ pub(super) fn open(
     resources: &Resources,
     reserve: &DiskReserve,
     on_torn_tail: impl FnOnce(&TruncatedTail) -> Result<(), StoreError>,
-) -> Result<OpenedDatabase, StoreError> {
+) -> Result<(DB, OpenReport), StoreError> {
     let database = database_dir(dir);
     create_dirs(dir, &database)?;
     let created = !database.join("CURRENT").exists();
@@ -113,11 +116,11 @@ pub(super) fn open(
              data that it had reported as durable"
         );
     }
-    Ok(OpenedDatabase {
-        engine,
+    let report = OpenReport {
         truncated_tail,
         created,
-    })
+    };
+    Ok((engine, report))
 }
 
 /// Opens the database without writing to disk, so that reads can continue while a read-write open

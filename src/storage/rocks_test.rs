@@ -6,6 +6,7 @@ use std::ops::ControlFlow;
 use tempfile::TempDir;
 
 use super::*;
+use crate::storage::TruncatedTail;
 use crate::storage::conformance::{self, StoreHarness};
 use crate::storage::rocks_open::database_dir;
 use crate::storage::rocks_test_kit::{

@@ -6,10 +6,13 @@
 
 use std::fmt::Display;
 
+use strum::VariantArray as _;
+
 use crate::telemetry::counts::Counter;
 
 /// A kind of protocol violation by another node.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, strum::VariantArray, strum::IntoStaticStr)]
+#[strum(serialize_all = "snake_case")]
 pub enum Violation {
     /// The node sent changes that originated in another region, although they were not requested.
     ForeignChanges,
@@ -26,31 +29,15 @@ pub enum Violation {
 }
 
 impl Violation {
-    pub const ALL: [Self; 6] = [
-        Self::ForeignChanges,
-        Self::NonexistentChanges,
-        Self::FarFuture,
-        Self::Administration,
-        Self::Impersonation,
-        Self::ForgedKey,
-    ];
-
     /// Returns the metric label value.
     pub fn name(self) -> &'static str {
-        match self {
-            Self::ForeignChanges => "foreign_changes",
-            Self::NonexistentChanges => "nonexistent_changes",
-            Self::FarFuture => "far_future",
-            Self::Administration => "administration",
-            Self::Impersonation => "impersonation",
-            Self::ForgedKey => "forged_key",
-        }
+        self.into()
     }
 }
 
 /// Counters for each kind of protocol violation.
 #[derive(Debug, Default)]
-pub struct Violations([Counter; Violation::ALL.len()]);
+pub struct Violations([Counter; Violation::VARIANTS.len()]);
 
 impl Violations {
     /// Records a rejected violation. `by` identifies the offending node or region.
@@ -67,6 +54,7 @@ impl Violations {
     }
 
     pub fn all(&self) -> impl Iterator<Item = (Violation, u64)> + '_ {
-        Violation::ALL.into_iter().zip(self.0.iter().map(Counter::get))
+        let counts = self.0.iter().map(Counter::get);
+        Violation::VARIANTS.iter().copied().zip(counts)
     }
 }

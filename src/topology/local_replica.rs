@@ -9,6 +9,7 @@ use crate::model::ids::{Incarnation, PartitionId, RegionId, ReplicaId, Seq};
 use crate::model::tick::Tick;
 use crate::ports::clock::{Clock as _, ClusterClock};
 use crate::topology::group_table::GroupTable;
+use crate::topology::identity::NodeIdentity;
 use crate::topology::partition_table::PartitionTable;
 use crate::topology::peer_region::PeerRegion;
 use crate::topology::peer_regions::PeerRegions;
@@ -30,7 +31,7 @@ impl LocalReplica {
     /// Wraps the replica ID stored in the data directory. Writes cannot use the ID until it is
     /// confirmed.
     pub fn new(
-        replica: ReplicaId,
+        identity: NodeIdentity,
         is_confirmed: bool,
         started_at: Tick,
         clock: Arc<ClusterClock>,
@@ -39,8 +40,8 @@ impl LocalReplica {
         partitions: Arc<PartitionTable>,
     ) -> Self {
         Self {
-            region: replica.region,
-            incarnation: AtomicU32::new(replica.incarnation.0),
+            region: identity.region,
+            incarnation: AtomicU32::new(identity.incarnation.0),
             is_confirmed: AtomicBool::new(is_confirmed),
             started_at,
             clock,

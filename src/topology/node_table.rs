@@ -259,13 +259,7 @@ impl NodeTable {
     pub(crate) fn clear_inbound(&self, node: &NodeId, number: u64) {
         self.update(node, |inner| {
             // A newer connection may already have replaced this one.
-            if inner
-                .inbound
-                .as_ref()
-                .is_some_and(|inbound| inbound.number == number)
-            {
-                inner.inbound = None;
-            }
+            inner.inbound.take_if(|inbound| inbound.number == number);
         });
     }
 
@@ -297,30 +291,26 @@ impl NodeTable {
         acknowledgement: &Acknowledgement,
     ) -> Result<(), DecodeError> {
         let number = acknowledgement.number;
-        let mut is_sent = true;
-        self.update(node, |inner| {
-            // Valid numbers range from 1 up to and including the last one sent.
-            is_sent = number > HeartbeatNumber::default() && number <= inner.sent;
-            if !is_sent {
-                return;
-            }
-            // Drop earlier heartbeats, which this acknowledgment supersedes.
-            while let Some((sent_at, heartbeat)) = inner
-                .unacknowledged
-                .pop_front_if(|(_, heartbeat)| heartbeat.number <= number)
-            {
-                if heartbeat.number == number {
-                    inner.acknowledged = Some(Arc::new(AcknowledgedHeartbeat {
-                        sent_at,
-                        heartbeat,
-                        acknowledgement: acknowledgement.clone(),
-                    }));
-                }
-            }
-        });
-        if !is_sent {
+        let Some(mut inner) = self.lock(node) else {
+            return Ok(());
+        };
+        // Valid numbers range from 1 up to and including the last one sent.
+        if number <= HeartbeatNumber::default() || number > inner.sent {
             let detail = format!("heartbeat {} was not sent", number.0);
             return Err(DecodeError::new("an acknowledgement", detail));
+        }
+        // Drop earlier heartbeats, which this acknowledgment supersedes.
+        while let Some((sent_at, heartbeat)) = inner
+            .unacknowledged
+            .pop_front_if(|(_, heartbeat)| heartbeat.number <= number)
+        {
+            if heartbeat.number == number {
+                inner.acknowledged = Some(Arc::new(AcknowledgedHeartbeat {
+                    sent_at,
+                    heartbeat,
+                    acknowledgement: acknowledgement.clone(),
+                }));
+            }
         }
         Ok(())
     }

@@ -120,16 +120,10 @@ pub struct PartitionTable {
 
 impl PartitionTable {
     pub fn new(count: PartitionCount) -> Self {
-        let views = count
-            .ids()
-            .map(|_| Mutex::new(PartitionView::default()))
-            .collect();
-        let changed = count.ids().map(|_| Notify::new()).collect();
-        let queues = count.ids().map(|_| Arc::default()).collect();
         Self {
-            views,
-            changed,
-            queues,
+            views: count.ids().map(|_| Mutex::default()).collect(),
+            changed: count.ids().map(|_| Notify::new()).collect(),
+            queues: count.ids().map(|_| Arc::default()).collect(),
             max_local_timestamp: AtomicU64::new(0),
             local_timestamp_advanced: Notify::new(),
             subscribers: RwLock::new(Vec::new()),

@@ -1,22 +1,16 @@
 //! The identity of a node in another region.
 
-use std::fmt;
+use derive_more::derive::Display;
 
 use crate::model::ids::{NodeId, RegionId};
 use crate::ports::link::{DialTarget, PeerIdentity};
 
 /// A node of another region.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Display)]
+#[display("{region}/{node}")]
 pub struct PeerNode {
     pub region: RegionId,
     pub node: NodeId,
-}
-
-impl fmt::Display for PeerNode {
-    /// Formats as `region/node`, for example `eu-west/eu-west-1`.
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}/{}", self.region, self.node)
-    }
 }
 
 impl From<&DialTarget> for PeerNode {

@@ -6,7 +6,8 @@ use crate::model::health::RegionState;
 use crate::model::ids::RegionId;
 
 /// The state of a link to a peer.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, strum::IntoStaticStr)]
+#[strum(serialize_all = "snake_case")]
 pub enum LinkState {
     /// The link is connected and replicating.
     Up,
@@ -24,13 +25,7 @@ pub enum LinkState {
 impl LinkState {
     /// Returns the name used in API responses.
     pub fn name(self) -> &'static str {
-        match self {
-            Self::Up => "up",
-            Self::Down => "down",
-            Self::Paused => "paused",
-            Self::Quarantined => "quarantined",
-            Self::Resync => "resync",
-        }
+        self.into()
     }
 }
 

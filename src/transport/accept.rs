@@ -6,7 +6,6 @@
 //! explicitly. Once it has verified the certificate and reserved a queue slot, it opens and
 //! finishes an empty unidirectional stream.
 
-use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -72,21 +71,15 @@ impl Acceptor {
         let outcome = tokio::time::timeout(self.timeout, self.complete(incoming)).await;
         match outcome {
             Ok(Ok(()) | Err(LinkError::ClosedLocally { .. })) => {}
-            Ok(Err(error)) => self.record_rejection(address, &error),
+            // Omit the error's prefix, which would repeat the log message.
+            Ok(Err(LinkError::Handshake(reason))) => self.rejections.record(address, &reason),
+            Ok(Err(error)) => self.rejections.record(address, &error.to_string()),
             Err(_) => {
                 self.rejections.record(
                     address,
                     &format!("the handshake timed out after {:?}", self.timeout),
                 );
             }
-        }
-    }
-
-    fn record_rejection(&self, address: SocketAddr, error: &LinkError) {
-        match error {
-            // Omit the error's prefix, which would repeat the log message.
-            LinkError::Handshake(reason) => self.rejections.record(address, reason),
-            other => self.rejections.record(address, &other.to_string()),
         }
     }
 

@@ -122,19 +122,13 @@ impl State {
     /// Counts one line against the overall log rate limit. Returns `false` if the limit has already
     /// been reached.
     fn spend(&mut self, now: Instant) -> bool {
-        let spent = match self.period {
-            Some((started, spent)) if now.duration_since(started) < BUDGET_PERIOD => spent,
-            _ => {
-                self.period = Some((now, 0));
-                0
-            }
-        };
-        if spent >= BUDGET_LINES {
+        self.period
+            .take_if(|(started, _)| now.duration_since(*started) >= BUDGET_PERIOD);
+        let (_, spent) = self.period.get_or_insert((now, 0));
+        if *spent >= BUDGET_LINES {
             return false;
         }
-        if let Some((_, spent)) = &mut self.period {
-            *spent += 1;
-        }
+        *spent += 1;
         true
     }
 }

@@ -170,13 +170,9 @@ impl Trust {
             }
             Err(error) => Err(error.into()),
         };
-        match changed {
-            Ok(server) => Some(server),
-            Err(error) => {
-                self.record_error(&error_chain(&error));
-                None
-            }
-        }
+        changed
+            .inspect_err(|error| self.record_error(&error_chain(error)))
+            .ok()
     }
 
     /// Adds revocations and closes the affected connections.

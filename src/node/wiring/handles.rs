@@ -19,7 +19,6 @@ use crate::health::status::StatusReporter;
 use crate::model::consensus::LocalMembership;
 use crate::model::health::HealthThresholds;
 use crate::model::hlc::HybridClock;
-use crate::model::ids::ReplicaId;
 use crate::model::pauses::LinkPauses;
 use crate::model::replication::resync::ResyncProgress;
 use crate::model::tick::Tick;
@@ -133,12 +132,8 @@ impl Handles {
         let partitions = Arc::new(PartitionTable::new(identity.partitions));
         let heartbeat = parts.replication.heartbeat_interval;
         let peers = Arc::new(PeerRegions::new(parts.peers, heartbeat, Arc::clone(&clock)));
-        let replica = ReplicaId {
-            region: identity.region,
-            incarnation: identity.incarnation,
-        };
         let local_replica = Arc::new(LocalReplica::new(
-            replica,
+            identity,
             parts.is_replica_id_confirmed,
             started_at,
             Arc::clone(&clock),

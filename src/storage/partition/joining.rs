@@ -315,18 +315,11 @@ impl<'a> RowPairs<'a> {
             (None, Some(_)) => Ordering::Greater,
             (Some((stored, _)), Some((staged, _))) => stored.cmp(staged),
         };
-        let stored = if order.is_le() {
-            self.page.pop_front()
-        } else {
-            None
-        };
-        let staged = if order.is_ge() {
-            let staged = self.next_staged.take();
+        let stored = self.page.pop_front_if(|_| order.is_le());
+        let staged = self.next_staged.take_if(|_| order.is_ge());
+        if staged.is_some() {
             self.read_staged()?;
-            staged
-        } else {
-            None
-        };
+        }
         let key = stored.as_ref().or(staged.as_ref()).map(|(key, _)| key.clone());
         let key = key.expect("at least one side has a row");
         Ok(Some((

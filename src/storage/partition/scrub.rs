@@ -8,7 +8,7 @@ use std::ops::ControlFlow;
 
 use bytes::Bytes;
 
-use crate::model::digest::{Digest, DigestSum, DigestUpdate, LeafId, RowHasher};
+use crate::model::digest::{Digest, DigestSum, LeafId, RowHasher};
 use crate::model::ids::PartitionId;
 use crate::model::record::RecordType;
 use crate::model::repair::{EncodedRows, LeafCorruption};
@@ -69,12 +69,7 @@ impl Scrub {
     pub fn read_page(&mut self) -> Result<bool, ReadError> {
         let page = self.pages.next_from_view(self.view.as_ref(), Family::Rows)?;
         for (key, row) in page.into_iter().flatten() {
-            let exchange = DigestUpdate {
-                key: &key,
-                before: None,
-                after: Some(&row),
-            };
-            self.computed.update(&self.hasher, &exchange);
+            self.computed.insert(&self.hasher, &key, &row);
             self.rows += 1;
         }
         Ok(self.pages.has_more())

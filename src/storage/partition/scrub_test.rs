@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use super::*;
+use crate::model::digest::DigestUpdate;
 use crate::model::hlc::WallTime;
 use crate::model::ids::Key;
 use crate::model::placement::hashed_part;

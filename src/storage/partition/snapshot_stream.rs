@@ -6,7 +6,7 @@
 //! other partitions' entries and ensures that every listing entry is reachable from a row. The
 //! conflict log is scanned in full and filtered by partition.
 
-use crate::model::digest::{Digest, DigestSum, DigestUpdate, RowHasher};
+use crate::model::digest::{Digest, DigestSum, RowHasher};
 use crate::model::ids::{PartitionCount, PartitionId};
 use crate::model::partition::PartitionState;
 use crate::model::placement::partition_of;
@@ -172,14 +172,9 @@ impl SnapshotValidator {
 
     fn validate_row(&mut self, key: &[u8], value: &[u8]) -> Result<bool, DecodeError> {
         let RowKey { partition, row } = RowKey::decode(key)?;
-        let exchange = DigestUpdate {
-            key,
-            before: None,
-            after: Some(value),
-        };
         // An undecodable row would make the partition permanently unavailable.
         values::decode_row(row.record.record_type, value)?;
-        self.computed.update(&self.hasher, &exchange);
+        self.computed.insert(&self.hasher, key, value);
         let home = partition_of(&row.record.namespace, &row.record.key, self.placement.count);
         self.record = Some(row.record);
         Ok(partition == self.placement.partition && home == partition)

@@ -48,26 +48,21 @@ fn is_usable(
     now: SystemTime,
 ) -> Result<bool, CertificateError> {
     let files = dir.node(node);
+    let is_invalid_ca = |error: &CertificateError| match error {
+        CertificateError::Expired { path, .. } | CertificateError::NotYetValid { path, .. } => {
+            *path == files.ca
+        }
+        _ => false,
+    };
     match NodeCertificates::load(&files, now) {
         Ok(loaded) => Ok(loaded.identity.region == region
             && loaded.identity.node == node
             && loaded.identity.certificate_expires >= now + RENEWAL_WINDOW),
         // The CA is invalid, so a new node certificate would not help.
-        Err(error @ (CertificateError::Expired { .. } | CertificateError::NotYetValid { .. }))
-            if concerns_file(&error, &files.ca) =>
-        {
-            Err(error)
-        }
+        Err(error) if is_invalid_ca(&error) => Err(error),
         // An unreadable file may still be valid, and the operator may want it back. Do not
         // overwrite it.
         Err(error @ CertificateError::Read { .. }) => Err(error),
         Err(_) => Ok(false),
-    }
-}
-
-fn concerns_file(error: &CertificateError, file: &std::path::Path) -> bool {
-    match error {
-        CertificateError::Expired { path, .. } | CertificateError::NotYetValid { path, .. } => path == file,
-        _ => false,
     }
 }

@@ -9,19 +9,18 @@ use crate::model::ids::{ClusterName, NameError};
 /// identify the certificate, either by its path or as `the peer's certificate`.
 #[derive(Debug, thiserror::Error)]
 pub enum CertificateError {
-    #[error("{path} does not exist: create it with `{command}`", path = .path.display())]
+    #[error("{path} does not exist: create it with `{command}`")]
     Missing { path: PathBuf, command: String },
-    #[error("cannot read {path}", path = .path.display())]
+    #[error("cannot read {path}")]
     Read { path: PathBuf, source: io::Error },
-    #[error("cannot write {path}", path = .path.display())]
+    #[error("cannot write {path}")]
     Write { path: PathBuf, source: io::Error },
     #[error(
         "{path} already exists: pass --force to replace it (replacing a CA invalidates its \
-         certificates; rotate it with --add instead)",
-        path = .path.display()
+         certificates; rotate it with --add instead)"
     )]
     Exists { path: PathBuf },
-    #[error("{path} contains no {expected} in PEM format: replace it with `{command}`", path = .path.display())]
+    #[error("{path} contains no {expected} in PEM format: replace it with `{command}`")]
     NotPem {
         path: PathBuf,
         expected: &'static str,
@@ -32,7 +31,7 @@ pub enum CertificateError {
     Malformed { subject: String, detail: String },
     #[error("{subject} contains an invalid name")]
     Name { subject: String, source: NameError },
-    #[error("{path} expired at {expired}: renew it with `{command}` and restart", path = .path.display())]
+    #[error("{path} expired at {expired}: renew it with `{command}` and restart")]
     Expired {
         path: PathBuf,
         expired: String,
@@ -41,8 +40,7 @@ pub enum CertificateError {
     /// The CA has expired, so any certificate it issued would be rejected.
     #[error(
         "the CA in {path} expired at {expired}: create a new CA with `{command}` and reissue all \
-         node certificates",
-        path = .path.display()
+         node certificates"
     )]
     CaExpired {
         path: PathBuf,
@@ -51,27 +49,21 @@ pub enum CertificateError {
     },
     /// The certificate is not valid yet. Either the local clock is behind, or the issuing machine's
     /// clock was ahead.
-    #[error("{path} is not valid until {from}: check this machine's clock", path = .path.display())]
+    #[error("{path} is not valid until {from}: check this machine's clock")]
     NotYetValid { path: PathBuf, from: String },
-    #[error(
-        "{path} was not issued by the CA in {authority}: reissue it with `{command}`",
-        path = .path.display(), authority = .authority.display()
-    )]
+    #[error("{path} was not issued by the CA in {authority}: reissue it with `{command}`")]
     UnknownIssuer {
         path: PathBuf,
         authority: PathBuf,
         command: String,
     },
-    #[error(
-        "the private key in {key} does not match {path}: reissue both with `{command}`",
-        path = .path.display(), key = .key.display()
-    )]
+    #[error("the private key in {key} does not match {path}: reissue both with `{command}`")]
     KeyMismatch {
         path: PathBuf,
         key: PathBuf,
         command: String,
     },
-    #[error("{path} belongs to cluster {found}, not {expected}: use a separate directory for each cluster", path = .path.display())]
+    #[error("{path} belongs to cluster {found}, not {expected}: use a separate directory for each cluster")]
     ClusterMismatch {
         path: PathBuf,
         found: ClusterName,
@@ -79,8 +71,7 @@ pub enum CertificateError {
     },
     #[error(
         "{path} is the certificate of {found}, but this is {expected}: install the correct \
-         certificate (create it with `atoll certs issue`), or correct regions.toml",
-        path = .path.display()
+         certificate (create it with `atoll certs issue`), or correct regions.toml"
     )]
     NodeMismatch {
         path: PathBuf,
@@ -102,23 +93,20 @@ pub enum CertificateError {
     },
     #[error(
         "the private key in {path} is encrypted: remove the passphrase, for example with \
-         `openssl pkey -in {path} -out FILE`",
-        path = .path.display()
+         `openssl pkey -in {path} -out FILE`"
     )]
     KeyEncrypted { path: PathBuf },
     /// The CA key is in a format that works for TLS but not for issuing certificates.
     #[error(
         "the private key in {path} has an unsupported format for signing: convert it with \
-         `openssl pkcs8 -topk8 -nocrypt -in {path} -out FILE`",
-        path = .path.display()
+         `openssl pkcs8 -topk8 -nocrypt -in {path} -out FILE`"
     )]
     KeyFormat { path: PathBuf },
     #[error("{name:?} is neither a node name nor a SHA-256 certificate fingerprint (64 hex digits)")]
     InvalidRevocationTarget { name: String },
-    #[error("{path} contains the invalid revocation line {line:?}: correct or remove it", path = .path.display())]
+    #[error("{path} contains the invalid revocation line {line:?}: correct or remove it")]
     InvalidRevocationLine { path: PathBuf, line: String },
-    #[error("other nodes reject {path} because it was revoked in {authority}: reissue it with `{command}`",
-        path = .path.display(), authority = .authority.display())]
+    #[error("other nodes reject {path} because it was revoked in {authority}: reissue it with `{command}`")]
     Revoked {
         path: PathBuf,
         authority: PathBuf,
@@ -128,7 +116,7 @@ pub enum CertificateError {
     #[error("{names} would no longer be trusted: reissue them first, for example with `{command}`")]
     CaInUse { names: String, command: String },
     /// The certificate fails TLS verification.
-    #[error("other nodes would reject {path}: reissue it with `{command}`", path = .path.display())]
+    #[error("other nodes would reject {path}: reissue it with `{command}`")]
     Rejected {
         path: PathBuf,
         command: String,

@@ -94,10 +94,8 @@ pub(super) fn parse_identity(subject: &str, der: &[u8]) -> Result<PeerIdentity, 
     if uris.next().is_some() {
         return Err(malformed(subject, "it has more than one atoll:// name"));
     }
-    let mut parts = uri.split('/');
-    let (Some(cluster), Some(region), Some(node), None) =
-        (parts.next(), parts.next(), parts.next(), parts.next())
-    else {
+    let parts: Vec<&str> = uri.split('/').collect();
+    let [cluster, region, node] = parts[..] else {
         return Err(malformed(
             subject,
             "its atoll:// name is not of the form atoll://CLUSTER/REGION/NODE",

@@ -70,9 +70,9 @@ where
 /// An error setting up server certificate verification.
 #[derive(Debug, thiserror::Error)]
 pub enum TrustError {
-    #[error("cannot read the CA certificates in {path}", path = .path.display())]
+    #[error("cannot read the CA certificates in {path}")]
     Read { path: PathBuf, source: PemError },
-    #[error("{path} contains no CA certificate in PEM format", path = .path.display())]
+    #[error("{path} contains no CA certificate in PEM format")]
     Empty { path: PathBuf },
     #[error("no system CA bundle was found: set {CA_BUNDLE_VARIABLE} to the path of a CA bundle")]
     NoSystemBundle,

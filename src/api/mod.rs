@@ -60,7 +60,7 @@ mod tenants_test;
 #[cfg(test)]
 pub(crate) mod test_client;
 mod traces;
-mod v1;
+pub(crate) mod v1;
 
 use std::convert::Infallible;
 use std::sync::Arc;

@@ -1,10 +1,11 @@
 //! Arguments shared by several commands: record names, value sources and idempotency keys.
 
 use std::collections::hash_map::RandomState;
-use std::ffi::OsString;
+use std::ffi::{OsStr, OsString};
 use std::fs::File;
 use std::hash::{BuildHasher as _, Hasher as _};
 use std::io::{self, IsTerminal as _, Read};
+use std::os::unix::ffi::OsStrExt as _;
 
 use bytes::Bytes;
 use clap::Args;
@@ -63,7 +64,7 @@ impl ValueSource {
     pub(crate) fn parse(argument: OsString) -> Self {
         match argument.as_encoded_bytes() {
             b"-" => Self::Stdin,
-            [b'@', ..] => Self::File(file_name(&argument)),
+            [b'@', name @ ..] => Self::File(OsStr::from_bytes(name).to_owned()),
             _ => Self::Literal(argument.into_encoded_bytes().into()),
         }
     }
@@ -99,10 +100,8 @@ impl ValueSource {
                 read_limited(io::stdin().lock(), &label, bytes_max)
             }
             Self::File(name) => {
-                let file = File::open(&name).map_err(|source| CliError::Io {
-                    action: format!("open {label}"),
-                    source,
-                })?;
+                let file =
+                    File::open(&name).map_err(|source| CliError::io(format!("open {label}"), source))?;
                 read_limited(file, &label, bytes_max)
             }
         }
@@ -149,29 +148,13 @@ pub(crate) fn with_retry_hint(error: ClientError, key: &str) -> CliError {
     }
 }
 
-/// Returns the file name in an `@FILE` argument.
-#[cfg(unix)]
-fn file_name(argument: &OsString) -> OsString {
-    use std::os::unix::ffi::OsStrExt as _;
-    std::ffi::OsStr::from_bytes(&argument.as_bytes()[1..]).to_owned()
-}
-
-/// Returns the file name in an `@FILE` argument.
-#[cfg(not(unix))]
-fn file_name(argument: &OsString) -> OsString {
-    argument.to_string_lossy()[1..].into()
-}
-
 fn read_limited(source: impl Read, label: &str, limit: usize) -> Result<Bytes, CliError> {
     let mut bytes = Vec::new();
     // Read one extra byte to detect input that exceeds the limit.
     source
         .take(limit as u64 + 1)
         .read_to_end(&mut bytes)
-        .map_err(|source| CliError::Io {
-            action: format!("read {label}"),
-            source,
-        })?;
+        .map_err(|source| CliError::io(format!("read {label}"), source))?;
     if bytes.len() > limit {
         return Err(CliError::Input(format!(
             "{label} is larger than {limit} bytes, the limit for one request"

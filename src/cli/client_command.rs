@@ -24,6 +24,14 @@ impl Context {
             self.output.line(text)
         }
     }
+
+    /// Prints `json` if `--json` is set, and nothing otherwise.
+    pub(crate) fn show_if_json(&mut self, json: &impl Serialize) -> Result<(), CliError> {
+        if self.connection.json {
+            self.output.json(json)?;
+        }
+        Ok(())
+    }
 }
 
 /// Runs a command and returns its exit code.
@@ -33,13 +41,7 @@ pub(crate) fn run(
 ) -> ExitCode {
     let runtime = match tokio::runtime::Builder::new_multi_thread().enable_all().build() {
         Ok(runtime) => runtime,
-        Err(source) => {
-            return CliError::Io {
-                action: "start the runtime".to_owned(),
-                source,
-            }
-            .report();
-        }
+        Err(source) => return CliError::io("start the runtime", source).report(),
     };
     let mut context = Context {
         connection,
@@ -55,7 +57,8 @@ pub(crate) fn run(
     // A pending stdin read must not block the exit.
     runtime.shutdown_background();
     match result {
-        Ok(outcome) => outcome.exit_code(),
+        Ok(Outcome::Success) => ExitCode::SUCCESS,
+        Ok(Outcome::Negative) => ExitCode::from(1),
         Err(error) => error.report(),
     }
 }

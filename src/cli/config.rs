@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use clap::Subcommand;
 
-use crate::cli::client::cluster::NodeConfiguration;
+use crate::api::v1::cluster::configuration::Configuration;
 use crate::cli::client_command::Context;
 use crate::cli::error::{CliError, Outcome};
 
@@ -44,7 +44,7 @@ pub(crate) async fn run(command: ConfigCommand, context: &mut Context) -> Result
     Ok(Outcome::from(is_complete && current.error.is_none()))
 }
 
-fn text(configuration: &NodeConfiguration) -> String {
+fn text(configuration: &Configuration) -> String {
     let mut text = format!(
         "version {}, active since {}",
         configuration.version, configuration.since

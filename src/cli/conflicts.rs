@@ -37,11 +37,7 @@ pub(crate) async fn run(args: ConflictsArgs, context: &mut Context) -> Result<Ou
     while let Some(query) = pages.query() {
         let page = client.conflicts_page(args.namespace.as_ref(), &query).await?;
         for entry in &page.conflicts {
-            if context.connection.json {
-                context.output.json(entry)?;
-            } else {
-                context.output.line(&describe(entry))?;
-            }
+            context.show(entry, &describe(entry))?;
         }
         context.output.flush()?;
         pages.advance(page.conflicts.len(), page.next)?;

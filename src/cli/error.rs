@@ -5,6 +5,7 @@
 
 use std::error::Error as _;
 use std::io::{self, Write as _};
+use std::path::Path;
 use std::process::ExitCode;
 
 use crate::cli::client::ClientError;
@@ -24,15 +25,6 @@ pub(crate) enum Outcome {
 impl From<bool> for Outcome {
     fn from(positive: bool) -> Self {
         if positive { Self::Success } else { Self::Negative }
-    }
-}
-
-impl Outcome {
-    pub(crate) fn exit_code(self) -> ExitCode {
-        match self {
-            Self::Success => ExitCode::SUCCESS,
-            Self::Negative => ExitCode::from(1),
-        }
     }
 }
 
@@ -64,6 +56,19 @@ pub(crate) enum CliError {
 }
 
 impl CliError {
+    /// Creates an I/O error with the message "cannot `action`".
+    pub(crate) fn io(action: impl Into<String>, source: io::Error) -> Self {
+        Self::Io {
+            action: action.into(),
+            source,
+        }
+    }
+
+    /// Creates an I/O error with the message "cannot `verb` `path`".
+    pub(crate) fn file(verb: &str, path: &Path, source: io::Error) -> Self {
+        Self::io(format!("{verb} {}", path.display()), source)
+    }
+
     /// Prints the error with its causes and a hint, and returns the exit code.
     pub(crate) fn report(&self) -> ExitCode {
         if matches!(self, Self::OutputClosed) {
@@ -114,10 +119,10 @@ mod tests {
 
     #[test]
     fn io_errors_show_their_cause() {
-        let error = CliError::Io {
-            action: "read packages.tsv".to_owned(),
-            source: io::Error::new(io::ErrorKind::NotFound, "no such file"),
-        };
+        let error = CliError::io(
+            "read packages.tsv",
+            io::Error::new(io::ErrorKind::NotFound, "no such file"),
+        );
         assert_eq!(error.describe(), "atoll: cannot read packages.tsv: no such file");
     }
 }

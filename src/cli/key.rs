@@ -5,12 +5,13 @@ use std::time::Duration;
 
 use clap::Subcommand;
 use clap::builder::RangedI64ValueParser;
-use comfy_table::{Cell, presets};
+use comfy_table::presets;
 use serde_json::value::RawValue;
 
+use crate::api::v1::cluster::keys::{AccessKey, UnconfirmedRegion};
 use crate::auth::{self, AuthKey};
 use crate::cli::client::Client;
-use crate::cli::client::cluster::{AccessKey, ChangedKey, KeyLimit, UnconfirmedRegion};
+use crate::cli::client::cluster::{ChangedKey, KeyLimit};
 use crate::cli::client_command::Context;
 use crate::cli::error::{CliError, Outcome, note};
 use crate::cli::text;
@@ -229,10 +230,7 @@ fn init(path: &Path, add: bool, context: &mut Context) -> Result<Outcome, CliErr
 
 /// Reads a policy file as raw JSON. The node validates the policy itself.
 fn read_policy(path: &Path) -> Result<Box<RawValue>, CliError> {
-    let text = std::fs::read_to_string(path).map_err(|source| CliError::Io {
-        action: format!("read {}", path.display()),
-        source,
-    })?;
+    let text = std::fs::read_to_string(path).map_err(|source| CliError::file("read", path, source))?;
     serde_json::from_str(&text)
         .map_err(|error| CliError::Input(format!("{} is not JSON: {error}", path.display())))
 }
@@ -310,14 +308,7 @@ fn table(keys: &[AccessKey]) -> String {
             true => key.role.clone(),
             false => format!("{}, with a policy", key.role),
         };
-        table.add_row([
-            Cell::new(&key.id),
-            Cell::new(&key.name),
-            Cell::new(role),
-            Cell::new(namespaces),
-            Cell::new(limit),
-            Cell::new(state),
-        ]);
+        table.add_row([&key.id, &key.name, &role, &namespaces, &limit, &state]);
     }
     table.trim_fmt()
 }
@@ -347,7 +338,8 @@ mod tests {
             let local = json!({"region": "eu", "reached": true, "other_auth_key": false});
             let unconfirmed: Vec<Value> = is_stale.then_some(local).into_iter().collect();
             let key = json!({
-                "id": "00", "name": "web", "role": "reader", "revoked": false, "unconfirmed": unconfirmed,
+                "id": "00", "name": "web", "role": "reader", "revoked": false, "revision": 1,
+                "unconfirmed": unconfirmed,
             });
             async move { json!({ "keys": [key] }).to_string() }
         };
@@ -374,6 +366,7 @@ mod tests {
             burst: rate,
             policies: Vec::new(),
             revoked,
+            revision: 1,
             rotated_until: None,
             unconfirmed: Vec::new(),
         };

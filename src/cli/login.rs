@@ -75,10 +75,8 @@ fn save_login(nodes: &[(BaseUrl, Option<PathBuf>)], key: &BearerKey) -> Result<P
              key in {KEY_VARIABLE}"
         ))
     })?;
-    credentials::save_login_to(&file, nodes, key).map_err(|source| CliError::Io {
-        action: format!("save the key in {}", file.display()),
-        source,
-    })?;
+    credentials::save_login_to(&file, nodes, key)
+        .map_err(|source| CliError::io(format!("save the key in {}", file.display()), source))?;
     Ok(file)
 }
 
@@ -100,10 +98,7 @@ fn read_key() -> Result<BearerKey, CliError> {
     if let Some(original) = &original {
         let _ = tcsetattr(&stdin, OptionalActions::Now, original);
     }
-    read.map_err(|source| CliError::Io {
-        action: "read the key".to_owned(),
-        source,
-    })?;
+    read.map_err(|source| CliError::io("read the key", source))?;
     BearerKey::parse(&line).ok_or_else(|| {
         let message = "invalid access key: expected ID.SECRET, as printed by `atoll key create`";
         CliError::Input(message.to_owned())

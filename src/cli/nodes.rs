@@ -5,8 +5,8 @@ use std::time::Duration;
 use clap::{Args, Subcommand};
 use comfy_table::{Cell, presets};
 
+use crate::api::v1::cluster::nodes::{Nodes, RegionNode};
 use crate::cli::client::Client;
-use crate::cli::client::cluster::{RegionNode, RegionNodes};
 use crate::cli::client_command::Context;
 use crate::cli::error::{CliError, Outcome, note};
 use crate::cli::text;
@@ -111,7 +111,7 @@ async fn wait(
     }
 }
 
-fn table(nodes: &RegionNodes) -> String {
+fn table(nodes: &Nodes) -> String {
     let header = ["node", "state", "reachable", "replicas", "votes", "leads"];
     let mut table = text::table(&header, 3..6);
     // The table is short, so omit the header separator.
@@ -148,12 +148,13 @@ mod tests {
         let node = |name: &str, state: &str, leads| RegionNode {
             node: name.to_owned(),
             state: state.to_owned(),
+            incarnation: None,
             reached: leads > 0,
             copies: 64,
             votes: 64,
             leads,
         };
-        let nodes = RegionNodes {
+        let nodes = Nodes {
             region: "eu".to_owned(),
             replication_factor: 3,
             partitions: 64,

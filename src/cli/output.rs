@@ -100,10 +100,7 @@ pub(crate) fn replacement_options(path: &Path) -> OpenOptions {
 fn write_error(source: io::Error) -> CliError {
     match source.kind() {
         io::ErrorKind::BrokenPipe => CliError::OutputClosed,
-        _ => CliError::Io {
-            action: "write the output".to_owned(),
-            source,
-        },
+        _ => CliError::io("write the output", source),
     }
 }
 

@@ -7,7 +7,7 @@ use std::time::Duration;
 use clap::Args;
 use serde_json::Value;
 
-use crate::cli::client::cluster::{CorruptPartition, NodeScrub};
+use crate::api::v1::cluster::scrub::Scrub;
 use crate::cli::client::{Client, WithRawJson};
 use crate::cli::client_command::Context;
 use crate::cli::endpoints::SurveyArgs;
@@ -52,7 +52,7 @@ pub(crate) struct RepairArgs {
     from: String,
 }
 
-type Report = SurveyResult<WithRawJson<NodeScrub>>;
+type Report = SurveyResult<WithRawJson<Scrub>>;
 
 /// Runs `scrub`.
 pub(crate) async fn run(args: ScrubArgs, context: &mut Context) -> Result<Outcome, CliError> {
@@ -95,7 +95,7 @@ fn show(reports: &[Report], require_completed: bool, context: &mut Context) -> R
     let json: Vec<Value> = reports.iter().map(|report| report.to_json("scrub")).collect();
     let lines: Vec<String> = reports.iter().map(format_report).collect();
     context.show(&json, &lines.join("\n"))?;
-    let is_healthy = |scrub: &NodeScrub| {
+    let is_healthy = |scrub: &Scrub| {
         let differs = !scrub.undecided.is_empty() || !scrub.differing_from_leader.is_empty();
         scrub.corrupt.is_empty()
             && scrub.unread.is_empty()
@@ -116,7 +116,7 @@ fn format_report(report: &Report) -> String {
         Err(error) => return survey::failure_line(&report.endpoint.name(), error),
     };
     let node = text::escape(&scrub.node);
-    let unread: Vec<usize> = scrub.unread.iter().map(|unread| unread.partition).collect();
+    let unread: Vec<u16> = scrub.unread.iter().map(|unread| unread.partition).collect();
     let ended = match (scrub.unread.first(), &scrub.ended) {
         (Some(first), _) => format!(
             "partition {} could not be read and will be retried soon ({})",
@@ -126,10 +126,8 @@ fn format_report(report: &Report) -> String {
         (None, Some(ended)) => format!("all rows read at {}", text::escape(ended)),
         (None, None) => "no scrub completed since the node started".to_owned(),
     };
-    let partitions = |entries: &[CorruptPartition]| -> Vec<usize> {
-        entries.iter().map(|entries| entries.partition).collect()
-    };
-    let (corrupt, undecided) = (partitions(&scrub.corrupt), partitions(&scrub.undecided));
+    let corrupt: Vec<u16> = scrub.corrupt.iter().map(|entry| entry.partition).collect();
+    let undecided: Vec<u16> = scrub.undecided.iter().map(|entry| entry.partition).collect();
     let found = match (scrub.repaired, corrupt.is_empty()) {
         (0, true) => "no corruption found".to_owned(),
         (repaired, true) => format!("{repaired} corrupt ranges repaired"),
@@ -162,7 +160,7 @@ fn format_report(report: &Report) -> String {
 
 /// Lists the replicas that were not compared, so that "no corruption found" is not mistaken for
 /// "all replicas are equal".
-fn not_compared(kind: &str, replicas: &BTreeMap<String, Vec<usize>>) -> String {
+fn not_compared(kind: &str, replicas: &BTreeMap<String, Vec<u16>>) -> String {
     let mut message = String::new();
     for (name, partitions) in replicas {
         let (name, partitions) = (text::escape(name), text::ranges(partitions));

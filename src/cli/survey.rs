@@ -9,7 +9,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use futures_util::future::join_all;
 use serde_json::{Value, json};
 
-use crate::cli::client::cluster::{NodeScrub, NodeStatus, NodeWorkers, RegionDigest};
+use crate::api::v1::cluster::digest::Digest;
+use crate::api::v1::cluster::scrub::Scrub;
+use crate::api::v1::cluster::workers::Workers;
+use crate::cli::client::cluster::NodeStatus;
 use crate::cli::client::options::RequestOptions;
 use crate::cli::client::{Client, ClientError, WithRawJson, credentials};
 use crate::cli::client_command::Context;
@@ -74,19 +77,19 @@ impl RegionInfo for WithRawJson<NodeStatus> {
     }
 }
 
-impl RegionInfo for WithRawJson<NodeScrub> {
+impl RegionInfo for WithRawJson<Scrub> {
     fn region(&self) -> Option<&str> {
         Some(&self.1.region)
     }
 }
 
-impl RegionInfo for WithRawJson<NodeWorkers> {
+impl RegionInfo for WithRawJson<Workers> {
     fn region(&self) -> Option<&str> {
         Some(&self.1.region)
     }
 }
 
-impl RegionInfo for (Option<String>, RegionDigest) {
+impl RegionInfo for (Option<String>, Digest) {
     fn region(&self) -> Option<&str> {
         self.0.as_deref()
     }

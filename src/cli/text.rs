@@ -151,27 +151,14 @@ pub(crate) fn table(header: &[&str], numeric_columns: Range<usize>) -> Table {
 }
 
 /// Formats sorted numbers as ranges: `3, 7, 12-15`.
-pub(crate) fn ranges(numbers: &[usize]) -> String {
-    let mut output = String::new();
-    let mut index = 0;
-    while index < numbers.len() {
-        let first = numbers[index];
-        let mut last = first;
-        while index + 1 < numbers.len() && numbers[index + 1] == last + 1 {
-            index += 1;
-            last = numbers[index];
-        }
-        index += 1;
-        if !output.is_empty() {
-            output.push_str(", ");
-        }
-        let _ = if first == last {
-            write!(output, "{first}")
-        } else {
-            write!(output, "{first}-{last}")
-        };
-    }
-    output
+pub(crate) fn ranges<T: Copy + Into<usize>>(numbers: &[T]) -> String {
+    let numbers: Vec<usize> = numbers.iter().copied().map(Into::into).collect();
+    let runs = numbers.chunk_by(|one, next| one + 1 == *next);
+    let runs = runs.map(|run| match run {
+        [first, .., last] => format!("{first}-{last}"),
+        _ => run[0].to_string(),
+    });
+    runs.collect::<Vec<_>>().join(", ")
 }
 
 #[cfg(test)]
@@ -221,8 +208,8 @@ mod tests {
 
     #[test]
     fn consecutive_numbers_become_ranges() {
-        assert_eq!(ranges(&[]), "");
-        assert_eq!(ranges(&[3, 7, 12, 13, 14, 15]), "3, 7, 12-15");
+        assert_eq!(ranges::<usize>(&[]), "");
+        assert_eq!(ranges::<usize>(&[3, 7, 12, 13, 14, 15]), "3, 7, 12-15");
     }
 
     #[test]

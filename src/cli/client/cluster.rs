@@ -1,18 +1,20 @@
 //! Client methods for `/v1/cluster` and the health probes.
 
-use std::collections::BTreeMap;
-
 use clap::ValueEnum;
 use hyper::Method;
-use hyper::header::HeaderName;
-use serde::de::IgnoredAny;
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 
 use super::types::PageQuery;
-use super::{Client, ClientError, Request, RequestPath, WithRawJson, insert_header};
+use super::{Client, ClientError, Request, RequestPath, WithRawJson};
+use crate::api::v1::cluster::audit::AuditHeads;
+use crate::api::v1::cluster::configuration::Configuration;
+use crate::api::v1::cluster::digest::Digest;
+use crate::api::v1::cluster::keys::AccessKeys;
+use crate::api::v1::cluster::nodes::Nodes;
+use crate::api::v1::cluster::scrub::Scrub;
+use crate::api::v1::cluster::workers::Workers;
 use crate::model::ids::{Namespace, NodeId, RegionId, Tenant};
-use crate::supervision::ActivityStatus;
 
 const ATOLL_SESSION: &str = "atoll-session";
 
@@ -80,52 +82,9 @@ pub(crate) struct PeerStatus {
     pub(crate) last_error: Option<String>,
 }
 
-/// Scrub progress of a node.
-#[derive(Debug, Clone, Deserialize)]
-pub(crate) struct NodeScrub {
-    pub(crate) region: String,
-    pub(crate) node: String,
-    /// Completion time of the last full pass.
-    pub(crate) ended: Option<String>,
-    /// Whether an unthrottled, on-demand scrub is in progress.
-    pub(crate) is_hurried: bool,
-    /// Number of digest leaves (small groups of rows) that the scrub has repaired.
-    pub(crate) repaired: u64,
-    pub(crate) corrupt: Vec<CorruptPartition>,
-    pub(crate) unread: Vec<UnreadablePartition>,
-    /// Partitions whose rows differ between regions, with no majority to determine the correct
-    /// version.
-    pub(crate) undecided: Vec<CorruptPartition>,
-    /// Partitions in which the node's rows differ from the leader's.
-    pub(crate) differing_from_leader: Vec<usize>,
-    /// Partitions that could not be compared, keyed by the node that holds the other replica.
-    pub(crate) nodes_not_compared: BTreeMap<String, Vec<usize>>,
-    pub(crate) regions_not_compared: BTreeMap<String, Vec<usize>>,
-}
-
-/// A partition with corrupt or divergent rows in a [`NodeScrub`].
-#[derive(Debug, Clone, Deserialize)]
-pub(crate) struct CorruptPartition {
-    pub(crate) partition: usize,
-}
-
-/// A partition that could not be read, in a [`NodeScrub`].
-#[derive(Debug, Clone, Deserialize)]
-pub(crate) struct UnreadablePartition {
-    pub(crate) partition: usize,
-    pub(crate) error: String,
-}
-
-/// The background workers of a node.
-#[derive(Debug, Clone, Deserialize)]
-pub(crate) struct NodeWorkers {
-    pub(crate) region: String,
-    pub(crate) node: String,
-    pub(crate) workers: Vec<ActivityStatus>,
-}
-
 /// A health probe.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum, strum::Display)]
+#[strum(serialize_all = "lowercase")]
 pub(crate) enum Probe {
     /// Check that the node can serve requests
     Ready,
@@ -135,17 +94,6 @@ pub(crate) enum Probe {
     Region,
 }
 
-impl Probe {
-    /// Returns the probe's URL path segment.
-    pub(crate) fn name(self) -> &'static str {
-        match self {
-            Self::Ready => "ready",
-            Self::Live => "live",
-            Self::Region => "region",
-        }
-    }
-}
-
 /// The response to a health probe.
 #[derive(Debug, Clone, Deserialize)]
 pub(crate) struct Health {
@@ -153,89 +101,6 @@ pub(crate) struct Health {
     pub(crate) state: String,
     /// Reasons why the state is not healthy.
     pub(crate) reasons: Vec<String>,
-}
-
-/// The configuration state of a node.
-#[derive(Debug, Clone, Deserialize)]
-pub(crate) struct NodeConfiguration {
-    /// Identifies the contents of the active configuration file.
-    pub(crate) version: String,
-    pub(crate) since: String,
-    /// The configuration version being applied, if a reload is in progress.
-    pub(crate) next: Option<String>,
-    /// The error that prevented the last reload from taking effect.
-    pub(crate) error: Option<String>,
-}
-
-/// The nodes of a region.
-#[derive(Debug, Clone, Deserialize)]
-pub(crate) struct RegionNodes {
-    pub(crate) region: String,
-    /// Target number of voters per partition.
-    pub(crate) replication_factor: usize,
-    pub(crate) partitions: u16,
-    /// Number of partitions that have reached their target membership.
-    pub(crate) settled: u16,
-    pub(crate) nodes: Vec<RegionNode>,
-}
-
-/// The membership state and replica counts of one node in [`RegionNodes`].
-#[derive(Debug, Clone, Deserialize)]
-pub(crate) struct RegionNode {
-    pub(crate) node: String,
-    /// `active`, `drained`, `leaving` or `not_added`.
-    pub(crate) state: String,
-    /// Whether the node is reachable from the responding node.
-    pub(crate) reached: bool,
-    /// Number of replicas the node holds or is receiving.
-    pub(crate) copies: u16,
-    /// Number of partitions in which the node is a voter.
-    pub(crate) votes: u16,
-    /// Number of partitions the node leads.
-    pub(crate) leads: u16,
-}
-
-/// Hashes of a region's data. Regions with the same root hash hold the same data.
-#[derive(Debug, Clone, Deserialize)]
-pub(crate) struct RegionDigest {
-    /// Root hash over all partitions.
-    pub(crate) root: String,
-    /// Digest of each partition.
-    pub(crate) partitions: Vec<String>,
-    /// Version vector of each partition.
-    #[serde(default)]
-    pub(crate) vector: Vec<BTreeMap<String, u64>>,
-    /// All regions of the cluster.
-    #[serde(default)]
-    pub(crate) regions: Vec<String>,
-}
-
-#[derive(Debug, Clone, Deserialize)]
-pub(crate) struct AccessKeys {
-    pub(crate) keys: Vec<AccessKey>,
-}
-
-/// An access key, without its secrets.
-#[derive(Debug, Clone, Deserialize)]
-pub(crate) struct AccessKey {
-    pub(crate) id: String,
-    pub(crate) name: String,
-    pub(crate) role: String,
-    /// The tenant that owns the access key. `None` for cluster-level keys, or if the key belongs to
-    /// the caller's tenant.
-    pub(crate) tenant: Option<String>,
-    /// The namespaces that the access key is restricted to, or `None` if it may access all
-    /// namespaces.
-    pub(crate) namespaces: Option<Vec<String>>,
-    /// Requests per second, or `None` if unlimited.
-    pub(crate) rate: Option<u32>,
-    pub(crate) burst: Option<u32>,
-    #[serde(default)]
-    pub(crate) policies: Vec<IgnoredAny>,
-    pub(crate) revoked: bool,
-    /// Time at which the previous secret expires after a rotation.
-    pub(crate) rotated_until: Option<String>,
-    pub(crate) unconfirmed: Vec<UnconfirmedRegion>,
 }
 
 /// The rate limit of an access key. Unlimited if `rate` is `None`.
@@ -261,16 +126,6 @@ struct KeyPolicy<'a> {
     policy: Option<&'a RawValue>,
 }
 
-/// A region that has not confirmed the current revision of an access key.
-#[derive(Debug, Clone, Deserialize)]
-pub(crate) struct UnconfirmedRegion {
-    pub(crate) region: String,
-    /// Whether the region is reachable from the responding node.
-    pub(crate) reached: bool,
-    /// Whether the region has a different `auth.key` and may never accept the access key.
-    pub(crate) other_auth_key: bool,
-}
-
 /// The result of creating or updating an access key.
 #[derive(Deserialize)]
 pub(crate) struct ChangedKey {
@@ -281,12 +136,6 @@ pub(crate) struct ChangedKey {
     /// responding region has applied the change.
     #[serde(skip)]
     pub(crate) session: Option<String>,
-}
-
-/// The last published audit log line of each node.
-#[derive(Deserialize)]
-struct AuditHeads {
-    heads: Vec<String>,
 }
 
 /// A page of the conflict log, with entries as untyped JSON.
@@ -300,29 +149,29 @@ pub(crate) struct ConflictsPage {
 impl Client {
     /// Queries a health probe. Returns whether it passed, along with the response.
     pub(crate) async fn health(&self, probe: Probe) -> Result<(bool, WithRawJson<Health>), ClientError> {
-        let operation = || format!("check whether the node is {}", probe.name());
-        let path = RequestPath::new("/health").segment(probe.name())?;
-        let response = self.exchange(Request::new(Method::GET, path), &operation).await?;
+        let operation = || format!("check whether the node is {probe}");
+        let path = RequestPath::new("/health").segment(&probe.to_string())?;
+        let response = self.exchange(Request::get(path), &operation).await?;
         Ok((
             response.status.is_success(),
             self.parse_with_raw(&response.body, &operation)?,
         ))
     }
 
-    pub(crate) async fn configuration(&self) -> Result<WithRawJson<NodeConfiguration>, ClientError> {
+    pub(crate) async fn configuration(&self) -> Result<WithRawJson<Configuration>, ClientError> {
         let path = RequestPath::new("/v1/cluster/config");
         self.request_json(Method::GET, path, "get the configuration")
             .await
     }
 
     /// Makes the node reload its configuration file.
-    pub(crate) async fn reload_configuration(&self) -> Result<WithRawJson<NodeConfiguration>, ClientError> {
+    pub(crate) async fn reload_configuration(&self) -> Result<WithRawJson<Configuration>, ClientError> {
         let path = RequestPath::new("/v1/cluster/config/reload");
         self.request_json(Method::POST, path, "reload the configuration")
             .await
     }
 
-    pub(crate) async fn nodes(&self) -> Result<WithRawJson<RegionNodes>, ClientError> {
+    pub(crate) async fn nodes(&self) -> Result<WithRawJson<Nodes>, ClientError> {
         let path = RequestPath::new("/v1/cluster/nodes");
         self.request_json(Method::GET, path, "list the nodes of the region")
             .await
@@ -350,36 +199,30 @@ impl Client {
         self.request_json(Method::GET, path, "get the status").await
     }
 
-    pub(crate) async fn workers(&self) -> Result<WithRawJson<NodeWorkers>, ClientError> {
+    pub(crate) async fn workers(&self) -> Result<WithRawJson<Workers>, ClientError> {
         let path = RequestPath::new("/v1/cluster/workers");
         self.request_json(Method::GET, path, "list the workers").await
     }
 
     /// Returns the node's scrub progress.
-    pub(crate) async fn scrub(&self) -> Result<WithRawJson<NodeScrub>, ClientError> {
+    pub(crate) async fn scrub(&self) -> Result<WithRawJson<Scrub>, ClientError> {
         let path = RequestPath::new("/v1/cluster/scrub");
         self.request_json(Method::GET, path, "get the scrub progress")
             .await
     }
 
     /// Starts a scrub immediately. `trusted` is the authoritative region if regions disagree.
-    pub(crate) async fn start_scrub(
-        &self,
-        trusted: Option<&str>,
-    ) -> Result<WithRawJson<NodeScrub>, ClientError> {
+    pub(crate) async fn start_scrub(&self, trusted: Option<&str>) -> Result<WithRawJson<Scrub>, ClientError> {
         let path = RequestPath::new("/v1/cluster/scrub").query_optional("trust", trusted);
         self.request_json(Method::POST, path, "start a scrub").await
     }
 
     /// Fetches the digest of `region`, which defaults to the connected node's region. Also returns
     /// the name of the responding region, if the response includes it.
-    pub(crate) async fn digest(
-        &self,
-        region: Option<&str>,
-    ) -> Result<(Option<String>, RegionDigest), ClientError> {
+    pub(crate) async fn digest(&self, region: Option<&str>) -> Result<(Option<String>, Digest), ClientError> {
         let operation = || "get the digest".to_owned();
         let path = RequestPath::new("/v1/cluster/digest").query_optional("region", region);
-        let response = self.send(Request::new(Method::GET, path), &operation).await?;
+        let response = self.send(Request::get(path), &operation).await?;
         Ok((
             response.header("atoll-region"),
             self.parse(&response.body, &operation)?,
@@ -402,12 +245,8 @@ impl Client {
         &self,
         session: Option<&str>,
     ) -> Result<WithRawJson<AccessKeys>, ClientError> {
-        let mut request = Request::new(Method::GET, RequestPath::new("/v1/cluster/keys"));
-        insert_header(
-            &mut request.headers,
-            HeaderName::from_static(ATOLL_SESSION),
-            session,
-        )?;
+        let mut request = Request::get(RequestPath::new("/v1/cluster/keys"));
+        request.set_header(ATOLL_SESSION, session)?;
         let operation = || "list the keys".to_owned();
         let response = self.send(request, &operation).await?;
         self.parse_with_raw(&response.body, &operation)
@@ -443,8 +282,8 @@ impl Client {
             .query("role", role)
             .query_optional("tenant", tenant.as_ref().map(Tenant::as_str))
             .query_optional("namespaces", namespaces.as_deref());
-        self.send_policy(limit.apply(path), policy, "create an access key")
-            .await
+        let request = Request::json(Method::POST, limit.apply(path), &KeyPolicy { policy });
+        self.change_access_key(request, "create an access key").await
     }
 
     /// Sets or clears the policy of an access key.
@@ -453,21 +292,10 @@ impl Client {
         id: &str,
         policy: Option<&RawValue>,
     ) -> Result<WithRawJson<ChangedKey>, ClientError> {
-        let path = RequestPath::new("/v1/cluster/keys")
-            .segment(id)?
-            .segment("policy")?;
-        self.send_policy(path, policy, "change the policy of the key")
-            .await
-    }
-
-    async fn send_policy(
-        &self,
-        path: RequestPath,
-        policy: Option<&RawValue>,
-        operation: &str,
-    ) -> Result<WithRawJson<ChangedKey>, ClientError> {
+        let path = key_path(id, "policy")?;
         let request = Request::json(Method::POST, path, &KeyPolicy { policy });
-        self.change_access_key(request, operation).await
+        self.change_access_key(request, "change the policy of the key")
+            .await
     }
 
     /// Sets or clears the rate limit of an access key.
@@ -476,9 +304,7 @@ impl Client {
         id: &str,
         limit: KeyLimit,
     ) -> Result<WithRawJson<ChangedKey>, ClientError> {
-        let path = RequestPath::new("/v1/cluster/keys")
-            .segment(id)?
-            .segment("limit")?;
+        let path = key_path(id, "limit")?;
         let request = Request::new(Method::POST, limit.apply(path));
         self.change_access_key(request, "change the limit of the key")
             .await
@@ -490,28 +316,21 @@ impl Client {
         id: &str,
         overlap_seconds: u64,
     ) -> Result<WithRawJson<ChangedKey>, ClientError> {
-        let path = RequestPath::new("/v1/cluster/keys")
-            .segment(id)?
-            .segment("rotate")?
-            .query("overlap_seconds", &overlap_seconds.to_string());
+        let path = key_path(id, "rotate")?.query("overlap_seconds", &overlap_seconds.to_string());
         let request = Request::new(Method::POST, path);
         self.change_access_key(request, "rotate the key").await
     }
 
     pub(crate) async fn revoke_access_key(&self, id: &str) -> Result<WithRawJson<ChangedKey>, ClientError> {
-        let path = RequestPath::new("/v1/cluster/keys")
-            .segment(id)?
-            .segment("revoke")?;
+        let path = key_path(id, "revoke")?;
         let request = Request::new(Method::POST, path);
         self.change_access_key(request, "revoke the key").await
     }
 
     /// Returns the last published audit log line of each node.
     pub(crate) async fn audit_heads(&self) -> Result<Vec<String>, ClientError> {
-        let path = RequestPath::new("/v1/cluster/audit");
-        let (_, response): WithRawJson<AuditHeads> = self
-            .request_json(Method::GET, path, "get the audit log heads")
-            .await?;
+        let request = Request::get(RequestPath::new("/v1/cluster/audit"));
+        let response: AuditHeads = self.send_json(request, "get the audit log heads").await?;
         Ok(response.heads)
     }
 
@@ -522,9 +341,12 @@ impl Client {
     ) -> Result<ConflictsPage, ClientError> {
         let path = RequestPath::new("/v1/cluster/conflicts")
             .query_optional("namespace", namespace.map(Namespace::as_str));
-        self.send_json(Request::new(Method::GET, query.apply(path)), &|| {
-            "list the conflicts".to_owned()
-        })
-        .await
+        let request = Request::get(query.apply(path));
+        self.send_json(request, "list the conflicts").await
     }
+}
+
+fn key_path(id: &str, action: &str) -> Result<RequestPath, ClientError> {
+    let key = RequestPath::new("/v1/cluster/keys").segment(id)?;
+    Ok(key.segment(action)?)
 }

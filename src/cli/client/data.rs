@@ -1,7 +1,7 @@
 //! Client methods for `/v1/data`: records, listings and namespaces.
 
 use bytes::Bytes;
-use hyper::header::{CONTENT_TYPE, HeaderName};
+use hyper::header::CONTENT_TYPE;
 use hyper::{Method, StatusCode};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -12,7 +12,7 @@ use super::types::{
     KeysPage, NamespaceUse, Namespaces, PageQuery, PutOptions, Receipt, RecordKind, RecordName,
     RegisterResponse, RegisterValue, collection,
 };
-use super::{Client, ClientError, Request, RequestPath, absent_as_none, insert_header};
+use super::{Client, ClientError, Request, RequestPath, absent_as_none};
 use crate::model::ids::{Namespace, SubKey};
 
 impl Client {
@@ -29,12 +29,8 @@ impl Client {
             .path(RecordKind::Registers)?
             .query_optional("ttl_seconds", ttl.as_deref());
         let mut request = Request::new(Method::PUT, path);
-        insert_header(&mut request.headers, CONTENT_TYPE, options.content_type)?;
-        insert_header(
-            &mut request.headers,
-            HeaderName::from_static("atoll-context"),
-            options.context,
-        )?;
+        request.set_header(CONTENT_TYPE, options.content_type)?;
+        request.set_header("atoll-context", options.context)?;
         request.body = value;
         Ok(Receipt::from(&self.send(request, &operation).await?))
     }
@@ -45,7 +41,7 @@ impl Client {
         record: RecordName<'_>,
     ) -> Result<Option<RegisterResponse>, ClientError> {
         let operation = || record.describe("get", RecordKind::Registers);
-        let request = Request::new(Method::GET, record.path(RecordKind::Registers)?);
+        let request = Request::get(record.path(RecordKind::Registers)?);
         let Some(response) = absent_as_none(self.send(request, &operation).await)? else {
             return Ok(None);
         };
@@ -69,9 +65,10 @@ impl Client {
         query: &PageQuery<'_>,
     ) -> Result<KeysPage, ClientError> {
         let path = query.apply(collection(namespace, kind)?);
-        self.send_json(Request::new(Method::GET, path), &|| {
-            format!("list the {} of {namespace}", kind.plural())
-        })
+        self.send_json(
+            Request::get(path),
+            &format!("list the {} of {namespace}", kind.plural()),
+        )
         .await
     }
 
@@ -83,12 +80,12 @@ impl Client {
         record: RecordName<'_>,
         part: Option<&SubKey>,
     ) -> Result<Option<T>, ClientError> {
-        let operation = || record.describe(action, kind);
+        let operation = record.describe(action, kind);
         let mut path = record.path(kind)?;
         if let Some(part) = part {
             path = path.segment(part.as_str())?;
         }
-        absent_as_none(self.send_json(Request::new(Method::GET, path), &operation).await)
+        absent_as_none(self.send_json(Request::get(path), &operation).await)
     }
 
     /// Fetches one page of a set's members or a map's fields.
@@ -99,9 +96,9 @@ impl Client {
         record: RecordName<'_>,
         query: &PageQuery<'_>,
     ) -> Result<T, ClientError> {
-        let operation = || record.describe(action, kind);
+        let operation = record.describe(action, kind);
         let path = query.apply(record.path(kind)?);
-        self.send_json(Request::new(Method::GET, path), &operation).await
+        self.send_json(Request::get(path), &operation).await
     }
 
     /// Posts a JSON update to a record and returns the parsed response.
@@ -113,10 +110,9 @@ impl Client {
         change: &impl Serialize,
         idempotency_key: Option<&str>,
     ) -> Result<T, ClientError> {
-        let operation = || record.describe(action, kind);
+        let operation = record.describe(action, kind);
         let mut request = Request::json(Method::POST, record.path(kind)?, change);
-        let name = HeaderName::from_static("idempotency-key");
-        insert_header(&mut request.headers, name, idempotency_key)?;
+        request.set_header("idempotency-key", idempotency_key)?;
         self.send_json(request, &operation).await
     }
 
@@ -148,24 +144,18 @@ impl Client {
             .segment(namespace.as_str())?
             .segment("batch")?;
         let mut request = Request::new(Method::POST, path);
-        insert_header(&mut request.headers, CONTENT_TYPE, Some("application/json"))?;
-        insert_header(
-            &mut request.headers,
-            HeaderName::from_static("idempotency-key"),
-            Some(idempotency_key),
-        )?;
+        request.set_header(CONTENT_TYPE, Some("application/json"))?;
+        request.set_header("idempotency-key", Some(idempotency_key))?;
         request.body = operations;
-        self.send_json(request, &|| format!("write a batch to {namespace}"))
+        self.send_json(request, &format!("write a batch to {namespace}"))
             .await
     }
 
     /// Returns a namespace's configuration, or the defaults if it was never configured.
     pub(crate) async fn namespace_get(&self, namespace: &str) -> Result<Map<String, Value>, ClientError> {
         let path = RequestPath::new("/v1/data").segment(namespace)?;
-        self.send_json(Request::new(Method::GET, path), &|| {
-            format!("get namespace {namespace}")
-        })
-        .await
+        self.send_json(Request::get(path), &format!("get namespace {namespace}"))
+            .await
     }
 
     /// Updates the given settings of a namespace and returns its full configuration.
@@ -176,7 +166,7 @@ impl Client {
     ) -> Result<Map<String, Value>, ClientError> {
         let path = RequestPath::new("/v1/data").segment(namespace)?;
         let request = Request::json(Method::PUT, path, change);
-        self.send_json(request, &|| format!("configure namespace {namespace}"))
+        self.send_json(request, &format!("configure namespace {namespace}"))
             .await
     }
 
@@ -192,7 +182,7 @@ impl Client {
     }
 
     async fn list_namespaces(&self, operation: &str) -> Result<Namespaces, ClientError> {
-        let request = Request::new(Method::GET, RequestPath::new("/v1/data"));
-        self.send_json(request, &|| operation.to_owned()).await
+        let path = RequestPath::new("/v1/data");
+        self.send_json(Request::get(path), operation).await
     }
 }

@@ -16,6 +16,7 @@ pub(crate) mod s3;
 pub(crate) mod types;
 
 use std::error::Error;
+use std::fmt::Display;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -23,7 +24,7 @@ use std::time::Duration;
 use bytes::{Bytes, BytesMut};
 use http_body_util::BodyExt as _;
 use hyper::body::Incoming;
-use hyper::header::{AUTHORIZATION, HeaderMap, HeaderName, HeaderValue, RETRY_AFTER};
+use hyper::header::{AUTHORIZATION, HeaderMap, HeaderValue, IntoHeaderName, RETRY_AFTER};
 use hyper::{Method, StatusCode, Uri};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -34,7 +35,7 @@ use crate::transport::https::{ConnectError, HttpClient, http_client};
 
 pub(crate) use error::ClientError;
 use error::root_reason;
-use options::RequestOptions;
+use options::{Consistency, RequestOptions};
 use outgoing::Outgoing;
 pub(crate) use path::RequestPath;
 use problem::Problem;
@@ -72,6 +73,10 @@ impl Request {
         }
     }
 
+    pub(crate) fn get(path: RequestPath) -> Self {
+        Self::new(Method::GET, path)
+    }
+
     pub(crate) fn json(method: Method, path: RequestPath, body: &impl Serialize) -> Self {
         let body = serde_json::to_vec(body)
             .expect("requests are plain structs with string keys and always serialize");
@@ -82,6 +87,15 @@ impl Request {
         );
         request.body = body.into();
         request
+    }
+
+    /// Sets a header unless `text` is `None`.
+    fn set_header(
+        &mut self,
+        name: impl IntoHeaderName + Display,
+        text: Option<&str>,
+    ) -> Result<(), ClientError> {
+        insert_header(&mut self.headers, name, text)
     }
 }
 
@@ -146,7 +160,7 @@ impl Client {
     /// Checks that the endpoint is reachable, so that a wrong address is detected before a command
     /// starts its work. Any HTTP response counts as success, except an `invalid_request` error.
     pub(crate) async fn probe(&self) -> Result<(), ClientError> {
-        let request = Request::new(Method::GET, RequestPath::new("/health/live"));
+        let request = Request::get(RequestPath::new("/health/live"));
         match self
             .send(request, &|| "check whether the node is live".to_owned())
             .await
@@ -167,7 +181,10 @@ impl Client {
         let parsed = url.parse::<Uri>();
         let parsed = parsed.map_err(|error| ClientError::Setup(format!("{url}: {error}")))?;
         let (transferred, timeout) = (request.transferred, request.timeout.unwrap_or(self.timeout));
-        let mut http_request = hyper::Request::new(Outgoing::new(request.body, transferred.clone()));
+        let mut http_request = hyper::Request::new(Outgoing {
+            remaining: request.body,
+            transferred: transferred.clone(),
+        });
         *http_request.method_mut() = request.method;
         *http_request.uri_mut() = parsed;
         *http_request.headers_mut() = self.headers.clone();
@@ -213,10 +230,11 @@ impl Client {
     pub(crate) async fn send_json<T: DeserializeOwned>(
         &self,
         request: Request,
-        operation: DescribeOperation<'_>,
+        operation: &str,
     ) -> Result<T, ClientError> {
-        let response = self.send(request, operation).await?;
-        self.parse(&response.body, operation)
+        let operation = || operation.to_owned();
+        let response = self.send(request, &operation).await?;
+        self.parse(&response.body, &operation)
     }
 
     /// Sends a request without a body and returns the JSON response in both untyped and parsed
@@ -318,24 +336,22 @@ fn absent_as_none<T>(result: Result<T, ClientError>) -> Result<Option<T>, Client
 
 fn default_headers(options: &RequestOptions) -> Result<HeaderMap, ClientError> {
     let mut headers = HeaderMap::new();
-    let mut insert = |name: &'static str, text: &str| {
-        let value = HeaderValue::from_str(text)
-            .map_err(|_| ClientError::Setup(format!("{text:?} cannot be the value of header {name}")))?;
-        headers.insert(HeaderName::from_static(name), value);
-        Ok::<(), ClientError>(())
-    };
-    insert("user-agent", concat!("atoll-cli/", env!("CARGO_PKG_VERSION")))?;
-    insert("atoll-timeout-ms", &options.timeout_ms.to_string())?;
-    if let Some(level) = options.consistency {
-        insert("atoll-consistency", level.as_str())?;
-    }
-    if let Some(session) = &options.session {
-        insert("atoll-session", session)?;
-    }
+    let mut insert = |name: &'static str, text: Option<&str>| insert_header(&mut headers, name, text);
+    insert(
+        "user-agent",
+        Some(concat!("atoll-cli/", env!("CARGO_PKG_VERSION"))),
+    )?;
+    insert("atoll-timeout-ms", Some(&options.timeout_ms.to_string()))?;
+    insert("atoll-consistency", options.consistency.map(Consistency::as_str))?;
+    insert("atoll-session", options.session.as_deref())?;
     Ok(headers)
 }
 
-fn insert_header(headers: &mut HeaderMap, name: HeaderName, text: Option<&str>) -> Result<(), ClientError> {
+fn insert_header(
+    headers: &mut HeaderMap,
+    name: impl IntoHeaderName + Display,
+    text: Option<&str>,
+) -> Result<(), ClientError> {
     let Some(text) = text else { return Ok(()) };
     let value = HeaderValue::from_str(text)
         .map_err(|_| ClientError::Setup(format!("{text:?} cannot be the value of header {name}")))?;

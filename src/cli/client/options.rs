@@ -64,7 +64,8 @@ impl RequestOptions {
 }
 
 /// The consistency levels of the HTTP API.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum, strum::IntoStaticStr)]
+#[strum(serialize_all = "snake_case")]
 #[value(rename_all = "snake_case")]
 pub(crate) enum Consistency {
     /// This node's applied state, which may be stale
@@ -80,12 +81,7 @@ pub(crate) enum Consistency {
 impl Consistency {
     /// Returns the name used in HTTP headers.
     pub(crate) fn as_str(self) -> &'static str {
-        match self {
-            Self::Eventual => "eventual",
-            Self::LocalQuorum => "local_quorum",
-            Self::GlobalQuorum => "global_quorum",
-            Self::Strong => "strong",
-        }
+        self.into()
     }
 }
 

@@ -15,17 +15,8 @@ const FRAME_BYTES: usize = 64 * 1024;
 
 #[derive(Debug)]
 pub(super) struct Outgoing {
-    remaining: Bytes,
-    transferred: Option<Arc<AtomicU64>>,
-}
-
-impl Outgoing {
-    pub(super) fn new(body: Bytes, transferred: Option<Arc<AtomicU64>>) -> Self {
-        Self {
-            remaining: body,
-            transferred,
-        }
-    }
+    pub(super) remaining: Bytes,
+    pub(super) transferred: Option<Arc<AtomicU64>>,
 }
 
 impl Body for Outgoing {

@@ -3,8 +3,7 @@
 //! Invariant: every byte of a segment is encoded unless it is unreserved (RFC 3986: letters,
 //! digits, `-._~`). A record key is therefore always a single segment, with `/` encoded as `%2F`.
 
-use std::fmt;
-
+use derive_more::derive::Display;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 
 /// Characters to encode: everything except the unreserved set.
@@ -26,10 +25,10 @@ const RESERVED_IN_KEYS: &AsciiSet = &RESERVED.remove(b'/');
 pub(crate) struct DotSegment(String);
 
 /// The encoded path and query of a request.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Display)]
+#[display("{text}")]
 pub(crate) struct RequestPath {
     text: String,
-    has_query: bool,
 }
 
 impl RequestPath {
@@ -38,7 +37,6 @@ impl RequestPath {
         debug_assert!(fixed.starts_with('/') && !fixed.ends_with('/'));
         Self {
             text: fixed.to_owned(),
-            has_query: false,
         }
     }
 
@@ -50,17 +48,14 @@ impl RequestPath {
             text.push('/');
             text.extend(utf8_percent_encode(key, RESERVED_IN_KEYS));
         }
-        Self {
-            text,
-            has_query: false,
-        }
+        Self { text }
     }
 
     pub(crate) fn segment(mut self, segment: &str) -> Result<Self, DotSegment> {
         if matches!(segment, "." | "..") {
             return Err(DotSegment(segment.to_owned()));
         }
-        debug_assert!(!self.has_query);
+        debug_assert!(!self.text.contains('?'));
         self.text.push('/');
         self.text.extend(utf8_percent_encode(segment, RESERVED));
         Ok(self)
@@ -69,8 +64,7 @@ impl RequestPath {
     /// Appends a query parameter. Spaces become `%20`, which is valid under both RFC 3986 and form
     /// encoding.
     pub(crate) fn query(mut self, name: &'static str, value: &str) -> Self {
-        self.text.push(if self.has_query { '&' } else { '?' });
-        self.has_query = true;
+        self.text.push(if self.text.contains('?') { '&' } else { '?' });
         self.text.push_str(name);
         self.text.push('=');
         self.text.extend(utf8_percent_encode(value, RESERVED));
@@ -82,12 +76,6 @@ impl RequestPath {
             Some(value) => self.query(name, value),
             None => self,
         }
-    }
-}
-
-impl fmt::Display for RequestPath {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.text)
     }
 }
 

@@ -61,12 +61,7 @@ impl Problem {
                     _ => Committed::No,
                 },
             },
-            Err(_) => Self {
-                status,
-                code: String::new(),
-                detail: excerpt(body),
-                committed: Committed::No,
-            },
+            Err(_) => Self::new(status, String::new(), excerpt(body)),
         }
     }
 

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use crate::cli::client::cluster::RegionDigest;
+use crate::api::v1::cluster::digest::Digest;
 
 /// The overall result of comparing digests.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -29,8 +29,8 @@ pub(super) struct Comparison {
 
 /// Compares the digests of the regions that responded. `missing` is the number of regions that did
 /// not respond.
-pub(super) fn compare(digests: &BTreeMap<String, RegionDigest>, missing: usize) -> Comparison {
-    let digests: Vec<&RegionDigest> = digests.values().collect();
+pub(super) fn compare(digests: &BTreeMap<String, Digest>, missing: usize) -> Comparison {
+    let digests: Vec<&Digest> = digests.values().collect();
     let partitions = digests
         .iter()
         .map(|digest| digest.partitions.len())
@@ -69,27 +69,20 @@ pub(super) fn compare(digests: &BTreeMap<String, RegionDigest>, missing: usize) 
 
 /// Returns whether two regions have the same version vector but different data, which violates
 /// convergence.
-fn is_diverged(digests: &[&RegionDigest], partition: usize) -> bool {
-    let view = |digest: &&RegionDigest| {
-        Some((
-            digest.vector.get(partition)?.clone(),
-            digest.partitions.get(partition)?.clone(),
-        ))
-    };
+fn is_diverged(digests: &[&Digest], partition: usize) -> bool {
     let mut data_by_vector = BTreeMap::new();
-    digests.iter().filter_map(view).any(|(vector, data)| {
-        data_by_vector
-            .insert(vector, data.clone())
-            .is_some_and(|other| other != data)
-    })
+    digests
+        .iter()
+        .filter_map(|digest| digest.vector.get(partition).zip(digest.partitions.get(partition)))
+        .any(|(vector, data)| *data_by_vector.entry(vector).or_insert(data) != data)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn digest(root: &str, partitions: &[(&str, u64)]) -> RegionDigest {
-        RegionDigest {
+    fn digest(root: &str, partitions: &[(&str, u64)]) -> Digest {
+        Digest {
             root: root.to_owned(),
             partitions: partitions.iter().map(|(data, _)| (*data).to_owned()).collect(),
             vector: partitions
@@ -100,7 +93,7 @@ mod tests {
         }
     }
 
-    fn compare_all(digests: &[RegionDigest], missing: usize) -> Comparison {
+    fn compare_all(digests: &[Digest], missing: usize) -> Comparison {
         let named = digests
             .iter()
             .enumerate()

@@ -9,8 +9,8 @@ use std::time::Duration;
 use clap::Args;
 use serde_json::{Value, json};
 
+use crate::api::v1::cluster::digest::Digest;
 use crate::cli::client::Client;
-use crate::cli::client::cluster::RegionDigest;
 use crate::cli::client_command::Context;
 use crate::cli::endpoints::SurveyArgs;
 use crate::cli::error::{CliError, Outcome};
@@ -46,7 +46,7 @@ pub(crate) struct DigestArgs {
 /// The digests of the regions that responded, and the errors for the remaining regions.
 #[derive(Debug, Default)]
 struct Survey {
-    digests: BTreeMap<String, RegionDigest>,
+    digests: BTreeMap<String, Digest>,
     missing: BTreeMap<String, String>,
 }
 
@@ -73,7 +73,7 @@ pub(crate) async fn run(args: DigestArgs, context: &mut Context) -> Result<Outco
 
 impl Survey {
     /// Groups responses by region. A region counts as missing only if none of its nodes responded.
-    fn from_responses(responses: Vec<SurveyResult<(Option<String>, RegionDigest)>>) -> Self {
+    fn from_responses(responses: Vec<SurveyResult<(Option<String>, Digest)>>) -> Self {
         let mut survey = Self::default();
         for SurveyResult { endpoint, result, .. } in responses {
             match result {
@@ -166,7 +166,9 @@ mod tests {
     fn render(responses: &[(&str, Option<&str>)]) -> (Vec<String>, Value) {
         let response = |(region, root): &(&str, Option<&str>)| {
             let digest = |root: &str| {
-                let digest = json!({ "root": root, "partitions": ["00", root], "vector": [{}, { "us": 1 }] });
+                let digest = json!({
+                    "root": root, "partitions": ["00", root], "vector": [{}, { "us": 1 }], "regions": [],
+                });
                 serde_json::from_value(digest).unwrap()
             };
             let failure = || ClientError::Setup("simulated failure".to_owned());

@@ -30,22 +30,13 @@ pub(crate) struct Job {
 
 /// Worker that sends the records from one queue.
 pub(crate) struct Connection {
-    nodes: Arc<Nodes>,
+    pub(super) nodes: Arc<Nodes>,
     /// Index of this connection's default node in `nodes`.
-    node_index: usize,
-    shared: Arc<Shared>,
+    pub(super) node_index: usize,
+    pub(super) shared: Arc<Shared>,
 }
 
 impl Connection {
-    /// Creates the worker without connecting.
-    pub(crate) fn new(nodes: Arc<Nodes>, node_index: usize, shared: Arc<Shared>) -> Self {
-        Self {
-            nodes,
-            node_index,
-            shared,
-        }
-    }
-
     /// Writes queued records until the queue is closed. If the bulk load is stopped early, the
     /// remaining records are counted as unconfirmed.
     pub(crate) async fn run(self, mut jobs: mpsc::Receiver<Job>) {
@@ -81,7 +72,7 @@ impl Connection {
                     rate_limited += 1;
                     backoff::delay(0, error.retry_after(), backoff::jitter())
                 }
-                Err(error) if error.is_temporary() && failures < shared.plan.retries_max => {
+                Err(error) if error.is_temporary() && failures < shared.args.retries => {
                     failures += 1;
                     backoff::delay(failures - 1, error.retry_after(), backoff::jitter())
                 }
@@ -109,14 +100,14 @@ impl Connection {
     }
 
     async fn put(&self, record: &Record) -> Result<(), ClientError> {
-        let plan = &self.shared.plan;
+        let args = &self.shared.args;
         let name = RecordName {
-            namespace: &plan.namespace,
+            namespace: &args.namespace,
             key: &record.key,
         };
         let options = PutOptions {
-            content_type: Some(plan.content_type.as_deref().unwrap_or(record.content_type)),
-            ttl_seconds: plan.ttl_seconds,
+            content_type: Some(args.content_type.as_deref().unwrap_or(record.content_type)),
+            ttl_seconds: args.ttl_seconds,
             context: None,
         };
         let client = self.nodes.client(self.node_index, name);

@@ -21,7 +21,7 @@ use super::record::{Record, RecordError, RecordReader};
 use super::shared::Shared;
 use super::stats::{StopReason, Summary};
 use crate::cli::limits;
-use crate::cli::lines::{Line, LineReader};
+use crate::cli::lines::LineReader;
 
 /// Writes the records in `input` to the cluster until the input ends or the bulk load is stopped.
 /// Connections are spread across the nodes.
@@ -41,15 +41,20 @@ async fn feed(input: impl AsyncBufRead + Unpin, nodes: Arc<Nodes>, shared: &Arc<
     let mut queues = Vec::new();
     for node_index in (0..nodes.len())
         .cycle()
-        .take(usize::from(shared.plan.connections))
+        .take(usize::from(shared.args.connections))
     {
         let (sender, receiver) = mpsc::channel(limits::QUEUED_RECORDS_MAX);
-        connections.spawn(Connection::new(Arc::clone(&nodes), node_index, Arc::clone(shared)).run(receiver));
+        let connection = Connection {
+            nodes: Arc::clone(&nodes),
+            node_index,
+            shared: Arc::clone(shared),
+        };
+        connections.spawn(connection.run(receiver));
         queues.push(sender);
     }
     let mut feeder = Feeder {
         lines: LineReader::new(input),
-        records: RecordReader::new(shared.plan.format),
+        records: RecordReader::new(shared.args.format),
         queues,
         memory: Arc::new(Semaphore::new(limits::IN_FLIGHT_BYTES_MAX)),
         shared,
@@ -79,7 +84,11 @@ impl<R: AsyncBufRead + Unpin> Feeder<'_, R> {
             };
             self.shared.stats.lock().input_bytes = self.lines.bytes_read();
             match line {
-                Ok(Some(line)) => self.process_line(line).await,
+                Ok(Some(line)) => match self.records.read(line.bytes) {
+                    Some(Ok(record)) => self.enqueue(line.number, record).await,
+                    Some(Err(error)) => self.record_error(line.number, &error),
+                    None => {}
+                },
                 Ok(None) => {
                     if let Some(error) = self.records.finish() {
                         self.record_error(self.lines.lines_read(), &error);
@@ -94,15 +103,6 @@ impl<R: AsyncBufRead + Unpin> Feeder<'_, R> {
                     return;
                 }
             }
-        }
-    }
-
-    async fn process_line(&mut self, line: Line) {
-        let number = line.number;
-        match self.records.read(line.bytes) {
-            Some(Ok(record)) => self.enqueue(number, record).await,
-            Some(Err(error)) => self.record_error(number, &error),
-            None => {}
         }
     }
 

@@ -12,10 +12,10 @@ use axum::http::{HeaderMap, StatusCode};
 use axum::response::{IntoResponse, Response};
 use axum::routing::put;
 
-use super::engine;
 use super::nodes::Nodes;
-use super::shared::{Plan, Shared};
+use super::shared::Shared;
 use super::stats::{StopReason, Summary};
+use super::{LoadArgs, engine};
 use crate::cli::client::Client;
 use crate::cli::client::options::RequestOptions;
 use crate::cli::endpoints::BaseUrl;
@@ -63,24 +63,26 @@ async fn start(node: &Arc<Node>) -> BaseUrl {
     fake_node::start(router).await
 }
 
-fn plan() -> Plan {
-    Plan {
+fn args() -> LoadArgs {
+    LoadArgs {
+        file: "-".into(),
         namespace: "packages".parse().unwrap(),
         format: None,
         content_type: None,
         ttl_seconds: None,
         connections: 8,
-        retries_max: 10,
+        retries: 10,
         errors_max: 100,
+        strict: false,
     }
 }
 
-async fn load(url: BaseUrl, plan: Plan, input: &str) -> Summary {
+async fn load(url: BaseUrl, args: LoadArgs, input: &str) -> Summary {
     let client = Client::new(url, &RequestOptions::for_test()).unwrap();
     engine::load(
         input.as_bytes(),
         Nodes::new(vec![client]),
-        &Shared::new(plan, None),
+        &Shared::new(args, None),
     )
     .await
 }
@@ -92,7 +94,7 @@ async fn every_record_arrives_although_the_node_is_overloaded_at_times() {
         ..Node::default()
     });
     let input: String = (0..500).map(|n| format!("key/{n}\tvalue {n}\n")).collect();
-    let summary = load(start(&node).await, plan(), &input).await;
+    let summary = load(start(&node).await, args(), &input).await;
     assert!(summary.is_complete(), "{summary:?}");
     assert_eq!(summary.counts.loaded, 500);
     assert!(summary.counts.retries >= 200, "{summary:?}");
@@ -114,11 +116,11 @@ async fn rate_limiting_does_not_fail_records() {
         limited_between: 3,
         ..Node::default()
     });
-    let strict = Plan {
+    let strict = LoadArgs {
         connections: 1,
-        retries_max: 0,
+        retries: 0,
         errors_max: 0,
-        ..plan()
+        ..args()
     };
     let summary = load(start(&node).await, strict, "a\t1\nb\t2\n").await;
     assert!(summary.is_complete(), "{summary:?}");
@@ -132,7 +134,7 @@ async fn last_line_for_a_key_wins() {
         ..Node::default()
     });
     let input: String = (0..200).map(|n| format!("key-{}\t{n}\n", n % 5)).collect();
-    assert!(load(start(&node).await, plan(), &input).await.is_complete());
+    assert!(load(start(&node).await, args(), &input).await.is_complete());
     let registers = node.registers.lock().unwrap();
     let values: Vec<_> = registers
         .values()
@@ -147,9 +149,9 @@ async fn too_many_errors_stop_the_load() {
     let input = "bad line\n".repeat(50) + "k\tv\n";
     let summary = load(
         start(&node).await,
-        Plan {
+        LoadArgs {
             errors_max: 0,
-            ..plan()
+            ..args()
         },
         &input,
     )
@@ -160,15 +162,7 @@ async fn too_many_errors_stop_the_load() {
 
 #[tokio::test]
 async fn a_load_ends_when_its_node_stays_unreachable_after_all_retries() {
-    let summary = load(
-        unreachable_url(),
-        Plan {
-            retries_max: 2,
-            ..plan()
-        },
-        "k\tv\n",
-    )
-    .await;
+    let summary = load(unreachable_url(), LoadArgs { retries: 2, ..args() }, "k\tv\n").await;
     let counts = summary.counts;
     assert_eq!((counts.loaded, counts.failed, counts.retries), (0, 1, 2));
     assert_eq!(summary.stopped, Some(StopReason::NodeUnreachable));
@@ -177,9 +171,9 @@ async fn a_load_ends_when_its_node_stays_unreachable_after_all_retries() {
 #[tokio::test]
 async fn interrupted_load_counts_unconfirmed_records() {
     // Retry for longer than the test runs.
-    let retry_forever = Plan {
-        retries_max: u32::MAX,
-        ..plan()
+    let retry_forever = LoadArgs {
+        retries: u32::MAX,
+        ..args()
     };
     let shared = Shared::new(retry_forever, None);
     let client = Client::new(unreachable_url(), &RequestOptions::for_test()).unwrap();
@@ -233,13 +227,13 @@ async fn records_go_to_the_node_that_leads_their_partition_once_it_is_known() {
     ];
     let nodes = Nodes::connect(clients).await.unwrap();
     let input: String = (0..500).map(|n| format!("key/{n}\tvalue\n")).collect();
-    let summary = engine::load(input.as_bytes(), nodes, &Shared::new(plan(), None)).await;
+    let summary = engine::load(input.as_bytes(), nodes, &Shared::new(args(), None)).await;
     assert_eq!(summary.counts.loaded, 500);
     let (first, second) = (first.load(Ordering::Relaxed), second.load(Ordering::Relaxed));
     assert_eq!(first + second, 500);
     // Each connection needs at most one request per partition to discover the leader.
     assert!(
-        first <= 4 * u64::from(plan().connections),
+        first <= 4 * u64::from(args().connections),
         "{first} requests needed forwarding"
     );
 }

@@ -11,7 +11,7 @@ pub(crate) mod record;
 mod shared;
 mod stats;
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use clap::Args;
@@ -26,7 +26,7 @@ use crate::cli::limits;
 use crate::model::ids::Namespace;
 use nodes::Nodes;
 use record::Format;
-use shared::{Plan, Shared};
+use shared::Shared;
 use stats::StopReason;
 
 /// Read buffer size, large enough to need only a few system calls per MiB.
@@ -80,22 +80,17 @@ pub(crate) struct LoadArgs {
 }
 
 /// Runs `load`.
-pub(crate) async fn run(args: LoadArgs, context: &mut Context) -> Result<Outcome, CliError> {
+pub(crate) async fn run(mut args: LoadArgs, context: &mut Context) -> Result<Outcome, CliError> {
     let connection = &context.connection;
     let clients = connection.nodes().into_iter();
     let clients = clients.map(|node| Client::new(node, &connection.options));
     let nodes = Nodes::connect(clients.collect::<Result<_, _>>()?).await?;
     let (input, size_bytes) = open(&args.file).await?;
-    let plan = Plan {
-        namespace: args.namespace,
-        format: args.format.or_else(|| format_from_extension(&args.file)),
-        content_type: args.content_type,
-        ttl_seconds: args.ttl_seconds,
-        connections: args.connections,
-        retries_max: args.retries,
-        errors_max: if args.strict { 0 } else { args.errors_max },
-    };
-    let shared = Shared::new(plan, size_bytes);
+    args.format = args.format.or_else(|| format_from_extension(&args.file));
+    if args.strict {
+        args.errors_max = 0;
+    }
+    let shared = Shared::new(args, size_bytes);
     let interrupts = tokio::spawn(stop_on_interrupt(Arc::clone(&shared)));
     let summary = engine::load(input, nodes, &shared).await;
     interrupts.abort();
@@ -116,7 +111,7 @@ async fn stop_on_interrupt(shared: Arc<Shared>) {
     }
 }
 
-async fn open(path: &PathBuf) -> Result<(Box<dyn AsyncBufRead + Unpin>, Option<u64>), CliError> {
+async fn open(path: &Path) -> Result<(Box<dyn AsyncBufRead + Unpin>, Option<u64>), CliError> {
     if path.as_os_str() == "-" {
         hint_if_terminal();
         return Ok((
@@ -124,10 +119,7 @@ async fn open(path: &PathBuf) -> Result<(Box<dyn AsyncBufRead + Unpin>, Option<u
             None,
         ));
     }
-    let failed = |source| CliError::Io {
-        action: format!("open {}", path.display()),
-        source,
-    };
+    let failed = |source| CliError::file("open", path, source);
     let file = File::open(path).await.map_err(failed)?;
     let metadata = file.metadata().await.map_err(failed)?;
     if metadata.is_dir() {
@@ -140,7 +132,7 @@ async fn open(path: &PathBuf) -> Result<(Box<dyn AsyncBufRead + Unpin>, Option<u
     Ok((Box::new(BufReader::with_capacity(READ_BYTES, file)), size_bytes))
 }
 
-fn format_from_extension(path: &std::path::Path) -> Option<Format> {
+fn format_from_extension(path: &Path) -> Option<Format> {
     match path.extension()?.to_str()? {
         "tsv" => Some(Format::Tsv),
         "csv" => Some(Format::Csv),

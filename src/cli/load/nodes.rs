@@ -72,7 +72,10 @@ impl Nodes {
     /// entry.
     pub(crate) fn update_leader(&self, record: RecordName<'_>, leader: Option<&str>) {
         if let Some(leaders) = &self.leaders {
-            leaders.update(record, leader);
+            let index = leader.and_then(|leader| leaders.names.iter().position(|name| name == leader));
+            leaders
+                .slot(record)
+                .store(index.unwrap_or(UNKNOWN), Ordering::Relaxed);
         }
     }
 }
@@ -107,11 +110,5 @@ impl Leaders {
     fn get(&self, record: RecordName<'_>) -> Option<usize> {
         let index = self.slot(record).load(Ordering::Relaxed);
         (index != UNKNOWN).then_some(index)
-    }
-
-    fn update(&self, record: RecordName<'_>, leader: Option<&str>) {
-        let index = leader.and_then(|leader| self.names.iter().position(|name| name == leader));
-        self.slot(record)
-            .store(index.unwrap_or(UNKNOWN), Ordering::Relaxed);
     }
 }

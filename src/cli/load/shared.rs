@@ -6,30 +6,13 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 use tokio::sync::SetOnce;
 
+use super::LoadArgs;
 use super::progress::Progress;
-use super::record::Format;
 use super::stats::{Counts, LoadStats, StopReason};
-use crate::model::ids::Namespace;
-
-/// Settings for a bulk load.
-pub(crate) struct Plan {
-    pub(crate) namespace: Namespace,
-    /// Input format, or `None` to detect it from the first line.
-    pub(crate) format: Option<Format>,
-    /// Overrides the content type inferred for each record.
-    pub(crate) content_type: Option<String>,
-    pub(crate) ttl_seconds: Option<u64>,
-    /// Number of concurrent requests.
-    pub(crate) connections: u16,
-    /// Maximum number of retries per record.
-    pub(crate) retries_max: u32,
-    /// Number of errors tolerated before the load stops.
-    pub(crate) errors_max: u64,
-}
 
 /// State shared by all connections of a bulk load.
 pub(crate) struct Shared {
-    pub(crate) plan: Plan,
+    pub(crate) args: LoadArgs,
     pub(crate) stats: Mutex<LoadStats>,
     pub(crate) progress: Progress,
     /// Setting this value stops the bulk load early. Only the first reason is kept, because later
@@ -38,9 +21,9 @@ pub(crate) struct Shared {
 }
 
 impl Shared {
-    pub(crate) fn new(plan: Plan, input_size_bytes: Option<u64>) -> Arc<Self> {
+    pub(crate) fn new(args: LoadArgs, input_size_bytes: Option<u64>) -> Arc<Self> {
         Arc::new(Self {
-            plan,
+            args,
             stats: Mutex::new(LoadStats::new()),
             progress: Progress::new(input_size_bytes),
             stop: SetOnce::new(),
@@ -56,7 +39,7 @@ impl Shared {
             stats.counts.errors()
         };
         self.progress.error(&format!("line {line}: {error}"));
-        if errors > self.plan.errors_max {
+        if errors > self.args.errors_max {
             let _ = self.stop.set(StopReason::TooManyErrors);
         }
     }

@@ -100,13 +100,8 @@ impl TelemetryArgs {
         if value.trim().is_empty() {
             return None;
         }
-        match value.parse::<BaseUrl>() {
-            Ok(endpoint) => Some(endpoint),
-            Err(error) => {
-                warn_invalid_collector(&error);
-                None
-            }
-        }
+        let parsed = value.parse::<BaseUrl>();
+        parsed.inspect_err(|error| warn_invalid_collector(error)).ok()
     }
 }
 

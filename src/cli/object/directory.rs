@@ -17,10 +17,7 @@ pub(super) struct LocalFile {
 pub(super) fn files_in(dir: &Path, base: &ObjectName) -> Result<Vec<LocalFile>, CliError> {
     let (mut files, mut pending_dirs) = (Vec::new(), vec![(dir.to_owned(), base.key.clone())]);
     while let Some((dir, prefix)) = pending_dirs.pop() {
-        let failed = |source| CliError::Io {
-            action: format!("read {}", dir.display()),
-            source,
-        };
+        let failed = |source| CliError::file("read", &dir, source);
         for entry in dir.read_dir().map_err(failed)? {
             let entry = entry.map_err(failed)?;
             let (path, name) = (entry.path(), entry.file_name());
@@ -35,10 +32,9 @@ pub(super) fn files_in(dir: &Path, base: &ObjectName) -> Result<Vec<LocalFile>, 
                 pending_dirs.push((path, format!("{key}/")));
                 continue;
             }
-            let metadata = path.metadata().map_err(|source| CliError::Io {
-                action: format!("read {}", path.display()),
-                source,
-            })?;
+            let metadata = path
+                .metadata()
+                .map_err(|source| CliError::file("read", &path, source))?;
             if metadata.is_file() {
                 files.push(LocalFile {
                     path,

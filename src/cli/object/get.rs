@@ -130,7 +130,7 @@ impl Transfer<'_> {
         head: &ObjectHead,
         path: &Path,
     ) -> Result<TransferredObject, CliError> {
-        let _permit = self.acquire_permit(Some(head.size)).await;
+        let _permit = self.acquire_permit(head.size).await;
         let existing = path.metadata();
         if existing.as_ref().is_ok_and(|existing| !existing.is_file()) {
             // The final rename would replace a special file such as a device.
@@ -139,10 +139,7 @@ impl Transfer<'_> {
                 "{path} is not a regular file: use - to write to stdout"
             )));
         }
-        let failed = |source| CliError::Io {
-            action: format!("write {}", path.display()),
-            source,
-        };
+        let failed = |source| CliError::file("write", path, source);
         let (expected, kind) = (checksum::from_headers(&head.headers), checksum_kind(head));
         let has_same_size = existing.is_ok_and(|existing| existing.len() == head.size);
         if let Some((_, expected)) = expected.filter(|_| has_same_size)

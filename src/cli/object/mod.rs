@@ -315,10 +315,7 @@ async fn checksum_of_file(kind: Kind, path: &Path) -> Result<Checksum, CliError>
     let file = path.to_owned();
     let reading = tokio::task::spawn_blocking(move || Checksum::from_file(kind, &file));
     let read = reading.await.expect("reading a file does not panic");
-    read.map_err(|source| CliError::Io {
-        action: format!("read {}", path.display()),
-        source,
-    })
+    read.map_err(|source| CliError::file("read", path, source))
 }
 
 #[cfg(test)]

@@ -81,10 +81,9 @@ pub(super) async fn run(args: PutArgs, s3: &S3Client, context: &mut Context) -> 
 }
 
 fn file(path: &Path, mut object: ObjectName) -> Result<LocalFile, CliError> {
-    let metadata = path.metadata().map_err(|source| CliError::Io {
-        action: format!("read {}", path.display()),
-        source,
-    })?;
+    let metadata = path
+        .metadata()
+        .map_err(|source| CliError::file("read", path, source))?;
     if metadata.is_dir() {
         let dir = path.display();
         return Err(CliError::Usage(format!(
@@ -112,15 +111,14 @@ impl Transfer<'_> {
         file: &LocalFile,
         options: &ObjectOptions,
     ) -> Result<TransferredObject, CliError> {
-        let _permit = self.acquire_permit(Some(file.size)).await;
+        let _permit = self.acquire_permit(file.size).await;
         if !options.if_absent && self.is_uploaded(file).await? {
             self.progress.add(file.size);
             return Ok(TransferredObject::unchanged(&file.object, file.size));
         }
-        let source = File::open(&file.path).await.map_err(|source| CliError::Io {
-            action: format!("open {}", file.path.display()),
-            source,
-        })?;
+        let source = File::open(&file.path)
+            .await
+            .map_err(|source| CliError::file("open", &file.path, source))?;
         self.put(source, Some(file.size), &file.object, options).await
     }
 
@@ -301,10 +299,10 @@ async fn read_part(source: &mut (impl AsyncRead + Unpin), part_bytes: usize) -> 
     let mut part = BytesMut::with_capacity(part_bytes);
     let mut source = source.take(part_bytes as u64);
     while part.len() < part_bytes {
-        let read = source.read_buf(&mut part).await.map_err(|source| CliError::Io {
-            action: "read the data to upload".to_owned(),
-            source,
-        })?;
+        let read = source
+            .read_buf(&mut part)
+            .await
+            .map_err(|source| CliError::io("read the data to upload", source))?;
         if read == 0 {
             break;
         }

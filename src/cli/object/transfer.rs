@@ -93,8 +93,8 @@ impl<'a> Transfer<'a> {
     /// Waits for a permit to transfer an object. A multipart transfer takes all permits, because it
     /// sends concurrent requests itself. As a result, at most `requests` parts are buffered at a
     /// time.
-    pub(super) async fn acquire_permit(&self, bytes: Option<u64>) -> SemaphorePermit<'_> {
-        let is_small = bytes.is_some_and(|bytes| bytes <= limits::OBJECT_PART_BYTES);
+    pub(super) async fn acquire_permit(&self, bytes: u64) -> SemaphorePermit<'_> {
+        let is_small = bytes <= limits::OBJECT_PART_BYTES;
         let permits = if is_small { 1 } else { self.requests };
         let permit = self.permits.acquire_many(permits.into()).await;
         permit.expect("the semaphore is never closed")

@@ -75,9 +75,7 @@ pub(crate) async fn run(command: CounterCommand, context: &mut Context) -> Resul
         CounterCommand::Reset { record } => {
             let receipt = client.write_record("reset", Counters, record.name(), None);
             let receipt = receipt.await?;
-            if context.connection.json {
-                context.output.json(&receipt)?;
-            }
+            context.show_if_json(&receipt)?;
             return Ok(Outcome::Success);
         }
     };

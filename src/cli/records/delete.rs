@@ -23,8 +23,6 @@ pub(crate) async fn run(args: DeleteArgs, context: &mut Context) -> Result<Outco
     let client = context.connection.client()?;
     let deleting = client.write_record("delete", Registers, args.record.name(), None);
     let receipt = deleting.await?;
-    if context.connection.json {
-        context.output.json(&receipt)?;
-    }
+    context.show_if_json(&receipt)?;
     Ok(Outcome::Success)
 }

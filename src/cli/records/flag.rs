@@ -46,9 +46,7 @@ pub(crate) async fn run(command: FlagCommand, context: &mut Context) -> Result<O
     let state = json!({"enabled": enabled});
     let writing = client.write_record(action, Flags, record.name(), Some(&state));
     let receipt = writing.await?;
-    if context.connection.json {
-        context.output.json(&receipt)?;
-    }
+    context.show_if_json(&receipt)?;
     Ok(Outcome::Success)
 }
 
@@ -60,12 +58,6 @@ async fn get(record: &RecordArgs, context: &mut Context) -> Result<Outcome, CliE
         note(&format!("atoll: no flag \"{key}\" in {}", record.namespace));
         return Ok(Outcome::Negative);
     };
-    if context.connection.json {
-        context.output.json(&flag)?;
-    } else {
-        context
-            .output
-            .line(if flag.enabled { "enabled" } else { "disabled" })?;
-    }
+    context.show(&flag, if flag.enabled { "enabled" } else { "disabled" })?;
     Ok(Outcome::Success)
 }

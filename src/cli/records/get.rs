@@ -99,10 +99,7 @@ fn value_as_json(value: &RegisterValue) -> serde_json::Value {
 /// Writes a temporary file and renames it to `path`, so that a full disk leaves the old contents
 /// intact.
 pub(crate) fn write_file(path: &Path, bytes: &[u8]) -> Result<(), CliError> {
-    let failed = |source| CliError::Io {
-        action: format!("write {}", path.display()),
-        source,
-    };
+    let failed = |source| CliError::file("write", path, source);
     // Devices and pipes (`--output /dev/stderr`) are written to, not replaced.
     if path.metadata().is_ok_and(|metadata| !metadata.is_file()) {
         return std::fs::write(path, bytes).map_err(failed);

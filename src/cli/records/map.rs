@@ -71,13 +71,12 @@ pub(crate) struct FieldsArgs {
     limit: Option<u64>,
 }
 
-/// Fields to write and remove.
-#[derive(Debug, Default, Serialize)]
-struct MapChange<'a> {
-    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
-    set: BTreeMap<&'a str, &'a RawValue>,
-    #[serde(skip_serializing_if = "<[_]>::is_empty")]
-    remove: &'a [SubKey],
+/// Fields to write or remove.
+#[derive(Debug, Serialize)]
+#[serde(rename_all = "lowercase")]
+enum MapChange<'a> {
+    Set(BTreeMap<&'a str, &'a RawValue>),
+    Remove(&'a [SubKey]),
 }
 
 /// The numbers of fields that a map update set and removed. The counts are absent if the access key
@@ -119,11 +118,7 @@ pub(crate) async fn run(command: MapCommand, context: &mut Context) -> Result<Ou
             Ok(Outcome::Success)
         }
         MapCommand::Remove { record, fields } => {
-            let change = MapChange {
-                set: BTreeMap::new(),
-                remove: &fields,
-            };
-            let changed = send(&record, &change, context).await?;
+            let changed = send(&record, &MapChange::Remove(&fields), context).await?;
             if context.connection.json {
                 context.output.json(&changed)?;
             } else if let Some(removed) = changed.removed {
@@ -139,14 +134,9 @@ pub(crate) async fn run(command: MapCommand, context: &mut Context) -> Result<Ou
 
 async fn set(args: MapSetArgs, context: &mut Context) -> Result<Outcome, CliError> {
     let value = parse_json(&ValueSource::parse(args.value).read_text(limits::VALUE_BYTES_MAX)?)?;
-    let change = MapChange {
-        set: BTreeMap::from([(args.field.as_str(), &*value)]),
-        remove: &[],
-    };
+    let change = MapChange::Set(BTreeMap::from([(args.field.as_str(), &*value)]));
     let changed = send(&args.record, &change, context).await?;
-    if context.connection.json {
-        context.output.json(&changed)?;
-    }
+    context.show_if_json(&changed)?;
     Ok(Outcome::Success)
 }
 

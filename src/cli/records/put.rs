@@ -53,9 +53,11 @@ pub(crate) async fn run(args: PutArgs, context: &mut Context) -> Result<Outcome,
         None => "application/octet-stream",
     };
     let causal_context = match &args.context_file {
-        Some(file) => Some(std::fs::read_to_string(file).map_err(|source| CliError::Io {
-            action: format!("read {}, which `atoll get --context-file` writes", file.display()),
-            source,
+        Some(file) => Some(std::fs::read_to_string(file).map_err(|source| {
+            CliError::io(
+                format!("read {}, which `atoll get --context-file` writes", file.display()),
+                source,
+            )
         })?),
         None => args.context,
     };
@@ -69,8 +71,6 @@ pub(crate) async fn run(args: PutArgs, context: &mut Context) -> Result<Outcome,
     if let (Some(file), Some(new_context)) = (&args.context_file, &receipt.context) {
         write_file(file, new_context.as_bytes())?;
     }
-    if context.connection.json {
-        context.output.json(&receipt)?;
-    }
+    context.show_if_json(&receipt)?;
     Ok(Outcome::Success)
 }

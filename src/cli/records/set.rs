@@ -3,6 +3,7 @@
 use clap::{Args, Subcommand};
 use serde::de::IgnoredAny;
 use serde::{Deserialize, Serialize};
+use serde_json::json;
 use tokio::io::BufReader;
 
 use crate::cli::args::{RecordArgs, hint_if_terminal, parse_sub_key};
@@ -71,15 +72,6 @@ pub(crate) struct MembersArgs {
 enum Direction {
     Add,
     Remove,
-}
-
-/// Members to add and remove.
-#[derive(Debug, Default, Serialize)]
-struct SetChange<'a> {
-    #[serde(skip_serializing_if = "<[_]>::is_empty")]
-    add: &'a [SubKey],
-    #[serde(skip_serializing_if = "<[_]>::is_empty")]
-    remove: &'a [SubKey],
 }
 
 /// The numbers of members that a set update added and removed. The counts are absent if the access
@@ -156,20 +148,13 @@ async fn change(args: ChangeArgs, direction: Direction, context: &mut Context) -
     } else {
         batcher.change_all(args.members.iter().cloned()).await
     };
-    let SetChanged { added, removed } = batcher.changed;
-    let count = if direction == Direction::Add {
-        added
-    } else {
-        removed
+    let (count, verb) = match direction {
+        Direction::Add => (batcher.changed.added, "added"),
+        Direction::Remove => (batcher.changed.removed, "removed"),
     };
     if context.connection.json {
         context.output.json(&batcher.changed)?;
     } else if let Some(count) = count.filter(|count| result.is_ok() || *count > 0) {
-        let verb = if direction == Direction::Add {
-            "added"
-        } else {
-            "removed"
-        };
         context
             .output
             .line(&format!("{} {verb}", text::plural(count, "member")))?;
@@ -200,15 +185,8 @@ impl MemberBatcher<'_> {
     async fn change_from_stdin(&mut self) -> Result<(), CliError> {
         hint_if_terminal();
         let mut lines = LineReader::new(BufReader::new(tokio::io::stdin()));
-        loop {
-            let line = lines.next().await;
-            let line = line.map_err(|source| CliError::Io {
-                action: "read members from stdin".to_owned(),
-                source,
-            })?;
-            let Some(line) = line else {
-                return self.send().await;
-            };
+        let failed = |source| CliError::io("read members from stdin", source);
+        while let Some(line) = lines.next().await.map_err(failed)? {
             let number = line.number;
             let Some(bytes) = line.bytes else {
                 return Err(CliError::Input(format!("line {number} of stdin is too long")));
@@ -223,6 +201,7 @@ impl MemberBatcher<'_> {
                 .map_err(|error| CliError::Input(format!("line {number} of stdin: {error}")))?;
             self.push(member).await?;
         }
+        self.send().await
     }
 
     async fn push(&mut self, member: SubKey) -> Result<(), CliError> {
@@ -241,14 +220,8 @@ impl MemberBatcher<'_> {
         let members = std::mem::take(&mut self.batch);
         self.batch_bytes = 0;
         let change = match self.direction {
-            Direction::Add => SetChange {
-                add: &members,
-                remove: &[],
-            },
-            Direction::Remove => SetChange {
-                add: &[],
-                remove: &members,
-            },
+            Direction::Add => json!({ "add": members }),
+            Direction::Remove => json!({ "remove": members }),
         };
         let changing = self
             .client

@@ -65,7 +65,7 @@ async fn watch(nodes: &[SurveyTarget], context: &mut Context) -> Result<Outcome,
     loop {
         let reports = tokio::select! {
             result = &mut interrupted => {
-                let failed = |source| CliError::Io { action: "wait for Ctrl-C".to_owned(), source };
+                let failed = |source| CliError::io("wait for Ctrl-C", source);
                 return result.map(|()| Outcome::Success).map_err(failed);
             }
             reports = async { interval.tick().await; fetch_reports(nodes).await } => reports,

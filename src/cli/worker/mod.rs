@@ -7,8 +7,8 @@ mod worker_test;
 use clap::{Args, Subcommand};
 use serde_json::Value;
 
+use crate::api::v1::cluster::workers::Workers;
 use crate::cli::client::WithRawJson;
-use crate::cli::client::cluster::NodeWorkers;
 use crate::cli::client_command::Context;
 use crate::cli::endpoints::SurveyArgs;
 use crate::cli::error::{CliError, Outcome};
@@ -50,7 +50,7 @@ pub(crate) struct Filter {
 
 impl Filter {
     /// Removes the workers that do not match from both forms of a response.
-    fn apply(&self, (mut raw, mut node): WithRawJson<NodeWorkers>) -> WithRawJson<NodeWorkers> {
+    fn apply(&self, (mut raw, mut node): WithRawJson<Workers>) -> WithRawJson<Workers> {
         let prefix = self.prefix.as_deref().unwrap_or_default();
         let matches = |worker: &ActivityStatus| {
             worker.path.starts_with(prefix) && (!self.errors || worker.failing || worker.errors > 0)
@@ -64,7 +64,7 @@ impl Filter {
     }
 }
 
-type Report = SurveyResult<WithRawJson<NodeWorkers>>;
+type Report = SurveyResult<WithRawJson<Workers>>;
 
 /// Runs `worker`.
 pub(crate) async fn run(command: WorkerCommand, context: &mut Context) -> Result<Outcome, CliError> {

@@ -1,7 +1,7 @@
 //! Renders the workers of one node for an 80-column terminal. Errors follow the table, so that they
 //! are never truncated.
 
-use crate::cli::client::cluster::NodeWorkers;
+use crate::api::v1::cluster::workers::Workers;
 use crate::cli::text;
 use crate::supervision::{ActivityState, ActivityStatus};
 
@@ -9,7 +9,7 @@ const HEADER: [&str; 7] = ["WORKER", "STATE", "FOR", "PROGRESS", "RUNS", "ERRORS
 
 /// Renders a summary line, the table and the last errors. Unless `is_expanded` is set, workers with
 /// the same name share a row if they are healthy, and share an error entry if their errors match.
-pub(super) fn render(node: &NodeWorkers, is_expanded: bool) -> String {
+pub(super) fn render(node: &Workers, is_expanded: bool) -> String {
     let title = format!("{} ({})", text::escape(&node.node), text::escape(&node.region));
     if node.workers.is_empty() {
         return format!("{title}: no matching workers");

@@ -3,8 +3,8 @@
 use serde_json::{Value, json};
 
 use super::{Filter, Report, is_healthy, table};
+use crate::api::v1::cluster::workers::Workers;
 use crate::cli::client::WithRawJson;
-use crate::cli::client::cluster::NodeWorkers;
 use crate::cli::endpoints::{BaseUrl, Endpoint};
 
 fn worker(name: &str, suffix: &str, changes: &Value) -> Value {
@@ -19,7 +19,7 @@ fn worker(name: &str, suffix: &str, changes: &Value) -> Value {
     worker
 }
 
-fn response() -> WithRawJson<NodeWorkers> {
+fn response() -> WithRawJson<Workers> {
     let full = |age_ms: u64| json!({"message": "the disk is full", "age_ms": age_ms});
     let recovered = json!({"errors": 1, "restarts": 1, "last_error": full(61_000), "state_age_ms": 60_000});
     let restarting = json!({"state": "restarting", "errors": 1, "last_error": full(0), "state_age_ms": 0});
@@ -80,7 +80,7 @@ fn filters_apply_to_json_and_to_the_exit_code() {
         let (raw, node) = Filter { prefix, errors }.apply(response());
         let paths: Vec<_> = node.workers.iter().map(|worker| worker.path.as_str()).collect();
         assert_eq!(paths.join(" "), expected);
-        let reparsed: NodeWorkers = serde_json::from_value(raw.clone()).unwrap();
+        let reparsed: Workers = serde_json::from_value(raw.clone()).unwrap();
         assert_eq!(reparsed.workers, node.workers);
         let report = Report {
             endpoint: Endpoint {

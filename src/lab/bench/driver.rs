@@ -66,11 +66,6 @@ pub(super) struct Driver<'a> {
     completed: &'a AtomicU64,
 }
 
-fn io_error(action: &str) -> impl FnOnce(std::io::Error) -> CliError {
-    let action = action.to_owned();
-    move |source| CliError::Io { action, source }
-}
-
 impl<'a> Driver<'a> {
     /// Opens the connections.
     pub(super) fn connect(
@@ -79,7 +74,7 @@ impl<'a> Driver<'a> {
         completed: &'a AtomicU64,
     ) -> Result<Self, CliError> {
         let created = epoll::create(epoll::CreateFlags::CLOEXEC);
-        let events = created.map_err(|error| io_error("create the epoll instance")(error.into()))?;
+        let events = created.map_err(|error| CliError::io("create the epoll instance", error.into()))?;
         let mut connections = Vec::new();
         let endpoints = plan.endpoints.iter().cycle();
         for (number, endpoint) in (0..u64::from(plan.connections)).zip(endpoints) {
@@ -92,7 +87,8 @@ impl<'a> Driver<'a> {
                 Ok(stream)
             };
             connections.push(Connection {
-                stream: open().map_err(io_error(&format!("connect to {}", endpoint.address)))?,
+                stream: open()
+                    .map_err(|error| CliError::io(format!("connect to {}", endpoint.address), error))?,
                 receiver: Receiver::new(),
                 request: Request::default(),
                 due: Instant::now(),
@@ -175,7 +171,7 @@ impl<'a> Driver<'a> {
         };
         match waited {
             Ok(_) | Err(rustix::io::Errno::INTR) => Ok(()),
-            Err(error) => Err(io_error("wait for responses")(error.into())),
+            Err(error) => Err(CliError::io("wait for responses", error.into())),
         }
     }
 
@@ -191,7 +187,7 @@ impl<'a> Driver<'a> {
             connection.due = due;
             connection
                 .send(&self.workload.pool)
-                .map_err(io_error("send a request"))?;
+                .map_err(|error| CliError::io("send a request", error))?;
         }
         Ok(())
     }
@@ -202,7 +198,7 @@ impl<'a> Driver<'a> {
         let connection = &mut self.connections[number];
         connection
             .send(&self.workload.pool)
-            .map_err(io_error("send a request"))?;
+            .map_err(|error| CliError::io("send a request", error))?;
         let mut is_done = false;
         loop {
             let buffer = connection.receiver.read_buffer();
@@ -211,12 +207,12 @@ impl<'a> Driver<'a> {
                 Ok(0) => {
                     let closed =
                         std::io::Error::new(ErrorKind::UnexpectedEof, "the node closed the connection");
-                    return Err(io_error("read a response")(closed));
+                    return Err(CliError::io("read a response", closed));
                 }
                 Ok(bytes) => bytes,
                 Err(error) if error.kind() == ErrorKind::WouldBlock => break,
                 Err(error) if error.kind() == ErrorKind::Interrupted => continue,
-                Err(error) => return Err(io_error("read a response")(error)),
+                Err(error) => return Err(CliError::io("read a response", error)),
             };
             let received = connection.receiver.received(bytes);
             if let Some(status) = received.map_err(|error| CliError::Input(error.to_string()))? {

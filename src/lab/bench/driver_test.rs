@@ -59,7 +59,7 @@ async fn load_over(
         tls: certificate.map(TestCertificate::client_tls),
     };
     let description = BenchParams {
-        mix: mix.name(),
+        mix: mix.into(),
         connections: plan.connections,
         value_bytes,
         rate_wanted: plan.rate,

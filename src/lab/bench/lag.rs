@@ -96,19 +96,13 @@ impl Node {
             stream.socket().set_read_timeout(Some(TIMEOUT))?;
             Ok(stream)
         };
-        let stream = open().map_err(|source| CliError::Io {
-            action: format!("connect to {address}"),
-            source,
-        })?;
+        let stream = open().map_err(|source| CliError::io(format!("connect to {address}"), source))?;
         Ok(Self { address, stream })
     }
 
     /// Sends a request and returns the response, which must be a 2xx of at most 8 KiB.
     fn send(&mut self, request: &str) -> Result<String, CliError> {
-        let failed = |source| CliError::Io {
-            action: format!("send a request to {}", self.address),
-            source,
-        };
+        let failed = |source| CliError::io(format!("send a request to {}", self.address), source);
         self.stream.write_all(request.as_bytes()).map_err(failed)?;
         let (mut buffer, mut filled) = ([0; 8192], 0);
         loop {

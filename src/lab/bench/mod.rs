@@ -124,7 +124,7 @@ pub(crate) async fn run(mut args: BenchArgs, context: &mut Context) -> Result<Ou
     }
     let plan = args.plan(context)?;
     let parameters = BenchParams {
-        mix: args.mix.name(),
+        mix: args.mix.into(),
         connections: args.connections,
         value_bytes: args.value_bytes as usize,
         rate_wanted: plan.rate,
@@ -192,10 +192,7 @@ async fn lag(
 }
 
 fn panicked(error: tokio::task::JoinError) -> CliError {
-    CliError::Io {
-        action: "run the benchmark".to_owned(),
-        source: error.into(),
-    }
+    CliError::io("run the benchmark", error.into())
 }
 
 fn targets(context: &Context) -> Result<Vec<Target>, CliError> {
@@ -208,10 +205,7 @@ fn targets(context: &Context) -> Result<Vec<Target>, CliError> {
 
 fn target(url: &BaseUrl, options: &RequestOptions) -> Result<Target, CliError> {
     let found = url.address().to_string().to_socket_addrs();
-    let found = found.map_err(|source| CliError::Io {
-        action: format!("resolve {url}"),
-        source,
-    })?;
+    let found = found.map_err(|source| CliError::io(format!("resolve {url}"), source))?;
     let first = found.into_iter().next();
     Ok(Target {
         address: first.ok_or_else(|| CliError::Usage(format!("{url} has no address")))?,

@@ -14,7 +14,8 @@ use crate::model::ids::Namespace;
 use crate::ports::entropy::{Entropy as _, SeededEntropy};
 
 /// The operations that a benchmark performs.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum, strum::IntoStaticStr)]
+#[strum(serialize_all = "kebab-case")]
 pub(super) enum Mix {
     /// Write registers
     Put,
@@ -39,22 +40,6 @@ pub(super) enum Mix {
 }
 
 impl Mix {
-    /// Returns the name used on the command line.
-    pub(super) fn name(self) -> &'static str {
-        match self {
-            Self::Put => "put",
-            Self::Get => "get",
-            Self::Mixed => "mixed",
-            Self::Counter => "counter",
-            Self::Set => "set",
-            Self::List => "list",
-            Self::Batch => "batch",
-            Self::PutObject => "put-object",
-            Self::GetObject => "get-object",
-            Self::ListObjects => "list-objects",
-        }
-    }
-
     pub(super) fn uses_s3(self) -> bool {
         matches!(self, Self::PutObject | Self::GetObject | Self::ListObjects)
     }

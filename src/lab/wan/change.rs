@@ -1,11 +1,12 @@
 //! `atoll wan show`, `set`, `cut` and `heal`: clients for the control API of a running relay.
 
+use hyper::Method;
 use serde::Serialize;
 use serde_json::json;
 
 use super::table::table_with_counts;
 use super::{ControlArgs, LinkEndpointArgs, WanCommand};
-use crate::cli::client::{Client, ClientError};
+use crate::cli::client::{Client, ClientError, Request, RequestPath};
 use crate::cli::client_command::Context;
 use crate::cli::connection::ConnectionArgs;
 use crate::cli::error::{CliError, Outcome};
@@ -16,8 +17,10 @@ impl WanCommand {
         let connection = &context.connection;
         let links = match self {
             Self::Show { control } => {
-                let links = control.client(connection)?.wan_links().await;
-                links.map_err(|error| control.with_relay_hint(error))?
+                let request = Request::get(RequestPath::new("/links"));
+                control
+                    .send(connection, request, "list the links of the relay")
+                    .await?
             }
             Self::Set { ends, shape } => ends.change(connection, &shape).await?,
             Self::Cut { ends } => ends.change(connection, &json!({ "cut": true })).await?,
@@ -29,9 +32,16 @@ impl WanCommand {
 }
 
 impl ControlArgs {
-    fn client(&self, connection: &ConnectionArgs) -> Result<Client, ClientError> {
+    async fn send(
+        &self,
+        connection: &ConnectionArgs,
+        request: Request,
+        operation: &str,
+    ) -> Result<Vec<LinkDocument>, CliError> {
         let timeout = std::time::Duration::from_millis(connection.options.timeout_ms);
-        Client::without_key(self.control.clone(), &connection.options, timeout)
+        let client = Client::without_key(self.control.clone(), &connection.options, timeout)?;
+        let links = client.send_json(request, operation).await;
+        links.map_err(|error| self.with_relay_hint(error))
     }
 
     /// Adds a hint about starting the relay to a connection error. The default hint would wrongly
@@ -54,10 +64,13 @@ impl LinkEndpointArgs {
         connection: &ConnectionArgs,
         change: &impl Serialize,
     ) -> Result<Vec<LinkDocument>, CliError> {
-        let client = self.control.client(connection)?;
-        let changed = client
-            .change_wan_link(self.from, self.to, !self.one_way, change)
-            .await;
-        changed.map_err(|error| self.control.with_relay_hint(error))
+        let path = RequestPath::new("/links")
+            .segment(self.from.as_str())
+            .and_then(|path| path.segment(self.to.as_str()))
+            .map_err(ClientError::from)?
+            .query_optional("both", (!self.one_way).then_some("true"));
+        let request = Request::json(Method::PUT, path, change);
+        let operation = format!("change the link from {} to {}", self.from, self.to);
+        self.control.send(connection, request, &operation).await
     }
 }

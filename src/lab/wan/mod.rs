@@ -9,13 +9,12 @@
 //! - `flows`: pure table that maps senders to upstream sockets.
 //! - `listener`: the sockets for one direction.
 //! - `relay`: assembles these parts.
-//! - `control`, `document` and `client`: the HTTP control API and its client.
+//! - `control` and `document`: the HTTP control API.
 //!
 //! The relay is transparent to nodes: they dial a different address (`atoll serve --peer`) and
 //! identify peers by certificate. It must not affect nodes that do not use it.
 
 mod change;
-mod client;
 mod control;
 mod document;
 mod flows;

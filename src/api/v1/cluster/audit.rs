@@ -2,7 +2,7 @@
 
 use axum::body::Body;
 use axum::http::Response;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use crate::api::problem::Problem;
@@ -10,11 +10,11 @@ use crate::api::state::ClusterApi;
 use crate::api::{errors, responses};
 
 /// The heads of all nodes' audit logs.
-#[derive(Debug, Serialize, ToSchema)]
+#[derive(Debug, Serialize, Deserialize, ToSchema)]
 pub(crate) struct AuditHeads {
     /// The last line of each node's audit log, up to one minute stale. Each line is JSON and
     /// identifies its node.
-    heads: Vec<String>,
+    pub(crate) heads: Vec<String>,
 }
 
 pub(super) async fn heads(api: &ClusterApi) -> Result<Response<Body>, Problem> {

@@ -2,7 +2,7 @@
 
 use axum::body::Body;
 use axum::http::{Response, StatusCode};
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use crate::api::problem::Problem;
@@ -12,17 +12,17 @@ use crate::coordinator::configuration::ConfigurationView;
 use crate::ports::clock::format_time;
 
 /// The configuration of a node.
-#[derive(Debug, Serialize, ToSchema)]
+#[derive(Debug, Serialize, Deserialize, ToSchema)]
 pub(crate) struct Configuration {
     /// Identifies the content of the active configuration file. Equal on nodes with the same
     /// configuration.
-    version: String,
+    pub(crate) version: String,
     /// Time at which this configuration took effect (RFC 3339).
-    since: String,
+    pub(crate) since: String,
     /// The version that is being applied, or null if no reload is in progress.
-    next: Option<String>,
+    pub(crate) next: Option<String>,
     /// The reason why the last reload was not applied, or null if it succeeded.
-    error: Option<String>,
+    pub(crate) error: Option<String>,
 }
 
 impl From<ConfigurationView> for Configuration {

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use axum::body::Body;
 use axum::http::Response;
 use data_encoding::HEXLOWER;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use crate::api::http_request::HttpRequest;
@@ -19,20 +19,20 @@ use crate::model::vector::VersionVector;
 use crate::wire::requests::PeerRequest;
 
 /// The digest of a region.
-#[derive(Debug, Serialize, ToSchema)]
+#[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
 pub(crate) struct Digest {
     /// Hex-encoded root hash over all partitions. Regions with the same root hold the same data.
-    root: String,
+    pub(crate) root: String,
     /// Hex-encoded digest of each partition.
-    partitions: Vec<String>,
+    pub(crate) partitions: Vec<String>,
     /// Version vector of each partition: the number of changes applied from each replica. A
     /// region's latest incarnation is keyed by the region name, and earlier ones by the name
     /// followed by `@` and the incarnation number.
     #[schema(example = json!([{"us-east": 12}]))]
-    vector: Vec<BTreeMap<String, u64>>,
+    pub(crate) vector: Vec<BTreeMap<String, u64>>,
     /// All regions in the cluster. The cluster has converged when their digests match.
     #[schema(example = json!(["ap-south", "eu-west", "us-east"]))]
-    regions: Vec<String>,
+    pub(crate) regions: Vec<String>,
 }
 
 impl Digest {

@@ -27,54 +27,54 @@ use crate::model::rate_limit::RateLimit;
 use crate::ports::clock::{Clock as _, format_wall_time};
 
 /// The access keys of a cluster.
-#[derive(Debug, Serialize, ToSchema)]
+#[derive(Debug, Serialize, Deserialize, ToSchema)]
 pub(crate) struct AccessKeys {
     /// The keys, sorted by ID.
-    keys: Vec<AccessKey>,
+    pub(crate) keys: Vec<AccessKey>,
 }
 
 /// An access key, without its secrets.
-#[derive(Debug, Serialize, ToSchema)]
-struct AccessKey {
+#[derive(Debug, Serialize, Deserialize, ToSchema)]
+pub(crate) struct AccessKey {
     /// Access key ID, which is not secret.
-    id: String,
+    pub(crate) id: String,
     /// Human-readable name.
-    name: String,
+    pub(crate) name: String,
     /// `reader`, `writer` or `admin`.
-    role: &'static str,
+    pub(crate) role: String,
     /// The tenant that owns the key. Null for cluster-level keys, or if the caller belongs to the
     /// same tenant.
-    tenant: Option<String>,
+    pub(crate) tenant: Option<String>,
     /// Namespaces the key is restricted to; null if unrestricted.
-    namespaces: Option<Vec<String>>,
+    pub(crate) namespaces: Option<Vec<String>>,
     /// Maximum number of requests per second; null if unlimited.
-    rate: Option<u32>,
+    pub(crate) rate: Option<u32>,
     /// Maximum number of requests in a burst; null if unlimited.
-    burst: Option<u32>,
+    pub(crate) burst: Option<u32>,
     /// Policies attached to the key; omitted if there are none. If regions set different policies
     /// concurrently, a request must be allowed by every policy.
-    #[serde(skip_serializing_if = "Vec::is_empty")]
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schema(value_type = Vec<serde_json::Value>)]
-    policies: Vec<Box<RawValue>>,
+    pub(crate) policies: Vec<Box<RawValue>>,
     /// Whether the key has been permanently revoked.
-    revoked: bool,
+    pub(crate) revoked: bool,
     /// Revision number, incremented on each change to the key.
-    revision: u64,
+    pub(crate) revision: u64,
     /// Expiry time of the previous secret (RFC 3339); null if no previous secret is still valid.
-    rotated_until: Option<String>,
+    pub(crate) rotated_until: Option<String>,
     /// Regions that have not confirmed this revision.
-    unconfirmed: Vec<UnconfirmedRegion>,
+    pub(crate) unconfirmed: Vec<UnconfirmedRegion>,
 }
 
 /// A region that may still be using an earlier revision of an access key.
-#[derive(Debug, Serialize, ToSchema)]
-struct UnconfirmedRegion {
+#[derive(Debug, Serialize, Deserialize, ToSchema)]
+pub(crate) struct UnconfirmedRegion {
     /// Region name.
-    region: String,
+    pub(crate) region: String,
     /// Whether the region is reachable, in which case it should confirm shortly.
-    reached: bool,
+    pub(crate) reached: bool,
     /// Whether the region has a different `auth.key` and therefore may never accept the access key.
-    other_auth_key: bool,
+    pub(crate) other_auth_key: bool,
 }
 
 /// Converts an access key to its API representation, with names relative to `admin`'s tenant.
@@ -91,7 +91,7 @@ fn describe_key(view: AccessKeyView, admin: &Grant, now: WallTime) -> AccessKey 
     AccessKey {
         id: view.id.to_string(),
         name: key.name,
-        role: key.grant.role.name(),
+        role: key.grant.role.name().to_owned(),
         tenant: tenant.map(|tenant| tenant.to_string()),
         namespaces: key.grant.namespaces.map(names),
         rate: key.limit.map(RateLimit::rate),

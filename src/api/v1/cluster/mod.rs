@@ -3,16 +3,16 @@
 //! Operators can inspect node status and data digests, and pause or resume replication links.
 //! Tenant admins can manage their tenant's access keys and read the tenant's conflict log.
 
-mod audit;
-mod configuration;
+pub(crate) mod audit;
+pub(crate) mod configuration;
 mod conflicts;
-mod digest;
-mod keys;
-mod nodes;
+pub(crate) mod digest;
+pub(crate) mod keys;
+pub(crate) mod nodes;
 mod remote_region;
-mod scrub;
+pub(crate) mod scrub;
 mod status;
-mod workers;
+pub(crate) mod workers;
 
 #[cfg(test)]
 mod cluster_test;

@@ -2,7 +2,7 @@
 
 use axum::body::Body;
 use axum::http::Response;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use crate::api::http_request::HttpRequest;
@@ -13,40 +13,40 @@ use crate::model::consensus::NodeChange;
 use crate::region::nodes_view::{NodesView, RegionNodeView};
 
 /// The nodes of a region.
-#[derive(Debug, Serialize, ToSchema)]
+#[derive(Debug, Serialize, Deserialize, ToSchema)]
 pub(crate) struct Nodes {
     /// Region name.
-    region: String,
+    pub(crate) region: String,
     /// Target number of voters per partition.
-    replication_factor: usize,
+    pub(crate) replication_factor: usize,
     /// Number of partitions in the cluster.
-    partitions: u16,
+    pub(crate) partitions: u16,
     /// Number of partitions that have reached their target membership, as seen by this node. A
     /// membership change is complete when this equals `partitions`.
-    settled: u16,
+    pub(crate) settled: u16,
     /// The nodes, sorted by name.
-    nodes: Vec<RegionNode>,
+    pub(crate) nodes: Vec<RegionNode>,
 }
 
 /// A node of a region.
-#[derive(Debug, Serialize, ToSchema)]
-struct RegionNode {
+#[derive(Debug, Serialize, Deserialize, ToSchema)]
+pub(crate) struct RegionNode {
     /// Node name.
-    node: String,
+    pub(crate) node: String,
     /// `active`, `drained` (leads no partitions), `leaving` (being removed) or `not_added` (listed
     /// in regions.toml but not a member of the region).
-    state: &'static str,
+    pub(crate) state: String,
     /// The incarnation of the node's data directory that holds the membership; null for
     /// non-members.
-    incarnation: Option<u32>,
+    pub(crate) incarnation: Option<u32>,
     /// Whether the node is reachable from the responding node.
-    reached: bool,
+    pub(crate) reached: bool,
     /// Number of partition replicas the node holds or is receiving.
-    copies: u16,
+    pub(crate) copies: u16,
     /// Number of partitions in which the node is a voter.
-    votes: u16,
+    pub(crate) votes: u16,
     /// Number of partitions the node leads.
-    leads: u16,
+    pub(crate) leads: u16,
 }
 
 impl From<NodesView> for Nodes {
@@ -65,7 +65,7 @@ impl From<RegionNodeView> for RegionNode {
     fn from(view: RegionNodeView) -> Self {
         Self {
             node: view.node.to_string(),
-            state: view.state.name(),
+            state: view.state.name().to_owned(),
             incarnation: view.incarnation.map(|incarnation| incarnation.0),
             reached: view.is_reachable,
             copies: view.replicas,

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use axum::body::Body;
 use axum::http::{Response, StatusCode};
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use crate::api::http_request::HttpRequest;
@@ -17,63 +17,63 @@ use crate::ports::clock::format_wall_time;
 
 /// Scrub progress of a node. The scrub periodically reads every row, repairs silent corruption, and
 /// compares the rows with other nodes and regions.
-#[derive(Debug, Serialize, ToSchema)]
+#[derive(Debug, Serialize, Deserialize, ToSchema)]
 pub(crate) struct Scrub {
     /// Region name.
-    region: String,
+    pub(crate) region: String,
     /// Node name.
-    node: String,
+    pub(crate) node: String,
     /// Completion time of the last full pass (RFC 3339); null if no pass has completed since the
     /// node started.
-    ended: Option<String>,
+    pub(crate) ended: Option<String>,
     /// Whether an on-demand scrub is in progress, reading partitions back to back without
     /// throttling.
-    is_hurried: bool,
+    pub(crate) is_hurried: bool,
     /// Number of rows read since the node started.
-    rows: u64,
+    pub(crate) rows: u64,
     /// Number of digest leaves (small groups of rows) repaired since the node started.
-    repaired: u64,
+    pub(crate) repaired: u64,
     /// Partitions that still contain corrupt rows.
-    corrupt: Vec<CorruptPartition>,
+    pub(crate) corrupt: Vec<CorruptPartition>,
     /// Partitions whose last scan failed. They are retried shortly.
-    unread: Vec<UnreadablePartition>,
+    pub(crate) unread: Vec<UnreadablePartition>,
     /// Partitions with rows that differ between regions, with no majority to determine the correct
     /// version.
-    undecided: Vec<DivergentPartition>,
+    pub(crate) undecided: Vec<DivergentPartition>,
     /// Partitions in which this node's rows differ from the leader's.
-    differing_from_leader: Vec<u16>,
+    pub(crate) differing_from_leader: Vec<u16>,
     /// For each other node in the region, the partitions that the last pass could not compare
     /// because that node was unreachable, or too far behind or ahead.
-    nodes_not_compared: BTreeMap<String, Vec<u16>>,
+    pub(crate) nodes_not_compared: BTreeMap<String, Vec<u16>>,
     /// For each other region, the partitions led by this node that the last pass could not compare.
-    regions_not_compared: BTreeMap<String, Vec<u16>>,
+    pub(crate) regions_not_compared: BTreeMap<String, Vec<u16>>,
 }
 
 /// A partition with corrupt rows.
-#[derive(Debug, Serialize, ToSchema)]
-struct CorruptPartition {
+#[derive(Debug, Serialize, Deserialize, ToSchema)]
+pub(crate) struct CorruptPartition {
     /// Partition ID.
-    partition: u16,
+    pub(crate) partition: u16,
     /// Number of digest leaves that contain corrupt rows.
-    leaves: usize,
+    pub(crate) leaves: usize,
 }
 
 /// A partition that could not be read.
-#[derive(Debug, Serialize, ToSchema)]
-struct UnreadablePartition {
+#[derive(Debug, Serialize, Deserialize, ToSchema)]
+pub(crate) struct UnreadablePartition {
     /// Partition ID.
-    partition: u16,
+    pub(crate) partition: u16,
     /// The error that stopped the scan.
-    error: String,
+    pub(crate) error: String,
 }
 
 /// A partition with rows that differ between regions.
-#[derive(Debug, Serialize, ToSchema)]
-struct DivergentPartition {
+#[derive(Debug, Serialize, Deserialize, ToSchema)]
+pub(crate) struct DivergentPartition {
     /// Partition ID.
-    partition: u16,
+    pub(crate) partition: u16,
     /// Number of differing rows.
-    rows: usize,
+    pub(crate) rows: usize,
 }
 
 fn partitions_by_name(replicas: &BTreeMap<PartitionId, Vec<impl ToString>>) -> BTreeMap<String, Vec<u16>> {

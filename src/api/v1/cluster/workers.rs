@@ -3,7 +3,7 @@
 
 use axum::body::Body;
 use axum::http::Response;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use crate::api::problem::Problem;
@@ -12,14 +12,14 @@ use crate::api::state::ClusterApi;
 use crate::supervision::ActivityStatus;
 
 /// The background workers of a node.
-#[derive(Debug, Serialize, ToSchema)]
+#[derive(Debug, Serialize, Deserialize, ToSchema)]
 pub(crate) struct Workers {
     /// Region name.
-    region: String,
+    pub(crate) region: String,
     /// Node name.
-    node: String,
+    pub(crate) node: String,
     /// All supervised activities, in the order in which they were started.
-    workers: Vec<ActivityStatus>,
+    pub(crate) workers: Vec<ActivityStatus>,
 }
 
 pub(super) async fn list(api: &ClusterApi) -> Result<Response<Body>, Problem> {

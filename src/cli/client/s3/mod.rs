@@ -18,8 +18,7 @@ use hyper::{Method, StatusCode};
 use serde::de::DeserializeOwned;
 
 use super::{
-    BufferedResponse, Client, ClientError, DescribeOperation, Problem, Request, RequestPath, insert_header,
-    retry_after,
+    BufferedResponse, Client, ClientError, DescribeOperation, Problem, Request, RequestPath, retry_after,
 };
 use crate::cli::client::credentials;
 use crate::cli::client::options::{BearerKey, RequestOptions};
@@ -43,6 +42,12 @@ pub(crate) struct ObjectName {
     pub(crate) bucket: String,
     /// Empty if the name refers to the whole bucket.
     pub(crate) key: String,
+}
+
+impl ObjectName {
+    fn path(&self) -> RequestPath {
+        RequestPath::for_object(&self.bucket, &self.key)
+    }
 }
 
 /// Error for a malformed object name.
@@ -83,12 +88,6 @@ pub(crate) struct ObjectOptions {
     pub(crate) if_absent: bool,
 }
 
-impl ObjectOptions {
-    fn insert_condition(&self, headers: &mut HeaderMap) -> Result<(), ClientError> {
-        insert_header(headers, IF_NONE_MATCH, self.if_absent.then_some("*"))
-    }
-}
-
 /// A client for one node's S3 endpoint.
 #[derive(Debug, Clone)]
 pub(crate) struct S3Client {
@@ -106,7 +105,7 @@ impl S3Client {
     }
 
     pub(crate) async fn buckets(&self) -> Result<Vec<Bucket>, ClientError> {
-        let request = Request::new(Method::GET, RequestPath::for_object("", ""));
+        let request = Request::get(RequestPath::for_object("", ""));
         let listing: Buckets = self
             .request_xml(request, &|| "list the buckets".to_owned())
             .await?;
@@ -131,7 +130,7 @@ impl S3Client {
     /// Returns the versioning state of a bucket, or `None` if it was never configured.
     pub(crate) async fn versioning(&self, bucket: &str) -> Result<Option<String>, ClientError> {
         let path = RequestPath::for_object(bucket, "").query("versioning", "");
-        let request = Request::new(Method::GET, path);
+        let request = Request::get(path);
         let operation = || format!("get the versioning state of {bucket}");
         Ok(self.request_xml::<Versioning>(request, &operation).await?.status)
     }
@@ -160,9 +159,7 @@ impl S3Client {
             .query_optional("delimiter", delimiter)
             .query_optional("continuation-token", after);
         let operation = || format!("list {prefix}");
-        let page: ObjectsPage = self
-            .request_xml(Request::new(Method::GET, path), &operation)
-            .await?;
+        let page: ObjectsPage = self.request_xml(Request::get(path), &operation).await?;
         if page.next().is_some() && page.next() == after {
             let detail = "the same page was returned twice, so the listing would not end".to_owned();
             return Err(self.client.invalid_response(detail, &operation));
@@ -172,10 +169,8 @@ impl S3Client {
 
     /// Returns an object's metadata, or `None` if it does not exist.
     pub(crate) async fn head(&self, object: &ObjectName) -> Result<Option<ObjectHead>, ClientError> {
-        let path = RequestPath::for_object(&object.bucket, &object.key);
-        let mut request = Request::new(Method::HEAD, path);
-        let mode = HeaderName::from_static("x-amz-checksum-mode");
-        insert_header(&mut request.headers, mode, Some("ENABLED"))?;
+        let mut request = Request::new(Method::HEAD, object.path());
+        request.set_header("x-amz-checksum-mode", Some("ENABLED"))?;
         let operation = || format!("get the metadata of {object}");
         let response = match self.send(request, 0, &operation).await {
             Err(ClientError::Rejected { problem, .. }) if problem.status == 404 => return Ok(None),
@@ -203,11 +198,10 @@ impl S3Client {
         range: Range<u64>,
         transferred: TransferCounter,
     ) -> Result<Bytes, ClientError> {
-        let path = RequestPath::for_object(&object.bucket, &object.key);
-        let mut request = Request::new(Method::GET, path);
+        let mut request = Request::get(object.path());
         let range_header = format!("bytes={}-{}", range.start, range.end - 1);
-        insert_header(&mut request.headers, RANGE, Some(&range_header))?;
-        insert_header(&mut request.headers, IF_MATCH, Some(etag))?;
+        request.set_header(RANGE, Some(&range_header))?;
+        request.set_header(IF_MATCH, Some(etag))?;
         request.transferred = transferred;
         let (operation, size) = (|| format!("get {object}"), range.end - range.start);
         let response = self.send(request, size, &operation).await?;
@@ -227,15 +221,10 @@ impl S3Client {
         options: &ObjectOptions,
         transferred: TransferCounter,
     ) -> Result<String, ClientError> {
-        let path = RequestPath::for_object(&object.bucket, &object.key);
-        let mut request = Request::new(Method::PUT, path);
-        options.insert_condition(&mut request.headers)?;
-        insert_header(
-            &mut request.headers,
-            CONTENT_TYPE,
-            options.content_type.as_deref(),
-        )?;
-        insert_header(&mut request.headers, CHECKSUM, Some(checksum))?;
+        let mut request = Request::new(Method::PUT, object.path());
+        request.set_header(IF_NONE_MATCH, options.if_absent.then_some("*"))?;
+        request.set_header(CONTENT_TYPE, options.content_type.as_deref())?;
+        request.set_header(CHECKSUM, Some(checksum))?;
         (request.body, request.transferred) = (body, transferred);
         let response = self.send(request, 0, &|| format!("put {object}")).await?;
         Ok(response.header(ETAG.as_str()).unwrap_or_default())
@@ -243,17 +232,15 @@ impl S3Client {
 
     /// Copies an object on the server side.
     pub(crate) async fn copy(&self, from: &ObjectName, to: &ObjectName) -> Result<(), ClientError> {
-        let mut request = Request::new(Method::PUT, RequestPath::for_object(&to.bucket, &to.key));
-        let source = RequestPath::for_object(&from.bucket, &from.key).to_string();
-        let name = HeaderName::from_static("x-amz-copy-source");
-        insert_header(&mut request.headers, name, Some(&source))?;
+        let mut request = Request::new(Method::PUT, to.path());
+        let source = from.path().to_string();
+        request.set_header("x-amz-copy-source", Some(&source))?;
         self.send(request, 0, &|| format!("copy {from} to {to}")).await?;
         Ok(())
     }
 
     pub(crate) async fn delete(&self, object: &ObjectName) -> Result<(), ClientError> {
-        let path = RequestPath::for_object(&object.bucket, &object.key);
-        let request = Request::new(Method::DELETE, path);
+        let request = Request::new(Method::DELETE, object.path());
         self.send(request, 0, &|| format!("delete {object}")).await?;
         Ok(())
     }
@@ -277,7 +264,7 @@ impl S3Client {
         operation: DescribeOperation<'_>,
     ) -> Result<BufferedResponse, ClientError> {
         let base = &self.client.base;
-        insert_header(&mut request.headers, HOST, Some(&base.authority()))?;
+        request.set_header(HOST, Some(&base.authority()))?;
         let payload = match base.is_https() {
             // TLS prevents tampering, and the checksum detects accidental corruption.
             true => signature::UNSIGNED.to_owned(),

@@ -2,11 +2,11 @@
 
 use bytes::Bytes;
 use hyper::Method;
-use hyper::header::{CONTENT_TYPE, ETAG, HeaderName};
+use hyper::header::{CONTENT_TYPE, ETAG, HeaderName, IF_NONE_MATCH};
 
 use super::xml::{self, CreatedUpload, Part, PartsPage, Uploads};
 use super::{CHECKSUM, ObjectName, ObjectOptions, S3Client, TransferCounter};
-use crate::cli::client::{ClientError, Request, RequestPath, insert_header};
+use crate::cli::client::{ClientError, Request, RequestPath};
 use crate::model::limits::UPLOAD_PARTS_MAX;
 
 const CHECKSUM_TYPE: HeaderName = HeaderName::from_static("x-amz-checksum-type");
@@ -20,9 +20,7 @@ impl S3Client {
             .query("encoding-type", "url")
             .query("prefix", &object.key);
         let operation = || format!("list the uploads of {object}");
-        let listing: Uploads = self
-            .request_xml(Request::new(Method::GET, path), &operation)
-            .await?;
+        let listing: Uploads = self.request_xml(Request::get(path), &operation).await?;
         let uploads = listing
             .upload
             .into_iter()
@@ -35,16 +33,11 @@ impl S3Client {
         object: &ObjectName,
         options: &ObjectOptions,
     ) -> Result<String, ClientError> {
-        let path = RequestPath::for_object(&object.bucket, &object.key).query("uploads", "");
+        let path = object.path().query("uploads", "");
         let mut request = Request::new(Method::POST, path);
-        insert_header(
-            &mut request.headers,
-            CONTENT_TYPE,
-            options.content_type.as_deref(),
-        )?;
-        let algorithm = HeaderName::from_static("x-amz-checksum-algorithm");
-        insert_header(&mut request.headers, algorithm, Some("CRC64NVME"))?;
-        insert_header(&mut request.headers, CHECKSUM_TYPE, Some("FULL_OBJECT"))?;
+        request.set_header(CONTENT_TYPE, options.content_type.as_deref())?;
+        request.set_header("x-amz-checksum-algorithm", Some("CRC64NVME"))?;
+        request.set_header(CHECKSUM_TYPE, Some("FULL_OBJECT"))?;
         let operation = || format!("start the upload of {object}");
         Ok(self
             .request_xml::<CreatedUpload>(request, &operation)
@@ -57,13 +50,12 @@ impl S3Client {
         let mut parts: Vec<Part> = Vec::new();
         loop {
             let last = parts.last().map(|part| part.number.to_string());
-            let path = RequestPath::for_object(&object.bucket, &object.key)
+            let path = object
+                .path()
                 .query("uploadId", upload)
                 .query_optional("part-number-marker", last.as_deref());
             let operation = || format!("list the parts of {object}");
-            let page: PartsPage = self
-                .request_xml(Request::new(Method::GET, path), &operation)
-                .await?;
+            let page: PartsPage = self.request_xml(Request::get(path), &operation).await?;
             // Treat an empty page as the last one, even if it is marked as truncated.
             let is_last = !page.is_truncated || page.part.is_empty();
             parts.extend(page.part);
@@ -82,11 +74,12 @@ impl S3Client {
         checksum: &str,
         transferred: TransferCounter,
     ) -> Result<String, ClientError> {
-        let path = RequestPath::for_object(&object.bucket, &object.key)
+        let path = object
+            .path()
             .query("partNumber", &number.to_string())
             .query("uploadId", upload);
         let mut request = Request::new(Method::PUT, path);
-        insert_header(&mut request.headers, CHECKSUM, Some(checksum))?;
+        request.set_header(CHECKSUM, Some(checksum))?;
         (request.body, request.transferred) = (body, transferred);
         let operation = || format!("put part {number} of {object}");
         let response = self.send(request, 0, &operation).await?;
@@ -105,11 +98,11 @@ impl S3Client {
         checksum: &str,
         options: &ObjectOptions,
     ) -> Result<(), ClientError> {
-        let path = RequestPath::for_object(&object.bucket, &object.key).query("uploadId", upload);
+        let path = object.path().query("uploadId", upload);
         let mut request = Request::new(Method::POST, path);
-        options.insert_condition(&mut request.headers)?;
-        insert_header(&mut request.headers, CHECKSUM, Some(checksum))?;
-        insert_header(&mut request.headers, CHECKSUM_TYPE, Some("FULL_OBJECT"))?;
+        request.set_header(IF_NONE_MATCH, options.if_absent.then_some("*"))?;
+        request.set_header(CHECKSUM, Some(checksum))?;
+        request.set_header(CHECKSUM_TYPE, Some("FULL_OBJECT"))?;
         request.body = xml::completion(parts).into();
         let operation = || format!("complete the upload of {object}");
         self.send(request, 0, &operation).await?;

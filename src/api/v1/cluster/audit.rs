@@ -1,6 +1,6 @@
 //! Endpoint that returns the last audit log line of every node.
 
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use crate::api::problem::HttpResult;
@@ -8,11 +8,11 @@ use crate::api::responses;
 use crate::api::state::ClusterApi;
 
 /// The heads of all nodes' audit logs.
-#[derive(Debug, Serialize, ToSchema)]
+#[derive(Debug, Serialize, Deserialize, ToSchema)]
 pub(crate) struct AuditHeads {
     /// The last line of each node's audit log, up to one minute stale. Each line is JSON and
     /// identifies its node.
-    heads: Vec<String>,
+    pub(crate) heads: Vec<String>,
 }
 
 pub(super) async fn heads(api: &ClusterApi) -> HttpResult {

@@ -202,8 +202,10 @@ impl Assembly {
                 tracing::warn!(%node, partition = %partition.partition(), "the partition did not drain in time");
             }
         }
-        self.subtrees.maintenance.stop().await;
-        self.subtrees.objects.stop().await;
+        // Wait for these workers only at the end. A worker that is blocked in a disk read would
+        // otherwise use up the time for the leadership transfers.
+        self.subtrees.maintenance.cancel();
+        self.subtrees.objects.cancel();
         if let Some(groups) = self.groups {
             let peers_notified_at =
                 Instant::now() + self.handles.replication.heartbeat_interval + REGION_ROUND_TRIP;
@@ -221,6 +223,8 @@ impl Assembly {
         }
         self.peers.stop().await;
         self.network.shutdown().await;
+        self.subtrees.maintenance.stop().await;
+        self.subtrees.objects.stop().await;
         self.subtrees.replication.stop().await;
         self.subtrees.partitions.stop().await;
         self.subtrees.coordinator.stop().await;

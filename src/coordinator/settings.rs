@@ -206,9 +206,8 @@ impl Settings {
                     .to_owned(),
             ));
         }
-        if subrequests.admission.is_tenant_request()
-            && !self.namespaces.fits_settings_limit(namespace, proposed)
-        {
+        let is_tenant = subrequests.admission.is_tenant_request();
+        if is_tenant && !self.namespaces.fits_settings_limit(namespace, proposed) {
             return Err(RegionError::Conflict(
                 "the tenant has reached its size limit for namespace and bucket settings: reuse \
                  existing namespaces, remove bucket configuration documents, or have a cluster \

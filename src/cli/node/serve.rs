@@ -148,7 +148,7 @@ impl ServeArgs {
             }
             node.stop().await;
         };
-        signals.finish_or_exit(stopping).await;
+        signals.finish_or_exit(Box::pin(stopping)).await;
         traces.finish().await;
         Ok(())
     }

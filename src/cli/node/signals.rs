@@ -69,7 +69,9 @@ impl Signals {
             () = stopping => {}
             () = self.wait_for_shutdown() => {
                 note("exiting immediately; acknowledged writes are safe");
-                std::process::exit(130);
+                // `std::process::exit` would run RocksDB's static destructors while other threads
+                // still use the database, which aborts the process.
+                signal_hook::low_level::exit(130);
             }
         }
     }

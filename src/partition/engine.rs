@@ -461,13 +461,9 @@ impl PartitionEngine {
         let catalogs = &self.services.catalogs;
         catalogs.on_written(self.partition, &built.system_records, built.usage);
         if let Some(last) = committed.last() {
-            self.on_applied(last, is_barrier);
-        }
-        if let Some(step) = &built.entry.resync_step {
-            self.on_resync_step(step);
+            self.member().applied = Some(last.entry.id.index);
         }
         self.services.chunks.new_references.push(built.chunks);
-        notify_done(waiters.done, Ok(()));
         // Record traces before publishing state. Otherwise, the commit could be shipped without
         // them.
         for trace in waiters
@@ -478,6 +474,13 @@ impl PartitionEngine {
             self.trace_committed(trace);
         }
         self.publish_state();
+        if let Some(last) = committed.last() {
+            self.on_applied(last, is_barrier);
+        }
+        if let Some(step) = &built.entry.resync_step {
+            self.on_resync_step(step);
+        }
+        notify_done(waiters.done, Ok(()));
         send_results(waiters.writes, built.results);
         for receipts in waiters.sources.iter().filter_map(|source| self.lanes.get(source)) {
             receipts.applied(self.partition, self.state.vector.clone());

@@ -256,13 +256,8 @@ impl PartitionEngine {
         }
     }
 
-    /// Records that a committed Raft entry has been applied.
+    /// Updates the replica status and the leadership after a Raft entry has been applied.
     pub(super) fn on_applied(&mut self, committed: &CommittedEntry, is_barrier: bool) {
-        let index = committed.entry.id.index;
-        self.member().applied = Some(index);
-        self.services
-            .partitions
-            .update(self.partition, |view| view.raft_applied = index);
         // The entry may have changed the membership.
         if committed.applied.members_from == Some(committed.entry.id) {
             // On a read error, treat the replica as unavailable.

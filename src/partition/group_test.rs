@@ -1,6 +1,9 @@
-//! Tests applying several committed Raft entries in a single store write.
+//! Tests how a follower batches committed Raft entries and publishes the resulting state.
 
 use std::ops::ControlFlow;
+use std::pin::pin;
+use std::sync::OnceLock;
+use std::task::{Context, Wake, Waker};
 
 use super::*;
 use crate::model::change::{Change, Commit, ConflictPolicy, Content, Delta, Replaces};
@@ -13,6 +16,7 @@ use crate::partition::replication::Replication;
 use crate::ports::clock::Clock as _;
 use crate::ports::store::StoreError;
 use crate::replication::kit_test::{P, commit, dot};
+use crate::topology::partition_table::PartitionView;
 use crate::wire::group::{Proposal, encode_entry};
 use crate::wire::raft::{StoredApplied, StoredEntry, StoredLogId, StoredPayload};
 
@@ -76,16 +80,21 @@ fn entries(services: &EngineServices) -> Vec<CommittedEntry> {
         .collect()
 }
 
-/// Applies the entries in batches of `batch_size`, rejecting the first store write. Returns the
-/// number of entries in each write and the final store contents.
-async fn apply(batch_size: usize) -> (Vec<usize>, Vec<(Vec<u8>, Vec<u8>)>) {
-    let services = test_services(&[]).await;
-    let mut engine = PartitionEngine::load(Arc::clone(&services), P).unwrap();
+fn follower(services: &Arc<EngineServices>) -> PartitionEngine {
+    let mut engine = PartitionEngine::load(Arc::clone(services), P).unwrap();
     engine.replication = Replication::for_member(
         member("us-1"),
         services.identity.boot_id,
         services.entropy.as_ref(),
     );
+    engine
+}
+
+/// Applies the entries in batches of `batch_size`, rejecting the first store write. Returns the
+/// number of entries in each write and the final store contents.
+async fn apply(batch_size: usize) -> (Vec<usize>, Vec<(Vec<u8>, Vec<u8>)>) {
+    let services = test_services(&[]).await;
+    let mut engine = follower(&services);
     let mut written = Vec::new();
     for entries in entries(&services).chunks(batch_size) {
         let (done, mut applied) = oneshot::channel();
@@ -124,4 +133,47 @@ async fn batched_apply_equals_sequential_apply() {
     let ((unbatched, expected), (batched, stored)) = (apply(1).await, apply(7).await);
     assert_eq!((unbatched, batched), (vec![1; 8], vec![3, 3, 2, 1, 1]));
     assert_eq!(stored, expected);
+}
+
+/// Reads the partition's view at the moment of the wakeup, as a waiter on another thread might.
+struct ViewObserver {
+    services: Arc<EngineServices>,
+    view: OnceLock<PartitionView>,
+}
+
+impl Wake for ViewObserver {
+    fn wake(self: Arc<Self>) {
+        self.view.get_or_init(|| self.services.partitions.view(P));
+    }
+}
+
+#[tokio::test]
+async fn applied_index_is_published_atomically_with_the_state() {
+    let services = test_services(&[]).await;
+    let mut engine = follower(&services);
+    let (done, _applied) = oneshot::channel();
+    engine
+        .member()
+        .enqueue_committed(entries(&services)[..2].to_vec(), done);
+    let Command::Write(writes, durability) = engine.next(services.clock.now()) else {
+        panic!("committed entries must be written");
+    };
+    let observer = Arc::new(ViewObserver {
+        services: Arc::clone(&services),
+        view: OnceLock::new(),
+    });
+    let waker = Waker::from(Arc::clone(&observer));
+    let mut waiting = pin!(services.partitions.wait_until(P, |_| false));
+    assert!(
+        waiting
+            .as_mut()
+            .poll(&mut Context::from_waker(&waker))
+            .is_pending()
+    );
+
+    engine.on_written(services.database.store.write(&[writes], durability));
+    let view = observer.view.get().unwrap();
+    assert_eq!(view.raft_applied, RaftIndex(1));
+    assert!(view.vector.covers(&dot("eu", 2)));
+    assert_eq!(view.timestamps, engine.state.timestamps);
 }

@@ -87,7 +87,6 @@ impl PartitionEngine {
             view.write_failure = None;
             view.stopped = self.stop_reason();
             view.differs_from_leader = false;
-            view.raft_applied = replica.applied.unwrap_or_default();
             // The missing commits may be present now. Any remaining gap will be reported again.
             view.missing = None;
         });
@@ -200,6 +199,9 @@ impl PartitionEngine {
             // The digest already includes the outstanding proposal, but the rows do not.
             let root = if is_open { view.digest_root } else { root };
             view.update(&self.state, root);
+            // Must be part of the same update: requests wait for this index, and then read the
+            // version vector and timestamps.
+            view.raft_applied = self.replication.applied().unwrap_or_default();
             view.has_pending_timestamps = is_behind;
             view.held_commits = held;
             view.missing = still_missing(view.missing.take(), &self.state);

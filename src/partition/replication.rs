@@ -141,6 +141,14 @@ impl Replication {
         }
     }
 
+    /// Returns the index of the last applied Raft entry, if any.
+    pub(super) fn applied(&self) -> Option<RaftIndex> {
+        match self {
+            Self::Solo => None,
+            Self::Raft(member) => member.applied,
+        }
+    }
+
     /// Returns whether a local proposal is awaiting its outcome.
     pub(super) fn has_pending_proposal(&self) -> bool {
         matches!(self, Self::Raft(member) if member.pending_proposal.is_open())

@@ -332,10 +332,17 @@ async fn error_names_partition_without_replicas() {
     for number in 0..3 {
         cluster[number].hide_replica(PartitionId(5));
     }
-    let listed = cluster[0].get("local_quorum", "/v1/data/shop/registers").await;
+    // Both requests search for a replica until they time out.
+    let headers = [
+        ("atoll-consistency", "local_quorum"),
+        ("atoll-timeout-ms", "5000"),
+    ];
+    let (listed, digest) = tokio::join!(
+        cluster[0].request("GET /v1/data/shop/registers", &headers, ""),
+        cluster[1].get("local_quorum", "/v1/cluster/digest"),
+    );
     assert!(listed.status.is_server_error(), "{listed:?}");
     assert_response(&listed, listed.status.as_u16(), "partition 5");
-    let digest = cluster[1].get("local_quorum", "/v1/cluster/digest").await;
     assert_response(&digest, 503, "partition 5");
     // A single-record read waits, because the leader could regain its replica at any time.
     let shop = "shop".parse().unwrap();

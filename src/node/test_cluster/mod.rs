@@ -27,6 +27,7 @@ use std::ops::Index;
 use std::panic::Location;
 use std::path::Path;
 use std::sync::Arc;
+use std::time::Duration;
 
 use futures_util::future::join_all;
 
@@ -46,6 +47,9 @@ pub(crate) use node::ClusterNode;
 pub(crate) use poll::{DEADLINE, check, wait_until};
 
 const CLUSTER_NAME: &str = "dev";
+
+/// Time allowed for a graceful stop. It is short because the last nodes to stop have no quorum.
+const STOP_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Names of all consistency levels.
 pub(crate) const LEVELS: [&str; 4] = ["eventual", "local_quorum", "global_quorum", "strong"];
@@ -280,13 +284,14 @@ impl TestCluster {
     /// Stops a node gracefully and keeps its disk.
     pub(crate) async fn stop_node(&mut self, name: &str) {
         let index = self.index_of(name);
-        self.nodes.remove(index).shut_down().await;
+        self.nodes.remove(index).shut_down(STOP_TIMEOUT).await;
         self.stopped_before.insert(node_id(name));
     }
 
-    /// Stops all nodes concurrently.
+    /// Stops all nodes concurrently. There is no grace period, because no node remains to take over
+    /// leadership or requests.
     pub(crate) async fn stop(self) {
-        join_all(self.nodes.into_iter().map(ClusterNode::shut_down)).await;
+        join_all(self.nodes.into_iter().map(|node| node.shut_down(Duration::ZERO))).await;
     }
 
     /// Waits until one of the nodes at `indexes` leads `partition`, and returns that node's index.

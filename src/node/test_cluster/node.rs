@@ -26,9 +26,6 @@ use crate::topology::partition_table::PartitionView;
 use crate::topology::peer_node::PeerNode;
 use crate::wire::requests::{PeerRequest, decode_response};
 
-/// Time allowed for a graceful stop. It is short because the last nodes to stop have no quorum.
-const STOP_TIMEOUT: Duration = Duration::from_secs(2);
-
 /// A running node. Dereferences to its [`Assembly`].
 ///
 /// The request methods take a `target` that consists of the HTTP method, a space and the path.
@@ -65,8 +62,8 @@ impl ClusterNode {
         }
     }
 
-    pub(super) async fn shut_down(self) {
-        self.assembly.stop(Instant::now() + STOP_TIMEOUT).await;
+    pub(super) async fn shut_down(self, timeout: Duration) {
+        self.assembly.stop(Instant::now() + timeout).await;
         // The final flush fails if the test has left a disk fault in place.
         let _ = within(self.fence.close()).await;
     }

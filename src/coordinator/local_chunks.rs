@@ -19,6 +19,7 @@ use crate::model::placement::SYSTEM_PARTITION;
 use crate::model::tick::Tick;
 use crate::ports::chunks::ChunkError;
 use crate::ports::clock::{Clock as _, ClusterClock};
+use crate::ports::store::StoreError;
 use crate::storage::NodeChunks;
 use crate::storage::chunk_sweeps::InDoubt;
 use crate::telemetry::violations::{Violation, Violations};
@@ -99,12 +100,14 @@ impl LocalChunks {
                 return Err(RegionError::no_room_for_upload());
             }
         }
-        self.store_local_chunk(chunk).await
+        self.store_local_chunk(chunk)
+            .await
+            .map_err(|error| unavailable(&error))
     }
 
     /// Stores a chunk on this node. For a manifest, also schedules a fetch of any missing chunks
     /// that it references.
-    pub(crate) async fn store_local_chunk(self: &Arc<Self>, chunk: Chunk) -> Result<ChunkId, RegionError> {
+    pub(crate) async fn store_local_chunk(self: &Arc<Self>, chunk: Chunk) -> Result<ChunkId, ChunkError> {
         let this = Arc::clone(self);
         let unsynced = mutation::is_on(Mutation::RespondBeforeChunkSync).then(|| chunk.id());
         // Spawned to survive cancellation by the sender. Once a manifest is stored, its references
@@ -121,10 +124,8 @@ impl LocalChunks {
         if let Some(id) = unsynced {
             return Ok(id);
         }
-        match task.await {
-            Ok(result) => result.map_err(|error| unavailable(&error)),
-            Err(join_error) => Err(RegionError::unavailable(join_error.to_string())),
-        }
+        // The result is missing only after a panic or during runtime shutdown.
+        task.await.unwrap_or(Err(ChunkError::Store(StoreError::Closed)))
     }
 
     /// Reads a local chunk. Returns `None` if it is missing or unreadable. A corrupt chunk is

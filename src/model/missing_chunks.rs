@@ -80,6 +80,12 @@ impl MissingChunks {
         self.chunks.len()
     }
 
+    /// Returns whether a pull of the chunk is scheduled.
+    #[must_use]
+    pub fn contains(&self, id: &ChunkId) -> bool {
+        self.chunks.contains_key(id)
+    }
+
     /// Estimates the number of missing chunks, even while a scan is in progress. Hashes are
     /// uniformly distributed, so the count for the current deduplication scope is extrapolated from
     /// the part already scanned. Scopes that the scan has not reached are excluded.

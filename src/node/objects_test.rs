@@ -21,7 +21,7 @@ use crate::node::test_cluster::objects::{content, destination, key, photos, vers
 use crate::node::test_cluster::{ClusterNode, DEADLINE, TestCluster, until};
 use crate::node::wiring;
 use crate::objects::StoreFailure;
-use crate::ports::store::{Durability, Family, Store as _, WriteSet};
+use crate::ports::store::{Durability, Family, Store as _, StoreError, WriteSet};
 use crate::wire::keys::references::ReferenceKey;
 use crate::wire::keys::row::RowKey;
 use crate::wire::manifest;
@@ -234,6 +234,31 @@ async fn chunks_replicate_in_background_and_are_fetched_on_read() {
         chunks.has(&[ChunkId::in_default_scope(&foreign)]).await.unwrap(),
         [false]
     );
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn pull_worker_fails_while_fetched_chunks_cannot_be_stored() {
+    let cluster = TestCluster::single_node()
+        .region("eu", 1)
+        .start_with_bucket()
+        .await;
+    let (eu, us) = (cluster.node("eu-1"), cluster.node("us-1"));
+    eu.disk.chunks.set_put_error(Some(StoreError::Engine {
+        path: "data".into(),
+        detail: "Input/output error".to_owned(),
+    }));
+    let bytes = content("a", CHUNK_BYTES_MAX);
+    us.s3("PUT /photos/a", &[], &bytes).await.expect(200);
+    let is_failing = || {
+        let failing = eu.handles().workers.failing();
+        failing.iter().any(|worker| worker.path == "objects/pull")
+    };
+    until(async || is_failing()).await;
+
+    eu.disk.chunks.set_put_error(None);
+    until(async || !is_failing()).await;
+    assert!(eu.has_chunks(&eu.find_object("a").await.unwrap()).await);
     cluster.stop().await;
 }
 

@@ -26,7 +26,6 @@ use crate::storage::NodeChunks;
 use crate::storage::new_references::NewReferences;
 use crate::supervision::{Activity, Backoff, Failure, Next, Schedule, Spec, Supervisor, Throttle, Worker};
 use crate::topology::group_table::GroupTable;
-use crate::topology::identity::NodeIdentity;
 
 /// Delay before retrying after a store error.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
@@ -37,6 +36,13 @@ const THROTTLE: Throttle = Throttle::new(3).at_most(Duration::from_millis(50));
 /// missing.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(3600);
 
+/// A chunk that was fetched but could not be stored. The chunk stays in the backlog, so the failure
+/// requires no rescan.
+struct FailedPut {
+    id: ChunkId,
+    error: ChunkError,
+}
+
 /// The supervised instance of a [`ChunkPuller`].
 struct PullWorker {
     puller: Arc<ChunkPuller>,
@@ -44,6 +50,8 @@ struct PullWorker {
     new_references: Option<NewReferences>,
     /// Scan cursor at the last error, until the restarted scan has passed that cursor.
     failed_at: Option<ChunkId>,
+    /// The last chunk that could not be stored, until that chunk leaves the backlog.
+    unstored: Option<ChunkId>,
 }
 
 impl Worker for PullWorker {
@@ -56,14 +64,22 @@ impl Worker for PullWorker {
         let pulled = puller.pull_missing(new_references, is_writable).await;
         let mut backlog = puller.chunks.backlog();
         let cursor = backlog.scan_cursor(puller.clock.tick()).flatten();
-        if let Err(error) = pulled {
-            self.failed_at = cursor;
-            backlog.start_scan();
-            return Err(chunk_failure(error));
+        match pulled {
+            Ok(None) => {}
+            Ok(Some(FailedPut { id, error })) => {
+                self.unstored = Some(id);
+                return Err(chunk_failure(error));
+            }
+            Err(error) => {
+                self.failed_at = cursor;
+                backlog.start_scan();
+                return Err(chunk_failure(error));
+            }
         }
+        self.unstored.take_if(|id| !backlog.contains(id));
         self.failed_at
             .take_if(|at| cursor.is_none_or(|cursor| cursor > *at));
-        activity.set_retry_pending(self.failed_at.is_some());
+        activity.set_retry_pending(self.failed_at.is_some() || self.unstored.is_some());
         activity.set_progress(backlog.pulled, Some(backlog.pulled + backlog.estimated_count()));
         Ok(match backlog.next_due() {
             _ if !is_writable => Next::After(RETRY_DELAY),
@@ -79,7 +95,6 @@ impl Worker for PullWorker {
 
 /// Fetches missing chunks in the background.
 pub(crate) struct ChunkPuller {
-    pub(crate) identity: NodeIdentity,
     pub(crate) clock: Arc<ClusterClock>,
     pub(crate) store: Arc<dyn Store>,
     pub(crate) chunks: Arc<NodeChunks>,
@@ -102,6 +117,7 @@ impl ChunkPuller {
                 puller: Arc::clone(&puller),
                 new_references: None,
                 failed_at: None,
+                unstored: None,
             }
         });
     }
@@ -111,7 +127,7 @@ impl ChunkPuller {
         &self,
         new_references: Option<NewReferences>,
         is_writable: bool,
-    ) -> Result<(), ChunkError> {
+    ) -> Result<Option<FailedPut>, ChunkError> {
         match new_references {
             None => {}
             Some(NewReferences::Unknown) => self.chunks.backlog().start_scan(),
@@ -121,9 +137,7 @@ impl ChunkPuller {
                 self.chunks.backlog().insert(missing, self.clock.tick());
             }
         }
-        if is_writable {
-            self.pull_due().await?;
-        }
+        let failed = if is_writable { self.pull_due().await? } else { None };
         let after = self.chunks.backlog().scan_cursor(self.clock.tick());
         if let Some(after) = after {
             let started_at = Instant::now();
@@ -132,14 +146,14 @@ impl ChunkPuller {
             self.chunks.backlog().on_scan_page(found.ids, found.next, now);
             self.throttle(started_at).await;
         }
-        Ok(())
+        Ok(failed)
     }
 
     /// Fetches the chunks whose next attempt is due.
-    async fn pull_due(&self) -> Result<(), ChunkError> {
+    async fn pull_due(&self) -> Result<Option<FailedPut>, ChunkError> {
         let due = self.chunks.backlog().due(self.clock.tick());
         if due.is_empty() {
-            return Ok(());
+            return Ok(None);
         }
         let missing = self
             .chunks
@@ -166,8 +180,8 @@ impl ChunkPuller {
             }
         }
         let pulls = stream::iter(pulls).buffer_unordered(limits::PULLS_MAX);
-        pulls.collect::<Vec<()>>().await;
-        Ok(())
+        let failed: Vec<Option<FailedPut>> = pulls.collect().await;
+        Ok(failed.into_iter().flatten().next())
     }
 
     /// Tries each source in turn until all the chunks have been fetched.
@@ -176,7 +190,8 @@ impl ChunkPuller {
         partition: PartitionId,
         mut missing: Vec<ChunkId>,
         includes_other_regions: bool,
-    ) {
+    ) -> Option<FailedPut> {
+        let mut failed = None;
         for source in self.replicator.chunk_sources(partition, includes_other_regions) {
             let mut requested = std::mem::take(&mut missing);
             while !requested.is_empty() {
@@ -198,7 +213,7 @@ impl ChunkPuller {
                     match self.local_chunks.store_local_chunk(chunk).await {
                         Ok(_) => self.chunks.backlog().record_pull(&id, len),
                         Err(error) => {
-                            tracing::warn!(region = %self.identity.region, %error, "failed to store a fetched chunk; retrying");
+                            failed = Some(FailedPut { id, error });
                             self.schedule_retry(&[id]);
                         }
                     }
@@ -208,10 +223,11 @@ impl ChunkPuller {
             }
             missing.extend(requested);
             if missing.is_empty() {
-                return;
+                return failed;
             }
         }
         self.schedule_retry(&missing);
+        failed
     }
 
     /// Records a failed attempt, so that the chunks are retried later.

@@ -64,7 +64,6 @@ pub(crate) fn start(
     supervisor: &Supervisor,
 ) {
     let puller = ChunkPuller {
-        identity: node.identity,
         clock: Arc::clone(&node.clock),
         store: Arc::clone(&node.database.store),
         local_chunks: Arc::clone(&coordinator.local_chunks),

@@ -38,7 +38,7 @@ struct Stored {
 #[derive(Default)]
 struct State {
     chunks: BTreeMap<ChunkId, Stored>,
-    is_full: bool,
+    put_error: Option<StoreError>,
 }
 
 impl State {
@@ -68,7 +68,16 @@ pub struct ChunkMemory(Mutex<State>);
 impl ChunkMemory {
     /// Simulates a full disk, on which all puts fail.
     pub fn set_full(&self, is_full: bool) {
-        self.0.lock().is_full = is_full;
+        self.set_put_error(is_full.then(|| StoreError::DiskFull {
+            free_bytes: 0,
+            reserve_bytes: 0,
+            path: PathBuf::from("memory"),
+        }));
+    }
+
+    /// Makes all puts fail with `error`. Pass `None` to clear the fault.
+    pub fn set_put_error(&self, error: Option<StoreError>) {
+        self.0.lock().put_error = error;
     }
 
     /// Returns the IDs of all stored chunks in ascending order.
@@ -111,12 +120,8 @@ impl ChunkStore for MemoryChunks {
         tokio::task::yield_now().await;
         let (id, bytes) = (chunk.id(), chunk.bytes().clone());
         let mut state = self.memory.0.lock();
-        if state.is_full {
-            return Err(ChunkError::Store(StoreError::DiskFull {
-                free_bytes: 0,
-                reserve_bytes: 0,
-                path: PathBuf::from("memory"),
-            }));
+        if let Some(error) = &state.put_error {
+            return Err(ChunkError::Store(error.clone()));
         }
         let put_at = self.clock.now();
         let stored = state.chunks.entry(id).or_insert(Stored {

@@ -147,7 +147,7 @@ pub(crate) async fn run(mut args: BenchArgs, context: &mut Context) -> Result<Ou
     progress.abort();
     let summary = summary.map_err(panicked)??;
     context.show(&summary, &summary.lines().join("\n"))?;
-    Ok(Outcome::from(summary.failed == 0))
+    Ok(Outcome::from(summary.is_success()))
 }
 
 impl BenchArgs {

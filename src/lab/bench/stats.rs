@@ -147,7 +147,7 @@ pub(super) struct Summary {
     #[serde(flatten)]
     what: BenchParams,
     requests: u64,
-    pub(super) failed: u64,
+    failed: u64,
     /// Reads of nonexistent keys.
     missing: u64,
     /// Requests that an open-loop run scheduled but never sent because all connections were busy.
@@ -167,6 +167,11 @@ pub(super) struct Summary {
 }
 
 impl Summary {
+    /// Returns whether no request failed. Warm-up failures count only if nothing was measured.
+    pub(super) fn is_success(&self) -> bool {
+        self.failed == 0 && (self.requests > 0 || self.first_failure.is_none())
+    }
+
     /// Formats the summary as human-readable lines.
     pub(super) fn lines(&self) -> Vec<String> {
         let mut lines = vec![format!(
@@ -229,6 +234,15 @@ mod tests {
         assert_eq!((summary.requests, summary.failed, summary.missing), (2, 1, 1));
         assert_eq!(summary.first_failure.as_deref(), Some("503: busy"));
         assert_eq!(summary.client_us_per_request, Some(10.0));
+    }
+
+    #[test]
+    fn warm_up_failure_fails_a_run_without_measurements() {
+        let mut stats = BenchStats::new(false);
+        let start = Instant::now();
+        stats.start(start + Duration::from_secs(1));
+        stats.record(404, start, String::new);
+        assert!(!stats.summarize(PARAMS, None).is_success());
     }
 
     #[test]

@@ -35,6 +35,8 @@ pub(super) struct DiskReserve {
     dir: PathBuf,
     reserve_bytes: AtomicU64,
     reading: Mutex<Option<Reading>>,
+    /// Size of the largest rejected write. Reset once a write of that size fits.
+    rejected_bytes: AtomicU64,
 }
 
 impl DiskReserve {
@@ -43,6 +45,7 @@ impl DiskReserve {
             dir,
             reserve_bytes: AtomicU64::new(reserve_bytes),
             reading: Mutex::new(None),
+            rejected_bytes: AtomicU64::new(0),
         }
     }
 
@@ -66,7 +69,7 @@ impl DiskReserve {
 
     /// Admits a write, or rejects it with [`StoreError::DiskFull`].
     pub(super) fn admit(&self, sets: &[WriteSet]) -> Result<(), StoreError> {
-        let bytes = sets.iter().map(|set| set.size_bytes() as u64).sum();
+        let bytes: u64 = sets.iter().map(|set| set.size_bytes() as u64).sum();
         let quarters = sets.iter().map(WriteSet::reserve_quarters).min().unwrap_or(0);
         let reserve_bytes = self.reserve_bytes() - self.reserve_bytes() / 4 * quarters;
         // `<`: a write that leaves exactly the reserve is allowed.
@@ -88,6 +91,7 @@ impl DiskReserve {
         }
         *slot = Some(reading);
         if rejected {
+            self.rejected_bytes.fetch_max(bytes, Ordering::Relaxed);
             return Err(StoreError::DiskFull {
                 free_bytes: reading.estimate_bytes(),
                 reserve_bytes: self.reserve_bytes(),
@@ -98,8 +102,16 @@ impl DiskReserve {
     }
 
     /// Checks that a write of size `bytes` would leave the disk reserve free.
+    ///
+    /// A size of 0 checks whether the disk is full. Rejections keep the free space just above the
+    /// reserve, so the disk counts as full until the rejected writes would fit.
     pub(super) fn check(&self, bytes: u64) -> Result<(), StoreError> {
         if bytes == 0 {
+            let rejected_bytes = self.rejected_bytes.load(Ordering::Relaxed);
+            if rejected_bytes > 0 {
+                self.check(rejected_bytes)?;
+                self.rejected_bytes.store(0, Ordering::Relaxed);
+            }
             return self.admit(&[]);
         }
         let free_bytes = self.free_bytes()?;
@@ -180,6 +192,25 @@ mod tests {
         );
         reserve.set_reserve_bytes(0);
         reserve.admit(&[set_with_size(10)]).unwrap();
+    }
+
+    #[test]
+    fn disk_is_full_until_a_rejected_write_fits() {
+        let dir = tempfile::tempdir().unwrap();
+        let reserve = DiskReserve::new(dir.path().to_owned(), u64::MAX);
+        reserve.admit(&[set_with_size(10)]).unwrap_err();
+        assert!(reserve.rejected_bytes.load(Ordering::Relaxed) >= 10);
+
+        // Other processes change the free space, so simulate a write that exceeds any volume.
+        reserve.rejected_bytes.store(u64::MAX, Ordering::Relaxed);
+        reserve.set_reserve_bytes(1);
+        reserve.admit(&[set_with_size(10)]).unwrap();
+        assert!(matches!(reserve.check(0), Err(StoreError::DiskFull { .. })));
+
+        reserve.set_reserve_bytes(0);
+        reserve.check(0).unwrap();
+        reserve.set_reserve_bytes(1);
+        reserve.check(0).unwrap();
     }
 
     #[test]

@@ -1,7 +1,7 @@
 //! The object data layer between the protocols and the core: uploads, downloads, chunk replication
 //! and garbage collection.
 //!
-//! Protocols call [`Objects`]:
+//! Protocols call `Objects`:
 //!
 //! - `store` and `join` write chunks to a majority of the partition's replicas.
 //! - `execute` then writes the record.

@@ -33,6 +33,7 @@ pub fn inject_panic(world: &World, site: Site, dice: &Dice) {
     recorder.reached("panic in a supervised activity");
     match name.as_str() {
         "raft/group" => recorder.reached("panic in a Raft group"),
+        "raft/split" => recorder.reached("panic in the split worker"),
         "replication/shipper" => recorder.reached("panic in a shipper"),
         _ => {}
     }

@@ -13,6 +13,7 @@ use crate::evidence::Violation;
 use crate::mix::Mix;
 use crate::rollback;
 use crate::run::{Report, run};
+use crate::splits;
 use crate::world::recorder::Events;
 
 /// Number of trailing trace events printed for a failed seed.
@@ -102,7 +103,7 @@ const REQUIRED: [&str; 66] = [
 
 /// Situations that a campaign with multi-node regions must reach. Omits most of those already
 /// covered by single-node campaigns.
-const REQUIRED_MULTI_NODE: [&str; 23] = [
+const REQUIRED_MULTI_NODE: [&str; 26] = [
     "partition leader elected",
     "partition with a stale leader",
     "commits rejected by a follower",
@@ -110,6 +111,9 @@ const REQUIRED_MULTI_NODE: [&str; 23] = [
     "region cut into two halves",
     "panic in a supervised activity",
     "panic in a Raft group",
+    "group of several partitions",
+    "multi-partition snapshot received",
+    "split committed",
     // Membership changes.
     "node added",
     "node drained",
@@ -137,14 +141,17 @@ pub enum Campaign {
     Faults { nodes: u64 },
     /// Disks that are restored from snapshots.
     Rollbacks,
+    /// Faults during the splits and snapshots of Raft groups.
+    Splits,
 }
 
 impl Campaign {
     /// Returns the run for a seed.
     pub fn mix(self, seed: u64) -> Mix {
         match self {
-            Self::Faults { nodes } => fault_mix(seed, nodes).with_activity_panics(),
+            Self::Faults { nodes } => splits::with_aimed_fault(fault_mix(seed, nodes).with_activity_panics()),
             Self::Rollbacks => rollback::mix(seed),
+            Self::Splits => splits::mix(seed),
         }
     }
 
@@ -154,6 +161,7 @@ impl Campaign {
             Self::Faults { nodes: 1 } => (&REQUIRED, FULL_COVERAGE_SEEDS),
             Self::Faults { .. } => (&REQUIRED_MULTI_NODE, FULL_COVERAGE_SEEDS_MULTI_NODE),
             Self::Rollbacks => (&rollback::REQUIRED, rollback::SEEDS_THAT_REACH_ALL),
+            Self::Splits => (&splits::REQUIRED, 3 * splits::CYCLE),
         }
     }
 }
@@ -353,6 +361,7 @@ pub fn show_failure(report: &Report) {
         println!("--- {violation}");
     }
     let nodes = match report.nodes {
+        _ if report.is_split_campaign => " --splits".to_owned(),
         _ if report.is_rollback => " --rollbacks".to_owned(),
         1 => String::new(),
         nodes => format!(" --nodes {nodes}"),

@@ -13,6 +13,7 @@ use crate::activities;
 use crate::dice::Dice;
 use crate::evidence::Moment;
 use crate::mix::{Faults, Isolation, Mix};
+use crate::splits::faults::Injector;
 use crate::world::World;
 use crate::world::network::{Path, Paths};
 use crate::world::site::Site;
@@ -30,7 +31,7 @@ pub const CLOCK_JUMP_MS_MAX: u64 = 300_000;
 
 /// An action that reverts a fault.
 #[derive(Debug, Clone, Copy)]
-enum Remedy {
+pub enum Remedy {
     Boot(Site),
     Heal(Site, Site),
     FreeDisk(Site),
@@ -44,6 +45,7 @@ pub struct Chaos {
     /// A separate stream for activity panics, whose draws depend on the supervision tree.
     panic_dice: Dice,
     faults: Faults,
+    aimed: Injector,
     /// Nodes per region. A region's fault rates are divided among its nodes.
     nodes: u64,
     clock_error_ms: u64,
@@ -62,6 +64,7 @@ impl Chaos {
             dice: Dice::new(mix.seed, "chaos"),
             panic_dice: Dice::new(mix.seed, "activity panics"),
             faults: mix.faults,
+            aimed: Injector::new(mix.seed, mix.faults.aimed),
             nodes: mix.nodes,
             clock_error_ms: mix.clock_error_ms,
             drift_ppm: mix.drift_ppm,
@@ -89,6 +92,7 @@ impl Chaos {
             self.undo(world, remedy);
         }
         self.isolate(world);
+        self.aimed.act(world, &mut self.remedies);
         if now < self.next {
             return;
         }
@@ -304,6 +308,7 @@ impl Chaos {
     pub fn heal(&mut self, world: &mut World) {
         world.recorder().event("all faults healed");
         self.remedies.clear();
+        self.aimed.cancel(world);
         for ((from, to), normal) in &self.normal {
             world.fabric().set_blocked(*from, *to, false);
             let good = Path {

@@ -12,9 +12,12 @@ use crate::mix::{Churn, ChurnKind, DEFAULT_REPLICAS, Faults, Mix};
 use crate::rollback;
 use crate::run::run;
 use crate::scenarios::{outage_beyond_retention, with_stray_rows};
+use crate::splits::Case;
+use crate::splits::faults::{AimedFault, LeaderFault};
 use crate::workload::Workload;
 use crate::world::disk::DiskSpeed;
 use crate::world::recorder::Events;
+use crate::world::traps::{Effect, WritePoint};
 
 /// Seed budget per mutation. A bug that needs more could be missed by a typical campaign of 1,000
 /// seeds.
@@ -26,7 +29,7 @@ pub fn mutation_by_name(name: &str) -> Option<Mutation> {
 }
 
 /// Mutations that only affect the Raft groups of multi-node regions.
-const MULTI_NODE_MUTATIONS: [Mutation; 13] = [
+const MULTI_NODE_MUTATIONS: [Mutation; 14] = [
     Mutation::ForgetVote,
     Mutation::AppendBeforeSync,
     Mutation::SnapshotWithoutVector,
@@ -40,6 +43,7 @@ const MULTI_NODE_MUTATIONS: [Mutation; 13] = [
     Mutation::CheckHomeLocally,
     Mutation::DropReplicaUnconfirmed,
     Mutation::VoteAfterDropping,
+    Mutation::CheckpointBeforeApply,
 ];
 
 /// Bugs that show only when disks are restored from snapshots.
@@ -62,6 +66,9 @@ const ELUSIVE: [Mutation; 2] = [Mutation::IgnoreVoterFloors, Mutation::IgnoreOld
 pub fn mix(seed: u64, nodes: u64, bug: Mutation) -> Mix {
     if ROLLBACK_MUTATIONS.contains(&bug) {
         return rollback::mix(seed);
+    }
+    if let Some(case) = split_case(bug) {
+        return case.mix(seed.saturating_sub(1));
     }
     let nodes = if MULTI_NODE_MUTATIONS.contains(&bug) {
         3
@@ -87,7 +94,8 @@ pub fn mix(seed: u64, nodes: u64, bug: Mutation) -> Mix {
         Mutation::SkipRepairVerification => mix = with_stray_rows(seed),
         Mutation::CompareWithoutMask => scrub_during_writes(&mut mix),
         // Force lagging nodes to catch up from snapshots.
-        Mutation::SnapshotWithoutVector => mix.raft_entries_retained = 8,
+        Mutation::SnapshotWithoutVector => mix.raft_entries_retained = 4,
+        Mutation::CheckpointBeforeApply => delay_partitions(&mut mix),
         Mutation::ReadWithoutLease => read_at_old_leaders(&mut mix),
         Mutation::IgnoreVoterFloors => skew_leader_clocks(&mut mix),
         Mutation::PromoteBeforeCatchUp => change_nodes(&mut mix, ChurnKind::Replace),
@@ -110,10 +118,37 @@ pub fn mix(seed: u64, nodes: u64, bug: Mutation) -> Mix {
     mix
 }
 
+/// Returns the case of the split campaign that exposes `bug`, if any.
+fn split_case(bug: Mutation) -> Option<Case> {
+    Some(match bug {
+        Mutation::SplitForgetsVote | Mutation::SplitDropsLogTail => {
+            Case::Fault(AimedFault::LeaderAhead(LeaderFault::Crash))
+        }
+        // The leader relies on its lease in the parent group after its followers have split.
+        Mutation::SplitForgetsLeases => Case::Fault(AimedFault::LeaderBehind(LeaderFault::BlockIncoming)),
+        Mutation::SnapshotSkipsPartition => Case::at(WritePoint::Install, Effect::CrashAfter),
+        _ => return None,
+    })
+}
+
+/// Makes partitions lag behind their group's log, and crashes nodes in that state.
+fn delay_partitions(mix: &mut Mix) {
+    mix.regions = 1;
+    mix.partitions = 8;
+    mix.workload.keys = 20;
+    mix.faults = Faults {
+        crash: 4,
+        stall: 10,
+        partition_panic: 6,
+        ..Faults::default()
+    };
+}
+
 fn only(change: ChurnKind) -> Option<Churn> {
     Some(Churn {
         rate: 100,
         growing_regions: 0,
+        grows_to: None,
         only: Some(change),
     })
 }

@@ -7,6 +7,7 @@ use atoll::model::ids::RegionId;
 use atoll::model::record::RecordId;
 
 use crate::evidence::FinalRegion;
+use crate::groups;
 use crate::local_replicas;
 use crate::run::{RESPONSE_TIMEOUT, call, run_client_task};
 use crate::workload::{History, read_all, read_at_home, read_from_node};
@@ -35,6 +36,7 @@ pub fn gather(world: &mut World, history: &History) -> BTreeMap<RegionId, FinalR
             finals.insert(region, found);
         }
         check_removed(world, region);
+        groups::check_stored(world, region);
     }
     finals
 }

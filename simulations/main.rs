@@ -22,6 +22,7 @@ mod evidence;
 mod expiry;
 mod finals;
 mod flags;
+mod groups;
 mod health;
 mod local_replicas;
 mod members;
@@ -32,6 +33,7 @@ mod operator;
 mod rollback;
 mod run;
 mod scenarios;
+mod splits;
 mod uploads;
 mod workload;
 mod world;
@@ -67,6 +69,9 @@ struct Arguments {
     /// Restore disks from snapshots, in regions of one, three and five nodes.
     #[arg(long, conflicts_with_all = ["nodes", "mutations", "scenarios", "bug"])]
     rollbacks: bool,
+    /// Grow a region, and inject faults into the splits and snapshots of its Raft groups.
+    #[arg(long, conflicts_with_all = ["nodes", "rollbacks", "mutations", "scenarios", "bug"])]
+    splits: bool,
     /// Run each seed twice to check determinism.
     #[arg(long, conflicts_with_all = ["seed", "minutes", "mutations", "scenarios"])]
     twice: bool,
@@ -104,6 +109,7 @@ fn main() -> ExitCode {
     let nodes = arguments.nodes;
     let campaign = match arguments.rollbacks {
         true => Campaign::Rollbacks,
+        false if arguments.splits => Campaign::Splits,
         false => Campaign::Faults { nodes },
     };
     let passed = match arguments.seed {

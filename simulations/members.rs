@@ -90,9 +90,9 @@ impl DesiredMembership {
         // that retain their replicas.
         let may_be_in =
             |node: &RaftNodeId| voters.contains(node) || desired.get(node) == Some(&NodeRole::Drained);
-        let members_match = match partition {
-            REGION_GROUP => found.nodes == desired,
-            _ => found.nodes.keys().all(may_be_in),
+        let members_match = match REGION_GROUP.contains(partition) {
+            true => found.nodes == desired,
+            false => found.nodes.keys().all(may_be_in),
         };
         if !members_match {
             let nodes = &found.nodes;
@@ -134,7 +134,7 @@ fn missing_replica(world: &World, serving: &[Site], partition: PartitionId) -> O
 /// or not serving.
 pub fn members_seen_by(world: &World, site: Site) -> Option<BTreeMap<MemberId, NodeRole>> {
     let applied = world
-        .applied(site, REGION_GROUP)
+        .applied(site, REGION_GROUP.first)
         .filter(|_| world.is_serving(site))?;
     let nodes = applied.members.nodes.into_iter();
     let members = nodes.filter_map(|(node, role)| Some((node.member()?, role)));
@@ -161,7 +161,7 @@ pub fn fewest_voters(world: &World, region: RegionId) -> usize {
 #[derive(Default)]
 pub struct VoterWatch {
     next: Moment,
-    /// The latest membership of each group applied by any node. A node that installs an old
+    /// The latest membership of each partition applied by any node. A node that installs an old
     /// snapshot replays earlier memberships.
     latest: BTreeMap<(RegionId, PartitionId), (StoredLogId, StoredMembers)>,
 }
@@ -229,8 +229,9 @@ fn is_removed_later(world: &World, site: Site, partition: PartitionId, from: Raf
     let Some(node_id) = world.member(site).map(RaftNodeId::from) else {
         return false;
     };
-    let entries = RaftEntryKey::range(partition, RaftIndex(from.0 + 1), RaftIndex::END);
     world.members_of(site.region).into_iter().any(|other| {
+        let group = world.layout(other).group_of(partition);
+        let entries = RaftEntryKey::range(group, RaftIndex(from.0 + 1), RaftIndex::END);
         let mut is_removed = false;
         let disk = world.machine(other).disk.contents();
         let scanned = disk.scan(Family::Raft, &entries.from, &entries.to, &mut |_, entry| {
@@ -246,7 +247,8 @@ fn is_removed_later(world: &World, site: Site, partition: PartitionId, from: Raf
 
 fn has_raft_state(world: &World, site: Site, partition: PartitionId) -> bool {
     let disk = world.machine(site).disk.contents();
-    let entries = RaftEntryKey::range(partition, RaftIndex(0), RaftIndex::END);
+    let group = world.layout(site).group_of(partition);
+    let entries = RaftEntryKey::range(group, RaftIndex(0), RaftIndex::END);
     let last = disk.last(Family::Raft, &entries.from, &entries.to);
     last.is_ok_and(|last| last.is_some()) || world.applied(site, partition).is_some()
 }

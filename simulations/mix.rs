@@ -12,6 +12,7 @@ use atoll::model::limits;
 
 use crate::dice::Dice;
 use crate::rollback::Rollback;
+use crate::splits::faults::AimedFault;
 use crate::workload::Workload;
 use crate::world::disk::DiskSpeed;
 
@@ -57,6 +58,8 @@ pub struct Faults {
     pub activity_panic: u64,
     /// Percentage of restarts after a crash in which a stray row is injected into the disk.
     pub stray_row_percent: u64,
+    /// A single fault during a split or snapshot of Raft groups.
+    pub aimed: Option<AimedFault>,
 }
 
 /// A period during which one region is partitioned from all other regions.
@@ -75,6 +78,8 @@ pub struct Churn {
     pub rate: u64,
     /// Number of regions, counted from the first, that start with one node and then grow.
     pub growing_regions: u64,
+    /// Number of nodes to which the first region grows at the start of the run.
+    pub grows_to: Option<u64>,
     /// Restricts the run to one kind of change.
     pub only: Option<ChurnKind>,
 }
@@ -113,8 +118,8 @@ pub struct Mix {
     pub batch_changes: u64,
     pub batch_delay_ms: u64,
     pub retention_bytes: u64,
-    /// Number of applied entries that each Raft log retains. Small values force lagging nodes to
-    /// catch up from snapshots.
+    /// Number of applied entries that each Raft log retains per partition. Small values force
+    /// lagging nodes to catch up from snapshots.
     pub raft_entries_retained: u64,
     pub delay_ms: (u64, u64),
     pub jitter_ms: u64,
@@ -141,6 +146,8 @@ pub struct Mix {
     pub isolation: Option<Isolation>,
     /// Replaces the usual workload and checkers with those of [`crate::rollback`].
     pub rollback: Option<Rollback>,
+    /// Whether [`crate::splits`] generated the run.
+    pub is_split_campaign: bool,
     /// Duration of the phase in which clients run and faults are injected.
     pub duration: Duration,
     /// Time limit for convergence once faults stop.
@@ -193,6 +200,7 @@ impl Mix {
             churn: None,
             isolation: None,
             rollback: None,
+            is_split_campaign: false,
             duration: Duration::from_secs(dice.between(8, 25)),
             settle_time: SETTLE_TIME,
         }
@@ -206,10 +214,13 @@ impl Mix {
             return mix;
         }
         mix.nodes = nodes;
+        // Groups have several partitions if there are at least 8, or 16 after the first split.
+        let shared = if nodes > 3 { 16 } else { 8 };
+        mix.partitions = *Dice::new(seed, "group sizes").pick(&[mix.partitions, shared, shared, shared, 16]);
         mix.regions = mix.regions.min(MULTI_NODE_REGIONS_MAX);
         mix.workload.is_single_node = false;
         mix.raft_entries_retained =
-            *Dice::new(seed, "raft entries kept").pick(&[8, 64, limits::RAFT_ENTRIES_RETAINED]);
+            *Dice::new(seed, "raft entries kept").pick(&[4, 32, limits::RAFT_ENTRIES_RETAINED]);
         let faults = &mut mix.faults;
         if mix.regions == 1 && faults.any_enabled() {
             // Single-region runs have no network faults by default, so add them between the nodes.
@@ -261,8 +272,10 @@ impl Mix {
 
     /// Returns a configuration that lists every machine, including spares.
     pub fn machines(&self) -> ClusterConfig {
-        let spare = u64::from(self.churn.is_some());
-        let region_nodes: BTreeSet<u64> = (1..=self.nodes + spare).collect();
+        let count = self
+            .churn
+            .map_or(self.nodes, |churn| churn.grows_to.unwrap_or(self.nodes + 1));
+        let region_nodes: BTreeSet<u64> = (1..=count).collect();
         self.cluster(&vec![region_nodes; usize::try_from(self.regions).unwrap_or(0)])
     }
 
@@ -309,6 +322,16 @@ pub fn node_name(region: &str, number: u64) -> String {
 }
 
 impl Churn {
+    /// Grows the first region to `nodes` nodes, and makes no other changes.
+    pub fn growth(nodes: u64) -> Self {
+        Self {
+            rate: 0,
+            growing_regions: 0,
+            grows_to: Some(nodes),
+            only: None,
+        }
+    }
+
     fn draw(dice: &Dice, regions: u64) -> Option<Self> {
         if dice.percent(25) {
             return None; // Also cover fixed membership.
@@ -316,13 +339,14 @@ impl Churn {
         Some(Self {
             rate: dice.between(5, 20),
             growing_regions: dice.sometimes(40, regions),
+            grows_to: None,
             only: None,
         })
     }
 }
 
 impl Faults {
-    fn any_enabled(&self) -> bool {
+    pub fn any_enabled(&self) -> bool {
         self.crash + self.restart + self.freeze + self.stall + self.disk_full + self.failed_write + self.clock
             > 0
     }
@@ -349,6 +373,7 @@ impl Faults {
             partition_panic: extra_dice.sometimes(25, 3),
             activity_panic: 0,
             stray_row_percent: 0,
+            aimed: None,
         };
         if regions > 1 {
             return faults;

@@ -19,6 +19,9 @@ use crate::chaos::{CRASH_STEPS_MAX, Chaos};
 use crate::dice::Dice;
 use crate::evidence::{Evidence, Moment, Settled, Violation};
 use crate::mix::{DEFAULT_REPLICAS, Faults, Mix};
+use crate::nodes::NodeOperator;
+use crate::run::RESPONSE_TIMEOUT;
+use crate::splits::faults::has_split;
 use crate::world::site::Site;
 use crate::world::{CallResult, Gateway, World, time};
 
@@ -84,7 +87,9 @@ pub fn mix(seed: u64) -> Mix {
     } else {
         DEFAULT_REPLICAS
     };
-    mix.partitions = mix.partitions.min(4);
+    if nodes == 1 {
+        mix.partitions = mix.partitions.min(4);
+    }
     mix.churn = None;
     mix.workload.home_writes = false;
     mix.faults = Faults {
@@ -181,9 +186,36 @@ fn stored_keys(world: &World, sites: &[Site]) -> BTreeSet<String> {
     records.map(|record| record.key.as_str().to_owned()).collect()
 }
 
+/// Lets the operator add a node, and runs until all of `sites` have split their groups.
+fn run_until_split(world: &mut World, nodes: &mut NodeOperator, sites: &[Site]) {
+    let deadline = world.now() + RESPONSE_TIMEOUT;
+    while world.now() < deadline {
+        nodes.act(world);
+        world.step();
+        if sites.iter().all(|site| has_split(world, *site)) {
+            return world.recorder().reached("rollback to before a split");
+        }
+    }
+}
+
 impl Rollback {
+    /// Restores one of three nodes, for runs that add a fourth node after the snapshot.
+    pub const ACROSS_SPLIT: Self = Self {
+        shape: 3,
+        are_peers_unreachable: false,
+        are_intact_nodes_down: false,
+        is_snapshot_offline: false,
+        is_clock_restored: false,
+        restores: 1,
+    };
+
     /// Runs the workload through the snapshots and restores. The caller heals the cluster.
-    pub fn run(&self, mix: &Mix, world: &mut World, chaos: &mut Chaos) -> Outcome {
+    pub fn run(
+        &self,
+        mix: &Mix,
+        world: &mut World,
+        (chaos, nodes): (&mut Chaos, &mut NodeOperator),
+    ) -> Outcome {
         let (dice, regions) = (Dice::new(mix.seed, "restores"), world.regions());
         let clients = Arc::<Mutex<Clients>>::default();
         for id in 0..CLIENTS {
@@ -201,9 +233,14 @@ impl Rollback {
         let mut restored = world.sites_of(regions[0]);
         let first = dice.index(restored.len());
         restored.rotate_left(first);
-        let intact = restored.split_off(count);
+        restored.truncate(count);
 
         let images = self.take_snapshots(world, &dice, &restored);
+        if mix.churn.is_some() {
+            run_until_split(world, nodes, &restored);
+        }
+        let mut intact = world.sites_of(regions[0]);
+        intact.retain(|site| !restored.contains(site));
         let mut outcome = Outcome {
             is_minority: count * 2 < mix.replicas.min(count + intact.len()),
             ..Outcome::new(regions[0], *self)

@@ -24,6 +24,7 @@ use crate::evidence::{ClientId, Evidence, Moment, Settled, Violation};
 use crate::expiry;
 use crate::finals::gather;
 use crate::flags;
+use crate::groups;
 use crate::health;
 use crate::members::VoterWatch;
 use crate::mix::Mix;
@@ -59,6 +60,7 @@ pub struct Report {
     /// Nodes per region.
     pub nodes: u64,
     pub is_rollback: bool,
+    pub is_split_campaign: bool,
     pub violations: Vec<Violation>,
     pub situations: BTreeMap<&'static str, u64>,
     /// The most recent events, whereas `hash` covers all events. Empty if events were dropped.
@@ -108,7 +110,7 @@ pub fn run(mix: &Mix, bug: Option<Mutation>, events: Events) -> Report {
     let mut expected = None;
     let settled = match &mix.rollback {
         Some(rollback) => {
-            expected = Some(rollback.run(mix, &mut world, &mut chaos));
+            expected = Some(rollback.run(mix, &mut world, (&mut chaos, &mut nodes)));
             liveness_phase(mix, &mut world, (&mut chaos, &mut nodes), &history)
         }
         None => run_workload(mix, &mut world, (&mut chaos, &mut nodes), &history),
@@ -140,6 +142,7 @@ pub fn run(mix: &Mix, bug: Option<Mutation>, events: Events) -> Report {
         seed: mix.seed,
         nodes: mix.nodes,
         is_rollback: outcome.is_some(),
+        is_split_campaign: mix.is_split_campaign,
         violations,
         situations,
         trace: record.trace,
@@ -213,8 +216,10 @@ pub fn wait_until(world: &mut World, condition: impl Fn(&World) -> bool) {
 /// Waits until multi-node regions are bootstrapped and every partition has a leader, then
 /// configures the namespaces.
 fn bootstrap(mix: &Mix, world: &mut World) {
-    wait_until(world, |world| check_leaders(world).is_ok());
-    if let Err(detail) = check_leaders(world) {
+    // A region of more than three nodes first splits its groups and moves their replicas.
+    let check = |world: &World| check_leaders(world).and_then(|()| groups::check_settled(world));
+    wait_until(world, |world| check(world).is_ok());
+    if let Err(detail) = check(world) {
         world.recorder().report_violation("start", detail);
     }
     // A region forwards requests to its peers until it has confirmed that it needs no resync.
@@ -383,6 +388,7 @@ fn liveness_phase(
 /// Checks that all nodes are quiescent and have converged. The error describes the first problem.
 fn check_converged(world: &World) -> Result<(), String> {
     check_leaders(world)?;
+    groups::check_settled(world)?;
     let mut first: BTreeMap<PartitionId, (Site, _)> = BTreeMap::new();
     for (site, handles) in world.members_serving()? {
         for partition in handles.partitions.ids() {
@@ -424,9 +430,7 @@ fn sample(mix: &Mix, world: &World) {
             continue;
         };
         check_repairs(world, site, &handles);
-        for (partition, term) in handles.groups.led() {
-            recorder.record_leader(site, partition, term);
-        }
+        groups::sample_leaders(world, site, &handles);
         let (mut held, mut held_max, mut logged) = (0, 0, 0);
         for partition in handles.partitions.ids() {
             held_max += limits::HELD_COMMITS_MAX;

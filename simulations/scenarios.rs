@@ -7,10 +7,16 @@
 use std::time::{Duration, Instant};
 
 use atoll::model::limits;
+use atoll::storage::FailedWrite;
 
 use crate::campaign::{fault_mix, on_all_cores, run_and_trace_failure, show_failure};
 use crate::mix::{ChurnKind, DEFAULT_REPLICAS, Faults, Isolation, Mix};
+use crate::splits::Case;
+use crate::splits::faults::AimedFault::{LeaderAhead, LeaderBehind, Offline};
+use crate::splits::faults::LeaderFault::{Crash, Isolate};
 use crate::workload::Workload;
+use crate::world::traps::Effect::{CrashAfter, CrashBefore, DiskFull, Fail};
+use crate::world::traps::WritePoint::{Install, SplitCommit, SplitCopy};
 
 /// A named run.
 struct Scenario {
@@ -22,7 +28,7 @@ struct Scenario {
     must_reach: &'static [&'static str],
 }
 
-const SCENARIOS: [Scenario; 26] = [
+const SCENARIOS: [Scenario; 36] = [
     Scenario {
         name: "day-long-partition",
         description: "a region is partitioned for 24 hours under load: queues and memory stay bounded, \
@@ -200,6 +206,66 @@ const SCENARIOS: [Scenario; 26] = [
         mix: || single_region_with_stray_rows(3),
         must_reach: &["stray row", "stray row removed", "removal of a stray row lost"],
     },
+    Scenario {
+        name: "crash-before-split-commit",
+        description: "nodes lose power after copying their groups, and repeat the split",
+        mix: || Case::at(SplitCommit, CrashBefore).mix(0),
+        must_reach: &["crash before the commit point of a split", "split committed"],
+    },
+    Scenario {
+        name: "crash-after-split-commit",
+        description: "nodes lose power after committing a split, and restart with the child groups",
+        mix: || Case::at(SplitCommit, CrashAfter).mix(0),
+        must_reach: &["crash after the commit point of a split"],
+    },
+    Scenario {
+        name: "split-commit-reported-as-failed",
+        description: "a split is committed by a write that was reported as failed",
+        mix: || Case::at(SplitCommit, Fail(FailedWrite::Landed)).mix(0),
+        must_reach: &["failed write during a split"],
+    },
+    Scenario {
+        name: "disk-full-during-split",
+        description: "disks fill up during a split, which completes once space is freed",
+        mix: || Case::at(SplitCopy, DiskFull).mix(0),
+        must_reach: &["disk full during a split", "split committed"],
+    },
+    Scenario {
+        name: "leader-crash-during-split",
+        description: "a leader crashes before it splits, and the child groups elect new leaders",
+        mix: || Case::Fault(LeaderBehind(Crash)).mix(0),
+        must_reach: &["leader crashed during a split", "leader elected during a split"],
+    },
+    Scenario {
+        name: "leader-partitioned-during-split",
+        description: "a leader splits, and is partitioned while a follower has not split yet",
+        mix: || Case::Fault(LeaderAhead(Isolate)).mix(0),
+        must_reach: &["leader partitioned during a split"],
+    },
+    Scenario {
+        name: "offline-during-split",
+        description: "a node misses a split, and catches up when it returns",
+        mix: || Case::Fault(Offline).mix(0),
+        must_reach: &["node offline throughout a split"],
+    },
+    Scenario {
+        name: "rollback-across-split",
+        description: "a disk is restored to its state before a split, and no write is lost",
+        mix: || Case::Rollback.mix(0),
+        must_reach: &["rollback to before a split"],
+    },
+    Scenario {
+        name: "crash-during-group-snapshot",
+        description: "a node loses power between two partitions of a group's snapshot",
+        mix: || Case::at(Install, CrashAfter).mix(0),
+        must_reach: &["crash during a multi-partition snapshot"],
+    },
+    Scenario {
+        name: "three-to-nine-nodes",
+        description: "a region grows to nine nodes under load, and replicas and leaders spread evenly",
+        mix: || Case::NineNodes.mix(0),
+        must_reach: &["split committed", "region grew to nine nodes"],
+    },
 ];
 
 const HOUR: Duration = Duration::from_secs(3600);
@@ -263,8 +329,8 @@ fn with_fixed_membership(seed: u64) -> Mix {
     }
 }
 
-/// Returns a run with three nodes per region and three replicas per partition. Splits within a
-/// region are disabled, because the regression seeds predate that fault.
+/// Returns a run with three nodes per region and three replicas per partition. Network partitions
+/// that halve a region are disabled, because the regression seeds predate that fault.
 fn with_three_replicas(seed: u64) -> Mix {
     let mut mix = Mix {
         replicas: DEFAULT_REPLICAS,
@@ -316,6 +382,7 @@ pub fn outage_beyond_retention(seed: u64) -> Mix {
 fn three_node_outage_beyond_retention() -> Mix {
     let mut mix = Mix {
         nodes: 3,
+        partitions: 8,
         tick: Duration::from_millis(50),
         heartbeat_ms: 200,
         raft_entries_retained: 8,

@@ -111,6 +111,7 @@ impl NodeOperator {
         let operator = |(region, numbers): (RegionId, &BTreeSet<u64>)| {
             let roles = world.members_of(region).into_iter();
             let should_grow = mix.churn.is_some() && numbers.len() == 1;
+            let grows_to = mix.churn.and_then(|churn| churn.grows_to);
             RegionOperator {
                 region,
                 numbers: numbers.clone(),
@@ -118,9 +119,12 @@ impl NodeOperator {
                     roles: roles.map(|site| (site, NodeRole::Active)).collect(),
                     replicas: mix.replicas.min(numbers.len()),
                 },
-                steps: match should_grow {
-                    true => plans::growth(world, region, &dice),
-                    false => VecDeque::new(),
+                steps: match grows_to {
+                    Some(nodes) if region == world.regions()[0] => {
+                        plans::expansion(world, region, nodes, &dice)
+                    }
+                    _ if should_grow => plans::growth(world, region, &dice),
+                    _ => VecDeque::new(),
                 },
                 next: Moment::default(),
                 faults_before: 0,

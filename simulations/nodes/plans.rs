@@ -8,6 +8,7 @@ use atoll::model::ids::RegionId;
 
 use super::{RegionOperator, Step};
 use crate::dice::Dice;
+use crate::groups::BALANCED_NODES;
 use crate::members::fewest_voters;
 use crate::mix::ChurnKind;
 use crate::world::World;
@@ -54,6 +55,32 @@ pub(super) fn growth(world: &World, region: RegionId, dice: &Dice) -> VecDeque<S
         Step::Reconcile,
         Step::Done("region grew from one node to three"),
     ]);
+    steps.into()
+}
+
+/// Returns a plan that grows a multi-node region to `nodes` nodes by adding all of its spares.
+pub(super) fn expansion(world: &World, region: RegionId, nodes: u64, dice: &Dice) -> VecDeque<Step> {
+    let spares = world
+        .machines_of(region)
+        .split_off(world.members_of(region).len());
+    let mut steps = vec![Step::WriteConfig((1..=nodes).collect()), Step::AwaitRollout];
+    steps.extend(spares.iter().copied().map(Step::Prepare));
+    // A reload restarts the groups. Let writes resume, so that the split happens under load.
+    steps.push(Step::Sleep(Duration::from_millis(dice.between(3000, 4000))));
+    for site in spares {
+        steps.extend([
+            Step::SetRole(site, Some(NodeRole::Active)),
+            Step::SetListed(site, true),
+        ]);
+        if dice.percent(50) {
+            steps.push(Step::Reconcile);
+        }
+    }
+    let situation = match nodes {
+        BALANCED_NODES => "region grew to nine nodes",
+        _ => "node added",
+    };
+    steps.extend([Step::Reconcile, Step::Done(situation)]);
     steps.into()
 }
 

@@ -182,7 +182,7 @@ impl Boot {
 
     /// Validates a new configuration in the same way as a real reload.
     fn can_reload(&self, cluster: &ClusterConfig) -> bool {
-        let members = stored_members(self.machine.disk.contents(), REGION_GROUP);
+        let members = stored_members(self.machine.disk.contents(), REGION_GROUP.first);
         let members = members.map(|stored| stored.nodes).unwrap_or_default();
         let members = members.keys().filter_map(|member| member.node());
         let members: Vec<String> = members.map(|node| node.to_string()).collect();

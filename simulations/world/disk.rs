@@ -21,9 +21,11 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
+use super::raft_state::RaftAudit;
 use super::recorder::Recorder;
 use super::site::Site;
 use super::time;
+use super::traps::{Effect, Trap, WritePoint};
 use crate::dice::Dice;
 use crate::evidence::Moment;
 
@@ -50,6 +52,10 @@ struct State {
     landed: Option<Vec<WriteSet>>,
     stalled_until: Moment,
     failure: Option<FailedWrite>,
+    trap: Option<Trap>,
+    /// Whether a trap has cut the power. No write succeeds until the driver kills the process at
+    /// the end of the tick.
+    is_powered_off: bool,
     generation_seen: u64,
     /// Number of stray rows injected.
     stray_rows: u64,
@@ -226,12 +232,63 @@ impl SimDisk {
         self.memory.fail_next_writes(1, outcome);
     }
 
+    /// Sets or removes the trap. A trap survives restarts until it fires.
+    pub fn set_trap(&self, trap: Option<Trap>) {
+        self.state.lock().trap = trap;
+    }
+
+    pub fn has_trap(&self) -> bool {
+        self.state.lock().trap.is_some()
+    }
+
+    pub fn is_powered_off(&self) -> bool {
+        self.state.lock().is_powered_off
+    }
+
+    /// Returns the checker of the Raft state on this disk.
+    pub fn audit(&self) -> RaftAudit<'_> {
+        RaftAudit {
+            site: self.site,
+            store: &self.memory,
+            recorder: &self.recorder,
+        }
+    }
+
+    /// Checks a set that is about to be written, and fires the trap if the set matches. Returns
+    /// whether the set can reach the disk.
+    fn intercept(&self, set: &WriteSet) -> bool {
+        let Some(point) = WritePoint::of(&self.memory, set) else {
+            return true;
+        };
+        self.recorder
+            .event(format_args!("{} writes {point:?}", self.site));
+        match point {
+            WritePoint::SplitCommit => self.audit().check_split(set),
+            WritePoint::Install => self.recorder.reached("multi-partition snapshot received"),
+            _ => {}
+        }
+        let trap = self.state.lock().trap.take_if(|Trap(at, _)| *at == point);
+        let Some(trap @ Trap(_, effect)) = trap else {
+            return true;
+        };
+        self.recorder
+            .event(format_args!("{trap:?} fires on {}", self.site));
+        self.recorder.reached(trap.situation());
+        match effect {
+            Effect::CrashBefore | Effect::CrashAfter => self.state.lock().is_powered_off = true,
+            Effect::Fail(outcome) => self.fail_next_write(outcome),
+            Effect::DiskFull => self.set_full(true),
+        }
+        effect != Effect::CrashBefore
+    }
+
     /// Simulates a power loss. The in-flight write is persisted, torn or lost, and a random prefix
     /// of the deferred writes survives.
     pub fn crash(&self) -> CrashedWrite {
         let (unsynced, landed, deferred) = {
             let mut state = self.state.lock();
             (state.failure, state.stray_rows_removed) = (None, 0);
+            state.is_powered_off = false;
             let deferred = std::mem::take(&mut state.deferred);
             (state.unsynced.take(), state.landed.take(), deferred)
         };
@@ -349,13 +406,24 @@ impl Store for SimDisk {
     }
 
     fn write(&self, sets: &[WriteSet], durability: Durability) -> Result<(), StoreError> {
+        if self.is_powered_off() || !sets.iter().all(|set| self.intercept(set)) {
+            return Err(StoreError::OutcomeUnknown {
+                path: "simulated".into(),
+                detail: "injected power loss".to_owned(),
+            });
+        }
         let changed = self.filter_stray_deletes(sets);
         let written = changed.as_ref().map_or(sets, std::slice::from_ref);
         let result = self.memory.write(written, durability);
         // A write may have reopened the store first.
         self.record_reopen();
         match &result {
-            Ok(()) => self.record_write(sets, durability),
+            Ok(()) => {
+                self.record_write(sets, durability);
+                for set in sets {
+                    self.audit().on_written(set);
+                }
+            }
             Err(StoreError::OutcomeUnknown { .. }) => {
                 let failure = self.state.lock().failure.take();
                 let outcome = failure.expect("only injected faults make writes fail");
@@ -420,6 +488,9 @@ impl SimCommitter {
             disk.simulate_write_latency(batch.sets(), batch.durability())
                 .await;
             let result = batch.write(disk);
+            if disk.is_powered_off() {
+                return std::future::pending().await;
+            }
             // Leave a window for a crash between the write and its acknowledgment.
             if disk.dice.percent(10) {
                 tokio::time::sleep(disk.dice.up_to(disk.speed.sync)).await;

@@ -4,15 +4,16 @@
 use std::sync::Arc;
 
 use atoll::config::ClusterConfig;
-use atoll::model::consensus::MemberId;
+use atoll::model::consensus::{Layout, MemberId};
 use atoll::model::ids::{PartitionCount, PartitionId, RegionId};
 use atoll::ports::store::{Durability, Family, Store, WriteSet};
-use atoll::storage::{IDENTITY_KEY, Identity};
+use atoll::storage::group_split::read_split_level;
 use atoll::wire::keys::raft;
 use atoll::wire::raft::{StoredApplied, StoredMembers, decode_applied};
 
 use super::World;
 use super::disk::SimDisk;
+use super::raft_state::stored_identity;
 use super::site::Site;
 use crate::dice::Dice;
 
@@ -132,8 +133,7 @@ impl World {
 
     /// Returns the member ID stored on a node's disk, or `None` if the disk is empty.
     pub fn member(&self, site: Site) -> Option<MemberId> {
-        let disk = self.machine(site).disk.contents();
-        let identity: Identity = serde_json::from_slice(&disk.get(Family::Meta, IDENTITY_KEY).ok()??).ok()?;
+        let identity = stored_identity(self.machine(site).disk.contents())?;
         Some(MemberId {
             node: identity.node,
             incarnation: identity.incarnation,
@@ -156,14 +156,20 @@ impl World {
             .partitions
     }
 
-    /// Reads a Raft group's applied position and membership from a node's disk. Returns `None` if
+    /// Returns the Raft groups at the split level that is stored on a node's disk.
+    pub fn layout(&self, site: Site) -> Layout {
+        let level = read_split_level(self.machine(site).disk.contents());
+        Layout::new(self.partitions(), level.expect("the node wrote a valid level"))
+    }
+
+    /// Reads a partition's applied position and membership from a node's disk. Returns `None` if
     /// the node has no such state.
     pub fn applied(&self, site: Site, partition: PartitionId) -> Option<StoredApplied> {
         stored_applied(self.machine(site).disk.contents(), partition)
     }
 }
 
-/// Reads a Raft group's membership from `store`.
+/// Reads a partition's applied membership from `store`.
 pub fn stored_members(store: &dyn Store, partition: PartitionId) -> Option<StoredMembers> {
     stored_applied(store, partition).map(|applied| applied.members)
 }

@@ -13,9 +13,11 @@ mod gateway;
 mod membership;
 pub mod network;
 mod process;
+pub mod raft_state;
 pub mod recorder;
 pub mod site;
 pub mod time;
+pub mod traps;
 mod wire;
 
 use std::cell::Cell;
@@ -336,7 +338,9 @@ impl World {
             }
             process.run_until(until);
             let exit = process.status().exit;
-            if let Some(exit) = exit {
+            if node.machine.disk.is_powered_off() {
+                node.kill(&self.endpoints);
+            } else if let Some(exit) = exit {
                 // A process that failed to start may not have handled the torn write, so the next
                 // boot must see it again.
                 node.machine.has_torn_tail |= exit == ExitReason::StartupFailed && process.had_torn_tail;

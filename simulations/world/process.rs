@@ -32,7 +32,7 @@ pub struct Machine {
     pub fabric: Fabric,
     /// Whether the last crash tore a write. A real store detects this when it is opened.
     pub has_torn_tail: bool,
-    /// Number of applied entries that each Raft log retains.
+    /// Number of applied entries that each Raft log retains per partition.
     pub raft_entries_retained: u64,
     /// Whether the configuration can change during the run.
     pub is_reconfigurable: bool,

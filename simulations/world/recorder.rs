@@ -3,6 +3,7 @@
 //! Optionally keeps a trace of recent events and a hash of all events. The hash is used to verify
 //! that two runs of a seed are identical.
 
+use std::cmp::Ordering;
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use std::fmt::{self, Write as _};
@@ -12,7 +13,7 @@ use atoll::model::change::{Commit, Delta};
 use atoll::model::hlc::Hlc;
 use atoll::model::ids::{LogIndex, Namespace, PartitionId, RegionId};
 use atoll::model::partition::PartitionState;
-use atoll::model::raft::Term;
+use atoll::model::raft::{RaftIndex, RaftNodeId, Term};
 use atoll::model::replication::leadership::LeadershipClaim;
 use atoll::model::vector::VersionVector;
 use atoll::ports::store::{Family, Update, WriteSet};
@@ -21,9 +22,11 @@ use atoll::wire::keys::log::LogKey;
 use atoll::wire::keys::{meta, raft};
 use atoll::wire::messages::{Heartbeat, Message, Rewind, RewindReason};
 use atoll::wire::namespace::{self, StoredSetting};
+use atoll::wire::raft::StoredLogId;
 use atoll::wire::values::{decode_commit, decode_partition_state};
 use parking_lot::Mutex;
 
+use super::raft_state::partition_of_key;
 use super::site::Site;
 use super::time;
 use crate::evidence::{Advertised, ClosedTimestampEvent, Evidence, Gauge, HealthHistory, Logged, Violation};
@@ -74,6 +77,8 @@ struct State {
     by_position: BTreeMap<(RegionId, PartitionId, LogIndex), (Site, Arc<Commit>)>,
     /// The latest term in which each partition had a leader, for multi-node regions.
     terms: BTreeMap<(RegionId, PartitionId), Term>,
+    /// Indexes of the Raft entries that any replica of a partition has applied, by leadership.
+    applied: BTreeMap<(RegionId, PartitionId, Term, RaftNodeId), BTreeSet<RaftIndex>>,
     trace: VecDeque<String>,
 }
 
@@ -209,15 +214,17 @@ impl Recorder {
         *self.state.lock().boots.entry(site.region).or_default() += 1;
     }
 
-    /// Records that `site` leads `partition` in `term`.
-    pub fn record_leader(&self, site: Site, partition: PartitionId, term: Term) {
+    /// Records that `site` leads `partition` in `term`. Returns how `term` compares with the latest
+    /// term recorded before.
+    pub fn record_leader(&self, site: Site, partition: PartitionId, term: Term) -> Ordering {
         let key = (site.region, partition);
         let known = self.state.lock().terms.get(&key).copied();
         match known {
-            Some(known) if known == term => return,
+            Some(known) if known == term => return Ordering::Equal,
             // A deposed leader reports its old term until it detects the new term.
             Some(known) if known > term => {
-                return self.reached("partition with a stale leader");
+                self.reached("partition with a stale leader");
+                return Ordering::Less;
             }
             Some(_) => self.reached("partition leader elected"),
             None => {}
@@ -227,6 +234,26 @@ impl Recorder {
             "{site} leads partition {partition} in term {}",
             term.0
         ));
+        term.cmp(&known.unwrap_or(term))
+    }
+
+    /// Records that a replica of `partition` has applied the Raft entry `id`.
+    pub fn record_applied(&self, region: RegionId, partition: PartitionId, id: StoredLogId) {
+        let key = (region, partition, id.term, id.leader);
+        self.state.lock().applied.entry(key).or_default().insert(id.index);
+    }
+
+    /// Returns the last index through `id` that any replica of `partition` has applied. Considers
+    /// only the entries of the same leadership, because a rollback can discard earlier entries.
+    pub fn last_applied_through(
+        &self,
+        region: RegionId,
+        partition: PartitionId,
+        id: StoredLogId,
+    ) -> Option<RaftIndex> {
+        let state = self.state.lock();
+        let applied = state.applied.get(&(region, partition, id.term, id.leader))?;
+        applied.range(..=id.index).next_back().copied()
     }
 
     /// Returns whether `region` has an outgoing home region handover in progress.
@@ -286,6 +313,7 @@ impl Recorder {
             match family {
                 Family::Staging => self.reached("chunk of a snapshot stored"),
                 Family::Raft if is_dropped(key) => self.reached("replica dropped"),
+                Family::Meta if key == meta::split_level() => self.reached("split committed"),
                 Family::Log => self.record_log_entry(site, key, value),
                 _ => {}
             }
@@ -516,8 +544,5 @@ impl Recorder {
 
 /// Returns whether a Raft key marks the local replica as dropped.
 fn is_dropped(key: &[u8]) -> bool {
-    let partition = key
-        .first_chunk()
-        .map(|front| PartitionId(u16::from_be_bytes(*front)));
-    partition.is_some_and(|partition| key == raft::dropped(partition))
+    partition_of_key(key).is_some_and(|partition| key == raft::dropped(partition))
 }

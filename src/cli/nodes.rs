@@ -5,7 +5,7 @@ use std::time::Duration;
 use clap::{Args, Subcommand};
 use comfy_table::{Cell, presets};
 
-use crate::api::v1::cluster::nodes::{Nodes, RegionNode};
+use crate::api::v1::cluster::nodes::{Nodes, RegionGroup, RegionNode};
 use crate::cli::client::Client;
 use crate::cli::client_command::Context;
 use crate::cli::error::{CliError, Outcome, note};
@@ -18,7 +18,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Subcommands of `node`.
 #[derive(Debug, Subcommand)]
 pub(crate) enum NodeCommand {
-    /// List the region's nodes with their replica, voter and leader counts
+    /// List the region's nodes with their replica, voter and leader counts, and its Raft groups
     List,
     /// Add a node listed in regions.toml to the region, or reactivate a drained node
     #[command(
@@ -132,11 +132,31 @@ fn table(nodes: &Nodes) -> String {
         format!("{} of {} partitions are settled", nodes.settled, nodes.partitions)
     };
     format!(
-        "{}\nregion {}, replication factor {}; {settled}",
+        "{}\n{}region {}, replication factor {}; {settled}",
         table.trim_fmt(),
+        groups_table(&nodes.groups),
         nodes.region,
         nodes.replication_factor
     )
+}
+
+/// Renders the Raft groups between blank lines. Returns an empty string for a single-node region.
+fn groups_table(groups: &[RegionGroup]) -> String {
+    if groups.is_empty() {
+        return String::new();
+    }
+    let mut table = text::table(&["partitions", "leader", "voters", "learners"], 0..0);
+    table.load_preset(presets::NOTHING);
+    for group in groups {
+        let partitions: Vec<u16> = (group.first_partition..=group.last_partition).collect();
+        table.add_row([
+            Cell::new(text::ranges(&partitions)),
+            Cell::new(group.leader.as_deref().unwrap_or("-")),
+            Cell::new(group.voters.join(", ")),
+            Cell::new(group.learners.join(", ")),
+        ]);
+    }
+    format!("\n{}\n\n", table.trim_fmt())
 }
 
 #[cfg(test)]
@@ -160,10 +180,18 @@ mod tests {
             partitions: 64,
             settled: 60,
             nodes: vec![node("eu-1", "active", 64), node("eu-2", "not_added", 0)],
+            groups: vec![RegionGroup {
+                first_partition: 1,
+                last_partition: 21,
+                leader: None,
+                voters: vec!["eu-1".to_owned()],
+                learners: Vec::new(),
+            }],
         };
         let text = table(&nodes);
         assert!(text.contains("eu-1  active     yes"), "{text}");
         assert!(text.contains("eu-2  not added  no"), "{text}");
+        assert!(text.contains("1-21        -       eu-1"), "{text}");
         assert!(text.ends_with("60 of 64 partitions are settled"), "{text}");
     }
 }

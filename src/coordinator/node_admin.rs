@@ -21,7 +21,7 @@ pub(crate) struct NodeAdmin {
 }
 
 impl NodeAdmin {
-    /// Returns the region's nodes and their membership state, as reported by the partition leaders.
+    /// Returns the region's nodes and their membership state, as reported by the group leaders.
     pub(crate) async fn nodes(&self) -> NodesView {
         if let Some(raft) = &self.raft {
             return raft.membership.nodes_view().await;
@@ -42,6 +42,7 @@ impl NodeAdmin {
                 votes: partitions,
                 leads: partitions,
             }],
+            groups: Vec::new(),
         }
     }
 

@@ -76,13 +76,13 @@ impl Replicas {
     /// namespace configurations.
     pub(super) fn pending_resync(&self, scope: PartitionScope) -> Option<ResyncPending> {
         let groups = &self.groups;
-        if self.replica_generation(scope).is_some() && groups.holds(REGION_GROUP) {
+        if self.replica_generation(scope).is_some() && groups.holds(REGION_GROUP.first) {
             return None;
         }
         // In a multi-node region, another node may hold the partition, unless the whole region is
         // missing it.
         let is_synced = |partition: PartitionId| groups.is_resynced(partition);
-        let all_synced = is_synced(REGION_GROUP) && scope.partitions(self.identity.partitions).all(is_synced);
+        let all_synced = is_synced(REGION_GROUP.first) && scope.partitions(self.identity.partitions).all(is_synced);
         if all_synced && !groups.is_single_node() {
             return None;
         }

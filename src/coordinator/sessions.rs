@@ -90,7 +90,7 @@ impl Sessions {
                 let is_covered = |view: &PartitionView| {
                     // Stop waiting for a partition held elsewhere, because the caller will forward
                     // the request. The configuration partition is on every node.
-                    (view.is_elsewhere && partition != REGION_GROUP)
+                    (view.is_elsewhere && partition != REGION_GROUP.first)
                         || view.covers(token, self.identity.region)
                 };
                 self.partitions.wait_until(partition, is_covered).await;

@@ -136,6 +136,16 @@ pub enum Mutation {
     IgnoreDivergence,
     /// A single-node region keeps its incarnation when a peer region is unreachable at startup.
     TrustDiskWithoutPeers,
+    /// The groups that result from a split do not inherit their parent's vote.
+    SplitForgetsVote,
+    /// A split does not copy the log entries after the checkpoint.
+    SplitDropsLogTail,
+    /// The leases that a voter granted in a group do not apply to the groups that replace it.
+    SplitForgetsLeases,
+    /// A group's checkpoint includes entries that a partition has not written yet.
+    CheckpointBeforeApply,
+    /// A group snapshot completes without one of the partitions that the follower needs.
+    SnapshotSkipsPartition,
 }
 
 #[cfg(feature = "simulation")]

@@ -104,7 +104,7 @@ mod tests {
         let count = PartitionCount::new(64).unwrap();
         for name in ["a", "shop", "{user1}:cart"] {
             let partition = partition_of(&Namespace::system(), &Key::new(name).unwrap(), count);
-            assert_eq!(partition, crate::model::consensus::REGION_GROUP);
+            assert_eq!(partition, crate::model::consensus::REGION_GROUP.first);
         }
     }
 

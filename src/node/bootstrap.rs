@@ -11,7 +11,9 @@ use std::ops::ControlFlow;
 use std::sync::Arc;
 
 use crate::config::ClusterConfig;
-use crate::model::consensus::{BootstrapState, LocalMembership, MemberId, NodeRole, REGION_GROUP};
+use crate::model::consensus::{
+    BootstrapState, Layout, LocalMembership, MemberId, NodeRole, REGION_GROUP, SplitLevel,
+};
 use crate::model::ids::{Incarnation, NodeId};
 use crate::model::raft::{RaftIndex, RaftNodeId, Term};
 use crate::node::ports::NodePorts;
@@ -65,7 +67,7 @@ pub(super) async fn join_region(
     let is_single_node = targets.is_empty() && matches!(stored, BootstrapState::NoRecord(_));
     let has_resync_marker = ports
         .store
-        .get(Family::Meta, &meta::synced(REGION_GROUP))?
+        .get(Family::Meta, &meta::synced(REGION_GROUP.first))?
         .is_some();
     // Only other regions can determine whether this region is new or has lost its disks, so mark
     // all partitions for resync (decision 0027). A node that joins later receives the actual resync
@@ -149,7 +151,7 @@ pub(super) fn stored_bootstrap(store: &dyn Store) -> Result<BootstrapState, Star
 /// could form.
 fn check_members(cluster: &ClusterConfig, local: &Identity, store: &dyn Store) -> Result<(), StartError> {
     let nodes = cluster.region(&local.region)?.nodes();
-    let applied = store.get(Family::Raft, &raft::applied(REGION_GROUP))?;
+    let applied = store.get(Family::Raft, &raft::applied(REGION_GROUP.first))?;
     let applied = applied.map(|bytes| decode_applied(&bytes)).transpose();
     let members = applied.map_err(ReadError::from)?.unwrap_or_default().members;
     let voters = members.voters.last().cloned().unwrap_or_default();
@@ -168,7 +170,7 @@ fn check_members(cluster: &ClusterConfig, local: &Identity, store: &dyn Store) -
     Err(StartError::MembersMissing { nodes })
 }
 
-/// Converts a single-node region so that nodes can be added. Each partition gets a Raft group with
+/// Converts a single-node region so that nodes can be added. Each Raft group is created with
 /// this node as its only member. The first entry of each Raft log is marked as purged, which forces
 /// every new member to receive a full snapshot.
 async fn convert_to_multi_node(identity: &Identity, ports: &NodePorts) -> Result<BootstrapState, StartError> {
@@ -200,8 +202,11 @@ async fn convert_to_multi_node(identity: &Identity, ports: &NodePorts) -> Result
     };
     let mut set = WriteSet::new();
     set.put(Family::Meta, &meta::bootstrap(), &encode_bootstrap(&state));
+    for group in Layout::new(identity.partitions, SplitLevel::default()).groups() {
+        set.put(Family::Raft, &raft::purged(group), &encode_log_id(&first));
+        set.put(Family::Raft, &raft::checkpoint(group), &encode_applied(&applied));
+    }
     for partition in identity.partitions.ids() {
-        set.put(Family::Raft, &raft::purged(partition), &encode_log_id(&first));
         set.put(Family::Raft, &raft::applied(partition), &encode_applied(&applied));
     }
     commit(ports.committer.as_ref(), set, Durability::Synced).await?;

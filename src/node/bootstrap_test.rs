@@ -235,7 +235,7 @@ async fn config_without_majority_of_voters_is_rejected() {
     let mut set = WriteSet::new();
     set.put(
         Family::Raft,
-        &raft::applied(REGION_GROUP),
+        &raft::applied(PartitionId(0)),
         &encode_applied(&applied),
     );
     disk.store.write(&[set], Durability::Synced).unwrap();

@@ -11,7 +11,7 @@ const REGISTER: &str = "/v1/data/shop/registers/k";
 
 /// Starts both regions with a register, a set and an object. `home` is the home of `shop`.
 async fn start(home: &str) -> TestCluster {
-    let builder = TestCluster::two_regions().partitions(2);
+    let builder = TestCluster::two_regions();
     let cluster = builder.tables("[http]\nrequest_timeout_ms = 30000").start().await;
     let settings = format!(r#"{{"home_region": "{home}"}}"#);
     cluster[0].write("PUT /v1/data/shop", &settings).await;

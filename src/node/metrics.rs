@@ -141,6 +141,7 @@ impl NodeMetrics {
         render_quotas(&mut page, &handles.namespaces, &handles.quotas);
         let region = handles.health_checker.overview();
         render_groups(&mut page, &handles.identity, &handles.groups, &region);
+        render_raft(&mut page, handles);
         render_store(&mut page, store);
         render_credentials(&mut page, credentials);
         render_https(&mut page, https);
@@ -383,7 +384,7 @@ fn render_quotas(page: &mut Page, namespaces: &NamespaceCatalog, quotas: &Quotas
         .gauge("quota_used_ratio", ratios.fold(0.0, f64::max));
 }
 
-/// Renders metrics for the region's nodes and Raft groups.
+/// Renders metrics for the region's nodes and the placement of its partitions.
 fn render_groups(page: &mut Page, identity: &NodeIdentity, groups: &GroupTable, region: &RegionOverview) {
     let local = identity.node;
     let held = groups.held(identity.partitions.ids());
@@ -399,8 +400,25 @@ fn render_groups(page: &mut Page, identity: &NodeIdentity, groups: &GroupTable, 
     let reachable = others.filter(|node| node.reach == NodeReachability::Up);
     page.help("Other nodes in the region that are reachable from this node")
         .gauge("nodes_reachable", reachable.count());
-    let counts = &groups.counts;
-    page.help("Partition elections won by this node; the sum over all nodes is the number of leader changes")
+}
+
+/// Renders Raft metrics, which are all zero in a single-node region.
+fn render_raft(page: &mut Page, handles: &Handles) {
+    let (counts, partitions) = (&handles.groups.counts, &handles.partitions);
+    let is_replicated = !handles.groups.is_single_node();
+    let groups = is_replicated.then(|| handles.groups.layout().groups().count());
+    page.help("Raft groups in the region, according to this node")
+        .gauge("groups", groups.unwrap_or(0));
+    page.help("Times that this node split its Raft groups")
+        .counter("group_splits", counts.splits.get());
+    page.help("Committed Raft entries that this node dispatched to its partitions")
+        .counter("group_entries", counts.entries.get());
+    page.help("Partition proposals in the dispatched Raft entries")
+        .counter("group_proposals", counts.proposals.get());
+    let unapplied = partitions.ids().map(|id| partitions.queue(id).unapplied());
+    page.help("Committed Raft entries waiting to be applied, summed over all partitions")
+        .gauge("partition_unapplied_entries", unapplied.sum::<usize>());
+    page.help("Raft elections won by this node; the sum over all nodes is the number of leader changes")
         .counter("elections_won", counts.elections_won.get());
     page.help("Restarts of Raft groups")
         .counter("group_restarts", counts.restarts.get());

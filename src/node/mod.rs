@@ -14,6 +14,8 @@ mod fence;
 #[cfg(test)]
 mod forward_test;
 #[cfg(test)]
+mod groups_test;
+#[cfg(test)]
 mod hung_disk_test;
 #[cfg(any(test, feature = "testing"))]
 pub(crate) mod kit;

@@ -76,7 +76,7 @@ async fn execute_forwarded(cluster: &TestCluster, index: usize, request: Request
 /// Waits until a node holds the lease of the region group, which requires recently acknowledged
 /// heartbeats.
 async fn wait_for_lease(cluster: &TestCluster) {
-    let leads = |node: &ClusterNode| node.handles().groups.leads_by_lease(REGION_GROUP);
+    let leads = |node: &ClusterNode| node.handles().groups.leads_by_lease(REGION_GROUP.first);
     until(async || cluster.nodes().iter().any(leads)).await;
 }
 

@@ -1,6 +1,6 @@
 //! Tests that a multi-node region keeps its data and availability when Raft activities panic.
 
-use crate::model::consensus::REGION_GROUP;
+use crate::model::ids::PartitionId;
 use crate::node::test_cluster::{ClusterNode, TestCluster, until};
 
 async fn panic_and_restart(node: &ClusterNode, path: &str) {
@@ -17,15 +17,20 @@ async fn panic_and_restart(node: &ClusterNode, path: &str) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn region_replicates_and_fails_over_after_raft_activities_restart() {
-    let mut cluster = TestCluster::builder().region("eu", 3).partitions(1).start().await;
+    let mut cluster = TestCluster::builder().region("eu", 3).partitions(8).start().await;
     cluster.assert_writes_replicate("before").await;
-    for path in ["raft/group/0", "raft/commit-index", "raft/tick"] {
+    let groups = ["0", "1-3", "4-5", "6-7"].map(|group| format!("raft/group/{group}"));
+    for path in groups
+        .iter()
+        .map(String::as_str)
+        .chain(["raft/commit-index", "raft/tick"])
+    {
         for node in cluster.nodes() {
             panic_and_restart(node, path).await;
         }
         cluster.assert_writes_replicate(path).await;
     }
-    let leader = cluster.leader_among(&[0, 1, 2], REGION_GROUP).await;
+    let leader = cluster.leader_among(&[0, 1, 2], PartitionId(1)).await;
     let name = cluster[leader].id.to_string();
     cluster.stop_node(&name).await;
     cluster.assert_writes_replicate("after").await;

@@ -29,7 +29,10 @@ const SUSPENDED: &str = "<VersioningConfiguration><Status>Suspended</Status></Ve
 /// Returns a cluster in which a busy link delays commits, so forwarded requests overtake them. `eu`
 /// has four nodes, which means that its nodes do not hold every partition.
 fn lagging_regions() -> ClusterBuilder {
-    let regions = TestCluster::builder().region("eu", 4).region("us", 1);
+    let regions = TestCluster::builder()
+        .region("eu", 4)
+        .region("us", 1)
+        .partitions(16);
     regions.tables("[replication]\nbatch_delay_ms = 150")
 }
 

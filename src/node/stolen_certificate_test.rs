@@ -11,6 +11,7 @@ use crate::api::test_client::send;
 use crate::coordinator::response::Response;
 use crate::model::access::{AccessKeyId, Principal};
 use crate::model::change::{Commit, EncodedCommit};
+use crate::model::consensus::REGION_GROUP;
 use crate::model::hlc::{Hlc, check_time};
 use crate::model::ids::{Incarnation, Key, PartitionCount, PartitionId, ReplicaId};
 use crate::model::partition_set::PartitionSet;
@@ -400,7 +401,12 @@ async fn request_forged_vote(attacker: &QuicNetwork, target: &DialTarget) -> Opt
         id: CallId(0),
         partition: PartitionId(0),
         timeout_ms: 10_000,
-        body: GroupRequest::Vote { vote, last: None }.encode(),
+        body: GroupRequest::Vote {
+            group: REGION_GROUP,
+            vote,
+            last: None,
+        }
+        .encode(),
     };
     let request = Message::Requests(vec![request]);
     let mut requests = open(connection.as_ref(), &request).await.ok()?;

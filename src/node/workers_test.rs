@@ -56,6 +56,7 @@ const ACTIVITIES: &[(&str, Kind, bool, Needs)] = &[
     ("replication/shipper", Actor, false, Peers),
     ("raft/tick", Worker, true, Raft),
     ("raft/group", Actor, false, Raft),
+    ("raft/split", Worker, false, Raft),
     ("raft/commit-index", Task, false, Raft),
     ("raft/pauses", Worker, false, Raft),
     ("raft/node-health", Worker, false, Raft),
@@ -214,7 +215,7 @@ async fn every_activity_of_a_cluster_recovers_from_a_panic() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn startup_activities_finish_after_a_panic() {
-    let mut cluster = TestCluster::builder().region("eu", 3).start().await;
+    let mut cluster = TestCluster::builder().region("eu", 3).partitions(8).start().await;
     cluster.assert_writes_replicate("before").await;
     for name in ["eu-1", "eu-2", "eu-3"] {
         cluster.stop_node(name).await;

@@ -20,6 +20,7 @@ use crate::partition::engine::PartitionEngine;
 use crate::partition::fetch::Fetcher;
 use crate::partition::handle::PartitionHandle;
 use crate::partition::mailbox::{ActorMessage, Mailbox, Shell as _};
+use crate::partition::message::PartitionMessage;
 use crate::partition::services::EngineServices;
 use crate::partition::shell::PartitionShell;
 use crate::ports::clock::Clock as _;
@@ -100,14 +101,17 @@ impl Actor for PartitionActor {
             }
         }
         let mailbox = MailboxGuard(Mailbox::new(services.partitions.queue(partition)));
-        let engine = PartitionEngine::load(Arc::clone(services), partition).map_err(|error| {
-            let error = error_chain(&error);
-            external(format!("failed to load partition {partition}: {error}"))
-        })?;
+        let engine = PartitionEngine::load(Arc::clone(services), partition, &self.handle.apply_queue)
+            .map_err(|error| {
+                let error = error_chain(&error);
+                external(format!("failed to load partition {partition}: {error}"))
+            })?;
         let shell = PartitionShell::new(engine, Arc::clone(&self.fetcher), activity, writer);
         mailbox.0.attach(myself, shell);
         *self.handle.mailbox.write() = Arc::clone(&mailbox.0);
         if is_restart {
+            // The failed instance may have left entries in the apply queue.
+            self.handle.send(PartitionMessage::Committed);
             services.groups.on_actor_failure(partition, true);
             // A write with an unknown outcome may have succeeded.
             services.partitions.notify_subscribers(partition);
@@ -129,7 +133,7 @@ impl Actor for PartitionActor {
         let (shell, waiting) = mailbox.take();
         let mut shell = shell.expect("queued messages reserve the partition for the actor");
         for message in waiting {
-            shell.process(mailbox, message);
+            shell.process(mailbox, message, false);
             // Yield to other tasks, because thousands of messages may be queued.
             consume_budget().await;
         }

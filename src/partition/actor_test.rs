@@ -7,7 +7,6 @@ use tokio::sync::oneshot::error::TryRecvError;
 use super::*;
 use crate::model::request::Operation;
 use crate::partition::engine::tests::{pending_write, test_record};
-use crate::partition::message::PartitionMessage;
 use crate::replication::kit_test::{P, TestNode, run_all_tasks};
 use crate::supervision::INJECTED_PANIC;
 

@@ -102,12 +102,12 @@ fn send_results(writes: Vec<PendingWrite>, results: Vec<Result<WriteResult, Tran
 
 impl PartitionEngine {
     /// Returns whether the partition is healthy and has no queued work other than client writes.
-    /// Ignores entries already in flight.
+    /// Ignores entries that are in flight or in the apply queue.
     pub(super) fn has_only_client_work(&self) -> bool {
         self.blocked.is_none()
             && self.inbox.is_empty()
             && self.maintenance.is_empty()
-            && !self.replication.has_work()
+            && !self.replication.has_snapshot()
     }
 
     /// Returns the replica ID for local writes. A Raft leader takes the incarnation from its term.
@@ -461,7 +461,7 @@ impl PartitionEngine {
         let catalogs = &self.services.catalogs;
         catalogs.on_written(self.partition, &built.system_records, built.usage);
         if let Some(last) = committed.last() {
-            self.member().applied = Some(last.entry.id.index);
+            self.member().applied = Some(last.applied.index);
         }
         self.services.chunks.new_references.push(built.chunks);
         // Record traces before publishing state. Otherwise, the commit could be shipped without

@@ -14,6 +14,7 @@ use crate::model::placement::partition_of;
 use crate::model::record::{RecordId, RecordType};
 use crate::model::request::{Operation, Precondition, Transaction, WriteRejection, WriteRequest};
 use crate::model::vector::VersionVector;
+use crate::partition::apply_queue::ApplyQueue;
 use crate::partition::message::Origin;
 use crate::ports::store::Durability;
 use crate::replication::kit_test::{P, TestNode, dot};
@@ -52,6 +53,11 @@ fn commit(record: &RecordId, first_seq: u64, changes: usize) -> EncodedCommit {
 pub(crate) async fn test_services(peer_regions: &[(&str, usize)]) -> Arc<EngineServices> {
     let node = TestNode::start(1, peer_regions).await;
     Arc::new(EngineServices::from(&*node.handles))
+}
+
+pub(in crate::partition) fn test_engine(services: &Arc<EngineServices>) -> PartitionEngine {
+    let queue = ApplyQueue::new(P, services.partitions.queue(P));
+    PartitionEngine::load(Arc::clone(services), P, &queue).unwrap()
 }
 
 /// Returns the ID of a register in partition `P`.
@@ -97,7 +103,7 @@ fn submit(engine: &mut PartitionEngine, record: &RecordId, writes: usize) -> Res
 async fn entries_fit_one_message_and_remote_commits_do_not_starve_writes() {
     let services = test_services(&[("eu", 1)]).await;
     let (now, tick) = (services.clock.now(), services.clock.tick());
-    let mut engine = PartitionEngine::load(Arc::clone(&services), P).unwrap();
+    let mut engine = test_engine(&services);
     let record = test_record(&services);
     let commits = [(1, 1), (2, 4), (6, 4)].map(|(first_seq, changes)| commit(&record, first_seq, changes));
     let origin = Origin {
@@ -127,7 +133,7 @@ async fn entries_fit_one_message_and_remote_commits_do_not_starve_writes() {
 #[tokio::test]
 async fn partition_stops_only_when_two_regions_report_lost_changes() {
     let services = test_services(&[("eu", 1), ("ap", 1)]).await;
-    let mut engine = PartitionEngine::load(services, P).unwrap();
+    let mut engine = test_engine(&services);
     let [eu, ap] = ["eu", "ap"].map(|region| region.parse().unwrap());
     let claimed: VersionVector = [dot("us", 5)].into_iter().collect();
     for _ in 0..2 {
@@ -141,7 +147,7 @@ async fn partition_stops_only_when_two_regions_report_lost_changes() {
 #[tokio::test]
 async fn only_unknown_write_outcome_triggers_reference_rescan() {
     let services = test_services(&[]).await;
-    let mut engine = PartitionEngine::load(Arc::clone(&services), P).unwrap();
+    let mut engine = test_engine(&services);
     let (record, now, before) = (
         test_record(&services),
         services.clock.now(),
@@ -219,7 +225,7 @@ fn run_entry(engine: &mut PartitionEngine) {
 
 async fn engine_with_large_map() -> PartitionEngine {
     let services = test_services(&[]).await;
-    let mut engine = PartitionEngine::load(services, P).unwrap();
+    let mut engine = test_engine(&services);
     let value = bytes::Bytes::from(format!("\"{}\"", "x".repeat(limits::VALUE_BYTES_MAX - 2)));
     for number in 0..LARGE_FIELDS {
         let (set, remove) = (vec![(field(number), value.clone())], Vec::new());

@@ -1,12 +1,13 @@
 //! An entry on its way to the store, and the commands that replicate and write it.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 
 use crate::model::ids::RegionId;
 use crate::partition::maintenance::MaintenanceReply;
 use crate::partition::message::PendingWrite;
 use crate::ports::store::{Durability, WriteSet};
-use crate::raft::{CommittedEntry, Group};
+use crate::raft::CommittedEntry;
 use crate::storage::partition::{BuiltEntry, SnapshotError};
 use crate::wire::group::Proposal;
 
@@ -16,9 +17,11 @@ pub(super) enum Command {
     Wait,
     /// Nothing needs to be written. Poll the engine again.
     Continue,
+    /// Poll the engine again on the partition's actor, after the queued messages.
+    Yield,
     Write(WriteSet, Durability),
     /// Propose an entry to the Raft group.
-    Propose(Proposal, Group),
+    Propose(Proposal),
     /// Install a snapshot or another region's rows, and report the result.
     Install(Box<dyn FnOnce() -> Result<(), SnapshotError> + Send>),
 }
@@ -39,11 +42,13 @@ pub(super) struct InFlight {
     pub(super) built: BuiltEntry,
     pub(super) waiters: Waiters,
     /// Committed Raft entries that this entry applies, in order.
-    pub(super) committed: Vec<CommittedEntry>,
+    pub(super) committed: Vec<Arc<CommittedEntry>>,
     /// Whether this is the barrier entry that starts this node's leadership.
     pub(super) is_barrier: bool,
     /// Whether the entry must be rebuilt because the digest has since been reloaded.
     pub(super) is_outdated: bool,
+    /// Whether the proposal was withdrawn before it reached the log, and awaits its rollback.
+    pub(super) is_withdrawn: bool,
 }
 
 impl InFlight {
@@ -54,6 +59,7 @@ impl InFlight {
             committed: Vec::new(),
             is_barrier: false,
             is_outdated: false,
+            is_withdrawn: false,
         }
     }
 }

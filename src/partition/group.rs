@@ -17,14 +17,14 @@ use crate::partition::replication::RaftMember;
 use crate::partition::services::EngineServices;
 use crate::ports::error_chain;
 use crate::ports::store::Family;
-use crate::raft::{CommittedEntry, RaftApplyError};
+use crate::raft::CommittedEntry;
 use crate::storage::partition::{
     BuiltEntry, EntryBuilder, EntryError, ReadError, StoredRows, is_synced, read_drop, read_value,
 };
 use crate::wire::group::decode_entry;
 use crate::wire::keys::raft;
 use crate::wire::messages::RewindReason;
-use crate::wire::raft::{decode_applied, encode_applied};
+use crate::wire::raft::decode_applied;
 
 const DROPPING_REPLICA: &str = "this node is dropping its replica";
 const LEADERSHIP_CHANGED: &str = "the partition's leadership has changed";
@@ -109,6 +109,7 @@ impl PartitionEngine {
         self.rewind(&all, RewindReason::NotLeader, LEADERSHIP_CHANGED);
         self.maintenance.reject(&LEADERSHIP_CHANGED);
         self.publish_missing(None);
+        self.withdraw_proposal();
         if let Some(leadership) = &leadership {
             self.services.hybrid_clock.observe(leadership.floor);
         }
@@ -118,6 +119,20 @@ impl PartitionEngine {
             self.serve();
         }
         command
+    }
+
+    /// Rejects the pending proposal as retryable if the group has not submitted it to the log. The
+    /// rollback is left to [`Self::next_committed`], because a write may be in flight.
+    fn withdraw_proposal(&mut self) {
+        let leadership = self.replication.leadership();
+        let withdrawn = leadership.and_then(|leadership| leadership.group.withdraw(self.partition));
+        if withdrawn.is_some_and(|proposal| proposal.entry.is_some())
+            && let Some(open) = self.member().pending_proposal.state_mut()
+        {
+            open.is_withdrawn = true;
+            let waiters = std::mem::take(&mut open.waiters);
+            self.reject(waiters, &self.not_leader(), RewindReason::NotLeader, NOT_LEADER);
+        }
     }
 
     /// Starts serving reads and writes as the leader.
@@ -138,35 +153,48 @@ impl PartitionEngine {
     /// Returns the command that applies the next committed Raft entry. Returns `None` if no entry
     /// is queued or the store must recover first.
     pub(super) fn next_committed(&mut self) -> Option<Command> {
-        self.replication.member()?;
-        if let Some(reason) = self.closed_reason() {
-            self.member().fail(&reason);
+        let member = self.replication.member()?;
+        if self.blocked.is_some() || member.has_left {
             return None;
         }
-        if self.blocked.is_some() {
-            return None;
+        if member
+            .pending_proposal
+            .state_mut()
+            .is_some_and(|open| open.is_withdrawn)
+        {
+            member.pending_proposal.close();
+            self.roll_back();
+            return Some(Command::Continue);
         }
-        while let Some(to_apply) = self.member().next() {
+        while let Some(to_apply) = self.member().apply_queue.front() {
+            if self.member().is_inline && !self.member().is_prebuilt(&to_apply) {
+                return Some(Command::Yield);
+            }
             match self.apply(to_apply) {
                 Ok(None) => {}
                 Ok(command) => return command,
                 Err(reason) => {
                     self.stop(format!("failed to apply a committed Raft entry: {reason}"));
-                    self.member().fail(&reason);
                     return None;
                 }
             }
+        }
+        let member = self.replication.member()?;
+        if !member.apply_queue.is_empty() {
+            if !member.is_inline {
+                member.apply_queue.refill(self.services.database.store.as_ref());
+            }
+            return Some(Command::Yield);
         }
         self.notify_drained();
         None
     }
 
     /// Applies a committed Raft entry. Returns `None` if the entry is already applied.
-    fn apply(&mut self, to_apply: CommittedEntry) -> Result<Option<Command>, String> {
-        let committed = self.member().classify_committed(&to_apply.entry)?;
+    fn apply(&mut self, to_apply: Arc<CommittedEntry>) -> Result<Option<Command>, String> {
+        let committed = self.member().classify_committed(&to_apply);
         if committed.is_applied {
-            // No write follows, so publish now that the entry is no longer pending.
-            self.publish_state();
+            self.member().apply_queue.on_written(to_apply.applied.index);
             if committed.is_barrier {
                 self.serve();
             }
@@ -178,7 +206,6 @@ impl PartitionEngine {
             self.reject(lost.waiters, &error, RewindReason::NotLeader, NOT_LEADER);
             self.roll_back();
             if self.blocked.is_some() {
-                self.member().apply_queue.push_front(to_apply);
                 return Ok(Some(Command::Continue));
             }
         }
@@ -198,9 +225,9 @@ impl PartitionEngine {
                 entry
             }
         };
-        let applied = encode_applied(&to_apply[to_apply.len() - 1].applied);
+        let applied = &to_apply[to_apply.len() - 1].applied.bytes;
         let key = raft::applied(self.partition);
-        entry.built.writes.put(Family::Raft, &key, &applied);
+        entry.built.writes.put(Family::Raft, &key, applied);
         (entry.committed, entry.is_barrier) = (to_apply, committed.is_barrier);
         Ok(Some(self.write(entry)))
     }
@@ -214,7 +241,7 @@ impl PartitionEngine {
     fn replay(
         &mut self,
         first: Option<Entry>,
-        to_apply: &mut Vec<CommittedEntry>,
+        to_apply: &mut Vec<Arc<CommittedEntry>>,
     ) -> Result<BuiltEntry, EntryError> {
         if let Some(first) = &first {
             // An entry that adopts the majority's rows may fix a mismatch, so defer the comparison
@@ -231,10 +258,10 @@ impl PartitionEngine {
             for commit in &entry.commits {
                 self.services.hybrid_clock.observe(commit.commit.last_hlc());
             }
-            let (at, index) = (entry.at, to_apply[to_apply.len() - 1].entry.id.index);
+            let (at, index) = (entry.at, to_apply[to_apply.len() - 1].applied.index);
             builder.apply_entry(entry)?;
             let is_wanted = |next: &Entry| can_batch && builder.can_batch_with(next);
-            let Some((next, following)) = self.member().take_next_batchable(index, is_wanted) else {
+            let Some((next, following)) = self.member().next_batchable(index, is_wanted) else {
                 return Ok(self.finish(builder, at));
             };
             to_apply.push(next);
@@ -256,10 +283,11 @@ impl PartitionEngine {
         }
     }
 
-    /// Updates the replica status and the leadership after a Raft entry has been applied.
+    /// Updates the apply queue, the replica status and the leadership after a Raft entry has been
+    /// applied. The state must be published first, so that an empty queue implies a current view.
     pub(super) fn on_applied(&mut self, committed: &CommittedEntry, is_barrier: bool) {
-        // The entry may have changed the membership.
-        if committed.applied.members_from == Some(committed.entry.id) {
+        self.member().apply_queue.on_written(committed.applied.index);
+        if committed.is_membership {
             // On a read error, treat the replica as unavailable.
             let replica = read_replica(&self.services, self.partition).unwrap_or_default();
             self.publish_replica_status(replica.is_complete, replica.is_synced);
@@ -287,10 +315,8 @@ impl PartitionEngine {
         self.abandon_proposal("this node is no longer a member of the partition's Raft group");
         let member = self.member();
         (member.has_left, member.left_tx) = (true, Some(done));
-        if let Some((_, done)) = member.snapshot.take() {
-            let _ = done.send(Err(RaftApplyError(DROPPING_REPLICA.to_owned())));
-        }
-        member.fail(DROPPING_REPLICA);
+        member.reject_snapshot(DROPPING_REPLICA);
+        member.apply_queue.reset();
         self.notify_left();
     }
 
@@ -308,6 +334,7 @@ impl PartitionEngine {
     pub(super) fn resume(&mut self, done: oneshot::Sender<()>) {
         let member = self.member();
         (member.has_left, member.left_tx) = (false, None);
+        member.apply_queue.reset();
         self.reload();
         let _ = done.send(());
     }

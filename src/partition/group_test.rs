@@ -11,13 +11,14 @@ use crate::model::consensus::Epoch;
 use crate::model::entry::ResyncStep;
 use crate::model::hlc::WallTime;
 use crate::model::samples_test::member;
-use crate::partition::engine::tests::{test_record, test_services};
+use crate::partition::apply_queue::ApplyQueue;
+use crate::partition::engine::tests::{test_engine, test_record, test_services};
 use crate::partition::replication::Replication;
 use crate::ports::clock::Clock as _;
 use crate::ports::store::StoreError;
 use crate::replication::kit_test::{P, commit, dot};
 use crate::topology::partition_table::PartitionView;
-use crate::wire::group::{Proposal, encode_entry};
+use crate::wire::group::{Proposal, ProposalBatch, encode_entry};
 use crate::wire::raft::{StoredApplied, StoredEntry, StoredLogId, StoredPayload};
 
 /// Builds a committed entry proposed by another node at wall time `index` seconds.
@@ -25,8 +26,6 @@ fn committed_entry(index: u64, entry: Entry) -> CommittedEntry {
     let (term, leader) = (1, member("us-2"));
     let at = WallTime::from_micros(index * 1_000_000);
     let proposal = Proposal {
-        epoch: Epoch { term, leader },
-        boot_id: 1,
         number: index,
         entry: Some(encode_entry(&Entry { at, ..entry }).into()),
     };
@@ -35,13 +34,18 @@ fn committed_entry(index: u64, entry: Entry) -> CommittedEntry {
         leader: leader.into(),
         index: RaftIndex(index),
     };
-    let payload = StoredPayload::Proposal(proposal.encode());
-    CommittedEntry {
-        entry: StoredEntry { id, payload },
-        applied: StoredApplied {
-            last: Some(id),
-            ..StoredApplied::default()
-        },
+    let batch = ProposalBatch {
+        epoch: Epoch { term, leader },
+        boot_id: 1,
+        proposals: vec![(P, proposal)],
+    };
+    let payload = StoredPayload::Proposal(batch.encode());
+    CommittedEntry::decode(StoredEntry { id, payload }, &mut StoredApplied::default()).unwrap()
+}
+
+fn enqueue(engine: &mut PartitionEngine, entries: &[CommittedEntry]) {
+    for entry in entries.iter().cloned().map(Arc::new) {
+        engine.member().apply_queue.push(&entry, None).unwrap();
     }
 }
 
@@ -81,11 +85,12 @@ fn entries(services: &EngineServices) -> Vec<CommittedEntry> {
 }
 
 fn follower(services: &Arc<EngineServices>) -> PartitionEngine {
-    let mut engine = PartitionEngine::load(Arc::clone(services), P).unwrap();
+    let mut engine = test_engine(services);
     engine.replication = Replication::for_member(
         member("us-1"),
         services.identity.boot_id,
         services.entropy.as_ref(),
+        &ApplyQueue::new(P, services.partitions.queue(P)),
     );
     engine
 }
@@ -97,8 +102,7 @@ async fn apply(batch_size: usize) -> (Vec<usize>, Vec<(Vec<u8>, Vec<u8>)>) {
     let mut engine = follower(&services);
     let mut written = Vec::new();
     for entries in entries(&services).chunks(batch_size) {
-        let (done, mut applied) = oneshot::channel();
-        engine.member().enqueue_committed(entries.to_vec(), done);
+        enqueue(&mut engine, entries);
         while let Command::Write(writes, durability) = engine.next(services.clock.now()) {
             written.push(engine.in_flight.as_ref().unwrap().committed.len());
             if written.len() == 1 {
@@ -111,7 +115,7 @@ async fn apply(batch_size: usize) -> (Vec<usize>, Vec<(Vec<u8>, Vec<u8>)>) {
                 engine.on_written(services.database.store.write(&[writes], durability));
             }
         }
-        assert_eq!(applied.try_recv(), Ok(Ok(())));
+        assert!(engine.member().apply_queue.is_empty());
     }
     let mut stored = Vec::new();
     for family in Family::ALL {
@@ -135,6 +139,15 @@ async fn batched_apply_equals_sequential_apply() {
     assert_eq!(stored, expected);
 }
 
+#[tokio::test]
+async fn replay_never_runs_on_a_senders_thread() {
+    let services = test_services(&[]).await;
+    let mut engine = follower(&services);
+    enqueue(&mut engine, &entries(&services));
+    engine.member().is_inline = true;
+    assert!(matches!(engine.next(services.clock.now()), Command::Yield));
+}
+
 /// Reads the partition's view at the moment of the wakeup, as a waiter on another thread might.
 struct ViewObserver {
     services: Arc<EngineServices>,
@@ -151,10 +164,7 @@ impl Wake for ViewObserver {
 async fn applied_index_is_published_atomically_with_the_state() {
     let services = test_services(&[]).await;
     let mut engine = follower(&services);
-    let (done, _applied) = oneshot::channel();
-    engine
-        .member()
-        .enqueue_committed(entries(&services)[..2].to_vec(), done);
+    enqueue(&mut engine, &entries(&services)[..2]);
     let Command::Write(writes, durability) = engine.next(services.clock.now()) else {
         panic!("committed entries must be written");
     };

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use parking_lot::RwLock;
-use tokio::sync::oneshot;
+use tokio::sync::{Mutex, OwnedMutexGuard, oneshot};
 
 use crate::admission::Admission;
 use crate::model::consensus::Epoch;
@@ -12,6 +12,7 @@ use crate::model::errors::RegionError;
 use crate::model::idempotency::WriteResult;
 use crate::model::ids::PartitionId;
 use crate::model::request::Transaction;
+use crate::partition::apply_queue::ApplyQueue;
 use crate::partition::mailbox::Mailbox;
 use crate::partition::message::{PartitionMessage, PendingWrite};
 use crate::partition::shell::PartitionShell;
@@ -23,6 +24,8 @@ pub struct PartitionHandle {
     partition: PartitionId,
     /// The mailbox of the current actor instance.
     pub(super) mailbox: Arc<RwLock<Arc<Mailbox<PartitionShell>>>>,
+    pub(crate) apply_queue: Arc<ApplyQueue>,
+    staging: Arc<Mutex<()>>,
     is_abandoned: Arc<AtomicBool>,
 }
 
@@ -32,6 +35,8 @@ impl PartitionHandle {
         Self {
             partition,
             mailbox: Arc::new(RwLock::new(Mailbox::new(table.queue(partition)))),
+            apply_queue: ApplyQueue::new(partition, table.queue(partition)),
+            staging: Arc::default(),
             is_abandoned: Arc::default(),
         }
     }
@@ -54,6 +59,12 @@ impl PartitionHandle {
 
     pub fn partition(&self) -> PartitionId {
         self.partition
+    }
+
+    /// Waits for exclusive access to the partition's staged snapshot. An installation can outlast
+    /// the Raft group instance that started it.
+    pub(crate) async fn lock_staging(&self) -> OwnedMutexGuard<()> {
+        Arc::clone(&self.staging).lock_owned().await
     }
 
     /// Executes a transaction through [`PartitionMessage::Write`].

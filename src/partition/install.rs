@@ -8,31 +8,35 @@ use crate::partition::engine::{BlockReason, PartitionEngine};
 use crate::partition::entry::{Command, InFlight};
 use crate::partition::maintenance::notify_done;
 use crate::storage::partition::join_rows;
-use crate::wire::raft::encode_applied;
 use crate::wire::snapshot::StoredJoin;
 
 impl PartitionEngine {
     /// Returns the command to install a pending snapshot, if any. All other work is blocked during
     /// the install.
     pub(super) fn next_snapshot(&mut self) -> Option<Command> {
-        if self.blocked.is_some() || self.replication.has_left() {
+        if let Some(reason) = self.closed_reason() {
+            self.replication.member()?.reject_snapshot(&reason);
+        }
+        if self.blocked.is_some() {
             return None;
         }
         let snapshot = self.replication.member()?.take_snapshot()?;
         self.begin_install();
-        Some(Command::Install(Box::new(move || snapshot.receiver.finish())))
+        Some(Command::Install(Box::new(move || {
+            let _staging = snapshot.staging;
+            snapshot.receiver.finish()
+        })))
     }
 
     /// Merges another region's rows into the partition, once a resync has received and staged all
     /// of them. The merge takes multiple store writes.
     pub(super) fn join(&mut self, mut entry: InFlight) -> Command {
-        // A join entry is never batched with other entries.
-        let applied = entry.committed.pop().map(|committed| {
-            let applied = encode_applied(&committed.applied).into();
-            // Requeue the entry. It is skipped if the join succeeds, and retried otherwise.
-            self.member().apply_queue.push_front(committed);
-            applied
-        });
+        // A join entry is never batched with other entries. It stays in the apply queue, where it
+        // is skipped if the join succeeds, and retried otherwise.
+        let applied = entry
+            .committed
+            .pop()
+            .map(|committed| committed.applied.bytes.clone());
         self.joining = Some(entry.waiters);
         self.begin_install();
         let at = entry.built.entry.at;
@@ -78,12 +82,12 @@ impl PartitionEngine {
         }
         match joining {
             Some(waiting) => {
-                match &result {
-                    Ok(()) => self.services.groups.mark_merged(self.partition),
+                if let Err(reason) = &result
+                    && self.blocked.is_none()
+                {
                     // Retry the committed entry after the store recovery delay instead of
                     // immediately.
-                    Err(reason) if self.blocked.is_none() => self.wait_for_store(reason.clone(), false),
-                    Err(_) => {}
+                    self.wait_for_store(reason.clone(), false);
                 }
                 notify_done(waiting.done, result);
             }

@@ -2,8 +2,8 @@
 //!
 //! A sender takes the idle partition out of the mailbox. If the message takes only microseconds,
 //! the sender processes it inline and puts the partition back. A write therefore starts on the
-//! client's task and completes on the committer thread. Raft groups also apply their entries
-//! inline. All other work is handed to the partition's actor.
+//! client's task and completes on the committer thread. A Raft leader also submits its own
+//! committed entries inline. All other work is handed to the partition's actor.
 //!
 //! Senders never wait for a busy partition. Their messages are queued in order for the actor.
 
@@ -22,12 +22,12 @@ use crate::topology::partition_queue::PartitionQueue;
 /// A loaded partition, which processes the messages of its mailbox.
 pub(super) trait Shell: Sized {
     /// Returns whether `message` may be processed on the sender's thread instead of by the actor.
-    /// This is allowed if processing takes only microseconds, or if the sender would otherwise be
-    /// idle.
+    /// This is allowed if processing takes only microseconds.
     fn can_process_inline(&self, message: &PartitionMessage) -> bool;
 
-    /// Handles a message and runs the engine until it has to wait.
-    fn process(&mut self, mailbox: &Arc<Mailbox<Self>>, message: PartitionMessage);
+    /// Handles a message and runs the engine until it has to wait. `is_inline` is true on the
+    /// sender's thread.
+    fn process(&mut self, mailbox: &Arc<Mailbox<Self>>, message: PartitionMessage, is_inline: bool);
 }
 
 /// A message to the partition's actor.
@@ -128,7 +128,7 @@ impl<S: Shell> Mailbox<S> {
     /// forwarded to the actor and does not affect the sender.
     fn process_inline(self: &Arc<Self>, mut partition: Box<S>, message: PartitionMessage) {
         let result = catch_unwind(AssertUnwindSafe(move || {
-            partition.process(self, message);
+            partition.process(self, message, true);
             self.put_back(partition);
         }));
         if let Err(panic) = result {

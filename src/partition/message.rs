@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use tokio::sync::oneshot;
+use tokio::sync::{OwnedMutexGuard, oneshot};
 
 use crate::admission::Admission;
 use crate::model::change::EncodedCommit;
@@ -17,7 +17,7 @@ use crate::model::request::Transaction;
 use crate::model::vector::VersionVector;
 use crate::partition::maintenance::{Maintenance, MaintenanceReply};
 use crate::ports::store::StoreError;
-use crate::raft::{CommittedEntry, Group, RaftApplyError};
+use crate::raft::{Group, RaftApplyError};
 use crate::storage::partition::SnapshotReceiver;
 use crate::wire::messages::RewindReason;
 
@@ -44,6 +44,8 @@ pub struct ReceivedSnapshot {
     pub receiver: Box<SnapshotReceiver>,
     /// Index of the last Raft entry included in the snapshot.
     pub last_index: Option<RaftIndex>,
+    /// Protects the staged chunks until the installation ends.
+    pub staging: Arc<OwnedMutexGuard<()>>,
 }
 
 /// Result of draining a partition. An error gives the reason that earlier writes may still take
@@ -60,7 +62,7 @@ pub struct Leadership {
     pub group: Group,
 }
 
-/// Channel that reports the result of applying committed entries.
+/// Channel that reports the result of installing a snapshot.
 pub type AppliedSender = oneshot::Sender<Result<(), RaftApplyError>>;
 
 /// A queued transaction and its reply channel.
@@ -98,8 +100,8 @@ pub enum PartitionMessage {
     Maintain(Maintenance, Option<MaintenanceReply>),
     /// This node gained (`Some`) or lost (`None`) leadership of the partition's Raft group.
     LeadershipChanged(Option<Leadership>),
-    /// Applies committed Raft entries, in order.
-    Committed(Vec<CommittedEntry>, AppliedSender),
+    /// The apply queue has committed Raft entries.
+    Committed,
     /// The region's replica ID has been confirmed.
     ReplicaIdConfirmed,
     /// Replaces the partition's contents with a snapshot.

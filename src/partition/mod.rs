@@ -6,6 +6,7 @@
 //! (group commit). Client tasks and the committer thread process cheap messages inline (`mailbox`).
 
 mod actor;
+mod apply_queue;
 mod catalogs;
 mod engine;
 mod entry;

@@ -11,6 +11,7 @@ use crate::model::ids::PartitionId;
 use crate::model::mutation::{self, Mutation};
 use crate::model::partition::PartitionState;
 use crate::model::replication::inbox::Inbox;
+use crate::partition::apply_queue::ApplyQueue;
 use crate::partition::engine::{BlockReason, PartitionEngine};
 use crate::partition::group::read_replica;
 use crate::partition::maintenance::MaintenanceQueue;
@@ -24,9 +25,18 @@ use crate::storage::partition::{LoadError, load, read_digest};
 
 impl PartitionEngine {
     /// Loads the partition and publishes its state to the partition table.
-    pub(super) fn load(services: Arc<EngineServices>, partition: PartitionId) -> Result<Self, LoadError> {
+    pub(super) fn load(
+        services: Arc<EngineServices>,
+        partition: PartitionId,
+        apply_queue: &Arc<ApplyQueue>,
+    ) -> Result<Self, LoadError> {
         let replication = services.membership.as_ref().map_or(Replication::Solo, |member| {
-            Replication::for_member(member.local, services.identity.boot_id, services.entropy.as_ref())
+            Replication::for_member(
+                member.local,
+                services.identity.boot_id,
+                services.entropy.as_ref(),
+                apply_queue,
+            )
         });
         let mut engine = Self {
             partition,

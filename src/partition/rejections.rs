@@ -12,6 +12,7 @@ use crate::storage::partition::{EntryError, ReadError};
 use crate::wire::messages::RewindReason;
 
 impl PartitionEngine {
+    /// Handles a failed write. Committed entries stay queued and are retried after recovery.
     pub(super) fn fail(&mut self, entry: InFlight, error: &StoreError) {
         let is_rejected = matches!(
             error,
@@ -34,10 +35,6 @@ impl PartitionEngine {
         } else {
             tracing::error!(region = %self.services.identity.region, partition = %self.partition, %error, "a write failed");
             self.wait_for_store(error.to_string(), is_rejected);
-        }
-        for committed in entry.committed.into_iter().rev() {
-            // Apply the entry again after the store recovers.
-            self.member().apply_queue.push_front(committed);
         }
     }
 

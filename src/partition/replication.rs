@@ -7,23 +7,22 @@
 //! entry changes the state that the pending proposal was built on, that proposal never takes
 //! effect.
 
-use std::collections::VecDeque;
 use std::ops::ControlFlow;
+use std::sync::Arc;
 
 use bytes::Bytes;
-use tokio::sync::oneshot;
+use tokio::sync::{OwnedMutexGuard, oneshot};
 
-use crate::model::consensus::{Epoch, MemberId, OpenProposal, ProposalId, Resolution, takes_effect};
+use crate::model::consensus::{Epoch, MemberId, OpenProposal, ProposalId, Resolution};
 use crate::model::entry::{Entry, ResyncStep};
 use crate::model::raft::RaftIndex;
+use crate::partition::apply_queue::ApplyQueue;
 use crate::partition::entry::{Command, InFlight};
 use crate::partition::message::{AppliedSender, Leadership, ReceivedSnapshot};
 use crate::ports::entropy::Entropy;
-use crate::ports::error_chain;
 use crate::ports::store::Durability;
 use crate::raft::{CommittedEntry, RaftApplyError};
 use crate::wire::group::{Proposal, decode_entry, encode_entry};
-use crate::wire::raft::{StoredEntry, StoredPayload};
 
 /// Replication mode of a partition within its region.
 pub(super) enum Replication {
@@ -56,14 +55,15 @@ pub(super) struct RaftMember {
     proposals: u64,
     pub(super) pending_proposal: OpenProposal<InFlight>,
     /// Committed entries that have not been applied yet.
-    pub(super) apply_queue: VecDeque<CommittedEntry>,
-    applied_tx: Option<AppliedSender>,
+    pub(super) apply_queue: Arc<ApplyQueue>,
+    /// Whether the engine is running on a sender's thread, which other partitions may depend on.
+    pub(super) is_inline: bool,
     /// Index of the last applied entry.
     pub(super) applied: Option<RaftIndex>,
     /// Snapshot to install once no write is in flight.
     pub(super) snapshot: Option<(ReceivedSnapshot, AppliedSender)>,
-    /// Completion channel for the snapshot being installed.
-    installing: Option<AppliedSender>,
+    /// Completion channel and staging lock of the snapshot being installed.
+    installing: Option<(AppliedSender, Arc<OwnedMutexGuard<()>>)>,
     /// Set when the replica is being removed. Prevents further writes.
     pub(super) has_left: bool,
     /// Notified during replica removal once no write is in flight.
@@ -72,8 +72,8 @@ pub(super) struct RaftMember {
 
 /// The effect of a committed entry on this node.
 pub(super) struct Committed {
-    /// Whether the entry has already been applied. This happens when a store write reported an
-    /// unknown outcome but actually succeeded.
+    /// Whether the entry has already been applied. This happens if the partition is ahead of the
+    /// group's checkpoint, or if a store write with an unknown outcome succeeded.
     pub(super) is_applied: bool,
     /// Whether the entry starts this node's leadership.
     pub(super) is_barrier: bool,
@@ -86,7 +86,12 @@ pub(super) struct Committed {
 }
 
 impl Replication {
-    pub(super) fn for_member(local_id: MemberId, boot_id: u64, entropy: &dyn Entropy) -> Self {
+    pub(super) fn for_member(
+        local_id: MemberId,
+        boot_id: u64,
+        entropy: &dyn Entropy,
+        apply_queue: &Arc<ApplyQueue>,
+    ) -> Self {
         Self::Raft(Box::new(RaftMember {
             local_id,
             boot_id,
@@ -97,8 +102,8 @@ impl Replication {
             // in this process.
             proposals: entropy.next_u64() / 2,
             pending_proposal: OpenProposal::default(),
-            apply_queue: VecDeque::new(),
-            applied_tx: None,
+            apply_queue: Arc::clone(apply_queue),
+            is_inline: false,
             applied: None,
             snapshot: None,
             installing: None,
@@ -135,9 +140,13 @@ impl Replication {
 
     /// Returns the epoch in which this node leads the Raft group, if it does.
     pub(super) fn epoch(&self) -> Option<Epoch> {
+        self.leadership().map(|leadership| leadership.epoch)
+    }
+
+    pub(super) fn leadership(&self) -> Option<&Leadership> {
         match self {
             Self::Solo => None,
-            Self::Raft(member) => member.leadership.as_ref().map(|leadership| leadership.epoch),
+            Self::Raft(member) => member.leadership.as_ref(),
         }
     }
 
@@ -154,9 +163,9 @@ impl Replication {
         matches!(self, Self::Raft(member) if member.pending_proposal.is_open())
     }
 
-    /// Returns whether committed entries or a snapshot are waiting to be applied.
-    pub(super) fn has_work(&self) -> bool {
-        matches!(self, Self::Raft(member) if !member.apply_queue.is_empty() || member.snapshot.is_some())
+    /// Returns whether a snapshot is waiting to be installed.
+    pub(super) fn has_snapshot(&self) -> bool {
+        matches!(self, Self::Raft(member) if member.snapshot.is_some())
     }
 
     /// Returns whether there may be committed entries that are not applied yet. `is_writing`
@@ -212,6 +221,7 @@ impl Replication {
     pub(super) fn on_state_reloaded(&mut self, applied: Option<RaftIndex>) {
         if let Some(member) = self.member() {
             member.applied = applied;
+            member.apply_queue.on_loaded(applied);
         }
         self.on_digest_reloaded();
     }
@@ -228,19 +238,14 @@ impl Replication {
 
 impl RaftMember {
     fn is_behind(&self) -> bool {
-        self.pending_proposal.is_open() || !self.apply_queue.is_empty()
+        self.pending_proposal.is_open() || self.applied < self.apply_queue.last()
     }
 
     fn propose(&mut self, entry: Option<Bytes>) -> (Epoch, Command) {
-        let Leadership { epoch, group, .. } = self.leadership.clone().expect("only leaders propose");
+        let epoch = self.leadership.as_ref().expect("only leaders propose").epoch;
         self.proposals += 1;
-        let proposal = Proposal {
-            epoch,
-            boot_id: self.boot_id,
-            number: self.proposals,
-            entry,
-        };
-        (epoch, Command::Propose(proposal, group))
+        let number = self.proposals;
+        (epoch, Command::Propose(Proposal { number, entry }))
     }
 
     /// Handles gaining or losing leadership. For a new leader, returns the command that proposes
@@ -263,44 +268,43 @@ impl RaftMember {
         self.leadership.as_ref().map(|leadership| leadership.epoch)
     }
 
-    pub(super) fn enqueue_committed(&mut self, entries: Vec<CommittedEntry>, done: AppliedSender) {
-        self.apply_queue = entries.into();
-        self.applied_tx = Some(done);
+    /// Returns the number of this partition's proposal in `entry`, if this process proposed it.
+    fn local_number(&self, entry: &CommittedEntry) -> Option<u64> {
+        let (batch, proposal) = self.apply_queue.proposal_in(entry)?;
+        (batch.boot_id == self.boot_id && batch.epoch.leader == self.local_id).then_some(proposal.number)
     }
 
-    /// Pops the next committed entry. Notifies the Raft group if the queue is empty.
-    pub(super) fn next(&mut self) -> Option<CommittedEntry> {
-        let next = self.apply_queue.pop_front();
-        if next.is_none()
-            && let Some(done) = self.applied_tx.take()
-        {
-            let _ = done.send(Ok(()));
-        }
-        next
+    /// Returns whether `entry` commits the pending proposal, and its rows need no rebuilding.
+    pub(super) fn is_prebuilt(&mut self, entry: &CommittedEntry) -> bool {
+        self.is_serving
+            && self.local_number(entry) == Some(self.proposals)
+            && self
+                .pending_proposal
+                .state_mut()
+                .is_some_and(|open| !open.is_outdated)
     }
 
-    /// Pops the next committed entry if it passes `is_wanted` and can be applied in the same batch
-    /// as the previous entry. An entry can be batched only if another node proposed it and it
-    /// affects neither a local proposal nor local leadership. All other entries, including
-    /// undecodable ones, are left for [`Self::classify_committed`].
-    pub(super) fn take_next_batchable(
-        &mut self,
+    /// Returns the queued entry after `previous` if it passes `is_wanted` and can be applied in the
+    /// same batch. An entry can be batched only if it affects neither a local proposal nor local
+    /// leadership. All other entries, including undecodable ones, are left for
+    /// [`Self::classify_committed`].
+    pub(super) fn next_batchable(
+        &self,
         previous: RaftIndex,
         is_wanted: impl FnOnce(&Entry) -> bool,
-    ) -> Option<(CommittedEntry, Entry)> {
-        let next = &self.apply_queue.front()?.entry;
-        if self.pending_proposal.is_open() || next.id.index.0 != previous.0 + 1 {
+    ) -> Option<(Arc<CommittedEntry>, Entry)> {
+        if self.pending_proposal.is_open() {
             return None;
         }
-        let bytes = proposal_of(next, epoch_of(next)).ok()??.entry?;
-        let entry = decode_entry(&bytes).ok().filter(is_wanted)?;
-        Some((self.apply_queue.pop_front()?, entry))
+        let next = self.apply_queue.after(previous)?;
+        let (_, proposal) = self.apply_queue.proposal_in(&next)?;
+        let entry = decode_entry(proposal.entry.as_ref()?).ok().filter(is_wanted)?;
+        Some((next, entry))
     }
 
-    /// Reports that committed entries cannot be applied, which stops the Raft group.
-    pub(super) fn fail(&mut self, reason: &str) {
-        self.apply_queue.clear();
-        if let Some(done) = self.applied_tx.take() {
+    /// Rejects the snapshot that is waiting to be installed, if any.
+    pub(super) fn reject_snapshot(&mut self, reason: &str) {
+        if let Some((_, done)) = self.snapshot.take() {
             let _ = done.send(Err(RaftApplyError(reason.to_owned())));
         }
     }
@@ -309,51 +313,39 @@ impl RaftMember {
     pub(super) fn take_snapshot(&mut self) -> Option<ReceivedSnapshot> {
         let (snapshot, done) = self.snapshot.take()?;
         // Entries received in the meantime, possibly from another leader, already cover the
-        // snapshot. Entries reported to openraft as applied must not be rolled back.
+        // snapshot. Applied entries must not be rolled back.
         if snapshot.last_index <= self.applied {
             let _ = done.send(Ok(()));
             return None;
         }
-        self.installing = Some(done);
+        self.installing = Some((done, Arc::clone(&snapshot.staging)));
         Some(snapshot)
     }
 
     /// Reports the result of installing a snapshot.
     pub(super) fn finish_install(&mut self, result: Result<(), String>) {
-        if let Some(done) = self.installing.take() {
+        if let Some((done, _)) = self.installing.take() {
             let _ = done.send(result.map_err(RaftApplyError));
         }
     }
 
     /// Determines the effect of a committed entry on this node.
-    ///
-    /// # Errors
-    /// Fails if the entry cannot be decoded or does not directly follow the last applied entry.
-    pub(super) fn classify_committed(&mut self, entry: &StoredEntry) -> Result<Committed, String> {
-        let index = entry.id.index;
-        let log_epoch = epoch_of(entry);
-        let proposal = proposal_of(entry, log_epoch)?;
-        let is_local =
-            |proposal: &&Proposal| proposal.boot_id == self.boot_id && proposal.epoch.leader == self.local_id;
-        let number = proposal.as_ref().filter(is_local).map(|proposal| proposal.number);
+    pub(super) fn classify_committed(&mut self, entry: &CommittedEntry) -> Committed {
+        let (index, number) = (entry.applied.index, self.local_number(entry));
+        let proposal = self.apply_queue.proposal_in(entry);
         let mut committed = Committed {
             is_applied: self.applied.is_some_and(|applied| index <= applied),
             is_barrier: number.is_some() && number == self.barrier,
             local: None,
             lost: None,
-            entry: proposal.and_then(|proposal| proposal.entry),
+            entry: proposal.and_then(|(_, proposal)| proposal.entry.clone()),
         };
         if committed.is_applied {
-            return Ok(committed);
+            return committed;
         }
-        let expected = self.applied.map_or(0, |applied| applied.0 + 1);
-        if index.0 != expected {
-            return Err(format!(
-                "entry {expected} is missing, found entry {index} instead"
-            ));
-        }
-        let resolved =
-            log_epoch.and_then(|epoch| self.pending_proposal.on_applied(epoch, number.map(ProposalId)));
+        let resolved = entry
+            .epoch
+            .and_then(|epoch| self.pending_proposal.on_applied(epoch, number.map(ProposalId)));
         match resolved {
             Some((local, Resolution::Applied)) => committed.local = Some(local),
             Some((lost, Resolution::NeverApplied)) => committed.lost = Some(lost),
@@ -362,23 +354,6 @@ impl RaftMember {
             None if committed.is_barrier => committed.lost = self.pending_proposal.close(),
             None => {}
         }
-        Ok(committed)
+        committed
     }
-}
-
-fn epoch_of(entry: &StoredEntry) -> Option<Epoch> {
-    let leader = entry.id.leader.member()?;
-    let term = entry.id.term.0;
-    Some(Epoch { term, leader })
-}
-
-/// Decodes the proposal in a Raft log entry. Returns `None` if the entry contains no proposal, or
-/// if the proposal is not valid in the epoch in which it was logged.
-fn proposal_of(entry: &StoredEntry, log_epoch: Option<Epoch>) -> Result<Option<Proposal>, String> {
-    let StoredPayload::Proposal(bytes) = &entry.payload else {
-        return Ok(None);
-    };
-    let proposal = Proposal::decode(bytes).map_err(|error| error_chain(&error))?;
-    let has_effect = log_epoch.is_some_and(|epoch| takes_effect(proposal.epoch, epoch));
-    Ok(has_effect.then_some(proposal))
 }

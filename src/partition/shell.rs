@@ -55,8 +55,10 @@ impl Shell for PartitionShell {
         match message {
             // While an entry is in flight, a write is only queued.
             PartitionMessage::Write(_) => engine.in_flight.is_some() || engine.has_only_client_work(),
-            // The Raft task that delivers the entries would otherwise just wait for the actor.
-            PartitionMessage::Committed(..) => true,
+            // A leader's own entry is already built. The engine leaves other entries to the actor.
+            PartitionMessage::Committed => {
+                engine.replication.has_pending_proposal() && !engine.replication.has_snapshot()
+            }
             // All partitions share the committer thread, so it completes only small entries and
             // never builds the next entry.
             PartitionMessage::Written(Ok(())) => {
@@ -67,7 +69,10 @@ impl Shell for PartitionShell {
         }
     }
 
-    fn process(&mut self, mailbox: &Arc<Mailbox<Self>>, message: PartitionMessage) {
+    fn process(&mut self, mailbox: &Arc<Mailbox<Self>>, message: PartitionMessage, is_inline: bool) {
+        if let Some(member) = self.engine.replication.member() {
+            member.is_inline = is_inline;
+        }
         self.dispatch(mailbox, message);
         loop {
             let now = self.engine.services.clock.now();
@@ -142,9 +147,8 @@ impl PartitionShell {
                 let begin = engine.on_leadership_change(leadership);
                 self.execute(mailbox, begin);
             }
-            PartitionMessage::Committed(entries, done) => engine.member().enqueue_committed(entries, done),
             // Only a wakeup: blocked work is retried after every message.
-            PartitionMessage::ReplicaIdConfirmed => {}
+            PartitionMessage::Committed | PartitionMessage::ReplicaIdConfirmed => {}
             PartitionMessage::Maintain(maintenance, done) => {
                 // Maintenance without a waiting caller runs only on the node in charge of the
                 // partition.
@@ -185,11 +189,18 @@ impl PartitionShell {
                 services.database.committer.submit(writes, durability, done);
                 return false;
             }
-            Command::Propose(proposal, group) => {
-                if !group.propose(&proposal) {
-                    let region = services.identity.region;
-                    tracing::info!(%region, %partition, "dropped a proposal because the Raft group has stopped");
-                }
+            Command::Yield => {
+                mailbox.send(PartitionMessage::Committed);
+                return false;
+            }
+            Command::Propose(proposal) => {
+                let leadership = self
+                    .engine
+                    .replication
+                    .leadership()
+                    .expect("only leaders propose");
+                let (epoch, boot_id) = (leadership.epoch, services.identity.boot_id);
+                leadership.group.propose(epoch, boot_id, partition, proposal);
                 return false;
             }
             Command::Install(install) => {

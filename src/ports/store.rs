@@ -27,7 +27,7 @@ pub enum Family {
     ConflictLog,
     /// Outcomes of writes with an idempotency key, by partition.
     Idempotency,
-    /// Raft logs, votes and markers, by partition.
+    /// Raft logs, votes and checkpoints by group, and applied positions by partition.
     Raft,
     /// Chunks of snapshots that are not installed yet, by partition.
     Staging,

@@ -18,10 +18,10 @@ use crate::wire::raft::StoredMembers;
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ChangeError {
     /// This node is not the leader, or lost leadership. The change may still have taken effect.
-    #[error("this node no longer leads the partition's Raft group")]
+    #[error("this node no longer leads the Raft group")]
     NotLeader,
     /// Another change is in progress, so nothing was changed.
-    #[error("a membership change is already in progress for the partition's Raft group")]
+    #[error("a membership change is already in progress for the Raft group")]
     InProgress,
     /// The group has stopped or rejected the change.
     #[error("{0}")]
@@ -92,7 +92,7 @@ impl Group {
             members.nodes.entry(*node).or_insert(*role);
         }
         Some(LedGroup {
-            partition: self.partition,
+            group: self.id,
             vote: vote.into(),
             members,
         })

@@ -16,12 +16,13 @@ use openraft::storage::RaftLogStorage as _;
 use openraft::{RaftNetwork as _, RaftNetworkFactory as _};
 use parking_lot::Mutex;
 
-use super::log_test_kit::{Machine, PARTITION, entries, id, log_on, node};
+use super::committed::CommittedEntry;
+use super::log_test_kit::{GROUP, Machine, entries, id, log_on, node};
 use super::network::RaftPeer;
-use super::ports::{CommittedEntry, GroupMachine, GroupNetwork, GroupRpcError, RaftApplyError, VotePolicy};
+use super::ports::{GroupMachine, GroupNetwork, GroupRpcError, RaftApplyError, VotePolicy};
 use super::types::{GroupTypes, Vote};
 use super::{Group, GroupParts, VOTE_TIMEOUT_MS};
-use crate::model::consensus::{Epoch, MemberId, NodeRole};
+use crate::model::consensus::{Epoch, GroupId, MemberId, NodeRole};
 use crate::model::hlc::Hlc;
 use crate::model::ids::PartitionId;
 use crate::model::raft::{RaftIndex, Term};
@@ -31,10 +32,7 @@ use crate::ports::store::{Durability, Family, WriteSet};
 use crate::storage::MemoryStore;
 use crate::wire::group::{Appended, CommittedUpto, GroupRequest, GroupResponse};
 use crate::wire::keys::raft::{self, RaftEntryKey};
-use crate::wire::raft::{
-    StoredApplied, StoredDrop, StoredLogId, StoredMembers, StoredVote, encode_applied, encode_drop,
-    encode_vote,
-};
+use crate::wire::raft::{StoredApplied, StoredDrop, StoredLogId, StoredVote, encode_drop, encode_vote};
 use crate::wire::snapshot::SnapshotId;
 
 /// A stub network, state machine and vote policy. Peers are unreachable by default, applying is a
@@ -56,7 +54,7 @@ impl GroupNetwork for StubEnvironment {
     async fn send_rpc(
         &self,
         _: MemberId,
-        _: PartitionId,
+        _: GroupId,
         request: GroupRequest,
         timeout: Duration,
     ) -> Result<GroupResponse, GroupRpcError> {
@@ -80,57 +78,74 @@ impl GroupNetwork for StubEnvironment {
 
 #[async_trait]
 impl GroupMachine for StubEnvironment {
-    async fn apply(&self, _: Vec<CommittedEntry>) -> Result<(), RaftApplyError> {
+    fn last_dispatched(&self, _: PartitionId) -> Option<RaftIndex> {
+        None
+    }
+
+    fn apply(&self, _: Vec<CommittedEntry>) -> Result<(), RaftApplyError> {
         Ok(())
     }
 
-    async fn stage(&self, _: SnapshotId, _: Bytes) -> Result<Option<u32>, RaftApplyError> {
+    async fn checkpoint(&self) -> Result<StoredApplied, RaftApplyError> {
+        Ok(StoredApplied::default())
+    }
+
+    async fn finish_snapshot(&self, _: &StoredApplied) -> Result<(), RaftApplyError> {
+        Ok(())
+    }
+
+    async fn stage(&self, _: PartitionId, _: SnapshotId, _: Bytes) -> Result<Option<u32>, RaftApplyError> {
         Ok(None)
     }
 
-    async fn install(&self, _: SnapshotId, _: Option<RaftIndex>) -> Result<(), RaftApplyError> {
+    async fn install(
+        &self,
+        _: PartitionId,
+        _: SnapshotId,
+        _: Option<RaftIndex>,
+    ) -> Result<(), RaftApplyError> {
         Ok(())
     }
 }
 
 impl VotePolicy for StubEnvironment {
-    fn is_recovered(&self, _: PartitionId) -> bool {
+    fn is_recovered(&self, _: GroupId) -> bool {
         true
     }
 
-    fn required_log(&self, _: PartitionId) -> Option<crate::model::consensus::recovery::LogPosition> {
+    fn required_log(&self, _: GroupId) -> Option<crate::model::consensus::recovery::LogPosition> {
         None
     }
 
-    fn on_vote_blocked(&self, _: PartitionId) {}
+    fn on_vote_blocked(&self, _: GroupId) {}
 
-    fn on_diverged(&self, _: PartitionId, _: StoredVote) {}
+    fn on_diverged(&self, _: GroupId, _: StoredVote) {}
 
-    fn on_group_start(&self, _: PartitionId, _: Option<Epoch>) {}
+    fn on_group_start(&self, _: GroupId, _: Option<Epoch>) {}
 
-    fn observe_epoch(&self, _: PartitionId, _: Epoch) {}
+    fn observe_epoch(&self, _: GroupId, _: Epoch) {}
 
-    fn may_vote(&self, _: PartitionId, _: Epoch) -> bool {
+    fn may_vote(&self, _: GroupId, _: Epoch) -> bool {
         self.pending_votes.fetch_add(1, Ordering::SeqCst);
         true
     }
 
-    fn on_vote_finished(&self, _: PartitionId, _: bool) {
+    fn on_vote_finished(&self, _: GroupId, _: bool) {
         // A member's vote for itself was not counted by `may_vote`.
         let _ = self
             .pending_votes
             .fetch_update(Ordering::SeqCst, Ordering::SeqCst, |open| open.checked_sub(1));
     }
 
-    fn on_rejected_for_stale_log(&self, _: PartitionId) {}
+    fn on_rejected_for_stale_log(&self, _: GroupId) {}
 
     fn floor(&self) -> Hlc {
         Hlc::ZERO
     }
 
-    fn on_voter_floor(&self, _: PartitionId, _: Epoch, _: Hlc) {}
+    fn on_voter_floor(&self, _: GroupId, _: Epoch, _: Hlc) {}
 
-    fn adopt_floor(&self, _: PartitionId, _: Epoch) -> Option<Hlc> {
+    fn adopt_floor(&self, _: GroupId, _: Epoch) -> Option<Hlc> {
         None
     }
 
@@ -141,14 +156,14 @@ fn member(name: &str) -> MemberId {
     node(name).member().unwrap()
 }
 
-async fn start(machine: &Machine) -> Group {
+pub(super) async fn start(machine: &Machine) -> Group {
     Group::start(parts(machine, &Arc::default())).await.unwrap()
 }
 
 fn parts(machine: &Machine, stub: &Arc<StubEnvironment>) -> GroupParts {
     let initial_members: BTreeSet<MemberId> = ["n1", "n2", "n4"].map(member).into();
     GroupParts {
-        partition: PARTITION,
+        group: GROUP,
         local_id: member("n4"),
         initial_members,
         store: Arc::clone(&machine.store),
@@ -171,7 +186,11 @@ async fn request_vote(group: &Group, term: u64, last: (u64, u64)) -> (bool, Opti
     };
     let last = Some(id(last.0, last.1).into());
     match group
-        .handle_request(GroupRequest::Vote { vote, last })
+        .handle_request(GroupRequest::Vote {
+            group: GROUP,
+            vote,
+            last,
+        })
         .await
         .unwrap()
     {
@@ -205,14 +224,14 @@ async fn dropped_replica_rejects_candidates_behind_its_former_log() {
         is_in_progress: false,
     };
     let mut set = WriteSet::new();
-    set.put(Family::Raft, &raft::dropped(PARTITION), &encode_drop(&marker));
-    set.put(Family::Raft, &raft::vote(PARTITION), &encode_vote(&vote));
+    set.put(Family::Raft, &raft::dropped(GROUP.first), &encode_drop(&marker));
+    set.put(Family::Raft, &raft::vote(GROUP), &encode_vote(&vote));
     machine.store.write(&[set], Durability::Synced).unwrap();
 
     let group = start(&machine).await;
     // The initial membership entry is not written again, because it belonged to the dropped
     // replica.
-    let entries = RaftEntryKey::range(PARTITION, RaftIndex(0), RaftIndex::END);
+    let entries = RaftEntryKey::range(GROUP, RaftIndex(0), RaftIndex::END);
     let first = machine.store.last(Family::Raft, &entries.from, &entries.to);
     assert!(first.unwrap().is_none());
     assert!(group.campaign().await.is_err());
@@ -243,7 +262,7 @@ fn append(indexes: Range<u64>, committed: Option<u64>) -> AppendEntriesRequest<G
 #[tokio::test]
 async fn former_leader_sends_nothing_on_stale_replication_streams() {
     let machine = Machine::in_memory(&MemoryStore::new());
-    let mut log = log_on(PARTITION, &machine.store, &machine.committer);
+    let mut log = log_on(GROUP, &machine.store, &machine.committer);
     let (stub, vote) = (
         Arc::<StubEnvironment>::default(),
         Vote::new_committed(1, node("n4")),
@@ -263,7 +282,7 @@ async fn former_leader_sends_nothing_on_stale_replication_streams() {
 /// Returns a client for a member that takes 30 seconds to respond to each request.
 async fn slow_member() -> (RaftPeer, Arc<StubEnvironment>) {
     let machine = Machine::in_memory(&MemoryStore::new());
-    let log = log_on(PARTITION, &machine.store, &machine.committer);
+    let log = log_on(GROUP, &machine.store, &machine.committer);
     let slow = Arc::new(StubEnvironment {
         response_delay: Some(Duration::from_secs(30)),
         ..StubEnvironment::default()
@@ -303,47 +322,6 @@ async fn slow_link_times_out_heartbeats_but_not_entries() {
         let response = stream.append_entries(append(indexes, None), RPCOption::new(Duration::ZERO));
         assert_eq!(response.await.is_ok(), should_succeed);
     }
-}
-
-/// Regression test for seed 1967 of the three-node simulation.
-#[tokio::test]
-async fn resent_snapshot_is_accepted_if_openraft_missed_the_install() {
-    let machine = Machine::in_memory(&MemoryStore::new());
-    let group = start(&machine).await;
-    let members = StoredMembers {
-        voters: vec![[node("n1"), node("n4")].into()],
-        nodes: ["n1", "n4"].map(|name| (node(name), NodeRole::Active)).into(),
-    };
-    let applied = StoredApplied {
-        last: Some(id(3, 55).into()),
-        members_from: Some(id(3, 50).into()),
-        members,
-    };
-    // The snapshot data is installed, but the sender disappeared before openraft was notified.
-    let mut set = WriteSet::new();
-    set.put(Family::Raft, &raft::applied(PARTITION), &encode_applied(&applied));
-    machine.store.write(&[set], Durability::Synced).unwrap();
-    group.raft.trigger().snapshot().await.unwrap();
-    tokio::time::pause();
-    tokio::time::sleep(Duration::from_secs(1)).await;
-
-    let vote = Vote::new_committed(3, node("n1")).into();
-    let id = SnapshotId(1);
-    let installed = group
-        .handle_request(GroupRequest::Install {
-            id,
-            vote,
-            applied,
-            vector: Default::default(),
-        })
-        .await;
-    assert!(
-        matches!(installed, Ok(GroupResponse::Installed(_))),
-        "{installed:?}"
-    );
-    let committed = group.raft.with_raft_state(|state| state.committed).await;
-    assert_eq!(committed.unwrap().map(|id| id.index), Some(55));
-    assert!(group.stop().await);
 }
 
 #[tokio::test]

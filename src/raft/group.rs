@@ -1,4 +1,4 @@
-//! The local member of a partition's Raft group. Wraps openraft and replaces its timers with
+//! The local member of a Raft group. Wraps openraft and replaces its timers with
 //! Atoll's (decision 0018).
 
 use std::collections::BTreeSet;
@@ -8,17 +8,19 @@ use std::time::Duration;
 use futures_util::FutureExt as _;
 use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse, VoteRequest};
 use openraft::storage::RaftLogStorage;
-use openraft::{CommittedLeaderId, Config, Raft, RaftMetrics, Snapshot, SnapshotPolicy};
+use openraft::{CommittedLeaderId, Config, Raft, SnapshotPolicy};
+use tokio::sync::watch;
 
 use super::commit_tracker::CommitTracker;
 use super::log::GroupLog;
-use super::machine::{StateMachine, snapshot_meta, stored_applied};
+use super::machine::StateMachine;
 use super::network::RaftPeers;
-use super::ports::{AllowedVote, GroupMachine, GroupNetwork, GroupRpcError, RaftApplyError, VotePolicy};
-use super::sizes::EntrySizes;
+use super::ports::{AllowedVote, GroupMachine, GroupNetwork, GroupRpcError, VotePolicy};
+use super::proposer::Proposer;
+use super::retention::Retention;
 use super::snapshot_sender::SnapshotSender;
-use super::types::{EncodedProposal, GroupTypes, LogId, Vote, epoch_of};
-use crate::model::consensus::{MemberId, NodeRole};
+use super::types::{EncodedProposal, GroupTypes, LogId, StorageError, Vote, epoch_of};
+use crate::model::consensus::{Epoch, GroupId, MemberId};
 use crate::model::hlc::Hlc;
 use crate::model::ids::PartitionId;
 use crate::model::limits;
@@ -26,10 +28,9 @@ use crate::model::raft::{RaftIndex, RaftNodeId};
 use crate::ports::blocking::BlockingWork;
 use crate::ports::entropy::Entropy;
 use crate::ports::store::{Committer, Store};
-use crate::storage::partition::read_drop;
+use crate::storage::partition::{read_checkpoint, read_drop};
 use crate::wire::group::{Appended, CommittedUpto, GroupRequest, GroupResponse, Proposal};
-use crate::wire::raft::{StoredApplied, StoredEntry, StoredLogId, StoredVote};
-use crate::wire::snapshot::SnapshotId;
+use crate::wire::raft::{StoredEntry, StoredLogId, StoredVote};
 
 /// Heartbeat interval passed to openraft. It is very long because openraft wakes one task per group
 /// at about this interval, even with heartbeats disabled. Openraft also uses the value as its
@@ -43,10 +44,12 @@ const HEARTBEAT_INTERVAL_MS: u64 = 24 * 60 * 60 * 1000;
 pub const VOTE_TIMEOUT_MS: u64 = 400;
 /// Maximum number of entries per append request. The byte size is limited separately.
 const APPEND_ENTRIES_MAX: u64 = 256;
+/// Number of entries of any size by which a healthy follower can trail under load.
+const HEALTHY_LAG_ENTRIES: u64 = 4;
 
 /// Dependencies and settings for starting a Raft group.
 pub struct GroupParts {
-    pub partition: PartitionId,
+    pub group: GroupId,
     /// This node's member ID.
     pub local_id: MemberId,
     /// Membership to use if the group has no stored state. Must be identical on all initial
@@ -67,28 +70,56 @@ pub struct GroupParts {
     pub machine: Arc<dyn GroupMachine>,
     /// Policy that decides whether this node may vote, based on the leader leases it has granted.
     pub policy: Arc<dyn VotePolicy>,
-    /// Number of applied entries retained in the log. The log is truncated when it reaches twice
-    /// this number.
+    /// Number of entries retained before the checkpoint, per partition in the group. The log is
+    /// purged when it reaches twice this length.
     pub retained_entries: u64,
 }
 
 impl GroupParts {
+    /// Opens the group's log for a start from `checkpoint`, and reports its vote to the policy.
+    async fn open_log(&self, checkpoint: Option<LogId>, was_dropped: bool) -> Result<GroupLog, StorageError> {
+        let (store, committer) = (Arc::clone(&self.store), Arc::clone(&self.committer));
+        let mut log = GroupLog::new(self.group, store, committer, self.blocking)
+            .with_policy(self.local_id, Arc::clone(&self.policy));
+        if checkpoint.is_none() && !self.initial_members.is_empty() && !was_dropped {
+            log.initialize(&self.initial_members).await?;
+        }
+        log.resume_from(checkpoint).await?;
+        let vote = log.read_vote().await?;
+        let leader_vote =
+            vote.filter(|vote| vote.committed && vote.leader_id.node_id == self.local_id.into());
+        // After a restart, openraft would resume as the leader. If the disk was rolled back, it
+        // would then reuse log IDs.
+        if let Some(vote) = leader_vote.filter(|_| !self.policy.is_recovered(self.group)) {
+            let candidacy = Vote::new(vote.leader_id.term, vote.leader_id.node_id);
+            log.save_vote(&candidacy).await?;
+        }
+        self.policy
+            .on_group_start(self.group, vote.as_ref().and_then(epoch_of));
+        Ok(log)
+    }
+
     /// Creates the openraft network adapter, which records the commit indexes it sends in
     /// `commit_tracker`.
     pub(super) fn peers(&self, commit_tracker: &Arc<CommitTracker>, log: &GroupLog) -> RaftPeers {
         RaftPeers {
-            partition: self.partition,
+            group: self.group,
             network: Arc::clone(&self.network),
             policy: Arc::clone(&self.policy),
             commit_tracker: Arc::clone(commit_tracker),
             candidacy: log.candidacy(),
             snapshot_sender: SnapshotSender {
-                partition: self.partition,
+                group: self.group,
                 store: Arc::clone(&self.store),
                 blocking: self.blocking,
                 entropy: Arc::clone(&self.entropy),
                 network: Arc::clone(&self.network),
                 commit_tracker: Arc::clone(commit_tracker),
+                retention: Arc::new(Retention::new(
+                    self.group,
+                    self.retained_entries,
+                    log.sizes.clone(),
+                )),
             },
         }
     }
@@ -96,38 +127,43 @@ impl GroupParts {
 
 /// Reason that a group failed to start or has stopped. The group can be restarted.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("the Raft group of partition {partition} failed: {reason}")]
+#[error("Raft group {group} failed: {reason}")]
 pub struct GroupFailure {
-    pub partition: PartitionId,
+    pub group: GroupId,
     pub reason: String,
 }
 
 /// Handle to the local member of a Raft group. Cheap to clone.
 #[derive(Clone)]
 pub struct Group {
-    pub(super) partition: PartitionId,
+    pub(super) id: GroupId,
     pub(super) local_id: MemberId,
     pub(super) raft: Raft<GroupTypes>,
     pub(super) policy: Arc<dyn VotePolicy>,
     pub(super) store: Arc<dyn Store>,
-    machine: Arc<dyn GroupMachine>,
+    pub(super) blocking: BlockingWork,
+    pub(super) machine: Arc<dyn GroupMachine>,
+    proposer: Arc<Proposer>,
+    dispatched: watch::Receiver<RaftIndex>,
     commit_tracker: Arc<CommitTracker>,
-    sizes: EntrySizes,
-    /// Highest log ID held by any earlier replica of this partition that this node has dropped. The
+    pub(super) retention: Arc<Retention>,
+    /// Held while handling a snapshot request or purging the log.
+    pub(super) snapshot_lock: Arc<tokio::sync::Mutex<()>>,
+    /// Highest log ID held by any earlier replica of this group that this node has dropped. The
     /// node's acknowledgments of entries up to this ID may have counted toward a quorum.
     pub(super) dropped_last_log: Option<LogId>,
 }
 
 impl std::fmt::Debug for Group {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "Group({} of {})", self.local_id, self.partition)
+        write!(f, "Group({} of {})", self.local_id, self.id)
     }
 }
 
 /// Builds the openraft configuration without validating it. Validation would require the election
 /// timeout to exceed the heartbeat interval, which is irrelevant here because both timers are
 /// disabled.
-fn config(retained_entries: u64) -> Config {
+fn config() -> Config {
     Config {
         enable_tick: false,
         enable_heartbeat: false,
@@ -136,9 +172,9 @@ fn config(retained_entries: u64) -> Config {
         election_timeout_min: VOTE_TIMEOUT_MS,
         election_timeout_max: VOTE_TIMEOUT_MS + 1,
         max_payload_entries: APPEND_ENTRIES_MAX,
-        // A snapshot is only a marker up to which the log can be truncated.
-        snapshot_policy: SnapshotPolicy::LogsSinceLast(retained_entries),
-        max_in_snapshot_log_to_keep: retained_entries,
+        // Only `Group::compact_log` creates snapshot markers and purges the log.
+        snapshot_policy: SnapshotPolicy::Never,
+        max_in_snapshot_log_to_keep: u64::MAX,
         ..Config::default()
     }
 }
@@ -150,80 +186,90 @@ impl Group {
     /// # Errors
     /// Returns [`GroupFailure`] if the stored state is inaccessible or inconsistent.
     pub async fn start(parts: GroupParts) -> Result<Self, GroupFailure> {
-        let partition = parts.partition;
+        let group = parts.group;
         let failed = |reason: &dyn std::error::Error| GroupFailure {
-            partition,
+            group,
             reason: reason.to_string(),
         };
-        let mut log = GroupLog::new(
-            partition,
-            Arc::clone(&parts.store),
-            Arc::clone(&parts.committer),
-            parts.blocking,
-        )
-        .with_policy(parts.local_id, Arc::clone(&parts.policy));
-        let applied = stored_applied(parts.store.as_ref(), partition).map_err(|error| failed(&error))?;
-        let dropped = read_drop(parts.store.as_ref(), partition).map_err(|error| failed(&error))?;
-        if applied.last.is_none() && !parts.initial_members.is_empty() && dropped.is_none() {
-            log.initialize(&parts.initial_members)
-                .await
-                .map_err(|error| failed(&error))?;
-        }
-        let state = log.get_log_state().await.map_err(|error| failed(&error))?;
-        // Openraft does not detect this gap.
-        if state.last_purged_log_id.map(|id| id.index) > applied.last.map(|id| id.index.0) {
-            let reason = "entries between the last applied entry and the start of the log are lost; \
-                 remove the node and add it again";
-            return Err(GroupFailure {
-                partition,
-                reason: reason.to_owned(),
-            });
-        }
-        let vote = log.read_vote().await.map_err(|error| failed(&error))?;
-        let leader_vote =
-            vote.filter(|vote| vote.committed && vote.leader_id.node_id == parts.local_id.into());
-        // After a restart, openraft would resume as the leader. If the disk was rolled back, it
-        // would then reuse log IDs.
-        if let Some(vote) = leader_vote.filter(|_| !parts.policy.is_recovered(partition)) {
-            let candidacy = Vote::new(vote.leader_id.term, vote.leader_id.node_id);
-            log.save_vote(&candidacy).await.map_err(|error| failed(&error))?;
-        }
-        parts
-            .policy
-            .on_group_start(partition, vote.as_ref().and_then(epoch_of));
+        let applied = read_checkpoint(parts.store.as_ref(), group).map_err(|error| failed(&error))?;
+        let dropped = read_drop(parts.store.as_ref(), group.first).map_err(|error| failed(&error))?;
+        let log = parts.open_log(applied.last.map(LogId::from), dropped.is_some());
+        let log = log.await.map_err(|error| failed(&error))?;
         let (commit_tracker, store) = (Arc::new(CommitTracker::default()), Arc::clone(&parts.store));
-        let (peers, sizes) = (parts.peers(&commit_tracker, &log), log.sizes.clone());
-        let machine = StateMachine::new(partition, Arc::clone(&store), Arc::clone(&parts.machine), applied);
-        let config = Arc::new(config(parts.retained_entries));
+        let peers = parts.peers(&commit_tracker, &log);
+        let retention = Arc::clone(&peers.snapshot_sender.retention);
+        let proposer = Arc::new(Proposer::default());
+        let machine = Arc::clone(&parts.machine);
+        let machine = StateMachine::new(group, Arc::clone(&store), machine, &proposer, applied);
+        let dispatched = machine.dispatched.subscribe();
+        let config = Arc::new(config());
         let raft = Raft::new(RaftNodeId::from(parts.local_id), config, peers, log, machine)
             .await
             .map_err(|error| failed(&error))?;
+        let writer = raft.clone();
+        // Openraft's queue is unbounded, so the future normally completes immediately. It is
+        // pending only if the group has stopped and openraft is waiting to report the cause.
+        proposer.connect(Box::new(move |batch| {
+            writer
+                .client_write_ff(EncodedProposal(batch))
+                .now_or_never()?
+                .ok()
+        }));
         Ok(Self {
-            partition,
+            id: group,
             local_id: parts.local_id,
             raft,
             policy: parts.policy,
             store,
             machine: parts.machine,
+            proposer,
+            dispatched,
             commit_tracker,
-            sizes,
+            blocking: parts.blocking,
+            retention,
+            snapshot_lock: Arc::default(),
             dropped_last_log: dropped.and_then(|dropped| dropped.last).map(LogId::from),
         })
     }
 
     #[must_use]
-    pub fn partition(&self) -> PartitionId {
-        self.partition
+    pub fn id(&self) -> GroupId {
+        self.id
     }
 
-    /// Submits a proposal without waiting for the outcome, which is observed through the log.
-    /// Returns `false` if the group has stopped.
+    /// Adds a partition's proposal to the next batch. The outcome is observed through the log.
+    pub fn propose(&self, epoch: Epoch, boot_id: u64, partition: PartitionId, proposal: Proposal) {
+        self.proposer.propose(epoch, boot_id, partition, proposal);
+    }
+
+    /// Removes and returns the partition's proposal if it has not been submitted to the log. Works
+    /// even after the group has stopped.
     #[must_use]
-    pub fn propose(&self, proposal: &Proposal) -> bool {
-        let written = self.raft.client_write_ff(EncodedProposal(proposal.encode()));
-        // Openraft's queue is unbounded, so the future normally completes immediately. It is
-        // pending only if the group has stopped and openraft is waiting to report the cause.
-        matches!(written.now_or_never(), Some(Ok(_)))
+    pub fn withdraw(&self, partition: PartitionId) -> Option<Proposal> {
+        self.proposer.withdraw(partition)
+    }
+
+    /// Returns the index of the last entry that was dispatched to the partitions.
+    #[must_use]
+    pub fn dispatched_index(&self) -> RaftIndex {
+        *self.dispatched.borrow()
+    }
+
+    /// Waits until the entries through `index` have been dispatched, and returns the index of the
+    /// last dispatched entry that concerns `partition`.
+    ///
+    /// # Errors
+    /// Returns [`GroupRpcError`] if the group stops first.
+    pub async fn wait_dispatched(
+        &self,
+        partition: PartitionId,
+        index: RaftIndex,
+    ) -> Result<RaftIndex, GroupRpcError> {
+        let mut dispatched = self.dispatched.clone();
+        if dispatched.wait_for(|last| *last >= index).await.is_err() {
+            return Err(GroupRpcError("the Raft group has stopped".to_owned()));
+        }
+        Ok(self.machine.last_dispatched(partition).unwrap_or_default())
     }
 
     /// Confirms leadership with a quorum. Returns the index that must be applied before serving a
@@ -249,8 +295,11 @@ impl Group {
     pub fn is_caught_up(&self, member: MemberId) -> bool {
         let last = self.raft.data_metrics().borrow().last_log;
         let last = last.map_or(0, |id| id.index);
-        // Allow a lag of one append request.
-        self.has_replicated(member, RaftIndex(last.saturating_sub(APPEND_ENTRIES_MAX)))
+        // Allow a lag of one append request, which is limited by count and by size.
+        let by_size = self.retention.sizes.last_over(limits::RAFT_READ_BYTES_MAX as u64);
+        let by_size = by_size.unwrap_or(0).min(last.saturating_sub(HEALTHY_LAG_ENTRIES));
+        let by_count = last.saturating_sub(APPEND_ENTRIES_MAX);
+        self.has_replicated(member, RaftIndex(by_size.max(by_count)))
     }
 
     /// Returns whether the leader has confirmation that `member` has all entries through `index`.
@@ -280,6 +329,7 @@ impl Group {
     pub async fn handle_commit_notice(&self, committed: CommittedUpto) -> bool {
         let upto = Some(committed.upto);
         let request = GroupRequest::Append {
+            group: self.id,
             vote: committed.vote,
             previous: upto,
             entries: Vec::new(),
@@ -294,7 +344,7 @@ impl Group {
     /// Returns the last applied index if the log contains unapplied entries, or `None` otherwise.
     ///
     /// Entries can remain unapplied after a restart, because the commit index is not persisted. The
-    /// member resumes from its applied index and receives no new commit index until the leader
+    /// member resumes from its checkpoint and receives no new commit index until the leader
     /// appends another entry.
     #[must_use]
     pub fn applied_if_behind_log(&self) -> Option<RaftIndex> {
@@ -310,50 +360,6 @@ impl Group {
         let _ = self.raft.trigger().heartbeat().await;
     }
 
-    /// Purges all applied entries, ignoring the retention setting. Used when the log holds a large
-    /// volume of rows from another region. Members that are missing the purged entries receive a
-    /// snapshot.
-    pub async fn truncate_log(&self) {
-        self.truncate_log_through(u64::MAX).await;
-    }
-
-    /// Returns the index through which to purge the Raft log if the log has grown too large
-    /// relative to the partition's data. A log is useful only while replaying it is cheaper than
-    /// sending a snapshot.
-    #[must_use]
-    pub fn oversized_through(&self, partition_bytes: impl FnOnce() -> u64) -> Option<u64> {
-        self.sizes.last_over(limits::RAFT_LOG_BYTES_MIN)?;
-        let bytes_max = partition_bytes().clamp(limits::RAFT_LOG_BYTES_MIN, limits::RAFT_LOG_BYTES_MAX);
-        self.sizes.last_over(bytes_max)?;
-        // Truncating to half of the limit keeps truncations infrequent.
-        let wanted = self.sizes.last_over(bytes_max / 2)?;
-        let replication = self.raft.data_metrics().borrow().replication.clone();
-        let matched = replication.unwrap_or_default().into_values();
-        let slowest = matched.map(|last| last.map_or(0, |id| id.index)).min();
-        let forced = self
-            .sizes
-            .last_over(bytes_max.max(limits::RAFT_LAGGING_BYTES_MAX));
-        Some(wanted.min(slowest.unwrap_or(wanted)).max(forced.unwrap_or(0)))
-    }
-
-    /// Purges the log up to and including `index`. Entries that have not been applied yet are kept.
-    pub async fn truncate_log_through(&self, index: u64) {
-        let Some(applied) = self.raft.data_metrics().borrow().last_applied else {
-            return;
-        };
-        // Errors mean that the group has stopped. The log can only be purged up to the snapshot
-        // marker, so create that first.
-        let _ = self.raft.trigger().snapshot().await;
-        let snapshot_timeout = Duration::from_secs(5);
-        let has_snapshot = |metrics: &RaftMetrics<RaftNodeId, NodeRole>| metrics.snapshot >= Some(applied);
-        let _ = self
-            .raft
-            .wait(Some(snapshot_timeout))
-            .metrics(has_snapshot, "snapshot before log truncation")
-            .await;
-        let _ = self.raft.trigger().purge_log(applied.index.min(index)).await;
-    }
-
     /// Starts an election. [`VotePolicy::may_vote`] must have allowed it. On failure no vote is
     /// stored, so the caller must notify [`VotePolicy::on_vote_finished`].
     ///
@@ -363,7 +369,7 @@ impl Group {
     /// leader to campaign.
     pub async fn campaign(&self) -> Result<(), GroupFailure> {
         let failed = |reason: String| GroupFailure {
-            partition: self.partition,
+            group: self.id,
             reason,
         };
         let last = self.raft.data_metrics().borrow().last_log;
@@ -371,6 +377,12 @@ impl Group {
             return Err(failed(
                 "its log is missing entries that it may have acknowledged".to_owned(),
             ));
+        }
+        if self
+            .is_ahead_of_log()
+            .map_err(|error| failed(error.to_string()))?
+        {
+            return Err(failed("it has not caught up after a snapshot".to_owned()));
         }
         let triggered = self.raft.trigger().elect().await;
         triggered.map_err(|error| failed(error.to_string()))?;
@@ -413,8 +425,9 @@ impl Group {
                 previous,
                 entries,
                 committed,
+                ..
             } => self.append(vote, previous, entries, committed).await,
-            GroupRequest::Vote { vote, last } => {
+            GroupRequest::Vote { vote, last, .. } => {
                 let rpc = VoteRequest::new(Vote::from(vote), last.map(LogId::from));
                 let group = self.clone();
                 // Run to completion even if the caller cancels, because the outcome of an allowed
@@ -424,22 +437,10 @@ impl Group {
                     .await
                     .unwrap_or_else(|_| Err(GroupRpcError("the node is shutting down".to_owned())))
             }
-            GroupRequest::Snapshot { id, chunk } => {
-                let next_chunk = self.machine.stage(id, chunk).await;
-                next_chunk
-                    .map(GroupResponse::NextSnapshotChunk)
-                    .map_err(|RaftApplyError(reason)| GroupRpcError(reason))
-            }
-            GroupRequest::Install {
-                id,
-                vote,
-                applied,
-                vector,
-            } => {
-                self.check_leader(vote, applied.last.into_iter(), Some(&vector))
-                    .await?;
-                self.install(id, Vote::from(vote), &applied).await
-            }
+            GroupRequest::BeginSnapshot { .. }
+            | GroupRequest::Snapshot { .. }
+            | GroupRequest::Install { .. }
+            | GroupRequest::FinishSnapshot { .. } => self.receive_snapshot(request).await,
             GroupRequest::ReadIndex
             | GroupRequest::Execute(_)
             | GroupRequest::DrainHome
@@ -458,7 +459,7 @@ impl Group {
     }
 
     /// Handles an AppendEntries request. `vote` identifies the sending leader and its term.
-    async fn append(
+    pub(super) async fn append(
         &self,
         vote: StoredVote,
         previous: Option<StoredLogId>,
@@ -466,10 +467,10 @@ impl Group {
         committed: Option<StoredLogId>,
     ) -> Result<GroupResponse, GroupRpcError> {
         let ids = previous.into_iter().chain(entries.iter().map(|entry| entry.id));
-        self.check_leader(vote, ids, None).await?;
+        self.check_leader(vote, ids, &[]).await?;
         let vote = Vote::from(vote);
         if let Some(epoch) = epoch_of(&vote) {
-            self.policy.observe_epoch(self.partition, epoch);
+            self.policy.observe_epoch(self.id, epoch);
         }
         let response = self.raft.append_entries(AppendEntriesRequest {
             vote,
@@ -486,30 +487,11 @@ impl Group {
         Ok(GroupResponse::Appended(appended))
     }
 
-    /// Replaces the local replica with a staged snapshot.
-    async fn install(
-        &self,
-        id: SnapshotId,
-        vote: Vote,
-        applied: &StoredApplied,
-    ) -> Result<GroupResponse, GroupRpcError> {
-        let upto = applied.last.as_ref().map(|last| last.index);
-        let installed = self.machine.install(id, upto).await;
-        installed.map_err(|RaftApplyError(reason)| GroupRpcError(reason))?;
-        let snapshot = Snapshot {
-            meta: snapshot_meta(applied),
-            snapshot: Box::default(),
-        };
-        let installed = self.raft.install_full_snapshot(vote, snapshot).await;
-        let installed = installed.map_err(|error| GroupRpcError(error.to_string()))?;
-        Ok(GroupResponse::Installed(installed.vote.into()))
-    }
-
     async fn vote(&self, rpc: VoteRequest<RaftNodeId>) -> Result<GroupResponse, GroupRpcError> {
         let candidate = epoch_of(&rpc.vote)
             .ok_or_else(|| GroupRpcError("the vote request has no candidate".to_owned()))?;
         let longer_log = self.longer_log_than(rpc.last_log_id);
-        if longer_log.is_some() || !self.policy.may_vote(self.partition, candidate) {
+        if longer_log.is_some() || !self.policy.may_vote(self.id, candidate) {
             // Include the local vote so that the candidate does not retry with a lower term.
             return Ok(GroupResponse::Voted {
                 vote: self.raft.server_metrics().borrow().vote.into(),
@@ -521,7 +503,7 @@ impl Group {
         }
         let mut allowed = AllowedVote {
             policy: self.policy.as_ref(),
-            partition: self.partition,
+            group: self.id,
             is_granted: false,
         };
         let response = self.raft.vote(rpc).await;

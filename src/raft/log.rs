@@ -1,4 +1,4 @@
-//! Stores a partition's Raft log, vote and purge marker through the store port.
+//! Stores a group's Raft log, vote and purge marker through the store port.
 //!
 //! Guarantees that openraft 0.9.25 relies on:
 //! - Each call returns after its write completes, and openraft makes calls sequentially. A group's
@@ -6,7 +6,7 @@
 //! - Entries and votes are synced. Truncations and purges are not, because they are never
 //!   acknowledged. A crash preserves a prefix of the writes, so the next entry or vote makes them
 //!   durable. A lost truncation is repeated by the leader that the entries conflict with. A lost
-//!   purge is repeated by openraft, which may purge applied entries at any time.
+//!   purge is repeated by the next compaction.
 //! - An entry is readable only once it is written, so `append` waits for the write, as openraft
 //!   requires. This adds no latency, because openraft waits for the fsync right after the call
 //!   anyway.
@@ -17,7 +17,7 @@
 //!   the log is concurrently truncated or overwritten, the entries they read must not be sent
 //!   ([`GroupLogReader::sendable`]).
 //!
-//! The applied index is not stored here. It is written atomically with the rows.
+//! The state machine stores the checkpoint and each partition's applied index.
 
 use std::collections::BTreeSet;
 use std::fmt::Debug;
@@ -26,16 +26,15 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use openraft::storage::{LogFlushed, RaftLogStorage};
-use openraft::{AnyError, LogState, OptionalSend, RaftLogReader};
+use openraft::{AnyError, LogIdOptionExt as _, LogState, OptionalSend, RaftLogReader};
 use tokio::sync::oneshot;
 
 use super::ports::VotePolicy;
 use super::recent::RecentEntries;
 use super::sizes::EntrySizes;
 use super::types::{Entry, GroupTypes, LogId, StorageError, StorageIoError, Vote, epoch_of};
-use crate::model::consensus::{Epoch, MemberId, NodeRole};
+use crate::model::consensus::{Epoch, GroupId, MemberId, NodeRole};
 use crate::model::hlc::Hlc;
-use crate::model::ids::PartitionId;
 use crate::model::limits;
 use crate::model::mutation::{self, Mutation};
 use crate::model::raft::{RaftIndex, RaftNodeId, Term};
@@ -62,7 +61,7 @@ enum ReadError {
 /// Reads a group's entries.
 #[derive(Clone)]
 pub struct GroupLogReader {
-    partition: PartitionId,
+    group: GroupId,
     store: Arc<dyn Store>,
     blocking: BlockingWork,
     recent: RecentEntries,
@@ -100,7 +99,7 @@ impl GroupLogReader {
     /// Reads the entries in `first..end`, stopping before `bytes_max` is exceeded. The first entry
     /// is included regardless of its size.
     fn entries(&self, first: RaftIndex, end: RaftIndex, bytes_max: usize) -> Result<Vec<Entry>, ReadError> {
-        let range = RaftEntryKey::range(self.partition, first, end);
+        let range = RaftEntryKey::range(self.group, first, end);
         let (mut entries, mut bytes) = (Vec::new(), 0);
         let mut corruption = None;
         self.store
@@ -140,20 +139,20 @@ impl GroupLogReader {
     }
 
     fn last_entry(&self) -> Result<Option<LogId>, ReadError> {
-        let all = RaftEntryKey::range(self.partition, RaftIndex(0), RaftIndex::END);
+        let all = RaftEntryKey::range(self.group, RaftIndex(0), RaftIndex::END);
         let last = self.store.last(Family::Raft, &all.from, &all.to)?;
         let entry = last.map(|(key, value)| decode_at(&key, &value)).transpose()?;
         Ok(entry.map(|entry| entry.id.into()))
     }
 
     fn purged(&self) -> Result<Option<LogId>, ReadError> {
-        let mark = self.store.get(Family::Raft, &raft::purged(self.partition))?;
+        let mark = self.store.get(Family::Raft, &raft::purged(self.group))?;
         let mark = mark.map(|bytes| decode_log_id(&bytes)).transpose()?;
         Ok(mark.map(LogId::from))
     }
 
     fn vote(&self) -> Result<Option<Vote>, ReadError> {
-        let vote = self.store.get(Family::Raft, &raft::vote(self.partition))?;
+        let vote = self.store.get(Family::Raft, &raft::vote(self.group))?;
         let vote = vote.map(|bytes| decode_vote(&bytes)).transpose()?;
         Ok(vote.map(Vote::from))
     }
@@ -204,19 +203,19 @@ pub struct GroupLog {
 }
 
 impl GroupLog {
-    /// Opens the stored log of `partition`.
+    /// Opens the stored log of `group`.
     #[must_use]
     pub fn new(
-        partition: PartitionId,
+        group: GroupId,
         store: Arc<dyn Store>,
         committer: Arc<dyn Committer>,
         blocking: BlockingWork,
     ) -> Self {
         let reader = GroupLogReader {
-            partition,
+            group,
             store,
             blocking,
-            recent: RecentEntries::default(),
+            recent: RecentEntries::new(group.partition_count()),
             candidacy: Candidacy::default(),
         };
         Self {
@@ -261,11 +260,36 @@ impl GroupLog {
                 voters: vec![voters],
             }),
         };
-        let (partition, index) = (self.reader.partition, entry.id.index);
+        let (group, index) = (self.reader.group, entry.id.index);
         let mut set = WriteSet::new();
-        let key = RaftEntryKey { partition, index }.encode();
+        let key = RaftEntryKey { group, index }.encode();
         set.put(Family::Raft, &key, &encode_entry(&entry));
         self.write(set, Durability::Synced).await.map_err(write_logs)
+    }
+
+    /// Prepares the log for a group that restarts from `checkpoint`.
+    ///
+    /// A crash at the end of a snapshot can leave a log that does not contain the checkpoint. Such
+    /// a log is obsolete and is discarded (Ongaro and Ousterhout 2014, section 7).
+    pub(super) async fn resume_from(&mut self, checkpoint: Option<LogId>) -> Result<(), StorageError> {
+        let purged = self.reader.purged().map_err(read_logs)?;
+        // Openraft does not detect this gap.
+        if purged.index() > checkpoint.index() {
+            let reason = "entries between the checkpoint and the start of the log are lost; remove \
+                 the node and add it again";
+            return Err(StorageIoError::read_logs(AnyError::error(reason)).into());
+        }
+        if let Some(id) = checkpoint.filter(|id| Some(id.index) > purged.index()) {
+            let found = self.try_get_log_entries(id.index..=id.index).await?;
+            if found.first().map(|entry| entry.log_id) != checkpoint {
+                self.truncate(id).await?;
+                self.purge(id).await?;
+            }
+        }
+        let state = self.get_log_state().await?;
+        let stored = state.last_purged_log_id.next_index()..state.last_log_id.next_index();
+        self.sizes.set_unmeasured(stored);
+        Ok(())
     }
 
     /// Notifies the vote policy that a vote is about to be stored. If this node won the election
@@ -273,11 +297,11 @@ impl GroupLog {
     fn before_save_vote(&self, vote: &Vote, set: &mut WriteSet) -> Option<Hlc> {
         let (local_id, policy) = self.policy.as_ref()?;
         let epoch = epoch_of(vote)?;
-        policy.observe_epoch(self.reader.partition, epoch);
+        policy.observe_epoch(self.reader.group, epoch);
         if !vote.committed || epoch.leader != *local_id {
             return None;
         }
-        let floor = policy.adopt_floor(self.reader.partition, epoch)?;
+        let floor = policy.adopt_floor(self.reader.group, epoch)?;
         set.put(
             Family::Meta,
             &meta::closed_timestamp_floor(),
@@ -295,7 +319,7 @@ impl GroupLog {
         }
         let is_local = epoch_of(vote).is_some_and(|epoch| epoch.leader == *local_id);
         if is_local && !vote.committed {
-            policy.on_vote_finished(self.reader.partition, is_durable);
+            policy.on_vote_finished(self.reader.group, is_durable);
         }
     }
 
@@ -353,7 +377,7 @@ impl RaftLogStorage<GroupTypes> for GroupLog {
         let mut set = WriteSet::new();
         let value = encode_vote(&(*vote).into());
         if !mutation::is_on(Mutation::ForgetVote) {
-            set.put(Family::Raft, &raft::vote(self.reader.partition), &value);
+            set.put(Family::Raft, &raft::vote(self.reader.group), &value);
         }
         let adopted = self.before_save_vote(vote, &mut set);
         let written = self.write(set, Durability::Synced).await;
@@ -379,7 +403,7 @@ impl RaftLogStorage<GroupTypes> for GroupLog {
         for entry in &entries {
             let entry = StoredEntry::from(entry.clone());
             let key = RaftEntryKey {
-                partition: self.reader.partition,
+                group: self.reader.group,
                 index: entry.id.index,
             };
             let encoded = encode_entry(&entry);
@@ -404,7 +428,7 @@ impl RaftLogStorage<GroupTypes> for GroupLog {
     /// Removes the entries from `since` onward.
     async fn truncate(&mut self, since: LogId) -> Result<(), StorageError> {
         self.reader.recent.truncate(since.index);
-        let range = RaftEntryKey::range(self.reader.partition, RaftIndex(since.index), RaftIndex::END);
+        let range = RaftEntryKey::range(self.reader.group, RaftIndex(since.index), RaftIndex::END);
         let mut set = WriteSet::new();
         set.delete_range(Family::Raft, &range.from, &range.to);
         self.write(set, Durability::Deferred).await.map_err(write_logs)
@@ -423,11 +447,11 @@ impl RaftLogStorage<GroupTypes> for GroupLog {
         // Start at the previous marker, because RocksDB keeps a fragment for each pair of
         // overlapping range tombstones.
         let first = purged.map_or(0, |purged| purged.index + 1);
-        let range = RaftEntryKey::range(self.reader.partition, RaftIndex(first), RaftIndex(upto.index + 1));
+        let range = RaftEntryKey::range(self.reader.group, RaftIndex(first), RaftIndex(upto.index + 1));
         let mut set = WriteSet::new();
         set.delete_range(Family::Raft, &range.from, &range.to);
         let mark = encode_log_id(&upto.into());
-        set.put(Family::Raft, &raft::purged(self.reader.partition), &mark);
+        set.put(Family::Raft, &raft::purged(self.reader.group), &mark);
         self.write(set, Durability::Deferred).await.map_err(write_logs)
     }
 }

@@ -8,9 +8,10 @@ use openraft::storage::RaftLogStorageExt;
 use tokio::task::JoinSet;
 
 use super::*;
+use crate::model::ids::PartitionId;
 use crate::ports::store::Completion;
 use crate::raft::log_test_kit::{
-    Machine, PARTITION, all_entries, entries, entry, entry_with_payload, id, log_bounds, log_on, node,
+    GROUP, Machine, all_entries, entries, entry, entry_with_payload, id, log_bounds, log_on, node,
 };
 use crate::storage::{CommitQueue, FailedWrite, MemoryStore};
 
@@ -28,7 +29,7 @@ fn error_text(error: &StorageError) -> String {
 #[tokio::test]
 async fn entries_vote_and_purge_mark_survive_a_crash() {
     for machine in Machine::on_both_stores() {
-        let mut log = machine.log(PARTITION);
+        let mut log = machine.log(GROUP);
         assert_eq!(log_bounds(&mut log).await, (None, None));
         assert_eq!(log.read_vote().await.unwrap(), None);
         log.blocking_append(entries(1, 0..10)).await.unwrap();
@@ -39,7 +40,7 @@ async fn entries_vote_and_purge_mark_survive_a_crash() {
         log.save_vote(&vote).await.unwrap();
 
         let machine = machine.crash();
-        let mut log = machine.log(PARTITION);
+        let mut log = machine.log(GROUP);
         assert_eq!(log.read_vote().await.unwrap(), Some(vote));
         assert_eq!(log_bounds(&mut log).await, (Some(id(1, 3)), Some(id(2, 8))));
         let expected = [entries(1, 4..8), entries(2, 8..9)].concat();
@@ -53,8 +54,8 @@ async fn entry_is_readable_after_write_and_acknowledged_after_sync() {
     let store: Arc<dyn Store> = Arc::new(memory.clone());
     let queue = Arc::new(CommitQueue::default());
     let committer: Arc<dyn Committer> = queue.clone();
-    let mut log = log_on(PARTITION, &store, &committer);
-    let mut reader = log_on(PARTITION, &store, &committer);
+    let mut log = log_on(GROUP, &store, &committer);
+    let mut reader = log_on(GROUP, &store, &committer);
 
     let mut append = Box::pin(log.blocking_append(entries(1, 0..2)));
     assert!((&mut append).now_or_never().is_none());
@@ -78,7 +79,7 @@ async fn entry_is_readable_after_write_and_acknowledged_after_sync() {
 #[tokio::test]
 async fn cache_serves_recent_entries_but_not_removed_ones() {
     let machine = Machine::in_memory(&MemoryStore::new());
-    let (mut log, mut other) = (machine.log(PARTITION), machine.log(PARTITION));
+    let (mut log, mut other) = (machine.log(GROUP), machine.log(GROUP));
     log.blocking_append(entries(1, 0..6)).await.unwrap();
     let mut reader = log.get_log_reader().await;
     // Truncate through a second handle, which bypasses the first handle's cache.
@@ -105,11 +106,11 @@ async fn replication_reader_returns_nothing_after_gap_or_vote_change() {
     // Read once from the cache and once from the store, as after a restart.
     for is_cached in [true, false] {
         let machine = Machine::in_memory(&MemoryStore::new());
-        let mut log = machine.log(PARTITION);
+        let mut log = machine.log(GROUP);
         log.save_vote(&Vote::new(1, node("n1"))).await.unwrap();
         log.blocking_append(entries(1, 0..6)).await.unwrap();
         if !is_cached {
-            log = machine.log(PARTITION);
+            log = machine.log(GROUP);
             log.read_vote().await.unwrap();
         }
         let mut sender = log.get_log_reader().await;
@@ -148,7 +149,7 @@ async fn crash_exposes_committer_that_skips_sync() {
     let memory = MemoryStore::new();
     let store: Arc<dyn Store> = Arc::new(memory.clone());
     let committer: Arc<dyn Committer> = Arc::new(LyingCommitter(memory.clone()));
-    let mut log = log_on(PARTITION, &store, &committer);
+    let mut log = log_on(GROUP, &store, &committer);
     log.blocking_append(entries(1, 0..2)).await.unwrap();
     log.save_vote(&Vote::new(1, node("n1"))).await.unwrap();
     memory.crash(0);
@@ -161,7 +162,7 @@ async fn truncate_and_purge_become_durable_with_next_sync() {
     for is_synced in [false, true] {
         let memory = MemoryStore::new();
         let machine = Machine::in_memory(&memory);
-        let mut log = machine.log(PARTITION);
+        let mut log = machine.log(GROUP);
         log.blocking_append(entries(1, 0..6)).await.unwrap();
         log.purge(id(1, 1)).await.unwrap();
         log.truncate(id(1, 4)).await.unwrap();
@@ -171,7 +172,7 @@ async fn truncate_and_purge_become_durable_with_next_sync() {
             log.save_vote(&Vote::new(2, node("n2"))).await.unwrap();
         }
         let machine = machine.crash();
-        let mut log = machine.log(PARTITION);
+        let mut log = machine.log(GROUP);
         let (remaining, purged) = if is_synced {
             (entries(1, 2..4), Some(id(1, 1)))
         } else {
@@ -187,7 +188,7 @@ async fn indeterminate_write_fails_without_affecting_other_groups() {
     for (outcome, remaining) in [(FailedWrite::Lost, 0), (FailedWrite::Landed, 2)] {
         let memory = MemoryStore::new();
         let machine = Machine::in_memory(&memory);
-        let (mut log, mut other) = (machine.log(PARTITION), machine.log(PartitionId(4)));
+        let (mut log, mut other) = (machine.log(GROUP), machine.log(GroupId::single(PartitionId(4))));
         memory.fail_next_writes(1, outcome);
         let error = log.blocking_append(entries(1, 0..2)).await.unwrap_err();
         assert!(
@@ -216,7 +217,7 @@ async fn indeterminate_write_fails_without_affecting_other_groups() {
 async fn full_disk_allows_only_purge_and_truncate() {
     let memory = MemoryStore::new();
     let machine = Machine::in_memory(&memory);
-    let mut log = machine.log(PARTITION);
+    let mut log = machine.log(GROUP);
     log.blocking_append(entries(1, 0..10)).await.unwrap();
     memory.set_full(true);
     let error = log.blocking_append(entries(1, 10..11)).await.unwrap_err();
@@ -235,7 +236,7 @@ async fn closed_committer_rejects_writes() {
     let store: Arc<dyn Store> = Arc::new(MemoryStore::new());
     let queue = CommitQueue::default();
     queue.close();
-    let mut log = log_on(PARTITION, &store, &(Arc::new(queue) as Arc<dyn Committer>));
+    let mut log = log_on(GROUP, &store, &(Arc::new(queue) as Arc<dyn Committer>));
     let error = log.blocking_append(entries(1, 0..1)).await.unwrap_err();
     assert!(error_text(&error).contains("closed"), "{}", error_text(&error));
     let error = log.purge(id(1, 1)).await.unwrap_err();
@@ -245,7 +246,7 @@ async fn closed_committer_rejects_writes() {
 #[tokio::test]
 async fn purge_is_monotonic_and_may_pass_last_entry() {
     for machine in Machine::on_both_stores() {
-        let mut log = machine.log(PARTITION);
+        let mut log = machine.log(GROUP);
         log.blocking_append(entries(1, 0..5)).await.unwrap();
         // Installing a snapshot purges past the end of the log like this.
         log.purge(id(4, 20)).await.unwrap();
@@ -258,7 +259,7 @@ async fn purge_is_monotonic_and_may_pass_last_entry() {
         log.purge(id(4, 21)).await.unwrap();
         assert_eq!(log_bounds(&mut log).await, (Some(id(4, 21)), Some(id(4, 23))));
         let machine = machine.crash();
-        let mut log = machine.log(PARTITION);
+        let mut log = machine.log(GROUP);
         assert_eq!(all_entries(&mut log).await.last(), Some(&entry(4, 23)));
     }
 }
@@ -266,7 +267,7 @@ async fn purge_is_monotonic_and_may_pass_last_entry() {
 #[tokio::test]
 async fn reads_support_all_range_bounds() {
     for machine in Machine::on_both_stores() {
-        let mut log = machine.log(PARTITION);
+        let mut log = machine.log(GROUP);
         log.blocking_append(entries(1, 0..10)).await.unwrap();
         let excluded = (Bound::Excluded(7), Bound::Unbounded);
         assert_eq!(
@@ -287,7 +288,7 @@ async fn reads_support_all_range_bounds() {
 #[tokio::test]
 async fn limited_read_is_bounded_but_returns_at_least_one_entry() {
     for machine in Machine::on_both_stores() {
-        let mut log = machine.log(PARTITION);
+        let mut log = machine.log(GROUP);
         let third = Bytes::from(vec![7; limits::RAFT_READ_BYTES_MAX / 3 - 100]);
         let large = Bytes::from(vec![8; limits::RAFT_READ_BYTES_MAX + 1]);
         let mut written: Vec<_> = (0..5)
@@ -311,14 +312,14 @@ async fn corrupt_entry_is_an_error_not_a_gap() {
     let memory = MemoryStore::new();
     let machine = Machine::in_memory(&memory);
     machine
-        .log(PARTITION)
+        .log(GROUP)
         .blocking_append(entries(1, 0..3))
         .await
         .unwrap();
     // Reopen the log, because recently appended entries would be served from the cache.
-    let mut log = machine.log(PARTITION);
+    let mut log = machine.log(GROUP);
     let key = RaftEntryKey {
-        partition: PARTITION,
+        group: GROUP,
         index: RaftIndex(2),
     };
     let other = encode_entry(&entry(1, 1).into());
@@ -336,8 +337,8 @@ async fn corrupt_entry_is_an_error_not_a_gap() {
         assert_eq!(log.try_get_log_entries(0..2).await.unwrap(), entries(1, 0..2));
     }
     let mut set = WriteSet::new();
-    set.put(Family::Raft, &raft::vote(PARTITION), b"");
-    set.put(Family::Raft, &raft::purged(PARTITION), b"");
+    set.put(Family::Raft, &raft::vote(GROUP), b"");
+    set.put(Family::Raft, &raft::purged(GROUP), b"");
     memory.write(&[set], Durability::Synced).unwrap();
     assert!(log.read_vote().await.is_err());
     assert!(log.purge(id(1, 1)).await.is_err());
@@ -380,14 +381,17 @@ async fn groups_sharing_a_committer_are_isolated() {
     for machine in Machine::on_both_stores() {
         let mut groups = JoinSet::new();
         for partition in 0..PARTITIONS {
-            groups.spawn(populate(machine.log(PartitionId(partition)), partition));
+            groups.spawn(populate(
+                machine.log(GroupId::single(PartitionId(partition))),
+                partition,
+            ));
         }
         while let Some(result) = groups.join_next().await {
             result.unwrap();
         }
         let machine = machine.crash();
         for partition in 0..PARTITIONS {
-            let mut log = machine.log(PartitionId(partition));
+            let mut log = machine.log(GroupId::single(PartitionId(partition)));
             let (purged, remaining) = expected_log(partition);
             assert_eq!(log_bounds(&mut log).await.0, purged, "{partition}");
             assert!(all_entries(&mut log).await == remaining, "{partition}");

@@ -10,6 +10,7 @@ use tempfile::TempDir;
 
 use super::log::GroupLog;
 use super::types::{EncodedProposal, Entry, LogId};
+use crate::model::consensus::GroupId;
 use crate::model::ids::{Incarnation, PartitionId};
 use crate::model::raft::RaftNodeId;
 use crate::ports::blocking::BlockingWork;
@@ -17,7 +18,10 @@ use crate::ports::store::{Committer, Store};
 use crate::storage::rocks_test_kit::{crash_copy, open};
 use crate::storage::{CommitterThread, MemoryStore, NoopCommitObserver};
 
-pub(super) const PARTITION: PartitionId = PartitionId(3);
+pub(super) const GROUP: GroupId = GroupId {
+    first: PartitionId(3),
+    last: PartitionId(4),
+};
 
 pub(super) fn node(name: &str) -> RaftNodeId {
     RaftNodeId::new(name.parse().unwrap(), Incarnation(1))
@@ -42,13 +46,9 @@ pub(super) fn entries(term: u64, indexes: std::ops::Range<u64>) -> Vec<Entry> {
     indexes.map(|index| entry(term, index)).collect()
 }
 
-pub(super) fn log_on(
-    partition: PartitionId,
-    store: &Arc<dyn Store>,
-    committer: &Arc<dyn Committer>,
-) -> GroupLog {
+pub(super) fn log_on(group: GroupId, store: &Arc<dyn Store>, committer: &Arc<dyn Committer>) -> GroupLog {
     GroupLog::new(
-        partition,
+        group,
         Arc::clone(store),
         Arc::clone(committer),
         BlockingWork::Inline,
@@ -106,8 +106,8 @@ impl Machine {
         [Self::in_memory(&MemoryStore::new()), Self::on_rocks()]
     }
 
-    pub(super) fn log(&self, partition: PartitionId) -> GroupLog {
-        log_on(partition, &self.store, &self.committer)
+    pub(super) fn log(&self, group: GroupId) -> GroupLog {
+        log_on(group, &self.store, &self.committer)
     }
 
     /// Simulates a crash and restart. The in-memory store loses all writes since the last sync, as

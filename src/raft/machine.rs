@@ -1,68 +1,64 @@
-//! Openraft state machine adapter. Forwards entries to the partition through [`GroupMachine`] and
+//! Openraft state machine adapter. Forwards entries to the partitions through [`GroupMachine`] and
 //! tracks the applied position and membership.
 
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 
 use openraft::storage::RaftStateMachine;
-use openraft::{
-    AnyError, EntryPayload, OptionalSend, RaftSnapshotBuilder, Snapshot, SnapshotMeta, StoredMembership,
-};
+use openraft::{AnyError, OptionalSend, RaftSnapshotBuilder, Snapshot, SnapshotMeta, StoredMembership};
+use tokio::sync::watch;
 
-use super::ports::{CommittedEntry, GroupMachine};
+use super::committed::CommittedEntry;
+use super::ports::GroupMachine;
+use super::proposer::Proposer;
 use super::types::{Entry, EntryApplied, GroupTypes, LogId, SnapshotData, StorageError, StorageIoError};
-use crate::model::consensus::NodeRole;
-use crate::model::ids::PartitionId;
-use crate::model::raft::RaftNodeId;
-use crate::ports::store::{Family, Store};
-use crate::wire::keys::raft;
-use crate::wire::raft::{StoredApplied, decode_applied};
+use crate::model::consensus::{GroupId, NodeRole};
+use crate::model::raft::{RaftIndex, RaftNodeId};
+use crate::ports::store::Store;
+use crate::storage::partition::read_checkpoint;
+use crate::wire::raft::StoredApplied;
 
 type Members = StoredMembership<RaftNodeId, NodeRole>;
 type Meta = SnapshotMeta<RaftNodeId, NodeRole>;
 
-/// Adapts a partition to openraft's state machine trait.
+/// Adapts a group's partitions to openraft's state machine trait.
 pub(super) struct StateMachine {
-    partition: PartitionId,
+    group: GroupId,
     store: Arc<dyn Store>,
     machine: Arc<dyn GroupMachine>,
-    /// Last applied log ID and membership, as reported to openraft. The store may be ahead of this
-    /// value, because a snapshot is installed before openraft is notified. If the snapshot's sender
-    /// disconnects between those steps, openraft is not notified at all.
+    /// Weak, because the proposer holds a handle that keeps openraft running.
+    proposer: Weak<Proposer>,
+    /// Index of the last dispatched entry. Openraft's metrics would lag behind by a log append.
+    pub(super) dispatched: watch::Sender<RaftIndex>,
+    /// Last dispatched log ID and membership, which openraft considers applied. A partition may be
+    /// behind this value, or ahead of it after a restart or a snapshot.
     applied: StoredApplied,
+    /// The checkpoint that openraft uses as its current snapshot. Never moves backward.
+    snapshot: Meta,
 }
 
 impl StateMachine {
-    /// Creates the adapter. `applied` must be the currently stored state.
+    /// Creates the adapter. `applied` must be the stored checkpoint.
     pub(super) fn new(
-        partition: PartitionId,
+        group: GroupId,
         store: Arc<dyn Store>,
         machine: Arc<dyn GroupMachine>,
+        proposer: &Arc<Proposer>,
         applied: StoredApplied,
     ) -> Self {
         Self {
-            partition,
+            group,
             store,
             machine,
+            proposer: Arc::downgrade(proposer),
+            dispatched: watch::Sender::new(index_of(&applied)),
+            snapshot: snapshot_meta(&applied),
             applied,
         }
     }
-
-    fn snapshot_builder(&self) -> SnapshotBuilder {
-        SnapshotBuilder(snapshot_meta(&self.applied))
-    }
 }
 
-/// Reads a group's applied position and membership from the store.
-pub(super) fn stored_applied(
-    store: &dyn Store,
-    partition: PartitionId,
-) -> Result<StoredApplied, StorageError> {
-    let failed = |error: AnyError| StorageError::from(StorageIoError::read_state_machine(error));
-    let stored = store.get(Family::Raft, &raft::applied(partition));
-    let stored = stored.map_err(|error| failed(AnyError::new(&error)))?;
-    let applied = stored.map(|bytes| decode_applied(&bytes)).transpose();
-    let applied = applied.map_err(|error| failed(AnyError::new(&error)))?;
-    Ok(applied.unwrap_or_default())
+fn index_of(applied: &StoredApplied) -> RaftIndex {
+    applied.last.map(|id| id.index).unwrap_or_default()
 }
 
 fn members_of(applied: &StoredApplied) -> Members {
@@ -84,29 +80,29 @@ impl RaftStateMachine<GroupTypes> for StateMachine {
         I: IntoIterator<Item = Entry> + OptionalSend,
         I::IntoIter: OptionalSend,
     {
-        let mut applied = self.applied.clone();
-        let mut committed = Vec::new();
-        for entry in entries {
-            let id = entry.log_id.into();
-            applied.last = Some(id);
-            if let EntryPayload::Membership(members) = &entry.payload {
-                applied.members_from = Some(id);
-                applied.members = members.into();
-            }
-            committed.push(CommittedEntry {
-                entry: entry.into(),
-                applied: applied.clone(),
-            });
+        let decode = |entry: Entry| CommittedEntry::decode(entry.into(), &mut self.applied);
+        let committed: Result<Vec<_>, _> = entries.into_iter().map(decode).collect();
+        let committed = committed.map_err(|error| StorageIoError::read_logs(AnyError::new(&error)))?;
+        // Submit the next batch first, so that it is replicated while these entries are applied.
+        if let Some(proposer) = self.proposer.upgrade() {
+            proposer.on_committed(&committed);
         }
         let count = committed.len();
-        let done = self.machine.apply(committed).await;
+        let done = self.machine.apply(committed);
         done.map_err(|error| StorageIoError::write_state_machine(AnyError::new(&error)))?;
-        self.applied = applied;
+        self.dispatched.send_replace(index_of(&self.applied));
         Ok(vec![EntryApplied; count])
     }
 
     async fn get_snapshot_builder(&mut self) -> SnapshotBuilder {
-        self.snapshot_builder()
+        // If the read fails, the snapshot does not advance and the next compaction retries.
+        let stored = read_checkpoint(self.store.as_ref(), self.group).unwrap_or_default();
+        // A received snapshot raises the checkpoint before openraft has committed that position.
+        let next = std::cmp::min_by_key(&stored, &self.applied, |applied| applied.last.map(LogId::from));
+        if next.last.map(LogId::from) > self.snapshot.last_log_id {
+            self.snapshot = snapshot_meta(next);
+        }
+        SnapshotBuilder(self.snapshot.clone())
     }
 
     async fn begin_receiving_snapshot(&mut self) -> Result<Box<SnapshotData>, StorageError> {
@@ -116,21 +112,19 @@ impl RaftStateMachine<GroupTypes> for StateMachine {
     /// Updates the applied state. The snapshot data is durably installed before openraft is
     /// notified, so a crash cannot leave a gap between the applied state and the start of the log.
     async fn install_snapshot(&mut self, meta: &Meta, _: Box<SnapshotData>) -> Result<(), StorageError> {
-        let stored = stored_applied(self.store.as_ref(), self.partition)?;
+        let stored = read_checkpoint(self.store.as_ref(), self.group);
+        let stored = stored.map_err(|error| StorageIoError::read_state_machine(AnyError::new(&error)))?;
         if stored.last.map(LogId::from) < meta.last_log_id {
             let error = AnyError::error("the snapshot data was not installed");
             return Err(StorageIoError::write_snapshot(None, error).into());
         }
-        self.applied = StoredApplied {
-            last: meta.last_log_id.map(Into::into),
-            members_from: meta.last_membership.log_id().map(Into::into),
-            members: meta.last_membership.membership().into(),
-        };
+        (self.applied, self.snapshot) = (applied_of(meta), meta.clone());
+        self.dispatched.send_replace(index_of(&self.applied));
         Ok(())
     }
 
     async fn get_current_snapshot(&mut self) -> Result<Option<Snapshot<GroupTypes>>, StorageError> {
-        let snapshot = self.snapshot_builder().build_snapshot().await?;
+        let snapshot = SnapshotBuilder(self.snapshot.clone()).build_snapshot().await?;
         Ok(snapshot.meta.last_log_id.is_some().then_some(snapshot))
     }
 }
@@ -154,5 +148,14 @@ pub(super) fn snapshot_meta(applied: &StoredApplied) -> Meta {
         snapshot_id: last_log_id.map_or_else(String::new, |id| id.to_string()),
         last_log_id,
         last_membership: members_of(applied),
+    }
+}
+
+/// Inverse of [`snapshot_meta`].
+pub(super) fn applied_of(meta: &Meta) -> StoredApplied {
+    StoredApplied {
+        last: meta.last_log_id.map(Into::into),
+        members_from: meta.last_membership.log_id().map(Into::into),
+        members: meta.last_membership.membership().into(),
     }
 }

@@ -1,4 +1,5 @@
-//! Consensus within a multi-node region, with one Raft group per partition (decision 0018).
+//! Consensus within a multi-node region. Each Raft group replicates a range of partitions
+//! (decisions 0018 and 0063).
 //!
 //! This is the only module that uses openraft's types. Higher layers see committed entries, and
 //! lower layers see keys and bytes. [`Group`] is the local member of a group, and [`GroupLog`] is
@@ -6,6 +7,7 @@
 
 mod changes;
 mod commit_tracker;
+mod committed;
 mod group;
 mod log;
 #[expect(
@@ -15,9 +17,12 @@ mod log;
 mod machine;
 mod network;
 mod ports;
+mod proposer;
 mod recent;
 mod recovery;
+mod retention;
 mod sizes;
+mod snapshot_receiver;
 mod snapshot_sender;
 mod status;
 mod stored;
@@ -30,13 +35,16 @@ mod log_test_kit;
 #[cfg(test)]
 mod openraft_test;
 #[cfg(test)]
+mod snapshot_test;
+#[cfg(test)]
 mod state_machine_test_kit;
 #[cfg(test)]
 mod suite_test;
 
 pub use changes::ChangeError;
+pub use committed::{AppliedRecord, CommittedEntry};
 pub use group::{Group, GroupFailure, GroupParts, VOTE_TIMEOUT_MS};
 pub use log::{GroupLog, GroupLogReader};
-pub use ports::{CommittedEntry, GroupMachine, GroupNetwork, GroupRpcError, RaftApplyError, VotePolicy};
+pub use ports::{GroupMachine, GroupNetwork, GroupRpcError, RaftApplyError, VotePolicy};
 pub use status::{RaftStatus, StatusWatch};
 pub use types::{EncodedProposal, EntryApplied, GroupTypes, SnapshotData};

@@ -1,11 +1,12 @@
 //! Translates openraft RPCs into Atoll messages.
 
 use std::future::Future;
+use std::iter::{repeat, repeat_n};
 use std::sync::Arc;
 use std::time::Duration;
 
 use openraft::error::{Fatal, RPCError, RaftError, ReplicationClosed, StreamingError, Unreachable};
-use openraft::network::RPCOption;
+use openraft::network::{Backoff, RPCOption};
 use openraft::raft::{
     AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, VoteRequest, VoteResponse,
 };
@@ -13,11 +14,11 @@ use openraft::{OptionalSend, RaftNetwork, RaftNetworkFactory, Snapshot};
 
 use super::commit_tracker::CommitTracker;
 use super::log::Candidacy;
+use super::machine::applied_of;
 use super::ports::{GroupNetwork, GroupRpcError, TRANSFER_TIMEOUT, VotePolicy};
 use super::snapshot_sender::SnapshotSender;
 use super::types::{GroupTypes, LogId, Vote, epoch_of};
-use crate::model::consensus::{MemberId, NodeRole};
-use crate::model::ids::PartitionId;
+use crate::model::consensus::{GroupId, MemberId, NodeRole};
 use crate::model::raft::RaftNodeId;
 use crate::wire::group::{Appended, CommittedUpto, GroupRequest, GroupResponse};
 use crate::wire::raft::StoredEntry;
@@ -28,9 +29,17 @@ type RpcError = RPCError<RaftNodeId, NodeRole, RaftError<RaftNodeId>>;
 /// every read, so the timeout is short to keep them from accumulating.
 const HEARTBEAT_TIMEOUT: Duration = Duration::from_millis(600);
 
+/// Delay before the first [`QUICK_RETRIES`] retries of a failed append. After a split, a follower
+/// rejects appends until it has split too, and the group cannot commit in the meantime.
+const QUICK_RETRY_DELAY: Duration = Duration::from_millis(25);
+/// Number of quick retries. Followers normally split within 200 ms of their leader.
+const QUICK_RETRIES: usize = 20;
+/// Delay before later retries of an append, and before every retry of a snapshot.
+const RETRY_DELAY: Duration = Duration::from_millis(500);
+
 /// Creates openraft network clients for the other members of a group.
 pub(super) struct RaftPeers {
-    pub(super) partition: PartitionId,
+    pub(super) group: GroupId,
     pub(super) network: Arc<dyn GroupNetwork>,
     pub(super) policy: Arc<dyn VotePolicy>,
     pub(super) commit_tracker: Arc<CommitTracker>,
@@ -41,7 +50,7 @@ pub(super) struct RaftPeers {
 /// Openraft network client for one member.
 pub(super) struct RaftPeer {
     target: RaftNodeId,
-    partition: PartitionId,
+    group: GroupId,
     network: Arc<dyn GroupNetwork>,
     policy: Arc<dyn VotePolicy>,
     commit_tracker: Arc<CommitTracker>,
@@ -57,7 +66,7 @@ impl RaftNetworkFactory<GroupTypes> for RaftPeers {
     async fn new_client(&mut self, target: RaftNodeId, _: &NodeRole) -> RaftPeer {
         RaftPeer {
             target,
-            partition: self.partition,
+            group: self.group,
             network: Arc::clone(&self.network),
             policy: Arc::clone(&self.policy),
             commit_tracker: Arc::clone(&self.commit_tracker),
@@ -74,7 +83,7 @@ impl RaftPeer {
     async fn call(&self, request: GroupRequest, timeout: Duration) -> Result<GroupResponse, Unreachable> {
         let response = self
             .network
-            .send_rpc(self.member()?, self.partition, request, timeout);
+            .send_rpc(self.member()?, self.group, request, timeout);
         response.await.map_err(|error| Unreachable::new(&error))
     }
 
@@ -108,7 +117,7 @@ impl RaftPeer {
         // An empty append may be an explicitly requested resend.
         if has_advanced || !has_entries {
             let committed = CommittedUpto {
-                partition: self.partition,
+                group: self.group,
                 vote: rpc.vote.into(),
                 upto: upto.into(),
             };
@@ -150,6 +159,7 @@ impl RaftNetwork<GroupTypes> for RaftPeer {
             false => TRANSFER_TIMEOUT,
         };
         let request = GroupRequest::Append {
+            group: self.group,
             vote: rpc.vote.into(),
             previous: rpc.prev_log_id.map(Into::into),
             entries: rpc.entries.into_iter().map(StoredEntry::from).collect(),
@@ -174,7 +184,7 @@ impl RaftNetwork<GroupTypes> for RaftPeer {
                         .is_some()
                     {
                         tracing::warn!(
-                            partition = %self.partition, node = %member.node,
+                            group = %self.group, node = %member.node,
                             "a follower has lost Raft entries that it had acknowledged; replicating them again"
                         );
                     }
@@ -192,6 +202,7 @@ impl RaftNetwork<GroupTypes> for RaftPeer {
         option: RPCOption,
     ) -> Result<VoteResponse<RaftNodeId>, RpcError> {
         let request = GroupRequest::Vote {
+            group: self.group,
             vote: rpc.vote.into(),
             last: rpc.last_log_id.map(Into::into),
         };
@@ -206,11 +217,11 @@ impl RaftNetwork<GroupTypes> for RaftPeer {
                 // Record the floor before the vote is counted, so that the winner has the floors of
                 // all its voters.
                 if is_granted && let Some(candidate) = epoch_of(&rpc.vote) {
-                    self.policy.on_voter_floor(self.partition, candidate, floor);
+                    self.policy.on_voter_floor(self.group, candidate, floor);
                 }
                 let last = last.map(LogId::from);
                 if !is_granted && last > rpc.last_log_id {
-                    self.policy.on_rejected_for_stale_log(self.partition);
+                    self.policy.on_rejected_for_stale_log(self.group);
                 }
                 Ok(VoteResponse::new(Vote::from(vote), last, is_granted))
             }
@@ -218,29 +229,39 @@ impl RaftNetwork<GroupTypes> for RaftPeer {
         }
     }
 
-    /// Sends the partition's current state, which is at least as recent as the snapshot that
-    /// openraft requested.
+    fn backoff(&self) -> Backoff {
+        Backoff::new(repeat_n(QUICK_RETRY_DELAY, QUICK_RETRIES).chain(repeat(RETRY_DELAY)))
+    }
+
+    /// Sends the current state of the group's partitions, which is at least as recent as the
+    /// snapshot that openraft requested.
     async fn full_snapshot(
         &mut self,
         vote: Vote,
-        _: Snapshot<GroupTypes>,
+        snapshot: Snapshot<GroupTypes>,
         cancel: impl Future<Output = ReplicationClosed> + OptionalSend + 'static,
         _: RPCOption,
     ) -> Result<SnapshotResponse<RaftNodeId>, StreamingError<GroupTypes, Fatal<RaftNodeId>>> {
         let member = self.member()?;
-        let (node, partition) = (member.node, self.partition);
-        tokio::select! {
-            biased;
-            sent = self.snapshot_sender.send(member, vote.into()) => match sent {
+        let (node, group) = (member.node, self.group);
+        let checkpoint = applied_of(&snapshot.meta);
+        let send = async {
+            match self.snapshot_sender.send(member, vote.into(), checkpoint).await {
                 Ok(vote) => {
-                    tracing::info!(%partition, %node, "sent a partition snapshot to a lagging node");
+                    tracing::info!(%group, %node, "sent a snapshot to a lagging node");
                     Ok(SnapshotResponse::new(vote.into()))
                 }
                 Err(error) => {
-                    tracing::warn!(%partition, %node, %error, "failed to send a partition snapshot; retrying");
+                    tracing::warn!(%group, %node, %error, "failed to send a snapshot; retrying");
+                    // Openraft resets its backoff whenever it starts a snapshot.
+                    tokio::time::sleep(RETRY_DELAY).await;
                     Err(Unreachable::new(&error).into())
                 }
-            },
+            }
+        };
+        tokio::select! {
+            biased;
+            sent = send => sent,
             closed = cancel => Err(closed.into()),
         }
     }

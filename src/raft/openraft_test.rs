@@ -18,7 +18,7 @@ use openraft::{
     SnapshotPolicy, StorageHelper,
 };
 
-use super::log_test_kit::{Machine, PARTITION, entries, id, log_bounds, node};
+use super::log_test_kit::{GROUP, Machine, entries, id, log_bounds, node};
 use super::state_machine_test_kit::TestStateMachine;
 use super::types::{EncodedProposal, GroupTypes, LogId, Vote};
 use crate::model::consensus::NodeRole;
@@ -108,8 +108,8 @@ async fn start(mesh: &Mesh, machine: &Machine, name: &str) -> Group {
         node(name),
         Arc::new(config.validate().unwrap()),
         mesh.clone(),
-        machine.log(PARTITION),
-        TestStateMachine::new(PARTITION, &machine.store, &machine.committer),
+        machine.log(GROUP),
+        TestStateMachine::new(GROUP, &machine.store, &machine.committer),
     )
     .await
     .unwrap();
@@ -251,16 +251,16 @@ async fn leader_ignores_election_trigger_but_steps_down_on_synthetic_vote() {
 #[tokio::test]
 async fn log_purged_past_applied_index_loads_without_error() {
     let machine = Machine::in_memory(&MemoryStore::new());
-    let mut log = machine.log(PARTITION);
-    let mut state_machine = TestStateMachine::new(PARTITION, &machine.store, &machine.committer);
+    let mut log = machine.log(GROUP);
+    let mut state_machine = TestStateMachine::new(GROUP, &machine.store, &machine.committer);
     log.blocking_append(entries(1, 0..10)).await.unwrap();
     state_machine.apply(entries(1, 0..5)).await.unwrap();
     log.purge(id(1, 20)).await.unwrap();
     log.save_vote(&Vote::new_committed(1, node("n2"))).await.unwrap();
 
     let machine = machine.crash();
-    let mut log = machine.log(PARTITION);
-    let mut state_machine = TestStateMachine::new(PARTITION, &machine.store, &machine.committer);
+    let mut log = machine.log(GROUP);
+    let mut state_machine = TestStateMachine::new(GROUP, &machine.store, &machine.committer);
     assert_eq!(log_bounds(&mut log).await.0, Some(id(1, 20)));
     let state = StorageHelper::new(&mut log, &mut state_machine)
         .get_initial_state()

@@ -5,14 +5,16 @@ use std::time::Duration;
 use async_trait::async_trait;
 use bytes::Bytes;
 
+use super::committed::CommittedEntry;
 use crate::model::consensus::recovery::LogPosition;
-use crate::model::consensus::{Epoch, MemberId};
+use crate::model::consensus::{Epoch, GroupId, MemberId};
 use crate::model::hlc::Hlc;
 use crate::model::ids::PartitionId;
 use crate::model::limits;
 use crate::model::raft::RaftIndex;
+use crate::ports::error_chain;
 use crate::wire::group::{CommittedUpto, GroupRequest, GroupResponse};
-use crate::wire::raft::{StoredApplied, StoredEntry, StoredVote};
+use crate::wire::raft::{StoredApplied, StoredVote};
 use crate::wire::snapshot::SnapshotId;
 
 /// Timeout for sending entries or a snapshot chunk, set to the maximum allowed for a peer call.
@@ -27,6 +29,10 @@ pub(super) const TRANSFER_TIMEOUT: Duration = Duration::from_millis(limits::CALL
 #[error("{0}")]
 pub struct GroupRpcError(pub String);
 
+pub(super) fn rpc_error(error: impl std::error::Error) -> GroupRpcError {
+    GroupRpcError(error.to_string())
+}
+
 /// Transport to the other members of a group.
 #[async_trait]
 pub trait GroupNetwork: Send + Sync + 'static {
@@ -38,7 +44,7 @@ pub trait GroupNetwork: Send + Sync + 'static {
     async fn send_rpc(
         &self,
         member: MemberId,
-        partition: PartitionId,
+        group: GroupId,
         request: GroupRequest,
         timeout: Duration,
     ) -> Result<GroupResponse, GroupRpcError>;
@@ -49,73 +55,98 @@ pub trait GroupNetwork: Send + Sync + 'static {
     fn notify_commit(&self, member: MemberId, committed: CommittedUpto);
 }
 
-/// A committed entry and the group's applied state after it.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct CommittedEntry {
-    pub entry: StoredEntry,
-    /// Applied state to store atomically with the entry's rows.
-    pub applied: StoredApplied,
-}
-
 /// Failure to apply entries. The group stops and must be restarted.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
 pub struct RaftApplyError(pub String);
 
+impl RaftApplyError {
+    pub(crate) fn caused_by(error: impl std::error::Error) -> Self {
+        Self(error_chain(&error))
+    }
+}
+
 /// State machine that applies committed entries.
 #[async_trait]
 pub trait GroupMachine: Send + Sync + 'static {
-    /// Applies entries in order. On success, all of them are visible in the store.
+    /// Dispatches entries to their partitions in order, without waiting for the rows to be written.
     ///
     /// # Errors
-    /// Returns [`RaftApplyError`] on failure. Some entries may have been applied.
-    async fn apply(&self, entries: Vec<CommittedEntry>) -> Result<(), RaftApplyError>;
+    /// Returns [`RaftApplyError`] on failure. Some entries may have been dispatched.
+    fn apply(&self, entries: Vec<CommittedEntry>) -> Result<(), RaftApplyError>;
+
+    /// Returns the index of the last entry that was dispatched to `partition`.
+    fn last_dispatched(&self, partition: PartitionId) -> Option<RaftIndex>;
+
+    /// Stores the checkpoint if it has advanced, and returns the stored checkpoint. Never waits for
+    /// a partition.
+    ///
+    /// # Errors
+    /// Returns [`RaftApplyError`] if the store fails or the group has stopped.
+    async fn checkpoint(&self) -> Result<StoredApplied, RaftApplyError>;
 
     /// Stores a snapshot chunk for later installation. An empty `chunk` only queries the progress.
     /// Returns the number of the next expected chunk, or `None` if the snapshot is complete.
     ///
     /// # Errors
     /// Returns [`RaftApplyError`] if the chunk was not stored.
-    async fn stage(&self, id: SnapshotId, chunk: Bytes) -> Result<Option<u32>, RaftApplyError>;
+    async fn stage(
+        &self,
+        partition: PartitionId,
+        id: SnapshotId,
+        chunk: Bytes,
+    ) -> Result<Option<u32>, RaftApplyError>;
 
     /// Durably replaces the partition with a staged snapshot that covers the entries through
     /// `upto`. Ignores a delayed snapshot if the partition has already reached that index.
     ///
     /// # Errors
     /// Returns [`RaftApplyError`] if the snapshot is incomplete or the store fails.
-    async fn install(&self, id: SnapshotId, upto: Option<RaftIndex>) -> Result<(), RaftApplyError>;
+    async fn install(
+        &self,
+        partition: PartitionId,
+        id: SnapshotId,
+        upto: Option<RaftIndex>,
+    ) -> Result<(), RaftApplyError>;
+
+    /// Durably raises the checkpoint to `applied`, unless the checkpoint is already higher. Every
+    /// partition must contain all of its entries through `applied`.
+    ///
+    /// # Errors
+    /// Returns [`RaftApplyError`] if the store fails or the group has stopped.
+    async fn finish_snapshot(&self, applied: &StoredApplied) -> Result<(), RaftApplyError>;
 }
 
 /// Tracks this node's votes and leases ([`crate::model::consensus::votes`]) and closed timestamps
 /// ([`crate::model::consensus::closed_timestamp`]). Methods must not block.
 pub trait VotePolicy: Send + Sync + 'static {
     /// Records the stored vote of a group that is starting.
-    fn on_group_start(&self, partition: PartitionId, stored: Option<Epoch>);
+    fn on_group_start(&self, group: GroupId, stored: Option<Epoch>);
 
     /// Records that a group has reached `epoch`.
-    fn observe_epoch(&self, partition: PartitionId, epoch: Epoch);
+    fn observe_epoch(&self, group: GroupId, epoch: Epoch);
 
     /// Returns whether this node may vote for `candidate`. If so, the caller must then call
     /// [`Self::on_vote_finished`].
-    fn may_vote(&self, partition: PartitionId, candidate: Epoch) -> bool;
+    fn may_vote(&self, group: GroupId, candidate: Epoch) -> bool;
 
     /// Records the outcome of a vote that `may_vote` allowed. `is_granted` is true if the vote was
     /// granted and durably stored.
-    fn on_vote_finished(&self, partition: PartitionId, is_granted: bool);
+    fn on_vote_finished(&self, group: GroupId, is_granted: bool);
 
     /// Records that a voter rejected this candidate because its log is behind.
-    fn on_rejected_for_stale_log(&self, partition: PartitionId);
+    fn on_rejected_for_stale_log(&self, group: GroupId);
 
     /// Returns the closed timestamp floor to send with a vote.
     fn floor(&self) -> Hlc;
 
     /// Records the closed timestamp floor sent by a voter that voted for this node.
-    fn on_voter_floor(&self, partition: PartitionId, candidate: Epoch, floor: Hlc);
+    fn on_voter_floor(&self, group: GroupId, candidate: Epoch, floor: Hlc);
 
     /// Called when this node wins an election. Returns the closed timestamp floor to store with the
     /// vote, if any. If a floor is returned, [`Self::on_floor_adopted`] is called with the result
     /// of the write.
-    fn adopt_floor(&self, partition: PartitionId, epoch: Epoch) -> Option<Hlc>;
+    fn adopt_floor(&self, group: GroupId, epoch: Epoch) -> Option<Hlc>;
 
     /// Records the result of storing the closed timestamp floor returned by `adopt_floor`. If
     /// `is_durable` is false, the floor may or may not have been stored.
@@ -123,18 +154,18 @@ pub trait VotePolicy: Send + Sync + 'static {
 
     /// Returns whether this node has finished [recovery](crate::model::consensus::recovery) in the
     /// group. Before that, it must not lead, vote or accept entries.
-    fn is_recovered(&self, partition: PartitionId) -> bool;
+    fn is_recovered(&self, group: GroupId) -> bool;
 
     /// Returns the position that a candidate's log must reach to get this node's vote. This is the
     /// end of the longest log reported during recovery.
-    fn required_log(&self, partition: PartitionId) -> Option<LogPosition>;
+    fn required_log(&self, group: GroupId) -> Option<LogPosition>;
 
     /// Records that this node could not campaign or grant a vote because the candidate's log ends
     /// before [`Self::required_log`].
-    fn on_vote_blocked(&self, partition: PartitionId);
+    fn on_vote_blocked(&self, group: GroupId);
 
     /// Records that the log of `leader` conflicts with an entry that this node has committed.
-    fn on_diverged(&self, partition: PartitionId, leader: StoredVote);
+    fn on_diverged(&self, group: GroupId, leader: StoredVote);
 }
 
 /// Guard that reports the outcome of a vote to the vote policy when dropped. The policy allows no
@@ -145,12 +176,12 @@ pub trait VotePolicy: Send + Sync + 'static {
 /// [observes](VotePolicy::observe_epoch) the vote before it is stored.
 pub(super) struct AllowedVote<'a> {
     pub(super) policy: &'a dyn VotePolicy,
-    pub(super) partition: PartitionId,
+    pub(super) group: GroupId,
     pub(super) is_granted: bool,
 }
 
 impl Drop for AllowedVote<'_> {
     fn drop(&mut self) {
-        self.policy.on_vote_finished(self.partition, self.is_granted);
+        self.policy.on_vote_finished(self.group, self.is_granted);
     }
 }

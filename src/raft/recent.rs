@@ -15,13 +15,15 @@ use crate::model::limits;
 
 #[derive(Default)]
 struct EntryCache {
+    /// Number of partitions in the group, which scales the limits.
+    partitions: usize,
     /// Entries with consecutive indexes.
     entries: VecDeque<Entry>,
     bytes: usize,
 }
 
 /// Cache of the most recent entries, shared between clones.
-#[derive(Clone, Default)]
+#[derive(Clone)]
 pub(super) struct RecentEntries(Arc<Mutex<EntryCache>>);
 
 /// Returns the size of an entry's proposal. The rest of the entry is negligible.
@@ -42,8 +44,8 @@ impl EntryCache {
         self.entries.push_back(entry);
         // The limits are inclusive. An oversized entry empties the cache and is read from the
         // store.
-        while self.entries.len() > limits::RAFT_RECENT_ENTRIES_MAX
-            || self.bytes > limits::RAFT_RECENT_BYTES_MAX
+        while self.entries.len() > limits::RAFT_RECENT_ENTRIES_MAX * self.partitions
+            || self.bytes > limits::RAFT_RECENT_BYTES_MAX * self.partitions
         {
             self.pop_front();
         }
@@ -56,11 +58,19 @@ impl EntryCache {
     }
 
     fn clear(&mut self) {
-        *self = Self::default();
+        self.entries.clear();
+        self.bytes = 0;
     }
 }
 
 impl RecentEntries {
+    pub(super) fn new(partitions: usize) -> Self {
+        Self(Arc::new(Mutex::new(EntryCache {
+            partitions,
+            ..EntryCache::default()
+        })))
+    }
+
     fn lock(&self) -> MutexGuard<'_, EntryCache> {
         // Poisoning is harmless, because any entry left by a panic is also in the store.
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
@@ -138,7 +148,7 @@ mod tests {
 
     #[test]
     fn read_requires_fully_cached_range() {
-        let recent = RecentEntries::default();
+        let recent = RecentEntries::new(1);
         assert_eq!(recent.read(0, 1, usize::MAX), None);
         recent.extend(entries(1, 5..9));
         assert_eq!(recent.read(5, 9, usize::MAX), Some(entries(1, 5..9)));
@@ -151,7 +161,7 @@ mod tests {
 
     #[test]
     fn truncate_and_purge_evict_entries() {
-        let recent = RecentEntries::default();
+        let recent = RecentEntries::new(1);
         recent.extend(entries(1, 0..8));
         recent.purge(2);
         recent.truncate(6);
@@ -170,7 +180,7 @@ mod tests {
 
     #[test]
     fn gap_evicts_all_earlier_entries() {
-        let recent = RecentEntries::default();
+        let recent = RecentEntries::new(1);
         recent.extend(entries(1, 0..4));
         // Installing a snapshot creates such a gap.
         recent.extend(entries(1, 9..11));
@@ -180,7 +190,7 @@ mod tests {
 
     #[test]
     fn entries_and_bytes_are_bounded() {
-        let recent = RecentEntries::default();
+        let recent = RecentEntries::new(1);
         let max = limits::RAFT_RECENT_ENTRIES_MAX as u64;
         recent.extend(entries(1, 0..max + 1));
         assert_eq!(recent.read(0, 1, usize::MAX), None);

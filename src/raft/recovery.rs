@@ -1,23 +1,23 @@
 //! The Raft operations behind [recovery](crate::model::consensus::recovery) from a rollback:
 //! reporting a replica's state, raising its vote, and detecting that its log has diverged.
 
+use std::collections::BTreeSet;
+
 use openraft::raft::VoteRequest;
 use openraft::{CommittedLeaderId, RaftState};
 
 use super::group::Group;
-use super::machine::stored_applied;
-use super::ports::GroupRpcError;
+use super::ports::{GroupRpcError, rpc_error};
 use super::types::{LogId, Vote};
 use crate::model::consensus::Epoch;
 use crate::model::consensus::recovery::{LogPosition, ReplicaReport, are_on_different_branches};
 use crate::model::mutation::{self, Mutation};
 use crate::model::raft::{RaftNodeId, Term};
-use crate::model::vector::VersionVector;
-use crate::ports::store::Family;
-use crate::storage::partition::{highest_log_id, read_value};
-use crate::wire::keys::meta;
+use crate::storage::partition::{
+    ReadError, SnapshotError, highest_log_id, read_applied, read_checkpoint, read_position,
+};
+use crate::wire::group::PartitionPosition;
 use crate::wire::raft::{StoredLogId, StoredVote};
-use crate::wire::values::decode_partition_state;
 
 fn position(id: LogId) -> LogPosition {
     StoredLogId::from(id).rank()
@@ -33,10 +33,16 @@ impl Group {
     pub async fn report(&self) -> Option<ReplicaReport> {
         // Read this flag before the vote. Otherwise the report could mark the replica as recovered
         // but contain its vote from before the recovery.
-        let is_recovered = self.policy.is_recovered(self.partition);
+        let is_recovered = self.policy.is_recovered(self.id);
         // Read from the store, because openraft's metrics can lag behind its acknowledgments.
-        let stored = highest_log_id(self.store.as_ref(), self.partition).ok()?;
-        let required_log = self.policy.required_log(self.partition);
+        let mut stored = highest_log_id(self.store.as_ref(), self.id).ok()?;
+        let last_incarnation = stored.map(|id| id.term).unwrap_or_default().incarnation();
+        if self.is_ahead_of_log().ok()? {
+            // This node cannot lead, so requiring its log could block every election. A majority
+            // without this node has committed a longer log, which the survey covers instead.
+            stored = None;
+        }
+        let required_log = self.policy.required_log(self.id);
         let required_log = required_log.max(stored.map(|id| id.rank()));
         let last_log = self.raft.data_metrics().borrow().last_log.map(position);
         let report = move |state: &RaftState<_, _, _>| {
@@ -49,7 +55,11 @@ impl Group {
                 voters: voters
                     .map(|set| set.iter().filter_map(RaftNodeId::member).collect())
                     .collect(),
-                last_incarnation: required_log.unwrap_or_default().0.incarnation(),
+                last_incarnation: required_log
+                    .unwrap_or_default()
+                    .0
+                    .incarnation()
+                    .max(last_incarnation),
                 is_recovered,
             }
         };
@@ -73,7 +83,7 @@ impl Group {
         if is_raised && candidate.member().is_none() {
             // Leaders of earlier terms must lose their leases, although the vote names no member.
             let (term, leader) = (term.0.saturating_sub(1), self.local_id);
-            self.policy.observe_epoch(self.partition, Epoch { term, leader });
+            self.policy.observe_epoch(self.id, Epoch { term, leader });
         }
         is_raised
     }
@@ -85,17 +95,18 @@ impl Group {
         if last < self.dropped_last_log {
             return self.dropped_last_log.map(Into::into);
         }
-        let required = self.policy.required_log(self.partition)?;
+        let required = self.policy.required_log(self.id)?;
         if last.map(position) >= Some(required) {
             return None;
         }
-        self.policy.on_vote_blocked(self.partition);
+        self.policy.on_vote_blocked(self.id);
         let (term, leader, index) = required;
         Some(StoredLogId { term, leader, index })
     }
 
     /// Checks that this node may accept a message from `leader`, whose log contains `ids`.
-    /// `snapshot` is the version vector of the snapshot that the message installs, if any.
+    /// `snapshot` holds the positions of the leader's partitions if the message is part of a
+    /// snapshot.
     ///
     /// # Errors
     /// Fails while the node is recovering, and if the leader's log conflicts with an entry that
@@ -104,17 +115,22 @@ impl Group {
         &self,
         leader: StoredVote,
         ids: impl Iterator<Item = StoredLogId>,
-        snapshot: Option<&VersionVector>,
+        snapshot: &[PartitionPosition],
     ) -> Result<(), GroupRpcError> {
-        if !self.policy.is_recovered(self.partition) {
+        if !self.policy.is_recovered(self.id) {
             return Err(GroupRpcError("the node is recovering after a restart".to_owned()));
         }
-        // Committed entries can be lost only between incarnations.
+        // Committed entries can be lost only between incarnations. Before openraft applies an entry
+        // of the leader's incarnation, that entry is checked against every partition below.
         let applied = self.raft.data_metrics().borrow().last_applied;
         let incarnation = applied.map(|id| position(id).0.incarnation());
         if incarnation == Some(leader.term.incarnation()) || mutation::is_on(Mutation::IgnoreDivergence) {
             return Ok(());
         }
+        // Read the store before the vote, so that a deposed leader is never compared with entries
+        // from its successor.
+        let mut local = self.stored_positions().map_err(rpc_error)?;
+        let drops_changes = self.drops_changes(snapshot).map_err(rpc_error)?;
         let state = self
             .raft
             .with_raft_state(|state| (*state.vote_ref(), state.committed));
@@ -122,32 +138,60 @@ impl Group {
         if (leader.term, leader.leader) < rank(&vote) {
             return Ok(()); // Openraft rejects a deposed leader.
         }
-        let unreadable = |error: &dyn std::error::Error| GroupRpcError(error.to_string());
-        let (store, key) = (self.store.as_ref(), meta::partition_state(self.partition));
-        let state = read_value(store, Family::Meta, &key, decode_partition_state);
-        let vector = state
-            .map_err(|error| unreadable(&error))?
-            .map(|state| state.vector);
-        // The store is ahead of openraft if the sender of a snapshot failed during the
-        // installation.
-        let stored = stored_applied(store, self.partition).map_err(|error| unreadable(&error))?;
-        let Some(committed) = committed.map(position).max(stored.last.map(|id| id.rank())) else {
-            return Ok(());
+        local.extend(committed.map(position));
+        let conflicts = |id: StoredLogId| {
+            local
+                .iter()
+                .any(|local| are_on_different_branches(*local, id.rank()))
         };
-        // If the snapshot is ahead of this replica, the two have no log ID in common to compare.
-        // Compare version vectors instead: a snapshot with the same history contains all of the
-        // replica's changes.
-        let drops_changes = snapshot
-            .zip(vector)
-            .is_some_and(|(snapshot, local)| !snapshot.covers_all(&local));
-        let conflicts =
-            |id: LogPosition| are_on_different_branches(committed, id) || (drops_changes && id > committed);
-        if ids.map(|id| id.rank()).any(conflicts) {
-            self.policy.on_diverged(self.partition, leader);
+        let mut ids = ids.chain(snapshot.iter().filter_map(|remote| remote.last));
+        if drops_changes || ids.any(conflicts) {
+            self.policy.on_diverged(self.id, leader);
             return Err(GroupRpcError(
                 "the replica has diverged and is being replaced".to_owned(),
             ));
         }
         Ok(())
+    }
+
+    /// Returns the checkpoint and each partition's last applied entry. These entries are committed,
+    /// but can be ahead of openraft's commit index after a restart or an interrupted snapshot.
+    fn stored_positions(&self) -> Result<BTreeSet<LogPosition>, ReadError> {
+        let store = self.store.as_ref();
+        let mut ids = vec![read_checkpoint(store, self.id)?.last];
+        for partition in self.id.partitions() {
+            ids.push(read_applied(store, partition)?.last);
+        }
+        Ok(ids.iter().flatten().map(StoredLogId::rank).collect())
+    }
+
+    /// Returns whether an interrupted snapshot has left a partition ahead of the log. This node
+    /// must then not lead, because the partition would skip the new entries. Raft prevents such an
+    /// election too, unless the other voters were rolled back.
+    pub(super) fn is_ahead_of_log(&self) -> Result<bool, SnapshotError> {
+        // Read the log last, because an entry is appended before it is applied.
+        let applied = self.stored_positions()?.pop_last();
+        Ok(applied > highest_log_id(self.store.as_ref(), self.id)?.map(|id| id.rank()))
+    }
+
+    /// Returns whether installing `snapshot` would lose a local change.
+    ///
+    /// A partition snapshot that is ahead of this replica may have no log ID that reveals a
+    /// divergence. With the same history, however, its version vector covers the local vector.
+    fn drops_changes(&self, snapshot: &[PartitionPosition]) -> Result<bool, SnapshotError> {
+        let store = self.store.as_ref();
+        for remote in snapshot {
+            let vector = read_position(store, remote.partition)?.vector;
+            // Read after the vector, so that the position accounts for every change in the vector.
+            let last = read_applied(store, remote.partition)?.last;
+            let is_ahead = remote
+                .last
+                .zip(last)
+                .is_some_and(|(remote, local)| remote.rank() > local.rank());
+            if is_ahead && !remote.vector.covers_all(&vector) {
+                return Ok(true);
+            }
+        }
+        Ok(false)
     }
 }

@@ -9,8 +9,8 @@ use openraft::{AnyError, OptionalSend, RaftSnapshotBuilder, Snapshot, SnapshotMe
 use tokio::sync::oneshot;
 
 use super::types::{Entry, EntryApplied, GroupTypes, LogId, SnapshotData, StorageError, StorageIoError};
+use crate::model::consensus::GroupId;
 use crate::model::consensus::NodeRole;
-use crate::model::ids::PartitionId;
 use crate::model::raft::RaftNodeId;
 use crate::ports::store::{Committer, Durability, Family, Store, WriteSet};
 use crate::wire::keys::raft;
@@ -21,20 +21,16 @@ type Meta = SnapshotMeta<RaftNodeId, NodeRole>;
 
 #[derive(Clone)]
 pub(super) struct TestStateMachine {
-    partition: PartitionId,
+    group: GroupId,
     store: Arc<dyn Store>,
     committer: Arc<dyn Committer>,
     snapshot: Arc<Mutex<Option<(Meta, SnapshotData)>>>,
 }
 
 impl TestStateMachine {
-    pub(super) fn new(
-        partition: PartitionId,
-        store: &Arc<dyn Store>,
-        committer: &Arc<dyn Committer>,
-    ) -> Self {
+    pub(super) fn new(group: GroupId, store: &Arc<dyn Store>, committer: &Arc<dyn Committer>) -> Self {
         Self {
-            partition,
+            group,
             store: Arc::clone(store),
             committer: Arc::clone(committer),
             snapshot: Arc::default(),
@@ -44,7 +40,7 @@ impl TestStateMachine {
     fn applied(&self) -> StoredApplied {
         let stored = self
             .store
-            .get(Family::Raft, &raft::applied(self.partition))
+            .get(Family::Raft, &raft::checkpoint(self.group))
             .unwrap();
         stored.map_or_else(StoredApplied::default, |bytes| decode_applied(&bytes).unwrap())
     }
@@ -59,7 +55,7 @@ impl TestStateMachine {
         let mut set = WriteSet::new();
         set.put(
             Family::Raft,
-            &raft::applied(self.partition),
+            &raft::checkpoint(self.group),
             &encode_applied(applied),
         );
         let (done, written) = oneshot::channel();

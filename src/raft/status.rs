@@ -52,7 +52,7 @@ impl Group {
             is_leader: metrics.state == ServerState::Leader
                 && leader.is_some_and(|leader| leader.leader == self.local_id),
             members: GroupMembers {
-                partition: self.partition,
+                group: self.id,
                 voters,
                 nodes,
             },
@@ -93,7 +93,7 @@ impl StatusWatch {
         }
         let state = self.group.raft.metrics().borrow().running_state.clone();
         Err(GroupFailure {
-            partition: self.group.partition,
+            group: self.group.id,
             reason: state.map_or_else(|error| error.to_string(), |()| "the group was stopped".to_owned()),
         })
     }

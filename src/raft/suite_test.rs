@@ -4,7 +4,7 @@ use openraft::storage::RaftLogStorage;
 use openraft::testing::{StoreBuilder, Suite};
 
 use super::log::GroupLog;
-use super::log_test_kit::{Machine, PARTITION};
+use super::log_test_kit::{GROUP, Machine};
 use super::state_machine_test_kit::TestStateMachine;
 use super::types::{GroupTypes, StorageError};
 use crate::model::ids::Incarnation;
@@ -26,9 +26,9 @@ struct MachineBuilder(fn() -> Machine);
 impl StoreBuilder<GroupTypes, GroupLog, TestStateMachine, Machine> for MachineBuilder {
     async fn build(&self) -> Result<(Machine, GroupLog, TestStateMachine), StorageError> {
         let machine = (self.0)();
-        let mut log = machine.log(PARTITION);
+        let mut log = machine.log(GROUP);
         assert_eq!(log.read_vote().await?, None);
-        let state_machine = TestStateMachine::new(PARTITION, &machine.store, &machine.committer);
+        let state_machine = TestStateMachine::new(GROUP, &machine.store, &machine.committer);
         Ok((machine, log, state_machine))
     }
 }

@@ -5,7 +5,7 @@ use bytes::Bytes;
 use crate::model::consensus::{Epoch, NodeRole};
 use crate::model::raft::RaftNodeId;
 
-/// Openraft type configuration for partition groups.
+/// Openraft type configuration for a region's Raft groups.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct GroupTypes;
 
@@ -21,8 +21,8 @@ impl openraft::RaftTypeConfig for GroupTypes {
     type Responder = openraft::impls::OneshotResponder<Self>;
 }
 
-/// Payload of a Raft entry: an encoded [`Proposal`](crate::wire::group::Proposal) with everything
-/// that a partition commits in one batch. Opaque to openraft and to the log.
+/// Payload of a Raft entry: an encoded [`ProposalBatch`](crate::wire::group::ProposalBatch). Opaque
+/// to openraft and to the log.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct EncodedProposal(pub Bytes);
 
@@ -31,7 +31,7 @@ pub struct EncodedProposal(pub Bytes);
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct EntryApplied;
 
-/// Openraft's placeholder for a partition snapshot. The actual data is read when it is sent, and
+/// Openraft's placeholder for a group snapshot. The actual data is read when it is sent, and
 /// installed before openraft is notified.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct SnapshotData(pub Bytes);

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use crate::model::consensus::MemberId;
+use crate::model::consensus::{GroupId, MemberId, REGION_GROUP};
 use crate::model::ids::{NodeId, PartitionId};
 use crate::peers::{CallError, PeerConnections};
 use crate::ports::link::Connection;
@@ -24,27 +24,37 @@ impl NodeClient {
         self.connections.connection(node)
     }
 
-    /// Sends a request to a group on another node. Requests that concern no particular group use
-    /// the region group.
-    pub(super) async fn call_group(
+    /// Sends a request that concerns the node or the region as a whole.
+    pub(super) async fn call_node(
         &self,
         node: NodeId,
-        group: PartitionId,
         request: &GroupRequest,
         timeout: Duration,
     ) -> Result<GroupResponse, CallError> {
-        self.call_encoded(node, group, request.encode(), timeout).await
+        self.call_group(node, REGION_GROUP.first, request, timeout).await
+    }
+
+    /// Sends a request that concerns `partition` or its group.
+    pub(super) async fn call_group(
+        &self,
+        node: NodeId,
+        partition: PartitionId,
+        request: &GroupRequest,
+        timeout: Duration,
+    ) -> Result<GroupResponse, CallError> {
+        self.call_encoded(node, partition, request.encode(), timeout)
+            .await
     }
 
     /// Sends an encoded [`GroupRequest`].
     pub(super) async fn call_encoded(
         &self,
         node: NodeId,
-        group: PartitionId,
+        partition: PartitionId,
         body: Bytes,
         timeout: Duration,
     ) -> Result<GroupResponse, CallError> {
-        let response = self.connections.call(node, group, body, timeout).await?;
+        let response = self.connections.call(node, partition, body, timeout).await?;
         match GroupResponse::decode(&response) {
             Ok(GroupResponse::Starting) => Err(CallError::starting(node)),
             decoded => decoded.map_err(|error| CallError::new(error.to_string(), true)),
@@ -55,12 +65,12 @@ impl NodeClient {
     pub(super) async fn call_member(
         &self,
         member: MemberId,
-        group: PartitionId,
+        group: GroupId,
         request: &GroupRequest,
         timeout: Duration,
     ) -> Result<GroupResponse, CallError> {
         self.check_member(member)?;
-        self.call_group(member.node, group, request, timeout).await
+        self.call_group(member.node, group.first, request, timeout).await
     }
 
     /// Checks that the connected node is `member`. A node whose disk was wiped is a different

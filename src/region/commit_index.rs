@@ -14,8 +14,8 @@ use parking_lot::Mutex;
 use tokio::sync::{Notify, oneshot};
 use tokio::time::{Instant, timeout_at};
 
-use crate::model::consensus::MemberId;
-use crate::model::ids::{NodeId, PartitionId};
+use crate::model::consensus::{GroupId, MemberId};
+use crate::model::ids::NodeId;
 use crate::model::raft::RaftIndex;
 use crate::wire::group::CommittedUpto;
 
@@ -33,7 +33,7 @@ pub(super) const BATCH_INTERVAL: Duration = Duration::from_millis(50);
 /// Commit indexes queued for one member.
 #[derive(Debug, Default)]
 struct PendingBatch {
-    commits: BTreeMap<PartitionId, CommittedUpto>,
+    commits: BTreeMap<GroupId, CommittedUpto>,
     /// Whether a request on the member is waiting for any of these commit indexes.
     is_awaited: bool,
 }
@@ -43,12 +43,12 @@ struct QueueState {
     /// Queued notifications per member. A member has an entry from its first notification until its
     /// sender finds the batch empty.
     pending: BTreeMap<MemberId, PendingBatch>,
-    /// Commit index that each node is waiting for, per partition. An entry is removed once a
-    /// notification for that index is queued.
-    awaited: BTreeMap<(NodeId, PartitionId), RaftIndex>,
+    /// Lowest and highest commit index that each node is waiting for, per group. An entry is
+    /// removed once a notification for the highest index is queued.
+    awaited: BTreeMap<(NodeId, GroupId), (RaftIndex, RaftIndex)>,
     /// One channel per delayed append request. Dropping the channel's sender lets the request
     /// proceed.
-    held: BTreeMap<(NodeId, PartitionId), oneshot::Sender<()>>,
+    held: BTreeMap<(NodeId, GroupId), oneshot::Sender<()>>,
     /// Deadline at which all remaining delayed appends are released.
     held_until: Option<Instant>,
 }
@@ -67,11 +67,11 @@ impl CommitIndexQueue {
     /// Queues a notification.
     pub(super) fn add(&self, member: MemberId, committed: CommittedUpto) {
         let mut state = self.state.lock();
-        let key = (member.node, committed.partition);
+        let key = (member.node, committed.group);
         // The commit index is inclusive.
         let awaited = state.awaited.get(&key);
-        let is_awaited = awaited.is_some_and(|index| *index <= committed.upto.index);
-        if is_awaited {
+        let is_awaited = awaited.is_some_and(|(lowest, _)| *lowest <= committed.upto.index);
+        if awaited.is_some_and(|(_, highest)| *highest <= committed.upto.index) {
             state.awaited.remove(&key);
         }
         let needs_sender = !state.pending.contains_key(&member);
@@ -79,7 +79,7 @@ impl CommitIndexQueue {
         batch.is_awaited |= is_awaited;
         // Overwriting is safe because the group's only local leader reports its commit indexes in
         // order.
-        batch.commits.insert(committed.partition, committed);
+        batch.commits.insert(committed.group, committed);
         drop(state);
         if is_awaited {
             self.changed.notify_waiters();
@@ -101,19 +101,20 @@ impl CommitIndexQueue {
 
     /// Skips the batching delays for the entry at `index`, which `node` is waiting for. If the
     /// entry's commit notification was already sent, the next notification skips the delay instead,
-    /// since a client reading the partition on that node is likely to read it again.
-    pub(super) fn expedite(&self, node: NodeId, partition: PartitionId, index: RaftIndex) {
+    /// since a client reading the data on that node is likely to read it again.
+    pub(super) fn expedite(&self, node: NodeId, group: GroupId, index: RaftIndex) {
         let mut state = self.state.lock();
-        state.held.remove(&(node, partition));
+        state.held.remove(&(node, group));
         let mut batches = state.pending.iter_mut().filter(|(member, _)| member.node == node);
         let covers_index = |batch: &PendingBatch| {
-            let queued = batch.commits.get(&partition);
+            let queued = batch.commits.get(&group);
             queued.is_some_and(|committed| index <= committed.upto.index)
         };
         match batches.find(|(_, batch)| covers_index(batch)) {
             Some((_, batch)) => batch.is_awaited = true,
             None => {
-                state.awaited.insert((node, partition), index);
+                let (lowest, highest) = state.awaited.entry((node, group)).or_insert((index, index));
+                (*lowest, *highest) = (index.min(*lowest), index.max(*highest));
                 return;
             }
         }
@@ -125,14 +126,14 @@ impl CommitIndexQueue {
     /// for an entry. The delayed requests of all groups proceed at the same time, so that they
     /// share a message and an fsync. Entries appended in the meantime are batched into the next
     /// request.
-    pub(super) async fn hold(&self, node: NodeId, partition: PartitionId) {
+    pub(super) async fn hold(&self, node: NodeId, group: GroupId) {
         let (release, released) = oneshot::channel();
         let until = {
             let mut state = self.state.lock();
-            if state.awaited.contains_key(&(node, partition)) {
+            if state.awaited.contains_key(&(node, group)) {
                 return;
             }
-            state.held.insert((node, partition), release);
+            state.held.insert((node, group), release);
             let now = Instant::now();
             let until = state.held_until.filter(|until| *until > now);
             *state.held_until.insert(until.unwrap_or(now + BATCH_INTERVAL))
@@ -175,14 +176,19 @@ mod tests {
     use futures_util::future::join_all;
 
     use super::*;
+    use crate::model::ids::PartitionId;
     use crate::model::raft::{RaftNodeId, Term};
     use crate::model::samples_test::member;
     use crate::wire::raft::{StoredLogId, StoredVote};
 
-    fn upto(partition: u16, index: u64) -> CommittedUpto {
+    fn id(partition: u16) -> GroupId {
+        GroupId::single(PartitionId(partition))
+    }
+
+    fn upto(group: u16, index: u64) -> CommittedUpto {
         let leader = RaftNodeId::from(member("own"));
         CommittedUpto {
-            partition: PartitionId(partition),
+            group: id(group),
             vote: StoredVote {
                 term: Term(2),
                 leader,
@@ -220,17 +226,16 @@ mod tests {
     async fn delayed_entries_are_released_together_unless_expedited() {
         let (queue, started) = (CommitIndexQueue::default(), Instant::now());
         let (node, step) = (member("a").node, BATCH_INTERVAL / 10);
-        let hold = async |from: u32, partition| {
+        let hold = async |from: u32, group| {
             tokio::time::sleep(step * from).await;
-            queue.hold(node, PartitionId(partition)).await;
+            queue.hold(node, id(group)).await;
             started.elapsed().div_duration_f64(step).round()
         };
         let read = async {
             tokio::time::sleep(step * 5).await;
-            queue.expedite(node, PartitionId(3), RaftIndex(8));
+            queue.expedite(node, id(3), RaftIndex(8));
         };
-        let holding =
-            [(0, 1), (4, 2), (1, 3), (7, 3), (12, 1)].map(|(from, partition)| hold(from, partition));
+        let holding = [(0, 1), (4, 2), (1, 3), (7, 3), (12, 1)].map(|(from, group)| hold(from, group));
         let (sent, ()) = tokio::join!(join_all(holding), read);
         assert_eq!(sent, [10.0, 10.0, 5.0, 7.0, 22.0]);
     }
@@ -240,7 +245,7 @@ mod tests {
         let queue = CommitIndexQueue::default();
         let (a, b) = (member("a"), member("b"));
         let is_awaited = |member| queue.awaited(member).now_or_never().is_some();
-        queue.expedite(a.node, PartitionId(1), RaftIndex(8));
+        queue.expedite(a.node, id(1), RaftIndex(8));
         queue.add(a, upto(1, 7));
         queue.add(b, upto(1, 8));
         assert!(!is_awaited(a) && !is_awaited(b));
@@ -250,7 +255,7 @@ mod tests {
         queue.add(a, upto(1, 10));
         queue.add(a, upto(2, 3));
         assert!(!is_awaited(a), "the awaited index was already sent");
-        queue.expedite(a.node, PartitionId(2), RaftIndex(3));
+        queue.expedite(a.node, id(2), RaftIndex(3));
         assert!(is_awaited(a));
     }
 }

@@ -1,7 +1,7 @@
 //! The lock around a node's [`State`].
 //!
 //! One lock covers all groups, because a heartbeat grants leases in all of them, and a grant must
-//! exclude a vote for a rival. The lock is taken before those of the node, health, replica and
+//! exclude a vote for a rival. The lock is taken before those of the node, health, group and
 //! partition tables. While holding it, do not await, send to a partition, submit to the committer
 //! or check a lease through the group table, since each of these may need the lock.
 
@@ -9,15 +9,16 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use parking_lot::{Mutex, MutexGuard};
+use tokio::sync::Notify;
 
 use crate::model::consensus::{
-    LocalMembership, MemberId, Members, NodeRole, Plan, REGION_GROUP, ReplicationFactor,
+    Layout, LocalMembership, MemberId, Members, NodeRole, Plan, REGION_GROUP, ReplicationFactor, SplitLevel,
 };
 use crate::model::hlc::Hlc;
 use crate::model::ids::{NodeId, PartitionCount, PartitionId, RegionId, Zone};
 use crate::model::tick::Tick;
 use crate::ports::clock::{Clock as _, ClusterClock};
-use crate::region::state::State;
+use crate::region::state::{State, required_level};
 use crate::topology::identity::NodeIdentity;
 
 /// The consensus state of this node and the fixed settings of its region. Outlives restarts of
@@ -31,6 +32,8 @@ pub(super) struct Consensus {
     /// Configured nodes in the region and their zones.
     pub(super) configured: BTreeMap<NodeId, Option<Zone>>,
     pub(super) started: Tick,
+    /// Notified when the target layout changes.
+    pub(super) split_needed: Notify,
     clock: Arc<ClusterClock>,
     state: Mutex<State>,
 }
@@ -44,11 +47,12 @@ impl Consensus {
         factor: ReplicationFactor,
         configured: BTreeMap<NodeId, Option<Zone>>,
         floor: Hlc,
+        layout: Layout,
     ) -> Self {
         let (started, local_id, partitions) = (clock.tick(), membership.local, identity.partitions);
         let members = membership.initial_members.iter();
         let members: Members = members.map(|member| (*member, NodeRole::Active)).collect();
-        let plan = Plan::new(partitions, factor, members, &zones(&configured));
+        let plan = Plan::new(layout, factor, members, &zones(&configured));
         Self {
             local_id,
             region: identity.region,
@@ -57,7 +61,8 @@ impl Consensus {
             configured,
             started,
             clock,
-            state: Mutex::new(State::new(started, local_id, partitions, plan, floor)),
+            split_needed: Notify::new(),
+            state: Mutex::new(State::new(started, local_id, plan, floor)),
         }
     }
 
@@ -71,7 +76,7 @@ impl Consensus {
 
     /// Recomputes the placement plan if the region's membership has changed.
     pub(super) fn update_plan(&self, state: &mut State, now: Tick) {
-        let members = &state.group(REGION_GROUP).members.nodes;
+        let members = &state.group_of(REGION_GROUP.first).members.nodes;
         // The membership is empty until the group's first entry arrives.
         if members.is_empty() || members == state.plan.members() {
             return;
@@ -81,9 +86,27 @@ impl Consensus {
             .map(|(member, role)| format!("{member} ({role})"))
             .collect();
         tracing::info!(region = %self.region, "region membership: {}", listed.join(", "));
-        let zones = zones(&self.configured);
-        let plan = Plan::new(self.partitions, self.factor, members.clone(), &zones);
+        let plan = self.plan(state.plan.layout(), members.clone());
         state.set_plan(now, plan);
+        let level = required_level(&state.plan);
+        self.request_level(state, level);
+    }
+
+    pub(super) fn plan(&self, layout: Layout, members: Members) -> Plan {
+        Plan::new(layout, self.factor, members, &zones(&self.configured))
+    }
+
+    pub(super) fn layout(&self) -> Layout {
+        self.lock().plan.layout()
+    }
+
+    /// Schedules a split unless the target layout has already reached `level`.
+    pub(super) fn request_level(&self, state: &mut State, level: SplitLevel) {
+        let layout = Layout::new(self.partitions, level);
+        if layout.level() > state.target.level() {
+            state.target = layout;
+            self.split_needed.notify_one();
+        }
     }
 
     /// Returns the region's members according to this node's placement plan.
@@ -103,12 +126,12 @@ impl Consensus {
             .collect()
     }
 
-    /// Returns the unreachable nodes if the group has no reachable quorum, or `None` otherwise.
-    pub(super) fn lost_majority(&self, group: PartitionId) -> Option<Vec<NodeId>> {
+    /// Returns the unreachable nodes if the partition's group has no reachable quorum.
+    pub(super) fn lost_majority(&self, partition: PartitionId) -> Option<Vec<NodeId>> {
         let now = self.now();
         let state = self.lock();
         let suspected = state.liveness.suspected(now);
-        let has_quorum = state.has_reachable_quorum(group, &suspected);
+        let has_quorum = state.has_reachable_quorum(state.group_of(partition), &suspected);
         (!has_quorum).then(|| suspected.iter().map(|member| member.node).collect())
     }
 }

@@ -1,11 +1,10 @@
 //! Tracks the local replicas that have diverged or are being dropped.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use parking_lot::Mutex;
 
-use crate::model::ids::PartitionId;
-use crate::model::partition_set::PartitionSet;
+use crate::model::consensus::{GroupId, Layout};
 use crate::model::tick::Tick;
 use crate::wire::raft::StoredVote;
 
@@ -21,7 +20,7 @@ pub(super) struct Divergence {
 }
 
 /// The progress of dropping one replica.
-#[derive(Debug, Default)]
+#[derive(Debug, Clone, Copy, Default)]
 pub(super) struct Departure {
     /// Whether this node is about to drop its replica.
     pub(super) is_leaving: bool,
@@ -33,23 +32,41 @@ pub(super) struct Departure {
 }
 
 /// The [`Departure`] of each group. Outlives restarts of the groups.
-#[derive(Debug, Default)]
-pub(super) struct Departures(Mutex<BTreeMap<PartitionId, Departure>>);
+#[derive(Debug)]
+pub(super) struct Departures(Mutex<BTreeMap<GroupId, Departure>>);
 
 impl Departures {
-    pub(super) fn update<T>(&self, group: PartitionId, change: impl FnOnce(&mut Departure) -> T) -> T {
-        change(self.0.lock().entry(group).or_default())
+    pub(super) fn new(layout: Layout) -> Self {
+        Self(Mutex::new(
+            layout
+                .groups()
+                .map(|group| (group, Departure::default()))
+                .collect(),
+        ))
+    }
+
+    /// Copies each departure to the group's children, which then complete an interrupted drop.
+    pub(super) fn split(&self, layout: Layout) {
+        let mut all = self.0.lock();
+        for (parent, departure) in std::mem::take(&mut *all) {
+            all.extend(layout.children(parent).map(|child| (child, departure)));
+        }
+    }
+
+    /// Changes the departure of a group. Returns `None` if the group has been split.
+    pub(super) fn update<T>(&self, group: GroupId, change: impl FnOnce(&mut Departure) -> T) -> Option<T> {
+        self.0.lock().get_mut(&group).map(change)
     }
 
     /// Returns the groups whose replicas are about to be dropped.
-    pub(super) fn leaving(&self) -> PartitionSet {
+    pub(super) fn leaving(&self) -> BTreeSet<GroupId> {
         let all = self.0.lock();
         let leaving = all.iter().filter(|(_, departure)| departure.is_leaving);
         leaving.map(|(group, _)| *group).collect()
     }
 
     /// Returns the diverged replicas that are not being dropped yet, each with its leader.
-    pub(super) fn diverged(&self) -> Vec<(PartitionId, StoredVote)> {
+    pub(super) fn diverged(&self) -> Vec<(GroupId, StoredVote)> {
         let all = self.0.lock();
         let staying = all.iter().filter(|(_, departure)| !departure.is_leaving);
         let diverged = staying.filter_map(|(group, departure)| Some((*group, departure.divergence?.leader)));
@@ -57,7 +74,7 @@ impl Departures {
     }
 
     /// Records that the log of `leader` conflicts with the local replica.
-    pub(super) fn on_diverged(&self, group: PartitionId, leader: StoredVote) {
+    pub(super) fn on_diverged(&self, group: GroupId, leader: StoredVote) {
         self.update(group, |Departure { divergence, .. }| {
             if divergence.is_none_or(|known| known.leader != leader && !known.is_resolved) {
                 *divergence = Some(Divergence {
@@ -74,14 +91,14 @@ impl Departures {
     /// [`Self::finish`], so an interrupted drop is always completed.
     pub(super) async fn approval(
         &self,
-        group: PartitionId,
+        group: GroupId,
         request: impl Future<Output = Option<StoredVote>>,
     ) -> Option<StoredVote> {
         let mut leader = self.update(group, |departure| {
             // A diverged replica is dropped although the node stays a member.
             let resolved = departure.divergence.take().filter(|found| found.is_resolved);
             departure.approved_by.or(resolved.map(|found| found.leader))
-        });
+        })?;
         if leader.is_none() {
             leader = request.await;
         }
@@ -90,7 +107,7 @@ impl Departures {
     }
 
     /// Records that a drop has been completed or canceled.
-    pub(super) fn finish(&self, group: PartitionId) {
+    pub(super) fn finish(&self, group: GroupId) {
         self.update(group, |departure| {
             (departure.is_leaving, departure.approved_by) = (false, None);
         });
@@ -102,18 +119,22 @@ mod tests {
     use std::future::ready;
 
     use super::*;
+    use crate::model::consensus::SplitLevel;
+    use crate::model::ids::{PartitionCount, PartitionId};
     use crate::model::raft::Term;
     use crate::model::samples_test::member;
 
     #[tokio::test]
     async fn interrupted_drop_stays_approved_until_it_finishes() {
-        let (departures, group) = (Departures::default(), PartitionId(1));
+        let layouts = [0, 1].map(|level| Layout::new(PartitionCount::new(64).unwrap(), SplitLevel(level)));
+        let [group, child] = layouts.map(|layout| layout.group_of(PartitionId(1)));
         let leader = StoredVote {
             term: Term(2),
             leader: member("a").into(),
             is_committed: true,
         };
         for has_diverged in [false, true] {
+            let departures = Departures::new(layouts[0]);
             if has_diverged {
                 departures.on_diverged(group, leader);
                 departures.update(group, |found| {
@@ -123,8 +144,11 @@ mod tests {
             let response = (!has_diverged).then_some(leader);
             assert_eq!(departures.approval(group, ready(response)).await, Some(leader));
             assert_eq!(departures.approval(group, ready(None)).await, Some(leader));
+            departures.split(layouts[1]);
             departures.finish(group);
-            assert_eq!(departures.approval(group, ready(None)).await, None);
+            assert_eq!(departures.approval(child, ready(None)).await, Some(leader));
+            departures.finish(child);
+            assert_eq!(departures.approval(child, ready(None)).await, None);
         }
     }
 }

@@ -7,14 +7,14 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 
-use crate::model::consensus::{GroupMembers, MemberId, Members, REGION_GROUP, Voters};
+use crate::model::consensus::{GroupId, GroupMembers, MemberId, Members, REGION_GROUP, Voters};
 use crate::model::ids::NodeId;
-use crate::model::partition_set::PartitionSet;
 use crate::model::raft::RaftNodeId;
 use crate::region::client::NodeClient;
 use crate::region::consensus::Consensus;
 use crate::region::group_partitions::GroupPartitions;
 use crate::region::group_state::GroupState;
+use crate::region::leases::Leases;
 use crate::region::running::RunningGroups;
 use crate::wire::group::{GroupRequest, GroupResponse, LedGroup};
 
@@ -25,24 +25,25 @@ const TIMEOUT: Duration = Duration::from_secs(1);
 pub(super) struct GroupDirectory {
     pub(super) consensus: Arc<Consensus>,
     pub(super) running: Arc<RunningGroups>,
+    pub(super) leases: Arc<Leases>,
     pub(super) client: Arc<NodeClient>,
     pub(super) partitions: Arc<GroupPartitions>,
 }
 
 impl GroupDirectory {
     /// Returns the memberships of the `wanted` groups that this node leads with a valid lease.
-    pub(super) async fn led_groups(&self, wanted: PartitionSet) -> Vec<LedGroup> {
+    pub(super) async fn led_groups(&self, wanted: &BTreeSet<GroupId>) -> Vec<LedGroup> {
         let mut found = Vec::new();
-        // A peer may request groups that do not exist.
-        let wanted = wanted.intersection(&self.running.ids());
-        for group in wanted.iter().filter(|group| self.partitions.is_serving(*group)) {
-            let Some(raft) = self.running.get(group) else {
+        for raft in self.running.select(wanted) {
+            let group = raft.id();
+            if !self.partitions.is_serving(group) {
                 continue;
-            };
+            }
             // Check the lease after the read, which proves that no other leader could have changed
             // the membership.
             if let Some(report) = raft.leader_view().await
-                && self.partitions.is_serving_by_lease(group)
+                && self.partitions.is_serving(group)
+                && self.leases.holds_group_lease(group)
             {
                 found.push(report);
             }
@@ -52,22 +53,22 @@ impl GroupDirectory {
 
     /// Fetches the memberships of the `wanted` groups from their leaders, omitting groups whose
     /// leader does not respond.
-    pub(super) async fn fetch_memberships(&self, wanted: PartitionSet) -> Vec<LedGroup> {
-        let mut by_leader: BTreeMap<NodeId, PartitionSet> = BTreeMap::new();
-        for group in wanted.iter() {
+    pub(super) async fn fetch_memberships(&self, wanted: &BTreeSet<GroupId>) -> Vec<LedGroup> {
+        let mut by_leader: BTreeMap<NodeId, BTreeSet<GroupId>> = BTreeMap::new();
+        for &group in wanted {
             if let Some(leader) = self.partitions.leader(group) {
                 by_leader.entry(leader).or_default().insert(group);
             }
         }
         let calls = by_leader.into_iter().map(|(node, part)| async move {
             if node == self.consensus.local_id.node {
-                return self.led_groups(part).await;
+                return self.led_groups(&part).await;
             }
-            let request = GroupRequest::Groups(part);
-            let call = self.client.call_group(node, REGION_GROUP, &request, TIMEOUT);
+            let request = GroupRequest::Groups(part.clone());
+            let call = self.client.call_node(node, &request, TIMEOUT);
             match call.await {
                 Ok(GroupResponse::Groups(mut groups)) => {
-                    groups.retain(|report| part.contains(report.partition));
+                    groups.retain(|report| part.contains(&report.group));
                     groups
                 }
                 _ => Vec::new(),
@@ -79,9 +80,9 @@ impl GroupDirectory {
     /// Returns whether all leaders confirm that `members` have left every group except the region
     /// group.
     pub(super) async fn have_left(&self, members: &BTreeSet<MemberId>) -> bool {
-        let mut others = self.running.ids();
-        others.remove(REGION_GROUP);
-        let reports = self.fetch_memberships(others).await;
+        let mut others: BTreeSet<_> = self.consensus.layout().groups().collect();
+        others.remove(&REGION_GROUP);
+        let reports = self.fetch_memberships(&others).await;
         let has_member = |report: &LedGroup| members.iter().any(|member| report.contains(*member));
         reports.len() == others.len() && !reports.iter().any(has_member)
     }
@@ -89,9 +90,10 @@ impl GroupDirectory {
     /// Returns the membership of every group, falling back to local state if its leader does not
     /// respond.
     pub(super) async fn all_groups(&self) -> Vec<GroupMembers> {
-        let reports = self.fetch_memberships(self.running.ids()).await;
+        let all = self.consensus.layout().groups().collect();
+        let reports = self.fetch_memberships(&all).await;
         let members = |group: &GroupState| {
-            let report = reports.iter().find(|report| report.partition == group.id());
+            let report = reports.iter().find(|report| report.group == group.id());
             let reported = report.and_then(members_from_report);
             reported.unwrap_or_else(|| group.members.clone())
         };
@@ -117,7 +119,7 @@ fn members_from_report(report: &LedGroup) -> Option<GroupMembers> {
         .filter_map(|(node, role)| Some((node.member()?, *role)))
         .collect();
     Some(GroupMembers {
-        partition: report.partition,
+        group: report.group,
         voters,
         nodes,
     })

@@ -2,13 +2,15 @@
 //!
 //! This happens when a majority of a group is restored from a snapshot and elects a leader while
 //! this node is unreachable. The replica may then hold the only copy of acknowledged writes, so the
-//! leader first merges its rows. The replica is dropped afterwards and rebuilt from the leader.
+//! leader first merges the rows of every partition in the group. The replica is dropped afterwards
+//! and rebuilt from the leader.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
 
+use crate::model::consensus::GroupId;
 use crate::model::ids::{NodeId, PartitionId};
 use crate::model::raft::Term;
 use crate::model::vector::VersionVector;
@@ -43,28 +45,50 @@ impl Salvager {
     /// to be dropped once the merge has finished or has been abandoned.
     pub(super) async fn resolve_divergences(&self) {
         let diverged = self.departures.diverged().into_iter();
-        let resolving = diverged.map(|(partition, leader)| self.resolve(partition, leader));
+        let resolving = diverged.map(|(group, leader)| self.resolve(group, leader));
         join_all(resolving).await;
     }
 
-    async fn resolve(&self, partition: PartitionId, leader: StoredVote) {
+    async fn resolve(&self, group: GroupId, leader: StoredVote) {
         let Some(node) = leader.leader.node() else { return };
-        let vector = self.table.read(partition, |view| view.vector.clone());
-        let request = GroupRequest::Salvage {
-            term: leader.term,
-            vector,
-        };
-        let call = self.client.call_group(node, partition, &request, REQUEST_TIMEOUT);
-        let response = call.await.ok();
-        self.departures.update(partition, |departure| {
-            self.on_response(partition, departure, (node, leader), response.as_ref());
+        let requests = group
+            .partitions()
+            .map(|partition| self.request_merge(node, partition, leader.term));
+        let response = combine(join_all(requests).await);
+        self.departures.update(group, |departure| {
+            self.on_response(group, departure, (node, leader), response.as_ref());
         });
+    }
+
+    /// Requests the merge of one partition. Returns `None` if the leader does not respond or the
+    /// partition is still applying committed entries, which the merge must include.
+    async fn request_merge(
+        &self,
+        leader: NodeId,
+        partition: PartitionId,
+        term: Term,
+    ) -> Option<GroupResponse> {
+        let final_vector = || {
+            let is_idle = self.table.queue(partition).unapplied() == 0;
+            self.table.read(partition, |view| {
+                (is_idle || view.stopped.is_some()).then(|| view.vector.clone())
+            })
+        };
+        let sent = final_vector()?;
+        let request = GroupRequest::Salvage {
+            term,
+            vector: sent.clone(),
+        };
+        let call = self
+            .client
+            .call_group(leader, partition, &request, REQUEST_TIMEOUT);
+        call.await.ok().filter(|_| final_vector() == Some(sent))
     }
 
     /// Updates a divergence with the leader's response, unless the leader has changed since.
     fn on_response(
         &self,
-        partition: PartitionId,
+        group: GroupId,
         departure: &mut Departure,
         (node, leader): (NodeId, StoredVote),
         response: Option<&GroupResponse>,
@@ -79,7 +103,7 @@ impl Salvager {
         };
         match response {
             Some(GroupResponse::Salvage(SalvageProgress::Done)) => tracing::warn!(
-                %region, %partition, leader = %node,
+                %region, %group, leader = %node,
                 "rebuilding a replica that diverged when other nodes were restored from a snapshot; the leader has all of its writes"
             ),
             Some(GroupResponse::Salvage(SalvageProgress::NoQuorum { missing_changes })) => {
@@ -88,7 +112,7 @@ impl Salvager {
                 }
                 self.groups.counts.discarded_replicas.increment();
                 tracing::error!(
-                    %region, %partition, leader = %node, missing_changes,
+                    %region, %group, leader = %node, missing_changes,
                     "discarding a replica that diverged when other nodes were restored from a snapshot, because the group has no quorum without it; changes that no other region received are lost"
                 );
             }
@@ -109,7 +133,7 @@ impl Salvager {
         term: Term,
         vector: VersionVector,
     ) -> GroupResponse {
-        if self.running.get(partition).is_none()
+        if self.running.of(partition).is_none()
             || self.groups.view(partition).leader != Some((self.consensus.local_id.node, term))
         {
             return GroupResponse::NotLeader(None);
@@ -124,7 +148,7 @@ impl Salvager {
         let has_quorum = {
             let state = self.consensus.lock();
             let suspected = state.liveness.suspected(now);
-            let voters = &state.group(partition).members.voters;
+            let voters = &state.group_of(partition).members.voters;
             voters.reached_by_majority(|voter| voter.node != from && !suspected.contains(&voter))
         };
         if !has_quorum || !self.groups.leads_group(partition) {
@@ -134,5 +158,44 @@ impl Salvager {
             self.salvage.request(partition, vector, connection, now);
         }
         GroupResponse::Salvage(SalvageProgress::InProgress)
+    }
+}
+
+/// Combines the responses for a group's partitions. Returns `None` while a merge may still finish.
+fn combine(responses: Vec<Option<GroupResponse>>) -> Option<GroupResponse> {
+    let (mut missing, mut is_waiting) = (None, false);
+    for response in responses {
+        match response {
+            Some(GroupResponse::Salvage(SalvageProgress::Done)) => {}
+            Some(GroupResponse::Salvage(SalvageProgress::NoQuorum { missing_changes })) => {
+                missing = Some(missing_changes.saturating_add(missing.unwrap_or(0)));
+            }
+            Some(GroupResponse::NotLeader(_)) => return response,
+            _ => is_waiting = true,
+        }
+    }
+    let progress = missing.map_or(SalvageProgress::Done, |missing_changes| {
+        SalvageProgress::NoQuorum { missing_changes }
+    });
+    (!is_waiting).then_some(GroupResponse::Salvage(progress))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn group_is_merged_only_when_every_partition_is() {
+        let done = || Some(GroupResponse::Salvage(SalvageProgress::Done));
+        let stalled = |missing_changes| {
+            Some(GroupResponse::Salvage(SalvageProgress::NoQuorum {
+                missing_changes,
+            }))
+        };
+        let deposed = || Some(GroupResponse::NotLeader(None));
+        assert_eq!(combine(vec![done(), done()]), done());
+        assert_eq!(combine(vec![done(), None]), None);
+        assert_eq!(combine(vec![stalled(1), done(), stalled(2)]), stalled(3));
+        assert_eq!(combine(vec![None, deposed()]), deposed());
     }
 }

@@ -1,6 +1,6 @@
 //! Drops the replicas of groups that this node no longer belongs to.
 //!
-//! If the local plan does not assign a partition to this node, the node checks with the partition's
+//! If the local plan does not assign a group to this node, the node checks with the group's
 //! leader. If it is not a member, it stops the group so that it acknowledges nothing further, and
 //! waits for in-flight writes. It then checks again, because it may have been added back and
 //! counted toward a quorum before it stopped. The replica is deleted only if the node is still not
@@ -9,16 +9,16 @@
 //! The group is restarted in either case. An empty group must keep running so that a leader can add
 //! the node again.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
 
-use crate::model::consensus::NodeRole;
-use crate::model::ids::{PartitionId, RegionId};
+use crate::model::consensus::{GroupId, NodeRole};
+use crate::model::ids::RegionId;
 use crate::model::limits;
 use crate::model::mutation::{self, Mutation};
-use crate::model::partition_set::PartitionSet;
 use crate::ports::error_chain;
 use crate::ports::store::{Durability, Family, StoreError};
 use crate::region::consensus::Consensus;
@@ -33,8 +33,9 @@ use crate::supervision::{Activity, Failure};
 use crate::wire::keys::raft;
 use crate::wire::raft::{StoredVote, decode_vote};
 
-/// Maximum number of replicas dropped concurrently. Each drop stops a group and causes disk load.
-const DROPPING_MAX: usize = 4;
+/// Maximum number of drops started per pass, to spread the disk load. Drops in progress do not
+/// count, so a stuck drop cannot block the others.
+const DROPS_PER_PASS_MAX: usize = 2;
 
 /// Maximum number of attempts to reconfirm with the leader that this node has left a group, before
 /// the replica is deleted. Retries are needed because the leader may have changed.
@@ -61,43 +62,43 @@ impl ReplicaDropper {
         // Both steps mark replicas as leaving, so they must not run concurrently.
         self.leave_unwanted().await;
         self.salvager.resolve_divergences().await;
-        let leaving = self.running.select(self.departures.leaving()).into_iter();
+        let leaving = self.running.select(&self.departures.leaving()).into_iter();
         join_all(leaving.map(|raft| async move { raft.stop().await })).await;
         Ok(())
     }
 
     /// Returns the groups that have local data but are not assigned to this node. A node that
     /// is leaving the region or has been removed keeps its data.
-    fn surplus(&self) -> PartitionSet {
+    fn surplus(&self) -> BTreeSet<GroupId> {
         let unplanned = {
             let state = self.consensus.lock();
             let role = state.plan.members().get(&self.consensus.local_id);
-            if role.is_none_or(|role| *role == NodeRole::Leaving) {
-                return PartitionSet::default();
+            if state.is_split_pending() || role.is_none_or(|role| *role == NodeRole::Leaving) {
+                return BTreeSet::new();
             }
             state.unplanned()
         };
-        let staying = unplanned.difference(&self.departures.leaving()).iter();
+        let leaving = self.departures.leaving();
+        let staying = unplanned.difference(&leaving).copied();
         staying.filter(|group| self.partitions.has_data(*group)).collect()
     }
 
     /// Marks surplus replicas to be dropped once their leaders confirm that this node is no longer
-    /// a member. At most `DROPPING_MAX` replicas are dropped at a time.
+    /// a member.
     async fn leave_unwanted(&self) {
         let surplus = self.surplus();
         if surplus.is_empty() {
             return;
         }
-        let reports = self.directory.fetch_memberships(surplus).await;
+        let reports = self.directory.fetch_memberships(&surplus).await;
         let to_leave = reports
             .iter()
             .filter(|report| !report.contains(self.consensus.local_id));
-        let to_leave: Vec<PartitionId> = match mutation::is_on(Mutation::DropReplicaUnconfirmed) {
-            true => surplus.iter().collect(),
-            false => to_leave.map(|report| report.partition).collect(),
+        let to_leave: Vec<GroupId> = match mutation::is_on(Mutation::DropReplicaUnconfirmed) {
+            true => surplus.into_iter().collect(),
+            false => to_leave.map(|report| report.group).collect(),
         };
-        let busy = self.departures.leaving().len();
-        for group in to_leave.into_iter().take(DROPPING_MAX.saturating_sub(busy)) {
+        for group in to_leave.into_iter().take(DROPS_PER_PASS_MAX) {
             self.departures
                 .update(group, |departure| departure.is_leaving = true);
         }
@@ -105,16 +106,13 @@ impl ReplicaDropper {
 
     /// Confirms with the group's leader that the local replica can be dropped, and returns that
     /// leader's Raft vote. Returns `None` if the replica is still needed or no leader responds.
-    async fn confirm_drop(&self, group: PartitionId) -> Option<StoredVote> {
+    async fn confirm_drop(&self, group: GroupId) -> Option<StoredVote> {
         if mutation::is_on(Mutation::DropReplicaUnconfirmed) {
             let vote = self.database.store.get(Family::Raft, &raft::vote(group));
             return decode_vote(&vote.ok()??).ok();
         }
         for _ in 0..CONFIRM_ATTEMPTS_MAX {
-            let reports = self
-                .directory
-                .fetch_memberships([group].into_iter().collect())
-                .await;
+            let reports = self.directory.fetch_memberships(&[group].into()).await;
             if let Some(report) = reports.first() {
                 return (!report.contains(self.consensus.local_id)).then_some(report.vote);
             }
@@ -126,30 +124,30 @@ impl ReplicaDropper {
     /// Drops the replica of a stopped group, unless this node turns out to still be a member.
     ///
     /// # Cancel safety
-    /// A canceled call must be repeated before the group starts.
-    pub(super) async fn drop_replica(&self, group: PartitionId) {
+    /// A canceled call must be repeated before the group starts, or for each child after a split.
+    pub(super) async fn drop_replica(&self, group: GroupId) {
         let region = self.consensus.region;
         self.partitions.leave(group).await;
-        wait_for_store(&self.database, region, group).await;
+        wait_for_store(&self.database, region).await;
         let leader = self.departures.approval(group, self.confirm_drop(group)).await;
         if let Some(vote) = leader {
             while let Err(error) = self.remove(group, vote).await {
-                tracing::warn!(%region, partition = %group, %error, "failed to remove an obsolete replica; retrying");
+                tracing::warn!(%region, %group, %error, "failed to remove an obsolete replica; retrying");
                 tokio::time::sleep(Duration::from_millis(limits::STORE_REOPEN_INTERVAL_MS)).await;
-                wait_for_store(&self.database, region, group).await;
+                wait_for_store(&self.database, region).await;
             }
-            tracing::info!(%region, partition = %group, "dropped this node's replica of the partition");
+            tracing::info!(%region, %group, "dropped this node's replica of the Raft group");
         }
         self.partitions.resume(group, leader.is_some()).await;
         self.departures.finish(group);
     }
 
     /// Deletes a replica. An error may leave it partially deleted, so the call must be retried.
-    async fn remove(&self, partition: PartitionId, leader: StoredVote) -> Result<(), SnapshotError> {
+    async fn remove(&self, group: GroupId, leader: StoredVote) -> Result<(), SnapshotError> {
         // The runtime is shutting down.
         let closed = |_| SnapshotError::from(StoreError::Closed);
         let database = &self.database;
-        let start = database.run(move |store| ReplicaDrop::start(store, partition, leader));
+        let start = database.run(move |store| ReplicaDrop::start(store, group, leader));
         let (mut dropping, first) = start.await.map_err(closed)??;
         let mut step = Some((first, Durability::Synced));
         while let Some((set, durability)) = step {
@@ -167,10 +165,10 @@ impl ReplicaDropper {
 }
 
 /// Waits until every write submitted to the committer has succeeded or definitely failed.
-pub(super) async fn wait_for_store(database: &Database, region: RegionId, group: PartitionId) {
+pub(super) async fn wait_for_store(database: &Database, region: RegionId) {
     while let Err(error) = database.flush().await {
         let error = error_chain(&error);
-        tracing::warn!(%region, partition = %group, %error, "a stopped Raft group is waiting for the store to recover");
+        tracing::warn!(%region, %error, "a stopped Raft group is waiting for the store to recover");
         tokio::time::sleep(Duration::from_millis(limits::STORE_REOPEN_INTERVAL_MS)).await;
     }
 }

@@ -1,11 +1,10 @@
 //! Starts elections in leaderless groups, and confirms leadership when a lease has expired.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use crate::model::consensus::votes::VOTER_LEASE_MS;
-use crate::model::consensus::{Epoch, MemberId};
-use crate::model::ids::PartitionId;
-use crate::model::partition_set::PartitionSet;
+use crate::model::consensus::{Epoch, GroupId, MemberId};
 use crate::raft::{Group, VotePolicy as _};
 use crate::region::consensus::Consensus;
 use crate::region::disk::DiskWatch;
@@ -47,16 +46,18 @@ impl Elections {
     /// Starts an election for which this node's vote is reserved. Not cancel safe.
     pub(super) async fn campaign(&self, raft: Group) {
         if raft.campaign().await.is_err() {
-            self.voting.on_vote_finished(raft.partition(), false);
+            self.voting.on_vote_finished(raft.id(), false);
         }
     }
 
     /// Starts an election without the usual delay, provided that this node may vote for itself.
-    pub(super) async fn campaign_now(&self, group: PartitionId) {
+    pub(super) async fn campaign_now(&self, group: GroupId) {
         let Some(raft) = self.running.get(group) else {
             return;
         };
-        let term = self.consensus.lock().group(group).term + 1;
+        let Some(term) = self.consensus.lock().group(group).map(|group| group.term + 1) else {
+            return;
+        };
         let leader = self.consensus.local_id;
         if self.voting.may_vote(group, Epoch { term, leader }) {
             self.campaign(raft).await;
@@ -71,7 +72,7 @@ impl Elections {
         // Openraft cannot respond while the disk is stalled.
         let is_disk_stalled = self.disk.is_stalled();
         let mut state = self.consensus.lock();
-        let mut unconfirmed = PartitionSet::default();
+        let mut unconfirmed = BTreeSet::new();
         for group in state.groups_mut() {
             let has_lease = self.leases.has_lease(group, now);
             let Some(leading) = group.leading.as_mut() else {
@@ -85,14 +86,14 @@ impl Elections {
             }
         }
         drop(state);
-        self.running.select(unconfirmed)
+        self.running.select(&unconfirmed)
     }
 
     /// Checks with the other members that this node still leads a group for which it has no lease.
     /// The node is deposed if a member has a higher vote. If the node gave up its lease in a failed
     /// leadership transfer, it steps down so that a newly elected leader can acquire a lease.
     pub(super) async fn confirm_leadership(self: Arc<Self>, raft: Group) {
-        let group = raft.partition();
+        let group = raft.id();
         // A read index only waits for the first quorum. The lease may also need the slowest member,
         // if it is among the intended voters.
         raft.resend_commit_index().await;
@@ -106,9 +107,9 @@ impl Elections {
 
     /// Returns the preferred voter other than this node, if this node still leads the group after a
     /// failed leadership transfer.
-    fn successor_if_yielded(&self, group: PartitionId) -> Option<MemberId> {
+    fn successor_if_yielded(&self, group: GroupId) -> Option<MemberId> {
         let state = self.consensus.lock();
-        let group = state.group(group);
+        let group = state.group(group)?;
         if !group.has_yielded() || !group.is_active_leader() {
             return None;
         }

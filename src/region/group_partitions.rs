@@ -1,14 +1,14 @@
-//! The path from a Raft group to the partitions that it replicates. Each group replicates the one
-//! partition that has the same ID.
+//! The path from a Raft group to the partitions that it replicates.
 
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::future::join_all;
 use tokio::time::sleep;
 
 use crate::catalog::quotas::Quotas;
-use crate::model::ids::{Incarnation, NodeId, PartitionId, RegionId};
-use crate::model::partition_set::PartitionSet;
+use crate::model::consensus::GroupId;
+use crate::model::ids::{Incarnation, NodeId, RegionId};
 use crate::partition::{Leadership, PartitionHandle, PartitionMessage};
 use crate::ports::store::{Family, Store};
 use crate::telemetry::counts::GroupCounts;
@@ -29,8 +29,8 @@ pub(super) struct GroupPartitions {
 }
 
 impl GroupPartitions {
-    pub(super) fn handle(&self, group: PartitionId) -> &PartitionHandle {
-        &self.handles[usize::from(group.0)]
+    pub(super) fn handles(&self, group: GroupId) -> &[PartitionHandle] {
+        &self.handles[usize::from(group.first.0)..=usize::from(group.last.0)]
     }
 
     pub(super) fn counts(&self) -> &GroupCounts {
@@ -38,89 +38,96 @@ impl GroupPartitions {
     }
 
     /// Returns the last known leader of the group.
-    pub(super) fn leader(&self, group: PartitionId) -> Option<NodeId> {
-        self.groups.leader(group)
+    pub(super) fn leader(&self, group: GroupId) -> Option<NodeId> {
+        self.groups.leader(group.first)
     }
 
-    /// Returns whether this node leads the group and has applied an entry from its own term.
-    pub(super) fn is_serving(&self, group: PartitionId) -> bool {
-        self.groups.leads_group(group)
+    /// Returns whether this node leads the group and has committed an entry from its own term. One
+    /// serving partition proves both.
+    pub(super) fn is_serving(&self, group: GroupId) -> bool {
+        group
+            .partitions()
+            .any(|partition| self.groups.leads_group(partition))
     }
 
-    /// Like [`Self::is_serving`], but also requires a valid lease. Takes the consensus lock.
-    pub(super) fn is_serving_by_lease(&self, group: PartitionId) -> bool {
-        self.groups.leads_group_by_lease(group)
+    /// Returns whether a partition of the group has stopped until the node restarts.
+    pub(super) fn has_stopped_partition(&self, group: GroupId) -> bool {
+        group
+            .partitions()
+            .any(|partition| self.table.read(partition, |view| view.stopped.is_some()))
     }
 
-    pub(super) fn update_views(&self, group: PartitionId, change: impl Fn(&mut GroupView)) {
-        self.groups.update(group, change);
+    pub(super) fn update_views(&self, group: GroupId, change: impl Fn(&mut GroupView)) {
+        self.groups.update_all(group, change);
     }
 
-    /// Notifies the partition that this node has gained or lost leadership.
-    pub(super) fn set_leadership(&self, group: PartitionId, leadership: Option<Leadership>) {
-        self.handle(group)
-            .send(PartitionMessage::LeadershipChanged(leadership));
+    /// Notifies the partitions that this node has gained or lost leadership.
+    pub(super) fn set_leadership(&self, group: GroupId, leadership: Option<&Leadership>) {
+        for handle in self.handles(group) {
+            handle.send(PartitionMessage::LeadershipChanged(leadership.cloned()));
+        }
     }
 
     /// Sets whether reads must be routed to other nodes because the replica may be stale.
-    pub(super) fn set_spare(&self, group: PartitionId, is_spare: bool) {
-        self.groups.set_unassigned(group, is_spare);
-        self.table.publish_residency(group, &self.groups);
-    }
-
-    /// Returns whether the partition's actor has restarted since the last call.
-    pub(super) fn take_restarted(&self, group: PartitionId) -> bool {
-        let has_restarted = self.groups.view(group).has_restarted;
-        if has_restarted {
-            self.groups.update(group, |view| view.has_restarted = false);
+    pub(super) fn set_spare(&self, group: GroupId, is_spare: bool) {
+        for partition in group.partitions() {
+            self.groups.set_unassigned(partition, is_spare);
+            self.table.publish_residency(partition, &self.groups);
         }
-        has_restarted
-    }
-
-    /// Returns the groups that have merged another region's rows since the last call.
-    pub(super) fn take_merged(&self) -> PartitionSet {
-        self.groups.take_merged()
     }
 
     /// Returns the size of the group's data in bytes.
-    pub(super) fn footprint(&self, group: PartitionId) -> u64 {
-        self.quotas.usage.footprint(group)
+    pub(super) fn footprint(&self, group: GroupId) -> u64 {
+        group
+            .partitions()
+            .map(|partition| self.quotas.usage.footprint(partition))
+            .sum()
     }
 
     /// Returns the latest incarnation of `region` that has written to the group's data.
-    pub(super) fn last_incarnation(&self, group: PartitionId, region: RegionId) -> Option<Incarnation> {
-        self.table
-            .read(group, |view| view.vector.last_incarnation(region))
+    pub(super) fn last_incarnation(&self, group: GroupId, region: RegionId) -> Option<Incarnation> {
+        let last = |partition| {
+            self.table
+                .read(partition, |view| view.vector.last_incarnation(region))
+        };
+        group.partitions().filter_map(last).max()
     }
 
     /// Returns whether this node has a complete or partial replica.
-    pub(super) fn has_data(&self, group: PartitionId) -> bool {
-        let applied = self.store.get(Family::Raft, &raft::applied(group));
-        self.groups.has_replica(group) || applied.is_ok_and(|applied| applied.is_some())
+    pub(super) fn has_data(&self, group: GroupId) -> bool {
+        group.partitions().any(|partition| {
+            let applied = self.store.get(Family::Raft, &raft::applied(partition));
+            self.groups.has_replica(partition) || applied.is_ok_and(|applied| applied.is_some())
+        })
     }
 
     /// Stops reads and writes of the replica, so that it can be dropped. Idempotent.
-    pub(super) async fn leave(&self, group: PartitionId) {
-        self.groups.set_dropping(group, true);
-        // Wake requests waiting on this replica so that they retry on another node.
-        self.table.publish_residency(group, &self.groups);
-        let handle = self.handle(group);
-        // A permanently failed actor has also stopped writing.
-        while !handle.leave().await && !handle.is_abandoned() {
-            sleep(RETRY_DELAY).await;
-        }
+    pub(super) async fn leave(&self, group: GroupId) {
+        join_all(self.handles(group).iter().map(|handle| async move {
+            self.groups.set_dropping(handle.partition(), true);
+            // Wake requests waiting on this replica so that they retry on another node.
+            self.table.publish_residency(handle.partition(), &self.groups);
+            // A permanently failed actor has also stopped writing.
+            while !handle.leave().await && !handle.is_abandoned() {
+                sleep(RETRY_DELAY).await;
+            }
+        }))
+        .await;
     }
 
     /// Resumes from the stored state after [`Self::leave`].
-    pub(super) async fn resume(&self, group: PartitionId, was_dropped: bool) {
-        let handle = self.handle(group);
-        while !handle.resume().await && !handle.is_abandoned() {
-            sleep(RETRY_DELAY).await;
-        }
-        if was_dropped {
-            self.groups.set_held(group, false);
-        }
-        self.groups.set_dropping(group, false);
-        self.table.publish_residency(group, &self.groups);
+    pub(super) async fn resume(&self, group: GroupId, was_dropped: bool) {
+        join_all(self.handles(group).iter().map(|handle| async move {
+            while !handle.resume().await && !handle.is_abandoned() {
+                sleep(RETRY_DELAY).await;
+            }
+            let partition = handle.partition();
+            if was_dropped {
+                self.groups.set_held(partition, false);
+            }
+            self.groups.set_dropping(partition, false);
+            self.table.publish_residency(partition, &self.groups);
+        }))
+        .await;
     }
 }

@@ -5,10 +5,9 @@ use std::collections::BTreeSet;
 use crate::model::consensus::recovery::LogPosition;
 use crate::model::consensus::votes::lease_holds;
 use crate::model::consensus::{
-    Candidacy, ClosedTimestamp, Epoch, GroupMembers, MemberId, Members, Plan, Voters,
+    Candidacy, ClosedTimestamp, Epoch, GroupId, GroupMembers, MemberId, Members, Plan, Voters,
 };
 use crate::model::hlc::Hlc;
-use crate::model::ids::PartitionId;
 use crate::model::mutation::{self, Mutation};
 use crate::model::raft::Term;
 use crate::model::tick::Tick;
@@ -27,6 +26,8 @@ pub(super) struct LeaderState {
     pub(super) is_transferring: bool,
     /// Whether heartbeats have stopped requesting lease renewals.
     pub(super) is_yielding: bool,
+    /// Time since which reachable learners have been catching up.
+    pub(super) catching_up_since: Option<Tick>,
 }
 
 /// The leader's progress on a membership change.
@@ -68,21 +69,21 @@ pub(super) struct GroupState {
     /// Closed timestamp floors that voters sent with their votes for this node, each paired with
     /// the epoch of the election.
     pub(super) voter_floors: Vec<(Epoch, Hlc)>,
-    /// Whether the local replica is surplus: the placement plan does not assign the partition to
+    /// Whether the local replica is surplus: the placement plan does not assign the group to
     /// this node, and this node is not its leader.
     pub(super) is_spare: bool,
     pub(super) recovery: Recovery,
 }
 
 impl GroupState {
-    pub(super) fn new(group: PartitionId, local_id: MemberId) -> Self {
+    pub(super) fn new(group: GroupId, local_id: MemberId) -> Self {
         // Placeholder until openraft reports the membership: this node is the only voter, but not a
         // member.
         let voters = Voters::new([local_id].into());
         Self {
             term: 0,
             members: GroupMembers {
-                partition: group,
+                group,
                 voters: voters.clone(),
                 nodes: Members::new(),
             },
@@ -97,8 +98,24 @@ impl GroupState {
         }
     }
 
-    pub(super) fn id(&self) -> PartitionId {
-        self.members.partition
+    /// Returns the initial state of a group that results from splitting this stopped group.
+    pub(super) fn child(&self, group: GroupId) -> Self {
+        Self {
+            members: GroupMembers {
+                group,
+                ..self.members.clone()
+            },
+            voters: self.members.voters.clone(),
+            change: MembershipChange::default(),
+            candidacy: Candidacy::default(),
+            leading: None,
+            voter_floors: self.voter_floors.clone(),
+            ..*self
+        }
+    }
+
+    pub(super) fn id(&self) -> GroupId {
+        self.members.group
     }
 
     /// Returns the epoch in which this node leads the group, if any.
@@ -124,6 +141,7 @@ impl GroupState {
                 confirmed_at: now,
                 is_transferring: false,
                 is_yielding: false,
+                catching_up_since: None,
             });
             self.on_leader_known();
         }
@@ -207,7 +225,7 @@ impl GroupState {
 
     /// Returns the voters in order of leadership preference.
     pub(super) fn order(&self, plan: &Plan) -> Vec<MemberId> {
-        let planned = plan.order(self.members.partition);
+        let planned = plan.order(self.members.group);
         let voters = &self.members.voters;
         let mut order = planned.to_vec();
         order.retain(|member| voters.contains(*member));
@@ -220,12 +238,19 @@ impl GroupState {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::model::ids::PartitionId;
     use crate::model::samples_test::member;
 
     #[test]
-    fn yielded_epoch_has_no_lease_after_group_restart() {
+    fn yielded_epoch_has_no_lease_after_restart_or_split() {
         let (now, leader) = (Tick::default(), member("a"));
-        let mut group = GroupState::new(PartitionId(1), leader);
+        let mut group = GroupState::new(
+            GroupId {
+                first: PartitionId(1),
+                last: PartitionId(3),
+            },
+            leader,
+        );
         group.members.voters = Voters::new(["a", "b", "c"].map(member).into());
         let lead = |group: &mut GroupState, term: u64| {
             let status = RaftStatus {
@@ -242,6 +267,9 @@ mod tests {
         assert!(has_lease(&group));
         group.start_transfer().unwrap();
         group.on_stopped();
+        lead(&mut group, 2);
+        assert!(!has_lease(&group));
+        group = group.child(GroupId::single(PartitionId(2)));
         lead(&mut group, 2);
         assert!(!has_lease(&group));
         lead(&mut group, 3);

@@ -4,9 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use crate::health::monitor::HealthMonitor;
-use crate::model::consensus::MemberId;
+use crate::model::consensus::{GroupId, MemberId};
 use crate::model::hlc::{Hlc, HybridClock};
-use crate::model::ids::{NodeId, PartitionId};
+use crate::model::ids::NodeId;
 use crate::model::placement::SYSTEM_PARTITION;
 use crate::model::raft::Term;
 use crate::ports::store::{Committer, Durability, Family, WriteSet};
@@ -52,22 +52,21 @@ impl Heartbeats {
         // can be harmful, because each grant blocks its member from voting, including this node. If
         // this node has missed a membership change, an unknown successor may need those votes.
         let suspected = state.liveness.suspected(now);
-        let leads: BTreeMap<PartitionId, u64> = state
+        let leads: BTreeMap<GroupId, u64> = state
             .groups()
             .filter_map(|group| {
                 let leading = group.leading.as_ref().filter(|leading| !leading.is_yielding)?;
-                let should_renew =
-                    !should_relinquish(group) && state.has_reachable_quorum(group.id(), &suspected);
+                let should_renew = !should_relinquish(group) && state.has_reachable_quorum(group, &suspected);
                 should_renew.then_some((group.id(), leading.epoch.term))
             })
             .collect();
         // A leader also grants the lease to itself, unless it has yielded and no longer relies on
         // leases.
         let mut bound = leads.clone();
-        bound.retain(|group, _| !state.group(*group).has_yielded());
+        bound.retain(|group, _| !state.group(*group).is_some_and(GroupState::has_yielded));
         let excepted = state.promises.acknowledge(now, self.consensus.local_id, &bound);
         for group in bound.keys().filter(|group| !excepted.contains(group)) {
-            if let Some(leading) = &mut state.group_mut(*group).leading {
+            if let Some(leading) = state.group_mut(*group).and_then(|group| group.leading.as_mut()) {
                 leading.local_grant_at = Some(now);
             }
         }
@@ -78,6 +77,7 @@ impl Heartbeats {
             required_floors.filter_map(|group| Some(group.leading.as_ref()?.closed.required_floor()));
         let through = through.max(required_floors.max().unwrap_or(Hlc::ZERO));
         let store = state.floor.request(through);
+        let level = state.plan.layout().level();
         drop(state);
         self.store_floor(store);
         NodeHeartbeat {
@@ -87,6 +87,7 @@ impl Heartbeats {
                 .map(|(group, term)| (group, Term(term)))
                 .collect(),
             trusts,
+            level,
             ..NodeHeartbeat::default()
         }
     }
@@ -116,17 +117,22 @@ impl Heartbeats {
     /// Any acknowledged state that must survive a crash is already durable.
     pub(super) fn on_heartbeat(&self, from: NodeId, heartbeat: &NodeHeartbeat) -> Option<Acknowledgement> {
         let now = self.consensus.now();
-        let leads: BTreeMap<PartitionId, u64> = heartbeat
+        let leads: BTreeMap<GroupId, u64> = heartbeat
             .leads
             .iter()
             .map(|(group, term)| (*group, term.0))
             .collect();
         let mut state = self.consensus.lock();
+        // A node that was offline may not have the sender in its membership yet.
+        self.consensus.request_level(&mut state, heartbeat.level);
         let sender = state.member(from)?;
         if self.nodes.incarnation(&from) != Some(sender.incarnation) {
             return None;
         }
-        let groups = leads.keys().copied().collect();
+        let groups = leads
+            .keys()
+            .flat_map(|group| state.covered_by(now, *group))
+            .collect();
         state
             .liveness
             .on_heartbeat(now, sender, groups, heartbeat.trusts.clone());
@@ -134,14 +140,11 @@ impl Heartbeats {
         let (mut except, mut store) = (Vec::new(), None);
         let mut through = Hlc::ZERO;
         if is_mutual {
-            let is_recovered = |id: &PartitionId| {
-                let group = state.find_group(*id);
-                group.is_some_and(|group| group.recovery.is_finished)
-            };
-            let (grantable, recovering): (BTreeMap<_, _>, BTreeMap<_, _>) =
-                leads.into_iter().partition(|(id, _)| is_recovered(id));
+            // Groups of another split level are excluded too.
+            let (grantable, excluded): (BTreeMap<_, _>, BTreeMap<_, _>) =
+                leads.into_iter().partition(|(id, _)| state.is_recovered(*id));
             except = state.promises.acknowledge(now, sender, &grantable);
-            except.extend(recovering.into_keys());
+            except.extend(excluded.into_keys());
             store = state.floor.request(heartbeat.through);
             through = state.floor.acknowledged();
         }

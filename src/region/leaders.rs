@@ -2,7 +2,9 @@
 
 use std::sync::Arc;
 
-use crate::model::consensus::{Epoch, REGION_GROUP};
+use parking_lot::Mutex;
+
+use crate::model::consensus::{Epoch, GroupId, REGION_GROUP};
 use crate::model::ids::{NodeId, PartitionId};
 use crate::model::raft::Term;
 use crate::partition::Leadership;
@@ -10,6 +12,7 @@ use crate::raft::{Group, RaftStatus};
 use crate::region::consensus::Consensus;
 use crate::region::disk::DiskWatch;
 use crate::region::group_partitions::GroupPartitions;
+use crate::region::group_state::GroupState;
 use crate::region::running::RunningGroups;
 use crate::topology::group_table::GroupView;
 
@@ -19,19 +22,26 @@ pub(super) struct Leaders {
     pub(super) running: Arc<RunningGroups>,
     pub(super) partitions: Arc<GroupPartitions>,
     pub(super) disk: Arc<DiskWatch>,
+    /// Held while local leadership changes, so that partitions observe the changes in order and
+    /// none from a stopped group. Taken before the consensus lock.
+    pub(super) transition: Mutex<()>,
 }
 
 impl Leaders {
     /// Handles a change in a group's Raft status.
     pub(super) fn on_status_change(&self, raft: &Group, status: &RaftStatus) {
-        let (group, now) = (raft.partition(), self.consensus.now());
+        let _transition = self.transition.lock();
+        let (group, now) = (raft.id(), self.consensus.now());
         let mut state = self.consensus.lock();
         let floor = state.floor.floor();
-        let has_changed = state.group_mut(group).on_status_change(now, status, floor);
+        let Some(group_state) = state.group_mut(group) else {
+            return;
+        };
+        let has_changed = group_state.on_status_change(now, status, floor);
+        let epoch = group_state.led_epoch();
         if group == REGION_GROUP {
             self.consensus.update_plan(&mut state, now);
         }
-        let epoch = state.group(group).led_epoch();
         drop(state);
         if has_changed {
             self.publish_spare_replicas();
@@ -41,18 +51,23 @@ impl Leaders {
                 floor,
                 group: raft.clone(),
             });
-            self.partitions.set_leadership(group, leadership);
+            self.partitions.set_leadership(group, leadership.as_ref());
         } else if let Some(leader) = status.leader.filter(|_| epoch.is_none()) {
             self.publish_leader(group, leader.leader.node, Term(leader.term));
         }
     }
 
     /// Takes a group out of service on this node. Idempotent.
-    pub(super) fn on_group_stopped(&self, group: PartitionId) {
+    pub(super) fn on_group_stopped(&self, group: GroupId) {
+        let _transition = self.transition.lock();
         if self.running.remove(group).is_none() {
             return;
         }
-        let was_leader = self.consensus.lock().group_mut(group).on_stopped();
+        let was_leader = self
+            .consensus
+            .lock()
+            .group_mut(group)
+            .is_some_and(GroupState::on_stopped);
         self.partitions
             .update_views(group, |view| *view = GroupView::default());
         if was_leader {
@@ -61,16 +76,16 @@ impl Leaders {
     }
 
     /// Publishes that this node has gained or lost leadership of a group.
-    fn publish_leadership(&self, group: PartitionId, epoch: Option<Epoch>, status: &RaftStatus) {
+    fn publish_leadership(&self, group: GroupId, epoch: Option<Epoch>, status: &RaftStatus) {
         let region = self.consensus.region;
         let leader = match epoch {
             Some(epoch) => {
-                tracing::debug!(%region, partition = %group, term = epoch.term, "this node leads the partition");
+                tracing::debug!(%region, %group, term = epoch.term, "this node leads the Raft group");
                 self.partitions.counts().elections_won.increment();
                 Some(epoch)
             }
             None => {
-                tracing::debug!(%region, partition = %group, term = status.term, "this node no longer leads the partition");
+                tracing::debug!(%region, %group, term = status.term, "this node no longer leads the Raft group");
                 status
                     .leader
                     .filter(|leader| leader.leader != self.consensus.local_id)
@@ -84,20 +99,23 @@ impl Leaders {
         });
     }
 
-    /// Publishes another node as the leader, as reported by a heartbeat or by openraft.
-    pub(super) fn publish_leader(&self, group: PartitionId, leader: NodeId, term: Term) {
+    /// Publishes another node as the leader, as reported by a heartbeat or by openraft. `group` may
+    /// belong to another split level.
+    pub(super) fn publish_leader(&self, group: GroupId, leader: NodeId, term: Term) {
         if leader == self.consensus.local_id.node {
             return;
         }
-        let (local, is_disk_stalled) = (self.consensus.local_id.node, self.disk.is_stalled());
+        let local = self.consensus.local_id.node;
+        let is_isolated =
+            self.disk.is_stalled() || self.partitions.groups.layout().group_of(group.first) != group;
         self.partitions.update_views(group, |view| {
             let should_update = view.leader.is_none_or(|(known, since)| {
                 if known == local {
                     // Only openraft may end local leadership: a term can have two successive
                     // leaders, and a heartbeat from the first would permanently stop the second
-                    // from serving. The exception is a stalled disk, during which openraft reports
-                    // nothing.
-                    is_disk_stalled && since < term
+                    // from serving. The exceptions are a stalled disk and a leader at another split
+                    // level, because openraft then reports nothing.
+                    is_isolated && since < term
                 } else {
                     // Ignore a deposed leader from an earlier term.
                     since <= term
@@ -121,7 +139,7 @@ impl Leaders {
         }
         let unplanned = state.unplanned();
         for group in state.groups_mut() {
-            let is_spare = group.id() != REGION_GROUP && unplanned.contains(group.id());
+            let is_spare = group.id() != REGION_GROUP && unplanned.contains(&group.id());
             if std::mem::replace(&mut group.is_spare, is_spare) != is_spare {
                 self.partitions.set_spare(group.id(), is_spare);
             }
@@ -130,8 +148,9 @@ impl Leaders {
 
     /// Stops accepting new requests as the leader. Returns the epoch, or `None` if this node is not
     /// the leader or is already transferring.
-    pub(super) fn start_transfer(&self, group: PartitionId) -> Option<Epoch> {
-        let epoch = self.consensus.lock().group_mut(group).start_transfer()?;
+    pub(super) fn start_transfer(&self, group: GroupId) -> Option<Epoch> {
+        let _transition = self.transition.lock();
+        let epoch = self.consensus.lock().group_mut(group)?.start_transfer()?;
         self.partitions
             .update_views(group, |view| *view = GroupView::default());
         self.partitions.set_leadership(group, None);
@@ -139,7 +158,8 @@ impl Leaders {
     }
 
     /// Resumes serving if this node is still the leader in `epoch`.
-    pub(super) fn resume(&self, group: PartitionId, epoch: Epoch) {
+    pub(super) fn resume(&self, group: GroupId, epoch: Epoch) {
+        let _transition = self.transition.lock();
         // Use the current instance, because the group may have restarted within the epoch.
         let Some(raft) = self.running.get(group) else {
             return;
@@ -147,7 +167,7 @@ impl Leaders {
         let floor = {
             let mut state = self.consensus.lock();
             let floor = state.floor.floor();
-            let leading = state.group_mut(group).leading.as_mut();
+            let leading = state.group_mut(group).and_then(|group| group.leading.as_mut());
             let Some(leading) = leading.filter(|leading| leading.epoch == epoch) else {
                 return;
             };
@@ -162,21 +182,28 @@ impl Leaders {
             floor,
             group: raft,
         };
-        self.partitions.set_leadership(group, Some(leadership));
+        self.partitions.set_leadership(group, Some(&leadership));
     }
 
     /// Notifies each restarted partition actor if this node is still the partition's leader.
     pub(super) fn resume_restarted_partitions(&self) {
-        let groups = self.running.ids().iter();
-        for group in groups.filter(|group| self.partitions.take_restarted(*group)) {
-            let leading = {
-                let state = self.consensus.lock();
-                let group_state = state.group(group);
-                group_state.led_epoch().filter(|_| group_state.is_active_leader())
-            };
-            if let Some(epoch) = leading {
-                self.resume(group, epoch);
+        for partition in self.partitions.groups.take_restarted() {
+            let _transition = self.transition.lock();
+            if let Some(leadership) = self.leadership(partition) {
+                self.partitions
+                    .set_leadership(GroupId::single(partition), Some(&leadership));
             }
         }
+    }
+
+    fn leadership(&self, partition: PartitionId) -> Option<Leadership> {
+        let group = self.running.of(partition)?;
+        let state = self.consensus.lock();
+        let epoch = state
+            .group(group.id())
+            .filter(|group| group.is_active_leader())?
+            .led_epoch()?;
+        let floor = state.floor.floor();
+        Some(Leadership { epoch, floor, group })
     }
 }

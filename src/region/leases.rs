@@ -2,6 +2,7 @@
 
 use std::sync::{Arc, Weak};
 
+use crate::model::consensus::GroupId;
 use crate::model::hlc::Hlc;
 use crate::model::ids::PartitionId;
 use crate::model::mutation::{self, Mutation};
@@ -23,12 +24,17 @@ pub(super) struct Leases {
 impl Leases {
     /// Returns whether this node holds the leader lease, which guarantees that no other leader has
     /// been elected.
-    pub(super) fn holds_lease(&self, group: PartitionId) -> bool {
+    pub(super) fn holds_lease(&self, partition: PartitionId) -> bool {
         let now = self.consensus.now();
         let state = self.consensus.lock();
-        let group_state = state.group(group);
+        let group_state = state.group_of(partition);
         let skips_lease_check = mutation::is_on(Mutation::ReadWithoutLease) && group_state.leading.is_some();
         skips_lease_check || self.has_lease(group_state, now)
+    }
+
+    /// Like [`Self::holds_lease`], but returns `false` if the group has been split.
+    pub(super) fn holds_group_lease(&self, group: GroupId) -> bool {
+        self.holds_lease(group.first) && self.consensus.lock().group(group).is_some()
     }
 
     /// Checks the lease for a caller that already holds the consensus lock.
@@ -48,7 +54,6 @@ impl Leases {
         let local_id = self.consensus.local_id;
         let mut state = self.consensus.lock();
         let local_floor = state.floor.acknowledged();
-        let mut closed = Vec::new();
         for group_state in state.groups_mut() {
             let group = group_state.id();
             let Some(leading) = &mut group_state.leading else {
@@ -69,27 +74,25 @@ impl Leases {
             }
             // The leader's local bound is applied later, when the closed timestamp is sent.
             let through = leading.closed.advance(Hlc(u64::MAX), &group_state.voters);
-            closed.push((group, leading.epoch, through));
-        }
-        drop(state);
-        for (group, epoch, through) in closed {
+            // Publish under the lock, so that the group cannot split in between.
             self.partitions.update_views(group, |view| {
-                if view.leader == Some((local_id.node, Term(epoch.term))) {
+                if view.leader == Some((local_id.node, term)) {
                     view.closed_timestamp = through;
                 }
             });
         }
     }
 
-    /// Returns the unreachable nodes and the groups that have no quorum without them.
+    /// Returns the unreachable nodes and the partitions that have no quorum without them.
     fn reachability(&self) -> SuspectedFailures {
         let now = self.consensus.now();
         let state = self.consensus.lock();
         let suspected = state.liveness.suspected(now);
-        let groups = state.groups().map(GroupState::id);
-        let missing = groups.filter(|group| !state.has_reachable_quorum(*group, &suspected));
+        let missing = state
+            .groups()
+            .filter(|group| !state.has_reachable_quorum(group, &suspected));
         SuspectedFailures {
-            without_quorum: missing.collect(),
+            without_quorum: missing.flat_map(|group| group.id().partitions()).collect(),
             suspected: suspected.iter().map(|member| member.node).collect(),
         }
     }

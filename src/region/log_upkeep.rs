@@ -1,11 +1,12 @@
-//! Truncates Raft logs and retransmits commit indexes that followers have missed.
+//! Compacts Raft logs and retransmits commit indexes that followers have missed.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::model::consensus::{GroupMembers, MemberId};
-use crate::model::ids::PartitionId;
+use tokio::sync::Mutex;
+
+use crate::model::consensus::{GroupId, GroupMembers, MemberId};
 use crate::model::raft::RaftIndex;
 use crate::raft::Group;
 use crate::region::client::NodeClient;
@@ -25,23 +26,23 @@ pub(super) struct LogUpkeep {
     pub(super) running: Arc<RunningGroups>,
     pub(super) client: Arc<NodeClient>,
     pub(super) partitions: Arc<GroupPartitions>,
+    /// Locked while a group compacts its log, so that tasks do not pile up on a stalled disk.
+    pub(super) compactions: BTreeMap<GroupId, Arc<Mutex<()>>>,
     /// Applied index of each group that had unapplied entries at the last check.
-    pub(super) applied_at_last_check: BTreeMap<PartitionId, RaftIndex>,
+    pub(super) applied_at_last_check: BTreeMap<GroupId, RaftIndex>,
 }
 
 impl LogUpkeep {
-    /// Starts truncating each Raft log that has carried another region's rows.
-    pub(super) fn truncate_merged_logs(&self, activity: &Activity) {
-        for raft in self.running.select(self.partitions.take_merged()) {
-            activity.spawn(async move { raft.truncate_log().await });
-        }
-    }
-
-    /// Starts truncating each Raft log that has grown too large relative to its group's data.
-    pub(super) fn truncate_large_logs(&self, activity: &Activity) {
+    /// Starts storing the checkpoint and purging the log of each group.
+    pub(super) fn compact_logs(&mut self, activity: &Activity) {
         for raft in self.running.all() {
-            if let Some(index) = raft.oversized_through(|| self.partitions.footprint(raft.partition())) {
-                activity.spawn(async move { raft.truncate_log_through(index).await });
+            let compaction = Arc::clone(self.compactions.entry(raft.id()).or_default());
+            if let Ok(guard) = compaction.try_lock_owned() {
+                let data_bytes = self.partitions.footprint(raft.id());
+                activity.spawn(async move {
+                    raft.compact_log(data_bytes).await;
+                    drop(guard);
+                });
             }
         }
     }
@@ -60,7 +61,7 @@ impl LogUpkeep {
         for members in led {
             let is_reachable =
                 |member: &MemberId| members.nodes.contains_key(member) && !suspected.contains(member);
-            if let Some(raft) = self.running.get(members.partition)
+            if let Some(raft) = self.running.get(members.group)
                 && raft.members_missing_commit().iter().any(is_reachable)
             {
                 due.push(raft);
@@ -77,14 +78,15 @@ impl LogUpkeep {
             let Some(applied) = raft.applied_if_behind_log() else {
                 continue;
             };
-            let group = raft.partition();
+            let group = raft.id();
             self.applied_at_last_check.insert(group, applied);
-            let is_stalled =
-                before.get(&group) == Some(&applied) && self.consensus.lock().group(group).leading.is_none();
+            let is_stalled = before.get(&group) == Some(&applied) && !raft.status().is_leader;
             if is_stalled && let Some(leader) = self.partitions.leader(group) {
                 let (client, request) = (Arc::clone(&self.client), GroupRequest::ResendCommitted);
                 activity.spawn(async move {
-                    let _ = client.call_group(leader, group, &request, REQUEST_TIMEOUT).await;
+                    let _ = client
+                        .call_group(leader, group.first, &request, REQUEST_TIMEOUT)
+                        .await;
                 });
             }
         }

@@ -9,13 +9,14 @@ use crate::model::consensus::{
 };
 use crate::model::ids::NodeId;
 use crate::model::mutation::{self, Mutation};
+use crate::model::placement::SYSTEM_PARTITION;
 use crate::peers::CallError;
 use crate::ports::store::{Durability, Family, WriteSet};
 use crate::raft::ChangeError;
 use crate::region::client::NodeClient;
 use crate::region::consensus::Consensus;
 use crate::region::directory::GroupDirectory;
-use crate::region::nodes_view::{NodeState, NodesView, RegionNodeView};
+use crate::region::nodes_view::{NodeState, NodesView, RegionGroupView, RegionNodeView};
 use crate::region::read_index::ReadIndex;
 use crate::region::router::Router;
 use crate::region::running::RunningGroups;
@@ -57,20 +58,20 @@ impl Membership {
     pub async fn nodes_view(&self) -> NodesView {
         let groups = self.directory.all_groups().await;
         let now = self.consensus.now();
-        let (plan, suspected) = {
+        let (plan, suspected, is_split_pending) = {
             let state = self.consensus.lock();
-            (Arc::clone(&state.plan), state.liveness.suspected(now))
+            (
+                Arc::clone(&state.plan),
+                state.liveness.suspected(now),
+                state.is_split_pending(),
+            )
         };
-        let leaders: Vec<Option<NodeId>> = groups
-            .iter()
-            .map(|group| self.groups.leader(group.partition))
-            .collect();
         let count = |holds: &dyn Fn(&GroupMembers) -> bool| {
-            let found = groups.iter().filter(|group| holds(group)).count();
+            let found = groups.iter().filter(|group| holds(group));
+            let found: usize = found.map(|members| members.group.partition_count()).sum();
             u16::try_from(found).unwrap_or(u16::MAX)
         };
         let view_of = |node: NodeId, member: Option<(MemberId, NodeRole)>| {
-            let leads = leaders.iter().filter(|leader| **leader == Some(node)).count();
             let is_connected = || {
                 let view = self.nodes.view(&node, now);
                 view.is_some_and(|view| view.down_reason.is_none())
@@ -88,7 +89,7 @@ impl Membership {
                 is_reachable: node == self.consensus.local_id.node || (!is_suspected && is_connected()),
                 replicas: member.map_or(0, |(member, _)| count(&|group| group.nodes.contains_key(&member))),
                 votes: member.map_or(0, |(member, _)| count(&|group| group.voters.contains(member))),
-                leads: u16::try_from(leads).unwrap_or(u16::MAX),
+                leads: count(&|members| self.groups.leader(members.group.first) == Some(node)),
             }
         };
         let members = plan.members().iter();
@@ -107,8 +108,25 @@ impl Membership {
             region: self.consensus.region,
             replication_factor: self.consensus.factor.get(),
             partitions: self.consensus.partitions.get(),
-            settled: count(&|group| plan.is_satisfied_by(group)),
+            settled: count(&|group| !is_split_pending && plan.is_satisfied_by(group)),
             nodes,
+            groups: groups.iter().map(|members| self.group_view(members)).collect(),
+        }
+    }
+
+    fn group_view(&self, members: &GroupMembers) -> RegionGroupView {
+        let select = |is_voter: bool| {
+            let selected = members
+                .nodes
+                .keys()
+                .filter(|member| members.voters.contains(**member) == is_voter);
+            selected.map(|member| member.node).collect()
+        };
+        RegionGroupView {
+            group: members.group,
+            leader: self.groups.leader(members.group.first),
+            voters: select(true),
+            learners: select(false),
         }
     }
 
@@ -130,7 +148,7 @@ impl Membership {
         loop {
             let leader = self
                 .router
-                .leader_of(REGION_GROUP)
+                .leader_of(SYSTEM_PARTITION)
                 .await
                 .map_err(|error| match was_sent {
                     // A node that responded with `NotLeader` may have appended the change before it
@@ -145,9 +163,7 @@ impl Membership {
                 self.change_node_as_leader(node, change).await
             } else {
                 let request = GroupRequest::ChangeNode { node, change };
-                let call = self
-                    .client
-                    .call_group(leader, REGION_GROUP, &request, CHANGE_TIMEOUT);
+                let call = self.client.call_node(leader, &request, CHANGE_TIMEOUT);
                 let unknown = |error: CallError| ChangeNodeError::Unknown(error.reason);
                 match call.await.map_err(unknown)? {
                     GroupResponse::NodeChanged(changed) => Some(changed),
@@ -168,7 +184,7 @@ impl Membership {
     pub(super) async fn handle_change_node(&self, node: NodeId, change: NodeChange) -> GroupResponse {
         match self.change_node_as_leader(node, change).await {
             Some(changed) => GroupResponse::NodeChanged(changed),
-            None => GroupResponse::NotLeader(self.groups.leader(REGION_GROUP)),
+            None => GroupResponse::NotLeader(self.groups.leader(SYSTEM_PARTITION)),
         }
     }
 
@@ -176,18 +192,18 @@ impl Membership {
     /// leader lease or has caught up with the leader.
     pub(super) async fn handle_members(&self) -> GroupResponse {
         let members = match self.running.get(REGION_GROUP) {
-            _ if self.groups.leads_group_by_lease(REGION_GROUP) => {
+            _ if self.groups.leads_group_by_lease(SYSTEM_PARTITION) => {
                 self.consensus.lock().plan.members().clone()
             }
             // Read from the group, because the plan lags slightly and a newly added node has none.
-            Some(group) if self.reads.catch_up_with_leader(REGION_GROUP).await.is_ok() => {
+            Some(group) if self.reads.catch_up_with_leader(SYSTEM_PARTITION).await.is_ok() => {
                 group.status().members.nodes
             }
             _ => Members::new(),
         };
         // A membership that does not include this node is not authoritative.
         if !members.contains_key(&self.consensus.local_id) {
-            return GroupResponse::NotLeader(self.groups.leader(REGION_GROUP));
+            return GroupResponse::NotLeader(self.groups.leader(SYSTEM_PARTITION));
         }
         GroupResponse::Members(members)
     }
@@ -196,9 +212,9 @@ impl Membership {
     /// that is removed while offline is never notified. The members it last knew of may also have
     /// left, so every configured node is tried, starting with the last known leader.
     pub(super) async fn check_membership(&self) {
-        let leader = self.groups.leader(REGION_GROUP);
+        let leader = self.groups.leader(SYSTEM_PARTITION);
         if leader == Some(self.consensus.local_id.node) {
-            if self.groups.leads_group_by_lease(REGION_GROUP) {
+            if self.groups.leads_group_by_lease(SYSTEM_PARTITION) {
                 let members = self.consensus.lock().plan.members().clone();
                 self.update_removal_status(&members);
             }
@@ -209,7 +225,7 @@ impl Membership {
         for node in leader.into_iter().chain(others) {
             let call = self
                 .client
-                .call_group(node, REGION_GROUP, &GroupRequest::Members, MEMBERS_TIMEOUT);
+                .call_node(node, &GroupRequest::Members, MEMBERS_TIMEOUT);
             if let Ok(GroupResponse::Members(members)) = call.await {
                 self.update_removal_status(&members);
                 return;
@@ -256,11 +272,11 @@ impl Membership {
         let applied = self
             .database
             .store
-            .get(Family::Raft, &raft::applied(REGION_GROUP));
+            .get(Family::Raft, &raft::applied(SYSTEM_PARTITION));
         if self.is_initial_member || applied.is_ok_and(|applied| applied.is_some()) {
             return;
         }
-        while let Err(error) = self.reads.catch_up_with_leader(REGION_GROUP).await {
+        while let Err(error) = self.reads.catch_up_with_leader(SYSTEM_PARTITION).await {
             tracing::info!(%region, %error, "still catching up with the region's membership; retrying");
             tokio::time::sleep(Duration::from_secs(1)).await;
         }
@@ -274,7 +290,7 @@ impl Membership {
         change: NodeChange,
     ) -> Option<Result<(), ChangeNodeError>> {
         let group = self.running.get(REGION_GROUP)?;
-        if !self.groups.leads_group(REGION_GROUP) {
+        if !self.groups.leads_group(SYSTEM_PARTITION) {
             return None;
         }
         let (member, role) = match self.role_after(node, change) {

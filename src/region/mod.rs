@@ -4,14 +4,14 @@
 //! The components form four tiers. Each tier depends only on itself and on earlier tiers.
 //!
 //! 1. Foundations: `consensus` (with `state` and `group_state`), `running`, `client`, `disk`,
-//!    `departures`, `commit_index`, `group_partitions` and `machine`.
+//!    `departures`, `commit_index`, `group_partitions` and `dispatcher`.
 //! 2. Protocols that address groups: `voting`, `leases`, `leaders`, `heartbeats`, `transport`,
 //!    `elections`, `transfers`, `log_upkeep`, `recovery`, `directory`, `reconcile`, `divergence`
 //!    and `dropping`.
 //! 3. The interface for higher layers, which addresses partitions: [`Router`], [`ReadIndex`],
 //!    [`LeaderWrites`] and [`Membership`].
 //! 4. Drivers: `peers` and `service` handle requests from other nodes, and `tasks` supervises
-//!    `runner`, `ticker`, `pauses` and `node_health`. `parts` creates all components.
+//!    `split`, `runner`, `ticker`, `pauses` and `node_health`. `parts` creates all components.
 //!
 //! This module must use openraft only through `raft`. Decision logic belongs in `model/consensus`.
 
@@ -22,6 +22,7 @@ mod consensus;
 mod departures;
 mod directory;
 mod disk;
+mod dispatcher;
 mod divergence;
 mod dropping;
 mod elections;
@@ -31,7 +32,6 @@ mod heartbeats;
 mod leaders;
 mod leases;
 mod log_upkeep;
-mod machine;
 mod membership;
 mod node_health;
 pub mod nodes_view;
@@ -45,6 +45,7 @@ mod router;
 mod runner;
 mod running;
 mod service;
+mod split;
 mod state;
 mod tasks;
 mod ticker;

@@ -7,7 +7,6 @@ use std::time::Duration;
 use futures_util::future::join_all;
 
 use crate::health::monitor::HealthMonitor;
-use crate::model::consensus::REGION_GROUP;
 use crate::model::ids::NodeId;
 use crate::ports::clock::{Clock as _, ClusterClock};
 use crate::region::client::NodeClient;
@@ -34,7 +33,7 @@ impl HealthPoller {
 
     async fn poll_peer(&self, node: NodeId) {
         let request = GroupRequest::Health;
-        let call = self.client.call_group(node, REGION_GROUP, &request, TIMEOUT);
+        let call = self.client.call_node(node, &request, TIMEOUT);
         // Unresponsive nodes are reported separately by the failure detector.
         if let Ok(GroupResponse::Health(health)) = call.await {
             self.health.on_node_report(node, health, self.clock.tick());

@@ -1,5 +1,6 @@
 //! Summary of a region's members, as reported by `atoll node list`.
 
+use crate::model::consensus::GroupId;
 use crate::model::ids::{Incarnation, NodeId, RegionId};
 
 /// The membership state of a node in its region.
@@ -57,4 +58,16 @@ pub struct NodesView {
     pub settled: u16,
     /// Nodes sorted by ID.
     pub nodes: Vec<RegionNodeView>,
+    /// Raft groups in ascending order.
+    pub groups: Vec<RegionGroupView>,
+}
+
+/// The members of one Raft group.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct RegionGroupView {
+    pub group: GroupId,
+    /// The last leader known to the responding node.
+    pub leader: Option<NodeId>,
+    pub voters: Vec<NodeId>,
+    pub learners: Vec<NodeId>,
 }

@@ -43,6 +43,7 @@ use crate::region::router::Router;
 use crate::region::runner::GroupRunners;
 use crate::region::running::RunningGroups;
 use crate::region::service::GroupService;
+use crate::region::split::Splitter;
 use crate::region::tasks::{GroupTasks, RaftHandles};
 use crate::region::ticker::Ticker;
 use crate::region::transfers::Transfers;
@@ -75,7 +76,7 @@ pub(crate) struct RaftParts {
     /// Whether to start a new incarnation even if the other nodes confirm that this node's state is
     /// current.
     pub(crate) forces_new_incarnation: bool,
-    /// Number of applied entries that each Raft log retains.
+    /// Number of applied entries that each Raft log retains per partition.
     pub(crate) retained_entries: u64,
     pub(crate) supervisor: Supervisor,
     pub(crate) connections: PeerConnections,
@@ -102,7 +103,7 @@ impl RaftParts {
     /// Creates the components without starting them. Each depends only on earlier components.
     #[expect(clippy::too_many_lines, reason = "a table with one line per field")]
     pub(crate) fn build(self) -> GroupTasks {
-        let identity = self.identity;
+        let (identity, layout) = (self.identity, self.groups.layout());
         let consensus = Arc::new(Consensus::new(
             &identity,
             Arc::clone(&self.clock),
@@ -110,9 +111,10 @@ impl RaftParts {
             self.factor,
             self.configured,
             self.floor,
+            layout,
         ));
-        let running = Arc::new(RunningGroups::new(identity.partitions));
-        let departures = Arc::new(Departures::default());
+        let running = Arc::new(RunningGroups::default());
+        let departures = Arc::new(Departures::new(layout));
         let commit_indexes = Arc::new(CommitIndexQueue::default());
         let client = Arc::new(NodeClient {
             connections: self.connections,
@@ -148,6 +150,7 @@ impl RaftParts {
             running: Arc::clone(&running),
             partitions: Arc::clone(&partitions),
             disk: Arc::clone(&disk),
+            transition: Mutex::default(),
         });
         let heartbeats = Arc::new(Heartbeats {
             consensus: Arc::clone(&consensus),
@@ -182,12 +185,14 @@ impl RaftParts {
             leaders: Arc::clone(&leaders),
             elections: Arc::clone(&elections),
             health: Arc::clone(&self.health),
+            partitions: Arc::clone(&partitions),
         });
         let logs = LogUpkeep {
             consensus: Arc::clone(&consensus),
             running: Arc::clone(&running),
             client: Arc::clone(&client),
             partitions: Arc::clone(&partitions),
+            compactions: BTreeMap::new(),
             applied_at_last_check: BTreeMap::new(),
         };
         let surveyor = Arc::new(Surveyor {
@@ -205,6 +210,7 @@ impl RaftParts {
             running: Arc::clone(&running),
             client: Arc::clone(&client),
             partitions: Arc::clone(&partitions),
+            leases: Arc::clone(&leases),
         });
         let reconciler = Arc::new(Reconciler {
             consensus: Arc::clone(&consensus),
@@ -264,7 +270,7 @@ impl RaftParts {
             reads: Arc::clone(&reads),
             directory: Arc::clone(&directory),
             nodes: Arc::clone(&self.nodes),
-            groups: self.groups,
+            groups: Arc::clone(&self.groups),
             database: self.database.clone(),
             is_initial_member: !self.local.initial_members.is_empty(),
         });
@@ -285,6 +291,30 @@ impl RaftParts {
             violations: self.violations,
             peer_handler: self.peer_handler,
         };
+        let runners = Arc::new(GroupRunners {
+            identity,
+            local: self.local,
+            retained_entries: self.retained_entries,
+            running,
+            voting,
+            transport: Arc::clone(&transport),
+            leaders: Arc::clone(&leaders),
+            departures: Arc::clone(&departures),
+            dropper: Arc::clone(&dropper),
+            partitions,
+            database: self.database.clone(),
+            entropy: self.entropy,
+            supervisor: self.supervisor.unnamed_subtree(),
+            subtrees: Mutex::default(),
+            instances: Mutex::default(),
+        });
+        let splitter = Splitter {
+            consensus: Arc::clone(&consensus),
+            runners: Arc::clone(&runners),
+            departures,
+            groups: self.groups,
+            database: self.database,
+        };
         GroupTasks {
             region: identity.region,
             supervisor: self.supervisor,
@@ -294,21 +324,7 @@ impl RaftParts {
                 service,
                 rows: self.rows,
             }),
-            runners: Arc::new(GroupRunners {
-                identity,
-                local: self.local,
-                retained_entries: self.retained_entries,
-                running: Arc::clone(&running),
-                voting,
-                transport: Arc::clone(&transport),
-                leaders: Arc::clone(&leaders),
-                departures,
-                dropper: Arc::clone(&dropper),
-                partitions,
-                database: self.database,
-                entropy: self.entropy,
-                instances: Mutex::default(),
-            }),
+            runners,
             health_poller: Arc::new(HealthPoller {
                 client: Arc::clone(&client),
                 nodes: Arc::clone(&self.nodes),
@@ -341,7 +357,7 @@ impl RaftParts {
                 writes,
                 membership,
             },
-            running,
+            splitter,
             surveyor,
             transport,
             transfers,

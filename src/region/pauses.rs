@@ -9,7 +9,6 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use tokio::sync::watch;
 
-use crate::model::consensus::REGION_GROUP;
 use crate::model::ids::NodeId;
 use crate::region::client::NodeClient;
 use crate::supervision::{Activity, Failure, Next, Worker};
@@ -61,7 +60,7 @@ impl PauseSync {
             return None;
         }
         let request = GroupRequest::Pauses(self.pauses.all());
-        let call = self.client.call_group(node, REGION_GROUP, &request, TIMEOUT);
+        let call = self.client.call_node(node, &request, TIMEOUT);
         let Ok(GroupResponse::Pauses(known)) = call.await else {
             return None;
         };

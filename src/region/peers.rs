@@ -12,6 +12,7 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use tokio::time::{MissedTickBehavior, interval};
 
+use crate::model::consensus::Layout;
 use crate::model::consensus::liveness::HEARTBEAT_INTERVAL_MS;
 use crate::model::ids::{NodeId, PartitionCount, PartitionId};
 use crate::peers::error::ConnectionError;
@@ -28,6 +29,7 @@ use crate::region::heartbeats::Heartbeats;
 use crate::region::service::GroupService;
 use crate::topology::node_table::NodeTable;
 use crate::topology::peer_node::PeerNode;
+use crate::wire::codec::DecodeError;
 use crate::wire::group::GroupResponse;
 use crate::wire::heartbeat::NodeHeartbeat;
 use crate::wire::messages::{Introduction, Message};
@@ -121,7 +123,10 @@ impl RegionPeers {
         loop {
             match next(receiver, "an acknowledgement").await? {
                 Message::AcknowledgeHeartbeat(acknowledgement) => {
-                    let partitions = acknowledgement.except.iter().copied();
+                    let partitions = acknowledgement
+                        .except
+                        .iter()
+                        .flat_map(|group| [group.first, group.last]);
                     check_partitions_exist("an acknowledgement", partitions, self.partitions)?;
                     self.nodes.acknowledge(&node, &acknowledgement)?;
                 }
@@ -136,7 +141,21 @@ impl RegionPeers {
         heartbeat: Arc<NodeHeartbeat>,
         sender: &mut dyn FrameSender,
     ) -> Result<(), ConnectionError> {
-        check_partitions_exist("a heartbeat", heartbeat.leads.keys().copied(), self.partitions)?;
+        check_partitions_exist(
+            "a heartbeat",
+            heartbeat.leads.keys().map(|group| group.last),
+            self.partitions,
+        )?;
+        let layout = Layout::new(self.partitions, heartbeat.level);
+        if heartbeat
+            .leads
+            .keys()
+            .any(|group| layout.group_of(group.last) != *group)
+        {
+            return Err(
+                DecodeError::new("a heartbeat", "it refers to a Raft group that does not exist").into(),
+            );
+        }
         self.nodes
             .on_heartbeat(&node, self.clock.tick(), Arc::clone(&heartbeat));
         let acknowledgement = self

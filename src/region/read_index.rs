@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use crate::model::consensus::GroupId;
 use crate::model::errors::RegionError;
 use crate::model::ids::{NodeId, PartitionId};
 use crate::model::limits;
@@ -84,17 +85,27 @@ impl ReadIndex {
     /// fails if this node is not the leader.
     ///
     /// The result accounts for commit indexes sent to followers, because a follower may expose
-    /// those entries to clients before the leader has applied them.
+    /// those entries to clients before the leader has applied them. It is the index of an entry
+    /// that concerns the partition, because other entries do not advance its applied index.
     pub(super) async fn read_index(&self, partition: PartitionId) -> Result<RaftIndex, GroupRpcError> {
         let is_serving = self.groups.leads_group(partition);
-        let group = self.running.get(partition).filter(|_| is_serving);
+        let group = self.running.of(partition).filter(|_| is_serving);
         let group = group.ok_or_else(|| GroupRpcError("this node does not lead the partition".to_owned()))?;
-        let applied = self.table.read(partition, |view| view.raft_applied);
-        let visible = applied.max(group.announced_commit_index());
-        if self.leases.holds_lease(partition) {
-            return Ok(visible);
+        // Read the index before checking the lease, so that the lease covers the read.
+        let mut index = group.announced_commit_index();
+        if !self.leases.holds_lease(partition) {
+            index = group.read_index().await?;
         }
-        group.read_index().await
+        let dispatched = group.wait_dispatched(partition, index).await?;
+        Ok(dispatched.max(self.applied(partition)))
+    }
+
+    fn applied(&self, partition: PartitionId) -> RaftIndex {
+        self.table.read(partition, |view| view.raft_applied)
+    }
+
+    fn group_of(&self, partition: PartitionId) -> GroupId {
+        self.groups.layout().group_of(partition)
     }
 
     pub(super) async fn handle_read_index(&self, from: NodeId, partition: PartitionId) -> GroupResponse {
@@ -108,17 +119,30 @@ impl ReadIndex {
         GroupResponse::ReadAt(index)
     }
 
-    /// Replicates the partition's next entry to `node` without batching delays. Used when that node
-    /// has forwarded a write and will wait until it has applied the write locally.
-    pub(super) fn expedite_next_entry(&self, node: NodeId, partition: PartitionId) {
-        let applied = self.table.read(partition, |view| view.raft_applied);
-        let next = RaftIndex(applied.0 + 1);
-        self.commit_indexes.expedite(node, partition, next);
+    /// Runs a write that `node` has forwarded, and replicates it to `node` without batching delays,
+    /// because that node will wait until it has applied the write locally.
+    pub(super) async fn expedite_write<T>(
+        &self,
+        node: NodeId,
+        partition: PartitionId,
+        write: impl Future<Output = T>,
+    ) -> T {
+        let group = self.running.of(partition);
+        let next = RaftIndex(group.map_or(0, |group| group.dispatched_index().0) + 1);
+        self.expedite(node, partition, next);
+        let result = write.await;
+        // The write is in a later entry if another batch was in flight.
+        let applied = self.applied(partition);
+        if applied > next {
+            self.expedite(node, partition, applied);
+        }
+        result
     }
 
     /// Replicates the entry at `index` to `node` without batching delays, because that node is
     /// about to wait for it. Called on the group's leader.
     pub fn expedite(&self, node: NodeId, partition: PartitionId, index: RaftIndex) {
-        self.commit_indexes.expedite(node, partition, index);
+        self.commit_indexes
+            .expedite(node, self.group_of(partition), index);
     }
 }

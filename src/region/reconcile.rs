@@ -5,8 +5,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::model::consensus::{MemberId, MembershipStep, REGION_GROUP};
-use crate::model::ids::PartitionId;
+use crate::model::consensus::{GroupId, MemberId, MembershipStep, REGION_GROUP};
 use crate::model::mutation::{self, Mutation};
 use crate::raft::{ChangeError, Group};
 use crate::region::consensus::Consensus;
@@ -16,7 +15,10 @@ use crate::region::running::RunningGroups;
 
 /// Maximum number of groups with learners catching up concurrently. Each may need to send a full
 /// snapshot.
-const CONCURRENT_CATCH_UPS_MAX: usize = 4;
+const CONCURRENT_CATCH_UPS_MAX: usize = 2;
+/// Time after which a catch-up no longer counts toward the limit, so that a stuck learner cannot
+/// block the other groups.
+const CATCH_UP_PERMIT_MS: u64 = 30_000;
 
 /// Timeout for one membership step in one group.
 const STEP_TIMEOUT: Duration = Duration::from_secs(10);
@@ -35,15 +37,18 @@ impl Reconciler {
     pub(super) fn next_membership_steps(&self) -> Vec<(Group, MembershipStep)> {
         let (plan, led) = {
             let state = self.consensus.lock();
+            if state.is_split_pending() {
+                return Vec::new();
+            }
             let led = state
                 .groups()
                 .filter(|group| group.is_active_leader() && !group.change.is_in_flight);
             let led: Vec<_> = led.map(|group| group.members.clone()).collect();
             (Arc::clone(&state.plan), led)
         };
-        let (mut pending, mut learning) = (Vec::new(), 0);
+        let mut pending = Vec::new();
         for members in led {
-            let group = members.partition;
+            let group = members.group;
             let Some(raft) = self.running.get(group) else {
                 continue;
             };
@@ -53,29 +58,38 @@ impl Reconciler {
             let step = plan.next_step(self.consensus.local_id, &members, |member| {
                 mutation::is_on(Mutation::PromoteBeforeCatchUp) || raft.is_caught_up(member)
             });
-            let is_vote = matches!(step, MembershipStep::SetVoters(_));
-            if !is_vote {
-                self.consensus.lock().group_mut(group).set_intended_voters(None);
-            }
-            let is_due = match &step {
-                MembershipStep::None => false,
-                MembershipStep::WaitFor(_) => {
-                    learning += 1;
-                    false
-                }
-                MembershipStep::AddLearners(_) if learning < CONCURRENT_CATCH_UPS_MAX => {
-                    learning += 1;
-                    true
-                }
-                MembershipStep::AddLearners(_) => false,
-                MembershipStep::SetVoters(_) | MembershipStep::Remove(_) => true,
-            };
-            if is_due {
-                self.set_change_in_flight(group, true);
+            if self.try_start(group, &step) {
                 pending.push((raft, step));
             }
         }
         pending
+    }
+
+    /// Records a group's next step, and returns whether the step must be executed now.
+    fn try_start(&self, group: GroupId, step: &MembershipStep) -> bool {
+        let now = self.consensus.now();
+        let mut state = self.consensus.lock();
+        let others = state.groups().filter(|other| other.id() != group);
+        let catch_ups = others.filter_map(|other| other.leading.as_ref()?.catching_up_since);
+        let catch_ups = catch_ups.filter(|since| now.millis_since(*since) < CATCH_UP_PERMIT_MS);
+        let has_permit = catch_ups.count() < CONCURRENT_CATCH_UPS_MAX;
+        let (is_due, is_catching_up) = match step {
+            MembershipStep::None => (false, false),
+            MembershipStep::WaitFor(learners) => (false, !learners.is_subset(&state.liveness.suspected(now))),
+            MembershipStep::AddLearners(_) => (has_permit, has_permit),
+            MembershipStep::SetVoters(_) | MembershipStep::Remove(_) => (true, false),
+        };
+        let Some(group) = state.group_mut(group) else {
+            return false;
+        };
+        if let Some(leading) = &mut group.leading {
+            leading.catching_up_since = is_catching_up.then_some(leading.catching_up_since.unwrap_or(now));
+        }
+        if !matches!(step, MembershipStep::SetVoters(_)) {
+            group.set_intended_voters(None);
+        }
+        group.change.is_in_flight = is_due;
+        is_due
     }
 
     /// Prepares to make `voters` the group's voter set. From now on, this leader's lease and closed
@@ -83,19 +97,17 @@ impl Reconciler {
     ///
     /// Returns whether a quorum of the new voters has stored all previously closed timestamps. The
     /// voter change must wait until it has.
-    fn prepare_voter_change(&self, group: PartitionId, voters: &BTreeSet<MemberId>) -> bool {
+    fn prepare_voter_change(&self, group: GroupId, voters: &BTreeSet<MemberId>) -> bool {
         let mut state = self.consensus.lock();
-        state.group_mut(group).set_intended_voters(Some(voters.clone()));
-        state.group(group).is_closed_timestamp_stored_by(voters)
-    }
-
-    fn set_change_in_flight(&self, group: PartitionId, is_in_flight: bool) {
-        self.consensus.lock().group_mut(group).change.is_in_flight = is_in_flight;
+        state.group_mut(group).is_some_and(|group| {
+            group.set_intended_voters(Some(voters.clone()));
+            group.is_closed_timestamp_stored_by(voters)
+        })
     }
 
     /// Executes a membership step. Not cancel safe.
     pub(super) async fn execute_step(self: Arc<Self>, raft: Group, step: MembershipStep) {
-        let group = raft.partition();
+        let group = raft.id();
         let execution = async {
             match &step {
                 MembershipStep::AddLearners(members) => raft.add_learners(members.iter().copied()).await,
@@ -121,10 +133,12 @@ impl Reconciler {
         // outcome.
         let done = tokio::time::timeout(STEP_TIMEOUT, execution).await;
         let done = done.unwrap_or(Err(ChangeError::NotLeader));
-        self.set_change_in_flight(group, false);
+        self.consensus
+            .lock()
+            .update(group, |group| group.change.is_in_flight = false);
         if let Err(error) = done {
             let region = self.consensus.region;
-            tracing::info!(%region, partition = %group, %error, ?step, "group membership change failed; retrying");
+            tracing::info!(%region, %group, %error, ?step, "group membership change failed; retrying");
         }
     }
 }

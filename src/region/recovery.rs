@@ -10,10 +10,9 @@ use futures_util::future::join_all;
 use crate::model::consensus::recovery::{
     REPORT_TIMEOUT_MS, REQUIRED_LOG_TIMEOUT_MS, Rejoin, ReplicaReport, Survey,
 };
-use crate::model::consensus::{MemberId, REGION_GROUP};
-use crate::model::ids::{Incarnation, NodeId, PartitionId};
+use crate::model::consensus::{GroupId, MemberId};
+use crate::model::ids::{Incarnation, NodeId};
 use crate::model::mutation::{self, Mutation};
-use crate::model::partition_set::PartitionSet;
 use crate::model::raft::RaftIndex;
 use crate::model::tick::Tick;
 use crate::raft::Group;
@@ -55,12 +54,11 @@ pub(super) struct Surveyor {
 impl Surveyor {
     /// Polls the other nodes for their Raft state until every group on this node has recovered.
     pub(super) async fn recover(self: Arc<Self>, activity: Activity) -> Result<(), Failure> {
-        let (mut pending, total) = (self.pending_groups(), self.running.ids().len() as u64);
-        let mut restarted = 0;
+        let (mut pending, mut restarted) = (self.pending_groups(BTreeMap::new()), 0);
         while !pending.is_empty() {
             tokio::time::sleep(SURVEY_INTERVAL).await;
             let mut reachable = BTreeSet::new();
-            for node in self.survey(pending.keys().copied().collect()).await {
+            for node in self.survey(&pending.keys().copied().collect()).await {
                 reachable.extend(node.reachable);
                 for (id, report) in node.replicas {
                     if let Some(group) = pending.get_mut(&id) {
@@ -75,9 +73,10 @@ impl Surveyor {
             });
             let finished = join_all(decided.collect::<Vec<_>>()).await;
             for (id, is_new) in finished.into_iter().flatten() {
-                pending.remove(&id);
-                restarted += usize::from(is_new);
+                restarted += usize::from(is_new) * id.partition_count();
             }
+            pending = self.pending_groups(pending);
+            let total = self.consensus.layout().groups().count() as u64;
             activity.set_progress(total - pending.len() as u64, Some(total));
         }
         if restarted > 0 {
@@ -90,12 +89,13 @@ impl Surveyor {
         Ok(())
     }
 
-    /// Returns an empty survey for each group that has not recovered. Rejoining a recovered group
-    /// after a restart of the task could depose its leader and start a needless incarnation.
-    fn pending_groups(&self) -> BTreeMap<PartitionId, Pending> {
+    /// Returns a survey for each current group that has not recovered, reusing those in `previous`.
+    /// Rejoining a recovered group could depose its leader and start a needless incarnation.
+    fn pending_groups(&self, mut previous: BTreeMap<GroupId, Pending>) -> BTreeMap<GroupId, Pending> {
         let new = |group: &GroupState| {
             let (survey, quorum_at) = (Survey::new(self.consensus.local_id), None);
-            (group.id(), Pending { survey, quorum_at })
+            let pending = previous.remove(&group.id());
+            (group.id(), pending.unwrap_or(Pending { survey, quorum_at }))
         };
         let state = self.consensus.lock();
         let recovering = state.groups().filter(|group| !group.recovery.is_finished);
@@ -106,7 +106,7 @@ impl Surveyor {
     /// because no such candidate has been elected. Committed entries in that log may be lost, so
     /// the group moves to a new incarnation.
     pub(super) async fn abandon_required_log(self: Arc<Self>, raft: Group) {
-        let group = raft.partition();
+        let group = raft.id();
         let Some(report) = self.replica_report(group).await else {
             return;
         };
@@ -118,19 +118,17 @@ impl Surveyor {
         };
         if self.rejoin(group, rejoin).await {
             tracing::warn!(
-                region = %self.consensus.region, partition = %group,
+                region = %self.consensus.region, %group,
                 "starting a new incarnation: the node with the longest Raft log has not been elected"
             );
         }
     }
 
     /// Collects reports on `groups` from this node and from every node that responds.
-    async fn survey(&self, groups: PartitionSet) -> Vec<NodeReport> {
-        let request = &GroupRequest::Survey(groups);
+    async fn survey(&self, groups: &BTreeSet<GroupId>) -> Vec<NodeReport> {
+        let request = &GroupRequest::Survey(groups.clone());
         let requests = self.nodes.ids().map(|node| async move {
-            let call = self
-                .client
-                .call_group(node, REGION_GROUP, request, SURVEY_TIMEOUT);
+            let call = self.client.call_node(node, request, SURVEY_TIMEOUT);
             match call.await {
                 Ok(GroupResponse::Surveyed(report)) if report.member.node == node => Some(report),
                 _ => None,
@@ -166,7 +164,7 @@ impl Surveyor {
 
     /// Stores the vote of `rejoin` and lets the node take part in the group. Returns false if the
     /// vote could not be stored yet.
-    async fn rejoin(&self, group: PartitionId, mut rejoin: Rejoin) -> bool {
+    async fn rejoin(&self, group: GroupId, mut rejoin: Rejoin) -> bool {
         let Some(raft) = self.running.get(group) else {
             return false;
         };
@@ -182,7 +180,11 @@ impl Surveyor {
         } else if !raft.raise_vote(rejoin.vote).await {
             return false;
         }
-        self.consensus.lock().group_mut(group).recovery = Recovery {
+        let mut state = self.consensus.lock();
+        let Some(group) = state.group_mut(group) else {
+            return false;
+        };
+        group.recovery = Recovery {
             is_finished: true,
             required_log: rejoin.required_log,
             blocked_since: None,
@@ -200,13 +202,13 @@ impl Surveyor {
             group.recovery.blocked_since.take_if(is_overdue)?;
             Some(group.id())
         });
-        let blocked: PartitionSet = blocked.collect();
+        let blocked: BTreeSet<GroupId> = blocked.collect();
         drop(state);
-        self.running.select(blocked)
+        self.running.select(&blocked)
     }
 
     /// Reports this node's Raft state for `groups` to a node that is recovering after a restart.
-    pub(super) async fn handle_survey(&self, from: NodeId, groups: PartitionSet) -> GroupResponse {
+    pub(super) async fn handle_survey(&self, from: NodeId, groups: &BTreeSet<GroupId>) -> GroupResponse {
         // The node may have lost entries that it acknowledged. Marking it as not up to date makes
         // the leader probe its log even if the group is idle.
         let member = self.consensus.lock().member(from);
@@ -218,10 +220,10 @@ impl Surveyor {
         GroupResponse::Surveyed(self.node_report(groups).await)
     }
 
-    async fn node_report(&self, groups: PartitionSet) -> NodeReport {
-        let reports = groups
-            .iter()
-            .map(|group| async move { Some((group, self.replica_report(group).await?)) });
+    async fn node_report(&self, groups: &BTreeSet<GroupId>) -> NodeReport {
+        let running = self.running.select(groups).into_iter();
+        let reports =
+            running.map(|raft| async move { Some((raft.id(), self.replica_report(raft.id()).await?)) });
         NodeReport {
             member: self.consensus.local_id,
             replicas: join_all(reports).await.into_iter().flatten().collect(),
@@ -231,7 +233,7 @@ impl Surveyor {
 
     /// Returns the local replica's state for the recovery protocol, or `None` if the group is not
     /// running on this node.
-    async fn replica_report(&self, group: PartitionId) -> Option<ReplicaReport> {
+    async fn replica_report(&self, group: GroupId) -> Option<ReplicaReport> {
         let mut report = self.running.get(group)?.report().await?;
         let in_vector = self.partitions.last_incarnation(group, self.consensus.region);
         report.last_incarnation = report

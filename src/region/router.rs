@@ -8,7 +8,6 @@ use bytes::Bytes;
 use futures_util::future::join_all;
 use tokio::time::sleep;
 
-use crate::model::consensus::REGION_GROUP;
 use crate::model::consensus::cover::cover;
 use crate::model::consensus::liveness::HEARTBEAT_INTERVAL_MS;
 use crate::model::errors::RegionError;
@@ -112,7 +111,7 @@ impl Router {
             |node: &NodeId| reachable.contains(node) && !failed_attempts.contains(&(*node, partition));
         let leader = self.groups.leader(partition);
         let mut found: Vec<NodeId> = leader.into_iter().filter(is_candidate).collect();
-        let planned = self.consensus.lock().plan.order(partition).to_vec();
+        let planned = self.consensus.lock().planned_voters(partition).to_vec();
         found.extend(planned.iter().map(|member| member.node).filter(is_candidate));
         if found.is_empty() {
             found.extend(reachable.iter().copied().filter(is_candidate));
@@ -124,7 +123,7 @@ impl Router {
     /// a majority of them is as durable as the partition.
     pub(crate) fn planned_voters(&self, partition: PartitionId) -> Vec<NodeId> {
         let state = self.consensus.lock();
-        let voters = state.plan.order(partition).iter();
+        let voters = state.planned_voters(partition).iter();
         voters.map(|member| member.node).collect()
     }
 
@@ -218,9 +217,7 @@ impl Router {
     pub async fn max_local_timestamp_on_peers(&self) -> Hlc {
         let timeout = Duration::from_millis(limits::REQUEST_TIMEOUT_MS_DEFAULT);
         let calls = self.reachable_peers().into_iter().map(|node| async move {
-            let call = self
-                .client
-                .call_group(node, REGION_GROUP, &GroupRequest::LocalThrough, timeout);
+            let call = self.client.call_node(node, &GroupRequest::LocalThrough, timeout);
             match call.await {
                 Ok(GroupResponse::LocalThrough(timestamp)) => timestamp,
                 _ => Hlc::ZERO,

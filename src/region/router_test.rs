@@ -11,7 +11,6 @@ use crate::region::group_partitions::GroupPartitions;
 use crate::region::leases::Leases;
 use crate::region::peers::RegionPeers;
 use crate::region::read_index::ReadIndex;
-use crate::region::running::RunningGroups;
 use crate::replication::kit_test::{P, TestNode, next_message};
 use crate::topology::peer_node::PeerNode;
 use crate::wire::messages::{CallRequest, CallResponse, Message};
@@ -42,6 +41,7 @@ impl CallingNode {
             ReplicationFactor::for_region(None, members.len()).unwrap(),
             members.iter().map(|member| (member.node, None)).collect(),
             Hlc::ZERO,
+            node.handles.groups.layout(),
         );
         let region = node.handles.identity.region;
         let peers = members[1..].iter().map(|member| PeerNode {
@@ -76,7 +76,7 @@ impl CallingNode {
                 partitions,
                 nodes: Arc::clone(&handles.nodes),
             }),
-            running: Arc::new(RunningGroups::new(handles.identity.partitions)),
+            running: Arc::default(),
             commit_indexes: Arc::default(),
             groups: Arc::clone(&handles.groups),
             table: Arc::clone(&handles.partitions),

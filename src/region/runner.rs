@@ -8,15 +8,14 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use ractor::{Actor, ActorRef};
 
-use crate::model::consensus::LocalMembership;
-use crate::model::ids::PartitionId;
+use crate::model::consensus::{GroupId, LocalMembership};
 use crate::ports::entropy::Entropy;
-use crate::raft::{Group, GroupFailure, GroupParts};
+use crate::raft::{Group, GroupFailure, GroupMachine as _, GroupParts};
 use crate::region::departures::Departures;
+use crate::region::dispatcher::Dispatcher;
 use crate::region::dropping::{ReplicaDropper, wait_for_store};
 use crate::region::group_partitions::GroupPartitions;
 use crate::region::leaders::Leaders;
-use crate::region::machine::PartitionMachine;
 use crate::region::running::RunningGroups;
 use crate::region::transport::RaftTransport;
 use crate::region::voting::Voting;
@@ -28,6 +27,9 @@ use crate::topology::identity::NodeIdentity;
 
 /// Delay before restarting a group that has failed.
 const RESTART_BACKOFF: Backoff = Backoff::new(Duration::from_millis(250), Duration::from_secs(30));
+
+/// An openraft instance, which is `None` while it starts, and its dispatcher.
+type Instance = (Option<Group>, Arc<Dispatcher>);
 
 /// The dependencies that the runners of all groups share.
 pub(super) struct GroupRunners {
@@ -43,63 +45,94 @@ pub(super) struct GroupRunners {
     pub(super) partitions: Arc<GroupPartitions>,
     pub(super) database: Database,
     pub(super) entropy: Arc<dyn Entropy>,
+    pub(super) supervisor: Supervisor,
+    /// One subtree per runner, so that a split can remove the runner.
+    pub(super) subtrees: Mutex<BTreeMap<GroupId, Arc<Supervisor>>>,
     /// Instances that have started and not yet stopped. Openraft keeps running after its runner
     /// panics, and two instances must never share a log.
-    pub(super) instances: Mutex<BTreeMap<PartitionId, (Group, Arc<PartitionMachine>)>>,
+    pub(super) instances: Mutex<BTreeMap<GroupId, Instance>>,
 }
 
 impl GroupRunners {
-    /// Runs a group under `supervisor`.
-    pub(super) async fn spawn(self: &Arc<Self>, supervisor: &Supervisor, group: PartitionId) {
-        let spec = Spec::new("group").key(group).backoff(RESTART_BACKOFF);
-        let shared = Arc::clone(self);
-        // The supervisor retries a failed start.
-        let _ = supervisor.spawn_actor(spec, Runner { shared, group }).await;
+    /// Starts a runner for each group of the current layout that has none. Cancel safe.
+    pub(super) async fn spawn_missing(self: &Arc<Self>) {
+        for group in self.partitions.groups.layout().groups() {
+            if self.subtrees.lock().contains_key(&group) {
+                continue;
+            }
+            let subtree = Arc::new(self.supervisor.unnamed_subtree());
+            self.subtrees.lock().insert(group, Arc::clone(&subtree));
+            let spec = Spec::new("group").key(group).backoff(RESTART_BACKOFF);
+            let shared = Arc::clone(self);
+            // The supervisor retries a failed start.
+            let _ = subtree.spawn_actor(spec, Runner { shared, group }).await;
+        }
+    }
+
+    /// Tries to store the checkpoint of a running group.
+    pub(super) async fn checkpoint(&self, group: GroupId) {
+        let instance = self.instances.lock().get(&group).cloned();
+        if let Some((_, machine)) = instance {
+            // The previous checkpoint remains valid.
+            let _ = machine.checkpoint().await;
+        }
+    }
+
+    /// Removes the runner of a group and stops its instance. A canceled call must be repeated.
+    pub(super) async fn remove(&self, group: GroupId) {
+        let subtree = self.subtrees.lock().get(&group).cloned();
+        if let Some(subtree) = subtree {
+            subtree.stop_without_timeout().await;
+        }
+        while !self.stop(group).await {}
+        self.subtrees.lock().remove(&group);
     }
 
     /// Stops the openraft instance of a group, if any. Returns `false` after a timeout. Cancel
     /// safe.
-    pub(super) async fn stop(&self, group: PartitionId) -> bool {
+    pub(super) async fn stop(&self, group: GroupId) -> bool {
         self.leaders.on_group_stopped(group);
         let instance = self.instances.lock().get(&group).cloned();
         let Some((raft, machine)) = instance else {
             return true;
         };
-        let has_stopped = raft.stop().await;
-        if has_stopped {
-            machine.close();
-            self.instances.lock().remove(&group);
+        if let Some(raft) = raft
+            && !raft.stop().await
+        {
+            return false;
         }
-        has_stopped
+        machine.close();
+        self.instances.lock().remove(&group);
+        true
     }
 
     /// Runs a group until it fails. A group that was stopped to drop its replica has not failed.
-    async fn run(&self, group: PartitionId, is_restart: bool) -> GroupFailure {
+    async fn run(&self, group: GroupId, is_restart: bool) -> GroupFailure {
         if is_restart {
             while !self.stop(group).await {}
             // Openraft must not read the log while a write with an unknown outcome could still
             // appear in it, or it would reuse a log ID.
-            wait_for_store(&self.database, self.identity.region, group).await;
+            wait_for_store(&self.database, self.identity.region).await;
         }
         loop {
-            if self.departures.leaving().contains(group) {
+            if self.departures.leaving().contains(&group) {
                 Box::pin(self.dropper.drop_replica(group)).await;
             }
             let Err(failure) = Box::pin(self.run_instance(group)).await;
             while !self.stop(group).await {}
-            if !self.departures.leaving().contains(group) {
+            if !self.departures.leaving().contains(&group) {
                 return failure;
             }
         }
     }
 
     /// Starts an openraft instance and publishes its status until it stops.
-    async fn run_instance(&self, group: PartitionId) -> Result<Infallible, GroupFailure> {
-        let handle = self.partitions.handle(group).clone();
-        let machine = PartitionMachine::new(self.database.clone(), self.identity.partitions, handle);
-        let machine = Arc::new(machine);
+    async fn run_instance(&self, group: GroupId) -> Result<Infallible, GroupFailure> {
+        let machine = Arc::new(Dispatcher::new(group, &self.partitions, self.database.clone())?);
+        // The dispatcher must be closed even if the start fails or is canceled.
+        self.instances.lock().insert(group, (None, Arc::clone(&machine)));
         let parts = GroupParts {
-            partition: group,
+            group,
             local_id: self.local.local,
             initial_members: self.local.initial_members.clone(),
             store: Arc::clone(&self.database.store),
@@ -107,19 +140,25 @@ impl GroupRunners {
             blocking: self.database.blocking,
             entropy: Arc::clone(&self.entropy),
             network: Arc::<RaftTransport>::clone(&self.transport),
-            machine: Arc::<PartitionMachine>::clone(&machine),
+            machine: Arc::<Dispatcher>::clone(&machine),
             policy: Arc::<Voting>::clone(&self.voting),
             retained_entries: self.retained_entries,
         };
         // Openraft spawns its core after its last `await`, so a canceled start leaves no instance.
         let raft = Group::start(parts).await?;
-        self.instances.lock().insert(group, (raft.clone(), machine));
+        self.instances
+            .lock()
+            .insert(group, (Some(raft.clone()), Arc::clone(&machine)));
         self.running.insert(&raft);
         let mut watch = raft.watch();
         let mut status = watch.current();
         loop {
             self.leaders.on_status_change(&raft, &status);
-            status = watch.changed().await?;
+            status = tokio::select! {
+                biased;
+                failure = machine.failed() => return Err(failure),
+                status = watch.changed() => status?,
+            };
         }
     }
 }
@@ -127,7 +166,7 @@ impl GroupRunners {
 /// The actor that runs one group. It receives no messages.
 struct Runner {
     shared: Arc<GroupRunners>,
-    group: PartitionId,
+    group: GroupId,
 }
 
 impl Actor for Runner {

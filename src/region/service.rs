@@ -1,5 +1,6 @@
 //! Dispatches requests from the other nodes in the region.
 
+use std::pin::pin;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -70,25 +71,29 @@ impl GroupService {
             GroupRequest::ReadIndex => self.reads.handle_read_index(from, partition).await,
             GroupRequest::LocalThrough => GroupResponse::LocalThrough(self.table.max_local_timestamp()),
             GroupRequest::Execute(request) => {
-                self.reads.expedite_next_entry(from, partition);
-                GroupResponse::Executed(self.execute_forwarded(from, &request).await?)
+                let write = pin!(self.execute_forwarded(from, &request));
+                GroupResponse::Executed(self.reads.expedite_write(from, partition, write).await?)
             }
             GroupRequest::ResendCommitted => self.transport.handle_resend(partition).await,
             GroupRequest::DrainHome => self.writes.handle_drain_home(partition).await?,
-            GroupRequest::Yield { epoch, next } => self.transfers.handle_yield(partition, epoch, next).await,
+            GroupRequest::Yield { group, epoch, next } => {
+                self.transfers.handle_yield(group, epoch, next).await
+            }
             GroupRequest::ChangeNode { node, change } => {
                 self.membership.handle_change_node(node, change).await
             }
-            GroupRequest::Survey(partitions) => self.surveyor.handle_survey(from, partitions).await,
+            GroupRequest::Survey(groups) => self.surveyor.handle_survey(from, &groups).await,
             GroupRequest::Salvage { term, vector } => {
                 self.salvager.handle_salvage(from, partition, term, vector)
             }
             GroupRequest::Members => self.membership.handle_members().await,
-            GroupRequest::Groups(wanted) => GroupResponse::Groups(self.directory.led_groups(wanted).await),
-            request @ (GroupRequest::Append { .. }
-            | GroupRequest::Vote { .. }
-            | GroupRequest::Snapshot { .. }
-            | GroupRequest::Install { .. }) => self.transport.handle_rpc(partition, request).await?,
+            GroupRequest::Groups(wanted) => GroupResponse::Groups(self.directory.led_groups(&wanted).await),
+            GroupRequest::Append { group, .. }
+            | GroupRequest::Vote { group, .. }
+            | GroupRequest::BeginSnapshot { group, .. }
+            | GroupRequest::Snapshot { group, .. }
+            | GroupRequest::Install { group, .. }
+            | GroupRequest::FinishSnapshot { group, .. } => self.transport.handle_rpc(group, request).await?,
         };
         Ok(response.encode())
     }

@@ -20,12 +20,12 @@ use crate::region::read_index::ReadIndex;
 use crate::region::recovery::Surveyor;
 use crate::region::router::Router;
 use crate::region::runner::GroupRunners;
-use crate::region::running::RunningGroups;
+use crate::region::split::Splitter;
 use crate::region::ticker::Ticker;
 use crate::region::transfers::Transfers;
 use crate::region::transport::RaftTransport;
 use crate::region::writes::LeaderWrites;
-use crate::supervision::{Activity, Failure, Next, Schedule, Spec, Supervisor, Worker, external};
+use crate::supervision::{Activity, Backoff, Failure, Next, Schedule, Spec, Supervisor, Worker, external};
 
 const TICK: Schedule = starting_now(HEARTBEAT_INTERVAL_MS).fixed_rate();
 /// Schedule for detecting new connections and retrying failed exchanges of the pause state.
@@ -33,6 +33,9 @@ const PAUSES: Schedule = starting_now(500);
 /// Schedule of the health polls, chosen to match the frequency of health probes.
 const NODE_HEALTH: Schedule = starting_now(1000).fixed_rate();
 const SURPLUS_REPLICAS: Schedule = Schedule::every(Duration::from_secs(1));
+/// Splits start on notification. Retries back off, because each attempt stops the groups.
+const SPLIT: Schedule =
+    starting_now(1000).retry(Backoff::new(Duration::from_millis(500), Duration::from_secs(5)));
 const CONFIGURATION_SYNC: Schedule = starting_now(1000);
 
 const fn starting_now(interval_ms: u64) -> Schedule {
@@ -57,7 +60,7 @@ pub(crate) struct GroupTasks {
     pub(super) region: RegionId,
     pub(super) supervisor: Supervisor,
     pub(super) endpoints: Arc<GroupEndpoints>,
-    pub(super) running: Arc<RunningGroups>,
+    pub(super) splitter: Splitter,
     pub(super) runners: Arc<GroupRunners>,
     pub(super) surveyor: Arc<Surveyor>,
     pub(super) transport: Arc<RaftTransport>,
@@ -76,9 +79,9 @@ impl GroupTasks {
     pub(crate) async fn start(&self, peers: &RegionPeers) {
         peers.set_groups(Arc::clone(&self.endpoints));
         let tree = &self.supervisor;
-        for group in self.running.ids().iter() {
-            self.runners.spawn(tree, group).await;
-        }
+        self.runners.spawn_missing().await;
+        let splitter = self.splitter.clone();
+        tree.spawn_worker(Spec::new("split"), SPLIT, move || splitter.clone());
         let surveyor = Arc::clone(&self.surveyor);
         tree.spawn_task(Spec::new("recovery").critical(), surveyor, Surveyor::recover);
         let ticker = self.ticker.clone();
@@ -115,7 +118,8 @@ impl GroupTasks {
                  within about a second");
         }
         self.supervisor.stop().await;
-        join_all(self.running.ids().iter().map(|group| self.runners.stop(group))).await;
+        let groups = self.endpoints.consensus.layout().groups();
+        join_all(groups.map(|group| self.runners.stop(group))).await;
     }
 }
 

@@ -19,7 +19,7 @@ use crate::supervision::{Activity, Failure, Next, Worker};
 
 /// Number of rounds between membership reconciliation passes.
 const STEP_ROUNDS: u64 = 3;
-/// Number of rounds between checks for large logs and missed commit indexes (one second).
+/// Number of rounds between log compactions and checks for missed commit indexes (one second).
 const LOG_ROUNDS: u64 = 10;
 /// Number of rounds between checks that this node is still a member of the region (five seconds).
 const MEMBERSHIP_ROUNDS: u64 = 50;
@@ -42,7 +42,7 @@ pub(super) struct Ticker {
 
 impl Worker for Ticker {
     async fn run(&mut self, activity: &Activity) -> Result<Next, Failure> {
-        for (raft, next) in self.transfers.rebalancing_transfers() {
+        if let Some((raft, next)) = self.transfers.next_transfer() {
             let step = Arc::clone(&self.transfers).transfer_leadership(raft.clone(), next);
             spawn_step(activity, raft, step);
         }
@@ -53,9 +53,8 @@ impl Worker for Ticker {
             let membership = Arc::clone(&self.membership);
             activity.spawn(async move { membership.check_membership().await });
         }
-        self.logs.truncate_merged_logs(activity);
         if self.rounds.is_multiple_of(LOG_ROUNDS) {
-            self.logs.truncate_large_logs(activity);
+            self.logs.compact_logs(activity);
             for raft in self.logs.groups_needing_commit_resend() {
                 raft.resend_commit_index().await;
             }

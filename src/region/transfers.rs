@@ -1,5 +1,6 @@
 //! Transfers the leadership of a Raft group. A transfer happens before this node shuts down, when a
-//! preferred member comes back online, or when that member can reach nodes that this node cannot.
+//! preferred member comes back online, when that member can reach nodes that this node cannot, or
+//! when one of the group's partitions has stopped on this node.
 //!
 //! The leader stops accepting requests and waits for openraft's vote timeout. It then releases all
 //! members from the leases they granted, and the successor starts an election. Whatever the
@@ -12,13 +13,14 @@ use futures_util::future::join_all;
 use tokio::time::{Instant, sleep};
 
 use crate::health::monitor::HealthMonitor;
-use crate::model::consensus::{Epoch, MemberId};
-use crate::model::ids::{NodeId, PartitionId};
+use crate::model::consensus::{Epoch, GroupId, MemberId};
+use crate::model::ids::NodeId;
 use crate::model::tick::Tick;
 use crate::raft::{Group, VOTE_TIMEOUT_MS};
 use crate::region::client::NodeClient;
 use crate::region::consensus::Consensus;
 use crate::region::elections::Elections;
+use crate::region::group_partitions::GroupPartitions;
 use crate::region::group_state::GroupState;
 use crate::region::leaders::Leaders;
 use crate::region::running::RunningGroups;
@@ -30,12 +32,8 @@ const YIELD_TIMEOUT: Duration = Duration::from_millis(300);
 const ELECTION_TIMEOUT: Duration = Duration::from_secs(1);
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-/// Minimum time that this node must have been running, and leading a group, before it transfers the
-/// group to its preferred leader.
+/// Minimum time that this node must have led a group before it transfers the group.
 const STABLE_MS: u64 = 3_000;
-/// Maximum number of concurrent rebalancing transfers. Each blocks the group's writes for about
-/// half a second.
-const CONCURRENT_TRANSFERS_MAX: usize = 4;
 
 /// Selects successors and runs both sides of a leadership transfer.
 pub(super) struct Transfers {
@@ -44,46 +42,47 @@ pub(super) struct Transfers {
     pub(super) client: Arc<NodeClient>,
     pub(super) leaders: Arc<Leaders>,
     pub(super) elections: Arc<Elections>,
+    pub(super) partitions: Arc<GroupPartitions>,
     pub(super) health: Arc<HealthMonitor>,
 }
 
 impl Transfers {
-    /// Returns up to `CONCURRENT_TRANSFERS_MAX` groups whose leadership should be transferred, each
-    /// with its successor. The successor is a preferred member that has come back online or can
-    /// reach more nodes than this node.
-    pub(super) fn rebalancing_transfers(&self) -> Vec<(Group, MemberId)> {
+    /// Returns the next group whose leadership should be transferred, and its successor. Groups are
+    /// transferred one at a time, because a transfer blocks writes for about half a second.
+    pub(super) fn next_transfer(&self) -> Option<(Group, MemberId)> {
         let now = self.consensus.now();
-        let is_stable = |since: Tick| now.millis_since(since) >= STABLE_MS;
-        if !is_stable(self.consensus.started) {
-            return Vec::new();
-        }
         let state = self.consensus.lock();
-        // Leadership would flap on a node whose disk is full or stalled.
-        let unhealthy = state.unhealthy_members(now, &self.health);
         let is_busy = |group: &GroupState| group.leading.is_some() && !group.is_active_leader();
-        if state.groups().any(is_busy) {
-            return Vec::new();
+        if state.is_split_pending() || state.groups().any(is_busy) {
+            return None;
         }
         let led = state.groups().filter(|group| {
             let leading = group.leading.as_ref();
-            leading.is_some_and(|leading| !group.has_yielded() && is_stable(leading.since))
+            let is_stable = leading.is_some_and(|leading| now.millis_since(leading.since) >= STABLE_MS);
+            is_stable && !group.has_yielded() && !group.change.is_in_flight
         });
-        let next = |group: &GroupState| {
-            let order = state.plan.order(group.id());
-            let next = state.liveness.successor(now, order, &unhealthy);
-            next.filter(|next| group.members.voters.contains(*next))
-        };
-        let wanted: Vec<(PartitionId, MemberId)> = led
-            .filter(|group| !group.change.is_in_flight)
-            .filter_map(|group| Some((group.id(), next(group)?)))
-            .collect();
+        let led: Vec<_> = led.map(|group| (group.id(), group.order(&state.plan))).collect();
         drop(state);
-        wanted
-            .into_iter()
-            .filter_map(|(group, next)| Some((self.running.get(group)?, next)))
-            .filter(|(raft, next)| raft.is_caught_up(*next))
-            .take(CONCURRENT_TRANSFERS_MAX)
-            .collect()
+        led.into_iter().find_map(|(group, voters)| {
+            let raft = self.running.get(group)?;
+            self.successor(now, &raft, voters).map(|next| (raft, next))
+        })
+    }
+
+    /// Returns the member of `voters` that should lead instead of this node, if any.
+    fn successor(&self, now: Tick, raft: &Group, mut voters: Vec<MemberId>) -> Option<MemberId> {
+        voters.retain(|voter| *voter != self.consensus.local_id && raft.is_caught_up(*voter));
+        let must_leave = self.partitions.has_stopped_partition(raft.id());
+        let state = self.consensus.lock();
+        // Leadership would flap on a node with a stopped partition or a full or stalled disk.
+        let unhealthy = state.unhealthy_members(now, &self.health);
+        let order = if must_leave {
+            &voters
+        } else {
+            state.plan.order(raft.id())
+        };
+        let next = state.liveness.successor(now, order, &unhealthy);
+        next.filter(|next| voters.contains(next))
     }
 
     /// Returns the groups to transfer before shutdown, each with its successor.
@@ -109,13 +108,21 @@ impl Transfers {
     /// Transfers leadership to `next`. If `next` does not win the election, a regular election
     /// follows, which any member can win, including this node. Not cancel safe.
     pub(super) async fn transfer_leadership(self: Arc<Self>, raft: Group, next: MemberId) {
-        let group = raft.partition();
+        let group = raft.id();
         let Some(epoch) = self.leaders.start_transfer(group) else {
             return;
         };
         sleep(Duration::from_millis(VOTE_TIMEOUT_MS + 10)).await;
         self.release_lease(group, epoch);
-        let members = self.consensus.lock().group(group).members.nodes.clone();
+        // After a split, each child steps down when it confirms its leadership.
+        let Some(members) = self
+            .consensus
+            .lock()
+            .group(group)
+            .map(|group| group.members.nodes.clone())
+        else {
+            return;
+        };
         let notifications = members
             .into_keys()
             .filter(|member| *member != self.consensus.local_id && *member != next)
@@ -125,11 +132,11 @@ impl Transfers {
         // votes.
         self.send_yield(next, group, epoch, next.node).await;
         let deadline = Instant::now() + ELECTION_TIMEOUT;
-        while self.consensus.lock().group(group).led_epoch() == Some(epoch) {
+        while self.consensus.lock().group(group).and_then(GroupState::led_epoch) == Some(epoch) {
             if Instant::now() > deadline {
                 let (region, now) = (self.consensus.region, self.consensus.now());
                 self.consensus.lock().liveness.on_transfer_failed(now, next);
-                tracing::info!(%region, partition = %group, next = %next.node, "leadership transfer timed out; falling back to a regular election");
+                tracing::info!(%region, %group, next = %next.node, "leadership transfer timed out; falling back to a regular election");
                 // Step down, since this node can no longer hold a lease in this epoch.
                 if !raft.step_down(next).await {
                     self.leaders.resume(group, epoch);
@@ -140,21 +147,21 @@ impl Transfers {
         }
     }
 
-    async fn send_yield(&self, member: MemberId, group: PartitionId, epoch: Epoch, next: NodeId) {
-        let request = GroupRequest::Yield { epoch, next };
+    async fn send_yield(&self, member: MemberId, group: GroupId, epoch: Epoch, next: NodeId) {
+        let request = GroupRequest::Yield { group, epoch, next };
         // A member that misses this stays bound by its lease for another second.
         let call = self.client.call_member(member, group, &request, YIELD_TIMEOUT);
         let _ = call.await;
     }
 
-    fn release_lease(&self, group: PartitionId, epoch: Epoch) {
+    fn release_lease(&self, group: GroupId, epoch: Epoch) {
         let now = self.consensus.now();
         self.consensus.lock().release_lease(now, group, epoch);
     }
 
     /// Handles a leader's notification that it is giving up leadership of a group. Releases the
     /// lease granted to that leader, and starts an election if this node is the successor.
-    pub(super) async fn handle_yield(&self, group: PartitionId, epoch: Epoch, next: NodeId) -> GroupResponse {
+    pub(super) async fn handle_yield(&self, group: GroupId, epoch: Epoch, next: NodeId) -> GroupResponse {
         self.release_lease(group, epoch);
         if next == self.consensus.local_id.node {
             self.elections.campaign_now(group).await;

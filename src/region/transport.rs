@@ -11,7 +11,7 @@ use futures_util::stream::FuturesUnordered;
 use tokio::time::{Instant, timeout};
 
 use crate::health::scrub::ScrubState;
-use crate::model::consensus::{MemberId, REGION_GROUP};
+use crate::model::consensus::{GroupId, MemberId, REGION_GROUP};
 use crate::model::ids::{NodeId, PartitionId};
 use crate::model::limits;
 use crate::model::raft::RaftIndex;
@@ -50,7 +50,7 @@ impl GroupNetwork for RaftTransport {
     async fn send_rpc(
         &self,
         member: MemberId,
-        group: PartitionId,
+        group: GroupId,
         request: GroupRequest,
         timeout: Duration,
     ) -> Result<GroupResponse, GroupRpcError> {
@@ -64,16 +64,18 @@ impl GroupNetwork for RaftTransport {
             Some(last) => self.send_entries(member, group, &request, last, timeout).await,
             None => {
                 self.client
-                    .call_group(member.node, group, &request, timeout)
+                    .call_group(member.node, group.first, &request, timeout)
                     .await
             }
         };
-        if response.is_err() && matches!(request, GroupRequest::Install { .. }) {
+        if response.is_err()
+            && let GroupRequest::Install { position, .. } = &request
+        {
             // If the local rows are corrupt, every snapshot is rejected until a scrub finds them.
-            self.scrub.progress().suspect.insert(group);
+            self.scrub.progress().suspect.insert(position.partition);
         }
         let response = response.map_err(failed)?;
-        if matches!(response, GroupResponse::Installed(_)) {
+        if matches!(response, GroupResponse::Installed) {
             self.partitions.counts().snapshots_sent.increment();
         }
         Ok(response)
@@ -91,7 +93,7 @@ impl RaftTransport {
     async fn send_entries(
         &self,
         member: MemberId,
-        group: PartitionId,
+        group: GroupId,
         entries: &GroupRequest,
         last: RaftIndex,
         timeout: Duration,
@@ -107,7 +109,7 @@ impl RaftTransport {
         if quorum.is_some() {
             self.commit_indexes.hold(member.node, group).await;
         }
-        let response = self.client.call_encoded(member.node, group, body, timeout);
+        let response = self.client.call_encoded(member.node, group.first, body, timeout);
         let response = response.await?;
         // The quorum members were sent the entries at least this long ago.
         if let Some(quorum) = quorum
@@ -121,18 +123,18 @@ impl RaftTransport {
 
     /// Returns the fastest followers that form a quorum together with this node, or `None` if a
     /// quorum needs every follower.
-    fn quorum_followers(&self, group: PartitionId) -> Option<Vec<MemberId>> {
+    fn quorum_followers(&self, group: GroupId) -> Option<Vec<MemberId>> {
         let now = self.consensus.now();
         let state = self.consensus.lock();
         let order = state.liveness.fastest_first(now, state.plan.order(group));
-        let voters = &state.group(group).members.voters;
+        let voters = &state.group(group)?.members.voters;
         voters.quorum_followers(self.consensus.local_id, order)
     }
 
     /// Marks each member in `needed` as slow if it has not acknowledged `entry` yet. Called when a
     /// follower whose append was deliberately delayed has acknowledged the entry. Slow members are
     /// avoided when the next quorum is selected.
-    fn mark_overtaken(&self, group: PartitionId, entry: RaftIndex, mut needed: Vec<MemberId>) {
+    fn mark_overtaken(&self, group: GroupId, entry: RaftIndex, mut needed: Vec<MemberId>) {
         let Some(raft) = self.running.get(group) else {
             return;
         };
@@ -174,7 +176,7 @@ impl RaftTransport {
             };
             let upto: Vec<_> = commits
                 .iter()
-                .map(|committed| (committed.partition, committed.upto.index))
+                .map(|committed| (committed.group, committed.upto.index))
                 .collect();
             let request = GroupRequest::Committed(commits);
             let call = self
@@ -205,7 +207,7 @@ impl RaftTransport {
         commits: Vec<CommittedUpto>,
     ) -> GroupResponse {
         let handlers = commits.into_iter().map(|committed| async move {
-            let group = committed.partition;
+            let group = committed.group;
             let is_from_leader = committed.vote.leader.node() == Some(from);
             let is_accepted = match self.running.get(group).filter(|_| is_from_leader) {
                 Some(raft) => raft.handle_commit_notice(committed).await,
@@ -218,8 +220,8 @@ impl RaftTransport {
     }
 
     /// Handles a follower's request to resend the commit index.
-    pub(super) async fn handle_resend(&self, group: PartitionId) -> GroupResponse {
-        if let Some(raft) = self.running.get(group) {
+    pub(super) async fn handle_resend(&self, partition: PartitionId) -> GroupResponse {
+        if let Some(raft) = self.running.of(partition) {
             raft.resend_commit_index().await;
         }
         GroupResponse::CommittedResent
@@ -228,16 +230,16 @@ impl RaftTransport {
     /// Passes a Raft RPC to the local member of a group.
     pub(super) async fn handle_rpc(
         &self,
-        group: PartitionId,
+        group: GroupId,
         request: GroupRequest,
     ) -> Result<GroupResponse, HandlerError> {
         let Some(raft) = self.running.get(group) else {
-            let reason = format!("the Raft group of partition {group} is not running on this node");
+            let reason = format!("Raft group {group} is not running on this node");
             return Err(HandlerError(reason));
         };
         let response = raft.handle_request(request).await;
         let response = response.map_err(|GroupRpcError(reason)| HandlerError(reason))?;
-        if matches!(response, GroupResponse::Installed(_)) {
+        if matches!(response, GroupResponse::Installed) {
             self.partitions.counts().snapshots_received.increment();
         }
         Ok(response)

@@ -2,10 +2,9 @@
 
 use std::sync::Arc;
 
-use crate::model::consensus::Epoch;
 use crate::model::consensus::recovery::LogPosition;
+use crate::model::consensus::{Epoch, GroupId};
 use crate::model::hlc::Hlc;
-use crate::model::ids::PartitionId;
 use crate::model::mutation::{self, Mutation};
 use crate::raft::VotePolicy;
 use crate::region::consensus::Consensus;
@@ -19,57 +18,54 @@ pub(super) struct Voting {
 }
 
 impl VotePolicy for Voting {
-    fn on_group_start(&self, group: PartitionId, stored: Option<Epoch>) {
+    fn on_group_start(&self, group: GroupId, stored: Option<Epoch>) {
         self.consensus.lock().promises.start_group(group, stored);
     }
 
-    fn observe_epoch(&self, group: PartitionId, epoch: Epoch) {
+    fn observe_epoch(&self, group: GroupId, epoch: Epoch) {
         self.consensus.lock().promises.observe_epoch(group, epoch);
     }
 
-    fn may_vote(&self, group: PartitionId, candidate: Epoch) -> bool {
+    fn may_vote(&self, group: GroupId, candidate: Epoch) -> bool {
         let now = self.consensus.now();
         let mut state = self.consensus.lock();
-        let is_recovered = state.group(group).recovery.is_finished;
-        is_recovered && state.promises.try_start_vote(now, group, candidate)
+        state.is_recovered(group) && state.promises.try_start_vote(now, group, candidate)
     }
 
-    fn on_vote_finished(&self, group: PartitionId, is_granted: bool) {
+    fn on_vote_finished(&self, group: GroupId, is_granted: bool) {
         let now = self.consensus.now();
         let mut state = self.consensus.lock();
         state.promises.finish_vote(group, is_granted);
         // Postpone campaigning only after granting a vote. Otherwise a candidate with a stale log
         // would delay members that can win.
         if is_granted {
-            state.group_mut(group).candidacy.on_voted(now);
+            state.update(group, |group| group.candidacy.on_voted(now));
         }
     }
 
-    fn on_rejected_for_stale_log(&self, group: PartitionId) {
+    fn on_rejected_for_stale_log(&self, group: GroupId) {
         self.consensus
             .lock()
-            .group_mut(group)
-            .candidacy
-            .on_rejected_for_stale_log();
+            .update(group, |group| group.candidacy.on_rejected_for_stale_log());
     }
 
     fn floor(&self) -> Hlc {
         self.consensus.lock().floor.floor()
     }
 
-    fn on_voter_floor(&self, group: PartitionId, candidate: Epoch, floor: Hlc) {
+    fn on_voter_floor(&self, group: GroupId, candidate: Epoch, floor: Hlc) {
         if mutation::is_on(Mutation::IgnoreVoterFloors) {
             return;
         }
-        let mut state = self.consensus.lock();
-        let voter_floors = &mut state.group_mut(group).voter_floors;
-        voter_floors.retain(|(epoch, _)| *epoch >= candidate);
-        voter_floors.push((candidate, floor));
+        self.consensus.lock().update(group, |group| {
+            group.voter_floors.retain(|(epoch, _)| *epoch >= candidate);
+            group.voter_floors.push((candidate, floor));
+        });
     }
 
-    fn adopt_floor(&self, group: PartitionId, epoch: Epoch) -> Option<Hlc> {
+    fn adopt_floor(&self, group: GroupId, epoch: Epoch) -> Option<Hlc> {
         let mut state = self.consensus.lock();
-        let voter_floors = std::mem::take(&mut state.group_mut(group).voter_floors);
+        let voter_floors = std::mem::take(&mut state.group_mut(group)?.voter_floors);
         let floors = voter_floors
             .into_iter()
             .filter(|(candidate, _)| *candidate == epoch);
@@ -80,22 +76,22 @@ impl VotePolicy for Voting {
         self.consensus.lock().floor.record(is_durable.then_some(floor));
     }
 
-    fn is_recovered(&self, group: PartitionId) -> bool {
-        self.consensus.lock().group(group).recovery.is_finished
+    fn is_recovered(&self, group: GroupId) -> bool {
+        self.consensus.lock().is_recovered(group)
     }
 
-    fn required_log(&self, group: PartitionId) -> Option<LogPosition> {
-        self.consensus.lock().group(group).recovery.required_log
+    fn required_log(&self, group: GroupId) -> Option<LogPosition> {
+        self.consensus.lock().group(group)?.recovery.required_log
     }
 
-    fn on_vote_blocked(&self, group: PartitionId) {
+    fn on_vote_blocked(&self, group: GroupId) {
         let now = self.consensus.now();
-        let mut state = self.consensus.lock();
-        let recovery = &mut state.group_mut(group).recovery;
-        recovery.blocked_since.get_or_insert(now);
+        self.consensus.lock().update(group, |group| {
+            group.recovery.blocked_since.get_or_insert(now);
+        });
     }
 
-    fn on_diverged(&self, group: PartitionId, leader: StoredVote) {
+    fn on_diverged(&self, group: GroupId, leader: StoredVote) {
         self.departures.on_diverged(group, leader);
     }
 }

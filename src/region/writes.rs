@@ -90,7 +90,7 @@ impl LeaderWrites {
     /// Returns the current epoch if this node leads the partition and accepts writes. Such a leader
     /// has applied every entry that was committed before it started serving.
     fn serving_epoch(&self, partition: PartitionId) -> Option<Epoch> {
-        let epoch = self.consensus.lock().find_group(partition)?.led_epoch()?;
+        let epoch = self.consensus.lock().group_of(partition).led_epoch()?;
         let view = self.groups.view(partition);
         let is_serving =
             view.is_serving && view.leader == Some((self.consensus.local_id.node, Term(epoch.term)));

@@ -33,8 +33,8 @@ fn insert_hint_prefix_len(family: Family) -> Option<usize> {
         // The prefix is the partition.
         Family::Log | Family::LogSeqs => Some(2),
         // `Meta` keys start with tag and partition, and every entry rewrites the partition state.
-        // `Raft` keys start with partition and tag. Every entry rewrites the applied position, and
-        // Raft entries are sequential.
+        // In `Raft` keys, the prefix identifies a partition's applied position, which every entry
+        // rewrites, or a group, whose entries are sequential.
         Family::Meta | Family::Raft => Some(3),
         _ => None,
     }

@@ -50,7 +50,7 @@ pub struct LastError {
 /// The status of one activity.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct ActivityStatus {
-    /// Position in the tree, such as `raft/group/7`.
+    /// Position in the tree, such as `raft/group/1-21`.
     pub path: String,
     /// The path without the partition or peer, such as `raft/group`.
     pub name: String,

@@ -55,12 +55,21 @@ impl Supervisor {
 
     /// Creates a subtree that can be stopped separately, and also stops with this supervisor.
     pub fn subtree(&self, name: &'static str) -> Self {
+        self.with_prefix(format!("{}{name}/", self.prefix))
+    }
+
+    /// Like [`Self::subtree`], but adds no segment to the paths of its activities.
+    pub fn unnamed_subtree(&self) -> Self {
+        self.with_prefix(self.prefix.clone())
+    }
+
+    fn with_prefix(&self, prefix: String) -> Self {
         let (scope, registry) = (self.scope.child(), self.registry.clone());
         let actor = spawn(SupervisorActor(registry.clone()), Some(&self.actor));
         registry.register(&scope, None, actor.clone());
         Self {
             node: Arc::clone(&self.node),
-            prefix: format!("{}{name}/", self.prefix),
+            prefix,
             actor,
             scope,
             registry,
@@ -138,13 +147,18 @@ impl Supervisor {
     /// Cancels the subtree and waits up to five seconds until its activities and their subtasks
     /// have been dropped. Does not wait for work on the blocking pool.
     pub async fn stop(&self) {
-        self.cancel();
-        if tokio::time::timeout(STOP_TIMEOUT, self.scope.wait())
+        if tokio::time::timeout(STOP_TIMEOUT, self.stop_without_timeout())
             .await
             .is_err()
         {
             tracing::warn!(node = %self.node, subtree = %self.prefix, "workers did not stop in time");
         }
+    }
+
+    /// Like [`Self::stop`], but waits indefinitely. Cancel safe.
+    pub async fn stop_without_timeout(&self) {
+        self.cancel();
+        self.scope.wait().await;
     }
 
     fn add<A: Supervised>(&self, spec: Spec, kind: Kind, actor: A, start: Start) -> Address<A::Msg> {

@@ -34,13 +34,19 @@ pub struct NodeCounters {
     pub lifecycle_expirations: [Counter; ExpiredKind::ALL.len()],
 }
 
-/// Event counters for the Raft groups of a region's partitions.
+/// Event counters for this node's Raft groups.
 #[derive(Debug, Default)]
 pub struct GroupCounts {
-    /// Number of times this node became the leader of a partition.
+    /// Number of times this node became the leader of a group.
     pub elections_won: Counter,
     /// Number of times a group stopped and was restarted.
     pub restarts: Counter,
+    /// Number of times this node moved to a higher split level.
+    pub splits: Counter,
+    /// Committed proposal batches that were dispatched to partitions.
+    pub entries: Counter,
+    /// Proposals in the dispatched batches.
+    pub proposals: Counter,
     /// Partition snapshots sent to other nodes.
     pub snapshots_sent: Counter,
     /// Partition snapshots received from other nodes.

@@ -5,11 +5,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::OnceLock;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
 
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 
+use crate::model::consensus::{GroupId, Layout, SplitLevel};
 use crate::model::hlc::Hlc;
 use crate::model::ids::{NodeId, PartitionCount, PartitionId};
 use crate::model::partition_set::PartitionSet;
@@ -83,8 +84,8 @@ pub struct GroupTable {
     /// Per-partition replica state. The lock also serializes updates to `replica_generations`.
     replicas: Mutex<Vec<ReplicaStatus>>,
     changed: Notify,
-    /// Partitions in which this node has merged another region's rows from the Raft log.
-    merged: Mutex<PartitionSet>,
+    count: PartitionCount,
+    split_level: AtomicU8,
     /// Whether this node has been removed from its region.
     is_expelled: AtomicBool,
     /// See [`Self::has_current_configurations`].
@@ -120,7 +121,8 @@ impl GroupTable {
             replica_generations: count.ids().map(|_| AtomicU64::new(0)).collect(),
             replicas: Mutex::new(count.ids().map(|_| present).collect()),
             changed: Notify::new(),
-            merged: Mutex::default(),
+            count,
+            split_level: AtomicU8::new(0),
             is_expelled: AtomicBool::new(false),
             has_current_configurations: AtomicBool::new(false),
             oracle: OnceLock::new(),
@@ -245,14 +247,14 @@ impl GroupTable {
         self.is_expelled.store(is_expelled, Ordering::Release);
     }
 
-    /// Records that this node has merged another region's rows after the Raft group committed them.
-    pub fn mark_merged(&self, partition: PartitionId) {
-        self.merged.lock().insert(partition);
+    /// Returns the layout of this node's Raft groups. Not meaningful in a single-node region.
+    pub fn layout(&self) -> Layout {
+        Layout::new(self.count, SplitLevel(self.split_level.load(Ordering::Acquire)))
     }
 
-    /// Returns and clears the set of partitions into which another region's rows were merged.
-    pub(crate) fn take_merged(&self) -> PartitionSet {
-        std::mem::take(&mut *self.merged.lock())
+    /// Publishes the layout at startup or after a split.
+    pub fn set_layout(&self, layout: Layout) {
+        self.split_level.store(layout.level().0, Ordering::Release);
     }
 
     /// Returns this node's view of a partition's group.
@@ -362,16 +364,35 @@ impl GroupTable {
         }
     }
 
-    /// Updates the view of a group, and wakes waiters if its leader or serving state changed.
+    /// Returns the partitions whose actors have restarted since the last call.
+    pub(crate) fn take_restarted(&self) -> Vec<PartitionId> {
+        let Some(mut views) = self.lock() else {
+            return Vec::new();
+        };
+        let views = self.count.ids().zip(views.iter_mut());
+        views
+            .filter_map(|(partition, view)| std::mem::take(&mut view.has_restarted).then_some(partition))
+            .collect()
+    }
+
+    /// Updates the view of a partition, and wakes waiters if its leader or serving state changed.
     ///
     /// # Panics
     /// Panics in a single-node region.
-    pub fn update(&self, partition: PartitionId, change: impl FnOnce(&mut GroupView)) {
+    pub fn update(&self, partition: PartitionId, change: impl FnMut(&mut GroupView)) {
+        self.update_all(GroupId::single(partition), change);
+    }
+
+    /// Like [`Self::update`], but atomically updates every partition of `group`.
+    pub(crate) fn update_all(&self, group: GroupId, mut change: impl FnMut(&mut GroupView)) {
         let mut groups = self.lock().expect("a single-node region has no groups");
-        let group = &mut groups[usize::from(partition.0)];
-        let before = *group;
-        change(group);
-        let is_changed = (before.leader, before.is_serving) != (group.leader, group.is_serving);
+        let mut is_changed = false;
+        for partition in group.partitions() {
+            let view = &mut groups[usize::from(partition.0)];
+            let before = (view.leader, view.is_serving);
+            change(view);
+            is_changed |= before != (view.leader, view.is_serving);
+        }
         drop(groups);
         if is_changed {
             self.changed.notify_waiters();

@@ -11,10 +11,10 @@ use std::time::Duration;
 
 use parking_lot::{Mutex, MutexGuard};
 
-use crate::model::consensus::MemberId;
 use crate::model::consensus::liveness::HEARTBEAT_INTERVAL_MS;
+use crate::model::consensus::{GroupId, MemberId};
 use crate::model::health::{ClockOffsets, FailureDetector};
-use crate::model::ids::{Incarnation, NodeId, PartitionId};
+use crate::model::ids::{Incarnation, NodeId};
 use crate::model::limits;
 use crate::model::raft::Term;
 use crate::model::tick::Tick;
@@ -35,10 +35,9 @@ pub struct AcknowledgedHeartbeat {
 }
 
 impl AcknowledgedHeartbeat {
-    /// Returns whether the lease grant covers this node's leadership of `partition` in `term`.
-    pub fn covers(&self, partition: PartitionId, term: Term) -> bool {
-        self.heartbeat.leads.get(&partition) == Some(&term)
-            && !self.acknowledgement.except.contains(&partition)
+    /// Returns whether the lease grant covers this node's leadership of `group` in `term`.
+    pub fn covers(&self, group: GroupId, term: Term) -> bool {
+        self.heartbeat.leads.get(&group) == Some(&term) && !self.acknowledgement.except.contains(&group)
     }
 }
 

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use super::*;
 use crate::model::hlc::{Hlc, WallTime};
+use crate::model::ids::PartitionId;
 use crate::peers::kit_test::introduction;
 use crate::ports::link::{LinkError, PeerIdentity, Stream};
 
@@ -74,13 +75,14 @@ fn at(ms: u64) -> Tick {
 fn heartbeat(number: u64, leads: &[(u16, u64)]) -> Arc<NodeHeartbeat> {
     let leads = leads
         .iter()
-        .map(|(partition, term)| (PartitionId(*partition), Term(*term)));
+        .map(|(partition, term)| (GroupId::single(PartitionId(*partition)), Term(*term)));
     Arc::new(NodeHeartbeat {
         number: HeartbeatNumber(number),
         clock: WallTime::from_millis(1000),
         through: Hlc::ZERO,
         leads: leads.collect(),
         trusts: std::collections::BTreeSet::new(),
+        ..NodeHeartbeat::default()
     })
 }
 
@@ -88,7 +90,7 @@ fn acknowledgement(number: u64) -> Acknowledgement {
     Acknowledgement {
         number: HeartbeatNumber(number),
         through: Hlc::ZERO,
-        except: [PartitionId(5)].into(),
+        except: [GroupId::single(PartitionId(5))].into(),
     }
 }
 
@@ -122,7 +124,7 @@ fn lease_covers_listed_partitions_unless_excluded() {
     table.record_send(&node(), at(1), heartbeat(1, &[(3, 9), (5, 9)]));
     table.acknowledge(&node(), &acknowledgement(1)).unwrap();
     let acknowledged = table.acknowledged_by(&member()).unwrap();
-    let covers = |partition, term| acknowledged.covers(PartitionId(partition), Term(term));
+    let covers = |partition, term| acknowledged.covers(GroupId::single(PartitionId(partition)), Term(term));
     assert!(covers(3, 9));
     assert!(!covers(3, 10), "different term");
     assert!(!covers(4, 9), "not listed in the heartbeat");

@@ -7,6 +7,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 pub struct PartitionQueue {
     messages: AtomicUsize,
     writes: AtomicUsize,
+    unapplied: AtomicUsize,
 }
 
 impl PartitionQueue {
@@ -17,6 +18,15 @@ impl PartitionQueue {
     /// Sets the number of writes that are waiting for the current log entry to be committed.
     pub(crate) fn set_writes(&self, writes: usize) {
         self.writes.store(writes, Ordering::Relaxed);
+    }
+
+    pub(crate) fn set_unapplied(&self, entries: usize) {
+        self.unapplied.store(entries, Ordering::Relaxed);
+    }
+
+    /// Returns the number of committed Raft entries that the partition has not written yet.
+    pub fn unapplied(&self) -> usize {
+        self.unapplied.load(Ordering::Relaxed)
     }
 
     /// Returns the number of messages in the mailbox.

@@ -1,18 +1,19 @@
-//! Wire formats for a partition's Raft group: RPCs between members, and the leader's proposals. The
+//! Wire formats for a region's Raft groups: RPCs between members, and the leader's proposals. The
 //! RPCs are carried inside [`messages`](crate::wire::messages) requests.
 //!
 //! Variant order is part of the wire format, so only append new variants.
+
+use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use crate::model::consensus::recovery::ReplicaReport;
-use crate::model::consensus::{ChangeNodeError, Epoch, MemberId, Members, NodeChange};
+use crate::model::consensus::{ChangeNodeError, Epoch, GroupId, MemberId, Members, NodeChange};
 use crate::model::entry::Entry;
 use crate::model::health::NodeHealth;
 use crate::model::hlc::Hlc;
 use crate::model::ids::{NodeId, PartitionId, RegionId};
-use crate::model::partition_set::PartitionSet;
 use crate::model::pauses::LinkPause;
 use crate::model::raft::{RaftIndex, RaftNodeId, Term};
 use crate::model::vector::VersionVector;
@@ -22,7 +23,7 @@ use crate::wire::snapshot::SnapshotId;
 
 const REQUEST_FORMAT: u8 = 1;
 const RESPONSE_FORMAT: u8 = 1;
-const PROPOSAL_FORMAT: u8 = 1;
+const BATCH_FORMAT: u8 = 2;
 const ENTRY_FORMAT: u8 = 3;
 
 /// A request from one group member to another.
@@ -30,6 +31,7 @@ const ENTRY_FORMAT: u8 = 3;
 pub enum GroupRequest {
     /// From the leader: append entries. An empty list acts as a heartbeat.
     Append {
+        group: GroupId,
         /// The leader's vote.
         vote: StoredVote,
         /// The log ID immediately before `entries`.
@@ -40,6 +42,7 @@ pub enum GroupRequest {
     },
     /// From a candidate: requests a vote.
     Vote {
+        group: GroupId,
         /// The requested vote.
         vote: StoredVote,
         /// The candidate's last log ID.
@@ -53,27 +56,28 @@ pub enum GroupRequest {
     /// Announces that the leader is stepping down and releasing its lease, so that the node `next`
     /// can take over.
     Yield {
+        group: GroupId,
         /// The epoch that is ending.
         epoch: Epoch,
         /// The node that should start an election.
         next: NodeId,
     },
-    /// From the leader: a snapshot chunk, for a member that is too far behind to catch up from the
-    /// log.
+    /// From the leader: a chunk of a partition snapshot. Follows [`Self::BeginSnapshot`].
     Snapshot {
+        group: GroupId,
+        partition: PartitionId,
         id: SnapshotId,
         /// The encoded chunk, or empty to query the next expected chunk number.
         chunk: Bytes,
     },
-    /// From the leader: all chunks have been sent, so install the snapshot.
+    /// From the leader: all chunks have been sent, so install the partition snapshot.
     Install {
+        group: GroupId,
         id: SnapshotId,
         /// The leader's vote.
         vote: StoredVote,
-        /// The last applied entry and the membership in the snapshot.
-        applied: StoredApplied,
-        /// Version vector of the snapshot.
-        vector: VersionVector,
+        /// Position of the partition in the snapshot.
+        position: PartitionPosition,
     },
     /// Requests a change to a node's role. Sent to the leader of the Raft group that manages the
     /// region's membership.
@@ -96,15 +100,15 @@ pub enum GroupRequest {
     ResendCommitted,
     /// Requests the membership of the listed Raft groups. The receiver reports only the groups that
     /// it leads. Can be sent to any node and is not tied to a partition.
-    Groups(PartitionSet),
+    Groups(BTreeSet<GroupId>),
     /// Requests the receiver's health status. Can be sent to any node and is not tied to a
     /// partition.
     Health,
     /// Requests the highest timestamp among the receiver's commits that originated in the local
     /// region. Can be sent to any node and is not tied to a partition.
     LocalThrough,
-    /// From a restarted node to any node: report the Raft state of these partitions.
-    Survey(PartitionSet),
+    /// From a restarted node to any node: report the Raft state of these groups.
+    Survey(BTreeSet<GroupId>),
     /// To the leader: merge the changes of the sender's replica, which has diverged from the
     /// leader's log.
     Salvage {
@@ -113,6 +117,40 @@ pub enum GroupRequest {
         /// Version vector of the replica.
         vector: VersionVector,
     },
+    /// From the leader: starts a group snapshot, for a member that is too far behind to catch up
+    /// from the log.
+    BeginSnapshot {
+        group: GroupId,
+        /// The leader's vote.
+        vote: StoredVote,
+        snapshot: GroupSnapshot,
+    },
+    /// From the leader: all required partitions have been installed, so continue the log from the
+    /// snapshot's checkpoint.
+    FinishSnapshot {
+        group: GroupId,
+        /// The leader's vote.
+        vote: StoredVote,
+        snapshot: GroupSnapshot,
+    },
+}
+
+/// Describes a snapshot of a Raft group. The partitions are transferred separately.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct GroupSnapshot {
+    /// The leader's checkpoint. Every partition contains all of its entries through this position.
+    pub checkpoint: StoredApplied,
+    /// Position of each of the group's partitions, in ascending order, read after the checkpoint.
+    pub partitions: Vec<PartitionPosition>,
+}
+
+/// The Raft entries and changes that a replica of a partition contains.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PartitionPosition {
+    pub partition: PartitionId,
+    /// The last Raft entry applied to the partition.
+    pub last: Option<StoredLogId>,
+    pub vector: VersionVector,
 }
 
 /// A node's response to [`GroupRequest::Survey`].
@@ -121,7 +159,7 @@ pub struct NodeReport {
     /// The responding node.
     pub member: MemberId,
     /// One report for each requested group that is running on the node.
-    pub replicas: Vec<(PartitionId, ReplicaReport)>,
+    pub replicas: Vec<(GroupId, ReplicaReport)>,
     /// The other nodes from which the responding node receives heartbeats.
     pub reachable: Vec<NodeId>,
 }
@@ -143,7 +181,7 @@ pub enum SalvageProgress {
 /// The state of a Raft group as reported by its leader.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LedGroup {
-    pub partition: PartitionId,
+    pub group: GroupId,
     /// The responding leader's vote.
     pub vote: StoredVote,
     /// The membership. Includes joining and departing nodes until the change is committed.
@@ -162,7 +200,7 @@ impl LedGroup {
 /// position.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CommittedUpto {
-    pub partition: PartitionId,
+    pub group: GroupId,
     /// The leader's vote.
     pub vote: StoredVote,
     /// The last committed entry.
@@ -211,8 +249,8 @@ pub enum GroupResponse {
     /// Response to `Snapshot`: the next expected chunk number, or `None` once all chunks have
     /// arrived.
     NextSnapshotChunk(Option<u32>),
-    /// Response to `Install` once the snapshot is installed. Carries the responder's current vote.
-    Installed(StoredVote),
+    /// Response to `Install`.
+    Installed,
     /// Response to `ChangeNode`.
     NodeChanged(Result<(), ChangeNodeError>),
     /// Response to `Members`.
@@ -222,7 +260,7 @@ pub enum GroupResponse {
     Pauses(Vec<(RegionId, LinkPause)>),
     /// Response to `Committed`: the groups that rejected the commit position. A group rejects the
     /// position if the group is not running, has a newer leader or is missing the committed entry.
-    CommittedRejected(Vec<PartitionId>),
+    CommittedRejected(Vec<GroupId>),
     /// Response to `DrainHome`: the partition's version vector.
     HomeDrained(VersionVector),
     /// Response to `ResendCommitted`.
@@ -241,15 +279,31 @@ pub enum GroupResponse {
     Surveyed(NodeReport),
     /// Response to `Salvage`.
     Salvage(SalvageProgress),
+    /// Response to `BeginSnapshot`: the partitions that the leader must send.
+    PartitionsNeeded(BTreeSet<PartitionId>),
+    /// Response to `FinishSnapshot`, or to an earlier step if the snapshot is unnecessary or the
+    /// leader is deposed. Carries the responder's current vote.
+    SnapshotFinished(StoredVote),
 }
 
 /// The payload of a Raft entry proposed by a leader.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Proposal {
-    /// The epoch in which the proposal was created. It has no effect in any other epoch.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ProposalBatch {
+    /// The epoch in which the proposals were created. They have no effect in any other epoch.
     pub epoch: Epoch,
     /// Boot ID of the proposing process.
     pub boot_id: u64,
+    /// At most one proposal per partition.
+    pub proposals: Vec<(PartitionId, Proposal)>,
+}
+
+/// The epoch and boot ID of a batch, and the partition, number and entry length of each proposal.
+/// The entries follow the header, so that they can be decoded without copying.
+type BatchHeader = (Epoch, u64, Vec<(PartitionId, u64, Option<usize>)>);
+
+/// One partition's part of a [`ProposalBatch`].
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Proposal {
     /// Sequence number of the proposal, per process and partition.
     pub number: u64,
     /// The entry, encoded by [`encode_entry`]. `None` for a new leader's initial proposal.
@@ -257,14 +311,32 @@ pub struct Proposal {
 }
 
 impl GroupRequest {
+    /// Returns the Raft group that the request addresses, or `None` if the request addresses a
+    /// partition or a node.
+    #[must_use]
+    pub fn group(&self) -> Option<GroupId> {
+        match self {
+            Self::Append { group, .. }
+            | Self::Vote { group, .. }
+            | Self::Yield { group, .. }
+            | Self::BeginSnapshot { group, .. }
+            | Self::Snapshot { group, .. }
+            | Self::Install { group, .. }
+            | Self::FinishSnapshot { group, .. } => Some(*group),
+            _ => None,
+        }
+    }
+
     /// Returns the leader or candidate that the request claims to come from. It must match the
     /// actual sender.
     #[must_use]
     pub fn claimed_sender(&self) -> Option<RaftNodeId> {
         match self {
-            Self::Append { vote, .. } | Self::Vote { vote, .. } | Self::Install { vote, .. } => {
-                Some(vote.leader)
-            }
+            Self::Append { vote, .. }
+            | Self::Vote { vote, .. }
+            | Self::BeginSnapshot { vote, .. }
+            | Self::Install { vote, .. }
+            | Self::FinishSnapshot { vote, .. } => Some(vote.leader),
             Self::Yield { epoch, .. } => Some(epoch.leader.into()),
             // The sender of `Committed` is checked separately for each group.
             Self::Committed(_)
@@ -313,18 +385,57 @@ impl GroupResponse {
     }
 }
 
-impl Proposal {
+impl ProposalBatch {
     #[must_use]
     pub fn encode(&self) -> Bytes {
-        codec::encode_versioned(PROPOSAL_FORMAT, self).into()
+        let listed = self
+            .proposals
+            .iter()
+            .map(|(partition, Proposal { number, entry })| {
+                (*partition, *number, entry.as_ref().map(Bytes::len))
+            });
+        let header: BatchHeader = (self.epoch, self.boot_id, listed.collect());
+        let mut bytes = codec::encode_versioned(BATCH_FORMAT, &header);
+        let entries = self
+            .proposals
+            .iter()
+            .filter_map(|(_, proposal)| proposal.entry.as_ref());
+        bytes.reserve_exact(entries.clone().map(Bytes::len).sum());
+        entries.for_each(|entry| bytes.extend_from_slice(entry));
+        bytes.into()
     }
 
-    /// Decodes the output of [`Self::encode`].
+    /// Decodes the output of [`Self::encode`]. The entries share the buffer of `bytes`.
     ///
     /// # Errors
-    /// [`DecodeError`] if the input is malformed.
-    pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
-        codec::decode_versioned("a proposal", PROPOSAL_FORMAT, bytes)
+    /// [`DecodeError`] if the input is malformed or lists a partition twice.
+    pub fn decode(bytes: &Bytes) -> Result<Self, DecodeError> {
+        const SUBJECT: &str = "a proposal batch";
+        let malformed = |detail: &str| DecodeError::new(SUBJECT, detail);
+        let body = bytes
+            .strip_prefix(&[BATCH_FORMAT])
+            .ok_or_else(|| malformed("its format is unknown"))?;
+        let ((epoch, boot_id, listed), used) = codec::decode_prefix::<BatchHeader>(SUBJECT, body)?;
+        let mut rest = bytes.slice(1 + used..);
+        let (mut proposals, mut seen) = (Vec::with_capacity(listed.len()), BTreeSet::new());
+        for (partition, number, len) in listed {
+            if !seen.insert(partition) {
+                return Err(malformed("it lists a partition twice"));
+            }
+            if len > Some(rest.len()) {
+                return Err(malformed("an entry is truncated"));
+            }
+            let entry = len.map(|len| rest.split_to(len));
+            proposals.push((partition, Proposal { number, entry }));
+        }
+        match rest.is_empty() {
+            true => Ok(Self {
+                epoch,
+                boot_id,
+                proposals,
+            }),
+            false => Err(malformed("it has trailing bytes")),
+        }
     }
 }
 

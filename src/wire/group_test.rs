@@ -10,6 +10,11 @@ use crate::model::raft::{RaftNodeId, Term};
 use crate::model::vector::Dot;
 use crate::wire::raft::StoredPayload;
 
+const GROUP: GroupId = GroupId {
+    first: PartitionId(3),
+    last: PartitionId(200),
+};
+
 fn member() -> MemberId {
     MemberId {
         node: "n1".parse().unwrap(),
@@ -58,33 +63,26 @@ fn requests_round_trip() {
     }];
     for request in [
         GroupRequest::Append {
+            group: GROUP,
             vote: vote(),
             previous: Some(id()),
             entries,
             committed: None,
         },
         GroupRequest::Vote {
+            group: GROUP,
             vote: vote(),
             last: None,
         },
         GroupRequest::ReadIndex,
         GroupRequest::Execute(Bytes::from_static(b"write")),
         GroupRequest::Yield {
+            group: GROUP,
             epoch: Epoch {
                 term: 9,
                 leader: member(),
             },
             next: "n2".parse().unwrap(),
-        },
-        GroupRequest::Snapshot {
-            id: SnapshotId(5),
-            chunk: Bytes::from_static(b"chunk"),
-        },
-        GroupRequest::Install {
-            id: SnapshotId(5),
-            vote: vote(),
-            applied: StoredApplied::default(),
-            vector: VersionVector::new(),
         },
         GroupRequest::ChangeNode {
             node: "n2".parse().unwrap(),
@@ -93,19 +91,61 @@ fn requests_round_trip() {
         GroupRequest::Members,
         GroupRequest::Pauses(pauses()),
         GroupRequest::Committed(vec![CommittedUpto {
-            partition: PartitionId(3),
+            group: GROUP,
             vote: vote(),
             upto: id(),
         }]),
         GroupRequest::DrainHome,
         GroupRequest::ResendCommitted,
-        GroupRequest::Groups([PartitionId(3), PartitionId(200)].into_iter().collect()),
+        GroupRequest::Groups([GROUP].into()),
         GroupRequest::Health,
         GroupRequest::LocalThrough,
     ] {
         let bytes = request.encode();
         assert_eq!(GroupRequest::decode(&bytes).unwrap(), request);
         assert!(GroupRequest::decode(&bytes[..bytes.len() - 1]).is_err());
+    }
+}
+
+#[test]
+fn snapshot_requests_round_trip() {
+    let (group, partition, vote) = (GROUP, GROUP.last, vote());
+    let position = PartitionPosition {
+        partition,
+        last: Some(id()),
+        vector: vector(),
+    };
+    let snapshot = GroupSnapshot {
+        checkpoint: StoredApplied::default(),
+        partitions: vec![position.clone()],
+    };
+    let (id, chunk) = (SnapshotId(5), Bytes::from_static(b"chunk"));
+    for request in [
+        GroupRequest::BeginSnapshot {
+            group,
+            vote,
+            snapshot: snapshot.clone(),
+        },
+        GroupRequest::Snapshot {
+            group,
+            partition,
+            id,
+            chunk,
+        },
+        GroupRequest::Install {
+            group,
+            id,
+            vote,
+            position,
+        },
+        GroupRequest::FinishSnapshot {
+            group,
+            vote,
+            snapshot,
+        },
+    ] {
+        assert_eq!(request.group(), Some(group));
+        assert_eq!(GroupRequest::decode(&request.encode()).unwrap(), request);
     }
 }
 
@@ -135,14 +175,16 @@ fn responses_round_trip() {
         GroupResponse::NotLeader(Some("n2".parse().unwrap())),
         GroupResponse::Released,
         GroupResponse::NextSnapshotChunk(Some(3)),
-        GroupResponse::Installed(vote()),
+        GroupResponse::Installed,
+        GroupResponse::PartitionsNeeded([GROUP.last].into()),
+        GroupResponse::SnapshotFinished(vote()),
         GroupResponse::Pauses(pauses()),
-        GroupResponse::CommittedRejected(vec![PartitionId(3)]),
+        GroupResponse::CommittedRejected(vec![GROUP]),
         GroupResponse::HomeDrained(vector()),
         GroupResponse::CommittedResent,
         GroupResponse::Starting,
         GroupResponse::Groups(vec![LedGroup {
-            partition: PartitionId(3),
+            group: GROUP,
             vote: vote(),
             members: StoredMembers {
                 voters: vec![[member().into()].into()],
@@ -157,17 +199,24 @@ fn responses_round_trip() {
 }
 
 #[test]
-fn proposals_round_trip() {
-    for entry in [None, Some(Bytes::from_static(b"entry"))] {
-        let proposal = Proposal {
-            epoch: Epoch {
-                term: 9,
-                leader: member(),
-            },
-            boot_id: 11,
-            number: 12,
-            entry,
-        };
-        assert_eq!(Proposal::decode(&proposal.encode()).unwrap(), proposal);
-    }
+fn proposal_batch_round_trips_without_copying_and_rejects_malformed_input() {
+    let entries = [None, Some(Bytes::new()), Some(Bytes::from_static(b"entry"))];
+    let proposals = entries.map(|entry| Proposal { number: 12, entry });
+    let mut batch = ProposalBatch {
+        epoch: Epoch {
+            term: 9,
+            leader: member(),
+        },
+        boot_id: 11,
+        proposals: (1..).map(PartitionId).zip(proposals).collect(),
+    };
+    let bytes = batch.encode();
+    let decoded = ProposalBatch::decode(&bytes).unwrap();
+    assert_eq!(decoded, batch);
+    let entry = decoded.proposals[2].1.entry.as_ref().unwrap();
+    assert!(bytes.as_ptr_range().contains(&entry.as_ptr()));
+    assert!((0..bytes.len()).all(|len| ProposalBatch::decode(&bytes.slice(..len)).is_err()));
+    assert!(ProposalBatch::decode(&[&bytes[..], &[0]].concat().into()).is_err());
+    batch.proposals[1].0 = PartitionId(1);
+    assert!(ProposalBatch::decode(&batch.encode()).is_err());
 }

@@ -5,9 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
-use crate::model::consensus::MemberId;
+use crate::model::consensus::{GroupId, MemberId, SplitLevel};
 use crate::model::hlc::{Hlc, WallTime};
-use crate::model::ids::PartitionId;
 use crate::model::raft::Term;
 
 /// Sequence number of a heartbeat within its connection, starting at 1.
@@ -21,22 +20,24 @@ impl HeartbeatNumber {
     }
 }
 
-/// Reports that a node is alive and lists the partitions that it leads.
+/// Reports that a node is alive and lists the groups that it leads.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct NodeHeartbeat {
     /// Echoed in the acknowledgment.
     pub number: HeartbeatNumber,
     /// The sender's physical time.
     pub clock: WallTime,
-    /// The closed timestamp that the sender intends to announce to other regions for the partitions
+    /// The closed timestamp that the sender intends to announce to other regions for the groups
     /// it leads.
     pub through: Hlc,
-    /// The partitions that the sender leads, each with its Raft term. Excludes partitions in which
+    /// The groups that the sender leads, each with its Raft term. Excludes groups in which
     /// the sender is stepping down or cannot reach a majority.
-    pub leads: BTreeMap<PartitionId, Term>,
+    pub leads: BTreeMap<GroupId, Term>,
     /// The region members that the sender can reach. The sender suspects that all other members
     /// have failed.
     pub trusts: BTreeSet<MemberId>,
+    /// The sender's split level. A receiver at a lower level splits its groups to match.
+    pub level: SplitLevel,
 }
 
 /// Acknowledges a heartbeat and grants its sender a leader lease. The leader measures the lease
@@ -47,8 +48,8 @@ pub struct Acknowledgement {
     pub number: HeartbeatNumber,
     /// The responder's durable timestamp floor. The responder guarantees that it will assign only
     /// higher timestamps, and that it will not vote for another node during the lease. Both
-    /// guarantees cover the partitions listed in the heartbeat, minus the partitions in `except`.
+    /// guarantees cover the groups listed in the heartbeat, minus the groups in `except`.
     pub through: Hlc,
-    /// Partitions for which no lease is granted, because the responder has voted for another node.
-    pub except: BTreeSet<PartitionId>,
+    /// Groups for which no lease is granted, because the responder has voted for another node.
+    pub except: BTreeSet<GroupId>,
 }

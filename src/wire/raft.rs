@@ -9,7 +9,7 @@ use bytes::Bytes;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use crate::model::consensus::NodeRole;
+use crate::model::consensus::{NodeRole, SplitLevel};
 use crate::model::hlc::Hlc;
 use crate::model::raft::{RaftIndex, RaftNodeId, Term};
 use crate::wire::codec::{self, DecodeError};
@@ -20,6 +20,7 @@ const LOG_ID_FORMAT: u8 = 1;
 const APPLIED_FORMAT: u8 = 1;
 const TIMESTAMP_FORMAT: u8 = 1;
 const DROPPED_FORMAT: u8 = 1;
+const SPLIT_LEVEL_FORMAT: u8 = 1;
 
 /// Uniquely identifies a Raft log entry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -73,7 +74,7 @@ pub struct StoredMembers {
 pub enum StoredPayload {
     /// The no-op entry that a new leader appends.
     Blank,
-    /// An encoded [`Proposal`](crate::wire::group::Proposal).
+    /// An encoded [`ProposalBatch`](crate::wire::group::ProposalBatch).
     Proposal(Bytes),
     /// A membership change.
     Members(StoredMembers),
@@ -86,7 +87,8 @@ pub struct StoredEntry {
     pub payload: StoredPayload,
 }
 
-/// A group's applied position and membership.
+/// A position in a group's log and the membership at that position. Stored as each partition's
+/// applied state and as the group's checkpoint.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StoredApplied {
     /// The last applied entry.
@@ -195,6 +197,19 @@ pub fn decode_drop(bytes: &[u8]) -> Result<StoredDrop, DecodeError> {
     decode(SUBJECT, DROPPED_FORMAT, bytes, |dropped: &StoredDrop| {
         dropped.last.as_ref().is_none_or(StoredLogId::is_in_range)
     })
+}
+
+#[must_use]
+pub fn encode_split_level(level: SplitLevel) -> Vec<u8> {
+    codec::encode_versioned(SPLIT_LEVEL_FORMAT, &level)
+}
+
+/// Decodes the output of [`encode_split_level`].
+///
+/// # Errors
+/// [`DecodeError`] if the input is malformed.
+pub fn decode_split_level(bytes: &[u8]) -> Result<SplitLevel, DecodeError> {
+    codec::decode_versioned("a split level", SPLIT_LEVEL_FORMAT, bytes)
 }
 
 fn decode<T: DeserializeOwned>(

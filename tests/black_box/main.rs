@@ -52,6 +52,7 @@ mod restarts;
 mod retention;
 mod rollbacks;
 mod scripts;
+mod splits;
 mod supervised;
 mod traces;
 mod wan;

@@ -11,7 +11,7 @@ const REPLICATION_FACTOR: usize = 3;
 const KEYS: usize = 64;
 
 /// Returns the number of partition replicas on the node, according to its metrics.
-async fn replica_count(node: &Region) -> usize {
+pub(crate) async fn replica_count(node: &Region) -> usize {
     let metrics = node.call("GET", "/metrics", "").await.expect(200).text();
     let line = metrics
         .lines()

@@ -183,7 +183,7 @@ impl World {
         &mut self,
         index: usize,
         sender: MemberId,
-        leads: &BTreeMap<PartitionId, u64>,
+        leads: &BTreeMap<GroupId, u64>,
         requested: Hlc,
     ) -> (Option<u64>, Hlc) {
         let delay = self.rng.below(self.floor_write_ms_max * MS);

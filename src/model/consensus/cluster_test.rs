@@ -12,11 +12,12 @@ use super::liveness::Liveness;
 use super::member::{Epoch, MemberId};
 use super::voters::Voters;
 use super::votes::{VOTER_LEASE_MS, VoterLeases};
+use crate::model::consensus::layout::GroupId;
 use crate::model::hlc::{Hlc, WallTime};
 use crate::model::ids::{Incarnation, PartitionId};
 use crate::model::tick::Tick;
 
-pub(super) const GROUP: PartitionId = PartitionId(7);
+pub(super) const GROUP: GroupId = GroupId::single(PartitionId(7));
 const MS: u64 = 1000;
 
 /// A deliberate violation of one protocol rule.
@@ -69,7 +70,7 @@ impl SplitMix64 {
 enum Message {
     Heartbeat {
         sent_at: Tick,
-        leads: BTreeMap<PartitionId, u64>,
+        leads: BTreeMap<GroupId, u64>,
         requested: Hlc,
         trusts: BTreeSet<MemberId>,
     },

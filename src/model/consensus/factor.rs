@@ -50,16 +50,6 @@ pub enum FactorError {
 }
 
 impl ReplicationFactor {
-    /// Caps the factor at the number of nodes.
-    ///
-    /// # Panics
-    /// Panics if `nodes` is zero.
-    #[must_use]
-    pub fn at_most(self, nodes: usize) -> Self {
-        assert!(nodes > 0, "a region has at least one node");
-        Self(self.0.min(nodes))
-    }
-
     /// Returns the effective factor for a region with `nodes` nodes.
     ///
     /// The default is 3, or the number of nodes if that is smaller. A two-node region therefore has

@@ -13,11 +13,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use crate::model::consensus::layout::GroupId;
 use crate::model::consensus::member::MemberId;
 use crate::model::consensus::voters::Voters;
 use crate::model::consensus::votes::VOTER_LEASE_MS;
 use crate::model::health::FailureDetector;
-use crate::model::ids::PartitionId;
 use crate::model::tick::Tick;
 
 /// Interval between heartbeats. A lease spans eight heartbeats, so it tolerates the loss of
@@ -50,7 +50,7 @@ pub struct Liveness {
 struct Peer {
     suspicion: FailureDetector,
     last_heartbeat_at: Tick,
-    leads: BTreeSet<PartitionId>,
+    leads: BTreeSet<GroupId>,
     /// The members that the peer considers reachable. `None` before the peer's first heartbeat, in
     /// which case it is assumed to reach every member.
     trusts: Option<BTreeSet<MemberId>>,
@@ -113,13 +113,23 @@ impl Liveness {
             .collect();
     }
 
+    /// Treats a peer that claims to lead `parent` as the leader of `children` until its next
+    /// heartbeat, so that a split does not trigger elections.
+    pub fn split(&mut self, parent: GroupId, children: &[GroupId]) {
+        for peer in self.peers.values_mut() {
+            if peer.leads.remove(&parent) {
+                peer.leads.extend(children);
+            }
+        }
+    }
+
     /// Records a heartbeat. Heartbeats from unknown nodes are ignored, because those nodes are not
     /// members of the region.
     pub fn on_heartbeat(
         &mut self,
         now: Tick,
         from: MemberId,
-        leads: BTreeSet<PartitionId>,
+        leads: BTreeSet<GroupId>,
         trusts: BTreeSet<MemberId>,
     ) {
         let Some(peer) = self.peers.get_mut(&from) else {
@@ -273,7 +283,7 @@ impl Liveness {
     /// disconnected from a majority of the voters. Must be called on a voter that is not the
     /// leader.
     #[must_use]
-    pub fn is_leaderless(&self, now: Tick, group: PartitionId, voters: &Voters) -> bool {
+    pub fn is_leaderless(&self, now: Tick, group: GroupId, voters: &Voters) -> bool {
         let leaders = self.peers.iter().filter(|(_, peer)| peer.leads.contains(&group));
         leaders
             .map(|(leader, _)| *leader)

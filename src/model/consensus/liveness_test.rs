@@ -5,9 +5,9 @@ use proptest::prelude::*;
 
 use super::*;
 use crate::model::consensus::cluster_test::{InjectedBug, World};
-use crate::model::ids::Incarnation;
+use crate::model::ids::{Incarnation, PartitionId};
 
-const G: PartitionId = PartitionId(1);
+const G: GroupId = GroupId::single(PartitionId(1));
 
 fn at(ms: u64) -> Tick {
     Tick::from_millis(ms)
@@ -41,6 +41,18 @@ fn after_heartbeats(leader_ms: u64, suspects: &[MemberId]) -> Liveness {
 
 fn is_leaderless(liveness: &Liveness) -> bool {
     liveness.is_leaderless(at(3000), G, &Voters::new(members().into()))
+}
+
+#[test]
+fn children_inherit_leader() {
+    let parent = GroupId {
+        first: G.first,
+        last: PartitionId(2),
+    };
+    let mut liveness = after_heartbeats(2900, &[]);
+    liveness.on_heartbeat(at(3000), members()[0], [parent].into(), all_but(&[]));
+    liveness.split(parent, &[G, GroupId::single(parent.last)]);
+    assert!(!is_leaderless(&liveness));
 }
 
 #[test]

@@ -21,13 +21,11 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 
 use crate::model::consensus::factor::ReplicationFactor;
+use crate::model::consensus::layout::{GroupId, Layout, REGION_GROUP};
 use crate::model::consensus::member::MemberId;
-use crate::model::consensus::placement::{Placement, PlacementNode};
+use crate::model::consensus::placement::{PlacementNode, place};
 use crate::model::consensus::voters::Voters;
-use crate::model::ids::{NodeId, PartitionCount, PartitionId, Zone};
-
-/// The group whose membership defines the nodes of the region.
-pub const REGION_GROUP: PartitionId = PartitionId(0);
+use crate::model::ids::{NodeId, Zone};
 
 /// The role of a node in its region. The variant order is persisted, so only append new variants.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize)]
@@ -137,38 +135,41 @@ pub type Members = BTreeMap<MemberId, NodeRole>;
 /// The target membership of every group in a region.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Plan {
+    layout: Layout,
     members: Members,
-    orders: Vec<Vec<MemberId>>,
-    /// Non-voting replicas, indexed by partition.
-    learners: Vec<Vec<MemberId>>,
+    orders: BTreeMap<GroupId, Vec<MemberId>>,
+    /// Members that keep a replica even if they are not voters.
+    learners: BTreeMap<GroupId, Vec<MemberId>>,
 }
 
 impl Plan {
     /// Computes the plan for `members`, using the configured `zones`.
     #[must_use]
     pub fn new(
-        partitions: PartitionCount,
+        layout: Layout,
         factor: ReplicationFactor,
         members: Members,
         zones: &BTreeMap<NodeId, Zone>,
     ) -> Self {
         let (placed, spare) = placement_members(&members, factor.get());
-        let mut orders = replicas(partitions, factor, &placed, zones);
+        let mut orders = replicas(layout, factor, &placed, zones);
         if !placed.is_empty() {
             // Spare members vote, but lead only if no other member is available.
-            for order in &mut orders {
+            for order in orders.values_mut() {
                 order.extend(&spare);
             }
         }
-        let mut learners = learners(partitions, factor, &members, zones);
-        for (learners, order) in learners.iter_mut().zip(&orders) {
-            learners.retain(|member| !order.contains(member));
-        }
         Self {
-            members,
+            layout,
             orders,
-            learners,
+            learners: learners(layout, factor, &members, zones),
+            members,
         }
+    }
+
+    #[must_use]
+    pub fn layout(&self) -> Layout {
+        self.layout
     }
 
     /// All nodes of the region with their roles.
@@ -177,23 +178,18 @@ impl Plan {
         &self.members
     }
 
-    /// Returns the voters of a partition in leader preference order.
-    ///
-    /// # Panics
-    /// Panics if the partition does not exist.
+    /// Returns the voters of a group in leader preference order. The result is empty if the group
+    /// is not in this plan's layout.
     #[must_use]
-    pub fn order(&self, partition: PartitionId) -> &[MemberId] {
-        &self.orders[usize::from(partition.0)]
+    pub fn order(&self, group: GroupId) -> &[MemberId] {
+        self.orders.get(&group).map_or(&[], Vec::as_slice)
     }
 
-    /// Returns the voters and learners that should hold a replica of the partition.
-    ///
-    /// # Panics
-    /// Panics if the partition does not exist.
+    /// Returns the voters and learners that should hold a replica of the group.
     #[must_use]
-    pub fn replicas(&self, partition: PartitionId) -> BTreeSet<MemberId> {
-        let learners = &self.learners[usize::from(partition.0)];
-        self.order(partition).iter().chain(learners).copied().collect()
+    pub fn replicas(&self, group: GroupId) -> BTreeSet<MemberId> {
+        let learners = self.learners.get(&group).into_iter().flatten();
+        self.order(group).iter().chain(learners).copied().collect()
     }
 
     /// Returns the next membership change that the group's leader should make to match this plan.
@@ -205,11 +201,11 @@ impl Plan {
         group: &GroupMembers,
         is_caught_up: impl Fn(MemberId) -> bool,
     ) -> MembershipStep {
-        let order = self.order(group.partition);
+        let order = self.order(group.group);
         if order.is_empty() {
             return MembershipStep::None;
         }
-        let holders = self.replicas(group.partition);
+        let holders = self.replicas(group.group);
         let missing: BTreeSet<MemberId> = holders
             .iter()
             .copied()
@@ -251,27 +247,22 @@ impl Plan {
     /// Returns whether the group's membership matches the plan, regardless of which member leads.
     #[must_use]
     pub fn is_satisfied_by(&self, group: &GroupMembers) -> bool {
-        let target: BTreeSet<MemberId> = self.order(group.partition).iter().copied().collect();
+        let target: BTreeSet<MemberId> = self.order(group.group).iter().copied().collect();
         let nodes: BTreeSet<MemberId> = group.nodes.keys().copied().collect();
-        !group.voters.is_joint()
-            && *group.voters.latest() == target
-            && nodes == self.replicas(group.partition)
+        !group.voters.is_joint() && *group.voters.latest() == target && nodes == self.replicas(group.group)
     }
 }
 
-/// Places each partition on `members`. Every replica list is empty if there are no members.
+/// Places each group on `members`. Every replica list is empty if there are no members.
 fn replicas(
-    partitions: PartitionCount,
+    layout: Layout,
     factor: ReplicationFactor,
     members: &[MemberId],
     zones: &BTreeMap<NodeId, Zone>,
-) -> Vec<Vec<MemberId>> {
+) -> BTreeMap<GroupId, Vec<MemberId>> {
     // Only one incarnation of a node is a member at a time. If there were two, the later one would
     // be the reachable one.
     let by_name: BTreeMap<NodeId, MemberId> = members.iter().map(|member| (member.node, *member)).collect();
-    if by_name.is_empty() {
-        return partitions.ids().map(|_| Vec::new()).collect();
-    }
     let nodes: Vec<PlacementNode> = by_name
         .keys()
         .map(|node| PlacementNode {
@@ -279,34 +270,32 @@ fn replicas(
             zone: zones.get(node).copied(),
         })
         .collect();
-    let placement = Placement::new(partitions, factor.at_most(nodes.len()), &nodes);
-    let replicas_of = |partition| {
-        let nodes = placement.replicas(partition).iter();
-        nodes.map(|node| by_name[node]).collect()
-    };
-    partitions.ids().map(replicas_of).collect()
+    let placement = place(layout, factor, &nodes).into_iter();
+    placement
+        .map(|(group, nodes)| (group, nodes.iter().map(|node| by_name[node]).collect()))
+        .collect()
 }
 
-/// Returns, for each partition, the members that keep a replica even if they are not voters. For
-/// partition 0 (the region group), these are all members that are not leaving. For any other
-/// partition, they are the drained nodes that would hold it if they were active.
+/// Returns, for each group, the members that keep a replica even if they are not voters. For the
+/// region group, these are all members that are not leaving. For any other group, they are the
+/// drained nodes that would hold it if they were active.
 fn learners(
-    partitions: PartitionCount,
+    layout: Layout,
     factor: ReplicationFactor,
     members: &Members,
     zones: &BTreeMap<NodeId, Zone>,
-) -> Vec<Vec<MemberId>> {
+) -> BTreeMap<GroupId, Vec<MemberId>> {
     let remaining = members.iter().filter(|(_, role)| **role != NodeRole::Leaving);
     let remaining: Vec<MemberId> = remaining.map(|(member, _)| *member).collect();
     let is_drained = |member: &MemberId| members.get(member) == Some(&NodeRole::Drained);
-    let mut learners: Vec<Vec<MemberId>> = match remaining.iter().any(is_drained) {
-        true => replicas(partitions, factor, &remaining, zones),
-        false => partitions.ids().map(|_| Vec::new()).collect(),
+    let mut learners = match remaining.iter().any(is_drained) {
+        true => replicas(layout, factor, &remaining, zones),
+        false => BTreeMap::new(),
     };
-    for holders in &mut learners {
+    for holders in learners.values_mut() {
         holders.retain(is_drained);
     }
-    learners[usize::from(REGION_GROUP.0)] = remaining;
+    learners.insert(REGION_GROUP, remaining);
     learners
 }
 
@@ -329,7 +318,7 @@ fn placement_members(members: &Members, factor: usize) -> (Vec<MemberId>, Vec<Me
 /// The current membership of a group.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct GroupMembers {
-    pub partition: PartitionId,
+    pub group: GroupId,
     pub voters: Voters,
     /// All voters and learners. The roles are only meaningful in the region group.
     pub nodes: Members,

@@ -1,10 +1,14 @@
 //! Tests membership plans and the steps that move a Raft group to its planned membership.
 
 use super::*;
-use crate::model::ids::Incarnation;
+use crate::model::consensus::layout::SplitLevel;
+use crate::model::ids::{Incarnation, PartitionCount};
 use crate::model::samples_test::member;
 
-const COUNT: u16 = 16;
+/// Returns a layout with nine data groups.
+fn layout() -> Layout {
+    Layout::new(PartitionCount::new(64).unwrap(), SplitLevel(1))
+}
 
 fn members(names: &[(&str, NodeRole)]) -> Members {
     names.iter().map(|(name, role)| (member(name), *role)).collect()
@@ -19,14 +23,13 @@ fn active(names: &[&str]) -> Members {
 
 fn plan(members: &Members, factor: usize) -> Plan {
     let factor = ReplicationFactor::for_region(Some(i64::try_from(factor).unwrap()), 9).unwrap();
-    let count = PartitionCount::new(COUNT.into()).unwrap();
-    Plan::new(count, factor, members.clone(), &BTreeMap::new())
+    Plan::new(layout(), factor, members.clone(), &BTreeMap::new())
 }
 
-fn group(partition: u16, names: &[&str]) -> GroupMembers {
+fn group(id: GroupId, names: &[&str]) -> GroupMembers {
     let nodes = active(names);
     GroupMembers {
-        partition: PartitionId(partition),
+        group: id,
         voters: Voters::new(nodes.keys().copied().collect()),
         nodes,
     }
@@ -60,7 +63,7 @@ fn settle(plan: &Plan, group: &mut GroupMembers) -> usize {
         match plan.next_step(leader, group, |_| true) {
             MembershipStep::None if plan.is_satisfied_by(group) => return min_voters,
             MembershipStep::None => {
-                let next = plan.order(group.partition)[0];
+                let next = plan.order(group.group)[0];
                 assert_ne!(next, leader, "{group:?} makes no progress");
                 leader = next;
             }
@@ -72,8 +75,8 @@ fn settle(plan: &Plan, group: &mut GroupMembers) -> usize {
 
 #[test]
 fn grows_to_three_nodes_and_shrinks_to_one() {
-    for partition in 0..COUNT {
-        let mut group = group(partition, &["a"]);
+    for id in layout().groups() {
+        let mut group = group(id, &["a"]);
         let min_voters = settle(&plan(&active(&["a", "b", "c"]), 3), &mut group);
         assert_eq!((min_voters, group.voters.latest().len()), (1, 3));
         let leaving = [
@@ -96,8 +99,8 @@ fn replacing_node_never_reduces_voter_count() {
         ("d", NodeRole::Active),
     ];
     let plan = plan(&members(&leaving), 3);
-    for partition in 0..COUNT {
-        let mut group = group(partition, &["a", "b", "c"]);
+    for id in layout().groups() {
+        let mut group = group(id, &["a", "b", "c"]);
         assert_eq!(settle(&plan, &mut group), 3);
         assert_eq!(
             *group.voters.latest(),
@@ -110,16 +113,16 @@ fn replacing_node_never_reduces_voter_count() {
 fn replica_count_is_limited_to_replication_factor() {
     let plan = plan(&active(&["a", "b", "c", "d"]), 3);
     let mut votes = 0;
-    for partition in 0..COUNT {
-        let mut group = group(partition, &["a", "b", "c"]);
+    for id in layout().groups() {
+        let mut group = group(id, &["a", "b", "c"]);
         assert_eq!(settle(&plan, &mut group), 3);
         // The region group includes every node.
-        let replicas = if group.partition == REGION_GROUP { 4 } else { 3 };
+        let replicas = if group.group == REGION_GROUP { 4 } else { 3 };
         assert_eq!(group.nodes.len(), replicas);
         votes += usize::from(group.voters.contains(member("d")));
     }
-    // Roughly three quarters of the 16 partitions.
-    assert!((6..COUNT.into()).contains(&votes), "{votes}");
+    // Roughly three quarters of the ten groups.
+    assert!((6..=8).contains(&votes), "{votes}");
 }
 
 #[test]
@@ -130,8 +133,8 @@ fn drained_node_leads_and_votes_only_if_needed() {
         ("c", NodeRole::Active),
     ];
     let plan_of_three = plan(&members(&drained), 3);
-    for partition in (0..COUNT).map(PartitionId) {
-        let order = plan_of_three.order(partition);
+    for id in layout().groups() {
+        let order = plan_of_three.order(id);
         assert_eq!((order.len(), order[2]), (3, member("b")));
     }
     let mut with_a_fourth = members(&drained);
@@ -139,45 +142,45 @@ fn drained_node_leads_and_votes_only_if_needed() {
     let plan_of_four = plan(&with_a_fourth, 3);
     let before = plan(&active(&["a", "b", "c", "d"]), 3);
     let mut retained = 0;
-    for partition in 0..COUNT {
-        let mut group = group(partition, &["a", "b", "c"]);
+    for id in layout().groups() {
+        let mut group = group(id, &["a", "b", "c"]);
         settle(&plan_of_four, &mut group);
         assert!(!group.voters.contains(member("b")));
         // A drained node keeps the replicas it would have when active, to avoid copying them again.
         let has_replica = group.nodes.contains_key(&member("b"));
-        let is_placed = before.order(group.partition).contains(&member("b"));
-        assert_eq!(has_replica, is_placed || group.partition == REGION_GROUP);
+        let is_placed = before.order(group.group).contains(&member("b"));
+        assert_eq!(has_replica, is_placed || group.group == REGION_GROUP);
         retained += usize::from(has_replica);
     }
-    assert!((6..COUNT.into()).contains(&retained), "{retained}");
+    assert!((6..=8).contains(&retained), "{retained}");
     // If all nodes are drained, they still lead.
     let all = members(&[("a", NodeRole::Drained), ("b", NodeRole::Drained)]);
-    assert_eq!(plan(&all, 3).order(PartitionId(0)).len(), 2);
+    assert_eq!(plan(&all, 3).order(REGION_GROUP).len(), 2);
 }
 
 #[test]
-fn moving_partition_never_reduces_replica_count() {
+fn moving_group_never_reduces_replica_count() {
     let before = plan(&active(&["a", "b", "c", "d"]), 3);
     let after = plan(&active(&["a", "b", "c", "d", "e"]), 3);
     let mut moved = 0;
-    for partition in (0..COUNT).map(PartitionId) {
-        let mut group = group(partition.0, &["a", "b", "c", "d"]);
+    for id in layout().groups() {
+        let mut group = group(id, &["a", "b", "c", "d"]);
         settle(&before, &mut group);
         assert!(before.is_satisfied_by(&group));
-        let replicas = before.replicas(partition);
+        let replicas = before.replicas(id);
         assert_eq!(settle(&after, &mut group), 3);
-        moved += usize::from(after.replicas(partition) != replicas);
+        moved += usize::from(after.replicas(id) != replicas);
     }
-    // Roughly three fifths of the 16 partitions move.
-    assert!((4..COUNT.into()).contains(&moved), "{moved}");
+    // Roughly three fifths of the ten groups move.
+    assert!((5..10).contains(&moved), "{moved}");
 }
 
 #[test]
 fn leader_is_removed_only_after_transfer() {
     let plan = plan(&active(&["a", "b", "c", "d"]), 3);
-    let elsewhere = |partition: &PartitionId| !plan.replicas(*partition).contains(&member("a"));
-    let partition = (1..COUNT).map(PartitionId).find(elsewhere).unwrap();
-    let group = group(partition.0, &["a", "b", "c", "d"]);
+    let elsewhere = |id: &GroupId| !plan.replicas(*id).contains(&member("a"));
+    let id = layout().groups().find(elsewhere).unwrap();
+    let group = group(id, &["a", "b", "c", "d"]);
     assert_eq!(
         plan.next_step(member("a"), &group, |_| true),
         MembershipStep::None
@@ -196,7 +199,7 @@ fn leader_is_removed_only_after_transfer() {
 #[test]
 fn learner_is_promoted_only_after_catching_up() {
     let plan = plan(&active(&["a", "b"]), 3);
-    let mut group = group(0, &["a"]);
+    let mut group = group(REGION_GROUP, &["a"]);
     apply(&mut group, &MembershipStep::AddLearners([member("b")].into()));
     let step = plan.next_step(member("a"), &group, |_| false);
     assert_eq!(step, MembershipStep::WaitFor([member("b")].into()));
@@ -205,7 +208,7 @@ fn learner_is_promoted_only_after_catching_up() {
 #[test]
 fn new_leader_completes_joint_consensus() {
     let plan = plan(&active(&["a", "b", "c"]), 3);
-    let mut group = group(0, &["a", "b", "c"]);
+    let mut group = group(REGION_GROUP, &["a", "b", "c"]);
     group.voters = Voters::joint(
         [member("a")].into(),
         [member("a"), member("b"), member("c")].into(),
@@ -222,7 +225,7 @@ fn new_leader_completes_joint_consensus() {
 fn leader_remains_voter_until_transfer() {
     let leaving = [("a", NodeRole::Leaving), ("b", NodeRole::Active)];
     let plan = plan(&members(&leaving), 3);
-    let group = group(0, &["a", "b"]);
+    let group = group(REGION_GROUP, &["a", "b"]);
     assert_eq!(
         plan.next_step(member("a"), &group, |_| true),
         MembershipStep::None
@@ -240,7 +243,7 @@ fn new_incarnation_is_distinct_member() {
     let mut all = active(&["a", "b"]);
     all.insert(later, NodeRole::Active);
     let plan = plan(&all, 3);
-    let mut group = group(0, &["a", "b", "c"]);
+    let mut group = group(REGION_GROUP, &["a", "b", "c"]);
     settle(&plan, &mut group);
     assert!(group.voters.contains(later) && !group.nodes.contains_key(&member("c")));
 }
@@ -252,8 +255,8 @@ fn placement_uses_latest_incarnation() {
     let mut all = active(&["a", "b"]);
     all.insert(later, NodeRole::Active);
     let plan = plan(&all, 3);
-    for partition in (0..COUNT).map(PartitionId) {
-        let order: BTreeSet<MemberId> = plan.order(partition).iter().copied().collect();
+    for id in layout().groups() {
+        let order: BTreeSet<MemberId> = plan.order(id).iter().copied().collect();
         assert_eq!(order, [later, member("b")].into());
     }
 }
@@ -261,9 +264,17 @@ fn placement_uses_latest_incarnation() {
 #[test]
 fn empty_plan_yields_no_step() {
     let plan = plan(&Members::new(), 3);
-    let group = group(0, &["a"]);
+    let group = group(REGION_GROUP, &["a"]);
     assert_eq!(
         plan.next_step(member("a"), &group, |_| true),
         MembershipStep::None
     );
+}
+
+#[test]
+fn group_of_another_layout_yields_no_step() {
+    let parents = Layout::new(layout().partitions(), SplitLevel(0));
+    let parent = group(parents.groups().last().unwrap(), &["a", "b"]);
+    let step = plan(&active(&["a"]), 3).next_step(member("a"), &parent, |_| true);
+    assert_eq!(step, MembershipStep::None);
 }

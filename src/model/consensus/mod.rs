@@ -6,6 +6,7 @@
 //! [`WallTime`](crate::model::hlc::WallTime) for timestamps. Each function that returns state to
 //! persist documents when it must be durable.
 //!
+//! - [`layout`]: the division of partitions among Raft groups.
 //! - [`factor`], [`placement`]: replication factor, replica placement and preferred leaders.
 //! - [`member`], [`voters`]: member IDs, leadership epochs and quorums.
 //! - [`membership`]: the nodes of a region, and membership changes in its groups.
@@ -27,6 +28,7 @@ mod cluster_test;
 pub mod cover;
 pub mod factor;
 pub mod homes;
+pub mod layout;
 pub mod liveness;
 pub mod member;
 pub mod membership;
@@ -45,12 +47,12 @@ pub use candidacy::Candidacy;
 pub use closed_timestamp::{ClosedTimestamp, ClosedTimestampFloor};
 pub use factor::{FactorError, ReplicationFactor};
 pub use homes::{HomeMark, HomeWrite, HomeWrites};
+pub use layout::{GroupId, Layout, REGION_GROUP, SplitLevel};
 pub use liveness::Liveness;
 pub use member::{Epoch, MemberId};
 pub use membership::{
-    ChangeNodeError, GroupMembers, Members, MembershipStep, NodeChange, NodeRole, Plan, REGION_GROUP,
+    ChangeNodeError, GroupMembers, Members, MembershipStep, NodeChange, NodeRole, Plan,
 };
-pub use placement::{Placement, PlacementNode};
 pub use proposals::{OpenProposal, ProposalId, Resolution, takes_effect};
 pub use voters::Voters;
 pub use votes::VoterLeases;

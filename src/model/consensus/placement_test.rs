@@ -1,19 +1,11 @@
-//! Golden and property tests for placement: replica count, zone spread, minimal movement and load
-//! balance.
-
-use std::collections::BTreeSet;
+//! Golden and property tests for placement: replica count, zone spread, balance and movement.
 
 use proptest::prelude::*;
 
 use super::*;
+use crate::model::ids::PartitionCount;
 
-fn partitions(count: u32) -> PartitionCount {
-    PartitionCount::new(count).unwrap()
-}
-
-fn factor(given: i64, nodes: usize) -> ReplicationFactor {
-    ReplicationFactor::for_region(Some(given), nodes).unwrap()
-}
+type Placement = BTreeMap<GroupId, Vec<NodeId>>;
 
 fn node(name: &str, zone: Option<&str>) -> PlacementNode {
     PlacementNode {
@@ -29,23 +21,30 @@ fn numbered(prefix: &str, count: usize) -> Vec<PlacementNode> {
         .collect()
 }
 
-fn place(count: u32, replicas: i64, nodes: &[PlacementNode]) -> Placement {
-    Placement::new(partitions(count), factor(replicas, nodes.len()), nodes)
+/// Places 64 partitions at the split level for `nodes`.
+fn placed(replicas: i64, nodes: &[PlacementNode]) -> Placement {
+    let layout = Layout::new(
+        PartitionCount::new(64).unwrap(),
+        SplitLevel::for_nodes(nodes.len()),
+    );
+    place(
+        layout,
+        ReplicationFactor::for_region(Some(replicas), 9).unwrap(),
+        nodes,
+    )
 }
 
-fn set(placement: &Placement, partition: PartitionId) -> BTreeSet<NodeId> {
-    placement.replicas(partition).iter().copied().collect()
-}
-
-/// Returns, for each node, its number of replicas and of preferred leaderships.
-fn loads(count: u32, placement: &Placement, nodes: &[PlacementNode]) -> Vec<(usize, usize)> {
-    let ids: Vec<PartitionId> = partitions(count).ids().collect();
-    let node_load = |node: &PlacementNode| {
-        let held = |id: &&PartitionId| placement.replicas(**id).contains(&node.id);
-        let led = |id: &&PartitionId| placement.replicas(**id)[0] == node.id;
-        (ids.iter().filter(held).count(), ids.iter().filter(led).count())
-    };
-    nodes.iter().map(node_load).collect()
+/// Returns the largest difference between two nodes in the number of data groups that list the node
+/// at `positions`.
+fn imbalance(placement: &Placement, nodes: &[PlacementNode], positions: Range<usize>) -> usize {
+    let selected = placement
+        .values()
+        .skip(1)
+        .flat_map(move |order| &order[positions.clone()]);
+    let loads = nodes
+        .iter()
+        .map(|node| selected.clone().filter(|id| **id == node.id).count());
+    loads.clone().max().unwrap() - loads.min().unwrap()
 }
 
 /// Generates nodes with arbitrary names and optional zones, and a valid replication factor.
@@ -63,7 +62,7 @@ fn regions() -> impl Strategy<Value = (Vec<PlacementNode>, i64)> {
 }
 
 /// Counts the nodes of `selected` in each zone. Ignores nodes without a zone.
-fn by_zone(nodes: &[PlacementNode], selected: &BTreeSet<NodeId>) -> BTreeMap<Zone, usize> {
+fn by_zone(nodes: &[PlacementNode], selected: &[NodeId]) -> BTreeMap<Zone, usize> {
     let mut counts: BTreeMap<Zone, usize> = BTreeMap::new();
     for node in nodes {
         if let Some(zone) = node.zone {
@@ -76,14 +75,10 @@ fn by_zone(nodes: &[PlacementNode], selected: &BTreeSet<NodeId>) -> BTreeMap<Zon
 #[test]
 fn placement_matches_golden_values() {
     let text = |nodes: &[PlacementNode]| -> Vec<String> {
-        let placement = place(8, 3, nodes);
-        let names = |id| {
-            let nodes: Vec<&str> = placement.replicas(id).iter().map(NodeId::as_str).collect();
-            nodes.join(" ")
-        };
-        partitions(8).ids().map(names).collect()
+        let names = |order: &Vec<NodeId>| order.iter().map(NodeId::as_str).collect::<Vec<_>>().join(" ");
+        placed(3, nodes).values().take(8).map(names).collect()
     };
-    assert_eq!(text(&numbered("n", 5)), GOLDEN);
+    assert_eq!(text(&numbered("n", 10)), GOLDEN);
     let zoned = [
         ("n-1", "a"),
         ("n-2", "a"),
@@ -98,132 +93,88 @@ fn placement_matches_golden_values() {
 }
 
 const GOLDEN: [&str; 8] = [
-    "n-5 n-4 n-2",
-    "n-5 n-3 n-4",
-    "n-3 n-4 n-1",
-    "n-3 n-2 n-1",
-    "n-4 n-5 n-3",
-    "n-4 n-5 n-2",
-    "n-1 n-4 n-5",
-    "n-4 n-3 n-5",
+    "n-1 n-5 n-10",
+    "n-1 n-4 n-6",
+    "n-1 n-10 n-4",
+    "n-4 n-5 n-1",
+    "n-2 n-4 n-9",
+    "n-9 n-8 n-4",
+    "n-4 n-2 n-9",
+    "n-10 n-3 n-9",
 ];
 const GOLDEN_ZONED: [&str; 8] = [
-    "n-5 n-4 n-2",
-    "n-5 n-3 n-1",
-    "n-3 n-1 n-5",
+    "n-1 n-5 n-4",
+    "n-1 n-4 n-5",
+    "n-4 n-2 n-5",
     "n-3 n-2 n-5",
-    "n-2 n-5 n-3",
-    "n-4 n-5 n-2",
-    "n-4 n-1 n-5",
-    "n-2 n-4 n-5",
+    "n-3 n-5 n-1",
+    "n-5 n-3 n-2",
+    "n-5 n-1 n-3",
+    "n-2 n-5 n-4",
 ];
 
 #[test]
-fn single_node_holds_all_partitions() {
-    let nodes = numbered("n", 1);
-    assert_eq!(loads(64, &place(64, 1, &nodes), &nodes), [(64, 64)]);
-}
-
-#[test]
-fn three_nodes_lead_evenly() {
-    for run in 0..50 {
-        let nodes = numbered(&format!("r{run}"), 3);
-        let loads = loads(64, &place(64, 3, &nodes), &nodes);
-        assert!(loads.iter().all(|(held, _)| *held == 64));
-        // 1.2 times the mean of 21.3.
-        assert!(loads.iter().all(|(_, led)| *led <= 25), "{loads:?}");
+fn replicas_and_leaders_are_balanced() {
+    for (run, count) in (0..10).flat_map(|run| (1..=30).map(move |count| (run, count))) {
+        let nodes = numbered(&format!("r{run}"), count);
+        for replicas in [1, 3, 5] {
+            let placement = placed(replicas, &nodes);
+            let all = 0..count.min(usize::try_from(replicas).unwrap());
+            assert!(imbalance(&placement, &nodes, all) <= 1, "{placement:?}");
+            assert!(imbalance(&placement, &nodes, 0..1) <= 1, "{placement:?}");
+        }
     }
 }
 
-/// Limits are percentages of the mean. Replicas are as balanced as a random assignment, while
-/// leaderships are capped as long as another replica has capacity.
 #[test]
-fn loads_are_even() {
-    for (count, nodes_count, held_max, led_max) in [
-        (64, 3, 100, 120),
-        (64, 5, 140, 130),
-        (64, 9, 160, 140),
-        (1024, 3, 100, 111),
-        (1024, 5, 110, 111),
-        (1024, 9, 115, 112),
-        (1024, 32, 140, 120),
-    ] {
-        for run in 0..20 {
-            let nodes = numbered(&format!("r{run}"), nodes_count);
-            let placement = place(count, 3, &nodes);
-            for (held, led) in loads(count, &placement, &nodes) {
-                let share = usize::try_from(count).unwrap();
-                assert!(
-                    held * nodes_count * 100 <= share * 3 * held_max,
-                    "{count} {nodes_count} {held}"
-                );
-                assert!(
-                    led * nodes_count * 100 <= share * led_max,
-                    "{count} {nodes_count} {led}"
+fn every_position_is_a_permutation_with_one_group_per_node() {
+    for (run, count) in (0..50).flat_map(|run| [3, 9, 27].map(|count| (run, count))) {
+        let mut nodes = numbered(&format!("r{run}"), count);
+        for zone_count in [1, 3, 4, count] {
+            for (index, node) in nodes.iter_mut().enumerate() {
+                node.zone = Some(format!("z{}", index % zone_count).parse().unwrap());
+            }
+            let placement = placed(3, &nodes);
+            for position in 0..3 {
+                assert_eq!(
+                    imbalance(&placement, &nodes, position..position + 1),
+                    0,
+                    "{placement:?}"
                 );
             }
         }
     }
 }
 
+/// Limits are percentages of the new node's fair share. The fourth and tenth nodes cause a split.
 #[test]
-fn failover_spreads_leadership_over_remaining_nodes() {
-    let nodes = numbered("n", 3);
-    let placement = place(64, 3, &nodes);
-    let mut next = BTreeMap::new();
-    for id in partitions(64).ids() {
-        if let [first, second, _] = placement.replicas(id) {
-            *next.entry((*first, *second)).or_insert(0) += 1;
+fn adding_node_copies_few_replicas() {
+    const RUNS: usize = 40;
+    for (count, percent_max) in [(3, 105), (4, 115), (6, 145), (8, 210), (9, 270), (18, 365)] {
+        let mut copied = 0;
+        for run in 0..RUNS {
+            let nodes = numbered(&format!("r{run}"), count + 1);
+            let before = placed(3, &nodes[..count]);
+            for (group, order) in placed(3, &nodes).iter().skip(1) {
+                let (_, old) = before
+                    .iter()
+                    .find(|(parent, _)| parent.contains(group.first))
+                    .unwrap();
+                copied += group.partition_count() * order.iter().filter(|id| !old.contains(id)).count();
+            }
         }
-    }
-    assert!(
-        next.len() == 6 && next.values().all(|count| *count >= 5),
-        "{next:?}"
-    );
-}
-
-/// Adding a node can move leadership between existing nodes. With 64 partitions on 3 to 9 nodes,
-/// this affects at most one partition in 20.
-#[test]
-fn adding_node_rarely_moves_other_leaders() {
-    let (mut changed, mut all) = (0, 0);
-    for (run, count) in (0..40).flat_map(|run| [3, 5, 9].map(|count| (run, count))) {
-        let nodes = numbered(&format!("r{run}"), count + 1);
-        let (before, after) = (place(64, 3, &nodes[..count]), place(64, 3, &nodes));
-        for id in partitions(64).ids() {
-            let (old, new) = (before.replicas(id)[0], after.replicas(id)[0]);
-            changed += usize::from(old != new && new != nodes[count].id);
-            all += 1;
-        }
-    }
-    assert!(changed * 20 <= all, "{changed} of {all}");
-}
-
-/// About `factor / nodes` of the partitions gain a replica on the new node.
-#[test]
-fn a_new_node_takes_its_share() {
-    for count in [3, 5, 9] {
-        let nodes = numbered("n", count + 1);
-        let (before, after) = (place(1024, 3, &nodes[..count]), place(1024, 3, &nodes));
-        let moved = partitions(1024)
-            .ids()
-            .filter(|id| set(&before, *id) != set(&after, *id))
-            .count();
-        let share = 1024 * 3 / (count + 1);
-        assert!(
-            (share * 9 / 10..=share * 11 / 10).contains(&moved),
-            "{count}: {moved} of {share}"
-        );
+        let percent = copied * 100 * (count + 1) / (RUNS * 63 * 3);
+        assert!(percent <= percent_max, "{count} nodes: {percent}%");
     }
 }
 
 proptest! {
     #[test]
     fn distinct_replica_count_equals_factor((nodes, replicas) in regions()) {
-        let placement = place(16, replicas, &nodes);
-        for id in partitions(16).ids() {
-            let set = set(&placement, id);
-            prop_assert_eq!(set.len(), placement.replicas(id).len());
+        let placement = placed(replicas, &nodes);
+        for order in placement.values() {
+            let set: BTreeSet<NodeId> = order.iter().copied().collect();
+            prop_assert_eq!(set.len(), order.len());
             prop_assert_eq!(set.len(), usize::try_from(replicas).unwrap());
             prop_assert!(set.iter().all(|id| nodes.iter().any(|node| node.id == *id)));
         }
@@ -231,11 +182,11 @@ proptest! {
 
     #[test]
     fn replicas_are_balanced_across_zones((nodes, replicas) in regions()) {
-        let placement = place(16, replicas, &nodes);
-        let all: BTreeSet<NodeId> = nodes.iter().map(|node| node.id).collect();
+        let placement = placed(replicas, &nodes);
+        let all: Vec<NodeId> = nodes.iter().map(|node| node.id).collect();
         let sizes = by_zone(&nodes, &all);
-        for id in partitions(16).ids() {
-            let counts = by_zone(&nodes, &set(&placement, id));
+        for order in placement.values() {
+            let counts = by_zone(&nodes, order);
             let most = counts.values().copied().max().unwrap_or(0);
             for (zone, count) in &counts {
                 prop_assert!(*count + 1 >= most || *count == sizes[zone], "{counts:?} of {sizes:?}");
@@ -243,21 +194,17 @@ proptest! {
             // A node without a zone counts as its own zone, so it is skipped only if no zone has
             // more than one replica.
             let apart = |node: &&PlacementNode| node.zone.is_none();
-            let left_out = nodes.iter().filter(apart).any(|node| !placement.replicas(id).contains(&node.id));
+            let left_out = nodes.iter().filter(apart).any(|node| !order.contains(&node.id));
             prop_assert!(!left_out || most <= 1);
         }
     }
 
     #[test]
-    fn replicas_move_only_to_added_node((nodes, replicas) in regions(), out in any::<prop::sample::Index>()) {
-        let new = nodes[out.index(nodes.len())];
-        let others: Vec<PlacementNode> = nodes.iter().copied().filter(|node| *node != new).collect();
-        prop_assume!(others.len() >= usize::try_from(replicas).unwrap());
-        let (before, after) = (place(16, replicas, &others), place(16, replicas, &nodes));
-        for id in partitions(16).ids() {
-            let (before, after) = (set(&before, id), set(&after, id));
-            let gained: Vec<NodeId> = after.difference(&before).copied().collect();
-            prop_assert!(gained.is_empty() || gained == [new.id], "{before:?} {after:?}");
+    fn nodes_of_one_zone_are_balanced((nodes, replicas) in regions()) {
+        let placement = placed(replicas, &nodes);
+        for node in &nodes {
+            let zone: Vec<_> = nodes.iter().copied().filter(|other| other.zone == node.zone).collect();
+            prop_assert!(imbalance(&placement, &zone, 0..usize::try_from(replicas).unwrap()) <= 1);
         }
     }
 
@@ -265,6 +212,6 @@ proptest! {
     fn placement_is_independent_of_node_order((nodes, replicas) in regions()) {
         let mut reversed = nodes.clone();
         reversed.reverse();
-        prop_assert_eq!(place(16, replicas, &nodes), place(16, replicas, &reversed));
+        prop_assert_eq!(placed(replicas, &nodes), placed(replicas, &reversed));
     }
 }

@@ -39,7 +39,7 @@ impl<T> Default for OpenProposal<T> {
 }
 
 impl<T> OpenProposal<T> {
-    /// Records that a proposal was submitted to openraft.
+    /// Records that a proposal was passed to the partition's Raft group.
     ///
     /// # Panics
     /// Panics if another proposal is unresolved, because the new proposal would be based on unknown

@@ -15,9 +15,9 @@
 
 use std::collections::BTreeMap;
 
+use crate::model::consensus::layout::GroupId;
 use crate::model::consensus::member::{Epoch, MemberId};
 use crate::model::consensus::voters::Voters;
-use crate::model::ids::PartitionId;
 use crate::model::tick::Tick;
 
 /// Time for which a voter withholds its vote after acknowledging a heartbeat and after startup.
@@ -49,11 +49,11 @@ pub fn lease_holds(now: Tick, voters: &Voters, granted_at: impl Fn(MemberId) -> 
 #[derive(Debug)]
 pub struct VoterLeases {
     voting_blocked_until: Tick,
-    groups: BTreeMap<PartitionId, GroupLease>,
+    groups: BTreeMap<GroupId, GroupLease>,
 }
 
 /// A voter's lease state in one group.
-#[derive(Debug, Default)]
+#[derive(Debug, Clone, Copy, Default)]
 struct GroupLease {
     /// The latest epoch that this node has voted in or observed.
     latest: Option<Epoch>,
@@ -82,15 +82,25 @@ impl VoterLeases {
     /// A vote that never reached the disk is discarded. Keeping it would stop this node from ever
     /// acknowledging the current leader, even when the node itself leads. A lease that was already
     /// granted remains in effect.
-    pub fn start_group(&mut self, group: PartitionId, stored: Option<Epoch>) {
+    pub fn start_group(&mut self, group: GroupId, stored: Option<Epoch>) {
         let group = self.groups.entry(group).or_default();
         group.latest = stored.max(group.acknowledged);
         group.pending_vote = None;
     }
 
+    /// Replaces `parent` with `children`, which inherit its votes and its lease. The leaseholder
+    /// may still be serving reads for all of the parent's partitions.
+    ///
+    /// Must be called before this node votes or acknowledges a heartbeat in any of the children.
+    pub fn split(&mut self, parent: GroupId, children: &[GroupId]) {
+        if let Some(lease) = self.groups.remove(&parent) {
+            self.groups.extend(children.iter().map(|child| (*child, lease)));
+        }
+    }
+
     /// Records that the group has reached `epoch`, as shown by a leader's entries or by a vote that
     /// is about to be persisted.
-    pub fn observe_epoch(&mut self, group: PartitionId, epoch: Epoch) {
+    pub fn observe_epoch(&mut self, group: GroupId, epoch: Epoch) {
         let group = self.groups.entry(group).or_default();
         group.latest = group.latest.max(Some(epoch));
     }
@@ -105,8 +115,8 @@ impl VoterLeases {
         &mut self,
         now: Tick,
         sender: MemberId,
-        leads: &BTreeMap<PartitionId, u64>,
-    ) -> Vec<PartitionId> {
+        leads: &BTreeMap<GroupId, u64>,
+    ) -> Vec<GroupId> {
         let mut excluded = Vec::new();
         for (id, term) in leads {
             let epoch = Some(Epoch {
@@ -130,7 +140,7 @@ impl VoterLeases {
 
     /// Releases the lease of a leader that has stepped down. That leader must not rely on the lease
     /// again in `epoch`.
-    pub fn release(&mut self, group: PartitionId, epoch: Epoch) {
+    pub fn release(&mut self, group: GroupId, epoch: Epoch) {
         let group = self.groups.entry(group).or_default();
         // A delayed message must not release a lease that the same leader obtained in a later
         // epoch.
@@ -143,7 +153,7 @@ impl VoterLeases {
     /// vote is pending until [`Self::finish_vote`] reports the outcome. Must be called before the
     /// request is passed to openraft.
     #[must_use]
-    pub fn try_start_vote(&mut self, now: Tick, group: PartitionId, candidate: Epoch) -> bool {
+    pub fn try_start_vote(&mut self, now: Tick, group: GroupId, candidate: Epoch) -> bool {
         let group = self.groups.entry(group).or_default();
         // `<`: the expiration time is exclusive. The leader's lease is shorter by more than the
         // clock drift.
@@ -162,7 +172,7 @@ impl VoterLeases {
 
     /// Records whether the pending vote was persisted or rejected by openraft. Must be called
     /// before the response is sent.
-    pub fn finish_vote(&mut self, group: PartitionId, is_granted: bool) {
+    pub fn finish_vote(&mut self, group: GroupId, is_granted: bool) {
         let group = self.groups.entry(group).or_default();
         let vote = group.pending_vote.take();
         if is_granted {

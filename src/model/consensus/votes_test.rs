@@ -1,10 +1,11 @@
 //! Tests how granted leases and earlier votes restrict a voter.
 
 use super::*;
+use crate::model::ids::PartitionId;
 use crate::model::samples_test::member;
 
-const G: PartitionId = PartitionId(1);
-const OTHER: PartitionId = PartitionId(2);
+const G: GroupId = GroupId::single(PartitionId(1));
+const OTHER: GroupId = GroupId::single(PartitionId(2));
 
 fn at(ms: u64) -> Tick {
     Tick::from_millis(10_000 + ms)
@@ -22,7 +23,7 @@ fn voter() -> VoterLeases {
     VoterLeases::new(Tick::default())
 }
 
-fn heartbeat(votes: &mut VoterLeases, now: Tick, leader: &str, term: u64) -> Vec<PartitionId> {
+fn heartbeat(votes: &mut VoterLeases, now: Tick, leader: &str, term: u64) -> Vec<GroupId> {
     votes.acknowledge(now, member(leader), &[(G, term)].into())
 }
 
@@ -154,4 +155,24 @@ fn stale_release_does_not_end_newer_lease() {
     assert!(heartbeat(&mut votes, at(1), "a", 7).is_empty());
     votes.release(G, epoch(5, "a"));
     assert!(!votes.try_start_vote(at(2), G, epoch(8, "b")));
+}
+
+#[test]
+fn children_inherit_lease_and_epoch() {
+    let parent = GroupId {
+        first: G.first,
+        last: PartitionId(2),
+    };
+    let mut votes = voter();
+    votes.acknowledge(at(0), member("a"), &[(parent, 5)].into());
+    votes.split(parent, &[G, OTHER]);
+    for child in [G, OTHER] {
+        votes.start_group(child, None);
+        assert_eq!(
+            votes.acknowledge(at(1), member("b"), &[(child, 4)].into()),
+            [child]
+        );
+        assert!(!votes.try_start_vote(at(999), child, epoch(6, "b")));
+        assert!(votes.try_start_vote(at(1000), child, epoch(6, "b")));
+    }
 }

@@ -199,23 +199,23 @@ pub const LOCAL_LOSS_AFTER_MS: u64 = 2_000;
 /// Equals the inter-region batch size, and far exceeds what is committed while one intra-region
 /// message is in flight.
 pub const RAFT_READ_BYTES_MAX: usize = BATCH_BYTES_MAX;
-/// Number of applied entries retained in a group's log. The log is truncated once it holds twice as
-/// many. A follower that is further behind receives a snapshot of the partition.
+/// Number of entries retained before a group's checkpoint, per partition in the group. The log is
+/// purged once it holds twice as many. A follower that is further behind receives a snapshot.
 pub const RAFT_ENTRIES_RETAINED: u64 = 512;
-/// Minimum size at which a Raft log is truncated for being larger than its partition's data. With
-/// small writes, this size fits twice [`RAFT_ENTRIES_RETAINED`] entries.
+/// Minimum size, per partition in the group, at which a Raft log is purged for being larger than
+/// the group's data. Fits twice [`RAFT_ENTRIES_RETAINED`] small writes.
 pub const RAFT_LOG_BYTES_MIN: u64 = 1024 * 1024;
-/// Size at which a Raft log is truncated regardless of its partition's size. Limits the logs of 64
-/// partitions to 4 GiB in total.
+/// Size, per partition in the group, at which a Raft log is purged regardless of the size of the
+/// group's data. Limits the logs of 64 partitions to 4 GiB in total.
 pub const RAFT_LOG_BYTES_MAX: u64 = 64 * 1024 * 1024;
 /// Bytes of Raft log that a leader retains for a lagging follower regardless of other limits. A
 /// follower that is a few large entries behind can then catch up without a snapshot.
 pub const RAFT_LAGGING_BYTES_MAX: u64 = 8 * 1024 * 1024;
-/// Number of recent entries cached per group, so that replicating and applying them needs no
-/// storage reads. Healthy followers are at most a few entries behind.
+/// Number of recent entries cached per partition in a group, so that replicating and applying them
+/// needs no storage reads. Healthy followers are at most a few entries behind.
 pub const RAFT_RECENT_ENTRIES_MAX: usize = 32;
-/// Maximum size of a group's entry cache. 1024 partitions use at most 64 MiB, or a few MiB with
-/// small writes.
+/// Maximum size of a group's entry cache, per partition in the group. 1024 partitions use at most
+/// 64 MiB.
 pub const RAFT_RECENT_BYTES_MAX: usize = 64 * 1024;
 /// Maximum commit bytes from consecutive entries that a member applies in one write. Beyond this
 /// size, per-byte cost dominates per-write cost.

@@ -2,13 +2,14 @@
 
 use std::sync::Arc;
 
+use super::stall::Stall;
 use crate::node::NodePorts;
 use crate::node::kit::ports_on;
 use crate::ports::clock::Clock;
 use crate::ports::store::{Durability, Family, Store as _, WriteSet};
 use crate::storage::{ChunkMemory, MemoryChunks, MemoryStore};
 
-/// A node's stored data, which survives restarts. Clones share the data. Both fields have methods
+/// A node's stored data, which survives restarts. Clones share the data. All fields have methods
 /// that inject faults, such as `set_full`.
 #[derive(Clone, Default)]
 pub(crate) struct Disk {
@@ -16,6 +17,7 @@ pub(crate) struct Disk {
     pub(crate) store: Arc<MemoryStore>,
     /// Object data.
     pub(crate) chunks: Arc<ChunkMemory>,
+    pub(crate) stall: Arc<Stall>,
 }
 
 impl Disk {
@@ -33,6 +35,7 @@ impl Disk {
         Self {
             store,
             chunks: Arc::clone(&self.chunks),
+            stall: Arc::default(),
         }
     }
 

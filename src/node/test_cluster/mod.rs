@@ -21,6 +21,7 @@ mod lifecycle_test;
 mod node;
 pub(crate) mod objects;
 mod poll;
+mod stall;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Index;
@@ -45,6 +46,7 @@ use crate::transport::test_network::TestNetwork;
 pub(crate) use disk::Disk;
 pub(crate) use node::ClusterNode;
 pub(crate) use poll::{DEADLINE, check, wait_until};
+pub(crate) use stall::{Access, StallGuard};
 
 const CLUSTER_NAME: &str = "dev";
 
@@ -89,7 +91,8 @@ impl ClusterBuilder {
         self
     }
 
-    /// Sets the number of partitions (default 4).
+    /// Sets the number of partitions (default 4). Raft groups carry several partitions only if
+    /// there are at least 8, or at least 16 in a region of more than three nodes.
     pub(crate) fn partitions(self, partitions: u32) -> Self {
         Self { partitions, ..self }
     }
@@ -184,7 +187,7 @@ impl TestCluster {
     /// Returns a builder for `eu` with three nodes and `us` with one node. This topology covers
     /// both write paths and replication between regions.
     pub(crate) fn two_regions() -> ClusterBuilder {
-        Self::builder().region("eu", 3).region("us", 1)
+        Self::builder().region("eu", 3).region("us", 1).partitions(8)
     }
 
     /// Returns the running nodes, sorted by name. Stopping a node shifts the indexes after it.
@@ -247,6 +250,7 @@ impl TestCluster {
         let committer = CommitterThread::start(Arc::clone(&ports.store), Arc::new(NoopCommitObserver));
         let ports = NodePorts {
             supervisor: Arc::new(Supervisor::root(name)),
+            store: self.disk(name).stall.wrap(Arc::clone(&ports.store)),
             committer: Arc::new(committer.unwrap()),
             network: self.network.join(self.region_of(name).as_str(), name),
             blocking: BlockingWork::Threads,
@@ -278,6 +282,25 @@ impl TestCluster {
         }
         let started = within(join_all(starting)).await;
         self.nodes.extend(started);
+        self.nodes.sort_by_key(|node| node.id);
+    }
+
+    /// Starts a configured node and adds it to the region of the first running node. `meanwhile`
+    /// runs concurrently, on the cluster without the new node.
+    pub(crate) async fn add_node(&mut self, name: &str, meanwhile: impl AsyncFnOnce(&Self)) {
+        let (disk, ports) = (self.disk(name).clone(), self.open_ports(name));
+        let target = format!("POST /v1/cluster/nodes/{name}/add");
+        let (node, (), ()) = tokio::join!(
+            within(Box::pin(ClusterNode::start(
+                &self.config,
+                node_id(name),
+                disk,
+                ports
+            ))),
+            self.nodes[0].write(&target, ""),
+            Box::pin(meanwhile(self)),
+        );
+        self.nodes.push(node);
         self.nodes.sort_by_key(|node| node.id);
     }
 

@@ -4,6 +4,7 @@
 use std::sync::Arc;
 
 use crate::config::ClusterConfig;
+use crate::model::consensus::Layout;
 use crate::model::hlc::Hlc;
 use crate::model::ids::Incarnation;
 use crate::node::ports::NodePorts;
@@ -15,6 +16,7 @@ use crate::peers::Peers;
 use crate::ports::clock::Clock as _;
 use crate::ports::store::Family;
 use crate::region::{GroupTasks, RaftParts};
+use crate::storage::group_split::read_split_level;
 use crate::storage::partition::ReadError;
 use crate::wire::keys::meta;
 use crate::wire::raft::decode_timestamp;
@@ -41,6 +43,9 @@ pub(crate) fn build(
         let member = membership.local;
         tracing::error!(region = %node.identity.region, %member, "this node was removed from its region and rejects all requests");
     }
+    let level = read_split_level(store.as_ref())?;
+    node.groups
+        .set_layout(Layout::new(node.identity.partitions, level));
     let started = Incarnation::starting_at(node.clock.now(), None);
     let parts = RaftParts {
         identity: node.identity,

@@ -1,8 +1,9 @@
-//! Drops a node's replica of a partition in crash-safe steps.
+//! Drops a node's replica of a Raft group in crash-safe steps.
 //!
-//! The first step writes a drop marker and the last step marks the drop as finished. Both are
-//! fsynced. The partition must not be read in between. After a crash, all steps are repeated before
-//! any read.
+//! The first step atomically deletes the group's log and writes a drop marker for each partition.
+//! The partitions are then deleted one at a time, and must not be read until their drop is marked
+//! as finished. Both marker writes are fsynced. After a crash, the unfinished partitions are
+//! deleted before any read.
 //!
 //! **Retained state.** This node's acknowledgments may have counted toward committing entries. The
 //! node must therefore not vote for a candidate that is missing those entries (Raft's election
@@ -10,11 +11,12 @@
 //! permanently, even if it hosts the partition again. It also keeps its Raft vote. If the leader
 //! that reported the node's removal has a higher vote, the node stores that vote instead.
 
+use crate::model::consensus::GroupId;
 use crate::model::ids::{PartitionCount, PartitionId};
 use crate::model::mutation::{self, Mutation};
 use crate::model::raft::RaftIndex;
 use crate::ports::store::{Durability, Family, Store, WriteSet};
-use crate::storage::partition::metadata::set_synced;
+use crate::storage::partition::metadata::{read_checkpoint, set_synced};
 use crate::storage::partition::references::{decode_if_has_chunks, update_references};
 use crate::storage::partition::rows::{Pages, ReadError, read_value};
 use crate::storage::partition::snapshot_stream::{family_of, range_of};
@@ -25,8 +27,8 @@ use crate::wire::keys::raft::{self, RaftEntryKey};
 use crate::wire::keys::row::RowKey;
 use crate::wire::keys::staging::Staged;
 use crate::wire::raft::{
-    StoredDrop, StoredLogId, StoredVote, decode_applied, decode_drop, decode_entry, decode_log_id,
-    decode_vote, encode_drop, encode_vote,
+    StoredDrop, StoredLogId, StoredVote, decode_drop, decode_entry, decode_log_id, decode_vote, encode_drop,
+    encode_vote,
 };
 use crate::wire::snapshot::Section;
 
@@ -100,14 +102,13 @@ impl Removal {
     }
 }
 
-/// An in-progress deletion of this node's replica of a partition. The caller must write each step
+/// An in-progress deletion of this node's replica of a Raft group. The caller must write each step
 /// to the store before requesting the next step.
 #[derive(Debug)]
 pub struct ReplicaDrop {
-    partition: PartitionId,
     last: Option<StoredLogId>,
-    /// Progress of deleting the partition's data. `None` once the drop is complete.
-    removal: Option<Removal>,
+    /// Progress of each partition that has not been deleted completely.
+    removals: Vec<Removal>,
 }
 
 impl ReplicaDrop {
@@ -115,69 +116,64 @@ impl ReplicaDrop {
     /// with an fsync. After that write, the replica counts as dropped even though its data is still
     /// on disk.
     ///
-    /// The partition must have no writes in flight. `leader` is the Raft vote of the leader that
+    /// The group must have no writes in flight. `leader` is the Raft vote of the leader that
     /// reported this node's removal from the group. Blocks on disk I/O.
     pub fn start(
         store: &dyn Store,
-        partition: PartitionId,
+        group: GroupId,
         leader: StoredVote,
     ) -> Result<(Self, WriteSet), SnapshotError> {
-        let mut last = highest_log_id(store, partition)?;
-        let vote = read_value(store, Family::Raft, &raft::vote(partition), decode_vote)?;
+        let mut last = highest_log_id(store, group)?;
+        let vote = read_value(store, Family::Raft, &raft::vote(group), decode_vote)?;
         let rank = |vote: &StoredVote| (vote.term, vote.leader, vote.is_committed);
         let vote = vote.filter(|vote| rank(vote) > rank(&leader)).unwrap_or(leader);
         let mut set = WriteSet::new();
+        // The range deletion also makes the write a trim, which is accepted on a full disk.
+        let state = raft::group_range(group);
+        set.delete_range(Family::Raft, &state.from, &state.to);
         if mutation::is_on(Mutation::VoteAfterDropping) {
             last = None;
-            set.delete(Family::Raft, &raft::vote(partition));
         } else {
-            set.put(Family::Raft, &raft::vote(partition), &encode_vote(&vote));
+            set.put(Family::Raft, &raft::vote(group), &encode_vote(&vote));
         }
         let marker = StoredDrop {
             last,
             is_in_progress: true,
         };
-        set.put(Family::Raft, &raft::dropped(partition), &encode_drop(&marker));
-        // Delete any staged snapshot data. This also makes the write a trim, which is accepted on a
-        // full disk.
-        remove_staged(&mut set, partition, Staged::Snapshot);
-        Ok((Self::resume(partition, last), set))
+        for partition in group.partitions() {
+            set.put(Family::Raft, &raft::dropped(partition), &encode_drop(&marker));
+            remove_staged(&mut set, partition, Staged::Snapshot);
+        }
+        Ok((Self::resume(group, last), set))
     }
 
-    /// Resumes a drop whose marker has already been written.
-    fn resume(partition: PartitionId, last: Option<StoredLogId>) -> Self {
-        Self {
-            partition,
-            last,
-            removal: Some(Removal::new(partition)),
-        }
+    /// Resumes a drop whose markers have already been written.
+    fn resume(group: GroupId, last: Option<StoredLogId>) -> Self {
+        let removals = group.partitions().map(Removal::new).collect();
+        Self { last, removals }
     }
 
     /// Returns the next step and its required durability, or `None` when the drop is complete.
     /// Blocks on disk I/O.
     pub fn step(&mut self, store: &dyn Store) -> Result<Option<(WriteSet, Durability)>, SnapshotError> {
-        let Some(removal) = &mut self.removal else {
+        let Some(removal) = self.removals.last_mut() else {
             return Ok(None);
         };
         if let Some(set) = removal.step(store)? {
             return Ok(Some((set, Durability::Deferred)));
         }
-        self.removal = None;
+        let partition = removal.partition;
+        self.removals.pop();
         let mut set = WriteSet::new();
-        let entries = RaftEntryKey::range(self.partition, RaftIndex(0), RaftIndex::END);
-        set.delete_range(Family::Raft, &entries.from, &entries.to);
-        set.delete(Family::Raft, &raft::purged(self.partition));
+        // Replacing the marker with a trim lets the write succeed on a full disk.
+        set.trim(Family::Raft, &raft::dropped(partition));
         let marker = StoredDrop {
             last: self.last,
             is_in_progress: false,
         };
-        set.put(
-            Family::Raft,
-            &raft::dropped(self.partition),
-            &encode_drop(&marker),
-        );
+        set.put(Family::Raft, &raft::dropped(partition), &encode_drop(&marker));
         // A future replica gets this flag from the data it receives.
-        set_synced(&mut set, self.partition, false);
+        set_synced(&mut set, partition, false);
         Ok(Some((set, Durability::Synced)))
     }
 }
@@ -190,7 +186,7 @@ pub fn finish_drops(store: &dyn Store, count: PartitionCount) -> Result<(), Snap
             continue;
         };
         tracing::info!(%partition, "resuming the interrupted removal of a dropped replica");
-        let mut dropping = ReplicaDrop::resume(partition, marker.last);
+        let mut dropping = ReplicaDrop::resume(GroupId::single(partition), marker.last);
         while let Some((set, durability)) = dropping.step(store)? {
             store.write(&[set], durability)?;
         }
@@ -203,21 +199,19 @@ pub fn read_drop(store: &dyn Store, partition: PartitionId) -> Result<Option<Sto
     read_value(store, Family::Raft, &raft::dropped(partition), decode_drop)
 }
 
-/// Returns the highest Raft log ID that this node has ever stored for the partition.
-pub fn highest_log_id(
-    store: &dyn Store,
-    partition: PartitionId,
-) -> Result<Option<StoredLogId>, SnapshotError> {
-    let entries = RaftEntryKey::range(partition, RaftIndex(0), RaftIndex::END);
+/// Returns the highest Raft log ID that this node has ever stored for the group. Ignores the
+/// partitions of an unfinished snapshot, whose entries the node has not acknowledged.
+pub fn highest_log_id(store: &dyn Store, group: GroupId) -> Result<Option<StoredLogId>, SnapshotError> {
+    let entries = RaftEntryKey::range(group, RaftIndex(0), RaftIndex::END);
     let last = store.last(Family::Raft, &entries.from, &entries.to)?;
     let last = last.map(|(_, value)| decode_entry(&value)).transpose()?;
-    let purged = read_value(store, Family::Raft, &raft::purged(partition), decode_log_id)?;
-    let applied = read_value(store, Family::Raft, &raft::applied(partition), decode_applied)?;
-    let before = read_drop(store, partition)?;
+    let purged = read_value(store, Family::Raft, &raft::purged(group), decode_log_id)?;
+    // Groups are dropped as a whole and never merged, so all partitions have the same marker.
+    let before = read_drop(store, group.first)?;
     let all = [
         last.map(|entry| entry.id),
         purged,
-        applied.and_then(|applied| applied.last),
+        read_checkpoint(store, group)?.last,
         before.and_then(|marker| marker.last),
     ];
     Ok(all.into_iter().flatten().max_by_key(StoredLogId::rank))

@@ -17,6 +17,8 @@ use crate::storage::stopping_store::StoppingStore;
 use crate::wire::keys::meta;
 use crate::wire::raft::{StoredEntry, StoredPayload, encode_entry, encode_log_id};
 
+const GROUP: GroupId = GroupId::single(PARTITION);
+
 fn node(name: &str) -> RaftNodeId {
     RaftNodeId::new(name.parse().unwrap(), Incarnation(1))
 }
@@ -47,18 +49,18 @@ fn sample_replica() -> Arc<dyn Store> {
             payload: StoredPayload::Blank,
         };
         let key = RaftEntryKey {
-            partition: PARTITION,
+            group: GROUP,
             index: RaftIndex(index),
         };
         set.put(Family::Raft, &key.encode(), &encode_entry(&entry));
     }
-    set.put(Family::Raft, &raft::purged(PARTITION), &encode_log_id(&id(3, 19)));
+    set.put(Family::Raft, &raft::purged(GROUP), &encode_log_id(&id(3, 19)));
     store.write(&[set], Durability::Synced).unwrap();
     store
 }
 
 fn drop_replica(store: &dyn Store, leader: StoredVote) -> Result<(), StoreError> {
-    let (mut dropping, first) = ReplicaDrop::start(store, PARTITION, leader).unwrap();
+    let (mut dropping, first) = ReplicaDrop::start(store, GROUP, leader).unwrap();
     store.write(&[first], Durability::Synced)?;
     while let Some((set, durability)) = dropping.step(store).unwrap() {
         store.write(&[set], durability)?;
@@ -68,10 +70,11 @@ fn drop_replica(store: &dyn Store, leader: StoredVote) -> Result<(), StoreError>
 
 /// Returns all keys that belong to neither the partition nor its Raft group.
 fn unrelated_keys(store: &dyn Store) -> Keys {
-    let group = raft::group_range(PARTITION);
+    let group = raft::group_range(GROUP);
     let is_group_key = |key: &[u8]| group.from.as_slice() <= key && key < group.to.as_slice();
     let mut unrelated = split_by_partition(store).1;
     unrelated.retain(|(family, key), _| *family != Family::Raft || !is_group_key(key));
+    unrelated.remove(&(Family::Raft, raft::dropped(PARTITION).to_vec().into()));
     unrelated
 }
 
@@ -93,25 +96,20 @@ fn assert_dropped(store: &dyn Store, unrelated_before: &Keys) {
             is_in_progress: false
         })
     );
-    let entries = RaftEntryKey::range(PARTITION, RaftIndex(0), RaftIndex::END);
+    let entries = RaftEntryKey::range(GROUP, RaftIndex(0), RaftIndex::END);
     assert!(
         store
             .last(Family::Raft, &entries.from, &entries.to)
             .unwrap()
             .is_none()
     );
-    assert!(
-        store
-            .get(Family::Raft, &raft::purged(PARTITION))
-            .unwrap()
-            .is_none()
-    );
+    assert!(store.get(Family::Raft, &raft::purged(GROUP)).unwrap().is_none());
     let loaded = load(store, PARTITION, &RowHasher::default(), WallTime::default()).unwrap();
     assert!(loaded.state.vector.is_empty());
 }
 
 fn stored_vote(store: &dyn Store) -> StoredVote {
-    let vote = store.get(Family::Raft, &raft::vote(PARTITION)).unwrap();
+    let vote = store.get(Family::Raft, &raft::vote(GROUP)).unwrap();
     decode_vote(&vote.unwrap()).unwrap()
 }
 
@@ -146,7 +144,7 @@ fn drop_is_atomic_across_crashes() {
 #[test]
 fn replica_being_dropped_loads_as_empty() {
     let store = sample_replica();
-    let (_, first) = ReplicaDrop::start(store.as_ref(), PARTITION, vote(4, "n2", true)).unwrap();
+    let (_, first) = ReplicaDrop::start(store.as_ref(), GROUP, vote(4, "n2", true)).unwrap();
     store.write(&[first], Durability::Synced).unwrap();
     let before = dump_store(store.as_ref());
     let loaded = load(
@@ -166,13 +164,13 @@ fn drop_preserves_highest_vote_and_log_id() {
     let mut set = WriteSet::new();
     // A vote for a candidate that was not elected.
     let later = vote(9, "n3", false);
-    set.put(Family::Raft, &raft::vote(PARTITION), &encode_vote(&later));
+    set.put(Family::Raft, &raft::vote(GROUP), &encode_vote(&later));
     store.write(&[set], Durability::Synced).unwrap();
     drop_replica(store.as_ref(), vote(4, "n2", true)).unwrap();
     assert_eq!(stored_vote(store.as_ref()), later);
     // The second replica's log ends earlier than the first replica's did.
     let mut set = WriteSet::new();
-    set.put(Family::Raft, &raft::purged(PARTITION), &encode_log_id(&id(3, 5)));
+    set.put(Family::Raft, &raft::purged(GROUP), &encode_log_id(&id(3, 5)));
     store.write(&[set], Durability::Synced).unwrap();
     drop_replica(store.as_ref(), vote(12, "n2", true)).unwrap();
     assert_eq!(
@@ -180,4 +178,23 @@ fn drop_preserves_highest_vote_and_log_id() {
         Some(id(3, 29))
     );
     assert_eq!(stored_vote(store.as_ref()), vote(12, "n2", true));
+}
+
+#[test]
+fn first_write_drops_every_partition_of_the_group() {
+    let (store, count) = (sample_replica(), test_partition().count);
+    let (first, last) = (PartitionId(0), PartitionId(count.get() - 1));
+    let group = GroupId { first, last };
+    let mut set = WriteSet::new();
+    set.put(Family::Raft, &raft::purged(group), &encode_log_id(&id(3, 5)));
+    store.write(&[set], Durability::Synced).unwrap();
+    let (_, set) = ReplicaDrop::start(store.as_ref(), group, vote(4, "n2", true)).unwrap();
+    assert!(set.is_trim());
+    store.write(&[set], Durability::Synced).unwrap();
+    finish_drops(store.as_ref(), count).unwrap();
+    for partition in group.partitions() {
+        let marker = read_drop(store.as_ref(), partition).unwrap().unwrap();
+        assert_eq!((marker.last, marker.is_in_progress), (Some(id(3, 5)), false));
+    }
+    assert_eq!(store.last(Family::Rows, &[], &[u8::MAX]), Ok(None));
 }

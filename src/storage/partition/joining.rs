@@ -1,6 +1,6 @@
 //! Imports another region's rows into a partition. The rows are staged chunk by chunk and then
 //! joined (merged) with the local rows. In a multi-node region, every node performs the same steps,
-//! driven by the partition's Raft log.
+//! driven by the partition's entries in the Raft log.
 //!
 //! A join takes several writes, so a crash can interrupt it. An interrupted join can be restarted,
 //! because joining a row is idempotent. The partition must not be read during a join.

@@ -1,22 +1,50 @@
-//! Access to a partition's stored state, digest, usage and synced flag.
+//! Access to a partition's stored state, digest, usage, Raft position and synced flag.
 
 use std::ops::ControlFlow;
 
+use crate::model::consensus::GroupId;
 use crate::model::digest::Digest;
 use crate::model::ids::{PartitionCount, PartitionId};
 use crate::model::partition::PartitionState;
 use crate::model::usage::NamespaceUsage;
 use crate::ports::store::{Family, Store, WriteSet};
 use crate::storage::partition::rows::{ReadError, read_value, scan};
+use crate::storage::partition::staged::{SnapshotError, read_progress};
+use crate::wire::group::PartitionPosition;
 use crate::wire::keys::digest::{DigestKey, decode_sum};
-use crate::wire::keys::meta;
 use crate::wire::keys::usage::UsageKey;
+use crate::wire::keys::{meta, raft};
+use crate::wire::raft::{StoredApplied, decode_applied};
 use crate::wire::values;
 
 pub(super) fn read_state(store: &dyn Store, partition: PartitionId) -> Result<PartitionState, ReadError> {
     let key = meta::partition_state(partition);
     let state = read_value(store, Family::Meta, &key, values::decode_partition_state)?;
     Ok(state.unwrap_or_else(|| PartitionState::new(partition)))
+}
+
+/// Reads the last Raft entry applied to a partition, and the membership at that entry.
+pub fn read_applied(store: &dyn Store, partition: PartitionId) -> Result<StoredApplied, ReadError> {
+    Ok(read_value(store, Family::Raft, &raft::applied(partition), decode_applied)?.unwrap_or_default())
+}
+
+/// Reads the log position through which every partition of `group` has written its entries.
+pub fn read_checkpoint(store: &dyn Store, group: GroupId) -> Result<StoredApplied, ReadError> {
+    Ok(read_value(store, Family::Raft, &raft::checkpoint(group), decode_applied)?.unwrap_or_default())
+}
+
+/// Reads a partition's last applied Raft entry and then its version vector, which may therefore
+/// include later entries. A partially installed snapshot counts as having no applied entry.
+pub fn read_position(store: &dyn Store, partition: PartitionId) -> Result<PartitionPosition, SnapshotError> {
+    let last = read_applied(store, partition)?.last;
+    let vector = read_state(store, partition)?.vector;
+    let is_installing = read_progress(store, partition)?.is_some_and(|progress| progress.is_installing);
+    let last = last.filter(|_| !is_installing);
+    Ok(PartitionPosition {
+        partition,
+        last,
+        vector,
+    })
 }
 
 pub fn read_digest(store: &dyn Store, partition: PartitionId) -> Result<Digest, ReadError> {

@@ -29,7 +29,9 @@ pub use entry::{BuiltEntry, EntryBuilder, EntryError};
 pub use joining::{IncomingRows, check_join_space, join_rows};
 pub use load::{LoadError, LoadedPartition, load};
 pub use log::{LogEntry, commits_from, marks_from};
-pub use metadata::{is_synced, read_digest, set_all_synced, set_synced};
+pub use metadata::{
+    is_synced, read_applied, read_checkpoint, read_digest, read_position, set_all_synced, set_synced,
+};
 pub use outcomes::{expired_outcomes, outcome_bytes};
 pub use rows::{ReadError, StoredRows, read_value, scan};
 pub use scrub::{Scrub, counters_in, rows_changed};

@@ -27,10 +27,10 @@ use crate::wire::keys::conflict_log::ConflictLogKey;
 use crate::wire::keys::digest::{DigestKey, decode_sum};
 use crate::wire::keys::names::NameKey;
 use crate::wire::keys::row::RowKey;
-use crate::wire::keys::{meta, raft};
+use crate::wire::keys::{meta, raft, staging};
 use crate::wire::raft::{StoredApplied, decode_applied};
 use crate::wire::snapshot::{
-    Chain, Chunk, ChunkContent, Section, SnapshotEnd, SnapshotId, encode_chunk, push_record,
+    Chain, Chunk, ChunkContent, Section, SnapshotEnd, SnapshotId, decode_progress, encode_chunk, push_record,
 };
 use crate::wire::values::{decode_partition_state, encode_partition_state};
 
@@ -119,6 +119,23 @@ impl SnapshotSource {
     /// Opens a snapshot of the partition's current contents. `id` must be unique to this snapshot.
     pub fn open(store: &dyn Store, partition: PartitionId, id: SnapshotId) -> Result<Self, ReadError> {
         Self::open_with(store, partition, id, limits::SNAPSHOT_CHUNK_BYTES)
+    }
+
+    /// Like [`Self::open`], but returns `None` while a join or a snapshot installation is rewriting
+    /// the partition, because the rows then correspond to no Raft entry.
+    pub fn open_if_stable(
+        store: &dyn Store,
+        partition: PartitionId,
+        id: SnapshotId,
+    ) -> Result<Option<Self>, ReadError> {
+        let source = Self::open(store, partition, id)?;
+        let keys = [staging::joining(partition), staging::progress(partition)].map(Vec::from);
+        let is_stable = match source.view.get_all(Family::Staging, keys.into())?.as_slice() {
+            [None, None] => true,
+            [None, Some(progress)] => !decode_progress(progress)?.is_installing,
+            _ => false,
+        };
+        Ok(is_stable.then_some(source))
     }
 
     pub(super) fn open_with(

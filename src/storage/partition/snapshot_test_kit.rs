@@ -9,6 +9,7 @@ use bytes::Bytes;
 use proptest::prelude::*;
 
 use crate::model::change::{ConflictPolicy, Content, EncodedCommit};
+use crate::model::consensus::GroupId;
 use crate::model::digest::{Digest, RowHasher};
 use crate::model::hlc::{Hlc, WallTime};
 use crate::model::idempotency::{Fingerprint, Idempotency, IdempotencyKey, IdempotencyScope};
@@ -295,7 +296,11 @@ pub(super) fn populate_partition(
     };
     let mut set = WriteSet::new();
     set.put(Family::Raft, &raft::applied(partition), &encode_applied(&applied));
-    set.put(Family::Raft, &raft::vote(partition), &encode_vote(&vote));
+    set.put(
+        Family::Raft,
+        &raft::vote(GroupId::single(partition)),
+        &encode_vote(&vote),
+    );
     set_synced(&mut set, partition, steps.len() % 2 == 1);
     let key = ChunkKey {
         partition,

@@ -26,6 +26,14 @@ pub fn closed_timestamp_floor() -> [u8; 1] {
     [CLOSED_TIMESTAMP_FLOOR_TAG]
 }
 
+const SPLIT_LEVEL_TAG: u8 = 0x0b;
+
+/// Returns the key of the split level of this node's Raft groups. The key is absent at level 0.
+#[must_use]
+pub fn split_level() -> [u8; 1] {
+    [SPLIT_LEVEL_TAG]
+}
+
 const EXPELLED_TAG: u8 = 0x08;
 
 /// Returns the key of an empty marker that exists if this node was removed from its region.
@@ -158,6 +166,7 @@ mod tests {
         assert!(decode_paused_link(b"\x04EU").is_err());
         assert_eq!(closed_timestamp_floor(), [6]);
         assert_eq!(expelled(), [8]);
+        assert_eq!(split_level(), [11]);
         let id = AccessKeyId::new(0x1f << 48);
         assert_eq!(accepted_key(id), b"\x090000000000000000001f");
         assert_eq!(decode_accepted_key(&accepted_key(id)), Ok(id));

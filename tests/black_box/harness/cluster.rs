@@ -53,6 +53,7 @@ pub(crate) struct ClusterBuilder<'a> {
     nodes: Option<usize>,
     /// If `None`, every node holds every partition.
     replication_factor: Option<usize>,
+    partitions: usize,
     tables: &'a str,
 }
 
@@ -80,6 +81,11 @@ impl<'a> ClusterBuilder<'a> {
             replication_factor,
             ..self
         }
+    }
+
+    /// Sets the number of partitions (default 16).
+    pub(crate) fn partitions(self, partitions: usize) -> Self {
+        Self { partitions, ..self }
     }
 
     /// Sets TOML tables to append to the configuration.
@@ -149,8 +155,7 @@ impl<'a> ClusterBuilder<'a> {
     }
 
     fn config_text(self, name: &str, nodes: &[Arc<Node>]) -> String {
-        // Sixteen partitions exercise the same behavior as the default of 64.
-        let mut text = format!("cluster = \"{name}\"\npartitions = 16\n");
+        let mut text = format!("cluster = \"{name}\"\npartitions = {}\n", self.partitions);
         for region in nodes.chunk_by(|previous, next| previous.id == next.id) {
             let _ = write!(text, "\n[[region]]\nid = \"{}\"\n", region[0].id);
             let nodes: Vec<_> = region.iter().flat_map(|node| node.all()).collect();
@@ -187,6 +192,8 @@ impl Cluster {
             regions: REGIONS.len(),
             nodes: None,
             replication_factor: None,
+            // Sixteen partitions exercise the same behavior as the default of 64.
+            partitions: 16,
             tables: "",
         }
     }

@@ -60,8 +60,11 @@ impl CommandOutput {
 
 /// Returns a command for the binary, isolated from the caller's environment. It uses the same
 /// request timeout as the test client, and nodes export spans with minimal delay.
+///
+/// `ATOLL_TEST_BINARY` selects another binary, such as a release build.
 pub(crate) fn atoll_command() -> Command {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_atoll"));
+    let binary = std::env::var_os("ATOLL_TEST_BINARY");
+    let mut command = Command::new(binary.unwrap_or_else(|| env!("CARGO_BIN_EXE_atoll").into()));
     for variable in [
         "RUST_LOG",
         "ATOLL_CA",

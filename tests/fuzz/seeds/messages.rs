@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use atoll::model::consensus::{BootstrapResponse, BootstrapState};
+use atoll::model::consensus::{BootstrapResponse, BootstrapState, GroupId, SplitLevel};
 use atoll::model::hlc::{Hlc, WallTime};
 use atoll::model::ids::{Incarnation, PartitionCount, PartitionId};
 use atoll::model::raft::Term;
@@ -59,12 +59,17 @@ fn vectors() -> Vec<PartitionVector> {
 /// Returns the intra-region messages and the messages common to all connections.
 fn intra_region_messages() -> Vec<Message> {
     let through = Hlc(0x6b01_7016_d902_aba0);
+    let group = |first, last| GroupId {
+        first: PartitionId(first),
+        last: PartitionId(last),
+    };
     let heartbeat = NodeHeartbeat {
         number: HeartbeatNumber(70_000),
         clock: WallTime::from_micros(1_790_000_000_000_000),
         through,
-        leads: (0..22).map(|number| (PartitionId(3 * number), Term(7))).collect(),
+        leads: [(group(0, 0), Term(7)), (group(8, 14), Term(7))].into(),
         trusts: [member("n3")].into(),
+        level: SplitLevel(1),
     };
     let request = |id, body: &'static [u8]| CallRequest {
         id: CallId(id),
@@ -91,7 +96,7 @@ fn intra_region_messages() -> Vec<Message> {
         Message::AcknowledgeHeartbeat(Acknowledgement {
             number: HeartbeatNumber(70_000),
             through,
-            except: [PartitionId(3), PartitionId(63)].into(),
+            except: [group(8, 14)].into(),
         }),
         Message::GetBootstrap,
         Message::Bootstrap(BootstrapResponse {

@@ -1,7 +1,9 @@
 //! Minimal seeds for the message and value variants that the other seed modules omit, so that the
 //! corpus pins the encoding of every variant.
 
-use atoll::model::consensus::{BootstrapRecord, BootstrapResponse, BootstrapState, MemberId, NodeRole};
+use atoll::model::consensus::{
+    BootstrapRecord, BootstrapResponse, BootstrapState, GroupId, MemberId, NodeRole,
+};
 use atoll::model::digest::{DigestSum, LeafId};
 use atoll::model::entry::{Entry, ResyncStep};
 use atoll::model::hlc::WallTime;
@@ -227,7 +229,7 @@ fn keys() -> Vec<Seed> {
         scope: scope(),
     };
     let entry = RaftEntryKey {
-        partition,
+        group: GroupId::single(partition),
         index: RaftIndex(772),
     };
     valid("key", [outcome.encode(), time.encode(), entry.encode()])

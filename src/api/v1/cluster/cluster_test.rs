@@ -205,6 +205,7 @@ async fn single_node_region_rejects_membership_changes() {
             "node": "us-east-1", "state": "active", "incarnation": incarnation, "reached": true,
             "copies": 2, "votes": 2, "leads": 2,
         }],
+        "groups": [],
     });
     assert_eq!(listed, expected);
     for change in ["add", "drain", "remove", "remove?fewer_replicas=true"] {

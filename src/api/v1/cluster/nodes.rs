@@ -8,7 +8,7 @@ use crate::api::problem::HttpResult;
 use crate::api::state::ClusterApi;
 use crate::api::{path, responses};
 use crate::model::consensus::NodeChange;
-use crate::region::nodes_view::{NodesView, RegionNodeView};
+use crate::region::nodes_view::{NodesView, RegionGroupView, RegionNodeView};
 
 /// The nodes of a region.
 #[derive(Debug, Serialize, Deserialize, ToSchema)]
@@ -24,6 +24,23 @@ pub(crate) struct Nodes {
     pub(crate) settled: u16,
     /// The nodes, sorted by name.
     pub(crate) nodes: Vec<RegionNode>,
+    /// The Raft groups, sorted by partition. Empty in a single-node region.
+    pub(crate) groups: Vec<RegionGroup>,
+}
+
+/// A Raft group, which replicates a range of partitions within a region.
+#[derive(Debug, Serialize, Deserialize, ToSchema)]
+pub(crate) struct RegionGroup {
+    /// First partition of the range.
+    pub(crate) first_partition: u16,
+    /// Last partition of the range, inclusive.
+    pub(crate) last_partition: u16,
+    /// The group's leader; null if unknown to the responding node.
+    pub(crate) leader: Option<String>,
+    /// Nodes that count toward the group's quorum.
+    pub(crate) voters: Vec<String>,
+    /// Nodes that hold or are receiving a replica but do not vote.
+    pub(crate) learners: Vec<String>,
 }
 
 /// A node of a region.
@@ -55,6 +72,19 @@ impl From<NodesView> for Nodes {
             partitions: view.partitions,
             settled: view.settled,
             nodes: view.nodes.into_iter().map(RegionNode::from).collect(),
+            groups: view.groups.into_iter().map(RegionGroup::from).collect(),
+        }
+    }
+}
+
+impl From<RegionGroupView> for RegionGroup {
+    fn from(view: RegionGroupView) -> Self {
+        Self {
+            first_partition: view.group.first.0,
+            last_partition: view.group.last.0,
+            leader: view.leader.map(|node| node.to_string()),
+            voters: view.voters.iter().map(ToString::to_string).collect(),
+            learners: view.learners.iter().map(ToString::to_string).collect(),
         }
     }
 }

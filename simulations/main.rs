@@ -85,6 +85,9 @@ struct Arguments {
     /// generate.
     #[arg(long, conflicts_with_all = ["seed", "minutes", "mutations"])]
     scenarios: bool,
+    /// Run one predefined scenario. With --seed: keep its parameters but use that seed.
+    #[arg(long, conflicts_with_all = ["seeds", "nodes", "rollbacks", "splits", "twice", "minutes", "mutations", "scenarios", "bug"], value_name = "NAME")]
+    scenario: Option<String>,
     /// Search for a seed that detects this mutation, or enable it for the run given by --seed.
     #[arg(long, conflicts_with_all = ["seeds", "minutes", "twice", "scenarios"], value_name = "NAME")]
     bug: Option<String>,
@@ -113,6 +116,10 @@ fn main() -> ExitCode {
         false => Campaign::Faults { nodes },
     };
     let passed = match arguments.seed {
+        seed if arguments.scenario.is_some() => {
+            let name = arguments.scenario.unwrap_or_default();
+            scenarios::run_one(&name, seed, arguments.logs, arguments.trace.as_deref())
+        }
         Some(seed) => {
             let mix = bug.map_or_else(|| campaign.mix(seed), |bug| corpus::mix(seed, nodes, bug));
             campaign::replay_seed(&mix, bug, arguments.logs, arguments.trace.as_deref())

@@ -4,12 +4,13 @@
 //! A seed only yields the same parameters while `mix.rs` draws values in the same order, so
 //! scenarios set the relevant parameters explicitly where possible.
 
+use std::path::Path;
 use std::time::{Duration, Instant};
 
 use atoll::model::limits;
 use atoll::storage::FailedWrite;
 
-use crate::campaign::{fault_mix, on_all_cores, run_and_trace_failure, show_failure};
+use crate::campaign::{fault_mix, on_all_cores, replay_seed, run_and_trace_failure, show_failure};
 use crate::mix::{ChurnKind, DEFAULT_REPLICAS, Faults, Isolation, Mix};
 use crate::splits::Case;
 use crate::splits::faults::AimedFault::{LeaderAhead, LeaderBehind, Offline};
@@ -226,7 +227,7 @@ const SCENARIOS: [Scenario; 36] = [
     },
     Scenario {
         name: "disk-full-during-split",
-        description: "disks fill up during a split, which completes once space is freed",
+        description: "disks fill up during a split, which completes by using the disk reserve",
         mix: || Case::at(SplitCopy, DiskFull).mix(0),
         must_reach: &["disk full during a split", "split committed"],
     },
@@ -430,12 +431,28 @@ fn single_region_with_stray_rows(seed: u64) -> Mix {
 
 /// Runs all scenarios and returns `true` if they all pass.
 pub fn run_all() -> bool {
-    on_all_cores(SCENARIOS.iter(), run_scenario) == SCENARIOS.len()
+    let run = |scenario: &Scenario| run_scenario(scenario, &(scenario.mix)());
+    on_all_cores(SCENARIOS.iter(), run) == SCENARIOS.len()
 }
 
-fn run_scenario(scenario: &Scenario) -> bool {
+/// Runs the scenario `name` and returns `true` if it passes. `seed` replaces the scenario's seed,
+/// which changes the random events but not the parameters.
+pub fn run_one(name: &str, seed: Option<u64>, logs: Option<tracing::Level>, trace: Option<&Path>) -> bool {
+    let Some(scenario) = SCENARIOS.iter().find(|scenario| scenario.name == name) else {
+        eprintln!("unknown scenario; run `simulate --scenarios` to list the names");
+        return false;
+    };
+    let mut mix = (scenario.mix)();
+    mix.seed = seed.unwrap_or(mix.seed);
+    match logs.is_some() || trace.is_some() {
+        true => replay_seed(&mix, None, logs, trace),
+        false => run_scenario(scenario, &mix),
+    }
+}
+
+fn run_scenario(scenario: &Scenario, mix: &Mix) -> bool {
     let started = Instant::now();
-    let report = run_and_trace_failure(&(scenario.mix)());
+    let report = run_and_trace_failure(mix);
     show_failure(&report);
     let mut problems: Vec<String> = report.violations.iter().map(ToString::to_string).collect();
     for situation in scenario.must_reach {

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use atoll::model::consensus::{REGION_GROUP, SplitLevel};
+use atoll::model::consensus::SplitLevel;
 use atoll::model::ids::PartitionId;
 
 use crate::chaos::{CRASH_STEPS_MAX, Remedy};
@@ -121,10 +121,11 @@ impl Injector {
 
     /// Cancels the fault if it has not been injected yet.
     pub fn cancel(&mut self, world: &World) {
-        if let Phase::Armed(sites) = std::mem::replace(&mut self.phase, Phase::Done) {
-            for site in sites {
-                world.machine(site).disk.set_trap(None);
-            }
+        self.phase = Phase::Done;
+        for site in world.sites() {
+            let disk = &world.machine(site).disk;
+            disk.set_trap(None);
+            disk.set_flush_stall(None);
         }
     }
 
@@ -164,11 +165,6 @@ impl Injector {
                 Some(Phase::Offline(sites[0]))
             }
             AimedFault::LeaderBehind(kind) | AimedFault::LeaderAhead(kind) => {
-                // The split starts when the membership with the new node is committed.
-                let mut applied = sites
-                    .iter()
-                    .filter_map(|site| world.applied(*site, REGION_GROUP.first));
-                applied.find(|applied| applied.members.nodes.len() > UNSPLIT_NODES)?;
                 let leader_seen_by = |site: &Site| world.handles(*site)?.groups.leader(partition);
                 let node = sites.iter().find_map(leader_seen_by)?;
                 let leader = *sites.iter().find(|site| site.node == node)?;
@@ -177,10 +173,7 @@ impl Injector {
                     AimedFault::LeaderAhead(_) => (leader, follower),
                     _ => (follower, leader),
                 };
-                world
-                    .recorder()
-                    .event(format_args!("disk on {behind} stalls to delay its split"));
-                world.machine(behind).disk.stall_until(world.now() + SPLIT_DELAY);
+                world.machine(behind).disk.set_flush_stall(Some(SPLIT_DELAY));
                 Some(Phase::Delaying {
                     fault: kind,
                     leader,

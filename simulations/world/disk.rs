@@ -51,6 +51,8 @@ struct State {
     /// A failed write that did reach the disk. It becomes visible when the store is reopened.
     landed: Option<Vec<WriteSet>>,
     stalled_until: Moment,
+    /// Duration of a stall that starts at the next flush.
+    flush_stall: Option<Duration>,
     failure: Option<FailedWrite>,
     trap: Option<Trap>,
     /// Whether a trap has cut the power. No write succeeds until the driver kills the process at
@@ -225,6 +227,12 @@ impl SimDisk {
         state.stalled_until = state.stalled_until.max(moment);
     }
 
+    /// Sets or removes a stall that starts at the next flush. A split flushes the store before it
+    /// stops any group, so the stall delays the split while the parent groups keep running.
+    pub fn set_flush_stall(&self, duration: Option<Duration>) {
+        self.state.lock().flush_stall = duration;
+    }
+
     /// Makes the next write fail. `outcome` determines whether its data reaches the disk.
     pub fn fail_next_write(&self, outcome: FailedWrite) {
         // The fault stays armed while writes are rejected for other reasons.
@@ -374,6 +382,13 @@ impl SimDisk {
     }
 
     async fn simulate_write_latency(&self, sets: &[WriteSet], durability: Durability) {
+        let is_flush = durability == Durability::Synced && sets.iter().any(|set| set.iter().count() == 0);
+        let stall = self.state.lock().flush_stall.take_if(|_| is_flush);
+        if let Some(duration) = stall {
+            self.recorder
+                .event(format_args!("disk on {} stalls at a flush", self.site));
+            self.stall_until(time::now() + duration);
+        }
         self.wait_while_stalled().await;
         let (write, sync) = (
             self.dice.up_to(self.speed.write),

@@ -256,8 +256,10 @@ impl RocksStore {
         // grows.
         let bytes: usize = sets.iter().map(WriteSet::size_bytes).sum();
         let mut batch = WriteBatch::with_capacity_bytes(bytes + bytes / 8 + 64);
+        // Looking up a handle compares family names, so do it once per batch.
+        let mut handles = [None; Family::ALL.len()];
         for (family, update) in sets.iter().flat_map(WriteSet::iter) {
-            let family = handle(db, family);
+            let family = *handles[family as usize].get_or_insert_with(|| handle(db, family));
             match update {
                 Update::Put { key, value } => batch.put_cf(family, key, value),
                 Update::Delete { key } => batch.delete_cf(family, key),

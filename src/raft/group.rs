@@ -198,7 +198,7 @@ impl Group {
         let (commit_tracker, store) = (Arc::new(CommitTracker::default()), Arc::clone(&parts.store));
         let peers = parts.peers(&commit_tracker, &log);
         let retention = Arc::clone(&peers.snapshot_sender.retention);
-        let proposer = Arc::new(Proposer::default());
+        let proposer = Proposer::new(group.partition_count());
         let machine = Arc::clone(&parts.machine);
         let machine = StateMachine::new(group, Arc::clone(&store), machine, &proposer, applied);
         let dispatched = machine.dispatched.subscribe();

@@ -1,14 +1,17 @@
 //! Combines the proposals of a group's partitions into log entries (decision 0063).
 //!
 //! One batch is in flight at a time, and the proposals that arrive in the meantime form the next
-//! batch. There is no timer, so a lone proposal is never delayed.
+//! batch. A busy group briefly delays that batch to make it larger, as ext4 does for journal
+//! commits. Under light load, proposals are never delayed.
 
-use std::sync::OnceLock;
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
 
 use bytes::Bytes;
 use openraft::raft::ClientWriteResult;
 use parking_lot::Mutex;
 use tokio::sync::oneshot::{self, error::TryRecvError};
+use tokio::time::{Instant, sleep_until};
 
 use super::committed::CommittedEntry;
 use super::types::GroupTypes;
@@ -19,6 +22,16 @@ use crate::wire::group::{Proposal, ProposalBatch};
 /// Maximum total size of the proposals in a batch, unless the first proposal is larger. At this
 /// size, the fixed cost of a log entry is negligible.
 const BATCH_BYTES_MAX: usize = 1024 * 1024;
+
+/// Number of concurrent proposals from which a group delays its batches.
+const BUSY_PROPOSALS: usize = 6;
+/// Number of proposals beyond the current concurrency for which a delayed batch waits. Without a
+/// margin, batches would stay as small as they started.
+const GROWTH_PROPOSALS: usize = 2;
+/// Maximum delay of a batch. The delay is also limited to twice the latency of the last commit.
+const DELAY_MAX: Duration = Duration::from_millis(4);
+/// Size of the queued proposals that ends a delay, because a larger batch would save little.
+const DELAY_BYTES_MAX: usize = 64 * 1024;
 
 type Outcome = oneshot::Receiver<ClientWriteResult<GroupTypes>>;
 
@@ -31,6 +44,26 @@ struct Queued {
     proposal: Proposal,
 }
 
+impl Queued {
+    fn size_bytes(&self) -> usize {
+        self.proposal.entry.as_ref().map_or(0, Bytes::len)
+    }
+}
+
+/// A batch that has been submitted but not committed.
+struct InFlight {
+    id: BatchId,
+    outcome: Outcome,
+    proposals: usize,
+    submitted_at: Instant,
+}
+
+/// Holds back the next batch until `deadline`, or until it has the given number of proposals.
+struct Delay {
+    deadline: Instant,
+    proposals: usize,
+}
+
 #[derive(Default)]
 struct State {
     /// Latest epoch of any proposal or committed entry.
@@ -39,8 +72,8 @@ struct State {
     /// Unsubmitted proposals in arrival order, at most one per partition. Proposals of earlier
     /// epochs remain here until they are withdrawn or replaced.
     queue: Vec<Queued>,
-    /// Identity and outcome of the uncommitted batch.
-    in_flight: Option<(BatchId, Outcome)>,
+    in_flight: Option<InFlight>,
+    delay: Option<Delay>,
 }
 
 /// The boot ID of a batch, and the partition and number of its first proposal.
@@ -71,7 +104,7 @@ impl State {
         let (epoch, boot_id) = (self.epoch?, self.boot_id);
         let (mut proposals, mut bytes) = (Vec::with_capacity(self.queue.len()), 0);
         for queued in self.queue.iter().filter(|queued| queued.epoch == epoch) {
-            bytes += queued.proposal.entry.as_ref().map_or(0, Bytes::len);
+            bytes += queued.size_bytes();
             if bytes > BATCH_BYTES_MAX && !proposals.is_empty() {
                 break;
             }
@@ -88,11 +121,20 @@ impl State {
 /// The proposal queue of one openraft instance.
 #[derive(Default)]
 pub(super) struct Proposer {
+    /// Number of partitions in the group, which limits the proposals in a batch.
+    partitions: usize,
     submit: OnceLock<Submit>,
     state: Mutex<State>,
 }
 
 impl Proposer {
+    pub(super) fn new(partitions: usize) -> Arc<Self> {
+        Arc::new(Self {
+            partitions,
+            ..Self::default()
+        })
+    }
+
     /// Sets the destination of batches, which exists only once openraft has started.
     pub(super) fn connect(&self, submit: Submit) {
         self.submit.get_or_init(|| submit);
@@ -119,27 +161,57 @@ impl Proposer {
     }
 
     /// Submits the next batch if `entries` include the batch in flight.
-    pub(super) fn on_committed(&self, entries: &[CommittedEntry]) {
+    pub(super) fn on_committed(self: &Arc<Self>, entries: &[CommittedEntry]) {
         let mut state = self.state.lock();
         for entry in entries {
             state.observe_epoch(entry.epoch);
             let committed = entry.batch.as_ref().and_then(batch_id);
-            state.in_flight.take_if(|(id, _)| committed == Some(*id));
+            if let Some(batch) = state.in_flight.take_if(|batch| committed == Some(batch.id)) {
+                self.delay_if_busy(&mut state, &batch);
+            }
         }
         self.submit_next(&mut state);
+    }
+
+    /// Delays the next batch of a busy group, so that the clients of `committed` can join it.
+    fn delay_if_busy(self: &Arc<Self>, state: &mut State, committed: &InFlight) {
+        let concurrency = committed.proposals + state.queue.len();
+        if concurrency < BUSY_PROPOSALS {
+            return;
+        }
+        let deadline = Instant::now() + (committed.submitted_at.elapsed() * 2).min(DELAY_MAX);
+        let proposals = (concurrency + GROWTH_PROPOSALS).min(self.partitions);
+        state.delay = Some(Delay { deadline, proposals });
+        let proposer = Arc::clone(self);
+        tokio::spawn(async move {
+            sleep_until(deadline).await;
+            let mut state = proposer.state.lock();
+            state.delay.take_if(|delay| delay.deadline <= deadline);
+            proposer.submit_next(&mut state);
+        });
     }
 
     fn submit_next(&self, state: &mut State) {
         // An outcome that precedes the commit means that openraft rejected or discarded the batch.
         state
             .in_flight
-            .take_if(|(_, outcome)| !matches!(outcome.try_recv(), Err(TryRecvError::Empty)));
+            .take_if(|batch| !matches!(batch.outcome.try_recv(), Err(TryRecvError::Empty)));
+        state.delay.take_if(|delay| {
+            let bytes: usize = state.queue.iter().map(Queued::size_bytes).sum();
+            state.queue.len() >= delay.proposals || bytes >= DELAY_BYTES_MAX
+        });
         if state.in_flight.is_none()
+            && state.delay.is_none()
             && let Some(batch) = state.next_batch()
             && let Some(id) = batch_id(&batch)
             && let Some(outcome) = self.submit.get().and_then(|submit| submit(batch.encode()))
         {
-            state.in_flight = Some((id, outcome));
+            state.in_flight = Some(InFlight {
+                id,
+                outcome,
+                proposals: batch.proposals.len(),
+                submitted_at: Instant::now(),
+            });
             let current = state.queue.extract_if(.., |queued| queued.epoch == batch.epoch);
             current.take(batch.proposals.len()).for_each(drop);
         }

@@ -11,7 +11,7 @@ type Submitted = (ProposalBatch, oneshot::Sender<ClientWriteResult<GroupTypes>>)
 
 #[derive(Default)]
 struct Fixture {
-    proposer: Proposer,
+    proposer: Arc<Proposer>,
     log: Arc<Mutex<Vec<Submitted>>>,
 }
 
@@ -22,7 +22,10 @@ fn epoch(term: u64) -> Epoch {
 
 impl Fixture {
     fn start() -> Self {
-        let fixture = Self::default();
+        let fixture = Self {
+            proposer: Proposer::new(21),
+            ..Self::default()
+        };
         let log = Arc::clone(&fixture.log);
         fixture.proposer.connect(Box::new(move |bytes| {
             let (sender, outcome) = oneshot::channel();
@@ -112,4 +115,19 @@ fn proposal_to_stopped_group_can_be_withdrawn() {
     fixture.proposer.connect(Box::new(|_| None));
     fixture.propose(1, 1, 1);
     assert!(fixture.proposer.withdraw(PartitionId(1)).is_some());
+}
+
+#[tokio::test(start_paused = true)]
+async fn busy_group_delays_a_batch_until_it_is_large_or_due() {
+    for (added, bytes, is_delayed) in [(7..9, 1, true), (7..10, 1, false), (7..8, DELAY_BYTES_MAX, false)] {
+        let fixture = Fixture::start();
+        (1..7).for_each(|partition| fixture.propose(1, partition, 1));
+        tokio::time::sleep(DELAY_MAX).await;
+        fixture.commit(1, Some(0));
+        let expected: Vec<u16> = (2..added.end).collect();
+        added.for_each(|partition| fixture.propose(1, partition, bytes));
+        assert_eq!(fixture.batches().len() == 1, is_delayed);
+        tokio::time::sleep(DELAY_MAX + Duration::from_millis(1)).await;
+        assert_eq!(fixture.batches(), [vec![1], expected]);
+    }
 }

@@ -220,6 +220,10 @@ impl<'a> Guard<'a> {
     async fn wait(&mut self) -> Result<Option<RegionId>, RegionError> {
         let (execution, request) = (self.execution, self.execution.request);
         let (guarantees, scope, deadline) = (self.guarantees, execution.scope, execution.deadline);
+        let skips_read_index = execution.level == Some(Consistency::Eventual) || !request.accesses_records();
+        if request.is_read() && skips_read_index && !guarantees.groups.is_single_node() {
+            Box::pin(guarantees.replicas.wait_for_forwarded_writes(execution)).await;
+        }
         if !request.accesses_records() {
             return Ok(None);
         }

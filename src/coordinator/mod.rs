@@ -29,6 +29,7 @@ mod execution;
 pub mod executor;
 pub(crate) mod failover;
 pub(crate) mod forward;
+pub(crate) mod forwarded_writes;
 pub(crate) mod gather;
 pub(crate) mod global_quorum;
 pub(crate) mod handovers;

@@ -135,8 +135,7 @@ impl NodeForwarder {
                 drop(permit);
                 if let Some(response) = interpret_response(call_result, node, !request.is_read())? {
                     if is_write && response.region == self.identity.region {
-                        self.wait_for_local_replica(execution, raft, response.applied)
-                            .await;
+                        self.on_write_forwarded(execution, raft, response.applied).await;
                     }
                     return Ok(Some(response));
                 }
@@ -155,10 +154,19 @@ impl NodeForwarder {
         }
     }
 
-    /// Waits until the local replica has applied a forwarded write, to provide read-your-writes on
-    /// this node. The write has succeeded even if the wait times out.
-    async fn wait_for_local_replica(&self, execution: &Execution<'_>, raft: &RaftHandles, index: RaftIndex) {
-        let applied = raft.reads.wait_applied(execution.scope.single_partition(), index);
+    /// Provides read-your-writes on this node, by delaying either later reads or this response
+    /// until the local replica has applied `index`. The write has succeeded even after a timeout.
+    async fn on_write_forwarded(&self, execution: &Execution<'_>, raft: &RaftHandles, index: RaftIndex) {
+        let (partition, replicas) = (execution.scope.single_partition(), &self.replicas);
+        if let Action::Write(transaction) = &execution.request.action
+            && !execution.request.needs_local_apply()
+            && replicas.groups.holds(partition)
+        {
+            let keys = transaction.writes.iter().map(|write| write.key.clone());
+            let applied = replicas.partitions.read(partition, |view| view.raft_applied);
+            return replicas.forwarded_writes.record(partition, keys, index, applied);
+        }
+        let applied = raft.reads.wait_applied(partition, index);
         tokio::select! {
             biased;
             _ = timeout_at(execution.deadline, applied) => {}

@@ -4,14 +4,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::StreamExt as _;
+use futures_util::future::join_all;
 use futures_util::stream::FuturesUnordered;
 use parking_lot::Mutex;
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout_at};
 
 use crate::admission::Admission;
 use crate::admission::pools::Queue;
 use crate::catalog::homes::Homes;
 use crate::coordinator::execution::Execution;
+use crate::coordinator::forwarded_writes::ForwardedWrites;
 use crate::coordinator::response::{QueryOutput, Response};
 use crate::model::consensus::REGION_GROUP;
 use crate::model::errors::RegionError;
@@ -50,6 +52,7 @@ pub(crate) struct Replicas {
     pub(crate) resync_progress: Arc<Mutex<ResyncProgress>>,
     /// `None` in a single-node region.
     pub(crate) read_index: Option<Arc<ReadIndex>>,
+    pub(crate) forwarded_writes: Arc<ForwardedWrites>,
 }
 
 impl Replicas {
@@ -82,7 +85,8 @@ impl Replicas {
         // In a multi-node region, another node may hold the partition, unless the whole region is
         // missing it.
         let is_synced = |partition: PartitionId| groups.is_resynced(partition);
-        let all_synced = is_synced(REGION_GROUP.first) && scope.partitions(self.identity.partitions).all(is_synced);
+        let all_synced =
+            is_synced(REGION_GROUP.first) && scope.partitions(self.identity.partitions).all(is_synced);
         if all_synced && !groups.is_single_node() {
             return None;
         }
@@ -157,6 +161,27 @@ impl Replicas {
             .await
     }
 
+    /// Waits briefly until the local replicas contain the writes that this node has forwarded and
+    /// that the read could return.
+    pub(super) async fn wait_for_forwarded_writes(&self, execution: &Execution<'_>) {
+        let key = execution.request.partition_key().map(|(_, key)| key);
+        let partitions = execution.scope.partitions(self.identity.partitions);
+        let waits = partitions.filter_map(|partition| {
+            let reads = self.read_index.as_ref()?;
+            let (index, deadline) = self.forwarded_writes.latest(partition, key)?;
+            Some(timeout_at(deadline.min(execution.deadline), async move {
+                tokio::select! {
+                    biased;
+                    () = reads.wait_applied(partition, index) => {}
+                    // Makes the leader send the entry immediately.
+                    _ = reads.catch_up_with_leader(partition) => {}
+                }
+            }))
+        });
+        let waits: Vec<_> = waits.collect();
+        join_all(waits).await;
+    }
+
     /// Wraps a result in a response that reports the local replica's leader and Raft index.
     pub(super) fn response(
         &self,
@@ -170,7 +195,7 @@ impl Replicas {
             leader = self.groups.leader(partition);
             applied = self.partitions.read(partition, |view| view.raft_applied);
             if let (Some(read_index), Some(node)) = (&self.read_index, execution.request.origin.node)
-                && execution.request.is_write()
+                && execution.request.needs_local_apply()
             {
                 read_index.expedite(node, partition, applied);
             }

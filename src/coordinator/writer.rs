@@ -40,6 +40,11 @@ impl Writer {
         reliance: WriteRequirement,
     ) -> Result<QueryResult, RegionError> {
         let partition = execution.scope.single_partition();
+        if let (Some(reads), Some(node)) = (&self.replicas.read_index, execution.request.origin.node)
+            && execution.request.needs_local_apply()
+        {
+            reads.expedite_next_entry(node, partition);
+        }
         let mut transaction = transaction.clone();
         transaction.postpone(execution.started_at.elapsed());
         transaction.set_policy(execution.policy(&self.namespaces));

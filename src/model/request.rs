@@ -96,6 +96,16 @@ impl Request {
         matches!(self.action, Action::Write(_))
     }
 
+    /// Returns whether the request is a write that a forwarding node must apply before it responds.
+    /// System records configure that node, and object rows protect its chunks from collection.
+    pub fn needs_local_apply(&self) -> bool {
+        let Action::Write(transaction) = &self.action else {
+            return false;
+        };
+        let mut writes = transaction.writes.iter();
+        writes.any(|write| write.namespace.is_system() || write.operation.record_type().has_chunks())
+    }
+
     /// Returns whether the request is read-only.
     pub fn is_read(&self) -> bool {
         matches!(self.action, Action::Get(_) | Action::Read(_))

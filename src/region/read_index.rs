@@ -119,24 +119,12 @@ impl ReadIndex {
         GroupResponse::ReadAt(index)
     }
 
-    /// Runs a write that `node` has forwarded, and replicates it to `node` without batching delays,
-    /// because that node will wait until it has applied the write locally.
-    pub(super) async fn expedite_write<T>(
-        &self,
-        node: NodeId,
-        partition: PartitionId,
-        write: impl Future<Output = T>,
-    ) -> T {
-        let group = self.running.of(partition);
-        let next = RaftIndex(group.map_or(0, |group| group.dispatched_index().0) + 1);
-        self.expedite(node, partition, next);
-        let result = write.await;
-        // The write is in a later entry if another batch was in flight.
-        let applied = self.applied(partition);
-        if applied > next {
-            self.expedite(node, partition, applied);
+    /// Replicates the next entry of the partition's group to `node` without batching delays. Used
+    /// when that node has forwarded a write and will wait until it has applied the write locally.
+    pub fn expedite_next_entry(&self, node: NodeId, partition: PartitionId) {
+        if let Some(group) = self.running.of(partition) {
+            self.expedite(node, partition, RaftIndex(group.dispatched_index().0 + 1));
         }
-        result
     }
 
     /// Replicates the entry at `index` to `node` without batching delays, because that node is

@@ -1,6 +1,5 @@
 //! Dispatches requests from the other nodes in the region.
 
-use std::pin::pin;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -71,8 +70,7 @@ impl GroupService {
             GroupRequest::ReadIndex => self.reads.handle_read_index(from, partition).await,
             GroupRequest::LocalThrough => GroupResponse::LocalThrough(self.table.max_local_timestamp()),
             GroupRequest::Execute(request) => {
-                let write = pin!(self.execute_forwarded(from, &request));
-                GroupResponse::Executed(self.reads.expedite_write(from, partition, write).await?)
+                GroupResponse::Executed(self.execute_forwarded(from, &request).await?)
             }
             GroupRequest::ResendCommitted => self.transport.handle_resend(partition).await,
             GroupRequest::DrainHome => self.writes.handle_drain_home(partition).await?,

@@ -99,8 +99,9 @@ pub(crate) fn build(node: &Handles, parts: CoordinatorParts) -> Coordinator {
     let admitter = component!(Admitter: node.{clock, groups, admissions, health});
     let regions = component!(Regions: node.{identity, peers});
     let tokens = Arc::new(TokenCodec::new(node.identity.cluster, regions.all()));
+    let forwarded_writes = Arc::default();
     let replicas = component!(Replicas:
-        node.{identity, clock, groups, partitions, homes, resync_progress}, read_index);
+        node.{identity, clock, groups, partitions, homes, resync_progress}, read_index, forwarded_writes);
     let sessions = component!(Sessions:
         node.{identity, clock, hybrid_clock, database, local_replica, partitions},
         router, tokens, replicas);

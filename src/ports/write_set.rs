@@ -42,6 +42,7 @@ pub struct WriteSet {
     operations: Vec<Operation>,
     buffer: Vec<u8>,
     is_urgent: bool,
+    is_essential: bool,
 }
 
 impl WriteSet {
@@ -78,9 +79,16 @@ impl WriteSet {
         self.is_urgent = true;
     }
 
+    /// Like [`Self::mark_urgent`], but without a size limit. Intended for bounded steps of internal
+    /// operations that move data off a node.
+    pub fn mark_essential(&mut self) {
+        self.is_essential = true;
+    }
+
     /// Appends the updates of `other`.
     pub fn append(&mut self, other: Self) {
         self.is_urgent |= other.is_urgent;
+        self.is_essential |= other.is_essential;
         let offset = self.buffer.len();
         self.buffer.extend_from_slice(&other.buffer);
         let moved = other.operations.into_iter().map(|operation| Operation {
@@ -96,7 +104,7 @@ impl WriteSet {
         if self.operations.is_empty() {
             // Preallocate for a typical write to avoid repeated reallocation.
             self.operations.reserve(8);
-            self.buffer.reserve((first.len() + second.len()).max(1024));
+            self.buffer.reserve((first.len() + second.len()).max(2048));
         }
         let start = self.buffer.len();
         self.buffer.extend_from_slice(first);
@@ -162,10 +170,11 @@ impl WriteSet {
     }
 
     /// Returns the share of the reserved disk space that this write set may use, in quarters. A set
-    /// that frees space may use two quarters, a small urgent set one, and any other set none.
+    /// that frees space may use two quarters, an essential or small urgent set one, and any other
+    /// set none.
     #[must_use]
     pub fn reserve_quarters(&self) -> u64 {
-        let is_urgent = self.is_urgent && self.size_bytes() <= limits::TRIM_BYTES_MAX;
+        let is_urgent = self.is_essential || (self.is_urgent && self.size_bytes() <= limits::TRIM_BYTES_MAX);
         if self.is_trim() { 2 } else { u64::from(is_urgent) }
     }
 

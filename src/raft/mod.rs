@@ -10,10 +10,6 @@ mod commit_tracker;
 mod committed;
 mod group;
 mod log;
-#[expect(
-    clippy::result_large_err,
-    reason = "openraft's traits require this error type"
-)]
 mod machine;
 mod network;
 mod ports;

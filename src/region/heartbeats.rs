@@ -123,12 +123,12 @@ impl Heartbeats {
             .map(|(group, term)| (*group, term.0))
             .collect();
         let mut state = self.consensus.lock();
-        // A node that was offline may not have the sender in its membership yet.
-        self.consensus.request_level(&mut state, heartbeat.level);
         let sender = state.member(from)?;
         if self.nodes.incarnation(&from) != Some(sender.incarnation) {
             return None;
         }
+        // The configuration does not bound the level, because a region keeps it after shrinking.
+        self.consensus.request_level(&mut state, heartbeat.level);
         let groups = leads
             .keys()
             .flat_map(|group| state.covered_by(now, *group))

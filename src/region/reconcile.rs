@@ -37,11 +37,10 @@ impl Reconciler {
     pub(super) fn next_membership_steps(&self) -> Vec<(Group, MembershipStep)> {
         let (plan, led) = {
             let state = self.consensus.lock();
-            if state.is_split_pending() {
-                return Vec::new();
-            }
+            // The region group never splits, so a failing split must not block its changes.
             let led = state
                 .groups()
+                .filter(|group| group.id() == REGION_GROUP || !state.is_split_pending())
                 .filter(|group| group.is_active_leader() && !group.change.is_in_flight);
             let led: Vec<_> = led.map(|group| group.members.clone()).collect();
             (Arc::clone(&state.plan), led)

@@ -103,7 +103,9 @@ impl GroupSplit {
             }
             Phase::Done => return Ok(None),
         }
-        // An unsynced step could be lost unnoticed if the store is reopened before the commit.
+        // A new node receives no replicas until the groups have split, so a split must succeed on a
+        // disk that is running out of space.
+        set.mark_essential();
         Ok(Some((set, Durability::Synced)))
     }
 }

@@ -50,9 +50,7 @@ pub use homes::{HomeMark, HomeWrite, HomeWrites};
 pub use layout::{GroupId, Layout, REGION_GROUP, SplitLevel};
 pub use liveness::Liveness;
 pub use member::{Epoch, MemberId};
-pub use membership::{
-    ChangeNodeError, GroupMembers, Members, MembershipStep, NodeChange, NodeRole, Plan,
-};
+pub use membership::{ChangeNodeError, GroupMembers, Members, MembershipStep, NodeChange, NodeRole, Plan};
 pub use proposals::{OpenProposal, ProposalId, Resolution, takes_effect};
 pub use voters::Voters;
 pub use votes::VoterLeases;

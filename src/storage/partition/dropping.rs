@@ -128,7 +128,8 @@ impl ReplicaDrop {
         let rank = |vote: &StoredVote| (vote.term, vote.leader, vote.is_committed);
         let vote = vote.filter(|vote| rank(vote) > rank(&leader)).unwrap_or(leader);
         let mut set = WriteSet::new();
-        // The range deletion also makes the write a trim, which is accepted on a full disk.
+        // The write frees the log, but the markers of a large group exceed the size of a trim.
+        set.mark_essential();
         let state = raft::group_range(group);
         set.delete_range(Family::Raft, &state.from, &state.to);
         if mutation::is_on(Mutation::VoteAfterDropping) {

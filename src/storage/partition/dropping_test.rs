@@ -9,6 +9,7 @@ use crate::model::hlc::WallTime;
 use crate::model::ids::Incarnation;
 use crate::model::raft::{RaftNodeId, Term};
 use crate::ports::store::StoreError;
+use crate::storage::MemoryStore;
 use crate::storage::partition::load;
 use crate::storage::partition::snapshot_test_kit::{
     Keys, PARTITION, clone_store, dump_store, sample_store, split_by_partition, test_partition,
@@ -197,4 +198,18 @@ fn first_write_drops_every_partition_of_the_group() {
         assert_eq!((marker.last, marker.is_in_progress), (Some(id(3, 5)), false));
     }
     assert_eq!(store.last(Family::Rows, &[], &[u8::MAX]), Ok(None));
+}
+
+#[test]
+fn drop_of_the_largest_group_starts_on_a_full_disk() {
+    let (store, mut set) = (MemoryStore::new(), WriteSet::new());
+    let (first, last) = (PartitionId(1), PartitionId(341));
+    let (group, mut purged) = (GroupId { first, last }, id(1 << 60, 1 << 40));
+    purged.leader = node(&"n".repeat(32));
+    set.put(Family::Raft, &raft::purged(group), &encode_log_id(&purged));
+    store.write(&[set], Durability::Synced).unwrap();
+    store.set_full(true);
+    let (_, set) = ReplicaDrop::start(&store, group, vote(4, "n2", true)).unwrap();
+    assert!(!set.is_trim());
+    store.write(&[set], Durability::Synced).unwrap();
 }

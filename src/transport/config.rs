@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use quinn::{EndpointConfig, IdleTimeout, MtuDiscoveryConfig, TransportConfig, VarInt, congestion};
+use quinn::{IdleTimeout, TransportConfig, VarInt, congestion};
 use rustls::time_provider::{DefaultTimeProvider, TimeProvider};
 
 use crate::model::limits;
@@ -28,11 +28,6 @@ const DIAL_TIMEOUT_DEFAULT: Duration = Duration::from_secs(5);
 /// Maximum number of bytes buffered for an incoming connection before its handshake starts.
 /// Handshakes normally start immediately, so the limit only matters during a connection flood.
 const INCOMING_BUFFER_BYTES: u64 = 64 * 1024;
-
-/// Largest UDP payload that path MTU discovery tries. On networks with jumbo frames, a batch of
-/// Raft entries then needs fewer packets and acknowledgments. Quinn passes up to ten packets to the
-/// kernel at once, which must not exceed 64 KiB in total.
-const UDP_PAYLOAD_BYTES_MAX: u16 = 6500;
 
 /// Settings for a QUIC endpoint.
 #[derive(Debug, Clone)]
@@ -95,11 +90,8 @@ impl QuicConfig {
     }
 
     fn transport(&self, idle_timeout: IdleTimeout, uni_streams: u32) -> Arc<TransportConfig> {
-        let mut mtu_discovery = MtuDiscoveryConfig::default();
-        mtu_discovery.upper_bound(UDP_PAYLOAD_BYTES_MAX);
         let mut transport = TransportConfig::default();
         transport
-            .mtu_discovery_config(Some(mtu_discovery))
             .max_concurrent_bidi_streams(VarInt::from_u32(limits::STREAMS_PER_CONNECTION_MAX))
             .max_concurrent_uni_streams(VarInt::from_u32(uni_streams))
             .stream_receive_window(window(limits::STREAM_WINDOW_BYTES))
@@ -121,15 +113,6 @@ impl QuicConfig {
 pub(super) struct Transports {
     pub(super) dialing: Arc<TransportConfig>,
     pub(super) accepting: Arc<TransportConfig>,
-}
-
-/// Returns the settings that apply to all connections of a socket.
-pub(super) fn endpoint() -> EndpointConfig {
-    let mut config = EndpointConfig::default();
-    config
-        .max_udp_payload_size(UDP_PAYLOAD_BYTES_MAX)
-        .expect("QUIC allows this size");
-    config
 }
 
 /// Limits the incoming connections that are waiting for their handshake to start.

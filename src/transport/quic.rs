@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use quinn::{Endpoint, VarInt};
+use quinn::{Endpoint, EndpointConfig, VarInt};
 use tokio::sync::{Mutex, mpsc};
 use tokio_util::sync::CancellationToken;
 
@@ -63,7 +63,7 @@ impl QuicNetwork {
         let socket = UdpSocket::bind(config.listen).map_err(listen_error)?;
         let local_address = socket.local_addr().map_err(listen_error)?;
         let endpoint =
-            Endpoint::new(super::config::endpoint(), Some(server), socket, runtime).map_err(listen_error)?;
+            Endpoint::new(EndpointConfig::default(), Some(server), socket, runtime).map_err(listen_error)?;
 
         let (cluster, trust) = (trust.identity().cluster, Arc::new(trust));
         let (accepted_sender, accepted) = mpsc::channel(limits::ACCEPTED_CONNECTIONS_QUEUED_MAX);

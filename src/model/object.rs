@@ -247,8 +247,12 @@ pub fn version_from_id(id: &SubKey) -> Option<Version> {
 /// `version` but never a later version, even one that has not yet arrived from another region.
 #[must_use]
 pub fn delete_marker_id(version: Version) -> SubKey {
+    // A write in any region can have the next timestamp. The highest possible region name loses
+    // that tie, and does not collide with the ID of the write.
+    let region = "z".repeat(limits::LABEL_BYTES_MAX).parse();
+    let region = region.expect("the name has valid characters and a valid length");
     let hlc = version.hlc.plus(1);
-    version_id(Version { hlc, ..version })
+    version_id(Version { hlc, region })
 }
 
 /// Returns [`NULL_VERSION`] as a sub-key.

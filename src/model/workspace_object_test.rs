@@ -225,28 +225,35 @@ fn noncurrent_version_expires_unless_current_again() {
 
 #[test]
 fn concurrent_remote_write_survives_expiration() {
-    let mut region = Region::new();
-    let old = region.execute_one(put("old", true)).unwrap().version.unwrap();
-    let new = version("eu", old.hlc.0 + 5);
-    let marker = region
-        .execute_one(expire(&version_id(old), old, true, true))
-        .unwrap();
-    assert!(marker.version > Some(new), "the marker has the later timestamp");
-    let written = ObjectVersion {
-        etag: "new".to_owned(),
-        ..ObjectVersion::default()
-    };
-    let delta = Delta::ObjectPut {
-        part: version_id(new),
-        value: ObjectValue::Version(Arc::new(written)),
-    };
-    let record = record(RecordType::Object);
-    region.receive("eu", new.hlc.0, vec![Change { record, delta }]);
-    let current_version = region.summary(RecordType::Object);
-    assert!(
-        matches!(current_version, Some(Summary::Object(current_version)) if current_version.etag == "new"),
-        "{current_version:?}"
-    );
+    fn put_in(region: &mut Region, name: &str, hlc: u64, keeps_versions: bool) -> (SubKey, Version) {
+        let written = version(name, hlc);
+        let id = match keeps_versions {
+            true => version_id(written),
+            false => null_version(),
+        };
+        let delta = Delta::ObjectPut {
+            part: id.clone(),
+            value: ObjectValue::Version(Arc::default()),
+        };
+        let record = record(RecordType::Object);
+        region.receive(name, hlc, vec![Change { record, delta }]);
+        (id, written)
+    }
+
+    // The closest case is a write with the next timestamp.
+    for (writer, distance) in [("ap", 5), ("ap", 1), ("eu", 1), ("sa", 1)] {
+        for keeps_versions in [true, false] {
+            let mut region = Region::new();
+            let (id, old) = put_in(&mut region, "eu", 500, true);
+            let marker = region.execute_one(expire(&id, old, true, true)).unwrap();
+            let (id, new) = put_in(&mut region, writer, 500 + distance, keeps_versions);
+            assert!(marker.version > Some(new), "the marker has the later timestamp");
+            let Some(Summary::Object(current)) = region.summary(RecordType::Object) else {
+                panic!("expected an object");
+            };
+            assert_eq!((&current.id, current.version), (&id, new));
+        }
+    }
 }
 
 #[test]

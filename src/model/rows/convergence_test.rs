@@ -10,7 +10,7 @@ use super::actions_test::{Step, policies, run, steps};
 use super::harness_test::{Acknowledged, Event, World};
 use crate::model::change::{ConflictPolicy, Delta, Replaces};
 use crate::model::hlc::WallTime;
-use crate::model::object::{ObjectValue, null_version};
+use crate::model::object::{ObjectValue, null_version, version_from_id};
 use crate::model::record::{RecordId, RecordType, RowId, Version};
 use crate::model::request::Operation;
 use crate::model::rows::{ListedVersion, ObjectSummary, Row, Summary};
@@ -83,7 +83,11 @@ fn assert_summaries_match_rows(world: &World) {
                     size: version.size,
                     etag: version.etag.clone(),
                 };
-                let rank = |summary: &ObjectSummary| (summary.version.hlc, Reverse(summary.version.region));
+                // The delete marker of an expiration ranks by its ID, which predates its write.
+                let rank = |summary: &ObjectSummary| {
+                    let version = version_from_id(&summary.id).unwrap_or(summary.version);
+                    (version.hlc, Reverse(version.region))
+                };
                 match recomputed.get(&id.record) {
                     Some(Summary::Object(other)) if rank(other) > rank(&candidate) => continue,
                     _ => Summary::Object(candidate),

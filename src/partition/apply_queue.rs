@@ -164,6 +164,11 @@ impl ApplyQueue {
         self.state.lock().last
     }
 
+    /// Returns the applied index that the store must contain.
+    pub(crate) fn written(&self) -> Option<RaftIndex> {
+        self.state.lock().written
+    }
+
     /// Lowers `checkpoint` to a position before the first unwritten entry. `pinned_bytes` is the
     /// growth of the log since the last call if the partition has stopped, and zero otherwise.
     ///
@@ -233,9 +238,14 @@ impl ApplyQueue {
         });
     }
 
-    /// Records the applied index that the partition has loaded from the store.
+    /// Records the applied index that the partition has loaded from the store. If the index moved
+    /// backward, the queued entries no longer follow it, so the group must restart.
     pub(super) fn on_loaded(&self, applied: Option<RaftIndex>) {
-        self.state.lock().written = applied;
+        self.update(|state| {
+            if std::mem::replace(&mut state.written, applied) > applied {
+                self.fail(state, "lost applied entries when the store was reopened");
+            }
+        });
     }
 
     /// Rereads the next entries from the log if none are in memory. A failure restarts the group.

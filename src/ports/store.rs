@@ -77,8 +77,8 @@ pub enum Durability {
     /// The write is fsynced before `write` returns and survives power loss.
     Synced,
     /// The write becomes durable with the next synced write. Until then it survives a process
-    /// crash and [`Store::recover`], but may be lost if the machine fails. Only a suffix of writes
-    /// can be lost: if a deferred write survives, so do all earlier writes.
+    /// crash, but may be lost if the machine or an fsync fails. Only a suffix of writes can be
+    /// lost: if a deferred write survives, so do all earlier writes.
     Deferred,
 }
 

@@ -18,7 +18,7 @@ use crate::model::ids::PartitionId;
 use crate::ports::blocking::BlockingWork;
 use crate::ports::entropy::Entropy;
 use crate::ports::store::Store;
-use crate::storage::partition::{SnapshotSource, read_position};
+use crate::storage::partition::{SnapshotSource, read_checkpoint, read_position};
 use crate::wire::group::{GroupRequest, GroupResponse, GroupSnapshot, PartitionPosition};
 use crate::wire::raft::{StoredApplied, StoredVote};
 use crate::wire::snapshot::SnapshotId;
@@ -153,12 +153,17 @@ fn describe(
     group: GroupId,
     checkpoint: StoredApplied,
 ) -> Result<GroupSnapshot, GroupRpcError> {
+    // Reopening the store can lose unsynced rows, along with the checkpoint that covered them.
+    let generation = store.generation();
+    let stored = read_checkpoint(store, group).map_err(rpc_error)?;
     let partitions = group
         .partitions()
         .map(|partition| read_position(store, partition));
     let partitions: Vec<_> = partitions.collect::<Result<_, _>>().map_err(rpc_error)?;
-    // Only a partially installed snapshot can leave a partition behind the checkpoint.
-    match partitions.iter().all(|position| position.last.is_some()) {
+    let is_covered = stored.last.map(|id| id.index) >= checkpoint.last.map(|id| id.index)
+        && partitions.iter().all(|position| position.last.is_some())
+        && store.generation() == generation;
+    match is_covered {
         true => Ok(GroupSnapshot {
             checkpoint,
             partitions,

@@ -16,11 +16,13 @@ use crate::model::ids::PartitionId;
 use crate::model::mutation::{self, Mutation};
 use crate::model::raft::RaftIndex;
 use crate::partition::{PartitionHandle, PartitionMessage, ReceivedSnapshot};
-use crate::ports::store::{Durability, Family, StoreError, WriteSet};
+use crate::ports::store::{Durability, Family, Store, StoreError, WriteSet};
 use crate::raft::{AppliedRecord, CommittedEntry, GroupFailure, GroupMachine, RaftApplyError};
 use crate::region::group_partitions::GroupPartitions;
 use crate::storage::Database;
-use crate::storage::partition::{PartitionPlacement, SnapshotError, SnapshotReceiver, read_checkpoint};
+use crate::storage::partition::{
+    PartitionPlacement, SnapshotError, SnapshotReceiver, read_applied, read_checkpoint,
+};
 use crate::topology::group_table::GroupTable;
 use crate::topology::partition_table::PartitionTable;
 use crate::wire::keys::raft;
@@ -143,6 +145,31 @@ impl Dispatcher {
         read_checkpoint(self.database.store.as_ref(), self.group).map_err(RaftApplyError::caused_by)
     }
 
+    /// Fails if reopening the store has lost rows that a partition reported as written. The
+    /// partition detects the loss only when it reloads.
+    async fn verify_written(&self) -> Result<(), RaftApplyError> {
+        let written = |handle: &PartitionHandle| (handle.partition(), handle.apply_queue.written());
+        let written: Vec<_> = self.handles().map(written).collect();
+        let verify = move |store: &dyn Store| {
+            if store.recover().map_err(RaftApplyError::caused_by)? == 0 {
+                return Ok(());
+            }
+            for (partition, index) in written {
+                let stored = read_applied(store, partition).map_err(RaftApplyError::caused_by)?;
+                if stored.last.map(|id| id.index) < index {
+                    return Err(RaftApplyError(format!(
+                        "partition {partition} has lost applied entries"
+                    )));
+                }
+            }
+            Ok(())
+        };
+        self.database
+            .run(verify)
+            .await
+            .map_err(RaftApplyError::caused_by)?
+    }
+
     /// Stores `checkpoint`, or a higher checkpoint if one was submitted earlier. The write follows
     /// the rows in the write-ahead log, so it survives a crash only if the rows do.
     async fn store_checkpoint(
@@ -150,6 +177,9 @@ impl Dispatcher {
         checkpoint: Option<AppliedRecord>,
         durability: Durability,
     ) -> Result<(), RaftApplyError> {
+        self.verify_written().await?;
+        // A partition may have reloaded and detected a loss in the meantime.
+        self.written_through()?;
         let key = raft::checkpoint(self.group);
         let submit = |mut set: WriteSet| {
             let mut state = self.lock_open()?;

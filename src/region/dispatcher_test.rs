@@ -10,9 +10,8 @@ use crate::model::samples_test::member;
 use crate::partition::fetch::Fetcher;
 use crate::partition::{self, EngineServices};
 use crate::ports::blocking::BlockingWork;
-use crate::ports::store::{Committer, Completion, Store as _, Update};
+use crate::ports::store::{Committer, Completion, Update};
 use crate::replication::kit_test::{P, Q, TestNode, commit, dot};
-use crate::storage::partition::read_applied;
 use crate::storage::{FailedWrite, MemoryStore};
 use crate::wire::group::{self, Proposal, ProposalBatch};
 use crate::wire::keys::raft::RaftEntryKey;
@@ -273,6 +272,23 @@ async fn failed_write_is_resolved_without_restarting_the_group() {
         assert_eq!(follower.progress().await, ([0, 2], Some(1)));
         assert_eq!(follower.disk.store.generation(), 1);
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn lost_rows_restart_the_group_from_its_stored_checkpoint() {
+    let mut follower = Follower::start().await;
+    follower.write(&[Q], 1, 0);
+    settle().await;
+    follower.disk.store.crash(0);
+    follower.write(&[Q], 2, 0);
+    follower.disk.store.fail_next_writes(1, FailedWrite::Lost);
+    // Check before and after the partition reloads.
+    tokio::time::sleep(Duration::from_millis(1)).await;
+    assert!(follower.dispatcher.checkpoint().await.is_err());
+    settle().await;
+    assert!(follower.dispatcher.checkpoint().await.is_err());
+    follower.restart_group();
+    assert_eq!(follower.progress().await, ([0, 2], Some(1)));
 }
 
 #[tokio::test(start_paused = true)]

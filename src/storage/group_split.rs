@@ -106,6 +106,7 @@ impl GroupSplit {
         // A new node receives no replicas until the groups have split, so a split must succeed on a
         // disk that is running out of space.
         set.mark_essential();
+        // An unsynced step could be lost unnoticed if the store is reopened before the commit.
         Ok(Some((set, Durability::Synced)))
     }
 }

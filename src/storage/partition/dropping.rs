@@ -2,7 +2,7 @@
 //!
 //! The first step atomically deletes the group's log and writes a drop marker for each partition.
 //! The partitions are then deleted one at a time, and must not be read until their drop is marked
-//! as finished. Both marker writes are fsynced. After a crash, the unfinished partitions are
+//! as finished. Every marker write is fsynced. After a crash, the unfinished partitions are
 //! deleted before any read.
 //!
 //! **Retained state.** This node's acknowledgments may have counted toward committing entries. The
@@ -160,7 +160,9 @@ impl ReplicaDrop {
         let Some(removal) = self.removals.last_mut() else {
             return Ok(None);
         };
-        if let Some(set) = removal.step(store)? {
+        if let Some(mut set) = removal.step(store)? {
+            // Startup finishes an interrupted drop, and must succeed on a full disk.
+            set.mark_essential();
             return Ok(Some((set, Durability::Deferred)));
         }
         let partition = removal.partition;

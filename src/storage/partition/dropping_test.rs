@@ -7,6 +7,7 @@ use super::*;
 use crate::model::digest::RowHasher;
 use crate::model::hlc::WallTime;
 use crate::model::ids::Incarnation;
+use crate::model::limits;
 use crate::model::raft::{RaftNodeId, Term};
 use crate::ports::store::StoreError;
 use crate::storage::MemoryStore;
@@ -201,11 +202,22 @@ fn first_write_drops_every_partition_of_the_group() {
 }
 
 #[test]
+fn drop_finishes_on_a_full_disk() {
+    let store = clone_store(sample_replica().as_ref());
+    let unrelated_before = unrelated_keys(&store);
+    store.set_full(true);
+    let (_, first) = ReplicaDrop::start(&store, GROUP, vote(4, "n2", true)).unwrap();
+    store.write(&[first], Durability::Synced).unwrap();
+    finish_drops(&store, test_partition().count).unwrap();
+    assert_dropped(&store, &unrelated_before);
+}
+
+#[test]
 fn drop_of_the_largest_group_starts_on_a_full_disk() {
     let (store, mut set) = (MemoryStore::new(), WriteSet::new());
     let (first, last) = (PartitionId(1), PartitionId(341));
     let (group, mut purged) = (GroupId { first, last }, id(1 << 60, 1 << 40));
-    purged.leader = node(&"n".repeat(32));
+    purged.leader = node(&"n".repeat(limits::LABEL_BYTES_MAX));
     set.put(Family::Raft, &raft::purged(group), &encode_log_id(&purged));
     store.write(&[set], Durability::Synced).unwrap();
     store.set_full(true);

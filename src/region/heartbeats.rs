@@ -64,7 +64,9 @@ impl Heartbeats {
         // leases.
         let mut bound = leads.clone();
         bound.retain(|group, _| !state.group(*group).is_some_and(GroupState::has_yielded));
-        let excepted = state.promises.acknowledge(now, self.consensus.local_id, &bound);
+        let excepted = state
+            .voter_leases
+            .acknowledge(now, self.consensus.local_id, &bound);
         for group in bound.keys().filter(|group| !excepted.contains(group)) {
             if let Some(leading) = state.group_mut(*group).and_then(|group| group.leading.as_mut()) {
                 leading.local_grant_at = Some(now);
@@ -127,7 +129,8 @@ impl Heartbeats {
         if self.nodes.incarnation(&from) != Some(sender.incarnation) {
             return None;
         }
-        // The configuration does not bound the level, because a region keeps it after shrinking.
+        // Only members may raise the level, because a split is irreversible. A node with an outdated
+        // membership first catches up through the region group.
         self.consensus.request_level(&mut state, heartbeat.level);
         let groups = leads
             .keys()
@@ -143,7 +146,7 @@ impl Heartbeats {
             // Groups of another split level are excluded too.
             let (grantable, excluded): (BTreeMap<_, _>, BTreeMap<_, _>) =
                 leads.into_iter().partition(|(id, _)| state.is_recovered(*id));
-            except = state.promises.acknowledge(now, sender, &grantable);
+            except = state.voter_leases.acknowledge(now, sender, &grantable);
             except.extend(excluded.into_keys());
             store = state.floor.request(heartbeat.through);
             through = state.floor.acknowledged();

@@ -37,11 +37,9 @@ impl Reconciler {
     pub(super) fn next_membership_steps(&self) -> Vec<(Group, MembershipStep)> {
         let (plan, led) = {
             let state = self.consensus.lock();
-            // The region group never splits, so a failing split must not block its changes.
             let led = state
                 .groups()
-                .filter(|group| group.id() == REGION_GROUP || !state.is_split_pending())
-                .filter(|group| group.is_active_leader() && !group.change.is_in_flight);
+                .filter(|group| group.is_active_leader() && state.may_reconfigure(group));
             let led: Vec<_> = led.map(|group| group.members.clone()).collect();
             (Arc::clone(&state.plan), led)
         };

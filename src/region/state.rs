@@ -5,8 +5,8 @@ use std::sync::Arc;
 
 use crate::health::monitor::HealthMonitor;
 use crate::model::consensus::{
-    ClosedTimestampFloor, Epoch, GroupId, Layout, Liveness, MemberId, NodeRole, Plan, SplitLevel,
-    VoterLeases, Voters,
+    ClosedTimestampFloor, Epoch, GroupId, Layout, Liveness, MemberId, NodeRole, Plan, REGION_GROUP,
+    SplitLevel, VoterLeases, Voters,
 };
 use crate::model::hlc::Hlc;
 use crate::model::ids::{NodeId, PartitionId};
@@ -28,7 +28,7 @@ pub(super) struct State {
     split_at: Option<Tick>,
     /// Groups that the plan assigns to this node.
     local_replicas: BTreeSet<GroupId>,
-    pub(super) promises: VoterLeases,
+    pub(super) voter_leases: VoterLeases,
     pub(super) floor: ClosedTimestampFloor,
     pub(super) liveness: Liveness,
     /// The groups of the plan's layout, in ascending order.
@@ -47,7 +47,7 @@ impl State {
             local_replicas: planned_replicas(&plan, local_id, &groups),
             target: Layout::new(layout.partitions(), layout.level().max(required_level(&plan))),
             split_at: None,
-            promises: VoterLeases::new(now),
+            voter_leases: VoterLeases::new(now),
             floor: ClosedTimestampFloor::new(floor),
             liveness: Liveness::new(local_id, plan.members().keys().copied(), now),
             plan: Arc::new(plan),
@@ -67,6 +67,12 @@ impl State {
         self.target != self.plan.layout()
     }
 
+    /// Returns whether a membership change or leadership transfer may start in `group`. The region
+    /// group never splits, so a failing split does not block it.
+    pub(super) fn may_reconfigure(&self, group: &GroupState) -> bool {
+        !group.change.is_in_flight && (group.id() == REGION_GROUP || !self.is_split_pending())
+    }
+
     /// Replaces each group with its children in the layout of `plan`. The groups that change must
     /// be stopped.
     pub(super) fn split(&mut self, now: Tick, plan: Plan) {
@@ -77,7 +83,7 @@ impl State {
                 continue;
             }
             if !mutation::is_on(Mutation::SplitForgetsLeases) {
-                self.promises.split(parent.id(), &children);
+                self.voter_leases.split(parent.id(), &children);
             }
             self.liveness.split(parent.id(), &children);
             self.groups
@@ -194,7 +200,7 @@ impl State {
         // The successor campaigns immediately, so the other members delay their campaigns.
         group_state.candidacy.on_leader_elected();
         group_state.candidacy.on_voted(now);
-        self.promises.release(group, epoch);
+        self.voter_leases.release(group, epoch);
     }
 
     /// Returns the groups in which this node should campaign now, and reserves its vote in each.
@@ -220,7 +226,7 @@ impl State {
             };
             let is_suspected = |member: MemberId| suspected.contains(&member);
             if group.candidacy.is_due(now, local_id, &order, is_suspected)
-                && self.promises.try_start_vote(now, group.id(), candidate)
+                && self.voter_leases.try_start_vote(now, group.id(), candidate)
             {
                 due.push(group.id());
             }
@@ -282,17 +288,19 @@ mod tests {
         };
         state.update(parent, |group| group.recovery.is_finished = true);
         state
-            .promises
+            .voter_leases
             .acknowledge(now, member("b"), &[(parent, 2)].into());
         assert!(state.is_split_pending());
+        let may_reconfigure = |group| state.may_reconfigure(state.group(group).unwrap());
+        assert!(may_reconfigure(REGION_GROUP) && !may_reconfigure(parent));
         state.split(now, plan(1));
         state.release_lease(now, parent, epoch(2, "b"));
         state.update(parent, |group| group.recovery.is_finished = false);
         assert!(!state.is_split_pending() && state.is_recovered(child));
-        assert!(!state.promises.try_start_vote(now, child, epoch(3, "c")));
+        assert!(!state.voter_leases.try_start_vote(now, child, epoch(3, "c")));
         assert!(
             state
-                .promises
+                .voter_leases
                 .try_start_vote(now.plus_millis(VOTER_LEASE_MS), child, epoch(3, "c"))
         );
     }

@@ -53,13 +53,13 @@ impl Transfers {
         let now = self.consensus.now();
         let state = self.consensus.lock();
         let is_busy = |group: &GroupState| group.leading.is_some() && !group.is_active_leader();
-        if state.is_split_pending() || state.groups().any(is_busy) {
+        if state.groups().any(is_busy) {
             return None;
         }
         let led = state.groups().filter(|group| {
             let leading = group.leading.as_ref();
             let is_stable = leading.is_some_and(|leading| now.millis_since(leading.since) >= STABLE_MS);
-            is_stable && !group.has_yielded() && !group.change.is_in_flight
+            is_stable && !group.has_yielded() && state.may_reconfigure(group)
         });
         let led: Vec<_> = led.map(|group| (group.id(), group.order(&state.plan))).collect();
         drop(state);

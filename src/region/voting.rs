@@ -19,23 +19,23 @@ pub(super) struct Voting {
 
 impl VotePolicy for Voting {
     fn on_group_start(&self, group: GroupId, stored: Option<Epoch>) {
-        self.consensus.lock().promises.start_group(group, stored);
+        self.consensus.lock().voter_leases.start_group(group, stored);
     }
 
     fn observe_epoch(&self, group: GroupId, epoch: Epoch) {
-        self.consensus.lock().promises.observe_epoch(group, epoch);
+        self.consensus.lock().voter_leases.observe_epoch(group, epoch);
     }
 
     fn may_vote(&self, group: GroupId, candidate: Epoch) -> bool {
         let now = self.consensus.now();
         let mut state = self.consensus.lock();
-        state.is_recovered(group) && state.promises.try_start_vote(now, group, candidate)
+        state.is_recovered(group) && state.voter_leases.try_start_vote(now, group, candidate)
     }
 
     fn on_vote_finished(&self, group: GroupId, is_granted: bool) {
         let now = self.consensus.now();
         let mut state = self.consensus.lock();
-        state.promises.finish_vote(group, is_granted);
+        state.voter_leases.finish_vote(group, is_granted);
         // Postpone campaigning only after granting a vote. Otherwise a candidate with a stale log
         // would delay members that can win.
         if is_granted {

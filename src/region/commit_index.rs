@@ -122,11 +122,6 @@ impl CommitIndexQueue {
         self.changed.notify_waiters();
     }
 
-    /// Returns whether a request on `node` is waiting for an entry of the group.
-    pub(super) fn is_awaited(&self, node: NodeId, group: GroupId) -> bool {
-        self.state.lock().awaited.contains_key(&(node, group))
-    }
-
     /// Delays an append request to `node` by up to [`BATCH_INTERVAL`], unless the node is waiting
     /// for an entry. The delayed requests of all groups proceed at the same time, so that they
     /// share a message and an fsync. Entries appended in the meantime are batched into the next

@@ -126,10 +126,7 @@ impl RaftTransport {
     fn quorum_followers(&self, group: GroupId) -> Option<Vec<MemberId>> {
         let now = self.consensus.now();
         let state = self.consensus.lock();
-        // Prefer followers that are sent the entries immediately anyway.
-        let mut order = state.plan.order(group).to_vec();
-        order.sort_by_cached_key(|member| !self.commit_indexes.is_awaited(member.node, group));
-        let order = state.liveness.fastest_first(now, &order);
+        let order = state.liveness.fastest_first(now, state.plan.order(group));
         let voters = &state.group(group)?.members.voters;
         voters.quorum_followers(self.consensus.local_id, order)
     }

@@ -9,14 +9,16 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use crate::model::ids::{Key, PartitionId};
+use crate::model::ids::{Key, Namespace, PartitionId};
 use crate::model::raft::RaftIndex;
+use crate::model::request::{Request, WriteRequest};
 
 /// Time after a write at which reads stop waiting for it, because `eventual` reads must remain
 /// available without a leader. A healthy follower applies the write within about 100 ms.
-const WAIT_MAX: Duration = Duration::from_secs(1);
+pub(crate) const WAIT_MAX: Duration = Duration::from_secs(1);
 
 struct Write {
+    namespace: Namespace,
     key: Key,
     index: RaftIndex,
     deadline: Instant,
@@ -27,32 +29,86 @@ struct Write {
 pub(crate) struct ForwardedWrites(Mutex<BTreeMap<PartitionId, VecDeque<Write>>>);
 
 impl ForwardedWrites {
-    /// Records that the entry at `index` wrote `keys`. `applied` is the replica's applied index.
+    /// Records that the entry at `index` contains `writes`. `applied` is the applied index of the
+    /// local replica.
     pub(super) fn record(
         &self,
         partition: PartitionId,
-        keys: impl Iterator<Item = Key>,
+        writes: &[WriteRequest],
         index: RaftIndex,
         applied: RaftIndex,
     ) {
         let now = Instant::now();
         let mut partitions = self.0.lock();
-        let writes = partitions.entry(partition).or_default();
+        let queue = partitions.entry(partition).or_default();
         let is_obsolete = |write: &Write| write.index <= applied || write.deadline <= now;
-        while writes.front().is_some_and(is_obsolete) {
-            writes.pop_front();
+        while queue.front().is_some_and(is_obsolete) {
+            queue.pop_front();
         }
-        let deadline = now + WAIT_MAX;
-        writes.extend(keys.map(|key| Write { key, index, deadline }));
+        queue.extend(writes.iter().map(|write| Write {
+            namespace: write.namespace.clone(),
+            key: write.key.clone(),
+            index,
+            deadline: now + WAIT_MAX,
+        }));
     }
 
-    /// Returns the index that a read must wait for, and the deadline of the wait. `key` is `None`
-    /// for a read of the whole partition.
-    pub(super) fn latest(&self, partition: PartitionId, key: Option<&Key>) -> Option<(RaftIndex, Instant)> {
+    /// Returns the index of the last write that `read` could return, and the time at which the read
+    /// stops waiting for that write.
+    pub(super) fn latest(&self, partition: PartitionId, read: &Request) -> Option<(RaftIndex, Instant)> {
+        let record = read.partition_key();
+        let is_relevant = |write: &&Write| match record {
+            Some(record) => record == (&write.namespace, &write.key),
+            // Reads that span all namespaces target the system namespace.
+            None => read.namespace.is_system() || read.namespace == write.namespace,
+        };
         let partitions = self.0.lock();
-        let writes = partitions.get(&partition)?.iter();
-        let matching = writes.filter(|write| key.is_none_or(|key| write.key == *key));
-        let latest = matching.map(|write| (write.index, write.deadline)).max();
+        let relevant = partitions.get(&partition)?.iter().filter(is_relevant);
+        let latest = relevant.map(|write| (write.index, write.deadline)).max();
         latest.filter(|(_, deadline)| *deadline > Instant::now())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::model::change::ConflictPolicy;
+    use crate::model::request::{Action, Operation, Precondition, Query};
+
+    const PARTITION: PartitionId = PartitionId(1);
+
+    fn write(namespace: &str, key: &str) -> WriteRequest {
+        WriteRequest {
+            namespace: namespace.parse().unwrap(),
+            key: Key::new(key).unwrap(),
+            policy: ConflictPolicy::Lww,
+            precondition: Precondition::None,
+            operation: Operation::ResetCounter,
+        }
+    }
+
+    fn awaited(writes: &ForwardedWrites, namespace: &str, key: Option<&str>) -> Option<u64> {
+        let namespace: Namespace = namespace.parse().unwrap();
+        let key = key.map(|key| Key::new(key).unwrap());
+        let read = Request::new(namespace.clone(), Action::Read(Query::Barrier { namespace, key }));
+        writes.latest(PARTITION, &read).map(|(index, _)| index.0)
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn read_waits_only_for_recent_writes_that_it_could_return() {
+        let writes = ForwardedWrites::default();
+        let batch = [write("shop", "a"), write("shop", "b")];
+        writes.record(PARTITION, &batch, RaftIndex(5), RaftIndex(0));
+        writes.record(PARTITION, &[write("blog", "c")], RaftIndex(6), RaftIndex(0));
+        assert_eq!(awaited(&writes, "shop", Some("b")), Some(5));
+        assert_eq!(awaited(&writes, "shop", Some("c")), None);
+        assert_eq!(awaited(&writes, "shop", None), Some(5));
+        assert_eq!(awaited(&writes, "news", None), None);
+
+        writes.record(PARTITION, &[write("blog", "d")], RaftIndex(7), RaftIndex(5));
+        assert_eq!(awaited(&writes, "shop", None), None, "applied writes are removed");
+        assert_eq!(awaited(&writes, "blog", None), Some(7));
+        tokio::time::advance(WAIT_MAX).await;
+        assert_eq!(awaited(&writes, "blog", None), None);
     }
 }

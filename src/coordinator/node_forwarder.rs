@@ -154,17 +154,19 @@ impl NodeForwarder {
         }
     }
 
-    /// Provides read-your-writes on this node, by delaying either later reads or this response
-    /// until the local replica has applied `index`. The write has succeeded even after a timeout.
+    /// Provides best-effort read-your-writes on this node, by delaying either later reads or this
+    /// response until the local replica has applied `index`. The write has succeeded even if the
+    /// wait times out.
     async fn on_write_forwarded(&self, execution: &Execution<'_>, raft: &RaftHandles, index: RaftIndex) {
         let (partition, replicas) = (execution.scope.single_partition(), &self.replicas);
         if let Action::Write(transaction) = &execution.request.action
             && !execution.request.needs_local_apply()
             && replicas.groups.holds(partition)
         {
-            let keys = transaction.writes.iter().map(|write| write.key.clone());
             let applied = replicas.partitions.read(partition, |view| view.raft_applied);
-            return replicas.forwarded_writes.record(partition, keys, index, applied);
+            return replicas
+                .forwarded_writes
+                .record(partition, &transaction.writes, index, applied);
         }
         let applied = raft.reads.wait_applied(partition, index);
         tokio::select! {

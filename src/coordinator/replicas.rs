@@ -7,10 +7,10 @@ use futures_util::StreamExt as _;
 use futures_util::future::join_all;
 use futures_util::stream::FuturesUnordered;
 use parking_lot::Mutex;
-use tokio::time::{sleep, timeout_at};
+use tokio::time::{Instant, sleep, sleep_until};
 
+use crate::admission::pools::{Permit, Queue};
 use crate::admission::Admission;
-use crate::admission::pools::Queue;
 use crate::catalog::homes::Homes;
 use crate::coordinator::execution::Execution;
 use crate::coordinator::forwarded_writes::ForwardedWrites;
@@ -146,10 +146,7 @@ impl Replicas {
         scope: PartitionScope,
         admission: Option<&Admission>,
     ) -> Result<(), RegionError> {
-        let _permit = match (admission, scope) {
-            (None, _) | (_, PartitionScope::Partition(_)) => None,
-            (Some(admission), _) => Some(admission.acquire(Queue::CatchUps).await),
-        };
+        let _permit = catch_up_permit(scope, admission).await;
         self.catch_up_with_region(scope).await
     }
 
@@ -162,24 +159,36 @@ impl Replicas {
     }
 
     /// Waits briefly until the local replicas contain the writes that this node has forwarded and
-    /// that the read could return.
+    /// that the read could return. Gives up if no leader is reachable, and leaves the read at least
+    /// half of its remaining time.
     pub(super) async fn wait_for_forwarded_writes(&self, execution: &Execution<'_>) {
-        let key = execution.request.partition_key().map(|(_, key)| key);
-        let partitions = execution.scope.partitions(self.identity.partitions);
-        let waits = partitions.filter_map(|partition| {
-            let reads = self.read_index.as_ref()?;
-            let (index, deadline) = self.forwarded_writes.latest(partition, key)?;
-            Some(timeout_at(deadline.min(execution.deadline), async move {
-                tokio::select! {
-                    biased;
-                    () = reads.wait_applied(partition, index) => {}
-                    // Makes the leader send the entry immediately.
-                    _ = reads.catch_up_with_leader(partition) => {}
-                }
-            }))
-        });
-        let waits: Vec<_> = waits.collect();
-        join_all(waits).await;
+        let Some(reads) = &self.read_index else {
+            return;
+        };
+        let (mut pending, mut deadline) = (Vec::new(), Instant::now());
+        for partition in execution.scope.partitions(self.identity.partitions) {
+            if let Some((index, expires_at)) = self.forwarded_writes.latest(partition, execution.request)
+                && index > self.partitions.read(partition, |view| view.raft_applied)
+            {
+                pending.push((partition, index));
+                deadline = deadline.max(expires_at);
+            }
+        }
+        if pending.is_empty() {
+            return;
+        }
+        let applied = pending.iter().map(|(id, index)| reads.wait_applied(*id, *index));
+        // A read index request makes the leader send the entries immediately.
+        let caught_up = async {
+            let _permit = catch_up_permit(execution.scope, Some(execution.admission)).await;
+            join_all(pending.iter().map(|(id, _)| reads.catch_up_with_leader(*id))).await;
+        };
+        tokio::select! {
+            biased;
+            _ = join_all(applied) => {}
+            () = caught_up => {}
+            () = sleep_until(deadline.min(Instant::now() + execution.remaining() / 2)) => {}
+        }
     }
 
     /// Wraps a result in a response that reports the local replica's leader and Raft index.
@@ -207,5 +216,13 @@ impl Replicas {
             applied,
             result,
         }
+    }
+}
+
+/// Acquires the permit that a client needs to catch up with several partitions at once.
+async fn catch_up_permit(scope: PartitionScope, admission: Option<&Admission>) -> Option<Permit> {
+    match (admission, scope) {
+        (None, _) | (_, PartitionScope::Partition(_)) => None,
+        (Some(admission), _) => Some(admission.acquire(Queue::CatchUps).await),
     }
 }

@@ -97,7 +97,8 @@ impl Request {
     }
 
     /// Returns whether the request is a write that a forwarding node must apply before it responds.
-    /// System records configure that node, and object rows protect its chunks from collection.
+    /// That node needs system records for its configuration, and object rows to protect its chunks
+    /// from garbage collection.
     pub fn needs_local_apply(&self) -> bool {
         let Action::Write(transaction) = &self.action else {
             return false;

@@ -23,7 +23,7 @@ use crate::wire::group::{Proposal, ProposalBatch};
 /// size, the fixed cost of a log entry is negligible.
 const BATCH_BYTES_MAX: usize = 1024 * 1024;
 
-/// Number of concurrent proposals from which a group delays its batches.
+/// Minimum number of concurrent proposals at which a group delays its batches.
 const BUSY_PROPOSALS: usize = 6;
 /// Number of proposals beyond the current concurrency for which a delayed batch waits. Without a
 /// margin, batches would stay as small as they started.
@@ -160,7 +160,7 @@ impl Proposer {
         self.state.lock().withdraw(partition)
     }
 
-    /// Submits the next batch if `entries` include the batch in flight.
+    /// Submits or delays the next batch if `entries` include the batch in flight.
     pub(super) fn on_committed(self: &Arc<Self>, entries: &[CommittedEntry]) {
         let mut state = self.state.lock();
         for entry in entries {

@@ -1,6 +1,7 @@
 //! Tests of Raft groups that carry several partitions (decision 0063). A link on a test points to
 //! a report of the equivalent failure in another system.
 
+mod forwarding;
 mod isolation;
 mod log;
 mod splits;

@@ -14,7 +14,7 @@ use crate::model::raft::RaftIndex;
 use crate::model::request::{Request, WriteRequest};
 
 /// Time after a write at which reads stop waiting for it, because `eventual` reads must remain
-/// available without a leader. A healthy follower applies the write within about 100 ms.
+/// available without a leader. A healthy follower applies the write within 400 ms.
 pub(crate) const WAIT_MAX: Duration = Duration::from_secs(1);
 
 struct Write {

@@ -9,8 +9,8 @@ use futures_util::stream::FuturesUnordered;
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep, sleep_until};
 
-use crate::admission::pools::{Permit, Queue};
 use crate::admission::Admission;
+use crate::admission::pools::{Permit, Queue};
 use crate::catalog::homes::Homes;
 use crate::coordinator::execution::Execution;
 use crate::coordinator::forwarded_writes::ForwardedWrites;

@@ -290,6 +290,12 @@ impl Group {
         self.commit_tracker.last()
     }
 
+    /// Returns whether this node leads the group under a heavy write load.
+    #[must_use]
+    pub fn is_busy(&self) -> bool {
+        self.proposer.is_busy()
+    }
+
     /// Returns whether the leader has replicated all but the last few entries to `member`.
     #[must_use]
     pub fn is_caught_up(&self, member: MemberId) -> bool {

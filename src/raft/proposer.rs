@@ -29,9 +29,13 @@ const BUSY_PROPOSALS: usize = 6;
 /// margin, batches would stay as small as they started.
 const GROWTH_PROPOSALS: usize = 2;
 /// Maximum delay of a batch. The delay is also limited to twice the latency of the last commit.
-const DELAY_MAX: Duration = Duration::from_millis(4);
+const DELAY_MAX: Duration = Duration::from_millis(2);
 /// Size of the queued proposals that ends a delay, because a larger batch would save little.
 const DELAY_BYTES_MAX: usize = 64 * 1024;
+
+/// Time after a delayed batch during which the group counts as busy. Spans many batches, so that
+/// one small batch does not end the busy period.
+const BUSY_PERIOD: Duration = Duration::from_millis(50);
 
 type Outcome = oneshot::Receiver<ClientWriteResult<GroupTypes>>;
 
@@ -74,6 +78,7 @@ struct State {
     queue: Vec<Queued>,
     in_flight: Option<InFlight>,
     delay: Option<Delay>,
+    busy_until: Option<Instant>,
 }
 
 /// The boot ID of a batch, and the partition and number of its first proposal.
@@ -160,6 +165,12 @@ impl Proposer {
         self.state.lock().withdraw(partition)
     }
 
+    /// Returns whether the group has recently had enough concurrent proposals to delay a batch.
+    pub(super) fn is_busy(&self) -> bool {
+        let until = self.state.lock().busy_until;
+        until.is_some_and(|until| Instant::now() < until)
+    }
+
     /// Submits or delays the next batch if `entries` include the batch in flight.
     pub(super) fn on_committed(self: &Arc<Self>, entries: &[CommittedEntry]) {
         let mut state = self.state.lock();
@@ -182,6 +193,7 @@ impl Proposer {
         let deadline = Instant::now() + (committed.submitted_at.elapsed() * 2).min(DELAY_MAX);
         let proposals = (concurrency + GROWTH_PROPOSALS).min(self.partitions);
         state.delay = Some(Delay { deadline, proposals });
+        state.busy_until = Some(deadline + BUSY_PERIOD);
         let proposer = Arc::clone(self);
         tokio::spawn(async move {
             sleep_until(deadline).await;

@@ -123,11 +123,15 @@ async fn busy_group_delays_a_batch_until_it_is_large_or_due() {
         let fixture = Fixture::start();
         (1..7).for_each(|partition| fixture.propose(1, partition, 1));
         tokio::time::sleep(DELAY_MAX).await;
+        assert!(!fixture.proposer.is_busy());
         fixture.commit(1, Some(0));
         let expected: Vec<u16> = (2..added.end).collect();
         added.for_each(|partition| fixture.propose(1, partition, bytes));
         assert_eq!(fixture.batches().len() == 1, is_delayed);
         tokio::time::sleep(DELAY_MAX + Duration::from_millis(1)).await;
         assert_eq!(fixture.batches(), [vec![1], expected]);
+        assert!(fixture.proposer.is_busy());
+        tokio::time::sleep(BUSY_PERIOD).await;
+        assert!(!fixture.proposer.is_busy());
     }
 }

@@ -19,7 +19,7 @@ use crate::peers::CallError;
 use crate::peers::error::HandlerError;
 use crate::raft::{GroupNetwork, GroupRpcError};
 use crate::region::client::NodeClient;
-use crate::region::commit_index::{BATCH_INTERVAL, CommitIndexQueue};
+use crate::region::commit_index::{BATCH_INTERVAL, BUSY_INTERVALS_MAX, CommitIndexQueue};
 use crate::region::consensus::Consensus;
 use crate::region::group_partitions::GroupPartitions;
 use crate::region::running::RunningGroups;
@@ -107,7 +107,7 @@ impl RaftTransport {
         let quorum = quorum.filter(|quorum| !is_urgent && !quorum.contains(&member));
         let started = Instant::now();
         if quorum.is_some() {
-            self.commit_indexes.hold(member.node, group).await;
+            self.delay_append(member, group).await;
         }
         let response = self.client.call_encoded(member.node, group.first, body, timeout);
         let response = response.await?;
@@ -119,6 +119,18 @@ impl RaftTransport {
             self.mark_overtaken(group, last, quorum);
         }
         Ok(response)
+    }
+
+    /// Waits for one batching interval, or for several while the group is busy. A lagging follower
+    /// is not delayed further, because it must remain eligible for a leadership transfer.
+    async fn delay_append(&self, member: MemberId, group: GroupId) {
+        for _ in 0..BUSY_INTERVALS_MAX {
+            let has_expired = self.commit_indexes.hold(member.node, group).await;
+            let raft = self.running.get(group).filter(|_| has_expired);
+            if !raft.is_some_and(|raft| raft.is_busy() && raft.is_caught_up(member)) {
+                return;
+            }
+        }
     }
 
     /// Returns the fastest followers that form a quorum together with this node, or `None` if a
@@ -187,7 +199,7 @@ impl RaftTransport {
                 // Openraft resends the commit index once the member is reachable.
                 Ok(_) | Err(_) => None,
             };
-            for (group, upto) in upto {
+            for &(group, upto) in &upto {
                 if let Some(raft) = self.running.get(group) {
                     let is_accepted = rejected
                         .as_ref()
@@ -195,8 +207,14 @@ impl RaftTransport {
                     raft.on_commit_notice_result(member, upto, is_accepted);
                 }
             }
-            // The pause ends early if a request is waiting.
-            let _ = timeout(BATCH_INTERVAL, self.commit_indexes.awaited(member)).await;
+            let is_busy = |group| self.running.get(group).is_some_and(|raft| raft.is_busy());
+            for _ in 0..BUSY_INTERVALS_MAX {
+                // The pause ends early if a request is waiting.
+                let awaited = timeout(BATCH_INTERVAL, self.commit_indexes.awaited(member)).await;
+                if awaited.is_ok() || !upto.iter().any(|(group, _)| is_busy(*group)) {
+                    break;
+                }
+            }
         }
     }
 

@@ -164,7 +164,7 @@ impl ApplyQueue {
         self.state.lock().last
     }
 
-    /// Returns the applied index that the store must contain.
+    /// Returns the applied index that was last written to or loaded from the store.
     pub(crate) fn written(&self) -> Option<RaftIndex> {
         self.state.lock().written
     }

@@ -151,6 +151,7 @@ impl Dispatcher {
         let written = |handle: &PartitionHandle| (handle.partition(), handle.apply_queue.written());
         let written: Vec<_> = self.handles().map(written).collect();
         let verify = move |store: &dyn Store| {
+            // Generation 0 means that the store has never been reopened.
             if store.recover().map_err(RaftApplyError::caused_by)? == 0 {
                 return Ok(());
             }

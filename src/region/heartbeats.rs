@@ -129,8 +129,8 @@ impl Heartbeats {
         if self.nodes.incarnation(&from) != Some(sender.incarnation) {
             return None;
         }
-        // Only members may raise the level, because a split is irreversible. A node with an outdated
-        // membership first catches up through the region group.
+        // Only members may raise the level, because a split is irreversible. A node with an
+        // outdated membership first catches up through the region group.
         self.consensus.request_level(&mut state, heartbeat.level);
         let groups = leads
             .keys()

@@ -253,15 +253,15 @@ fn bootstrap(mix: &Mix, world: &mut World) {
 }
 
 /// Sends a configuration request to `region`, retrying if it conflicts with a change from another
-/// region or if distant regions do not confirm it in time (decision 0054).
+/// region or if distant regions do not respond in time (decision 0054).
 pub fn configure_in(world: &mut World, region: RegionId, request: impl Fn() -> Request<Body>) {
+    let is_slow = |body: &str| body.contains("did not confirm") || body.contains("a majority of regions");
     for attempts_left in (0..CONFIGURE_ATTEMPTS).rev() {
         match call(world, region, request()) {
             CallResult::Responded(response) if response.status().is_success() => return,
             CallResult::Responded(response) if response.status().as_u16() == 409 && attempts_left > 0 => {}
             CallResult::Responded(response)
-                if String::from_utf8_lossy(response.body()).contains("did not confirm")
-                    && attempts_left > 0 => {}
+                if is_slow(&String::from_utf8_lossy(response.body())) && attempts_left > 0 => {}
             other => {
                 let detail = format!("failed to configure a namespace in {region}: {other:?}");
                 return world.recorder().report_violation("start", detail);

@@ -8,14 +8,14 @@ use tokio::time::{Instant, sleep, timeout_at};
 use crate::admission::Admission;
 use crate::catalog::namespaces::NamespaceCatalog;
 use crate::coordinator::admitter::Admitter;
-use crate::coordinator::consistency::{Guarantees, RoutingDecision};
+use crate::coordinator::consistency::{Guarantees, RoutingDecision, Target};
 use crate::coordinator::execution::{Execute, Execution, POLL_INTERVAL, Subrequests};
 use crate::coordinator::failover::Failover;
 use crate::coordinator::forward::Forwarder;
 use crate::coordinator::reader::Reader;
 use crate::coordinator::replicas::Replicas;
 use crate::coordinator::response::{QueryOutput, Response};
-use crate::coordinator::settings::Settings;
+use crate::coordinator::settings::{Configured, Settings};
 use crate::coordinator::writer::Writer;
 use crate::model::change::ConflictPolicy;
 use crate::model::errors::RegionError;
@@ -138,8 +138,8 @@ impl Executor {
     async fn run(&self, execution: &Execution<'_>) -> Result<Response, RegionError> {
         self.check(execution)?;
         loop {
-            match self.guarantees.enter(execution).await? {
-                RoutingDecision::Local(guard) => {
+            let target = match self.guarantees.enter(execution).await? {
+                RoutingDecision::Local(guard) => 'local: {
                     let result = match &execution.request.action {
                         Action::Write(transaction) => {
                             self.writer.write(execution, transaction, guard.reliance()).await
@@ -157,18 +157,28 @@ impl Executor {
                         // Boxed to keep the future small for single-record requests.
                         Action::Read(query) => Box::pin(self.reader.read(execution, query)).await,
                         Action::Configure(change, idempotency) => {
-                            Box::pin(self.settings.configure(execution, change, idempotency.clone())).await
+                            match Box::pin(self.settings.configure(execution, change, idempotency.clone()))
+                                .await
+                            {
+                                Ok(Configured::Stored(stored)) => Ok(QueryResult::Configuration(stored)),
+                                Ok(Configured::Elsewhere(decider)) => {
+                                    break 'local Some(Target::Region(decider.into()));
+                                }
+                                Err(error) => Err(error),
+                            }
                         }
                     };
                     if let Some(output) = guard.finish(result).await? {
                         return Ok(self.replicas.response(execution, Ok(output)));
                     }
+                    None
                 }
-                RoutingDecision::Forward(target) => {
-                    if let Some(response) = self.forwarder.forward(execution, target).await? {
-                        return Ok(response);
-                    }
-                }
+                RoutingDecision::Forward(target) => Some(target),
+            };
+            if let Some(target) = target
+                && let Some(response) = self.forwarder.forward(execution, target).await?
+            {
+                return Ok(response);
             }
             // Nothing was executed. Wait for the new home region or replica placement to reach this
             // node, then retry.

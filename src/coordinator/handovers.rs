@@ -2,7 +2,7 @@
 //! that never allows two homes at once.
 //!
 //! Only the home changes a namespace's configuration, and only one region may assign the first home
-//! (`Decider`). A handover takes two configuration writes. The first names the new home, after
+//! (`Elections`). A handover takes two configuration writes. The first names the new home, after
 //! which the old home starts no new operations. Once its in-flight operations have drained, the
 //! second records the version vectors that the new home must apply before it starts. After a crash
 //! in between, the old home resumes with the second write.

@@ -8,9 +8,9 @@ use tokio::time::{Instant, sleep, timeout_at};
 use crate::catalog::homes::{Homes, NotHome};
 use crate::catalog::namespaces::NamespaceCatalog;
 use crate::coordinator::execution::{Execution, POLL_INTERVAL};
-use crate::coordinator::regions::{RegionRoute, Regions};
+use crate::coordinator::regions::RegionRoute;
 use crate::coordinator::replicas::Replicas;
-use crate::model::decider::{Decider, UNAVAILABLE_HINT};
+use crate::model::decider::Decider;
 use crate::model::errors::RegionError;
 use crate::model::ids::{Namespace, RegionId};
 use crate::model::partition_set::PartitionScope;
@@ -50,7 +50,6 @@ pub(crate) struct HomeClaims {
     pub(crate) groups: Arc<GroupTable>,
     pub(crate) namespaces: Arc<NamespaceCatalog>,
     pub(crate) homes: Arc<Homes>,
-    pub(crate) regions: Arc<Regions>,
     pub(crate) replicas: Arc<Replicas>,
 }
 
@@ -152,8 +151,7 @@ impl HomeClaims {
         Ok(self.namespaces.home_version(namespace) == *version)
     }
 
-    /// Returns the route to the region that must execute a configuration change, if that is not
-    /// this region.
+    /// Returns the route to the home region for a configuration change, if that is not this region.
     ///
     /// Returns `None` for other requests, for forced changes, and for changes that another region
     /// has already forwarded.
@@ -164,12 +162,7 @@ impl HomeClaims {
         if change.is_forced || request.origin.region.is_some() {
             return None;
         }
-        let current = self.namespaces.get(&request.namespace).home_region;
-        let proposed = change.home_region.unwrap_or(current);
-        let decider = Decider::for_change(current, proposed, self.regions.all());
-        let region = decider
-            .region()
-            .filter(|region| *region != self.identity.region)?;
-        Some(RegionRoute::new(region, decider.to_string()).with_advice(UNAVAILABLE_HINT))
+        let home = self.namespaces.get(&request.namespace).home_region?;
+        (home != self.identity.region).then(|| Decider::Home(home).into())
     }
 }

@@ -19,12 +19,14 @@
 
 pub(crate) mod access_keys;
 pub(crate) mod admitter;
+pub(crate) mod agreement;
 pub(crate) mod audit_head;
 pub(crate) mod buckets;
 pub(crate) mod chunk_replicator;
 pub mod configuration;
 pub(crate) mod confirmations;
 pub(crate) mod consistency;
+pub(crate) mod elections;
 mod execution;
 pub mod executor;
 pub(crate) mod failover;

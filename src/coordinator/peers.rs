@@ -10,6 +10,7 @@ use crate::admission::Admission;
 use crate::catalog::access::AccessCatalog;
 use crate::catalog::authorizer::{Authorizer, PolicyBudget};
 use crate::coordinator::admitter::Admitter;
+use crate::coordinator::agreement::Agreement;
 use crate::coordinator::confirmations::Confirmations;
 use crate::coordinator::executor::Executor;
 use crate::coordinator::inspector::Inspector;
@@ -34,6 +35,7 @@ pub(crate) struct PeerHandler {
     pub(crate) authorizer: Arc<Authorizer>,
     pub(crate) violations: Arc<Violations>,
     pub(crate) admitter: Arc<Admitter>,
+    pub(crate) agreement: Arc<Agreement>,
     pub(crate) confirmations: Arc<Confirmations>,
     pub(crate) executor: Arc<Executor>,
     pub(crate) inspector: Arc<Inspector>,
@@ -78,6 +80,10 @@ impl PeerRequestHandler for PeerHandler {
             PeerRequest::ConfirmSettings { change, timeout } => {
                 let confirming = self.confirmations.on_confirm_settings(&from, &change, timeout);
                 return Ok(encode_response(&confirming.await));
+            }
+            PeerRequest::Vote { subject, proposal } => {
+                let voting = self.agreement.vote(&subject, &proposal, self.executor.as_ref());
+                return Ok(encode_response(&voting.await));
             }
             PeerRequest::Chunks(request) => {
                 return Ok(self.local_chunks.handle_chunk_request(&from, request).await);

@@ -11,6 +11,7 @@ use crate::admission::pools::Queue;
 use crate::coordinator::execution::{Subrequests, barrier};
 use crate::coordinator::response::{Response, decode_call_response, no_response_error};
 use crate::model::access::{Principal, Resource};
+use crate::model::decider::{Decider, UNAVAILABLE_HINT};
 use crate::model::errors::RegionError;
 use crate::model::ids::{Namespace, RegionId};
 use crate::model::object;
@@ -82,6 +83,12 @@ impl RegionRoute {
         } = self;
         let reason = format!("{region}, {description}, did not respond ({error}): {outcome}");
         Err(no_response_error(reason, error.is_timeout, outcome_unknown))
+    }
+}
+
+impl From<Decider> for RegionRoute {
+    fn from(decider: Decider) -> Self {
+        Self::new(decider.region(), decider.to_string()).with_advice(UNAVAILABLE_HINT)
     }
 }
 

@@ -9,6 +9,7 @@ use tokio::time::{Instant, timeout_at};
 use crate::catalog::namespaces::{self, NamespaceCatalog};
 use crate::coordinator::buckets::Buckets;
 use crate::coordinator::confirmations::Confirmations;
+use crate::coordinator::elections::Elections;
 use crate::coordinator::execution::{Execution, Subrequests};
 use crate::coordinator::handovers::Handovers;
 use crate::coordinator::regions::Regions;
@@ -19,16 +20,23 @@ use crate::model::change::ConflictPolicy;
 use crate::model::decider::{Decider, UNAVAILABLE_HINT};
 use crate::model::errors::RegionError;
 use crate::model::idempotency::Idempotency;
-use crate::model::ids::{Namespace, RegionId};
+use crate::model::ids::Namespace;
 use crate::model::namespace::{NamespaceChange, NamespaceConfiguration, Propagation};
 use crate::model::request::WriteRequest;
-use crate::model::results::QueryResult;
 use crate::topology::identity::NodeIdentity;
 use crate::wire::namespace::{self, StoredSetting};
 
 /// Maximum wait for regions to confirm a settings change when confirmation is optional. Allows for
 /// several intercontinental round trips.
 const BEST_EFFORT_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// The result of a valid configuration change.
+pub(super) enum Configured {
+    /// The change was stored, with this result.
+    Stored(NamespaceConfiguration),
+    /// Nothing was changed, because another region must execute the change.
+    Elsewhere(Decider),
+}
 
 /// Validates and applies changes to a namespace's configuration.
 pub(crate) struct Settings {
@@ -40,6 +48,7 @@ pub(crate) struct Settings {
     pub(crate) confirmations: Arc<Confirmations>,
     pub(crate) buckets: Arc<Buckets>,
     pub(crate) handovers: Arc<Handovers>,
+    pub(crate) elections: Arc<Elections>,
 }
 
 impl Settings {
@@ -48,13 +57,18 @@ impl Settings {
         execution: &Execution<'_>,
         change: &NamespaceChange,
         idempotency: Option<Idempotency>,
-    ) -> Result<QueryResult, RegionError> {
+    ) -> Result<Configured, RegionError> {
         let (namespace, subrequests) = (&execution.request.namespace, execution.subrequests());
         let configuring =
             self.change_settings(namespace, change, idempotency, execution.deadline, subrequests);
         let configured = timeout_at(execution.deadline, configuring).await;
-        let configured = configured.map_err(|_| execution.unknown_outcome_error())?;
-        configured.map(QueryResult::Configuration)
+        match configured.map_err(|_| execution.unknown_outcome_error())? {
+            // A request is forwarded between regions only once.
+            Ok(Configured::Elsewhere(decider)) if execution.request.origin.region.is_some() => {
+                Err(wrong_region_error(decider))
+            }
+            configured => configured,
+        }
     }
 
     /// Changes a namespace's settings, then waits for confirmation from the regions that the
@@ -66,7 +80,7 @@ impl Settings {
         idempotency: Option<Idempotency>,
         deadline: Instant,
         subrequests: Subrequests<'_>,
-    ) -> Result<NamespaceConfiguration, RegionError> {
+    ) -> Result<Configured, RegionError> {
         self.replicas.catch_up_with_configuration(namespace).await?;
         let (current, admission) = (self.namespaces.get(namespace), subrequests.admission);
         let propagation = change.propagation(&current);
@@ -92,9 +106,13 @@ impl Settings {
             }
         }
         let configured = loop {
-            let configuring = self.configure_namespace(namespace, change, idempotency.clone(), subrequests);
-            if let Some(configured) = configuring.await? {
-                break configured;
+            let until = fraction_of(deadline, 0.8);
+            let configuring =
+                self.configure_namespace(namespace, change, idempotency.clone(), until, subrequests);
+            match configuring.await? {
+                Some(elsewhere @ Configured::Elsewhere(_)) => return Ok(elsewhere),
+                Some(stored) => break stored,
+                None => {}
             }
         };
         // Leaves time to send the response, possibly to another region.
@@ -124,20 +142,27 @@ impl Settings {
         namespace: &Namespace,
         change: &NamespaceChange,
         idempotency: Option<Idempotency>,
+        election_deadline: Instant,
         subrequests: Subrequests<'_>,
-    ) -> Result<Option<NamespaceConfiguration>, RegionError> {
+    ) -> Result<Option<Configured>, RegionError> {
         let tags = self.settings_store.configuration_tags(namespace).await?;
         let current = self.namespaces.get(namespace);
         let mut proposed = change.applied_to(current.clone()).map_err(bucket_error)?;
         self.validate_configuration(namespace, &current, &proposed, subrequests)
             .await?;
-        let local = self.identity.region;
-        let decider = Decider::for_change(current.home_region, proposed.home_region, self.regions.all());
-        let remote_decider = decider.region().filter(|region| *region != local);
-        if let Some(region) = remote_decider
-            && !change.is_forced
-        {
-            return Err(wrong_region_error(region, decider));
+        let (local, executor) = (self.identity.region, subrequests.executor);
+        let decider = match current.home_region {
+            None if proposed.home_region.is_some() && !change.is_forced => {
+                let electing = self
+                    .elections
+                    .elect_arbiter(namespace, executor, election_deadline);
+                Some(Decider::Arbiter(electing.await?))
+            }
+            home => home.map(Decider::Home),
+        };
+        let remote_decider = decider.filter(|decider| decider.region() != local);
+        if let Some(decider) = remote_decider.filter(|_| !change.is_forced) {
+            return Ok(Some(Configured::Elsewhere(decider)));
         }
         let is_moving = current.home_region != proposed.home_region;
         if current.home_region == Some(local) && !change.is_forced {
@@ -159,6 +184,10 @@ impl Settings {
             .collect();
         if change.claims_global_name {
             writes.push(self.settings_store.claim_global_name(namespace).await?);
+            let reserving = self
+                .elections
+                .reserve_name(namespace, executor, election_deadline);
+            reserving.await?;
         }
         if !writes.is_empty() {
             // A retry with the same idempotency key would only return the recorded conflict again.
@@ -174,10 +203,10 @@ impl Settings {
                 .await?;
         }
         if proposed.takeover.is_some_and(|takeover| takeover.needs.is_none()) {
-            let finishing = self.handovers.finish_handover(namespace, subrequests.executor);
+            let finishing = self.handovers.finish_handover(namespace, executor);
             finishing.await.map_err(|error| handover_started_error(&error))?;
         }
-        Ok(Some(self.namespaces.get(namespace)))
+        Ok(Some(Configured::Stored(self.namespaces.get(namespace))))
     }
 
     async fn validate_configuration(
@@ -295,7 +324,8 @@ fn bucket_error(rejection: BucketRejection) -> RegionError {
     }
 }
 
-fn wrong_region_error(region: RegionId, decider: Decider) -> RegionError {
+fn wrong_region_error(decider: Decider) -> RegionError {
+    let region = decider.region();
     RegionError::unavailable(format!(
         "the namespace configuration can only be changed by {region}, {decider}: send the \
          request there; {UNAVAILABLE_HINT}"

@@ -3,6 +3,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::Bytes;
+
 use crate::catalog::namespaces::NamespaceCatalog;
 use crate::coordinator::execution::Subrequests;
 use crate::coordinator::replicas::Replicas;
@@ -18,6 +20,7 @@ use crate::model::request::{
     Action, Operation, Precondition, Request, Transaction, WriteRejection, WriteRequest,
 };
 use crate::model::results::QueryResult;
+use crate::model::rows::Row;
 use crate::model::session::Consistency;
 use crate::model::workspace::RowSource as _;
 use crate::partition::PartitionHandle;
@@ -28,6 +31,14 @@ use crate::wire::namespace::{self, Setting, StoredSetting};
 
 /// The current ETag of each namespace setting, or `None` for a setting that was never written.
 type SettingTags = [Option<String>; Setting::ALL.len()];
+
+/// The current value of a system record on this node.
+pub(super) struct StoredRecord {
+    /// The ETag on which the next write must be conditional.
+    pub(super) tag: String,
+    pub(super) version: Version,
+    pub(super) payload: Bytes,
+}
 
 /// Reads the ETags on which writes of settings are conditional.
 pub(crate) struct SettingsStore {
@@ -54,11 +65,30 @@ impl SettingsStore {
         let record = namespace::name_claim_of(bucket);
         let [tag] = self.system_tags(std::array::from_ref(&record)).await?;
         if self.namespaces.bucket_named(bucket.unqualified_name()).is_some() {
-            return Err(RegionError::Conflict(
-                "the bucket name is taken: choose another name".to_owned(),
-            ));
+            return Err(name_taken());
         }
         Ok(system_write(record, b"{}".to_vec(), tag, None))
+    }
+
+    /// Waits until this node has the system records that any node of this region has written.
+    pub(super) async fn catch_up(&self) -> Result<(), RegionError> {
+        let scope = PartitionScope::Partition(SYSTEM_PARTITION);
+        self.replicas.catch_up_with_region(scope).await
+    }
+
+    /// Reads a system record from this node's store. Returns `None` if it does not exist.
+    pub(super) fn read(&self, record: &RecordId) -> Result<Option<StoredRecord>, RegionError> {
+        let (store, partition) = (self.database.store.as_ref(), SYSTEM_PARTITION);
+        let Some(Row::Register(row)) = (StoredRows { store, partition }).row(&record.clone().row())? else {
+            return Ok(None);
+        };
+        let now = self.clock.now();
+        let current = row.entity_tag(now).zip(row.visible(now).next());
+        Ok(current.map(|(tag, (version, content))| StoredRecord {
+            tag,
+            version: version.version(),
+            payload: content.payload.clone(),
+        }))
     }
 
     /// Returns the ETags of system records from the store. Waits until the in-memory catalog has
@@ -68,10 +98,7 @@ impl SettingsStore {
         records: &[RecordId; N],
     ) -> Result<[Option<String>; N], RegionError> {
         let partition = SYSTEM_PARTITION;
-        // Another node of this region may have changed the records.
-        self.replicas
-            .catch_up_with_region(PartitionScope::Partition(partition))
-            .await?;
+        self.catch_up().await?;
         let store = self.database.store.as_ref();
         let rows = StoredRows { store, partition };
         let tags_now = || -> Result<[Option<String>; N], RegionError> {
@@ -92,6 +119,10 @@ impl SettingsStore {
             }
         }
     }
+}
+
+pub(super) fn name_taken() -> RegionError {
+    RegionError::Conflict("the bucket name is taken: choose another name".to_owned())
 }
 
 /// Builds a conditional write of a namespace setting. The write succeeds only if the setting
@@ -141,17 +172,32 @@ pub(super) async fn store_settings(
     }
 }
 
-/// Builds a conditional write of a system record. The write succeeds only if the record's ETag
-/// still equals `tag`, where `None` means that the record must not exist.
+/// Builds a conditional write of a JSON system record.
 fn system_write(
     record: RecordId,
     payload: Vec<u8>,
     tag: Option<String>,
     context: Option<Vec<Version>>,
 ) -> WriteRequest {
+    conditional_write(record, ("application/json", payload.into()), tag, context)
+}
+
+/// Builds a conditional write of a binary system record.
+pub(super) fn binary_write(record: RecordId, payload: Bytes, tag: Option<String>) -> WriteRequest {
+    conditional_write(record, ("application/octet-stream", payload), tag, None)
+}
+
+/// Builds a write that succeeds only if the record's ETag still equals `tag`, where `None` means
+/// that the record must not exist.
+fn conditional_write(
+    record: RecordId,
+    (content_type, payload): (&str, Bytes),
+    tag: Option<String>,
+    context: Option<Vec<Version>>,
+) -> WriteRequest {
     let content = Content {
-        content_type: "application/json".to_owned(),
-        payload: payload.into(),
+        content_type: content_type.to_owned(),
+        payload,
         expires_at: None,
     };
     let precondition = tag.map_or(Precondition::Absent, |tag| Precondition::Matches(vec![tag]));

@@ -24,6 +24,7 @@ pub mod object;
 pub mod partition;
 pub mod partition_set;
 pub mod pauses;
+pub mod paxos;
 pub mod placement;
 pub mod policy;
 pub mod raft;

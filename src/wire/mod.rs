@@ -11,6 +11,7 @@
 //! - [`codec`]: the bincode wrapper.
 
 pub mod access_key;
+pub mod agreement;
 pub mod audit_head;
 #[cfg(feature = "node")]
 pub mod batch;

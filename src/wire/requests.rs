@@ -14,10 +14,11 @@ use serde::{Deserialize, Serialize};
 
 use crate::model::change::Content;
 use crate::model::chunk::ChunkScope;
-use crate::model::ids::Namespace;
+use crate::model::ids::{Key, Namespace};
 use crate::model::limits;
 use crate::model::namespace::NamespaceChange;
 use crate::model::object::{ChunkId, ObjectVersion, pair_bytes};
+use crate::model::paxos::Proposal;
 use crate::model::placement::are_colocated;
 use crate::model::record::Version;
 use crate::model::request::{
@@ -49,6 +50,8 @@ pub enum PeerRequest {
         /// How long the receiver may wait for the settings to take effect.
         timeout: Duration,
     },
+    /// Requests the vote of the receiver's region in a decision among regions.
+    Vote { subject: String, proposal: Proposal },
 }
 
 /// A request concerning the chunks stored on the receiving node.
@@ -79,6 +82,7 @@ impl PeerRequest {
         match &request {
             Self::Execute(request) => check_request(request)?,
             Self::Chunks(request) => check_chunks(request)?,
+            Self::Vote { subject, proposal } => check_vote(subject, proposal)?,
             Self::Status | Self::Digest | Self::ConfirmSettings { .. } => {}
         }
         Ok(request)
@@ -124,6 +128,18 @@ fn check_chunks(request: &ChunkRequest) -> Result<(), DecodeError> {
             reject(format!("it has a chunk of {} bytes", bytes.len()))
         }
         _ => Ok(()),
+    }
+}
+
+fn check_vote(subject: &str, proposal: &Proposal) -> Result<(), DecodeError> {
+    let value_bytes = proposal.value.as_ref().map_or(0, Bytes::len);
+    if subject.len() > limits::AGREEMENT_SUBJECT_BYTES_MAX || value_bytes > limits::AGREEMENT_VALUE_BYTES_MAX
+    {
+        return reject("its proposal is too large");
+    }
+    match Key::new(subject) {
+        Ok(_) => Ok(()),
+        Err(_) => reject("its subject is not a valid key"),
     }
 }
 

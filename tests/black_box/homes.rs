@@ -167,8 +167,7 @@ async fn wait_for_overruled_home(region: &Region, home: &str) {
 async fn initial_home_is_immediately_usable_in_requesting_region() {
     let (cluster, _wan) = start_with_latency().await;
     cluster.linked().await;
-    // ap-south arbitrates because its name sorts first. The client is in eu-west and the home is
-    // us-east.
+    // The client is in eu-west and the home is us-east.
     let (home, mut number) = (json!({"home_region": "us-east"}).to_string(), 0);
     for _ in 0..5 {
         wait_until("both regions are reachable", async || {
@@ -176,7 +175,7 @@ async fn initial_home_is_immediately_usable_in_requesting_region() {
             let namespace = format!("shop{number}");
             let set = data_request(cluster.eu(), "PUT", &namespace, &[], &home).await;
             check(!is_link_failure(&set), set.text())?;
-            assert_eq!(set.expect(200).header("atoll-region"), "ap-south");
+            assert_eq!(set.expect(200).header("atoll-region"), "eu-west");
             let key = format!("{namespace}/registers/k");
             let written = data_request(cluster.eu(), "PUT", &key, &[STRONG], "x").await;
             check(!is_link_failure(&written), written.text())?;
@@ -257,17 +256,14 @@ async fn race_initial_home(cluster: &Cluster, namespace: &str) -> Result<(), Str
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn initial_home_requires_force_when_arbiter_is_down() {
+async fn initial_home_requires_force_without_a_majority() {
     let (cluster, _wan) = start_with_latency().await;
     cluster.linked().await;
     cluster.ap().stop().await;
-    wait_until("us-east detects that ap-south is down", async || {
+    cluster.eu().stop().await;
+    wait_until("us-east rejects the change", async || {
         let rejected = configure(cluster.us(), json!({"home_region": "us-east"})).await;
-        // A request that was in flight when ap-south stopped fails with a different error, so
-        // retry.
-        let detail_contains = |words: &str| rejected.json()["detail"].as_str().unwrap().contains(words);
-        let is_expected =
-            rejected.status == 503 && detail_contains("ap-south") && detail_contains("\"force\": true");
+        let is_expected = rejected.status == 503 && rejected.text().contains("needs 2 of the 3 regions");
         check(is_expected, rejected.text())
     })
     .await;

@@ -65,13 +65,12 @@ async fn changes_to_different_settings_are_merged() {
         let url = region.url();
         atoll(&[&["namespace", "put", "shop", "--endpoint", &url], arguments].concat()).expect(0)
     };
-    // While the links are paused, two regions change different settings, and ap-south, whose name
-    // sorts first, sets the home region.
+    // While the links are paused, each region changes a different setting.
     for (region, peer) in [(us, "eu-west"), (us, "ap-south"), (eu, "ap-south")] {
         region.pause(peer).await;
         region.wait_for_link(peer, "paused").await;
     }
-    put(ap, &["--home-region", "us-east", "--home-writes"]);
+    put(ap, &["--home-region", "us-east", "--home-writes", "--force"]);
     put(us, &["--conflict-policy", "siblings", "--force"]);
     put(eu, &["--default-consistency", "eventual"]);
     for (region, peer) in [(us, "eu-west"), (us, "ap-south"), (eu, "ap-south")] {

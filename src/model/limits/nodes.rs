@@ -221,6 +221,12 @@ pub const RAFT_RECENT_BYTES_MAX: usize = 64 * 1024;
 /// size, per-byte cost dominates per-write cost.
 pub const APPLY_BATCH_BYTES_MAX: usize = 64 * 1024;
 
+/// Maximum length of the subject of a decision among regions. Fits a tenant's namespace and a
+/// region, and leaves room for the prefix of the record's key.
+pub const AGREEMENT_SUBJECT_BYTES_MAX: usize = 512;
+/// Maximum size of a value that regions agree on. Fits the addresses of a few thousand nodes.
+pub const AGREEMENT_VALUE_BYTES_MAX: usize = 256 * 1024;
+
 /// Transmit queue capacity per direction in `atoll wan`: 84 ms at 100 Mbit/s. Excess packets are
 /// dropped, as in a router.
 pub const WAN_QUEUE_BYTES_MAX: u64 = 1024 * 1024;

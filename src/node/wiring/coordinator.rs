@@ -5,12 +5,14 @@ use std::time::Duration;
 
 use crate::coordinator::access_keys::AccessKeys;
 use crate::coordinator::admitter::Admitter;
+use crate::coordinator::agreement::Agreement;
 use crate::coordinator::audit_head::AuditHeads;
 use crate::coordinator::buckets::Buckets;
 use crate::coordinator::chunk_replicator::ChunkReplicator;
 use crate::coordinator::configuration::Configuration;
 use crate::coordinator::confirmations::Confirmations;
 use crate::coordinator::consistency::Guarantees;
+use crate::coordinator::elections::Elections;
 use crate::coordinator::executor::Executor;
 use crate::coordinator::failover::Failover;
 use crate::coordinator::forward::Forwarder;
@@ -110,7 +112,7 @@ pub(crate) fn build(node: &Handles, parts: CoordinatorParts) -> Coordinator {
     let staleness = component!(Staleness:
         node.{identity, clock, peers, partitions, health}, max_staleness);
     let home_claims = component!(HomeClaims:
-        node.{identity, groups, namespaces, homes}, regions, replicas);
+        node.{identity, groups, namespaces, homes}, replicas);
     let guarantees = component!(Guarantees:
         node.{identity, local_replica, groups, namespaces},
         replicas, sessions, global_quorum, staleness, home_claims);
@@ -132,8 +134,13 @@ pub(crate) fn build(node: &Handles, parts: CoordinatorParts) -> Coordinator {
     let handovers = component!(Handovers:
         node.{identity, groups, partitions, namespaces, homes},
         leader_writes, admitter, writer, settings_store);
+    let agreement = component!(Agreement:
+        node.{identity, entropy, peers, local_replica}, admitter, regions, settings_store);
+    let elections = component!(Elections:
+        node.{identity, clock, namespaces}, regions, settings_store, agreement);
     let settings = component!(Settings:
-        node.{identity, namespaces}, regions, replicas, settings_store, confirmations, buckets, handovers);
+        node.{identity, namespaces},
+        regions, replicas, settings_store, confirmations, buckets, handovers, elections);
     let executor = component!(Executor:
         node.{identity, groups, namespaces},
         admitter, replicas, guarantees, reader, writer, forwarder, failover, settings);
@@ -151,7 +158,7 @@ pub(crate) fn build(node: &Handles, parts: CoordinatorParts) -> Coordinator {
         node.{identity, database, peers, nodes}, raft, local_chunks);
     let peer_handler = component!(PeerHandler:
         node.{identity, access, authorizer, violations},
-        admitter, confirmations, executor, inspector, local_chunks);
+        admitter, agreement, confirmations, executor, inspector, local_chunks);
 
     let weak_handler = Arc::downgrade(&peer_handler);
     node.peer_handler.set(weak_handler);

@@ -16,6 +16,7 @@ use atoll::model::idempotency::{Fingerprint, Idempotency, IdempotencyKey, Idempo
 use atoll::model::ids::{Key, Namespace, PartitionId, SubKey};
 use atoll::model::namespace::{NamespaceChange, NamespaceConfiguration};
 use atoll::model::object::{ChunkId, null_version, upload_part};
+use atoll::model::paxos::{Ballot, Proposal};
 use atoll::model::policy::{ConditionKey, Permission, RequestContext};
 use atoll::model::record::RecordType;
 use atoll::model::request::{
@@ -406,6 +407,14 @@ pub(super) fn all() -> Vec<Seed> {
         PeerRequest::ConfirmSettings {
             change: full_request().session,
             timeout: Duration::from_secs(1),
+        },
+        PeerRequest::Vote {
+            subject: "home:shop".to_owned(),
+            proposal: Proposal {
+                instance: 1,
+                ballot: Ballot(2),
+                value: Some(Bytes::from_static(b"eu")),
+            },
         },
         PeerRequest::Chunks(ChunkRequest::Get(vec![chunk, chunk])),
         PeerRequest::Chunks(ChunkRequest::Has(vec![chunk])),

@@ -283,15 +283,14 @@ async fn forwarded_configuration_change_waits_for_replication() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn first_home_requires_force_if_the_deciding_region_is_unreachable() {
+async fn first_home_requires_force_without_a_majority_of_regions() {
     let server = TestServer::start().await;
     let response = server.body("PUT /v1/data/shop", FIRST_HOME).await;
     response.problem_containing(
         503,
         "unavailable",
-        "eu-west, the first region of this cluster by name",
+        "needs 2 of the 2 regions, but eu-west did not respond",
     );
-    response.problem_containing(503, "unavailable", "\"force\": true");
     assert_eq!(response.problem(503, "unavailable")["committed_locally"], false);
     let unset = server.call("GET /v1/data/shop").await.json();
     assert_eq!(unset["home_region"], json!(null));
@@ -315,13 +314,15 @@ async fn first_home_requires_force_if_the_deciding_region_is_unreachable() {
 #[tokio::test(start_paused = true)]
 async fn configuration_change_is_forwarded_only_once() {
     let server = TestServer::start().await;
-    let first_home = NamespaceChange {
+    let forced = r#"{"home_region":"eu-west","force":true}"#;
+    server.body("PUT /v1/data/shop", forced).await.expect(200);
+    let new_home = NamespaceChange {
         home_region: Some(Some("us-east".parse().unwrap())),
         ..NamespaceChange::default()
     };
     let request = Request {
         principal: Principal::Anonymous,
-        ..Request::new("shop".parse().unwrap(), Action::Configure(first_home, None))
+        ..Request::new("shop".parse().unwrap(), Action::Configure(new_home, None))
     };
     let request = PeerRequest::Execute(Box::new(request)).encode();
     let from = PeerNode {
@@ -332,7 +333,7 @@ async fn configuration_change_is_forwarded_only_once() {
     let response: Response = decode_response(&encoded.unwrap()).unwrap();
     let error = response.result.unwrap_err().to_string();
     assert!(
-        error.contains("first home region: send the request there"),
+        error.contains("its configuration: send the request there"),
         "{error}"
     );
 }

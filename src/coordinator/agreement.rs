@@ -1,0 +1,259 @@
+//! Chooses a value by a majority of regions (decision 0065).
+//!
+//! Any node can propose a value, and any node can vote for its region. A vote is a conditional
+//! write of a system record, which makes it durable and orders it among the nodes of the region.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::StreamExt as _;
+use futures_util::stream::FuturesUnordered;
+use tokio::time::{Instant, sleep, timeout_at};
+
+use crate::coordinator::admitter::Admitter;
+use crate::coordinator::execution::{Execute, POLL_INTERVAL, Subrequests};
+use crate::coordinator::regions::Regions;
+use crate::coordinator::settings_store::{SettingsStore, StoredRecord, binary_write, store_settings};
+use crate::model::errors::RegionError;
+use crate::model::ids::RegionId;
+use crate::model::paxos::{Acceptor, Ballot, Proposal, Vote};
+use crate::model::placement::SYSTEM_PARTITION;
+use crate::peers::query;
+use crate::ports::entropy::Entropy;
+use crate::topology::identity::NodeIdentity;
+use crate::topology::local_replica::LocalReplica;
+use crate::topology::peer_regions::PeerRegions;
+use crate::wire::agreement;
+use crate::wire::requests::{PeerRequest, decode_response};
+
+/// Maximum wait for a node's vote before the next node of its region is tried. Allows for an
+/// intercontinental round trip and a leader election.
+const NODE_TIMEOUT: Duration = Duration::from_secs(2);
+/// Maximum time that a node spends on one vote.
+const VOTE_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// Identifies one choice of a value.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Decision<'a> {
+    pub(crate) subject: &'a str,
+    /// Number of the choice within its subject. Starting an instance ends all earlier instances.
+    pub(crate) instance: u64,
+    /// The regions of which a majority must agree.
+    pub(crate) voters: &'a [RegionId],
+}
+
+/// The result of [`Agreement::decide`].
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) enum Outcome {
+    /// The chosen value, which may have been proposed by another caller.
+    Chosen(Bytes),
+    /// A voter has moved on to this later instance, so the caller's state is outdated.
+    Superseded(u64),
+}
+
+/// Proposes values, and votes on behalf of this region.
+pub(crate) struct Agreement {
+    pub(crate) identity: NodeIdentity,
+    pub(crate) entropy: Arc<dyn Entropy>,
+    pub(crate) peers: Arc<PeerRegions>,
+    pub(crate) local_replica: Arc<LocalReplica>,
+    pub(crate) admitter: Arc<Admitter>,
+    pub(crate) regions: Arc<Regions>,
+    pub(crate) settings_store: Arc<SettingsStore>,
+}
+
+impl Agreement {
+    /// Proposes `value` and returns the value that was chosen. Takes two round trips to a majority
+    /// of the voters, unless there are concurrent proposals.
+    ///
+    /// # Errors
+    /// Fails if no majority has voted by `deadline`. A later call may still choose `value`.
+    pub(crate) async fn decide(
+        &self,
+        decision: Decision<'_>,
+        value: Bytes,
+        executor: &dyn Execute,
+        deadline: Instant,
+    ) -> Result<Outcome, RegionError> {
+        // Fail early, so that hopeless attempts store nothing.
+        let is_down = |region: &&RegionId| {
+            **region != self.identity.region && self.peers.connections(region).is_empty()
+        };
+        let unreachable: Vec<RegionId> = decision.voters.iter().filter(is_down).copied().collect();
+        if decision.voters.len() - unreachable.len() < decision.majority() {
+            return Err(decision.no_majority(&unreachable));
+        }
+        let mut ballot = Ballot::default();
+        loop {
+            ballot = ballot.next(self.entropy.next_u64());
+            let started_at = Instant::now();
+            let mut proposal = Proposal {
+                instance: decision.instance,
+                ballot,
+                value: None,
+            };
+            let mut vote = self
+                .collect_votes(decision, &proposal, executor, deadline)
+                .await?;
+            if let Vote::Granted(latest) = vote {
+                let value = latest.map_or_else(|| value.clone(), |(_, accepted)| accepted);
+                proposal.value = Some(value.clone());
+                vote = self
+                    .collect_votes(decision, &proposal, executor, deadline)
+                    .await?;
+                if matches!(vote, Vote::Granted(_)) {
+                    return Ok(Outcome::Chosen(value));
+                }
+            }
+            match vote {
+                Vote::Superseded(instance) => return Ok(Outcome::Superseded(instance)),
+                Vote::Outranked(promised) => ballot = promised,
+                Vote::Granted(_) => {}
+            }
+            // Give a competing proposer time to finish both phases.
+            let factor = 1 + u32::try_from(self.entropy.next_u64() % 4).unwrap_or(0);
+            sleep((started_at.elapsed() + POLL_INTERVAL) * factor).await;
+        }
+    }
+
+    /// Sends a proposal to all voters. Returns the first rejection, or a grant with the latest
+    /// accepted value once a majority has granted the proposal.
+    async fn collect_votes(
+        &self,
+        decision: Decision<'_>,
+        proposal: &Proposal,
+        executor: &dyn Execute,
+        deadline: Instant,
+    ) -> Result<Vote, RegionError> {
+        let mut votes = FuturesUnordered::new();
+        for &region in decision.voters {
+            votes.push(async move {
+                let vote = match region == self.identity.region {
+                    true => self.vote(decision.subject, proposal, executor).await.ok(),
+                    false => {
+                        self.request_vote(region, decision.subject, proposal, deadline)
+                            .await
+                    }
+                };
+                (region, vote)
+            });
+        }
+        let (mut missing, mut latest) = (decision.voters.to_vec(), None);
+        while let Ok(Some((region, vote))) = timeout_at(deadline, votes.next()).await {
+            match vote {
+                Some(Vote::Granted(accepted)) => latest = latest.max(accepted),
+                Some(rejection) => return Ok(rejection),
+                None => continue,
+            }
+            missing.retain(|voter| *voter != region);
+            if decision.voters.len() - missing.len() >= decision.majority() {
+                return Ok(Vote::Granted(latest));
+            }
+        }
+        Err(decision.no_majority(&missing))
+    }
+
+    /// Requests another region's vote from each of its nodes in turn. Requests are safe to repeat.
+    async fn request_vote(
+        &self,
+        region: RegionId,
+        subject: &str,
+        proposal: &Proposal,
+        deadline: Instant,
+    ) -> Option<Vote> {
+        let (subject, proposal) = (subject.to_owned(), proposal.clone());
+        let request = PeerRequest::Vote { subject, proposal }.encode();
+        let connections = self.peers.connections(&region);
+        for (index, connection) in connections.iter().enumerate() {
+            let mut timeout = deadline.saturating_duration_since(Instant::now());
+            if index + 1 < connections.len() {
+                timeout = timeout.min(NODE_TIMEOUT);
+            }
+            if let Ok(response) = query::send_request(connection.as_ref(), request.clone(), timeout).await
+                && let Ok(Ok(vote)) = decode_response::<Result<Vote, RegionError>>(&response)
+            {
+                return Some(vote);
+            }
+        }
+        None
+    }
+
+    /// Casts this region's vote. Handles [`PeerRequest::Vote`].
+    pub(super) async fn vote(
+        &self,
+        subject: &str,
+        proposal: &Proposal,
+        executor: &dyn Execute,
+    ) -> Result<Vote, RegionError> {
+        let voting = async {
+            loop {
+                match self.try_vote(subject, proposal, executor).await {
+                    // Another vote was cast concurrently.
+                    Err(RegionError::Conflict(_)) => {}
+                    result => return result,
+                }
+            }
+        };
+        let voted = tokio::time::timeout(VOTE_TIMEOUT, Box::pin(voting)).await;
+        voted.map_err(|_| RegionError::unavailable("this region could not store its vote: try again"))?
+    }
+
+    async fn try_vote(
+        &self,
+        subject: &str,
+        proposal: &Proposal,
+        executor: &dyn Execute,
+    ) -> Result<Vote, RegionError> {
+        let (local, store) = (self.identity.region, &self.settings_store);
+        store.catch_up().await?;
+        if self.local_replica.is_missing_local_changes(SYSTEM_PARTITION) {
+            return Err(RegionError::unavailable(
+                "this region is recovering its earlier votes from other regions: try again",
+            ));
+        }
+        let record = agreement::record_of(subject, local);
+        let stored = store.read(&record)?;
+        let mut acceptor = decode(stored.as_ref())?;
+        let mut replicated = Vec::new();
+        for region in self.regions.all().into_iter().filter(|region| *region != local) {
+            let stored = store.read(&agreement::record_of(subject, region))?;
+            replicated.extend(decode(stored.as_ref()).ok());
+        }
+        let vote = acceptor.vote(proposal, &replicated);
+        if matches!(vote, Vote::Granted(_)) {
+            let write = binary_write(
+                record,
+                agreement::encode(&acceptor),
+                stored.map(|stored| stored.tag),
+            );
+            let admission = &self.admitter.admit_unlimited()?;
+            store_settings(vec![write], None, Subrequests { executor, admission }).await?;
+        }
+        Ok(vote)
+    }
+}
+
+impl Decision<'_> {
+    fn majority(&self) -> usize {
+        self.voters.len() / 2 + 1
+    }
+
+    fn no_majority(&self, missing: &[RegionId]) -> RegionError {
+        let missing: Vec<&str> = missing.iter().map(RegionId::as_str).collect();
+        RegionError::unavailable(format!(
+            "this change needs {} of the {} regions, but {} did not respond",
+            self.majority(),
+            self.voters.len(),
+            missing.join(", ")
+        ))
+    }
+}
+
+fn decode(stored: Option<&StoredRecord>) -> Result<Acceptor, RegionError> {
+    let decoded = stored
+        .map(|stored| agreement::decode(&stored.payload))
+        .transpose();
+    let decoded = decoded.map_err(|error| RegionError::Internal(error.to_string()))?;
+    Ok(decoded.unwrap_or_default())
+}

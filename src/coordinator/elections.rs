@@ -1,0 +1,145 @@
+//! Elections that keep regions from creating the same namespace or bucket concurrently (decision
+//! 0065).
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use tokio::time::Instant;
+
+use crate::catalog::namespaces::NamespaceCatalog;
+use crate::coordinator::agreement::{Agreement, Decision, Outcome};
+use crate::coordinator::execution::Execute;
+use crate::coordinator::regions::Regions;
+use crate::coordinator::settings_store::{SettingsStore, name_taken};
+use crate::model::errors::RegionError;
+use crate::model::hlc::{Hlc, WallTime};
+use crate::model::ids::{Namespace, RegionId};
+use crate::ports::clock::{Clock as _, ClusterClock};
+use crate::topology::identity::NodeIdentity;
+use crate::wire::{codec, namespace};
+
+/// Time after which a reserved bucket name becomes available again if no bucket was created. Much
+/// longer than the usual request timeout plus replication lag.
+const RESERVATION_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// The right to create a bucket whose name is unique among all tenants.
+#[derive(Serialize, Deserialize)]
+struct Reservation {
+    bucket: Namespace,
+    /// Timestamp of the name's claim record when the reservation was made. Creating the bucket
+    /// updates that record, which ends the reservation.
+    claimed_at: Hlc,
+    expires_at: WallTime,
+}
+
+/// Elects the region that assigns a first home region, and the tenant that gets a bucket name.
+pub(crate) struct Elections {
+    pub(crate) identity: NodeIdentity,
+    pub(crate) clock: Arc<ClusterClock>,
+    pub(crate) namespaces: Arc<NamespaceCatalog>,
+    pub(crate) regions: Arc<Regions>,
+    pub(crate) settings_store: Arc<SettingsStore>,
+    pub(crate) agreement: Arc<Agreement>,
+}
+
+impl Elections {
+    /// Returns the only region that may assign a home region to a namespace that has none. That is
+    /// this region, unless another region was elected first.
+    pub(super) async fn elect_arbiter(
+        &self,
+        namespace: &Namespace,
+        executor: &dyn Execute,
+        deadline: Instant,
+    ) -> Result<RegionId, RegionError> {
+        let (local, voters) = (self.identity.region, self.regions.all());
+        if voters == [local] {
+            return Ok(local);
+        }
+        // Each version of the home setting has its own election, because a home can be removed.
+        let version = self.namespaces.home_version(namespace);
+        let mut subject = format!("home:{namespace}");
+        loop {
+            let decision = Decision {
+                subject: &subject,
+                instance: version.map_or(0, |version| version.hlc.0),
+                voters: &voters,
+            };
+            let Ok(arbiter) = self.decide(decision, &local, executor, deadline).await? else {
+                return Err(RegionError::unavailable(
+                    "this region has not received the namespace's latest configuration: nothing \
+                     was changed; try again",
+                ));
+            };
+            if self.regions.contains(&arbiter) {
+                return Ok(arbiter);
+            }
+            // The winner left the cluster without assigning a home, so elect its successor.
+            subject = format!("home:{namespace}:after:{arbiter}");
+        }
+    }
+
+    /// Reserves a bucket's name among all tenants.
+    ///
+    /// # Errors
+    /// Fails with `Conflict` if another tenant is creating a bucket with that name.
+    pub(super) async fn reserve_name(
+        &self,
+        bucket: &Namespace,
+        executor: &dyn Execute,
+        deadline: Instant,
+    ) -> Result<(), RegionError> {
+        let voters = self.regions.all();
+        if voters == [self.identity.region] {
+            return Ok(());
+        }
+        let claim = self.settings_store.read(&namespace::name_claim_of(bucket))?;
+        let proposed = Reservation {
+            bucket: bucket.clone(),
+            claimed_at: claim.map_or(Hlc::ZERO, |claim| claim.version.hlc),
+            expires_at: self.clock.now().plus(RESERVATION_TIMEOUT),
+        };
+        let mut decision = Decision {
+            subject: &format!("name:{}", bucket.unqualified_name()),
+            instance: 0,
+            voters: &voters,
+        };
+        let is_active = |reservation: &Reservation| {
+            reservation.claimed_at >= proposed.claimed_at && self.clock.now() < reservation.expires_at
+        };
+        loop {
+            decision.instance = match self.decide(decision, &proposed, executor, deadline).await? {
+                Ok(chosen) if !is_active(&chosen) => decision.instance.saturating_add(1),
+                Ok(chosen) if chosen.bucket == *bucket => return Ok(()),
+                Ok(_) => return Err(name_taken()),
+                Err(later) => later,
+            };
+        }
+    }
+
+    /// Returns the chosen value, or the later instance that has superseded `decision`.
+    async fn decide<T: Serialize + DeserializeOwned + Sync>(
+        &self,
+        decision: Decision<'_>,
+        proposed: &T,
+        executor: &dyn Execute,
+        deadline: Instant,
+    ) -> Result<Result<T, u64>, RegionError> {
+        let proposed = Bytes::from(codec::encode(proposed));
+        let deciding = Box::pin(self.agreement.decide(decision, proposed, executor, deadline));
+        let outcome = deciding.await.map_err(|error| {
+            RegionError::unavailable(format!(
+                "{error}: nothing was changed; try again when a majority of regions is reachable, \
+                 or evict a region that is permanently lost"
+            ))
+        })?;
+        match outcome {
+            Outcome::Chosen(value) => codec::decode("an election result", &value)
+                .map(Ok)
+                .map_err(|error| RegionError::Internal(error.to_string())),
+            Outcome::Superseded(instance) => Ok(Err(instance)),
+        }
+    }
+}

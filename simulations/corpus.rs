@@ -91,6 +91,11 @@ pub fn mix(seed: u64, nodes: u64, bug: Mutation) -> Mix {
             mix.workload.sets = 20;
             mix.workload.deletes_percent = 30;
         }
+        Mutation::StabilityFromReports
+        | Mutation::StabilityWithoutUnreachable
+        | Mutation::PurgeOneReplica => {
+            mix.workload.deletes_percent = 30;
+        }
         Mutation::SkipRepairVerification => mix = with_stray_rows(seed),
         Mutation::CompareWithoutMask => scrub_during_writes(&mut mix),
         // Force lagging nodes to catch up from snapshots.

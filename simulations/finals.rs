@@ -9,14 +9,14 @@ use atoll::model::record::RecordId;
 use crate::evidence::FinalRegion;
 use crate::groups;
 use crate::local_replicas;
-use crate::run::{RESPONSE_TIMEOUT, call, run_client_task};
+use crate::run::{RESPONSE_TIMEOUT, call, check_converged, run_client_task, wait_until};
 use crate::workload::{History, read_all, read_at_home, read_from_node};
 use crate::world::{CallResult, Membership, World};
 
 /// Collects every region's final state. Failure to inspect a region is a violation.
 pub fn gather(world: &mut World, history: &History) -> BTreeMap<RegionId, FinalRegion> {
     let (records, delay): (Vec<RecordId>, Duration) = (history.records().into_iter().collect(), world.tick);
-    let mut finals = BTreeMap::new();
+    let mut final_reads = Vec::new();
     // Reads are sequential, and each takes a few ticks.
     let count = u32::try_from(records.len()).unwrap_or(u32::MAX);
     let timeout = RESPONSE_TIMEOUT * 2 + delay * 8 * count;
@@ -32,13 +32,39 @@ pub fn gather(world: &mut World, history: &History) -> BTreeMap<RegionId, FinalR
             BTreeMap::new()
         });
         check_home(world, region);
+        check_removed(world, region);
+        final_reads.push((region, reads));
+    }
+    // Values keep expiring, so inspect all disks at one instant between purges.
+    wait_until(world, is_quiescent);
+    let mut finals = BTreeMap::new();
+    for (region, reads) in final_reads {
         if let Some(found) = local_replicas::collect_region(world, region, reads) {
             finals.insert(region, found);
         }
-        check_removed(world, region);
+    }
+    for region in world.regions() {
         groups::check_stored(world, region);
     }
     finals
+}
+
+/// Returns whether the regions have converged, no partition is being written, and the replicas in
+/// each region have truncated their logs equally.
+fn is_quiescent(world: &World) -> bool {
+    let mut first_indexes = BTreeMap::new();
+    for (site, handles) in world.members_serving().unwrap_or_default() {
+        for partition in handles.partitions.ids().filter(|id| handles.groups.holds(*id)) {
+            let view = handles.partitions.view(partition);
+            let first = first_indexes
+                .entry((site.region, partition))
+                .or_insert(view.first_index);
+            if view.is_writing || *first != view.first_index {
+                return false;
+            }
+        }
+    }
+    check_converged(world).is_ok()
 }
 
 /// Adds each node's Raft progress to the trace, for debugging.

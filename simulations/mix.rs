@@ -282,14 +282,15 @@ impl Mix {
     /// Generates and parses a configuration file with the given node numbers in each region.
     pub fn cluster(&self, nodes: &[BTreeSet<u64>]) -> ClusterConfig {
         let mut text = format!(
-            "cluster = \"simulated\"\npartitions = {}\n\n[replication]\nlanes = {}\nbatch_changes = {}\nbatch_delay_ms = {}\nheartbeat_interval_ms = {}\nlog_retention_bytes = {}\n\n[health]\nquorum_lost_ms = {QUORUM_LOST_MS}\n\n[storage]\nscrub_interval_ms = {}\n",
+            "cluster = \"simulated\"\npartitions = {}\n\n[replication]\nlanes = {}\nbatch_changes = {}\nbatch_delay_ms = {}\nheartbeat_interval_ms = {}\nlog_retention_bytes = {}\n\n[health]\nquorum_lost_ms = {QUORUM_LOST_MS}\n\n[storage]\nscrub_interval_ms = {}\npurge_interval_ms = {}\n",
             self.partitions,
             self.lanes,
             self.batch_changes,
             self.batch_delay_ms,
             self.heartbeat_ms,
             self.retention_bytes,
-            self.scrub_interval.as_millis()
+            self.scrub_interval.as_millis(),
+            Dice::new(self.seed, "purge interval").pick(&[200, 1000, 3000])
         );
         for (number, (name, nodes)) in REGION_NAMES.iter().zip(nodes).enumerate() {
             let _ = write!(text, "\n[[region]]\nid = \"{name}\"\n");

@@ -386,7 +386,7 @@ fn liveness_phase(
 }
 
 /// Checks that all nodes are quiescent and have converged. The error describes the first problem.
-fn check_converged(world: &World) -> Result<(), String> {
+pub fn check_converged(world: &World) -> Result<(), String> {
     check_leaders(world)?;
     groups::check_settled(world)?;
     let mut first: BTreeMap<PartitionId, (Site, _)> = BTreeMap::new();
@@ -401,6 +401,11 @@ fn check_converged(world: &World) -> Result<(), String> {
             // Only compare nodes that hold a replica of the partition.
             if !handles.groups.holds(partition) {
                 continue;
+            }
+            if view.tombstones.count > 0 {
+                return Err(format!(
+                    "partition {partition} on {site} has unpurged tombstones: {view:?}"
+                ));
             }
             let ours = (view.vector, view.digest_root);
             let (other, theirs) = first.entry(partition).or_insert_with(|| (site, ours.clone()));
@@ -442,6 +447,9 @@ fn sample(mix: &Mix, world: &World) {
         recorder.gauge(site.region, "held commits", held as u64, held_max as u64);
         let logged_max = mix.retention_bytes + LOG_SLACK_BYTES;
         recorder.gauge(site.region, "bytes of logs", logged, logged_max);
+        if !handles.partitions.purge_backlog().blocked_by.is_empty() {
+            recorder.reached("purging blocked by a region");
+        }
         if held > 0 {
             recorder.reached("commit held until its dependencies arrived");
         }

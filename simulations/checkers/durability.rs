@@ -23,7 +23,9 @@ use crate::evidence::{Action, FinalRegion, Operation};
 use super::durability_without_logs;
 use super::report::{OperationName, Report, change_name};
 use super::study::expectation::{content, field_value, is_equal, is_same_json, object_value};
-use super::study::reference::{Frontier, final_state, stores_value, supersedes_observed};
+use super::study::reference::{
+    Frontier, final_state, is_discarded, is_purged, stores_value, supersedes_observed,
+};
 use super::study::{ChangeNumber, Effect, Journal, Study};
 
 pub(crate) fn check(study: &Study<'_>, report: &mut Report) {
@@ -188,6 +190,8 @@ fn check_conflict_logs(study: &Study<'_>, report: &mut Report) {
                 facts.version,
             );
             match conflict_log.get(&name) {
+                // An expired value may have been discarded before it lost.
+                None | Some(None) if is_discarded(journal, losing_version) => {}
                 None if resynced.contains(&(*region, facts.partition)) => {}
                 None => report.add(format!(
                     "{} lost to a concurrent change but is missing from the conflict log in {region}",
@@ -236,6 +240,7 @@ fn lost_everywhere(journal: &Journal<'_>) -> Vec<ChangeNumber> {
             changes.iter().any(|other| {
                 journal.are_concurrent(change, *other)
                     && journal.rank(*other) > journal.rank(change)
+                    && !matches!(journal.change(*other).delta, Delta::Purge(_))
                     && is_equal(journal, *other, change)
             })
         };
@@ -248,6 +253,7 @@ fn lost_everywhere(journal: &Journal<'_>) -> Vec<ChangeNumber> {
                     .take(shown_max)
                     .any(|observed| observed == change)
                 && !has_equal(*change)
+                && !is_purged(journal, *change)
         };
         lost.extend(changes.iter().copied().filter(has_lost));
     }
@@ -273,7 +279,8 @@ fn check_phantom_conflicts(
         let is_real = change.is_some_and(|change| {
             let row = journal.row(journal.change(change).row);
             row.sub_key == entry.field.as_ref().map(|field| field.as_str())
-                && bytes_of(journal, change) == entry.value
+                && (bytes_of(journal, change) == entry.value
+                    || (entry.value.is_none() && is_discarded(journal, change)))
         });
         if !is_real {
             report.add(format!(

@@ -20,7 +20,7 @@ use crate::evidence::FinalRegion;
 
 use super::report::{RecordName, Report};
 use super::study::expectation::{Expectation, content};
-use super::study::reference::final_state;
+use super::study::reference::{final_state, is_discarded};
 use super::study::{Journal, RecordNumber, RowNumber, RowState, Study};
 
 pub(crate) fn check(study: &Study<'_>, report: &mut Report) {
@@ -174,8 +174,10 @@ impl<'a> Expected<'a> {
         let journal = self.journal;
         let live = match &self.states[number.0] {
             RowState::Total(total) => return RowContent::Total(*total),
-            RowState::Live(live) => live.iter().map(|change| journal.change(*change)),
+            RowState::Live(live) => live,
         };
+        let is_kept = live.iter().map(|change| !is_discarded(journal, *change));
+        let live = live.iter().map(|change| journal.change(*change));
         let record = journal.record(journal.row(number).record).id;
         match record.record_type {
             RecordType::Map => {
@@ -187,10 +189,14 @@ impl<'a> Expected<'a> {
             }
             RecordType::Counter => RowContent::Total(0),
             RecordType::Register => {
-                let versions = live.filter_map(|change| match change.delta {
-                    Delta::Register { content, .. } => Some((change.dot, change.version, content.as_ref())),
-                    _ => None,
-                });
+                let versions = live
+                    .zip(is_kept)
+                    .filter_map(|(change, is_kept)| match change.delta {
+                        Delta::Register { content, .. } => {
+                            Some((change.dot, change.version, content.as_ref().filter(|_| is_kept)))
+                        }
+                        _ => None,
+                    });
                 RowContent::Versions(versions.collect())
             }
             _ => {
@@ -230,7 +236,8 @@ impl<'a> Expected<'a> {
             RecordType::Counter => matches!(first, RowState::Total(_)).then_some(Summary::Parts { count: 0 }),
             RecordType::Register => {
                 let mut live = first.live().iter().copied();
-                let observed = live.find(|change| content(journal, *change).is_some())?;
+                let observed = live
+                    .find(|change| content(journal, *change).is_some() && !is_discarded(journal, *change))?;
                 let Delta::Register {
                     content: Some(content),
                     ..

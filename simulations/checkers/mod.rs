@@ -18,6 +18,8 @@
 //!   overwritten, so clients also list pairs during the run.
 //! - `resurrection` (d): causally removed or replaced data is never stored or read again. Without
 //!   logs, uses only provable causality and misses removals in other regions.
+//! - `purges` (d): a purge removes only causally stable tombstones and expiring values, and takes
+//!   effect in every region. Requires logs. Does not check expiration times.
 //! - `causal_delivery` (e): logs are causally ordered, have no gaps or duplicates, and match and
 //!   follow their origins. Timestamps increase. Requires logs. No order is guaranteed across
 //!   partitions.
@@ -66,6 +68,7 @@ mod linearizability;
 mod outside;
 mod phantom_writes;
 mod preconditions;
+mod purges;
 mod register_histories;
 mod report;
 mod resurrection;
@@ -122,7 +125,7 @@ pub(crate) use study::Study;
 type Check = fn(&Study<'_>, &mut Report);
 
 /// All checkers, by name.
-const CHECKERS: [(&str, Check); 16] = [
+const CHECKERS: [(&str, Check); 17] = [
     ("durability", durability::check),
     ("phantom_writes", phantom_writes::check),
     ("final_state", final_state::check),
@@ -130,6 +133,7 @@ const CHECKERS: [(&str, Check); 16] = [
     ("counters", counters::check),
     ("batches", batches::check),
     ("resurrection", resurrection::check),
+    ("purges", purges::check),
     ("causal_delivery", causal_delivery::check),
     ("watermarks", watermarks::check),
     ("clock_promises", clock_promises::check),

@@ -105,6 +105,16 @@ pub struct StorageOptions {
     /// in which a node reads all its rows once to detect silent corruption. If the rows do not fit
     /// in memory, each pass reads from disk.
     pub scrub_interval: Duration,
+    /// `purge_interval_ms`, default 5000, 50 to 86,400,000: pause between rounds of purging
+    /// tombstones and expired values. It affects only how promptly space is freed, never whether a
+    /// purge is safe.
+    pub purge_interval: Duration,
+    /// `conflict_log_retention_ms`, default 2,592,000,000 (30 days), 1000 to 315,360,000,000 (ten
+    /// years): time for which losing versions remain in the conflict log.
+    pub conflict_log_retention: Duration,
+    /// `idempotency_retention_ms`, default 86,400,000 (one day), 1000 to 2,592,000,000 (30 days):
+    /// time for which a retry with the same `Idempotency-Key` receives the original outcome.
+    pub idempotency_retention: Duration,
 }
 
 impl StorageOptions {
@@ -114,6 +124,14 @@ impl StorageOptions {
             block_cache_bytes: table.number("block_cache_bytes", MIB..=TIB, 64 * MIB)?,
             memtable_bytes: table.number("memtable_bytes", MIB..=16 * GIB, 64 * MIB)?,
             scrub_interval: table.milliseconds("scrub_interval_ms", 1000..=30 * DAY_MS, 3_600_000)?,
+            purge_interval: table.milliseconds("purge_interval_ms", 50..=DAY_MS, 5000)?,
+            conflict_log_retention: {
+                table.milliseconds("conflict_log_retention_ms", 1000..=3650 * DAY_MS, 30 * DAY_MS)?
+            },
+            idempotency_retention: {
+                let default_ms = limits::IDEMPOTENCY_SECONDS * 1000;
+                table.milliseconds("idempotency_retention_ms", 1000..=30 * DAY_MS, default_ms)?
+            },
         })
     }
 }

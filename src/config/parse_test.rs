@@ -100,6 +100,9 @@ fn every_option_is_read() {
         block_cache_bytes = 1048577
         memtable_bytes = 1048578
         scrub_interval_ms = 1002
+        purge_interval_ms = 1003
+        conflict_log_retention_ms = 1004
+        idempotency_retention_ms = 1005
         [http]
         request_timeout_ms = 1
         drain_ms = 3
@@ -151,6 +154,9 @@ fn every_option_is_read() {
         block_cache_bytes: 1_048_577,
         memtable_bytes: 1_048_578,
         scrub_interval: Duration::from_millis(1002),
+        purge_interval: Duration::from_millis(1003),
+        conflict_log_retention: Duration::from_millis(1004),
+        idempotency_retention: Duration::from_millis(1005),
     };
     assert_eq!(config.storage, storage);
     let http = HttpOptions {

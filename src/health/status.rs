@@ -15,6 +15,7 @@ use crate::ports::clock::Clock as _;
 use crate::ports::link::Credentials;
 use crate::storage::NodeChunks;
 use crate::topology::local_replica::LocalReplica;
+use crate::topology::partition_table::PurgeBacklog;
 use crate::topology::peer_region::PeerRegion;
 use crate::topology::peer_view::{LinkState, PeerView};
 
@@ -42,6 +43,8 @@ pub struct StatusView {
     pub missing_chunks: u64,
     /// Estimated total size of the missing chunks.
     pub missing_bytes: u64,
+    /// The tombstones on this node that are waiting to be purged.
+    pub purge: PurgeBacklog,
     /// This node's certificate and trusted CAs.
     pub credentials: Credentials,
     /// The nodes of this region, as observed by this node.
@@ -101,6 +104,7 @@ impl StatusReporter {
             log_bytes: checker.partitions.log_bytes(),
             missing_chunks,
             missing_bytes: missing_chunks.saturating_mul(chunk_bytes),
+            purge: checker.partitions.purge_backlog(),
             credentials,
             nodes: region.nodes,
             leaderless: region.leaderless,

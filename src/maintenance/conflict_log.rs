@@ -1,5 +1,5 @@
-//! Trims the conflict log. A namespace or tenant with a byte quota keeps its newest entries, up to
-//! a size limit derived from that quota.
+//! Trims the conflict log. Entries are deleted at the end of their retention period. A namespace or
+//! tenant with a byte quota keeps only its newest entries, up to a size limit derived from that quota.
 //!
 //! When the whole log has too many entries, the oldest entries of the tenants or namespaces with
 //! the highest counts are evicted. One tenant therefore cannot push out the entries of another
@@ -14,7 +14,8 @@ use tokio::time::Instant;
 
 use crate::catalog::namespaces::NamespaceCatalog;
 use crate::maintenance::error::ScanError;
-use crate::model::ids::{Namespace, RegionId};
+use crate::model::hlc::WallTime;
+use crate::model::ids::{Namespace, PartitionId, RegionId};
 use crate::model::limits;
 use crate::model::usage::allowance;
 use crate::ports::store::{Durability, Family, Store, StoreError, WriteSet};
@@ -35,6 +36,8 @@ const WARNING_INTERVAL: Duration = Duration::from_secs(60);
 /// Maximum number of conflict log entries deleted in one write. Keeps the write small enough to be
 /// accepted on a full disk.
 const DELETIONS_PER_WRITE: usize = 256;
+/// Maximum number of expired entries deleted in one pass. The next pass continues with the rest.
+const EXPIRATIONS_PER_PASS_MAX: usize = 16 * DELETIONS_PER_WRITE;
 
 /// Decides when the conflict log is scanned, and deletes the entries that are over a limit.
 #[derive(Clone)]
@@ -43,6 +46,7 @@ pub(crate) struct ConflictLogTrimmer {
     database: Database,
     partitions: Arc<PartitionTable>,
     namespaces: Arc<NamespaceCatalog>,
+    retention: Duration,
     /// Number of entries ever written, as of the last successful trim.
     written: Option<u64>,
     /// Whether the last trim failed.
@@ -57,12 +61,14 @@ impl ConflictLogTrimmer {
         database: Database,
         partitions: Arc<PartitionTable>,
         namespaces: Arc<NamespaceCatalog>,
+        retention: Duration,
     ) -> Self {
         Self {
             region,
             database,
             partitions,
             namespaces,
+            retention,
             written: None,
             has_failed: false,
             next_scan: Instant::now(),
@@ -105,7 +111,23 @@ impl ConflictLogTrimmer {
             plan(store, limits::CONFLICT_LOG_ENTRIES_MAX, quota_of)
         });
         let evicted = planning.await??;
-        for keys in evicted.chunks(DELETIONS_PER_WRITE) {
+        self.delete(&evicted).await?;
+        Ok(evicted.len())
+    }
+
+    /// Deletes the oldest entries if their retention period has ended.
+    pub(super) async fn expire(&self, now: WallTime) -> Result<(), Failure> {
+        let retention = u64::try_from(self.retention.as_micros()).unwrap_or(u64::MAX);
+        let cutoff = WallTime::from_micros(now.as_micros().saturating_sub(retention));
+        let deleted = match self.database.run(move |store| older_than(store, cutoff)).await? {
+            Ok(expired) => self.delete(&expired).await,
+            Err(error) => Err(error),
+        };
+        deleted.map_err(|error| ScanError::from(error).into_failure("delete expired conflict log entries"))
+    }
+
+    async fn delete(&self, keys: &[Vec<u8>]) -> Result<(), StoreError> {
+        for keys in keys.chunks(DELETIONS_PER_WRITE) {
             let mut set = WriteSet::new();
             for key in keys {
                 set.delete(Family::ConflictLog, key);
@@ -113,8 +135,26 @@ impl ConflictLogTrimmer {
             let written = self.database.submit(set, Durability::Deferred);
             written.await.unwrap_or(Err(StoreError::Closed))?;
         }
-        Ok(evicted.len())
+        Ok(())
     }
+}
+
+/// Returns the keys of the oldest entries that were written before `cutoff`.
+fn older_than(store: &dyn Store, cutoff: WallTime) -> Result<Vec<Vec<u8>>, StoreError> {
+    let end = ConflictLogKey {
+        lost_at: cutoff,
+        partition: PartitionId(0),
+        number: 0,
+    };
+    let mut keys = Vec::new();
+    store.scan(Family::ConflictLog, &[], &end.encode(), &mut |key, _| {
+        keys.push(key.to_vec());
+        match keys.len() < EXPIRATIONS_PER_PASS_MAX {
+            true => ControlFlow::Continue(()),
+            false => ControlFlow::Break(()),
+        }
+    })?;
+    Ok(keys)
 }
 
 /// The conflict log usage and limits of one namespace or tenant.
@@ -217,8 +257,8 @@ fn fair_share(mut counts: Vec<u64>, mut total: u64) -> u64 {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::model::hlc::{Hlc, WallTime};
-    use crate::model::ids::{Key, PartitionId};
+    use crate::model::hlc::Hlc;
+    use crate::model::ids::Key;
     use crate::model::record::{RecordId, RecordType, Version};
     use crate::model::rows::LossReason;
     use crate::storage::MemoryStore;

@@ -1,6 +1,7 @@
 //! Periodic background work: truncating the partition logs and the conflict log (`retention`),
-//! reclaiming space on a full disk (`reclaim`), scrubbing rows and comparing replicas (`scrubber`,
-//! `verify`, `compare`), and monitoring the region's health ([`watch`]).
+//! purging tombstones and expired values (`purge`), reclaiming disk space (`reclaim`), scrubbing rows
+//! and comparing replicas (`scrubber`, `verify`, `compare`), and monitoring the region's health
+//! ([`watch`]).
 //!
 //! No request waits for this work. It must not modify rows directly: all changes go through the
 //! partitions.
@@ -8,6 +9,7 @@
 mod compare;
 mod conflict_log;
 mod error;
+mod purge;
 pub(crate) mod reclaim;
 mod repair;
 mod replicas;
@@ -18,6 +20,7 @@ pub mod watch;
 
 pub(crate) use compare::Comparer;
 pub(crate) use conflict_log::ConflictLogTrimmer;
+pub(crate) use purge::Purger;
 pub(crate) use replicas::ReplicaFinder;
 pub(crate) use retention::Retention;
 pub(crate) use scrubber::Scrubber;

@@ -42,6 +42,7 @@ pub(crate) struct Retention {
     pub(crate) handles: Arc<[PartitionHandle]>,
     /// Limit on the total size of the partition logs.
     pub(crate) log_retention_bytes: u64,
+    pub(crate) idempotency_retention: Duration,
 }
 
 impl Retention {
@@ -59,7 +60,8 @@ impl Retention {
 
     /// Finds a batch of expired idempotency records, which the partition purges when it is idle.
     fn plan_purge(&self, partition: PartitionId) -> Plan {
-        let expired = expired_outcomes(self.database.store.as_ref(), partition, self.clock.earlier_time())?;
+        let (store, now) = (self.database.store.as_ref(), self.clock.earlier_time());
+        let expired = expired_outcomes(store, partition, now, self.idempotency_retention)?;
         Ok((!expired.is_empty()).then_some(Maintenance::PurgeOutcomes(expired)))
     }
 
@@ -129,7 +131,11 @@ impl Worker for RetentionWorker {
         let purged = self
             .maintain("the idempotency records", Retention::plan_purge)
             .await;
-        let trimmed = self.conflict_log.trim_if_due().await;
+        let expired = self
+            .conflict_log
+            .expire(self.retention.clock.earlier_time())
+            .await;
+        let trimmed = self.conflict_log.trim_if_due().await.and(expired);
         activity.set_retry_pending(self.conflict_log.has_failed);
         truncated.and(purged).and(trimmed).map(|()| Next::Scheduled)
     }

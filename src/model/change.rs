@@ -36,7 +36,7 @@ pub struct Content {
     pub content_type: String,
     pub payload: Bytes,
     /// Expiration time, from which reads no longer return the content. Expired content remains
-    /// stored until its region deletes it.
+    /// stored until it is purged.
     pub expires_at: Option<WallTime>,
 }
 
@@ -96,7 +96,8 @@ impl Change {
     /// peer, and storing it would create rows that decode as the wrong type.
     #[must_use]
     pub fn matches_record_type(&self) -> bool {
-        self.record.record_type == self.delta.record_type()
+        let record_type = self.record.record_type;
+        record_type == self.delta.record_type() && record_type.has_parts() == self.delta.part().is_some()
     }
 
     /// Returns the approximate encoded size of the change within a commit.
@@ -160,6 +161,13 @@ impl Commit {
             hlc: self.hlc.plus(offset),
             deps: &self.deps,
         }
+    }
+
+    /// Returns whether the commit consists only of purges.
+    #[must_use]
+    pub fn is_purge(&self) -> bool {
+        let mut changes = self.changes.iter();
+        changes.all(|change| matches!(change.delta, Delta::Purge(_)))
     }
 
     /// Returns the approximate encoded size of the commit.

@@ -13,7 +13,7 @@ use crate::model::replication::retention::LogTruncation;
 /// The outcome of an idempotent request, with the scope under which it is stored.
 pub type DecidedOutcome = (IdempotencyScope, IdempotencyRecord);
 
-/// Identifies an idempotency record that may have expired, by its creation time and scope.
+/// Identifies an idempotency record that has expired, by its creation time and scope.
 pub type AgedOutcome = (WallTime, IdempotencyScope);
 
 /// A partition entry. Applying it depends only on the entry and the stored rows, never on a clock
@@ -28,7 +28,7 @@ pub struct Entry {
     pub decided: Vec<DecidedOutcome>,
     /// The point up to which the log is truncated.
     pub truncation: Option<LogTruncation>,
-    /// Idempotency records to purge if they have expired as of `at`.
+    /// Expired idempotency records to purge.
     pub aged: Vec<AgedOutcome>,
     /// Repairs that replace divergent rows with the versions held by most regions. An entry with
     /// repairs does nothing else.

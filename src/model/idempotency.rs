@@ -4,6 +4,8 @@
 //! Idempotency records are local to a region. They are stored with the partition's commit, but are
 //! neither shipped to other regions nor included in the digest.
 
+use std::time::Duration;
+
 use serde::{Deserialize, Serialize};
 
 use crate::model::hlc::WallTime;
@@ -131,8 +133,8 @@ pub struct IdempotencyRecord {
 
 /// Returns whether an outcome decided at `at` can be purged at `now`.
 #[must_use]
-pub fn is_expired(at: WallTime, now: WallTime) -> bool {
-    let retention_micros = limits::IDEMPOTENCY_SECONDS * 1_000_000;
+pub fn is_expired(at: WallTime, now: WallTime, retention: Duration) -> bool {
+    let retention_micros = u64::try_from(retention.as_micros()).unwrap_or(u64::MAX);
     // `<=`: a retention of n seconds ends after exactly n seconds.
     at.as_micros().saturating_add(retention_micros) <= now.as_micros()
 }
@@ -248,6 +250,7 @@ mod tests {
     fn outcome_expires_after_one_day() {
         let at = WallTime::from_micros(1_000_000);
         let day = limits::IDEMPOTENCY_SECONDS * 1_000_000;
+        let is_expired = |at, now| is_expired(at, now, Duration::from_micros(day));
         assert!(!is_expired(at, WallTime::from_micros(1_000_000 + day - 1)));
         assert!(is_expired(at, WallTime::from_micros(1_000_000 + day)));
         assert!(

@@ -98,9 +98,13 @@ pub const WRITE_READ_BYTES_PER_SECOND: u64 = 256 * 1024 * 1024;
 /// a burst do not time out.
 pub const WRITE_READ_BURST_MS: u64 = 1000;
 
+/// Maximum number of rows that one commit purges. Even with the longest keys and the most siblings,
+/// the commit stays below [`COMMIT_BYTES_MAX`].
+pub const PURGE_ROWS_MAX: usize = COMMIT_CHANGES_MAX / 2;
+
 /// Maximum length of `Idempotency-Key`, set by the HTTP contract. A UUID takes 36 bytes.
 pub const IDEMPOTENCY_KEY_BYTES_MAX: usize = 128;
-/// Retention period of idempotency records, set by the HTTP contract.
+/// Default retention period of idempotency records, set by the HTTP contract.
 pub const IDEMPOTENCY_SECONDS: u64 = 24 * 60 * 60;
 /// Maximum number of idempotency records per partition. At the limit, writes with an idempotency
 /// key receive 503 until records expire. A single tenant may use half, which sustains 700 such

@@ -40,6 +40,7 @@ pub mod rows;
 #[cfg(test)]
 pub(crate) mod samples_test;
 pub mod session;
+pub mod stability;
 pub mod tick;
 pub mod trace;
 pub mod usage;

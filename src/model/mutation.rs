@@ -23,6 +23,12 @@ pub enum Mutation {
     SkipConflictLog,
     /// A delete leaves no tombstone, so an older concurrent write can resurrect the value.
     CollectTombstoneEarly,
+    /// A region's report counts toward stability before the changes in it are applied locally.
+    StabilityFromReports,
+    /// An unreachable region is left out of the stability computation.
+    StabilityWithoutUnreachable,
+    /// A purge takes effect only on the replica that issued it.
+    PurgeOneReplica,
     /// Only the newest of several concurrent adds of a member is kept.
     DropDot,
     /// A remove also deletes concurrent additions that it has not observed.

@@ -17,6 +17,7 @@ use crate::model::ids::{LogIndex, PartitionCount, PartitionId, RegionId, Replica
 use crate::model::mutation::{self, Mutation};
 use crate::model::placement::partition_of;
 use crate::model::record::RecordId;
+use crate::model::rows::TombstoneTally;
 use crate::model::vector::{Dot, VersionVector};
 
 /// The replication state of a partition. Persisted with every batch of rows.
@@ -37,6 +38,8 @@ pub struct PartitionState {
     pub log_bytes: u64,
     /// Total number of conflict log entries that this partition has written.
     pub losing_versions_written: u64,
+    /// The tombstones in the stored rows.
+    pub tombstones: TombstoneTally,
 }
 
 /// A commit is inconsistent with the applied state. This only results from a protocol violation by
@@ -106,6 +109,7 @@ impl PartitionState {
             timestamps: BTreeMap::new(),
             log_bytes: 0,
             losing_versions_written: 0,
+            tombstones: TombstoneTally::default(),
         }
     }
 

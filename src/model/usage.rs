@@ -257,7 +257,7 @@ fn quota_message(is_tenant_quota: bool, usage: Usage, quota: Quota) -> String {
     let alternative = if usage.has_data() {
         ", or delete unneeded data"
     } else {
-        ""
+        ", or check with `atoll status` which region blocks purging"
     };
     format!(
         "{owner} has used up its quota in this region ({totals}{overhead}): nothing was changed; \

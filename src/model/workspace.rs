@@ -147,6 +147,9 @@ impl<'a, S: RowSource> Workspace<'a, S> {
     }
 
     pub fn apply(&mut self, commit: &Commit) -> Result<(), ApplyError<S::Error>> {
+        if mutation::is_on(Mutation::PurgeOneReplica) && commit.is_purge() {
+            return Ok(());
+        }
         for (position, change) in commit.changes.iter().enumerate() {
             let mut change_context = commit.change_meta(position);
             if mutation::is_on(Mutation::RestampOnMerge) {

@@ -109,7 +109,7 @@ impl Assembly {
         let partitions = wiring::partition::start(&handles, &subtrees.partitions).await?;
         let shippers =
             wiring::replication::start_shippers(&handles, &partitions, &subtrees.replication).await?;
-        wiring::maintenance::start_retention(&handles, &partitions, &subtrees.maintenance);
+        wiring::maintenance::start_retention(&handles, &cluster.storage, &partitions, &subtrees.maintenance);
 
         let groups = wiring::region::build(cluster, &handles, &partitions, &joined.peers, &ports)?;
         let raft = groups.as_ref().map(|groups| groups.handles.clone());
@@ -133,6 +133,7 @@ impl Assembly {
         wiring::coordinator::start(&handles, &coordinator, &subtrees.coordinator);
         wiring::replication::resyncer(&handles, &partitions, ports.start_empty).start(&subtrees.maintenance);
         wiring::maintenance::start_health_watch(&handles, hooks.lag, &subtrees.health);
+        wiring::maintenance::start_purge(&handles, cluster, &partitions, &subtrees.maintenance);
         reclaim::start(handles.database.clone(), &subtrees.maintenance);
         let interval = cluster.storage.scrub_interval;
         wiring::maintenance::scrubber(&handles, &partitions, raft, interval).start(&subtrees.maintenance);

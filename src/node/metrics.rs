@@ -138,6 +138,7 @@ impl NodeMetrics {
         render_keys(&mut page, &handles.access.rules, &handles.authorizer);
         render_audit(&mut page, handles.audit.as_deref());
         render_partitions(&mut page, &handles.partitions, &handles.clock);
+        render_purge(&mut page, &handles.partitions, &handles.peers);
         render_quotas(&mut page, &handles.namespaces, &handles.quotas);
         let region = handles.health_checker.overview();
         render_groups(&mut page, &handles.identity, &handles.groups, &region);
@@ -374,6 +375,21 @@ fn render_partitions(page: &mut Page, partitions: &PartitionTable, clock: &Clust
     let ahead = max_hlc.wall().as_micros().saturating_sub(now);
     page.help("Time by which the highest HLC timestamp is ahead of this node's clock")
         .gauge("hlc_ahead_seconds", ahead as f64 / 1e6);
+}
+
+fn render_purge(page: &mut Page, partitions: &PartitionTable, peers: &PeerRegions) {
+    let backlog = partitions.purge_backlog();
+    page.help("Tombstones that are waiting to be purged")
+        .gauge("purge_waiting_rows", backlog.tombstones.count);
+    page.help("Size of the tombstones that are waiting to be purged")
+        .gauge("purge_waiting_bytes", backlog.tombstones.bytes);
+    let regions: Vec<RegionId> = peers.iter().map(|peer| peer.region()).collect();
+    let blocked = regions.iter().map(|region| {
+        let is_blocking = backlog.blocked_by.contains(region);
+        (label("peer", region.as_str()), u8::from(is_blocking))
+    });
+    page.help("Whether the peer region blocks the purging of tombstones")
+        .gauges("purge_blocked", blocked);
 }
 
 /// Renders only the highest quota utilization, because metrics must not reveal namespace names.

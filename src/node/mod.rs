@@ -35,6 +35,8 @@ mod partial_test;
 mod peers;
 mod ports;
 #[cfg(test)]
+mod purge_test;
+#[cfg(test)]
 mod quota_test;
 #[cfg(test)]
 mod raft_restart_test;

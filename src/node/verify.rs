@@ -4,7 +4,7 @@
 //!
 //! - Rows decode and are canonical.
 //! - Digests and namespace usage match a full scan.
-//! - The listing index and chunk references match the rows.
+//! - The listing index, the purge index and chunk references match the rows.
 //! - Logs have no gaps.
 //! - Idempotency records match their counts and have expiry entries.
 //! - Chunks are intact and at their indexed locations.
@@ -22,18 +22,19 @@ use crate::model::hlc::WallTime;
 use crate::model::ids::{LogIndex, PartitionId};
 use crate::model::partition::PartitionState;
 use crate::model::record::{RecordId, RecordType};
-use crate::model::rows::{Row, Summary, chunks_of};
+use crate::model::rows::{Row, Summary, TombstoneTally, chunks_of};
 use crate::model::usage::{Growth, NamespaceUsage, UsageChanges};
 use crate::objects::GC_PASSES_PER_GRACE_PERIOD;
 use crate::ports::clock::{Clock as _, SystemClock};
 use crate::ports::store::{Family, Store, StoreError};
-use crate::storage::partition::{LoadError, SnapshotError, finish_drops, load};
+use crate::storage::partition::{LoadError, PurgeEntries, SnapshotError, finish_drops, load};
 use crate::storage::{Identity, IdentityError, RocksConfig, RocksStore, VerifiedChunks, read, verify_chunks};
 use crate::wire::codec::DecodeError;
 use crate::wire::idempotency::{decode_record, decode_tally};
 use crate::wire::keys::idempotency::{OutcomeKey, OutcomeTimeKey, tally};
 use crate::wire::keys::log::LogKey;
 use crate::wire::keys::names::NameKey;
+use crate::wire::keys::purge;
 use crate::wire::keys::references::{ReferenceKey, Referrer};
 use crate::wire::keys::row::RowKey;
 use crate::wire::values;
@@ -165,6 +166,8 @@ fn verify_partition(
         hasher: &hasher,
         digest: Digest::default(),
         usage: UsageChanges::default(),
+        purge_entries: 0,
+        tombstones: TombstoneTally::default(),
         open: None,
         report,
     };
@@ -186,6 +189,7 @@ fn verify_partition(
         return Err(error.into());
     }
     scan.close_record()?;
+    scan.check_purge_totals(&loaded.state)?;
     let (computed, usage) = (scan.digest, scan.usage.applied_to(&NamespaceUsage::new()));
     if computed != loaded.digest {
         let leaves = computed.differing_leaves(&loaded.digest).count();
@@ -217,6 +221,9 @@ struct RowScan<'a> {
     hasher: &'a RowHasher,
     digest: Digest,
     usage: UsageChanges,
+    /// Number of entries that the purge index should have.
+    purge_entries: u64,
+    tombstones: TombstoneTally,
     open: Option<OpenRecord>,
     report: &'a mut VerifyReport,
 }
@@ -245,6 +252,7 @@ impl RowScan<'_> {
                 ));
             }
         }
+        self.check_purge_entries(&key, &row)?;
         if values::encode_row(&row) != bytes {
             self.report
                 .add_finding(format!("row {:?} is not in canonical form", key.row));
@@ -258,6 +266,39 @@ impl RowScan<'_> {
         }
         if let Some(open) = &mut self.open {
             open.summary = Summary::with_row(open.summary.take(), &key.row, &row);
+        }
+        Ok(())
+    }
+
+    fn check_purge_entries(&mut self, key: &RowKey, row: &Row) -> Result<(), StoreError> {
+        let entries = PurgeEntries::for_row(key.partition, &key.row, Some(row));
+        self.tombstones = self.tombstones.plus(entries.tombstones);
+        for entry in &entries.keys {
+            self.purge_entries += 1;
+            if self.store.get(Family::Meta, entry)?.as_deref() != Some(&entries.value[..]) {
+                self.report
+                    .add_finding(format!("row {:?} has no matching purge index entry", key.row));
+            }
+        }
+        Ok(())
+    }
+
+    /// Compares the size of the purge index and the recorded tombstones with the scanned rows.
+    fn check_purge_totals(&mut self, state: &PartitionState) -> Result<(), StoreError> {
+        let mut entries = 0;
+        for range in purge::partition_ranges(state.partition) {
+            self.store
+                .scan(Family::Meta, &range.from, &range.to, &mut |_, _| {
+                    entries += 1;
+                    ControlFlow::Continue(())
+                })?;
+        }
+        if (entries, state.tombstones) != (self.purge_entries, self.tombstones) {
+            self.report.add_finding(format!(
+                "partition {}: the purge index has {entries} entries and records {:?}, but the \
+                 rows yield {} and {:?}",
+                state.partition, state.tombstones, self.purge_entries, self.tombstones
+            ));
         }
         Ok(())
     }

@@ -70,6 +70,7 @@ const ACTIVITIES: &[(&str, Kind, bool, Needs)] = &[
     ("health/monitor", Worker, false, Nothing),
     ("maintenance/retention", Worker, false, Nothing),
     ("maintenance/resync", Worker, false, Nothing),
+    ("maintenance/purge", Worker, false, Nothing),
     ("maintenance/reclaim", Worker, false, Nothing),
     ("maintenance/scrubber", Worker, false, Nothing),
     ("objects/pull", Worker, false, Nothing),

@@ -143,7 +143,7 @@ impl PartitionEngine {
         let checked =
             closed_reason.map_or_else(|| self.maintenance.check(&mut repair, store, &self.state), Err);
         let built = checked.and_then(|()| {
-            let built = self.build(now, |_, builder| repair.add_to(builder, now));
+            let built = self.build(now, |engine, builder| repair.add_to(engine, builder, now));
             built.map_err(|error| error_chain(&error))
         });
         match built {
@@ -193,7 +193,7 @@ impl PartitionEngine {
         let built = match maintenance {
             Some((maintenance, done)) => {
                 waiters.done = done;
-                self.build(now, |_, builder| maintenance.add_to(builder, now))
+                self.build(now, |engine, builder| maintenance.add_to(engine, builder, now))
             }
             None if self.inbox.is_empty() && self.pending.is_empty() => return self.go_idle(),
             None => self.build(now, |engine, builder| {
@@ -250,7 +250,7 @@ impl PartitionEngine {
     /// building it. `digest` is the partition digest from before the entry. It is provided only in
     /// simulation, and the check is skipped without it.
     fn check_determinism(&self, built: BuiltEntry, digest: Option<Digest>) -> Result<BuiltEntry, EntryError> {
-        if let Some(mut digest) = digest {
+        if let Some(mut digest) = digest.filter(|_| !mutation::is_on(Mutation::PurgeOneReplica)) {
             let (store, partition) = (self.services.database.store.as_ref(), self.partition);
             let rows = StoredRows { store, partition };
             let mut builder = EntryBuilder::new(self.state.clone(), &rows);

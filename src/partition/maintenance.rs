@@ -1,5 +1,5 @@
-//! Partition maintenance: resync from other regions, repair, log truncation and purging of
-//! idempotency records. Each operation is a normal replicated entry, except for repairs that are
+//! Partition maintenance: resync from other regions, repair, log truncation, and purging of rows
+//! and idempotency records. Each operation is a normal replicated entry, except for repairs that are
 //! local to this node.
 
 use std::collections::VecDeque;
@@ -13,9 +13,10 @@ use crate::model::partition::PartitionState;
 use crate::model::repair::{Repair, RowRepair};
 use crate::model::replication::retention::LogTruncation;
 use crate::model::vector::VersionVector;
+use crate::partition::engine::PartitionEngine;
 use crate::ports::error_chain;
 use crate::ports::store::Store;
-use crate::storage::partition::{EntryBuilder, EntryError, check_join_space, rows_changed};
+use crate::storage::partition::{EntryBuilder, EntryError, PurgeBatch, check_join_space, rows_changed};
 
 /// An internal maintenance operation on a partition. Each operation gets its own entry and is never
 /// batched with other work.
@@ -27,7 +28,9 @@ pub enum Maintenance {
     /// Truncates the oldest log entries. The write is small enough for the store to accept it on a
     /// full disk.
     TruncateLog(LogTruncation),
-    /// Purges these idempotency records if they have expired.
+    /// Purges tombstones and expired values in a local commit.
+    PurgeRows(PurgeBatch),
+    /// Purges these expired idempotency records.
     PurgeOutcomes(Vec<AgedOutcome>),
     /// Replaces divergent rows with the values that a majority of regions had at the given version
     /// vector. Skips rows that have changed since.
@@ -40,11 +43,29 @@ pub enum Maintenance {
 }
 
 impl Maintenance {
-    pub(super) fn add_to(self, builder: &mut EntryBuilder<'_>, now: WallTime) -> Result<(), EntryError> {
+    pub(super) fn add_to(
+        self,
+        engine: &PartitionEngine,
+        builder: &mut EntryBuilder<'_>,
+        now: WallTime,
+    ) -> Result<(), EntryError> {
         match self {
             Self::Resync(step) => builder.import_rows(step),
             Self::TruncateLog(truncation) => builder.truncate_log(truncation),
-            Self::PurgeOutcomes(aged) => builder.purge_outcomes(aged, now)?,
+            // The region must not assign sequence numbers until its replica ID is confirmed.
+            Self::PurgeRows(_) if !engine.services.local_replica.is_confirmed() => {}
+            Self::PurgeRows(batch) => {
+                engine
+                    .services
+                    .partitions
+                    .mark_timestamps_pending(engine.partition);
+                let hlc = engine
+                    .services
+                    .hybrid_clock
+                    .reserve(now, batch.rows.len().max(1) as u64);
+                builder.add_purge(engine.replica(), hlc, &batch)?;
+            }
+            Self::PurgeOutcomes(aged) => builder.purge_outcomes(aged)?,
             Self::Adopt(rows, _) | Self::AdoptLocally(rows, _) => builder.adopt(rows)?,
             Self::Repair(repairs) => builder.repair(repairs)?,
         }

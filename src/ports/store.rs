@@ -313,8 +313,8 @@ pub trait Store: Send + Sync + 'static {
         Ok(self.generation())
     }
 
-    /// Reclaims the space of deleted ranges if the disk is full, which may take minutes. Otherwise
-    /// does nothing.
+    /// Reclaims the space of deleted data after a mass deletion or if the disk is full, which may
+    /// take minutes. Otherwise does nothing.
     ///
     /// # Errors
     /// Fails if space cannot be reclaimed yet. The call can be retried.

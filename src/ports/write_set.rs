@@ -79,8 +79,8 @@ impl WriteSet {
         self.is_urgent = true;
     }
 
-    /// Like [`Self::mark_urgent`], but without a size limit. Used for the steps of Raft group
-    /// splits and replica drops.
+    /// Like [`Self::mark_urgent`], but without a size limit. Used for purges and for the steps of
+    /// Raft group splits and replica drops.
     pub fn mark_essential(&mut self) {
         self.is_essential = true;
     }

@@ -22,6 +22,7 @@ mod node_chunks;
 pub mod partition;
 pub mod permissions;
 mod rocks;
+mod rocks_deletions;
 mod rocks_errors;
 mod rocks_open;
 mod rocks_options;

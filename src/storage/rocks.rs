@@ -20,6 +20,7 @@ use bytes::Bytes;
 use rocksdb::{CompactOptions, DB, DBRawIterator, ReadOptions, WriteBatch, WriteOptions};
 
 use super::disk_reserve::DiskReserve;
+use super::rocks_deletions::Deletions;
 use super::rocks_errors;
 use super::rocks_open::{self, OpenReport, handle};
 use super::rocks_options::{Resources, RocksConfig};
@@ -69,6 +70,7 @@ pub struct RocksStore {
     needs_reopen: AtomicBool,
     /// Whether there are range deletions whose space has not been reclaimed.
     has_trimmed: AtomicBool,
+    deletions: Deletions,
     /// Time of the last reopen attempt. The lock is held during an attempt.
     reopening: Mutex<Option<Instant>>,
     generation: AtomicU64,
@@ -96,6 +98,7 @@ impl RocksStore {
             engine: RwLock::new(Some(Arc::new(engine))),
             needs_reopen: AtomicBool::new(false),
             has_trimmed: AtomicBool::new(true), // A previous run may have trimmed.
+            deletions: Deletions::default(),
             reopening: Mutex::new(None),
             generation: AtomicU64::new(1),
             views: Views::default(),
@@ -244,6 +247,17 @@ impl RocksStore {
         self.recover().map(drop)
     }
 
+    fn compact_deletions(&self) -> Result<(), StoreError> {
+        let free_bytes = self.reserve.free_bytes()?;
+        // A flush needs a writable database, and may use the same part of the reserve as a trim.
+        if self.needs_reopen.load(Ordering::Acquire) || free_bytes < self.reserve.reserve_bytes() / 2 {
+            return Ok(());
+        }
+        let compacted = self.deletions.compact(&*self.engine()?, free_bytes);
+        self.reserve.invalidate_reading();
+        compacted.map_err(|error| rocks_errors::from_read(&self.dir, &error))
+    }
+
     fn recovering_error(&self, detail: &'static str) -> StoreError {
         StoreError::Recovering {
             path: self.dir.clone(),
@@ -340,6 +354,7 @@ impl Store for RocksStore {
             }
             error
         })?;
+        self.deletions.record(sets);
         if sets.iter().any(WriteSet::removes_range) {
             self.has_trimmed.store(true, Ordering::Release);
         }
@@ -382,7 +397,7 @@ impl Store for RocksStore {
     fn reclaim(&self) -> Result<(), StoreError> {
         let is_full = matches!(self.reserve.check(0), Err(StoreError::DiskFull { .. }));
         if !is_full || !self.has_trimmed.load(Ordering::Acquire) {
-            return Ok(());
+            return self.compact_deletions();
         }
         // The last reopen may have failed, and a full disk rejects the writes that would retry it.
         self.recover()?;
@@ -399,7 +414,8 @@ impl Store for RocksStore {
         // before.
         let errors = db.property_int_value("rocksdb.background-errors");
         if errors.is_ok_and(|count| count == Some(0)) {
-            return Ok(());
+            drop(db);
+            return self.compact_deletions();
         }
         self.has_trimmed.store(true, Ordering::Release);
         Err(StoreError::Engine {

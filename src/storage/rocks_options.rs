@@ -175,6 +175,11 @@ impl Resources {
             options.set_memtable_whole_key_filtering(true);
             options.set_memtable_prefix_bloom_ratio(0.02);
         }
+        if family == Family::Names {
+            // Compact files with long runs of deletion markers, which listings would have to skip.
+            // This also covers a namespace that is only a small part of the family.
+            options.add_compact_on_deletion_collector_factory(4096, 4000, 0.0);
+        }
         options.set_block_based_table_factory(&self.table(point_reads));
         options.set_compression_type(DBCompressionType::Lz4);
         if matches!(family, Family::Rows | Family::Names | Family::ConflictLog) {

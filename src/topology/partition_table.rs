@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use parking_lot::{Mutex, MutexGuard, RwLock};
+use serde::{Deserialize, Serialize};
 use tokio::sync::Notify;
 
 use crate::model::coverage::Coverage;
@@ -17,6 +18,7 @@ use crate::model::ids::{LogIndex, PartitionCount, PartitionId, RegionId};
 use crate::model::partition::PartitionState;
 use crate::model::raft::RaftIndex;
 use crate::model::replication::inbox::MissingRange;
+use crate::model::rows::TombstoneTally;
 use crate::model::session::SessionToken;
 use crate::model::vector::VersionVector;
 use crate::topology::group_table::GroupTable;
@@ -44,6 +46,10 @@ pub struct PartitionView {
     pub log_bytes: u64,
     /// Total number of entries ever written to the conflict log.
     pub losing_versions_written: u64,
+    /// The tombstones that are waiting to be purged.
+    pub tombstones: TombstoneTally,
+    /// The regions that kept the tombstones from becoming stable in the last purge round.
+    pub purge_blocked_by: Vec<RegionId>,
     /// Number of remote commits waiting for their dependencies.
     pub held_commits: usize,
     /// Missing changes that could not be fetched from any other region.
@@ -84,6 +90,7 @@ impl PartitionView {
         self.first_index = state.first_index;
         self.log_bytes = state.log_bytes;
         self.losing_versions_written = state.losing_versions_written;
+        self.tombstones = state.tombstones;
     }
 
     /// Returns the timestamp up to which all changes from `region` have been applied. Not needed
@@ -100,6 +107,14 @@ impl PartitionView {
             .iter()
             .all(|(region, timestamp)| region == local_region || timestamp <= self.applied_through(region))
     }
+}
+
+/// The tombstones that are waiting to be purged on a node.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub struct PurgeBacklog {
+    pub tombstones: TombstoneTally,
+    /// The regions that keep some of the tombstones from becoming stable.
+    pub blocked_by: BTreeSet<RegionId>,
 }
 
 /// Callback invoked after a partition appends to its log. It must do no more than send a message.
@@ -260,6 +275,20 @@ impl PartitionTable {
             true => 0,
             false => vector.changes_beyond(&view.vector),
         })
+    }
+
+    /// Returns the tombstones in the partitions that this node holds.
+    pub fn purge_backlog(&self) -> PurgeBacklog {
+        let mut backlog = PurgeBacklog::default();
+        for partition in self.ids() {
+            self.read(partition, |view| {
+                if view.tombstones.count > 0 && !view.is_elsewhere {
+                    backlog.tombstones = backlog.tombstones.plus(view.tombstones);
+                    backlog.blocked_by.extend(&view.purge_blocked_by);
+                }
+            });
+        }
+        backlog
     }
 
     pub fn log_bytes(&self) -> u64 {

@@ -157,6 +157,25 @@ impl PeerRegion {
         merged
     }
 
+    /// Like [`Self::watermark`], but considers only reachable nodes and returns `None` if there are
+    /// none. The last report of an unreachable node may include changes that a rollback has lost.
+    pub fn current_watermark(
+        &self,
+        partition: PartitionId,
+        now: Tick,
+        timeout_ms: u64,
+    ) -> Option<VersionVector> {
+        let reachable = self
+            .links
+            .iter()
+            .filter(|link| link.is_reachable(now, timeout_ms));
+        let watermarks = reachable.map(|link| link.watermark(partition));
+        watermarks.reduce(|mut merged, watermark| {
+            merged.merge(&watermark);
+            merged
+        })
+    }
+
     /// Returns the number of changes that the peer region has made in a partition under the ID
     /// `replica`.
     ///

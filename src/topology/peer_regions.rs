@@ -6,7 +6,8 @@ use std::time::Duration;
 
 use tokio::sync::Notify;
 
-use crate::model::ids::RegionId;
+use crate::model::ids::{PartitionId, RegionId};
+use crate::model::stability::AppliedReport;
 use crate::ports::clock::{Clock as _, ClusterClock};
 use crate::ports::link::Connection;
 use crate::topology::link::Link;
@@ -55,6 +56,20 @@ impl PeerRegions {
     /// Returns the links to all nodes of all peer regions.
     pub fn links(&self) -> impl Iterator<Item = &Arc<Link>> + Clone {
         self.regions.iter().flat_map(|peer| peer.links())
+    }
+
+    /// Returns the changes that each region has applied in a partition, as input for
+    /// [`Stability`](crate::model::stability::Stability).
+    pub fn applied_reports(&self, partition: PartitionId) -> Vec<AppliedReport> {
+        let now = self.clock.tick();
+        self.iter()
+            .map(|peer| {
+                (
+                    peer.region(),
+                    peer.current_watermark(partition, now, self.timeout_ms),
+                )
+            })
+            .collect()
     }
 
     /// Returns the peer region with the given ID.

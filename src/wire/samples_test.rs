@@ -67,6 +67,12 @@ fn deltas() -> Vec<Delta> {
             value: Arc::default(),
         },
         Delta::UploadRemove { part: part() },
+        Delta::Purge(crate::model::rows::Purge {
+            record_type: crate::model::record::RecordType::Register,
+            part: None,
+            expired: Vec::new(),
+            stable: vec![dot],
+        }),
     ]
 }
 

@@ -17,6 +17,7 @@ fn partition_state() -> PartitionState {
         timestamps: [("eu".parse().unwrap(), Hlc(5))].into(),
         log_bytes: 1000,
         losing_versions_written: 2,
+        tombstones: crate::model::rows::TombstoneTally { count: 1, bytes: 70 },
     }
 }
 

@@ -6,6 +6,7 @@ use std::collections::{HashMap, HashSet};
 
 use atoll::model::change::{Delta, Replaces};
 use atoll::model::ids::{ReplicaId, Seq};
+use atoll::model::rows::Purge;
 use atoll::model::vector::Dot;
 
 use super::journal::{ChangeNumber, Journal, RowNumber};
@@ -68,7 +69,24 @@ impl Frontier {
 
 /// Returns whether a change supersedes the changes it observed.
 pub(crate) fn supersedes_observed(delta: &Delta) -> bool {
-    !matches!(delta, Delta::CounterTotals { .. })
+    !matches!(delta, Delta::CounterTotals { .. } | Delta::Purge(_))
+}
+
+/// Returns whether any purge has removed the version that a change wrote.
+pub(crate) fn is_purged(journal: &Journal<'_>, number: ChangeNumber) -> bool {
+    let dot = journal.change(number).dot;
+    any_purge(journal, number, |purge| purge.stable.contains(&dot))
+}
+
+/// Returns whether any purge has discarded the expired value that a change wrote.
+pub(crate) fn is_discarded(journal: &Journal<'_>, number: ChangeNumber) -> bool {
+    let dot = journal.change(number).dot;
+    any_purge(journal, number, |purge| purge.expired.contains(&dot))
+}
+
+fn any_purge(journal: &Journal<'_>, number: ChangeNumber, predicate: impl Fn(&Purge) -> bool) -> bool {
+    let mut changes = journal.row(journal.change(number).row).changes.iter();
+    changes.any(|other| matches!(journal.change(*other).delta, Delta::Purge(purge) if predicate(purge)))
 }
 
 /// Returns whether a change stores a value in its row.
@@ -98,5 +116,7 @@ pub(crate) fn final_state(journal: &Journal<'_>, row: RowNumber) -> RowState {
     if let Some(winner) = live.first().copied() {
         live.retain(|number| *number == winner || !is_lww(journal, *number));
     }
+    // Purges apply last, because a purged winner must not bring back the versions that it overruled.
+    live.retain(|number| !is_purged(journal, *number));
     RowState::Live(live)
 }

@@ -204,6 +204,7 @@ pub(crate) fn replaces(journal: &Journal<'_>, change: ChangeNumber, earlier: Cha
             replaces: Replaces::Exactly(dots),
             ..
         } => dots.contains(&journal.change(earlier).dot),
+        Delta::Purge(purge) => purge.stable.contains(&journal.change(earlier).dot),
         _ => true,
     };
     is_named && journal.has_seen(change, earlier)

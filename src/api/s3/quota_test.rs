@@ -368,6 +368,17 @@ async fn upload_over_quota_stores_no_chunks_and_deleting_makes_room() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn purging_frees_a_quota_that_tombstones_have_filled() {
+    let lab = Lab::start("acme%2F").await;
+    for round in 0..40 {
+        RecordLoop::RegisterTombstones.run(&lab, round).await;
+    }
+    lab.record("PUT registers/new", &[], "x").await.expect(507);
+    tokio::time::sleep(std::time::Duration::from_secs(10)).await;
+    lab.record("PUT registers/new", &[], "x").await.expect(204);
+}
+
+#[tokio::test(start_paused = true)]
 async fn tenant_with_too_many_tombstones_can_still_delete_and_reuse_keys() {
     let lab = Lab::start("acme%2F").await;
     let value = "x".repeat(OBJECT);

@@ -35,11 +35,21 @@ pub(crate) struct NodeStatus {
     #[serde(default)]
     pub(crate) missing_bytes: u64,
     #[serde(default)]
+    pub(crate) purge: PurgeStatus,
+    #[serde(default)]
     pub(crate) nodes: Vec<RegionNodeStatus>,
     #[serde(default)]
     pub(crate) leaderless: Vec<LeaderlessStatus>,
     #[serde(default)]
     pub(crate) peers: Vec<PeerStatus>,
+}
+
+/// The tombstones that are waiting to be purged, as listed in a [`NodeStatus`].
+#[derive(Debug, Clone, Default, Deserialize)]
+pub(crate) struct PurgeStatus {
+    pub(crate) waiting_rows: u64,
+    pub(crate) waiting_bytes: u64,
+    pub(crate) blocked_by: Vec<String>,
 }
 
 /// The status of one node in the responding node's region, as listed in a [`NodeStatus`].

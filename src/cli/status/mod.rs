@@ -15,6 +15,7 @@ use crate::cli::client_command::Context;
 use crate::cli::endpoints::SurveyArgs;
 use crate::cli::error::{CliError, Outcome};
 use crate::cli::survey::{self, SurveyResult, SurveyTarget};
+use crate::cli::text;
 
 /// Refresh interval of `--watch`.
 const WATCH_INTERVAL: Duration = Duration::from_secs(1);
@@ -29,7 +30,7 @@ const WATCH_INTERVAL: Duration = Duration::from_secs(1);
 
 Each node has one row per peer region, with the link state, round-trip time, lag, backlog and last error. Lag is how far the node's region is behind the peer. It is 0 ms when idle and caught up, and otherwise includes the number of missing changes and the estimated catch-up time. Backlog is the number of changes waiting to be sent to the peer.
 
-For regions with several nodes, a second table shows each node's view of the other nodes: whether they are reachable and how many partitions they lead. The exit code is 1 only if no node responds.")]
+For regions with several nodes, a second table shows each node's view of the other nodes: whether they are reachable and how many partitions they lead. If an unreachable or lagging region blocks purging, the last lines name it and the tombstones that are waiting. The exit code is 1 only if no node responds.")]
 pub(crate) struct StatusArgs {
     #[command(flatten)]
     survey: SurveyArgs,
@@ -83,14 +84,38 @@ fn as_json(reports: &[NodeReport]) -> Vec<Value> {
     reports.iter().map(|report| report.to_json("status")).collect()
 }
 
-/// Renders the peer table, followed by the node table if any region has several nodes.
+/// Renders the peer table, followed by the node table if any region has several nodes, and by the
+/// nodes on which purging is blocked.
 fn render(reports: &[NodeReport]) -> String {
     let mut text = table::render(reports);
     if let Some(nodes) = nodes_table::render(reports) {
         text.push_str("\n\n");
         text.push_str(&nodes);
     }
+    let statuses = reports.iter().filter_map(|report| report.result.as_ref().ok());
+    let blocked: Vec<String> = statuses.filter_map(|(_, status)| blocked_purge(status)).collect();
+    if !blocked.is_empty() {
+        text.push_str("\n\n");
+        text.push_str(&blocked.join("\n"));
+        text.push_str(
+            "\nPurging resumes when these regions are reachable and caught up. If a region is gone \
+             for good, run `atoll region evict`.",
+        );
+    }
     text
+}
+
+/// Describes the tombstones that a node cannot purge, or returns `None` if purging is not blocked.
+fn blocked_purge(status: &NodeStatus) -> Option<String> {
+    let purge = Some(&status.purge).filter(|purge| !purge.blocked_by.is_empty())?;
+    let line = format!(
+        "{}: purging is blocked by {}: {} ({}) waiting",
+        status.node,
+        purge.blocked_by.join(", "),
+        text::plural(purge.waiting_rows, "tombstone"),
+        text::plural(purge.waiting_bytes, "byte"),
+    );
+    Some(text::escape(&line).into_owned())
 }
 
 /// Overwrites the previous table line by line to avoid flicker. Appends instead if stdout is not a
@@ -149,6 +174,19 @@ mod tests {
 
     use super::*;
     use crate::cli::client::ClientError;
+
+    #[test]
+    fn blocked_purge_names_the_region_and_the_waiting_data() {
+        let output = |blocked_by: &[&str]| {
+            render(&[report(json!({
+                "region": "us", "node": "us-1", "version": "0.1", "state": "healthy",
+                "purge": { "waiting_rows": 12, "waiting_bytes": 840, "blocked_by": blocked_by },
+            }))])
+        };
+        let expected = "us-1: purging is blocked by eu: 12 tombstones (840 bytes) waiting";
+        assert!(output(&["eu"]).contains(expected), "{}", output(&["eu"]));
+        assert!(!output(&[]).contains("urging"));
+    }
 
     #[test]
     fn duplicate_nodes_are_merged_and_unreachable_nodes_shown() {

@@ -118,7 +118,12 @@ pub(super) fn run(replicas: usize, steps: &[Step], observer: &mut impl Simulatio
     world
 }
 
-fn run_step(world: &mut World, number: usize, step: &Step, observer: &mut impl SimulationObserver) {
+pub(super) fn run_step(
+    world: &mut World,
+    number: usize,
+    step: &Step,
+    observer: &mut impl SimulationObserver,
+) {
     let count = world.replicas.len();
     match step {
         Step::Write(replica, acts) => {

@@ -10,6 +10,7 @@ use crate::model::change::{ConflictPolicy, Content, DOT_BYTES, Replaces};
 use crate::model::ids::{ReplicaId, SubKey};
 use crate::model::object::{ObjectValue, ObjectVersion};
 use crate::model::record::RecordType;
+use crate::model::rows::Purge;
 
 /// A change to one row of a record.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -69,6 +70,8 @@ pub enum Delta {
     UploadPut { part: SubKey, value: Arc<ObjectVersion> },
     /// Removes the values of an upload part that the origin had observed.
     UploadRemove { part: SubKey },
+    /// Purges tombstones and expired values from a row of any type.
+    Purge(Purge),
 }
 
 impl Delta {
@@ -83,6 +86,7 @@ impl Delta {
             Self::FlagPut { .. } | Self::FlagRemove => RecordType::Flag,
             Self::ObjectPut { .. } | Self::ObjectRemove { .. } => RecordType::Object,
             Self::UploadPut { .. } | Self::UploadRemove { .. } => RecordType::Upload,
+            Self::Purge(purge) => purge.record_type,
         }
     }
 
@@ -98,6 +102,7 @@ impl Delta {
             | Self::ObjectRemove { part }
             | Self::UploadPut { part, .. }
             | Self::UploadRemove { part } => Some(part),
+            Self::Purge(purge) => purge.part.as_ref(),
             _ => None,
         }
     }
@@ -114,6 +119,7 @@ impl Delta {
                 | Self::FlagRemove
                 | Self::ObjectRemove { .. }
                 | Self::UploadRemove { .. }
+                | Self::Purge(_)
         )
     }
 
@@ -136,6 +142,7 @@ impl Delta {
             Self::FieldPut { value, .. } => value.len(),
             Self::ObjectPut { value, .. } => value.size_bytes(),
             Self::UploadPut { value, .. } => value.size_bytes(),
+            Self::Purge(purge) => (purge.expired.len() + purge.stable.len()) * DOT_BYTES,
             _ => 16,
         }
     }

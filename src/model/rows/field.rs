@@ -15,7 +15,7 @@ use crate::model::hlc::{Hlc, WallTime};
 use crate::model::limits;
 use crate::model::mutation::{self, Mutation};
 use crate::model::record::Version;
-use crate::model::rows::{Delta, JoinedVectors, LosingVersion, LossReason, LostValue, Row, RowRules};
+use crate::model::rows::{Delta, JoinedVectors, LosingVersion, LossReason, LostValue, Purge, Row, RowRules};
 use crate::model::vector::Dot;
 
 /// Value type of a row with map field semantics. Each record type uses a distinct value type.
@@ -38,6 +38,11 @@ pub trait FieldValue: Clone + PartialEq {
     /// [`Self::counted_bytes`].
     fn overhead_bytes(&self) -> u64 {
         limits::ROW_OVERHEAD_BYTES
+    }
+
+    /// Returns whether the value only records a deletion.
+    fn is_tombstone(&self) -> bool {
+        false
     }
 
     /// Implements [`Row::entity_tag`] for rows with this value type.
@@ -252,6 +257,18 @@ impl<V: FieldValue> RowRules for FieldRow<V> {
             .iter()
             .map(|version| version.value.overhead_bytes())
             .sum()
+    }
+
+    fn tombstones(&self) -> Vec<Dot> {
+        let tombstones = self
+            .versions
+            .iter()
+            .filter(|version| version.value.is_tombstone());
+        tombstones.map(|version| version.dot).collect()
+    }
+
+    fn purge(&mut self, purge: &Purge) {
+        self.versions.retain(|version| !purge.names(&version.dot));
     }
 
     fn values(&self) -> Vec<(Version, Option<LostValue>)> {

@@ -17,7 +17,7 @@ use crate::model::replication::inbox::{Dequeued, Inbox};
 use crate::model::request::{Applied, WriteRejection, WriteRequest};
 use crate::model::rows::{JoinedVectors, Row, Summary};
 use crate::model::tick::Tick;
-use crate::model::vector::Dot;
+use crate::model::vector::{Dot, VersionVector};
 use crate::model::workspace::{Overlay, OverlayEntry, Preparation, RowConflict, RowSource, Workspace};
 use crate::wire::codec::DecodeError;
 use crate::wire::keys::row::RowKey;
@@ -300,6 +300,25 @@ impl World {
         self.seen.push(origin.applied.clone());
         origin.applied.insert(position);
         Some(position)
+    }
+
+    /// Purges everything that is due on one replica, in one commit.
+    pub(super) fn purge(&mut self, replica: usize, stable: &VersionVector) {
+        let origin = &mut self.replicas[replica];
+        let wall = origin.wall(self.now_ms);
+        let hlc = origin.clock.reserve(wall, origin.tables.rows.len() as u64 + 1);
+        let mut preparation = Preparation::begin(origin.id, &origin.state.vector, hlc, wall);
+        let mut workspace = Workspace::new(&origin.tables);
+        for id in origin.tables.rows.keys() {
+            preparation.purge(&mut workspace, id, stable).unwrap();
+        }
+        let Some(commit) = preparation.finish() else {
+            return;
+        };
+        origin.apply(&EncodedCommit::from(commit.clone()).bytes);
+        self.seen.push(origin.applied.clone());
+        origin.applied.insert(self.commits.len());
+        self.commits.push(commit);
     }
 
     /// Delivers a commit to a replica and returns the commits that were applied as a result, in

@@ -15,6 +15,7 @@ mod loss;
 pub mod member;
 mod object;
 mod operation;
+mod purge;
 pub mod register;
 mod summary;
 
@@ -38,7 +39,7 @@ use crate::model::limits;
 use crate::model::object::{ObjectValue, ObjectVersion};
 use crate::model::record::{RecordType, RowId, Version};
 use crate::model::request::{WriteEffect, WriteRejection, WriteRequest};
-use crate::model::vector::Dot;
+use crate::model::vector::{Dot, VersionVector};
 
 pub use counter::CounterRow;
 pub use delta::Delta;
@@ -49,6 +50,7 @@ pub use loss::{ConflictOutcome, LosingVersion, LossReason, LostValue, lost_in_re
 pub use member::MemberRow;
 pub use object::chunks_of;
 pub use operation::Operation;
+pub use purge::{Purge, PurgeTrigger, TombstoneTally};
 pub use register::{RegisterRow, RegisterVersion};
 pub use summary::{ListedVersion, ObjectSummary, Summary};
 
@@ -105,6 +107,25 @@ pub(crate) trait RowRules {
     fn values(&self) -> Vec<(Version, Option<LostValue>)> {
         Vec::new()
     }
+
+    /// Returns the dot and expiration time of each value that has a TTL.
+    fn expirations(&self) -> Vec<(Dot, WallTime)> {
+        Vec::new()
+    }
+
+    /// Returns the dots of the versions that only record a deletion.
+    fn tombstones(&self) -> Vec<Dot> {
+        Vec::new()
+    }
+
+    /// Returns the delta that purges the values that have expired at `now` and the tombstones that
+    /// `stable` covers, or `None` if there are none.
+    fn plan_purge(&self, id: &RowId, now: WallTime, stable: &VersionVector) -> Option<Delta> {
+        Purge::plan(self, id, now, stable).map(Delta::Purge)
+    }
+
+    /// Applies a purge. Ignores named versions that are no longer in the row.
+    fn purge(&mut self, _purge: &Purge) {}
 
     /// Converts a client write at `origin` into a delta, or returns `None` for a no-op. Used only
     /// for single-row records.
@@ -247,7 +268,13 @@ pub fn merge(
 ) -> Result<(Option<Row>, Vec<LosingVersion>), TypeMismatch> {
     let record_type = delta.record_type();
     let mut row = row.unwrap_or_else(|| Row::empty(record_type));
-    let losing_versions = row.rules_mut().merge(delta, change);
+    let losing_versions = match delta {
+        Delta::Purge(purge) => (row.record_type() == record_type).then(|| {
+            row.rules_mut().purge(purge);
+            Vec::new()
+        }),
+        _ => row.rules_mut().merge(delta, change),
+    };
     let losing_versions = losing_versions.ok_or(TypeMismatch(record_type))?;
     let losing_versions = object::resolve_null_version(delta.part(), &mut row).unwrap_or(losing_versions);
     Ok(((!row.rules().is_empty()).then_some(row), losing_versions))

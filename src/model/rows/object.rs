@@ -34,11 +34,10 @@ pub(super) fn resolve_null_version(part: Option<&SubKey>, row: &mut Row) -> Opti
     let (Row::Object(row), NULL_VERSION) = (row, part?.as_str()) else {
         return None;
     };
-    let is_tombstone = |value: &ObjectValue| matches!(value, ObjectValue::Tombstone { .. });
     let outranked = row.keep_highest(rank);
     let winner = row.visible()?;
     let losing_versions = outranked.into_iter().filter_map(|lost| {
-        let reason = match (is_tombstone(&lost.value), is_tombstone(&winner.value)) {
+        let reason = match (lost.value.is_tombstone(), winner.value.is_tombstone()) {
             (true, false) => LossReason::DeleteOverruled,
             (false, true) => LossReason::ConcurrentDelete,
             (false, false) if lost.value != winner.value => LossReason::ConcurrentField,
@@ -47,7 +46,7 @@ pub(super) fn resolve_null_version(part: Option<&SubKey>, row: &mut Row) -> Opti
         Some(LosingVersion {
             winner: winner.version(),
             version: lost.version(),
-            value: (!is_tombstone(&lost.value)).then(|| lost.value.to_lost_value()),
+            value: (!lost.value.is_tombstone()).then(|| lost.value.to_lost_value()),
             reason,
         })
     });
@@ -83,6 +82,10 @@ impl FieldValue for ObjectValue {
     fn overhead_bytes(&self) -> u64 {
         self.version()
             .map_or_else(|| self.size_bytes() as u64, FieldValue::overhead_bytes)
+    }
+
+    fn is_tombstone(&self) -> bool {
+        matches!(self, Self::Tombstone { .. })
     }
 
     /// Returns the entity tag of the visible version. A delete marker counts as absent.

@@ -21,8 +21,8 @@ use crate::model::mutation::{self, Mutation};
 use crate::model::record::Version;
 use crate::model::request::{WriteEffect, WriteRejection, WriteRequest};
 use crate::model::rows::{
-    Delta, JoinedVectors, ListedVersion, LosingVersion, LossReason, LostValue, Operation, Row, RowRules,
-    Summary,
+    Delta, JoinedVectors, ListedVersion, LosingVersion, LossReason, LostValue, Operation, Purge, Row,
+    RowRules, Summary,
 };
 use crate::model::vector::Dot;
 
@@ -70,8 +70,8 @@ impl RegisterVersion {
     }
 }
 
-/// The current versions of a register, sorted from lowest to highest timestamp. Never empty once
-/// the register has been written.
+/// The current versions of a register, sorted from lowest to highest timestamp. Empty only if the
+/// register was never written or has been purged.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct RegisterRow {
     versions: Vec<RegisterVersion>,
@@ -117,6 +117,13 @@ impl RegisterRow {
             value: version.content.map(|content| content.payload.into()),
         })
         .collect()
+    }
+
+    /// Turns the versions with the given dots into tombstones.
+    fn discard_values(&mut self, dots: &[Dot]) {
+        for version in &mut self.versions {
+            version.content.take_if(|_| dots.contains(&version.dot));
+        }
     }
 
     /// Returns all versions, including tombstones, sorted from lowest to highest timestamp.
@@ -185,6 +192,8 @@ impl RowRules for RegisterRow {
         let Row::Register(source) = source else {
             return None;
         };
+        // A purge in the source region may have discarded the value of a shared version.
+        self.discard_values(&source.tombstones());
         let target = std::mem::take(&mut self.versions);
         self.versions = vectors.join(target, source.versions, |version| version.dot);
         self.versions.sort_by_key(RegisterVersion::rank);
@@ -245,6 +254,23 @@ impl RowRules for RegisterRow {
         versions
             .map(|version| (version.version(), payload(version)))
             .collect()
+    }
+
+    fn expirations(&self) -> Vec<(Dot, WallTime)> {
+        let expiration =
+            |version: &RegisterVersion| Some((version.dot, version.content.as_ref()?.expires_at?));
+        self.versions.iter().filter_map(expiration).collect()
+    }
+
+    fn tombstones(&self) -> Vec<Dot> {
+        let tombstones = self.versions.iter().filter(|version| version.content.is_none());
+        tombstones.map(|version| version.dot).collect()
+    }
+
+    fn purge(&mut self, purge: &Purge) {
+        self.versions
+            .retain(|version| !purge.stable.contains(&version.dot));
+        self.discard_values(&purge.expired);
     }
 
     fn prepare(&self, write: &WriteRequest, _: ReplicaId) -> Result<Option<Delta>, WriteRejection> {

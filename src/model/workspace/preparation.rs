@@ -14,7 +14,7 @@ use crate::model::object::{
     ACL, ObjectTags, ObjectValue, ObjectVersion, acl_sub_key, delete_marker_id, null_version,
     parse_upload_part, tags_sub_key, upload_part, version_id,
 };
-use crate::model::record::{RecordId, RecordType, Version};
+use crate::model::record::{RecordId, RecordType, RowId, Version};
 use crate::model::request::{
     Applied, BatchRejection, Operation, Precondition, WriteEffect, WriteRejection, WriteRequest,
 };
@@ -202,6 +202,24 @@ impl Preparation {
             } => self.expire_version(workspace, request, (id, *timestamp, *is_current), *keeps_versions),
             _ => self.write_row(workspace, request),
         }
+    }
+
+    /// Adds a change that purges a row's expired values, and its tombstones that `stable` covers.
+    /// Does nothing if the row has neither.
+    ///
+    /// # Errors
+    /// Fails if the row cannot be read or merged, in which case the workspace must be discarded.
+    pub fn purge<S: RowSource>(
+        &mut self,
+        workspace: &mut Workspace<'_, S>,
+        id: &RowId,
+        stable: &VersionVector,
+    ) -> Result<(), ApplyError<S::Error>> {
+        let row = workspace.row(id)?;
+        if let Some(delta) = row.and_then(|row| row.rules().plan_purge(id, self.now, stable)) {
+            self.push(workspace, id.record.clone(), delta)?;
+        }
+        Ok(())
     }
 
     /// Writes the tags or ACL of a version to a separate row, if the version still exists.

@@ -3,20 +3,29 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use crate::config::{ClusterConfig, StorageOptions};
 use crate::maintenance::watch::{self, LagObserver};
-use crate::maintenance::{Comparer, ConflictLogTrimmer, ReplicaFinder, Retention, Scrubber, Verifier};
+use crate::maintenance::{
+    Comparer, ConflictLogTrimmer, Purger, ReplicaFinder, Retention, Scrubber, Verifier,
+};
 use crate::node::wiring::handles::Handles;
 use crate::node::wiring::replication::row_fetcher;
 use crate::partition::PartitionHandle;
 use crate::region::RaftHandles;
 use crate::supervision::Supervisor;
 
-pub(crate) fn start_retention(node: &Handles, handles: &Arc<[PartitionHandle]>, supervisor: &Supervisor) {
+pub(crate) fn start_retention(
+    node: &Handles,
+    storage: &StorageOptions,
+    handles: &Arc<[PartitionHandle]>,
+    supervisor: &Supervisor,
+) {
     let conflict_log = ConflictLogTrimmer::new(
         node.identity.region,
         node.database.clone(),
         Arc::clone(&node.partitions),
         Arc::clone(&node.namespaces),
+        storage.conflict_log_retention,
     );
     let retention = Retention {
         identity: node.identity,
@@ -26,8 +35,29 @@ pub(crate) fn start_retention(node: &Handles, handles: &Arc<[PartitionHandle]>, 
         partitions: Arc::clone(&node.partitions),
         handles: Arc::clone(handles),
         log_retention_bytes: node.replication.log_retention_bytes,
+        idempotency_retention: storage.idempotency_retention,
     };
     retention.start(conflict_log, supervisor);
+}
+
+pub(crate) fn start_purge(
+    node: &Handles,
+    cluster: &ClusterConfig,
+    handles: &Arc<[PartitionHandle]>,
+    supervisor: &Supervisor,
+) {
+    let purger = Purger {
+        region: node.identity.region,
+        clock: Arc::clone(&node.clock),
+        database: node.database.clone(),
+        local_replica: Arc::clone(&node.local_replica),
+        peers: Arc::clone(&node.peers),
+        groups: Arc::clone(&node.groups),
+        partitions: Arc::clone(&node.partitions),
+        handles: Arc::clone(handles),
+        max_clock_drift: cluster.clock.max_clock_drift,
+    };
+    purger.start(cluster.storage.purge_interval, supervisor);
 }
 
 pub(crate) fn start_health_watch(node: &Handles, lag: Arc<dyn LagObserver>, supervisor: &Supervisor) {

@@ -23,6 +23,7 @@ use crate::storage::partition::snapshot_stream::{family_of, range_of};
 use crate::storage::partition::staged::{SnapshotError, remove_staged};
 use crate::wire::keys::conflict_log::ConflictLogKey;
 use crate::wire::keys::names::NameKey;
+use crate::wire::keys::purge;
 use crate::wire::keys::raft::{self, RaftEntryKey};
 use crate::wire::keys::row::RowKey;
 use crate::wire::keys::staging::Staged;
@@ -95,6 +96,9 @@ impl Removal {
             if let Some(range) = range_of(section, self.partition) {
                 set.delete_range(family_of(section), &range.from, &range.to);
             }
+        }
+        for range in purge::partition_ranges(self.partition) {
+            set.delete_range(Family::Meta, &range.from, &range.to);
         }
         // This also deletes the join-in-progress marker.
         remove_staged(&mut set, self.partition, Staged::Rows);

@@ -27,6 +27,7 @@ use crate::model::usage::{NamespaceUsage, Quota, QuotaExceeded, Usage};
 use crate::model::workspace::{ApplyError, Preparation, Workspace};
 use crate::ports::store::{Family, WriteSet};
 use crate::storage::partition::outcomes::Outcomes;
+use crate::storage::partition::purge_index::PurgeBatch;
 use crate::storage::partition::row_writer::{Repairs, RowWriter};
 use crate::storage::partition::rows::{ReadError, StoredRows};
 use crate::storage::partition::staged::put_step;
@@ -315,6 +316,26 @@ impl<'a> EntryBuilder<'a> {
         Ok(outcome)
     }
 
+    /// Purges the rows of `batch` in one commit from `origin`, with timestamps starting at `hlc`.
+    /// Quotas do not apply. Rows beyond the entry's read budget are left for a later purge.
+    pub fn add_purge(&mut self, origin: ReplicaId, hlc: Hlc, batch: &PurgeBatch) -> Result<(), EntryError> {
+        assert!(
+            hlc > self.state.last_hlc,
+            "invariant 4: timestamps must increase within a partition"
+        );
+        let mut preparation = Preparation::begin(origin, &self.state.vector, hlc, batch.expired_through);
+        for id in &batch.rows {
+            preparation.purge(&mut self.workspace, id, &batch.stable)?;
+            if self.is_read_budget_spent() {
+                break;
+            }
+        }
+        match preparation.finish() {
+            Some(commit) => Ok(self.log(commit.into())?),
+            None => Ok(()),
+        }
+    }
+
     /// Applies an entry built by the partition leader. The local rows must match the rows that the
     /// leader had when it built the entry.
     pub fn apply_entry(&mut self, entry: Entry) -> Result<(), EntryError> {
@@ -327,7 +348,7 @@ impl<'a> EntryBuilder<'a> {
         if let Some(truncation) = entry.truncation {
             self.truncate_log(truncation);
         }
-        self.purge_outcomes(entry.aged, entry.at)?;
+        self.purge_outcomes(entry.aged)?;
         self.adopt(entry.repairs)?;
         self.entry.resync_step = entry.resync_step;
         Ok(())
@@ -368,9 +389,9 @@ impl<'a> EntryBuilder<'a> {
         self.entry.truncation = Some(truncation);
     }
 
-    /// Purges the idempotency records in `aged`, except for any that have not expired.
-    pub fn purge_outcomes(&mut self, aged: Vec<AgedOutcome>, now: WallTime) -> Result<(), EntryError> {
-        self.outcomes.purge(&aged, now)?;
+    /// Purges the idempotency records in `aged`, except for any that have been replaced.
+    pub fn purge_outcomes(&mut self, aged: Vec<AgedOutcome>) -> Result<(), EntryError> {
+        self.outcomes.purge(&aged)?;
         self.entry.aged = aged;
         Ok(())
     }
@@ -471,7 +492,7 @@ impl<'a> EntryBuilder<'a> {
         let workspace = std::mem::replace(&mut self.workspace, Workspace::new(self.rows));
         let overlay = workspace.into_overlay();
         let resolved = overlay.conflict_outcomes();
-        let mut rows = RowWriter::new(partition, &mut self.writes);
+        let mut rows = RowWriter::new(partition, &mut self.writes, &mut self.state.tombstones);
         let (system_records, chunks) = rows.put_rows(&overlay.rows, &self.repairs, digest, hasher);
         rows.put_names(&overlay.summaries);
         let usage = rows.put_usage(usage);
@@ -502,6 +523,11 @@ impl<'a> EntryBuilder<'a> {
         // disk.
         if system_records.iter().any(access_key::is_key) {
             self.writes.mark_urgent();
+        }
+        // Purges must proceed on a nearly full disk, because they free space.
+        let commits = &self.entry.commits;
+        if !commits.is_empty() && commits.iter().all(|encoded| encoded.commit.is_purge()) {
+            self.writes.mark_essential();
         }
         BuiltEntry {
             entry: self.entry,

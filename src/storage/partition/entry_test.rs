@@ -251,8 +251,14 @@ fn run_step(leader: &mut Node, other: &mut Node, now: &mut u64, step: Step) -> B
             leader.write(at, remote, &local_writes)
         }
         Step::Sweep(_) => {
-            let expired = expired_outcomes(leader.store.as_ref(), PARTITION, at).unwrap();
-            leader.build(at, |builder| builder.purge_outcomes(expired, at).unwrap())
+            let expired = expired_outcomes(
+                leader.store.as_ref(),
+                PARTITION,
+                at,
+                std::time::Duration::from_micros(24 * HOUR),
+            )
+            .unwrap();
+            leader.build(at, |builder| builder.purge_outcomes(expired).unwrap())
         }
         Step::Truncate(entries) => {
             let first_index =

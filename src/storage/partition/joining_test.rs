@@ -23,7 +23,10 @@ const NOW: WallTime = WallTime::from_millis(5_000);
 fn convergent_keys(store: &dyn Store) -> Keys {
     let is_common = |family: Family, key: &[u8]| match family {
         Family::Rows | Family::Names | Family::References => true,
-        Family::Meta => key[0] == crate::wire::keys::meta::DIGEST_TAG,
+        Family::Meta => matches!(
+            key[0],
+            meta::DIGEST_TAG | meta::EXPIRATION_TAG | meta::TOMBSTONE_TAG
+        ),
         _ => false,
     };
     let mut keys = dump_store(store);

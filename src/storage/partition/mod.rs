@@ -10,6 +10,7 @@ mod load;
 mod log;
 mod metadata;
 mod outcomes;
+mod purge_index;
 mod references;
 mod row_writer;
 mod rows;
@@ -33,6 +34,7 @@ pub use metadata::{
     is_synced, read_applied, read_checkpoint, read_digest, read_position, set_all_synced, set_synced,
 };
 pub use outcomes::{expired_outcomes, outcome_bytes};
+pub use purge_index::{PurgeBatch, PurgeEntries, PurgeScan};
 pub use rows::{ReadError, StoredRows, read_value, scan};
 pub use scrub::{Scrub, counters_in, rows_changed};
 pub use snapshot_install::{finish_install, finish_installs};

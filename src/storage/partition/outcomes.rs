@@ -5,6 +5,7 @@
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 use std::ops::ControlFlow;
+use std::time::Duration;
 
 use crate::model::entry::{AgedOutcome, DecidedOutcome};
 use crate::model::hlc::WallTime;
@@ -110,10 +111,9 @@ impl<'a> Outcomes<'a> {
         Ok(())
     }
 
-    /// Purges the records in `aged` that have expired.
-    pub(super) fn purge(&mut self, aged: &[AgedOutcome], now: WallTime) -> Result<(), ReadError> {
-        let expired = aged.iter().filter(|(at, _)| idempotency::is_expired(*at, now));
-        for (at, scope) in expired {
+    /// Purges the records in `aged`, unless they have been replaced.
+    pub(super) fn purge(&mut self, aged: &[AgedOutcome]) -> Result<(), ReadError> {
+        for (at, scope) in aged {
             let (key, time_key) = self.keys(scope, *at);
             if let Some((record, size_bytes)) = self.read(scope)? {
                 // The record and its time index key have been replaced since the scan.
@@ -187,13 +187,15 @@ pub fn expired_outcomes(
     store: &dyn Store,
     partition: PartitionId,
     now: WallTime,
+    retention: Duration,
 ) -> Result<Vec<AgedOutcome>, ReadError> {
     let mut expired = Vec::new();
     let range = OutcomeTimeKey::range(partition);
     scan(store, Family::Idempotency, &range, |key, _| {
         let key = OutcomeTimeKey::decode(key)?;
         // Keys are ordered by time, so no record after the first unexpired one has expired.
-        if !idempotency::is_expired(key.at, now) || expired.len() == limits::IDEMPOTENCY_SWEEP_MAX {
+        if !idempotency::is_expired(key.at, now, retention) || expired.len() == limits::IDEMPOTENCY_SWEEP_MAX
+        {
             return Ok(ControlFlow::Break(()));
         }
         expired.push((key.at, key.scope));

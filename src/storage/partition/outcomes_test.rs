@@ -70,9 +70,15 @@ impl Partition {
     }
 
     fn sweep(&mut self, now: WallTime) -> usize {
-        let expired = expired_outcomes(self.store.as_ref(), PARTITION, now).unwrap();
+        let expired = expired_outcomes(
+            self.store.as_ref(),
+            PARTITION,
+            now,
+            std::time::Duration::from_micros(DAY),
+        )
+        .unwrap();
         let count = expired.len();
-        self.build(now, |builder| builder.purge_outcomes(expired, now).unwrap());
+        self.build(now, |builder| builder.purge_outcomes(expired).unwrap());
         count
     }
 
@@ -199,11 +205,17 @@ fn stale_sweep_keeps_record_of_reused_key() {
     let mut partition = Partition::new();
     partition.submit(at(10), &[add("a", 1, 1)]);
     let now = at(DAY + 10);
-    let expired = expired_outcomes(partition.store.as_ref(), PARTITION, now).unwrap();
+    let expired = expired_outcomes(
+        partition.store.as_ref(),
+        PARTITION,
+        now,
+        std::time::Duration::from_micros(DAY),
+    )
+    .unwrap();
     // Removal is asynchronous, so two sweeps can find the same record.
     for _ in 0..2 {
         let expired = expired.clone();
-        partition.build(now, |builder| builder.purge_outcomes(expired, now).unwrap());
+        partition.build(now, |builder| builder.purge_outcomes(expired).unwrap());
         partition.submit(now, &[add("a", 1, 1)]);
     }
     let (results, _) = partition.submit(now, &[add("a", 1, 1)]);

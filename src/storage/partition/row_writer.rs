@@ -1,5 +1,5 @@
 //! Writes the rows that an entry changes, together with their chunk references, digest leaves,
-//! listing entries and namespace usage.
+//! listing entries, purge index entries and namespace usage.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -8,10 +8,11 @@ use crate::model::ids::PartitionId;
 use crate::model::object::ChunkId;
 use crate::model::record::{RecordId, RowId};
 use crate::model::repair::LeafCorruption;
-use crate::model::rows::{Row, Summary};
+use crate::model::rows::{Row, Summary, TombstoneTally};
 use crate::model::usage::{Growth, NamespaceUsage, Usage, UsageChanges};
 use crate::model::workspace::OverlayEntry;
 use crate::ports::store::{Family, WriteSet};
+use crate::storage::partition::purge_index::PurgeEntries;
 use crate::storage::partition::references::update_references;
 use crate::wire::keys::digest::{DigestKey, encode_sum};
 use crate::wire::keys::names::NameKey;
@@ -22,7 +23,8 @@ use crate::wire::values;
 /// Pending repairs of local corruption.
 #[derive(Default)]
 pub(super) struct Repairs {
-    /// Rows that replace corrupt rows. The digest and the usage already account for them.
+    /// Rows that replace corrupt rows. The digest, the purge index and the usage already account
+    /// for them.
     pub(super) rows: BTreeSet<RowId>,
     /// Digest leaves whose stored sum is wrong even though their rows are intact.
     pub(super) sums: Vec<LeafCorruption>,
@@ -33,14 +35,20 @@ pub(super) struct RowWriter<'a> {
     partition: PartitionId,
     writes: &'a mut WriteSet,
     usage: UsageChanges,
+    tombstones: &'a mut TombstoneTally,
 }
 
 impl<'a> RowWriter<'a> {
-    pub(super) fn new(partition: PartitionId, writes: &'a mut WriteSet) -> Self {
+    pub(super) fn new(
+        partition: PartitionId,
+        writes: &'a mut WriteSet,
+        tombstones: &'a mut TombstoneTally,
+    ) -> Self {
         Self {
             partition,
             writes,
             usage: UsageChanges::default(),
+            tombstones,
         }
     }
 
@@ -71,6 +79,7 @@ impl<'a> RowWriter<'a> {
             }
             let encoded = after.as_ref().map(values::encode_row);
             if !is_repaired {
+                self.put_purge_entries(id, before.as_ref(), after.as_ref());
                 let growth = Growth::for_row(id, before.as_ref(), after.as_ref());
                 self.usage.record(&id.record.namespace, growth);
                 let before = before.as_ref().map(values::encode_row);
@@ -101,6 +110,12 @@ impl<'a> RowWriter<'a> {
             self.writes.put(Family::Meta, &key, &encode_sum(sum));
         }
         (system_records, chunks)
+    }
+
+    fn put_purge_entries(&mut self, id: &RowId, before: Option<&Row>, after: Option<&Row>) {
+        let [before, after] = [before, after].map(|row| PurgeEntries::for_row(self.partition, id, row));
+        after.write(self.writes, &before);
+        *self.tombstones = self.tombstones.plus(after.tombstones).minus(before.tombstones);
     }
 
     /// Writes the changed entries of the listing index. An entry moves to a different key when its

@@ -17,12 +17,14 @@ use crate::model::limits;
 use crate::ports::store::{Durability, Store, WriteSet};
 use crate::storage::partition::dropping::Removal;
 use crate::storage::partition::joining::finish_join;
-use crate::storage::partition::references::{decode_if_has_chunks, update_references};
+use crate::storage::partition::purge_index::PurgeEntries;
+use crate::storage::partition::references::update_references;
 use crate::storage::partition::snapshot_stream::family_of;
 use crate::storage::partition::staged::{SnapshotError, StagedRecords, read_progress, remove_staged};
 use crate::wire::keys::row::RowKey;
 use crate::wire::keys::staging::Staged;
 use crate::wire::snapshot::Section;
+use crate::wire::values::decode_row;
 
 /// Completes snapshot installations and joins that were interrupted by a crash. Must be called at
 /// startup, before reading any data shared between partitions.
@@ -56,7 +58,9 @@ pub(super) fn install(store: &dyn Store, partition: PartitionId) -> Result<(), S
     while let Some(record) = staged.next_record()? {
         set.put(family_of(record.section), &record.key, &record.value);
         if record.section == Section::Row {
-            let row = decode_if_has_chunks(&RowKey::decode(&record.key)?, &record.value);
+            let id = RowKey::decode(&record.key)?.row;
+            let row = decode_row(id.record.record_type, &record.value).ok();
+            PurgeEntries::for_row(partition, &id, row.as_ref()).write(&mut set, &PurgeEntries::default());
             update_references(&mut set, &record.key, None, row.as_ref());
         }
         // `>=`: flush as soon as the batch reaches the limit.

@@ -333,7 +333,7 @@ pub(super) fn dump_store(store: &dyn Store) -> Keys {
 fn belongs_to_partition(family: Family, key: &[u8]) -> bool {
     let prefix = PARTITION.0.to_be_bytes();
     match family {
-        Family::Meta => matches!(key[0], 2 | 3 | 7 | 10) && key[1..3] == prefix,
+        Family::Meta => matches!(key[0], 2 | 3 | 7 | 10 | 0x11 | 0x12) && key[1..3] == prefix,
         Family::Log | Family::LogSeqs | Family::Rows | Family::Idempotency => key[..2] == prefix,
         Family::Names => {
             let NameKey(id) = NameKey::decode(key).unwrap();

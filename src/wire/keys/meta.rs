@@ -16,6 +16,10 @@ const PAUSED_LINK_TAG: u8 = 0x04;
 const BOOTSTRAP_TAG: u8 = 0x05;
 /// Key tag for namespace usage. See [`crate::wire::keys::usage`].
 pub(crate) const USAGE_TAG: u8 = 0x0a;
+/// Key tag for the index of expiring values. See [`crate::wire::keys::purge`].
+pub(crate) const EXPIRATION_TAG: u8 = 0x11;
+/// Key tag for the index of tombstones. See [`crate::wire::keys::purge`].
+pub(crate) const TOMBSTONE_TAG: u8 = 0x12;
 
 const CLOSED_TIMESTAMP_FLOOR_TAG: u8 = 0x06;
 

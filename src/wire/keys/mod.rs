@@ -7,6 +7,7 @@ pub mod idempotency;
 pub mod log;
 pub mod meta;
 pub mod names;
+pub mod purge;
 pub mod raft;
 pub mod references;
 pub mod row;

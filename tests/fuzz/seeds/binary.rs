@@ -157,6 +157,7 @@ pub(super) fn stored() -> Vec<Seed> {
         timestamps: [("us-east".parse().unwrap(), Hlc(0x6b01_7016_d902_aba0))].into(),
         log_bytes: 70_000,
         losing_versions_written: 3,
+        tombstones: atoll::model::rows::TombstoneTally { count: 1, bytes: 70 },
     };
     seeds.extend(valid("partition-state", [values::encode_partition_state(&state)]));
     let success = |tag: Option<&str>| IdempotencyRecord {

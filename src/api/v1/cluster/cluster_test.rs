@@ -36,6 +36,7 @@ fn status_serializes_all_fields() {
         log_bytes: 7,
         missing_chunks: 2,
         missing_bytes: 2048,
+        purge: crate::topology::partition_table::PurgeBacklog::default(),
         credentials: Credentials {
             expires: UNIX_EPOCH + Duration::from_secs(1 << 60),
             authorities: vec![TrustedCa {
@@ -79,6 +80,7 @@ fn status_serializes_all_fields() {
             "cluster": "test", "region": "us-east", "incarnation": 1, "node": "us-east-1", "version": "0.1.0",
             "state": "healthy", "state_for_ms": 5, "reasons": [], "partitions": 1, "log_bytes": 7,
             "missing_chunks": 2, "missing_bytes": 2048,
+            "purge": { "waiting_rows": 0, "waiting_bytes": 0, "blocked_by": [] },
             "certificate_expires": "9999-12-31T23:59:59.000Z", "certificate_error": null,
             "authorities": [{"authority": "0123456789abcdef", "expires": "1970-01-01T00:00:00.000Z", "issued_local_certificate": true, "connections": 4}],
             "nodes": [{

@@ -43,6 +43,8 @@ pub(crate) struct Status {
     missing_chunks: u64,
     /// Approximate size of the missing chunks, in bytes.
     missing_bytes: u64,
+    /// Deleted and expired data on this node that is waiting to be purged.
+    purge: PurgeStatus,
     /// Time at which peers stop accepting this node's certificate (RFC 3339).
     certificate_expires: String,
     /// The error that prevents use of the current certificate files; null if they are in use.
@@ -55,6 +57,18 @@ pub(crate) struct Status {
     leaderless: Vec<Leaderless>,
     /// The other regions.
     peers: Vec<Peer>,
+}
+
+/// The tombstones on a node that are waiting to be purged.
+#[derive(Debug, Serialize, ToSchema)]
+struct PurgeStatus {
+    /// Number of tombstones, including those that replaced expired values.
+    waiting_rows: u64,
+    /// Size of the tombstones, in bytes.
+    waiting_bytes: u64,
+    /// Regions that block purging because they are unreachable or replication with them has
+    /// stalled; normally empty.
+    blocked_by: Vec<String>,
 }
 
 /// A certificate authority (CA) that this node trusts.
@@ -145,6 +159,11 @@ impl From<StatusView> for Status {
             log_bytes: view.log_bytes,
             missing_chunks: view.missing_chunks,
             missing_bytes: view.missing_bytes,
+            purge: PurgeStatus {
+                waiting_rows: view.purge.tombstones.count,
+                waiting_bytes: view.purge.tombstones.bytes,
+                blocked_by: view.purge.blocked_by.iter().map(ToString::to_string).collect(),
+            },
             certificate_expires: format_time(view.credentials.expires),
             certificate_error: view.credentials.error,
             authorities: view

@@ -1,0 +1,191 @@
+//! Purges tombstones and expired values (decision 0068).
+//!
+//! In each round, a partition's leader computes the stable changes, reads the rows that are due from
+//! the purge index, and commits purges in batches. The partitions are divided among the reachable
+//! regions, so that each row is normally purged once. Duplicate purges are harmless.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use tokio::time::Instant;
+
+use crate::maintenance::error::ScanError;
+use crate::maintenance::repair::run_maintenance;
+use crate::model::hlc::WallTime;
+use crate::model::ids::{PartitionId, RegionId};
+use crate::model::record::RowId;
+use crate::model::stability::{AppliedReport, Stability};
+use crate::model::vector::VersionVector;
+use crate::partition::{Maintenance, PartitionHandle};
+use crate::ports::clock::{Clock as _, ClusterClock};
+use crate::storage::Database;
+use crate::storage::partition::{PurgeBatch, PurgeScan};
+use crate::supervision::{Activity, Failure, Next, Schedule, Spec, Supervisor, Throttle, Worker, external};
+use crate::topology::group_table::GroupTable;
+use crate::topology::local_replica::LocalReplica;
+use crate::topology::partition_table::PartitionTable;
+use crate::topology::peer_regions::PeerRegions;
+
+/// Number of partitions that are purged concurrently, which lets their commits share an fsync.
+const PARTITIONS_IN_FLIGHT_MAX: usize = 4;
+/// Number of rounds for which a row must remain due before a region purges it in place of the
+/// partition's assigned region. The assigned region may be unable to write, or to reach this one.
+const TAKEOVER_ROUNDS: u32 = 3;
+/// Leaves each partition to client writes for half of the time.
+const THROTTLE: Throttle = Throttle::HALF.at_most(Duration::from_millis(100));
+
+/// Purges the partitions that this node leads.
+pub(crate) struct Purger {
+    pub(crate) region: RegionId,
+    pub(crate) clock: Arc<ClusterClock>,
+    pub(crate) database: Database,
+    pub(crate) local_replica: Arc<LocalReplica>,
+    pub(crate) peers: Arc<PeerRegions>,
+    pub(crate) groups: Arc<GroupTable>,
+    pub(crate) partitions: Arc<PartitionTable>,
+    pub(crate) handles: Arc<[PartitionHandle]>,
+    /// Time by which regions may disagree on whether a value has expired.
+    pub(crate) max_clock_drift: Duration,
+}
+
+/// The state of one partition that is kept between rounds.
+struct PartitionProgress {
+    partition: PartitionId,
+    stability: Stability,
+    /// The first row that was due in the previous round, and the number of consecutive rounds in
+    /// which it has been first.
+    first_due: Option<(RowId, u32)>,
+}
+
+impl PartitionProgress {
+    /// Records the first row that is due, and returns whether the assigned region has failed to
+    /// purge it in time.
+    fn is_overdue(&mut self, first: Option<&RowId>) -> bool {
+        let previous = self.first_due.take().filter(|(row, _)| Some(row) == first);
+        let rounds = previous.map_or(0, |(_, rounds)| rounds.saturating_add(1));
+        self.first_due = first.map(|row| (row.clone(), rounds));
+        rounds >= TAKEOVER_ROUNDS
+    }
+}
+
+impl Purger {
+    pub(crate) fn start(self, interval: Duration, supervisor: &Supervisor) {
+        let purger = Arc::new(self);
+        supervisor.spawn_worker(Spec::new("purge"), Schedule::every(interval), move || {
+            let progress = purger.partitions.ids().map(|partition| PartitionProgress {
+                partition,
+                stability: Stability::default(),
+                first_due: None,
+            });
+            PurgeWorker {
+                purger: Arc::clone(&purger),
+                progress: progress.collect(),
+            }
+        });
+    }
+
+    /// Returns the time through which values have expired in every region.
+    ///
+    /// A purge cannot be undone, so the clock of another region must confirm the time. Otherwise a
+    /// partitioned region with a fast clock would destroy values that have not expired.
+    fn expired_through(&self) -> WallTime {
+        let (tick, timeout_ms) = (self.clock.tick(), self.peers.timeout_ms());
+        let mut micros = self.clock.earlier_time().as_micros();
+        if !self.peers.is_empty() {
+            let offset_ms = self
+                .peers
+                .iter()
+                .filter_map(|peer| peer.clock_offset_ms(tick, timeout_ms))
+                .max();
+            let confirmed =
+                offset_ms.map(|ms| tick.as_micros().saturating_add_signed(ms.saturating_mul(1000)));
+            micros = micros.min(confirmed.unwrap_or(0));
+        }
+        let drift = u64::try_from(self.max_clock_drift.as_micros()).unwrap_or(u64::MAX);
+        WallTime::from_micros(micros.saturating_sub(drift))
+    }
+
+    /// Returns the stable changes of a partition, and publishes the regions that hold them back.
+    fn observe(&self, progress: &mut PartitionProgress, mut reports: Vec<AppliedReport>) -> VersionVector {
+        let partition = progress.partition;
+        let stable = self.partitions.read(partition, |view| {
+            // A region with a forked history reports sequence numbers that denote other changes.
+            for (region, report) in &mut reports {
+                report.take_if(|_| view.forked_from.contains(&*region));
+            }
+            progress.stability.observe(&view.vector, reports)
+        });
+        self.partitions
+            .update(partition, |view| view.purge_blocked_by = stable.blocked_by);
+        stable.vector
+    }
+
+    /// Purges everything that is due in a partition at the start of the call.
+    async fn purge(&self, progress: &mut PartitionProgress) -> Result<(), Failure> {
+        let partition = progress.partition;
+        let reports = self.peers.applied_reports(partition);
+        let is_assigned = assigned_region(partition, self.region, &reports) == self.region;
+        let stable = self.observe(progress, reports);
+        if !self.may_commit(partition) {
+            return Ok(());
+        }
+        let scan = PurgeScan::new(partition, self.expired_through(), stable);
+        let (mut scan, mut next) = self.next_batch(partition, scan).await?;
+        let is_overdue = progress.is_overdue(next.as_ref().and_then(|batch| batch.rows.first()));
+        while let Some(batch) = next.filter(|_| (is_assigned || is_overdue) && self.may_commit(partition)) {
+            let started = Instant::now();
+            let purged = run_maintenance(&self.handles, partition, Maintenance::PurgeRows(batch)).await;
+            purged.map_err(|reason| external(format!("failed to purge partition {partition}: {reason}")))?;
+            THROTTLE.pause(started).await;
+            (scan, next) = self.next_batch(partition, scan).await?;
+        }
+        Ok(())
+    }
+
+    fn may_commit(&self, partition: PartitionId) -> bool {
+        self.groups.leads(partition) && !self.local_replica.delays_writes(partition)
+    }
+
+    async fn next_batch(
+        &self,
+        partition: PartitionId,
+        mut scan: PurgeScan,
+    ) -> Result<(PurgeScan, Option<PurgeBatch>), Failure> {
+        let reading = self
+            .database
+            .run(move |store| scan.next_batch(store).map(|batch| (scan, batch)));
+        reading.await?.map_err(|error| {
+            ScanError::from(error).into_failure(format!("scan the purge index of partition {partition}"))
+        })
+    }
+}
+
+/// Returns the region that purges a partition, chosen among the local and the reachable regions.
+fn assigned_region(partition: PartitionId, local: RegionId, reports: &[AppliedReport]) -> RegionId {
+    let reachable = reports.iter().filter(|(_, report)| report.is_some());
+    let mut regions: Vec<RegionId> = reachable.map(|(region, _)| *region).chain([local]).collect();
+    regions.sort_unstable();
+    regions[usize::from(partition.0) % regions.len()]
+}
+
+struct PurgeWorker {
+    purger: Arc<Purger>,
+    progress: Vec<PartitionProgress>,
+}
+
+impl Worker for PurgeWorker {
+    async fn run(&mut self, _: &Activity) -> Result<Next, Failure> {
+        let mut result = Ok(());
+        for partitions in self.progress.chunks_mut(PARTITIONS_IN_FLIGHT_MAX) {
+            let mut purges = Vec::new();
+            for progress in partitions {
+                purges.push(self.purger.purge(progress));
+            }
+            for purged in join_all(purges).await {
+                result = result.and(purged);
+            }
+        }
+        result.map(|()| Next::Scheduled)
+    }
+}

@@ -1,0 +1,125 @@
+//! Purges, which remove tombstones and expired values from a row (decision 0068).
+//!
+//! A purge names versions by their dots and leaves all other versions alone. It commutes with
+//! duplicate purges and with concurrent writes (invariant 16):
+//!
+//! - A [stable](crate::model::stability) version can be removed. Every write that is concurrent
+//!   with the purge has observed the version and outranks it, so the version decides no conflict.
+//! - An expired version that is not stable becomes a tombstone with the same dot, timestamp and
+//!   policy. Conflict resolution depends on nothing else.
+
+use serde::{Deserialize, Serialize};
+
+use crate::model::change::has_expired;
+use crate::model::hlc::WallTime;
+use crate::model::ids::SubKey;
+use crate::model::limits;
+use crate::model::record::{RecordType, RowId};
+use crate::model::rows::{Row, RowRules, key_bytes};
+use crate::model::vector::{Dot, VersionVector};
+
+/// The versions to purge from one row.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Purge {
+    pub record_type: RecordType,
+    /// Subkey of the row, or `None` for a single-row record.
+    pub part: Option<SubKey>,
+    /// Expired versions that are not stable yet. Their values are discarded.
+    pub expired: Vec<Dot>,
+    /// Tombstones and expired versions that are stable. They are removed without a trace.
+    pub stable: Vec<Dot>,
+}
+
+impl Purge {
+    /// Returns the purge for the versions of a row that are due, or `None` if there are none.
+    pub(super) fn plan(
+        row: &(impl RowRules + ?Sized),
+        id: &RowId,
+        now: WallTime,
+        stable: &VersionVector,
+    ) -> Option<Self> {
+        let expired = row.expirations().into_iter();
+        let expired = expired.filter_map(|(dot, at)| has_expired(Some(at), now).then_some(dot));
+        let (mut removed, expired): (Vec<Dot>, Vec<Dot>) = expired.partition(|dot| stable.covers(dot));
+        removed.extend(row.tombstones().into_iter().filter(|dot| stable.covers(dot)));
+        (!removed.is_empty() || !expired.is_empty()).then(|| Self {
+            record_type: id.record.record_type,
+            part: id.sub_key.clone(),
+            expired,
+            stable: removed,
+        })
+    }
+
+    /// Returns whether the version with this dot is in either list.
+    #[must_use]
+    pub fn names(&self, dot: &Dot) -> bool {
+        self.expired.contains(dot) || self.stable.contains(dot)
+    }
+}
+
+/// The event after which a version can be purged.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum PurgeTrigger {
+    /// A value expires at this time.
+    Expiration(WallTime),
+    /// The tombstone with this dot becomes stable.
+    Stability(Dot),
+}
+
+impl Row {
+    /// Returns the events after which the row needs a purge: its earliest expiration, and the
+    /// stability of each tombstone.
+    ///
+    /// System records are never purged. They are few, and the tombstone of an access key is the
+    /// evidence of its revocation.
+    #[must_use]
+    pub fn purge_triggers(&self, id: &RowId) -> Vec<PurgeTrigger> {
+        if id.record.namespace.is_system() {
+            return Vec::new();
+        }
+        let rules = self.rules();
+        let earliest = rules.expirations().into_iter().map(|(_, at)| at).min();
+        let tombstones = rules.tombstones().into_iter().map(PurgeTrigger::Stability);
+        tombstones.chain(earliest.map(PurgeTrigger::Expiration)).collect()
+    }
+}
+
+/// The tombstones that are waiting to be purged.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub struct TombstoneTally {
+    pub count: u64,
+    /// Total footprint of the tombstones, as charged to quotas.
+    pub bytes: u64,
+}
+
+impl TombstoneTally {
+    /// Returns the tally for a row with the given triggers.
+    #[must_use]
+    pub fn for_row(id: &RowId, triggers: &[PurgeTrigger]) -> Self {
+        let is_tombstone = |trigger: &&PurgeTrigger| matches!(trigger, PurgeTrigger::Stability(_));
+        let count = triggers.iter().filter(is_tombstone).count() as u64;
+        let bytes = count * (key_bytes(id) + limits::ROW_OVERHEAD_BYTES);
+        Self { count, bytes }
+    }
+
+    #[must_use]
+    pub fn plus(self, other: Self) -> Self {
+        Self {
+            count: self.count.saturating_add(other.count),
+            bytes: self.bytes.saturating_add(other.bytes),
+        }
+    }
+
+    /// Saturates at zero, because a corrupt row can differ from the row that was counted.
+    #[must_use]
+    pub fn minus(self, other: Self) -> Self {
+        Self {
+            count: self.count.saturating_sub(other.count),
+            bytes: self.bytes.saturating_sub(other.bytes),
+        }
+    }
+}
+
+#[cfg(test)]
+#[path = "purge_test.rs"]
+mod tests;

@@ -1,0 +1,128 @@
+//! Keys of the purge index in the `meta` family: (tag, partition, trigger, row key). Expiring values
+//! sort by time and tombstones by dot, so the rows that are due form a few contiguous ranges.
+
+use crate::model::hlc::WallTime;
+use crate::model::ids::PartitionId;
+use crate::model::rows::PurgeTrigger;
+use crate::model::vector::Dot;
+use crate::wire::codec::DecodeError;
+use crate::wire::keys::meta::{EXPIRATION_TAG, TOMBSTONE_TAG};
+use crate::wire::keys::row::{KeyRange, RowKey};
+use crate::wire::keys::{KeyReader, end_of_prefix};
+
+const SUBJECT: &str = "a purge index entry";
+
+fn prefix(tag: u8, partition: PartitionId) -> Vec<u8> {
+    let [high, low] = partition.0.to_be_bytes();
+    vec![tag, high, low]
+}
+
+/// Encodes the key of the entry for `trigger` and an encoded row key.
+#[must_use]
+pub fn encode(partition: PartitionId, trigger: PurgeTrigger, row_key: &[u8]) -> Vec<u8> {
+    let mut bytes;
+    match trigger {
+        PurgeTrigger::Expiration(at) => {
+            bytes = prefix(EXPIRATION_TAG, partition);
+            bytes.extend_from_slice(&at.as_micros().to_be_bytes());
+        }
+        PurgeTrigger::Stability(Dot { replica, seq }) => {
+            let region = replica.region.as_str().as_bytes();
+            bytes = prefix(TOMBSTONE_TAG, partition);
+            bytes.push(u8::try_from(region.len()).expect("region names have at most 24 bytes"));
+            bytes.extend_from_slice(region);
+            bytes.extend_from_slice(&replica.incarnation.0.to_be_bytes());
+            bytes.extend_from_slice(&seq.to_be_bytes());
+        }
+    }
+    bytes.extend_from_slice(row_key);
+    bytes
+}
+
+/// Extracts the row key from the key of an entry.
+///
+/// # Errors
+/// [`DecodeError`] if the key is malformed.
+pub fn decode_row_key(bytes: &[u8]) -> Result<RowKey, DecodeError> {
+    let mut reader = KeyReader::new(SUBJECT, bytes);
+    let (tag, _partition) = (reader.u8()?, reader.u16()?);
+    let trigger_bytes = match tag {
+        EXPIRATION_TAG => 8,
+        TOMBSTONE_TAG => usize::from(reader.u8()?) + 12,
+        _ => return Err(reader.error("unexpected tag")),
+    };
+    reader.bytes(trigger_bytes)?;
+    RowKey::decode(reader.rest)
+}
+
+/// Encodes the value of an entry, which is the approximate stored size of the row.
+#[must_use]
+pub fn encode_size(bytes: usize) -> [u8; 4] {
+    u32::try_from(bytes).unwrap_or(u32::MAX).to_be_bytes()
+}
+
+/// Decodes the output of [`encode_size`].
+///
+/// # Errors
+/// [`DecodeError`] if the value is malformed.
+pub fn decode_size(bytes: &[u8]) -> Result<usize, DecodeError> {
+    let mut reader = KeyReader::new(SUBJECT, bytes);
+    let size = u32::from_be_bytes(reader.array()?);
+    reader.end()?;
+    Ok(size as usize)
+}
+
+/// Returns the ranges that hold all entries of a partition.
+#[must_use]
+pub fn partition_ranges(partition: PartitionId) -> [KeyRange; 2] {
+    [EXPIRATION_TAG, TOMBSTONE_TAG].map(|tag| KeyRange::from_prefix(prefix(tag, partition)))
+}
+
+/// Returns the range of the entries up to and including `last`: the expirations through its time,
+/// or the tombstones of its replica through its sequence number.
+#[must_use]
+pub fn range_through(partition: PartitionId, last: PurgeTrigger) -> KeyRange {
+    let first = match last {
+        PurgeTrigger::Expiration(_) => PurgeTrigger::Expiration(WallTime::default()),
+        PurgeTrigger::Stability(dot) => PurgeTrigger::Stability(Dot { seq: 0, ..dot }),
+    };
+    KeyRange {
+        from: encode(partition, first, &[]),
+        to: end_of_prefix(&encode(partition, last, &[])),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::model::ids::Key;
+    use crate::model::record::{RecordId, RecordType};
+    use crate::model::samples_test::dot;
+
+    #[test]
+    fn ranges_contain_exactly_the_due_entries() {
+        let partition = PartitionId(255);
+        let row = RecordId::new(
+            "shop".parse().unwrap(),
+            RecordType::Register,
+            Key::new("k").unwrap(),
+        )
+        .row();
+        let at = |micros| PurgeTrigger::Expiration(WallTime::from_micros(micros));
+        let stable = |region, seq| PurgeTrigger::Stability(dot(region, seq));
+        for (trigger, last, is_due) in [
+            (at(255), at(255), true),
+            (at(256), at(255), false),
+            (stable("a", 255), stable("a", 255), true),
+            (stable("a", 256), stable("a", 255), false),
+            (stable("a", 1), stable("b", 255), false),
+            (stable("a", 1), at(u64::MAX), false),
+        ] {
+            let key = encode(partition, trigger, &RowKey::encode(partition, &row));
+            let contains = |range: &KeyRange| range.from <= key && key < range.to;
+            assert_eq!(contains(&range_through(partition, last)), is_due, "{trigger:?}");
+            assert!(partition_ranges(partition).iter().any(contains));
+            assert_eq!(decode_row_key(&key).unwrap().row, row);
+        }
+    }
+}
